@@ -1,4 +1,5 @@
-//! Torture for the fragment cache: what passes, what is refused and why, and that nothing grows.
+//! Torture tests for the fragment cache: which fragments pass, which are dropped and why, and that memory use
+//! is bounded.
 
 use super::*;
 use proptest::prelude::*;
@@ -15,7 +16,7 @@ fn key(id: u32) -> DatagramKey {
     DatagramKey { src: ip("10.1.0.2"), dst: ip("10.2.0.2"), id, protocol: 17, zone: ZoneId(1) }
 }
 
-/// Payload from `offset` to `end`, in bytes.
+/// Returns a fragment that covers the payload bytes from `offset` up to `end`.
 fn piece(offset: u32, end: u32, more: bool) -> FragmentPiece {
     FragmentPiece { id: 0, offset, len: end - offset, more, next_header: 17 }
 }
@@ -32,11 +33,12 @@ impl FragmentRig {
 
     fn send(&mut self, key: DatagramKey, piece: FragmentPiece) -> FragmentCheck {
         let first = (piece.offset == 0).then_some(PORTS);
-        // A poor hash, so that entries share buckets.
+        // Use a weak hash, so that entries share buckets.
         self.cache.check(&key, u64::from(key.id / 3), &piece, first, self.now)
     }
 
-    /// What becomes of the fragments of one datagram, by their last byte and whether more follow.
+    /// Sends the fragments of one datagram, each given as (offset, end, more fragments). Returns `Ok` for
+    /// each fragment that is forwarded or queued.
     fn run(&mut self, id: u32, pieces: &[(u32, u32, bool)]) -> Vec<Result<(), DropReason>> {
         let verdict = |checked| match checked {
             FragmentCheck::Forward(note) => {
@@ -54,15 +56,15 @@ impl FragmentRig {
     }
 }
 
-/// What a shape is, and its fragments by first byte, end, and whether more follow.
+/// A test case: its name, and its fragments as (offset, end, more fragments).
 type FragmentShape<'a> = (&'a str, &'a [(u32, u32, bool)]);
 
 const OVERLAP: Result<(), DropReason> = Err(DropReason::FragmentOverlap);
 const INCONSISTENT: Result<(), DropReason> = Err(DropReason::FragmentInconsistent);
 const DUPLICATE: Result<(), DropReason> = Err(DropReason::FragmentDuplicate);
 
-// Red when any kind of overlap passes, or what comes after one passes: another receiver would put another
-// datagram together.
+// Fails if any kind of overlap passes, or if fragments pass after an overlap. Different receivers could
+// reassemble different datagrams.
 #[test]
 fn overlaps_refuse_the_rest_of_their_datagram() {
     let first = (0, 64, true);
@@ -86,7 +88,8 @@ fn overlaps_refuse_the_rest_of_their_datagram() {
     }
 }
 
-// Red when a teardrop passes: a fragment that ends before the one before it does, or a last one in the middle.
+// Fails if a teardrop attack passes: a fragment that ends before the previous one does, or a last fragment in
+// the middle of the datagram.
 #[test]
 fn ends_that_contradict_each_other_are_refused() {
     let shapes: [FragmentShape<'_>; 6] = [
@@ -110,7 +113,7 @@ fn ends_that_contradict_each_other_are_refused() {
     assert_eq!(b.send(key(1), other), FragmentCheck::Drop(DropReason::FragmentInconsistent));
 }
 
-// Red when a repeated fragment spoils its datagram, or is forwarded a second time.
+// Fails if a duplicate fragment invalidates its datagram, or is forwarded a second time.
 #[test]
 fn an_exact_repetition_is_dropped_alone() {
     let mut b = FragmentRig::new(CONFIG);
@@ -119,8 +122,8 @@ fn an_exact_repetition_is_dropped_alone() {
     assert_eq!((b.cache.counters().completed, b.cache.counters().refused), (1, 0));
 }
 
-// Red when a datagram of 64 KiB does not pass in reverse, its parts are not released with the ports of the
-// first, or a complete datagram keeps its entry.
+// Fails if a 64 KiB datagram does not pass in reverse order, if its queued fragments are not released with
+// the first fragment's ports, or if a complete datagram keeps its cache entry.
 #[test]
 fn a_reversed_datagram_waits_for_its_first() {
     let mut b = FragmentRig::new(CONFIG);
@@ -137,11 +140,11 @@ fn a_reversed_datagram_waits_for_its_first() {
     assert_eq!(b.send(key(9), piece(0, 1_480, true)), FragmentCheck::Forward(PORTS));
     assert_eq!(b.settled(), [Settled { datagram: waiting.unwrap(), outcome: Ok(PORTS) }]);
     assert_eq!((b.cache.in_use(), b.cache.counters().completed), (0, 1));
-    // The identification is free for the next datagram.
+    // The next datagram can reuse the IP identification.
     assert!(matches!(b.send(key(9), piece(1_480, 2_960, true)), FragmentCheck::Await { .. }));
 }
 
-// Red when one datagram may make any number of fragments wait.
+// Fails if one datagram can queue an unlimited number of fragments.
 #[test]
 fn waiting_is_bounded_for_each_datagram() {
     let mut b = FragmentRig::new(CONFIG);
@@ -152,7 +155,7 @@ fn waiting_is_bounded_for_each_datagram() {
     assert!(matches!(b.send(key(2), piece(8, 16, true)), FragmentCheck::Await { .. }), "another one may");
 }
 
-// Red when fragments of different datagrams are taken together: by protocol, addresses, identification or zone.
+// Fails if fragments that differ in protocol, addresses, identification or zone are treated as one datagram.
 #[test]
 fn datagrams_are_told_apart_by_every_part_of_their_key() {
     let all = [
@@ -173,8 +176,8 @@ fn datagrams_are_told_apart_by_every_part_of_their_key() {
     assert_eq!(b.cache.in_use(), 7);
 }
 
-// Red when a datagram is remembered beyond its time: its identification would stay spoiled for whoever uses it
-// next, or its memory taken.
+// Fails if an entry outlives its timeout. It would keep its memory, or block the next datagram with the same
+// identification.
 #[test]
 fn a_datagram_is_forgotten_when_its_time_is_over() {
     let mut b = FragmentRig::new(CONFIG);
@@ -191,8 +194,8 @@ fn a_datagram_is_forgotten_when_its_time_is_over() {
     assert_eq!(b.cache.counters().expired, 1, "the refused one was counted before");
 }
 
-// Red when a full cache refuses new datagrams, lets another one go than the oldest, or forgets to say so to
-// those that wait.
+// Fails if a full cache refuses new datagrams, evicts an entry other than the oldest, or does not report the
+// eviction for the queued fragments.
 #[test]
 fn a_full_cache_lets_the_oldest_datagram_go() {
     let mut b = FragmentRig::new(CONFIG);
@@ -207,8 +210,8 @@ fn a_full_cache_lets_the_oldest_datagram_go() {
     assert_eq!(b.run(1, &[(8, 16, false)]), [Ok(())], "the second oldest is still there");
 }
 
-// Red when memory grows with the number of datagrams, or a flood of them stops those that are sound: each of
-// these comes while a thousand others do.
+// Fails if memory grows with the number of datagrams, or if a flood blocks valid datagrams. Each valid
+// datagram is interleaved with a thousand flood datagrams.
 #[test]
 fn a_million_datagrams_leave_no_trace() {
     let mut b = FragmentRig::new(FragmentConfig { datagrams: 2_048, timeout_ms: 1_000 });
@@ -241,7 +244,8 @@ fn a_million_datagrams_leave_no_trace() {
 }
 
 proptest! {
-    // Red when the order in which sound fragments come matters, or those of one datagram disturb another's.
+    // Fails if the arrival order of valid fragments matters, or if the fragments of different datagrams
+    // interfere.
     #[test]
     fn sound_datagrams_pass_in_any_order(
         cuts in prop::collection::vec((1..100u32, 0..6u32), 2..60),

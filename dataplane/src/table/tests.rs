@@ -1,4 +1,4 @@
-//! The table against a model, at its bounds, and against keys that somebody chose.
+//! Tests for the session table: against a model, at its limits, and with adversarial keys.
 
 use super::*;
 use crate::addr::{Addr, proto};
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const HASH_KEY: [u64; 2] = [0x0123_4567_89ab_cdef, 0xfedc_ba98_7654_3210];
 
-/// Flow number `n`: every third IPv4, the others IPv6.
+/// Returns the key of flow number `n`. Every third flow is IPv4, and the others are IPv6.
 fn key(n: u32) -> Key {
     let addr = |last: u32| match n % 3 {
         0 => Addr::from_v4((0x0a00_0000 | last).to_be_bytes()),
@@ -34,13 +34,13 @@ fn find(table: &Table, key: &Key) -> Option<SlotId> {
 fn lookup_batch(table: &Table, keys: &[Key]) -> Vec<Option<SlotId>> {
     let mut hashes = vec![0; keys.len()];
     table.hasher().hash_batch(keys, &mut hashes);
-    // Whatever is left in `out` from before must not shine through.
+    // Prefill `out` to check that the lookup overwrites every element.
     let mut out = vec![Some(SlotId(0)); keys.len()];
     table.lookup_batch(keys, &hashes, &mut out);
     out
 }
 
-/// Every invariant that ties index, slab and free list together.
+/// Checks all invariants between the index, the slab and the free list.
 fn check_integrity(table: &Table) {
     let mut free = BTreeSet::new();
     let mut head = table.freed_head;
@@ -61,7 +61,8 @@ fn check_integrity(table: &Table) {
     }
 }
 
-/// How many entries live in their second bucket; checks the counts that say where to look.
+/// Returns the number of entries stored in their second bucket, and checks the spill counts that lookups rely
+/// on.
 fn spilled(table: &Table) -> usize {
     table.index.spilled(|slot| table.hasher.hash(&table.hot(SlotId(slot)).key()))
 }
@@ -72,7 +73,7 @@ enum TableOp {
     Remove(u32),
     Find(u32),
     Batch(Vec<u32>),
-    /// Sweeps everything away whose mark is below the number, in slices.
+    /// (mark, slice size): removes every entry whose timestamp is below the mark, sweeping in slices.
     Sweep(u32, u32),
 }
 
@@ -86,7 +87,8 @@ fn op(flows: u32) -> impl Strategy<Value = TableOp> {
     ]
 }
 
-/// Sweeps the whole table by slices of `slice`; four at most are found at a time.
+/// Removes the entries whose timestamp is below `mark`, and returns their keys. Each step visits at most
+/// `slice` slots and finds at most four entries.
 fn sweep_away(table: &mut Table, mark: u32, slice: u32) -> BTreeSet<Key> {
     let mut gone = BTreeSet::new();
     let mut from = 0;
@@ -108,8 +110,8 @@ fn sweep_away(table: &mut Table, mark: u32, slice: u32) -> BTreeSet<Key> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Goes red with any of: an entry left behind or lost by `remove`, a displacement that moves
-    /// the wrong entry, a stale free list, a batch that disagrees with `find`, a sweep that skips.
+    /// Fails if `remove` leaves behind or loses an entry, displacement moves the wrong entry, the free list
+    /// is stale, a batch lookup disagrees with `find`, or the sweep skips an entry.
     #[test]
     fn behaves_like_a_map_of_bounded_size(
         capacity in 1..120_u32,
@@ -167,7 +169,7 @@ proptest! {
     }
 }
 
-/// Goes red when the index is too small for its slots, or the displacement is switched off.
+/// Fails if the index is too small for the number of slots, or if displacement is disabled.
 #[test]
 fn j14_every_slot_of_any_capacity_can_be_filled_again_and_again() {
     for capacity in [1, 2, 7, 20, 100, 1_000, 65_536] {
@@ -194,8 +196,8 @@ fn j14_every_slot_of_any_capacity_can_be_filled_again_and_again() {
     }
 }
 
-/// A freed slot is reused before memory that was never touched. Goes red when `insert` prefers
-/// fresh slots: the resident set would grow to the whole capacity under any churn.
+/// Freed slots must be reused before untouched memory. Fails if `insert` prefers fresh slots, because any
+/// churn would then grow the resident set to the full capacity.
 #[test]
 fn churn_does_not_spread_over_the_slab() {
     let mut table = Table::new(10_000, HASH_KEY);
@@ -211,7 +213,7 @@ fn churn_does_not_spread_over_the_slab() {
     check_integrity(&table);
 }
 
-/// Goes red when a wiped field survives in a reused slot.
+/// Fails if a field keeps its old value when a slot is reused.
 #[test]
 fn a_reused_slot_remembers_nothing() {
     let mut table = Table::new(4, HASH_KEY);
@@ -226,7 +228,7 @@ fn a_reused_slot_remembers_nothing() {
     assert_eq!(*table.cold(slot), Cold::default());
 }
 
-/// Slots that hold nothing, or do not exist. Goes red when `remove` trusts its argument.
+/// Removes empty and nonexistent slots. Fails if `remove` does not validate its argument.
 #[test]
 fn removing_what_is_not_there_changes_nothing() {
     let mut table = Table::new(4, HASH_KEY);
@@ -238,7 +240,7 @@ fn removing_what_is_not_there_changes_nothing() {
     check_integrity(&table);
 }
 
-/// A full `found` ends a slice, and no session is passed over. Goes red when the hand moves on.
+/// A slice ends when `found` is full. Fails if the cursor advances further and skips sessions.
 #[test]
 fn a_sweep_that_found_enough_goes_on_behind_its_last_find() {
     let mut table = Table::new(100, HASH_KEY);
@@ -252,11 +254,11 @@ fn a_sweep_that_found_enough_goes_on_behind_its_last_find() {
     assert_eq!(table.sweep_slice(8, 1_000, |_| true, &mut found), SweepStep { next: 8, visited: 0 });
     found.clear();
     assert_eq!(table.sweep_slice(45, 1_000, |_| false, &mut found), SweepStep { next: 0, visited: 5 });
-    // A hand that stands where no slot is any more starts anew.
+    // A cursor beyond the last used slot restarts at 0.
     assert_eq!(table.sweep_slice(77, 10, |_| true, &mut found), SweepStep { next: 0, visited: 0 });
 }
 
-/// Walking in pages sees each session once. Goes red when a page ends one slot early or late.
+/// Paged iteration must visit each session once. Fails if a page ends one slot early or late.
 #[test]
 fn walking_by_pages_sees_every_session_once() {
     let mut table = Table::new(64, HASH_KEY);
@@ -277,12 +279,12 @@ fn walking_by_pages_sees_every_session_once() {
     assert_eq!(seen, expected);
 }
 
-/// Tuples that collide under one hash key are scattered under another: an attacker who does not
-/// know the key has nothing to aim at. Goes red when the key does not enter the hash.
+/// Tuples that collide under one hash key must be scattered under another, so that an attacker who does not
+/// know the key cannot force collisions. Fails if the key does not affect the hash.
 #[test]
 fn colliding_tuples_do_not_collide_under_another_key() {
     let known = TupleHasher::new([1, 2]);
-    // What an attacker who knew the key would send: all in one thousandth of the hash space.
+    // An attacker who knew the key would send tuples that all fall into one thousandth of the hash space.
     let chosen: Vec<Key> = (0..3_000_000).map(key).filter(|k| known.hash(k) < u64::MAX / 1_000).collect();
     assert!(chosen.len() > 2_000);
     let mut table = Table::new(chosen.len() as u32, HASH_KEY);
@@ -293,7 +295,7 @@ fn colliding_tuples_do_not_collide_under_another_key() {
     assert!(spilled(&table) < chosen.len() / 20);
 }
 
-/// Goes red when flows crowd in one shard, or those of a shard crowd in a part of its index.
+/// Fails if flows cluster in one shard, or if a shard's flows cluster in one part of its index.
 #[test]
 fn shards_are_even_and_their_tables_too() {
     for shards in [1, 2, 3, 8] {
@@ -312,7 +314,7 @@ fn shards_are_even_and_their_tables_too() {
     }
 }
 
-/// IPv4 keys are hashed in a shorter form. Goes red when that form leaves a field out.
+/// IPv4 keys are hashed in a shorter form. Fails if that form omits a field.
 #[test]
 fn every_field_of_a_key_changes_its_hash() {
     let table = Table::new(1, HASH_KEY);
@@ -332,29 +334,30 @@ fn every_field_of_a_key_changes_its_hash() {
     }
 }
 
-/// Goes red when a capacity that no index entry can name is accepted.
+/// Fails if a capacity is accepted that index entries cannot address.
 #[test]
 fn impossible_capacities_are_refused() {
     assert!(matches!(Table::try_new(0, HASH_KEY), Err(TableError::Capacity(0))));
     assert!(matches!(Table::try_new(CAPACITY_MAX + 1, HASH_KEY), Err(TableError::Capacity(_))));
 }
 
-/// The gate of 224 bytes a session, as address space: what is resident cannot be more.
+/// Checks the budget of 224 bytes per session against the reserved address space, which is an upper bound on
+/// resident memory.
 #[test]
 fn a_session_costs_at_most_224_bytes() {
     let table = Table::new(1_000_000, HASH_KEY);
     assert!(table.reserved_bytes() / 1_000_000 <= 210);
 }
 
-/// Pages of this process that are resident.
+/// Returns the resident set size of this process, in pages.
 #[cfg(target_os = "linux")]
 fn resident_pages() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     statm.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// J14, "allocated at start": 50 MB become resident, and nothing that was in the table changes.
-/// Goes red when pages are left to be found under load (on a kernel that can do it now).
+/// J14, "allocated at start": 50 MB become resident, and the table's contents are unchanged. Fails if pages
+/// are left to be faulted in under load, on a kernel that can prefault them.
 #[test]
 #[cfg(target_os = "linux")]
 fn j14_a_resident_table_needs_no_more_memory_when_it_fills() {

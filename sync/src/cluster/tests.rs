@@ -1,4 +1,4 @@
-//! Rows of the state machine, seen through `apply`.
+//! Tests for the transitions of the cluster state machine, through `apply`.
 
 use super::*;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ fn founded() -> ClusterState {
     })
 }
 
-/// Applies commands one after the other, each with an id of its own.
+/// Applies commands in sequence, each with its own request ID.
 struct CommandLog {
     state: ClusterState,
     index: u64,
@@ -73,7 +73,8 @@ fn revision(number: u32) -> Outcome {
 
 #[test]
 fn a_token_admits_one_key_once_and_the_same_key_again() {
-    // Without `used` the third line admits; without the key's comparison the second refuses.
+    // Without `used`, the third join would be admitted. Without the key comparison, the second join would be
+    // refused.
     let mut log = CommandLog::new();
     log.token(5, Role::Witness);
     assert_eq!(log.join(5, 9, "w", 2), Outcome::Admitted { node: NodeId(2) });
@@ -86,7 +87,7 @@ fn a_token_admits_one_key_once_and_the_same_key_again() {
 
 #[test]
 fn an_unknown_expired_or_wrong_token_and_a_taken_name_are_each_refused() {
-    // Each line is red without its check in `redeem`.
+    // Each assertion fails without the corresponding check in `redeem`.
     let mut log = CommandLog::new();
     log.token(5, Role::Node);
     assert_eq!(log.join(6, 9, "b", 2), Outcome::Refused(ProposalRefusal::UnknownToken));
@@ -100,7 +101,8 @@ fn an_unknown_expired_or_wrong_token_and_a_taken_name_are_each_refused() {
 
 #[test]
 fn a_cluster_has_room_for_so_many_nodes_and_a_lost_answer_is_given_again() {
-    // Count whoever asks again, and the last node is locked out of its own cluster.
+    // Fails if a repeated join request counts against the node limit, which would lock the last node out of
+    // its own cluster.
     let mut log = CommandLog::new();
     for id in 2..=18 {
         log.token(id, if id == 18 { Role::Witness } else { Role::Node });
@@ -118,7 +120,7 @@ fn a_cluster_has_room_for_so_many_nodes_and_a_lost_answer_is_given_again() {
 
 #[test]
 fn an_id_never_returns() {
-    // Give ids by counting members, and the last line says 2.
+    // Fails if node IDs are derived from the member count, which would assign ID 2 again.
     let mut log = CommandLog::new();
     log.token(5, Role::Node);
     log.join(5, 9, "b", 2);
@@ -139,7 +141,7 @@ fn two_members_have_one_voter_and_three_have_three() {
     let all: std::collections::BTreeSet<_> = [NodeId(1), NodeId(2), NodeId(3)].into();
     assert_eq!(log.state.voters_wanted(), all);
     log.apply(Command::SetVoters { voters: all });
-    // The witness alone never is the one that decides.
+    // A witness never becomes the only voter.
     log.apply(Command::Remove { node: NodeId(1) });
     assert_eq!(log.state.voters_wanted(), [NodeId(2)].into());
     log.apply(Command::SetVoters { voters: [NodeId(2)].into() });
@@ -149,7 +151,7 @@ fn two_members_have_one_voter_and_three_have_three() {
 
 #[test]
 fn witnesses_are_never_left_alone() {
-    // Without the check the second line is done, and nobody is left who holds the CA key.
+    // Fails if the last firewall node can be removed, which would leave no member with the CA key.
     let mut log = CommandLog::new();
     for (key, name) in [(5, "v"), (6, "w")] {
         log.token(key, Role::Witness);
@@ -163,7 +165,7 @@ fn witnesses_are_never_left_alone() {
 
 #[test]
 fn a_proposal_sent_twice_takes_effect_once() {
-    // Without the answers that are kept there are two revisions.
+    // Without the stored outcomes, the duplicate would create a second revision.
     let mut log = CommandLog::new();
     let command = Command::ApplyPolicy { base: 0, text: "x".into(), lease: None };
     let proposal = log.proposal(77, command);
@@ -190,14 +192,14 @@ fn an_unconfirmed_revision_expires_into_the_last_confirmed_one() {
     assert_eq!(log.policy(1, "two", LEASE), revision(2));
     assert_eq!(log.state.policy.in_force().unwrap().number, 2);
     assert_eq!(log.state.policy.fallback().unwrap().number, 1);
-    // One on top of it, unconfirmed as well: the way back is the same.
+    // A second unconfirmed revision on top of the first has the same rollback target.
     assert_eq!(log.policy(2, "three", LEASE), revision(3));
     assert_eq!(log.state.policy.get(2).unwrap().standing, RevisionState::Replaced);
     assert_eq!(log.apply(Command::ExpirePolicy { revision: 3 }), revision(1));
     assert_eq!(log.state.policy.in_force().unwrap().number, 1);
     let late = ProposalRefusal::LeaseExpired(3);
     assert_eq!(log.apply(Command::ConfirmPolicy { revision: 3 }), Outcome::Refused(late));
-    // Numbers are never used twice.
+    // Revision numbers are never reused.
     assert_eq!(log.policy(1, "three", None), revision(4));
 }
 
@@ -226,7 +228,7 @@ fn a_rollback_is_a_new_revision_with_an_old_text() {
 
 #[test]
 fn old_texts_go_but_never_the_one_to_fall_back_to() {
-    // Without the exception for the confirmed one its text is gone.
+    // Fails if the text of the last confirmed revision is not exempt from pruning.
     let mut log = CommandLog::new();
     let long = |n: u32| format!("{n:08}{}", "x".repeat(4 << 20));
     log.policy(0, &long(1), None);
@@ -289,8 +291,8 @@ fn a_join_token_survives_copying_and_notices_damage() {
 
 #[test]
 fn ageing_epochs_have_a_history_of_their_own() {
-    // Note them in the audit, and a load that swings pushes out what people did; leave them out of the bytes, and a node
-    // that starts has another state.
+    // Fails if ageing changes go into the audit history, where an oscillating load would push out operator
+    // actions. Also fails if they are not serialized, so that a restarted node would have a different state.
     let mut log = CommandLog::new();
     let audit = log.state.audit.len();
     let turn = |epoch, on| Command::SetAgeing { epoch, on, reason: format!("cause {epoch}") };
@@ -305,7 +307,7 @@ fn ageing_epochs_have_a_history_of_their_own() {
         Some((600, false, "cause 600"))
     );
     assert_eq!(ClusterState::from_bytes::<{ 1 << 20 }>(&state.to_bytes()).unwrap(), *state);
-    // Members of format 0 know no such history.
+    // Cluster format 0 has no separate ageing history.
     let mut old = CommandLog::new();
     old.state.format = crate::format::Format::FIRST;
     old.apply(turn(1, true));
@@ -314,8 +316,9 @@ fn ageing_epochs_have_a_history_of_their_own() {
 
 #[test]
 fn a_new_ca_ends_tokens_and_waits_for_the_members_of_now() {
-    // Keep the tokens, and who stole one joins with the fingerprint of the old CA; forget who is waited for in the bytes,
-    // and a member that starts in between drops the old CA too early.
+    // Fails if join tokens survive a CA change, so that a stolen token could join with the old CA's
+    // fingerprint. Also fails if `waits_for` is not serialized, so that a member that restarts during the
+    // change would drop the old CA too early.
     let mut log = CommandLog::new();
     log.token(5, Role::Witness);
     log.join(5, 9, "w", 2);
@@ -324,7 +327,7 @@ fn a_new_ca_ends_tokens_and_waits_for_the_members_of_now() {
         ca_sha256: [3; 32],
         holders: holders.iter().copied().map(NodeId).collect(),
     };
-    // Who joined since the others were asked would be locked out.
+    // A member that joined after the new CA was distributed would be locked out.
     assert!(matches!(log.apply(change(&[1])), Outcome::Refused(ProposalRefusal::IdMoved { .. })));
     assert_eq!(log.apply(change(&[1, 2])), Outcome::Done);
     assert!(log.state.tokens.is_empty());
@@ -333,7 +336,7 @@ fn a_new_ca_ends_tokens_and_waits_for_the_members_of_now() {
         CaChange { ca_sha256: [3; 32], waits_for: [NodeId(1), NodeId(2)].into() }
     );
     assert_eq!(ClusterState::from_bytes::<{ 1 << 20 }>(&log.state.to_bytes()).unwrap(), log.state);
-    // Who joins from here on knows nothing of the old one.
+    // A member that joins now never uses the old CA, so the change does not wait for it.
     log.token(7, Role::Node);
     log.join(7, 8, "b", 3);
     log.apply(Command::LeaveOldCa { nodes: [NodeId(1)].into() });
@@ -342,7 +345,7 @@ fn a_new_ca_ends_tokens_and_waits_for_the_members_of_now() {
     assert!(log.state.ca_change.waits_for.is_empty());
 }
 
-/// A state whose histories are all full, with a list and a block.
+/// Returns a state in which every history is full, with one address list and one block.
 fn with_full_history() -> CommandLog {
     let mut log = CommandLog::new();
     for epoch in 1..=ClusterState::AGEING_TURNS as u64 {
@@ -362,7 +365,7 @@ fn with_full_history() -> CommandLog {
     log
 }
 
-/// How many of the entries are in another place in memory than all those before.
+/// Returns the number of entries in `after` that do not share their memory address with an entry in `before`.
 fn copied<'a, T: 'a>(before: impl Iterator<Item = &'a T>, after: impl Iterator<Item = &'a T>) -> usize {
     let places: std::collections::BTreeSet<_> = before.map(std::ptr::from_ref).collect();
     after.filter(|entry| !places.contains(&std::ptr::from_ref(*entry))).count()
@@ -374,7 +377,7 @@ fn answers(state: &ClusterState) -> impl Iterator<Item = &Outcome> {
 
 #[test]
 fn a_commit_shares_history_and_lists_with_the_state_that_readers_hold() {
-    // Red when a copy of the state copies one of its histories, or a change touches every page of one.
+    // Fails if cloning the state copies a history, or if a change copies every page of a history.
     let mut log = with_full_history();
     let held = log.state.clone();
     let (bytes, newest) = (held.to_bytes(), held.policy.in_force().unwrap().number);
@@ -388,7 +391,7 @@ fn a_commit_shares_history_and_lists_with_the_state_that_readers_hold() {
         copied(held.answered_order.iter(), now.answered_order.iter()),
         copied(answers(&held), answers(now)),
     ];
-    // At most one page at each end.
+    // At most one page is copied at each end of a history.
     assert!(counts.iter().all(|count| *count <= 2 * history::PAGE), "{counts:?}");
     assert!(Arc::ptr_eq(&held.lists.lists["x"], &now.lists.lists["x"]));
     assert!(Arc::ptr_eq(&held.lists.blocks, &now.lists.blocks));
@@ -397,7 +400,7 @@ fn a_commit_shares_history_and_lists_with_the_state_that_readers_hold() {
 
 #[test]
 fn a_revision_that_is_forgotten_lets_go_of_its_text() {
-    // Red when the text stays as long as the page of its revision: 64 long ones would be 512 MiB.
+    // Fails if a text stays in memory as long as its revision's page does. 64 long texts would use 512 MiB.
     let mut log = with_full_history();
     let text = Arc::downgrade(log.state.policy.all().next().unwrap().text.as_ref().unwrap());
     log.policy(log.state.policy.in_force().unwrap().number, "next", None);

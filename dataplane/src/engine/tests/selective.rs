@@ -1,4 +1,4 @@
-//! Selective sync: which sessions other nodes hear of, and from which age.
+//! Tests for selective replication: which sessions are replicated to peers, and from what age.
 
 use super::replica::{EngineCluster, SentNews};
 use super::*;
@@ -20,14 +20,14 @@ fn traffic(c: &mut EngineCluster) {
     assert_eq!(lab.verdict(OUT, echo(CLIENT, SERVER, false, 7)), Verdict::Transmit(IN));
 }
 
-/// Protocols of the sessions that a node has.
+/// Returns the IP protocol numbers of the node's sessions, sorted.
 fn protocols(lab: &EngineLab) -> Vec<u8> {
     let mut all: Vec<u8> = lab.sessions().iter().map(|s| s.wings[0].tuple.protocol).collect();
     all.sort_unstable();
     all
 }
 
-/// Red when policy does not decide what others hear of.
+/// Fails if the policy does not control which sessions are replicated.
 #[test]
 fn policy_says_what_is_told() {
     for (policy, told) in [
@@ -53,7 +53,7 @@ fn policy_says_what_is_told() {
     }
 }
 
-/// Red when what others keep to themselves is taken from a peer all the same, or ended by one.
+/// Fails if a peer can create or delete a session that the local policy excludes from replication.
 #[test]
 fn what_is_kept_here_is_not_taken_from_peers() {
     let mut c = EngineCluster::new(2);
@@ -78,7 +78,7 @@ fn what_is_kept_here_is_not_taken_from_peers() {
     assert_eq!(c.of(2).sessions().len(), 1);
 }
 
-/// Red when what lives on this node alone raises questions, or ages later than its timeout.
+/// Fails if an unreplicated session causes idle queries to peers, or outlives its timeout.
 #[test]
 fn what_is_kept_here_ages_exactly() {
     let mut c = EngineCluster::with(2, &of_rule("sync = false\nsession_ttl = 2"));
@@ -93,8 +93,8 @@ fn what_is_kept_here_ages_exactly() {
     assert_eq!(c.of(1).engine.book.log_head(), 1);
 }
 
-/// Red when a session that policy wants told from now on stays unknown to others, or one that it wants kept from
-/// now on is still told.
+/// Fails if a live session is not replicated after the policy enables replication for it, or is still
+/// replicated after the policy disables it.
 #[test]
 fn a_change_of_policy_counts_from_the_next_packet() {
     let mut c = EngineCluster::with(2, &of_rule("sync = false"));
@@ -113,14 +113,15 @@ fn a_change_of_policy_counts_from_the_next_packet() {
     assert_eq!(c.of(1).verdict(OUT, udp(true, 4000, 53, 8)), Verdict::Transmit(IN));
     assert_eq!(c.of(1).verdict(OUT, tcp(true, 4000, 80, FIN | ACK, 1001, 5001, 0)), Verdict::Transmit(IN));
     assert_eq!(c.read(1, 2), []);
-    // Red when who holds a session from before does not hear of its end.
+    // A peer that already has a replica must still receive the deletion.
     let now = c.of(1).now;
     assert_eq!(c.of(1).engine.book.clear(0, 1000, &SessionFilter::default(), now).1, 3);
     c.talk();
     assert_eq!(c.counts(), [0, 0]);
 }
 
-/// Red when a session is told before it has its age, never, or its end is told although its birth was not.
+/// Fails if a session is replicated before it reaches `min_age_s` or not at all, or if a deletion is sent for
+/// a session that was never replicated.
 #[test]
 fn sessions_are_told_when_they_are_old_enough() {
     let mut c = EngineCluster::with(2, &replicated("min_age_s = 5"));
@@ -139,7 +140,8 @@ fn sessions_are_told_when_they_are_old_enough() {
     assert_eq!(protocols(c.of(2)), [1, 6, 17]);
 }
 
-/// Red when a node that takes every query for a ping is told of a timestamp: it refuses that, and the nodes differ for good.
+/// Fails if an ICMP timestamp session is replicated to a node that treats every ICMP query as an echo
+/// request. That node rejects the session, so the session tables would differ permanently.
 #[test]
 fn only_pings_are_told_to_who_knows_no_other_queries() {
     for (alone, told) in [(true, 1), (false, 2)] {

@@ -1,4 +1,5 @@
-//! What is told of sessions to watchers and logs (J11), and the filters beyond addresses and names.
+//! Tests for the session events sent to watchers and logs (J11), and for the session filters other than
+//! addresses and names.
 
 use super::*;
 use crate::engine::book::events::{EVENTS_MAX, EVENTS_RESERVED};
@@ -20,7 +21,8 @@ fn told(lab: &mut EngineLab) -> Vec<SessionEvent> {
 
 #[test]
 fn j11_a_watcher_hears_of_birth_changes_and_end_and_otherwise_nobody_does() {
-    // Red when an event is made without a watcher, or one of the three kinds is not made with one.
+    // Fails if events are generated without a watcher, or if a watcher misses a creation, state change or end
+    // event.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     assert_eq!(events(&mut lab), []);
@@ -53,7 +55,7 @@ fn j11_a_watcher_hears_of_birth_changes_and_end_and_otherwise_nobody_does() {
 
 #[test]
 fn a_rule_that_logs_tells_of_birth_and_end_with_both_wings_counts() {
-    // Red when the end of a logged session is not told, or its counts are those of one wing.
+    // Fails if the end of a logged session produces no event, or if the event counts only one direction.
     let text = POLICY.replace("name = \"out\"", "name = \"out\"\nlog = true");
     let mut lab = EngineLab::new(&format!("{text}\n[tcp]\nfin_invalidate = true"), 1000);
     lab.connect(4000, 80);
@@ -71,7 +73,7 @@ fn a_rule_that_logs_tells_of_birth_and_end_with_both_wings_counts() {
 
 #[test]
 fn a_reload_starts_and_stops_the_log_of_a_live_session() {
-    // Red when the flag of the rule at birth decides about the end.
+    // Fails if the rule's `log` setting at session creation decides whether the end of the session is logged.
     let logging = POLICY.replace("name = \"out\"", "name = \"out\"\nlog = true");
     for (before, after, records) in [(POLICY, logging.as_str(), 1), (logging.as_str(), POLICY, 0)] {
         let mut lab = EngineLab::new(before, 1000);
@@ -86,7 +88,8 @@ fn a_reload_starts_and_stops_the_log_of_a_live_session() {
 
 #[test]
 fn refused_flows_are_told_where_the_rule_or_the_default_asks_for_it() {
-    // Red when deny, reject or the default is told without being asked for, or not told when it is.
+    // Fails if a deny, reject or default deny is logged although logging is off, or is not logged although
+    // logging is on.
     let default_deny = |on| format!("{POLICY}\n[log]\ndefault_deny = {on}");
     for (text, want) in [
         (POLICY.to_owned(), 0),
@@ -98,7 +101,7 @@ fn refused_flows_are_told_where_the_rule_or_the_default_asks_for_it() {
         let mut lab = EngineLab::new(&text, 1000);
         lab.verdict(OUT, tcp(true, 4000, 9, SYN, 1, 0, 0));
         lab.verdict(OUT, tcp(true, 4000, 23, SYN, 1, 0, 0));
-        // From inside nothing new is permitted: the default.
+        // No rule permits new connections from the inside zone, so this hits the default deny.
         lab.verdict(IN, tcp(false, 4000, 80, SYN, 1, 0, 0));
         let refused: Vec<_> = events(&mut lab)
             .into_iter()
@@ -114,7 +117,7 @@ fn refused_flows_are_told_where_the_rule_or_the_default_asks_for_it() {
 
 #[test]
 fn events_that_find_no_room_are_counted_and_told_first() {
-    // Red when the list grows beyond its bound, or the number that was left out is lost.
+    // Fails if the event queue grows beyond its limit, or if the number of discarded events is lost.
     let mut lab = EngineLab::new(POLICY, 10_000);
     lab.engine.book.set_watched(true);
     for sport in 1..=6_000 {
@@ -130,7 +133,7 @@ fn events_that_find_no_room_are_counted_and_told_first() {
 
 #[test]
 fn j11_bounds_state_and_ports_filter_and_events_are_filtered_alike() {
-    // Red when a bound is ignored, read the other way round, or asked of one wing only.
+    // Fails if a filter bound is ignored, inverted or applied to only one direction.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.engine.book.set_watched(true);
     lab.verdict(OUT, udp(true, 4000, 7777, 72));
@@ -160,7 +163,7 @@ fn j11_bounds_state_and_ports_filter_and_events_are_filtered_alike() {
         (SessionFilter { port: Some(PortId(9)), ..base() }, vec![]),
     ] {
         assert_eq!(sports(&lab, &filter), want, "{filter:?}");
-        // The last event of each session shows it as it is now.
+        // A session's end event reflects its current state, so the filter must match the same sessions.
         lab.engine.book.clear(0, u32::MAX, &filter, lab.now);
         let heard = told(&mut lab);
         let ended: Vec<_> = heard.iter().filter(|e| matches!(e.what, Happened::Ended(_))).collect();
@@ -168,7 +171,7 @@ fn j11_bounds_state_and_ports_filter_and_events_are_filtered_alike() {
         assert!(ended.iter().all(|e| filter.fits_event(e)), "{filter:?}");
         lab.engine.book.clear(0, u32::MAX, &base(), lab.now);
         assert!(told(&mut lab).iter().all(|e| !filter.fits_event(e)), "{filter:?}");
-        // Everything again as it was.
+        // Recreate the initial state for the next filter.
         let fresh = Now(lab.now.0);
         lab = EngineLab::new(POLICY, 1000);
         lab.engine.book.set_watched(true);
@@ -183,7 +186,7 @@ fn j11_bounds_state_and_ports_filter_and_events_are_filtered_alike() {
 
 #[test]
 fn j11_every_session_is_valid_pending_invalidated_or_in_drop() {
-    // Red when a session is counted twice or not at all, or under another heading.
+    // Fails if a session is counted twice, not at all or in the wrong category.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     lab.verdict(OUT, tcp(true, 4001, 80, SYN, 1, 0, 0));
@@ -194,7 +197,7 @@ fn j11_every_session_is_valid_pending_invalidated_or_in_drop() {
         (t.valid, t.pending, t.invalidated, t.in_drop)
     };
     assert_eq!(tally(&lab), (2, 1, 0, 0));
-    // No sweep: what is expired is still in its slot.
+    // Advance the clock without a sweep, so that expired sessions remain in their slots.
     lab.now = Now(lab.now.0 + 61_000);
     assert_eq!(tally(&lab), (1, 0, 2, 0));
     lab.policy(&POLICY.replace("action = \"permit\"", "action = \"deny\""));

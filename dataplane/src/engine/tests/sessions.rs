@@ -1,4 +1,5 @@
-//! TCP through the engine (J4 to J6), ICMP, table full (J14), and live sessions under a new policy.
+//! Engine tests for TCP (J4 to J6), ICMP, a full session table (J14), and the effect of policy changes on
+//! live sessions.
 
 use super::*;
 use crate::addr::Tuple;
@@ -13,7 +14,7 @@ fn ended(lab: &EngineLab, reason: EndReason) -> u64 {
     lab.engine.book.counters().ended[reason as usize]
 }
 
-/// Closes the connection on `sport` from the client's side, up to the last ACK.
+/// Closes the connection from source port `sport`: client FIN, server FIN and final ACK.
 fn close(lab: &mut EngineLab, sport: u16) {
     lab.verdict(OUT, tcp(true, sport, 80, FIN | ACK, 1001, 5001, 0));
     lab.verdict(IN, tcp(false, sport, 80, FIN | ACK, 5001, 1002, 0));
@@ -22,7 +23,7 @@ fn close(lab: &mut EngineLab, sport: u16) {
 
 #[test]
 fn j4_the_initial_timeout_is_restarted_by_each_handshake_packet_and_then_the_service_takes_over() {
-    // Red when SynSent has the service's timeout, or the SYN-ACK does not restart the timer.
+    // Fails if `SynSent` uses the service timeout, or if the SYN-ACK does not restart the timer.
     let mut lab = EngineLab::new(&with("[tcp]\ninitial_timeout = 10"), 1000);
     lab.verdict(OUT, tcp(true, 4000, 80, SYN, 1000, 0, 0));
     assert_eq!(lab.only().timeout.unwrap().source, TimeoutSource::TcpInitial);
@@ -33,14 +34,14 @@ fn j4_the_initial_timeout_is_restarted_by_each_handshake_packet_and_then_the_ser
     assert_eq!((s.state, s.remaining_ms), (State::SynReceived, Some(1_000)));
     lab.verdict(OUT, tcp(true, 4000, 80, ACK, 1001, 5001, 0));
     let s = lab.only();
-    // The predefined application http has 300 s of its own (J3).
+    // The predefined application `http` has its own timeout of 300 s (J3).
     assert_eq!((s.state, s.remaining_ms), (State::Established, Some(300_000)));
     assert_eq!(s.timeout.unwrap().source, TimeoutSource::PredefinedApplication);
 }
 
 #[test]
 fn j4_a_half_open_session_goes_when_the_initial_timeout_runs_out() {
-    // Red when the sweep never collects, or lookups do not ask whether a session is expired.
+    // Fails if the sweep never removes the session, or if lookups do not check for expiry.
     let mut lab = EngineLab::new(&with("[tcp]\ninitial_timeout = 10"), 1000);
     lab.verdict(OUT, tcp(true, 4000, 80, SYN, 1000, 0, 0));
     lab.now = Now(lab.now.0 + 10_001);
@@ -52,7 +53,8 @@ fn j4_a_half_open_session_goes_when_the_initial_timeout_runs_out() {
 
 #[test]
 fn who_got_no_answer_is_remembered() {
-    // Red when a flow that aged out without an answer is forgotten, or one with an answer is taken for such.
+    // Fails if a flow that aged out without a reply is not recorded as unanswered, or if a flow with a reply
+    // is.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, tcp(true, 4000, 80, SYN, 1000, 0, 0));
     let tuple = lab.only().wings[0].tuple;
@@ -71,7 +73,8 @@ fn who_got_no_answer_is_remembered() {
 
 #[test]
 fn j5_a_valid_rst_ends_the_session_only_with_rst_invalidate() {
-    // Red when the switch is ignored either way, or an inexact RST counts.
+    // Fails if either value of `rst_invalidate` is ignored, or if a RST with an inexact sequence number ends
+    // the session.
     for (switch, live) in [("false", 1), ("true", 0)] {
         let mut lab = EngineLab::new(&with(&format!("[tcp]\nrst_invalidate = {switch}")), 1000);
         lab.connect(4000, 80);
@@ -85,7 +88,7 @@ fn j5_a_valid_rst_ends_the_session_only_with_rst_invalidate() {
 
 #[test]
 fn j6_fin_close_waits_time_wait_then_two_seconds() {
-    // Red when the second FIN or the last ACK does not change the timeout.
+    // Fails if the second FIN or the last ACK does not change the timeout.
     let mut lab = EngineLab::new(&with("[tcp]\ntime_wait = 100"), 1000);
     lab.connect(4000, 80);
     lab.verdict(OUT, tcp(true, 4000, 80, FIN | ACK, 1001, 5001, 0));
@@ -94,7 +97,7 @@ fn j6_fin_close_waits_time_wait_then_two_seconds() {
     let s = lab.only();
     assert_eq!((s.state, s.remaining_ms), (State::TimeWait, Some(100_000)));
     lab.wait_ms(5_000);
-    // Retransmitted FINs and late data never lengthen it.
+    // Retransmitted FINs and late data never extend the timeout.
     lab.verdict(IN, tcp(false, 4000, 80, FIN | ACK, 5001, 1002, 0));
     assert_eq!(lab.only().remaining_ms, Some(95_000));
     lab.verdict(OUT, tcp(true, 4000, 80, ACK, 1002, 5002, 0));
@@ -107,7 +110,8 @@ fn j6_fin_close_waits_time_wait_then_two_seconds() {
 
 #[test]
 fn j6_every_switch_of_the_close() {
-    // Red when a switch is ignored: (settings, remaining after first FIN, after second, after last ACK).
+    // Fails if a setting is ignored. Each row holds the settings, then the seconds remaining after the first
+    // FIN, the second FIN and the last ACK.
     type Row = (&'static str, Option<u64>, Option<u64>, Option<u64>);
     let rows: [Row; 4] = [
         ("time_wait = 50", Some(300), Some(50), Some(2)),
@@ -130,7 +134,7 @@ fn j6_every_switch_of_the_close() {
 
 #[test]
 fn j6_a_new_syn_in_a_closed_session_starts_a_new_one() {
-    // Red when the SYN falls into the old session.
+    // Fails if the new SYN is attributed to the closed session.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     let old = lab.only().id;
@@ -142,7 +146,7 @@ fn j6_a_new_syn_in_a_closed_session_starts_a_new_one() {
     assert_ne!(new.id, old);
     assert_eq!((new.state, new.wings[0].packets), (State::SynSent, 1));
     assert_eq!(ended(&lab, EndReason::Superseded), 1);
-    // From the other side policy denies it, and the closed session stays what it was.
+    // A SYN from the server's side is denied by policy and leaves the closed session unchanged.
     close(&mut lab, 4001);
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
@@ -154,7 +158,7 @@ fn j6_a_new_syn_in_a_closed_session_starts_a_new_one() {
 
 #[test]
 fn j7_syn_check_refuses_a_first_packet_that_is_no_syn() {
-    // Red when the switch is ignored either way.
+    // Fails if either value of `syn_check` is ignored.
     let mut lab = EngineLab::new(POLICY, 1000);
     for flags in [ACK, SYN | ACK, FIN | ACK, RST, RST | ACK] {
         let v = lab.verdict(OUT, tcp(true, 4000, 80, flags, 1, 1, 0));
@@ -170,14 +174,15 @@ fn j7_syn_check_refuses_a_first_packet_that_is_no_syn() {
 
 #[test]
 fn j2_an_answered_ping_waits_the_reply_timeout() {
-    // Red when the reply does not shorten the timeout, or the next request does not restore it.
+    // Fails if the reply does not shorten the timeout, or if the next request does not restore it.
     let mut lab = EngineLab::new(POLICY, 1000);
     assert_eq!(dropped(lab.verdict(IN, echo(SERVER, CLIENT, true, 5))), DropReason::IcmpReplyUnmatched);
     assert_eq!(lab.verdict(OUT, echo(CLIENT, SERVER, false, 5)), Verdict::Transmit(IN));
     assert_eq!(lab.only().remaining_ms, Some(60_000));
     assert_eq!(lab.verdict(IN, echo(SERVER, CLIENT, true, 5)), Verdict::Transmit(OUT));
     assert_eq!(lab.only().remaining_ms, Some(4_000));
-    // A ping the other way with the same identifier is a flow of its own, which policy denies.
+    // An echo request in the opposite direction with the same identifier is a separate flow, which the policy
+    // denies.
     assert_eq!(dropped(lab.verdict(IN, echo(SERVER, CLIENT, false, 5))), DropReason::PolicyDefault);
     lab.verdict(OUT, echo(CLIENT, SERVER, false, 5));
     assert_eq!(lab.only().remaining_ms, Some(60_000));
@@ -188,7 +193,7 @@ fn j2_an_answered_ping_waits_the_reply_timeout() {
 
 #[test]
 fn icmp_errors_follow_the_session_of_the_embedded_tuple_and_forged_ones_change_nothing() {
-    // Red when the error is judged by its outer addresses alone, or restarts the timer.
+    // Fails if an ICMP error is evaluated by its outer addresses alone, or restarts the session's timer.
     let mut lab = EngineLab::new(POLICY, 1000);
     let up = udp(true, 4000, 33434, 10);
     let error = icmp_error("10.2.0.77", CLIENT, 11, 0, &up);
@@ -198,7 +203,8 @@ fn icmp_errors_follow_the_session_of_the_embedded_tuple_and_forged_ones_change_n
     let before = lab.only();
     assert_eq!(lab.verdict(IN, error), Verdict::Transmit(OUT));
     assert_eq!(lab.only(), before);
-    // Sent to somebody else, or about a packet that went the other way: not ours.
+    // An error does not match if it is addressed to another host, or travels in the same direction as the
+    // quoted packet.
     let elsewhere = icmp_error("10.2.0.77", "10.1.0.99", 11, 0, &up);
     assert_eq!(dropped(lab.verdict(IN, elsewhere)), DropReason::IcmpErrorUnmatched);
     let wrong_way = icmp_error("10.1.0.77", SERVER, 11, 0, &up);
@@ -207,7 +213,7 @@ fn icmp_errors_follow_the_session_of_the_embedded_tuple_and_forged_ones_change_n
 
 #[test]
 fn icmp_errors_about_tcp_must_name_a_sequence_number_that_was_sent() {
-    // Red when the embedded sequence number is not compared.
+    // Fails if the quoted sequence number is not checked.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     let genuine = icmp_error(SERVER, CLIENT, 3, 3, &tcp(true, 4000, 80, ACK, 1000, 5001, 0));
@@ -218,7 +224,7 @@ fn icmp_errors_about_tcp_must_name_a_sequence_number_that_was_sent() {
 
 #[test]
 fn j14_a_full_table_refuses_new_sessions_and_keeps_the_old_ones() {
-    // Red when something live is thrown out, or the refused are not counted.
+    // Fails if a live session is evicted, or if refused sessions are not counted.
     let mut lab = EngineLab::new(POLICY, 1000);
     let mut refused = 0;
     for sport in 1..=2000 {
@@ -241,7 +247,7 @@ fn j14_a_full_table_refuses_new_sessions_and_keeps_the_old_ones() {
 
 #[test]
 fn a_session_that_a_new_policy_denies_forwards_nothing_and_is_gone() {
-    // Red when live sessions are not judged again: by their next packet, or by the sweep.
+    // Fails if live sessions are not re-evaluated, either on their next packet or by the sweep.
     for sweep_first in [false, true] {
         let mut lab = EngineLab::new(POLICY, 1000);
         lab.verdict(OUT, udp(true, 4000, 53, 1));
@@ -263,8 +269,8 @@ fn a_session_that_a_new_policy_denies_forwards_nothing_and_is_gone() {
 
 #[test]
 fn live_sessions_are_judged_again_also_by_another_policy_of_the_same_number() {
-    // Red when sessions remember the revision's number: a node that joins a cluster may get the number
-    // that its own policy had.
+    // Fails if sessions identify the policy by its revision number. A node that joins a cluster may receive a
+    // different policy with the same number as its own.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, udp(true, 4000, 53, 1));
     lab.revision -= 1;
@@ -277,7 +283,7 @@ fn live_sessions_are_judged_again_also_by_another_policy_of_the_same_number() {
 
 #[test]
 fn a_withdrawn_policy_ends_live_sessions_and_denies_new_ones() {
-    // Red when sessions go on by the policy before: by their packets, or in the sweep.
+    // Fails if the packet path or the sweep keeps sessions alive under the withdrawn policy.
     for sweep_first in [false, true] {
         let mut lab = EngineLab::new(POLICY, 1000);
         lab.verdict(OUT, udp(true, 4000, 53, 1));
@@ -295,7 +301,7 @@ fn a_withdrawn_policy_ends_live_sessions_and_denies_new_ones() {
 
 #[test]
 fn f7_a_changed_timeout_applies_to_live_sessions_from_their_next_packet() {
-    // Red when the sweep applies it before a packet, or no packet ever does.
+    // Fails if the sweep applies the new timeout before a packet arrives, or if a packet does not apply it.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, udp(true, 4000, 7777, 1));
     assert_eq!(lab.only().timeout.unwrap().timeout_ms, Some(60_000));
@@ -310,7 +316,7 @@ fn f7_a_changed_timeout_applies_to_live_sessions_from_their_next_packet() {
 
 #[test]
 fn f6_never_is_capped_at_a_share_of_the_table() {
-    // Red when the cap is not kept, or an ended session does not give its share back.
+    // Fails if the cap is exceeded, or if an ended session still counts towards it.
     let mut lab =
         EngineLab::new(&with("[[session_ttl.port]]\nid = 1\nprotocol = 17\ntimeout = \"never\""), 1000);
     for sport in 1..=150 {
@@ -331,7 +337,8 @@ fn f6_never_is_capped_at_a_share_of_the_table() {
 
 #[test]
 fn a_node_that_is_behind_refuses_new_flows_and_lets_live_ones_go_on() {
-    // Refuse them in the policy's place, and the node cuts what nobody has taken over.
+    // Fails if a node with an outdated policy also drops packets of live sessions. That would break
+    // connections that no other node has taken over.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, udp(true, 4000, 7777, 1));
     lab.engine.forwarder.set_behind(true);

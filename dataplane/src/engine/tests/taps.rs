@@ -1,4 +1,4 @@
-//! Captures and followers of drops, as far as an engine has to do with them.
+//! Tests for the engine's part in packet captures and drop monitoring.
 
 use super::*;
 use crate::addr::Tuple;
@@ -39,7 +39,8 @@ impl EngineLab {
 
 #[test]
 fn a_translated_packet_is_taken_as_it_comes_and_as_it_leaves() {
-    // Red when the copy is made after the rewrite, replies are not found by their session, or other flows are taken too.
+    // Fails if the ingress packet is copied after it is rewritten, if replies are not matched through their
+    // session, or if other flows are captured.
     let mut lab = EngineLab::new(&nat::by_pool(), 100);
     let owner = lab.tap(CAPTURE, to_port(53));
     let query = udp(true, 4000, 53, 10);
@@ -64,7 +65,8 @@ fn a_translated_packet_is_taken_as_it_comes_and_as_it_leaves() {
 
 #[test]
 fn a_refusal_has_its_rule_and_its_answer() {
-    // Red when a drop has no rule, the reset is missed or taken twice, or a follower of drops gets what passes.
+    // Fails if a drop does not identify its rule, if the RST is missed or captured twice, or if a drop
+    // monitor receives forwarded packets.
     let mut lab = EngineLab::new(POLICY, 100);
     let (capture, drops) = (lab.tap(CAPTURE, to_port(23)), lab.tap(TapKind::Drops, SessionFilter::default()));
     lab.connect(4000, 80);
@@ -83,7 +85,8 @@ fn a_refusal_has_its_rule_and_its_answer() {
 
 #[test]
 fn resets_of_the_sweep_belong_to_the_session_that_they_end() {
-    // Red when the outbox is not looked at, or a session's id means nothing once it has ended.
+    // Fails if packets in the outbox are not captured, or if a session ID filter stops matching once the
+    // session has ended.
     let mut lab = EngineLab::new(POLICY, 100);
     lab.connect(4000, 80);
     let owner = lab.tap(CAPTURE, SessionFilter { id: Some(lab.only().id), ..SessionFilter::default() });
@@ -101,7 +104,8 @@ fn resets_of_the_sweep_belong_to_the_session_that_they_end() {
 
 #[test]
 fn a_packet_that_waits_for_its_next_hop_is_taken_once() {
-    // Red when each try is noted: readers of the file would see retransmissions.
+    // Fails if every forwarding attempt is captured, which would look like retransmissions in the capture
+    // file.
     let mut lab = EngineLab::new(POLICY, 100);
     lab.routes(LabRoutes { neighbours: false, ..LabRoutes::default() });
     let owner = lab.tap(CAPTURE, SessionFilter::default());
@@ -113,7 +117,8 @@ fn a_packet_that_waits_for_its_next_hop_is_taken_once() {
 
 #[test]
 fn a_packet_that_waits_for_its_session_is_taken_once() {
-    // Red when it is noted while it waits, not at all, or once more in the outbox.
+    // Fails if the packet is captured while it waits, is never captured, or is captured again from the
+    // outbox.
     let mut cluster = replica::EngineCluster::new(2);
     cluster.of(1).pass(OUT, tcp(true, 4000, 80, SYN, 1000, 0, 0));
     let owner = cluster.of(2).tap(CAPTURE, to_port(80));
@@ -127,7 +132,8 @@ fn a_packet_that_waits_for_its_session_is_taken_once() {
 
 #[test]
 fn only_so_many_sessions_leave_the_lane_and_only_for_a_while() {
-    // Red when a captured session keeps or regains its lane, the limit does not hold, or the tap outlives its owner.
+    // Fails if a captured session stays on or returns to the XDP fast path, if `sessions_max` is exceeded, or
+    // if the tap outlives its owner.
     let mut lab = EngineLab::new(POLICY, 100);
     let lanes = ExpressMemory::of_test(100);
     lab.engine.book.open_express(lanes);
@@ -159,7 +165,7 @@ fn only_so_many_sessions_leave_the_lane_and_only_for_a_while() {
 
 #[test]
 fn what_finds_no_room_is_counted() {
-    // Red when a take grows, or an allowance is not kept.
+    // Fails if a capture buffer grows, or if its byte budget is exceeded.
     let mut lab = EngineLab::new(POLICY, 100);
     let owner = lab.tap(TapKind::Capture { snap: 20, sessions_max: 0 }, SessionFilter::default());
     let flood = |lab: &mut EngineLab| (0..10).for_each(|_| drop(lab.pass(OUT, udp(true, 4000, 53, 100))));
@@ -175,7 +181,7 @@ fn what_finds_no_room_is_counted() {
 
 #[test]
 fn a_glance_agrees_with_the_parser_and_takes_any_bytes() {
-    // Red when it reads beyond a frame that is cut short.
+    // Fails if `glance` reads past the end of a truncated frame.
     for frame in [udp(true, 1, 2, 0), tcp(false, 1, 2, SYN, 0, 0, 0), echo(SERVER, CLIENT, true, 7)] {
         assert_eq!(crate::packet::glance(&frame), Some(nat::left(&frame).tuple));
         for kind in [[0x08, 0x00], [0x86, 0xdd]] {

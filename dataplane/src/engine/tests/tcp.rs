@@ -1,4 +1,5 @@
-//! The TCP switches through the engine (J4 to J8): what passes, what is dropped and why, what closes.
+//! Engine tests for the TCP settings (J4 to J8): which segments pass, which are dropped and why, and which
+//! close the session.
 
 use super::*;
 use crate::packet::{L4, ParseOptions, parse};
@@ -26,7 +27,7 @@ fn state(lab: &EngineLab) -> (State, Option<u64>) {
 
 #[test]
 fn j4_a_refused_connection_keeps_the_initial_timeout() {
-    // Red when a RST gives the session its service's timeout.
+    // Fails if a RST switches the session to its service timeout.
     let mut lab = EngineLab::new(POLICY, 1000);
     passes(&mut lab, true, SYN, 1000, 0, 0);
     passes(&mut lab, false, RST | ACK, 0, 1001, 0);
@@ -37,8 +38,9 @@ fn j4_a_refused_connection_keeps_the_initial_timeout() {
 
 #[test]
 fn j4_what_an_end_repeats_of_a_handshake_keeps_its_session_and_strays_do_not() {
-    // Red when only segments that change something do: an end that has not been answered, for its answers take a node that
-    // does not know the session yet, loses it here.
+    // Fails if only segments that change the state restart the timer. An endpoint retransmits its handshake
+    // segment while the replies go through a node that does not have the session yet, and this node must keep
+    // the session meanwhile.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     for (up, flags, seq, ack, keeps) in [
@@ -54,7 +56,7 @@ fn j4_what_an_end_repeats_of_a_handshake_keeps_its_session_and_strays_do_not() {
         let left_ms = if keeps { 300_000 } else { 290_000 };
         assert_eq!(state(&lab), (State::Established, Some(left_ms)), "{flags:#x} {seq} {ack}");
     }
-    // Of a connection that has gone on through other nodes this one knows the SYN alone.
+    // The connection has continued through other nodes, and this node has seen only the SYN.
     let mut lab = EngineLab::new(POLICY, 1000);
     passes(&mut lab, true, SYN, 1000, 0, 0);
     lab.wait_ms(10_000);
@@ -64,7 +66,7 @@ fn j4_what_an_end_repeats_of_a_handshake_keeps_its_session_and_strays_do_not() {
 
 #[test]
 fn j5_a_rst_lengthens_no_close() {
-    // Red when a RST behind the close gives the session its service's timeout back.
+    // Fails if a RST after the FIN exchange restores the session's service timeout.
     let mut lab = EngineLab::new(&with("time_wait = 50"), 1000);
     lab.connect(4000, 80);
     passes(&mut lab, true, FIN | ACK, 1001, 5001, 0);
@@ -78,7 +80,8 @@ fn j5_a_rst_lengthens_no_close() {
 
 #[test]
 fn j7_sequence_check_drops_what_is_outside_the_window_and_changes_nothing() {
-    // Red when the switch is ignored either way, or what is outside closes, counts or restarts the timer.
+    // Fails if either value of `sequence_check` is ignored, or if a dropped out-of-window segment closes the
+    // session, is counted or restarts the timer.
     for on in [true, false] {
         let mut lab = EngineLab::new(&with(&format!("sequence_check = {on}")), 1000);
         lab.connect(4000, 80);
@@ -106,7 +109,8 @@ fn j7_sequence_check_drops_what_is_outside_the_window_and_changes_nothing() {
 
 #[test]
 fn j7_rst_sequence_check_drops_a_rst_outside_the_window() {
-    // Red when the switch is ignored either way, or a RST that is not exact closes.
+    // Fails if either value of `rst_sequence_check` is ignored, or if a RST with an inexact sequence number
+    // closes the session.
     for on in [false, true] {
         let mut lab =
             EngineLab::new(&with(&format!("rst_invalidate = true\nrst_sequence_check = {on}")), 1000);
@@ -117,7 +121,7 @@ fn j7_rst_sequence_check_drops_a_rst_outside_the_window() {
         if on {
             let reason = refused(&mut lab, false, RST, 5001 + 60_001, 0, 0);
             assert_eq!(reason, DropReason::TcpRstOutOfWindow);
-            // The client has acknowledged up to there.
+            // The client has already acknowledged this sequence number.
             assert_eq!(refused(&mut lab, false, RST, 5000, 0, 0), reason);
         } else {
             passes(&mut lab, false, RST, 5001 + 60_001, 0, 0);
@@ -132,7 +136,8 @@ fn j7_rst_sequence_check_drops_a_rst_outside_the_window() {
 
 #[test]
 fn j7_strict_syn_check_refuses_payload_before_the_handshake_is_done() {
-    // Red when the switch is ignored either way, or data with the ACK that completes the handshake is lost.
+    // Fails if either value of `strict_syn_check` is ignored, or if data in the ACK that completes the
+    // handshake is dropped.
     for on in [false, true] {
         let mut lab = EngineLab::new(&with(&format!("strict_syn_check = {on}")), 1000);
         let early = |lab: &mut EngineLab, up, flags, seq, ack| {
@@ -158,7 +163,7 @@ fn j7_strict_syn_check_refuses_payload_before_the_handshake_is_done() {
 
 #[test]
 fn j7_a_syn_in_a_live_connection_passes_and_changes_nothing() {
-    // Red when it is dropped, so that nobody can challenge it, or restarts the timer.
+    // Fails if the SYN restarts the timer, or is dropped so that the receiver cannot send a challenge ACK.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     lab.wait_ms(1_000);
@@ -166,7 +171,7 @@ fn j7_a_syn_in_a_live_connection_passes_and_changes_nothing() {
     passes(&mut lab, true, SYN, 90_000, 0, 0);
     passes(&mut lab, false, SYN | ACK, 90_000, 1001, 0);
     assert_eq!(state(&lab), before);
-    // The challenge, and the RST of a client that knows nothing of the connection.
+    // The server's challenge ACK, then the RST from a client that has no such connection.
     passes(&mut lab, false, ACK, 5001, 1001, 0);
     passes(&mut lab, true, RST, 1001, 0, 0);
     assert_eq!(lab.only().state, State::Reset);
@@ -176,7 +181,8 @@ fn j7_a_syn_in_a_live_connection_passes_and_changes_nothing() {
 
 #[test]
 fn j7_a_rule_may_answer_what_is_no_syn() {
-    // Red when the key is ignored either way, or answers for a flow that the rule would not permit.
+    // Fails if either value of `tcp_rst` is ignored, or if a RST is sent for a flow that the rule would not
+    // permit.
     let text = POLICY.replace("action = \"permit\"", "action = \"permit\"\ntcp_rst = true");
     let mut lab = EngineLab::new(&text, 1000);
     let mut answers = |up: bool, dport: u16, flags: u8| {
@@ -205,7 +211,7 @@ fn j7_a_rule_may_answer_what_is_no_syn() {
 
 #[test]
 fn learned_segments_are_counted_and_pass() {
-    // Red when an asymmetric connection is dropped by the check, or nobody can see that it is one.
+    // Fails if the sequence check drops an asymmetric connection, or if no counter reveals the asymmetry.
     let mut lab = EngineLab::new(POLICY, 1000);
     passes(&mut lab, true, SYN, 1000, 0, 0);
     for n in 0..5 {
@@ -215,7 +221,7 @@ fn learned_segments_are_counted_and_pass() {
     assert_eq!(state(&lab), (State::SynSent, Some(20_000)));
 }
 
-/// The frame with a TCP option list put in; checksums made right again.
+/// Returns the frame with the TCP options inserted and the checksums recomputed.
 fn with_options(frame: &[u8], options: &[u8]) -> Vec<u8> {
     assert_eq!(options.len() % 4, 0);
     let (src, dst) = if frame[29] == 2 && frame[27] == 1 { (CLIENT, SERVER) } else { (SERVER, CLIENT) };
@@ -227,7 +233,7 @@ fn with_options(frame: &[u8], options: &[u8]) -> Vec<u8> {
 
 #[test]
 fn j8_the_mss_of_both_syns_is_lowered_and_never_raised() {
-    // Red when the switch is ignored, one direction is missed, or a smaller value is raised.
+    // Fails if `all_tcp` is ignored, if one direction is not clamped, or if a smaller MSS is raised.
     for (all_tcp, offered, want) in
         [(Some(1200), 1460, 1200), (Some(1200), 536, 536), (Some(1200), 1200, 1200), (None, 1460, 1460)]
     {

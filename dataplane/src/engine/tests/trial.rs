@@ -1,4 +1,5 @@
-//! A policy on trial: what it denies forwards nothing, goes on after a fall-back, and ends once it is confirmed.
+//! Tests for a policy that is awaiting confirmation (commit-confirm). A session that it denies forwards
+//! nothing, resumes after a rollback, and ends once the policy is confirmed.
 
 use super::nat::{between, by_pool, left, udp_out};
 use super::replica::EngineCluster;
@@ -6,7 +7,7 @@ use super::*;
 use crate::express::ExpressMemory;
 use crate::session::EndReason;
 
-/// The same without its permission.
+/// Returns `policy` with every permit action replaced by `action`.
 fn denying(policy: &str, action: &str) -> String {
     policy.replace("action = \"permit\"", &format!("action = \"{action}\""))
 }
@@ -18,7 +19,7 @@ impl EngineLab {
         self.engine.set_policy_on_trial(policy);
     }
 
-    /// It was confirmed.
+    /// Confirms the active policy.
     fn keep_policy(&mut self) {
         let policy = self.engine.book.policy().unwrap().clone();
         self.engine.set_policy(policy);
@@ -31,7 +32,8 @@ fn data(lab: &mut EngineLab) -> Verdict {
 
 #[test]
 fn a_denied_connection_stands_still_until_the_trial_is_over() {
-    // Red when it hangs for good after a fall-back, passes anything meanwhile, or outlives a confirmation.
+    // Fails if the connection stays blocked after a rollback, forwards packets while confirmation is pending,
+    // or survives the confirmation.
     for action in ["deny", "reject"] {
         for is_confirmed in [false, true] {
             let mut lab = EngineLab::new(POLICY, 1000);
@@ -39,7 +41,7 @@ fn a_denied_connection_stands_still_until_the_trial_is_over() {
             lab.policy_on_trial(&denying(POLICY, action));
             for _ in 0..4 {
                 assert_eq!(dropped(data(&mut lab)), DropReason::PolicyRevoked);
-                // Longer than such a session may idle, all in all.
+                // The waits add up to more than the session's idle timeout.
                 lab.wait_ms(100_000);
             }
             assert!(lab.engine.forwarder.outbox().is_empty(), "{action}: an end was told that it is over");
@@ -59,7 +61,8 @@ fn a_denied_connection_stands_still_until_the_trial_is_over() {
 
 #[test]
 fn a_new_policy_on_trial_ends_nothing_that_it_permits() {
-    // Red when the trial after a trial ends what only the first one denied, or nothing new may begin.
+    // Fails if a second unconfirmed policy ends a session that only the first one denied, or prevents new
+    // connections.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     lab.policy_on_trial(&denying(POLICY, "deny"));
@@ -73,7 +76,8 @@ fn a_new_policy_on_trial_ends_nothing_that_it_permits() {
 
 #[test]
 fn copies_wait_too_and_go_on_at_whoever_has_the_session_then() {
-    // Red when the owner's death during a trial ends what the policy before permits, or a copy forwards meanwhile.
+    // Fails if the owner's failure while confirmation is pending ends a session that the previous policy
+    // permits, or if a replica forwards packets during that time.
     let mut c = EngineCluster::new(2);
     c.of(1).connect(4000, 80);
     c.wait_ms(1_000);
@@ -88,7 +92,7 @@ fn copies_wait_too_and_go_on_at_whoever_has_the_session_then() {
     c.of(2).policy(POLICY);
     assert_eq!(data(c.of(2)), Verdict::Transmit(IN));
     assert_eq!(c.fields()[1].len(), 1);
-    // And with a confirmation it is over everywhere.
+    // Confirming the policy ends the session everywhere.
     c.of(2).policy_on_trial(&denying(POLICY, "deny"));
     c.of(2).wait_ms(2_000);
     c.of(2).keep_policy();
@@ -98,8 +102,8 @@ fn copies_wait_too_and_go_on_at_whoever_has_the_session_then() {
 
 #[test]
 fn a_translated_flow_keeps_its_port_and_one_without_its_address_begins_anew() {
-    // Red when a flow comes back with other ends, so that its server does not know it, or when the new address that a policy
-    // on trial has for it must wait for the end of the trial.
+    // Fails if a flow resumes with a different public address or port, which its server would not recognize.
+    // Also fails if a new NAT address in the unconfirmed policy is not used until the policy is confirmed.
     let mut lab = EngineLab::new(&by_pool(), 1000);
     let (_, query) = udp_out(&mut lab, 4000);
     let before = left(&query).tuple;
@@ -119,7 +123,8 @@ fn a_translated_flow_keeps_its_port_and_one_without_its_address_begins_anew() {
 
 #[test]
 fn nothing_denied_goes_by_the_express_lane_during_a_trial() {
-    // Red when the lane carries on what the engine holds back, or is closed for good afterwards.
+    // Fails if the XDP fast path forwards packets that the engine blocks, or if the flow is never offloaded
+    // again after the rollback.
     let mut lab = EngineLab::new(POLICY, 1000);
     let lanes = ExpressMemory::of_test(1000);
     lab.engine.book.open_express(lanes);

@@ -1,9 +1,10 @@
-//! The two directions of a flow use different nodes: node 1 sees the client, node 2 the server.
+//! Tests for asymmetric routing: node 1 sees the client's packets, and node 2 sees the server's.
 
 use super::replica::{EngineCluster, SentNews};
 use super::*;
 
-/// The client's packets pass node 1, the server's node 2; both nodes hear each other after every packet.
+/// Performs a handshake with the client's packets through node 1 and the server's through node 2. The nodes
+/// replicate after every packet.
 fn connect(c: &mut EngineCluster, cport: u16, seq: u32) {
     assert_eq!(c.of(1).verdict(OUT, tcp(true, cport, 80, SYN, seq, 0, 0)), Verdict::Transmit(IN));
     c.talk();
@@ -17,8 +18,8 @@ fn answer(c: &mut EngineCluster, cport: u16, flags: u8, seq: u32, ack: u32) -> V
     c.of(2).verdict(IN, tcp(false, cport, 80, flags, seq, ack, 0))
 }
 
-/// Red when a node counts only acknowledgements of what it has seen itself: each sees the FIN of one side, and the
-/// acknowledgement of the other's.
+/// Fails if a node accepts only acknowledgements of FINs that it has seen itself. Each node sees one side's
+/// FIN and the acknowledgement of the other side's FIN.
 #[test]
 fn j6_a_close_is_one_on_both_nodes_whoever_begins_and_however_late_they_hear() {
     let client_first =
@@ -46,7 +47,7 @@ fn j6_a_close_is_one_on_both_nodes_whoever_begins_and_however_late_they_hear() {
     }
 }
 
-/// What waits in a node's outbox for its next hop.
+/// Clears the node's outbox and returns the packets in it that are waiting for their next hop.
 fn returned(lab: &mut EngineLab) -> Vec<(Returned, Vec<u8>)> {
     let wait = |(fate, data): (OutboxFate, &[u8])| match fate {
         OutboxFate::Returns(returned) => Some((returned, data.to_vec())),
@@ -57,15 +58,15 @@ fn returned(lab: &mut EngineLab) -> Vec<(Returned, Vec<u8>)> {
     all
 }
 
-/// Red when a router's "too big" is compared only with what this node was told of the wing that it does not see: an upload
-/// stands still for good.
+/// Fails if an ICMP "fragmentation needed" error is checked only against the replicated sequence numbers of
+/// the direction that this node does not see. An upload would stall permanently.
 #[test]
 fn too_big_comes_back_through_the_node_that_sees_only_the_other_wing() {
     let mut c = EngineCluster::new(2);
     connect(&mut c, 4000, 1000);
     let too_big = |seq: u32| icmp_error("10.2.0.9", CLIENT, 3, 4, &tcp(true, 4000, 80, ACK, seq, 5001, 1400));
     for step in 0..40u32 {
-        // What the server has not acknowledged yet is lost on its way, and told so.
+        // A router drops the unacknowledged segment and reports it with an ICMP error.
         let at = 1001 + step * 50_000;
         c.of(1).verdict(OUT, tcp(true, 4000, 80, ACK, at, 5001, 1400));
         assert_eq!(c.of(2).verdict(IN, too_big(at)), Verdict::Transmit(OUT), "{step}");
@@ -76,8 +77,8 @@ fn too_big_comes_back_through_the_node_that_sees_only_the_other_wing() {
     }
 }
 
-/// Red when it is compared with what was told of the connection long ago: after a takeover nothing of an upload arrives, so
-/// nothing else says where it is.
+/// Fails if the ICMP error is checked against stale replicated sequence numbers. After a takeover, no data of
+/// the upload reaches the server, so no acknowledgement reveals the current position.
 #[test]
 fn too_big_comes_back_through_the_node_that_has_just_taken_over() {
     let mut c = EngineCluster::new(2);
@@ -92,8 +93,8 @@ fn too_big_comes_back_through_the_node_that_has_just_taken_over() {
     assert_eq!(dropped(c.of(2).verdict(IN, too_big(700_000_000))), DropReason::IcmpErrorUnmatched);
 }
 
-/// Red when an early answer whose next hop is not known stays parked, or is lost: it waits as any packet does, from the
-/// moment in which its session comes.
+/// Fails if a reply that arrives before its session stays parked or is lost when its next hop is unresolved.
+/// Once the session arrives, the reply must wait for neighbour resolution like any other packet.
 #[test]
 fn an_early_answer_waits_for_its_next_hop_like_any_packet() {
     let mut c = EngineCluster::new(2);
@@ -117,8 +118,8 @@ fn an_early_answer_waits_for_its_next_hop_like_any_packet() {
     assert_eq!(c.of(2).engine.book.counters().drops.total(), 0);
 }
 
-/// Red when an answer to a new connection is taken for one of the old connection with the same ports, which the other node
-/// has replaced already: every other connection takes a second.
+/// Fails if the reply to a new connection is matched to the old session with the same ports, which the other
+/// node has already replaced. Every second connection would be delayed by one second.
 #[test]
 fn a_port_that_is_used_again_is_answered_at_once() {
     for end in [RST, RST | ACK, FIN | ACK] {
@@ -130,7 +131,7 @@ fn a_port_that_is_used_again_is_answered_at_once() {
                 Verdict::Transmit(IN),
                 "{n}"
             );
-            // Faster than the word of the new session.
+            // The SYN-ACK arrives before the new session is replicated.
             let syn_ack = tcp(false, 4000, 80, SYN | ACK, 90_000 * n, seq + 1, 0);
             assert_eq!(c.of(2).verdict(IN, syn_ack), Verdict::Consumed, "{n}");
             c.talk();
@@ -151,12 +152,13 @@ fn a_port_that_is_used_again_is_answered_at_once() {
     }
 }
 
-/// Red when the answer to a ping is dropped because its query passed the other node.
+/// Fails if an echo reply is dropped because the request passed through the other node.
 #[test]
 fn a_ping_is_answered_through_the_other_node() {
     let mut c = EngineCluster::new(2);
     let mut delivered = 0;
-    // However long the pauses are: the node of the answers forgets the session a few seconds after each.
+    // Try pauses of any length: the node that sees the replies expires the session a few seconds after each
+    // reply.
     for pause_ms in [1_000, 1_000, 3_000, 10_000, 10_000, 30_000, 30_000, 70_000, 0] {
         assert_eq!(c.of(1).verdict(OUT, echo(CLIENT, SERVER, false, 7)), Verdict::Transmit(IN));
         let reply = c.of(2).verdict(IN, echo(SERVER, CLIENT, true, 7));
@@ -177,8 +179,8 @@ fn a_ping_is_answered_through_the_other_node() {
 
 const SHORT: &str = "[timeouts]\nudp = 8\ntcp = 8\n";
 
-/// F7. Red when the packet that finds a shortened timeout does not restart it, because it has to wait for its next hop or is
-/// too big: the connection is gone by the time that the packet, or a smaller one, comes again.
+/// F7. Fails if the packet that picks up a shortened timeout does not restart the timer because it waits for
+/// its next hop or is too big. The session would expire before the packet, or a smaller one, is sent again.
 #[test]
 fn f7_a_shortened_timeout_counts_from_the_next_packet_whatever_becomes_of_that() {
     let data = |len| tcp(true, 4000, 7000, ACK, 1001, 5001, len);
@@ -205,7 +207,7 @@ fn f7_a_shortened_timeout_counts_from_the_next_packet_whatever_becomes_of_that()
     }
 }
 
-/// Node 2 starts anew, and gets all that node 1 owns, with the timeouts that are kept.
+/// Restarts node 2 and resyncs all of node 1's sessions to it, including their retained timeouts.
 fn restart(c: &mut EngineCluster, policy: &str) {
     let (now, generation) = (c.of(2).now, EngineCluster::with(2, policy));
     let fresh = generation.nodes.into_iter().nth(1);
@@ -222,8 +224,8 @@ fn restart(c: &mut EngineCluster, policy: &str) {
     }
 }
 
-/// F7. Red when a node that has started since the timeout was shortened lets a session go that its owner keeps, or goes on
-/// with the old timeout after the next packet.
+/// F7. Fails if a node that started after the timeout was shortened expires a session that the owner retains,
+/// or keeps the old timeout after the next packet.
 #[test]
 fn f7_a_node_that_syncs_anew_keeps_the_owners_timeout_until_the_next_packet() {
     for owner_dies in [false, true] {
@@ -251,8 +253,8 @@ fn f7_a_node_that_syncs_anew_keeps_the_owners_timeout_until_the_next_packet() {
     }
 }
 
-/// Red when sessions without packets stay unknown to others although policy has them replicated from now on, whichever node
-/// gets the policy first; or when `session verify` takes that for agreement.
+/// Fails if idle sessions are not replicated after the policy enables replication, whichever node receives
+/// the policy first. Also fails if `session verify` reports agreement before they are replicated.
 #[test]
 fn replication_that_is_switched_on_reaches_idle_sessions() {
     for order in [[1, 2], [2, 1]] {

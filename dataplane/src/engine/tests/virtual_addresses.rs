@@ -1,4 +1,4 @@
-//! Virtual addresses: who gets which answer, and that nobody gets one from a node that does not hold the group.
+//! Tests for virtual addresses: the replies that the active node sends, and that a standby sends none.
 
 use super::*;
 use crate::group::{Advertised, GroupId, Holding, VirtualAddress, VirtualAddresses};
@@ -38,7 +38,7 @@ fn addresses() -> VirtualAddresses {
 }
 
 impl HolderLab {
-    /// Knows the addresses and holds nothing.
+    /// Creates a node that has the virtual addresses configured but is not active for any group.
     fn new() -> HolderLab {
         let (mut lab, holding) = (EngineLab::new(POLICY, 100), Arc::new(Holding::default()));
         lab.engine.forwarder.share_holding(Arc::clone(&holding));
@@ -47,7 +47,7 @@ impl HolderLab {
         HolderLab { lab, holding }
     }
 
-    /// The verdict about a frame, and what the engine wrote.
+    /// Processes a frame, and returns the verdict and the frames that the engine generated.
     fn hears(&mut self, port: PortId, frame: &[u8]) -> (Verdict, Vec<(PortId, Vec<u8>)>) {
         let verdict = self.lab.verdict(port, frame.to_vec());
         (verdict, self.written())
@@ -60,7 +60,8 @@ impl HolderLab {
         written
     }
 
-    /// What is announced in so many milliseconds, with the time since the call.
+    /// Runs the engine for `ms` milliseconds and returns the frames that it generated, each with its time in
+    /// ms since the call.
     fn announces(&mut self, ms: u64) -> Vec<(u64, PortId, Vec<u8>)> {
         let began = self.lab.now.0;
         let mut all = Vec::new();
@@ -88,7 +89,7 @@ fn ethernet(dst: Mac, src: Mac, ethertype: u16, payload: &[u8]) -> Vec<u8> {
     [&dst.0[..], &src.0, &ethertype.to_be_bytes(), payload].concat()
 }
 
-/// `operation` 1 asks, 2 answers.
+/// Builds an ARP frame. `operation` is 1 for a request and 2 for a reply.
 fn arp(to: Mac, operation: u8, sender: (Mac, &str), target: (Mac, &str)) -> Vec<u8> {
     let v4 = |address: &str| ip(address).to_v4().unwrap();
     let head = [0, 1, 8, 0, 6, 4, 0, operation];
@@ -100,7 +101,8 @@ fn who_has(sender: &str, target: &str) -> Vec<u8> {
     arp(BROADCAST, 1, (HOST, sender), (Mac::default(), target))
 }
 
-/// A message whose checksum is right, with this hop limit.
+/// Builds an ICMPv6 frame with a valid checksum. `link` and `addresses` hold the source, then the
+/// destination.
 fn icmpv6(link: [Mac; 2], addresses: [&str; 2], hop_limit: u8, message: &[u8]) -> Vec<u8> {
     let ends = addresses.map(|address| address.parse::<std::net::Ipv6Addr>().unwrap().octets()).concat();
     let mut message = message.to_vec();
@@ -132,8 +134,8 @@ fn ping6(to: Mac, from: &str, target: &str) -> Vec<u8> {
 
 const UNANSWERED: Verdict = Verdict::Drop(DropReason::VirtualAddress);
 
-/// Red when a host gets no answer or another one, or gets it by a node that does not hold the group, holds it no more,
-/// or has not heard its peers in time.
+/// Fails if a host gets no ARP reply or a wrong one. Also fails if a node replies although it is not active
+/// for the group, has released it, or has not received heartbeats in time to renew its lease.
 #[test]
 fn who_holds_an_address_answers_arp() {
     let mut node = HolderLab::new();
@@ -143,7 +145,7 @@ fn who_holds_an_address_answers_arp() {
     node.holding.hold(GROUP, 1);
     let answer = arp(HOST, 2, (own, "10.1.0.254"), (HOST, "10.1.0.9"));
     assert_eq!(node.hears(OUT, &request), (Verdict::Consumed, vec![(OUT, answer)]));
-    // Who looks whether the address is free learns that it is not (RFC 5227).
+    // An ARP probe gets a reply, which shows that the address is in use (RFC 5227).
     let answer = arp(HOST, 2, (own, "10.1.0.254"), (HOST, "0.0.0.0"));
     let probe = who_has("0.0.0.0", "10.1.0.254");
     assert_eq!(node.hears(OUT, &probe), (Verdict::Consumed, vec![(OUT, answer)]));
@@ -159,8 +161,8 @@ fn who_holds_an_address_answers_arp() {
     assert_eq!(node.hears(OUT, &request), (UNANSWERED, vec![]));
 }
 
-/// Red when IPv6 hosts do not find the address, or take the answer for that of a host, or for one that replaces
-/// nothing.
+/// Fails if IPv6 hosts cannot resolve the address, or if the advertisement does not have the Router and
+/// Override flags set.
 #[test]
 fn who_holds_an_address_answers_solicitations() {
     let mut node = HolderLab::new();
@@ -176,14 +178,14 @@ fn who_holds_an_address_answers_solicitations() {
     let answer = icmpv6([own, ALL_NODES], ["fd01::fe", "ff02::1"], 255, &says(router | replaces, "fd01::fe"));
     let probe = solicitation("::", "fd01::fe", 255);
     assert_eq!(node.hears(OUT, &probe), (Verdict::Consumed, vec![(OUT, answer)]));
-    // From beyond a router (RFC 4861 section 7.1.1), and one whose checksum is wrong.
+    // Ignore a solicitation that has crossed a router (RFC 4861 section 7.1.1), and one with a bad checksum.
     let far = solicitation("fe80::9", "fe80::1", 254);
     let mut wrong = asks.clone();
     wrong[60] ^= 1;
     for frame in [far, wrong] {
         assert_eq!(node.hears(OUT, &frame), (Verdict::Drop(DropReason::NotForUs), vec![]));
     }
-    // A host that knows the address asks it alone whether it is still there.
+    // A host that has resolved the address checks reachability with a unicast solicitation.
     let mut unicast = icmpv6([HOST, own], ["fd01::9", "fd01::fe"], 255, &about(135, 0, "fd01::fe", &[]));
     let (verdict, written) = node.hears(OUT, &unicast);
     assert_eq!((verdict, written.len()), (Verdict::Consumed, 1));
@@ -194,15 +196,15 @@ fn who_holds_an_address_answers_solicitations() {
     assert!(matches!(node.hears(OUT, &unicast), (Verdict::Drop(_), written) if written.is_empty()));
 }
 
-/// Red when a gateway seems dead to who pings it, from either side, or when a node that does not hold it seems to be
-/// it.
+/// Fails if the active node does not answer a ping to the gateway address from either side, or if a standby
+/// answers.
 #[test]
 fn who_holds_an_address_answers_pings() {
     let mut node = HolderLab::new();
     let answer6 = |from, to| icmpv6([port_mac(OUT), HOST], [from, to], 64, &[129, 0, 0, 0, 0, 7, 0, 1, b'x']);
     let pings = [
         (OUT, echo(CLIENT, "10.1.0.254", false, 5), echo("10.1.0.254", CLIENT, true, 5)),
-        // The address of the other side: the answer goes back to where the ping came from.
+        // The address is on the other interface. The reply leaves through the ingress interface.
         (IN, echo(SERVER, "10.1.0.254", false, 5), echo("10.1.0.254", SERVER, true, 5)),
         (OUT, ping6(port_mac(OUT), "fd01::9", "fd01::fe"), answer6("fd01::fe", "fd01::9")),
         (OUT, ping6(port_mac(OUT), "fe80::9", "fe80::1"), answer6("fe80::1", "fe80::9")),
@@ -218,15 +220,14 @@ fn who_holds_an_address_answers_pings() {
         assert_eq!(frame[14..], answer[14..], "addresses, TTL, type and checksums");
     }
     assert_eq!(node.lab.engine.book.occupancy().0, 0, "no session is made");
-    // To a group of the link layer, as a lure for many answers.
+    // A ping to a multicast MAC address could trigger many replies.
     let lure = ping6(ALL_NODES, "fe80::9", "fe80::1");
     assert_eq!(node.hears(OUT, &lure), (UNANSWERED, vec![]));
 }
 
-/// Red when a zone gets an answer that its services do not name, or none that they do.
+/// Fails if a capture shows an answered ping as a forwarded and translated packet.
 #[test]
 fn a_capture_shows_an_answered_ping_as_that() {
-    // Red when it passes for a packet that is forwarded and translated.
     let mut node = HolderLab::new();
     node.holding.hold(GROUP, 1);
     let owner = node.lab.tap(taps::CAPTURE, SessionFilter::default());
@@ -259,11 +260,11 @@ fn pings_are_answered_as_the_services_say() {
     }
 }
 
-/// Red when something but pings gets through to a virtual address, or an answer such as a reset.
+/// Fails if anything but a ping gets through to a virtual address, or triggers a response such as a RST.
 #[test]
 fn all_else_to_a_virtual_address_ends_in_silence() {
     let mut node = HolderLab::new();
-    // `POLICY` rejects telnet and permits the others.
+    // `POLICY` rejects telnet and permits the other packets.
     let syn = |port: u16| {
         let [high, low] = port.to_be_bytes();
         let segment = [0x10, 0, high, low, 0, 0, 0, 1, 0, 0, 0, 0, 0x50, SYN, 0, 9, 0, 0, 0, 0];
@@ -278,11 +279,12 @@ fn all_else_to_a_virtual_address_ends_in_silence() {
             assert_eq!(node.hears(OUT, &frame), (UNANSWERED, vec![]), "held: {held}");
         }
     }
-    // Other addresses are as ever.
+    // Traffic to other addresses is unaffected.
     assert_eq!(node.lab.verdict(OUT, udp(true, 1000, 53, 9)), Verdict::Transmit(IN));
 }
 
-/// Red when two holders of an address go unnoticed, when a node takes itself for another, or when each frame is told.
+/// Fails if an address conflict goes unnoticed, if a node mistakes its own frames for a conflict, or if every
+/// conflicting frame generates an event.
 #[test]
 fn other_holders_are_noticed() {
     let mut node = HolderLab::new();
@@ -310,7 +312,8 @@ fn other_holders_are_noticed() {
     assert_eq!(node.claims(), [claim("10.1.0.254")]);
 }
 
-/// Red when hosts keep the MAC of the node that held the address before, or when a node announces what is not its own.
+/// Fails if hosts would keep the MAC address of the previous active node, or if a node announces addresses
+/// for which it is not active.
 #[test]
 fn who_takes_over_announces_it_while_it_holds() {
     let mut node = HolderLab::new();
@@ -335,14 +338,15 @@ fn who_takes_over_announces_it_while_it_holds() {
             assert_eq!(times, of(port, frame));
         }
     }
-    // A turn that ends early is announced no further, and the next one from its beginning.
+    // Announcements stop when the node releases the group, and restart from the beginning when it becomes
+    // active again.
     node.holding.hold(GROUP, 2);
     assert!(!node.announces(50).is_empty());
     node.holding.let_go(GROUP);
     assert_eq!(node.announces(5_000), []);
     node.holding.hold(GROUP, 3);
     assert_eq!(node.announces(5_000), told);
-    // The same addresses again are no news; one more is.
+    // Setting the same addresses again triggers no announcements, but adding an address does.
     node.lab.engine.forwarder.set_virtual_addresses(&mut node.lab.engine.book, Arc::new(addresses()));
     assert_eq!(node.announces(5_000), []);
     let mut more = addresses();
@@ -352,8 +356,8 @@ fn who_takes_over_announces_it_while_it_holds() {
     assert!(node.announces(1).iter().any(|(_, _, frame)| frame[28..] == new));
 }
 
-/// Red when a neighbour behind a port without carrier never hears of a takeover, or when a node that may not be the only holder
-/// goes on announcing.
+/// Fails if a neighbour behind an interface that had no carrier is never notified of a takeover, or if a node
+/// keeps announcing although another node may also be active.
 #[test]
 fn it_is_announced_again_when_a_carrier_returns_and_each_minute() {
     let mut node = HolderLab::new();
@@ -378,7 +382,8 @@ fn it_is_announced_again_when_a_carrier_returns_and_each_minute() {
     assert!(node.announces(60_000).iter().any(is_arp));
 }
 
-/// Red when a group of many addresses is announced in part, or leaves no room for answers to hosts that ask meanwhile.
+/// Fails if a large group is announced only in part, or if the announcements leave no capacity for replies to
+/// hosts' requests.
 #[test]
 fn many_addresses_are_announced_bit_by_bit() {
     let mut node = HolderLab::new();
@@ -397,16 +402,16 @@ fn many_addresses_are_announced_bit_by_bit() {
     assert_eq!(node.lab.engine.book.counters().virtual_announcements, 512);
 }
 
-/// Red when IPv6 hosts do not learn their gateway, or lose it while another node takes it over.
+/// Fails if IPv6 hosts do not learn their default router, or lose it during a takeover by another node.
 #[test]
 fn who_holds_a_group_advertises_its_router() {
     let own = port_mac(OUT);
     let advertisement = |lifetime_s: u16, to: (Mac, &str)| {
         let [high, low] = lifetime_s.to_be_bytes();
         let head = [134, 0, 0, 0, 64, 0, high, low, 0, 0, 0, 0, 0, 0, 0, 0];
-        // On the link, and to make addresses of; valid for 30 days, preferred for 7.
+        // Prefix option with the on-link and autonomous flags: valid for 30 days, preferred for 7.
         let prefix = [3, 4, 64, 0xc0, 0, 0x27, 0x8d, 0, 0, 0x09, 0x3a, 0x80, 0, 0, 0, 0, 0xfd, 1];
-        // The port has lost it: for two hours more, and for nothing new.
+        // A prefix that was removed from the interface: valid for two more hours, but deprecated.
         let over = [3, 4, 64, 0xc0, 0, 0, 0x1c, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0xfd, 9];
         let message = [&head[..], &mac_option(1, own), &prefix, &[0; 14], &over, &[0; 14]].concat();
         icmpv6([own, to.0], ["fe80::1", to.1], 255, &message)
@@ -429,23 +434,24 @@ fn who_holds_a_group_advertises_its_router() {
         assert_eq!(node.hears(OUT, &solicits(from)), (Verdict::Consumed, vec![(OUT, answer)]));
     }
     assert_eq!(node.hears(IN, &solicits("fe80::9")), (Verdict::Drop(DropReason::NotForUs), vec![]));
-    // Another node takes over, with the same address.
+    // Another node takes over the same address, so the router is not withdrawn.
     node.holding.let_go(GROUP);
     assert_eq!(node.announces(5_000), []);
-    // Nobody does.
+    // No other node takes over, so the router is withdrawn with a lifetime of 0.
     node.holding.hold(GROUP, 2);
     node.announces(5_000);
     node.holding.retire(GROUP);
     assert_eq!(node.announces(5_000), [(0, OUT, advertisement(0, all))]);
     assert_eq!(node.hears(OUT, &solicits("fe80::9")), (UNANSWERED, vec![]));
-    // Policy has it no more.
+    // The group is removed from the policy.
     node.holding.hold(GROUP, 3);
     node.announces(5_000);
     node.lab.engine.forwarder.set_virtual_addresses(&mut node.lab.engine.book, Arc::default());
     assert_eq!(node.written(), [(OUT, advertisement(0, all))]);
 }
 
-/// Red when a standby cannot ask, asks in a way that changes what hosts know, or what is answered does not reach who decides.
+/// Fails if a standby cannot probe for the addresses, if its probes would change the hosts' neighbour caches,
+/// or if replies do not reach the failover logic.
 #[test]
 fn a_node_asks_on_the_segments_and_notes_who_answers() {
     let (mut asks, mut holds) = (HolderLab::new(), HolderLab::new());
@@ -459,7 +465,7 @@ fn a_node_asks_on_the_segments_and_notes_who_answers() {
     let own = port_mac(OUT);
     let probe = arp(BROADCAST, 1, (own, "0.0.0.0"), (Mac::default(), "10.1.0.254"));
     assert_eq!((questions.len(), &questions[0].2), (2, &probe), "one for each port");
-    // The same from another node.
+    // The active node receives the same probe from another node.
     let (verdict, answer) = holds.hears(OUT, &who_has("0.0.0.0", "10.1.0.254"));
     assert_eq!((verdict, answer.len()), (Verdict::Consumed, 1));
     assert_eq!(holds.holding.signs(GROUP).answered, Some(holds.lab.now));
@@ -468,7 +474,7 @@ fn a_node_asks_on_the_segments_and_notes_who_answers() {
     let now = Some(asks.lab.now);
     let signs = asks.holding.signs(GROUP);
     assert_eq!((signs.claimed, signs.announced, signs.answered), (now, None, now));
-    // Alone, it heeds only who was heard before.
+    // Without heartbeats, the node accepts announcements only from MAC addresses that it has seen before.
     asks.holding.hear_others(false);
     asks.lab.now = Now(asks.lab.now.0 + 5_000);
     let stranger = Mac([2, 0xc, 0, 0, 0, 77]);
@@ -478,7 +484,7 @@ fn a_node_asks_on_the_segments_and_notes_who_answers() {
     assert_eq!(asks.holding.signs(GROUP).announced, Some(asks.lab.now));
 }
 
-/// Red when IPv6 nodes are asked in another group than the one in which they listen.
+/// Fails if the IPv6 probe is not sent to the target's solicited-node multicast group.
 #[test]
 fn a_question_for_an_ipv6_address_is_one_that_a_host_without_address_asks() {
     let mut frame = [0; 128];
@@ -490,7 +496,8 @@ fn a_question_for_an_ipv6_address_is_one_that_a_host_without_address_asks() {
 
 #[test]
 fn nobody_is_told_of_a_port_without_carrier_where_another_node_can_take_over() {
-    // Tell it, and a connection that is tried in that moment fails at once instead of going by the other node.
+    // Fails if an ICMP error is sent. A connection attempt at that moment would fail immediately instead of
+    // being retried through the other node.
     let mut lab = HolderLab::new();
     lab.lab.routes(LabRoutes { open: [true, false], ..LabRoutes::default() });
     let (verdict, written) = lab.hears(OUT, &tcp(true, 4000, 80, SYN, 1000, 0, 0));

@@ -1,5 +1,5 @@
-//! A second, plain way to write packets, which shares no code with the parser or the builders that
-//! the tests judge.
+//! A simple, independent packet builder for tests. It shares no code with the parser or the builders under
+//! test.
 
 use crate::addr::proto;
 use std::net::IpAddr;
@@ -29,17 +29,17 @@ impl PacketEnds {
     }
 }
 
-/// What stands in the checksum field.
+/// The value to write into a checksum field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sum {
     Right,
-    /// Only the pseudo-header's sum.
+    /// Only the pseudo-header sum, as with checksum offload.
     Partial,
     Wrong,
     Is(u16),
 }
 
-/// RFC 1071, one word after the other.
+/// Returns the one's complement sum (RFC 1071), computed 16 bits at a time.
 pub(crate) fn ones_sum(bytes: &[u8]) -> u16 {
     let mut total: u64 =
         bytes.chunks(2).map(|p| u64::from(p[0]) * 256 + u64::from(*p.get(1).unwrap_or(&0))).sum();
@@ -64,7 +64,8 @@ fn pseudo(ends: PacketEnds, protocol: u8, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Writes the checksum of an upper-layer packet with a pseudo-header.
+/// Writes the checksum of an upper-layer packet that uses a pseudo-header. `field` is the byte offset of the
+/// checksum in `l4`.
 pub(crate) fn seal(ends: PacketEnds, protocol: u8, mut l4: Vec<u8>, field: usize, sum: Sum) -> Vec<u8> {
     l4[field..field + 2].fill(0);
     let pseudo = pseudo(ends, protocol, l4.len());
@@ -88,7 +89,7 @@ pub(crate) fn tcp(ends: PacketEnds, flags: u8, options: &[u8], payload: &[u8], s
     seal(ends, proto::TCP, l4, 16, sum)
 }
 
-/// MSS 1460, SACK permitted, timestamps, window scale 7: what Linux sends.
+/// The SYN options that Linux sends: MSS 1460, SACK permitted, timestamps and window scale 7.
 pub(crate) const SYN_OPTIONS: [u8; 20] = [2, 4, 5, 0xb4, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 3, 3, 7];
 
 pub(crate) fn udp(ends: PacketEnds, payload: &[u8], sum: Sum) -> Vec<u8> {
@@ -99,7 +100,7 @@ pub(crate) fn udp(ends: PacketEnds, payload: &[u8], sum: Sum) -> Vec<u8> {
     seal(ends, proto::UDP, l4, 6, sum)
 }
 
-/// A message of ICMP or ICMPv6, whichever fits the addresses; `rest` follows the checksum.
+/// Builds an ICMP or ICMPv6 message, depending on the address family. `rest` is the data after the checksum.
 pub(crate) fn icmp(ends: PacketEnds, kind: u8, code: u8, rest: &[u8]) -> Vec<u8> {
     let mut l4 = vec![kind, code, 0, 0];
     l4.extend(rest);
@@ -117,7 +118,7 @@ pub(crate) fn icmp_protocol(ends: PacketEnds) -> u8 {
     if ends.src.is_ipv4() { proto::ICMP } else { proto::ICMPV6 }
 }
 
-/// Bit by bit, reflected polynomial 0x82f63b78 (RFC 9260 appendix A).
+/// Computes CRC32c bit by bit, with the reflected polynomial 0x82f63b78 (RFC 9260 appendix A).
 fn crc32c(bytes: &[u8]) -> u32 {
     let mut crc = !0u32;
     for byte in bytes {
@@ -143,16 +144,16 @@ pub(crate) fn sctp(tag: u32, chunks: &[u8], sum: Sum) -> Vec<u8> {
     l4
 }
 
-/// INIT with 16 bytes of parameters.
+/// An SCTP INIT chunk with 16 bytes of parameters.
 pub(crate) const SCTP_INIT: [u8; 20] = [1, 0, 0, 20, 1, 2, 3, 4, 0, 1, 0, 0, 0, 10, 0, 10, 9, 8, 7, 6];
 
-/// Everything about a network header that a test may want otherwise.
+/// The IP header fields that a test can vary.
 #[derive(Clone, Debug)]
 pub(crate) struct Ip {
     pub(crate) ends: PacketEnds,
     pub(crate) protocol: u8,
     pub(crate) ttl: u8,
-    /// IPv4: flags and offset as on the wire.
+    /// The IPv4 flags and fragment offset, in wire format.
     pub(crate) fragment: u16,
     /// IPv4 options (a multiple of four bytes), or IPv6 extension headers in wire form.
     pub(crate) extra: Vec<u8>,
@@ -165,7 +166,8 @@ impl Ip {
         Ip { ends, protocol, ttl: 64, fragment: 0, extra: Vec::new() }
     }
 
-    /// The IP packet around `l4`. For IPv6 with `extra`, `protocol` is the first extension's type.
+    /// Wraps `l4` in an IP packet. For IPv6 with `extra`, `protocol` is the type of the first extension
+    /// header.
     pub(crate) fn packet(&self, l4: &[u8]) -> Vec<u8> {
         let mut p = Vec::new();
         if self.ends.src.is_ipv4() {
@@ -209,7 +211,7 @@ pub(crate) fn ether(ethertype: u16, packet: &[u8]) -> Vec<u8> {
     [&DST_MAC[..], &SRC_MAC[..], &ethertype.to_be_bytes()[..], packet].concat()
 }
 
-/// Shorthands for whole frames with default headers.
+/// Builds a complete TCP frame with default headers. The next two functions do the same for UDP and ICMP.
 pub(crate) fn tcp_frame(ends: PacketEnds, flags: u8, options: &[u8], payload: &[u8]) -> Vec<u8> {
     Ip::new(ends, proto::TCP).frame(&tcp(ends, flags, options, payload, Sum::Right))
 }
@@ -222,18 +224,18 @@ pub(crate) fn icmp_frame(ends: PacketEnds, kind: u8, code: u8, rest: &[u8]) -> V
     Ip::new(ends, icmp_protocol(ends)).frame(&icmp(ends, kind, code, rest))
 }
 
-/// An error from the far end about `packet`, sent back to the packet's source.
+/// Builds an ICMP error that quotes `packet`, sent from the packet's destination to its source.
 pub(crate) fn icmp_error_frame(about: PacketEnds, kind: u8, code: u8, packet: &[u8]) -> Vec<u8> {
     icmp_frame(about.back(), kind, code, &[&[0; 4][..], packet].concat())
 }
 
-/// An IPv6 fragment header for `next`.
+/// Builds an IPv6 fragment header with the next header `next`. `offset` is in bytes.
 pub(crate) fn fragment_header(next: u8, offset: u16, more: bool) -> [u8; 8] {
     let field = (offset | u16::from(more)).to_be_bytes();
     [next, 0, field[0], field[1], 0xde, 0xad, 0xbe, 0xef]
 }
 
-/// An options header (hop-by-hop or destination) of eight bytes of padding.
+/// Builds an 8-byte options header (hop-by-hop or destination) that contains only padding.
 pub(crate) fn options_header(next: u8) -> [u8; 8] {
     [next, 0, 1, 4, 0, 0, 0, 0]
 }

@@ -1,4 +1,5 @@
-//! Checksums: verified, and completed on ports behind which a local stack leaves them to a device.
+//! Tests for checksum verification, and for completing partial checksums on interfaces where a local stack
+//! uses checksum offload.
 
 use super::builder::*;
 use super::{PARTIAL, STRICT, zoo};
@@ -7,7 +8,7 @@ use crate::drops::DropReason as R;
 use crate::packet::{parse, rewrite};
 use proptest::prelude::*;
 
-/// The frames of one protocol with each kind of checksum.
+/// Returns frames of one protocol with a correct, a partial and a wrong checksum.
 fn frames(e: PacketEnds, protocol: u8, payload: &[u8]) -> [Vec<u8>; 3] {
     [Sum::Right, Sum::Partial, Sum::Wrong].map(|sum| {
         let l4 = match protocol {
@@ -24,8 +25,9 @@ fn frames(e: PacketEnds, protocol: u8, payload: &[u8]) -> [Vec<u8>; 3] {
 }
 
 proptest! {
-    // Red when verification or completion miss a carry, a length or the odd byte; when a partial
-    // checksum passes on a port that has none, or a wrong one passes anywhere.
+    // Fails if verification or completion mishandles a carry, a length or an odd trailing byte. Also fails if
+    // a partial checksum passes on an interface that does not allow them, or if a wrong checksum passes
+    // anywhere.
     #[test]
     fn partial_checksums_are_completed_where_they_may_occur(
         payload in prop::collection::vec(any::<u8>(), 0..1400),
@@ -51,11 +53,11 @@ proptest! {
     }
 }
 
-/// Red when a completed UDP checksum of 0 is written as 0, which says "none" (RFC 768).
+/// Fails if a completed UDP checksum of 0 is written as 0, which means "no checksum" (RFC 768).
 #[test]
 fn rfc768_completed_zero_is_all_ones() {
     for e in [v4(), v6()] {
-        // A payload word that makes everything else add up to 0xffff.
+        // Choose a 16-bit payload that makes the sum 0xffff, so that the computed checksum is 0.
         let zero = udp(e, &[0, 0], Sum::Right);
         let field = [zero[6], zero[7]];
         let partial = Ip::new(e, proto::UDP).frame(&udp(e, &field, Sum::Partial));
@@ -64,8 +66,8 @@ fn rfc768_completed_zero_is_all_ones() {
     }
 }
 
-/// Red when ICMP, whose checksum no stack leaves to a device, is completed; or when a first fragment
-/// is, whose checksum covers bytes that are elsewhere.
+/// Fails if an ICMP checksum is completed, although no stack offloads it. Also fails if the checksum of a
+/// first fragment is completed, although it covers bytes in other fragments.
 #[test]
 fn nothing_else_is_ever_completed() {
     let l4 = seal(v6(), proto::ICMPV6, vec![128, 0, 0, 0, 0, 1, 0, 1], 2, Sum::Partial);
@@ -75,7 +77,7 @@ fn nothing_else_is_ever_completed() {
     assert_eq!(p.complete_checksum, None);
 }
 
-/// Red when the outcome for a sound packet depends on the kind of port.
+/// Fails if the result for a valid packet depends on whether the interface allows partial checksums.
 #[test]
 fn sound_packets_are_the_same_on_every_port() {
     for (name, frame) in zoo() {
@@ -83,7 +85,7 @@ fn sound_packets_are_the_same_on_every_port() {
     }
 }
 
-/// What stands between an outer header and an IP packet, by the outer protocol.
+/// Returns each tunnel type's name, outer protocol, and the headers that precede the inner IP packet.
 fn tunnels(v4_inside: bool) -> Vec<(&'static str, u8, Vec<u8>)> {
     let kind: [u8; 2] = if v4_inside { [0x08, 0] } else { [0x86, 0xdd] };
     let ethernet = [&[2; 12][..], &kind].concat();
@@ -103,8 +105,8 @@ fn tunnels(v4_inside: bool) -> Vec<(&'static str, u8, Vec<u8>)> {
     ]
 }
 
-/// Red when a checksum that the beginning of a tunnel has left to a device stays as it is: ping works through the tunnel,
-/// and TCP does not.
+/// Fails if an inner checksum that the tunnel endpoint offloaded is not completed. Ping would work through
+/// the tunnel, but TCP would not.
 #[test]
 fn checksums_inside_tunnels_are_completed() {
     let mut tried = 0;

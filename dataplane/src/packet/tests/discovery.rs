@@ -1,4 +1,5 @@
-//! Messages between the hosts of a link: what breaks a rule of its protocol is nobody's message.
+//! Tests for parsing ARP, neighbour discovery and other link-local messages. A message that violates its
+//! protocol must be ignored.
 
 use super::builder::*;
 use crate::addr::{Addr, Mac};
@@ -8,19 +9,20 @@ use proptest::prelude::*;
 const HOST: Mac = Mac(SRC_MAC);
 const TARGET: [u8; 16] = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
 
-/// A message of this type from a host of the link: what follows the checksum is `rest`.
+/// Builds an on-link ICMPv6 frame (hop limit 255) of type `kind`. `rest` is the data after the checksum.
 fn message(from: &str, to: &str, kind: u8, code: u8, rest: &[u8]) -> Vec<u8> {
     let mut frame = icmp_frame(ends(from, to), kind, code, rest);
     frame[14 + 7] = 255;
     frame
 }
 
-/// Reserved bytes, the target, and options.
+/// Builds the body of a neighbour solicitation or advertisement: reserved bytes, target address and options.
 fn about(options: &[u8]) -> Vec<u8> {
     [&[0; 4], &TARGET[..], options].concat()
 }
 
-/// Goes red when a host is answered at another MAC than the one that it names, or not at all without one.
+/// Fails if the reply would not go to the MAC address in the link-layer address option, or if a solicitation
+/// without that option is ignored.
 #[test]
 fn rfc4861_an_option_names_the_mac() {
     let target = Addr::from_v6(TARGET);
@@ -37,7 +39,7 @@ fn rfc4861_an_option_names_the_mac() {
     }
 }
 
-/// Goes red when one of the checks of RFC 4861 sections 6.1.1, 7.1.1 and 7.1.2 is left out.
+/// Fails if a validity check from RFC 4861 sections 6.1.1, 7.1.1 and 7.1.2 is missing.
 #[test]
 fn rfc4861_messages_that_break_a_rule_are_ignored() {
     let from_host = |kind, code, rest: &[u8]| message("fe80::9", "fe80::1", kind, code, rest);
@@ -64,7 +66,7 @@ fn rfc4861_messages_that_break_a_rule_are_ignored() {
     }
 }
 
-/// Goes red when an ARP packet for another kind of network is read as one for this.
+/// Fails if an ARP packet for another hardware or protocol type is accepted.
 #[test]
 fn rfc826_only_arp_for_ipv4_on_ethernet_is_read() {
     let mut arp = vec![0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, 1, 10, 0, 0, 1, 0, 0, 0, 0, 0, 0, 10, 0, 0, 2];
@@ -78,7 +80,7 @@ fn rfc826_only_arp_for_ipv4_on_ethernet_is_read() {
 }
 
 proptest! {
-    // Goes red on any panic, for anything that has a right checksum or none.
+    // Fails on any panic, with or without a valid checksum.
     #[test]
     fn any_message_is_read_without_a_panic(
         kind in prop::sample::select(vec![128u8, 133, 135, 136]),

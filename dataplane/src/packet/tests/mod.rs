@@ -1,4 +1,4 @@
-//! Packets written by an independent builder, and by scapy, against the parser and the builders.
+//! Tests for the packet parser and builders, using packets from an independent builder and from scapy.
 
 pub(crate) mod builder;
 mod checksums;
@@ -15,16 +15,16 @@ mod truncated;
 use super::{Packet, ParseOptions};
 use crate::drops::DropReason;
 
-/// Ports whose frames carry whole checksums.
+/// Options for an interface whose frames carry complete checksums.
 const STRICT: ParseOptions = ParseOptions { partial_checksums: false };
-/// Ports behind which a local stack may leave them to a device.
+/// Options for an interface on which a local stack may offload checksums.
 const PARTIAL: ParseOptions = ParseOptions { partial_checksums: true };
 
 fn parse(frame: &[u8]) -> Result<Packet, DropReason> {
     super::parse(frame, STRICT)
 }
 
-/// A valid frame of every kind that the parser tells apart, with a name.
+/// Returns a named, valid frame of every kind that the parser distinguishes.
 fn zoo() -> Vec<(String, Vec<u8>)> {
     use crate::addr::proto;
     use builder::*;

@@ -1,4 +1,4 @@
-//! J8: a SYN's MSS option is lowered, checksum and all.
+//! Tests for MSS clamping (J8), including the checksum update.
 
 use super::builder::*;
 use super::{PARTIAL, STRICT};
@@ -7,8 +7,8 @@ use crate::packet::{L4, parse, rewrite};
 use proptest::prelude::*;
 
 proptest! {
-    // Red when the checksum misses a carry, an option at an odd offset or a checksum left to a device;
-    // when an MSS is raised, or a byte changes that is neither MSS nor checksum.
+    // Fails if the checksum update mishandles a carry, an option at an odd offset or a partial checksum. Also
+    // fails if the MSS is raised, or if any byte other than the MSS and the checksum changes.
     #[test]
     fn j8_lowering_equals_a_packet_written_with_the_lower_mss(
         mss: u16,
@@ -42,14 +42,15 @@ proptest! {
         let p = parse(&got, STRICT).unwrap();
         let L4::Tcp(t) = p.l4_info else { panic!("no TCP") };
         prop_assert_eq!(t.mss, Some(mss.min(max)));
-        // One's complement has two zeros: as the field itself both are right, and both were verified.
+        // Skip the checksum field, because one's complement has two valid representations of zero. The parser
+        // has verified the checksum.
         let field = usize::from(p.l4) + 16;
         prop_assert_eq!(&got[..field], &want[..field]);
         prop_assert_eq!(&got[field + 2..], &want[field + 2..]);
     }
 }
 
-/// Red when a SYN without the option, or a packet whose offset points elsewhere, is touched.
+/// Fails if a packet is modified although it has no MSS option, or although the option offset is invalid.
 #[test]
 fn j8_nothing_is_written_where_there_is_no_option() {
     for e in [v4(), v6()] {

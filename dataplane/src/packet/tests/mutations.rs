@@ -1,4 +1,4 @@
-//! Hostile bytes: none may panic, and none that a checksum covers may change unnoticed.
+//! Tests with hostile input: nothing may panic, and any change to a checksummed byte must be detected.
 
 use super::builder::*;
 use super::{PARTIAL, STRICT, zoo};
@@ -6,7 +6,7 @@ use crate::addr::{Mac, proto};
 use crate::packet::{LinkMessage, Packet, build, parse, rewrite};
 use proptest::prelude::*;
 
-/// Everything that is ever done with a frame. The offsets are those that the types promise.
+/// Runs every packet operation on a frame, and checks the invariants of the parsed offsets.
 fn exercise(frame: &[u8]) {
     LinkMessage::read(frame);
     for options in [STRICT, PARTIAL] {
@@ -30,7 +30,7 @@ fn exercise(frame: &[u8]) {
 }
 
 proptest! {
-    // Red on any panic, for any bytes.
+    // Fails if any input causes a panic.
     #[test]
     fn random_bytes_never_panic(
         bytes in prop::collection::vec(any::<u8>(), 0..200),
@@ -49,7 +49,7 @@ proptest! {
         exercise(&frame);
     }
 
-    // Red on any panic, and when a forwarded packet does not read as what it was.
+    // Fails on any panic, or if a packet parses differently after forwarding.
     #[test]
     fn mutated_packets_never_panic(
         which in any::<prop::sample::Index>(),
@@ -69,11 +69,11 @@ proptest! {
     }
 }
 
-/// Every byte of a whole TCP and UDP packet, with each of its other values. Red when any covered byte
-/// is left out of its checksum.
+/// Tries every other value for every byte of a complete TCP and UDP packet. Fails if a checksum omits a byte
+/// that it should cover.
 ///
-/// What may change unnoticed is what nothing covers: in IPv6 the traffic class, flow label and hop
-/// limit, and the next header, which makes it a packet of another protocol.
+/// Only fields that no checksum covers may change unnoticed. In IPv6 these are the traffic class, the flow
+/// label, the hop limit, and the next header, which turns the packet into one of another protocol.
 #[test]
 fn one_changed_byte_is_noticed() {
     for e in [v4(), v6()] {

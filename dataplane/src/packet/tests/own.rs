@@ -1,4 +1,4 @@
-//! Packets of our own, read back with the parser.
+//! Tests for the packets that the firewall generates, verified with the parser.
 
 use super::builder::*;
 use super::{PARTIAL, parse, zoo};
@@ -21,10 +21,9 @@ fn error_about(frame: &[u8], p: &Packet, kind: ErrorKind) -> Option<Vec<u8>> {
     Some(out[..len].to_vec())
 }
 
-/// Type and code.
 type TypeAndCode = (u8, u8);
 
-/// Each kind with what it is called in IPv4 and IPv6.
+/// Each error kind with its ICMP and ICMPv6 type and code.
 const KINDS: [(ErrorKind, TypeAndCode, TypeAndCode); 6] = [
     (ErrorKind::TimeExceeded, (11, 0), (3, 0)),
     (ErrorKind::FragmentationNeeded { mtu: 1400 }, (3, 4), (2, 0)),
@@ -34,8 +33,8 @@ const KINDS: [(ErrorKind, TypeAndCode, TypeAndCode); 6] = [
     (ErrorKind::AdminProhibited, (3, 13), (1, 1)),
 ];
 
-/// Red when a checksum, length, type, code or address of an error is wrong, or when the quote is not
-/// the packet that it is about.
+/// Fails if an ICMP error has a wrong checksum, length, type, code or address, or does not quote the original
+/// packet.
 #[test]
 fn rfc1812_errors_about_every_kind_of_packet() {
     for (name, frame) in zoo() {
@@ -61,7 +60,7 @@ fn rfc1812_errors_about_every_kind_of_packet() {
     }
 }
 
-/// Red when an error is longer than RFC 1812 and RFC 4443 allow, or shorter than it could be.
+/// Fails if an ICMP error is longer than RFC 1812 and RFC 4443 allow, or quotes less than would fit.
 #[test]
 fn rfc4443_errors_quote_as_much_as_fits() {
     for (e, max) in [(v4(), 576), (v6(), 1280)] {
@@ -73,7 +72,7 @@ fn rfc4443_errors_quote_as_much_as_fits() {
     }
 }
 
-/// Red when the quote has the pseudo-header sum that the sender's stack left for a device.
+/// Fails if the quoted packet still has the partial checksum that the sender's stack left for offload.
 #[test]
 fn quotes_of_partial_checksums_are_completed() {
     for e in [v4(), v6()] {
@@ -85,8 +84,8 @@ fn quotes_of_partial_checksums_are_completed() {
     }
 }
 
-/// Red when errors are sent about packets about which RFC 1122 section 3.2.2, RFC 1812 section
-/// 4.3.2.7 or RFC 4443 section 2.4 (e) forbid them.
+/// Fails if an ICMP error is generated where RFC 1122 section 3.2.2, RFC 1812 section 4.3.2.7 or RFC 4443
+/// section 2.4 (e) forbids it.
 #[test]
 fn rfc1122_no_error_about_these() {
     let redirect4 = icmp_frame(v4(), 5, 0, &[0; 32]);
@@ -101,7 +100,7 @@ fn rfc1122_no_error_about_these() {
     let p = parse(&group).unwrap();
     group[0] = 1;
     assert_eq!(error_about(&group, &p, ErrorKind::TimeExceeded), None);
-    // Nor one from an address of the other family, nor into a buffer that is too short.
+    // No error is built if the source address has the wrong family, or if the buffer is too short.
     let frame = udp_frame(v4(), b"x");
     let other = v6().src.into();
     let mut out = [0; 60];
@@ -121,7 +120,7 @@ fn reset_for(frame: &[u8]) -> Option<(Packet, crate::packet::Tcp)> {
     }
 }
 
-/// Red when the reset has another sequence number than the one that the sender will accept.
+/// Fails if the RST does not have the sequence number that the sender will accept.
 #[test]
 fn rfc9293_resets_take_their_numbers_from_the_segment() {
     for e in [v4(), v6()] {
@@ -133,7 +132,8 @@ fn rfc9293_resets_take_their_numbers_from_the_segment() {
     }
 }
 
-/// Red when a reset answers a reset (two of us would never end), or anything that is no TCP segment.
+/// Fails if a RST is sent in response to a RST (two firewalls would loop forever), or to anything other than
+/// a complete TCP segment.
 #[test]
 fn rfc9293_no_reset_for_these() {
     assert!(reset_for(&tcp_frame(v4(), 0x04, &[], b"")).is_none());
@@ -143,7 +143,7 @@ fn rfc9293_no_reset_for_these() {
     assert!(reset_for(&first.frame(&tcp(v4(), 0x10, &[], b"1234", Sum::Right))).is_none());
 }
 
-/// Puts the fragments of a packet together again; returns its payload and each fragment's header.
+/// Fragments a packet for `mtu` and reassembles it. Returns the payload and the IP header of each fragment.
 fn reassemble(frame: &[u8], mtu: u16) -> (Vec<u8>, Vec<Vec<u8>>) {
     let p = parse(frame).unwrap();
     let mut fragments = ipv4_fragments(frame, &p, mtu).unwrap();
@@ -175,7 +175,7 @@ fn reassemble(frame: &[u8], mtu: u16) -> (Vec<u8>, Vec<Vec<u8>>) {
 }
 
 proptest! {
-    // Red when a fragment is too long, lost, misplaced, or does not carry its part of the payload.
+    // Fails if a fragment is too long, is missing, has the wrong offset or carries the wrong payload.
     #[test]
     fn rfc791_fragments_reassemble(len in 60usize..1500, mtu in 76u16..1600, field in prop::sample::select(vec![0u16, 0x2000, 0x2010, 0x0010])) {
         let payload: Vec<u8> = (0..len & !7).map(|i| (i * 7 % 251) as u8).collect();
@@ -184,11 +184,11 @@ proptest! {
     }
 }
 
-/// Red when later fragments carry options that are only for the first, or lose those for all
-/// (RFC 791 section 3.1).
+/// Fails if later fragments carry options that belong only in the first fragment, or omit options that must
+/// be copied (RFC 791 section 3.1).
 #[test]
 fn rfc791_options_go_where_they_belong() {
-    // Record route (first only), stream identifier (copied), one byte of padding left over.
+    // Record route (first fragment only), stream identifier (copied) and one byte of padding.
     let extra = vec![7, 3, 4, 136, 4, 0x12, 0x34, 0];
     let frame = Ip { extra: extra.clone(), ..Ip::new(v4(), 99) }.frame(&[3; 200]);
     let (payload, headers) = reassemble(&frame, 100);
@@ -199,7 +199,8 @@ fn rfc791_options_go_where_they_belong() {
     }
 }
 
-/// Red when don't-fragment, IPv6, or a link without room for any payload is fragmented for.
+/// Fails if a packet is fragmented although it has DF set or is IPv6, or although the MTU is too small for
+/// any payload.
 #[test]
 fn rfc1191_not_fragmented() {
     let dont = Ip { fragment: 0x4000, ..Ip::new(v4(), 99) }.frame(&[1; 500]);
@@ -211,13 +212,13 @@ fn rfc1191_not_fragmented() {
     let p = parse(&may).unwrap();
     let mut fragments = ipv4_fragments(&may, &p, 28).unwrap();
     assert_eq!(fragments.count(), 500usize.div_ceil(8));
-    // Red when a buffer that is too short loses a fragment.
+    // A buffer that is too short must not consume a fragment.
     assert_eq!(fragments.write_next(&mut [0; 20]), None);
     assert_eq!(fragments.count(), 500usize.div_ceil(8));
 }
 
-/// Red when TTL, its checksum or the link addresses are not those of the next hop, or when anything
-/// else changes.
+/// Fails if the TTL, the header checksum or the MAC addresses are wrong for the next hop, or if any other
+/// byte changes.
 #[test]
 fn rfc1624_forwarding_changes_only_what_it_must() {
     for (name, frame) in zoo() {

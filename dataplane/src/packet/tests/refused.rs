@@ -1,5 +1,5 @@
-//! One packet for each way of being wrong, and the one reason that it must be dropped for. Each line
-//! is red when its check is taken out: the packet is otherwise sound.
+//! One packet for each kind of defect, with the drop reason that the parser must return. Each packet is
+//! otherwise valid, so its case fails if the corresponding check is removed.
 
 use super::builder::*;
 use super::parse;
@@ -12,13 +12,14 @@ fn assert_refused(cases: Vec<(&str, R, Vec<u8>)>) {
     }
 }
 
-/// A frame with some of its bytes changed.
+/// Returns the frame with `bytes` written at offset `at`.
 fn with(mut frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
     frame[at..at + bytes.len()].copy_from_slice(bytes);
     frame
 }
 
-/// The same for an IPv4 header, whose checksum is made right again.
+/// Returns the frame with `bytes` written at offset `at` of the IPv4 header, and the header checksum
+/// recomputed.
 fn with_v4(frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
     let mut frame = with(frame, 14 + at, bytes);
     reseal_ipv4(&mut frame[14..]);
@@ -235,10 +236,10 @@ fn land() {
             ("echo", R::Land, icmp_frame(e, echo, 0, &[0, 1, 0, 1])),
             ("portless", R::Land, Ip::new(e, 99).frame(b"x")),
         ]);
-        // Red when the address alone is taken for a land attack: ports differ, two sockets talk.
+        // Equal addresses alone are not a LAND attack: with different ports, two sockets are communicating.
         assert!(parse(&tcp_frame(e, 2, &[], b"")).is_ok());
         if e.src.is_ipv4() {
-            // Nor a later fragment, whose ports nobody knows.
+            // A non-first fragment also passes, because its ports are unknown.
             assert!(parse(&Ip { fragment: 9, ..Ip::new(e, proto::UDP) }.frame(b"later")).is_ok());
         }
     }

@@ -1,12 +1,13 @@
-//! The seeds of the fuzz target are the packets of these tests.
+//! Generates the fuzz target's seed corpus from the packets of these tests.
 
 use super::builder::*;
 use super::zoo;
 use crate::addr::proto;
 use std::path::PathBuf;
 
-/// How the target treats a seed, in its first byte: checksums and lengths made right (bits 1 and 2), so
-/// that what it mutates gets far; or as it is, on a port with partial checksums (bit 0).
+/// The first byte of a seed selects how the fuzz target treats it. Bits 1 and 2 repair checksums and lengths,
+/// so that mutated packets reach deep into the parser. Bit 0 selects an interface with partial checksums, for
+/// a seed that is used unmodified.
 const REPAIRED: u8 = 0b0110;
 const AS_IT_IS: u8 = 0b1001;
 
@@ -27,8 +28,8 @@ fn seeds() -> Vec<(String, Vec<u8>)> {
     seeds
 }
 
-/// Red when a packet here has no seed, or another one than the committed; run with
-/// `TIDEGATE_WRITE_SEEDS=1` to write them.
+/// Fails if the committed seed for a packet is missing or different. Run with `TIDEGATE_WRITE_SEEDS=1` to
+/// regenerate the seeds.
 #[test]
 fn the_committed_fuzz_seeds_are_these_packets() {
     let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../cluster-tests/fuzz/corpus/packet_parse");

@@ -1,4 +1,4 @@
-//! Unusual packets that are sound: refusing them would break somebody.
+//! Unusual but valid packets. Dropping them would break legitimate traffic.
 
 use super::builder::*;
 use super::parse;
@@ -12,7 +12,7 @@ fn tcp_info(frame: &[u8]) -> crate::packet::Tcp {
     }
 }
 
-/// Red when the end of the packet is taken from the frame instead of its header.
+/// Fails if the end of the packet is taken from the frame length instead of the IP header.
 #[test]
 fn ethernet_padding_belongs_to_nobody() {
     for e in [v4(), v6()] {
@@ -22,7 +22,7 @@ fn ethernet_padding_belongs_to_nobody() {
     }
 }
 
-/// Red when "no checksum" is taken for a wrong one: tunnels do without it over IPv6 too (RFC 6935).
+/// Fails if a zero UDP checksum is treated as wrong. Tunnels also omit the checksum over IPv6 (RFC 6935).
 #[test]
 fn rfc768_udp_without_checksum_or_source_port_passes() {
     for e in [v4(), v6()] {
@@ -33,7 +33,7 @@ fn rfc768_udp_without_checksum_or_source_port_passes() {
     }
 }
 
-/// Red when the UDP checksum is taken over the IP payload instead of the UDP length.
+/// Fails if the UDP checksum is computed over the entire IP payload instead of the UDP length.
 #[test]
 fn rfc9868_udp_surplus_is_outside_length_and_checksum() {
     for e in [v4(), v6()] {
@@ -42,14 +42,15 @@ fn rfc9868_udp_surplus_is_outside_length_and_checksum() {
     }
 }
 
-/// Red when a shift above 14 is passed on (RFC 7323 section 2.3).
+/// Fails if a window scale above 14 is not capped (RFC 7323 section 2.3).
 #[test]
 fn rfc7323_window_scale_ends_at_14() {
     let frame = tcp_frame(v4(), 0x02, &[3, 3, 200, 0], b"");
     assert_eq!(tcp_info(&frame).window_scale, Some(14));
 }
 
-/// Red when a non-SYN negotiates, or when bytes behind the end of the options are read.
+/// Fails if SYN options are accepted from a non-SYN segment, or if bytes after the end-of-options marker are
+/// parsed.
 #[test]
 fn rfc9293_only_a_syn_negotiates_and_nothing_follows_the_end() {
     let data = tcp_info(&tcp_frame(v4(), 0x10, &SYN_OPTIONS, b""));
@@ -60,8 +61,8 @@ fn rfc9293_only_a_syn_negotiates_and_nothing_follows_the_end() {
     assert_eq!((twice.mss, twice.mss_offset), (Some(512), 34 + 20 + 6));
 }
 
-/// Red when a flag that means nothing to sessions (PSH, URG, ECE, CWR) spoils a valid combination, or
-/// one of the valid ones is refused.
+/// Fails if a valid flag combination is rejected, with or without the flags that session tracking ignores
+/// (PSH, URG, ECE, CWR).
 #[test]
 fn tcp_flag_combinations_that_stacks_send() {
     for base in [0x02, 0x12, 0x10, 0x11, 0x04, 0x14] {
@@ -71,7 +72,7 @@ fn tcp_flag_combinations_that_stacks_send() {
     }
 }
 
-/// Red when the walk stops one header early, or a routing header that was already used up is refused.
+/// Fails if the parser stops one extension header early, or rejects a routing header with no segments left.
 #[test]
 fn rfc8200_eight_extension_headers_pass() {
     let mut extra = options_header(43).to_vec();
@@ -84,8 +85,8 @@ fn rfc8200_eight_extension_headers_pass() {
     assert_eq!((p.l4, p.tuple.protocol), (14 + 40 + 64, proto::TCP));
 }
 
-/// Red when "no next header" is walked on, when AH is looked through, or when an IPv6 extension number
-/// means something in IPv4.
+/// Fails if the parser continues past "no next header" or AH, or interprets an IPv6 extension header number
+/// in IPv4.
 #[test]
 fn protocols_without_a_parser_are_other() {
     for (e, protocol) in [(v6(), 59), (v4(), 59), (v6(), 51), (v4(), 51), (v4(), 0), (v4(), 44), (v6(), 135)]
@@ -97,7 +98,7 @@ fn protocols_without_a_parser_are_other() {
     assert_eq!((empty.l4, empty.end), (54, 54));
 }
 
-/// Red when a fragment's payload is judged by a header that is elsewhere.
+/// Fails if the payload of a non-first fragment is validated as if it contained the upper-layer header.
 #[test]
 fn later_fragments_of_anything_pass() {
     for protocol in [proto::TCP, proto::UDP, proto::ICMP, proto::GRE, proto::SCTP, 99] {
@@ -110,8 +111,8 @@ fn later_fragments_of_anything_pass() {
     }
 }
 
-/// Red when an ICMP error with the shortest quote that RFC 792 allows is refused, or when the ports of
-/// a quoted later fragment are invented.
+/// Fails if an ICMP error with the shortest quote that RFC 792 allows is rejected, or if ports are read from
+/// a quoted non-first fragment.
 #[test]
 fn rfc792_shortest_quotes_are_read() {
     let quote = Ip::new(v4(), proto::TCP).packet(&tcp(v4(), 0x10, &[], b"more", Sum::Partial));
@@ -133,7 +134,7 @@ fn rfc792_shortest_quotes_are_read() {
     assert_eq!((error.embedded.protocol, error.embedded.dst_port), (proto::UDP, 53));
 }
 
-/// Red when a quoted query has other ports than the query itself had.
+/// Fails if a quoted ICMP query has different pseudo-ports than the original query.
 #[test]
 fn rfc5508_quoted_queries_have_the_ports_of_the_query() {
     for (e, kind) in [(v4(), 8), (v4(), 13), (v6(), 128)] {
@@ -149,8 +150,8 @@ fn rfc5508_quoted_queries_have_the_ports_of_the_query() {
     }
 }
 
-/// Red when other ICMP messages are taken for queries or errors, or the SCTP chunk walk refuses bundled
-/// chunks or a missing last pad.
+/// Fails if other ICMP messages are classified as queries or errors, or if the SCTP parser rejects bundled
+/// chunks or an unpadded last chunk.
 #[test]
 fn messages_that_are_neither_query_nor_error() {
     let redirect = icmp_frame(v4(), 5, 1, &[0; 32]);
@@ -162,7 +163,7 @@ fn messages_that_are_neither_query_nor_error() {
     assert_eq!(parse(&frame).unwrap().l4_info, L4::Sctp { first_chunk: 11 });
 }
 
-/// Red when a PPTP packet (RFC 2637) or a GRE checksum (RFC 2784) is refused.
+/// Fails if a PPTP packet (RFC 2637) or a GRE packet with a checksum (RFC 2784) is rejected.
 #[test]
 fn gre_of_both_versions() {
     let v1 = [0x30, 0x81, 0x88, 0x0b, 0, 4, 0, 9, 0, 0, 0, 1, 0, 0, 0, 2, 1, 2, 3, 4];

@@ -1,12 +1,12 @@
-//! Every valid packet, cut at every length.
+//! Tests that truncate every valid packet at every length.
 
 use super::builder::*;
 use super::{parse, zoo};
 use crate::addr::proto;
 use crate::drops::DropReason as R;
 
-/// Red when any length is trusted that the frame does not have: a cut frame would then be read, or
-/// refused by whatever read past its end.
+/// Fails if the parser trusts a length field that exceeds the frame. A truncated frame would then be
+/// accepted, or rejected only by the code that reads past its end.
 #[test]
 fn cut_frames_are_refused_by_the_layer_that_is_cut() {
     for (name, frame) in zoo() {
@@ -23,7 +23,7 @@ fn cut_frames_are_refused_by_the_layer_that_is_cut() {
     }
 }
 
-/// Cuts the IP packet to `len` bytes and makes its header agree.
+/// Truncates the IP packet to `len` bytes and updates its IP header to match.
 fn shorten(frame: &[u8], len: usize) -> Vec<u8> {
     let mut short = frame[..14 + len].to_vec();
     let p = &mut short[14..];
@@ -36,8 +36,8 @@ fn shorten(frame: &[u8], len: usize) -> Vec<u8> {
     short
 }
 
-/// Red when an upper layer trusts that its header is there, or when a packet that lost its tail still
-/// passes its checksum.
+/// Fails if an upper-layer parser assumes that its header is present, or if a truncated packet still passes
+/// its checksum.
 #[test]
 fn cut_packets_with_agreeing_headers_are_refused_by_the_upper_layer() {
     for (name, frame) in zoo() {
@@ -51,7 +51,7 @@ fn cut_packets_with_agreeing_headers_are_refused_by_the_upper_layer() {
                 proto::UDP => &[Err(R::UdpMalformed)],
                 proto::ICMP | proto::ICMPV6 => &[Err(R::IcmpMalformed), Err(R::L4Checksum)],
                 proto::SCTP => &[Err(R::SctpMalformed), Err(R::L4Checksum)],
-                // Nothing in these says how long they are once their header is there.
+                // GRE and ESP have no length field, so only a truncated header can be detected.
                 proto::GRE | proto::ESP if rest < 8 => &[Err(R::TunnelMalformed)],
                 _ => &[Ok(())],
             };
@@ -60,7 +60,7 @@ fn cut_packets_with_agreeing_headers_are_refused_by_the_upper_layer() {
     }
 }
 
-/// Red when the extension chain is read past the end that the payload length sets.
+/// Fails if the extension header chain is read beyond the IPv6 payload length.
 #[test]
 fn cut_extension_chains_are_refused() {
     let (_, frame) = zoo().pop().unwrap();
@@ -69,7 +69,7 @@ fn cut_extension_chains_are_refused() {
     }
 }
 
-/// Red when a first fragment may leave a part of the header for a later one (RFC 1858, RFC 7112).
+/// Fails if a first fragment without the complete upper-layer header is accepted (RFC 1858, RFC 7112).
 #[test]
 fn first_fragments_hold_the_whole_header() {
     for e in [v4(), v6()] {

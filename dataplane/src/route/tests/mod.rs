@@ -1,4 +1,4 @@
-//! What a snapshot answers.
+//! Tests for route lookups in a routing snapshot.
 
 mod property;
 
@@ -11,7 +11,7 @@ fn addr(s: &str) -> Addr {
     s.parse::<IpAddr>().unwrap().into()
 }
 
-/// To there, from anywhere.
+/// Returns a lookup key for `dst` with an arbitrary source address.
 fn to(dst: &str) -> RouteKey {
     from_to(if dst.contains(':') { "2001:db8::f" } else { "192.0.2.15" }, dst)
 }
@@ -59,7 +59,7 @@ fn port_for(s: &Snapshot, hash: u64) -> PortId {
 
 #[test]
 fn the_longest_prefix_wins_and_refusals_are_told_apart() {
-    // Red when the lookup takes the first or the shortest prefix.
+    // Fails if the lookup uses the first or the shortest matching prefix.
     let mut b = SnapshotBuilder::new(1);
     b.port(port(0, true)).port(port(1, true));
     b.route("10.0.0.0/8".parse().unwrap(), Route::Via(vec![via(0, None)]));
@@ -76,7 +76,7 @@ fn the_longest_prefix_wins_and_refusals_are_told_apart() {
 
 #[test]
 fn ecmp_spreads_flows_keeps_each_to_its_way_and_leaves_a_dead_one() {
-    // Red when `choose` ignores the hash, or the port's state.
+    // Fails if `choose` ignores the flow hash or the interface state.
     let both = ecmp([true, true]);
     let ports: Vec<_> = (0..100).map(|h| port_for(&both, h)).collect();
     assert!(ports.contains(&PortId(0)) && ports.contains(&PortId(1)));
@@ -88,7 +88,7 @@ fn ecmp_spreads_flows_keeps_each_to_its_way_and_leaves_a_dead_one() {
 
 #[test]
 fn a_route_mtu_lowers_the_ports() {
-    // Red when `egress` takes the port's MTU alone.
+    // Fails if `egress` uses only the interface MTU.
     let mut b = SnapshotBuilder::new(1);
     b.port(port(0, true));
     let hop = NextHop { mtu: Some(1400), ..via(0, None) };
@@ -101,7 +101,7 @@ fn a_route_mtu_lowers_the_ports() {
     assert_eq!(s.egress(EgressId::NONE), None);
 }
 
-/// The only port of the way that a packet has.
+/// Returns the ID of the egress interface for a packet with a single path, or the drop reason.
 fn port_of(s: &Snapshot, key: &RouteKey) -> Result<u8, DropReason> {
     match s.resolve(key, 0) {
         Resolution::Way { port, .. } => Ok(port.0),
@@ -113,7 +113,7 @@ fn by(port: u8) -> Route {
     Route::Via(vec![via(port, None)])
 }
 
-/// Three ports, and a default route through the first.
+/// Returns a builder with three interfaces and default routes through the first.
 fn three_ports() -> SnapshotBuilder {
     let mut b = SnapshotBuilder::new(1);
     b.port(port(0, true)).port(port(1, true)).port(port(2, true));
@@ -123,7 +123,7 @@ fn three_ports() -> SnapshotBuilder {
 
 #[test]
 fn what_cannot_be_followed_is_dropped_and_not_left_to_a_wider_route() {
-    // Red when such a route counts as none.
+    // Fails if an unsupported route is treated as absent.
     let mut b = three_ports();
     b.route("10.7.0.0/16".parse().unwrap(), Route::NotFollowed);
     let s = b.build();
@@ -133,7 +133,7 @@ fn what_cannot_be_followed_is_dropped_and_not_left_to_a_wider_route() {
 
 #[test]
 fn a_route_for_some_sources_leaves_the_others_to_a_shorter_prefix() {
-    // Red when the source is not looked at, or the search ends at the longest prefix.
+    // Fails if the source address is ignored, or if the lookup stops at the longest destination prefix.
     let mut b = three_ports();
     let sources = vec![("fd01:1::/32".parse().unwrap(), by(2)), ("fd01::/16".parse().unwrap(), by(1))];
     b.route("fd09::/64".parse().unwrap(), Route::BySource(sources));
@@ -147,14 +147,14 @@ fn ask(table: u16) -> Then {
     Then::Ask { table: TableId(table), longer_than: None }
 }
 
-/// For all IPv4 packets.
+/// Returns a routing rule that matches all IPv4 packets.
 fn all(then: Then) -> RoutingRule {
     RoutingRule::all("0.0.0.0/0".parse().unwrap(), then)
 }
 
 #[test]
 fn rules_choose_tables_by_source_destination_and_port() {
-    // Red when a selector is not looked at, or `throw` leads to a shorter prefix of its table.
+    // Fails if a selector is ignored, or if `throw` falls back to a shorter prefix in the same table.
     let mut b = three_ports();
     b.route_in(TableId(1), "0.0.0.0/0".parse().unwrap(), by(1));
     b.route_in(TableId(1), "10.3.0.0/16".parse().unwrap(), Route::Throw);
@@ -181,7 +181,8 @@ fn rules_choose_tables_by_source_destination_and_port() {
 
 #[test]
 fn a_rule_about_marks_stops_only_what_it_would_lead_elsewhere() {
-    // Red when such a rule is skipped, when it stops all packets, or when two rules about one mark count as independent.
+    // Fails if a rule that matches on a firewall mark is skipped or blocks all packets, or if two rules with
+    // the same mark are treated as independent.
     let mut b = three_ports();
     b.route_in(TableId(1), "10.7.0.0/16".parse().unwrap(), by(1));
     let marked = |kind, then| RoutingRule { unknown: Some(kind), ..all(then) };
@@ -189,7 +190,7 @@ fn a_rule_about_marks_stops_only_what_it_would_lead_elsewhere() {
     let s = b.clone().build();
     assert_eq!(port_of(&s, &to("10.7.0.1")), Err(DropReason::RouteRefused));
     assert_eq!(port_of(&s, &to("10.8.0.1")), Ok(0));
-    // Marked packets end at the first rule, and never get to the second.
+    // Marked packets match the first rule and never reach the second.
     b.rules([marked(0, ask(0)), marked(0, Then::NoRoute), all(ask(0))]);
     assert_eq!(port_of(&b.clone().build(), &to("10.8.0.1")), Ok(0));
     b.rules([marked(0, ask(0)), marked(1, Then::NoRoute), all(ask(0))]);
@@ -198,7 +199,7 @@ fn a_rule_about_marks_stops_only_what_it_would_lead_elsewhere() {
 
 #[test]
 fn a_rule_may_leave_out_short_prefixes() {
-    // Red when `suppress_prefixlength 0` is not followed: then a VPN's default route never counts.
+    // Fails if `suppress_prefixlength 0` is ignored, in which case a VPN's default route would never be used.
     let mut b = three_ports();
     b.route("10.7.0.0/16".parse().unwrap(), by(1));
     b.route_in(TableId(1), "0.0.0.0/0".parse().unwrap(), by(2));

@@ -1,4 +1,5 @@
-//! Any tables and rules, compared with a plain reading of them.
+//! Property test that compares lookups in random routing tables and rules with a simple reference
+//! implementation.
 
 use super::{by, port};
 use crate::drops::DropReason;
@@ -11,7 +12,7 @@ use std::net::Ipv6Addr;
 
 const KINDS: u8 = 3;
 
-/// Few bits, so that prefixes and addresses meet.
+/// Generates addresses that differ in only three bits, so that they often match the prefixes.
 fn address() -> impl Strategy<Value = Ipv6Addr> {
     (0..8u16).prop_map(|bits| Ipv6Addr::new(bits << 13, 0, 0, 0, 0, 0, 0, 1))
 }
@@ -28,7 +29,7 @@ fn route() -> impl Strategy<Value = Route> {
     ]
 }
 
-/// A table: destination, source, route.
+/// A reference routing table, keyed by (destination, source) prefix.
 type Plain = BTreeMap<(Ipv6Net, Ipv6Net), Route>;
 
 fn table() -> impl Strategy<Value = Plain> {
@@ -50,14 +51,16 @@ fn rule() -> impl Strategy<Value = RoutingRule> {
     let unknown = prop_oneof![2 => Just(None), 1 => (0..KINDS).prop_map(Some)];
     (prefix(), prefix(), input, prop::bool::weighted(0.2), unknown, then()).prop_map(
         |(from, to, input, not, unknown, then)| {
-            // Whoever makes rules gives the reverse of a selector a number of its own.
+            // The code that builds rules gives a negated selector its own number, so `unknown` is never
+            // combined with `not`.
             let unknown = unknown.filter(|_| !not);
             RoutingRule { from: from.into(), to: to.into(), input, not, unknown, then }
         },
     )
 }
 
-/// What the kernel does with a packet for which these kinds of unknown hold.
+/// Returns the route that the kernel would choose. `holds` is a bitmask of the unsupported selectors
+/// (`unknown`) that match the packet.
 fn plain(tables: &[Plain], rules: &[RoutingRule], key: &RouteKey, holds: u8) -> Option<Route> {
     let (src, dst) = (key.src.to_ip(), key.dst.to_ip());
     for rule in rules {
@@ -99,8 +102,8 @@ proptest! {
         cases: 400, failure_persistence: None, rng_seed: RngSeed::Fixed(21), ..ProptestConfig::default()
     })]
 
-    /// Red when a packet leaves by a port by which the kernel would not send it, whatever mark it had; or when one is
-    /// dropped that has the same way in any case.
+    /// Fails if a packet leaves through an interface that the kernel would not choose for every possible
+    /// mark, or if a packet is dropped although its route does not depend on the mark.
     #[test]
     fn no_packet_goes_where_the_kernel_would_not_send_it(
         tables in prop::collection::vec(table(), 3),

@@ -1,4 +1,4 @@
-//! The tables of TCP, each walked in full, and whole connections.
+//! Tests for TCP state tracking: exhaustive checks of the state tables, and complete connections.
 
 mod learned;
 mod moves;
@@ -14,15 +14,15 @@ fn seg(flags: u8, seq: u32, ack: u32, len: u16) -> Tcp {
     Tcp { flags, seq, ack, payload_len: len, window: 60_000, ..Tcp::default() }
 }
 
-/// A connection as a session holds it.
+/// The TCP tracking state that a session stores for a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Conn {
     wings: [WingFacts; 2],
     seen_ms: [u32; 2],
     now_ms: u32,
-    /// Of a connection that may go on through other nodes.
+    /// `Some` if the connection may also pass through other nodes.
     claims: Option<Claims>,
-    /// A wing is seen here again.
+    /// Set when this node starts to track a direction itself again.
     sighted: bool,
 }
 
@@ -33,7 +33,7 @@ impl Conn {
         c
     }
 
-    /// A connection whose handshake is complete: client at 1001, server at 5001.
+    /// Returns an established connection. The next sequence numbers are 1001 (client) and 5001 (server).
     fn established() -> Conn {
         let mut c = Conn::begin(&seg(SYN, 1000, 0, 0));
         assert_eq!(c.state(), State::SynSent);
@@ -56,7 +56,7 @@ impl Conn {
         observation
     }
 
-    /// Sees a segment that must change nothing.
+    /// Processes a segment and asserts that it leaves the per-direction state unchanged.
     fn see_in_vain(&mut self, w: usize, t: &Tcp) -> Observation {
         let before = self.wings;
         let observation = self.see(w, t);
@@ -69,7 +69,7 @@ impl Conn {
     }
 }
 
-/// An independent statement of `derive`, by what an operator would say.
+/// An independent implementation of `derive`, written as an operator would describe the states.
 fn derive_in_words(a: u8, b: u8) -> State {
     let any = |bit| a & bit != 0 || b & bit != 0;
     let all = |bit| a & bit != 0 && b & bit != 0;
@@ -88,7 +88,7 @@ fn derive_in_words(a: u8, b: u8) -> State {
 
 #[test]
 fn j4_j6_every_combination_of_facts_has_its_state() {
-    // Red when any arm of `derive` is changed.
+    // Fails if any match arm of `derive` changes.
     for a in 0..=fact::ALL {
         for b in 0..=fact::ALL {
             assert_eq!(derive(a, b), derive_in_words(a, b), "{a:06b} {b:06b}");
@@ -96,7 +96,7 @@ fn j4_j6_every_combination_of_facts_has_its_state() {
     }
 }
 
-/// How far along a connection is; merging facts may only raise it.
+/// Returns how far a connection has progressed. Merging flags may only increase the rank.
 fn rank(s: State) -> u8 {
     match s {
         State::OneWay | State::Replied => 0,
@@ -112,7 +112,8 @@ fn rank(s: State) -> u8 {
 
 #[test]
 fn facts_only_grow_and_the_state_never_moves_backwards() {
-    // Red when `derive` lets an added fact lower the state (a stale record would reopen a session).
+    // Fails if adding a flag makes `derive` return an earlier state. A stale record could then reopen a
+    // session.
     for a in 0..=fact::ALL {
         for b in 0..=fact::ALL {
             for bit in [fact::SYN, fact::SYN_ACKED, fact::FIN, fact::FIN_ACKED, fact::RST, fact::MID] {
@@ -125,7 +126,7 @@ fn facts_only_grow_and_the_state_never_moves_backwards() {
 
 #[test]
 fn j4_j6_timeout_by_state_as_a_table() {
-    // Red when `rule_for` gives a state another timeout.
+    // Fails if `rule_for` selects a different timeout for any state.
     use TimeoutRule::*;
     let table = [
         // state, plain, ageout, half_close, both
@@ -150,7 +151,7 @@ fn j4_j6_timeout_by_state_as_a_table() {
 
 #[test]
 fn j6_late_packets_never_lengthen_a_close() {
-    // Red when `restarts_timer` returns true for a closing state.
+    // Fails if `restarts_timer` returns true for a closing state.
     for state in State::ALL {
         for closed in [false, true] {
             for half in [false, true] {
@@ -165,7 +166,8 @@ fn j6_late_packets_never_lengthen_a_close() {
     }
 }
 
-/// A connection in each state, and what either side sends next: (state, client's number, server's).
+/// Returns a connection in each state, as (state name, connection, next sequence numbers of client and
+/// server).
 fn in_every_state() -> Vec<(&'static str, Conn, [u32; 2])> {
     let after = |steps: &[(usize, Tcp)]| {
         let mut c = Conn::established();
@@ -192,9 +194,10 @@ fn in_every_state() -> Vec<(&'static str, Conn, [u32; 2])> {
 
 #[test]
 fn j4_j5_j6_every_state_flag_and_direction_leads_where_the_table_says() {
-    // Red when any transition of `observe` changes. One row for each state and direction; the columns
-    // are segments in place: SYN with another number, SYN ACK, ACK, FIN ACK, RST, RST ACK. Taken or
-    // learned (t, l), ignored (i), outside (o), a new connection (n), and the state behind it.
+    // Fails if any transition in `observe` changes. There is one row per state and direction. The columns are
+    // in-sequence segments: SYN with a different sequence number, SYN ACK, ACK, FIN ACK, RST and RST ACK.
+    // Each cell holds the result and the next state. The results are taken (t), learned (l), ignored (i), out
+    // of window (o) and new connection (n).
     let flags = [SYN, SYN | ACK, ACK, FIN | ACK, RST, RST | ACK];
     #[rustfmt::skip]
     let table = [
@@ -222,7 +225,7 @@ fn j4_j5_j6_every_state_flag_and_direction_leads_where_the_table_says() {
         let cells: Vec<&str> = row.split('|').collect();
         assert_eq!(cells.len(), flags.len());
         for (flags, want) in flags.into_iter().zip(cells) {
-            // PSH and URG say nothing about a connection.
+            // PSH and URG must not affect the result.
             for more in [0, PSH, URG, PSH | URG] {
                 let seq = if flags & SYN != 0 { 90_000 } else { next[w] };
                 let ack = if flags & ACK != 0 { next[1 - w] } else { 0 };
@@ -245,25 +248,25 @@ fn j4_j5_j6_every_state_flag_and_direction_leads_where_the_table_says() {
 
 #[test]
 fn j4_handshakes_in_all_their_shapes() {
-    // Red when a SYN-ACK for another SYN is taken, or one of a legitimate shape is not.
+    // Fails if a SYN-ACK for a different SYN is accepted, or if a legitimate handshake variant is not.
     let syn_sent = || Conn::begin(&seg(SYN, 1000, 0, 0));
     assert_eq!(syn_sent().see_in_vain(1, &seg(SYN | ACK, 5000, 1002, 0)), Observation::OutOfWindow);
     assert_eq!(syn_sent().see_in_vain(1, &seg(RST | ACK, 0, 999, 0)), Observation::RstOutOfWindow);
-    // The client's SYN again; with another number it is another connection.
+    // A retransmitted SYN. With a different sequence number, it would start a new connection.
     assert_eq!(syn_sent().see_in_vain(0, &seg(SYN, 1000, 0, 0)), Observation::Taken);
-    // Half open: the server still has an old connection, says where it is, and is reset.
+    // Half-open: the server still has an old connection and sends an ACK for it, which the client resets.
     let mut c = syn_sent();
     assert_eq!(c.see_in_vain(1, &seg(ACK, 70_000, 42, 0)), Observation::Ignored);
     assert_eq!(c.see_in_vain(0, &seg(RST, 42, 0, 0)), Observation::Ignored);
     assert_eq!(c.see(1, &seg(SYN | ACK, 5000, 1001, 0)), Observation::Taken);
-    // Both open at once.
+    // Simultaneous open.
     let mut c = syn_sent();
     c.see(1, &seg(SYN, 5000, 0, 0));
     c.see(0, &seg(SYN | ACK, 1000, 5001, 0));
     assert_eq!(c.state(), State::SynReceived);
     c.see(1, &seg(SYN | ACK, 5000, 1001, 0));
     assert_eq!(c.state(), State::Established);
-    // Data in the SYN, of which the server takes all or nothing (RFC 7413).
+    // TCP Fast Open: the server acknowledges all or none of the data in the SYN (RFC 7413).
     for acked in [1001, 1101] {
         let mut c = Conn::begin(&seg(SYN, 1000, 0, 100));
         assert_eq!(c.see(1, &seg(SYN | ACK, 5000, acked, 0)), Observation::Taken);
@@ -271,7 +274,7 @@ fn j4_handshakes_in_all_their_shapes() {
         assert_eq!(c.see(0, &seg(ACK, acked, 5001, 100)), Observation::Taken);
         assert_eq!(c.state(), State::Established);
     }
-    // A server that answers anew with another number, until the client has acknowledged one.
+    // The server may send a SYN-ACK with a new sequence number until the client has acknowledged one.
     let mut c = syn_sent();
     c.see(1, &seg(SYN | ACK, 5000, 1001, 0));
     assert_eq!(c.see(1, &seg(SYN | ACK, 3_000_000_000, 1001, 0)), Observation::Taken);
@@ -282,7 +285,8 @@ fn j4_handshakes_in_all_their_shapes() {
 
 #[test]
 fn j5_j6_a_reset_leaves_the_timeout_what_it_was() {
-    // Red when `derive_base` counts the RST: a refused connection would get the service's long timeout.
+    // Fails if `derive_base` takes the RST into account. A refused connection would get the long service
+    // timeout.
     for (name, mut c, next) in in_every_state().into_iter().filter(|(n, _, _)| *n != "Reset") {
         let before = c.state();
         c.see(0, &seg(RST, next[0], 0, 0));
@@ -293,7 +297,7 @@ fn j5_j6_a_reset_leaves_the_timeout_what_it_was() {
 
 #[test]
 fn j6_a_close_from_both_sides_ends_closed() {
-    // Red when FIN acknowledgements are not recorded, or a crossing of FINs is not understood.
+    // Fails if acknowledgements of FINs are not recorded, or if a simultaneous close is mishandled.
     let mut c = Conn::established();
     c.see(0, &seg(FIN | ACK, 1001, 5001, 0));
     c.see(1, &seg(ACK, 5001, 1002, 0));
@@ -315,7 +319,7 @@ fn j6_a_close_from_both_sides_ends_closed() {
 
 #[test]
 fn copies_merge_in_any_order_to_the_same_facts() {
-    // Red when `merge` takes the newer record instead of the greater fact.
+    // Fails if `merge` prefers the more recent record instead of the more advanced state.
     let segments = [
         (0, seg(SYN, 1000, 0, 0)),
         (1, seg(SYN | ACK, 5000, 1001, 0)),

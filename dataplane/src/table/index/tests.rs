@@ -1,4 +1,4 @@
-//! Buckets by themselves: tags, displacement, counts.
+//! Tests for the hash index in isolation: tags, displacement and counts.
 
 use super::*;
 use crate::addr::{Addr, Key};
@@ -14,7 +14,7 @@ fn slots(index: &Index, hash: u64) -> BTreeSet<u32> {
     all
 }
 
-/// Word arithmetic against the plain way. Goes red when a carry leaves its lane.
+/// Compares the SWAR tag comparison with a simple loop. Fails if a carry crosses into the adjacent tag.
 #[test]
 fn tags_are_compared_lane_by_lane() {
     let interesting = [0, 1, 2, 0x7fff, 0x8000, 0x8001, 0xfffe, 0xffff];
@@ -25,7 +25,7 @@ fn tags_are_compared_lane_by_lane() {
             seed = seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
             bucket.set(lane, interesting[(seed >> 61) as usize], lane as u32);
         }
-        // The count beside the tags is no tag.
+        // The spill count stored next to the tags must not match as a tag.
         bucket.tags[2] += SPILLED_ONE * (seed & 0x1_0001);
         for tag in interesting {
             let expected: BTreeSet<_> = (0..LANES).filter(|lane| bucket.tag(*lane) == tag).collect();
@@ -35,8 +35,8 @@ fn tags_are_compared_lane_by_lane() {
     }
 }
 
-/// Entries that agree in everything: both buckets fill, the rest is refused, nothing is lost.
-/// Goes red when a full bucket is written over.
+/// Entries with identical hashes fill both buckets. Further entries are refused, and none is lost. Fails if a
+/// full bucket is overwritten.
 #[test]
 fn the_same_hash_fits_twenty_times() {
     let hash = 0x1234_5678_9abc_def0;
@@ -52,8 +52,9 @@ fn the_same_hash_fits_twenty_times() {
     assert_eq!(index.entries(), 0);
 }
 
-/// Filled far beyond its design load: displacement finds room and every entry stays findable.
-/// Goes red when displacement is off (the first refusal comes near 80 %), or moves a wrong entry.
+/// Fills the index far beyond its design load. Displacement must free positions, and every entry must remain
+/// findable. Fails if displacement is disabled (the first insertion then fails near 80% load) or moves the
+/// wrong entry.
 #[test]
 fn displacement_fills_the_index_almost_to_its_last_lane() {
     let mut index = Index::new(6_500).unwrap();
@@ -76,7 +77,7 @@ fn displacement_fills_the_index_almost_to_its_last_lane() {
     }
 }
 
-/// The two places of an entry differ, so that there is a choice; also in the smallest index.
+/// An entry's two candidate buckets must differ, even in the smallest index.
 #[test]
 fn the_two_places_differ() {
     for capacity in [1, 2, 5, 1_000] {
@@ -90,8 +91,8 @@ fn the_two_places_differ() {
     }
 }
 
-/// Steering must not cost the index its evenness: the flows of one shard use all buckets alike, as
-/// first and as second. Goes red when the shard is taken from the bits of either.
+/// Steering to shards must not skew the index: a shard's flows must be spread evenly over both the first and
+/// the second bucket choice. Fails if the shard is derived from the same hash bits as either choice.
 #[test]
 fn the_flows_of_a_shard_use_every_part_of_both_choices() {
     const PARTS: usize = 16;
@@ -108,7 +109,7 @@ fn the_flows_of_a_shard_use_every_part_of_both_choices() {
                 uses[at as usize * PARTS / index.count as usize] += 1;
             }
         }
-        // 1,250 are expected; six standard deviations are 212.
+        // The expected count is 1,250, and six standard deviations are 212.
         assert!(uses.as_flattened().iter().all(|n| (1_000..1_500).contains(n)), "{shards}: {uses:?}");
     }
 }

@@ -1,6 +1,7 @@
-//! J7 on more than one node: two honest ends whose segments take changing ways over three nodes that tell each other
-//! late or not at all, and a forger in between. Whatever happens, the ends go on; and what is forged neither closes
-//! the connection nor gets through a node that has seen both sides for a while.
+//! Simulates J7 on several nodes. The segments of two honest endpoints take changing paths through three
+//! nodes, replication is delayed or lost, and an attacker injects forged segments. The transfer must always
+//! make progress. A forged segment must neither close the connection nor pass a node that has seen both
+//! directions for a while.
 
 use super::*;
 use std::collections::VecDeque;
@@ -8,13 +9,13 @@ use std::collections::VecDeque;
 const NODES: usize = 3;
 const SCALE: u8 = 7;
 const SEGMENT: u32 = 60_000;
-/// How far outside a forged number lies.
+/// The distance of a forged sequence number from the genuine one.
 const FAR: u32 = 0x4000_0000;
-/// How long the ends may stand still: seconds until a bound is learned again, and one retransmission.
+/// The longest allowed stall: the seconds until a bound is relearned, plus one retransmission.
 const PATIENCE_MS: u32 = 6_500;
 const RETRANSMIT_MS: u32 = 600;
 
-/// xorshift64*: every seed is one history.
+/// An xorshift64* generator. Each seed produces one scenario.
 struct MoveRandom(u64);
 
 impl MoveRandom {
@@ -30,13 +31,13 @@ impl MoveRandom {
     }
 }
 
-/// One end: what it has sent, and what it has received.
+/// The send and receive state of a simulated TCP endpoint.
 #[derive(Clone, Debug)]
 struct TcpEnd {
     next: u32,
     acked: u32,
     expected: u32,
-    /// Segments beyond a gap: where they begin and end.
+    /// The sequence ranges (start, end) of segments received out of order.
     held: Vec<(u32, u32)>,
     window: u32,
     granted: u32,
@@ -50,7 +51,7 @@ impl TcpEnd {
         Tcp { flags: ACK, seq, ack: self.expected, payload_len: len as u16, window, ..Tcp::default() }
     }
 
-    /// Something new, or an acknowledgement that is due.
+    /// Returns new data if `wants` is set and the window allows it, or otherwise a pending acknowledgement.
     fn say(&mut self, random: &mut MoveRandom, wants: bool) -> Option<Tcp> {
         let len = 1 + random.below(SEGMENT);
         let in_flight = self.next.wrapping_sub(self.acked);
@@ -63,7 +64,7 @@ impl TcpEnd {
         std::mem::take(&mut self.owes_ack).then(|| self.segment(self.next, 0))
     }
 
-    /// What has not been acknowledged for too long, again.
+    /// Returns a retransmission of the oldest unacknowledged data if the retransmission timer has expired.
     fn repeat(&mut self, now_ms: u32) -> Option<Tcp> {
         let late = self.next != self.acked && now_ms.wrapping_sub(self.moved_ms) > RETRANSMIT_MS;
         late.then(|| {
@@ -93,7 +94,8 @@ impl TcpEnd {
     }
 }
 
-/// What a node tells: to whom, when it arrives, the facts, which wings it sees, and when it was.
+/// A replication message: the receiving node, the arrival time, the TCP state, the directions that the sender
+/// sees, and the time of the sender's last packet.
 struct SentFacts {
     to: usize,
     at_ms: u32,
@@ -107,14 +109,15 @@ struct TcpWorld {
     now_ms: u32,
     ends: [TcpEnd; 2],
     nodes: Vec<Conn>,
-    /// The last packet that each node forwarded.
+    /// The time at which each node last forwarded a packet.
     last_ms: [u32; NODES],
-    /// The node that each wing takes.
+    /// The node through which each direction is routed.
     way: [usize; 2],
-    /// Real segments that each node has let pass since the ways changed or it was told something, by wing.
+    /// The number of genuine segments that each node has forwarded per direction, since the paths changed or
+    /// the node received a replication message.
     passed: [[u32; 2]; NODES],
     words: VecDeque<SentFacts>,
-    /// Of a hundred words so many are lost.
+    /// The percentage of replication messages that are lost.
     deaf: u32,
     loss: u32,
     forged: u32,
@@ -168,7 +171,8 @@ impl TcpWorld {
         self.trace.push(format!("{} {}", self.now_ms, what()));
     }
 
-    /// A real segment passes a node, and arrives.
+    /// Sends a genuine segment of direction `w` through its node, and delivers it unless it is dropped or
+    /// lost.
     fn pass(&mut self, w: usize, t: &Tcp) {
         let node = self.way[w];
         self.nodes[node].now_ms = self.now_ms;
@@ -212,7 +216,8 @@ impl TcpWorld {
         }
     }
 
-    /// One forged segment from the first wing's side, with at most one right number, through any node.
+    /// Injects a forged client segment through a random node. At most one of its sequence and acknowledgement
+    /// numbers is correct.
     fn forge(&mut self) {
         let node = self.random.below(NODES as u32) as usize;
         let (client, server) = (&self.ends[0], &self.ends[1]);
@@ -223,7 +228,7 @@ impl TcpWorld {
             _ => (client.next.wrapping_add(FAR / 2 + self.random.below(FAR)), self.random.below(u32::MAX)),
         };
         let flags = [ACK, ACK, FIN | ACK, RST][self.random.below(4) as usize];
-        // An exact RST, and an exact FIN, close in any case.
+        // A RST or FIN with the exact sequence number always closes the connection, so do not forge one.
         if flags != ACK && away_from(seq, client.next, self.nodes[node].wings[0].seq_max) < 10_000_000 {
             return;
         }
@@ -243,7 +248,7 @@ impl TcpWorld {
         }
     }
 
-    /// Some milliseconds of traffic. `wants`: which ends have data to send.
+    /// Simulates a few milliseconds of traffic. `wants` selects the endpoints that have data to send.
     fn step(&mut self, wants: [bool; 2], forger_percent: u32) {
         self.now_ms += 1 + self.random.below(4);
         self.hear();
@@ -261,7 +266,7 @@ impl TcpWorld {
         }
     }
 
-    /// One of the wings, or both, take another way.
+    /// Reroutes one or both directions through a random node.
     fn change_ways(&mut self) {
         let node = self.random.below(NODES as u32) as usize;
         match self.random.below(4) {
@@ -274,7 +279,7 @@ impl TcpWorld {
         self.note(|| format!("ways {way:?}"));
     }
 
-    /// How much has arrived, in all.
+    /// Returns the next sequence number that each endpoint expects, as a measure of progress.
     fn arrived(&self) -> [u32; 2] {
         [self.ends[0].expected, self.ends[1].expected]
     }
@@ -285,10 +290,10 @@ fn away_from(seq: u32, a: u32, b: u32) -> u32 {
     away(a).min(away(b))
 }
 
-/// Runs one history.
+/// Runs one scenario.
 fn run(world: &mut TcpWorld) {
     let forger = [0, 5, 30, 90][world.random.below(4) as usize];
-    // How often ways change, and how long until the ends fall silent.
+    // Choose how long the traffic runs between path changes, and how many changes there are.
     let (busy, moves) = ([5, 100][world.random.below(2) as usize], 2 + world.random.below(8));
     for _ in 0..moves {
         let wants = [[true, false], [false, true], [true, true]][world.random.below(3) as usize];
@@ -305,7 +310,7 @@ fn run(world: &mut TcpWorld) {
                 (since, before) = (world.now_ms, now);
             }
             let still = world.now_ms.wrapping_sub(since);
-            // Where everybody hears, nobody waits for a bound to grow old.
+            // Without replication loss, the endpoints never have to wait for a bound to expire.
             let patience = if world.deaf == 0 { 2 * RETRANSMIT_MS } else { PATIENCE_MS };
             assert!(
                 still <= patience + 20 * world.loss * RETRANSMIT_MS / 10,
@@ -320,8 +325,8 @@ fn run(world: &mut TcpWorld) {
 
 #[test]
 fn j7_connections_go_on_over_any_nodes_whatever_is_forged() {
-    // Red when a node holds the ends to a window that is not theirs, believes a forged segment, or lets one pass
-    // that it could refuse. Each seed is another history.
+    // Fails if a node enforces the wrong window, trusts a forged segment, or forwards a forged segment that
+    // it could have dropped. Each seed is a different scenario.
     let (mut forged, mut refused) = (0, 0);
     for seed in 0..300 {
         let mut world = TcpWorld::new(seed);

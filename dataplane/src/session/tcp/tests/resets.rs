@@ -1,11 +1,11 @@
-//! The numbers of resets that both ends accept.
+//! Tests for the sequence numbers of generated RSTs, which both endpoints must accept.
 
 use super::*;
 
 #[test]
 fn a_handshake_is_complete_though_its_acknowledgement_overtakes_the_copy_of_the_answer() {
-    // Red when only what the copy has seen can be acknowledged: a client that hears a greeting at once and then is silent
-    // would lose its session after the handshake's timeout.
+    // Fails if an ACK counts only for data that the replica has already seen. A client that receives a
+    // greeting immediately and then stays silent would lose its session after the handshake timeout.
     for (ack, want) in [(5_006, State::Established), (5_001 + 100_000, State::SynReceived)] {
         let mut here = Conn::begin(&seg(SYN, 1000, 0, 0)).wings;
         (here[0].ack_max, here[0].window_max) = (ack, 60_000);
@@ -18,7 +18,8 @@ fn a_handshake_is_complete_though_its_acknowledgement_overtakes_the_copy_of_the_
 
 #[test]
 fn a_wing_that_takes_another_way_is_known_by_what_the_other_acknowledges() {
-    // Red when only what was sent through here counts: the client would get a reset from the past.
+    // Fails if only the segments seen by this node count. The client would get a RST with a stale sequence
+    // number.
     let mut c = Conn::established();
     assert_eq!(reset_for(&c.wings, 0), (Some(5001), Some(1001)));
     c.wings[0].ack_max = 9_001;

@@ -1,5 +1,5 @@
-//! J7: a whole transfer between two honest ends, over paths that lose and reorder on both sides of the
-//! node, never meets a bound of the window.
+//! J7: a complete transfer between two honest endpoints must never violate the window bounds, despite loss
+//! and reordering on both sides of the node.
 
 use super::*;
 use proptest::prelude::*;
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 const SEGMENT: u32 = 1460;
 const SCALE: u8 = 7;
 
-/// A path: what was sent and has not arrived; the next to arrive is any of the oldest.
+/// A lossy network path. The next segment to arrive is any of the `overtaking` oldest segments in flight.
 struct Path {
     under_way: Vec<Tcp>,
     overtaking: usize,
@@ -26,7 +26,7 @@ impl Path {
     }
 }
 
-/// The side that receives: what it has, and the window that its reader leaves it.
+/// The receiving endpoint: the data received so far, and the window that its application leaves open.
 struct TcpReceiver {
     next: u32,
     held: BTreeSet<u32>,
@@ -42,7 +42,7 @@ impl TcpReceiver {
         while self.held.remove(&self.next) {
             self.next = self.next.wrapping_add(SEGMENT);
         }
-        // The window opens and closes as the reader reads; its right edge never moves back.
+        // The window opens and closes as the application reads, but its right edge never moves back.
         let open = self.edge.wrapping_sub(self.next);
         let window = open.max(random() % (self.window_max + 1)) >> SCALE;
         self.edge = self.next.wrapping_add(window << SCALE);
@@ -50,7 +50,8 @@ impl TcpReceiver {
     }
 }
 
-/// Sends `segments` from the client to the server; every segment and every acknowledgement passes the node.
+/// Sends `segments` segments from the client to the server. Every segment and acknowledgement passes through
+/// the node.
 fn transfer(seed: u32, isn: u32, segments: u32, overtaking: usize, loss_percent: u32, window_max: u32) {
     let mut state = seed | 1;
     let mut random = move || {
@@ -81,7 +82,7 @@ fn transfer(seed: u32, isn: u32, segments: u32, overtaking: usize, loss_percent:
             a.under_way.push(data(next));
             next = next.wrapping_add(SEGMENT);
         } else if turn % 64 == 0 {
-            // What is missing again, or a probe of the closed window.
+            // Retransmit the missing segment, or send a zero-window probe.
             a.under_way.push(if next == acked {
                 seg(ACK, acked.wrapping_sub(1), 5001, 0)
             } else {
@@ -114,7 +115,7 @@ fn transfer(seed: u32, isn: u32, segments: u32, overtaking: usize, loss_percent:
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
-    // Red when a bound is narrower than a window, not scaled, or not kept across the wrap.
+    // Fails if a bound is narrower than the window, is not scaled, or breaks when sequence numbers wrap.
     #[test]
     fn j7_an_honest_transfer_never_meets_a_bound(
         seed: u32,

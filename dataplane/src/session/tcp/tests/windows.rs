@@ -1,11 +1,11 @@
-//! J7: what lies in the window and what does not.
+//! J7: tests for which segments are inside the window.
 
 use super::*;
 use Observation::{Ignored, OutOfWindow, RstOutOfWindow, Taken};
 
 #[test]
 fn j7_windows_are_scaled_only_when_both_sides_offer_it() {
-    // Red when the shift is applied with one option missing, or never.
+    // Fails if window scaling is applied although one side did not offer it, or is never applied.
     for (client, server, far_ok) in [(Some(7), Some(7), true), (Some(7), None, false), (None, Some(7), false)]
     {
         let mut c = Conn::begin(&Tcp { window_scale: client, ..seg(SYN, 1000, 0, 0) });
@@ -19,8 +19,8 @@ fn j7_windows_are_scaled_only_when_both_sides_offer_it() {
 
 #[test]
 fn j7_every_bound_of_the_window_holds_to_the_byte() {
-    // Red when a bound is off by one, or missing. Both sides granted 60,000 bytes; what is old may lie
-    // twice 66,000 behind.
+    // Fails if a bound is missing or off by one. Both sides advertised 60,000 bytes, and old data may be up
+    // to 2 * 66,000 bytes behind.
     let (client, server) = (1001u32, 5001u32);
     let old = 2 * 66_000;
     for (what, t, want) in [
@@ -51,7 +51,8 @@ fn j7_every_bound_of_the_window_holds_to_the_byte() {
 
 #[test]
 fn j7_a_rst_with_the_number_of_an_acknowledged_fin_passes() {
-    // Red when it counts as behind the window: some systems reset a connection that they have closed so.
+    // Fails if the RST is treated as below the window. Some systems use this sequence number to reset a
+    // connection that they have closed.
     let mut c = Conn::established();
     c.see(0, &seg(FIN | ACK, 1001, 5001, 0));
     c.see(1, &seg(ACK, 5001, 1002, 0));
@@ -61,7 +62,7 @@ fn j7_a_rst_with_the_number_of_an_acknowledged_fin_passes() {
 
 #[test]
 fn j7_the_bounds_hold_across_the_wrap_of_the_number_space() {
-    // Red when numbers are compared as plain integers.
+    // Fails if sequence numbers are compared as plain integers.
     let isn = u32::MAX - 5;
     let mut c = Conn::begin(&seg(SYN, isn, 0, 0));
     c.see(1, &seg(SYN | ACK, 5000, isn.wrapping_add(1), 0));
@@ -76,7 +77,7 @@ fn j7_the_bounds_hold_across_the_wrap_of_the_number_space() {
 
 #[test]
 fn j7_probes_of_a_closed_window_pass() {
-    // Red when a zero window admits nothing, or the window is remembered as its latest value.
+    // Fails if a zero window blocks probes, or if only the latest advertised window is stored.
     let zero = |t: Tcp| Tcp { window: 0, ..t };
     let mut c = Conn::begin(&seg(SYN, 1000, 0, 0));
     c.see(1, &zero(seg(SYN | ACK, 5000, 1001, 0)));
@@ -90,13 +91,13 @@ fn j7_probes_of_a_closed_window_pass() {
 
 #[test]
 fn j6_a_fin_counts_only_behind_all_that_was_sent() {
-    // Red when a FIN in the window but in front of sent data closes.
+    // Fails if an in-window FIN closes the connection although data with higher sequence numbers was sent.
     let mut c = Conn::established();
     c.see(0, &seg(ACK, 1001, 5001, 1000));
     assert_eq!(c.see_in_vain(0, &seg(FIN | ACK, 1500, 5001, 0)), Taken);
     assert_eq!(c.see_in_vain(0, &seg(FIN | ACK, 300_000, 5001, 0)), OutOfWindow);
     assert_eq!(c.state(), State::Established);
-    // In front of a gap, which is filled later.
+    // This FIN arrives after a gap, which is filled later.
     assert_eq!(c.see(0, &seg(FIN | ACK, 3001, 5001, 0)), Taken);
     assert_eq!(c.state(), State::HalfClosed);
     assert_eq!(c.see(0, &seg(ACK, 2001, 5001, 1000)), Taken);
@@ -106,7 +107,8 @@ fn j6_a_fin_counts_only_behind_all_that_was_sent() {
 
 #[test]
 fn the_flags_of_a_fragmented_segment_change_nothing_and_its_numbers_are_checked() {
-    // Red when a RST, FIN or SYN in fragments closes, or escapes the checks that it would fail in one piece.
+    // Fails if a fragmented RST, FIN or SYN closes the connection, or bypasses checks that it would fail
+    // unfragmented.
     for (t, want) in [
         (seg(RST, 1001, 0, 0), Ignored),
         (seg(RST, 500_000, 0, 0), RstOutOfWindow),
@@ -122,7 +124,7 @@ fn the_flags_of_a_fragmented_segment_change_nothing_and_its_numbers_are_checked(
 
 #[test]
 fn a_fragmented_segment_may_be_longer_than_its_first_fragment() {
-    // Red when the acknowledgement of what later fragments carried is dropped.
+    // Fails if an acknowledgement of data carried in non-first fragments is dropped.
     for (fragmented, want) in [(true, Taken), (false, OutOfWindow)] {
         let mut c = Conn::established();
         c.see_piece(0, &seg(ACK, 1001, 5001, 500), fragmented);
