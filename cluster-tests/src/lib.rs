@@ -1,12 +1,13 @@
-//! The lab: a client, a server and a node between them, in network namespaces of one machine.
+//! The lab: a client, a server and Tidegate nodes between them, in network namespaces on one machine.
 //!
-//! It exists so that Tidegate is judged from outside, by real kernel TCP stacks that know nothing of it:
-//! `tidegate-lab up` leaves such a lab running for any program, the demo and the end-to-end tests build theirs
-//! with the same code, and the benches put the generator and the sink where client and server are.
+//! The lab tests Tidegate as a black box, against real kernel TCP stacks. Describe a lab with `lab::LabSpec`,
+//! build it with `lab::Lab::up`, and generate traffic with the `traffic` module. The demo and the end-to-end
+//! tests build their labs this way, and `tidegate-lab up` leaves one running for other programs. The
+//! benchmarks replace the client and server with a packet generator and a sink.
 //!
-//! Nothing here touches the machine's own network: every interface is born inside a namespace of the lab.
+//! The machine's own network is never modified: every interface is created inside a lab namespace.
 #![forbid(unsafe_code)]
-// A lab lives in real time: the clock bans of clippy.toml are for the pure crates.
+// Labs run in real time. The clock bans in clippy.toml are meant for the pure crates.
 #![allow(clippy::disallowed_methods)]
 
 pub mod bench;

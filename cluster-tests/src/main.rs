@@ -1,4 +1,5 @@
-//! `tidegate-lab`: labs of namespaces around a Tidegate node, for people, tests and benches.
+//! `tidegate-lab`: builds labs of network namespaces around Tidegate nodes, for interactive use, tests and
+//! benchmarks.
 #![forbid(unsafe_code)]
 
 use std::io::Write;
@@ -295,7 +296,7 @@ impl UpArgs {
         let lab = Lab::up(spec, &stop, |step| eprintln!("lab {name}: {step}"))?;
         let description = serde_json::to_string(&lab.describe())
             .map_err(|error| LabError::Check(format!("describe the lab: {error}")))?;
-        // A Ctrl-C up to here removes the lab; from here on it is the user's.
+        // Up to this point, Ctrl-C removes the lab. Afterwards the user must remove it.
         stop.check()?;
         say(&description)?;
         lab.detach();
@@ -309,7 +310,8 @@ impl UpArgs {
             By::Tidegate => Forwarder::Tidegate,
             By::Kernel => Forwarder::Kernel,
         };
-        // Without a cluster each node would hold the virtual addresses, and a kernel answers for none.
+        // Virtual routing needs a Tidegate cluster. Unclustered nodes would all claim the virtual addresses,
+        // and the kernel would claim none.
         let moves = self.nodes > 1 && !self.unclustered && forwarder == Forwarder::Tidegate;
         let routing = match self.routing {
             Some(Paths::Single) => Routing::Single,

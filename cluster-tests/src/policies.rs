@@ -1,38 +1,39 @@
-//! Policies of any size, made from a seed: the same arguments give the same text.
+//! Generates policies of any size from a seed. The same arguments always produce the same text.
 //!
-//! The shapes are those that firewalls grow into; in all of them prefixes overlap, and the last rule has no address
-//! to narrow it, so that a flow of its application goes by all the others first.
+//! The shapes model typical firewall rule sets. In every shape, prefixes overlap and the last rule matches
+//! any address, so a flow that matches the last rule must first be checked against all the others.
 
 use std::fmt::{Display, Write as _};
 
 /// Application of the last rule: UDP to [`LAST_PORT`].
 const LAST: &str = "last";
-/// Destination port of the last rule's application; no other application holds it.
+/// Destination port of the last rule's application. No other application includes this port.
 pub const LAST_PORT: u16 = 40_000;
-/// Applications beside that one; number `n` is port [`FIRST_PORT`] plus `n` and the nine below it.
+/// Number of other applications. Application `n` uses port [`FIRST_PORT`] + `n`, and every fourth application
+/// also uses the next nine ports.
 const APPLICATIONS: u32 = 200;
-/// First destination port of the applications.
+/// Lowest destination port of the generated applications.
 pub const FIRST_PORT: u16 = 1_000;
 
-/// What the rules of a policy are like.
+/// The kind of rules in a generated policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyShape {
-    /// Sets, prefixes and `any` on both sides, a third each; services too.
+    /// Source and destination are each an address set, a prefix or `any`, with equal probability. Most rules
+    /// also name an application.
     Mixed,
-    /// A prefix of any length on both sides.
+    /// Source and destination are prefixes of varying length.
     Prefixes,
-    /// A large address set on both sides.
+    /// Source and destination are large address sets.
     Sets,
-    /// Any source, a narrow destination, a service.
+    /// Any source, a narrow destination prefix and one application.
     Servers,
 }
 
 impl PolicyShape {
-    /// All of them.
     pub const ALL: [PolicyShape; 4] =
         [PolicyShape::Mixed, PolicyShape::Prefixes, PolicyShape::Sets, PolicyShape::Servers];
 
-    /// As reports name it.
+    /// Returns the name used in reports.
     pub fn name(self) -> &'static str {
         match self {
             PolicyShape::Mixed => "mixed",
@@ -43,17 +44,16 @@ impl PolicyShape {
     }
 }
 
-/// A seeded sequence of numbers (SplitMix64).
+/// A seeded pseudorandom number generator (SplitMix64).
 #[derive(Clone, Debug)]
 pub struct Draw(u64);
 
 impl Draw {
-    /// The sequence of a seed.
     pub fn new(seed: u64) -> Draw {
         Draw(seed)
     }
 
-    /// Any number.
+    /// Returns the next 64 random bits.
     pub fn any(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -61,19 +61,19 @@ impl Draw {
         mixed ^ mixed >> 31
     }
 
-    /// A number below `end`, which is not 0.
+    /// Returns a random number in `0..end`. `end` must not be 0.
     pub fn below(&mut self, end: u32) -> u32 {
         ((u128::from(self.any()) * u128::from(end)) >> 64) as u32
     }
 
-    /// An IPv4 address of the space that policies are made for, 10.0.0.0/8.
+    /// Returns a random address in 10.0.0.0/8, the range that generated policies use.
     pub fn address(&mut self) -> u32 {
         10 << 24 | self.below(1 << 24)
     }
 }
 
-/// A policy from `outside` to `inside` with so many rules, the last of which permits UDP to [`LAST_PORT`] from and to
-/// everywhere, and about so many prefixes in its address sets.
+/// Generates a policy with `rules` rules from `outside` to `inside`, and about `prefixes` prefixes in its
+/// address sets. The last rule permits UDP to [`LAST_PORT`] between any addresses.
 pub fn policy(shape: PolicyShape, rules: u32, prefixes: u32, seed: u64) -> String {
     let mut draw = Draw::new(seed);
     let mut text = String::from("[[zone]]\nname = \"outside\"\n\n[[zone]]\nname = \"inside\"\n");
@@ -99,7 +99,7 @@ pub fn policy(shape: PolicyShape, rules: u32, prefixes: u32, seed: u64) -> Strin
     text
 }
 
-/// Appends an application with its ports as the policy has them.
+/// Appends an `[[application]]` table. `ports` must be in policy syntax.
 pub fn application(text: &mut String, name: &str, protocol: &str, ports: impl Display) {
     let _ = write!(
         text,
@@ -107,7 +107,7 @@ pub fn application(text: &mut String, name: &str, protocol: &str, ports: impl Di
     );
 }
 
-/// Appends a rule from `outside` to `inside` with a source, a destination and an application.
+/// Appends a rule from `outside` to `inside`.
 pub fn rule(text: &mut String, name: &str, [source, destination, application]: [&str; 3], action: &str) {
     let _ = write!(
         text,
@@ -116,7 +116,7 @@ pub fn rule(text: &mut String, name: &str, [source, destination, application]: [
     );
 }
 
-/// Source, destination and application of a rule. Never all three are `any`.
+/// Returns a random source, destination and application for a rule. At least one of them is not `any`.
 fn sides(shape: PolicyShape, sets: u32, draw: &mut Draw) -> [String; 3] {
     let application = |draw: &mut Draw| format!("app-{}", draw.below(APPLICATIONS));
     let set = |draw: &mut Draw| format!("set-{}", draw.below(sets));
@@ -138,12 +138,13 @@ fn sides(shape: PolicyShape, sets: u32, draw: &mut Draw) -> [String; 3] {
     }
 }
 
-/// A prefix for an address set: hosts and small networks, one in fifty a large one around many others.
+/// Returns a prefix for an address set. Most are hosts or small networks, and one in fifty is a large network
+/// that contains many others.
 fn member(draw: &mut Draw) -> String {
     if draw.below(50) == 0 { prefix(draw, 16, 23) } else { prefix(draw, 24, 32) }
 }
 
-/// A random IPv4 prefix with a length from `shortest` to `longest`.
+/// Returns a random IPv4 prefix with a length in `shortest..=longest`.
 fn prefix(draw: &mut Draw, shortest: u32, longest: u32) -> String {
     let length = shortest + draw.below(longest - shortest + 1);
     let network = draw.address() & u32::MAX << (32 - length);
@@ -154,7 +155,7 @@ fn prefix(draw: &mut Draw, shortest: u32, longest: u32) -> String {
 mod tests {
     use super::*;
 
-    /// Goes red when a policy has an error, a rule is lost, or a seed does not decide everything.
+    /// Fails if a generated policy is invalid, has too few rules, or is not determined by the seed.
     #[test]
     fn policies_are_valid_and_a_seed_decides_them() {
         for shape in PolicyShape::ALL {

@@ -1,22 +1,22 @@
-//! `tidegate-lab sim`.
+//! Runs the simulator for `tidegate-lab sim` and prints the results.
 
 use std::time::{Duration, Instant};
 
 use tidegate_sim::{FailedSeed, SeedRun, SimTally, groups, run, run_all, sessions};
 
-/// What is simulated.
+/// The subsystem to simulate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SimKind {
-    /// Members that agree on a policy.
+    /// Consensus on membership and policy.
     Members,
-    /// Sessions on several nodes.
+    /// Session replication between nodes.
     Sessions,
-    /// Who holds virtual addresses.
+    /// Selection of the active node for virtual addresses.
     Groups,
 }
 
 impl SimKind {
-    /// The flag that chooses it, and a blank.
+    /// Returns the command-line flag for this kind with a trailing space, or an empty string for the default.
     fn flag(self) -> &'static str {
         match self {
             SimKind::Members => "",
@@ -26,19 +26,18 @@ impl SimKind {
     }
 }
 
-/// What to run.
+/// Parameters of a simulation run.
 #[derive(Clone, Copy, Debug)]
 pub struct SimOrder {
     /// The first seed.
     pub first: u64,
-    /// How many.
+    /// Number of consecutive seeds to run.
     pub seeds: u64,
-    /// Of what.
     pub kind: SimKind,
 }
 
-/// Runs seeds on all CPUs, prints what they contained, and says whether all is well: nothing was found,
-/// and enough happened. Progress goes to standard error.
+/// Runs the seeds on all CPUs and prints event counts. Returns true if no seed failed and the seeds covered
+/// enough events. Progress goes to standard error.
 pub fn run_seeds(order: SimOrder) -> bool {
     match order.kind {
         SimKind::Members => seeds_of(order, run),
@@ -48,7 +47,7 @@ pub fn run_seeds(order: SimOrder) -> bool {
 }
 
 fn seeds_of<C: SimTally>(order: SimOrder, run: fn(u64) -> Result<SeedRun<C>, FailedSeed>) -> bool {
-    // A panic of the product is a finding; it is told with its seed.
+    // Silence the panic hook. A panic in the product is reported as a failure, with its seed.
     std::panic::set_hook(Box::new(|_| {}));
     let SimOrder { first, seeds, .. } = order;
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -71,7 +70,7 @@ fn report<C: SimTally>(counts: &C, failures: &[FailedSeed], order: SimOrder, too
         println!("seed {}: {}", failure.seed, failure.finding);
         println!("  again: tidegate-lab sim {}--seed {}", kind.flag(), failure.seed);
     }
-    // One seed alone contains a little of this and nothing of that.
+    // Coverage minimums are meaningful only over many seeds.
     let few = if seeds >= 100 { counts.too_few(seeds) } else { Vec::new() };
     for (what, count, floor) in &few {
         println!("too little to mean anything: {count} {}, not {floor}", what.replace('_', " "));
@@ -82,8 +81,8 @@ fn report<C: SimTally>(counts: &C, failures: &[FailedSeed], order: SimOrder, too
     failures.is_empty() && few.is_empty()
 }
 
-/// Runs one seed again, and says what it found; of sessions with its story, one line for each thing that
-/// happened to the nodes, and to the flow that a finding is about.
+/// Replays one seed, prints the result, and returns true if it passed. A session simulation also prints a
+/// trace, with one line per event on the nodes or on the flow that failed.
 pub fn replay(seed: u64, kind: SimKind) -> bool {
     match kind {
         SimKind::Members => judged(seed, run(seed)),

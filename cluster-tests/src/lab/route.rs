@@ -1,4 +1,4 @@
-//! Which nodes client and server send through: at first, and after they were moved.
+//! Routes the lab's client and server through chosen nodes, at setup and when a test moves the traffic.
 
 use super::gateways::{Gateway, LabLink, VIRTUAL, VirtualGateways};
 use super::plan::{LabPlan, WITNESS};
@@ -9,33 +9,34 @@ use crate::sys::{Netns, read_file, require_root, write_file};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// The nodes that each of the two hosts sends through. Several share a host's flows by a hash of addresses and ports,
-/// and the two hosts' hashes know nothing of each other: the answers of a flow may come back another way.
+/// The next-hop nodes of the client and the server. With several next hops, a host selects one per flow by
+/// hashing addresses and ports. The two hosts hash independently, so replies may pass through a different
+/// node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRoute {
-    /// What the client sends.
+    /// Next hops of the client, by node number.
     pub out: Vec<u32>,
-    /// What the server sends.
+    /// Next hops of the server, by node number.
     pub back: Vec<u32>,
 }
 
 impl HostRoute {
-    /// Both directions through one node.
+    /// Routes both directions through one node.
     pub fn through(node: u32) -> HostRoute {
         HostRoute { out: vec![node], back: vec![node] }
     }
 
-    /// Out through one node, back through another.
+    /// Routes the client's packets through node `out` and the server's through node `back`.
     pub fn split(out: u32, back: u32) -> HostRoute {
         HostRoute { out: vec![out], back: vec![back] }
     }
 
-    /// Each host spreads its flows over these nodes.
+    /// Makes both hosts spread their flows over `nodes` (ECMP).
     pub fn spread(nodes: &[u32]) -> HostRoute {
         HostRoute { out: nodes.to_vec(), back: nodes.to_vec() }
     }
 
-    /// The route of a lab that has just been made.
+    /// Returns the initial route of a new lab.
     pub(super) fn at_first(routing: Routing, nodes: u32) -> HostRoute {
         match routing {
             Routing::Single => HostRoute::through(1),
@@ -45,7 +46,7 @@ impl HostRoute {
         }
     }
 
-    /// What a list of nodes means in a lab of that routing.
+    /// Interprets the node list of `--via` according to the lab's routing mode.
     fn of_list(routing: Routing, via: &[u32]) -> Result<HostRoute, LabError> {
         match (routing, via) {
             (_, [node]) => Ok(HostRoute::through(*node)),
@@ -63,18 +64,19 @@ impl HostRoute {
 }
 
 impl Lab {
-    /// Sends client and server through other nodes from now on.
+    /// Replaces the default routes of the client and the server.
     pub fn route(&self, route: &HostRoute) -> Result<(), LabError> {
         set(self.plan(), route)
     }
 
-    /// Both directions through one node.
+    /// Routes both directions through one node.
     pub fn route_via(&self, node: u32) -> Result<(), LabError> {
         self.route(&HostRoute::through(node))
     }
 }
 
-/// Moves client and server of a lab by its name.
+/// Routes the client and server of the running lab `name` through the nodes in `via`, and returns the new
+/// route.
 pub fn reroute(name: &str, via: &[String]) -> Result<HostRoute, LabError> {
     require_root()?;
     let mut plan = directory::existing(name)?;
@@ -100,7 +102,8 @@ pub(super) fn set(plan: &LabPlan, route: &HostRoute) -> Result<(), LabError> {
     route_host(server, &hops(server, &plan.gateways.inside, &route.back))
 }
 
-/// Routes a host through gateways; the first link of a host carries its default route.
+/// Replaces the host's IPv4 and IPv6 default routes on `link`. The optional second link gets a higher metric,
+/// so the first link is preferred.
 pub(super) fn route_host(link: &LabLink, gateways: &[Gateway]) -> Result<(), LabError> {
     let host = Netns::new(&link.host_netns);
     let metric = if link.port == "inside2" { 200 } else { 100 };
@@ -118,20 +121,20 @@ pub(super) fn route_host(link: &LabLink, gateways: &[Gateway]) -> Result<(), Lab
     Ok(())
 }
 
-/// Lets a host choose among several next hops by addresses and ports.
+/// Makes the host's multipath hash include the layer 4 ports as well as the addresses.
 pub(super) fn hash_by_layer_4(host: &Netns) -> Result<(), LabError> {
     host.set_sysctl("net/ipv4/fib_multipath_hash_policy", "1")?;
     host.set_sysctl("net/ipv6/fib_multipath_hash_policy", "1")
 }
 
-/// What those need who move a lab's traffic later.
+/// Routing settings saved in the lab's directory, so that a later command can reroute the traffic.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
     routing: Routing,
     gateways: VirtualGateways,
 }
 
-/// Notes how a lab's hosts send.
+/// Saves the lab's routing mode and virtual gateways for `reroute`.
 pub(super) fn record(plan: &LabPlan, routing: Routing) -> Result<(), LabError> {
     let record = Record { routing, gateways: plan.gateways.clone() };
     let text = serde_json::to_string(&record).map_err(|error| LabError::Check(error.to_string()))?;
@@ -148,7 +151,7 @@ fn record_path(plan: &LabPlan) -> PathBuf {
     plan.dir.join("routing.json")
 }
 
-/// A node of a lab by its name or number.
+/// Resolves a node's name or number. The witness is rejected.
 fn node_number(plan: &LabPlan, text: &str) -> Result<u32, LabError> {
     match member_number(plan, text) {
         Some(WITNESS) | None => Err(LabError::BadOption {
@@ -159,7 +162,7 @@ fn node_number(plan: &LabPlan, text: &str) -> Result<u32, LabError> {
     }
 }
 
-/// A member by its name or number, if the lab has it.
+/// Resolves a member's name or number. Returns `None` if the lab has no such member.
 pub(super) fn member_number(plan: &LabPlan, text: &str) -> Option<u32> {
     let is_meant = |name: &str, number: u32| name == text || number.to_string() == text;
     let found = plan.members().find(|member| is_meant(&member.name, member.number))?;
@@ -170,7 +173,7 @@ pub(super) fn member_number(plan: &LabPlan, text: &str) -> Option<u32> {
 mod tests {
     use super::*;
 
-    /// Red when a list moves other hosts than it says.
+    /// Fails if a `--via` list produces the wrong next hops for the routing mode.
     #[test]
     fn a_list_means_what_the_labs_routing_makes_of_it() {
         let of = |routing, via: &[u32]| HostRoute::of_list(routing, via).ok();

@@ -1,75 +1,75 @@
-//! What to build, as the caller wants it.
+//! The caller's specification of a lab.
 
 use serde::{Deserialize, Serialize};
 
-/// Most nodes that a lab has.
+/// Maximum number of nodes in a lab.
 pub const NODES_MAX: u32 = 4;
-/// Most queues of a port that a lab makes.
+/// Maximum number of queues per interface.
 pub const QUEUES_MAX: u32 = 16;
 
-/// What to build; the plan follows from it.
+/// The options from which a lab's plan is derived.
 #[derive(Debug, Clone)]
 pub struct LabSpec {
-    /// Name, part of every namespace's.
+    /// The lab's name, which is part of every namespace name.
     pub name: String,
-    /// Nodes between client and server, at most [`NODES_MAX`].
+    /// Number of nodes between client and server, at most [`NODES_MAX`].
     pub nodes: u32,
-    /// A member that only votes, beside the nodes.
+    /// Adds a witness: a member that votes but does not forward.
     pub witness: bool,
-    /// Whether several members form a cluster, by the verbs that an operator would use.
+    /// If true, multiple members are joined into a cluster with the same commands that an operator would use.
     pub clustered: bool,
-    /// Policy file text of every node; `None` is the lab's default policy, with a group where the routing is virtual. A
-    /// cluster begins with that of node 1.
+    /// Policy text for every node. `None` selects the lab's default policy, plus a redundancy group if the
+    /// routing is virtual. A cluster starts with the policy of node 1.
     pub policy: Option<String>,
-    /// The nodes' configuration names no policy: they get one from their cluster, or have none.
+    /// Omits the policy from the node configuration, so a node has no policy unless its cluster supplies one.
     pub without_policy: bool,
-    /// Receive and transmit queues of every port.
+    /// Number of receive and transmit queues per interface.
     pub queues: u32,
-    /// Whether the far ends of the ports take frames that XDP redirects, as network cards do: the express lane needs it.
+    /// Makes the veth peers accept XDP-redirected frames, as a physical NIC does. The XDP fast path requires
+    /// this.
     pub express: bool,
-    /// `workers.keep_awake`.
+    /// Value of `workers.keep_awake` in the node configuration.
     pub keep_awake: bool,
-    /// Worker threads of each node; `None` is one for each queue.
+    /// Worker threads per node. `None` means one per queue.
     pub workers: Option<u32>,
-    /// The CPU of each worker; `None` leaves it to the scheduler.
+    /// The CPU of each worker. `None` leaves the workers unpinned.
     pub cpus: Option<Vec<u32>>,
-    /// Sessions that each node's table holds (J14).
+    /// Session table capacity of each node (J14).
     pub capacity: u32,
-    /// Further address pairs of the client beyond its first, for tests that need many.
+    /// Number of additional IPv4/IPv6 address pairs on the client.
     pub client_addresses: u32,
-    /// A second port towards the server (`inside2`), for routes that move; only where there is one node.
+    /// Adds a second interface towards the server (`inside2`) for testing route changes. Single-node labs
+    /// only.
     pub second_path: bool,
-    /// The daemons come before all other programs that want the processor: whoever judges them does not judge how busy the
-    /// machine is. Not for figures.
+    /// Gives the daemons scheduling priority over other programs, so that test results do not depend on
+    /// machine load. Not for benchmarks.
     pub daemons_first: bool,
-    /// Further text of each node's configuration, behind all else.
+    /// Text appended to each node's configuration.
     pub node_extra: String,
-    /// Members let drills do everything to them.
+    /// Allows drills to inject every kind of fault into the members.
     pub drills: bool,
-    /// How client and server send through several nodes.
+    /// Initial routing of the client and server through the nodes.
     pub routing: Routing,
-    /// Who forwards.
     pub forwarder: Forwarder,
 }
 
-/// How client and server send through several nodes, until they are moved.
+/// Initial routing of the client and server in a lab with several nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Routing {
-    /// All through the first node.
+    /// All traffic passes through the first node.
     Single,
-    /// Out through the first, back through the second.
+    /// The client sends through the first node, and the server through the second.
     Asymmetric,
     /// Each host spreads its flows over all nodes.
     Ecmp,
-    /// Both use virtual addresses of the policy, which whatever node holds them answers for.
+    /// Both hosts use the policy's virtual addresses as gateways, so traffic passes through the active node.
     Virtual,
 }
 
 impl Routing {
-    /// All of them.
     pub const ALL: [Routing; 4] = [Routing::Single, Routing::Asymmetric, Routing::Ecmp, Routing::Virtual];
 
-    /// As it is written on the command line.
+    /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Routing::Single => "single",
@@ -80,24 +80,24 @@ impl Routing {
     }
 }
 
-/// Who forwards between client and server.
+/// The component that forwards traffic between client and server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Forwarder {
-    /// The daemons.
+    /// The Tidegate daemons.
     Tidegate,
-    /// The kernel of each node's namespace: what Tidegate is compared with.
+    /// The kernel in each node's namespace, as a baseline for comparison.
     Kernel,
-    /// Nobody; the caller brings its own.
+    /// No forwarder. The caller starts its own.
     Nobody,
 }
 
 impl LabSpec {
-    /// Members of the lab: nodes and witness.
+    /// Returns the number of members, including the witness.
     pub fn members(&self) -> u32 {
         self.nodes + u32::from(self.witness)
     }
 
-    /// A lab of that name with everything else at its default.
+    /// Returns the default specification for a lab called `name`.
     pub fn new(name: impl Into<String>) -> LabSpec {
         LabSpec {
             name: name.into(),

@@ -1,5 +1,5 @@
-//! A tunnel gateway in a lab: its certificate and key, the policy that has it, and hosts that reach the server by tunnels
-//! alone.
+//! Lab support for the VPN gateways: certificate, keys, policy fragments, and hosts that can reach the server
+//! only through a tunnel.
 
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -14,10 +14,10 @@ use super::wireguard::PeerKeys;
 use crate::LabError;
 use crate::sys::{Netns, write_file};
 
-/// Where clients reach the gateway: the group's addresses on the client's side.
+/// The gateway's addresses: the redundancy group's virtual addresses on the client's segment.
 const ADDRESSES: [&str; 2] = ["10.81.1.254", "fd81:1::254"];
 
-/// The zone of tunnels, from which the server's side is reached.
+/// Policy fragment with the tunnel zone and a rule that permits traffic from that zone to the server's zone.
 const TUNNELS: &str = r#"
 [[zone]]
 name = "tunnel"
@@ -33,21 +33,21 @@ action = "permit"
 
 "#;
 
-/// What the members of a lab need to have a gateway. Its directory goes with it.
+/// The certificate and keys that a lab's VPN gateway needs. Dropping the kit removes its directory.
 pub struct GatewayKit {
     directory: PathBuf,
     certificate: String,
-    /// Of `[wireguard]`.
+    /// The gateway's key pair for `[wireguard]`.
     pub keys: PeerKeys,
 }
 
-/// Where the files of that lab's gateway are.
+/// Returns the directory for the gateway files of `lab`.
 pub(super) fn folder(lab: &str) -> PathBuf {
     std::env::temp_dir().join(format!("tg-{lab}-gateway"))
 }
 
 impl GatewayKit {
-    /// Makes certificate and key for a lab of that name.
+    /// Generates a self-signed certificate, its key and a WireGuard key for `lab`, and writes them to files.
     pub fn new(lab: &str) -> Result<GatewayKit, LabError> {
         let failed = |e: rcgen::Error| LabError::Check(format!("cannot make the gateway's certificate: {e}"));
         let key = KeyPair::generate().map_err(failed)?;
@@ -65,7 +65,7 @@ impl GatewayKit {
         Ok(kit)
     }
 
-    /// Writes a file beside them that only its owner reads.
+    /// Writes a file with mode 0600 into the kit's directory and returns its path.
     pub fn secret(&self, name: &str, text: &str) -> Result<PathBuf, LabError> {
         let path = self.file(name);
         write_file(&path, text)?;
@@ -75,28 +75,28 @@ impl GatewayKit {
         }
     }
 
-    /// A file beside them.
+    /// Returns the path of `name` in the kit's directory.
     pub fn file(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
-    /// What clients trust.
+    /// Returns the path of the certificate that clients must trust.
     pub fn ca(&self) -> PathBuf {
         self.file("ca.pem")
     }
 
-    /// For [`LabSpec::node_extra`](super::LabSpec::node_extra).
+    /// Returns the tunnel gateway's configuration for [`LabSpec::node_extra`](super::LabSpec::node_extra).
     pub fn node_extra(&self) -> String {
         format!("\n[gateway]\nkey = \"{}\"\n", self.file("key.pem").display())
     }
 
-    /// The same for WireGuard alone.
+    /// Like `node_extra`, but configures only WireGuard.
     pub fn wireguard_node_extra(&self) -> String {
         format!("\n[gateway]\nwireguard_key = \"{}\"\n", self.file("wireguard.key").display())
     }
 
-    /// What goes behind a policy with the lab's group: the rule that lets tunnels reach the server's side, and `[wireguard]`.
-    /// More of its keys, and its peers, may follow.
+    /// Returns text to append to a policy that has the lab's redundancy group: the tunnel zone and rule, and
+    /// the `[wireguard]` table. The caller may append more keys of that table, and then peers.
     pub fn wireguard_policy(&self) -> String {
         format!(
             "{TUNNELS}[wireguard]\ngroup = 1\ninside = \"inside\"\npublic_key = \"{}\"\n\
@@ -105,8 +105,8 @@ impl GatewayKit {
         )
     }
 
-    /// What goes behind a policy with the lab's group: the gateway, with these auth groups and users, and a rule that lets
-    /// tunnels reach the server's side.
+    /// Returns text to append to a policy that has the lab's redundancy group: the tunnel zone and rule, the
+    /// `[gateway]` table, and the given authentication groups and users.
     pub fn policy(&self, groups_and_users: &str) -> String {
         format!(
             r#"{TUNNELS}[gateway]
@@ -119,7 +119,8 @@ certificate = """
         )
     }
 
-    /// A `[[user]]`. Its hash is a cheap one: labs are about other things than the cost of passwords.
+    /// Returns a `[[user]]` table. The password hash uses minimal Argon2 cost, because labs do not test
+    /// hashing.
     pub fn user(name: &str, password: &str, group: &str) -> String {
         let params = Params::new(8, 1, 1, None).unwrap_or_default();
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
@@ -138,7 +139,7 @@ impl Drop for GatewayKit {
 }
 
 fn remove(directory: &Path) {
-    // It may have gone with its lab.
+    // The directory may already have been removed with the lab.
     if let Err(error) = std::fs::remove_dir_all(directory)
         && error.kind() != std::io::ErrorKind::NotFound
     {
@@ -146,17 +147,17 @@ fn remove(directory: &Path) {
     }
 }
 
-/// A host on the client's segment without any route: it reaches the gateway, and all else through a tunnel. Goes when it is
-/// dropped.
+/// A host on the client's segment with no routes. It can reach the gateway directly, and everything else only
+/// through a tunnel. Dropping it deletes its namespace.
 pub struct Outsider(Netns);
 
 impl Outsider {
-    /// Its namespace.
     pub fn netns(&self) -> &Netns {
         &self.0
     }
 
-    /// Makes it the router of a host of that name, which has `network`.2 and sends everything to `network`.1.
+    /// Creates a host called `name` behind this one, which becomes its router. The new host has the address
+    /// `network`.2 and the default gateway `network`.1.
     pub fn with_host(&self, name: &str, network: &str) -> Result<Outsider, LabError> {
         let netns = Netns::new(format!("{}-{name}", self.0.name()));
         netns.create()?;
@@ -182,7 +183,8 @@ impl Drop for Outsider {
 }
 
 impl Lab {
-    /// Plugs a host of that name and number (from 20 on) into the client's segment.
+    /// Attaches a new host to the client's segment. `number` is the host part of its addresses and must be at
+    /// least 20.
     pub fn outsider(&self, name: &str, number: u8) -> Result<Outsider, LabError> {
         let (switch, netns) =
             (self.segment("outside")?, Netns::new(format!("{}-{name}", self.client().name())));

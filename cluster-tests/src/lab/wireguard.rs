@@ -1,4 +1,4 @@
-//! Peers of WireGuard in a lab: Debian's `wireguard-go`, and those that a test or a bench plays itself.
+//! WireGuard peers for labs: Debian's `wireguard-go`, and in-process peers driven by a test or benchmark.
 
 use std::net::{SocketAddr, SocketAddrV4};
 use std::path::Path;
@@ -16,30 +16,28 @@ use tidegate_rules::{Endpoint, PresharedKey, PublicKey, SecretKey, TUNNEL_MTU, W
 use crate::LabError;
 use crate::sys::{Netns, ProcessId, run_in, write_file};
 
-/// Where peers reach the gateway of a lab.
+/// The endpoint of a lab's WireGuard gateway.
 pub const WIREGUARD_AT: SocketAddr =
     SocketAddr::V4(SocketAddrV4::new(std::net::Ipv4Addr::new(10, 81, 1, 254), 51_820));
-/// How long `wireguard-go` may take to begin, and to end: it only ends a hang.
+/// Timeout for starting or stopping `wireguard-go`. It only guards against a hang.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The keys of one side.
+/// A WireGuard key pair.
 #[derive(Clone)]
 pub struct PeerKeys {
-    /// The private one.
     pub private: SecretKey,
-    /// The public one.
     pub public: PublicKey,
 }
 
 impl PeerKeys {
-    /// New ones.
+    /// Generates a random key pair.
     pub fn new() -> Result<PeerKeys, LabError> {
         let drawn = ring::rand::generate(&SystemRandom::new());
         let private = SecretKey(drawn.map_err(|_| LabError::Check("no random numbers".into()))?.expose());
         Ok(PeerKeys { public: public_key(&private), private })
     }
 
-    /// The policy's table of a peer with these keys. More of its keys may follow.
+    /// Returns a `[[wireguard.peer]]` table for this key pair. The caller may append more settings.
     pub fn table(&self, name: &str, allowed: &str) -> String {
         format!(
             "\n[[wireguard.peer]]\nname = \"{name}\"\npublic_key = \"{}\"\nallowed = \"{allowed}\"\n",
@@ -48,22 +46,25 @@ impl PeerKeys {
     }
 }
 
-/// A `wireguard-go` with its device, whatever the kernel has. Goes when it is dropped.
+/// A running `wireguard-go` process, used whether or not the kernel supports WireGuard. Dropping it stops the
+/// process.
 pub struct StockWireGuard {
     child: Child,
     netns: Netns,
-    /// Its device.
+    /// Name of the network device.
     pub device: String,
 }
 
 impl StockWireGuard {
-    /// A name for a device. The sockets of all that run on the machine are in one folder.
+    /// Returns a device name that is unique on this machine, because all instances keep their control sockets
+    /// in one directory.
     pub fn new_name() -> String {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         format!("tg{}w{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Starts one by a file as `wg-quick` takes it, without `DNS` and without a default route. What `wg` reads is kept in `folder`.
+    /// Starts `wireguard-go` with the `wg-quick` configuration text `file`, which must have neither `DNS` nor
+    /// a default route. The configuration file for `wg` is written to `folder`.
     pub fn start(netns: &Netns, folder: &Path, file: &str) -> Result<StockWireGuard, LabError> {
         let device = StockWireGuard::new_name();
         let mut command = netns.command("wireguard-go");
@@ -100,13 +101,13 @@ impl StockWireGuard {
         Ok(started)
     }
 
-    /// Runs `wg` for its device, and returns what that prints.
+    /// Runs a `wg` subcommand on the device and returns its standard output.
     pub fn wg(&self, verb: &str, arguments: &[&str]) -> Result<String, LabError> {
         let ran = run_in(Some(&self.netns), "wg", &[&[verb, &self.device], arguments].concat())?;
         if ran.success { Ok(ran.stdout) } else { Err(LabError::Check(format!("wg {verb}: {}", ran.stderr))) }
     }
 
-    /// Its process, while that runs.
+    /// Returns the process, or `None` if it has exited.
     pub fn process(&self) -> Option<ProcessId> {
         ProcessId::of(self.child.id() as i32)
     }
@@ -117,19 +118,20 @@ impl Drop for StockWireGuard {
         if let Some(process) = self.process() {
             process.stop(PATIENCE);
         }
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.child.wait();
     }
 }
 
-/// A peer without device or socket, by the product's own code: where thousands are needed, or messages to send again.
+/// An in-process peer built on Tidegate's own WireGuard code, with no network device or socket. Used by tests
+/// that need thousands of peers or that replay messages.
 pub struct PlayedPeer {
     device: Device,
     began: Instant,
     out: Sent,
 }
 
-/// Datagrams for the gateway.
+/// Collects the datagrams to send to the gateway.
 #[derive(Default)]
 struct Sent(Vec<Vec<u8>>);
 
@@ -146,7 +148,7 @@ impl Wires for Sent {
     fn dropped(&mut self, _: TunnelDrop) {}
 }
 
-/// Its own end is its socket's business.
+/// The local address is a placeholder, because the caller's socket determines the real one.
 const ENDS: Ends = Ends { local: WIREGUARD_AT, remote: WIREGUARD_AT };
 
 fn unix_ms() -> u64 {
@@ -154,7 +156,8 @@ fn unix_ms() -> u64 {
 }
 
 impl PlayedPeer {
-    /// One that calls the gateway with that key at its first [`PlayedPeer::tick`], and sends all packets to it.
+    /// Creates a peer that routes all packets to the gateway with the given public key. It initiates a
+    /// handshake on the first [`PlayedPeer::tick`].
     pub fn new(keys: &PeerKeys, gateway: PublicKey) -> PlayedPeer {
         let random = SystemRandom::new();
         let draw = move |bytes: &mut [u8]| random.fill(bytes).expect("the kernel gives random numbers");
@@ -175,7 +178,7 @@ impl PlayedPeer {
         PlayedPeer { device, began: Instant::now(), out: Sent::default() }
     }
 
-    /// Does something, and returns the datagrams that come of it.
+    /// Runs `act` on the device, finishes any pending work, and returns the resulting datagrams.
     fn act(&mut self, act: impl FnOnce(&mut Device, Now, &mut Sent)) -> Vec<Vec<u8>> {
         let now = Now(self.began.elapsed().as_millis() as u64);
         act(&mut self.device, now, &mut self.out);
@@ -185,22 +188,22 @@ impl PlayedPeer {
         std::mem::take(&mut self.out.0)
     }
 
-    /// Runs its timers.
+    /// Runs the timers and returns the datagrams to send.
     pub fn tick(&mut self) -> Vec<Vec<u8>> {
         self.act(|device, now, out| device.tick(now, unix_ms(), out))
     }
 
-    /// Sends an IP packet.
+    /// Passes an IP packet into the tunnel and returns the datagrams to send.
     pub fn send(&mut self, packet: &[u8]) -> Vec<Vec<u8>> {
         self.act(|device, now, out| _ = device.send(packet, now, out))
     }
 
-    /// Takes a datagram of the gateway.
+    /// Processes a datagram from the gateway and returns the datagrams to send.
     pub fn receive(&mut self, datagram: &mut [u8]) -> Vec<Vec<u8>> {
         self.act(|device, now, out| device.receive(ENDS, datagram, now, out))
     }
 
-    /// When the keys were made that it sends with.
+    /// Returns the time of the handshake that produced the current sending keys.
     pub fn handshake(&self) -> Option<Now> {
         self.device.peers().next()?.handshake
     }

@@ -1,4 +1,4 @@
-//! Namespaces, interfaces, addresses and routes: the commands that make them, in order.
+//! Creates a lab's namespaces, interfaces, addresses and routes.
 
 use std::path::Path;
 
@@ -11,7 +11,8 @@ use super::spec::{Forwarder, LabSpec};
 use crate::LabError;
 use crate::sys::{Netns, Stop, run_in};
 
-/// Settings of every namespace: addresses usable at once, no router advertisements.
+/// Sysctls for every namespace: no duplicate address detection, so addresses are usable at once, and no
+/// router advertisements.
 const EVERYWHERE: [(&str, &str); 5] = [
     ("net/ipv6/conf/all/accept_dad", "0"),
     ("net/ipv6/conf/default/accept_dad", "0"),
@@ -20,7 +21,7 @@ const EVERYWHERE: [(&str, &str); 5] = [
     ("net/ipv6/conf/default/router_solicitations", "0"),
 ];
 
-/// Whether frames on bridges are shown to the packet filters of a namespace.
+/// Sysctls that pass bridged frames to the namespace's packet filters.
 const BRIDGE_FILTERS: [&str; 3] = [
     "net/bridge/bridge-nf-call-arptables",
     "net/bridge/bridge-nf-call-iptables",
@@ -29,7 +30,7 @@ const BRIDGE_FILTERS: [&str; 3] = [
 /// Name of the bridge in a segment's namespace.
 const BRIDGE: &str = "br0";
 
-/// Makes all namespaces and what is inside them.
+/// Creates and configures all namespaces, and waits until their links are ready.
 pub(crate) fn build(plan: &LabPlan, spec: &LabSpec, stop: &Stop) -> Result<(), LabError> {
     let members = plan.members().map(|member| &member.netns);
     for name in members.chain([&plan.client.netns, &plan.server.netns]) {
@@ -37,7 +38,7 @@ pub(crate) fn build(plan: &LabPlan, spec: &LabSpec, stop: &Stop) -> Result<(), L
         make_netns(&Netns::new(name))?;
     }
     for node in plan.members().map(|member| Netns::new(&member.netns)) {
-        // Addresses of a port that is taken down are there again when it comes up, as on a configured router.
+        // Keep IPv6 addresses when an interface goes down, as a configured router does.
         node.set_sysctl("net/ipv6/conf/all/keep_addr_on_down", "1")?;
     }
     if plan.segments.is_empty() {
@@ -78,16 +79,18 @@ fn make_netns(netns: &Netns) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Makes the switches of a lab with several members, and plugs everything in.
+/// Creates the bridges of a lab with several members, and connects the members and hosts to them.
 fn build_segments(plan: &LabPlan, spec: &LabSpec, stop: &Stop) -> Result<(), LabError> {
     for segment in &plan.segments {
         stop.check()?;
         let netns = Netns::new(&segment.netns);
         make_netns(&netns)?;
-        // A switch has no address of its own, and floods multicast: neighbour discovery must not wait for a querier.
+        // The bridge has no address. It floods multicast, so that neighbour discovery need not wait for an
+        // MLD querier.
         netns.set_sysctl("net/ipv6/conf/all/disable_ipv6", "1")?;
         netns.set_sysctl("net/ipv6/conf/default/disable_ipv6", "1")?;
-        // Where the kernel can filter what passes a bridge (Docker loads that), it looks at every frame.
+        // If bridge netfilter is loaded (Docker loads it), the kernel inspects every bridged frame unless
+        // this is disabled.
         for key in BRIDGE_FILTERS.iter().filter(|key| Path::new("/proc/sys").join(key).exists()) {
             netns.set_sysctl(key, "0")?;
         }
@@ -113,7 +116,7 @@ fn build_segments(plan: &LabPlan, spec: &LabSpec, stop: &Stop) -> Result<(), Lab
     Ok(())
 }
 
-/// The interface of a member in a segment.
+/// Returns the member's interface on `segment`, if it has one.
 fn port_in<'a>(member: &'a NodePlan, segment: &str) -> Option<&'a LabPort> {
     match (segment, &member.ports) {
         ("sync", _) => member.sync.as_ref(),
@@ -127,7 +130,7 @@ fn host_name(plan: &LabPlan, link: &LabLink) -> &'static str {
     if link.host_netns == plan.client.netns { "client" } else { "server" }
 }
 
-/// Makes a veth pair between a switch, where its end is called `socket` and is up, and a namespace.
+/// Connects `netns` to a switch with a veth pair. The switch end is named `socket` and is brought up.
 fn plug(switch: &Netns, netns: &Netns, socket: &str, ifname: &str, spec: &LabSpec) -> Result<(), LabError> {
     let queues = format!("numrxqueues {0} numtxqueues {0}", spec.queues);
     switch.ip(&format!(
@@ -138,7 +141,8 @@ fn plug(switch: &Netns, netns: &Netns, socket: &str, ifname: &str, spec: &LabSpe
     take_redirected(switch, socket, spec)
 }
 
-/// Lets an end of a veth pair take what XDP redirects to the other one.
+/// Enables GRO on a veth end, so that it accepts frames that XDP redirects to its peer. Does nothing unless
+/// the lab uses the XDP fast path.
 fn take_redirected(netns: &Netns, ifname: &str, spec: &LabSpec) -> Result<(), LabError> {
     if !spec.express {
         return Ok(());
@@ -150,8 +154,8 @@ fn take_redirected(netns: &Netns, ifname: &str, spec: &LabSpec) -> Result<(), La
     }
 }
 
-/// Waits until IPv6 works on an interface. The kernel looks at a new carrier only up to a second later, and
-/// until then there is no link-local address to solicit neighbours with.
+/// Waits until the interface has an IPv6 link-local address, which neighbour solicitation needs. The kernel
+/// can take up to a second to process a carrier change.
 fn wait_link_ready(netns: &Netns, ifname: &str, stop: &Stop) -> Result<(), LabError> {
     for _ in 0..250 {
         let table = netns.proc_net("if_inet6")?;
@@ -163,7 +167,8 @@ fn wait_link_ready(netns: &Netns, ifname: &str, stop: &Stop) -> Result<(), LabEr
     Err(LabError::Check(format!("{ifname} in {} got no link-local address", netns.name())))
 }
 
-/// Makes the veth pair between the only node and a host, with addresses and the host's routes.
+/// Connects a host to the node of a single-node lab with a veth pair, and sets the addresses and the host's
+/// routes.
 pub(crate) fn make_link(node: &Netns, link: &LabLink, spec: &LabSpec) -> Result<(), LabError> {
     let queues = format!("numrxqueues {0} numtxqueues {0}", spec.queues);
     let host = Netns::new(&link.host_netns);
@@ -175,7 +180,7 @@ pub(crate) fn make_link(node: &Netns, link: &LabLink, spec: &LabSpec) -> Result<
     address(node, port, &link.node_ipv4(1), &link.node_ipv6(1))?;
     address_host(&host, link, spec)?;
     take_redirected(&host, host_ifname, spec)?;
-    // The far end first: a port that comes up finds its carrier.
+    // Bring up the host's end first, so that the node's interface has carrier as soon as it comes up.
     host.ip(&format!("link set {host_ifname} up"))?;
     node.ip(&format!("link set {port} up"))?;
     route_host(link, &[link.gateway(1)])
@@ -195,7 +200,7 @@ fn address(netns: &Netns, ifname: &str, ipv4: &str, ipv6: &str) -> Result<(), La
     Ok(())
 }
 
-/// Switches the kernel's own forwarding in a namespace: on all, default and every interface that it has.
+/// Turns kernel forwarding on or off in a namespace, for `all`, `default` and every interface.
 pub fn set_kernel_forwarding(node: &Netns, on: bool) -> Result<(), LabError> {
     let value = if on { "1" } else { "0" };
     for family in ["ipv4", "ipv6"] {
@@ -204,7 +209,7 @@ pub fn set_kernel_forwarding(node: &Netns, on: bool) -> Result<(), LabError> {
             let entries = std::fs::read_dir(&conf).into_iter().flatten().flatten();
             entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
         })?;
-        // `all` last would reset the others again; first, it sets them, and each is then set by itself.
+        // Write `all` first, because writing it overwrites the per-interface settings.
         node.set_sysctl(&format!("net/{family}/conf/all/forwarding"), value)?;
         for name in names.iter().filter(|name| *name != "all") {
             node.set_sysctl(&format!("net/{family}/conf/{name}/forwarding"), value)?;

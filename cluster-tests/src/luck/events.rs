@@ -1,4 +1,4 @@
-//! Makes happen what the schedule says.
+//! Injects the faults and operator actions of a chaos test schedule.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use crate::lab::LabMember;
 use crate::lab::link::LinkChange;
 use crate::sys::Stop;
 
-/// Events that overlap, while they happen.
+/// Shared context for a set of overlapping events.
 #[derive(Debug, Clone, Copy)]
 struct Happening<'a> {
     pair: &'a Pair,
     roles: Roles,
-    /// A node that none of them takes away.
+    /// A node that stays in service throughout these events.
     there: LabMember<'a>,
-    /// Nothing else goes wrong: what an operator asks for must be done.
+    /// True if there is only one event, in which case operator commands must succeed.
     is_alone: bool,
     stop: &'a Stop,
 }
 
-/// Lets all that belongs to a turn happen, and returns when it is over.
+/// Runs all events of one round, and returns when they have finished.
 pub(super) fn happen(pair: &Pair, turn: &Turn, stop: &Stop) -> Result<(), LabError> {
     overlap(pair, &turn.events, stop)?;
     let Some(then) = turn.then else { return Ok(()) };
@@ -30,7 +30,7 @@ pub(super) fn happen(pair: &Pair, turn: &Turn, stop: &Stop) -> Result<(), LabErr
     overlap(pair, &[then], stop)
 }
 
-/// Lets events happen, each at its time.
+/// Runs `events` concurrently, each after its own delay.
 fn overlap(pair: &Pair, events: &[Event], stop: &Stop) -> Result<(), LabError> {
     let roles = pair.roles(stop)?;
     let is_away = events.iter().any(|event| event.trouble.takes_away() == Some(Role::Holder));
@@ -106,7 +106,7 @@ impl Happening<'_> {
         }
     }
 
-    /// Asks a member for something. It may refuse while something else goes wrong.
+    /// Runs a `tidegate` command on a member. A failure is tolerated if another event overlaps this one.
     fn ask(self, member: LabMember<'_>, verb: &[&str]) -> Result<(), LabError> {
         let output = member.tidegate(verb)?;
         if output.success || !self.is_alone {

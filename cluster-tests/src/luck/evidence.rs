@@ -1,4 +1,4 @@
-//! What is kept of a pair with which something is wrong.
+//! Collects diagnostics from the cluster after a chaos test violation.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use crate::lab::LabMember;
 use crate::sys::write_file;
 
 const FOLDER: &str = "target/luck";
-/// What each member is asked: the first two are printed, too.
+/// Commands run on each member. The output of the first `PRINTED` commands is also printed.
 const QUESTIONS: [&[&str]; 9] = [
     &["status", "-o", "wide"],
     &["group", "list"],
@@ -22,7 +22,8 @@ const QUESTIONS: [&[&str]; 9] = [
 ];
 const PRINTED: usize = 2;
 
-/// Writes what all members say, and their logs, into a folder of that name. Prints the states and the logs' ends.
+/// Saves each member's command output and log in the directory `name`, and returns its path. Also prints each
+/// member's status and the tail of its log.
 pub(super) fn keep(pair: &Pair, name: &str) -> Result<PathBuf, LabError> {
     let folder = Path::new(FOLDER).join(name);
     std::fs::create_dir_all(&folder).map_err(|source| LabError::File {
@@ -31,7 +32,7 @@ pub(super) fn keep(pair: &Pair, name: &str) -> Result<PathBuf, LabError> {
         source,
     })?;
     for member in pair.lab.members().filter(|member| !member.has_ended()) {
-        // One that stands still would not answer.
+        // A member stopped with SIGSTOP would not respond.
         member.thaw()?;
     }
     for member in pair.lab.members() {

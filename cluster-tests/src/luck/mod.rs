@@ -1,13 +1,13 @@
-//! `tidegate-lab luck`: a pair of nodes with a witness has bad luck by a seed, with traffic through it, and after each turn of
-//! fortune all must be well again.
+//! The chaos test, `tidegate-lab luck`. It injects a seeded sequence of faults into an HA pair with a witness
+//! while traffic flows, and checks after each round that the cluster has recovered.
 //!
-//! | file | holds |
+//! | module | contents |
 //! |---|---|
-//! | `schedule` | what happens when: pure, from a seed |
-//! | `events` | makes it happen |
-//! | `pair` | the lab, and whether all is well with it |
-//! | `traffic` | what runs through it, and whether it goes on |
-//! | `evidence` | what is kept when something is wrong |
+//! | `schedule` | the fault schedule, a pure function of the seed |
+//! | `events` | fault injection |
+//! | `pair` | the lab and its health checks |
+//! | `traffic` | background traffic and its checks |
+//! | `evidence` | diagnostics saved after a violation |
 
 mod events;
 mod evidence;
@@ -25,24 +25,25 @@ use pair::Pair;
 use patience::wrong;
 use schedule::{Turn, turns};
 
-/// How long flows may stand still when one thing goes wrong: what drills promise, four detection times of the lab's policy and a
-/// second.
+/// Maximum traffic interruption for a single fault. This is the limit that drills use: four times the failure
+/// detection time of the lab's policy, plus one second.
 const GAP_MAX: Duration = Duration::from_secs(3);
 
-/// Which bad luck, and for how long.
+/// Parameters of a chaos test run.
 #[derive(Debug, Clone)]
 pub struct LuckOrder {
     /// The lab's name.
     pub name: String,
-    /// What everything follows from.
+    /// Determines the entire fault schedule.
     pub seed: u64,
-    /// The number of the first turn, from 1: those before it are left out.
+    /// Number of the first round to run, counted from 1. Earlier rounds are skipped.
     pub first: usize,
-    /// No turn begins later.
+    /// No new round starts after this time has elapsed.
     pub lasts: Duration,
 }
 
-/// Goes through the turns of a seed. After one with which something was wrong, the next ones have a new lab.
+/// Runs the rounds of a seed, and returns an error if any had a violation. After a violation, the run
+/// continues in a new lab.
 pub fn run(order: &LuckOrder, stop: &Stop) -> Result<(), LabError> {
     let (start, seed) = (Instant::now(), order.seed);
     println!("seed {seed}");
@@ -56,7 +57,7 @@ pub fn run(order: &LuckOrder, stop: &Stop) -> Result<(), LabError> {
             None => Pair::start(&order.name, stop)?,
         };
         print!("{:>5} s  {number}: {turn}", start.elapsed().as_secs());
-        // The line goes on when the turn is over; a terminal that is gone hears nothing.
+        // The line is completed when the round ends. A closed terminal is not an error.
         let _ = std::io::stdout().flush();
         count += 1;
         match one(&mine, &turn, stop) {
@@ -84,7 +85,7 @@ pub fn run(order: &LuckOrder, stop: &Stop) -> Result<(), LabError> {
     }
 }
 
-/// One turn, until all is well again. Returns what it was like.
+/// Runs one round and waits for the cluster to recover. Returns a summary of the outcome.
 fn one(pair: &Pair, turn: &Turn, stop: &Stop) -> Result<String, LabError> {
     pair.traffic.forget();
     events::happen(pair, turn, stop)?;

@@ -1,4 +1,4 @@
-//! A pair of nodes with a witness and all that runs through it, and whether all is well with it.
+//! The HA pair and witness of the chaos test, with their traffic and health checks.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -13,10 +13,10 @@ use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP
 use crate::sys::Stop;
 
 const TRANSLATION: &str = include_str!("policy.toml");
-/// Of the lab's policy.
+/// ID of the redundancy group in the lab's policy.
 const GROUP: u32 = 1;
 const CAPACITY: u32 = 20_000;
-/// What a daemon logs that must never happen.
+/// Log messages that must never appear.
 const ALARMS: [&str; 5] = [
     "panicked at",
     "FAIL-CLOSED PROTECTION IS NOT GUARANTEED",
@@ -25,17 +25,17 @@ const ALARMS: [&str; 5] = [
     "has no packet buffers",
 ];
 
-/// The pair. All is well when it begins.
+/// The cluster under test. It is healthy when `start` returns.
 #[derive(Debug)]
 pub(super) struct Pair {
     pub(super) traffic: LuckTraffic,
-    /// SHA-256 of the policy that was acknowledged last; `None` while nobody knows which one won.
+    /// SHA-256 of the last acknowledged policy, or `None` if the outcome of the last apply is unknown.
     in_force: Mutex<Option<String>>,
-    // Last: what runs in its namespaces ends before.
+    // Declared last, so that the traffic in the lab's namespaces is dropped before the lab.
     pub(super) lab: Lab,
 }
 
-/// The numbers of the nodes by what they do.
+/// Node numbers of the active node and the standby.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Roles {
     pub(super) holder: u32,
@@ -64,7 +64,8 @@ impl Pair {
             ..LabSpec::new(name)
         };
         let lab = Lab::up(spec, stop, |_| ())?;
-        // What troubles the links takes the place of their switch, which is a trouble by itself.
+        // Start the link impairment relay now. It replaces the sync bridge, and that swap is itself a
+        // disruption.
         lab.heal_links()?;
         let in_force = Mutex::new(Some(sha256(&policy(""))));
         let pair = Pair { traffic: LuckTraffic::start(&lab)?, in_force, lab };
@@ -72,7 +73,7 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Who holds the addresses, and who does not, as both nodes see it.
+    /// Waits until both nodes agree on the active node, and returns their roles.
     pub(super) fn roles(&self, stop: &Stop) -> Result<Roles, LabError> {
         let mut holder = None;
         Patience::new(stop).until("the nodes see no holder, or not the same", || {
@@ -85,12 +86,12 @@ impl Pair {
         Ok(Roles { holder, standby: 3 - holder })
     }
 
-    /// Puts a policy in force that changes nothing but its own text. Returns what was wrong.
+    /// Applies a policy that differs only in a comment. Returns the error text if the command failed.
     pub(super) fn apply(&self, at: LabMember<'_>, comment: &str) -> Result<Option<String>, LabError> {
         let text = policy(comment);
         let path = at.file("luck.toml", &text)?.display().to_string();
         let output = at.tidegate(&["policy", "apply", &path, "--yes"])?;
-        // 5: agreed on, but some member does not enforce it yet.
+        // Exit code 5: committed, but not yet enforced by every member.
         let is_agreed = matches!(output.code, Some(0 | 5));
         *self.in_force() = is_agreed.then(|| sha256(&text));
         Ok((!output.success).then(|| format!("exit code {:?}: {}", output.code, output.stderr.trim_end())))
@@ -100,13 +101,14 @@ impl Pair {
         self.in_force.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until all members say that all is well.
+    /// Waits until all members report that they are healthy.
     pub(super) fn says_well(&self, stop: &Stop) -> Result<(), LabError> {
         let amiss = || self.lab.members().find_map(|member| amiss(member).transpose()).transpose();
         Patience::new(stop).until("the members", amiss)
     }
 
-    /// Waits until all is as the manual promises.
+    /// Waits for full recovery: members are healthy and enforce the expected policy, traffic flows, one node
+    /// answers for each virtual address, and `session verify` passes.
     pub(super) fn is_well(&self, stop: &Stop) -> Result<(), LabError> {
         self.says_well(stop)?;
         let patience = Patience::new(stop);
@@ -119,7 +121,8 @@ impl Pair {
         })
     }
 
-    /// Waits until everybody is served though a member is away, and its node says that no other one may fail now.
+    /// Waits until traffic flows without the member `away`. If that member is a node, also waits until the
+    /// remaining node reports that it is no longer redundant.
     pub(super) fn serves_without(&self, roles: Roles, away: Role, stop: &Stop) -> Result<(), LabError> {
         let name = self.lab.at(roles.number(away)).name();
         self.traffic
@@ -138,7 +141,8 @@ impl Pair {
         })
     }
 
-    /// Whether a node enforces another policy than the one that was acknowledged last, or than the other node.
+    /// Returns a description of the mismatch if the nodes enforce different policies, or not the last
+    /// acknowledged one.
     fn other_policy(&self) -> Result<Option<String>, LabError> {
         let enforced = |node| Ok::<_, LabError>(self.lab.at(node).json(&["status"])?["policy_sha256"].take());
         let [first, second] = [enforced(1)?, enforced(2)?];
@@ -155,7 +159,8 @@ fn explain(error: LabError, when: &str) -> LabError {
     }
 }
 
-/// What a member says is wrong with it, or with the cluster.
+/// Returns the problem that a member reports about itself or the cluster, or `None` if it is healthy. Returns
+/// an error if its daemon has exited or logged an alarm.
 fn amiss(member: LabMember<'_>) -> Result<Option<String>, LabError> {
     if member.has_ended() {
         return Err(wrong(format!("{} has ended by itself", member.name())));

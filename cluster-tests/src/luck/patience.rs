@@ -1,18 +1,19 @@
-//! Waiting for what should come.
+//! Polling with a timeout, for the chaos test.
 
 use std::time::{Duration, Instant};
 
 use crate::LabError;
 use crate::sys::Stop;
 
-/// Whatever should come is there within this time, also on a busy machine. TCP alone waits for up to twice as long as an
-/// outage lasted before it sends again.
+/// Default timeout, long enough for a busy machine. TCP backoff alone can delay a retransmission by up to
+/// twice the length of an outage.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// What a member has noticed it says at once; a busy machine takes a little longer.
+/// Timeout for a member to report a fault that it has detected. The report is immediate unless the machine is
+/// busy.
 const PATIENCE_FOR_WORDS: Duration = Duration::from_secs(20);
 const EACH: Duration = Duration::from_millis(100);
 
-/// A time in which several things should come.
+/// A deadline that several consecutive waits can share.
 #[derive(Debug)]
 pub(super) struct Patience<'a> {
     start: Instant,
@@ -25,12 +26,12 @@ impl Patience<'_> {
         Patience { start: Instant::now(), lasts: PATIENCE, stop }
     }
 
-    /// Until a member says what it has noticed.
+    /// Starts the shorter timeout for a member to report a detected fault.
     pub(super) fn for_words(stop: &Stop) -> Patience<'_> {
         Patience { lasts: PATIENCE_FOR_WORDS, ..Patience::new(stop) }
     }
 
-    /// Looks until nothing is amiss; its error ends the waiting.
+    /// Polls `amiss` until it returns `None`. Fails at the deadline, or at once if `amiss` returns an error.
     pub(super) fn until(
         &self,
         what: &str,
@@ -46,7 +47,7 @@ impl Patience<'_> {
     }
 }
 
-/// Something is not as it must be.
+/// Returns the error for a failed check.
 pub(super) fn wrong(what: String) -> LabError {
     LabError::Check(what)
 }

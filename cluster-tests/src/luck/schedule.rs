@@ -1,41 +1,39 @@
-//! What befalls a pair of nodes and their witness, one turn after the other: drawn from a seed alone.
+//! Generates the chaos test's rounds of faults for an HA pair and its witness, from the seed alone.
 //!
-//! A turn never asks for what nobody promises: at most one of the two nodes is out of service at a time. The next one may fail
-//! as soon as all members say that it may.
+//! A round never exceeds what Tidegate guarantees: at most one of the two nodes is out of service at a time.
+//! Another node may fail as soon as all members report that the cluster is redundant.
 
 use std::fmt;
 
 use crate::policies::Draw;
 
-/// Troubles last one of these times, unless they last until others were served.
+/// Possible fault durations, except for faults with `Lasts::UntilServed`.
 const LASTS_MS: [u32; 6] = [300, 1_000, 2_500, 5_000, 9_000, 15_000];
-/// How much later the second trouble of a pair begins, at most.
+/// Maximum delay between the starts of two overlapping faults.
 const APART_MS_MAX: u32 = 4_000;
 
-/// Whom a trouble befalls: by what the member does when the turn begins.
+/// The target of a fault, identified by its role at the start of the round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The node that answers for the virtual addresses.
+    /// The active node.
     Holder,
-    /// The other node.
     Standby,
-    /// The member that only votes.
     Witness,
 }
 
-/// A switch of the lab.
+/// A network segment of the lab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Segment {
-    /// Towards the client.
+    /// The client's segment.
     Outside,
-    /// Towards the server.
+    /// The server's segment.
     Inside,
-    /// Between the members.
+    /// The sync network between the members.
     Sync,
 }
 
 impl Segment {
-    /// As the lab calls it.
+    /// Returns the segment's name in the lab plan.
     pub(super) fn name(self) -> &'static str {
         match self {
             Segment::Outside => "outside",
@@ -45,67 +43,64 @@ impl Segment {
     }
 }
 
-/// Which frames between the two nodes are lost.
+/// The direction in which frames between the two nodes are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LossWay {
-    /// Those of both.
+    /// Both directions.
     Both,
-    /// Those that one of them sends to the other.
+    /// Only frames from this node to the other.
     From(Role),
 }
 
-/// One thing that goes wrong, or that an operator does.
+/// A fault or an operator action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Trouble {
-    /// `kill -9`, and a start later.
+    /// SIGKILL, followed later by a restart.
     Kill(Role),
-    /// SIGSTOP, and SIGCONT later.
+    /// SIGSTOP, followed later by SIGCONT.
     Freeze(Role),
-    /// SIGTERM, and a start later.
+    /// SIGTERM, followed later by a restart.
     Restart(Role),
-    /// `node drain`, and `node undrain` later.
+    /// `node drain`, followed later by `node undrain`.
     Drain(Role),
-    /// A cable out, and in again later.
+    /// A cable is unplugged and later reconnected.
     Cable(Role, Segment),
-    /// So many percent of the frames between the two nodes are lost on the sync network.
+    /// The given percentage of frames between the two nodes is dropped on the sync network.
     Loss(LossWay, u8),
     /// `cluster switchover` to the standby.
     Switchover,
-    /// `policy apply` of a text that changes nothing for anybody.
+    /// `policy apply` with a policy that differs only in a comment.
     Apply,
 }
 
-/// How long a trouble lasts.
+/// The duration of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lasts {
-    /// So long.
     Ms(u32),
-    /// Until everybody was served without the member that it befalls.
+    /// Until all traffic flows without the affected member.
     UntilServed,
 }
 
-/// A trouble with its time.
+/// A fault with its start time and duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Event {
-    /// Milliseconds from the turn's begin.
+    /// Delay from the start of the round.
     pub(super) after_ms: u32,
-    /// What happens.
     pub(super) trouble: Trouble,
-    /// For how long.
     pub(super) lasts: Lasts,
 }
 
-/// What happens between two times at which all must be well.
+/// One round of the chaos test. The cluster must be healthy before and after each round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Turn {
-    /// One, or two that overlap.
+    /// One event, or two that overlap.
     pub(super) events: Vec<Event>,
-    /// What follows as soon as all members say that any one node may fail.
+    /// A follow-up event that starts as soon as all members report that the cluster is redundant again.
     pub(super) then: Option<Event>,
 }
 
 impl Trouble {
-    /// Every trouble there is.
+    /// Returns every possible fault and action.
     fn all() -> Vec<Trouble> {
         use Role::{Holder, Standby, Witness};
         let members = [Holder, Standby, Witness];
@@ -125,7 +120,7 @@ impl Trouble {
             .collect()
     }
 
-    /// The member that is out of service, if one is.
+    /// Returns the member that this fault takes out of service, if any.
     pub(super) fn takes_away(self) -> Option<Role> {
         match self {
             Trouble::Kill(role)
@@ -137,19 +132,20 @@ impl Trouble {
         }
     }
 
-    /// Whether connections that begin at that moment may break: the holder has no time to tell the standby of them.
+    /// Returns true if connections opened at the moment of the fault may break, because the active node
+    /// cannot replicate them to the standby in time.
     pub(super) fn breaks_new(self) -> bool {
         let holder = Role::Holder;
         [Trouble::Kill(holder), Trouble::Freeze(holder), Trouble::Cable(holder, Segment::Sync)]
             .contains(&self)
     }
 
-    /// Whether it is done to the daemon, or by it.
+    /// Returns true if the fault acts on a daemon, as opposed to the network.
     fn is_daemons(self) -> bool {
         matches!(self, Trouble::Kill(_) | Trouble::Freeze(_) | Trouble::Restart(_) | Trouble::Drain(_))
     }
 
-    /// Whether both may happen at once.
+    /// Returns true if the two faults may overlap.
     fn goes_with(self, other: Trouble) -> bool {
         let is_node = |role: &Role| *role != Role::Witness;
         let nodes = [self, other].map(|trouble| trouble.takes_away().filter(is_node));
@@ -165,7 +161,8 @@ impl Trouble {
     }
 }
 
-/// The turns of a seed, without an end: first each trouble once and alone, in any order, then mostly pairs.
+/// Returns the endless sequence of rounds for `seed`: first each fault once on its own, in random order, and
+/// then mostly pairs of faults.
 pub(super) fn turns(seed: u64) -> impl Iterator<Item = Turn> {
     let mut draw = Draw::new(seed);
     let all = Trouble::all();
@@ -256,7 +253,7 @@ impl fmt::Display for Turn {
 mod tests {
     use super::*;
 
-    /// Red when anything but the seed decides, or the seed does not.
+    /// Fails if the schedule depends on anything but the seed, or ignores the seed.
     #[test]
     fn a_seed_is_a_schedule() {
         let first = |seed| turns(seed).take(200).collect::<Vec<_>>();
@@ -264,7 +261,7 @@ mod tests {
         assert_ne!(first(7), first(8));
     }
 
-    /// Red when a short run leaves out a kind of trouble.
+    /// Fails if a short run can miss a kind of fault.
     #[test]
     fn each_trouble_comes_once_before_any_comes_again() {
         let all = Trouble::all();
@@ -273,7 +270,7 @@ mod tests {
         assert!(all.iter().all(|trouble| begin.iter().any(|turn| turn.events[0].trouble == *trouble)));
     }
 
-    /// Red when both nodes are out of service at once, or a daemon is to be killed that was killed already.
+    /// Fails if both nodes are out of service at once, or if two overlapping faults act on the same daemon.
     #[test]
     fn nothing_is_asked_for_that_nobody_promises() {
         let mut pairs = 0;

@@ -1,5 +1,5 @@
-//! What runs through the pair while it has bad luck: connections and datagrams, translated and not, and questions who has the
-//! virtual addresses.
+//! Background traffic for the chaos test: TCP and UDP with and without NAT, and ARP and neighbour discovery
+//! probes for the virtual addresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,32 +12,32 @@ use crate::sys::Stalls;
 use crate::sys::{Netns, Stop};
 use crate::traffic::{AddressWatch, Destination, MacBytes, NumberedFlow, Pulse, ShortConnections, Streams};
 
-/// Connections that last, of each kind.
+/// Number of long-lived connections per path.
 const STREAMS: usize = 10;
 const STREAM_PACE: Duration = Duration::from_millis(250);
 const SHORT_EVERY: Duration = Duration::from_millis(100);
 const PULSE_EVERY: Duration = Duration::from_millis(20);
 const DENIED_EVERY: Duration = Duration::from_millis(50);
-/// Between two questions who has an address.
+/// Interval between probes for a virtual address.
 const ASKED_EVERY: Duration = Duration::from_millis(20);
-/// A node that says nothing for so long has let an address go: it is asked many times meanwhile.
+/// A node that has not answered for this long has released the address. The period spans many probes.
 const LET_GO: Duration = Duration::from_millis(500);
-/// For so long at most two nodes answer for an address.
+/// Maximum time for which two nodes may answer for the same address.
 const BOTH_MAX: Duration = Duration::from_secs(2);
-/// How long something that goes on may take to show it. It is tried again until patience ends.
+/// Timeout for one progress check. The check is retried until the overall timeout expires.
 const EACH_TRY: Duration = Duration::from_secs(2);
 
-/// All of it, until it is dropped.
+/// All background traffic. Dropping it stops the traffic.
 #[derive(Debug)]
 pub(super) struct LuckTraffic {
     flows: Vec<LuckFlow>,
-    /// To a port that the policy denies.
+    /// A flow to a port that the policy denies.
     denied: NumberedFlow,
     watches: [(AddressWatch, [IpAddr; 2]); 2],
     stalls: Stalls,
 }
 
-/// One way through the pair, with everything that goes it.
+/// The long-lived connections, short connections and UDP flow on one path through the pair.
 #[derive(Debug)]
 struct LuckFlow {
     name: &'static str,
@@ -56,7 +56,8 @@ impl LuckFlow {
         })
     }
 
-    /// Why it does not go on at the moment. An error if it never will.
+    /// Returns why the traffic is currently stalled, or `None` if it makes progress. Returns an error if a
+    /// long-lived connection has broken.
     fn stands(&self) -> Result<Option<String>, LabError> {
         let broken = self.streams.broken();
         if !broken.is_empty() {
@@ -100,7 +101,7 @@ impl LuckTraffic {
         Ok(LuckTraffic { flows, denied, watches, stalls: Stalls::watch() })
     }
 
-    /// Short connections that have failed, in words.
+    /// Describes the short connections that have failed, if any.
     pub(super) fn failures(&self) -> Option<String> {
         let failed = self.flows.iter().map(|flow| (flow.name, flow.short.failures()));
         let failed: Vec<_> = failed.filter(|(_, (count, _))| *count > 0).collect();
@@ -109,7 +110,7 @@ impl LuckTraffic {
         (!failed.is_empty()).then(|| words.collect::<Vec<_>>().join("; "))
     }
 
-    /// Measures gaps, counts failures, and looks who answers anew from now on.
+    /// Resets the recorded gaps, failures, address claims and machine stalls.
     pub(super) fn forget(&self) {
         for flow in &self.flows {
             flow.pulse.forget();
@@ -119,19 +120,20 @@ impl LuckTraffic {
         self.stalls.forget();
     }
 
-    /// The longest time in which no datagram of a flow has arrived at one of its ends, with the flow's name.
+    /// Returns the longest gap in UDP arrivals at either end of any path, and the name of that path.
     pub(super) fn longest_gap(&self) -> (Duration, &'static str) {
         let gaps = self.flows.iter().map(|flow| (flow.pulse.longest_gaps().into_iter().max(), flow.name));
         let (gap, name) = gaps.max().unwrap_or_default();
         (gap.unwrap_or_default(), name)
     }
 
-    /// For how long this machine has stood still at most.
+    /// Returns the longest scheduling stall of the test machine.
     pub(super) fn longest_stall(&self) -> Duration {
         self.stalls.longest()
     }
 
-    /// Waits until everything goes on: what there is, and what begins from now on.
+    /// Waits until existing and new connections make progress on every path. Fails if any denied datagram has
+    /// arrived.
     pub(super) fn goes_on(&self, stop: &Stop) -> Result<(), LabError> {
         let patience = Patience::new(stop);
         for flow in &self.flows {
@@ -147,7 +149,8 @@ impl LuckTraffic {
         }
     }
 
-    /// Waits until exactly one node answers for each virtual address, and none has answered beside it for long.
+    /// Waits until exactly one node answers for each virtual address. Fails if two nodes answered at the same
+    /// time for too long.
     pub(super) fn one_answers(&self, stop: &Stop) -> Result<(), LabError> {
         let late = 3 * self.stalls.longest();
         for (watch, addresses) in &self.watches {

@@ -1,4 +1,4 @@
-//! Running other programs, and finding our own binaries.
+//! Runs external programs and locates the project's binaries.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -7,20 +7,18 @@ use std::time::SystemTime;
 
 use crate::LabError;
 
-/// What a program left behind.
+/// Exit status and output of a finished program.
 #[derive(Debug, Clone)]
 pub struct ProgramOutput {
-    /// Whether it exited with 0.
+    /// True if the exit code was 0.
     pub success: bool,
-    /// Its exit code, if it was not killed.
+    /// The exit code, or `None` if a signal killed the program.
     pub code: Option<i32>,
-    /// Standard output.
     pub stdout: String,
-    /// Standard error.
     pub stderr: String,
 }
 
-/// Runs a program to its end and insists on exit code 0. Returns its standard output.
+/// Runs a program to completion and returns its standard output. A nonzero exit code is an error.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String, LabError> {
     let output = output_of(Command::new(program), program, arguments)?;
     if output.success {
@@ -33,7 +31,7 @@ pub fn run(program: &str, arguments: &[&str]) -> Result<String, LabError> {
     })
 }
 
-/// Runs a command that starts `program` to its end.
+/// Runs `command` to completion with `arguments` appended. `program` is used only in the error message.
 pub(super) fn output_of(
     mut command: Command,
     program: &str,
@@ -52,7 +50,7 @@ pub(super) fn output_of(
     })
 }
 
-/// Errors with the command to repeat, unless we are root.
+/// Fails unless the process runs as root. The error includes the command line to run again.
 pub fn require_root() -> Result<(), LabError> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
@@ -61,8 +59,9 @@ pub fn require_root() -> Result<(), LabError> {
     Err(LabError::NotRoot { command })
 }
 
-/// Finds one of our own binaries: the variable `env` names it, or it stands beside the running program
-/// or in `target/release` of the workspace. A test is refused a binary in `target/release` that is older than its sources.
+/// Locates one of the project's binaries. Uses the environment variable `env` if it is set, and otherwise
+/// searches the running program's directory and the workspace's `target/release`. In a test, fails if a
+/// binary in `target/release` is older than its sources.
 pub fn find_binary(name: &'static str, env: &str) -> Result<PathBuf, LabError> {
     let mut candidates = Vec::new();
     if let Some(path) = std::env::var_os(env) {
@@ -70,14 +69,14 @@ pub fn find_binary(name: &'static str, env: &str) -> Result<PathBuf, LabError> {
     } else {
         let workspace = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
         let beside = std::env::current_exe().ok().and_then(|exe| exe.parent().map(PathBuf::from));
-        // A test runs from a folder `deps`; the binaries that `make build` made are the ones to judge.
+        // Test executables run from `deps`, and must test the binaries from `make build`.
         let is_test = beside.as_ref().is_some_and(|dir| dir.ends_with("deps"));
         if let (Some(dir), false) = (&beside, is_test) {
             candidates.push(dir.join(name));
         }
         let release: PathBuf = target_dir(&workspace).join("release");
         static STALE: OnceLock<Option<PathBuf>> = OnceLock::new();
-        // Each binary may start the other one.
+        // Check both binaries, because each can start the other.
         let find_stale =
             || ["tidegate", "tidegate-lab"].iter().find_map(|name| newer_source(&release.join(name)));
         if is_test && let Some(source) = STALE.get_or_init(find_stale) {

@@ -1,4 +1,4 @@
-//! The thin layer between the lab and the machine: programs, namespaces, processes, signals.
+//! The lab's thin wrappers around external programs, network namespaces, processes and signals.
 
 mod command;
 mod netns;
@@ -16,7 +16,7 @@ use std::path::Path;
 
 use crate::LabError;
 
-/// Reads a file, naming it when that fails.
+/// Reads a file. An error includes the path.
 pub fn read_file(path: &Path) -> Result<String, LabError> {
     std::fs::read_to_string(path).map_err(|source| LabError::File {
         action: "read",
@@ -25,7 +25,7 @@ pub fn read_file(path: &Path) -> Result<String, LabError> {
     })
 }
 
-/// Writes a file, naming it when that fails.
+/// Writes a file. An error includes the path.
 pub fn write_file(path: &Path, text: &str) -> Result<(), LabError> {
     std::fs::write(path, text).map_err(|source| LabError::File { action: "write", path: path.into(), source })
 }

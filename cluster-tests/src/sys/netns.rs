@@ -1,7 +1,7 @@
-//! A network namespace: made, entered, removed.
+//! Creates, enters and deletes network namespaces.
 //!
-//! A thread can enter one by itself (`setns` is for one thread), so that the lab's own traffic needs no
-//! helper process: a socket stays in the namespace that it was made in.
+//! `setns` affects only the calling thread, and a socket stays in the namespace in which it was created. The
+//! lab can therefore generate traffic without helper processes.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -14,59 +14,58 @@ use super::command::output_of;
 use super::run;
 use crate::LabError;
 
-/// A network namespace by its name under /run/netns.
+/// A network namespace, identified by its name in /run/netns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Netns {
     name: String,
 }
 
 impl Netns {
-    /// The namespace of that name, which need not exist yet.
+    /// Returns a handle for the namespace `name`, which need not exist yet.
     pub fn new(name: impl Into<String>) -> Netns {
         Netns { name: name.into() }
     }
 
-    /// Its name, for `ip netns exec`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Whether it exists.
     pub fn exists(&self) -> bool {
         self.path().exists()
     }
 
-    /// Makes it.
     pub fn create(&self) -> Result<(), LabError> {
         run("ip", &["netns", "add", &self.name]).map(drop)
     }
 
-    /// Removes its name; the namespace goes with the last process inside.
+    /// Removes the namespace's name. The namespace itself lasts until its last process exits.
     pub fn delete(&self) -> Result<(), LabError> {
         run("ip", &["netns", "del", &self.name]).map(drop)
     }
 
-    /// Processes that run inside, by process id.
+    /// Returns the PIDs of the processes in the namespace.
     pub fn processes(&self) -> Vec<i32> {
         let listing = run("ip", &["netns", "pids", &self.name]).unwrap_or_default();
         listing.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
     }
 
-    /// A command that will run `program` inside. `ip` becomes the program (exec), so its process id is the program's.
+    /// Returns a command that runs `program` in the namespace. `ip` execs the program, so the child's PID is
+    /// the program's.
     pub fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name]).arg(program);
         command
     }
 
-    /// Runs `ip -n NAME ...`, insisting on success.
+    /// Runs `ip -n NAME` with the whitespace-separated `arguments`, and returns its output. A nonzero exit
+    /// code is an error.
     pub fn ip(&self, arguments: &str) -> Result<String, LabError> {
         let mut all = vec!["-n", self.name.as_str()];
         all.extend(arguments.split_whitespace());
         run("ip", &all)
     }
 
-    /// Moves the calling thread inside, for good. For threads that the caller made for this.
+    /// Moves the calling thread into the namespace permanently. Call this only on a dedicated thread.
     pub fn enter(&self) -> Result<(), LabError> {
         let path = self.path();
         let file = File::open(&path).map_err(|source| LabError::File { action: "open", path, source })?;
@@ -74,7 +73,7 @@ impl Netns {
             .map_err(|errno| LabError::system(format!("enter network namespace {}", self.name), errno))
     }
 
-    /// Runs `work` on a thread of its own inside the namespace and waits for its result.
+    /// Runs `work` on a new thread in the namespace and returns its result.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, LabError> {
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| self.enter().map(|()| work()));
@@ -89,13 +88,12 @@ impl Netns {
         Ok(value.trim().to_owned())
     }
 
-    /// Writes a sysctl.
     pub fn set_sysctl(&self, key: &str, value: &str) -> Result<(), LabError> {
         let path = PathBuf::from("/proc/sys").join(key);
         self.run(|| super::write_file(&path, value))?
     }
 
-    /// Reads a file of /proc/net as the namespace shows it, such as `snmp`.
+    /// Reads a file such as `snmp` from the namespace's /proc/net.
     pub fn proc_net(&self, file: &str) -> Result<String, LabError> {
         let path = PathBuf::from("/proc/thread-self/net").join(file);
         self.run(|| super::read_file(&path))?
@@ -106,7 +104,7 @@ impl Netns {
     }
 }
 
-/// Runs a program to its end, in a namespace or outside; any exit code is an answer.
+/// Runs a program to completion, optionally in a namespace. A nonzero exit code is not an error.
 pub fn run_in(netns: Option<&Netns>, program: &str, arguments: &[&str]) -> Result<ProgramOutput, LabError> {
     let command = netns.map_or_else(|| Command::new(program), |netns| netns.command(program));
     output_of(command, program, arguments)

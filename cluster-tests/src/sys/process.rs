@@ -1,4 +1,4 @@
-//! A process that is really ours: a process id alone may have been given to somebody else since.
+//! Process handles that guard against PID reuse.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,37 +10,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::LabError;
 
-/// A process by id and start time, which together are never reused within a boot.
+/// Identifies a process by PID and start time. The combination is unique until the machine reboots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// Process id.
     pub pid: i32,
     /// Start time in clock ticks since boot (field 22 of /proc/PID/stat).
     pub start_ticks: u64,
 }
 
 impl ProcessId {
-    /// The process that has this id now.
+    /// Returns the process that currently has `pid`, or `None` if there is none or it is a zombie.
     pub fn of(pid: i32) -> Option<ProcessId> {
         let stat = std::fs::read_to_string(PathBuf::from(format!("/proc/{pid}/stat"))).ok()?;
         let (state, start_ticks) = parse_stat(&stat)?;
         (state != 'Z').then_some(ProcessId { pid, start_ticks })
     }
 
-    /// Whether it still runs (a zombie does not).
+    /// Returns true if the process is still running and is not a zombie.
     pub fn is_alive(&self) -> bool {
         ProcessId::of(self.pid) == Some(*self)
     }
 
-    /// Sends a signal if it still runs.
+    /// Sends a signal if the process is still running.
     pub fn signal(&self, signal: Signal) {
         if self.is_alive() {
-            // It may end between check and signal; then there is nothing left to do.
+            // The process may exit between the check and the signal, which is harmless.
             let _ = kill(Pid::from_raw(self.pid), signal);
         }
     }
 
-    /// Asks it to end, and kills it when it has not within `patience`. Returns whether it ended by itself.
+    /// Sends SIGTERM, and then SIGKILL if the process outlives the timeout `patience`. Returns true if
+    /// SIGKILL was not needed.
     pub fn stop(&self, patience: Duration) -> bool {
         self.signal(Signal::SIGTERM);
         if self.wait_gone(patience) {
@@ -71,7 +71,7 @@ pub fn pin(cpu: usize) -> Result<(), LabError> {
     sched_setaffinity(Pid::from_raw(0), &set).map_err(fail)
 }
 
-/// State and start time from a line of /proc/PID/stat. The program's name may hold spaces and parentheses.
+/// Parses the state and start time from /proc/PID/stat. The program name may contain spaces and parentheses.
 fn parse_stat(stat: &str) -> Option<(char, u64)> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace();
@@ -89,7 +89,8 @@ mod tests {
         assert_eq!(parse_stat(stat), Some(('S', 4242)));
     }
 
-    /// Red when identity is the process id alone: then a later process would be signalled for an earlier one.
+    /// Fails if a process is identified by PID alone, which could send a signal to a later process that
+    /// reuses the PID.
     #[test]
     fn another_start_time_is_another_process() {
         let me = ProcessId::of(std::process::id() as i32).unwrap();

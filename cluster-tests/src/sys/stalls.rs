@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How often it wants to run.
+/// Sleep interval of the measuring thread.
 const EVERY: Duration = Duration::from_millis(10);
 
-/// Measures until it is dropped.
+/// Records the longest scheduling delay of a background thread, until dropped.
 #[derive(Debug)]
 pub struct Stalls {
     longest_us: Arc<AtomicU64>,
@@ -40,7 +40,7 @@ impl Stalls {
         Stalls { longest_us, stop, thread: Some(thread), reports_on_panic: false }
     }
 
-    /// The longest one since the last [`Stalls::forget`].
+    /// Returns the longest stall since the start or the last [`Stalls::forget`].
     pub fn longest(&self) -> Duration {
         Duration::from_micros(self.longest_us.load(Ordering::Relaxed))
     }
@@ -54,7 +54,7 @@ impl Stalls {
 impl Drop for Stalls {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        // It cannot panic.
+        // The thread cannot panic.
         let _ = self.thread.take().map(JoinHandle::join);
         if self.reports_on_panic && std::thread::panicking() {
             eprintln!("longest machine stall during this test: {} ms", self.longest().as_millis());

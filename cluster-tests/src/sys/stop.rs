@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM as a flag that every wait looks at, so that what was made is removed on the way out.
+//! Turns Ctrl-C and SIGTERM into a flag that every wait checks, so that the lab is cleaned up on exit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,12 +8,12 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::LabError;
 
-/// Set once somebody asked us to end.
+/// A shared flag that is set when a stop is requested.
 #[derive(Debug, Clone, Default)]
 pub struct Stop(Arc<AtomicBool>);
 
 impl Stop {
-    /// A flag that signals set.
+    /// Returns a flag that SIGINT, SIGTERM and SIGHUP set.
     pub fn on_signals() -> Result<Stop, LabError> {
         let stop = Stop::default();
         for signal in [SIGINT, SIGTERM, SIGHUP] {
@@ -23,22 +23,21 @@ impl Stop {
         Ok(stop)
     }
 
-    /// Asks whoever holds this flag to end.
+    /// Requests a stop.
     pub fn set(&self) {
         self.0.store(true, Ordering::SeqCst);
     }
 
-    /// Whether somebody asked.
     pub fn is_set(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }
 
-    /// An error once somebody asked.
+    /// Returns `LabError::Interrupted` if a stop was requested.
     pub fn check(&self) -> Result<(), LabError> {
         if self.is_set() { Err(LabError::Interrupted) } else { Ok(()) }
     }
 
-    /// Sleeps, unless and until somebody asks.
+    /// Sleeps for `duration`, or returns `LabError::Interrupted` early if a stop is requested.
     pub fn sleep(&self, duration: Duration) -> Result<(), LabError> {
         let deadline = Instant::now() + duration;
         loop {

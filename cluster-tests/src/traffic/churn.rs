@@ -1,4 +1,4 @@
-//! Many short TCP connections: opened, used, closed in order, by real kernel stacks at both ends.
+//! Opens, uses and gracefully closes many short TCP connections between real kernel stacks.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -14,53 +14,52 @@ use super::{Crew, listen, wildcard};
 use crate::LabError;
 use crate::sys::{Netns, Stop};
 
-/// Servers that answer on one port at a time.
+/// Number of server threads per port.
 const SERVERS_PER_PORT: usize = 4;
-/// Longer than three SYN retransmissions: what takes longer is an error.
+/// Connect and read timeout, long enough for three SYN retransmissions.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// What the client says and the server repeats.
+/// The payload that the client sends and the server echoes.
 const MESSAGE: [u8; 64] = [0x5a; 64];
 
-/// How many connections, and from where to where.
+/// Parameters of a connection churn run.
 #[derive(Debug, Clone)]
 pub struct Churn {
-    /// Connections in all.
+    /// Total number of connections.
     pub connections: u64,
-    /// Connections at a time.
+    /// Number of concurrent connections.
     pub concurrency: usize,
-    /// Client addresses, used in turn.
+    /// Client addresses, used round-robin.
     pub sources: Vec<IpAddr>,
-    /// Server address.
     pub server: IpAddr,
-    /// Server ports, used in turn.
+    /// Server ports, used round-robin.
     pub ports: Vec<u16>,
 }
 
-/// What came of it.
+/// Results of a connection churn run.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ChurnReport {
-    /// Connections that were opened, used, and closed in order from both sides.
+    /// Connections that were opened, used and closed gracefully by both sides.
     pub completed: u64,
-    /// Those that were not.
+    /// Connections that did not complete.
     pub failed: u64,
-    /// What went wrong with the first few.
+    /// Error messages of the first ten failures.
     pub errors: Vec<String>,
-    /// How long it took.
+    /// Duration of the run.
     pub seconds: f64,
-    /// TCP segments that either side sent again.
+    /// TCP segments retransmitted by either side.
     pub retransmissions: u64,
-    /// SYNs that the client sent again.
+    /// SYNs retransmitted by the client.
     pub syn_retransmissions: u64,
-    /// Connections that the client saw reset, half made ones too.
+    /// Connection resets seen by the client, including failed handshakes.
     pub resets: u64,
 }
 
-/// Opens and closes connections from `client` to a server that runs in `server` meanwhile.
+/// Opens and closes connections from `client` to a temporary echo server in `server`.
 pub fn churn(client: &Netns, server: &Netns, plan: &Churn, stop: &Stop) -> Result<ChurnReport, LabError> {
     churn_at(client, server, plan, &ChurnPace::new(Duration::ZERO), stop)
 }
 
-/// The same, no more than so many connections a second.
+/// Like `churn`, but opens at most `per_second` connections per second.
 pub fn paced_churn(
     client: &Netns,
     server: &Netns,
@@ -72,7 +71,7 @@ pub fn paced_churn(
     churn_at(client, server, plan, &ChurnPace::new(each), stop)
 }
 
-/// When connections may begin: one that was held up does not hurry those behind it.
+/// Spaces out connection starts. A delay does not cause a catch-up burst.
 #[derive(Debug)]
 struct ChurnPace {
     next: Mutex<Instant>,
@@ -96,7 +95,7 @@ impl ChurnPace {
     }
 }
 
-/// What a host's TCP has counted.
+/// A snapshot of a host's kernel TCP counters.
 #[derive(Debug, Clone, Copy, Default)]
 struct TcpCounts {
     retransmissions: u64,
@@ -171,7 +170,7 @@ fn churn_at(
     })
 }
 
-/// A value of /proc/net/snmp: a line of names, and below it a line of values.
+/// Looks up a counter in the format of /proc/net/snmp, where a line of names is followed by a line of values.
 pub fn snmp_value(snmp: &str, prefix: &str, name: &str) -> Option<u64> {
     let mut lines = snmp.lines().filter(|line| line.starts_with(prefix));
     let (names, values) = (lines.next()?, lines.next()?);
@@ -197,7 +196,7 @@ fn one_connection(plan: &Churn, index: u64) -> io::Result<()> {
     let port = plan.ports[pick(plan.ports.len() * plan.sources.len()) / plan.sources.len()];
     let server = SocketAddr::new(plan.server, port);
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, Some(Protocol::TCP))?;
-    // The port is chosen when connecting, by the whole tuple, not by the source address alone.
+    // Defer port selection until connect, so that the port need only be unique for the full tuple.
     setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
     socket.bind(&SocketAddr::new(source, 0).into())?;
     socket.connect_timeout(&server.into(), PATIENCE)?;
@@ -222,7 +221,7 @@ fn serve(crew: &mut Crew, netns: &Netns, address: SocketAddr) -> Result<(), LabE
     let first = first.map_err(|error| LabError::system(format!("listen on {address}"), error))?;
     for _ in 0..SERVERS_PER_PORT {
         let copy = first.try_clone().map_err(|error| LabError::system("share a listener", error))?;
-        // The receiver lives until this function ends.
+        // Cannot fail: the receiver lives until this function returns.
         let _ = hand_out.send(copy);
     }
     for listener in listeners.try_iter() {
@@ -244,11 +243,11 @@ fn answer_next(listener: &TcpListener) {
     use std::os::fd::AsFd;
     let Ok((mut stream, _)) = listener.accept() else {
         let mut waiting = [PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
-        // Woken by a connection, or after 100 ms to look at the flag.
+        // Wake on a new connection, or after 100 ms to check the stop flag.
         let _ = poll(&mut waiting, PollTimeout::from(100u8));
         return;
     };
-    // A failed answer is seen by the client, which counts it.
+    // The client detects and counts a failed echo.
     let _ = repeat(&mut stream);
 }
 
@@ -276,7 +275,8 @@ mod tests {
         assert_eq!(snmp_value(snmp, "Udp:", "InDatagrams"), None);
     }
 
-    /// Red when sources and ports go in step: then eight of each make eight pairs instead of sixty-four.
+    /// Fails if sources and ports advance in lockstep, so that eight of each give eight combinations instead
+    /// of 64.
     #[test]
     fn every_source_meets_every_port() {
         let (sources, ports) = (8u64, 8u64);

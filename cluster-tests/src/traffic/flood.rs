@@ -1,4 +1,4 @@
-//! A flood of SYNs that nobody answers, past the host's own stack.
+//! Generates a flood of unanswered SYNs, bypassing the host's network stack.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -12,12 +12,12 @@ use super::{Crew, RawWire};
 use crate::LabError;
 use crate::sys::Netns;
 
-/// From one burst to the next.
+/// Interval between bursts.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Ports of a side, from 1024 on.
+/// Number of source ports and of destination ports, starting at 1024.
 const PORTS: u64 = 60_000;
 
-/// Runs until it is dropped.
+/// A SYN flood that runs until dropped.
 #[derive(Debug)]
 pub struct Flood {
     per_s: Arc<AtomicU64>,
@@ -25,11 +25,8 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// So many new half-open connections a second, from one address to another; neither should belong to a stack. The
-    /// gateway with that MAC gets them.
-    ///
-    /// # Errors
-    /// When the interface cannot be sent on.
+    /// Starts sending `per_s` SYNs per second to the MAC address `gateway`, each for a new connection. `ends`
+    /// holds the source and destination addresses, neither of which should belong to a real host.
     pub fn start(
         host: &Netns,
         ifname: &str,
@@ -47,12 +44,12 @@ impl Flood {
                 let (mut sent, mut owed, mut last) = (0, 0.0, Instant::now());
                 while !stop.load(Ordering::Relaxed) {
                     std::thread::sleep(PAUSE);
-                    // What a pause of the machine owes beyond a tenth of a second is forgiven.
+                    // After a machine stall, catch up on at most 100 ms of packets.
                     owed += last.elapsed().as_secs_f64().min(0.1) * rate.load(Ordering::Relaxed) as f64;
                     last = Instant::now();
                     for _ in 0..owed as u64 {
                         sent += 1;
-                        // A full queue loses some: that is what happens to floods.
+                        // Drops from a full queue are normal in a flood.
                         let _ = send(&wire, gateway, ends, sent);
                     }
                     owed = owed.fract();
@@ -62,7 +59,7 @@ impl Flood {
         Ok(Flood { per_s, _crew: crew })
     }
 
-    /// Another rate from now on.
+    /// Changes the rate, in SYNs per second.
     pub fn set_rate(&self, per_s: u64) {
         self.per_s.store(per_s, Ordering::Relaxed);
     }

@@ -1,4 +1,5 @@
-//! An FTP server with active and passive transfers (RFC 959, RFC 2428): anybody may log in, and every name is the same file.
+//! An FTP server with active and passive transfers (RFC 959, RFC 2428). It accepts any login and serves the
+//! same file for every name.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
@@ -11,12 +12,12 @@ use super::Crew;
 use crate::LabError;
 use crate::sys::Netns;
 
-/// How long a peer may leave the server waiting: it only ends a hang.
+/// Timeout for data connections. It only guards against a hang.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How often a connection looks whether the server is to end.
+/// Interval at which a control connection checks the stop flag.
 const TURN: Duration = Duration::from_millis(100);
 
-/// Serves one file to everybody while it lives.
+/// An FTP server that serves one file until dropped.
 #[derive(Debug)]
 pub struct FtpServer {
     _crew: Crew,
@@ -26,14 +27,14 @@ impl FtpServer {
     /// Listens on `address` in a namespace.
     pub fn start(netns: &Netns, address: SocketAddr, file: &Path) -> Result<FtpServer, LabError> {
         let file = file.to_owned();
-        // A client that goes away reports that itself.
+        // Ignore errors, because the client reports a broken connection itself.
         let answer = move |stream, stop: &AtomicBool| drop(FtpControl::serve(stream, &file, stop));
         let crew = Crew::serve(netns, address, answer)?;
         Ok(FtpServer { _crew: crew })
     }
 }
 
-/// Where the next data connection comes from, or goes to.
+/// How the next data connection is established.
 enum Data {
     Unset,
     Active(SocketAddr),
@@ -66,7 +67,7 @@ impl FtpControl<'_> {
                     }
                     line.clear();
                 }
-                // What has come of a line stays there.
+                // A partially read line stays in `line`.
                 Err(error) if is_quiet(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -78,7 +79,7 @@ impl FtpControl<'_> {
         self.stream.write_all(format!("{reply}\r\n").as_bytes())
     }
 
-    /// `false` at the end.
+    /// Executes one FTP command. Returns false after `QUIT`.
     fn obey(&mut self, verb: &str, argument: &str) -> io::Result<bool> {
         match verb {
             "USER" => self.say("331 any password")?,
@@ -153,12 +154,12 @@ impl FtpControl<'_> {
     }
 }
 
-/// Whether a socket has merely nothing to say yet.
+/// Returns true if the error only means that no data has arrived yet.
 fn is_quiet(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)
 }
 
-/// What `PORT` and `EPRT` name.
+/// Parses the address argument of `PORT` or `EPRT`.
 fn client_address(verb: &str, argument: &str) -> Option<SocketAddr> {
     if verb == "PORT" {
         let numbers: Vec<u8> = argument.split(',').map(|n| n.parse().ok()).collect::<Option<_>>()?;

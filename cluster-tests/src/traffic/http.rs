@@ -1,4 +1,4 @@
-//! A file over HTTP: a server that reads it from disk, a client that hashes what arrives.
+//! HTTP file transfer: a server that reads the file from disk, and a client that hashes the response body.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
@@ -15,7 +15,7 @@ use crate::sys::{Netns, Stop};
 const CHUNK_BYTES: usize = 256 * 1024;
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Serves one file to every GET while it lives.
+/// An HTTP server that answers every request with the same file, until dropped.
 #[derive(Debug)]
 pub struct HttpServer {
     _crew: Crew,
@@ -25,14 +25,14 @@ impl HttpServer {
     /// Listens on `address` in a namespace.
     pub fn start(netns: &Netns, address: SocketAddr, file: &Path) -> Result<HttpServer, LabError> {
         let file = file.to_owned();
-        // A transfer that breaks off is the client's to report.
+        // Ignore errors, because the client reports an aborted transfer.
         let crew = Crew::serve(netns, address, move |stream, _| drop(serve(stream, &file)))?;
         Ok(HttpServer { _crew: crew })
     }
 }
 
-/// Fetches `http://address/file` from a namespace: how many bytes came, and their SHA-256 in hexadecimal.
-/// `progress` is told how many came so far.
+/// Fetches `http://address/file` from within `netns`, and returns the byte count and the hexadecimal SHA-256.
+/// Calls `progress` with the number of bytes received so far.
 pub fn fetch(
     netns: &Netns,
     address: SocketAddr,
@@ -70,7 +70,8 @@ pub fn fetch(
     fetched.map_err(|error| LabError::system(format!("GET http://{address}/file"), error))
 }
 
-/// Writes a file of that size that no compression or caching could fake, and returns its SHA-256.
+/// Writes a file of `bytes` pseudorandom bytes, which compression or caching cannot fake, and returns its
+/// SHA-256.
 pub fn make_file(path: &Path, bytes: u64, seed: u64) -> Result<String, LabError> {
     let fail = |source| LabError::File { action: "write", path: PathBuf::from(path), source };
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, File::create(path).map_err(fail)?);
@@ -80,7 +81,7 @@ pub fn make_file(path: &Path, bytes: u64, seed: u64) -> Result<String, LabError>
     let mut left = bytes;
     while left > 0 {
         for word in chunk.chunks_exact_mut(8) {
-            // xorshift64: fast, and without a pattern that a checksum of 16 bits would miss.
+            // xorshift64 is fast and has no pattern that could hide corruption from a 16-bit checksum.
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
@@ -113,7 +114,8 @@ fn serve(mut stream: TcpStream, file: &Path) -> io::Result<()> {
     io::copy(&mut source, &mut stream).map(drop)
 }
 
-/// Status and content length of a response; leaves the stream at the first byte of the body.
+/// Reads the response header and returns the status and content length. Leaves the stream at the start of the
+/// body.
 fn read_head(stream: &mut impl Read) -> io::Result<(u16, u64)> {
     let mut head = Vec::new();
     let mut byte = [0];

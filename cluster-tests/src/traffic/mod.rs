@@ -1,6 +1,6 @@
-//! Traffic that a lab's hosts make for themselves, with ordinary sockets of the kernel.
+//! Traffic generators and servers for a lab's hosts, built on ordinary kernel sockets.
 //!
-//! Every thread enters the host's namespace and stays there; dropping a handle ends its threads.
+//! Each thread enters its host's namespace and stays there. Dropping a handle stops its threads.
 
 mod churn;
 mod flood;
@@ -42,12 +42,13 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::LabError;
 use crate::sys::Netns;
 
-/// Where a client sends to, and the address of the server that gets it: another one if it is translated on the way.
+/// The address that a client sends to and the address that the server listens on. They differ with
+/// destination NAT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Destination {
-    /// What the client knows.
+    /// The address that the client sends to.
     pub named: SocketAddr,
-    /// Where the server listens.
+    /// The address that the server listens on.
     pub server: SocketAddr,
 }
 
@@ -57,7 +58,7 @@ impl From<SocketAddr> for Destination {
     }
 }
 
-/// The wildcard address of the family of `like`, with a port.
+/// Returns the wildcard address of the same family as `like`, with `port`.
 pub fn wildcard(like: IpAddr, port: u16) -> SocketAddr {
     match like {
         IpAddr::V4(_) => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port),
@@ -65,7 +66,7 @@ pub fn wildcard(like: IpAddr, port: u16) -> SocketAddr {
     }
 }
 
-/// A listener that does not block.
+/// Creates a non-blocking TCP listener.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
@@ -75,7 +76,8 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Threads inside namespaces that end when this is dropped. They look at the flag at least every 100 ms.
+/// A set of threads in network namespaces, stopped and joined on drop. Each thread checks the stop flag at
+/// least every 100 ms.
 #[derive(Debug, Default)]
 struct Crew {
     stop: Arc<AtomicBool>,
@@ -83,7 +85,8 @@ struct Crew {
 }
 
 impl Crew {
-    /// Starts a thread in a namespace. `setup` runs there first, and its error is the caller's.
+    /// Spawns a thread in `netns` that runs `setup` and then `work`. Waits for `setup` and returns its error,
+    /// if any.
     fn hire<T: 'static>(
         &mut self,
         netns: &Netns,
@@ -98,7 +101,7 @@ impl Crew {
             });
             match made {
                 Ok(made) => {
-                    // The caller waits for exactly one answer.
+                    // The caller waits for exactly one message.
                     let _ = ready.send(Ok(()));
                     work(made, &stop);
                 }
@@ -110,7 +113,7 @@ impl Crew {
         is_ready.recv().unwrap_or_else(|_| Err(LabError::Check("a traffic thread ended at once".into())))
     }
 
-    /// Listens in a namespace, with a thread for each connection.
+    /// Listens in `netns` and runs `answer` on a new thread for each connection.
     fn serve(
         netns: &Netns,
         address: SocketAddr,
@@ -136,7 +139,8 @@ impl Drop for Crew {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
-            // A thread that panicked has said so on standard error; the check that needs it fails by itself.
+            // A panic has already been printed to standard error, and the check that depends on the thread
+            // will fail.
             let _ = thread.join();
         }
     }

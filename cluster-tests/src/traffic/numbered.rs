@@ -1,4 +1,5 @@
-//! Numbered UDP datagrams: what arrives can be told from what was sent before and after a moment.
+//! A one-way UDP flow with sequence numbers, which show whether a datagram was sent before or after a given
+//! moment.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -17,13 +18,13 @@ use crate::sys::Netns;
 pub struct NumberedFlow {
     next: Arc<AtomicU64>,
     received: Arc<Mutex<Vec<u64>>>,
-    // Last, so that the threads end before what they write to.
+    // Declared last, so that the threads stop before the data that they write to is dropped.
     _crew: Crew,
 }
 
 impl NumberedFlow {
-    /// Sends a datagram from `from` to `destination`, which is an address of `to`, every `interval`, always from
-    /// the same port: one flow.
+    /// Starts sending one datagram per `interval` from `from` to `destination`, which is an address of `to`.
+    /// The source port is fixed, so all datagrams belong to one flow.
     pub fn start(
         from: &Netns,
         to: &Netns,
@@ -58,13 +59,13 @@ impl NumberedFlow {
             move |socket: UdpSocket, stop| {
                 let mut due = Instant::now();
                 while !stop.load(Ordering::Relaxed) {
-                    // The number is taken before the datagram leaves: whatever carries a number at or above
-                    // `next()` was sent after that call.
+                    // Take the number before sending. Any datagram numbered at or above the result of
+                    // `next()` was then sent after that call.
                     let number = counter.fetch_add(1, Ordering::SeqCst);
-                    // While a link is down there is no route; the next one may get through.
+                    // There is no route while a link is down. A later datagram may get through.
                     let _ = socket.send_to(&number.to_be_bytes(), destination);
-                    // A sender that stood still goes on at its pace: a burst of what it missed would overflow
-                    // what is meant to hold a flow's packets for a moment.
+                    // Do not catch up after a stall. A burst would overflow the queues that briefly hold a
+                    // flow's packets.
                     let now = Instant::now();
                     due = (due + interval).max(now);
                     std::thread::sleep(due - now);
@@ -74,27 +75,28 @@ impl NumberedFlow {
         Ok(NumberedFlow { next, received, _crew: crew })
     }
 
-    /// The number that the next datagram will carry.
+    /// Returns the sequence number of the next datagram.
     pub fn next(&self) -> u64 {
         self.next.load(Ordering::SeqCst)
     }
 
-    /// How many have arrived.
+    /// Returns the number of datagrams received.
     pub fn arrived(&self) -> usize {
         lock(&self.received).len()
     }
 
-    /// How many have arrived that carry `number` or a later one.
+    /// Counts the received datagrams with a sequence number of at least `number`.
     pub fn arrived_since(&self, number: u64) -> usize {
         lock(&self.received).iter().filter(|received| **received >= number).count()
     }
 
-    /// How many have arrived that carry a lower number.
+    /// Counts the received datagrams with a sequence number below `number`.
     pub fn arrived_before(&self, number: u64) -> usize {
         lock(&self.received).iter().filter(|received| **received < number).count()
     }
 
-    /// Waits until a datagram that is sent from now on arrives. Returns how long that took, `None` if none did.
+    /// Waits for the arrival of a datagram sent after this call. Returns the elapsed time, or `None` on
+    /// timeout.
     pub fn wait_arrival(&self, patience: Duration) -> Option<Duration> {
         let (start, from) = (Instant::now(), self.next());
         while start.elapsed() < patience {
@@ -107,7 +109,7 @@ impl NumberedFlow {
     }
 }
 
-/// Binds to a wildcard of one family only, so that both families can use the same port.
+/// Binds a wildcard address for one address family only, so that IPv4 and IPv6 can use the same port.
 fn bind_wildcard(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {

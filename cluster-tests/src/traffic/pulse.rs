@@ -1,4 +1,5 @@
-//! One UDP flow that both ends keep busy: for how long it is interrupted, either way, while nodes change between them.
+//! A continuous bidirectional UDP flow that measures interruptions in each direction, for example during a
+//! failover.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,32 +14,32 @@ use super::{Crew, Destination, wildcard};
 use crate::LabError;
 use crate::sys::Netns;
 
-/// How long the flow may take to be opened.
+/// Timeout for establishing the flow.
 const OPEN_PATIENCE: Duration = Duration::from_secs(60);
 const ROOM_BYTES: usize = 8 << 20;
-/// How often the threads look whether they are to end.
+/// Interval at which the threads check the stop flag.
 const TURN: Duration = Duration::from_millis(50);
 
-/// The flow; dropping it ends it.
+/// A running bidirectional UDP flow. Dropping it stops the flow.
 #[derive(Debug)]
 pub struct Pulse {
-    /// What the server receives, and what the client does.
+    /// Client to server, then server to client.
     ways: [Arc<PulseWay>; 2],
     _crew: Crew,
 }
 
-/// One direction. Datagrams are numbered.
+/// State of one direction. Datagrams carry sequence numbers.
 #[derive(Debug)]
 struct PulseWay {
     sent: AtomicU64,
     seen: Mutex<SeenPulses>,
 }
 
-/// What has arrived.
+/// Arrival statistics of one direction.
 #[derive(Debug)]
 struct SeenPulses {
     newest: u64,
-    /// Sent before the newest, and not seen.
+    /// Sequence numbers below `newest` that have not arrived.
     missing: BTreeSet<u64>,
     at: Instant,
     longest: Duration,
@@ -60,15 +61,15 @@ impl SeenPulses {
         }
     }
 
-    /// The one that still lasts counts too.
+    /// Returns the longest gap between arrivals, including a gap that is still open.
     fn longest_gap(&self, now: Instant) -> Duration {
         self.longest.max(now.saturating_duration_since(self.at))
     }
 }
 
 impl Pulse {
-    /// Opens the flow from the client to an address of the server, and returns once both have heard each other. From then
-    /// on each sends a datagram every `every`.
+    /// Opens a flow from the client to the server, and returns once each has received a datagram from the
+    /// other. Both then send one datagram per `every`.
     pub fn start(
         client: &Netns,
         server: &Netns,
@@ -94,18 +95,19 @@ impl Pulse {
         Ok(Pulse { ways, _crew: crew })
     }
 
-    /// The longest time without an arrival since the start, or since the last [`Pulse::forget`]: at the server, and at the
-    /// client.
+    /// Returns the longest gap between arrivals at the server and at the client, since the start or the last
+    /// [`Pulse::forget`].
     pub fn longest_gaps(&self) -> [Duration; 2] {
         self.ways.each_ref().map(|way| lock(way).longest_gap(Instant::now()))
     }
 
-    /// How many datagrams have not arrived though later ones have: at the server, and at the client.
+    /// Returns how many datagrams are missing at the server and at the client, although later ones have
+    /// arrived.
     pub fn missing(&self) -> [usize; 2] {
         self.ways.each_ref().map(|way| lock(way).missing.len())
     }
 
-    /// Measures gaps and counts what is missing anew from now on.
+    /// Resets the recorded gaps and missing datagrams.
     pub fn forget(&self) {
         for mut seen in self.ways.iter().map(|way| lock(way)) {
             (seen.at, seen.longest) = (Instant::now(), Duration::ZERO);
@@ -113,7 +115,7 @@ impl Pulse {
         }
     }
 
-    /// Waits until something has arrived at both ends that was sent from now on.
+    /// Waits until both ends have received a datagram sent after this call.
     pub fn go_on(&self, patience: Duration) -> Result<(), LabError> {
         let (start, from) = (Instant::now(), self.ways.each_ref().map(|way| way.sent.load(Ordering::SeqCst)));
         loop {
@@ -134,16 +136,16 @@ impl Pulse {
 fn opened(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(address)?;
     socket.set_read_timeout(Some(TURN))?;
-    // A receiver that has to wait for its CPU loses none.
+    // A large buffer prevents drops while the receiver waits for a CPU.
     setsockopt(&socket, sockopt::RcvBufForce, &ROOM_BYTES)?;
     Ok(socket)
 }
 
-/// Lets each end hear the other. The server's socket is for that client alone from then on.
+/// Exchanges a datagram in each direction, and connects the server's socket to the client.
 fn greet(client: &UdpSocket, server: &UdpSocket) -> io::Result<()> {
     let (start, mut buffer) = (Instant::now(), [0; 16]);
     while start.elapsed() < OPEN_PATIENCE {
-        // What gets lost, or is refused on the way, is sent again.
+        // A lost or rejected datagram is sent again in the next iteration.
         let _ = client.send(b"open");
         let Ok((_, peer)) = server.recv_from(&mut buffer) else { continue };
         server.connect(peer)?;
@@ -161,9 +163,9 @@ fn send_all(socket: &UdpSocket, way: &PulseWay, every: Duration, stop: &AtomicBo
     let mut due = Instant::now();
     while !stop.load(Ordering::Relaxed) {
         let number = way.sent.fetch_add(1, Ordering::SeqCst) + 1;
-        // One that finds no way is missed by its receiver.
+        // The receiver counts a datagram that could not be sent as missing.
         let _ = socket.send(&number.to_be_bytes());
-        // A sender that stood still goes on at its pace.
+        // Do not catch up with a burst after a stall.
         let now = Instant::now();
         due = (due + every).max(now);
         std::thread::sleep(due - now);
@@ -189,7 +191,7 @@ fn lock(way: &PulseWay) -> MutexGuard<'_, SeenPulses> {
 mod tests {
     use super::*;
 
-    /// Red when a gap is forgotten because a shorter one follows, or is seen only once it is over.
+    /// Fails if a shorter gap replaces a longer one, or if a gap counts only once it has ended.
     #[test]
     fn the_longest_gap_counts_also_while_it_lasts() {
         let start = Instant::now();
@@ -202,7 +204,7 @@ mod tests {
         assert_eq!(seen.longest_gap(at(403)), Duration::from_millis(400));
     }
 
-    /// Red when a datagram that was overtaken counts as lost, or one that came twice makes up for another.
+    /// Fails if a reordered datagram counts as lost, or a duplicate hides a loss.
     #[test]
     fn what_later_ones_overtake_is_missing_until_it_comes() {
         let mut seen = SeenPulses::new(Instant::now());

@@ -1,4 +1,4 @@
-//! Connections that begin, say something and end, one after the other: whether new ones pass.
+//! Opens short TCP connections one after another, to check that new connections get through.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -10,42 +10,42 @@ use super::Crew;
 use crate::LabError;
 use crate::sys::Netns;
 
-/// How long one may take at each of its steps: a lost SYN is sent again after a second.
+/// Timeout for each step of a connection. A lost SYN is retransmitted after one second.
 const STEP_PATIENCE: Duration = Duration::from_secs(4);
-/// What each says, and hears again.
+/// The payload that each connection sends and expects back.
 const MESSAGE: [u8; 300] = [0xa7; 300];
-/// New connections pass when so many do, one after the other.
+/// Number of consecutive successes that show that new connections get through.
 const IN_A_ROW: u64 = 3;
 
-/// The connections, from a client to an echo server. Dropping it ends them.
+/// A series of short connections from a client to an echo server. Dropping it stops the series.
 #[derive(Debug)]
 pub struct ShortConnections {
     seen: Arc<Mutex<SeenShort>>,
     _crew: Crew,
 }
 
-/// Connections are numbered from 1.
+/// Progress of the series. Connections are numbered from 1.
 #[derive(Debug, Default)]
 struct SeenShort {
     begun: u64,
-    /// The newest that has ended.
+    /// Number of the last connection that finished.
     ended: u64,
-    /// The newest that has failed, and why.
+    /// Number of the last connection that failed. `why` holds its error.
     failed: u64,
     why: String,
-    /// How many have failed since the last [`ShortConnections::forget`].
+    /// Failure count since the last [`ShortConnections::forget`].
     failures: u64,
 }
 
 impl SeenShort {
-    /// How many have passed one after the other, of those after that one.
+    /// Returns the length of the current run of successes, counting only connections numbered above `after`.
     fn in_a_row(&self, after: u64) -> u64 {
         self.ended.saturating_sub(self.failed.max(after))
     }
 }
 
 impl ShortConnections {
-    /// Begins one to an address of an echo server, and another one each time `every` has passed since the last one's end.
+    /// Starts connecting to the echo server at `to`, pausing for `every` after each connection ends.
     pub fn start(client: &Netns, to: SocketAddr, every: Duration) -> Result<ShortConnections, LabError> {
         let (seen, mut crew) = (Arc::new(Mutex::new(SeenShort::default())), Crew::default());
         let shared = seen.clone();
@@ -53,18 +53,19 @@ impl ShortConnections {
         Ok(ShortConnections { seen, _crew: crew })
     }
 
-    /// How many have failed since the start or the last [`ShortConnections::forget`], and how the last one did.
+    /// Returns the failure count since the start or the last [`ShortConnections::forget`], and the last error
+    /// message.
     pub fn failures(&self) -> (u64, String) {
         let seen = lock(&self.seen);
         (seen.failures, seen.why.clone())
     }
 
-    /// Counts failures anew from now on.
+    /// Resets the failure count.
     pub fn forget(&self) {
         lock(&self.seen).failures = 0;
     }
 
-    /// Waits until some that begin from now on have passed, and none between them has failed.
+    /// Waits until `IN_A_ROW` consecutive connections started after this call have succeeded.
     pub fn go_on(&self, patience: Duration) -> Result<(), LabError> {
         let (start, from) = (Instant::now(), lock(&self.seen).begun);
         while lock(&self.seen).in_a_row(from) < IN_A_ROW {
@@ -118,7 +119,7 @@ fn lock(seen: &Mutex<SeenShort>) -> MutexGuard<'_, SeenShort> {
 mod tests {
     use super::*;
 
-    /// Red when connections from before count, or one that failed does not interrupt the row.
+    /// Fails if earlier connections are counted, or if a failure does not reset the run of successes.
     #[test]
     fn a_row_begins_behind_what_failed() {
         let seen = |ended, failed| SeenShort { begun: ended, ended, failed, ..SeenShort::default() };

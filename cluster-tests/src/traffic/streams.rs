@@ -1,4 +1,4 @@
-//! Many TCP connections that talk at a slow pace for as long as they are held, and check every byte that comes back.
+//! Many long-lived TCP connections that send at a low rate and verify every echoed byte.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,16 +13,15 @@ use super::{Crew, Destination, listen};
 use crate::LabError;
 use crate::sys::Netns;
 
-/// How long a connection may take to be made.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(30);
-/// What a connection says at a time: more than one segment now and then.
+/// Bytes that a connection writes at a time. Occasionally they span more than one segment.
 const BLOCK_BYTES: u64 = 1_000;
-/// A connection from which that much has not come back yet waits.
+/// A connection pauses while more than this many bytes have not been echoed.
 const UNANSWERED_MAX: u64 = 16_000;
-/// How often the threads look whether they are to end.
+/// Interval at which the threads check the stop flag.
 const TURN: Duration = Duration::from_millis(50);
 
-/// The connections, from a client to an echo server. Dropping it ends them.
+/// A set of connections from a client to an echo server. Dropping it closes them.
 #[derive(Debug)]
 pub struct Streams {
     seen: Arc<Mutex<Vec<SeenStream>>>,
@@ -30,15 +29,15 @@ pub struct Streams {
     _crew: Crew,
 }
 
-/// What one connection has seen.
+/// Statistics of one connection.
 #[derive(Debug, Clone, Default)]
 struct SeenStream {
     /// Bytes sent.
     said: u64,
-    /// Bytes that came back as they were sent.
+    /// Bytes echoed correctly.
     checked: u64,
     broken: Option<String>,
-    /// The longest time between two answers.
+    /// The longest gap between two replies.
     silence: Duration,
 }
 
@@ -53,7 +52,7 @@ struct EchoStream {
 }
 
 impl Streams {
-    /// Opens `count` connections to an address, where an echo server is started too. Each says a block every `pace`.
+    /// Starts an echo server and opens `count` connections to it. Each connection sends one block per `pace`.
     pub fn open(
         client: &Netns,
         server: &Netns,
@@ -76,7 +75,7 @@ impl Streams {
             || Ok(()),
             move |(), stop| {
                 let begin = |(number, socket)| {
-                    // Not all at the same moment.
+                    // Stagger the connections across the interval.
                     let due = start + pace.mul_f64(number as f64 / count as f64);
                     EchoStream {
                         socket,
@@ -94,12 +93,12 @@ impl Streams {
         Ok(Streams { seen, locals, _crew: crew })
     }
 
-    /// The client's end of each.
+    /// Returns the client-side address of each connection.
     pub fn locals(&self) -> &[SocketAddr] {
         &self.locals
     }
 
-    /// What broke, in words: resets, ends, and bytes that are not what was sent.
+    /// Describes each connection that was reset, was closed or received corrupt data.
     pub fn broken(&self) -> Vec<String> {
         let seen = lock(&self.seen);
         let words =
@@ -107,18 +106,18 @@ impl Streams {
         seen.iter().enumerate().filter_map(words).collect()
     }
 
-    /// Bytes that came back right, over all.
+    /// Returns the total number of bytes echoed correctly.
     pub fn checked(&self) -> u64 {
         lock(&self.seen).iter().map(|one| one.checked).sum()
     }
 
-    /// The longest time that one of them has waited between two answers.
+    /// Returns the longest gap between two replies on any connection.
     pub fn longest_silence(&self) -> Duration {
         lock(&self.seen).iter().map(|one| one.silence).max().unwrap_or_default()
     }
 
-    /// Waits until something that each connection says from now on has come back. An error if one broke, or stands
-    /// still for so long.
+    /// Waits until every connection has received an echo of data sent after this call. Fails if a connection
+    /// has broken or stays stalled until the timeout.
     pub fn go_on(&self, patience: Duration) -> Result<(), LabError> {
         let (start, from) = (Instant::now(), lock(&self.seen).clone());
         loop {
@@ -153,7 +152,8 @@ fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-/// Byte number `at` of a connection: no two places look alike.
+/// Returns the byte at offset `at` of connection `number`. The pattern is different for every connection and
+/// offset.
 fn byte(number: usize, at: u64) -> u8 {
     let z = (at ^ (number as u64) << 48).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -168,7 +168,7 @@ fn talk(mut streams: Vec<EchoStream>, pace: Duration, seen: &Mutex<Vec<SeenStrea
         let next = streams.iter().map(|stream| stream.due).min();
         let wait = next.map_or(Duration::ZERO, |due| due.saturating_duration_since(Instant::now()));
         let wait = PollTimeout::try_from(wait.min(TURN)).unwrap_or(PollTimeout::ZERO);
-        // What it says is looked at for each.
+        // Readiness is checked per socket below.
         let _ = poll(&mut ready, wait);
         let is_ready: Vec<_> = ready.iter().map(|one| one.any().unwrap_or(true)).collect();
         let mut has_heard = is_ready.into_iter();
@@ -228,7 +228,7 @@ impl EchoStream {
     }
 }
 
-/// An echo server for many, in one thread.
+/// Runs a single-threaded echo server for many connections.
 fn repeat_all(listener: &TcpListener, stop: &AtomicBool) {
     let mut peers: Vec<(TcpStream, Vec<u8>)> = Vec::new();
     let mut buffer = vec![0; 65_536];
@@ -275,7 +275,7 @@ fn lock(seen: &Mutex<Vec<SeenStream>>) -> MutexGuard<'_, Vec<SeenStream>> {
 mod tests {
     use super::*;
 
-    /// Red when a byte that was lost, doubled or taken from another connection would not be seen.
+    /// Fails if the pattern could hide a byte that was lost, duplicated or taken from another connection.
     #[test]
     fn no_two_places_look_alike() {
         let block = |number, from: u64| (from..from + 64).map(|at| byte(number, at)).collect::<Vec<_>>();

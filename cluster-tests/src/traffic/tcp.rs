@@ -1,4 +1,4 @@
-//! Long-lived TCP connections: an echo server with a thread for each, and a client's end to hold.
+//! Helpers for long-lived TCP connections: a thread-per-connection echo server, and client functions.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,7 +9,7 @@ use super::Crew;
 use crate::LabError;
 use crate::sys::Netns;
 
-/// Repeats what every connection says while it lives.
+/// A TCP echo server that runs until dropped.
 #[derive(Debug)]
 pub struct TcpEcho {
     _crew: Crew,
@@ -30,7 +30,7 @@ pub fn connect(netns: &Netns, address: SocketAddr, patience: Duration) -> io::Re
     Ok(made)
 }
 
-/// Says something to an echo server and waits for it to come back.
+/// Sends `message` to an echo server and verifies the reply.
 pub fn exchange(stream: &mut TcpStream, message: &[u8], patience: Duration) -> io::Result<()> {
     stream.set_read_timeout(Some(patience))?;
     stream.write_all(message)?;
@@ -50,7 +50,7 @@ fn echo(mut stream: TcpStream, stop: &std::sync::atomic::AtomicBool) {
     while !stop.load(Ordering::Relaxed) {
         match stream.read(&mut buffer) {
             Ok(0) => return,
-            // The client sees a broken answer by itself.
+            // The client detects a failed echo itself.
             Ok(length) if stream.write_all(&buffer[..length]).is_err() => return,
             Err(error) if !matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
                 return;

@@ -1,5 +1,5 @@
-//! Flows that are hardly alive: a datagram now and then, from the server's side, where policy lets nothing new in. They
-//! arrive for as long as their session lives.
+//! Nearly idle UDP flows. The server sends an occasional datagram in the direction in which the policy denies
+//! new sessions, so datagrams arrive only while the session exists.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -17,23 +17,22 @@ use super::{Crew, wildcard};
 use crate::LabError;
 use crate::sys::Netns;
 
-/// How long the flows may take to be opened.
+/// Timeout for establishing all flows.
 const OPEN_PATIENCE: Duration = Duration::from_secs(60);
 
-/// One flow: from a port of the client to one of the server.
+/// Parameters of one flow from a client port to a server port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrickleFlow {
-    /// The client's port.
     pub client_port: u16,
     /// The server's port, which several flows may share.
     pub server_port: u16,
-    /// Time between two datagrams.
+    /// Interval between datagrams.
     pub every: Duration,
-    /// Time until the first.
+    /// Delay before the first datagram.
     pub phase: Duration,
 }
 
-/// The flows; dropping it ends them.
+/// A set of running flows. Dropping it stops them.
 #[derive(Debug)]
 pub struct Trickle {
     flows: Vec<TrickleFlow>,
@@ -41,7 +40,7 @@ pub struct Trickle {
     crew: Crew,
 }
 
-/// Of one flow. Datagrams are numbered from 1.
+/// Counters of one flow. Datagrams are numbered from 1.
 #[derive(Debug, Default)]
 struct TrickleCounts {
     sent: AtomicU64,
@@ -50,7 +49,8 @@ struct TrickleCounts {
 }
 
 impl Trickle {
-    /// Opens the flows from the client and returns when each was answered. From then on only the server sends.
+    /// Opens the flows from the client, and returns once each has received a reply. After that, only the
+    /// server sends.
     pub fn open(
         client: &Netns,
         server: &Netns,
@@ -90,7 +90,7 @@ impl Trickle {
                 due.push(Reverse((at + flow.every, number)));
                 let count = mine[number].sent.fetch_add(1, Ordering::SeqCst) + 1;
                 let peer = SocketAddr::new(from, flow.client_port);
-                // One that finds no way is missed by its receiver.
+                // The receiver counts a datagram that could not be sent as missing.
                 let _ = servers[socket_of(flow)].send_to(&count.to_be_bytes(), peer);
             }
         };
@@ -100,12 +100,12 @@ impl Trickle {
         Ok(Trickle { flows, counts, crew })
     }
 
-    /// What the flows are.
     pub fn flows(&self) -> &[TrickleFlow] {
         &self.flows
     }
 
-    /// Datagrams that were sent and have not arrived, over all flows, but for the newest of each.
+    /// Returns the total number of datagrams that are missing although a later datagram of the same flow has
+    /// arrived.
     pub fn missing(&self) -> u64 {
         let of = |one: &TrickleCounts| {
             let arrived = one.arrived.load(Ordering::SeqCst);
@@ -114,12 +114,13 @@ impl Trickle {
         self.counts.iter().map(of).sum()
     }
 
-    /// How many were sent on the flow that has sent the fewest.
+    /// Returns the lowest number of datagrams sent on any flow.
     pub fn sent_least(&self) -> u64 {
         self.counts.iter().map(|one| one.sent.load(Ordering::SeqCst)).min().unwrap_or_default()
     }
 
-    /// Waits until a datagram of each flow arrives that is sent from now on. Returns the flows of which none does.
+    /// Waits until every flow delivers a datagram sent after this call. Returns the flows that have not done
+    /// so by the timeout.
     pub fn dead(&self, patience: Duration) -> Vec<TrickleFlow> {
         let from: Vec<_> = self.counts.iter().map(|one| one.sent.load(Ordering::SeqCst)).collect();
         let start = Instant::now();
@@ -133,14 +134,14 @@ impl Trickle {
         }
     }
 
-    /// Ends the sending. From now on the sessions are idle.
+    /// Stops sending, which leaves the sessions idle, and returns the flows.
     pub fn end(self) -> Vec<TrickleFlow> {
         drop(self.crew);
         self.flows
     }
 }
 
-/// Lets this process have so many files open, where it may.
+/// Raises the soft limit on open files to `count`, or as far as the hard limit allows.
 fn allow_sockets(count: u64) -> Result<(), LabError> {
     let limit = Resource::RLIMIT_NOFILE;
     let (soft, hard) =
@@ -158,7 +159,8 @@ fn bound(like: IpAddr, port: u16) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Lets the client open each flow, and the server answer once. Returns the client's address.
+/// Opens each flow from the client and waits for a reply from the server. Returns the client's address as the
+/// server sees it.
 fn open_all(
     clients: &[UdpSocket],
     servers: &[UdpSocket],
@@ -172,7 +174,7 @@ fn open_all(
     let mut buffer = [0; 64];
     while !open.is_empty() {
         for number in &open {
-            // One that gets lost is sent again.
+            // A lost datagram is sent again in the next iteration.
             let _ = clients[*number].send_to(b"open", SocketAddr::new(to, flows[*number].server_port));
         }
         for _ in 0..100 {
@@ -196,12 +198,13 @@ fn open_all(
             )));
         }
     }
-    // Answers to what was sent twice.
+    // Drain the replies to retransmitted datagrams.
     std::thread::sleep(Duration::from_millis(100));
     for client in clients {
         while client.recv(&mut buffer).is_ok() {}
     }
-    // One that was open early has waited for the last: from here on all have their whole timeout.
+    // Flows that opened early have been idle since. Refresh all sessions, so that each starts with its full
+    // timeout.
     for (client, flow) in clients.iter().zip(flows) {
         let _ = client.send_to(b"open", SocketAddr::new(to, flow.server_port));
     }

@@ -1,4 +1,4 @@
-//! UDP echo, and many flows at once to see which of them get an answer.
+//! A UDP echo server, and a client that tests which of many flows get a reply.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
@@ -9,10 +9,11 @@ use super::{Crew, wildcard};
 use crate::LabError;
 use crate::sys::{Netns, pin};
 
-/// How many flows are in flight at once: their datagrams fit into the echo's receive buffer.
+/// Maximum number of concurrent flows, chosen so that their datagrams fit in the echo server's receive
+/// buffer.
 const FLOWS_AT_ONCE: usize = 100;
 
-/// Answers every datagram with itself while it lives.
+/// A UDP echo server that runs until dropped.
 #[derive(Debug)]
 pub struct UdpEcho {
     _crew: Crew,
@@ -24,7 +25,7 @@ impl UdpEcho {
         UdpEcho::start_with(netns, address, || Ok(()))
     }
 
-    /// The same on one CPU.
+    /// Like `start`, but pins the server thread to `cpu`.
     pub fn start_on_cpu(netns: &Netns, address: SocketAddr, cpu: usize) -> Result<UdpEcho, LabError> {
         UdpEcho::start_with(netns, address, move || pin(cpu).map_err(std::io::Error::other))
     }
@@ -45,7 +46,7 @@ impl UdpEcho {
             let mut datagram = [0; 65_536];
             while !stop.load(Ordering::Relaxed) {
                 if let Ok((length, from)) = socket.recv_from(&mut datagram) {
-                    // The other side may be unreachable by now.
+                    // The client may have become unreachable.
                     let _ = socket.send_to(&datagram[..length], from);
                 }
             }
@@ -54,8 +55,9 @@ impl UdpEcho {
     }
 }
 
-/// Sends from each of the source ports to `destination`, `tries` times to those that got no answer within
-/// `wait`. Returns the ports that got one. Each port is one flow; the same port later is the same flow.
+/// Sends a datagram to `destination` from each source port, and returns the ports that got a reply. Each port
+/// makes up to `tries` attempts and waits up to `wait` for each. Reusing a port in a later call reuses its
+/// flow.
 pub fn udp_flows(
     netns: &Netns,
     destination: SocketAddr,

@@ -1,7 +1,8 @@
-//! What a host's interface sees of who answers for addresses, and of who resets connections.
+//! Monitors a host's interface to see which MAC addresses claim an IP address, and which send TCP resets.
 //!
-//! The questions come from a station of its own that nobody but this module speaks for, so that the host's kernel learns
-//! nothing from the answers: it finds its gateway by what nodes tell it.
+//! ARP requests and neighbour solicitations are sent from a separate, fictitious station. The host's kernel
+//! therefore learns nothing from the replies, and must find its gateway from what the nodes send to the host
+//! itself.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,18 +18,17 @@ use super::{Crew, RawWire};
 use crate::LabError;
 use crate::sys::Netns;
 
-/// A MAC address.
 pub type MacBytes = [u8; 6];
 
-/// The station that asks: a locally administered address.
+/// Locally administered MAC address of the probing station.
 const STATION: MacBytes = [0x02, 0x74, 0x67, 0x61, 0x73, 0x6b];
-/// What of a frame is looked at. TCP segments may be longer: their headers are not.
+/// Number of bytes captured per frame. TCP segments can be longer, but their headers fit.
 const HEADERS_MAX: usize = 2048;
 const BROADCAST: MacBytes = [0xff; 6];
 const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
-/// Watches an interface and asks for addresses until it is dropped.
+/// Monitors an interface and probes for addresses until dropped.
 #[derive(Debug)]
 pub struct AddressWatch {
     seen: Arc<Mutex<SeenAddresses>>,
@@ -41,30 +41,28 @@ struct SeenAddresses {
     resets: Vec<AddressReset>,
 }
 
-/// A time in which one station, and no other, said that it has an address: in answers, or unasked.
+/// A period during which only one MAC address claimed an IP address, in replies or unsolicited announcements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressTurn {
-    /// The station.
     pub mac: MacBytes,
-    /// When it first said so.
+    /// Time of the first claim.
     pub first: Instant,
-    /// When it last did.
+    /// Time of the last claim.
     pub last: Instant,
 }
 
-/// A TCP RST that came to the host.
+/// A TCP RST received by the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressReset {
-    /// Which station sent it.
+    /// Source MAC address of the frame.
     pub mac: MacBytes,
-    /// In whose name.
     pub from: SocketAddr,
-    /// To whom.
     pub to: SocketAddr,
 }
 
 impl AddressWatch {
-    /// Opens it. Every `every` it asks who has each of `addresses`, from `station`, which must be nobody's in that subnet.
+    /// Starts monitoring `ifname`, and probes for each of `addresses` once per `every`. `station` holds the
+    /// probes' source addresses, which must be unused in the subnet.
     pub fn start(
         host: &Netns,
         ifname: &str,
@@ -84,23 +82,24 @@ impl AddressWatch {
         Ok(AddressWatch { seen, _crew: crew })
     }
 
-    /// Who has said so far that it has an address, one after the other. Two that do so at the same time take turns here.
+    /// Returns the periods in which `address` was claimed, in order. Two simultaneous claimants appear as
+    /// alternating periods.
     pub fn turns(&self, address: IpAddr) -> Vec<AddressTurn> {
         lock(&self.seen).claims.iter().filter(|(of, _)| *of == address).map(|(_, turn)| *turn).collect()
     }
 
-    /// For how long at most two stations have both said that they have an address. One that says so again within `pause`
-    /// had it in between.
+    /// Returns the longest time for which two stations both claimed `address`. Claims by one station less
+    /// than `pause` apart count as continuous.
     pub fn contested(&self, address: IpAddr, pause: Duration) -> Duration {
         contested(&self.turns(address), pause)
     }
 
-    /// Begins anew: what was seen until now does not count any more.
+    /// Discards all recorded claims and resets.
     pub fn forget(&self) {
         *lock(&self.seen) = SeenAddresses::default();
     }
 
-    /// All resets so far.
+    /// Returns all recorded TCP resets.
     pub fn resets(&self) -> Vec<AddressReset> {
         lock(&self.seen).resets.clone()
     }
@@ -133,11 +132,11 @@ fn watch(
         let now = Instant::now();
         if now >= due {
             due = now + every;
-            // A link that is down takes none: the next one gets through.
+            // Sending fails while the link is down. A later probe will get through.
             let _ = questions.iter().try_for_each(|question| wire.send(question));
         }
         let wait = PollTimeout::try_from(due.saturating_duration_since(now)).unwrap_or(PollTimeout::ZERO);
-        // Whether there is a frame is seen by taking it.
+        // The poll result is not needed, because the receive below does not block.
         let _ = poll(&mut [PollFd::new(wire.as_fd(), PollFlags::POLLIN)], wait);
         while let Ok(Some(length)) = wire.try_receive(&mut buffer) {
             lock(seen).take(&buffer[..length], Instant::now());
@@ -171,11 +170,12 @@ impl SeenAddresses {
     }
 }
 
-/// The address that a packet says is its sender's: that of an ARP packet, or the target of a neighbour advertisement.
+/// Returns the address that a packet claims: the sender address of an ARP packet, or the target of a
+/// neighbour advertisement.
 fn claimed(packet: &LaxSlicedPacket<'_>) -> Option<IpAddr> {
     if let Some(LaxNetSlice::Arp(arp)) = &packet.net {
         let sender: [u8; 4] = arp.sender_protocol_addr().try_into().ok()?;
-        // A probe claims nothing.
+        // An ARP probe has the sender address 0.0.0.0 and claims nothing.
         return Some(IpAddr::from(sender)).filter(|sender| !sender.is_unspecified());
     }
     match &packet.transport {
@@ -197,11 +197,11 @@ fn reset(packet: &LaxSlicedPacket<'_>) -> Option<(SocketAddr, SocketAddr)> {
     tcp.rst().then_some(((from, tcp.source_port()).into(), (to, tcp.destination_port()).into()))
 }
 
-/// "Who has that address?", as a host asks that wants to send there.
+/// Builds an ARP request or neighbour solicitation for `address`.
 fn question((v4, v6): (Ipv4Addr, Ipv6Addr), address: IpAddr) -> io::Result<Vec<u8>> {
     match address {
         IpAddr::V4(address) => {
-            // Ethernet and IPv4, a request (RFC 826).
+            // An ARP request for IPv4 over Ethernet (RFC 826).
             let head = [&BROADCAST[..], &STATION, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1]].concat();
             let frame = [&head[..], &STATION, &v4.octets(), &[0; 6], &address.octets(), &[0; 18]].concat();
             Ok(frame)
@@ -231,13 +231,14 @@ fn lock(seen: &Mutex<SeenAddresses>) -> MutexGuard<'_, SeenAddresses> {
 mod tests {
     use super::*;
 
-    /// An ARP answer of a station, as it is on the wire.
+    /// Builds the frame of an ARP reply from `mac`.
     fn answer(mac: MacBytes, address: Ipv4Addr) -> Vec<u8> {
         let head = [&STATION[..], &mac, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 2]].concat();
         [&head[..], &mac, &address.octets(), &STATION, &[10, 0, 0, 9], &[0; 18]].concat()
     }
 
-    /// Red when two stations that answer at the same time look like one, or one that goes on looks like two.
+    /// Fails if two stations that answer at the same time are merged, or if one station's consecutive claims
+    /// are split.
     #[test]
     fn stations_take_turns_when_both_answer() {
         let (mut seen, start) = (SeenAddresses::default(), Instant::now());
@@ -252,8 +253,8 @@ mod tests {
         assert_eq!(turns, [a, b, a]);
         assert_eq!(seen.claims[0].1.last, start + Duration::from_millis(1));
     }
-    /// Red when a node that answers beside another one is not seen because they take turns, or one that comes back later
-    /// is taken for one that never stopped.
+    /// Fails if alternating replies from two nodes are not seen as a conflict, or if a node that resumes
+    /// later is treated as never having stopped.
     #[test]
     fn an_address_is_contested_while_two_stations_have_it() {
         let start = Instant::now();

@@ -1,5 +1,5 @@
-//! Whole frames on an interface of a namespace, past the host's own stack: what a test needs to send packets
-//! that no kernel would send, and to see exactly what arrives.
+//! Sends and receives raw Ethernet frames in a namespace, bypassing the host's network stack. Tests use it to
+//! send packets that no kernel would send, and to see exactly what arrives.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -15,10 +15,10 @@ use nix::sys::socket::{
 use crate::LabError;
 use crate::sys::Netns;
 
-/// Longest frame that is received; the rest of a longer one is cut off.
+/// Maximum size of a received frame. Longer frames are truncated.
 const FRAME_MAX: usize = 65_600;
 
-/// An open end of the wire: an AF_PACKET socket bound to one interface.
+/// An AF_PACKET socket bound to one interface.
 #[derive(Debug)]
 pub struct RawWire {
     socket: OwnedFd,
@@ -26,26 +26,18 @@ pub struct RawWire {
 }
 
 impl RawWire {
-    /// Opens it. Frames that come in from then on are kept for [`RawWire::receive`].
-    ///
-    /// # Errors
-    /// When the namespace has no such interface, or the socket cannot be made (root only).
+    /// Opens the socket, which queues incoming frames for [`RawWire::receive`] from then on. Fails if the
+    /// interface does not exist or the process is not root.
     pub fn open(netns: &Netns, ifname: &str) -> Result<RawWire, LabError> {
         RawWire::open_for(netns, ifname, Some(SockProtocol::EthAll))
     }
 
-    /// Opens it to send only: nothing that comes in or goes out there is kept, which costs each frame less.
-    ///
-    /// # Errors
-    /// As [`RawWire::open`].
+    /// Opens a send-only socket. It captures no frames, which lowers the cost per frame.
     pub fn open_to_send(netns: &Netns, ifname: &str) -> Result<RawWire, LabError> {
         RawWire::open_for(netns, ifname, None)
     }
 
-    /// As [`RawWire::open_to_send`], in the namespace that the calling thread is in.
-    ///
-    /// # Errors
-    /// As [`RawWire::open`].
+    /// Like [`RawWire::open_to_send`], but in the calling thread's namespace.
     pub fn open_here_to_send(ifname: &str) -> Result<RawWire, LabError> {
         open_here(ifname, None).map_err(|errno| LabError::system(format!("open {ifname}"), errno))
     }
@@ -55,18 +47,18 @@ impl RawWire {
         opened.map_err(|errno| LabError::system(format!("open {ifname} in {}", netns.name()), errno))
     }
 
-    /// The interface's MAC address.
+    /// Returns the interface's MAC address.
     pub fn mac(&self) -> [u8; 6] {
         self.mac
     }
 
-    /// Sends a frame, from the destination MAC on.
+    /// Sends a frame, which must start with the Ethernet header.
     pub fn send(&self, frame: &[u8]) -> io::Result<()> {
         send(self.socket.as_raw_fd(), frame, MsgFlags::empty())?;
         Ok(())
     }
 
-    /// Sends frames one after the other, in as few calls as it takes.
+    /// Sends frames in order, with as few system calls as possible.
     pub fn send_all<'a>(&self, frames: impl IntoIterator<Item = &'a [u8]>) -> io::Result<()> {
         let frames: Vec<_> = frames.into_iter().map(|frame| [IoSlice::new(frame)]).collect();
         let mut headers = MultiHeaders::<LinkAddr>::preallocate(frames.len(), None);
@@ -80,13 +72,14 @@ impl RawWire {
         Ok(())
     }
 
-    /// Makes room for bursts.
+    /// Sets the receive buffer size, so that the socket can absorb bursts.
     pub fn widen(&self, bytes: usize) -> Result<(), LabError> {
         setsockopt(&self.socket, sockopt::RcvBufForce, &bytes)
             .map_err(|errno| LabError::system("make room for frames", errno))
     }
 
-    /// The next frame that waits, if one does: its length, or as much of it as fits.
+    /// Reads the next queued frame, in either direction, without blocking. Returns its length, truncated to
+    /// fit `buffer`.
     pub fn take(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         match recv(self.socket.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT) {
             Ok(length) => Ok(Some(length)),
@@ -95,7 +88,7 @@ impl RawWire {
         }
     }
 
-    /// The next frame that came in (not one that this host sent), or `None` after `patience`.
+    /// Returns the next incoming frame, or `None` on timeout. Frames sent by this host are skipped.
     #[allow(clippy::disallowed_methods, reason = "real traffic takes real time")]
     pub fn receive(&self, patience: Duration) -> io::Result<Option<Vec<u8>>> {
         let end = Instant::now() + patience;
@@ -113,7 +106,7 @@ impl RawWire {
         }
     }
 
-    /// The next frame that came in, if one has, without waiting: as much of it as `buffer` takes, and how much that is.
+    /// Reads the next incoming frame without blocking. Returns its length, truncated to fit `buffer`.
     pub fn try_receive(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         loop {
             match recv(self.socket.as_raw_fd(), buffer, MsgFlags::MSG_DONTWAIT) {
@@ -136,7 +129,7 @@ fn open_here(ifname: &str, protocol: Option<SockProtocol>) -> nix::Result<RawWir
     let address = packet_address(ifname)?;
     let mac = address.addr().unwrap_or_default();
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-    // An address without a protocol keeps the socket's own.
+    // Binding with protocol 0 keeps the protocol that the socket was created with.
     bind(socket.as_raw_fd(), &address)?;
     Ok(RawWire { socket, mac })
 }

@@ -1,4 +1,4 @@
-//! The benches' generator and sink, before any figure depends on them.
+//! Validates the packet generator and sink on which the benchmark results depend.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use tidegate_lab::sys::Stop;
 
 use crate::common::{TestLab, kernel_lab, until};
 
-/// A thousand flows through a lab's addresses, which are the same in every lab.
+/// A thousand flows between the lab's addresses, which are the same in every lab.
 const FLOWS: BenchFlows = BenchFlows::through_lab(1000);
 
 fn generate(lab: &TestLab, frames: u32) {
     let gateway = mac_of(&lab.node(), "outside").unwrap();
-    // Neighbours first: what waits for them is queued, and only a little of it.
+    // Resolve neighbours first, because the kernel queues only a few packets during resolution.
     let resolved =
         tidegate_lab::sys::run_in(Some(&lab.client()), "ping", &["-c", "1", &lab.plan().server.ipv4]);
     assert!(resolved.unwrap().success);
@@ -27,8 +27,8 @@ fn generate(lab: &TestLab, frames: u32) {
     sent.unwrap().unwrap();
 }
 
-/// Red when the generator's frames are lost between the ends, or the sink counts wrong: then no figure means
-/// anything. Red, too, when kernel forwarding does not forward them, with which Tidegate is compared.
+/// Fails if generated frames are lost or the sink miscounts them, which would invalidate all benchmarks. Also
+/// fails if the kernel forwarding baseline does not forward them.
 #[lab_test]
 fn every_frame_arrives_and_is_counted_by_its_flow() {
     let lab = kernel_lab("frames", |_| ());
@@ -42,14 +42,15 @@ fn every_frame_arrives_and_is_counted_by_its_flow() {
     }
 }
 
-/// Red when a checksum, a length or a port in the generator's frames is wrong: the kernel's UDP drops them.
+/// Fails if the generator's frames have a wrong checksum, length or port, so that the kernel's UDP stack
+/// drops them.
 #[lab_test]
 fn the_frames_are_valid_udp() {
     let lab = kernel_lab("valid", |_| ());
     let _pass = Pass::attach(&lab.node(), "outside").unwrap();
     let socket = lab.server().run(|| UdpSocket::bind((FLOWS.server, FLOWS.server_port))).unwrap().unwrap();
     socket.set_read_timeout(Some(crate::common::PATIENCE)).unwrap();
-    // Each takes a whole page of the socket's buffer.
+    // Send only a few, because each frame uses a full page of the socket buffer.
     generate(&lab, 20);
     let mut datagram = [0; 64];
     for number in 0..20 {
@@ -60,7 +61,7 @@ fn the_frames_are_valid_udp() {
     }
 }
 
-/// Red when a peer that we compare with does not forward: a figure against it would flatter us.
+/// Fails if a baseline forwarder does not forward, which would bias the comparison in Tidegate's favour.
 #[lab_test]
 fn the_peers_forward() {
     for kind in [BedKind::Raw, BedKind::Conntrack] {

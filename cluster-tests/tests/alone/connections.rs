@@ -1,17 +1,17 @@
-//! Many real TCP connections, opened and closed through the node.
+//! Opens and closes many real TCP connections through a node.
 
 use tidegate_lab::sys::Stop;
 use tidegate_lab::traffic::{Churn, ChurnReport, churn};
 
 use crate::common::{TestLab, ip, kernel_lab, lab};
 
-/// Client addresses: with eight server ports, 64 tuples share each ephemeral port.
+/// Number of client addresses. With eight server ports, 64 tuples share each ephemeral port.
 const SOURCES: u32 = 8;
 
 const CONNECTIONS: u64 = 200_000;
 
-/// Red when one segment of a handshake or close is dropped for good (an error), or some are dropped now and then
-/// (retransmissions beyond those of the same run through kernel forwarding).
+/// Fails if a handshake or teardown segment is always dropped (the connection fails), or if segments are
+/// occasionally dropped (more retransmissions than with kernel forwarding).
 #[lab_test]
 fn connections_open_and_close_without_one_error() {
     let report = {
@@ -24,7 +24,8 @@ fn connections_open_and_close_without_one_error() {
     eprintln!("kernel:   {kernel:?}");
     assert_eq!((kernel.completed, kernel.failed), (CONNECTIONS, 0), "{:?}", kernel.errors);
     assert_eq!((report.completed, report.failed), (CONNECTIONS, 0), "{:?}", report.errors);
-    // A connection is ten segments or more; one in 100,000 of them is below what the kernel's own runs differ by.
+    // A connection has at least ten segments, so this allows one in 100,000. Kernel runs vary by more than
+    // that.
     let allowance = CONNECTIONS / 10_000;
     assert!(
         report.retransmissions <= kernel.retransmissions + allowance,

@@ -1,4 +1,4 @@
-//! Drills, as an operator runs them on a pair with a witness. `make drill` runs all of them.
+//! Runs drills on an HA pair with a witness, as an operator would. `make drill` runs the complete set.
 
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -11,14 +11,14 @@ use tidegate_lab::sys::{Netns, Stop, run_in};
 use crate::common::cluster::cluster;
 use crate::common::{TestLab, eventually, interrupt, pause};
 
-/// Of those that do harm, the quickest.
+/// The quickest of the disruptive drills.
 const QUICKEST: [&str; 3] = ["switchover", "kill-active", "leader-kill"];
 
 fn lab(test: &str) -> TestLab {
     cluster(test, 2, true, |own| *own = spec(std::mem::take(&mut own.name)))
 }
 
-/// Red when the cluster breaks a promise, and when a drill finds it kept though connections break.
+/// Fails if the cluster misses a guarantee, or if a drill passes although connections break.
 #[lab_test]
 fn the_quickest_drills_pass_and_one_with_a_longer_outage_fails() {
     let lab = lab("drills");
@@ -29,10 +29,10 @@ fn the_quickest_drills_pass_and_one_with_a_longer_outage_fails() {
             assert_eq!(report["verdict"], "passed", "{name}: {report:#}");
             assert_eq!(report["flows"].as_array().map(Vec::len), Some(20), "{name}");
         }
-        // Nothing reaches the client for longer than the drill promises.
+        // Block traffic to the client for longer than the drill allows.
         let report = one(&lab, &probe, "kill-active", true, &Stop::default())?;
         assert_eq!(report["verdict"], "failed", "{report:#}");
-        // A few datagrams are lost, which the probe knows seconds later.
+        // Drop a few datagrams. The probe notices the loss only seconds later.
         let report = std::thread::scope(|scope| {
             let drill = scope.spawn(|| run_drill(lab.at(1), "switchover", Some(&probe.url)));
             pause(Duration::from_millis(2_500));
@@ -81,7 +81,7 @@ fn flood_drills_age_sessions_out() {
     .unwrap();
 }
 
-/// None reaches that host for 0.3 s.
+/// Drops all incoming UDP on `client` for 300 ms.
 fn lose_datagrams(client: &Netns) {
     let nft = |rules: &str| assert!(run_in(Some(client), "nft", &[rules]).unwrap().success, "{rules}");
     nft(
@@ -91,25 +91,26 @@ fn lose_datagrams(client: &Netns) {
     nft("delete table inet loss");
 }
 
-/// The command line with a drill that cuts the active node off for 8 s, once that has begun.
+/// Starts a drill that isolates the active node for 8 s. Returns the CLI process once the fault has been
+/// injected.
 fn begin(lab: &Lab) -> Child {
     let mut command = lab.at(1).command(&["drill", "run", "partition", "--yes", "-o", "json"]).unwrap();
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let has_begun =
         |report: &Value| report["verdict"] == "running" && report["timeline"][1]["what"] == "inject";
     eventually("the drill has begun", || {
-        // The node that is cut off hears nothing of it.
+        // Query both nodes, because the isolated node does not receive the report.
         [1, 2].into_iter().filter_map(|node| newest(lab.at(node))).find(has_begun)
     });
     child
 }
 
-/// The newest report, whoever has it.
+/// Returns the newest drill report known to the member, if any.
 fn newest(at: LabMember<'_>) -> Option<Value> {
     at.json(&["drill", "report"]).ok()?["reports"].get(0).cloned()
 }
 
-/// Red when Ctrl-C leaves a node cut off, or a drill ends with whoever follows it.
+/// Fails if Ctrl-C leaves a node isolated, or if killing the CLI process ends the drill.
 #[lab_test]
 fn a_drill_is_stopped_by_ctrl_c_and_needs_nobody_to_follow_it() {
     let lab = lab("drillend");
@@ -131,7 +132,8 @@ fn a_drill_is_stopped_by_ctrl_c_and_needs_nobody_to_follow_it() {
     assert_eq!(report["verdict"], "passed", "{report:#}");
 }
 
-/// Red when a node does to itself what its configuration does not name, or does not say what to write there.
+/// Fails if a node injects a fault that its configuration does not allow, or if the error does not show the
+/// setting to add.
 #[lab_test]
 fn a_node_refuses_what_it_does_not_allow() {
     let lab = cluster("drillno", 2, true, |spec| spec.routing = Routing::Virtual);

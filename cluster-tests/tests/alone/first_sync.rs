@@ -1,4 +1,4 @@
-//! A first sync while sessions begin and age by the thousand each second.
+//! Tests the initial resync while thousands of sessions are created and expire every second.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use tidegate_lab::sys::{Netns, Stop};
 use crate::common::newcomer::{LOST_MAX, comes_back_under, newcomer_policy};
 use crate::common::repl::replicating;
 
-/// Sessions that begin each second; as many age, for none has more than one packet.
+/// Sessions created per second. The same number expire, because each session has only one packet.
 const PER_S: u32 = 20_000;
-/// What is set up does not age before its timeout; this is the shortest.
+/// Sets the shortest possible timeout, because an established session does not expire before its timeout.
 const POLICY: &str = "
 [[session_ttl.port]]
 id = 1
@@ -21,7 +21,7 @@ start_port = 5000
 end_port = 5000
 timeout = 1
 ";
-/// More than begin during the test. The client's own address is the first.
+/// More flows than the test uses. The first flow uses the client's own address.
 const FLOWS: BenchFlows = BenchFlows {
     count: 2_000_000,
     client_base: Ipv4Addr::new(10, 81, 1, 10),
@@ -29,8 +29,8 @@ const FLOWS: BenchFlows = BenchFlows {
     server_port: 5000,
 };
 
-/// Red when a node that is told of twenty thousand births and ends a second says that it is ready too early, lacks a
-/// session, or keeps one that has ended.
+/// Fails if a node that receives 20,000 session creations and deletions per second reports ready too early,
+/// misses a session, or keeps a deleted one.
 #[lab_test]
 fn a_node_comes_back_while_sessions_begin_and_age_by_the_thousand() {
     let lab = replicating("births", 2, |spec| {
@@ -48,11 +48,11 @@ fn a_node_comes_back_while_sessions_begin_and_age_by_the_thousand() {
                 Generator::load(&FLOWS, Direction::Forward, Duration::ZERO, "eth0", gateway).unwrap();
             generator.offer(FLOWS.count, PER_S, stop)
         });
-        // It ends because it was told to.
+        // The generator must end because it was stopped.
         assert!(offered.unwrap().is_err(), "the flows ran out");
     });
     assert!(lost <= LOST_MAX, "{lost} were lost on the way");
-    // Those of two seconds at least: a node that comes back takes longer.
+    // Expect at least two seconds' worth of sessions, because a node takes longer than that to rejoin.
     let begun = created() - before;
     assert!(begun > f64::from(2 * PER_S), "{begun} sessions began");
 }

@@ -1,5 +1,5 @@
-//! A flood of half-open connections through one node fills the tables of all: they age aggressively together (J20 to J23),
-//! and nobody else notices.
+//! A SYN flood through one node fills the session tables of all nodes. The nodes must start aggressive ageing
+//! together (J20 to J23), without affecting legitimate traffic.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::common::repl::{replicating, wait_in_sync};
 use crate::common::{PATIENCE, TestLab, eventually, pause};
 
 const CAPACITY: u32 = 50_000;
-/// Enough for the high watermark in eight seconds.
+/// Reaches the high watermark in eight seconds.
 const FLOOD_PER_S: u64 = 5_000;
 const AGING: &str = "[aging]\nhigh_watermark = 80\nlow_watermark = 60\n";
 
@@ -31,7 +31,8 @@ fn ageing(member: LabMember<'_>) -> Value {
     member.json(&["status"]).unwrap()["ageing"].take()
 }
 
-/// Waits until all these nodes age aggressively, or none does; the epoch that they go by.
+/// Waits until all `nodes` follow the same cluster decision and their ageing mode equals `aggressive`.
+/// Returns the ageing epoch.
 fn wait_all(lab: &TestLab, nodes: &[u32], aggressive: bool) -> u64 {
     eventually(&format!("{nodes:?} are aggressive: {aggressive}"), || {
         let all: BTreeSet<_> = nodes
@@ -54,7 +55,7 @@ fn wait_all(lab: &TestLab, nodes: &[u32], aggressive: bool) -> u64 {
     })
 }
 
-/// The epochs that a node has gone by, as its log tells.
+/// Returns the ageing epochs in a node's log, each with whether ageing was aggressive.
 fn epochs(member: LabMember<'_>) -> Vec<(u64, bool)> {
     let log = member.log().unwrap();
     let turn = |line: &str| {
@@ -65,26 +66,26 @@ fn epochs(member: LabMember<'_>) -> Vec<(u64, bool)> {
     log.lines().filter_map(turn).collect()
 }
 
-/// Slots in use of the fullest table, in percent.
+/// Returns the highest table occupancy in the cluster, in percent, as seen by node `at`.
 fn fullest(lab: &TestLab, at: u32) -> f64 {
     let occupancy = lab.at(at).json(&["cluster", "occupancy"]).unwrap();
     let nodes = occupancy["nodes"].as_array().into_iter().flatten();
     nodes.filter_map(|node| node["occupancy_percent"].as_f64()).fold(0.0, f64::max)
 }
 
-/// A hundred new connections; how many came about.
+/// Opens 100 connections and returns how many succeeded.
 fn new_connections(lab: &TestLab) -> u64 {
     let plan = lab.churn_plan(100, 10, 8000..8001);
     paced_churn(&lab.client(), &lab.server(), &plan, 50, &Stop::default()).unwrap().completed
 }
 
-/// Red when one node ages by itself, when a live connection ends early, when handshakes are not given their three
-/// seconds, when the flood takes the last slot, or when ageing does not end with the flood.
+/// Fails if a node starts aggressive ageing alone, a live connection is ended early, handshakes get less than
+/// three seconds, the flood fills a table, or aggressive ageing outlasts the flood.
 #[lab_test]
 fn j23_all_nodes_answer_a_flood_together_and_nobody_else_notices() {
     let lab = flooded("flood");
     let leader = wait_leader(&lab);
-    // Through a node that stays; everything else through the others.
+    // Send the flood through a node that will not be killed, and all other traffic through the other nodes.
     let through = if leader == 1 { 2 } else { 1 };
     let others: Vec<u32> = (1..=3).filter(|node| *node != through).collect();
     lab.route(&HostRoute::spread(&others)).unwrap();
@@ -98,7 +99,7 @@ fn j23_all_nodes_answer_a_flood_together_and_nobody_else_notices() {
     streams.go_on(PATIENCE).unwrap();
     assert!(fullest(&lab, through) < 100.0);
 
-    // The leader dies in the middle.
+    // Kill the Raft leader during the flood.
     lab.at(leader).kill().unwrap();
     let left: Vec<u32> = others.iter().copied().filter(|node| *node != leader).collect();
     lab.route_via(left[0]).unwrap();
@@ -121,7 +122,8 @@ fn j23_all_nodes_answer_a_flood_together_and_nobody_else_notices() {
     assert_eq!(wait_all(&lab, &[1, 2, 3], false), last);
 }
 
-/// Red when a node that is cut off waits for the others, does not say who decides, or stays by itself afterwards.
+/// Fails if a partitioned node waits for its peers, does not report that it decides locally, or keeps
+/// deciding locally after the partition heals.
 #[lab_test]
 fn j23_a_node_that_is_cut_off_goes_by_the_tables_that_it_hears_and_comes_back() {
     let lab = flooded("alone");
@@ -136,7 +138,7 @@ fn j23_a_node_that_is_cut_off_goes_by_the_tables_that_it_hears_and_comes_back() 
         (seen["decided_by"] == "own_table").then_some(seen)
     });
     assert!(alone["cause"].is_string(), "{alone}");
-    // The table that it fills alone does not run over.
+    // The isolated node's table must not fill up.
     for _ in 0..10 {
         pause(Duration::from_millis(500));
         assert!(fullest(&lab, 3) < 100.0);
@@ -148,7 +150,7 @@ fn j23_a_node_that_is_cut_off_goes_by_the_tables_that_it_hears_and_comes_back() 
     wait_in_sync(&lab);
 }
 
-/// Red without a dwell that grows: each swing would switch twice.
+/// Fails without an increasing dwell time, because each load swing would then switch the ageing mode twice.
 #[lab_test]
 fn a_load_that_swings_around_the_high_watermark_does_not_switch_with_it() {
     let lab = flooded("swing");
@@ -161,7 +163,7 @@ fn a_load_that_swings_around_the_high_watermark_does_not_switch_with_it() {
     }
     drop(flood);
     let ended = wait_all(&lab, &[1, 2, 3], false);
-    // Epochs last 2, 4, 8, ... s at least, so there are few in that time.
+    // Successive epochs last at least 2, 4, 8, ... seconds, so only a few fit into the test.
     let most = 2 * (usize::BITS - (swings * 6).leading_zeros()) as u64;
     assert!(ended - begun < most, "epochs {begun} to {ended} in {swings} swings");
 }

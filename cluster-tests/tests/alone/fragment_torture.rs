@@ -1,4 +1,4 @@
-//! Fragments that no stack would send: attacks, disorder, and very many of them.
+//! Tests fragments that no normal stack would send: attacks, reordering and floods.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -27,8 +27,9 @@ impl Torture {
         self.pair.client.wire.send(&frame_of(&self.pair.client, from, to, part)).unwrap();
     }
 
-    /// Sends parts of one datagram, by first byte, end, and whether more follow; which of them arrived, by
-    /// first byte, and how many were dropped for `reason`. It looks on for a while when as many as expected did.
+    /// Sends fragments of one datagram, each given as (start, end, more-fragments flag). Returns the offsets
+    /// of the fragments that arrived and the number dropped for `reason`. Keeps listening briefly after the
+    /// expected number has arrived.
     fn run(
         &mut self,
         ends: (IpAddr, IpAddr),
@@ -53,8 +54,8 @@ impl Torture {
     }
 }
 
-/// A shape of attack: its name, the fragments by first byte, end, and whether more follow, the reason of the drops, which
-/// arrive, and how many are dropped.
+/// An attack case: name, fragments as (start, end, more-fragments flag), drop reason, offsets expected to
+/// arrive, and expected drop count.
 type TortureRow = (&'static str, &'static [(usize, usize, bool)], &'static str, &'static [u32], u64);
 const TORTURE: [TortureRow; 11] = [
     (
@@ -100,8 +101,8 @@ const TORTURE: [TortureRow; 11] = [
     ("no whole units", &[(0, 800, true), (800, 1601, true)], "fragment_malformed", &[0], 1),
 ];
 
-/// Red when any shape of attack by fragments (RFC 1858, RFC 3128, RFC 5722; teardrop, ping of death) passes
-/// whole, is not counted under its own reason, or when an exact repetition spoils its datagram.
+/// Fails if a fragment attack (RFC 1858, RFC 3128, RFC 5722, teardrop, ping of death) passes in full or is
+/// counted under the wrong drop reason, or if an exact duplicate invalidates its datagram.
 #[lab_test]
 fn torture_is_dropped_under_its_own_reason() {
     let mut t = Torture::new("fragtort", 2);
@@ -112,7 +113,7 @@ fn torture_is_dropped_under_its_own_reason() {
             arrived.sort_unstable();
             assert_eq!((&arrived[..], counted), (passes, dropped), "{what}, {}", ends.0);
         }
-        // A TCP header cut in two, and a second fragment that would overwrite the flags.
+        // A TCP header split across fragments, and a second fragment that would overwrite the flags.
         let tcp = [0x0f, 0xa0, 0, 80, 0, 0, 0, 1, 0, 0, 0, 0, 0x50, 2, 1, 0, 0, 0, 0, 0];
         for (offset, end) in [(0, 16), (8, 16)] {
             let before = t.lab.drops("fragment_tiny").unwrap();
@@ -121,15 +122,15 @@ fn torture_is_dropped_under_its_own_reason() {
             t.send(ends, &cut);
             until("a tiny fragment is counted", || t.lab.drops("fragment_tiny").unwrap() == before + 1);
         }
-        // Ping of death: an end beyond 65,535.
+        // Ping of death: the fragment ends beyond byte 65,535.
         let before = t.lab.drops("fragment_malformed").unwrap();
         t.send(ends, &part(8, 65_528, false, &[0; 64]));
         until("a ping of death is counted", || t.lab.drops("fragment_malformed").unwrap() == before + 1);
     }
 }
 
-/// Red when a later fragment passes without its first, is kept forever, or makes the first of another flow or of
-/// a denied one carry it.
+/// Fails if a non-first fragment passes without its first fragment, is held forever, or passes on the first
+/// fragment of a different or denied flow.
 #[lab_test]
 fn fragments_without_a_permitted_first_do_not_pass() {
     let mut t = Torture::new("fragfirst", 1);
@@ -137,10 +138,10 @@ fn fragments_without_a_permitted_first_do_not_pass() {
     let (arrived_alone, _) =
         t.run(ends, &[(800, 1600, true), (1600, 1700, false)], "fragment_timeout", (0, 0));
     assert!(arrived_alone.is_empty());
-    // They wait, or have waited in vain.
+    // Both fragments are either still held or have timed out.
     let held = || t.lab.sum("tidegate_worker_held_fragments", &[]);
     until("both wait", || held() == 2 || t.lab.drops("fragment_timeout").unwrap() == 2);
-    // Port 9 is denied: not even a later fragment passes.
+    // Port 9 is denied, so the non-first fragment must not pass either.
     let denied = datagram(9, 2_000);
     t.send(ends, &part(77, 0, true, &denied[..800]));
     t.send(ends, &part(77, 800, false, &denied[800..]));
@@ -148,7 +149,7 @@ fn fragments_without_a_permitted_first_do_not_pass() {
         until(reason, || t.lab.drops(reason).unwrap() == 1);
     }
     assert!(arrived(&t.pair.server, 77, 0).is_empty());
-    // From the other side the same datagram is another one.
+    // A fragment with the same addresses and ID from the other zone belongs to a different datagram.
     let whole = datagram(5_300, 2_000);
     t.send(ends, &part(78, 0, true, &whole[..800]));
     assert_eq!(arrived(&t.pair.server, 78, 1).len(), 1);
@@ -161,8 +162,8 @@ fn fragments_without_a_permitted_first_do_not_pass() {
     until("the cache is empty again", || t.lab.sum("tidegate_fragments_in_use_datagrams", &[]) == 0);
 }
 
-/// Red when an atomic fragment (RFC 6946) is taken for a part of the datagram whose identification it has: it
-/// would be dropped as an overlap, and the datagram with it.
+/// Fails if an atomic fragment (RFC 6946) is treated as part of the datagram with the same ID. Both would
+/// then be dropped as an overlap.
 #[lab_test]
 fn an_atomic_fragment_is_a_packet_of_its_own() {
     let t = Torture::new("fragatom", 1);
@@ -181,7 +182,7 @@ fn an_atomic_fragment_is_a_packet_of_its_own() {
     assert_eq!(arrived, [(0, true), (0, false), (800, false)]);
 }
 
-/// Red when the fragments of one datagram are taken for another's, or only one datagram can be under way.
+/// Fails if fragments are attributed to the wrong datagram, or if only one datagram can be in flight.
 #[lab_test]
 fn interleaved_datagrams_pass() {
     let t = Torture::new("fraginter", 2);
@@ -211,8 +212,8 @@ fn interleaved_datagrams_pass() {
     }
 }
 
-/// Red when a flood of fragments of a million datagrams makes the daemon grow, fills the cache for good, takes
-/// all frames, or stops sound datagrams.
+/// Fails if fragments of a million datagrams increase the daemon's memory, fill the cache permanently, use up
+/// the packet buffers, or block valid datagrams.
 #[lab_test]
 fn a_million_datagrams_leave_memory_flat() {
     let mut t = Torture::new("fragmill", 1);
@@ -222,7 +223,7 @@ fn a_million_datagrams_leave_memory_flat() {
     for length in [10, 20_000] {
         echoed(&socket, length).unwrap();
     }
-    // Some may get lost in the flood, each of which is waited for in vain.
+    // Some datagrams may be lost in the flood, and each loss costs one timeout.
     socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let pid = t.lab.daemon().unwrap().process().pid;
     let (from, to) = v4(&t.pair);
@@ -237,13 +238,13 @@ fn a_million_datagrams_leave_memory_flat() {
             }
             passed += u32::from(echoed(&socket, 20_000).is_ok());
         }
-        // Source, identification and offset differ.
+        // Vary the source address and the IP ID.
         frame[28..30].copy_from_slice(&((n >> 16) as u16).to_be_bytes());
         frame[18..20].copy_from_slice(&(n as u16).to_be_bytes());
         let mut header = Ipv4Header::from_slice(&frame[ETHERNET..]).unwrap().0;
         header.header_checksum = header.calc_header_checksum();
         frame[24..26].copy_from_slice(&header.header_checksum.to_be_bytes());
-        // A full queue of the device is no failure.
+        // Drops from a full device queue are acceptable.
         let _ = t.pair.client.wire.send(&frame);
     }
     let grown = memory_kib(pid, "VmRSS").unwrap().saturating_sub(resident);
@@ -254,6 +255,6 @@ fn a_million_datagrams_leave_memory_flat() {
     let evicted = t.lab.sum("tidegate_fragments_datagrams_total", &[("result", "evicted")]);
     assert!(evicted > 100_000, "only {evicted} datagrams were given up: the test did not test");
     assert!(t.lab.sum("tidegate_worker_held_fragments", &[]) <= 256);
-    // The end of the flood may still be under way.
+    // The tail of the flood may still be in flight.
     eventually("a sound datagram comes back", || echoed(&socket, 60_000).ok());
 }

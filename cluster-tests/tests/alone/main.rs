@@ -1,14 +1,14 @@
-//! Tests that need the machine for themselves: one at a time, with nothing beside them.
+//! Tests that need exclusive use of the machine. They run one at a time.
 //!
-//! | file | why |
+//! | module | reason |
 //! |---|---|
-//! | `bench_frames`, `raw_ends` | what they send must all arrive, and an end that waits for the processor loses some |
-//! | `connections` | compares retransmissions with those through the kernel, at another time |
-//! | `drills` | judges pauses by what the product promises |
-//! | `first_sync`, `flood`, `wireguard_flood` | sessions and handshakes must begin at a certain rate |
-//! | `fragment_torture`, `table_full` | counts packets sent at once |
-//! | `switchover` | a worker that is kept from the processor loses datagrams that the move would not |
-//! | `million`, `no_false_alarm`, `simulation`, `tcp_model` | take all processors for as long as they run, and others would wait |
+//! | `bench_frames`, `raw_ends` | every frame must arrive, and an endpoint that waits for a CPU loses frames |
+//! | `connections` | compares retransmissions with a separate run through the kernel |
+//! | `drills` | checks interruptions against the product's guarantees |
+//! | `first_sync`, `flood`, `wireguard_flood` | sessions and handshakes must start at a given rate |
+//! | `fragment_torture`, `table_full` | counts packets that are sent in bursts |
+//! | `switchover` | a worker that waits for a CPU loses datagrams that the switchover itself would not |
+//! | `million`, `no_false_alarm`, `simulation`, `tcp_model` | use all CPUs and would starve other tests |
 
 #[macro_use]
 extern crate tidegate_test_macros;

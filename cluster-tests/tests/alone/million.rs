@@ -1,4 +1,5 @@
-//! A list of a million sessions streams (J11): neither the daemon nor the command line holds them.
+//! Checks that a listing of a million sessions is streamed (J11), so that neither the daemon nor the CLI
+//! buffers it.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -10,11 +11,11 @@ use tidegate_lab::lab::DEFAULT_POLICY;
 
 const SESSIONS: u64 = 1_000_000;
 const PORTS: u16 = 50_000;
-/// Packets that are sent before one is waited for: what the far end holds in its socket.
+/// Packets sent before waiting for delivery. A burst fits in the receiver's socket buffer.
 const BURST: u16 = 200;
 
-/// Red when the daemon or the command line collects sessions before it passes them on (a million take hundreds of
-/// MiB), when one is lost between two slices or listed twice, or when a sorted list keeps more than its limit.
+/// Fails if the daemon or the CLI buffers the sessions (a million take hundreds of MiB), if a session is
+/// skipped between batches or listed twice, or if a sorted listing keeps more entries than its limit.
 #[lab_test]
 fn j11_a_million_sessions_are_listed_in_bounded_memory() {
     let lab = lab("million", |spec| {
@@ -37,7 +38,7 @@ fn j11_a_million_sessions_are_listed_in_bounded_memory() {
     let pid = lab.at(1).pid().unwrap();
     let before_kib = memory_kib(pid, "VmRSS").unwrap();
     let (lines, command_kib) = list(&lab, &["-o", "json", "session", "list"]);
-    // The brackets of the array have lines of their own.
+    // The JSON array's brackets take two extra lines.
     assert_eq!(lines, made + 2, "each session once");
     let (lines, sorted_kib) =
         list(&lab, &["session", "list", "--sort", "source-port:desc", "--limit", "100"]);
@@ -48,7 +49,7 @@ fn j11_a_million_sessions_are_listed_in_bounded_memory() {
     assert!(command_kib.max(sorted_kib) < 64 * 1024, "the command line had {command_kib} KiB");
 }
 
-/// A UDP datagram from client to server without a checksum, which IPv4 allows (RFC 768).
+/// Builds a UDP frame from client to server without a checksum, which IPv4 allows (RFC 768).
 fn template(pair: &RawPair) -> Vec<u8> {
     let (client, server) = v4(pair);
     let builder = pair.client.packet(client, server).udp(1, 1);
@@ -58,7 +59,7 @@ fn template(pair: &RawPair) -> Vec<u8> {
     frame
 }
 
-/// Where the ports and the checksum are behind Ethernet and IPv4 headers.
+/// Offset of the UDP ports, after the Ethernet and IPv4 headers.
 const PORTS_AT: usize = 34;
 const CHECKSUM: usize = PORTS_AT + 6;
 const MARK: u16 = 19_999;
@@ -69,7 +70,7 @@ fn send(pair: &RawPair, frame: &mut [u8], source: u16, destination: u16) {
     pair.client.wire.send(frame).unwrap();
 }
 
-/// What is sent behind a burst arrives when the burst is through.
+/// Sends a marker packet and waits for it, which shows that the preceding burst has been processed.
 fn wait_until_through(pair: &RawPair, frame: &mut [u8]) {
     for _ in 0..100 {
         send(pair, frame, MARK, MARK);
@@ -82,7 +83,7 @@ fn wait_until_through(pair: &RawPair, frame: &mut [u8]) {
     panic!("nothing comes through");
 }
 
-/// Lines that a verb prints, and the most memory that it had.
+/// Runs a CLI command and returns its number of output lines and its peak memory use in KiB.
 fn list(lab: &TestLab, arguments: &[&str]) -> (u64, u64) {
     let mut child = lab.at(1).command(arguments).unwrap().stdout(Stdio::piped()).spawn().unwrap();
     let (mut lines, mut most_kib) = (0, 0);

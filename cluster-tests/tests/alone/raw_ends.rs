@@ -1,11 +1,12 @@
-//! The raw ends that other tests stand on: what is sent at one arrives at the other as it is.
+//! Validates the raw packet endpoints that other tests rely on: a packet sent at one arrives unchanged at the
+//! other.
 
 use crate::common::raw::{QUIET, RawSegment, raw_pair, v4, v6};
 use crate::common::{PATIENCE, lab};
 use etherparse::TcpOptionElement;
 
-/// Red when a raw end changes what it sends or misreads what arrives: then no other test with raw packets
-/// could be believed.
+/// Fails if a raw endpoint sends the wrong bytes or misparses a received packet, which would invalidate all
+/// raw packet tests.
 #[lab_test]
 fn what_one_raw_end_sends_the_other_sees() {
     let lab = lab("raw", |_| ());
@@ -20,7 +21,7 @@ fn what_one_raw_end_sends_the_other_sees() {
         assert_eq!((seen.source, seen.source_port, seen.destination), (client, 5001, server));
         assert_eq!((seen.flags.as_str(), seen.seq, seen.window, seen.mss), ("S", 77, 1000, Some(1234)));
         assert!(seen.checksums_right);
-        // Nobody answers for the server but the test.
+        // The server's kernel must not reply. Only the test replies for the server.
         assert_eq!(pair.client.tcp_arrival(5001, QUIET), None);
         let answer = RawSegment { flags: "SA", seq: 900, ack: 78, window: 1000, ..RawSegment::default() };
         pair.server.tcp((server, port), (client, 5001), &answer);

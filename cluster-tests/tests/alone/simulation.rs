@@ -1,8 +1,8 @@
-//! Simulated clusters, and sessions on them, as `make sim` runs them.
+//! Runs the cluster and session simulations, as `make sim` does.
 
 use std::process::Command;
 
-/// The release build, which `make test-lab` has made: a debug build takes ten times as long.
+/// The release binary built by `make test-lab`. A debug build takes ten times as long.
 const LAB: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/release/tidegate-lab");
 
 fn simulate(of: &[&str], says: &str) {
@@ -12,25 +12,25 @@ fn simulate(of: &[&str], says: &str) {
     assert!(run.status.success() && said.contains(says), "{said}{error}");
 }
 
-/// Red when nodes do not come to one epoch in time, or when it does not end after the flood.
+/// Fails if the nodes do not agree on an ageing epoch in time, or if aggressive ageing outlasts the flood.
 #[lab_test]
 fn sixteen_nodes_answer_every_flood_in_time() {
     simulate(&["--ageing"], "every flood was answered in time");
 }
 
-/// Red with any rule broken in one of them, or with one kind of trouble gone from the generator.
+/// Fails if any seed violates an invariant, or if the generator no longer produces some kind of fault.
 #[lab_test]
 fn two_hundred_seeds_find_nothing_and_contain_enough() {
     simulate(&["--seeds", "200"], "nothing was found");
 }
 
-/// The same of who answers for virtual addresses.
+/// Checks the invariants and fault coverage of the redundancy group simulation.
 #[lab_test]
 fn two_hundred_seeds_of_groups_find_nothing_and_contain_enough() {
     simulate(&["--seeds", "200", "--groups"], "nothing was found");
 }
 
-/// The same of sessions.
+/// Checks the invariants and fault coverage of the session simulation.
 #[lab_test]
 fn two_hundred_seeds_of_sessions_find_nothing_and_contain_enough() {
     simulate(&["--seeds", "200", "--sessions"], "nothing was found");

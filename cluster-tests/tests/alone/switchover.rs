@@ -1,10 +1,11 @@
-//! A planned move of a pair's addresses, to the datagram.
+//! Checks that a switchover in an HA pair loses no datagrams.
 
 use crate::common::cluster::length;
 use crate::common::ha_pair::HaPair;
 use crate::common::until;
 
-/// Red when a planned move, or the end in order of the holder's daemon, loses a single datagram of 1,000 a second each way.
+/// Fails if a switchover, or a graceful shutdown of the active node, loses any of 1,000 datagrams per second
+/// in each direction.
 #[lab_test]
 fn a_switchover_loses_nothing() {
     let pair = HaPair::start("haswitch");
@@ -19,7 +20,7 @@ fn a_switchover_loses_nothing() {
         assert_eq!((&moves[0]["from"], &moves[0]["to"]), (&from, &to), "{when}");
         pair.wait_held_by(heir, &when);
         pair.goes_on(&when);
-        // One that was overtaken on the way may still come.
+        // A reordered datagram may still be in flight.
         until(&format!("{when}: every datagram arrives"), || pair.pulse.missing() == [0, 0]);
     }
     pair.pulse.forget();
@@ -32,13 +33,14 @@ fn a_switchover_loses_nothing() {
     println!("switchovers: longest gap {server:.0?} at the server, {client:.0?} at the client");
 }
 
-/// Red when a standby keeps the old MAC of a server that has another one since: after the move that server is away for seconds.
+/// Fails if the standby keeps a server's old MAC address, which makes the server unreachable for seconds
+/// after a switchover.
 #[lab_test]
 fn a_switchover_loses_nothing_of_a_server_with_a_new_mac() {
     let pair = HaPair::start("hamac");
     let server = pair.lab.plan().server.ipv4.clone();
     for node in [1, 2] {
-        // So the holder finds out sooner.
+        // Make the active node notice the new MAC address sooner.
         let key = "net/ipv4/neigh/inside/base_reachable_time_ms";
         pair.lab.at(node).netns().set_sysctl(key, "1000").unwrap();
     }

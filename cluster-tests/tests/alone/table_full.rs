@@ -1,4 +1,4 @@
-//! The session table is a limited resource (J14): what is in stays in, what comes too late is refused and counted.
+//! Checks that a full session table keeps existing sessions, and refuses and counts new ones (J14).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,14 +10,13 @@ use crate::common::tcp::policy;
 use crate::common::{TRIES, lab, memory_kib, until};
 
 const CAPACITY: u64 = 1000;
-/// Longer than all the flows below take.
+/// A timeout that outlasts all flows in the test.
 const LONG: &str = "[timeouts]\nudp = 600";
-/// In force while they are to age out.
+/// The timeout used to expire the sessions.
 const SHORT: &str = "[timeouts]\nudp = 2";
 
-/// Red when a full table throws out a live session (the first thousand lose their answers), when a refused flow
-/// is not counted, when refusing costs memory, or when a slot is lost by a time-out (fewer than 1,000 the second
-/// time).
+/// Fails if a full table evicts a live session, if a refused flow is not counted or uses memory, or if expiry
+/// leaks a slot (fewer than 1,000 sessions fit the second time).
 #[lab_test]
 fn j14_a_full_table_refuses_and_counts_and_fills_again_after_the_timeout() {
     let lab = lab("full", |spec| {
@@ -49,7 +48,7 @@ fn j14_a_full_table_refuses_and_counts_and_fills_again_after_the_timeout() {
         "memory grew from {memory_before_kib} to {memory_after_kib} KiB while 4,000 flows were refused"
     );
 
-    // A live session takes the timeout of the policy in force at its next packet.
+    // An existing session adopts the active policy's timeout on its next packet.
     policy(&lab, DEFAULT_POLICY, SHORT);
     assert_eq!(flows(20_000..21_000, TRIES, 2_000), all(20_000..21_000), "under the other timeout");
     until("all sessions age out", || {

@@ -1,5 +1,5 @@
-//! TCP tracking against its model, with a fixed number of seeded inputs; the fuzz target `tcp_track` goes on
-//! where this ends.
+//! Checks TCP tracking against its model with a fixed number of seeded inputs. The `tcp_track` fuzz target
+//! explores further.
 
 #[path = "../../fuzz/src/tcp/mod.rs"]
 mod tcp;
@@ -9,7 +9,7 @@ use crate::common::cluster::length;
 /// Segments in each input.
 const SEGMENTS: usize = 40;
 
-/// A generator of its own, so that every run is the same (xorshift64*).
+/// Returns reproducible pseudorandom bytes (xorshift64*).
 fn bytes(seed: u64, length: usize) -> Vec<u8> {
     let mut x = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = || {
@@ -21,11 +21,11 @@ fn bytes(seed: u64, length: usize) -> Vec<u8> {
     (0..length).map(|_| next()).collect()
 }
 
-/// An input in which most segments go on where the last one ended.
+/// Returns an input in which most segments continue where the previous one ended.
 fn input(seed: u64) -> Vec<u8> {
     let mut data = bytes(seed, 2 + SEGMENTS * 6);
     for (n, step) in data[2..].chunks_mut(6).enumerate() {
-        // How far from the path: never, now and then, always.
+        // Number of segments out of eight that deviate from the expected sequence, on average.
         let strays = [0, 1, 3, 7][(seed % 4) as usize];
         if n < 3 {
             let handshake = [0, 3, 4][n];
@@ -40,7 +40,8 @@ fn input(seed: u64) -> Vec<u8> {
     data
 }
 
-/// Red when any transition of the tracker differs from the model: verdict, state, timeout, end or counter.
+/// Fails if any transition of the tracker differs from the model in verdict, state, timeout, session end or
+/// counter.
 #[lab_test]
 fn j4_j5_j6_j7_the_tracker_agrees_with_its_model() {
     for seed in 0..length(2_000, 10_000) as u64 {

@@ -1,4 +1,4 @@
-//! Strangers who know the gateway's public key send initiations as fast as they can.
+//! Floods the WireGuard gateway with handshake initiations from unknown peers that know its public key.
 
 use std::io::IoSlice;
 use std::net::UdpSocket;
@@ -15,10 +15,10 @@ use crate::common::wireguard::{SERVER, WireGuardLab, pings};
 use crate::common::{PATIENCE, now, pause, until};
 
 const PER_SECOND: f64 = 100_000.0;
-/// Initiations that one call to the kernel sends.
+/// Initiations sent per system call.
 const AT_ONCE: usize = 50;
 
-/// Sends until it is to end, and says how many.
+/// Sends initiations until the stop flag `ends` is set, and returns the number sent.
 fn flood(sockets: &[UdpSocket], initiation: &[u8], ends: &AtomicBool) -> u64 {
     let (all, length, began) = (initiation.repeat(AT_ONCE), initiation.len() as u16, now());
     let mut sent = 0;
@@ -34,12 +34,13 @@ fn flood(sockets: &[UdpSocket], initiation: &[u8], ends: &AtomicBool) -> u64 {
     sent
 }
 
-/// Red when each initiation is read, or `wireguard-go` does not get in by our cookie.
+/// Fails if the gateway processes every initiation, or if `wireguard-go` cannot connect with the gateway's
+/// cookie.
 #[lab_test]
 fn a_flood_of_initiations_leaves_tunnels_as_they_are() {
     let it = WireGuardLab::start("wgflood", "");
     let (ann, strangers) = (it.peer("ann", 21), it.lab.outsider("many", 22).unwrap());
-    // They do not listen.
+    // The flooding host drops all replies.
     let deaf =
         "add table ip deaf; add chain ip deaf in { type filter hook prerouting priority -400; policy drop; }";
     assert!(run_in(Some(strangers.netns()), "nft", &[deaf]).unwrap().success);
@@ -68,7 +69,7 @@ fn a_flood_of_initiations_leaves_tunnels_as_they_are() {
         pulse.longest_gaps()
     );
     assert!(read * 50 < sent, "{read} of {sent} were read");
-    // A thread that is kept from the processor for 30 ms finds its ring full.
+    // Allow some loss, because a thread that gets no CPU for 30 ms finds its ring full.
     assert!(
         lost.iter().all(|lost| (*lost as f64) < seconds * 100.0 / 20.0),
         "more than one of twenty: {lost:?}"

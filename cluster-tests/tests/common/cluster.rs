@@ -1,4 +1,4 @@
-//! Clusters as tests see them: through the command line of their members.
+//! Test helpers that observe and control a cluster through the members' CLI.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tidegate_lab::traffic::{UdpEcho, udp_flows};
 
 use super::{PATIENCE, TestLab, eventually, lab};
 
-/// A lab whose members have formed a cluster and agree.
+/// Builds a lab and waits until its members have formed a cluster and converged.
 pub fn cluster(test: &str, nodes: u32, witness: bool, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
     let lab = lab(test, |spec| {
         (spec.nodes, spec.witness, spec.capacity) = (nodes, witness, 10_000);
@@ -20,27 +20,28 @@ pub fn cluster(test: &str, nodes: u32, witness: bool, adjust: impl FnOnce(&mut L
     lab
 }
 
-/// Whether this is `make soak`: `TIDEGATE_LONG` is set.
+/// Returns true if `TIDEGATE_LONG` is set to anything but 0, as in `make soak`.
 pub fn is_long() -> bool {
     std::env::var_os("TIDEGATE_LONG").is_some_and(|value| value != "0")
 }
 
-/// The short version of a test in CI, the long one in `make soak`.
+/// Returns `long` in `make soak`, and `short` otherwise.
 pub fn length(short: usize, long: usize) -> usize {
     if is_long() { long } else { short }
 }
 
-/// The default policy with a number in it: another text, the same rules.
+/// Returns the default policy with `number` in a comment, so that the text differs but the rules do not.
 pub fn numbered_policy(number: usize) -> String {
     format!("{DEFAULT_POLICY}\n# number {number}\n")
 }
 
-/// SHA-256 in hexadecimal, as the command line shows it.
+/// Returns the hexadecimal SHA-256, as the CLI prints it.
 pub fn sha256(text: &str) -> String {
     Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The cluster as a member sees it: its part of `status`. An error if it does not answer or is in no cluster.
+/// Returns the `cluster` section of a member's `status`. Fails if the member does not respond or is not in a
+/// cluster.
 pub fn view(member: LabMember<'_>) -> Result<Value, String> {
     let mut status = member.json(&["status"]).map_err(|error| error.to_string())?;
     match status["cluster"].take() {
@@ -49,14 +50,14 @@ pub fn view(member: LabMember<'_>) -> Result<Value, String> {
     }
 }
 
-/// Waits until all members of the lab have formed one cluster, whoever should vote does, and all nodes enforce the
-/// same policy.
+/// Waits until all lab members form one cluster with the expected voters, and all nodes enforce the same
+/// policy.
 pub fn wait_whole(lab: &TestLab) {
     let all: Vec<_> = lab.members().map(|member| member.number()).collect();
     wait_agreed(lab, &all);
 }
 
-/// The same of some members, which are all that the cluster is to have.
+/// Like `wait_whole`, for a cluster that must consist of exactly the members in `numbers`.
 pub fn wait_agreed(lab: &TestLab, numbers: &[u32]) {
     let mut last = String::new();
     let start = super::now();
@@ -70,7 +71,7 @@ pub fn wait_agreed(lab: &TestLab, numbers: &[u32]) {
     panic!("the cluster does not agree within {PATIENCE:?}: {last}");
 }
 
-/// Why the cluster is not whole.
+/// Returns why the cluster has not converged, or `None` if it has.
 fn disagreement(lab: &TestLab, numbers: &[u32]) -> Option<String> {
     let mut names: Vec<_> = numbers.iter().map(|number| lab.at(*number).name()).collect();
     names.sort_unstable();
@@ -98,22 +99,22 @@ fn disagreement(lab: &TestLab, numbers: &[u32]) -> Option<String> {
     enforced.windows(2).any(|pair| pair[0] != pair[1]).then(|| format!("they enforce {enforced:?}"))
 }
 
-/// Who leads, as those see it that run and have a quorum.
+/// Returns the Raft leader as reported by the running members that have quorum.
 pub fn leader(lab: &TestLab) -> Option<u32> {
     let running = lab.members().filter(|member| member.pid().is_some());
     let views: Vec<_> =
         running.filter_map(|member| view(member).ok()).filter(|view| view["quorum"] == true).collect();
-    // Right after an election some still know of the last term.
+    // Right after an election, some members still report the previous term.
     let newest = views.iter().max_by_key(|view| view["term"].as_u64())?;
     lab.members().find(|member| newest["leader"] == member.name()).map(|member| member.number())
 }
 
-/// Waits until somebody leads.
+/// Waits for a Raft leader and returns its member number.
 pub fn wait_leader(lab: &TestLab) -> u32 {
     eventually("a leader", || leader(lab))
 }
 
-/// Waits until a node enforces a policy of that text.
+/// Waits until the node enforces the policy `text`.
 pub fn wait_enforced(member: LabMember<'_>, text: &str) {
     let wanted = sha256(text);
     eventually(&format!("{} enforces the policy", member.name()), || {
@@ -121,7 +122,8 @@ pub fn wait_enforced(member: LabMember<'_>, text: &str) {
     });
 }
 
-/// Moves a dead member's directory away and lets it join anew; it gets that number in the cluster.
+/// Moves a dead member's cluster directory aside, restarts the member and joins it again. Asserts that its
+/// new node ID is `id`.
 pub fn join_anew(lab: &TestLab, member: LabMember<'_>, id: u64) {
     let dir = &member.plan().cluster_dir;
     std::fs::rename(dir, dir.with_extension(format!("before-{id}"))).unwrap();
@@ -131,7 +133,7 @@ pub fn join_anew(lab: &TestLab, member: LabMember<'_>, id: u64) {
     assert_eq!(view(member).unwrap()["node_id"], id);
 }
 
-/// Waits until a member says that it is no longer one, and to join anew.
+/// Waits until a member reports the non-member state `standing` and advises joining again.
 pub fn wait_out(member: LabMember<'_>, standing: &str) {
     eventually(&format!("{} says that it is {standing}", member.name()), || {
         let view = view(member).ok()?;
@@ -140,7 +142,7 @@ pub fn wait_out(member: LabMember<'_>, standing: &str) {
     });
 }
 
-/// Whether any of some new flows is answered through a node.
+/// Routes the hosts through `node`, and returns true if any of five UDP flows gets a reply.
 pub fn forwards(lab: &TestLab, node: u32) -> bool {
     lab.route_via(node).unwrap();
     let address = lab.server_v4(7);
@@ -149,13 +151,13 @@ pub fn forwards(lab: &TestLab, node: u32) -> bool {
     !udp_flows(&lab.client(), address, ports, 3, Duration::from_millis(300)).unwrap().is_empty()
 }
 
-/// A policy that was applied: its revision; or why not.
+/// Applies a policy and returns its revision number, or the command's failure.
 pub fn apply(member: LabMember<'_>, text: &str, options: &[&str]) -> Result<u32, RefusedVerb> {
     let path = member.file("apply.toml", text).unwrap().display().to_string();
     let mut verb = vec!["policy", "apply", &path, "-o", "json"];
     verb.extend(options);
     let output = member.tidegate(&verb).unwrap();
-    // 5: agreed on, but some member does not enforce it yet.
+    // Exit code 5: committed, but not yet enforced by every member.
     if !matches!(output.code, Some(0 | 5)) {
         return Err(RefusedVerb::new(&output));
     }
@@ -163,7 +165,8 @@ pub fn apply(member: LabMember<'_>, text: &str, options: &[&str]) -> Result<u32,
     Ok(number(&applied["revision"]))
 }
 
-/// Applies a policy, again and again until it is in force: after the death of a leader there is none for a moment.
+/// Applies a policy and returns its revision number. Retries on failure, because the cluster briefly has no
+/// leader after the leader dies.
 pub fn apply_in_the_end(member: LabMember<'_>, text: &str) -> u32 {
     let mut last = None;
     let start = super::now();
@@ -177,17 +180,16 @@ pub fn apply_in_the_end(member: LabMember<'_>, text: &str) -> u32 {
     panic!("{} applies nothing: {last:?}", member.name());
 }
 
-/// A verb that did not succeed.
+/// The result of a failed CLI command.
 #[derive(Debug)]
 pub struct RefusedVerb {
-    /// Exit code.
+    /// Exit code, or `None` if a signal killed the command.
     pub code: Option<i32>,
-    /// What it said.
+    /// Standard error output.
     pub said: String,
 }
 
 impl RefusedVerb {
-    /// Of a verb that failed.
     pub fn new(output: &ProgramOutput) -> RefusedVerb {
         RefusedVerb { code: output.code, said: output.stderr.clone() }
     }
@@ -196,15 +198,15 @@ impl RefusedVerb {
 /// A line of `policy history`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryLine {
-    /// Its number.
+    /// The revision number.
     pub number: u32,
-    /// SHA-256 of its text in hexadecimal.
+    /// Hexadecimal SHA-256 of the policy text.
     pub sha256: String,
-    /// What became of it.
+    /// The revision's status.
     pub standing: String,
 }
 
-/// `policy history`, oldest first.
+/// Returns the output of `policy history`, oldest first. Fails if the member's history is not up to date.
 pub fn history(member: LabMember<'_>) -> Result<Vec<HistoryLine>, String> {
     let history = member.json(&["policy", "history"]).map_err(|error| error.to_string())?;
     if history["current"] != true {

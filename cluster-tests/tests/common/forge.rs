@@ -1,5 +1,5 @@
-//! Forged packets on every node while honest connections run: segments of no session, outside the window, and from the
-//! wrong zone. Whoever made them watches both ends, and tells which arrived.
+//! Sends forged TCP segments through every node while legitimate connections run: segments with no session,
+//! outside the window, or from the wrong zone. Captures at both hosts to record which ones arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -15,16 +15,17 @@ use tidegate_lab::traffic::{RawWire, Streams};
 
 use super::{TestLab, ip, pause};
 
-/// What every forged payload holds, and no honest one.
+/// Payload prefix of forged segments that must be dropped. Legitimate traffic never contains it.
 const MARK: &[u8] = b"forged: ";
-/// What it holds when the node that it goes through knows no window, and may let it pass.
+/// Payload prefix of out-of-window segments sent through a node that does not track the window and may pass
+/// them.
 const PROBE: &[u8] = b"probe: ";
-/// Client ports that only forged segments have.
+/// Client ports used only by forged segments.
 const OWN_PORTS: std::ops::Range<u16> = 61_000..61_100;
-/// How far outside its window a segment lies: no window reaches so far, in either direction.
+/// Sequence offset of out-of-window segments. No window reaches this far in either direction.
 const FAR: u32 = 0x4000_0000;
 
-/// Sends until it is dropped.
+/// Sends forged segments until dropped.
 pub struct Forger {
     shared: Arc<ForgerShared>,
     threads: Vec<JoinHandle<()>>,
@@ -34,29 +35,30 @@ struct ForgerShared {
     client: IpAddr,
     server: SocketAddr,
     honest: BTreeSet<u16>,
-    /// Newest sequence and acknowledgement of the client, by its port, as the server sees them.
+    /// The client's latest sequence and acknowledgement numbers as seen by the server, keyed by client port.
     newest: Mutex<BTreeMap<u16, (u32, u32)>>,
     sent: AtomicU64,
-    /// Forged segments outside the window that arrived through nodes that know none.
+    /// Number of out-of-window segments that arrived through nodes that do not track the window.
     probes: AtomicU64,
     arrived: Mutex<Vec<String>>,
     stop: AtomicBool,
 }
 
-/// A side that forged segments are sent from.
+/// A network segment from which forged packets are sent.
 struct ForgingSide {
     wire: RawWire,
-    /// For each node, by its number: its MAC there.
+    /// Each node's number and its MAC address on this segment.
     nodes: Vec<(u32, [u8; 6])>,
 }
 
-/// Which nodes see both directions of the honest connections, and have for a while: only there a window is known.
+/// The nodes that have carried both directions of the legitimate connections for a while. Only these nodes
+/// track the TCP window.
 pub type Carriers = Arc<Mutex<BTreeSet<u32>>>;
 
 impl Forger {
-    /// Begins to forge segments of connections that run to `server`, through all nodes. Of those outside the window
-    /// that go through a node that does not carry both directions, arrivals are counted apart: it knows no window and
-    /// may let them pass. They mislead it no less.
+    /// Starts forging segments for the connections to `server`, through all nodes. A node that is not in
+    /// `carriers` does not track the window and may pass out-of-window segments, so those arrivals are
+    /// counted separately. The segments can still mislead that node's TCP tracking.
     pub fn start(lab: &TestLab, streams: &Streams, server: SocketAddr, carriers: &Carriers) -> Forger {
         let shared = Arc::new(ForgerShared {
             client: ip(&lab.plan().client.ipv4),
@@ -90,17 +92,18 @@ impl Forger {
         Forger { shared, threads }
     }
 
-    /// How many forged segments were sent.
+    /// Returns the number of forged segments sent.
     pub fn sent(&self) -> u64 {
         self.shared.sent.load(Ordering::SeqCst)
     }
 
-    /// How many arrived outside the window, through nodes that did not carry both directions.
+    /// Returns the number of out-of-window segments that arrived through nodes that did not carry both
+    /// directions.
     pub fn probes(&self) -> u64 {
         self.shared.probes.load(Ordering::SeqCst)
     }
 
-    /// What arrived that should not.
+    /// Describes the packets that arrived but should not have.
     pub fn arrived(&self) -> Vec<String> {
         lock(&self.shared.arrived).clone()
     }
@@ -156,7 +159,7 @@ impl ForgerShared {
                 send(outside, out, segment(own, service, 9, 77, "A"), "an ACK of no session");
                 send(outside, out, segment(own, service, 9, 77, "SA"), "a SYN-ACK of no session");
                 let Some((port, (seq, acked))) = victim else { continue };
-                // Right in every number, but from the other side's zone.
+                // These segments have valid sequence numbers, but come from the wrong zone.
                 let there = |seq, flags| segment(port, service, seq, acked, flags);
                 let back = |acked, flags| segment(service, port, acked, seq, flags);
                 send(inside, out, there(seq, "A"), "data from the wrong zone");
