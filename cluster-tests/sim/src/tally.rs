@@ -1,17 +1,18 @@
-//! Counts of what the seeds contained, and the floors below which they mean nothing.
+//! Coverage counters of the simulations, and the minimum counts that a meaningful set of runs must reach.
 
-/// What one or more runs contained.
+/// The coverage counters of one or more runs.
 pub trait SimTally: Default + Copy + Send + std::fmt::Display {
-    /// Adds another run's.
+    /// Adds the counters of another run.
     fn add(&mut self, other: &Self);
 
-    /// What there was too little of in `seeds` runs: name, count and floor. The floors are set for 200 seeds.
+    /// Returns the name, value and minimum of each counter that is too low after `seeds` runs. Minimums are
+    /// specified for 200 seeds and scaled linearly.
     fn too_few(&self, seeds: u64) -> Vec<(&'static str, u64, u64)>;
 }
 
 macro_rules! counts {
     ($($(#[$doc:meta])* $name:ident: $floor:literal,)*) => {
-        /// What happened in one or more runs.
+        /// The coverage counters of one or more runs.
         #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
         pub struct Counts {
             $($(#[$doc])* pub $name: u64,)*

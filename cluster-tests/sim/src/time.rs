@@ -1,14 +1,14 @@
-//! Virtual time: what happens, in its order.
+//! The virtual clock and event queue of a simulation.
 
 use super::rng::mix;
 use std::collections::BTreeMap;
 
-/// A world's clock, and what is to happen in it.
+/// A virtual clock with a queue of future events. Events with the same time run in insertion order.
 #[derive(Debug)]
 pub(super) struct SimTime<E> {
-    /// Microseconds since the beginning.
+    /// Microseconds since the start of the run.
     pub(super) now: u64,
-    /// Follows from everything that happened: two runs of a seed have the same.
+    /// A running hash of the event history. Two runs of the same seed must produce the same value.
     pub(super) trace: u64,
     sequence: u64,
     queue: BTreeMap<(u64, u64), E>,
@@ -24,7 +24,8 @@ impl<E> SimTime<E> {
         self.queue.insert((when.max(self.now), self.sequence), event);
     }
 
-    /// Goes to the next event up to `end`; if there is none, to `end`.
+    /// Advances the clock to the next event and returns it. If no event is due by `end`, advances to `end`
+    /// and returns `None`.
     pub(super) fn next_until(&mut self, end: u64) -> Option<E> {
         let next = self.queue.first_entry().filter(|next| next.key().0 <= end);
         let Some(next) = next else {
@@ -37,7 +38,7 @@ impl<E> SimTime<E> {
         Some(event)
     }
 
-    /// Makes the trace follow from that, too.
+    /// Mixes a value into the trace hash.
     pub(super) fn follow(&mut self, what: u64) {
         self.trace = mix(self.trace ^ what);
     }

@@ -1,4 +1,4 @@
-//! What happens to the members of a cluster, and what each makes of it.
+//! The state and event loop of the Raft simulation.
 
 use super::check::{BrokenRule, SimChecker};
 use super::counts::Counts;
@@ -16,29 +16,29 @@ use tidegate_sync::cluster::{
 use tidegate_sync::format::Format;
 use tidegate_sync::raft::{DriveOutput, RaftRole, StepError};
 
-/// What happens.
+/// A scheduled event.
 #[derive(Debug)]
 pub(super) enum RaftSimEvent {
-    /// A node's clock, in one of its runs.
+    /// A Raft tick for one incarnation of a node.
     Tick(NodeId, u64),
     Deliver(NodeId, NodeId, Box<SimPacket>),
-    /// An operator wants something.
+    /// An operator issues a random request.
     Wish,
-    /// A request is sent again.
+    /// A client retries a request.
     Again(u64),
-    /// A joiner asks again.
+    /// A joining node retries its join.
     Rejoin(u64),
-    /// Something breaks.
+    /// Injects a random fault.
     Fault,
-    /// The network is whole and fair again, unless something else broke since.
+    /// Ends the network fault with this number, unless a later one has replaced it.
     Heal(u64),
-    /// A node comes back.
+    /// Restarts a crashed node.
     Start(NodeId),
-    /// A removed node is switched off.
+    /// Shuts down a node that was removed from the cluster.
     Retire(NodeId),
 }
 
-/// What travels.
+/// A message on the simulated network.
 #[derive(Clone, Debug)]
 pub(super) enum SimPacket {
     Raft(Vec<u8>),
@@ -46,22 +46,23 @@ pub(super) enum SimPacket {
     Answer { op: u64, outcome: Outcome },
 }
 
-/// What a seed has in store.
+/// The parameters of one run, derived from its seed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RaftSimPlan {
-    /// Members at the start.
+    /// The initial number of members.
     pub(super) members: usize,
-    /// Members that are not removed, and that none joins beyond.
+    /// Members are only removed while there are more than `least`, and only added while there are fewer than
+    /// `most`.
     pub(super) least: usize,
     pub(super) most: usize,
-    /// End of the troubled time, in microseconds.
+    /// The end of the fault phase, in microseconds.
     pub(super) until: u64,
-    /// Longest pauses between faults and between wishes, in microseconds.
+    /// The maximum interval between faults, in microseconds. `wish_every` is the same for operator requests.
     pub(super) fault_every: u64,
     pub(super) wish_every: u64,
     pub(super) weather: SimWeather,
     pub(super) compact_after: u64,
-    /// Voters of a thousand that lose their power when they have voted.
+    /// The probability, per mille, that a node loses power right after granting a vote.
     pub(super) voters_die: u64,
 }
 
@@ -88,7 +89,7 @@ impl RaftSimPlan {
     }
 }
 
-/// Everything.
+/// The complete state of one Raft simulation run.
 pub(super) struct RaftWorld {
     pub(super) rng: Rng,
     pub(super) time: SimTime<RaftSimEvent>,
@@ -99,14 +100,14 @@ pub(super) struct RaftWorld {
     pub(super) counts: Counts,
     pub(super) plan: RaftSimPlan,
     pub(super) troubled: bool,
-    /// Counts what befell the network.
+    /// The number of the latest network fault, used to ignore stale `Heal` events.
     pub(super) troubles: u64,
-    /// Nothing else breaks before.
+    /// No other fault is injected before this time, so that a staged contested election can play out.
     pub(super) duel_until: u64,
 }
 
 impl RaftWorld {
-    /// A founder, alone.
+    /// Creates a cluster that has only its founding member.
     pub(super) fn new(seed: u64) -> Result<Self, BrokenRule> {
         let mut rng = Rng::new(mix(seed));
         let plan = RaftSimPlan::new(&mut rng);
@@ -123,7 +124,7 @@ impl RaftWorld {
             at_unix_ms: 1_700_000_000_000,
             policy: None,
         });
-        // Every run raises it, among all else that happens.
+        // Start at the first format, so that every run upgrades the format amid the other events.
         state.format = Format::FIRST;
         let founder = RaftSimNode::new(NodeId(1), store, Some(&state), plan.compact_after, &mut rng)?;
         let mut world = RaftWorld {
@@ -168,7 +169,7 @@ impl RaftWorld {
         }
     }
 
-    /// Lets everything happen up to that time.
+    /// Processes all events up to and including the time `end`.
     pub(super) fn run_until(&mut self, end: u64) -> Result<(), BrokenRule> {
         while let Some(event) = self.time.next_until(end) {
             self.happen(event)?;
@@ -217,7 +218,7 @@ impl RaftWorld {
                 self.check.expires(revision, self.time.now)?;
             }
             let proposal = proposal(&mut self.rng, node, self.time.now, command);
-            // Busy: it will be said again.
+            // If the member is busy, a later tick produces the command again.
             let _ = node.replica.as_mut().map(|r| r.propose(&proposal));
         }
         self.time.at(when, event);
@@ -240,7 +241,7 @@ impl RaftWorld {
                 self.drive(to)
             }
             SimPacket::Propose { op, proposal } => {
-                // The answer comes when it is applied; refused ones are asked again.
+                // The response is sent when the proposal is applied. The client retries a rejected proposal.
                 if replica.propose(&proposal).is_ok() {
                     node.askers.insert(proposal.id, (from, op));
                 }
@@ -253,7 +254,8 @@ impl RaftWorld {
         }
     }
 
-    /// Lets a node do what is to do, and sees to what comes of it.
+    /// Runs a node's pending Raft work and handles the output. Crashes the node if a simulated power failure
+    /// is due.
     pub(super) fn drive(&mut self, id: NodeId) -> Result<(), BrokenRule> {
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let Some(replica) = node.replica.as_mut() else { return Ok(()) };
@@ -314,7 +316,7 @@ impl RaftWorld {
         Ok(())
     }
 
-    /// The checks of one node, and what it went through.
+    /// Checks the invariants for one node, and updates the coverage counters and the trace hash.
     fn inspect(&mut self, id: NodeId) -> Result<(), BrokenRule> {
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
         let Some(replica) = &node.replica else { return Ok(()) };
@@ -336,12 +338,13 @@ impl RaftWorld {
     }
 }
 
-/// Whether it is a snapshot. The first field is the kind; the rest is long.
+/// Returns true if the message is a Raft snapshot. Reads only the first field, the message type, to avoid
+/// decoding a large message.
 fn is_snapshot(message: &[u8]) -> bool {
     message.starts_with(&[8, MessageType::MsgSnapshot as u8])
 }
 
-/// Whether it is a vote for its receiver.
+/// Returns true if the message grants a vote to its recipient.
 fn gives_vote(message: &[u8]) -> bool {
     Message::decode(message)
         .is_ok_and(|m| m.msg_type == MessageType::MsgRequestVoteResponse as i32 && !m.reject)

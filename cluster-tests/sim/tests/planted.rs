@@ -1,9 +1,11 @@
-//! Plants one fault after the other into the product, and fails unless the simulations find each within 200 seeds: a
-//! simulation that cannot find these finds nothing.
+//! Injects known bugs into the product one at a time, and fails unless the simulations detect each one within
+//! 200 seeds. This shows that the simulations can find real bugs.
 //!
-//! `cargo tests --test planted` looks for all; behind `--`, `members|sessions|groups FIRST SEEDS FAULT` looks for
-//! one in other seeds, ends with 0 if one of these finds something, and says which and what; `story SEED [FAULT]` tells
-//! what happened to the sessions of one.
+//! `cargo tests --test planted` tests all bugs. The following arguments can be passed after `--`:
+//!
+//! - `members|sessions|groups FIRST SEEDS FAULT` searches a range of seeds for one bug. If a seed fails, it
+//!   prints the seed and the violation and exits with status 0.
+//! - `story SEED [FAULT]` prints the event log of the session simulation for one seed.
 #![forbid(unsafe_code)]
 
 use libtest_mimic::{Arguments, Trial};
@@ -11,9 +13,9 @@ use std::process::{Command, ExitCode};
 use tidegate_dataplane::planted::{Fault, plant};
 use tidegate_sim::{FailedSeed, SeedRun, SimTally, groups, run, run_all, sessions};
 
-/// Seeds within which each fault must be found.
+/// The number of seeds within which each bug must be detected.
 const SEEDS: &str = "200";
-/// Each fault, and the simulation that has to find it.
+/// Each injected bug, with the simulation that must detect it.
 const FAULTS: [(&str, Fault); 13] = [
     ("members", Fault::AckBeforeFsync),
     ("members", Fault::VoteForgotten),
@@ -38,8 +40,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// What one process looks for: in which simulation, from which seed on, in how many, and which fault. Anything else is what
-/// `cargo test` hands to every test program.
+/// Parses the arguments of a single search: the simulation, the first seed and seed count, and the bug.
+/// Returns `None` for anything else, such as the arguments that `cargo test` passes to every test binary.
 fn look_wanted(arguments: &[String]) -> Option<(&str, Vec<u64>, Option<&str>)> {
     let (of, rest) = arguments.split_first()?;
     let numbers: Vec<u64> = rest.iter().map_while(|number| number.parse().ok()).collect();
@@ -73,7 +75,7 @@ fn look_alone(of: &str, numbers: &[u64], fault: Option<&str>) -> ExitCode {
     }
 }
 
-/// Each fault is a test, in a process of its own: a process can hold one.
+/// Runs one test per bug, each in a child process, because a process can have only one injected bug.
 fn look_for_all() -> ExitCode {
     assert_eq!(FAULTS.len(), Fault::ALL.len(), "a fault that nobody looks for");
     let myself = std::env::current_exe().expect("the path of this program");
@@ -88,7 +90,7 @@ fn look_for_all() -> ExitCode {
             }
         })
     };
-    // Each looks on all processors.
+    // Each test already uses all CPUs.
     let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
     libtest_mimic::run(&arguments, FAULTS.map(test).into()).exit_code()
 }

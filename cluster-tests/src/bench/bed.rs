@@ -1,5 +1,5 @@
-//! A test bed of the forwarding benches: a lab with one kind of forwarder in the middle, the generator's flows set
-//! up in both directions, and sinks at both ends.
+//! The test bed for the forwarding benchmarks: a lab with one kind of forwarder, the generator's flows
+//! established in both directions, and a sink on the client and on the server.
 
 use std::path::Path;
 use std::process::{Child, Stdio};
@@ -13,27 +13,28 @@ use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabSpec};
 use crate::sys::{Netns, ProcessId, Stop, find_binary, pin, read_file, run_in, write_file};
 
-/// Idle sessions live longer than any bench.
+/// A policy fragment that keeps idle sessions alive for longer than any benchmark.
 pub(super) const LONG_TIMEOUTS: &str = "\n[timeouts]\nudp = 3600\n";
 
-/// The CPU of the generator, and with it of the receiving end of the node's port.
+/// The CPU that runs the generator, and therefore also the receive path of the node's interface.
 pub const GENERATOR_CPU: usize = 0;
-/// The CPU that forwards.
+/// The CPU that runs the forwarder.
 pub const FORWARDER_CPU: usize = 1;
-/// Frames between two looks at the clock.
+/// The number of frames that a saturating generator sends between checks for the end of the measurement.
 const CHUNK_FRAMES: u32 = 400_000;
-/// Between two bursts when nothing may be lost: longer than any forwarder takes for one.
+/// The pause between bursts in lossless mode. It is longer than any forwarder needs to process a burst.
 const GENTLE_PAUSE: Duration = Duration::from_millis(10);
-/// Calls of a paced generator. Each costs some milliseconds beside its frames.
+/// The number of send calls per second of a paced generator. Each call has a few milliseconds of overhead.
 const CALLS_PER_S: u32 = 2;
 /// Client addresses of the generator's flows.
 pub(super) const CLIENTS: &str = "10.82.0.0/15";
-/// nf_conntrack's hash: one bucket for each tuple, so that the kernel does not search lists.
+/// The sysctl for the size of the nf_conntrack hash table. The benchmarks use one bucket per tuple, so that
+/// the kernel does not walk long chains.
 pub(super) const CONNTRACK_BUCKETS: &str = "/proc/sys/net/netfilter/nf_conntrack_buckets";
-/// How many flows it tracks.
+/// The sysctl for the maximum number of nf_conntrack entries.
 pub(super) const CONNTRACK_MAX: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
 
-/// The lab's default policy as the kernel has it.
+/// The nftables equivalent of the lab's default policy.
 const NFT_RULES: &str = r#"
 table inet firewall {
   chain forward {
@@ -47,28 +48,28 @@ table inet firewall {
 }
 "#;
 
-/// What clients leave with where addresses are translated: enough ports for all flows.
+/// A policy fragment for source NAT, with a pool that has enough ports for all flows.
 const TRANSLATED: &str = "\n[[nat_pool]]\nname = \"shared\"\naddresses = \"10.84.0.0/24\"\n\
     [[source_nat]]\nname = \"clients\"\nfrom = \"outside\"\nto = \"inside\"\naddress = \"shared\"\n";
-/// The same of the kernel.
+/// The nftables equivalent of `TRANSLATED`.
 const NFT_TRANSLATED: &str = "table ip nat {\n chain out {\n type nat hook postrouting priority srcnat;\n \
     oifname \"inside\" snat to 10.84.0.0-10.84.0.255\n }\n}\n";
 
-/// What forwards in a bed.
+/// The forwarder under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BedKind {
-    /// The daemon.
+    /// The daemon with its XDP fast path.
     Tidegate,
-    /// The daemon without its express lane.
+    /// The daemon with the XDP fast path disabled.
     Engine,
-    /// `afxdp` alone.
+    /// A bare forwarder that uses only `afxdp`.
     Raw,
-    /// The kernel with nf_conntrack and equal rules.
+    /// The kernel with nf_conntrack and equivalent rules.
     Conntrack,
 }
 
 impl BedKind {
-    /// The name that reports use.
+    /// Returns the name used in reports.
     pub fn name(self) -> &'static str {
         match self {
             BedKind::Tidegate => "tidegate",
@@ -79,11 +80,11 @@ impl BedKind {
     }
 }
 
-/// One lab, ready to measure.
+/// A lab that is ready for measurements.
 pub struct Bed {
     kind: BedKind,
     flows: BenchFlows,
-    // Programs go before the interfaces that they are on.
+    // Drop order: XDP programs must be detached before their interfaces are removed.
     server_sink: FrameSink,
     client_sink: FrameSink,
     _passes: Vec<Pass>,
@@ -92,9 +93,9 @@ pub struct Bed {
 }
 
 impl Bed {
-    /// Makes the lab and sets up every flow in both directions.
+    /// Creates the lab and establishes every flow in both directions.
     pub fn make(kind: BedKind, flows: BenchFlows, stop: &Stop) -> Result<Bed, LabError> {
-        // A quarter of the table stays free, as it would in use.
+        // Leave a quarter of the table free, as in production.
         let bed = Bed::make_empty(kind, flows, (flows.count + flows.count / 3).max(10_000), stop)?;
         if kind != BedKind::Raw {
             bed.set_up_flows(stop)?;
@@ -102,7 +103,8 @@ impl Bed {
         Ok(bed)
     }
 
-    /// The same where clients share addresses: the server answers to these.
+    /// Like [`Bed::make`], but with source NAT. The server's sink reflects frames to the translated addresses
+    /// to establish the reply direction.
     pub fn make_translated(kind: BedKind, flows: BenchFlows, stop: &Stop) -> Result<Bed, LabError> {
         let mut bed = Bed::make_empty_translated(kind, flows, flows.count * 2, stop)?;
         let before = bed.client_sink.frames()?;
@@ -120,12 +122,12 @@ impl Bed {
         Ok(bed)
     }
 
-    /// Makes the lab, with room for so many sessions, and sets up none.
+    /// Creates the lab with an empty session table of capacity `sessions`.
     pub fn make_empty(kind: BedKind, flows: BenchFlows, sessions: u32, stop: &Stop) -> Result<Bed, LabError> {
         Bed::make_with(kind, flows, (sessions, ""), stop)
     }
 
-    /// The same where clients share addresses.
+    /// Like [`Bed::make_empty`], but with source NAT.
     pub fn make_empty_translated(
         kind: BedKind,
         flows: BenchFlows,
@@ -175,22 +177,21 @@ impl Bed {
         Ok(bed)
     }
 
-    /// What forwards here.
     pub fn kind(&self) -> BedKind {
         self.kind
     }
 
-    /// The lab.
     pub fn lab(&self) -> &Lab {
         &self.lab
     }
 
-    /// The process of the daemon that forwards here.
+    /// Returns the process ID of the daemon under test.
     pub fn daemon(&mut self) -> Result<ProcessId, LabError> {
         self.lab.daemon().map(|daemon| daemon.process())
     }
 
-    /// Offers more than anything forwards for `window` and returns how many frames a second arrived.
+    /// Offers more traffic than any forwarder can handle for `window`, and returns the frames per second that
+    /// reached the server.
     pub fn saturate(&self, window: Duration, stop: &Stop) -> Result<f64, LabError> {
         let _raw = match self.kind {
             BedKind::Raw => Some(self.start_raw()?),
@@ -202,7 +203,7 @@ impl Bed {
         })
     }
 
-    /// As [`Bed::saturate`], for the second after the node has got another route, which no flow uses.
+    /// Like [`Bed::saturate`], but measures the first second after an unrelated route is added to the node.
     pub fn after_new_route(&self, stop: &Stop) -> Result<f64, LabError> {
         self.while_sending(Duration::ZERO, CHUNK_FRAMES, || {
             stop.sleep(Duration::from_millis(500))?;
@@ -215,7 +216,8 @@ impl Bed {
         })
     }
 
-    /// How many sessions have a place in the express lane now; `None`: nobody knows such a thing here.
+    /// Returns the number of sessions offloaded to the XDP fast path, or `None` if the forwarder has no fast
+    /// path.
     pub fn in_lane(&self) -> Result<Option<f64>, LabError> {
         match self.kind {
             BedKind::Tidegate => Ok(self.lab.metrics()?.sum("tidegate_express_sessions", &[])),
@@ -223,7 +225,7 @@ impl Bed {
         }
     }
 
-    /// Offers so many frames a second for as long as `work` takes.
+    /// Offers `frames_per_s` frames per second while `work` runs.
     pub fn pace<T>(
         &self,
         frames_per_s: u32,
@@ -234,7 +236,7 @@ impl Bed {
         self.while_sending(gap, frames_per_s.div_ceil(CALLS_PER_S), work)
     }
 
-    /// Runs `work` while another thread sends so many frames, with a gap after each, again and again.
+    /// Runs `work` while another thread repeatedly sends `frames` frames, spaced `gap` apart.
     fn while_sending<T>(
         &self,
         gap: Duration,
@@ -258,7 +260,7 @@ impl Bed {
         })
     }
 
-    /// How many frames a second arrive at the server for so long.
+    /// Returns the frames per second that reach the server during `window`.
     pub fn measure(&self, window: Duration, stop: &Stop) -> Result<f64, LabError> {
         let (start, before) = (Instant::now(), self.server_sink.frames()?);
         stop.sleep(window)?;
@@ -266,13 +268,13 @@ impl Bed {
         Ok(arrived as f64 / start.elapsed().as_secs_f64())
     }
 
-    /// Frames that arrived at the server so far.
+    /// Returns the number of frames that have reached the server so far.
     pub fn arrived(&self) -> Result<u64, LabError> {
         self.server_sink.frames()
     }
 
-    /// Sends each flow's frame `times` times, so slowly that none need be lost, and insists that nearly all arrived: a virtual
-    /// machine may stand still for a moment.
+    /// Sends `times` frames per flow, slowly enough to avoid loss. Fails if more than 1% are lost. The
+    /// tolerance allows for brief stalls of a virtual machine.
     pub fn send_losslessly(&self, direction: Direction, times: u32) -> Result<(), LabError> {
         let sink = match direction {
             Direction::Forward => &self.server_sink,
@@ -290,7 +292,7 @@ impl Bed {
             std::thread::sleep(Duration::from_millis(10));
         }
         let arrived = sink.frames()? - before;
-        // What is measured afterwards sets up the flows that lack.
+        // The measurement that follows establishes any missing flows.
         if arrived + u64::from(frames) / 100 >= u64::from(frames) {
             return Ok(());
         }
@@ -301,7 +303,8 @@ impl Bed {
         )))
     }
 
-    /// What the daemon says that it dropped, in words.
+    /// Describes the daemon's drop counters for an error message. Returns an empty string for other
+    /// forwarders.
     fn dropped(&self) -> String {
         let drops = match self.kind {
             BedKind::Tidegate | BedKind::Engine => self.lab.json(&["drops", "--nonzero"]).unwrap_or_default(),
@@ -312,12 +315,13 @@ impl Bed {
         format!("; the node dropped: {}", reasons.map(one).collect::<Vec<_>>().join(", "))
     }
 
-    /// Frames of each sampled flow that arrived at the server.
+    /// Returns the flow number and the number of frames received by the server for each sampled flow.
     pub fn arrived_by_flow(&self) -> Result<Vec<(u32, u64)>, LabError> {
         self.server_sink.samples()
     }
 
-    /// A generator on its CPU. Called on a thread of its own, which stays in the sender's namespace.
+    /// Creates a generator. Call this on a dedicated thread: it moves the thread into the sender's namespace
+    /// and pins it to [`GENERATOR_CPU`].
     fn generator(&self, direction: Direction, gap: Duration) -> Result<Generator, LabError> {
         let (host, port) = match direction {
             Direction::Forward => (self.lab.client(), "outside"),
@@ -360,7 +364,7 @@ impl Bed {
             .spawn()
             .map_err(|source| LabError::system("start the raw forwarder", source))?;
         let mut forwarder = RawForwarder { child, node };
-        // It binds within a few milliseconds; what it does not forward by then shows in the figure.
+        // The forwarder binds within a few milliseconds. A longer delay would show up in the result.
         std::thread::sleep(Duration::from_millis(300));
         let ended = forwarder.child.try_wait().map_err(|source| LabError::system("look after it", source))?;
         match ended {
@@ -370,7 +374,7 @@ impl Bed {
     }
 }
 
-/// A lab with a forwarder and nothing to do, nothing pinned: for round trips.
+/// Creates an idle lab without CPU pinning, for example to measure round-trip times.
 pub fn idle_lab(kind: BedKind, keep_awake: bool, stop: &Stop) -> Result<Lab, LabError> {
     let (forwarder, name) = match kind {
         BedKind::Tidegate | BedKind::Engine => (Forwarder::Tidegate, "rt"),
@@ -413,15 +417,16 @@ fn make_lab(kind: BedKind, sessions: u32, tables: &str, stop: &Stop) -> Result<L
     Lab::up(spec, stop, |_| ())
 }
 
-/// Rules, room for the flows, and the receiving split as Tidegate has it: one CPU takes frames off the link,
-/// the other forwards.
+/// Loads the rules, sizes the conntrack table and enables RPS. As with Tidegate, one CPU then receives frames
+/// and the other forwards them.
 fn prepare_conntrack(node: &Netns, sessions: u32) -> Result<Vec<SharedSetting>, LabError> {
     load_rules(node)?;
     let tuples = u64::from(sessions) * 2;
     let shared =
         vec![SharedSetting::raise(CONNTRACK_BUCKETS, tuples)?, SharedSetting::raise(CONNTRACK_MAX, tuples)?];
     let mask = format!("{:x}", 1 << FORWARDER_CPU);
-    // By default a flow lives 30 s, and 120 s once it was answered: a million would be gone before they are measured.
+    // The default UDP timeout is 30 s, or 120 s after a reply. A million flows would expire before they are
+    // measured.
     let rps = format!(
         "echo {mask} > /sys/class/net/outside/queues/rx-0/rps_cpus && \
          for timeout in udp_timeout udp_timeout_stream; do \
@@ -434,12 +439,12 @@ fn prepare_conntrack(node: &Netns, sessions: u32) -> Result<Vec<SharedSetting>, 
     }
 }
 
-/// The default policy as nftables rules.
+/// Loads the nftables equivalent of the default policy.
 pub(super) fn load_rules(node: &Netns) -> Result<(), LabError> {
     let rules = std::env::temp_dir().join(format!("tidegate-bench-{}.nft", std::process::id()));
     write_file(&rules, NFT_RULES)?;
     let loaded = run_in(Some(node), "nft", &["-f", &rules.display().to_string()]);
-    // The rules are in the kernel, or the error below says why not.
+    // The file is no longer needed, whether or not loading succeeded.
     let _ = std::fs::remove_file(&rules);
     let loaded = loaded?;
     if !loaded.success {
@@ -448,7 +453,7 @@ pub(super) fn load_rules(node: &Netns) -> Result<(), LabError> {
     Ok(())
 }
 
-/// A setting of the kernel's that all namespaces share: changed, and put back when dropped.
+/// A sysctl that all namespaces share. Dropping this guard restores the original value.
 pub(super) struct SharedSetting {
     path: &'static Path,
     before: Option<String>,
@@ -481,7 +486,8 @@ impl Drop for SharedSetting {
     }
 }
 
-/// A raw forwarder that is killed when dropped, and the programs that it leaves on the ports taken off.
+/// A raw forwarder process. Dropping it kills the process and detaches the XDP programs that it left on the
+/// interfaces.
 struct RawForwarder {
     child: Child,
     node: Netns,
@@ -489,11 +495,11 @@ struct RawForwarder {
 
 impl Drop for RawForwarder {
     fn drop(&mut self) {
-        // It runs until it is killed; waiting cannot fail for a child of ours.
+        // The forwarder runs until it is killed. Waiting for our own child cannot fail.
         let _ = self.child.kill();
         let _ = self.child.wait();
         for port in ["outside", "inside"] {
-            // Without a program there is nothing to take off.
+            // Ignore errors: there may be no program to detach.
             let _ = self.node.ip(&format!("link set {port} xdp off"));
         }
     }

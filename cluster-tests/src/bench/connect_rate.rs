@@ -1,6 +1,8 @@
-//! `connect_rate`: TCP connections that real clients and servers open, use once and close, in a second.
+//! `connect_rate`: the number of TCP connections per second that real clients and servers open, use once and
+//! close.
 //!
-//! Both ends are kernel stacks on the same two CPUs as the forwarder, and take most of their time.
+//! Both endpoints use the kernel's TCP stack on the same two CPUs as the forwarder, and consume most of the
+//! CPU time.
 
 use super::bed::{self, BedKind};
 use super::redirect::{self, BareRedirect};
@@ -11,14 +13,13 @@ use crate::lab::Lab;
 use crate::sys::Stop;
 use crate::traffic::{Churn, churn};
 
-/// Name of the bench.
 pub const NAME: &str = "connect_rate";
-/// Connections at a time.
+/// The number of concurrent connections.
 const CONCURRENCY: usize = 32;
-/// What is asked of the ratio to the kernel.
+/// The minimum ratio of Tidegate's rate to the kernel's.
 const GATE: f64 = 1.0;
 const FIRST_PORT: u16 = 7000;
-/// Server ports, so that a client's ports in TIME-WAIT do not run out.
+/// The number of server ports. Several are needed so that TIME-WAIT does not exhaust the client's ports.
 const PORTS: u16 = 8;
 
 const METHOD: Method<'_> = Method {
@@ -28,7 +29,7 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "two CPUs, clients, servers and forwarder where the kernel runs them",
 };
 
-/// Measures against the kernel with equal rules, and against a bare redirect.
+/// Compares Tidegate with the kernel under equivalent rules, and with a bare XDP redirect.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: making the labs"));
     let (ours, kernel) =
@@ -50,7 +51,7 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(vec![row(BedKind::Conntrack.name(), scale.gate(GATE), runs), row(redirect::PEER, None, ceiling)])
 }
 
-/// Connections a second.
+/// Returns the connections per second. Fails if any connection fails.
 fn rate(lab: &Lab, scale: &Scale, stop: &Stop) -> Result<f64, LabError> {
     let address = |text: &str| text.parse().map_err(|error| LabError::Check(format!("{text}: {error}")));
     let plan = Churn {

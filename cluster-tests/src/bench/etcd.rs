@@ -1,5 +1,5 @@
-//! Three members of etcd in the namespaces of a lab's nodes, over the same segment as the nodes: what a commit is
-//! compared with.
+//! A three-member etcd cluster, as the baseline for Raft commits. It runs in the namespaces of the lab's
+//! nodes and uses their sync network.
 
 use std::net::SocketAddr;
 use std::process::{Child, Stdio};
@@ -15,14 +15,14 @@ use crate::sys::{Netns, Stop};
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 
-/// Members of etcd, which end with this value.
+/// A running etcd cluster. Dropping it kills the members.
 pub struct Etcd {
     children: Vec<Child>,
     leader: (Netns, SocketAddr),
 }
 
 impl Etcd {
-    /// Starts one member beside each node and waits until they have a leader.
+    /// Starts one member in each node's namespace and waits for a leader.
     pub fn start(lab: &Lab, stop: &Stop) -> Result<Etcd, LabError> {
         let peers: Vec<_> = lab.plan().nodes.iter().map(peer).collect::<Result<_, _>>()?;
         let first = lab.at(1).netns();
@@ -46,7 +46,7 @@ impl Etcd {
         Err(LabError::Check("etcd has no leader within 30 s".into()))
     }
 
-    /// A connection to the leader.
+    /// Connects to the leader.
     pub fn connect(&self) -> Result<HttpConnection, LabError> {
         HttpConnection::tcp(&self.leader.0, self.leader.1)
     }
@@ -55,16 +55,16 @@ impl Etcd {
 impl Drop for Etcd {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // It may have ended by itself.
+            // The member may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Puts a value; returns once it is committed.
+/// Writes a value and returns once it is committed.
 pub fn put(connection: &mut HttpConnection, value: &str) -> Result<(), LabError> {
-    // Both are Base64, and any text of these letters is.
+    // The key and value must be Base64. Callers pass text that is already valid Base64.
     connection.post("/v3/kv/put", &json!({"key": "YmVuY2g=", "value": value})).map(drop)
 }
 

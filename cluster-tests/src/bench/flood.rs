@@ -1,7 +1,9 @@
-//! `flood`: half-open connections fill the session table, which ages them aggressively.
+//! `flood`: a SYN flood fills the session table and triggers aggressive ageing. The benchmark measures:
 //!
-//! How many real connections come about meanwhile, against nf_conntrack with a table of the same size; what established
-//! flows lose, against no flood; and how long it takes three nodes from the watermark to the first sessions that end.
+//! - the share of legitimate connections that succeed, compared with nf_conntrack with a table of the same
+//!   size;
+//! - the throughput of established flows, compared with no flood;
+//! - the time from crossing the high watermark until all three nodes of a cluster age aggressively.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -15,27 +17,26 @@ use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec};
 use crate::sys::{Netns, Stop};
 use crate::traffic::{Churn, Flood, paced_churn};
 
-/// Name of the bench.
 pub const NAME: &str = "flood";
-/// Slots of every table.
+/// The capacity of each session table.
 const CAPACITY: u32 = 50_000;
-/// SYNs a second: a table is full after ten.
+/// SYNs per second. This rate fills a table in ten seconds.
 const FLOOD_PER_S: u64 = 5_000;
 const AGING: &str = "[aging]\nhigh_watermark = 80\nlow_watermark = 60\n";
-/// Real connections of a run, and how many begin in a second.
+/// The number of legitimate connections per run.
 const CONNECTIONS: u64 = 300;
 const CONNECTIONS_PER_S: u32 = 50;
-/// How long the flood runs before anything is measured.
+/// How long the flood runs before the measurement starts.
 const FILLING: Duration = Duration::from_secs(12);
-/// What is asked of established flows.
+/// The minimum ratio of established-flow throughput with and without the flood.
 const FORWARDING_GATE: f64 = 0.9;
-/// What is asked of the cluster, from the watermark on, in ms.
+/// The maximum time from crossing the high watermark until all nodes age aggressively.
 const DECISION_MS: f64 = 1_000.0;
 
 const GENERATOR: &str = "SYNs from a packet socket, 5,000 a second, that nobody answers";
 const PLACEMENT: &str = "two CPUs, all where the kernel runs it";
 
-/// Measures all three.
+/// Runs all three measurements.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: new connections during a flood"));
     let mut runs = Vec::new();
@@ -65,8 +66,8 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(rows)
 }
 
-/// A flood of SYNs that nobody answers through a node: so many a second, from and to host 200 of both sides, which no stack
-/// has.
+/// Starts a flood of `per_s` SYNs per second through a node. The source and destination are host 200 of the
+/// client and server subnets. Neither address is assigned, so the SYNs go unanswered.
 pub fn flood(lab: &Lab, node: &Netns, per_s: u64) -> Result<Flood, LabError> {
     let ends = [Ipv4Addr::new(10, 81, 1, 200), Ipv4Addr::new(10, 81, 2, 200)];
     let server = mac_of(&lab.server(), "eth0")?.map(|byte| format!("{byte:02x}")).join(":");
@@ -82,7 +83,7 @@ fn spec(name: &str) -> LabSpec {
     }
 }
 
-/// The share of new connections that come about while the table is under the flood, in percent.
+/// Returns the percentage of new connections that succeed during the flood.
 fn connections(kind: BedKind, stop: &Stop) -> Result<f64, LabError> {
     let (lab, _shared) = match kind {
         BedKind::Conntrack => {
@@ -104,7 +105,7 @@ fn connections(kind: BedKind, stop: &Stop) -> Result<f64, LabError> {
     Ok(report.completed as f64 * 100.0 / CONNECTIONS as f64)
 }
 
-/// Frames of established flows that arrive during the flood, and before it.
+/// Measures the throughput of established flows with and without the flood, in kpps.
 fn established(scale: &Scale, stop: &Stop) -> Result<Vec<BenchRun>, LabError> {
     let flows = BenchFlows::through_lab(1_000);
     let bed = Bed::make(BedKind::Tidegate, flows, stop)?;
@@ -134,7 +135,7 @@ fn established(scale: &Scale, stop: &Stop) -> Result<Vec<BenchRun>, LabError> {
     Ok(runs)
 }
 
-/// From the moment at which the table of the flooded node is above the watermark until all three age aggressively.
+/// Returns the time from the flooded node crossing the high watermark until all three nodes age aggressively.
 fn decision_ms(stop: &Stop) -> Result<f64, LabError> {
     let lab = Lab::up(LabSpec { nodes: 3, ..spec("flood3") }, stop, |_| ())?;
     let status = |member: LabMember<'_>| member.json(&["status"]);

@@ -1,11 +1,13 @@
-//! `forward_established`: 60-byte UDP frames of established flows, from one port to the other.
+//! `forward_established`: the forwarding rate for 60-byte UDP frames of established flows, from one interface
+//! to the other.
 //!
-//! All forwarders stand side by side, each in a lab of its own, their flows set up once in both directions; then
-//! they are measured in turn, each for a window of saturation, so that whatever else the machine does hits all
-//! alike. The load is above what any forwards: what counts is what arrives at the sink. CPU 0 generates, and takes
-//! the frames off the link at the node's port (XDP and the copy into packet memory, or the kernel's buffers, which
-//! it then steers to CPU 1); CPU 1 forwards, and runs the sink. The express lane forwards where the frames come in, so
-//! CPU 0 does all of that alone.
+//! Each forwarder has its own lab, and its flows are established once in both directions. All labs exist at
+//! the same time and are measured in turn, so that background load affects them equally. The offered load
+//! saturates every forwarder, and the result is the rate at the sink.
+//!
+//! CPU 0 generates the frames and receives them on the node's interface: it runs XDP and copies into packet
+//! memory, or builds socket buffers and steers them to CPU 1. CPU 1 forwards and runs the sink. The XDP fast
+//! path forwards on the receiving CPU, so in that case CPU 0 does all the work.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,13 +21,12 @@ use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "forward_established";
-/// What is asked of the engine's ratio to `afxdp` alone.
+/// The minimum ratio of the engine's rate to that of bare `afxdp`.
 const GATE_RAW: f64 = 0.85;
-/// What is asked of the express lane's ratio to the kernel.
+/// The minimum ratio of the XDP fast path's rate to the kernel's.
 const GATE_KERNEL: f64 = 2.0;
-/// How often each flow's frame is sent for the check of the counters, beyond its set-up.
+/// The number of frames per flow for the counter check, in addition to the frame that established the flow.
 const CHECK_TIMES: u32 = 2;
 
 const METHOD: Method<'_> = Method {
@@ -36,7 +37,7 @@ const METHOD: Method<'_> = Method {
                          (nf_conntrack: steered there by RPS; raw_afxdp: 32 frames a kick)",
 };
 
-/// Measures every number of flows against every peer.
+/// Measures each flow count against each baseline.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let mut rows = Vec::new();
     for (case, count) in scale.flows() {
@@ -74,7 +75,7 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(rows)
 }
 
-/// Frames a second of each; who comes first goes round.
+/// Returns the frames per second of each test bed. The order of measurement rotates with the round.
 fn one_round(beds: &[Bed; 4], round: u32, window: Duration, stop: &Stop) -> Result<[f64; 4], LabError> {
     let mut measured = [0.0; 4];
     for turn in 0..beds.len() {
@@ -87,8 +88,8 @@ fn one_round(beds: &[Bed; 4], round: u32, window: Duration, stop: &Stop) -> Resu
     Ok(measured)
 }
 
-/// Sends a known number of frames for each flow. The sessions of some flows count just as many as came to the sink: what is
-/// measured is real forwarding by sessions, not something that skips them.
+/// Sends a known number of frames per flow, and checks that the session counters of the sampled flows match
+/// the sink's counts. This shows that the measured traffic does not bypass the sessions.
 fn check_counters(bed: &Bed, flows: &BenchFlows) -> Result<(), LabError> {
     bed.send_losslessly(Direction::Forward, CHECK_TIMES)?;
     let sent = u64::from(1 + CHECK_TIMES);
@@ -103,7 +104,7 @@ fn check_counters(bed: &Bed, flows: &BenchFlows) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Packets of both wings of a flow's session.
+/// Returns the packet counts of a flow's session in the original and reply directions.
 fn session_packets(lab: &Lab, flows: &BenchFlows, number: u32) -> Result<(u64, u64), LabError> {
     let (address, port) = flows.client(number);
     let (prefix, port) = (format!("{}/32", IpAddr::V4(address)), port.to_string());

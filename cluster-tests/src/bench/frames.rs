@@ -1,5 +1,5 @@
-//! Frames of every forwarding bench: whose they are, and the sink that counts them at the far end. What sends them is
-//! in `generator`.
+//! The flows of the forwarding benchmarks and the sink that counts their frames. The sender is in
+//! `generator`.
 
 use std::net::Ipv4Addr;
 
@@ -11,27 +11,25 @@ use crate::LabError;
 use crate::sys::Netns;
 
 pub(super) const OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/bench.bpf.o"));
-/// Flows whose frames the sink counts one by one, spread evenly over all.
+/// The number of flows that the sink counts individually, spread evenly over all flows.
 const SAMPLES: u32 = 16;
-/// Flows that share one client address; the same number stands in `bpf/bench.bpf.c`.
+/// The number of flows per client address. Must match `PORT_BITS` in `bpf/bench.bpf.c`.
 const FLOWS_PER_ADDRESS: u32 = 1 << 14;
 const FIRST_PORT: u16 = 1024;
 
-/// The flows of a bench: UDP tuples between many clients and one server port.
+/// The flows of a benchmark: UDP tuples from many clients to one server port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BenchFlows {
-    /// How many.
     pub count: u32,
-    /// First client address; 16,384 flows share each.
+    /// The first client address. Each address is used for 16,384 flows.
     pub client_base: Ipv4Addr,
-    /// Server address.
     pub server: Ipv4Addr,
-    /// Server port.
     pub server_port: u16,
 }
 
 impl BenchFlows {
-    /// So many from beyond a lab's client to its server, whose addresses are the same in every lab.
+    /// Returns `count` flows from addresses behind the lab's client to the lab's server. These addresses are
+    /// the same in every lab.
     pub const fn through_lab(count: u32) -> BenchFlows {
         BenchFlows {
             count,
@@ -41,13 +39,13 @@ impl BenchFlows {
         }
     }
 
-    /// Client address and port of a flow.
+    /// Returns the client address and port of a flow.
     pub fn client(&self, number: u32) -> (Ipv4Addr, u16) {
         let address = u32::from(self.client_base) + number / FLOWS_PER_ADDRESS;
         (address.into(), FIRST_PORT + (number % FLOWS_PER_ADDRESS) as u16)
     }
 
-    /// The flows that a sink counts one by one.
+    /// Returns the numbers of the flows that a sink counts individually.
     pub fn sampled(&self) -> impl Iterator<Item = u32> + '_ {
         (0..SAMPLES.min(self.count)).map(|slot| slot * self.sample_every())
     }
@@ -57,14 +55,14 @@ impl BenchFlows {
     }
 }
 
-/// Counts and drops the generator's frames at the other end.
+/// An XDP program that counts and drops the generator's frames at their destination.
 pub struct FrameSink {
     program: Ebpf,
     flows: BenchFlows,
 }
 
 impl FrameSink {
-    /// Attaches a sink to an interface of a namespace; it goes when this is dropped.
+    /// Attaches a sink to an interface in a namespace. Dropping the sink detaches it.
     pub fn attach(netns: &Netns, ifname: &str, flows: &BenchFlows) -> Result<FrameSink, LabError> {
         let every = flows.sample_every();
         netns.run(|| {
@@ -76,35 +74,35 @@ impl FrameSink {
         })?
     }
 
-    /// From now on it sends them back, or only counts them.
+    /// Sets whether the sink reflects frames to the sender in addition to counting them.
     pub(super) fn answer(&mut self, answers: bool) -> Result<(), LabError> {
         let map = self.program.map_mut("answers").ok_or_else(|| missing("answers"))?;
         let mut map: Array<&mut MapData, u64> = map.try_into().map_err(bpf)?;
         map.set(0, u64::from(answers), 0).map_err(bpf)
     }
 
-    /// Frames that arrived so far.
+    /// Returns the number of frames received so far.
     pub fn frames(&self) -> Result<u64, LabError> {
         let map = self.program.map("frames").ok_or_else(|| missing("frames"))?;
         let counts: PerCpuArray<&MapData, u64> = map.try_into().map_err(bpf)?;
         Ok(counts.get(&0, 0).map_err(bpf)?.iter().sum())
     }
 
-    /// Frames of each sampled flow that arrived so far.
+    /// Returns the flow number and the number of frames received so far for each sampled flow.
     pub fn samples(&self) -> Result<Vec<(u32, u64)>, LabError> {
         let slots = self.flows.sampled().enumerate();
         slots.map(|(slot, flow)| Ok((flow, self.number("samples", slot as u32)?))).collect()
     }
 }
 
-/// Frames that are told apart (`replication::probe`).
+/// Support for probes, which are individually numbered frames (see `replication::probe`).
 impl FrameSink {
-    /// How many probes have arrived so far.
+    /// Returns the number of probes received so far.
     pub(super) fn probes_arrived(&self) -> Result<u64, LabError> {
         self.number("probes_arrived", 0)
     }
 
-    /// Whether the probe of that place has.
+    /// Returns true if the probe with this index has been received.
     pub(super) fn has_arrived(&self, place: u32) -> Result<bool, LabError> {
         Ok(self.number("probes", place)? != 0)
     }
@@ -116,13 +114,14 @@ impl FrameSink {
     }
 }
 
-/// An XDP program that passes everything: with it a veth end takes the generator's frames for the kernel's stack.
+/// An XDP program that passes every frame. A veth interface needs it to deliver the generator's frames to the
+/// kernel stack.
 pub struct Pass {
     _program: Ebpf,
 }
 
 impl Pass {
-    /// Attaches to an interface of a namespace; goes when this is dropped.
+    /// Attaches the program to an interface in a namespace. Dropping the result detaches it.
     pub fn attach(netns: &Netns, ifname: &str) -> Result<Pass, LabError> {
         netns.run(|| {
             let mut program = EbpfLoader::new().load(OBJECT).map_err(bpf)?;
@@ -142,7 +141,7 @@ pub(super) fn xdp<'a>(program: &'a mut Ebpf, name: &str) -> Result<&'a mut Xdp, 
     program.program_mut(name).ok_or_else(|| missing(name))?.try_into().map_err(bpf)
 }
 
-/// The MAC of an interface, as `ip link` prints it.
+/// Returns the MAC address of an interface in a namespace.
 pub fn mac_of(netns: &Netns, ifname: &str) -> Result<[u8; 6], LabError> {
     netns.run(|| own_mac(ifname))?
 }

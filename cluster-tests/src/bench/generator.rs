@@ -1,8 +1,9 @@
-//! Generator of frames: the near end of every forwarding bench.
+//! The traffic generator for the forwarding benchmarks.
 //!
-//! Frames from a socket are too dear to load a forwarder, so the kernel makes them (`bpf/bench.bpf.c`): what comes in on
-//! a small link of the generator's own is broadcast to 64 places of a device map, all of them the same interface, and a
-//! program behind each place makes of its copy the frame of the next flow. More than a million a second leave that way.
+//! Sending from a socket is too slow to saturate a forwarder, so XDP programs generate the frames
+//! (`bpf/bench.bpf.c`). A trigger frame on a private veth pair is broadcast to 64 devmap entries that all
+//! refer to the output interface. A program on each entry rewrites its copy into a frame of the next flow.
+//! This produces more than a million frames per second.
 
 use std::time::{Duration, Instant};
 
@@ -15,46 +16,47 @@ use crate::LabError;
 use crate::sys::{Stop, run};
 use crate::traffic::RawWire;
 
-/// Frames of one call into the kernel: as many places as the map `copies` has in `bpf/bench.bpf.c`.
+/// The number of frames per trigger. Must match the size of the `copies` map in `bpf/bench.bpf.c`.
 const COPIES: u32 = 64;
-/// Frames of one burst, at most, when nothing may be lost: half of a socket's receive ring.
+/// The maximum burst when no frame may be lost: half of a socket's receive ring.
 const BURST: u32 = 1024;
-/// Of these, so many are sent at once: half of what a veth interface keeps for its other end. More than a millisecond needs
-/// is due when the generator's CPU was away.
+/// The number of frames of a burst that are sent back to back: half of a veth interface's queue. More than
+/// one millisecond's worth of frames can be due after the generator was descheduled.
 const AT_ONCE: u32 = 128;
-/// What others have of the CPU before the next of a burst.
+/// The sleep between the parts of a burst, which lets other threads use the CPU.
 const BETWEEN: Duration = Duration::from_micros(50);
-/// Between two looks at what is due.
+/// The interval between checks for frames that are due.
 const TICK: Duration = Duration::from_millis(1);
-/// The ends of the generator's own link: one is sent on, the other one multiplies.
+/// The interfaces of the generator's veth pair. Triggers are sent on the first and replicated by XDP on the
+/// second.
 const LINK: [&str; 2] = ["trigger", "generator"];
-/// What is multiplied: a frame of the smallest size, of the first type that is free for local experiments.
+/// The trigger: a minimum-size frame with the first local experimental EtherType.
 const TRIGGER: [u8; 60] = {
     let mut frame = [0xff; 60];
     (frame[12], frame[13]) = (0x88, 0xb5);
     frame
 };
-/// How long the kernel may take for the frames of one call.
+/// The timeout for the kernel to generate the frames of one trigger.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A call of which nothing has come for so long was lost on the link, and is made again.
+/// A trigger that has not produced its frames within this time is considered lost and is sent again.
 const LOST: Duration = Duration::from_secs(1);
 
-/// Which way frames go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     /// From the clients to the server.
     Forward,
-    /// Replies of the server.
+    /// From the server to the clients.
     Reply,
 }
 
-/// Puts frames on a link. Made and used on a thread inside the sending host's namespace, one at a time there.
+/// Generates frames on an interface. Create and use it on a thread in the sending host's namespace. A
+/// namespace can have only one generator at a time.
 pub struct Generator {
-    // Dropped in this order: what is attached goes before the link.
+    // Drop order: the program must be detached before the veth pair is removed.
     _program: Ebpf,
-    /// Number of the next frame.
+    /// The number of the next frame, which is also the count of frames generated so far.
     next: Array<MapData, u64>,
-    /// Copies of the next call that become no frames.
+    /// The number of copies of the next trigger to discard.
     left_out: Array<MapData, u64>,
     sent: u64,
     trigger: RawWire,
@@ -62,8 +64,8 @@ pub struct Generator {
 }
 
 impl Generator {
-    /// Loads the generator for an interface of the namespace that the calling thread is in. With a gap, frames come
-    /// so much time apart; without, as fast as can be.
+    /// Loads the generator for an interface in the calling thread's namespace. Frames are spaced `gap` apart,
+    /// or sent as fast as possible if `gap` is zero.
     pub fn load(
         flows: &BenchFlows,
         direction: Direction,
@@ -105,7 +107,7 @@ impl Generator {
         Ok(Generator { _program: program, next, left_out, sent: 0, trigger, _link: link })
     }
 
-    /// Puts so many frames on the link, as fast as this CPU can, and returns when all were handed over.
+    /// Sends `frames` frames without sleeping, and returns when the kernel has generated all of them.
     pub fn send(&mut self, frames: u32) -> Result<(), LabError> {
         let mut left = frames;
         while left > 0 {
@@ -121,7 +123,7 @@ impl Generator {
         Ok(())
     }
 
-    /// Puts so many frames on the link, a burst at a time with a pause after each, so that none is lost.
+    /// Sends `frames` frames in bursts, with a pause after each burst so that none is lost.
     pub fn send_gently(&mut self, mut frames: u32, pause: Duration) -> Result<(), LabError> {
         while frames > 0 {
             let now = frames.min(BURST);
@@ -132,8 +134,8 @@ impl Generator {
         Ok(())
     }
 
-    /// Puts so many frames on the link, evenly, and returns when the first and the last were sent. Sleeps in between, so
-    /// that others have the CPU too: a node that shares it could take nothing in otherwise.
+    /// Sends `frames` frames evenly at `per_s` per second, and returns the start and end times. Sleeps
+    /// between bursts, because a node on the same CPU could not otherwise receive them.
     pub fn offer(&mut self, frames: u32, per_s: u32, stop: &Stop) -> Result<[Instant; 2], LabError> {
         let (start, mut sent) = (Instant::now(), 0);
         while sent < frames {
@@ -153,12 +155,13 @@ impl Generator {
         Ok([start, Instant::now()])
     }
 
-    /// One call into the kernel.
+    /// Sends one trigger frame.
     fn trigger(&self) -> Result<(), LabError> {
         self.trigger.send(&TRIGGER).map_err(|source| LabError::system("send a frame", source))
     }
 
-    /// The kernel has mostly done its work when the call returns; where it put it off, more calls would overrun the link.
+    /// Waits until the kernel has generated all requested frames. It usually does so within the send call,
+    /// but if it defers the work, more triggers would overflow the link.
     fn wait_sent(&self) -> Result<(), LabError> {
         let (start, mut called) = (Instant::now(), Instant::now());
         while self.next.get(&0, 0).map_err(bpf)? < self.sent {
@@ -175,8 +178,8 @@ impl Generator {
     }
 }
 
-/// A veth pair of which both ends are in the calling thread's namespace; removed when dropped by such a thread, or with
-/// the namespace.
+/// A veth pair with both interfaces in the calling thread's namespace. It is removed when a thread in that
+/// namespace drops it, or when the namespace is deleted.
 struct OwnLink;
 
 impl OwnLink {
@@ -184,7 +187,7 @@ impl OwnLink {
         let [trigger, generator] = LINK;
         run("ip", &["link", "add", trigger, "type", "veth", "peer", "name", generator])?;
         let link = OwnLink;
-        // The one that sends comes last: it finds a carrier, and sends from this very moment on.
+        // Bring the sending interface up last, so that it has carrier and can transmit immediately.
         for end in LINK.into_iter().rev() {
             run("ip", &["link", "set", end, "up"])?;
         }

@@ -1,8 +1,8 @@
-//! The README's table, from the rows of a report.
+//! Builds the README's benchmark table from a report.
 
 use super::report::{BenchReport, BenchRow};
 
-/// What the README shows: a row's bench and case, and what it is called there.
+/// The rows of the README's table: benchmark name, case and label.
 const ROWS: [(&str, &str, &str); 5] = [
     ("forward_established", "1M", "packets a second, 1 million sessions"),
     ("forward_new_flows", "each packet", "new sessions a second"),
@@ -11,8 +11,8 @@ const ROWS: [(&str, &str, &str); 5] = [
     ("ha_failover", "holder killed", "pause of a flow when the node dies that holds its gateway"),
 ];
 
-/// The table; empty without any of its rows. A row that was not measured is not there, and one from another kernel than the
-/// first says so.
+/// Returns the table as Markdown, or an empty string if the report has none of its rows. Rows that were not
+/// measured are omitted. A row measured on a different kernel from the first row names its kernel.
 pub fn table(report: &BenchReport) -> String {
     let found = |(name, case, words): &(&str, &str, &'static str)| {
         let row = report.rows.iter().find(|row| row.name == *name && row.case == *case)?;
@@ -31,12 +31,13 @@ pub fn table(report: &BenchReport) -> String {
     text
 }
 
-/// A figure as people read it: thousands written out, and seconds from a second on.
+/// Formats a value for the README. Rates in thousands are written out in full, and durations of one second or
+/// more are in seconds.
 fn shown(value: f64, unit: &str) -> String {
     match unit {
         "ms" if value >= 1_000.0 => format!("{:.1} s", value / 1e3),
         "ms" => format!("{value:.0} ms"),
-        // kpps, and thousands of sessions a second.
+        // The remaining units are kpps and thousands of sessions per second.
         _ if value >= 999.5 => {
             format!("{},{:03},000", value.round() as u64 / 1_000, value.round() as u64 % 1_000)
         }
@@ -62,7 +63,8 @@ mod tests {
         BenchRow { kernel: kernel.to_owned(), ..row }
     }
 
-    /// Goes red when a figure has another unit than the README gives it, or a row from elsewhere passes for one of this machine.
+    /// Fails if a value is shown in the wrong unit, or if a row measured on another kernel is not marked as
+    /// such.
     #[test]
     fn the_readme_has_figures_as_people_read_them() {
         let report = BenchReport {

@@ -1,4 +1,4 @@
-//! One connection that is kept for many HTTP requests, so that a bench measures the answer and not the connection.
+//! A minimal keep-alive HTTP client, so that benchmarks measure response time without connection setup.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,13 +11,13 @@ use serde_json::Value;
 use crate::LabError;
 use crate::sys::Netns;
 
-/// How long an answer may take: it only ends a hang.
+/// The read timeout. It only guards against hangs.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
 trait HttpStream: Read + Write + Send {}
 impl<T: Read + Write + Send> HttpStream for T {}
 
-/// An open connection to a server of JSON.
+/// An open connection to a JSON API.
 pub struct HttpConnection {
     stream: BufReader<Box<dyn HttpStream>>,
     peer: String,
@@ -49,12 +49,12 @@ impl HttpConnection {
         HttpConnection { stream: BufReader::new(Box::new(stream)), peer }
     }
 
-    /// Posts an object and reads the answer. An error for anything but 2xx.
+    /// Posts a JSON body and returns the response. Fails unless the status is 2xx.
     pub fn post(&mut self, path: &str, body: &Value) -> Result<Value, LabError> {
         self.ask("POST", path, &body.to_string())
     }
 
-    /// Gets an object. An error for anything but 2xx.
+    /// Sends a GET request and returns the JSON response. Fails unless the status is 2xx.
     pub fn get(&mut self, path: &str) -> Result<Value, LabError> {
         self.ask("GET", path, "")
     }
@@ -77,7 +77,7 @@ impl HttpConnection {
             "{what} HTTP/1.1\r\nHost: bench\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
-        // In one piece: a request in two would wait for the acknowledgement of the first.
+        // Use a single write. A second write would wait for the ACK of the first.
         self.stream.get_mut().write_all(&[head.as_bytes(), body.as_bytes()].concat())?;
         let status = self.line()?.split_ascii_whitespace().nth(1).and_then(|code| code.parse().ok());
         let status = status.ok_or_else(|| std::io::Error::other("no HTTP status"))?;

@@ -1,7 +1,8 @@
-//! `forward_while_listing`: a million sessions are listed while a generator offers half of what the node forwards.
+//! `forward_while_listing`: lists a million sessions while the generator offers half of the node's maximum
+//! rate.
 //!
-//! Compared with the same load and nobody listing; and the memory of daemon and CLI with what they had before, and
-//! with what a short list takes.
+//! The forwarding rate is compared with the same load without a listing. The daemon's memory is compared with
+//! its memory before the listing, and the CLI's with its memory for a short listing.
 
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
@@ -14,17 +15,16 @@ use super::{BenchResult, Scale};
 use crate::LabError;
 use crate::sys::{Stop, find_binary, read_file};
 
-/// Name of the bench.
 pub const NAME: &str = "forward_while_listing";
-/// What is asked of the packets delivered while listing, against those without.
+/// The minimum ratio of the forwarding rate with and without a listing.
 const GATE: f64 = 0.8;
-/// What is asked of memory: no copy of the table.
+/// The maximum ratio of memory use to its baseline. A copy of the table would exceed it.
 const GATE_MEMORY: f64 = 1.25;
-/// How long the load without a list is measured.
+/// The length of the measurement without a listing.
 const CALM: Duration = Duration::from_secs(3);
-/// A list longer than this has stalled.
+/// A listing that takes longer than this is considered stalled.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Sessions of a short list.
+/// The number of sessions in the short listing.
 const SHORT: &str = "1000";
 
 const METHOD: Method<'_> = Method {
@@ -35,19 +35,19 @@ const METHOD: Method<'_> = Method {
                          CLI and control side where the kernel runs them",
 };
 
-/// What one pair of runs gave.
+/// The results of one run with a listing and one without.
 #[derive(Debug, Clone, Copy)]
 struct ListingPair {
     listing: f64,
     calm: f64,
-    /// Kilobytes.
+    /// The daemon's resident memory during and before the listing, in KiB.
     daemon: [u64; 2],
-    /// Kilobytes of a full and of a short list.
+    /// The CLI's peak memory for the full and the short listing, in KiB.
     cli: [u64; 2],
     list_s: f64,
 }
 
-/// Measures with and without a list, in turn.
+/// Measures alternately with and without a listing.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let (case, count) = if scale.gated { ("1M sessions", 1_000_000) } else { ("100k sessions", 100_000) };
     progress(&format!("{NAME}: setting up {case}"));
@@ -116,21 +116,21 @@ fn one_pair(bed: &mut Bed, pace: u32, listing_first: bool, stop: &Stop) -> Resul
     })
 }
 
-/// What a list took.
+/// The duration and peak memory use of a listing.
 struct ListCost {
     seconds: f64,
     cli_kib: u64,
     daemon_kib: u64,
 }
 
-/// Lists into nowhere and looks at the memory of both sides meanwhile.
+/// Runs a listing with its output discarded, and samples the memory of the CLI and the daemon meanwhile.
 fn list(bed: &Bed, arguments: &[&str], daemon: i32, stop: &Stop) -> Result<ListCost, LabError> {
     let start = std::time::Instant::now();
     let mut child = start_list(bed, arguments, Stdio::null())?;
     let mut listed = ListCost { seconds: 0.0, cli_kib: 0, daemon_kib: 0 };
     let status = loop {
         stop.check().inspect_err(|_| end(&mut child))?;
-        // A child that has just ended has no memory any more.
+        // A child that has just exited has no memory statistics.
         listed.cli_kib = listed.cli_kib.max(memory_kib(child.id() as i32, "VmHWM:").unwrap_or(0));
         listed.daemon_kib = listed.daemon_kib.max(memory_kib(daemon, "VmRSS:")?);
         let ended = child.try_wait().map_err(|source| LabError::system("wait for the list", source))?;
@@ -147,7 +147,7 @@ fn list(bed: &Bed, arguments: &[&str], daemon: i32, stop: &Stop) -> Result<ListC
     if status.success() { Ok(listed) } else { Err(LabError::Check(format!("the list ended with {status}"))) }
 }
 
-/// Sessions in a whole list.
+/// Returns the number of sessions in a full listing.
 fn count_listed(bed: &Bed) -> Result<u64, LabError> {
     let mut child = start_list(bed, &[], Stdio::piped())?;
     let mut count = 0;
@@ -165,7 +165,8 @@ fn count_listed(bed: &Bed) -> Result<u64, LabError> {
 
 fn start_list(bed: &Bed, arguments: &[&str], output: Stdio) -> Result<Child, LabError> {
     let binary: PathBuf = find_binary("tidegate", "TIDEGATE_BIN")?;
-    // The control socket is a file: the CLI needs no namespace, and so is the child itself.
+    // The control socket is a file, so the CLI needs no namespace wrapper and the child process is the CLI
+    // itself.
     std::process::Command::new(binary)
         .arg("--control")
         .arg(&bed.lab().plan().nodes[0].control)
@@ -178,12 +179,12 @@ fn start_list(bed: &Bed, arguments: &[&str], output: Stdio) -> Result<Child, Lab
 }
 
 fn end(child: &mut Child) {
-    // It may have ended by itself; waiting cannot fail for a child of ours.
+    // The child may already have exited. Waiting for our own child cannot fail.
     let _ = child.kill();
     let _ = child.wait();
 }
 
-/// A line of /proc/PID/status, in KiB.
+/// Returns the value of a field of `/proc/PID/status`, in KiB.
 fn memory_kib(pid: i32, line: &str) -> Result<u64, LabError> {
     let path = PathBuf::from(format!("/proc/{pid}/status"));
     let status = read_file(&path)?;

@@ -1,4 +1,4 @@
-//! Benches: what is measured, against what, and the report that all of them write.
+//! The benchmarks, their baselines and their shared report.
 
 pub mod bed;
 pub mod connect_rate;
@@ -32,13 +32,13 @@ use crate::sys::{Stop, require_root};
 use replication::{cost, failover, first_sync, forwarding, setups, takeover};
 use report::{BenchReport, BenchRow, REPORT_PATH};
 
-/// The rows of a bench, if everything that they stand on was as it should be.
+/// The report rows of a benchmark, or an error if its setup or a sanity check failed.
 pub type BenchResult = Result<Vec<BenchRow>, LabError>;
 
-/// Measures, and says how far it is.
+/// The entry point of a benchmark. The callback receives progress messages.
 type Run = fn(&Scale, &Stop, &mut dyn FnMut(&str)) -> BenchResult;
 
-/// All benches, by the names that `--only` takes, in the order in which they run.
+/// All benchmarks in execution order, with the names that `--only` accepts.
 pub const BENCHES: [(&str, Run); 19] = [
     (forward::NAME, forward::run),
     (new_flows::NAME, new_flows::run),
@@ -64,23 +64,23 @@ pub const BENCHES: [(&str, Run); 19] = [
     (tunnels::NAME, tunnels::run),
 ];
 
-/// How much is measured.
+/// The size and duration of the benchmarks.
 #[derive(Debug, Clone, Copy)]
 pub struct Scale {
-    /// Alternating runs.
+    /// The number of alternating runs.
     pub rounds: u32,
-    /// How long each run of a forwarding bench is.
+    /// The length of each run of a forwarding benchmark.
     pub window: Duration,
-    /// Round trips of each run.
+    /// The number of round trips per run.
     pub round_trips: usize,
-    /// TCP connections of each run.
+    /// The number of TCP connections per run.
     pub connections: u64,
-    /// Whether gates are judged: a quick run only shows that the benches work.
+    /// True if results are checked against their pass thresholds (gates). A quick run is only a smoke test.
     pub gated: bool,
 }
 
 impl Scale {
-    /// The real thing, or a quick look.
+    /// Returns the scale of a full run, or of a smoke test if `quick` is set.
     pub fn new(quick: bool) -> Scale {
         match quick {
             false => Scale {
@@ -100,31 +100,31 @@ impl Scale {
         }
     }
 
-    /// What is asked of a ratio, if gates are judged.
+    /// Returns the pass threshold for a ratio, or `None` in a quick run.
     fn gate(&self, gate: f64) -> Option<f64> {
         self.gated.then_some(gate)
     }
 
-    /// Numbers of flows, by name.
+    /// Returns the flow counts to measure, with their labels.
     fn flows(&self) -> Vec<(&'static str, u32)> {
         let all = [("1k", 1_000), ("100k", 100_000), ("1M", 1_000_000)];
         all.into_iter().take(if self.gated { 3 } else { 2 }).collect()
     }
 }
 
-/// Runs the benches, or one of them, writes the report, and prints the table. A missed gate is reported as missed,
-/// and is no error.
+/// Runs all benchmarks, or the one named by `only`, then updates the report and prints its table. A missed
+/// threshold is reported, but is not an error.
 pub fn run(quick: bool, only: Option<&str>, stop: &Stop) -> Result<(), LabError> {
     require_root()?;
     let scale = Scale::new(quick);
     let mut say = |text: &str| eprintln!("bench: {text}");
-    // A quick look leaves the real report alone.
+    // A quick run must not overwrite the full report.
     let path = Path::new(REPORT_PATH).with_file_name(if quick { "quick.json" } else { "report.json" });
     let bad_report = |error: report::ReportError| LabError::Check(error.to_string());
     let mut failed: Vec<String> = Vec::new();
     for (name, run) in BENCHES.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)) {
         match run(&scale, stop, &mut say) {
-            // What was measured stays, whatever becomes of the next one.
+            // Save after each benchmark, so that a later failure loses no results.
             Ok(rows) => drop(BenchReport::update(&path, rows).map_err(bad_report)?),
             Err(LabError::Interrupted) => return Err(LabError::Interrupted),
             Err(error) => {
@@ -146,7 +146,7 @@ pub fn run(quick: bool, only: Option<&str>, stop: &Stop) -> Result<(), LabError>
     }
 }
 
-/// Measures three in turn; who comes first changes from round to round.
+/// Measures three subjects by index. The order rotates with the round.
 fn three_in_turn<T: Default>(
     round: u32,
     mut measure: impl FnMut(usize) -> Result<T, LabError>,
@@ -158,7 +158,7 @@ fn three_in_turn<T: Default>(
     Ok(all)
 }
 
-/// Measures ours and theirs; who comes first changes from round to round.
+/// Measures Tidegate (index 0) and the baseline (index 1). The order alternates with the round.
 fn in_turn<T>(round: u32, mut measure: impl FnMut(usize) -> Result<T, LabError>) -> Result<[T; 2], LabError> {
     if round.is_multiple_of(2) {
         let ours = measure(0)?;

@@ -1,8 +1,9 @@
-//! `forward_new_flows`: 60-byte UDP frames of which each is the first of its flow.
+//! `forward_new_flows`: the forwarding rate for 60-byte UDP frames that each start a new flow.
 //!
-//! Against nf_conntrack with equal rules, each in a lab of its own, measured in turn, both tables emptied before
-//! every run. What counts is what arrives at the sink; that each frame there set up a session is checked by the
-//! counters of both sides: first with a known number of frames, slowly sent, then for every run.
+//! The baseline is nf_conntrack with equivalent rules. Each forwarder has its own lab. They are measured in
+//! turn, and the table is flushed before every run. The result is the rate at the sink. Each forwarder's
+//! counters verify that every delivered frame created a session: first for a known number of slowly sent
+//! frames, then for every run.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -18,17 +19,16 @@ use super::{BenchResult, Scale, in_turn};
 use crate::LabError;
 use crate::sys::{Stop, read_file};
 
-/// Name of the bench.
 pub const NAME: &str = "forward_new_flows";
-/// What is asked of the ratio to nf_conntrack.
+/// The minimum ratio of Tidegate's rate to that of nf_conntrack.
 const GATE: f64 = 1.8;
-/// Sessions that both tables hold: more than any forwarder sets up in a run.
+/// The capacity of both tables. It exceeds the number of sessions that either forwarder creates in a run.
 pub(super) const SESSIONS: u32 = 4_000_000;
-/// Flows of the generator: more than it sends frames in a run, so that none comes twice.
+/// The generator's flow count. It exceeds the number of frames in a run, so that no flow repeats.
 pub(super) const FLOWS: u32 = 32_000_000;
-/// How long a run is measured, at most.
+/// The maximum length of a run.
 pub(super) const WINDOW_MAX: Duration = Duration::from_secs(2);
-/// Frames that are sent slowly, to see that the counters say how many there were.
+/// The number of frames that are sent slowly to verify the counters.
 const CHECKED: u32 = 65_536;
 
 const METHOD: Method<'_> = Method {
@@ -39,7 +39,7 @@ const METHOD: Method<'_> = Method {
                          (nf_conntrack: steered there by RPS)",
 };
 
-/// Measures against the kernel.
+/// Compares Tidegate with the kernel.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: making the labs"));
     let window = scale.window.min(WINDOW_MAX);
@@ -66,18 +66,18 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     )])
 }
 
-/// Sessions set up in a second of saturation, from an empty table.
+/// Flushes the table and returns the sessions created per second under saturation.
 pub(super) fn set_up_rate(bed: &Bed, window: Duration, stop: &Stop) -> Result<f64, LabError> {
     empty(bed)?;
     let before = (sessions_made(bed)?, bed.arrived()?);
     let rate = bed.saturate(window, stop)?;
-    // What is under way when the generator ends arrives too.
+    // Wait for the frames that were in flight when the generator stopped.
     std::thread::sleep(Duration::from_millis(300));
     let (made, arrived) = (sessions_made(bed)? - before.0, bed.arrived()? - before.1);
     let spoilt = spoilt(bed)?;
-    // The kernel loses frames behind its forwarding, and its other traffic has sessions too.
+    // The kernel loses some frames after forwarding them, and unrelated traffic also creates sessions.
     let slack = arrived / 100 + 16;
-    // Where it translates, it now and then draws a port that it has given out.
+    // With NAT, the kernel occasionally picks a port that is already in use.
     if made + 16 < arrived || made > arrived + slack || spoilt > arrived / 1_000 {
         return Err(LabError::Check(format!(
             "{}: {arrived} frames arrived, {made} sessions were set up, {spoilt} were refused or thrown out",
@@ -87,7 +87,7 @@ pub(super) fn set_up_rate(bed: &Bed, window: Duration, stop: &Stop) -> Result<f6
     Ok(rate)
 }
 
-/// Finds as many sessions as flows were sent, and no more frames at the sink.
+/// Checks that sending a known number of flows creates that many sessions, with no failures.
 fn check_counters(bed: &Bed) -> Result<(), LabError> {
     empty(bed)?;
     let before = sessions_made(bed)?;
@@ -103,7 +103,7 @@ fn check_counters(bed: &Bed) -> Result<(), LabError> {
     )))
 }
 
-/// Ends every session, and sees that none is left.
+/// Flushes the session table and checks that it is empty.
 fn empty(bed: &Bed) -> Result<(), LabError> {
     match bed.kind() {
         BedKind::Conntrack => bed.lab().node().run(flush_conntrack)??,
@@ -112,11 +112,11 @@ fn empty(bed: &Bed) -> Result<(), LabError> {
         }
     }
     let left = sessions_live(bed)?;
-    // Some other packet may have come meanwhile.
+    // Unrelated packets may have created a few sessions since the flush.
     if left <= 16 { Ok(()) } else { Err(LabError::Check(format!("{left} sessions are left"))) }
 }
 
-/// Sessions in the table now.
+/// Returns the current number of sessions.
 fn sessions_live(bed: &Bed) -> Result<u64, LabError> {
     match bed.kind() {
         BedKind::Conntrack => bed.lab().node().run(conntrack_count)?,
@@ -124,7 +124,8 @@ fn sessions_live(bed: &Bed) -> Result<u64, LabError> {
     }
 }
 
-/// Sessions set up so far; of the kernel's those in its table, which was empty.
+/// Returns the number of sessions created so far. For the kernel this is the current number of entries, so
+/// its table must have been empty at the start.
 fn sessions_made(bed: &Bed) -> Result<u64, LabError> {
     match bed.kind() {
         BedKind::Conntrack => sessions_live(bed),
@@ -132,7 +133,7 @@ fn sessions_made(bed: &Bed) -> Result<u64, LabError> {
     }
 }
 
-/// Sessions that found no room, or were thrown out for others, so far.
+/// Returns the number of sessions so far that could not be created or were evicted.
 fn spoilt(bed: &Bed) -> Result<u64, LabError> {
     match bed.kind() {
         BedKind::Conntrack => {
@@ -153,7 +154,7 @@ pub(super) fn conntrack_count() -> Result<u64, LabError> {
     text.trim().parse().map_err(|error| LabError::Check(format!("nf_conntrack_count: {error}")))
 }
 
-/// The sum over CPUs of some columns of /proc/net/stat/nf_conntrack, which are hexadecimal.
+/// Sums the named hexadecimal columns of `/proc/net/stat/nf_conntrack` over all CPUs.
 fn stat_sum(stat: &str, columns: &[&str]) -> u64 {
     let mut lines = stat.lines();
     let names: Vec<&str> = lines.next().unwrap_or_default().split_ascii_whitespace().collect();
@@ -164,8 +165,8 @@ fn stat_sum(stat: &str, columns: &[&str]) -> u64 {
     lines.map(|line| names.iter().zip(line.split_ascii_whitespace()).map(value).sum::<u64>()).sum()
 }
 
-/// Deletes every entry of the namespace's connection tracking: one netlink message (IPCTNL_MSG_CT_DELETE without
-/// a tuple), acknowledged when done.
+/// Flushes the conntrack table of the current namespace. Sends `IPCTNL_MSG_CT_DELETE` without a tuple over
+/// netlink, and waits for the acknowledgement.
 pub(super) fn flush_conntrack() -> Result<(), LabError> {
     const NETLINK: i32 = 16;
     const NETFILTER: i32 = 12;
@@ -173,7 +174,8 @@ pub(super) fn flush_conntrack() -> Result<(), LabError> {
     let mut socket =
         Socket::new(Domain::from(NETLINK), Type::RAW, Some(Protocol::from(NETFILTER))).map_err(fail)?;
     let mut message = Vec::new();
-    // Length, type (subsystem 1, message 2), flags (request, acknowledge), number, sender; family, version, id.
+    // nlmsghdr: length, type (subsystem 1, message 2), flags (request, ack), sequence number, port ID.
+    // nfgenmsg: family, version, resource ID.
     message.extend(20u32.to_ne_bytes());
     message.extend(0x0102u16.to_ne_bytes());
     message.extend(0x0005u16.to_ne_bytes());
@@ -182,7 +184,7 @@ pub(super) fn flush_conntrack() -> Result<(), LabError> {
     socket.write_all(&message).map_err(fail)?;
     let mut answer = [0; 256];
     let length = socket.read(&mut answer).map_err(fail)?;
-    // An error message; its code follows the header, 0 is success.
+    // The response is an `NLMSG_ERROR`. Its code follows the header, and 0 means success.
     let code = answer[..length].get(16..20).and_then(|code| code.try_into().ok()).map(i32::from_ne_bytes);
     match code {
         Some(0) => Ok(()),

@@ -1,5 +1,5 @@
-//! `policy_apply_10k_rules`: from a policy of 10,000 rules in the operator's hand until all engines of three nodes
-//! enforce it, against the kernel's own packet filter taking as many rules on one node.
+//! `policy_apply_10k_rules`: the time from submitting a policy of 10,000 rules until all engines of three
+//! nodes enforce it. The baseline is nftables loading the same number of rules on one node.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -13,11 +13,10 @@ use crate::lab::{Forwarder, Lab, LabSpec};
 use crate::policies::{self, Draw, PolicyShape};
 use crate::sys::{Stop, run_in, write_file};
 
-/// Name of the bench.
 pub const NAME: &str = "policy_apply_10k_rules";
 const RULES: u32 = 10_000;
 const PREFIXES: u32 = 20_000;
-/// Of each node.
+/// The number of engines per node.
 const ENGINES: u32 = 2;
 
 const METHOD: Method<'_> = Method {
@@ -28,7 +27,6 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "all of it on all CPUs, as the kernel runs it",
 };
 
-/// Measures.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: making the cluster"));
     let lab = cluster("10k", ENGINES, stop)?;
@@ -48,7 +46,7 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(vec![METHOD.row("3 nodes, 6 engines", "nft, 1 node", "ms", Better::Lower, None, runs)])
 }
 
-/// Milliseconds until all engines of all nodes enforce it.
+/// Returns the milliseconds until all engines of all nodes enforce a generated policy.
 fn ours(lab: &Lab, seed: u64) -> Result<f64, LabError> {
     let text = policies::policy(PolicyShape::Mixed, RULES, PREFIXES, seed);
     let mut connection = connect_to_leader(lab)?;
@@ -57,7 +55,7 @@ fn ours(lab: &Lab, seed: u64) -> Result<f64, LabError> {
     Ok(start.elapsed().as_secs_f64() * 1e3)
 }
 
-/// Milliseconds until `nft` has ended.
+/// Returns the milliseconds that `nft` takes to load a generated rule set.
 fn theirs(lab: &Lab, seed: u64) -> Result<f64, LabError> {
     let path = lab.plan().dir.join("rules.nft");
     write_file(&path, &nft_rules(seed))?;

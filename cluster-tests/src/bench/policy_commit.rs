@@ -1,11 +1,12 @@
-//! `policy_commit`: how long three nodes take to agree, and how often they can, against three members of etcd in the
-//! same namespaces and the disk's own fsync.
+//! `policy_commit`: the commit latency and throughput of a three-node cluster. The baselines are a
+//! three-member etcd cluster in the same namespaces, and a plain fsync.
 //!
-//! `apply` is what an operator waits for: committed, and enforced by all engines of all nodes. `commit` is the
-//! agreement alone, shown with a join token, which is made and taken back.
+//! `apply` is the delay that an operator sees: the policy is committed and enforced by all engines of all
+//! nodes. `commit` is consensus alone, measured by creating and revoking a join token.
 //!
-//! The first commits of the cluster are measured with an empty history. Then policies are applied until audit, revisions
-//! and answers are all as long as they get, and all other figures are taken.
+//! The first commits are measured with an empty history. Policies are then applied until the audit log, the
+//! revision history and the stored responses reach their maximum size, and all other results are measured in
+//! that state.
 
 use std::fs::File;
 use std::io::Write;
@@ -21,15 +22,15 @@ use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Lab, LabSpec, NodePlan};
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "policy_commit";
-/// Clients at once where the rate is measured.
+/// The number of concurrent clients in the throughput measurement.
 const CLIENTS: usize = 16;
-/// Bytes of what etcd commits and of what the disk takes; a token's entry is about as long.
+/// The size in bytes of an etcd value and of an fsync baseline write. A token's log entry has about the same
+/// size.
 const SMALL: usize = 256;
-/// Revisions, and lines of the audit, that a cluster remembers.
+/// The number of revisions and audit log entries that a cluster retains.
 const HISTORY: usize = 4_096;
-/// Calls of one run with an empty history: all runs together fill a tenth of it.
+/// The number of calls per run with an empty history. All runs together fill about a tenth of the history.
 const FIRST_CALLS: usize = 40;
 
 const METHOD: Method<'_> = Method {
@@ -40,7 +41,6 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "all of it on all CPUs, as the kernel runs it",
 };
 
-/// Measures all cases.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: making the cluster and etcd's"));
     let lab = cluster("commit", 1, stop)?;
@@ -72,13 +72,13 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     ])
 }
 
-/// Three nodes of so many engines each that have formed a cluster.
+/// Starts a three-node cluster with `engines` engines per node.
 pub(super) fn cluster(name: &str, engines: u32, stop: &Stop) -> Result<Lab, LabError> {
     let name = format!("bench-{}-{name}", std::process::id());
     Lab::up(LabSpec { nodes: 3, queues: engines, ..LabSpec::new(name) }, stop, |_| ())
 }
 
-/// A connection to the node that leads.
+/// Connects to the control socket of the Raft leader.
 pub(super) fn connect_to_leader(lab: &Lab) -> Result<HttpConnection, LabError> {
     let status = lab.at(1).json(&["status"])?;
     let leads = |node: &&NodePlan| status["cluster"]["leader"] == node.name.as_str();
@@ -87,7 +87,7 @@ pub(super) fn connect_to_leader(lab: &Lab) -> Result<HttpConnection, LabError> {
     HttpConnection::control(&leader.control)
 }
 
-/// Applies a policy; returns once all nodes enforce it.
+/// Applies a policy and returns once all nodes enforce it.
 pub(super) fn apply(connection: &mut HttpConnection, text: &str) -> Result<(), LabError> {
     let answer = connection.post("/v1/policy/apply", &json!({"file": "bench.toml", "text": text}))?;
     let enforced = |node: &Value| node["enforced"] == true;
@@ -98,11 +98,12 @@ pub(super) fn apply(connection: &mut HttpConnection, text: &str) -> Result<(), L
     Err(LabError::Check(format!("not all nodes enforce what was applied: {answer}")))
 }
 
-/// One of the two that are compared: how it is reached, and what is done, told by a number that no other call has.
+/// One of the two systems under comparison. `connect` opens a connection, and `once` performs one operation,
+/// given a call number that makes the request distinct.
 struct CommitSide<'a> {
     connect: &'a (dyn Fn() -> Result<HttpConnection, LabError> + Sync),
     once: &'a (dyn Fn(&mut HttpConnection, u64) -> Result<(), LabError> + Sync),
-    /// Commits of one call.
+    /// The number of commits per call of `once`.
     commits: f64,
 }
 
@@ -114,7 +115,7 @@ struct CommitBench<'a> {
 }
 
 impl CommitBench<'_> {
-    /// A few commits, so that the history stays short.
+    /// Measures commit latency with only a few commits, so that the history stays short.
     fn first_commits(&self, round: u32) -> Result<BenchRun, LabError> {
         let small = "x".repeat(SMALL);
         let [ours, theirs] = in_turn(round, |which| {
@@ -128,7 +129,7 @@ impl CommitBench<'_> {
         Ok(BenchRun::new(ours, theirs))
     }
 
-    /// Each policy adds a revision, a line of the audit and an answer.
+    /// Fills the history. Each applied policy adds a revision, an audit log entry and a stored response.
     fn fill_history(&self) -> Result<(), LabError> {
         let mut connection = connect_to_leader(self.lab)?;
         (0..HISTORY).try_for_each(|number| {
@@ -137,10 +138,11 @@ impl CommitBench<'_> {
         })
     }
 
-    /// Apply, commit, commit against the disk, rate. Ours and theirs change places from round to round.
+    /// Measures apply latency, commit latency, commit latency against fsync, and throughput. The order of
+    /// Tidegate and etcd alternates with the round.
     fn round(&self, round: u32) -> Result<[BenchRun; 4], LabError> {
         let policy = |number: u64| format!("{DEFAULT_POLICY}\n# {round:04} {number:015}\n");
-        // Base64 comes in fours.
+        // The length of Base64 text must be a multiple of four.
         let (small, long) = ("x".repeat(SMALL), "x".repeat(policy(0).len().next_multiple_of(4)));
         let to_node = || connect_to_leader(self.lab);
         let to_etcd = || self.etcd.connect();
@@ -168,7 +170,7 @@ impl CommitBench<'_> {
         Ok([applied, committed, disk, pair(ours(&token, 2.0), theirs(&put_small), &rate)?])
     }
 
-    /// Median time of a commit with one client, in microseconds.
+    /// Returns the median commit latency with one client, in microseconds.
     fn latency(&self, side: &CommitSide<'_>) -> Result<f64, LabError> {
         let mut connection = (side.connect)()?;
         let mut number = 0;
@@ -179,7 +181,7 @@ impl CommitBench<'_> {
         Ok(median / side.commits)
     }
 
-    /// Median of how long it takes, in microseconds; of at most so many calls.
+    /// Returns the median duration of `once` in microseconds, over one window or at most `calls_max` calls.
     fn median_us(
         &self,
         calls_max: usize,
@@ -197,7 +199,7 @@ impl CommitBench<'_> {
         Ok(median(times))
     }
 
-    /// Commits a second of all clients together.
+    /// Returns the total commits per second of all clients.
     fn rate(&self, side: &CommitSide<'_>) -> Result<f64, LabError> {
         let connections: Vec<_> = (0..CLIENTS).map(|_| (side.connect)()).collect::<Result<_, _>>()?;
         let start = Instant::now();
@@ -221,7 +223,8 @@ impl CommitBench<'_> {
         Ok(calls as f64 * side.commits / start.elapsed().as_secs_f64())
     }
 
-    /// Median of an append of a few bytes and its fdatasync beside the nodes' stores, in microseconds.
+    /// Returns the median time of a small append and `fdatasync` on the file system of the nodes' stores, in
+    /// microseconds.
     fn fsync(&self) -> Result<f64, LabError> {
         let path = self.lab.plan().dir.join("fsync");
         let fail = |source| LabError::File { action: "write", path: path.clone(), source };
@@ -232,7 +235,7 @@ impl CommitBench<'_> {
     }
 }
 
-/// Makes a join token and takes it back: two commits, and nothing is left.
+/// Creates a join token and revokes it. This takes two commits and leaves no token behind.
 fn token(connection: &mut HttpConnection, _: u64) -> Result<(), LabError> {
     let made = connection.post("/v1/cluster/tokens", &json!({"ttl_ms": 60_000, "role": "node"}))?;
     connection.post("/v1/cluster/tokens/revoke", &json!({"id": made["id"]})).map(drop)

@@ -1,4 +1,4 @@
-//! What breaks, what operators do, and how everything is repaired.
+//! Fault injection, operator actions and recovery in the session simulation.
 
 use super::flows::FlowKind;
 use super::frame::ends_of;
@@ -13,7 +13,7 @@ use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::session::record::SessionId;
 
 impl SessionWorld {
-    /// Something breaks.
+    /// Injects one random fault and schedules the next. Does nothing outside a fault phase.
     pub(super) fn fault(&mut self) -> Result<(), BrokenSessionRule> {
         if !self.is_troubled {
             return Ok(());
@@ -23,7 +23,7 @@ impl SessionWorld {
         let running = self.running();
         let Some(place) = self.rng.pick(&running).copied() else { return Ok(()) };
         match self.rng.range(0, 100) {
-            // The last one takes all sessions with it: now and then.
+            // Crashing the last running node loses all sessions, so do that only occasionally.
             0..18 if running.len() > 1 || self.rng.per_mille(100) => self.crash(place),
             18..32 => self.freeze(place),
             32..44 => {
@@ -43,7 +43,7 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// A node is dead at once, with all that it knew. It is started again later.
+    /// Crashes a node, which loses all its state, and schedules its restart.
     fn crash(&mut self, place: usize) {
         let known = self.sessions_of(place);
         let Some(node) = self.places[place].node.take() else { return };
@@ -53,7 +53,8 @@ impl SessionWorld {
         self.oracle.crashed(place, node.me);
         let others = self.running().into_iter().flat_map(|p| self.sessions_of(p));
         let held: BTreeSet<SessionId> = others.map(|s| s.id).collect();
-        // What it alone knew is lost, whoever had made it: its flow may go on by an older session.
+        // Sessions that only this node stored are lost, whichever node created them. Their flows may continue
+        // on an older session.
         for lost in known.iter().filter(|s| !held.contains(&s.id)) {
             let flow = ends_of(&lost.wings[0].tuple).and_then(|ends| self.by_ends.get(&ends).copied());
             flow.into_iter().for_each(|flow| _ = self.oracle.begun.remove(&flow));
@@ -63,7 +64,7 @@ impl SessionWorld {
         self.time.at(when, SessionSimEvent::Start(place));
     }
 
-    /// A node is started, if it does not run; what it knew in its boot before is gone.
+    /// Starts a new incarnation of a node with an empty session table, unless the node is already running.
     pub(super) fn start(&mut self, place: usize) -> Result<(), BrokenSessionRule> {
         let now = self.time.now;
         if self.places[place].node.is_some() {
@@ -84,7 +85,7 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// A node stands still in the middle of everything.
+    /// Pauses a node for a random time. The node keeps its state.
     fn freeze(&mut self, place: usize) {
         let now = self.time.now;
         let Some(node) = self.awake(place) else { return };
@@ -96,7 +97,7 @@ impl SessionWorld {
         self.time.at(now + how_long, SessionSimEvent::Thaw(place));
     }
 
-    /// It goes on as if nothing had been.
+    /// Resumes a paused node.
     pub(super) fn thaw(&mut self, place: usize) {
         let Some(slot) = self.places.get_mut(place) else { return };
         let run = slot.run;
@@ -105,7 +106,7 @@ impl SessionWorld {
         let me = node.me;
         self.oracle.forget_over(place, me);
         self.tell(None, || format!("node {} goes on", place + 1));
-        // Whether it looks at its port or at the clock first is chance.
+        // Randomize whether the node first processes packets or first runs its timers.
         let (tick, pass) = (self.rng.range(1, 3_000), self.rng.range(1, 3_000));
         self.time.at(self.time.now + tick, SessionSimEvent::Tick(place, run));
         self.pass_at(place, self.time.now + pass);
@@ -121,7 +122,7 @@ impl SessionWorld {
         self.trouble();
     }
 
-    /// Nobody reaches one node, or two groups do not reach each other.
+    /// Partitions the network: either isolates the given node or splits the nodes into two random sets.
     pub(super) fn cut_off(&mut self, place: usize) {
         self.counts.cuts += 1;
         let apart = self.rng.next();
@@ -132,7 +133,8 @@ impl SessionWorld {
         self.cut(ways);
     }
 
-    /// Connections go on at one node, and close, where others do not see it; for longer than a closed one is kept.
+    /// Routes all traffic through one node and closes about 70% of the `Talk` connections, so that nodes
+    /// across the partition miss the close. Extends the partition beyond the timeout of a closed session.
     pub(super) fn close_apart(&mut self, place: usize) {
         self.counts.moves_in_cuts += 1;
         self.routing = SimRouting::Single(place);
@@ -145,7 +147,7 @@ impl SessionWorld {
         self.trouble_for(3_000_000..6_000_000);
     }
 
-    /// One node hears nobody, or nobody hears it; or one way between two.
+    /// Cuts links in one direction: all links to a node, all links from it, or its link to one peer.
     fn cut_one_way(&mut self, place: usize) {
         self.counts.one_way_cuts += 1;
         let others: Vec<usize> = (0..self.places.len()).filter(|p| *p != place).collect();
@@ -158,7 +160,7 @@ impl SessionWorld {
         self.cut(ways);
     }
 
-    /// Much is lost, late, doubled and spoilt for a while.
+    /// Temporarily raises the loss, delay, duplication and corruption of the sync network.
     fn storm(&mut self) {
         self.counts.storms += 1;
         let (loss, late) = (self.rng.range(50, 400), self.rng.range(0, 200));
@@ -169,7 +171,7 @@ impl SessionWorld {
         self.trouble();
     }
 
-    /// The network's trouble ends after a while.
+    /// Schedules the end of the current network fault.
     fn trouble(&mut self) {
         self.trouble_for(100_000..4_000_000);
     }
@@ -190,8 +192,8 @@ impl SessionWorld {
         }
     }
 
-    /// An operator writes a policy that denies what is shifty, or permits it again. Nodes put it in force one
-    /// after the other.
+    /// Creates a policy revision that randomly permits or denies `Shifty` flows. Each node activates the
+    /// revision after its own random delay.
     fn change_policy(&mut self) -> Result<(), BrokenSessionRule> {
         self.revision += 1;
         let (revision, denies) = (self.revision, self.rng.per_mille(500));
@@ -218,7 +220,7 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// Many flows at once, of a packet or two each: tables fill up.
+    /// Starts many short UDP flows at once to fill the session tables.
     fn flood(&mut self) {
         self.counts.floods += 1;
         for _ in 0..self.rng.range(40, 200) {
@@ -226,7 +228,8 @@ impl SessionWorld {
         }
     }
 
-    /// Tables are full, and sessions age aggressively on all nodes for a while (J21). Each hears of its end a little later.
+    /// Enables aggressive ageing on all nodes for a while, as if the tables were full (J21). Each node
+    /// returns to normal ageing after its own small extra delay.
     fn age_aggressively(&mut self) {
         self.counts.epochs += 1;
         self.tell(None, || "sessions age aggressively".to_owned());
@@ -245,7 +248,8 @@ impl SessionWorld {
         }
     }
 
-    /// Some hosts fall silent, some connections are reset, some lasting flows are closed.
+    /// Disturbs about 20% of the active flows: the hosts go silent, reset the connection or end the flow
+    /// normally.
     fn disturb_flows(&mut self) {
         for number in 0..self.flows.len() {
             if self.flows[number].is_over || !self.rng.per_mille(200) {
@@ -263,7 +267,8 @@ impl SessionWorld {
         }
     }
 
-    /// An operator clears what a filter means, on all nodes: each clears what it owns.
+    /// Simulates an operator who clears the sessions that match a random filter. Each node that is not paused
+    /// clears the sessions that it owns.
     fn clear_some(&mut self) -> Result<(), BrokenSessionRule> {
         let kind = *self.rng.pick(&FlowKind::ALL).unwrap_or(&FlowKind::Talk);
         let port = self.rng.range(1_024, 65_000) as u16;
@@ -292,7 +297,8 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// Nodes that packets may be led to.
+    /// Returns the nodes that traffic may be routed to: the ready nodes, or all running nodes if none is
+    /// ready.
     pub(super) fn usable(&self) -> Vec<usize> {
         let running = self.running();
         let ready: Vec<usize> = running.iter().copied().filter(|p| self.is_ready(*p)).collect();

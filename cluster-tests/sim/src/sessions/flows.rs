@@ -1,26 +1,26 @@
-//! Who speaks with whom: flows of the simulated hosts, and what they do next.
+//! Flows between the simulated hosts, and the packets that each flow sends.
 
 use super::frame::{FIN, FlowEnds, SYN, SimSegment, TCP, UDP};
 use super::host::{HostEnd, Learned};
 use crate::rng::Rng;
 
-/// The longest timeout of any, in microseconds.
+/// The longest idle timeout of any flow kind, in microseconds.
 pub(super) const LONGEST: u64 = 12_000_000;
 
-/// Kinds of flows. The server's port says which, to the policies as well.
+/// The traffic pattern of a flow. Each kind has its own server port, which the policies match on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum FlowKind {
-    /// TCP: opens, speaks a few times, closes, and may open again with the same ports.
+    /// TCP: connects, sends a few segments, closes, and may reconnect with the same ports.
     Talk,
-    /// TCP: speaks once in 0.8 of its timeout.
+    /// TCP: sends one segment every 0.8 idle timeouts.
     Drip,
-    /// TCP that both sides open at once.
+    /// TCP simultaneous open.
     Both,
-    /// A few datagrams, most of them answered.
+    /// UDP: a few datagrams in both directions.
     Datagrams,
-    /// A datagram once in 0.8 of its timeout.
+    /// UDP: one datagram every 0.8 idle timeouts.
     Trickle,
-    /// The same, where some policies deny it.
+    /// Like `Trickle`, but denied by some policy revisions.
     Shifty,
 }
 
@@ -52,10 +52,11 @@ impl FlowKind {
         }
     }
 
-    /// The timeout that every policy gives it once it is established, in microseconds.
+    /// Returns the idle timeout that every policy sets for an established session, in microseconds.
     pub(super) fn policy_timeout(self) -> u64 {
         match self {
-            // Much longer than that of a closed one: what goes on after its close is seen.
+            // Much longer than the timeout of a closed session, so that a session that misses the close is
+            // detected.
             FlowKind::Talk => LONGEST,
             FlowKind::Both => 4_000_000,
             FlowKind::Drip => 2_000_000,
@@ -64,7 +65,7 @@ impl FlowKind {
         }
     }
 
-    /// What is surely left of it while ageing is aggressive (J21).
+    /// Returns the idle timeout that is guaranteed even during aggressive ageing (J21), in microseconds.
     pub(super) fn timeout(self) -> u64 {
         match self {
             FlowKind::Datagrams => 2_000_000,
@@ -76,49 +77,50 @@ impl FlowKind {
         self.protocol() == TCP
     }
 
-    /// Whether it goes on until it is told to stop.
+    /// Returns true if flows of this kind continue until they are stopped.
     pub(super) fn is_lasting(self) -> bool {
         matches!(self, FlowKind::Drip | FlowKind::Trickle | FlowKind::Shifty)
     }
 }
 
-/// A packet that a host sends: whether it goes up, and what it is.
+/// A packet from a host. The flag is true for the client-to-server direction.
 pub(super) type SentPacket = (bool, SimSegment);
 
-/// One flow.
+/// One simulated flow, including the state of both hosts.
 #[derive(Clone, Debug)]
 pub(super) struct SimFlow {
     pub(super) ends: FlowEnds,
     pub(super) kind: FlowKind,
-    /// Client and server.
+    /// The client, then the server.
     hosts: [HostEnd; 2],
-    /// What was done of what is to do.
+    /// The number of steps taken so far, out of `steps`.
     step: u32,
     steps: u32,
-    /// How often it has opened.
+    /// The number of times that the flow has been opened. Identifies the current connection.
     pub(super) lives: u32,
-    /// It sends nothing any more of its own.
+    /// The flow initiates no more packets, although its hosts may still respond and retransmit.
     pub(super) is_over: bool,
-    /// A host was told that the connection is reset, or gave up; when.
+    /// The time at which a host received a RST or gave up retransmitting.
     pub(super) failed: Option<u64>,
-    /// Its hosts are gone: they answer nothing.
+    /// Both hosts are gone and no longer respond.
     is_silent: bool,
-    /// Whether a repetition waits, of each host.
+    /// Per host: true if a retransmission timer is pending.
     pub(super) armed: [bool; 2],
-    /// Whether nodes translate it.
+    /// True if the nodes apply NAT to the flow.
     is_translated: bool,
-    /// The server that it really leads to.
+    /// The server's address and port after destination NAT.
     pub(super) real_server: ([u8; 4], u16),
-    /// As whom the server saw the client last, and when.
+    /// The client address and port that the server last saw, and the time of that packet.
     pub(super) seen_as: Option<(([u8; 4], u16), u64)>,
 }
 
 impl SimFlow {
     pub(super) fn new(number: u32, kind: FlowKind, is_translated: bool, rng: &mut Rng) -> Self {
         let host = |net: u8| [10, net, (number >> 8) as u8, number as u8];
-        // Few, so that clients that share an address want the same ones.
+        // Use few ports, so that clients behind one NAT address compete for the same ones.
         let port = if kind == FlowKind::Both { kind.port() } else { rng.range(1_500, 1_540) as u16 };
-        // Where clients share an address they share servers, too: ports matter then. Every other one knows them by another name.
+        // With NAT, clients also share three servers, so that only the ports distinguish flows. Half of the
+        // clients use a server's destination NAT address.
         let server = if is_translated { [10, 2, 0, 1 + (number % 3) as u8] } else { host(2) };
         let named =
             if is_translated && (number / 3).is_multiple_of(2) { [10, 2, 9, server[3]] } else { server };
@@ -144,7 +146,7 @@ impl SimFlow {
         flow
     }
 
-    /// New hosts' ends, with numbers far beyond those of the life before.
+    /// Resets both TCP endpoints, with initial sequence numbers far beyond those of the previous connection.
     fn begin(&mut self, rng: &mut Rng) {
         self.lives += 1;
         self.seen_as = None;
@@ -155,24 +157,24 @@ impl SimFlow {
         self.hosts = [HostEnd::new(first), HostEnd::new(first.wrapping_add(0x0777_7777))];
     }
 
-    /// Opens again with the same ports; only after a close.
+    /// Reopens the flow with the same ports. Call this only after the connection has closed.
     pub(super) fn again(&mut self, rng: &mut Rng) {
         self.begin(rng);
     }
 
-    /// Sends nothing new from here on; a connection is closed.
+    /// Stops sending new data. A TCP connection then closes normally.
     pub(super) fn stop(&mut self) {
         self.steps = self.steps.min(self.step);
     }
 
-    /// Everything ends at once, without a word.
+    /// Ends the flow immediately, without a FIN or RST.
     pub(super) fn fall_silent(&mut self) {
         self.is_over = true;
         self.is_silent = true;
         self.hosts = [HostEnd::default(), HostEnd::default()];
     }
 
-    /// The client resets the connection.
+    /// Ends the flow and returns the RST that the client sends.
     pub(super) fn reset(&mut self) -> SentPacket {
         let segment = self.hosts[0].reset();
         self.fall_silent();
@@ -183,7 +185,8 @@ impl SimFlow {
         self.hosts.iter().any(HostEnd::is_waiting)
     }
 
-    /// The ends of a packet that a host sends; `None`: the server has not heard of the client yet.
+    /// Returns the tuple of a packet as a host sends it (`up`: from the client). Returns `None` for a reply
+    /// on a NAT flow if the server has not seen the client yet.
     pub(super) fn ends_of_packet(&self, up: bool) -> Option<FlowEnds> {
         match up || !self.is_translated {
             true => Some(self.ends),
@@ -193,13 +196,14 @@ impl SimFlow {
         }
     }
 
-    /// Whether a connection stands: open and not closing.
+    /// Returns true if the connection is established and not closing.
     pub(super) fn is_connected(&self) -> bool {
         let open = self.step > 1 || (self.step == 1 && !self.is_waiting());
         open && !self.is_over && self.step < self.steps && self.failed.is_none()
     }
 
-    /// What comes next of itself.
+    /// Advances the flow by one step and returns the packets to send. Does nothing while a segment is
+    /// unacknowledged or after the flow has ended.
     pub(super) fn next(&mut self, rng: &mut Rng) -> Vec<SentPacket> {
         if self.is_over || self.is_waiting() {
             return Vec::new();
@@ -231,7 +235,7 @@ impl SimFlow {
         }
     }
 
-    /// How long it waits before it goes on, in microseconds.
+    /// Returns the delay before the next step, in microseconds.
     pub(super) fn pause(&self, rng: &mut Rng) -> u64 {
         match self.kind {
             FlowKind::Drip | FlowKind::Trickle | FlowKind::Shifty => self.kind.timeout() * 8 / 10,
@@ -240,13 +244,15 @@ impl SimFlow {
         }
     }
 
-    /// Whether an end has taken a SYN of the life before for one of this: these hosts do not sort that out.
+    /// Returns true if a host mistook a SYN of the previous connection for one of the current connection. The
+    /// simulated hosts cannot recover from that.
     pub(super) fn is_confused(&self) -> bool {
         let [client, server] = &self.hosts;
         client.is_beside(server) || server.is_beside(client)
     }
 
-    /// A host repeats itself; what, and when to come again.
+    /// Returns a host's retransmission and the delay until its next one, or `None` if there is nothing to
+    /// retransmit. Marks the flow as failed if the host gives up.
     pub(super) fn repeat(&mut self, host: usize, now: u64) -> Option<(SentPacket, u64)> {
         let again = self.hosts[host].repeat();
         if self.hosts[host].gave_up {
@@ -255,7 +261,8 @@ impl SimFlow {
         again.map(|(segment, pause)| ((host == 0, segment), pause))
     }
 
-    /// A packet arrives; what is answered, and whether the flow goes on to its next step.
+    /// Delivers a segment to its host. Returns the response, if any, and whether the flow can take its next
+    /// step.
     pub(super) fn arrive(&mut self, up: bool, segment: &SimSegment, now: u64) -> (Option<SentPacket>, bool) {
         if !self.kind.is_tcp() || self.is_silent {
             return (None, false);

@@ -1,18 +1,19 @@
-//! Frames of the simulated hosts, written and read byte by byte: nothing of the product's is used here.
+//! Builds and parses the frames of the simulated hosts, independently of the product's packet code.
 
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::route::PortId;
 
-/// Port of every node towards the clients, and towards the servers.
+/// The interface of each node that faces the clients. `INSIDE` faces the servers.
 pub(super) const OUTSIDE: PortId = PortId(0);
 pub(super) const INSIDE: PortId = PortId(1);
 
-/// MAC of a port, the same on every node: who gets a frame is decided by the simulated routing.
+/// Returns the MAC address of an interface. It is the same on every node, because the simulated routing
+/// selects the node that receives a frame.
 pub(super) fn port_mac(port: PortId) -> [u8; 6] {
     [2, 0xf, 0, 0, 0, port.0]
 }
 
-/// MAC of the one next hop behind a port.
+/// Returns the MAC address of the only next hop on an interface.
 pub(super) fn hop_mac(port: PortId) -> [u8; 6] {
     [2, 0xc, 0, 0, 0, port.0]
 }
@@ -25,7 +26,7 @@ pub(super) const SYN: u8 = 2;
 pub(super) const RST: u8 = 4;
 pub(super) const ACK: u8 = 16;
 
-/// The two ends of a flow: an address behind `OUTSIDE` and one behind `INSIDE`, with their ports.
+/// The 5-tuple of a flow. The client is behind `OUTSIDE` and the server is behind `INSIDE`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct FlowEnds {
     pub(super) protocol: u8,
@@ -33,7 +34,7 @@ pub(super) struct FlowEnds {
     pub(super) server: ([u8; 4], u16),
 }
 
-/// What a packet says.
+/// The TCP header fields and payload length of a packet. UDP uses only `len`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct SimSegment {
     pub(super) flags: u8,
@@ -43,7 +44,7 @@ pub(super) struct SimSegment {
 }
 
 impl SimSegment {
-    /// A datagram of that many bytes.
+    /// Returns a UDP datagram with `len` bytes of payload.
     pub(super) fn datagram(len: u16) -> Self {
         SimSegment { flags: 0, seq: 0, ack: 0, len }
     }
@@ -52,7 +53,7 @@ impl SimSegment {
         self.flags & flags != 0
     }
 
-    /// How much of the sequence space it takes.
+    /// Returns the amount of sequence space that the segment occupies.
     pub(super) fn space(&self) -> u32 {
         u32::from(self.len) + u32::from(self.has(SYN)) + u32::from(self.has(FIN))
     }
@@ -69,8 +70,8 @@ fn fold(mut sum: u32) -> [u8; 2] {
     (!(sum as u16)).to_be_bytes()
 }
 
-/// The frame as a node gets it; `up` is from the client to the server. The flow's number is in a field of it that nobody
-/// changes.
+/// Builds a frame as a node receives it. `up` means from the client to the server. The flow number goes into
+/// the IPv4 identification field, which no node modifies.
 pub(super) fn write(number: usize, ends: &FlowEnds, up: bool, segment: &SimSegment) -> Vec<u8> {
     let (port, from, to) =
         if up { (OUTSIDE, ends.client, ends.server) } else { (INSIDE, ends.server, ends.client) };
@@ -106,17 +107,17 @@ pub(super) fn write(number: usize, ends: &FlowEnds, up: bool, segment: &SimSegme
     out
 }
 
-/// A frame that left a node.
+/// A parsed frame that a node has forwarded or dropped.
 pub(super) struct SeenFrame {
-    /// Number of its flow.
+    /// The flow number, from the IPv4 identification field.
     pub(super) flow: usize,
-    /// Its ends, whoever they are by now.
+    /// The tuple in the frame, after any NAT.
     pub(super) ends: FlowEnds,
     pub(super) up: bool,
     pub(super) segment: SimSegment,
 }
 
-/// What a frame that left a node is; `None` for what no host here sends.
+/// Parses a frame. Returns `None` if it is not of a kind that the simulated hosts send.
 pub(super) fn read(bytes: &[u8]) -> Option<SeenFrame> {
     let at16 = |at: usize| Some(u16::from_be_bytes(bytes.get(at..at + 2)?.try_into().ok()?));
     let at32 = |at: usize| Some(u32::from_be_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
@@ -139,7 +140,7 @@ pub(super) fn read(bytes: &[u8]) -> Option<SeenFrame> {
     Some(SeenFrame { flow: usize::from(at16(18)?), ends, up, segment })
 }
 
-/// The flow that a session's tuple belongs to.
+/// Converts a session tuple of either direction to client/server form. Returns `None` for IPv6.
 pub(super) fn ends_of(tuple: &Tuple) -> Option<FlowEnds> {
     let (src, dst) = ((tuple.src.to_v4()?, tuple.src_port), (tuple.dst.to_v4()?, tuple.dst_port));
     let (client, server) = if src.0[1] == 1 { (src, dst) } else { (dst, src) };

@@ -1,38 +1,37 @@
-//! One end of a TCP connection, as a host of the simulation: it sends one thing at a time and repeats it
-//! until that is acknowledged.
+//! A minimal stop-and-wait TCP endpoint for the simulated hosts. It sends one segment at a time and
+//! retransmits the segment until it is acknowledged.
 
 use super::frame::{ACK, RST, SYN, SimSegment};
 
-/// How often a host repeats itself before it gives up.
+/// The number of retransmissions before a host gives up.
 const TRIES: u32 = 14;
-/// Longest pause between two repetitions, in microseconds.
+/// The maximum retransmission timeout, in microseconds.
 const PAUSE_MAX: u64 = 1_000_000;
-/// The first pause.
+/// The initial retransmission timeout, in microseconds.
 const PAUSE: u64 = 200_000;
 
-/// What the application at one end learns.
+/// The event that a received segment causes for the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Learned {
     Nothing,
-    /// What it sent has arrived.
+    /// The outstanding segment was acknowledged.
     Acknowledged,
-    /// The connection was reset.
     Reset,
 }
 
-/// One end.
+/// One endpoint of a TCP connection.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostEnd {
-    /// Next sequence number to send, and the next one expected.
+    /// The next sequence number to send. `expects` is the next one to receive.
     next: u32,
     expects: u32,
-    /// Whether it has sent anything, and whether the other's SYN has come.
+    /// True once the endpoint has sent a segment. `synchronized` is true once it has received the peer's SYN.
     begun: bool,
     synchronized: bool,
-    /// What is not acknowledged yet.
+    /// The unacknowledged segment.
     open: Option<SimSegment>,
     tries: u32,
-    /// Whether it has given up.
+    /// True once the retransmission limit has been exceeded.
     pub(super) gave_up: bool,
 }
 
@@ -41,18 +40,19 @@ impl HostEnd {
         HostEnd { next: first, ..HostEnd::default() }
     }
 
-    /// Whether it expects what the other end will never send: the lives of a flow are far apart.
+    /// Returns true if this endpoint expects a sequence number that the peer will never send. Successive
+    /// connections of a flow use sequence numbers that are far apart.
     pub(super) fn is_beside(&self, other: &HostEnd) -> bool {
         let off = self.expects.wrapping_sub(other.next) as i32;
         self.synchronized && off.unsigned_abs() > 0x0400_0000
     }
 
-    /// Whether it waits for an acknowledgement.
+    /// Returns true if a segment is unacknowledged.
     pub(super) fn is_waiting(&self) -> bool {
         self.open.is_some()
     }
 
-    /// Sends something new; nothing may be open.
+    /// Sends a new segment. The previous segment must have been acknowledged.
     pub(super) fn send(&mut self, flags: u8, len: u16) -> SimSegment {
         let flags = if self.synchronized { flags | ACK } else { flags };
         let segment = SimSegment { flags, seq: self.next, ack: self.acknowledged(), len };
@@ -63,7 +63,7 @@ impl HostEnd {
         segment
     }
 
-    /// A reset exactly where the other end expects it.
+    /// Returns a RST with exactly the sequence number that the peer expects.
     pub(super) fn reset(&mut self) -> SimSegment {
         self.open = None;
         SimSegment { flags: RST | ACK, seq: self.next, ack: self.acknowledged(), len: 0 }
@@ -73,7 +73,8 @@ impl HostEnd {
         if self.synchronized { self.expects } else { 0 }
     }
 
-    /// Repeats what is open, if the host has not had enough; says when to come again.
+    /// Returns the segment to retransmit and the next retransmission timeout in microseconds. Returns `None`
+    /// if nothing is unacknowledged or the host gives up.
     pub(super) fn repeat(&mut self) -> Option<(SimSegment, u64)> {
         let open = self.open.as_mut()?;
         self.tries += 1;
@@ -89,12 +90,12 @@ impl HostEnd {
         Some((*open, (PAUSE << self.tries.min(4)).min(PAUSE_MAX)))
     }
 
-    /// When to look for the first repetition.
+    /// Returns the initial retransmission timeout, in microseconds.
     pub(super) fn first_pause() -> u64 {
         PAUSE
     }
 
-    /// Takes a segment; what to answer, and what the application learns.
+    /// Processes a received segment. Returns the response, if any, and the event for the application.
     pub(super) fn take(&mut self, segment: &SimSegment) -> (Option<SimSegment>, Learned) {
         if segment.has(RST) {
             self.open = None;
@@ -105,7 +106,7 @@ impl HostEnd {
             && segment.has(ACK)
             && segment.ack == self.next
         {
-            // A SYN that crosses another is acknowledged by the answer to it.
+            // In a simultaneous open, the peer's SYN-ACK acknowledges the SYN.
             debug_assert!(open.space() > 0);
             self.open = None;
             learned = Learned::Acknowledged;
@@ -128,7 +129,8 @@ impl HostEnd {
         SimSegment { flags: ACK, seq: self.next, ack: self.expects, len: 0 }
     }
 
-    /// A listener answers a SYN with its own; who has sent a SYN of its own acknowledges the other's.
+    /// Returns the response to a SYN. A listener sends its own SYN, and an endpoint that has already sent a
+    /// SYN acknowledges the peer's.
     fn answer_syn(&mut self) -> SimSegment {
         match self.open {
             Some(mine) if mine.has(SYN) => {
@@ -155,7 +157,7 @@ mod tests {
         assert_eq!(b.take(&ack.unwrap()), (None, Learned::Acknowledged));
         for (flags, len) in [(0, 300), (FIN, 0)] {
             let said = b.send(flags, len);
-            // Repeated, it is acknowledged again and moves nothing.
+            // A retransmission gets the same ACK and does not advance the receiver.
             let (ack, _) = a.take(&said);
             assert_eq!(a.take(&b.repeat().unwrap().0).0, ack);
             assert_eq!(b.take(&ack.unwrap()).1, Learned::Acknowledged);

@@ -1,4 +1,5 @@
-//! The hosts' side of the world: flows begin, speak, repeat themselves; and packets pass through nodes.
+//! Drives the simulated traffic: starts flows, sends and retransmits their packets, and passes the packets
+//! through the nodes.
 
 use super::flows::{FlowKind, SentPacket, SimFlow};
 use super::frame::{self, FlowEnds, INSIDE, OUTSIDE, SeenFrame};
@@ -8,14 +9,15 @@ use super::oracle::BrokenSessionRule;
 use super::world::{SessionSimEvent, SessionWorld};
 use tidegate_dataplane::engine::FrameBuffer;
 
-/// Longest way between a host and a node, in microseconds.
+/// The maximum latency between a host and a node, in microseconds.
 const HOST_DELAY: u64 = 1_500;
-/// Longest pause between two passes of a worker that has nothing to do, and that has.
+/// The maximum interval between two polls of an idle worker, in microseconds. `BUSY_PASS` is the same for a
+/// busy worker.
 const IDLE_PASS: u64 = 4_000;
 const BUSY_PASS: u64 = 300;
 
 impl SessionWorld {
-    /// A new flow, and when the next one comes.
+    /// Starts a flow of a random kind and schedules the next one.
     pub(super) fn wish(&mut self) {
         if !self.is_busy {
             return;
@@ -26,7 +28,7 @@ impl SessionWorld {
         let kind = match self.rng.range(0, 100) {
             0..35 => FlowKind::Talk,
             35..70 => FlowKind::Datagrams,
-            // Nobody opens a connection to a client that shares an address.
+            // A server cannot open a connection to a client behind source NAT.
             70..78 if !self.plan.translates => FlowKind::Both,
             _ if lasting >= 60 => FlowKind::Datagrams,
             78..86 => FlowKind::Drip,
@@ -45,7 +47,8 @@ impl SessionWorld {
         self.time.at(self.time.now, SessionSimEvent::Step(number, 1));
     }
 
-    /// A flow goes on with what comes next.
+    /// Runs the next step of a flow. Ignores the event if `life` identifies an earlier connection of the
+    /// flow.
     pub(super) fn step(&mut self, number: usize, life: u32) {
         let Some(flow) = self.flows.get_mut(number).filter(|f| f.lives == life) else { return };
         let sent = flow.next(&mut self.rng);
@@ -75,7 +78,7 @@ impl SessionWorld {
         }
     }
 
-    /// A host looks whether it must repeat itself.
+    /// Handles the expiry of a host's retransmission timer.
     pub(super) fn repeat(&mut self, number: usize, host: usize, life: u32) -> Result<(), BrokenSessionRule> {
         let now = self.time.now;
         let Some(flow) = self.flows.get_mut(number) else { return Ok(()) };
@@ -94,7 +97,7 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// A host's packet goes to the node that the routing says.
+    /// Sends a host's packet to the node that the current routing selects.
     pub(super) fn send_packet(&mut self, number: usize, (up, segment): SentPacket) {
         let flow = &self.flows[number];
         let Some(ends) = flow.ends_of_packet(up) else { return };
@@ -109,7 +112,8 @@ impl SessionWorld {
         self.time.at(when, SessionSimEvent::Frame(place, Box::new(frame)));
     }
 
-    /// A frame reaches a node, if that runs; a frozen one's port keeps what it has room for.
+    /// Delivers a frame to a node, if the node is running. A paused node queues frames until its receive ring
+    /// is full.
     pub(super) fn frame(&mut self, place: usize, frame: FrameBuffer) {
         let Some(node) = self.places.get_mut(place).and_then(|p| p.node.as_mut()) else {
             self.counts.packets_to_the_dead += 1;
@@ -120,7 +124,7 @@ impl SessionWorld {
         }
     }
 
-    /// A node's next pass comes soon.
+    /// Schedules a poll of the node's workers within `BUSY_PASS`.
     pub(super) fn soon(&mut self, place: usize) {
         let when = self.time.now + self.rng.range(20, BUSY_PASS);
         self.pass_at(place, when);
@@ -135,7 +139,7 @@ impl SessionWorld {
         }
     }
 
-    /// A node's workers look at what has come.
+    /// Polls a node's workers once, checks the resulting events and verdicts, and schedules the next poll.
     pub(super) fn pass(&mut self, place: usize, run: u64) -> Result<(), BrokenSessionRule> {
         let now = self.time.now;
         let Some(slot) = self.places.get_mut(place).filter(|p| p.run == run) else { return Ok(()) };
@@ -166,7 +170,8 @@ impl SessionWorld {
     fn fate(&mut self, place: usize, fate: FrameFate) -> Result<(), BrokenSessionRule> {
         match fate {
             FrameFate::Left(bytes) => {
-                // What came to a port that another client has by now went on as a packet of that one.
+                // Skip a reply to a NAT port that now belongs to another client: it was forwarded as a packet
+                // of that client's flow.
                 if let Some(SeenFrame { flow, ends, up, .. }) = frame::read(&bytes)
                     && (up || ends.client == self.flows[flow].ends.client)
                 {
@@ -189,7 +194,7 @@ impl SessionWorld {
         }
     }
 
-    /// A frame reaches a host.
+    /// Delivers a forwarded frame to its host.
     pub(super) fn host(&mut self, bytes: &[u8]) -> Result<(), BrokenSessionRule> {
         let Some(SeenFrame { flow: number, ends, up, segment }) = frame::read(bytes) else { return Ok(()) };
         if !self.is_at_its_host(number, &ends, up)? {
@@ -202,7 +207,7 @@ impl SessionWorld {
         let (over, failed) = (flow.is_over, flow.failed.is_some());
         if let Some(packet) = answer {
             self.send_packet(number, packet);
-            // An answer that must be acknowledged itself: the second SYN.
+            // A response that occupies sequence space (the SYN-ACK) needs a retransmission timer.
             if packet.1.space() > 0 {
                 self.arm(number, usize::from(!packet.0), HostEnd::first_pause());
             }
@@ -226,8 +231,11 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// Whether a packet reaches the host that it is for, from where that expects it. What was translated is sent after its session, too, and may come to
-    /// whoever has the port by then. A live session keeps its outside ends, whichever node forwards.
+    /// Returns true if a packet reached the intended host with the source that the host expects. Hosts may
+    /// keep sending on a NAT flow after its session has ended, and such a packet may reach the port's next
+    /// user.
+    ///
+    /// Fails if the NAT mapping of a live session changes, whichever node forwards the packet.
     fn is_at_its_host(
         &mut self,
         number: usize,
@@ -252,7 +260,7 @@ impl SessionWorld {
         }
     }
 
-    /// A closed connection is opened again with the same ports (J6).
+    /// Reopens a closed connection with the same ports (J6).
     fn open_again(&mut self, number: usize) {
         self.flows[number].again(&mut self.rng);
         self.oracle.reopened(number);
@@ -262,7 +270,7 @@ impl SessionWorld {
         self.time.at(when, SessionSimEvent::Step(number, life));
     }
 
-    /// The ways of the packets change, if nodes are there that they can take.
+    /// Selects a new routing if any node is usable, and schedules the next change.
     pub(super) fn reroute(&mut self) {
         let pause = self.rng.range(100_000, 2_000_000);
         self.time.at(self.time.now + pause, SessionSimEvent::Reroute);

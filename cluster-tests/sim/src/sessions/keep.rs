@@ -1,4 +1,4 @@
-//! What is looked at again and again: who holds what, who is responsible for it, and how much memory it takes.
+//! Periodic invariant checks: the sessions that each node stores, session ownership and memory bounds.
 
 use super::check::REVIVED;
 use super::exchange::INBOX;
@@ -12,15 +12,15 @@ use tidegate_dataplane::engine::SessionView;
 use tidegate_dataplane::session::State;
 use tidegate_dataplane::session::record::SessionId;
 
-/// How often everything is looked at.
+/// The interval between checks, in microseconds.
 const LOOK_EVERY: u64 = 200_000;
-/// Sessions that have been idle for longer are not looked at for their owner.
+/// Sessions that have been idle for longer than this are exempt from the ownership check.
 const IDLE_MS: u64 = 5_000;
-/// Longest batch, with its envelope.
+/// The maximum size of a replication batch, including its envelope.
 const BATCH_BYTES: u64 = 70_000;
 
 impl SessionWorld {
-    /// What must hold at every moment.
+    /// Checks the invariants that must hold at all times, and schedules the next check.
     pub(super) fn look(&mut self) -> Result<(), BrokenSessionRule> {
         self.time.at(self.time.now + LOOK_EVERY, SessionSimEvent::Look);
         let mut all = BTreeMap::new();
@@ -39,10 +39,13 @@ impl SessionWorld {
         self.owned(&all)
     }
 
-    /// No two flows leave with the same ends, on whichever nodes: only a connection that takes the place of a closed one has those
-    /// of that one. A node that starts while it is cut off may draw what its last boot did: then the later session has them once
-    /// both are known. Where both sides of a cut had the address, a closed connection may share its ends with a live one of the
-    /// other side: it needs them no more.
+    /// Checks that no two flows have the same tuple after NAT, across all nodes. The exceptions are:
+    ///
+    /// - A connection that replaces a closed one has the same tuple.
+    /// - A node that starts during a partition may allocate a port that its previous incarnation used. Once
+    ///   both sessions are known, the later one keeps the tuple.
+    /// - If both sides of a partition were active for the NAT address, a closed connection may share its
+    ///   tuple with a live connection of the other side, because the closed one no longer needs it.
     fn have_ends_of_their_own(
         &mut self,
         all: &BTreeMap<usize, Vec<SessionView>>,
@@ -66,7 +69,8 @@ impl SessionWorld {
             (ends, (at, flows))
         };
         self.oracle.shared = holders.into_iter().filter(|(_, flows)| flows.len() > 1).map(since).collect();
-        // On both sides of a cut a node may have the address: then it lasts until they meet again.
+        // A node on each side of a partition may be active for the NAT address. Duplicates then last until
+        // the partition heals.
         let is_too_long = |at: u64| self.is_calm() || !self.plan.holds && at + self.ownerless() < now;
         match self.oracle.shared.iter().find(|(_, (at, _))| is_too_long(*at)) {
             Some((ends, (_, flows))) => {
@@ -76,7 +80,8 @@ impl SessionWorld {
         }
     }
 
-    /// Which copies a node has learned or lost since the last time, for the story: engines do not tell of that.
+    /// Logs the sessions that a node has gained or lost since the last call, because engines emit no events
+    /// for replicas. Does nothing if the event log is disabled.
     pub(super) fn send_copies(&mut self, place: usize) {
         if self.story.is_none() {
             return;
@@ -92,7 +97,8 @@ impl SessionWorld {
         }
     }
 
-    /// What a node itself forwarded, it keeps; in calm it keeps what anybody forwarded.
+    /// Checks that a node has a session for each flow that it forwarded within the timeout. In a calm
+    /// (fault-free) phase, this also applies to flows that other nodes forwarded.
     fn holds_what_it_forwards(
         &self,
         place: usize,
@@ -103,10 +109,12 @@ impl SessionWorld {
         for ((flow, by), at) in &self.oracle.last {
             let counts = *by == place || (self.is_calm() && self.is_settled(*flow));
             let idle = self.time.now - at;
-            // Another node's word may have ended it since, and its connection goes on by another session.
+            // A message from another node may have ended the session since, and the connection then continues
+            // on another session.
             let in_calm = self.calm_since.is_some_and(|calm| *at > calm);
             let over = self.oracle.finals.get(flow).is_some_and(|end| !in_calm || end > at);
-            // By which session it went, perhaps one that another node has ended meanwhile, is not known.
+            // It is not known which session forwarded a revived flow. Another node may have ended that
+            // session since.
             let in_doubt = self.oracle.revived.get(flow).is_some_and(|since| *at < since + REVIVED);
             if counts && !over && !in_doubt && idle + SLACK < self.timeout_of(*flow) && !held.contains(flow) {
                 let (number, by, ms) = (place + 1, by + 1, idle / 1_000);
@@ -119,12 +127,13 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// What has ended for who decides about it, though its slot may not be free yet, passes no packet again: unless somebody
-    /// has seen a younger one.
+    /// Checks that a session that its owner has ended does not come back to pass packets, even if its slot
+    /// has not been freed yet. The session may return if some node has seen a more recent packet.
     fn over_is_over(&mut self, place: usize, sessions: &[SessionView]) -> Result<(), BrokenSessionRule> {
         let Some(node) = self.places[place].node.as_ref() else { return Ok(()) };
         let (me, now) = (node.me, self.time.now);
-        // Nothing ages until a node that stood still, or was cut off, has heard what it missed: others decided meanwhile.
+        // After a pause or partition, a node suspends ageing until it has caught up, because other nodes made
+        // the decisions in the meantime.
         let is_held =
             node.workers.iter().any(|worker| worker.engine.book.holds_ageing()) || !self.is_ready(place);
         let last = |s: &SessionView| now.saturating_sub(s.idle_ms * 1_000);
@@ -139,9 +148,9 @@ impl SessionWorld {
         }
         let held: BTreeSet<SessionId> = sessions.iter().map(|s| s.id).collect();
         over.extend(before.into_iter().filter(|(id, _)| !held.contains(id)));
-        // An end by age is a claim: who holds a copy may say otherwise.
+        // An idle expiry is only a claim, which a node with a replica may refute.
         over.retain(|id, _| !claimed.contains(id));
-        // Ages are whole milliseconds, of a clock that is not quite right.
+        // Allow 10 ms, because idle times are in whole milliseconds and node clocks drift.
         let back = owned.iter().find(|(id, last)| over.get(id).is_some_and(|was| **last <= was + 10_000));
         let Some((id, last)) = back else { return Ok(()) };
         let flow = sessions.iter().find(|s| s.id == *id).and_then(|s| ends_of(&s.wings[0].tuple));
@@ -152,7 +161,8 @@ impl SessionWorld {
         Err(BrokenSessionRule { what, flow })
     }
 
-    /// No session is without an owner for longer than it takes to notice that one is gone.
+    /// Checks that no session is without an owner for longer than it takes to detect and replace a dead
+    /// owner.
     fn owned(&mut self, all: &BTreeMap<usize, Vec<SessionView>>) -> Result<(), BrokenSessionRule> {
         let mut orphans = BTreeMap::new();
         let mut owned: BTreeSet<SessionId> = BTreeSet::new();
@@ -160,15 +170,18 @@ impl SessionWorld {
             let me = self.places[*place].node.as_ref().map(|n| n.me);
             owned.extend(sessions.iter().filter(|s| s.owner == me).map(|s| s.id));
         }
-        // Nothing can decide about it: whoever holds it thinks that somebody else does. What that one has ended it cannot
-        // always say at once, if the link between the two is cut: that is for the comparison when all is whole.
+        // A session is orphaned if every node that stores it considers another node the owner. Exempt
+        // sessions that the owner has ended: a partition can delay the deletion, and the table comparison
+        // after recovery covers that case.
         let is_ended = |s: &SessionView| s.owner.is_some_and(|owner| self.oracle.has_ended(owner, s.id));
-        // A copy that comes after its owner has ended it stays until its timeout (`docs/reference/limits.md#known-weak-points`).
+        // A replica that arrives after its owner has ended the session stays until its timeout
+        // (`docs/reference/limits.md#known-weak-points`).
         let is_late = |s: &SessionView| s.idle_ms > IDLE_MS;
         let waits = |s: &&SessionView| {
             !owned.contains(&s.id) && s.remaining_ms != Some(0) && !is_ended(s) && !is_late(s)
         };
-        // Who has just come, or was cut off, does not rely on what it holds, nor on whom it sees.
+        // Skip nodes that have just started or were partitioned. They trust neither their session table nor
+        // their membership view yet.
         let relied_on = all.iter().filter(|(place, _)| self.is_ready(**place)).flat_map(|(_, held)| held);
         for session in relied_on.filter(waits) {
             let since = self.oracle.orphans.get(&session.id).copied().unwrap_or(self.time.now);
@@ -193,18 +206,20 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// How long a session may be without an owner: until a death is noticed, and until a resync has brought it to the
-    /// new owner if the log did not hold it any more. One may have just begun, and another waits a second then.
+    /// Returns how long a session may be without an owner, in microseconds. This covers failure detection,
+    /// and a resync to the new owner if the change log no longer has the session. If a resync has just
+    /// started, the next one is delayed by a second.
     fn ownerless(&self) -> u64 {
         3 * self.plan.detection() + 2_000_000
     }
 
-    /// How much longer than its timeout a session may be held that nobody uses.
+    /// Returns how long an idle session may outlive its timeout, in microseconds.
     pub(super) fn bound(&self) -> u64 {
         LONGEST / 4 + self.plan.detection() + 1_500_000
     }
 
-    /// Every queue is bounded.
+    /// Checks that a node's queues and tombstone tables are within their bounds, and that the node has
+    /// rejected no valid record.
     fn memory(&self, place: usize) -> Result<(), BrokenSessionRule> {
         let Some(node) = self.places[place].node.as_ref() else { return Ok(()) };
         if let Some((doubt, count)) = node.exchange.doubts.iter().next() {
@@ -213,7 +228,8 @@ impl SessionWorld {
         }
         for (worker, post) in node.workers.iter().zip(&node.posts) {
             let status = post.shard.status(&worker.engine.book);
-            // Who does not agree on who is there may tell what is not its to tell; nobody tells what cannot be.
+            // While membership views differ, a node may send records that it has no authority for. No other
+            // reject reason is acceptable.
             let wrong = |(why, _): &&(&str, u64)| !matches!(*why, "birth_of_another" | "not_owner");
             if let Some((why, count)) = status.peers.iter().flat_map(|p| &p.refused).find(wrong) {
                 let what = format!("node {} refuses {count} honest records: {why}", place + 1);
@@ -226,7 +242,7 @@ impl SessionWorld {
                 ("bytes not acknowledged", pending, (self.plan.unacked_max as u64 + 2) * BATCH_BYTES),
                 ("tombstones", u64::from(tombs.0), u64::from(most)),
                 ("others' tombstones", u64::from(tombs.1), u64::from(most)),
-                // Batches wait outside; what the node itself says is little.
+                // Further batches wait outside the inbox, and the node adds only a few messages of its own.
                 ("messages for a worker", post.inbox.len() as u64, 2 * INBOX as u64 + 64),
                 ("batches in a ring", post.out.len() as u64, self.plan.ring as u64),
             ];

@@ -1,8 +1,8 @@
-//! The deterministic simulation of sessions on several nodes. One seed says everything that happens.
+//! Deterministic simulation of session replication between several nodes. The seed determines the entire run.
 //!
-//! What runs is the product's: engines, the shards beside them, and what decides who is alive and in sync. What
-//! is simulated is what surrounds them: time, hosts that speak through nodes which a changing routing chooses,
-//! the network between the nodes, crashes, pauses, and operators.
+//! The engines, the replication shards and the coordinator, which decides which nodes are alive and in sync,
+//! are production code. Their environment is simulated: time, hosts whose traffic a changing routing sends
+//! through the nodes, the sync network, crashes, pauses and operator actions.
 
 mod check;
 mod counts;
@@ -29,22 +29,24 @@ use super::{FailedSeed, SeedRun, caught};
 use oracle::BrokenSessionRule;
 use world::{SessionSimEvent, SessionWorld};
 
-/// Virtual time in which healed nodes must have come to agree, in microseconds.
+/// The virtual time within which the nodes must converge after all faults are repaired, in microseconds.
 const RECOVERY: u64 = 20_000_000;
-/// How long nothing may go wrong then.
+/// The length of the calm (fault-free) phase that follows convergence, in microseconds.
 const CALM: u64 = 5_000_000;
-/// How long hosts are silent while tables are compared; less than a fifth of the shortest timeout.
+/// How long the hosts stop sending before the tables are compared, in microseconds. Less than a fifth of the
+/// shortest timeout.
 const QUIET: u64 = 300_000;
 
-/// Runs one seed.
+/// Runs the simulation for one seed.
 ///
 /// # Errors
-/// Which rule was broken, a panic of the product included.
+/// Returns the violated invariant. A panic in the product counts as a violation.
 pub fn run(seed: u64) -> Result<SeedRun<Counts>, FailedSeed> {
     run_told(seed, false).0
 }
 
-/// Runs one seed; with its story if that is wanted.
+/// Runs the simulation for one seed. If `told` is set, also returns the event log, limited to global events
+/// and those of the flow that failed.
 pub fn run_told(seed: u64, told: bool) -> (Result<SeedRun<Counts>, FailedSeed>, Vec<String>) {
     let mut world = SessionWorld::new(seed, told);
     let finding = caught(|| world.simulate()).err();
@@ -87,7 +89,7 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// The nodes start one after the other, while packets flow.
+    /// Starts the nodes one by one under traffic, and waits until they converge.
     fn form(&mut self) -> Result<(), BrokenSessionRule> {
         self.is_busy = true;
         self.start(0)?;
@@ -101,7 +103,8 @@ impl SessionWorld {
         self.until_agreed()
     }
 
-    /// Nothing else goes wrong meanwhile, and the nodes are compared as soon as it is over.
+    /// Closes connections during a partition with no other faults, and compares the nodes as soon as the
+    /// partition heals.
     fn cut_while_connections_close(&mut self) -> Result<(), BrokenSessionRule> {
         self.run_until(self.time.now + 2_000_000)?;
         let place = self.rng.range(0, self.places.len() as u64) as usize;
@@ -112,7 +115,7 @@ impl SessionWorld {
         self.until_agreed()
     }
 
-    /// Everything is repaired.
+    /// Ends the fault phase: heals the network, resumes or restarts all nodes, and restores normal ageing.
     fn repair(&mut self) -> Result<(), BrokenSessionRule> {
         self.tell(None, || "everything is repaired".to_owned());
         self.is_troubled = false;
@@ -127,7 +130,8 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// All must be ready, and hold the same whenever the hosts are silent for a moment.
+    /// Runs until all nodes are ready and their session tables match during a pause in traffic. Fails after
+    /// `RECOVERY`.
     fn until_agreed(&mut self) -> Result<(), BrokenSessionRule> {
         let end = self.time.now + RECOVERY;
         self.oracle.lingering.clear();
@@ -162,7 +166,8 @@ impl SessionWorld {
         }
     }
 
-    /// Nothing breaks, packets change their ways, and no live session may suffer.
+    /// Runs a calm phase, in which no faults occur but the routing still changes. No live session may be
+    /// disrupted.
     fn calm(&mut self) -> Result<(), BrokenSessionRule> {
         self.tell(None, || "calm".to_owned());
         self.solidify();
@@ -176,7 +181,7 @@ impl SessionWorld {
         agreed.map_err(|f| BrokenSessionRule { what: format!("after a calm: {}", f.what), ..f })
     }
 
-    /// All hosts fall silent: every session must go, everywhere.
+    /// Stops all traffic and checks that every session expires on every node.
     fn drain(&mut self) -> Result<(), BrokenSessionRule> {
         self.tell(None, || "all hosts fall silent".to_owned());
         self.is_busy = false;

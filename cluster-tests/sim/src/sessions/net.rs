@@ -1,42 +1,41 @@
-//! The network between the nodes: datagrams that may come twice, late, spoilt or never, and links whose
-//! streams keep their order, stall while they are cut, and end with everything in flight.
+//! The simulated sync network. Datagrams may be duplicated, delayed, corrupted or lost. Links carry ordered
+//! streams, which stall during a partition and lose all data in flight when the link closes.
 
 use super::counts::Counts;
 use crate::net::SimWays;
 use crate::rng::Rng;
 use std::collections::BTreeMap;
 
-/// Bytes of a stream that may be on their way: a sender waits beyond that.
+/// The flow control window of a stream, in bytes.
 const WINDOW: usize = 64 * 1024;
 
-/// One connection between two nodes, as both saw it begin.
+/// A connection between two nodes.
 #[derive(Debug)]
 pub(super) struct SimLink {
-    /// The nodes, and which of their runs.
+    /// The node index and incarnation of each endpoint.
     pub(super) ends: [(usize, u64); 2],
-    /// Whether each end still believes in it.
+    /// Per endpoint: true while the endpoint considers the link up.
     pub(super) up: [bool; 2],
-    /// Since when one direction at least carries nothing.
+    /// The time since which at least one direction has been cut.
     pub(super) broken_since: Option<u64>,
-    /// Since when each end hears nothing, because the other node stands still or is gone.
+    /// Per endpoint: the time since which the peer has been paused or dead.
     pub(super) silent_since: [Option<u64>; 2],
     streams: [BTreeMap<u16, SimStream>; 2],
 }
 
-/// One stream in one direction.
+/// One direction of a stream.
 #[derive(Debug, Default)]
 struct SimStream {
-    /// How many were sent, and how many were handed to the receiver.
+    /// The number of messages sent. `handed` counts those delivered to the receiver.
     sent: u64,
     handed: u64,
-    /// Bytes sent and not read.
+    /// Bytes sent but not yet read.
     open: usize,
-    /// What waits for the cut to end, and what for something before it.
+    /// Messages that wait for a partition to heal. `early` holds those that arrived out of order.
     held: BTreeMap<u64, Vec<u8>>,
     early: BTreeMap<u64, Vec<u8>>,
 }
 
-/// The network.
 #[derive(Debug)]
 pub(super) struct SimNetwork {
     pub(super) ways: SimWays<usize>,
@@ -44,7 +43,8 @@ pub(super) struct SimNetwork {
     next_link: u64,
 }
 
-/// A batch's arrival: when, on which link, from which end, in which stream.
+/// A stream message in flight. `at` is the arrival time, and `from` is the sending endpoint of the link (0 or
+/// 1).
 #[derive(Debug)]
 pub(super) struct BatchArrival {
     pub(super) at: u64,
@@ -60,7 +60,8 @@ impl SimNetwork {
         SimNetwork { ways: SimWays::new(), links: BTreeMap::new(), next_link: 1 }
     }
 
-    /// When copies of a datagram arrive, in microseconds from now, and whether each is spoilt.
+    /// Simulates sending a datagram. Returns, for each copy that arrives, the delay in microseconds and
+    /// whether the copy is corrupted.
     pub(super) fn datagram(
         &self,
         from: usize,
@@ -79,7 +80,7 @@ impl SimNetwork {
         (0..copies).map(|_| one()).collect()
     }
 
-    /// Whether two nodes reach each other both ways.
+    /// Returns true if two nodes can reach each other in both directions.
     pub(super) fn is_whole(&self, a: usize, b: usize) -> bool {
         !self.ways.is_cut(a, b) && !self.ways.is_cut(b, a)
     }
@@ -95,13 +96,14 @@ impl SimNetwork {
         link
     }
 
-    /// Whether a stream takes more now.
+    /// Returns true if the stream's flow control window is open.
     pub(super) fn has_room(&self, link: u64, from: usize, stream: u16) -> bool {
         let way = self.links.get(&link).and_then(|l| l.streams[from].get(&stream));
         way.is_none_or(|way| way.open < WINDOW)
     }
 
-    /// Sends on a stream; `None` while the way is cut: it is kept then.
+    /// Sends a message on a stream and returns its arrival for the caller to schedule. Returns `None` if the
+    /// link is unknown, or if the path is cut, in which case the message is held.
     pub(super) fn send(
         &mut self,
         (link, from, stream): (u64, usize, u16),
@@ -110,7 +112,7 @@ impl SimNetwork {
         rng: &mut Rng,
     ) -> Option<BatchArrival> {
         let lost = rng.per_mille(self.ways.weather.loss);
-        // What is lost is sent again, and holds up what follows.
+        // Model a loss as a retransmission delay, which also blocks later messages.
         let delay = self.ways.delay(rng) + if lost { 4 * self.ways.weather.delay } else { 0 };
         let ends = self.links.get(&link)?.ends.map(|(node, _)| node);
         let cut = self.ways.is_cut(ends[from], ends[1 - from]);
@@ -125,7 +127,8 @@ impl SimNetwork {
         Some(BatchArrival { at: now + delay, link, from, stream, number, bytes })
     }
 
-    /// A batch reaches the other end, or would but for a cut; what the receiver can read now, in order.
+    /// Handles an arrival and returns the messages that are now readable, in order. Holds the message if the
+    /// path is cut.
     pub(super) fn arrive(&mut self, arrival: BatchArrival) -> Vec<Vec<u8>> {
         let BatchArrival { link, from, stream, number, bytes, .. } = arrival;
         let Some(ends) = self.links.get(&link).map(|l| l.ends.map(|(node, _)| node)) else {
@@ -148,14 +151,15 @@ impl SimNetwork {
         ready
     }
 
-    /// The receiver has read that much of a stream.
+    /// Releases flow control credit for `bytes` that the receiver has read.
     pub(super) fn read(&mut self, link: u64, from: usize, stream: u16, bytes: usize) {
         if let Some(way) = self.links.get_mut(&link).and_then(|l| l.streams[from].get_mut(&stream)) {
             way.open = way.open.saturating_sub(bytes);
         }
     }
 
-    /// Ways between nodes are open or cut from now on. What was held goes on its way again.
+    /// Updates the links after the set of cut paths has changed. Returns arrivals for held messages whose
+    /// path is open again.
     fn changed(&mut self, now: u64, rng: &mut Rng) -> Vec<BatchArrival> {
         let ways = &self.ways;
         let mut arrivals = Vec::new();
@@ -187,7 +191,7 @@ impl SimNetwork {
         self.changed(now, rng)
     }
 
-    /// Cuts these ways, and opens all others.
+    /// Cuts the given directed paths and restores all others.
     pub(super) fn cut(
         &mut self,
         ways: impl IntoIterator<Item = (usize, usize)>,

@@ -1,4 +1,4 @@
-//! One node: its workers with an engine and a shard each, and a clock of its own.
+//! A simulated node, with its own clock and with one engine and one replication shard per worker.
 
 use super::exchange::{Post, Rings, SimExchange};
 use super::plan::SessionSimPlan;
@@ -21,17 +21,17 @@ use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::{Shard, ShardConfig, ToShard};
 
-/// Frames that a port keeps for a node that does not look.
+/// The capacity of a worker's receive ring, in frames.
 const RING: usize = 512;
 
-/// One worker.
+/// A worker's engine and receive ring.
 pub(super) struct SimWorker {
     pub(super) engine: Engine,
     pub(super) frames: VecDeque<FrameBuffer>,
 }
 
 impl SimWorker {
-    /// What its engine tells of sessions.
+    /// Moves the engine's session events to `events`, and discards its other events.
     pub(super) fn take_events(&mut self, events: &mut Vec<SessionEvent>) {
         self.engine.book.take_events(|event| {
             if let Event::Session(event) = event {
@@ -41,40 +41,39 @@ impl SimWorker {
     }
 }
 
-/// What became of one frame.
+/// The outcome of processing a frame.
 #[derive(Clone, Debug)]
 pub(super) enum FrameFate {
-    /// It left the node, rewritten.
+    /// The frame was transmitted. Contains the rewritten frame.
     Left(Vec<u8>),
-    /// It was dropped.
     Dropped(DropReason, Vec<u8>),
 }
 
-/// One node, in one of its boots.
+/// One incarnation of a node.
 pub(super) struct SessionSimNode {
     pub(super) me: Boot,
     pub(super) workers: Vec<SimWorker>,
     pub(super) posts: Vec<Post>,
     pub(super) exchange: SimExchange,
     pub(super) names: Names,
-    /// Policy revision in force.
+    /// The active policy revision.
     pub(super) revision: u32,
-    /// When it was started, and how many of its microseconds pass in a million.
+    /// The simulation time at which the node started. `pace` is its clock rate, in local microseconds per
+    /// simulated second.
     born: u64,
     pace: u64,
-    /// Since when it is stopped in the middle of everything, and not dead.
+    /// The time at which the node was paused, or `None` if it is not paused.
     pub(super) frozen: Option<u64>,
-    /// Batches that wait between a worker and the link.
+    /// The capacity of the ring from a worker to the links, in batches.
     ring: usize,
     translates: bool,
-    /// Whether it answers for the address that clients share.
+    /// Tracks whether this node is active for the redundancy group of the source NAT address.
     holding: Arc<Holding>,
-    /// When its next pass is due.
+    /// The time of the next poll, or `u64::MAX` if none is scheduled.
     pub(super) next_pass: u64,
 }
 
 impl SessionSimNode {
-    /// A node that has just been started.
     pub(super) fn start(me: Boot, now: u64, plan: &SessionSimPlan, rng: &mut Rng) -> Result<Self, String> {
         let mut names = Names::default();
         let shards = plan.workers(me.node);
@@ -131,12 +130,13 @@ impl SessionSimNode {
         Ok(node)
     }
 
-    /// The node's own clock.
+    /// Converts simulation time in microseconds to the node's own clock in milliseconds.
     pub(super) fn clock(&self, now: u64) -> Now {
         Now(begun(self.me).0 + now.saturating_sub(self.born) * self.pace / 1_000_000 / 1_000)
     }
 
-    /// What it says of itself at the beginning of a link: its boot, its streams, how long it has been up.
+    /// Returns the values that the node announces on a new link: its incarnation, its number of streams and
+    /// its uptime in milliseconds.
     pub(super) fn greeting(&self, now: u64) -> (Boot, u16, u64) {
         (self.me, self.workers.len() as u16, self.clock(now).since(begun(self.me)))
     }
@@ -152,7 +152,7 @@ impl SessionSimNode {
         Ok(())
     }
 
-    /// A frame arrives, at any of its queues. Returns false if there was no room for it.
+    /// Queues a frame for a random worker. Returns false if that worker's ring is full.
     pub(super) fn receive(&mut self, frame: FrameBuffer, rng: &mut Rng) -> bool {
         let worker = rng.range(0, self.workers.len() as u64) as usize;
         match self.workers.get_mut(worker) {
@@ -164,7 +164,8 @@ impl SessionSimNode {
         }
     }
 
-    /// Every worker looks once at its port and at what peers say; what became of the frames, and what was told.
+    /// Lets every worker process one batch of frames and its messages from peers. Appends the outcomes of the
+    /// frames to `fates` and the session events to `events`.
     pub(super) fn pass(&mut self, now: Now, fates: &mut Vec<FrameFate>, events: &mut Vec<SessionEvent>) {
         match self.exchange.is_first() {
             true => self.holding.hold(policies::GROUP, 1),
@@ -212,7 +213,7 @@ impl SessionSimNode {
         self.exchange.news(&mut self.posts, now);
     }
 
-    /// What each worker waits for from each peer.
+    /// Describes each worker's pending resyncs and capacity shortages per peer, for failure messages.
     pub(super) fn wants(&self) -> Vec<String> {
         let of = |(worker, post): (&SimWorker, &Post)| {
             let status = post.shard.status(&worker.engine.book);
@@ -225,20 +226,20 @@ impl SessionSimNode {
         self.workers.iter().zip(&self.posts).flat_map(of).collect()
     }
 
-    /// Whether something waits for the workers.
+    /// Returns true if any worker has queued frames, messages or outgoing batches.
     pub(super) fn has_mail(&self) -> bool {
         let waits = |p: &Post| !p.inbox.is_empty() || !p.out.is_empty();
         self.workers.iter().any(|w| !w.frames.is_empty()) || self.posts.iter().any(waits)
     }
 
-    /// Sessions that its engines hold and that it owns, slots in use, slots.
+    /// Returns the number of owned sessions (always reported as 0), used slots and total slots.
     pub(super) fn occupancy(&self) -> (u32, u32, u32) {
         let sums = self.workers.iter().map(|w| w.engine.book.summary());
         sums.fold((0, 0, 0), |(owned, used, all), s| (owned, used + s.in_use as u32, all + s.maximum as u32))
     }
 }
 
-/// A node's clock begins about when it is started.
+/// Returns the initial value of a node's clock: less than 50 ms, derived from the incarnation.
 fn begun(me: Boot) -> Now {
     Now(mix(u64::from(me.boot)) % 50)
 }

@@ -1,4 +1,4 @@
-//! What hosts and nodes have seen, as the rules are checked against it.
+//! The test oracle, which records the observations that the invariants are checked against.
 
 use super::frame::FlowEnds;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,10 +7,10 @@ use tidegate_dataplane::session::EndReason;
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::session::record::SessionId;
 
-/// What is a little late is not wrong: clocks differ, and count milliseconds.
+/// The tolerance for timing checks, in microseconds. Node clocks drift and have millisecond resolution.
 pub(super) const SLACK: u64 = 100_000;
 
-/// A rule that was broken, and by which flow it shows.
+/// An invariant violation, and the affected flow if it is known.
 #[derive(Clone, Debug)]
 pub(super) struct BrokenSessionRule {
     pub(super) what: String,
@@ -23,7 +23,7 @@ impl From<String> for BrokenSessionRule {
     }
 }
 
-/// What is known of one session.
+/// The observed history of one session.
 #[derive(Default)]
 pub(super) struct SessionLife {
     pub(super) flow: Option<usize>,
@@ -31,46 +31,48 @@ pub(super) struct SessionLife {
     creator: usize,
     /// The nodes from which the creator was partitioned at that moment.
     partitioned_from: BTreeSet<usize>,
-    /// Which boots have ended it, why, and when.
+    /// The node incarnations that have ended the session, each with the reason and time.
     pub(super) ends: BTreeMap<Boot, (EndReason, u64)>,
 }
 
-/// Remembers what was seen.
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) sessions: BTreeMap<SessionId, SessionLife>,
-    /// When a node last forwarded a packet of a flow.
+    /// The time of the last forwarded packet, by flow and node index.
     pub(super) last: BTreeMap<(usize, usize), u64>,
-    /// When a flow's first session of its present life was set up.
+    /// By flow: the creation time of the first session of its current connection.
     pub(super) begun: BTreeMap<usize, u64>,
-    /// Flows whose session every node held when the calm began.
+    /// Flows whose session was on every node when the calm phase began.
     pub(super) solid: BTreeSet<usize>,
-    /// Flows that went on after a pause longer than their timeout, and when.
+    /// Flows that resumed after being idle for longer than their timeout, with the time of resumption.
     pub(super) revived: BTreeMap<usize, u64>,
-    /// Sessions that nobody has felt responsible for, and since when.
+    /// Sessions that no node considers its own, with the time at which that was first seen.
     pub(super) orphans: BTreeMap<SessionId, u64>,
-    /// What each boot owned when it was looked at last, with the time of the last packet.
+    /// The sessions that each incarnation owned at the last check, with the time of their last packet.
     pub(super) owned: BTreeMap<(usize, Boot), BTreeMap<SessionId, u64>>,
-    /// What of it was over then, likewise.
+    /// The formerly owned sessions that each incarnation has removed, with the time of their last packet.
     pub(super) over: BTreeMap<(usize, Boot), BTreeMap<SessionId, u64>>,
-    /// What each node held when its story was told last.
+    /// The sessions that each node stored at the last update of the event log.
     pub(super) held: BTreeMap<usize, BTreeMap<SessionId, Tuple>>,
-    /// Outside ends that several live sessions have, since when, and which.
+    /// NAT tuples that several live sessions share, with the time first seen and the flows involved.
     pub(super) shared: BTreeMap<FlowEnds, (u64, BTreeSet<FlowEnds>)>,
-    /// A node began to translate that did not hear what others hold.
+    /// True if a node began to allocate NAT ports without having received the sessions of all members.
     pub(super) was_blind: bool,
-    /// When a session of a flow last ended for good, anywhere.
+    /// By flow: the last time that any node ended one of its sessions for a final reason.
     pub(super) finals: BTreeMap<usize, u64>,
-    /// When both hosts of a flow had closed their connection; the nodes that saw it still run.
+    /// By flow: the time at which both hosts had closed the connection. Cleared on any crash, so the nodes
+    /// that saw the close are still running.
     pub(super) closed: BTreeMap<usize, u64>,
-    /// Sessions of such flows that stood when the nodes were looked at last.
+    /// Sessions of closed connections that were still established at the last check.
     pub(super) lingering: BTreeSet<SessionId>,
 }
 
 impl Oracle {
-    /// A node forwarded a packet of a flow whose sessions have that timeout.
+    /// Records that a node forwarded a packet of a flow. `timeout` is the flow's idle timeout in
+    /// microseconds.
     pub(super) fn forwarded(&mut self, flow: usize, place: usize, timeout: u64, now: u64) {
-        // A replica forwards for some time longer than the timeout: whether that revives it is chance.
+        // A replica keeps forwarding for a while after the timeout, and such a packet may or may not revive
+        // the session.
         if self.last_of(flow).is_none_or(|at| at + timeout < now + SLACK) {
             self.revived.insert(flow, now);
         }
@@ -97,7 +99,7 @@ impl Oracle {
         })
     }
 
-    /// A flow begins anew.
+    /// Clears the records of a flow that starts a new connection.
     pub(super) fn reopened(&mut self, flow: usize) {
         self.last.retain(|(f, _), _| *f != flow);
         self.closed.remove(&flow);
@@ -105,7 +107,7 @@ impl Oracle {
         self.solid.remove(&flow);
     }
 
-    /// A node lost its memory.
+    /// Discards the observations that depend on the state of a crashed node.
     pub(super) fn crashed(&mut self, place: usize, boot: Boot) {
         self.last.retain(|(_, p), _| *p != place);
         self.closed.clear();
@@ -114,33 +116,35 @@ impl Oracle {
         }
     }
 
-    /// When any node last forwarded a packet of a flow.
+    /// Returns the last time that any node forwarded a packet of the flow.
     pub(super) fn last_of(&self, flow: usize) -> Option<u64> {
         self.last.range((flow, 0)..(flow + 1, 0)).map(|(_, at)| *at).max()
     }
 
-    /// Whether a boot that still runs has ended a session.
+    /// Returns true if the incarnation is still running and has ended the session.
     pub(super) fn has_ended(&self, it: Boot, id: SessionId) -> bool {
         self.sessions.get(&id).is_some_and(|life| life.ends.contains_key(&it))
     }
 
-    /// A boot no longer relies on what was over for it.
+    /// Clears the records of the sessions that an incarnation owned or removed, because it no longer relies
+    /// on those decisions.
     pub(super) fn forget_over(&mut self, place: usize, it: Boot) {
         self.over.remove(&(place, it));
         self.owned.remove(&(place, it));
     }
 
-    /// Sessions of which somebody has said that they are over, though others may know better.
+    /// Returns the sessions that some node has ended for a reason that other nodes may refute.
     pub(super) fn claimed(&self) -> BTreeSet<SessionId> {
         let is_claim = |reason: EndReason| !reason.is_final() || reason == EndReason::Superseded;
         let is_claimed = |life: &SessionLife| life.ends.values().any(|(reason, _)| is_claim(*reason));
         self.sessions.iter().filter(|(_, life)| is_claimed(life)).map(|(id, _)| *id).collect()
     }
 
-    /// Whether a boot that still runs, and so must have told it, has ended a session for good.
+    /// Returns a running incarnation that has ended the session for a final reason, and that reason. Since
+    /// the incarnation is still running, it must have replicated the deletion.
     pub(super) fn final_end(&self, id: SessionId) -> Option<(Boot, EndReason)> {
         let ends = &self.sessions.get(&id)?.ends;
-        // What is superseded may be found to live on by others, and come back.
+        // A superseded session can return if other nodes find it still in use.
         let is_final = |reason: EndReason| reason.is_final() && reason != EndReason::Superseded;
         ends.iter().find(|(_, (reason, _))| is_final(*reason)).map(|(boot, (reason, _))| (*boot, *reason))
     }

@@ -1,41 +1,43 @@
-//! What a seed has in store.
+//! The parameters of a session simulation run.
 
 use crate::net::SimWeather;
 use crate::rng::Rng;
 use tidegate_dataplane::port_blocks::PortBlocks;
 use tidegate_sync::replication::detect::DetectConfig;
 
-/// What a seed has in store.
+/// The parameters of one run, derived from its seed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SessionSimPlan {
     pub(super) nodes: usize,
-    /// Workers of each node, by place.
+    /// The number of workers, by node index.
     workers: [u16; 4],
-    /// Sessions that each node holds.
+    /// The session table capacity, by node index.
     capacity: [u32; 4],
-    /// Times of trouble, each followed by a calm.
+    /// The number of fault phases. A calm (fault-free) phase follows each one.
     pub(super) rounds: u64,
-    /// How long a trouble lasts, in microseconds, and the longest pause between two faults of it.
+    /// The length of a fault phase, in microseconds. `fault_every` is the maximum interval between faults.
     pub(super) trouble: u64,
     pub(super) fault_every: u64,
-    /// Longest pause between two new flows.
+    /// The maximum interval between new flows, in microseconds.
     pub(super) wish_every: u64,
     pub(super) weather: SimWeather,
-    /// Heartbeats.
+    /// The heartbeat interval. A peer is declared dead after `misses` intervals of silence.
     pub(super) interval_ms: u32,
     pub(super) misses: u32,
-    /// Batches that wait between a worker and the link.
+    /// The capacity of the ring from a worker to the links, in batches.
     pub(super) ring: usize,
-    /// Batches that may wait for acknowledgement.
+    /// The maximum number of unacknowledged batches.
     pub(super) unacked_max: usize,
-    /// Entries of the change log, and tombstones.
+    /// The capacity of the change log. `tombstones` is the capacity for tombstones.
     pub(super) log_entries: u32,
     pub(super) tombstones: u32,
-    /// Servers see all clients behind one address.
+    /// Enables NAT, with one source address shared by all clients.
     pub(super) translates: bool,
-    /// One node has that address for itself, and may give out all of its ports; in a cut one on each side has it.
+    /// Makes the source NAT address a virtual address, whose active node may allocate all its ports. During a
+    /// partition, each side has an active node.
     pub(super) holds: bool,
-    /// The first trouble ends with a cut in which connections close: only right after one is it seen who has missed that.
+    /// Follows the first fault phase with a partition during which connections close. A node that missed a
+    /// close is only detectable right after such a partition.
     pub(super) ends_with_cut: bool,
 }
 
@@ -72,7 +74,7 @@ impl SessionSimPlan {
             holds: false,
             ends_with_cut: false,
         };
-        // By numbers of its own: whatever else a seed has in store does not depend on it.
+        // Use a separate generator, so that these choices do not affect the rest of the seed's run.
         let mut own = Rng::new(rng.clone().next());
         plan.holds = own.per_mille(400) && plan.translates;
         plan.ends_with_cut = own.per_mille(200);
@@ -87,17 +89,17 @@ impl SessionSimPlan {
         self.capacity[usize::from(number - 1) % 4]
     }
 
-    /// What a node draws for translated flows: few, so that they are used again soon.
+    /// Returns the NAT port blocks of a node. There are only two, so that ports are soon reused.
     pub(super) fn ports(number: u16) -> PortBlocks {
         [3, 4].into_iter().map(|block| block + 2 * number as u8).collect()
     }
 
-    /// When silence is death.
+    /// Returns the failure detector's configuration.
     pub(super) fn detect(&self) -> DetectConfig {
         DetectConfig { interval_ms: self.interval_ms, misses: self.misses }
     }
 
-    /// How long until a dead node is noticed, in microseconds.
+    /// Returns the time needed to detect a dead node, in microseconds.
     pub(super) fn detection(&self) -> u64 {
         u64::from(self.interval_ms) * u64::from(self.misses) * 1_000
     }

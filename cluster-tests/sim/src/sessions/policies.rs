@@ -1,5 +1,5 @@
-//! The policies that the nodes are given, one revision after the other. Each names things in another
-//! order, so that the numbers that stand for names differ from node to node.
+//! Generates the policy revisions and routes of the simulated nodes. Each revision declares its names in a
+//! different order, so that the numeric IDs of the names differ between nodes.
 
 use super::flows::FlowKind;
 use super::frame::{INSIDE, OUTSIDE, hop_mac, port_mac};
@@ -10,19 +10,20 @@ use tidegate_dataplane::names::Names;
 use tidegate_dataplane::route::{NextHop, PortInfo, Route, Snapshot, SnapshotBuilder};
 use tidegate_rules::Policy;
 
-/// Longest that a handshake and a close may be idle, in microseconds (J4, J6).
+/// The longest idle timeout of a TCP session during its handshake or close, in microseconds (J4, J6).
 pub(super) const INITIAL: u64 = 4_000_000;
 
-/// The group of the address that clients share, where a node holds it.
+/// The redundancy group of the source NAT address, in runs where that is a virtual address.
 pub(super) const GROUP: GroupId = GroupId(1);
 
-/// That address, behind the servers' port.
+/// Returns the source NAT address as a virtual address on the interface that faces the servers.
 pub(super) fn shared_address() -> Arc<VirtualAddresses> {
     let address = VirtualAddress { group: GROUP, port: INSIDE, address: Addr::from_v4([10, 3, 0, 1]) };
     Arc::new(VirtualAddresses { addresses: vec![address], advertised: Vec::new() })
 }
 
-/// A policy by its revision; every other may deny what is shifty.
+/// Returns the TOML text of a policy revision. `denies` denies `Shifty` flows, and `translates` adds the NAT
+/// rules.
 pub(super) fn text(revision: u32, denies: bool, translates: bool) -> String {
     let mut out = format!(
         "[tcp]\ninitial_timeout = {}\ntime_wait = 2\n[aging]\nearly_ageout = 8\n[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n",
@@ -48,7 +49,7 @@ pub(super) fn text(revision: u32, denies: bool, translates: bool) -> String {
     }
     for kind in turned {
         let action = if denies && kind == FlowKind::Shifty { "deny" } else { "permit" };
-        // Who may open from both sides may open from any zone.
+        // A simultaneous open can start from either zone.
         let (from, to) = if kind == FlowKind::Both { ("any", "any") } else { ("outside", "inside") };
         out.push_str(&format!(
             "[[rule]]\nname = \"{kind:?}-{}\"\nfrom = \"{from}\"\nto = \"{to}\"\nsource = [\"any\"]\n\
@@ -57,7 +58,7 @@ pub(super) fn text(revision: u32, denies: bool, translates: bool) -> String {
         ));
     }
     if translates {
-        // To one server clients come with their own addresses.
+        // Traffic to one of the servers is exempt from source NAT.
         out.push_str(
             "[[nat_pool]]\nname = \"shared\"\naddresses = \"10.3.0.1\"\n\
              [[source_nat]]\nname = \"own\"\ndestination = \"10.2.0.3\"\naddress = \"keep\"\n\
@@ -73,7 +74,7 @@ pub(super) fn text(revision: u32, denies: bool, translates: bool) -> String {
     out
 }
 
-/// The same, compiled with a node's own numbers for names.
+/// Compiles a policy revision, using a node's own name table.
 pub(super) fn compile(
     revision: u32,
     denies: bool,
@@ -86,7 +87,7 @@ pub(super) fn compile(
     compiled.map(Arc::new).map_err(|error| format!("the simulation's policy: {error:?}"))
 }
 
-/// Every node's ways: one next hop towards the clients, one towards the servers.
+/// Returns the routes of a node: one next hop towards the clients and one towards the servers.
 pub(super) fn routes(names: &Names) -> Result<Arc<Snapshot>, String> {
     let mut b = SnapshotBuilder::new(1);
     let addr = |host: [u8; 4]| Addr::from(std::net::IpAddr::from(host));

@@ -1,4 +1,4 @@
-//! The nodes' talk with each other: heartbeats, links and what they carry.
+//! Simulates communication between the nodes: heartbeats, link setup and teardown, and replication streams.
 
 use super::exchange::BACK;
 use super::net::BatchArrival;
@@ -8,15 +8,15 @@ use super::world::{SessionSimEvent, SessionWorld};
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 
-/// How often nodes look for links that are missing or dead, in microseconds.
+/// The interval between checks for missing or dead links, in microseconds.
 const DIAL_EVERY: u64 = 40_000;
-/// How long a link that carries nothing is believed in.
+/// The idle timeout of a link, in microseconds.
 const LINK_IDLE: u64 = 1_000_000;
-/// How often a heartbeat leaves in an interval.
+/// The number of heartbeats sent per heartbeat interval.
 const COPIES: u64 = 3;
 
 impl SessionWorld {
-    /// A node's heart beats.
+    /// Runs a node's coordinator timer, sends its heartbeats and schedules the next tick.
     pub(super) fn tick(&mut self, place: usize, run: u64) -> Result<(), BrokenSessionRule> {
         let now = self.time.now;
         let Some(slot) = self.places.get_mut(place).filter(|p| p.run == run) else { return Ok(()) };
@@ -44,7 +44,7 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// A heartbeat reaches a node. One that stands still hears it not, or late.
+    /// Delivers a heartbeat to a node. The heartbeat is lost if the node is paused or dead.
     pub(super) fn heartbeat(&mut self, to: usize, bytes: &[u8]) {
         let now = self.time.now;
         if let Some(node) = self.awake(to) {
@@ -54,14 +54,15 @@ impl SessionWorld {
         }
     }
 
-    /// Does what a node's coordinator wants.
+    /// Executes the pending orders of a node's coordinator.
     fn obey(&mut self, place: usize) {
         let Some(node) = self.awake(place) else { return };
         let said = node.exchange.orders(&mut node.posts);
         let (me, resumed) = (node.me, std::mem::take(&mut node.exchange.resumed));
         self.oracle.was_blind |= node.exchange.is_blind;
         if resumed {
-            // What it took for over it has asked the others about.
+            // The node has resumed ageing, so it has checked with its peers about the sessions that it
+            // considered ended.
             self.oracle.forget_over(place, me);
         }
         if !said.is_empty() {
@@ -72,7 +73,8 @@ impl SessionWorld {
         }
     }
 
-    /// Reads what has come from peers, as far as there is room for it.
+    /// Reads received stream data while the workers' inboxes have space. Fails if a peer violated the
+    /// protocol.
     pub(super) fn take_in(&mut self, place: usize, clock: Now) -> Result<(), BrokenSessionRule> {
         let Some(node) = self.awake(place) else { return Ok(()) };
         let (mut done, mut broken) = (Vec::new(), None);
@@ -94,7 +96,7 @@ impl SessionWorld {
         }
     }
 
-    /// Hands what waits in a node's rings over to its links.
+    /// Sends a node's queued acknowledgements and batches on its links. Batches are subject to flow control.
     pub(super) fn give_out(&mut self, place: usize) {
         self.obey(place);
         let now = self.time.now;
@@ -127,7 +129,7 @@ impl SessionWorld {
         }
     }
 
-    /// Part of a stream reaches the other end, if it still listens.
+    /// Delivers stream data to the receiving node, if its end of the link is still up.
     pub(super) fn carried(&mut self, arrival: BatchArrival) {
         let (link, from, stream) = (arrival.link, arrival.from, arrival.stream);
         let ready = self.net.arrive(arrival);
@@ -141,7 +143,7 @@ impl SessionWorld {
         self.soon(place);
     }
 
-    /// Dead links are given up, missing ones made.
+    /// Closes dead links, tries to establish missing ones, and schedules the next check.
     pub(super) fn dial(&mut self) {
         self.time.at(self.time.now + DIAL_EVERY, SessionSimEvent::Dial);
         self.give_up();
@@ -156,7 +158,7 @@ impl SessionWorld {
         }
     }
 
-    /// Whether both nodes, as they run now, believe in the same link.
+    /// Returns true if the current incarnations of both nodes consider the same link up.
     fn is_linked(&self, a: usize, b: usize) -> bool {
         let ends = [(a, self.places[a].run), (b, self.places[b].run)];
         self.net.links.values().any(|l| l.up == [true, true] && l.ends == ends)
@@ -193,7 +195,8 @@ impl SessionWorld {
         }
     }
 
-    /// Each end gives up a link on which nothing comes any more; and what neither believes in is forgotten.
+    /// Closes each link endpoint that has timed out or whose peer has closed, and removes links that are down
+    /// at both endpoints.
     fn give_up(&mut self) {
         let now = self.time.now;
         for link in self.net.links.keys().copied().collect::<Vec<_>>() {
@@ -224,7 +227,7 @@ impl SessionWorld {
         }
     }
 
-    /// One end of a link is no more.
+    /// Closes one endpoint of a link and notifies its node.
     fn hang_up(&mut self, link: u64, end: usize) {
         let now = self.time.now;
         let Some(l) = self.net.links.get_mut(&link) else { return };
@@ -243,26 +246,26 @@ impl SessionWorld {
         }
     }
 
-    /// All links of a node that has just died: its own ends are gone, the others' find out.
+    /// Closes the link endpoints of a crashed node. Its peers find out by timeout.
     pub(super) fn unplug(&mut self, place: usize) {
         for link in self.net.links.values_mut() {
             for end in [0, 1] {
                 if link.ends[end].0 == place {
                     link.up[end] = false;
-                    // Nobody says goodbye.
+                    // A crashed node sends no close message.
                     link.broken_since.get_or_insert(self.time.now);
                 }
             }
         }
     }
 
-    /// Whether a node says that it may be relied on.
+    /// Returns true if a node is running, is not paused and reports that it is in sync.
     pub(super) fn is_ready(&self, place: usize) -> bool {
         let node = self.places[place].node.as_ref();
         node.is_some_and(|n| n.frozen.is_none() && n.exchange.coordinator.is_in_sync())
     }
 
-    /// Every node in a few words.
+    /// Summarizes the state of every node, for failure messages.
     pub(super) fn views(&self) -> String {
         let shown = |place: usize| match &self.places[place].node {
             None => format!("node {} is down", place + 1),
@@ -284,10 +287,10 @@ impl SessionWorld {
         (0..self.places.len()).map(shown).collect::<Vec<_>>().join("; ")
     }
 
-    /// The packets' ways change now.
+    /// Selects a new routing for the hosts' traffic.
     pub(super) fn reroute_now(&mut self) {
         let nodes = self.usable();
-        // Who holds the address gets all packets, but for moments.
+        // Outside fault phases, the active node of the virtual address receives all traffic.
         self.routing = match nodes.first().filter(|_| self.plan.holds && !self.is_troubled) {
             Some(first) => SimRouting::Single(*first),
             None => SimRouting::any(&nodes, &mut self.rng),
@@ -295,7 +298,7 @@ impl SessionWorld {
     }
 }
 
-/// Which end of a link a node is, if it still believes in it.
+/// Returns the node's endpoint index on a link, or `None` if that endpoint is down.
 fn end_of(net: &super::net::SimNetwork, link: u64, place: usize) -> Option<usize> {
     let l = net.links.get(&link)?;
     l.ends.iter().position(|(p, _)| *p == place).filter(|end| l.up[*end])

@@ -1,23 +1,23 @@
-//! Through which node a packet goes: what routers around the nodes decide, and change.
+//! Models the surrounding routers, which select the node that receives each packet.
 
 use super::flows::SimFlow;
 use crate::rng::{Rng, mix};
 
-/// How packets are led.
+/// The distribution of traffic over the nodes. The values are node indices.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum SimRouting {
-    /// All through one.
+    /// All packets go through one node.
     Single(usize),
-    /// What goes up through the first, what comes down through the second.
+    /// Client packets go through the first node, and server packets through the second.
     Asymmetric(usize, usize),
-    /// Each direction of each flow through one of them, by a hash.
+    /// A hash with the given key selects a node for each direction of each flow.
     Ecmp(Vec<usize>, u64),
-    /// Each packet through any of them.
+    /// Each packet goes through a random node.
     Spray(Vec<usize>),
 }
 
 impl SimRouting {
-    /// Another one over these nodes; at least one.
+    /// Returns a random routing over `nodes`, which must not be empty.
     pub(super) fn any(nodes: &[usize], rng: &mut Rng) -> Self {
         let one = |rng: &mut Rng| rng.pick(nodes).copied().unwrap_or_default();
         match rng.range(0, 10) {
@@ -28,7 +28,7 @@ impl SimRouting {
         }
     }
 
-    /// Where a packet goes.
+    /// Returns the index of the node that receives a packet. `up` means from the client to the server.
     pub(super) fn node(&self, flow: &SimFlow, up: bool, rng: &mut Rng) -> usize {
         let nth = |nodes: &[usize], n: u64| nodes.get(n as usize % nodes.len().max(1)).copied();
         match self {

@@ -1,4 +1,4 @@
-//! What happens to nodes and hosts, and what each makes of it.
+//! The state and event loop of the session simulation.
 
 use super::counts::Counts;
 use super::flows::SimFlow;
@@ -13,58 +13,58 @@ use crate::time::SimTime;
 use std::collections::BTreeMap;
 use tidegate_dataplane::engine::FrameBuffer;
 
-/// What happens.
+/// A scheduled event. Nodes and flows are identified by index.
 #[derive(Debug)]
 pub(super) enum SessionSimEvent {
-    /// A node's workers look at what has come, in one of its runs.
+    /// Polls the workers of a node (node, incarnation).
     Pass(usize, u64),
-    /// A node's coordinator looks at the clock, and sends heartbeats.
+    /// Runs a node's coordinator timer and sends its heartbeats (node, incarnation).
     Tick(usize, u64),
     /// A frame reaches a node.
     Frame(usize, Box<FrameBuffer>),
     /// A frame reaches a host.
     Host(Vec<u8>),
-    /// A flow goes on, in one of its lives.
+    /// Runs the next step of a flow (flow, connection number).
     Step(usize, u32),
-    /// A host repeats itself.
+    /// A retransmission timer expires (flow, host, connection number).
     Repeat(usize, usize, u32),
     /// A heartbeat reaches a node.
     Heartbeat {
         to: usize,
         bytes: Vec<u8>,
     },
-    /// Part of a stream reaches the other end.
+    /// Stream data reaches the other endpoint of a link.
     Carried(BatchArrival),
-    /// Nodes look for links that are missing, and for those that are dead.
+    /// Closes dead links and establishes missing ones.
     Dial,
-    /// A new flow.
+    /// Starts a new flow.
     Wish,
-    /// Something breaks.
+    /// Injects a random fault.
     Fault,
-    /// The network is whole and fair again, unless something else broke since.
+    /// Ends the network fault with this number, unless a later one has replaced it.
     Heal(u64),
-    /// A node is started, or goes on.
+    /// Starts a node. `Thaw` resumes a paused node.
     Start(usize),
     Thaw(usize),
-    /// The ways of the packets change.
+    /// Changes the routing of the hosts' traffic.
     Reroute,
-    /// A node puts a policy revision in force.
+    /// A node activates a policy revision.
     Policy(usize, u32),
-    /// Sessions of a node age normally again.
+    /// A node returns to normal ageing.
     Calm(usize),
-    /// What must hold at every moment is looked at.
+    /// Runs the periodic invariant checks.
     Look,
 }
 
-/// A machine that a node runs on, if it runs.
+/// A machine that hosts a node. `node` is `None` while the node is down.
 pub(super) struct SimMachine {
     pub(super) number: u16,
-    /// Counts its starts.
+    /// The number of starts, which identifies the current incarnation. Also incremented on a crash.
     pub(super) run: u64,
     pub(super) node: Option<SessionSimNode>,
 }
 
-/// Everything.
+/// The complete state of one session simulation run.
 pub(super) struct SessionWorld {
     pub(super) rng: Rng,
     pub(super) time: SimTime<SessionSimEvent>,
@@ -76,18 +76,19 @@ pub(super) struct SessionWorld {
     pub(super) oracle: Oracle,
     pub(super) counts: Counts,
     pub(super) plan: SessionSimPlan,
-    /// Whether things break, whether new flows begin, and whether nothing may go wrong.
+    /// True during a fault phase. `is_busy` is true while new flows start, and `calm_since` is the start of
+    /// the current calm (fault-free) phase.
     pub(super) is_troubled: bool,
     pub(super) is_busy: bool,
     pub(super) calm_since: Option<u64>,
-    /// Hosts say nothing before.
+    /// The hosts' packets are delayed until this time.
     pub(super) quiet_until: u64,
-    /// Counts what befell the network.
+    /// The number of the latest network fault, used to ignore stale `Heal` events.
     pub(super) troubles: u64,
-    /// Newest policy revision, and which of them deny what is shifty.
+    /// The latest policy revision. `denying` records for each revision whether it denies `Shifty` flows.
     pub(super) revision: u32,
     pub(super) denying: Vec<bool>,
-    /// What happened, in words, with the flow that it is about; kept when somebody wants to read it.
+    /// The event log: time, related flow and description. `None` if logging is disabled.
     pub(super) story: Option<Vec<(u64, Option<usize>, String)>>,
 }
 
@@ -122,24 +123,24 @@ impl SessionWorld {
         world
     }
 
-    /// Notes what happened, for whoever reads the seed's story.
+    /// Appends to the event log, if it is enabled.
     pub(super) fn tell(&mut self, flow: Option<usize>, what: impl FnOnce() -> String) {
         if let Some(story) = &mut self.story {
             story.push((self.time.now, flow, what()));
         }
     }
 
-    /// Nodes that run, frozen or not.
+    /// Returns the indices of the running nodes, including paused ones.
     pub(super) fn running(&self) -> Vec<usize> {
         (0..self.places.len()).filter(|p| self.places[*p].node.is_some()).collect()
     }
 
-    /// A node that runs and is not frozen.
+    /// Returns the node if it is running and not paused.
     pub(super) fn awake(&mut self, place: usize) -> Option<&mut SessionSimNode> {
         self.places.get_mut(place)?.node.as_mut().filter(|n| n.frozen.is_none())
     }
 
-    /// Lets everything happen up to that time.
+    /// Processes all events up to and including the time `end`.
     pub(super) fn run_until(&mut self, end: u64) -> Result<(), BrokenSessionRule> {
         while let Some(event) = self.time.next_until(end) {
             self.happen(event)?;

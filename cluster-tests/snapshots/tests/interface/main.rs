@@ -36,7 +36,7 @@ fn snapshot_of_alerts() {
     snapshot.check();
 }
 
-/// A daemon finds the maps and programs of the release before it by name.
+/// A daemon looks up the maps and programs of the previous release by name.
 #[test]
 fn snapshot_of_bpf_names() {
     let mut snapshot = Snapshot::new("bpf");

@@ -43,7 +43,7 @@ pub(crate) fn files() -> Vec<File> {
     product.map(|path| File { text: without_tests(read(&path)), path }).collect()
 }
 
-/// Returns each piece of `text` from behind `start` to the next `end`.
+/// Returns each substring of `text` between `start` and the next `end`.
 pub(crate) fn between<'t>(text: &'t str, start: &'t str, end: &'t str) -> impl Iterator<Item = &'t str> {
     text.split(start).skip(1).filter_map(move |rest| Some(rest.split_once(end)?.0))
 }

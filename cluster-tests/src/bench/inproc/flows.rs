@@ -1,8 +1,8 @@
-//! Flows by number, and a random order of them, both computed: no list takes part in the measurement.
+//! Computes flow keys and a random flow order on the fly, so that no list in memory affects the measurement.
 
 use tidegate_dataplane::addr::{Addr, Key, proto};
 
-/// IPv6 flow number `n`: clients all over a /64, one server.
+/// Returns the key of IPv6 flow `n`. The clients are scattered over a /64 and share one server.
 #[inline]
 pub(super) fn key(n: u32) -> Key {
     let scattered = u64::from(n).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -15,7 +15,7 @@ pub(super) fn key(n: u32) -> Key {
     }
 }
 
-/// An endless random sequence of flow numbers below `count`, each as likely as the others.
+/// An endless sequence of uniformly distributed flow numbers below `count`.
 #[derive(Clone)]
 pub(super) struct RandomFlows {
     state: u64,

@@ -1,4 +1,4 @@
-//! `table_insert`: fill an empty table, reserved for its final size, with distinct flows.
+//! `table_insert`: fills an empty, preallocated table with distinct flows.
 
 use super::flows::key;
 use super::peer::HashbrownTable;
@@ -21,7 +21,8 @@ pub(super) fn run(scale: &InprocScale, pinned: &Pinned) -> Vec<BenchRow> {
         .collect()
 }
 
-/// Million insertions a second. The cold lines are written, as the engine would.
+/// Returns the session table's rate in millions of insertions per second. Also writes the cold cache lines,
+/// as the engine does.
 fn fill_ours(sessions: u32) -> f64 {
     let mut table = Table::new(sessions, HASH_KEY);
     let elapsed_s = seconds(|| {
@@ -38,7 +39,7 @@ fn fill_ours(sessions: u32) -> f64 {
     f64::from(sessions) / elapsed_s / 1e6
 }
 
-/// Million insertions a second.
+/// Returns hashbrown's rate in millions of insertions per second.
 fn fill_theirs(sessions: u32) -> f64 {
     let mut peer = HashbrownTable::new(sessions, HASH_KEY);
     let elapsed_s = seconds(|| {

@@ -1,4 +1,4 @@
-//! `table_lookup`: find the session of a random live flow and write its last-seen time.
+//! `table_lookup`: looks up the sessions of random live flows and updates their last-seen time.
 
 use super::flows::{RandomFlows, key};
 use super::peer::HashbrownTable;
@@ -7,18 +7,18 @@ use nix::sys::prctl;
 use tidegate_dataplane::addr::Key;
 use tidegate_dataplane::table::{SlotId, Table};
 
-/// Flows in a batch, as many as the engine takes at once.
+/// The number of flows per batch, the same as in the engine.
 const BATCH: usize = 64;
 
-/// Ours against theirs that is asked for in the large table.
+/// The minimum ratio of the session table's lookup rate to hashbrown's, for the large table.
 const GATE: f64 = 3.0;
 
-/// Whose memory comes in which pages.
+/// The page size that backs the two tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pages {
-    /// As each asks for them.
+    /// Each table's default: huge pages for the session table only.
     Default,
-    /// 4 KiB for both: huge pages are off for the process.
+    /// 4 KiB pages for both tables. Huge pages are disabled for the process.
     Small,
 }
 
@@ -43,7 +43,7 @@ fn measure(scale: &InprocScale, sessions: u32, pages: Pages, quick: bool, pinned
         table.insert(&key, hash).expect("the table has room");
         peer.insert(&key);
     }
-    // The same flows for both in each run, other ones in the next.
+    // Both tables look up the same flows within a run, and each run uses different flows.
     let (mut ours_seed, mut theirs_seed) = (0, 0);
     let runs = alternate(
         scale.runs,
@@ -76,7 +76,7 @@ fn measure(scale: &InprocScale, sessions: u32, pages: Pages, quick: bool, pinned
     )
 }
 
-/// Million lookups a second.
+/// Returns the session table's rate in millions of lookups per second.
 fn look_up_ours(table: &mut Table, mut flows: RandomFlows, lookups: u32) -> f64 {
     let hasher = table.hasher();
     let mut keys = [Key::default(); BATCH];
@@ -99,7 +99,7 @@ fn look_up_ours(table: &mut Table, mut flows: RandomFlows, lookups: u32) -> f64 
     f64::from(found) / elapsed_s / 1e6
 }
 
-/// Million lookups a second.
+/// Returns hashbrown's rate in millions of lookups per second.
 fn look_up_theirs(peer: &mut HashbrownTable, mut flows: RandomFlows, lookups: u32) -> f64 {
     let mut keys = [Key::default(); BATCH];
     let mut found = 0;

@@ -1,10 +1,10 @@
-//! `bytes_per_session`: how much the resident set grows when a table is made and filled.
+//! `bytes_per_session`: the growth of the resident set when a table is created and filled.
 
 use super::flows::key;
 use super::{BenchRow, BenchRun, Better, HASH_KEY, InprocScale, Method, Pinned, count_name};
 use tidegate_dataplane::table::Table;
 
-/// Bytes a session that are allowed.
+/// The maximum memory per session.
 const LIMIT_BYTES: f64 = 224.0;
 
 pub(super) fn run(scale: &InprocScale, quick: bool, pinned: &Pinned) -> Vec<BenchRow> {
@@ -12,7 +12,7 @@ pub(super) fn run(scale: &InprocScale, quick: bool, pinned: &Pinned) -> Vec<Benc
     vec![Method { name: "bytes_per_session", generator: "distinct live IPv6 sessions, hot and cold lines written; resident set less before the table", sink: "none", cpu_placement: pinned.placement() }.row(&count_name(scale.large), "gate", "bytes", Better::Lower, (!quick).then_some(1.0), vec![BenchRun::new(bytes, LIMIT_BYTES)])]
 }
 
-/// Bytes a session, or `None` on a system without `/proc`.
+/// Returns the bytes per session, or `None` on a system without `/proc`.
 fn measure(sessions: u32) -> Option<f64> {
     let before = resident_bytes()?;
     let mut table = Table::new(sessions, HASH_KEY);

@@ -1,15 +1,17 @@
-//! The session table measured in process: lookups, insertions, the sweep, memory.
+//! In-process benchmarks of the session table: lookup, insertion, expiry sweep and memory use.
 //!
-//! One thread, pinned; ours and the peer's structure stand in memory side by side, run after run in turn,
-//! over the same flows in the same random order. Flows are computed from their number, not read from a list,
-//! so that no list competes for the cache; that cost is in both figures, and so is the keyed hash.
+//! One pinned thread alternates between the session table and the baseline, using the same flows in the same
+//! random order. For lookups, both structures are in memory at the same time. Flow keys are computed from the
+//! flow number, so that no list competes for the cache. Both results include that computation and the keyed
+//! hash.
 //!
-//! The peer of lookups and insertions is `hashbrown::HashTable` with the same 192 bytes for each session, its
-//! key and last-seen time on one cache line as ours, compared by the same function and hashed by the same
-//! keyed SipHash-1-3, reserved for its final size. It has no batch interface, so it is asked once for each
-//! flow. By default our table asks the kernel for huge pages and hashbrown's allocator does not; a second case
-//! of the lookups takes them away from both, so that it compares the structures alone. (With
-//! `GLIBC_TUNABLES=glibc.malloc.hugetlb=1` in the environment the first case has them on both sides.)
+//! The baseline for lookups and insertions is a preallocated `hashbrown::HashTable`. Like the session table,
+//! it uses 192 bytes per session, keeps the key and last-seen time on one cache line, and uses the same
+//! comparison function and keyed SipHash-1-3. It has no batch interface, so it is called once per flow.
+//!
+//! By default, the session table requests huge pages and hashbrown's allocator does not. A second lookup case
+//! disables huge pages for both, to compare only the data structures. With
+//! `GLIBC_TUNABLES=glibc.malloc.hugetlb=1` in the environment, both use huge pages in the first case.
 
 mod flows;
 mod insert;
@@ -23,19 +25,19 @@ use super::report::{BenchRow, BenchRun, Better, Method};
 use pin::Pinned;
 use std::time::Instant;
 
-/// The key of the benches' hashes: fixed, so that two runs measure the same layout.
+/// A fixed hash key, so that every run measures the same table layout.
 const HASH_KEY: [u64; 2] = [0x5851_f42d_4c95_7f2d, 0x1405_7b7e_f767_814f];
 
-/// How much is measured.
+/// The sizes of the in-process benchmarks.
 #[derive(Clone, Copy, Debug)]
 struct InprocScale {
-    /// Sessions of the large table.
+    /// The number of sessions in the large table.
     large: u32,
-    /// Sessions of the small one.
+    /// The number of sessions in the small table.
     small: u32,
-    /// Alternating runs of each figure.
+    /// The number of alternating runs per result.
     runs: u32,
-    /// Lookups of one run.
+    /// The number of lookups per run.
     lookups: u32,
 }
 
@@ -48,14 +50,14 @@ impl InprocScale {
     }
 }
 
-/// Runs every bench. `quick` shows in seconds that they work; its figures are about tables that fit the
-/// cache, so their rows carry their own sizes and no gate.
+/// Runs all in-process benchmarks. A full run needs about 6 GB of memory.
 ///
-/// Needs about 6 GB of memory when not quick.
+/// `quick` runs a smoke test that takes seconds. Its tables fit in the cache, so its rows are labelled with
+/// their own sizes and have no pass threshold.
 pub fn run(quick: bool) -> Vec<BenchRow> {
     let scale = InprocScale::new(quick);
     let pinned = Pinned::to_last_cpu();
-    // Memory first: later benches would leave their traces in the resident set.
+    // Measure memory first, because the other benchmarks would distort the resident set.
     let mut rows = memory::run(&scale, quick, &pinned);
     rows.extend(lookup::run(&scale, quick, &pinned));
     rows.extend(insert::run(&scale, &pinned));
@@ -63,7 +65,7 @@ pub fn run(quick: bool) -> Vec<BenchRow> {
     rows
 }
 
-/// `runs` pairs, in turn.
+/// Measures `ours` and the baseline `theirs` alternately, `runs` times each.
 pub(super) fn alternate(
     runs: u32,
     mut ours: impl FnMut() -> f64,
@@ -71,7 +73,7 @@ pub(super) fn alternate(
 ) -> Vec<BenchRun> {
     (0..runs)
         .map(|run| {
-            // Neither side always comes second.
+            // Swap the order on every run to avoid bias.
             if run % 2 == 0 {
                 let ours = ours();
                 BenchRun::new(ours, theirs())
@@ -83,14 +85,14 @@ pub(super) fn alternate(
         .collect()
 }
 
-/// Seconds that `work` takes.
+/// Runs `work` and returns the elapsed time in seconds.
 pub(super) fn seconds(work: impl FnOnce()) -> f64 {
     let start = Instant::now();
     work();
     start.elapsed().as_secs_f64()
 }
 
-/// A number of sessions as rows name it.
+/// Formats a session count for a row label, such as `50k` or `10M`.
 fn count_name(n: u32) -> String {
     match n {
         n if n % 1_000_000 == 0 => format!("{}M", n / 1_000_000),

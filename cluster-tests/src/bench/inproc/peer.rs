@@ -1,11 +1,13 @@
-//! What the session table would be without an index of its own: hashbrown over whole sessions.
+//! The baseline for the session table benchmarks: a hashbrown table that stores sessions inline, without a
+//! separate index.
 
 use hashbrown::HashTable;
 use tidegate_dataplane::addr::Key;
 use tidegate_dataplane::session::record::Cold;
 use tidegate_dataplane::table::{HotLine, TupleHasher};
 
-/// A session as in our slab, its lines beside each other.
+/// A session with the same data as in the session table's slab, but with its hot and cold cache lines
+/// adjacent.
 #[derive(Clone, Copy)]
 #[repr(C, align(64))]
 pub(super) struct SlabSession {
@@ -15,7 +17,7 @@ pub(super) struct SlabSession {
 
 const _: () = assert!(size_of::<SlabSession>() == 192);
 
-/// hashbrown as a session table: reserved for `capacity`, never grown.
+/// A hashbrown session table that is preallocated for `capacity` sessions and never grows.
 pub(super) struct HashbrownTable {
     table: HashTable<SlabSession>,
     hasher: TupleHasher,

@@ -1,4 +1,4 @@
-//! The measuring thread on one CPU.
+//! CPU pinning for the measuring thread.
 
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
@@ -10,7 +10,8 @@ pub(in crate::bench) struct Pinned {
 }
 
 impl Pinned {
-    /// Pins to the last CPU that the thread may use: interrupts and other programs favour the first.
+    /// Pins the thread to the last CPU that it may use, because interrupts and other programs favour the
+    /// first.
     pub(in crate::bench) fn to_last_cpu() -> Self {
         let this = Pid::from_raw(0);
         let pinned = sched_getaffinity(this).ok().and_then(|before| {
@@ -28,7 +29,7 @@ impl Pinned {
         }
     }
 
-    /// For a row.
+    /// Returns a description of the CPU placement for the report.
     pub(in crate::bench) fn placement(&self) -> &str {
         &self.placement
     }

@@ -1,5 +1,5 @@
-//! `sweep`: the clock hand over a full table of live sessions, against the least that any walk must do: one
-//! read of each hot line, in order.
+//! `sweep`: the expiry sweep over a full table of live sessions. The baseline is the minimum work of any
+//! scan: one sequential read of each hot cache line.
 
 use super::flows::key;
 use super::{BenchRow, Better, HASH_KEY, InprocScale, Method, Pinned, alternate, count_name, seconds};
@@ -8,13 +8,13 @@ use std::hint::black_box;
 use tidegate_dataplane::names::ClassId;
 use tidegate_dataplane::table::{SlotId, Table};
 
-/// Time for a session against the plain pass's that is asked for.
+/// The maximum ratio of the sweep's time per session to the baseline's.
 const GATE: f64 = 2.0;
-/// Slots of a slice.
+/// The number of slots per sweep step.
 const SLICE: u32 = 4096;
-/// Timeout classes in use.
+/// The number of timeout classes in use.
 const CLASSES: u16 = 8;
-/// Idle time of every session when the sweep comes by.
+/// The idle time of every session during the sweep.
 const IDLE_MS: u32 = 1_000;
 
 pub(super) fn run(scale: &InprocScale, quick: bool, pinned: &Pinned) -> Vec<BenchRow> {
@@ -28,7 +28,7 @@ pub(super) fn run(scale: &InprocScale, quick: bool, pinned: &Pinned) -> Vec<Benc
                 let slot = table.insert(&key, hash).expect("the table has room");
                 table.hot_mut(slot).class = ClassId((n % u32::from(CLASSES)) as u16);
             }
-            // Small tables are passed more often, so that a run takes a while.
+            // Sweep small tables more often, so that a run is long enough to measure.
             let passes = (scale.large / sessions).max(1) * 2;
             let runs = alternate(scale.runs, || sweep(&table, passes), || plain_pass(&table, passes));
             Method {
@@ -49,7 +49,7 @@ pub(super) fn run(scale: &InprocScale, quick: bool, pinned: &Pinned) -> Vec<Benc
         .collect()
 }
 
-/// Nanoseconds a session.
+/// Returns the sweep's time per session, in nanoseconds.
 fn sweep(table: &Table, passes: u32) -> f64 {
     let cutoffs_ms: Vec<u32> = (0..CLASSES).map(|class| 60_000 + u32::from(class)).collect();
     let cutoffs_ms = black_box(&cutoffs_ms[..]);
@@ -77,7 +77,7 @@ fn sweep(table: &Table, passes: u32) -> f64 {
     elapsed_s * 1e9 / visited as f64
 }
 
-/// Nanoseconds a session.
+/// Returns the baseline's time per session, in nanoseconds.
 fn plain_pass(table: &Table, passes: u32) -> f64 {
     let mut sum = 0_u64;
     let elapsed_s = seconds(|| {
