@@ -1,4 +1,4 @@
-//! `[aging]` and `[limits]` as an operator writes them (J20, J22).
+//! Tests the parsing and validation of `[aging]` and `[limits]` (J20, J22).
 
 use crate::check;
 use tidegate_rules::timeouts::Cutoff;
@@ -26,7 +26,7 @@ fn read(text: &str) -> (Vec<String>, Vec<String>, Option<PolicyFile>) {
     (said(&report.errors), said(&report.warnings), report.file)
 }
 
-/// Goes red when watermarks are taken between which ageing could never end, or a cutoff that is none.
+/// Fails if an invalid cutoff is accepted, or watermarks with which aggressive ageing could never end.
 #[test]
 fn j20_j22_what_cannot_work_is_refused() {
     for (text, error) in [
@@ -65,7 +65,8 @@ fn j20_j22_what_cannot_work_is_refused() {
     }
 }
 
-/// Goes red when a mark that is never reached, or a cutoff that leaves nothing of a timeout, is taken in silence.
+/// Fails if there is no warning for an unreachable watermark, or for a cutoff that consumes an entire
+/// timeout.
 #[test]
 fn j20_what_may_not_be_meant_is_warned_of() {
     for (text, warning) in [
@@ -84,7 +85,8 @@ fn j20_what_may_not_be_meant_is_warned_of() {
     assert_eq!(warnings, [""; 0]);
 }
 
-/// Goes red when a setting is read into another one, or an older member of a cluster would get what it does not know.
+/// Fails if a setting is stored in the wrong field, or if an older cluster member could receive keys that it
+/// does not support.
 #[test]
 fn what_is_written_is_in_force() {
     let text = "[aging]

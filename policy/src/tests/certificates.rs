@@ -1,11 +1,11 @@
-//! `ca` and `crl` of an `[[auth_group]]`.
+//! Tests the `ca` and `crl` keys of an `[[auth_group]]`.
 
 use super::gateway::{GROUP, INSIDE, errors, policy, read, user};
 
-/// The name `machines`, as it stands in certificates.
+/// The DER encoding of the name `CN=machines`.
 const MACHINES: &[u8] = b"0\x131\x110\x0f\x06\x03U\x04\x03\x0c\x08machines";
 
-/// A CA, and a list of its that takes back the certificate 0A0B.
+/// The CA `machines`. `CRL` is its revocation list, which revokes serial number 0A0B.
 const CA: &str = "\"\"\"
 -----BEGIN CERTIFICATE-----
 MIIBfDCCASOgAwIBAgIUStI64dfvXoWJ4yyAuv6X3Ey+QL0wCgYIKoZIzj0EAwIw
@@ -28,7 +28,7 @@ C6gDPxrXFmKJGP4Wca/Sa8F3VmsCIQDRpNKyKfvRuCMtpUG94weZjSeOA95eqIW7
 -----END X509 CRL-----
 \"\"\"";
 
-/// Of `machines`: a delta list that releases 0A0B and revokes 07.
+/// A delta CRL from `machines` that reinstates 0A0B and revokes 07.
 const DELTA: &str = "\"\"\"
 -----BEGIN X509 CRL-----
 MIHWMIGJAgEBMAUGAytlcDATMREwDwYDVQQDDAhtYWNoaW5lcxcNMjYwMTAxMDAw
@@ -38,7 +38,7 @@ BQYDK2VwA0EAdhKedWK4I3uq16sagOCqCvaNrMv9dezMFWkLiBQPllMX/+b+2uDh
 u2HYxLH2dcs0xveDpdWQvIuul66p6/uUAw==
 -----END X509 CRL-----
 \"\"\"";
-/// Of `clerk`, who revokes 07 and 08 of `machines`.
+/// An indirect CRL from `clerk` that revokes certificates 07 and 08 of `machines`.
 const INDIRECT: &str = "\"\"\"
 -----BEGIN X509 CRL-----
 MIHtMIGgAgEBMAUGAytlcDAQMQ4wDAYDVQQDDAVjbGVyaxcNMjYwMTAxMDAwMDAw
@@ -48,7 +48,7 @@ WqATMBEwDwYDVR0cAQH/BAUwA4QB/zAFBgMrZXADQQCOAp0gjb74uxe5H1s8mLmV
 8BgE4Hejvzg4n/VT1jjjxqI3xOei0Jc14A37FZnNNiZfbJt/pknLMAZyDy2zk0oG
 -----END X509 CRL-----
 \"\"\"";
-/// Of `printers`.
+/// A CRL from the unrelated CA `printers`.
 const FOREIGN: &str = "\"\"\"
 -----BEGIN X509 CRL-----
 MIGfMFMCAQEwBQYDK2VwMBMxETAPBgNVBAMMCHByaW50ZXJzFw0yNjAxMDEwMDAw
@@ -58,7 +58,7 @@ XXqrKJm/RwZW46GYXmcVjqAC
 -----END X509 CRL-----
 \"\"\"";
 
-/// A CA with a key on P-521.
+/// A CA with a P-521 key.
 const ODD_CA: &str = "\"\"\"
 -----BEGIN CERTIFICATE-----
 MIICBDCCAWagAwIBAgIUT/ZP9iZJde1QgH8oRkqBtZAzu2IwCgYIKoZIzj0EAwIw
@@ -75,7 +75,7 @@ QRruTBoO1UDLrhHNxxtxQ8IndLw00yCMXkSwFGc+QEoc6coySJqQmg==
 -----END CERTIFICATE-----
 \"\"\"";
 
-/// Goes red when a CA passes in silence that no gateway can check, or another one is named.
+/// Fails if a CA whose signatures the gateway cannot verify is accepted, or if a supported CA is rejected.
 #[test]
 fn a_ca_that_no_gateway_can_check_is_refused() {
     for (ca, is_odd) in [(CA, false), (ODD_CA, true)] {
@@ -84,7 +84,7 @@ fn a_ca_that_no_gateway_can_check_is_refused() {
     }
 }
 
-/// Goes red when a revocation list is not read, takes back another certificate, or a damaged one counts as empty.
+/// Fails if a CRL is ignored or revokes the wrong certificate, or if a corrupt CRL is treated as empty.
 #[test]
 fn revocation_lists_take_certificates_back() {
     let with = |ca: &str, crl: &str| policy(INSIDE, &format!("{GROUP}\n{ca}\ncrl = {crl}"), &user());
@@ -109,7 +109,8 @@ fn with_list(crl: Option<&str>) -> String {
     policy(INSIDE, &format!("{GROUP}\nca = {CA}\n{crl}"), &user())
 }
 
-/// Goes red when an operator takes clients for revoked that no list, an old one, or that of another CA keeps out.
+/// Fails if there is no warning for a missing CRL, an expired CRL or a CRL from another CA. The operator
+/// would wrongly believe that revoked clients are locked out.
 #[test]
 fn lists_that_are_missing_old_or_of_another_ca_are_named() {
     let (in_2030, in_2200) = (1_900_000_000, 7_300_000_000);
@@ -132,7 +133,7 @@ fn lists_that_are_missing_old_or_of_another_ca_are_named() {
     }
 }
 
-/// Goes red when an entry counts for the wrong CA, or one that releases a certificate revokes it.
+/// Fails if an entry is attributed to the wrong CA, or if an entry that reinstates a certificate revokes it.
 #[test]
 fn indirect_lists_revoke_for_others_and_delta_lists_are_refused() {
     let revoked =
@@ -140,6 +141,6 @@ fn indirect_lists_revoke_for_others_and_delta_lists_are_refused() {
     let of = |numbers: &[u8]| numbers.iter().map(|n| crate::certificate_id(MACHINES, &[*n])).collect();
     assert_eq!(*revoked(crate::check(&with_list(Some(INDIRECT)), "p")), of(&[7, 8]));
     assert!(errors(&with_list(Some(DELTA)))[0].contains("contains a delta CRL"));
-    // It is in force since an earlier release.
+    // A policy that was committed under an earlier release is still accepted.
     assert_eq!(*revoked(crate::check_agreed(&with_list(Some(DELTA)), "p")), of(&[7]));
 }

@@ -1,11 +1,11 @@
-//! What `check` says: several findings in one go, each with its place and a way out.
+//! Tests the diagnostics of `check`: all findings in one pass, each with a location and a suggested fix.
 
 use super::*;
 
-/// A file that passes, to hang one wrong thing on.
+/// A valid policy with two zones, to which tests add one mistake.
 pub(super) const PAIR: &str = "[[zone]]\nname = \"a\"\n[[zone]]\nname = \"b\"\n";
 
-/// A rule from `a` to `b` for everything.
+/// A rule that permits all traffic from `a` to `b`.
 pub(super) const ALL: &str = "[[rule]]\nname = \"all\"\nfrom = \"a\"\nto = \"b\"\nsource = \"any\"\n\
                               destination = \"any\"\napplication = \"any\"\naction = \"permit\"\n";
 
@@ -26,7 +26,7 @@ fn warnings(text: &str) -> Vec<String> {
     report.warnings.iter().map(|d| format!("{} {}", d.line, d.message)).collect()
 }
 
-/// Goes red when the example uses a key that does not exist, or does something that is warned about.
+/// Fails if the example uses an unknown key or causes a warning.
 #[test]
 fn the_example_file_passes_without_a_warning() {
     let report = check(include_str!("../../../deploy/examples/policy.toml"), "policy.toml");
@@ -34,7 +34,7 @@ fn the_example_file_passes_without_a_warning() {
     assert!(report.file.is_some());
 }
 
-/// Goes red when the first error ends the check, a place is off, or a suggestion gets lost.
+/// Fails if checking stops at the first error, a location is wrong, or a suggestion is missing.
 #[test]
 fn every_error_is_found_in_one_go() {
     let text = r#"x = 1
@@ -92,7 +92,8 @@ p.toml:20:10: error: `allow` is not an action
     assert_eq!(print(&report), expected);
 }
 
-/// Goes red when a check is taken without the one that it stands on, or the refusal has no place.
+/// Fails if a TCP check can be enabled without the check that it depends on, or if the error has the wrong
+/// location.
 #[test]
 fn j7_a_check_needs_the_one_that_it_stands_on() {
     for (key, needs) in [("strict_syn_check", "syn_check"), ("rst_sequence_check", "sequence_check")] {
@@ -107,7 +108,8 @@ fn j7_a_check_needs_the_one_that_it_stands_on() {
     }
 }
 
-/// Goes red when a rule that answers by itself, or must not answer, takes `tcp_rst`.
+/// Fails if `tcp_rst` is accepted on a reject rule, which already replies, or on a deny rule, which must not
+/// reply.
 #[test]
 fn j7_tcp_rst_goes_with_permit_only() {
     let rule = |action: &str| {
@@ -125,7 +127,7 @@ fn j7_tcp_rst_goes_with_permit_only() {
     }
 }
 
-/// Goes red when a key that exists only later is silently taken, or called a slip.
+/// Fails if a key that is reserved for a later version is silently accepted, or reported as a typo.
 #[test]
 fn settings_of_later_versions_are_refused_as_such() {
     for (text, key) in [("[mss]\ngre_in = 1400", "gre_in"), ("[mss]\ngre_out = 1400", "gre_out")] {
@@ -137,7 +139,7 @@ fn settings_of_later_versions_are_refused_as_such() {
     assert_eq!(errors("[table]\ncapacity = 1000"), ["1:2 `table` does not belong in the policy"]);
 }
 
-/// Goes red when a helper that does not exist, or for a protocol that it does not read, is taken.
+/// Fails if an unknown ALG is accepted, or an ALG for a protocol that it does not handle.
 #[test]
 fn j12_alg_is_checked() {
     let alg = |protocol: &str, value: &str| {
@@ -153,7 +155,7 @@ fn j12_alg_is_checked() {
     assert_eq!(alg("tcp", "false").len(), 1);
 }
 
-/// Goes red when a name that is wrong, reserved, predefined or used twice is taken.
+/// Fails if an invalid, reserved, predefined or duplicate name is accepted.
 #[test]
 fn j1_j3_names_are_checked() {
     let zone = |name: &str| format!("[[zone]]\nname = \"{name}\"\n");
@@ -174,7 +176,7 @@ fn j1_j3_names_are_checked() {
     assert_eq!(errors(&elsewhere), [""; 0]);
 }
 
-/// Goes red when a rule may leave out what it matches, or a table what it is.
+/// Fails if a rule may omit its match conditions, or another table its required keys.
 #[test]
 fn j1_required_keys_are_required() {
     let found = errors("[[rule]]\n[[zone]]\n[[address_set]]\n[[application]]\n[[session_ttl.port]]\n");
@@ -185,7 +187,7 @@ fn j1_required_keys_are_required() {
     }
 }
 
-/// Goes red when any value of a wrong type is taken or stops the check.
+/// Fails if a value of the wrong type is accepted or aborts the check.
 #[test]
 fn wrong_types_are_named() {
     for (text, message) in [
@@ -206,7 +208,7 @@ fn wrong_types_are_named() {
     }
 }
 
-/// Goes red when the bounds on input are not kept.
+/// Fails if the input size limits are not enforced.
 #[test]
 fn bounds_are_kept() {
     let zones: String = (0..1025).map(|i| format!("[[zone]]\nname = \"z{i}\"\n")).collect();
@@ -219,7 +221,7 @@ fn bounds_are_kept() {
     assert!(errors(&big)[0].contains("at most"));
 }
 
-/// Goes red when 1,000,000 prefixes are refused, or one more is taken.
+/// Fails if 1,000,000 prefixes are rejected or 1,000,001 are accepted.
 #[test]
 fn a_million_prefixes_are_the_bound() {
     let set = |n: u32| {
@@ -231,7 +233,7 @@ fn a_million_prefixes_are_the_bound() {
     assert!(errors(&set(1_000_001))[0].contains("more than 1000000 prefixes"));
 }
 
-/// Goes red when `never` passes without a word (F6).
+/// Fails if a timeout of `never` causes no warning (F6).
 #[test]
 fn f6_never_is_warned_about_everywhere() {
     let text = format!(
@@ -243,7 +245,8 @@ fn f6_never_is_warned_about_everywhere() {
     assert_eq!(found.iter().filter(|w| w.contains("`never`")).count(), 4, "{found:?}");
 }
 
-/// Goes red when an overlap is missed, a pair apart is called one, or the wrong winner is named (F4).
+/// Fails if an overlap is missed, disjoint entries are reported as overlapping, or the wrong entry is named
+/// as taking precedence (F4).
 #[test]
 fn f4_overlaps_are_warned_about_with_their_winner() {
     let entry = |id: u16, protocol: u8, ports: Option<(u16, u16)>| {
@@ -270,7 +273,7 @@ fn f4_overlaps_are_warned_about_with_their_winner() {
     assert_eq!(found(entry(1, 47, None), entry(2, 0, None)), Some(1));
 }
 
-/// Goes red when any of these findings is lost.
+/// Fails if any of these warnings is missing.
 #[test]
 fn what_is_right_but_pointless_is_warned_about() {
     let lonely = format!(
@@ -294,7 +297,7 @@ fn what_is_right_but_pointless_is_warned_about() {
     assert_eq!(tcp("fin_invalidate = true\nhalf_close_time_wait = true\ntime_wait = 9"), [""; 0]);
 }
 
-/// Goes red when a shadowed rule passes unseen, or the advice is the wrong one.
+/// Fails if a shadowed rule is not reported, or the advice is wrong.
 #[test]
 fn shadowed_rules_are_named_with_the_rule_that_covers_them() {
     let text = format!("{PAIR}{}{}", rule("wide", "\"10.0.0.0/8\"", "\"tcp-any\"", ""), {
@@ -307,7 +310,7 @@ fn shadowed_rules_are_named_with_the_rule_that_covers_them() {
         "p:14:1: warning: rule `narrow` never matches: it is shadowed by rule `wide` on line 5\n  help: \
          move the shadowed rule before `wide`, or remove it\n"
     );
-    // Neither a rule that is not enabled nor a wider one that comes later shadows.
+    // Neither a disabled rule nor a broader rule that comes later shadows another rule.
     let off = format!(
         "{PAIR}{}{}{}",
         rule("off", "\"any\"", "\"any\"", "enabled = false"),
@@ -323,7 +326,7 @@ fn shadowed_rules_are_named_with_the_rule_that_covers_them() {
     );
 }
 
-/// Goes red when pieces of one rule are not added up, or a gap of one address or port is overlooked.
+/// Fails if the entries of one rule are not combined, or if a gap of a single address or port is missed.
 #[test]
 fn a_rule_is_covered_by_the_pieces_of_another_together() {
     let shadowed = |wide: [&str; 2], narrow: [&str; 2]| {
@@ -366,9 +369,9 @@ fn a_rule_is_covered_by_the_pieces_of_another_together() {
         ("[\"from-src\", \"below-src\"]", "\"inner\"", true),
         ("\"from-src\"", "\"inner\"", false),
         ("\"below-src\"", "\"inner\"", false),
-        // Source ports from 1000 are missing below destination port 50.
+        // Source ports from 1000 up are not covered for destination ports below 50.
         ("[\"from-src\", \"below-src\"]", "\"all\"", false),
-        // And here above 99.
+        // Here they are not covered for destination ports above 99.
         ("[\"low-src\", \"below-src\"]", "\"all\"", false),
         ("[\"inner\", \"low\", \"high\"]", "[\"inner\", \"all\"]", true),
         ("\"tcp-any\"", "[\"all\", \"udp-any\"]", false),

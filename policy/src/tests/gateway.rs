@@ -1,21 +1,21 @@
-//! `[gateway]`, `[[auth_group]]` and `[[user]]`: what is read, and what is refused with place and remedy.
+//! Tests the parsing and diagnostics of `[gateway]`, `[[auth_group]]` and `[[user]]`.
 
 use super::*;
 use std::sync::Arc;
 use tidegate_rules::{GatewaySettings, TcpPolicy};
 
-/// Of "secret"; the salt is no secret.
+/// A well-formed argon2id hash with a dummy salt and digest.
 pub(super) const HASH: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$c29tZSBzYWx0IGhlcmU$AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8";
 
 const PEM: &str = "\"\"\"\n-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n\"\"\"";
 
-/// What a gateway needs of the rest, in 7 lines.
+/// The other tables that a gateway depends on.
 const REST: &str = "[[zone]]\nname = \"tunnel\"\n[[group]]\nid = 1\n\
                     addresses = { outside = \"192.0.2.1\", inside = [\"10.0.2.1\", \"fd00:2::1\"] }\n\
                     [[address_set]]\nname = \"servers\"\nprefixes = [\"10.0.3.0/24\", \"fd00:3::/64\"]\n";
 
-/// A policy with these lines in `[gateway]`, in the auth group and in the user.
+/// Builds a policy with the given lines in `[gateway]`, `[[auth_group]]` and `[[user]]`.
 pub(super) fn policy(gateway: &str, group: &str, user: &str) -> String {
     format!(
         "{REST}[gateway]\ngroup = 1\ncertificate = {PEM}\n{gateway}\n[[auth_group]]\nname = \"staff\"\n{group}\n\
@@ -37,13 +37,13 @@ pub(super) fn read(text: &str) -> Arc<GatewaySettings> {
         .unwrap_or_else(|| panic!("{}", print(&check(text, "p"))))
 }
 
-/// Messages and remedies of all errors.
+/// Returns the message and suggestion of each error.
 pub(super) fn errors(text: &str) -> Vec<String> {
     let one = |d: &crate::Diagnostic| format!("{} | {}", d.message, d.suggestion.as_deref().unwrap_or("-"));
     check(text, "p").errors.iter().map(one).collect()
 }
 
-/// Goes red when a value is not what the file says, or a default is another one.
+/// Fails if a value is parsed incorrectly or a default changes.
 #[test]
 fn b4_to_b7_settings_are_read_and_have_defaults() {
     let settings = read(&policy(INSIDE, GROUP, &user()));
@@ -68,7 +68,7 @@ fn b4_to_b7_settings_are_read_and_have_defaults() {
     assert!(staff.ca.is_some() && staff.targets.is_empty() && staff.pool.len() == 2);
 }
 
-/// Goes red when members that do not know a key may get a policy with it.
+/// Fails if these keys could be sent to members that do not support them.
 #[test]
 fn the_keys_came_with_format_1() {
     let format = |text: &str| check(text, "p").file.and_then(|file| file.newest_key).map(|key| key.format);
@@ -81,7 +81,7 @@ fn the_keys_came_with_format_1() {
     }
 }
 
-/// Goes red when a key of `[tcp]` or `[mss]` does not reach the engine, or a default changes.
+/// Fails if a key of `[tcp]` or `[mss]` does not reach the engine, or a default changes.
 #[test]
 fn j7_j8_settings_of_tunnels_are_compiled() {
     let tcp = |text: &str| -> TcpPolicy { *Fixture::new(text).policy.tcp() };
@@ -90,7 +90,7 @@ fn j7_j8_settings_of_tunnels_are_compiled() {
     assert_eq!((set.syn_check_in_tunnel, set.mss_tunnel, set.mss_max), (false, Some(1200), None));
 }
 
-/// Goes red when a gateway passes that could not work, or the refusal does not say what to do.
+/// Fails if a gateway that cannot work is accepted, or the error suggests no fix.
 #[test]
 fn b8_a_gateway_needs_the_rest_of_the_policy() {
     let right = policy(INSIDE, GROUP, &user());
@@ -130,12 +130,12 @@ fn b8_a_gateway_needs_the_rest_of_the_policy() {
     }
     let alone = right.split("[[user]]").next().unwrap();
     assert!(errors(alone)[0].starts_with("auth_group `staff` has no users"));
-    // Behind one port only there is nothing to choose.
+    // `inside` is optional if the group has only one interface.
     let one = right.replace("outside = \"192.0.2.1\", ", "").replace(INSIDE, "");
     assert_eq!(&*read(&one).inside, "inside");
 }
 
-/// Goes red when two clients could get one address, or an address that nobody can have.
+/// Fails if two clients could get the same address, or a client could get an unusable one.
 #[test]
 fn b1_pools_hold_addresses_for_clients_only() {
     let pool = |pools: &str| errors(&policy(INSIDE, &format!("pool = {pools}\nfull_tunnel = true"), &user()));
@@ -153,7 +153,8 @@ fn b1_pools_hold_addresses_for_clients_only() {
     assert_eq!(pool("[\"10.9.0.0/30\", \"10.9.0.4/30\", \"fd00:9::/120\"]"), [""; 0]);
 }
 
-/// Goes red when a password, a key, or a hash that would stop the gateway is taken, or any of them is repeated.
+/// Fails if a plaintext password, a private key or a hash expensive enough to stall the gateway is accepted,
+/// or if an error message repeats any of them.
 #[test]
 fn b2_secrets_are_checked_and_not_repeated() {
     for (password, says) in [
@@ -191,7 +192,7 @@ fn b2_secrets_are_checked_and_not_repeated() {
     }
 }
 
-/// Goes red when a name that people have is refused, or one that nobody can log in with is taken.
+/// Fails if a realistic user name is rejected, or a name that cannot be used to log in is accepted.
 #[test]
 fn b2_names_of_users_are_those_that_people_have() {
     let named = |name: &str| errors(&policy(INSIDE, GROUP, &user()).replace("ann@example.com", name));
@@ -206,7 +207,7 @@ fn b2_names_of_users_are_those_that_people_have() {
     assert!(errors(&twice)[0].starts_with("user `ann@example.com` is already defined on line"));
 }
 
-/// Goes red when a gateway that is switched off takes its users with it, or is not mentioned.
+/// Fails if users become an error when there is no `[gateway]`, or if the missing gateway causes no warning.
 #[test]
 fn users_without_a_gateway_are_warned_about() {
     let text =
@@ -216,7 +217,7 @@ fn users_without_a_gateway_are_warned_about() {
     assert_eq!(report.warnings.iter().filter(|w| w.message.ends_with("there is no [gateway]")).count(), 2);
 }
 
-/// Goes red when what resolvers are told is not what stands in the group, or nonsense passes.
+/// Fails if an auth group's DNS settings are parsed incorrectly, or invalid values are accepted.
 #[test]
 fn names_are_looked_up_where_a_group_says() {
     let with = |more: &str| policy(INSIDE, &format!("{GROUP}\n{more}"), &user());
@@ -237,7 +238,8 @@ fn names_are_looked_up_where_a_group_says() {
     assert!(alone.warnings.iter().any(|w| w.message.contains("no effect without `dns`")));
 }
 
-/// Goes red when a user's own address is not read, or is one that she could not have.
+/// Fails if a user's static address is ignored, or an address that cannot be assigned to the user is
+/// accepted.
 #[test]
 fn users_may_have_addresses_of_their_own() {
     let with = |address: &str| policy(INSIDE, GROUP, &format!("{}\naddress = {address}", user()));
@@ -257,7 +259,8 @@ fn users_may_have_addresses_of_their_own() {
     assert!(errors(&bob)[0].contains("is already assigned to another user"));
 }
 
-/// Goes red when a server is asked at another place than the policy says, or a group that nobody is in needs a user.
+/// Fails if a RADIUS server's address or position differs from the policy, or if an auth group needs a local
+/// user although RADIUS is configured.
 #[test]
 fn radius_servers_stand_in_the_order_of_the_file() {
     let group = format!(

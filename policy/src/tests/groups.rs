@@ -1,4 +1,4 @@
-//! `[[group]]`: what is read, and what is refused with place and remedy.
+//! Tests the parsing and diagnostics of `[[group]]`.
 
 use super::*;
 use tidegate_rules::GroupId;
@@ -18,7 +18,8 @@ fn groups(text: &str) -> Vec<Group> {
     Fixture::new(text).policy.groups().to_vec()
 }
 
-/// The findings about a group of number 1 with these lines, each with its line in them and the remedy.
+/// Checks a group with ID 1 and the given lines. Returns each diagnostic with its line number, relative to
+/// `lines`, and its suggestion.
 fn findings(lines: &str) -> Vec<String> {
     let report = check(&format!("[[group]]\nid = 1\n{lines}\n"), "p");
     let all = report.errors.iter().chain(&report.warnings);
@@ -31,7 +32,7 @@ fn findings(lines: &str) -> Vec<String> {
         .collect()
 }
 
-/// Goes red when a value is not what the file says, or a default is another one.
+/// Fails if a value is parsed incorrectly or a default changes.
 #[test]
 fn groups_are_read_and_have_defaults() {
     let [whole] = &groups(WHOLE)[..] else { panic!("one group") };
@@ -56,13 +57,13 @@ fn groups_are_read_and_have_defaults() {
     };
     assert_eq!((plain.preempt, plain.hold_s, plain.advertise), (false, 10, false));
     assert!(plain.priority.is_empty() && plain.monitors.is_empty());
-    // A link-local address is another one on each link.
+    // The same link-local address may be used on several links.
     let both =
         "addresses = { a = [\"fe80::1\", \"fd00::1\"], b = [\"fe80::1\", \"fd00:2::1\"] }\nadvertise = true";
     assert_eq!(findings(both), [""; 0]);
 }
 
-/// Goes red when members that do not know groups may get a policy with some.
+/// Fails if a policy with groups could be sent to members that do not support groups.
 #[test]
 fn groups_came_with_format_1() {
     let newest = |text: &str| check(text, "p").file.and_then(|file| file.newest_key).map(|key| key.format);
@@ -70,7 +71,7 @@ fn groups_came_with_format_1() {
     assert_eq!(newest(""), None);
 }
 
-/// Goes red when an address that no host can have is taken, or the refusal does not say what to do.
+/// Fails if an address that is not a unicast host address is accepted, or the error suggests no fix.
 #[test]
 fn addresses_are_those_of_single_hosts() {
     let single = "use a unicast host address";
@@ -96,7 +97,7 @@ fn addresses_are_those_of_single_hosts() {
     }
 }
 
-/// Goes red when a contradiction within the groups passes, or is said without place and remedy.
+/// Fails if inconsistent group settings are accepted, or are reported without a location and a fix.
 #[test]
 fn contradictions_are_refused() {
     let ok = "addresses.inside = \"10.0.2.1\"\n";
@@ -162,7 +163,7 @@ fn contradictions_are_refused() {
     }
 }
 
-/// Goes red when more are taken than engines and XDP programs have places for.
+/// Fails if the policy may have more entries than the engines and XDP programs have capacity for.
 #[test]
 fn there_are_bounds() {
     let group = |id: usize, addresses: usize| {

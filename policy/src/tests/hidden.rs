@@ -1,4 +1,4 @@
-//! Password hashes in texts that leave the process, and their way back.
+//! Tests the hiding and sealing of password hashes in exported policy text, and their restoration.
 
 use super::gateway::HASH;
 use crate::hidden::{hide, hide_in_lines, reveal, seal, unseal};
@@ -14,7 +14,7 @@ fn other() -> String {
     HASH.replace("m=19456", "m=9216")
 }
 
-/// Goes red when a hash is shown, anything else changes, or two hashes look alike.
+/// Fails if a hash is visible, any other text changes, or two hashes get the same placeholder.
 #[test]
 fn only_hashes_change() {
     let whole = text(&format!("'{HASH}'"), &format!("\"{}\"", other()));
@@ -27,7 +27,7 @@ fn only_hashes_change() {
     assert_eq!(hide("[tcp]\n"), "[tcp]\n");
 }
 
-/// Goes red when an exported text does not come back byte for byte, or a hash goes to another user.
+/// Fails if an exported text is not restored byte for byte, or a hash is assigned to a different user.
 #[test]
 fn hashes_come_back_to_their_users_only() {
     let whole = text(&format!("'{HASH}'"), &format!("\"{}\"", other()));
@@ -45,7 +45,7 @@ fn hashes_come_back_to_their_users_only() {
     assert_eq!(reveal(&shown, "p", None).unwrap_err().len(), 2);
 }
 
-/// Goes red when a line that is quoted from a text with errors shows a password.
+/// Fails if a line quoted from an invalid policy shows a password.
 #[test]
 fn quoted_lines_show_no_password() {
     let broken =
@@ -56,8 +56,8 @@ fn quoted_lines_show_no_password() {
     assert_eq!(hide(&broken), quoted);
 }
 
-/// Goes red when a hash is left readable for a witness, a sealed one shows as another than before, or an exported text
-/// brings back what cannot be opened.
+/// Fails if a witness could read a hash, if sealing changes a hash's placeholder, or if an exported text
+/// restores a value that cannot be unsealed.
 #[test]
 fn sealed_hashes_look_the_same_from_outside_and_come_back() {
     let back = |secret: &str| Some(secret.chars().rev().collect::<String>());

@@ -1,4 +1,4 @@
-//! `[[address_list]]`, and rules that name one.
+//! Tests `[[address_list]]` and the rules that refer to one.
 
 use crate::check;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ rule = [
 ]
 "#;
 
-/// Red when a list is taken for `any`, hides what stands beside it, or a block is asked after a rule.
+/// Fails if a list is treated as `any` or hides the other entries of its field, or if blocked addresses are
+/// checked after the rules.
 #[test]
 fn rules_go_by_the_addresses_that_their_lists_have_now() {
     let report = check(POLICY, "p");
@@ -48,7 +49,7 @@ fn rules_go_by_the_addresses_that_their_lists_have_now() {
     }
 }
 
-/// Red when a list opens the node itself, or translation takes one for `any`.
+/// Fails if a list can open the node's own services, or if NAT treats a list as `any`.
 #[test]
 fn only_rules_name_lists() {
     let services = POLICY.replace(r#""a" }]"#, r#""a", services = [{ service = "ssh", source = "bad" }] }]"#);

@@ -1,10 +1,10 @@
-//! Files as people write them: each mistake gets its remedy, and hides nothing else.
+//! Tests common mistakes in policy files. Each mistake gets a suggested fix and does not hide other errors.
 
 use super::diagnostics::{ALL, PAIR};
 use super::*;
 use crate::{Diagnostic, check_agreed};
 
-/// Place, message and help of every error.
+/// Returns the location, message and suggestion of each error.
 fn said(text: &str) -> Vec<String> {
     let one = |d: &Diagnostic| {
         format!("{}:{} {} | {}", d.line, d.column, d.message, d.suggestion.as_deref().unwrap_or("-"))
@@ -12,7 +12,7 @@ fn said(text: &str) -> Vec<String> {
     check(text, "p").errors.iter().map(one).collect()
 }
 
-/// Goes red when a mistake hides what else is wrong, or is called twice.
+/// Fails if a syntax error hides other errors, or is reported twice.
 #[test]
 fn a_mistake_in_toml_does_not_hide_the_rest() {
     let text = "[timeouts]\ntcp = 30m\nudp = 0\n[zone]\nname = \"a\",\n[zone]\nname = \u{201c}b\u{201d}\n[[rule]]\n\
@@ -37,7 +37,7 @@ fn a_mistake_in_toml_does_not_hide_the_rest() {
     );
 }
 
-/// Goes red when something is called missing that only could not be read.
+/// Fails if a value that could not be parsed is also reported as missing.
 #[test]
 fn what_could_not_be_read_is_not_called_missing() {
     let text = format!("{PAIR}{ALL}").replace("name = \"b\"", "name \"b\" \"c\"");
@@ -45,14 +45,14 @@ fn what_could_not_be_read_is_not_called_missing() {
     assert!(found.len() == 1 && found[0].starts_with("4:"), "{found:?}");
 }
 
-/// Goes red when one header with one bracket hides what stands under it.
+/// Fails if a header with single instead of double brackets hides the errors in its table.
 #[test]
 fn a_single_table_is_looked_into() {
     let found = said("[zone]\nname = \"a b\"\n");
     assert!(found.len() == 2 && found[0].ends_with("write each entry as [[zone]]"), "{found:?}");
 }
 
-/// Goes red when an address of another product's form gets no remedy, also in a rule.
+/// Fails if an address in another product's notation gets no suggested fix, in an address set or in a rule.
 #[test]
 fn addresses_get_their_remedy() {
     for (written, help) in [
@@ -70,8 +70,8 @@ fn addresses_get_their_remedy() {
     }
 }
 
-/// Goes red when an empty file, as a full disk leaves, is put in force; or a cluster's policy that an earlier release
-/// took is refused by a node that was upgraded.
+/// Fails if an empty file, such as a full disk leaves behind, is accepted. Also fails if an upgraded node
+/// rejects a policy that was committed under an earlier release.
 #[test]
 fn what_earlier_releases_took_is_refused_only_when_new() {
     let zeros = format!("{PAIR}{}", ALL.replace("\"any\"\nd", "\"192.000.002.000/28\"\nd"));
@@ -86,7 +86,7 @@ fn what_earlier_releases_took_is_refused_only_when_new() {
     assert!(check("# nothing may pass\n", "p").file.is_some());
 }
 
-/// Goes red when a file that was mixed up with another is called wrong line by line.
+/// Fails if a file in another format gets an error for each line instead of one error about the format.
 #[test]
 fn other_formats_are_named() {
     for (text, says) in [
@@ -100,7 +100,7 @@ fn other_formats_are_named() {
     }
 }
 
-/// Goes red when an address that no host has passes for all of them.
+/// Fails if `0.0.0.0` or `::`, which matches no host but is easily mistaken for `any`, causes no warning.
 #[test]
 fn an_address_of_zeros_is_told_from_any() {
     let warnings = |source: &str| {

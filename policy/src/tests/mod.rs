@@ -1,4 +1,4 @@
-//! Tests of the policy as a whole: file in, judgements and diagnostics out.
+//! End-to-end tests of the policy crate, from file text to policy decisions and diagnostics.
 
 mod aging;
 mod certificates;
@@ -25,14 +25,14 @@ use tidegate_rules::names::{Names, ZoneId};
 use tidegate_rules::timeouts::TimeoutClass;
 use tidegate_rules::{Policy, compile};
 
-/// A compiled policy with its names.
+/// A compiled policy and its name table.
 pub(super) struct Fixture {
     pub(super) policy: Policy,
     pub(super) names: Names,
 }
 
 impl Fixture {
-    /// From a text that must have no errors.
+    /// Compiles `text`. Panics if it has errors.
     pub(super) fn new(text: &str) -> Self {
         let report = check(text, "policy.toml");
         let Some(file) = report.file else { panic!("{text}\n{}", print(&report)) };
@@ -49,19 +49,19 @@ impl Fixture {
         self.policy.evaluate(self.zone(from), self.zone(to), tuple)
     }
 
-    /// Name of the rule that a flow from `a` to `b` matches; "" is the default deny.
+    /// Returns the name of the rule that matches a flow from `a` to `b`, or "" for the default deny.
     pub(super) fn rule(&self, tuple: &Tuple) -> String {
         let judgement = self.judge("a", "b", tuple);
         judgement.rule.map(|id| self.names.rule_name(id).to_string()).unwrap_or_default()
     }
 
-    /// Timeout class of a flow from `a` to `b`.
+    /// Returns the timeout class of a flow from `a` to `b`.
     pub(super) fn class(&self, tuple: &Tuple) -> TimeoutClass {
         self.policy.classes()[usize::from(self.judge("a", "b", tuple).class.0)]
     }
 }
 
-/// Every diagnostic as people see it.
+/// Formats all diagnostics as they are shown to the user.
 pub(super) fn print(report: &CheckReport) -> String {
     report.errors.iter().chain(&report.warnings).map(|d| format!("{d}\n")).collect()
 }

@@ -1,4 +1,4 @@
-//! Translation of addresses: what is read, and what is refused with place and remedy.
+//! Tests the parsing and diagnostics of the NAT tables.
 
 use super::*;
 use tidegate_rules::NatAddress;
@@ -31,7 +31,7 @@ name = "pool"
 addresses = "192.0.2.10/31"
 "#;
 
-/// Goes red when another table decides than the first that matches, or a key left out does not match all.
+/// Fails if the first matching entry does not win, or if an omitted key does not match everything.
 #[test]
 fn tables_are_matched_in_file_order() {
     let it = Fixture::new(&format!("{ZONES}{TABLES}"));
@@ -48,7 +48,7 @@ fn tables_are_matched_in_file_order() {
     assert!(Fixture::new(ZONES).policy.nat().is_none());
 }
 
-/// Goes red when a mistake is taken, or its remedy does not help.
+/// Fails if a mistake is accepted or gets the wrong suggestion.
 #[test]
 fn mistakes_are_named_with_their_remedy() {
     for (tables, message, help) in [
@@ -135,7 +135,7 @@ fn mistakes_are_named_with_their_remedy() {
     }
 }
 
-/// Goes red when nobody hears that hosts outside will not find an address.
+/// Fails if there is no warning for a pool address that no redundancy group answers for.
 #[test]
 fn a_pool_that_nobody_answers_for_is_warned_of() {
     let text = format!("{ZONES}{TABLES}").replace("\"192.0.2.11\"", "\"192.0.2.12\"");
@@ -177,7 +177,7 @@ application = "any"
 action = "permit"
 "#;
 
-/// Goes red when a flow leads to another server or port than its table says, or a host has another address than its own.
+/// Fails if a flow is translated to the wrong server or port, or a host gets the wrong static NAT address.
 #[test]
 fn outside_addresses_lead_to_servers() {
     let it = Fixture::new(&format!("{ZONES}{FORWARDS}"));
@@ -197,7 +197,7 @@ fn outside_addresses_lead_to_servers() {
     assert_eq!((own("a", "10.0.0.21"), own("b", "10.0.0.22")), (None, None));
 }
 
-/// Goes red when an operator is left alone with a forward that nothing passes, or with a rule that matches nothing.
+/// Fails if there is no warning for a port forward that no rule permits, or for a rule that matches nothing.
 #[test]
 fn forwards_that_lead_nowhere_are_warned_of() {
     let text = format!("{ZONES}{FORWARDS}");
@@ -231,7 +231,8 @@ fn forwards_that_lead_nowhere_are_warned_of() {
     }
 }
 
-/// Goes red when a list counts as its first element, an exception is a forward, or members of an older release get such keys.
+/// Fails if only the first element of a list is used, an exemption acts as a port forward, or these keys
+/// could be sent to members of an older release.
 #[test]
 fn a_forward_may_have_lists_and_exceptions() {
     let forwards = "[[group]]\nid = 1\naddresses = { outside = \"192.0.2.1\" }\n\
@@ -252,7 +253,8 @@ fn a_forward_may_have_lists_and_exceptions() {
     assert_eq!(newest, Some(6));
 }
 
-/// Goes red when prefixes of IPv6 are taken that cannot stand for each other, or an office cannot have two providers.
+/// Fails if incompatible IPv6 prefixes are accepted, or if one inside prefix cannot be mapped to the prefixes
+/// of two providers.
 #[test]
 fn an_office_may_have_a_prefix_of_each_provider() {
     let table = |name: &str, zone: &str, outside: &str, inside: &str| {
@@ -284,7 +286,8 @@ fn an_office_may_have_a_prefix_of_each_provider() {
     }
 }
 
-/// Goes red when a rule for translated flows takes others, hides a later one from them, or waits in vain without a word.
+/// Fails if a rule with `translated = true` matches untranslated flows or shadows a later rule, or if there
+/// is no warning when it can never match.
 #[test]
 fn a_rule_for_translated_flows_covers_no_others() {
     let rule = |name: &str, more: &str| {

@@ -1,4 +1,4 @@
-//! The compiled policy against the plainest possible reading of the file, on random files.
+//! Compares the compiled policy with a naive reference implementation, on random policy files.
 
 use super::*;
 use ipnet::IpNet;
@@ -24,7 +24,7 @@ const PREFIXES: [&str; 14] = [
     "::/0",
     "2000::/3",
 ];
-/// One address in each cell that the prefixes cut out.
+/// One address from each equivalence class that `PREFIXES` defines.
 const ADDRESSES: [&str; 10] = [
     "10.0.0.0",
     "10.0.0.1",
@@ -104,7 +104,7 @@ fn port_entries() -> impl Strategy<Value = String> {
     })
 }
 
-/// A file without errors, with up to `rules_max` rules.
+/// Generates a valid policy with fewer than `rules_max` rules.
 fn policy(rules_max: usize) -> impl Strategy<Value = String> {
     let zones: String = ZONES.iter().map(|z| format!("[[zone]]\nname = {z:?}\n")).collect();
     let sets = prop::collection::vec(prop::collection::btree_set(select(PREFIXES.to_vec()), 1..5), 3);
@@ -141,7 +141,7 @@ fn flow() -> impl Strategy<Value = (usize, usize, Tuple)> {
         port(),
     )
         .prop_map(|(f, t, s, d, p, sp, dp)| (f, t, tuple(s, d, p, sp, dp)))
-        // No packet has addresses of both families, and rules that only such a flow would meet are not searched.
+        // No packet mixes address families, and the matcher skips rules that only such a flow could match.
         .prop_filter("addresses of one family", |(_, _, t)| t.src.is_v4() == t.dst.is_v4())
 }
 
@@ -179,7 +179,7 @@ pub(super) fn rule_matches(file: &PolicyFile, rule: &Rule, from: usize, to: usiz
         && rule.application.iter().any(|a| application_matches(file, *a, t))
 }
 
-/// F5, read off the table in the specification.
+/// Reference implementation of timeout precedence, following the specification's table (F5).
 fn timeout(file: &PolicyFile, rule: Option<&Rule>, t: &Tuple) -> TimeoutClass {
     let class = |ttl: Ttl, source| TimeoutClass { timeout_ms: ttl.timeout_ms(), source, early: None };
     let matched = rule.and_then(|r| r.application.iter().copied().find(|a| application_matches(file, *a, t)));
@@ -232,7 +232,8 @@ fn agree(text: &str, flows: &[(usize, usize, Tuple)]) -> Result<(), TestCaseErro
     Ok(())
 }
 
-/// A family-pure flow from every cell that files of `policy` can tell apart.
+/// Returns one single-family flow for each combination of zones and address classes that `policy` can
+/// distinguish.
 fn every_flow() -> Vec<(usize, usize, Tuple)> {
     let mut flows = Vec::new();
     for (from, to) in [(0, 0), (0, 1), (0, 2), (1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2)] {
@@ -246,7 +247,7 @@ fn every_flow() -> Vec<(usize, usize, Tuple)> {
 }
 
 fn services() -> Vec<(u8, u16, u16)> {
-    // A port in each cell between the borders.
+    // One port from each equivalence class that `PORTS` defines.
     let ports = [0, 1, 21, 22, 23, 24, 80, 81, 65_535];
     let mut all = vec![(0, 0, 0), (58, 0, 0), (58, 0, 65_535)];
     for protocol in PROTOCOLS {
@@ -255,7 +256,8 @@ fn services() -> Vec<(u8, u16, u16)> {
     all
 }
 
-/// Whether every flow of `b` is one of `a`, and `b` has any: by trying all.
+/// Returns true if `b` matches at least one flow and `a` matches every flow that `b` does. Uses exhaustive
+/// search.
 fn covers(
     file: &PolicyFile,
     a: &Rule,
@@ -264,7 +266,7 @@ fn covers(
     services: &[(u8, u16, u16)],
 ) -> bool {
     let mut some = false;
-    // The services of a rule do not depend on zones and addresses.
+    // A rule's applications are independent of its zones and addresses, so they are checked separately.
     let plain = |r: &Rule| Rule { application: vec![ApplicationRef::Any], ..r.clone() };
     let (pa, pb) = (plain(a), plain(b));
     for (from, to, t) in flows {
@@ -278,7 +280,7 @@ fn covers(
     let hit = |r: &Rule, t: &Tuple| r.application.iter().any(|x| application_matches(file, *x, t));
     some && services.iter().all(|(p, s, d)| {
         let t = Tuple { protocol: *p, src_port: *s, dst_port: *d, ..Tuple::default() };
-        // Whole-protocol terms for all protocols do not exist, so `any` is told apart by protocol 0.
+        // Only `any` matches protocol 0, which distinguishes it from any list of terms.
         !hit(b, &t) || hit(a, &t)
     })
 }
@@ -286,14 +288,14 @@ fn covers(
 proptest! {
     #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Goes red when the matcher or the timeout table departs from a linear reading in anything.
+    /// Fails if the matcher or the timeout table differs from a linear search in any result.
     #[test]
     fn evaluate_agrees_with_a_linear_search(text in policy(12), flows in prop::collection::vec(flow(), 40)) {
         agree(&text, &flows)?;
     }
 
-    /// Goes red when a shadowed rule is missed, another rule is called shadowed, or not the first
-    /// covering rule is named.
+    /// Fails if a shadowed rule is missed, another rule is reported as shadowed, or the warning does not name
+    /// the first covering rule.
     #[test]
     fn shadowed_rules_are_exactly_those_that_trying_all_flows_finds(text in policy(7)) {
         let report = check(&text, "p");
@@ -315,8 +317,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 6, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// As above over several bitmap words and summaries. Goes red when rules beyond the 64th or the
-    /// 4,096th are lost or misnumbered.
+    /// Repeats the comparison with enough rules to span several bitmap and summary words. Fails if rules
+    /// beyond the 64th or the 4,096th are lost or misnumbered.
     #[test]
     fn evaluate_agrees_with_a_linear_search_over_many_rules(
         text in policy(80),
@@ -331,7 +333,7 @@ proptest! {
     }
 }
 
-/// Pieces that are put into files to break them.
+/// Fragments that are inserted into a file to corrupt it.
 const PIECES: [&str; 22] = [
     "[[rule]]\n",
     "[tcp]\n",
@@ -360,7 +362,7 @@ const PIECES: [&str; 22] = [
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Goes red when a broken file panics the check, or passes and then does not compile.
+    /// Fails if a corrupted file makes the check panic, or passes the check but does not compile.
     #[test]
     fn broken_files_never_panic(edits in prop::collection::vec((any::<prop::sample::Index>(), 0..40usize, 0..40usize), 1..6)) {
         let mut text: Vec<char> = include_str!("../../../deploy/examples/policy.toml").chars().collect();
@@ -380,7 +382,7 @@ proptest! {
         }
     }
 
-    /// Goes red when any text at all panics the check.
+    /// Fails if arbitrary text makes the check panic.
     #[test]
     fn any_text_never_panics(text in "\\PC{0,200}", bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         check(&text, "p");
@@ -388,7 +390,7 @@ proptest! {
     }
 }
 
-/// Goes red when nesting overflows the stack.
+/// Fails if deep nesting overflows the stack.
 #[test]
 fn deep_nesting_is_an_error_not_a_crash() {
     let deep = 200_000;

@@ -1,4 +1,4 @@
-//! Junos: what policies mean.
+//! Junos: the semantics of security policies.
 
 use super::*;
 use tidegate_rules::{Alg, Ttl};
@@ -6,7 +6,7 @@ use tidegate_rules::{Alg, Ttl};
 const ANY: [&str; 5] = ["rest", "any", "any", "any", "permit"];
 const HOSTS: (&str, &str) = ("10.0.0.9", "192.0.2.10");
 
-/// Red when a flow setting is mapped to another key, or forgotten without a word.
+/// Fails if a flow setting is mapped to the wrong key or silently dropped.
 #[test]
 fn flow_settings_are_taken_over() {
     let text = "\
@@ -38,7 +38,7 @@ set system host-name fw";
     }
 }
 
-/// Red when a rule loses a part of what it matches on, or order, log flag, action or activity.
+/// Fails if a rule loses a match condition, its position, its log flag, its action or its inactive state.
 #[test]
 fn policies_become_rules() {
     let text = r#"
@@ -83,7 +83,7 @@ set security policies default-policy permit-all
     assert!(imported.not_taken.is_empty(), "{:#?}", imported.not_taken);
 }
 
-/// Red when a deny of which a part is not known is left out, or denies less than there.
+/// Fails if a partly unsupported deny is skipped, or denies less than the original.
 #[test]
 fn a_deny_holds_at_least_what_it_holds_in_the_source() {
     let objects = "\
@@ -105,7 +105,7 @@ set applications application rpc protocol tcp rpc-program-number 100003
         assert_eq!(open(&imported, HOSTS, &[23, 80]), open_ports, "{deny:?}\n{}", imported.policy);
         let findings = imported.findings.iter().map(|f| &*f.reason).collect::<Vec<_>>();
         assert_eq!(findings.len(), usize::from(!said.is_empty()), "{findings:?}");
-        // The others leave UDP, or other destinations.
+        // The other denies do not cover UDP or all destinations, so they do not shadow the permit.
         let covers_all = ["host name", "nothing-such"].contains(&said);
         let is_told =
             imported.remarks.iter().any(|remark| remark.contains("shadow these later permit rules"));
@@ -115,12 +115,12 @@ set applications application rpc protocol tcp rpc-program-number 100003
             imported.findings.iter().all(|f| f.rules == ["no (a to b)"] && f.effect == Effect::DeniesMore)
         );
     }
-    // Around the wildcard only.
+    // The deny is widened only to the prefix that encloses the wildcard.
     let odd = junos(&(objects.to_owned() + &policies(&[["no", "any", "odd", "any", "deny"], ANY])));
     assert_eq!(open(&odd, ("10.0.0.9", "198.51.100.1"), &[80]), [80]);
 }
 
-/// Red when a permit opens more than is known of it, or closes what is known.
+/// Fails if a partly unsupported permit allows more, or less, than its supported part.
 #[test]
 fn a_permit_holds_at_most_what_it_holds_in_the_source() {
     let objects = "\
@@ -135,7 +135,7 @@ set security address-book global address-set good address site address net
     assert!(open(&imported, ("10.0.0.9", "198.51.100.1"), &ports).is_empty());
     assert!(imported.findings.iter().all(|f| f.effect == Effect::PermitsLess), "{:#?}", imported.findings);
     assert_eq!(imported.findings.len(), 2);
-    // In a deny, the ports of every release count.
+    // A deny covers the ports that the application has in any Junos release.
     let no_vnc = junos(&policies(&[["no", "any", "any", "junos-vnc", "deny"], ANY]));
     assert_eq!(open(&no_vnc, HOSTS, &ports), [22]);
     assert!(no_vnc.is_complete() && no_vnc.notes.len() == 1, "{no_vnc:#?}");
@@ -144,7 +144,7 @@ set security address-book global address-set good address site address net
     assert_eq!(none.findings[0].effect, Effect::LeftOut);
 }
 
-/// Red when traffic that the source encrypts or inspects passes without that by a later rule.
+/// Fails if traffic that the original encrypts or inspects falls through to a later, plain permit.
 #[test]
 fn a_permit_that_does_more_becomes_a_deny() {
     for (then, said) in [
@@ -164,7 +164,7 @@ fn a_permit_that_does_more_becomes_a_deny() {
     }
 }
 
-/// Red when a condition is dropped from a permit, or takes a deny away.
+/// Fails if a permit with an unsupported condition becomes unconditional, or a deny with one is dropped.
 #[test]
 fn conditions_that_rules_here_do_not_have() {
     let policy = "set security policies from-zone a to-zone b policy first";
@@ -190,7 +190,7 @@ fn conditions_that_rules_here_do_not_have() {
     assert!(imported.is_complete() && open(&imported, HOSTS, &[22]) == [22]);
 }
 
-/// Red when `-excluded` is read as its opposite, or opens what may be among the excluded.
+/// Fails if `-excluded` is inverted, or if the import permits addresses that may be excluded.
 #[test]
 fn excluded_addresses() {
     let objects = "\
@@ -214,7 +214,8 @@ set security address-book global address site dns-name example.com
     assert!(checked(&unknown).rules.is_empty() && !unknown.is_complete());
 }
 
-/// Red when a global policy takes an address from a zone's book, or a zone's policy from another book than its own.
+/// Fails if a global policy resolves an address in a zone's address book, or a zone policy uses the wrong
+/// address book.
 #[test]
 fn address_books_have_their_scope() {
     let books = "\
@@ -236,7 +237,7 @@ set security policies global policy web then permit";
     assert!(open(&global, ("10.0.0.9", "198.51.100.7"), &[80]).is_empty());
 }
 
-/// Red when `any` opens IPv6 that the source does not forward.
+/// Fails if `any` permits IPv6 although the original does not forward IPv6.
 #[test]
 fn ipv6_is_closed_where_the_source_has_it_off() {
     let rest = policies(&[ANY]);
@@ -254,7 +255,7 @@ fn ipv6_is_closed_where_the_source_has_it_off() {
     }
 }
 
-/// Red when a policy for the firewall itself becomes a rule for transit.
+/// Fails if a policy for the firewall's own traffic becomes a transit rule.
 #[test]
 fn policies_for_the_firewall_itself_are_no_rules() {
     let text = "\
@@ -270,7 +271,7 @@ set security policies global policy g then permit";
     assert_eq!(file.zones.iter().map(|zone| &*zone.name).collect::<Vec<_>>(), ["a", "b"]);
 }
 
-/// Red when a timeout on one of the vendor's applications makes it unknown, or the timeout is lost.
+/// Fails if setting a timeout on a predefined application makes it unknown, or if the timeout is lost.
 #[test]
 fn the_vendors_applications_are_known() {
     let timeout = "set applications application junos-ssh inactivity-timeout 7200\n";
@@ -289,7 +290,7 @@ fn the_vendors_applications_are_known() {
     assert!(open(&no_rpc, HOSTS, &[80]).is_empty() && !no_rpc.is_complete());
 }
 
-/// Red when a helper that is on there is off here or the other way round, or its term is lost.
+/// Fails if the FTP ALG is enabled or disabled differently than in the original, or if its term is lost.
 #[test]
 fn j12_the_helper_for_ftp_is_as_it_was() {
     let rules = "\
@@ -322,7 +323,7 @@ set applications application talk application-protocol sip
     assert!(all.iter().all(|one| algs(&off).contains(one)), "{}", off.policy);
 }
 
-/// Red when a renamed object is renamed in one place only, or without a note.
+/// Fails if an object is renamed without updating its references, or without a note.
 #[test]
 fn names_that_the_file_cannot_hold_are_changed_everywhere_and_noted() {
     let text = "\
@@ -340,7 +341,7 @@ set applications application ssh protocol tcp destination-port 2222
     assert_eq!(imported.notes.len(), 1, "{:#?}", imported.notes);
 }
 
-/// Red when something that decides about traffic is passed over without a word.
+/// Fails if a setting that affects traffic is silently skipped.
 #[test]
 fn what_is_missing_is_named_once() {
     let text = "\
@@ -365,7 +366,7 @@ set apply-groups elsewhere
     assert!(summary.len() < 3000, "{}", summary.len());
 }
 
-/// Red when the time for policies that name one large set grows with its size.
+/// Fails if a large address set is resolved again for each policy that refers to it.
 #[test]
 fn a_set_is_resolved_once() {
     let book = "set security address-book global address";
@@ -383,7 +384,7 @@ fn a_set_is_resolved_once() {
     assert_eq!(checked(&imported).rules.len(), 3000);
 }
 
-/// Red when an application for one type of ICMP holds another, or an error needs a rule.
+/// Fails if an application for one ICMP type matches another type, or if an ICMP error type produces a rule.
 #[test]
 fn icmp_types_and_codes_are_those_of_the_source() {
     let app = "set applications application echo protocol";
@@ -411,7 +412,7 @@ fn icmp_types_and_codes_are_those_of_the_source() {
     }
 }
 
-/// Red when a part that the device did not show passes for one that is not there.
+/// Fails if a section that the device hid in its output is treated as absent.
 #[test]
 fn what_the_display_left_out_is_refused() {
     for mark in ["OMITTED", "ACCESS-DENIED"] {
@@ -425,7 +426,7 @@ fn what_the_display_left_out_is_refused() {
     assert!(junos("/* OMIT */\nset security policies default-policy permit-all").is_complete());
 }
 
-/// Red when what decides about traffic in the source, or does not, goes unsaid.
+/// Fails if the summary omits a difference in behaviour, or misjudges whether it makes the import incomplete.
 #[test]
 fn what_is_not_here_is_named_in_the_summary() {
     let says = |text: &str| {
@@ -445,7 +446,8 @@ fn what_is_not_here_is_named_in_the_summary() {
     assert!(!said.contains("work differently") && complete, "{said}");
 }
 
-/// Red when a tag that generators write, or a configuration that stands in a group as a whole, is refused.
+/// Fails if the importer rejects a `replace:` tag, as generators write it, or a configuration that is
+/// entirely inside a group.
 #[test]
 fn tags_and_groups_hold_whole_parts() {
     let policy = "policies { from-zone a to-zone b { policy p { match { source-address any; destination-address any; \

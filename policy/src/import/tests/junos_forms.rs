@@ -1,4 +1,4 @@
-//! Junos: one configuration in the forms in which people keep it.
+//! Junos: the same configuration in its different text formats.
 
 use super::*;
 
@@ -131,7 +131,7 @@ set security zones security-zone a interfaces ge-0/0/0.0
 set security zones security-zone b
 "#;
 
-/// Red when the two forms of one configuration become different policies, or groups are not applied.
+/// Fails if the brace and `set` formats produce different policies, or if groups are not applied.
 #[test]
 fn braces_and_set_lines_say_the_same() {
     let (braces, set) = (junos(BRACES), junos(SET));
@@ -149,7 +149,7 @@ fn braces_and_set_lines_say_the_same() {
     assert!(set.is_complete() && braces.is_complete());
 }
 
-/// Red when what a terminal shows beside the commands changes the result.
+/// Fails if prompts, pager lines or other terminal output change the result.
 #[test]
 fn sessions_are_read_as_they_were_pasted() {
     let mut session = "ops@fw> show configuration | display set \r\n".to_owned();
@@ -177,7 +177,7 @@ fn sessions_are_read_as_they_were_pasted() {
     );
 }
 
-/// Red when a text that is cut, or of which a part cannot be followed, is imported without that part.
+/// Fails if truncated input, or input with a command that cannot be interpreted, is partially imported.
 #[test]
 fn what_cannot_be_followed_is_refused_with_its_line() {
     let cut = &BRACES[..BRACES.find("policy web").unwrap()];
@@ -228,7 +228,7 @@ fn what_cannot_be_followed_is_refused_with_its_line() {
     }
 }
 
-/// Red when a single value that is inactive is read, or makes its statement unknown.
+/// Fails if an inactive value is used, or makes its statement unsupported.
 #[test]
 fn an_inactive_value_is_as_if_it_were_not_there() {
     let policy = policies(&[["p", "any", "any", "x", "permit"]]);
@@ -244,7 +244,7 @@ fn an_inactive_value_is_as_if_it_were_not_there() {
     }
 }
 
-/// Red when a logical system's rules are mixed with those of the main one, or cannot be chosen.
+/// Fails if a logical system's rules are mixed with those of the main system, or cannot be selected.
 #[test]
 fn logical_systems_are_imported_by_name() {
     let inner = policies(&[["inner", "any", "any", "any", "permit"]])
@@ -263,7 +263,8 @@ fn logical_systems_are_imported_by_name() {
     assert!(unknown.help.unwrap().contains("ls1"));
 }
 
-/// Red when the first group named does not win, an exception is not heard, or `${node}` is passed over.
+/// Fails if the first group listed does not take precedence, or if `apply-groups-except` or `${node}` is
+/// ignored.
 #[test]
 fn groups_count_in_their_order() {
     let port = |group: &str, port: u32| {

@@ -1,9 +1,10 @@
-//! Junos: translation of addresses.
+//! Junos: NAT.
 
 use super::*;
 use tidegate_rules::NatAddress;
 
-/// An office behind the address of an interface, with an exception, a pool, a web server and a mail server.
+/// An office with source NAT to the interface address, a NAT exemption, a pool, a web server and a mail
+/// server.
 const OFFICE: &str = "\
 set interfaces ge-0/0/0 unit 0 family inet address 192.0.2.1/24
 set interfaces ge-0/0/1 unit 0 family inet address 10.0.2.1/24
@@ -31,11 +32,11 @@ set security nat static rule-set own rule mail then static-nat prefix 10.0.2.20/
 set security nat proxy-arp interface ge-0/0/0.0 address 192.0.2.10/32 to 192.0.2.20/32
 ";
 
-/// Red when a flow leaves with another address than there, or leads to another server.
+/// Fails if a flow gets a different source address or reaches a different server than in the original.
 #[test]
 fn an_office_translates_as_before() {
     let imported = junos(&format!("{OFFICE}{}", policies(&[["rest", "any", "any", "any", "permit"]])));
-    // What is said of interfaces belongs to the nodes.
+    // The interface statements are skipped because they are per-node configuration.
     assert!(imported.is_complete() && lines(&imported) == [1, 2, 3, 4], "{imported:#?}");
     let file = checked(&imported);
     let addresses: Vec<String> =
@@ -58,14 +59,14 @@ fn an_office_translates_as_before() {
     );
 }
 
-/// Red when a node whose provider gives it its address translates to none.
+/// Fails if source NAT has no address to translate to when the uplink uses DHCP.
 #[test]
 fn an_address_by_dhcp_stays_on_its_interface() {
     let file = checked(&junos(&OFFICE.replace("family inet address 192.0.2.1/24", "family inet dhcp")));
     assert_eq!(file.source_nat[2].address, NatAddress::Interface);
 }
 
-/// Red when ports are lost: a range, several, or a protocol that is not said.
+/// Fails if a port range, a port list or a rule without a protocol is imported incompletely.
 #[test]
 fn ports_of_a_forward_are_taken_over() {
     let of = |ports: &str| {
@@ -87,7 +88,8 @@ fn ports_of_a_forward_are_taken_over() {
     );
 }
 
-/// Zone `b` is outside, and everything is permitted. Lines that do not begin with `set` stand below `security nat`.
+/// Imports `lines` into a configuration that permits everything and has `b` as its outside zone. Lines that
+/// do not start with `set` are relative to `security nat`.
 fn site(lines: &str) -> Imported {
     let head = "\
 set interfaces ge-0/0/0 unit 0 family inet address 192.0.2.1/24
@@ -113,7 +115,7 @@ set security nat static rule-set own from zone b
     imported
 }
 
-/// The host and port that a TCP flow from a zone reaches, or `denied`.
+/// Returns the `host:port` that a TCP flow from zone `from` reaches, or `denied`.
 fn reaches(imported: &Imported, from: &str, (dst, port): (&str, u16)) -> String {
     let it = Fixture::new(&imported.policy);
     let flow = tuple("198.51.100.7", dst, TCP, 4000, port);
@@ -144,7 +146,7 @@ fn assert_says(imported: &Imported, parts: &[&str]) {
 const REST_TO_WEB: &str =
     "in rest match destination-address 192.0.2.1/32\nin rest then destination-nat pool web";
 
-/// Red when the flows of an exception, or of a rule that is left out, are taken by a later forward.
+/// Fails if the flows of an exemption or a skipped rule fall through to a later destination NAT rule.
 #[test]
 fn what_is_left_out_does_not_fall_to_a_later_forward() {
     for (more, then, is_named) in [
@@ -165,7 +167,7 @@ fn what_is_left_out_does_not_fall_to_a_later_forward() {
     }
 }
 
-/// Red when flows that the source leads elsewhere reach the host that they name.
+/// Fails if flows that the original redirects reach their untranslated destination.
 #[test]
 fn a_redirection_that_is_left_out_denies() {
     let imported = site(
@@ -179,7 +181,7 @@ fn a_redirection_that_is_left_out_denies() {
     assert_eq!(each, ["denied", "10.1.1.1:54", "10.1.1.1:53"]);
 }
 
-/// Red when a source rule that is left out is not named, or its flows get the address of a later rule.
+/// Fails if a skipped source NAT rule is not reported, or its flows are translated by a later rule.
 #[test]
 fn source_rules_that_are_left_out_are_all_named() {
     let imported = site(
@@ -201,7 +203,7 @@ fn source_rules_that_are_left_out_are_all_named() {
     assert_eq!(each, [NatAddress::Keep, NatAddress::Keep, NatAddress::Group]);
 }
 
-/// Red when forwards beyond the limit are lost without their names.
+/// Fails if destination NAT rules beyond the limit are dropped without being listed by name.
 #[test]
 fn every_forward_beyond_the_limit_is_named() {
     let rule = |i| {
@@ -215,7 +217,7 @@ fn every_forward_beyond_the_limit_is_named() {
     assert_says(&imported, &[&format!("skipped: {lost}\n")]);
 }
 
-/// Red when ports or protocols of a forward lead elsewhere than in the source.
+/// Fails if a port or protocol is forwarded differently than in the original.
 #[test]
 fn ports_lead_where_they_led() {
     let imported = site(
@@ -234,7 +236,8 @@ fn ports_lead_where_they_led() {
     assert!(checked(&imported).applications.is_empty());
 }
 
-/// Red when rule sets are tried in the order of the file, or one for an interface acts for its whole zone.
+/// Fails if rule sets are evaluated in file order, or if a rule set for one interface applies to its entire
+/// zone.
 #[test]
 fn a_rule_set_for_an_interface_comes_first() {
     let lines = format!(
@@ -250,7 +253,7 @@ fn a_rule_set_for_an_interface_comes_first() {
     assert_says(&shared, &["only some interfaces", "skipped: ssh"]);
 }
 
-/// Red when static NAT acts for a zone that its rule set does not name.
+/// Fails if static NAT applies to a zone that its rule set does not list.
 #[test]
 fn static_nat_is_for_its_zones() {
     let own =
@@ -271,7 +274,7 @@ fn static_nat_is_for_its_zones() {
     assert_eq!(leaves(&both, "10.0.2.20", "8.8.8.8"), NatAddress::Pool(0));
 }
 
-/// Red when prefixes of IPv6 are lost, or another translation of IPv6 is taken for one.
+/// Fails if an NPTv6 mapping is lost, or another kind of IPv6 translation is imported as NPTv6.
 #[test]
 fn nptv6_is_taken_over() {
     let of = |then: &str| {
@@ -284,7 +287,7 @@ fn nptv6_is_taken_over() {
     }
 }
 
-/// Red when the group lacks an address, has one twice, or behind another port than its interface.
+/// Fails if a virtual address of the group is missing, duplicated or assigned to the wrong interface.
 #[test]
 fn the_group_answers_where_the_source_does() {
     let hairpin = site(&format!("destination rule-set in from zone a\n{REST_TO_WEB}"));
@@ -310,7 +313,7 @@ fn the_group_answers_where_the_source_does() {
     assert_says(&second("dhcp"), &["ge-0/0/3.0 has no static address"]);
 }
 
-/// Red when a pool takes the only address that other flows could leave with.
+/// Fails if a pool claims the only address that other flows could be translated to.
 #[test]
 fn a_pool_with_the_address_of_the_interface_is_shared() {
     let imported = site(
@@ -321,7 +324,7 @@ fn a_pool_with_the_address_of_the_interface_is_shared() {
     assert_says(&imported, &["uses pool `p` instead of"]);
 }
 
-/// Red when a full cone is lost in silence, or opens the hosts of another rule.
+/// Fails if full-cone NAT is silently lost, or exposes the hosts of another rule.
 #[test]
 fn persistent_nat_is_a_full_cone_for_a_pool_of_its_own() {
     let cone = "persistent-nat permit any-remote-host";
@@ -343,7 +346,7 @@ fn persistent_nat_is_a_full_cone_for_a_pool_of_its_own() {
     }
 }
 
-/// Red when hosts pass that the source drops for lack of an address.
+/// Fails if the import permits hosts that the original drops because the pool has no address for them.
 #[test]
 fn hosts_beyond_a_shifted_pool_are_denied() {
     let imported = site(
@@ -355,7 +358,8 @@ fn hosts_beyond_a_shifted_pool_are_denied() {
     assert_says(&imported, &["host-address-base"]);
 }
 
-/// Red when a permit for translated flows only lets others pass, here or by a later rule; or the other way round.
+/// Fails if a permit for translated flows lets untranslated flows through, directly or by a later rule, or
+/// vice versa.
 #[test]
 fn a_permit_can_ask_whether_a_flow_was_translated() {
     let of = |drops: &str| {
@@ -371,7 +375,7 @@ fn a_permit_can_ask_whether_a_flow_was_translated() {
     assert_eq!(of("drop-translated"), ["denied", "10.0.2.10:80"]);
 }
 
-/// Red when the blocks that a device prints say something else than its `set` lines.
+/// Fails if NAT in the brace format is imported differently than the equivalent `set` lines.
 #[test]
 fn translation_in_braces_says_the_same() {
     let braces = "security { nat {
@@ -398,7 +402,7 @@ fn translation_in_braces_says_the_same() {
     assert_eq!((checked(&set).destination_nat.len(), checked(&set).source_nat.len()), (4, 2));
 }
 
-/// Red when `policy check` is silent about a table that cannot translate anything.
+/// Fails if `policy check` does not warn about a source NAT rule that can never translate a flow.
 #[test]
 fn source_tables_that_cannot_work_get_a_warning() {
     let warns = |more: &str, said: &str| {

@@ -1,4 +1,4 @@
-//! Junos: random static and destination rules, against a model of where the source leads a flow.
+//! Junos: compares imports of random static and destination NAT rules with a model of the device.
 
 use super::*;
 
@@ -6,10 +6,10 @@ const ZONES: [&str; 3] = ["a", "b", "c"];
 const PORTS: [u16; 3] = [22, 80, 81];
 const CLIENTS: [&str; 2] = ["198.51.100.1", "198.51.100.2"];
 const CLIENT_PORTS: [u16; 2] = [4000, 4001];
-/// The first is the address of an interface.
+/// The public addresses. The first belongs to an interface.
 const OUTSIDE: [&str; 3] = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
 
-/// A rule in a rule set of its own. Numbers are places in the lists above.
+/// A NAT rule in its own rule set. The `usize` fields are indexes into the arrays above.
 #[derive(Clone, Debug)]
 struct ModelRule {
     is_static: bool,
@@ -18,7 +18,7 @@ struct ModelRule {
     client: Option<usize>,
     client_port: Option<usize>,
     port: Option<usize>,
-    /// The last byte of the server. In a destination rule 0 is `off`.
+    /// The last octet of the server's address. In a destination NAT rule, 0 means `off`.
     server: u8,
 }
 
@@ -71,7 +71,7 @@ fn text(rules: &[ModelRule]) -> String {
     text
 }
 
-/// The host that the source leads a flow to.
+/// Returns the host to which the device would deliver the flow.
 fn model(rules: &[ModelRule], zone: &str, [outside, client, client_port, port]: [usize; 4]) -> String {
     let fits = |said: Option<usize>, is: usize| said.is_none_or(|said| said == is);
     let matching = rules.iter().filter(|rule| {
@@ -90,7 +90,8 @@ fn model(rules: &[ModelRule], zone: &str, [outside, client, client_port, port]: 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Red when a flow reaches another host than in the source, or does not reach its server and no rule is named as lost.
+    /// Fails if a flow reaches a different host than on the device, or misses its server although no rule is
+    /// reported as skipped.
     #[test]
     fn no_flow_reaches_another_host(rules in rules()) {
         let imported = junos(&text(&rules));

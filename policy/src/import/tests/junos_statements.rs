@@ -1,10 +1,10 @@
-//! Junos: no statement is passed over in silence.
+//! Junos: checks that no statement is silently skipped.
 
 use super::*;
 
 const ANY: [&str; 5] = ["rest", "any", "any", "any", "permit"];
 
-/// The statement stands in line 1.
+/// Imports a configuration that has `statement` on line 1.
 fn with(statement: &str) -> Imported {
     junos(&format!(
         "set {statement}\nset security zones security-zone a interfaces ge-0/0/0.0\n{}",
@@ -12,7 +12,7 @@ fn with(statement: &str) -> Imported {
     ))
 }
 
-/// Red when a statement that decides about traffic, or that nobody knows, is not in the summary with its line.
+/// Fails if a statement that affects traffic, or an unknown statement, is not reported with its line number.
 #[test]
 fn what_decides_or_is_unknown_is_named() {
     let unknown = [
@@ -53,7 +53,7 @@ fn what_decides_or_is_unknown_is_named() {
     }
 }
 
-/// Red when a statement that decides nothing makes an import incomplete, or counts as taken.
+/// Fails if a statement with no effect on traffic makes the import incomplete, or counts as imported.
 #[test]
 fn what_decides_nothing_is_only_listed() {
     for statement in [
@@ -68,7 +68,8 @@ fn what_decides_nothing_is_only_listed() {
     }
 }
 
-/// Red when a wildcard holds other hosts than in the source, or its limit moves.
+/// Fails if a wildcard address matches different hosts than in the original, or if the expansion limit
+/// changes.
 #[test]
 fn wildcards_are_written_out() {
     let of = |wildcard: &str| {
@@ -88,7 +89,7 @@ fn wildcards_are_written_out() {
     assert!(imported.is_complete() && !of(all[1]).is_complete());
 }
 
-/// Red when only the first of several ranges is denied.
+/// Fails if only the first of several ranges is denied.
 #[test]
 fn an_address_holds_all_its_ranges() {
     let range = "set security address-book global address r range-address";
@@ -97,7 +98,7 @@ fn an_address_holds_all_its_ranges() {
     assert!(open(&imported, ("192.0.2.9", "10.0.0.9"), &[80]).is_empty());
 }
 
-/// Red when `junos-ping` permits more than echo requests, or denies less than all of ICMP.
+/// Fails if `junos-ping` permits more than echo requests, or denies less than all of ICMP.
 #[test]
 fn ping_opens_nothing_in_either_reading() {
     let passes = |rules: &[[&str; 5]]| {
@@ -112,7 +113,7 @@ fn ping_opens_nothing_in_either_reading() {
     assert_eq!(passes(&[["p", "any", "any", "junos-ping", "deny"], ANY]), [false, false]);
 }
 
-/// Red when the summary cuts off rules that are lost.
+/// Fails if the summary truncates the list of skipped rules.
 #[test]
 fn the_summary_names_every_lost_rule() {
     let names: Vec<_> = (0..40).map(|i| [format!("p{i}"), format!("gone-{}", i % 8)]).collect();
@@ -122,7 +123,7 @@ fn the_summary_names_every_lost_rule() {
     assert!(names.iter().all(|[name, _]| summary.contains(&format!(" {name} (a to b)"))), "{summary}");
 }
 
-/// Red when an interface loses a service because its zone has one list here, and nothing says so.
+/// Fails if an interface silently loses a service because Tidegate has only one service list per zone.
 #[test]
 fn services_that_one_interface_loses_are_named() {
     let imported =

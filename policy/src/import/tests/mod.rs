@@ -1,4 +1,5 @@
-//! Imports as an operator sees them: what the policy lets pass, and what is said.
+//! Tests imports from the operator's point of view: the traffic that the policy permits, and the messages
+//! reported.
 
 mod fortios;
 mod junos;
@@ -22,7 +23,7 @@ use tidegate_rules::PolicyFile;
 
 const TCP: u8 = 6;
 
-/// The import of a text that is not refused.
+/// Imports a Junos configuration. Panics if it is rejected.
 fn junos(text: &str) -> Imported {
     import(Vendor::Junos, text, &Options::default()).unwrap_or_else(|refusal| panic!("{refusal:?}\n{text}"))
 }
@@ -31,14 +32,14 @@ fn refused(text: &str) -> ImportRefusal {
     import(Vendor::Junos, text, &Options::default()).expect_err("it is refused")
 }
 
-/// The imported file, which must pass its own check.
+/// Parses the imported policy and asserts that it has no errors.
 fn checked(imported: &Imported) -> PolicyFile {
     let report = check(&imported.policy, "imported.toml");
     assert!(report.errors.is_empty(), "{:#?}\n{}", report.errors, imported.policy);
     report.file.unwrap()
 }
 
-/// Which of these TCP ports a host can reach from `a` to `b`.
+/// Returns the TCP ports among `ports` that the policy permits from zone `a` to zone `b`.
 fn open(imported: &Imported, (source, destination): (&str, &str), ports: &[u16]) -> Vec<u16> {
     let fixture = Fixture::new(&imported.policy);
     let passes = |port: &u16| {
@@ -74,7 +75,8 @@ fn lines(imported: &Imported) -> Vec<u32> {
     imported.not_taken.iter().map(|n| n.line).collect()
 }
 
-/// `set` lines of policies from zone `a` to `b`: name, source, destination, application, `then`.
+/// Builds `set` lines for policies from zone `a` to `b`. Each entry is a name, source, destination,
+/// application and `then` clause.
 fn policies(all: &[[&str; 5]]) -> String {
     let mut text = String::new();
     for [name, source, destination, application, then] in all {
@@ -87,7 +89,7 @@ fn policies(all: &[[&str; 5]]) -> String {
     text
 }
 
-/// Red when text that is no configuration panics, or is imported as if it were one.
+/// Fails if text that is not a configuration causes a panic or is imported.
 #[test]
 fn nonsense_is_refused_with_a_reason() {
     let texts =
@@ -107,7 +109,7 @@ fn nonsense_is_refused_with_a_reason() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Red when a broken configuration panics an import.
+    /// Fails if a corrupted configuration makes the importer panic.
     #[test]
     fn broken_configurations_never_panic(
         form in 0..3usize,

@@ -1,16 +1,18 @@
-//! Rulesets of iptables, and what both readers share: chains, zones, NAT, services, bounds.
+//! Tests iptables rulesets, and the logic shared with the nftables importer: chains, zones, NAT, services and
+//! limits.
 
 use super::*;
 
 const UDP: u8 = 17;
 const REPLIES: &str = "-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT\n";
 
-/// A filter table that drops what it does not accept, passes replies, and has the further chain `sub`.
+/// Builds a filter table with `rules`. FORWARD accepts replies and drops by default, and an extra chain `sub`
+/// is declared.
 fn filter(rules: &str) -> String {
     format!("*filter\n:INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n:sub - [0:0]\n{REPLIES}{rules}\nCOMMIT\n")
 }
 
-/// A NAT table, and a filter with these rules.
+/// Builds a NAT table with `rules` and a filter table with `forward`.
 fn nat(rules: &str, forward: &str) -> String {
     format!("{}*nat\n:PREROUTING ACCEPT [0:0]\n:POSTROUTING ACCEPT [0:0]\n{rules}\nCOMMIT\n", filter(forward))
 }
@@ -32,7 +34,7 @@ fn iptables(text: &str) -> Imported {
     imported
 }
 
-/// Which of TCP 22, 23 and 80 a host in `a` reaches in `b`.
+/// Returns the TCP ports among 22, 23 and 80 that a host in `a` can reach in `b`.
 pub(super) fn ports(imported: &Imported) -> Vec<u16> {
     open(imported, ("10.0.1.1", "10.0.2.1"), &[22, 23, 80])
 }
@@ -41,7 +43,7 @@ pub(super) fn says(imported: &Imported, text: &str) -> bool {
     imported.summary(true).to_string().contains(text)
 }
 
-/// Red when `return`, `goto` or the policy are not followed, or a dead chain counts.
+/// Fails if `RETURN`, `goto` or the chain policy is ignored, or if an unreachable chain has an effect.
 #[test]
 fn chains_are_followed() {
     let sub = "-A sub -p tcp --dport 23 -j RETURN\n-A sub -p tcp --dport 22:23 -j ACCEPT";
@@ -52,7 +54,8 @@ fn chains_are_followed() {
     assert_eq!((ports(&dead), lines(&dead)), (vec![80], vec![7, 8]));
 }
 
-/// Red when a match that is not known is skipped: its accept would open, or its drop would be lost.
+/// Fails if an unsupported match is ignored, which would widen an accept, or if a drop with such a match is
+/// lost.
 #[test]
 fn what_cannot_be_asked_opens_nothing() {
     let rules = "-A FORWARD -p tcp --dport 22 -m mark --mark 1 -j ACCEPT\n\
@@ -64,7 +67,7 @@ fn what_cannot_be_asked_opens_nothing() {
     assert!(says(&imported, "ipset bad\n    made stricter (denies more): FORWARD-7"));
 }
 
-/// Red when a limit closes its service, or is lost in silence.
+/// Fails if a rate limit closes its service, or is silently lost.
 #[test]
 fn a_rate_limit_is_named_as_missing() {
     let rules = "-A FORWARD -p tcp --dport 22 -m connlimit --connlimit-above 3 -j DROP\n\
@@ -75,7 +78,7 @@ fn a_rate_limit_is_named_as_missing() {
     assert_eq!(missing.map(|finding| finding.line).collect::<Vec<_>>(), [6, 7]);
 }
 
-/// Red when only first packets are looked at: a session would let in the answers that the source drops.
+/// Fails if only first packets are considered. A session would then admit replies that the original drops.
 #[test]
 fn a_flow_without_answers_is_denied() {
     let rules = "-A FORWARD -i a0 -j ACCEPT\n-A FORWARD -i b0 -p tcp --sport 80 ! --syn -j ACCEPT";
@@ -84,7 +87,7 @@ fn a_flow_without_answers_is_denied() {
     assert!(says(&imported, "lets some connections start, but drops their replies"));
 }
 
-/// Red when a zone gets what only one of its interfaces has.
+/// Fails if a zone is permitted traffic that only one of its interfaces was permitted.
 #[test]
 fn a_zone_gets_what_all_its_interfaces_have() {
     let rules = "-A FORWARD -i a0 -p tcp --dport 22:23 -j ACCEPT\n-A FORWARD -i a1 -p tcp --dport 22 -j ACCEPT\n\
@@ -102,7 +105,7 @@ fn a_zone_gets_what_all_its_interfaces_have() {
     }
 }
 
-/// Red when IPv6 passes because no rule is about it, or the second file is read as IPv4.
+/// Fails if IPv6 is permitted because there are no IPv6 rules, or if the second file is read as IPv4.
 #[test]
 fn ipv6_passes_by_its_own_rules_only() {
     let v4 = filter("-A FORWARD -p tcp --dport 22 -j ACCEPT");
@@ -119,7 +122,7 @@ fn ipv6_passes_by_its_own_rules_only() {
     assert_eq!(with(&[&v6]), (vec![80], true));
 }
 
-/// Red when the server of a port forward is open to who names it directly, or to the wrong port.
+/// Fails if the server behind a port forward is reachable at its real address, or on the wrong port.
 #[test]
 fn a_port_forward_permits_translated_flows_only() {
     let forward = "-A PREROUTING -d 192.0.2.1 -p tcp --dport 2222 -j DNAT --to-destination 10.0.2.1:22";
@@ -127,11 +130,11 @@ fn a_port_forward_permits_translated_flows_only() {
     let file = checked(&imported);
     assert_eq!((file.destination_nat[0].port, file.rules[0].translated), (Some(22), true));
     assert!(ports(&imported).is_empty());
-    // Else a node whose interface has 192.0.2.1 would take the flows for its own.
+    // Otherwise, a node with 192.0.2.1 on its interface would treat these flows as local traffic.
     assert!(file.shares_interfaces());
 }
 
-/// Red when flows that the source redirects pass, or fall to a later port forward.
+/// Fails if flows that the original redirects are permitted, or fall through to a later port forward.
 #[test]
 fn a_redirect_becomes_a_deny() {
     for target in ["REDIRECT --to-ports 3128", "DNAT --to-destination 127.0.0.1:3128"] {
@@ -148,7 +151,7 @@ fn a_redirect_becomes_a_deny() {
     }
 }
 
-/// Red when a flow leaves with another address than in the source.
+/// Fails if a flow gets a different source address than in the original.
 #[test]
 fn source_nat_by_port_is_denied_unless_all_ports_agree() {
     let all = "-A POSTROUTING -o b0 -j MASQUERADE";
@@ -163,7 +166,7 @@ fn source_nat_by_port_is_denied_unless_all_ports_agree() {
     assert_eq!((ports(&other), checked(&other).source_nat.len()), (vec![22, 80], 1));
 }
 
-/// Red when the addresses of the router are not used.
+/// Fails if the router's addresses, given in the options, are ignored.
 #[test]
 fn addresses_of_the_router_make_it_exact() {
     let rules = "-A PREROUTING -p tcp --dport 80 -j DNAT --to-destination 192.0.2.1:81\n\
@@ -176,7 +179,8 @@ fn addresses_of_the_router_make_it_exact() {
     assert!(imported.policy.contains("address = \"interface\"") && !imported.policy.contains("nat_pool"));
 }
 
-/// Red when a drop in the input chain is lost: services have no deny.
+/// Fails if a drop in the INPUT chain is lost. Zone services cannot deny, so the drop must narrow their
+/// sources.
 #[test]
 fn the_input_chain_becomes_services() {
     let rules = "-A INPUT -m state --state ESTABLISHED -j ACCEPT\n-A INPUT -s 128.0.0.0/1 -j DROP\n\
@@ -188,7 +192,7 @@ fn the_input_chain_becomes_services() {
     assert!(says(&imported, "--address"));
 }
 
-/// Red when the node's own SSH answers at the port that the source leads to a server.
+/// Fails if the node's own SSH is opened on a port that the original forwards to a server.
 #[test]
 fn a_forwarded_port_is_no_service() {
     let input = "-A INPUT -p tcp -m multiport --dports 22,443 -j ACCEPT";
@@ -206,7 +210,8 @@ fn a_forwarded_port_is_no_service() {
     );
 }
 
-/// Red when logs, comments, the MSS or counters at zero are lost, or a ruleset that was just loaded counts as unused.
+/// Fails if logging, comments, MSS clamping or zero hit counts are lost, or if all rules of a freshly loaded
+/// ruleset are marked as unused.
 #[test]
 fn logs_comments_and_counters_are_taken() {
     let rules = "-A FORWARD -p tcp --tcp-flags SYN,RST SYN -j TCPMSS --set-mss 1300\n\
@@ -227,7 +232,7 @@ fn logs_comments_and_counters_are_taken() {
     assert_eq!((is_logged(69), is_logged(70)), (true, false));
 }
 
-/// Red when a broken file is imported in part, or its place is not told.
+/// Fails if a malformed file is partially imported, or the error has the wrong location.
 #[test]
 fn a_broken_file_gets_its_line() {
     for (text, line, said) in [
@@ -251,7 +256,7 @@ fn a_broken_file_gets_its_line() {
     assert_eq!(import(Vendor::Iptables, &filter(""), &second).unwrap_err().file, 1);
 }
 
-/// Red when line ends or prompts change the result.
+/// Fails if line endings or shell prompts change the result.
 #[test]
 fn a_file_from_a_terminal_is_read() {
     let text = filter("-A FORWARD -p tcp --dport 22 -j ACCEPT");
@@ -259,7 +264,7 @@ fn a_file_from_a_terminal_is_read() {
     assert_eq!(ports(&iptables(&pasted)), [22]);
 }
 
-/// Red when work grows with the square of the rules: the bound on steps would refuse them.
+/// Fails if the work is quadratic in the number of rules, which would exceed the step limit.
 #[test]
 fn twenty_thousand_rules_are_within_the_bound() {
     let rule = |i: u32| {
@@ -271,7 +276,7 @@ fn twenty_thousand_rules_are_within_the_bound() {
     assert!(imported.contents.starts_with("20001 rules"), "{}", imported.contents);
 }
 
-/// Red when each rule for answers is compared with each rule for first packets.
+/// Fails if every rule for replies is compared with every rule for first packets.
 #[test]
 fn long_chains_without_state_are_within_the_bound() {
     let pair = |i: u32| {
@@ -287,7 +292,7 @@ fn long_chains_without_state_are_within_the_bound() {
     assert_eq!(ports(&try_iptables(&text).unwrap()), [80]);
 }
 
-/// Red when chains that double each other are followed to their end.
+/// Fails if exponentially branching chains are expanded without a limit.
 #[test]
 fn a_ruleset_that_blows_up_is_refused() {
     let chains: String = (0..=40).map(|i| format!(":c{i} - [0:0]\n")).collect();

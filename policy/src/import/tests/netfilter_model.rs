@@ -1,4 +1,4 @@
-//! Random rulesets, decided packet by packet as the kernel does, against their imported policies.
+//! Compares imports of random rulesets with a model that evaluates each packet as the kernel does.
 
 use super::netfilter::zones;
 use super::netfilter_nft::{header, is};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 const INTERFACES: [&str; 3] = ["e0", "e1", "e2"];
 const HOSTS: [&str; 3] = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
 const PORTS: [u16; 3] = [22, 23, 24];
-/// Base chains as table and hook. Each has two chains of its own to jump to.
+/// The table, hook and priority of each base chain. Each base chain has two user chains to jump to.
 const BASES: [(&str, &str, i32); 4] = [
     ("nat", "PREROUTING", -100),
     ("filter", "FORWARD", 0),
@@ -27,7 +27,7 @@ enum Asked {
     Port,
     Established,
     Dnat,
-    /// A policy cannot ask for it.
+    /// The packet mark, which a Tidegate policy cannot match.
     Mark,
 }
 
@@ -38,21 +38,21 @@ enum Verdict {
     Return,
     Jump,
     Goto,
-    /// In other tables than `nat`: accept.
+    /// Indexes of the target host and port. Tables other than `nat` use `Accept` instead.
     Dnat(usize, usize),
 }
 
-/// Each test is a field, the index of a value, and whether it is negated.
+/// A rule's matches and its verdict. Each match is a field, the index of a value, and a negation flag.
 type ModelRule = (Vec<(Asked, usize, bool)>, Verdict);
 
-/// A base chain and two more; each jumps to the next.
+/// A base chain and two user chains. Each chain can jump to the next.
 #[derive(Clone, Debug)]
 struct ModelChains {
     drops: bool,
     chains: [Vec<ModelRule>; 3],
 }
 
-/// A TCP packet, as indexes of values.
+/// A TCP packet. The pairs are indexes into `INTERFACES`, `HOSTS` and `PORTS`.
 #[derive(Clone, Copy, Debug)]
 struct Packet {
     interfaces: (usize, usize),
@@ -64,7 +64,7 @@ struct Packet {
 }
 
 impl ModelChains {
-    /// `None`: the chain returns.
+    /// Evaluates a chain. Returns `None` if the chain returns without a verdict.
     fn run(&self, chain: usize, packet: &Packet) -> Option<Verdict> {
         for (tests, verdict) in self.chains.get(chain)? {
             let holds = |(asked, value, negated): &(Asked, usize, bool)| {
@@ -100,7 +100,8 @@ impl ModelChains {
     }
 }
 
-/// Host and port at which a flow arrives, if all its packets pass.
+/// Returns the indexes of the host and port that the flow reaches, or `None` if any of its packets is
+/// dropped.
 fn kernel(model: &[ModelChains], first: Packet) -> Option<(usize, usize)> {
     let (server, port, is_dnat) = match model[0].run(0, &first) {
         Some(Verdict::Drop) => return None,
@@ -245,7 +246,8 @@ fn chains(base: usize) -> impl Strategy<Value = ModelChains> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 150, failure_persistence: None, rng_seed: RngSeed::Fixed(54), ..ProptestConfig::default() })]
 
-    /// Red when a flow passes that the kernel drops or leads elsewhere, or is closed and nothing says so.
+    /// Fails if the import permits a flow that the kernel drops or sends elsewhere, or denies a flow without
+    /// reporting it.
     #[test]
     fn a_policy_passes_what_the_kernel_does(
         model in [chains(0), chains(1), chains(2), chains(3)],
@@ -260,7 +262,8 @@ proptest! {
         let (vendor, text) = if is_json { (Vendor::Nftables, as_json(&model)) } else { (Vendor::Iptables, as_iptables(&model)) };
         let imported = import(vendor, &text, &Options { zones: &zones, ..Options::default() }).unwrap();
         let fixture = Fixture::new(&imported.policy);
-        // Flows without answers are denied on both sides here, and IPv6 is not sent.
+        // Two findings do not affect the comparison: the model also denies flows whose replies are dropped,
+        // and no IPv6 is tested.
         let is_exact = imported.findings.iter().all(|f| f.reason.contains("first packet") || f.reason.contains("IPv6"));
         for number in 0..3usize.pow(6) {
             let pair = |i: u32| (number / 3usize.pow(i) % 3, number / 3usize.pow(i + 1) % 3);
@@ -283,7 +286,7 @@ proptest! {
         }
     }
 
-    /// Red when a damaged ruleset panics an import, or gives a policy with errors.
+    /// Fails if a corrupted ruleset makes the importer panic or produce an invalid policy.
     #[test]
     fn damaged_rulesets_never_panic(
         model in [chains(0), chains(1), chains(2), chains(3)],
@@ -291,7 +294,8 @@ proptest! {
         edits in prop::collection::vec((any::<prop::sample::Index>(), any::<prop::sample::Index>()), 1..4),
     ) {
         let (vendor, text) = if is_json { (Vendor::Nftables, as_json(&model)) } else { (Vendor::Iptables, as_iptables(&model)) };
-        // Words in the place of others keep the form, and so get past the first check.
+        // Replacing tokens with other tokens tends to preserve the syntax, so the input gets past the first
+        // check.
         let mut words: Vec<_> = text.split_inclusive([' ', '"', '\n']).collect();
         for (to, from) in edits {
             let (to, from) = (to.index(words.len()), from.index(words.len()));

@@ -1,4 +1,4 @@
-//! What is special about the JSON of nftables: sets, maps, families, and what it hides.
+//! Tests features specific to nftables JSON: sets, maps, families, and information that the JSON omits.
 
 use super::netfilter::{ports, says, without_rule, zones};
 use super::*;
@@ -21,7 +21,8 @@ fn accept() -> Value {
     json!({"accept": null})
 }
 
-/// A table with further objects, and a forward chain that passes replies and has these rules, from handle 2 on.
+/// Builds a table with `objects` and a forward chain that accepts replies. `rules` follow, starting at handle
+/// 2.
 fn ruleset(objects: &[(&str, Value)], rules: &[Value]) -> String {
     let replies =
         json!([{"vmap": {"key": {"ct": {"key": "state"}}, "data": {"set": [["established", accept()]]}}}]);
@@ -46,7 +47,7 @@ fn nft(text: &str, further: &[&str]) -> Result<Imported, ImportRefusal> {
     )
 }
 
-/// Red when a concatenation is read as all its addresses with all its ports.
+/// Fails if a concatenation is read as the cross product of its addresses and ports.
 #[test]
 fn concatenations_and_maps_keep_their_pairs() {
     let pairs = json!({"name": "s", "elem": [{"concat": ["10.0.2.1", 22]}, {"concat": ["10.0.2.2", 23]}]});
@@ -61,7 +62,7 @@ fn concatenations_and_maps_keep_their_pairs() {
     assert!(imported.is_complete(), "{:?}", imported.findings);
 }
 
-/// Red when `!=` matches packets that have no such header.
+/// Fails if `!=` matches packets that do not have the header.
 #[test]
 fn a_negation_stays_within_its_protocol() {
     let rule = json!([
@@ -75,7 +76,7 @@ fn a_negation_stays_within_its_protocol() {
     assert_eq!(Fixture::new(&imported.policy).rule(&tuple("10.0.1.1", "10.0.2.1", 17, 9, 22)), "");
 }
 
-/// Red when who has knocked once is let in for good.
+/// Fails if an expiring set element, such as one added by port knocking, becomes a permanent permit.
 #[test]
 fn an_element_that_expires_permits_nothing() {
     let set =
@@ -85,7 +86,7 @@ fn an_element_that_expires_permits_nothing() {
     assert!(ports(&imported).is_empty() && says(&imported, "inet t forward, handle 2: set s has elements"));
 }
 
-/// Red when a gap in the JSON is read as "matches everything", or as "does nothing".
+/// Fails if information missing from the JSON is treated as matching everything or as a no-op.
 #[test]
 fn what_json_hides_opens_nothing() {
     let wildcards = is(json!({"meta": {"key": "iifname"}}), "==", json!({"set": [{"range": ["", ""]}]}));
@@ -111,7 +112,7 @@ fn what_json_hides_opens_nothing() {
     assert!(nft(&ingress, &[]).unwrap_err().message.contains("which interfaces it applies to"));
 }
 
-/// Red when a match of iptables is skipped, or what `iptables-save` says does not take its place.
+/// Fails if an opaque iptables match is ignored, or is not replaced by the rule from `iptables-save`.
 #[test]
 fn rules_of_iptables_need_their_own_file() {
     let text = shared_table(&[hidden_accept()]);
@@ -227,7 +228,7 @@ fn summary_names_the_deny_among_equal_handles() {
     assert_eq!(open(&without_rule(&imported, "forward-2_2"), ("fd00::1", "fd01::1"), &[22, 80]), [80]);
 }
 
-/// Red when a prompt is taken for JSON, or what is no whole JSON is imported.
+/// Fails if a shell prompt is parsed as JSON, or if truncated JSON is imported.
 #[test]
 fn json_is_found_between_prompts_and_must_be_whole() {
     let text = ruleset(&[], &[json!([port(22), accept()])]);

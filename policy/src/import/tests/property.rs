@@ -1,12 +1,13 @@
-//! No flow is permitted by an import that its source denies.
+//! Property tests: an import never permits a flow that the original configuration denies.
 //!
-//! A [`GeneratedSource`] is drawn as plain data, which knows its own verdict on a flow. Here it is written down in the forms in
-//! which people keep configurations, imported, and compared flow by flow.
+//! A [`GeneratedSource`] is a random configuration that can compute its own verdict for a flow. The tests
+//! render it in the Junos text formats, import it, and compare the verdicts flow by flow.
 
 use super::source::{GeneratedSource, PORTS, SourceAnswer, SourceChoices};
 use super::*;
 
-/// As `set` lines; policies in any order, then put in their own.
+/// Renders the statements as `set` lines. The policies are written out of order and then reordered with
+/// `insert`.
 fn set_lines(statements: &[(Vec<String>, bool)], dice: &mut SourceChoices<'_>) -> String {
     let prompt = dice.one(&["", "ops@fw# "]);
     let mut text = String::new();
@@ -29,7 +30,7 @@ fn set_lines(statements: &[(Vec<String>, bool)], dice: &mut SourceChoices<'_>) -
     let mut order = (0..blocks.len()).collect::<Vec<_>>();
     order.rotate_left(moved);
     text.extend(order.iter().flat_map(|i| &blocks[*i].1).map(String::as_str));
-    // Each behind the one before it, where the two are in one list.
+    // Insert each policy after its predecessor, if both are in the same list.
     for pair in blocks.windows(2) {
         let list = |name: &str| name.rsplit_once(' ').unwrap().0.to_owned();
         let last = pair[0].0.rsplit_once(' ').unwrap().1;
@@ -40,7 +41,7 @@ fn set_lines(statements: &[(Vec<String>, bool)], dice: &mut SourceChoices<'_>) -
     text
 }
 
-/// In braces, as the device prints them.
+/// Renders the statements in the brace format that the device prints.
 fn braces(statements: &[(Vec<String>, bool)], depth: usize, text: &mut String) {
     let mut seen: Vec<&str> = Vec::new();
     for (path, _) in statements.iter().filter(|(path, _)| path.len() > depth) {
@@ -63,7 +64,7 @@ fn braces(statements: &[(Vec<String>, bool)], depth: usize, text: &mut String) {
     }
 }
 
-/// Compares the import of a source with the source itself, flow by flow.
+/// Generates a configuration from `choices` and compares its verdicts with those of its import, flow by flow.
 fn compare(choices: &[u8], is_plain: bool) -> Result<(), TestCaseError> {
     let mut dice = SourceChoices::new(choices);
     let in_braces = dice.once_in(2);
@@ -112,13 +113,14 @@ fn compare(choices: &[u8], is_plain: bool) -> Result<(), TestCaseError> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Red when an import permits what its source denies, or may deny: with widening switched off, for one.
+    /// Fails if an import permits a flow that the original denies or may deny, for example if denies are not
+    /// widened.
     #[test]
     fn nothing_passes_that_the_source_denies(choices in prop::collection::vec(any::<u8>(), 0..200)) {
         compare(&choices, false)?;
     }
 
-    /// Red when a configuration that is wholly known becomes a policy that decides otherwise in anything.
+    /// Fails if a fully supported configuration and its import disagree on any flow.
     #[test]
     fn what_is_wholly_known_is_taken_over_exactly(choices in prop::collection::vec(any::<u8>(), 0..200)) {
         compare(&choices, true)?;

@@ -1,7 +1,7 @@
-//! A configuration as plain data, and what it says about a flow: read one policy after the other, with nothing of the
+//! A reference model of a Junos configuration. It evaluates policies in order and shares no code with the
 //! importer.
 
-/// A source of choices. An empty one always chooses the first.
+/// A stream of random choices. Once it is exhausted, it always picks the first option.
 pub(super) struct SourceChoices<'a>(std::slice::Iter<'a, u8>);
 
 impl<'a> SourceChoices<'a> {
@@ -26,7 +26,7 @@ impl<'a> SourceChoices<'a> {
     }
 }
 
-/// What is known of a question about the source.
+/// A three-valued answer about the original configuration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum SourceAnswer {
     No,
@@ -49,10 +49,10 @@ impl std::ops::Not for SourceAnswer {
     }
 }
 
-/// Hosts are 10.0.0.0 to 10.0.0.7, by their last byte.
+/// The last octet of a host from 10.0.0.0 to 10.0.0.7.
 type HostByte = u8;
 
-/// Addresses of the global book, their statements, and the hosts that they hold. `None`: nobody knows.
+/// The global address book: name, statement and matching hosts. `None` means that the hosts are unknown.
 const ADDRESSES: [(&str, &str, Option<&[HostByte]>); 7] = [
     ("any", "", Some(&[0, 1, 2, 3, 4, 5, 6, 7])),
     ("low", "10.0.0.0/30", Some(&[0, 1, 2, 3])),
@@ -62,14 +62,15 @@ const ADDRESSES: [(&str, &str, Option<&[HostByte]>); 7] = [
     ("odd", "wildcard-address 10.0.0.1/255.0.0.255", None),
     ("gone", "", None),
 ];
-/// Zone `b` has a book of its own, where these are something else.
+/// The address book of zone `b`, which overrides these global names.
 const OF_B: [(&str, &str, Option<&[HostByte]>); 1] = [("one", "10.0.0.6/31", Some(&[6, 7]))];
-/// Address sets of the global book.
+/// The address sets of the global address book.
 const SETS: [(&str, &[&str]); 3] =
     [("pair", &["one", "mid"]), ("nest", &["pair", "low"]), ("mixed", &["one", "site"])];
 
 pub(super) const PORTS: [u16; 7] = [22, 23, 135, 1000, 5800, 5900, 9000];
-/// An application, its statements, and the TCP ports that it matches surely and perhaps.
+/// An application's name, its statements, the TCP ports that it certainly matches, and those that it may
+/// match.
 type SourceApplication = (&'static str, &'static [&'static str], &'static [u16], &'static [u16]);
 const APPLICATIONS: [SourceApplication; 9] = [
     ("any", &[], &PORTS, &[]),
@@ -113,13 +114,13 @@ struct SourcePolicy {
     action: &'static str,
     condition: Option<&'static str>,
     is_inactive: bool,
-    /// Whether it comes from a group.
+    /// True if the policy is inherited from a configuration group.
     is_inherited: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct GeneratedSource {
-    /// Of a to b, b to a, and global.
+    /// The policies from `a` to `b`, the policies from `b` to `a`, and the global policies.
     contexts: [Vec<SourcePolicy>; 3],
     permits_rest: bool,
 }
@@ -127,7 +128,7 @@ pub(super) struct GeneratedSource {
 const CONTEXTS: [&str; 3] = ["from-zone a to-zone b", "from-zone b to-zone a", "global"];
 
 impl GeneratedSource {
-    /// With `is_plain`, everything in it is wholly known.
+    /// Generates a configuration. With `is_plain`, it contains only fully supported constructs.
     pub(super) fn draw(dice: &mut SourceChoices<'_>, is_plain: bool) -> GeneratedSource {
         let known = if is_plain { 4 } else { ADDRESSES.len() };
         let mut addresses = ADDRESSES[..known].iter().map(|a| a.0).collect::<Vec<_>>();
@@ -151,13 +152,13 @@ impl GeneratedSource {
                     is_inherited: dice.once_in(5),
                 });
             }
-            // What a group adds stands behind.
+            // Inherited policies come last.
             context.sort_by_key(|policy| policy.is_inherited);
         }
         GeneratedSource { contexts, permits_rest: dice.once_in(3) }
     }
 
-    /// Whether the source lets a flow pass as it is.
+    /// Returns whether the original permits the flow without extra processing such as a VPN or inspection.
     pub(super) fn verdict(&self, from_a: bool, hosts: [HostByte; 2], port: u16) -> SourceAnswer {
         let own = &self.contexts[usize::from(!from_a)];
         let zones = if from_a { [false, true] } else { [true, false] };
@@ -182,7 +183,7 @@ impl GeneratedSource {
                 continue;
             }
             let passes = SourceAnswer::from(policy.action == "permit");
-            // Once two readings lead to different ends, nobody knows.
+            // If two policies that may match have different actions, the verdict is unknown.
             match (verdict, matched) {
                 (Some(before), _) if before != passes => return Unknown,
                 (_, Yes) => return passes,
@@ -193,7 +194,7 @@ impl GeneratedSource {
         if verdict.is_none_or(|before| before == rest) { rest } else { Unknown }
     }
 
-    /// Everything as paths of statements, and whether each is inactive.
+    /// Returns all statements as hierarchy paths, each with a flag that is true if the statement is inactive.
     pub(super) fn statements(&self, dice: &mut SourceChoices<'_>) -> Vec<(Vec<String>, bool)> {
         let mut all = Vec::new();
         let mut add = |path: &[&str], is_inactive: bool| {
@@ -254,7 +255,7 @@ impl GeneratedSource {
                     None => {}
                 }
                 if dice.once_in(4) {
-                    // A later value replaces it.
+                    // The action below overrides this one.
                     say(&["then", dice.one(&["permit", "deny"])]);
                 }
                 say(&["then", policy.action]);
@@ -274,7 +275,8 @@ impl GeneratedSource {
     }
 }
 
-/// Whether an address or set of the global book, or of zone `b`'s, holds a host.
+/// Returns whether the address or set `name` contains `host`. With `in_b`, zone `b`'s address book takes
+/// precedence.
 fn holds(name: &str, in_b: bool, host: HostByte) -> SourceAnswer {
     if let Some((_, members)) = SETS.iter().find(|set| set.0 == name) {
         return members.iter().map(|member| holds(member, false, host)).max().unwrap_or(No);

@@ -1,4 +1,4 @@
-//! Small configurations, and what their imports do with a flow.
+//! Helpers that build small FortiOS configurations and evaluate flows against the imported policy.
 
 use super::*;
 use tidegate_rules::NatAddress;
@@ -9,13 +9,14 @@ pub(super) const CLIENT: &str = "198.51.100.9";
 pub(super) const ADMIN: &str = "198.51.100.7";
 pub(super) const HOST: &str = "10.0.1.5";
 
-/// A table. Each entry is its name and its settings, with `; ` between them.
+/// Builds a `config` table. Each entry is a name followed by its settings, separated by `; `.
 pub(super) fn table(path: &str, entries: &[&str]) -> String {
     let entry = |entry: &&str| format!("    edit {}\n    next\n", entry.replace("; ", "\n        set "));
     format!("config {path}\n{}end\n", entries.iter().map(entry).collect::<String>())
 }
 
-/// Policies: `FROM TO SOURCE DESTINATION SERVICE`, with commas in lists, then further settings.
+/// Builds a policy table. Each entry is `FROM TO SOURCE DESTINATION SERVICE`, followed by further settings.
+/// Lists are comma-separated, and `-` omits a field.
 pub(super) fn policies(all: &[&str]) -> String {
     let entry = |(policy, id): (&&str, u32)| {
         let (lists, more) = policy.split_at(policy.find(';').unwrap_or(policy.len()));
@@ -28,7 +29,7 @@ pub(super) fn policies(all: &[&str]) -> String {
     table("firewall policy", &all.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// Three interfaces and some addresses, then the rest.
+/// Builds a configuration with three interfaces and a few addresses, followed by `rest`.
 pub(super) fn device(rest: &[String]) -> String {
     let interfaces =
         ["wan; ip 192.0.2.1 255.255.255.0", "lan; ip 10.0.1.1 255.255.255.0", "dmz; ip 10.0.2.1/24"];
@@ -47,7 +48,7 @@ pub(super) fn device(rest: &[String]) -> String {
     )
 }
 
-/// An import that passes its check, compiled.
+/// An imported policy that has been validated and compiled.
 pub(super) struct Firewall {
     pub(super) imported: Imported,
     it: Fixture,
@@ -64,7 +65,8 @@ impl Firewall {
         Firewall { it: Fixture::new(&imported.policy), imported }
     }
 
-    /// The flow as it arrives, if it passes. `to` is the zone of its real destination.
+    /// Returns the flow's tuple after destination NAT, or `None` if the flow is denied. `to` is the zone of
+    /// the real destination.
     pub(super) fn arrives(&self, (from, to): (&str, &str), flow: Tuple) -> Option<Tuple> {
         let (from, to) = (self.it.zone(from), self.it.zone(to));
         let real =
@@ -73,7 +75,8 @@ impl Firewall {
         (judgement.action == Action::Permit).then_some(real.unwrap_or(flow))
     }
 
-    /// Of TCP: `FROM TO SOURCE DESTINATION PORT`. Answers with the server and its port.
+    /// Evaluates a TCP flow written as `FROM TO SOURCE DESTINATION PORT`. Returns the `address:port` that it
+    /// reaches, or `None` if it is denied.
     pub(super) fn reaches(&self, flow: &str) -> Option<String> {
         let (zones, flow) = parse(flow);
         self.arrives(zones, flow).map(|real| format!("{}:{}", real.dst, real.dst_port))
@@ -88,7 +91,7 @@ impl Firewall {
         }
     }
 
-    /// What such a flow leaves with: `keep`, `group`, `interface`, or the first address of its pool.
+    /// Returns the flow's source NAT choice: `keep`, `group`, `interface`, or the first address of its pool.
     pub(super) fn leaves(&self, flow: &str) -> String {
         let ((from, to), flow) = parse(flow);
         let Some(nat) = self.it.policy.nat() else { return "keep".to_owned() };

@@ -1,4 +1,4 @@
-//! Texts as they are saved, typed and broken.
+//! FortiOS: input formats, including saved files, console transcripts and malformed text.
 
 use super::device::{policies, *};
 use super::*;
@@ -19,7 +19,8 @@ fn office() -> String {
     ])
 }
 
-/// Red when a console, other line ends or a VDOM change the result, or a line is not accounted for.
+/// Fails if console prompts, line endings or an enclosing VDOM change the result, or if a line is not
+/// accounted for.
 #[test]
 fn the_form_of_a_text_changes_nothing() {
     let text = office().replace("two\nlines", "one line");
@@ -49,7 +50,7 @@ fn the_form_of_a_text_changes_nothing() {
     }
 }
 
-/// Red when later commands do not change what earlier ones made.
+/// Fails if later commands do not modify the entries that earlier commands created.
 #[test]
 fn commands_are_followed() {
     let after = |commands: &str| {
@@ -63,7 +64,8 @@ fn commands_are_followed() {
     after("edit 2\nunset action\nnext").assert(&[], &["lan wan host client 80"]);
 }
 
-/// Red when a text that may have lost a deny is imported, or its fault has no place or no remedy.
+/// Fails if malformed input, which may have lost a deny, is imported, or if the error has no line number or
+/// suggested fix.
 #[test]
 fn a_broken_text_gets_its_place_and_the_remedy() {
     for (old, new, at, said) in [
@@ -89,7 +91,7 @@ fn a_broken_text_gets_its_place_and_the_remedy() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Red when other values panic an import, or make a file that fails its check.
+    /// Fails if substituted values make the importer panic or produce an invalid policy.
     #[test]
     fn whatever_is_imported_can_be_put_in_force(
         edits in prop::collection::vec((any::<prop::sample::Index>(), prop::sample::select(&VALUES[..])), 1..6),

@@ -1,4 +1,4 @@
-//! FortiOS: timeouts by port. Policies are in the modules below.
+//! FortiOS: per-port session timeouts. The submodules test firewall policies.
 
 mod access;
 mod device;
@@ -39,7 +39,7 @@ fn fortios(text: &str) -> Imported {
     import(Vendor::FortiOs, text, &Options::default()).unwrap()
 }
 
-/// Red when an entry changes its meaning, `edit 0` is one entry, or `unset` is not followed.
+/// Fails if an entry changes its meaning, all `edit 0` entries are merged into one, or `unset` is ignored.
 #[test]
 fn f1_f2_session_ttl_is_taken_over() {
     let imported = fortios(BLOCK);
@@ -51,7 +51,7 @@ fn f1_f2_session_ttl_is_taken_over() {
     assert_eq!(ports, [(7, 6, Ttl::Seconds(7200)), (8, 17, Ttl::Never), (9, 6, Ttl::Seconds(300))]);
 }
 
-/// Red when a console's prompts, or a VDOM around the block, hide it.
+/// Fails if console prompts or an enclosing VDOM hide the `session-ttl` block.
 #[test]
 fn the_block_is_found_where_it_stands() {
     let console = BLOCK.lines().map(|line| format!("edge (port) # {}\n", line.trim())).collect::<String>();
@@ -82,7 +82,7 @@ fn the_block_is_found_where_it_stands() {
     );
 }
 
-/// Red when the vendor's own 3600 s are not written, or it is not said why.
+/// Fails if the FortiOS default of 3600 s is not written to the policy, or is not explained.
 #[test]
 fn the_vendors_default_is_written_and_said() {
     for (text, said) in [
@@ -101,7 +101,7 @@ fn the_vendors_default_is_written_and_said() {
     assert!(bad.findings[0].reason.contains("port entry 9") && !bad.is_complete(), "{:?}", bad.findings);
 }
 
-/// Red when a service silently gets another timeout than it had, in a file without policies.
+/// Fails if a service's timeout is silently lost when the file has no policies.
 #[test]
 fn timeouts_of_services_that_are_not_taken_are_named() {
     let rest = "config firewall service custom\nedit db\nset session-ttl 7200\nnext\nedit web\nset session-ttl 0\nnext\nend";

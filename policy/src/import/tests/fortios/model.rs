@@ -1,4 +1,5 @@
-//! Random configurations against a plain model of the device, which has VIPs and tries policies one by one.
+//! Compares imports of random configurations with a simple FortiGate model that applies VIPs and evaluates
+//! policies in order.
 
 use super::device::{policies, *};
 use super::*;
@@ -7,7 +8,7 @@ use prop::sample::{select, subsequence};
 const ZONES: [&str; 3] = ["wan", "lan", "any"];
 const PORTS: [u16; 3] = [22, 80, 443];
 const OUTSIDE: [&str; 2] = ["192.0.2.10", "192.0.2.11"];
-/// Both in the DMZ: one in the subnet of its interface, one behind a router.
+/// Both servers are in the DMZ: one on the interface's subnet, and one behind a router.
 const SERVERS: [&str; 2] = ["10.0.2.10", "10.9.0.11"];
 
 #[derive(Clone, Debug)]
@@ -15,7 +16,7 @@ struct Vip {
     interface: &'static str,
     outside: &'static str,
     server: &'static str,
-    /// Outside, and of the server.
+    /// The external port and the server's port. `None` maps all ports.
     ports: Option<(u16, u16)>,
     is_for_admin: bool,
 }
@@ -25,7 +26,7 @@ struct Policy {
     from: &'static str,
     to: &'static str,
     source: &'static str,
-    /// Empty: it is for `destination`.
+    /// Indexes of the VIPs that the policy matches. If empty, the policy matches `destination`.
     vips: Vec<usize>,
     destination: &'static str,
     service: (&'static str, Option<u16>),
@@ -102,7 +103,8 @@ fn text(vips: &[Vip], all: &[Policy]) -> String {
     device(&[table("firewall vip", &vips), policies(&all)])
 }
 
-/// Where a flow into the DMZ arrives on the device, and whether it leaves with the interface's address.
+/// Evaluates a flow into the DMZ as the device would. Returns the server's `address:port` and whether the
+/// source is translated to the interface address, or `None` if the flow is denied.
 fn decide(
     vips: &[Vip],
     all: &[Policy],
@@ -133,7 +135,8 @@ fn decide(
 proptest! {
     #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Red when a flow passes that the device denies or leads elsewhere, or one differs and nothing is named.
+    /// Fails if the import permits a flow that the device denies or sends elsewhere, or if any difference
+    /// goes unreported.
     #[test]
     fn nothing_passes_that_the_device_denies(
         vips in prop::collection::vec(vip(), 3),

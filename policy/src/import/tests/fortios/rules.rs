@@ -1,4 +1,4 @@
-//! Policies, zones, addresses and services.
+//! FortiOS: policies, zones, addresses and services.
 
 use super::device::{policies, *};
 use super::*;
@@ -6,7 +6,8 @@ use tidegate_rules::addr::ICMP_ECHO_PORT;
 
 const REST: &str = "lan wan all all ALL; accept";
 
-/// Red when accept is the default, a disabled policy decides, a pair of interfaces is lost, or IPv6 passes unasked.
+/// Fails if the action defaults to accept, a disabled policy matches, an interface pair is lost, or IPv6 is
+/// implicitly permitted.
 #[test]
 fn policies_decide_in_their_order() {
     let it = Firewall::of(&[policies(&[
@@ -34,7 +35,8 @@ fn policies_decide_in_their_order() {
     assert_eq!(checked(&it.imported).rules.iter().filter(|rule| !rule.enabled).count(), 2);
 }
 
-/// Red when a zone's interfaces are zones of their own, or traffic within a zone passes or not by chance.
+/// Fails if a zone's interfaces become separate zones, or if intrazone traffic ignores the `intrazone`
+/// setting.
 #[test]
 fn a_zone_is_open_within_only_if_it_says_so() {
     let zones = table("system zone", &["in; interface lan dmz; intrazone allow", "out; interface wan"]);
@@ -53,7 +55,7 @@ fn a_zone_is_open_within_only_if_it_says_so() {
     assert_eq!(it.leaves("lan virtual-wan-link host client 1"), "group");
 }
 
-/// Red when a range, a wildcard, an exclusion or a negation holds other addresses than there.
+/// Fails if a range, wildcard, exclusion or negation matches different addresses than on the device.
 #[test]
 fn addresses_are_the_same() {
     let objects = [
@@ -95,7 +97,8 @@ fn addresses_are_the_same() {
     }
 }
 
-/// Red when what is not known opens a permit or lets traffic past a deny, also behind a negation or an exclusion.
+/// Fails if an unsupported construct widens a permit or narrows a deny, including inside a negation or an
+/// exclusion.
 #[test]
 fn what_is_not_known_narrows_a_permit_and_widens_a_deny() {
     let group = table("firewall addrgrp", &["most; member all; exclude enable; exclude-member site"]);
@@ -125,7 +128,8 @@ fn what_is_not_known_narrows_a_permit_and_widens_a_deny() {
     }
 }
 
-/// Red when a permit for office hours, for a portal's guests, or before policies by application is for everybody.
+/// Fails if a permit that depends on a schedule, a captive portal or policy-based NGFW mode becomes
+/// unconditional.
 #[test]
 fn conditions_outside_of_a_policy_count() {
     let open = device(&[policies(&[REST])]);
@@ -144,7 +148,8 @@ fn conditions_outside_of_a_policy_count() {
     }
 }
 
-/// Red when inspected traffic passes unasked, by its own rule or a later one, or the loss is not counted.
+/// Fails if inspected traffic is permitted without `--without-inspection`, by its own rule or a later one, or
+/// if the lost profiles are not counted.
 #[test]
 fn inspection_is_dropped_only_when_asked() {
     let text = device(&[policies(&[
@@ -167,7 +172,8 @@ fn inspection_is_dropped_only_when_asked() {
     it.assert(&[], &["lan wan host client 80"]);
 }
 
-/// Red when ports, source ports, protocols or types of ICMP are others than there, plain or negated.
+/// Fails if destination ports, source ports, protocols or ICMP types match differently than on the device,
+/// with or without negation.
 #[test]
 fn services_are_the_same() {
     let objects = [
@@ -217,7 +223,7 @@ fn services_are_the_same() {
     it.names(Effect::LeftOut, "set iprange");
 }
 
-/// Red when a policy for one family is for the other.
+/// Fails if a policy for one address family also matches the other.
 #[test]
 fn ipv6_has_its_own_addresses() {
     let objects = table("firewall address6", &["staff; ip6 fd00:1::/64"]);
@@ -231,7 +237,7 @@ fn ipv6_has_its_own_addresses() {
     );
 }
 
-/// Red when timeouts, logs or resets are lost.
+/// Fails if timeout, logging or reject settings are lost.
 #[test]
 fn settings_come_along() {
     let it = Firewall::of(&[
@@ -248,7 +254,7 @@ fn settings_come_along() {
     assert!(it.imported.policy.contains("inactivity_timeout = 7200"), "{}", it.imported.policy);
 }
 
-/// Red when something that decides about traffic is passed over in silence.
+/// Fails if a setting that affects traffic is silently skipped.
 #[test]
 fn what_is_not_here_is_named() {
     for (more, reason) in [

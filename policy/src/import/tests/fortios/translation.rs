@@ -1,4 +1,4 @@
-//! VIPs, pools and `nat enable`.
+//! FortiOS: VIPs, IP pools and `nat enable`.
 
 use super::device::{policies, *};
 use super::*;
@@ -11,7 +11,8 @@ fn vips(all: &[&str]) -> String {
     table("firewall vip", all)
 }
 
-/// Red when a policy for a VIP opens the server itself or its other VIPs, or one for `all` opens a VIP.
+/// Fails if a policy for a VIP permits direct access to the server or access to its other VIPs, or if a
+/// policy for `all` permits a VIP.
 #[test]
 fn only_its_own_policies_open_a_vip() {
     let it = Firewall::of(&[
@@ -34,7 +35,8 @@ fn only_its_own_policies_open_a_vip() {
     assert!(it.imported.policy.contains("wan = [\"192.0.2.10\"]"), "{}", it.imported.policy);
 }
 
-/// Red when a deny closes a VIP that it spares in the source, or spares one that it closes.
+/// Fails if a deny applies to VIPs differently than on the device, where this depends on the release and on
+/// `match-vip`.
 #[test]
 fn a_deny_is_for_vips_as_the_release_says() {
     for (release, more, is_open) in [
@@ -52,7 +54,7 @@ fn a_deny_is_for_vips_as_the_release_says() {
     }
 }
 
-/// Red when an access list is passed over, or sees the ports of the server.
+/// Fails if an ACL is ignored, or is matched against the translated ports.
 #[test]
 fn an_access_list_drops_before_translation() {
     let it = Firewall::of(&[
@@ -68,7 +70,7 @@ fn an_access_list_drops_before_translation() {
     );
 }
 
-/// Red when the permit for one VIP opens another one to the same port of a server.
+/// Fails if the permit for one VIP also opens another VIP that maps to the same server port.
 #[test]
 fn twins_are_told_apart() {
     let twin = WEB.replace("web", "twin").replace("8443", "9443");
@@ -83,7 +85,7 @@ fn twins_are_told_apart() {
     );
 }
 
-/// Red when the flows of a VIP that is left out fall to a later VIP, or to a policy for `all`.
+/// Fails if the flows of a skipped VIP fall through to a later VIP or to a policy for `all`.
 #[test]
 fn a_vip_that_is_left_out_stays_closed() {
     let balancer =
@@ -100,7 +102,8 @@ fn a_vip_that_is_left_out_stays_closed() {
     it.assert(&["wan dmz client 192.0.2.10 80"], &["wan dmz client 192.0.2.10 22"]);
 }
 
-/// Red when ranges of addresses or ports, a filter, or the address of an interface lead elsewhere than there.
+/// Fails if a VIP with an address range, a port range, a filter or the interface address translates
+/// differently than on the device.
 #[test]
 fn vips_lead_where_they_did() {
     let it = Firewall::of(&[
@@ -123,7 +126,7 @@ fn vips_lead_where_they_did() {
     assert!(arrives("192.0.2.30", 41, 0).is_some());
 }
 
-/// Red when a flow leaves with another address than there.
+/// Fails if a flow gets a different source address than on the device.
 #[test]
 fn flows_leave_as_their_policy_says() {
     let text = device(&[
@@ -155,7 +158,7 @@ fn flows_leave_as_their_policy_says() {
     let by_dhcp =
         Firewall::new(&text.replace("ip 192.0.2.1 255.255.255.0", "mode dhcp"), &Options::default());
     assert_eq!(by_dhcp.leaves("dmz wan 10.0.2.9 client 80"), "interface");
-    // The group does not give out an address that a pool has.
+    // `group` never translates to an address that belongs to a pool, so the rule must use the pool.
     let shared = Firewall::new(
         &text.replace("startip 192.0.2.40", "startip 192.0.2.1").replace(".2.42", ".2.1"),
         &Options::default(),
@@ -163,7 +166,8 @@ fn flows_leave_as_their_policy_says() {
     assert_eq!(shared.leaves("dmz wan 10.0.2.9 client 80"), "192.0.2.1");
 }
 
-/// Red when a policy for one service decides what all flows leave with, or that is not said.
+/// Fails if a policy for one service determines source NAT for all flows, or if the limitation is not
+/// reported.
 #[test]
 fn translation_by_service_is_named() {
     let it = Firewall::of(&[policies(&[
@@ -174,7 +178,7 @@ fn translation_by_service_is_named() {
     it.names(Effect::Missing, "source NAT rules cannot match on the service");
 }
 
-/// Red when a full cone lets nobody in, or opens a VIP.
+/// Fails if a full-cone pool admits no inbound flows, or if its rule opens a VIP.
 #[test]
 fn a_full_cone_gets_its_rule() {
     let it = Firewall::of(&[
@@ -195,7 +199,7 @@ fn a_full_cone_gets_its_rule() {
     assert_eq!([passes(HOST, true), passes(HOST, false), passes("10.0.1.6", true)], [true, false, false]);
 }
 
-/// Red when many policies make more tables than a policy may have, or VIPs beyond the bound are lost in silence.
+/// Fails if the import exceeds the limit on NAT rules, or silently drops the VIPs beyond it.
 #[test]
 fn the_bounds_of_tables_are_kept() {
     let vip = |n: u32| {
