@@ -1,11 +1,12 @@
-//! Idle timeouts (J2), the sweep's pace, and the filters of list and clear (J10, J11).
+//! Tests for idle timeouts (J2), the sweep rate, and the filters for listing and clearing sessions (J10,
+//! J11).
 
 use super::*;
 use crate::session::EndReason;
 
 #[test]
 fn j2_any_packet_of_either_wing_restarts_the_timeout() {
-    // Red when only one wing writes `last_seen`.
+    // Fails if only one direction updates `last_seen`.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, udp(true, 4000, 7777, 1));
     for wing in [false, true, false, true] {
@@ -21,7 +22,8 @@ fn j2_any_packet_of_either_wing_restarts_the_timeout() {
 
 #[test]
 fn j2_every_protocol_ages_at_its_own_timeout() {
-    // Red when a protocol has another's timeout: alive just before, gone just after.
+    // Fails if a protocol uses the wrong timeout. Each session must exist at its timeout and be gone 1 ms
+    // later.
     let text = format!("{POLICY}\n[timeouts]\ntcp = 100\nudp = 20\nicmp = 30\nsctp = 40\nother = 50");
     for (protocol, seconds) in
         [(proto::UDP, 20u64), (proto::ICMP, 30), (proto::GRE, 50), (proto::ESP, 50), (99, 50)]
@@ -43,7 +45,7 @@ fn j2_every_protocol_ages_at_its_own_timeout() {
 
 #[test]
 fn the_sweep_passes_the_table_about_once_a_second_whatever_the_calls() {
-    // Red when the pace follows the number of calls instead of time.
+    // Fails if the sweep rate depends on the number of calls instead of the elapsed time.
     for step in [1, 7, 40] {
         let mut lab = EngineLab::new(POLICY, 1000);
         for sport in 1..=1000 {
@@ -62,7 +64,7 @@ fn the_sweep_passes_the_table_about_once_a_second_whatever_the_calls() {
 
 #[test]
 fn a_freed_session_is_wiped_before_its_slot_is_used_again() {
-    // Red when counters or facts of the old session show in the new one.
+    // Fails if the old session's counters or TCP state leak into the new session.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     lab.engine.book.clear(0, u32::MAX, &SessionFilter::default(), lab.now);
@@ -75,7 +77,7 @@ fn a_freed_session_is_wiped_before_its_slot_is_used_again() {
 
 #[test]
 fn j10_j11_each_filter_means_just_its_sessions_and_filters_combine() {
-    // Red when a filter is ignored: it would mean all four sessions.
+    // Fails if a filter is ignored, in which case it matches all four sessions.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
     lab.verdict(OUT, udp(true, 4001, 53, 1));

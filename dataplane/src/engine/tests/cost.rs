@@ -1,14 +1,14 @@
-//! What a TCP packet of an established session costs, in process. Run by hand, in release:
-//! `cargo test --release -p tidegate-dataplane -- --ignored --nocapture cost_of`.
+//! In-process benchmarks of the per-packet cost of established and replicated sessions. Run them manually in
+//! release mode: `cargo test --release -p tidegate-dataplane -- --ignored --nocapture cost_of`.
 
 use super::*;
 
-/// Connections that the packets are spread over: more than the second-level cache holds.
+/// Number of connections, chosen so that their sessions do not fit in the L2 cache.
 const FLOWS: u16 = 50_000;
-/// Times that each connection sends a segment and gets its acknowledgement.
+/// Number of rounds. In each round, every connection carries one segment and its ACK.
 const ROUNDS: u32 = 40;
 
-/// Sends one segment and one acknowledgement for every connection, in full batches.
+/// Sends one segment and one ACK for every connection, in full batches. Returns the processing time in ns.
 fn round(lab: &mut EngineLab, n: u32) -> u64 {
     let mut sent = 0;
     for first in (1..=FLOWS).step_by(BATCH_MAX / 2) {
@@ -45,7 +45,8 @@ fn cost_of_an_established_tcp_packet() {
     println!("established TCP, {FLOWS} connections: {best} ns a packet (best of {ROUNDS} rounds)");
 }
 
-/// A node that holds so many sessions that node 1 has told of; and what each took to apply, in ns.
+/// Builds a node with `count` sessions replicated from node 1. Also returns the mean time to apply one, in
+/// ns.
 fn told(count: u32) -> (EngineLab, u64) {
     let mut teller = EngineLab::of_node(1, POLICY);
     teller.engine.enable_replication(ReplicationConfig::default()).unwrap();
@@ -73,18 +74,20 @@ fn told(count: u32) -> (EngineLab, u64) {
     (lab, applying / u64::from(count))
 }
 
-/// The ports of a flow between the two hosts.
+/// Returns the client and server ports of flow number `n`.
 fn ports(n: u32) -> (u16, u16) {
     ((1 + n % 60_000) as u16, (1000 + n / 60_000) as u16)
 }
 
-/// What a takeover is made of: a packet for each of a thousand sessions, none of which was used here before.
+/// Measures the cost of a takeover: one packet for each of 1000 replicas that this node has never forwarded
+/// for.
 #[test]
 #[ignore = "measurement"]
 fn cost_of_first_packets_of_copies() {
     for count in [1_000, 1_000_000] {
         let (mut lab, apply_ns) = told(count);
-        // A stride that visits all of a thousand, and distant ones of a million.
+        // This stride visits every session when there are 1000, and widely spaced ones when there are a
+        // million.
         let mut replies = (0..1000u32).map(|n| ports(n * 617 % 1000 * (count / 1000)));
         let mut spent = 0;
         loop {

@@ -1,5 +1,5 @@
-//! The express lane, as far as the engine has to do with it. What the XDP program does is a stand-in here
-//! (`ExpressMemory::forward`); the real one is held to the same by `dataplane/xdp/tests/express.rs`.
+//! Tests for the engine's side of the XDP fast path. `ExpressMemory::forward` stands in for the XDP program,
+//! and `dataplane/xdp/tests/express.rs` checks that the real program behaves the same way.
 
 use super::*;
 use crate::addr::Tuple;
@@ -24,7 +24,7 @@ impl ExpressLab {
         ExpressLab { lab, lanes }
     }
 
-    /// A UDP flow with an answer.
+    /// Creates a UDP flow that has seen a reply, and returns its tuple.
     fn datagrams(&mut self, cport: u16) -> Tuple {
         assert_eq!(self.lab.verdict(OUT, udp(true, cport, 53, 10)), Verdict::Transmit(IN));
         assert!(!self.goes(&flow(proto::UDP, cport, 53)), "nobody has answered");
@@ -32,7 +32,7 @@ impl ExpressLab {
         flow(proto::UDP, cport, 53)
     }
 
-    /// Whether a packet goes by the lane; it has 100 bytes.
+    /// Offers a 100-byte packet to the fast path. Returns true if the fast path forwards it.
     fn goes(&self, tuple: &Tuple) -> bool {
         self.lanes.forward(tuple, 100, None)
     }
@@ -44,11 +44,11 @@ impl ExpressLab {
 
 #[test]
 fn what_the_lane_carries_is_the_sessions() {
-    // Red when packets, bytes or the last packet of the lane are lost, or counted twice.
+    // Fails if the fast path's packet counts, byte counts or last-seen time are lost or counted twice.
     let mut x = ExpressLab::new();
     let tuple = x.datagrams(4000);
     for _ in 0..70 {
-        // The policy's timeout for DNS is shorter than all of them together.
+        // The waits add up to more than the policy's timeout for DNS.
         x.lab.wait_ms(1_000);
         assert!(x.goes(&tuple) && x.goes(&tuple.reversed()) && x.goes(&tuple));
     }
@@ -58,7 +58,7 @@ fn what_the_lane_carries_is_the_sessions() {
     x.lab.wait_ms(20);
     let counters = x.lab.engine.book.counters();
     assert!(counters.express_packets >= 207, "{counters:?}");
-    // The engine's own packets count beside those of the lane.
+    // Packets forwarded by the engine are added to those of the fast path.
     assert_eq!(x.lab.verdict(OUT, udp(true, 4000, 53, 10)), Verdict::Transmit(IN));
     assert_eq!(x.only().wings[0].packets, 142);
     assert!(x.goes(&tuple), "its lane goes on");
@@ -72,7 +72,8 @@ fn what_the_lane_carries_is_the_sessions() {
 
 #[test]
 fn translated_sessions_go_by_the_lane_with_their_own_ends() {
-    // Red when one of the two directions is not found by the ends that its packets come with, or by others.
+    // Fails if a direction is not matched by the tuple that its packets arrive with, or is matched by another
+    // tuple.
     let mut x = ExpressLab::new();
     x.lab.policy(&super::nat::by_pool());
     let (_, query) = x.lab.pass(OUT, udp(true, 4000, 53, 10));
@@ -89,7 +90,7 @@ fn translated_sessions_go_by_the_lane_with_their_own_ends() {
 
 #[test]
 fn nothing_goes_by_the_lane_after_a_change() {
-    // Red when one of them is forgotten: the session would go on as before.
+    // Fails if any of these changes leaves the session in the fast path.
     type Change = fn(&mut ExpressLab);
     let changes: [(&str, Change); 6] = [
         ("policy", |x| x.lab.policy(POLICY)),
@@ -115,7 +116,7 @@ fn nothing_goes_by_the_lane_after_a_change() {
 
 #[test]
 fn a_session_is_let_in_again_after_a_change_of_routes() {
-    // Red when one change ends the lane for good.
+    // Fails if a route change removes the session from the fast path permanently.
     let mut x = ExpressLab::new();
     let tuple = x.datagrams(4000);
     x.lab.routes(LabRoutes::default());
@@ -126,7 +127,8 @@ fn a_session_is_let_in_again_after_a_change_of_routes() {
 
 #[test]
 fn what_ends_a_connection_is_judged_by_what_the_lane_has_seen() {
-    // Red when the positions of the lane are lost: after three gigabytes the reset would be out of its window.
+    // Fails if the sequence numbers seen by the fast path are lost. After 3 GB, the RST would be out of
+    // window.
     let mut x = ExpressLab::new();
     x.lab.connect(4000, 80);
     assert_eq!(x.lab.verdict(IN, tcp(false, 4000, 80, ACK, 5001, 1001, 10)), Verdict::Transmit(OUT));
@@ -152,7 +154,8 @@ fn what_ends_a_connection_is_judged_by_what_the_lane_has_seen() {
 
 #[test]
 fn a_lane_rests_before_it_gets_another_session() {
-    // Red when a packet that is on its way by a lane could leave as one of another session.
+    // Fails if an entry is reused without a grace period. A packet still in the XDP program could then be
+    // forwarded as part of another session.
     let mut x = ExpressLab::new();
     let old = x.datagrams(4000);
     assert!(x.goes(&old));
@@ -162,14 +165,14 @@ fn a_lane_rests_before_it_gets_another_session() {
     x.lab.wait_ms(1_000);
     assert_eq!(x.lab.verdict(OUT, udp(true, 4001, 53, 10)), Verdict::Transmit(IN));
     assert!(x.goes(&new) && !x.goes(&old));
-    // The old one gets another slot, and with it a lane that never had a session.
+    // The old flow gets a different slot, whose fast path entry has never been used.
     let old = x.datagrams(4000);
     assert!(x.goes(&old) && x.goes(&new));
 }
 
 #[test]
 fn the_end_of_a_session_tells_all_that_went_by_the_lane() {
-    // Red when a session is logged before the lane's packets are taken over.
+    // Fails if a session's end is logged before the fast path's counters are collected.
     let mut x = ExpressLab::new();
     x.lab.engine.book.set_watched(true);
     let tuple = x.datagrams(4000);

@@ -1,10 +1,10 @@
-//! J1, routing, and what the engine writes itself.
+//! Tests for basic forwarding (J1), routing, and the packets that the engine generates.
 
 use super::*;
 
 #[test]
 fn j1_one_session_serves_both_wings_and_unknown_replies_do_not_pass() {
-    // Red when a wing sets up a session of its own, or when the default is permit.
+    // Fails if the reply direction creates its own session, or if the default action is permit.
     let mut lab = EngineLab::new(POLICY, 1000);
     assert_eq!(dropped(lab.verdict(IN, udp(false, 4000, 53, 10))), DropReason::PolicyDefault);
     assert_eq!(lab.verdict(OUT, udp(true, 4000, 53, 10)), Verdict::Transmit(IN));
@@ -19,7 +19,7 @@ fn j1_one_session_serves_both_wings_and_unknown_replies_do_not_pass() {
 
 #[test]
 fn j1_a_tuple_from_another_zone_is_no_match() {
-    // Red when the ingress zone is not compared: the forged reply would pass.
+    // Fails if the ingress zone is not checked, which would let the forged reply pass.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, udp(true, 4000, 53, 10));
     let mut forged = udp(false, 4000, 53, 10);
@@ -30,7 +30,7 @@ fn j1_a_tuple_from_another_zone_is_no_match() {
 
 #[test]
 fn j1_deny_is_silent_and_reject_tells_the_sender() {
-    // Red when actions are mixed up, or when hits are not counted.
+    // Fails if the actions are confused, or if rule hits are not counted.
     let mut lab = EngineLab::new(POLICY, 1000);
     assert_eq!(dropped(lab.verdict(OUT, tcp(true, 4000, 9, SYN, 1, 0, 0))), DropReason::PolicyDeny);
     assert!(lab.engine.forwarder.outbox().is_empty());
@@ -56,7 +56,7 @@ fn j1_deny_is_silent_and_reject_tells_the_sender() {
 
 #[test]
 fn forwarding_rewrites_macs_ttl_and_checksum() {
-    // Red when any of the three is left as it was.
+    // Fails if the MAC addresses, the TTL or the header checksum are not updated.
     let mut lab = EngineLab::new(POLICY, 1000);
     let (v, out) = lab.pass(OUT, udp(true, 4000, 53, 10));
     assert_eq!(v, Verdict::Transmit(IN));
@@ -67,7 +67,7 @@ fn forwarding_rewrites_macs_ttl_and_checksum() {
 
 #[test]
 fn a_batch_sees_the_sessions_that_it_made() {
-    // Red when a packet later in the batch is judged by the lookup at the batch's start alone.
+    // Fails if later packets in a batch rely only on the lookup done at the start of the batch.
     let mut lab = EngineLab::new(POLICY, 1000);
     let bytes = [udp(true, 1, 53, 1), udp(false, 1, 53, 1), udp(true, 2, 53, 1), udp(true, 1, 53, 1)];
     let ports = [OUT, IN, OUT, OUT];
@@ -82,7 +82,7 @@ fn a_batch_sees_the_sessions_that_it_made() {
 
 #[test]
 fn a_missing_neighbour_holds_the_frame_untouched_and_sets_up_nothing() {
-    // Red when the session is made before the way is known, or when nobody is asked.
+    // Fails if the session is created before the next hop is resolved, or if resolution is not requested.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.routes(LabRoutes { neighbours: false, ..LabRoutes::default() });
     let frame = udp(true, 4000, 53, 10);
@@ -93,7 +93,7 @@ fn a_missing_neighbour_holds_the_frame_untouched_and_sets_up_nothing() {
     let mut events = Vec::new();
     lab.engine.book.take_events(|e| events.push(e));
     assert_eq!(events, [Event::NeighbourMissing { port: IN, next_hop: ip(SERVER) }]);
-    // A denied flow asks for nothing.
+    // A denied flow does not trigger neighbour resolution.
     assert_eq!(dropped(lab.verdict(OUT, tcp(true, 1, 9, SYN, 1, 0, 0))), DropReason::PolicyDeny);
     lab.engine.book.take_events(|e| panic!("{e:?}"));
     lab.routes(LabRoutes::default());
@@ -102,7 +102,7 @@ fn a_missing_neighbour_holds_the_frame_untouched_and_sets_up_nothing() {
 
 #[test]
 fn a_neighbour_that_changes_its_mac_is_followed() {
-    // Red when the cached way outlives its snapshot.
+    // Fails if a cached next hop outlives its routing snapshot.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, udp(true, 4000, 53, 10));
     lab.routes(LabRoutes { server_mac: Mac([9; 6]), ..LabRoutes::default() });
@@ -112,7 +112,8 @@ fn a_neighbour_that_changes_its_mac_is_followed() {
 
 #[test]
 fn a_neighbour_is_in_use_while_packets_go_to_it() {
-    // Red when the packets of an established session do not count, or when one that is idle does.
+    // Fails if an established session's packets do not mark the neighbour as used, or if an idle session
+    // does.
     let mut lab = EngineLab::new(POLICY, 1000);
     let used = |lab: &EngineLab| {
         [(IN, SERVER), (OUT, CLIENT)]
@@ -132,7 +133,7 @@ fn a_neighbour_is_in_use_while_packets_go_to_it() {
 
 #[test]
 fn a_route_into_another_zone_stops_the_flow() {
-    // Red when the egress zone of a live session is not compared with the recorded one.
+    // Fails if the current egress zone is not compared with the zone recorded in the session.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, udp(true, 4000, 53, 10));
     lab.routes(LabRoutes { server_port: OUT, ..LabRoutes::default() });
@@ -143,7 +144,7 @@ fn a_route_into_another_zone_stops_the_flow() {
 
 #[test]
 fn ttl_and_mtu_are_answered_by_icmp_from_the_ports_own_address() {
-    // Red when the TTL is not checked, or the MTU of the way out is not respected.
+    // Fails if the TTL or the egress MTU is not checked.
     let mut lab = EngineLab::new(POLICY, 1000);
     let mut p = udp(true, 4000, 53, 10);
     p = ipv4(CLIENT, SERVER, 1, proto::UDP, Some(6), &p[34..]);
@@ -162,11 +163,11 @@ fn ttl_and_mtu_are_answered_by_icmp_from_the_ports_own_address() {
 
 #[test]
 fn a_packet_that_may_be_fragmented_leaves_in_pieces_that_fit() {
-    // Red when the pieces exceed the MTU, or bytes go missing.
+    // Fails if a fragment exceeds the MTU, or if payload is lost.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.routes(LabRoutes { inside_mtu: 600, ..LabRoutes::default() });
     let mut p = udp(true, 4000, 53, 1200);
-    p[20] = 0; // don't-fragment off
+    p[20] = 0; // Clear DF.
     p[24..26].copy_from_slice(&[0, 0]);
     let c = fold(sum16(&p[14..34]));
     p[24..26].copy_from_slice(&c.to_be_bytes());
@@ -179,7 +180,7 @@ fn a_packet_that_may_be_fragmented_leaves_in_pieces_that_fit() {
 
 #[test]
 fn icmp_errors_are_rate_limited() {
-    // Red when `send_icmp` does not ask the limit.
+    // Fails if `send_icmp` bypasses the rate limiter.
     let mut lab = EngineLab::new(POLICY, 1000);
     let mut sent = 0;
     for i in 0..200 {
@@ -194,7 +195,7 @@ fn icmp_errors_are_rate_limited() {
 
 #[test]
 fn unreachable_destinations_are_told() {
-    // Red when a missing route is dropped in silence.
+    // Fails if a packet without a route is dropped silently.
     let mut lab = EngineLab::new(POLICY, 1000);
     let p = udp(true, 4000, 53, 10);
     let stray = ipv4(CLIENT, "203.0.113.1", 64, proto::UDP, Some(6), &p[34..]);
@@ -205,7 +206,7 @@ fn unreachable_destinations_are_told() {
 
 #[test]
 fn frames_for_other_stations_and_broken_ones_change_nothing() {
-    // Red when the destination MAC or the checksum is not verified.
+    // Fails if the destination MAC address or the checksum is not verified.
     let mut lab = EngineLab::new(POLICY, 1000);
     let mut other = udp(true, 4000, 53, 10);
     other[5] ^= 1;
@@ -220,7 +221,7 @@ fn frames_for_other_stations_and_broken_ones_change_nothing() {
 
 #[test]
 fn every_flow_has_one_shard_both_directions_and_its_icmp_errors() {
-    // Red when the shard depends on the direction, or an error is steered by its outer tuple.
+    // Fails if the shard depends on the direction, or if an ICMP error is steered by its outer tuple.
     let routes = Arc::new(Snapshot::empty());
     let mut labs: Vec<EngineLab> = (0..4).map(|_| EngineLab::new(POLICY, 1000)).collect();
     for (i, lab) in labs.iter_mut().enumerate() {
@@ -246,7 +247,8 @@ fn every_flow_has_one_shard_both_directions_and_its_icmp_errors() {
     assert!(seen.iter().all(|n| *n > 20), "{seen:?}");
 }
 
-/// Red when a client hears that there is no way while the ports are about to open: it would not try again.
+/// Fails if a client gets an unreachable error while the interfaces are still coming up, because it would not
+/// retry.
 #[test]
 fn nobody_is_told_of_a_way_that_is_missing_only_until_ports_are_open() {
     for (open, told) in [([false, false], 0), ([true, false], 1)] {

@@ -1,5 +1,5 @@
-//! Flows that lead to another server than they name: port forwards, hosts with an outside address of their own, and both from
-//! where the server is. Clients are outside here, at `OUT`, the server inside, at `IN`.
+//! Tests for port forwarding, static NAT and hairpin NAT. The client is on the public side (`OUT`), and the
+//! server is on the private side (`IN`).
 
 use super::ftp::{PASSIVE, session, syn};
 use super::nat::{between, left, tuple};
@@ -8,10 +8,10 @@ use crate::addr::Tuple;
 use crate::group::{GroupId, Holding, VirtualAddress, VirtualAddresses};
 use crate::packet::L4;
 
-/// The outside address, and the one that stands for hosts beside the server.
+/// The public address, and the source address for hairpinned flows from the server's network.
 const PUBLIC: &str = "192.0.2.1";
 const INSIDE: &str = "10.2.0.100";
-/// An address that one host has for itself.
+/// A public address dedicated to one host by static NAT.
 const OWN: &str = "192.0.2.20";
 
 const WEB: &str = r#"
@@ -56,7 +56,7 @@ fn other(port: PortId) -> PortId {
     if port == IN { OUT } else { IN }
 }
 
-/// Sends a segment or datagram, and says with which ends it leaves.
+/// Sends a TCP segment or UDP datagram, and returns the verdict and the outgoing tuple.
 fn arrives(
     lab: &mut EngineLab,
     port: PortId,
@@ -68,7 +68,8 @@ fn arrives(
     (verdict, left(&frame).tuple)
 }
 
-// Red when a server is not reached, the client hears of its own address, or a port that nobody forwards leads anywhere.
+// Fails if the server is unreachable, the client sees the server's real address, or a port without a forward
+// is reachable.
 #[test]
 fn clients_reach_a_server_by_the_outside_address() {
     let mut lab = lab(WEB);
@@ -91,7 +92,7 @@ fn clients_reach_a_server_by_the_outside_address() {
     assert_eq!(dropped(lab.verdict(OUT, between(&unknown, SYN, (1, 0)))), DropReason::NatMismatch);
 }
 
-// Red when a server is not reached by the address that its node happens to have.
+// Fails if a port forward on the node's interface address does not reach the server.
 #[test]
 fn the_address_of_an_interface_leads_to_a_server() {
     let mut lab = lab(&WEB.replace("\"192.0.2.1\"", "\"interface\""));
@@ -102,12 +103,13 @@ fn the_address_of_an_interface_leads_to_a_server() {
     assert_eq!(back, (Verdict::Transmit(OUT), named.reversed()));
 }
 
-// Red when rules judge by the outside address, or who asked does not hear of a refusal from the address that it knows.
+// Fails if rules match the public address, or if the reset does not come from the address that the client
+// connected to.
 #[test]
 fn rules_see_the_real_server_and_clients_do_not() {
     let tables = WEB.replace("port = 443", "port = 22").replace("8443-8444", "8443-8445");
     let mut lab = lab(&tables);
-    // Behind 8444 is telnet, which a rule rejects.
+    // Port 8444 maps to telnet, which a rule rejects.
     let named = tuple(CLIENT, 5000, PUBLIC, 8444, proto::TCP);
     assert_eq!(dropped(lab.verdict(OUT, between(&named, SYN, (1, 0)))), DropReason::PolicyReject);
     let answers: Vec<_> =
@@ -115,7 +117,7 @@ fn rules_see_the_real_server_and_clients_do_not() {
     assert_eq!(answers, [(OUT, named.reversed())]);
 }
 
-// Red when an error about a forwarded flow is lost, or tells the client of an address inside.
+// Fails if an ICMP error about a forwarded flow is dropped, or reveals an internal address to the client.
 #[test]
 fn errors_name_the_ends_that_their_receiver_knows() {
     let mut lab = lab(&WEB.replace("tcp", "udp"));
@@ -125,9 +127,9 @@ fn errors_name_the_ends_that_their_receiver_knows() {
     assert_eq!((verdict, left(&query).tuple), (Verdict::Transmit(IN), real));
     let (_, answer) = lab.pass(IN, between(&real.reversed(), 0, (0, 0)));
     for (port, from, to, about, seen_from, seen_to, quoted) in [
-        // A router inside, about the client's packet.
+        // An internal router reports an error about the client's packet.
         (IN, "10.2.0.77", CLIENT, &query, PUBLIC, CLIENT, named),
-        // One outside, about the server's.
+        // An external router reports an error about the server's packet.
         (OUT, "10.1.0.77", PUBLIC, &answer, "10.1.0.77", SERVER, real.reversed()),
     ] {
         let (verdict, error) = lab.pass(port, icmp_error(from, to, 11, 0, about));
@@ -138,13 +140,14 @@ fn errors_name_the_ends_that_their_receiver_knows() {
         );
         assert!(matches!(error.l4_info, L4::IcmpError(e) if e.embedded == quoted), "{:?}", error.l4_info);
     }
-    // The server itself says that nobody listens there: the session is over.
+    // A port unreachable error from the server itself ends the session.
     let (verdict, error) = lab.pass(IN, icmp_error(SERVER, CLIENT, 3, 3, &query));
     assert_eq!((verdict, left(&error).tuple.src), (Verdict::Transmit(OUT), ip(PUBLIC)));
     assert_eq!(lab.sessions(), []);
 }
 
-// Red when a host beside the server gets its answers directly from there, which it does not expect.
+// Fails without hairpin NAT: a host on the server's network would get replies directly from the server's real
+// address.
 #[test]
 fn a_host_beside_the_server_reaches_it_by_the_outside_address() {
     let mut lab = lab(WEB);
@@ -158,7 +161,7 @@ fn a_host_beside_the_server_reaches_it_by_the_outside_address() {
     assert_eq!(back, (Verdict::Transmit(IN), named.reversed()));
 }
 
-// Red when a client that reaches a server by two names gets the answers of one connection for the other.
+// Fails if replies are mixed up when a client connects from one port to both the real and the public address.
 #[test]
 fn two_flows_never_leave_with_the_same_ends() {
     let mut lab = lab(WEB);
@@ -180,7 +183,7 @@ fn two_flows_never_leave_with_the_same_ends() {
     }
 }
 
-// Red when a client that comes again with the same port is taken for another one.
+// Fails if a client that reconnects from the same port is treated as a tuple conflict.
 #[test]
 fn a_new_connection_keeps_the_ends_of_the_closed_one() {
     let mut lab = lab(WEB);
@@ -199,7 +202,7 @@ fn a_new_connection_keeps_the_ends_of_the_closed_one() {
     assert_eq!(lab.only().state, State::SynSent);
 }
 
-// Red when a host's own address hides behind a port, does not count in one direction, or only carries ports.
+// Fails if static NAT translates ports, works in only one direction, or handles only protocols with ports.
 #[test]
 fn a_host_has_an_outside_address_for_itself() {
     let mut lab = lab(MAIL);
@@ -224,7 +227,7 @@ fn a_host_has_an_outside_address_for_itself() {
                 "{protocol}"
             );
         }
-        // What the host begins itself.
+        // A flow initiated by the host.
         let own = Tuple { src_port: sport / 2, ..real.reversed() };
         let (verdict, sent) = lab.pass(IN, frame(&own));
         let seen = Tuple { src: ip(OWN), ..own };
@@ -236,7 +239,8 @@ fn a_host_has_an_outside_address_for_itself() {
     assert_eq!((verdict, left(&pong).tuple.src), (Verdict::Transmit(OUT), ip(OWN)));
 }
 
-// Red when connections go on to a server that the outside address leads to no more, or end though nothing changes for them.
+// Fails if a session survives a change of its port forward's target, or ends on a change that does not affect
+// it.
 #[test]
 fn a_session_ends_once_its_address_leads_elsewhere() {
     let mut lab = lab(WEB);
@@ -254,11 +258,12 @@ fn a_session_ends_once_its_address_leads_elsewhere() {
     assert_eq!(back, (Verdict::Transmit(OUT), direct.reversed()));
 }
 
-// Red when FTP to a forwarded server gets no data connections, or the client is told an address that it cannot reach.
+// Fails if FTP data connections to a forwarded server are blocked, or if the client is given an unreachable
+// address.
 #[test]
 fn ftp_data_goes_the_way_of_its_control_connection() {
     let mut lab = lab(WEB);
-    // Nothing else may come in.
+    // Permit only the control connection.
     let tables = WEB.replace("\"8443-8444\"", "2121").replace("443", "21");
     let files =
         "\n[[application]]\nname = \"files\"\nprotocol = \"tcp\"\ndestination_port = 21\nalg = \"ftp\"\n";
@@ -279,12 +284,12 @@ fn ftp_data_goes_the_way_of_its_control_connection() {
         let sent = ipv4(&ends.src.to_string(), &ends.dst.to_string(), 64, proto::TCP, Some(16), &segment);
         let (verdict, frame) = lab.pass(port, sent);
         assert_eq!(verdict, Verdict::Transmit(other(port)));
-        // Its checksum is right.
+        // Parsing verifies the checksum.
         left(&frame);
         String::from_utf8(frame[54..].to_vec()).unwrap()
     };
     say(&mut lab, OUT, &named, (1001, 5001), "PASV\r\n");
-    // Once more, as after a loss.
+    // The second iteration is a retransmission.
     for _ in 0..2 {
         let said = say(&mut lab, IN, &real.reversed(), (5001, 1007), PASSIVE);
         assert_eq!(said, "227 Entering Passive Mode (192,0,2,1,195,80)\r\n");

@@ -1,4 +1,4 @@
-//! Fragments through the engine: whose session they are counted for, and what may not pass.
+//! Tests for fragment handling: which session a fragment is counted for, and which fragments are dropped.
 
 use super::*;
 use crate::fragment::FragmentNote;
@@ -6,7 +6,7 @@ use crate::packet::parse;
 
 const MORE: u16 = 0x2000;
 
-/// Cuts an IPv4 frame into fragments of `size` payload bytes (a multiple of 8).
+/// Splits an IPv4 frame into fragments of `size` payload bytes (a multiple of 8).
 fn cut(frame: &[u8], size: usize) -> Vec<Vec<u8>> {
     let payload = &frame[34..];
     let count = payload.len().div_ceil(size);
@@ -17,7 +17,7 @@ fn cut(frame: &[u8], size: usize) -> Vec<Vec<u8>> {
     payload.chunks(size).enumerate().map(one).collect()
 }
 
-/// A fragment with the addresses and protocol of `frame`.
+/// Builds a fragment with the addresses and protocol of `frame`.
 fn fragment(frame: &[u8], offset_and_flags: u16, payload: &[u8]) -> Vec<u8> {
     let mut out = frame[..34].to_vec();
     out[16..18].copy_from_slice(&(20 + payload.len() as u16).to_be_bytes());
@@ -29,7 +29,8 @@ fn fragment(frame: &[u8], offset_and_flags: u16, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Sends fragments through as a worker does, keeping those that wait; what left, in order.
+/// Feeds fragments to the engine as a worker does, resubmitting those that had to wait. Returns the forwarded
+/// frames in order.
 fn send_all(lab: &mut EngineLab, port: PortId, frames: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let mut waiting: Vec<(u64, Vec<u8>)> = Vec::new();
     let mut left = Vec::new();
@@ -66,7 +67,7 @@ fn noted(lab: &mut EngineLab, port: PortId, bytes: Vec<u8>, note: FragmentNote) 
     (verdicts[0], frame.bytes)
 }
 
-/// The payloads put together by offset.
+/// Reassembles the payload from fragments.
 fn together(fragments: &[Vec<u8>]) -> Vec<u8> {
     let mut all: Vec<(u16, &[u8])> =
         fragments.iter().map(|f| (u16::from_be_bytes([f[20], f[21]]) & 0x1fff, &f[34..])).collect();
@@ -74,7 +75,7 @@ fn together(fragments: &[Vec<u8>]) -> Vec<u8> {
     all.iter().flat_map(|(_, payload)| payload.iter().copied()).collect()
 }
 
-// Red when later fragments are dropped, are not counted for their session, or make one of their own.
+// Fails if non-first fragments are dropped, are not counted for the session, or create their own session.
 #[test]
 fn fragments_follow_the_first_ones_session_in_any_order() {
     let whole = udp(true, 4000, 53, 30_000);
@@ -92,7 +93,7 @@ fn fragments_follow_the_first_ones_session_in_any_order() {
         assert_eq!(session.wings[0].packets, count as u64);
         assert_eq!(session.wings[0].bytes, (30_008 + 20 * count) as u64);
         assert_eq!(session.wings[0].tuple.dst_port, 53);
-        // The reply, fragmented too, is of the same session.
+        // A fragmented reply belongs to the same session.
         let reply = cut(&udp(false, 4000, 53, 4_000), 1_480);
         assert_eq!(send_all(&mut lab, IN, reply).len(), 3);
         let session = lab.only();
@@ -101,11 +102,12 @@ fn fragments_follow_the_first_ones_session_in_any_order() {
     }
 }
 
-// Red when a denied flow's later fragments pass, ask for a neighbour, or count for its rule again.
+// Fails if a denied flow's non-first fragments pass, trigger neighbour resolution, or count as further rule
+// hits.
 #[test]
 fn what_the_first_fragment_may_not_the_others_may_not() {
     let mut lab = EngineLab::new(POLICY, 1000);
-    // Nothing new from inside to outside.
+    // The policy denies new flows from inside to outside.
     let fragments = cut(&udp(false, 4000, 53, 4_000), 1_480);
     let reasons: Vec<_> = fragments.into_iter().map(|f| dropped(lab.verdict(IN, f))).collect();
     let untracked = DropReason::FragmentUntracked;
@@ -113,13 +115,13 @@ fn what_the_first_fragment_may_not_the_others_may_not() {
     assert_eq!(lab.engine.forwarder.rule_hits(None), 1);
     lab.routes(LabRoutes { neighbours: false, ..LabRoutes::default() });
     let mut fragments = cut(&udp(false, 4001, 53, 4_000), 1_480);
-    // The same datagram identification again: another flow, another datagram.
+    // This flow reuses the IP identification, but must be treated as a new datagram.
     assert_eq!(dropped(lab.verdict(IN, fragments.remove(0))), DropReason::PolicyDefault);
     assert_eq!(dropped(lab.verdict(IN, fragments.remove(0))), untracked);
     lab.engine.book.take_events(|e| panic!("{e:?}"));
 }
 
-// Red when a datagram to a neighbour that is not known yet loses its later fragments.
+// Fails if non-first fragments are lost while the neighbour is being resolved.
 #[test]
 fn later_fragments_wait_for_a_neighbour_with_the_first() {
     let mut lab = EngineLab::new(POLICY, 1000);
@@ -132,12 +134,12 @@ fn later_fragments_wait_for_a_neighbour_with_the_first() {
     assert_eq!(verdicts[..], [wait, wait]);
     assert!(lab.sessions().is_empty());
     lab.routes(LabRoutes::default());
-    // The worker gives them again as they are, note and all: they are not checked a second time.
+    // The worker resubmits the frames with their fragment notes, so they are not checked again.
     lab.engine.process(&mut frames, &mut verdicts, lab.now);
     assert_eq!(verdicts[..], [Verdict::Transmit(IN); 2]);
 }
 
-// Red when a fragment that does not fit the way out is neither cut again nor refused.
+// Fails if a fragment that exceeds the egress MTU is neither refragmented nor dropped.
 #[test]
 fn fragments_are_cut_again_for_a_smaller_mtu() {
     let mut lab = EngineLab::new(POLICY, 1000);
@@ -151,7 +153,7 @@ fn fragments_are_cut_again_for_a_smaller_mtu() {
             (Verdict::Consumed, _) => {
                 left.extend(lab.engine.forwarder.outbox().iter().map(|(_, frame)| frame.to_vec()));
             }
-            // The last has but eight bytes.
+            // The last fragment has only 8 bytes of payload.
             (verdict, frame) => {
                 assert_eq!((verdict, frame.len()), (Verdict::Transmit(IN), 14 + 20 + 8));
                 left.push(frame);
@@ -166,7 +168,7 @@ fn fragments_are_cut_again_for_a_smaller_mtu() {
     assert_eq!(dropped(lab.verdict(OUT, with_df)), DropReason::TooBig);
 }
 
-// Red when a TCP header cut in two, a fragment that would overwrite one, or an overlap of it passes.
+// Fails if a fragment passes that splits, overwrites or overlaps the TCP header.
 #[test]
 fn tiny_and_overlapping_tcp_headers_do_not_pass() {
     let mut lab = EngineLab::new(POLICY, 1000);
@@ -184,7 +186,7 @@ fn tiny_and_overlapping_tcp_headers_do_not_pass() {
     assert_eq!(dropped(lab.verdict(OUT, rest)), DropReason::FragmentOverlap);
 }
 
-// Red when a fragmented segment, whose checksum nobody verified, opens, closes or resets a connection.
+// Fails if a fragmented segment, whose checksum is not verified, opens, closes or resets a connection.
 #[test]
 fn fragmented_tcp_segments_pass_and_change_no_state() {
     let mut lab = EngineLab::new(POLICY, 1000);
@@ -202,8 +204,8 @@ fn fragmented_tcp_segments_pass_and_change_no_state() {
     assert_eq!(lab.only().wings[0].packets, 2 + 6);
 }
 
-// Red when the fragments of one datagram do not meet: they are checked at different workers, go round in
-// circles, or the flow's worker does not get them.
+// Fails if the fragments of one datagram are checked by different workers, loop between workers, or do not
+// reach the worker that has their session.
 #[test]
 fn fragments_meet_at_their_home_and_end_at_their_flows_worker() {
     let routes = Arc::new(Snapshot::empty());
@@ -221,7 +223,7 @@ fn fragments_meet_at_their_home_and_end_at_their_flows_worker() {
         whole[18..20].copy_from_slice(&sport.to_be_bytes());
         let mut at_end = None;
         for (n, bytes) in cut(&whole, 1_480).into_iter().enumerate() {
-            // Each is received by another worker.
+            // Each fragment arrives at a different worker.
             let mut at = (usize::from(sport) + n) % 4;
             let mut frames = [FrameBuffer::new(OUT, bytes)];
             let mut hops = 0;
@@ -245,7 +247,8 @@ fn fragments_meet_at_their_home_and_end_at_their_flows_worker() {
     assert!(hops_seen.iter().all(|n| *n > 10) && ends.iter().all(|n| *n > 20), "{hops_seen:?} {ends:?}");
 }
 
-// Red when fragments of a large ping are not of the ping's session, or its reply does not shorten the timeout.
+// Fails if the fragments of a large ping do not share one session, or if the reply does not shorten the
+// timeout.
 #[test]
 fn j2_a_large_ping_is_one_session() {
     let mut lab = EngineLab::new(POLICY, 1000);
@@ -266,7 +269,8 @@ fn j2_a_large_ping_is_one_session() {
     assert!(lab.sessions().is_empty());
 }
 
-// Red when fragments from another zone join a datagram: whoever forges its source could spoil it.
+// Fails if a fragment from another zone joins a datagram. An attacker could then invalidate it by spoofing
+// the source.
 #[test]
 fn a_datagram_cannot_be_disturbed_from_another_zone() {
     let mut lab = EngineLab::new(POLICY, 1000);
@@ -278,8 +282,8 @@ fn a_datagram_cannot_be_disturbed_from_another_zone() {
     assert_eq!(lab.verdict(OUT, fragments[1].clone()), Verdict::Transmit(IN));
 }
 
-// Red when a fragment that is malformed by itself gets past the parser: a ping of death, a middle of no
-// whole units, an empty one.
+// Fails if the parser accepts a malformed fragment: a ping of death, a middle fragment whose length is not a
+// multiple of 8, or an empty fragment.
 #[test]
 fn fragments_that_are_wrong_by_themselves_are_refused() {
     let whole = udp(true, 4000, 53, 2_000);

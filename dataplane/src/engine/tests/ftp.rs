@@ -1,11 +1,12 @@
-//! FTP (J12): the control channel is permitted, and data connections come through gates only.
+//! Tests for the FTP ALG (J12). The policy permits only the control connection, so data connections pass only
+//! through gates (pinholes).
 
 use super::*;
 use crate::session::EndReason;
 
 mod nodes;
 
-/// Nothing but control connections from outside to inside.
+/// A policy that permits only FTP control connections from outside to inside.
 pub(super) const CONTROL_ONLY: &str = r#"
 [[zone]]
 name = "outside"
@@ -21,7 +22,7 @@ application = "ftp"
 action = "permit"
 "#;
 
-/// A TCP segment that says something.
+/// Builds a TCP segment with `text` as its payload. `up` means client to server.
 pub(super) fn say(up: bool, cport: u16, sport: u16, seq: u32, ack: u32, text: &[u8]) -> Vec<u8> {
     let (src, dst, from, to) =
         if up { (CLIENT, SERVER, cport, sport) } else { (SERVER, CLIENT, sport, cport) };
@@ -37,7 +38,7 @@ pub(super) fn say(up: bool, cport: u16, sport: u16, seq: u32, ack: u32, text: &[
     ipv4(src, dst, 64, proto::TCP, Some(16), &segment)
 }
 
-/// A SYN from any host to any other.
+/// Builds a SYN between arbitrary hosts.
 pub(super) fn syn(src: &str, sport: u16, dst: &str, dport: u16) -> Vec<u8> {
     let mut segment = Vec::new();
     segment.extend(sport.to_be_bytes());
@@ -46,7 +47,7 @@ pub(super) fn syn(src: &str, sport: u16, dst: &str, dport: u16) -> Vec<u8> {
     ipv4(src, dst, 64, proto::TCP, Some(16), &segment)
 }
 
-/// A control connection, client port `cport`.
+/// An FTP control connection from client port `cport`, with the next sequence number of each side.
 pub(super) struct Channel {
     pub(super) cport: u16,
     client: u32,
@@ -71,28 +72,28 @@ impl Channel {
         self.server += text.len() as u32;
     }
 
-    /// Either side closes.
+    /// Sends the client's FIN.
     fn close(&mut self, lab: &mut EngineLab) {
         let fin = tcp(true, self.cport, 21, FIN | ACK, self.client, self.server, 0);
         assert_eq!(lab.verdict(OUT, fin), Verdict::Transmit(IN));
     }
 }
 
-/// What the server's announcement of port 50,000 looks like.
+/// The server's announcement of data port 50000.
 pub(super) const PASSIVE: &str = "227 Entering Passive Mode (10,2,0,2,195,80).\r\n";
-/// The client's, of the same port.
+/// The client's announcement of the same port.
 pub(super) const ACTIVE: &str = "PORT 10,1,0,2,195,80\r\n";
 
 fn denied(verdict: Verdict) {
     assert_eq!(dropped(verdict), DropReason::PolicyDefault);
 }
 
-/// The session of that destination port.
+/// Returns the session with this destination port.
 pub(super) fn session(lab: &EngineLab, dport: u16) -> Option<SessionView> {
     lab.sessions().into_iter().find(|s| s.wings[0].tuple.dst_port == dport)
 }
 
-/// Red when nothing is opened, or anything else than the one connection that was announced.
+/// Fails if the announced connection is blocked, or if any other connection passes.
 #[test]
 fn j12_an_announced_connection_passes_and_no_other_one() {
     for active in [false, true] {
@@ -111,15 +112,15 @@ fn j12_an_announced_connection_passes_and_no_other_one() {
         denied(first(&mut lab, stranger, 20, 50_000));
         denied(first(&mut lab, from, 20, 50_001));
         if active {
-            // Somebody outside who takes the server's address.
+            // An outside host spoofs the server's address.
             let mut forged = syn(SERVER, 20, CLIENT, 50_000);
             forged[..6].copy_from_slice(&port_mac(OUT).0);
             denied(lab.verdict(OUT, forged));
         }
-        // The other way round, with the same port.
+        // The opposite direction, with the same port.
         denied(lab.verdict(there, syn(to, 20, from, 50_000)));
         assert_eq!(first(&mut lab, from, 20, 50_000), Verdict::Transmit(there), "active: {active}");
-        // Repeated it belongs to its session; a second connection does not.
+        // A retransmitted SYN matches the new session, but a second connection is denied.
         assert_eq!(first(&mut lab, from, 20, 50_000), Verdict::Transmit(there));
         denied(first(&mut lab, from, 21, 50_000));
         let child = session(&lab, 50_000).unwrap();
@@ -130,7 +131,7 @@ fn j12_an_announced_connection_passes_and_no_other_one() {
     }
 }
 
-/// Red when a port is opened that nobody should wait at, or a refusal is not counted under its reason.
+/// Fails if an unsafe announcement opens a gate, or if a refusal is not counted under the right reason.
 #[test]
 fn j12_what_is_refused_is_counted_and_opens_nothing() {
     for (up, line, why) in [
@@ -158,13 +159,13 @@ fn j12_what_is_refused_is_counted_and_opens_nothing() {
             denied(lab.verdict(OUT, syn(CLIENT, 5000, SERVER, port)));
         }
     }
-    // The lowest port that may be.
+    // Port 1024 is the lowest one allowed.
     let mut lab = EngineLab::new(CONTROL_ONLY, 1000);
     Channel::open(&mut lab, 4000).client(&mut lab, "PORT 10,1,0,2,4,0\r\n");
     assert_eq!(lab.verdict(IN, syn(SERVER, 20, CLIENT, 1024)), Verdict::Transmit(OUT));
 }
 
-/// Red when a gate outlives its time or its control connection.
+/// Fails if a gate outlives its timeout or its control connection.
 #[test]
 fn j12_gates_go_with_time_and_with_their_control_connection() {
     let mut lab = EngineLab::new(CONTROL_ONLY, 1000);
@@ -178,14 +179,14 @@ fn j12_gates_go_with_time_and_with_their_control_connection() {
     channel.close(&mut lab);
     denied(lab.verdict(IN, syn(SERVER, 20, CLIENT, 50_001)));
     assert_eq!(lab.engine.book.counters().helper.unused, 2);
-    // Cleared: the session is gone at once.
+    // Clearing the control session closes the gate immediately.
     let mut channel = Channel::open(&mut lab, 4001);
     channel.client(&mut lab, ACTIVE);
     lab.engine.book.clear(0, u32::MAX, &SessionFilter::default(), lab.now);
     denied(lab.verdict(IN, syn(SERVER, 20, CLIENT, 50_000)));
 }
 
-/// A control connection with a transfer from the server's port 20 to the client's 50,000.
+/// Opens a control connection, and a data connection from server port 20 to client port 50000.
 fn transfer(lab: &mut EngineLab) -> Channel {
     let mut channel = Channel::open(lab, 4000);
     channel.client(lab, ACTIVE);
@@ -195,7 +196,7 @@ fn transfer(lab: &mut EngineLab) -> Channel {
     channel
 }
 
-/// Data of that transfer.
+/// Sends data segment number `n` on the connection opened by `transfer`.
 fn data(lab: &mut EngineLab, n: u32) -> Verdict {
     lab.verdict(IN, tcp(false, 50_000, 20, ACK, 1001 + 100 * n, 5001, 100))
 }
@@ -206,7 +207,8 @@ fn clear(lab: &mut EngineLab, children: Children, dport: Option<u16>) -> u32 {
     lab.engine.book.clear(0, u32::MAX, &filter, lab.now).1
 }
 
-/// Red when a clear of everything ends a transfer, when one of the parent does not, or a filter takes one for the other.
+/// Fails if a `LeftAlone` clear ends the data session, if other clears of the parent leave it alive, or if a
+/// filter confuses parent and child.
 #[test]
 fn j10_j12_a_transfer_is_cleared_by_itself_or_with_its_parent() {
     for (children, dport, cleared, left) in [
@@ -229,8 +231,8 @@ fn j10_j12_a_transfer_is_cleared_by_itself_or_with_its_parent() {
     }
 }
 
-/// Red when a child is judged by its own tuple, which no rule permits; when it outlives what permits its parent; or when a
-/// helper that was switched off opens gates.
+/// Fails if a child session is evaluated by its own tuple, which no rule permits, or survives when its parent
+/// is denied. Also fails if a disabled ALG opens gates.
 #[test]
 fn j12_a_new_policy_judges_the_child_as_its_parent() {
     let off = CONTROL_ONLY.replace("\"ftp\"", "\"mine\"")
@@ -258,8 +260,8 @@ fn j12_a_new_policy_judges_the_child_as_its_parent() {
     }
 }
 
-/// Red when the control connection of a long transfer ages out, when it outlives the transfer, or when a transfer ends
-/// because its control connection has closed.
+/// Fails if the control session expires during a long transfer or never expires after it, or if closing the
+/// control connection ends the transfer.
 #[test]
 fn j12_a_transfer_keeps_its_control_connection() {
     let mut lab =
@@ -285,8 +287,8 @@ fn j12_a_transfer_keeps_its_control_connection() {
     assert!(session(&lab, 21).is_none() && session(&lab, 50_000).is_some());
 }
 
-/// Red when a worker does not see the gate that another one has opened, or a parent in another shard ages out or does
-/// not take its child with it.
+/// Fails if a worker does not see a gate opened by another worker, or if a parent in another shard expires or
+/// is cleared without its child.
 #[test]
 fn j12_all_workers_of_a_node_share_gates() {
     let mut shards = Shards::new(4);
@@ -311,7 +313,7 @@ fn j12_all_workers_of_a_node_share_gates() {
     assert!(shards.0.iter().all(|lab| lab.sessions().is_empty()));
 }
 
-/// The engines of one node.
+/// The engines of one node, one per shard.
 struct Shards(Vec<EngineLab>);
 
 impl Shards {
@@ -329,7 +331,7 @@ impl Shards {
         Shards((0..count).map(lab).collect())
     }
 
-    /// Which shard the frame belongs to, and what it says.
+    /// Processes a frame, following a handover. Returns the index of the responsible shard and its verdict.
     fn verdict(&mut self, port: PortId, bytes: Vec<u8>) -> (usize, Verdict) {
         match self.0[0].verdict(port, bytes.clone()) {
             Verdict::Handover(shard) => (shard.into(), self.0[usize::from(shard)].verdict(port, bytes)),

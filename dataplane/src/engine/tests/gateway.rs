@@ -1,4 +1,5 @@
-//! Packets of the tunnel gateway: only who holds its group gets and sends them.
+//! Tests for VPN gateway traffic, which only the active node of the gateway's redundancy group may receive
+//! and send.
 
 use super::*;
 use crate::group::{GroupId, Holding, VirtualAddress, VirtualAddresses};
@@ -51,7 +52,7 @@ fn datagram(src: &str, dst: &str, ports: [u16; 2]) -> Vec<u8> {
 
 #[test]
 fn clients_reach_the_gateway_where_its_group_is_held() {
-    // Red when a node without the group answers as well, or takes what is for another port of the address.
+    // Fails if a standby also accepts the packet, or if the gateway receives packets for another UDP port.
     let (mut lab, holding) = lab();
     let hello = datagram(CLIENT, GATEWAY, [5000, 443]);
     assert_eq!(lab.verdict(OUT, hello.clone()), Verdict::Drop(DropReason::VirtualAddress));
@@ -64,7 +65,7 @@ fn clients_reach_the_gateway_where_its_group_is_held() {
 
 #[test]
 fn the_gateway_speaks_from_its_own_addresses_and_only_while_it_holds_them() {
-    // Red when a gateway that has just lost its group goes on to answer clients, or can send from any address.
+    // Fails if a gateway can still reply after its node has lost the group, or can send from any address.
     let (mut lab, holding) = lab();
     let answer = datagram(GATEWAY, CLIENT, [443, 5000]);
     assert_eq!(lab.verdict(GATEWAY_PORT, answer.clone()), Verdict::Drop(DropReason::VirtualAddress));
@@ -79,7 +80,7 @@ fn the_gateway_speaks_from_its_own_addresses_and_only_while_it_holds_them() {
     assert_eq!(lab.verdict(GATEWAY_PORT, foreign), Verdict::Drop(DropReason::VirtualAddress));
 }
 
-/// The same TCP segment, out of a tunnel.
+/// Rewrites the destination MAC address so that the frame appears to come from a tunnel.
 fn from_tunnel(mut frame: Vec<u8>) -> Vec<u8> {
     frame[..6].copy_from_slice(&port_mac(TUNNEL_PORT).0);
     frame
@@ -87,7 +88,7 @@ fn from_tunnel(mut frame: Vec<u8>) -> Vec<u8> {
 
 #[test]
 fn packets_out_of_tunnels_have_checks_and_a_largest_segment_of_their_own() {
-    // Red when `tcp.syn_check_in_tunnel` or `mss.tunnel` counts for all packets, or for none (J7, J8).
+    // Fails if `tcp.syn_check_in_tunnel` or `mss.tunnel` applies to all packets or to none (J7, J8).
     let rule = "[[rule]]\nname = \"t\"\nfrom = \"tunnel\"\nto = \"inside\"\nsource = \"any\"\ndestination = \"any\"\n\
                 application = \"any\"\naction = \"permit\"\n[[zone]]\nname = \"tunnel\"\n";
     let mss = "[mss]\nall_tcp = 1400\ntunnel = 1100\n";
@@ -104,7 +105,7 @@ fn packets_out_of_tunnels_have_checks_and_a_largest_segment_of_their_own() {
     assert_eq!((offered(OUT, syn(4002)), offered(TUNNEL_PORT, from_tunnel(syn(4003)))), (1400, 1100));
 }
 
-/// A SYN to the server that offers segments of that size.
+/// Builds a SYN to the server with this MSS option.
 fn syn_with_mss(client_port: u16, mss: u16) -> Vec<u8> {
     let [port, mss] = [client_port, mss].map(u16::to_be_bytes);
     let header =
@@ -114,8 +115,8 @@ fn syn_with_mss(client_port: u16, mss: u16) -> Vec<u8> {
 
 #[test]
 fn answers_for_tunnels_may_come_through_another_node() {
-    // Red when a server is unreachable from tunnels because its gateway address is at the other node, or when what comes from
-    // any zone passes for an answer.
+    // Fails if tunnel clients cannot reach a server whose default gateway is on the other node, or if replies
+    // are accepted from any zone.
     let rule = "[[rule]]\nname = \"t\"\nfrom = \"tunnel\"\nto = \"outside\"\nsource = \"any\"\ndestination = \"any\"\n\
                 application = \"any\"\naction = \"permit\"\n[[zone]]\nname = \"tunnel\"\n";
     let mut lab = EngineLab::new(&format!("{POLICY}\n{rule}"), 100);
@@ -137,7 +138,8 @@ fn answers_for_tunnels_may_come_through_another_node() {
 
 #[test]
 fn wireguard_has_a_port_of_its_own_and_takes_no_fragments() {
-    // Red when its messages go to QUIC, fragments vanish among other drops, or a message to a peer goes into a tunnel again.
+    // Fails if WireGuard messages go to the QUIC gateway, if fragments have no drop reason of their own, or
+    // if a message to a peer is routed back into a tunnel.
     let (mut lab, holding) = lab();
     holding.hold(GROUP, 1);
     let hello = datagram(CLIENT, GATEWAY, [5000, 51_820]);

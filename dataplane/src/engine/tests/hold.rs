@@ -1,4 +1,4 @@
-//! First packets that wait until peers hold their session (`setup_ack`).
+//! Tests for `setup_ack`, which holds a flow's first packet until peers acknowledge its session.
 
 use super::park::sent;
 use super::replica::EngineCluster;
@@ -7,7 +7,7 @@ use crate::session::EndReason;
 
 fn waiting_for(peers: &str, more: &str) -> EngineCluster {
     let mut c = EngineCluster::with(3, &format!("{POLICY}[replication]\nsetup_ack = \"{peers}\"\n{more}\n"));
-    // Two peers are connected, and have acknowledged nothing.
+    // Two peers are connected and have not acknowledged anything yet.
     acknowledged(&mut c, 1, 1);
     c
 }
@@ -16,14 +16,16 @@ fn syn(cport: u16) -> Vec<u8> {
     tcp(true, cport, 80, SYN, 1000, 0, 0)
 }
 
-/// Node 1 hears that one peer, or all of them, hold changes below these numbers.
+/// Notifies node 1 that one peer has acknowledged all changes below `by_one`, and every peer all changes
+/// below `by_all`.
 fn acknowledged(c: &mut EngineCluster, by_one: u64, by_all: u64) {
     let now = c.of(1).now;
     c.of(1).engine.book.acknowledged(by_one, by_all);
     c.of(1).engine.go_on(now);
 }
 
-/// Red when the packet leaves before the peers that it waits for hold its session, or otherwise than it would have.
+/// Fails if the packet is released before the required peers acknowledge, or differs from a packet that was
+/// never held.
 #[test]
 fn a_first_packet_waits_for_its_peers() {
     for (peers, too_few, enough) in [("one", (1, 1), (2, 1)), ("all", (2, 1), (2, 2))] {
@@ -48,7 +50,7 @@ fn a_first_packet_waits_for_its_peers() {
     }
 }
 
-/// Red when anything waits where nobody is there to wait for, or where policy does not ask for it.
+/// Fails if a packet is held although no peer is connected, or although the policy does not require it.
 #[test]
 fn nothing_waits_without_peers_or_without_a_rule() {
     let mut c = waiting_for("all", "");
@@ -65,7 +67,7 @@ fn nothing_waits_without_peers_or_without_a_rule() {
     assert_eq!(c.of(1).verdict(OUT, syn(4000)), Verdict::Transmit(IN));
 }
 
-/// Red when those who wait are kept although the last peer has gone.
+/// Fails if packets remain held after the last peer disconnects.
 #[test]
 fn the_last_peer_that_goes_lets_all_go() {
     let mut c = waiting_for("all", "");
@@ -75,7 +77,8 @@ fn the_last_peer_that_goes_lets_all_go() {
     assert_eq!(c.of(1).engine.forwarder.waiting(), (0, 0));
 }
 
-/// Red when a later packet overtakes the first, or the queue stays when it has gone.
+/// Fails if a later packet overtakes the first, or if the flow keeps queueing after the first packet is
+/// released.
 #[test]
 fn later_packets_queue_behind_the_first() {
     let mut c = waiting_for("one", "");
@@ -94,13 +97,13 @@ fn later_packets_queue_behind_the_first() {
     assert_eq!(lengths(sent(c.of(1))), (10..31).collect::<Vec<_>>());
     let packets: Vec<u64> = c.of(1).sessions().iter().map(|s| s.wings[0].packets).collect();
     assert_eq!(packets, [21, 21]);
-    // A flow's queue is bounded.
+    // The queue of each flow is bounded.
     let verdicts: Vec<Verdict> = (0..40).map(|_| c.of(1).verdict(OUT, udp(true, 4002, 53, 9))).collect();
     assert_eq!(verdicts.iter().filter(|v| **v == Verdict::Consumed).count(), 32);
     assert_eq!(dropped(verdicts[39]), DropReason::SetupQueueFull);
 }
 
-/// Red when the time is not kept, or what is chosen for then is not what happens.
+/// Fails if the timeout is inexact, or if `setup_ack_on_timeout` is not honoured.
 #[test]
 fn when_the_time_is_over_policy_chooses() {
     for drops in [false, true] {
@@ -109,7 +112,7 @@ fn when_the_time_is_over_policy_chooses() {
         let mut c = waiting_for("all", &settings);
         assert_eq!(c.of(1).verdict(OUT, syn(4000)), Verdict::Consumed);
         assert_eq!(c.of(1).verdict(OUT, syn(4000)), Verdict::Consumed, "repeated");
-        // One of two peers has it, and says so.
+        // Only one of the two peers receives and acknowledges the session.
         let told = c.read(1, 2);
         c.apply(1, 2, &told[0]);
         acknowledged(&mut c, 2, 1);
@@ -126,19 +129,19 @@ fn when_the_time_is_over_policy_chooses() {
         let counters = c.of(1).engine.book.counters();
         assert_eq!(counters.drops.get(DropReason::SetupUnacknowledged), if drops { 2 } else { 0 });
         assert_eq!(counters.ended[EndReason::Unacknowledged as usize], u64::from(drops));
-        // The client tries again: a new session.
+        // The client retries. If the session was dropped, this creates a new one.
         acknowledged(&mut c, 9, 9);
         assert_eq!(c.of(1).verdict(OUT, syn(4000)), Verdict::Transmit(IN));
     }
 }
 
-/// Red when a session that is alive elsewhere is ended because one peer was slow.
+/// Fails if a slow peer causes the deletion of a session that is in use on another node.
 #[test]
 fn what_lives_elsewhere_is_not_dropped() {
     let mut c = waiting_for("all", "setup_ack_timeout_ms = 120\nsetup_ack_on_timeout = \"drop\"");
     assert_eq!(c.of(1).verdict(OUT, syn(4000)), Verdict::Consumed);
     c.talk();
-    // Its SYN came a second time, by node 2, and was answered there.
+    // The SYN is retransmitted through node 2, and answered there.
     assert_eq!(c.of(2).verdict(OUT, syn(4000)), Verdict::Transmit(IN));
     assert_eq!(c.of(2).verdict(IN, tcp(false, 4000, 80, SYN | ACK, 5000, 1001, 0)), Verdict::Transmit(OUT));
     c.talk();
@@ -147,7 +150,7 @@ fn what_lives_elsewhere_is_not_dropped() {
     assert_eq!(c.counts(), [1, 1, 1]);
 }
 
-/// Red when a packet whose session ended while it waited makes a new one.
+/// Fails if a held packet creates a new session after its original session was cleared.
 #[test]
 fn what_was_cleared_meanwhile_is_dropped() {
     let mut c = waiting_for("one", "");
@@ -159,13 +162,13 @@ fn what_was_cleared_meanwhile_is_dropped() {
     assert_eq!(c.of(1).engine.book.counters().drops.get(DropReason::SetupUnacknowledged), 1);
 }
 
-/// Red when a store that is full stops flows that may go on without it, or lets go what may not.
+/// Fails if a full queue drops flows under `release`, or forwards them under `drop`.
 #[test]
 fn a_full_store_does_what_a_timeout_does() {
     for (choice, forwarded) in [("release", true), ("drop", false)] {
         let settings = format!("setup_ack_timeout_ms = 5000\nsetup_ack_on_timeout = \"{choice}\"");
         let mut c = waiting_for("one", &settings);
-        // All from one source: a quarter of the places.
+        // All packets have the same source, which may use a quarter of the queue.
         for n in 0..1024 {
             assert_eq!(c.of(1).verdict(OUT, syn(1 + n % 512)), Verdict::Consumed);
         }
@@ -178,7 +181,7 @@ fn a_full_store_does_what_a_timeout_does() {
     }
 }
 
-/// Red when those who wait are lost, or change places, because the outbox is full.
+/// Fails if held packets are lost or reordered because the outbox is full.
 #[test]
 fn more_than_the_outbox_holds_goes_in_turn() {
     let mut c = waiting_for("one", "");
@@ -202,7 +205,7 @@ fn more_than_the_outbox_holds_goes_in_turn() {
     assert_eq!(c.of(1).engine.book.counters().drops.total(), 0);
 }
 
-/// Red when a minimum age keeps back the news that a packet waits for.
+/// Fails if `min_age_s` delays the replication of a session whose first packet is held.
 #[test]
 fn a_minimum_age_does_not_delay_what_is_waited_for() {
     let mut c = waiting_for("one", "min_age_s = 10");

@@ -1,16 +1,16 @@
-//! J9: which ICMP errors end a session, which merely pass, and which are refused.
+//! Tests for ICMP errors (J9): which ones end a session, which are only forwarded, and which are dropped.
 
 use super::*;
 
-/// The session that a client's datagram made, and the datagram.
+/// Creates a UDP session, and returns the client datagram that created it.
 fn open(lab: &mut EngineLab) -> Vec<u8> {
     let datagram = udp(true, 4000, 53, 20);
     assert_eq!(lab.verdict(OUT, datagram.clone()), Verdict::Transmit(IN));
     datagram
 }
 
-// Red when "nobody listens" from the host itself leaves the session alive, is not forwarded, or ends it under
-// another reason.
+// Fails if a port or protocol unreachable error from the server itself is not forwarded, leaves the session
+// alive, or ends it with the wrong reason.
 #[test]
 fn j9_an_unreachable_port_or_protocol_ends_its_udp_session() {
     for code in [2, 3] {
@@ -24,7 +24,8 @@ fn j9_an_unreachable_port_or_protocol_ends_its_udp_session() {
     }
 }
 
-// Red when any other error, a router's word, or an error about the reply ends a session, or does not pass.
+// Fails if any other error ends a session or is dropped. This includes errors from routers and errors about a
+// reply.
 #[test]
 fn j9_other_errors_pass_and_end_nothing() {
     let router = "10.2.0.77";
@@ -59,8 +60,8 @@ fn j9_other_errors_pass_and_end_nothing() {
     lab.only();
 }
 
-// Red when a forged error passes or changes anything: from the wrong zone, to the wrong host, about another
-// tuple, about the other direction, or about a fragment that holds no ports.
+// Fails if a forged error passes or has any effect. The errors come from the wrong zone, go to the wrong
+// host, or quote another tuple, the other direction or a fragment without ports.
 #[test]
 fn j9_forged_errors_change_nothing() {
     let mut lab = EngineLab::new(POLICY, 1000);
@@ -84,7 +85,7 @@ fn j9_forged_errors_change_nothing() {
     }
 }
 
-// Red when an error ends a TCP session, or one about a sequence number that was never sent passes.
+// Fails if an error ends a TCP session, or if an error that quotes an unsent sequence number passes.
 #[test]
 fn j9_no_error_ends_a_tcp_session() {
     let mut lab = EngineLab::new(POLICY, 1000);

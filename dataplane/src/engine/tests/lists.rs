@@ -1,4 +1,4 @@
-//! Address lists and blocks change under live sessions.
+//! Tests for changes to address lists and blocks while sessions exist.
 
 use super::*;
 use crate::addr::Tuple;
@@ -6,7 +6,7 @@ use crate::express::ExpressMemory;
 use tidegate_rules::{AddressRanges, ListedAddresses};
 
 impl EngineLab {
-    /// As the daemon does it.
+    /// Installs new address lists as the daemon does, and waits for the affected sessions to be re-evaluated.
     fn list(&mut self, listed: ListedAddresses) {
         let (listed, mut changed) = (Arc::new(listed), AddressRanges::default());
         listed.note_changes(&self.engine.book.set_lists(listed.clone()), &mut changed);
@@ -25,7 +25,8 @@ fn octets(address: &str) -> [u8; 4] {
 
 #[test]
 fn a_block_ends_the_sessions_of_its_address_and_disturbs_no_others() {
-    // Red when the lane carries on with a blocked host, a change closes the lane for all, or a new policy forgets blocks.
+    // Fails if the fast path keeps forwarding for a blocked host, if a change evicts unrelated flows from the
+    // fast path, or if a new policy discards the blocks.
     let mut lab = EngineLab::new(POLICY, 1000);
     let lanes = ExpressMemory::of_test(1000);
     lab.engine.book.open_express(lanes);

@@ -1,6 +1,7 @@
-//! The engine, seen as a worker sees it: frames in, verdicts and frames out.
+//! Tests that drive the engine as a worker does: they submit frames, and check the verdicts and output
+//! frames.
 //!
-//! Packets are written here byte by byte, independent of the parser and the builders under test.
+//! The helpers build packets byte by byte, independently of the parser and packet builders under test.
 
 mod ageing;
 mod cost;
@@ -102,7 +103,7 @@ pub(super) struct LabRoutes {
     pub(super) inside_mtu: u32,
     pub(super) server_mac: Mac,
     pub(super) server_port: PortId,
-    /// Whether `OUT` and `IN` are.
+    /// Whether the interfaces `OUT` and `IN` are up, in that order.
     pub(super) open: [bool; 2],
     pub(super) tunnels_by: Option<PortId>,
 }
@@ -125,7 +126,7 @@ impl EngineLab {
         EngineLab::with(policy_text, capacity, 1)
     }
 
-    /// The engine of one of several nodes.
+    /// Creates the engine of the cluster node with this ID.
     pub(super) fn of_node(node_id: u16, policy_text: &str) -> EngineLab {
         EngineLab::with(policy_text, 1000, node_id)
     }
@@ -200,7 +201,7 @@ impl EngineLab {
         self.engine.book.set_routes(Arc::new(b.build()));
     }
 
-    /// Sends one frame through; the verdict and the frame as it leaves.
+    /// Processes one frame, and returns the verdict and the resulting frame. Clears the outbox first.
     pub(super) fn pass(&mut self, port: PortId, bytes: Vec<u8>) -> (Verdict, Vec<u8>) {
         let mut frames = [FrameBuffer::new(port, bytes)];
         let mut verdicts = ArrayVec::new();
@@ -214,7 +215,7 @@ impl EngineLab {
         self.pass(port, bytes).0
     }
 
-    /// Lets time pass, with the sweep running as a worker would run it.
+    /// Advances the clock, and runs the sweep every 10 ms as a worker would.
     pub(super) fn wait_ms(&mut self, ms: u64) {
         let end = self.now.0 + ms;
         while self.now.0 < end {
@@ -238,7 +239,7 @@ impl EngineLab {
         all[0]
     }
 
-    /// A TCP connection up to the end of its handshake, client port `sport`.
+    /// Completes a TCP handshake from client port `sport` to server port `dport`.
     pub(super) fn connect(&mut self, sport: u16, dport: u16) {
         let to_server = Verdict::Transmit(IN);
         assert_eq!(self.verdict(OUT, tcp(true, sport, dport, SYN, 1000, 0, 0)), to_server);
@@ -261,7 +262,8 @@ pub(super) fn sum16(bytes: &[u8]) -> u32 {
     bytes.chunks(2).map(|c| u32::from(c[0]) << 8 | u32::from(*c.get(1).unwrap_or(&0))).sum()
 }
 
-/// An Ethernet frame from `src` to `dst` with that payload, checksum at `csum_at` of the payload.
+/// Builds an Ethernet frame with an IPv4 packet. `csum_at` is the offset in `payload` of the L4 checksum to
+/// fill in.
 pub(super) fn ipv4(
     src: &str,
     dst: &str,
@@ -303,7 +305,7 @@ fn ends(up: bool) -> (&'static str, &'static str) {
     if up { (CLIENT, SERVER) } else { (SERVER, CLIENT) }
 }
 
-/// A UDP datagram of the flow (client `cport`, server `sport`); `up` is client to server.
+/// Builds a UDP datagram between client port `cport` and server port `sport`. `up` means client to server.
 pub(super) fn udp(up: bool, cport: u16, sport: u16, len: usize) -> Vec<u8> {
     let (src, dst) = ends(up);
     let (a, b) = if up { (cport, sport) } else { (sport, cport) };
@@ -316,7 +318,7 @@ pub(super) fn udp(up: bool, cport: u16, sport: u16, len: usize) -> Vec<u8> {
     ipv4(src, dst, 64, proto::UDP, Some(6), &p)
 }
 
-/// A TCP segment of the flow (client `cport`, server `sport`).
+/// Builds a TCP segment between client port `cport` and server port `sport`. `up` means client to server.
 pub(super) fn tcp(up: bool, cport: u16, sport: u16, flags: u8, seq: u32, ack: u32, len: usize) -> Vec<u8> {
     let (src, dst) = ends(up);
     let (a, b) = if up { (cport, sport) } else { (sport, cport) };
@@ -332,7 +334,7 @@ pub(super) fn tcp(up: bool, cport: u16, sport: u16, flags: u8, seq: u32, ack: u3
     ipv4(src, dst, 64, proto::TCP, Some(16), &p)
 }
 
-/// An ICMP echo request or reply.
+/// Builds an ICMP echo request or reply.
 pub(super) fn echo(from: &str, to: &str, reply: bool, id: u16) -> Vec<u8> {
     let mut p = vec![if reply { 0 } else { 8 }, 0, 0, 0];
     p.extend(id.to_be_bytes());
@@ -340,7 +342,7 @@ pub(super) fn echo(from: &str, to: &str, reply: bool, id: u16) -> Vec<u8> {
     ipv4(from, to, 64, proto::ICMP, Some(2), &p)
 }
 
-/// An ICMP error about a frame.
+/// Builds an ICMP error that quotes the frame `about`.
 pub(super) fn icmp_error(from: &str, to: &str, kind: u8, code: u8, about: &[u8]) -> Vec<u8> {
     let mut p = vec![kind, code, 0, 0, 0, 0, 0, 0];
     p.extend(&about[14..(14 + 28).min(about.len())]);

@@ -1,4 +1,5 @@
-//! Packets to groups (J13): one template, a leaf for each way out that policy permits.
+//! Tests for multicast forwarding (J13). A stream has one session (the template), with a leaf for each egress
+//! interface that the policy permits.
 
 use super::replica::{EngineCluster, boot};
 use super::*;
@@ -45,7 +46,7 @@ application = ["stream", "short"]
 action = "permit"
 "#;
 
-/// `GROUP` leads from outside to the other two ports, of which the third takes packets up to that size.
+/// Routes `GROUP` from `OUT` to `IN` and `THIRD`, and sets the MTU and link state of `THIRD`.
 fn lead(lab: &mut EngineLab, third_mtu: u32, third_up: bool) {
     lab.generation += 1;
     let mut b = SnapshotBuilder::new(lab.generation);
@@ -69,7 +70,7 @@ fn lab(policy: &str) -> EngineLab {
     lab
 }
 
-/// A datagram to the group.
+/// Builds a UDP datagram to the multicast group.
 fn to_group(dport: u16, len: usize) -> Vec<u8> {
     let mut p = [4000u16.to_be_bytes(), dport.to_be_bytes(), (8 + len as u16).to_be_bytes(), [0; 2]].concat();
     p.extend(std::iter::repeat_n(0x5a, len));
@@ -78,7 +79,7 @@ fn to_group(dport: u16, len: usize) -> Vec<u8> {
     frame
 }
 
-/// A frame with another byte in its IPv4 header.
+/// Sets one byte of the IPv4 header and recomputes the header checksum.
 fn with(mut frame: Vec<u8>, at: usize, value: u8) -> Vec<u8> {
     frame[14 + at] = value;
     frame[14 + 10..14 + 12].fill(0);
@@ -87,7 +88,7 @@ fn with(mut frame: Vec<u8>, at: usize, value: u8) -> Vec<u8> {
     frame
 }
 
-/// The ports that a packet leaves by.
+/// Processes a frame and returns its egress interfaces.
 fn leaves(lab: &mut EngineLab, port: PortId, frame: Vec<u8>) -> Vec<PortId> {
     let verdict = lab.verdict(port, frame);
     let copies = lab.engine.forwarder.outbox().copies().iter().map(|copy| copy.port);
@@ -101,7 +102,8 @@ fn leaves(lab: &mut EngineLab, port: PortId, frame: Vec<u8>) -> Vec<PortId> {
 
 #[test]
 fn j13_a_packet_leaves_by_every_leaf_and_makes_one_session() {
-    // Red when a leaf is left out, or gets the frame with another's source, the old TTL or a host's MAC.
+    // Fails if a leaf is skipped, or gets a frame with another interface's source MAC, the old TTL or a
+    // unicast destination MAC.
     let mut lab = lab(GROUP_POLICY);
     for packets in 1..=3 {
         let (verdict, frame) = lab.pass(OUT, to_group(5000, 10));
@@ -130,7 +132,7 @@ fn j13_a_packet_leaves_by_every_leaf_and_makes_one_session() {
 
 #[test]
 fn j13_what_is_not_on_its_way_is_dropped() {
-    // Each is forwarded without its check.
+    // Each of these packets would be forwarded if the corresponding check were missing.
     let mut lab = lab(GROUP_POLICY);
     assert_eq!(dropped(lab.verdict(IN, to_group(5000, 1))), DropReason::MulticastWrongPort);
     let mut strange = to_group(5000, 1);
@@ -148,7 +150,8 @@ fn j13_what_is_not_on_its_way_is_dropped() {
 
 #[test]
 fn j13_policy_decides_about_each_leaf() {
-    // Red when a denied leaf gets packets, or a stream without any is no denied one.
+    // Fails if a denied leaf gets packets, or if a stream without any permitted leaf is not reported as
+    // denied.
     let mut lab = lab(GROUP_POLICY);
     assert_eq!(leaves(&mut lab, OUT, to_group(6000, 1)), [IN], "the zone of the third takes only some ports");
     let closed = GROUP_POLICY.replace("\"permit\"", "\"deny\"");
@@ -157,7 +160,7 @@ fn j13_policy_decides_about_each_leaf() {
     assert_eq!(dropped(lab.verdict(OUT, to_group(6000, 1))), DropReason::PolicyDefault);
     assert_eq!(dropped(lab.verdict(OUT, to_group(5000, 1))), DropReason::PolicyDeny);
     assert!(lab.sessions().is_empty());
-    // A live stream follows the policy, whichever leaf it denies.
+    // A policy change applies to an existing stream, whichever leaf it denies.
     for (rule, left) in [("in", THIRD), ("dmz", IN)] {
         lab.policy(GROUP_POLICY);
         assert_eq!(leaves(&mut lab, OUT, to_group(5000, 1)), [IN, THIRD]);
@@ -169,7 +172,8 @@ fn j13_policy_decides_about_each_leaf() {
 
 #[test]
 fn j10_a_stream_is_found_by_each_of_its_leaves() {
-    // Red when only the first one counts: neither shown nor cleared by the zone or the rule of another.
+    // Fails if filters consider only the first leaf, so that the zone or rule of another leaf does not match
+    // the session.
     let mut lab = lab(GROUP_POLICY);
     lab.verdict(OUT, to_group(5000, 1));
     let rule = |name: &str| {
@@ -194,7 +198,8 @@ fn j10_a_stream_is_found_by_each_of_its_leaves() {
 
 #[test]
 fn j13_all_leaves_share_the_longest_timeout_of_their_applications() {
-    // Red when the rule's session_ttl enters, or a short one counts before the protocol's.
+    // Fails if the rule's `session_ttl` is applied, or if a shorter application timeout overrides the
+    // protocol timeout.
     let mut lab = lab(GROUP_POLICY);
     for (port, seconds, source) in [
         (5000, 500, TimeoutSource::Application),
@@ -217,13 +222,14 @@ fn j13_all_leaves_share_the_longest_timeout_of_their_applications() {
 
 #[test]
 fn j13_leaves_follow_ports_and_their_mtu() {
-    // Red when a packet leaves by a port that is down, or whole by one that it is too big for.
+    // Fails if a packet is sent on an interface that is down, or is sent unfragmented although it exceeds the
+    // MTU.
     let mut lab = lab(GROUP_POLICY);
     assert_eq!(leaves(&mut lab, OUT, to_group(5000, 1)), [IN, THIRD]);
     lead(&mut lab, 1500, false);
     assert_eq!(leaves(&mut lab, OUT, to_group(5000, 1)), [IN]);
     lead(&mut lab, 600, true);
-    // `ipv4` sets don't-fragment: that leaf gets nothing, the other one does.
+    // `ipv4` sets DF, so only the leaf with the larger MTU gets the packet.
     assert_eq!(leaves(&mut lab, OUT, to_group(5000, 1000)), [IN]);
     assert_eq!(lab.engine.book.counters().drops.get(DropReason::TooBig), 1);
     let may_be_cut = with(to_group(5000, 1000), 6, 0);
@@ -236,21 +242,21 @@ fn j13_leaves_follow_ports_and_their_mtu() {
 
 #[test]
 fn j13_more_copies_than_there_is_room_for_are_counted() {
-    // Red when they overrun the box, or are lost without a trace.
+    // Fails if the outbox overflows, or discards a multicast packet without reporting it to the caller.
     let mut outbox = Outbox::default();
     let copy = FrameCopy { frame: 0, port: IN, src_mac: port_mac(IN) };
     assert!((0..COPIES_MAX).all(|_| outbox.copy(copy)));
     assert!(!outbox.copy(copy) && outbox.copies().len() == COPIES_MAX);
 }
 
-/// Nodes that all receive the group.
+/// Creates a cluster in which every node receives the multicast group.
 fn cluster(nodes: u16) -> EngineCluster {
     let mut cluster = EngineCluster::with(nodes, GROUP_POLICY);
     cluster.nodes.iter_mut().for_each(|lab| lead(lab, 1500, true));
     cluster
 }
 
-/// Every living node receives a packet; who sent it on.
+/// Delivers a packet to each node in `alive`, and returns the nodes that forwarded it.
 fn forwarders(c: &mut EngineCluster, alive: &[u16], dport: u16) -> Vec<u16> {
     let senders = |node: &&u16| !leaves(c.of(**node), OUT, to_group(dport, 1)).is_empty();
     alive.iter().filter(senders).copied().collect()
@@ -258,7 +264,8 @@ fn forwarders(c: &mut EngineCluster, alive: &[u16], dport: u16) -> Vec<u16> {
 
 #[test]
 fn j13_one_node_of_a_cluster_forwards_and_another_takes_over() {
-    // Red when two nodes forward, when nobody does after the death is noticed, or when the return of the dead moves it.
+    // Fails if two nodes forward the stream, if none does after the forwarder is declared dead, or if
+    // ownership does not return when the same incarnation reappears.
     let mut c = cluster(3);
     let first = forwarders(&mut c, &[1, 2, 3], 5000);
     let [dead] = first[..] else { panic!("{first:?} begin the stream") };
@@ -281,7 +288,8 @@ fn j13_one_node_of_a_cluster_forwards_and_another_takes_over() {
 
 #[test]
 fn j13_a_node_stands_in_for_one_that_does_not_begin() {
-    // Red when a stream that the node for it does not receive is forwarded by nobody, or by two nodes.
+    // The preferred node does not receive the stream. Fails if the stream is then forwarded by no node or by
+    // two.
     let mut c = cluster(2);
     let first = forwarders(&mut c, &[1, 2], 5000);
     let (absent, other) = if first == [1] { (1, 2) } else { (2, 1) };
@@ -297,7 +305,7 @@ fn j13_a_node_stands_in_for_one_that_does_not_begin() {
 
 #[test]
 fn j13_a_stream_that_policy_keeps_to_its_node_has_one_forwarder_too() {
-    // Red when who never hears of the template makes one of its own.
+    // Fails if the other node creates its own template because the session is not replicated.
     let mut c = EngineCluster::with(
         2,
         &GROUP_POLICY.replace("action = \"permit\"", "action = \"permit\"\nsync = false"),

@@ -1,4 +1,5 @@
-//! Flows that leave with another source address. The client is inside here, the server outside.
+//! Tests for source NAT. Despite the zone names, the client is on the private side and the server is on the
+//! public side.
 
 use super::*;
 use crate::addr::Tuple;
@@ -22,7 +23,7 @@ pub(super) fn by_pool() -> String {
     ))
 }
 
-/// A packet as it left, with all of its checksums right.
+/// Parses an outgoing frame. Panics if any checksum is wrong.
 pub(super) fn left(frame: &[u8]) -> packet::Packet {
     packet::parse(frame, ParseOptions::default()).unwrap()
 }
@@ -31,7 +32,7 @@ pub(super) fn tuple(src: &str, src_port: u16, dst: &str, dst_port: u16, protocol
     Tuple { src: ip(src), dst: ip(dst), src_port, dst_port, protocol }
 }
 
-/// A segment or datagram of 100 bytes of payload between any two ends.
+/// Builds a TCP segment or UDP datagram for an arbitrary tuple, with 100 bytes of payload unless it is a SYN.
 pub(super) fn between(t: &Tuple, flags: u8, (seq, ack): (u32, u32)) -> Vec<u8> {
     let mut p = [t.src_port.to_be_bytes(), t.dst_port.to_be_bytes()].concat();
     let csum_at = if t.protocol == proto::TCP {
@@ -52,7 +53,7 @@ pub(super) fn udp_out(lab: &mut EngineLab, sport: u16) -> (Verdict, Vec<u8>) {
     lab.pass(OUT, between(&tuple(CLIENT, sport, SERVER, 53, proto::UDP), 0, (0, 0)))
 }
 
-// Red when a server sees the client, a reply does not come back to it, or a checksum is wrong.
+// Fails if the server sees the client's address, a reply does not reach the client, or a checksum is wrong.
 #[test]
 fn a_server_sees_the_outside_address_and_the_client_the_server() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -79,7 +80,7 @@ fn a_server_sees_the_outside_address_and_the_client_the_server() {
     assert_eq!(session.wings.map(|wing| wing.packets), [2, 2]);
 }
 
-// Red when only TCP gets through: the identifier is the port of a ping, and UDP may have no checksum.
+// Fails if NAT works only for TCP. A ping uses its identifier as the port, and UDP may have no checksum.
 #[test]
 fn ping_and_udp_come_back_too() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -102,7 +103,7 @@ fn ping_and_udp_come_back_too() {
     assert_eq!(answer[14 + 20 + 6..][..2], [0, 0]);
 }
 
-// Red when path MTU or traceroute fail behind the address, or an error tells somebody outside of an inside address.
+// Fails if NAT breaks path MTU discovery or traceroute, or if an ICMP error leaks a private address.
 #[test]
 fn errors_are_about_the_packet_that_their_receiver_sent() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -128,7 +129,8 @@ fn errors_are_about_the_packet_that_their_receiver_sent() {
     );
 }
 
-// Red when a later fragment leaves with the client's address, or its reply's finds no session.
+// Fails if a non-first fragment keeps the client's address, or if a non-first fragment of the reply matches
+// no session.
 #[test]
 fn all_fragments_of_a_datagram_have_the_same_ends() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -150,7 +152,7 @@ fn all_fragments_of_a_datagram_have_the_same_ends() {
     let outside = left(&first.1).tuple;
     assert_eq!((first.0, later.0), (Verdict::Transmit(IN), Verdict::Transmit(IN)));
     assert_eq!((outside.src, left(&later.1).tuple.src), (ip(POOL), ip(POOL)));
-    // Put together again, the datagram's checksum is right.
+    // The checksum of the reassembled datagram must be correct.
     let whole: Vec<u8> = first.1[34..].iter().chain(&later.1[34..]).copied().collect();
     let pseudo = sum16(&first.1[26..34]) + u32::from(proto::UDP) + whole.len() as u32;
     assert_eq!(fold(pseudo + sum16(&whole)), 0);
@@ -161,7 +163,8 @@ fn all_fragments_of_a_datagram_have_the_same_ends() {
     );
 }
 
-// Red when a host outside reaches a client by its inside address, or by an outside one that no session has.
+// Fails if an external host can reach a client at its private address, or at a public address and port
+// without a session.
 #[test]
 fn only_replies_pass_and_only_to_outside_ends() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -175,14 +178,15 @@ fn only_replies_pass_and_only_to_outside_ends() {
     assert_eq!(dropped(lab.verdict(IN, between(&outside.reversed(), 0, (0, 0)))), DropReason::NatMismatch);
 }
 
-// Red when two flows leave with the same ends, free ports are not found, or a flow beyond them goes on unseen.
+// Fails if two flows get the same public tuple, free ports are missed, or a flow is forwarded after the ports
+// run out.
 #[test]
 fn flows_share_an_address_until_its_ports_are_used() {
     let mut lab = EngineLab::new(&by_pool(), 80_000);
     let mut seen = BTreeSet::new();
     let mut refused = 0;
     for number in 0..66_000_u32 {
-        // Different clients with the same port, so that their draws meet.
+        // Use the same source port for different clients, so that their allocations collide.
         let (client, port) =
             (format!("10.1.{}.{}", number / 250 % 250, 3 + number % 250), 9 + number / 62_500);
         match lab.pass(OUT, between(&tuple(&client, port as u16, SERVER, 53, proto::UDP), 0, (0, 0))) {
@@ -194,12 +198,13 @@ fn flows_share_an_address_until_its_ports_are_used() {
         }
     }
     assert!(seen.len() > 62_000 && seen.len() + refused == 66_000, "{} {refused}", seen.len());
-    // Another server is another matter.
+    // Ports are still available for a different destination port.
     let other = tuple(CLIENT, 9, "10.2.0.2", 123, proto::UDP);
     assert_eq!(lab.verdict(OUT, between(&other, 0, (0, 0))), Verdict::Transmit(IN));
 }
 
-// Red when calls between clients fail that learned their outside port from a third party (RFC 4787 section 4.1).
+// Fails if the mapping depends on the destination (RFC 4787 section 4.1). That would break calls between
+// clients that learn their public port from a third party.
 #[test]
 fn a_client_has_one_outside_port_towards_two_servers() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -214,7 +219,7 @@ fn a_client_has_one_outside_port_towards_two_servers() {
     assert_eq!(ports.len(), 1);
 }
 
-// Red when the order of tables does not count, or an exception is translated.
+// Fails if the order of source NAT entries is ignored, or if an exempt flow is translated.
 #[test]
 fn the_first_table_that_matches_decides() {
     let keep = format!("[[source_nat]]\nname = \"branch\"\ndestination = \"{SERVER}\"\naddress = \"keep\"\n");
@@ -225,7 +230,7 @@ fn the_first_table_that_matches_decides() {
     assert_eq!(lab.verdict(IN, udp(false, 4000, 53, 10)), Verdict::Transmit(OUT));
 }
 
-// Red when a session goes on with an address that policy gives to nobody any more: its replies are lost.
+// Fails if a session keeps a public address that the policy no longer uses. Its replies would be lost.
 #[test]
 fn a_session_ends_with_its_outside_address() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -246,7 +251,8 @@ pub(super) fn behind_a_group(lab: &mut EngineLab, port: PortId) {
     lab.engine.forwarder.set_virtual_addresses(&mut lab.engine.book, all);
 }
 
-// Red when flows leave with an address that hosts there do not find, or go on after their way has changed.
+// Fails if flows use a virtual address that is not on their egress interface, or survive when the address
+// moves to another interface.
 #[test]
 fn a_groups_address_is_shared_behind_its_own_port_only() {
     let text = nat(
@@ -263,7 +269,8 @@ fn a_groups_address_is_shared_behind_its_own_port_only() {
     assert_eq!(lab.sessions(), []);
 }
 
-// Red when hosts cannot share the one address that their node has, or take ports from its own programs.
+// Fails if hosts cannot share the node's interface address, or are given ports that the node's own programs
+// use.
 #[test]
 fn hosts_share_the_address_of_the_interface() {
     let own = "10.2.0.1";
@@ -278,12 +285,13 @@ fn hosts_share_the_address_of_the_interface() {
     }
     let (_, request) = lab.pass(OUT, echo(CLIENT, SERVER, false, 7));
     assert!(left(&request).tuple.src_port >= 0xff00);
-    // What no session waits for ends here.
+    // A packet that matches no session is dropped.
     let stray = tuple(SERVER, 53, own, 5000, proto::UDP);
     assert_eq!(dropped(lab.verdict(IN, between(&stray, 0, (0, 0)))), DropReason::NatMismatch);
 }
 
-// Red when a reply that another worker receives does not find home, or is handed over for ever.
+// Fails if a reply received by another worker is not handed to the worker with the session, or is handed over
+// endlessly.
 #[test]
 fn replies_find_the_worker_that_has_their_session() {
     let lab = EngineLab::new(&by_pool(), 1000);

@@ -1,5 +1,5 @@
-//! What phones, games, file servers and VPNs are used to from the kernel's translation. The client is inside here, the server
-//! outside.
+//! Tests for the Linux NAT behaviour that phones, games, file servers and VPNs rely on. Despite the zone
+//! names, the client is on the private side and the server is on the public side.
 
 use super::nat::{POOL, behind_a_group, between, by_pool, left, nat, tuple, udp_out};
 use super::resets::segment;
@@ -9,14 +9,15 @@ use crate::packet::L4;
 
 const NEIGHBOUR: &str = "10.1.0.9";
 
-/// What a datagram of a host leaves with.
+/// Sends a datagram from `host` and returns its translated tuple.
 fn leaves(lab: &mut EngineLab, host: &str, sport: u16, dport: u16) -> Tuple {
     let (verdict, frame) = lab.pass(OUT, between(&tuple(host, sport, SERVER, dport, proto::UDP), 0, (0, 0)));
     assert_eq!(verdict, Verdict::Transmit(IN));
     left(&frame).tuple
 }
 
-// Red when a call or a mount fails that goes by the source port, or a host behind another one has its port.
+// Fails if a free source port is not preserved, which breaks calls and NFS mounts, or if a second host gets
+// the same port.
 #[test]
 fn a_host_keeps_its_port_where_that_is_free() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -33,7 +34,8 @@ fn a_host_keeps_its_port_where_that_is_free() {
 const GAME: &str = "\n[[destination_nat]]\nname = \"game\"\ndestination = \"10.2.0.100\"\nprotocol = [\"udp\", \"tcp\"]\n\
                     destination_port = [27015, 27020]\naddress = \"10.1.0.2\"\n";
 
-// Red when a server announces itself from a port where nobody reaches it, or another host takes that port.
+// Fails if a forwarded server's outgoing traffic does not use its public port, or if another host takes that
+// port.
 #[test]
 fn a_forwarded_server_speaks_from_its_forwarded_port() {
     let mut lab = EngineLab::new(&(by_pool() + GAME), 1000);
@@ -44,7 +46,8 @@ fn a_forwarded_server_speaks_from_its_forwarded_port() {
     assert_eq!(leaves(&mut lab, CLIENT, 27_015, 27_012).src_port, 27_100);
 }
 
-// Red when hole punching loses its port because the other side does not listen yet.
+// Fails if a port unreachable error releases the mapping. That would break hole punching when the peer is not
+// listening yet.
 #[test]
 fn a_port_outlives_the_word_that_nobody_listens() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -55,7 +58,8 @@ fn a_port_outlives_the_word_that_nobody_listens() {
     assert_eq!((verdict, left(&call).tuple.dst), (Verdict::Transmit(OUT), ip(CLIENT)));
 }
 
-// Red when reset connections keep their ports for half an hour (J5), or one goes on with ends that are another's by now.
+// Fails if a reset connection keeps its port for 30 minutes (J5), or resumes with a public tuple that another
+// session now has.
 #[test]
 fn a_port_is_free_soon_after_a_reset() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -73,7 +77,7 @@ fn a_port_is_free_soon_after_a_reset() {
     assert_eq!(lab.only().state, State::Reset);
     assert_ne!(connect(&mut lab, &other), outside, "the reset may be lost");
     lab.wait_ms(5_000);
-    // Who forged the reset has not ended it.
+    // The connection survives a forged RST.
     assert_eq!(lab.pass(OUT, between(&own, ACK, (1101, 5001))).0, Verdict::Transmit(IN));
     lab.wait_ms(12_000);
     assert_eq!(lab.pass(OUT, between(&own, ACK, (1201, 5001))).0, Verdict::Transmit(IN));
@@ -84,7 +88,8 @@ fn a_port_is_free_soon_after_a_reset() {
     assert_eq!(dropped(lab.verdict(OUT, between(&own, ACK, (1301, 5001)))), DropReason::TcpNoSession);
 }
 
-// Red when a phone goes on without the translation that it gets from now on, or with one that it does not get any more.
+// Fails if a UDP flow keeps its old translation, or stays untranslated, after the NAT rules change. A TCP
+// connection ends only if its public address is removed.
 #[test]
 fn datagrams_follow_the_tables_and_connections_their_address() {
     let keep = "[[source_nat]]\nname = \"all\"";
@@ -116,7 +121,8 @@ fn datagrams_follow_the_tables_and_connections_their_address() {
     }
 }
 
-// Red when one end keeps a dead connection, or hears of it from an address that it does not know.
+// Fails if either endpoint gets no RST for a dead connection, or gets it from an address that it does not
+// know.
 #[test]
 fn both_ends_hear_of_a_connection_that_is_gone() {
     let text = by_pool().replacen("name = \"out\"", "name = \"out\"\ntcp_rst = true", 1);
@@ -133,12 +139,12 @@ fn both_ends_hear_of_a_connection_that_is_gone() {
         DropReason::NatMismatch
     );
     assert_eq!(sent(&mut lab), [(IN, outside)]);
-    // Who only looks for open ports hears nothing.
+    // A port scan gets no response.
     lab.verdict(IN, between(&outside.reversed(), SYN, (1, 0)));
     assert_eq!(sent(&mut lab), []);
 }
 
-// Red when a VPN of a single host fails, or two get each other's packets.
+// Fails if a single host cannot use ESP through NAT, or if two hosts get each other's packets.
 #[test]
 fn one_host_at_a_time_has_a_protocol_without_ports() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -150,7 +156,7 @@ fn one_host_at_a_time_has_a_protocol_without_ports() {
     assert_eq!(dropped(lab.verdict(OUT, packet(NEIGHBOUR, SERVER))), DropReason::NatNoPorts);
 }
 
-// Red when a host waits in vain because all ports are used (RFC 5508, REQ-8).
+// Fails if a host gets no ICMP error when all ports are in use (RFC 5508, REQ-8).
 #[test]
 fn who_gets_no_port_is_told() {
     let mut lab = EngineLab::new(&by_pool(), 80_000);
@@ -162,7 +168,7 @@ fn who_gets_no_port_is_told() {
     assert!(matches!(told[..], [(OUT, L4::IcmpError(e))] if (e.kind, e.code) == (3, 13)), "{told:?}");
 }
 
-// Red when a neighbour on the outside segment reaches a published server by its own address.
+// Fails if a host on the outside segment can reach a published server at its real address.
 #[test]
 fn a_rule_may_be_for_translated_flows_only() {
     let web = "\n[[destination_nat]]\nname = \"web\"\ndestination = \"192.0.2.1\"\naddress = \"10.2.0.2\"\n";
@@ -173,14 +179,14 @@ fn a_rule_may_be_for_translated_flows_only() {
     let syn = |to| between(&tuple(CLIENT, 5000, to, 443, proto::TCP), SYN, (1000, 0));
     assert_eq!(dropped(lab.verdict(OUT, syn(SERVER))), DropReason::PolicyDefault);
     assert_eq!(lab.verdict(OUT, syn("192.0.2.1")), Verdict::Transmit(IN));
-    // A new revision judges it like that, too.
+    // Re-evaluation under a new revision also treats the session as translated.
     let text = lab.engine.book.policy().unwrap().source_text().to_string();
     lab.policy(&text);
     lab.wait_ms(2_000);
     assert_eq!(lab.sessions().len(), 1);
 }
 
-// Red when a resolver is sent to itself, or a forward is for everybody that is for some.
+// Fails if the resolver's own queries are redirected to itself, or if a port forward ignores its `source`.
 #[test]
 fn forwards_are_for_the_sources_that_they_name() {
     let dns = "\n[[destination_nat]]\nname = \"itself\"\nsource = \"10.1.0.9\"\ndestination = \"any\"\nprotocol = \"udp\"\n\
@@ -195,7 +201,8 @@ fn forwards_are_for_the_sources_that_they_name() {
     }
 }
 
-// Red when games fail whose players reach each other by what a third party told them (RFC 4787, REQ-8 and REQ-9).
+// Fails if players cannot reach each other at the public ports that they learned from a third party (RFC
+// 4787, REQ-8 and REQ-9).
 #[test]
 fn everybody_reaches_a_host_by_its_port_of_a_full_cone() {
     let rule = "\n[[rule]]\nname = \"calls\"\nfrom = \"any\"\nto = \"outside\"\nsource = \"any\"\ndestination = \"any\"\n\
@@ -214,9 +221,9 @@ fn everybody_reaches_a_host_by_its_port_of_a_full_cone() {
             continue;
         }
         assert_eq!((verdict, left(&call).tuple.dst), (Verdict::Transmit(OUT), ip(CLIENT)));
-        // No other host may have the port, towards whomever.
+        // No other host may use the port, regardless of the destination.
         assert_ne!(leaves(&mut lab, "10.1.0.3", 6001, 9).src_port, 6001);
-        // Neighbours see each other with the ends that they were told.
+        // With hairpinning, internal hosts see each other's public address and port.
         let called =
             Tuple { src: ip(CLIENT), src_port: 6001, dst: ip(POOL), dst_port: other.src_port, ..one };
         let (verdict, call) = lab.pass(OUT, between(&called, 0, (0, 0)));
@@ -224,7 +231,7 @@ fn everybody_reaches_a_host_by_its_port_of_a_full_cone() {
         if verdict == Verdict::Transmit(OUT) {
             assert_eq!(left(&call).tuple, seen);
         } else {
-            // The neighbour's MAC is looked for.
+            // The neighbour's MAC address must be resolved first.
             assert!(matches!(verdict, Verdict::AwaitNeighbour { port: OUT, .. }), "{verdict:?}");
         }
         lab.policy(text);
@@ -235,7 +242,7 @@ fn everybody_reaches_a_host_by_its_port_of_a_full_cone() {
     }
 }
 
-// Red when a host takes the port of a program beside it: the program would get its answers.
+// Fails if a host is given a port that a program on the node uses. The program would get the host's replies.
 #[test]
 fn programs_of_the_node_keep_their_ports() {
     let mut lab = EngineLab::new(&nat("[[source_nat]]\nname = \"all\"\naddress = \"interface\""), 1000);
@@ -245,14 +252,14 @@ fn programs_of_the_node_keep_their_ports() {
     replies.set_ports_of_programs([4500]);
     assert_eq!(leaves(&mut lab, CLIENT, 500, 500).src_port, 500);
     assert_ne!(leaves(&mut lab, CLIENT, 4500, 4500).src_port, 4500);
-    // Also towards a host that gets everything else.
+    // The same applies to a host to which all other traffic is forwarded.
     let everything =
         format!("[[destination_nat]]\nname = \"rest\"\ndestination = \"interface\"\naddress = \"{CLIENT}\"");
     lab.policy(&nat(&format!("[[source_nat]]\nname = \"all\"\naddress = \"interface\"\n{everything}")));
     assert_ne!(leaves(&mut lab, CLIENT, 4500, 4501).src_port, 4500);
 }
 
-// Red when late answers look like traffic to a group's address.
+// Fails if late replies are counted as ordinary traffic to a virtual address.
 #[test]
 fn what_comes_late_to_a_groups_address_has_its_own_reason() {
     let text = nat(
@@ -264,7 +271,7 @@ fn what_comes_late_to_a_groups_address_has_its_own_reason() {
     assert_eq!(dropped(lab.verdict(IN, late)), DropReason::NatMismatch);
 }
 
-// Red when hosts are not reached by the prefix that their provider gives them, or a checksum breaks on the way.
+// Fails if hosts are unreachable at their public IPv6 prefix, or if prefix translation breaks a checksum.
 #[test]
 fn hosts_have_another_prefix_outside() {
     let table = "\n[[static_nat]]\nname = \"office\"\nzone = \"inside\"\noutside = \"2001:db8::/64\"\ninside = \"fd01::/64\"\n";
@@ -277,14 +284,14 @@ fn hosts_have_another_prefix_outside() {
     assert!(seen.src.to_string().starts_with("2001:db8::"), "{seen:?}");
     let back = |flags, numbers: (u32, u32), len| {
         let mut frame = segment(1, false, flags, numbers.0, numbers.1, len);
-        // Both have the same sum.
+        // The translation is checksum-neutral, so the checksum stays valid.
         frame[14 + 24..14 + 40].copy_from_slice(&seen.src.0.to_be_bytes());
         frame
     };
     let (verdict, answer) = lab.pass(IN, back(SYN | ACK, (5000, 1001), 0));
     assert_eq!((verdict, ends(&answer).dst), (Verdict::Transmit(OUT), ip("fd01::2")));
     assert_eq!(lab.only().state, State::SynReceived);
-    // An error about the client's packet, and the word that the connection is gone.
+    // After the session expires, each endpoint gets a RST with the addresses that it knows.
     lab.wait_ms(30_000);
     lab.pass(IN, back(ACK, (5001, 1001), 10));
     let told: Vec<_> =

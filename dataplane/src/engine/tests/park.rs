@@ -1,11 +1,11 @@
-//! Early packets: parked, delivered when their session comes, dropped when it does not
-//! (`docs/internals/replication.md#early-packets`).
+//! Tests for packets that arrive before their session is replicated. They are parked, then forwarded if the
+//! session arrives and dropped otherwise (`docs/internals/replication.md#early-packets`).
 
 use super::replica::{EngineCluster, boot};
 use super::*;
 use crate::session::owner::ClusterView;
 
-/// Frames in a node's outbox, with the port that each leaves by; the box is empty afterwards.
+/// Drains a node's outbox, and returns each frame with its egress interface.
 pub(super) fn sent(lab: &mut EngineLab) -> Vec<(PortId, Vec<u8>)> {
     let frames = lab.engine.forwarder.outbox().iter().map(|(port, bytes)| (port, bytes.to_vec())).collect();
     lab.engine.forwarder.outbox().clear();
@@ -16,7 +16,7 @@ fn syn_ack(cport: u16) -> Vec<u8> {
     tcp(false, cport, 80, SYN | ACK, 5000, 1001, 0)
 }
 
-/// A frame as it leaves a node that has its session.
+/// Returns `frame` as it would be forwarded by a node that already has the session created by `open`.
 fn forwarded(port: PortId, open: Vec<u8>, frame: Vec<u8>) -> Vec<u8> {
     let mut lab = EngineLab::new(POLICY, 10);
     assert_eq!(lab.verdict(OUT, open), Verdict::Transmit(IN));
@@ -29,7 +29,7 @@ fn open(c: &mut EngineCluster, cport: u16) {
     assert_eq!(c.of(1).verdict(OUT, tcp(true, cport, 80, SYN, 1000, 0, 0)), Verdict::Transmit(IN));
 }
 
-/// Red when a SYN-ACK that overtakes its session is dropped, or leaves otherwise than it would have.
+/// Fails if a SYN-ACK that overtakes its session is dropped, or differs from one that was never parked.
 #[test]
 fn a_syn_ack_before_its_session_waits_and_is_delivered() {
     let mut c = EngineCluster::new(2);
@@ -48,7 +48,7 @@ fn a_syn_ack_before_its_session_waits_and_is_delivered() {
     assert_eq!(c.of(2).engine.forwarder.waiting(), (0, 0));
 }
 
-/// The counterpart of the test above: the same packets with parking off, and on a node that is alone.
+/// Control case for the previous test: the same packets with parking disabled, and on a node without peers.
 #[test]
 fn without_parking_it_is_dropped() {
     let mut off = EngineCluster::with(2, &format!("{POLICY}[replication]\npark_ms = 0\n"));
@@ -61,7 +61,7 @@ fn without_parking_it_is_dropped() {
     assert_eq!(dropped(alone.of(2).verdict(IN, syn_ack(4000))), DropReason::TcpNoSession);
 }
 
-/// Red when what belongs to no session gets out, by its own time or with another session's arrival.
+/// Fails if a packet without a session is forwarded when its timer expires or when another session arrives.
 #[test]
 fn forged_packets_are_never_delivered() {
     let mut c = EngineCluster::new(2);
@@ -80,8 +80,8 @@ fn forged_packets_are_never_delivered() {
     assert_eq!(c.of(2).engine.forwarder.waiting(), (0, 0));
 }
 
-/// Red when packets of a flow change places, or the session's own later ones are parked still. UDP: the reply's
-/// direction is denied, the other one permitted.
+/// Fails if a flow's packets are reordered, or are still parked after the session has arrived. For these UDP
+/// flows, the policy permits the original direction and denies the reply direction.
 #[test]
 fn packets_go_on_in_their_order() {
     let mut c = EngineCluster::new(2);
@@ -99,16 +99,17 @@ fn packets_go_on_in_their_order() {
     assert_eq!(c.of(2).engine.book.counters().drops.get(DropReason::PolicyDefault), 10);
 }
 
-/// Red when a packet that opens a session itself waits for somebody else's, or one that can only open.
+/// Fails if a packet is parked although it creates a session itself, or could only ever be the first packet
+/// of one.
 #[test]
 fn what_can_open_a_session_never_waits() {
     let mut c = EngineCluster::new(2);
     assert_eq!(c.of(2).verdict(OUT, udp(true, 4000, 53, 8)), Verdict::Transmit(IN));
     assert_eq!(c.of(2).verdict(OUT, tcp(true, 4001, 80, SYN, 1, 0, 0)), Verdict::Transmit(IN));
-    // Denied, and the other direction is permitted: no packet of a session that is there.
+    // The opposite direction is permitted, but this denied SYN cannot belong to an existing session.
     let scan = tcp(false, 80, 4002, SYN, 1, 0, 0);
     assert_eq!(dropped(c.of(2).verdict(IN, scan)), DropReason::PolicyDefault);
-    // Denied both ways, and permitted but kept to its node.
+    // First a flow that is denied in both directions, then one that is permitted but not replicated.
     assert_eq!(dropped(c.of(2).verdict(OUT, tcp(true, 4003, 9, ACK, 1, 1, 0))), DropReason::TcpNoSession);
     let mut kept = EngineCluster::with(2, &format!("{POLICY}[replication]\nprotocols = [\"tcp\"]\n"));
     assert_eq!(
@@ -118,7 +119,8 @@ fn what_can_open_a_session_never_waits() {
     assert_eq!(c.of(2).engine.forwarder.waiting(), (0, 0));
 }
 
-/// Red when the time is not the configured one, or ends by anything but `now`.
+/// Fails if the parking timeout does not follow the configuration or the round-trip time, or depends on any
+/// clock but `now`.
 #[test]
 fn the_time_is_as_configured_or_by_the_round_trip() {
     let fixed = format!("{POLICY}[replication]\npark_ms = 50\n");
@@ -144,7 +146,7 @@ fn the_time_is_as_configured_or_by_the_round_trip() {
     }
 }
 
-/// Red when a sender is told that there is no session before it could come, or by a node that lacks sessions.
+/// Fails if a RST is sent before the parking timeout expires, or by a node that is not in sync.
 #[test]
 fn answers_come_after_parking_and_from_a_node_in_sync() {
     let telling = POLICY.replace("\"permit\"", "\"permit\"\ntcp_rst = true");
@@ -157,7 +159,7 @@ fn answers_come_after_parking_and_from_a_node_in_sync() {
         assert_eq!(lab.verdict(OUT, tcp(true, 4000, 80, ACK, 7, 9, 0)), Verdict::Consumed);
         assert!(sent(lab).is_empty());
         lab.wait_ms(300);
-        // One to the sender, two to the other end: it may have been a keep-alive.
+        // One RST goes to the sender and two to the receiver, because the segment may be a keepalive.
         let resets = if in_sync { 3 } else { 0 };
         assert_eq!(sent(lab).len(), resets);
         assert_eq!(lab.engine.book.counters().resets_sent, resets as u64);
@@ -165,8 +167,8 @@ fn answers_come_after_parking_and_from_a_node_in_sync() {
     }
 }
 
-/// Red when a flood takes more than its bounds, pushes out what came before from elsewhere while it is of one
-/// source, keeps later packets out while it is of many, or loses count of a packet.
+/// Fails if a flood exceeds the queue limits or a packet goes uncounted. A flood from one source must not
+/// evict other sources' packets, and a flood from many must not lock out later packets.
 #[test]
 fn floods_are_bounded_and_disturb_nobody() {
     let mut c = EngineCluster::new(2);
@@ -190,7 +192,7 @@ fn floods_are_bounded_and_disturb_nobody() {
     c.talk();
     assert_eq!(sent(c.of(2)).len(), 1, "the oldest went with a flood of one source");
     for n in 0..50_000 {
-        // A few share a bound with the one before, which has reached it.
+        // A few of these sources share a quota with the previous flood source, which has exhausted it.
         c.of(2).verdict(OUT, forged(&client(n), n + 1));
     }
     assert_eq!(c.of(2).engine.forwarder.waiting().0, 4096);
@@ -207,7 +209,7 @@ fn floods_are_bounded_and_disturb_nobody() {
     assert_eq!((w.park_delivered, w.park_refused + w.park_expired + w.park_evicted), (2, 70_000));
 }
 
-/// Red when what finds no room in the outbox is lost.
+/// Fails if released packets are lost when the outbox is full.
 #[test]
 fn what_the_outbox_has_no_room_for_goes_a_little_later() {
     let mut c = EngineCluster::new(2);
@@ -230,7 +232,7 @@ fn what_the_outbox_has_no_room_for_goes_a_little_later() {
     );
 }
 
-/// Red when an ICMP error that overtakes the session it is about is lost, or one about no session passes.
+/// Fails if an ICMP error that overtakes its session is dropped, or if one without a session passes.
 #[test]
 fn an_icmp_error_waits_like_its_flow() {
     let mut c = EngineCluster::new(2);

@@ -1,4 +1,4 @@
-//! Aggressive ageing (J21, J22), and who still gets a session when tables fill up.
+//! Tests for aggressive ageing (J21, J22), and for session admission when tables fill up.
 
 use super::*;
 use crate::session::EndReason;
@@ -11,7 +11,8 @@ fn early(policy: &str) -> String {
 
 #[test]
 fn j21_what_has_less_time_left_matches_nothing_at_once() {
-    // Red when the epoch waits for the sweep, when "exactly" counts as less, or when the timeout stays short after it.
+    // Fails if aggressive ageing takes effect only at the next sweep, expires a session exactly at the limit,
+    // or leaves the timeout short after it stops.
     for (idle_ms, lives) in [(40_000, true), (40_001, false)] {
         let mut lab = EngineLab::new(&early(""), 1000);
         lab.verdict(OUT, udp(true, 4000, 7777, 1));
@@ -30,7 +31,8 @@ fn j21_what_has_less_time_left_matches_nothing_at_once() {
 
 #[test]
 fn j21_what_an_epoch_has_ended_stays_over_when_it_leaves() {
-    // Red when the longer time counts for what was over and not collected yet, or not for what was alive.
+    // Fails if the end of aggressive ageing revives expired sessions that are not yet swept, or does not
+    // restore the full timeout of live ones.
     let mut lab = EngineLab::new(&early(""), 1000);
     for port in 1..=500 {
         lab.verdict(OUT, udp(true, port, 7777, 1));
@@ -52,7 +54,8 @@ fn j21_what_an_epoch_has_ended_stays_over_when_it_leaves() {
 
 #[test]
 fn j21_handshakes_go_first_and_slots_are_free_within_two_seconds() {
-    // Red without the floor (a handshake would end with its first packet), or when nobody collects.
+    // Fails without the minimum timeout, because a handshake would expire on its first packet. Also fails if
+    // expired slots are not freed.
     let mut lab = EngineLab::new(&early(""), 1000);
     for port in 1..=500 {
         lab.verdict(OUT, tcp(true, port, 80, SYN, 1, 0, 0));
@@ -69,7 +72,7 @@ fn j21_handshakes_go_first_and_slots_are_free_within_two_seconds() {
 
 #[test]
 fn j22_cutoffs_of_their_own_and_what_is_exempt() {
-    // Red when a cutoff is taken from the wrong entry, or `never` ends.
+    // Fails if the cutoff comes from the wrong entry, or if a session with timeout `never` expires.
     let cutoffs = "\
 early = [
   { application = \"dns\", cutoff = \"50%\" },
@@ -101,7 +104,8 @@ timeout = \"never\"
 
 #[test]
 fn j22_a_tcp_session_keeps_its_cutoff_through_its_states() {
-    // Red when states have their timeout's class alone: a close would go by `early_ageout`.
+    // Fails if TCP state timeouts ignore the session's own cutoff, so that a closing session would use
+    // `early_ageout`.
     let mut lab = EngineLab::new(&early("early = [{ application = \"http\", cutoff = \"10%\" }]"), 1000);
     lab.engine.book.set_pressure(AGGRESSIVE);
     lab.verdict(OUT, tcp(true, 4000, 80, SYN, 1, 0, 0));
@@ -115,7 +119,7 @@ fn j22_a_tcp_session_keeps_its_cutoff_through_its_states() {
 
 #[test]
 fn the_reserve_is_for_critical_rules_and_for_what_replaces() {
-    // Red when the last slots go to whoever comes first.
+    // Fails if non-critical rules can use the reserved slots.
     let policy = POLICY.replacen(
         "[[rule]]\nname = \"out\"",
         "[[rule]]\nname = \"first\"\nfrom = \"outside\"\nto = \"inside\"\nsource = \"any\"\ndestination = \"any\"\n\
@@ -132,7 +136,7 @@ fn the_reserve_is_for_critical_rules_and_for_what_replaces() {
     }
     assert_eq!(dropped(lab.verdict(OUT, tcp(true, 11, 22, SYN, 1, 0, 0))), DropReason::TableFull);
     assert_eq!(lab.engine.book.counters().failed, 2);
-    // Room here does not help when another node has none.
+    // Free slots on this node do not help if another node's table is full.
     let mut lab = EngineLab::new(&policy, 100);
     lab.engine.book.set_pressure(Pressure { crowded: true, ..Pressure::default() });
     assert_eq!(dropped(lab.verdict(OUT, udp(true, 1, 7777, 1))), DropReason::TableReserved);
@@ -141,7 +145,8 @@ fn the_reserve_is_for_critical_rules_and_for_what_replaces() {
 
 #[test]
 fn a_source_has_so_many_sessions_and_gets_room_back() {
-    // Red when ends are not counted, or sessions from before the limit.
+    // Fails if ended sessions are not deducted, or if sessions created before the limit was set are not
+    // counted.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.verdict(OUT, udp(true, 1, 7777, 1));
     lab.policy(&format!("{POLICY}\n[limits]\nsessions_per_source = 3"));
@@ -160,7 +165,7 @@ fn a_source_has_so_many_sessions_and_gets_room_back() {
 
 #[test]
 fn a_drill_fills_the_table_and_what_it_made_ages_and_goes() {
-    // Red when it fills beyond what it is told, or takes others' sessions with it.
+    // Fails if the fill exceeds its target, or if removing the dummy sessions also removes real ones.
     let mut lab = EngineLab::new(&early(""), 1000);
     lab.verdict(OUT, udp(true, 4000, 7777, 1));
     let now = lab.now;
@@ -196,7 +201,7 @@ fn idle_dummy_sessions_end_only_by_aggressive_ageing() {
 
 #[test]
 fn unfinished_handshakes_beyond_their_share_go_oldest_first() {
-    // Red when the share is not kept, or when it costs connections that are complete.
+    // Fails if `half_open_percent` is not enforced, or if enforcing it ends established connections.
     let mut lab = EngineLab::new(&format!("{POLICY}\n[limits]\nhalf_open_percent = 10"), 1000);
     lab.connect(60_000, 80);
     for port in 1..=600 {
@@ -207,7 +212,7 @@ fn unfinished_handshakes_beyond_their_share_go_oldest_first() {
     let is_open = |s: &&SessionView| s.state == State::Established;
     let (open, rest): (Vec<&SessionView>, Vec<&SessionView>) = sessions.iter().partition(is_open);
     assert!(open.len() == 1 && open[0].wings[0].tuple.src_port == 60_000);
-    // Those of the second between two looks come on top.
+    // The limit may be exceeded by the sessions created in the second between two checks.
     assert!((1..=200).contains(&rest.len()), "{}", rest.len());
     assert!(rest.iter().all(|s| s.wings[0].tuple.src_port > 400));
     assert!(lab.engine.book.counters().reaped.half_open > 300);

@@ -1,4 +1,4 @@
-//! Several engines that tell each other of sessions, without a network between them
+//! Tests for session replication between engines, which exchange records directly instead of over a network
 //! (`docs/internals/replication.md`).
 
 use super::*;
@@ -22,10 +22,13 @@ pub(super) fn boot(node: u16) -> Boot {
     Boot { node, boot: 7 }
 }
 
-/// Engines of nodes 1, 2, ..., with what each has read of the others' logs.
+/// The engines of nodes 1 to n, with each node's read position in the change logs of the others.
+///
+/// Use `talk` or `wait_ms` to replicate everything, or `read` and `apply` to drop, delay or reorder
+/// individual records.
 pub(super) struct EngineCluster {
     pub(super) nodes: Vec<EngineLab>,
-    /// Cursor of the second into the log of the first.
+    /// `cursors[from][to]` is the position of `to` in the change log of `from`. Indexes are node IDs minus 1.
     cursors: Vec<Vec<u64>>,
     pub(super) mark: u32,
 }
@@ -46,7 +49,7 @@ impl EngineCluster {
         cluster
     }
 
-    /// Node `at` believes that these are alive and in sync.
+    /// Sets the cluster view of node `at`, in which the nodes in `alive` are alive and in sync.
     pub(super) fn view(&mut self, at: u16, alive: &[u16]) {
         let view = ClusterView::new(boot(at), [], alive.iter().map(|n| boot(*n)), 100);
         let lab = self.of(at);
@@ -62,7 +65,7 @@ impl EngineCluster {
         Peer(node as u8 - 1)
     }
 
-    /// Takes what `from` has to tell `to` out of its log.
+    /// Returns the records that `from` has not yet sent to `to`, and advances the cursor past them.
     pub(super) fn read(&mut self, from: u16, to: u16) -> Vec<SentNews> {
         let now = self.of(from).now;
         let mut cursor = self.cursors[usize::from(from) - 1][usize::from(to) - 1];
@@ -81,7 +84,7 @@ impl EngineCluster {
         received
     }
 
-    /// Node `to` takes what node `from` told.
+    /// Applies a record from node `from` on node `to`.
     pub(super) fn apply(&mut self, from: u16, to: u16, received: &SentNews) -> Applied {
         let mark = self.mark;
         let lab = self.of(to);
@@ -97,7 +100,7 @@ impl EngineCluster {
         applied
     }
 
-    /// Everybody hears everything, until nobody has anything to say.
+    /// Exchanges records among all nodes until none are pending.
     pub(super) fn talk(&mut self) {
         for _ in 0..100 {
             let mut said = 0;
@@ -116,7 +119,8 @@ impl EngineCluster {
         panic!("the nodes never stop talking");
     }
 
-    /// Time passes for all, with the sweep; they talk every 10 ms, and questions are asked and settled.
+    /// Advances the clock on all nodes. Every 10 ms, it runs the sweep, exchanges records and resolves idle
+    /// queries.
     pub(super) fn wait_ms(&mut self, ms: u64) {
         for _ in 0..ms / 10 {
             for lab in &mut self.nodes {
@@ -127,7 +131,7 @@ impl EngineCluster {
         }
     }
 
-    /// Carries every question to everybody, and settles it.
+    /// Delivers every pending idle query to all peers, and then completes it on the owner.
     pub(super) fn ask(&mut self) {
         for owner in 1..=self.nodes.len() as u16 {
             let mut questions = Vec::new();
@@ -146,12 +150,12 @@ impl EngineCluster {
         self.talk();
     }
 
-    /// How many sessions each node has.
+    /// Returns the number of sessions on each node.
     pub(super) fn counts(&self) -> Vec<usize> {
         self.nodes.iter().map(|lab| lab.sessions().len()).collect()
     }
 
-    /// What all nodes agree in, session by session.
+    /// Returns, for each node, the session fields on which all nodes must agree, sorted by session ID.
     pub(super) fn fields(&self) -> Vec<Vec<SessionFields>> {
         let of = |lab: &EngineLab| {
             let mut all = Vec::new();
@@ -165,7 +169,7 @@ impl EngineCluster {
     }
 }
 
-/// What one node tells another.
+/// A replication record: a session update or a deletion.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum SentNews {
     Copy(crate::session::copy::SessionCopy),

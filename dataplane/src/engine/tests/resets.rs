@@ -1,4 +1,5 @@
-//! Who hears that a connection is over (J1, J7): each segment that either end gets, in both families.
+//! Tests for the TCP resets that each endpoint receives when a connection is refused or ended (J1, J7), over
+//! IPv4 and IPv6.
 
 use super::park::sent;
 use super::replica::EngineCluster;
@@ -6,10 +7,10 @@ use super::*;
 use crate::addr::Tuple;
 use crate::packet::{L4, ParseOptions, parse};
 
-/// Client and server in each family.
+/// The client and server addresses, for IPv4 and IPv6.
 const ENDS: [[&str; 2]; 2] = [[CLIENT, SERVER], ["fd01::2", "fd02::2"]];
 
-/// An engine that forwards both families.
+/// Creates an engine with IPv4 and IPv6 routes.
 pub(super) fn lab(policy: &str) -> EngineLab {
     let mut lab = EngineLab::new(policy, 1000);
     routes(&mut lab, true);
@@ -41,7 +42,7 @@ fn routes(lab: &mut EngineLab, server_is_known: bool) {
     lab.engine.book.set_routes(Arc::new(b.build()));
 }
 
-/// A segment between port 4000 of the client and port 80 of the server.
+/// Builds a segment between client port 4000 and server port 80. `family` is 0 for IPv4 and 1 for IPv6.
 pub(super) fn segment(family: usize, up: bool, flags: u8, seq: u32, ack: u32, len: usize) -> Vec<u8> {
     let old = tcp(up, 4000, 80, flags, seq, ack, len);
     if family == 0 {
@@ -61,10 +62,12 @@ pub(super) fn segment(family: usize, up: bool, flags: u8, seq: u32, ack: u32, le
     frame
 }
 
-/// A reset: to the client or not, flags, sequence and acknowledgement number.
+/// A received RST: whether it went to the client, its flags, its sequence number and its acknowledgement
+/// number.
 type Heard = (bool, u8, u32, u32);
 
-/// The resets in the outbox; each must be whole, and go to the right machine in the name of the other end.
+/// Drains the resets from the outbox. Asserts that each is well-formed, is addressed to the right host, and
+/// appears to come from the other endpoint.
 fn heard(lab: &mut EngineLab, family: usize) -> Vec<Heard> {
     let [client, server] = ENDS[family].map(ip);
     let each = |(port, bytes): (PortId, Vec<u8>)| {
@@ -89,7 +92,7 @@ fn telling() -> String {
     POLICY.replace("\"permit\"", "\"permit\"\ntcp_rst = true")
 }
 
-/// The same rules, but port 80 is refused so.
+/// Returns the default policy with an extra first rule that applies `action` to port 80.
 fn now_refused(action: &str) -> String {
     let rule = "[[rule]]\nname = \"over\"\nfrom = \"outside\"\nto = \"inside\"\nsource = \"any\"\ndestination = \"any\"\n\
                 application = \"http\"\naction = ";
@@ -98,7 +101,7 @@ fn now_refused(action: &str) -> String {
 
 #[test]
 fn j7_both_ends_hear_that_there_is_no_session_whoever_speaks() {
-    // Red when only the end that began the flow is answered, or the other end is left to wait.
+    // Fails if only the initiator's segments trigger a reset, or if the other endpoint gets none.
     for family in [0, 1] {
         for up in [true, false] {
             let mut lab = lab(&telling());
@@ -112,10 +115,10 @@ fn j7_both_ends_hear_that_there_is_no_session_whoever_speaks() {
             let receiver = |seq| (!up, RST | ACK, seq, 900);
             assert_eq!(speak(ACK, 10), [sender, receiver(700)]);
             assert_eq!(speak(FIN | ACK, 0), [sender, receiver(700)]);
-            // It may be a keep-alive, which repeats the last number.
+            // The segment may be a keepalive, which repeats the last sequence number.
             assert_eq!(speak(ACK, 0), [sender, receiver(700), receiver(701)]);
             assert_eq!(speak(ACK, 1), [sender, receiver(700), receiver(701)]);
-            // Who waits for the answer to a SYN repeats it, and has a session then.
+            // The receiver needs no reset: it retransmits its SYN, which creates a session.
             assert_eq!(speak(SYN | ACK, 0), [sender]);
             assert_eq!(speak(RST | ACK, 0), []);
         }
@@ -136,7 +139,8 @@ fn what_is_said_of_a_connection_without_session_follows_the_rules_of_both_direct
         ("", "", false),
         (permit, "", false),
         (permit, permit, false),
-        // The way back is refused as nearly everywhere; what began here is permitted in silence.
+        // The usual setup, with the reverse direction rejected. The permit rule has no `tcp_rst`, so no reset
+        // is sent.
         (permit, reject, false),
         (tell, "", true),
         ("", tell, true),
@@ -156,7 +160,8 @@ fn what_is_said_of_a_connection_without_session_follows_the_rules_of_both_direct
 
 #[test]
 fn the_other_end_hears_of_it_also_when_its_neighbour_must_be_found_first() {
-    // Red when the packet is dropped at once: after a long silence nobody knows the neighbour.
+    // Fails if the packet is dropped immediately. After a long idle period, the neighbour is no longer
+    // cached.
     let mut lab = lab(&telling());
     routes(&mut lab, false);
     let frame = segment(1, true, ACK, 700, 900, 10);
@@ -171,7 +176,7 @@ fn the_other_end_hears_of_it_also_when_its_neighbour_must_be_found_first() {
     assert_eq!(heard(&mut lab, 1), [(true, RST, 900, 0), (false, RST | ACK, 700, 900)]);
 }
 
-/// A connection whose client has sent 10 bytes and whose server has sent 20.
+/// Opens a connection on which the client has sent 10 bytes and the server 20.
 fn connect(lab: &mut EngineLab, family: usize) {
     for (up, flags, seq, ack, len) in [
         (true, SYN, 1000, 0, 0),
@@ -184,12 +189,13 @@ fn connect(lab: &mut EngineLab, family: usize) {
     }
 }
 
-/// What both ends of [`connect`]'s connection expect next.
+/// The resets for [`connect`]'s connection, with the sequence numbers that each endpoint expects next.
 const BOTH: [Heard; 2] = [(true, RST | ACK, 5021, 1011), (false, RST | ACK, 1011, 5021)];
 
 #[test]
 fn j1_both_ends_of_a_live_connection_hear_that_a_new_policy_rejects_it() {
-    // Red when it ends in silence, found by a packet or by the sweep; or when `deny` is not silent.
+    // Fails if a rejected session ends without resets, whether a packet or the sweep detects it. Also fails
+    // if `deny` sends resets.
     for family in [0, 1] {
         for by_packet in [true, false] {
             for (action, want) in [("reject", &BOTH[..]), ("deny", &[])] {
@@ -205,7 +211,8 @@ fn j1_both_ends_of_a_live_connection_hear_that_a_new_policy_rejects_it() {
                 }
                 assert_eq!(heard(&mut lab, family), want, "{action}, by a packet: {by_packet}");
                 assert!(lab.sessions().is_empty());
-                // An end that a reset did not reach is told when it speaks, by the numbers that it names.
+                // An endpoint that missed the reset gets another one when it sends a segment, based on that
+                // segment's numbers.
                 lab.wait_ms(1_000);
                 lab.verdict(IN, segment(family, false, ACK, 5021, 1011, 5));
                 let again = [(false, RST, 1011, 0), (true, RST | ACK, 5021, 1011)];
@@ -217,7 +224,8 @@ fn j1_both_ends_of_a_live_connection_hear_that_a_new_policy_rejects_it() {
 
 #[test]
 fn a_rejected_session_waits_until_the_neighbour_of_its_end_is_found() {
-    // Red when it ends at once: a node that forwards one direction only may never have met the other end.
+    // Fails if the session ends immediately. A node that forwards only one direction may never have resolved
+    // the other endpoint.
     for by_packet in [true, false] {
         let mut lab = lab(POLICY);
         connect(&mut lab, 0);
@@ -234,7 +242,7 @@ fn a_rejected_session_waits_until_the_neighbour_of_its_end_is_found() {
         assert_eq!(heard(&mut lab, 0), BOTH);
         assert!(lab.sessions().is_empty());
     }
-    // One that nobody finds keeps no session.
+    // The session still ends if the neighbour is never resolved.
     let mut lab = lab(POLICY);
     connect(&mut lab, 0);
     routes(&mut lab, false);
@@ -250,7 +258,8 @@ fn a_connection_that_is_half_open_or_closing_is_rejected_with_what_is_known() {
     half_open.verdict(OUT, segment(0, true, SYN, 1000, 0, 0));
     half_open.policy(&now_refused("reject"));
     half_open.wait_ms(1_100);
-    // A client takes it as the answer to its SYN; a server whose answer took another way, as the client's.
+    // The client accepts its RST as the response to its SYN. A server whose SYN-ACK took another path accepts
+    // its RST as the client's response.
     assert_eq!(heard(&mut half_open, 0), [(true, RST | ACK, 0, 1001), (false, RST, 1001, 0)]);
 
     let mut closed = lab(POLICY);
@@ -280,7 +289,7 @@ fn resets_for_a_rejected_crowd_stay_under_the_limit() {
 
 #[test]
 fn in_a_cluster_the_owner_alone_speaks() {
-    // Red when each node that holds the session resets its ends.
+    // Fails if every node that has the session sends resets.
     let mut c = EngineCluster::new(2);
     connect(c.of(1), 0);
     c.talk();

@@ -1,4 +1,4 @@
-//! The same on several nodes: gates and children are told.
+//! Tests for the replication of FTP gates and child sessions.
 
 use super::super::replica::{EngineCluster, boot};
 use super::*;
@@ -11,7 +11,7 @@ fn cluster(n: u16) -> EngineCluster {
     cluster
 }
 
-/// What node 1 tells of its gates.
+/// Returns the gate records that node 1 would send to its peers.
 fn gates(cluster: &mut EngineCluster) -> Vec<GateNote> {
     let lab = cluster.of(1);
     let mut notes = Vec::new();
@@ -19,7 +19,7 @@ fn gates(cluster: &mut EngineCluster) -> Vec<GateNote> {
     notes
 }
 
-/// Everything is told, gates too.
+/// Replicates all pending changes, and the gates of node 1.
 fn talk(cluster: &mut EngineCluster) {
     cluster.talk();
     let notes = gates(cluster);
@@ -28,8 +28,8 @@ fn talk(cluster: &mut EngineCluster) {
     }
 }
 
-/// Red when a node does not hear of a gate, when each node lets a connection through it, or when the copy of a child is
-/// judged by its own tuple.
+/// Fails if a gate is not replicated, can be used once on each node, or if the replica of a child session is
+/// evaluated by its own tuple.
 #[test]
 fn j12_a_connection_may_come_to_another_node() {
     let mut cluster = cluster(2);
@@ -41,14 +41,14 @@ fn j12_a_connection_may_come_to_another_node() {
     assert_eq!(gates(&mut cluster), []);
     let told = session(cluster.of(1), 50_000).unwrap();
     assert_eq!(told.parent, session(cluster.of(1), 21).map(|s| s.id));
-    // A second one waits, for another gate might be on its way, and comes to nothing.
+    // A second connection is parked in case another gate is in transit, and is then denied.
     let lab = cluster.of(1);
     let denied = |lab: &EngineLab| lab.engine.book.counters().drops.get(DropReason::PolicyDefault);
     assert_eq!(lab.verdict(IN, syn(SERVER, 21, CLIENT, 50_000)), Verdict::Consumed);
     assert_eq!(denied(lab), 0);
     lab.wait_ms(500);
     assert_eq!((denied(lab), lab.sessions().len()), (1, 2));
-    // Its packets pass where it was not made, and after that node's death.
+    // The data connection passes through a node that did not create it, even after its creator dies.
     let answer = tcp(true, 50_000, 20, SYN | ACK, 5000, 10, 0);
     assert_eq!(cluster.of(1).verdict(OUT, answer), Verdict::Transmit(IN));
     cluster.view(1, &[1]);
@@ -57,8 +57,8 @@ fn j12_a_connection_may_come_to_another_node() {
     assert_eq!(session(cluster.of(1), 50_000).unwrap().owner, Some(boot(1)));
 }
 
-/// Red when a connection that is faster than the word of its gate is denied, or a packet waits that no control
-/// connection can have announced.
+/// Fails if a data connection that arrives before its gate is denied, or if a packet is parked that no
+/// control connection could have announced.
 #[test]
 fn j12_a_connection_that_comes_before_its_gate_waits() {
     let mut cluster = cluster(2);
@@ -77,8 +77,8 @@ fn j12_a_connection_that_comes_before_its_gate_waits() {
     assert!(session(lab, 50_000).is_some_and(|s| s.parent.is_some()));
 }
 
-/// Red when a line is never read because those before it went through other nodes; or when it is read after a loss, though they
-/// will still come here.
+/// Fails if an announcement is ignored because earlier lines went through other nodes. Also fails if it is
+/// parsed after a loss, when the missing lines will be retransmitted through this node.
 #[test]
 fn j12_an_announcement_counts_wherever_the_lines_before_it_went() {
     for spread in [true, false] {
@@ -89,7 +89,7 @@ fn j12_an_announcement_counts_wherever_the_lines_before_it_went() {
         channel.server(cluster.of(first), "220 hello\r\n");
         channel.client(cluster.of(second), "USER a\r\n");
         cluster.wait_ms(20);
-        // Lost before it came to any node.
+        // This line is lost before it reaches any node.
         channel.server += "331 who\r\n".len() as u32;
         channel.server(cluster.of(1), PASSIVE);
         cluster.wait_ms(20);
@@ -98,7 +98,8 @@ fn j12_an_announcement_counts_wherever_the_lines_before_it_went() {
     }
 }
 
-/// Red when a cluster with an older member is told what that member would take for an ordinary session.
+/// Fails if gates or child sessions are replicated while an older member would mistake them for ordinary
+/// sessions.
 #[test]
 fn j12_nothing_is_told_before_all_understand_it() {
     let mut cluster = cluster(2);
@@ -111,7 +112,7 @@ fn j12_nothing_is_told_before_all_understand_it() {
     assert_eq!(cluster.counts(), [2, 1]);
 }
 
-/// Red when the control connection ages out on its owner while another node forwards the transfer.
+/// Fails if the control session expires on its owner while another node forwards the transfer.
 #[test]
 fn j12_a_transfer_through_another_node_keeps_the_control_connection() {
     let mut cluster = EngineCluster::with(2, &format!("{CONTROL_ONLY}\n[timeouts]\ntcp = 10\n"));

@@ -1,10 +1,10 @@
-//! Who ends what, and when (`docs/internals/replication.md#who-decides`).
+//! Tests for which node expires a session, and when (`docs/internals/replication.md#who-decides`).
 
 use super::*;
 use crate::engine::staleness_bound_ms;
 use crate::session::EndReason;
 
-/// UDP sessions of this policy live for 20 s.
+/// Returns a policy with a UDP timeout of 20 s.
 fn short() -> String {
     format!("{POLICY}\n[timeouts]\nudp = 20")
 }
@@ -17,7 +17,8 @@ fn bound_ms() -> u64 {
 
 #[test]
 fn what_only_the_owner_has_seen_ages_exactly_on_time_and_everywhere() {
-    // Red when the owner waits or asks for what nobody else has seen, or a replica ages by itself.
+    // Fails if the owner delays or queries peers for a session that only it has forwarded, or if a replica
+    // expires on its own.
     let mut c = EngineCluster::with(3, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.wait_ms(TIMEOUT_MS);
@@ -33,7 +34,8 @@ fn what_only_the_owner_has_seen_ages_exactly_on_time_and_everywhere() {
 
 #[test]
 fn the_owner_asks_before_it_ages_what_others_have_seen() {
-    // Red when the owner ages by what it knows alone: the replica's packets are too young to have been told.
+    // Fails if the owner expires the session without an idle query. The latest packet on node 2 is too recent
+    // to have been replicated.
     let mut c = EngineCluster::with(2, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
@@ -41,7 +43,7 @@ fn the_owner_asks_before_it_ages_what_others_have_seen() {
     c.talk();
     c.wait_ms(4_000);
     c.of(2).verdict(OUT, udp(true, 4000, 7777, 1));
-    // Untold: the sweep there has found no time yet.
+    // Node 2 does not run its sweep, so that packet is never replicated.
     let left_ms = TIMEOUT_MS - 4_000 + 1_500;
     c.of(2).now.0 += left_ms;
     c.of(1).wait_ms(left_ms);
@@ -56,8 +58,9 @@ fn the_owner_asks_before_it_ages_what_others_have_seen() {
 
 #[test]
 fn what_a_session_did_before_it_went_quiet_is_told_within_seconds() {
-    // Red when only packets that come later than a refresh are told: counters, numbers and the last packet were lost with
-    // their node. Red, too, when each pause is told.
+    // Fails if an update needs a further packet after the refresh interval. The counters, sequence numbers
+    // and last-seen time of an idle session would then be lost with the node. Also fails if every pause sends
+    // an update.
     let mut c = EngineCluster::with(2, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.wait_ms(1_000);
@@ -78,15 +81,17 @@ fn what_a_session_did_before_it_went_quiet_is_told_within_seconds() {
 
 #[test]
 fn a_replica_waits_the_staleness_bound_and_leaves_no_tombstone() {
-    // Red when a replica ages at the timeout, never lets go, or its letting go is told as an end.
+    // Fails if a replica is removed at the plain timeout or never, or if its removal is replicated as a
+    // deletion.
     let mut c = EngineCluster::with(2, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
     let alone = |c: &mut EngineCluster, ms| c.of(2).wait_ms(ms);
-    // A telling takes a millisecond at least.
+    // A replicated timestamp is always at least 1 ms in the past.
     alone(&mut c, TIMEOUT_MS + bound_ms() - 1);
     assert_eq!(c.of(2).sessions().len(), 1);
-    // It is here, and no part of what all must hold: red when verify takes it for missing, or for live.
+    // The replica still exists, but other nodes need not have it. Verification must report it as idle, not as
+    // missing or live.
     let (mut live, mut idle) = (Vec::new(), Vec::new());
     let lab = c.of(2);
     (0..VERIFY_BUCKETS).for_each(|bucket| {
@@ -101,7 +106,8 @@ fn a_replica_waits_the_staleness_bound_and_leaves_no_tombstone() {
 
 #[test]
 fn a_flow_through_replicas_alone_outlives_its_owner() {
-    // Red when the new owner ages by its own packets alone, or a dead owner's sessions go with it.
+    // Fails if the new owner considers only its own packets for ageing, or if sessions disappear with their
+    // dead owner.
     let mut c = EngineCluster::with(3, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
@@ -129,7 +135,8 @@ fn a_flow_through_replicas_alone_outlives_its_owner() {
 
 #[test]
 fn what_a_dead_node_may_have_seen_untold_counts_for_the_new_owner() {
-    // Red when the new owner ages at the timeout a session whose dead owner may have forwarded younger packets.
+    // Fails if the new owner expires the session at the plain timeout, although the dead owner may have
+    // forwarded later packets.
     let mut c = EngineCluster::with(2, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
@@ -143,13 +150,14 @@ fn what_a_dead_node_may_have_seen_untold_counts_for_the_new_owner() {
 
 #[test]
 fn an_end_by_age_loses_against_a_younger_copy_and_the_session_lives_everywhere() {
-    // Red when a claim is final: two owners, each with its own half of the packets.
+    // Fails if an expiry is treated as final. The flow would then have two owners that each see only some of
+    // its packets.
     let mut c = EngineCluster::with(3, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
     c.nodes.iter_mut().for_each(|lab| lab.now.0 += 15_000);
     c.of(3).verdict(OUT, udp(true, 4000, 7777, 1));
-    // Nobody hears of that packet, and the owner ages the session.
+    // That packet is not replicated, so the owner expires the session.
     c.nodes.iter_mut().for_each(|lab| lab.now.0 += 6_000);
     c.of(1).wait_ms(1_500);
     assert_eq!(c.of(1).sessions().len(), 0);
@@ -165,7 +173,7 @@ fn an_end_by_age_loses_against_a_younger_copy_and_the_session_lives_everywhere()
 
 #[test]
 fn an_end_by_age_from_a_node_that_does_not_own_the_session_has_no_effect() {
-    // Red when any peer may age any session.
+    // Fails if a peer other than the owner can expire a session.
     let mut c = EngineCluster::with(3, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
@@ -187,7 +195,7 @@ fn an_end_by_age_from_a_node_that_does_not_own_the_session_has_no_effect() {
 
 #[test]
 fn while_ageing_is_held_nothing_ages_and_nothing_is_asked() {
-    // Red when a node that stood still ages before it has applied what waits for it.
+    // Fails if a node that stalled expires sessions before it has applied its backlog of records.
     let mut c = EngineCluster::with(2, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
@@ -203,7 +211,8 @@ fn while_ageing_is_held_nothing_ages_and_nothing_is_asked() {
 
 #[test]
 fn a_timeout_that_policy_changes_reaches_replicas_no_sooner_than_the_owner() {
-    // Red when a replica takes a shorter timeout at once, while the owner keeps the old one until a packet comes (F7).
+    // Fails if a replica adopts a shorter timeout immediately, while the owner keeps the old one until the
+    // next packet (F7).
     let mut c = EngineCluster::with(2, &short());
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
@@ -220,8 +229,9 @@ fn a_timeout_that_policy_changes_reaches_replicas_no_sooner_than_the_owner() {
 
 #[test]
 fn j21_what_lives_through_other_nodes_outlives_an_epoch_and_the_rest_goes_everywhere() {
-    // Red when an epoch shortens how long a replica waits for its owner's word, or when the owner ends by the shorter
-    // timeout what others use. Udp: 60 s, 40 s while ageing is aggressive; a packet may stay untold for 15 s.
+    // Fails if aggressive ageing shortens the time that a replica waits for its owner, or if the owner
+    // expires a session that other nodes use. The UDP timeout is 60 s, or 40 s during aggressive ageing, and
+    // a packet may go unreplicated for 15 s.
     let mut c = EngineCluster::with(2, &format!("{POLICY}\n[timeouts]\nudp = 60"));
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.of(1).verdict(OUT, udp(true, 4001, 7777, 1));

@@ -1,11 +1,12 @@
-//! Two births of one tuple: which session stays (`docs/internals/replication.md#collisions`).
+//! Tests for collisions, in which two nodes create a session for the same tuple
+//! (`docs/internals/replication.md#collisions`).
 
 use super::*;
 use crate::session::copy::SessionCopy;
 use crate::session::record::{SessionId, WingFacts};
 use proptest::prelude::*;
 
-/// What the receiver has seen of the session that has the tuple.
+/// The state of the existing session on the node that receives the colliding one.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum SeenByReceiver {
     OneSided,
@@ -13,7 +14,7 @@ enum SeenByReceiver {
     Closing,
 }
 
-/// The copy that node `node` tells of the only session it has, after these segments.
+/// Sends these segments through a new node, and returns the replication record of the resulting session.
 fn copy_after(node: u16, segments: &[(bool, u8, u32, u32)]) -> SessionCopy {
     let mut lab = EngineLab::of_node(node, POLICY);
     lab.engine.enable_replication(ReplicationConfig::default()).unwrap();
@@ -42,7 +43,8 @@ fn found_copy(node: u16, found: SeenByReceiver) -> SessionCopy {
 
 #[test]
 fn the_lower_identity_wins_unless_it_is_over_and_the_other_names_it_or_goes_on() {
-    // Red when a line of the table differs: the nodes would not agree on which session the tuple has.
+    // Fails if any case deviates from the collision table. Nodes would then disagree about which session has
+    // the tuple.
     for found in [SeenByReceiver::OneSided, SeenByReceiver::Live, SeenByReceiver::Closing] {
         for (names, told_is_lower, same_syn) in [false, true]
             .into_iter()
@@ -71,7 +73,7 @@ fn the_lower_identity_wins_unless_it_is_over_and_the_other_names_it_or_goes_on()
 
 #[test]
 fn both_sides_that_open_at_once_become_one_session_with_both_syns() {
-    // Red when wings are matched by their number and not by their tuple.
+    // Fails if the directions of the two sessions are paired by index instead of by tuple.
     let text = format!(
         "{POLICY}{}",
         POLICY[POLICY.find("[[rule]]").unwrap()..]
@@ -97,12 +99,12 @@ fn both_sides_that_open_at_once_become_one_session_with_both_syns() {
 
 #[test]
 fn a_syn_here_and_its_answer_there_make_one_established_session() {
-    // Red when the acknowledgement that came before the news of the SYN that it is for is forgotten.
+    // Fails if an ACK is forgotten because it arrives before the record of the SYN-ACK that it acknowledges.
     let mut c = EngineCluster::new(2);
     c.of(1).verdict(OUT, tcp(true, 4000, 80, SYN, 1000, 0, 0));
     c.talk();
     assert_eq!(c.of(2).verdict(IN, tcp(false, 4000, 80, SYN | ACK, 5000, 1001, 0)), Verdict::Transmit(OUT));
-    // The client is faster than the news.
+    // The client's ACK arrives before node 2's record.
     assert_eq!(c.of(1).verdict(OUT, tcp(true, 4000, 80, ACK, 1001, 5001, 0)), Verdict::Transmit(IN));
     c.talk();
     for node in 1..=2 {
@@ -113,7 +115,7 @@ fn a_syn_here_and_its_answer_there_make_one_established_session() {
 
 #[test]
 fn a_half_open_copy_does_not_stop_the_clients_fresh_syn() {
-    // Red when a SYN is dropped because a stale copy says that one was answered already.
+    // Fails if a SYN is dropped because a stale replica shows that an earlier SYN was already answered.
     let mut c = EngineCluster::new(2);
     c.of(1).verdict(OUT, tcp(true, 4000, 80, SYN, 1000, 0, 0));
     c.of(1).verdict(IN, tcp(false, 4000, 80, SYN | ACK, 5000, 1001, 0));
@@ -126,7 +128,7 @@ fn a_half_open_copy_does_not_stop_the_clients_fresh_syn() {
 
 #[test]
 fn a_new_syn_after_the_close_takes_the_tuple_on_every_node() {
-    // Red when the closed session, or the news of its facts, stands in the way of the new one (J6).
+    // Fails if the closed session, or a late update of its TCP state, blocks the new session (J6).
     let mut c = EngineCluster::new(3);
     for (up, flags, seq, ack) in [
         (true, SYN, 1000, 0),
@@ -153,8 +155,8 @@ fn a_new_syn_after_the_close_takes_the_tuple_on_every_node() {
 
 #[test]
 fn of_two_connections_that_seem_to_live_the_later_one_stays_once_it_was_answered() {
-    // Red when the lower identity stays in any case: the ends have gone on to the other connection, and no packet of it
-    // passes any more. Red as well when an unanswered SYN is enough.
+    // Fails if the lower session ID always wins, which would block the newer connection that the hosts are
+    // now using. Also fails if an unanswered SYN is enough to win.
     let live = |node, seq: u32, n: usize| {
         let all =
             [(true, SYN, seq, 0), (false, SYN | ACK, seq + 4000, seq + 1), (true, ACK, seq + 1, seq + 4001)];
@@ -183,8 +185,8 @@ fn of_two_connections_that_seem_to_live_the_later_one_stays_once_it_was_answered
     }
 }
 
-/// Red when who answers that a session is over does not say which one has its tuple: the teller had no place for that
-/// when it was told, and has not kept it for as long as the answer took.
+/// A node that answers with a deletion must also send the session that now has the tuple. The peer could not
+/// install that session when it first arrived, and has discarded it by the time of the answer.
 #[test]
 fn who_holds_what_is_over_twice_hears_which_session_has_its_tuple_now() {
     let connection = |seq: u32| {
@@ -209,7 +211,7 @@ fn who_holds_what_is_over_twice_hears_which_session_has_its_tuple_now() {
     pass(&mut c, 2_000_000);
     pass(&mut c, 4_000_000);
     let third = c.of(1).only().id;
-    // Node 2 hears of the last one alone: it was too slow for the rest.
+    // Node 2 lags behind, and receives only the last session.
     for word in c.read(1, 2) {
         if matches!(word, SentNews::Copy(copy) if copy.birth.id == third) {
             assert_eq!(c.apply(1, 2, &word), Applied::Answered);
@@ -223,7 +225,7 @@ fn who_holds_what_is_over_twice_hears_which_session_has_its_tuple_now() {
 }
 
 fn wing() -> impl Strategy<Value = WingFacts> {
-    // Within half the sequence space, around its wrap; 0 is what nobody knows.
+    // The numbers span less than half the sequence space, centred on the wraparound. 0 means unknown.
     let number =
         || prop_oneof![1 => Just(0u32), 5 => (0..0x3fff_ffffu32).prop_map(|n| n.wrapping_sub(0x1fff_ffff))];
     (0..128u8, number(), number(), number(), 0..1_000_000u32, 0..9u16, 0..15u8).prop_map(
@@ -237,7 +239,7 @@ fn wing() -> impl Strategy<Value = WingFacts> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Red when a merge depends on the order, or merging again adds something.
+    /// Fails if merging depends on the order, or if repeating a merge changes the result.
     #[test]
     fn facts_merge_commutatively_associatively_and_idempotently(a in wing(), b in wing(), c in wing()) {
         let merged = |a: &WingFacts, b: &WingFacts| {

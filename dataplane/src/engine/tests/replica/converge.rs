@@ -1,21 +1,23 @@
-//! Any order, repetition and delay of what nodes tell each other leads to the same sessions everywhere.
+//! Property tests that all nodes converge on the same sessions, however records are reordered, duplicated or
+//! delayed.
 
 use super::*;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-/// What may happen next.
+/// One step of a generated history.
 #[derive(Clone, Copy, Debug)]
 enum ConvergeStep {
-    /// A node forwards a segment or datagram: of which flow, which way, and what.
+    /// A node processes a packet of a flow. `up` means client to server, and `what` selects the kind of
+    /// packet.
     Packet { node: u16, flow: u8, up: bool, what: u8 },
-    /// A node's new words to another go into the bag.
+    /// Moves one node's pending records for another node into `bag`.
     Say { from: u16, to: u16 },
-    /// A word out of the bag arrives, and stays there to arrive again.
+    /// Delivers a record from `bag`. The record stays there, so it can be delivered again.
     Hear { which: usize },
     /// An operator clears one flow on every node.
     Clear { flow: u8 },
-    /// Some milliseconds pass.
+    /// Advances the clock on all nodes.
     Wait { ms: u64 },
 }
 
@@ -32,7 +34,8 @@ fn step(nodes: u16, clears: bool) -> impl Strategy<Value = ConvergeStep> {
     ]
 }
 
-/// A packet of a flow: 0 and 1 are TCP (1 with two incarnations of the client), 2 is UDP.
+/// Builds a packet of a flow. Flows 0 and 1 are TCP, and flow 2 is UDP. Flow 1 has two connections with
+/// different sequence numbers.
 fn packet(flow: u8, up: bool, what: u8) -> Vec<u8> {
     let port = 4000 + u16::from(flow);
     if flow == 2 {
@@ -53,7 +56,7 @@ fn packet(flow: u8, up: bool, what: u8) -> Vec<u8> {
 
 struct ConvergeWorld {
     cluster: EngineCluster,
-    /// Everything that was ever said, and whether it has arrived.
+    /// Every record sent so far: sender, receiver, record, and whether it has been delivered.
     bag: Vec<(u16, u16, SentNews, bool)>,
 }
 
@@ -96,7 +99,8 @@ impl ConvergeWorld {
         }
     }
 
-    /// All that was said and never arrived does so now, the newest first; then all talk.
+    /// Delivers all undelivered records, newest first, and then lets the nodes exchange the remaining
+    /// changes.
     fn settle(&mut self) {
         for which in (0..self.bag.len()).rev() {
             if !self.bag[which].3 {
@@ -125,7 +129,8 @@ fn converges(nodes: u16, steps: &[ConvergeStep], closing: bool) -> Result<(), Te
     Ok(())
 }
 
-/// The same histories in every run; more of them by `PROPTEST_CASES`, others by `PROPTEST_RNG_SEED`.
+/// Uses a fixed seed, so every run tests the same histories. Set `PROPTEST_CASES` for more histories, or
+/// `PROPTEST_RNG_SEED` for different ones.
 fn histories() -> ProptestConfig {
     let given = ProptestConfig::default();
     let rng_seed = match given.rng_seed {
@@ -138,20 +143,22 @@ fn histories() -> ProptestConfig {
 proptest! {
     #![proptest_config(histories())]
 
-    /// Red when a merge depends on the order, an end can be undone, or a collision is decided twice.
+    /// Fails if a merge depends on the order, a deletion can be undone, or a collision is resolved twice.
     #[test]
     fn two_nodes_converge(steps in prop::collection::vec(step(2, false), 1..60), closing: bool) {
         converges(2, &steps, closing)?;
     }
 
-    /// Red when what reaches one node in another order than the next leads it to another session: an end that counts
-    /// by when it came, a word that waits and is forgotten, a birth that is dropped and not made good.
+    /// Fails if nodes diverge because they receive records in different orders. Possible causes are a
+    /// deletion whose effect depends on its arrival time, a deferred record that is forgotten, or a discarded
+    /// session that is not replaced.
     #[test]
     fn three_nodes_converge(steps in prop::collection::vec(step(3, false), 1..80), closing: bool) {
         converges(3, &steps, closing)?;
     }
 
-    /// Red when a session that lost its tuple lives on, or is lost, because the one that won is cleared.
+    /// Fails if clearing the winner of a collision makes the losing session survive on some nodes and vanish
+    /// on others.
     #[test]
     fn three_nodes_converge_with_clears(steps in prop::collection::vec(step(3, true), 1..80)) {
         converges(3, &steps, false)?;

@@ -1,10 +1,10 @@
-//! What `session verify` finds when one field of one session is false.
+//! Tests that `session verify` detects a single corrupted field in a single session.
 
 use super::*;
 
 #[test]
 fn each_falsified_field_is_found_and_named_and_nothing_else_is() {
-    // Red when a field that must agree is not part of the digest, or a bucket's list shows another.
+    // Fails if the digest omits a field that must agree, or if the bucket listing blames the wrong field.
     let names = ["from_zone", "to_zone", "first.facts", "reply.facts", "first.mss", "reply.mss"];
     for name in names.into_iter().chain(["first.scale", "reply.scale", "supersedes"]) {
         let mut c = EngineCluster::new(2);

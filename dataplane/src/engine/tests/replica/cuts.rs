@@ -1,8 +1,8 @@
-//! What happens while nodes do not hear each other, or while one has no policy yet.
+//! Tests for replication across partitions, and on a node that has no policy yet.
 
 use super::*;
 
-/// Connections close through one node, which owns them in its own view alone.
+/// Closes the test connection through one node, which owns the session only in its own view.
 fn close_on(c: &mut EngineCluster, node: u16) {
     for (up, flags, seq, ack) in
         [(true, FIN | ACK, 1001, 5001), (false, FIN | ACK, 5001, 1002), (true, ACK, 1002, 5002)]
@@ -15,8 +15,9 @@ fn close_on(c: &mut EngineCluster, node: u16) {
 
 #[test]
 fn what_closed_while_nodes_did_not_hear_each_other_is_closed_everywhere_afterwards() {
-    // Red when the end is compared with the timeout of a connection that stands: it goes on for half an hour. Red, too, when
-    // nodes hear each other again before it, but have no link yet: a replica that is let go took with it what it had seen.
+    // Fails if the deletion is compared with the established timeout, which keeps the session for 30 minutes.
+    // Also fails if heartbeats resume before the replication link does, and the replica is then removed along
+    // with its record of the close.
     for nodes in [2, 3, 4] {
         for (begins, closes, cut_ms) in [(1, 2, 10_000), (2, 1, 10_000), (nodes, 1, 10_000), (1, 2, 500)] {
             let mut c = EngineCluster::new(nodes);
@@ -42,10 +43,11 @@ fn what_closed_while_nodes_did_not_hear_each_other_is_closed_everywhere_afterwar
 
 #[test]
 fn a_copy_that_another_node_tells_after_its_owner_has_ended_it_goes() {
-    // Red when it stays until its timeout, on this node alone: its owner told the end to those that it heard then.
+    // Fails if the late replica stays on one node until its timeout. The owner sent the deletion only to the
+    // peers that were reachable at the time.
     let mut c = EngineCluster::new(4);
     c.of(4).connect(4000, 80);
-    // Its origin dies, and one of the others owns it.
+    // The creator dies, and one of the other nodes becomes the owner.
     let view = ClusterView::new(boot(1), [], [1, 2, 3].map(boot), 100);
     let owner = view.owner(c.of(4).only().id).node;
     let late = if owner == 1 { 2 } else { 1 };
@@ -61,7 +63,7 @@ fn a_copy_that_another_node_tells_after_its_owner_has_ended_it_goes() {
     c.nodes.iter_mut().for_each(|lab| lab.wait_ms(10_000));
     assert_eq!(c.of(owner).sessions().len(), 0);
     drop((c.read(owner, late), c.read(owner, teller)));
-    // What the other one has told before comes now.
+    // The third node's earlier record arrives only now.
     copy.age_ms = 10_000;
     c.apply(teller, late, &SentNews::Copy(copy));
     assert_eq!(c.of(late).sessions().len(), 1);
@@ -78,7 +80,8 @@ fn a_copy_that_another_node_tells_after_its_owner_has_ended_it_goes() {
 
 #[test]
 fn a_closed_session_that_a_late_word_brings_back_is_still_closed() {
-    // Red when what was known of its end is lost with it: a batch that was on its way for long seems younger than it is.
+    // Fails if the closed state is lost when the session is removed. A long-delayed batch appears more recent
+    // than it is, and revives the session.
     let mut c = EngineCluster::new(2);
     c.of(1).connect(4000, 80);
     let Some(SentNews::Copy(copy)) = c.read(1, 2).pop() else { panic!("no copy") };
@@ -93,7 +96,8 @@ fn a_closed_session_that_a_late_word_brings_back_is_still_closed() {
 
 #[test]
 fn an_owner_that_brings_a_closed_session_back_hears_that_it_closed() {
-    // Red when the replica keeps that to itself: its end was lost with the link, and the owner's copy has taken its tombstone.
+    // Fails if the replica does not report the close. Its deletion was lost with the link, and the owner's
+    // record has replaced its tombstone.
     let mut c = EngineCluster::new(2);
     c.of(1).connect(4000, 80);
     let Some(SentNews::Copy(copy)) = c.read(1, 2).pop() else { panic!("no copy") };
@@ -112,7 +116,7 @@ fn an_owner_that_brings_a_closed_session_back_hears_that_it_closed() {
 
 #[test]
 fn copies_that_come_before_the_first_policy_get_their_timeout_with_it() {
-    // Red when they count as idle beyond any timeout: they never end once this node owns them.
+    // Fails if such replicas never get a timeout, in which case they never expire once this node owns them.
     let mut c = EngineCluster::with(2, &format!("{POLICY}\n[timeouts]\nudp = 20"));
     let policy = c.of(2).engine.withdraw_policy().unwrap();
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
@@ -121,7 +125,7 @@ fn copies_that_come_before_the_first_policy_get_their_timeout_with_it() {
     c.of(2).engine.set_policy(policy);
     c.wait_ms(2_000);
     assert_eq!(c.of(2).only().timeout.and_then(|it| it.timeout_ms), Some(20_000));
-    // Its owner dies.
+    // The owner dies.
     c.view(2, &[2]);
     let now = c.of(2).now;
     c.of(2).engine.book.peer_died(EngineCluster::slot(1), boot(1), now);

@@ -1,4 +1,4 @@
-//! Histories that once left a session on some nodes and not on others: what was wrong, one test each.
+//! Regression tests for histories that left a session on some nodes but not on others.
 
 use super::*;
 use crate::session::EndReason;
@@ -6,7 +6,7 @@ use crate::session::copy::{EndNote, SessionCopy};
 use crate::session::record::WingFacts;
 use crate::session::tcp::fact;
 
-/// What `from` tells `to` now, split into copies and ends.
+/// Reads the pending records from `from` to `to`, split into session updates and deletions.
 fn received(c: &mut EngineCluster, from: u16, to: u16) -> (Vec<SessionCopy>, Vec<EndNote>) {
     let (mut copies, mut ends) = (Vec::new(), Vec::new());
     for word in c.read(from, to) {
@@ -24,7 +24,7 @@ fn clear_all(c: &mut EngineCluster) {
     }
 }
 
-/// Nobody has anything to say any more, and what waited was looked at.
+/// Exchanges records and runs the sweep until all pending and deferred records are processed.
 fn settle(c: &mut EngineCluster) {
     for _ in 0..3 {
         c.talk();
@@ -35,13 +35,14 @@ fn settle(c: &mut EngineCluster) {
 
 #[test]
 fn a_second_birth_that_was_answered_is_over_on_the_node_that_saw_the_answer_too() {
-    // Goes red when that node keeps it, although nobody else does, because the first birth is cleared before it
-    // comes: two births of a datagram flow, an answer to the higher one, a clear.
+    // Two nodes create a session for one UDP flow, and the loser (the higher ID) sees a reply. The winner is
+    // cleared before it reaches the losing node. Fails if that node alone keeps its session.
     let mut c = EngineCluster::new(3);
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.of(2).verdict(OUT, udp(true, 4000, 7777, 1));
     c.of(2).verdict(IN, udp(false, 4000, 7777, 1));
-    // Node 3 hears of both, and tells which one is over; node 2 never hears of the first alive.
+    // Node 3 receives both sessions and deletes the loser. Node 2 never receives the winner before it is
+    // cleared.
     for from in [1, 2] {
         for word in c.read(from, 3) {
             c.apply(from, 3, &word);
@@ -58,8 +59,8 @@ fn a_second_birth_that_was_answered_is_over_on_the_node_that_saw_the_answer_too(
 
 #[test]
 fn who_drops_a_birth_hears_of_the_one_that_won() {
-    // Goes red when a node that holds the winner says only that the loser is over: whoever lacks the winner, and
-    // whose own birth it was, is left without any.
+    // Two nodes create a session for the same tuple. A peer must send the losing node the winning session as
+    // well as the deletion, or that node is left with no session.
     let mut c = EngineCluster::new(3);
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     for word in c.read(1, 2) {
@@ -67,7 +68,7 @@ fn who_drops_a_birth_hears_of_the_one_that_won() {
     }
     c.read(1, 3);
     c.of(3).verdict(OUT, udp(true, 4000, 7777, 1));
-    // Node 1 is gone; node 3 has never heard of its session.
+    // Node 1 dies before node 3 receives its session.
     c.view(2, &[2, 3]);
     c.view(3, &[2, 3]);
     for word in c.read(3, 2) {
@@ -80,15 +81,15 @@ fn who_drops_a_birth_hears_of_the_one_that_won() {
 
 #[test]
 fn an_end_that_is_refused_is_answered_with_what_is_known() {
-    // Goes red when a node that knows a session to be alive keeps that to itself: others have taken it for over by
-    // an early picture of it, and stay without it.
+    // Fails if a node rejects a deletion without sending its own state. Other nodes that deleted the session
+    // based on outdated state would never get it back.
     let mut c = EngineCluster::new(3);
     c.of(1).connect(4000, 80);
     c.talk();
     let s = c.of(1).only();
     let (id, tuple) = (s.id, s.wings[0].tuple);
     let early = EndNote { id, tuple, reason: EndReason::Superseded, age_ms: 0, bits: [fact::SYN, 0] };
-    // Node 2 has let it go, and takes it for over.
+    // Node 2 has removed the session and considers it ended.
     let now = c.of(2).now;
     c.view(2, &[2]);
     c.of(2).engine.book.clear(0, u32::MAX, &SessionFilter::default(), now);
@@ -102,8 +103,8 @@ fn an_end_that_is_refused_is_answered_with_what_is_known() {
 
 #[test]
 fn whether_a_superseded_session_is_over_is_judged_by_all_that_is_known_of_it() {
-    // Goes red when the order of copy and end decides: facts that came after the end must count as those that came
-    // before it.
+    // Fails if the outcome depends on whether the update or the deletion arrives first. TCP state must count
+    // equally in both orders.
     let ends = [[fact::SYN, 0], [fact::SYN | fact::FIN, fact::SYN | fact::FIN]];
     for bits in ends {
         let closing = bits[1] != 0;
@@ -127,8 +128,8 @@ fn whether_a_superseded_session_is_over_is_judged_by_all_that_is_known_of_it() {
 
 #[test]
 fn all_births_that_wait_for_a_tuple_get_their_turn() {
-    // Goes red when only one word waits for a tuple: of three births of one tuple the last two wait, and the
-    // one that is not cleared must come in when the first has gone.
+    // Three sessions collide on one tuple, and two of them are deferred. When the others are cleared, the
+    // remaining one must be installed. Fails if only one record per tuple can be deferred.
     let mut c = EngineCluster::new(3);
     let mut words = Vec::new();
     for (node, seq) in [(1, 1000), (2, 50_000), (3, 90_000)] {
@@ -137,7 +138,7 @@ fn all_births_that_wait_for_a_tuple_get_their_turn() {
         lab.verdict(OUT, tcp(true, 4000, 80, SYN, seq, 0, 0));
         words.push(lab.engine.book.copy(crate::table::SlotId(0), lab.now).unwrap());
     }
-    // Seen by node 2 of a cluster whose nodes 1 and 3 made theirs; a third comes from a boot that is gone.
+    // Node 2 receives sessions from nodes 1 and 3, and a third from an incarnation that no longer exists.
     let mut gone = words[1];
     gone.birth.id.origin = 9;
     for (from, copy) in [(1, words[0]), (3, words[2]), (1, gone)] {
@@ -156,12 +157,13 @@ fn all_births_that_wait_for_a_tuple_get_their_turn() {
 
 #[test]
 fn an_own_session_that_was_let_go_undecided_is_taken_back() {
-    // Goes red when a node says of a session of its own boot that it is closed, because it is not there: it was let
-    // go while another node decided about it, and lives.
+    // Fails if a node assumes that a session it created has ended just because it no longer has it. The
+    // session was removed locally while another node owned it, and is still in use.
     let mut c = EngineCluster::new(2);
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
-    // Node 1 is not in sync, so node 2 decides; packets go there, and node 1 hears nothing of them.
+    // Node 1 is not in sync, so node 2 owns the session. Packets go through node 2, and node 1 receives no
+    // updates.
     c.view(1, &[2]);
     c.view(2, &[2]);
     for _ in 0..400 {
@@ -183,8 +185,8 @@ fn an_own_session_that_was_let_go_undecided_is_taken_back() {
 
 #[test]
 fn a_closing_connection_does_not_take_the_place_of_a_live_one() {
-    // Goes red when a node that comes back with a closed connection in hand, of a lower identity, ends the new
-    // one that has its tuple meanwhile.
+    // Fails if a returning node's closed session, which has the lower ID, displaces a new connection on the
+    // same tuple.
     let mut c = EngineCluster::new(2);
     for (up, flags, seq, ack) in [
         (true, SYN, 1000, 0),
@@ -196,7 +198,7 @@ fn a_closing_connection_does_not_take_the_place_of_a_live_one() {
         let port = if up { OUT } else { IN };
         c.of(1).verdict(port, tcp(up, 4000, 80, flags, seq, ack, 0));
     }
-    // Node 2 never heard of it.
+    // Node 2 never received that session.
     for (up, flags, seq, ack) in
         [(true, SYN, 70_000, 0), (false, SYN | ACK, 80_000, 70_001), (true, ACK, 70_001, 80_001)]
     {
@@ -215,8 +217,8 @@ fn a_closing_connection_does_not_take_the_place_of_a_live_one() {
 
 #[test]
 fn a_denied_copy_ends_when_its_node_comes_to_be_the_owner() {
-    // Goes red when a copy is judged once, when it comes: whoever may not end it then, and comes to own it, never
-    // does.
+    // Fails if a replica is evaluated only on arrival. A node that may not end the session then would never
+    // end it after becoming the owner.
     let mut c = EngineCluster::new(2);
     c.of(2).policy(&POLICY.replace("action = \"permit\"", "action = \"deny\""));
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
@@ -230,7 +232,7 @@ fn a_denied_copy_ends_when_its_node_comes_to_be_the_owner() {
 
 #[test]
 fn a_resync_tells_the_ends_that_the_log_has_forgotten() {
-    // Goes red when the scan leaves out a tombstone under the given number or later, or tells an older one.
+    // Fails if the scan omits a tombstone at or after the given sequence number, or includes an older one.
     let mut c = EngineCluster::new(2);
     for sport in 4000..4006 {
         c.of(1).verdict(OUT, udp(true, sport, 7777, 1));
@@ -256,7 +258,8 @@ fn a_resync_tells_the_ends_that_the_log_has_forgotten() {
 
 #[test]
 fn facts_of_an_end_that_is_refused_are_kept() {
-    // Goes red when what only the teller of a refused end knew is lost: two nodes would judge by different facts.
+    // Fails if the TCP flags in a rejected deletion are discarded. The two nodes would then decide based on
+    // different state.
     let mut c = EngineCluster::new(2);
     c.of(1).connect(4000, 80);
     let s = c.of(1).only();
@@ -271,11 +274,13 @@ fn facts_of_an_end_that_is_refused_are_kept() {
 
 #[test]
 fn the_owner_tells_of_a_session_that_a_late_packet_has_revived() {
-    // Goes red when it only takes note: a node that has let its copy go takes it back from nobody else.
+    // Fails if the owner does not replicate the revived session. A node that has removed its replica accepts
+    // it again only from the owner.
     let mut c = EngineCluster::new(3);
     c.of(2).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
-    // Idle for longer than the timeout, and on node 1 for longer than a replica waits beyond it.
+    // The session is idle beyond its timeout on all nodes, and on node 1 also beyond the extra time that a
+    // replica waits.
     let timeout_ms = u64::from(c.of(2).only().timeout.and_then(|t| t.timeout_ms).unwrap() as u32);
     for (node, late_ms) in [(1, 1_000_000), (2, 1_000), (3, 1_000)] {
         c.of(node).now.0 += timeout_ms + late_ms;
@@ -291,8 +296,8 @@ fn the_owner_tells_of_a_session_that_a_late_packet_has_revived() {
 
 #[test]
 fn who_takes_an_end_by_what_only_it_knows_tells_so() {
-    // Goes red when a node that saw a connection being reset takes an early end of it in silence: for the others it
-    // is not over, and they keep it.
+    // Fails if a node that saw a RST accepts an early deletion without relaying it. The other nodes have not
+    // seen the RST, so they would keep the session.
     let mut c = EngineCluster::new(3);
     c.of(1).connect(4000, 80);
     c.talk();
@@ -307,13 +312,13 @@ fn who_takes_an_end_by_what_only_it_knows_tells_so() {
     assert_eq!(c.counts(), [0, 0, 0]);
 }
 
-/// All that a connection has shown when both sides have closed it.
+/// The TCP flags recorded for each direction once both sides have closed the connection.
 const CLOSED: u8 = fact::SYN | fact::SYN_ACKED | fact::FIN | fact::FIN_ACKED;
 
 #[test]
 fn what_a_dead_node_said_too_early_is_passed_on_too() {
-    // Goes red when a connection stays open on its owner that a node saw closing which is dead by now: it told another one that
-    // did not have the session yet.
+    // Node 3 sees the close, reports it to node 2 before node 2 has the session, and dies. Fails if node 2
+    // does not relay the close, so that the session stays open on its owner.
     let mut c = EngineCluster::new(3);
     c.of(1).connect(4000, 80);
     let birth = received(&mut c, 1, 2).0[0];
@@ -330,8 +335,8 @@ fn what_a_dead_node_said_too_early_is_passed_on_too() {
 
 #[test]
 fn an_end_that_the_owner_may_lack_is_passed_on() {
-    // Goes red when an owner keeps a session that others know to be over: who told them has lost touch with it, or has forgotten
-    // that end by now.
+    // Fails if the owner keeps a session that other nodes know has ended. The sender of the deletion may have
+    // lost contact with the owner, or may have forgotten the deletion.
     let mut c = EngineCluster::new(3);
     c.of(1).connect(4000, 80);
     let birth = received(&mut c, 1, 2).0[0];

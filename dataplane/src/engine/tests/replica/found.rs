@@ -1,4 +1,4 @@
-//! What the simulation of sessions found wrong, one test each.
+//! Regression tests for bugs found by the session simulation.
 
 use super::*;
 use crate::engine::refresh_ms;
@@ -16,7 +16,7 @@ fn flow() -> Vec<u8> {
     udp(true, 4000, 7777, 1)
 }
 
-/// The copies that `from` tells `to` now.
+/// Reads the pending records from `from` to `to`, and returns only the session updates.
 fn copies(c: &mut EngineCluster, from: u16, to: u16) -> Vec<SessionCopy> {
     let copy = |word| if let SentNews::Copy(copy) = word { Some(copy) } else { None };
     c.read(from, to).into_iter().filter_map(copy).collect()
@@ -27,8 +27,8 @@ fn aged(copy: &SessionCopy, age_ms: u32) -> EndNote {
     EndNote { id: birth.id, tuple: birth.tuple, reason: EndReason::Aged, age_ms, bits: facts.map(|f| f.bits) }
 }
 
-/// Nodes 1 and 3 have made a session of one flow each; node 2 knows both, and node 1 has told node 3 nothing. What node 1
-/// told of its own.
+/// Makes nodes 1 and 3 create a session for the same flow, `between_ms` apart. Node 2 receives both, but node
+/// 3 receives nothing from node 1. Returns the record of node 1's session.
 fn two_births(c: &mut EngineCluster, between_ms: u64) -> SessionCopy {
     c.of(1).verdict(OUT, flow());
     let first = copies(c, 1, 2)[0];
@@ -44,14 +44,15 @@ fn two_births(c: &mut EngineCluster, between_ms: u64) -> SessionCopy {
 
 #[test]
 fn who_loses_a_second_birth_goes_on_with_the_first_whoever_tells_of_it() {
-    // Red when the first birth is refused because its origin is alive and has not told of it: the node forwards nothing
-    // until that one comes to it, and both are lost if it dies before.
+    // Fails if the losing node rejects the winner because its creator is alive and has not sent it. That node
+    // would forward nothing until the creator's record arrives, and both sessions would be lost if the
+    // creator died first.
     let mut c = EngineCluster::new(3);
     two_births(&mut c, 100);
     for word in c.read(2, 3) {
         c.apply(2, 3, &word);
     }
-    // At once: the next packet may come before the next sweep.
+    // The winner must be installed immediately, because the next packet may arrive before the next sweep.
     assert_eq!(c.of(3).only().id.origin, 1);
     assert_eq!(c.of(3).verdict(OUT, flow()), Verdict::Transmit(IN));
     assert_eq!(c.of(3).engine.book.counters().created, 1, "its own, before");
@@ -59,7 +60,8 @@ fn who_loses_a_second_birth_goes_on_with_the_first_whoever_tells_of_it() {
 
 #[test]
 fn a_birth_of_another_that_no_session_here_has_lost_to_is_refused() {
-    // Red when any word of a third node counts: then a member can put in what it likes.
+    // Fails if a session relayed by a third node is always accepted, which would let any member inject
+    // arbitrary sessions.
     let mut c = EngineCluster::new(3);
     let first = two_births(&mut c, 100);
     assert_eq!(c.apply(2, 3, &SentNews::Copy(first)), Applied::Refused(Refusal::BirthOfAnother));
@@ -68,7 +70,8 @@ fn a_birth_of_another_that_no_session_here_has_lost_to_is_refused() {
 
 #[test]
 fn what_was_seen_of_a_second_birth_keeps_the_first_alive() {
-    // Red when the age of the loser's last packet is lost with it: the owner, which has not seen that one, ages the flow.
+    // Fails if the losing session's last-seen time is discarded. The owner has not seen that packet, and
+    // would expire the flow.
     let mut c = EngineCluster::with(3, &short());
     let first = two_births(&mut c, 10_000);
     let ends = c.read(2, 3).into_iter().filter(|word| matches!(word, SentNews::End(_))).collect::<Vec<_>>();
@@ -84,15 +87,15 @@ fn what_was_seen_of_a_second_birth_keeps_the_first_alive() {
 
 #[test]
 fn what_was_seen_of_a_second_birth_keeps_the_first_alive_though_its_owner_has_aged_it() {
-    // Red when the end by age of a session that was never here says nothing to the second birth that it won from: node 2
-    // loses both in one moment, and what it forwarded just now with them.
+    // Fails if the expiry of a winner that node 2 never had ignores the activity of node 2's losing session.
+    // Node 2 would lose both sessions at once, although it has just forwarded a packet.
     let mut c = EngineCluster::with(2, &short());
     c.view(1, &[1]);
     c.view(2, &[2]);
     for node in [1, 2] {
         c.of(node).verdict(OUT, flow());
     }
-    // Node 1 hears node 2 and is not heard.
+    // Records flow only from node 2 to node 1.
     for word in c.read(2, 1) {
         c.apply(2, 1, &word);
     }
@@ -114,7 +117,8 @@ fn what_was_seen_of_a_second_birth_keeps_the_first_alive_though_its_owner_has_ag
 
 #[test]
 fn what_is_told_twice_before_the_birth_comes_is_as_old_as_the_younger_word() {
-    // Red when the age of the second is counted from the first one's arrival, or from the birth's.
+    // Fails if the second record's age is measured from the arrival of the first record, or of the creator's
+    // record.
     let mut c = EngineCluster::with(3, &short());
     c.of(1).verdict(OUT, flow());
     let copy = copies(&mut c, 1, 2)[0];
@@ -131,7 +135,8 @@ fn what_is_told_twice_before_the_birth_comes_is_as_old_as_the_younger_word() {
 
 #[test]
 fn a_claim_stays_as_old_as_it_was_told_on_a_node_that_has_just_started() {
-    // Red when its age is cut off at this process's start: then a copy that refutes it seems older than the claim.
+    // Fails if the age in an expiry record is capped at the process uptime. An update that refutes the expiry
+    // would then appear older than the expiry.
     let mut c = EngineCluster::new(2);
     c.of(1).verdict(OUT, flow());
     let copy = copies(&mut c, 1, 2)[0];
@@ -145,7 +150,8 @@ fn a_claim_stays_as_old_as_it_was_told_on_a_node_that_has_just_started() {
     assert_eq!(c.apply(1, 2, &SentNews::Copy(older)), Applied::Unchanged);
 }
 
-/// Two nodes that know a session of node 1; the tombstones of node `few` are few, and it is alone now.
+/// Creates two nodes that share a session of node 1. Node `few` can store only four tombstones, and is then
+/// partitioned from its peer.
 fn with_few_tombstones(few: u16) -> EngineCluster {
     let mut c = EngineCluster::with(2, &short());
     *c.of(few) = EngineLab::of_node(few, &short());
@@ -158,8 +164,9 @@ fn with_few_tombstones(few: u16) -> EngineCluster {
     c
 }
 
-/// Node 1, whose tombstones are few, alone for so long that it has ended a session, by age or by an operator, that node 2
-/// goes on to use; and then so many others by an operator that it has forgotten how. What becomes of what node 2 says.
+/// During a partition, node 1 expires a session that node 2 still uses, or clears it if `cleared` is set.
+/// Node 1 then clears enough other sessions to overwrite its tombstones. Returns the cluster and the result
+/// of applying node 2's update on node 1.
 fn forgotten(cleared: bool) -> (EngineCluster, Applied) {
     let mut c = with_few_tombstones(1);
     c.nodes.iter_mut().for_each(|lab| lab.wait_ms(15_000));
@@ -176,7 +183,7 @@ fn forgotten(cleared: bool) -> (EngineCluster, Applied) {
         c.of(1).verdict(OUT, udp(true, 5000 + n, 7777, 1));
     });
     assert_eq!(clear(c.of(1)), 8);
-    // It is in use all the time, also after all that.
+    // Node 2 keeps forwarding the flow, even after those deletions.
     for _ in 0..8 {
         c.of(2).wait_ms(15_000);
         c.of(2).verdict(OUT, flow());
@@ -194,7 +201,7 @@ fn forgotten(cleared: bool) -> (EngineCluster, Applied) {
     (c, applied)
 }
 
-/// Node 1 asks whether anybody has seen more, and nobody hears it.
+/// Completes node 1's idle queries without delivering them to any peer.
 fn settle_unanswered(c: &mut EngineCluster) {
     let (lab, mut questions) = (c.of(1), Vec::new());
     lab.engine.book.take_questions(usize::MAX, &mut questions);
@@ -203,8 +210,8 @@ fn settle_unanswered(c: &mut EngineCluster) {
 
 #[test]
 fn an_end_by_age_that_is_forgotten_ends_nothing_that_was_used_since() {
-    // Red when an owner takes everything for over that it owns and has no more, or all of it once an end for good is
-    // forgotten: after a cut in which it ended much, live sessions would die.
+    // Fails if an owner treats every session that it no longer has as ended, either always or once it has
+    // lost the tombstone of a final deletion. Live sessions would die after a partition with many deletions.
     let (mut c, applied) = forgotten(false);
     assert_eq!(applied, Applied::New);
     assert_eq!(c.of(1).verdict(IN, udp(false, 4000, 7777, 1)), Verdict::Transmit(OUT));
@@ -212,7 +219,8 @@ fn an_end_by_age_that_is_forgotten_ends_nothing_that_was_used_since() {
 
 #[test]
 fn an_end_for_good_that_is_forgotten_is_one() {
-    // Red when a session comes back that an operator ended, because that had to go, or because it is in use elsewhere.
+    // Fails if a session that an operator cleared returns because its tombstone was evicted, or because
+    // another node still uses it.
     let (c, applied) = forgotten(true);
     assert_eq!(applied, Applied::Answered);
     assert_eq!(c.counts()[0], 0);
@@ -220,8 +228,8 @@ fn an_end_for_good_that_is_forgotten_is_one() {
 
 #[test]
 fn who_cleared_a_session_of_another_and_forgot_it_takes_it_from_nobody() {
-    // Red when only a session's owner remembers its end for good beyond the tombstone: one that was cut off while an
-    // operator cleared would take it again from any node that had not heard of that.
+    // Fails if only the owner remembers a final deletion after the tombstone is gone. A node that cleared the
+    // session during a partition would accept it again from any node that missed the clear.
     let mut c = with_few_tombstones(2);
     let clear =
         |lab: &mut EngineLab| lab.engine.book.clear(0, u32::MAX, &SessionFilter::default(), lab.now).1;
@@ -243,11 +251,12 @@ fn who_cleared_a_session_of_another_and_forgot_it_takes_it_from_nobody() {
 
 #[test]
 fn a_packet_in_the_millisecond_of_a_word_is_no_hearsay() {
-    // Red when the time alone says that the owner told of it: its end by age would be believed, and the packet forgotten.
+    // Fails if a local packet is mistaken for activity reported by the owner because both have the same
+    // timestamp. The owner's expiry would then be accepted, and the packet forgotten.
     let mut c = EngineCluster::with(2, &short());
     c.of(1).verdict(OUT, flow());
     let copy = SessionCopy { age_ms: 0, ..copies(&mut c, 1, 2)[0] };
-    // On its way for long, and then followed by a packet at once.
+    // The record is delayed for a long time, and a packet follows it immediately.
     c.nodes.iter_mut().for_each(|lab| lab.wait_ms(u64::from(TIMEOUT_MS) + 1_000));
     assert_eq!(c.apply(1, 2, &SentNews::Copy(copy)), Applied::New);
     c.of(2).verdict(OUT, flow());
@@ -259,8 +268,8 @@ fn a_packet_in_the_millisecond_of_a_word_is_no_hearsay() {
 
 #[test]
 fn a_packet_that_the_owner_knows_is_not_younger_by_a_millisecond() {
-    // Red when ages are compared to the millisecond: an end by age is refused for the very packet that it counts from, the
-    // session comes back at its owner, and lives for as long as that takes.
+    // Fails if ages are compared without tolerance. An expiry would be rejected because of the very packet
+    // that it is measured from, and the session would be revived on its owner and live too long.
     let mut c = EngineCluster::with(2, &short());
     c.of(1).verdict(OUT, flow());
     let copy = copies(&mut c, 1, 2)[0];
@@ -275,14 +284,16 @@ fn a_packet_that_the_owner_knows_is_not_younger_by_a_millisecond() {
 
 #[test]
 fn news_that_comes_back_from_who_was_sent_it_is_still_told_to_the_others() {
-    // Red when the echo, younger by the way that it took, counts as told by somebody else: node 3 hears of it from nobody.
+    // An echoed update appears more recent because of its transit time. Fails if node 1 concludes that
+    // another node has replicated the update, so that node 3 never receives it.
     let mut c = EngineCluster::with(3, &short());
     c.of(1).verdict(OUT, flow());
     c.talk();
     c.nodes.iter_mut().for_each(|lab| lab.wait_ms(u64::from(refresh_ms(TIMEOUT_MS)) + 1_000));
     c.talk();
     c.of(1).verdict(OUT, flow());
-    // Node 2 was sent it outside of the log, as by a resync, and says what it has: as old as it came, 20 ms later.
+    // Node 2 received the update outside the log, as in a resync, and echoes it with the same age 20 ms
+    // later.
     let received = c.of(2).only();
     let now = c.of(2).now;
     c.of(2)
@@ -299,8 +310,9 @@ fn news_that_comes_back_from_who_was_sent_it_is_still_told_to_the_others() {
 
 #[test]
 fn who_told_of_a_session_says_itself_that_it_lost_its_tuple() {
-    // Red when only the node that found that out does: what this one told before may come to a third node last, which has
-    // forgotten the end by then, and keeps a session that its owner has no more.
+    // Fails if only the node that detected the collision sends the deletion. The loser's earlier update could
+    // reach a third node after that node has forgotten the deletion, leaving a session that its owner no
+    // longer has.
     let mut c = EngineCluster::new(3);
     c.of(1).verdict(OUT, flow());
     let on_its_way = copies(&mut c, 1, 2)[0];
@@ -311,7 +323,8 @@ fn who_told_of_a_session_says_itself_that_it_lost_its_tuple() {
 
 #[test]
 fn words_of_a_dead_node_that_come_late_are_told_on() {
-    // Red when only what came before the death is: what was on its way stays on the one node that it reached.
+    // Fails if only records received before the sender's death are relayed. A record still in transit would
+    // stay on the one node that it reached.
     let mut c = EngineCluster::new(3);
     c.of(1).verdict(OUT, flow());
     let words = c.read(1, 2);
@@ -326,7 +339,7 @@ fn words_of_a_dead_node_that_come_late_are_told_on() {
     let end = EndNote { reason: EndReason::Cleared, ..aged(&copies_of(&words)[0], 0) };
     assert_eq!(c.apply(1, 2, &SentNews::End(end)), Applied::Merged);
     assert!(c.read(2, 3).iter().any(|word| matches!(word, SentNews::End(_))));
-    // Alive after all, it speaks for itself.
+    // Once node 1 is alive again, its records are no longer relayed.
     c.view(2, &[1, 2, 3]);
     c.of(1).verdict(OUT, udp(true, 4001, 7777, 1));
     for word in c.read(1, 2) {
@@ -337,8 +350,8 @@ fn words_of_a_dead_node_that_come_late_are_told_on() {
 
 #[test]
 fn what_a_node_said_last_is_told_on_however_much_others_have_said_since() {
-    // Red when only so many words of the last moments are remembered: a session stays on the one node that was told of it,
-    // and so does an end.
+    // Fails if only a fixed number of recent records is kept for relaying. A session or a deletion would stay
+    // on the one node that received it.
     let mut c = EngineCluster::new(3);
     let cleared = udp(true, 4001, 7777, 1);
     c.of(1).verdict(OUT, flow());
@@ -364,7 +377,7 @@ fn what_a_node_said_last_is_told_on_however_much_others_have_said_since() {
         [copies_of(&words)[0].birth.id]
     );
     assert!(received.iter().any(|word| matches!(word, SentNews::End(e) if e.id == end.id)));
-    // What was said long ago has come to everybody.
+    // Old records have already reached all nodes, and are not relayed.
     let mut c = EngineCluster::new(3);
     c.of(1).verdict(OUT, flow());
     for word in c.read(1, 2) {
@@ -379,13 +392,13 @@ fn what_a_node_said_last_is_told_on_however_much_others_have_said_since() {
 
 #[test]
 fn words_of_a_node_that_died_before_it_seemed_alive_are_told_on() {
-    // Red when only a death tells last words on: of one that never seemed alive nobody says that it died, and a session
-    // stays on the one node that it told of it, without an owner.
+    // Fails if only a reported death triggers relaying. No death is reported for a node that never appeared
+    // alive, so its session would stay on one node without an owner.
     let mut c = EngineCluster::new(3);
     c.of(1).verdict(OUT, flow());
     let words = c.read(1, 2);
     let now = c.of(2).now;
-    // The link of one that is alive says nothing: it will be there again.
+    // Losing the link to a live node triggers nothing, because the node will reconnect.
     for (alive, received) in [([1, 2, 3].as_slice(), 0), (&[2, 3], 1)] {
         c.view(2, alive);
         for word in &words {

@@ -1,8 +1,10 @@
-//! Mark and sweep, readers that fall behind, and the last words of the dead.
+//! Tests for resync by mark and sweep, log readers that fall behind, and the relaying of a dead node's last
+//! records.
 
 use super::*;
 
-/// Node 2 has heard all that node 1 owns, in a resync with that mark; then it sweeps.
+/// Sends all sessions that node 1 owns to node 2 as a resync with this mark, and then sweeps the unmarked
+/// sessions on node 2.
 fn resync(c: &mut EngineCluster, mark: u32) {
     c.mark = mark;
     let now = c.of(1).now;
@@ -27,7 +29,7 @@ fn resync(c: &mut EngineCluster, mark: u32) {
 
 #[test]
 fn sessions_that_were_there_before_replication_are_told_by_a_resync() {
-    // Red when a resync covers only what was logged.
+    // Fails if a resync covers only the sessions in the change log.
     let mut labs = [EngineLab::of_node(1, POLICY), EngineLab::of_node(2, POLICY)];
     labs[0].connect(4000, 80);
     let mut c = EngineCluster::new(2);
@@ -42,8 +44,8 @@ fn sessions_that_were_there_before_replication_are_told_by_a_resync() {
 
 #[test]
 fn what_vanished_at_its_owner_goes_by_mark_and_sweep_and_nothing_else_does() {
-    // Red when the sweep takes what was told in the resync, what others own, or what was born since; or
-    // leaves what is gone.
+    // Fails if the sweep removes sessions that were resynced, have another owner or were created later, or if
+    // it keeps sessions that the owner no longer has.
     let mut c = EngineCluster::new(2);
     for sport in 4000..4010 {
         c.of(1).verdict(OUT, udp(true, sport, 7777, 1));
@@ -64,13 +66,13 @@ fn what_vanished_at_its_owner_goes_by_mark_and_sweep_and_nothing_else_does() {
 
 #[test]
 fn what_the_owner_lacks_is_told_to_it() {
-    // Red when a session that only a replica still knows is swept away, or never told.
+    // Fails if a session that survives only as a replica is swept, or is never sent to its owner.
     let mut c = EngineCluster::new(3);
     c.of(3).verdict(OUT, udp(true, 4000, 7777, 1));
     for received in c.read(3, 2) {
         c.apply(3, 2, &received);
     }
-    // Node 3 is gone, and node 1, which never heard of the session, owns it or node 2 does.
+    // Node 3 dies. Node 1, which never received the session, becomes the owner.
     for node in 1..=2 {
         c.view(node, &[1]);
     }
@@ -84,7 +86,7 @@ fn what_the_owner_lacks_is_told_to_it() {
 
 #[test]
 fn a_flow_that_this_node_forwards_is_asked_for_and_not_swept() {
-    // Red when the sweep ends a live flow because its owner had lost it by mistake.
+    // Fails if the sweep ends a live flow that its owner lost by mistake.
     let mut c = EngineCluster::new(2);
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     resync(&mut c, 1);
@@ -101,7 +103,7 @@ fn a_flow_that_this_node_forwards_is_asked_for_and_not_swept() {
 
 #[test]
 fn a_reader_that_falls_behind_the_log_is_told_so_and_a_slow_one_gets_the_newest_state_once() {
-    // Red when lost changes are skipped in silence, or each change is told by itself.
+    // Fails if lost changes are skipped silently, or if changes to one session are not coalesced.
     let mut lab = EngineLab::of_node(1, POLICY);
     lab.engine.enable_replication(ReplicationConfig { log_entries: 16, tombstones: 4, quiet_ms: 0 }).unwrap();
     lab.connect(4000, 80);
@@ -116,7 +118,7 @@ fn a_reader_that_falls_behind_the_log_is_told_so_and_a_slow_one_gets_the_newest_
     }
     assert_eq!(lab.engine.book.next_change(&mut cursor, lab.now), Err(FellOut));
     lab.engine.book.clear(0, u32::MAX, &SessionFilter::default(), lab.now);
-    // A tombstone that was overwritten is as good as lost, unless everybody has it.
+    // An overwritten tombstone counts as a lost change, unless all peers have acknowledged it.
     for (released, want) in [(true, false), (false, true)] {
         let mut cursor = lab.engine.book.log_head();
         let mut tell = |lab: &mut EngineLab, n: u16, release: bool| {
@@ -135,7 +137,7 @@ fn a_reader_that_falls_behind_the_log_is_told_so_and_a_slow_one_gets_the_newest_
 
 #[test]
 fn the_last_words_of_a_dead_node_reach_everybody() {
-    // Red when what only one node heard from the dead is lost to the others.
+    // Fails if records that only one node received from a dead peer never reach the other nodes.
     let mut c = EngineCluster::new(3);
     c.of(1).connect(4000, 80);
     c.of(1).verdict(OUT, udp(true, 4001, 7777, 1));

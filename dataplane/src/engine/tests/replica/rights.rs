@@ -1,4 +1,5 @@
-//! What a peer may tell, and what has no effect (`docs/internals/replication.md`; the forger's test).
+//! Tests for which records a peer may send, and that forged or invalid ones have no effect
+//! (`docs/internals/replication.md`).
 
 use super::*;
 use crate::session::EndReason;
@@ -13,7 +14,8 @@ fn told_copy(c: &mut EngineCluster, from: u16, to: u16) -> crate::session::copy:
 
 #[test]
 fn a_birth_is_the_origins_to_tell_while_it_is_there() {
-    // Red when anybody may tell a session of a living origin, or nobody one of a dead one.
+    // Fails if a third node can introduce a session whose creator is alive, or cannot introduce one whose
+    // creator is dead.
     let mut c = EngineCluster::new(3);
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     let copy = told_copy(&mut c, 1, 2);
@@ -29,7 +31,7 @@ fn a_birth_is_the_origins_to_tell_while_it_is_there() {
 
 #[test]
 fn sessions_of_this_boot_are_known_here_or_over() {
-    // Red when a peer can plant a session as this node's own, or bring one back that it ended.
+    // Fails if a peer can inject a session in this node's name, or revive one that this node has ended.
     let mut c = EngineCluster::new(2);
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     c.talk();
@@ -49,7 +51,7 @@ fn sessions_of_this_boot_are_known_here_or_over() {
 
 #[test]
 fn nonsense_is_refused_and_counted() {
-    // Red when a value that no honest node tells is taken, or panics.
+    // Fails if a value that a correct node never sends is accepted or causes a panic.
     let mut c = EngineCluster::new(2);
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
     let copy = told_copy(&mut c, 1, 2);
@@ -80,7 +82,7 @@ fn nonsense_is_refused_and_counted() {
 
 #[test]
 fn what_is_final_stays_so_against_every_copy() {
-    // Red when a late copy, however young, brings a closed, reset, cleared or denied session back.
+    // Fails if a late update, however recent, revives a session that was closed, reset, cleared or denied.
     for reason in EndReason::ALL.into_iter().filter(|r| r.is_final()) {
         let mut c = EngineCluster::new(3);
         c.of(1).connect(4000, 80);
@@ -104,7 +106,7 @@ fn what_is_final_stays_so_against_every_copy() {
 
 #[test]
 fn a_copy_that_the_local_policy_denies_forwards_nothing_and_only_the_owner_ends_it() {
-    // Red when a replica ends what it may not decide, or forwards what its policy denies.
+    // Fails if a node ends a session that it does not own, or forwards traffic that its policy denies.
     let mut c = EngineCluster::new(2);
     c.of(2).policy(&POLICY.replace("action = \"permit\"", "action = \"deny\""));
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 1));
@@ -120,7 +122,8 @@ fn a_copy_that_the_local_policy_denies_forwards_nothing_and_only_the_owner_ends_
 
 #[test]
 fn counts_are_summed_over_nodes_and_survive_a_peers_boots() {
-    // Red when a peer's counts replace this node's, or a new boot of it starts the sum anew.
+    // Fails if a peer's counters overwrite the local ones, or if a new incarnation of the peer resets the
+    // total.
     let mut c = EngineCluster::new(2);
     c.of(1).verdict(OUT, udp(true, 4000, 7777, 72));
     c.talk();

@@ -1,11 +1,12 @@
-//! The plain way: what one node does, the others have.
+//! Basic replication tests: changes on one node appear on all others.
 
 use super::*;
 use crate::session::EndReason;
 
 #[test]
 fn a_session_that_one_node_makes_is_on_all_and_passes_there_and_its_end_is_everywhere() {
-    // Red when births, facts or ends are not logged, or a copy is stored without its facts.
+    // Fails if session creation, TCP state or deletion is not logged, or if a replica is stored without its
+    // TCP state.
     let mut c = EngineCluster::new(3);
     c.of(1).connect(4000, 80);
     c.talk();
@@ -36,7 +37,7 @@ fn a_session_that_one_node_makes_is_on_all_and_passes_there_and_its_end_is_every
 
 #[test]
 fn nothing_is_told_twice_for_nothing() {
-    // Red when a copy that was applied is logged again: two nodes would talk for ever.
+    // Fails if an applied record is logged again, which would make two nodes exchange it forever.
     let mut c = EngineCluster::new(2);
     c.of(1).connect(4000, 80);
     c.talk();
@@ -49,7 +50,7 @@ fn nothing_is_told_twice_for_nothing() {
 
 #[test]
 fn copies_agree_in_what_verify_compares_and_idle_ones_go_everywhere() {
-    // Red when a field that must agree is not told, or a replica is never let go.
+    // Fails if a field that must agree is not replicated, or if an idle replica is never removed.
     let mut c = EngineCluster::new(3);
     c.of(1).connect(4000, 80);
     c.of(2).verdict(OUT, udp(true, 4001, 7777, 1));
@@ -64,7 +65,8 @@ fn copies_agree_in_what_verify_compares_and_idle_ones_go_everywhere() {
 
 #[test]
 fn each_session_is_listed_once_though_the_nodes_believe_different_things() {
-    // Red when each node answers by its own view: what node 1 made is listed by node 1 and by who believes it dead.
+    // Fails if each node decides ownership by its own view. Node 1's sessions would be listed both by node 1
+    // and by a node that considers it dead.
     let mut c = EngineCluster::new(3);
     for port in 4000..4064 {
         c.of(1).verdict(OUT, udp(true, port, 53, 8));

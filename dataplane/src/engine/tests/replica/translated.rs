@@ -1,11 +1,11 @@
-//! Translated sessions on more than one node: whoever forwards a packet, it leaves with the same ends.
+//! Tests for NAT in a cluster. A packet must get the same translation on every node.
 
 use super::*;
 use crate::addr::Tuple;
 use crate::engine::tests::nat::{between, by_pool, left, tuple, udp_out};
 use crate::port_blocks::PortBlocks;
 
-/// Two nodes that draw even and odd blocks.
+/// Creates two nodes. Node 1 allocates from the odd port blocks, and node 2 from the even ones.
 fn pair() -> EngineCluster {
     let mut c = EngineCluster::with(2, &by_pool());
     for node in [1, 2] {
@@ -15,7 +15,7 @@ fn pair() -> EngineCluster {
     c
 }
 
-/// What a query of a client's port leaves a node with.
+/// Sends a query from client port `sport` through a node, and returns the translated tuple.
 fn outside(c: &mut EngineCluster, node: u16, sport: u16) -> Tuple {
     let (verdict, query) = udp_out(c.of(node), sport);
     assert_eq!(verdict, Verdict::Transmit(IN));
@@ -26,7 +26,8 @@ fn answer(outside: &Tuple) -> Vec<u8> {
     between(&outside.reversed(), 0, (0, 0))
 }
 
-// Red when a connection changes its port with its node, or a reply is lost at the one that did not translate it.
+// Fails if a flow gets a different public port on another node, or if a node drops the reply to a query that
+// it did not translate.
 #[test]
 fn a_session_keeps_its_ends_on_every_node() {
     let mut c = pair();
@@ -41,7 +42,7 @@ fn a_session_keeps_its_ends_on_every_node() {
     assert_eq!(c.fields()[0][0].outside, Some(ends));
 }
 
-// Red when a reply is dropped that is faster than the word of its session.
+// Fails if a reply that arrives before its session is replicated is dropped.
 #[test]
 fn an_early_reply_waits_for_the_session_that_translated_its_query() {
     let mut c = pair();
@@ -53,14 +54,14 @@ fn an_early_reply_waits_for_the_session_that_translated_its_query() {
     let forwarded: Vec<_> =
         lab.engine.forwarder.outbox().iter().map(|(port, frame)| (port, left(frame).tuple.dst)).collect();
     assert_eq!(forwarded, [(OUT, ip(CLIENT))]);
-    // One that nobody has asked for is dropped in the end.
+    // An unsolicited reply is eventually dropped.
     let stray = Tuple { src_port: ends.src_port ^ 1, ..ends };
     assert_eq!(lab.verdict(IN, answer(&stray)), Verdict::Consumed);
     lab.wait_ms(1_000);
     assert_eq!(lab.engine.book.counters().drops.get(DropReason::NatMismatch), 1);
 }
 
-// Red when nodes that do not hear each other give two hosts one port.
+// Fails if partitioned nodes give the same port to two hosts.
 #[test]
 fn nodes_draw_from_ports_of_their_own_and_only_once_in_sync() {
     let mut c = pair();
@@ -70,7 +71,7 @@ fn nodes_draw_from_ports_of_their_own_and_only_once_in_sync() {
         .map(|(node, sport)| outside(&mut c, node, sport).src_port >> 8 & 1)
         .collect();
     assert!(drawn[..200].iter().all(|odd| *odd == 1) && drawn[200..].iter().all(|odd| *odd == 0));
-    // One that has just started does not know what it drew before.
+    // A node that has just started does not know which ports it allocated before.
     let mut lab = EngineLab::of_node(3, &by_pool());
     lab.engine.enable_replication(ReplicationConfig::default()).unwrap();
     let view = |in_sync: &[Boot]| Arc::new(ClusterView::new(boot(3), [boot(1)], in_sync.to_vec(), 100));
@@ -80,7 +81,7 @@ fn nodes_draw_from_ports_of_their_own_and_only_once_in_sync() {
     assert_eq!(udp_out(&mut lab, 4000).0, Verdict::Transmit(IN));
 }
 
-// Red when a node that joins goes on with ports that the cluster gives to others.
+// Fails if a node that joins a cluster keeps using ports that are assigned to other nodes.
 #[test]
 fn who_joins_gives_up_what_it_translated_alone() {
     let mut lab = EngineLab::new(&by_pool(), 1000);
@@ -95,13 +96,14 @@ fn who_joins_gives_up_what_it_translated_alone() {
     assert_eq!(dropped(udp_out(&mut lab, 4000).0), DropReason::NatNotReady);
 }
 
-// Red when two hosts get each other's replies after a cut, or nodes disagree about whose they are.
+// Fails if two hosts get each other's replies after a partition, or if the nodes disagree about which host
+// has the port.
 #[test]
 fn of_two_sessions_with_the_same_ends_the_later_one_goes_on() {
     for first in [1, 2] {
         let mut c = EngineCluster::with(2, &by_pool());
         let second = 3 - first;
-        // The same client's port leads both to the same choice: so does a restart in the middle of a cut.
+        // Make both nodes allocate the same public port, as can happen after a restart during a partition.
         let ends = outside(&mut c, first, 4000);
         c.nodes.iter_mut().for_each(|lab| lab.wait_ms(3_000));
         let other = tuple("10.1.0.9", 4000, SERVER, 53, proto::UDP);
@@ -125,7 +127,7 @@ fn of_two_sessions_with_the_same_ends_the_later_one_goes_on() {
     }
 }
 
-// Red when a host gets the port of a session that a silent node may still forward.
+// Fails if a host is given the port of a session that an unreachable node may still be forwarding.
 #[test]
 fn ports_rest_while_a_member_is_silent_that_knows_their_sessions() {
     let mut c = pair();

@@ -1,9 +1,10 @@
-//! TCP windows on more than one node (`docs/internals/replication.md#tcp-windows-on-more-than-one-node`): what nodes
-//! tell each other of where a connection is.
+//! Tests for the replication of TCP window state
+//! (`docs/internals/replication.md#tcp-windows-on-more-than-one-node`).
 
 use super::*;
 
-/// Both sides go on at a node, that far behind the handshake of `connect`, in steps that any window admits.
+/// Sends one segment in each direction through a node, `at` bytes past the handshake of `connect`. The
+/// segments are small enough for any window.
 fn go_on(c: &mut EngineCluster, node: u16, at: u32) -> [Verdict; 2] {
     let lab = c.of(node);
     let up = lab.verdict(OUT, tcp(true, 4000, 80, ACK, 1001 + at, 5001 + at, 10));
@@ -16,14 +17,14 @@ fn pass(verdicts: [Verdict; 2]) -> bool {
 
 #[test]
 fn a_connection_that_comes_back_from_another_node_at_once_goes_on() {
-    // Red when a node that sees a connection again does not tell, or who hears that keeps to the window that it saw
-    // itself. Nobody hears: then it waits for what it saw to grow old.
+    // Fails if a node does not report that it now sees the connection, or if the notified node still enforces
+    // its stale window. Without the notification, the node must wait for its window state to age out.
     for hears in [true, false] {
         let mut c = EngineCluster::new(2);
         c.of(1).connect(4000, 80);
         c.talk();
         assert!(pass(go_on(&mut c, 1, 0)));
-        // Megabytes later, through the other node, which has never seen it.
+        // Megabytes later, the connection moves to the other node, which has not seen its packets before.
         for step in 0..3 {
             assert!(pass(go_on(&mut c, 2, 5_000_000 + step * 50_000)));
         }
@@ -41,7 +42,7 @@ fn a_connection_that_comes_back_from_another_node_at_once_goes_on() {
 
 #[test]
 fn what_is_forged_through_another_node_opens_no_window() {
-    // Red when a node that has seen nothing but forged segments tells that it sees the connection.
+    // Fails if a node that has seen only forged segments reports that it sees the connection.
     let mut c = EngineCluster::new(2);
     c.of(1).connect(4000, 80);
     c.talk();
