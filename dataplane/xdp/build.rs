@@ -1,4 +1,4 @@
-//! Compiles the XDP program with clang.
+//! Compiles the BPF programs with clang.
 
 #[path = "bpf/compile.rs"]
 mod compile;
@@ -9,9 +9,9 @@ fn main() {
     println!("cargo::rerun-if-changed=bpf");
     println!("cargo::rerun-if-env-changed=CLANG");
     compile("bpf/tidegate.bpf.c", &[], "tidegate.bpf.o");
-    // For devices that keep a frame's VLAN tag beside it.
+    // For devices that store a frame's VLAN tag in metadata instead of in the frame.
     compile("bpf/tidegate.bpf.c", &["-DVLAN_BESIDE"], "tidegate-beside.bpf.o");
-    // With the express lane, which kernels before 5.18 do not take.
+    // Variants with the XDP fast path, which requires Linux 5.18 or later.
     compile("bpf/tidegate.bpf.c", &["-DEXPRESS"], "tidegate-express.bpf.o");
     compile("bpf/tidegate.bpf.c", &["-DEXPRESS", "-DVLAN_BESIDE"], "tidegate-express-beside.bpf.o");
     compile("bpf/cut.bpf.c", &[], "cut.bpf.o");

@@ -1,4 +1,4 @@
-//! A client that shares no code with ours gets a tunnel: `cluster-tests/aioquic/connect_ip.py`.
+//! Interoperability test with an independent client, `cluster-tests/aioquic/connect_ip.py`.
 #![allow(clippy::disallowed_methods)]
 
 mod support;
@@ -17,12 +17,12 @@ fn client() -> Command {
     command
 }
 
-/// The answer to an ICMP echo request.
+/// Builds the reply to an ICMP echo request.
 fn echo_reply(request: &[u8]) -> Vec<u8> {
     let mut reply = request.to_vec();
     reply[12..16].copy_from_slice(&request[16..20]);
     reply[16..20].copy_from_slice(&request[12..16]);
-    // From type 8 to 0, and the checksum up by as much.
+    // Change the type from 8 to 0, and increase the checksum by the same amount.
     reply[20] = 0;
     let (sum, carry) = u16::from_be_bytes([request[22], request[23]]).overflowing_add(0x0800);
     reply[22..24].copy_from_slice(&(sum + u16::from(carry)).to_be_bytes());
@@ -54,7 +54,7 @@ async fn an_independent_client_gets_a_tunnel() {
         while let Some(request) = packets.recv().await {
             tunnel.send(&echo_reply(&request)).unwrap();
         }
-        // The client has left, and its output is to come.
+        // The client has disconnected. Wait for its output.
         std::future::pending::<()>().await;
     };
     let output = soon("the client", async {

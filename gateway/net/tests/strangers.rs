@@ -1,4 +1,4 @@
-//! Clients that are not ours: what they send besides, and what they get wrong.
+//! Tests with third-party clients: the extra data that they send, and their mistakes.
 #![allow(clippy::disallowed_methods)]
 
 mod support;
@@ -14,7 +14,7 @@ use tidegate_gateway::capsule::{Address, Capsule, CapsuleReader, read_varint, wr
 use tidegate_gateway_net::gatekeeper::Refusal;
 use wtransport_proto::qpack::{Decoder, Encoder};
 
-/// `ann:correct`
+/// Basic authentication for `ann:correct`.
 const AUTHORIZATION: (&str, &str) = ("authorization", "Basic YW5uOmNvcnJlY3Q=");
 const TUNNEL: [(&str, &str); 4] = [
     (":method", "CONNECT"),
@@ -22,7 +22,7 @@ const TUNNEL: [(&str, &str); 4] = [
     (":path", "/.well-known/masque/ip/*/*/"),
     AUTHORIZATION,
 ];
-/// Of no known type, and with something in it (RFC 9114 section 7.2.8).
+/// A non-empty frame of a reserved type (RFC 9114 section 7.2.8).
 const GREASED_FRAME: [u8; 5] = [0x40, 0x40, 2, 9, 9];
 
 async fn connect(
@@ -49,11 +49,11 @@ async fn connect(
     (endpoint, connection)
 }
 
-/// What comes back on the stream of a request.
+/// The response on a request stream.
 struct Answer {
     fields: BTreeMap<String, String>,
     receive: RecvStream,
-    /// Not read yet.
+    /// Bytes that were received but not parsed yet.
     rest: Vec<u8>,
     capsules: CapsuleReader,
 }
@@ -63,7 +63,7 @@ impl Answer {
         &self.fields[":status"]
     }
 
-    /// The payload of the next frame, which is of that type.
+    /// Returns the payload of the next frame, and asserts that its type is `kind`.
     async fn frame(&mut self, kind: u64) -> Vec<u8> {
         let frame = async {
             loop {
@@ -73,7 +73,7 @@ impl Answer {
                 {
                     let payload = payload.to_vec();
                     self.rest = rest.to_vec();
-                    // Reserved types mean nothing (RFC 9114 section 7.2.8).
+                    // Ignore reserved frame types (RFC 9114 section 7.2.8).
                     if found % 0x1f == 0x21 % 0x1f && found >= 0x21 {
                         continue;
                     }
@@ -98,7 +98,7 @@ impl Answer {
     }
 }
 
-/// Sends a request, and returns its stream and the answer.
+/// Sends a request, and returns its send stream and the response.
 async fn ask(connection: &Connection, fields: &[(&str, &str)]) -> (SendStream, Answer) {
     let section = Encoder::encode(fields.iter().copied());
     let mut request = GREASED_FRAME.to_vec();
@@ -132,12 +132,12 @@ async fn what_is_unknown_is_skipped_and_what_is_too_much_refused() {
     let mut control = connection.open_uni().await.unwrap();
     control.write_all(&[&[0, 4, 0][..], &GREASED_FRAME].concat()).await.unwrap();
 
-    // A client that tries without credentials may go on with them on the same connection.
+    // A client that first tries without credentials may retry with them on the same connection.
     let (_, refused) = ask(&connection, &TUNNEL[..3]).await;
     assert_eq!(refused.status(), "401");
     let (mut send, answer) = ask(&connection, &TUNNEL).await;
     assert_eq!(answer.status(), "200");
-    // One frame with an unknown capsule, and a packet on the stream (RFC 9297 section 3.5).
+    // Send one frame that contains an unknown capsule and a DATAGRAM capsule (RFC 9297 section 3.5).
     send.write_all(&[0, 9, 0x17, 2, 9, 9, 0, 3, 0, 0x45, 0x46]).await.unwrap();
     let mut packets = soon("the gatekeeper's answer", told.inner.recv()).await.unwrap();
     assert_eq!(soon("the packet", packets.recv()).await, Some(vec![0x45, 0x46]));
@@ -148,7 +148,7 @@ async fn what_is_unknown_is_skipped_and_what_is_too_much_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_without_a_tunnel_does_not_stay() {
-    // Without the limit this waits in vain (B4).
+    // Without the `up_within` limit, this test times out (B4).
     let (door, _told) = Door::new(Duration::from_secs(60), Refusal::Unauthorized);
     let identity = Identity::new();
     let mut config = identity.server_config();
@@ -165,8 +165,9 @@ async fn a_connection_without_a_tunnel_does_not_stay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_ip_go_is_served() {
-    // As its client does: any path, no field but the protocol's, a certificate instead of a password. It ends at a capsule
-    // that it does not know, and at a request for addresses.
+    // Imitates the connect-ip-go client: an arbitrary path, only the header fields that the protocol
+    // requires, and a certificate instead of a password. That client disconnects on an unknown capsule or an
+    // address request.
     let (door, mut told) = Door::new(Duration::from_secs(60), Refusal::Unauthorized);
     let (identity, holder) = (Identity::new(), Identity::new());
     let mut config = identity.server_config();
@@ -188,7 +189,7 @@ async fn connect_ip_go_is_served() {
     assert!(matches!(answer.capsule().await, Capsule::AddressAssign(all) if all.len() == 2));
     assert!(matches!(answer.capsule().await, Capsule::RouteAdvertisement(all) if all.len() == 1));
 
-    // Packets go as datagrams: the stream's number in fours, and the context 0.
+    // Packets are sent as datagrams, prefixed with the quarter stream ID and context ID 0.
     let mut up = soon("the gatekeeper's answer", told.inner.recv()).await.unwrap();
     connection.send_datagram(vec![0, 0, 0x45, 1].into()).unwrap();
     assert_eq!(soon("a packet up", up.recv()).await, Some(vec![0x45, 1]));
@@ -199,8 +200,8 @@ async fn connect_ip_go_is_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn xray_is_served() {
-    // As its client does: a path of its own, fields by configuration, and a request for one address of each family, which
-    // waits for an answer to both.
+    // Imitates the Xray client: a custom path, configurable header fields, and a request for one address of
+    // each family. That client waits until both are answered.
     let (door, mut told) = Door::new(Duration::from_secs(60), Refusal::Unauthorized);
     let identity = Identity::new();
     let server = start(identity.server_config(), door);
@@ -221,7 +222,7 @@ async fn xray_is_served() {
     for _ in 0..2 {
         assert!(!matches!(answer.capsule().await, Capsule::Seed { .. }));
     }
-    // What is only for our clients does not come in between.
+    // Capsules that are specific to Tidegate clients must not be sent in between.
     soon("the gateway sees it up", told.up.recv()).await.unwrap().give_seed(NEXT_SEED);
     let asked = [(1, "0.0.0.0/32"), (2, "::/128")]
         .map(|(request, prefix)| Address { request, prefix: prefix.parse().unwrap() });

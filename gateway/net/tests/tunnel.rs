@@ -1,4 +1,4 @@
-//! Server and client on loopback.
+//! Tests for the tunnel server and client on loopback.
 #![allow(clippy::disallowed_methods)]
 
 mod support;
@@ -16,7 +16,7 @@ async fn a_tunnel_carries_packets_both_ways_until_its_client_leaves() {
     let (door, mut told) = Door::new(MINUTE, Refusal::Unauthorized);
     let identity = Identity::new();
     let mut config = identity.server_config();
-    // So few that each client has to answer a Retry first.
+    // The limit is so low that every client must first answer a QUIC Retry.
     config.handshakes_max = 2;
     let server = start(config, door);
     let (mut client, mut from_gateway) = connect(identity.client_config(server.local_addr().unwrap()));
@@ -25,7 +25,7 @@ async fn a_tunnel_carries_packets_both_ways_until_its_client_leaves() {
     assert_eq!(addresses, ["10.9.0.2/32", "fd09::2/128"].map(|text| text.parse().unwrap()));
     assert_eq!(routes, ["10.1.0.0/16".parse().unwrap()]);
 
-    // What IPv6 may rely on passes from the first packet on: red with a smaller first MTU.
+    // Packets of the IPv6 minimum MTU must pass from the start. Fails if the initial MTU is smaller.
     let (up, down) = (vec![1; 1280], vec![2; 1280]);
     client.sender().send(&up).unwrap();
     let mut from_client = soon("the gatekeeper's answer", told.inner.recv()).await.unwrap();
@@ -38,7 +38,7 @@ async fn a_tunnel_carries_packets_both_ways_until_its_client_leaves() {
         matches!(tunnel.send(&vec![0; 9000]), Err(NotSent::TooLarge { longest: said }) if said >= longest)
     );
 
-    // Keep the box that takes packets in a task that goes on, and this waits in vain.
+    // This times out if a task that outlives the tunnel keeps the `InnerPackets` sink.
     client.close().await;
     assert_eq!(soon("the tunnel's end", from_client.recv()).await, None);
     assert_eq!(tunnel.send(&[0; 20]), Err(NotSent::Closed));
@@ -46,7 +46,7 @@ async fn a_tunnel_carries_packets_both_ways_until_its_client_leaves() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_that_is_lost_at_its_start_is_tried_again() {
-    // Take the loss for a server without tunnels, and the client gives up.
+    // Fails if the client mistakes the lost connection for a server without tunnel support, and gives up.
     let identity = Identity::new();
     let server = identity.silent_server();
     let (mut client, _) = connect(identity.client_config(server.local_addr().unwrap()));
@@ -58,8 +58,8 @@ async fn a_connection_that_is_lost_at_its_start_is_tried_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_comes_back_by_token_when_another_node_takes_over() {
-    // Give the second server another secret, and the client hears nothing for five seconds; lose the new seed, and the
-    // password is used twice.
+    // If the second server had a different secret, the client would get no response for five seconds. If the
+    // client lost the new seed, it would use the password twice.
     let (door, mut told) = Door::new(MINUTE, Refusal::Unauthorized);
     let identity = Identity::new();
     let first = start(identity.server_config(), door.clone());
@@ -93,7 +93,7 @@ async fn a_client_comes_back_by_token_when_another_node_takes_over() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_reach_the_client() {
-    // Answer two of them with one status, and their lines are equal.
+    // Fails if two kinds of refusal use the same HTTP status.
     let identity = Identity::new();
     let try_in = async |refusal| {
         let (door, _told) = Door::new(MINUTE, refusal);
@@ -132,21 +132,21 @@ async fn a_silent_client_is_dropped_and_an_idle_one_is_not() {
     let (mut silent, _silent_packets) = connect(identity.client_config(way.address));
     change(&mut silent, "up", |change| matches!(change, Change::Up { .. })).await;
     let mut from_silent = soon("the gatekeeper's answer", told.inner.recv()).await.unwrap();
-    // Until then B4's limit holds, which is longer.
+    // Until a tunnel is up, the longer timeout of B4 applies.
     for _ in 0..2 {
         soon("the gateway sees both up", told.up.recv()).await.unwrap();
     }
 
-    // Without the watch this waits in vain (B5).
+    // Without dead peer detection, this times out (B5).
     way.to.send_replace(None);
     assert_eq!(soon("the silent one's end", from_silent.recv()).await, None);
-    // Without keep-alives this one has gone too: it was up before the other.
+    // Without keepalives, the idle client would have been dropped too, because it connected first.
     assert!(from_idle.try_recv().is_err_and(|e| e == tokio::sync::mpsc::error::TryRecvError::Empty));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_is_passed_on_and_a_full_gateway_refuses() {
-    // Without `client_cas` no certificate is asked for, and the first client is denied.
+    // Without `client_cas`, the server requests no certificate and the first client is denied.
     let (door, _told) = Door::new(MINUTE, Refusal::Unauthorized);
     let (identity, holder) = (Identity::new(), Identity::new());
     let mut config = identity.server_config();
@@ -157,7 +157,7 @@ async fn a_certificate_is_passed_on_and_a_full_gateway_refuses() {
     let (mut client, _packets) = connect(config);
     change(&mut client, "up", |change| matches!(change, Change::Up { .. })).await;
 
-    // Without the limit this one comes up.
+    // Without the connection limit, the second client would connect.
     let (mut second, _packets) = connect(identity.client_config(server.local_addr().unwrap()));
     let refused = soon("an answer", second.change()).await;
     assert!(matches!(&refused, Some(Change::Waiting { why, .. }) if why.contains("refused")), "{refused:?}");
@@ -165,7 +165,7 @@ async fn a_certificate_is_passed_on_and_a_full_gateway_refuses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_several_addresses_is_reached_by_the_one_that_answers() {
-    // Try the first only, and the client waits in vain where `localhost` is ::1 first.
+    // If the client tried only the first address, it would time out where `localhost` resolves to ::1 first.
     let identity = Identity::of("localhost");
     let (door, _told) = Door::new(MINUTE, Refusal::Unauthorized);
     let server = start(identity.server_config(), door);
@@ -180,7 +180,7 @@ async fn a_host_with_several_addresses_is_reached_by_the_one_that_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_outlives_a_certificate_that_is_wrong_for_a_while() {
-    // Take it for an answer to the first attempt, and the client ends.
+    // Fails if the client treats the wrong certificate as fatal, as it does on its first connection attempt.
     let (identity, other) = (Identity::new(), Identity::new());
     let (door, _told) = Door::new(MINUTE, Refusal::Unauthorized);
     let right = start(identity.server_config(), door.clone());
@@ -197,7 +197,8 @@ async fn a_client_outlives_a_certificate_that_is_wrong_for_a_while() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_is_replaced_stops_and_says_why() {
-    // Take it for a loss, and both clients of one name throw each other out for ever.
+    // If the client treated replacement as a lost connection, two clients with the same name would evict each
+    // other forever.
     let identity = Identity::new();
     let (door, mut told) = Door::new(MINUTE, Refusal::Unauthorized);
     let server = start(identity.server_config(), door);

@@ -49,7 +49,7 @@ fn identity(device: &str, federation: Option<&str>) -> Identity {
     Identity { user: "ann".into(), group: "staff".into(), device, federation }
 }
 
-/// A gateway on its own node, and what the test counts.
+/// A gateway on one node, with a counter for tunnel IDs.
 struct Gateway {
     it: Federations,
     settings: GatewaySettings,
@@ -80,7 +80,7 @@ impl Gateway {
         Fresh { id: FederationId([self.tunnels as u8; 16]), seed: Seed([self.tunnels as u8; 32]) }
     }
 
-    /// By a full authentication, and up at once.
+    /// Admits an app by full password authentication, and brings its tunnel up immediately.
     fn enter(&mut self, identity: &Identity, app: &str, now: u64) -> (TunnelId, Entry) {
         self.enter_by(Login::Password(fingerprint("")), identity, app, now)
     }
@@ -108,7 +108,8 @@ impl Gateway {
 
 #[test]
 fn apps_of_one_device_share_a_federation_only_by_its_name() {
-    // Red when an app without a federation gets into one, or two devices that name themselves not are taken for one (B3).
+    // Fails if an app that names no federation joins a named one, or if two unnamed devices are treated as
+    // one (B3).
     let mut g = Gateway::new();
     let mut of = |device: &str, federation, app| g.enter(&identity(device, federation), app, 0).1.federation;
     let work = of("phone", Some("work"), "mail");
@@ -121,7 +122,7 @@ fn apps_of_one_device_share_a_federation_only_by_its_name() {
 
 #[test]
 fn an_app_comes_back_once_by_each_token_and_has_its_address() {
-    // Each refusal is red without its check (B7).
+    // Each refusal is missed without the corresponding check (B7).
     let mut g = Gateway::new();
     let (first, entry) = g.enter(&identity("phone", None), "mail", 0);
     g.it.down(first, Now(S));
@@ -144,8 +145,8 @@ fn an_app_comes_back_once_by_each_token_and_has_its_address() {
 
 #[test]
 fn a_new_authentication_makes_a_new_seed_and_the_old_one_holds_until_each_app_has_it() {
-    // Forget the old seed at once, and an app that was away for a moment must authenticate again. Never forget it, and a
-    // seed that was stolen opens the door for good.
+    // If the old seed were discarded immediately, an app that was briefly offline would have to authenticate
+    // again. If it were never discarded, a stolen seed would grant access forever.
     let mut g = Gateway::new();
     let work = identity("phone", Some("work"));
     let (mail, old) = g.enter(&work, "mail", 0);
@@ -156,7 +157,7 @@ fn a_new_authentication_makes_a_new_seed_and_the_old_one_holds_until_each_app_ha
     let between = Entry { seed: Some(Seed([2; 32])), ..old.clone() };
     assert_eq!(g.come_back(&old, "mail", 1, 3 * S), Err(TokenRefusal::Forged), "two authentications ago");
     g.come_back(&between, "mail", 1, 3 * S).unwrap();
-    // Each seed has counters of its own: a client begins with 1.
+    // Each seed has its own counters, and a client starts at 1.
     g.come_back(&new, "mail", 1, 4 * S).unwrap();
     assert_eq!(g.come_back(&new, "mail", 1, 4 * S), Err(TokenRefusal::Used));
     assert_eq!(g.come_back(&between, "mail", 3, 5 * S), Err(TokenRefusal::Forged), "it has the new one");
@@ -164,7 +165,7 @@ fn a_new_authentication_makes_a_new_seed_and_the_old_one_holds_until_each_app_ha
 
 #[test]
 fn time_makes_a_federation_dormant_and_ends_it() {
-    // Red when a deadline of B4 or B6 does not count, or a reconnect extends the longest duration.
+    // Fails if a deadline from B4 or B6 is ignored, or if a reconnect extends the maximum duration.
     let mut g = Gateway::new();
     let (tunnel, entry) = g.enter(&identity("phone", None), "mail", 0);
     let age = |g: &mut Gateway, now: u64| g.it.age(&g.settings, Now(now));
@@ -191,7 +192,8 @@ fn time_makes_a_federation_dormant_and_ends_it() {
 
 #[test]
 fn another_node_goes_on_where_the_first_one_died() {
-    // Leave out seed, counter or address of the record, and users must authenticate again, or their connections break.
+    // If the replicated record omitted the seed, the counter or the address, users would have to authenticate
+    // again or their connections would break.
     let mut a = Gateway::new();
     let (_, entry) = a.enter(&identity("phone", None), "mail", 1_000 * S);
     a.come_back(&entry, "mail", 1, 1_001 * S).unwrap();
@@ -205,7 +207,7 @@ fn another_node_goes_on_where_the_first_one_died() {
     assert_eq!(b.stage(&entry), Some(Stage::Dormant));
     assert_eq!(b.come_back(&entry, "mail", 1, 4 * S), Err(TokenRefusal::Used), "used on the other node");
     assert_eq!(b.come_back(&entry, "mail", 2, 4 * S).unwrap().addresses, entry.addresses);
-    // The first node comes back with what it knew, and hears what became of it.
+    // The first node returns with stale state, and learns that the federation was cleared.
     let (tunnels, _) = b.it.clear(|_, _| true, Now(5 * S));
     assert_eq!(tunnels.len(), 1);
     a.it.changes_after(0, Now(1_010 * S))
@@ -227,12 +229,12 @@ fn whom_the_policy_does_not_know_any_more_is_out() {
     let (bob, entry) = g.enter(&Identity { user: "bob".into(), ..identity("phone", None) }, "mail", 0);
     g.settings.users.remove(0);
     assert_eq!(g.it.go_by(&g.settings, None, Now(S)), [ann]);
-    // A pool that moves: the app comes back, and gets an address of the new one.
+    // When the pool changes, the app reconnects and gets an address from the new pool.
     g.settings.auth_groups[0].pool = vec!["10.98.0.0/29".parse().unwrap()];
     assert_eq!(g.it.go_by(&g.settings, None, Now(S)), [bob]);
     let again = g.come_back(&entry, "mail", 1, 2 * S).unwrap();
     assert_eq!(again.addresses[0], Some("10.98.0.1".parse().unwrap()));
-    // Another password: whoever knew the old one is out.
+    // A password change ends the tunnels that were authenticated with the old password.
     let before = g.settings.clone();
     g.settings.users[0].password = Arc::from("another");
     assert_eq!(g.it.go_by(&g.settings, Some(&before), Now(S)).len(), 1);
@@ -248,7 +250,7 @@ fn a_group_without_free_addresses_refuses_and_a_free_one_is_given_again() {
     assert_eq!(refused, Err(NoEntry::NoAddress));
     g.it.clear(|id, _| *id == entries[2].1.federation, Now(S));
     assert_eq!(g.enter(&identity("7", None), "mail", S).1.addresses, entries[2].1.addresses);
-    // Who has been away for longest makes room, and nobody who is there.
+    // The address is reclaimed from the app that has been disconnected longest, never from a connected one.
     for (n, at) in [(4, 2 * S), (1, 3 * S)] {
         g.it.down(entries[n].0, Now(at));
     }
@@ -258,7 +260,7 @@ fn a_group_without_free_addresses_refuses_and_a_free_one_is_given_again() {
 
 #[test]
 fn who_names_nothing_and_takes_no_seed_leaves_nothing_behind() {
-    // Keep what nobody can come back to, and six logins of one client empty a small pool.
+    // If entries that no client can resume were kept, six logins from one client would exhaust a small pool.
     let mut g = Gateway::new();
     let arrival = Arrival { takes_seed: false, ..g.arrival("") };
     let who = (identity("", None), Login::Password(fingerprint("")));
@@ -271,7 +273,7 @@ fn who_names_nothing_and_takes_no_seed_leaves_nothing_behind() {
 
 #[test]
 fn what_the_policy_takes_back_is_over_at_once_and_for_tokens_too() {
-    // Each line is red when what was shown at the login is not compared with the policy of now.
+    // Each case fails if the credentials used at login are not checked against the current policy.
     let (ca, id) = (fingerprint("ca"), CertificateId([7; 16]));
     let by_certificate =
         Login::Certificate { ca, id, above: [Some(CertificateId([8; 16])), None, None, None] };
@@ -283,7 +285,7 @@ fn what_the_policy_takes_back_is_over_at_once_and_for_tokens_too() {
         g.it.changes_after(0, Now(0)).0.into_iter().for_each(|it| drop(late.it.learn(it, Now(0))));
         change(&mut g.settings);
         let ended = g.it.go_by(&g.settings, None, Now(S)) == [tunnel];
-        // A node that takes over later has not seen the change.
+        // A node that takes over later has not seen the policy change.
         late.it.take_over(Now(S));
         late.settings = g.settings.clone();
         let refused = late.come_back(&entry, "mail", 1, 2 * S) == Err(TokenRefusal::Withdrawn);
@@ -297,11 +299,11 @@ fn what_the_policy_takes_back_is_over_at_once_and_for_tokens_too() {
     assert!(run(by_certificate, |it| {
         it.auth_groups[0].revoked = Arc::new(BTreeSet::from([CertificateId([7; 16])]));
     }));
-    // The CA that issued it.
+    // The issuing CA is revoked.
     assert!(run(by_certificate, |it| {
         it.auth_groups[0].revoked = Arc::new(BTreeSet::from([CertificateId([8; 16])]));
     }));
-    // Moved to another group, which also lets in by certificates.
+    // The user moves to another group, which also accepts certificates.
     assert!(run(by_password, |it| {
         it.auth_groups.push(AuthGroup { name: "guests".into(), ..it.auth_groups[0].clone() });
         it.users[0].group = 1;
@@ -320,7 +322,7 @@ fn other_targets_make_the_app_come_back_for_them() {
 
 #[test]
 fn one_login_is_enough_for_all_apps_of_a_federation() {
-    // Red when an app that comes first by the federation's seed must show a password.
+    // Fails if an app must present a password although it first connects with the federation's seed.
     let mut g = Gateway::new();
     let (_, entry) = g.enter(&identity("phone", Some("work")), "mail", 0);
     let maps = g.come_back(&entry, "maps", 1, S).unwrap();
@@ -344,7 +346,7 @@ fn a_user_always_gets_the_address_that_is_kept_for_her() {
 
 #[test]
 fn an_address_that_has_changed_stays_when_all_nodes_have_spoken() {
-    // Let the copy of before say what the app has, and its tunnel ends whenever it comes up.
+    // If a stale replica could override the app's address, its tunnel would be closed every time it came up.
     let (mut a, mut b) = (Gateway::new(), Gateway::new());
     b.it.let_go();
     let tell = |from: &Gateway, to: &mut Gateway| -> Vec<TunnelId> {
@@ -375,7 +377,8 @@ fn nobody_is_let_in_by_a_policy_that_changed_during_the_check() {
 
 #[test]
 fn what_a_radius_server_grants_holds_at_the_next_node_too() {
-    // Red when `Session-Timeout` or `Framed-IP-Address` is passed over, or an address outside the pool is given out.
+    // Fails if `Session-Timeout` or `Framed-IP-Address` is ignored, or if an address outside the pool is
+    // assigned.
     let mut g = Gateway::new();
     let mut enter = |device: &str, address: [u8; 4]| {
         let grant = Grant { timeout_s: Some(20), address: Some(address.into()) };

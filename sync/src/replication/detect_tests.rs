@@ -6,7 +6,7 @@ const C: Boot = Boot { node: 3, boot: 30 };
 
 #[test]
 fn every_state_and_input() {
-    // The table of the module's head, cell by cell. Any other state in a cell is red.
+    // Checks every cell of the state table in the module documentation.
     use DetectorInput::{Good, Hung as NotRunning, NotHeard, Reborn, Silence};
     use HeartbeatState::{Alive, Hung, OneWay, Silent, Unknown};
     let inputs = [Good, NotHeard, NotRunning, Silence, Reborn];
@@ -60,7 +60,7 @@ fn alive_is_who_hears_me_and_runs_until_the_last_miss() {
     d.heard(&Heartbeat { workers_ok: false, ..mutual.clone() }, Now(1_210));
     assert_eq!(alive(&d, 1_210), [], "its workers hang");
     assert!(d.hearing(Now(1_210)).is_empty(), "so nobody vouches for it");
-    // It hears another boot of this node: not this one.
+    // B reports another incarnation of this node, which does not count.
     d.heard(&beat(B, &[heard(Boot { boot: 9, ..ME }, 0, true)]), Now(1_220));
     assert_eq!(alive(&d, 1_220), []);
 }
@@ -91,19 +91,20 @@ fn a_third_node_vouches_for_what_it_heard_itself_and_no_longer_than_that() {
     d.heard(&vouching(&[heard(C, 60, true)]), Now(1_020));
     assert_eq!(alive(&d, 1_059).len(), 2, "99 ms old");
     assert_eq!(alive(&d, 1_060).len(), 1, "100 ms old: no rumour outlives a detection time");
-    // What B hears is not mutual: C does not hear B.
+    // The reachability is not mutual: C does not receive B's heartbeats.
     d.heard(&vouching(&[heard(C, 0, false)]), Now(1_060));
     assert_eq!(alive(&d, 1_060).len(), 1);
-    // C itself says that its workers hang: nobody's word helps. It says that it does not hear me: B's word does.
+    // If C itself reports hung workers, no peer can vouch for it. If C only fails to receive this node's
+    // heartbeats, B's report keeps it alive.
     d.heard(&vouching(&[heard(C, 0, true)]), Now(1_070));
     d.heard(&Heartbeat { workers_ok: false, ..beat(C, &[]) }, Now(1_071));
     assert_eq!(alive(&d, 1_071).len(), 1);
     d.heard(&beat(C, &[heard(B, 0, true)]), Now(1_072));
     assert_eq!(alive(&d, 1_072), [(2, 20, true), (3, 30, false)]);
-    // Of another boot of C only C can tell.
+    // Only C itself can announce a new incarnation of C.
     d.heard(&vouching(&[heard(Boot { boot: 99, ..C }, 0, true)]), Now(1_080));
     assert_eq!(alive(&d, 1_080).len(), 1);
-    // A node that does not hear me is no witness.
+    // A node that does not receive this node's heartbeats cannot vouch for others.
     d.heard(&beat(B, &[heard(C, 0, true)]), Now(1_090));
     assert_eq!(alive(&d, 1_090), []);
 }

@@ -19,7 +19,8 @@ impl Interface {
         interface
     }
 
-    /// Applies `change` before each of so many samples, and returns the symptom after the last one.
+    /// Takes one sample per second, applying `change` before each, and returns the symptom after the last
+    /// sample.
     fn run(&mut self, seconds: u32, change: impl Fn(&mut Sample, &mut SocketState)) -> Option<Symptom> {
         for _ in 0..seconds {
             let mut socket = self.sample.sockets[&(1, QUEUE)];
@@ -64,7 +65,7 @@ fn bypass_is_repaired_once_and_then_reported() {
     assert_eq!((interface.run(300, bypass), interface.repairs), (Some(Symptom::Bypass), 1));
 }
 
-// After a failover the interface is quiet. That alone must not make it look repaired at once.
+// After a failover, the interface is idle. That alone must not clear the alarm immediately.
 #[test]
 fn bypass_alarm_ends_with_traffic_or_after_a_minute() {
     let mut interface = Interface::new();
@@ -84,7 +85,7 @@ fn traffic_to_the_node_is_no_bypass() {
         sample.stack_frames += 2_000_000;
     };
     assert_eq!(interface.run(10, ipsec), None);
-    // A frame can be passed before a sample and reach the stack after it.
+    // XDP can pass a frame before a sample is taken, and the stack can count it afterwards.
     for _ in 0..10 {
         interface.run(1, |sample, _| sample.passed_frames += 1);
         assert_eq!((interface.run(1, bypass), interface.repairs), (None, 0));

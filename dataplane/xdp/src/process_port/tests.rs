@@ -13,7 +13,7 @@ use tidegate_dataplane::engine::{BATCH_MAX, Event, Outbox, Verdict};
 use tidegate_dataplane::route::{GATEWAY_PORT, TUNNEL_PORT};
 use tidegate_dataplane::time::{Now, Started};
 
-/// Sends on by one port what comes in by the other.
+/// A pipeline that forwards the frames from each of the two interfaces to the other, and counts drops.
 #[derive(Default)]
 struct SendOn(Outbox, u64);
 
@@ -70,8 +70,8 @@ fn wait(what: &str, is_so: impl Fn() -> bool) {
 
 #[test]
 fn packets_pass_from_one_far_end_to_the_other_and_wake_who_sleeps() {
-    // Red when a packet does not wake its worker (each sleep lasts an hour) or the far end, is changed on its way, loses
-    // its frame, or when nobody hears of room again.
+    // Fails if a packet does not wake its worker (which sleeps for an hour) or the far end, if a packet is
+    // modified or its frame leaks, or if the sender is not notified when ring space becomes available.
     let config = WorkerThreadsConfig {
         area: AreaConfig { workers: 1, frames_per_worker: 512, frame_bytes: 2048 },
         cpus: Vec::new(),
@@ -96,7 +96,7 @@ fn packets_pass_from_one_far_end_to_the_other_and_wake_who_sleeps() {
         wait("the packet's arrival", || bells.0[0].load(Ordering::SeqCst) > u64::from(round));
         assert_eq!((there.receive(0, &mut out), &out[..5]), (Some(5), &packet[..]));
     }
-    // More than the ring holds, while the far end takes nothing.
+    // Send more than the ring can hold while the far end reads nothing.
     let packet = [0x45; 1_300];
     let mut sent = 0;
     while sent < 2_000 {

@@ -1,5 +1,5 @@
-//! The worker's loop over fake queues, one pass at a time and without threads, so that every
-//! order of events can be had.
+//! Tests for the worker loop with fake queues. They run one pass at a time without threads, so any order of
+//! events can be reproduced.
 
 mod copies;
 mod fragments;
@@ -23,22 +23,23 @@ const RING: usize = 16;
 const RING_BETWEEN: usize = 12;
 const PORTS: u8 = 2;
 
-/// Obeys the frame: its first byte is what to do, the second a port or a worker.
+/// Commands for the `Script` pipeline. A frame's first byte is the command, and its second byte is an
+/// interface or a worker.
 const DROP: u8 = 0;
 const TRANSMIT: u8 = 1;
 const HAND_OVER: u8 = 2;
 const AWAIT: u8 = 3;
 const ANSWER: u8 = 4;
 const EVENT: u8 = 5;
-/// The second byte is a datagram.
+/// For this command and the next two, the second byte identifies a datagram.
 const AWAIT_FIRST: u8 = 6;
 const FIRST: u8 = 7;
 const NO_FIRST: u8 = 8;
-/// By port 1, and a copy by that port.
+/// Transmits the frame on interface 1, and a copy on the interface given by the second byte.
 const COPY: u8 = 9;
-/// Kept by the engine for a while, then given back to wait for a next hop.
+/// The engine keeps the packet and later returns it to wait for its next hop.
 const GIVE_BACK: u8 = 10;
-/// How long a fragment waits.
+/// How long a fragment waits for the first fragment of its datagram.
 const FRAGMENT_MS: u64 = 200;
 
 struct Script {
@@ -129,7 +130,7 @@ impl Pipeline for Script {
     fn figures(&self) {}
 }
 
-/// Each port of the bench has a device of its own.
+/// Returns the segment of a test interface. Each interface has its own device.
 fn segment(port: u8) -> PortSegment {
     PortSegment { device: port.into(), vlan: 0 }
 }
@@ -138,7 +139,7 @@ struct WorkerRig {
     area: Arc<Area>,
     workers: Vec<Worker<Script, FakeQueue>>,
     tasks: Vec<SyncSender<Task<Script, FakeQueue>>>,
-    /// By worker, by port.
+    /// Indexed by worker, then by interface.
     wires: Vec<Vec<FakeWire>>,
     resolved: Arc<AtomicBool>,
     now: u64,
@@ -224,7 +225,7 @@ impl WorkerRig {
         self.workers[worker].pass(Now(self.now))
     }
 
-    /// Passes until nothing moves any more.
+    /// Runs worker passes until no worker makes progress.
     fn settle(&mut self) {
         for _ in 0..200 {
             let moved = (0..self.workers.len()).fold(false, |moved, w| self.pass(w) | moved);
@@ -248,7 +249,8 @@ impl WorkerRig {
     }
 }
 
-// Red when a hand-over goes to the wrong worker, is not processed there, or a frame does not go home.
+// Fails if a handover goes to the wrong worker or is not processed there, or if a frame is not returned to
+// its home worker.
 #[test]
 fn handovers_go_both_ways_and_frames_go_home() {
     let mut b = WorkerRig::new(2);
@@ -264,13 +266,13 @@ fn handovers_go_both_ways_and_frames_go_home() {
     }
     let audit = b.audit();
     assert!(audit.is_whole(), "{audit:?}");
-    // Every frame is home again: in its worker's pool or in a fill ring of that worker.
+    // Every frame is back in its home worker's pool or in one of that worker's fill rings.
     for w in &b.workers {
         assert!(w.pool.iter().all(|f| b.area.home(f) == w.index));
     }
 }
 
-// Red when a full ring blocks, loses the frame, or is not counted.
+// Fails if a full ring blocks the worker or leaks the frame, or if the drop is not counted.
 #[test]
 fn a_full_handover_ring_drops_and_counts() {
     let mut b = WorkerRig::new(2);
@@ -278,7 +280,7 @@ fn a_full_handover_ring_drops_and_counts() {
         b.send(0, 0, HAND_OVER, 1);
         b.pass(0);
     }
-    // To a worker that does not exist.
+    // Hand over to a nonexistent worker.
     b.send(0, 0, HAND_OVER, 9);
     b.pass(0);
     assert_eq!(b.dropped(0, DropReason::HandoverFull), 4);
@@ -289,7 +291,7 @@ fn a_full_handover_ring_drops_and_counts() {
     assert_eq!(b.wires[1][1].take().len(), RING_BETWEEN);
 }
 
-// Red when a frame that a full transmit ring refuses is lost or not counted.
+// Fails if a frame rejected by a full transmit ring is leaked or not counted.
 #[test]
 fn a_full_transmit_ring_drops_and_counts() {
     let mut b = WorkerRig::new(1);
@@ -307,7 +309,7 @@ fn a_full_transmit_ring_drops_and_counts() {
     assert_eq!(b.audit().lent, 2 * RING as u32, "only the fill rings have frames");
 }
 
-// Red when frames to a port that is not open are lost, or sent to another.
+// Fails if frames for a closed interface are leaked or sent on another interface.
 #[test]
 fn a_closed_port_drops_and_counts() {
     let mut b = WorkerRig::new(1);
@@ -324,7 +326,7 @@ fn a_closed_port_drops_and_counts() {
     assert_eq!(b.wires[0][1].take().len(), 1);
 }
 
-// Red when a queue has no frames to receive into before the pass after the one in which it was opened.
+// Fails if a newly opened queue has no receive buffers until the next pass.
 #[test]
 fn a_port_takes_packets_as_soon_as_it_is_open() {
     let mut b = WorkerRig::new(1);
@@ -336,7 +338,7 @@ fn a_port_takes_packets_as_soon_as_it_is_open() {
     assert_eq!(b.workers[0].report().1[0].stats.fill_empty, 0);
 }
 
-// Red when a worker without a queue of a port does not send through the one that has it.
+// Fails if a worker that has no queue on an interface does not transmit through a worker that has one.
 #[test]
 fn a_worker_without_a_queue_sends_through_another() {
     let mut b = WorkerRig::new(2);
@@ -346,7 +348,7 @@ fn a_worker_without_a_queue_sends_through_another() {
     b.settle();
     assert_eq!(b.wires[0][1].take().len(), 1);
     assert_eq!(b.workers[0].stats.transmit_for_others, 1);
-    // A stale route in both directions is no loop: what was passed once is not passed on.
+    // Stale transmit paths that point at each other must not cause a loop: a frame is passed on at most once.
     b.close(0, 1);
     b.workers[0].connect(PortId(1), segment(1), TransmitPath::Via(1));
     b.send(1, 0, TRANSMIT, 1);
@@ -355,7 +357,7 @@ fn a_worker_without_a_queue_sends_through_another() {
     assert!(b.audit().is_whole());
 }
 
-// Red when packets of the engine's own are not sent, or sent by the wrong port.
+// Fails if packets generated by the engine are not sent, or are sent on the wrong interface.
 #[test]
 fn the_outbox_is_sent_by_its_port() {
     let mut b = WorkerRig::new(1);
@@ -363,7 +365,7 @@ fn the_outbox_is_sent_by_its_port() {
     b.settle();
     assert_eq!(b.wires[0][1].take(), [[ANSWER, 7, 0xaa, 0xbb]]);
     assert_eq!(b.workers[0].stats.outbox_dropped, 0);
-    // Without a free frame it is left out, and counted.
+    // Without a free frame, the packet is dropped and counted.
     let pool = std::mem::take(&mut b.workers[0].pool);
     assert!(b.workers[0].pipeline.outbox.push(PortId(1), |_| Some(4)));
     b.pass(0);
@@ -372,7 +374,7 @@ fn the_outbox_is_sent_by_its_port() {
     assert!(b.audit().is_whole());
 }
 
-// Red when held frames are not tried again after a command, or out of order.
+// Fails if held frames are not retried after a command, or are reordered.
 #[test]
 fn frames_wait_for_a_neighbour_and_leave_in_order() {
     let mut b = WorkerRig::new(1);
@@ -392,7 +394,7 @@ fn frames_wait_for_a_neighbour_and_leave_in_order() {
     assert_eq!(order, [1, 2, 3, 4, 5]);
 }
 
-// Red when a frame waits forever, when trying again makes it young, or when the bounds are off.
+// Fails if a frame waits forever, if a retry resets its age, or if the limits are not enforced.
 #[test]
 fn waiting_for_a_neighbour_is_bounded_in_time_and_places() {
     let mut b = WorkerRig::new(1);
@@ -410,7 +412,7 @@ fn waiting_for_a_neighbour_is_bounded_in_time_and_places() {
     assert!(b.audit().is_whole());
 }
 
-// Red when a packet that the engine had kept does not wait for its next hop like any other.
+// Fails if a packet that the engine returns does not wait for its next hop like any other packet.
 #[test]
 fn what_the_engine_gives_back_waits_for_its_next_hop() {
     let mut b = WorkerRig::new(1);
@@ -424,7 +426,7 @@ fn what_the_engine_gives_back_waits_for_its_next_hop() {
     assert!(b.audit().is_whole());
 }
 
-// Red when an event that finds no room blocks the worker or is not counted.
+// Fails if a full event channel blocks the worker, or if the discarded events are not counted.
 #[test]
 fn events_that_find_no_room_are_counted() {
     let mut b = WorkerRig::new(1);
@@ -435,7 +437,7 @@ fn events_that_find_no_room_are_counted() {
     assert_eq!(b.workers[0].stats.events_left_out, 2, "the channel of this test takes three");
 }
 
-// Red when the spin does not shrink after sleeps that were long, or never grows again.
+// Fails if the busy-poll time does not shrink after long sleeps, or never grows again.
 #[test]
 fn spinning_adapts_to_what_it_wins() {
     let mut b = WorkerRig::new(1);
@@ -476,8 +478,8 @@ fn step() -> impl Strategy<Value = WorkerStep> {
 }
 
 proptest! {
-    // Red when any path loses a frame or makes it twice: with `free` left out anywhere in act.rs, or a
-    // frame pushed to two places, within a few cases.
+    // Fails if any code path leaks or duplicates a frame. Omitting any `free` call in act.rs, or pushing a
+    // frame to two queues, is detected within a few cases.
     #[test]
     fn no_order_of_events_loses_or_doubles_a_frame(steps in prop::collection::vec(step(), 1..400)) {
         let mut b = WorkerRig::new(3);

@@ -1,6 +1,7 @@
-//! A gateway on loopback with a gatekeeper that remembers, and a way to it that can be cut.
+//! Test support: a gateway on loopback, a gatekeeper that records admissions, and a UDP relay that can be
+//! interrupted.
 
-// Not every test uses all of it.
+// Not every test uses every helper.
 #![allow(dead_code)]
 
 use futures::future::{BoxFuture, FutureExt};
@@ -23,7 +24,7 @@ use tokio::task::JoinHandle;
 pub(crate) const USER: &str = "ann";
 pub(crate) const PASSWORD: &str = "correct";
 
-/// Waits for something that must happen; the limit is only for when it does not.
+/// Waits for an event that must happen, and panics after 60 seconds.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(Duration::from_secs(60), future).await {
         Ok(value) => value,
@@ -31,7 +32,7 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Packets that one end got. `recv` gives `None` once the tunnel has dropped its end.
+/// The packets received at one end of a tunnel. `recv` returns `None` once the tunnel has dropped its sender.
 pub(crate) type Packets = mpsc::UnboundedReceiver<Vec<u8>>;
 
 pub(crate) struct Inner(pub(crate) mpsc::UnboundedSender<Vec<u8>>);
@@ -44,22 +45,23 @@ impl InnerPackets for Inner {
     fn flush(&mut self) {}
 }
 
-/// What a client gets with its tunnel.
+/// The seed that a client receives with its tunnel.
 const FIRST_SEED: GivenSeed = GivenSeed { federation: FederationId([1; 16]), seed: Seed([2; 32]) };
-/// What tokens must be made of.
+/// The seed with which tokens must be signed.
 pub(crate) const NEXT_SEED: GivenSeed = GivenSeed { federation: FederationId([1; 16]), seed: Seed([3; 32]) };
 
-/// Lets in who has the password, a certificate or a good token; anyone else as `refusal` says.
+/// A test gatekeeper that admits clients with the correct password, any certificate or a valid token. It
+/// rejects all others with `refusal`.
 pub(crate) struct Door {
     pub(crate) refusal: Refusal,
     pub(crate) dpd: Duration,
-    /// How often the password and how often a token let somebody in, and the last token's counter.
+    /// (admissions by password, admissions by token, counter of the last token).
     seen: Mutex<(usize, usize, u64)>,
     up: mpsc::UnboundedSender<TunnelHandle>,
     inner: mpsc::UnboundedSender<Packets>,
 }
 
-/// What the door tells the test.
+/// The channels through which `Door` reports tunnels to the test.
 pub(crate) struct Told {
     pub(crate) up: mpsc::UnboundedReceiver<TunnelHandle>,
     pub(crate) inner: mpsc::UnboundedReceiver<Packets>,
@@ -73,7 +75,7 @@ impl Door {
         (Arc::new(door), Told { up: told_up, inner: told_inner })
     }
 
-    /// Let in by password, and by token.
+    /// Returns the number of admissions by password and by token.
     pub(crate) fn seen(&self) -> (usize, usize) {
         let seen = self.seen.lock().unwrap();
         (seen.0, seen.1)
@@ -142,7 +144,7 @@ impl Identity {
         Identity { certificate: made.cert.der().clone(), key, pem: made.cert.pem() }
     }
 
-    /// Takes connections and says nothing.
+    /// Starts a QUIC server that accepts connections but sends no HTTP/3 data.
     pub(crate) fn silent_server(&self) -> quinn::Endpoint {
         let mut tls = rustls::ServerConfig::builder()
             .with_no_client_auth()
@@ -154,7 +156,7 @@ impl Identity {
         quinn::Endpoint::server(config, "127.0.0.1:0".parse().unwrap()).unwrap()
     }
 
-    /// The certificate, for programs that want a file.
+    /// Returns the certificate in PEM format, for programs that need a file.
     pub(crate) fn pem(&self) -> &str {
         &self.pem
     }
@@ -171,7 +173,7 @@ impl Identity {
         }
     }
 
-    /// A client with the right password, for the gateway at this address.
+    /// Returns a client configuration with the correct password for the gateway at this address.
     pub(crate) fn client_config(&self, gateway: SocketAddr) -> ClientConfig {
         ClientConfig {
             gateway: format!("https://{gateway}").parse().unwrap(),
@@ -194,13 +196,13 @@ pub(crate) fn start(config: ServerConfig, door: Arc<dyn Gatekeeper>) -> GatewayS
     GatewayServer::start(socket, config, door).unwrap()
 }
 
-/// A client, and the packets that come out of its tunnel.
+/// Starts a client, and returns it with a receiver for the packets that arrive through its tunnel.
 pub(crate) fn connect(config: ClientConfig) -> (Client, Packets) {
     let (sender, packets) = mpsc::unbounded_channel();
     (Client::start(config, Box::new(Inner(sender))).unwrap(), packets)
 }
 
-/// The next change that `wanted` accepts.
+/// Waits for the next state change that `wanted` accepts. Panics if the client is denied or stops first.
 pub(crate) async fn change(client: &mut Client, what: &str, wanted: impl Fn(&Change) -> bool) -> Change {
     soon(what, async {
         loop {
@@ -214,7 +216,8 @@ pub(crate) async fn change(client: &mut Client, what: &str, wanted: impl Fn(&Cha
     .await
 }
 
-/// The way from one client to one of several servers, or to none: as if an address moved between nodes.
+/// A UDP relay from one client to a selectable server, or to none. It simulates a virtual address that moves
+/// between nodes.
 pub(crate) struct Way {
     pub(crate) address: SocketAddr,
     pub(crate) to: watch::Sender<Option<SocketAddr>>,

@@ -1,4 +1,5 @@
-//! Devices with each other, on a network that tests look into. That they speak as `wireguard-go` does is shown in a lab.
+//! Tests with WireGuard devices connected by a simulated network. A lab test covers interoperability with
+//! `wireguard-go`.
 
 mod takeover;
 mod tunnels;
@@ -13,16 +14,16 @@ use std::sync::Arc;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{Endpoint, PresharedKey, SecretKey, WireGuardPeer};
 
-/// Places in [`Net::sides`]: the gateway's two nodes, and a phone.
+/// Indexes into [`Net::sides`]: the gateway's active node, its standby, and a phone.
 const HOLDER: usize = 0;
 const STANDBY: usize = 1;
 const PHONE: usize = 2;
 const GATEWAY_AT: &str = "203.0.113.1:51820";
 const PHONE_AT: &str = "198.51.100.7:4000";
-/// Addresses inside.
+/// Addresses inside the tunnel.
 const SERVER: &str = "10.0.2.5";
 const ANN: &str = "10.98.0.1";
-/// Seeds of keys.
+/// Byte values from which the private keys are built.
 const GATEWAY_KEY: u8 = 16;
 const PHONE_KEY: u8 = 32;
 
@@ -47,7 +48,7 @@ fn ann() -> WireGuardPeer {
     peer(PHONE_KEY, "10.98.0.1/32")
 }
 
-/// An IP packet whose length needs padding.
+/// Returns an IP packet whose length requires padding.
 fn packet(src: &str, dst: &str) -> Vec<u8> {
     let [src, dst] = [src, dst].map(|ip| SocketAddr::new(ip.parse().unwrap(), 9));
     let mut header = [0; HEADER_MAX];
@@ -55,7 +56,7 @@ fn packet(src: &str, dst: &str) -> Vec<u8> {
     [&header[..length], b"hello"].concat()
 }
 
-/// What a device has put out.
+/// Records the output of a device.
 #[derive(Default)]
 struct Out {
     sent: Vec<(Ends, Vec<u8>)>,
@@ -82,9 +83,9 @@ impl Wires for Out {
 struct Side {
     device: Device,
     out: Out,
-    /// Where the others see it, whatever it takes to be its address: a NAT.
+    /// The address at which the other sides see this one. It may differ from the local address, as with NAT.
     seen_at: SocketAddr,
-    /// What its clock is behind.
+    /// How far this side's wall clock is behind.
     behind_ms: u64,
     is_alive: bool,
 }
@@ -109,14 +110,14 @@ impl Side {
 struct Net {
     sides: Vec<Side>,
     now: Now,
-    /// All that was sent: by whom, where to, and what.
+    /// Every datagram sent so far, as (sender, destination, datagram).
     wire: Vec<(usize, SocketAddr, Vec<u8>)>,
-    /// The next datagram of this side and kind is lost.
+    /// Drops the next datagram of this kind from this side.
     loses: Option<(usize, Kind)>,
 }
 
 impl Net {
-    /// A holder, its standby, and a phone that knows where they are.
+    /// Creates an active node, its standby, and a phone configured with the gateway's endpoint.
     fn new() -> Net {
         let gateway = WireGuardPeer {
             endpoint: Some(Endpoint::Address(at(GATEWAY_AT))),
@@ -136,7 +137,7 @@ impl Net {
         net
     }
 
-    /// The same with a tunnel, of which the standby has heard.
+    /// Like `new`, but with an established tunnel that is replicated to the standby.
     fn connected() -> Net {
         let mut net = Net::new();
         assert!(net.goes_up() && net.goes_down(HOLDER));
@@ -154,13 +155,13 @@ impl Net {
         self.sides[to].device.learn(news, self.now);
     }
 
-    /// A datagram from anywhere.
+    /// Injects a datagram from an arbitrary remote address.
     fn give(&mut self, side: usize, remote: SocketAddr, mut datagram: Vec<u8>) {
         let Side { device, out, seen_at, .. } = &mut self.sides[side];
         device.receive(Ends { local: *seen_at, remote }, &mut datagram, self.now, out);
     }
 
-    /// Until nobody has anything to do, without time passing.
+    /// Runs all devices until they are idle, without advancing time.
     fn settle(&mut self) {
         loop {
             let mut sent = Vec::new();
@@ -200,7 +201,7 @@ impl Net {
         }
     }
 
-    /// Whether a packet arrives at once, as it was.
+    /// Sends a packet, and returns true if it arrives immediately and unchanged.
     fn carries(&mut self, [from, to]: [usize; 2], packet: &[u8]) -> bool {
         let Side { device, out, .. } = &mut self.sides[from];
         device.send(packet, self.now, out);
@@ -208,7 +209,7 @@ impl Net {
         std::mem::take(&mut self.sides[to].out.delivered).iter().any(|it| it == packet)
     }
 
-    /// From the phone to whichever node serves.
+    /// Returns true if a packet from the phone reaches the active node.
     fn goes_up(&mut self) -> bool {
         let node = if self.sides[STANDBY].device.serves() { STANDBY } else { HOLDER };
         self.carries([PHONE, node], &packet(ANN, SERVER))
@@ -218,7 +219,7 @@ impl Net {
         self.carries([node, PHONE], &packet(SERVER, ANN))
     }
 
-    /// What a side has sent of a kind.
+    /// Returns the datagrams of one kind that a side has sent, with their destinations.
     fn sent(&self, side: usize, kind: Kind) -> Vec<(SocketAddr, Vec<u8>)> {
         let all =
             self.wire.iter().filter(|(from, _, datagram)| *from == side && Kind::of(datagram) == Some(kind));
@@ -233,7 +234,7 @@ impl Net {
         std::mem::take(&mut self.sides[side].out.dropped)
     }
 
-    /// Where a node takes the phone to be.
+    /// Returns the phone's endpoint as known to a node.
     fn endpoint(&self, node: usize) -> Option<SocketAddr> {
         self.sides[node].device.peers().next()?.endpoint
     }

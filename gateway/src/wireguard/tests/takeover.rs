@@ -1,9 +1,9 @@
-//! Another node has the gateway.
+//! Tests for the failover of the WireGuard gateway to another node.
 
 use super::*;
 
 impl Net {
-    /// The holder dies, and the standby takes over a tenth of a second later.
+    /// Kills the active node, and lets the standby take over 100 ms later.
     fn fail_over(&mut self) {
         self.sides[HOLDER].is_alive = false;
         self.pass(100);
@@ -16,7 +16,7 @@ impl Net {
     }
 }
 
-/// Red without the call, or when it is not repeated soon.
+/// Fails if the new active node does not initiate a handshake, or does not retry it quickly.
 #[test]
 fn a_silent_phone_is_called() {
     for (loses, after_ms) in
@@ -30,7 +30,7 @@ fn a_silent_phone_is_called() {
     }
 }
 
-/// Red when a phone that has missed the first message with the new keys goes on with the old ones.
+/// Fails if a phone that missed the first message with the new keys continues to use the old keys.
 #[test]
 fn a_phone_is_reminded_of_its_new_keys() {
     let mut net = Net::connected();
@@ -39,7 +39,8 @@ fn a_phone_is_reminded_of_its_new_keys() {
     assert_eq!([net.goes_up(), net.goes_up()], [false, true]);
 }
 
-/// Red when a moved phone is not called where its messages come from, or copies of them make a call each, or move it.
+/// Fails if the handshake is not initiated to the address from which a roaming phone now sends. Also fails if
+/// replayed messages each trigger a handshake, or change the endpoint.
 #[test]
 fn a_phone_that_has_moved_meanwhile_is_called_where_it_is() {
     let mut net = Net::connected();
@@ -56,7 +57,8 @@ fn a_phone_that_has_moved_meanwhile_is_called_where_it_is() {
     assert!(net.goes_down(STANDBY));
 }
 
-/// Red without the floor: the phone ignores calls until the clock has caught up.
+/// Fails without the replicated timestamp floor, because the phone would ignore initiations until the node's
+/// clock has caught up.
 #[test]
 fn a_node_whose_clock_is_behind_calls_by_the_gateways_time() {
     let mut net = Net::connected();
@@ -70,7 +72,7 @@ fn a_node_whose_clock_is_behind_calls_by_the_gateways_time() {
     assert!(net.is_connected(STANDBY));
 }
 
-/// Red when nodes drive each other's time on by telling it back and forth.
+/// Fails if the nodes advance the timestamp floor by replicating it back and forth.
 #[test]
 fn the_gateways_time_does_not_run_ahead() {
     let mut net = Net::connected();
@@ -78,14 +80,15 @@ fn the_gateways_time_does_not_run_ahead() {
     let before = time(&net);
     for _ in 0..100 {
         net.tell(HOLDER, STANDBY);
-        // Its millisecond turns a little later.
+        // The standby's clock ticks over to the next millisecond at a slightly different moment.
         let (news, _) = net.sides[STANDBY].device.news_after(0, Now(net.now.0 + 1));
         net.sides[HOLDER].device.learn(news, net.now);
     }
     assert_eq!(time(&net), before);
 }
 
-/// Red when the highest timestamp stays with the holder: each old initiation would be good once more.
+/// Fails if the greatest handshake timestamp is not replicated. Each old initiation could be replayed once
+/// more.
 #[test]
 fn the_new_holder_refuses_an_initiation_that_the_old_one_has_answered() {
     let mut net = Net::connected();
@@ -95,7 +98,7 @@ fn the_new_holder_refuses_an_initiation_that_the_old_one_has_answered() {
     assert_eq!(net.dropped(STANDBY), [TunnelDrop::Replayed]);
 }
 
-/// Red when of two calls that cross, each side sends with keys that the other has thrown away.
+/// Fails if, after two simultaneous handshakes, each side sends with keys that the other has discarded.
 #[test]
 fn two_gateways_that_take_over_at_once_find_each_other() {
     let mut net = Net::connected();
@@ -109,8 +112,9 @@ fn two_gateways_that_take_over_at_once_find_each_other() {
     assert!(net.goes_up() && net.goes_down(STANDBY));
 }
 
-/// Red when the node that keeps the group after a cut goes on with keys that the peer has replaced by those of the other, or
-/// calls again whenever its own records come back.
+/// Fails if the node that stays active after a split brain keeps using keys that the peer has replaced with
+/// those of the other node. Also fails if it initiates a handshake whenever its own records are replicated
+/// back.
 #[test]
 fn after_two_holders_the_one_that_stays_calls_again() {
     let mut net = Net::connected();
@@ -127,7 +131,7 @@ fn after_two_holders_the_one_that_stays_calls_again() {
     assert_eq!(net.sent(HOLDER, Kind::Initiation).len(), 1);
 }
 
-/// Red when news leave a peer out, or those with traffic wait behind all others.
+/// Fails if replication omits a peer, or if the handshakes for peers with traffic wait behind all others.
 #[test]
 fn of_many_peers_those_with_traffic_are_called_first() {
     let peers: Vec<_> = (0..200).map(|n| peer(n + 50, &format!("10.98.1.{n}/32"))).collect();
@@ -161,7 +165,7 @@ fn of_many_peers_those_with_traffic_are_called_first() {
     assert_eq!((&called[..3], called.len()), (&[place(77), place(33), place(199)][..], 200));
 }
 
-/// Red when a site is not called without traffic, or not at the new address of its name.
+/// Fails if no handshake is initiated to an idle site, or to the new address to which its name resolves.
 #[test]
 fn a_site_with_an_endpoint_is_called_where_its_name_leads() {
     let mut net = Net::new();

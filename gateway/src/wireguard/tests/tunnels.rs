@@ -1,11 +1,12 @@
-//! One node and its peers.
+//! Tests for one WireGuard node and its peers.
 
 use super::super::macs::MacKeys;
 use super::*;
 
 const STRANGER_AT: &str = "192.0.2.66:666";
 
-/// Red when padding stays on a packet, or a peer may send from an address that is not its own.
+/// Fails if padding is not removed from a packet, or if a peer can send from an address outside its allowed
+/// IPs.
 #[test]
 fn a_peer_sends_from_its_own_addresses_only() {
     let mut net = Net::connected();
@@ -16,7 +17,7 @@ fn a_peer_sends_from_its_own_addresses_only() {
     assert_eq!(device.traffic(), [(1, 33); 2]);
 }
 
-/// Red when a handshake succeeds without the same preshared key, or with none because the policy hides it.
+/// Fails if a handshake succeeds with different preshared keys, or without a key because the policy hides it.
 #[test]
 fn both_sides_need_the_same_preshared_key() {
     for preshared_key in [PresharedKey::None, PresharedKey::Hidden, PresharedKey::Known(SecretKey([8; 32]))] {
@@ -28,7 +29,7 @@ fn both_sides_need_the_same_preshared_key() {
     }
 }
 
-/// Red when a change of the policy costs all their tunnels, or a peer that it removes keeps its own.
+/// Fails if a policy change interrupts the other peers' tunnels, or if a removed peer keeps its tunnel.
 #[test]
 fn a_removed_peer_is_out_at_once_and_others_stay() {
     let mut net = Net::connected();
@@ -44,7 +45,7 @@ fn a_removed_peer_is_out_at_once_and_others_stay() {
     assert_eq!(events.iter().map(|it| it.duration_ms).collect::<Vec<_>>(), [None, Some(0)]);
 }
 
-/// Red when a copy of a message is delivered, answered, or taken for the peer's new place.
+/// Fails if a replayed message is delivered or answered, or changes the peer's endpoint.
 #[test]
 fn a_replayed_or_damaged_message_moves_nothing() {
     let mut net = Net::connected();
@@ -68,7 +69,8 @@ fn a_replayed_or_damaged_message_moves_nothing() {
     assert!(net.sides[HOLDER].out.delivered.is_empty() && net.goes_up());
 }
 
-/// Red when an initiation that somebody has kept back draws the peer's packets to them, or a peer that roams is lost.
+/// Fails if an attacker can redirect a peer's packets by delaying and resending its initiation, or if a
+/// roaming peer becomes unreachable.
 #[test]
 fn data_moves_a_peer_and_an_initiation_does_not() {
     let mut net = Net::connected();
@@ -85,7 +87,8 @@ fn data_moves_a_peer_and_an_initiation_does_not() {
     assert!(net.goes_up() && net.goes_down(HOLDER));
 }
 
-/// Red when a wrong response, with the MAC that anybody can make, spoils the call for the right one.
+/// Fails if a forged response with a valid MAC1, which anyone can compute, makes the handshake reject the
+/// genuine response.
 #[test]
 fn a_call_outlives_a_forged_response() {
     let mut net = Net::new();
@@ -101,7 +104,8 @@ fn a_call_outlives_a_forged_response() {
     assert_eq!(net.sides[HOLDER].out.delivered, [packet(ANN, SERVER)], "it has waited for keys");
 }
 
-/// Red when keys are not renewed in time, a packet is lost over it, or a tunnel without traffic keeps talking.
+/// Fails if keys are not renewed in time, if rekeying loses a packet, or if an idle tunnel keeps sending
+/// messages.
 #[test]
 fn keys_are_renewed_while_packets_pass_and_expire_without() {
     for way_is_up in [true, false] {
@@ -120,7 +124,7 @@ fn keys_are_renewed_while_packets_pass_and_expire_without() {
     }
 }
 
-/// Red when a sender waits for a peer that has never been there, or has stopped answering.
+/// Fails if a sender gets no ICMP error for a peer that has never connected or has stopped responding.
 #[test]
 fn who_sends_to_a_peer_that_is_gone_is_told() {
     let is_told = |net: &mut Net| {
@@ -138,7 +142,7 @@ fn who_sends_to_a_peer_that_is_gone_is_told() {
     assert!(is_told(&mut net));
 }
 
-/// Red when strangers cost a handshake each, or keep a peer out.
+/// Fails if each initiation in a flood costs a handshake computation, or if the flood locks out a peer.
 #[test]
 fn under_a_flood_only_those_with_a_cookie_are_heard() {
     let mut net = Net::new();
@@ -153,12 +157,12 @@ fn under_a_flood_only_those_with_a_cookie_are_heard() {
     assert_eq!((read, net.sides[HOLDER].device.handshakes().cookies), (256, 2_001 - 256));
     net.pass(100);
     assert!(net.goes_up());
-    // The cookie is of the phone's address.
+    // The cookie is bound to the phone's address.
     net.give(HOLDER, at(STRANGER_AT), net.last(PHONE, Kind::Initiation));
     assert_eq!(net.dropped(HOLDER), [TunnelDrop::UnderLoad]);
 }
 
-/// Red when a key of low order is agreed on anything with.
+/// Fails if a key agreement with a low-order public key succeeds.
 #[test]
 fn a_peer_whose_key_is_zero_is_never_called() {
     let zero = WireGuardPeer {

@@ -1,4 +1,5 @@
-//! Members that come back after a while: what they are sent, and what of it is lost.
+//! Tests for members that return after an absence: what the leader sends them, and how it handles lost
+//! messages.
 
 use super::world::*;
 use crate::cluster::*;
@@ -7,16 +8,17 @@ use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::VecDeque;
 
-/// A message of that many bytes travels on its own.
+/// Messages of at least this many bytes are sent separately from the short ones.
 const LONG: usize = 64 << 10;
 
-/// A way on which long messages take their time, one after the other, as between members.
+/// A simulated slow path that delivers large messages one at a time and in order, like the transport between
+/// members.
 struct Road {
     waiting: VecDeque<Vec<u8>>,
     room: usize,
-    /// Ticks that a long message takes.
+    /// The number of ticks needed to deliver one large message.
     ticks: u32,
-    /// Entries that were handed over, however often.
+    /// The number of log entries submitted for sending, including retransmissions.
     entries: usize,
     lost: usize,
 }
@@ -26,13 +28,13 @@ impl RaftTestWorld {
         [N1, N2].into_iter().find(|id| *id != self.leader()).unwrap()
     }
 
-    /// All of the wire but what goes to that node by that road.
+    /// Delivers all pending messages, except those to node `to` that must queue on `road`.
     fn deliver_by(&mut self, to: NodeId, road: &mut Road) {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.drive(id);
         }
         while let Some((from, at, message)) = self.wire.pop_front() {
-            // As between members: see `Follows`.
+            // Apply the same ordering rules as the real transport. See `Follows`.
             let behind = message.len() >= LONG || !road.waiting.is_empty();
             let follows = if at == to && behind { follows(&message) } else { Follows::Nothing };
             if follows == Follows::Commit {
@@ -80,8 +82,8 @@ fn long_text(n: u32, bytes: usize) -> String {
 
 #[test]
 fn a_member_that_returns_far_behind_is_not_sent_the_same_again_and_again() {
-    // Red when more messages may be on their way than the road has room for, or when short ones overtake long ones: what
-    // is lost or refused is sent again, with all that was behind it.
+    // Fails if more messages can be in flight than the transport can queue, or if short messages overtake
+    // long ones. A lost or rejected message is retransmitted along with everything after it.
     const ENTRIES: u32 = 60;
     let mut world = RaftTestWorld::of(3);
     let back = world.other();
@@ -132,13 +134,14 @@ fn a_log_of_long_entries_is_short_in_memory_and_who_is_behind_it_gets_a_snapshot
     };
     let few = sent_after(3);
     assert!(few.contains(&MessageType::MsgAppend) && !few.contains(&MessageType::MsgSnapshot), "{few:?}");
-    // Red when so many entries are kept whatever their length.
+    // Fails if the log retains a fixed number of entries regardless of their size.
     assert!(sent_after(9).contains(&MessageType::MsgSnapshot));
 }
 
 #[test]
 fn a_short_snapshot_that_did_not_leave_is_sent_again_soon() {
-    // Red when only a long one is taken for a snapshot: this one would count as lost after ten election timeouts.
+    // Fails if only large messages are recognized as snapshots. This small snapshot would be considered lost
+    // only after ten election timeouts.
     let mut world = RaftTestWorld::of(3);
     world.token(N4, Role::Node);
     world.open(N4, MemoryStore::new());

@@ -1,4 +1,4 @@
-//! What the members write, and when they begin to write it in a newer format.
+//! Tests for the cluster format in which members write, and for when they switch to a newer one.
 
 use super::world::*;
 use crate::cluster::*;
@@ -13,7 +13,7 @@ fn founded_in(format: Format) -> ClusterState {
     state
 }
 
-/// A cluster of three that an older release founded.
+/// Returns a three-member cluster founded by an older release.
 fn old_cluster() -> RaftTestWorld {
     let mut world = RaftTestWorld::found(&founded_in(Format::FIRST));
     world.old_leaders = true;
@@ -26,7 +26,7 @@ fn old_cluster() -> RaftTestWorld {
     world
 }
 
-/// The proposals in a member's log, as they are written.
+/// Returns the serialized proposals in a member's log.
 fn written(world: &RaftTestWorld, id: NodeId) -> Vec<Vec<u8>> {
     let store = world.nodes[&id].store();
     let (first, last) = (store.first_index().unwrap(), store.last_index().unwrap());
@@ -36,7 +36,8 @@ fn written(world: &RaftTestWorld, id: NodeId) -> Vec<Vec<u8>> {
 
 #[test]
 fn the_format_is_raised_once_every_member_said_that_it_speaks_it() {
-    // Raise it by what most speak, or by who is there now, and the second or third block fails.
+    // Fails if the format is raised when only a majority supports it, or if the members must all be reachable
+    // at that moment.
     let mut world = old_cluster();
     let newest = Format::NEWEST;
     assert_eq!(world.state(N1).format, Format::FIRST);
@@ -50,7 +51,7 @@ fn the_format_is_raised_once_every_member_said_that_it_speaks_it() {
     assert_eq!(old, codec::encode(world.state(N1)), "as the older release writes it");
     assert!(written(&world, N2).iter().all(|bytes| Format::open(bytes).unwrap().0 == Format::FIRST));
 
-    // It says so, and is down before the leader looks.
+    // The third member reports support for the new format, then becomes unreachable before the leader checks.
     world.speaks.insert(N3, newest);
     world.cut.insert(N3);
     world.ticks(100);
@@ -65,7 +66,7 @@ fn the_format_is_raised_once_every_member_said_that_it_speaks_it() {
         ClusterState::from_bytes::<{ 1 << 20 }>(&world.state(N3).to_bytes()).unwrap(),
         *world.state(N3)
     );
-    // What is written in both formats is read after a start.
+    // A log with entries in both formats must be readable after a restart.
     world.crash(N3);
     world.ticks(100);
     world.assert_equal();
@@ -73,7 +74,8 @@ fn the_format_is_raised_once_every_member_said_that_it_speaks_it() {
 
 #[test]
 fn a_node_that_joined_meanwhile_keeps_the_format_down() {
-    // Without the look at the members when it is applied the newcomer could not read what follows.
+    // Fails if the membership is not checked when the command is applied. The new member could not read later
+    // entries.
     let mut world = old_cluster();
     let spoken = [N1, N2, N3].map(|id| (id, Format::NEWEST)).into();
     assert_eq!(world.join(N4, Role::Node), Outcome::Admitted { node: N4 });

@@ -1,4 +1,4 @@
-//! Messages that no peer in its right mind sends.
+//! Tests with Raft messages that no correct peer would send.
 
 use super::world::*;
 use crate::cluster::*;
@@ -8,7 +8,7 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use std::cell::RefCell;
 
-/// Numbers at the edges, and around where the log is.
+/// Generates boundary values and values near the current log indexes.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
         4 => 0..40_u64,
@@ -50,7 +50,7 @@ prop_compose! {
         let [term, log_term, index, commit, commit_term, reject_hint] = numbers;
         let mut entries = entries;
         if follow {
-            // Entries that follow each other come farther.
+            // Consecutive entries get past the initial validation.
             for (n, e) in entries.iter_mut().enumerate() {
                 e.index = index.wrapping_add(1 + n as u64);
                 e.term = term;
@@ -75,7 +75,7 @@ prop_compose! {
     }
 }
 
-/// Opens every node anew from what is durable, so that one case does not depend on the one before.
+/// Reopens every member from its durable state, so that test cases are independent.
 fn fresh(stores: &[(NodeId, MemoryStore)], leader: bool) -> RaftTestWorld {
     let mut world = RaftTestWorld::new();
     world.nodes.clear();
@@ -103,8 +103,8 @@ thread_local! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// Whatever comes, a replica refuses it or goes on. Each check in `guard` is there because raft-rs
-    /// panicked here without it.
+    /// A member must either reject or survive any message. Each check in `guard` exists because raft-rs
+    /// panicked in this test without it.
     #[test]
     fn no_message_makes_a_replica_panic(
         messages in prop::collection::vec((message(), 0..4_usize, any::<bool>(), any::<bool>()), 1..12),
@@ -117,7 +117,7 @@ proptest! {
             let node = world.nodes.get_mut(&target).unwrap();
             let status = node.status();
             if near {
-                // What would be believed comes farther than what is absurd at first sight.
+                // Plausible messages reach deeper code than obviously invalid ones.
                 m.term = status.term + m.term % 3;
                 m.log_term = m.log_term.min(status.term);
                 m.index = status.commit.wrapping_add(m.index % 5);
@@ -177,7 +177,7 @@ fn a_message_is_its_senders_and_for_this_node() {
 
 #[test]
 fn entries_of_a_later_version_are_not_taken() {
-    // Take them, and this node's state differs from the others' for ever.
+    // If the entries were accepted, this node's state would permanently diverge from its peers'.
     let mut world = RaftTestWorld::of(3);
     let leader = world.leader();
     let follower = [N1, N2, N3].into_iter().find(|id| *id != leader).unwrap();
@@ -191,7 +191,7 @@ fn entries_of_a_later_version_are_not_taken() {
         node.step(&m.encode_to_vec(), leader),
         Err(StepError::NotUnderstood(status.last + 1, EntryError::Foreign))
     );
-    // Neither is a membership change in an ordinary entry.
+    // A membership change in a normal entry is also rejected.
     let proposal = world.proposal(leader, Command::Remove { node: N2 });
     m.entries[0].data = crate::codec::encode(&proposal);
     let node = world.nodes.get_mut(&follower).unwrap();

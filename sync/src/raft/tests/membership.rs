@@ -1,4 +1,4 @@
-//! Who takes part.
+//! Tests for Raft membership changes.
 
 use super::world::*;
 use crate::cluster::*;
@@ -10,7 +10,7 @@ fn the_second_member_stays_a_learner_until_a_third_joins() {
     let status = world.nodes[&N1].status();
     assert_eq!((status.voters, status.learners), (vec![N1], vec![N2]));
     assert_eq!(world.nodes[&N2].role(), RaftRole::Learner);
-    // A learner never campaigns.
+    // A learner never starts an election.
     world.cut.insert(N1);
     world.ticks(200);
     assert!(world.leaders().is_empty());
@@ -18,7 +18,7 @@ fn the_second_member_stays_a_learner_until_a_third_joins() {
     assert!(!world.nodes[&N2].status().has_quorum);
     world.cut.clear();
     world.ticks(40);
-    // Both learners become voters in one joint change: never are there two voters.
+    // Both learners become voters in one joint change, so there are never exactly two voters.
     world.tidy = false;
     world.join(N3, Role::Witness);
     world.ticks(20);
@@ -47,7 +47,8 @@ fn the_second_member_stays_a_learner_until_a_third_joins() {
 
 #[test]
 fn a_learner_that_has_not_caught_up_does_not_become_a_voter() {
-    // Without `caught_up` the voters change at once, and with one of them dead nothing is agreed any more.
+    // Without `caught_up`, the voters would change immediately, and nothing could be committed if one of them
+    // were down.
     let mut world = RaftTestWorld::of(2);
     world.token(N3, Role::Node);
     let redeem = world.redeem(N3);
@@ -62,7 +63,8 @@ fn a_learner_that_has_not_caught_up_does_not_become_a_voter() {
 
 #[test]
 fn a_refused_membership_change_changes_nothing_in_raft() {
-    // Change Raft by what the entry says instead of by what the state did, and node 9 is there.
+    // Fails if the Raft configuration follows the entry instead of the state machine's result, which would
+    // add node 9.
     let mut world = RaftTestWorld::of(3);
     world.token(N4, Role::Node);
     let voters = world.nodes[&N1].status().voters;
@@ -84,7 +86,7 @@ fn a_refused_membership_change_changes_nothing_in_raft() {
         let outcome = world.agree(command);
         assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
     }
-    // Asked twice by a new request after it was admitted: admitted still, and no voter becomes a learner.
+    // New join requests after admission succeed again, and do not demote the voter to a learner.
     let redeem = world.redeem(N4);
     world.open(N4, MemoryStore::new());
     world.agree(redeem.clone());
@@ -104,7 +106,7 @@ fn a_refused_membership_change_changes_nothing_in_raft() {
 
 #[test]
 fn a_second_membership_change_waits_for_the_first() {
-    // raft-rs would put an empty entry in its place, and it would never be answered.
+    // raft-rs would replace the second change with an empty entry, and the proposal would never be answered.
     let mut world = RaftTestWorld::of(3);
     let leader = world.leader();
     world.cut = [N1, N2, N3].into_iter().filter(|id| *id != leader).collect();
@@ -140,8 +142,8 @@ fn hello(from: NodeId, to: NodeId, term: u64) -> Vec<u8> {
 
 #[test]
 fn a_leader_does_not_remove_itself() {
-    // Let it, switch it off once that is acknowledged, and of two voters the other one, which was not told
-    // of the commit, waits for its vote for ever.
+    // A leader that removed itself could be switched off as soon as the removal is acknowledged. With two
+    // voters, the other one might not know of the commit, and would wait forever for the leader's vote.
     let mut world = RaftTestWorld::of(3);
     let leader = world.leader();
     let removal = world.proposal(leader, Command::Remove { node: leader });
@@ -157,14 +159,14 @@ fn a_leader_does_not_remove_itself() {
 
 #[test]
 fn a_leader_that_is_removed_steps_down() {
-    // It came to lead while its removal was on the way. Without `step_down_if_gone` raft-rs panics at the
-    // next write.
+    // The node becomes leader while its removal is in flight. Without `step_down_if_gone`, raft-rs panics on
+    // the next write.
     let mut world = RaftTestWorld::of(4);
     let leader = world.leader();
     let next = world.nodes[&leader].successor().unwrap();
     let removal = world.propose(leader, Command::Remove { node: next });
     world.nodes.get_mut(&leader).unwrap().transfer_leader(next);
-    // All hear of it before anybody hears that it is committed.
+    // All members receive the entry before any of them learns that it is committed.
     for _ in 0..2 {
         for id in [N1, N2, N3, N4] {
             world.drive(id);
@@ -196,7 +198,7 @@ fn a_leader_that_is_removed_steps_down() {
 #[test]
 fn of_two_that_are_left_the_full_node_votes_alone() {
     let mut world = RaftTestWorld::of(3);
-    // The witness leads when a full node goes.
+    // Make the witness the leader before a firewall node is removed.
     while world.leader() != N3 {
         let leader = world.leader();
         world.nodes.get_mut(&leader).unwrap().transfer_leader(N3);
@@ -219,7 +221,7 @@ fn a_witness_leads_only_while_no_node_can() {
     world.nodes.get_mut(&leader).unwrap().transfer_leader(N3);
     world.ticks(100);
     assert_ne!(world.leader(), N3);
-    // One node is gone, and the other one has just come back.
+    // One firewall node is down, and the other has just returned.
     world.cut.extend([N1, N2]);
     world.ticks(100);
     world.cut.remove(&N2);
@@ -240,7 +242,7 @@ fn a_joint_change_survives_its_leader() {
             _ => [N1, N2, N3].into(),
         };
         world.propose(leader, Command::SetVoters { voters });
-        // So many messages arrive before it dies.
+        // Deliver a varying number of messages before the leader crashes.
         for _ in 0..round / 2 {
             for id in [N1, N2, N3] {
                 world.drive(id);
@@ -260,7 +262,7 @@ fn a_joint_change_survives_its_leader() {
 
 #[test]
 fn a_removal_that_would_leave_no_quorum_is_refused() {
-    // Let the witness go while a node is down, and the one that is left can never agree on anything.
+    // If the witness were removed while a node is down, the remaining node could never commit anything again.
     let mut world = RaftTestWorld::of(3);
     while world.leader() != N1 {
         let leader = world.leader();
@@ -272,7 +274,7 @@ fn a_removal_that_would_leave_no_quorum_is_refused() {
     let remove = |node| Command::Remove { node };
     let proposal = world.proposal(N1, remove(N3));
     assert_eq!(world.nodes.get_mut(&N1).unwrap().propose(&proposal), Err(NotProposed::LeavesNoQuorum));
-    // Who is gone may be removed, and then the witness too.
+    // The failed node can be removed, and after that the witness too.
     assert_eq!(world.agree(remove(N2)), Outcome::Done);
     world.ticks(100);
     assert_eq!(world.agree(remove(N3)), Outcome::Done);
@@ -281,14 +283,14 @@ fn a_removal_that_would_leave_no_quorum_is_refused() {
 
 #[test]
 fn an_old_ca_ends_after_a_minute_also_for_who_does_not_answer() {
-    // Without the leader's count a member that died meanwhile would keep the old CA good for ever.
+    // Without the leader's timer, a member that failed during the change would keep the old CA valid forever.
     let mut world = RaftTestWorld::of(3);
     world.agree(Command::ChangeCa { ca_sha256: [3; 32], holders: [N1, N2, N3].into() });
     world.cut.insert(N3);
     world.agree(Command::LeaveOldCa { nodes: [N1, N2].into() });
     world.ticks(60_000 / 50 - 100);
     assert_eq!(world.state(N2).ca_change.waits_for, [N3].into());
-    // Whoever leads then: each has counted.
+    // The timeout survives a change of leader, because every member runs the timer.
     let leader = world.leader();
     world.cut.clear();
     world.cut.insert(leader);

@@ -1,4 +1,4 @@
-//! Replicas in one process.
+//! Tests that run several Raft members in one process.
 
 mod behind;
 mod formats;

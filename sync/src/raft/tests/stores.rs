@@ -1,4 +1,4 @@
-//! What the store does to a replica.
+//! Tests for how a Raft member handles failures and inconsistencies of its store.
 
 use super::world::*;
 use crate::cluster::*;
@@ -7,7 +7,7 @@ use raft::eraftpb::{Entry, HardState};
 
 #[test]
 fn when_the_store_fails_nothing_is_sent_and_nothing_goes_on() {
-    // Send before the write, and the failed follower's acknowledgement is on the wire.
+    // Fails if messages are sent before the write, which would let the failed follower acknowledge the entry.
     let mut world = RaftTestWorld::of(3);
     let leader = world.leader();
     let follower = [N1, N2, N3].into_iter().find(|id| *id != leader).unwrap();
@@ -20,7 +20,7 @@ fn when_the_store_fails_nothing_is_sent_and_nothing_goes_on() {
     node.step(&append, leader).unwrap();
     let error = node.drive().unwrap_err();
     assert_eq!(error, StoreError::Full("no space".to_owned()));
-    // Stopped for good.
+    // The member has stopped permanently.
     node.tick();
     assert_eq!(node.drive().unwrap_err(), error);
     assert_eq!(node.step(&append, leader), Err(StepError::Stopped(error.clone())));
@@ -44,7 +44,7 @@ fn what_was_acknowledged_survives_the_death_of_all() {
 
 #[test]
 fn a_wiped_store_is_noticed() {
-    // Without the check raft-rs panics: `to_commit is out of range`.
+    // Without the check, raft-rs panics with `to_commit is out of range`.
     let mut world = RaftTestWorld::of(3);
     world.policy(0, "one");
     let follower = [N1, N2, N3].into_iter().find(|id| *id != world.leader()).unwrap();
@@ -62,7 +62,8 @@ fn a_wiped_store_is_noticed() {
 
 #[test]
 fn a_membership_change_that_is_applied_survives_the_power() {
-    // Without the sync before it is applied the survivor waits for the votes of nodes that are gone.
+    // Fails if the store is not synced before the change is applied. The survivor would wait for votes from
+    // removed nodes.
     let mut world = RaftTestWorld::of(3);
     world.tidy = false;
     let leader = world.leader();
@@ -87,7 +88,7 @@ fn persist(store: &mut MemoryStore, entries: &[Entry], hard_state: Option<(u64, 
 
 #[test]
 fn a_store_that_raft_would_panic_on_is_refused() {
-    // Each is red without its check in `Mirror::load`.
+    // Each case fails without the corresponding check in `Mirror::load`.
     let founded_store = || {
         let mut store = MemoryStore::new();
         found(&mut store, &founded(), 1).unwrap();
@@ -124,7 +125,7 @@ fn a_store_that_raft_would_panic_on_is_refused() {
     let mut store = founded_store();
     store.compact(&snapshot).unwrap();
     refused(store, "the Raft membership does not match the cluster state");
-    // A commit index that was not synced is older than the snapshot beside it: that is right.
+    // A commit index that was not synced may be older than the snapshot. This is valid.
     let mut store = founded_store();
     persist(&mut store, &[], Some((1, 0)));
     assert!(open(store).is_ok());
@@ -147,7 +148,7 @@ fn a_recovered_survivor_goes_on_alone_as_a_new_generation() {
     let revision = alone.state(N2).policy.in_force().unwrap().number;
     assert_eq!(alone.policy(revision, "two"), Outcome::Revision { number: revision + 1, unchanged: false });
     assert_eq!(alone.state(N2).generation, 2);
-    // Snapshots of the old generation are refused.
+    // Snapshots from the old generation are rejected.
     let snapshot = first_snapshot(&state, 99);
     let mut m = raft::eraftpb::Message { from: 1, to: 2, term: 99, ..Default::default() };
     m.set_msg_type(raft::eraftpb::MessageType::MsgSnapshot);

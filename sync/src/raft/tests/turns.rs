@@ -1,4 +1,4 @@
-//! Elections, commits, reads, compaction.
+//! Tests for Raft elections, commits, reads and log compaction.
 
 use super::world::*;
 use crate::cluster::*;
@@ -26,13 +26,13 @@ fn three_elect_one_and_all_apply_the_same() {
     }
     world.ticks(5);
     world.assert_equal();
-    // Another leads once the first is gone, with everything that was agreed.
+    // When the leader is lost, another member takes over with all committed entries.
     let first = world.leader();
     world.cut.insert(first);
     world.ticks(60);
     assert_ne!(world.leader(), first);
     assert_eq!(world.policy(20, "later"), revision(21));
-    // Cut off it notices that it has no majority, and follows again afterwards.
+    // The isolated leader notices that it has lost quorum, and becomes a follower when the partition heals.
     assert!(!world.nodes[&first].status().has_quorum);
     assert_ne!(world.nodes[&first].role(), RaftRole::Leader);
     world.cut.clear();
@@ -42,7 +42,7 @@ fn three_elect_one_and_all_apply_the_same() {
 
 #[test]
 fn election_timeouts_follow_from_the_seed() {
-    // With raft-rs' own draw from the thread's generator two runs differ after a few elections.
+    // If raft-rs drew the timeouts from the thread-local RNG, two runs would diverge after a few elections.
     let run = || {
         let mut world = RaftTestWorld::of(3);
         let mut seen = Vec::new();
@@ -65,7 +65,7 @@ fn election_timeouts_follow_from_the_seed() {
 
 #[test]
 fn a_proposal_sent_again_is_answered_and_takes_effect_once() {
-    // Without the look at known answers in `propose` nobody answers the last one.
+    // Without the lookup of known outcomes in `propose`, the last proposal would never be answered.
     let mut world = RaftTestWorld::of(3);
     let leader = world.leader();
     let proposal = world.proposal(N2, Command::ApplyPolicy { base: 0, text: "x".into(), lease: None });
@@ -75,7 +75,7 @@ fn a_proposal_sent_again_is_answered_and_takes_effect_once() {
     world.deliver();
     assert_eq!(world.answers[&(leader, proposal.id)], revision(1));
     assert_eq!(world.state(leader).policy.all().count(), 1);
-    // Also by one that does not lead, if it knows.
+    // A follower that knows the outcome also answers.
     let other = world.nodes.keys().copied().find(|id| *id != leader).unwrap();
     world.ticks(5);
     world.answers.clear();
@@ -109,7 +109,7 @@ fn a_read_waits_for_the_quorum_and_for_what_was_committed() {
         assert!(world.state(id).applied >= index);
         assert_eq!(world.state(id).policy.in_force().unwrap().number, 1);
     }
-    // A leader that is cut off answers no read, though it still believes that it leads.
+    // An isolated leader answers no reads, even while it still considers itself the leader.
     let leader = world.leader();
     world.cut.insert(leader);
     world.nodes.get_mut(&leader).unwrap().read_index(ReadId(8)).unwrap();
@@ -119,7 +119,7 @@ fn a_read_waits_for_the_quorum_and_for_what_was_committed() {
 
 #[test]
 fn the_answer_to_a_read_of_an_earlier_run_is_not_taken_for_a_new_one() {
-    // Without the run in the read's name the old index comes back.
+    // If the read ID did not identify the process run, the stale index would be returned.
     let mut world = RaftTestWorld::of(3);
     let other = [N1, N2, N3].into_iter().find(|id| *id != world.leader()).unwrap();
     world.nodes.get_mut(&other).unwrap().read_index(ReadId(1)).unwrap();
@@ -158,12 +158,12 @@ fn a_long_log_becomes_a_snapshot_and_a_late_joiner_gets_it() {
         let status = node.status();
         assert!(status.snapshot > 16 && status.applied - status.snapshot <= 16, "{status:?}");
     }
-    // Its first message is a snapshot: the log's beginning is gone.
+    // The new member first receives a snapshot, because the start of the log was compacted.
     assert_eq!(world.join(N4, Role::Node), Outcome::Admitted { node: N4 });
     world.ticks(60);
     world.assert_equal();
     assert_eq!(world.nodes[&N4].status().voters, [N1, N2, N3, N4]);
-    // What is in the stores is enough.
+    // The stores alone are enough to restore the state.
     for id in [N1, N2, N3, N4] {
         world.crash(id);
     }
@@ -174,7 +174,7 @@ fn a_long_log_becomes_a_snapshot_and_a_late_joiner_gets_it() {
 
 #[test]
 fn a_lost_snapshot_is_sent_again() {
-    // Without `give_up_snapshots` the joiner waits for ever.
+    // Without `give_up_snapshots`, the joining member would wait forever.
     let mut world = RaftTestWorld::of(3);
     world.lose = Some((N4, 500));
     world.join(N4, Role::Node);
@@ -189,7 +189,7 @@ fn a_lost_snapshot_is_sent_again() {
 
 #[test]
 fn an_unconfirmed_policy_is_ended_by_the_leader_after_its_trial() {
-    // Red when the deadline of whoever applied it counts: its wall clock is behind.
+    // Fails if the deadline set by the proposing node is used. That node's wall clock is behind.
     let mut world = RaftTestWorld::of(3);
     world.policy(0, "one");
     let lease = Some(Lease { within_ms: 1_000, deadline_unix_ms: 1 });
@@ -205,14 +205,14 @@ fn an_unconfirmed_policy_is_ended_by_the_leader_after_its_trial() {
 
 #[test]
 fn a_trial_goes_on_where_it_was_after_every_member_restarted() {
-    // Red when nobody writes down what is left: each restart would begin it anew.
+    // Fails if the remaining time is not persisted, so that every restart would reset the confirmation timer.
     let mut world = RaftTestWorld::of(3);
     world.policy(0, "one");
     world.agree(Command::ApplyPolicy { base: 1, text: "two".into(), lease: Some(Lease::of(60_000)) });
     for _ in 0..3 {
         world.ticks(300);
         [N1, N2, N3].into_iter().for_each(|id| world.crash(id));
-        // As of a machine that was started again.
+        // Reset the clock, as after a reboot.
         world.now = 0;
     }
     world.ticks(100);

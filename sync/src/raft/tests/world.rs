@@ -1,4 +1,4 @@
-//! A few replicas, and the messages between them.
+//! Test harness: several Raft members and the messages between them.
 
 use crate::cluster::*;
 use crate::format::Format;
@@ -25,36 +25,36 @@ pub(super) fn founded() -> ClusterState {
     })
 }
 
-/// Replicas by id, the messages on their way, and what became of proposals and reads.
+/// The members by ID, the messages in flight, and the results of proposals and reads.
 pub(super) struct RaftTestWorld {
     pub(super) nodes: BTreeMap<NodeId, RaftMember<MemoryStore>>,
     pub(super) wire: VecDeque<(NodeId, NodeId, Vec<u8>)>,
-    /// Nodes that nobody reaches.
+    /// Members that are isolated from all others.
     pub(super) cut: BTreeSet<NodeId>,
-    /// A node that gets no message of this many bytes or more.
+    /// (member, size): drops messages of at least that many bytes to that member.
     pub(super) lose: Option<(NodeId, usize)>,
     pub(super) answers: BTreeMap<(NodeId, RequestId), Outcome>,
     pub(super) reads: BTreeMap<(NodeId, ReadId), u64>,
     pub(super) compact_after: u64,
-    /// Of the log in memory.
+    /// The size of the in-memory log, in bytes, that triggers compaction.
     pub(super) bytes: u64,
     pub(super) now: u64,
     pub(super) proposals: u64,
-    /// Whether leaders do what `tidy` says.
+    /// Whether leaders propose the commands that `tidy` returns.
     pub(super) tidy: bool,
-    /// Leaders are of the older release, which knows of no newer format.
+    /// Simulates leaders of an older release, which never raise the cluster format.
     pub(super) old_leaders: bool,
-    /// Members that said up to which format they speak.
+    /// The newest cluster format that each member has reported.
     pub(super) speaks: BTreeMap<NodeId, Format>,
 }
 
 impl RaftTestWorld {
-    /// One founder.
+    /// Creates a cluster that has only its founding member.
     pub(super) fn new() -> Self {
         RaftTestWorld::found(&founded())
     }
 
-    /// The founder of that state.
+    /// Creates a single-member cluster with the given initial state.
     pub(super) fn found(state: &ClusterState) -> Self {
         let mut world = RaftTestWorld {
             nodes: BTreeMap::new(),
@@ -77,7 +77,7 @@ impl RaftTestWorld {
         world
     }
 
-    /// A founder and as many that joined, all settled.
+    /// Creates a stable cluster of `members` members, including the founder. Member 3 is a witness.
     pub(super) fn of(members: u64) -> Self {
         let mut world = RaftTestWorld::new();
         world.ticks(40);
@@ -153,7 +153,7 @@ impl RaftTestWorld {
         proposal.id
     }
 
-    /// Proposes at the leader and lets it happen.
+    /// Proposes a command on the leader, delivers all messages and returns the outcome.
     pub(super) fn agree(&mut self, command: Command) -> Outcome {
         let leader = self.leader();
         let id = self.propose(leader, command);
@@ -217,7 +217,7 @@ impl RaftTestWorld {
         self.nodes[&id].state().unwrap()
     }
 
-    /// All nodes that are not cut off hold the same.
+    /// Asserts that all reachable members have the same state.
     pub(super) fn assert_equal(&self) {
         let leader = self.state(self.leader());
         for node in self.nodes.values().filter(|n| !self.cut.contains(&n.id())) {

@@ -1,4 +1,4 @@
-//! A peer's stream, written by a writer and by a forger.
+//! Tests for reading a peer's replication stream, with both genuine and forged batches.
 
 mod children;
 mod names;
@@ -18,7 +18,7 @@ use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 
 const TELLER: Boot = Boot { node: 2, boot: 200 };
 const ME: Boot = Boot { node: 1, boot: 100 };
-/// The teller has been up for a day when the link comes up, this node for an hour.
+/// When the link comes up, the sender has been running for a day and this node for an hour.
 const UPTIME_MS: u64 = 86_400_000;
 const UP_AT: Now = Now(3_600_000);
 
@@ -36,7 +36,7 @@ fn config() -> BatchReaderConfig {
 
 fn names() -> Names {
     let mut names = Names::default();
-    // Other numbers than at the receiver.
+    // Make the sender's zone IDs differ from the receiver's.
     names.zone("unused").unwrap();
     names.zone("trust").unwrap();
     names.zone("untrust").unwrap();
@@ -107,7 +107,7 @@ fn body(writer: &mut BatchWriter) -> Vec<u8> {
     body.to_vec()
 }
 
-/// Even source ports to shard 0, odd ones to shard 1.
+/// Maps even source ports to shard 0 and odd ones to shard 1.
 fn shard_of(tuple: &Tuple) -> u16 {
     tuple.src_port % 2
 }
@@ -129,7 +129,7 @@ impl TestReader {
     }
 }
 
-/// Why the one record of a batch is refused; `None` if it is taken.
+/// Returns the reason why the only record in a batch was rejected, or `None` if it was accepted.
 fn doubt_of(decoded: &Decoded) -> Option<Doubt> {
     let taken: usize = decoded.shards.iter().map(Vec::len).sum();
     let doubt = Doubt::ALL.into_iter().find(|d| decoded.refused[*d as usize] > 0);
@@ -169,14 +169,14 @@ fn what_is_said_arrives_by_name_at_its_shard() {
         Item::Copy(of)
     };
     let (odd_here, even_here) = (here_copy(&odd, &mut here.names), here_copy(&even, &mut here.names));
-    // A dictionary that passes numbers on as they are fails here: the receiver's differ.
+    // Fails if name IDs are passed through untranslated, because the receiver's IDs differ.
     assert_eq!(decoded.shards[0], [begin.clone(), even_here, over.clone()]);
     assert_eq!(
         decoded.shards[1],
         [begin, odd_here, Item::End(end(&odd)), Item::Answered { number: 9, count: 3 }, over]
     );
 
-    // The second batch says no name again.
+    // The second batch does not repeat any names.
     writer.copy(&odd, &there);
     assert_eq!(here.read(&body(&mut writer)).unwrap().records.names, 0);
 }
@@ -200,14 +200,14 @@ fn questions_go_to_their_shards() {
     }
 }
 
-/// A record that is true, and what makes it impossible. Each line is taken without its check.
+/// Each case corrupts a valid record, and would be accepted without the corresponding check.
 #[test]
 fn what_cannot_be_true_is_refused_by_itself() {
     type Lie = (Doubt, fn(&mut SessionCopy));
     let lies: &[Lie] = &[
         (Doubt::Tuple, |c| c.birth.tuple.src = Addr::from_v4([127, 0, 0, 1])),
         (Doubt::Tuple, |c| c.birth.tuple.dst = Addr::from_v4([224, 0, 0, 1])),
-        // A connection leads to no group, and nothing comes from one.
+        // TCP cannot have a multicast destination, and no flow can have a multicast source.
         (Doubt::Tuple, |c| c.birth.tuple.dst = Addr::from_v4([239, 0, 0, 1])),
         (Doubt::Tuple, |c| {
             (c.birth.tuple.src, c.birth.tuple.protocol) = (Addr::from_v4([239, 0, 0, 1]), proto::UDP);
@@ -221,26 +221,26 @@ fn what_cannot_be_true_is_refused_by_itself() {
         }),
         (Doubt::Tuple, |c| c.birth.tuple = Tuple { src: v6(1), ..c.birth.tuple }),
         (Doubt::Tuple, |c| c.birth.tuple = Tuple { src: v6(1), dst: Addr(1), ..c.birth.tuple }),
-        // What it leaves with: from nowhere.
+        // The translated tuple has an invalid source address.
         (Doubt::Tuple, |c| {
             let lie = Tuple { src: Addr::from_v4([127, 0, 0, 1]), ..c.birth.tuple };
             c.birth.outside = TranslatedEnds::of(&lie);
         }),
         (Doubt::Age, |c| c.age_ms = 4_000_000_000),
         (Doubt::Age, |c| c.created_age_ms = u64::MAX),
-        // Younger than the teller's boot, and made by an earlier one.
+        // The session is younger than the sender's incarnation, but claims to come from another one.
         (Doubt::Identity, |c| c.birth.id.boot = 199),
         (Doubt::Identity, |c| c.birth.id.boot = 201),
-        // The same of this node.
+        // The same, with this node as the origin.
         (Doubt::Identity, |c| c.birth.id = SessionId { origin: ME.node, boot: 99, counter: 1 }),
-        // Older than the boot that is said to have made it.
+        // The session is older than the incarnation that supposedly created it.
         (Doubt::Identity, |c| c.created_age_ms = 2 * UPTIME_MS),
         (Doubt::Identity, |c| c.birth.supersedes = Some(c.birth.id)),
         (Doubt::Facts, |c| c.facts[0].bits = 128),
         (Doubt::Facts, |c| c.facts[1].scale_plus_1 = 16),
         (Doubt::Facts, |c| c.facts[0].window_max = u32::MAX),
         (Doubt::Facts, |c| c.birth.tuple.protocol = proto::UDP),
-        // Only TCP has wings that are sighted.
+        // Only TCP sessions may have `sighted` set.
         (Doubt::Facts, |c| {
             c.birth.tuple.protocol = proto::UDP;
             c.facts = [WingFacts { bits: fact::MID, ..Default::default() }, WingFacts::default()];
@@ -266,13 +266,13 @@ fn what_cannot_be_true_is_refused_by_itself() {
 #[test]
 fn what_looks_odd_and_can_be_true_is_taken() {
     let truths: &[fn(&mut SessionCopy)] = &[
-        // Of the teller's earlier boot, and of this node's.
+        // Sessions from an earlier incarnation of the sender, and of this node.
         |c| (c.birth.id.boot, c.created_age_ms) = (199, UPTIME_MS + 1),
         |c| {
             (c.birth.id, c.created_age_ms) =
                 (SessionId { origin: ME.node, boot: 99, counter: 1 }, UP_AT.0 + 1);
         },
-        // Of a third node.
+        // A session created by a third node.
         |c| c.birth.id = SessionId { origin: 3, boot: 1, counter: u64::MAX },
         |c| {
             c.birth.tuple.protocol = proto::ICMP;
@@ -321,7 +321,7 @@ fn a_flood_is_refused_until_the_second_is_over() {
         let decoded = reader.read(&body(&mut writer), now, &mut table, &shard_of).unwrap();
         decoded.refused[Doubt::Flood as usize]
     };
-    // A limit on batches and not on time fails at the third.
+    // The third value would be wrong if the limit applied per batch instead of per second.
     assert_eq!([refused_at(0), refused_at(999), refused_at(1000)], [5, 15, 5]);
 }
 
@@ -340,24 +340,24 @@ fn broken_frames_and_lost_batches_close_the_link() {
     let mut here = TestReader::new();
     here.read(&first).unwrap();
     assert!(matches!(here.read(&first), Err(BatchReadError::Number { came: 1, expected: 2, .. })));
-    // Every cut but those between items.
+    // Truncation is an error everywhere except between items.
     let cuts = (0..first.len()).filter(|at| TestReader::new().read(&first[..*at]).is_ok()).count();
     assert!(cuts <= 5, "{cuts}");
     let unknown = [&first[..16], &[77]].concat();
     assert!(matches!(TestReader::new().read(&unknown), Err(BatchReadError::Frame(FrameError::Item(77)))));
     let answer = [&first[..16], &[9, 2, 0], &[0; 12]].concat();
     assert!(matches!(TestReader::new().read(&answer), Err(BatchReadError::Shard(2))));
-    // A count of more questions than there are bytes.
+    // An idle query count that exceeds the remaining bytes.
     let huge = [&first[..16], &[8], &[0; 8], &[255; 4]].concat();
     assert!(matches!(TestReader::new().read(&huge), Err(BatchReadError::Frame(FrameError::Short))));
-    // A text that would take more memory than the limit allows.
+    // A string length that exceeds the memory limit.
     let huge = [&first[..16], &[1, 0], &[0; 4], &[255; 8]].concat();
     assert!(matches!(TestReader::new().read(&huge), Err(BatchReadError::Frame(FrameError::Decode(_)))));
 }
 
 #[test]
 fn items_of_a_later_release_are_skipped() {
-    // Refuse what is not known, and a mixed cluster cannot replicate.
+    // If unknown items were rejected, a mixed-version cluster could not replicate.
     let (mut there, mut writer) = (names(), BatchWriter::new(4096));
     writer.copy(&copy(&mut there, 0), &there);
     let plain = body(&mut writer);
@@ -365,7 +365,7 @@ fn items_of_a_later_release_are_skipped() {
     let mixed = [&plain[..16], &later, &plain[16..], &later].concat();
     let read = |bytes: &[u8]| TestReader::new().read(bytes);
     assert_eq!(read(&mixed).unwrap(), read(&plain).unwrap());
-    // One that ends before its length does, and one of the kinds that have none.
+    // Items shorter than their declared length are errors, as is an unknown item type without a length field.
     for broken in [&[200, 9, 0, 7][..], &[200, 1], &[127, 0, 0]] {
         assert!(read(&[&plain[..], broken].concat()).is_err(), "{broken:?}");
     }
@@ -389,8 +389,8 @@ fn an_end_for_no_known_reason_is_refused() {
     }
 }
 
-/// Bytes of true batches, changed at random places by a fixed generator: whatever comes of it, no panic, no
-/// more memory than a batch has, and nothing that the judge would not let pass.
+/// Mutates valid batches with a fixed-seed generator. The reader must not panic, allocate more than a batch
+/// needs, or accept records that fail validation.
 #[test]
 fn mutated_batches_never_panic() {
     let mut there = names();
@@ -437,7 +437,7 @@ fn mutated_batches_never_panic() {
 /// `cargo test --release -p tidegate-sync codec_speed -- --ignored --nocapture`
 #[test]
 #[ignore = "measurement"]
-#[allow(clippy::disallowed_methods)] // Only here, time is measured.
+#[allow(clippy::disallowed_methods)] // Only this test reads the clock.
 fn codec_speed() {
     const RECORDS: u64 = 200_000;
     let mut there = names();
@@ -482,7 +482,7 @@ fn codec_speed() {
     }
 }
 
-/// The shape of a copy on the wire does not grow unnoticed.
+/// Guards against unnoticed growth of a session record on the wire.
 #[test]
 fn a_record_is_small() {
     let mut there = names();
@@ -495,7 +495,7 @@ fn a_record_is_small() {
     assert!(size_of::<CopyRecord<[u8; 16]>>() < 256);
 }
 
-/// Red when the timeout that a session keeps gets lost, or one is taken that no policy can have set.
+/// Fails if a session's retained timeout is lost, or if a timeout is accepted that no policy could have set.
 #[test]
 fn a_kept_timeout_follows_its_session() {
     let mut there = names();

@@ -1,4 +1,5 @@
-//! Coordinators alone by tables, and several of them on a network that loses, delays and cuts.
+//! Tests for the replication coordinator: in isolation, and as a cluster on a network with loss, delay and
+//! partitions.
 
 use super::*;
 use crate::replication::detect::HeartbeatState;
@@ -20,14 +21,14 @@ fn in_view(it: &Coordinator) -> (Vec<u16>, Vec<u16>) {
     (nodes(it.view().alive()), nodes(it.view().in_sync()))
 }
 
-/// A heartbeat of a node that hears these.
+/// Returns a heartbeat from a node that is receiving heartbeats from the nodes in `hears`.
 fn beat(from: Boot, in_sync: bool, hears: &[Boot]) -> Heartbeat {
     let heard = |it: &Boot| HeardNode { it: *it, age_ms: 0, in_sync: true, mutual: true };
     let heard = hears.iter().map(heard).collect();
     Heartbeat { in_sync, workers_ok: true, capacity: 9, heard, ..Heartbeat::of(from) }
 }
 
-/// Lets time pass, with these heartbeats in each interval.
+/// Advances time from `from` to `to` ms, and delivers `beats` every 10 ms.
 fn run(it: &mut Coordinator, from: u64, to: u64, beats: &[Heartbeat]) {
     for now in (from..to).step_by(10) {
         it.tick(Now(now));
@@ -45,7 +46,7 @@ fn applied(it: &mut Coordinator, node: u16, link: u64, number: u64, now: u64) {
     (0..2).for_each(|shard| it.resync_applied(shard, node, link, number, Now(now)));
 }
 
-/// A node in sync with B, by link 1, at time 1000.
+/// Returns a coordinator that is in sync with B over link 1, at time 1000 ms.
 fn synced() -> Coordinator {
     let mut it = member(&[1, 2]);
     it.link_up(B, 1, Now(0));
@@ -61,7 +62,7 @@ fn a_founder_is_in_sync_at_once_and_a_stranger_never() {
     let it = member(&[1]);
     assert!(it.is_in_sync());
     assert_eq!(in_view(&it), (vec![1], vec![1]));
-    // A node that has joined but does not know the members yet is no founder.
+    // A node that has joined but does not know the members yet must not act as a founder.
     let mut it = member(&[]);
     run(&mut it, 0, 10 * PATIENCE, &[]);
     assert!(!it.is_in_sync());
@@ -78,7 +79,7 @@ fn a_lone_survivor_is_in_sync_after_patience() {
     it.tick(Now(PATIENCE));
     assert!(it.is_in_sync());
     assert!(orders(&mut it).contains(&CoordinatorOrder::Resume));
-    // So is one whose peer is alive but knows no more than itself.
+    // A node is also in sync if its peer is alive but not in sync either.
     let mut it = member(&[1, 2]);
     it.link_up(B, 1, Now(0));
     run(&mut it, 0, PATIENCE + 10, &[beat(B, false, &[ME])]);
@@ -89,7 +90,7 @@ fn a_lone_survivor_is_in_sync_after_patience() {
 fn a_newcomer_waits_for_every_living_node_in_sync_and_every_shard() {
     let mut it = member(&[1, 2, 3]);
     it.link_up(B, 1, Now(0));
-    // C has no link yet, but B hears it.
+    // C has no link yet, but B receives its heartbeats.
     let beats = [beat(B, true, &[ME, C])];
     run(&mut it, 0, 2 * PATIENCE, &beats);
     assert_eq!(in_view(&it), (vec![1, 2, 3], vec![2, 3]));
@@ -99,7 +100,7 @@ fn a_newcomer_waits_for_every_living_node_in_sync_and_every_shard() {
     it.link_up(C, 2, Now(2 * PATIENCE));
     it.resync_applied(0, 3, 2, 4, Now(2 * PATIENCE));
     it.resync_applied(0, 3, 2, 4, Now(2 * PATIENCE));
-    // Of another resync, another link, and a shard that there is not.
+    // Reports for another resync, another link and a nonexistent shard are ignored.
     it.resync_applied(1, 3, 2, 3, Now(2 * PATIENCE));
     it.resync_applied(1, 3, 1, 4, Now(2 * PATIENCE));
     it.resync_applied(2, 3, 2, 4, Now(2 * PATIENCE));
@@ -140,7 +141,7 @@ fn a_new_boot_is_a_death_and_has_to_be_caught_up_with() {
     run(&mut it, 1_000, 1_100, &[beat(reborn, false, &[ME])]);
     assert_eq!(in_view(&it), (vec![1, 2], vec![1]));
     assert!(!it.status(Now(1_100)).peers[0].caught_up);
-    // What the old boot still had on its way changes nothing.
+    // Late events from the old incarnation have no effect.
     it.heard(&beat(B, true, &[ME]), Now(1_100));
     it.link_down(2, 1, Now(1_100));
     assert_eq!(in_view(&it), (vec![1, 2], vec![1]));
@@ -173,12 +174,13 @@ fn workers_that_hang_and_a_full_table_are_not_in_sync() {
     assert!(!it.is_in_sync(), "another shard still lacks room");
     it.room(1, 2, true, Now(1_000));
     assert_eq!((it.is_in_sync(), in_view(&it).1), (true, vec![1, 2]));
-    // With the peer goes what it lacked room for: the survivor of two is in sync.
+    // A capacity shortage for a peer's sessions ends when that peer dies, so the survivor of a pair is in
+    // sync.
     it.room(1, 2, false, Now(1_000));
     run(&mut it, 1_000, 1_200, &[]);
     assert_eq!((it.is_in_sync(), in_view(&it)), (true, (vec![1], vec![1])));
     let mut it = synced();
-    // A peer without room is shown so, by its link's word, whatever its heartbeats say.
+    // A peer that reports a full table over its link is shown as not in sync, regardless of its heartbeats.
     it.peer_room(2, false);
     assert!(!it.status(Now(1_000)).peers[0].in_sync);
     it.peer_room(2, true);
@@ -191,7 +193,7 @@ fn after_a_short_pause_nothing_is_missing_and_nobody_is_dead() {
     it.tick(Now(1_400));
     assert!(!it.is_in_sync(), "what it holds may be old");
     assert_eq!(in_view(&it), (vec![1, 2], vec![2]), "it was this process that was silent");
-    // B never missed it: the queue holds all that was sent.
+    // B never declared this node dead, so the receive queue holds everything that B sent.
     run(&mut it, 1_400, 1_480, &[beat(B, true, &[ME])]);
     assert!(!it.is_in_sync());
     run(&mut it, 1_480, 1_520, &[beat(B, true, &[ME])]);
@@ -202,7 +204,7 @@ fn after_a_short_pause_nothing_is_missing_and_nobody_is_dead() {
             && !done.iter().any(|o| matches!(o, CoordinatorOrder::Died { .. }))
     );
     assert!(!done.iter().any(|o| matches!(o, CoordinatorOrder::AskResync { .. })));
-    // A worker alone was stopped: the same.
+    // The same applies if only a worker was paused.
     it.worker_paused(Now(1_520));
     assert!(!it.is_in_sync());
     run(&mut it, 1_520, 1_700, &[beat(B, true, &[ME])]);
@@ -211,14 +213,15 @@ fn after_a_short_pause_nothing_is_missing_and_nobody_is_dead() {
 
 #[test]
 fn who_stood_still_goes_by_its_policy_again_once_it_is_known_to_be_the_newest() {
-    // Red when what was agreed on meanwhile is found out only after packets were forwarded by the old one.
+    // Fails if a paused node forwards packets under the old policy before it learns of revisions committed
+    // during the pause.
     let confirmed = |it: &mut Coordinator| {
         orders(it).iter().any(|order| matches!(order, CoordinatorOrder::PolicyInForce { .. }))
     };
     let telling = |policy| Heartbeat { policy, ..beat(B, true, &[ME]) };
     let mut it = synced();
     it.set_policy(7, 7, Now(1_000));
-    // What B said before lies in the queue.
+    // A heartbeat that B sent before the pause is still queued.
     it.heard(&telling(7), Now(9_000));
     run(&mut it, 9_000, 9_120, &[telling(8)]);
     assert!(!confirmed(&mut it));
@@ -228,12 +231,14 @@ fn who_stood_still_goes_by_its_policy_again_once_it_is_known_to_be_the_newest() 
     assert!(!confirmed(&mut it), "its workers have not");
     it.set_policy(8, 8, Now(9_510));
     assert!(confirmed(&mut it));
-    // A worker alone stood still, on a node that cannot enforce the newest: it goes on as before.
+    // Only a worker was paused, on a node that cannot enforce the newest revision. The node continues with
+    // its current policy.
     it.set_policy(9, 8, Now(9_515));
     it.worker_paused(Now(9_520));
     assert!(confirmed(&mut it));
     it.set_policy(8, 8, Now(9_530));
-    // One that does not come is not waited for for good, and a release that tells of none has none.
+    // The wait for a revision that never arrives is bounded. A release that advertises no revision causes no
+    // wait.
     run(&mut it, 20_000, 20_000 + PATIENCE, &[telling(9)]);
     assert!(!confirmed(&mut it));
     run(&mut it, 20_000 + PATIENCE, 20_100 + PATIENCE, &[telling(9)]);
@@ -245,7 +250,7 @@ fn who_stood_still_goes_by_its_policy_again_once_it_is_known_to_be_the_newest() 
 #[test]
 fn after_a_long_pause_all_is_sent_again_before_anything_ages() {
     let mut it = synced();
-    // Queued heartbeats show that B had taken it for dead; now B hears it again.
+    // A queued heartbeat shows that B had declared this node dead. Now B receives its heartbeats again.
     it.heard(&beat(B, true, &[]), Now(9_000));
     run(&mut it, 9_000, 12_000, &[beat(B, true, &[ME])]);
     assert!(!it.is_in_sync());
@@ -259,7 +264,7 @@ fn after_a_long_pause_all_is_sent_again_before_anything_ages() {
     assert!(!done.contains(&CoordinatorOrder::Resume) && !done.contains(&CoordinatorOrder::Died { it: B }));
     applied(&mut it, 2, 1, 2, 12_000);
     assert!(it.is_in_sync() && orders(&mut it).contains(&CoordinatorOrder::Resume));
-    // B died while this process was stopped: it goes on alone, after B had its chance.
+    // B died while this process was paused. The node continues alone once the detection time has passed.
     it.tick(Now(20_000));
     run(&mut it, 20_000, 20_090, &[]);
     assert!(!it.is_in_sync());
@@ -299,9 +304,9 @@ fn the_smaller_side_of_a_cut_catches_up_and_the_larger_one_does_not() {
     assert!(!it.is_in_sync());
     applied(&mut it, 3, 4, 2, 1_050);
     assert!(it.is_in_sync());
-    // One against one: both go on, for one of them has to.
+    // With one node on each side, both stay in sync, because one of them has to continue.
     assert!(cut(&[1, 2, 3], beat(B, true, &[ME]), true).is_in_sync());
-    // The links stood all the time: nothing was missed.
+    // The links stayed up, so no records were missed.
     assert!(cut(&[1, 2, 3], beat(B, true, &[ME, C]), false).is_in_sync());
 }
 
@@ -317,21 +322,21 @@ fn a_resync_is_started_once_when_views_agree_and_not_too_often() {
     let agreeing = Heartbeat { view: it.view().digest(), ..beat(B, true, &[ME]) };
     it.heard(&agreeing, Now(1_010));
     assert_eq!(resyncs(&mut it), [1]);
-    // The other shards say the same before they get the order.
+    // The other shards request the same resync before they receive the order.
     it.resync_to(2, Now(1_009), Now(1_011));
     it.peer_wants(2, Now(1_200));
     run(&mut it, 1_200, 2_500, std::slice::from_ref(&agreeing));
     assert_eq!(resyncs(&mut it), [0_u64; 0]);
     it.peer_wants(2, Now(2_500));
     assert_eq!(resyncs(&mut it), [2]);
-    // What is found missing while one is on its way: another one, after a rest. Red when that wish is forgotten, for
-    // whoever wishes says so again ever more rarely.
+    // A request during a running resync starts another one after a pause. Fails if that request is forgotten,
+    // because the requester repeats it with increasing backoff.
     it.resync_to(2, Now(2_600), Now(2_600));
     run(&mut it, 2_600, 3_500, std::slice::from_ref(&agreeing));
     assert_eq!(resyncs(&mut it), [0_u64; 0]);
     run(&mut it, 3_500, 3_520, std::slice::from_ref(&agreeing));
     assert_eq!(resyncs(&mut it), [3]);
-    // Views that never agree do not hold it up for ever.
+    // Views that never agree do not delay the resync forever.
     let other = Heartbeat { view: 1, ..agreeing };
     run(&mut it, 3_520, 5_000, std::slice::from_ref(&other));
     it.peer_wants(2, Now(5_000));
@@ -339,7 +344,7 @@ fn a_resync_is_started_once_when_views_agree_and_not_too_often() {
     assert_eq!(resyncs(&mut it), [0_u64; 0]);
     run(&mut it, 5_990, 6_020, std::slice::from_ref(&other));
     assert_eq!(resyncs(&mut it), [4]);
-    // Not without a link, and not to a node that is no member.
+    // No resync is started without a link, or to a non-member.
     it.link_down(2, 1, Now(6_020));
     run(&mut it, 6_020, 8_000, &[other]);
     it.peer_wants(2, Now(8_000));
@@ -356,16 +361,16 @@ fn who_is_no_member_any_more_is_forgotten() {
     it.link_up(B, 2, Now(1_010));
     assert_eq!(in_view(&it), (vec![1], vec![1]));
     assert!(it.status(Now(1_010)).peers.is_empty());
-    // Nor does anybody's word bring in who is none.
+    // A peer's heartbeat cannot add a non-member to the view either.
     let mut it = synced();
     it.heard(&beat(B, true, &[ME, Boot { node: 9, boot: 1 }]), Now(1_000));
     assert_eq!(in_view(&it).0, [1, 2]);
 }
 
-/// Several coordinators, each of which says a heartbeat in a third of an interval.
+/// A simulated network of coordinators, each of which sends three heartbeats per interval.
 struct CoordinatorNet {
     nodes: Vec<Coordinator>,
-    /// Heartbeats on their way: when they come, to whom.
+    /// Heartbeats in flight, as (arrival time, receiver, heartbeat).
     wire: Vec<(u64, usize, Heartbeat)>,
     cut: Vec<(usize, usize)>,
     loss_percent: u64,
@@ -419,7 +424,7 @@ impl CoordinatorNet {
             let due: Vec<(u64, usize, Heartbeat)> = due;
             due.iter().for_each(|(_, to, beat)| self.nodes[*to].heard(beat, now));
             for from in 0..self.nodes.len() {
-                // Each a third of an interval, and none at the same time as another.
+                // Each node sends every third of an interval, offset from the other nodes.
                 if (self.now + 2 * from as u64).is_multiple_of(7) {
                     self.say(from, now);
                 }
@@ -449,7 +454,7 @@ impl CoordinatorNet {
 
 #[test]
 fn loss_of_a_third_kills_nobody() {
-    // Red with one heartbeat in an interval: a false death each half minute or so.
+    // With only one heartbeat per interval, a node would be falsely declared dead about every 30 seconds.
     for seed in 0..20 {
         let mut net = CoordinatorNet::new(3, 30, seed);
         net.run(10_000);
@@ -460,11 +465,12 @@ fn loss_of_a_third_kills_nobody() {
 
 #[test]
 fn a_cut_in_one_direction_is_one_in_both() {
-    // Red when who is heard is alive, whatever it hears: node 1 would see two nodes, node 2 one.
+    // Fails if a peer counts as alive although it does not receive this node's heartbeats. Node 1 would see
+    // two nodes, and node 2 only one.
     let mut net = CoordinatorNet::new(2, 0, 1);
     net.run(4_000);
     net.cut = vec![(0, 1)];
-    // A detection time, and one heartbeat back.
+    // Wait for the detection time plus one heartbeat in the opposite direction.
     net.run(130);
     assert_eq!((net.views(), net.deaths), (vec![vec![1], vec![2]], 2));
     net.cut.clear();
@@ -475,14 +481,14 @@ fn a_cut_in_one_direction_is_one_in_both() {
 
 #[test]
 fn one_cut_pair_among_three_changes_nobodys_view() {
-    // Red without the third node's word.
+    // Fails if the third node's reports are ignored.
     for cut in [vec![(0, 1)], vec![(0, 1), (1, 0)]] {
         let mut net = CoordinatorNet::new(3, 10, 7);
         net.run(4_000);
         net.cut = cut;
         net.run(5_000);
         assert_eq!((net.views(), net.deaths), (vec![vec![1, 2, 3]; 3], 0));
-        // The third one dies: now the two know nothing of each other, both within the time of detection.
+        // When the third node dies, both remaining nodes lose each other within the detection time.
         net.cut.extend([(2, 0), (2, 1), (0, 2), (1, 2)]);
         net.run(140);
         assert_eq!(net.views()[..2], [vec![1], vec![2]]);
@@ -496,15 +502,16 @@ fn all_see_a_death_within_the_time_of_detection_and_what_was_on_its_way() {
     net.cut = (0..3).map(|to| (3, to)).collect();
     net.run(90);
     assert_eq!(net.deaths, 0);
-    // Rumours of each other's hearing it do not keep it alive for longer.
+    // Indirect reports between the survivors must not keep the dead node alive any longer.
     net.run(40);
     assert_eq!(net.views()[..3], [vec![1, 2, 3], vec![1, 2, 3], vec![1, 2, 3]]);
     let digests: Vec<u64> = net.nodes[..3].iter().map(|n| n.view().digest()).collect();
     assert!(digests.iter().all(|d| *d == digests[0]));
 }
 
-/// A peer learns of a membership sooner than this node, and connects. Goes red when what comes of a node that is no
-/// member yet is forgotten: then nothing is ever sent to it, or what it sent never counts.
+/// A peer learns of a membership change before this node does, and connects. Fails if events from a node that
+/// is not yet a member are discarded. Nothing would ever be sent to that node, or its resync would never
+/// count.
 #[test]
 fn a_link_that_is_up_before_its_node_is_a_member_counts_when_it_is() {
     let mut it = member(&[1]);
@@ -519,14 +526,14 @@ fn a_link_that_is_up_before_its_node_is_a_member_counts_when_it_is() {
     it.set_members(&[1, 2], Now(1_000));
     run(&mut it, 1_000, 3_000, &[beat(B, false, &[ME])]);
     assert!(sends(&mut it));
-    // The other way round: it has sent everything before this node knows of either membership.
+    // The reverse case: the peer completes its resync before this node knows that either of them is a member.
     let mut it = member(&[]);
     it.link_up(B, 1, Now(0));
     applied(&mut it, 2, 1, 1, 0);
     it.set_members(&[1, 2], Now(500));
     run(&mut it, 500, 1_000, &[beat(B, true, &[ME])]);
     assert!(it.is_in_sync());
-    // A link that is no more by then is none.
+    // A link that has gone down by then does not count.
     let mut it = member(&[1]);
     it.link_up(B, 1, Now(0));
     it.link_down(2, 1, Now(100));

@@ -1,15 +1,16 @@
-//! Frames that leave by more than one port (J13).
+//! Tests for frames that are transmitted on more than one interface (J13).
 
 use super::*;
 
-/// A frame of 16 bytes.
+/// Returns a 16-byte command frame whose last byte is `number`.
 fn frame(what: u8, arg: u8, number: u8) -> Vec<u8> {
     let mut bytes = vec![0xee; 16];
     (bytes[0], bytes[1], bytes[15]) = (what, arg, number);
     bytes
 }
 
-// Red when a copy is missing, is of another frame, overtakes one, or has its original's source.
+// Fails if a copy is missing, is made from the wrong frame, is reordered, or keeps the original's source MAC
+// address.
 #[test]
 fn copies_leave_beside_their_frames_and_in_order() {
     let mut b = WorkerRig::new(1);
@@ -25,7 +26,8 @@ fn copies_leave_beside_their_frames_and_in_order() {
     assert!(b.audit().is_whole());
 }
 
-// Red when a copy without a free frame is lost without a trace, or takes its original with it.
+// Fails if a copy that gets no free frame is dropped without being counted, or causes the original to be
+// dropped too.
 #[test]
 fn without_a_free_frame_a_copy_is_counted_as_lost() {
     let mut b = WorkerRig::new(1);

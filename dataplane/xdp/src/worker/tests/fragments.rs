@@ -1,10 +1,10 @@
-//! Frames that wait for the first fragment of their datagram.
+//! Tests for frames that wait for the first fragment of their datagram.
 
 use super::*;
 use tidegate_dataplane::fragment::WAITING_MAX;
 
-// Red when fragments do not go on once their first has come, without its note, out of order, or when
-// those of another datagram go with them.
+// Fails if queued fragments are not released when their first fragment arrives, are released without its
+// `FragmentNote` or out of order, or are released along with another datagram's fragments.
 #[test]
 fn fragments_wait_for_their_first_and_leave_in_order() {
     let mut b = WorkerRig::new(1);
@@ -24,7 +24,7 @@ fn fragments_wait_for_their_first_and_leave_in_order() {
     assert!(b.wires[0][1].take().is_empty());
     assert_eq!(b.dropped(0, DropReason::FragmentOverlap), 3);
     assert!(b.audit().is_whole());
-    // A frame's next packet has no note of the one before.
+    // A reused frame must not keep the `FragmentNote` of its previous packet.
     for _ in 0..2 * FRAMES {
         b.send(0, 0, AWAIT_FIRST, 3);
         b.pass(0);
@@ -33,8 +33,8 @@ fn fragments_wait_for_their_first_and_leave_in_order() {
     assert!(b.wires[0][1].take().is_empty());
 }
 
-// Red when a fragment waits forever, or more wait than there are places, or the youngest is dropped for want of
-// one: fragments whose first never comes would then keep all others out.
+// Fails if a fragment waits forever, if the queue exceeds its capacity, or if a full queue drops the newest
+// fragment. In the last case, fragments whose first fragment never arrives would lock out all others.
 #[test]
 fn waiting_fragments_are_bounded_in_time_and_places() {
     let mut b = WorkerRig::with_frames(1, 512);

@@ -1,11 +1,12 @@
-//! Ports that share a device: whose a frame is, and the tag on its way.
+//! Tests for VLAN interfaces that share a device: assigning frames to interfaces, and adding and removing
+//! tags.
 
 use super::*;
 use crate::stats::QueueStats;
 
 const DEVICE: u32 = 1;
 
-/// A frame that obeys like the others, with an EtherType, behind a tag where there is one.
+/// Returns a command frame with an EtherType and an optional VLAN tag.
 fn frame(what: u8, arg: u8, tag: Option<u16>) -> Vec<u8> {
     let mut frame = vec![what, arg, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12];
     frame.extend(tag.iter().flat_map(|tag| [0x81, 0, (tag >> 8) as u8, *tag as u8]));
@@ -13,7 +14,8 @@ fn frame(what: u8, arg: u8, tag: Option<u16>) -> Vec<u8> {
     frame
 }
 
-/// Port 1 has a device's frames without a tag; ports 2 and 3 have VLANs 10 and 20 there.
+/// Sets up a trunk: interface 1 handles the device's untagged frames, and interfaces 2 and 3 handle VLANs 10
+/// and 20.
 fn trunk() -> WorkerRig {
     let mut b = WorkerRig::new(1);
     for (port, vlan) in [(2, 10), (3, 20)] {
@@ -28,11 +30,12 @@ fn counted(b: &mut WorkerRig, port: u8) -> QueueStats {
     all
 }
 
-// Red when a frame of a VLAN passes for another port's, or keeps its tag on the way to a port without one.
+// Fails if a tagged frame is assigned to the wrong interface, or keeps its tag when it leaves through an
+// untagged interface.
 #[test]
 fn a_tag_says_whose_a_frame_is_and_is_taken_out() {
     let mut b = trunk();
-    // VLAN 0 is none; what stands above the number is the priority.
+    // VLAN ID 0 means untagged. The bits above the VLAN ID are the priority.
     for (tag, port) in [(None, 1), (Some(0xe000), 1), (Some(10), 2), (Some(0xa014), 3)] {
         let before = counted(&mut b, port).rx_packets;
         b.wires[0][1].send(&frame(TRANSMIT, 0, tag));
@@ -40,7 +43,8 @@ fn a_tag_says_whose_a_frame_is_and_is_taken_out() {
         assert_eq!(b.wires[0][0].take(), [frame(TRANSMIT, 0, None)], "{tag:x?}");
         assert_eq!(counted(&mut b, port).rx_packets, before + 1, "{tag:x?} is port {port}'s");
     }
-    // Another VLAN's keeps its tag, for which the engine drops it; so does one that ends in it.
+    // A frame of an unknown VLAN keeps its tag, so the engine drops it. The same applies to a frame that is
+    // truncated within the tag.
     for stranger in [frame(TRANSMIT, 0, Some(30)), frame(TRANSMIT, 0, Some(10))[..15].to_vec()] {
         b.wires[0][1].send(&stranger);
         b.settle();
@@ -50,7 +54,7 @@ fn a_tag_says_whose_a_frame_is_and_is_taken_out() {
     assert!(b.audit().is_whole());
 }
 
-// Red when a frame leaves without the tag of its VLAN, or with one by the port that has none.
+// Fails if a frame leaves a VLAN interface without its tag, or leaves an untagged interface with a tag.
 #[test]
 fn a_frame_gets_the_tag_of_the_port_that_it_leaves_by() {
     let mut b = trunk();
@@ -60,7 +64,7 @@ fn a_frame_gets_the_tag_of_the_port_that_it_leaves_by() {
         assert_eq!(b.wires[0][1].take(), [frame(TRANSMIT, port, tag)]);
         assert_eq!(counted(&mut b, port).tx_packets, 1);
     }
-    // One that fills its memory has no room for a tag.
+    // A frame that fills its buffer has no space for a tag.
     let mut full = frame(TRANSMIT, 2, None);
     full.resize(b.area.frame_capacity(), 0);
     b.wires[0][0].send(&full);
@@ -68,7 +72,8 @@ fn a_frame_gets_the_tag_of_the_port_that_it_leaves_by() {
     assert!(b.wires[0][1].take().is_empty() && b.audit().is_whole());
 }
 
-// Red when a port that left goes on receiving, or when numbers shrink or move to another port.
+// Fails if a disconnected interface still receives frames, or if its counters decrease or move to another
+// interface.
 #[test]
 fn a_port_that_leaves_a_device_takes_its_numbers_along() {
     let mut b = trunk();

@@ -1,4 +1,4 @@
-//! Data connections of FTP: whose children they are, and which were announced.
+//! Tests for replicating FTP data connections: their parent sessions, and the gates that announce them.
 
 use super::*;
 use tidegate_dataplane::names::ZoneId;
@@ -9,7 +9,7 @@ fn gate(of: &SessionCopy) -> GateNote {
     GateNote { parent: id, tuple, zones, reversed: true, port: 50_000, number: 7, left_ms: 900 }
 }
 
-/// Red when a copy loses its parent on its way, or a gate keeps the sender's numbers of zones.
+/// Fails if a replica loses its parent in transit, or if a gate keeps the sender's zone IDs.
 #[test]
 fn a_child_names_its_parent_and_a_gate_its_control_session() {
     let mut there = names();
@@ -26,7 +26,7 @@ fn a_child_names_its_parent_and_a_gate_its_control_session() {
     assert_eq!(*told, GateNote { zones: copy.birth.zones, ..gate(&child) });
 }
 
-/// Each line is taken without its check.
+/// Each case would be accepted without the corresponding check.
 #[test]
 fn parents_and_gates_that_cannot_be_are_refused() {
     let mut there = names();

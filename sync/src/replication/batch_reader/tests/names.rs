@@ -1,9 +1,9 @@
-//! Names in a stream, and the numbers that stand for them.
+//! Tests for the names in a replication stream and their numeric IDs.
 
 use super::*;
 use tidegate_rules::used_numbers::{NumberKind, UsedNumbers};
 
-/// Frees all zones, and gives their numbers to others.
+/// Frees all zone IDs and reassigns them, first to filler names and then to the names in `anew`.
 fn give_out_anew(names: &mut Names, anew: &[&str]) {
     names.make_room(&Names::default(), &UsedNumbers::default());
     for n in 0.. {
@@ -19,10 +19,11 @@ fn give_out_anew(names: &mut Names, anew: &[&str]) {
 
 #[test]
 fn numbers_that_were_given_out_anew_keep_nobodys_name() {
-    // Red when a session shows the zone of another one, because either end has given a number to another name.
+    // Fails if a session shows the wrong zone because the sender or the receiver has reassigned an ID to
+    // another name.
     let (mut there, mut here) = (names(), TestReader::new());
     let mut writer = BatchWriter::new(4096);
-    // Free numbers are given out by name: these last.
+    // Free IDs are reassigned in name order, so these come last.
     for spare in ["z1", "z2"] {
         here.names.zone(spare).unwrap();
     }
@@ -74,7 +75,7 @@ fn names_are_bounded_and_must_have_been_said() {
         }
         out
     };
-    // Not named by that number; with a name that no policy can have; with a number that no process has.
+    // Three cases: an undefined ID, a name that no policy can contain, and an ID that no process can have.
     let said_else = here.read(&wire(&mut there, "a/b/c", 1)).unwrap();
     assert_eq!(doubt_of(&said_else), Some(Doubt::Name));
     let bad = TestReader::new().read(&wire(&mut there, "a\nb", 0)).unwrap();
@@ -82,7 +83,7 @@ fn names_are_bounded_and_must_have_been_said() {
     let absurd = TestReader::new().read(&wire(&mut there, "a/b/c", 1 << 24));
     assert!(matches!(absurd, Err(BatchReadError::Name { .. })), "{absurd:?}");
 
-    // Peers do not use up the numbers that policies need; what is known stays known.
+    // Peers must not exhaust the IDs that policies need. Names that are already known still resolve.
     let plain = wire(&mut there, "trust/untrust/web", 0);
     let mut full = TestReader { learned: LEARNED_MAX, ..TestReader::new() };
     assert_eq!(doubt_of(&full.read(&plain).unwrap()), Some(Doubt::NamesFull));

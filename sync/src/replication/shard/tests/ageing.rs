@@ -1,11 +1,11 @@
-//! Questions before a shared session ages; pauses.
+//! Tests for the idle queries sent before a shared session expires, and for process pauses.
 
 use super::super::*;
 use super::world::*;
 use tidegate_dataplane::engine::ReplicationConfig;
 use tidegate_dataplane::session::EndReason;
 
-/// The second node made it, the first saw the reply: it is shared, and owned by the second.
+/// Creates a shared session: the second node creates and owns it, and the first node forwards the reply.
 fn shared(world: &mut ShardWorld, n: u16) {
     assert!(world.send(1, n, true));
     world.run(10);
@@ -13,15 +13,16 @@ fn shared(world: &mut ShardWorld, n: u16) {
     world.run(10);
 }
 
-/// Two nodes that do not tell what a session did before it went quiet, as one with very many sessions does not at once.
+/// Returns two nodes that do not replicate a session's last activity when it goes idle. A node with very many
+/// sessions delays those updates in the same way.
 fn tired(shard: ShardConfig) -> ShardWorld {
     let replication = ReplicationConfig { quiet_ms: u32::MAX, ..ReplicationConfig::default() };
     let node = Make { replication, ..Make::default() };
     ShardWorld::cluster(&[Make { shard, ..node }, node])
 }
 
-/// It was used through the first node, which told of that, and eight seconds later again: too soon for another telling, so
-/// only the question finds that out.
+/// Sends a packet through the first node, which replicates the activity, and another packet eight seconds
+/// later. The second packet is too early for another update, so only an idle query can discover it.
 fn used_untold(world: &mut ShardWorld) {
     shared(world, 1);
     world.run(50_000);
@@ -32,7 +33,7 @@ fn used_untold(world: &mut ShardWorld) {
 
 #[test]
 fn a_session_that_another_node_saw_lately_does_not_age() {
-    // Answers must wait behind what is told before them.
+    // Query responses must queue behind earlier updates.
     let slow = ShardConfig { records_per_run: 1, ..ShardConfig::default() };
     let mut world = tired(slow);
     used_untold(&mut world);
@@ -45,7 +46,8 @@ fn a_session_that_another_node_saw_lately_does_not_age() {
     world.run(2_000);
     assert_eq!(world.id(0, 1), world.id(1, 1));
     assert!(world.id(1, 1).is_some(), "a packet passed 55 seconds ago");
-    // Without the question, or with an answer that overtakes what it is about, it ends and is born again.
+    // Without the query, or if the response overtakes the update that it refers to, the session would expire
+    // and be recreated.
     let aged = |node: &ShardNode| node.workers[0].engine.book.counters().ended[EndReason::Aged as usize];
     assert_eq!(world.nodes.iter().map(aged).sum::<u64>(), 0);
     assert!(world.status(1, 0).sent.questions >= 1);
@@ -53,7 +55,8 @@ fn a_session_that_another_node_saw_lately_does_not_age() {
     assert_eq!(world.id(1, 1), None, "and no longer than that");
 }
 
-/// Red when a peer is not asked because something else waits for it at that moment: what it saw counts for nothing.
+/// Fails if a peer is not queried because other data is queued for it at that moment. The packets that the
+/// peer saw would be ignored.
 #[test]
 fn a_question_waits_for_a_peer_that_cannot_be_asked_at_once() {
     let mut world = tired(ShardConfig::default());
@@ -71,7 +74,7 @@ fn a_question_waits_for_a_peer_that_cannot_be_asked_at_once() {
         world.run(1);
         n += 1;
     }
-    // Less than anybody is waited for.
+    // This is shorter than the query timeout.
     world.run(100);
     world.jam(1, 0, false);
     world.run(2_000);
@@ -82,7 +85,8 @@ fn a_question_waits_for_a_peer_that_cannot_be_asked_at_once() {
     assert_eq!(world.id(1, 1), None, "and no longer than that");
 }
 
-/// Red when what a third node told before the birth came counts as said at the moment in which that comes.
+/// Fails if a third node's update that arrived before the session's creation record is timestamped with the
+/// arrival of that record.
 #[test]
 fn words_that_wait_for_their_birth_grow_older() {
     let mut world = ShardWorld::cluster(&[Make::default(); 3]);
@@ -98,7 +102,7 @@ fn words_that_wait_for_their_birth_grow_older() {
     assert!(here + 500 >= there, "{here} ms here, {there} ms where the last packet passed");
 }
 
-/// Red when ages stand still in what waits: before a node that is stopped, or for room in a ring.
+/// Fails if idle times do not advance while a record is queued for a paused node or a full ring.
 #[test]
 fn what_waits_on_its_way_grows_older() {
     let mut world = ShardWorld::cluster(&[Make::default(); 2]);
@@ -130,7 +134,8 @@ fn an_idle_session_dies_on_time_everywhere() {
     assert!(world.send(1, 2, true));
     world.run(TIMEOUT_MS - 100);
     assert!((0..3).all(|node| world.flows(node).len() == 2));
-    // The timeout, a turn of the sweep, the questions; far less than the replicas' own bound (15 s more).
+    // Allow for the timeout, one sweep and the queries. This is far below the replicas' own expiry, which is
+    // 15 s later.
     world.run(3_000);
     assert!((0..3).all(|node| world.flows(node).is_empty()), "answered at once, nobody waits out the bound");
     assert!(world.status(1, 0).sent.questions >= 1);
@@ -143,7 +148,7 @@ fn who_does_not_answer_is_not_waited_for_long() {
     shared(&mut world, 1);
     world.nodes[2].stopped = true;
     world.run(TIMEOUT_MS + 4_000);
-    // Without the bound the session stays with its owner.
+    // Without a query timeout, the owner would keep the session.
     assert!(world.flows(1).is_empty() && world.flows(0).is_empty());
 }
 
@@ -153,7 +158,7 @@ fn nothing_ages_after_a_pause_until_what_waited_is_applied() {
     let mut world = ShardWorld::cluster(&[Make::default(), Make { shard: slow, ..Make::default() }]);
     shared(&mut world, 1);
     world.run(TIMEOUT_MS - 5_000);
-    // Stopped while the other goes on with the session.
+    // The owner is paused while the other node keeps forwarding the session's packets.
     world.nodes[1].stopped = true;
     (0..10).for_each(|_| {
         world.run(1_000);
@@ -169,10 +174,10 @@ fn nothing_ages_after_a_pause_until_what_waited_is_applied() {
         let worker = &world.nodes[1].workers[0];
         (worker.shard.status(&worker.engine.book).held, worker.engine.book.holds_ageing())
     };
-    // Noticed before the first sweep, by the shard itself.
+    // The shard detects the pause itself, before the first sweep.
     assert_eq!(status(&world), (true, true));
     assert!(world.nodes[1].news.iter().any(|n| matches!(n, ShardNews::Paused { ms } if *ms > 9_000)));
-    // The word that ageing may go on overtakes what waits: it holds behind it all the same.
+    // `Resume` overtakes the queued records, but must take effect only after they are applied.
     world.nodes[1].workers[0].wire.inbox.push_front(ToShard::Resume);
     world.run(5);
     assert!(status(&world).1 && world.flows(1).len() < 21);
@@ -181,8 +186,8 @@ fn nothing_ages_after_a_pause_until_what_waited_is_applied() {
     assert!(world.id(1, 1).is_some() && world.id(0, 1).is_some());
 }
 
-/// Red when a node that stood still forwards by a policy that may not be in force any more, or an answer to an earlier doubt
-/// ends a later one.
+/// Fails if a node forwards packets after a pause under a policy that may be stale, or if a confirmation from
+/// before the pause was detected resumes forwarding.
 #[test]
 fn nothing_is_forwarded_after_a_pause_until_the_policy_is_known() {
     let mut world = ShardWorld::cluster(&[Make::default(); 2]);
@@ -204,7 +209,8 @@ fn nothing_is_forwarded_after_a_pause_until_the_policy_is_known() {
     assert!(world.send(1, 1, false) && world.send(1, 2, true));
 }
 
-/// Red when all that a guest says after a pause counts as late, because its clock stood still meanwhile.
+/// Fails if all records from a paused virtual machine count as late, because its clock stopped during the
+/// pause.
 #[test]
 fn a_new_link_has_a_usual_delay_of_its_own() {
     let config = ShardConfig::default();

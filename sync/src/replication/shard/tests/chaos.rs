@@ -1,5 +1,5 @@
-//! Seeded trouble: links that break and delay, rings that fill up, nodes that stop, clears and births all the
-//! while. Afterwards all nodes hold the same sessions.
+//! Seeded chaos test with broken and delayed links, full rings and paused nodes, while sessions are created
+//! and cleared. Afterwards, all nodes must have the same sessions.
 
 use super::super::*;
 use super::world::*;

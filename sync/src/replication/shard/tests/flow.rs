@@ -1,4 +1,4 @@
-//! Births, facts and ends on their way; slow peers; acknowledgements.
+//! Tests for replicating session creations, updates and deletions, for slow peers, and for acknowledgements.
 
 use super::super::*;
 use super::world::*;
@@ -7,28 +7,30 @@ use tidegate_dataplane::session::State;
 #[test]
 fn births_facts_and_ends_arrive_everywhere() {
     let of = |workers| Make { workers, ..Make::default() };
-    // Different numbers of workers and hash keys: parts must be split anew at each receiver.
+    // The nodes have different worker counts and hash keys, so each receiver must redistribute the records to
+    // its shards.
     let mut world = ShardWorld::cluster(&[of(2), of(3), of(1)]);
     for n in 0..300 {
         assert!(world.send(usize::from(n % 3), n, true));
     }
     world.run(20);
     let all: std::collections::BTreeSet<u16> = (0..300).collect();
-    // Without the split by tuple two thirds are refused as another shard's.
+    // Without redistribution by tuple, two thirds of the records would be rejected as belonging to another
+    // shard.
     assert!((0..3).all(|node| world.flows(node) == all));
-    // The reply comes in elsewhere: everybody hears of the fact.
+    // The reply arrives at another node, and every node receives the state update.
     assert!((0..300).all(|n| world.send(usize::from((n + 1) % 3), n, false)));
     world.run(20);
     for node in 0..3 {
         let sessions = world.sessions(node);
         assert!(sessions.iter().all(|s| s.state == State::Replied), "at {node}");
-        // By name: every node numbers zones differently.
+        // Compare by name, because every node assigns different zone IDs.
         let names = &world.nodes[node].names;
         assert!(sessions.iter().all(|s| names.zone_name(s.wings[0].zone) == "outside"));
         assert!(sessions.iter().all(|s| names.rule_name(s.rule) == "outside/inside/out"));
         assert!(sessions.iter().all(|s| names.application_name(s.application) == "game"));
     }
-    // Each is cleared by its owner.
+    // Each session is cleared on its owner.
     (0..150).for_each(|n| world.clear(usize::from(n % 3), n));
     world.run(20);
     assert!((0..3).all(|node| world.flows(node) == (150..300).collect()));
@@ -38,11 +40,11 @@ fn births_facts_and_ends_arrive_everywhere() {
 
 #[test]
 fn a_slow_peer_gets_the_newest_state_once_and_holds_up_nobody() {
-    // Two batches are far fewer than all.
+    // Use small batches, so that two of them hold far fewer than all sessions.
     let shard = ShardConfig { flush_bytes: 16 * 1024, ..ShardConfig::default() };
     let mut world = ShardWorld::cluster(&[Make { shard, ..Make::default() }; 3]);
     world.jam(0, 1, true);
-    // Two changes of each session, a while apart.
+    // Change each session twice, with a pause in between.
     (0..600).for_each(|n| assert!(world.send(0, n, true)));
     world.run(20);
     (0..600).for_each(|n| assert!(world.send(0, n, false)));
@@ -50,13 +52,13 @@ fn a_slow_peer_gets_the_newest_state_once_and_holds_up_nobody() {
     let (slow, fast) = (world.status(0, 1), world.status(0, 2));
     assert_eq!(world.flows(2).len(), 600, "the other peer waits for nobody");
     assert!(fast.sent.changes >= 1200 && fast.lag_entries == 0, "{fast:?}");
-    // Bounded by one batch, whatever is behind it in the log.
+    // The pending data is limited to one batch, however long the backlog in the log is.
     assert!(slow.pending_bytes <= 64 * 1024 && slow.lag_entries > 100, "{slow:?}");
     world.jam(0, 1, false);
     world.run(20);
     let slow = world.status(0, 1);
     assert!(world.sessions(1).iter().filter(|s| s.state == State::Replied).count() == 600);
-    // Without the skipping of stale entries it is 1200.
+    // If stale log entries were not skipped, the count would be 1200.
     assert!(slow.sent.changes < 1000 && slow.lag_entries == 0, "{slow:?}");
 }
 
@@ -68,13 +70,13 @@ fn what_comes_after_silence_leaves_at_once_and_what_follows_leaves_together() {
     let before = batches(&world);
     assert!(world.send(0, 1, true));
     world.work();
-    // Red when the first waits for others to come.
+    // Fails if the first record waits for others to join its batch.
     assert_eq!(batches(&world), before + 1);
     for n in 2..5 {
         assert!(world.send(0, n, true));
         world.work();
     }
-    // Red when each leaves alone, or as soon as it would if the peer waited for it.
+    // Fails if each record is sent separately, or as early as it would be for a peer that is waiting for it.
     world.run(ShardConfig::default().gather_ms - 1);
     assert_eq!(batches(&world), before + 1);
     world.run(1);
@@ -90,11 +92,11 @@ fn full_batches_that_nobody_waits_for_leave_together() {
     world.work();
     (1..1_000).for_each(|n| assert!(world.send(0, n, true)));
     world.run(1);
-    // Red when each batch leaves as soon as it is full.
+    // Fails if each batch is sent as soon as it is full.
     assert_eq!(told(&world), 1);
     (1_000..1_500).for_each(|n| assert!(world.send(0, n, true)));
     world.run(5);
-    // Red when any number of them gathers until the time is over.
+    // Fails if an unlimited number of batches accumulates until the timer expires.
     assert_eq!(told(&world), 1_500);
 }
 
@@ -104,7 +106,7 @@ fn who_forwards_packets_of_others_sessions_hears_of_them_within_a_millisecond() 
     let batches = |world: &ShardWorld| world.status(0, 1).sent.batches;
     assert!(world.send(0, 1, true));
     world.run(20);
-    // The answer comes back through the other node, and others will.
+    // The reply returns through the other node, so further replies are likely to do the same.
     assert!(world.send(1, 1, false));
     world.run(20);
     let before = batches(&world);
@@ -114,7 +116,7 @@ fn who_forwards_packets_of_others_sessions_hears_of_them_within_a_millisecond() 
     }
     assert_eq!(batches(&world), before + 1);
     world.run(1);
-    // Red when the others wait for more to come with them.
+    // Fails if the remaining records wait to be batched with later ones.
     assert_eq!(batches(&world), before + 2);
 }
 
@@ -130,12 +132,12 @@ fn a_worker_comes_again_at_once_only_while_there_is_something_to_tell() {
         let worker = &world.nodes[0].workers[0];
         worker.shard.waits_for_acks(&worker.engine.book)
     };
-    // Red when a worker spins, or is woken for each acknowledgement, with nothing that it could do.
+    // Fails if an idle worker spins, or is woken for every acknowledgement.
     assert!(!more(&world) && !wants_acks(&world));
     let records_per_run = ShardConfig::default().records_per_run as u16;
     (0..records_per_run + 50).for_each(|n| assert!(world.send(0, n, true)));
     world.work();
-    // Red when what one pass left over waits for the next packet.
+    // Fails if records left over from one pass wait for the next packet.
     assert!(more(&world));
     world.run(1);
     assert!(!more(&world));
@@ -151,7 +153,7 @@ fn a_worker_comes_again_at_once_only_while_there_is_something_to_tell() {
     world.reboot(1);
     world.join(0, 1);
     world.run(1);
-    // Red when the end of a resync waits for the worker's next turn.
+    // Fails if the completion of a resync has to wait for the worker's next wakeup.
     assert!(wants_acks(&world));
     world.until("caught up", |world| !wants_acks(world));
 }
@@ -165,7 +167,7 @@ fn a_link_that_returns_soon_goes_on_where_it_was() {
         (0..50).for_each(|n| assert!(world.send(0, 50 * round + n, true)));
         (0..10).for_each(|n| world.clear(0, 50 * round + n));
         world.run(10);
-        // What is on its way is lost with the link.
+        // Records in flight are lost with the link.
         world.cut(0, 1);
         (20..30).for_each(|n| world.clear(0, 50 * round + n));
         world.run(300);
@@ -175,7 +177,7 @@ fn a_link_that_returns_soon_goes_on_where_it_was() {
     world.run(300);
     let left: std::collections::BTreeSet<u16> =
         (0..250).filter(|n| !matches!(n % 50, 0..10 | 20..30)).collect();
-    // A cursor that is not taken back loses what was on its way; one that begins anew needs a resync.
+    // If the cursor is not rewound, the records in flight are lost. If it is reset, a resync is needed.
     assert_eq!((world.flows(0), world.flows(1)), (left.clone(), left));
     assert_eq!(world.status(0, 1).resyncs, before);
 }
@@ -193,11 +195,11 @@ fn acknowledged_is_what_others_have() {
     let (.., head) = acked(&world);
     world.run(40);
     let (one, all, _) = acked(&world);
-    // With the maximum for the minimum the second comes true too early.
+    // If `acked_by_all` used the maximum instead of the minimum, it would reach the head too early.
     assert!(one >= head && all < head, "{one} {all} {head}");
     world.run(40);
     assert!(acked(&world).1 >= head);
-    // A node in sync that is not connected has nothing; one that is out of the view does not count.
+    // An in-sync node that is disconnected acknowledges nothing. A node outside the view is not counted.
     world.cut(0, 2);
     assert!(world.send(0, 2, true));
     world.run(200);
@@ -226,10 +228,10 @@ fn a_peer_without_room_is_repaired_when_there_is_room() {
     };
     assert_eq!(said(&world, |n| matches!(n, ShardNews::NoRoom { .. })), 1);
     let head = world.nodes[0].workers[0].engine.book.log_head();
-    // Acknowledged batches of a peer that had no room for them say nothing.
+    // Acknowledgements do not count while the peer has no capacity for the sessions.
     assert!(world.nodes[0].workers[0].shard.acked_by_all() < head);
     (0..300).for_each(|n| world.clear(0, n));
-    // Without the wish for a resync the rest never comes.
+    // Without the resync request, the remaining sessions would never arrive.
     world.until("repaired", |world| world.flows(1) == (300..400).collect());
     world.until("said so", |world| said(world, |n| matches!(n, ShardNews::Room { .. })) == 1);
     let line = world.nodes[1].workers[0].shard.status(&world.nodes[1].workers[0].engine.book);

@@ -1,4 +1,5 @@
-//! A peer with a valid certificate that lies. Node 3 is no shard: its frames are written here.
+//! Tests with a malicious peer that has a valid certificate. Node 3's frames are forged by the test instead
+//! of written by a shard.
 
 use super::super::*;
 use super::world::*;
@@ -15,7 +16,8 @@ struct BatchForger {
 }
 
 impl BatchForger {
-    /// Two true nodes in sync with the forger, of which the first is to be lied to.
+    /// Returns two honest nodes that are in sync with the forger, and the forger, which targets the first
+    /// node.
     fn new() -> (ShardWorld, BatchForger) {
         let mut world = ShardWorld::cluster(&[Make::default(); 3]);
         world.nodes[2].stopped = true;
@@ -67,12 +69,13 @@ fn refused(world: &ShardWorld, why: &str) -> u64 {
 fn a_peer_tells_births_of_its_own_boot_alone() {
     let (mut world, mut forger) = BatchForger::new();
     let [me, other, it] = [0, 1, 2].map(|n| world.nodes[n].it);
-    // Its own: taken, or the rest of the test proves nothing.
+    // The forger's own session must be accepted, or the rest of the test proves nothing.
     let own = forger.copy(it, 1, 1);
     forger.tell(&own);
     forger.send(&mut world);
     assert_eq!(world.flows(0), [1].into(), "{:?} {:?}", world.nodes[0].doubts, world.status(0, 2));
-    // Of a node that is there; of this node's present boot; of a boot of its own that began later than the session.
+    // Forge sessions from another live node, from this node's current incarnation, and from a wrong
+    // incarnation of the forger.
     let lies = [
         forger.copy(other, 1 << 40, 2),
         forger.copy(me, 1 << 40, 3),
@@ -119,7 +122,7 @@ fn a_flood_and_ends_of_others_have_no_effect() {
     assert!(world.send(1, 7, true));
     world.run(10);
     let (id, it) = (world.id(0, 7).unwrap(), world.nodes[2].it);
-    // Aged, says one that does not own it.
+    // A node that does not own the session claims that it has aged out.
     forger.writer.end(&EndNote {
         id,
         tuple: flow(7),
@@ -129,7 +132,7 @@ fn a_flood_and_ends_of_others_have_no_effect() {
     });
     forger.send(&mut world);
     assert!(world.id(0, 7).is_some());
-    // The readers here let 100,000 records a second pass.
+    // The readers in this test accept 100,000 records per second.
     for batch in 0..400 {
         for n in 0..300 {
             let copy = forger.copy(it, 300 * batch + n, 100);
@@ -140,7 +143,7 @@ fn a_flood_and_ends_of_others_have_no_effect() {
     }
     world.run(400);
     assert_eq!(world.nodes[0].doubts[Doubt::Flood as usize], 20_001);
-    // The others are served all the while.
+    // Replication from other peers continues during the flood.
     assert!(world.send(1, 8, true));
     world.run(20);
     assert!(world.id(0, 8).is_some());

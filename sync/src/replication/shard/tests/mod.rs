@@ -1,4 +1,4 @@
-//! Engines with shards, joined in memory; some peers are no shards, and lie.
+//! Tests with engines and replication shards connected in memory. Some tests replace a peer with a forger.
 
 mod ageing;
 mod chaos;

@@ -1,11 +1,11 @@
-//! First sync, resync, mark and sweep.
+//! Tests for the initial sync, resyncs, and the mark-and-sweep removal of stale replicas.
 
 use super::super::*;
 use super::world::*;
 use std::collections::BTreeSet;
 use tidegate_dataplane::engine::ReplicationConfig;
 
-/// Rings so small that a burst falls out of them.
+/// Returns a configuration with rings so small that a burst overflows them.
 fn forgetful() -> Make {
     Make {
         replication: ReplicationConfig { log_entries: 64, tombstones: 16, quiet_ms: 0 },
@@ -38,7 +38,7 @@ fn a_newcomer_gets_everything_while_changes_go_on() {
     assert_eq!(why(&world, 0, 1, ResyncWhy::Joined), 1);
     let applied = |n: &&ShardNews| matches!(n, ShardNews::ResyncApplied { .. });
     assert_eq!(world.nodes[1].news.iter().filter(applied).count(), 1);
-    // Nothing is resynced for ever.
+    // The resync must finish, and must not be requested again.
     let status = world.status(0, 1);
     assert!(status.resync_out.is_none() && status.wants.is_none(), "{status:?}");
 }
@@ -59,7 +59,7 @@ fn who_fell_out_of_the_log_is_resynced_and_keeps_no_ghosts() {
     world.run(50);
     world.jam(0, 1, false);
     let left: BTreeSet<u16> = (200..400).chain(1000..1300).collect();
-    // Without the sweep 200 ghosts stay.
+    // Without the sweep, 200 stale replicas would remain.
     world.until("swept", |world| world.flows(1) == left);
     assert_eq!(world.flows(0), left);
     assert!(why(&world, 0, 1, ResyncWhy::FellOut) >= 1);
@@ -70,7 +70,7 @@ fn ends_that_nobody_heard_of_leave_no_ghosts_and_the_newborn_live() {
     ghosts_go_and_newborns_live(forgetful());
 }
 
-/// The log still has every entry, and the tombstones that some of them name have made room for others.
+/// The log still has every entry, but some entries refer to tombstones that have been evicted.
 #[test]
 fn tombstones_that_were_let_go_leave_no_ghosts() {
     let replication = ReplicationConfig { log_entries: 65_536, tombstones: 16, quiet_ms: 0 };
@@ -89,13 +89,14 @@ fn ghosts_go_and_newborns_live(make: Make) {
         world.clear(0, n);
         world.run(1);
     }
-    // Born on the side that keeps the ghosts, in the same breath.
+    // At the same time, create sessions on the node that has the stale replicas.
     (0..50).for_each(|n| assert!(world.send(1, 2000 + n, true)));
     world.run(100);
     world.delay(0, 1, 20);
     world.delay(1, 0, 20);
     world.join(0, 1);
-    // Born while the resync is on its way, told before and after the sender's hand has passed.
+    // Create sessions during the resync. They are replicated both before and after the sender's cursor passes
+    // their slots.
     for n in 0..100 {
         assert!(world.send(0, 3000 + n, true) && world.send(1, 4000 + n, true));
         world.run(1);
@@ -118,12 +119,12 @@ fn nothing_is_removed_while_views_differ() {
     world.cut(0, 1);
     (0..100).for_each(|n| world.clear(0, n));
     world.run(50);
-    // The receiver takes the sender for one that is not in sync.
+    // The receiver considers the sender not in sync.
     world.view(1, &[1]);
     world.join(0, 1);
     world.run(3000);
-    // Without the check of the views the ghosts are gone here, by a belief that one of the two does not share. Only the
-    // ends whose tombstones are still kept were told: they count in every view.
+    // Without the view comparison, the stale replicas would be removed based on a view that the nodes do not
+    // share. Only the deletions that still have tombstones were replicated, and those apply in every view.
     assert_eq!(world.flows(1), (0..84).chain(100..200).collect());
     assert!(why(&world, 1, 0, ResyncWhy::ViewsDiffered) >= 2, "asked for again");
     assert!(world.nodes[1].views_differed() < 20, "with growing pauses");
@@ -137,7 +138,7 @@ fn nothing_is_removed_while_views_differ() {
 fn the_owner_gets_what_it_lacks() {
     let mut world = ShardWorld::new(&[Make::default(); 3]);
     (0..3).for_each(|node| world.view(node, &[0, 1, 2]));
-    // The third node makes sessions that only the second hears of, and dies.
+    // The third node creates sessions that reach only the second node, and then dies.
     world.join(1, 2);
     world.run(100);
     (0..200).for_each(|n| assert!(world.send(2, n, true)));
@@ -147,10 +148,11 @@ fn the_owner_gets_what_it_lacks() {
     world.nodes[2].stopped = true;
     world.view(0, &[0, 1]);
     world.view(1, &[0, 1]);
-    // No echo: it is long ago.
+    // Wait long enough that the sessions are no longer echoed to other peers.
     world.run(5000);
     world.join(0, 1);
-    // The first owns about half of them now and has none. Told only by owners, those never come.
+    // The first node now owns about half of the sessions but has none of them. They would never arrive if
+    // only owners sent sessions.
     world.until("has all", |world| world.flows(0).len() == 200);
     assert_eq!(world.flows(1).len(), 200);
 }
@@ -170,7 +172,7 @@ fn a_new_boot_of_a_peer_begins_anew() {
     world.view(0, &[0, 1]);
     world.view(1, &[0, 1]);
     world.join(0, 1);
-    // What its old boot made lives on, under another owner.
+    // The sessions created by the old incarnation survive under a new owner.
     world.until("all back", |world| world.flows(1) == (0..150).collect());
     (0..150).for_each(|n| world.clear(0, n));
     (0..150).for_each(|n| world.clear(1, n));

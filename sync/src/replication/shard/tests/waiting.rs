@@ -1,10 +1,11 @@
-//! Packets that wait for replication: first ones until peers hold their session, early ones until it comes.
+//! Tests for packets that wait for replication. A first packet waits until peers have its session, and an
+//! early packet waits until its session arrives.
 
 use super::super::*;
 use super::world::*;
 use crate::format::Format;
 
-/// All nodes take the policy with these settings.
+/// Applies the policy with these `[replication]` settings on all nodes.
 fn set(world: &mut ShardWorld, settings: &str) {
     for node in &mut world.nodes {
         let text = format!("{POLICY}[replication]\n{settings}\n");
@@ -16,12 +17,12 @@ fn set(world: &mut ShardWorld, settings: &str) {
     }
 }
 
-/// Packets that a node's engines have sent by themselves so far.
+/// Returns the number of packets in the outboxes of a node's engines.
 fn sent(world: &mut ShardWorld, at: usize) -> usize {
     world.nodes[at].workers.iter_mut().map(|w| w.engine.forwarder.outbox().iter().count()).sum()
 }
 
-/// Red when a first packet leaves before a peer holds its session, or waits although it does.
+/// Fails if a first packet is sent before a peer has its session, or still waits afterwards.
 #[test]
 fn first_packets_wait_until_the_peers_hold_their_session() {
     for (peers, far_ms, leaves_before) in [("one", 60, true), ("all", 60, false), ("all", 10, true)] {
@@ -47,7 +48,7 @@ fn first_packets_wait_until_the_peers_hold_their_session() {
     }
 }
 
-/// Red when peers are hurried for nothing, or not for packets that wait.
+/// Fails if batches are marked as awaited although no packet is waiting, or are not marked although one is.
 #[test]
 fn only_what_somebody_waits_for_is_awaited() {
     let mut world = ShardWorld::cluster(&[Make::default(); 2]);
@@ -67,7 +68,7 @@ fn only_what_somebody_waits_for_is_awaited() {
     assert_eq!(awaited(&mut world, 100..150), 50);
 }
 
-/// Red when anything waits with no peer connected, or goes on waiting for one that went.
+/// Fails if a packet waits when no peer is connected, or keeps waiting for a peer that has disconnected.
 #[test]
 fn nothing_waits_for_a_peer_that_is_not_connected() {
     let mut world = ShardWorld::cluster(&[Make::default(); 2]);
@@ -80,12 +81,12 @@ fn nothing_waits_for_a_peer_that_is_not_connected() {
     assert!(world.send(0, 2, true));
 }
 
-/// Red when an early packet is given up before its session can come: the way has grown longer while nothing was
-/// said, or under traffic.
+/// Fails if an early packet is dropped before its session can arrive, because the path delay increased while
+/// the link was idle or under traffic.
 #[test]
 fn early_packets_wait_as_long_as_the_way_is() {
     let mut world = ShardWorld::cluster(&[Make::default(); 2]);
-    // Both have measured a short way.
+    // Let both nodes measure a short delay.
     for n in 100..120 {
         assert!(world.send(usize::from(n % 2), n, true));
         world.run(5);
@@ -105,12 +106,12 @@ fn early_packets_wait_as_long_as_the_way_is() {
     assert_eq!((counters.waiting.park_delivered, counters.drops.total()), (50, 0));
 }
 
-/// Red when a first packet waits for a peer that only a third node hears.
+/// Fails if a first packet waits for a peer that only a third node can reach.
 #[test]
 fn nobody_waits_for_a_peer_that_is_not_connected() {
     let mut world = ShardWorld::cluster(&[Make::default(); 3]);
     set(&mut world, "setup_ack = \"all\"\nsetup_ack_timeout_ms = 150\nsetup_ack_on_timeout = \"drop\"");
-    // Heartbeats go on by the third node: the view stays.
+    // The third node still vouches for the peer, so the view does not change.
     world.cut(0, 1);
     world.run(60_000);
     for n in 0..100 {

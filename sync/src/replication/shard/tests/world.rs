@@ -1,4 +1,5 @@
-//! Nodes with engines and shards, joined by cables in memory that delay, break and fill up. Time is a number.
+//! Test harness: nodes with engines and replication shards, connected by in-memory links that can delay,
+//! break and fill up. Time is simulated.
 
 use super::super::*;
 use crate::replication::frame::{FrameKind, open};
@@ -20,7 +21,7 @@ use tidegate_dataplane::table::TupleHasher;
 
 /// Idle timeout of every session, in ms.
 pub(super) const TIMEOUT_MS: u64 = 60_000;
-/// Detection time that the views have.
+/// The failure detection time used in the cluster views.
 pub(super) const DETECTION_MS: u32 = 100;
 
 pub(super) const POLICY: &str = r#"
@@ -43,7 +44,7 @@ destination_port = 5000
 inactivity_timeout = 60
 "#;
 
-/// What the I/O side of a worker holds.
+/// An in-memory replacement for a worker's replication I/O.
 #[derive(Default)]
 pub(super) struct MemoryWire {
     pub(super) inbox: VecDeque<ToShard>,
@@ -83,30 +84,29 @@ pub(super) struct ShardNode {
     pub(super) names: Names,
     learned: u32,
     hasher: TupleHasher,
-    /// Its clock is that far ahead of the world's.
+    /// The offset of this node's clock from the simulation clock.
     ahead_ms: i64,
     pub(super) stopped: bool,
-    /// By peer and stream.
+    /// The batch readers, keyed by peer and stream.
     readers: BTreeMap<(Peer, u16), BatchReader>,
-    /// Batches with parts that are not applied: peer, stream, number.
+    /// The number of unapplied parts of each batch, keyed by peer and stream, then by batch number.
     unapplied: BTreeMap<(Peer, u16), BTreeMap<u64, usize>>,
     resyncs: u64,
     ordered_at: BTreeMap<Peer, u64>,
     pub(super) news: Vec<ShardNews>,
     pub(super) doubts: [u64; Doubt::ALL.len()],
-    /// Links that were closed because of what came by them.
-    /// Batches that came and that their sender awaits.
+    /// The number of received batches that their sender marked as awaited.
     pub(super) awaited: u64,
     pub(super) closed: u64,
 }
 
-/// One direction between two nodes.
+/// One direction of the link between two nodes.
 #[derive(Default)]
 struct OneWayCable {
-    /// Number of the link; 0 while it is cut.
+    /// The link number, or 0 while the link is down.
     link: u64,
     delay_ms: u64,
-    /// When it arrives, by which stream (`None`: the way back), what.
+    /// Frames in flight as (arrival time, frame), keyed by stream. `None` is the back channel.
     queues: BTreeMap<Option<u16>, VecDeque<(u64, Vec<u8>)>>,
 }
 
@@ -126,7 +126,7 @@ fn port_mac(port: PortId) -> Mac {
     Mac([2, 0xf, 0, 0, 0, port.0])
 }
 
-/// The `n`th flow: UDP from 10.1.0.2, port 1024 and `n`.
+/// Returns the tuple of flow `n`: UDP from 10.1.0.2, with source port 1024 + `n`.
 pub(super) fn flow(n: u16) -> Tuple {
     Tuple { src: ip("10.1.0.2"), dst: ip("10.2.0.2"), src_port: 1024 + n, dst_port: 5000, protocol: 17 }
 }
@@ -172,7 +172,7 @@ fn routes(names: &Names) -> Snapshot {
     b.build()
 }
 
-/// How a node is made.
+/// The configuration of a simulated node.
 #[derive(Clone, Copy)]
 pub(super) struct Make {
     pub(super) workers: u16,
@@ -195,7 +195,7 @@ impl Default for Make {
 impl ShardNode {
     fn new(it: Boot, make: Make, ahead_ms: i64) -> ShardNode {
         let (mut names, hash_key) = (Names::default(), [u64::from(it.node), 7]);
-        // Numbers of names differ from node to node.
+        // Make the name IDs differ between nodes.
         (0..it.node).for_each(|n| assert!(names.zone(&format!("unused-{n}")).is_ok()));
         let file = tidegate_policy::check(POLICY, "test.toml").file.unwrap();
         let compiled = Arc::new(tidegate_rules::compile(&file, 1, &mut names).unwrap());
@@ -246,7 +246,7 @@ impl ShardNode {
         self.workers.iter_mut().for_each(|w| w.wire.inbox.push_back(message()));
     }
 
-    /// What a coordinator does: one order for all that ask within a moment.
+    /// Orders a resync as the coordinator would: requests within 20 ms are merged into one order.
     fn order_resync(&mut self, peer: Peer, ms: u64) {
         if self.ordered_at.get(&peer).is_some_and(|at| ms < at + 20) {
             return;
@@ -257,7 +257,7 @@ impl ShardNode {
         self.all(|| ToShard::Resync { peer, number });
     }
 
-    /// How often a resync was wanted because views differed.
+    /// Returns how often a resync was requested because the views differed.
     pub(super) fn views_differed(&self) -> usize {
         let differ =
             |n: &&ShardNews| matches!(n, ShardNews::WantsResync { why: ResyncWhy::ViewsDiffered, .. });
@@ -281,7 +281,7 @@ impl ShardNode {
 }
 
 impl ShardWorld {
-    /// Nodes 1, 2, ... made like this.
+    /// Creates unconnected nodes with IDs 1, 2 and so on, one for each configuration.
     pub(super) fn new(makes: &[Make]) -> ShardWorld {
         let node = |(n, make): (usize, &Make)| {
             ShardNode::new(Boot { node: n as u16 + 1, boot: 7 }, *make, 1_000_000 * n as i64)
@@ -293,7 +293,7 @@ impl ShardWorld {
         }
     }
 
-    /// A cluster of such nodes, all joined and in sync.
+    /// Creates a cluster in which all nodes are connected and in sync.
     pub(super) fn cluster(makes: &[Make]) -> ShardWorld {
         let mut world = ShardWorld::new(makes);
         let all: Vec<usize> = (0..makes.len()).collect();
@@ -305,23 +305,23 @@ impl ShardWorld {
         world
     }
 
-    /// What node `at` believes: these are alive and in sync.
+    /// Sets the view of node `at`, in which the nodes in `in_sync` are alive and in sync.
     pub(super) fn view(&mut self, at: usize, in_sync: &[usize]) {
         let boots: Vec<Boot> = in_sync.iter().map(|n| self.nodes[*n].it).collect();
         let view = Arc::new(ClusterView::new(self.nodes[at].it, [], boots, DETECTION_MS));
         self.nodes[at].all(|| ToShard::View(view.clone()));
     }
 
-    /// The node starts anew, empty, with one more boot.
+    /// Restarts the node with an empty session table and the next incarnation number.
     pub(super) fn reboot(&mut self, at: usize) {
         let old = &self.nodes[at];
         let make = Make { workers: old.workers.len() as u16, ..Make::default() };
         let it = Boot { boot: old.it.boot + 1, ..old.it };
-        // Its clock begins anew too.
+        // The node's clock also restarts at 0.
         self.nodes[at] = ShardNode::new(it, make, -(self.ms as i64));
     }
 
-    /// A link between two nodes.
+    /// Brings up a new link between two nodes.
     pub(super) fn join(&mut self, a: usize, b: usize) {
         self.links += 1;
         for (from, to) in [(a, b), (b, a)] {
@@ -332,7 +332,7 @@ impl ShardWorld {
         }
     }
 
-    /// Node `to` hears that its link to `from` is up.
+    /// Notifies node `to` that its link to `from` is up.
     fn up(&mut self, from: usize, to: usize) {
         let (ms, link, peer) = (self.ms, self.links, Peer(from as u8));
         let (it, streams) = (self.nodes[from].it, self.nodes[from].workers.len().max(1) as u16);
@@ -354,7 +354,7 @@ impl ShardWorld {
         node.all(|| ToShard::Up { peer, it, link, streams, uptime_ms });
     }
 
-    /// What is on its way is lost.
+    /// Takes down the link between two nodes. Frames in flight are lost.
     pub(super) fn cut(&mut self, a: usize, b: usize) {
         for (from, to) in [(a, b), (b, a)] {
             let Some(cable) = self.cables.get_mut(&(from, to)).filter(|cable| cable.link != 0) else {
@@ -370,7 +370,7 @@ impl ShardWorld {
         self.cables.entry((from, to)).or_default().delay_ms = ms;
     }
 
-    /// The rings of `from` towards `to` take nothing.
+    /// Sets whether the send rings from node `from` to node `to` are full.
     pub(super) fn jam(&mut self, from: usize, to: usize, jammed: bool) {
         for worker in &mut self.nodes[from].workers {
             if jammed {
@@ -381,7 +381,8 @@ impl ShardWorld {
         }
     }
 
-    /// A packet of the `n`th flow through a node, of its first direction or the reply; whether it is forwarded.
+    /// Sends a packet of flow `n` through node `at`, in the original direction if `forward` is set and as a
+    /// reply otherwise. Returns true if the packet is forwarded.
     pub(super) fn send(&mut self, at: usize, n: u16, forward: bool) -> bool {
         let ms = self.ms;
         let node = &mut self.nodes[at];
@@ -392,7 +393,7 @@ impl ShardWorld {
         matches!(verdicts[0], Verdict::Transmit(_))
     }
 
-    /// Clears a flow at a node.
+    /// Clears the session of flow `n` on node `at`.
     pub(super) fn clear(&mut self, at: usize, n: u16) {
         let ms = self.ms;
         let node = &mut self.nodes[at];
@@ -405,7 +406,7 @@ impl ShardWorld {
         node.workers[usize::from(shard)].engine.book.clear(0, u32::MAX, &filter, now);
     }
 
-    /// Lets time pass, a millisecond at a time.
+    /// Advances time in steps of one millisecond.
     pub(super) fn run(&mut self, ms: u64) {
         for _ in 0..ms {
             self.ms += 1;
@@ -414,7 +415,7 @@ impl ShardWorld {
         }
     }
 
-    /// One pass of every worker.
+    /// Runs one pass of every worker.
     pub(super) fn work(&mut self) {
         for at in 0..self.nodes.len() {
             let (now, node) = (self.nodes[at].now(self.ms), &mut self.nodes[at]);
@@ -465,7 +466,7 @@ impl ShardWorld {
         }
     }
 
-    /// Acknowledges what is applied up to the first batch that is not.
+    /// Acknowledges all batches before the first one that is not fully applied.
     fn acknowledge(&mut self, at: usize, peer: Peer, stream: u16) {
         let open = self.nodes[at].unapplied.entry((peer, stream)).or_default();
         let mut done = None;
@@ -550,14 +551,14 @@ impl ShardWorld {
         self.acknowledge(to, peer, stream);
     }
 
-    /// What a peer that is no shard says by stream 0.
+    /// Injects a forged frame on stream 0.
     pub(super) fn forge(&mut self, from: usize, to: usize, frame: Vec<u8>) {
         let ms = self.ms;
         let cable = self.cables.get_mut(&(from, to)).unwrap();
         cable.queues.entry(Some(0)).or_default().push_back((ms, frame));
     }
 
-    /// Flows that a node has a session of.
+    /// Returns the numbers of the flows for which a node has a session.
     pub(super) fn flows(&self, at: usize) -> BTreeSet<u16> {
         self.sessions(at).iter().map(|s| s.wings[0].tuple.src_port - 1024).collect()
     }
@@ -566,19 +567,20 @@ impl ShardWorld {
         self.nodes[at].sessions(self.ms)
     }
 
-    /// Identity of a flow's session at a node.
+    /// Returns the session ID of flow `n` on node `at`.
     pub(super) fn id(&self, at: usize, n: u16) -> Option<SessionId> {
         self.sessions(at).iter().find(|s| s.wings[0].tuple == flow(n)).map(|s| s.id)
     }
 
-    /// What a node's first worker says of a peer.
+    /// Returns the status of peer `of`, as reported by the first worker of node `at`.
     pub(super) fn status(&self, at: usize, of: usize) -> PeerStatus {
         let worker = &self.nodes[at].workers[0];
         let status = worker.shard.status(&worker.engine.book);
         status.peers.into_iter().find(|p| p.peer == Peer(of as u8)).expect("it was connected")
     }
 
-    /// Runs until that holds; half of the sessions' timeout is far more than anything takes.
+    /// Runs until the condition is true. Panics after half the session timeout, which is far longer than any
+    /// operation takes.
     pub(super) fn until(&mut self, what: &str, holds: impl Fn(&ShardWorld) -> bool) {
         for _ in 0..600 {
             if holds(self) {
