@@ -1,7 +1,8 @@
-//! One node's memory is false in one field of a session: `session verify` finds it and says which, and it can be healed.
+//! Corrupts single session fields in one node's memory, and checks that `session verify` names them and that
+//! they can be repaired.
 //!
-//! This program is both the test and the daemon whose memory it falsifies: built with the product's feature `corrupt`,
-//! which the product itself is never built with. Started with `run` it is the daemon.
+//! This binary is both the test and the daemon under test: it acts as the daemon when started with `run`. It
+//! is built with the `corrupt` feature, which production builds never enable.
 
 mod common;
 
@@ -24,7 +25,8 @@ use common::{PATIENCE, TestLab, pause, until};
 
 const NAME: &str = "each_falsified_field_is_named_and_can_be_healed";
 const TCP_PORT: u16 = 7000;
-/// Every field of a TCP session that one node can be alone with. `id` is another session then.
+/// The TCP session fields that can differ on a single node. A corrupt `id` makes the replica a different
+/// session.
 const FIELDS: [&str; 10] = [
     "id",
     "from_zone",
@@ -39,7 +41,7 @@ const FIELDS: [&str; 10] = [
 ];
 
 fn main() -> ExitCode {
-    // The daemon has a configuration; a filter for the names of tests stands alone.
+    // The daemon's `run` is followed by more arguments. A lone `run` is a test name filter.
     if std::env::args().nth(1).is_some_and(|first| first == "run") && std::env::args().len() > 2 {
         return tidegate_cli::main(&DaemonVerbs { run, hold_parent });
     }
@@ -55,8 +57,8 @@ fn main() -> ExitCode {
     libtest_mimic::run(&Arguments::from_args(), vec![test]).exit_code()
 }
 
-/// Goes red when a field that must agree on all nodes is not compared, or is not named; when others are named too; or when
-/// `sync resync` and `session clear` leave something false.
+/// Fails if `session verify` misses a corrupt field or names an intact one, or if corruption survives `sync
+/// resync` and `session clear`.
 fn each_falsified_field_is_named_and_can_be_healed() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\ntcp = 600\n");
     let lab = replicating("falsified", 2, |spec| spec.policy = Some(policy));
@@ -97,14 +99,14 @@ fn each_falsified_field_is_named_and_can_be_healed() {
             found.insert(id, fields);
         }
     }
-    // Another id is another session: each node lacks the other's.
+    // A different ID is a different session, so each node is missing the other's.
     wanted.remove(&sessions[0]);
     assert_eq!(found, wanted, "{verification}");
     assert_eq!(missing.get("node2"), Some(&sessions[0]), "{verification}");
     assert_eq!((missing.len(), missing.contains_key("node1")), (2, true), "{verification}");
 
-    // A session whose birth is false goes with one resync and comes with the next; what is false in one that stays
-    // goes with it.
+    // One resync deletes the replica with the corrupt ID, and the next restores the real one. Corrupt fields
+    // in the other replicas go away when their sessions are cleared.
     until("node2 holds what node1 made, and nothing else", || {
         assert_eq!(lab.at(1).tidegate(&["sync", "resync"]).unwrap().code, Some(0));
         pause(Duration::from_secs(1));
@@ -118,7 +120,7 @@ fn each_falsified_field_is_named_and_can_be_healed() {
     wait_verified(lab.at(1));
 }
 
-/// The sessions that a node holds itself.
+/// Returns the sorted IDs of the test's sessions in the node's own table.
 fn ids(lab: &TestLab, node: u32) -> Vec<String> {
     let port = TCP_PORT.to_string();
     let filter = ["--local", "--protocol", "tcp", "--destination-port", &port];
@@ -129,13 +131,13 @@ fn ids(lab: &TestLab, node: u32) -> Vec<String> {
     ids
 }
 
-/// `session verify`, with its exit code.
+/// Runs `session verify` and returns its exit code and JSON output.
 fn verify(member: LabMember<'_>) -> (Option<i32>, Value) {
     let output = member.tidegate(&["session", "verify", "-o", "json"]).unwrap();
     (output.code, serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}")))
 }
 
-/// Asks a daemon to falsify one field of one session; the status and what it answers.
+/// Asks a daemon to corrupt one field of a session. Returns the HTTP status and response body.
 fn corrupt(member: LabMember<'_>, id: &str, field: &str) -> (u16, String) {
     let mut stream = UnixStream::connect(&member.plan().control).unwrap();
     let field = field.replace(' ', "%20");

@@ -1,4 +1,4 @@
-//! Large datagrams from real stacks, and fragments that only a test would send.
+//! Helpers for fragmentation tests: large datagrams from real stacks, and crafted fragments.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -9,7 +9,7 @@ use super::{PATIENCE, TestLab};
 
 pub const ETHERNET: usize = 14;
 
-/// A socket of the lab's client, from that port to an echo.
+/// Returns a UDP socket on the lab's client, bound to `source_port` and connected to `server`.
 pub fn asking(lab: &TestLab, server: SocketAddr, source_port: u16) -> UdpSocket {
     let any: IpAddr = if server.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
     let socket = lab.client().run(|| UdpSocket::bind((any, source_port))).unwrap().unwrap();
@@ -18,7 +18,7 @@ pub fn asking(lab: &TestLab, server: SocketAddr, source_port: u16) -> UdpSocket 
     socket
 }
 
-/// Sends a datagram to an echo and wants it back as it was.
+/// Sends a datagram of `length` bytes to an echo server and verifies the reply.
 pub fn echoed(socket: &UdpSocket, length: usize) -> Result<(), String> {
     let datagram: Vec<u8> = (0..length).map(|n| (n * 7 + n / 251) as u8).collect();
     let error = |error: std::io::Error| format!("{length} bytes: {error}, {socket:?}");
@@ -32,7 +32,7 @@ pub fn echoed(socket: &UdpSocket, length: usize) -> Result<(), String> {
     }
 }
 
-/// A raw fragment: its place, and what it carries.
+/// An IP fragment to craft. `offset` is in bytes.
 #[derive(Clone, Copy)]
 pub struct RawFragment<'a> {
     pub id: u32,
@@ -75,8 +75,8 @@ pub fn frame_of(end: &RawEnd, from: IpAddr, to: IpAddr, part: &RawFragment<'_>) 
     frame
 }
 
-/// Offset, whether more follow, and payload of the fragments of datagram `id` that arrive: those that are
-/// expected, and whatever comes in a while after them.
+/// Collects the arriving fragments of datagram `id` as (offset, more-fragments flag, payload). Waits for
+/// `expected` fragments, and then briefly for any extra ones.
 pub fn arrived(end: &RawEnd, id: u32, expected: usize) -> Vec<(u32, bool, Vec<u8>)> {
     let mut all = Vec::new();
     let patience = |arrived: usize| if arrived < expected { PATIENCE } else { QUIET };
@@ -103,8 +103,8 @@ pub fn arrived(end: &RawEnd, id: u32, expected: usize) -> Vec<(u32, bool, Vec<u8
     all
 }
 
-/// A UDP datagram from port 4000 to `port`; without a checksum, which only IPv4 allows, for nobody checks one
-/// in fragments.
+/// Builds a UDP datagram from port 4000 to `port`. The checksum is a dummy value, because the node does not
+/// verify it in fragments.
 pub fn datagram(port: u16, length: usize) -> Vec<u8> {
     let mut udp =
         [4_000u16.to_be_bytes(), port.to_be_bytes(), (8 + length as u16).to_be_bytes(), [0x12, 0x34]]

@@ -1,4 +1,4 @@
-//! A lab with a tunnel gateway, and clients of it.
+//! A lab with a tunnel gateway, and helpers to run tunnel clients.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -14,25 +14,25 @@ use super::cluster::cluster;
 use super::repl::wait_in_sync;
 use super::{PATIENCE, TestLab, eventually, pause, prefix, until};
 
-/// Where clients connect.
+/// The gateway's URL.
 pub const URL: &str = "https://10.81.1.254";
-/// Of ann.
+/// Password of the test user `ann`.
 pub const PASSWORD: &str = "sesame";
-/// Where the server has its pages.
+/// Base URL of the web server behind the gateway.
 pub const PAGES: &str = "http://10.81.2.10:8000";
 
-/// A child that goes with this.
+/// A child process that is killed on drop.
 pub struct Running(pub Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A pair with a witness and a gateway, and a web server behind it.
+/// An HA pair with a witness and a tunnel gateway, and a web server behind the gateway.
 pub struct GatewayLab {
     _pages: Running,
     pub lab: TestLab,
@@ -40,12 +40,12 @@ pub struct GatewayLab {
 }
 
 impl GatewayLab {
-    /// With these `[[auth_group]]`s.
+    /// Starts the lab with the `[[auth_group]]` tables in `groups`.
     pub fn start(test: &str, groups: &str) -> GatewayLab {
         GatewayLab::with(test, groups, |_| String::new())
     }
 
-    /// Also with these lines under `[gateway]` in `node.toml`.
+    /// Like `start`, but also adds the lines returned by `node` under `[gateway]` in `node.toml`.
     pub fn with(test: &str, groups: &str, node: impl FnOnce(&GatewayKit) -> String) -> GatewayLab {
         let kit = GatewayKit::new(&format!("{}{test}", prefix(std::process::id()))).unwrap();
         let (policy, node_extra) = (policy(&kit, groups), kit.node_extra() + &node(&kit));
@@ -69,7 +69,7 @@ impl GatewayLab {
         self.lab.at(2).json(&["gateway", "show"]).unwrap_or_default()
     }
 
-    /// How often that means has let somebody in, at whichever node has the gateway, or was refused.
+    /// Returns the active gateway's count of authentications with the method `means` and the given result.
     pub fn authentications(&self, means: &str, result: &str) -> u64 {
         let show = self.show();
         let counts = show["authentications"].as_array().cloned().unwrap_or_default();
@@ -77,7 +77,7 @@ impl GatewayLab {
         count.and_then(|it| it["count"].as_u64()).unwrap_or(0)
     }
 
-    /// Until the log names a user who was refused, and that reason.
+    /// Waits until the active node logs a refused login for `user` with the reason `why`.
     pub fn wait_refused(&self, user: &str, why: &str) {
         let names = |line: &str| ["tunnel login refused", user, why].iter().all(|part| line.contains(part));
         until(why, || self.lab.at(self.holder()).log().unwrap().lines().any(names));
@@ -89,7 +89,7 @@ impl GatewayLab {
         counts.iter().find(|it| it["reason"] == reason).and_then(|it| it["count"].as_u64()).unwrap_or(0)
     }
 
-    /// The only federation, if there is one.
+    /// Returns the first federation in `gateway sessions`, if any. The tests create at most one.
     pub fn federation(&self) -> Option<Value> {
         let sessions = self.lab.at(1).json(&["gateway", "sessions"]).ok()?;
         sessions["federations"].as_array()?.first().cloned()
@@ -111,19 +111,19 @@ impl GatewayLab {
         assert!(applied.success, "{}", applied.stderr);
     }
 
-    /// An app of ann on a host of its own, connected.
+    /// Connects an app tunnel as `ann` from a new host.
     pub fn app(&self, name: &str, number: u8, arguments: &[&str]) -> AppClient {
         let host = self.lab.outsider(name, number).unwrap();
         self.user("ann", host, &[&["--app", name], arguments].concat())
     }
 
-    /// A client of a user with ann's password, connected.
+    /// Connects as `user`, with the same password as `ann`.
     pub fn user(&self, user: &str, host: Outsider, arguments: &[&str]) -> AppClient {
         let password = self.kit.file("password").display().to_string();
         self.client(host, &[&["--user", user, "--password-file", &password], arguments].concat())
     }
 
-    /// A client with these arguments, connected.
+    /// Starts a client on `host` and waits until its tunnel is up.
     pub fn client(&self, host: Outsider, arguments: &[&str]) -> AppClient {
         let client = TunnelClient::start(host.netns(), &self.kit, arguments);
         let first = client.next("up");
@@ -131,13 +131,13 @@ impl GatewayLab {
     }
 }
 
-/// The lab's policy with these groups, and ann in `staff`.
+/// Returns the lab's policy with the given authentication groups, and the user `ann` in the group `staff`.
 pub fn policy(kit: &GatewayKit, groups: &str) -> String {
     let user = GatewayKit::user("ann", PASSWORD, "staff");
     format!("{DEFAULT_POLICY}{VIRTUAL_GROUP}{}", kit.policy(&format!("{groups}{user}")))
 }
 
-/// `tidegate tunnel connect`, and what it says.
+/// A running `tidegate tunnel connect` and its JSON events.
 pub struct TunnelClient {
     pub process: Running,
     events: Receiver<Value>,
@@ -145,13 +145,13 @@ pub struct TunnelClient {
 
 impl TunnelClient {
     pub fn start(netns: &Netns, kit: &GatewayKit, arguments: &[&str]) -> TunnelClient {
-        // `ip netns exec` has mounts of its own, so the machine's file stays as it is.
+        // `ip netns exec` uses a private mount namespace, so the machine's resolv.conf is not affected.
         let with_names = r#"[ ! -e "$0" ] || mount --bind "$0" /etc/resolv.conf || exit; exec "$@""#;
         let mut command = netns.command("sh");
         command.args(["-c", with_names]).arg(kit.file("resolv.conf"));
         command.arg(find_binary("tidegate", "TIDEGATE_BIN").unwrap());
         command.args(["tunnel", "connect", URL, "-o", "json", "--ca"]).arg(kit.ca()).args(arguments);
-        // Programs that a test puts there come first.
+        // Programs that a test puts in the kit's `bin` directory take precedence.
         let path = std::env::var("PATH").unwrap_or_default();
         command.env("PATH", format!("{}:{path}", kit.file("bin").display())).stdin(Stdio::null());
         let mut process = Running(command.stdout(Stdio::piped()).spawn().unwrap());
@@ -165,7 +165,7 @@ impl TunnelClient {
         TunnelClient { process, events }
     }
 
-    /// The next event of that name; others are passed over.
+    /// Waits for the next event called `name`, discarding other events.
     pub fn next(&self, name: &str) -> Value {
         let (start, mut last) = (Instant::now(), Value::Null);
         while start.elapsed() < PATIENCE {
@@ -178,12 +178,12 @@ impl TunnelClient {
         panic!("no event {name}; the last one: {last}")
     }
 
-    /// What it has said since.
+    /// Returns the pending events without blocking.
     pub fn said(&self) -> Vec<Value> {
         self.events.try_iter().collect()
     }
 
-    /// Waits until it has ended by itself, and returns its exit code.
+    /// Waits for the client to exit and returns its exit code.
     pub fn end(&mut self) -> Option<i32> {
         until("the client ends", || self.process.0.try_wait().unwrap().is_some());
         self.process.0.wait().unwrap().code()
@@ -191,7 +191,7 @@ impl TunnelClient {
 }
 
 impl Drop for TunnelClient {
-    /// Asks it to end first: it takes back what it has set.
+    /// Sends SIGTERM first, so that the client can undo its network configuration.
     fn drop(&mut self) {
         let running = |it: &mut TunnelClient| it.process.0.try_wait().is_ok_and(|end| end.is_none());
         if !running(self) {
@@ -211,9 +211,9 @@ impl Drop for TunnelClient {
 
 pub struct AppClient {
     pub client: TunnelClient,
-    /// What it said when it was connected.
+    /// The client's `up` event.
     pub first: Value,
-    // Last: what runs in it ends before.
+    // Declared last, so that the client stops before its namespace is deleted.
     pub host: Outsider,
 }
 
@@ -226,7 +226,7 @@ impl AppClient {
         self.first["tunnel"]["addresses"][0].as_str().unwrap().split('/').next().unwrap()
     }
 
-    /// What curl gets, if anything.
+    /// Runs curl on the client's host. Returns the output, or `None` on failure.
     pub fn get(&self, arguments: &[&str]) -> Option<String> {
         let all = [&["--silent", "--fail", "--max-time", "5"], arguments].concat();
         let got = run_in(Some(self.host.netns()), "curl", &all).unwrap();
@@ -234,7 +234,7 @@ impl AppClient {
     }
 }
 
-/// A group that reaches the server, by app and by full tunnels.
+/// An authentication group that may reach the server through app tunnels and full tunnels.
 pub const STAFF: &str = r#"
 [[auth_group]]
 name = "staff"

@@ -1,5 +1,5 @@
-//! A pair of nodes with a witness, as its neighbours know it: client and server have one gateway address each, and
-//! nothing moves their routes.
+//! An HA pair with a witness, seen from its neighbours. The client and server each use a virtual address as
+//! their gateway, and their routes never change.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -11,33 +11,34 @@ use super::cluster::cluster;
 use super::repl::wait_in_sync;
 use super::{PATIENCE, TestLab, eventually, ip, until};
 
-/// The group of the lab's own policy.
+/// ID of the redundancy group in the lab's policy.
 const GROUP: u32 = 1;
-/// For so long two nodes may answer for an address while it moves: the time in which the lab's nodes notice that they do
-/// not hear each other, several times over for machines that are busy.
+/// Maximum time for which two nodes may answer for an address while it moves. This is several times the lab's
+/// failure detection time, to allow for a busy machine.
 const BOTH_MAX: Duration = Duration::from_secs(3);
-/// A node that says nothing for so long has let an address go: it is asked many times meanwhile.
+/// A node that has not answered for this long has released the address. The period spans many probes.
 const LET_GO: Duration = Duration::from_millis(500);
-/// Between two questions who has an address.
+/// Interval between probes for a virtual address.
 const ASKED_EVERY: Duration = Duration::from_millis(20);
 
-/// The pair with all that runs through it.
+/// The HA pair and its background traffic.
 pub struct HaPair {
     pub streams: [Streams; 2],
     pub pulse: Pulse,
-    /// At the client and at the server, each with its gateways.
+    /// Address monitors on the client and the server, each with that host's gateway addresses.
     pub watches: [(AddressWatch, [IpAddr; 2]); 2],
-    // Last: what runs in its namespaces ends before.
+    // Declared last, so that the traffic in the lab's namespaces is dropped before the lab.
     pub lab: TestLab,
 }
 
 impl HaPair {
-    /// Two nodes and a witness, 100 connections, and 1,000 datagrams a second each way.
+    /// Starts two nodes and a witness, with 100 TCP connections and 1,000 datagrams per second in each
+    /// direction.
     pub fn start(test: &str) -> HaPair {
         HaPair::with(test, None)
     }
 
-    /// The same with a policy of its own.
+    /// Like `start`, with an optional custom policy.
     pub fn with(test: &str, policy: Option<String>) -> HaPair {
         let lab = cluster(test, 2, true, |spec| (spec.routing, spec.policy) = (Routing::Virtual, policy));
         wait_in_sync(&lab);
@@ -61,14 +62,14 @@ impl HaPair {
         pair
     }
 
-    /// The group as a node sees it, once somebody holds it.
+    /// Waits until `node` sees an active node, and returns its view of the group.
     pub fn held_at(&self, node: u32) -> GroupAtMember {
         eventually(&format!("node{node} sees a holder"), || {
             self.lab.at(node).held_group(GROUP).ok().filter(|held| held.holder.is_some())
         })
     }
 
-    /// The holder and the other node, as both see them.
+    /// Waits until both nodes agree on the active node, and returns (active, standby).
     pub fn holder_and_other(&self) -> (u32, u32) {
         eventually("both nodes see the same holder", || {
             let [first, second] = [1, 2].map(|node| self.held_at(node).holder);
@@ -80,7 +81,8 @@ impl HaPair {
         until(&format!("node{node} holds the addresses {when}"), || self.held_at(node).holder == Some(node));
     }
 
-    /// Everything goes on, and nobody has noticed more than a pause.
+    /// Asserts that all traffic makes progress, that no connection was reset, and that no virtual address was
+    /// unanswered throughout or contested for too long.
     pub fn goes_on(&self, when: &str) {
         for streams in &self.streams {
             streams.go_on(PATIENCE).unwrap_or_else(|error| panic!("{when}: {error}"));
@@ -96,7 +98,8 @@ impl HaPair {
         }
     }
 
-    /// Does something to the pair after which the other node must hold the addresses. Says how long datagrams stood still.
+    /// Runs `trouble` and asserts that node `to` becomes active and traffic continues. Prints the longest UDP
+    /// gaps.
     pub fn moves(&self, to: u32, when: &str, trouble: impl FnOnce()) {
         self.pulse.forget();
         trouble();
@@ -106,7 +109,7 @@ impl HaPair {
         println!("{when}: longest gap {server:.0?} at the server, {client:.0?} at the client");
     }
 
-    /// Does something to the pair that is no reason to take the addresses from their holder.
+    /// Runs `change` and asserts that node `holder` stays active and traffic continues.
     pub fn stays(&self, holder: u32, when: &str, change: impl FnOnce()) {
         let before = self.held_at(holder);
         change();

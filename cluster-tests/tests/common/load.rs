@@ -1,4 +1,4 @@
-//! What runs through the nodes of a test while they die, stand still and come back.
+//! Background traffic for tests in which nodes are killed, paused and restarted.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -11,17 +11,17 @@ use super::forge::{Carriers, Forger};
 use super::repl::owners;
 use super::{PATIENCE, TestLab, until};
 
-/// The streams' port.
+/// Server port of the TCP streams.
 pub const TCP_PORT: u16 = 7000;
-/// The lab's policy, and RSTs are checked too.
+/// Returns the default policy with RST sequence checking enabled.
 pub fn checking_policy() -> String {
     format!("{DEFAULT_POLICY}\n[tcp]\nrst_sequence_check = true\n")
 }
 
-/// Names the streams' sessions.
+/// CLI filter that selects the streams' sessions.
 pub const TCP: [&str; 4] = ["--protocol", "tcp", "--destination-port", "7000"];
 
-/// What runs through the nodes while they die.
+/// TCP streams, a UDP flow and forged segments that run through the nodes during failures.
 pub struct Traffic {
     pub streams: Streams,
     pub streams_v6: Streams,
@@ -31,7 +31,6 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Begins.
     pub fn start(lab: &TestLab) -> Traffic {
         let pace = Duration::from_millis(250);
         let open = |address, count| lab.streams(address, count, pace);
@@ -43,14 +42,16 @@ impl Traffic {
         Traffic { streams, streams_v6, numbered, carriers, forger }
     }
 
-    /// Connections.
+    /// Returns the number of TCP connections.
     pub fn count(&self) -> usize {
         self.streams.locals().len() + self.streams_v6.locals().len()
     }
 
-    /// Everything goes on, through the nodes that `carriers` names now.
+    /// Asserts that all traffic makes progress and no forged segment has arrived. `carriers` lists the nodes
+    /// that now carry both directions.
     pub fn goes_on(&self, when: &str, carriers: &[u32]) {
-        // Twice: a forged segment between the two of the first exchange puts off to the next one what a node learns of it.
+        // Run two exchanges. A forged segment between the request and reply of the first can delay a node's
+        // learning of the window until the second.
         for streams in [&self.streams, &self.streams_v6, &self.streams, &self.streams_v6] {
             streams.go_on(PATIENCE).unwrap_or_else(|error| panic!("{when}: {error}"));
         }
@@ -62,13 +63,13 @@ impl Traffic {
         assert_eq!(self.forger.arrived(), Vec::<String>::new(), "{when}");
     }
 
-    /// Which nodes see both directions, and have for long enough to know the windows.
+    /// Sets the nodes that have carried both directions for long enough to track the TCP windows.
     pub fn carry(&self, carriers: &[u32]) {
         *self.carriers.lock().unwrap() = carriers.iter().copied().collect();
     }
 }
 
-/// Waits until no session of the streams is owned by a node that is dead.
+/// Waits until node `at` lists `count` stream sessions, none of them owned by node `dead`.
 pub fn wait_owned_by_others(lab: &TestLab, at: u32, dead: u32, count: usize) {
     until(&format!("node{at} sees all owned, none by node{dead}"), || {
         let owners = owners(lab.at(at), &TCP);
@@ -77,7 +78,7 @@ pub fn wait_owned_by_others(lab: &TestLab, at: u32, dead: u32, count: usize) {
     });
 }
 
-/// Waits until packets go by the express lane of a node that were sent from now on.
+/// Waits until the node's XDP fast path has forwarded more than 100 further packets.
 pub fn uses_the_lane(lab: &TestLab, node: u32) {
     let carried =
         || lab.at(node).metrics().unwrap().sum("tidegate_express_packets_total", &[]).unwrap_or(0.0);

@@ -1,4 +1,4 @@
-//! Machines that log in at a tunnel gateway by certificates.
+//! Client certificates for machines that log in to a tunnel gateway.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod,
@@ -7,7 +7,7 @@ use rcgen::{
 use tidegate_lab::lab::GatewayKit;
 use tidegate_lab::sys::write_file;
 
-/// A CA whose certificates let machines in.
+/// A CA that issues client certificates.
 pub struct Machines {
     issuer: Issuer<'static, KeyPair>,
     ca: String,
@@ -23,7 +23,7 @@ impl Machines {
         Machines { issuer: Issuer::new(params, key), ca }
     }
 
-    /// The group of these machines, without those whose certificates have these numbers.
+    /// Returns an `[[auth_group]]` that trusts this CA, with a CRL for the serial numbers in `revoked`.
     pub fn group(&self, revoked: &[u16]) -> String {
         let crl = if revoked.is_empty() { String::new() } else { self.crl(revoked) };
         format!(
@@ -51,7 +51,8 @@ impl Machines {
         format!("crl = \"\"\"\n{}\"\"\"\n", list.signed_by(&self.issuer).unwrap().pem().unwrap())
     }
 
-    /// Writes a certificate with that number and its key, and returns where they are.
+    /// Issues a certificate with the serial number `number`, and returns the paths of the certificate and its
+    /// key.
     pub fn issue(&self, kit: &GatewayKit, name: &str, number: u16) -> [String; 2] {
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, name);

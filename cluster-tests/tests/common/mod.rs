@@ -1,5 +1,5 @@
-//! What every end-to-end test needs: a lab of its own that is gone afterwards, also when the test panics,
-//! and then tells what its daemon had to say.
+//! Shared support for the end-to-end tests. Each test gets a lab that is cleaned up afterwards. If the test
+//! panics, the daemons' logs are printed first.
 #![allow(dead_code, reason = "each test file uses its own part of this")]
 #![allow(unreachable_pub, reason = "shared by several test crates")]
 #![allow(clippy::disallowed_methods, reason = "end-to-end tests live in real time")]
@@ -34,27 +34,27 @@ use tidegate_lab::lab::{Forwarder, Lab, LabSpec};
 use tidegate_lab::sys::{Netns, Stop, find_binary};
 use tidegate_lab::traffic::{Churn, NumberedFlow, Streams, snmp_value, udp_flows};
 
-/// How long a test waits for what should come: it only ends a hang. A machine that is busy with other things may
-/// leave a process standing for seconds.
+/// Default timeout for an expected event. It only guards against a hang, and is long because a busy machine
+/// can stall a process for seconds.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How often a test sends a datagram that gets no answer, and how long it waits for one each time.
+/// Number of attempts for an unanswered datagram. `EACH_TRY` is the timeout per attempt.
 pub const TRIES: u32 = 30;
 pub const EACH_TRY: Duration = Duration::from_secs(2);
 
-/// A lab that ends with the test, or that another test takes over.
+/// A lab that is removed when the test ends or, if shared, kept for the next test.
 pub struct TestLab {
-    /// There until this is dropped.
+    /// `None` only during drop.
     lab: Option<Lab>,
     is_shared: bool,
 }
 
-/// Makes a lab for one test. Names hold the process id: runs side by side do not meet.
+/// Builds a lab for one test. The name includes the PID, so concurrent test runs do not collide.
 pub fn lab(test: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
     static SIGNALS: Once = Once::new();
     SIGNALS.call_once(remove_labs_on_signals);
     let name = format!("{}{test}{}", prefix(std::process::id()), suffix(test));
-    // What most tests are about is the engine's.
+    // The XDP fast path is off by default, because most tests target the userspace engine.
     let mut spec = LabSpec { express: false, daemons_first: true, ..LabSpec::new(name) };
     adjust(&mut spec);
     match Lab::up(spec, &Stop::default(), |_| ()) {
@@ -66,7 +66,7 @@ pub fn lab(test: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
     }
 }
 
-/// Tells labs apart that tests of several files call the same: nothing for the first.
+/// Returns a suffix that makes a repeated lab name unique. It is empty for the first use.
 fn suffix(name: &str) -> String {
     static NAMES: Mutex<BTreeMap<String, u32>> = Mutex::new(BTreeMap::new());
     let mut names = NAMES.lock().unwrap();
@@ -75,11 +75,11 @@ fn suffix(name: &str) -> String {
     if *earlier == 1 { String::new() } else { earlier.to_string() }
 }
 
-/// Labs of one node whose tests have passed.
+/// Shared single-node labs whose tests have passed, available for reuse.
 static IDLE: Mutex<Vec<Lab>> = Mutex::new(Vec::new());
 
-/// A lab of one node with that policy and no session, for tests that leave its links, addresses and daemon alone: one that
-/// a test has done with, if there is one. Its counters go on from there.
+/// Returns a single-node lab with `policy` and an empty session table, reusing an idle lab if there is one.
+/// Counters are not reset. The test must not change the lab's links, addresses or daemon.
 pub fn shared_lab(policy: &str) -> TestLab {
     let idle = IDLE.lock().unwrap().pop();
     let mut lab = match idle {
@@ -95,8 +95,8 @@ pub fn shared_lab(policy: &str) -> TestLab {
     lab
 }
 
-/// Nothing of this program runs when its last test is over: a shell waits for its end, however it comes, and removes what is
-/// left of its labs.
+/// Starts a shell that waits for this process to exit, for any reason, and then removes its remaining labs.
+/// The test harness runs no code after the last test.
 fn remove_labs_at_the_end() {
     static KEEPER: OnceLock<Child> = OnceLock::new();
     const WAIT: &str = r#"trap "" HUP INT TERM; cat; "$0" list | grep "^$1" | xargs -rn 1 "$0" down --name"#;
@@ -104,33 +104,34 @@ fn remove_labs_at_the_end() {
         let lab = find_binary("tidegate-lab", "TIDEGATE_LAB_BIN").unwrap();
         let mut keeper = Command::new("sh");
         keeper.args(["-c", WAIT]).arg(lab).arg(prefix(std::process::id()));
-        // Open for as long as this program is there.
+        // The pipe stays open until this process exits.
         keeper.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     });
 }
 
-/// What the names of all labs of a test program begin with.
+/// Returns the name prefix of all labs of the test process `pid`.
 pub fn prefix(pid: u32) -> String {
     format!("t{pid}-")
 }
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Tests fail once their labs are gone. The program ends for the signal then, not for them.
+/// Blocks forever after a signal. Removing the labs makes tests fail, but the process must exit with the
+/// signal's status instead.
 fn wait_if_interrupted() {
     while INTERRUPTED.load(Ordering::SeqCst) {
         std::thread::park();
     }
 }
 
-/// The program that ran the tests was told to end: its labs go with it.
+/// Installs a handler that removes this process's labs and exits on SIGHUP, SIGINT or SIGTERM.
 fn remove_labs_on_signals() {
     use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
     let mut signals = signal_hook::iterator::Signals::new([SIGHUP, SIGINT, SIGTERM]).unwrap();
     std::thread::spawn(move || {
         let Some(signal) = signals.forever().next() else { return };
         INTERRUPTED.store(true, Ordering::SeqCst);
-        // Tests go on meanwhile, and may be about to make the next one.
+        // Repeat, because tests are still running and may be creating another lab.
         for _ in 0..3 {
             let prefix = prefix(std::process::id());
             for name in tidegate_lab::lab::list().into_iter().filter(|name| name.starts_with(&prefix)) {
@@ -144,7 +145,8 @@ fn remove_labs_on_signals() {
     });
 }
 
-/// The same with the kernel of the node's namespace forwarding: what the lab itself can do.
+/// Like `lab`, but the kernel forwards instead of Tidegate. This is the baseline for what the lab itself can
+/// do.
 pub fn kernel_lab(test: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
     lab(test, |spec| {
         spec.forwarder = Forwarder::Kernel;
@@ -153,47 +155,46 @@ pub fn kernel_lab(test: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
 }
 
 impl TestLab {
-    /// The server's address and a port.
     pub fn server_v4(&self, port: u16) -> SocketAddr {
         SocketAddr::new(ip(&self.plan().server.ipv4), port)
     }
 
-    /// The same over IPv6.
     pub fn server_v6(&self, port: u16) -> SocketAddr {
         SocketAddr::new(ip(&self.plan().server.ipv6), port)
     }
 
-    /// Numbered datagrams from client to server.
+    /// Starts a flow of numbered datagrams from the client to the server.
     pub fn numbered(&self, to: SocketAddr, every: Duration) -> NumberedFlow {
         NumberedFlow::start(&self.client(), &self.server(), to, every).unwrap()
     }
 
-    /// Connections from client to server whose bytes are checked at both ends.
+    /// Opens `count` TCP connections from the client to the server, and verifies every echoed byte.
     pub fn streams(&self, to: SocketAddr, count: usize, pace: Duration) -> Streams {
         Streams::open(&self.client(), &self.server(), to, count, pace).unwrap()
     }
 
-    /// How many of these client ports get an answer from a UDP echo. Each asks many times: what waits for neighbours
-    /// is bounded, and the rest is lost.
+    /// Returns how many of the client `ports` get a reply from a UDP echo server. Each port retries, because
+    /// only a limited number of packets is queued during neighbour resolution.
     pub fn answered(&self, echo: SocketAddr, ports: impl IntoIterator<Item = u16>) -> usize {
         udp_flows(&self.client(), echo, ports, TRIES, EACH_TRY).unwrap().len()
     }
 
-    /// Connections that client and server open and close, over IPv4.
+    /// Returns a plan for IPv4 connection churn between the client and the server.
     pub fn churn_plan(&self, connections: u64, concurrency: usize, ports: Range<u16>) -> Churn {
         let sources = vec![ip(&self.plan().client.ipv4)];
         Churn { connections, concurrency, sources, server: self.server_v4(0).ip(), ports: ports.collect() }
     }
 
-    /// Packets that running nodes had no buffer for: at a port, or on the way to another worker. Where many programs want the
-    /// processor, a worker may be kept from it for longer than its buffers last: that says nothing about what is tested.
+    /// Returns the packets that running nodes dropped for lack of buffers, at an interface or during handover
+    /// to another worker. A busy machine can stall a worker for longer than its buffers last, so tests
+    /// discount these drops.
     pub fn unbuffered(&self) -> u64 {
         let nodes = self.members().filter(|member| member.plan().ports.is_some() && !member.has_ended());
         let reasons = ["port_no_buffer", "handover_full"];
         nodes.flat_map(|node| reasons.map(|reason| node.drops(reason).unwrap())).sum()
     }
 
-    /// The sum of a metric's samples with these labels, at node 1.
+    /// Returns the sum of the samples of `metric` that have `labels`, on node 1.
     pub fn sum(&self, metric: &str, labels: &[(&str, &str)]) -> u64 {
         let sum = self.metrics().unwrap().sum(metric, labels);
         sum.unwrap_or_else(|| panic!("no metric {metric}")) as u64
@@ -229,7 +230,7 @@ impl Drop for TestLab {
             {
                 eprintln!("--- drops:\n{}{}---", drops.stdout, drops.stderr);
             }
-            // What was lost below the engine: on the way to a ring, or out of one.
+            // Show drops below the engine, on the way into or out of a ring.
             if let Ok(ports) = self.tidegate(&["port", "list", "-o", "json"]) {
                 eprintln!("--- ports:\n{}{}---", ports.stdout, ports.stderr);
             }
@@ -241,12 +242,12 @@ impl Drop for TestLab {
     }
 }
 
-/// An address that a plan holds as text.
+/// Parses an IP address from the lab plan.
 pub fn ip(text: &str) -> IpAddr {
     text.parse().expect("the plan's addresses are addresses")
 }
 
-/// Looks until `check` gives something.
+/// Polls `check` until it returns a value. Panics after `PATIENCE`.
 pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
@@ -258,13 +259,13 @@ pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Looks until something is so.
+/// Polls `is_so` until it returns true. Panics after `PATIENCE`.
 pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     eventually(what, || is_so().then_some(()));
 }
 
-/// Uses the only UDP session for longer than its timeout, which is 3 s, without a pause as long as that. It must stay the
-/// same one until then, and go afterwards. Returns when it was used last.
+/// Keeps the only UDP session in use for longer than its 3 s idle timeout. Asserts that the session keeps its
+/// ID, and that it expires afterwards. Returns the time of the last use.
 pub fn lives_while_used(lab: &TestLab, mut use_it: impl FnMut()) -> Instant {
     let id = || lab.sessions(&["--protocol", "udp"]).unwrap().first().map(|found| found["id"].clone());
     let (mut first, mut start, mut sent) = (None, now(), now());
@@ -272,7 +273,7 @@ pub fn lives_while_used(lab: &TestLab, mut use_it: impl FnMut()) -> Instant {
         let before = std::mem::replace(&mut sent, now());
         use_it();
         if before.elapsed() > Duration::from_millis(2500) {
-            // The machine stood still: that proves nothing, again.
+            // The machine stalled, so the session may legitimately have expired. Start again.
             (first, start) = (None, sent);
         }
         let used = id();
@@ -286,7 +287,7 @@ pub fn lives_while_used(lab: &TestLab, mut use_it: impl FnMut()) -> Instant {
     sent
 }
 
-/// Makes the link to the server carry no more than that.
+/// Sets the MTU of the link between the node and the server, and waits until the node reports it.
 pub fn narrow(lab: &TestLab, mtu: u32) {
     lab.node().ip(&format!("link set inside mtu {mtu}")).unwrap();
     lab.server().ip(&format!("link set eth0 mtu {mtu}")).unwrap();
@@ -296,14 +297,14 @@ pub fn narrow(lab: &TestLab, mtu: u32) {
     });
 }
 
-/// Memory of a process by its name in `/proc/PID/status`, in KiB.
+/// Returns the memory field `name` of `/proc/PID/status`, in KiB.
 pub fn memory_kib(pid: impl Display, name: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// Datagrams that the kernel of a namespace has forwarded, IPv4 and IPv6.
+/// Returns the number of IPv4 and IPv6 datagrams that the kernel has forwarded in a namespace.
 pub fn kernel_forwarded(netns: &Netns) -> [u64; 2] {
     let ipv4 = snmp_value(&netns.proc_net("snmp").unwrap(), "Ip:", "ForwDatagrams").unwrap();
     let snmp6 = netns.proc_net("snmp6").unwrap();
@@ -311,24 +312,22 @@ pub fn kernel_forwarded(netns: &Netns) -> [u64; 2] {
     [ipv4, ipv6.trim().parse().unwrap()]
 }
 
-/// Packets that an interface has received.
+/// Returns the interface's count of received packets.
 pub fn received(netns: &Netns, ifname: &str) -> u64 {
     let table = netns.proc_net("dev").unwrap();
     let line = table.lines().find_map(|line| line.trim().strip_prefix(&format!("{ifname}:"))).unwrap();
     line.split_ascii_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// Ctrl-C.
+/// Sends SIGINT, as Ctrl-C does.
 pub fn interrupt(program: &Child) {
     nix::sys::signal::kill(Pid::from_raw(program.id() as i32), Signal::SIGINT).unwrap();
 }
 
-/// Lets time pass.
 pub fn pause(duration: Duration) {
     std::thread::sleep(duration);
 }
 
-/// The clock, for measuring.
 pub fn now() -> Instant {
     Instant::now()
 }

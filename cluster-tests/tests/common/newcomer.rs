@@ -1,4 +1,5 @@
-//! A node that comes back while many sessions begin and end: ready only when it holds what the other one holds.
+//! Test scenario in which a node rejoins under heavy session churn. The node must not report ready until it
+//! has its peer's sessions.
 
 use std::time::Duration;
 
@@ -10,17 +11,17 @@ use super::repl::{wait_in_sync, wait_verified};
 use super::wireguard::pings;
 use super::{PATIENCE, TestLab, pause, until};
 
-/// The lab's policy, under which the flows that are watched do not age.
+/// Returns the default policy with a long UDP timeout, so that the monitored flows do not expire.
 pub fn newcomer_policy() -> String {
     format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 600\n")
 }
 
-/// One datagram in a hundred may be lost below the engines.
+/// Allowed datagram loss. One in a hundred may be lost below the engines.
 pub const LOST_MAX: u64 = 10;
 
-/// Node 2 is killed and comes back while `load` runs, which ends when it is told to. From the moment that it is ready a
-/// thousand flows, made without it, come back through it; in the end both nodes hold the same. Returns how many datagrams of
-/// those flows were lost.
+/// Kills node 2 and restarts it while `load` runs. `load` must return when its stop flag is set. As soon as
+/// node 2 is ready, the replies of 1,000 flows created in its absence are routed through it. Finally verifies
+/// that both nodes have the same sessions. Returns the number of datagrams that those flows lost.
 pub fn comes_back_under(lab: &TestLab, load: impl FnOnce(&Stop) + Send) -> u64 {
     let flow = |number: u16| TrickleFlow {
         client_port: 30_000 + number,
@@ -41,7 +42,7 @@ pub fn comes_back_under(lab: &TestLab, load: impl FnOnce(&Stop) + Send) -> u64 {
             until("node2 has resolved its neighbour", || pings(&lab.at(2).netns(), &[&host.ipv4]));
         }
         lab.at(2).start(&Stop::default()).unwrap();
-        // Ready: what comes back through it now has a session there, or none at all.
+        // Node 2 is ready, so it must already have the session for every reply routed through it.
         lab.route(&HostRoute::split(1, 2)).unwrap();
         let dead = trickle.dead(PATIENCE);
         stop.set();

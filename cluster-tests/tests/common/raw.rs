@@ -1,5 +1,5 @@
-//! Raw ends: two hosts of a lab that only a test speaks for. Their addresses belong to no stack, so nothing
-//! answers but the test, and every packet that arrives is seen as it is on the wire.
+//! Raw endpoints: two hosts that a test emulates with packet sockets. No network stack owns their addresses,
+//! so only the test replies, and it sees every packet as it is on the wire.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -11,28 +11,29 @@ use tidegate_lab::traffic::RawWire;
 
 use super::{PATIENCE, TestLab, now};
 
-/// How long a test waits for a packet that should not come: a later one must follow to show that the way is open.
+/// Time to wait for a packet that must not arrive. The test must then send one that does arrive, to prove
+/// that the path works.
 pub const QUIET: Duration = Duration::from_millis(300);
 
-/// What a raw end sends until the other one hears it.
+/// Payload of the probes that a raw endpoint sends until the path works.
 pub const OPENING: &[u8] = b"open?";
 
-/// One raw end.
+/// One raw endpoint.
 pub struct RawEnd {
     pub wire: RawWire,
-    /// The node's MAC on this side.
+    /// The node's MAC address on this segment.
     pub gateway: [u8; 6],
     pub v4: Ipv4Addr,
     pub v6: Ipv6Addr,
 }
 
-/// The raw ends of a lab.
+/// The two raw endpoints of a lab.
 pub struct RawPair {
     pub client: RawEnd,
     pub server: RawEnd,
 }
 
-/// A TCP segment to send; everything else is made right.
+/// A TCP segment to send. Lengths and checksums are filled in automatically.
 #[derive(Clone, Debug, Default)]
 pub struct RawSegment<'a> {
     /// Letters of `SARFPUEC`: SYN, ACK, RST, FIN, PSH, URG, ECE, CWR.
@@ -44,7 +45,7 @@ pub struct RawSegment<'a> {
     pub payload: &'a [u8],
 }
 
-/// A TCP segment that arrived.
+/// A received TCP segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrived {
     pub source: IpAddr,
@@ -58,11 +59,11 @@ pub struct Arrived {
     pub window: u16,
     pub mss: Option<u16>,
     pub payload: Vec<u8>,
-    /// Whether the checksums of IP and TCP are right.
+    /// True if the IP and TCP checksums are valid.
     pub checksums_right: bool,
 }
 
-/// Opens raw ends at host 200 of both sides.
+/// Opens raw endpoints with host number 200 on both segments, and waits until packets get through.
 pub fn raw_pair(lab: &TestLab) -> RawPair {
     let node = Netns::new(lab.plan().nodes[0].netns.clone());
     let end = |port: &str, netns: Netns, ifname: &str| {
@@ -86,7 +87,7 @@ pub fn raw_pair(lab: &TestLab) -> RawPair {
     pair
 }
 
-/// The same, with no session left of the packets that showed that the way is open.
+/// Like `raw_pair`, but also clears the sessions that the initial probes created.
 pub fn raw_pair_without_sessions(lab: &TestLab) -> RawPair {
     let pair = raw_pair(lab);
     lab.json(&["--yes", "session", "clear", "--all"]).unwrap();
@@ -94,8 +95,8 @@ pub fn raw_pair_without_sessions(lab: &TestLab) -> RawPair {
 }
 
 impl RawPair {
-    /// The node learns of the new neighbours by itself, a moment later. Returns when all that was sent for this has
-    /// arrived or is lost: what came later would make a session again that a test has cleared.
+    /// Sends probes until the node has picked up the new neighbour entries. Returns only when no probe is in
+    /// flight, because a late probe would recreate a session that the test has cleared.
     fn wait_until_open(&self) {
         let start = now();
         for (from, to) in
@@ -115,7 +116,7 @@ impl RawPair {
 }
 
 impl RawEnd {
-    /// Starts a frame to the node.
+    /// Starts building a frame addressed to the node's MAC address.
     pub fn packet(&self, from: IpAddr, to: IpAddr) -> etherparse::PacketBuilderStep<etherparse::IpHeaders> {
         let ethernet = PacketBuilder::ethernet2(self.wire.mac(), self.gateway);
         match (from, to) {
@@ -125,14 +126,12 @@ impl RawEnd {
         }
     }
 
-    /// Sends a UDP datagram.
     pub fn udp(&self, from: (IpAddr, u16), to: (IpAddr, u16), payload: &[u8]) {
         let mut frame = Vec::new();
         self.packet(from.0, to.0).udp(from.1, to.1).write(&mut frame, payload).unwrap();
         self.wire.send(&frame).unwrap();
     }
 
-    /// Sends a TCP segment.
     pub fn tcp(&self, from: (IpAddr, u16), to: (IpAddr, u16), s: &RawSegment<'_>) {
         let mut header = etherparse::TcpHeader::new(from.1, to.1, s.seq, s.window);
         header.acknowledgment_number = s.ack;
@@ -155,7 +154,7 @@ impl RawEnd {
         self.wire.send(&frame).unwrap();
     }
 
-    /// The next UDP payload to that port.
+    /// Returns the payload of the next UDP datagram to `port`, or `None` on timeout.
     pub fn udp_arrival(&self, port: u16, patience: Duration) -> Option<Vec<u8>> {
         self.arrival(patience, |packet| match &packet.transport {
             Some(TransportSlice::Udp(udp)) if udp.destination_port() == port => Some(udp.payload().to_vec()),
@@ -163,12 +162,13 @@ impl RawEnd {
         })
     }
 
-    /// The next TCP segment to that port.
+    /// Returns the next TCP segment to `port`, or `None` on timeout.
     pub fn tcp_arrival(&self, port: u16, patience: Duration) -> Option<Arrived> {
         self.arrival(patience, |packet| arrived(packet).filter(|s| s.destination_port == port))
     }
 
-    /// The first frame for which `wanted` gives something; all before it are forgotten.
+    /// Returns the first value that `wanted` extracts from a received frame, or `None` on timeout. Earlier
+    /// frames are discarded.
     pub fn arrival<T>(
         &self,
         patience: Duration,
@@ -233,7 +233,7 @@ fn arrived(packet: &SlicedPacket<'_>) -> Option<Arrived> {
 }
 
 impl RawPair {
-    /// Empties both ends of what has arrived so far.
+    /// Discards all frames queued at both endpoints.
     pub fn forget(&self) {
         for end in [&self.client, &self.server] {
             while end.wire.receive(Duration::ZERO).unwrap().is_some() {}
@@ -241,12 +241,12 @@ impl RawPair {
     }
 }
 
-/// The IPv4 addresses of client and server as [`IpAddr`].
+/// Returns the IPv4 addresses of the client and the server.
 pub fn v4(pair: &RawPair) -> (IpAddr, IpAddr) {
     (pair.client.v4.into(), pair.server.v4.into())
 }
 
-/// The same over IPv6.
+/// Returns the IPv6 addresses of the client and the server.
 pub fn v6(pair: &RawPair) -> (IpAddr, IpAddr) {
     (pair.client.v6.into(), pair.server.v6.into())
 }

@@ -1,5 +1,5 @@
-//! Clusters whose nodes replicate sessions, as a test sees them: through `status`, `sync status`, `session list` and
-//! `session verify`.
+//! Test helpers that observe session replication through `status`, `sync status`, `session list` and `session
+//! verify`.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use tidegate_lab::lab::{LabMember, LabSpec};
 use super::cluster::cluster;
 use super::{PATIENCE, TestLab, now, pause};
 
-/// A cluster whose nodes all hold what the others know.
+/// Builds a cluster without a witness, and waits until all nodes are in sync.
 pub fn replicating(test: &str, nodes: u32, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
     let lab = cluster(test, nodes, false, adjust);
     wait_in_sync(&lab);
     lab
 }
 
-/// Waits until every node of the lab that runs is in sync with all the others that run.
+/// Waits until every running node is in sync with all other running nodes.
 pub fn wait_in_sync(lab: &TestLab) {
     let start = now();
     loop {
@@ -45,7 +45,7 @@ fn why_not_in_sync(member: LabMember<'_>, running: &[LabMember<'_>]) -> Option<S
     (!is_whole).then(|| format!("{} sees {sync}", member.name()))
 }
 
-/// Waits until `session verify` at a node finds that all hold the same sessions.
+/// Waits until `session verify` on `member` reports that all nodes have the same sessions.
 pub fn wait_verified(member: LabMember<'_>) {
     let start = now();
     loop {
@@ -59,12 +59,12 @@ pub fn wait_verified(member: LabMember<'_>) {
     }
 }
 
-/// What a node holds itself, by identity, whoever owns it: its own answer to a filter of tuples.
+/// Returns the sessions in the node's own table that match a tuple filter, regardless of owner.
 pub fn held(member: LabMember<'_>, filter: &[&str]) -> Vec<Value> {
     member.sessions(filter).unwrap()
 }
 
-/// How many of the sessions that a filter names each node owns, by its name.
+/// Counts the sessions that match `filter`, by owner name.
 pub fn owners(member: LabMember<'_>, filter: &[&str]) -> std::collections::BTreeMap<String, usize> {
     let mut owners = std::collections::BTreeMap::new();
     for session in held(member, filter) {
@@ -73,7 +73,7 @@ pub fn owners(member: LabMember<'_>, filter: &[&str]) -> std::collections::BTree
     owners
 }
 
-/// Whether the sequence checks of the policy in force are on, as a node tells it.
+/// Returns whether `tcp.sequence_check` and `tcp.rst_sequence_check` are enabled in the node's active policy.
 pub fn sequence_checks(member: LabMember<'_>) -> [bool; 2] {
     let policy = member.json(&["policy", "show", "--effective"]).unwrap();
     let settings = policy["effective"].as_array().unwrap_or_else(|| panic!("settings in {policy}"));

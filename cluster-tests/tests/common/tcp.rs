@@ -1,4 +1,4 @@
-//! A TCP conversation between the raw ends, segment by segment.
+//! Drives a TCP connection between the raw endpoints, one segment at a time.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,20 +8,19 @@ use serde_json::Value;
 use super::raw::{Arrived, QUIET, RawPair, RawSegment, v4};
 use super::{PATIENCE, TestLab, until};
 
-/// The client's and the server's first sequence numbers.
+/// Initial sequence numbers of the client and the server.
 pub const CLIENT: u32 = 1_000;
 pub const SERVER: u32 = 500_000;
-/// The window that both grant, unscaled.
+/// The unscaled window that both sides advertise.
 pub const WINDOW: u16 = 60_000;
 
-/// Who sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SegmentSender {
     Client,
     Server,
 }
 
-/// Two ends and the node between them.
+/// A scripted TCP connection between the raw endpoints, through the node.
 pub struct TcpTalk<'a> {
     pub lab: &'a TestLab,
     pub pair: &'a RawPair,
@@ -29,16 +28,16 @@ pub struct TcpTalk<'a> {
     pub server: (IpAddr, u16),
 }
 
-/// What payloads are cut from.
+/// Source of payload bytes.
 static PAYLOAD: [u8; 1000] = [0x5a; 1000];
 
-/// A segment with a payload of `len` bytes, at most 1000.
+/// Builds a segment with `len` payload bytes, at most 1000.
 pub fn segment(flags: &str, seq: u32, ack: u32, len: usize) -> RawSegment<'_> {
     RawSegment { flags, seq, ack, window: WINDOW, payload: &PAYLOAD[..len], ..RawSegment::default() }
 }
 
 impl<'a> TcpTalk<'a> {
-    /// A conversation from that client port to server port 7000, over IPv4.
+    /// Prepares an IPv4 connection from client port `port` to server port 7000. Discards queued frames.
     pub fn new(lab: &'a TestLab, pair: &'a RawPair, port: u16) -> TcpTalk<'a> {
         let (client, server) = v4(pair);
         pair.forget();
@@ -52,7 +51,7 @@ impl<'a> TcpTalk<'a> {
         }
     }
 
-    /// What arrives next for this conversation at the side that `from` sends to.
+    /// Returns the next segment of this connection that arrives at the peer of `from`, or `None` on timeout.
     pub fn arrives(&self, from: SegmentSender, patience: Duration) -> Option<Arrived> {
         let (end, at, source) = match from {
             SegmentSender::Client => (&self.pair.server, self.server.1, self.client),
@@ -66,7 +65,7 @@ impl<'a> TcpTalk<'a> {
         }
     }
 
-    /// Sends a segment that must be the next to arrive at the other side, as it is.
+    /// Sends a segment and asserts that it is the next to arrive at the other side, unchanged.
     pub fn passes(&self, from: SegmentSender, flags: &str, seq: u32, ack: u32, len: usize) {
         self.send(from, &segment(flags, seq, ack, len));
         let seen = self
@@ -77,8 +76,8 @@ impl<'a> TcpTalk<'a> {
         assert_eq!(got, (flags, seq, ack, len));
     }
 
-    /// Sends a segment that must be dropped for that reason. That it does not arrive is shown by the next
-    /// that does ([`TcpTalk::passes`]).
+    /// Sends a segment and asserts that it is dropped for `reason`. A following [`TcpTalk::passes`] confirms
+    /// that it did not arrive late.
     pub fn stopped(&self, from: SegmentSender, flags: &str, seq: u32, ack: u32, len: usize, reason: &str) {
         let before = self.lab.drops(reason).unwrap();
         self.send(from, &segment(flags, seq, ack, len));
@@ -88,20 +87,21 @@ impl<'a> TcpTalk<'a> {
         assert_eq!(self.arrives(from, QUIET), None, "{flags} {seq} {ack} +{len}");
     }
 
-    /// Sends a segment of the client that neither end is to have, and gives what the client and the server get instead.
+    /// Sends a client segment that must not be forwarded, and returns the segments that the client and the
+    /// server receive instead.
     pub fn answered(&self, flags: &str, seq: u32, ack: u32, len: usize) -> [Option<Arrived>; 2] {
         self.send(SegmentSender::Client, &segment(flags, seq, ack, len));
         [SegmentSender::Server, SegmentSender::Client].map(|from| self.arrives(from, PATIENCE))
     }
 
-    /// The three segments of a handshake.
+    /// Performs the three-way handshake.
     pub fn connect(&self) {
         self.passes(SegmentSender::Client, "S", CLIENT, 0, 0);
         self.passes(SegmentSender::Server, "SA", SERVER, CLIENT + 1, 0);
         self.passes(SegmentSender::Client, "A", CLIENT + 1, SERVER + 1, 0);
     }
 
-    /// The session, if it is listed.
+    /// Returns the connection's session, if the node lists it.
     pub fn session(&self) -> Option<Value> {
         let port = self.client.1.to_string();
         let found = self.lab.sessions(&["--protocol", "tcp", "--source-port", &port]).unwrap();
@@ -109,25 +109,26 @@ impl<'a> TcpTalk<'a> {
         found.into_iter().next()
     }
 
-    /// State and timeout in seconds, as listed.
+    /// Returns the session's state and its timeout in seconds.
     pub fn state(&self) -> (String, f64) {
         let s = self.session().expect("a session");
         (s["state"].as_str().unwrap().to_owned(), s["timeout_s"].as_f64().unwrap())
     }
 
-    /// Seconds from its first packet to its end, if no other comes: the same whenever it is asked.
+    /// Returns the session's expiry time in seconds after its first packet. The value stays constant while no
+    /// packet arrives.
     pub fn ends_at_s(&self) -> f64 {
         let s = self.session().expect("a session");
         s["age_s"].as_f64().unwrap() + s["remaining_s"].as_f64().unwrap()
     }
 
-    /// Waits until it is gone.
+    /// Waits until the session has been removed.
     pub fn is_gone(&self) {
         until("the session goes", || self.session().is_none());
     }
 }
 
-/// Puts a policy in force: the lab's, with a part added.
+/// Writes `base` followed by `extra` to the node's policy file, and reloads it.
 pub fn policy(lab: &TestLab, base: &str, extra: &str) {
     std::fs::write(&lab.plan().nodes[0].policy, format!("{base}\n{extra}\n")).unwrap();
     let taken = lab.tidegate(&["policy", "reload"]).unwrap();

@@ -1,19 +1,22 @@
-//! Two policies that flows tell apart, and of which every mix permits what both deny.
+//! Two policies for testing atomic policy changes. Test flows can distinguish them, and any mix of the two
+//! permits a flow that both deny.
 
 use tidegate_lab::policies::{application, rule};
 
-/// Permitted by both policies.
+/// Port permitted by both policies.
 pub const BOTH: u16 = 7_100;
-/// Denied by both.
+/// Port denied by both policies.
 pub const NEITHER: u16 = 7_200;
-/// Denied by both, permitted by the rules of the first with the address sets of the second.
+/// Port denied by both policies, but permitted by the first policy's rules with the second policy's address
+/// sets.
 pub const MIXED: u16 = 7_300;
-/// The same the other way round.
+/// Port denied by both policies, but permitted by the second policy's rules with the first policy's address
+/// sets.
 pub const MIXED_BACK: u16 = 7_301;
-/// Permitted by the first alone.
+/// Port permitted only by the first policy.
 pub const ONLY_FIRST: u16 = 7_400;
 
-/// Address sets of one of them, and the applications of both.
+/// Returns the address sets of the first or second policy, and the applications common to both.
 pub fn objects(first: bool, client: &str) -> String {
     let mut text = String::new();
     for (set, has_client) in [("mixed", !first), ("mixed-back", first)] {
@@ -30,7 +33,7 @@ pub fn objects(first: bool, client: &str) -> String {
     text
 }
 
-/// Rules of one of them.
+/// Returns the rules of the first or second policy.
 pub fn rules(first: bool, client: &str, server: &str) -> String {
     let mut text = String::new();
     let if_first = |yes| if first == yes { "permit" } else { "deny" };
@@ -40,7 +43,7 @@ pub fn rules(first: bool, client: &str, server: &str) -> String {
     add("mixed", "mixed", format!("udp-{MIXED}"), if_first(true));
     add("mixed-back", "mixed-back", format!("udp-{MIXED_BACK}"), if_first(false));
     add("only-first", "any", format!("udp-{ONLY_FIRST}"), if_first(true));
-    // Another name and source in each: a session has to find its new rule.
+    // The rule's name and source differ between the policies, so a session must be matched to its new rule.
     let (which, source) =
         if first { ("first", "any".to_owned()) } else { ("second", format!("{client}/32")) };
     for protocol in ["udp", "tcp"] {

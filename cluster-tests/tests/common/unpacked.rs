@@ -1,11 +1,12 @@
-//! Programs from Debian's packages that are unpacked and not installed: installing them would start servers.
+//! Runs programs from Debian packages that are unpacked but not installed, because installing them would
+//! start servers.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tidegate_lab::sys::Netns;
 
-/// Some packages, in a folder of their own.
+/// A set of packages unpacked into one directory.
 pub struct Unpacked {
     pub root: PathBuf,
     libraries: String,
@@ -24,7 +25,8 @@ impl Unpacked {
         Unpacked { root, libraries }
     }
 
-    /// A program in a namespace, with their libraries. A relative path is one in the packages.
+    /// Returns a command that runs `program` in a namespace with the packages' libraries. A relative path is
+    /// resolved against `root`.
     pub fn command(&self, netns: &Netns, program: &str) -> Command {
         let mut command = netns.command(self.root.join(program));
         command.env("LD_LIBRARY_PATH", &self.libraries);

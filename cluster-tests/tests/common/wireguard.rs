@@ -1,4 +1,4 @@
-//! A pair with WireGuard, and stock peers of it.
+//! An HA pair with a WireGuard gateway, and `wireguard-go` peers.
 
 use serde_json::Value;
 use tidegate_lab::lab::{DEFAULT_POLICY, GatewayKit, Outsider, Routing, StockWireGuard, VIRTUAL_GROUP};
@@ -8,11 +8,10 @@ use super::cluster::cluster;
 use super::repl::wait_in_sync;
 use super::{TestLab, eventually, prefix, until};
 
-/// The server.
 pub const SERVER: &str = "10.81.2.10";
-/// What peers of tests send into their tunnels.
+/// `add-peer` arguments that route the server's networks through the tunnel.
 pub const TO_SERVER: [&str; 4] = ["--route", "10.81.2.0/24", "--route", "fd81:2::/64"];
-/// The server's side reaches peers.
+/// Policy rule that permits traffic from the server's zone to the peers.
 const BACK: &str = r#"
 [[rule]]
 name = "to-peers"
@@ -24,25 +23,25 @@ application = "any"
 action = "permit"
 "#;
 
-/// Two nodes and a witness.
+/// Two nodes and a witness, with WireGuard configured.
 pub struct WireGuardLab {
     pub lab: TestLab,
     pub kit: GatewayKit,
 }
 
-/// A `wireguard-go` on a host of its own.
+/// A `wireguard-go` peer on its own host.
 pub struct Peer {
     pub stock: StockWireGuard,
-    /// Inside.
+    /// The peer's address inside the tunnel.
     pub address: String,
-    /// What `add-peer` has printed.
+    /// JSON output of `add-peer`.
     pub added: Value,
-    // Last: what runs in it ends before.
+    // Declared last, so that `wireguard-go` stops before its namespace is deleted.
     pub host: Outsider,
 }
 
 impl WireGuardLab {
-    /// With these rules and zones before all others.
+    /// Starts the lab. The zones and rules in `rules` go before the tunnel rules.
     pub fn start(test: &str, rules: &str) -> WireGuardLab {
         let kit = GatewayKit::new(&format!("{}{test}", prefix(std::process::id()))).unwrap();
         let policy = format!("{DEFAULT_POLICY}{VIRTUAL_GROUP}{rules}{BACK}{}", kit.wireguard_policy());
@@ -56,12 +55,12 @@ impl WireGuardLab {
         it
     }
 
-    /// `gateway show`, asked at that node.
+    /// Returns the output of `gateway show` on `node`.
     pub fn show(&self, node: u32) -> Value {
         self.lab.at(node).json(&["gateway", "show"]).unwrap_or_default()
     }
 
-    /// A number of `[wireguard]` there.
+    /// Returns the counter `of` from the `wireguard` section of `gateway show`.
     pub fn count(&self, node: u32, of: &str) -> u64 {
         eventually("the gateway answers", || self.show(node)["wireguard"][of].as_u64())
     }
@@ -71,7 +70,7 @@ impl WireGuardLab {
         metrics.sum("tidegate_gateway_dropped_packets_total", &[("reason", reason)]).unwrap() as u64
     }
 
-    /// A peer's line of `gateway sessions`.
+    /// Returns the peer's entry in `gateway sessions`, or null if there is none.
     pub fn session(&self, node: u32, name: &str) -> Value {
         let all = self.lab.at(node).json(&["gateway", "sessions"]).unwrap_or_default();
         all["peers"]
@@ -81,12 +80,12 @@ impl WireGuardLab {
             .unwrap_or_default()
     }
 
-    /// While node 1 lives.
+    /// Returns the active node. Node 1 must be running, because it is the one queried.
     pub fn holder(&self) -> u32 {
         eventually("a holder", || self.lab.at(1).held_group(1).ok()?.holder)
     }
 
-    /// Exports the policy, changes it and applies it; returns what is said against that.
+    /// Exports the policy, edits it with `change` and applies it. Returns the error output on failure.
     pub fn edit(&self, change: impl FnOnce(String) -> String) -> Result<(), String> {
         let node = self.lab.at(1);
         let file =
@@ -95,7 +94,7 @@ impl WireGuardLab {
         if applied.success { Ok(()) } else { Err(applied.stderr) }
     }
 
-    /// `gateway add-peer --apply`.
+    /// Runs `gateway add-peer --apply` and returns its output.
     pub fn add_peer(&self, name: &str, arguments: &[&str]) -> Value {
         let added =
             self.lab.at(1).json(&[&["gateway", "add-peer", name, "--apply"], arguments].concat()).unwrap();
@@ -103,7 +102,7 @@ impl WireGuardLab {
         added
     }
 
-    /// A new peer on that host. `change` may edit its file.
+    /// Adds a peer and starts it on `host`. `change` can edit the peer's configuration file.
     pub fn peer_on(
         &self,
         host: Outsider,
@@ -121,7 +120,7 @@ impl WireGuardLab {
         Peer { stock, address: added["addresses"][0].as_str().unwrap().to_owned(), added, host }
     }
 
-    /// A new peer on the client's segment, which has reached the server.
+    /// Adds a peer on the client's segment, and waits until it can ping the server.
     pub fn peer(&self, name: &str, number: u8) -> Peer {
         let peer = self.peer_on(self.lab.outsider(name, number).unwrap(), name, &[], str::to_owned);
         until("the peer reaches the server", || pings(peer.netns(), &[SERVER]));
@@ -135,7 +134,7 @@ impl Peer {
     }
 }
 
-/// Whether one ping is answered.
+/// Returns true if a single ping gets a reply.
 pub fn pings(from: &Netns, arguments: &[&str]) -> bool {
     run_in(Some(from), "ping", &[&["-c", "1", "-W", "1"], arguments].concat()).unwrap().success
 }

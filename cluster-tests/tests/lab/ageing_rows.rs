@@ -1,4 +1,4 @@
-//! What goes first while ageing is aggressive (J20 to J22), with real flows through one node.
+//! Tests the order in which aggressive ageing ends sessions (J20 to J22), with real flows through one node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tidegate_lab::traffic::{UdpEcho, udp_flows};
 use crate::common::{TRIES, TestLab, lab, until};
 use crate::session_rows::WatchProcess;
 
-/// Above one percent of a thousand slots, which the flows without a timeout take.
+/// The watermarks are 1% of 1,000 slots, which the flows that never expire exceed on their own.
 const AGING: &str = r#"
 [aging]
 high_watermark = 1
@@ -30,12 +30,13 @@ end_port = 7003
 timeout = "never"
 "#;
 
-/// Source ports of the live sessions to a port.
+/// Returns the number of UDP sessions to `port`.
 fn live(lab: &TestLab, port: u16) -> usize {
     lab.sessions(&["--protocol", "udp", "--destination-port", &port.to_string()]).unwrap().len()
 }
 
-/// Red when ageing never begins, when a cutoff is not the session's own (both would go together), or when `never` goes.
+/// Fails if aggressive ageing never starts, if per-application cutoffs are ignored (both sessions would end
+/// together), or if a session with the timeout `never` is aged out.
 #[lab_test]
 fn j21_j22_sessions_go_by_their_cutoffs_and_never_stays() {
     let lab = lab("cutoffs", |spec| {
@@ -49,7 +50,7 @@ fn j21_j22_sessions_go_by_their_cutoffs_and_never_stays() {
             udp_flows(&lab.client(), server, sources.clone(), TRIES, Duration::from_secs(2)).unwrap();
         assert_eq!(answered, sources.collect::<BTreeSet<u16>>());
     };
-    // Of no session: what is told is about all.
+    // The filter matches no session, but ageing events are reported regardless of the filter.
     let mut watching = WatchProcess::start(&lab, &["--protocol", "sctp"]);
     flows(7003, 20_000..20_020);
     until("ageing is aggressive", || {
@@ -58,14 +59,15 @@ fn j21_j22_sessions_go_by_their_cutoffs_and_never_stays() {
     });
     let begun = watching.next();
     assert_eq!((&begun["event"], &begun["aggressive"]), (&"ageing".into(), &true.into()), "{begun}");
-    // Ten seconds of a hundred, and then five of sixty: the younger one goes first.
+    // The NTP session ends after 10 s of its 100 s, and the other after 5 s of its 60 s, so the newer session
+    // ends first.
     flows(123, 30_000..30_001);
     flows(7004, 30_000..30_001);
     until("the session by early_ageout goes", || live(&lab, 7004) == 0);
     assert_eq!(live(&lab, 123), 1, "it has a cutoff of its own");
     until("the session by its own cutoff goes", || live(&lab, 123) == 0);
     assert_eq!(live(&lab, 7003), 20);
-    // The sweep counts what it collects, within a second.
+    // The sweep counts the sessions when it collects them, which can take a second.
     until("both are counted", || {
         let metrics = lab.metrics().unwrap();
         let reaped = |cause| metrics.sum("tidegate_sessions_reaped_total", &[("cause", cause)]);

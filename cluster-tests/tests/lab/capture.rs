@@ -1,4 +1,4 @@
-//! What passes and what is dropped, seen from the command line.
+//! Tests the CLI commands that show forwarded and dropped packets.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -25,7 +25,7 @@ use crate::common::load::uses_the_lane;
 use crate::common::repl::{replicating, wait_in_sync};
 use crate::common::{PATIENCE, eventually, interrupt, pause, until};
 
-/// A verb that goes on until it is interrupted, and ends with the test.
+/// A CLI command that runs until it is interrupted. Dropping it kills the process.
 struct Follower {
     child: Child,
     stdout: PathBuf,
@@ -33,7 +33,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// Returns once it has said that it has begun.
+    /// Starts the command and waits until its output contains `begun`.
     fn start(at: LabMember<'_>, name: &str, verb: &[&str], begun: &str) -> Follower {
         let [stdout, stderr] = ["out", "err"].map(|end| at.file(&format!("{name}.{end}"), "").unwrap());
         let mut command = at.command(&[&["-o", "json", "--yes"], verb].concat()).unwrap();
@@ -47,7 +47,7 @@ impl Follower {
         [&self.stdout, &self.stderr].map(|file| std::fs::read_to_string(file).unwrap()).concat()
     }
 
-    /// Its exit code, and its JSON.
+    /// Waits for the command to exit, and returns its exit code and JSON output.
     fn ended(mut self) -> (Option<i32>, Value) {
         let code = eventually("it ends", || self.child.try_wait().unwrap()).code();
         let printed = serde_json::from_reader(File::open(&self.stdout).unwrap());
@@ -62,7 +62,7 @@ impl Drop for Follower {
     }
 }
 
-/// A frame of a file.
+/// A frame read from a pcapng file.
 struct FileFrame {
     interface: String,
     comment: String,
@@ -70,7 +70,7 @@ struct FileFrame {
     data: Vec<u8>,
 }
 
-/// Those that are in a file by now.
+/// Returns the frames written to the file so far.
 fn frames(path: &Path) -> Vec<FileFrame> {
     let Ok(mut reader) = PcapNgReader::new(File::open(path).unwrap()) else { return Vec::new() };
     let (mut interfaces, mut all) = (Vec::new(), Vec::new());
@@ -96,7 +96,7 @@ fn frames(path: &Path) -> Vec<FileFrame> {
 }
 
 impl FileFrame {
-    /// The sequence numbers of its payload, and what it acknowledges.
+    /// Returns the sequence range of the TCP payload, and the acknowledgement number.
     fn segment(&self) -> (Range<u32>, u32) {
         let Some(TransportSlice::Tcp(tcp)) = LaxSlicedPacket::from_ethernet(&self.data).unwrap().transport
         else {
@@ -107,7 +107,7 @@ impl FileFrame {
     }
 }
 
-/// Sets a flag when the test ends, however it does.
+/// Sets a flag on drop, even if the test panics.
 struct Done<'a>(&'a AtomicBool);
 
 impl Drop for Done<'_> {
@@ -116,8 +116,8 @@ impl Drop for Done<'_> {
     }
 }
 
-/// Red when the session stays in the express lane or returns to it, only the asked node captures, the file ends with the node
-/// that dies or waits for it for ever, or packets of the two nodes are not in their order.
+/// Fails if a captured session stays on or returns to the XDP fast path, if only the queried node captures,
+/// if the capture ends or hangs when a node dies, or if the two nodes' packets are out of order.
 #[lab_test]
 fn a_capture_of_a_download_outlives_the_node_that_forwards_it() {
     let lab = cluster("capture", 2, true, |spec| {
@@ -169,7 +169,7 @@ fn a_capture_of_a_download_outlives_the_node_that_forwards_it() {
         until("the node is said to be lost", || capture.said().contains(" is unreachable: "));
         interrupt(&capture.child);
         let ended = capture.ended();
-        // It goes by the lane again.
+        // After the capture, the session returns to the XDP fast path.
         uses_the_lane(&lab, asked.number());
         ended
     });
@@ -200,7 +200,8 @@ fn a_capture_of_a_download_outlives_the_node_that_forwards_it() {
     let (before, after) = (to_client(&all[..takeover]), to_client(&all[takeover..]));
     let from_client =
         all[takeover..].iter().filter(outside).find(|it| it.comment.starts_with("forwarded to inside"));
-    // What the dead node had forwarded in its last moment died with it.
+    // The last frames that the dead node captured were lost with it, so check from the first ACK after the
+    // takeover.
     let resumed = from_client.unwrap().segment().1;
     for (segments, from) in [(&before, before[0].start), (&after, resumed)] {
         let since = |number: u32| number.wrapping_sub(from) as i32;
@@ -214,7 +215,8 @@ fn a_capture_of_a_download_outlives_the_node_that_forwards_it() {
     }
 }
 
-/// Red when only the asked node tells, a drop has no rule, filters or limits are ignored, or copies of sessions count twice.
+/// Fails if only the queried node reports drops, if a drop does not name its rule, if filters or limits are
+/// ignored, or if replicas are counted twice.
 #[lab_test]
 fn drops_and_top_hosts_of_another_node_are_seen() {
     let lab = replicating("drops", 2, |spec| spec.routing = Routing::Single);

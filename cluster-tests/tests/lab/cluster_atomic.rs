@@ -1,5 +1,5 @@
-//! Policies that change as fast as they are acknowledged, under traffic: every packet is judged by one of them as a
-//! whole, and none that a policy denies passes once that policy was acknowledged.
+//! Applies policies back to back under traffic. Every packet must be evaluated against exactly one policy,
+//! and no denied packet may pass after that policy has been acknowledged.
 
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::common::cluster::{apply, apply_in_the_end, cluster, length};
 use crate::common::two_policies::{BOTH, MIXED, MIXED_BACK, NEITHER, ONLY_FIRST, objects, rules};
 use crate::common::{PATIENCE, TestLab, pause, until};
 
-/// Between two datagrams of a flow.
+/// Interval between the datagrams of a flow.
 const INTERVAL: Duration = Duration::from_millis(5);
-/// Where iperf3 listens; permitted by both.
+/// The iperf3 port, which both policies permit.
 const IPERF: u16 = 5_201;
 
-/// One of two policies, and a number that makes each text a new one.
+/// Returns the first or second policy. `number` makes the text unique.
 fn policy(lab: &TestLab, first: bool, number: usize) -> String {
     let (client, server) = (&lab.plan().client.ipv4, &lab.plan().server.ipv4);
     let mut text =
@@ -26,8 +26,8 @@ fn policy(lab: &TestLab, first: bool, number: usize) -> String {
     text + &objects(first, client) + &rules(first, client, server)
 }
 
-/// Red when a worker of any node judges a packet by rules of one revision and address sets of another, or when a
-/// change loses a packet that both permit, for a moment without a rule.
+/// Fails if a worker evaluates a packet against the rules of one revision and the address sets of another, or
+/// if a policy change drops a packet that both policies permit.
 #[lab_test]
 fn under_changes_no_packet_meets_a_mix_of_policies_or_none() {
     let lab = cluster("mix", 3, false, |spec| (spec.queues, spec.workers) = (2, Some(2)));
@@ -45,7 +45,7 @@ fn under_changes_no_packet_meets_a_mix_of_policies_or_none() {
         let denied_before = denied();
         let sent_in_vain = || refused.iter().map(NumberedFlow::next).sum::<u64>();
         let least = length(50, 334);
-        // A fast machine has applied so many before much is sent.
+        // A fast machine can finish `least` changes before much traffic has been sent.
         let is_enough = |turn| turn >= least && permitted.next() > 100 && sent_in_vain() > 300;
         for turn in (0..20 * least).take_while(|turn| !is_enough(*turn)) {
             let text = policy(&lab, turn % 2 == 1, number);
@@ -66,7 +66,7 @@ fn under_changes_no_packet_meets_a_mix_of_policies_or_none() {
     }
 }
 
-/// Red when a packet that was sent after the acknowledgement of a policy that denies it passes, on any node.
+/// Fails if any node forwards a packet that was sent after a policy denying it was acknowledged.
 #[lab_test]
 fn nothing_that_a_policy_denies_passes_once_it_was_acknowledged() {
     let lab = cluster("flip", 3, false, |_| ());
@@ -91,7 +91,7 @@ fn nothing_that_a_policy_denies_passes_once_it_was_acknowledged() {
     }
 }
 
-/// iperf3 through the node at a bounded rate, as other traffic.
+/// Rate-limited iperf3 background traffic through the node.
 struct Iperf {
     server: Child,
     client: Child,
@@ -115,7 +115,7 @@ impl Iperf {
         Iperf { server, client }
     }
 
-    /// Ends it; it must still run.
+    /// Asserts that iperf3 is still running, and stops it.
     fn end(mut self) {
         assert!(self.client.try_wait().unwrap().is_none(), "iperf3 lost its connection");
     }
@@ -124,7 +124,7 @@ impl Iperf {
 impl Drop for Iperf {
     fn drop(&mut self) {
         for child in [&mut self.client, &mut self.server] {
-            // It may have ended by itself.
+            // The process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }

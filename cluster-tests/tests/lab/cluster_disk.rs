@@ -1,4 +1,5 @@
-//! A disk that is full or gives up under a member's store. These make file systems of their own: `make soak` runs them.
+//! Tests a full or failing disk under a member's Raft store. These tests create their own file systems and
+//! run in `make soak`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,23 +11,23 @@ use tidegate_lab::traffic::NumberedFlow;
 use crate::common::cluster::{apply, apply_in_the_end, numbered_policy, view, wait_enforced, wait_whole};
 use crate::common::{PATIENCE, TestLab, eventually, lab};
 
-/// A small file system where a member will keep its identity and its store. A daemon has a mount namespace of its own,
-/// and sees what was mounted before it started.
+/// A small file system for a member's identity and Raft store. Mount it before starting the daemon, which has
+/// its own mount namespace.
 struct SmallDisk {
-    /// What lies below it, where that is of the test too; unmounted after it.
+    /// Mount point of the backing tmpfs, if there is one. It is unmounted last.
     below: Option<PathBuf>,
     image: PathBuf,
     at: PathBuf,
 }
 
 impl SmallDisk {
-    /// 16 MiB, which can be filled up.
+    /// Mounts a 16 MiB file system that the test can fill.
     fn mount(member: LabMember<'_>) -> SmallDisk {
         SmallDisk::make(member, None, 16 << 20)
     }
 
-    /// One that can be made to fail: it lies in a file with holes, on a file system that can be filled up. A write to a
-    /// hole is an I/O error then, which ext4 tells at the next sync.
+    /// Mounts a file system that the test can make fail. Its image is a sparse file on a small tmpfs. Once
+    /// the tmpfs is full, writing to a hole is an I/O error, which ext4 reports at the next sync.
     fn mount_on_another(member: LabMember<'_>) -> SmallDisk {
         let below = member.plan().dir.join("below");
         std::fs::create_dir(&below).unwrap();
@@ -51,7 +52,8 @@ impl SmallDisk {
         run("mount", &["-o", "loop", &path(&self.image), &path(&self.at)]).unwrap();
     }
 
-    /// Leaves no room: on it, or below it, so that what is written to a new place is lost.
+    /// Fills the backing tmpfs if there is one, so that writes to new blocks are lost. Otherwise fills the
+    /// file system itself.
     fn fill(&self) {
         let mut file = std::fs::File::create(self.filler()).unwrap();
         let block = vec![0x5a; 64 << 10];
@@ -68,7 +70,7 @@ impl SmallDisk {
         self.below.as_ref().unwrap_or(&self.at).join("filler")
     }
 
-    /// Mends one that has failed as an operator does, while the daemon does not run.
+    /// Repairs a failed file system by freeing space and remounting. The daemon must be stopped.
     fn mend(&self) {
         self.make_room();
         run("umount", &[&path(&self.at)]).unwrap();
@@ -82,7 +84,7 @@ fn path(path: &std::path::Path) -> String {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // The daemon may still have files open: the file systems go with the last of them.
+        // Unmount lazily, because the daemon may still have files open.
         for at in [&self.at].into_iter().chain(&self.below) {
             if let Err(error) = run("umount", &["--lazy", &path(at)]) {
                 eprintln!("{error}");
@@ -91,7 +93,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Forms a cluster in which a member's store is on such a disk, and sends datagrams through that member.
+/// Forms a cluster with the store of `member` on a test disk, and starts a UDP flow through that member.
 fn form_with(
     lab: &TestLab,
     member: LabMember<'_>,
@@ -108,13 +110,13 @@ fn form_with(
     (disk, flow)
 }
 
-/// Fills the disk; what the member says once its store has failed.
+/// Fills the disk, applies policies until the member's store fails, and returns the member's status message.
 fn fill(lab: &TestLab, member: LabMember<'_>, disk: &SmallDisk) -> String {
     disk.fill();
     let mut number = 0;
     eventually(&format!("{} says that its store has failed", member.name()), || {
         number += 1;
-        // Long ones: what fits into places that the store has already may still succeed.
+        // Use large policies, because writes that fit into the store's allocated space can still succeed.
         let long = format!("{}\n# {}\n", numbered_policy(number), "x".repeat(1 << 20));
         apply_in_the_end(lab.at(2), &long);
         let view = view(member).ok()?;
@@ -122,8 +124,9 @@ fn fill(lab: &TestLab, member: LabMember<'_>, disk: &SmallDisk) -> String {
     })
 }
 
-/// Red when a failed sync is taken for a done one, when the node leads on, ends, stops forwarding or says nothing; when
-/// the others cannot go on; or when its store is not whole once the disk is mended.
+/// Fails if a failed disk sync is treated as successful, or if the node stays Raft leader, exits, stops
+/// forwarding or reports nothing. Also fails if the other members cannot continue, or if the store is damaged
+/// once the disk is repaired.
 #[lab_test]
 #[ignore = "slow, and needs loop devices: run `make soak`"]
 fn a_leader_whose_disk_gives_up_steps_down_and_forwards_on() {
@@ -150,8 +153,8 @@ fn a_leader_whose_disk_gives_up_steps_down_and_forwards_on() {
     assert!(flow.wait_arrival(PATIENCE).is_some());
 }
 
-/// Red when a node whose disk is full ends, stops forwarding, says nothing, or stays out once there is room; or when
-/// the others cannot go on.
+/// Fails if a node with a full disk exits, stops forwarding, reports nothing or does not rejoin once space is
+/// free, or if the other members cannot continue.
 #[lab_test]
 #[ignore = "slow, and needs loop devices: run `make soak`"]
 fn a_full_disk_is_told_and_forwarding_goes_on() {

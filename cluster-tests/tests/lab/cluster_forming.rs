@@ -1,4 +1,4 @@
-//! A cluster forms by the verbs that an operator has; whoever must not come in is told why.
+//! Tests cluster formation through the CLI, including the errors for rejected joins.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::common::cluster::{
 };
 use crate::common::{PATIENCE, lab, pause, until};
 
-/// Red when the members do not all know one another, somebody does not vote, a node does not enforce the founder's
-/// policy or does not forward, or the witness has a dataplane or a say.
+/// Fails if a member is unknown to another or does not vote, if a node does not forward or enforce the
+/// founding node's policy, or if the witness has a dataplane or accepts changes.
 #[lab_test]
 fn three_nodes_and_two_with_a_witness_form_a_cluster() {
     let three = cluster("three", 3, false, |_| ());
@@ -43,7 +43,7 @@ fn three_nodes_and_two_with_a_witness_form_a_cluster() {
         two.at(WITNESS).json(&["port", "list"]).map_or(0, |list| list.as_array().map_or(0, Vec::len)),
         0
     );
-    // It changes nothing, and says whom to ask.
+    // The witness refuses changes and names the nodes to use instead.
     let file = two.plan().nodes[0].policy.display().to_string();
     for change in [&["cluster", "token", "create"][..], &["--yes", "policy", "apply", &file]] {
         let output = two.at(WITNESS).tidegate(change).unwrap();
@@ -51,7 +51,7 @@ fn three_nodes_and_two_with_a_witness_form_a_cluster() {
     }
 }
 
-/// What `cluster join` says where it must not succeed.
+/// Runs a `cluster join` that must fail, and returns its error output.
 fn refused(member: LabMember<'_>, token: &str) -> String {
     let address = member.plan().cluster_address().unwrap();
     let output = member.tidegate(&["cluster", "join", token, "--address", &address]).unwrap();
@@ -61,8 +61,8 @@ fn refused(member: LabMember<'_>, token: &str) -> String {
     output.stderr
 }
 
-/// Red when a token that is expired, used, damaged, of another cluster or unknown lets a node in, when two of these
-/// are told the same, or when the secret is shown to a cluster that is not the token's.
+/// Fails if an expired, used, corrupt, foreign or unknown token admits a node, if two of these cases give the
+/// same error, or if the secret is sent to the wrong cluster.
 #[lab_test]
 fn every_wrong_token_is_told_what_is_wrong_with_it() {
     let lab = lab("tokens", |spec| (spec.nodes, spec.clustered, spec.capacity) = (4, false, 10_000));
@@ -90,23 +90,24 @@ fn every_wrong_token_is_told_what_is_wrong_with_it() {
     let damaged = refused(late, &damaged);
     assert!(damaged.contains("incomplete or corrupt"), "{damaged}");
 
-    // Of another cluster, but with this one's address: the fingerprint must be looked at before the secret is shown.
+    // Another cluster's token with this cluster's address. The fingerprint must be checked before the secret
+    // is sent.
     foreign.found_cluster("foreign").unwrap();
     let mut strange = JoinToken::parse(&foreign.create_token(late).unwrap()).unwrap();
     let ours = JoinToken::parse(&first.create_token(late).unwrap()).unwrap();
     strange.addresses.clone_from(&ours.addresses);
     let other_ca = refused(late, &strange.to_string());
     assert!(other_ca.contains("different cluster") || other_ca.contains("fingerprint"), "{other_ca}");
-    // The right cluster, and a token that it never made.
+    // The right cluster, but a token that it never issued.
     strange.ca_sha256 = ours.ca_sha256;
     let unknown = refused(late, &strange.to_string());
     assert!(unknown.contains("not known"), "{unknown}");
-    // A secret that is not the token's.
+    // A valid token with the wrong secret.
     let wrong = JoinToken { secret: strange.secret, ..ours.clone() };
     let wrong = refused(late, &wrong.to_string());
     assert!(wrong.contains("secret is wrong"), "{wrong}");
     if length(0, 1) == 1 {
-        // It is tried for a minute.
+        // Run only in the long test, because the join retries for a minute.
         let nowhere = SocketAddr::from(([10, 90, 0, 77], 7400));
         let nobody = refused(late, &JoinToken { addresses: vec![nowhere], ..ours.clone() }.to_string());
         assert!(nobody.contains("10.90.0.77"), "{nobody}");
@@ -116,12 +117,12 @@ fn every_wrong_token_is_told_what_is_wrong_with_it() {
     let named = ["cluster", "join", &ours.to_string(), "--node", "node2", "--address", &address];
     let taken = late.tidegate(&named).unwrap();
     assert!(!taken.success && taken.stderr.contains("node2"), "{}", taken.stderr);
-    // After all that the good token still is good.
+    // The valid token must still work after all these failures.
     late.join_cluster(&ours.to_string()).unwrap();
     wait_agreed(&lab, &[1, 2, 4]);
 }
 
-/// Red when one token lets both in, or neither; and when the second of a pair votes before a third is there.
+/// Fails if one token admits both nodes or neither, or if the second member votes before a third has joined.
 #[lab_test]
 fn of_two_nodes_with_one_token_one_joins() {
     let lab = lab("race", |spec| (spec.nodes, spec.clustered, spec.capacity) = (3, false, 10_000));
@@ -147,7 +148,7 @@ fn of_two_nodes_with_one_token_one_joins() {
     wait_whole(&lab);
 }
 
-/// Red when a join that the leader's death interrupted makes a second member of the node, or can never be completed.
+/// Fails if a join interrupted by the leader's death registers the node twice, or can never complete.
 #[lab_test]
 fn a_join_that_the_leaders_death_interrupts_is_completed_by_the_same_token() {
     let lab = lab("interrupt", |spec| (spec.nodes, spec.clustered, spec.capacity) = (4, false, 10_000));
@@ -161,7 +162,7 @@ fn a_join_that_the_leaders_death_interrupts_is_completed_by_the_same_token() {
     let leader = wait_leader(&lab);
     let joined = std::thread::scope(|scope| {
         let joining = scope.spawn(|| lab.at(4).join_cluster(&token));
-        // While it shows the token, is committed, or is answered: each must end well.
+        // The kill may hit while the token is presented, committed or answered. Every case must recover.
         pause(Duration::from_millis(20));
         lab.at(leader).kill().unwrap();
         joining.join().unwrap()
@@ -178,8 +179,8 @@ fn a_join_that_the_leaders_death_interrupts_is_completed_by_the_same_token() {
     assert_eq!(members["removed"].as_array().unwrap().len(), 0, "{members}");
 }
 
-/// Red when a removed node forwards, does not say why, or is let in under its old number; when it was removed while
-/// it was dead, too.
+/// Fails if a removed node forwards, does not report its removal, or rejoins with its old ID. Also covers a
+/// node that is removed while it is down.
 #[lab_test]
 fn a_removed_node_forwards_nothing_and_comes_back_as_another() {
     let lab = cluster("remove", 3, false, |_| ());
@@ -202,7 +203,7 @@ fn a_removed_node_forwards_nothing_and_comes_back_as_another() {
     wait_out(lab.at(3), "removed");
     nothing_passes("a removed node forwards after its restart");
 
-    // As its status says: its directory out of the way, and a new token.
+    // Follow the advice in its status: move its directory aside and use a new token.
     lab.at(3).kill().unwrap();
     join_anew(&lab, lab.at(3), 4);
     assert!(flow.wait_arrival(PATIENCE).is_some(), "it forwards again");

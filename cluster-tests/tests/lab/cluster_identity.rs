@@ -1,4 +1,4 @@
-//! Keys and certificates of members: renewed without a gap, issued anew offline, kept from other users.
+//! Tests member keys and certificates: rotation without interruption, offline reissue, and file permissions.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -11,8 +11,8 @@ use tidegate_sync_net::pki::{Csr, NodeKey};
 use crate::common::cluster::{apply, apply_in_the_end, cluster, numbered_policy, wait_whole};
 use crate::common::until;
 
-/// Red when a rotation changes no key, loses the cluster, leaves the witness (which has no CA key) out, or when a
-/// restart shows that the new certificates are not the ones on record.
+/// Fails if rotation leaves a key unchanged, breaks the cluster or skips the witness (which has no CA key),
+/// or if the new certificates are not accepted after a restart.
 #[lab_test]
 fn rotated_certificates_are_new_and_good_on_every_member() {
     let lab = cluster("rotate", 2, true, |_| ());
@@ -35,8 +35,8 @@ fn rotated_certificates_are_new_and_good_on_every_member() {
     assert!(!lab.at(WITNESS).plan().cluster_dir.join("ca.key").exists(), "the CA key is on a witness");
 }
 
-/// Red when a certificate that was issued offline is not accepted by the others, or when a daemon takes a key that
-/// others can read.
+/// Fails if the other members reject a certificate that was issued offline, or if a daemon accepts a key file
+/// that other users can read.
 #[lab_test]
 fn a_certificate_is_issued_anew_offline_and_a_readable_key_is_refused() {
     let lab = cluster("offline", 2, false, |_| ());
@@ -72,7 +72,8 @@ fn a_certificate_is_issued_anew_offline_and_a_readable_key_is_refused() {
     wait_whole(&lab);
 }
 
-/// Red when members whose certificates were issued by a clock that was days ahead, the witness's too, wait for that day.
+/// Fails if members, including the witness, cannot reconnect because their certificates were issued by a
+/// clock that was days ahead.
 #[lab_test]
 fn members_whose_clocks_were_ahead_come_together_as_soon_as_they_are_right() {
     const DAY_S: u64 = 24 * 3_600;
@@ -85,7 +86,7 @@ fn members_whose_clocks_were_ahead_come_together_as_soon_as_they_are_right() {
     let later_s = DayClock::default().unix_s() + 3 * DAY_S;
     for member in lab.members() {
         let directory = open(member.number());
-        // The same key: it is the one on record.
+        // Keep the key, because it is the one that the cluster has on record.
         let key: NodeKey = directory.credentials().unwrap().key;
         let (id, csr) = (directory.identity().unwrap().unwrap().node, key.csr(member.name()).unwrap());
         let csr = Csr::from_der(&csr).unwrap();

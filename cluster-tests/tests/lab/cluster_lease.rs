@@ -1,4 +1,5 @@
-//! A policy that is not confirmed in time goes again, on every node by itself, whoever is dead by then.
+//! Tests commit-confirm: every node rolls back an unconfirmed policy on its own, even if other members are
+//! down.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::common::cluster::{
 };
 use crate::common::{TestLab, eventually, now, pause};
 
-/// What the history of every node says of a revision, once they all say the same.
+/// Waits until all members report the same final status for `revision`, and returns that status.
 fn standing(lab: &TestLab, revision: u32) -> String {
     let of =
         |member| Some(history(member).ok()?.iter().find(|line| line.number == revision)?.standing.clone());
@@ -20,8 +21,8 @@ fn standing(lab: &TestLab, revision: u32) -> String {
     })
 }
 
-/// Red when nodes go on under an unconfirmed policy after the death of the leader, or without a quorum and with the
-/// operator's node dead; or when the histories do not say so once all are back.
+/// Fails if nodes keep an unconfirmed policy after the leader dies, or without quorum and without the node
+/// that applied it. Also fails if the histories do not show the expiry once all members are back.
 #[lab_test]
 fn an_unconfirmed_policy_goes_again_without_leader_and_without_quorum() {
     let lab = cluster("lease", 3, false, |_| ());
@@ -44,7 +45,7 @@ fn an_unconfirmed_policy_goes_again_without_leader_and_without_quorum() {
     assert_eq!(standing(&lab, revision), "expired");
     lab.members().for_each(|member| wait_enforced(member, &old));
 
-    // Without a quorum, and without the node at which it was applied.
+    // Repeat without quorum, and without the node that applied the policy.
     let text = numbered_policy(2);
     let revision = apply(lab.at(1), &text, &["--confirm-within", "10s"]).unwrap();
     lab.at(1).kill().unwrap();
@@ -63,7 +64,7 @@ fn an_unconfirmed_policy_goes_again_without_leader_and_without_quorum() {
     apply_in_the_end(lab.at(2), &numbered_policy(3));
 }
 
-/// Red when a confirmation is not heard, or comes too late without being told so.
+/// Fails if a confirmation has no effect, or if confirming with nothing pending is not an error.
 #[lab_test]
 fn a_confirmed_policy_stays() {
     let lab = cluster("confirm", 2, true, |_| ());

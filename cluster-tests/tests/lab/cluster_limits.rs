@@ -1,4 +1,5 @@
-//! What no node could enforce is not agreed on, and policies that came and went leave nothing behind.
+//! Tests that a policy beyond the nodes' limits is not committed, and that replaced policies release their
+//! resources.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -9,7 +10,7 @@ use tidegate_lab::traffic::{TcpEcho, connect, exchange};
 use crate::common::PATIENCE;
 use crate::common::cluster::{apply, cluster, numbered_policy, sha256, view, wait_agreed};
 
-/// The default policy with a rule for each of these timeouts.
+/// Returns the default policy plus one rule for each of `timeouts`.
 fn with_timeouts(timeouts: std::ops::Range<u32>) -> String {
     let mut text = DEFAULT_POLICY.to_owned();
     for n in timeouts {
@@ -23,7 +24,8 @@ fn with_timeouts(timeouts: std::ops::Range<u32>) -> String {
     text
 }
 
-/// The default policy with sets that overlap in ever other ways, all in hundreds of rules.
+/// Returns the default policy plus 200 address sets that overlap in many different ways, each used by
+/// hundreds of rules.
 fn with_overlaps() -> String {
     const SETS: u32 = 200;
     let mut text = DEFAULT_POLICY.to_owned();
@@ -53,8 +55,8 @@ fn with_overlaps() -> String {
     text
 }
 
-/// Red when a policy is agreed on that no node can enforce, when its refusal names no remedy, or when nodes must be restarted
-/// because policies have changed often.
+/// Fails if an unenforceable policy is committed, if the error suggests no fix, or if many policy changes
+/// force a restart.
 #[lab_test]
 fn what_cannot_be_enforced_is_not_agreed_on_and_old_policies_make_room() {
     let lab = cluster("limits", 2, false, |_| ());
@@ -81,7 +83,7 @@ fn what_cannot_be_enforced_is_not_agreed_on_and_old_policies_make_room() {
         }
     }
 
-    // More timeouts and rules, one after the other, than a node has numbers for.
+    // In total, these policies use more timeouts and rules than a node has IDs for.
     const STEP: u32 = 7_900;
     for n in 0..10 {
         let revision =

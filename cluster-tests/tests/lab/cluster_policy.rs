@@ -1,4 +1,4 @@
-//! What a cluster has acknowledged stays: whoever dies, whenever.
+//! Tests that an acknowledged policy revision survives any member failure.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,11 +12,11 @@ use crate::common::cluster::{
 };
 use crate::common::{PATIENCE, TestLab, eventually, now, pause};
 
-/// Between two deaths of leaders.
+/// Delay between two leader kills.
 const BETWEEN_KILLS: Duration = Duration::from_secs(2);
 
-/// Red when an acknowledged revision is missing on a node after the death of leaders or of all at once, stands at
-/// another place, has another text, or is not what the engines enforce.
+/// Fails if, after leaders or all members are killed, an acknowledged revision is missing, renumbered or
+/// altered on any node, or if the engines do not enforce the newest one.
 #[lab_test]
 fn every_acknowledged_revision_survives_the_death_of_leaders_and_of_all_at_once() {
     let lab = cluster("kills", 3, false, |_| ());
@@ -44,8 +44,8 @@ fn every_acknowledged_revision_survives_the_death_of_leaders_and_of_all_at_once(
     assert!(apply_in_the_end(lab.at(2), &text) > *acknowledged.last_key_value().unwrap().0);
 }
 
-/// Applies numbered policies from the nodes in turn, so many at least and until the killing is over. Returns the
-/// texts' hashes by acknowledged revision.
+/// Applies numbered policies through the nodes in turn, at least `applies` times and until `killed` is set.
+/// Returns the SHA-256 of each acknowledged revision.
 fn apply_in_turn(lab: &TestLab, applies: usize, killed: &AtomicBool) -> BTreeMap<u32, String> {
     let mut acknowledged = BTreeMap::new();
     let mut number = 0;
@@ -60,7 +60,7 @@ fn apply_in_turn(lab: &TestLab, applies: usize, killed: &AtomicBool) -> BTreeMap
     acknowledged
 }
 
-/// Applies one policy at the node whose turn it is, or at the next one where that cannot.
+/// Applies a policy through the node selected by `turn`, moving on to the next node after each failure.
 fn apply_somewhere(lab: &TestLab, turn: usize, text: &str) -> u32 {
     let start = now();
     let mut refusals = Vec::new();
@@ -76,7 +76,7 @@ fn apply_somewhere(lab: &TestLab, turn: usize, text: &str) -> u32 {
     unreachable!("an endless iterator has ended")
 }
 
-/// Kills whoever leads and starts it again, so many times. Returns how many.
+/// Kills and restarts the current Raft leader up to `kills` times, and returns the number of kills.
 fn kill_leaders(lab: &TestLab, kills: usize, enough: &AtomicBool) -> usize {
     let mut killed = 0;
     while killed < kills && !enough.load(Ordering::SeqCst) {
@@ -90,7 +90,8 @@ fn kill_leaders(lab: &TestLab, kills: usize, enough: &AtomicBool) -> usize {
     killed
 }
 
-/// Every node's history is the same, holds all that was acknowledged, and ends with what its engines enforce.
+/// Asserts that all nodes have the same history, that it includes every acknowledged revision, and that the
+/// engines enforce its last entry.
 fn check(lab: &TestLab, acknowledged: &BTreeMap<u32, String>) {
     let histories: Vec<_> = lab.members().map(|member| history(member).unwrap()).collect();
     assert!(histories.windows(2).all(|pair| pair[0] == pair[1]), "histories differ: {histories:#?}");
@@ -111,9 +112,13 @@ fn check(lab: &TestLab, acknowledged: &BTreeMap<u32, String>) {
     }
 }
 
-/// Red when both of two operators who saw the same revision get theirs through without the second being told, when
-/// the same text again makes a revision, or when rollback, diff, show and export do not name what they are asked for; when an
-/// exported file undoes what came since, or one wrong word in a group takes its addresses from every node.
+/// Fails if:
+///
+/// - two concurrent changes based on the same revision both succeed
+/// - applying the same text again creates a revision
+/// - rollback, diff, show or export returns the wrong revision
+/// - applying a stale export undoes later changes
+/// - a misspelt name in a group removes its addresses from every node
 #[lab_test]
 fn policy_verbs_answer_for_the_cluster_on_any_node() {
     let lab = cluster("verbs", 3, false, |_| ());
@@ -128,7 +133,7 @@ fn policy_verbs_answer_for_the_cluster_on_any_node() {
 
     let second = apply(lab.at(3), &texts[1], &[]).unwrap();
     assert_eq!(second, first + 1);
-    // Of two who began at the same revision one is told that it moved; the other is in force.
+    // Of two changes based on the same revision, one must be committed and the other rejected as stale.
     let racing: Vec<_> = std::thread::scope(|scope| {
         let at = |node, text: &str| apply(lab.at(node), text, &["--base", &second.to_string()]);
         let racers = [
@@ -188,7 +193,8 @@ fn policy_verbs_answer_for_the_cluster_on_any_node() {
     assert_eq!(bad.code, Some(2), "{bad:?}");
 }
 
-/// Red when a leader that ends in order leaves the others waiting for an election, or leads on.
+/// Fails if a leader that shuts down gracefully does not hand over leadership, so that the others must wait
+/// for an election.
 #[lab_test]
 fn a_leader_that_ends_in_order_hands_over() {
     let lab = cluster("handover", 3, false, |_| ());

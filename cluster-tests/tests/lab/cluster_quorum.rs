@@ -1,5 +1,4 @@
-//! With a quorum the policy can be changed; without one the nodes forward on under the last that was agreed, and
-//! refuse changes.
+//! Tests quorum. Without it, nodes refuse policy changes but keep forwarding under the last committed policy.
 
 use std::time::Duration;
 
@@ -13,7 +12,8 @@ use crate::common::cluster::{
 };
 use crate::common::{eventually, until};
 
-/// Waits until a node knows that it has no quorum, and shows that a change is refused with exit code 3 and a reason.
+/// Waits until the node reports loss of quorum, and asserts that a change fails with exit code 3 and a
+/// reason.
 fn refuses_changes(member: LabMember<'_>) -> RefusedVerb {
     eventually(&format!("{} notices", member.name()), || {
         (view(member).ok()?["quorum"] == false).then_some(())
@@ -27,8 +27,8 @@ fn refuses_changes(member: LabMember<'_>) -> RefusedVerb {
     refused
 }
 
-/// Red when the death of one of three stops changes, when a node without a quorum forwards nothing or takes a
-/// change, or when the others' return does not end that.
+/// Fails if losing one of three members blocks changes, if a node without quorum stops forwarding or accepts
+/// a change, or if quorum does not return with the other members.
 #[lab_test]
 fn of_two_nodes_and_a_witness_any_one_may_die() {
     let lab = cluster("any", 2, true, |_| ());
@@ -52,8 +52,8 @@ fn of_two_nodes_and_a_witness_any_one_may_die() {
     wait_whole(&lab);
 }
 
-/// Red when the death of a pair's non-voter stops changes, when that of the voter does not, when `recover` does not
-/// bring them back, or when the old voter, returning, forwards or says nothing.
+/// Fails if losing a pair's non-voter blocks changes, if losing its voter does not, if `recover` does not
+/// restore changes, or if the old voter forwards or does not report being fenced when it returns.
 #[lab_test]
 fn a_pair_without_witness_outlives_its_non_voter_and_recovers_from_its_voters_death() {
     let lab = cluster("pair", 2, false, |_| ());
@@ -79,11 +79,12 @@ fn a_pair_without_witness_outlives_its_non_voter_and_recovers_from_its_voters_de
     let recover =
         |yes: &[&str]| lab.at(other).tidegate(&[&["cluster", "recover", "--force"], yes].concat()).unwrap();
     assert!(recover(&[]).stderr.contains("--yes"), "it wants no confirmation");
-    // As soon as the dead node is missed: its connections are not given up yet.
+    // Recover as soon as the node is declared dead, while its connections have not yet timed out.
     until("the cluster recovers", || recover(&["--yes"]).success);
     assert!(forwards(&lab, other), "the voter is dead");
     let text = numbered_policy(2);
-    // The cluster's counters have begun anew; red when what was scraped before is shown until they have passed it.
+    // Recovery resets the cluster's counters. Fails if the metric keeps its old value until the new counter
+    // passes it.
     let before = proposals();
     apply_in_the_end(lab.at(other), &text);
     assert!(proposals() > before, "{before} changes were asked for before and after another one");
@@ -100,7 +101,7 @@ fn a_pair_without_witness_outlives_its_non_voter_and_recovers_from_its_voters_de
     wait_agreed(&lab, &[other]);
 }
 
-/// Red when a node that starts alone with its store forgets its policy, or takes one of its own file.
+/// Fails if a node that starts alone loses its stored policy, or uses its local policy file.
 #[lab_test]
 fn a_node_that_starts_alone_forwards_under_its_last_agreed_policy() {
     let lab = cluster("alone", 3, false, |_| ());
@@ -113,7 +114,7 @@ fn a_node_that_starts_alone_forwards_under_its_last_agreed_policy() {
     lab.at(2).start(&Stop::default()).unwrap();
     wait_enforced(lab.at(2), &text);
     assert!(forwards(&lab, 2));
-    // Port 9, which the file denies and the agreed policy permits.
+    // The local file denies port 9, but the committed policy permits it.
     let address = lab.server_v4(9);
     let _echo = UdpEcho::start(&lab.server(), address).unwrap();
     let answered = udp_flows(&lab.client(), address, 22_000..22_005, 3, Duration::from_millis(500)).unwrap();
@@ -121,7 +122,7 @@ fn a_node_that_starts_alone_forwards_under_its_last_agreed_policy() {
     refuses_changes(lab.at(2));
 }
 
-/// Red when a node whose cluster never had a policy forwards, before or after a restart alone.
+/// Fails if a node forwards although its cluster has never had a policy, including after it restarts alone.
 #[lab_test]
 fn a_node_that_never_had_a_policy_denies() {
     let lab = cluster("bare", 2, false, |spec| spec.without_policy = true);

@@ -1,4 +1,5 @@
-//! A member whose store is damaged or wiped says so, does no harm, and comes back as another one.
+//! Tests that a member with a damaged or deleted Raft store reports the fault, does not affect the cluster,
+//! and can rejoin under a new ID.
 
 use std::path::{Path, PathBuf};
 
@@ -7,12 +8,13 @@ use tidegate_lab::lab::LabMember;
 use crate::common::cluster::{apply_in_the_end, cluster, join_anew, numbered_policy, view, wait_whole};
 use crate::common::eventually;
 
-/// The Raft store below a member's directory.
+/// Returns the path of the member's Raft store.
 fn store(member: LabMember<'_>) -> PathBuf {
     member.plan().cluster_dir.join("raft.redb")
 }
 
-/// Starts a member whose store cannot be used, and returns what it says: in its status, or in its log as it ends.
+/// Starts a member with an unusable store, and returns the error from its status or, if it exits, from its
+/// log.
 fn complaint(member: LabMember<'_>) -> String {
     member.spawn().unwrap();
     eventually(&format!("{} says what is wrong", member.name()), || {
@@ -25,8 +27,8 @@ fn complaint(member: LabMember<'_>) -> String {
     })
 }
 
-/// Red when a store with a flipped bit or a missing end is taken for whole, when the message does not say what to do,
-/// when the others cannot go on, or when the node cannot come back as another one.
+/// Fails if a corrupt or truncated store is accepted, if the error suggests no fix, if the other members
+/// cannot continue, or if the node cannot rejoin under a new ID.
 #[lab_test]
 fn a_damaged_store_is_told_and_its_node_comes_back_under_a_new_number() {
     let lab = cluster("damage", 3, false, |_| ());
@@ -57,7 +59,7 @@ fn a_damaged_store_is_told_and_its_node_comes_back_under_a_new_number() {
         assert!(said.contains("join") || said.contains("cluster remove"), "{what}: no remedy in: {said}");
         apply_in_the_end(lab.at(1), &numbered_policy(10 + number));
         member.kill().unwrap();
-        // As the message says: removed, its directory out of the way, and a new token.
+        // Follow the advice in the message: remove the member, move its directory aside and use a new token.
         lab.at(1).must(&["cluster", "remove", member.name(), "--yes"]).unwrap();
         join_anew(&lab, member, next_id);
     }

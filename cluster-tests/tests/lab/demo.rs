@@ -1,11 +1,11 @@
-//! The demo, which is the first thing that anybody sees.
+//! Tests `make demo`.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::common::{interrupt, now, until};
 
-/// The demo as `make demo` runs it.
+/// Returns the command that `make demo` runs.
 fn demo() -> Command {
     let find = |name, env| tidegate_lab::sys::find_binary(name, env).unwrap();
     let daemon = find("tidegate", "TIDEGATE_BIN");
@@ -14,7 +14,7 @@ fn demo() -> Command {
     command
 }
 
-/// What a demo of that process would leave behind.
+/// Returns the files and namespaces of the demo process `pid` that currently exist.
 fn left_behind(pid: u32) -> Vec<std::path::PathBuf> {
     let mut paths = vec![
         format!("/run/tidegate-lab/demo-{pid}").into(),
@@ -26,8 +26,8 @@ fn left_behind(pid: u32) -> Vec<std::path::PathBuf> {
     paths.into_iter().filter(|path: &std::path::PathBuf| path.exists()).collect()
 }
 
-/// Red when any of the demo's own checks fails, when it takes far longer than its minute (half of that where nothing
-/// else runs; the rest is for machines that are busy), or when it leaves something behind.
+/// Fails if one of the demo's own checks fails, if it takes far longer than a minute, or if it leaves
+/// anything behind. On an idle machine it takes about 30 s.
 #[lab_test]
 fn the_demo_passes_and_leaves_nothing() {
     let start = now();
@@ -53,7 +53,7 @@ fn the_demo_passes_and_leaves_nothing() {
     assert!(left_behind(pid).is_empty(), "{:?}", left_behind(pid));
 }
 
-/// Red when Ctrl-C leaves the lab, or the file, behind.
+/// Fails if Ctrl-C leaves the lab or the download file behind.
 #[lab_test]
 fn an_interrupted_demo_leaves_nothing() {
     let mut demo = demo().spawn().unwrap();

@@ -1,4 +1,5 @@
-//! Rows J1 and J7 with the kernel's TCP at both ends: who is not told that a connection is over waits for nothing.
+//! Tests rows J1 and J7 with kernel TCP at both endpoints. An endpoint must get a RST when its session is
+//! gone, or it would wait indefinitely.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -9,7 +10,8 @@ use tidegate_lab::traffic::connect;
 use crate::common::tcp::policy;
 use crate::common::{PATIENCE, TestLab, shared_lab, until};
 
-/// A connection through the node that has carried something each way: the client's end and the server's.
+/// Opens a connection through the node and sends data in both directions. Returns the client's and the
+/// server's sockets.
 pub(crate) fn connection(lab: &TestLab, address: SocketAddr) -> [TcpStream; 2] {
     let listener = lab.server().run(|| TcpListener::bind(address)).unwrap().unwrap();
     let mut client = connect(&lab.client(), address, PATIENCE).unwrap();
@@ -30,7 +32,7 @@ fn hears_the_end(end: &mut TcpStream, who: &str) {
     assert_eq!(heard, Err(ErrorKind::ConnectionReset), "the {who}");
 }
 
-/// Red when the one that did not begin the connection speaks in vain, or the other end is not told.
+/// Fails unless both endpoints get a RST when either of them sends on an expired session.
 #[lab_test]
 fn j7_after_a_timeout_both_ends_hear_that_the_session_is_gone_whoever_speaks() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -51,7 +53,7 @@ fn j7_after_a_timeout_both_ends_hear_that_the_session_is_gone_whoever_speaks() {
     }
 }
 
-/// Red when live connections that a new policy rejects end in silence.
+/// Fails if established connections get no RST when a new policy rejects them.
 #[lab_test]
 fn j1_both_ends_of_an_idle_connection_hear_that_policy_rejects_it() {
     let lab = shared_lab(DEFAULT_POLICY);

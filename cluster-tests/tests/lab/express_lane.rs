@@ -1,5 +1,6 @@
-//! The express lane under running flows: it ends and follows as an engine does, and loses no packet from sight
-//! (`docs/internals/express-lane.md`). What goes by it is judged by `dataplane/xdp/tests/express.rs`.
+//! Tests the XDP fast path with live flows (`docs/internals/express-lane.md`). Like the userspace engine, it
+//! must fail closed, apply policy and route changes, and count every packet. `dataplane/xdp/tests/express.rs`
+//! tests which packets it forwards.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -13,16 +14,17 @@ use crate::common::repl::{held, replicating};
 use crate::common::{PATIENCE, TestLab, lab, narrow, pause, until};
 
 const EVERY: Duration = Duration::from_millis(1);
-/// After so long nothing goes by the lane of a daemon that stands still.
+/// The XDP fast path stops forwarding at most this long after the daemon stalls.
 const LEASE: Duration = Duration::from_millis(100);
-/// Longer than any packet needs.
+/// Longer than any packet takes to arrive.
 const SILENCE: Duration = Duration::from_millis(500);
 
-/// A lab in which both ports take part.
+/// Builds a lab with the XDP fast path enabled on both interfaces.
 fn express(test: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
     lab(test, |spec| {
         spec.express = true;
-        // Debian 12's kernel does not say that the far ends take what is redirected to them.
+        // Force it on, because Debian 12's kernel does not report that the veth peers accept redirected
+        // frames.
         spec.node_extra = "[express]\nmode = \"on\"\n".to_owned();
         adjust(spec);
     })
@@ -34,7 +36,8 @@ fn pulse(lab: &TestLab) -> Pulse {
     pulse
 }
 
-/// Red when the lane outlives its daemon: datagrams arrive that were sent after its lease.
+/// Fails if the XDP fast path outlives its daemon, so that datagrams sent after the lease expired still
+/// arrive.
 #[lab_test]
 fn a_daemon_that_hangs_or_is_killed_forwards_nothing_more() {
     let lab = express("lease", |_| ());
@@ -53,7 +56,8 @@ fn a_daemon_that_hangs_or_is_killed_forwards_nothing_more() {
     uses_the_lane(&lab, 1);
 }
 
-/// Red when a flow goes on by the lane that the policy denies or that was cleared, or one ends that it permits again.
+/// Fails if a denied or cleared flow continues on the XDP fast path, or if a flow that the new policy still
+/// permits is ended.
 #[lab_test]
 fn a_new_policy_holds_for_flows_in_the_lane() {
     let lab = express("deny", |_| ());
@@ -83,7 +87,7 @@ fn a_new_policy_holds_for_flows_in_the_lane() {
     uses_the_lane(&lab, 1);
 }
 
-/// Red when a packet of the lane is lost from sight: from the session, its end, the ports or the node's counters.
+/// Fails if fast path packets are missing from the session, interface or node counters.
 #[lab_test]
 fn every_packet_of_the_lane_counts() {
     const ROUNDS: u64 = 3_000;
@@ -104,7 +108,7 @@ fn every_packet_of_the_lane_counts() {
     exchanged.unwrap().unwrap();
     let session = &lab.sessions(&["--protocol", "udp", "--destination-port", "4000"]).unwrap()[0];
     for wing in ["forward", "reply"] {
-        // 20 bytes of IP, 8 of UDP, 8 of ours.
+        // 20 bytes of IP header, 8 of UDP header and 8 of payload.
         assert_eq!(
             (&session[wing]["packets"], &session[wing]["bytes"]),
             (&ROUNDS.into(), &(36 * ROUNDS).into())
@@ -123,8 +127,8 @@ fn every_packet_of_the_lane_counts() {
     }
 }
 
-/// Red when real connections need the engine for their last acknowledgements and their FINs, or the other node does not hear
-/// that they have closed in the lane: it would keep them for minutes.
+/// Fails if the final ACKs and FINs of real connections need the userspace engine. Also fails if a close on
+/// the XDP fast path is not replicated, which would leave the replica for minutes.
 #[lab_test]
 fn short_connections_close_in_the_lane_and_on_the_other_node() {
     const CONNECTIONS: u64 = 200;
@@ -151,8 +155,7 @@ fn short_connections_close_in_the_lane_and_on_the_other_node() {
     assert!((2 * CONNECTIONS..3 * CONNECTIONS).contains(&needed), "the engine forwarded {needed} segments");
 }
 
-/// Red when a flow in the lane keeps the way that it had: to a MAC that nobody has, by a link that is down, in packets that
-/// no longer fit.
+/// Fails if an offloaded flow keeps stale forwarding state, such as an old MAC address or MTU.
 #[lab_test]
 fn a_changed_way_holds_for_flows_in_the_lane() {
     let lab = express("ways", |_| ());
@@ -174,8 +177,8 @@ fn a_changed_way_holds_for_flows_in_the_lane() {
     assert_eq!(streams.broken(), Vec::<String>::new());
 }
 
-/// Red when frames are redirected to an end that does not take them: all of them would be lost. Or when those that are lost
-/// until the kernel says so are in no count.
+/// Fails if frames are redirected to a veth peer that does not accept them, which would lose them all. Also
+/// fails if frames lost before the kernel reports that change are not counted.
 #[lab_test]
 fn a_port_whose_far_end_takes_no_frames_stays_out_of_the_lane() {
     let lab = lab("deaf", |_| ());
@@ -186,7 +189,7 @@ fn a_port_whose_far_end_takes_no_frames_stays_out_of_the_lane() {
     let pulse = Pulse::start(&lab.client(), &lab.server(), lab.server_v4(4000), EVERY).unwrap();
     pause(SILENCE);
     assert_eq!(pulse.missing(), [0, 0]);
-    // One port alone has nobody to exchange packets with.
+    // With only one eligible interface, no packet can use the XDP fast path.
     let set = |host: &Netns, gro: &str| {
         assert!(run_in(Some(host), "ethtool", &["-K", "eth0", "gro", gro]).unwrap().success);
     };
@@ -204,8 +207,9 @@ fn a_port_whose_far_end_takes_no_frames_stays_out_of_the_lane() {
     assert_eq!(counted.unwrap()["packets"], lost);
 }
 
-/// Red when batches of small frames leave by AF_XDP, one is cut or has bytes of another, they overtake a long one, or
-/// the last batch, which is not full, stays behind or counts as lost.
+/// Fails if batches of small frames are sent through AF_XDP instead of XDP batch transmit, if a frame is
+/// truncated or mixed with another, if small frames overtake a large one, or if the last, partial batch is
+/// not sent or is counted as lost.
 #[lab_test]
 fn batches_of_small_frames_arrive_whole_and_in_order() {
     let lab = express("small", |_| ());
@@ -215,15 +219,15 @@ fn batches_of_small_frames_arrive_whole_and_in_order() {
     server.set_read_timeout(Some(PATIENCE)).unwrap();
     let client = lab.client().run(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
     let mut room = [0; 1_500];
-    // Nobody answers, so the flow has no lane.
+    // The server never replies, so the flow is not offloaded to the XDP fast path.
     client.send_to(b"neighbours", to).unwrap();
     server.recv(&mut room).unwrap();
     let devices = node.netns().ip("-o link show").unwrap();
     assert!(!devices.contains("trigger"), "other programs see its link: {devices}");
-    // Frames of 42 to 256 bytes, and two that are one byte longer.
+    // Frames of 42 to 256 bytes, and two of 257 bytes.
     let length = |n: usize| if n % 300 == 299 { 215 } else { n % 215 };
     let all: Vec<Vec<u8>> = (0..860).map(|n| (0..length(n)).map(|at| (n + at) as u8).collect()).collect();
-    // They wait for the worker, which then finds full batches.
+    // Queue the frames while the daemon is paused, so that the worker finds full batches.
     node.freeze().unwrap();
     all.iter().for_each(|datagram| assert_eq!(client.send_to(datagram, to).unwrap(), datagram.len()));
     node.thaw().unwrap();

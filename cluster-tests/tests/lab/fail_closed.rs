@@ -1,4 +1,4 @@
-//! It is the dataplane that forwards, and when it is gone nothing does.
+//! Tests that only the dataplane forwards, and that nothing is forwarded without it.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use tidegate_lab::traffic::{Churn, NumberedFlow, TcpEcho, UdpEcho, churn, connec
 
 use crate::common::{PATIENCE, TestLab, ip, kernel_forwarded, lab, pause, until};
 
-/// Red when the XDP program passes transit to the kernel and kernel forwarding is on: the kernel's counters of
-/// forwarded datagrams move. Red when the node leaves kernel forwarding on: the sysctls say so.
+/// Fails if the kernel forwards any transit packet, as shown by its forwarding counters, or if the node
+/// leaves the forwarding sysctls on.
 #[lab_test]
 fn the_dataplane_forwards_and_the_kernel_does_not() {
     let lab = lab("plane", |_| ());
@@ -17,7 +17,7 @@ fn the_dataplane_forwards_and_the_kernel_does_not() {
     for ifname in ["all", "default", "outside", "inside"] {
         for family in ["ipv4", "ipv6"] {
             let key = format!("net/{family}/conf/{ifname}/forwarding");
-            // That of a port in IPv6 says only that the kernel calls itself a router.
+            // For IPv6, the per-interface setting only makes the kernel identify itself as a router.
             let wanted = if family == "ipv6" && ifname.ends_with("side") { "1" } else { "0" };
             until(&key, || node.sysctl(&key).unwrap() == wanted);
         }
@@ -34,13 +34,13 @@ fn the_dataplane_forwards_and_the_kernel_does_not() {
         assert_eq!(report.failed, 0, "{:?}", report.errors);
     }
     assert_eq!(kernel_forwarded(&node), before, "the kernel forwarded something");
-    // 400 echoes of two datagrams, 400 connections of at least eight segments.
+    // 400 echoes of two datagrams each, and 400 connections of at least eight segments each.
     until("the ports have seen the traffic", || received(&lab) - received_before >= 400 * 2 + 400 * 8);
 }
 
-/// Red without the XDP program that outlives the process: then, with kernel forwarding forced on, numbered
-/// datagrams arrive that were sent after the process was reaped. Red when that program drops what is for the
-/// node: ARP and ping fail. Red when a restart trips over the leftover program or an old socket.
+/// Fails if the XDP program does not outlive the daemon, so that datagrams arrive once kernel forwarding is
+/// forced on. Also fails if the program drops ARP or ping for the node itself, or if the leftover program or
+/// socket breaks a restart.
 #[lab_test]
 fn kill_9_forwards_nothing_and_a_restart_forwards_again() {
     let mut lab = lab("kill", |_| ());
@@ -82,7 +82,8 @@ fn kill_9_forwards_nothing_and_a_restart_forwards_again() {
     }
 }
 
-/// Red when the first wall alone lets a packet through: ports on which the kernel calls itself a router make it none.
+/// Fails if the forwarding sysctls alone, with no daemon and no XDP program, let a packet through. The
+/// per-interface IPv6 router setting must not enable forwarding.
 #[lab_test]
 fn without_daemon_and_programs_the_kernel_forwards_nothing() {
     let mut lab = lab("wall", |_| ());
@@ -103,14 +104,14 @@ fn without_daemon_and_programs_the_kernel_forwards_nothing() {
         assert_eq!(flow.arrived_since(number), 0);
     }
     assert_eq!(kernel_forwarded(&node), before);
-    // They did reach the kernel: with its forwarding on they arrive.
+    // Control: the packets do reach the kernel, because they arrive once forwarding is on.
     set_kernel_forwarding(&node, true).unwrap();
     for flow in &flows {
         assert!(flow.wait_arrival(PATIENCE).is_some(), "the test has lost its point");
     }
 }
 
-/// ARP, neighbour discovery and ping to the node itself, from both sides, with forgotten neighbours.
+/// Flushes both hosts' neighbour caches, and asserts that the node answers ARP, neighbour discovery and ping.
 fn node_answers(lab: &TestLab) {
     let gateways = &lab.plan().gateways;
     for (host, gateway) in [(lab.client(), &gateways.outside), (lab.server(), &gateways.inside)] {

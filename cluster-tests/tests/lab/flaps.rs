@@ -1,13 +1,13 @@
-//! Ports that go away and come back, under traffic, again and again (in `make soak` a hundred times): each time the
-//! traffic comes back, and no frame of the packet memory is lost.
+//! Flaps interfaces repeatedly under traffic (100 times in `make soak`). Traffic must resume each time, and
+//! no packet buffer may leak.
 
 use std::time::Duration;
 
 use crate::common::cluster::length;
 use crate::common::{PATIENCE, TestLab, lab, until};
 
-/// Red when a port that came up again is not served (traffic stays away), or frames that were in its rings when
-/// it went down never return to their pool (the total shrinks).
+/// Fails if traffic does not resume on an interface that comes back up, or if the buffers in its rings never
+/// return to their pool.
 #[lab_test]
 fn ports_taken_down_and_up_come_back_each_time() {
     let lab = lab("down", |_| ());
@@ -17,7 +17,7 @@ fn ports_taken_down_and_up_come_back_each_time() {
     });
 }
 
-/// Red when the node holds on to the old interface index: the new interface of the same name is never opened.
+/// Fails if the node keeps the old ifindex and never opens the new interface of the same name.
 #[lab_test]
 fn a_veth_pair_deleted_and_made_again_comes_back_each_time() {
     let lab = lab("delete", |_| ());
@@ -43,15 +43,16 @@ fn cycle(lab: &TestLab, flap: impl Fn(&str)) {
         back(&format!("after flap {number}, of {port}"));
         assert_eq!(self::frames(lab), frames, "frames after flap {number}, of {port}");
     }
-    // The walls are looked at every few seconds, and the last look may have met a flap.
+    // The fail-closed protections are checked every few seconds, and the last check may have coincided with a
+    // flap.
     until("nothing is degraded", || {
         let status = lab.json(&["status"]).unwrap();
         status["degraded"].as_array().map(Vec::len) == Some(0)
     });
 }
 
-/// Frames of the packet memory that the worker has. What it has not is under way between workers, of which there is
-/// one, or lost.
+/// Returns the number of packet buffers that the worker accounts for. The rest are either in transit between
+/// workers or leaked, and this lab has only one worker.
 fn frames(lab: &TestLab) -> u64 {
     let metrics = lab.metrics().unwrap();
     let frames = |labels: &[_]| metrics.sum("tidegate_frames", labels).expect("the frames' metric") as u64;

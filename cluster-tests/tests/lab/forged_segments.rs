@@ -1,4 +1,4 @@
-//! Forged segments among honest connections, and whether the tests' forger would notice one that arrives.
+//! Tests forged segments among legitimate connections, and validates the test forger itself.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use crate::common::{PATIENCE, TestLab, kernel_lab, lab, until};
 
 const TCP_PORT: u16 = 7000;
 
-/// Red when the tests' forger forges nothing, or would not notice what arrives: where nothing is checked, all of it does.
+/// Fails if the forger sends nothing or misses arrivals: with kernel forwarding, every kind of forged segment
+/// must arrive. Through a Tidegate node, none may arrive.
 #[lab_test]
 fn forged_segments_arrive_where_nobody_checks_and_not_where_a_node_does() {
     let open = |lab: &TestLab| {

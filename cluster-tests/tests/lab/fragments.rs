@@ -1,4 +1,4 @@
-//! Fragmented packets between real stacks, in every size and over several workers.
+//! Tests fragmented packets of various sizes between real stacks, with one or more workers.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tidegate_lab::traffic::UdpEcho;
 use crate::common::fragments::{asking, echoed};
 use crate::common::{PATIENCE, TestLab, eventually, lab, narrow, until};
 
-/// The least that IPv6 allows.
+/// The minimum MTU of IPv6.
 const LEAST_MTU: u32 = 1280;
 
-/// Red when later fragments are dropped, or do not find the worker of their flow: with two workers half of all
-/// datagrams would get lost; also when a fragment makes a session of its own.
+/// Fails if non-first fragments are dropped or do not reach their flow's worker, which with two workers would
+/// lose half of all datagrams. Also fails if a fragment creates its own session.
 fn large_datagrams_pass(test: &str, queues: u32) -> TestLab {
     let lab = lab(test, |spec| spec.queues = queues);
     for (server, largest) in [(lab.server_v4(7), 65_507), (lab.server_v6(7), 65_527)] {
@@ -20,7 +20,7 @@ fn large_datagrams_pass(test: &str, queues: u32) -> TestLab {
         let first_port = if server.is_ipv4() { 20_000 } else { 20_100 };
         for port in first_port..first_port + 16 {
             let socket = asking(&lab, server, port);
-            // The first finds the neighbours.
+            // The first, small datagram triggers neighbour resolution.
             for length in [10, 1_473, 3_000, 20_000, largest] {
                 echoed(&socket, length).unwrap();
             }
@@ -55,12 +55,13 @@ fn large_datagrams_pass_with_two_workers() {
     until("all frames are accounted for", || lab.sum("tidegate_frames", &[]) == frames);
 }
 
-/// Red when fragments of a ping or of its reply find no session.
+/// Fails if the fragments of an echo request or reply match no session.
 #[lab_test]
 fn large_pings_pass() {
     let lab = lab("fragping", |spec| spec.queues = 2);
     for (family, address) in [("-4", &lab.plan().server.ipv4), ("-6", &lab.plan().server.ipv6)] {
-        // The small ones find the neighbours: what waits for one is bounded below a datagram of this size.
+        // Resolve neighbours with small pings first, because the resolution queue cannot hold a large
+        // datagram.
         for size in ["10", "60000"] {
             let arguments = [family, "-n", "-c", "5", "-i", "0.2", "-W", "20", "-s", size, address.as_str()];
             let output = run_in(Some(&lab.client()), "ping", &arguments).unwrap();
@@ -69,29 +70,30 @@ fn large_pings_pass() {
     }
 }
 
-/// Red when IPv4 fragments that do not fit the next link are dropped instead of cut again.
+/// Fails if IPv4 fragments that exceed the egress MTU are dropped instead of being fragmented further.
 #[lab_test]
 fn fragments_are_cut_again_for_a_smaller_mtu() {
     let lab = lab("fragmtu", |_| ());
     narrow(&lab, LEAST_MTU);
-    // Without path MTU discovery the kernel sends without the don't-fragment bit.
+    // Without path MTU discovery, the kernel does not set the DF bit.
     lab.client().set_sysctl("net/ipv4/ip_no_pmtu_disc", "1").unwrap();
     let server = lab.server_v4(7);
     let _echo = UdpEcho::start(&lab.server(), server).unwrap();
     let socket = asking(&lab, server, 4_000);
     echoed(&socket, 10).unwrap();
-    // The workers hear of the MTU a moment after the node has it.
+    // The workers learn the new MTU shortly after the node reports it.
     socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     eventually("the workers have the new MTU", || echoed(&socket, 1_400).ok());
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
     for length in [9_000, 40_000] {
-        // What was asked twice may be answered twice.
+        // A retried request may produce a duplicate reply.
         eventually("the answer", || echoed(&socket, length).ok());
     }
     assert!(lab.sum("tidegate_fragmented_packets_total", &[]) > 30);
 }
 
-/// Red when nobody tells the sender of IPv6 fragments that they are too big: it would never send smaller ones.
+/// Fails if the sender of oversized IPv6 fragments gets no Packet Too Big message, and so never sends smaller
+/// ones.
 #[lab_test]
 fn the_sender_of_ipv6_fragments_learns_the_mtu() {
     let lab = lab("fragptb", |_| ());

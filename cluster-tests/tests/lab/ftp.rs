@@ -1,4 +1,4 @@
-//! Files by FTP, with an ordinary client, through a policy that permits control connections and nothing else (J12).
+//! Tests the FTP ALG with a standard client and a policy that permits only control connections (J12).
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use tidegate_lab::traffic::{FtpServer, connect, make_file, wildcard};
 use crate::common::repl::replicating;
 use crate::common::{PATIENCE, TestLab, eventually, ip, lab};
 
-/// Whatever no rule permits is refused at once: no test waits for silence.
+/// The last rule rejects all other traffic, so that no test has to wait for a timeout.
 const POLICY: &str = r#"
 [replication]
 heartbeat_interval_ms = 100
@@ -38,8 +38,8 @@ application = "any"
 action = "reject"
 "#;
 
-/// Arguments: the server, how data connections are made, how often the file is fetched, and after how many bytes to wait
-/// for a line each time (0: never).
+/// The Python FTP client. Its arguments are the server, the data connection command, the number of downloads,
+/// and the byte count at which each download pauses until a line arrives on stdin (0 for no pause).
 const CLIENT: &str = r#"
 import ftplib, hashlib, socket, sys
 host, mode, times, half = sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
@@ -71,7 +71,7 @@ for n in range(times):
     print(total, digest.hexdigest(), flush=True)
 "#;
 
-/// The client while it runs.
+/// A running FTP client process.
 struct FtpClient {
     child: Child,
     asks: ChildStdin,
@@ -92,7 +92,7 @@ impl FtpClient {
         FtpClient { child, asks, says }
     }
 
-    /// The next line; none when it has failed.
+    /// Returns the client's next output line, or an empty string if it has exited.
     fn hear(&mut self) -> String {
         let mut line = String::new();
         self.says.read_line(&mut line).unwrap();
@@ -111,7 +111,8 @@ impl Drop for FtpClient {
     }
 }
 
-/// A server with a file of that size, and what a client says that has fetched it.
+/// Starts IPv4 and IPv6 servers for a file of `bytes` bytes. Also returns the line that the client prints
+/// after a correct download.
 fn serve(lab: &TestLab, bytes: u64) -> (Vec<FtpServer>, String) {
     let path: PathBuf = lab.plan().dir.join("file");
     let hash = make_file(&path, bytes, 7).unwrap();
@@ -119,17 +120,18 @@ fn serve(lab: &TestLab, bytes: u64) -> (Vec<FtpServer>, String) {
     (vec![start(lab.server_v4(21)), start(lab.server_v6(21))], format!("{bytes} {hash}"))
 }
 
-/// The transfers that a node knows of.
+/// Returns the FTP data sessions that a node lists.
 fn transfers(member: LabMember<'_>) -> Vec<Value> {
     member.sessions(&["--resource-manager"]).unwrap()
 }
 
-/// Red when a way to announce a data connection is not understood; when data passes though the helper is off; or when a
-/// transfer is not shown as what it is.
+/// Fails if the ALG misses one of PASV, EPSV, PORT and EPRT, if data passes with the ALG disabled, or if a
+/// data session is not listed as such.
 #[lab_test]
 fn j12_files_come_whichever_way_the_connection_is_announced() {
     let lab = lab("ftp", |spec| spec.policy = Some(POLICY.to_owned()));
-    // More than fits into the buffers of both ends: the last transfer must still last when it is looked at.
+    // The file must exceed both socket buffers, so that the last transfer is still running when it is
+    // inspected.
     let (_servers, whole) = serve(&lab, 20_000_000);
     let (v4, v6) = (lab.plan().server.ipv4.clone(), lab.plan().server.ipv6.clone());
     let ways = [(&v4, "PASV"), (&v4, "EPSV"), (&v4, "PORT"), (&v4, "EPRT"), (&v6, "EPSV"), (&v6, "EPRT")];
@@ -143,7 +145,7 @@ fn j12_files_come_whichever_way_the_connection_is_announced() {
     let parent = lab.json(&["session", "show", now["parent"].as_str().unwrap()]).unwrap();
     assert_eq!((&now["resource_manager"], &parent["resource_manager"]), (&true.into(), &false.into()));
     assert_eq!((&parent["application"], &parent["forward"]["destination_port"]), (&"ftp".into(), &21.into()));
-    // J10: the transfer goes on.
+    // J10: clearing all sessions does not end the transfer.
     lab.json(&["--yes", "session", "clear", "--all"]).unwrap();
     assert!(transfers(lab.at(1)).iter().any(|s| s["id"] == now["id"]), "the transfer was cleared");
     client.go_on();
@@ -160,8 +162,7 @@ fn j12_files_come_whichever_way_the_connection_is_announced() {
     }
 }
 
-/// Red when a client is told an address of the server that it cannot reach, or hears of a transfer from one that it does not
-/// know.
+/// Fails if the client is given the server's private address, or gets a data connection from that address.
 #[lab_test]
 fn j12_files_come_from_a_server_that_has_another_address_outside() {
     const PUBLIC: &str = "10.81.1.254";
@@ -174,14 +175,14 @@ fn j12_files_come_from_a_server_that_has_another_address_outside() {
     });
     assert_eq!(lab.plan().server.ipv4, "10.81.2.10");
     let (_servers, whole) = serve(&lab, 100_000);
-    // Whoever names the server's own address finds nobody.
+    // Make the server's private address unreachable from the client.
     lab.client().ip("route add blackhole 10.81.2.0/24").unwrap();
     for mode in ["PASV", "EPSV", "PORT", "EPRT"] {
         assert_eq!(FtpClient::start(&lab, PUBLIC, mode, 2, 0).hear(), whole, "{mode}");
     }
 }
 
-/// Red when a client can have the server connect to somebody else.
+/// Fails if a client can make the server connect to a third party (FTP bounce).
 #[lab_test]
 fn j12_nobody_else_gets_a_connection() {
     let lab = lab("ftpbounce", |spec| (spec.policy, spec.client_addresses) = (Some(POLICY.to_owned()), 1));
@@ -209,7 +210,7 @@ fn j12_nobody_else_gets_a_connection() {
     assert_eq!(refused, Some(1.0));
 }
 
-/// Says something; the code of the next line.
+/// Sends `line` and returns the code of the next reply.
 fn ask(control: &mut TcpStream, line: &str) -> String {
     control.set_read_timeout(Some(PATIENCE)).unwrap();
     control.write_all(line.as_bytes()).unwrap();
@@ -221,14 +222,14 @@ fn ask(control: &mut TcpStream, line: &str) -> String {
     reply[..3].to_owned()
 }
 
-/// Red when the node that gets a data connection does not hear of its announcement, or denies a connection that is faster
-/// than the word of it.
+/// Fails if the pinhole is not replicated to the node that receives the data connection, or if that node
+/// denies a connection that arrives before the pinhole.
 #[lab_test]
 fn j12_data_may_take_another_way_than_its_announcement() {
-    // Nearly each file waits as long as a packet may.
+    // Fetch only a few files, because almost every transfer is held for the maximum time.
     for (routing, files) in [(Routing::Asymmetric, 1), (Routing::Ecmp, 3)] {
         let lab = replicating("ftpways", 2, |spec| {
-            // However busy the machine is, the other node hears of a gate within this time.
+            // This is long enough for the pinhole to reach the other node, even on a busy machine.
             let policy =
                 POLICY.replace("heartbeat_interval_ms = 100", "heartbeat_interval_ms = 100\npark_ms = 1000");
             (spec.routing, spec.policy) = (routing, Some(policy));
@@ -251,8 +252,8 @@ fn j12_data_may_take_another_way_than_its_announcement() {
     }
 }
 
-/// Red when a transfer ends with its node, when a byte of it is lost, or when the node that goes on with the control
-/// connection does not understand it.
+/// Fails if a transfer breaks or loses data when its node dies, or if the node that takes over cannot parse
+/// the control connection.
 #[lab_test]
 fn j12_a_transfer_outlives_its_node() {
     for mode in ["PASV", "PORT"] {

@@ -1,4 +1,5 @@
-//! Whatever befalls a pair, connections notice nothing but a pause, and one node at a time answers for the addresses.
+//! Tests failures in an HA pair. Connections must see no more than a pause, and only one node at a time may
+//! answer for the virtual addresses.
 
 use std::time::Duration;
 
@@ -13,13 +14,14 @@ use crate::common::repl::wait_in_sync;
 use crate::common::{PATIENCE, pause, until};
 use crate::probe::LabProbe;
 
-/// A Linux host asks its neighbour three times, a second apart, before it asks everybody. The least of it that is left when
-/// the neighbour dies in between.
+/// Minimum outage of a host that ignores announcements. Linux sends three unicast probes, one second apart,
+/// before it broadcasts, and the neighbour may die between probes.
 const UNANSWERED: Duration = Duration::from_secs(2);
-/// Moves that a link which comes and goes may cause: away from it, and not back while it does.
+/// A flapping link may cause one failover, and no failback while it keeps flapping.
 const FLAPPING_MOVES_MAX: u64 = 1;
 
-/// Makes a host ignore what nobody asked for about its neighbours, and doubt them after some 2 s instead of 20 to 50 s.
+/// Makes a host ignore gratuitous ARP and unsolicited neighbour advertisements, and revalidate its neighbours
+/// after about 2 s instead of 20 to 50 s.
 fn ignore_announcements(host: &Netns) {
     for (key, value) in [
         ("ipv4/conf/eth0/drop_gratuitous_arp", "1"),
@@ -31,17 +33,17 @@ fn ignore_announcements(host: &Netns) {
     ] {
         host.set_sysctl(&format!("net/{key}"), value).unwrap();
     }
-    // What it knows already would keep the old times.
+    // Existing entries would keep the old timers.
     host.ip("neigh flush dev eth0").unwrap();
 }
 
-/// Whether a member is connected to another one.
+/// Returns true if `member` is connected to the member named `to`.
 fn is_connected(member: LabMember<'_>, to: &str) -> bool {
     let members = view(member).unwrap()["members"].as_array().cloned().unwrap_or_default();
     members.iter().any(|one| one["node"] == to && one["connected"] == true)
 }
 
-/// Waits until a member has given up its connection to another one: by then it has missed many heartbeats.
+/// Waits until `member` has dropped its connection to `from`. By then it has missed many heartbeats.
 fn wait_parted(member: LabMember<'_>, from: &str) {
     until(&format!("{} misses {from}", member.name()), || !is_connected(member, from));
 }
@@ -50,8 +52,8 @@ fn wait_connected(member: LabMember<'_>, to: &str) {
     until(&format!("{} hears {to}", member.name()), || is_connected(member, to));
 }
 
-/// Red when nobody takes the addresses of a node that was killed, when a connection is reset or loses a byte by that, when
-/// the node that comes back takes them before it is asked to, or when `tidegate probe` does not tell of all this.
+/// Fails if no node takes over from a killed active node, if a connection is reset or loses data, if the
+/// restarted node preempts, or if `tidegate probe` misreports the events.
 #[lab_test]
 fn connections_outlive_the_holder_of_their_gateways_and_its_return() {
     let pair = HaPair::start("hakill");
@@ -69,8 +71,8 @@ fn connections_outlive_the_holder_of_their_gateways_and_its_return() {
     probe.sees_a_cable_that_is_out();
 }
 
-/// Red when a node keeps the addresses though it reaches no client, hears nobody, or stands still; answers again when that
-/// is over; or when the addresses go to and fro with a link that does.
+/// Fails if a node stays active although it has lost an interface, is partitioned or is paused. Also fails if
+/// that node answers again after it recovers, or if the group flaps with a link.
 #[lab_test]
 fn a_holder_that_is_cut_off_or_stands_still_is_replaced() {
     let pair = HaPair::start("hacutoff");
@@ -106,13 +108,13 @@ fn a_holder_that_is_cut_off_or_stands_still_is_replaced() {
     assert!(moves <= FLAPPING_MOVES_MAX, "{moves} moves");
 }
 
-/// Red when the addresses move though both nodes forward and one side still sees both: because the nodes do not hear each
-/// other directly, or because the witness is dead. When a dead witness keeps them from moving; and when the new holder only
-/// announces the addresses, and answers nobody who asks for them.
+/// Fails if the group moves because the nodes lose their direct link or the witness dies, while both nodes
+/// still forward. Also fails if a dead witness prevents a failover, or if the new active node announces the
+/// addresses but does not answer requests for them.
 #[lab_test]
 fn addresses_stay_while_the_holder_is_well() {
     let pair = HaPair::start("hastay");
-    // What troubles the links takes the place of their switch, which is a trouble by itself.
+    // Start the link impairment relay now. It replaces the sync bridge, and that swap is itself a disruption.
     pair.lab.heal_links().unwrap();
     wait_in_sync(&pair.lab);
     let (first, second, witness) = (pair.lab.at(1), pair.lab.at(2), pair.lab.at(WITNESS));
@@ -150,8 +152,9 @@ fn addresses_stay_while_the_holder_is_well() {
     }
 }
 
-/// Red when the holder lets go though no other node can take the addresses, when the other one takes them though they are
-/// answered for, when nobody says what is wrong; or when nodes with a second way to each other are parted at all.
+/// Fails if the active node releases addresses that no other node can take, if the standby takes addresses
+/// that are still answered, or if the fault is not reported. Also fails if nodes with a second heartbeat path
+/// are partitioned.
 #[lab_test]
 fn addresses_stay_when_the_switch_between_the_members_fails() {
     let pair = HaPair::start("haswitch");
@@ -177,7 +180,7 @@ fn addresses_stay_when_the_switch_between_the_members_fails() {
         switch(true);
         wait_in_sync(lab);
     });
-    // Each node is reached at its outside port, too.
+    // Add each node's outside interface as a second heartbeat path.
     for node in [other, holder] {
         let plan = lab.at(node).plan();
         let ways = [&plan.sync.as_ref().unwrap().ipv4, &plan.ports.as_ref().unwrap().outside.ipv4];

@@ -1,4 +1,4 @@
-//! What an operator does with a pair's virtual addresses, beside moving them.
+//! Tests operator commands for an HA pair's redundancy groups, such as drain, forced failover and reset.
 
 use serde_json::json;
 use tidegate_lab::lab::{DEFAULT_POLICY, Routing};
@@ -15,8 +15,8 @@ fn wait_held_by(lab: &TestLab, holder: u32) {
     });
 }
 
-/// Red when a drained node holds or takes addresses, also after a restart; when an operator's word does not count; or when,
-/// with two groups, one node takes both halves of the hosts while the other one is well.
+/// Fails if a drained node keeps or takes addresses, even after a restart, or if an operator's command is
+/// ignored. Also fails if one node is active for both of two groups while the other node is healthy.
 #[lab_test]
 fn a_node_is_taken_out_and_in_again() {
     let lab = cluster("haverbs", 2, true, |spec| spec.routing = Routing::Virtual);
@@ -49,7 +49,7 @@ fn a_node_is_taken_out_and_in_again() {
     assert_eq!((&group()["manual"], &group()["cause"]), (&json!(true), &json!("forced")));
     second.json(&["group", "reset", "1"]).unwrap();
     assert_eq!(group()["manual"], false);
-    // All of it can be read afterwards, at either node.
+    // The event log must record the moves, including those made on the other node.
     let events = first.json(&["events", "--since", "1h"]).unwrap();
     let all = events["events"].as_array().unwrap().iter();
     let causes: Vec<_> = all.filter(|event| event["what"] == "taken").map(|event| &event["cause"]).collect();
@@ -81,6 +81,6 @@ hold_s = 1
     lab.at(2).kill().unwrap();
     are_held_by([1, 1], "node2 is dead");
     lab.at(2).start(&Stop::default()).unwrap();
-    // It takes its own back after `hold_s`.
+    // Node 2 preempts its own group after `hold_s`.
     are_held_by([1, 2], "node2 is back");
 }

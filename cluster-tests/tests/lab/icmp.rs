@@ -1,4 +1,4 @@
-//! What a router says back: time exceeded, packet too big, and fragments where they are allowed.
+//! Tests router behaviour: ICMP Time Exceeded, Packet Too Big, and fragmentation where it is allowed.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -14,8 +14,8 @@ fn ping(netns: &Netns, arguments: &str) -> String {
     output.stdout + &output.stderr
 }
 
-/// Red when a packet whose hop limit runs out is dropped in silence, or answered from an address that is not the
-/// node's on that side: traceroute shows a star.
+/// Fails if a packet with an expired hop limit is dropped silently, or if the error does not come from the
+/// node's address on that segment. Either would break traceroute.
 #[lab_test]
 fn time_exceeded_names_the_node_as_the_first_hop() {
     let lab = lab("ttl", |_| ());
@@ -30,10 +30,11 @@ fn time_exceeded_names_the_node_as_the_first_hop() {
     assert!(through.contains("ttl=63"), "one hop takes one: {through}");
 }
 
-/// A lab whose link to the server carries 1,400 bytes.
+/// Builds a lab whose link to the server has an MTU of 1,400.
 fn narrow_lab(test: &str) -> TestLab {
     let lab = lab(test, |_| ());
-    // The server claims to take 1,500 bytes all the same: only the node's answer tells the client otherwise.
+    // The server still advertises the MSS for a 1,500-byte MTU, so only the node's ICMP error informs the
+    // client.
     let plan = lab.plan();
     let (v4, v6) = (&plan.gateways.inside.ipv4, &plan.gateways.inside.ipv6);
     lab.server().ip(&format!("route replace default via {v4} dev eth0 metric 100 advmss 1460")).unwrap();
@@ -42,7 +43,7 @@ fn narrow_lab(test: &str) -> TestLab {
     lab
 }
 
-/// Red when what does not fit is dropped in silence, or the MTU in the answer is wrong: ping does not learn it.
+/// Fails if an oversized packet is dropped silently, or if the ICMP error has the wrong MTU.
 #[lab_test]
 fn too_big_tells_the_mtu_of_the_next_link() {
     let lab = narrow_lab("big");
@@ -52,7 +53,7 @@ fn too_big_tells_the_mtu_of_the_next_link() {
         ("-4", 1450, &outside.ipv4, &server.ipv4, "mtu = 1400"),
         ("-6", 1440, &outside.ipv6, &server.ipv6, "mtu=1400"),
     ] {
-        // The workers hear of the MTU a moment after the node has it: until then nobody answers.
+        // The workers learn the new MTU shortly after the node reports it. Until then, no ICMP error is sent.
         let said = eventually("an answer", || {
             let said = ping(&lab.client(), &format!("{family} -n -c 1 -W 3 -M do -s {size} {to}"));
             said.contains("From").then_some(said)
@@ -61,7 +62,8 @@ fn too_big_tells_the_mtu_of_the_next_link() {
     }
 }
 
-/// Red when the answer does not reach the sending TCP: it sends the same large segment until it gives up.
+/// Fails if the ICMP error does not reach the TCP sender, which would then retransmit the oversized segment
+/// until it gives up.
 #[lab_test]
 fn tcp_finds_the_path_mtu() {
     let lab = narrow_lab("pmtu");
@@ -73,20 +75,20 @@ fn tcp_finds_the_path_mtu() {
     assert!(lab.drops("too_big").unwrap() >= 2, "nothing was too big: the test did not test");
 }
 
-/// Red when a router does not fragment what may be fragmented (RFC 791), or makes fragments that do not fit
-/// together: the large datagram does not arrive.
+/// Fails if the node does not fragment a datagram without the DF bit (RFC 791), or if its fragments cannot be
+/// reassembled.
 #[lab_test]
 fn datagrams_that_may_be_fragmented_are() {
     let lab = narrow_lab("frag");
     let server = lab.server_v4(7);
     let receiver = lab.server().run(|| UdpSocket::bind(server)).unwrap().unwrap();
     receiver.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-    // Without path MTU discovery the kernel sends without the don't-fragment bit.
+    // Without path MTU discovery, the kernel does not set the DF bit.
     lab.client().set_sysctl("net/ipv4/ip_no_pmtu_disc", "1").unwrap();
     let datagram: Vec<u8> = (0..1450u16).map(|number| number as u8).collect();
     let sender = lab.client().run(|| UdpSocket::bind("0.0.0.0:4000")).unwrap().unwrap();
     let mut buffer = [0; 2000];
-    // The workers hear of the MTU a moment after the node has it: until then it is lost.
+    // The workers learn the new MTU shortly after the node reports it. Until then, the datagram is lost.
     let length = eventually("the datagram arrives", || {
         sender.send_to(&datagram, server).unwrap();
         receiver.recv(&mut buffer).ok()

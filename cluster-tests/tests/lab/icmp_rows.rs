@@ -1,4 +1,4 @@
-//! ICMP errors, genuine and forged (J9).
+//! Tests genuine and forged ICMP errors (J9).
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
@@ -14,7 +14,7 @@ use crate::common::{PATIENCE, TestLab, ip, shared_lab, until};
 const CLIENT_PORT: u16 = 4_000;
 const SERVER_PORT: u16 = 5_300;
 
-/// An ICMP error about `about` (an IP packet), in the family of its ends.
+/// Builds an ICMP or ICMPv6 error frame that quotes the IP packet `about`.
 fn error(end: &RawEnd, from: IpAddr, to: IpAddr, kind: u8, code: u8, about: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     let builder = end.packet(from, to);
@@ -26,7 +26,7 @@ fn error(end: &RawEnd, from: IpAddr, to: IpAddr, kind: u8, code: u8, about: &[u8
     frame
 }
 
-/// An IP packet with a UDP header, as an error quotes it.
+/// Builds a UDP packet to quote in an ICMP error.
 fn quoted(from: (IpAddr, u16), to: (IpAddr, u16)) -> Vec<u8> {
     let mut packet = Vec::new();
     let builder = match (from.0, to.0) {
@@ -50,7 +50,7 @@ fn quoted_tcp(from: (IpAddr, u16), to: (IpAddr, u16), seq: u32) -> Vec<u8> {
     packet
 }
 
-/// The next ICMP error that arrives: type, code, and what it quotes.
+/// Returns the type, code and quoted packet of the next ICMP error, or `None` on timeout.
 fn error_arrival(end: &RawEnd, patience: Duration) -> Option<(u8, u8, Vec<u8>)> {
     end.arrival(patience, |packet| {
         let l4 = packet.net.as_ref()?.ip_payload_ref()?;
@@ -60,7 +60,7 @@ fn error_arrival(end: &RawEnd, patience: Duration) -> Option<(u8, u8, Vec<u8>)> 
             IpNumber::IPV6_ICMP => &[1, 2, 3, 4],
             _ => return None,
         };
-        // Late news of what was sent while the way to the other end was not open yet.
+        // Ignore late errors about the probes sent during setup.
         let is_ours = kinds.contains(icmp.first()?) && !icmp.ends_with(OPENING);
         is_ours.then(|| (icmp[0], icmp[1], icmp[8..].to_vec()))
     })
@@ -78,7 +78,7 @@ impl IcmpRig {
         IcmpRig { lab, pair }
     }
 
-    /// A datagram from client to server, which makes the session.
+    /// Creates the session by sending a datagram from the client to the server.
     fn open(&self, (client, server): (IpAddr, IpAddr)) {
         self.pair.client.udp((client, CLIENT_PORT), (server, SERVER_PORT), b"query");
         assert!(self.pair.server.udp_arrival(SERVER_PORT, PATIENCE).is_some());
@@ -94,7 +94,8 @@ impl IcmpRig {
     }
 }
 
-/// Red when a host's "nobody listens" does not reach the sender, or its session lives on.
+/// Fails if a host's port or protocol unreachable error does not reach the sender, or does not end the
+/// session.
 #[lab_test]
 fn j9_an_unreachable_port_ends_its_udp_session() {
     let b = IcmpRig::new();
@@ -111,11 +112,11 @@ fn j9_an_unreachable_port_ends_its_udp_session() {
             assert_eq!(seen, Some((kind, *code, about)), "it passes as it is");
             until("the session ends", || !b.is_open());
             ended += 1;
-            // Scrapes close together share one answer.
+            // Poll, because closely spaced scrapes get the same cached result.
             until("its end is counted", || b.ended_closed() == ended);
         }
     }
-    // Real stacks: the sender is told, and the next error is about nothing.
+    // Repeat with real stacks: the sender must get the error, and the session must end.
     for server in [b.lab.server_v4(SERVER_PORT), b.lab.server_v6(SERVER_PORT)] {
         let any: IpAddr = if server.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
         let socket = b.lab.client().run(|| UdpSocket::bind((any, 0))).unwrap().unwrap();
@@ -128,7 +129,7 @@ fn j9_an_unreachable_port_ends_its_udp_session() {
     }
 }
 
-/// Red when errors that say nothing final end a session, or do not pass back along it.
+/// Fails if a non-fatal ICMP error ends its session or is not forwarded.
 #[lab_test]
 fn j9_other_errors_pass_and_end_nothing() {
     let b = IcmpRig::new();
@@ -146,12 +147,12 @@ fn j9_other_errors_pass_and_end_nothing() {
             let seen = error_arrival(&b.pair.client, PATIENCE);
             assert_eq!(seen, Some((*kind, *code, about.clone())));
         }
-        // A router behind the node speaks of the port: it cannot know, but it may be heard.
+        // A port unreachable error from an intermediate router is forwarded, but is not authoritative.
         let router = ip(if client.is_ipv4() { &b.lab.plan().server.ipv4 } else { &b.lab.plan().server.ipv6 });
         let (kind, code) = if client.is_ipv4() { (3, 3) } else { (1, 4) };
         b.pair.server.wire.send(&error(&b.pair.server, router, client, kind, code, &about)).unwrap();
         assert_eq!(error_arrival(&b.pair.client, PATIENCE), Some((kind, code, about)));
-        // From the side that asked, about a reply.
+        // An error from the client about a reply.
         b.pair.server.udp((server, SERVER_PORT), (client, CLIENT_PORT), b"answer");
         assert!(b.pair.client.udp_arrival(CLIENT_PORT, PATIENCE).is_some());
         let about = quoted((server, SERVER_PORT), (client, CLIENT_PORT));
@@ -163,8 +164,8 @@ fn j9_other_errors_pass_and_end_nothing() {
     }
 }
 
-/// Red when an error that no host on the session's path can have sent passes, is not counted, or changes
-/// anything.
+/// Fails if an error that cannot have come from the session's path is forwarded, is not counted, or affects
+/// the session.
 #[lab_test]
 fn j9_forged_errors_change_nothing() {
     let b = IcmpRig::new();
@@ -197,7 +198,7 @@ fn j9_forged_errors_change_nothing() {
         }
         assert_eq!(error_arrival(&b.pair.client, QUIET), None);
         assert!(b.is_open());
-        // The way is open still.
+        // The session must still forward.
         b.pair.server.udp((server, SERVER_PORT), (client, CLIENT_PORT), b"answer");
         assert!(b.pair.client.udp_arrival(CLIENT_PORT, PATIENCE).is_some());
         b.lab.tidegate(&["session", "clear", "--all", "--yes"]).unwrap();
@@ -205,7 +206,8 @@ fn j9_forged_errors_change_nothing() {
     assert_eq!(b.ended_closed(), ended);
 }
 
-/// Red when an error ends a TCP session, or passes about a sequence number that was never sent.
+/// Fails if an ICMP error ends a TCP session, or is forwarded although it quotes a sequence number that was
+/// never sent.
 #[lab_test]
 fn j9_no_error_ends_a_tcp_session() {
     let b = IcmpRig::new();

@@ -1,4 +1,4 @@
-//! Idle timeouts of the protocols without a handshake (J2).
+//! Tests the idle timeouts of protocols other than TCP (J2).
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -13,14 +13,14 @@ use crate::common::{PATIENCE, lives_while_used, now, shared_lab, until};
 const CLIENT_PORT: u16 = 4_000;
 const SERVER_PORT: u16 = 5_300;
 
-/// A packet of a protocol that no stack here speaks.
+/// Sends an IP packet of a protocol that the lab's stacks do not implement.
 fn plain(end: &RawEnd, from: IpAddr, to: IpAddr, protocol: u8, payload: &[u8]) {
     let mut frame = Vec::new();
     end.packet(from, to).write(&mut frame, IpNumber(protocol), payload).unwrap();
     end.wire.send(&frame).unwrap();
 }
 
-/// The payload of the next packet of a protocol.
+/// Returns the IP payload of the next packet of `protocol`, or `None` on timeout.
 fn plain_arrival(end: &RawEnd, protocol: u8, patience: Duration) -> Option<Vec<u8>> {
     end.arrival(patience, |packet| {
         let payload = packet.net.as_ref()?.ip_payload_ref()?;
@@ -28,13 +28,13 @@ fn plain_arrival(end: &RawEnd, protocol: u8, patience: Duration) -> Option<Vec<u
     })
 }
 
-/// CRC32c bit by bit (RFC 9260 appendix A).
+/// Computes CRC32c bit by bit (RFC 9260 appendix A).
 fn crc32c(bytes: &[u8]) -> u32 {
     let step = |crc: u32| if crc & 1 != 0 { crc >> 1 ^ 0x82f6_3b78 } else { crc >> 1 };
     !bytes.iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), |crc, _| step(crc)))
 }
 
-/// An SCTP packet: INIT from the client, INIT ACK from the server.
+/// Builds an SCTP INIT from the client, or an INIT ACK from the server.
 fn sctp(from_client: bool) -> Vec<u8> {
     let (source, destination, tag, chunk) =
         if from_client { (CLIENT_PORT, SERVER_PORT, 0u32, 1) } else { (SERVER_PORT, CLIENT_PORT, 7, 2) };
@@ -52,7 +52,7 @@ const GRE: u8 = 47;
 const ESP: u8 = 50;
 const OSPF: u8 = 89;
 
-/// What each side sends of a protocol.
+/// Returns the request and reply payloads for `protocol`.
 fn exchange_of(protocol: u8) -> [Vec<u8>; 2] {
     let plain = |text: &str| text.as_bytes().to_vec();
     match protocol {
@@ -63,13 +63,13 @@ fn exchange_of(protocol: u8) -> [Vec<u8>; 2] {
     }
 }
 
-/// The default policy with short timeouts, in seconds.
+/// Returns the default policy with the given `[timeouts]` settings, in seconds.
 fn policy(timeouts: &str) -> String {
     format!("[timeouts]\n{timeouts}\n\n{DEFAULT_POLICY}")
 }
 
-/// Red when such a protocol makes no session, its reply does not pass, the session counts for another timeout,
-/// or does not end when that is over.
+/// Fails if one of these protocols creates no session, has its reply dropped, gets the wrong timeout, or does
+/// not expire.
 #[lab_test]
 fn j2_sctp_gre_esp_and_others_time_out() {
     let lab = shared_lab(&policy("sctp = 3\nother = 4"));
@@ -81,7 +81,7 @@ fn j2_sctp_gre_esp_and_others_time_out() {
             let [there, back] = exchange_of(protocol);
             plain(&pair.server, server, client, protocol, &back);
             assert_eq!(plain_arrival(&pair.client, protocol, QUIET), None, "nothing new from this side");
-            // Again, if the machine stood still for so long that the session has timed out.
+            // Retry if the machine stalled for long enough that the session may have expired.
             let sessions = loop {
                 let sent = now();
                 plain(&pair.client, client, server, protocol, &there);
@@ -103,8 +103,8 @@ fn j2_sctp_gre_esp_and_others_time_out() {
     }
 }
 
-/// Red when an idle session outlives its timeout, one that is in use does not live on, or UDP counts for
-/// another protocol's timeout.
+/// Fails if an idle session outlives its timeout, if an active session expires, or if UDP gets another
+/// protocol's timeout.
 #[lab_test]
 fn j2_udp_lives_while_it_is_used() {
     let lab = shared_lab(&policy("udp = 3\nother = 600"));
@@ -118,7 +118,7 @@ fn j2_udp_lives_while_it_is_used() {
     });
 }
 
-/// Red when an answered ping keeps its session as long as an unanswered one, or a reply without its query
+/// Fails if an answered ping keeps its session as long as an unanswered one, or if an unsolicited reply
 /// passes.
 #[lab_test]
 fn j2_an_answered_query_goes_soon() {

@@ -1,4 +1,4 @@
-//! Flow export, read by a real collector.
+//! Tests IPFIX flow export against a real collector.
 
 use std::net::UdpSocket;
 use std::process::Stdio;
@@ -13,11 +13,11 @@ use crate::common::repl::wait_in_sync;
 use crate::common::unpacked::Unpacked;
 use crate::common::{EACH_TRY, eventually, until};
 
-/// What nfdump prints of each record.
+/// nfdump's output format for a record.
 const FORMAT: &str = "fmt:%pr %sa %sp %da %dp %xsa %xsp %xda %xdp %pkt %byt";
 
-/// Red when nfdump does not understand a record, a translated end is wrong, a session without `log = true` is missing, or both
-/// nodes of a pair export the same one.
+/// Fails if nfdump cannot parse a record, if a NAT address or port is wrong, if a session without `log =
+/// true` is missing, or if both nodes export the same session.
 #[lab_test]
 fn nfdump_reads_sessions_with_their_translated_ends() {
     let nfdump = Unpacked::get("nfdump");
@@ -29,7 +29,7 @@ fn nfdump_reads_sessions_with_their_translated_ends() {
             "[[log.ipfix]]\ncollector = \"10.81.2.10:4739\"\ntemplate_interval_s = 1\n".to_owned();
     });
     wait_in_sync(&lab);
-    // It comes after the first templates, as a collector does that was restarted.
+    // The collector starts after the first templates were sent, like a collector that has been restarted.
     let (server, flows) = (lab.server(), lab.at(1).plan().dir.join("flows"));
     std::fs::create_dir(&flows).unwrap();
     let mut collector = nfdump.command(&server, "usr/bin/nfcapd");
@@ -52,7 +52,7 @@ fn nfdump_reads_sessions_with_their_translated_ends() {
     let servers = [lab.server_v4(7), lab.server_v6(7)];
     let _echoes = servers.map(|echo| UdpEcho::start(&server, echo).unwrap());
     for (echo, any) in servers.into_iter().zip(["0.0.0.0", "::"]) {
-        // Neighbours and ports are there from now on: nothing below is sent twice.
+        // Warm up the neighbour entries and NAT ports, so that nothing below needs to be sent twice.
         assert_eq!(lab.answered(echo, [3_999]), 1);
         let client = lab.client().run(|| UdpSocket::bind((any, 4_000))).unwrap().unwrap();
         client.set_read_timeout(Some(10 * EACH_TRY)).unwrap();

@@ -1,4 +1,4 @@
-//! The lab before anything of Tidegate is in it: a test that fails here says nothing about the product.
+//! Tests of the lab itself. A failure here indicates a fault in the lab, not in Tidegate.
 
 use std::process::{Command, Stdio};
 
@@ -8,7 +8,8 @@ use tidegate_lab::traffic::{Churn, HttpServer, UdpEcho, churn, fetch, make_file}
 use super::lab_roads::shares;
 use crate::common::{PATIENCE, eventually, interrupt, ip, kernel_lab, lab, pause, prefix, until};
 
-/// Red when addresses, routes or the lab's own traffic are wrong: then every other test would blame the node.
+/// Fails if the lab's addresses, routes or traffic generators are wrong, which other tests would blame on the
+/// node.
 #[lab_test]
 fn hosts_reach_each_other_through_the_kernel_of_the_node() {
     let lab = kernel_lab("hosts", |spec| spec.client_addresses = 3);
@@ -24,15 +25,14 @@ fn hosts_reach_each_other_through_the_kernel_of_the_node() {
     assert_eq!((report.completed, report.failed), (400, 0), "{:?}", report.errors);
 }
 
-/// Red when a segment does not join what is plugged into it, when moving the routes moves nothing, or moves one
-/// direction only.
+/// Fails if a segment does not connect its hosts, or if rerouting does not move both directions.
 #[lab_test]
 fn hosts_reach_each_other_through_each_of_several_nodes() {
     let lab = kernel_lab("segments", |spec| spec.nodes = 3);
     for node in 1..=3 {
         lab.route_via(node).unwrap();
         for (number, share) in (1..).zip(shares(&lab)) {
-            // Requests and answers; whoever is not on the way forwards nothing.
+            // The node on the path forwards requests and replies. The other nodes forward nothing.
             let is_right = if number == node { share.iter().all(|it| *it >= 400) } else { share == [0, 0] };
             assert!(is_right, "{share:?} at node{number}, through node{node}");
         }
@@ -43,7 +43,8 @@ fn hosts_reach_each_other_through_each_of_several_nodes() {
     }
 }
 
-/// Red when a daemon forwards wrong through a switch, or what `up` starts by itself for several nodes is not there.
+/// Fails if a daemon does not forward correctly through a bridge, or if `up` does not start everything that
+/// several nodes need.
 #[lab_test]
 fn several_nodes_that_are_no_cluster_forward_each_for_itself() {
     let lab = lab("alone", |spec| (spec.nodes, spec.clustered) = (2, false));
@@ -66,7 +67,7 @@ fn several_nodes_that_are_no_cluster_forward_each_for_itself() {
     std::fs::remove_file(&file).unwrap();
 }
 
-/// Red when the server sends, or the client hashes, something else than the file.
+/// Fails if the lab's HTTP server or client corrupts the file or its hash.
 #[lab_test]
 fn a_file_arrives_whole() {
     let lab = kernel_lab("file", |_| ());
@@ -80,8 +81,8 @@ fn a_file_arrives_whole() {
     assert_eq!(got.unwrap(), (3_000_001, sent));
 }
 
-/// Red when `up` prints anything but the promised object, when a second lab disturbs the first, or when `down`
-/// leaves something.
+/// Fails if `up` prints anything but the documented JSON object, if a second lab disturbs the first, or if
+/// `down` leaves anything behind.
 #[lab_test]
 fn up_prints_one_object_and_down_removes_everything() {
     let name = |which: &str| format!("u{}-{which}", std::process::id());
@@ -125,7 +126,7 @@ fn up_prints_one_object_and_down_removes_everything() {
     assert!(!left.contains(&a) && !left.contains(&b), "{left}");
 }
 
-/// Red when an interrupted `up` leaves namespaces behind.
+/// Fails if an interrupted `up` leaves namespaces behind.
 #[lab_test]
 fn an_interrupted_up_leaves_nothing() {
     let name = format!("u{}-int", std::process::id());
@@ -141,7 +142,7 @@ fn an_interrupted_up_leaves_nothing() {
         interrupt(&up);
         let code = up.wait().unwrap().code();
         if code == Some(0) {
-            // It was done before it heard: again.
+            // `up` finished before the signal arrived. Remove the lab and try again.
             assert!(Command::new(binary).args(["down", "--name", &name]).status().unwrap().success());
         }
         (code != Some(0)).then_some(code)
@@ -151,7 +152,7 @@ fn an_interrupted_up_leaves_nothing() {
     assert!(!std::path::Path::new("/run/tidegate-lab").join(&name).exists());
 }
 
-/// Stays up until somebody ends this program: for the test below.
+/// Fixture for the next test: keeps a lab up until the process is interrupted.
 #[lab_test]
 #[ignore = "fixture: ends only when the program is told to"]
 fn a_lab_that_stays_up() {
@@ -159,7 +160,7 @@ fn a_lab_that_stays_up() {
     pause(10 * PATIENCE);
 }
 
-/// Red when Ctrl-C on the tests leaves their labs behind.
+/// Fails if interrupting the tests with Ctrl-C leaves their labs behind.
 #[lab_test]
 fn interrupted_tests_leave_no_lab() {
     let test = ["--ignored", "--exact", "lab_itself::a_lab_that_stays_up"];

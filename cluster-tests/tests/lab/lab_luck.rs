@@ -1,4 +1,4 @@
-//! `tidegate-lab luck` when something is wrong.
+//! Tests how the chaos test, `tidegate-lab luck`, handles a violation.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -9,11 +9,11 @@ use tidegate_lab::sys::{Netns, find_binary};
 
 use crate::common::interrupt;
 
-/// Its first turn is a short one, and leaves all daemons alone.
+/// The first round of this seed is short and does not touch any daemon.
 const SEED: &str = "13";
 
-/// Red when a daemon that ends though no turn asked for it goes unnoticed, when nothing is kept of that, or when Ctrl-C leaves a
-/// lab behind.
+/// Fails if an unscheduled daemon exit goes unnoticed, if no diagnostics are saved, or if Ctrl-C leaves a lab
+/// behind.
 #[lab_test]
 fn luck_tells_of_a_death_that_it_did_not_cause() {
     let folder = std::env::temp_dir().join(format!("tidegate-luck-{}", std::process::id()));
@@ -28,7 +28,7 @@ fn luck_tells_of_a_death_that_it_did_not_cause() {
     let mut first = String::new();
     said.read_line(&mut first).unwrap();
     assert_eq!(first, format!("seed {SEED}\n"));
-    // The number of the turn that begins.
+    // Wait for the round number, which is printed when the first round starts.
     said.read_until(b':', &mut Vec::new()).unwrap();
     let node = Netns::new(format!("tg-luck-{}-node2", luck.id()));
     for pid in node.processes() {
@@ -41,7 +41,7 @@ fn luck_tells_of_a_death_that_it_did_not_cause() {
     let kept = std::fs::read_to_string(folder.join("target/luck/seed-13-turn-1/node2.log")).unwrap();
     assert!(kept.contains("started node=\"node2\""), "{kept}");
     interrupt(&luck);
-    // What it still says has to go somewhere.
+    // Drain the remaining output, so that the process can finish.
     lines.for_each(drop);
     assert_eq!(luck.wait().unwrap().code(), Some(130));
     assert!(!node.exists(), "its lab is gone");

@@ -1,5 +1,5 @@
-//! How the lab's traffic is moved, and trouble made on its sync link. A test that fails here says nothing about the
-//! product: the kernel forwards.
+//! Tests the lab's rerouting and sync link impairments. The kernel forwards, so a failure here indicates a
+//! fault in the lab, not in Tidegate.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
@@ -13,7 +13,8 @@ use tidegate_lab::traffic::{AddressWatch, Pulse, Trickle, TrickleFlow, UdpEcho, 
 
 use crate::common::{PATIENCE, TestLab, ip, kernel_forwarded, kernel_lab, now, until};
 
-/// How much each node forwards of 200 answered flows over IPv4, and of as many over IPv6.
+/// Runs 200 UDP echo flows per address family, and returns the IPv4 and IPv6 packets that each node
+/// forwarded.
 pub(super) fn shares(lab: &TestLab) -> Vec<[u64; 2]> {
     let forwarded = |member: LabMember<'_>| kernel_forwarded(&member.netns());
     let before: Vec<_> = lab.members().map(forwarded).collect();
@@ -25,8 +26,8 @@ pub(super) fn shares(lab: &TestLab) -> Vec<[u64; 2]> {
     after.zip(before).map(|(after, before)| [after[0] - before[0], after[1] - before[1]]).collect()
 }
 
-/// Red when a host does not spread its flows (the hash is of addresses only), or spreads them over a node that is not
-/// named.
+/// Fails if a host hashes only addresses and so does not spread its flows, or if it uses a node that is not
+/// in the route.
 #[lab_test]
 fn with_ecmp_flows_are_spread_over_the_nodes_that_are_named() {
     let lab = kernel_lab("ecmp", |spec| (spec.nodes, spec.routing) = (3, Routing::Ecmp));
@@ -41,7 +42,7 @@ fn with_ecmp_flows_are_spread_over_the_nodes_that_are_named() {
     assert_eq!((one[0], one[2]), ([0, 0], [0, 0]), "a next hop of before is still used");
 }
 
-/// Red when answers come back the way that the requests took.
+/// Fails if replies take the same path as requests.
 #[lab_test]
 fn with_asymmetric_routes_answers_take_another_way() {
     let lab = kernel_lab("asym", |spec| (spec.nodes, spec.routing) = (3, Routing::Asymmetric));
@@ -54,8 +55,8 @@ fn with_asymmetric_routes_answers_take_another_way() {
     assert_eq!(moved[1], [0, 0], "{moved:?}");
 }
 
-/// Red when hosts with virtual gateways know a node by its own address, or when it is not seen who answers for them, and
-/// that two do.
+/// Fails if hosts with virtual gateways use a node's own address, or if the address monitor misses which node
+/// answers or that two nodes do.
 #[lab_test]
 fn hosts_with_virtual_gateways_go_through_whoever_answers() {
     let lab = kernel_lab("virtual", |spec| (spec.nodes, spec.routing) = (2, Routing::Virtual));
@@ -84,14 +85,14 @@ fn hosts_with_virtual_gateways_go_through_whoever_answers() {
 
     let pulse = Pulse::start(&lab.client(), &lab.server(), lab.server_v4(4000), every).unwrap();
     addresses("add", 2);
-    // One, the other, and the first again.
+    // Three periods: node 1, node 2, and node 1 again.
     answered_by(3);
     until("two answer at the same time", || {
         asked.iter().all(|address| !watch.contested(*address, PATIENCE).is_zero())
     });
     addresses("del", 1);
     for host in [lab.client(), lab.server()] {
-        // As if they had been told: kernels announce no address that is added by hand.
+        // Stand in for gratuitous ARP, because the kernel does not announce manually added addresses.
         host.ip("neigh flush dev eth0").unwrap();
     }
     pulse.go_on(PATIENCE).unwrap();
@@ -101,8 +102,8 @@ fn hosts_with_virtual_gateways_go_through_whoever_answers() {
     assert_eq!(watch.resets(), []);
 }
 
-/// Sends numbered datagrams from the first node to the second over the sync segment and returns what arrives, in its
-/// order. Afterwards the segment is whole.
+/// Sends numbered datagrams from node 1 to node 2 over the sync segment, and then removes all impairments.
+/// Returns the datagrams in arrival order, and the relay's report.
 fn send(lab: &TestLab, count: u32) -> (Vec<Vec<u8>>, LinkReply) {
     let bind = |node: u32| {
         let address: SocketAddr = format!("10.90.0.{node}:7399").parse().unwrap();
@@ -133,7 +134,7 @@ fn send(lab: &TestLab, count: u32) -> (Vec<Vec<u8>>, LinkReply) {
         sender.send_to(b"end", to).unwrap();
         drain(Duration::from_millis(200))
     });
-    // What was held back is not behind the end for longer than this.
+    // Reordered datagrams arrive at most this long after the end marker.
     drain(Duration::from_millis(200));
     (arrived, report)
 }
@@ -142,8 +143,8 @@ fn numbers(arrived: &[Vec<u8>]) -> Vec<u32> {
     arrived.iter().filter_map(|one| Some(u32::from_be_bytes(*one.first_chunk()?))).collect()
 }
 
-/// Red when the relay loses, doubles, changes or swaps what it is not told to, does not do what it is told, or a second
-/// order undoes the first.
+/// Fails if the relay's loss, duplication, corruption or reordering differs from the request, or if a second
+/// request cancels the first.
 #[lab_test]
 fn each_trouble_on_the_sync_link_is_what_was_asked_for() {
     let lab = kernel_lab("link", |spec| spec.nodes = 3);
@@ -157,7 +158,7 @@ fn each_trouble_on_the_sync_link_is_what_was_asked_for() {
     let way = report.way("node1", "node2").unwrap();
     assert!((150..450).contains(&way.lost) && way.overflowed == 0, "{way:?}");
 
-    // Both at once, in two orders.
+    // Two separate requests must combine.
     lab.link(1, 2, LinkChange { duplicate_pct: Some(100.0), ..LinkChange::NOTHING }).unwrap();
     lab.link_one_way(1, 2, LinkChange { reorder_pct: Some(30.0), ..LinkChange::NOTHING }).unwrap();
     let (twice, _) = send(&lab, 300);
@@ -176,7 +177,8 @@ fn each_trouble_on_the_sync_link_is_what_was_asked_for() {
     assert!(changed.iter().zip(0..).all(|(one, number)| bits(one, number) == 1), "one bit of each");
 }
 
-/// Red when frames come early, or a cut of one way cuts the other, or a third member is concerned.
+/// Fails if delayed frames arrive early, if a one-way cut blocks the other direction, or if a third member is
+/// affected.
 #[lab_test]
 fn delay_and_cuts_concern_the_ways_that_are_named() {
     let lab = kernel_lab("cut", |spec| (spec.nodes, spec.routing) = (3, Routing::Ecmp));
@@ -203,7 +205,7 @@ fn delay_and_cuts_concern_the_ways_that_are_named() {
     assert_eq!(report.way("node2", "node1").unwrap().cut_off, 0);
 }
 
-/// Red when the tests' own connections, trickles or paced connections fail without anything of the product.
+/// Fails if the lab's streams, trickle flows or paced connections fail with plain kernel forwarding.
 #[lab_test]
 fn long_lived_traffic_survives_moves_through_kernels_that_hold_no_state() {
     let lab = kernel_lab("long", |spec| spec.nodes = 2);
@@ -239,8 +241,8 @@ fn tool(arguments: &[&str]) -> Output {
         .unwrap()
 }
 
-/// Red when the verbs do not reach a lab that another process made, when nonsense is taken, or when `down` leaves the
-/// relay behind.
+/// Fails if `route` and `link` do not work on a lab created by another process, if they accept invalid
+/// arguments, or if `down` leaves the relay running.
 #[lab_test]
 fn route_and_link_work_on_a_lab_that_is_up_and_down_ends_the_relay() {
     let name = format!("r{}", std::process::id());

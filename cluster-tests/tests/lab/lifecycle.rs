@@ -1,4 +1,4 @@
-//! How a daemon begins and ends, as whoever starts it sees it.
+//! Tests daemon startup and shutdown as a supervisor sees them.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,8 +8,7 @@ use tidegate_lab::traffic::{TcpEcho, connect};
 
 use crate::common::{PATIENCE, lab, pause};
 
-/// Red when SIGTERM is not heard (the daemon has to be killed), the exit code is not 0, or the control socket is
-/// left for the next one to stumble over.
+/// Fails if the daemon ignores SIGTERM, exits with a nonzero code, or leaves a stale control socket.
 #[lab_test]
 fn sigterm_ends_the_daemon_in_order_and_it_starts_again() {
     let mut lab = lab("sigterm", |_| ());
@@ -30,7 +29,8 @@ fn sigterm_ends_the_daemon_in_order_and_it_starts_again() {
     assert!(connect(&lab.client(), address, PATIENCE).is_ok());
 }
 
-/// Red when a port that is open answers for one that is not yet: whoever connects meanwhile is told that there is no way.
+/// Fails if, during startup, an open interface returns unreachable errors for traffic to an interface that is
+/// not open yet.
 #[lab_test]
 fn connections_that_are_opened_during_a_restart_wait_for_its_end() {
     const CONNECTIONS: u32 = 400;
@@ -53,7 +53,7 @@ fn connections_that_are_opened_during_a_restart_wait_for_its_end() {
     });
 }
 
-/// Red when a broken configuration is taken, or refused without saying where it is broken.
+/// Fails if an invalid configuration is accepted, or is rejected without the location of the error.
 #[lab_test]
 fn a_bad_configuration_ends_with_code_2_and_says_where() {
     let tidegate = find_binary("tidegate", "TIDEGATE_BIN").unwrap();
@@ -70,7 +70,7 @@ fn a_bad_configuration_ends_with_code_2_and_says_where() {
     assert_eq!(missing.status.code(), Some(2));
 }
 
-/// Red when a daemon without its capabilities runs into some system call's EPERM instead of saying what it needs.
+/// Fails if a daemon reports a bare EPERM instead of naming the missing capability.
 #[lab_test]
 fn a_missing_capability_ends_with_a_message_that_names_it() {
     let mut lab = lab("caps", |_| ());

@@ -1,4 +1,4 @@
-//! Address lists and blocks: they change what passes on all nodes, without a new policy.
+//! Tests address lists and blocks, which take effect on all nodes without a policy change.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Mutex;
@@ -14,10 +14,10 @@ use crate::common::cluster::{cluster, forwards, length};
 use crate::common::repl::wait_in_sync;
 use crate::common::{PATIENCE, TestLab, ip, lab, now, pause, until};
 
-/// What is denied is silent.
+/// Timeout for attempts that should fail, because denied traffic gets no reply.
 const SHORT: Duration = Duration::from_millis(500);
 
-/// The lab's policy behind a rule that denies what comes from the list `bad`.
+/// Returns the default policy, preceded by a rule that denies sources in the address list `bad`.
 fn with_list() -> String {
     let list = "[[address_list]]\nname = \"bad\"\ndns = \"10.81.2.10\"\n[[rule]]\nname = \"bad\"\nfrom = \"any\"\nto = \"any\"\n\
                 source = \"bad\"\ndestination = \"any\"\napplication = \"any\"\naction = \"deny\"\n";
@@ -33,8 +33,9 @@ fn blocks(member: LabMember<'_>) -> Vec<Value> {
     member.json(&["block"]).map_or(Vec::new(), |it| it["blocks"].as_array().unwrap().clone())
 }
 
-/// Red when a block leaves a connection, a node or a node's own program open; needs a quorum; is forgotten by a restart; comes back
-/// after its end; or cuts off members or operators without a word.
+/// Fails if a block misses an existing connection, a node or a node's own services, needs quorum, is lost on
+/// restart, or reappears after it has ended. Also fails if a block cuts off members or operators without
+/// warning.
 #[lab_test]
 fn a_block_holds_on_all_nodes_also_without_a_quorum() {
     let lab = cluster("block", 2, true, |_| ());
@@ -76,8 +77,9 @@ fn a_block_holds_on_all_nodes_also_without_a_quorum() {
     until("it ends by itself", || blocks(one).is_empty() && blocks(two).is_empty() && forwards(&lab, 2));
 }
 
-/// Red when a name is not followed, or only by one node; or when many changes at once disturb others, differ between nodes, or are lost
-/// by a restart. `make soak` makes 10,000 changes a minute for ten minutes.
+/// Fails if a DNS name in a list is not tracked, or only one node can track it. Also fails if many concurrent
+/// changes disturb traffic, differ between nodes or are lost on restart. `make soak` makes 10,000 changes per
+/// minute for ten minutes.
 #[lab_test]
 fn lists_follow_names_and_many_changes() {
     let lab = cluster("lists", 2, true, |spec| spec.policy = Some(with_list()));
@@ -134,7 +136,7 @@ fn lists_follow_names_and_many_changes() {
     until("the connection stands", || exchange(&mut live, b"?", SHORT).is_err());
 }
 
-/// Answers one question: every name has that address for a second, and none of IPv6.
+/// Answers one DNS query. Every name has the A record `address` with a TTL of 1 s, and no AAAA record.
 fn answer(socket: &UdpSocket, address: [u8; 4]) {
     let mut question = [0; 512];
     let Ok((length, from)) = socket.recv_from(&mut question) else { return };
@@ -147,8 +149,8 @@ fn answer(socket: &UdpSocket, address: [u8; 4]) {
     socket.send_to(&answer, from).unwrap();
 }
 
-/// Red when the manual's command does not fill a list, or a failed download empties it; and when a node in no cluster forgets its
-/// lists by a restart, or by founding one.
+/// Fails if the command in the manual does not fill a list, or if a failed download empties it. Also fails if
+/// a standalone node loses its lists when it restarts or creates a cluster.
 #[lab_test]
 fn a_list_from_the_web_outlives_failed_downloads_and_restarts() {
     let lab = lab("weblist", |spec| spec.policy = Some(with_list()));

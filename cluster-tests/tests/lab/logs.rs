@@ -1,5 +1,5 @@
-//! Records of flows as a log server gets them: what was permitted, refused and closed, over UDP and TCP, at a bounded
-//! rate, and from a node that never waits for the server.
+//! Tests syslog flow records for permitted, denied and closed flows, over UDP and TCP. Logging must be
+//! rate-limited and must never block forwarding.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -13,12 +13,13 @@ use tidegate_lab::traffic::UdpEcho;
 use crate::common::raw::{RawPair, raw_pair_without_sessions, v4};
 use crate::common::{PATIENCE, TestLab, eventually, lab, memory_kib, pause, until};
 
-/// Where the node finds its log server: in its own namespace.
+/// The syslog server's address, in the node's own namespace.
 const SERVER: &str = "127.0.0.1:5514";
-/// Idle timeout of UDP: the tests wait for its end, and a flow of theirs must not pause for so long.
+/// UDP idle timeout. Tests wait for it to expire, but their flows must not pause for this long.
 const UDP_S: u32 = 4;
 
-/// The default policy with the log on in every rule, short UDP sessions, and the default deny logged too.
+/// Returns the default policy with a short UDP timeout, and with logging on every rule and on the default
+/// deny.
 fn logging_policy() -> String {
     let rules = DEFAULT_POLICY.replace("action = ", "log = true\naction = ");
     format!("{rules}\n[timeouts]\nudp = {UDP_S}\n[log]\ndefault_deny = true\n")
@@ -34,7 +35,7 @@ fn logging_lab(name: &str, transport: &str, rate_per_s: u32) -> TestLab {
     })
 }
 
-/// A syslog message, taken apart.
+/// A parsed syslog message.
 #[derive(Debug)]
 struct SyslogMessage {
     priority: u16,
@@ -44,13 +45,14 @@ struct SyslogMessage {
 }
 
 impl SyslogMessage {
-    /// Not about the packets that showed that the way is open.
+    /// Returns false for records of the setup probes, which use port 4999.
     fn is_about_the_flows(&self) -> bool {
         self.fields.get("source_port").is_none_or(|port| port != "4999")
     }
 }
 
-/// Reads `<PRI>1 TIME HOST APP PROCID MSGID [sd-id name="value" ...] words` (RFC 5424). No value here holds an escape.
+/// Parses `<PRI>1 TIME HOST APP PROCID MSGID [sd-id name="value" ...] MSG` (RFC 5424). Escapes are not
+/// handled, because no value in these tests has one.
 fn parse(text: &str) -> SyslogMessage {
     let (header, rest) =
         text.split_once(" [tidegate@32473").unwrap_or_else(|| panic!("no structured data: {text}"));
@@ -71,8 +73,8 @@ fn parse(text: &str) -> SyslogMessage {
     }
 }
 
-/// The flows of both tests: one that is permitted and answered, and ages out; one that a rule denies; one that no
-/// rule matches. Returns what the log has to say of them, by MSGID and policy.
+/// Returns the expected record fields, keyed by MSGID and rule. There are three flows: one that is permitted,
+/// answered and expires, one that a rule denies, and one that matches no rule.
 fn expected() -> BTreeMap<(&'static str, &'static str), BTreeMap<&'static str, &'static str>> {
     let permitted = [
         ("source", "CLIENT"),
@@ -124,7 +126,7 @@ fn make_flows(pair: &RawPair) {
     pair.server.udp((server, 4001), (client, 4002), b"unasked");
 }
 
-/// Compares four messages, in whatever order, with what is expected.
+/// Asserts that `messages` are the four expected records, in any order.
 fn assert_expected(lab: &TestLab, pair: &RawPair, messages: &[SyslogMessage]) {
     let status = lab.json(&["status"]).unwrap();
     let (client, server) = v4(pair);
@@ -154,7 +156,8 @@ fn assert_expected(lab: &TestLab, pair: &RawPair, messages: &[SyslogMessage]) {
     assert!(expected.is_empty(), "missing: {expected:?}");
 }
 
-/// Red when a record is missing, comes twice, lacks a field or counts wrongly, over UDP or on stderr.
+/// Fails if a record is missing or duplicated, or has a missing field or wrong counter, over UDP or on
+/// stderr.
 #[lab_test]
 fn records_of_what_is_permitted_denied_and_closed_reach_a_udp_server_and_stderr() {
     let lab = logging_lab("logudp", "udp", 1000);
@@ -170,7 +173,7 @@ fn records_of_what_is_permitted_denied_and_closed_reach_a_udp_server_and_stderr(
     let messages: Vec<SyslogMessage> = messages.filter(SyslogMessage::is_about_the_flows).take(4).collect();
     assert_expected(&lab, &pair, &messages);
 
-    // Each target has a task of its own.
+    // Poll, because each log target is written by its own task.
     let events = || {
         let log = std::fs::read_to_string(&lab.plan().nodes[0].log).unwrap();
         log.lines().filter_map(|l| serde_json::from_str(l).ok()).collect::<Vec<Value>>()
@@ -186,13 +189,13 @@ fn records_of_what_is_permitted_denied_and_closed_reach_a_udp_server_and_stderr(
     until("they are counted", || records(&lab, "sent") >= 4.0);
 }
 
-/// Records for the UDP server with that result.
+/// Returns the number of records for the UDP server with the given `result` label.
 fn records(lab: &TestLab, result: &str) -> f64 {
     let labels = [("target", "udp:127.0.0.1:5514"), ("result", result)];
     lab.metrics().unwrap().sum("tidegate_log_records_total", &labels).unwrap()
 }
 
-/// One message by its count (RFC 6587 section 3.4.1).
+/// Reads one message with octet-counting framing (RFC 6587 section 3.4.1).
 fn framed(stream: &mut TcpStream) -> SyslogMessage {
     let mut length = String::new();
     let mut byte = [0];
@@ -208,7 +211,7 @@ fn framed(stream: &mut TcpStream) -> SyslogMessage {
     parse(std::str::from_utf8(&text).unwrap())
 }
 
-/// Red when frames have no count, or the node does not come back to a server that went away.
+/// Fails if messages have no length prefix, or if the node does not reconnect after a server outage.
 #[lab_test]
 fn records_reach_a_tcp_server_also_after_it_was_away() {
     let lab = logging_lab("logtcp", "tcp", 1000);
@@ -240,7 +243,7 @@ fn records_reach_a_tcp_server_also_after_it_was_away() {
     assert_eq!((message.id.as_str(), message.fields["source_port"].as_str()), ("FLOW_DENY", "4003"));
 }
 
-/// Red when the rate is not bounded (every record comes), or what was left out is not told.
+/// Fails if the rate limit is not applied, or if suppressed records are not reported.
 #[lab_test]
 fn the_rate_is_bounded_and_what_is_left_out_is_counted() {
     const FLOWS: u64 = 300;
@@ -262,13 +265,13 @@ fn the_rate_is_bounded_and_what_is_left_out_is_counted() {
         }
         came + left_out >= FLOWS
     });
-    // Besides the flows, at most the sessions that showed that the way is open.
+    // The setup probes may add a few records.
     assert!(came + left_out <= FLOWS + 8, "{came} records, {left_out} left out");
     assert!(left_out > came, "{came} records, {left_out} left out");
     until("what was told is counted", || records(&lab, "left_out") == left_out as f64);
 }
 
-/// Red when flows wait for a log server that does not answer, or its records pile up in memory.
+/// Fails if an unreachable log server delays flows, or if its records accumulate in memory.
 #[lab_test]
 fn a_dead_server_costs_records_and_nothing_else() {
     const FLOWS: u16 = 5_000;
@@ -286,7 +289,8 @@ fn a_dead_server_costs_records_and_nothing_else() {
         let labels = [("target", "tcp:127.0.0.1:5514"), ("result", result)];
         lab.metrics().unwrap().sum("tidegate_log_records_total", &labels).unwrap()
     };
-    // A birth for each flow, less what may wait. The task that counts them may be behind the traffic.
+    // Expect one creation record per flow, minus those that may still be queued. The counter can lag behind
+    // the traffic.
     let least = f64::from(FLOWS + 2_000 - 1_100);
     until("every record is left out", || count("left_out") >= least);
     assert_eq!(count("sent"), 0.0);

@@ -1,4 +1,5 @@
-//! Everything that an outsider sees, on real traffic in namespaces. One program, because each links the whole lab.
+//! Black-box tests with real traffic in network namespaces. They form one binary, because each test binary
+//! links the entire lab.
 
 #[macro_use]
 extern crate tidegate_test_macros;

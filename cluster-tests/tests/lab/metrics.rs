@@ -1,4 +1,4 @@
-//! Numbers as those see them who read them all the time, Prometheus above all.
+//! Tests counters and metrics as seen by frequent pollers such as Prometheus.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::common::cluster::wait_agreed;
 use crate::common::lab;
 use crate::common::repl::replicating;
 
-/// Red when whoever reads numbers has the workers do something for it: packets would wait meanwhile.
+/// Fails if reading counters sends commands to the workers, which would delay packets.
 #[lab_test]
 fn reading_numbers_gives_the_workers_nothing_to_do() {
     const READS: u32 = 50;
@@ -20,12 +20,12 @@ fn reading_numbers_gives_the_workers_nothing_to_do() {
         lab.json(&["drops"]).unwrap();
         lab.metrics().unwrap();
     }
-    // One a second asks whether they live.
+    // The liveness check accounts for one command per second.
     let more = commands() - before;
     assert!(more < f64::from(READS), "{more} commands for {READS} reads of each kind");
 }
 
-/// Red when a scrape remembers members of earlier ones: a removed one would be down, and its lag stand, for ever.
+/// Fails if a removed member's series persist, which would show it as down and lagging forever.
 #[lab_test]
 fn a_removed_member_has_no_series_at_the_next_scrape() {
     let lab = replicating("series", 3, |_| ());
