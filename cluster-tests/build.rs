@@ -1,4 +1,4 @@
-//! Compiles the benches' generator and sink, and what gives frames a VLAN tag, with clang.
+//! Compiles the BPF programs with clang: the benchmark generator and sink, and the VLAN tagger.
 
 #[path = "../dataplane/xdp/bpf/compile.rs"]
 mod compile;

@@ -1,12 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //
-// Generator and sink of the benches.
+// XDP traffic generator and sink for the benchmarks.
 //
-// `multiply` broadcasts a frame to all places of `copies`, which lead to one interface. Behind each
-// place `generate` makes of the copy the frame of the next flow, unless it is to be left out. Flow numbers
-// go round; each flow is one UDP tuple with correct checksums. `sink` counts and drops what carries our
-// mark, in all and for a sample of flows; where `answers` says so, it sends it back as an answer. `pass` makes the receiving end of a veth pair take frames
-// that XDP sent for the kernel. `redirect` is the least that any forwarder does.
+// - `multiply` broadcasts a trigger frame to all slots of `copies`, which point to the same interface.
+// - `generate` runs for each slot and rewrites the clone into a frame of the next flow, unless `left_out`
+//   says to discard it. Flow numbers wrap around. Each flow is one UDP tuple, and its checksums are valid.
+// - `sink` counts frames that carry `MARK`, in total and for a sample of flows. It then drops them, or
+//   reflects them if `answers` is set.
+// - `pass` lets the receiving end of a veth pair accept frames sent by XDP and hand them to the kernel.
+// - `redirect` is a minimal forwarder, used as a baseline.
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
 #include <linux/ip.h>
@@ -15,18 +17,18 @@
 #include <bpf/bpf_helpers.h>
 
 #define MARK 0x5467656e
-// Begins the payload of a probe; the same stands in `probe.rs`.
+// The first four payload bytes of a probe. Must match `probe.rs`.
 #define PROBE 0x54477072
 #define PROBES 1024
 #define SAMPLES 1024
-// Places of `copies`; the same number stands in `generator.rs`.
+// The number of slots in `copies`. Must match `generator.rs`.
 #define COPIES 64
-// The type of the frames that are multiplied: the first one for local experiments.
+// The EtherType of trigger frames: Local Experimental EtherType 1.
 #define TRIGGER 0x88b5
 // Flows that share a source address differ in their source port.
 #define PORT_BITS 14
 #define FIRST_PORT 1024
-// What a paced generator is late beyond this, it leaves out.
+// A paced generator that falls further behind than this skips the excess instead of catching up.
 #define LATE_MAX_NS 1000000
 
 const volatile __u32 CLIENT_BASE = 0;
@@ -35,11 +37,11 @@ const volatile __u32 SERVER_PORT = 0;
 const volatile __u32 FLOWS = 1;
 const volatile __u32 SAMPLE_EVERY = 1;
 const volatile __u32 REVERSE = 0;
-// Time between two frames, or 0: as fast as can be.
+// The interval between frames. 0 means as fast as possible.
 const volatile __u64 GAP_NS = 0;
 const volatile __u64 DESTINATION_MAC = 0;
 const volatile __u64 SOURCE_MAC = 0;
-// The interface that `redirect` sends by.
+// The index of the egress interface for `redirect`.
 const volatile __u32 OUT = 0;
 
 struct frame {
@@ -60,7 +62,7 @@ struct {
 	__type(value, __u64);
 } frames SEC(".maps");
 
-// One generator runs on one CPU at a time, though not always on the same.
+// The number of the next frame. Not per-CPU: a generator runs on only one CPU at a time, but may migrate.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, 1);
@@ -68,7 +70,8 @@ struct {
 	__type(value, __u64);
 } next_frame SEC(".maps");
 
-// Copies that are left out, before others are sent: the kernel wakes the receiver with the last ones.
+// The number of clones to discard. The first clones are discarded because the kernel wakes the receiver with
+// the last ones.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, 1);
@@ -97,7 +100,7 @@ struct {
 	__type(value, __u64);
 } samples SEC(".maps");
 
-// Whether each probe has arrived, and how many have.
+// An arrival flag for each probe. `probes_arrived` counts the flags that are set.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, PROBES);
@@ -136,7 +139,7 @@ static __always_inline __u16 fold(__u32 sum)
 	return ~halves(sum);
 }
 
-// Waits until the next frame is due.
+// Busy-waits until the next frame is due.
 static __always_inline void wait_due(__u64 *due)
 {
 	__u64 now = bpf_ktime_get_ns();
@@ -211,7 +214,7 @@ int generate(struct xdp_md *ctx)
 	frame->mark = bpf_htonl(MARK);
 	frame->flow = bpf_htonl(number);
 	__builtin_memset(frame->rest, 0, sizeof(frame->rest));
-	// A sum of zero is sent as all ones (RFC 768).
+	// A checksum of zero is sent as all ones (RFC 768).
 	if (!frame->udp.check)
 		frame->udp.check = 0xffff;
 	return XDP_PASS;
@@ -229,7 +232,7 @@ static __always_inline void take_probe(const struct frame *frame)
 	}
 }
 
-// Whoever sent it gets it back. No checksum changes.
+// Reflects the frame to its sender. Swapping addresses and ports leaves the checksums valid.
 static __always_inline int answer(struct frame *frame)
 {
 	__u8 mac[ETH_ALEN];

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// Gives frames a VLAN tag on their way out, as a host's VLAN interface does: beside the frame, for hardware that puts it in.
-// For kernels without VLAN interfaces.
+// Adds a VLAN tag to outgoing frames, for kernels without VLAN interfaces. As with a VLAN interface, the tag
+// is stored in the skb metadata, for the hardware to insert.
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
 #include <linux/pkt_cls.h>

@@ -1,10 +1,10 @@
-//! What a fragment cache should do, as slowly and plainly as it can be said: lists of pieces, oldest datagram
-//! first, every comparison with every piece.
+//! A naive reference model of the fragment cache. It keeps lists of fragments, oldest datagram first, and
+//! compares each new fragment with all earlier fragments of its datagram.
 
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::fragment::{Datagram, DatagramKey, FragmentNote};
 
-/// One fragment: payload bytes `begin..end`.
+/// A fragment that carries the payload bytes `begin..end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ModelPart {
     pub begin: u32,
@@ -15,13 +15,14 @@ pub struct ModelPart {
 }
 
 impl ModelPart {
-    /// Bytes up to the next multiple of eight belong to a fragment: nobody else can have them.
+    /// Returns true if the fragments overlap. A fragment extends to the next multiple of eight bytes, because
+    /// no other fragment can start before that.
     fn overlaps(&self, other: &ModelPart) -> bool {
         let end = |part: &ModelPart| part.end.next_multiple_of(8);
         self.begin < end(other) && other.begin < end(self)
     }
 
-    /// Whether no datagram has both.
+    /// Returns true if the two fragments cannot belong to the same datagram.
     fn contradicts(&self, other: &ModelPart) -> bool {
         self.next_header != other.next_header
             || match (self.more, other.more) {
@@ -33,7 +34,7 @@ impl ModelPart {
     }
 }
 
-/// What should become of a fragment.
+/// The expected verdict for a fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FragmentFate {
     Forward(FragmentNote),
@@ -41,14 +42,14 @@ pub enum FragmentFate {
     Drop(DropReason),
 }
 
-/// What should be told about a datagram whose fragments wait.
+/// The expected outcome for a datagram that has queued fragments.
 pub type ToldDatagram = (Datagram, Result<FragmentNote, DropReason>);
 
 struct KnownFragments {
     key: DatagramKey,
     since: u64,
     parts: Vec<ModelPart>,
-    /// What was or will be forwarded: all of it once the first has come.
+    /// The ports and protocol from the first fragment. Once this is set, all valid fragments are forwarded.
     note: Option<FragmentNote>,
     refused: Option<DropReason>,
     waiting: usize,
@@ -59,7 +60,7 @@ pub struct FragmentModel {
     pub capacity: usize,
     pub timeout_ms: u64,
     pub waiting_max: usize,
-    /// Oldest first.
+    /// The tracked datagrams, oldest first.
     known: Vec<KnownFragments>,
 }
 
@@ -77,7 +78,8 @@ impl FragmentModel {
         self.known.retain(|k| now - k.since < timeout_ms);
     }
 
-    /// What should become of a fragment, and what should be told about others.
+    /// Processes a fragment. Returns its expected verdict, and the outcomes of any queued fragments that it
+    /// releases or drops.
     pub fn check(
         &mut self,
         key: DatagramKey,
@@ -130,7 +132,7 @@ impl FragmentModel {
         (fate, told)
     }
 
-    /// The name that the cache gave a datagram: always the same one.
+    /// Records the handle that the cache assigned to a datagram, and asserts that it is unique and stable.
     pub fn named(&mut self, key: DatagramKey, name: Datagram) {
         let others: Vec<_> = self.known.iter().filter(|k| k.key != key).filter_map(|k| k.name).collect();
         assert!(!others.contains(&name), "two datagrams have one name");
@@ -157,7 +159,7 @@ impl KnownFragments {
         self.waiting = 0;
     }
 
-    /// Whether a receiver could put it together: byte after byte, from the first to a last one.
+    /// Returns true if the fragments cover the datagram without gaps, from offset 0 to a final fragment.
     fn is_complete(&self) -> bool {
         let mut at = 0;
         while let Some(part) = self.parts.iter().find(|p| p.begin == at) {

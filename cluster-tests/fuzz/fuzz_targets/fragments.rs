@@ -1,9 +1,9 @@
-//! Any sequence of fragments against the parser and the fragment cache, and beside them a model that compares
-//! everything with everything.
+//! Fuzzes the parser and the fragment cache with arbitrary fragment sequences, and compares the cache with a
+//! naive model.
 //!
-//! Seven bytes are one fragment: which datagram and protocol, how far it begins and how long it is, whether
-//! more follow, how much time has passed. It is written as a packet and read by the parser, so that what is
-//! wrong by itself never gets to the cache.
+//! Each seven bytes of input describe one fragment: its datagram, protocol, offset, length and more-fragments
+//! flag, and the elapsed time. The fragment is built as a packet and parsed, so a fragment that is malformed
+//! in itself never reaches the cache.
 #![no_main]
 
 mod fragment_model;
@@ -21,7 +21,7 @@ const CONFIG: FragmentConfig = FragmentConfig { datagrams: 5, timeout_ms: 100 };
 const STEP_LEN: usize = 7;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
-/// An unfinished chain of headers: not what the first fragment names.
+/// IPv6 Destination Options. As the next header of a fragment, it differs from the upper-layer protocol.
 const OPTIONS: u8 = 60;
 
 fuzz_target!(|data: &[u8]| {
@@ -53,7 +53,7 @@ fuzz_target!(|data: &[u8]| {
             first,
         };
         let (expected, told) = model.check(key, part, now);
-        // A poor hash: entries share buckets.
+        // Use a deliberately weak hash, so that entries share buckets.
         let checked = cache.check(&key, u64::from(key.id & 1), &piece, first, Now(now));
         match (checked, expected) {
             (FragmentCheck::Await { datagram, until }, FragmentFate::Await { until: wanted }) => {
@@ -74,7 +74,8 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// RFC 1858, RFC 3128: the ports and flags come in the first fragment, and no other may overwrite them.
+/// Asserts that the first fragment contains the ports and flags, and that no later fragment can overwrite
+/// them (RFC 1858, RFC 3128).
 fn holds_its_header(packet: &Packet, frame: &[u8]) {
     let piece = packet.fragment.piece().unwrap();
     let header = match piece.next_header {
@@ -90,11 +91,11 @@ fn holds_its_header(packet: &Packet, frame: &[u8]) {
     }
 }
 
-/// The packet that seven bytes stand for.
+/// Builds the frame that seven input bytes describe.
 fn frame(step: &[u8]) -> Vec<u8> {
     let (which, begin, len) =
         (step[0], u16::from_be_bytes([step[1], step[2]]), u16::from_be_bytes([step[3], step[4]]));
-    // Near the begin mostly, sometimes anywhere.
+    // Use a small offset unless the top bit is set.
     let begin = if begin & 0x8000 != 0 { begin & 0x1fff } else { begin & 0x1f };
     let len = if len & 0x8000 != 0 { usize::from(len % 1_480) } else { usize::from(len & 0x3f) * 8 };
     let more = step[5] & 1 != 0;
@@ -130,7 +131,7 @@ fn frame(step: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// What a first fragment begins with is a sound header, as far as there is room for one.
+/// Builds a fragment's payload. A first fragment starts with a valid TCP or UDP header, truncated to `len`.
 fn payload(tcp: bool, first: bool, len: usize, ports: u8) -> Vec<u8> {
     let mut payload = vec![0x5a; len];
     let udp_header = [0x10, ports, 0x20, 1, 0xff, 0xff, 1, 1];

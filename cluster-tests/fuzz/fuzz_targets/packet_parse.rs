@@ -1,8 +1,11 @@
-//! Hostile frames against `packet::parse` and everything that is done with what it returns.
+//! Fuzzes `packet::parse` and all code that consumes its result.
 //!
-//! The first byte says how the rest is treated: bit 0, the port has partial checksums; bit 1, the IP
-//! and UDP lengths are made to fit the frame; bit 2, the checksums are made right, so that a mutated
-//! packet gets past them; bits 3 to 7 choose the MTU that it is fragmented for.
+//! The first byte of the input holds flags, and the rest is the frame:
+//!
+//! - Bit 0: the interface has partial checksums.
+//! - Bit 1: the IP and UDP lengths are adjusted to fit the frame.
+//! - Bit 2: the checksums are recomputed, so that a mutated packet passes validation.
+//! - Bits 3 to 7: select the MTU for fragmentation.
 #![no_main]
 
 mod repair;
@@ -17,7 +20,7 @@ use tidegate_dataplane::packet::{L4, LinkMessage, Packet, ParseOptions, parse, r
 const STRICT: ParseOptions = ParseOptions { partial_checksums: false };
 const OUR_MAC: Mac = Mac([2, 0, 0, 0, 0, 0xa]);
 const NEXT_MAC: Mac = Mac([2, 0, 0, 0, 0, 0xb]);
-/// Bytes of a quote that an error of either family has room for.
+/// The number of bytes of the original packet that fit in an ICMP error of either family.
 const QUOTE_LEN: u16 = 548;
 
 fuzz_target!(|data: &[u8]| {
@@ -40,7 +43,7 @@ fuzz_target!(|data: &[u8]| {
     fragments_reassemble(&sent, &p, 68 + u16::from(how >> 3) * 40);
 });
 
-/// Padding changes nothing, and the packet's last byte is needed.
+/// Asserts that padding does not change the result, and that a packet without its last byte is rejected.
 fn bounds_are_exact(frame: &[u8], p: &Packet, options: ParseOptions) {
     let end = usize::from(p.end);
     assert_eq!(parse(&frame[..end], options), Ok(*p));
@@ -48,7 +51,8 @@ fn bounds_are_exact(frame: &[u8], p: &Packet, options: ParseOptions) {
     assert!(parse(&frame[..end - 1], options).is_err());
 }
 
-/// A forwarded frame reads as what it was, with a TTL one lower and nothing left to complete.
+/// Asserts that the forwarded frame parses as the original, with a decremented TTL and complete checksums.
+/// Returns the forwarded frame.
 fn forwarded_reads_back(frame: &[u8], p: &Packet) -> Vec<u8> {
     let mut sent = frame.to_vec();
     rewrite::forward(&mut sent, p, OUR_MAC, NEXT_MAC);
@@ -58,7 +62,7 @@ fn forwarded_reads_back(frame: &[u8], p: &Packet) -> Vec<u8> {
     sent
 }
 
-/// An error about the packet is sound and is about this packet.
+/// Asserts that an ICMP error built for the packet is valid and quotes the packet's tuple.
 fn errors_read_back(frame: &[u8], p: &Packet) {
     let router = if p.v4 { "203.0.113.254" } else { "2001:db8:ffff::fe" };
     let router: Addr = router.parse::<IpAddr>().unwrap().into();
@@ -73,14 +77,14 @@ fn errors_read_back(frame: &[u8], p: &Packet) {
             L4::IcmpError(about) => assert_eq!(about.embedded, p.tuple),
             other => panic!("an error reads as {other:?}"),
         },
-        // Extension headers may fill the quote.
+        // Extension headers may fill the quoted bytes and push out the transport header.
         Err(reason) => {
             assert!(reason == DropReason::IcmpMalformed && p.l4 - p.l3 + 8 > QUOTE_LEN, "{reason:?}");
         }
     }
 }
 
-/// A reset is sound and goes back.
+/// Asserts that a TCP reset built for the packet is valid and has the reversed tuple.
 fn resets_read_back(p: &Packet) {
     let mut out = [0xa5; build::FRAME_LEN_MAX];
     if let Some(len) = build::tcp_reset(&mut out, p, OUR_MAC, NEXT_MAC) {
@@ -89,7 +93,7 @@ fn resets_read_back(p: &Packet) {
     }
 }
 
-/// Fragments hold the payload, in order, and each fits.
+/// Asserts that each fragment fits the MTU, and that the fragments carry the payload in order.
 fn fragments_reassemble(sent: &[u8], p: &Packet, mtu: u16) {
     let Some(mut fragments) = build::ipv4_fragments(sent, p, mtu) else { return };
     let mut left = fragments.count();
@@ -100,7 +104,7 @@ fn fragments_reassemble(sent: &[u8], p: &Packet, mtu: u16) {
         assert!(len - usize::from(p.l3) <= usize::from(mtu));
         let header_len = usize::from(out[usize::from(p.l3)] & 0x0f) * 4;
         payload.extend(&out[usize::from(p.l3) + header_len..len]);
-        // A link of 68 bytes cuts TCP headers in two, and we refuse errors in fragments.
+        // An MTU of 68 bytes can split a TCP header, and the parser rejects fragmented ICMP errors.
         if let Err(reason) = parse(&out[..len], STRICT) {
             assert!(matches!(reason, DropReason::FragmentTiny | DropReason::IcmpMalformed), "{reason:?}");
         }

@@ -1,9 +1,9 @@
-//! Makes lengths and checksums of a mutated frame right again, as far as it can be read at all.
+//! Repairs the lengths and checksums of a mutated frame, as far as the frame can be parsed.
 
 use tidegate_dataplane::addr::{Addr, proto};
 use tidegate_dataplane::packet::checksum;
 
-/// Where the network and upper layers of a frame are.
+/// The offsets of the network and transport headers in a frame.
 struct Layout {
     l3: usize,
     l4: usize,
@@ -46,7 +46,7 @@ fn layout(frame: &[u8]) -> Option<Layout> {
     Some(Layout { l3, l4, end, v4: false, protocol })
 }
 
-/// Makes the IP and UDP lengths those of the frame.
+/// Sets the IP and UDP length fields to match the frame. Returns `None` if the frame is too short.
 pub fn lengths(frame: &mut [u8]) -> Option<()> {
     let at = layout(frame)?;
     if at.v4 {
@@ -60,7 +60,8 @@ pub fn lengths(frame: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// Makes the IPv4 header checksum and the upper-layer checksum right.
+/// Recomputes the IPv4 header checksum and the upper-layer checksum. Returns `None` if the latter cannot be
+/// computed.
 pub fn checksums(frame: &mut [u8]) -> Option<()> {
     let at = layout(frame)?;
     if at.v4 {

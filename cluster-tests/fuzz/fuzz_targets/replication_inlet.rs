@@ -1,7 +1,8 @@
-//! Hostile frames against the receiving end of replication: envelope, acknowledgements, batches.
+//! Fuzzes the receiving side of session replication: envelopes, acknowledgements and batches.
 //!
-//! The first byte chooses: 0, a whole frame; 1, the body of an acknowledgement; otherwise the items of a batch, whose
-//! number is right. What passes must be what the parser would have let through.
+//! The first byte selects how the rest is decoded: 0 as a complete frame, 1 as the body of an
+//! acknowledgement, and any other value as the items of a batch with a valid sequence number. Accepted
+//! records must satisfy the invariants that the packet parser enforces.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

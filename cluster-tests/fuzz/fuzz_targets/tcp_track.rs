@@ -1,5 +1,5 @@
-//! Segments between two ends, in any order and at any time, through an engine and through the model of
-//! TCP tracking: they must agree about each (`src/tcp/drive.rs` has the format of an input).
+//! Feeds TCP segments between two endpoints, in any order and with any timing, to an engine and to the TCP
+//! tracking model, and checks that they agree on each segment. See `src/tcp/drive.rs` for the input format.
 #![no_main]
 
 #[path = "../src/tcp/mod.rs"]

@@ -1,8 +1,9 @@
-//! `tidegate-lab sim --ageing`: how a large cluster answers a flood, as a table.
+//! Simulates how a large cluster responds to SYN floods, and prints the results as a table (`tidegate-lab sim
+//! --ageing`).
 //!
-//! The decision is the product's ([`Epochs`], one for each node), and so are the timeouts. Sessions are numbers here: ten
-//! million of them on sixteen nodes would not fit into a machine. Simulated are the figures' way to the other nodes, the
-//! agreement, and the sweep.
+//! The ageing decision ([`Epochs`], one per node) and the timeouts are production code. Sessions are only
+//! counted, because ten million sessions on each of sixteen nodes would not fit in one machine. The
+//! propagation of occupancy figures, the consensus and the sweep are simulated.
 
 use super::rng::Rng;
 use std::collections::VecDeque;
@@ -12,24 +13,24 @@ use tidegate_sync::ageing::epoch::{Agreed, EpochChange, EpochSight, Epochs, Wate
 use tidegate_sync::ageing::occupancy::TableUse;
 
 const NODES: u16 = 16;
-/// Slots of each table: each holds the sessions of all.
+/// The session slots per node. Each node stores the sessions of all nodes.
 const CAPACITY: u64 = 10_000_000;
-/// Sessions that carry packets all the time.
+/// The number of sessions that carry traffic throughout the run.
 const BUSY: u64 = 5_500_000;
 const MARKS: Watermarks = Watermarks { high: 80, low: 60, dwell_ms: 2_000 };
 const EARLY_AGEOUT_S: u32 = 20;
-/// A step of simulated time, in ms: how often nodes look at the tables.
+/// The simulation step, which is also the interval at which nodes check their occupancy.
 const STEP_MS: u64 = 50;
-/// What is over leaves the table with the sweep, in ms.
+/// The delay until the sweep removes an expired session.
 const SWEEP_MS: u64 = 1_000;
-/// Simulated time of a flood and after it, in ms.
+/// The simulated duration of a flood and its aftermath.
 const LASTS_MS: u64 = 600_000;
-/// Sessions that the workers of a node end in a millisecond, at most: eight of them.
+/// The maximum number of sessions that a node's eight workers remove per millisecond.
 const ENDS_PER_MS: u64 = 8 * 150;
-/// An epoch must have reached every node so soon after a watermark was crossed, in ms.
+/// The time after a watermark is crossed within which every node must have entered the new epoch.
 const DELAY_MS_MAX: u64 = 1_000;
 
-/// A flood of SYNs that nobody answers: how many a second, by time.
+/// A flood of unanswered SYNs. `rate` maps the time in milliseconds to SYNs per second.
 struct SynFlood {
     name: &'static str,
     rate: fn(u64) -> u64,
@@ -44,24 +45,25 @@ const FLOODS: [SynFlood; 3] = [
     SynFlood { name: "rising", rate: |ms| if ms < 180_000 { ms * 4 } else { 0 } },
 ];
 
-/// What came of one flood.
+/// The measurements for one flood.
 #[derive(Clone, Copy, Default, Debug)]
 struct FloodOutcome {
-    /// From the crossing of the high watermark to the last node's turn, in ms: the longest.
+    /// The longest delay between crossing the high watermark and all nodes ageing aggressively.
     delay_ms: u64,
-    /// Epochs that began or ended.
+    /// The number of times that aggressive ageing started or stopped.
     turns: u64,
-    /// The shortest time between two of them, in ms.
+    /// The shortest interval between two such transitions.
     shortest_ms: u64,
-    /// Most slots in use.
+    /// The peak number of session slots in use.
     peak: u64,
-    /// Most sessions that ended in a second.
+    /// The peak number of sessions removed in one second.
     ended_a_second: u64,
-    /// SYNs without a slot.
+    /// The number of SYNs that were refused because the table was full.
     refused: u64,
 }
 
-/// Runs all floods and prints their table. Whether each was answered in time, and ageing ended after it.
+/// Runs all floods and prints the results. Returns true if aggressive ageing started in time for each flood,
+/// respected the dwell time, and stopped afterwards.
 pub fn run() -> bool {
     println!(
         "{NODES} nodes, {CAPACITY} slots each, {BUSY} busy sessions, watermarks {} and {} %, dwell {} s",
@@ -95,17 +97,18 @@ pub fn run() -> bool {
     well
 }
 
-/// Unfinished handshakes by age: when, and how many.
+/// Half-open sessions, as `(time in ms, count)` pairs, oldest first.
 #[derive(Default)]
 struct HalfOpenByAge {
     live: VecDeque<(u64, u64)>,
-    /// Over, and still in the table.
+    /// Sessions that have expired but are still in the table.
     over: VecDeque<(u64, u64)>,
     count: u64,
 }
 
 impl HalfOpenByAge {
-    /// Ends what is older than that; frees what the sweep has come to. Returns how many slots are free now.
+    /// Expires sessions older than `allowed_ms` and frees those that the sweep has reached. Returns the
+    /// number of slots freed.
     fn pass(&mut self, now: u64, allowed_ms: u64) -> u64 {
         while let Some((at, n)) = self.live.pop_front_if(|(at, _)| now - *at > allowed_ms) {
             self.over.push_back((now.max(at), n));
@@ -131,7 +134,7 @@ fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
     let mut nodes = vec![Epochs::default(); usize::from(NODES)];
     let (mut half_open, mut outcome) =
         (HalfOpenByAge::default(), FloodOutcome { shortest_ms: u64::MAX, ..FloodOutcome::default() });
-    // What was agreed, and when each node hears of it.
+    // The committed ageing state, and each node's possibly stale view of it.
     let (mut agreed, mut heard) = (Agreed::default(), vec![Agreed::default(); usize::from(NODES)]);
     let mut underway: Option<(u64, EpochChange)> = None;
     let (mut crossed, mut last_turn, mut ended) = (None, None, VecDeque::new());
@@ -141,10 +144,11 @@ fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
         outcome.refused += new.saturating_sub(room);
         half_open.live.push_back((now, new.min(room)));
         half_open.count += new.min(room);
-        // The flood comes through the first node, which ages it.
+        // The flood arrives at the first node, which therefore ages its sessions.
         let aggressive: Vec<bool> = (1..=NODES)
             .map(|me| {
-                // Others know figures of up to 70 ms ago; at these rates that is no more than a percent.
+                // Real peers see figures up to 70 ms old. At these rates the error is at most one percent, so
+                // it is ignored.
                 let tables: Vec<_> = (1..=NODES).map(|node| table(node, half_open.count)).collect();
                 let seen = &mut heard[usize::from(me) - 1];
                 if rng.per_mille(800) {

@@ -1,48 +1,49 @@
-//! What must hold at every moment, and at the end.
+//! Invariants of the Raft simulation, checked continuously and at the end of a run.
 
 use super::counts::Counts;
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_sync::cluster::{ClusterState, NodeId, Outcome, RequestId, RevisionState};
 use tidegate_sync::raft::RaftStatus;
 
-/// A rule that was broken.
+/// The description of a violated invariant.
 pub(super) type BrokenRule = String;
 
-/// How much later than its time a trial may end after restarts of all members, in microseconds.
+/// The time by which a commit-confirm rollback may be late after all members have restarted, in microseconds.
 const TRIAL_ENDS: u64 = 20_000_000;
 
-/// Remembers what was seen and what was promised.
+/// Records observed states and acknowledged requests, and checks the invariants against them.
 #[derive(Default)]
 pub(super) struct SimChecker {
-    /// Who led in a term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, NodeId>,
-    /// Highest term that anybody was in.
+    /// The highest term that any node has reached.
     term: u64,
-    /// State at an index, and who held it first.
+    /// The state digest at each log index, and the node that last reported it.
     digests: BTreeMap<u64, ([u8; 32], NodeId)>,
-    /// Newest revision that somebody was told of: whoever asks from now on is told of none before it.
+    /// The newest revision returned to any client. Later requests must not see an older one.
     newest: u32,
-    /// Revisions that were acknowledged, and to which request.
+    /// The acknowledged revisions, each with the request that created it.
     revisions: BTreeMap<u32, RequestId>,
     confirmed: BTreeSet<u32>,
-    /// When a policy on trial was first seen, and for how long it was to be, in microseconds.
+    /// For each revision awaiting confirmation: the time at which it was first seen, and its timeout. Both
+    /// are in microseconds.
     trials: BTreeMap<u32, (u64, u64)>,
     admitted: BTreeMap<NodeId, [u8; 32]>,
     removed: BTreeSet<NodeId>,
 }
 
-/// The newest revision's number; 0 for none.
+/// Returns the number of the newest revision, or 0 if there is none.
 pub(super) fn newest(state: &ClusterState) -> u32 {
     state.policy.all().next_back().map_or(0, |r| r.number)
 }
 
 impl SimChecker {
-    /// What a request that begins now must be told of at least.
+    /// Returns the oldest revision that a request starting now is allowed to observe.
     pub(super) fn floor(&self) -> u32 {
         self.newest
     }
 
-    /// One node after it was driven and something changed.
+    /// Checks one node's invariants after a step that changed its state.
     pub(super) fn node(
         &mut self,
         status: &RaftStatus,
@@ -77,11 +78,11 @@ impl SimChecker {
                 state.voters()
             ));
         }
-        // A digest costs more than all the rest: every fourth will do.
+        // A digest costs more than all other checks together, so only check every fourth index.
         if state.applied.is_multiple_of(4) { self.digest(status.id, state, counts) } else { Ok(()) }
     }
 
-    /// Compares a state with the others' at the same index.
+    /// Checks that `state` equals the state of other nodes at the same log index.
     pub(super) fn digest(
         &mut self,
         id: NodeId,
@@ -101,7 +102,8 @@ impl SimChecker {
         }
     }
 
-    /// A read that began when `floor` was known was answered from this state.
+    /// Checks that a read answered from `state` is not stale. `floor` is the newest revision known when the
+    /// read started.
     pub(super) fn read(&mut self, floor: u32, state: &ClusterState) -> Result<(), BrokenRule> {
         let newest = newest(state);
         if newest < floor {
@@ -111,7 +113,7 @@ impl SimChecker {
         Ok(())
     }
 
-    /// A new policy revision was acknowledged.
+    /// Records an acknowledged revision, and checks that its number is new and belongs to only one request.
     pub(super) fn revision(&mut self, id: RequestId, floor: u32, number: u32) -> Result<(), BrokenRule> {
         if number <= floor {
             return Err(format!("revision {number} was acknowledged to a request that began after {floor}"));
@@ -125,19 +127,20 @@ impl SimChecker {
         }
     }
 
-    /// A revision's confirmation was acknowledged.
+    /// Records that the confirmation of a revision was acknowledged.
     pub(super) fn confirmed(&mut self, number: u32) {
         self.confirmed.insert(number);
     }
 
-    /// What is on trial at a node.
+    /// Records the revision that is awaiting confirmation in `state`, if any.
     pub(super) fn trial(&mut self, state: Option<&ClusterState>, now: u64) {
         if let Some((revision, lease)) = state.and_then(|state| state.policy.pending()) {
             self.trials.entry(revision.number).or_insert((now, lease.within_ms * 1_000));
         }
     }
 
-    /// A leader wants to end a trial. Its clock may be fast by a fifth, and wrong by any time.
+    /// Checks that a leader does not expire an unconfirmed revision early. The leader's clock may run a fifth
+    /// too fast, and may have any offset.
     pub(super) fn expires(&self, revision: u32, now: u64) -> Result<(), BrokenRule> {
         match self.trials.get(&revision) {
             Some((since, within)) if (now - since) * 5 / 4 < *within => {
@@ -148,7 +151,7 @@ impl SimChecker {
         }
     }
 
-    /// A node was told that it is a member.
+    /// Records an acknowledged admission, and checks that keys and node IDs map one to one.
     pub(super) fn admitted(&mut self, node: NodeId, key: [u8; 32]) -> Result<(), BrokenRule> {
         if let Some((id, _)) = self.admitted.iter().find(|(id, k)| **k == key && **id != node) {
             return Err(format!("one key was admitted as node {id} and as node {node}"));
@@ -159,12 +162,12 @@ impl SimChecker {
         }
     }
 
-    /// A removal was acknowledged.
+    /// Records an acknowledged removal.
     pub(super) fn removed(&mut self, node: NodeId) {
         self.removed.insert(node);
     }
 
-    /// Everything that was acknowledged is there at the end.
+    /// Checks that the final state contains every acknowledged change.
     pub(super) fn end(&self, state: &ClusterState, now: u64, counts: &mut Counts) -> Result<(), BrokenRule> {
         counts.terms_without_leader += self.term - self.leaders.len() as u64;
         for (number, id) in &self.revisions {

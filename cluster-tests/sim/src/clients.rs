@@ -1,4 +1,4 @@
-//! Operators: what they ask for, and what they are told.
+//! Simulated operators, who issue requests and process the responses.
 
 use super::check::{BrokenRule, newest};
 use super::node::RaftSimNode;
@@ -10,13 +10,13 @@ use tidegate_sync::cluster::{
 };
 use tidegate_sync::raft::{NotProposed, ReadId};
 
-/// How long an operator waits, in microseconds of virtual time.
+/// The timeout of an operator's request, in microseconds of virtual time.
 const PATIENCE: u64 = 4_000_000;
-/// Between two attempts.
+/// The minimum delay between attempts, in microseconds.
 const AGAIN: u64 = 350_000;
 
 impl RaftWorld {
-    /// Some operator wants something.
+    /// Issues a random operator request.
     pub(super) fn wish(&mut self) -> Result<(), BrokenRule> {
         let Some(node) = self.any_node() else { return Ok(()) };
         let Some(state) = self.nodes.get(&node).and_then(RaftSimNode::state) else { return Ok(()) };
@@ -34,7 +34,7 @@ impl RaftWorld {
         self.ask(node, goal)
     }
 
-    /// A machine gets a token and joins.
+    /// Starts joining a new machine by requesting a token for it.
     pub(super) fn join(&mut self) -> Result<(), BrokenRule> {
         let Some(node) = self.any_node() else { return Ok(()) };
         let number = self.clients.number();
@@ -58,7 +58,7 @@ impl RaftWorld {
         let base = state.policy.in_force().map_or(0, |r| r.number);
         let lease = |rng: &mut Rng| {
             let within_ms = rng.range(50, 1_000);
-            // As a member of release 0.1.0 writes it.
+            // Include the wall-clock deadline, as a member of release 0.1.0 does.
             Lease { within_ms, deadline_unix_ms: now_ms + within_ms }
         };
         Some(match goal {
@@ -107,7 +107,7 @@ impl RaftWorld {
         self.attempt(number)
     }
 
-    /// Asks, for the first time or again.
+    /// Sends or resends a request, or abandons it once its deadline has passed.
     pub(super) fn attempt(&mut self, number: u64) -> Result<(), BrokenRule> {
         let now = self.time.now;
         let Some(op) = self.clients.ops.get(&number) else { return Ok(()) };
@@ -122,7 +122,7 @@ impl RaftWorld {
         let others = self.running();
         let Some(op) = self.clients.ops.get_mut(&number) else { return Ok(()) };
         if !others.contains(&op.node) {
-            // Its node is down: the same request through another one.
+            // The request's node is down, so retry through another node.
             op.node = *self.rng.pick(&others).unwrap_or(&op.node);
         }
         let (node, proposal) = (op.node, op.proposal.clone());
@@ -147,7 +147,7 @@ impl RaftWorld {
         self.drive(node)
     }
 
-    /// A read was answered at its node.
+    /// Completes a read on `node` and checks that the result is not stale.
     pub(super) fn answer_read(&mut self, number: u64, node: NodeId) -> Result<(), BrokenRule> {
         let Some(op) = self.clients.ops.remove(&number) else { return Ok(()) };
         let Some(state) = self.nodes.get(&node).and_then(RaftSimNode::state) else { return Ok(()) };
@@ -155,7 +155,7 @@ impl RaftWorld {
         self.check.read(op.floor, state)
     }
 
-    /// A request was answered.
+    /// Records the outcome of a request and issues any follow-up request.
     pub(super) fn answer(&mut self, number: u64, outcome: &Outcome) -> Result<(), BrokenRule> {
         let Some(op) = self.clients.ops.remove(&number) else { return Ok(()) };
         let Some(proposal) = op.proposal else { return Ok(()) };
@@ -163,7 +163,7 @@ impl RaftWorld {
             (_, Outcome::Refused(refusal)) => {
                 self.counts.refusals += 1;
                 if let (Goal::Redeem(joiner), ProposalRefusal::TokenUsed { .. }) = (op.goal, refusal) {
-                    // It was admitted without knowing, and removed since.
+                    // The joiner was admitted without learning of it, and has since been removed.
                     self.clients.joiners.remove(&joiner);
                     return Ok(());
                 }
@@ -215,7 +215,8 @@ impl RaftWorld {
         Ok(())
     }
 
-    /// A joiner does not give up: it may be a member without knowing, and everybody would wait for it.
+    /// Handles a failed or abandoned request. Only joins are retried: the joiner may already be a member
+    /// without knowing it, and the cluster would wait for it.
     pub(super) fn gave_up(&mut self, goal: Goal) -> Result<(), BrokenRule> {
         let Goal::Redeem(joiner) = goal else { return Ok(()) };
         match self.any_node() {
@@ -224,7 +225,7 @@ impl RaftWorld {
         }
     }
 
-    /// Nobody can be asked now.
+    /// Schedules a retry of a join when no node is available. Other requests are dropped.
     fn later(&mut self, goal: Goal) -> Result<(), BrokenRule> {
         if let Goal::Redeem(joiner) = goal {
             self.time.at(self.time.now + AGAIN, RaftSimEvent::Rejoin(joiner));
@@ -232,12 +233,12 @@ impl RaftWorld {
         Ok(())
     }
 
-    /// Whether a joiner waits for its answer.
+    /// Returns true if a joiner has a token and is still waiting to be admitted.
     pub(super) fn joining(&self) -> bool {
         self.clients.joiners.values().any(|j| j.begun && j.admitted.is_none())
     }
 
-    /// A running node that holds a state and does not know of its removal.
+    /// Picks a random running node that, according to its own state, is a member.
     pub(super) fn any_node(&mut self) -> Option<NodeId> {
         let member = |id: &NodeId, state: &ClusterState| state.members.contains_key(id);
         let able = self.nodes.values().filter(|n| n.state().is_some_and(|s| member(&n.id, s)));
@@ -245,7 +246,7 @@ impl RaftWorld {
         self.rng.pick(&able).copied()
     }
 
-    /// An operator asks for one more policy; to show at the end that the cluster agrees on things.
+    /// Applies one more policy, to show at the end of a run that the cluster can still commit.
     pub(super) fn last_wish(&mut self) -> Result<(), BrokenRule> {
         match self.any_node() {
             Some(node) => self.ask(node, Goal::Apply { confirm: false }),

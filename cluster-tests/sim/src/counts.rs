@@ -1,59 +1,59 @@
-//! What the seeds really contained.
+//! Coverage counters of the Raft simulation.
 
 use super::tally::counts;
 
 counts! {
     /// Seconds of virtual time.
     virtual_seconds: 4_000,
-    /// Leaders that took office.
+    /// Elections that produced a leader.
     elections: 800,
-    /// Terms in which nobody did.
+    /// Terms in which no leader was elected.
     terms_without_leader: 200,
-    /// Handed-over leads that were asked for.
+    /// Requested leadership transfers.
     leader_transfers: 80,
-    /// Logs that became snapshots.
+    /// Log compactions into a snapshot.
     compactions: 2_500,
-    /// Snapshots that a peer took from its leader.
+    /// Snapshots that a node installed from its leader.
     snapshots_installed: 900,
     /// Nodes that were admitted.
     joins: 700,
     /// Nodes that were removed.
     removals: 300,
-    /// Joint changes of the voters.
+    /// Changes of the voter set through joint consensus.
     joint_changes: 200,
-    /// Nodes that lost their power.
+    /// Simulated power failures of a node.
     crashes: 2_000,
-    /// Of those in the middle of a transaction.
+    /// Crashes in the middle of a transaction.
     crashes_while_writing: 300,
-    /// Of those after a write and before what it allowed to send.
+    /// Crashes after a write, before the messages that depended on it were sent.
     crashes_before_sending: 300,
-    /// Of those right after a vote was given.
+    /// Crashes immediately after granting a vote.
     crashes_of_voters: 500,
     /// Power failures of all nodes at once.
     blackouts: 150,
-    /// Writes that a crash undid.
+    /// Unsynced writes that a crash discarded.
     writes_lost: 2_000,
-    /// Writes of which a crash left a part.
+    /// Unsynced writes that a crash persisted only in part.
     writes_torn: 130,
-    /// Networks in two parts.
+    /// Partitions into two disconnected sides.
     partitions_full: 200,
-    /// Nodes heard that hear nobody, or the reverse.
+    /// Partitions in which a node can only send or only receive.
     partitions_one_way: 200,
-    /// Networks in two parts with one node in both.
+    /// Partitions into two sides that one node bridges.
     partitions_bridge: 200,
-    /// Of those, with that one down for a while: two candidates need its vote.
+    /// Bridge partitions in which the bridging node is down for a while, so that two candidates then need its
+    /// vote.
     duels: 120,
-    /// Leaders that were cut off.
+    /// Leaders that were cut off from all other nodes.
     leaders_isolated: 130,
-    /// Messages that were lost.
     messages_lost: 60_000,
-    /// Messages that came twice.
+    /// Messages that were duplicated.
     messages_twice: 10_000,
-    /// Messages that were refused as senseless.
+    /// Messages that were rejected as invalid.
     messages_refused: 0,
     /// Policies that were acknowledged.
     policies: 4_000,
-    /// Leases that ended unconfirmed.
+    /// Revisions that expired without confirmation.
     leases_expired: 400,
     /// Policies that were confirmed.
     confirmations: 1_000,
@@ -61,7 +61,7 @@ counts! {
     rollbacks: 400,
     /// Reads that were answered.
     reads: 15_000,
-    /// Requests that were refused, such as on a revision that had moved.
+    /// Requests that were refused, for example because their base revision was outdated.
     refusals: 8_000,
     /// Requests whose outcome stayed unknown.
     unknown: 2_000,

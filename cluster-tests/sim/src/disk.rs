@@ -1,11 +1,11 @@
-//! A disk that loses or tears what was not synced.
+//! A simulated disk that loses or tears unsynced writes in a crash.
 
 use super::rng::mix;
 use redb::StorageBackend;
 use std::io::{Error, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What is written as one: a crash leaves all or nothing of it.
+/// The unit of atomic writes, in bytes. A crash keeps all or none of a sector.
 const SECTOR: u64 = 512;
 
 #[derive(Debug)]
@@ -16,19 +16,19 @@ enum Write {
 
 #[derive(Debug, Default)]
 struct SimDiskState {
-    /// As a reader sees it.
+    /// The current contents, including unsynced writes.
     now: Vec<u8>,
-    /// As it was synced last.
+    /// The contents as of the last sync.
     durable: Vec<u8>,
     unsynced: Vec<Write>,
-    /// Counts crashes: who opened it before the last one reaches nothing any more.
+    /// The number of crashes so far. Handles opened before the last crash are invalid.
     run: u64,
-    /// The power fails at the write after so many.
+    /// The number of writes or syncs that still succeed before the power fails.
     fails_after: Option<u64>,
     failed: bool,
 }
 
-/// What a crash did to the writes that were not synced.
+/// The number of unsynced writes that a crash lost, tore or kept.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Losses {
     pub(super) lost: u64,
@@ -36,7 +36,7 @@ pub(super) struct Losses {
     pub(super) kept: u64,
 }
 
-/// A node's disk.
+/// A shared handle to a node's simulated disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SimDisk(Arc<Mutex<SimDiskState>>);
 
@@ -45,23 +45,23 @@ impl SimDisk {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk as the present run of the node sees it.
+    /// Returns a storage backend that is valid until the next crash.
     pub(super) fn open(&self) -> DiskHandle {
         DiskHandle { run: self.inner().run, disk: self.clone() }
     }
 
-    /// The power fails in the middle of what is written next, after `writes` writes or syncs.
+    /// Schedules a power failure after `writes` more writes or syncs.
     pub(super) fn fail_after(&self, writes: u64) {
         self.inner().fails_after = Some(writes);
     }
 
-    /// Whether the power has failed meanwhile.
+    /// Returns true if the scheduled power failure has happened.
     pub(super) fn has_failed(&self) -> bool {
         self.inner().failed
     }
 
-    /// The power fails. What was synced stays; of the rest each write stays, goes, or stays in part.
-    /// What becomes of it follows from `nonce` and its place alone.
+    /// Simulates a power failure. Synced data survives, and each unsynced write is kept, lost or torn. The
+    /// outcome depends only on `nonce` and the write's offset.
     pub(super) fn crash(&self, nonce: u64) -> Losses {
         let mut inner = self.inner();
         let mut losses = Losses::default();
@@ -99,7 +99,7 @@ fn place(data: &mut Vec<u8>, at: u64, bytes: &[u8]) {
     data[at as usize..end].copy_from_slice(bytes);
 }
 
-/// Some sectors of a write stay, others go.
+/// Persists a pseudorandom subset of the write's sectors.
 fn tear(data: &mut Vec<u8>, at: u64, bytes: &[u8], nonce: u64, losses: &mut Losses) {
     let (mut kept, mut lost, mut from) = (false, false, at);
     let end = at + bytes.len() as u64;
@@ -120,7 +120,7 @@ fn tear(data: &mut Vec<u8>, at: u64, bytes: &[u8], nonce: u64, losses: &mut Loss
     }
 }
 
-/// The disk of one run of a node; dead after the next crash.
+/// A storage backend for one run of a node. All operations fail after the next crash.
 #[derive(Clone, Debug)]
 pub(super) struct DiskHandle {
     run: u64,
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn what_was_synced_stays_and_what_was_not_may_go() {
-        // Copy `now` instead of `durable` at a crash and nothing is ever lost.
+        // Fails if a crash restores `now` instead of `durable`, so that no write is ever lost.
         let (mut lost, mut torn) = (0, 0);
         for nonce in 0..200 {
             let disk = SimDisk::default();

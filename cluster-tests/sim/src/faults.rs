@@ -1,4 +1,4 @@
-//! What breaks.
+//! Fault injection for the Raft simulation.
 
 use super::check::BrokenRule;
 use super::net::SimWeather;
@@ -6,7 +6,7 @@ use super::world::{RaftSimEvent, RaftWorld};
 use tidegate_sync::cluster::NodeId;
 
 impl RaftWorld {
-    /// Something breaks.
+    /// Injects a random fault.
     pub(super) fn fault(&mut self) -> Result<(), BrokenRule> {
         let running = self.running();
         let Some(node) = self.rng.pick(&running).copied() else { return Ok(()) };
@@ -61,8 +61,8 @@ impl RaftWorld {
         Ok(())
     }
 
-    /// The one between two sides is down for a while. When it is back, both look for a majority, over
-    /// links so slow that they do so at the same time, and its vote decides.
+    /// Crashes the node that bridges a partition, and slows the links down. When the node returns, both sides
+    /// campaign at the same time, and its vote decides the election.
     fn duel(&mut self, between: NodeId) {
         self.counts.duels += 1;
         self.crash_for(between, 400_000, 1_000_000);
@@ -72,7 +72,7 @@ impl RaftWorld {
         self.time.at(self.duel_until, RaftSimEvent::Heal(self.troubles));
     }
 
-    /// The network's trouble ends after a while.
+    /// Schedules the end of the current network fault.
     fn trouble(&mut self) {
         self.troubles += 1;
         let when = self.time.now + self.rng.range(200_000, 4_000_000);
@@ -86,7 +86,7 @@ impl RaftWorld {
         }
     }
 
-    /// Many lose their power at once.
+    /// Crashes each of `nodes` with a probability of `per_mille` / 1000.
     fn blackout(&mut self, nodes: &[NodeId], per_mille: u64) {
         self.counts.blackouts += u64::from(per_mille == 1_000);
         for node in nodes {
@@ -100,7 +100,7 @@ impl RaftWorld {
         self.crash_for(id, 1_000, 1_500_000);
     }
 
-    /// The power is back after that many microseconds.
+    /// Crashes a node and schedules its restart after `least..most` microseconds.
     pub(super) fn crash_for(&mut self, id: NodeId, least: u64, most: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.crash(&mut self.rng, &mut self.counts);
@@ -121,7 +121,7 @@ impl RaftWorld {
         Ok(())
     }
 
-    /// The leader hands over the lead, as one does that is stopped orderly.
+    /// Transfers leadership to `to`, as a leader does during a clean shutdown.
     fn hand_over(&mut self, to: NodeId) -> Result<(), BrokenRule> {
         let Some(leader) = self.leader().filter(|id| *id != to) else { return Ok(()) };
         if let Some(replica) = self.nodes.get_mut(&leader).and_then(|n| n.replica.as_mut()) {

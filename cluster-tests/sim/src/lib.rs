@@ -1,9 +1,12 @@
-//! The deterministic simulation: whole clusters of replicas on a virtual network, virtual clocks and
-//! virtual disks. One seed says everything that happens; the same seed does so again.
+//! Deterministic simulation of entire clusters, with a virtual network, virtual clocks and virtual disks. A
+//! seed determines everything that happens, so every run is reproducible.
 //!
-//! What runs is the product's: `tidegate_sync::raft` and `ClusterState`, and the redb store of
-//! `tidegate_sync_net` over a disk that loses or tears what was not synced. What is simulated is what
-//! surrounds them: time, messages, power, and operators.
+//! [`run`] simulates one seed of a Raft cluster. It runs production code: `tidegate_sync::raft`,
+//! `ClusterState`, and the redb store of `tidegate_sync_net` on a disk that loses or tears unsynced writes.
+//! Time, messages, power failures and operators are simulated.
+//!
+//! The [`sessions`], [`groups`] and [`ageing`] modules simulate session replication, redundancy groups and
+//! aggressive ageing. [`run_all`] runs a range of seeds in parallel and sums their coverage counters.
 #![forbid(unsafe_code)]
 
 pub mod ageing;
@@ -33,36 +36,35 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tidegate_sync::format::Format;
 use world::{RaftSimEvent, RaftWorld};
 
-/// Virtual time in which a healed cluster must be in agreement, in microseconds.
+/// The virtual time within which a repaired cluster must converge, in microseconds.
 const RECOVERY: u64 = 60_000_000;
 
-/// A seed that found something.
+/// A seed whose run violated an invariant.
 #[derive(Clone, Debug)]
 pub struct FailedSeed {
-    /// The seed.
     pub seed: u64,
-    /// Which rule was broken.
+    /// The description of the violation.
     pub finding: String,
 }
 
-/// What one seed gave.
+/// The result of a successful run of one seed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SeedRun<C = Counts> {
-    /// What it contained.
+    /// The coverage counters.
     pub counts: C,
-    /// The same in every run of the seed.
+    /// A fingerprint of the run, identical in every run of the same seed.
     pub trace: u64,
 }
 
-/// Runs one seed.
+/// Runs the Raft simulation for one seed.
 ///
 /// # Errors
-/// Which rule was broken, a panic of the product included.
+/// Returns the violated invariant, or the message of a panic in production code.
 pub fn run(seed: u64) -> Result<SeedRun, FailedSeed> {
     caught(|| simulate(seed)).map_err(|finding| FailedSeed { seed, finding })
 }
 
-/// What a simulation comes to; a panic of the product is a finding, too.
+/// Runs `simulate` and converts a panic into an error.
 fn caught<T, E: From<String>>(simulate: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
     catch_unwind(AssertUnwindSafe(simulate)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -71,8 +73,11 @@ fn caught<T, E: From<String>>(simulate: impl FnOnce() -> Result<T, E>) -> Result
     })
 }
 
-/// Runs `seeds` seeds from `first` on with `run`, on `threads` threads; `progress` is told after each how many are
-/// done. Stops after the first failure if `first_only`.
+/// Runs `seeds` seeds, starting at `first`, on `threads` threads. Returns the summed counters and the
+/// failures, sorted by seed.
+///
+/// Calls `progress` with the number of completed seeds after each one. Stops after the first failure if
+/// `first_only` is set.
 pub fn run_all<C: SimTally>(
     run: fn(u64) -> Result<SeedRun<C>, FailedSeed>,
     (first, seeds): (u64, u64),
@@ -124,7 +129,7 @@ fn simulate(seed: u64) -> Result<SeedRun, BrokenRule> {
 }
 
 impl RaftWorld {
-    /// The first members join in fair weather.
+    /// Joins the initial members, without faults.
     fn form(&mut self) -> Result<(), BrokenRule> {
         self.run_until(3_000_000)?;
         for _ in 1..self.plan.members {
@@ -137,7 +142,7 @@ impl RaftWorld {
         }
     }
 
-    /// Everything is repaired; then everybody must come to agree, and on one more thing.
+    /// Repairs all faults, and checks that the cluster converges and can commit one more policy.
     fn settle(&mut self) -> Result<(), BrokenRule> {
         self.troubled = false;
         self.net.heal();
@@ -190,7 +195,7 @@ impl RaftWorld {
         }
     }
 
-    /// Every node in a few words.
+    /// Returns a short summary of each node's Raft status, for error messages.
     fn picture(&self) -> String {
         let node = |n: &node::RaftSimNode| match &n.replica {
             None => format!("{} is down", n.id),
@@ -207,7 +212,8 @@ impl RaftWorld {
         self.nodes.values().map(node).collect::<Vec<_>>().join("; ")
     }
 
-    /// Whether every member runs, votes if it is to vote, and holds the same as the leader.
+    /// Checks that no request is pending, the intended members vote, and every member is running and has
+    /// caught up with the leader.
     fn agreed(&self) -> Result<(), String> {
         let leader = self.leader().ok_or("nobody leads")?;
         let state =
@@ -234,7 +240,8 @@ impl RaftWorld {
 mod tests {
     use super::*;
 
-    /// Any order that does not follow from the seed (a hash map's, a thread's generator) shows here.
+    /// Asserts that runs are reproducible. Catches ordering that does not follow from the seed, such as hash
+    /// map iteration or a thread-local generator.
     pub(super) fn assert_the_same_each_time<C: PartialEq + std::fmt::Debug>(
         run: fn(u64) -> Result<SeedRun<C>, FailedSeed>,
     ) {

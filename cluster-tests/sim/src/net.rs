@@ -1,27 +1,28 @@
-//! The virtual networks: what a message meets on its way.
+//! The virtual network, which delays, drops, duplicates and partitions messages.
 
 use super::rng::Rng;
 use std::collections::BTreeSet;
 use tidegate_sync::cluster::NodeId;
 
-/// How bad the network is.
+/// The impairments of the network.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SimWeather {
-    /// Messages of a thousand that are lost, that come twice, that take ten times as long, and that are spoilt.
+    /// Rates per thousand messages: `loss` drops a message, `twice` duplicates it, `late` multiplies its
+    /// delay by ten, and `spoilt` corrupts it.
     pub(super) loss: u64,
     pub(super) twice: u64,
     pub(super) late: u64,
     pub(super) spoilt: u64,
-    /// Longest ordinary delay, in microseconds.
+    /// The maximum normal delay, in microseconds.
     pub(super) delay: u64,
 }
 
 impl SimWeather {
-    /// As in a rack.
+    /// A healthy network, as within one rack.
     pub(super) const FAIR: SimWeather = SimWeather { loss: 0, twice: 0, late: 0, spoilt: 0, delay: 2_000 };
 }
 
-/// The ways between nodes, each in one direction.
+/// The directed paths between nodes.
 #[derive(Debug)]
 pub(super) struct SimWays<N> {
     pub(super) weather: SimWeather,
@@ -37,7 +38,7 @@ impl<N: Copy + Ord> SimWays<N> {
         self.cut.contains(&(from, to))
     }
 
-    /// How often a message arrives: mostly once.
+    /// Returns how many times a message is delivered: 0, 1 or 2.
     pub(super) fn copies(&self, from: N, to: N, rng: &mut Rng) -> u64 {
         match self.is_cut(from, to) || rng.per_mille(self.weather.loss) {
             true => 0,
@@ -45,7 +46,7 @@ impl<N: Copy + Ord> SimWays<N> {
         }
     }
 
-    /// How long a message takes, in microseconds.
+    /// Returns a random message delay, in microseconds.
     pub(super) fn delay(&self, rng: &mut Rng) -> u64 {
         let late = rng.per_mille(self.weather.late);
         rng.range(100, self.weather.delay) * if late { 10 } else { 1 }
@@ -56,9 +57,9 @@ impl<N: Copy + Ord> SimWays<N> {
     }
 }
 
-/// What befalls the members of a cluster.
+/// Partition patterns. Each one replaces the previous partition.
 impl SimWays<NodeId> {
-    /// Two groups that do not reach each other.
+    /// Partitions the nodes randomly into two sides.
     pub(super) fn split(&mut self, nodes: &[NodeId], rng: &mut Rng) {
         self.heal();
         let (left, right): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|_| rng.per_mille(500));
@@ -67,14 +68,14 @@ impl SimWays<NodeId> {
         }
     }
 
-    /// One node that is heard but hears nobody, or hears and is not heard.
+    /// Blocks all traffic to `node` if `deaf` is set, and otherwise all traffic from it.
     pub(super) fn one_way(&mut self, node: NodeId, nodes: &[NodeId], deaf: bool) {
         self.heal();
         let others = nodes.iter().copied().filter(|id| *id != node);
         self.cut.extend(others.map(|other| if deaf { (other, node) } else { (node, other) }));
     }
 
-    /// One node that nobody reaches.
+    /// Blocks all traffic to and from `node`.
     pub(super) fn isolate(&mut self, node: NodeId, nodes: &[NodeId]) {
         self.heal();
         for other in nodes.iter().copied().filter(|id| *id != node) {
@@ -82,7 +83,7 @@ impl SimWays<NodeId> {
         }
     }
 
-    /// Two groups of the same size that reach each other through one node only.
+    /// Partitions the other nodes evenly into two sides, both of which still reach `over`.
     pub(super) fn bridge(&mut self, over: NodeId, nodes: &[NodeId]) {
         self.heal();
         let others: Vec<_> = nodes.iter().copied().filter(|id| *id != over).collect();

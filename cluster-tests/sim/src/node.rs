@@ -1,4 +1,4 @@
-//! One simulated node: its disk, its clock, its replica.
+//! A node of the Raft simulation, with its disk, clock and Raft member.
 
 use super::check::BrokenRule;
 use super::counts::Counts;
@@ -9,26 +9,25 @@ use tidegate_sync::cluster::{ClusterState, NodeId, RequestId, StoreId};
 use tidegate_sync::raft::{CompactAfter, RaftMember, ReplicaConfig, found};
 use tidegate_sync_net::store::RaftStore;
 
-/// One node.
 pub(super) struct RaftSimNode {
     pub(super) id: NodeId,
     disk: SimDisk,
-    /// None while it is down.
+    /// `None` while the node is down.
     pub(super) replica: Option<RaftMember<RaftStore>>,
-    /// Counts its starts.
+    /// The number of times that the node has started.
     pub(super) run: u64,
-    /// Microseconds of virtual time between its ticks: its clock is fast or slow.
+    /// The tick interval in microseconds of virtual time. It varies between nodes to model clock drift.
     pub(super) tick: u64,
-    /// Its clocks are ahead by this many milliseconds.
+    /// The offset of the node's clocks, in milliseconds.
     pub(super) ahead_ms: u64,
-    /// The power fails after the next write, before what it allowed to send is sent.
+    /// If set, the power fails after the next write, before the messages that depend on it are sent.
     pub(super) doomed: bool,
-    /// Whom it promised an answer.
+    /// Forwarded proposals that await a response, each with the requesting node and the operation number.
     pub(super) askers: BTreeMap<RequestId, (NodeId, u64)>,
-    /// Operations that wait for its reads.
+    /// Maps each pending read ID to its operation number.
     pub(super) reads: BTreeMap<u64, u64>,
     pub(super) snapshot_seen: u64,
-    /// Whether the last message that it got was a snapshot.
+    /// True if the last message received was a snapshot.
     pub(super) offered_snapshot: bool,
     pub(super) joint_seen: bool,
     compact_after: u64,
@@ -36,7 +35,7 @@ pub(super) struct RaftSimNode {
 }
 
 impl RaftSimNode {
-    /// A node with an empty store, or one that holds the state of a new cluster.
+    /// Creates and starts a node. With `state`, the node founds a new cluster. Otherwise its store is empty.
     pub(super) fn new(
         id: NodeId,
         store: StoreId,
@@ -71,7 +70,7 @@ impl RaftSimNode {
         Ok(node)
     }
 
-    /// Starts it from its disk.
+    /// Starts the node from the contents of its disk.
     pub(super) fn start(&mut self) -> Result<(), BrokenRule> {
         self.run += 1;
         let store = RaftStore::open(self.disk.open());
@@ -85,7 +84,7 @@ impl RaftSimNode {
         Ok(())
     }
 
-    /// The power fails. Nothing of what was in memory is left.
+    /// Simulates a power failure, discarding all in-memory state.
     pub(super) fn crash(&mut self, rng: &mut Rng, counts: &mut Counts) {
         let losses = self.disk.crash(rng.next());
         counts.crashes += 1;
@@ -100,17 +99,17 @@ impl RaftSimNode {
         self.joint_seen = false;
     }
 
-    /// The power fails in the middle of what it writes next.
+    /// Schedules a power failure after `writes` more disk writes or syncs.
     pub(super) fn fail_while_writing(&self, writes: u64) {
         self.disk.fail_after(writes);
     }
 
-    /// Whether it has failed so.
+    /// Returns true if the scheduled power failure has happened.
     pub(super) fn power_failed(&self) -> bool {
         self.disk.has_failed()
     }
 
-    /// What it holds, while it runs.
+    /// Returns the node's cluster state, or `None` if the node is down or has no state yet.
     pub(super) fn state(&self) -> Option<&ClusterState> {
         self.replica.as_ref()?.state().map(|s| &**s)
     }

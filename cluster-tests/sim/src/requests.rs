@@ -1,33 +1,34 @@
-//! What operators have asked for, and the machines that want to join.
+//! Pending operator requests and joining machines.
 
 use crate::node::RaftSimNode;
 use crate::rng::Rng;
 use std::collections::BTreeMap;
 use tidegate_sync::cluster::{Command, NodeId, Proposal, RequestId, Role, StoreId, TokenId};
 
-/// What is asked.
+/// The kind of an operator request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Goal {
-    /// A new policy; whether it is to be confirmed afterwards.
+    /// Applies a new policy. With `confirm`, the policy uses commit-confirm and the operator usually confirms
+    /// it.
     Apply {
         confirm: bool,
     },
     Confirm(u32),
     Rollback,
-    /// A token for that joiner.
+    /// Creates a token for the joiner with this number.
     Token(u64),
-    /// Its admission.
+    /// Redeems the token of the joiner with this number.
     Redeem(u64),
     Remove(NodeId),
     Read,
 }
 
-/// One request on its way.
+/// A pending operator request.
 pub(super) struct SimRequest {
     pub(super) node: NodeId,
     pub(super) goal: Goal,
     pub(super) proposal: Option<Proposal>,
-    /// Newest revision that somebody had been told of when it began.
+    /// The newest revision that any client had seen when the request started.
     pub(super) floor: u32,
     pub(super) deadline: u64,
 }
@@ -40,11 +41,11 @@ pub(super) struct Joiner {
     pub(super) store: StoreId,
     pub(super) role: Role,
     pub(super) admitted: Option<NodeId>,
-    /// Whether it holds a token and may be a member without knowing.
+    /// True once the joiner has a token, after which it may be a member without knowing it.
     pub(super) begun: bool,
 }
 
-/// All operators.
+/// The state of all simulated operators and joiners.
 #[derive(Default)]
 pub(super) struct Clients {
     pub(super) ops: BTreeMap<u64, SimRequest>,
@@ -53,7 +54,7 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    /// The request of that proposal, if it waits at that node.
+    /// Returns the number of the operation that is waiting at `node` for the proposal `request`.
     pub(super) fn waiting(&self, node: NodeId, request: &RequestId) -> Option<u64> {
         let this =
             |op: &SimRequest| op.node == node && op.proposal.as_ref().is_some_and(|p| p.id == *request);
@@ -66,19 +67,19 @@ impl Clients {
     }
 }
 
-/// A proposal of the cluster's or of an operator's.
+/// Wraps `command` in a proposal from `node`, with a random request ID.
 pub(super) fn proposal(rng: &mut Rng, node: &RaftSimNode, now: u64, command: Command) -> Proposal {
     let at_unix_ms = wall_ms(node, now);
     Proposal { id: RequestId(rng.bytes()), by: "sim".to_owned(), via: node.id, at_unix_ms, command }
 }
 
-/// A node's wall clock.
+/// Returns the node's wall clock, in Unix milliseconds.
 pub(super) fn wall_ms(node: &RaftSimNode, now: u64) -> u64 {
     1_700_000_000_000 + steady_ms(node, now)
 }
 
-/// A node's clock that nobody sets.
+/// Returns the node's monotonic clock, in milliseconds.
 pub(super) fn steady_ms(node: &RaftSimNode, now: u64) -> u64 {
-    // The same share too fast or too slow as its ticks.
+    // The clock drifts at the same rate as the node's ticks.
     node.ahead_ms + now * 50_000 / node.tick / 1_000
 }

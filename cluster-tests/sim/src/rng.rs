@@ -1,6 +1,6 @@
-//! Numbers that follow from a seed.
+//! A seeded pseudorandom number generator.
 
-/// SplitMix64: one word of state, every number follows from the seed and how many came before.
+/// A SplitMix64 generator. Each output depends only on the seed and the number of earlier outputs.
 #[derive(Clone, Debug)]
 pub(super) struct Rng(u64);
 
@@ -14,12 +14,12 @@ impl Rng {
         mix(self.0)
     }
 
-    /// From `low` up to, not including, `high`.
+    /// Returns a number in `low..high`, or `low` if the range is empty.
     pub(super) fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.next() % (high - low).max(1)
     }
 
-    /// True that many times in a thousand.
+    /// Returns true with a probability of `times` / 1000.
     pub(super) fn per_mille(&mut self, times: u64) -> bool {
         self.range(0, 1_000) < times
     }
@@ -29,13 +29,13 @@ impl Rng {
         from.get(n)
     }
 
-    /// Bytes for an id.
+    /// Returns random bytes, for use as an identifier.
     pub(super) fn bytes<const N: usize>(&mut self) -> [u8; N] {
         std::array::from_fn(|_| self.next() as u8)
     }
 }
 
-/// Spreads a number over all bits.
+/// The SplitMix64 finalizer, which diffuses each input bit over the entire output.
 pub(super) fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,4 +1,4 @@
-//! Which timeout a session gets, and what says so (F1 to F6, J2).
+//! Tests which timeout a session gets, and which setting is reported as its source (F1 to F6, J2).
 
 use super::diagnostics::PAIR;
 use super::*;
@@ -22,8 +22,8 @@ fn class(seconds: u64, source: Source) -> TimeoutClass {
     TimeoutClass { timeout_ms: Some(seconds * 1000), source, early: None }
 }
 
-/// Every combination of the settable levels, for an application of the policy's own, a predefined one
-/// and `any`, over TCP and UDP. Goes red when two levels change places or one is left out.
+/// Checks every combination of timeout settings, for a custom application, a predefined one and `any`, over
+/// TCP and UDP. Fails if two precedence levels are swapped or one is ignored.
 #[test]
 fn f5_precedence_over_every_presence_of_each_level() {
     for present in 0..16u8 {
@@ -44,7 +44,7 @@ fn f5_precedence_over_every_presence_of_each_level() {
                 if default {
                     text += "[session_ttl]\ndefault = 304\n";
                 }
-                // TOML wants the table before its entries only for readers; both orders are legal.
+                // TOML allows a table to be defined after its subtables.
                 let got = Fixture::new(&text).class(&flow(protocol, 80));
                 let expected = if kind == "own" && own {
                     class(101, Source::Application)
@@ -65,7 +65,7 @@ fn f5_precedence_over_every_presence_of_each_level() {
     }
 }
 
-/// Goes red when a protocol gets another one's timeout.
+/// Fails if a protocol gets the timeout of another protocol.
 #[test]
 fn j2_each_protocol_has_its_own_timeout() {
     let text =
@@ -80,7 +80,7 @@ fn j2_each_protocol_has_its_own_timeout() {
     assert_eq!(classes[usize::from(fixture.policy.icmp_reply_class().0)], class(3, Source::IcmpReply));
 }
 
-/// Goes red when the reply timeout overrides a setting that F5 puts before the protocol's.
+/// Fails if the ICMP reply timeout overrides a setting that F5 ranks above the protocol timeout.
 #[test]
 fn j2_f5_icmp_reply_shortens_the_protocols_timeout_only() {
     let plain = Fixture::new(&rule("\"any\"", ""));
@@ -91,7 +91,7 @@ fn j2_f5_icmp_reply_shortens_the_protocols_timeout_only() {
     assert_eq!(set.policy.icmp_reply_class_for(service), service);
 }
 
-/// Goes red when the default reaches other protocols than TCP and SCTP.
+/// Fails if the default applies to protocols other than TCP and SCTP.
 #[test]
 fn f1_default_is_for_tcp_and_sctp() {
     let fixture = Fixture::new(&rule("\"any\"", "[session_ttl]\ndefault = 777"));
@@ -103,7 +103,8 @@ fn f1_default_is_for_tcp_and_sctp() {
     }
 }
 
-/// Goes red when an entry with ports reaches protocols without, or one without ports misses any.
+/// Fails if an entry with ports matches a protocol without ports, or an entry without ports misses a
+/// protocol.
 #[test]
 fn f2_entries_cover_what_they_name() {
     let any_port = "[[session_ttl.port]]\nid = 5\ntimeout = 500";
@@ -126,7 +127,7 @@ fn f2_entries_cover_what_they_name() {
     assert_eq!(gre.class(&flow(ESP, 0)).source, Source::Protocol);
 }
 
-/// Goes red when the source port, or the reply's direction, counts.
+/// Fails if the source port or the reply direction is used for the lookup.
 #[test]
 fn f3_the_destination_port_of_the_first_direction_counts() {
     let entry = "[[session_ttl.port]]\nid = 5\nprotocol = 6\nstart_port = 5000\nend_port = 5000";
@@ -135,7 +136,7 @@ fn f3_the_destination_port_of_the_first_direction_counts() {
     assert_eq!(fixture.class(&flow(TCP, 5000).reversed()).source, Source::Protocol);
 }
 
-/// Goes red when one of the three criteria is missing or they change places.
+/// Fails if one of the three tie-breaking criteria is missing, or their order changes.
 #[test]
 fn f4_overlapping_entries_have_an_order() {
     let entry = |id: u16, protocol: u8, first: u16, last: u16| {
@@ -149,23 +150,24 @@ fn f4_overlapping_entries_have_an_order() {
             Source::PortEntry(id) => id,
             other => panic!("{other:?}"),
         };
-    // Exact protocol before a narrower range and a lower id.
+    // An exact protocol wins over a narrower range and a lower ID.
     assert_eq!(winner(entry(1, 0, 80, 80) + &entry(9, 6, 1, 1000), 80), 9);
-    // A narrower range before a lower id, also when it lies inside.
+    // A narrower range wins over a lower ID, even if it is nested in the wider range.
     assert_eq!(winner(entry(1, 6, 1, 1000) + &entry(9, 6, 80, 90), 80), 9);
     assert_eq!(winner(entry(1, 6, 1, 1000) + &entry(9, 6, 80, 90), 91), 1);
     assert_eq!(winner(entry(1, 6, 1, 1000) + &entry(9, 6, 80, 90), 79), 1);
-    // The lower id last, whatever the order in the file.
+    // The lower ID breaks any remaining tie, regardless of file order.
     assert_eq!(winner(entry(9, 6, 80, 90) + &entry(1, 6, 85, 95), 87), 1);
     assert_eq!(winner(entry(1, 6, 85, 95) + &entry(9, 6, 80, 90), 87), 1);
-    // No ports is the widest range.
+    // An entry without ports counts as the widest range.
     assert_eq!(
         winner("[[session_ttl.port]]\nid = 1\nprotocol = 6\n".to_string() + &entry(9, 6, 1, 65_535), 87),
         9
     );
 }
 
-/// Goes red when `never` loses its source, or its stand-in is missing, finite elsewhere, or shared.
+/// Fails unless `never` keeps its source and has a fallback class with the maximum timeout and the same
+/// source. Finite classes must have no fallback.
 #[test]
 fn f6_never_has_a_stand_in_of_the_longest_timeout_and_the_same_source() {
     let text = rule("\"any\"", "session_ttl = \"never\"");
@@ -182,7 +184,7 @@ fn f6_never_has_a_stand_in_of_the_longest_timeout_and_the_same_source() {
     assert_eq!(tidegate_rules::NEVER_SHARE_PERCENT, 10);
 }
 
-/// Goes red when a `never` of an older revision, which live sessions may still have, loses its stand-in.
+/// Fails if a `never` class from an older revision, which live sessions may still use, loses its fallback.
 #[test]
 fn f6_f7_classes_of_older_revisions_stay_valid() {
     let mut names = Names::default();
@@ -200,7 +202,7 @@ fn f6_f7_classes_of_older_revisions_stay_valid() {
     assert_ne!(new.fingerprint(), old.fingerprint());
 }
 
-/// Goes red when a setting is compiled to another one's class or source.
+/// Fails if a setting is compiled to the timeout class or source of another setting.
 #[test]
 fn j4_j5_j6_tcp_settings_are_compiled() {
     let text = rule(

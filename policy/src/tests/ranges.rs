@@ -1,4 +1,4 @@
-//! Every range of the file, at both ends.
+//! Tests both bounds of every numeric range in the policy file.
 
 use super::diagnostics::PAIR;
 use super::*;
@@ -8,7 +8,7 @@ fn file(text: &str) -> Option<PolicyFile> {
     check(text, "p").file
 }
 
-/// The smallest and largest value pass and are kept; one less and one more are refused.
+/// Asserts that `min` and `max` are accepted and stored, and that `min - 1` and `max + 1` are rejected.
 fn range(text: impl Fn(i64) -> String, min: i64, max: i64, read: impl Fn(&PolicyFile) -> u32) {
     for value in [min, max] {
         let file = file(&text(value)).unwrap_or_else(|| panic!("{} is refused", text(value)));
@@ -27,7 +27,7 @@ fn seconds(ttl: Ttl) -> u32 {
     }
 }
 
-/// Goes red when a bound moves by one, or a key sets another one's value.
+/// Fails if a bound is off by one, or a key sets the wrong field.
 #[test]
 fn j2_protocol_timeouts_have_their_ranges_and_defaults() {
     let key = |key: &'static str| move |v: i64| format!("[timeouts]\n{key} = {v}\n");
@@ -42,7 +42,7 @@ fn j2_protocol_timeouts_have_their_ranges_and_defaults() {
     assert!(check("[timeouts]\ntcp = \"never\"\n", "p").file.is_none());
 }
 
-/// Goes red when a bound moves by one, or the term or `never` is not taken.
+/// Fails if a bound is off by one, or if the term or `never` is not accepted.
 #[test]
 fn j3_applications_have_their_ranges() {
     let app = |line: String| format!("[[application]]\nname = \"x\"\nprotocol = \"tcp\"\n{line}\n");
@@ -80,7 +80,7 @@ fn j3_applications_have_their_ranges() {
     }
 }
 
-/// Goes red when ports are taken for a protocol without them, or a name for another protocol.
+/// Fails if ports are accepted for a protocol that has none, or a name maps to the wrong protocol number.
 #[test]
 fn j3_ports_go_with_protocols_that_have_them() {
     for (protocol, number, ports) in [
@@ -100,8 +100,8 @@ fn j3_ports_go_with_protocols_that_have_them() {
     }
 }
 
-/// Goes red when a type of ICMP is taken for another, one that no rule decides about is accepted, or members may get it that
-/// do not know the key.
+/// Fails if ICMP types are confused, a type that rules never evaluate is accepted, or the key could be sent
+/// to members that do not support it.
 #[test]
 fn icmp_types_are_those_of_queries() {
     let text = |protocol: &str, keys: &str| {
@@ -129,7 +129,7 @@ fn icmp_types_are_those_of_queries() {
     assert!(file(&text("icmp", "icmp_code = 0")).is_none());
 }
 
-/// Goes red when terms and inline keys may stand together, or a term is lost.
+/// Fails if terms and inline keys can be combined, or a term is lost.
 #[test]
 fn j3_applications_have_one_form_or_the_other() {
     let app = "[[application]]\nname = \"x\"\n";
@@ -140,14 +140,14 @@ fn j3_applications_have_one_form_or_the_other() {
     assert!(file(app).is_none());
 }
 
-/// Goes red when a bound moves by one or the default changes.
+/// Fails if a bound is off by one or the default changes.
 #[test]
 fn j4_initial_timeout_has_its_range() {
     range(|v| format!("[tcp]\ninitial_timeout = {v}\n"), 4, 300, |f| f.tcp.initial_timeout_s);
     assert_eq!(file("[tcp]").unwrap().tcp.initial_timeout_s, 20);
 }
 
-/// Goes red when a bound moves by one, a default changes, or a switch sets another.
+/// Fails if a bound is off by one, a default changes, or a flag sets the wrong field.
 #[test]
 fn j5_j6_j7_tcp_settings_have_their_ranges_and_defaults() {
     range(
@@ -179,7 +179,7 @@ fn j5_j6_j7_tcp_settings_have_their_ranges_and_defaults() {
     assert_eq!(tcp("rst_sequence_check = true"), rst);
 }
 
-/// Goes red when a bound moves by one, or an MSS is lowered that nobody asked to lower.
+/// Fails if a bound is off by one, or the MSS is clamped by default.
 #[test]
 fn j8_mss_has_its_range() {
     let all_tcp = |f: &PolicyFile| f.mss.all_tcp.map_or(0, u32::from);
@@ -187,7 +187,7 @@ fn j8_mss_has_its_range() {
     assert_eq!(file("[mss]").unwrap().mss.all_tcp, None);
 }
 
-/// Goes red when a bound moves by one, or unset is not the protocol's own.
+/// Fails if a bound is off by one, or if an unset default does not leave the protocol timeout in effect.
 #[test]
 fn f1_default_has_its_range() {
     range(
@@ -201,7 +201,7 @@ fn f1_default_has_its_range() {
     assert_eq!(never.session_ttl.default, Some(Ttl::Never));
 }
 
-/// Goes red when a bound moves by one, or a default changes.
+/// Fails if a bound is off by one or a default changes.
 #[test]
 fn f2_port_entries_have_their_ranges_and_defaults() {
     let entry = |lines: String| format!("[[session_ttl.port]]\n{lines}\n");
@@ -231,7 +231,7 @@ fn f2_port_entries_have_their_ranges_and_defaults() {
     assert_eq!(never.session_ttl.ports[0].timeout, Ttl::Never);
 }
 
-/// Goes red when one of F2's rules is not kept.
+/// Fails if one of the constraints of F2 is not enforced.
 #[test]
 fn f2_port_entries_are_checked() {
     let one = |lines: &str| check(&format!("[[session_ttl.port]]\nid = 1\n{lines}\n"), "p");
@@ -259,7 +259,7 @@ fn f2_port_entries_are_checked() {
     );
 }
 
-/// Goes red when a bound moves by one, or a default changes.
+/// Fails if a bound is off by one or a default changes.
 #[test]
 fn j1_rules_have_their_ranges_and_defaults() {
     let rule = |line: String| format!("{PAIR}{}{line}\n", super::diagnostics::ALL);
@@ -270,7 +270,7 @@ fn j1_rules_have_their_ranges_and_defaults() {
     assert_eq!((set.session_ttl, set.log, set.enabled), (Some(Ttl::Never), true, false));
 }
 
-/// Goes red when a cluster with an older member would take a policy that this member refuses.
+/// Fails if a cluster could accept a policy that one of its older members rejects.
 #[test]
 fn a_key_that_older_members_do_not_know_is_named() {
     let entry = "[[session_ttl.port]]\nid = 1\ntimeout = 9\n";

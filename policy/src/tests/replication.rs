@@ -1,5 +1,5 @@
-//! `[replication]` and what rules say of it: the inequalities of `docs/internals/replication.md`, what a rule's
-//! word is worth, and what the settings mean in milliseconds.
+//! Tests `[replication]` and its per-rule overrides: the timing constraints of
+//! `docs/internals/replication.md`, precedence, and the derived times in milliseconds.
 
 use super::diagnostics::{ALL, PAIR};
 use super::*;
@@ -9,7 +9,7 @@ fn with(settings: &str) -> CheckReport {
     check(&format!("{PAIR}{ALL}[replication]\n{settings}\n"), "p")
 }
 
-/// The errors, then the warnings, with the line within the settings.
+/// Returns the errors and then the warnings, with line numbers relative to `settings`.
 fn findings(settings: &str) -> Vec<String> {
     let report = with(settings);
     report.errors.iter().chain(&report.warnings).map(|d| format!("{} {}", d.line - 13, d.message)).collect()
@@ -19,7 +19,7 @@ fn rule(more: &str) -> String {
     format!("{PAIR}{}{more}\n", ALL)
 }
 
-/// Goes red when a value is not what the file says, or a default is another one.
+/// Fails if a value is parsed incorrectly or a default changes.
 #[test]
 fn settings_are_read_and_have_defaults() {
     let none = Fixture::new(&format!("{PAIR}{ALL}"));
@@ -43,7 +43,7 @@ fn settings_are_read_and_have_defaults() {
     assert_eq!(s.protocols.iter().collect::<Vec<_>>(), [6, 58]);
 }
 
-/// Goes red when the parking time that nobody configured leaves its bounds, or one that was is changed.
+/// Fails if the automatic parking time leaves its bounds, or an explicit `park_ms` is adjusted.
 #[test]
 fn parking_follows_the_round_trip_within_its_bounds() {
     let unset = *Fixture::new(&format!("{PAIR}{ALL}")).policy.replication();
@@ -56,7 +56,7 @@ fn parking_follows_the_round_trip_within_its_bounds() {
     assert_eq!(set.policy.replication().parking_ms(1_000_000), 500);
 }
 
-/// Goes red when an inequality is not checked, or one that holds is refused.
+/// Fails if a timing constraint is not checked, or valid settings are rejected.
 #[test]
 fn inequalities_are_checked() {
     for (settings, message) in [
@@ -85,7 +85,7 @@ fn inequalities_are_checked() {
     assert_eq!(findings(&format!("protocols = [6]\n{slow}")), [""; 0], "UDP is not replicated here");
 }
 
-/// Goes red when waiting for peers is set up so that it does harm, or nothing, and nobody says so.
+/// Fails if harmful or ineffective `setup_ack` settings cause no warning.
 #[test]
 fn waiting_that_harms_or_does_nothing_is_warned_about() {
     let wait = "setup_ack = \"one\"\n";
@@ -115,7 +115,7 @@ fn waiting_that_harms_or_does_nothing_is_warned_about() {
     assert_eq!(print(&by_rule), "", "a rule waits");
 }
 
-/// Goes red when a value that is none of the choices is taken, or the refusal names no way out.
+/// Fails if an invalid value is accepted, or the error does not list the valid ones.
 #[test]
 fn choices_and_lists_are_checked() {
     for (settings, message) in [
@@ -152,8 +152,8 @@ fn choices_and_lists_are_checked() {
     assert_eq!(any.policy.replication().protocols.iter().count(), 256);
 }
 
-/// Goes red when a rule's own word does not come before the section's, or something waits for peers that
-/// are never told.
+/// Fails if a rule's setting does not override `[replication]`, or if a session that is not replicated waits
+/// for an acknowledgement.
 #[test]
 fn a_rule_decides_for_its_flows() {
     let tcp = tuple("10.0.0.1", "10.0.0.2", 6, 1, 2);

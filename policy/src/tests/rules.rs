@@ -1,4 +1,4 @@
-//! Which rule a flow matches (J1), and what it is called (J3).
+//! Tests which rule a flow matches (J1), and which application name it gets (J3).
 
 use super::diagnostics::{ALL, PAIR};
 use super::*;
@@ -24,7 +24,7 @@ fn tcp(port: u16) -> Tuple {
     tuple("10.0.0.1", "10.9.0.1", TCP, 40_000, port)
 }
 
-/// Goes red when the order of the file does not decide.
+/// Fails if rules are not evaluated in file order.
 #[test]
 fn j1_the_first_match_wins() {
     let ssh = rule("ssh", AB, ["\"any\"", "\"any\"", "\"ssh\""], "deny");
@@ -34,7 +34,7 @@ fn j1_the_first_match_wins() {
     assert_eq!(Fixture::new(&format!("{PAIR}{all}{ssh}")).rule(&tcp(22)), "a/b/all");
 }
 
-/// Goes red when a flow that no rule matches passes, or is booked on a rule.
+/// Fails if a flow that matches no rule is permitted, or is attributed to a rule.
 #[test]
 fn j1_the_default_is_deny() {
     let fixture =
@@ -48,7 +48,7 @@ fn j1_the_default_is_deny() {
     assert_eq!(Fixture::new(PAIR).rule(&tcp(22)), "");
 }
 
-/// Goes red when an action or the log flag of a rule is not what the file says.
+/// Fails if a rule's action or log flag differs from the file.
 #[test]
 fn j1_actions_and_the_log_flag_come_from_the_rule() {
     for (name, action) in [("permit", Action::Permit), ("deny", Action::Deny), ("reject", Action::Reject)] {
@@ -64,7 +64,8 @@ fn j1_actions_and_the_log_flag_come_from_the_rule() {
     }
 }
 
-/// Goes red when `any` zone is tried out of order, misses a zone, or lets in an undeclared one.
+/// Fails if a rule for zone `any` is evaluated out of order, misses a declared zone, or matches an undeclared
+/// one.
 #[test]
 fn j1_any_zone_is_every_declared_zone_in_file_order() {
     let text = format!(
@@ -86,7 +87,7 @@ fn j1_any_zone_is_every_declared_zone_in_file_order() {
     assert!(fixture.policy.evaluate(stranger, a, &tcp(1)).rule.is_none());
 }
 
-/// Goes red when a zone of an earlier revision that is gone now still matches.
+/// Fails if a zone that only an earlier revision declared still matches.
 #[test]
 fn j1_a_zone_that_this_revision_does_not_declare_is_denied() {
     let mut names = Names::default();
@@ -99,7 +100,7 @@ fn j1_a_zone_that_this_revision_does_not_declare_is_denied() {
     assert!(!policy.permits(gone, a, &tcp(1)) && !policy.permits(a, gone, &tcp(1)));
 }
 
-/// Goes red when `::/0` holds IPv4, `0.0.0.0/0` IPv6, or `any` only one of them.
+/// Fails if `::/0` matches IPv4, `0.0.0.0/0` matches IPv6, or `any` matches only one family.
 #[test]
 fn j1_families_do_not_mix() {
     let v6 = tuple("2001:db8::1", "2001:db8::2", TCP, 1, 22);
@@ -116,7 +117,7 @@ fn j1_families_do_not_mix() {
     }
 }
 
-/// Goes red when the ends of a prefix, a set's other prefixes, or literal addresses are off.
+/// Fails if prefix boundaries, further prefixes of a set, or literal addresses match incorrectly.
 #[test]
 fn j1_addresses_match_by_prefix() {
     let text = format!(
@@ -139,7 +140,7 @@ fn j1_addresses_match_by_prefix() {
     }
 }
 
-/// Goes red when a rule that is not enabled matches, or vanishes from show.
+/// Fails if a disabled rule matches, or is missing from the rule list.
 #[test]
 fn j1_a_rule_that_is_not_enabled_matches_nothing() {
     let off = rule("off", AB, ANY, "permit") + "enabled = false\n";
@@ -155,7 +156,7 @@ fn j1_a_rule_that_is_not_enabled_matches_nothing() {
     assert_eq!(fixture.policy.zones().iter().map(|z| &*z.name).collect::<Vec<_>>(), ["a", "b"]);
 }
 
-/// Goes red when the source port of a term does not count, or ends the search at the wrong rule.
+/// Fails if a term's source port is ignored, or ends the search at the wrong rule.
 #[test]
 fn j3_source_ports_count() {
     let app = "[[application]]\nname = \"x\"\nprotocol = \"tcp\"\nsource_port = \"100-200\"\ndestination_port = 5\n";
@@ -167,7 +168,7 @@ fn j3_source_ports_count() {
     }
 }
 
-/// Goes red when a flow gets the wrong label, or one under `any` none.
+/// Fails if a flow gets the wrong application name, or gets none under a rule for `any`.
 #[test]
 fn j3_the_first_application_that_matches_names_the_flow() {
     let app = "[[application]]\nname = \"mine\"\nprotocol = \"tcp\"\ndestination_port = \"79-81\"\n";
@@ -187,7 +188,7 @@ fn j3_the_first_application_that_matches_names_the_flow() {
     assert_eq!(label("\"any\"", &tuple("10.0.0.1", "10.9.0.1", GRE, 0, 0)), "");
 }
 
-/// Every predefined application matches exactly its own flows. Goes red when a term is wrong.
+/// Fails if a predefined application has a wrong term, and thus matches the wrong flows.
 #[test]
 fn j3_predefined_applications_match_their_flows() {
     let query = tidegate_rules::addr::ICMP_ECHO_PORT;
@@ -216,7 +217,7 @@ fn j3_predefined_applications_match_their_flows() {
     }
 }
 
-/// The compiled policy crosses threads. Goes red (does not compile) when it holds an `Rc` or a cell.
+/// The compiled policy is shared between threads. Fails to compile if it contains an `Rc` or a cell.
 #[test]
 fn a_policy_is_shared_between_workers() {
     fn shared<T: Send + Sync>() {}
@@ -224,7 +225,7 @@ fn a_policy_is_shared_between_workers() {
     shared::<CheckReport>();
 }
 
-/// Goes red when the helper reads flows that are no FTP, leaves out some that are, or does not mind `alg`.
+/// Fails if the FTP ALG is applied to flows that are not FTP, misses FTP flows, or ignores `alg`.
 #[test]
 fn j12_ftp_is_port_21_unless_the_application_says_otherwise() {
     let own =

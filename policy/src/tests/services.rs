@@ -1,4 +1,4 @@
-//! Services of the nodes themselves: what is read, and what is refused with place and remedy.
+//! Tests the parsing and diagnostics of a zone's `services`, which control access to the nodes themselves.
 
 use super::*;
 use tidegate_rules::OwnConnection;
@@ -10,7 +10,7 @@ fn zone(services: &str) -> String {
     format!("[[zone]]\nname = \"a\"\nservices = {services}\n[[zone]]\nname = \"b\"\n{RULE}")
 }
 
-/// Goes red when a mistake is taken, or its remedy does not help.
+/// Fails if a mistake is accepted or gets the wrong message.
 #[test]
 fn mistakes_are_named_with_their_remedy() {
     for (services, message) in [
@@ -27,7 +27,8 @@ fn mistakes_are_named_with_their_remedy() {
     }
 }
 
-/// Goes red when a policy that was there before means something else, or a set that only services use counts as unused.
+/// Fails if a built-in service name overrides a custom application, which would change the meaning of an
+/// existing policy. Also fails if an address set that only services use is reported as unused.
 #[test]
 fn own_applications_count_before_names_that_only_nodes_know() {
     let own = "[[application]]\nname = \"metrics\"\nprotocol = \"tcp\"\ndestination_port = 9100\n\
@@ -43,7 +44,7 @@ fn own_applications_count_before_names_that_only_nodes_know() {
     assert!(lets_in("10.0.0.2", 9100) && !lets_in("10.0.0.4", 9100) && !lets_in("10.0.0.2", 9477));
 }
 
-/// Goes red when the kernel may be handed more than it can search.
+/// Fails if services can list more prefixes than the lookup in the kernel supports.
 #[test]
 fn services_name_a_bounded_number_of_prefixes() {
     let prefixes: Vec<String> =

@@ -1,5 +1,6 @@
-//! Rule sets of a size and shape at which the order of rules, united sets and tables come into play,
-//! against a walk along all rules. Flows lie on the borders of the rules' own prefixes and ports.
+//! Compares the matcher with a linear search, on rule sets that are large and varied enough to exercise rule
+//! reordering, merged sets and lookup tables. The test flows lie on the boundaries of the rules' prefixes and
+//! port ranges.
 
 use super::oracle::rule_matches;
 use super::{Fixture, tuple};
@@ -11,7 +12,7 @@ use std::fmt::Write as _;
 use tidegate_rules::addr::{Addr, Tuple};
 use tidegate_rules::{AddressRef, PolicyFile, PrefixPlace, Rule};
 
-/// Numbers from a seed (SplitMix64).
+/// A seeded pseudorandom number generator (SplitMix64).
 struct SizeDraw(u64);
 
 impl SizeDraw {
@@ -23,7 +24,7 @@ impl SizeDraw {
     }
 
     fn prefix(&mut self) -> String {
-        // Few distinct values of the upper bits: prefixes nest deeply.
+        // Use few distinct values for the high bits, so that prefixes nest deeply.
         let value = self.below(4) << 24 | self.below(1 << 12) << 8 | self.below(256);
         let written = if self.below(4) == 0 {
             format!("2001:db8:{:x}:{:x}::/{}", value >> 16, value & 0xffff, 36 + self.below(93))
@@ -33,7 +34,7 @@ impl SizeDraw {
         written.parse::<IpNet>().unwrap().trunc().to_string()
     }
 
-    /// One side of a rule; `open` in four are `any`.
+    /// Returns a rule's source or destination, which is `any` with probability `open` / 4.
     fn side(&mut self, open: u32) -> String {
         match self.below(8) {
             n if n < open * 2 => "any".into(),
@@ -43,7 +44,8 @@ impl SizeDraw {
     }
 }
 
-/// A policy whose rules leave source, destination and service open as often as told (in quarters).
+/// Generates a policy. `open` gives the probability, in quarters, that a rule's source, destination and
+/// application are `any`.
 fn policy(rules: u32, open: [u32; 3], seed: u64) -> String {
     let mut draw = SizeDraw(seed);
     let mut text: String = ["a", "b", "c"].map(|z| format!("[[zone]]\nname = {z:?}\n")).concat();
@@ -75,7 +77,7 @@ fn policy(rules: u32, open: [u32; 3], seed: u64) -> String {
     text
 }
 
-/// The first or last address of a rule's side, or one beside it.
+/// Returns the first or last address of one of the prefixes in `side`, or an address just outside it.
 fn edge(file: &PolicyFile, side: &[AddressRef], draw: &mut SizeDraw) -> Addr {
     let prefixes = file.prefixes(&side[0]).unwrap_or_default();
     let Some(prefix) = prefixes.get(draw.below(prefixes.len().max(1) as u32) as usize) else {
@@ -91,7 +93,7 @@ fn edge(file: &PolicyFile, side: &[AddressRef], draw: &mut SizeDraw) -> Addr {
     Addr(moved)
 }
 
-/// A flow on the borders of a rule, most often one that the rule holds.
+/// Returns a flow on the boundaries of `rule`. The flow usually matches the rule.
 fn flow(file: &PolicyFile, rule: &Rule, draw: &mut SizeDraw) -> Tuple {
     let term = file.terms(rule.application[0]).and_then(|terms| terms.first().copied());
     let (protocol, port) = match (term, draw.below(5)) {
@@ -108,7 +110,7 @@ fn agrees(text: &str, rules: &[Index], seed: u64) -> Result<(), TestCaseError> {
     let fixture = Fixture::new(text);
     let file = check(text, "p").file.unwrap();
     let mut draw = SizeDraw(seed);
-    // No packet has addresses of both families: about half of the flows are left.
+    // No packet mixes address families. About half of the flows pass this filter.
     let flows: Vec<Tuple> = rules
         .iter()
         .map(|i| flow(&file, &file.rules[i.index(file.rules.len())], &mut draw))
@@ -136,8 +138,8 @@ fn agrees(text: &str, rules: &[Index], seed: u64) -> Result<(), TestCaseError> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Goes red when a rule that stands elsewhere than in the file is lost or found too late, a search
-    /// ends too early, a united set lacks a rule, or a table leads to the wrong neighbourhood.
+    /// Fails if a reordered rule is lost or found too late, a search ends early, a merged set omits a rule,
+    /// or a lookup table points to the wrong address range.
     #[test]
     fn rule_sets_of_every_shape_agree_with_a_walk(
         rules in 1..1500u32,
@@ -152,7 +154,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 3, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The same with 10,000 rules.
+    /// Compares the matcher with a linear search for 10,000 rules.
     #[test]
     fn ten_thousand_rules_agree_with_a_walk(
         open in [0..3u32, 0..3u32, 0..3u32],
@@ -163,7 +165,8 @@ proptest! {
     }
 }
 
-/// So many forwards, rules, prefixes of a set that all rules name, and addresses of a pool.
+/// Builds a policy with `size` port forwards, `size` rules, a pool of `size` addresses, and a set of `size`
+/// prefixes that every rule refers to.
 fn translating_policy(size: u32) -> String {
     let ip = |first: u32, n: u32| std::net::Ipv4Addr::from(first << 24 | n << 1);
     let list = |first: u32| (0..size).map(|n| ip(first, n).to_string()).collect::<Vec<_>>();
@@ -194,7 +197,8 @@ fn translating_policy(size: u32) -> String {
     text
 }
 
-/// Red when a check multiplies prefixes by tables or by rules: then ten times the size is a hundred times the work.
+/// Fails if the work of a check grows with the product of prefixes and NAT entries or rules. Ten times the
+/// size would then take a hundred times the work.
 #[test]
 fn ten_times_the_size_is_ten_times_the_work() {
     let work = |size| {
@@ -207,7 +211,7 @@ fn ten_times_the_size_is_ten_times_the_work() {
     assert!(small > 100 && large <= 15 * small, "{small} and {large} prefixes were looked at");
 }
 
-/// The borders of the IPv4 space: the value below all and above all prefixes, and all of them.
+/// Checks prefixes at the lowest and highest addresses of the IPv4 and IPv6 address spaces.
 #[test]
 fn the_ends_of_the_address_space_belong_to_their_prefixes() {
     let list: Vec<IpNet> =

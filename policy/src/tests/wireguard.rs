@@ -1,4 +1,4 @@
-//! `[wireguard]` and its peers: what is read, what is refused with place and remedy, and what is never shown.
+//! Tests the parsing and diagnostics of `[wireguard]` and its peers, and that secrets are never shown.
 
 use super::gateway::{self, errors};
 use super::*;
@@ -25,7 +25,7 @@ fn with_secret(value: &str) -> String {
     format!("{REST}{}{}", section(""), peer(2, "10.98.0.1", &format!("preshared_key = {value}")))
 }
 
-/// Red when a key is read and has no effect, or older members would be given it.
+/// Fails if a setting is parsed but has no effect, or could be sent to older members.
 #[test]
 fn peers_have_the_sections_values_unless_they_have_their_own() {
     let own = format!(
@@ -50,7 +50,7 @@ fn peers_have_the_sections_values_unless_they_have_their_own() {
     assert_eq!(placed, ["14 10.98.0.0/16", "19 10.98.0.1/32", "24 10.20.0.0/16"]);
 }
 
-/// Red when one of these is taken, or refused without a remedy.
+/// Fails if one of these mistakes is accepted, or is rejected without a suggested fix.
 #[test]
 fn what_cannot_work_is_refused() {
     let cases = [
@@ -95,7 +95,8 @@ fn what_cannot_work_is_refused() {
     }
 }
 
-/// Red when an export, the log of a witness, or a finding shows a preshared key, or a hidden one counts as none.
+/// Fails if a preshared key appears in an export, in a witness's Raft log or in a diagnostic, or if a hidden
+/// key is treated as absent.
 #[test]
 fn a_preshared_key_is_hidden_and_sealed() {
     let whole = with_secret(&format!("\"{SECRET}\""));

@@ -1,4 +1,4 @@
-//! Each mistake with what is said about it, and that the rest of the text is still read.
+//! Tests the diagnostic for each kind of TOML syntax error, and that the rest of the text is still parsed.
 
 use super::*;
 use proptest::prelude::*;
@@ -23,7 +23,7 @@ fn said(mended: &Mended) -> Vec<String> {
     mended.mistakes.iter().map(one).collect()
 }
 
-/// What is written, what was meant, and what is said of it.
+/// Test cases: the invalid text, the intended text and the expected diagnostic.
 const REMEDIES: [(&str, &str, &str); 35] = [
     ("tcp = 30m", "tcp = 1800", "1:7 `30m` is not a valid number | times are in seconds: write 1800"),
     (
@@ -98,7 +98,7 @@ const REMEDIES: [(&str, &str, &str); 35] = [
     ("e = [{ a: 5 }]", "e = [{ a = 5 }]", "1:9 expected `=` after the key, found `:` | write a = ..."),
 ];
 
-/// Goes red when a mistake is not understood, or its remedy is another.
+/// Fails if a mistake is not recognised or gets the wrong fix.
 #[test]
 fn values_get_their_remedy() {
     for (wrong, right, says) in REMEDIES {
@@ -114,13 +114,13 @@ fn values_get_their_remedy() {
     }
 }
 
-/// A table without its places.
+/// Converts a parsed table to plain values, without source spans.
 fn values(table: DeTable<'_>) -> toml::Table {
     let value = toml::Spanned::new(0..0, toml::de::DeValue::Table(table));
     serde::Deserialize::deserialize(toml::de::ValueDeserializer::from(value)).unwrap()
 }
 
-/// Goes red when a mistake hides another, or the place of one is off.
+/// Fails if one mistake hides another, or a location is wrong.
 #[test]
 fn one_mistake_does_not_hide_the_next() {
     let text = "// mine\n[tcp]\na = yes\na = no\n[rule]\nb = [\n  one,\n  “two”,\n]\n[[rule]\nb = 5\n[tcp]\nc = 3x = 5\n\
@@ -157,7 +157,7 @@ fn one_mistake_does_not_hide_the_next() {
     assert_eq!(read["zone"][0]["e"][0].as_integer(), Some(1));
 }
 
-/// Goes red when what is not understood is mended all the same, or left without a word.
+/// Fails if an ambiguous line is repaired by guessing, or is silently dropped.
 #[test]
 fn what_is_not_clear_is_left_out() {
     for (wrong, says) in [
@@ -180,7 +180,7 @@ fn what_is_not_clear_is_left_out() {
     }
 }
 
-/// Goes red when the work or the messages grow with a text that is wrong throughout.
+/// Fails if the work or the number of messages is unbounded for a text that is invalid throughout.
 #[test]
 fn a_text_that_is_wrong_throughout_is_given_up() {
     let lines = mended(&"x y z\n".repeat(MISTAKES_MAX + 5));
@@ -192,7 +192,7 @@ fn a_text_that_is_wrong_throughout_is_given_up() {
     assert!(mend(&format!("a = {}", "[{a=".repeat(100_000)), &[]).mistakes.len() == 1);
 }
 
-/// What files are made of, and what goes wrong in them.
+/// Fragments of valid TOML and of common mistakes.
 const PIECES: [&str; 44] = [
     "\n",
     "\n",
@@ -243,7 +243,8 @@ const PIECES: [&str; 44] = [
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Goes red when a text makes it panic, what comes out is no TOML, or a line is lost: places behind it would be off.
+    /// Fails if any text causes a panic, the output is not valid TOML, or a line is lost, which would shift
+    /// all later locations.
     #[test]
     fn any_text_becomes_toml_line_by_line(pieces in prop::collection::vec(prop::sample::select(&PIECES[..]), 0..40)) {
         let text = pieces.concat();

@@ -1,8 +1,9 @@
-//! Turns bytes into segments between two ends, gives each to an engine and to the model, and compares
-//! what an outsider sees: verdict, state, timeout, what is left of it, ends and counters.
+//! Decodes fuzzer input into TCP segments between two endpoints, and feeds each to an engine and to the
+//! model. Compares the observable behaviour: verdict, state, timeout, remaining time, end reasons and
+//! counters.
 //!
-//! The first two bytes are the switches; each segment takes six bytes, which name numbers relative to
-//! what the model knows, so that most of them fall near a bound of the window.
+//! The first two bytes select the policy settings. Each segment takes six bytes, which give its sequence and
+//! acknowledgement numbers relative to the model's state, so that most of them fall near a window boundary.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -28,26 +29,29 @@ use super::model::{
 
 const CLIENT: [u8; 4] = [10, 1, 0, 2];
 const SERVER: [u8; 4] = [10, 2, 0, 2];
-/// Ports of the node towards client and server.
+/// The node's interfaces towards the client and the server.
 const SIDES: [PortId; 2] = [PortId(0), PortId(1)];
-/// Bytes of a segment's description.
+/// The number of input bytes per segment.
 const STEP: usize = 6;
-/// When an input begins.
+/// The virtual time at which each input starts.
 const START_MS: u64 = 1_000_000;
 
-/// What forwards some packets without the engine: the express lane, where there is a kernel to run it.
+/// A forwarding path that bypasses the engine. Tests that can load XDP programs implement it with the XDP
+/// fast path.
 pub trait PacketLane {
-    /// Has the engine use it.
+    /// Attaches the fast path to `engine`.
     fn join(&mut self, engine: &mut Engine);
-    /// Forwards a frame that came in by a port. `false`: it is the engine's.
+    /// Offers a frame received on `port` to the fast path. Returns true if it was forwarded, or false if the
+    /// engine must process it.
     fn forward(&mut self, port: PortId, frame: &mut Vec<u8>) -> bool;
-    /// Whether the engine sleeps for as long as no time passes and the lane takes all segments.
+    /// Returns true if the engine may stay idle while no time passes and the fast path forwards every
+    /// segment.
     fn lets_engine_sleep(&self) -> bool {
         false
     }
 }
 
-/// An engine alone.
+/// The placeholder type for running without a fast path.
 enum NoLane {}
 
 impl PacketLane for NoLane {
@@ -61,18 +65,14 @@ thread_local! {
     static NODE: RefCell<DrivenEngine> = RefCell::new(DrivenEngine::new());
 }
 
-/// Runs one input. `tell` gets a line for each segment.
-///
-/// # Panics
-/// When engine and model differ.
+/// Runs one input, and passes a trace line for each segment to `tell`. Panics if the engine and the model
+/// disagree.
 pub fn run(data: &[u8], tell: impl FnMut(String)) {
     run_beside(None::<&mut NoLane>, data, tell);
 }
 
-/// The same with an engine that has a lane beside it, the same one for all inputs of a thread.
-///
-/// # Panics
-/// When both together differ from the model.
+/// Like `run`, but with an optional fast path, which must be the same for all inputs on a thread. Panics if
+/// the engine and the fast path together disagree with the model.
 pub fn run_beside<L: PacketLane>(mut lane: Option<&mut L>, data: &[u8], mut tell: impl FnMut(String)) {
     let [a, b, steps @ ..] = data else { return };
     let switches = switches(*a, *b);
@@ -101,7 +101,7 @@ pub fn run_beside<L: PacketLane>(mut lane: Option<&mut L>, data: &[u8], mut tell
 
 fn switches(a: u8, b: u8) -> Switches {
     let bit = |n: u8| a >> n & 1 == 1;
-    // What the policy refuses is never in force.
+    // Avoid the combinations that policy validation rejects.
     Switches {
         syn_check: bit(0) || bit(1),
         strict_syn_check: bit(1),
@@ -115,7 +115,7 @@ fn switches(a: u8, b: u8) -> Switches {
     }
 }
 
-/// Flags that pass the parser: others never reach the tracker.
+/// Flag combinations that the parser accepts. Others never reach the tracker.
 const FLAGS: [u8; 8] = [SYN, SYN | ACK, ACK, ACK | 8, FIN | ACK, RST, RST | ACK, ACK | 0x20];
 const LENGTHS: [u32; 8] = [0, 0, 1, 10, 100, 1000, 1460, 5];
 const SCALES: [Option<u8>; 4] = [None, Some(0), Some(7), Some(15)];
@@ -167,7 +167,7 @@ fn segment(step: &[u8; STEP], model: &TcpModel) -> ModelSegment {
     }
 }
 
-/// A number, moved by a small amount times a factor, either way.
+/// Adds a scaled `amount` to `number`, or subtracts it. `how` selects the factor and the sign.
 fn moved(number: u32, how: u8, amount: u8) -> u32 {
     let by = u32::from(amount).wrapping_mul(FACTORS[usize::from(how >> 4 & 7)]);
     if how & 15 == 15 {
@@ -179,17 +179,17 @@ fn moved(number: u32, how: u8, amount: u8) -> u32 {
     }
 }
 
-/// One engine between the two ends, and the policies that it was given so far.
+/// An engine between the two endpoints, with a cache of the policies compiled so far.
 struct DrivenEngine {
     engine: Engine,
     has_lane: bool,
-    /// The lane has forwarded segments of which the engine knows nothing yet.
+    /// True if the fast path has forwarded segments that the engine has not yet accounted for.
     sleeps: bool,
     names: Names,
     policies: BTreeMap<Switches, Arc<Policy>>,
-    /// When the last packet came.
+    /// The arrival time of the last packet.
     last: Now,
-    /// Counters when the input began.
+    /// This and the following fields hold the engine's counters at the start of the input.
     ended: [u64; EndReason::ALL.len()],
     ignored: u64,
     learned: u64,
@@ -227,7 +227,8 @@ impl DrivenEngine {
     }
 
     fn begin(&mut self, switches: Switches) {
-        // What the last packet of the last input left is not expired at its time, nor under its policy.
+        // Clear the previous input's session at the time of its last packet and before changing the policy,
+        // so that it has not yet expired.
         self.engine.book.clear(0, u32::MAX, &SessionFilter::default(), self.last);
         let revision = self.policies.len() as u32 + 1;
         let names = &mut self.names;
@@ -256,7 +257,7 @@ impl DrivenEngine {
         let may_sleep = lane.as_ref().is_some_and(|lane| lane.lets_engine_sleep());
         let goes_beside = lane.is_some_and(|lane| {
             if !self.sleeps {
-                // The lane tells the time by the engine's last pass.
+                // The fast path takes its clock from the engine's last pass.
                 self.engine.sweep(Now(now));
             }
             lane.forward(port, &mut bytes)
@@ -271,7 +272,8 @@ impl DrivenEngine {
         }
     }
 
-    /// The engine follows what the lane has done.
+    /// Updates the engine with the fast path's activity, if any is pending, and compares the session with the
+    /// model.
     fn wake(&mut self, model: &TcpModel) {
         if std::mem::take(&mut self.sleeps) {
             self.engine.book.follow_lanes(self.last);
@@ -312,7 +314,8 @@ impl DrivenEngine {
     }
 }
 
-/// What the engine lists; a state of the same name is the model's own text.
+/// Converts the engine's view of a session for comparison with the model. Reuses the model's `state` string
+/// if the names match.
 fn view(v: &SessionView, state: &'static str) -> super::model::ShownSession {
     super::model::ShownSession {
         state: if v.state.name() == state { state } else { v.state.name() },

@@ -1,4 +1,4 @@
-//! TCP tracking against a model of it: shared by the fuzz target and by a test of the workspace.
+//! Differential testing of TCP tracking against a model. Shared by the fuzz target and a workspace test.
 
 #![allow(unreachable_pub, reason = "a module of two crates")]
 

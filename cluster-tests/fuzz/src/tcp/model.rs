@@ -1,6 +1,6 @@
-//! A slow, plain model of one TCP session of a node, written from the rows (J4 to J7) and from
-//! `docs/internals/replication.md`, in other terms than the tracker and without a line of its code. It knows one
-//! pair of ends, and judges each segment on a copy of everything.
+//! A simple reference model of one TCP session, written from rows J4 to J7 and
+//! `docs/internals/replication.md`. It shares neither code nor structure with the tracker. It handles one
+//! pair of endpoints, and evaluates each segment on a clone of the session state.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ pub const SYN: u8 = 2;
 pub const RST: u8 = 4;
 pub const ACK: u8 = 16;
 
-/// A segment between the two ends.
+/// A TCP segment between the two endpoints.
 #[derive(Clone, Copy, Debug)]
 pub struct ModelSegment {
     pub from_client: bool,
@@ -21,7 +21,7 @@ pub struct ModelSegment {
     pub scale: Option<u8>,
 }
 
-/// The switches of `[tcp]`, and what the policy permits.
+/// The `[tcp]` settings, and the directions that the policy permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Switches {
     pub syn_check: bool,
@@ -31,7 +31,7 @@ pub struct Switches {
     pub rst_invalidate: bool,
     pub fin_invalidate: bool,
     pub half_close_time_wait: bool,
-    /// `None` is "ageout".
+    /// `None` means "ageout".
     pub time_wait_s: Option<u32>,
     /// The server may open connections to the client.
     pub both_ways: bool,
@@ -42,14 +42,14 @@ pub const SERVICE_MS: u64 = 100_000;
 const LAST_ACK_MS: u64 = 2_000;
 const ALONE_MS: u64 = 5_000;
 
-/// What happens to a packet.
+/// The verdict for a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentFate {
     Forwarded,
     Dropped(&'static str),
 }
 
-/// What an operator sees of the session.
+/// The session as it is shown to an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShownSession {
     pub state: &'static str,
@@ -57,7 +57,7 @@ pub struct ShownSession {
     pub remaining_ms: u64,
 }
 
-/// What is known of one direction.
+/// The tracked state of one direction.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ModelSide {
     pub syn_number: Option<u32>,
@@ -67,14 +67,15 @@ pub struct ModelSide {
     fin: bool,
     fin_acked: bool,
     rst: bool,
-    /// The number behind the last byte sent.
+    /// The sequence number after the last byte sent (SND.NXT).
     pub sent: u32,
-    /// The highest acknowledgement of the other side's numbers.
+    /// The highest acknowledgement number that this side has sent.
     pub acked: Option<u32>,
-    /// The number behind the last byte that the other side may send.
+    /// The right edge of this side's receive window: the sequence number after the last byte that the other
+    /// side may send.
     pub granted: u32,
     largest_window: u64,
-    /// When this node last saw it.
+    /// The time at which the node last saw a segment from this side, in milliseconds.
     seen: Option<u64>,
 }
 
@@ -91,12 +92,12 @@ impl ModelSide {
 #[derive(Clone, Copy, Debug)]
 pub struct ModelSession {
     client_began: bool,
-    /// The one that began, and the other.
+    /// The initiator and the responder.
     pub sides: [ModelSide; 2],
     last_packet: u64,
 }
 
-/// Where a segment stands.
+/// The classification of a segment against the session's state and windows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SegmentPlace {
     Fits,
@@ -107,7 +108,7 @@ enum SegmentPlace {
     Anew,
 }
 
-/// `a - b` on the circle of numbers, from -2^31 to 2^31 - 1.
+/// Returns `a - b` in sequence number arithmetic, from -2^31 to 2^31 - 1.
 pub fn distance(a: u32, b: u32) -> i64 {
     let round = 1i64 << 32;
     let d = (i64::from(a) - i64::from(b)).rem_euclid(round);
@@ -118,7 +119,7 @@ fn farther(a: u32, b: u32) -> u32 {
     if distance(b, a) >= 0 { b } else { a }
 }
 
-/// How far behind the newest an old number may lie.
+/// Returns how far a sequence or acknowledgement number may lag behind the highest one seen.
 pub fn reach(largest_window: u64) -> i64 {
     let window = largest_window.max(66_000) as i64;
     (2 * window).min(1 << 30)
@@ -134,7 +135,7 @@ impl ModelSession {
         self.client_began
     }
 
-    /// The phase by everything but resets.
+    /// Returns the connection state, ignoring resets.
     fn phase(&self) -> &'static str {
         let [a, b] = &self.sides;
         let open = |s: &ModelSide| s.syn_acked || s.picked_up;
@@ -156,7 +157,7 @@ impl ModelSession {
         matches!(self.phase(), "syn_sent" | "syn_received") && !self.sides.iter().any(|s| s.picked_up)
     }
 
-    /// Whether what side `w` may send cannot be told from what this node saw.
+    /// Returns true if the node has not seen both directions recently enough to know what side `w` may send.
     fn unsure(&self, w: usize) -> bool {
         match (self.sides[w].seen, self.sides[1 - w].seen) {
             (Some(own), Some(other)) => own > other + ALONE_MS,
@@ -164,7 +165,8 @@ impl ModelSession {
         }
     }
 
-    /// Whether a segment that changes nothing is one of the handshake's, which its timeout begins anew with (J4).
+    /// Returns true if a segment that changes no state belongs to the handshake, and therefore restarts the
+    /// timeout (J4).
     fn opens(&self, w: usize, s: &ModelSegment) -> bool {
         let [own, other] = [self.sides[w], self.sides[1 - w]];
         let repeated =
@@ -177,7 +179,7 @@ impl ModelSession {
         s.flags & ACK != 0 && distance(s.ack, number) >= 1 && distance(other.sent, s.ack) >= 0
     }
 
-    /// Notes acknowledgement and window of side `w`.
+    /// Records the acknowledgement number and window of a segment from side `w`.
     fn grants(&mut self, w: usize, s: &ModelSegment, began_here: bool) {
         let (own, other) = (self.sides[w], self.sides[1 - w]);
         let shift = match own.syn_number {
@@ -236,7 +238,7 @@ impl ModelSession {
             return SegmentPlace::Fits;
         }
         let behind = distance(own.sent, s.seq);
-        // The number of an acknowledged FIN is one before what the other side expects.
+        // An acknowledged FIN's sequence number is one less than the number that the other side expects.
         let expected = other.acked.map(|number| number.wrapping_sub(u32::from(own.fin_acked)));
         let inside = distance(other.granted, s.seq) >= 0
             && behind <= reach(other.largest_window)
@@ -351,7 +353,7 @@ impl ModelSession {
     }
 }
 
-/// The node, as far as these two ends see it.
+/// A model of the node as the two endpoints observe it.
 #[derive(Clone, Debug)]
 pub struct TcpModel {
     pub switches: Switches,
@@ -377,7 +379,7 @@ impl TcpModel {
         }
     }
 
-    /// The session as it is listed at that time, if it is alive.
+    /// Returns the session as it would be listed at `now`, or `None` if there is none or it has expired.
     pub fn shown(&self, now: u64) -> Option<ShownSession> {
         let s = self.session.as_ref()?;
         let timeout_ms = self.timeout_ms(s);
@@ -390,7 +392,7 @@ impl TcpModel {
         *self.ended.entry(why).or_default() += 1;
     }
 
-    /// Judges a segment that arrives at that time.
+    /// Processes a segment that arrives at `now`, and returns the verdict.
     pub fn arrive(&mut self, s: &ModelSegment, now: u64) -> SegmentFate {
         if self.session.is_some() && self.shown(now).is_none() {
             self.end("aged");
@@ -403,7 +405,7 @@ impl TcpModel {
         if self.switches.strict_syn_check && early && place != SegmentPlace::Anew {
             return SegmentFate::Dropped("tcp_early_data");
         }
-        // What a check drops leaves one trace: its wing was there.
+        // An out-of-window segment that is dropped may still update the last-seen time of its direction.
         let moved = before.phase() != after.phase();
         let sent_fin = after.sides[w].fin;
         let counts = match place {
@@ -446,7 +448,7 @@ impl TcpModel {
         SegmentFate::Forwarded
     }
 
-    /// A segment of no session, or one that begins another in its place.
+    /// Processes a segment that has no session, or that starts a new session in place of the old one.
     fn first(&mut self, s: &ModelSegment, now: u64) -> SegmentFate {
         let pure_syn = s.flags & (SYN | ACK | RST) == SYN;
         let stray_may_begin = !self.switches.syn_check && s.flags & ACK != 0 && s.flags & RST == 0;

@@ -1,30 +1,29 @@
-//! What the seeds really contained.
+//! Coverage counters of the redundancy group simulation.
 
 use crate::tally::counts;
 
 counts! {
     /// Seconds of virtual time.
     virtual_seconds: 4_000,
-    /// Groups that went to another node.
+    /// Moves of a group to another node.
     moves: 150,
-    /// Nodes that nobody heard.
+    /// Nodes that were isolated from all other members.
     nodes_cut_off: 60,
-    /// Ways that were cut in one direction.
+    /// Heartbeat paths that were cut in one direction.
     one_way_cuts: 60,
-    /// Processes that stood still.
+    /// Processes that were paused.
     freezes: 60,
-    /// Nodes that started again.
     restarts: 60,
-    /// Times in which heartbeats were lost here and there.
+    /// Periods of random heartbeat loss.
     losses: 60,
-    /// Times in which no member heard another one, as when their switch fails.
+    /// Periods in which no member could reach another, as when the sync network's switch fails.
     segment_failures: 60,
-    /// Nodes that started again and heard nobody.
+    /// Nodes that restarted while isolated from all other members.
     returns_behind_a_slow_port: 60,
-    /// Holders that died while nobody heard anybody.
+    /// Active nodes that died while all members were isolated.
     holders_that_die_unheard: 60,
-    /// Moves that an operator wanted.
+    /// Switchovers requested by an operator.
     moves_by_hand: 60,
-    /// Other intervals between heartbeats, in force at one node after the other.
+    /// Changes of the heartbeat interval, applied to one node at a time.
     interval_changes: 60,
 }

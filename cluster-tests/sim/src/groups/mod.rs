@@ -1,5 +1,5 @@
-//! Who answers for virtual addresses: small clusters whose heartbeats are late, lost and cut, in virtual time. Every
-//! millisecond it is counted who answers.
+//! Simulates redundancy groups in small clusters whose heartbeats are delayed, lost and partitioned. Every
+//! millisecond of virtual time, it counts the nodes that answer for the virtual addresses.
 
 mod counts;
 #[cfg(test)]
@@ -26,12 +26,13 @@ const WITNESS: u16 = 9;
 const BEAT_MS: u64 = 7;
 const DETECTION_MS: u64 = 100;
 const PATIENCE_MS: u64 = 3_000;
-/// For so long a question that was answered proves the segment.
+/// For this long after an address probe was answered, probing on the segment is known to work.
 const PROVEN_MS: u64 = 300_000;
-/// Two may answer for so long after a cut: a detection time, and the way of a heartbeat through the witness.
+/// The maximum duration of split brain after a partition: the detection time plus the delay of a heartbeat
+/// relayed by the witness.
 const BOTH_MS: u64 = DETECTION_MS + 40;
 
-/// How often a seed brings trouble.
+/// The number of faults injected per seed.
 const TROUBLES: usize = 6;
 
 struct GroupSimNode {
@@ -42,20 +43,21 @@ struct GroupSimNode {
     in_sync: bool,
     woke: Option<Now>,
     last: Now,
-    /// A frozen process: no heartbeat, no thought.
+    /// True if the process is paused, so it neither sends nor processes heartbeats.
     frozen: bool,
-    /// No process.
+    /// True if the process is not running.
     dead: bool,
-    /// Nodes that would serve the group worse than this one.
+    /// The nodes that would serve the group worse than this node.
     worse: Vec<(GroupId, u16)>,
-    /// What it hears on the segment of the addresses; when a question was answered there last; and the last question and
-    /// turn of this node that others have heard.
+    /// `segment` holds the node's observations on the segment of the virtual addresses. `proven` is the last
+    /// time that a probe was answered there. `said` holds the last probe and announcement numbers that the
+    /// node has sent.
     segment: SegmentSight,
     proven: Option<Now>,
     said: (u32, u32),
 }
 
-/// What a node says on the segment.
+/// An ARP or neighbour discovery message on the segment of the virtual addresses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum SegmentWord {
     WhoHas,
@@ -99,7 +101,7 @@ impl GroupSimNode {
     }
 
     fn answers(&self, now: Now) -> bool {
-        // The lease that engines go by.
+        // The engines answer only while this lease is valid.
         let leased = now.since(self.last) < self.detection_ms();
         !self.dead && !self.frozen && leased && self.groups.status().any(|it| it.turn != 0)
     }
@@ -111,16 +113,17 @@ struct GroupWorld {
     members: BTreeSet<u16>,
     now: Now,
     dice: Rng,
-    /// Heartbeats on their way, by arrival.
+    /// Heartbeats in flight, ordered by arrival time.
     air: BTreeMap<(u64, u64), (u16, Heartbeat)>,
     sent: u64,
-    /// From, to.
+    /// The heartbeat paths that are cut, as `(from, to)`.
     cuts: BTreeSet<(u16, u16)>,
-    /// The same on the segment of the addresses, and what is on its way there.
+    /// The paths that are cut on the segment of the virtual addresses. `segment_air` holds the messages in
+    /// flight there.
     segment_cuts: BTreeSet<(u16, u16)>,
     segment_air: BTreeMap<(u64, u64), (u16, u16, SegmentWord)>,
     loss_percent: u64,
-    /// For how long more than one answers, without a break; and the longest of that.
+    /// The duration of the current split brain. `both_max_ms` is the longest so far.
     both_ms: u64,
     both_max_ms: u64,
     moves: Vec<GroupNews>,
@@ -154,7 +157,7 @@ impl GroupWorld {
         }
     }
 
-    /// A node, or the witness.
+    /// Returns the node or witness with the given ID.
     fn node(&mut self, node: u16) -> &mut GroupSimNode {
         let at = self.place(node);
         &mut self.nodes[at]
@@ -164,7 +167,7 @@ impl GroupWorld {
         self.nodes.iter().position(|n| n.me.node == node).unwrap_or_default()
     }
 
-    /// The node starts again, with a new boot.
+    /// Restarts the node as a new incarnation.
     fn restart(&mut self, node: u16) {
         let it = self.node(node);
         *it = GroupSimNode::new(node, it.me.boot + 1, it.terms.priority);
@@ -297,7 +300,8 @@ impl GroupWorld {
                 let (to, beat) = first.remove();
                 let (now, at) = (self.now, self.place(to));
                 let node = &mut self.nodes[at];
-                // What comes to a frozen process waits in its socket; here it is lost, which is worse.
+                // A real socket would buffer heartbeats for a paused process. Dropping them is the harder
+                // case.
                 if !node.dead && !node.frozen {
                     node.detector.heard(&beat, now);
                     self.look(at, None);
@@ -320,7 +324,7 @@ impl GroupWorld {
         }
     }
 
-    /// Until the group is held by the best, as after a common start.
+    /// Runs a simultaneous start of all nodes, and checks that the preferred node 1 becomes active.
     fn start(&mut self) -> Result<(), String> {
         self.pass(2 * PATIENCE_MS);
         self.moves.clear();
@@ -329,7 +333,7 @@ impl GroupWorld {
         if answering == [1] { Ok(()) } else { Err(format!("after a common start {answering:?} answer")) }
     }
 
-    /// One kind of trouble, for a while; then all is repaired, but for what is dead for good.
+    /// Injects one random fault, lets it last for a while, and then repairs it.
     fn trouble(&mut self, counts: &mut GroupCounts) -> Result<(), String> {
         let full = self.members.len() as u64;
         let who = 1 + self.dice.range(0, full) as u16;
@@ -416,16 +420,17 @@ impl GroupWorld {
         Ok(())
     }
 
-    /// The longest time of detection that a policy had.
+    /// Returns the longest detection time that any node currently uses.
     fn slowest_ms(&self) -> u64 {
         self.nodes.iter().map(GroupSimNode::detection_ms).max().unwrap_or(DETECTION_MS)
     }
 }
 
-/// Runs one seed: whatever is cut, lost, frozen and killed, never two answer for long, and one does when it is quiet again.
+/// Runs one seed. Checks that no partition, loss, pause or crash causes a lasting split brain, and that
+/// exactly one node is active after each repair.
 ///
 /// # Errors
-/// Which rule was broken, a panic of the product included.
+/// Returns the violated invariant, or the message of a panic in production code.
 pub fn run(seed: u64) -> Result<SeedRun<GroupCounts>, FailedSeed> {
     caught(|| simulate(seed)).map_err(|finding| FailedSeed { seed, finding })
 }

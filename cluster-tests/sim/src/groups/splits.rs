@@ -1,16 +1,17 @@
-//! Every way in which up to five nodes can fall into sides, with and without a witness: one node answers for the addresses.
+//! Checks that exactly one node is active in every partition of up to five nodes, with and without a witness.
 
 use super::*;
 
-/// Two may answer for so long, and nobody: what the manual promises.
+/// The longest time for which two nodes, or none, may be active, as the manual promises.
 const SETTLED_MS: u64 = 2_000;
-/// The most nodes that are walked through.
+/// The largest cluster that is tested.
 const NODES: u16 = 5;
-/// When the first node holds the group, after a common start.
+/// The time after a simultaneous start by which the first node must be active.
 const STARTED_MS: u64 = 500;
 
-/// All ways to put nodes into sides, by node the number of its side. Nodes differ only in that the first one holds the group, so
-/// neighbours are together; the witness, if there is one, is with any of them, or alone.
+/// Returns all distinct partitions, each as a side number per member. The nodes are interchangeable except
+/// that the first is active, so only consecutive nodes share a side. The witness, if any, joins any side or
+/// is alone.
 fn splits(nodes: u16, has_witness: bool) -> Vec<Vec<usize>> {
     let with_one_more = |split: Vec<usize>, sides: std::ops::RangeInclusive<usize>| {
         sides.map(move |side| [split.clone(), vec![side]].concat())
@@ -27,7 +28,8 @@ fn splits(nodes: u16, has_witness: bool) -> Vec<Vec<usize>> {
 }
 
 impl GroupWorld {
-    /// Only nodes of one side hear each other. `sides`: the witness is the last one, if there is one.
+    /// Partitions the members so that heartbeats pass only within a side. `sides` has one entry per member,
+    /// with the witness last.
     fn split(&mut self, sides: &[usize]) {
         self.cuts.clear();
         let of: Vec<(u16, usize)> = self.nodes.iter().map(|n| n.me.node).zip(sides.iter().copied()).collect();
@@ -36,7 +38,7 @@ impl GroupWorld {
         }
     }
 
-    /// Lets time pass, and says for how long without a break nobody answered.
+    /// Advances the simulation by `ms`, and returns the longest period without an active node.
     fn longest_silence(&mut self, ms: u64) -> u64 {
         let (mut silent_ms, mut longest_ms) = (0, 0);
         for _ in 0..ms {
@@ -48,7 +50,8 @@ impl GroupWorld {
     }
 }
 
-/// The members' network falls into these sides, and is whole again later. `Err`: what was wrong.
+/// Partitions the sync network into `sides` and then heals it. Returns an error if either phase does not
+/// settle on one active node in time.
 fn walk(sides: &[usize], has_witness: bool) -> Result<(), String> {
     let nodes = sides.len() - usize::from(has_witness);
     let mut world = GroupWorld::new(&vec![100; nodes], has_witness, 40);
@@ -71,7 +74,8 @@ fn walk(sides: &[usize], has_witness: bool) -> Result<(), String> {
 
 #[test]
 fn within_a_half_it_moves_without_a_gap() {
-    // Let the new holder ask first, and nobody answers for a second after each switchover.
+    // Fails if the new active node probes first, which leaves the addresses unanswered for a second after
+    // each switchover.
     let mut world = GroupWorld::new(&[100; 4], false, 41);
     world.pass(STARTED_MS);
     world.split(&[0, 0, 1, 1]);
@@ -85,7 +89,8 @@ fn within_a_half_it_moves_without_a_gap() {
 
 #[test]
 fn one_node_answers_however_the_members_network_falls_apart() {
-    // Let half of the nodes go by whom they hear, and each half has a holder for as long as the cut lasts.
+    // Fails if a side with half of the nodes decides by heartbeats alone. Both sides would have an active
+    // node until the partition heals.
     let mut wrong = Vec::new();
     for nodes in 2..=NODES {
         for has_witness in [false, true] {

@@ -1,4 +1,4 @@
-//! What becomes of a group when one thing happens after the other.
+//! Scripted failover scenarios for a redundancy group.
 
 use super::*;
 use tidegate_sync::groups::{HolderChange, OwnChange, Right, trouble};
@@ -9,7 +9,7 @@ impl GroupWorld {
         self
     }
 
-    /// Nobody hears these, and all others hear each other.
+    /// Isolates `nodes` and restores all other heartbeat paths.
     fn isolate_only(&mut self, nodes: &[u16]) {
         self.cuts.clear();
         nodes.iter().for_each(|node| self.isolate(*node));
@@ -26,11 +26,11 @@ fn the_best_holds_it_and_the_next_takes_over_within_the_detection_time() {
     for witness in [true, false] {
         let mut world = GroupWorld::new(&[200, 100], witness, 1).started();
         world.node(1).dead = true;
-        // Who hears nobody else asks first.
+        // A node that reaches no other member probes the addresses before it takes over.
         world.pass(DETECTION_MS + if witness { 2 } else { 6 } * BEAT_MS);
         assert_eq!(world.answering(), [2], "witness: {witness}");
         assert_eq!(world.moves[0].claim.why, HolderChange::HolderDown);
-        // Back with a new boot: it is better, and gets nothing without `preempt`.
+        // Node 1 restarts. It has the higher priority, but does not take the group back without `preempt`.
         *world.node(1) = GroupSimNode::new(1, 2, 200);
         world.pass(10_000);
         assert_eq!((world.answering(), world.moves.len()), (vec![2], 1));
@@ -47,7 +47,7 @@ fn a_cut_between_two_moves_nothing_while_both_hear_the_witness() {
     world.cut(1, 2);
     world.pass(10_000);
     assert_eq!((world.answering(), world.moves.len()), (vec![1], 0));
-    // Nor does a witness that is gone, then the cut is healed.
+    // Once the partition has healed, losing the witness does not move the group either.
     world.cuts.clear();
     world.pass(1_000);
     world.node(WITNESS).dead = true;
@@ -79,7 +79,7 @@ fn who_hears_the_witness_again_does_not_take_a_holder_for_dead_that_it_does_not_
     world.isolate_only(&[]);
     world.pass(1_000);
     assert_eq!((world.answering(), world.moves.len()), (vec![1], 0));
-    // One that stays away is not waited for.
+    // If the active node stays unreachable, the standby eventually takes over.
     world.isolate_only(&[1, 2]);
     world.pass(5_000);
     world.isolate_only(&[1]);
@@ -111,7 +111,7 @@ fn without_a_witness_both_halves_hold_it_only_where_they_cannot_ask_and_know_tha
     let before = world.node(2).groups.status().next().unwrap().turn;
     world.cuts.clear();
     world.pass(1_000);
-    // The higher number keeps it, and announces once more.
+    // The node with the higher number stays active and announces the addresses again.
     assert_eq!(world.answering(), [2]);
     assert!(world.node(2).groups.status().next().unwrap().turn > before);
 }
@@ -149,7 +149,8 @@ fn a_process_that_was_stopped_answers_nothing_when_it_goes_on() {
 
 #[test]
 fn the_holder_announces_again_when_a_node_has_come() {
-    // Until it came it held the addresses by itself, and hosts may have learned its MAC.
+    // A newly started node may have been active on its own before it joined, so hosts may have learned its
+    // MAC address.
     let mut world = GroupWorld::new(&[200, 100], true, 10).started();
     let turn = |world: &mut GroupWorld| world.node(1).groups.status().next().unwrap().turn;
     let before = turn(&mut world);
@@ -174,7 +175,7 @@ fn trouble_moves_it_only_to_a_node_with_less() {
     world.node(2).terms.trouble = 0;
     world.pass(200);
     assert_eq!((world.answering(), world.moves[0].claim.why), (vec![2], HolderChange::Monitors));
-    // A link that flaps on both sides: not more than a move a second.
+    // With links flapping on both nodes, the group moves at most once per second.
     let moves = world.moves.len();
     for flap in 0..100 {
         (world.node(1).terms.trouble, world.node(2).terms.trouble) =
@@ -189,14 +190,14 @@ fn trouble_moves_it_only_to_a_node_with_less() {
 fn a_node_that_is_not_in_sync_takes_it_only_when_nobody_is() {
     let mut world = GroupWorld::new(&[200, 100, 50], false, 8).started();
     world.node(2).in_sync = false;
-    // Losing sync costs nothing.
+    // The active node keeps the group when it falls out of sync.
     world.node(1).in_sync = false;
     world.pass(5_000);
     assert_eq!(world.answering(), [1]);
     world.node(1).dead = true;
     world.pass(DETECTION_MS + 2 * BEAT_MS);
     assert_eq!(world.answering(), [3]);
-    // Long enough to be taken for one failure after the other.
+    // Wait long enough for the two failures to count as separate events.
     world.pass(2_000);
     world.node(3).dead = true;
     world.pass(PATIENCE_MS + 2 * DETECTION_MS);
@@ -212,7 +213,7 @@ fn nobody_takes_what_its_kernel_has_or_what_it_is_drained_of() {
     world.node(2).terms.trouble = trouble::UNABLE;
     world.pass(5_000);
     assert!(world.answering().is_empty());
-    // A drained node keeps what nobody else can take.
+    // A drained node keeps a group that no other node can take.
     (world.node(1).terms.trouble, world.node(2).terms.trouble) = (0, trouble::UNABLE);
     world.pass(5_000);
     world.node(1).terms.trouble = trouble::DRAINED;
@@ -222,7 +223,7 @@ fn nobody_takes_what_its_kernel_has_or_what_it_is_drained_of() {
 
 #[test]
 fn nobody_is_moved_to_a_node_that_serves_them_worse_unless_the_holder_is_lost() {
-    // Look at priorities alone, and maintenance cuts everybody off.
+    // Fails if only priorities are compared, so that draining a node for maintenance cuts off all hosts.
     let mut world = GroupWorld::new(&[100, 200], true, 33);
     world.pass(2 * PATIENCE_MS);
     assert_eq!(world.answering(), [2]);
@@ -230,7 +231,7 @@ fn nobody_is_moved_to_a_node_that_serves_them_worse_unless_the_holder_is_lost() 
     (world.node(2).terms.trouble, world.node(1).terms.trouble) = (trouble::DRAINED, trouble::LATELY);
     world.pass(5_000);
     assert_eq!(world.answering(), [2], "a drained node keeps what the other one would serve worse");
-    // Also where only heartbeats tell of it.
+    // The same holds if the standby's problem is known only from its heartbeats.
     world.node(1).terms.trouble = 2;
     world.pass(500);
     world.node(2).worse.clear();
@@ -241,7 +242,7 @@ fn nobody_is_moved_to_a_node_that_serves_them_worse_unless_the_holder_is_lost() 
     world.node(2).terms.ends = true;
     world.pass(500);
     assert_eq!(world.answering(), [1], "its process ends");
-    // The better one is back, and wants it: not before it is as good.
+    // The preferred node is back, but may not preempt until it serves the group equally well.
     world.node(2).terms.ends = false;
     world.node(2).terms.trouble = 0;
     world.node(1).terms.trouble = 0;
@@ -252,7 +253,7 @@ fn nobody_is_moved_to_a_node_that_serves_them_worse_unless_the_holder_is_lost() 
     world.node(1).worse.clear();
     world.pass(1_000);
     assert_eq!(world.answering(), [2]);
-    // Failing monitors and deaths count more than what a node lacks.
+    // A failed monitor or a dead node outweighs the standby's readiness issues.
     world.node(2).worse = vec![(GROUP, 1)];
     world.node(1).terms.trouble = trouble::LATELY;
     (world.node(2).terms.trouble, world.node(2).terms.trouble_undrained) = (2, 2);
@@ -263,7 +264,8 @@ fn nobody_is_moved_to_a_node_that_serves_them_worse_unless_the_holder_is_lost() 
     assert_eq!(world.answering(), [2]);
 }
 
-/// Whatever the heir lacks: without it nobody would answer, or somebody who is worse off.
+/// A failover proceeds despite the standby's readiness issues if the alternative is no active node, or a less
+/// healthy one.
 #[test]
 fn a_takeover_that_saves_people_is_never_refused() {
     type Loss = (&'static str, fn(&mut GroupSimNode));
@@ -308,7 +310,7 @@ fn a_node_that_stood_still_says_so_and_not_how_it_came_to_the_group() {
 
 #[test]
 fn the_holder_keeps_it_when_the_members_segment_fails() {
-    // Let go of it, and both nodes are well while no host has a gateway.
+    // Fails if the active node gives up the group. Both nodes would be healthy while no host has a gateway.
     let mut world = GroupWorld::new(&[200, 100], true, 21).started();
     world.isolate(1);
     world.isolate(2);
@@ -316,7 +318,7 @@ fn the_holder_keeps_it_when_the_members_segment_fails() {
         world.pass(1_000);
         assert_eq!(world.answering(), [1], "at {:?}", world.now);
     }
-    // The holder dies meanwhile: the other one sees that nobody has the addresses.
+    // The active node dies during the partition, and the standby's probes find the addresses unanswered.
     world.node(1).dead = true;
     world.pass(5_000);
     assert_eq!(world.answering(), [2]);
@@ -345,7 +347,8 @@ fn where_questions_are_not_answered_a_cut_off_holder_lets_go() {
 
 #[test]
 fn who_returns_asks_before_it_takes_what_it_has_not_heard_of() {
-    // Once with a witness that it hears while the holder is cut off, once without, behind a slow port.
+    // Two cases: the returning node reaches the witness while the active node is isolated, or there is no
+    // witness and its link is slow to come up.
     for witness in [true, false] {
         for back in [1, 2] {
             let mut world = GroupWorld::new(&[100, 100], witness, 23).started();
@@ -369,7 +372,8 @@ fn who_returns_asks_before_it_takes_what_it_has_not_heard_of() {
 
 #[test]
 fn another_interval_that_comes_in_force_at_one_node_after_the_other_moves_nothing() {
-    // Go by the own policy alone, and whoever has the shorter time takes the others for dead.
+    // Fails if a node uses only its own policy's timing. The node with the shorter detection time would
+    // declare the others dead.
     for (interval_ms, misses) in [(500, 5), (5, 3), (1_000, 5)] {
         for order in [[WITNESS, 1, 2], [2, 1, WITNESS]] {
             let mut world = GroupWorld::new(&[200, 100], true, 25).started();
@@ -396,7 +400,7 @@ fn a_witness_that_was_never_heard_keeps_no_node_from_its_addresses() {
 
 #[test]
 fn a_node_in_no_cluster_leaves_alone_what_another_one_answers_for() {
-    // It may be about to join, with an old policy whose addresses its cluster has.
+    // The node may be about to join a cluster that already uses the addresses in its old policy.
     let me = Boot { node: 2, boot: 0 };
     let (mut groups, members, witnesses) = (Groups::new(me), BTreeSet::from([2]), BTreeSet::new());
     let terms = Terms {
@@ -411,7 +415,7 @@ fn a_node_in_no_cluster_leaves_alone_what_another_one_answers_for() {
     let mut segment = SegmentSight::silent(GROUP);
     let mut held_since = None;
     for ms in (0..20_000).step_by(50) {
-        // Until then each question is answered.
+        // For the first 10 s, another node answers every probe.
         if ms < 10_000 {
             segment.claimed = Some(Now(ms));
         }

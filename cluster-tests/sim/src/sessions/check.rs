@@ -1,4 +1,5 @@
-//! What must hold at every moment, in calm, and when all nodes have come to agree.
+//! Invariants of the session simulation. Some hold at all times, some only in the calm phase after faults
+//! have been repaired, and some once the nodes have converged.
 
 use super::flows::FlowKind;
 use super::frame::{SimSegment, ends_of};
@@ -11,15 +12,16 @@ use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::session::{EndReason, State};
 
-/// With fewer tombstones nodes are not held to what they knew of an end.
+/// With fewer tombstones than this, nodes are not required to remember that a session ended.
 const TOMBSTONES_MIN: u32 = 1_024;
-/// From then on a flow that began in calm is known everywhere.
+/// The time after which a flow that started in the calm phase must be known on all nodes, in microseconds.
 const SETTLED: u64 = 500_000;
-/// By then one that was used again after its timeout is either known everywhere to be used, or gone.
+/// The time within which a session that is used again after its timeout must be refreshed on all nodes or
+/// removed, in microseconds.
 pub(super) const REVIVED: u64 = 3_000_000;
 
 impl SessionWorld {
-    /// Something happened to a session on a node.
+    /// Records and checks a session event from the node at index `place`.
     pub(super) fn event(
         &mut self,
         place: usize,
@@ -71,9 +73,9 @@ impl SessionWorld {
         reason: EndReason,
     ) -> Result<(), BrokenSessionRule> {
         let now = self.time.now;
-        // Policy denies nothing else.
+        // The policy denies only `Shifty` flows, so any other denial is a NAT tuple collision.
         let is_displaced = reason == EndReason::Denied && self.flows[flow].kind != FlowKind::Shifty;
-        // On both sides of a cut a node may have had the address for itself.
+        // During a partition, each side may have had its own active node for the NAT address.
         let is_after_cut = self.plan.holds && !self.is_calm();
         if is_displaced && !self.oracle.was_blind && !is_after_cut {
             let what =
@@ -94,7 +96,8 @@ impl SessionWorld {
             return Ok(());
         }
         let timeout = self.timeout_of(flow);
-        // What it saw itself counts always; what others saw, once they could tell.
+        // Packets that this node forwarded always count. Those of other nodes count only once replication is
+        // known to work.
         let seen = match self.is_calm() && self.oracle.solid.contains(&flow) {
             true => self.oracle.last_of(flow),
             false => self.oracle.last.get(&(flow, place)).copied(),
@@ -110,9 +113,10 @@ impl SessionWorld {
         }
     }
 
-    /// The shortest timeout that a flow's session may have now: a closing one is not kept by its packets.
+    /// Returns the shortest timeout that the flow's session can have now, in microseconds. Returns 0 if
+    /// packets may not keep the session alive, as when it is closing.
     pub(super) fn timeout_of(&self, flow: usize) -> u64 {
-        // One that opens again may run in the session of its life before, until that is over.
+        // A reopened flow may still use the session of its previous connection until that session ends.
         let revived = self.oracle.revived.get(&flow).is_some_and(|at| at + REVIVED > self.time.now);
         if revived || !self.oracle.begun.contains_key(&flow) {
             return 0;
@@ -121,7 +125,7 @@ impl SessionWorld {
         if flow.kind.is_tcp() && !flow.is_connected() { 0 } else { flow.kind.timeout() }
     }
 
-    /// A node dropped a packet of a flow.
+    /// Checks a packet drop. In the calm phase, a node must not drop packets of a live, replicated session.
     pub(super) fn dropped(
         &mut self,
         flow: usize,
@@ -135,7 +139,7 @@ impl SessionWorld {
             return Ok(());
         }
         if reason == DropReason::TcpOutOfWindow {
-            // What another node forwarded is not known here at once.
+            // Window updates from packets that another node forwarded take time to arrive.
             self.counts.out_of_window += 1;
             return Ok(());
         }
@@ -148,7 +152,7 @@ impl SessionWorld {
         idle.is_some_and(|idle| idle + SLACK < self.timeout_of(flow))
     }
 
-    /// Whether every node must know a flow's session by now.
+    /// Returns true if every node must have the flow's session by now.
     pub(super) fn is_settled(&self, flow: usize) -> bool {
         let begun = self.oracle.begun.get(&flow).copied();
         let in_calm = begun
@@ -156,12 +160,13 @@ impl SessionWorld {
         self.oracle.solid.contains(&flow) || in_calm
     }
 
-    /// Whether nothing is broken, and was not for so long that nothing of it may be felt any more.
+    /// Returns true if all faults were repaired long enough ago to have no remaining effect.
     pub(super) fn is_calm(&self) -> bool {
         self.calm_since.is_some()
     }
 
-    /// A host was told that its connection is reset, or gave up.
+    /// Records that a host's connection was reset or timed out. In the calm phase, this is a violation for a
+    /// flow that all nodes should know.
     pub(super) fn failed(&mut self, flow: usize, how: &str) -> Result<(), BrokenSessionRule> {
         self.counts.failures += 1;
         self.tell(Some(flow), || format!("flow {flow}: a host {how}"));
@@ -174,7 +179,7 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// Sessions of a node, by identity.
+    /// Returns the node's sessions, sorted by ID.
     pub(super) fn sessions_of(&self, place: usize) -> Vec<SessionView> {
         let Some(node) = self.places[place].node.as_ref() else { return Vec::new() };
         let (now, mut out) = (node.clock(self.time.now), Vec::new());
@@ -188,9 +193,11 @@ impl SessionWorld {
         out
     }
 
-    /// Sessions that are about to age, or wait for it, on any node: one node is a little earlier than another.
+    /// Returns the sessions that are expired or about to expire on any node. Nodes remove them at slightly
+    /// different times.
     fn expiring(&self) -> BTreeSet<SessionId> {
-        // What is used again behind its timeout is gone on one node and back on another for a while.
+        // A session that is used again after its timeout can be briefly present on one node and absent on
+        // another.
         let flow = |s: &SessionView| self.by_ends.get(&ends_of(&s.wings[0].tuple)?).copied();
         let late = |f: usize| self.oracle.revived.get(&f).is_some_and(|at| at + REVIVED > self.time.now);
         let soon = |s: &SessionView| {
@@ -200,7 +207,7 @@ impl SessionWorld {
         places.filter(soon).map(|s| s.id).collect()
     }
 
-    /// What a session is to be everywhere the same.
+    /// Returns, for each of the node's sessions, a description of the fields that must be equal on all nodes.
     fn picture(&self, place: usize) -> BTreeMap<SessionId, String> {
         let Some(node) = self.places[place].node.as_ref() else { return BTreeMap::new() };
         let shown = |s: &SessionView| {
@@ -211,7 +218,7 @@ impl SessionWorld {
         self.sessions_of(place).iter().map(|s| (s.id, shown(s))).collect()
     }
 
-    /// Whether all nodes hold the same, and nothing that has ended for good.
+    /// Checks that all nodes have the same sessions, and that none has a session that ended permanently.
     pub(super) fn agreed(&mut self) -> Result<(), BrokenSessionRule> {
         let running = self.running();
         let expiring = self.expiring();
@@ -244,10 +251,10 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// What both hosts have closed stands nowhere, once all nodes have heard each other for a while: whoever forwarded the
-    /// last packets.
+    /// Checks that a connection closed by both hosts is not established on any node once the nodes have been
+    /// connected for a while, regardless of which node forwarded the last packets.
     pub(super) fn closed_is_closed(&mut self) -> Result<(), BrokenSessionRule> {
-        // Where few tombstones have room, how a connection ended is soon forgotten.
+        // With few tombstones, nodes soon forget how a connection ended.
         if self.plan.tombstones < TOMBSTONES_MIN {
             return Ok(());
         }
@@ -255,7 +262,8 @@ impl SessionWorld {
         for place in self.running() {
             for session in self.sessions_of(place).iter().filter(|s| s.state == State::Established) {
                 let flow = ends_of(&session.wings[0].tuple).and_then(|ends| self.by_ends.get(&ends).copied());
-                // Where one was opened again with the same ports, nodes that missed that take it for the one before.
+                // Skip flows that were reopened with the same ports. Nodes that missed the reopening mistake
+                // them for the earlier connection.
                 let flow = flow.filter(|flow| self.flows[*flow].lives == 1);
                 let closed = flow.and_then(|flow| self.oracle.closed.get(&flow));
                 if closed.is_none_or(|at| at + SETTLED > self.time.now) {
@@ -280,16 +288,18 @@ impl SessionWorld {
         Ok(())
     }
 
-    /// The flows whose sessions all nodes hold are solid from here on.
+    /// Records in `oracle.solid` the flows whose sessions are on all nodes. These flows must keep working
+    /// from now on.
     pub(super) fn solidify(&mut self) {
         let Some(place) = self.running().first().copied() else { return };
         let expiring = self.expiring();
         let held = self.sessions_of(place);
         let flow = |s: &SessionView| self.by_ends.get(&ends_of(&s.wings[0].tuple)?).copied();
-        // A closed one that still has a flow's tuple says nothing of the connection that follows it.
+        // A closed session with the flow's tuple says nothing about the next connection on that tuple.
         let stands =
             |s: &&SessionView| matches!(s.state, State::OneWay | State::Replied | State::Established);
-        // Of two births of a translated connection one lost its outside ends: its session stands, and nothing passes.
+        // If two nodes created a session for the same translated connection, one loses its NAT mapping. That
+        // session remains but forwards nothing.
         let passes = |flow: &usize| {
             let last = self.oracle.last_of(*flow);
             last.is_some_and(|at| at + self.flows[*flow].kind.timeout() > self.time.now)

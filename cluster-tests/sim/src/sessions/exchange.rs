@@ -1,5 +1,5 @@
-//! What stands between a node's shards and the links to its peers, and what it believes of them: in the
-//! daemon these are threads and rings, here it is queues.
+//! Connects a simulated node's replication shards to its peer links, and tracks the state of the peers. Plain
+//! queues replace the daemon's threads and rings.
 
 use super::plan::SessionSimPlan;
 use crate::rng::mix;
@@ -24,12 +24,12 @@ use tidegate_sync::replication::{
     Back, BatchReader, BatchReaderConfig, PeerNames, ResyncWhy, Shard, ShardNews, ShardWire, ToShard,
 };
 
-/// The stream of acknowledgements.
+/// The stream number of the back channel, which carries acknowledgements.
 pub(super) const BACK: u16 = u16::MAX;
-/// Messages that wait for a worker; batches are not read beyond.
+/// The capacity of a worker's inbox. Reading from peers pauses while any inbox is full.
 pub(super) const INBOX: usize = 64;
 
-/// A worker's side of the rings.
+/// A worker's end of the replication rings.
 pub(super) struct Rings<'a> {
     pub(super) inbox: &'a mut VecDeque<ToShard>,
     pub(super) out: &'a mut VecDeque<(u64, Vec<u8>)>,
@@ -55,7 +55,7 @@ impl ShardWire for Rings<'_> {
     }
 }
 
-/// One worker's shard with its rings.
+/// A worker's replication shard and its queues.
 pub(super) struct Post {
     pub(super) shard: Shard,
     pub(super) inbox: VecDeque<ToShard>,
@@ -63,45 +63,46 @@ pub(super) struct Post {
     pub(super) news: Vec<ShardNews>,
 }
 
-/// One link, at this end.
+/// The local state of a link to a peer.
 pub(super) struct Connected {
     pub(super) link: u64,
     readers: Vec<BatchReader>,
-    /// Batches that not all shards have applied: how many have not, by stream and number.
+    /// For each incomplete batch, by stream and number: the count of shards that have not yet applied it.
     open: BTreeMap<(u16, u64), usize>,
-    /// What came and was not read.
+    /// Received frames that have not been decoded yet, each with its stream number.
     unread: VecDeque<(u16, Vec<u8>)>,
-    /// Shards that lack room for the peer's sessions.
+    /// The shards that have no capacity for the peer's sessions.
     no_room: BTreeSet<usize>,
 }
 
-/// Everything between the shards and the peers.
+/// The layer between a node's shards and its peers: the coordinator, the links and the heartbeats.
 pub(super) struct SimExchange {
     me: Boot,
     pub(super) coordinator: Coordinator,
     pub(super) links: BTreeMap<u16, Connected>,
-    /// The boot that each peer had at its latest link, whose key seals heartbeats.
+    /// Each peer's incarnation as of its latest link. It determines the key that authenticates heartbeats.
     pub(super) known: BTreeMap<u16, Boot>,
     newest: BTreeMap<Boot, Newest>,
     sequence: u64,
     learned: u32,
     hasher: TupleHasher,
     shards: u16,
-    /// Frames for peers' back streams.
+    /// Frames waiting to be sent on the back channel, each with its link.
     pub(super) back: Vec<(u64, Vec<u8>)>,
-    /// Resyncs that shards want, for the story.
+    /// Pending log lines about the resyncs that shards have requested.
     said: Vec<String>,
-    /// Sessions age again after a pause; whoever needs to know that takes it back.
+    /// Set when ageing resumes after a pause. The reader clears it.
     pub(super) resumed: bool,
-    /// It came to be in sync though it did not hear all members: it may draw ports that its last boot used.
+    /// True if the node became in sync without reaching all members. It may then allocate NAT ports that its
+    /// previous incarnation used.
     pub(super) is_blind: bool,
-    /// Records that were refused on arrival.
+    /// The number of received records that were rejected, by reason.
     pub(super) doubts: BTreeMap<&'static str, u64>,
-    /// Heartbeats whose seal was wrong, or that were not new.
+    /// Heartbeats that were malformed, failed authentication or were replays.
     pub(super) heartbeats_refused: u64,
 }
 
-/// A peer's place.
+/// Returns the peer index for a node ID.
 pub(super) fn peer_of(node: u16) -> Peer {
     Peer((node - 1) as u8)
 }
@@ -136,7 +137,7 @@ impl SimExchange {
         }
     }
 
-    /// A link is up.
+    /// Registers a new link, and notifies the shards and the coordinator.
     pub(super) fn up(
         &mut self,
         connected: (u64, Boot),
@@ -175,7 +176,8 @@ impl SimExchange {
         self.coordinator.link_up(it, link, now);
     }
 
-    /// A link is down, if it is the present one.
+    /// Removes a link, and notifies the shards and the coordinator. Does nothing unless `link` is the current
+    /// link to `node`.
     pub(super) fn down(&mut self, node: u16, link: u64, posts: &mut [Post], now: Now) {
         if self.links.get(&node).is_none_or(|c| c.link != link) {
             return;
@@ -187,17 +189,18 @@ impl SimExchange {
         self.coordinator.link_down(node, link, now);
     }
 
-    /// Something came by a link; it waits until there is room for it.
+    /// Queues a frame received on `link` until the shards have capacity for it.
     pub(super) fn came(&mut self, link: u64, stream: u16, bytes: Vec<u8>) {
         if let Some(connected) = self.links.values_mut().find(|c| c.link == link) {
             connected.unread.push_back((stream, bytes));
         }
     }
 
-    /// Reads what has come, as far as the shards have room for it; notes what was read, by link and stream, in bytes.
+    /// Decodes queued frames while all shards have capacity. Appends the link, stream and byte count of each
+    /// frame to `done`.
     ///
     /// # Errors
-    /// A peer broke the protocol: its node, and how.
+    /// Returns the peer's node ID and a description if the peer violated the protocol.
     pub(super) fn read(
         &mut self,
         posts: &mut [Post],
@@ -294,7 +297,7 @@ impl SimExchange {
         }
     }
 
-    /// Takes what the shards have to say.
+    /// Processes the pending notifications from all shards.
     pub(super) fn news(&mut self, posts: &mut [Post], now: Now) {
         for (shard, post) in posts.iter_mut().enumerate() {
             for news in std::mem::take(&mut post.news) {
@@ -356,12 +359,13 @@ impl SimExchange {
         }
     }
 
-    /// Whether this node holds the groups: of those that it hears the first does.
+    /// Returns true if this node is the active node, which in this simulation is the first in-sync node in
+    /// its view.
     pub(super) fn is_first(&self) -> bool {
         self.coordinator.view().in_sync().first() == Some(&self.me)
     }
 
-    /// Does what the coordinator wants; what there is to log of it.
+    /// Executes the coordinator's pending orders and returns the resulting log lines.
     pub(super) fn orders(&mut self, posts: &mut [Post]) -> Vec<String> {
         let mut said = std::mem::take(&mut self.said);
         while let Some(order) = self.coordinator.poll_order() {
@@ -372,7 +376,7 @@ impl SimExchange {
                 CoordinatorOrder::View(view) => {
                     said.push(format!("sees {:?} in sync, {:?} alive", view.in_sync(), view.alive()));
                     all(&|| ToShard::View(view.clone()));
-                    // After the first view it is news, and later it changes nothing.
+                    // Only the message that follows the first view has an effect. Repeats are idempotent.
                     all(&|| ToShard::NatPorts(SessionSimPlan::ports(view.me.node)));
                 }
                 CoordinatorOrder::Died { it } => all(&|| ToShard::Died { peer: peer_of(it.node), it }),
@@ -400,7 +404,7 @@ impl SimExchange {
         said
     }
 
-    /// A heartbeat for one peer, sealed with the key that the two share.
+    /// Builds a heartbeat for the peer `to`, authenticated with their shared key.
     pub(super) fn heartbeat(&mut self, to: Boot, now: Now) -> Vec<u8> {
         self.sequence += 1;
         let mut beat = Heartbeat { workers_ok: true, ..Heartbeat::of(self.me) };
@@ -415,7 +419,7 @@ impl SimExchange {
         bytes
     }
 
-    /// A heartbeat comes; it is believed if its seal is right and it is new.
+    /// Processes a received heartbeat. Ignores it if it fails authentication or is a replay.
     pub(super) fn heard(&mut self, bytes: &[u8], now: Now) {
         self.heartbeats_refused += 1;
         let Ok((node, cover)) = Heartbeat::cover(bytes) else { return };
@@ -432,7 +436,7 @@ impl SimExchange {
     }
 }
 
-/// What proves who wrote it and that nobody changed it; whoever does not know both boots' key cannot make it.
+/// Computes a simulated message authentication code over `content`, keyed by both incarnations.
 fn seal(from: Boot, to: Boot, content: &[u8]) -> [u8; SEAL_BYTES] {
     let key = |b: Boot| u64::from(b.node) << 32 | u64::from(b.boot);
     let sum = content.iter().fold(mix(key(from)) ^ mix(!key(to)), |sum, byte| mix(sum ^ u64::from(*byte)));
