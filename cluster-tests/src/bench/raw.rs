@@ -1,8 +1,8 @@
-//! The floor to compare with: the `afxdp` crate alone moving frames between two ports, as its own two-link example
-//! does, with the MACs written and nothing looked at.
+//! The raw AF_XDP baseline: the `afxdp` crate moves frames between two interfaces, as in its own two-link
+//! example. It rewrites the MAC addresses and inspects nothing.
 //!
-//! Runs as a program of its own (`tidegate-lab raw-forward`) in the node's namespace until it is killed: that crate
-//! is only sound while its memory area lives, which here is as long as the process.
+//! It runs as a separate process (`tidegate-lab raw-forward`) in the node's namespace until it is killed. The
+//! crate is only sound while its memory area is alive, and here the area lives as long as the process.
 
 use std::sync::Arc;
 
@@ -16,27 +16,27 @@ use afxdp::socket::{Socket, SocketOptions, SocketRx, SocketTx};
 use afxdp::umem::{Umem, UmemCompletionQueue, UmemFillQueue};
 use arraydeque::{ArrayDeque, Wrapping};
 
-/// The example's sizes.
+/// These sizes match the `afxdp` example.
 const RING_SIZE: u32 = 2048;
 const BATCH: usize = 64;
 const FRAMES: usize = 16_384;
 const FRAME_BYTES: usize = 2048;
 
-/// Nothing travels with a frame.
+/// Empty per-frame user data.
 #[derive(Debug, Default, Clone, Copy)]
 struct NoNote;
 
 type RawFrame = BufMmap<'static, NoNote>;
 type RawQueue = ArrayDeque<[RawFrame; PENDING_LEN], Wrapping>;
 
-/// A port, and what frames that leave by it carry.
+/// An interface of the raw forwarder, with the MAC addresses for frames that it transmits.
 #[derive(Debug, Clone)]
 pub struct RawPort {
-    /// Interface in the namespace that we run in.
+    /// The interface name in the current namespace.
     pub ifname: String,
-    /// Destination MAC.
+    /// The destination MAC address.
     pub destination: [u8; 6],
-    /// Source MAC.
+    /// The source MAC address.
     pub source: [u8; 6],
 }
 
@@ -50,7 +50,7 @@ struct RawSide {
     macs: [u8; 12],
 }
 
-/// Forwards between two ports on one CPU, spinning, until the process is killed.
+/// Forwards between two interfaces, busy-polling on one CPU until the process is killed.
 pub fn forward(ports: [RawPort; 2], cpu: usize) -> Result<(), LabError> {
     pin(cpu)?;
     let options = MmapAreaOptions { huge_tlb: false };

@@ -1,5 +1,5 @@
-//! The floor of round trips and connections: an XDP program that writes the MACs and redirects, with nothing looked at and no
-//! thread to wake.
+//! The best-case baseline for round-trip time and connection rate: an XDP program that rewrites the MAC
+//! addresses and redirects, without inspecting packets or waking a thread.
 
 use aya::{Ebpf, EbpfLoader};
 
@@ -9,25 +9,25 @@ use crate::LabError;
 use crate::lab::{Forwarder, Lab, LabSpec};
 use crate::sys::{Netns, Stop, run_in};
 
-/// The name that reports use.
+/// The name of this baseline in reports.
 pub const PEER: &str = "bare_redirect";
 
-/// A lab whose node redirects all of IPv4 from each port to the other one.
+/// A lab whose node redirects all IPv4 traffic from each interface to the other.
 pub struct BareRedirect {
-    // Programs go before the interfaces that they are on.
+    // Drop order: XDP programs must be detached before their interfaces are removed.
     _programs: [Ebpf; 2],
     lab: Lab,
 }
 
 impl BareRedirect {
-    /// Makes it; nothing is pinned.
+    /// Creates the lab, without CPU pinning.
     pub fn make(stop: &Stop) -> Result<BareRedirect, LabError> {
         let spec =
             LabSpec { forwarder: Forwarder::Nobody, ..LabSpec::new(format!("b{}-rr", std::process::id())) };
         let lab = Lab::up(spec, stop, |_| ())?;
         let (node, client, server) = (lab.node(), lab.client(), lab.server());
         for host in [&client, &server] {
-            // Nobody on the way completes their checksums.
+            // Disable checksum offload, because nothing on the path would complete partial checksums.
             let set = run_in(Some(host), "ethtool", &["-K", "eth0", "tx", "off"])?;
             if !set.success {
                 return Err(LabError::Check(format!("ethtool: {}", set.stderr)));
@@ -40,13 +40,12 @@ impl BareRedirect {
         Ok(BareRedirect { _programs: programs, lab })
     }
 
-    /// The lab.
     pub fn lab(&self) -> &Lab {
         &self.lab
     }
 }
 
-/// Sends what comes in by a port to the host behind another one.
+/// Attaches a program that redirects frames from the interface `port` to `host`, through the interface `out`.
 fn redirect(node: &Netns, port: &str, (out, host): (&str, &Netns)) -> Result<Ebpf, LabError> {
     let (to, from) = (mac_number(mac_of(host, "eth0")?), mac_number(mac_of(node, out)?));
     node.run(|| {

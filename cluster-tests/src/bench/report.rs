@@ -1,73 +1,71 @@
-//! The report of `make bench`: one row for each figure, as JSON for programs and as the table rows
-//! of `docs/internals/benchmarks.md`.
+//! The report of `make bench`: one row per result, as JSON and as a Markdown table for
+//! `docs/internals/benchmarks.md`.
 //!
-//! A figure is always the median of runs that alternate between us and a peer on the same machine, and its
-//! row says where the load came from and which CPUs did what: without that a number means nothing. A bench
-//! that ran alone replaces its own rows and leaves the others.
+//! Each result is the median of runs that alternate between Tidegate and a baseline on the same machine. Each
+//! row also records the load generator and the CPU placement, which are needed to interpret the result.
+//! Running a single benchmark replaces only its own rows.
 
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// Where the report goes, below the workspace.
+/// The path of the report, relative to the workspace root.
 pub const REPORT_PATH: &str = "target/bench/report.json";
 
-/// Which way a figure is good.
+/// Whether higher or lower values are better.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Better {
-    /// More is better: a gate is the least ratio.
+    /// Higher is better, so the pass threshold is a minimum ratio.
     Higher,
-    /// Less is better: a gate is the greatest ratio.
+    /// Lower is better, so the pass threshold is a maximum ratio.
     Lower,
 }
 
-/// One pair of measurements, taken one right after the other.
+/// Back-to-back measurements of Tidegate and the baseline.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct BenchRun {
-    /// Our figure.
+    /// Tidegate's result.
     pub ours: f64,
-    /// The peer's.
+    /// The baseline's result.
     pub theirs: f64,
     /// `ours / theirs`.
     pub ratio: f64,
 }
 
 impl BenchRun {
-    /// A pair and its ratio.
     pub fn new(ours: f64, theirs: f64) -> Self {
         BenchRun { ours, theirs, ratio: ours / theirs }
     }
 }
 
-/// One figure of the report.
+/// One result in the report.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct BenchRow {
-    /// Bench, such as `table_lookup`.
+    /// The benchmark name, such as `table_lookup`.
     pub name: String,
-    /// What distinguishes this row from others of the bench, such as `10M`.
+    /// The label that distinguishes this row from the benchmark's other rows, such as `10M`.
     pub case: String,
-    /// Median of ours.
+    /// The median of Tidegate's results.
     pub ours: f64,
-    /// Whom or what we are compared with.
+    /// The name of the baseline.
     pub peer: String,
-    /// Median of theirs.
+    /// The median of the baseline's results.
     pub theirs: f64,
-    /// Unit of both.
+    /// The unit of `ours` and `theirs`.
     pub unit: String,
     /// Median of the runs' ratios `ours / theirs`.
     pub ratio: f64,
-    /// Which way the figure is good.
     pub better: Better,
-    /// The ratio that is asked for, if any is.
+    /// The pass threshold for `ratio`, if there is one.
     pub gate: Option<f64>,
-    /// Whether the ratio meets the gate.
+    /// Whether `ratio` meets the threshold, or `None` if there is no threshold.
     pub met: Option<bool>,
-    /// What made the load.
+    /// A description of the load generator.
     pub generator: String,
-    /// What took it.
+    /// A description of the receiver of the load.
     pub sink: String,
-    /// Which CPU did what.
+    /// A description of the work that ran on each CPU.
     pub cpu_placement: String,
     /// The kernel's release, such as `6.1`.
     #[serde(default)]
@@ -76,7 +74,7 @@ pub struct BenchRow {
     pub runs: Vec<BenchRun>,
 }
 
-/// How a bench measures: the same for all of its rows.
+/// The description of a benchmark's method, shared by all its rows.
 #[derive(Clone, Copy, Debug)]
 pub struct Method<'a> {
     /// See [`BenchRow::name`].
@@ -90,10 +88,10 @@ pub struct Method<'a> {
 }
 
 impl Method<'_> {
-    /// A row from its runs: medians, and the gate judged.
+    /// Builds a row from the medians of `runs`, and checks the median ratio against the threshold `gate`.
     ///
     /// # Panics
-    /// Without any run.
+    /// Panics if `runs` is empty.
     pub fn row(
         &self,
         case: &str,
@@ -134,16 +132,16 @@ impl BenchRow {
     }
 }
 
-/// Major and minor number of the running kernel.
+/// Returns the major and minor version of the running kernel.
 fn kernel_release() -> String {
     let name = nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned());
     name.unwrap_or_default().split(['.', '-']).take(2).collect::<Vec<_>>().join(".")
 }
 
-/// The median; the mean of the middle two for an even number.
+/// Returns the median. For an even count, this is the mean of the two middle values.
 ///
 /// # Panics
-/// Of nothing.
+/// Panics if `values` is empty.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut sorted: Vec<f64> = values.into_iter().collect();
     sorted.sort_by(f64::total_cmp);
@@ -151,36 +149,32 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     if sorted.len() % 2 == 1 { sorted[middle] } else { (sorted[middle - 1] + sorted[middle]) / 2.0 }
 }
 
-/// A report that cannot be read or written.
+/// An error while reading or writing a report.
 #[derive(Debug, thiserror::Error)]
 pub enum ReportError {
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// File or directory.
         path: PathBuf,
-        /// The system's answer.
         source: io::Error,
     },
-    /// A report is there, but it is not one of ours.
+    /// The file exists, but is not a valid report.
     #[error("{} is no report ({source}): remove it and run the benches anew", path.display())]
     Format {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         source: serde_json::Error,
     },
 }
 
-/// All rows.
+/// The results of all benchmarks.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct BenchReport {
-    /// In the order of their first appearance.
+    /// The rows, in the order in which they were first added.
     pub rows: Vec<BenchRow>,
 }
 
 impl BenchReport {
-    /// Reads a report; an absent file is an empty one.
+    /// Reads a report. Returns an empty report if the file does not exist.
     pub fn load(path: &Path) -> Result<Self, ReportError> {
         match fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
@@ -190,7 +184,7 @@ impl BenchReport {
         }
     }
 
-    /// Adds rows; one with the same name, case and peer as an earlier one replaces it.
+    /// Adds rows. A row replaces an existing one with the same name, case and baseline.
     pub fn merge(&mut self, rows: impl IntoIterator<Item = BenchRow>) {
         for row in rows {
             match self.rows.iter_mut().find(|old| old.id() == row.id()) {
@@ -200,7 +194,7 @@ impl BenchReport {
         }
     }
 
-    /// Writes the report, whole or not at all.
+    /// Writes the report atomically.
     pub fn write(&self, path: &Path) -> Result<(), ReportError> {
         let io = |path: &Path| {
             let path = path.to_path_buf();
@@ -224,12 +218,12 @@ impl BenchReport {
         Ok(report)
     }
 
-    /// Rows whose gate is missed.
+    /// Returns the rows that missed their pass threshold.
     pub fn missed(&self) -> impl Iterator<Item = &BenchRow> {
         self.rows.iter().filter(|row| row.met == Some(false))
     }
 
-    /// The table for `docs/internals/benchmarks.md`.
+    /// Returns the Markdown table for `docs/internals/benchmarks.md`.
     pub fn markdown(&self) -> String {
         let mut text = String::from("| bench | case | ours | peer | theirs | unit | ratio | gate |\n");
         text.push_str("|---|---|---:|---|---:|---|---:|---|\n");
@@ -256,7 +250,7 @@ impl BenchReport {
     }
 }
 
-/// A number with three significant digits or all before the point.
+/// Formats a value with no decimals from 100, one from 10, and otherwise two.
 fn figure(value: f64) -> String {
     match value.abs() {
         v if v >= 100.0 => format!("{value:.0}"),
@@ -265,7 +259,7 @@ fn figure(value: f64) -> String {
     }
 }
 
-/// Two digits behind the point, or two significant ones of what would show as nothing.
+/// Formats a ratio with two decimals, or with two significant digits if it would otherwise print as zero.
 fn ratio(value: f64) -> String {
     if value <= 0.0 || value >= 0.005 {
         return format!("{value:.2}");
@@ -283,7 +277,8 @@ mod tests {
         method.row(case, "peer", "M/s", better, gate, runs)
     }
 
-    /// Goes red when a mean, or one lucky run, decides; or a gate is read the wrong way round.
+    /// Fails if the mean or a single outlier decides the result, or if a threshold is applied in the wrong
+    /// direction.
     #[test]
     fn the_median_is_judged_in_the_right_direction() {
         let runs = [9.0, 2.0, 2.5, 0.1, 2.4];
@@ -296,7 +291,7 @@ mod tests {
         assert_eq!(median([1.0, 4.0, 2.0, 3.0]), 2.5);
     }
 
-    /// Goes red when a second run adds rows instead of replacing its own, or loses those of others.
+    /// Fails if a second run appends rows instead of replacing its own, or loses other rows.
     #[test]
     fn a_bench_replaces_its_own_rows_and_keeps_the_others() {
         let dir = std::env::temp_dir().join(format!("tidegate-report-{}", std::process::id()));
@@ -316,7 +311,7 @@ mod tests {
         fs::remove_dir_all(dir).unwrap();
     }
 
-    /// The names are read by programs outside. Goes red when a field is renamed.
+    /// Fails if a field is renamed. External programs depend on these names.
     #[test]
     fn the_fields_keep_their_names() {
         let json = serde_json::to_value(row("a", Better::Lower, Some(1.0), &[1.0])).unwrap();
@@ -347,7 +342,8 @@ mod tests {
 
     #[test]
     fn a_small_ratio_is_not_nothing() {
-        // With a fixed number of digits the first would read 0.00, and a precision that is off by one cut it to one.
+        // A fixed precision would print the first value as 0.00, and an off-by-one precision would leave only
+        // one significant digit.
         let shown = [0.000_140_2, 0.004_96, 0.005, 0.9, 12.961, 0.0].map(ratio);
         assert_eq!(shown, ["0.00014", "0.0050", "0.01", "0.90", "12.96", "0.00"]);
     }

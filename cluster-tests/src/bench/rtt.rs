@@ -1,4 +1,4 @@
-//! `rtt`: how long one small UDP datagram takes to the server and back, one at a time, over an otherwise idle node.
+//! `rtt`: the round-trip time of small UDP datagrams, sent one at a time through an otherwise idle node.
 
 use std::net::UdpSocket;
 use std::time::{Duration, Instant};
@@ -12,15 +12,16 @@ use crate::lab::Lab;
 use crate::sys::{Stop, pin};
 use crate::traffic::UdpEcho;
 
-/// Name of the bench.
 pub const NAME: &str = "rtt";
-/// What is asked of the median, ours to that of a bare redirect: the rest of a round trip is spent in the hosts.
+/// The maximum ratio of Tidegate's median to that of a bare XDP redirect, whose round-trip time is
+/// essentially the time spent in the hosts.
 const GATE_P50: f64 = 1.15;
 const PORT: u16 = 5001;
-/// Client and server are two machines: neither wakes the other on its own CPU.
+/// The client and server use separate CPUs, like separate machines, so neither wakes the other on its own
+/// CPU.
 const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
-/// Round trips before those that count.
+/// The number of unmeasured warm-up round trips.
 const WARM_UP: usize = 200;
 
 const METHOD: Method<'_> = Method {
@@ -30,7 +31,7 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "CPU 0: client; CPU 1: server; the forwarder where the kernel runs it",
 };
 
-/// Measures against the kernel with equal rules, and against a bare redirect.
+/// Compares Tidegate with the kernel under equivalent rules, and with a bare XDP redirect.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let (kernel, bare) = (bed::idle_lab(BedKind::Conntrack, false, stop)?, BareRedirect::make(stop)?);
     let mut rows = Vec::new();
@@ -62,7 +63,7 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(rows)
 }
 
-/// Median and 99th percentile of the round trip, in microseconds.
+/// Returns the median and the 99th percentile of the round-trip time, in microseconds.
 fn percentiles(lab: &Lab, round_trips: usize, stop: &Stop) -> Result<(f64, f64), LabError> {
     let address = lab.plan().server.ipv4.clone();
     let listen = format!("{address}:{PORT}").parse().map_err(|error| LabError::Check(format!("{error}")))?;

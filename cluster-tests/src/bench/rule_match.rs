@@ -1,8 +1,8 @@
-//! `rule_match`: what it costs to find the rule of a new flow, by the number of rules, in process.
+//! `rule_match`: an in-process benchmark of the rule lookup for a new flow, by number of rules.
 //!
-//! The peer is our own cost with 10 rules of the same shape (and their share of the prefixes). A walk along all rules
-//! in file order, as the format defines the answer, stands beside it for information. Both answer alike for a
-//! sample of the flows before anything is measured.
+//! The baseline is the same lookup with 10 rules of the same shape and proportionally fewer prefixes. A
+//! linear scan in file order, which is the reference semantics of a policy, is reported for information.
+//! Before measuring, the benchmark checks that both methods agree on a sample of the flows.
 
 use std::hint::black_box;
 use std::net::Ipv4Addr;
@@ -18,39 +18,40 @@ use super::inproc::{alternate, seconds};
 use super::report::{BenchRow, Better, Method};
 use crate::policies::{self, Draw, FIRST_PORT, LAST_PORT, PolicyShape};
 
-/// Name of the bench.
 pub const NAME: &str = "rule_match";
-/// What is asked of 10,000 rules' cost against that of 10.
+/// The maximum ratio of the lookup cost with 10,000 rules to that with 10.
 const GATE: f64 = 3.0;
 const RULES: u32 = 10_000;
 const RULES_FEW: u32 = 10;
-/// Prefixes for each rule.
+/// The number of prefixes per rule.
 const PREFIXES: u32 = 10;
-/// Runs of each side, in turn: short ones, for what disturbs a machine's caches lasts for a second or two.
+/// The number of alternating runs per side. The runs are short, because cache interference on a machine lasts
+/// a second or two.
 const RUNS: u32 = 41;
 const SEED: u64 = 0x7469_6465;
-/// Flows of a case: more than fit the first cache with what they touch.
+/// The number of flows per case. Their working set exceeds the L1 cache.
 const FLOWS: usize = 8_192;
-/// Flows that are placed together.
+/// The number of flows per batched prefix lookup.
 const BATCH: usize = 64;
-/// How many of them the walk along all rules answers too, and is measured with.
+/// The number of flows used to cross-check and to time the linear scan.
 const CHECKED: usize = 128;
-/// A destination port of no application.
+/// A destination port that no application matches.
 const NO_PORT: u16 = 50_000;
 
 const GENERATOR: &str = "seeded rules and flows, overlapping prefixes, 10 for each rule; place and evaluate_at, in \
                          batches of 64 as the engine asks";
 
-/// Which flows a case has. All have a random rule's source and a random rule's destination.
+/// The kind of flows in a case. Every flow takes its source and its destination from randomly chosen rules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FlowChoice {
-    /// A third each of those below.
+    /// An equal mix of the other three kinds.
     All,
-    /// A random rule's source, destination and service, so that rule or one before it matches.
+    /// Flows with the source, destination and service of one random rule, so that this rule or an earlier one
+    /// matches.
     Any,
-    /// Those that only the last rule matches.
+    /// Flows that match only the last rule.
     LastRule,
-    /// Those that no rule matches.
+    /// Flows that match no rule.
     NoMatch,
 }
 
@@ -78,7 +79,7 @@ pub fn run(scale: &Scale, progress: &mut dyn FnMut(&str)) -> Vec<BenchRow> {
     rows
 }
 
-/// A policy under measurement.
+/// A policy under test, in parsed and compiled form.
 struct Rules {
     shape: PolicyShape,
     rules: u32,
@@ -90,7 +91,7 @@ struct Rules {
 struct RuleMatchBench<'a> {
     scale: &'a Scale,
     runs: u32,
-    /// How often a run goes over all flows.
+    /// The number of passes over all flows per run.
     rounds: usize,
     placement: &'a str,
 }
@@ -105,14 +106,14 @@ impl Rules {
         Rules { shape, rules, file, policy, zones }
     }
 
-    /// The rule of a flow, as its index.
+    /// Returns the index of the rule that the compiled policy selects for a flow.
     #[inline]
     fn find(&self, flow: &Tuple) -> Option<usize> {
         let rule = self.policy.evaluate(self.zones[0], self.zones[1], flow).rule?;
         self.policy.rules().iter().position(|info| info.id == rule)
     }
 
-    /// Random flows of the case.
+    /// Returns `FLOWS` random flows of the given kind.
     fn flows(&self, flows: FlowChoice) -> Vec<Tuple> {
         let mut draw = Draw::new(SEED + u64::from(self.rules));
         let last = self.policy.rules().last().map(|rule| rule.id);
@@ -138,7 +139,7 @@ impl Rules {
             .collect()
     }
 
-    /// A random flow between addresses of the rules.
+    /// Returns a random flow whose addresses are taken from the rules.
     fn flow(&self, kind: FlowChoice, draw: &mut Draw) -> Tuple {
         let rules = &self.file.rules;
         let mut rule = || &rules[draw.below(rules.len() as u32) as usize];
@@ -149,13 +150,13 @@ impl Rules {
             FlowChoice::NoMatch => (proto::UDP, NO_PORT),
             _ => service.map_or((proto::TCP, FIRST_PORT), |term| (term.protocol, term.destination.first)),
         };
-        // With its own destination, rule `a` itself holds the flow.
+        // With its own destination, rule `a` is guaranteed to match the flow.
         let b = if kind == FlowChoice::Any { a } else { b };
         let (src, dst) = (self.address(&a.source, draw), self.address(&b.destination, draw));
         Tuple { src, dst, src_port: 1024 + draw.below(60_000) as u16, dst_port, protocol }
     }
 
-    /// A random address of a rule's side.
+    /// Returns a random address from a rule's source or destination list.
     fn address(&self, side: &[AddressRef], draw: &mut Draw) -> Addr {
         let prefixes = side.first().and_then(|entry| self.file.prefixes(entry)).unwrap_or_default();
         let random = draw.address();
@@ -169,7 +170,7 @@ impl Rules {
         Addr::from_v4(Ipv4Addr::from_bits(address).octets())
     }
 
-    /// The first rule in file order, found by asking each.
+    /// Returns the index of the first matching rule, using a linear scan.
     fn walk(&self, flow: &Tuple) -> Option<usize> {
         self.file.rules.iter().position(|rule| {
             self.holds(&rule.source, flow.src)
@@ -228,7 +229,7 @@ impl RuleMatchBench<'_> {
         )
     }
 
-    /// Nanoseconds for each flow.
+    /// Returns the lookup time per flow, in nanoseconds.
     fn cost_ns(&self, subject: &Rules, flows: &[Tuple]) -> f64 {
         let [from, to] = subject.zones;
         let elapsed_s = seconds(|| {

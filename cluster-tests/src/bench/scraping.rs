@@ -1,8 +1,9 @@
-//! `forward_while_scraping`: what is forwarded while somebody scrapes the node's metrics a hundred times a second,
-//! against what is forwarded while nobody does.
+//! `forward_while_scraping`: the forwarding rate while the node's metrics are scraped a hundred times per
+//! second, compared with no scraping.
 //!
-//! Once with half of what the node forwards, where a scrape may cost no packet; once with more than it forwards, where
-//! every cycle shows that is taken from its CPU, also by the scraper itself: that row has no gate.
+//! The first case offers half of the node's maximum rate, at which scraping must not cause loss. The second
+//! case saturates the node, so every cycle taken from its CPU shows, including those of the scraper itself.
+//! That row has no pass threshold.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -15,11 +16,10 @@ use crate::LabError;
 use crate::lab::http_get;
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "forward_while_scraping";
-/// From one scrape to the next.
+/// The interval between scrapes.
 const INTERVAL: Duration = Duration::from_millis(10);
-/// What is asked of the packets delivered of half the load while somebody scrapes, against those without.
+/// The minimum ratio of the forwarding rate with and without scraping, at half load.
 const GATE: f64 = 0.98;
 
 const METHOD: Method<'_> = Method {
@@ -30,7 +30,7 @@ const METHOD: Method<'_> = Method {
                          scraper and control side where the kernel runs them",
 };
 
-/// Measures with and without scrapes, in turn.
+/// Measures alternately with and without scraping.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: setting up the flows"));
     let flows = BenchFlows::through_lab(1_000);
@@ -70,7 +70,8 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(rows)
 }
 
-/// What `work` gives while another thread scrapes, and how many scrapes a second were answered meanwhile.
+/// Runs `work` while another thread scrapes the metrics. Returns the result and the completed scrapes per
+/// second.
 fn while_scraping<T>(bed: &Bed, work: impl FnOnce() -> Result<T, LabError>) -> Result<(T, f64), LabError> {
     let (done, start) = (AtomicBool::new(false), Instant::now());
     std::thread::scope(|scope| {
@@ -82,7 +83,7 @@ fn while_scraping<T>(bed: &Bed, work: impl FnOnce() -> Result<T, LabError>) -> R
                     return Err(LabError::Check(format!("/metrics answers {status}")));
                 }
                 answered += 1;
-                // One that took longer is made up for.
+                // Keep a fixed schedule, to catch up after a slow scrape.
                 std::thread::sleep((INTERVAL * answered).saturating_sub(start.elapsed()));
             }
             Ok(answered)

@@ -1,5 +1,5 @@
-//! `forward_translated`: the same as `forward_established` and `forward_new_flows`, with clients behind shared addresses. The
-//! kernel translates too (`snat`).
+//! `forward_translated`: the `forward_established` and `forward_new_flows` benchmarks with source NAT. The
+//! kernel baseline uses `snat`.
 
 use super::bed::{Bed, BedKind};
 use super::frames::BenchFlows;
@@ -9,9 +9,9 @@ use super::{BenchResult, Scale, in_turn};
 use crate::LabError;
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "forward_translated";
-/// What is asked of the ratio to the kernel: established flows, without the express lane, and new ones.
+/// The minimum ratios to the kernel's rate: for established flows, for established flows without the XDP fast
+/// path, and for new flows.
 const GATES: [f64; 3] = [2.0, 1.2, 1.25];
 const ESTABLISHED: u32 = 100_000;
 
@@ -23,7 +23,7 @@ const METHOD: Method<'_> = Method {
                          (nf_conntrack: steered there by RPS)",
 };
 
-/// Measures against the kernel.
+/// Compares Tidegate with the kernel.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let flows = BenchFlows::through_lab(ESTABLISHED);
     let mut rows = Vec::new();
@@ -56,7 +56,7 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(rows)
 }
 
-/// Measures both beds in turn, again and again, in thousands a second.
+/// Measures both test beds alternately in every round. The results are in thousands per second.
 fn in_rounds(
     scale: &Scale,
     case: &str,

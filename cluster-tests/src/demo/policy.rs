@@ -23,7 +23,7 @@ application = "telnet"
 action = "deny"
 
 "#;
-/// How long a denied connection is tried.
+/// The connect timeout for a connection that should be denied.
 const DENIED_WAIT: Duration = Duration::from_millis(800);
 
 pub(super) fn change_policy(lab: &Lab, stop: &Stop, show: &Show) -> Result<(), LabError> {

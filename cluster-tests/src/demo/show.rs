@@ -1,4 +1,4 @@
-//! What the demo prints: one line for each thing that happened, with the time since the start.
+//! The demo's output: one line per event, with the time since the start.
 
 use std::io::{IsTerminal, Write};
 use std::time::Instant;
@@ -14,12 +14,12 @@ impl Show {
         Show { start: Instant::now(), terminal: std::io::stdout().is_terminal() }
     }
 
-    /// Something begins.
+    /// Announces a step.
     pub(super) fn say(&self, text: &str) {
         self.line(&format!("{:5.1} s    {text}", self.seconds()));
     }
 
-    /// A check passed.
+    /// Reports a successful check.
     pub(super) fn passed(&self, text: &str) {
         self.line(&format!("{:5.1} s ok {text}", self.seconds()));
     }
@@ -29,17 +29,17 @@ impl Show {
         self.line(&format!("\n{text}"));
     }
 
-    /// A passing state, on a terminal only.
+    /// Shows a transient status line, if standard output is a terminal.
     pub(super) fn progress(&self, text: &str) {
         if self.terminal {
             let mut out = std::io::stdout().lock();
-            // Nobody misses it when it cannot be printed.
+            // Progress output is optional, so ignore write errors.
             let _ = write!(out, "\r{:5.1} s    {text}\x1b[K", self.seconds());
             let _ = out.flush();
         }
     }
 
-    /// The end of it all.
+    /// Prints the final summary.
     pub(super) fn end(&self) {
         self.line(&format!("\nEvery check passed in {:.1} s, and the lab has been removed.", self.seconds()));
     }
@@ -47,7 +47,7 @@ impl Show {
     fn line(&self, text: &str) {
         let wipe = if self.terminal { "\r\x1b[K" } else { "" };
         let mut out = std::io::stdout().lock();
-        // A reader that went away does not stop the checks.
+        // A closed pipe must not stop the checks.
         let _ = writeln!(out, "{wipe}{text}");
     }
 

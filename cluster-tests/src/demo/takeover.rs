@@ -24,7 +24,7 @@ struct ServedFile(PathBuf);
 
 impl Drop for ServedFile {
     fn drop(&mut self) {
-        // It may not have been created.
+        // The file may not have been created.
         let _ = std::fs::remove_file(&self.0);
     }
 }

@@ -1,9 +1,9 @@
-//! `tidegate-lab drill`: every drill of the product on a lab, with a probe's traffic through it; one summary in the end.
+//! `tidegate-lab drill`: runs the product's drills on a lab under probe traffic, and writes one summary.
 //!
-//! | file | holds |
+//! | Module | Purpose |
 //! |---|---|
-//! | `supervise` | starts daemons again that ended, as systemd would |
-//! | `probe` | `tidegate probe` at client and server |
+//! | `supervise` | Restarts daemons that have exited, as systemd would. |
+//! | `probe` | Runs `tidegate probe` on the client and the server. |
 
 mod probe;
 mod supervise;
@@ -22,29 +22,30 @@ use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP
 use crate::sys::{Stop, run, write_file};
 use crate::traffic::Flood;
 
-/// Where the summary goes.
+/// The path of the summary file.
 const SUMMARY: &str = "target/drill/summary.json";
-/// Sessions that each node's table holds: few, so that it is soon full.
+/// The capacity of each session table. It is small so that it fills quickly.
 const CAPACITY: u32 = 20_000;
-/// For so long nothing reaches the client in a control: longer than any drill promises.
+/// How long a negative control blocks all traffic to the client. This exceeds the outage that any drill
+/// allows.
 const CUT: Duration = Duration::from_secs(6);
 
-/// How long the control of `table-flood` waits for the drill's epoch.
+/// How long the negative control of `table-flood` waits for the drill to start aggressive ageing.
 const EPOCH_WAIT: Duration = Duration::from_secs(60);
 
-/// Which drills, and how.
+/// The options of a drill run.
 #[derive(Debug, Clone, Default)]
 pub struct DrillOrder {
-    /// These alone; none: all that the product has.
+    /// The drills to run. If empty, all drills run.
     pub only: Vec<String>,
-    /// Each with a fault worse than the promise: it must fail.
+    /// Runs negative controls: each drill gets a fault that exceeds its limits, and must fail.
     pub controls: bool,
 }
 
-/// When the lab's tables are full enough for aggressive ageing, and when no more.
+/// The watermarks for aggressive ageing in the lab's policy.
 const AGING: &str = "\n[aging]\nhigh_watermark = 80\nlow_watermark = 60\n";
 
-/// A pair with a witness that allows all faults.
+/// Returns the specification of an HA pair with a witness that allows all drill faults.
 pub fn spec(name: String) -> LabSpec {
     let policy = Some(format!("{DEFAULT_POLICY}{AGING}{VIRTUAL_GROUP}"));
     LabSpec {
@@ -59,7 +60,7 @@ pub fn spec(name: String) -> LabSpec {
     }
 }
 
-/// Runs drills on a lab of their own, and writes what came of them.
+/// Runs the drills on a new lab and writes the summary. Fails if any verdict differs from the expected one.
 pub fn run_all(order: &DrillOrder, stop: &Stop) -> Result<(), LabError> {
     let name = format!("drill-{}", std::process::id());
     let lab = Lab::up(spec(name), stop, |step| eprintln!("lab: {step}"))?;
@@ -91,14 +92,15 @@ pub fn run_all(order: &DrillOrder, stop: &Stop) -> Result<(), LabError> {
     }
 }
 
-/// Every drill that the product has.
+/// Returns the names of all drills, from `drill list`.
 fn names(lab: &Lab) -> Result<Vec<String>, LabError> {
     let list = lab.at(1).json(&["drill", "list"])?;
     let drills = list["drills"].as_array().into_iter().flatten();
     Ok(drills.filter_map(|drill| drill["name"].as_str().map(str::to_owned)).collect())
 }
 
-/// Runs one drill and prints its verdict. A control is one that must fail.
+/// Runs one drill, prints its verdict and returns its report. If `control` is set, also injects a fault that
+/// must make the drill fail.
 pub fn one(
     lab: &Lab,
     probe: &DrillTraffic,
@@ -128,7 +130,7 @@ pub fn one(
     Ok(report)
 }
 
-/// `drill run`, asked at a member; its report, whatever the verdict.
+/// Runs `drill run` on a member and returns the report, whatever the verdict.
 pub fn run_drill(at: LabMember<'_>, name: &str, probe: Option<&str>) -> Result<Value, LabError> {
     let mut verb = vec!["drill", "run", name, "--yes", "-o", "json"];
     if let Some(url) = probe {
@@ -140,8 +142,8 @@ pub fn run_drill(at: LabMember<'_>, name: &str, probe: Option<&str>) -> Result<V
     })
 }
 
-/// Waits for the drill's epoch, then sends SYNs faster than aggressive ageing can end them, so that the tables stay above the
-/// low watermark until the result is dropped.
+/// Waits until the drill has started aggressive ageing, then sends SYNs faster than ageing can remove their
+/// sessions. The tables stay above the low watermark until the result is dropped.
 fn outrun_ageing(lab: &Lab, stop: &Stop) -> Result<Flood, LabError> {
     let flood: Flood = flood(lab, &lab.at(1).netns(), 0)?;
     let began: Instant = Instant::now();
@@ -155,11 +157,11 @@ fn outrun_ageing(lab: &Lab, stop: &Stop) -> Result<Flood, LabError> {
     Ok(flood)
 }
 
-/// Nothing reaches the client for a while, whatever the cluster does.
+/// Blocks all traffic to the client for `CUT`, whatever the cluster does.
 fn cut_client(lab: &Lab, stop: &Stop) -> Result<(), LabError> {
     let client = lab.client();
     let nft = |rules: &str| run("ip", &["netns", "exec", client.name(), "nft", rules]).map(drop);
-    // The drill has asked the probe by then.
+    // Wait until the drill has queried the probe.
     stop.sleep(Duration::from_millis(1_500))?;
     nft("add table inet control; add chain inet control in { type filter hook input priority 0; policy \
          drop; }")?;

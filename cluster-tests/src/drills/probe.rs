@@ -1,4 +1,4 @@
-//! The product's own probe at client and server of a lab.
+//! Runs `tidegate probe` on the client and the server of a lab.
 
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -7,24 +7,24 @@ use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::{Netns, find_binary, run_in};
 
-/// Port of the server, and that of the client's report.
+/// The probe server's port. `REPORT` is the port on which the client serves its report.
 const SERVER: u16 = 7600;
 const REPORT: u16 = 9478;
 /// A port that the lab's policy denies.
 const DENIED: &str = "9";
-/// How long both may take until all flows run.
+/// The number of checks, 100 ms apart, for all flows to start.
 const READY_TRIES: u32 = 600;
 
-/// Ten connections and ten flows of datagrams from client to server, until it is dropped.
+/// Ten TCP connections and ten UDP flows from the client to the server. Dropping this value stops them.
 #[derive(Debug)]
 pub struct DrillTraffic {
     children: [Child; 2],
-    /// Where nodes ask the client.
+    /// The URL at which nodes query the probe client.
     pub url: String,
 }
 
 impl DrillTraffic {
-    /// Starts both ends, and waits until all flows run.
+    /// Starts the probe server and client, and waits until all flows are running.
     pub fn start(lab: &Lab) -> Result<DrillTraffic, LabError> {
         let plan = lab.plan();
         let url = format!("http://{}:{REPORT}", plan.client.ipv4);
@@ -63,7 +63,7 @@ fn start(host: &Netns, arguments: &[&str]) -> Result<Child, LabError> {
 impl Drop for DrillTraffic {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // One that has ended needs no end.
+            // The child may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }

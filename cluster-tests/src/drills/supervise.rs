@@ -1,4 +1,4 @@
-//! Starts daemons again that ended by themselves, as systemd or compose would.
+//! Restarts daemons that exit on their own, as systemd or Docker Compose would.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use crate::LabError;
 use crate::lab::Lab;
 
-/// How long a daemon is dead before it is started again.
+/// The interval between checks, and thus the maximum delay before a restart.
 const RESTART: Duration = Duration::from_millis(300);
 
-/// Ends the supervisor when it is dropped.
+/// Stops the supervisor on drop.
 struct SupervisorGuard<'a>(&'a AtomicBool);
 
 impl Drop for SupervisorGuard<'_> {
@@ -18,11 +18,11 @@ impl Drop for SupervisorGuard<'_> {
     }
 }
 
-/// Does `work` while a supervisor watches the lab's daemons.
+/// Runs `work` while a supervisor thread restarts any of the lab's daemons that exit.
 pub fn supervised<T>(lab: &Lab, work: impl FnOnce() -> Result<T, LabError>) -> Result<T, LabError> {
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Also when `work` panics: the scope waits for the supervisor.
+        // The guard also stops the supervisor if `work` panics. Otherwise the scope would wait forever.
         let watching = SupervisorGuard(&done);
         let supervisor = scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {

@@ -1,4 +1,5 @@
-//! A member's daemon: started so that it outlives us, waited for until it is ready, stopped by its process id.
+//! Manages a member's daemon: starts it so that it can outlive this process, waits for readiness, and stops
+//! it by process ID.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -13,17 +14,17 @@ use super::plan::{METRICS_LISTEN, NodePlan};
 use crate::LabError;
 use crate::sys::{Netns, ProcessId, Stop, read_file, write_file};
 
-/// How long a daemon may take until it is ready. A table of 50 million sessions takes a while to map.
+/// The readiness timeout, in seconds. Mapping a table of 50 million sessions takes a while.
 const READY_S_MAX: u64 = 60;
-/// How long a daemon may take to end in order before it is killed.
+/// The time allowed for a graceful shutdown before the daemon is killed.
 const END_PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long an answer over HTTP may take: on a machine that is busy with other things, seconds.
+/// The HTTP timeout. On a busy machine, a response can take seconds.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Becomes the program that is named behind it, after it has given the session that it leads a weight above all others. The
-/// kernel shares the processor between sessions first, and one with little to do may wait for seconds. Where it does not,
-/// there is no such file.
+/// A shell wrapper that raises the scheduling weight of its session (autogroup) above all others, and then
+/// executes its arguments. With autogrouping, the kernel divides CPU time between sessions first, and a
+/// mostly idle session can wait for seconds. Kernels without autogrouping do not have the file.
 const COME_FIRST: &str = r#"{ echo -19 >/proc/self/autogroup; } 2>/dev/null; exec "$0" "$@""#;
 
 /// A daemon that this process started.
@@ -35,8 +36,9 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Starts `tidegate run` in the member's namespace, in a session of its own so that neither Ctrl-C nor the
-    /// end of our terminal reaches it, and records its process id.
+    /// Starts `tidegate run` in the member's namespace and records its process ID. The daemon gets its own
+    /// session, so Ctrl-C and a terminal hangup do not reach it. `comes_first` raises its scheduling
+    /// priority.
     pub fn start(node: &NodePlan, binary: PathBuf, comes_first: bool) -> Result<Daemon, LabError> {
         let log = File::options()
             .create(true)
@@ -44,7 +46,7 @@ impl Daemon {
             .open(&node.log)
             .map_err(|source| LabError::File { action: "open", path: node.log.clone(), source })?;
         let errors = log.try_clone().map_err(|source| LabError::system("duplicate the log", source))?;
-        // `ip` becomes `setsid`, which becomes the daemon: the child's process id is the daemon's.
+        // `ip` and `setsid` each exec the next program, so the child's process ID is the daemon's.
         let shell: &[_] = if comes_first { &["sh", "-c", COME_FIRST] } else { &[] };
         let mut child = Netns::new(&node.netns)
             .command("setsid")
@@ -60,7 +62,8 @@ impl Daemon {
         match record(&child, node) {
             Ok(process) => Ok(Daemon { node: node.clone(), child, process }),
             Err(error) => {
-                // Without a record nobody could end it later. Both may fail only because it is gone already.
+                // Without a record, the daemon could not be stopped later. These calls can only fail if it
+                // has already exited.
                 let _ = child.kill();
                 let _ = child.wait();
                 Err(error)
@@ -68,12 +71,12 @@ impl Daemon {
         }
     }
 
-    /// Waits until the daemon's readiness check says yes: it does all its work.
+    /// Waits until `/readyz` succeeds, which means that the daemon is fully operational.
     pub fn wait_ready(&mut self, stop: &Stop) -> Result<(), LabError> {
         self.wait_probe("/readyz", stop)
     }
 
-    /// Waits until the daemon answers; it may still wait for a cluster to join.
+    /// Waits until `/livez` succeeds. The daemon may still be waiting to join a cluster.
     pub fn wait_alive(&mut self, stop: &Stop) -> Result<(), LabError> {
         self.wait_probe("/livez", stop)
     }
@@ -100,18 +103,17 @@ impl Daemon {
         }
     }
 
-    /// Its process.
     pub fn process(&self) -> ProcessId {
         self.process
     }
 
-    /// Kills it with SIGKILL and returns once it was reaped: from then on it runs no instruction.
+    /// Kills the daemon with SIGKILL and reaps it, so it is guaranteed to have stopped on return.
     pub fn kill(&mut self) -> Result<(), LabError> {
         self.child.kill().map_err(|source| LabError::system("kill the daemon", source))?;
         self.child.wait().map(drop).map_err(|source| LabError::system("wait for the daemon", source))
     }
 
-    /// Ends it in order. Returns its exit code, `None` when it had to be killed.
+    /// Stops the daemon gracefully. Returns its exit code, or `None` if it had to be killed.
     pub fn terminate(&mut self) -> Result<Option<i32>, LabError> {
         self.process.stop(END_PATIENCE);
         let status = self.child.wait().map_err(|source| LabError::system("wait for the daemon", source))?;
@@ -124,13 +126,13 @@ impl Daemon {
         Ok(status.map(|status| status.to_string()))
     }
 
-    /// The last lines of its log.
+    /// Returns the last lines of the daemon's log.
     pub fn log_tail(&self) -> String {
         log_tail(&self.node)
     }
 }
 
-/// The last lines of a member's log.
+/// Returns the last 15 lines of a member's log.
 pub(super) fn log_tail(node: &NodePlan) -> String {
     if !node.log.is_file() {
         return "(no file)".to_owned();
@@ -148,17 +150,19 @@ fn record(child: &Child, node: &NodePlan) -> Result<ProcessId, LabError> {
     Ok(process)
 }
 
-/// Stops the daemons that records name, those that still run and are the ones that were recorded.
+/// Stops the daemons named in the members' process records. Skips processes that have exited or whose ID has
+/// been reused.
 pub(super) fn stop_recorded(nodes: &[&NodePlan]) {
     let record = |node: &&NodePlan| std::fs::read_to_string(&node.process).ok();
     let process = |text: String| serde_json::from_str::<ProcessId>(&text).ok();
     stop_all(&nodes.iter().filter_map(record).filter_map(process).collect::<Vec<_>>());
 }
 
-/// Asks all of them to end before it waits for the first: members of a cluster end in order side by side.
+/// Stops the processes. Signals all of them before waiting for any, so that cluster members shut down
+/// concurrently.
 pub(super) fn stop_all(processes: &[ProcessId]) {
     for process in processes {
-        // One that was frozen would not hear it.
+        // A stopped process would not handle SIGTERM.
         process.signal(Signal::SIGCONT);
         process.signal(Signal::SIGTERM);
     }
@@ -167,7 +171,7 @@ pub(super) fn stop_all(processes: &[ProcessId]) {
     }
 }
 
-/// One HTTP GET against the daemon's metrics address inside its namespace: status and body.
+/// Sends an HTTP GET to the daemon's metrics address inside its namespace. Returns the status and the body.
 pub fn http_get(netns: &Netns, path: &str) -> Result<(u16, String), LabError> {
     let fail = |source| LabError::system(format!("GET http://{METRICS_LISTEN}{path}"), source);
     let text = netns.run(|| -> std::io::Result<String> {
@@ -190,7 +194,7 @@ fn parse_response(text: &str) -> Option<(u16, String)> {
     Some((status, if chunked { unchunk(body) } else { body.to_owned() }))
 }
 
-/// Joins the chunks of an HTTP/1.1 body; stops at what is cut short.
+/// Decodes a chunked HTTP/1.1 body, stopping at a truncated chunk.
 fn unchunk(mut body: &str) -> String {
     let mut out = String::new();
     while let Some((size, rest)) = body.split_once("\r\n") {

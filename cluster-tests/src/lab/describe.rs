@@ -1,4 +1,5 @@
-//! What `up` prints: everything that an outside program needs. The shape is a promise.
+//! The output of `tidegate-lab up`, which has everything that an external program needs to use the lab. Its
+//! format is stable.
 
 use std::path::Path;
 
@@ -9,20 +10,20 @@ use super::plan::{LabBridge, LabHost, LabPort, LabPorts, METRICS_LISTEN, NodePla
 use super::spec::Routing;
 use super::{Lab, LabMember};
 
-/// A lab that is up.
+/// The description of a running lab.
 #[derive(Debug, Serialize)]
 pub struct Description<'a> {
     name: &'a str,
     client: &'a LabHost,
     server: &'a LabHost,
     nodes: Vec<MemberDescription<'a>>,
-    /// `null` if there is none.
+    /// `null` if the lab has no witness.
     witness: Option<MemberDescription<'a>>,
-    /// Empty where there is one node.
+    /// Empty in a lab with a single member.
     segments: &'a [LabBridge],
-    /// The gateways that client and server use: virtual addresses, or node 1's own.
+    /// The gateway addresses of the client and the server: virtual addresses, or node 1's own.
     r#virtual: &'a VirtualGateways,
-    /// How client and server send through the nodes: `single`, `asymmetric`, `ecmp` or `virtual`.
+    /// The routing of client and server traffic over the nodes: `single`, `asymmetric`, `ecmp` or `virtual`.
     routing: &'static str,
 }
 
@@ -30,15 +31,15 @@ pub struct Description<'a> {
 struct MemberDescription<'a> {
     name: &'a str,
     netns: &'a str,
-    /// Not of a witness.
+    /// Omitted for a witness.
     #[serde(skip_serializing_if = "Option::is_none")]
     ports: Option<&'a LabPorts>,
-    /// `null` where there is one member.
+    /// `null` in a lab with a single member.
     sync: Option<&'a LabPort>,
     addresses: Vec<&'a str>,
-    /// Virtual addresses among those gateways, for which one node at a time answers.
+    /// The gateway addresses that are virtual. Only the active node answers for them.
     virtual_ips: Vec<&'a str>,
-    /// Where other members reach it.
+    /// The address at which other members reach this one.
     cluster_address: Option<String>,
     control: &'a Path,
     metrics: String,
@@ -48,7 +49,7 @@ struct MemberDescription<'a> {
 }
 
 impl Lab {
-    /// What `up` prints.
+    /// Returns the description that `tidegate-lab up` prints.
     pub fn describe(&self) -> Description<'_> {
         let plan = self.plan();
         let witness = plan.witness.as_ref().map(|witness| describe(witness, self.at(witness.number), &[]));

@@ -1,17 +1,17 @@
-//! Where labs keep their files, and which are up.
+//! The directories in which labs keep their files, which also record the labs that exist.
 
 use super::plan::LabPlan;
 use crate::LabError;
 use crate::sys::Netns;
 use std::path::{Path, PathBuf};
 
-/// The largest lab of a name that is up.
+/// Returns the largest possible plan for the named lab. Fails if the lab does not exist.
 pub(super) fn existing(name: &str) -> Result<LabPlan, LabError> {
     let plan = LabPlan::largest(name, &base_dir())?;
     if plan.dir.exists() { Ok(plan) } else { Err(LabError::NoLab { name: name.to_owned() }) }
 }
 
-/// The names of all labs that are up, whole or half made.
+/// Returns the sorted names of all existing labs, including partially created ones.
 pub fn list() -> Vec<String> {
     let entries = std::fs::read_dir(base_dir()).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
@@ -19,7 +19,7 @@ pub fn list() -> Vec<String> {
     names
 }
 
-/// Makes the lab's directory, which claims its name.
+/// Creates the lab's directory, which reserves its name. Fails if the name is in use.
 pub(super) fn claim(plan: &LabPlan) -> Result<(), LabError> {
     let base = plan.dir.parent().unwrap_or(Path::new("/"));
     make_dir(base)?;
@@ -40,7 +40,7 @@ pub(super) fn make_dir(path: &Path) -> Result<(), LabError> {
     })
 }
 
-/// Where labs keep their files: /run, or /tmp where there is no writable /run.
+/// Returns the parent directory of all labs, under `/run`, or under `/tmp` if `/run` is not writable.
 pub(super) fn base_dir() -> PathBuf {
     let run = Path::new("/run");
     let writable = nix::unistd::access(run, nix::unistd::AccessFlags::W_OK).is_ok();

@@ -1,22 +1,23 @@
-//! The files that a lab writes for its members: configuration and default policy.
+//! Generates the configuration and policy files of a lab's members.
 
 use std::borrow::Cow;
 
 use super::plan::{METRICS_LISTEN, NodePlan};
 use super::spec::{LabSpec, Routing};
 
-/// The lab's default policy: everything from client to server except port 9, nothing new back.
+/// The lab's default policy. It permits everything from the client to the server except port 9, and no new
+/// connections in the other direction.
 pub const DEFAULT_POLICY: &str = include_str!("default-policy.toml");
-/// The group that goes behind it where hosts use virtual addresses.
+/// The redundancy group that is appended to the policy when hosts use virtual addresses.
 pub const VIRTUAL_GROUP: &str = include_str!("virtual-group.toml");
 
-/// Everything that a drill can do.
+/// A configuration fragment that allows all drill faults.
 const DRILLS: &str = r#"
 [drill]
 allow = ["switchover", "exit", "freeze", "cut", "loss", "delay", "step-down", "fill"]
 "#;
 
-/// The policy that every node of a lab gets.
+/// Returns the policy for all nodes of a lab.
 pub(super) fn policy_text(spec: &LabSpec) -> Cow<'_, str> {
     match (&spec.policy, spec.routing) {
         (Some(text), _) => text.into(),
@@ -25,7 +26,7 @@ pub(super) fn policy_text(spec: &LabSpec) -> Cow<'_, str> {
     }
 }
 
-/// A member's configuration. A witness has neither ports nor workers nor a policy.
+/// Returns a member's `node.toml`. A witness has no interfaces, workers or policy.
 pub(super) fn node_config(node: &NodePlan, ports: &[&str], spec: &LabSpec) -> String {
     let mut text = format!("# Written by tidegate-lab for lab {}, {}.\n", spec.name, node.name);
     let is_node = node.ports.is_some();
@@ -40,7 +41,7 @@ pub(super) fn node_config(node: &NodePlan, ports: &[&str], spec: &LabSpec) -> St
     if is_node {
         text += &dataplane(ports, spec);
     }
-    // A node in no cluster keeps things there too, and must not do so in the machine's own directory.
+    // A standalone node also stores state in this directory, and must not use the machine's default one.
     text += &format!("[cluster]\ndirectory = {}\n\n", quoted(&node.cluster_dir.display().to_string()));
     text += &format!("[control]\nsocket = {}\n\n", quoted(&node.control.display().to_string()));
     text += &format!("[metrics]\nlisten = {}\n", quoted(METRICS_LISTEN));
@@ -71,7 +72,7 @@ fn dataplane(ports: &[&str], spec: &LabSpec) -> String {
     text + &format!("\n[table]\ncapacity = {}\n\n", spec.capacity)
 }
 
-/// A TOML basic string.
+/// Quotes `text` as a TOML basic string.
 fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for c in text.chars() {

@@ -1,4 +1,4 @@
-//! A cluster of a lab's members, formed by the verbs that an operator would use.
+//! Forms a cluster from a lab's members, using the same commands as an operator.
 
 use serde_json::Value;
 
@@ -8,7 +8,7 @@ use crate::LabError;
 use crate::sys::Stop;
 
 impl Lab {
-    /// Founds a cluster at node 1 and lets the other members join, one after the other.
+    /// Creates a cluster on node 1 and joins the other members one at a time.
     pub fn form_cluster(&self, stop: &Stop, mut progress: impl FnMut(&str)) -> Result<(), LabError> {
         let first = self.at(1);
         first.found_cluster(&self.plan().name)?;
@@ -24,14 +24,14 @@ impl Lab {
 }
 
 impl LabMember<'_> {
-    /// `cluster init`.
+    /// Runs `cluster init`.
     pub fn found_cluster(&self, name: &str) -> Result<(), LabError> {
         let address = self.cluster_address()?;
         self.must(&["cluster", "init", "--name", name, "--node", self.name(), "--address", &address])
             .map(drop)
     }
 
-    /// `cluster token create`, for another member to join with.
+    /// Runs `cluster token create` and returns a join token for `member`.
     pub fn create_token(&self, member: LabMember<'_>) -> Result<String, LabError> {
         let role = if member.plan().ports.is_some() { "node" } else { "witness" };
         match &self.json(&["cluster", "token", "create", "--role", role])?["token"] {
@@ -40,12 +40,12 @@ impl LabMember<'_> {
         }
     }
 
-    /// `cluster join`.
+    /// Runs `cluster join`.
     pub fn join_cluster(&self, token: &str) -> Result<(), LabError> {
         self.must(&["cluster", "join", token, "--address", &self.cluster_address()?]).map(drop)
     }
 
-    /// Runs a verb that has to succeed, and returns what it prints.
+    /// Runs a `tidegate` command and returns its standard output. Fails if the command does.
     pub fn must(&self, verb: &[&str]) -> Result<String, LabError> {
         let output = self.tidegate(verb)?;
         if output.success { Ok(output.stdout) } else { Err(LabError::Check(failed(verb, &output))) }

@@ -1,4 +1,5 @@
-//! What client and server use as gateways: a node's own addresses, or virtual ones that a policy's groups name.
+//! Selects the gateway addresses of the client and the server: a node's own addresses, or virtual addresses
+//! from the policy's redundancy groups.
 
 use super::spec::{LabSpec, Routing};
 use crate::LabError;
@@ -6,19 +7,18 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use tidegate_rules::Group;
 
-/// In a [`HostRoute`]: no node by its own addresses, but whichever holds the virtual ones.
+/// The pseudo node number that makes a [`HostRoute`] use the virtual addresses, and thus whichever node is
+/// active.
 pub const VIRTUAL: u32 = 254;
 
-/// An address pair that hosts use as gateway.
+/// The IPv4 and IPv6 addresses of a host's gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gateway {
-    /// IPv4 address.
     pub ipv4: String,
-    /// IPv6 address.
     pub ipv6: String,
 }
 
-/// What client and server use as gateway.
+/// The gateways of the client and the server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VirtualGateways {
     /// The client's gateway.
@@ -28,7 +28,8 @@ pub struct VirtualGateways {
 }
 
 impl VirtualGateways {
-    /// Those of a lab that is to be made. Where no virtual address is named they are node 1's.
+    /// Returns the gateways for a new lab. Node 1's own address is used wherever no virtual address is
+    /// defined.
     pub(super) fn of(
         spec: &LabSpec,
         outside: &LabLink,
@@ -60,7 +61,8 @@ impl VirtualGateways {
     }
 }
 
-/// Whether a policy names virtual addresses. One with errors names none: the daemon says what is wrong with it.
+/// Returns true if a policy defines redundancy groups. Returns false for an invalid policy, whose errors the
+/// daemon reports.
 pub fn has_groups(policy: &str) -> bool {
     !groups(policy).is_empty()
 }
@@ -69,42 +71,43 @@ fn groups(policy: &str) -> Vec<Group> {
     tidegate_policy::check(policy, "policy.toml").file.map(|file| file.groups).unwrap_or_default()
 }
 
-/// One side of the nodes: a subnet, with a host at its far end. With one node a veth pair, with several members a
-/// segment that all nodes are plugged into.
+/// The subnet on one side of the nodes, with one host on it. It is a veth pair in a lab with one member, and
+/// otherwise a switched segment that connects all nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LabLink {
-    /// Port name, which is also the interface's name in a node's namespace.
+    /// The `[[port]]` name, which is also the interface name in each node's namespace.
     pub port: &'static str,
     /// The host's namespace.
     pub host_netns: String,
-    /// Interface in the host's namespace.
+    /// The interface name in the host's namespace.
     pub host_ifname: &'static str,
-    /// The subnet's number: 10.81.N.0/24 and fd81:N::/64. Node K is host K, the other end host 10.
+    /// The subnet number N in 10.81.N.0/24 and fd81:N::/64. Node K has host number K, and the client or
+    /// server has host number 10.
     pub subnet: u32,
 }
 
 impl LabLink {
-    /// A node's IPv4 address.
+    /// Returns the IPv4 address of a node.
     pub fn node_ipv4(&self, number: u32) -> String {
         format!("10.81.{}.{number}", self.subnet)
     }
 
-    /// A node's IPv6 address.
+    /// Returns the IPv6 address of a node.
     pub fn node_ipv6(&self, number: u32) -> String {
         format!("fd81:{}::{number}", self.subnet)
     }
 
-    /// Both, as a host's gateway.
+    /// Returns both addresses of a node, for use as a host's gateway.
     pub fn gateway(&self, number: u32) -> Gateway {
         Gateway { ipv4: self.node_ipv4(number), ipv6: self.node_ipv6(number) }
     }
 
-    /// The host's IPv4 address; `index` 0 is its first.
+    /// Returns one of the host's IPv4 addresses. `index` 0 is the first.
     pub fn host_ipv4(&self, index: u32) -> String {
         format!("10.81.{}.{}", self.subnet, 10 + index)
     }
 
-    /// The host's IPv6 address; `index` 0 is its first.
+    /// Returns one of the host's IPv6 addresses. `index` 0 is the first.
     pub fn host_ipv6(&self, index: u32) -> String {
         format!("fd81:{}::{}", self.subnet, 10 + index)
     }
@@ -122,7 +125,8 @@ mod tests {
         LabPlan::new(&spec, std::path::Path::new("/x")).map(|plan| plan.gateways)
     }
 
-    /// Red when hosts would use other addresses than the policy names, or a policy is changed that is not the lab's own.
+    /// Fails if hosts would use addresses other than those in the policy, or if the lab adds its own group to
+    /// a custom policy.
     #[test]
     fn gateways_are_the_first_addresses_that_the_policy_names() {
         let own = gateways(None).unwrap();

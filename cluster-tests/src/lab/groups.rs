@@ -1,4 +1,4 @@
-//! Redundancy groups of a lab: who holds its virtual addresses, and moves that an operator asks for.
+//! A lab's redundancy groups: finding the active node and requesting switchovers.
 
 use std::time::Duration;
 
@@ -8,20 +8,20 @@ use super::{Lab, LabMember};
 use crate::LabError;
 use crate::sys::{Stop, run_in};
 
-/// How often hosts ask for a gateway that nobody answers for, a second each time.
+/// The maximum number of pings to a gateway that does not respond. Each waits one second.
 const ASKED_MAX: u32 = 60;
 
-/// A group as a member sees it.
+/// A member's view of a redundancy group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupAtMember {
-    /// The node that holds it, if one does.
+    /// The number of the active node, if there is one.
     pub holder: Option<u32>,
-    /// The number of its claim: a later one is higher.
+    /// The number of the active node's claim to the group. Later claims have higher numbers.
     pub claim: u64,
 }
 
 impl LabMember<'_> {
-    /// Who holds a group, as `group list` tells it.
+    /// Returns the state of a redundancy group, as reported by `group list` on this member.
     pub fn held_group(&self, id: u32) -> Result<GroupAtMember, LabError> {
         let list = self.json(&["group", "list"])?;
         let groups = list["groups"].as_array().into_iter().flatten();
@@ -32,14 +32,15 @@ impl LabMember<'_> {
         found.ok_or_else(|| LabError::Check(format!("{} shows no group {id}: {list}", self.name())))
     }
 
-    /// `cluster switchover`, asked here: moves all groups to a node that holds every session. Returns what it prints.
+    /// Runs `cluster switchover` on this member, to move all groups to `to`, which must be in sync. Returns
+    /// the JSON output.
     pub fn switch_over(&self, to: LabMember<'_>) -> Result<Value, LabError> {
         self.json(&["cluster", "switchover", "--to", to.name()])
     }
 }
 
 impl Lab {
-    /// Waits until client and server each get an answer from their gateways.
+    /// Waits until the client and the server can each ping their IPv4 and IPv6 gateways.
     pub(super) fn wait_gateways(&self, stop: &Stop) -> Result<(), LabError> {
         let plan = self.plan();
         let hosts = [(&plan.client, &plan.gateways.outside), (&plan.server, &plan.gateways.inside)];

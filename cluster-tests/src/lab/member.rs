@@ -1,4 +1,4 @@
-//! One member of a lab: its namespace, its daemon, and its command line.
+//! One member of a lab: its namespace, its daemon and its CLI.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +11,8 @@ use super::{Daemon, Lab};
 use crate::LabError;
 use crate::sys::{Netns, ProcessId, ProgramOutput, Stop, find_binary, read_file, run_in, write_file};
 
-/// A node or the witness. Several threads may use members of one lab at once: one kills daemons, another asks them.
+/// A handle to a node or the witness. Several threads can use a lab's members concurrently, for example one
+/// to kill daemons and another to query them.
 #[derive(Debug, Clone, Copy)]
 pub struct LabMember<'a> {
     plan: &'a NodePlan,
@@ -20,7 +21,7 @@ pub struct LabMember<'a> {
     comes_first: bool,
 }
 
-/// Where a member's daemon sits while it runs.
+/// Holds a member's daemon while it runs.
 #[derive(Debug, Default)]
 pub(super) struct DaemonSlot(Mutex<Option<Daemon>>);
 
@@ -35,16 +36,16 @@ impl DaemonSlot {
 }
 
 impl Lab {
-    /// A node by its number from 1, or the witness by [`WITNESS`](super::WITNESS).
+    /// Returns a node by its number, counted from 1, or the witness for [`WITNESS`](super::WITNESS).
     ///
     /// # Panics
-    /// When the lab has no such member.
+    /// Panics if the lab has no such member.
     pub fn at(&self, number: u32) -> LabMember<'_> {
         let found = self.members().find(|member| member.number() == number);
         found.unwrap_or_else(|| panic!("lab {} has no member {number}", self.plan().name))
     }
 
-    /// All members: the nodes, then the witness.
+    /// Returns all members: the nodes, then the witness.
     pub fn members(&self) -> impl Iterator<Item = LabMember<'_>> {
         let comes_first = self.spec.daemons_first;
         self.plan().members().zip(self.slots()).map(move |(plan, slot)| LabMember { plan, slot, comes_first })
@@ -52,32 +53,31 @@ impl Lab {
 }
 
 impl<'a> LabMember<'a> {
-    /// Nodes count from 1; the witness is [`WITNESS`](super::WITNESS).
+    /// Returns the member's number. Nodes count from 1, and the witness is [`WITNESS`](super::WITNESS).
     pub fn number(&self) -> u32 {
         self.plan.number
     }
 
-    /// `node1` or `witness`.
+    /// Returns the member's name, such as `node1` or `witness`.
     pub fn name(&self) -> &'a str {
         &self.plan.name
     }
 
-    /// What it is made of.
     pub fn plan(&self) -> &'a NodePlan {
         self.plan
     }
 
-    /// Its namespace.
     pub fn netns(&self) -> Netns {
         Netns::new(&self.plan.netns)
     }
 
-    /// The process id of its daemon, when one was started and not ended by us.
+    /// Returns the daemon's process ID, if the daemon was started and the lab has not stopped it. The process
+    /// may have exited on its own.
     pub fn pid(&self) -> Option<i32> {
         self.process().map(|process| process.pid)
     }
 
-    /// Whether no daemon runs: none was started, or it has ended, by itself too.
+    /// Returns true if no daemon is running, because it was never started, was stopped or has exited.
     pub fn has_ended(&self) -> bool {
         !self.process().is_some_and(|process| process.is_alive())
     }
@@ -86,53 +86,53 @@ impl<'a> LabMember<'a> {
         self.slot.lock().as_ref().map(Daemon::process)
     }
 
-    /// Starts its daemon, without waiting until it is ready.
+    /// Starts the daemon without waiting for readiness.
     pub fn spawn(&self) -> Result<(), LabError> {
         self.spawn_build(find_binary("tidegate", "TIDEGATE_BIN")?)
     }
 
-    /// The same with another build of it.
+    /// Like [`spawn`](Self::spawn), but runs the given binary.
     pub fn spawn_build(&self, binary: PathBuf) -> Result<(), LabError> {
         *self.slot.lock() = Some(Daemon::start(self.plan, binary, self.comes_first)?);
         Ok(())
     }
 
-    /// Waits until its daemon does all its work.
+    /// Waits until the daemon is fully operational.
     pub fn wait_ready(&self, stop: &Stop) -> Result<(), LabError> {
         self.with(|daemon| daemon.wait_ready(stop))
     }
 
-    /// Waits until its daemon answers; it may still wait for a cluster to join.
+    /// Waits until the daemon responds. It may still be waiting to join a cluster.
     pub fn wait_alive(&self, stop: &Stop) -> Result<(), LabError> {
         self.with(|daemon| daemon.wait_alive(stop))
     }
 
-    /// Starts its daemon, again after it was killed or ended, and waits until it is ready.
+    /// Starts or restarts the daemon and waits until it is ready.
     pub fn start(&self, stop: &Stop) -> Result<(), LabError> {
         self.spawn()?;
         self.wait_ready(stop)
     }
 
-    /// Kills its daemon with SIGKILL and returns once it was reaped. Fine if it has ended by itself.
+    /// Kills the daemon with SIGKILL and reaps it. Also succeeds if the daemon has exited on its own.
     pub fn kill(&self) -> Result<(), LabError> {
         self.with(Daemon::kill)?;
         *self.slot.lock() = None;
         Ok(())
     }
 
-    /// Ends its daemon in order. Returns its exit code, `None` when it had to be killed.
+    /// Stops the daemon gracefully. Returns its exit code, or `None` if it had to be killed.
     pub fn terminate(&self) -> Result<Option<i32>, LabError> {
         let code = self.with(Daemon::terminate)?;
         *self.slot.lock() = None;
         Ok(code)
     }
 
-    /// Freezes its daemon with SIGSTOP.
+    /// Pauses the daemon with SIGSTOP.
     pub fn freeze(&self) -> Result<(), LabError> {
         self.signal(Signal::SIGSTOP)
     }
 
-    /// Lets its frozen daemon go on.
+    /// Resumes the daemon with SIGCONT.
     pub fn thaw(&self) -> Result<(), LabError> {
         self.signal(Signal::SIGCONT)
     }
@@ -150,14 +150,14 @@ impl<'a> LabMember<'a> {
         LabError::Check(format!("no daemon runs at {}", self.name()))
     }
 
-    /// A `tidegate` verb against it, not yet started.
+    /// Builds a `tidegate` command for this member without running it.
     pub fn command(&self, verb: &[&str]) -> Result<Command, LabError> {
         let mut command = self.netns().command(find_binary("tidegate", "TIDEGATE_BIN")?);
         command.arg("--control").arg(&self.plan.control).args(verb);
         Ok(command)
     }
 
-    /// Runs a `tidegate` verb against it; any exit code is an answer.
+    /// Runs a `tidegate` command against this member. A non-zero exit code is not an error.
     pub fn tidegate(&self, arguments: &[&str]) -> Result<ProgramOutput, LabError> {
         let binary = find_binary("tidegate", "TIDEGATE_BIN")?.display().to_string();
         let control = self.plan.control.display().to_string();
@@ -166,18 +166,19 @@ impl<'a> LabMember<'a> {
         run_in(Some(&self.netns()), &binary, &all)
     }
 
-    /// Writes a file for verbs that take one, and returns its path. Another one of that name is replaced.
+    /// Writes a file in the member's directory, for use as a command argument, and returns its path. Replaces
+    /// an existing file.
     pub fn file(&self, name: &str, text: &str) -> Result<PathBuf, LabError> {
         let path = self.plan.dir.join(name);
         write_file(&path, text).map(|()| path)
     }
 
-    /// All that its daemon has logged.
+    /// Returns the daemon's complete log.
     pub fn log(&self) -> Result<String, LabError> {
         read_file(Path::new(&self.plan.log))
     }
 
-    /// The last lines of its log.
+    /// Returns the last lines of the daemon's log.
     pub fn log_tail(&self) -> String {
         super::daemon::log_tail(self.plan)
     }

@@ -1,4 +1,5 @@
-//! A lab as a value: made by [`Lab::up`], removed when dropped unless [`Lab::detach`]ed.
+//! A test network built from namespaces. [`Lab::up`] creates it, and dropping it removes it unless
+//! [`Lab::detach`] was called.
 
 mod cable;
 mod daemon;
@@ -45,19 +46,20 @@ use directory::{base_dir, claim, make_dir};
 use member::DaemonSlot;
 use removal::remove;
 
-/// A lab that this process made.
+/// A lab that this process created.
 #[derive(Debug)]
 pub struct Lab {
     plan: LabPlan,
     spec: LabSpec,
-    /// One for each member of the plan, in its order.
+    /// One slot per member, in the order of the plan.
     slots: Vec<DaemonSlot>,
     detached: bool,
 }
 
 impl Lab {
-    /// Makes a lab and, where daemons forward, waits until they are ready and have formed their cluster. `progress`
-    /// is told each step. What was made is removed again when a step fails or `stop` is set.
+    /// Creates a lab. If Tidegate is the forwarder, also starts the daemons and, as the specification
+    /// requires, forms their cluster and waits until they are ready. Reports each step to `progress`. Removes
+    /// everything again if a step fails or `stop` is set.
     pub fn up(spec: LabSpec, stop: &Stop, mut progress: impl FnMut(&str)) -> Result<Lab, LabError> {
         require_root()?;
         let daemons = spec.forwarder == Forwarder::Tidegate;
@@ -67,7 +69,7 @@ impl Lab {
         let plan = LabPlan::new(&spec, &base_dir())?;
         claim(&plan)?;
         let slots = plan.members().map(|_| DaemonSlot::default()).collect();
-        // From here on dropping `lab` removes whatever is there.
+        // From here on, dropping `lab` removes everything that has been created.
         let lab = Lab { plan, spec, slots, detached: false };
         lab.write_files()?;
         progress("making namespaces and links");
@@ -78,7 +80,7 @@ impl Lab {
             if forms {
                 lab.form_cluster(stop, &mut progress)?;
             }
-            // A witness alone, or a node without a policy, has nothing to do and is never ready.
+            // A witness without a cluster, or a node without a policy, never becomes ready.
             if !lab.spec.without_policy && (forms || !lab.spec.witness) {
                 lab.wait_all_ready(stop, &mut progress)?;
                 if forms && lab.spec.routing == Routing::Virtual {
@@ -90,7 +92,7 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Starts all daemons at once, then waits until each does its work.
+    /// Starts all daemons, then waits until each is ready.
     pub fn start_all(&self, stop: &Stop) -> Result<(), LabError> {
         self.spawn_all(stop, &mut |_| ())?;
         self.wait_all_ready(stop, |_| ())
@@ -113,12 +115,11 @@ impl Lab {
         Ok(())
     }
 
-    /// Lets the lab outlive this process; `down` removes it.
+    /// Lets the lab outlive this process. Use `down` to remove it.
     pub fn detach(mut self) {
         self.detached = true;
     }
 
-    /// The plan that it was made by.
     pub fn plan(&self) -> &LabPlan {
         &self.plan
     }
@@ -127,33 +128,34 @@ impl Lab {
         &self.slots
     }
 
-    /// The client's namespace.
+    /// Returns the client's namespace.
     pub fn client(&self) -> Netns {
         Netns::new(&self.plan.client.netns)
     }
 
-    /// The server's namespace.
+    /// Returns the server's namespace.
     pub fn server(&self) -> Netns {
         Netns::new(&self.plan.server.netns)
     }
 
-    /// The namespace of node 1.
+    /// Returns the namespace of node 1.
     pub fn node(&self) -> Netns {
         self.at(1).netns()
     }
 
-    /// The daemon of node 1, when one forwards.
+    /// Returns the daemon of node 1. Fails if there is none.
     pub fn daemon(&mut self) -> Result<&mut Daemon, LabError> {
         let slot = self.slots.first_mut().and_then(|slot| slot.get_mut().as_mut());
         slot.ok_or_else(|| LabError::Check("no daemon forwards in this lab".into()))
     }
 
-    /// Starts the daemon of node 1 again after it was killed or ended, and waits until it is ready.
+    /// Restarts the daemon of node 1 after it has stopped, and waits until it is ready.
     pub fn restart(&mut self, stop: &Stop) -> Result<(), LabError> {
         self.at(1).start(stop)
     }
 
-    /// Makes the veth pair of a port of the only node again after it was deleted, addresses and routes and all.
+    /// Recreates the deleted veth pair of an interface in a single-node lab, including its addresses and
+    /// routes.
     pub fn remake_link(&self, port: &str) -> Result<(), LabError> {
         let link = self.plan.link(port).ok_or_else(|| LabError::Check(format!("no port {port}")))?;
         wiring::make_link(&self.node(), link, &self.spec)
@@ -182,7 +184,7 @@ impl Drop for Lab {
             self.slots.iter_mut().filter_map(|slot| slot.get_mut().take()).collect();
         daemon::stop_all(&daemons.iter().map(Daemon::process).collect::<Vec<_>>());
         for daemon in &mut daemons {
-            // Reaps it; its exit code is of interest to callers that end it themselves.
+            // Reap the daemon. Callers that need the exit code stop it themselves.
             let _ = daemon.terminate();
         }
         if let Err(error) = remove(&self.plan) {

@@ -1,4 +1,4 @@
-//! What a member says about itself: its command line's JSON, and its metrics.
+//! Reads a member's state from the CLI's JSON output and from its metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use super::{Lab, LabMember, http_get};
 use crate::LabError;
 use crate::sys::{Netns, ProgramOutput};
 
-/// How long a node gives one answer to all who scrape it, and a little more.
+/// Slightly longer than the time for which a node caches its metrics response.
 const SHARED_FOR: Duration = Duration::from_millis(110);
 
 /// The samples of one scrape.
@@ -38,17 +38,17 @@ impl ScrapedMetrics {
         }
     }
 
-    /// Reads the Prometheus text format; what is no sample is left out.
+    /// Parses the Prometheus text format, skipping lines that are not samples.
     pub fn parse(text: &str) -> ScrapedMetrics {
         ScrapedMetrics(text.lines().filter(|line| !line.starts_with('#')).filter_map(parse_sample).collect())
     }
 
-    /// The names of all samples that have these labels.
+    /// Returns the names of all samples that have the given labels.
     pub fn names(&self, labels: &[(&str, &str)]) -> BTreeSet<&str> {
         self.0.iter().filter(|sample| sample.has(labels)).map(|sample| sample.name.as_str()).collect()
     }
 
-    /// The sum of all samples of that name that have these labels; `None` if there are none.
+    /// Returns the sum of all samples with the given name and labels, or `None` if there are none.
     pub fn sum(&self, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
         let wanted = |sample: &&MetricSample| sample.name == name && sample.has(labels);
         let mut values = self.0.iter().filter(wanted).map(|sample| sample.value).peekable();
@@ -58,7 +58,8 @@ impl ScrapedMetrics {
 }
 
 impl LabMember<'_> {
-    /// Runs a `tidegate` verb with `-o json` and reads what it prints. Exit code 5 (degraded) still prints.
+    /// Runs a `tidegate` command with `-o json` and parses the output. Accepts exit code 5 (degraded), which
+    /// still produces output.
     pub fn json(&self, verb: &[&str]) -> Result<Value, LabError> {
         let mut arguments = verb.to_vec();
         arguments.extend(["-o", "json"]);
@@ -70,7 +71,7 @@ impl LabMember<'_> {
             .map_err(|error| LabError::Check(format!("tidegate {} printed no JSON: {error}", verb.join(" "))))
     }
 
-    /// The sessions that the filters name.
+    /// Returns the sessions that match the given `session list` filters.
     pub fn sessions(&self, filters: &[&str]) -> Result<Vec<Value>, LabError> {
         let mut verb = vec!["session", "list"];
         verb.extend(filters);
@@ -80,7 +81,7 @@ impl LabMember<'_> {
         }
     }
 
-    /// How many packets it dropped for a reason.
+    /// Returns the number of packets that the member has dropped for `reason`.
     pub fn drops(&self, reason: &str) -> Result<u64, LabError> {
         let drops = self.json(&["drops"])?;
         let reasons = drops["reasons"].as_array().into_iter().flatten();
@@ -88,15 +89,15 @@ impl LabMember<'_> {
         found.ok_or_else(|| LabError::Check(format!("no reason {reason} in `tidegate drops`")))
     }
 
-    /// Its metrics, none of them older than this call. Scrapes within a tenth of a second share one answer, so that
-    /// time passes first.
+    /// Returns metrics that are no older than this call. Sleeps first, because scrapes within 100 ms share a
+    /// cached response.
     pub fn metrics(&self) -> Result<ScrapedMetrics, LabError> {
         std::thread::sleep(SHARED_FOR);
         ScrapedMetrics::scrape(&self.netns())
     }
 }
 
-/// Node 1, which is all there is in most labs.
+/// Shortcuts for node 1, which is the only member in most labs.
 impl Lab {
     /// See [`LabMember::tidegate`].
     pub fn tidegate(&self, arguments: &[&str]) -> Result<ProgramOutput, LabError> {
@@ -124,7 +125,7 @@ impl Lab {
     }
 }
 
-/// A verb that did not succeed, in words.
+/// Formats the error message for a failed command.
 pub(super) fn failed(arguments: &[&str], output: &ProgramOutput) -> String {
     let code = output.code.map_or("a signal".into(), |code| format!("exit code {code}"));
     format!("tidegate {} ended with {code}: {}", arguments.join(" "), output.stderr.trim_end())
@@ -139,7 +140,7 @@ fn parse_sample(line: &str) -> Option<MetricSample> {
     Some(MetricSample { name: name.to_owned(), labels, value: value.parse().ok()? })
 }
 
-/// `a="x",b="y"`; values may hold escaped quotes and commas.
+/// Parses labels such as `a="x",b="y"`. Values may contain commas and escaped quotes.
 fn parse_labels(mut text: &str) -> Option<BTreeMap<String, String>> {
     let mut labels = BTreeMap::new();
     while !text.is_empty() {

@@ -1,5 +1,5 @@
-//! What a lab is made of, decided before anything is made. Pure: the same name gives the same plan,
-//! so `down` finds a half-made lab without any record of it.
+//! The layout of a lab, computed before anything is created. The computation is deterministic, so `down` can
+//! find a partially created lab from its name alone.
 
 use super::gateways::{LabLink, VirtualGateways};
 use super::spec::{Forwarder, LabSpec, NODES_MAX, QUEUES_MAX, Routing};
@@ -7,126 +7,119 @@ use crate::LabError;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// Longest lab name: a namespace is then at most 40 characters, a control socket's path well below its 108.
+/// The maximum length of a lab name. It keeps namespace names within 40 characters and control socket paths
+/// well below the limit of 108 bytes.
 pub const NAME_MAX: usize = 24;
-/// The number of the witness, where nodes count from 1.
+/// The member number of the witness. Nodes count from 1.
 pub const WITNESS: u32 = 9;
-/// UDP port that cluster members listen on.
+/// The UDP port on which cluster members listen.
 pub const CLUSTER_PORT: u16 = 7400;
-/// What joins several members.
+/// The network segments of a lab with several members.
 const SEGMENTS: [&str; 3] = ["outside", "inside", "sync"];
-/// Where a daemon serves metrics and readiness: an address inside its own namespace.
+/// The address at which a daemon serves metrics and readiness, inside its own namespace.
 pub const METRICS_LISTEN: &str = "127.0.0.1:9465";
 
-/// A host of the lab as outside programs need it.
+/// The client or server of a lab, as described to external programs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabHost {
-    /// Network namespace.
     pub netns: String,
-    /// Interface towards the node.
+    /// The interface that faces the nodes.
     pub ifname: String,
-    /// Its IPv4 address.
     pub ipv4: String,
-    /// Its IPv6 address.
     pub ipv6: String,
 }
 
-/// A port of a node, or the virtual address on that side.
+/// An interface of a member, with its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabPort {
-    /// Interface in the node's namespace.
+    /// The interface name in the member's namespace.
     pub ifname: String,
-    /// Its IPv4 address.
     pub ipv4: String,
-    /// Its IPv6 address.
     pub ipv6: String,
 }
 
-/// The two sides of a node.
+/// The two transit interfaces of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabPorts {
-    /// Towards the client.
+    /// The interface that faces the client.
     pub outside: LabPort,
-    /// Towards the server.
+    /// The interface that faces the server.
     pub inside: LabPort,
 }
 
-/// A member of the lab, node or witness, and where its daemon keeps its things.
+/// The names, addresses and file paths of a node or witness.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodePlan {
-    /// Nodes count from 1; the witness is [`WITNESS`].
+    /// Nodes count from 1, and the witness is [`WITNESS`].
     pub number: u32,
-    /// Its name, `node1` or `witness`.
+    /// The member's name, such as `node1` or `witness`.
     pub name: String,
-    /// Network namespace.
     pub netns: String,
-    /// Its ports; a witness has none.
+    /// The transit interfaces, or `None` for a witness.
     pub ports: Option<LabPorts>,
-    /// Its interface towards the other members, which is the kernel's own; none where it has no others.
+    /// The interface on the sync network, which the kernel handles. `None` in a lab with a single member.
     pub sync: Option<LabPort>,
-    /// Directory of everything below.
+    /// The directory that contains all the following paths.
     pub dir: PathBuf,
-    /// Control socket.
+    /// The control socket.
     pub control: PathBuf,
-    /// Configuration file.
     pub config: PathBuf,
-    /// Policy file.
     pub policy: PathBuf,
-    /// Identity, keys and store of a cluster member.
+    /// The directory for the member's cluster identity, keys and store.
     pub cluster_dir: PathBuf,
-    /// What the daemon writes to standard output and error.
+    /// The file that receives the daemon's standard output and error.
     pub log: PathBuf,
-    /// Process id and start time of the daemon.
+    /// The file that records the daemon's process ID and start time.
     pub process: PathBuf,
 }
 
 impl NodePlan {
-    /// Where other members reach it, as `--address` takes it.
+    /// Returns the address at which other members reach this one, in the form that `--address` accepts.
     pub fn cluster_address(&self) -> Option<String> {
         self.sync.as_ref().map(|sync| format!("{}:{CLUSTER_PORT}", sync.ipv4))
     }
 
-    /// All its addresses.
+    /// Returns the IPv4 and IPv6 addresses of all the member's interfaces.
     pub fn addresses(&self) -> Vec<&str> {
         let ports = self.ports.iter().flat_map(|ports| [&ports.outside, &ports.inside]);
         ports.chain(&self.sync).flat_map(|port| [port.ipv4.as_str(), port.ipv6.as_str()]).collect()
     }
 }
 
-/// A Linux bridge in a namespace of its own, which stands for a switch.
+/// A Linux bridge in its own namespace, which acts as a switch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LabBridge {
-    /// What it joins: `outside`, `inside` or `sync`. Nodes have an interface of that name.
+    /// The segment name: `outside`, `inside` or `sync`. Each node's interface on the segment has the same
+    /// name.
     pub name: &'static str,
-    /// Network namespace of the bridge. Its ports are called after what is plugged in: `node1`, `client`.
+    /// The bridge's network namespace. Its ports are named after the attached machines, such as `node1` or
+    /// `client`.
     pub netns: String,
 }
 
-/// Everything that a lab is made of.
+/// The complete layout of a lab.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LabPlan {
-    /// Lab name.
     pub name: String,
-    /// Directory of the lab's files; making it claims the name.
+    /// The directory for the lab's files. Creating it reserves the name.
     pub dir: PathBuf,
     /// The host on the outside.
     pub client: LabHost,
     /// The host on the inside.
     pub server: LabHost,
-    /// The nodes between them.
+    /// The nodes between the client and the server.
     pub nodes: Vec<NodePlan>,
-    /// The member that only votes.
     pub witness: Option<NodePlan>,
-    /// What client and server use as gateway at first.
+    /// The initial gateways of the client and the server.
     pub gateways: VirtualGateways,
-    /// The sides of the nodes.
+    /// The subnets on each side of the nodes.
     pub links: Vec<LabLink>,
-    /// The switches between several members; none where there is one.
+    /// The switches that connect the members. Empty in a lab with a single member.
     pub segments: Vec<LabBridge>,
 }
 
 impl LabPlan {
-    /// Checks the name and lays everything out below `base`.
+    /// Validates the specification and computes the layout, with all files under `base`.
     pub fn new(spec: &LabSpec, base: &Path) -> Result<LabPlan, LabError> {
         let name = &spec.name;
         check_name(name)?;
@@ -167,24 +160,26 @@ impl LabPlan {
         })
     }
 
-    /// The largest lab of that name: whatever a lab of that name left is part of it.
+    /// Returns the largest possible plan for a name, which covers any members that a lab with that name may
+    /// have left behind.
     pub(super) fn largest(name: &str, base: &Path) -> Result<LabPlan, LabError> {
         LabPlan::new(&LabSpec { nodes: NODES_MAX, witness: true, ..LabSpec::new(name) }, base)
     }
 
-    /// Nodes and witness.
+    /// Returns the nodes, then the witness.
     pub fn members(&self) -> impl Iterator<Item = &NodePlan> {
         self.nodes.iter().chain(&self.witness)
     }
 
-    /// Every namespace that a lab of this name may have, of this or a later size.
+    /// Returns every namespace that a lab with this name can have, including those of sizes that are not
+    /// supported yet.
     pub fn netns_names(&self) -> Vec<String> {
         let others = ["client", "server", "witness"].into_iter().chain(SEGMENTS).map(str::to_owned);
         let nodes = (1..=9).map(|number| format!("node{number}"));
         others.chain(nodes).map(|which| format!("tg-{}-{which}", self.name)).collect()
     }
 
-    /// The link of that port.
+    /// Returns the link of the named node interface.
     pub fn link(&self, port: &str) -> Option<&LabLink> {
         self.links.iter().find(|link| link.port == port)
     }
@@ -295,14 +290,14 @@ mod tests {
         assert!(with(|spec| (spec.nodes, spec.routing) = (2, Routing::Asymmetric)).is_ok());
     }
 
-    /// Red when two labs share a namespace: then `down` of one would break the other.
+    /// Fails if two labs share a namespace, in which case `down` for one would break the other.
     #[test]
     fn labs_of_different_names_share_no_namespace() {
         let (a, b) = (plan("a").unwrap(), plan("a-client").unwrap());
         assert!(a.netns_names().iter().all(|name| !b.netns_names().contains(name)));
     }
 
-    /// Red when `down` does not know of a namespace that `up` made.
+    /// Fails if `down` would miss a namespace that `up` creates.
     #[test]
     fn every_namespace_of_the_largest_lab_is_among_those_that_are_removed() {
         let (plan, names) = (largest("a"), largest("a").netns_names());

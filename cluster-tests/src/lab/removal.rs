@@ -1,4 +1,4 @@
-//! Labs that are to go, whole or half made.
+//! Removes labs, including partially created ones.
 
 use super::daemon;
 use super::directory::base_dir;
@@ -6,7 +6,8 @@ use super::plan::LabPlan;
 use crate::LabError;
 use crate::sys::{Netns, require_root};
 
-/// Removes a lab by name, whole or half made; none at all is fine too. Returns what it removed, in words.
+/// Removes the named lab, even if it was only partially created. Succeeds if there is no such lab. Returns a
+/// description of each item removed.
 pub fn down(name: &str) -> Result<Vec<String>, LabError> {
     require_root()?;
     remove(&LabPlan::largest(name, &base_dir())?)
@@ -24,10 +25,11 @@ pub(super) fn remove(plan: &LabPlan) -> Result<Vec<String>, LabError> {
     for netns in names.map(Netns::new).filter(Netns::exists) {
         let left = netns.processes();
         if !left.is_empty() {
-            // They are not ours to kill; the namespace lives on, without a name, until they end.
+            // Do not kill processes that the lab did not start. The namespace lives on without a name until
+            // they exit.
             eprintln!("tidegate-lab: still running in {}: process {left:?}", netns.name());
         }
-        // An interface would live on with them: take the links away from under them.
+        // Delete the interfaces explicitly, because remaining processes would keep them alive.
         remove_links(&netns);
         netns.delete()?;
         removed.push(format!("namespace {}", netns.name()));
@@ -40,12 +42,13 @@ pub(super) fn remove(plan: &LabPlan) -> Result<Vec<String>, LabError> {
         })?;
         removed.push(format!("{}", plan.dir.display()));
     }
-    // There in labs with a tunnel gateway only.
+    // This directory only exists for labs with a tunnel gateway.
     let _ = std::fs::remove_dir_all(super::tunnels::folder(&plan.name));
     Ok(removed)
 }
 
-/// Hosts that somebody has plugged in beside the client: see [`Outsider`](super::Outsider).
+/// Returns the namespaces of extra hosts that were attached next to the client. See
+/// [`Outsider`](super::Outsider).
 fn guests(plan: &LabPlan) -> Vec<String> {
     let client = format!("{}-", plan.client.netns);
     let all = std::fs::read_dir("/run/netns").into_iter().flatten().flatten();
@@ -54,9 +57,10 @@ fn guests(plan: &LabPlan) -> Vec<String> {
         .collect()
 }
 
-/// Deletes what a lab makes in a namespace. Deleting one end of a pair deleted the other: most are gone already.
+/// Deletes the interfaces that a lab creates in a namespace. Most are already gone, because deleting one end
+/// of a veth pair deletes the other.
 fn remove_links(netns: &Netns) {
-    // A `wireguard-go` ends with its device.
+    // `wireguard-go` exits when its TUN device is deleted.
     for kind in ["veth", "bridge", "tun"] {
         let listing = netns.ip(&format!("-o link show type {kind}")).unwrap_or_default();
         for ifname in listing.lines().filter_map(ifname_of) {
@@ -65,7 +69,7 @@ fn remove_links(netns: &Netns) {
     }
 }
 
-/// `7: node1@if2: <...` is about `node1`.
+/// Extracts the interface name from a line of `ip -o link`, for example `node1` from `7: node1@if2: <...`.
 fn ifname_of(line: &str) -> Option<&str> {
     let name = line.split_ascii_whitespace().nth(1)?.trim_end_matches(':');
     Some(name.split_once('@').map_or(name, |(name, _)| name))

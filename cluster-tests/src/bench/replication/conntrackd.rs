@@ -1,5 +1,5 @@
-//! conntrackd beside the kernel's connection tracking of a lab's two nodes, as a pair of firewalls uses it: reliable
-//! events in, FTFW over the sync segment, and an external cache at the other node that `-c` puts into its kernel.
+//! Runs conntrackd on a lab's two nodes, configured as for a firewall pair: reliable netlink events, FTFW
+//! over the sync network, and an external cache on the standby that `conntrackd -c` commits to the kernel.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -10,10 +10,10 @@ use crate::LabError;
 use crate::lab::{Lab, NodePlan};
 use crate::sys::{Netns, Stop, read_file, run_in, write_file};
 
-/// How long it may take until it answers.
+/// The timeout for a newly started daemon to respond.
 const START_MAX: Duration = Duration::from_secs(20);
 
-/// One daemon for each node; both end with this value.
+/// One conntrackd daemon per node. Dropping this value kills both.
 pub(super) struct Conntrackd {
     seats: Vec<ConntrackdNode>,
 }
@@ -27,7 +27,7 @@ struct ConntrackdNode {
 }
 
 impl Conntrackd {
-    /// Errors with what to do unless conntrackd is installed.
+    /// Fails with installation instructions if conntrackd is not installed.
     pub(super) fn require() -> Result<(), LabError> {
         match run_in(None, "conntrackd", &["-v"]) {
             Ok(_) => Ok(()),
@@ -39,7 +39,7 @@ impl Conntrackd {
         }
     }
 
-    /// Writes their configuration and starts both.
+    /// Writes the configuration files and starts both daemons.
     pub(super) fn start(lab: &Lab, stop: &Stop) -> Result<Conntrackd, LabError> {
         let nodes = &lab.plan().nodes;
         let mut all = Conntrackd { seats: Vec::new() };
@@ -51,12 +51,12 @@ impl Conntrackd {
             all.seats.push(ConntrackdNode { number: node.number, netns, config, log, child: None });
         }
         nodes.iter().try_for_each(|node| all.start_one(node.number, stop))?;
-        // Their first words over the link; what is tracked before would wait for them.
+        // Let the daemons establish contact first. Connections tracked before that would be delayed.
         stop.sleep(Duration::from_secs(1))?;
         Ok(all)
     }
 
-    /// Starts that of a node and waits until it answers.
+    /// Starts the daemon of a node and waits until it responds.
     pub(super) fn start_one(&mut self, number: u32, stop: &Stop) -> Result<(), LabError> {
         let seat = self.seats.iter_mut().find(|seat| seat.number == number).ok_or_else(|| nobody(number))?;
         let log = File::create(&seat.log).and_then(|log| Ok([log.try_clone()?, log]));
@@ -81,19 +81,19 @@ impl Conntrackd {
         )))
     }
 
-    /// Kills that of a node.
+    /// Kills the daemon of a node.
     pub(super) fn kill_one(&mut self, number: u32) {
         for seat in self.seats.iter_mut().filter(|seat| seat.number == number) {
             seat.kill();
         }
     }
 
-    /// The process of a node's daemon.
+    /// Returns the process ID of a node's daemon, if it has been started.
     pub(super) fn pid(&self, number: u32) -> Option<i32> {
         self.seat(number)?.child.as_ref().map(|child| child.id() as i32)
     }
 
-    /// What a node's daemon answers to a request such as `-s`.
+    /// Runs a client command such as `-s` against a node's daemon and returns the output.
     pub(super) fn ask(&self, number: u32, request: &[&str]) -> Result<String, LabError> {
         let seat = self.seat(number).ok_or_else(|| nobody(number))?;
         let config = seat.config.display().to_string();
@@ -106,7 +106,7 @@ impl Conntrackd {
         }
     }
 
-    /// Begins `conntrackd -c`: what the other node has told is put into this node's kernel.
+    /// Spawns `conntrackd -c`, which commits the sessions received from the other node to this node's kernel.
     pub(super) fn begin_commit(&self, number: u32) -> Result<Child, LabError> {
         let seat = self.seat(number).ok_or_else(|| nobody(number))?;
         let mut command = seat.netns.command("conntrackd");
@@ -115,7 +115,7 @@ impl Conntrackd {
         command.spawn().map_err(|source| LabError::Missing { program: "conntrackd".into(), source })
     }
 
-    /// Sessions of the other node that this one's daemon holds.
+    /// Returns the number of the other node's sessions in this node's external cache.
     pub(super) fn external(&self, number: u32) -> Result<u64, LabError> {
         let text = self.ask(number, &["-s"])?;
         external_of(&text).ok_or_else(|| LabError::Check(format!("conntrackd -s printed {text}")))
@@ -129,10 +129,10 @@ impl Conntrackd {
 impl ConntrackdNode {
     fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself.
+            // The daemon may already have exited.
             let _ = child.kill();
             let _ = child.wait();
-            // What it leaves would keep the next one from starting.
+            // A stale lock file or socket would prevent the next daemon from starting.
             for left in ["lock", "sock"] {
                 let _ = std::fs::remove_file(self.config.with_extension(left));
             }
@@ -146,12 +146,12 @@ impl Drop for Conntrackd {
     }
 }
 
-/// The configuration of a node's daemon.
+/// Returns the path of a node's conntrackd configuration file.
 pub(super) fn config_of(node: &NodePlan) -> PathBuf {
     node.dir.join("conntrackd.conf")
 }
 
-/// The first line behind `cache external:` has the number of connections.
+/// Parses the connection count from the first line after `cache external:`.
 fn external_of(text: &str) -> Option<u64> {
     let (_, external) = text.split_once("cache external:")?;
     external.lines().find(|line| !line.trim().is_empty())?.split_ascii_whitespace().last()?.parse().ok()
@@ -214,7 +214,7 @@ General {{
 mod tests {
     use super::*;
 
-    /// Red when the internal cache, which is this node's own, is taken for what the other has told.
+    /// Fails if the internal cache (the node's own sessions) is mistaken for the external cache (the peer's).
     #[test]
     fn the_external_cache_is_what_counts() {
         let text = "cache internal:\ncurrent active connections:\t          7\n\n\

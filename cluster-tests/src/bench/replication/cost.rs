@@ -1,9 +1,12 @@
-//! `replication_cpu`: what it costs a node, user and system, to tell a session and to be told of it.
+//! `replication_cpu`: the CPU time, user and system, that a node needs to send or receive one replicated
+//! session.
 //!
-//! Both pairs set up the same number of sessions at the same rate, once with replication and once without (ours: two
-//! nodes that are no cluster; theirs: no conntrackd), over equally long windows. Each node has a CPU of its own; the
-//! cost of a session is how much longer that CPU was busy, over the sessions. A CPU that was hardly ever idle tells
-//! nothing of costs, and the bench says so instead of a figure (but for a quick look, which may be at a busy machine).
+//! Both pairs create the same number of sessions at the same rate over equal windows, once with replication
+//! and once without (Tidegate: two standalone nodes; baseline: no conntrackd). Each node has its own CPU. The
+//! cost per session is the additional busy time of that CPU divided by the number of sessions.
+//!
+//! Additional work is not measurable on a CPU that is almost never idle, so the benchmark reports that
+//! condition instead of a result. Quick runs skip this check, because they may run on a busy machine.
 
 use std::time::{Duration, Instant};
 
@@ -15,11 +18,11 @@ use super::{PEER, check_sample, name_of, wait_held};
 use crate::LabError;
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "replication_cpu";
-/// What is asked of the ratio, for who tells and who is told.
+/// The maximum ratio to conntrackd's cost, for the sender and the receiver.
 const GATES: [f64; 2] = [0.10, 0.20];
-/// At the lower rate what a batch costs, with few sessions in it, weighs more.
+/// The row labels for each load. At the lower rate, batches hold few sessions, so the per-batch overhead
+/// weighs more.
 const CASES: [[&str; 2]; 3] = [
     ["sender", "receiver"],
     ["sender at 60k/s", "receiver at 60k/s"],
@@ -27,9 +30,9 @@ const CASES: [[&str; 2]; 3] = [
 ];
 /// The CPU of each node.
 const CPUS: [usize; 2] = [0, 1];
-/// A CPU that is busy for a greater share of the time than this has no time to spare: more work would not show.
+/// The utilization above which a CPU counts as saturated, so that additional work would not be measurable.
 const BUSY_MAX: f64 = 0.95;
-/// What is observed after the last frame: by then the other node has been told.
+/// How long the measurement continues after the last frame, to let replication finish.
 const TAIL: Duration = Duration::from_secs(2);
 
 const METHOD: Method<'_> = Method {
@@ -42,19 +45,19 @@ const METHOD: Method<'_> = Method {
                          with replication, less the same without",
 };
 
-/// How many sessions, and how fast.
+/// The offered load: `count` sessions at `per_s` packets per second.
 #[derive(Debug, Clone, Copy)]
 struct SessionLoad {
     count: u32,
-    /// Packets of each, by turns: what a node tells of sessions that go on.
+    /// Packets per session, sent round-robin. More than one measures the cost of updates for active sessions.
     packets: u32,
     per_s: u32,
-    /// Whether figures are to be believed.
+    /// If true, a saturated CPU is an error.
     strict: bool,
 }
 
 impl SessionLoad {
-    /// Of all sessions.
+    /// Returns the total number of packets of all sessions.
     fn all_packets(&self) -> u32 {
         self.count * self.packets
     }
@@ -84,7 +87,7 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     for (load, cases) in loads.into_iter().zip(CASES) {
         match at_one_rate(&mut pairs, load, cases, scale, stop, progress) {
             Ok(measured) => rows.extend(measured),
-            // Not every machine is fast enough for both pairs at the higher rate. What is lost is an error all the same.
+            // Some machines are too slow for both pairs at the higher rate. Packet loss is still an error.
             Err(LabError::TooSlow(why)) if !rows.is_empty() => {
                 progress(&format!("{NAME} at {}/s is left out: {why}", load.per_s));
             }
@@ -125,7 +128,8 @@ fn at_one_rate(
     Ok([row(0, sender), row(1, receiver)])
 }
 
-/// Microseconds of a session, or of a packet, at each node: with replication, less without.
+/// Returns each node's additional CPU time with replication, in microseconds per packet. With one packet per
+/// session, this is the cost per session.
 fn cost(
     pairs: &mut [BenchPair; 2],
     load: SessionLoad,
@@ -137,7 +141,8 @@ fn cost(
     Ok([of_session(0), of_session(1)])
 }
 
-/// Seconds that each node's CPU was busy while the sessions were set up, from empty tables.
+/// Flushes the tables, offers the load, and returns the busy time of each node's CPU in seconds. `told` is
+/// true if the pair replicates.
 fn busy(
     pair: &mut BenchPair,
     load: SessionLoad,
@@ -150,7 +155,7 @@ fn busy(
     let before = pair.arrived()?;
     let (start, watches) = (Instant::now(), [CpuWatch::begin(CPUS[0])?, CpuWatch::begin(CPUS[1])?]);
     let [first, last] = pair.offer_each(load.count, load.packets, load.per_s, 1, stop)?;
-    // Equally long whether anybody tells or not, and however late the generator was.
+    // Use the same window with and without replication, however late the generator finishes.
     let planned = Duration::from_secs_f64(f64::from(load.all_packets()) / f64::from(load.per_s)) + TAIL;
     stop.sleep(planned.saturating_sub(start.elapsed()))?;
     let (busy, elapsed) = ([watches[0].busy_s()?, watches[1].busy_s()?], start.elapsed().as_secs_f64());
@@ -168,8 +173,8 @@ fn busy(
     Ok(busy)
 }
 
-/// Insists that what was measured is what was meant: nothing lost, at the rate that was asked, and the other node holds
-/// all sessions, or none.
+/// Checks that the run was valid: no frame was lost, the requested rate was reached, and the other node has
+/// all sessions (with replication) or none (without).
 fn check(
     pair: &BenchPair,
     load: SessionLoad,

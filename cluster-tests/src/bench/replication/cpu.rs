@@ -1,7 +1,7 @@
-//! What a CPU was busy with while something ran: user, system and interrupts together, whoever caused them.
+//! Measures the busy time of a CPU: user, system and interrupt time, whichever process caused it.
 //!
-//! The cost of a packet filter in the kernel belongs to no process, so both sides are judged alike: each node has a
-//! CPU of its own, and what counts is how busy that CPU was.
+//! The cost of an in-kernel packet filter is not charged to any process. To treat both systems equally, each
+//! node gets its own CPU, and that CPU's busy time is measured.
 
 use std::path::Path;
 use std::time::Instant;
@@ -12,10 +12,10 @@ use nix::unistd::Pid;
 use crate::LabError;
 use crate::sys::read_file;
 
-/// USER_HZ: what /proc/stat counts in, on every Linux.
+/// `USER_HZ`, the unit of `/proc/stat` on all Linux systems.
 const TICKS_PER_S: f64 = 100.0;
 
-/// An observation of one CPU that is under way.
+/// A running measurement of one CPU's busy time.
 pub(super) struct CpuWatch {
     cpu: usize,
     since: Instant,
@@ -23,21 +23,23 @@ pub(super) struct CpuWatch {
 }
 
 impl CpuWatch {
-    /// Begins.
+    /// Starts measuring.
     pub(super) fn begin(cpu: usize) -> Result<CpuWatch, LabError> {
         Ok(CpuWatch { cpu, away: away_ticks(cpu)?, since: Instant::now() })
     }
 
-    /// Seconds that the CPU was busy since the beginning. Idle time is exact where busy time is sampled, so the busy
-    /// time is what is left of the clock's. What a hypervisor gave to others is not taken off: most of it is taken from a
-    /// CPU that is idle, and is in its idle time already.
+    /// Returns the seconds that the CPU has been busy since the measurement began.
+    ///
+    /// The kernel samples busy time but accounts idle time exactly, so the result is wall-clock time minus
+    /// idle time. Steal time is not subtracted: most of it is taken from an idle CPU and is already included
+    /// in the idle time.
     pub(super) fn busy_s(&self) -> Result<f64, LabError> {
         let (away, elapsed) = (away_ticks(self.cpu)?, self.since.elapsed());
         Ok(elapsed.as_secs_f64() - away.saturating_sub(self.away) as f64 / TICKS_PER_S)
     }
 }
 
-/// Ticks in which a CPU did nothing.
+/// Returns a CPU's idle and iowait time, in ticks.
 fn away_ticks(cpu: usize) -> Result<u64, LabError> {
     let stat = read_file(Path::new("/proc/stat"))?;
     away_of(&stat, cpu).ok_or_else(|| LabError::Check(format!("/proc/stat knows no CPU {cpu}")))
@@ -47,11 +49,11 @@ fn away_of(stat: &str, cpu: usize) -> Option<u64> {
     let name = format!("cpu{cpu}");
     let line = stat.lines().find(|line| line.split_ascii_whitespace().next() == Some(name.as_str()))?;
     let field = |number: usize| line.split_ascii_whitespace().nth(number)?.parse::<u64>().ok();
-    // User, nice, system, idle, iowait, irq, softirq, steal.
+    // The columns are user, nice, system, idle, iowait, irq, softirq and steal.
     Some(field(4)? + field(5)?)
 }
 
-/// Moves a process, with all threads that it has, to one CPU.
+/// Pins all current threads of a process to one CPU.
 pub(super) fn pin_process(pid: i32, cpu: usize) -> Result<(), LabError> {
     let fail = |errno| LabError::system(format!("move process {pid} to CPU {cpu}"), errno);
     let mut set = CpuSet::new();
@@ -64,7 +66,8 @@ pub(super) fn pin_process(pid: i32, cpu: usize) -> Result<(), LabError> {
     })?;
     for entry in entries.flatten() {
         let thread = entry.file_name().to_str().and_then(|name| name.parse().ok());
-        // A thread may end meanwhile; the process itself would have said so above.
+        // A thread may exit during the loop. If the whole process were gone, listing its tasks would have
+        // failed.
         match thread.map(|thread| sched_setaffinity(Pid::from_raw(thread), &set)) {
             None | Some(Ok(()) | Err(nix::errno::Errno::ESRCH)) => {}
             Some(Err(errno)) => return Err(fail(errno)),
@@ -77,7 +80,8 @@ pub(super) fn pin_process(pid: i32, cpu: usize) -> Result<(), LabError> {
 mod tests {
     use super::*;
 
-    /// Red when CPU 1 is read from the line of CPU 10, or stolen time, which is idle time too, is taken off twice.
+    /// Fails if CPU 1 is read from the line of CPU 10, or if steal time, which idle time already includes, is
+    /// counted twice.
     #[test]
     fn idle_and_waiting_time_is_away() {
         let stat = "cpu  9 9 9 9 9 9 9 9 0 0\ncpu10 1 1 1 1 1 1 1 1 0 0\ncpu1 71 10 22 500 30 7 18 4 0 0\n";

@@ -1,8 +1,9 @@
-//! `ha_failover`: for how long a flow stands still when the node dies that holds its gateways. It counts all of it: to
-//! notice the death, to take the virtual addresses over, and until hosts send to the other node.
+//! `ha_failover`: how long a flow stalls when the active node of its gateway addresses dies. This includes
+//! failure detection, the takeover of the virtual addresses, and the time until the hosts send to the new
+//! active node.
 //!
-//! Ours: the daemon is killed. Theirs: a kernel cannot be killed alone, so all cables of the node are pulled out, the
-//! client's first.
+//! For Tidegate, the daemon is killed. A kernel cannot be killed on its own, so for the baseline all the
+//! node's links are disconnected, starting with the client side.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -18,17 +19,16 @@ use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabSpec, Routing, VIRTUAL_GROUP
 use crate::sys::Stop;
 use crate::traffic::Pulse;
 
-/// Name of the bench.
 pub const NAME: &str = "ha_failover";
-/// What is asked of the ratio to theirs.
+/// The maximum ratio of Tidegate's outage to the baseline's.
 const GATE: f64 = 0.4;
-/// The group of the lab's policy.
+/// The redundancy group in the lab's policy.
 const GROUP: u32 = 1;
-/// How long anything may take: it only ends a hang.
+/// The timeout for every wait. It only guards against hangs.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A flow that goes on is watched for so long, in case it stands still once more.
+/// How long to keep observing a flow after it resumes, in case it stalls again.
 const AFTERMATH: Duration = Duration::from_secs(1);
-/// What a pair gets, once whole, to become calm.
+/// The settling time for a recovered pair before the next kill.
 const CALM: Duration = Duration::from_secs(2);
 const SEGMENTS: [&str; 3] = ["outside", "inside", "sync"];
 
@@ -40,16 +40,16 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "as the kernel runs it",
 };
 
-/// A pair of firewalls with virtual addresses, and the flow through it.
+/// A firewall pair with virtual addresses, and the test flow through it.
 struct Stand {
     pulse: Pulse,
-    /// Of theirs.
+    /// The baseline's daemons, or `None` for Tidegate.
     daemons: Option<(Keepalived, Conntrackd)>,
-    // Last: what runs in its namespaces ends before.
+    // Dropped last, after everything that runs in its namespaces.
     lab: Lab,
 }
 
-/// Kills the holders of both pairs in turn.
+/// Repeatedly kills the active node of each pair and measures the outage.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     Keepalived::require()?;
     Conntrackd::require()?;
@@ -86,7 +86,7 @@ impl Stand {
         Ok(Stand { pulse: pulse(&lab)?, daemons: Some((keepalived, conntrackd)), lab })
     }
 
-    /// Kills the holder, and returns for how long the flow stood still. The pair is whole again afterwards.
+    /// Kills the active node and returns how long the flow stalled. Restores the node before returning.
     fn outage(&mut self, stop: &Stop) -> Result<Duration, LabError> {
         let holder = self.holder(stop)?;
         stop.sleep(CALM)?;
@@ -99,7 +99,7 @@ impl Stand {
         Ok(outage)
     }
 
-    /// The node that holds the virtual addresses, once one does.
+    /// Waits until a node is active for the virtual addresses, and returns its number.
     fn holder(&self, stop: &Stop) -> Result<u32, LabError> {
         wait("a node holds the virtual addresses", stop, || match &self.daemons {
             None => Ok(self.lab.at(1).held_group(GROUP)?.holder),
@@ -141,7 +141,8 @@ fn pulse(lab: &Lab) -> Result<Pulse, LabError> {
     Pulse::start(&lab.client(), &lab.server(), SocketAddr::new(address, 4000), Duration::from_millis(1))
 }
 
-/// The lab's policy with the product's own heartbeats: what is measured is how soon a death is noticed, too.
+/// Returns the lab's policy with the product's default heartbeat settings, because the result includes the
+/// failure detection time.
 fn policy() -> String {
     let kept = DEFAULT_POLICY.lines().filter(|line| !line.starts_with("heartbeat_"));
     kept.map(|line| format!("{line}\n")).collect::<String>() + VIRTUAL_GROUP
@@ -168,7 +169,7 @@ fn wait<T>(
 mod tests {
     use super::*;
 
-    /// Red when the lab's slow heartbeats are measured instead of the product's own.
+    /// Fails if the benchmark uses the lab's slow heartbeats instead of the product's defaults.
     #[test]
     fn the_policy_leaves_heartbeats_as_they_are() {
         assert!(DEFAULT_POLICY.contains("\nheartbeat_interval_ms = "), "nothing to leave out");

@@ -1,8 +1,8 @@
-//! `first_sync`: from the start of a node's daemon until it holds every session that the other has.
+//! `first_sync`: the time from starting a node's daemon until it has all sessions of the other node.
 //!
-//! Ours: the daemon is killed and started again, until `/readyz` says yes; then it holds all. Theirs: conntrackd is
-//! killed and started again and asks the other for its table (`-n`), until its cache holds all. Replies of a thousand
-//! random sessions then pass through the node.
+//! Tidegate's daemon is killed and restarted, and timed until `/readyz` succeeds, at which point it must have
+//! all sessions. conntrackd is killed and restarted, requests a resync (`-n`), and is timed until its cache
+//! has all sessions. Replies of a thousand random sessions must then pass through the node.
 
 use std::time::{Duration, Instant};
 
@@ -14,9 +14,8 @@ use crate::LabError;
 use crate::lab::http_get;
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "first_sync";
-/// Between two looks whether it is done.
+/// The polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 const METHOD: Method<'_> = Method {

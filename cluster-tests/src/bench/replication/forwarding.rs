@@ -1,8 +1,8 @@
-//! `forward_replicating`: frames of established flows through a node that replicates, and through one that does not.
+//! `forward_replicating`: the forwarding rate for established flows with and without replication.
 //!
-//! A pair that is a cluster, and the same two nodes each by itself. What the latter forwards at most is found first;
-//! then the same paced load, as much as that, goes through node 1 of either in turn. The window is long enough for a
-//! replicating node to tell the other once more that every flow lives.
+//! A two-node cluster is compared with two standalone nodes. The benchmark first finds the maximum rate of a
+//! standalone node, and then offers that rate, evenly paced, to node 1 of each pair in turn. The window is
+//! long enough for the replicating node to refresh every session on its peer.
 
 use std::time::{Duration, Instant};
 
@@ -14,13 +14,13 @@ use super::{GENTLE_PER_S, GENTLE_QUICK_PER_S, fill};
 use crate::LabError;
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "forward_replicating";
-/// What is asked of the ratio.
+/// The minimum ratio of the forwarding rate with and without replication.
 const GATE: f64 = 0.9;
-/// Before what is measured.
+/// The warm-up time before each measurement.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// A refresh of every flow falls into it: the policy's 60 s for UDP make that every 15 s.
+/// Long enough to include a refresh of every session. With the policy's 60 s UDP timeout, sessions are
+/// refreshed every 15 s.
 const WINDOW: Duration = Duration::from_secs(16);
 const WINDOW_QUICK: Duration = Duration::from_secs(2);
 
@@ -76,7 +76,7 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(vec![METHOD.row(case, "replication off", "kpps", Better::Higher, scale.gate(GATE), runs)])
 }
 
-/// How many frames a second arrive at the server for so long.
+/// Returns the frames per second that reach the server during `window`, after a warm-up.
 fn measure(pair: &BenchPair, window: Duration, stop: &Stop) -> Result<f64, LabError> {
     stop.sleep(WARM_UP)?;
     let (start, before) = (Instant::now(), pair.arrived()?);
@@ -84,7 +84,8 @@ fn measure(pair: &BenchPair, window: Duration, stop: &Stop) -> Result<f64, LabEr
     Ok((pair.arrived()? - before) as f64 / start.elapsed().as_secs_f64())
 }
 
-/// Insists that one pair's other node still holds every flow, and the other pair's none.
+/// Checks that node 2 of the replicating pair still has every session, and that node 2 of the other pair does
+/// not.
 fn check_replicated(pairs: &[BenchPair; 2], count: u32) -> Result<(), LabError> {
     let (on, off) = (pairs[0].held(2)?.now()?, pairs[1].held(2)?.now()?);
     if on >= count.into() && off < count.into() {

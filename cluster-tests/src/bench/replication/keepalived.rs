@@ -1,5 +1,6 @@
-//! keepalived beside the kernel's forwarding of a lab's two nodes: VRRP (version 3) on both sides, which moves the lab's
-//! virtual IPv4 addresses together and has conntrackd put its sessions into the kernel of the node that takes them.
+//! Runs keepalived on a lab's two nodes with kernel forwarding. VRRPv3 on both sides moves the lab's virtual
+//! IPv4 addresses together, and a notify script makes conntrackd commit its sessions to the kernel of the new
+//! active node.
 
 use std::fs::{File, Permissions, set_permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -12,10 +13,10 @@ use crate::LabError;
 use crate::lab::{Lab, LabPlan, NodePlan};
 use crate::sys::{Netns, ProcessId, run_in, write_file};
 
-/// How long one may take to end in order.
+/// The timeout for a graceful shutdown.
 const END_PATIENCE: Duration = Duration::from_secs(10);
 
-/// One daemon for each node; both end with this value.
+/// One keepalived daemon per node. Dropping this value stops both.
 pub(super) struct Keepalived {
     seats: Vec<KeepalivedNode>,
 }
@@ -29,7 +30,7 @@ struct KeepalivedNode {
 }
 
 impl Keepalived {
-    /// Errors with what to do unless keepalived is installed.
+    /// Fails with installation instructions if keepalived is not installed.
     pub(super) fn require() -> Result<(), LabError> {
         match run_in(None, "keepalived", &["--version"]) {
             Ok(_) => Ok(()),
@@ -41,7 +42,7 @@ impl Keepalived {
         }
     }
 
-    /// Writes their configuration and starts both.
+    /// Writes the configuration files and starts both daemons.
     pub(super) fn start(lab: &Lab) -> Result<Keepalived, LabError> {
         let plan = lab.plan();
         let mut all = Keepalived { seats: Vec::new() };
@@ -66,17 +67,18 @@ impl Keepalived {
         Ok(all)
     }
 
-    /// Starts that of a node.
+    /// Starts the daemon of a node.
     pub(super) fn start_one(&mut self, number: u32) -> Result<(), LabError> {
         self.seats.iter_mut().filter(|seat| seat.number == number).try_for_each(KeepalivedNode::start)
     }
 
-    /// Ends that of a node in order: it takes the addresses that it has off the node's interfaces.
+    /// Stops the daemon of a node gracefully, so that it removes its virtual addresses from the node's
+    /// interfaces.
     pub(super) fn end_one(&mut self, number: u32) {
         self.seats.iter_mut().filter(|seat| seat.number == number).for_each(KeepalivedNode::end);
     }
 
-    /// The node whose interface has the client's gateway, if it is one.
+    /// Returns the node that has the client's gateway address, or `None` unless exactly one node has it.
     pub(super) fn holder(&self) -> Result<Option<u32>, LabError> {
         let mut holders = Vec::new();
         for seat in &self.seats {
@@ -113,7 +115,7 @@ impl KeepalivedNode {
             if let Some(process) = ProcessId::of(child.id() as i32) {
                 process.stop(END_PATIENCE);
             }
-            // It may have ended by itself.
+            // The daemon may already have exited.
             let _ = child.wait();
         }
     }
@@ -125,7 +127,7 @@ impl Drop for Keepalived {
     }
 }
 
-/// What conntrackd's manual has keepalived run at each change.
+/// Returns the script that keepalived runs on each state change, as recommended by the conntrackd manual.
 fn notify(conntrackd: &Path) -> String {
     let ask = format!("conntrackd -C {}", conntrackd.display());
     format!(

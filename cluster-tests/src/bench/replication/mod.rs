@@ -1,8 +1,9 @@
-//! Benches of replication: two nodes of ours, beside two of the kernel's connection tracking with conntrackd (FTFW),
-//! each pair in a lab of the same kind, measured in turn on one machine.
+//! Replication benchmarks. Two Tidegate nodes are compared with two nodes that run nf_conntrack and
+//! conntrackd (FTFW). Each pair has its own lab of the same design, and the pairs are measured in turn on one
+//! machine.
 //!
-//! No figure is believed for itself: what was sent has arrived, the other node holds as many sessions as there were,
-//! and replies of random ones among them pass through it.
+//! Every result is validated: all frames must arrive, the other node must have all sessions, and replies of
+//! randomly chosen sessions must pass through it.
 
 mod conntrackd;
 pub mod cost;
@@ -23,37 +24,38 @@ use crate::LabError;
 use crate::sys::Stop;
 use pair::{BenchPair, OTHERS, PairSpec, Who};
 
-/// Flows of which replies are sent through the other node.
+/// The number of flows whose replies are sent through the other node.
 const SAMPLED: u32 = 1000;
-/// So many flows a second are set up where their rate is not what is measured: less than any pair takes.
+/// The session setup rate when that rate is not being measured. Both pairs can sustain it.
 const GENTLE_PER_S: u32 = 25_000;
-/// The same of a quick look, which may be at builds that are not optimized.
+/// The same rate for quick runs, which may use unoptimized builds.
 const GENTLE_QUICK_PER_S: u32 = 3_000;
-/// How long the other node may take until it holds what was set up.
+/// The timeout for the other node to receive all sessions.
 const HELD_MAX: Duration = Duration::from_secs(60);
-/// How long it may add nothing until it is clear that it will not.
+/// Replication counts as stalled after this long without progress.
 const STALLED: Duration = Duration::from_secs(5);
-/// Between two questions how many sessions it holds.
+/// The interval for polling a node's session count.
 const ASK_EVERY: Duration = Duration::from_millis(10);
-/// How long sampled replies may take to pass.
+/// The timeout for all sampled replies to pass.
 const PASS_MAX: Duration = Duration::from_secs(120);
-/// Whom ours is compared with.
+/// The name of the baseline in reports.
 const PEER: &str = "conntrackd";
 
-/// What came of flows that were sent once each.
+/// The outcome of sending one frame per flow.
 #[derive(Debug, Clone, Copy)]
 struct Setup {
     sent: u64,
-    /// Frames at the server.
+    /// The number of frames that reached the server.
     arrived: u64,
-    /// Sessions at the other node.
+    /// The number of sessions that the other node gained.
     held: u64,
-    /// From the first frame until both were there.
+    /// The time from the first frame until all frames and sessions had arrived, or until the wait was
+    /// abandoned.
     elapsed: Duration,
 }
 
 impl Setup {
-    /// Every frame arrived, and every session is held by the other node.
+    /// Returns true if every frame arrived and the other node has every session.
     fn is_lossless(&self) -> bool {
         self.arrived == self.sent && self.held >= self.sent && self.held <= self.sent + OTHERS
     }
@@ -63,12 +65,12 @@ impl Setup {
     }
 }
 
-/// Sends one frame of each of so many flows through node 1, and waits until all have arrived and node 2 holds their
-/// sessions, or it is clear that they will not.
+/// Sends one frame for each of `count` flows through node 1. Waits until all frames have arrived and node 2
+/// has all sessions, or until progress stalls.
 fn set_up(pair: &BenchPair, count: u32, per_s: u32, stop: &Stop) -> Result<Setup, LabError> {
     let (arrived_before, held_before) = (pair.arrived()?, pair.held(2)?.now()?);
     let [start, mut grown] = pair.offer(count, per_s, 1, stop)?;
-    // A connection that was idle meanwhile would be closed by now.
+    // Open the control connection only now. One left idle during the sending would have been closed.
     let mut held = pair.held(2)?;
     let mut setup = Setup { sent: count.into(), arrived: 0, held: 0, elapsed: Duration::ZERO };
     loop {
@@ -87,7 +89,7 @@ fn set_up(pair: &BenchPair, count: u32, per_s: u32, stop: &Stop) -> Result<Setup
     }
 }
 
-/// Sets up so many sessions at a rate that loses none, and insists on it.
+/// Creates `count` sessions at a low rate, and fails if any is lost.
 fn fill(pair: &BenchPair, count: u32, scale: &Scale, stop: &Stop) -> Result<(), LabError> {
     let per_s = if scale.gated { GENTLE_PER_S } else { GENTLE_QUICK_PER_S };
     let setup = set_up(pair, count, per_s, stop)?;
@@ -97,7 +99,7 @@ fn fill(pair: &BenchPair, count: u32, scale: &Scale, stop: &Stop) -> Result<(), 
     Err(LabError::Check(format!("{}: {}, though slowly sent", name_of(pair.who()), setup.in_words())))
 }
 
-/// Ours and theirs, each with so many sessions, and room for more.
+/// Creates a Tidegate pair and a conntrackd pair, each with `count` sessions in tables of capacity `room`.
 fn filled_pairs(
     count: u32,
     room: u32,
@@ -114,7 +116,7 @@ fn filled_pairs(
     Ok([make(Who::Tidegate)?, make(Who::Conntrackd)?])
 }
 
-/// Waits until a node holds so many sessions.
+/// Waits until a node has at least `count` sessions.
 fn wait_held(pair: &BenchPair, number: u32, count: u32, stop: &Stop) -> Result<(), LabError> {
     let (mut held, deadline) = (pair.held(number)?, Instant::now() + HELD_MAX);
     loop {
@@ -129,7 +131,8 @@ fn wait_held(pair: &BenchPair, number: u32, count: u32, stop: &Stop) -> Result<(
     }
 }
 
-/// Insists that replies of random flows among so many pass through node 2. The kernel's has to take over first.
+/// Checks that replies of a random sample of the `count` flows pass through node 2. With conntrackd, first
+/// commits the external cache to the kernel.
 fn check_sample(pair: &mut BenchPair, count: u32, seed: u64) -> Result<(), LabError> {
     if pair.who() == Who::Conntrackd {
         pair.conntrackd()?.ask(2, &["-c"])?;

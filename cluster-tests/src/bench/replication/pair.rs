@@ -1,8 +1,8 @@
-//! Two nodes between a client and a server, each of which holds what the other has set up: ours, or the kernel's
-//! connection tracking with conntrackd. Both stand in the same kind of lab: the same segments, addresses and frames.
+//! A pair of nodes between a client and a server that replicate sessions to each other, using either Tidegate
+//! or nf_conntrack with conntrackd. Both variants use the same segments, addresses and frames.
 //!
-//! Frames are addressed to the node that they are to go through; nothing has to be routed for that. Bridges know
-//! every station and nodes know both hosts from the beginning, so that nothing is flooded or resolved meanwhile.
+//! Frames are addressed to the MAC address of the chosen node, so no routing changes are needed. Bridge and
+//! neighbour entries are static, so no flooding or address resolution occurs during a measurement.
 
 use super::super::bed::{
     CLIENTS, CONNTRACK_BUCKETS, CONNTRACK_MAX, GENERATOR_CPU, SharedSetting, load_rules,
@@ -21,40 +21,39 @@ use crate::sys::{Netns, Stop, pin, run, run_in};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Sessions of other traffic that a node may have.
+/// The number of sessions that unrelated traffic may create on a node.
 pub(super) const OTHERS: u64 = 16;
-/// How long emptying both nodes may take.
+/// The timeout for flushing both nodes.
 const EMPTY_MAX: Duration = Duration::from_secs(120);
 
-/// Who forwards and replicates.
+/// The implementation that forwards and replicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Who {
-    /// Two nodes of a cluster.
+    /// Two Tidegate nodes.
     Tidegate,
     /// nf_conntrack and conntrackd (FTFW).
     Conntrackd,
 }
 
-/// What a pair is to be like.
+/// The configuration of a pair.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PairSpec {
-    /// Who.
     pub(super) who: Who,
-    /// Whether one node tells the other; without, the two know nothing of each other.
+    /// If false, the two nodes run independently of each other.
     pub(super) replicating: bool,
-    /// Sessions that each node has room for.
+    /// The session table capacity of each node.
     pub(super) room: u32,
-    /// Whether idle sessions outlive the bench; with the policy's default otherwise.
+    /// If true, idle sessions outlive the benchmark. Otherwise the policy's default timeouts apply.
     pub(super) long_timeouts: bool,
-    /// The CPU of each daemon's workers.
+    /// The CPU to pin each daemon's workers to, if any.
     pub(super) worker_cpu: Option<u32>,
 }
 
-/// A pair, ready to measure.
+/// A pair of nodes that is ready for measurements.
 pub(super) struct BenchPair {
     spec: PairSpec,
     conntrackd: Option<Conntrackd>,
-    // Programs go before the interfaces that they are on.
+    // Drop order: XDP programs must be detached before their interfaces are removed.
     server_sink: FrameSink,
     _client_sink: FrameSink,
     _passes: Vec<Pass>,
@@ -63,7 +62,7 @@ pub(super) struct BenchPair {
 }
 
 impl BenchPair {
-    /// Makes it, and waits until both nodes are ready.
+    /// Creates the pair and waits until both nodes are ready.
     pub(super) fn make(spec: PairSpec, stop: &Stop) -> Result<BenchPair, LabError> {
         if spec.who == Who::Conntrackd {
             Conntrackd::require()?;
@@ -99,22 +98,20 @@ impl BenchPair {
         })
     }
 
-    /// Who forwards here.
     pub(super) fn who(&self) -> Who {
         self.spec.who
     }
 
-    /// The lab.
     pub(super) fn lab(&self) -> &Lab {
         &self.lab
     }
 
-    /// The peer's daemons.
+    /// Returns the conntrackd daemons. Fails if this pair has none.
     pub(super) fn conntrackd(&mut self) -> Result<&mut Conntrackd, LabError> {
         self.conntrackd.as_mut().ok_or_else(|| LabError::Check("no conntrackd runs here".into()))
     }
 
-    /// Gives each node a CPU of its own: its daemon, and what it receives from the other.
+    /// Gives each node its own CPU, by pinning its daemon and steering its sync traffic there with RPS.
     pub(super) fn pin_nodes(&self, cpus: [usize; 2]) -> Result<(), LabError> {
         for (member, cpu) in self.lab.members().zip(cpus) {
             let daemon = match &self.conntrackd {
@@ -133,8 +130,8 @@ impl BenchPair {
         Ok(())
     }
 
-    /// Sends the first frame of each of so many flows through a node, evenly, and returns when the first and the last
-    /// were sent.
+    /// Sends the first frame of each of `count` flows through node `via`, evenly at `per_s` per second.
+    /// Returns the start and end times.
     pub(super) fn offer(
         &self,
         count: u32,
@@ -145,7 +142,7 @@ impl BenchPair {
         self.offer_each(count, 1, per_s, via, stop)
     }
 
-    /// The same with so many frames of each flow, by turns.
+    /// Like `offer`, but sends `frames` frames per flow, round-robin.
     pub(super) fn offer_each(
         &self,
         count: u32,
@@ -159,8 +156,8 @@ impl BenchPair {
         })
     }
 
-    /// Runs `work` while frames of so many flows go through a node, one after `gap` or as fast as can be, on a CPU
-    /// that does little else.
+    /// Runs `work` while the generator's CPU sends frames of `count` flows through node `via`. Frames are
+    /// spaced `gap` apart, or sent as fast as possible if `gap` is zero.
     pub(super) fn while_sending<T>(
         &self,
         count: u32,
@@ -202,12 +199,12 @@ impl BenchPair {
         })?
     }
 
-    /// Frames that have arrived at the server so far.
+    /// Returns the number of frames that have reached the server so far.
     pub(super) fn arrived(&self) -> Result<u64, LabError> {
         self.server_sink.frames()
     }
 
-    /// Two ends of the wire around a node, for those numbers among the first so many flows.
+    /// Opens a probe around node `via` for the given flow numbers, out of the first `count` flows.
     pub(super) fn probe(&self, via: u32, count: u32, numbers: &[u32]) -> Result<WireProbe, LabError> {
         let node = self.lab.at(via);
         let [outside, inside] = ["outside", "inside"].map(|segment| segment_netns(&self.lab, segment));
@@ -215,7 +212,7 @@ impl BenchPair {
         WireProbe::open([&inside?, &outside?], node.name(), macs, &BenchFlows::through_lab(count), numbers)
     }
 
-    /// A way to ask again and again how many sessions a node holds: its own, or told by the other.
+    /// Returns a handle for polling a node's session count, including replicas.
     pub(super) fn held(&self, number: u32) -> Result<HeldCount<'_>, LabError> {
         let control = match self.spec.who {
             Who::Tidegate => Some(HttpConnection::control(&self.lab.at(number).plan().control)?),
@@ -224,7 +221,7 @@ impl BenchPair {
         Ok(HeldCount { pair: self, number, control })
     }
 
-    /// Ends every session at both nodes, and sees that none is left.
+    /// Flushes the sessions on both nodes and waits until the tables are empty.
     pub(super) fn empty(&mut self, stop: &Stop) -> Result<(), LabError> {
         match self.spec.who {
             Who::Tidegate => {
@@ -233,7 +230,7 @@ impl BenchPair {
                 }
             }
             Who::Conntrackd => {
-                // Begun anew, the daemons have nothing to tell of what is flushed.
+                // Restart the daemons around the flush, so that they do not replicate the deletions.
                 drop(self.conntrackd.take());
                 for member in self.lab.members() {
                     member.netns().run(flush_conntrack)??;
@@ -260,7 +257,7 @@ impl BenchPair {
     }
 }
 
-/// How many sessions a node holds. Of the kernel's, node 2 holds what its daemon was told by node 1.
+/// Polls a node's session count. With conntrackd, the count for node 2 is the size of its external cache.
 pub(super) struct HeldCount<'a> {
     pair: &'a BenchPair,
     number: u32,
@@ -268,7 +265,7 @@ pub(super) struct HeldCount<'a> {
 }
 
 impl HeldCount<'_> {
-    /// Now.
+    /// Returns the current session count.
     pub(super) fn now(&mut self) -> Result<u64, LabError> {
         if let Some(control) = &mut self.control {
             let status = control.get("/v1/status")?;
@@ -299,10 +296,11 @@ fn lab_spec(spec: &PairSpec) -> LabSpec {
     }
 }
 
-/// Tells bridges, nodes and hosts where everybody is.
+/// Installs static bridge entries, neighbour entries and routes for the hosts and nodes.
 fn know_each_other(lab: &Lab) -> Result<(), LabError> {
     let plan = lab.plan();
-    // Addresses of the flows are nobody's: a host that forwards would send what comes for them back to a node.
+    // No host owns the flows' addresses, so a host with forwarding enabled would send their packets back to a
+    // node.
     set_kernel_forwarding(&lab.client(), false)?;
     set_kernel_forwarding(&lab.server(), false)?;
     let hosts = [
@@ -325,7 +323,7 @@ fn know_each_other(lab: &Lab) -> Result<(), LabError> {
     Ok(())
 }
 
-/// A station behind a socket of a bridge, known for good.
+/// Adds a static forwarding entry for `mac` on the bridge port `socket`.
 fn station(switch: &Netns, socket: &str, mac: &str) -> Result<(), LabError> {
     run("bridge", &["-n", switch.name(), "fdb", "replace", mac, "dev", socket, "master", "static"]).map(drop)
 }

@@ -1,6 +1,7 @@
-//! Replies of random flows, sent through one node: whether it has the sessions is seen by what arrives.
+//! Tests whether a node has sessions by sending replies of random flows through it.
 //!
-//! Policy lets nothing new in from the servers' side, so a reply passes only where its session is.
+//! The policy permits no new connections from the server side, so a reply only passes a node that has its
+//! session.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -13,16 +14,16 @@ use crate::policies::Draw;
 use crate::sys::{Netns, pin};
 use crate::traffic::RawWire;
 
-/// Begins the payload; the sink tells probes by it (`bpf/bench.bpf.c`).
+/// The payload prefix by which the sink recognizes probes (`bpf/bench.bpf.c`).
 const MAGIC: [u8; 4] = *b"TGpr";
-/// What the kernel puts off when a program is attached is over by then, and is nobody's cost.
+/// The delay after attaching a program, so that the kernel's deferred work does not affect the measurement.
 const SETTLE: Duration = Duration::from_millis(300);
-/// Frames that are sent before others may have the CPU.
+/// The number of frames sent before other threads may use the CPU.
 const BURST: usize = 32;
-/// How long arrivals are waited for before what is missing is sent again.
+/// How long to wait for probes before resending the missing ones.
 const AGAIN: Duration = Duration::from_millis(4);
 
-/// Two ends of the wire around a node, and a reply of each flow that is asked for.
+/// A sender and a sink on either side of a node, with one reply frame for each probed flow.
 pub(super) struct WireProbe {
     to_node: RawWire,
     from_node: FrameSink,
@@ -30,8 +31,9 @@ pub(super) struct WireProbe {
 }
 
 impl WireProbe {
-    /// Opens both ends: the sockets for the node in the switches before and behind it, so that what frames cost between
-    /// them is the node's alone. `macs` are those of the node's port and of the server, `numbers` are those of the flows.
+    /// Opens the sender and the sink on the node's bridge ports (`socket`) in the switches before and behind
+    /// it, so that only the node's latency is measured. `macs` are the MAC addresses of the node's interface
+    /// and the server. `numbers` are the flows to probe.
     pub(super) fn open(
         [before, behind]: [&Netns; 2],
         socket: &str,
@@ -46,9 +48,11 @@ impl WireProbe {
         Ok(WireProbe { to_node, from_node, frames: (0..).zip(numbers).map(frame).collect() })
     }
 
-    /// Sends a reply of each flow, again and again, until one of each has arrived. Returns when the last did.
+    /// Resends each flow's reply until one has arrived for every flow. Returns the time of the last arrival,
+    /// or fails after the timeout `patience`.
     pub(super) fn until_all_pass(&self, patience: Duration) -> Result<Instant, LabError> {
-        // What the kernel wakes for a frame it likes to wake on the CPU that sent it, where it would wait.
+        // Pin the sender. The kernel tends to wake a frame's receiver on the sending CPU, where it would have
+        // to wait.
         let pinned = || pin(GENERATOR_CPU).and_then(|()| self.send_until_all_pass(patience));
         let ended = std::thread::scope(|scope| scope.spawn(pinned).join());
         ended.map_err(|_| LabError::Check("the probe's thread panicked".to_owned()))?
@@ -59,7 +63,8 @@ impl WireProbe {
         let all = self.frames.len() as u64;
         let mut missing: Vec<usize> = (0..self.frames.len()).collect();
         loop {
-            // While nothing passes one flow is enough to see that: the work for more would hold up who sets them up.
+            // Until something passes, probe only one flow. More probes would slow down the process that
+            // installs the sessions.
             let has_begun = missing.len() < self.frames.len();
             let asked = if has_begun { &missing[..] } else { &missing[..1] };
             let expected = all - (missing.len() - asked.len()) as u64;
@@ -104,16 +109,16 @@ impl WireProbe {
     }
 }
 
-/// A reply of a flow, between two MACs, with its place among the probes.
+/// Builds a reply frame for flow `number`, carrying the probe index `place`.
 fn frame(flows: &BenchFlows, macs: &[u8], number: u32, place: u32) -> Vec<u8> {
     let (client, client_port) = flows.client(number);
-    // Filled up to the smallest frame.
+    // Pad to the minimum frame size.
     let payload = [&MAGIC[..], &place.to_be_bytes(), &[0; 10]].concat();
     let packet = datagram((flows.server, flows.server_port), (client, client_port), &payload);
     [macs, &[0x08, 0x00], &packet].concat()
 }
 
-/// An IPv4 packet with one UDP datagram.
+/// Builds an IPv4 packet that contains a UDP datagram.
 fn datagram(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), payload: &[u8]) -> Vec<u8> {
     let udp_length = (8 + payload.len()) as u16;
     let mut ip = vec![0x45, 0];
@@ -130,7 +135,7 @@ fn datagram(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), payload: &[u8]) -> Vec<u
     udp.extend([0, 0]);
     udp.extend(payload);
     let pseudo = [&[0, 17][..], &udp_length.to_be_bytes()[..]].concat();
-    // A sum of zero is sent as all ones (RFC 768).
+    // A checksum of zero is sent as all ones (RFC 768).
     let sum = match checksum(&[&ip[12..20], &pseudo, &udp]) {
         0 => 0xffff,
         sum => sum,
@@ -140,7 +145,7 @@ fn datagram(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), payload: &[u8]) -> Vec<u
     ip
 }
 
-/// The Internet checksum over pieces of even length (the last may be odd).
+/// Computes the Internet checksum. All pieces except the last must have an even length.
 fn checksum(pieces: &[&[u8]]) -> u16 {
     let words = pieces.iter().flat_map(|piece| piece.chunks(2));
     let sum: u32 =
@@ -149,7 +154,7 @@ fn checksum(pieces: &[&[u8]]) -> u16 {
     !((folded & 0xffff) + (folded >> 16)) as u16
 }
 
-/// So many different flows out of the first `among`, by chance; another seed gives others.
+/// Returns up to `count` distinct flow numbers below `among`, chosen pseudo-randomly from `seed`.
 pub(super) fn random_flows(count: u32, among: u32, seed: u64) -> Vec<u32> {
     let mut picked = BTreeSet::new();
     let mut draw = Draw::new(seed);
@@ -163,7 +168,7 @@ pub(super) fn random_flows(count: u32, among: u32, seed: u64) -> Vec<u32> {
 mod tests {
     use super::*;
 
-    /// Red when a checksum is wrong: a sum over a packet with a right one is zero.
+    /// Fails if a checksum is wrong. The checksum over a valid packet is zero.
     #[test]
     fn checksums_are_those_of_the_rfc() {
         let (from, to) = ((Ipv4Addr::new(10, 81, 2, 10), 5000), (Ipv4Addr::new(10, 82, 0, 3), 1031));

@@ -1,9 +1,13 @@
-//! `replicated_setups`: new UDP sessions a second that one node sets up and forwards and the other holds.
+//! `replicated_setups`: the rate of new UDP sessions that one node creates and forwards and the other node
+//! receives.
 //!
-//! A trial sends one frame of each of as many flows as a rate gives in its window, from empty tables. It counts when
-//! every frame arrived, the other node holds every session, and replies of a thousand random ones pass through it; its
-//! figure is the flows over the time until the other node held the last. The rate is doubled until a trial does not
-//! count or falls behind what it was offered, then halved in between a few times; the best figure is the run's.
+//! A trial starts with empty tables and sends one frame per flow at a fixed rate for one window. It is valid
+//! if every frame arrives, the other node has every session, and replies of a thousand random sessions pass
+//! through that node. Its result is the number of flows divided by the time until the last session was
+//! replicated.
+//!
+//! The rate is doubled until a trial is invalid or falls behind the offered rate, and then bisected a few
+//! times. The result of a run is that of its best trial.
 
 use std::time::Duration;
 
@@ -14,15 +18,14 @@ use super::{PEER, check_sample, name_of, set_up};
 use crate::LabError;
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "replicated_setups";
-/// What is asked of the ratio.
+/// The minimum ratio of Tidegate's rate to conntrackd's.
 const GATE: f64 = 2.0;
-/// Sessions of one trial, at most; the peer's daemon holds two million.
+/// The maximum number of sessions per trial. conntrackd is configured for two million.
 const SESSIONS_MAX: u32 = 1_000_000;
-/// Halvings between the last rate that counted and the first that did not.
+/// The number of bisection steps between the last good rate and the first bad one.
 const HALVINGS: u32 = 3;
-/// A trial that takes this much longer than its flows were to be sent has fallen behind.
+/// A trial has fallen behind if it exceeds its planned duration by more than this factor.
 const BEHIND: f64 = 1.1;
 
 const METHOD: Method<'_> = Method {
@@ -33,7 +36,7 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "CPU 0: generator; nodes on all CPUs, as the kernel runs them",
 };
 
-/// What a search may do.
+/// The limits of the search for the maximum rate.
 #[derive(Debug, Clone, Copy)]
 struct SearchBounds {
     first_per_s: u32,
@@ -69,7 +72,7 @@ pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchR
     Ok(vec![METHOD.row("UDP, 2 nodes", PEER, "k sessions/s", Better::Higher, scale.gate(GATE), runs)])
 }
 
-/// The best figure of a bounded search, in sessions a second.
+/// Searches for the maximum rate and returns the best result, in sessions per second.
 fn search(
     pair: &mut BenchPair,
     bounds: &SearchBounds,
@@ -105,7 +108,8 @@ fn search(
     Err(LabError::Check(format!("{}: no rate was without loss", name_of(pair.who()))))
 }
 
-/// One rate, from empty tables: sessions a second until the other node held all, `None` where something was lost.
+/// Flushes the tables and offers one rate. Returns the replicated sessions per second, or `None` if a frame
+/// or session was lost.
 fn trial(
     pair: &mut BenchPair,
     per_s: u32,

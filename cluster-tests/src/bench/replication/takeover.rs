@@ -1,7 +1,9 @@
-//! `takeover`: from "the other node is down" until replies of a thousand random sessions have passed the survivor.
+//! `takeover`: the time from declaring the other node dead until replies of a thousand random sessions have
+//! passed through the surviving node.
 //!
-//! Ours: a node is killed; the clock starts at the time that the survivor's log gives to its declaration. Theirs: it starts when `conntrackd -c` does, which is what keepalived runs when it has declared the
-//! other down. How long either takes to declare that is not part of the figure.
+//! For Tidegate, a node is killed and timing starts at the timestamp with which the survivor logs the death.
+//! For the baseline, timing starts with `conntrackd -c`, which keepalived runs once it has declared the other
+//! node dead. Neither result includes the failure detection time.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,15 +18,14 @@ use crate::LabError;
 use crate::lab::LabMember;
 use crate::sys::Stop;
 
-/// Name of the bench.
 pub const NAME: &str = "takeover";
-/// What is asked of the ratio to theirs.
+/// The maximum ratio of Tidegate's takeover time to conntrackd's.
 const GATE: f64 = 0.1;
-/// What is asked of the ratio of most sessions to fewest.
+/// The maximum ratio of the takeover time with the most sessions to that with the fewest.
 const GATE_NUMBER: f64 = 1.2;
-/// How long a node may take until it declares the other down.
+/// The timeout for a node to declare its peer dead.
 const DECLARED_MAX: Duration = Duration::from_secs(30);
-/// Between two looks whether it has.
+/// The interval for polling the survivor's log.
 const LOOK_EVERY: Duration = Duration::from_micros(200);
 const DAY_US: u64 = 86_400_000_000;
 
@@ -36,7 +37,7 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "the probe on the generator's CPU, workers on the other, the rest as the kernel runs it",
 };
 
-/// Measures every number of sessions.
+/// Measures the takeover time for each session count.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let cases: &[(&str, u32)] = match scale.gated {
         true => &[("1k", 1_000), ("100k", 100_000), ("1M", 1_000_000)],
@@ -85,7 +86,8 @@ fn one_case(
     Ok(runs)
 }
 
-/// Kills the nodes in turn: the one that dies comes back, is told everything, and is the next survivor.
+/// Measures one Tidegate takeover. The nodes alternate: the killed node restarts, resyncs and is the survivor
+/// of the next round.
 fn ours(pair: &BenchPair, count: u32, round: u32, stop: &Stop) -> Result<Duration, LabError> {
     let (dying, survivor) = if round.is_multiple_of(2) { (1, 2) } else { (2, 1) };
     let (dying, survivor) = (pair.lab().at(dying), pair.lab().at(survivor));
@@ -102,7 +104,8 @@ fn ours(pair: &BenchPair, count: u32, round: u32, stop: &Stop) -> Result<Duratio
     Ok(took)
 }
 
-/// The time of day at which a node declared another one down: as its log says, behind what was there before.
+/// Waits until the survivor logs that node `number` is down, ignoring the first `logged` bytes of its log.
+/// Returns the logged time in microseconds since midnight.
 fn wait_declared_down(
     survivor: &LabMember<'_>,
     logged: usize,
@@ -120,10 +123,11 @@ fn wait_declared_down(
     Err(LabError::Check(format!("node {number} is not declared down after {DECLARED_MAX:?}")))
 }
 
-/// `2026-11-22T12:46:05.870234Z  WARN ...: node 1 (boot 7) is down`: microseconds of the day.
+/// Finds a line such as `2026-11-22T12:46:05.870234Z  WARN ...: node 1 (boot 7) is down` and returns its time
+/// in microseconds since midnight.
 fn declared_down(log: &str, number: u32) -> Option<u64> {
     let (node, down) = (format!(" node {number} (boot "), ") is down");
-    // The last line may not be whole yet.
+    // The last line may still be incomplete.
     let whole = &log[..=log.rfind('\n')?];
     let line = whole.lines().find(|line| line.contains(&node) && line.contains(down))?;
     let time = line.split_once('T')?.1.split_once('Z')?.0;
@@ -139,7 +143,7 @@ fn time_of_day_us() -> Result<u64, LabError> {
     Ok((since.as_micros() % u128::from(DAY_US)) as u64)
 }
 
-/// Empties the survivor's kernel, then commits what its daemon was told.
+/// Measures one conntrackd takeover: flushes the survivor's conntrack table, then commits its external cache.
 fn theirs(pair: &mut BenchPair, count: u32, round: u32) -> Result<Duration, LabError> {
     pair.lab().at(2).netns().run(flush_conntrack)??;
     let flows = random_flows(SAMPLED, count, round.into());
@@ -160,7 +164,8 @@ fn row(case: &str, peer: &str, gate: Option<f64>, runs: Vec<BenchRun>) -> BenchR
 mod tests {
     use super::*;
 
-    /// Red when another node's death, an unfinished line or another event is taken for it.
+    /// Fails if another node's death, an incomplete line or a different event is mistaken for the
+    /// declaration.
     #[test]
     fn the_log_says_when_a_node_was_declared_down() {
         let log = "2026-11-22T12:46:05.000001Z  INFO tidegate::daemon: node 1 (boot 7) is alive\n\

@@ -1,4 +1,4 @@
-//! Our side: a node with a tunnel gateway, and its clients.
+//! The Tidegate side of the tunnel benchmarks: a node with a tunnel gateway, and its clients.
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -21,7 +21,8 @@ pool = ["10.99.0.0/16"]
 targets = ["10.81.2.0/24"]
 full_tunnel = true
 "#;
-/// Goes behind the policy, with the certificate of a CA: the gateway starts anew to ask clients for theirs.
+/// A policy fragment, to be followed by a CA certificate. Adding it restarts the gateway, which must then
+/// request client certificates.
 const OTHER_GROUP: &str = r#"
 [[auth_group]]
 name = "machines"
@@ -30,7 +31,7 @@ targets = ["10.81.2.0/24"]
 "#;
 
 impl Stand {
-    /// A node that serves tunnels.
+    /// Starts a lab whose node runs the tunnel gateway.
     pub(super) fn ours(stop: &Stop) -> Result<Stand, LabError> {
         let name = format!("b{}-gateway", std::process::id());
         let kit = GatewayKit::new(&name)?;
@@ -41,7 +42,7 @@ impl Stand {
         Ok(Stand { programs: Vec::new(), stock: Vec::new(), kit, server, lab })
     }
 
-    /// Sends all that the lab's client sends through a tunnel.
+    /// Connects the lab's client with a full tunnel, which carries all its traffic.
     pub(super) fn connect_ours(&mut self, stop: &Stop) -> Result<(), LabError> {
         let password = self.kit.file("password");
         write_file(&password, PASSWORD)?;
@@ -52,7 +53,8 @@ impl Stand {
         until("our tunnel is up", stop, || Ok(self.tally("cached")? == 1))
     }
 
-    /// How many federations are in that state, as the node says. Its metrics, since a list of thousands costs memory.
+    /// Returns the number of tunnels (federations) in the given state. Uses the metrics, because listing
+    /// thousands of tunnels would increase the daemon's memory use.
     pub(super) fn tally(&self, state: &str) -> Result<u64, LabError> {
         let count = self.lab.metrics()?.sum("tidegate_gateway_tunnels", &[("state", state)]);
         let unsaid =
@@ -60,7 +62,8 @@ impl Stand {
         count.map(|count| count as u64).ok_or_else(unsaid)
     }
 
-    /// Has the gateway start anew. All clients lose their tunnels, and may come back by token.
+    /// Restarts the gateway through a policy change. All clients lose their tunnels and can reconnect with
+    /// their tokens.
     pub(super) fn start_anew(&self) -> Result<(), LabError> {
         let ca = read_file(&self.kit.ca())?;
         let policy = format!("{}{OTHER_GROUP}ca = \"\"\"\n{ca}\"\"\"\n", policy(&self.kit));
@@ -72,7 +75,7 @@ impl Stand {
         }
     }
 
-    /// What a client of a device of its own is told.
+    /// Returns the configuration for client `number`, which has its own device name.
     pub(super) fn client_config(&self, number: u32) -> Result<ClientConfig, LabError> {
         let bad = |why: &dyn std::fmt::Display| LabError::Check(format!("a client of the gateway: {why}"));
         let ca = CertificateDer::from_pem_file(self.kit.ca()).map_err(|e| bad(&e))?;
@@ -96,7 +99,7 @@ fn policy(kit: &GatewayKit) -> String {
     format!("{DEFAULT_POLICY}{VIRTUAL_GROUP}{}", kit.policy(&users))
 }
 
-/// Nothing comes through these tunnels.
+/// Discards inner packets. These tunnels carry no traffic.
 struct NoPackets;
 
 impl InnerPackets for NoPackets {
@@ -107,21 +110,21 @@ impl InnerPackets for NoPackets {
 /// A client whose tunnel is up.
 pub(super) struct Connected {
     client: Client,
-    /// It needed no password.
+    /// True if the client authenticated with a token instead of its password.
     pub(super) by_token: bool,
-    /// Attempts that failed before.
+    /// The number of failed attempts before the tunnel came up.
     pub(super) failures: u32,
 }
 
 impl Connected {
-    /// Connects a client.
+    /// Starts a client and waits until its tunnel is up.
     pub(super) async fn start(config: ClientConfig) -> Result<Connected, LabError> {
         let client = Client::start(config, Box::new(NoPackets));
         let client = client.map_err(|e| LabError::Check(format!("a client does not start: {e}")))?;
         Connected { client, by_token: false, failures: 0 }.again().await
     }
 
-    /// Waits until it has another tunnel, however often it has to try.
+    /// Waits until the client's next tunnel is up, however many attempts that takes.
     pub(super) async fn again(mut self) -> Result<Connected, LabError> {
         self.failures = 0;
         loop {

@@ -1,7 +1,8 @@
-//! Thousands of tunnels at one node: set up with passwords, then lost all at once and back by token.
+//! Measures thousands of tunnels on one node. The clients first connect with passwords, then all lose their
+//! tunnels at once and reconnect with tokens.
 //!
-//! Clients and daemon share the machine's CPUs, so that the set-ups a second are fewer than a node alone takes. The CPU time
-//! that the daemon needs for each does not depend on that.
+//! The clients and the daemon share the machine's CPUs, so the setup rate is lower than on a dedicated node.
+//! The daemon's CPU time per setup is not affected.
 
 use std::time::Instant;
 
@@ -17,16 +18,16 @@ use super::{METHOD, NAME, PEER};
 use crate::LabError;
 use crate::sys::Stop;
 
-/// Clients of OpenVPN: each is a process.
+/// The number of OpenVPN clients. Each is a separate process.
 const THEIRS: u32 = 200;
-/// Clients that show their passwords at the same time. The gateway has room for 512.
+/// The number of concurrent password logins. The gateway's limit is 512.
 const AT_ONCE: usize = 256;
-/// Files that this process has open beside the clients' sockets.
+/// The file descriptors that this process needs in addition to the clients' sockets.
 pub(super) const OTHER_FILES: u64 = 1_000;
-/// What is asked of the ratios to theirs.
+/// The maximum ratio to OpenVPN, for both memory and CPU time.
 const GATE: f64 = 1.0;
 
-/// Measures ours and theirs.
+/// Measures Tidegate and OpenVPN.
 pub(super) fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let (case, count) = if scale.gated { ("10k", 10_000) } else { ("1k", 1_000) };
     progress(&format!("{NAME}: {THEIRS} clients of {PEER}"));
@@ -51,7 +52,7 @@ pub(super) fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) ->
     ])
 }
 
-/// Memory of a client at their server in KiB, and the CPU time of its set-up in microseconds.
+/// Returns the OpenVPN server's memory per client in KiB, and its CPU time per setup in microseconds.
 fn theirs(stop: &Stop) -> Result<[f64; 2], LabError> {
     let mut stand = Stand::theirs(stop)?;
     let before = Taken::by(stand.server)?;
@@ -59,13 +60,13 @@ fn theirs(stop: &Stop) -> Result<[f64; 2], LabError> {
     Ok(Taken::by(stand.server)?.each(before, THEIRS))
 }
 
-/// Clients of ours that are connected.
+/// A set of connected Tidegate tunnel clients.
 struct Many {
     clients: Vec<Connected>,
-    /// Runs them, in the namespace of the lab's client.
+    /// Runs the clients in the namespace of the lab's client host.
     runtime: Runtime,
     per_s: f64,
-    /// Of the daemon: memory in KiB, CPU time in microseconds.
+    /// The daemon's cost per client: memory in KiB and CPU time in microseconds.
     each: [f64; 2],
     count: u32,
     stand: Stand,
@@ -81,7 +82,7 @@ impl Many {
     fn connect(count: u32, stop: &Stop) -> Result<Many, LabError> {
         allow_files(u64::from(count) + OTHER_FILES)?;
         let stand = Stand::ours(stop)?;
-        // Its threads are made here, and stay in the namespace.
+        // Build the runtime inside the namespace, so that its threads stay there.
         let runtime =
             stand.lab.client().run(|| Builder::new_multi_thread().worker_threads(2).enable_all().build())?;
         let runtime = runtime.map_err(|source| LabError::system("start threads for clients", source))?;
@@ -94,7 +95,7 @@ impl Many {
         Ok(Many { clients, runtime, per_s, each, count, stand })
     }
 
-    /// All lose their tunnels at the same time, and come back.
+    /// Disconnects all clients at once and measures their reconnection.
     fn come_back(self) -> Result<Back, LabError> {
         let Many { clients, runtime, count, stand, .. } = self;
         let (before, start) = (Taken::by(stand.server)?, Instant::now());
@@ -112,7 +113,7 @@ impl Many {
     }
 }
 
-/// Waits for so many clients at a time until each has a tunnel.
+/// Connects the clients, `at_once` at a time, and waits until all have a tunnel.
 fn all<Work>(
     runtime: &Runtime,
     clients: impl Iterator<Item = Work>,
@@ -121,14 +122,14 @@ fn all<Work>(
 where
     Work: Future<Output = Result<Connected, LabError>> + Send + 'static,
 {
-    // Tasks, since only the runtime's threads are in the namespace.
+    // Spawn tasks, because only the runtime's threads are in the namespace.
     let tasks = stream::iter(clients).map(|client| runtime.spawn(client)).buffer_unordered(at_once);
     let all = tasks.map(|task| task.unwrap_or_else(|e| Err(LabError::Check(e.to_string())))).try_collect();
     let all = runtime.block_on(async { tokio::time::timeout(PATIENCE, all).await });
     all.map_err(|_| LabError::Check(format!("not every client has a tunnel within {PATIENCE:?}")))?
 }
 
-/// Lets this process open so many files.
+/// Raises this process's limit on open files to at least `count`.
 pub(super) fn allow_files(count: u64) -> Result<(), LabError> {
     let failed = |errno| LabError::system(format!("allow {count} open files"), errno);
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).map_err(failed)?;

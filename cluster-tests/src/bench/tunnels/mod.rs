@@ -1,8 +1,8 @@
-//! `tunnels`: the [tunnel gateway](crate::lab::GatewayKit) beside OpenVPN and `wireguard-go`: what thousands of tunnels
-//! cost, and what one carries.
+//! `tunnels`: compares the [tunnel gateway](crate::lab::GatewayKit) with OpenVPN and `wireguard-go`, by the
+//! cost of thousands of tunnels and the throughput of one.
 //!
-//! Both servers run in the same place, the node between client and server of a lab: ours in the daemon, theirs before a
-//! kernel that forwards. Both labs stand side by side, on the same CPUs.
+//! Each server runs on the node between a lab's client and server: Tidegate's inside the daemon, and the
+//! baseline's on top of kernel forwarding. Both labs exist at the same time and share the CPUs.
 
 mod gateway;
 mod many;
@@ -17,9 +17,8 @@ use super::{BenchResult, Scale};
 use crate::sys::Stop;
 use stand::Stand;
 
-/// Name of the bench.
 pub const NAME: &str = "tunnels";
-/// Whom CONNECT-IP is compared with.
+/// The baseline for CONNECT-IP tunnels.
 const PEER: &str = "OpenVPN";
 
 const METHOD: Method<'_> = Method {
@@ -29,7 +28,7 @@ const METHOD: Method<'_> = Method {
     cpu_placement: "as the kernel runs it",
 };
 
-/// Measures one tunnel, then many: of WireGuard, then of CONNECT-IP.
+/// Measures one tunnel and then many, first for WireGuard and then for CONNECT-IP.
 pub fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     openvpn::require()?;
     let mut rows = wireguard::run(scale, stop, progress)?;

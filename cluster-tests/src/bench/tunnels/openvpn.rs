@@ -1,4 +1,5 @@
-//! Their side: OpenVPN as Debian has it, on a node whose kernel forwards. UDP, a TUN device, and otherwise its defaults.
+//! The OpenVPN baseline: Debian's build on a node with kernel forwarding. It uses UDP, a TUN device and
+//! otherwise default settings.
 
 use std::process::Command;
 
@@ -9,10 +10,10 @@ use crate::sys::{Netns, Stop, read_file, run_in};
 
 const PORT: &str = "1194";
 const LOG: &str = "openvpn.log";
-/// What the server says once for each client that has all it needs.
+/// The text that the server logs once for each fully configured client.
 const SERVED: &str = "'PUSH_REPLY";
 
-/// Errors with what to do unless OpenVPN is installed.
+/// Fails with installation instructions if OpenVPN is not installed.
 pub(super) fn require() -> Result<(), LabError> {
     match run_in(None, "openvpn", &["--version"]) {
         Ok(_) => Ok(()),
@@ -24,14 +25,14 @@ pub(super) fn require() -> Result<(), LabError> {
 }
 
 impl Stand {
-    /// A node with an OpenVPN server.
+    /// Starts a lab whose node runs an OpenVPN server.
     pub(super) fn theirs(stop: &Stop) -> Result<Stand, LabError> {
         let name = format!("b{}-openvpn", std::process::id());
         let kit = GatewayKit::new(&name)?;
         let lab = Lab::up(LabSpec { forwarder: Forwarder::Kernel, ..LabSpec::new(name) }, stop, |_| ())?;
         let mut command = openvpn(&kit, &lab.node());
         command.args(["--server", "10.98.0.0", "255.255.0.0", "--dev", DEVICE, "--port", PORT]);
-        // All clients have one certificate.
+        // All clients share one certificate.
         command.args(["--dh", "none", "--duplicate-cn", "--log"]).arg(kit.file(LOG));
         let server = Program::start(command)?;
         let stand = Stand { server: server.process()?, programs: vec![server], stock: Vec::new(), kit, lab };
@@ -41,7 +42,7 @@ impl Stand {
         Ok(stand)
     }
 
-    /// Sends what the lab's client sends to the server through a tunnel.
+    /// Connects the lab's client and routes the server's subnet through the tunnel.
     pub(super) fn connect_theirs(&mut self, stop: &Stop) -> Result<(), LabError> {
         let mut command = self.their_client();
         command.args(["--dev", DEVICE, "--route", "10.81.2.0", "255.255.255.0", "--log"]);
@@ -54,7 +55,7 @@ impl Stand {
         })
     }
 
-    /// Connects so many clients without devices, and waits until all are served.
+    /// Connects `count` clients without TUN devices, and waits until the server has configured all of them.
     pub(super) fn connect_many_theirs(&mut self, count: u32, stop: &Stop) -> Result<(), LabError> {
         for _ in 0..count {
             let mut command = self.their_client();
@@ -72,13 +73,13 @@ impl Stand {
     }
 
     fn has_said(&self, log: &str, what: &str, times: u32) -> Result<bool, LabError> {
-        // It may not have begun to write.
+        // The log file may not exist yet.
         let text = read_file(&self.kit.file(log)).unwrap_or_default();
         Ok(text.matches(what).count() >= times as usize)
     }
 }
 
-/// What both ends are told.
+/// Returns an `openvpn` command with the options that clients and server have in common.
 fn openvpn(kit: &GatewayKit, netns: &Netns) -> Command {
     let mut command = netns.command("openvpn");
     command.args(["--dev-type", "tun", "--proto", "udp4", "--verb", "3"]);

@@ -1,5 +1,6 @@
-//! Thousands of peers of WireGuard at a pair whose holder is killed. One thread of this process plays them all, on the same
-//! CPUs as the nodes, so their own cryptography counts too.
+//! Measures how fast thousands of WireGuard peers recover after the active node of a pair is killed. One
+//! thread of this process emulates all peers on the same CPUs as the nodes, so the result includes the peers'
+//! cryptography.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -22,19 +23,20 @@ use crate::lab::{
 use crate::sys::Stop;
 
 const PEERS: u32 = 5_000;
-/// One of so many has traffic: a packet at each tick.
+/// One in this many peers has traffic, and sends a packet on every tick.
 const BUSY_ONE_OF: u32 = 10;
 const BUSY_TICK: Duration = Duration::from_millis(100);
 const IDLE_TICK: Duration = Duration::from_secs(5);
-/// Peers that make their first handshake at the same time: all have one address, and more would be a flood.
+/// The number of concurrent initial handshakes. All peers share one address, so more would count as a flood.
 const AT_ONCE: usize = 64;
-/// After so long without an answer a peer with traffic makes a new handshake by itself (section 6.5 of the protocol).
+/// The time without a response after which a peer with traffic initiates a handshake on its own (section 6.5
+/// of the WireGuard protocol).
 const BY_ITSELF_MS: f64 = 15_000.0;
 
-/// A peer has new keys: whether it has traffic, and when.
+/// A completed handshake: whether the peer has traffic, and the time of completion.
 type Renewed = (bool, Instant);
 
-/// Measures how long after the holder's death the last peer has new keys.
+/// Measures the time from the active node's death until the last peer has new keys.
 pub(super) fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     allow_files(u64::from(PEERS) + OTHER_FILES)?;
     let mut runs = [Vec::new(), Vec::new()];
@@ -57,7 +59,8 @@ fn address(number: u32) -> Ipv4Addr {
     Ipv4Addr::from_bits(Ipv4Addr::new(10, 98, 0, 1).to_bits() + number)
 }
 
-/// Milliseconds until all are connected; and from the kill until those with traffic are back, and until all are.
+/// Returns three durations in milliseconds: the initial connection of all peers, the recovery of the peers
+/// with traffic after the kill, and the recovery of all peers.
 fn round(stop: &Stop) -> Result<[f64; 3], LabError> {
     let name = format!("b{}-peers", std::process::id());
     let kit = GatewayKit::new(&name)?;
@@ -65,7 +68,7 @@ fn round(stop: &Stop) -> Result<[f64; 3], LabError> {
     let table =
         |(number, keys): (u32, &PeerKeys)| keys.table(&format!("p{number}"), &address(number).to_string());
     let tables: String = (0..).zip(&keys).map(table).collect();
-    // Heartbeats as the product has them.
+    // Use the product's default heartbeat interval.
     let usual = DEFAULT_POLICY.replace("heartbeat_interval_ms", "# heartbeat_interval_ms");
     let policy = Some(format!("{usual}{VIRTUAL_GROUP}{}{tables}", kit.wireguard_policy()));
     let (node_extra, routing) = (kit.wireguard_node_extra(), Routing::Virtual);
@@ -77,7 +80,7 @@ fn round(stop: &Stop) -> Result<[f64; 3], LabError> {
     let may_fail =
         || Ok(lab.tidegate(&["status"])?.success && lab.json(&["gateway", "show"])?["serves"] == true);
     until("the pair serves peers", stop, may_fail)?;
-    // Its thread is made here, and stays in the namespace.
+    // Build the runtime inside the namespace, so that its thread stays there.
     let runtime = lab.client().run(|| Builder::new_multi_thread().worker_threads(1).enable_all().build())?;
     let runtime = runtime.map_err(|source| LabError::system("start a thread for peers", source))?;
     let ((renewals, mut renewed), turns) = (mpsc::unbounded_channel(), Arc::new(Semaphore::new(AT_ONCE)));
@@ -101,7 +104,7 @@ fn round(stop: &Stop) -> Result<[f64; 3], LabError> {
         ])
     };
     let [_, first] = last_ms(began)?;
-    // The standby hears of the last ones.
+    // Let the last peers' state replicate to the standby.
     stop.sleep(Duration::from_secs(1))?;
     let holder =
         lab.at(1).held_group(1)?.holder.ok_or_else(|| LabError::Check("nobody holds the group".into()))?;
@@ -111,7 +114,7 @@ fn round(stop: &Stop) -> Result<[f64; 3], LabError> {
     Ok([first, busy, all])
 }
 
-/// One peer. Tells of its first keys, and of the next ones.
+/// Emulates one peer, and reports its first two handshakes on `renewals`.
 async fn play(
     mut peer: PlayedPeer,
     number: u32,
@@ -141,7 +144,7 @@ async fn play(
         if std::mem::replace(&mut handshake, peer.handshake()) != handshake && told < 2 {
             told += 1;
             drop(turn.take());
-            // Nobody listens after a round that has failed.
+            // The receiver is gone if the round has failed.
             let _ = renewals.send((is_busy, Instant::now()));
         }
     }

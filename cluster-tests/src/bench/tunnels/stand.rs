@@ -1,4 +1,4 @@
-//! A lab with a tunnel server on its node, ours or theirs, and the programs that run in it.
+//! A lab whose node runs a tunnel server (Tidegate or a baseline), and the programs that run in the lab.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -7,41 +7,41 @@ use crate::LabError;
 use crate::lab::{GatewayKit, Lab, StockWireGuard};
 use crate::sys::{ProcessId, Stop, read_file};
 
-/// How long anything may take: it only ends a hang.
+/// The timeout for every wait. It only guards against hangs.
 pub(super) const PATIENCE: Duration = Duration::from_secs(300);
-/// Between two looks whether something has happened.
+/// The polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long a program may take to end in order.
+/// The timeout for a program's graceful shutdown.
 const END_PATIENCE: Duration = Duration::from_secs(5);
-/// The kernel counts CPU time in these, whatever its own clock does.
+/// `USER_HZ`, the unit of CPU times in `/proc`, whatever the kernel's tick rate.
 const TICKS_PER_S: f64 = 100.0;
 
-/// The device of the client's tunnel.
+/// The name of the client's tunnel interface.
 pub(super) const DEVICE: &str = "tunnel0";
 
-/// The lab, and what runs in it.
+/// A lab with a tunnel server, and the programs that run in it.
 pub(super) struct Stand {
-    // Last comes the lab: what runs in its namespaces ends before.
+    // Drop order: the lab comes last, after everything that runs in its namespaces.
     pub(super) programs: Vec<Program>,
-    /// The client is the last one.
+    /// The `wireguard-go` instances. The last one is the client.
     pub(super) stock: Vec<StockWireGuard>,
     pub(super) kit: GatewayKit,
-    /// The process that serves tunnels.
+    /// The tunnel server's process.
     pub(super) server: ProcessId,
     pub(super) lab: Lab,
 }
 
-/// A program that ends with this.
+/// A child process that is stopped on drop.
 pub(super) struct Program(Child);
 
 impl Program {
-    /// Starts it, with nothing to read and nobody who reads what it says.
+    /// Starts the program with its standard input and output set to `/dev/null`.
     pub(super) fn start(mut command: Command) -> Result<Program, LabError> {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         child.map(Program).map_err(|source| LabError::system(format!("start {command:?}"), source))
     }
 
-    /// Its process.
+    /// Returns the process ID. Fails if the program has already exited.
     pub(super) fn process(&self) -> Result<ProcessId, LabError> {
         let process = ProcessId::of(self.0.id() as i32);
         process.ok_or_else(|| LabError::Check("a program of the bench has ended at once".into()))
@@ -53,12 +53,12 @@ impl Drop for Program {
         if let Some(process) = ProcessId::of(self.0.id() as i32) {
             process.stop(END_PATIENCE);
         }
-        // It may have ended by itself.
+        // The program may already have exited.
         let _ = self.0.wait();
     }
 }
 
-/// Waits until it is so.
+/// Polls until `is_so` returns true, and fails after `PATIENCE`.
 pub(super) fn until(
     what: &str,
     stop: &Stop,
@@ -74,22 +74,22 @@ pub(super) fn until(
     Ok(())
 }
 
-/// What a process has taken so far.
+/// A sample of a process's resource usage.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Taken {
-    /// Memory, in KiB.
+    /// The resident set size.
     pub(super) memory_kib: f64,
-    /// CPU time.
+    /// User plus system CPU time.
     pub(super) cpu_s: f64,
 }
 
 impl Taken {
-    /// By this process, all its threads included.
+    /// Reads the resource usage of a process, including all its threads.
     pub(super) fn by(process: ProcessId) -> Result<Taken, LabError> {
         let read = |file: &str| read_file(format!("/proc/{}/{file}", process.pid).as_ref());
         let (status, stat) = (read("status")?, read("stat")?);
         let memory = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        // Fields 14 and 15, counted behind the name, which may have spaces.
+        // utime and stime are fields 14 and 15. Count from the end of the name, which may contain spaces.
         let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().skip(11).take(2));
         let ticks =
             fields.and_then(|fields| fields.map(|ticks| ticks.parse::<u64>().ok()).sum::<Option<u64>>());
@@ -99,7 +99,7 @@ impl Taken {
         }
     }
 
-    /// What it has taken since then for each of so many, in KiB and in microseconds.
+    /// Returns the increase since `before`, divided by `count`: memory in KiB and CPU time in microseconds.
     pub(super) fn each(self, before: Taken, count: u32) -> [f64; 2] {
         let count = f64::from(count);
         [(self.memory_kib - before.memory_kib) / count, (self.cpu_s - before.cpu_s) * 1e6 / count]

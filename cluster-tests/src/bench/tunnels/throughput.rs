@@ -1,4 +1,4 @@
-//! One TCP connection through one tunnel, each way.
+//! Measures the throughput of one TCP connection through one tunnel, in each direction.
 
 use std::process::Stdio;
 
@@ -9,12 +9,13 @@ use super::{METHOD, NAME};
 use crate::LabError;
 use crate::sys::{Stop, run_in};
 
-/// What is asked of the ratio to theirs.
+/// The minimum ratio of Tidegate's throughput to the baseline's.
 const GATE: f64 = 1.0;
-/// The ways, and what iperf3 is told for them.
+/// The label and iperf3 arguments for each direction.
 const WAYS: [(&str, &[&str]); 2] = [("TCP to the server", &[]), ("TCP to the client", &["--reverse"])];
 
-/// Measures ours and theirs in turn, each with its client connected. The rows begin with `kind`.
+/// Measures Tidegate and the baseline alternately. Both clients must already be connected. The row labels
+/// start with `kind`.
 pub(super) fn run(
     mut stands: [Stand; 2],
     (kind, peer): (&str, &str),
@@ -24,10 +25,10 @@ pub(super) fn run(
 ) -> BenchResult {
     for stand in &mut stands {
         let mut server = stand.lab.server().command("iperf3");
-        // It complains when it is ended.
+        // iperf3 prints an error when it is terminated.
         server.arg("--server").stderr(Stdio::null());
         stand.programs.push(Program::start(server)?);
-        // The first ones also find out how long a packet may be.
+        // The first connections also perform path MTU discovery.
         until("iperf3 connects", stop, || Ok(megabits(stand, &["--time", "2"])?.is_some()))?;
     }
     let seconds = scale.window.as_secs().max(1).to_string();
@@ -50,7 +51,8 @@ pub(super) fn run(
     Ok(rows)
 }
 
-/// What arrives of a TCP connection that leaves by the tunnel's device and no other; `None`: it did not come about.
+/// Returns the received Mbit/s of a TCP connection bound to the tunnel interface, or `None` if the connection
+/// failed.
 fn megabits(stand: &Stand, arguments: &[&str]) -> Result<Option<f64>, LabError> {
     let server = &stand.lab.plan().server.ipv4;
     let device = stand.stock.last().map_or(DEVICE, |client| &client.device);

@@ -1,4 +1,5 @@
-//! One `wireguard-go` as client: of our gateway, and of another `wireguard-go` on a node whose kernel forwards.
+//! WireGuard throughput. A `wireguard-go` client connects either to Tidegate's gateway or to another
+//! `wireguard-go` on a node with kernel forwarding.
 
 use std::net::SocketAddr;
 
@@ -13,10 +14,10 @@ use crate::lab::{
 use crate::sys::Stop;
 
 const PEER: &str = "wireguard-go";
-/// The client's address inside.
+/// The client's address inside the tunnel.
 const CLIENT: &str = "10.98.0.1/32";
 
-/// Measures both in turn.
+/// Measures both gateways alternately.
 pub(super) fn run(scale: &Scale, stop: &Stop, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: connecting one peer of WireGuard each"));
     let keys = PeerKeys::new()?;

@@ -1,4 +1,4 @@
-//! Ethernet frames, as far as a switch that makes trouble looks into them.
+//! Minimal Ethernet frame parsing and corruption for the impairment switch.
 
 use super::chance::Chance;
 
@@ -8,19 +8,20 @@ const UDP: u8 = 17;
 const ETHERNET_BYTES: usize = 14;
 const UDP_BYTES: usize = 8;
 
-/// The sender's address.
+/// Returns the source MAC address.
 pub(super) fn source(frame: &[u8]) -> Option<[u8; 6]> {
     frame.get(6..12)?.try_into().ok()
 }
 
-/// The receiver's address, unless the frame is for many.
+/// Returns the destination MAC address, or `None` for multicast and broadcast.
 pub(super) fn destination(frame: &[u8]) -> Option<[u8; 6]> {
     let mac: [u8; 6] = frame.get(0..6)?.try_into().ok()?;
     (mac[0] & 1 == 0).then_some(mac)
 }
 
-/// Changes one bit behind the IP header. In UDP it is one of the payload, and the checksum is made right again; other
-/// protocols' receivers find out by theirs. Returns whether it did: not in frames of other kinds.
+/// Flips one random bit after the IP header. For UDP, the bit is in the payload and the checksum is updated
+/// to match. For other protocols, the receiver's checksum detects the error. Returns false if the frame was
+/// left unchanged, for example because it is not IP.
 pub(super) fn corrupt(frame: &mut [u8], chance: &mut Chance) -> bool {
     let Some((at, is_udp)) = transport(frame) else { return false };
     if is_udp {
@@ -35,7 +36,7 @@ pub(super) fn corrupt(frame: &mut [u8], chance: &mut Chance) -> bool {
     }
 }
 
-/// Where the IP payload begins, and whether it is a whole UDP datagram.
+/// Returns the offset of the IP payload, and whether it is an unfragmented UDP datagram.
 fn transport(frame: &[u8]) -> Option<(usize, bool)> {
     let ip = frame.get(ETHERNET_BYTES..)?;
     let kind: [u8; 2] = frame.get(12..14)?.try_into().ok()?;
@@ -60,7 +61,7 @@ fn corrupt_udp(udp: &mut [u8], chance: &mut Chance) -> bool {
     let before = word_at(udp, word, length);
     udp[at] ^= chance.bit();
     if sum != 0 {
-        // RFC 1624 equation 3. Zero would say that there is no checksum.
+        // RFC 1624 equation 3. A result of zero would mean that there is no checksum.
         let sum = fold(u32::from(!sum) + u32::from(!before) + u32::from(word_at(udp, word, length)));
         let sum = if sum == 0xffff { 0xffff } else { !sum };
         udp[6..8].copy_from_slice(&sum.to_be_bytes());
@@ -68,7 +69,7 @@ fn corrupt_udp(udp: &mut [u8], chance: &mut Chance) -> bool {
     true
 }
 
-/// A word of the datagram, as its checksum reads it: the last byte of an odd length is followed by a zero.
+/// Returns a 16-bit word of the datagram as the checksum sees it: an odd final byte is padded with zero.
 fn word_at(udp: &[u8], at: usize, length: usize) -> u16 {
     u16::from_be_bytes([udp[at], if at + 1 < length { udp[at + 1] } else { 0 }])
 }
@@ -94,8 +95,8 @@ mod tests {
         frame
     }
 
-    /// Red when a changed datagram differs elsewhere than in one bit of its payload and its checksum, or when the
-    /// receiver's kernel would drop it.
+    /// Fails if corruption changes anything but one payload bit and the checksum, or if the receiver's kernel
+    /// would drop the datagram.
     #[test]
     fn a_corrupted_datagram_differs_in_one_bit_and_has_a_right_checksum() {
         let mut chance = Chance::new(1);
@@ -127,7 +128,8 @@ mod tests {
         }
     }
 
-    /// Red when a neighbour could be learned wrong, or a cut-off frame makes it panic.
+    /// Fails if an ARP frame is corrupted, which could poison a neighbour table, or if a truncated frame
+    /// causes a panic.
     #[test]
     fn what_is_not_ip_or_is_cut_off_stays_as_it_is() {
         let mut chance = Chance::new(1);

@@ -1,8 +1,8 @@
-//! Trouble on the sync segment: what is wanted between which members, and how a relay is told.
+//! Impairments on the sync network: their description per pair of members, and the relay's control protocol.
 //!
-//! The relay (`relay.rs`) is a process of its own that takes the place of the segment's bridge with the first order,
-//! so that it outlives `tidegate-lab link`. Each order is a line of JSON over a socket in the lab's directory, and so
-//! is the answer: all ways, what is wrong with them, and what has become of the frames so far.
+//! The relay (`relay.rs`) replaces the segment's bridge when the first request is made. It is a separate
+//! process, so it outlives `tidegate-lab link`. Each request and response is one line of JSON on a socket in
+//! the lab's directory. A response lists every directed path with its impairments and frame counters.
 
 mod chance;
 mod frame;
@@ -21,28 +21,29 @@ use super::plan::LabPlan;
 use super::route::member_number;
 use crate::LabError;
 
-/// Longest delay.
+/// The maximum configurable delay.
 const DELAY_MS_MAX: f64 = 10_000.0;
 
-/// What is wrong with one way, from one member to another. Percent are of the frames.
+/// The impairments of the path from one member to another. Percentages refer to frames.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct LinkImpairment {
-    /// How much later frames arrive.
+    /// The added latency.
     pub delay_ms: f64,
-    /// How many are lost.
+    /// The percentage of frames that are dropped.
     pub loss_pct: f64,
-    /// How many come twice.
+    /// The percentage of frames that are duplicated.
     pub duplicate_pct: f64,
-    /// In how many a bit is changed. Of UDP the payload, and its checksum is made right again: the change reaches the
-    /// program. What is not IP stays as it is, so that no neighbour is learned wrong.
+    /// The percentage of frames in which one bit is flipped. For UDP, the bit is in the payload and the
+    /// checksum is updated, so the corruption reaches the application. Non-IP frames are not changed, so that
+    /// neighbour tables stay correct.
     pub corrupt_pct: f64,
-    /// How many are held back by 1 to 10 ms, so that others overtake them.
+    /// The percentage of frames that are delayed by another 1 to 10 ms, so that later frames overtake them.
     pub reorder_pct: f64,
-    /// Nothing arrives.
+    /// Drops all frames.
     pub cut: bool,
 }
 
-/// What an order changes; the rest stays as it was.
+/// An update to a [`LinkImpairment`]. Fields that are `None` keep their value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct LinkChange {
     /// See [`LinkImpairment::delay_ms`].
@@ -70,10 +71,10 @@ impl LinkChange {
         cut: None,
     };
 
-    /// Nothing arrives any more.
+    /// Drops all frames.
     pub const CUT: LinkChange = LinkChange { cut: Some(true), ..LinkChange::NOTHING };
 
-    /// Everything is as on a good cable again.
+    /// Removes all impairments.
     pub const HEAL: LinkChange = LinkChange {
         delay_ms: Some(0.0),
         loss_pct: Some(0.0),
@@ -108,16 +109,16 @@ impl LinkChange {
     }
 }
 
-/// One order to the relay: changes of ways, each by the names of its ends.
+/// A request to the relay to change the impairments of some paths.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LinkOrder {
-    /// Applied one after the other.
+    /// The changes, which are applied in order.
     pub changes: Vec<(LinkWay, LinkChange)>,
-    /// Draws all chances anew from this number.
+    /// If set, reseeds the random number generators of all paths.
     pub seed: Option<u64>,
 }
 
-/// From one member to another; `None` is every member.
+/// Selects directed paths between members. `None` matches every member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkWay {
     /// The sender's name.
@@ -137,56 +138,56 @@ impl LinkWay {
     }
 }
 
-/// A way, what is wrong with it, and what has become of the frames that were to go it.
+/// The impairments and frame counters of one directed path.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct WayReport {
     /// The sender's name.
     pub from: String,
     /// The receiver's name.
     pub to: String,
-    /// What is wrong.
     #[serde(flatten)]
     pub impairment: LinkImpairment,
-    /// Frames that were delivered, duplicates too.
+    /// Frames delivered, including duplicates.
     pub delivered: u64,
-    /// Frames that a cut kept back.
+    /// Frames dropped because the path was cut.
     pub cut_off: u64,
-    /// Frames that were lost on purpose.
+    /// Frames dropped by the configured loss.
     pub lost: u64,
-    /// Frames that came twice.
+    /// Frames that were duplicated.
     pub duplicated: u64,
-    /// Frames with a changed bit.
+    /// Frames with a flipped bit.
     pub corrupted: u64,
-    /// Frames that others could overtake.
+    /// Frames that were delayed for reordering.
     pub reordered: u64,
-    /// Frames lost against the intention: too many were under way, or the receiver's port took no more.
+    /// Frames dropped unintentionally, because the delay queue was full or the receiver's port did not accept
+    /// them.
     pub overflowed: u64,
 }
 
-/// What the relay answers.
+/// The relay's response.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LinkReply {
-    /// All ways.
+    /// One report per directed path.
     pub ways: Vec<WayReport>,
 }
 
 impl LinkReply {
-    /// The way from one member to another.
+    /// Returns the report for the path from one member to another.
     pub fn way(&self, from: &str, to: &str) -> Option<&WayReport> {
         self.ways.iter().find(|way| way.from == from && way.to == to)
     }
 }
 
-/// `tidegate-lab link` as it was written.
+/// The arguments of `tidegate-lab link`.
 #[derive(Debug, Clone, Default)]
 pub struct LinkRequest {
     /// `--between`: two members.
     pub between: Vec<String>,
-    /// What is to change both ways.
+    /// The change to apply in both directions.
     pub change: LinkChange,
-    /// `--cut`, perhaps one way only: `node1-to-node2`.
+    /// `--cut`, with an optional single direction such as `node1-to-node2`.
     pub cut: Option<Option<String>>,
-    /// `--heal`: between the two members, or everywhere.
+    /// `--heal`: removes the impairments between the two members, or everywhere if none are named.
     pub heal: bool,
     /// `--seed`.
     pub seed: Option<u64>,
@@ -230,7 +231,7 @@ impl LinkRequest {
 }
 
 impl Lab {
-    /// Changes the sync link between two members, both ways.
+    /// Changes the sync link between two members in both directions.
     pub fn link(&self, a: u32, b: u32, change: LinkChange) -> Result<LinkReply, LabError> {
         let (a, b) = (self.at(a).name(), self.at(b).name());
         self.order_link(LinkOrder {
@@ -245,7 +246,7 @@ impl Lab {
         self.order_link(LinkOrder { changes: vec![(way, change)], seed: None })
     }
 
-    /// Makes the whole sync segment good again.
+    /// Removes all impairments from the sync network.
     pub fn heal_links(&self) -> Result<LinkReply, LabError> {
         self.order_link(LinkOrder { changes: vec![(LinkWay::default(), LinkChange::HEAL)], seed: None })
     }

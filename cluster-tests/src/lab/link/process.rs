@@ -1,4 +1,5 @@
-//! The relay as a process: started with the first order, found again by later ones, ended with the lab.
+//! Manages the relay process. The first request starts it, later requests reuse it, and it is stopped with
+//! the lab.
 
 use super::super::plan::{LabPlan, NodePlan};
 use super::switch::Switch;
@@ -16,28 +17,28 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-/// What chances are drawn from unless an order says otherwise.
+/// The default random seed.
 const SEED: u64 = 1;
-/// How long a relay may take to answer.
+/// The timeout for the relay's response.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long it may take to end.
+/// The time allowed for the relay to exit before it is killed.
 const END_PATIENCE: Duration = Duration::from_secs(5);
 
-/// `tidegate-lab link`: changes the sync link of a lab by its name.
+/// Implements `tidegate-lab link`: changes the sync link of the named lab.
 pub fn link(name: &str, request: &LinkRequest) -> Result<LinkReply, LabError> {
     require_root()?;
     let plan = directory::existing(name)?;
     order(&plan, &request.order(&plan)?)
 }
 
-/// Gives an order to a lab's relay, which is started if none runs.
+/// Sends a request to a lab's relay, and starts the relay first if necessary.
 pub(super) fn order(plan: &LabPlan, order: &LinkOrder) -> Result<LinkReply, LabError> {
     let lock = File::create(plan.dir.join("relay.lock")).map_err(|source| LabError::File {
         action: "create",
         path: plan.dir.join("relay.lock"),
         source,
     })?;
-    // Two orders at once: the first starts the relay, the second finds it.
+    // Serialize concurrent requests, so that only the first starts the relay.
     let _lock = Flock::lock(lock, FlockArg::LockExclusive)
         .map_err(|(_, errno)| LabError::system("wait for another `tidegate-lab link`", errno))?;
     if !recorded(plan).is_some_and(|process| process.is_alive()) {
@@ -70,7 +71,7 @@ fn start(plan: &LabPlan) -> Result<(), LabError> {
     let binary = find_binary("tidegate-lab", "TIDEGATE_LAB_BIN")?;
     for member in members(plan) {
         let arguments = ["netns", "exec", &member.netns, "ethtool", "-K", "sync"];
-        // Packets leave whole and with their checksums: they pass through a program that would see them half made.
+        // Disable offloads. The relay would otherwise see unsegmented packets with incomplete checksums.
         run_program("ip", &[&arguments[..], &["tx", "off", "tso", "off", "gso", "off"]].concat())?;
     }
     let log_file = log_path(plan);
@@ -80,9 +81,9 @@ fn start(plan: &LabPlan) -> Result<(), LabError> {
         source,
     })?;
     let errors = log.try_clone().map_err(|source| LabError::system("duplicate the log", source))?;
-    // The one of an earlier relay would be told, and nobody listens there.
+    // Remove the stale socket of an earlier relay, on which nothing listens.
     let _ = std::fs::remove_file(socket_path(plan));
-    // `ip` becomes `setsid`, which becomes the relay: the child's process id is the relay's.
+    // `ip` and `setsid` each exec the next program, so the child's process ID is the relay's.
     let child = segment
         .command("setsid")
         .arg(binary)
@@ -98,8 +99,8 @@ fn start(plan: &LabPlan) -> Result<(), LabError> {
     write_file(&record_path(plan), &text)
 }
 
-/// `tidegate-lab relay`: moves the frames of a lab's sync segment, which takes the ports from its bridge. Runs in the
-/// segment's namespace, until it is told to end.
+/// Implements `tidegate-lab relay`: detaches the sync segment's ports from their bridge and forwards their
+/// frames. Runs in the segment's namespace until `stop` is set.
 pub fn run(name: &str, stop: &Stop) -> Result<(), LabError> {
     let plan = directory::existing(name)?;
     let segment = sync_segment(&plan).ok_or_else(|| LabError::Check("no sync segment".to_owned()))?;
@@ -119,18 +120,18 @@ pub fn run(name: &str, stop: &Stop) -> Result<(), LabError> {
     relay::run(&ports, Switch::new(names, SEED), &orders, stop)
 }
 
-/// Ends a lab's relay. Returns whether one ran.
+/// Stops a lab's relay. Returns true if it was running.
 pub(in crate::lab) fn end_recorded(plan: &LabPlan) -> bool {
     let running = recorded(plan).filter(ProcessId::is_alive);
     let is_there = running.is_some();
     if let Some(process) = running {
-        // It is killed if it must be: it holds nothing that matters.
+        // Killing the relay is safe, because it has no important state.
         process.stop(END_PATIENCE);
     }
     is_there
 }
 
-/// Members that are plugged into the sync segment.
+/// Returns the members that are connected to the sync segment.
 fn members(plan: &LabPlan) -> Vec<&NodePlan> {
     let all = plan.members().filter(|member| member.sync.is_some());
     all.filter(|member| Netns::new(&member.netns).exists()).collect()

@@ -1,4 +1,4 @@
-//! The relay's hands: sockets on the segment's ports, a clock, and a socket for orders.
+//! The relay's I/O loop: raw sockets on the segment's ports, the clock and the control socket.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -14,16 +14,17 @@ use crate::LabError;
 use crate::sys::Stop;
 use crate::traffic::RawWire;
 
-/// Longest frame: segments are not joined on these ports.
+/// The maximum frame size. Segments are not coalesced on these ports.
 const FRAME_MAX: usize = 9_216;
-/// Frames of a port that are taken before the others have their turn.
+/// The maximum number of frames read from one port before serving the next.
 const BURST: usize = 64;
-/// How often it looks whether it is to end.
+/// The maximum interval between checks for shutdown.
 const TURN: Duration = Duration::from_millis(100);
-/// How long somebody who gives an order may take.
+/// The read and write timeout for a control client.
 const ORDER_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Moves frames between ports until it is told to end. The ports are open, and nobody else moves frames.
+/// Forwards frames between the ports until `stop` is set. The ports must be open and must not belong to a
+/// bridge.
 pub(super) fn run(
     ports: &[RawWire],
     mut switch: Switch,
@@ -45,7 +46,7 @@ pub(super) fn run(
         let is_ready: Vec<_> = ready.iter().map(|one| one.any().unwrap_or(false)).collect();
         for (from, port) in ports.iter().enumerate().filter(|(from, _)| is_ready[*from]) {
             for _ in 0..BURST {
-                // A port that is down says so once, and has nothing.
+                // A port that is down returns an error once, and has no frames.
                 let Ok(Some(length)) = port.take(&mut buffer) else { break };
                 switch.take(from, &buffer[..length], micros(start));
             }
@@ -54,7 +55,7 @@ pub(super) fn run(
         if is_ready[ports.len()]
             && let Ok((stream, _)) = orders.accept()
         {
-            // Who gives an order and goes away learns nothing.
+            // Ignore errors: a client that disconnects just gets no response.
             let _ = obey(stream, &mut switch);
         }
     }
@@ -74,7 +75,7 @@ fn obey(mut stream: UnixStream, switch: &mut Switch) -> std::io::Result<()> {
     stream.write_all(answer.as_bytes())
 }
 
-/// Gives an order to a relay.
+/// Sends a request to the relay and returns its response. `patience` is the read timeout.
 pub(super) fn tell(
     mut stream: UnixStream,
     order: &LinkOrder,

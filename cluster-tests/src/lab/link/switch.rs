@@ -1,21 +1,22 @@
-//! The relay's mind: which frame goes where, when, and how often. Pure; time is a number of microseconds.
+//! The relay's switching logic, which decides where, when and how often each frame is delivered. It does no
+//! I/O, and time is passed in as microseconds.
 
 use super::chance::Chance;
 use super::{LinkImpairment, LinkOrder, LinkReply, WayReport, frame};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-/// Frames that are under way at most; what comes on top is lost, and counted.
+/// The maximum number of queued frames. Further frames are dropped and counted.
 const HELD_MAX: usize = 65_536;
-/// How long a frame is held back so that others overtake it.
+/// The range of the extra delay that reorders a frame.
 const REORDER_US: std::ops::Range<u64> = 1_000..10_000;
 
-/// A switch that learns who is where, with trouble on each way.
+/// A learning switch with separate impairments for each directed path.
 #[derive(Debug)]
 pub(super) struct Switch {
     names: Vec<String>,
     learned: BTreeMap<[u8; 6], usize>,
-    /// For each sender and receiver.
+    /// The state of each path, indexed by sender and then by receiver.
     ways: Vec<Vec<Lane>>,
     held: BinaryHeap<Reverse<DelayedFrame>>,
     count: u64,
@@ -27,7 +28,7 @@ struct Lane {
     chance: Chance,
 }
 
-/// A frame under way. The order is by time, then as they came.
+/// A queued frame. Frames are ordered by due time and then by arrival.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct DelayedFrame {
     due_us: u64,
@@ -38,7 +39,7 @@ struct DelayedFrame {
 }
 
 impl Switch {
-    /// A good switch with a port for each name.
+    /// Creates a switch with one port per name and no impairments.
     pub(super) fn new(names: Vec<String>, seed: u64) -> Switch {
         let lane = |from: &String, to: &String| Lane {
             report: WayReport { from: from.clone(), to: to.clone(), ..WayReport::default() },
@@ -57,7 +58,7 @@ impl Switch {
         }
     }
 
-    /// Does what an order says.
+    /// Applies a request.
     pub(super) fn obey(&mut self, order: &LinkOrder) {
         if let Some(seed) = order.seed {
             self.draw_anew(seed);
@@ -70,13 +71,13 @@ impl Switch {
         }
     }
 
-    /// All ways between two.
+    /// Returns the reports of all paths between distinct members.
     pub(super) fn report(&self) -> LinkReply {
         let lanes = self.ways.iter().flatten().map(|lane| &lane.report);
         LinkReply { ways: lanes.filter(|way| way.from != way.to).cloned().collect() }
     }
 
-    /// Takes a frame that came in at a port.
+    /// Learns the source address of a frame received on port `from`, and queues the frame for delivery.
     pub(super) fn take(&mut self, from: usize, frame: &[u8], now_us: u64) {
         let Some(source) = frame::source(frame) else { return };
         self.learned.insert(source, from);
@@ -131,12 +132,13 @@ impl Switch {
         }
     }
 
-    /// When the next frame is due.
+    /// Returns the due time of the next frame.
     pub(super) fn next_due_us(&self) -> Option<u64> {
         self.held.peek().map(|Reverse(held)| held.due_us)
     }
 
-    /// Delivers what is due: `send` is told the port and the frame, and says whether it was taken.
+    /// Delivers all frames that are due. `send` receives the output port and the frame, and returns true if
+    /// the port accepted it.
     pub(super) fn deliver(&mut self, now_us: u64, mut send: impl FnMut(usize, &[u8]) -> bool) {
         while self.next_due_us().is_some_and(|due| due <= now_us) {
             let Some(Reverse(held)) = self.held.pop() else { return };
@@ -161,7 +163,7 @@ mod tests {
     fn switch() -> Switch {
         let names = ["node1", "node2", "node3"].map(str::to_owned);
         let mut switch = Switch::new(names.into(), 7);
-        // Everybody is heard once.
+        // Let the switch learn every MAC address.
         for port in 0..3u8 {
             switch.take(port.into(), &frame(2 + 2 * port, 0xff, 0), 0);
         }
@@ -175,7 +177,7 @@ mod tests {
         switch.obey(&LinkOrder { changes: vec![(LinkWay::between(from, to), change)], seed: None });
     }
 
-    /// What arrives of 1,000 frames, and where.
+    /// Sends 250 numbered frames, and returns the port and number of each frame that is delivered.
     fn arrivals(switch: &mut Switch, from: usize, to: usize) -> Vec<(usize, u8)> {
         let mac = |port: usize| 2 + 2 * port as u8;
         for number in 0..=249 {
@@ -189,7 +191,7 @@ mod tests {
         arrived
     }
 
-    /// Red when a frame goes to others than it is for, or trouble on one way is trouble on another.
+    /// Fails if a frame reaches the wrong port, or if an impairment on one path affects another.
     #[test]
     fn trouble_stays_on_its_way() {
         let mut switch = switch();
@@ -203,7 +205,7 @@ mod tests {
         assert_eq!(switch.report().way("node1", "node2").unwrap().cut_off, 250);
     }
 
-    /// Red when what one order says is forgotten with the next, or healing leaves something.
+    /// Fails if a request resets the settings of an earlier one, or if healing leaves an impairment in place.
     #[test]
     fn orders_combine_and_healing_ends_them_all() {
         let mut switch = switch();
@@ -220,7 +222,7 @@ mod tests {
         assert_eq!(arrivals(&mut switch, 0, 1).len(), 250);
     }
 
-    /// Red when equal seeds lose other frames, or reordering loses some or none overtakes.
+    /// Fails if the same seed drops different frames, or if reordering loses frames or has no effect.
     #[test]
     fn chances_follow_from_the_seed_and_reordered_frames_all_arrive() {
         let lossy = |seed| {
