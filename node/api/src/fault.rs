@@ -102,3 +102,17 @@ pub struct FaultNow {
     /// The time until the fault ends automatically.
     pub remaining_ms: u64,
 }
+
+/// Describes a fault for operators, given its name in `drill.allow`.
+pub fn fault_description(name: &str) -> &'static str {
+    match name {
+        "exit" => "daemon crash",
+        "freeze" => "daemon pause",
+        "cut" => "blocked cluster traffic",
+        "loss" => "packet loss between members",
+        "delay" => "delayed cluster traffic",
+        "step-down" => "change of Raft leader",
+        "fill" => "session table flood",
+        _ => "unknown fault",
+    }
+}

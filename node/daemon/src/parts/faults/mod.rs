@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tidegate_api::lock;
-use tidegate_api::{CutWay, FaultNow, FaultRequest, NodeFault};
+use tidegate_api::{CutWay, FaultNow, FaultRequest, NodeFault, fault_description};
 use tidegate_sync_net::impair::{Impairment, Impairments};
 use tokio::task::JoinHandle;
 
@@ -29,20 +29,6 @@ pub(crate) const LASTS_MS_MAX: u64 = 60_000;
 const DELAY_MS_MAX: u32 = 5_000;
 /// Grace period for the response to reach the requester before the daemon is killed, paused or isolated.
 const LAST_WORDS: Duration = Duration::from_millis(50);
-
-/// Describes a fault for operators, given its name in `drill.allow`.
-pub(crate) fn fault_description(name: &str) -> &'static str {
-    match name {
-        "exit" => "daemon crash",
-        "freeze" => "daemon pause",
-        "cut" => "blocked cluster traffic",
-        "loss" => "packet loss between members",
-        "delay" => "delayed cluster traffic",
-        "step-down" => "change of Raft leader",
-        "fill" => "session table flood",
-        _ => "unknown fault",
-    }
-}
 
 /// The reason why a node refuses to inject a fault.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -175,7 +175,7 @@ fn begun(fault: &NodeFault, lasts_ms: u64) -> EventShow {
         format!(
             "a drill injected the fault `{}` ({}) on this node{lasts}",
             fault.name(),
-            crate::parts::faults::fault_description(fault.name())
+            tidegate_api::fault_description(fault.name())
         ),
     )
 }
