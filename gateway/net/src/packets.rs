@@ -66,21 +66,23 @@ impl PacketLink {
     /// Waits for a datagram, then delivers a burst of the available packets to `inner` and flushes it.
     /// Cancel-safe.
     pub(crate) async fn receive(&self, inner: &mut dyn InnerPackets) -> Result<(), ConnectionError> {
-        let mut datagram = self.connection.read_datagram().await?;
-        for _ in 0..BURST_PACKETS {
+        let first = self.connection.read_datagram().await?;
+        // A connection error ends the burst. The next call reports it.
+        for datagram in burst(first, || self.connection.read_datagram().now_or_never()?.ok()) {
             let mut rest = &datagram[..];
             if read_varint(&mut rest) == Some(self.request) {
                 take(rest, inner);
-            }
-            match self.connection.read_datagram().now_or_never() {
-                Some(Ok(next)) => datagram = next,
-                // A connection error is reported by the next call.
-                _ => break,
             }
         }
         inner.flush();
         Ok(())
     }
+}
+
+/// Yields `first` and the items that `dequeue` has ready, at most [`BURST_PACKETS`] in all. Never dequeues an
+/// item that it does not yield.
+fn burst<T>(first: T, dequeue: impl FnMut() -> Option<T>) -> impl Iterator<Item = T> {
+    std::iter::once(first).chain(std::iter::from_fn(dequeue)).take(BURST_PACKETS)
 }
 
 /// Delivers the payload of an HTTP datagram to `inner` if it contains an IP packet.
@@ -108,4 +110,17 @@ pub enum NotSent {
     },
     /// The tunnel has ended.
     Closed,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_burst_loses_no_datagram() {
+        let mut queue = 1..1000;
+        let delivered: Vec<_> = burst(0, || queue.next()).collect();
+        assert_eq!(delivered, Vec::from_iter(0..BURST_PACKETS));
+        assert_eq!(queue.next(), Some(BURST_PACKETS));
+    }
 }
