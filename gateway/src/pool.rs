@@ -45,9 +45,11 @@ impl<Owner: PartialEq + Clone> TakenAddresses<Owner> {
             let fits = |ip: &&IpAddr| pools.iter().any(|pool| pool.contains(*ip)) && may_have(ip);
             it.freed.values().find(fits).copied()
         };
+        let unused = |it: &mut Self| pools.iter().find_map(|pool| it.unused(*pool, &may_have));
         let found = match self.freed.len() > FREED_MAX {
-            true => again(self),
-            false => pools.iter().find_map(|pool| self.unused(*pool, &may_have)).or_else(|| again(self)),
+            // The freed addresses may all belong to other pools.
+            true => again(self).or_else(|| unused(self)),
+            false => unused(self).or_else(|| again(self)),
         }?;
         self.claim(found, owner).then_some(found)
     }
@@ -123,6 +125,17 @@ fn address(pool: &IpNet, number: u128) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn churn_in_one_pool_does_not_exhaust_another() {
+        let (busy, quiet) = (["10.0.0.0/8".parse().unwrap()], ["192.0.2.0/24".parse().unwrap()]);
+        let mut taken = TakenAddresses::default();
+        for _ in 0..=FREED_MAX {
+            let address = taken.take(&busy, &1u8, |_| true).unwrap();
+            taken.free(address, &1);
+        }
+        assert_eq!(taken.take(&quiet, &2, |_| true), Some(IpAddr::from([192, 0, 2, 1])));
+    }
 
     #[test]
     fn hosts_get_every_address_once_and_the_oldest_free_one_first() {
