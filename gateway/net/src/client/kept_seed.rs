@@ -75,6 +75,7 @@ impl KeptSeed {
         };
         let Some(path) = &config.state else { return Ok(kept(None, new)) };
         let bad = |why: String| BadClientConfig::State { file: path.to_owned(), why };
+        let _lock: Option<File> = if config.is_state_shared { lock_state(path) } else { None };
         let content = match read(path) {
             Ok(text) => serde_json::from_str::<Content>(&text).map_err(|e| {
                 bad(format!("this is not a tunnel state file ({e}); remove the file or specify another"))
@@ -103,10 +104,7 @@ impl KeptSeed {
     /// Applies `change` to the state and saves the result. A shared file is locked and reloaded first.
     fn change<T>(&mut self, change: impl FnOnce(&mut Content, &str) -> T) -> T {
         let path = self.file.clone().filter(|_| self.is_shared);
-        let lock = path.as_ref().and_then(|path| File::create(path.with_extension("lock")).ok());
-        // If locking fails, a counter value may be used twice, and one of the two apps then needs
-        // credentials.
-        let _held = lock.inspect(|lock| drop(lock.lock()));
+        let _lock: Option<File> = path.as_deref().and_then(lock_state);
         if let Some(content) = path.and_then(|path| serde_json::from_str(&read(&path).ok()?).ok()) {
             self.content = content;
         }
@@ -195,6 +193,13 @@ fn read(path: &Path) -> io::Result<String> {
     io::read_to_string(io::Read::take(File::open(path)?, FILE_BYTES_MAX))
 }
 
+/// Locks a shared state file against other apps until the returned file is dropped.
+///
+/// If locking fails, a counter value may be used twice, and one of the two apps then needs credentials.
+fn lock_state(path: &Path) -> Option<File> {
+    File::create(path.with_extension("lock")).ok().inspect(|lock| drop(lock.lock()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -237,6 +242,22 @@ mod tests {
         assert!(matches!(open("maps"), Err(BadClientConfig::State { .. })));
         fs::write(&file, "{").unwrap();
         assert!(matches!(open("mail"), Err(BadClientConfig::State { .. })));
+    }
+
+    #[test]
+    fn starting_app_waits_for_the_lock() {
+        // Fails if an app that is starting rewrites the shared file while another app is changing it.
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("work.json");
+        let lock = lock_state(&file).unwrap();
+        std::thread::scope(|scope| {
+            let starting = scope.spawn(|| KeptSeed::open(&config(&file, "mail", true)).is_ok());
+            std::thread::park_timeout(std::time::Duration::from_millis(200));
+            let was_written = file.exists();
+            drop(lock);
+            assert!(starting.join().unwrap() && file.exists());
+            assert!(!was_written);
+        });
     }
 
     #[test]
