@@ -32,7 +32,7 @@ fuzz_target!(|data: &[u8]| {
 
 fn batch(items: &[u8]) {
     let config = BatchReaderConfig {
-        teller: Boot { node: 2, boot: 200 },
+        sender: Boot { node: 2, boot: 200 },
         me: Boot { node: 1, boot: 100 },
         stream: 0,
         shards: 3,
