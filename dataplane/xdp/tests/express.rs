@@ -1,5 +1,6 @@
-//! The express lane as the kernel runs it: it forwards what an engine would certainly forward, as the engine would, and
-//! nothing else. Frames go to the XDP program first, and what it leaves to an engine. Needs root.
+//! Tests for the XDP fast path, run by the kernel. The fast path must forward only packets that the engine
+//! would certainly forward, and must produce the same bytes. Each frame goes to the XDP program first, and to
+//! the engine if the program does not forward it. Requires root.
 #![allow(clippy::disallowed_methods)]
 
 #[macro_use]
@@ -29,12 +30,12 @@ use tidegate_xdp::program::{Answer, Program};
 
 const SIDES: [PortId; 2] = [PortId(0), PortId(1)];
 
-/// Programs of two ports, and what they share with an engine.
+/// The XDP programs of two interfaces, and the maps that they share with an engine.
 struct KernelLane {
     maps: ExpressMaps,
     programs: [Program; 2],
     forwarded: u64,
-    /// Of these, TCP segments of IPv4 with a FIN.
+    /// The number of forwarded packets that were IPv4 TCP segments with a FIN.
     fins: u64,
     lets_engine_sleep: bool,
 }
@@ -49,7 +50,7 @@ impl KernelLane {
         assert_eq!(uid, 0, "this test loads an XDP program: run `make test`, which uses sudo");
         let mut maps = ExpressMaps::create(sessions, shards, [5, 6]).unwrap();
         for port in SIDES {
-            // Nothing is sent: the kernel only wants an interface that exists.
+            // Nothing is transmitted. The kernel only requires that the interface exists.
             let device = CandidatePort {
                 link: Default::default(),
                 ifindex: 1,
@@ -88,7 +89,7 @@ impl tcp::drive::PacketLane for KernelLane {
     }
 }
 
-/// A generator of its own, so that every run is the same (xorshift64*).
+/// A seeded xorshift64* generator, which makes every run identical.
 struct Random(u64);
 
 impl Random {
@@ -108,8 +109,8 @@ impl Random {
     }
 }
 
-/// Red when any packet of a connection that goes by the lane is judged otherwise than the rows say, or leaves the session
-/// elsewhere than the model has it.
+/// Fails if any packet of an offloaded connection gets a different verdict than rows J4 to J7 specify, or
+/// leaves the session in a different state than the model.
 #[root_test]
 fn j4_j5_j6_j7_the_lane_agrees_with_the_model_of_the_tracker() {
     let mut lane = KernelLane::new(16);
@@ -119,10 +120,10 @@ fn j4_j5_j6_j7_the_lane_agrees_with_the_model_of_the_tracker() {
         let strays = [0, 1, 2, 5][(seed % 4) as usize];
         for (n, step) in data[2..].chunks_mut(6).enumerate() {
             if n < 4 {
-                // The handshake, and an answer: from there on both wings are seen.
+                // The handshake and one reply, after which both directions have been seen.
                 step.copy_from_slice(&[[0, 3, 4, 5][n], 0, 0, 0, 0, 0]);
             } else if u64::from(step[1]) % 8 >= strays {
-                // On the path, mostly plain segments, and close together.
+                // In-sequence segments, mostly plain ones with short gaps between them.
                 let plain = if random.one_in(12) { step[0] } else { step[0] & !0x0e | 4 };
                 let soon = if random.one_in(10) { step[5] } else { step[5] & 0x5f };
                 step.copy_from_slice(&[plain, 0, 0, 0, 0, soon]);
@@ -134,8 +135,9 @@ fn j4_j5_j6_j7_the_lane_agrees_with_the_model_of_the_tracker() {
     assert!(lane.forwarded > 1_500 * 10, "the lane was hardly used: {}", lane.forwarded);
 }
 
-/// The same for short connections, whose engine follows after each segment or only when it must. Red when the lane takes a FIN in
-/// front of data or data behind a FIN, restarts the timer of a close, or forwards anything of a connection that is closed.
+/// Compares short connections with the model. The engine catches up either after every segment or only when
+/// it must. Fails if the fast path accepts a FIN below sent data or data after a FIN, restarts the timer of a
+/// closing session, or forwards packets of a closed connection.
 #[root_test]
 fn j4_j6_connections_open_and_close_in_the_lane_as_the_model_says() {
     const INPUTS: u64 = 12_000;
@@ -145,7 +147,7 @@ fn j4_j6_connections_open_and_close_in_the_lane_as_the_model_says() {
         let mut data: Vec<u8> = (0..2 + 10 * 6).map(|_| random.next() as u8).collect();
         for (n, step) in data[2..].chunks_mut(6).enumerate() {
             let soon = if random.one_in(8) { step[5] } else { step[5] & 0x5f };
-            // ACK, with PSH, with FIN, and with URG, which is the engine's.
+            // ACK, ACK with PSH, ACK with FIN, and ACK with URG, which takes the slow path.
             let flags = [4, 4, 6, 8, 8, 8, 14, step[0] & 0x0e][random.below(8) as usize];
             let (first, near) = (step[0] & !0x0e | flags, random.below(3) as u8);
             match (n, random.below(10)) {
@@ -204,7 +206,7 @@ fn mac(port: PortId) -> Mac {
     Mac([2, 0, 0, 0, 0, port.0])
 }
 
-/// One host leaves with an address of a pool, and another one's server is elsewhere.
+/// NAT rules: source NAT from a pool for one client, and destination NAT for the other client's server.
 const TRANSLATED: &str = "[[nat_pool]]\nname = \"p\"\naddresses = \"10.2.0.5\"\n\
     [[source_nat]]\nname = \"p\"\nsource = \"10.1.0.2\"\naddress = \"p\"\n\
     [[destination_nat]]\nname = \"d\"\ndestination = \"10.2.0.3\"\naddress = \"10.2.0.4\"\n";
@@ -283,18 +285,18 @@ fn fold(mut sum: u32) -> u16 {
     sum as u16
 }
 
-/// One of a few flows, and where its two ends are.
+/// A test flow and the next sequence numbers of its two endpoints.
 struct Flow {
     v4: bool,
     tcp: bool,
     host: u8,
     client_port: u16,
     numbers: [u32; 2],
-    /// The ends of its replies, once they are known: translated ones are drawn.
+    /// The reply tuple, once it is known. With NAT, the engine chooses the ports.
     reply: Option<Tuple>,
 }
 
-/// How a packet differs from a plain one.
+/// The ways in which a packet deviates from a plain one.
 #[derive(Default)]
 struct Oddity {
     payload: usize,
@@ -427,8 +429,8 @@ fn sessions(engine: &Engine, now: Now) -> Vec<SessionView> {
     views
 }
 
-/// Red when the lane forwards what an engine alone drops, answers or changes, forwards it with another byte, or counts it
-/// otherwise; with translated ends or without.
+/// Fails if the fast path forwards a packet that the engine alone would drop, answer or modify, or if the
+/// forwarded bytes or the counters differ. Runs with and without NAT.
 #[root_test]
 fn a_node_with_the_lane_does_what_a_node_without_it_does() {
     for seed in 1..=25u64 {
@@ -447,14 +449,14 @@ fn a_node_with_the_lane_does_what_a_node_without_it_does() {
                 reply: None,
             })
             .collect();
-        // Of IPv4, which may be translated.
+        // `of_v4` counts the IPv4 packets on the fast path, which may be translated.
         let (mut now, mut of_v4) = (Now(1_000_000), 0);
         for step in 0..400 {
             now = Now(now.0 + [0, 1, 30, 700][random.below(4) as usize]);
             let (flow, from) = (&mut flows[random.below(8) as usize], random.below(2) as usize);
             let mut oddity = odd(&mut random);
             if step < 8 * 4 {
-                // Every flow begins as it should.
+                // Every flow starts with a regular handshake.
                 let turn = step / 8;
                 let flags = [0x02, 0x12, 0x10, 0x10][turn];
                 oddity = Oddity { flags: Some(flags), payload: 0, ..Oddity::default() };
@@ -471,7 +473,7 @@ fn a_node_with_the_lane_does_what_a_node_without_it_does() {
                 continue;
             }
             let (frame, port) = (flow.frame(from, &oddity), SIDES[from]);
-            // As after a pause of the worker, the policy may be stale for a while.
+            // Mark the policy as possibly stale for a few steps, as after a worker pause.
             for engine in [&mut with, &mut alone] {
                 engine.book.doubt_policy((200..210).contains(&step));
                 engine.sweep(now);

@@ -1,4 +1,4 @@
-//! Ports of every kind, and what happens to them while they are open. Needs root.
+//! Tests for every kind of interface, and for changes to an interface while it is open. Requires root.
 #![allow(clippy::disallowed_methods)]
 
 #[macro_use]
@@ -36,7 +36,7 @@ fn stats(ports: &Arc<OpenPorts<Router>>) -> BTreeMap<PortId, PortStats> {
     ports.stats(&new_figures(ports))
 }
 
-/// Opens the outside port on another interface than its veth.
+/// Opens the outside port on the interface `name` instead of its veth.
 fn open_on(lab: &VethLab, ports: &Arc<OpenPorts<Router>>, name: &str) {
     let (ports, selector) = (Arc::clone(ports), PortSelector::Name(name.to_owned()));
     within(&lab.node, move || ports.open(&PortSpec { id: OUTSIDE, selector }).map(drop)).unwrap();
@@ -46,7 +46,8 @@ fn slow_because(ports: &Arc<OpenPorts<Router>>) -> String {
     ports.mode_notes(OUTSIDE).concat()
 }
 
-// Red when a program that somebody took off stays away, is not counted, or comes back with sockets that it does not know.
+// Fails if an XDP program that was detached externally is not reattached, if that is not counted, or if the
+// program returns without its sockets.
 #[root_test]
 fn a_program_that_was_taken_off_is_put_back() {
     let lab = VethLab::new(1);
@@ -63,8 +64,8 @@ fn a_program_that_was_taken_off_is_put_back() {
     assert_eq!(look(&lab, &ports, OUTSIDE).mended, None);
 }
 
-// Red when packets of a queue that came later find no socket for good, or frames are lost when the sockets are made anew.
-// (The kernel lets none go that has a socket.)
+// Fails if a queue that is added later never gets a socket, or if frames leak when the sockets are recreated.
+// Removal is not tested, because the kernel does not remove a queue that has a socket.
 #[root_test]
 fn queues_that_come_are_served() {
     let lab = VethLab::new(2);
@@ -86,7 +87,8 @@ fn queues_that_come_are_served() {
     assert!(counted > 0, "what earlier programs counted is forgotten");
 }
 
-// Red when an MTU that packet buffers do not hold is not told, or not with the key that helps.
+// Fails if an MTU that exceeds the packet buffers is not reported, or if the message does not name the
+// setting that fixes it.
 #[root_test]
 fn an_mtu_that_grows_beyond_the_buffers_is_told() {
     let lab = VethLab::new(1);
@@ -98,8 +100,8 @@ fn an_mtu_that_grows_beyond_the_buffers_is_told() {
     assert_eq!(look(&lab, &ports, OUTSIDE).trouble, None);
 }
 
-// Red when a veth whose other end does not fit the driver's mode does not open, when nobody is told why it is slow, or when
-// it stays so after the cure.
+// Fails if a veth cannot be opened when its peer is incompatible with native XDP, if the reason for generic
+// mode is not reported, or if the veth stays in generic mode after the fix.
 #[root_test]
 fn a_veth_whose_other_end_does_not_fit_works_in_the_generic_mode() {
     let lab = VethLab::new(2);
@@ -124,7 +126,7 @@ fn a_veth_whose_other_end_does_not_fit_works_in_the_generic_mode() {
     assert!(echo(&lab, "10.77.2.2", 16));
 }
 
-/// Makes the outside port of a bridge or a macvlan on the node's end, called `x0`.
+/// Creates a bridge or macvlan named `x0` on top of the node's veth, and opens it as the outside port.
 fn lay_on_top(lab: &VethLab, kind: &str) -> Arc<OpenPorts<Router>> {
     let node = &lab.node;
     let address = "address 02:00:00:00:00:01";
@@ -137,10 +139,10 @@ fn lay_on_top(lab: &VethLab, kind: &str) -> Arc<OpenPorts<Router>> {
     }
     ip(&format!("-n {node} addr flush dev p0"));
     ip(&format!("-n {node} addr add 10.77.1.1/24 dev x0"));
-    // Set by hand, a bridge keeps it whatever its members have.
+    // Once its MTU has been set explicitly, a bridge keeps it regardless of its members' MTUs.
     ip(&format!("-n {node} link set x0 mtu 1400"));
     ip(&format!("-n {node} link set x0 mtu 1500 up"));
-    // The interface below answers ARP for it too.
+    // Pin the neighbour entry, because the lower interface also answers ARP for the address.
     ip(&format!("-n {} neigh replace 10.77.1.1 lladdr 02:00:00:00:00:01 dev e0 nud permanent", lab.client));
     let ports = lab.start_without_ports(1);
     let own = Arc::clone(&ports);
@@ -150,8 +152,8 @@ fn lay_on_top(lab: &VethLab, kind: &str) -> Arc<OpenPorts<Router>> {
     ports
 }
 
-// Red when packets that a sender left for a device to cut are lost: TCP creeps. Or when it creeps after somebody has removed the
-// veth pair in which they are cut; or when that stays after the port.
+// Fails if GSO packets are dropped, which makes TCP very slow. Also fails if the veth pair that segments them
+// is not recreated after it is deleted, or is not removed when the interface is closed.
 #[root_test]
 fn bridges_and_macvlans_carry_what_a_sender_left_uncut() {
     for kind in ["bridge", "macvlan"] {
@@ -180,7 +182,8 @@ fn bridges_and_macvlans_carry_what_a_sender_left_uncut() {
     }
 }
 
-// Red when datagrams that left their sender in one piece arrive as one: the piece fits a packet buffer, so its length says nothing.
+// Fails if a UDP GSO packet is forwarded as a single datagram. It fits into a packet buffer, so its length
+// does not identify it.
 #[root_test]
 fn a_bridge_parts_the_datagrams_of_one_send() {
     let lab = VethLab::new(1);
@@ -193,7 +196,7 @@ fn a_bridge_parts_the_datagrams_of_one_send() {
     assert_eq!(stats(&ports)[&OUTSIDE].program.drop_too_large, 0);
 }
 
-// Red when packets that are really too large go without a word, or the word does not help.
+// Fails if packets that really exceed the MTU are dropped silently, or if the message does not give the fix.
 #[root_test]
 fn packets_above_the_mtu_are_counted_and_their_cure_is_told() {
     let lab = VethLab::new(1);
@@ -206,7 +209,7 @@ fn packets_above_the_mtu_are_counted_and_their_cure_is_told() {
     assert!(trouble.contains("x0") && trouble.contains("mtu 1500`"), "{trouble}");
 }
 
-// Red when a port with many queues takes the packet buffers of others: the second port gets none.
+// Fails if an interface with many queues takes all packet buffers and leaves none for the second interface.
 #[root_test]
 fn a_port_with_many_queues_leaves_others_their_buffers() {
     let lab = VethLab::new(16);
@@ -218,7 +221,8 @@ fn a_port_with_many_queues_leaves_others_their_buffers() {
     assert_eq!(worker.pool_empty, 0, "{worker:?}");
 }
 
-/// Has the kernel run the program of one interface on another one too, as it does for a bond and its members.
+/// Attaches one interface's XDP program to another interface too, as the kernel does for a bond and its
+/// members.
 fn run_also_on(lab: &VethLab, from: &str, to: &'static str) {
     let id = shell(&lab.node, &format!("ip -d link show dev {from} | grep -o 'prog/xdp id [0-9]*'")).1;
     let id: u32 = id.split_whitespace().next_back().unwrap().parse().unwrap();
@@ -236,13 +240,13 @@ fn run_also_on(lab: &VethLab, from: &str, to: &'static str) {
         message.serialize(&mut bytes);
         let socket = Socket::new(NETLINK_ROUTE).unwrap();
         socket.send_to(&bytes, &SocketAddr::new(0, 0), 0).unwrap();
-        // Answered when it is done.
+        // The kernel replies once the program is attached.
         socket.recv_from_full().unwrap();
     });
     assert!(program_on(lab, to).contains("tidegate_xdp"));
 }
 
-// Red when packets that another device received are lost for good, or are in no count.
+// Fails if packets received through another device are dropped permanently, or are not counted.
 #[root_test]
 fn a_port_that_receives_through_another_device_changes_to_the_generic_mode() {
     let lab = VethLab::new(1);

@@ -1,5 +1,5 @@
-//! What the XDP program passes to the kernel and what it drops without a socket, frame by frame, as
-//! the kernel itself runs it. Needs root.
+//! Tests for which frames the XDP program passes to the kernel and which it drops when there is no socket.
+//! The kernel runs the program. Requires root.
 #![allow(clippy::disallowed_methods)]
 
 #[macro_use]
@@ -69,8 +69,8 @@ fn tagged(frame: &[u8]) -> Vec<u8> {
     f
 }
 
-// Each line is red when its rule in bpf/tidegate.bpf.c is taken out, or when a rule passes more than it
-// says: the second half is what the kernel would forward if its forwarding were on.
+// Each case fails if its rule in bpf/tidegate.bpf.c is removed or matches too much. The second list contains
+// frames that the kernel would forward if IP forwarding were enabled.
 #[root_test]
 fn what_is_for_this_node_passes_and_nothing_else() {
     let program = program();
@@ -132,8 +132,8 @@ fn what_is_for_this_node_passes_and_nothing_else() {
     assert_eq!(s.drop_no_socket, transit.len() as u64);
 }
 
-// Red when a daemon for multicast routes cannot hear what older hosts want, or when such a packet passes that a router would
-// lead on.
+// Fails if a multicast routing daemon cannot receive the membership reports of older hosts, or if a packet
+// passes that a router would forward.
 #[root_test]
 fn membership_reports_to_their_own_group_pass() {
     let program = program();
@@ -150,8 +150,8 @@ fn membership_reports_to_their_own_group_pass() {
     assert!(!program.would_pass(&with(ipv6("ff05::7", 17, &udp(5000)), 7, 1)).unwrap());
 }
 
-// Red when a header is read past the frame's end (the verifier refuses that), or when a frame too short
-// to say whose it is goes to the kernel.
+// Fails if a header is read past the end of the frame (which the verifier rejects), or if a frame that is too
+// short to identify its destination is passed to the kernel.
 #[root_test]
 fn cut_frames_do_not_pass() {
     let program = program();
@@ -167,7 +167,7 @@ fn cut_frames_do_not_pass() {
     }
 }
 
-// Red when an address that this node has lost still passes, or a new one does not.
+// Fails if packets to a removed local address still pass, or packets to a new one do not.
 #[root_test]
 fn local_addresses_follow() {
     let mut program = program();
@@ -184,7 +184,7 @@ fn local_addresses_follow() {
     assert!(program.would_pass(&to("10.16.5.219")).unwrap());
     let e = program.set_local(&many(LOCAL_ADDRESSES_MAX + 1)).unwrap_err().to_string();
     assert!(e.contains("65537 local addresses"), "{e}");
-    // A set that was refused is not forgotten half: the next one is right again.
+    // A rejected update must not leave partial state behind: the next update applies correctly.
     program.set_local(&addresses(LOCAL)).unwrap();
     assert!(program.would_pass(&to("10.0.0.1")).unwrap());
     assert!(!program.would_pass(&to("10.16.0.5")).unwrap());
@@ -198,8 +198,8 @@ fn arp(sender: [u8; 4], target: [u8; 4]) -> Vec<u8> {
     ethernet([0xff; 6], 0x0806, &p)
 }
 
-// Red when the kernel gets what asks for a virtual address, so that nobody answers; when it does not get what asks for
-// others; or when a virtual address is still asked for here after it went.
+// Fails if requests for a virtual address go to the kernel, which would not answer them, or if requests for
+// other addresses do not. Also fails if requests for a removed virtual address still go to the workers.
 #[root_test]
 fn what_asks_for_a_virtual_address_goes_to_the_workers() {
     let mut program = program();
@@ -238,7 +238,7 @@ fn what_asks_for_a_virtual_address_goes_to_the_workers() {
     let in_vlan = |vlan| behind.iter().map(|address| (vlan, *address)).collect::<BTreeSet<_>>();
     program.set_virtual(&in_vlan(0)).unwrap();
     check(&program, true);
-    // Those of another VLAN are none here.
+    // Virtual addresses of another VLAN do not match untagged frames.
     program.set_virtual(&in_vlan(5)).unwrap();
     check(&program, false);
     assert!(!program.would_pass(&tagged(&arp([10, 0, 0, 2], [10, 0, 0, 254]))).unwrap());
@@ -247,7 +247,7 @@ fn what_asks_for_a_virtual_address_goes_to_the_workers() {
     check(&program, false);
 }
 
-/// A packet to this node's address from 10.0.0.2.
+/// Returns a packet from 10.0.0.2 to this node's address.
 fn to_port(protocol: u8, from: u16, to: u16, flags: u8) -> Vec<u8> {
     let mut upper = [from.to_be_bytes(), to.to_be_bytes()].concat();
     upper.extend([0; 8]);
@@ -255,7 +255,7 @@ fn to_port(protocol: u8, from: u16, to: u16, flags: u8) -> Vec<u8> {
     ipv4("10.0.0.1", protocol, &upper)
 }
 
-/// An error about a packet that left with this node's address.
+/// Returns an ICMP error that quotes a packet sent from this node's address.
 fn about(protocol: u8, from: u16, id: u16) -> Vec<u8> {
     let mut message = vec![3, 3, 0, 0, 0, 0, 0, 0];
     message.extend([0x45, 0, 0, 28, 0, 0, 0, 0, 64, protocol, 0, 0, 10, 0, 0, 1, 10, 0, 0, 2]);
@@ -263,8 +263,8 @@ fn about(protocol: u8, from: u16, id: u16) -> Vec<u8> {
     ipv4("10.0.0.1", 1, &message)
 }
 
-// Red when a program of this node gets no answer because others leave with its address, or when their answers go to the kernel,
-// which would refuse them.
+// Fails if a local program gets no replies because NAT shares the node's address, or if replies to translated
+// flows go to the kernel, which would reject them.
 #[root_test]
 fn what_no_program_waits_for_goes_to_the_workers_where_the_address_is_shared() {
     let mut program = program();
@@ -307,7 +307,7 @@ fn what_no_program_waits_for_goes_to_the_workers_where_the_address_is_shared() {
             assert_eq!(program.would_pass(frame).unwrap(), !shares, "{what}, shared: {shares}");
         }
     }
-    // A connection that stands is its own.
+    // Segments of an established local connection go to the kernel.
     let client = std::net::TcpStream::connect(("127.0.0.1", tcp_port)).unwrap();
     let (_server, from) = listener.accept().unwrap();
     let mut frame = to_port(6, from.port(), tcp_port, 0x10);

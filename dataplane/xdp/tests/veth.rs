@@ -1,4 +1,4 @@
-//! The whole path over real veth devices: program, sockets, workers. Needs root.
+//! End-to-end tests of the XDP program, sockets and workers on real veth devices. Requires root.
 #![allow(clippy::disallowed_methods)]
 
 #[macro_use]
@@ -14,7 +14,8 @@ use support::traffic::{echo, echo_within, serve, upload};
 use support::{INSIDE, OUTSIDE, VethLab, eventually, new_figures, program_on, shell, spawn_within, within};
 use tidegate_xdp::program::{detach, interfaces};
 
-// Red without redirect, bind, checksum completion, kicks of the tail, or the pass of ARP and ND.
+// Fails without the XDP redirect, the socket bind, checksum completion, the transmit kick for the last
+// packets, or passing ARP and ND to the kernel.
 #[root_test]
 fn udp_tcp_and_ping_cross_two_ports() {
     let lab = VethLab::new(1);
@@ -43,8 +44,8 @@ fn udp_tcp_and_ping_cross_two_ports() {
     assert!(ports.workers().frame_audit().unwrap().is_whole());
 }
 
-// Red when the program goes with the process (a bpf_link), passes transit without a socket, or when a
-// leftover of ours is not replaced.
+// Fails if the program is detached when the process exits (as with a bpf_link), if it passes transit traffic
+// without a socket, or if a leftover Tidegate program is not replaced.
 #[root_test]
 fn the_program_stays_when_the_workers_go_and_drops_transit() {
     let lab = VethLab::new(1);
@@ -52,7 +53,7 @@ fn the_program_stays_when_the_workers_go_and_drops_transit() {
     serve(&lab);
     assert!(echo(&lab, "10.77.2.2", 1));
     drop(ports);
-    // Also with kernel forwarding switched on by hand.
+    // Transit traffic must be dropped even if kernel forwarding is enabled manually.
     assert!(
         shell(
             &lab.node,
@@ -83,8 +84,8 @@ fn the_program_stays_when_the_workers_go_and_drops_transit() {
     assert_eq!(program_on(&lab, "p0"), "");
 }
 
-// Red when a second daemon that does not get the sockets leaves its own program on the port: the first one is cut
-// off from its packets then.
+// Fails if a second daemon that cannot bind the sockets leaves its own program on the interface, which would
+// cut the first daemon off from its packets.
 #[root_test]
 fn a_daemon_that_finds_the_port_taken_leaves_the_other_one_forwarding() {
     let lab = VethLab::new(1);
@@ -101,7 +102,8 @@ fn a_daemon_that_finds_the_port_taken_leaves_the_other_one_forwarding() {
     assert!(echo(&lab, "10.77.2.2", 5), "the first goes on");
 }
 
-// Red when somebody else's program is taken over, or the error does not name it and the way out.
+// Fails if a foreign XDP program is replaced, or if the error does not name that program and the command to
+// remove it.
 #[root_test]
 fn a_foreign_program_is_named_and_left_alone() {
     let lab = VethLab::new(1);
@@ -131,8 +133,9 @@ fn a_foreign_program_is_named_and_left_alone() {
     assert!(program_on(&lab, "p0").contains("somebody_elses"));
 }
 
-// Red when a hand-over, the way of a frame home, or the wake of a sleeping worker fails: the echo then
-// misses every second flow. Sources vary, so both queues and both shards see packets of the other.
+// Fails if a handover, the return of a frame to its home worker, or the wakeup of a sleeping worker is
+// broken. Every second flow would then get no echo. The source ports vary, so each queue receives packets for
+// both shards.
 #[root_test]
 fn two_queues_and_two_workers_hand_over_both_ways() {
     let lab = VethLab::new(2);
@@ -152,7 +155,7 @@ fn two_queues_and_two_workers_hand_over_both_ways() {
     assert!(audit.is_whole() && audit.total == 2 * 4096, "{audit:?}");
 }
 
-// Red when a worker without a queue of the outgoing port cannot send: half of the flows are lost.
+// Fails if a worker without a queue on the egress interface cannot transmit. Half of the flows would be lost.
 #[root_test]
 fn more_workers_than_queues_send_through_each_other() {
     let lab = VethLab::new(1);
@@ -179,8 +182,8 @@ fn mappings() -> usize {
     std::fs::read_to_string("/proc/self/maps").unwrap().lines().count()
 }
 
-// Red when a closed socket keeps frames, a descriptor, a mapping or memory, when a deleted device takes
-// a worker down, or when a port that is made again does not forward. (`close` checks every frame.)
+// Fails if a closed socket leaks frames, a descriptor, a mapping or memory, if deleting a device crashes a
+// worker, or if a recreated interface does not forward. `close` audits every frame.
 #[root_test]
 fn a_hundred_flaps_under_traffic_lose_nothing() {
     let lab = VethLab::new(1);
@@ -192,13 +195,14 @@ fn a_hundred_flaps_under_traffic_lose_nothing() {
         spawn_within(&lab.client, move || {
             let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
-                // Fails while the link is gone.
+                // Sending fails while the link is deleted.
                 let _ = socket.send_to(&[1; 600], "10.77.2.2:7000");
                 std::thread::sleep(Duration::from_micros(50));
             }
         })
     };
-    // A port that is down for a moment needs no closing: its socket stays with the device.
+    // An interface that is briefly down does not need to be closed, because its socket stays bound to the
+    // device.
     for port in ["p0", "p1"] {
         support::ip(&format!("-n {} link set {port} down", lab.node));
         std::thread::sleep(Duration::from_millis(50));
@@ -209,7 +213,8 @@ fn a_hundred_flaps_under_traffic_lose_nothing() {
     for round in 0..100 {
         let port = if round % 2 == 0 { OUTSIDE } else { INSIDE };
         if round % 4 < 2 {
-            // Down, then deleted, under packets; the port is told afterwards, as netlink would.
+            // Delete the device under traffic, and close the interface only afterwards, as on a netlink
+            // notification.
             lab.delete_link(port);
             assert!(ports.close(port).unwrap());
             lab.make_link(port);
@@ -248,7 +253,7 @@ fn a_hundred_flaps_under_traffic_lose_nothing() {
     );
 }
 
-// Red when a port whose link is down cannot be opened, or stays deaf when it comes up.
+// Fails if an interface cannot be opened while its link is down, or receives nothing once the link comes up.
 #[root_test]
 fn a_port_that_is_down_opens_and_works_once_it_is_up() {
     let lab = VethLab::new(1);
@@ -259,7 +264,7 @@ fn a_port_that_is_down_opens_and_works_once_it_is_up() {
     assert!(!echo_within(&lab, "10.77.2.2", 1, 10));
     support::ip(&format!("-n {} link set p1 up", lab.node));
     eventually("an echo after the port came up", || echo(&lab, "10.77.2.2", 1));
-    // An idle worker whose port went down sleeps: poll does not report a dead socket over and over.
+    // An idle worker must sleep while its interface is down: poll must not keep reporting the dead socket.
     support::ip(&format!("-n {} link set p1 down", lab.node));
     let sleeps = || new_figures(&ports)[0].stats.sleeps;
     let rests = |when: &str| {
@@ -274,7 +279,8 @@ fn a_port_that_is_down_opens_and_works_once_it_is_up() {
     rests("on a deleted device");
 }
 
-// Red when a leftover in the generic mode keeps a veth in it, or keeps the driver's mode out (the kernel refuses both at once).
+// Fails if a leftover program in generic mode keeps the veth in that mode or blocks native mode. The kernel
+// does not allow both modes at once.
 #[root_test]
 fn a_leftover_in_generic_mode_gives_way_to_the_drivers() {
     let lab = VethLab::new(1);
@@ -297,8 +303,8 @@ fn a_leftover_in_generic_mode_gives_way_to_the_drivers() {
     assert!(!sound(OUTSIDE) && sound(INSIDE), "taken off by hand");
 }
 
-// Red when a switch with MLD snooping would keep back what asks for a virtual address, or when a port that opens later
-// is forgotten, or one without such addresses stays a member.
+// Fails if a switch with MLD snooping would block solicitations for a virtual address, including on an
+// interface that opens later. Also fails if an interface stays in a multicast group that it no longer needs.
 #[root_test]
 fn ports_join_the_groups_in_which_hosts_ask_for_virtual_addresses() {
     let lab = VethLab::new(1);

@@ -1,4 +1,5 @@
-//! Virtual addresses as a host of the link sees them: its kernel asks, an engine behind real sockets answers. Needs root.
+//! Tests for virtual addresses from the viewpoint of an on-link host. The host's kernel sends the requests,
+//! and an engine replies through real sockets. Requires root.
 #![allow(clippy::disallowed_methods)]
 
 #[macro_use]
@@ -29,7 +30,7 @@ fn address(text: &str) -> tidegate_dataplane::addr::Addr {
     text.parse::<IpAddr>().unwrap().into()
 }
 
-/// An engine, alone in its worker.
+/// A pipeline that runs only an engine.
 struct EngineAlone(Engine);
 
 impl Pipeline for EngineAlone {
@@ -111,8 +112,8 @@ fn start(lab: &VethLab, holding: &Arc<Holding>) -> Arc<OpenPorts<EngineAlone>> {
     })
 }
 
-// Red when a host's kernel does not find a virtual address, does not take its holder for a router, gets an answer from
-// who does not hold it, or loses the node's own addresses by all this.
+// Fails if the host's kernel cannot resolve a virtual address, does not treat the active node as a router,
+// gets a reply from a node that is not active, or can no longer reach the node's own addresses.
 #[root_test]
 fn a_host_finds_the_addresses_while_they_are_held() {
     let lab = VethLab::new(1);

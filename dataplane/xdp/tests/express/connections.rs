@@ -1,4 +1,5 @@
-//! Connections that open and close in the lane: in every order of their segments, under a flood, and in a cluster.
+//! Tests for connections that open and close on the XDP fast path: with segments in every order, under a
+//! flood, and in a cluster.
 
 use super::tcp::drive::PacketLane;
 use super::*;
@@ -7,17 +8,19 @@ use tidegate_dataplane::packet::tcp_flags::{ACK, FIN, RST, SYN};
 use tidegate_dataplane::session::State;
 use tidegate_dataplane::session::owner::{Boot, ClusterView};
 
-/// The first numbers of client and server. The latter is nearer to 0 from below, where nothing may take 0 for a position.
+/// The initial sequence numbers of client and server. The server's is just below the wraparound, to catch
+/// code that treats an unset 0 as a sequence number.
 const FIRST: [u32; 2] = [1_000, 4_294_967_200];
-/// A flag that leaves a segment to the engine, and changes nothing there.
+/// A flag that sends a segment to the slow path, where it has no other effect.
 const ECE: u8 = 0x40;
 
-/// Who sends it, its flags, its numbers from [`FIRST`] on, and its payload.
+/// (sender, flags, sequence number, acknowledgement number, payload length). The numbers are relative to
+/// [`FIRST`].
 #[derive(Clone, Copy, Debug)]
 struct Segment(usize, u8, u32, u32, usize);
 
 const OPENING: [Segment; 2] = [Segment(0, SYN, 0, 0, 0), Segment(1, SYN | ACK, 0, 1, 0)];
-/// The rest of a short connection, in the usual order.
+/// The segments of a short connection after the SYN-ACK, in their usual order.
 const REST: [Segment; 6] = [
     Segment(0, ACK, 1, 1, 0),
     Segment(0, ACK, 1, 1, 10),
@@ -38,7 +41,7 @@ impl Segment {
     }
 }
 
-/// An engine, with the lane or alone.
+/// An engine, with or without the XDP fast path.
 struct Node {
     engine: Engine,
     lane: Option<KernelLane>,
@@ -54,7 +57,7 @@ impl Node {
         Node { engine, lane, now: Now(1_000_000) }
     }
 
-    /// What leaves for a frame, and whether by the lane.
+    /// Processes a frame. Returns the transmitted frame, if any, and whether the fast path forwarded it.
     fn pass(&mut self, from: usize, frame: &[u8]) -> (Option<Vec<u8>>, bool) {
         let mut frame = frame.to_vec();
         match self.lane.as_mut().is_some_and(|lane| lane.forward(SIDES[from], &mut frame)) {
@@ -63,7 +66,7 @@ impl Node {
         }
     }
 
-    /// Forwards segments of a connection; how many of them went by the lane.
+    /// Forwards segments of a connection, and returns how many of them took the fast path.
     fn carry(&mut self, client_port: u16, segments: &[Segment]) -> usize {
         let by_lane = |segment: &&Segment| {
             let (left, by_lane) = self.pass(segment.0, &segment.frame(client_port));
@@ -73,7 +76,7 @@ impl Node {
         segments.iter().filter(by_lane).count()
     }
 
-    /// Time passes, with a pass of the worker at least every 10 ms.
+    /// Advances time, with a worker pass at least every 10 ms.
     fn wait_ms(&mut self, ms: u64) {
         let end = self.now.0 + ms;
         while self.now.0 < end {
@@ -90,7 +93,7 @@ impl Node {
         self.sessions().iter().filter(|session| session.state == state).count()
     }
 
-    /// What a watcher has heard since the last call. Ends are logged with their packets.
+    /// Returns the session events since the last call. End events include their packet counts.
     fn events(&mut self) -> Vec<(Happened, State, Option<[u64; 2]>)> {
         let mut events = Vec::new();
         self.engine.book.take_events(&mut |event| {
@@ -102,7 +105,7 @@ impl Node {
     }
 }
 
-/// The order with that number, of as many as there are.
+/// Returns permutation number `number` of `0..count`.
 fn order(mut number: usize, count: usize) -> Vec<usize> {
     let mut left: Vec<usize> = (0..count).collect();
     let next = |_| {
@@ -113,8 +116,9 @@ fn order(mut number: usize, count: usize) -> Vec<usize> {
     (0..count).map(next).collect()
 }
 
-/// Red when an order of segments leaves a node with the lane elsewhere than one without: in what it forwards, in its session, or
-/// in what watchers hear. So when a state is left out, or the lane judges by numbers that the engine has gone beyond.
+/// Fails if, for any order of segments, a node with the fast path differs from one without it in forwarded
+/// packets, session state or events. This happens if a state is skipped, or if the fast path uses sequence
+/// numbers that the engine has already passed.
 #[root_test]
 fn j4_j6_every_order_of_segments_ends_as_without_the_lane() {
     let strays = [
@@ -146,7 +150,7 @@ fn j4_j6_every_order_of_segments_ends_as_without_the_lane() {
                     "{at} of {}",
                     told()
                 );
-                // Mostly the engine sleeps on.
+                // Usually, the engine does not run between segments.
                 if random.one_in(3) || at == segments.len() - 1 {
                     with.wait_ms(1);
                     alone.wait_ms(1);
@@ -163,15 +167,15 @@ fn j4_j6_every_order_of_segments_ends_as_without_the_lane() {
     assert!(fins[0] > 1_000 && fins[1] > 1_000, "the lane has hardly closed anything: {fins:?}");
 }
 
-/// Red when the engine is needed for more than SYN and SYN-ACK, or does not follow in its next pass: in any shard, and in any
-/// page of marks.
+/// Fails if any segment but the SYN and SYN-ACK needs the engine, or if the engine does not catch up in its
+/// next pass. This must hold for every shard and every page of dirty marks.
 #[root_test]
 fn a_short_connection_needs_the_engine_twice() {
     let mut node = Node::new(EngineConfig { shard: 1, shards: 2, capacity: 9_000, ..config() }, "", true);
     let (mut ports, mut made, mut by_lane) = (1_024.., 0usize, 0);
     while made < 4_200 {
         let port = ports.next().unwrap();
-        // The others are of the other shard.
+        // Skip the ports that hash to the other shard.
         if node.pass(0, &OPENING[0].frame(port)).0.is_some() {
             by_lane += node.carry(port, &OPENING[1..]) + node.carry(port, &REST);
             made += 1;
@@ -184,7 +188,7 @@ fn a_short_connection_needs_the_engine_twice() {
     assert_eq!((node.count(State::Closed), node.engine.book.express_sessions()), (made, 0));
 }
 
-/// Red when the lane keeps the handshake's short time for a connection that stands.
+/// Fails if the fast path keeps the short handshake timeout for an established connection.
 #[root_test]
 fn a_connection_goes_on_in_the_lane_of_its_handshake() {
     let mut node = Node::new(config(), "", true);
@@ -195,8 +199,9 @@ fn a_connection_goes_on_in_the_lane_of_its_handshake() {
     assert_eq!(node.carry(4000, &REST[4..]), 2);
 }
 
-/// Red when a SYN opens a lane, when answered ones open lanes without a bound or live longer for it, or when connections lose
-/// their lanes or get none because of a flood, or after it.
+/// Fails if a bare SYN is offloaded, or if half-open connections with a SYN-ACK are offloaded without limit
+/// or live longer when offloaded. Also fails if established connections lose or cannot get their fast path
+/// entries during or after a flood.
 #[root_test]
 fn j4_a_flood_takes_no_lane_from_connections() {
     let mut node = Node::new(EngineConfig { capacity: 2_048, ..config() }, "", true);
@@ -225,7 +230,7 @@ fn j4_a_flood_takes_no_lane_from_connections() {
     assert_eq!(node.sessions().len(), 40, "the flood has had the timeout of a handshake");
     assert_eq!(node.pass(0, &REST[0].frame(20_000)), (None, false));
 
-    // The slots of the flood are the next ones to be used.
+    // Wait until the flood's slots are freed, so that the next connections reuse them.
     while node.engine.book.occupancy().0 > 40 {
         node.wait_ms(10);
     }
@@ -233,7 +238,8 @@ fn j4_a_flood_takes_no_lane_from_connections() {
     assert!(all_go(&mut node, 641));
 }
 
-/// Red when the lane finishes a handshake that `limits.half_open_percent` has ended, or opens for more of them meanwhile.
+/// Fails if the fast path completes a handshake that `limits.half_open_percent` has ended, or offloads
+/// further handshakes during that time.
 #[root_test]
 fn j4_handshakes_that_are_too_many_end_in_the_lane_too() {
     let limits = "[limits]\nhalf_open_percent = 1\n";
@@ -248,7 +254,7 @@ fn j4_handshakes_that_are_too_many_end_in_the_lane_too() {
     assert_eq!(node.carry(4000, &OPENING) + node.carry(4000, &REST[..1]), 0);
 }
 
-/// Two nodes, of which the first one forwards.
+/// Two nodes, of which the first forwards the traffic.
 struct Pair {
     nodes: [Node; 2],
     cursor: u64,
@@ -268,7 +274,7 @@ impl Pair {
         Pair { nodes, cursor: 1 }
     }
 
-    /// What the second one holds after that time, when it has heard all.
+    /// Advances time by `ms`, replicates all changes, and returns the second node's sessions.
     fn copies_after(&mut self, ms: u64) -> Vec<SessionView> {
         self.nodes.iter_mut().for_each(|node| node.wait_ms(ms));
         let [Node { engine: first, now, .. }, second] = &mut self.nodes;
@@ -285,7 +291,8 @@ impl Pair {
     }
 }
 
-/// Red when other nodes do not hear, with the engine's next pass, how a connection has opened or closed in the lane.
+/// Fails if state changes on the fast path, when a connection opens or closes, are not replicated in the
+/// engine's next pass.
 #[root_test]
 fn j6_a_short_connection_ends_on_the_other_node_as_without_the_lane() {
     for tables in ["", "[tcp]\nfin_invalidate = true\n"] {

@@ -9,7 +9,7 @@ use tidegate_dataplane::route::PortId;
 use tidegate_xdp::port::{PortSelector, PortSpec};
 use tidegate_xdp::ports::{OpenPorts, PortSettings};
 
-/// Returns the different numbers of receive buffers that the sockets hold.
+/// Returns the distinct numbers of receive buffers that the sockets hold.
 fn shares(ports: &OpenPorts<Router>) -> BTreeSet<u32> {
     new_figures(ports)[0].sockets.values().map(|socket| socket.rx_buffers).collect()
 }

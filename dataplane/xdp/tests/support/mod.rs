@@ -1,5 +1,5 @@
-//! A client, a node and a server in network namespaces of their own, joined by veth pairs, and a
-//! plain two-port router to run in the workers.
+//! Test support: a client, a node and a server in separate network namespaces connected by veth pairs, and a
+//! simple two-interface router that runs in the workers.
 
 #![allow(dead_code, unreachable_pub)]
 
@@ -48,13 +48,13 @@ impl Default for Setup {
     }
 }
 
-/// Runs `ip` with the words of `args`; panics with its words when it fails.
+/// Runs `ip` with the whitespace-separated `args`. Panics with its error output if it fails.
 pub fn ip(args: &str) {
     let out = Command::new("ip").args(args.split_whitespace()).output().expect("iproute2 is installed");
     assert!(out.status.success(), "ip {args}: {}", String::from_utf8_lossy(&out.stderr));
 }
 
-/// Runs a shell command in a namespace; its success and output.
+/// Runs a shell command in a namespace. Returns whether it succeeded, and its standard output.
 pub fn shell(netns: &str, command: &str) -> (bool, String) {
     let out = Command::new("ip")
         .args(["netns", "exec", netns, "sh", "-c", command])
@@ -63,12 +63,12 @@ pub fn shell(netns: &str, command: &str) -> (bool, String) {
     (out.status.success(), String::from_utf8_lossy(&out.stdout).into_owned())
 }
 
-/// The kernel's name of the XDP program on a port, read from outside.
+/// Returns the description of an interface's XDP program, as `ip link` shows it.
 pub fn program_on(lab: &VethLab, port: &str) -> String {
     shell(&lab.node, &format!("ip -d link show dev {port} | grep -o 'prog/xdp.*' | head -1")).1
 }
 
-/// Runs `f` on a thread of its own that lives in a namespace.
+/// Runs `f` on a new thread in the given network namespace.
 pub fn within<R: Send + 'static>(netns: &str, f: impl FnOnce() -> R + Send + 'static) -> R {
     spawn_within(netns, f).join().expect("no panic within the namespace")
 }
@@ -80,14 +80,15 @@ pub fn spawn_within<R: Send + 'static>(
     let file = std::fs::File::open(format!("/run/netns/{netns}")).expect("the namespace exists");
     std::thread::spawn(move || {
         use std::os::fd::AsRawFd;
-        // SAFETY: no pointer is passed; the descriptor is open until the end of this closure.
+        // SAFETY: `setns` takes no pointers, and the closure owns `file`, so the descriptor stays open during
+        // the call.
         let ret = unsafe { libc::setns(file.as_raw_fd(), libc::CLONE_NEWNET) };
         assert_eq!(ret, 0, "setns: {}", std::io::Error::last_os_error());
         f()
     })
 }
 
-/// Waits until `condition` holds; panics when it does not within a generous time.
+/// Waits until `condition` is true. Panics after 60 seconds.
 pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
@@ -96,7 +97,8 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// What the workers publish after this call: all that happened before is in it.
+/// Waits for every worker to publish new statistics, and returns them. They include everything that happened
+/// before this call.
 pub fn new_figures(ports: &OpenPorts<Router>) -> Vec<Arc<Published<()>>> {
     let before = ports.workers().published();
     eventually("new figures", || {
@@ -106,9 +108,10 @@ pub fn new_figures(ports: &OpenPorts<Router>) -> Vec<Arc<Published<()>>> {
     ports.workers().published()
 }
 
-/// Three namespaces: client - node - server.
+/// Three network namespaces: client - node - server.
 ///
-/// One at a time in a test program: some tests count the descriptors and mappings of the process.
+/// Only one instance exists at a time in a test binary, because some tests count the descriptors and mappings
+/// of the process.
 pub struct VethLab {
     _one_at_a_time: MutexGuard<'static, ()>,
     pub client: String,
@@ -149,7 +152,7 @@ impl VethLab {
         if port == OUTSIDE { &self.client } else { &self.server }
     }
 
-    /// Makes the veth pair of a port, with its addresses; for the second time after [`VethLab::delete_link`].
+    /// Creates an interface's veth pair and addresses. Also recreates them after [`VethLab::delete_link`].
     pub fn make_link(&self, port: PortId) {
         let (node, host, q) = (&self.node, self.host(port), self.queues);
         let n = port.0;
@@ -176,7 +179,7 @@ impl VethLab {
         PortSpec { id: port, selector: PortSelector::Name(format!("p{}", port.0)) }
     }
 
-    /// Starts workers with a router each, in the node's namespace, and opens both ports.
+    /// Starts workers in the node's namespace, each with a `Router`, and opens both interfaces.
     pub fn start(&self, workers: u16) -> Arc<OpenPorts<Router>> {
         within(&self.node, move || {
             let ports = start_workers(workers);
@@ -191,7 +194,7 @@ impl VethLab {
         within(&self.node, move || start_workers(workers))
     }
 
-    /// Starts one worker, and opens no port.
+    /// Starts one worker without opening any interface.
     pub fn start_with(&self, setup: Setup) -> Arc<OpenPorts<Router>> {
         within(&self.node, move || {
             let ports = spawn_with(vec![Router::new(0, 1)], setup);
@@ -214,7 +217,7 @@ impl Drop for VethLab {
     }
 }
 
-/// The node's addresses, and so many more that no port may stay down for them.
+/// Returns the node's addresses plus 3,000 more, to check that interfaces still open with that many.
 pub fn local() -> BTreeSet<IpAddr> {
     let own = ["10.77.1.1", "10.77.2.1", "fd77:1::1", "fd77:2::1"].map(|a| a.parse().unwrap());
     let more = (0..3_000_u32).map(|n| IpAddr::V4((0x0a63_0000 + n).into()));
@@ -225,7 +228,7 @@ fn start_workers(workers: u16) -> Arc<OpenPorts<Router>> {
     spawn_workers((0..workers).map(|i| Router::new(i, workers)).collect())
 }
 
-/// Starts a worker for each pipeline, in the namespace of the caller.
+/// Starts one worker per pipeline, in the caller's namespace.
 pub fn spawn_workers<P: Pipeline>(pipelines: Vec<P>) -> Arc<OpenPorts<P>> {
     spawn_with(pipelines, Setup::default())
 }
@@ -245,8 +248,8 @@ fn spawn_with<P: Pipeline>(pipelines: Vec<P>, setup: Setup) -> Arc<OpenPorts<P>>
     Arc::new(OpenPorts::new(Arc::new(workers), settings, Err("none".into())))
 }
 
-/// Sends what comes in by one port out of the other. With several workers, the last byte of the two
-/// addresses and the ports say whose a packet is, the same in both directions.
+/// A pipeline that forwards packets from each interface to the other. With several workers, the XOR of the
+/// source and destination ports selects the worker, so both directions use the same one.
 pub struct Router {
     index: u16,
     workers: u16,

@@ -1,4 +1,4 @@
-//! Datagrams and connections from the client to the server.
+//! Helpers that send UDP and TCP traffic from the client to the server.
 
 use super::{VethLab, spawn_within, within};
 use std::io::{Read, Write};
@@ -6,10 +6,11 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-/// How long what should come may take: it only ends a hang.
+/// Timeout for expected events. It only serves to end a hung test.
 const WAIT: Duration = Duration::from_secs(60);
 
-/// An echo server on UDP and one TCP connection that is read to its end and answered with its length.
+/// Starts a UDP echo server, and a TCP server that reads each connection to its end and replies with the byte
+/// count.
 pub fn serve(lab: &VethLab) {
     spawn_within(&lab.server, || {
         let udp = UdpSocket::bind("[::]:7000").unwrap();
@@ -36,12 +37,12 @@ pub fn serve(lab: &VethLab) {
     .unwrap();
 }
 
-/// Whether `n` datagrams from `n` ports are all echoed, each tried for a long time.
+/// Returns true if `n` datagrams from `n` source ports are all echoed. Each is retried for up to a minute.
 pub fn echo(lab: &VethLab, server: &'static str, n: u16) -> bool {
     echo_within(lab, server, n, 200)
 }
 
-/// The same, each tried so often, three times a second.
+/// Like `echo`, but sends each datagram at most `tries` times, about three times per second.
 pub fn echo_within(lab: &VethLab, server: &'static str, n: u16, tries: u32) -> bool {
     within(&lab.client, move || {
         (0..n).all(|i| {
@@ -60,7 +61,7 @@ pub fn echo_within(lab: &VethLab, server: &'static str, n: u16, tries: u32) -> b
     })
 }
 
-/// Bytes that the server read of a TCP connection that sent `bytes`.
+/// Uploads `bytes` bytes over TCP, and returns the number of bytes that the server received.
 pub fn upload(lab: &VethLab, server: &'static str, bytes: usize) -> u64 {
     within(&lab.client, move || {
         let address = (server.parse::<std::net::IpAddr>().unwrap(), 7001).into();
@@ -74,15 +75,16 @@ pub fn upload(lab: &VethLab, server: &'static str, bytes: usize) -> u64 {
     })
 }
 
-/// Sends so many datagrams of one length to the echo server in one call, and leaves it to a device to part them. The lengths of the
-/// answers.
+/// Sends `count` datagrams of `each` bytes to the echo server in one call, using UDP GSO. Returns the lengths
+/// of the replies.
 pub fn echo_of_one_send(lab: &VethLab, server: &'static str, each: usize, count: usize) -> Vec<usize> {
     within(&lab.client, move || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         socket.set_read_timeout(Some(WAIT)).unwrap();
         socket.connect((server, 7000)).unwrap();
         let length = each as libc::c_int;
-        // SAFETY: the option's value is an integer that lives until the call returns, of the length that is given.
+        // SAFETY: `value` points to `length`, which outlives the call, and `size` is the size of that
+        // integer.
         let set = unsafe {
             let (value, size) = ((&raw const length).cast(), size_of_val(&length) as libc::socklen_t);
             libc::setsockopt(socket.as_raw_fd(), libc::SOL_UDP, libc::UDP_SEGMENT, value, size)

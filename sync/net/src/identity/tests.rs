@@ -1,4 +1,4 @@
-//! Files of an identity: their modes, what is missing or mixed, and what survives an interruption.
+//! Tests for the identity files: their permissions, missing or mismatched files, and interrupted writes.
 
 use super::*;
 use crate::pki::{Ca, Csr, NodeKey};
@@ -23,7 +23,7 @@ fn identity(role: Role) -> Identity {
     }
 }
 
-/// A member's directory, whole.
+/// Creates a complete member directory.
 fn member(path: &Path, role: Role) -> Directory {
     let directory = Directory::create(path).unwrap();
     let ca = Ca::create(CLUSTER, "east", NOW).unwrap();
@@ -60,7 +60,7 @@ fn what_was_written_is_read() {
     {
         assert_eq!(mode(&path.join(name)), wanted, "{name}");
     }
-    // Nothing but these.
+    // The directory contains no other files.
     let mut names: Vec<_> = std::fs::read_dir(&path).unwrap().map(|e| e.unwrap().file_name()).collect();
     names.sort();
     assert_eq!(names, ["ca.key", "ca.pem", "identity.json", "node.pem"]);
@@ -70,7 +70,7 @@ fn what_was_written_is_read() {
 
 #[test]
 fn looser_modes_are_refused_with_the_remedy() {
-    // Red for each secret whose mode is not looked at.
+    // Fails if the permissions of any secret file are not checked.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("tidegate");
     let directory = member(&path, Role::Node);
@@ -123,14 +123,14 @@ fn what_is_missing_broken_or_mixed_is_named() {
         assert!(error.contains(name) && error.contains("cannot be read"), "{error}");
         put(name, &whole);
     }
-    // The key of another certificate, in the same file.
+    // The file contains the key of another certificate.
     let (mine, theirs) = (String::from_utf8(node.clone()).unwrap(), other.credentials().unwrap());
     let certificate = mine.split_inclusive("-----END CERTIFICATE-----\n").next().unwrap();
     put("node.pem", (certificate.to_owned() + &theirs.key.pem()).as_bytes());
     let error = directory.credentials().unwrap_err().to_string();
     assert!(error.contains("restore the matching key"), "{error}");
     put("node.pem", &node);
-    // The CA of another cluster of the same name.
+    // The CA key belongs to another cluster with the same name.
     put("ca.key", &std::fs::read(other.path().join("ca.key")).unwrap());
     let error = directory.ca().unwrap_err().to_string();
     assert!(error.contains("ca.key") && error.contains("restore the matching key"), "{error}");
@@ -156,7 +156,7 @@ fn what_is_missing_broken_or_mixed_is_named() {
 
 #[test]
 fn a_join_repeated_is_the_same_join() {
-    // Red when the key is drawn anew: the cluster would refuse its own member as a second user.
+    // Fails if the key is regenerated. The cluster would reject its own member as a second user of the token.
     let dir = tempfile::tempdir().unwrap();
     let directory = Directory::create(&dir.path().join("t")).unwrap();
     let first = directory.begin_join(TokenId([1; 8])).unwrap();
@@ -188,7 +188,7 @@ fn reissue_works_offline_whatever_has_expired() {
 fn reissue_is_refused_while_the_daemon_runs_and_without_a_ca_key() {
     let dir = tempfile::tempdir().unwrap();
     let directory = member(&dir.path().join("t"), Role::Node);
-    // The daemon holds its store.
+    // Simulate a running daemon, which holds the store's lock.
     let running = RaftStore::create_file(&directory.store_path(), StoreId([9; 16])).unwrap();
     let before = directory.credentials().unwrap().certificate;
     let error = reissue(&directory, NOW, 5_000).unwrap_err().to_string();
@@ -206,17 +206,17 @@ fn reissue_is_refused_while_the_daemon_runs_and_without_a_ca_key() {
 
 #[test]
 fn a_replacement_that_fails_leaves_the_old_file() {
-    // Red when files are written in place.
+    // Fails if files are overwritten in place.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file");
     files::write(&path, b"old", 0o600).unwrap();
-    // Something that cannot be removed stands where the new one is built.
+    // Block the temporary file's path with a directory, which cannot be unlinked.
     std::fs::create_dir(dir.path().join("file.new")).unwrap();
     let error = files::write(&path, b"new", 0o600).unwrap_err().to_string();
     assert!(error.contains("cannot write"), "{error}");
     assert_eq!(files::read(&path, true).unwrap().unwrap(), b"old");
     std::fs::remove_dir(dir.path().join("file.new")).unwrap();
-    // What is left of an attempt, looser than it may be.
+    // A leftover from an earlier attempt, with permissions that are too loose.
     std::fs::write(dir.path().join("file.new"), b"half").unwrap();
     files::write(&path, b"new", 0o600).unwrap();
     assert_eq!((files::read(&path, true).unwrap().unwrap(), mode(&path)), (b"new".to_vec(), 0o600));

@@ -1,4 +1,4 @@
-//! Handshakes in memory: who gets in, and what the others are told.
+//! In-memory TLS handshakes: which peers are accepted, and which errors the others get.
 
 use super::*;
 use arc_swap::ArcSwap;
@@ -32,7 +32,7 @@ fn between(ca: &Ca, node: u64, good: std::ops::Range<u64>) -> Credentials {
     Credentials::new(certificate, key, ca.certificate().clone()).unwrap()
 }
 
-/// Members 1 to 3; 4 was removed.
+/// Returns a membership with members 1 to 3, from which node 4 was removed.
 fn membership() -> Arc<ArcSwap<Membership>> {
     let named = |ids: &[u64]| -> Vec<(NodeId, String)> {
         ids.iter().map(|id| (NodeId(*id), format!("node{id}"))).collect()
@@ -46,7 +46,7 @@ struct Met {
     server: Result<Accepted, PeerError>,
 }
 
-/// Shakes hands; on failure, which side refused and its reason.
+/// Runs a TLS handshake. On failure, returns the side that rejected it and the reason.
 fn meet(
     client: ClientConfig,
     server: ServerConfig,
@@ -79,7 +79,7 @@ fn meet(
     Ok(Met { server: accepted(server.alpn_protocol(), certificates) })
 }
 
-/// Node 1 dials node 2.
+/// Connects node 1 to node 2.
 fn dial(one: &Credentials, two: &Credentials) -> Result<Met, (&'static str, String)> {
     dial_as(one, two, 2)
 }
@@ -97,12 +97,12 @@ fn members_meet() {
     assert_eq!(met.server, Ok(Accepted::Member(NodeId(1))));
 }
 
-/// The dialling and the accepting side must both refuse `bad`, with these words. Red when one of the two
-/// verifiers leaves out the check.
+/// Asserts that both the client and the server reject `bad` with a message that contains `words`. Fails if
+/// either verifier omits the check.
 fn refused_both_ways(good: &Credentials, bad: &Credentials, words: &str) {
     let (side, why) = dial(good, bad).err().expect("dialled");
     assert!(side == "client" && why.contains(words), "{side}: {why}");
-    // A bad client believes what the good server shows, so it is given the good one's CA.
+    // Give the bad client the good CA, so that it accepts the server's certificate.
     let client = Credentials {
         certificate: bad.certificate.clone(),
         key: NodeKey::from_pem(&bad.key.pem()).unwrap(),
@@ -124,13 +124,13 @@ fn certificates_that_are_not_let_in() {
     let future = now() + 2 * DAY_S..now() + 3 * DAY_S;
     let two = between(&ours, 2, future);
     refused_both_ways(&one, &two, "of node 2 is not valid until 2");
-    // The time by which that was judged, too.
+    // The message also includes the time at which the certificate was checked.
     let why = dial(&one, &two).err().unwrap().1;
     assert!(why.contains(&format!("checked it has the time {}", &peer::date(now())[..10])), "{why}");
     refused_both_ways(&one, &credentials(&ours, 4), "node 4 (node4) was removed");
     refused_both_ways(&one, &credentials(&ours, 9), "node 9 is not a member");
     refused_both_ways(&one, &self_signed(), "self-signed");
-    // Another CA that calls itself like ours.
+    // A different CA with the same name as the cluster's CA.
     refused_both_ways(&one, &credentials(&ca(CLUSTER), 2), "not signed by this cluster's CA");
 }
 
@@ -144,7 +144,7 @@ fn self_signed() -> Credentials {
 
 #[test]
 fn another_member_than_the_dialled_one() {
-    // Red when only membership is checked: two members whose addresses are mixed up would go unnoticed.
+    // Fails if only membership is checked. Two members with swapped addresses would go unnoticed.
     let ca = ca(CLUSTER);
     let (side, why) = dial_as(&credentials(&ca, 1), &credentials(&ca, 2), 3).err().unwrap();
     assert!(side == "client" && why.contains("node 2 answered at the address of node 3"), "{side}: {why}");
@@ -152,7 +152,7 @@ fn another_member_than_the_dialled_one() {
 
 #[test]
 fn a_members_certificate_signs_nothing() {
-    // Red when the chain may go over a node's certificate.
+    // Fails if a node's certificate is accepted as an intermediate CA.
     let ours = ca(CLUSTER);
     let two = credentials(&ours, 2);
     let key = NodeKey::generate().unwrap();
@@ -164,7 +164,7 @@ fn a_members_certificate_signs_nothing() {
     let three = Credentials {
         certificate: NodeCertificate::from_der(signed.der()).unwrap(),
         key,
-        // It sends the other's certificate as the one above its own.
+        // The chain that it presents ends with the cluster's real CA certificate.
         ca: CaCertificate::from_der(ours.certificate().der()).unwrap(),
         others: vec![],
     };
@@ -173,7 +173,7 @@ fn a_members_certificate_signs_nothing() {
 
 #[test]
 fn the_ca_signs_for_its_own_cluster_only() {
-    // By its name constraint. Red without it, or without the comparison of clusters.
+    // Fails without the CA's name constraint, or without the comparison of cluster IDs.
     let ours = ca(CLUSTER);
     let key = NodeKey::generate().unwrap();
     let csr = Csr::from_der(&key.csr("x").unwrap()).unwrap();
@@ -195,7 +195,8 @@ fn the_ca_signs_for_its_own_cluster_only() {
 
 #[test]
 fn a_change_of_membership_counts_from_the_next_handshake_on() {
-    // The same configurations, used twice. Red when a session is resumed, or the membership was copied.
+    // Uses the same TLS configurations repeatedly. Fails if a TLS session is resumed, or if the configuration
+    // holds a stale snapshot of the membership.
     let ca = ca(CLUSTER);
     let known = membership();
     let client = client_config(&credentials(&ca, 1), known.clone(), ALPN).unwrap();
@@ -206,7 +207,7 @@ fn a_change_of_membership_counts_from_the_next_handshake_on() {
     known.store(Arc::new(only_two.clone()));
     let (side, why) = meet(client.clone(), server.clone(), name.clone()).err().unwrap();
     assert!(side == "server" && why.contains("node 1 is not a member"), "{side}: {why}");
-    // A node that was away learns of newer members from one that it knows.
+    // A node that was offline learns of newer members from a member that it knows.
     known.store(Arc::new(only_two.with_newer([(NodeId(1), "node1".to_owned())])));
     assert!(meet(client, server, name).is_ok());
 }
@@ -228,13 +229,14 @@ fn joining_shows_nothing_and_checks_the_fingerprint() {
     assert_eq!(met.server, Ok(Accepted::Joining));
     assert_eq!(seen.ca(), Some(ours.certificate()));
 
-    // Red when the fingerprint is not compared: the secret would go to whoever answers.
+    // Fails if the CA fingerprint is not compared. The token's secret would be sent to any server that
+    // answers.
     let (client, seen) = join_config(ca(CLUSTER).certificate().sha256()).unwrap();
     let (side, why) = meet(client, server(), name()).err().unwrap();
     assert!(side == "client" && why.contains("CA fingerprint does not match"), "{side}: {why}");
     assert!(seen.is_foreign() && seen.ca().is_none());
 
-    // Red when the fingerprint alone suffices: a CA's certificate is no secret.
+    // Fails if a matching fingerprint alone is enough, because the CA certificate is public.
     let stranger = Credentials { ca: ours.certificate().clone(), ..self_signed() };
     let server = server_config(&stranger, membership()).unwrap();
     let (client, seen) = join_config(ours.certificate().sha256()).unwrap();
@@ -245,7 +247,7 @@ fn joining_shows_nothing_and_checks_the_fingerprint() {
 
 #[test]
 fn a_member_without_certificate_is_nobody() {
-    // Red when the protocol alone makes a member.
+    // Fails if the ALPN protocol alone makes a client a member.
     let ours = ca(CLUSTER);
     let (mut client, _) = join_config(ours.certificate().sha256()).unwrap();
     for alpn in [ALPN, ALPN_SYNC] {
@@ -280,7 +282,7 @@ fn no_protocol_in_common_ends_the_handshake() {
 
 #[test]
 fn a_changed_request_is_refused_at_every_byte() {
-    // Red when the request's signature is not checked.
+    // Fails if the CSR's signature is not verified.
     let key = NodeKey::generate().unwrap();
     let request = key.csr("node7").unwrap();
     assert_eq!(Csr::from_der(&request).unwrap().key_sha256(), key.sha256());
@@ -292,7 +294,7 @@ fn a_changed_request_is_refused_at_every_byte() {
         let mut changed = request.clone();
         changed[at] ^= 0x10;
         match Csr::from_der(&changed) {
-            // How the signature's algorithm is written is not signed; it changes nothing.
+            // The encoding of the signature algorithm is not signed, and changing it is harmless.
             Ok(csr) => assert!(at > signed && csr.key_sha256() == key.sha256(), "changed at byte {at}"),
             Err(PkiError::Request) => by_signature += 1,
             Err(PkiError::Malformed { .. } | PkiError::Algorithm(_)) => {}
@@ -307,7 +309,7 @@ fn a_changed_request_is_refused_at_every_byte() {
 
 #[test]
 fn what_is_in_a_request_beside_its_key_does_not_count() {
-    // A request for another node's name, as a CA. Red when anything of it gets into the certificate.
+    // The CSR asks for another node's name and for CA status. Fails if either ends up in the certificate.
     let key = NodeKey::generate().unwrap();
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![SanType::DnsName(node_name(CLUSTER, NodeId(1)).try_into().unwrap())];
@@ -343,10 +345,10 @@ fn what_a_certificate_says_survives_pem() {
     let loaded = Ca::new(again, NodeKey::from_pem(&ca.key_pem()).unwrap()).unwrap();
     let three = between(&loaded, 3, start..start + 100);
     assert!(dial(&credentials(&ca, 1), &between(&loaded, 2, start..start + 100)).is_ok());
-    // Neither is taken for the other.
+    // A node certificate is not accepted as a CA certificate, or vice versa.
     assert!(CaCertificate::from_der(it.der()).is_err());
     assert!(NodeCertificate::from_der(ca.certificate().der()).is_err());
-    // Nor another's key.
+    // A certificate is not accepted with the wrong key.
     let key = NodeKey::generate().unwrap();
     assert!(matches!(Ca::new(ca.certificate().clone(), key), Err(PkiError::Mismatch { .. })));
     let key = NodeKey::generate().unwrap();
@@ -362,12 +364,13 @@ fn an_antedated_certificate_is_good_from_now_for_the_same_key_until_the_same_end
     let new = ours.antedate(old, "node2", at).unwrap();
     assert_eq!((new.not_before_unix_s(), new.not_after_unix_s()), (at - DAY_S, old.not_after_unix_s()));
     assert_eq!((new.node(), new.cluster(), new.key_sha256()), (old.node(), old.cluster(), old.key_sha256()));
-    // It lives longer than others, but is renewed when they are.
+    // The certificate has a longer lifetime than usual, but is due for renewal no later than other
+    // certificates.
     assert!(new.renewal_due_unix_s() < at + 60 * DAY_S);
     let two = Credentials::new(new, later.key, later.ca).unwrap();
     assert!(dial(&credentials(&ours, 1), &two).is_ok());
 
-    // Red when only the beginning is looked at.
+    // Fails if only the start of the validity period is checked.
     let expired = between(&ours, 2, at - 2 * DAY_S..at - 10).certificate;
     let why = ours.antedate(&expired, "node2", at).unwrap_err().to_string();
     assert!(why.contains("expired"), "{why}");
@@ -380,7 +383,7 @@ fn an_antedated_certificate_is_good_from_now_for_the_same_key_until_the_same_end
 fn renewal_is_due_after_two_thirds() {
     assert_eq!(renewal_due_unix_s(1_000, 1_000 + 90 * DAY_S), 1_000 + 60 * DAY_S);
     assert_eq!(renewal_due_unix_s(1_000, 1_003), 1_002);
-    // A damaged or mad one is due at once.
+    // A certificate that ends before it starts is due for renewal immediately.
     assert_eq!(renewal_due_unix_s(1_000, 10), 1_000);
 }
 
@@ -410,7 +413,8 @@ fn names_are_read_as_they_are_written_only() {
 
 #[test]
 fn nonsense_certificates_are_refused() {
-    // Each byte of a good one flipped: never a panic, and never a different name with a good chain.
+    // Flips a bit in each byte of a valid certificate. Verification must never panic, and must never accept
+    // the modified certificate.
     let ours = ca(CLUSTER);
     let two = credentials(&ours, 2);
     let mut roots = rustls::RootCertStore::empty();

@@ -1,4 +1,4 @@
-//! Certificates are renewed while everything goes on.
+//! Tests for renewing certificates while the cluster runs.
 
 use crate::support::*;
 use std::time::Duration;
@@ -16,12 +16,13 @@ fn all_connected(nodes: &[TestNode]) -> bool {
 
 #[test]
 fn rotation_gives_all_members_new_keys_and_loses_no_connection() {
-    // Red when the endpoint is bound anew, or when a witness does not ask a full member to sign.
+    // Fails if the QUIC endpoint is rebound, or if a witness does not ask a firewall node to sign its
+    // certificate.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Witness);
     until("all connections", || all_connected(&nodes));
     let before: Vec<_> = nodes.iter().map(key_of).collect();
-    // Red when a witness renews its own before the others refuse it.
+    // Fails if a witness renews its own certificate before its request to rotate all certificates is refused.
     let refused = nodes[2].run(nodes[2].cluster().rotate_all("test", LONG)).unwrap_err();
     assert!(refused.to_string().contains("run the command on a or b"), "{refused}");
     assert_eq!(nodes.iter().map(key_of).collect::<Vec<_>>(), before);
@@ -37,7 +38,7 @@ fn rotation_gives_all_members_new_keys_and_loses_no_connection() {
     let state = nodes[0].run(nodes[0].cluster().read(LONG)).unwrap();
     let on_record: Vec<_> = state.members.values().map(|m| m.key_sha256).collect();
     assert_eq!(on_record, after);
-    // New handshakes work with the new ones.
+    // New handshakes work with the new certificates.
     for node in &mut nodes {
         node.kill();
         node.open();
@@ -47,7 +48,7 @@ fn rotation_gives_all_members_new_keys_and_loses_no_connection() {
 
 #[test]
 fn nodes_whose_certificates_all_expired_renew_them_when_they_start() {
-    // Red when a full member needs a connection before it can renew.
+    // Fails if a firewall node needs a connection to renew its certificate.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     nodes.iter_mut().for_each(TestNode::stop);
@@ -68,7 +69,7 @@ fn nodes_whose_certificates_all_expired_renew_them_when_they_start() {
 
 #[test]
 fn certificates_are_renewed_at_two_thirds_of_their_life() {
-    // Red without the renewing task: the key stays the same until the certificate ends.
+    // Fails without the renewal task, because the key would stay the same until the certificate expires.
     let home = tempfile::tempdir().unwrap();
     let mut a = TestNode::new(home.path(), "a");
     a.options.certificate_life = Duration::from_secs(12);

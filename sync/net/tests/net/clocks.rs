@@ -1,4 +1,4 @@
-//! Clocks that were wrong, and then set: the members come together, and nobody has to do anything.
+//! Tests with wrong clocks that are corrected later. The members must reconnect without operator action.
 
 use crate::support::*;
 use std::path::Path;
@@ -9,7 +9,7 @@ use tidegate_sync_net::pki::NodeCertificate;
 
 const DAY_S: i64 = 24 * 3_600;
 
-/// Two full members and a witness, whose clocks are ahead by so much.
+/// Forms a cluster of two firewall nodes and a witness, whose clocks are `ahead_s` seconds ahead.
 fn formed(home: &Path, ahead_s: i64) -> Vec<TestNode> {
     let new = |name| {
         let node = TestNode::new(home, name);
@@ -56,7 +56,8 @@ fn last_error(node: &TestNode, peer: u64) -> String {
 
 #[test]
 fn members_that_restart_with_the_right_time_come_together_at_once() {
-    // Red without antedating for three days; without the question to a full member the witness stays out.
+    // Without antedating, the cluster would be down for three days. Without the antedating request to a
+    // firewall node, the witness would stay disconnected.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = formed(home.path(), 3 * DAY_S);
     let before: Vec<_> = nodes.iter().map(certificate).collect();
@@ -66,14 +67,14 @@ fn members_that_restart_with_the_right_time_come_together_at_once() {
     for (old, node) in before.iter().zip(&nodes) {
         let new = certificate(node);
         assert!(good_now(node) && node.cluster().health().renewal_error.is_none());
-        // The same key until the same end: nothing was granted.
+        // The key and the expiry are unchanged, so antedating grants nothing new.
         assert_eq!((new.key_sha256(), new.not_after_unix_s()), (old.key_sha256(), old.not_after_unix_s()));
     }
 }
 
 #[test]
 fn a_clock_that_is_set_while_the_members_run_ends_no_connection() {
-    // Red when the clock is looked at every ten minutes only.
+    // Fails if the clock is checked only every ten minutes.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = formed(home.path(), 3 * DAY_S);
     whole(&nodes);
@@ -91,7 +92,7 @@ fn a_clock_that_is_set_while_the_members_run_ends_no_connection() {
 
 #[test]
 fn while_one_clock_is_wrong_both_times_are_told() {
-    // The witness believes in its certificate for as long as its clock is ahead.
+    // The witness considers its certificate valid for as long as its clock is ahead.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = formed(home.path(), 3 * DAY_S);
     set(&nodes[..2], 0);
@@ -107,8 +108,9 @@ fn while_one_clock_is_wrong_both_times_are_told() {
 
 #[test]
 fn a_clock_without_a_battery_shortens_no_certificate() {
-    // All start in the year 1972, and are told the time later. Red when a certificate is renewed for 90 days from then:
-    // the witness's has expired when the time is right, and expired ones are refused.
+    // All members restart in 1972, and get the correct time later. Fails if a certificate is renewed for 90
+    // days from the wrong date. The witness's certificate would then be expired at the correct time, and
+    // would be rejected.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = formed(home.path(), 0);
     set(&nodes, -54 * 365 * DAY_S);
@@ -122,13 +124,13 @@ fn a_clock_without_a_battery_shortens_no_certificate() {
 
 #[test]
 fn a_witness_whose_certificate_expired_stays_out_until_its_clock_is_right() {
-    // Red when the question of those who show no certificate gives an expired one a new end.
+    // Fails if the unauthenticated antedating request extends an expired certificate.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = formed(home.path(), 0);
     set(&nodes, 100 * DAY_S);
     restart(&mut nodes);
     until("the text", || last_error(&nodes[0], 3).contains("node 3 expired at "));
-    // Full members renew their own, also when they had expired.
+    // Firewall nodes renew their own certificates, even expired ones.
     nodes[0].apply("by two");
     std::thread::sleep(Duration::from_secs(3));
     assert!(!good_now(&nodes[2]) && !nodes[0].cluster().health().peers[1].connected);
@@ -139,7 +141,7 @@ fn a_witness_whose_certificate_expired_stays_out_until_its_clock_is_right() {
 
 #[test]
 fn a_node_that_joins_with_a_wrong_clock_is_told_both_times_at_once() {
-    // Red when it tries on until its time is over: the clock does not go three days ahead meanwhile.
+    // Fails if the join is retried until its timeout. The clock will not advance by three days in that time.
     let home = tempfile::tempdir().unwrap();
     let a = TestNode::found(home.path(), "a");
     let token = a.token(Role::Node);
@@ -152,6 +154,6 @@ fn a_node_that_joins_with_a_wrong_clock_is_told_both_times_at_once() {
         assert!(told.contains(words) && told.contains("this node's clock says "), "{told}");
         assert!(told.contains("Correct the clock that is wrong"), "{told}");
     }
-    // The token is still good.
+    // The token is still valid.
     let _b = TestNode::join(home.path(), "b", &token);
 }

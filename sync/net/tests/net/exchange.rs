@@ -1,4 +1,4 @@
-//! Two and three members exchange batches over loopback.
+//! Tests in which two or three members exchange replication batches over loopback.
 
 use crate::support::exchange::*;
 use crate::support::*;
@@ -28,13 +28,14 @@ fn batches_come_in_order_and_a_shut_receiver_holds_the_sender_back() {
         let link = &s.links[&2];
         assert_eq!((link.it.boot, link.streams, link.senders.len()), (5, STREAMS, usize::from(STREAMS)));
     });
-    // 64 MiB offered, nothing taken. Red without limits of windows and queues: all of it would be on its way.
+    // Offer 64 MiB while the receiver reads nothing. Without limits on windows and queues, all of it would be
+    // in flight.
     at_b.look(|s| s.shut.push(1));
     let all = batches(4_096, 16 << 10);
     let taken = at_a.offer(2, 0, &all, AT_ONCE);
     assert!(taken < 2_000, "{taken} batches were taken though nobody reads");
     assert_eq!(at_b.received(1, 0), 0);
-    // The way back is not held up by it.
+    // The back channel is not blocked.
     at_a.look(|s| s.links[&2].back.send(b"ack".to_vec())).unwrap();
     until("the acknowledgement", || at_b.look(|s| s.backs.get(&1).is_some_and(|b| &b[0][..] == b"ack")));
     at_b.look(|s| s.shut.clear());
@@ -42,7 +43,7 @@ fn batches_come_in_order_and_a_shut_receiver_holds_the_sender_back() {
     until("all batches", || at_b.received(1, 0) == all.len());
     let numbers = at_b.look(|s| numbers(&s.batches[&(1, 0)]));
     assert!(numbers.iter().copied().eq(0..all.len() as u64));
-    // Streams are not mixed up.
+    // Batches of different streams are kept separate.
     assert_eq!(at_a.offer(2, 1, &batches(3, 20), LONG), 3);
     until("the other stream", || at_b.received(1, 1) == 3);
     assert_eq!((at_b.received(1, 0), at_b.received(1, 2)), (all.len(), 0));
@@ -50,7 +51,7 @@ fn batches_come_in_order_and_a_shut_receiver_holds_the_sender_back() {
     assert_eq!((sent.batches_sent, got.batches_received), (all.len() as u64 + 3, all.len() as u64 + 3));
     assert_eq!((sent.bytes_sent, sent.backs_sent, got.backs_received), (got.bytes_received, 1, 1));
     assert!(sent.rtt_us.is_some() && sent.packets_sent > 0 && sent.last_error.is_none());
-    // What is too long does not leave, and takes nothing with it.
+    // Oversized and empty batches are discarded by the sender, and later batches are unaffected.
     let too_long = [vec![0; BATCH_BYTES_MAX + 1], vec![]];
     assert_eq!(at_a.offer(2, 1, &too_long, LONG), 2);
     assert_eq!(at_a.offer(2, 1, &batches(1, 20), LONG), 1);
@@ -69,11 +70,11 @@ fn a_peer_that_does_not_read_holds_up_no_other() {
     at[1].look(|s| s.shut.push(1));
     let all = batches(2_000, 16 << 10);
     assert!(at[0].offer(2, 0, &all, Duration::from_millis(500)) < all.len());
-    // Red if the peers shared a queue, a connection or a task.
+    // Fails if the peers share a queue, a connection or a task.
     assert_eq!(at[0].offer(3, 0, &all, LONG), all.len());
     until("the other peer's batches", || at[2].received(1, 0) == all.len());
     assert_eq!(at[1].received(1, 0), 0);
-    // Nor is the stopped one taken for dead: its heartbeats have a way of their own.
+    // The blocked peer is not declared dead, because its heartbeats use a separate channel.
     assert!(at[0].look(|s| s.died.is_empty()));
     at[0].see(&[(1, 1), (2, 1), (3, 1)]);
 }
@@ -88,7 +89,7 @@ fn a_killed_process_is_noticed_and_its_next_one_takes_its_place() {
     at_b.see(&[(1, 1), (2, 5)]);
     at_b.exchange = None;
     b.kill();
-    // By silence: no farewell was said.
+    // The death is detected by missed heartbeats, because a killed process sends no final heartbeat.
     at_a.see(&[(1, 1)]);
     assert_eq!(at_a.look(|s| s.died.iter().map(|d| (d.node, d.boot)).collect::<Vec<_>>()), [(2, 5)]);
     b.open();
@@ -114,10 +115,10 @@ fn a_stop_in_order_is_told_and_needs_no_silence() {
     let exchange = at_b.exchange.take().unwrap();
     b.run(exchange.stop());
     at_a.see(&[(1, 1)]);
-    // Red without the farewell: the last heartbeat would be an ordinary one.
+    // Fails without the final heartbeat that announces the shutdown.
     assert!(at_a.look(|s| !s.heard.last().unwrap().workers_ok));
     until("the end of the link", || at_a.look(|s| s.links.is_empty()));
-    // It can be started again, in the same process.
+    // The exchange can be restarted in the same process.
     let at_b = exchanging(&b, 6, 2);
     at_b.linked(1);
     at_a.see(&[(1, 1), (2, 6)]);
@@ -137,7 +138,7 @@ fn a_member_that_is_removed_loses_link_and_heartbeats_at_once() {
         one.see(&[(1, 1), (2, 1)]);
         assert!(one.health().peers.iter().all(|p| p.node != 3), "still in the table");
     }
-    // The others keep theirs.
+    // The other members keep their links.
     assert!(at[0].look(|s| s.links.contains_key(&2)) && at[0].peer(2).links == 1);
 }
 
@@ -152,16 +153,16 @@ fn a_batch_that_the_receiver_refuses_ends_the_link_and_is_counted() {
     until("the link's end", || at_a.look(|s| s.events.contains(&("down", 2, first))));
     until("the count", || at_b.peer(1).refused == 1);
     until("the next link", || at_a.look(|s| s.links.get(&2).is_some_and(|l| l.number > first)));
-    // The links' end is no death.
+    // A closed link does not mean that the peer is dead.
     assert!(at_a.look(|s| s.died.is_empty()) && at_b.look(|s| s.died.is_empty()));
 }
 
-/// How long the machine of one node was suspended.
+/// The simulated time, in seconds, for which one node's machine was suspended.
 static SUSPENDED_S: AtomicU64 = AtomicU64::new(0);
 
 #[test]
 fn a_node_whose_machine_was_suspended_notices() {
-    // Red when the heart goes by a clock that stands still meanwhile, as timers do.
+    // Fails if the heartbeat thread uses a clock that stops during suspend, as timers do.
     fn clock() -> Duration {
         since_boot() + Duration::from_secs(SUSPENDED_S.load(Relaxed))
     }
@@ -178,7 +179,8 @@ fn a_node_whose_machine_was_suspended_notices() {
 
 #[test]
 fn a_witness_exchanges_heartbeats_and_no_sessions() {
-    // Leave it out, and a cut between two nodes looks to both like the other's death.
+    // Without the witness's heartbeats, a partition between two nodes would look to each like the other's
+    // death.
     let home = tempfile::tempdir().unwrap();
     let nodes = three(home.path(), Role::Witness);
     let at: Vec<Exchanging> = nodes.iter().map(|n| exchanging(n, 1, 2)).collect();

@@ -1,4 +1,4 @@
-//! A cluster forms, agrees, and loses members.
+//! Tests for forming a cluster, committing changes and losing members.
 
 use crate::support::*;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use tidegate_sync_net::cluster::{ProposeError, ReadError};
 
 #[test]
 fn three_nodes_join_vote_and_agree_through_each_of_them() {
-    // Red without the joining node's dialling by the members that it was told, without learners becoming
-    // voters, or without forwarding to the leader.
+    // Fails if a joining node does not connect to the members that it was given, if learners do not become
+    // voters, or if proposals are not forwarded to the leader.
     let home = tempfile::tempdir().unwrap();
     let nodes = three(home.path(), Role::Node);
     for (n, node) in nodes.iter().enumerate() {
@@ -39,8 +39,8 @@ fn three_nodes_join_vote_and_agree_through_each_of_them() {
 
 #[test]
 fn a_killed_leader_is_replaced_and_comes_back_with_all_that_was_acknowledged() {
-    // Red when an answer is given before the entry is synced on a majority, or when the address of the
-    // killed process keeps the new one out.
+    // Fails if a proposal is acknowledged before its entry is synced on a majority, or if the killed
+    // process's address prevents the new process from reconnecting.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     let mut acknowledged = 1;
@@ -55,7 +55,7 @@ fn a_killed_leader_is_replaced_and_comes_back_with_all_that_was_acknowledged() {
         nodes[at].open();
         until("the restarted node to catch up", || nodes[at].revision() == acknowledged);
     }
-    // All at once.
+    // Kill all nodes at once.
     nodes.iter_mut().for_each(TestNode::kill);
     nodes.iter_mut().for_each(TestNode::open);
     for node in &nodes {
@@ -66,7 +66,8 @@ fn a_killed_leader_is_replaced_and_comes_back_with_all_that_was_acknowledged() {
 
 #[test]
 fn an_orderly_stop_hands_the_lead_over() {
-    // The others would not begin an election within this test: red without the transfer.
+    // The other nodes' election timeouts are longer than this test, so it fails without the leadership
+    // transfer.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     let at = leader(&nodes);
@@ -86,7 +87,7 @@ fn an_orderly_stop_hands_the_lead_over() {
 
 #[test]
 fn without_a_quorum_changes_and_reads_are_refused_and_the_policy_stays() {
-    // Red when a follower keeps believing in a dead leader, or when no quorum takes the policy away.
+    // Fails if a follower keeps trusting a dead leader, or if losing quorum withdraws the policy.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     let at = leader(&nodes);
@@ -110,14 +111,14 @@ fn without_a_quorum_changes_and_reads_are_refused_and_the_policy_stays() {
 
 #[test]
 fn a_node_that_starts_alone_begins_with_the_last_agreed_policy() {
-    // Red when what it opens with is its last snapshot: then it forwards under an old policy for a moment.
+    // Fails if the node starts from its last snapshot alone. It would briefly forward under an old policy.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     for n in 2..8 {
         assert_eq!(nodes[0].apply(&format!("policy {n}")), n);
     }
     until("it everywhere", || nodes.iter().all(|n| n.revision() == 7));
-    // Until the commit index is on its disk, too.
+    // Stop cleanly, so that the commit index is on disk too.
     nodes.iter_mut().for_each(TestNode::stop);
     nodes[1].open();
     let policy = nodes[1].cluster().policy();
@@ -139,7 +140,8 @@ fn a_lease_ends_without_a_quorum_and_the_log_agrees_later() {
     until("the leased policy, or its end, here", || nodes[left].revision() == 2);
     nodes[at].kill();
     nodes[(at + 2) % 3].kill();
-    // Red without this node's own clock: nobody can agree that the lease is over.
+    // Fails unless the node uses its own clock, because the expiry of the lease cannot be committed without
+    // quorum.
     until("the fallback", || policy.borrow().as_ref().is_some_and(|p| p.fell_back_from == Some(2)));
     assert_eq!(policy.borrow().as_ref().unwrap().revision, 1);
     assert_eq!(nodes[left].revision(), 2, "the log still says 2");
@@ -152,7 +154,7 @@ fn a_lease_ends_without_a_quorum_and_the_log_agrees_later() {
 
 #[test]
 fn a_node_that_was_away_while_others_joined_follows_a_leader_that_it_does_not_know() {
-    // Red without the members in the answer to a hello: it would refuse that leader for ever.
+    // Fails if the reply to a hello does not list the members. The node would reject the new leader forever.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     let first = leader(&nodes);
@@ -164,7 +166,7 @@ fn a_node_that_was_away_while_others_joined_follows_a_leader_that_it_does_not_kn
         nodes.push(TestNode::join(home.path(), name, &token));
     }
     until("five voters", || nodes.iter().enumerate().all(|(n, node)| n == away || voters(node) == 5));
-    // Until one of the new ones leads.
+    // Restart the leader until one of the new members is elected.
     let mut at = first;
     while at < 3 {
         nodes[at].stop();

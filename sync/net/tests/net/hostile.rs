@@ -1,4 +1,4 @@
-//! A member that went mad, and strangers: nothing of it stops the others.
+//! Tests with a malicious member and with unknown clients. Neither may disrupt the other members.
 
 use crate::support::*;
 use quinn::Connection;
@@ -9,14 +9,14 @@ use tidegate_sync::codec;
 use tidegate_sync_net::identity::{Directory, Identity};
 use tidegate_sync_net::pki::{self, Membership};
 
-/// A process that has a member's keys and says what it likes.
+/// A client that has a member's keys and sends arbitrary data.
 struct MadMember {
     config: quinn::ClientConfig,
     endpoint: quinn::Endpoint,
     identity: Identity,
 }
 
-/// As the product's envelope: version 1, a kind, a length.
+/// Builds a message envelope in the wire format: version 1, kind and length.
 fn envelope(kind: u8, length: usize, body: &[u8]) -> Vec<u8> {
     let mut bytes = vec![1, kind];
     bytes.extend((length as u32).to_le_bytes());
@@ -42,7 +42,7 @@ impl MadMember {
         self.endpoint.connect_with(self.config.clone(), to, &name).unwrap().await.unwrap()
     }
 
-    /// A hello with these facts.
+    /// Builds a hello message with the given identity.
     fn hello(&self, cluster: ClusterId, node: NodeId, generation: u32, store: StoreId) -> Vec<u8> {
         let body = codec::encode(&(cluster, node, generation, store, [7_u8; 16], "mad\nness"));
         [&spoken()[..], &body].concat()
@@ -61,16 +61,17 @@ async fn say(connection: &Connection, bytes: &[u8]) -> Vec<u8> {
     receive.read_to_end(1 << 20).await.unwrap_or_default()
 }
 
-/// The reason in an answer to a hello; empty when it was accepted, or there is none.
+/// Returns the rejection reason in the reply to a hello. The string is empty if the hello was accepted or no
+/// reason was given.
 fn refusal(answer: &[u8]) -> String {
     answer.get(6 + 10..).map(|text| String::from_utf8_lossy(text).into_owned()).unwrap_or_default()
 }
 
-/// What it says after a proper hello.
+/// Checks that protocol violations after a valid hello are counted.
 fn broken_rules_are_counted(a: &TestNode, mad: &MadMember) {
     let to = a.cluster().addresses()[0];
-    // A proper hello, and then: a bad question, a proposal in another's name, streams of nonsense, a
-    // snapshot that is announced and never comes, a Raft message of another sender.
+    // After a valid hello, send a malformed request, an envelope of the wrong kind, streams of garbage, and
+    // the announcement of an oversized snapshot.
     let after: [(bool, Vec<u8>); 5] = [
         (true, envelope(3, 3, &[200, 1, 1])),
         (true, envelope(5, 0, &[])),
@@ -98,7 +99,7 @@ fn broken_rules_are_counted(a: &TestNode, mad: &MadMember) {
         });
         assert!(refused(a) > before, "{bytes:?}: not counted");
     }
-    // Well-formed frames with Raft messages that are none: counted, and the connection stays.
+    // Well-formed frames with invalid Raft messages are counted, but the connection stays open.
     let before = refused(a);
     a.run(async {
         let connection = mad.connect(to).await;
@@ -121,7 +122,7 @@ fn broken_rules_are_counted(a: &TestNode, mad: &MadMember) {
 
 #[test]
 fn what_a_mad_member_says_is_refused_and_the_cluster_goes_on() {
-    // Each of these ends the connection or is answered; red when one of them ends the member instead.
+    // Each message must get a reply or close the connection. Fails if one of them stops the member instead.
     let home = tempfile::tempdir().unwrap();
     let a = TestNode::found(home.path(), "a");
     let mut b = TestNode::join(home.path(), "b", &a.token(Role::Node));
@@ -145,14 +146,14 @@ fn what_a_mad_member_says_is_refused_and_the_cluster_goes_on() {
         let answer = a.run(async {
             let connection = mad.connect(to).await;
             let answer = say(&connection, &envelope(1, hello.len(), &hello)).await;
-            // Closed by the member, not by us.
+            // The member must close the connection, since this client does not.
             let closed = tokio::time::timeout(LONG, connection.closed()).await;
             assert!(closed.is_ok(), "{words}: left open");
             answer
         });
         assert!(refusal(&answer).contains(words), "{words}: {}", String::from_utf8_lossy(&answer));
     }
-    // No hello at all, an envelope of another kind, a length beyond all limits, nonsense.
+    // A missing hello, an envelope of the wrong kind, a length beyond all limits, and garbage.
     let no_hello = [envelope(3, 1, &[0]), envelope(1, usize::MAX, &[]), vec![9; 64], envelope(77, 0, &[])];
     for bytes in no_hello {
         a.run(async {
@@ -192,6 +193,6 @@ fn a_malformed_join_request_is_refused_and_counted() {
         });
     }
     assert_eq!(a.cluster().health().counters.joins_refused, count);
-    // Without a certificate the members' protocol is closed to it: only joining is left.
+    // A client without a certificate cannot use the member protocol, but can still join.
     let _b = TestNode::join(home.path(), "b", &token);
 }

@@ -1,4 +1,4 @@
-//! Changes from all nodes while leaders die.
+//! Tests with policy changes from all nodes while leaders are killed.
 
 use crate::support::*;
 use std::collections::BTreeMap;
@@ -8,8 +8,8 @@ use tidegate_sync_net::cluster::ProposeError;
 
 #[test]
 fn every_acknowledged_change_survives_killed_leaders_in_order_on_every_node() {
-    // Red when a node acknowledges before a majority has synced, when a proposal that is sent again takes
-    // effect twice, or when a restarted node does not catch up.
+    // Fails if a node acknowledges a change before a majority has synced it, if a retried proposal takes
+    // effect twice, or if a restarted node does not catch up.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     let mut acknowledged = BTreeMap::new();
@@ -37,7 +37,7 @@ fn every_acknowledged_change_survives_killed_leaders_in_order_on_every_node() {
                 assert!(acknowledged.insert(number, text).is_none(), "revision {number} twice");
             }
             Err(ProposeError::OutcomeUnknown { .. }) => unknown += 1,
-            // One that was unknown came in between.
+            // An earlier proposal with an unknown outcome was committed in the meantime.
             Ok(Outcome::Refused(_)) if unknown > 0 => {}
             other => panic!("round {round} at {at}: {other:?}"),
         }

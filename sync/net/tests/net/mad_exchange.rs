@@ -1,4 +1,5 @@
-//! A member that went mad in what it says of sessions and in its heartbeats, and strangers: refused, counted, no effect.
+//! Tests with a malicious member that sends invalid replication streams and heartbeats, and with unknown
+//! clients. Their messages must be rejected and counted, and have no effect.
 
 use crate::support::exchange::*;
 use crate::support::*;
@@ -19,7 +20,7 @@ use tidegate_sync_net::identity::{Directory, Identity};
 use tidegate_sync_net::pki::{self, Membership};
 use tidegate_sync_net::replicate::{BACK_BYTES_MAX, BATCH_BYTES_MAX};
 
-/// A process with the keys of node 2, where node 2 is expected, that says what it likes to node 1.
+/// A process that has node 2's keys and address, and sends arbitrary data to node 1.
 struct MadPeer {
     runtime: tokio::runtime::Runtime,
     endpoint: quinn::Endpoint,
@@ -28,7 +29,7 @@ struct MadPeer {
     heartbeats: UdpSocket,
 }
 
-/// What this process is for node 1: an envelope's kinds, as the product numbers them.
+/// The envelope kinds that this process sends to node 1, with their values on the wire.
 const HELLO: u8 = 1;
 const ANSWER: u8 = 2;
 
@@ -42,7 +43,7 @@ fn greeting(boot: u32, streams: u16, heartbeats: &[SocketAddr]) -> Vec<u8> {
 }
 
 impl MadPeer {
-    /// Takes the place of a stopped node.
+    /// Stops node `b` and impersonates it.
     fn instead_of(b: &mut TestNode, a: &TestNode) -> MadPeer {
         let at = b.cluster().addresses()[0];
         b.stop();
@@ -77,7 +78,7 @@ impl MadPeer {
         self.endpoint.connect(self.to, &name).unwrap().await.unwrap()
     }
 
-    /// Dials, and says hello and this greeting; the connection, and the answer.
+    /// Connects, and sends a hello followed by `greeting`. Returns the connection and the reply.
     async fn greet(&self, node: NodeId, greeting: &[u8]) -> (Connection, Vec<u8>) {
         let connection = self.dial().await;
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
@@ -88,7 +89,7 @@ impl MadPeer {
         (connection, answer)
     }
 
-    /// Waits for node 1's own connection for records, and answers it.
+    /// Accepts node 1's replication connection, and replies to its hello.
     async fn accept(&self, greeting: &[u8]) -> Connection {
         loop {
             let Ok(connection) = self.endpoint.accept().await.unwrap().await else { continue };
@@ -107,7 +108,8 @@ impl MadPeer {
         }
     }
 
-    /// A whole link as boot `boot`: its own connection, node 1's, and where node 1 takes heartbeats.
+    /// Establishes a complete link as incarnation `boot`. Returns the outgoing connection, node 1's
+    /// connection, and node 1's heartbeat address.
     fn link(&self, boot: u32, at_a: &Exchanging) -> (Connection, Connection, SocketAddr) {
         let before = at_a.look(|s| s.events.len());
         let greeting = greeting(boot, 2, &[self.heartbeats.local_addr().unwrap()]);
@@ -125,7 +127,7 @@ impl MadPeer {
         (own, theirs, at[0])
     }
 
-    /// Waits until node 1 closed that connection.
+    /// Waits until node 1 has closed the connection.
     fn closed(&self, connection: &Connection, what: &str) {
         let closed = self.runtime.block_on(async { tokio::time::timeout(LONG, connection.closed()).await });
         assert!(closed.is_ok(), "{what}: left open");
@@ -149,7 +151,7 @@ fn streams_that_break_the_rules_end_the_link_and_are_counted() {
     let announced = |head: &[u8], length: usize| [head, &(length as u32).to_le_bytes(), &[0; 9]].concat();
     let back = b"B\x01\0\0";
     let nonsense = [&records(0)[..], &8_u32.to_le_bytes(), b"nonsense"].concat();
-    // Streams on its own connection, and the one on node 1's.
+    // (description, streams on the forger's connection, back channel on node 1's connection).
     type Lie = (&'static str, Vec<Vec<u8>>, Vec<u8>);
     let lies: [Lie; 9] = [
         ("no stream of records", vec![b"X\x01\0\0".to_vec()], vec![]),
@@ -165,7 +167,7 @@ fn streams_that_break_the_rules_end_the_link_and_are_counted() {
     for (what, streams, way_back) in lies {
         let (own, theirs, _) = mad.link(9, &at_a);
         let before = at_a.peer(2).refused;
-        // Kept until the end: their being dropped would be an end of its own.
+        // Keep the streams open, because dropping them would also end the link.
         let mut kept = Vec::new();
         mad.runtime.block_on(async {
             for bytes in streams {
@@ -184,7 +186,8 @@ fn streams_that_break_the_rules_end_the_link_and_are_counted() {
         until(what, || at_a.peer(2).refused == before + 1);
         assert_eq!(at_a.received(2, 0) + at_a.received(2, 1), 0, "{what}");
     }
-    // No more streams can be opened than it said (and four that a stranger has): red without the limit.
+    // The peer can open no more streams than it announced, or than the four that any client may open. Fails
+    // without the stream limit.
     let (own, _theirs, _) = mad.link(9, &at_a);
     let opened = mad.runtime.block_on(async {
         let mut opened = Vec::new();
@@ -220,7 +223,7 @@ fn absurd_greetings_false_names_and_strangers_are_refused() {
     }
     assert!(at_a.look(|s| s.events.is_empty()));
     assert_eq!(at_a.peer(2).refused, 6, "the greetings; who lies about its name is told so");
-    // Without a certificate, and by another protocol.
+    // Connect without a certificate, using the replication protocol and then an unrelated one.
     let refused = || a.cluster().health().counters.handshakes_refused;
     let token = a.token(Role::Node);
     for alpn in [pki::ALPN_SYNC, b"h3"] {
@@ -248,7 +251,7 @@ fn a_node_without_an_exchange_takes_no_records() {
     mad.closed(&connection, "no exchange");
 }
 
-/// The key of a connection, as RFC 5705 exports it, and its name.
+/// Returns a connection's heartbeat key and key ID, exported as in RFC 5705.
 fn key(connection: &Connection, dialler: u64, acceptor: u64) -> (hmac::Key, u64) {
     let mut secret = [0; 40];
     let context = [dialler.to_be_bytes(), acceptor.to_be_bytes()].concat();
@@ -263,7 +266,7 @@ fn seal(key: &hmac::Key, bytes: &mut [u8]) {
     bytes[at..].copy_from_slice(&tag.as_ref()[..SEAL_BYTES]);
 }
 
-/// A heartbeat of a boot of node 2 that hears node 1.
+/// Builds an authenticated heartbeat from incarnation `boot` of node 2, which reports node 1 as reachable.
 fn heartbeat(boot: u32, cover: HeartbeatCover, key: &hmac::Key) -> Vec<u8> {
     let me = HeardNode { it: Boot { node: 1, boot: 1 }, age_ms: 0, in_sync: false, mutual: true };
     let it = Heartbeat {
@@ -288,7 +291,7 @@ fn forged_and_repeated_heartbeats_are_refused_and_a_key_outlives_its_connection(
     let (own_key, name) = key(&own, 2, 1);
     let cover = |sequence| HeartbeatCover { path: 0, key: name, sequence };
     let stranger = UdpSocket::bind("127.0.0.1:0").unwrap();
-    // Nobody is alive by a link alone.
+    // A link alone does not make a peer alive.
     assert_eq!(at_a.alive(), [(1, 1)]);
     let mut sequence = 0;
     let mut alive = |boots: &[(u16, u32)]| {
@@ -302,7 +305,7 @@ fn forged_and_repeated_heartbeats_are_refused_and_a_key_outlives_its_connection(
     let honest = alive(&[(1, 1), (2, 9)]);
     until("all that was said", || at_a.peer(2).heartbeats_received == honest);
     let good = heartbeat(9, cover(honest), &own_key);
-    // What node 1 says of itself, under the key of its own connection.
+    // Receive a heartbeat from node 1, which uses the key of node 1's outgoing connection.
     let (their_key, their_name) = key(&theirs, 1, 2);
     let mut bytes = [0; 2_000];
     let (length, _) = mad.heartbeats.recv_from(&mut bytes).unwrap();
@@ -312,7 +315,7 @@ fn forged_and_repeated_heartbeats_are_refused_and_a_key_outlives_its_connection(
     let mut sealed = theirs_said.clone();
     seal(&their_key, &mut sealed);
     assert_eq!(sealed, theirs_said, "sealed with the key of the connection that it dialled");
-    // Each of these is counted where it belongs, and none comes through.
+    // Each of these heartbeats must be rejected and increment the right counter.
     type Counted = fn(&Exchanging) -> u64;
     let old: Counted = |it| it.peer(2).heartbeats_old;
     let forged: Counted = |it| it.peer(2).heartbeats_forged;
@@ -347,14 +350,15 @@ fn forged_and_repeated_heartbeats_are_refused_and_a_key_outlives_its_connection(
         until(what, || counted(&at_a) == before + 1);
         assert_eq!(at_a.peer(2).heartbeats_received, heard, "{what}");
     }
-    // The forged ones with high sequences did not move the window (the one of another boot did, for it was sealed).
+    // The forged heartbeats with high sequence numbers did not advance the replay window. The one from
+    // another incarnation did, because its MAC was valid.
     sequence_after(&at_a, &mad, &own_key, cover(honest + 2_000), to);
-    // QUIC is cut: heartbeats go on, under the same key.
+    // Heartbeats continue with the same key after the QUIC connections close.
     own.close(6_u32.into(), b"");
     theirs.close(6_u32.into(), b"");
     until("the link's end", || at_a.look(|s| s.links.is_empty()));
     sequence_after(&at_a, &mad, &own_key, cover(honest + 3_000), to);
-    // Another boot: the key of the old one is nothing any more.
+    // A new incarnation invalidates the key of the old one.
     let (_own, _theirs, _) = mad.link(10, &at_a);
     let before = unknown(&at_a);
     mad.heartbeats.send_to(&heartbeat(9, cover(honest + 4_000), &own_key), to).unwrap();
@@ -362,7 +366,8 @@ fn forged_and_repeated_heartbeats_are_refused_and_a_key_outlives_its_connection(
     at_a.see(&[(1, 1)]);
 }
 
-/// An honest heartbeat of that sequence comes through, and keeps node 2 alive.
+/// Asserts that a valid heartbeat with a sequence number after the one in `cover` is accepted and keeps node
+/// 2 alive.
 fn sequence_after(
     at_a: &Exchanging,
     mad: &MadPeer,

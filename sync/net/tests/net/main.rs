@@ -1,4 +1,4 @@
-//! Members of a cluster on loopback, with real QUIC and real stores.
+//! Integration tests with cluster members on loopback, using real QUIC and real stores.
 #![allow(clippy::disallowed_methods)]
 
 mod support;

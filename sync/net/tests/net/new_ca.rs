@@ -1,4 +1,4 @@
-//! A node is stolen: what it holds opens nothing afterwards.
+//! Tests for replacing the CA after a node is stolen. The stolen keys must grant no access afterwards.
 
 use crate::refuse::{ca, dial, issue, now_s};
 use crate::support::*;
@@ -23,8 +23,8 @@ fn all_connected(nodes: &[TestNode]) -> bool {
 
 #[test]
 fn a_stolen_node_opens_nothing_with_its_directory_nor_with_the_key_of_the_old_ca() {
-    // Remove the node alone, and its key still makes a certificate for a member that lives; let the old CA stay good
-    // beside the new one, and it does so as well.
+    // If the node were only removed, its CA key could still issue a certificate for a live member. The same
+    // would be true if the old CA stayed valid alongside the new one.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Witness);
     let mut stolen = TestNode::join(home.path(), "d", &nodes[0].token(Role::Node));
@@ -53,17 +53,17 @@ fn a_stolen_node_opens_nothing_with_its_directory_nor_with_the_key_of_the_old_ca
     });
     assert!(copied.cluster().health().peers.iter().all(|p| !p.connected && !p.connected_from));
 
-    // The members go on, also after a start, and the witness as well.
+    // All members, including the witness, keep working after a restart.
     for node in &mut nodes {
         node.kill();
         node.open();
     }
     until("all connections again", || all_connected(&nodes));
     nodes[1].apply("agreed");
-    // What was sealed before stays readable for all full members.
+    // Sealed secrets remain readable on all firewall nodes.
     let sealed = nodes[0].cluster().sealer().unwrap().seal("secret").unwrap();
     assert_eq!(nodes[1].cluster().sealer().unwrap().open(&sealed).as_deref(), Some("secret"));
-    // A token of before is over, a new one lets in.
+    // A token from before the CA change is invalid, but a new token works.
     let short = Duration::from_secs(3);
     let refused = TestNode::new(home.path(), "e").try_join("e", &open_token, short).unwrap_err();
     assert!(
@@ -80,7 +80,7 @@ fn a_stolen_node_opens_nothing_with_its_directory_nor_with_the_key_of_the_old_ca
 
 #[test]
 fn the_ca_stays_while_a_member_cannot_take_a_new_one() {
-    // Change it all the same, and the member that is away could never come back.
+    // If the CA were changed anyway, the offline member could never return.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Witness);
     until("all connections", || all_connected(&nodes));

@@ -1,4 +1,4 @@
-//! Two nodes without a witness: one votes.
+//! Tests for two nodes without a witness, of which only one votes.
 
 use crate::support::*;
 use tidegate_sync::cluster::{Command, Role};
@@ -6,7 +6,8 @@ use tidegate_sync_net::cluster::{Cluster, MembershipState, ProposeError, RaftRol
 
 #[test]
 fn the_second_member_s_death_hurts_nothing_and_it_recovers_the_policy_after_the_first_s() {
-    // Red when the second member votes (then its death ends all changes), or when a learner cannot recover.
+    // Fails if the second member votes, in which case its failure would block all changes, or if a learner
+    // cannot recover the cluster.
     let home = tempfile::tempdir().unwrap();
     let mut a = TestNode::found(home.path(), "a");
     let mut b = TestNode::join(home.path(), "b", &a.token(Role::Node));
@@ -25,14 +26,14 @@ fn the_second_member_s_death_hurts_nothing_and_it_recovers_the_policy_after_the_
     assert_eq!(Cluster::recover(&b.dir, &[], "test").unwrap(), 2);
     b.open();
     assert_eq!(b.apply("after the recovery"), 3);
-    // The old voter alone would go on as if nothing had happened.
+    // Without fencing, the old voter would continue alone as if nothing had happened.
     a.open();
     let standing = a.cluster().standing();
     until("the old voter to be fenced", || *standing.borrow() == MembershipState::Fenced { own: 1, now: 2 });
     until("its policy to go", || a.cluster().policy().borrow().is_none());
     let error = a.run(a.cluster().propose(change(), "test", LONG)).unwrap_err();
     assert!(matches!(error, ProposeError::Standing(_)), "{error}");
-    // It comes back as a new member.
+    // The old voter can rejoin as a new member.
     a.stop();
     let token = b.token(Role::Node);
     let again = TestNode::join(home.path(), "a-again", &token);

@@ -1,4 +1,4 @@
-//! Who is not let in, and what each side says about it.
+//! Tests for which peers are refused, and for the errors that each side reports.
 
 use crate::support::*;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -28,7 +28,7 @@ fn standing(node: &TestNode) -> MembershipState {
     node.cluster().standing().borrow().clone()
 }
 
-/// Trusts anybody: what matters is what the member says.
+/// A verifier that accepts any server, because only the member's response matters.
 #[derive(Debug)]
 struct Trusting;
 
@@ -67,7 +67,7 @@ impl ServerCertVerifier for Trusting {
     }
 }
 
-/// Dials a member with that certificate; what the client is told.
+/// Connects to a member with the given certificate chain, and returns the error that the client receives.
 pub(crate) fn dial(node: &TestNode, chain: Vec<CertificateDer<'static>>, key: &NodeKey) -> String {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let pem = key.pem();
@@ -105,7 +105,7 @@ pub(crate) fn ca(node: &TestNode) -> Ca {
 
 #[test]
 fn strange_certificates_are_refused_each_in_its_own_words_on_both_sides() {
-    // Each line is red without its check in the verifier.
+    // Each case fails without the corresponding check in the verifier.
     let home = tempfile::tempdir().unwrap();
     let (a, other) = (TestNode::found(home.path(), "a"), TestNode::found(home.path(), "x"));
     let refused = |(certificate, key): (NodeCertificate, NodeKey), words: &str| {
@@ -130,7 +130,7 @@ fn strange_certificates_are_refused_each_in_its_own_words_on_both_sides() {
 
 #[test]
 fn a_peer_of_another_version_is_refused_in_clear_words_on_both_sides() {
-    // Red without the range of versions before the rest of the hello.
+    // Fails unless the version range precedes the rest of the hello.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     nodes[2].stop();
@@ -145,13 +145,14 @@ fn a_peer_of_another_version_is_refused_in_clear_words_on_both_sides() {
     });
     assert!(logged(&["node 3 at", "was refused: no common protocol version", "the older release"]));
     assert!(logged(&["node 1 at", "was refused: no common protocol version", "the older release"]));
-    // The others go on.
+    // The other members keep working.
     nodes[0].apply("next");
     nodes[2].stop();
     nodes[2].options.versions = Versions { min: 1, max: max + 1 };
     nodes[2].open();
     until("the upgraded node to follow", || nodes[2].revision() == 2);
-    // One that speaks a version that the others do, but not the format that was agreed on, would not understand the log.
+    // A node that shares a protocol version with its peers but does not support the cluster format could not
+    // read the log.
     nodes[2].stop();
     nodes[2].options.versions = Versions { min: 1, max: 1 };
     nodes[2].open();
@@ -164,7 +165,8 @@ fn a_peer_of_another_version_is_refused_in_clear_words_on_both_sides() {
 
 #[test]
 fn a_removed_node_is_told_and_stays_out() {
-    // Red when a removed node is merely unknown in the handshake: then it never learns why.
+    // Fails if the handshake treats a removed node as merely unknown, because the node would never learn the
+    // reason.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     let at = leader(&nodes);
@@ -179,7 +181,7 @@ fn a_removed_node_is_told_and_stays_out() {
         matches!(standing(&nodes[away]), MembershipState::Removed { .. })
     });
     until("its policy to go", || nodes[away].cluster().policy().borrow().is_none());
-    // Where nobody can tell it again: red when it is not written down.
+    // Restart the node where no member can notify it again. Fails if the removal is not persisted.
     let (alone, dir) = (home.path().join("alone"), nodes[away].dir.clone());
     nodes[away].stop();
     std::fs::rename(&dir, &alone).unwrap();
@@ -191,7 +193,7 @@ fn a_removed_node_is_told_and_stays_out() {
     let command = tidegate_sync::cluster::Command::ConfirmPolicy { revision: 1 };
     let error = nodes[away].run(nodes[away].cluster().propose(command, "test", LONG)).unwrap_err();
     assert!(matches!(error, ProposeError::Standing(MembershipState::Removed { .. })), "{error}");
-    // And one that is connected.
+    // Remove a node that is connected.
     let remove = |id| nodes[at].run(nodes[at].cluster().remove(NodeId(id), "test", LONG)).unwrap();
     assert_eq!(remove(here as u64 + 1), Outcome::Done);
     until("the connected one to hear it", || {
@@ -204,7 +206,8 @@ fn a_removed_node_is_told_and_stays_out() {
 
 #[test]
 fn recovery_starts_a_generation_that_fences_the_old_one() {
-    // Red when the hello does not compare generations: the old majority would go on beside the new cluster.
+    // Fails if the hello does not compare generations. The old majority would keep running alongside the new
+    // cluster.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Witness);
     until("the policy everywhere", || nodes.iter().all(|n| n.revision() == 1));
@@ -238,7 +241,7 @@ fn recovery_starts_a_generation_that_fences_the_old_one() {
         until("its policy to go", || nodes[n].cluster().policy().borrow().is_none());
     }
     assert!(logged(&["was refused", "rebuilt the cluster without node"]));
-    // The survivor takes new members.
+    // The survivor accepts new members.
     let d = TestNode::join(home.path(), "d", &nodes[0].token(Role::Node));
     until("the new node to follow", || d.revision() == 3);
     assert_eq!((d.id(), d.cluster().health().generation), (NodeId(4), 2));
@@ -246,7 +249,8 @@ fn recovery_starts_a_generation_that_fences_the_old_one() {
 
 #[test]
 fn a_wiped_store_does_not_come_back_under_its_old_id() {
-    // Red without the store's id in the identity (first half), and in the membership (second half).
+    // The first half fails without the store ID in the identity file, and the second half without the store
+    // ID in the membership.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     nodes[2].stop();
@@ -258,7 +262,7 @@ fn a_wiped_store_does_not_come_back_under_its_old_id() {
     drop(RaftStore::create_file(&directory.store_path(), id).unwrap());
     let error = nodes[2].try_open().unwrap_err();
     assert!(matches!(error, MemberOpenError::WipedStore(_)), "{error}");
-    // Somebody makes the identity fit.
+    // Edit the identity file to match the new store.
     let mut identity = directory.identity().unwrap().unwrap();
     identity.store = id;
     directory.write_identity(&identity).unwrap();
@@ -274,7 +278,7 @@ fn a_wiped_store_does_not_come_back_under_its_old_id() {
 
 #[test]
 fn a_member_that_has_lost_its_identity_is_no_new_node() {
-    // Look for the identity alone, and the daemon goes back to its policy file.
+    // If only the identity file were checked, the daemon would fall back to its local policy file.
     let home = tempfile::tempdir().unwrap();
     let mut node = TestNode::found(home.path(), "a");
     node.stop();
@@ -287,7 +291,7 @@ fn a_member_that_has_lost_its_identity_is_no_new_node() {
 
 #[test]
 fn a_copied_directory_does_not_make_two_nodes_of_one_id() {
-    // Red without `only_one`: both would vote.
+    // Fails without `only_one`, because both nodes would vote.
     let home = tempfile::tempdir().unwrap();
     let mut nodes = three(home.path(), Role::Node);
     nodes[2].stop();
@@ -303,6 +307,6 @@ fn a_copied_directory_does_not_make_two_nodes_of_one_id() {
     copy.open();
     until("the copy to be refused", || last_error(&copy, 1).contains("two nodes share one identity"));
     until("the member's line", || logged(&["was refused", "two nodes share one identity"]));
-    // The real one is not disturbed.
+    // The real node is unaffected.
     nodes[2].apply("next");
 }

@@ -1,4 +1,5 @@
-//! Requests from daemon to daemon: whole, in bounded memory, and only between full members.
+//! Tests for requests between daemons. Responses must be complete, use bounded memory, and be available only
+//! to firewall nodes.
 
 use crate::support::*;
 use futures::{FutureExt, StreamExt};
@@ -9,7 +10,8 @@ use tidegate_sync_net::cluster::{NodeAnswer, NodeHandler, NodeRequest};
 
 const PART: usize = 32 << 10;
 
-/// Answers with as many parts as the path says, and counts them; "broken" breaks off in the middle, "fault" fails there.
+/// Returns a handler that replies with as many parts as the path specifies, and counts them in `made`. The
+/// path "broken" returns an error halfway, and "fault" panics there.
 fn handler(made: Arc<AtomicU64>) -> NodeHandler {
     Arc::new(move |from, request| {
         let made = made.clone();
@@ -45,11 +47,11 @@ fn answers_stream_whole_or_are_broken_and_a_witness_gets_none() {
     let reply = a.run(a.cluster().ask_node(b.id(), &request("3", Some(vec![7; 1000])), LONG)).unwrap();
     assert_eq!(reply.status, 207);
     let body = a.run(reply.all(1 << 20)).unwrap();
-    // Red when the answering side believes what the asker calls itself.
+    // Fails if the responder trusts the identity that the requester claims.
     let head = format!("{} uid 0 (root) (via node {}) Some(1000)\n", a.id(), a.id());
     assert!(body.starts_with(head.as_bytes()), "{}", String::from_utf8_lossy(&body[..80]));
     assert_eq!(body.len(), head.len() + 3 * PART);
-    // Red when an answer that ends too early passes for a short one.
+    // Fails if a truncated response is mistaken for a complete one.
     for path in ["broken", "fault"] {
         let broken = a.run(async {
             let broken = request(path, None);
@@ -59,12 +61,13 @@ fn answers_stream_whole_or_are_broken_and_a_witness_gets_none() {
     }
     let long = a.run(a.cluster().ask_node(b.id(), &request("100", None), LONG)).unwrap();
     assert!(a.run(long.all(1 << 20)).unwrap_err().contains("too long"));
-    // Red when a witness is answered, which sees no sessions.
+    // Fails if a witness gets a response, because witnesses must not see sessions.
     let refused = witness.run(witness.cluster().ask_node(b.id(), &request("1", None), LONG)).unwrap();
     assert_eq!(refused.status, 403);
 }
 
-/// Red when a node carries out what it is asked for though the asker has given up: it may hear of it seconds later.
+/// Fails if a node executes a request that the requester has already abandoned. The request may arrive
+/// seconds later.
 #[test]
 fn nothing_is_changed_for_an_asker_that_does_not_wait_any_more() {
     let home = tempfile::tempdir().unwrap();
@@ -80,11 +83,11 @@ fn nothing_is_changed_for_an_asker_that_does_not_wait_any_more() {
     let ask = || a.run(a.cluster().ask_node(b.id(), &change, LONG)).unwrap().status;
     assert_eq!(ask(), 200);
     for _ in 0..20 {
-        // The request leaves, and is dropped before anything can have come back.
+        // The request is sent, and its future is dropped before any response can arrive.
         assert!(a.run(async { a.cluster().ask_node(b.id(), &change, LONG).now_or_never() }).is_none());
     }
     assert_eq!(ask(), 200);
-    // On a busy machine one may be carried out before its asker has given up.
+    // On a busy machine, a request may be executed before the requester abandons it.
     let done = done.load(Ordering::SeqCst);
     assert!((2..12).contains(&done), "{done} of 22 were carried out");
 }
@@ -99,18 +102,19 @@ fn a_slow_reader_holds_up_its_own_answers_and_nothing_else() {
     let ask = || a.run(a.cluster().ask_node(b.id(), &request("1000000", None), LONG)).unwrap();
     let mut slow: Vec<_> = (0..8).map(|_| ask()).collect();
     assert_eq!(ask().status, 503, "a ninth at the same time");
-    // They stop when the windows are full: red without back-pressure, which would make 32 GiB each.
+    // The responses stall when the flow control windows are full. Without backpressure, each would produce 32
+    // GiB.
     let mut before = u64::MAX;
     until("them to stand still", || {
         std::thread::sleep(std::time::Duration::from_millis(300));
         std::mem::replace(&mut before, made.load(Ordering::Relaxed)) == made.load(Ordering::Relaxed)
     });
     assert!(before * (PART as u64) < 64 << 20, "{before} parts");
-    // Red when they take up the connection: nobody else's question would be answered.
+    // Fails if the stalled responses block the connection, so that no other request is answered.
     let reports = a.run(a.cluster().reports(LONG));
     assert!(reports.iter().all(|(.., report)| report.is_ok()), "{reports:?}");
     assert_eq!(a.apply("meanwhile"), 2);
-    // They go on where they were, and stop being made when nobody reads them.
+    // The responses resume where they stalled, and are cancelled when their readers are dropped.
     for reply in &mut slow {
         assert!(a.run(reply.next()).unwrap().is_some());
     }

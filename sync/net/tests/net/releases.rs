@@ -1,4 +1,4 @@
-//! Members that join a cluster of an older release.
+//! Tests for members that join a cluster of an older release.
 
 use crate::support::*;
 use tidegate_sync::cluster::{ClusterState, Member, NodeId, Role};
@@ -7,8 +7,8 @@ use tidegate_sync::raft::found;
 use tidegate_sync_net::cluster::Versions;
 use tidegate_sync_net::store::RaftStore;
 
-/// A member of a cluster that has agreed on that format, of the release that speaks nothing newer. Another member of that
-/// release was never heard, so nobody raises the format meanwhile.
+/// Starts a member of a cluster that uses `format`, simulating a release that supports nothing newer. A
+/// second member is listed but never connects, so the format is not raised.
 fn of_older_release(home: &std::path::Path, format: Format) -> TestNode {
     let mut node = TestNode::found(home, "old");
     let mut state = ClusterState::clone(&node.cluster().state().borrow());
@@ -29,14 +29,15 @@ fn of_older_release(home: &std::path::Path, format: Format) -> TestNode {
 
 #[test]
 fn who_joins_a_cluster_of_an_older_release_gets_its_policy() {
-    // Red when a joined node takes the newest format for agreed until its log tells: it refuses all members of the older
-    // release, and the log is what they would bring.
+    // Fails if a new member assumes the newest format until its log says otherwise. It would reject all
+    // members of the older release, and so would never receive the log.
     for format in [Format::FIRST, Format(1), Format(Format::NEWEST.0 - 1)] {
         let home = tempfile::tempdir().unwrap();
         let old = of_older_release(home.path(), format);
         let new = TestNode::join(home.path(), "new", &old.token(Role::Node));
         until("the policy at the new node", || new.revision() == 1);
-        // By way of the new one, too; it is the others' format that the witness learns.
+        // Join through the new member too. The witness must learn the cluster's format, not that member's
+        // newest one.
         let mut witness = TestNode::join(home.path(), "w", &new.token(Role::Witness));
         until("the policy at the witness", || witness.revision() == 1);
         witness.kill();

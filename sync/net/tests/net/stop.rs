@@ -1,11 +1,12 @@
-//! A member stops.
+//! Tests for stopping a member.
 
 use crate::support::*;
 use tidegate_sync_net::cluster::Cluster;
 
 #[test]
 fn a_stopped_member_gives_its_address_back_while_its_handle_is_still_held() {
-    // Red without the release: whoever still looks at the old member keeps the new one from listening.
+    // Fails if shutdown does not release the socket. A remaining handle to the old member would prevent the
+    // new one from listening.
     let home = tempfile::tempdir().unwrap();
     let node = TestNode::found(home.path(), "a");
     let old = node.cluster().clone();

@@ -1,4 +1,4 @@
-//! Members whose store is not what it was.
+//! Tests for members whose Raft store was replaced or damaged.
 
 use crate::support::*;
 use std::path::PathBuf;
@@ -9,14 +9,14 @@ fn store(node: &TestNode) -> PathBuf {
     node.dir.join("raft.redb")
 }
 
-/// Three voters; the returned one does not lead.
+/// Starts three voters. Returns them with the indexes of the leader and of a follower.
 fn three_and_a_follower(home: &std::path::Path) -> (Vec<TestNode>, usize, usize) {
     let nodes = three(home, Role::Node);
     let leader = leader(&nodes);
     (nodes, leader, (leader + 1) % 3)
 }
 
-/// Removes the member and lets its directory's successor join; it must be the fourth.
+/// Removes the follower and joins a replacement from a new directory, which must get node ID 4.
 fn comes_back_as_another(nodes: &mut [TestNode], leader: usize, follower: usize, home: &std::path::Path) {
     let gone = nodes[leader].cluster().state().borrow().find(["a", "b", "c"][follower]).unwrap();
     let remove = tidegate_sync::cluster::Command::Remove { node: gone };
@@ -30,7 +30,7 @@ fn comes_back_as_another(nodes: &mut [TestNode], leader: usize, follower: usize,
 
 #[test]
 fn an_older_copy_of_the_store_stops_its_member() {
-    // Red when it follows, and votes, again although it forgot what it had acknowledged.
+    // Fails if the member follows and votes again although it has lost entries that it acknowledged.
     let home = tempfile::tempdir().unwrap();
     let (mut nodes, leader, follower) = three_and_a_follower(home.path());
     nodes[follower].stop();
@@ -38,8 +38,8 @@ fn an_older_copy_of_the_store_stops_its_member() {
     nodes[follower].open();
     let first = nodes[leader].apply("first policy");
     until("the follower is back", || nodes[follower].revision() == first);
-    // Only the leader can notice the loss, so it must have received an acknowledgement. Without the third member no policy is
-    // committed until it has.
+    // Only the leader can detect the loss, and only if it has received an acknowledgement. With the third
+    // member stopped, no policy is committed without one.
     let third = 3 - leader - follower;
     nodes[third].stop();
     (0..5).for_each(|n| _ = nodes[leader].apply(&format!("policy {n}")));
@@ -63,8 +63,8 @@ fn an_older_copy_of_the_store_stops_its_member() {
 
 #[test]
 fn a_damaged_store_is_refused_and_its_node_comes_back_under_a_new_number() {
-    // Red when a member starts on a store of which a bit flipped or the end is missing, or when it does not
-    // say what to do.
+    // Fails if a member starts on a store with a flipped bit or a missing end, or if the error does not say
+    // what to do.
     let home = tempfile::tempdir().unwrap();
     let (mut nodes, leader, follower) = three_and_a_follower(home.path());
     let last = nodes[leader].apply("a policy that is easy to find in the file");
@@ -79,7 +79,7 @@ fn a_damaged_store_is_refused_and_its_node_comes_back_under_a_new_number() {
         std::fs::write(store(&nodes[follower]), bytes).unwrap();
         let error = nodes[follower].try_open().unwrap_err().to_string();
         assert!(error.contains("damaged") && error.contains("cluster remove"), "{damage}: {error}");
-        // The others go on.
+        // The other members keep working.
         nodes[leader].apply(&format!("while {damage}"));
     }
     comes_back_as_another(&mut nodes, leader, follower, home.path());

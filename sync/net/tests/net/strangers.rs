@@ -1,4 +1,4 @@
-//! Callers that nobody knows: they cost little, and shut nobody out.
+//! Tests with unauthenticated clients, which must use few resources and must not lock out others.
 
 use crate::support::*;
 use quinn::Connection;
@@ -13,12 +13,12 @@ use tokio::net::UdpSocket;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-/// Callers at the same time.
+/// The number of concurrent clients.
 const CROWD: usize = 200;
-/// Where the member's process finds its directory; in others there is none.
+/// The environment variable that gives the child process its directory. It is unset in other processes.
 const DIRECTORY: &str = "TIDEGATE_TEST_MEMBER";
 
-/// Not a test: what [`Alone`] runs.
+/// Not a test: this is the child process that [`Alone`] runs.
 #[test]
 #[ignore = "fixture: other tests run it as a child process"]
 fn a_member_in_a_process_of_its_own() {
@@ -27,11 +27,11 @@ fn a_member_in_a_process_of_its_own() {
     for _ in 0..2 {
         println!("\ntoken {}", node.token(Role::Node));
     }
-    // Until the test ends.
+    // Block until the parent test closes stdin.
     let _ = std::io::stdin().read(&mut [0]);
 }
 
-/// A member whose memory is its own.
+/// A member in a separate process, so that its memory use can be measured.
 struct Alone {
     process: Child,
     tokens: Vec<JoinToken>,
@@ -51,7 +51,7 @@ impl Alone {
             line.unwrap().strip_prefix("token ").map(|text| JoinToken::parse(text).unwrap())
         };
         let tokens = lines.by_ref().filter_map(token).take(2).collect();
-        // What it says later goes nowhere, and does not end it.
+        // Discard later output, so that the child does not die of a broken pipe.
         std::thread::spawn(move || lines.for_each(drop));
         Alone { process, tokens }
     }
@@ -76,7 +76,8 @@ fn joining(token: &JoinToken) -> quinn::ClientConfig {
     quinn::ClientConfig::new(std::sync::Arc::new(crypto))
 }
 
-/// Sends ahead as much as it may, on as many streams as it may, until it is hung up on; a request never comes to its end.
+/// Sends as much data on as many streams as flow control allows, until the connection is closed. No request
+/// is ever completed.
 async fn fill(connection: Connection) {
     const LONGEST: usize = 64 << 10;
     let mut streams = JoinSet::new();
@@ -91,10 +92,11 @@ async fn fill(connection: Connection) {
     }
 }
 
-/// Callers who were hung up on, or not let in.
+/// The number of connection attempts that were refused or closed.
 static SENT_AWAY: AtomicUsize = AtomicUsize::new(0);
 
-/// Callers from that address who never say what they want, and call again when they are sent away.
+/// Starts `CROWD` clients at address `from` that never complete a request, and reconnect whenever they are
+/// disconnected.
 async fn crowd(from: &str, to: SocketAddr, config: quinn::ClientConfig) -> JoinSet<()> {
     let endpoint = quinn::Endpoint::client(SocketAddr::new(from.parse().unwrap(), 0)).unwrap();
     let mut all = JoinSet::new();
@@ -117,18 +119,19 @@ async fn crowd(from: &str, to: SocketAddr, config: quinn::ClientConfig) -> JoinS
 
 #[test]
 fn two_hundred_who_begin_to_join_and_say_nothing_cost_little_and_others_join() {
-    // Red without the bounds of a stranger's streams and bytes, or of their number.
+    // Fails without the limits on an unauthenticated client's streams and bytes, or on the number of such
+    // clients.
     let home = tempfile::tempdir().unwrap();
     let alone = Alone::start(home.path());
     let token = &alone.tokens[0];
-    // What a first join costs anyway.
+    // Exclude the one-time cost of the first join from the measurement.
     let _b = TestNode::join(home.path(), "b", token);
     let before = alone.memory_kib("VmRSS:");
     let runtime = Runtime::new().unwrap();
     let crowd = runtime.block_on(crowd("127.0.0.2", token.addresses[0], joining(token)));
     let grown = || alone.memory_kib("VmHWM:").saturating_sub(before);
     let is_little = || grown() < 20 << 10;
-    // Whoever is let in has sent what it can by then.
+    // By then, every admitted client has sent as much as it can.
     until("all to have called twice", || SENT_AWAY.load(Relaxed) >= 2 * CROWD || !is_little());
     assert!(is_little(), "{} KiB", grown());
     let _c = TestNode::join(home.path(), "c", &alone.tokens[1]);
@@ -137,7 +140,8 @@ fn two_hundred_who_begin_to_join_and_say_nothing_cost_little_and_others_join() {
     drop(crowd);
 }
 
-/// A way by which one answer comes back, and no other: the handshake that takes it never ends.
+/// Starts a UDP relay that returns only the first reply to each client, so that a handshake through it never
+/// completes. Returns the relay's address.
 async fn dead_end(to: SocketAddr) -> SocketAddr {
     let (front, back) =
         (UdpSocket::bind("127.0.0.3:0").await.unwrap(), UdpSocket::bind("127.0.0.3:0").await.unwrap());
@@ -166,7 +170,8 @@ async fn dead_end(to: SocketAddr) -> SocketAddr {
 
 #[test]
 fn handshakes_that_never_end_keep_nobody_from_joining() {
-    // Red when they hold their places for as long as a handshake may take: others wait for one in vain.
+    // Fails if incomplete handshakes keep their slots for the full handshake timeout, so that other clients
+    // never get one.
     let home = tempfile::tempdir().unwrap();
     let a = TestNode::found(home.path(), "a");
     let token = a.token(Role::Node);

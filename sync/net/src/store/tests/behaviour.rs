@@ -1,4 +1,4 @@
-//! What it does on a good disk.
+//! Tests for the Raft store on a healthy disk.
 
 use super::disk::TestDisk;
 use super::*;
@@ -6,7 +6,8 @@ use raft::StorageError;
 
 #[test]
 fn what_was_persisted_is_there_after_each_call_and_after_opening_again() {
-    // Red when a call forgets a part, leaves a truncated entry, or the file differs from what is read.
+    // Fails if a call omits part of its data or keeps an entry that should be truncated, or if the reopened
+    // file differs from the in-memory view.
     let disk = TestDisk::default();
     let mut store = RaftStore::create(disk.clone(), ID).unwrap();
     assert!(store.is_empty());
@@ -17,7 +18,7 @@ fn what_was_persisted_is_there_after_each_call_and_after_opening_again() {
         call.tell(&mut model);
         assert_eq!(view(&store).unwrap(), model, "after call {number}");
         assert!(!store.is_empty());
-        // In turn as after a crash of the process and after an orderly end.
+        // Alternate between a process crash and a clean shutdown.
         match number % 2 {
             0 => store.abandon(),
             _ => store.close().unwrap(),
@@ -41,7 +42,8 @@ fn filled() -> RaftStore {
 
 #[test]
 fn reads_outside_the_log_say_on_which_side() {
-    // Log 31..=41 behind a snapshot at 30. Red when a compacted entry is "unavailable" or the reverse.
+    // The log holds entries 31..=41 after a snapshot at 30. Fails if a compacted entry is reported as
+    // unavailable, or vice versa.
     let store = filled();
     let read = |low, high, max| store.entries(low, high, max, GetEntriesContext::empty(false));
     assert_eq!((store.first_index().unwrap(), store.last_index().unwrap()), (31, 41));
@@ -51,7 +53,7 @@ fn reads_outside_the_log_say_on_which_side() {
     assert_eq!(read(31, 43, None), Err(StorageError::Unavailable.into()));
     assert_eq!(read(31, 31, None), Ok(vec![]));
     assert_eq!(read(31, 40, None).unwrap(), entries(31..=39, 3, 100));
-    // At least one, otherwise no more bytes than asked for.
+    // A read returns at least one entry, and otherwise respects the byte limit.
     assert_eq!(read(31, 40, Some(0)).unwrap().len(), 1);
     assert_eq!(read(31, 40, Some(250)).unwrap().len(), 2);
     assert_eq!(read(41, 42, Some(10)).unwrap().len(), 1);
@@ -69,7 +71,8 @@ fn a_compaction_to_what_is_compacted_already_changes_nothing() {
 
 #[test]
 fn what_cannot_be_is_refused_and_changes_nothing() {
-    // Each would lose something agreed, or leave a log that raft-rs panics on. Red without its check.
+    // Each call would lose committed data, or leave a log on which raft-rs panics. Each case fails without
+    // the corresponding check.
     let gap = append(entries(43..=44, 4, 10), hard(4, 3, 41));
     let back = append(vec![entry(42, 3, 10), entry(43, 2, 10)], hard(4, 3, 41));
     let agreed = append(vec![entry(41, 4, 10)], hard(4, 3, 41));
@@ -96,7 +99,7 @@ fn what_cannot_be_is_refused_and_changes_nothing() {
             matches!(&error, StoreError::Corrupt(text) if text.contains("inconsistent write")),
             "{error}"
         );
-        // And from then on nothing, whatever it is.
+        // After the error, every further call fails too.
         assert_eq!(append(Vec::new(), hard(9, 1, 41)).make(&mut store), Err(error));
         drop(store);
         assert_eq!(view(&RaftStore::open(disk).unwrap()).unwrap(), before);
@@ -105,7 +108,8 @@ fn what_cannot_be_is_refused_and_changes_nothing() {
 
 #[test]
 fn an_entry_sent_again_may_overwrite_itself() {
-    // Followers get agreed entries again after a lost answer. Red when that counts as a change.
+    // A follower receives committed entries again after its response is lost. Fails if that is treated as a
+    // modification.
     let mut store = filled();
     let before = view(&store).unwrap();
     append(vec![entry(41, 3, 300_000)], hard(4, 3, 41)).make(&mut store).unwrap();

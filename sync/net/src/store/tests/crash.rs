@@ -1,22 +1,22 @@
-//! Power failures: after each thing done to the disk, with what was not synced lost, kept in part, or torn.
+//! Simulates a power failure after every disk operation. Unsynced writes are lost, partly kept or torn.
 
 use super::disk::{DiskOp, TestDisk, redo};
 use super::*;
 
-/// What happens to a write that was not synced.
+/// The outcome of unsynced writes after a power failure.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum WriteFate {
     Lost,
     Done,
-    /// Each by its own luck.
+    /// Each write is kept or lost at random.
     Some,
-    /// Each sector by its own luck.
+    /// Each 512-byte sector is kept or lost at random.
     Sectors,
-    /// Cut at any byte.
+    /// Each write is truncated at a random byte.
     Cut,
 }
 
-/// What is left of `synced` and of operations that were not.
+/// Returns the disk image after a power failure: `synced`, plus the parts of the unsynced `ops` that survive.
 pub(super) fn after_crash(
     synced: &[u8],
     ops: &[DiskOp],
@@ -46,7 +46,7 @@ pub(super) fn after_crash(
     image
 }
 
-/// Whether `seen` is `model` but for a commit index that need not have been synced.
+/// Returns true if `seen` equals `model`, allowing an older commit index down to `synced_commit`.
 pub(super) fn same(seen: &StoreView, model: &StoreView, synced_commit: u64) -> bool {
     let mut model = model.clone();
     let commit = seen.hard.commit;
@@ -56,7 +56,8 @@ pub(super) fn same(seen: &StoreView, model: &StoreView, synced_commit: u64) -> b
     *seen == model
 }
 
-/// Crashes at each operation; returns how many images went back and forward over the call in flight.
+/// Simulates a crash after every disk operation. Returns the number of images in which the call in flight was
+/// rolled back, and the number in which it was completed.
 fn crash_everywhere(fates: &[WriteFate], seed: u64) -> (usize, usize) {
     let disk = TestDisk::default();
     let mut store = RaftStore::create(disk.clone(), ID).unwrap();
@@ -106,8 +107,9 @@ fn crash_everywhere(fates: &[WriteFate], seed: u64) -> (usize, usize) {
 
 #[test]
 fn what_was_acknowledged_is_back_after_any_crash() {
-    // Red when `persist` returns before its sync, or when a store in the middle of a write is refused or
-    // mixed. Both sides of the call in flight must have been seen, or the disk tears nothing.
+    // Fails if `persist` returns before its sync, or if a store that crashed during a write is rejected or
+    // inconsistent. Both outcomes of the call in flight must occur, or the simulated disk is not tearing any
+    // writes.
     let fates = [WriteFate::Lost, WriteFate::Done, WriteFate::Some, WriteFate::Sectors, WriteFate::Cut];
     for seed in [1, 2, 3] {
         let (back, forward) = crash_everywhere(&fates, seed);
@@ -117,7 +119,8 @@ fn what_was_acknowledged_is_back_after_any_crash() {
 
 #[test]
 fn a_crash_while_it_is_opened_again_loses_nothing() {
-    // Opening repairs, and so writes. Red when a repair that was cut off leaves something unusable.
+    // Opening the store repairs it, which writes to disk. Fails if an interrupted repair leaves the store
+    // unusable.
     let disk = TestDisk::default();
     let mut store = RaftStore::create(disk.clone(), ID).unwrap();
     let mut model = StoreView::default();

@@ -1,12 +1,13 @@
-//! Flipped bits and truncated files: refused, or read exactly as written.
+//! Tests with flipped bits and truncated files. The store must either be rejected or be read exactly as
+//! written.
 
 use super::disk::TestDisk;
 use super::*;
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// A life's store as a crash leaves it, and as an orderly end does; and what is in it. Without an
-/// unsynced commit index at its end, so that nothing may be read otherwise.
+/// Returns the store's disk images after a crash and after a clean shutdown, and their expected contents. The
+/// last call is synced, so that only one result is valid.
 fn images() -> (Vec<Vec<u8>>, StoreView) {
     let disk = TestDisk::default();
     let mut store = RaftStore::create(disk.clone(), ID).unwrap();
@@ -28,7 +29,7 @@ struct DamageTally {
     unharmed: usize,
 }
 
-/// Opens each image that `damage` makes, on a thread of its own, so that a hang is seen as one.
+/// Opens each image that `damage` produces. A separate thread does the work, so that a hang can be detected.
 fn open_all(
     model: &StoreView,
     count: usize,
@@ -41,7 +42,7 @@ fn open_all(
             let disk = TestDisk::of(&image);
             let seen = RaftStore::open(disk.clone()).map(|mut store| {
                 let seen = view(&store);
-                // What was opened must also be fit to go on with.
+                // A store that opens must also accept further writes.
                 let next = hard(9, 2, 290);
                 append(entries(331..=340, 9, 500), next).make(&mut store).unwrap();
                 store.abandon();
@@ -75,19 +76,20 @@ fn flip(image: &[u8], bit: usize) -> (String, Vec<u8>) {
     (format!("bit {} of byte {}", bit % 8, bit / 8), image)
 }
 
-/// `make soak` tries them all, which takes minutes.
+/// Returns true if `TIDEGATE_LONG` is set, as by `make soak`. The tests then try all cases, which takes
+/// minutes.
 fn is_long() -> bool {
     std::env::var_os("TIDEGATE_LONG").is_some_and(|value| value != "0")
 }
 
 #[test]
 fn bits_of_every_byte_of_the_headers() {
-    // Red without our header's checksum, and without the mark: redb goes back a transaction when a commit
-    // slot is damaged.
+    // Fails without the checksum of Tidegate's header, or without its `Mark`. redb rolls back one transaction
+    // when a commit slot is damaged.
     let (images, model) = images();
     for image in images {
         let ours = (0..40).chain(508..548).chain(1_020..1_060);
-        // Another one in each byte.
+        // In a short run, flip only one bit per byte, at a varying position.
         let is_tried = |bit: &usize| is_long() || bit % 8 == bit / 8 % 8;
         let bits = ours.chain(4_096..4_096 + 330).flat_map(|byte| byte * 8..byte * 8 + 8).filter(is_tried);
         let bits: Vec<usize> = bits.collect();
@@ -99,8 +101,9 @@ fn bits_of_every_byte_of_the_headers() {
 
 #[test]
 fn bits_all_over_the_file() {
-    // Red without the mark, and without both redb's check on opening and our checksums: either suffices
-    // for a single bit, redb reads changed bytes as they are.
+    // Fails without the `Mark`, or if both redb's integrity check on opening and the store's own checksums
+    // are missing. Either of the two detects a single flipped bit. Otherwise, redb returns modified bytes as
+    // they are.
     let flips = if is_long() { 3_000 } else { 400 };
     let (images, model) = images();
     for (image, seed) in images.into_iter().zip([11, 12]) {
@@ -121,7 +124,7 @@ fn bits_all_over_the_file() {
 
 #[test]
 fn many_bytes_at_once() {
-    // Zeroed or noisy stretches of 1 byte to 64 KiB, as bad media leave them.
+    // Overwrites ranges of 1 byte to 64 KiB with zeros or noise, as failing media do.
     const DAMAGES: usize = 600;
     let (images, model) = images();
     for (image, seed) in images.into_iter().zip([21, 22]) {
@@ -140,7 +143,7 @@ fn many_bytes_at_once() {
 
 #[test]
 fn every_kind_of_truncation() {
-    // Red when a file that ends after our header is taken for a new store.
+    // Fails if a file that ends after Tidegate's header is treated as a new store.
     let (images, model) = images();
     for image in images {
         let mut lengths: Vec<usize> = (0..4_096 + 400).step_by(37).collect();
@@ -151,14 +154,14 @@ fn every_kind_of_truncation() {
             let length = lengths[number];
             (format!("cut to {length}"), image[..length].to_vec())
         });
-        // What is cut off may have been empty.
+        // A few truncations are harmless, because the removed part was unused.
         assert!(tally.refused > 500 && tally.unharmed < 10, "{tally:?}");
     }
 }
 
 #[test]
 fn an_older_copy_of_redbs_part_is_noticed() {
-    // The mark is one ahead of the state record. Red when it is not compared.
+    // The sequence number in the `Mark` is one ahead of the state record. Fails if the two are not compared.
     let disk = TestDisk::default();
     let mut store = RaftStore::create(disk.clone(), ID).unwrap();
     let life = life();
@@ -176,7 +179,7 @@ fn an_older_copy_of_redbs_part_is_noticed() {
 
 #[test]
 fn damage_while_it_is_open_is_noticed_when_it_is_read() {
-    // Red when reads trust redb: it hands out, or panics on, what rotted under it.
+    // Fails if reads trust redb, which returns or panics on data that was corrupted after opening.
     let (images, model) = images();
     let (mut random, mut noticed) = (StoreRandom(31), 0);
     for _ in 0..300 {
@@ -189,7 +192,7 @@ fn damage_while_it_is_open_is_noticed_when_it_is_read() {
             Err(error) => {
                 assert!(error.to_string().contains("damaged"), "{error}");
                 noticed += 1;
-                // It stays failed.
+                // The failure is permanent.
                 assert!(view(&store).is_err());
             }
         }

@@ -1,16 +1,17 @@
-//! A disk for tests: it knows what was synced, and can lose or tear the rest, be full, or fail.
+//! A simulated disk that records writes and syncs, so that tests can lose or tear unsynced writes. It can
+//! also be full or fail.
 
 use redb::StorageBackend;
 use std::io::{Error, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// One thing that was done to the disk.
+/// A recorded disk operation.
 #[derive(Clone, Debug)]
 pub(super) enum DiskOp {
     Write(u64, Vec<u8>),
     SetLen(u64),
     Sync,
-    /// The test's: everything up to here was acknowledged.
+    /// A marker from the test: all calls up to this point were acknowledged.
     Ack,
 }
 
@@ -18,15 +19,16 @@ pub(super) enum DiskOp {
 struct DiskState {
     image: Vec<u8>,
     ops: Vec<DiskOp>,
-    /// Longest image, in bytes.
+    /// The maximum image size, in bytes.
     quota: Option<u64>,
-    /// Fails from then on: counts writes and changes of length, or syncs.
+    /// The number of writes and length changes that succeed before all further ones fail. `fail_sync_in` does
+    /// the same for syncs.
     fail_write_in: Option<u64>,
     fail_sync_in: Option<u64>,
     closed: bool,
 }
 
-/// Cloned, it is the same disk.
+/// A handle to a simulated disk. Clones share the same disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TestDisk(Arc<Mutex<DiskState>>);
 
@@ -70,7 +72,7 @@ impl TestDisk {
     }
 }
 
-/// Does `op` to an image.
+/// Applies `op` to a disk image.
 pub(super) fn redo(image: &mut Vec<u8>, op: &DiskOp) {
     match op {
         DiskOp::Write(at, data) => {

@@ -1,9 +1,10 @@
-//! Disks that are full or fail.
+//! Tests for the Raft store on disks that are full or fail.
 
 use super::disk::TestDisk;
 use super::*;
 
-/// Runs a life on a disk until a call fails; what had been acknowledged, and the error.
+/// Runs the calls of `life()` from index `from` until one fails, and applies the acknowledged calls to
+/// `model`. Returns the failed call's index and its error.
 fn run(disk: &TestDisk, from: usize, store: RaftStore, model: &mut StoreView) -> Option<(usize, StoreError)> {
     let mut store = store;
     for (number, call) in life().iter().enumerate().skip(from) {
@@ -11,7 +12,7 @@ fn run(disk: &TestDisk, from: usize, store: RaftStore, model: &mut StoreView) ->
             Ok(()) => call.tell(model),
             Err(error) => {
                 let before = disk.image();
-                // It stays failed, and nothing more is written, not when it is dropped either.
+                // The failure is permanent, and nothing more is written, not even when the store is dropped.
                 assert_eq!(call.make(&mut store), Err(error.clone()));
                 assert_eq!(store.flush(), Err(error.clone()));
                 assert!(store.snapshot(0, 0).is_err());
@@ -24,7 +25,8 @@ fn run(disk: &TestDisk, from: usize, store: RaftStore, model: &mut StoreView) ->
     None
 }
 
-/// Opened on a repaired disk: what was acknowledged, and at most the call that failed with it.
+/// Reopens the image on a healthy disk. The store must contain all acknowledged calls, and at most the failed
+/// call in addition.
 fn check(disk: &TestDisk, model: &StoreView, failed: usize) {
     let image = disk.image();
     let store = RaftStore::open(TestDisk::of(&image)).unwrap();
@@ -35,7 +37,7 @@ fn check(disk: &TestDisk, model: &StoreView, failed: usize) {
     let mut between = next.clone();
     between.hard.commit = model.hard.commit;
     assert!(seen == *model || seen == next || seen == between, "after call {failed} failed");
-    // And it can be used again.
+    // The store must accept writes again.
     let mut model = seen;
     let mut store = store;
     append(Vec::new(), hard(90, 1, model.hard.commit)).make(&mut store).unwrap();
@@ -45,7 +47,7 @@ fn check(disk: &TestDisk, model: &StoreView, failed: usize) {
 
 #[test]
 fn a_write_that_fails_is_an_error_and_what_was_acknowledged_stays() {
-    // Red when an error is swallowed, or when a failed call destroys what was there before it.
+    // Fails if an error is swallowed, or if a failed call destroys earlier data.
     let mut failures = 0;
     for count in 0.. {
         let disk = TestDisk::default();
@@ -62,7 +64,7 @@ fn a_write_that_fails_is_an_error_and_what_was_acknowledged_stays() {
 
 #[test]
 fn a_sync_that_fails_is_an_error_and_what_was_acknowledged_stays() {
-    // Red when `persist` answers before its sync has succeeded.
+    // Fails if `persist` returns success before its sync has succeeded.
     let mut failures = 0;
     for count in 0.. {
         let disk = TestDisk::default();
@@ -79,7 +81,7 @@ fn a_sync_that_fails_is_an_error_and_what_was_acknowledged_stays() {
 
 #[test]
 fn a_full_disk_is_told_as_such_and_what_was_acknowledged_stays() {
-    // Red when the operator is told of a damaged store instead, and would throw it away.
+    // Fails if a full disk is reported as a damaged store, which the operator would then discard.
     let longest = {
         let disk = TestDisk::default();
         let store = RaftStore::create(disk.clone(), ID).unwrap();
@@ -101,7 +103,7 @@ fn a_full_disk_is_told_as_such_and_what_was_acknowledged_stays() {
         let Some((number, error)) = run(&disk, 0, store, &mut model) else { continue };
         assert!(matches!(error, StoreError::Full(_)), "{error}");
         check(&disk, &model, number);
-        // Still full: said again, and nothing lost by the attempt.
+        // Reopening on the full disk may report it again, but must not lose any data.
         if let Err(error) = RaftStore::open(disk.clone()) {
             assert!(matches!(error, StoreError::Full(_)), "{error}");
         }

@@ -1,4 +1,4 @@
-//! The store as a file: its mode, its lock, its name.
+//! Tests for the store's file: its permissions, its lock and its name.
 
 use super::*;
 use crate::store::StoreOpenError;
@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 
 #[test]
 fn one_opener_only_and_only_a_private_file() {
-    // Red without the lock (two daemons on one store), or when others may write what is voted.
+    // Fails without the lock, which would allow two daemons on one store, or if other users could modify the
+    // stored votes.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft.redb");
     assert!(matches!(RaftStore::open_file(&path), Err(StoreOpenError::File { .. })));
@@ -50,7 +51,7 @@ fn what_is_no_store_is_refused_by_name() {
 
 #[test]
 fn a_creation_that_was_cut_off_can_be_repeated() {
-    // Red when what an earlier attempt left is taken for a store, or stands in the way.
+    // Fails if a leftover from an earlier attempt is treated as a store, or blocks the new attempt.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft.redb");
     std::fs::write(dir.path().join("raft.redb.new"), vec![1; 50_000]).unwrap();

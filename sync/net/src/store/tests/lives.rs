@@ -1,10 +1,10 @@
-//! Random lives with many crashes each, against the model.
+//! Compares the store with a model over random call sequences with many crashes.
 
 use super::crash::{WriteFate, after_crash, same};
 use super::disk::{DiskOp, TestDisk, redo};
 use super::*;
 
-/// A call that could follow.
+/// Returns a random call that is valid in the model's current state.
 fn next_call(model: &StoreView, random: &mut StoreRandom) -> Call {
     let (base, commit) = (model.snapshot.get_metadata().clone(), model.hard.commit);
     let last = base.index + model.entries.len() as u64;
@@ -31,7 +31,7 @@ fn next_call(model: &StoreView, random: &mut StoreRandom) -> Call {
         _ => {
             let from = up_to(commit.max(base.index) + 1, last + 1, random);
             let to = from + up_to(0, 5, random);
-            // A conflicting tail is of a newer term.
+            // Entries that replace the tail of the log must have a newer term.
             let hard = HardState { term: hard.term + u64::from(from <= last), ..hard };
             let bytes = if random.below(20) == 0 { 60_000 } else { random.below(900) };
             append(entries(from..=to, hard.term, bytes), hard)
@@ -42,7 +42,7 @@ fn next_call(model: &StoreView, random: &mut StoreRandom) -> Call {
 struct StoreLife {
     image: Vec<u8>,
     model: StoreView,
-    /// The commit index that must be back at least.
+    /// The lowest commit index that may be found after a crash.
     synced: u64,
     random: StoreRandom,
     crashes: usize,
@@ -50,7 +50,7 @@ struct StoreLife {
 }
 
 impl StoreLife {
-    /// Opens the store, lives on for a few calls, and crashes: in a call, or after one.
+    /// Opens the store, makes a few random calls, and crashes during or after a call.
     fn go_on(&mut self) {
         let disk = TestDisk::of(&self.image);
         let mut store = RaftStore::open(disk.clone()).unwrap();
@@ -92,7 +92,7 @@ impl StoreLife {
             self.forward += 1;
         }
         self.crashes += 1;
-        // What was found is synced by the opening.
+        // Opening the store syncs the state that it finds.
         self.synced = self.synced.max(seen.hard.commit);
         self.model = seen;
     }
@@ -100,7 +100,8 @@ impl StoreLife {
 
 #[test]
 fn random_lives_with_crashes() {
-    // Red when any order of calls and crashes loses something acknowledged, or leaves a store that is refused.
+    // Fails if any sequence of calls and crashes loses acknowledged data, or leaves a store that cannot be
+    // opened.
     let (mut crashes, mut forward) = (0, 0);
     for seed in 1..=60 {
         let disk = TestDisk::default();

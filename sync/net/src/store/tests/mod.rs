@@ -1,4 +1,4 @@
-//! The store against a model of it, on disks that lie, break and fill up.
+//! Tests that compare the Raft store with a model, on disks that corrupt data, fail and fill up.
 
 mod behaviour;
 mod crash;
@@ -17,7 +17,7 @@ use tidegate_sync::raft::{Store, StoreBatch, StoreError};
 
 const ID: StoreId = StoreId([7; 16]);
 
-/// What a reader sees of a store.
+/// The readable contents of a store. Also serves as the model.
 #[derive(Clone, PartialEq, Debug, Default)]
 struct StoreView {
     hard: HardState,
@@ -38,7 +38,7 @@ fn view(store: &RaftStore) -> Result<StoreView, raft::Error> {
     Ok(StoreView { hard: state.hard_state, snapshot, entries })
 }
 
-/// One call, owned.
+/// A call to the store, with owned arguments.
 #[derive(Clone, Debug)]
 enum Call {
     Persist { snapshot: Option<Snapshot>, entries: Vec<Entry>, hard: Option<HardState>, must_sync: bool },
@@ -58,7 +58,7 @@ impl Call {
         }
     }
 
-    /// The same, to the model.
+    /// Applies the call to the model.
     fn tell(&self, view: &mut StoreView) {
         match self {
             Call::Persist { snapshot, entries, hard, .. } => {
@@ -102,7 +102,7 @@ fn snapshot(index: u64, term: u64, bytes: usize) -> Snapshot {
     Snapshot { data: filler(index, bytes), metadata: Some(metadata) }
 }
 
-/// Bytes that differ everywhere.
+/// Returns pseudo-random bytes derived from `seed`.
 fn filler(seed: u64, bytes: usize) -> Vec<u8> {
     let mut random = StoreRandom(seed + 1);
     (0..bytes).map(|_| random.next() as u8).collect()
@@ -112,12 +112,13 @@ fn append(entries: Vec<Entry>, hard: HardState) -> Call {
     Call::Persist { snapshot: None, entries, hard: Some(hard), must_sync: true }
 }
 
-/// Only the commit index: need not be synced.
+/// Returns a call that changes only the commit index, and so does not require a sync.
 fn commit(hard: HardState) -> Call {
     Call::Persist { snapshot: None, entries: Vec::new(), hard: Some(hard), must_sync: false }
 }
 
-/// A life: founding, appends, a truncation, compactions, a snapshot from a leader.
+/// Returns the calls of a typical store lifetime: founding, appends, a truncation, compactions and a snapshot
+/// from a leader.
 fn life() -> Vec<Call> {
     vec![
         Call::Persist {
@@ -128,7 +129,7 @@ fn life() -> Vec<Call> {
         },
         append(entries(2..=9, 1, 40), hard(1, 1, 1)),
         commit(hard(1, 1, 6)),
-        // A new leader's log differs from 8 on.
+        // A new leader's log diverges at index 8.
         append(entries(8..=40, 3, 100), hard(3, 2, 6)),
         commit(hard(3, 2, 38)),
         append(vec![entry(41, 3, 300_000)], hard(3, 2, 38)),

@@ -1,4 +1,4 @@
-//! A replica on a store: what it answered is there after it was killed.
+//! Tests with a Raft member on the store: every acknowledged proposal must survive a kill.
 
 use super::disk::TestDisk;
 use super::*;
@@ -33,9 +33,9 @@ fn apply(number: u32) -> Proposal {
 
 #[test]
 fn every_answered_revision_is_there_after_a_kill() {
-    // The only voter, killed every few revisions, with compactions between. Red when a commit is answered
-    // that the store has not, when a compaction loses entries, or when the commit index is not kept: then
-    // a node that starts alone would not know its last agreed policy.
+    // Kills the only voter every few revisions, with compactions in between. Fails if a commit is
+    // acknowledged before it is stored, if a compaction loses entries, or if the commit index is not
+    // persisted. In the last case, a node that starts alone would not know its last committed policy.
     let disk = TestDisk::default();
     let mut store = RaftStore::create(disk.clone(), ID).unwrap();
     found(&mut store, &state(), 1).unwrap();
@@ -45,7 +45,7 @@ fn every_answered_revision_is_there_after_a_kill() {
         config.compact_after = CompactAfter { entries: 16, bytes: 1 << 20 };
         let before = store.first_index().unwrap();
         let mut replica = RaftMember::open(config, store).unwrap();
-        // Before any election: what was agreed is known.
+        // The committed state is available before any election.
         replica.drive().unwrap();
         assert_eq!(replica.state().unwrap().policy.in_force().map_or(0, |r| r.number), number);
         for _ in 0..30 {
@@ -68,7 +68,7 @@ fn every_answered_revision_is_there_after_a_kill() {
 
 #[test]
 fn a_store_that_fails_stops_the_replica_and_answers_nothing_that_is_lost() {
-    // Red when an answer comes for what the failed write held.
+    // Fails if a proposal in the failed write is acknowledged.
     for count in 0..6 {
         let disk = TestDisk::default();
         let mut store = RaftStore::create(disk.clone(), ID).unwrap();

@@ -1,4 +1,5 @@
-//! Members with an exchange: what came, and what their coordinators believe, for tests to look at.
+//! Test support: members that run the replication exchange, and record the received data and their
+//! coordinators' views.
 
 use super::*;
 use bytes::Bytes;
@@ -16,23 +17,23 @@ use tidegate_sync_net::replicate::{
     PeerTraffic, Wiring,
 };
 
-/// What a test sees of one node.
+/// The observations recorded for one node.
 #[derive(Default)]
 pub struct SeenOfNode {
-    /// `up` and `down` with node and number, in order.
+    /// Link events in order, as (`up` or `down`, node, link number).
     pub events: Vec<(&'static str, u16, u64)>,
-    /// The present link of each node.
+    /// The current link to each peer.
     pub links: BTreeMap<u16, Arc<PeerLink>>,
-    /// Batches by node and stream, in order.
+    /// The received batches in order, keyed by node and stream.
     pub batches: BTreeMap<(u16, u16), Vec<Bytes>>,
-    /// Messages by the way back, by node.
+    /// The messages received on the back channel, keyed by node.
     pub backs: BTreeMap<u16, Vec<Bytes>>,
-    /// Nodes whose batches are not taken.
+    /// The nodes whose batches are currently not read.
     pub shut: Vec<u16>,
     pub view: Option<Arc<ClusterView>>,
     pub died: Vec<Boot>,
     pub heard: Vec<Heartbeat>,
-    /// How often it noticed that it had stood still.
+    /// How often the node detected that it had been paused.
     pub pauses: u64,
 }
 
@@ -140,25 +141,25 @@ impl HeartbeatHandler for Ticker {
     }
 }
 
-/// A node's exchange, as a test drives it.
+/// A test's handle to a node's exchange.
 pub struct Exchanging {
     pub exchange: Option<Exchange>,
     pub shown: ShownNode,
 }
 
-/// So many streams does each node have; a witness has none.
+/// The number of replication streams per firewall node. A witness has none.
 pub const STREAMS: u16 = 2;
 
-/// Starts a node's exchange under that boot, among nodes 1 to `nodes`.
+/// Starts a node's exchange as incarnation `boot`, in a cluster of the nodes 1 to `nodes`.
 pub fn exchanging(node: &TestNode, boot: u32, nodes: u16) -> Exchanging {
     exchanging_by(since_boot, node, boot, nodes)
 }
 
-/// The same by that clock.
+/// Like `exchanging`, but with the given clock.
 pub fn exchanging_by(clock: fn() -> Duration, node: &TestNode, boot: u32, nodes: u16) -> Exchanging {
     let (shown, (news, heard)) = (ShownNode::default(), mpsc::channel());
     let me = Boot { node: u16::try_from(node.id().0).unwrap(), boot };
-    // Not a test of the machine's patience: a second of silence is death here.
+    // Use a detection time of one second, so that a slow machine does not cause false deaths.
     let detect = DetectConfig { interval_ms: 50, misses: 20 };
     let mut coordinator = Coordinator::new(me, CoordinatorConfig { detect, shards: 1 }, Now(0));
     coordinator.set_members(&(1..=nodes).collect::<Vec<_>>(), Now(0));
@@ -175,13 +176,14 @@ impl Exchanging {
         look(&mut self.shown.lock().unwrap())
     }
 
-    /// Waits for a link to that node; its number.
+    /// Waits for a link to `node`, and returns the link number.
     pub fn linked(&self, node: u16) -> u64 {
         until(&format!("a link to node {node}"), || self.look(|s| s.links.contains_key(&node)));
         self.look(|s| s.links[&node].number)
     }
 
-    /// Hands a batch over, as often as the queue takes it within a while; how many it took.
+    /// Queues the batches for sending, and gives up when the queue stays full for longer than `patience`.
+    /// Returns the number of batches queued.
     pub fn offer(&self, node: u16, stream: u16, batches: &[Vec<u8>], patience: Duration) -> usize {
         let link = self.look(|s| s.links[&node].clone());
         let mut last = Instant::now();
@@ -212,7 +214,7 @@ impl Exchanging {
         health.peers.into_iter().find(|p| p.node == node).expect("a known peer")
     }
 
-    /// The boots that are alive by this node's view.
+    /// Returns the (node, incarnation) pairs that are alive in this node's view.
     pub fn alive(&self) -> Vec<(u16, u32)> {
         self.look(|s| {
             s.view.as_ref().map_or(Vec::new(), |v| v.alive().iter().map(|b| (b.node, b.boot)).collect())
@@ -224,7 +226,7 @@ impl Exchanging {
     }
 }
 
-/// Numbered batches of that length.
+/// Returns `count` batches of `length` bytes, each of which starts with its number.
 pub fn batches(count: usize, length: usize) -> Vec<Vec<u8>> {
     let one = |number: usize| {
         let mut batch = vec![7; length.max(8)];
@@ -234,7 +236,7 @@ pub fn batches(count: usize, length: usize) -> Vec<Vec<u8>> {
     (0..count).map(one).collect()
 }
 
-/// The numbers in these batches.
+/// Returns the number at the start of each batch.
 pub fn numbers(batches: &[Bytes]) -> Vec<u64> {
     batches.iter().map(|b| u64::from_le_bytes(b[..8].try_into().unwrap())).collect()
 }
