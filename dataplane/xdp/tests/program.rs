@@ -183,7 +183,7 @@ fn local_addresses_follow() {
     program.set_local(&many(1500)).unwrap();
     assert!(program.would_pass(&to("10.16.5.219")).unwrap());
     let e = program.set_local(&many(LOCAL_ADDRESSES_MAX + 1)).unwrap_err().to_string();
-    assert!(e.contains("65537 local addresses"), "{e}");
+    assert!(e.contains("has 65537"), "{e}");
     // A rejected update must not leave partial state behind: the next update applies correctly.
     program.set_local(&addresses(LOCAL)).unwrap();
     assert!(program.would_pass(&to("10.0.0.1")).unwrap());
