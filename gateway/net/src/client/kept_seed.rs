@@ -251,12 +251,12 @@ mod tests {
         let file = folder.path().join("work.json");
         let lock = lock_state(&file).unwrap();
         std::thread::scope(|scope| {
-            let starting = scope.spawn(|| KeptSeed::open(&config(&file, "mail", true)).is_ok());
+            let starting = scope.spawn(|| KeptSeed::open(&config(&file, "mail", true)).unwrap());
             std::thread::park_timeout(std::time::Duration::from_millis(200));
             let was_written = file.exists();
             drop(lock);
-            assert!(starting.join().unwrap() && file.exists());
-            assert!(!was_written);
+            let _app = starting.join().unwrap();
+            assert!(!was_written && file.exists());
         });
     }
 
