@@ -2,7 +2,7 @@
 
 macro_rules! drop_reasons {
     ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)+) => {
-        /// Why a packet was dropped. One packet, one reason, one count.
+        /// The reason for a drop. Each dropped packet is counted once, under one reason.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(u8)]
         pub enum DropReason { $($(#[doc = $doc])+ $variant,)+ }
@@ -16,7 +16,7 @@ macro_rules! drop_reasons {
                 match self { $(DropReason::$variant => $name,)+ }
             }
 
-            /// One sentence for an operator.
+            /// Returns the description for operators.
             pub fn describe(self) -> &'static str {
                 match self { $(DropReason::$variant => concat!($($doc),+),)+ }
             }
@@ -191,10 +191,10 @@ drop_reasons! {
     Blocked = "blocked",
 }
 
-/// How many reasons there are.
+/// The number of drop reasons.
 pub const DROP_REASONS: usize = DropReason::ALL.len();
 
-/// One counter for each reason. Plain numbers: each worker has its own.
+/// One counter for each reason. The counters are not atomic, because each worker has its own set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DropCounters([u64; DROP_REASONS]);
 
@@ -211,7 +211,7 @@ impl DropCounters {
         self.0[reason as usize] += 1;
     }
 
-    /// How many packets were dropped for that reason.
+    /// Returns the number of packets dropped for `reason`.
     pub fn get(&self, reason: DropReason) -> u64 {
         self.0[reason as usize]
     }

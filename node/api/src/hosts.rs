@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// What sessions and tries are added up by.
+/// The key by which sessions and connection attempts are aggregated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Grouping {
@@ -22,7 +22,7 @@ pub enum Grouping {
     Port,
 }
 
-/// Who comes first: who has most of this.
+/// The quantity by which hosts are ranked, highest first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Measure {

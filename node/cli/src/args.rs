@@ -69,7 +69,7 @@ pub struct Cli {
     pub verb: Verb,
 }
 
-/// One end of a flow: `192.0.2.10`, `192.0.2.10:443`, `2001:db8::1` or `[2001:db8::1]:443`.
+/// An endpoint of a flow: `192.0.2.10`, `192.0.2.10:443`, `2001:db8::1` or `[2001:db8::1]:443`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlowEnd {
     /// Its address.
@@ -103,7 +103,7 @@ pub enum OutputFormat {
     Json,
 }
 
-/// The verbs.
+/// The top-level subcommands.
 #[derive(Subcommand, Debug)]
 pub enum Verb {
     /// Run the firewall daemon in the foreground.
@@ -298,7 +298,7 @@ Examples:
     },
 }
 
-/// `port`.
+/// Subcommands of `port`.
 #[derive(Subcommand, Debug)]
 pub enum PortVerb {
     /// List the configured interfaces with their state, addresses and packet counters.
@@ -318,7 +318,7 @@ pub enum PortVerb {
     },
 }
 
-/// `sync`.
+/// Subcommands of `sync`.
 #[derive(Subcommand, Debug)]
 pub enum SyncVerb {
     /// Show which peers are reachable and in sync, and their replication lag.
@@ -339,7 +339,7 @@ pub enum SyncVerb {
     },
 }
 
-/// `session`.
+/// Subcommands of `session`.
 #[derive(Subcommand, Debug)]
 pub enum SessionVerb {
     /// List all sessions, or those that match the filters.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tidegate_api::{CAPTURE_MS_MAX, SessionQuery};
 
-/// `session capture`.
+/// Arguments of `session capture`.
 #[derive(Args, Debug)]
 pub struct CaptureArgs {
     /// ID of the session to capture, as shown by `session list` (default: all traffic that matches the

@@ -5,7 +5,7 @@ use clap::{Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// `cluster`.
+/// Subcommands of `cluster`.
 #[derive(Subcommand, Debug)]
 pub enum ClusterVerb {
     /// Create a cluster with this node as its first member.
@@ -184,7 +184,7 @@ Examples:
     },
 }
 
-/// `cluster token`.
+/// Subcommands of `cluster token`.
 #[derive(Subcommand, Debug)]
 pub enum TokenVerb {
     /// Create a join token and print it.
@@ -211,7 +211,7 @@ Examples:
     },
 }
 
-/// `--role`.
+/// Values of `--role`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum MemberRole {
     /// Forwards traffic and votes in Raft.

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-/// `drill`.
+/// Subcommands of `drill`.
 #[derive(Subcommand, Debug)]
 pub enum DrillVerb {
     /// List the drills, and whether each can run on this cluster now.
@@ -50,7 +50,7 @@ Examples:
     },
 }
 
-/// Formats beside those of `--output`.
+/// Report formats in addition to those of `--output`.
 #[derive(Args, Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[group(multiple = false)]
 pub struct ReportFormat {

@@ -3,7 +3,7 @@
 use clap::Args;
 use tidegate_api::SessionQuery;
 
-/// `drops`.
+/// Arguments of `drops`.
 #[derive(Args, Debug)]
 pub struct DropsArgs {
     /// Hide drop reasons whose counter is zero.

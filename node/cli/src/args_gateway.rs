@@ -5,7 +5,7 @@ use ipnet::IpNet;
 use std::path::PathBuf;
 use tidegate_api::GatewayClear;
 
-/// `gateway`.
+/// Subcommands of `gateway`.
 #[derive(Subcommand, Debug)]
 pub enum GatewayVerb {
     /// List VPN client sessions and WireGuard peers.
@@ -58,7 +58,7 @@ Examples:
     AddPeer(AddPeerArgs),
 }
 
-/// `gateway add-peer`.
+/// Arguments of `gateway add-peer`.
 #[derive(Args, Debug)]
 pub struct AddPeerArgs {
     /// Peer name, as used in the policy, reports and logs.
@@ -80,7 +80,7 @@ pub struct AddPeerArgs {
     pub qr: bool,
 }
 
-/// `gateway clear`.
+/// Arguments of `gateway clear`.
 #[derive(Args, Debug)]
 #[group(required = true)]
 pub struct GatewayClearArgs {

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-/// `group`.
+/// Subcommands of `group`.
 #[derive(Subcommand, Debug)]
 pub enum GroupVerb {
     /// List the redundancy groups with their virtual addresses, active node and standbys.
@@ -25,7 +25,7 @@ pub enum GroupVerb {
     },
 }
 
-/// `node`.
+/// Subcommands of `node`.
 #[derive(Subcommand, Debug)]
 pub enum NodeVerb {
     /// Drain this node for maintenance, moving its redundancy groups to other nodes.

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tidegate_api::UnblockRequest;
 
-/// `list ...`.
+/// Subcommands of `list`.
 #[derive(Subcommand, Debug)]
 pub enum ListVerb {
     /// Show all address lists, or the entries of one list.
@@ -33,7 +33,7 @@ pub enum ListVerb {
     Replace(ListEntries),
 }
 
-/// A list, and entries.
+/// The name of an address list, and the entries to change.
 #[derive(Args, Debug)]
 pub struct ListEntries {
     /// Name of an `[[address_list]]` in the policy.
@@ -47,7 +47,7 @@ pub struct ListEntries {
     pub file: Option<PathBuf>,
 }
 
-/// `block`.
+/// Arguments of `block`.
 #[derive(Args, Debug)]
 pub struct BlockArgs {
     /// Address or prefix to block. Omit it to list the current blocks.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// `policy`.
+/// Subcommands of `policy`.
 #[derive(Subcommand, Debug)]
 pub enum PolicyVerb {
     /// Check a policy file for errors and warnings.
@@ -234,7 +234,7 @@ Example:
     },
 }
 
-/// `policy import --from`.
+/// Values of `policy import --from`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum ImportVendor {
     /// Juniper Junos, as `set` commands or in curly-brace format.
@@ -247,12 +247,12 @@ pub enum ImportVendor {
     Iptables,
 }
 
-/// `lan=eth1,eth2`.
+/// Parses a zone and its interfaces, such as `lan=eth1,eth2`.
 fn zone(text: &str) -> Result<(String, Vec<String>), String> {
     named_list(text).ok_or_else(|| "expected a zone and its interfaces, such as lan=eth1,eth2".to_owned())
 }
 
-/// `eth0=192.0.2.1,2001:db8::1`. A prefix length, as `ip address` shows it, says nothing here.
+/// Parses an interface and its addresses, such as `eth0=192.0.2.1,2001:db8::1`. Ignores prefix lengths.
 fn addresses(text: &str) -> Result<(String, Vec<IpAddr>), String> {
     let address = |text: &String| text.split('/').next()?.parse().ok();
     named_list(text)
@@ -268,7 +268,7 @@ fn named_list(text: &str) -> Option<(String, Vec<String>)> {
     (!name.is_empty() && !list.iter().any(String::is_empty)).then(|| (name.to_owned(), list))
 }
 
-/// Plain seconds, or such as `30s`, `5m`, `1h`.
+/// Parses a number of seconds, or a duration such as `30s`, `5m` or `1h`.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let plain = text.parse().ok().map(Duration::from_secs);
     let duration = plain.or_else(|| humantime::parse_duration(text).ok());

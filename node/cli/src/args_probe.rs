@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidegate_probe::client::ServerName;
 use tidegate_probe::{FLOWS_MAX, PORT, RATE_MAX};
 
-/// `probe`.
+/// Subcommands of `probe`.
 #[derive(Subcommand, Debug)]
 pub enum ProbeVerb {
     /// Reply to probe clients over TCP and UDP until you press Ctrl-C.
@@ -47,7 +47,7 @@ Examples:
     Client(Box<ProbeClientArgs>),
 }
 
-/// `probe client`.
+/// Arguments of `probe client`.
 #[derive(Args, Debug)]
 pub struct ProbeClientArgs {
     /// Host name or address of the server (default port: 7600).
@@ -74,7 +74,7 @@ pub struct ProbeClientArgs {
     pub lasts: Option<Duration>,
 }
 
-/// Where the report is served.
+/// The address at which the probe serves its report, or `None` to serve no report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReportAt(pub Option<SocketAddr>);
 
@@ -116,7 +116,7 @@ fn server(text: &str) -> Result<ServerName, String> {
 mod tests {
     use super::*;
 
-    /// Red when an address of either family or a name is read wrongly, or something else passes for one.
+    /// Fails if an IPv4 address, IPv6 address or host name is parsed wrongly, or invalid input is accepted.
     #[test]
     fn servers_are_names_or_addresses() {
         for (text, said) in [

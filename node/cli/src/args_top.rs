@@ -6,10 +6,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use tidegate_api::{Grouping, Measure, SessionQuery};
 
-/// How often may be looked. More often, and nobody can read it; the daemon has other work too.
+/// Allowed refresh intervals. A faster refresh would be unreadable and would load the daemon.
 const INTERVAL: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(3_600);
 
-/// `top`.
+/// Arguments of `top`.
 #[derive(Args, Debug)]
 pub struct TopArgs {
     /// Initial sort order of the sessions.
@@ -40,7 +40,7 @@ pub struct TopArgs {
     pub filter: SessionQuery,
 }
 
-/// What comes first.
+/// The sort order of the session list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum TopOrder {
     /// Highest byte rate first, measured since the last refresh.

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use tidegate_gateway_net::client::GatewayUrl;
 
-/// `tunnel`.
+/// Subcommands of `tunnel`.
 #[derive(Subcommand, Debug)]
 pub enum TunnelVerb {
     /// Connect this machine to a VPN gateway, and stay connected until Ctrl-C.
@@ -34,7 +34,7 @@ Examples:
     Status,
 }
 
-/// `tunnel connect`.
+/// Arguments of `tunnel connect`.
 #[derive(Args, Debug)]
 pub struct TunnelConnectArgs {
     /// Gateway URL, as `https://HOST[:PORT]` (default port: 443).

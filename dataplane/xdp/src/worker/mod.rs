@@ -8,7 +8,7 @@
 //! 3. Exchanges replication messages with other nodes.
 //! 4. Transmits, and wakes the workers to which it passed frames.
 //! 5. Reclaims transmitted frames and refills the receive queues.
-//! 6. Publishes its statistics, a few times per second.
+//! 6. Publishes its statistics every `PUBLISH_MS`.
 //!
 //! Packet processing never locks, allocates or logs.
 //!
