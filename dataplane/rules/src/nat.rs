@@ -297,20 +297,6 @@ impl Nat {
             })
     }
 
-    /// Returns the ports of the node's interface addresses that are forwarded to a server for every client in
-    /// zone `from`. Rules that forward all ports are not included, because they leave local programs the
-    /// ports on which they listen.
-    pub fn ports_of_interfaces(&self, from: ZoneId, protocol: u8) -> impl Iterator<Item = PortRange> {
-        let is_its = move |nat: &&DestinationMatch| {
-            nat.of_interfaces
-                && nat.source.is_none()
-                && nat.address.is_some()
-                && nat.zone.is_none_or(|zone| zone == from)
-                && nat.has_protocol(protocol)
-        };
-        self.destinations.iter().filter(is_its).flat_map(|nat| nat.ports.iter().copied())
-    }
-
     /// Returns true if `address` is the real address of a static or destination NAT rule.
     #[inline]
     pub fn leads_to(&self, address: Addr) -> bool {

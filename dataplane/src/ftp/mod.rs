@@ -22,5 +22,3 @@ pub use stream::{FtpTalk, Speaker};
 /// verbose reply about 100.
 const LINE_MAX: usize = 160;
 
-/// The well-known TCP port for FTP control connections.
-pub const CONTROL_PORT: u16 = 21;

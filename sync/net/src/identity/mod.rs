@@ -20,8 +20,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use tidegate_sync::cluster::{ClusterId, NodeId, Role, StoreId};
 
-/// The default location of the identity directory.
-pub const DEFAULT_DIRECTORY: &str = "/var/lib/tidegate";
 
 /// The persistent identity of a cluster member.
 #[derive(Clone, PartialEq, Eq, Debug)]
