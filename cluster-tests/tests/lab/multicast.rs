@@ -1,5 +1,5 @@
-//! Multicast (J13): a real sender, and receivers that joined the group, on both sides of the nodes. That a stream outlives
-//! its node is tried where nodes die, in `repl_takeover`.
+//! Tests multicast (J13) with real senders and group members on both sides of the nodes. `repl_takeover`
+//! tests that a stream survives a node failure.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -18,16 +18,16 @@ use crate::common::{TestLab, eventually, lab, pause, until};
 const V4: IpAddr = IpAddr::V4(Ipv4Addr::new(239, 1, 2, 3));
 const V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 0x123));
 const PORT: u16 = 5_000;
-/// As many as a receiver that does not read yet has room for.
+/// This many datagrams fit in the socket buffer of a receiver that is not reading yet.
 const DATAGRAMS: u32 = 200;
 
-/// Entries that lead both groups from outside to these ports.
+/// Returns `[[multicast]]` entries that forward both groups from `outside` to the interfaces in `out`.
 pub(crate) fn entries(out: &[&str]) -> String {
     let entry = |group| format!("\n[[multicast]]\ngroup = \"{group}\"\nin = \"outside\"\nout = {out:?}\n");
     entry(V4) + &entry(V6)
 }
 
-/// A host's socket at one interface, which has joined the group there.
+/// A UDP socket that has joined `group` on one interface of a host.
 struct MulticastHost {
     socket: UdpSocket,
     group: IpAddr,
@@ -43,13 +43,13 @@ impl MulticastHost {
         self.socket.send_to(&number.to_be_bytes(), (self.group, PORT)).unwrap();
     }
 
-    /// The next number that comes, if one does within a moment.
+    /// Returns the next received number, or `None` after a short timeout.
     fn next(&self) -> Option<u32> {
         let mut datagram = [0; 4];
         self.socket.recv(&mut datagram).ok().map(|_| u32::from_be_bytes(datagram))
     }
 
-    /// How often each number has come, until nothing more does.
+    /// Reads until the socket is idle, and returns how many times each number arrived.
     fn received(&self) -> BTreeMap<u32, u32> {
         let mut times = BTreeMap::new();
         std::iter::from_fn(|| self.next()).for_each(|number| *times.entry(number).or_default() += 1);
@@ -81,14 +81,15 @@ fn joined(interface: &str, group: IpAddr) -> std::io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-/// One node with two ports towards the server, to which both groups lead.
+/// Builds a single-node lab that forwards both groups to two interfaces towards the server.
 fn two_leaves(test: &str, policy: Option<String>) -> TestLab {
     let lab = lab(test, |spec| {
-        // With two workers a packet may come to the one that does not hold its template.
+        // With two workers, a packet may arrive at the worker that does not own its template session.
         (spec.second_path, spec.queues, spec.policy) = (true, 2, policy);
         spec.node_extra = entries(&["inside", "inside2"]);
     });
-    // The server's way back to the client is another one for half of what it receives.
+    // Disable reverse path filtering, because half of the packets arrive on an interface that is not the
+    // server's route to the client.
     for interface in ["all", "eth0", "eth1"] {
         lab.server().set_sysctl(&format!("net/ipv4/conf/{interface}/rp_filter"), "0").unwrap();
     }
@@ -101,8 +102,8 @@ pub(crate) fn template(member: LabMember<'_>) -> Value {
     sessions[0].clone()
 }
 
-/// Red when a leaf misses a packet or gets one twice, when the leaves are not shown with their template, or when a clear
-/// leaves anything.
+/// Fails if an outgoing interface (leaf) misses or duplicates a packet, if the leaves are not listed with
+/// their template session, or if a clear leaves anything behind.
 #[lab_test]
 fn j13_both_leaves_get_every_packet_once() {
     let lab = two_leaves("mcast", None);
@@ -136,8 +137,8 @@ fn j13_both_leaves_get_every_packet_once() {
     }
 }
 
-/// Red when the application's timeout is not the one that all share, when a rule's `session_ttl` enters, or when the
-/// template does not count down.
+/// Fails if the template session does not use the application's timeout, if a rule's `session_ttl` affects
+/// it, or if its remaining time does not count down.
 #[lab_test]
 fn j13_the_template_counts_down_from_its_applications_timeout() {
     let application = "[[application]]\nname = \"stream\"\nprotocol = \"udp\"\ndestination_port = 5000\ninactivity_timeout = 500\n";
@@ -153,7 +154,7 @@ fn j13_the_template_counts_down_from_its_applications_timeout() {
     until("it counts down", || remaining() < first);
 }
 
-/// Red when what comes by a port that the entry does not name is forwarded, or dropped for another reason.
+/// Fails if a packet from the wrong ingress interface is forwarded, or is dropped under a different reason.
 #[lab_test]
 fn j13_what_comes_by_another_port_is_dropped() {
     let lab = two_leaves("mcast-port", None);
@@ -168,17 +169,17 @@ fn j13_what_comes_by_another_port_is_dropped() {
     assert_eq!((inside.next(), second.next()), (Some(77), Some(77)), "the right way is open");
 }
 
-/// A stream of numbers from the client to the server that passes while nodes die and come back.
+/// A numbered multicast stream from the client to the server, for tests that kill and restart nodes.
 pub(crate) struct MulticastStream {
     sent: Arc<AtomicU32>,
     ended: Arc<AtomicBool>,
     receiver: MulticastHost,
-    /// How often each number has come.
+    /// Arrival count of each sequence number.
     times: BTreeMap<u32, u32>,
 }
 
 impl MulticastStream {
-    /// The nodes have the [`entries`] for port `inside`.
+    /// Starts the stream. The nodes must be configured with [`entries`] for the interface `inside`.
     pub(crate) fn start(lab: &TestLab) -> MulticastStream {
         let sender = MulticastHost::open(&lab.client(), "eth0", V4);
         let receiver = MulticastHost::open(&lab.server(), "eth0", V4);
@@ -193,7 +194,8 @@ impl MulticastStream {
         MulticastStream { sent, ended, receiver, times: BTreeMap::new() }
     }
 
-    /// It goes on, and nothing has come twice: two nodes would forward it.
+    /// Asserts that the stream makes progress and has no duplicates, which would mean that two nodes forward
+    /// it.
     pub(crate) fn goes_on(&mut self, when: &str) {
         let goal = self.sent.load(Ordering::Relaxed) + 200;
         eventually(&format!("the multicast stream goes on: {when}"), || {

@@ -1,4 +1,4 @@
-//! Translated addresses between real hosts: each knows only the address that it is to know.
+//! Tests NAT between real hosts. Each host must see only the addresses that it is meant to see.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -15,7 +15,8 @@ use crate::common::ha_pair::HaPair;
 use crate::common::repl::wait_in_sync;
 use crate::common::{PATIENCE, TestLab, eventually, ip, kernel_lab, lab, narrow};
 
-/// The client's zone is `outside` in every lab; here its hosts leave with this address behind the port `inside`.
+/// The public address. In every lab the client's zone is called `outside`, so the translated traffic leaves
+/// through the interface `inside`.
 const SHARED: &str = "10.81.2.254";
 
 fn policy() -> String {
@@ -25,11 +26,12 @@ fn policy() -> String {
     )
 }
 
-/// Red when a server sees an inside address, or TCP, UDP, ping or large datagrams do not come back through the shared one.
+/// Fails if the server sees a private address, or if TCP, UDP, ping or fragmented replies do not return
+/// through the public address.
 #[lab_test]
 fn hosts_share_an_address_that_servers_answer() {
     let lab = lab("nat", |spec| spec.policy = Some(policy()));
-    // What is sent to an inside address finds no way.
+    // Leave the server without a route to private addresses.
     lab.server().ip("route del default").unwrap();
     let server = lab.server_v4(7);
     let receiver = lab.server().run(|| UdpSocket::bind(server)).unwrap().unwrap();
@@ -37,7 +39,7 @@ fn hosts_share_an_address_that_servers_answer() {
     let sender = lab.client().run(|| UdpSocket::bind("0.0.0.0:4000")).unwrap().unwrap();
     sender.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut buffer = [0; 4_000];
-    // In fragments, there and back.
+    // Both datagrams are fragmented.
     let seen: SocketAddr = eventually("a datagram comes to the server", || {
         sender.send_to(&[0x42; 3_000], server).unwrap();
         receiver.recv_from(&mut buffer).ok().filter(|(length, _)| *length == 3_000).map(|(_, from)| from)
@@ -54,7 +56,7 @@ fn hosts_share_an_address_that_servers_answer() {
     let ping = run_in(Some(&lab.client()), "ping", &["-n", "-c", "1", "-W", "20", address]).unwrap();
     assert!(ping.stdout.contains("ttl=63"), "{ping:?}");
 
-    // The path gets narrower: the client hears of it, about its own packets.
+    // Lower the path MTU. The ICMP error must be translated to refer to the client's own packets.
     narrow(&lab, 1400);
     exchange(&mut stream, &[0x42; 30_000], PATIENCE).unwrap();
     let shown = lab.json(&["session", "list", "--protocol", "tcp", "--source-prefix", SHARED]).unwrap();
@@ -65,7 +67,8 @@ fn hosts_share_an_address_that_servers_answer() {
     );
 }
 
-/// What a server sees of who asks it, as a STUN server tells: the address comes back to the client too.
+/// Returns the client's address as the server sees it. As in STUN, the server sends that address back to the
+/// client.
 fn seen_by(server: &UdpSocket, client: &UdpSocket) -> SocketAddr {
     let (to, mut buffer) = (server.local_addr().unwrap(), [0; 64]);
     [server, client].iter().for_each(|socket| socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap());
@@ -78,7 +81,8 @@ fn seen_by(server: &UdpSocket, client: &UdpSocket) -> SocketAddr {
     })
 }
 
-/// What hosts do, the same whoever translates. The client is the office, and has a web server beside it.
+/// Exercises NAT in the same way for Tidegate and for the kernel. The client is the private network, and has
+/// a web server on a second address.
 fn use_translation(lab: &TestLab, shared: &str) {
     let (client, server, plan) = (lab.client(), lab.server(), lab.plan());
     server.ip("route del default").unwrap();
@@ -97,13 +101,13 @@ fn use_translation(lab: &TestLab, shared: &str) {
         let _echo = UdpEcho::start(&server, dns).unwrap();
         assert_eq!(lab.answered(dns, 4000..4020), 20);
     }
-    // Phones, games and file servers go by the port that a host sends from.
+    // VoIP phones, games and file servers depend on the source port being preserved.
     for (own, stun) in [(4_005, 3_478), (4_005, 3_479), (790, 2_049)] {
         let asked = server.run(|| UdpSocket::bind(lab.server_v4(stun))).unwrap().unwrap();
         let asker = client.run(|| UdpSocket::bind(("0.0.0.0", own))).unwrap().unwrap();
         assert_eq!(seen_by(&asked, &asker), SocketAddr::new(ip(shared), own));
     }
-    // The last hop of a traceroute.
+    // A port unreachable error, as from the last hop of a traceroute.
     let probe = client.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
     probe.connect(lab.server_v4(33_434)).unwrap();
     probe.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
@@ -117,7 +121,7 @@ fn use_translation(lab: &TestLab, shared: &str) {
     let _stream = connect(&client, lab.server_v4(7001), PATIENCE).unwrap();
     assert_eq!(listener.accept().unwrap().1.ip(), ip(shared));
 
-    // From outside, and from beside the web server: both know it by the shared address.
+    // Reach the web server at the public address, from outside and from its own network (hairpin NAT).
     let web = SocketAddr::new(ip(&plan.links[0].host_ipv4(1)), 443);
     let _web = TcpEcho::start(&client, web).unwrap();
     for (who, host) in [("outside", &server), ("beside it", &client)] {
@@ -126,7 +130,7 @@ fn use_translation(lab: &TestLab, shared: &str) {
         exchange(&mut stream, &[0x42; 30_000], PATIENCE).unwrap();
     }
 
-    // The path gets narrower.
+    // Lower the path MTU.
     let _echo = TcpEcho::start(&server, lab.server_v4(7000)).unwrap();
     let mut stream = connect(&client, lab.server_v4(7000), PATIENCE).unwrap();
     lab.node().ip("link set inside mtu 1400").unwrap();
@@ -134,7 +138,7 @@ fn use_translation(lab: &TestLab, shared: &str) {
     exchange(&mut stream, &[0x42; 30_000], PATIENCE).unwrap();
 }
 
-/// Red when something does not pass here that passes where `nftables` translates.
+/// Fails if any traffic that works with nftables NAT does not work with Tidegate.
 #[lab_test]
 fn all_that_passes_the_kernels_translation_passes_here() {
     let kernel = kernel_lab("natkernel", |spec| spec.client_addresses = 1);
@@ -168,8 +172,8 @@ fn all_that_passes_the_kernels_translation_passes_here() {
     use_translation(&lab, SHARED);
 }
 
-/// Red when a node with one address on its uplink keeps it from its hosts, or they from the node; when a server inside is not
-/// reached by it; or when nothing passes after the provider has given another one.
+/// Fails if the node and its hosts cannot share the uplink's only address, if a port forward on that address
+/// does not work, or if traffic stops when the address changes.
 #[lab_test]
 fn a_node_and_its_hosts_share_the_address_of_the_uplink() {
     let lab = lab("natown", |spec| {
@@ -217,8 +221,8 @@ fn a_node_and_its_hosts_share_the_address_of_the_uplink() {
     all_work("10.81.2.77");
 }
 
-/// Red when a translated connection is reset, stands still or loses a byte because the node that translated it is killed, cut
-/// off or frozen; or when the server sees another address or port afterwards.
+/// Fails if a translated connection is reset, stalls or loses data when its node is killed, disconnected or
+/// paused, or if its public address or port changes.
 #[lab_test]
 fn translated_connections_outlive_their_node() {
     let shared = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
@@ -236,7 +240,8 @@ fn translated_connections_outlive_their_node() {
     };
     let first = outside(1);
     let gateway = format!("{:?}", pair.lab.plan().gateways.inside.ipv4);
-    // A host that calls others learns its address from a third party, as by STUN, and it must stay right.
+    // A peer-to-peer host learns its public address from a third party, as with STUN, so the mapping must
+    // stay the same.
     let asker = pair.lab.client().run(|| UdpSocket::bind("0.0.0.0:4001")).unwrap().unwrap();
     let servers = [3478, 3479].map(|port| {
         let address = pair.lab.server_v4(port);
@@ -270,8 +275,8 @@ fn translated_connections_outlive_their_node() {
     assert_eq!((outside(heir), seen()), (first, [own; 2]));
 }
 
-/// Red when a reply is lost because it comes to another node than the query left by, and is there before the session; or when two
-/// nodes give out one port.
+/// Fails if a reply is lost because it reaches another node before the session's replica does, or if two
+/// nodes allocate the same port.
 #[lab_test]
 fn replies_may_come_to_the_other_node() {
     let translated = "[[nat_pool]]\nname = \"shared\"\naddresses = \"198.51.100.1\"\n\

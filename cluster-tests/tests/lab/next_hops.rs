@@ -1,4 +1,4 @@
-//! The kernel beside us: neighbours and routes that change under a flow are followed.
+//! Tests that established flows track changes in the kernel's neighbour and routing tables.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn follows(flows: &[NumberedFlow], what: &str) {
     }
 }
 
-/// Red when a session keeps the MAC that it was set up with: frames go to a MAC that nobody has.
+/// Fails if a session keeps using the next hop's old MAC address.
 #[lab_test]
 fn a_neighbour_that_announces_its_new_mac_is_followed() {
     let lab = lab("mac", |_| ());
@@ -36,7 +36,8 @@ fn a_neighbour_that_announces_its_new_mac_is_followed() {
     }
 }
 
-/// Red when nobody asks the kernel to check a neighbour that is in use: the silent change is never noticed.
+/// Fails if the daemon does not make the kernel revalidate neighbours that are in use, so that an unannounced
+/// MAC address change is never noticed.
 #[lab_test]
 fn a_neighbour_that_changes_its_mac_in_silence_is_found_again() {
     let lab = lab("silent", |_| ());
@@ -50,13 +51,12 @@ fn a_neighbour_that_changes_its_mac_in_silence_is_found_again() {
     follows(&flows, "a silent MAC change");
 }
 
-/// Red when a session keeps the egress port that it was set up with: after the route moved, packets still leave
-/// through the old port.
+/// Fails if a session keeps its old egress interface after the route changes.
 #[lab_test]
 fn a_route_that_changes_under_a_flow_is_followed() {
     let lab = lab("route", |spec| spec.second_path = true);
     let (node, server) = (lab.node(), lab.server());
-    // Addresses behind the server, reached by way of either link.
+    // Addresses behind the server that are reachable over either link.
     server.ip("address add 10.81.9.9/32 dev lo").unwrap();
     server.ip("address add fd81:9::9/128 dev lo").unwrap();
     let routes = |subnet: u32, port: &str| {
@@ -67,7 +67,7 @@ fn a_route_that_changes_under_a_flow_is_followed() {
     let v4 = "10.81.9.9:7000".parse().unwrap();
     let v6 = "[fd81:9::9]:7000".parse().unwrap();
     let _echoes = [TcpEcho::start(&server, v4).unwrap(), TcpEcho::start(&server, v6).unwrap()];
-    // The node hears of a route a moment after the kernel has it.
+    // The daemon learns a route shortly after the kernel installs it.
     let mut streams =
         [v4, v6].map(|address| eventually("a connection", || connect(&lab.client(), address, PATIENCE).ok()));
     for (turn, (subnet, port, ifname)) in

@@ -1,4 +1,4 @@
-//! How full the cluster is, as each of its nodes shows it.
+//! Tests cluster occupancy as reported by each node.
 
 use serde_json::Value;
 use tidegate_lab::lab::LabMember;
@@ -10,7 +10,7 @@ use crate::common::{TestLab, until};
 const PORT: u16 = 7100;
 const FLOWS: u16 = 100;
 
-/// Sessions that go through the first node.
+/// Builds a two-node cluster with `FLOWS` UDP sessions through the first node.
 fn with_flows(test: &str) -> (TestLab, UdpEcho) {
     let lab = replicating(test, 2, |_| ());
     let echo = UdpEcho::start(&lab.server(), lab.server_v4(PORT)).unwrap();
@@ -23,7 +23,7 @@ fn occupancy(member: LabMember<'_>) -> Value {
     member.json(&["cluster", "occupancy"]).unwrap()
 }
 
-/// Red when a node counts only what it owns itself, or copies as sessions.
+/// Fails if a node counts only the sessions that it owns, or counts replicas as additional sessions.
 #[lab_test]
 fn every_node_says_the_same_of_the_cluster() {
     let (lab, _echo) = with_flows("occupancy");
@@ -44,7 +44,7 @@ fn every_node_says_the_same_of_the_cluster() {
     assert_eq!(capacity, 10_000, "copies of the other node's sessions take no room away from the cluster");
 }
 
-/// Red when a screen is printed before there are answers, or lacks nodes, sessions or events.
+/// Fails if `top` prints a screen before the nodes have replied, or omits nodes, sessions or events.
 #[lab_test]
 fn a_screen_of_top_shows_nodes_and_sessions() {
     let (lab, _echo) = with_flows("top");
@@ -54,7 +54,7 @@ fn a_screen_of_top_shows_nodes_and_sessions() {
     let screen = &output.stdout;
     assert_eq!(output.code, Some(0), "{screen}{}", output.stderr);
     assert!(screen.contains("20 of 100 sessions, by bytes"), "{screen}");
-    // Whichever node is asked: they are the first one's.
+    // The sessions belong to node 1, but must be listed on whichever node is queried.
     assert_eq!(screen.matches(":7100 ").count(), 20, "{screen}");
     assert!(["\nnode1 ", "\nnode2 ", "admit node2 "].iter().all(|text| screen.contains(text)), "{screen}");
 }

@@ -1,4 +1,4 @@
-//! The status page, and the drill that a timer runs.
+//! Tests the status page, and the drill run by the systemd timer.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ fn page(member: LabMember<'_>) -> String {
     http_get(&member.netns(), "/").unwrap().1
 }
 
-/// Whether a figure of traffic says more than nothing of node 1.
+/// Returns true if the page shows nonzero traffic for node 1.
 fn shows_traffic(page: &str) -> bool {
     let says = page.split_once("</i>node1 <b>").and_then(|(_, rest)| rest.split_once('<'));
     says.is_some_and(|(says, _)| !["0", "–"].contains(&says))
 }
 
-/// Red when a node's page lacks the curves or events of another one, names an operator without leave, or when a restart
-/// takes the curves.
+/// Fails if a node's page omits another node's graphs or events, if it names an operator without
+/// `show_names`, or if a restart loses the graphs.
 #[lab_test]
 fn one_page_shows_all_nodes_and_their_curves_outlive_a_restart() {
     let lab = cluster("page", 2, false, |_| ());
@@ -39,19 +39,20 @@ fn one_page_shows_all_nodes_and_their_curves_outlive_a_restart() {
 
     drop(traffic);
     first.terminate().unwrap();
-    // `[metrics]` is the last section.
+    // Appending works because `[metrics]` is the last table in the file.
     let config = std::fs::read_to_string(&first.plan().config).unwrap() + "show_names = true\n";
     std::fs::write(&first.plan().config, config).unwrap();
     first.start(&Stop::default()).unwrap();
     let (_, day) = http_get(&first.netns(), "/?span=day").unwrap();
-    // The first curve is node 1's traffic, and 400 is the bottom.
+    // The first curve is node 1's traffic, and y = 400 is the zero line.
     let curve = day.split_once("class=\"curve c0\" d=\"").unwrap().1.split_once('"').unwrap().0;
     let mut heights =
         curve.split(['M', 'L']).filter_map(|point| point.trim_end_matches("h0").split_once(' '));
     assert!(heights.any(|(_, y)| y != "400") && day.contains(&operator), "{day}");
 }
 
-/// Red when the unit's command asks, or is no command, or names a drill that a node does not allow by default.
+/// Fails if the unit's command is invalid, asks for confirmation, or names a drill that nodes do not allow by
+/// default.
 #[lab_test]
 fn the_timers_drill_runs_without_anybody() {
     let unit = include_str!("../../../deploy/systemd/tidegate-drill.service");
@@ -60,12 +61,12 @@ fn the_timers_drill_runs_without_anybody() {
     let lab = cluster("timer", 2, false, |spec| spec.routing = Routing::Virtual);
     wait_in_sync(&lab);
     let mut code = None;
-    // It is refused while the cluster is not complete.
+    // The drill is refused until the cluster is healthy.
     until("the drill begins", || {
         code = lab.tidegate(&command.split(' ').collect::<Vec<_>>()).unwrap().code;
         code != Some(4)
     });
     let reports = lab.json(&["drill", "report"]).unwrap();
-    // A busy machine may keep a drill from passing; the unit fails exactly then.
+    // The drill may fail on a busy machine. The unit's exit code must match the verdict.
     assert_eq!(code == Some(0), reports["reports"][0]["verdict"].as_str().unwrap() == "passed", "{reports}");
 }

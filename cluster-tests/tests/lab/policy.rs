@@ -1,4 +1,4 @@
-//! What policy permits, denies and rejects, as hosts see it, and sessions under the operator's hands.
+//! Tests the permit, deny and reject actions as hosts see them, and the operator's session commands.
 
 use std::io::{ErrorKind, Read};
 use std::net::{SocketAddr, UdpSocket};
@@ -11,7 +11,7 @@ use crate::common::{PATIENCE, ip, lives_while_used, shared_lab, until};
 
 const SHORT: Duration = Duration::from_millis(700);
 
-/// Red when a denied flow passes, when deny is not silent, or when its packets are not counted.
+/// Fails if a denied flow passes, gets a reply, or is not counted.
 #[lab_test]
 fn j1_denied_flows_fail_in_silence_and_are_counted() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -27,7 +27,7 @@ fn j1_denied_flows_fail_in_silence_and_are_counted() {
         until(reason, || lab.drops(reason).unwrap() >= least);
     };
     counted("policy_deny", before[0] + 2 * (1 + 20));
-    // Nothing new from server to client, while replies go on.
+    // The server may send replies to the client, but may not open connections.
     let client = SocketAddr::new(ip(&lab.plan().client.ipv4), 7000);
     let _tcp = TcpEcho::start(&lab.client(), client).unwrap();
     let error = connect(&lab.server(), client, SHORT).expect_err("nothing new from server to client");
@@ -35,7 +35,7 @@ fn j1_denied_flows_fail_in_silence_and_are_counted() {
     counted("policy_default", before[1] + 1);
 }
 
-/// Red when reject is as silent as deny: the client waits instead of being told.
+/// Fails if reject drops packets silently, like deny, so that the client has to time out.
 #[lab_test]
 fn j1_rejected_flows_are_told() {
     let lab = shared_lab(&DEFAULT_POLICY.replace("\"deny\"", "\"reject\""));
@@ -55,8 +55,8 @@ fn j1_rejected_flows_are_told() {
     }
 }
 
-/// Red when a reload is not taken, takes a broken file, breaks sessions that the new policy still permits, or
-/// leaves one alive that it denies.
+/// Fails if a reload has no effect, accepts an invalid file, breaks sessions that the new policy permits, or
+/// keeps a session that it denies.
 #[lab_test]
 fn a_reload_takes_effect_at_once_and_a_broken_file_changes_nothing() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -94,7 +94,8 @@ fn a_reload_takes_effect_at_once_and_a_broken_file_changes_nothing() {
     assert!(connect(&lab.client(), stays, PATIENCE).is_ok());
 }
 
-/// Red when a connection that a policy on trial denies hangs for good after the fall-back, or passes before it.
+/// Fails if a connection denied by a policy awaiting confirmation passes before the rollback, or does not
+/// resume after it.
 #[lab_test]
 fn what_a_trial_denies_goes_on_after_it() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -106,7 +107,7 @@ fn what_a_trial_denies_goes_on_after_it() {
     lab.json(&["policy", "reload", "--confirm-within", "6s"]).unwrap();
     assert!(exchange(&mut stream, b"meanwhile", SHORT).is_err(), "a denied session goes on");
     assert!(connect(&lab.client(), address, SHORT).is_err(), "a denied connection is set up");
-    // The client's system has said it again and again.
+    // The client's TCP has kept retransmitting the data.
     let mut answer = [0; 9];
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream.read_exact(&mut answer).expect("it hangs after the fall-back");
@@ -114,14 +115,15 @@ fn what_a_trial_denies_goes_on_after_it() {
     exchange(&mut stream, b"after", PATIENCE).unwrap();
 }
 
-/// The default policy with one more port denied.
+/// Returns the default policy with one more TCP port denied.
 fn deny_tcp_port(port: u16) -> String {
     let term = "[[application.term]]\n";
     let denied = format!("{term}protocol = \"tcp\"\ndestination_port = {port}\n\n{term}");
     DEFAULT_POLICY.replacen(term, &denied, 1)
 }
 
-/// Red when a filter is ignored, a session is not shown with both wings' counts, or a cleared session lives on.
+/// Fails if a filter is ignored, if a session does not show the counters of both directions, or if a cleared
+/// session keeps forwarding.
 #[lab_test]
 fn j10_j11_sessions_are_listed_shown_and_cleared() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -160,8 +162,7 @@ fn j10_j11_sessions_are_listed_shown_and_cleared() {
     assert_ne!(again[0]["id"], id.as_str(), "an id came back");
 }
 
-/// Red when a session never ages (it stays in the list) or ages by a timeout that its packets do not restart (it
-/// goes while in use).
+/// Fails if an idle session never expires, or if its packets do not restart the timeout.
 #[lab_test]
 fn j2_a_session_leaves_at_its_timeout_and_not_while_in_use() {
     let lab = shared_lab(&format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 3\n"));

@@ -1,4 +1,5 @@
-//! What changes under an open port is followed, and `status` and `drops` say what does not pass.
+//! Tests that the node adapts to changes on an open interface, and that `status` and `drops` report lost
+//! traffic.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ fn run(netns: &Netns, command: &str) -> String {
     output.stdout
 }
 
-/// What `status` says is wrong.
+/// Returns the reasons for which `status` reports the node as degraded.
 fn degraded(lab: &TestLab) -> Vec<String> {
     let status = lab.json(&["status"]).unwrap();
     status["degraded"].as_array().unwrap().iter().map(|why| why.as_str().unwrap().to_owned()).collect()
@@ -25,7 +26,7 @@ fn queues_of_outside(lab: &TestLab) -> u64 {
     lab.json(&["port", "list"]).unwrap()["ports"][0]["queues"].as_u64().unwrap()
 }
 
-/// Ends the daemon, gives the outside port one receive queue, and starts the daemon again.
+/// Restarts the daemon with a single receive queue on the outside interface.
 fn restart_with_one_queue(lab: &mut TestLab) {
     lab.daemon().unwrap().terminate().unwrap();
     run(&lab.node(), "ip link set dev outside xdp off");
@@ -33,7 +34,7 @@ fn restart_with_one_queue(lab: &mut TestLab) {
     lab.restart(&Stop::default()).unwrap();
 }
 
-/// Red when the flows of a queue that came while the node ran are lost.
+/// Fails if flows on a queue that was added at run time are lost.
 #[lab_test]
 fn queues_that_come_while_the_node_runs_are_served() {
     let mut lab = lab("queues", |spec| (spec.queues, spec.workers) = (2, Some(1)));
@@ -52,7 +53,8 @@ fn queues_that_come_while_the_node_runs_are_served() {
     all_answer(2, 21_000..21_100);
 }
 
-/// Red when a port that loses packets counts as whole, the way out is not named, or the packets are in no sum.
+/// Fails if an interface that drops oversized packets is reported as healthy, if no fix is suggested, or if
+/// the drops are not counted.
 #[lab_test]
 fn an_mtu_above_the_packet_buffers_is_told_until_it_is_gone() {
     let lab = lab("mtu", |_| ());
@@ -73,7 +75,7 @@ fn an_mtu_above_the_packet_buffers_is_told_until_it_is_gone() {
     until("nothing is wrong any more", || degraded(&lab).is_empty());
 }
 
-/// Red when the way is open for good, or nobody hears that it was.
+/// Fails if a detached XDP program is not reattached, or if the event is not counted.
 #[lab_test]
 fn a_program_that_somebody_takes_off_is_back_within_moments() {
     let lab = lab("off", |_| ());
@@ -91,7 +93,8 @@ fn a_program_that_somebody_takes_off_is_back_within_moments() {
     until("the flow goes on", || flow.arrived_since(next) > 100);
 }
 
-/// Red when the kernel does not call itself a router: hosts drop the default route that they learned from it then.
+/// Fails if the kernel does not identify itself as a router, which makes hosts delete their learned default
+/// route through it.
 #[lab_test]
 fn ipv6_hosts_see_a_router_in_the_node() {
     let lab = lab("router", |_| ());

@@ -1,5 +1,5 @@
-//! `tidegate probe` through a cluster: what it tells of a node that dies, and of a cable that is out. The pair whose holder
-//! dies is that of `ha_pair`.
+//! Checks what `tidegate probe` reports about a node failure and an unplugged cable. The failover test in
+//! `ha_pair` uses these helpers.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -11,12 +11,12 @@ use tidegate_lab::sys::{Netns, find_binary};
 
 use crate::common::{TestLab, eventually, pause};
 
-/// Answers of a flow that cannot all be on their way at a moment.
+/// More replies than one flow can have in flight.
 const MORE: u64 = 10;
-/// For so long a cable is out.
+/// Time for which the cable is unplugged.
 const OUT: Duration = Duration::from_secs(1);
 
-/// `tidegate probe` in a host's namespace, until it is dropped.
+/// A `tidegate probe` process in a host's namespace. Dropping it kills the process.
 struct ProbeProcess(Child);
 
 impl ProbeProcess {
@@ -27,7 +27,8 @@ impl ProbeProcess {
         ProbeProcess(command.spawn().unwrap())
     }
 
-    /// Waits for its first line: a server writes it when it listens. Connections that come before are reset.
+    /// Waits for the first output line, which the server prints once it is listening. Earlier connections
+    /// would be reset.
     fn has_begun(mut self) -> ProbeProcess {
         let mut line = String::new();
         BufReader::new(self.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
@@ -38,13 +39,13 @@ impl ProbeProcess {
 
 impl Drop for ProbeProcess {
     fn drop(&mut self) {
-        // One that has ended by itself was missed by the test already.
+        // Ignore errors. If the probe exited early, the test has already noticed.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A probe between the client and the server of a lab, whose policy denies port 9.
+/// A probe client and server on the lab's hosts. The lab's policy must deny port 9.
 pub(crate) struct LabProbe<'a> {
     lab: &'a TestLab,
     _client: ProbeProcess,
@@ -64,14 +65,14 @@ impl LabProbe<'_> {
         probe
     }
 
-    /// What the client tells, with gaps since then.
+    /// Fetches the client's report, with gaps measured from `since_ms`.
     fn report(&self, since_ms: u64) -> Option<Value> {
         let (status, body) = http_get(&self.lab.client(), &format!("/v1/probe?since_ms={since_ms}")).ok()?;
         assert_eq!(status, 200, "{body}");
         serde_json::from_str(&body).ok()
     }
 
-    /// Waits until more has come back over each flow than can be on its way now.
+    /// Waits until every flow has received more replies than can be in flight now, and returns the report.
     fn goes_on(&self, when: &str) -> Value {
         let received = |flow: &Value| flow["received"].as_u64().unwrap_or(0);
         let before: Vec<_> = eventually(&format!("{when}: the flows"), || {
@@ -85,14 +86,15 @@ impl LabProbe<'_> {
         })
     }
 
-    /// After the death of a node that forwarded.
+    /// Asserts that the probe saw no reset and no corruption. Call this after killing the forwarding node.
     pub(crate) fn saw_a_pause_and_nothing_lost(&self) {
         let after = self.goes_on("a node is dead");
         assert_eq!([sum(&after, "resets"), sum(&after, "corrupted_bytes")], [0, 0], "{after}");
         println!("the probe's longest gaps: {}", after["gaps_ms"]);
     }
 
-    /// Pulls the client's cable for a moment: neither nothing nor a break. Nothing that the policy denies has come through.
+    /// Unplugs the client's cable briefly, and asserts that the probe reports loss and a gap, but no reset.
+    /// Also asserts that no denied packet got through.
     pub(crate) fn sees_a_cable_that_is_out(&self) {
         let before = self.goes_on("before the cable is out");
         let (lost, since_ms) = (sum(&before, "lost"), before["at_ms"].as_u64().unwrap());

@@ -1,11 +1,11 @@
-//! Two queues and two workers: flows cross between them, frames do not get lost on the way.
+//! Tests packet handover between two workers on two queues, without leaking buffers.
 
 use tidegate_lab::traffic::{TcpEcho, UdpEcho, connect, exchange};
 
 use crate::common::{PATIENCE, TestLab, lab, until};
 
-/// Red when a packet is handled by whichever worker received it (no hand-overs; replies that arrive on another
-/// queue find no session and get lost), or when a handed-over frame does not return to its pool.
+/// Fails if packets are not handed over to their session's worker, so that replies on another queue are lost,
+/// or if a handed-over buffer does not return to its pool.
 #[lab_test]
 fn packets_are_handed_over_both_ways_and_no_frame_is_lost() {
     let lab = lab("queues", |spec| spec.queues = 2);

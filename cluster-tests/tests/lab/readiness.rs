@@ -1,4 +1,4 @@
-//! Only a node that can do the job counts: what a standby may lack, and what everybody says of it then.
+//! Tests readiness issues of a standby, and how each command reports them.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use crate::common::cluster::cluster;
 use crate::common::repl::wait_in_sync;
 use crate::common::{TestLab, pause, until};
 
-/// Something that the standby, node 2, lacks.
+/// A readiness issue to cause on the standby, node 2.
 struct Case {
     what: &'static str,
-    /// What the holder says of it.
+    /// Text expected in the active node's description of the issue.
     says: &'static str,
     take: fn(&TestLab),
     give_back: fn(&TestLab),
@@ -57,12 +57,12 @@ fn ip(node: LabMember<'_>, arguments: &str) {
     node.netns().ip(arguments).unwrap();
 }
 
-/// To the Internet, behind the client.
+/// Sets the node's default route through the client, which stands in for the uplink.
 fn default_route(lab: &TestLab, node: u32) {
     ip(lab.at(node), &format!("route replace default via {}", lab.plan().client.ipv4));
 }
 
-/// Starts node 2 anew with other zones, whether it gets ready or not.
+/// Restarts node 2 with the given zone renames. Waits for the daemon to respond, but not for readiness.
 fn restart_with(lab: &TestLab, zones: &[(&str, &str)]) {
     let node = lab.at(2);
     node.terminate().unwrap();
@@ -91,7 +91,7 @@ fn holder(node: LabMember<'_>) -> String {
     node.json(&["group", "list"]).unwrap()["groups"][0]["holder"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Red when anybody says yes: `status`, `/readyz`, `impact`, a switchover, a drain or a drill.
+/// Fails if `status`, `/readyz`, `impact`, a switchover, a drain or a drill treats the standby as ready.
 #[lab_test]
 fn nobody_is_moved_to_a_node_that_lacks_something() {
     let lab = cluster("readiness", 2, true, |spec| (spec.routing, spec.drills) = (Routing::Virtual, true));
@@ -129,7 +129,7 @@ fn nobody_is_moved_to_a_node_that_lacks_something() {
     }
     until("all is well again", is_whole);
 
-    // A difference that is meant is accepted once, by name.
+    // The operator can accept an intentional difference by name.
     ip(second, "route del default");
     until("the holder must not fail", || !may_fail(first));
     assert_eq!(code(first, &["node", "accept", "way:outside"]), Some(0));

@@ -1,5 +1,5 @@
-//! A policy of 10,000 rules is replaced under load, again and again, by another: every packet is judged by one of
-//! them as a whole, and what both permit never notices.
+//! Swaps two policies of 10,000 rules repeatedly under load. Every packet must be evaluated against exactly
+//! one policy, and traffic that both permit must be unaffected.
 
 use std::time::Duration;
 
@@ -16,11 +16,12 @@ use crate::common::{PATIENCE, ip, lab, pause, until};
 
 const RULES: u32 = 10_000;
 const PREFIXES: u32 = 20_000;
-/// Between two datagrams of a flow.
+/// Interval between the datagrams of a flow.
 const INTERVAL: Duration = Duration::from_millis(10);
 
-/// One of the two policies: thousands of rules that match nothing here, and a few that do, at different places and
-/// under different names. With `sets_of_first` unlike `first` it is a mix that must never be in force.
+/// Returns the first or second policy. Thousands of rules match no test traffic, and the few that do differ
+/// in position and name. If `sets_of_first` differs from `first`, the result is a mix that must never become
+/// active.
 fn policy(first: bool, sets_of_first: bool, client: &str, server: &str) -> String {
     let (seed, shape) = if first { (1, PolicyShape::Prefixes) } else { (2, PolicyShape::Sets) };
     let made = policies::policy(shape, RULES, PREFIXES, seed);
@@ -29,7 +30,7 @@ fn policy(first: bool, sets_of_first: bool, client: &str, server: &str) -> Strin
     if first { [others, &objects, &rules, more].concat() } else { [others, &objects, more, &rules].concat() }
 }
 
-/// What the other test looks for would be seen. Red when a mix of both policies permits no more than they do.
+/// Validates the next test: fails if a mix of the two policies permits nothing that both deny.
 #[lab_test]
 fn a_mix_of_both_policies_would_permit_what_both_deny() {
     let (client, server) = ("10.81.1.10", "10.81.2.10");
@@ -51,8 +52,8 @@ fn a_mix_of_both_policies_would_permit_what_both_deny() {
     assert_eq!(permits(false, true), [true, false, false, true, false]);
 }
 
-/// Red when a worker forwards by new rules and old address sets or the other way round, when a reload loses packets
-/// (a stall, a moment without policy), ends sessions that the new policy permits, or leaves those that it denies.
+/// Fails if a worker combines the rules of one policy with the address sets of the other, or if a reload
+/// loses packets, ends permitted sessions or keeps denied ones.
 #[lab_test]
 fn a_reload_of_10000_rules_under_load_is_all_old_or_all_new() {
     let lab = lab("atomic", |spec| (spec.queues, spec.workers) = (2, Some(2)));
@@ -73,7 +74,7 @@ fn a_reload_of_10000_rules_under_load_is_all_old_or_all_new() {
     let mut streams: Vec<_> = (0..4).map(|_| connect(&lab.client(), tcp, PATIENCE).unwrap()).collect();
     until("the first policy's flow passes", || changing.arrived() > 0);
 
-    // An even number: then the first policy is in force at the end.
+    // The count is even, so the first policy is active at the end.
     let reloads = length(12, 50);
     for number in 1..=reloads {
         reload(number);

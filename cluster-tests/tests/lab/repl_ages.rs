@@ -1,4 +1,4 @@
-//! Sessions live exactly as long as they are used, wherever they are used, and go everywhere when they are not.
+//! Tests that traffic on any node keeps a session alive, and that idle sessions expire on all nodes.
 
 use std::time::Duration;
 
@@ -10,12 +10,13 @@ use crate::common::cluster::length;
 use crate::common::repl::{replicating, wait_verified};
 use crate::common::{PATIENCE, now, pause, until};
 
-/// Idle timeouts in seconds; UDP to port 7100 + N has N. A fifth of each is left for a machine that stands still.
+/// Idle timeouts in seconds. UDP port 7100 + N has the timeout N. Flows send at 80% of the timeout, which
+/// leaves a margin for machine stalls.
 const TIMEOUTS: [u16; 3] = [4, 5, 6];
-/// One that a busy machine leaves time to look within.
+/// A timeout in seconds, long enough to inspect the sessions on a busy machine.
 const LONG: u16 = 8;
 
-/// The lab's policy, with short timeouts.
+/// Returns the default policy with an application and a rule for each short timeout.
 fn policy() -> String {
     let (head, tail) = DEFAULT_POLICY.split_at(DEFAULT_POLICY.rfind("[[rule]]").unwrap());
     let mut own = String::new();
@@ -28,8 +29,8 @@ fn policy() -> String {
     format!("{head}{own}\n{tail}")
 }
 
-/// Red when replicas do not tell of what passes through them, or too rarely; when a new owner does not know of it; or
-/// when anybody but the owner ages.
+/// Fails if replicas do not report their traffic to the owner often enough, if a new owner misses that
+/// activity, or if a node other than the owner expires a session.
 #[lab_test]
 fn flows_that_trickle_through_replicas_live_though_their_owner_dies() {
     let lab = replicating("trickle", 3, |spec| spec.policy = Some(policy()));
@@ -41,7 +42,7 @@ fn flows_that_trickle_through_replicas_live_though_their_owner_dies() {
     };
     let server = lab.server_v4(0).ip();
     let flows: Vec<_> = (0..200).map(flow).collect();
-    // Node 1 makes them; all that comes later passes through node 2.
+    // Node 1 creates the sessions. All later traffic passes through node 2.
     let trickle = Trickle::open(&lab.client(), &lab.server(), server, flows).unwrap();
     lab.route_via(2).unwrap();
     let half = length(4, 10) as u64;
@@ -58,7 +59,7 @@ fn flows_that_trickle_through_replicas_live_though_their_owner_dies() {
     });
 }
 
-/// Red when an idle session goes before its timeout, or is still anywhere when the staleness bound has passed too.
+/// Fails if an idle session expires early, or remains on any node after its timeout plus the staleness bound.
 #[lab_test]
 fn idle_sessions_go_everywhere_and_not_before_their_time() {
     let lab = replicating("idle", 3, |spec| spec.policy = Some(policy()));
@@ -66,7 +67,7 @@ fn idle_sessions_go_everywhere_and_not_before_their_time() {
     let _echo = UdpEcho::start(&lab.server(), lab.server_v4(port)).unwrap();
     let filter = ["--protocol", "udp", "--destination-port", &port.to_string()];
     assert_eq!(lab.answered(lab.server_v4(port), 20_000..20_100), 100);
-    // Used once more, at a replica.
+    // Refresh the sessions through a replica.
     lab.route_via(2).unwrap();
     let first = now();
     assert_eq!(lab.answered(lab.server_v4(port), 20_000..20_100), 100);
@@ -76,7 +77,8 @@ fn idle_sessions_go_everywhere_and_not_before_their_time() {
     loop {
         let asked = now();
         let left: Vec<_> = [1, 2, 3].map(|node| lab.at(node).sessions(&filter).unwrap().len()).into();
-        // The list may be cut off only behind the moment at which it was asked for.
+        // A listing reflects some moment after its request, so check only fast listings that finish before
+        // the timeout.
         if asked.elapsed() < Duration::from_secs(1) && first.elapsed() < timeout {
             assert_eq!(left, [100; 3], "before their timeout");
             gone_before = Some(asked);
@@ -84,7 +86,8 @@ fn idle_sessions_go_everywhere_and_not_before_their_time() {
         if left == [0; 3] {
             break;
         }
-        // A quarter of the timeout and the time to detect a death on top, and time for a machine that is busy.
+        // Allow an extra quarter of the timeout, plus the failure detection time and a margin for a busy
+        // machine.
         assert!(last.elapsed() < timeout * 5 / 4 + Duration::from_secs(10), "still there: {left:?}");
         pause(Duration::from_millis(100));
     }

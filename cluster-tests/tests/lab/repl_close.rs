@@ -1,4 +1,4 @@
-//! Connections that end on another node than the one that carried them.
+//! Tests connections that close on a different node from the one that carried their data.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -11,8 +11,9 @@ use crate::ends_told::connection;
 
 const BYTES: usize = 100_000;
 
-/// Red when a node that ends in order takes with it what its connections did last; or when the other one does not believe
-/// that they have closed, because it was not told how far they had come: new ones from the same ports would not come up.
+/// Fails if a graceful shutdown does not replicate the connections' latest state. Also fails if the surviving
+/// node does not recognize a close because its sequence numbers are stale, which would block reuse of the
+/// ports.
 #[lab_test]
 fn j6_a_connection_closes_on_the_node_that_takes_over() {
     let lab = replicating("close", 2, |_| ());
@@ -29,7 +30,7 @@ fn j6_a_connection_closes_on_the_node_that_takes_over() {
         }
         lab.route_via(heir).unwrap();
         let sessions = || lab.at(heir).sessions(&["--protocol", "tcp", "--source-port", &port]).unwrap();
-        // For a moment nobody owns it.
+        // The session briefly has no owner.
         until("it is listed", || !sessions().is_empty());
         let bytes = sessions()[0]["forward"]["bytes"].as_u64().unwrap();
         assert!(is_killed || bytes > BYTES as u64, "{bytes} bytes are known of node{gone}");

@@ -1,4 +1,5 @@
-//! The sync link is slow, loses, or is cut: connections are set up all the same, and the nodes agree again.
+//! Tests a slow, lossy or cut sync link. Connections must still be established, and the session tables must
+//! converge afterwards.
 
 use std::time::Duration;
 
@@ -13,10 +14,10 @@ use crate::common::load::{Traffic, checking_policy};
 use crate::common::repl::{replicating, wait_in_sync, wait_verified};
 use crate::common::{TestLab, eventually, pause};
 
-/// No more connections a second than this.
+/// Maximum rate of new connections.
 const PER_SECOND: u32 = 500;
 
-/// Connections whose answers come back through another node than their beginning went.
+/// Runs `count` connections over the lab's asymmetric routes, and asserts that all complete without a reset.
 fn connections(lab: &TestLab, count: u64) -> ChurnReport {
     let plan = lab.churn_plan(count, 64, 8000..8008);
     let report = paced_churn(&lab.client(), &lab.server(), &plan, PER_SECOND, &Stop::default()).unwrap();
@@ -24,15 +25,16 @@ fn connections(lab: &TestLab, count: u64) -> ChurnReport {
     report
 }
 
-/// Red when an answer that overtakes its session on the way is dropped instead of kept: then a SYN must be sent again.
+/// Fails if a reply that arrives before its session's replica is dropped instead of parked, which forces a
+/// SYN retransmission.
 #[lab_test]
 #[ignore = "needs an idle machine: run `make soak`"]
 fn answers_that_are_faster_than_their_sessions_are_kept_for_them() {
-    // Closed connections stay for their time.
+    // Closed sessions occupy slots until they expire, so the table must be large.
     let lab = replicating("delay", 2, |spec| (spec.routing, spec.capacity) = (Routing::Asymmetric, 100_000));
     connections(&lab, 50);
     lab.link(1, 2, LinkChange { delay_ms: Some(20.0), ..LinkChange::NOTHING }).unwrap();
-    // The nodes have to notice how long the way is now.
+    // Give the nodes time to measure the new link delay.
     pause(Duration::from_secs(3));
     let count = length(1_000, 10_000) as u64;
     let report = connections(&lab, count);
@@ -40,12 +42,12 @@ fn answers_that_are_faster_than_their_sessions_are_kept_for_them() {
 
     lab.link(1, 2, LinkChange { loss_pct: Some(1.0), ..LinkChange::HEAL }).unwrap();
     let report = connections(&lab, count);
-    // A connection's birth is in two frames at most, and comes again after a few milliseconds.
+    // A session's creation record spans at most two frames, and is retransmitted within a few milliseconds.
     assert!(report.syn_retransmissions <= count * 3 / 100, "{} of {count}", report.syn_retransmissions);
 }
 
-/// Red when the two sides do not agree again after a cut: what was cleared is back, what was made is missing at the
-/// other side, or a live connection is lost.
+/// Fails if the nodes do not converge after a partition: a cleared session reappears, a new session is
+/// missing on the other node, or a live connection is lost.
 #[lab_test]
 fn after_a_cut_both_sides_hold_the_same_and_nothing_live_is_lost() {
     let policy = format!("{}\n[timeouts]\nudp = 600\n", checking_policy());
@@ -58,7 +60,7 @@ fn after_a_cut_both_sides_hold_the_same_and_nothing_live_is_lost() {
     let held = |node: u32, ports: &str| {
         lab.at(node).sessions(&["--protocol", "udp", "--source-port", ports]).unwrap().len()
     };
-    // Whether the other side heard of it too is not known during a cut.
+    // Ignore the exit code, because the peer cannot confirm the clear during a partition.
     let clear = |node: u32, ports: &str| {
         let verb = ["--yes", "session", "clear", "--protocol", "udp", "--source-port", ports];
         lab.at(node).tidegate(&verb).unwrap();
@@ -71,7 +73,7 @@ fn after_a_cut_both_sides_hold_the_same_and_nothing_live_is_lost() {
         let base = 20_000 + 1_000 * number as u16;
         let range = |from: u16, to: u16| format!("{}-{}", base + from, base + to - 1);
         make(base..base + 100);
-        // What the other side had not heard of yet could not be cleared there.
+        // Wait for the replicas, because node 2 can clear only the sessions that it has.
         let copies = ["--local", "--protocol", "udp", "--source-port", &range(0, 100)];
         eventually("node2 to hold them", || (lab.at(2).sessions(&copies).ok()?.len() == 100).then_some(()));
         for (from, to, is_cut) in [(1, 2, there), (2, 1, back)] {
@@ -103,8 +105,8 @@ fn after_a_cut_both_sides_hold_the_same_and_nothing_live_is_lost() {
     }
 }
 
-/// Red when loss, duplicates, another order or changed bytes leave the nodes with different sessions, or one takes
-/// another for dead that is not.
+/// Fails if loss, duplication, reordering or corruption leaves the nodes with different sessions, or makes
+/// one declare the other dead.
 #[lab_test]
 fn through_a_bad_link_the_nodes_come_to_agree() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 600\n");

@@ -1,5 +1,5 @@
-//! One node stands still, or comes back under load: the others do not wait for it, and it is ready only when it holds
-//! what they hold.
+//! Tests a node that is paused, or that rejoins under load. Its peers must not wait for it, and it must not
+//! report ready before it has their sessions.
 
 use tidegate_lab::lab::{HostRoute, Routing};
 use tidegate_lab::sys::Stop;
@@ -15,13 +15,13 @@ fn plan(lab: &TestLab, connections: u64) -> Churn {
     lab.churn_plan(connections, 16, 8000..8008)
 }
 
-/// Red when the others wait for a node that stands still, keep for it what they must not, or it ages what is alive, or
+/// Fails if peers wait for a paused node or buffer too much for it, or if that node expires live sessions or
 /// does not catch up.
 #[lab_test]
 fn a_node_that_stands_still_holds_up_nobody_and_catches_up() {
     let lab = replicating("frozen", 3, |spec| {
         (spec.routing, spec.policy) = (Routing::Asymmetric, Some(checking_policy()));
-        // Closed connections stay for their time.
+        // Closed sessions occupy slots until they expire.
         spec.capacity = 100_000;
     });
     let traffic = Traffic::start(&lab);
@@ -60,13 +60,13 @@ fn a_node_that_stands_still_holds_up_nobody_and_catches_up() {
     traffic.goes_on("through node3 alone", &[3]);
 }
 
-/// Red when a node says that it is ready before it holds all sessions, or holds some that have ended meanwhile.
+/// Fails if a node reports ready before it has all sessions, or keeps sessions that ended during the resync.
 #[lab_test]
 fn a_newcomer_is_ready_only_when_it_holds_everything_though_much_changes() {
     let lab = replicating("newcomer", 2, |spec| {
         (spec.policy, spec.capacity) = (Some(newcomer_policy()), 100_000);
     });
-    // Interrupted at the end, that is.
+    // The churn ends with an `Interrupted` error, which is expected.
     let lost = comes_back_under(&lab, |stop| {
         drop(churn(&lab.client(), &lab.server(), &plan(&lab, 1_000_000), stop))
     });

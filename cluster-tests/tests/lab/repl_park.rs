@@ -1,5 +1,5 @@
-//! Packets that wait for other nodes: answers that are faster than their session (parking), and first packets that
-//! are let go once other nodes hold their session (`setup_ack`).
+//! Tests packets that wait for other nodes: replies that arrive before their session's replica (parking), and
+//! first packets that are held until the session is replicated (`setup_ack`).
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -15,16 +15,16 @@ use crate::common::cluster::apply;
 use crate::common::repl::{replicating, wait_in_sync, wait_verified};
 use crate::common::{PATIENCE, TestLab, now, pause, until};
 
-/// UDP ports of the server whose flows wait for no node, for one, and for all.
+/// Server UDP ports whose flows wait for no peer, one peer and all peers.
 const NONE: u16 = 7200;
 const ONE: u16 = 7201;
 const ALL: u16 = 7202;
-/// Flows of each part of a test.
+/// Number of flows in each phase of a test.
 const FLOWS: u16 = 20;
-/// How long first packets wait at most: for less than a cut link takes to count as gone, which is 5 s without a word.
+/// The `setup_ack` timeout. It is shorter than the 5 s of silence after which a cut link is considered down.
 const HELD: Duration = Duration::from_millis(2_000);
 
-/// The lab's policy, with the choices above and a long time for early packets.
+/// Returns the default policy with `setup_ack` rules for the ports above, and a long `park_ms`.
 fn policy(on_timeout: &str) -> String {
     let mut waiting = String::new();
     for (port, ack) in [(ONE, "one"), (ALL, "all")] {
@@ -43,23 +43,23 @@ fn policy(on_timeout: &str) -> String {
     format!("{head}{waiting}\n{tail}")
 }
 
-/// Three nodes: out through node1, back through node2; node3 only holds copies.
+/// Builds three nodes. Requests pass through node 1, replies through node 2, and node 3 only stores replicas.
 fn asymmetric(test: &str) -> (TestLab, [UdpEcho; 3]) {
     let lab = replicating(test, 3, |spec| {
         (spec.routing, spec.policy) = (Routing::Asymmetric, Some(policy("release")));
     });
     let echoes = [NONE, ONE, ALL].map(|port| UdpEcho::start(&lab.server(), lab.server_v4(port)).unwrap());
-    // From here on every neighbour is known: nothing waits for one.
+    // Resolve all neighbours now, so that no later packet waits for resolution.
     assert_eq!(lab.answered(lab.server_v4(NONE), flows(0)), usize::from(FLOWS));
     (lab, echoes)
 }
 
-/// Client ports of one part of a test.
+/// Returns the client ports for one phase of a test.
 fn flows(part: u16) -> Range<u16> {
     20_000 + 100 * part..20_000 + 100 * part + FLOWS
 }
 
-/// Sends one datagram of each flow, and none again; how many were answered, and how long that took.
+/// Sends one datagram per flow, without retries. Returns the number of replies and the elapsed time.
 fn once(lab: &TestLab, to: SocketAddr, part: u16, patience: Duration) -> (usize, Duration) {
     let start = now();
     let answered = udp_flows(&lab.client(), to, flows(part), 1, patience).unwrap();
@@ -74,7 +74,7 @@ fn number(value: &Value) -> u64 {
     value.as_u64().unwrap_or_else(|| panic!("{value} where a number belongs"))
 }
 
-/// What a node counted of packets that waited, since a moment.
+/// A baseline of one node's counters of parked and held packets.
 struct WaitedCounts<'a>(LabMember<'a>, Value);
 
 impl<'a> WaitedCounts<'a> {
@@ -94,8 +94,8 @@ impl<'a> WaitedCounts<'a> {
     }
 }
 
-/// Goes red when an answer that overtakes its session is dropped, is not let go when the session comes, or is kept
-/// for longer than `park_ms` when it does not; or when `sync status` shows nothing of it.
+/// Fails if an early reply is dropped, is not released when its session arrives, or is parked for longer than
+/// `park_ms`, or if `sync status` does not show it.
 #[lab_test]
 fn answers_that_overtake_their_session_wait_for_it() {
     let (lab, _echoes) = asymmetric("early");
@@ -116,7 +116,7 @@ fn answers_that_overtake_their_session_wait_for_it() {
     assert_eq!((delivered, expired, undelivered), (parked, 0, 0));
     assert_eq!(lab.at(2).drops("tcp_no_session").unwrap(), 0);
 
-    // No session comes by a link that is cut: what waits for one goes after its time.
+    // With the link cut no session arrives, so parked packets must expire.
     lab.link(1, 2, LinkChange::CUT).unwrap();
     let mut ports = 30_000..;
     until("an early packet in `sync status`", || {
@@ -130,8 +130,9 @@ fn answers_that_overtake_their_session_wait_for_it() {
     wait_verified(lab.at(1));
 }
 
-/// Goes red when a first packet leaves before the nodes that its rule names hold its session, waits for others too, or
-/// does not get out of the wait by the policy's choice; or when `sync status` shows nothing of it.
+/// Fails if a first packet leaves before the required peers have its session, waits for more peers than
+/// required, or is not handled according to `setup_ack_on_timeout`. Also fails if `sync status` does not show
+/// it.
 #[lab_test]
 fn first_packets_wait_until_other_nodes_hold_their_session() {
     let (lab, _echoes) = asymmetric("held");
@@ -140,7 +141,7 @@ fn first_packets_wait_until_other_nodes_hold_their_session() {
     let (at_1, at_2) = (WaitedCounts::at(lab.at(1)), WaitedCounts::at(lab.at(2)));
     let counted = || at_1.since(["setup_held", "setup_timeouts", "setup_not_held"]);
 
-    // An acknowledgement of node2 takes two ways; then no answer is faster than its session.
+    // Node 2's acknowledgement takes a full round trip, so no reply can arrive before its session.
     lab.link(1, 2, LinkChange { delay_ms: Some(100.0), ..LinkChange::NOTHING }).unwrap();
     let (answered, took) = once(&lab, of(ALL), 1, PATIENCE);
     assert_eq!(answered, usize::from(FLOWS));
@@ -149,7 +150,7 @@ fn first_packets_wait_until_other_nodes_hold_their_session() {
     let (answered, _) = once(&lab, of(NONE), 2, PATIENCE);
     assert_eq!((answered, counted()), (usize::from(FLOWS), [all, 0, 0]), "whose rule names none");
 
-    // Node3 hears of nothing that node1 tells, and all know that it is there.
+    // Node 3 receives nothing from node 1, but all nodes still consider it alive.
     lab.heal_links().unwrap();
     lab.link(1, 3, LinkChange::CUT).unwrap();
     let (answered, _) = once(&lab, of(ONE), 3, PATIENCE);
@@ -164,8 +165,9 @@ fn first_packets_wait_until_other_nodes_hold_their_session() {
 
     lab.heal_links().unwrap();
     wait_in_sync(&lab);
-    // A link is two connections, and one without news may stay silent for as long again as the cut lasted. The next cut
-    // would add to that, and node3 count as gone while its acknowledgements are waited for.
+    // A link consists of two connections, and an idle one may stay silent for as long again as the cut
+    // lasted. Without this pause, the next cut would extend the silence, and node 3 would be considered down
+    // while its acknowledgements are awaited.
     pause(Duration::from_secs(5));
     until("node3 acknowledges", || {
         let peers = sync_status(lab.at(1))["peers"].take();

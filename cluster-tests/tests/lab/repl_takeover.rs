@@ -1,5 +1,5 @@
-//! Nodes are killed under traffic, and come back: connections notice nothing but a pause, and forged segments get
-//! through at no time.
+//! Kills and restarts nodes under traffic. Connections must see no more than a pause, and no forged segment
+//! may get through.
 
 use tidegate_lab::lab::{HostRoute, Routing};
 use tidegate_lab::sys::Stop;
@@ -12,10 +12,13 @@ use crate::common::repl::{replicating, sequence_checks, wait_in_sync, wait_verif
 use crate::common::{PATIENCE, TestLab, until};
 use crate::multicast::{self, MulticastStream};
 
-/// Red when a connection is reset or loses a byte as its node dies, as traffic moves back, or the second time; when a
-/// forged segment arrives; when the nodes do not hold the same sessions afterwards; or when what the express lane knows of a
-/// connection does not reach the other node, or a node that comes back holds it to what it knew. Red, too, when a multicast
-/// stream (J13) ends with its node, or comes from two.
+/// Fails if:
+///
+/// - a connection is reset or loses data when its node dies, when traffic moves back, or in a later failover
+/// - a forged segment arrives
+/// - the nodes have different sessions afterwards
+/// - TCP state from the XDP fast path is not replicated, or a restarted node enforces stale state
+/// - a multicast stream (J13) ends with its node or is forwarded by two nodes
 #[lab_test]
 fn connections_outlive_the_node_that_made_them_and_its_return() {
     let lab = replicating("takeover", 2, |spec| {
@@ -49,7 +52,7 @@ fn connections_outlive_the_node_that_made_them_and_its_return() {
         stream.goes_on(&format!("round {round}: node{dead} is back"));
         assert_eq!(multicast::template(lab.at(dead))["owner"], lab.at(heir).name(), "it stays where it went");
         wait_verified(lab.at(heir));
-        // It has them all, and none of them is its own: they stay where they are.
+        // The restarted node has all sessions but owns none, because ownership does not move back.
         wait_owned_by_others(&lab, dead, dead, traffic.count());
         traffic.carry(&[]);
         lab.route_via(dead).unwrap();
@@ -60,8 +63,8 @@ fn connections_outlive_the_node_that_made_them_and_its_return() {
     go_to_and_fro(&lab);
 }
 
-/// Red when a node holds a connection to the window that it last saw itself, though the connection has gone on elsewhere for
-/// megabytes.
+/// Fails if a node enforces the last TCP window that it saw itself, although the connection has since moved
+/// megabytes through another node.
 fn go_to_and_fro(lab: &TestLab) {
     let streams = lab.streams(lab.server_v4(TCP_PORT), 10, Duration::from_millis(4));
     for (round, node) in [1, 2, 1, 2, 1].into_iter().enumerate() {
@@ -76,8 +79,8 @@ fn go_to_and_fro(lab: &TestLab) {
     }
 }
 
-/// Red when answers that come back another way find no session, when a flow that the hash moves to another node, one way or
-/// both, does not go on there, or either once a node has died or is back.
+/// Fails if asymmetric replies match no session, or if a flow that ECMP moves to another node in one or both
+/// directions stalls. Both are also checked after a node dies and after it returns.
 #[lab_test]
 fn connections_on_several_ways_outlive_each_of_three_nodes() {
     let lab = replicating("ways", 3, |spec| {

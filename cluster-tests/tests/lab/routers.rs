@@ -1,6 +1,7 @@
-//! Routing daemons that follow whether a node can forward: the recipes of the manual, as they stand there.
+//! Tests the manual's recipes, verbatim, for routing daemons that announce routes only while the node can
+//! forward.
 //!
-//! The client is the router, with BIRD. It has the manual's addresses, as node 1 has.
+//! The client acts as the router and runs BIRD. It and node 1 have the addresses used in the manual.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -20,13 +21,13 @@ const ROUTER: &str = "router id 10.81.1.10; protocol device {}\n\
     protocol bgp node { local as 65000; neighbor 10.81.1.1 as 65001; connect delay time 1; connect retry time 1;\n\
     error wait time 1, 2; ipv4 { import all; export none; }; }\n";
 
-/// The blocks of code behind a heading.
+/// Returns the code blocks that follow `heading` in the manual page.
 fn blocks(heading: &str) -> impl Iterator<Item = &'static str> {
     let blocks = PAGE.split_once(heading).unwrap().1.split("```").skip(1).step_by(2);
     blocks.map(|block| block.split_once('\n').unwrap().1)
 }
 
-/// A pair, of which node 1 has the file, and the router.
+/// An HA pair and the router. Only node 1 writes the readiness file.
 struct RoutedLab {
     running: Vec<Running>,
     programs: Unpacked,
@@ -64,7 +65,8 @@ impl RoutedLab {
         self.running.push(Running(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap()));
     }
 
-    /// Runs what the unit does. The recipe calls `client`, which is `command` in this lab.
+    /// Runs `follow-ready` with `recipe`, as the systemd unit does. A wrapper script maps the program
+    /// `client` to `command`.
     fn follow(&mut self, recipe: &str, client: &str, command: &str) {
         self.script(client, &format!("#!/bin/sh\nexec {command} \"$@\"\n"));
         let mut follow = self.programs.command(&self.lab.node(), FOLLOW);
@@ -73,7 +75,7 @@ impl RoutedLab {
         self.run(follow);
     }
 
-    /// Waits until the router has the route, or has none though its session is up.
+    /// Waits until the router's BGP session is established and the presence of the route equals `is_there`.
     fn wait_route(&self, is_there: bool, when: &str) {
         let ask = |question: &str| {
             let mut birdc = self.programs.command(&self.lab.client(), "usr/sbin/birdc");
@@ -92,7 +94,8 @@ impl RoutedLab {
     }
 }
 
-/// Red when the recipe is wrong, a node that lacks something or is drained keeps its routes, or the last node gives them up.
+/// Fails if the recipe is wrong, if a node that is not ready or is drained keeps announcing routes, or if the
+/// last remaining node withdraws them.
 #[lab_test]
 fn bird_withdraws_for_a_node_that_does_better() {
     let mut it = RoutedLab::start("bird");
@@ -119,12 +122,13 @@ fn bird_withdraws_for_a_node_that_does_better() {
     it.wait_route(false, "after the daemon's end");
 }
 
-/// Red when the recipe is wrong, or the file that a killed daemon has left is believed.
+/// Fails if the recipe is wrong, or if the stale readiness file of a killed daemon is trusted.
 #[lab_test]
 fn frr_withdraws_when_the_daemon_is_killed() {
     let mut it = RoutedLab::start("frr");
     let mut recipe = blocks("### FRR");
-    // What installing would add: FRR's group, and its file for PAM. `ip netns exec` gives each program mounts of its own.
+    // Provide the group and PAM file that installing FRR would add. `ip netns exec` gives each program a
+    // private mount namespace.
     let (dir, root) = (it.path(""), it.programs.root.display().to_string());
     it.script("group", "root:x:0:\nfrrvty:x:4711:root\n");
     let mounts = format!("mount --bind {dir}group /etc/group\nmount --bind {root}/etc/pam.d /etc/pam.d");

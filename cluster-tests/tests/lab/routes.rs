@@ -1,4 +1,5 @@
-//! Packets go where the kernel would send them: pulled cables, refusals, rules and nexthop objects.
+//! Tests that the node routes packets as the kernel would, with lost carrier, reject routes, policy rules and
+//! nexthop objects.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use tidegate_lab::traffic::{TcpEcho, connect, exchange};
 
 use crate::common::{PATIENCE, TestLab, eventually, kernel_lab, lab, pause, received, until};
 
-/// Red when a route whose cable is pulled counts as missing: internal traffic leaves by the default route. Or when the
-/// flow does not come back with the cable.
+/// Fails if a route without carrier is treated as absent, which leaks internal traffic through the default
+/// route. Also fails if the flow does not resume when the carrier returns.
 #[lab_test]
 fn a_pulled_cable_does_not_send_packets_by_the_default_route() {
     let lab = lab("cable", |spec| spec.second_path = true);
@@ -30,16 +31,17 @@ fn a_pulled_cable_does_not_send_packets_by_the_default_route() {
     assert!(flow.wait_arrival(PATIENCE).is_some(), "the cable is back, the flow is not");
 }
 
-/// What the client is told when it pings an address behind a route of that kind; `None`: nothing.
+/// Returns the ICMP error that ping reports for an address covered by a route of type `kind`, or `None` if
+/// there is none.
 fn told(lab: &TestLab, kind: &str, v6: bool) -> Option<String> {
     let (prefix, address) = if v6 { ("fd82::/64", "fd82::1") } else { ("10.82.0.0/16", "10.82.0.1") };
     let family = if v6 { "-6" } else { "-4" };
-    // Of a kernel that forwards by itself nobody can be asked.
+    // This is `None` in a kernel lab, which has no daemon to query.
     let generation = || lab.json(&["status"]).ok()?["routes"]["generation"].as_u64();
     let before = generation();
     lab.node().ip(&format!("{family} route add {kind} {prefix}")).unwrap();
     until("the node hears of the route", || before.is_none() || generation() > before);
-    // The workers do a moment later.
+    // The workers learn the route slightly later.
     pause(Duration::from_millis(500));
     let said =
         run_in(Some(&lab.client()), "ping", &[family, "-n", "-c", "1", "-W", "2", address]).unwrap().stdout;
@@ -47,7 +49,8 @@ fn told(lab: &TestLab, kind: &str, v6: bool) -> Option<String> {
     said.lines().find(|line| line.starts_with("From")).map(str::to_owned)
 }
 
-/// Red when a route that refuses is left to a wider one, or its answer is not the kernel's.
+/// Fails if a reject route falls through to a less specific route, or if its ICMP error differs from the
+/// kernel's.
 #[lab_test]
 fn routes_that_refuse_answer_as_the_kernel_does() {
     let (ours, kernels) = (lab("refuse", |_| ()), kernel_lab("refusek", |_| ()));
@@ -63,7 +66,7 @@ fn routes_that_refuse_answer_as_the_kernel_does() {
     }
 }
 
-/// Red when such a way is not followed: there is no other to this address.
+/// Fails if one of these kinds of route is not used. Each is the only route to the address.
 #[lab_test]
 fn nexthop_objects_tables_and_gateways_of_the_other_family_carry_packets() {
     let lab = lab("ways", |_| ());
@@ -84,7 +87,7 @@ fn nexthop_objects_tables_and_gateways_of_the_other_family_carry_packets() {
         exchange(&mut stream, b"there and back", PATIENCE).unwrap();
         node.ip(&way.replacen(" add ", " del ", 1)).unwrap();
     }
-    // What cannot be followed is refused, and named.
+    // An unsupported route must drop its traffic and be reported.
     node.ip("route add 10.81.9.9/32 encap ip id 5 dst 10.81.2.10 dev inside").unwrap();
     until("a note", || {
         let status = lab.json(&["status"]).unwrap();

@@ -1,4 +1,4 @@
-//! What of the nodes themselves their zones may reach.
+//! Tests the zones' `services` lists, which control access to the nodes themselves.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
@@ -14,10 +14,10 @@ use crate::common::{PATIENCE, eventually, ip, lab, until};
 
 const SSH: u16 = 22;
 const WEB: u16 = 8080;
-/// What is refused is silent.
+/// Timeout for attempts that should fail, because denied traffic gets no reply.
 const SHORT: Duration = Duration::from_millis(700);
 
-/// The lab's policy with services of both zones.
+/// Returns the default policy with a `services` list for each zone.
 fn with_services(outside: &str, inside: &str) -> String {
     let mut policy = DEFAULT_POLICY.to_owned();
     for (zone, services) in [("outside", outside), ("inside", inside)] {
@@ -31,8 +31,8 @@ fn pings(host: &Netns, address: &str) -> bool {
     run_in(Some(host), "ping", &["-n", "-c", "2", "-i", "0.2", "-W", "1", address]).unwrap().success
 }
 
-/// Red when something answers that no service names, or does not that one does; when the node's own connections suffer; or
-/// when whoever is connected is locked out without a word.
+/// Fails if an unlisted service answers or a listed one does not, if the node's outgoing connections break,
+/// or if a connected operator is locked out without warning.
 #[lab_test]
 fn zones_reach_of_the_node_what_the_policy_names() {
     let lab = lab("services", |_| ());
@@ -54,7 +54,7 @@ fn zones_reach_of_the_node_what_the_policy_names() {
     assert!(refused.stderr.contains(&named) && refused.stderr.contains("--yes"), "{refused:?}");
     assert!(answers(&server, &ports.inside.ipv4, WEB, PATIENCE), "it is as before");
 
-    // A trial that nobody ends in time.
+    // Let a commit-confirm expire.
     lab.json(&["--yes", "policy", "reload", "--confirm-within", "1s"]).unwrap();
     until("the policy before is back", || {
         let status = lab.tidegate(&["status"]).unwrap().stdout;
@@ -76,7 +76,7 @@ fn zones_reach_of_the_node_what_the_policy_names() {
     }
     until("they are counted", || lab.at(1).drops("service").unwrap() > 0);
 
-    // Whatever the node asks is answered.
+    // Replies to the node's own requests must always be accepted.
     node.ip("neigh flush all").unwrap();
     for address in [lab.server_v4(7000), lab.server_v6(7000)] {
         let _echo = TcpEcho::start(&server, address).unwrap();
@@ -109,8 +109,8 @@ fn zones_reach_of_the_node_what_the_policy_names() {
     assert!(!tables.stdout.contains("tidegate"), "{tables:?}");
 }
 
-/// Who loads rules of their own mostly empties the kernel's tables first, and may bring back an old one of ours. Red when somebody
-/// gets in meanwhile, or an old table stays.
+/// Other nftables users usually flush the ruleset first, and may restore an old copy of Tidegate's table.
+/// Fails if a connection gets in meanwhile, or if the old table stays.
 fn while_others_load_rules(node: &Netns, host: &Netns, closed: SocketAddr) {
     let nft = |arguments: &[&str]| run_in(Some(node), "nft", arguments).unwrap();
     let table = || nft(&["list", "table", "inet", "tidegate"]).stdout;
@@ -137,12 +137,13 @@ fn while_others_load_rules(node: &Netns, host: &Netns, closed: SocketAddr) {
     until("the lasting table is back", || table().contains("iifname"));
     assert!(nft(&["flush ruleset; table inet tidegate { chain old { tcp dport 22 drop; }; }"]).success);
     until("an old table gives way", || table().contains("iifname"));
-    // A file without `flush ruleset` adds to the table that is there.
+    // A file without `flush ruleset` adds rules to the existing table.
     assert!(nft(&["insert rule inet tidegate input tcp dport 2222 drop"]).success);
     until("an old rule gives way", || !table().contains("2222"));
 }
 
-/// Red when a node does not hear of connections to another one, or a gateway's address answers who may not ask.
+/// Fails if the lockout warning misses connections to another node, or if a virtual address answers pings
+/// from a zone without that service.
 #[lab_test]
 fn a_pair_keeps_its_services_as_one() {
     let lab = cluster("svcpair", 2, true, |spec| spec.routing = Routing::Virtual);

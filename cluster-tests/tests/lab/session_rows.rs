@@ -1,5 +1,5 @@
-//! Sessions under an operator's hands: what begins one and names it (J1, J3), clear by each filter (J10), list,
-//! show, summary and watch (J11).
+//! Tests session creation and application matching (J1, J3), clearing by each filter (J10), and list, show,
+//! summary and watch (J11).
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -12,7 +12,7 @@ use tidegate_lab::traffic::{TcpEcho, UdpEcho, connect, exchange};
 use crate::common::raw::{QUIET, raw_pair_without_sessions, v4};
 use crate::common::{PATIENCE, TestLab, eventually, interrupt, lab, shared_lab};
 
-/// An application of the policy's own for UDP port 7777, and rules that let a predefined one and it in by name.
+/// A custom application for UDP port 7777, and a rule that permits it and the predefined `dns` by name.
 const APPLICATIONS: &str = r#"
 [[application]]
 name = "telemetry"
@@ -30,7 +30,7 @@ application = ["telemetry", "dns"]
 action = "permit"
 "#;
 
-/// The policy above, before the rule that permits the rest.
+/// Returns the default policy with `APPLICATIONS` inserted before the final permit rule.
 fn with_applications() -> String {
     let (head, tail) = DEFAULT_POLICY.rsplit_once("[[rule]]").unwrap();
     format!("{head}{APPLICATIONS}\n[[rule]]{tail}")
@@ -42,8 +42,8 @@ fn only(lab: &TestLab, filters: &[&str]) -> Value {
     found.remove(0)
 }
 
-/// Red when each direction has a session of its own, when a later packet makes another, or when the first packet
-/// of a flow from the wrong side is taken for a reply.
+/// Fails if each direction gets its own session, if a later packet creates another session, or if a new flow
+/// from the server's side is treated as a reply.
 #[lab_test]
 fn j1_one_session_serves_both_directions_of_a_flow() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -62,14 +62,14 @@ fn j1_one_session_serves_both_directions_of_a_flow() {
         (&session["state"], &session["policy"]),
         (&"replied".into(), &"outside/inside/client-to-server".into())
     );
-    // Another port is another flow, and nothing begins from inside.
+    // A different port is a different flow, and the policy permits no new flows from inside.
     pair.server.udp((server, 5001), (client, 4000), b"unasked");
     assert_eq!(pair.client.udp_arrival(4000, QUIET), None);
     assert_eq!(lab.sessions(&[]).unwrap().len(), 1);
 }
 
-/// Red when an application is found by the wrong port or protocol, does not bring its timeout, or when a predefined
-/// one is not known.
+/// Fails if an application matches the wrong port or protocol, if its timeout is not applied, or if a
+/// predefined application is unknown.
 #[lab_test]
 fn j3_applications_name_the_flow_and_bring_their_timeout() {
     let lab = shared_lab(&with_applications());
@@ -78,7 +78,8 @@ fn j3_applications_name_the_flow_and_bring_their_timeout() {
     for (port, application, timeout, source, rule) in [
         (7777, Some("telemetry"), 42.0, "application", "outside/inside/named"),
         (53, Some("dns"), 60.0, "protocol", "outside/inside/named"),
-        // Under `any` a predefined application labels by port, one of the policy's own does not.
+        // Under a rule for `any`, predefined applications label a session by port, but custom applications do
+        // not.
         (123, Some("ntp"), 60.0, "protocol", "outside/inside/client-to-server"),
         (7778, None, 60.0, "protocol", "outside/inside/client-to-server"),
     ] {
@@ -91,8 +92,8 @@ fn j3_applications_name_the_flow_and_bring_their_timeout() {
     }
 }
 
-/// What each test below has in its table: five UDP flows of the client, one of them to port 53, one to another server
-/// address, and a TCP connection.
+/// The sessions for the tests below: five UDP flows from the client, including one to port 53 and one over
+/// IPv6, and one TCP connection.
 struct RowFlows {
     _udp: Vec<UdpEcho>,
     _tcp: TcpEcho,
@@ -114,11 +115,11 @@ fn flows(lab: &TestLab) -> RowFlows {
 }
 
 fn open(lab: &TestLab) -> std::net::TcpStream {
-    // The echo may be a moment late.
+    // The echo server may not be listening yet.
     eventually("a connection", || connect(&lab.client(), lab.server_v4(8080), PATIENCE).ok())
 }
 
-/// Makes every flow a session again.
+/// Recreates any missing sessions.
 fn refill(lab: &TestLab, flows: &mut RowFlows) {
     for (source, destination) in UDP_PORTS {
         assert_eq!(lab.answered(lab.server_v4(destination), [source]), 1);
@@ -130,7 +131,7 @@ fn refill(lab: &TestLab, flows: &mut RowFlows) {
     exchange(&mut flows.stream, b"still there?", PATIENCE).unwrap();
 }
 
-/// Protocol and source port of every UDP session, and `tcp` for the connection.
+/// Returns the source port of each matching UDP session, and `tcp` for the TCP session.
 fn present(lab: &TestLab, filters: &[&str]) -> BTreeSet<String> {
     let name = |s: &Value| match s["protocol"].as_str() {
         Some("udp") => s["forward"]["source_port"].to_string(),
@@ -139,8 +140,7 @@ fn present(lab: &TestLab, filters: &[&str]) -> BTreeSet<String> {
     lab.sessions(filters).unwrap().iter().map(name).collect()
 }
 
-/// Red when a filter of clear is ignored (more goes than is meant), read another way (less or other sessions go), or
-/// when the number that is printed is not the number that went.
+/// Fails if `session clear` ignores or misinterprets a filter, or prints the wrong count.
 #[lab_test]
 fn j10_each_filter_clears_what_it_means_and_nothing_else() {
     let lab = shared_lab(&with_applications());
@@ -186,8 +186,8 @@ fn j10_each_filter_clears_what_it_means_and_nothing_else() {
     assert!(present(&lab, &[]).is_empty());
 }
 
-/// Red when clear goes on without being asked, takes a word that it does not know for "everything", or takes a
-/// filter whose sessions do not exist for one that means nothing.
+/// Fails if `session clear` runs without confirmation, treats an unknown filter value as matching everything,
+/// or silently accepts a filter that it cannot apply.
 #[lab_test]
 fn j10_clear_refuses_what_is_not_confirmed_not_known_or_not_built() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -209,7 +209,8 @@ fn j10_clear_refuses_what_is_not_confirmed_not_known_or_not_built() {
     assert_eq!(present(&lab, &[]).len(), 6, "something was cleared");
 }
 
-/// Red when the connection that the operator works by is not named, or named although it stays.
+/// Fails if there is no warning when the operator's own SSH connection is cleared, or if there is one when it
+/// is not.
 #[lab_test]
 fn j10_the_operators_own_connection_is_named() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -228,8 +229,8 @@ fn j10_the_operators_own_connection_is_named() {
     assert!(said.contains("your own SSH connection") && said.contains(&client.to_string()), "{said}");
 }
 
-/// Red when a bound is ignored or read the wrong way, when a sorted list is not in order or forgets its limit, or
-/// when show and summary lack what the row names.
+/// Fails if a bound is ignored or inverted, if a sorted list is out of order or exceeds its limit, or if
+/// `show` or `summary` omits a field that J11 requires.
 #[lab_test]
 fn j11_lists_are_filtered_sorted_and_cut_and_a_session_shows_everything() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -300,7 +301,7 @@ fn j11_lists_are_filtered_sorted_and_cut_and_a_session_shows_everything() {
     assert!(settings.contains("timeouts.tcp") && settings.contains("default"), "{settings}");
 }
 
-/// A `session watch -o json` that runs.
+/// A running `session watch -o json`.
 pub(crate) struct WatchProcess {
     child: Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
@@ -322,15 +323,15 @@ impl WatchProcess {
         serde_json::from_str(&line).unwrap()
     }
 
-    /// Ctrl-C.
+    /// Sends SIGINT and returns the exit code.
     pub(crate) fn interrupt(mut self) -> Option<i32> {
         interrupt(&self.child);
         self.child.wait().unwrap().code()
     }
 }
 
-/// Red when a birth, a change or an end is not told, when the reason of the end is wrong, when the filter lets
-/// others through, or when Ctrl-C ends in an error.
+/// Fails if a session's creation, state change or end is not reported, if the end reason is wrong, if the
+/// filter lets other sessions through, or if Ctrl-C gives an error.
 #[lab_test]
 fn j11_watch_tells_what_happens_to_the_sessions_that_are_meant() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -357,7 +358,7 @@ fn j11_watch_tells_what_happens_to_the_sessions_that_are_meant() {
     assert_eq!(watching.interrupt(), Some(0));
 }
 
-/// Red when the end of an idle session is not told as what it is.
+/// Fails if an idle timeout is not reported with the reason `aged`.
 #[lab_test]
 fn j11_watch_names_the_reason_of_an_end() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 1\n");
@@ -374,7 +375,7 @@ fn j11_watch_names_the_reason_of_an_end() {
     assert_eq!(watching.interrupt(), Some(0));
 }
 
-/// Red when a watch keeps the daemon from ending, or does not notice that it has.
+/// Fails if a watch delays the daemon's shutdown, or does not exit with the daemon.
 #[lab_test]
 fn a_watch_ends_with_the_daemon_and_does_not_hold_it() {
     let mut lab = lab("j11end", |_| ());

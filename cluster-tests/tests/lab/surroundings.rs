@@ -1,5 +1,6 @@
-//! What is around a daemon may be missing, at its start and later: it forwards, and says what is missing. The table is in
-//! docs/operating/fail-closed.md; interfaces that come and go are in `flaps`.
+//! Tests that the daemon keeps forwarding, and reports the problem, when a resource that it depends on is
+//! missing at startup or later. `docs/operating/fail-closed.md` lists the cases, and `flaps` covers
+//! interfaces.
 
 use std::fs::File;
 use std::net::{Ipv6Addr, TcpListener};
@@ -15,15 +16,15 @@ use tidegate_lab::traffic::{RawWire, UdpEcho};
 use crate::common::cluster::{cluster, forwards, view, wait_whole};
 use crate::common::{TestLab, lab, until};
 
-/// Every flow has its line. Nobody listens at the server.
+/// A rate limit high enough to log every flow, and a syslog server that is not listening.
 const LOGS: &str =
     "\n[log]\nrate_per_s = 100000\n[[log.syslog]]\nserver = \"127.0.0.1:5514\"\ntransport = \"tcp\"\n";
-/// User and group without rights on Debian.
+/// UID of `nobody` and GID of `nogroup` on Debian.
 const NOBODY: u32 = 65_534;
-/// Flows of a round, each with a line at its begin.
+/// Flows per round. Each logs one line when it starts.
 const FLOWS: u16 = 600;
 
-/// Whether a member says that it lacks something.
+/// Returns true if the member reports a degraded reason that contains `words`.
 fn lacks(member: LabMember<'_>, words: &str) -> bool {
     let status = member.json(&["status"]).ok();
     let degraded = status.as_ref().and_then(|status| status["degraded"].as_array());
@@ -34,8 +35,8 @@ fn all_pass(lab: &TestLab, first: u16) {
     assert_eq!(lab.answered(lab.server_v4(7), first..first + FLOWS), usize::from(FLOWS));
 }
 
-/// Red when the daemon waits for one of them, or ends for its sake; when it says nothing; or when it does not use it once
-/// it is there.
+/// Fails if the daemon blocks or exits because one of these resources is unavailable, does not report the
+/// problem, or does not use the resource once it is available.
 #[lab_test]
 fn a_node_forwards_without_log_metrics_address_and_syslog_server() {
     let lab = lab("surroundings", |spec| {
@@ -54,7 +55,7 @@ fn a_node_forwards_without_log_metrics_address_and_syslog_server() {
     let taken = lab.node().run(|| TcpListener::bind(METRICS_LISTEN)).unwrap().unwrap();
     node.spawn().unwrap();
     until("it says that its metrics address is taken", || lacks(node, "metrics are unavailable"));
-    // What the pipe and the daemon's queue hold, and more.
+    // Log until both the pipe and the daemon's queue overflow.
     let mut ports = (20_000..).step_by(FLOWS.into());
     until("it says that nobody reads its log", || {
         all_pass(&lab, ports.next().unwrap());
@@ -70,8 +71,8 @@ fn a_node_forwards_without_log_metrics_address_and_syslog_server() {
     assert!(!lacks(node, "metrics are unavailable"));
 }
 
-/// Red when a member without its address ends or forwards nothing, is not heard once the address is there, or does not tell
-/// the others of a new one.
+/// Fails if a member without its sync address exits or stops forwarding, does not reconnect once the address
+/// returns, or does not announce a new address.
 #[lab_test]
 fn a_member_forwards_without_its_address_and_is_found_at_another_one() {
     let lab = cluster("readdressed", 2, true, |_| ());
@@ -108,7 +109,7 @@ fn a_member_forwards_without_its_address_and_is_found_at_another_one() {
     wait_whole(&lab);
 }
 
-/// A small file system in memory where a member keeps its identity and its store.
+/// A small tmpfs for a member's identity and Raft store.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -128,14 +129,15 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // The daemon may still have files open: it goes with the last of them.
+        // Unmount lazily, because the daemon may still have files open.
         if let Err(error) = run("umount", &["--lazy", &self.0.display().to_string()]) {
             eprintln!("{error}");
         }
     }
 }
 
-/// Red when a member whose disk is full does not start, or denies what the last agreed policy permits.
+/// Fails if a member with a full disk does not start, or denies traffic that the last committed policy
+/// permits.
 #[lab_test]
 fn a_member_starts_on_a_full_disk_and_forwards() {
     let lab = lab("full-start", |spec| (spec.nodes, spec.clustered, spec.capacity) = (2, false, 10_000));
@@ -155,7 +157,7 @@ fn a_member_starts_on_a_full_disk_and_forwards() {
     wait_whole(&lab);
 }
 
-/// What a router says once: hosts take it as their gateway for half an hour.
+/// Builds a router advertisement with a router lifetime of 30 minutes.
 fn router_advertisement(wire: &RawWire) -> Vec<u8> {
     let all_nodes: Ipv6Addr = "ff02::1".parse().unwrap();
     let router: Ipv6Addr = "fe80::7".parse().unwrap();
@@ -167,7 +169,8 @@ fn router_advertisement(wire: &RawWire) -> Vec<u8> {
     bytes
 }
 
-/// Red when the start takes away what leads to the machine itself: the default route that its management interface has learned.
+/// Fails if starting the daemon removes the default route that the management interface learned from a router
+/// advertisement.
 #[lab_test]
 fn the_machine_keeps_the_default_route_that_it_has_learned() {
     let lab = lab("learned-route", |_| ());
@@ -179,7 +182,7 @@ fn the_machine_keeps_the_default_route_that_it_has_learned() {
         node.ip(&format!("link set {interface} up")).unwrap();
     }
     node.set_sysctl("net/ipv6/conf/mgmt/accept_ra", "1").unwrap();
-    // As it was before the node ran here for the first time.
+    // Restore the setting from before the daemon's first start.
     node.set_sysctl("net/ipv6/conf/inside/forwarding", "0").unwrap();
     let far = RawWire::open_to_send(&node, "far").unwrap();
     until("the machine has learned its route", || {
@@ -194,7 +197,7 @@ fn the_machine_keeps_the_default_route_that_it_has_learned() {
     assert_eq!(node.sysctl("net/ipv6/conf/mgmt/accept_ra").unwrap(), "1");
 }
 
-/// Red when a member of the group sees nothing, or changes something; or when somebody else gets in.
+/// Fails if a member of `read_group` cannot read or can make changes, or if another user gets access.
 #[lab_test]
 fn a_group_may_read_and_change_nothing() {
     let lab = lab("readers", |_| ());
@@ -213,7 +216,7 @@ fn a_group_may_read_and_change_nothing() {
     };
     assert_eq!(asks(NOBODY, "GET", "/v1/status"), "200");
     assert_eq!(asks(NOBODY, "POST", "/v1/policy/reload"), "403");
-    // Payloads hold passwords.
+    // Capture is not read-only access, because payloads can contain passwords.
     assert_eq!(asks(NOBODY, "POST", "/v1/sessions/capture"), "403");
     assert_eq!(asks(NOBODY, "GET", "/v1/sessions/capture?lasts_ms=1"), "405");
     assert_eq!(asks(NOBODY - 1, "GET", "/v1/status"), "403");

@@ -1,5 +1,5 @@
-//! Rows J4 to J8, with segments that an outsider sends and sees. Timeouts are told apart by what `session list`
-//! shows of them; a switch is turned by a reload, so that each part stands beside its opposite.
+//! Tests rows J4 to J8 with crafted TCP segments. Timeouts are read from `session list`. Each option is
+//! toggled by a policy reload, so that both settings are tested together.
 
 use std::time::Duration;
 
@@ -13,12 +13,13 @@ use crate::common::tcp::SegmentSender::{Client, Server};
 use crate::common::tcp::{CLIENT, SERVER, TcpTalk, WINDOW, policy};
 use crate::common::{PATIENCE, lab, pause, shared_lab};
 
-/// The next numbers of both sides after the handshake.
+/// The client's and the server's next sequence numbers after the handshake.
 const C: u32 = CLIENT + 1;
 const S: u32 = SERVER + 1;
 
-/// Red when the SYN-ACK does not restart the initial timeout, when the handshake's end does not bring the
-/// service's, when a half-open session does not go, or when a refused one gets the service's timeout.
+/// Fails if the SYN-ACK does not restart the initial timeout, if a completed handshake does not switch to the
+/// service's timeout, if a half-open session never expires, or if a refused connection gets the service's
+/// timeout.
 #[lab_test]
 fn j4_each_handshake_packet_restarts_the_initial_timeout() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -50,8 +51,8 @@ fn j4_each_handshake_packet_restarts_the_initial_timeout() {
     short.stopped(Server, "SA", SERVER, C, 0, "tcp_no_session");
 }
 
-/// Red when a RST ends the session with the switch off, does not end it with the switch on, or an inexact one
-/// counts.
+/// Fails if a RST ends the session without `rst_invalidate` or does not end it with that option, or if a RST
+/// with an inexact sequence number has any effect.
 #[lab_test]
 fn j5_an_exact_rst_ends_the_session_when_it_is_to() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -75,8 +76,8 @@ fn j5_an_exact_rst_ends_the_session_when_it_is_to() {
     }
 }
 
-/// Red when one of the switches of a close is ignored: the timeouts after the first FIN, the second, and the
-/// last acknowledgement; or when what comes late lengthens it.
+/// Fails if a close option is ignored in the timeout after the first FIN, the second FIN or the last ACK, or
+/// if late segments extend the timeout.
 #[lab_test]
 fn j6_a_close_has_the_timeouts_of_its_switches() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -110,7 +111,8 @@ fn j6_a_close_has_the_timeouts_of_its_switches() {
     }
 }
 
-/// Red when a SYN in a closed session falls into the old one, or one in a live session begins another.
+/// Fails if a SYN on a closed session reuses that session, or if a SYN on an established session creates a
+/// new one.
 #[lab_test]
 fn j6_a_new_syn_in_a_closed_session_starts_a_new_one() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -131,7 +133,7 @@ fn j6_a_new_syn_in_a_closed_session_starts_a_new_one() {
     assert_eq!(talk.state().0, "established");
 }
 
-/// Red when `syn_check` is ignored either way, or `tcp_rst` answers without being asked to, or not at all.
+/// Fails if either setting of `syn_check` is ignored, or if RSTs are not sent exactly when `tcp_rst` is set.
 #[lab_test]
 fn j7_syn_check_and_its_answer() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -159,7 +161,8 @@ fn j7_syn_check_and_its_answer() {
     assert_eq!(picked_up.state(), ("established".into(), 1800.0));
 }
 
-/// Red when the switch is ignored either way, or the segment that completes the handshake may carry nothing.
+/// Fails if either setting of `strict_syn_check` is ignored, or if the ACK that completes the handshake may
+/// not carry data.
 #[lab_test]
 fn j7_strict_syn_check_refuses_early_payload() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -179,8 +182,8 @@ fn j7_strict_syn_check_refuses_early_payload() {
     strict.passes(Server, "A", S, C + 20, 20);
 }
 
-/// Red when the switch is ignored either way, when what is outside the window closes or counts, or when what a
-/// stack may send (keep-alive, probe, late data) is dropped.
+/// Fails if either setting of `sequence_check` is ignored, if an out-of-window segment changes the session's
+/// state, or if legitimate keepalives, window probes or late data are dropped.
 #[lab_test]
 fn j7_sequence_check_drops_what_is_outside_the_window() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -224,7 +227,7 @@ fn j7_sequence_check_drops_what_is_outside_the_window() {
     }
 }
 
-/// Red when the switch is ignored either way, or a RST that is not exact closes.
+/// Fails if either setting of `rst_sequence_check` is ignored, or if an inexact RST closes the session.
 #[lab_test]
 fn j7_rst_sequence_check_drops_a_rst_outside_the_window() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -246,7 +249,8 @@ fn j7_rst_sequence_check_drops_a_rst_outside_the_window() {
     }
 }
 
-/// Red when a check is taken that stands on one which is off, or the refusal does not say where.
+/// Fails if the policy accepts a check that depends on a disabled one, or if the error does not give the
+/// line.
 #[lab_test]
 fn j7_policy_check_refuses_a_check_without_its_ground() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -264,8 +268,8 @@ fn j7_policy_check_refuses_a_check_without_its_ground() {
     }
 }
 
-/// Red when the MSS of a SYN or SYN-ACK is not lowered, is raised, or its checksum is wrong afterwards; the option
-/// begins at even and odd offsets.
+/// Fails if the MSS of a SYN or SYN-ACK is not clamped or is raised, or if the checksum is wrong afterwards.
+/// Covers the option at even and odd offsets.
 #[lab_test]
 fn j8_the_mss_is_lowered_on_the_wire() {
     let lab = shared_lab(DEFAULT_POLICY);
@@ -294,8 +298,8 @@ fn j8_the_mss_is_lowered_on_the_wire() {
     }
 }
 
-/// Red when a bound of the window is narrower than what real stacks do: without the scale a transfer runs out of its
-/// window, without room for late segments its retransmissions are dropped.
+/// Fails if the window checks are stricter than real stacks need. Ignoring window scaling would stall a
+/// transfer, and allowing no late segments would drop retransmissions.
 #[lab_test]
 fn j7_real_connections_under_loss_lose_nothing_to_the_checks() {
     const BYTES: u64 = 60_000_000;

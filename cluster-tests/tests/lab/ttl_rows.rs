@@ -1,5 +1,6 @@
-//! Which idle timeout a session gets and what `session show` says of it (F1 to F7). Where a range forbids a timeout
-//! that a test could wait for, the lab shows the timeout and the engine's own tests show that it runs out.
+//! Tests which idle timeout a session gets, and how `session show` reports it (F1 to F7). Where the minimum
+//! timeout is too long to wait for, these tests check only the reported value, and the engine's own tests
+//! check the expiry.
 
 use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::policies::{application, rule};
@@ -12,14 +13,15 @@ fn lab_with(more: &str) -> TestLab {
     shared_lab(&format!("{DEFAULT_POLICY}\n{more}"))
 }
 
-/// Sends a datagram from client to server, and waits until it is there.
+/// Sends a datagram from the client to the server and waits for it to arrive.
 fn udp(pair: &RawPair, source: u16, destination: u16) {
     let (client, server) = v4(pair);
     pair.client.udp((client, source), (server, destination), b"x");
     assert!(pair.server.udp_arrival(destination, PATIENCE).is_some(), "UDP {source} to {destination}");
 }
 
-/// Timeout in seconds (null is `never`) and what set it, of the session to that port.
+/// Returns the timeout of the session to `port` in seconds (`None` for `never`), and the setting that
+/// determined it.
 fn ttl(lab: &TestLab, protocol: &str, port: u16) -> (Option<f64>, String) {
     let found = lab.sessions(&["--protocol", protocol, "--destination-port", &port.to_string()]).unwrap();
     assert_eq!(found.len(), 1, "{found:?}");
@@ -32,7 +34,7 @@ fn set(seconds: f64, by: &str) -> (Option<f64>, String) {
     (Some(seconds), by.to_owned())
 }
 
-/// An established TCP connection to that port of the server, and what it needs.
+/// Establishes a TCP connection to the server's `port`. Returns the echo server and the client's stream.
 fn established(lab: &TestLab, port: u16) -> (TcpEcho, std::net::TcpStream) {
     let echo = TcpEcho::start(&lab.server(), lab.server_v4(port)).unwrap();
     let mut stream = connect(&lab.client(), lab.server_v4(port), PATIENCE).unwrap();
@@ -40,7 +42,7 @@ fn established(lab: &TestLab, port: u16) -> (TcpEcho, std::net::TcpStream) {
     (echo, stream)
 }
 
-/// What `policy check` prints of the default policy with more behind it, and its exit code.
+/// Runs `policy check` on the default policy followed by `more`, and returns the exit code and output.
 fn check(lab: &TestLab, more: &str) -> (Option<i32>, String) {
     let file = lab.plan().dir.join("checked.toml");
     std::fs::write(&file, format!("{DEFAULT_POLICY}\n{more}")).unwrap();
@@ -48,7 +50,7 @@ fn check(lab: &TestLab, more: &str) -> (Option<i32>, String) {
     (done.code, done.stdout)
 }
 
-/// Red when the default reaches UDP, does not reach TCP, or a value out of range is taken.
+/// Fails if the default applies to UDP or does not apply to TCP, or if an out-of-range value is accepted.
 #[lab_test]
 fn f1_the_default_is_for_tcp_and_sctp() {
     let lab = lab_with("[session_ttl]\ndefault = 300\n");
@@ -70,8 +72,8 @@ fn entry(id: u16, protocol: u8, ports: Option<(u16, u16)>, timeout: u32) -> Stri
     format!("[[session_ttl.port]]\nid = {id}\nprotocol = {protocol}\n{ports}timeout = {timeout}\n")
 }
 
-/// Red when a port outside its range gets the entry's timeout, one inside does not, the session stays beyond it, or
-/// nonsense is taken.
+/// Fails if an entry does not apply to exactly its port range, if a session outlives the entry's timeout, or
+/// if an invalid entry is accepted.
 #[lab_test]
 fn f2_a_port_entry_sets_the_timeout_of_its_ports() {
     let lab = lab_with(&(entry(7, 17, Some((7000, 7001)), 6) + &entry(8, 6, None, 900)));
@@ -100,14 +102,14 @@ fn f2_a_port_entry_sets_the_timeout_of_its_ports() {
     }
 }
 
-/// Red when the source port, or the port that a reply goes to, is looked at.
+/// Fails if an entry is matched against the source port or a reply's destination port.
 #[lab_test]
 fn f3_the_port_that_counts_is_the_first_directions_destination() {
     let lab = lab_with(&entry(1, 17, Some((7000, 7000)), 500));
     let pair = raw_pair_without_sessions(&lab);
     udp(&pair, 7000, 5000);
     assert_eq!(ttl(&lab, "udp", 5000), set(60.0, "protocol"));
-    // The reply goes to port 7000, and changes nothing.
+    // The reply's destination is port 7000, which must not change the timeout.
     let (client, server) = v4(&pair);
     pair.server.udp((server, 5000), (client, 7000), b"back");
     assert!(pair.client.udp_arrival(7000, PATIENCE).is_some());
@@ -116,7 +118,8 @@ fn f3_the_port_that_counts_is_the_first_directions_destination() {
     assert_eq!(ttl(&lab, "udp", 7000), set(500.0, "session_ttl.port 1"));
 }
 
-/// Red when two of the three orders change places, or the overlap is not warned about.
+/// Fails if the three precedence rules are applied in the wrong order, or if overlapping entries give no
+/// warning.
 #[lab_test]
 fn f4_overlapping_entries_have_an_order() {
     let entries = [
@@ -146,8 +149,8 @@ fn f4_overlapping_entries_have_an_order() {
     assert!(said.contains("warning") && said.contains("entries 1 and 9 overlap"), "{said}");
 }
 
-/// Each level of F5 is set for a flow that all weaker levels cover too. Red when two of them change places or
-/// `session show` names another one.
+/// Each precedence level of F5 is tested with a flow that all lower levels also match. Fails if two levels
+/// are swapped, or if `session show` names the wrong one.
 #[lab_test]
 fn f5_the_most_specific_setting_counts_and_is_named() {
     let (head, tail) = DEFAULT_POLICY.rsplit_once("[[rule]]").unwrap();
@@ -159,7 +162,7 @@ fn f5_the_most_specific_setting_counts_and_is_named() {
         rules += "session_ttl = 402\n\n";
     }
     let ttls = entry(3, 0, Some((7001, 7003)), 403) + "[session_ttl]\ndefault = 404\n";
-    // TOML has the table before its entries.
+    // Put the TOML table before its array entries.
     let (entries, default) = ttls.split_once("[session_ttl]").unwrap();
     let policy = format!("{head}{rules}[[rule]]{tail}\n[session_ttl]{default}{entries}");
     let lab = shared_lab(&policy);
@@ -174,7 +177,7 @@ fn f5_the_most_specific_setting_counts_and_is_named() {
     let _open = [established(&lab, 80), established(&lab, 8080), established(&lab, 7003)];
     assert_eq!(ttl(&lab, "tcp", 80), set(404.0, "session_ttl.default"));
     assert_eq!(ttl(&lab, "tcp", 7003), set(403.0, "session_ttl.port 3"));
-    // Without the default, a predefined application's own, and then the protocol's.
+    // Without the default, a predefined application's timeout applies, and then the protocol's.
     std::fs::write(&lab.plan().nodes[0].policy, policy.replace("default = 404\n", "")).unwrap();
     lab.json(&["policy", "reload"]).unwrap();
     lab.json(&["--yes", "session", "clear", "--protocol", "tcp"]).unwrap();
@@ -184,8 +187,8 @@ fn f5_the_most_specific_setting_counts_and_is_named() {
     assert_eq!(ttl(&lab, "tcp", 8080), set(1800.0, "protocol"));
 }
 
-/// Red when `never` ages out, is shown as a number, outlives a clear, takes more than its share of the table, or when
-/// what the share refused is not counted.
+/// Fails if a session with the timeout `never` expires, is shown with a number or survives a clear. Also
+/// fails if such sessions exceed their share of the table, or if those over the cap are not counted.
 #[lab_test]
 fn f6_never_is_shown_stays_and_has_a_cap() {
     let never = "[[session_ttl.port]]\nid = 1\nprotocol = 17\nstart_port = 7000\nend_port = 7000\ntimeout = \"never\"\n";
@@ -203,10 +206,10 @@ fn f6_never_is_shown_stays_and_has_a_cap() {
     assert!(text.contains("never, set by session_ttl.port 1"), "{text}");
     assert!(text.lines().any(|l| l.starts_with("remaining:") && l.ends_with("never")), "{text}");
     let count = |key: &str| lab.json(&["session", "summary"]).unwrap()[key].as_u64().unwrap();
-    // Its slot too: an expired session is in use until the sweep collects it.
+    // Wait for the slot too. An expired session counts as in use until the sweep collects it.
     until("the other one leaves", || count("in_use") == 1);
 
-    // A tenth of 1,000 may have it.
+    // A tenth of the 1,000 slots may have the timeout `never`.
     for source in 4001..4120 {
         udp(&pair, source, 7000);
     }
@@ -216,7 +219,7 @@ fn f6_never_is_shown_stays_and_has_a_cap() {
     let capped = lab.sessions(&["--source-port", "4119"]).unwrap();
     let shown = (capped[0]["timeout_s"].as_f64(), capped[0]["timeout_source"].as_str());
     assert_eq!(shown, (Some(2_764_800.0), Some("session_ttl.port 1")));
-    // `never` is longer than any bound, and a clear ends it all the same.
+    // `never` satisfies any minimum remaining time, but a clear still ends the session.
     assert_eq!(lab.sessions(&["--min-remaining", "40d"]).unwrap().len(), 100);
     lab.json(&["--yes", "session", "clear", "--source-port", "4000-4049"]).unwrap();
     assert_eq!((count("never"), count("in_use")), (50, 70));
@@ -224,7 +227,7 @@ fn f6_never_is_shown_stays_and_has_a_cap() {
     assert!(code == Some(0) && said.contains("warning") && said.contains("never"), "{said}");
 }
 
-/// Red when `never` outlives a RST that ends sessions.
+/// Fails if a session with the timeout `never` survives a RST under `rst_invalidate`.
 #[lab_test]
 fn f6_never_does_not_survive_a_reset() {
     let lab = lab_with("[tcp]\nrst_invalidate = true\n[session_ttl]\ndefault = \"never\"\n");
@@ -244,7 +247,8 @@ fn f6_never_does_not_survive_a_reset() {
     until("the session ends", || lab.sessions(&[]).unwrap().is_empty());
 }
 
-/// Red when a live session keeps its old timeout after its next packet, or when a new session gets the old one.
+/// Fails if an existing session keeps its old timeout after its next packet, or if a new session gets the old
+/// timeout.
 #[lab_test]
 fn f7_a_changed_timeout_reaches_live_sessions_with_their_next_packet() {
     let lab = lab_with("[timeouts]\nudp = 500\n");

@@ -1,5 +1,5 @@
-//! The tunnel gateway as its clients know it (B1 to B10): apps on hosts that reach the server by tunnels alone, and keep
-//! their connections when the gateway's node dies.
+//! Tests the tunnel gateway from the client's side (B1 to B10). Apps on hosts with no direct route reach the
+//! server through tunnels, and keep their connections when the gateway's node dies.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use crate::common::gateway::{GatewayLab, PAGES, PASSWORD, Running, STAFF, policy
 use crate::common::repl::wait_in_sync;
 use crate::common::{pause, until};
 
-/// Red when an app of a federation gets no tunnel or one of its own, a full tunnel does not reach what policy permits, an
-/// app reaches more than its targets, or anybody sends from somebody else's address.
+/// Fails if an app gets no tunnel or is not grouped into its federation, if a full tunnel cannot reach what
+/// the policy permits, if an app reaches more than its targets, or if a client can spoof another's address.
 #[lab_test]
 fn apps_and_devices_reach_what_is_theirs_and_nothing_else() {
     let gateway = GatewayLab::start("gwapps", STAFF);
@@ -34,7 +34,7 @@ fn apps_and_devices_reach_what_is_theirs_and_nothing_else() {
     let inner = gateway.lab.at(gateway.holder()).json(&["session", "list", "--tunnel"]).unwrap();
     assert!(inner.to_string().contains(full.address()), "{inner}");
 
-    // The server's answers come by the other node, which leads them to the gateway.
+    // Route the server's replies through the other node, which must relay them to the gateway.
     let other = HostRoute { out: vec![VIRTUAL], back: vec![3 - gateway.holder()] };
     gateway.lab.route(&other).unwrap();
     until("answers find their way through the other node", || apps[0].get(&[&page]).is_some());
@@ -42,7 +42,7 @@ fn apps_and_devices_reach_what_is_theirs_and_nothing_else() {
     assert!(at_other.to_string().contains(apps[0].address()), "{at_other}");
     gateway.lab.route_via(VIRTUAL).unwrap();
 
-    // Another address of the server: no target.
+    // A second server address that is not one of the group's targets.
     gateway.lab.server().ip("address add 10.81.2.20/24 dev eth0").unwrap();
     let other = "http://10.81.2.20:8000/page";
     until("the full tunnel reaches it", || full.get(&[other]).is_some());
@@ -56,7 +56,7 @@ fn apps_and_devices_reach_what_is_theirs_and_nothing_else() {
     assert!(gateway.dropped("foreign_source") > 0);
 }
 
-/// Red when only our own client gets a tunnel.
+/// Fails if the gateway interoperates only with Tidegate's own client.
 #[lab_test]
 fn a_client_that_shares_no_code_with_ours_gets_a_tunnel_too() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("aioquic/client.sh").display().to_string();
@@ -71,7 +71,7 @@ fn a_client_that_shares_no_code_with_ours_gets_a_tunnel_too() {
     assert!(lines.len() == 2 && lines[1]["from"] == "10.81.2.10", "{}{}", client.stdout, client.stderr);
 }
 
-/// Red when a download breaks with the gateway's node, or its client must show its password again.
+/// Fails if a download breaks when the gateway's node dies, or if the client must send its password again.
 #[lab_test]
 fn a_download_outlives_the_gateway_and_nobody_types_a_password() {
     let gateway = GatewayLab::start("gwkill", STAFF);
@@ -104,10 +104,10 @@ fn a_download_outlives_the_gateway_and_nobody_types_a_password() {
         let all = at_heir["authentications"].as_array().unwrap();
         all.iter().filter(|it| it["means"] == means).filter_map(|it| it["count"].as_u64()).sum::<u64>()
     };
-    // A client that has waited in vain for an answer shows its token again.
+    // The count can exceed one, because a client that gets no reply presents its token again.
     assert!(count("password") == 0 && count("token") > 0, "{at_heir}");
 
-    // The first node comes back, and takes over again: the same way round.
+    // The first node returns and takes the gateway back. The client must again reconnect by token.
     gateway.lab.at(holder).start(&Stop::default()).unwrap();
     wait_in_sync(&gateway.lab);
     gateway.lab.at(1).switch_over(gateway.lab.at(holder)).unwrap();
@@ -115,8 +115,8 @@ fn a_download_outlives_the_gateway_and_nobody_types_a_password() {
     until("pages come through the first node", || app.get(&[&format!("{PAGES}/page")]).is_some());
 }
 
-/// Red when a timer of the gateway does not run: a client that is silent keeps its tunnel, its session lives for ever, or it
-/// is let in by a token of a session that is over.
+/// Fails if a gateway timer does not fire, so that a silent client keeps its tunnel, its session never
+/// expires, or the token of an expired session is accepted.
 #[lab_test]
 fn silent_clients_lose_first_their_tunnel_and_then_their_session() {
     let timers = "dpd = 10\ndormant_timeout = 60\n";
@@ -141,7 +141,8 @@ fn silent_clients_lose_first_their_tunnel_and_then_their_session() {
     assert_eq!(gateway.authentications("password", "accepted"), 2);
 }
 
-/// Red when a client gets a seed where the group lets nobody come back, or `gateway clear` leaves a way back.
+/// Fails if a client gets a seed for reconnect tokens although its group disables reconnection, or if it can
+/// reconnect by token after `gateway clear`.
 #[lab_test]
 fn whoever_may_not_come_back_authenticates_again() {
     let gateway = GatewayLab::start("gwoff", &format!("{STAFF}reconnect_enable = false\n"));
@@ -154,19 +155,20 @@ fn whoever_may_not_come_back_authenticates_again() {
     assert_eq!(app.client.next("up")["by_token"], false);
 }
 
-/// Red when a gateway that starts anew with a policy does not hear of packets, or its predecessor takes them.
+/// Fails if a gateway restarted by a policy change receives no packets, or if the old instance consumes them.
 #[lab_test]
 fn clients_come_back_to_a_gateway_that_has_started_anew() {
     let gateway = GatewayLab::start("gwanew", STAFF);
     let before = gateway.app("mail", 21, &[]);
-    // By now it has what it comes back with, which follows the addresses.
+    // By now the client has its reconnect credentials, which are sent after its addresses.
     gateway.wait_state("cached");
     let ca = std::fs::read_to_string(gateway.kit.ca()).unwrap();
-    // Clients are asked for certificates of this CA from now on.
+    // With this group, the gateway starts requesting client certificates from this CA.
     let machines = format!(
         "[[auth_group]]\nname = \"machines\"\npool = [\"10.97.0.0/24\"]\ntargets = [\"10.81.2.10/32\"]\nca = \"\"\"\n{ca}\"\"\"\n"
     );
-    // Addresses change as well: red when the client's routes go with the old one, or the other node brings it back.
+    // Change the address pool too. Fails if the client's routes disappear with its old address, or if the
+    // other node restores that address.
     let groups = format!("{}{machines}", STAFF.replace("10.99.0.0/24", "10.99.1.0/24"));
     gateway.apply(&policy(&gateway.kit, &groups));
     assert_eq!(before.client.next("up")["by_token"], true);

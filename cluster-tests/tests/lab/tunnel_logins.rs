@@ -1,4 +1,4 @@
-//! Who may have a tunnel, by what, and for how long: passwords, certificates and RADIUS.
+//! Tests tunnel authentication and revocation with passwords, certificates and RADIUS.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -11,10 +11,10 @@ use crate::common::gateway::{GatewayLab, PAGES, PASSWORD, Running, STAFF, Tunnel
 use crate::common::machines::Machines;
 use crate::common::until;
 
-/// Number of a certificate.
+/// Serial number of the test certificate.
 const ROBOT: u16 = 0x0a0b;
 
-/// Red when a policy that takes access away leaves it to whoever is connected, or to a token.
+/// Fails if a connected client or a token keeps access that a new policy has withdrawn.
 #[lab_test]
 fn withdrawn_access_ends_at_once() {
     let machines = Machines::new();
@@ -26,7 +26,7 @@ fn withdrawn_access_ends_at_once() {
     let page = format!("{PAGES}/page");
     assert!(ann.get(&[&page]).is_some() && robot.get(&[&page]).is_some());
 
-    // Other targets for her group, and the robot's certificate is taken back.
+    // Change the targets of ann's group, and revoke the robot's certificate.
     let elsewhere = STAFF.replace("10.81.2.10/32", "10.81.2.99/32");
     let without_robot = machines.group(&[ROBOT]);
     gateway.apply(&policy(&gateway.kit, &format!("{elsewhere}{without_robot}")));
@@ -38,7 +38,7 @@ fn withdrawn_access_ends_at_once() {
     );
     assert_eq!(ann.get(&[&page]), None);
 
-    // Somebody else has her place; the other node knows too.
+    // Replace the user ann with bob. The other node must enforce the changes too.
     let without_ann = policy(&gateway.kit, &format!("{STAFF}{without_robot}")).replace("\"ann\"", "\"bob\"");
     gateway.apply(&without_ann);
     assert_eq!(ann.client.end(), Some(1));
@@ -47,8 +47,8 @@ fn withdrawn_access_ends_at_once() {
     assert_eq!(again.end(), Some(1));
 }
 
-/// Red when the commands of the manual do not lead to a client that gets in, and then to one that does not; or when nobody hears
-/// that a list is missing.
+/// Fails if the manual's commands do not first admit a client and then revoke it, or if a missing CRL gives
+/// no warning.
 #[lab_test]
 fn the_manual_leads_from_a_ca_to_a_revoked_client() {
     let page =
@@ -84,8 +84,8 @@ fn the_manual_leads_from_a_ca_to_a_revoked_client() {
     gateway.wait_refused("ann", "the client certificate is revoked");
 }
 
-/// Red when a server's answer is not taken as it is meant: its group, address and time, its refusal, its silence, and an
-/// answer that waits for a tap on a phone.
+/// Fails if a RADIUS response is mishandled: its group, address or session timeout, a reject, no response, or
+/// a response delayed by push approval on a phone.
 #[lab_test]
 fn a_radius_server_says_who_may_come_in() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("radius/server.sh").display().to_string();
@@ -137,13 +137,14 @@ fn a_radius_server_says_who_may_come_in() {
     assert_eq!(try_in("eve", "wrong").end(), Some(1));
     assert_eq!(try_in("root", "password").end(), Some(1));
     gateway.wait_refused("root", "Service-Type 6");
-    // Silence is no refusal: the client waits.
+    // An unresponsive server is not a reject, so the client must wait.
     drop(radius);
     let why = try_in("eve", "password").next("waiting")["why"].to_string();
     assert!(why.contains("503"), "{why}");
 }
 
-/// Red when the second app of a federation asks for a password, or what a policy says of a user and her names is not so.
+/// Fails if the second app of a federation needs a password, or if the user's fixed address or DNS settings
+/// are not applied.
 #[lab_test]
 fn apps_of_a_federation_log_in_once() {
     let names = "dns = \"10.81.2.53\"\nsearch = \"corp.example\"\n";
@@ -151,7 +152,7 @@ fn apps_of_a_federation_log_in_once() {
     let gateway = GatewayLab::start("gwonce", &format!("{STAFF}{names}{eve}"));
     let (programs, said) = (gateway.kit.file("bin"), gateway.kit.file("said"));
     std::fs::create_dir(&programs).unwrap();
-    // In place of what would change this machine's own names.
+    // Stub out the programs that would change this machine's DNS configuration.
     let program = format!("#!/bin/sh\n{{ echo \"$@\"; cat; }} >>{}\n", said.display());
     for name in ["resolvconf", "resolvectl"] {
         write_file(&programs.join(name), &program).unwrap();

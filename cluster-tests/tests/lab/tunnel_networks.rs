@@ -1,4 +1,4 @@
-//! Tunnels on the networks that people have: cables come out, addresses change, paths are narrow, and IPv6 is there too.
+//! Tests tunnels on realistic client networks: link loss, address changes, a small path MTU and IPv6.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use tidegate_lab::sys::run_in;
 use crate::common::gateway::{GatewayLab, PAGES, Running, STAFF};
 use crate::common::{pause, until};
 
-/// Red when a family that a full tunnel does not carry goes around it, or the tunnel does not outlive its host's network.
+/// Fails if an address family that a full tunnel does not carry leaks outside it, or if the tunnel does not
+/// survive link loss and an address change.
 #[lab_test]
 fn a_full_tunnel_stays_full_and_follows_its_host() {
     let gateway = GatewayLab::start("gwfull", &STAFF.replace(", \"fd99::/64\"", ""));
@@ -55,14 +56,14 @@ fn a_full_tunnel_stays_full_and_follows_its_host() {
     assert_eq!(gateway.authentications("password", "accepted"), 1);
 }
 
-/// Red when packets that are too long for the path are lost without a word to whoever sends them.
+/// Fails if packets that exceed the path MTU are dropped without an error to their sender.
 #[lab_test]
 fn a_narrow_path_carries_a_download() {
     let gateway = GatewayLab::start("gwnarrow", STAFF);
     let large = gateway.kit.file("large").display().to_string();
     run_in(None, "dd", &["if=/dev/zero", &format!("of={large}"), "bs=1M", "count=3"]).unwrap();
     let host = gateway.lab.outsider("hotel", 21).unwrap();
-    // Both ways: what is longer does not arrive.
+    // The MTU limits both directions, so larger packets do not arrive.
     host.netns().ip("link set eth0 mtu 1300").unwrap();
     let app = gateway.user("ann", host, &["--app", "hotel"]);
     let size =

@@ -1,4 +1,5 @@
-//! Ten clients of a gateway while nodes die, cables come out and policies change. `make soak` goes on for an hour.
+//! Runs ten gateway clients through node failures, link loss and policy changes. In `make soak` this lasts an
+//! hour.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::common::machines::Machines;
 use crate::common::repl::wait_in_sync;
 use crate::common::{now, pause, until};
 
-/// What may happen to a gateway and its clients.
+/// A disruption to the gateway or one of its clients.
 #[derive(Clone, Copy, Debug)]
 enum Trouble {
     Death,
@@ -32,16 +33,16 @@ const ALL: [Trouble; 6] = [
 ];
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Users with a password of their own: apps, then those with a full tunnel, then one with two apps.
+/// Users with passwords. `APPS` use app tunnels, `FULL` use full tunnels, and `SHARED` runs two apps.
 const APPS: [&str; 3] = ["app1", "app2", "app3"];
 const FULL: [&str; 3] = ["full1", "full2", "full3"];
 const SHARED: &str = "both";
 const ROBOTS: [(&str, u16); 2] = [("robot1", 101), ("robot2", 102)];
 
-/// What the policy says at the moment.
+/// The current access settings of the policy.
 struct Access {
     machines: Machines,
-    /// How often each user of [`APPS`] got a new password.
+    /// Number of password changes for each user in [`APPS`].
     passwords: [u32; 3],
     revoked: Vec<u16>,
     more_targets: bool,
@@ -86,7 +87,7 @@ impl Member {
         Member { name, arguments, number, is_full, has_moved: false, app }
     }
 
-    /// Its client is started again by hand.
+    /// Restarts the client, and asserts that it logs in without a token.
     fn log_in(&mut self, gateway: &GatewayLab) {
         let arguments: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
         self.app.client = TunnelClient::start(self.app.host.netns(), &gateway.kit, &arguments);
@@ -98,7 +99,7 @@ impl Member {
     }
 }
 
-/// Gives a host its addresses, and a way to everything if it is to have one.
+/// Sets the host's addresses, and its default routes if it uses a full tunnel.
 fn plug(host: &Netns, number: u8, is_full: bool) {
     host.ip(&format!("address replace 10.81.1.{number}/24 dev eth0")).unwrap();
     host.ip(&format!("address replace fd81:1::{number}/64 dev eth0 nodad")).unwrap();
@@ -108,7 +109,8 @@ fn plug(host: &Netns, number: u8, is_full: bool) {
     }
 }
 
-/// Counts what leaves a host beside its tunnel. The tunnel's own packets and errors about them, DHCP and neighbour discovery may.
+/// Installs a counter for packets that leave the host outside its tunnel. The tunnel's own packets, ICMP
+/// errors about them, DHCP and neighbour discovery are exempt.
 fn watch(host: &Netns) {
     let rules = "add table inet watch; add chain inet watch out { type filter hook output priority 0 ; }; \
                  add rule inet watch out oifname != eth0 accept; \
@@ -127,7 +129,8 @@ fn packets_beside(host: &Netns) -> String {
     count.unwrap_or_else(|| panic!("no counter: {chain}")).to_owned()
 }
 
-/// Red when somebody must log in who need not, keeps access that was withdrawn, or sends a packet beside a full tunnel.
+/// Fails if a client must log in unnecessarily, keeps withdrawn access, or leaks a packet outside a full
+/// tunnel.
 #[lab_test]
 fn ten_clients_keep_what_is_theirs_and_nothing_else() {
     let machines = Machines::new();
@@ -155,7 +158,8 @@ fn ten_clients_keep_what_is_theirs_and_nothing_else() {
         members.push(Member::start(&gateway, robot, number, &arguments));
     }
     assert_eq!(members.len(), 10);
-    // Whoever came a moment before a death logs in again.
+    // Let the logins replicate. A client that connected just before a node failure would have to log in
+    // again.
     pause(Duration::from_secs(2));
 
     let mut random: u64 = std::env::var("TIDEGATE_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);

@@ -1,4 +1,4 @@
-//! What comes back takes another node than what went out.
+//! Tests asymmetric routing, in which replies pass through a different node from requests.
 
 use std::net::{SocketAddr, TcpStream};
 
@@ -10,7 +10,7 @@ use tidegate_lab::traffic::{TcpEcho, connect, exchange, snmp_value};
 use crate::common::repl::replicating;
 use crate::common::{PATIENCE, TestLab, eventually, ip};
 
-/// A host behind the server, over a link that carries less than a full packet.
+/// A host behind the server, on a link with an MTU of 1,300.
 struct Behind(Netns);
 
 impl Behind {
@@ -46,7 +46,8 @@ impl Drop for Behind {
     }
 }
 
-/// Goes red when a router's "too big" is dropped by the node that does not see the upload: it stands still for good.
+/// Fails if the node that does not see the upload drops a router's Packet Too Big error, which stalls the
+/// upload permanently.
 #[lab_test]
 fn uploads_find_the_size_of_their_path() {
     let lab = replicating("too-big", 2, |spec| spec.routing = Routing::Asymmetric);
@@ -54,7 +55,7 @@ fn uploads_find_the_size_of_their_path() {
     for address in ["10.99.0.2", "fd99::2"] {
         let address = SocketAddr::new(ip(address), 7000);
         let _echo = TcpEcho::start(&behind.0, address).unwrap();
-        // A node hears of a route a moment after its kernel has it.
+        // The daemon learns a route shortly after the kernel installs it.
         let mut stream = eventually("a connection", || connect(&lab.client(), address, PATIENCE).ok());
         exchange(&mut stream, b"small", PATIENCE).unwrap();
         exchange(&mut stream, &[7; 20_000], PATIENCE).unwrap_or_else(|error| panic!("{address}: {error}"));
@@ -62,8 +63,8 @@ fn uploads_find_the_size_of_their_path() {
     assert_eq!(lab.at(2).drops("icmp_error_unmatched").unwrap(), 0);
 }
 
-/// Goes red when the answer to a connection is taken for one of the connection before, whose ports it has: every other one
-/// waits for a repetition.
+/// Fails if a reply is matched to the previous connection with the same ports, so that every second
+/// connection needs a retransmission.
 #[lab_test]
 fn a_port_that_is_used_again_is_answered_at_once() {
     const CONNECTIONS: u64 = 30;
@@ -88,13 +89,13 @@ fn a_port_that_is_used_again_is_answered_at_once() {
     }
 }
 
-/// Closes by a RST when it is dropped: nobody waits for the port.
+/// Makes the stream send a RST when it is dropped, so that its port does not enter TIME-WAIT.
 fn reset(stream: &TcpStream) {
     let linger = nix::libc::linger { l_onoff: 1, l_linger: 0 };
     setsockopt(stream, sockopt::Linger, &linger).unwrap();
 }
 
-/// Goes red when the answer to a ping finds no session at the node that it comes back by, the first one or a later one.
+/// Fails if the first or a later echo reply matches no session on the return node.
 #[lab_test]
 fn pings_are_answered() {
     let lab = replicating("ping", 2, |spec| spec.routing = Routing::Asymmetric);

@@ -1,4 +1,4 @@
-//! What an older release left on disk, and members of two releases in one cluster.
+//! Tests on-disk data from an older release, and clusters with members of two releases.
 
 use std::fs;
 use std::io::Write;
@@ -24,11 +24,11 @@ use crate::common::load::TCP_PORT;
 use crate::common::repl::wait_in_sync;
 use crate::common::{PATIENCE, TestLab, eventually, lab, until};
 
-/// Directories that release 0.1.0 wrote: two nodes and a witness in cluster `rel`, three revisions, a join token. The keys
-/// are of that test cluster alone.
+/// Member directories written by release 0.1.0: two nodes and a witness in the cluster `rel`, three revisions
+/// and a join token. The keys belong only to that test cluster.
 const FORMAT_0: &[u8] = include_bytes!("../data/format-0.tar.gz");
 
-/// A policy with a key that came with the newest format.
+/// Returns a policy that needs the newest cluster format.
 fn newer_policy() -> String {
     format!("{DEFAULT_POLICY}\n[[address_list]]\nname = \"none\"\n")
 }
@@ -48,15 +48,15 @@ fn wait_newest_format(member: LabMember<'_>) {
     until("the newest format", || format(member) == Some(Format::NEWEST.0.into()));
 }
 
-/// Connections whose bytes are checked at both ends, all through one node.
+/// Routes all traffic through `node`, and opens connections that verify every echoed byte.
 fn streams(lab: &TestLab, node: u32) -> Streams {
     lab.route_via(node).unwrap();
     let address = lab.server_v4(TCP_PORT);
     lab.streams(address, 5, Duration::from_millis(4))
 }
 
-/// Red when a member cannot read what release 0.1.0 wrote, loses a part of it, or begins to write what the other members
-/// may not know.
+/// Fails if a member cannot read the data of release 0.1.0, loses part of it, or starts writing a format that
+/// other members may not support.
 #[lab_test]
 fn what_the_first_release_wrote_is_whole_and_forwards() {
     let lab = lab("format0", |spec| {
@@ -66,7 +66,8 @@ fn what_the_first_release_wrote_is_whole_and_forwards() {
     fs::create_dir(&left).unwrap();
     unpack(&left);
     let tidegate = find_binary("tidegate", "TIDEGATE_BIN").unwrap().display().to_string();
-    // The witness stays away: its certificate ends one day, and only a running member can renew it.
+    // The witness is not started, because its certificate will eventually expire and a witness can renew it
+    // only while running.
     for member in lab.members() {
         member.terminate().unwrap();
         let _ = fs::remove_dir_all(&member.plan().cluster_dir);
@@ -101,7 +102,7 @@ fn what_the_first_release_wrote_is_whole_and_forwards() {
     wait_in_sync(&lab);
     streams(&lab, 1).go_on(PATIENCE).unwrap();
 
-    // Nobody knows what the witness speaks.
+    // The change must be refused, because the formats that the absent witness supports are unknown.
     let refused = apply(lab.at(2), &newer_policy(), &[]).unwrap_err();
     assert!(refused.code == Some(4) && refused.said.contains("witness"), "{refused:?}");
     lab.at(2).must(&["cluster", "remove", "witness", "--yes"]).unwrap();
@@ -109,7 +110,7 @@ fn what_the_first_release_wrote_is_whole_and_forwards() {
         wait_newest_format(node);
     }
     apply(lab.at(2), &newer_policy(), &[]).unwrap();
-    // Both formats are in the logs now.
+    // The Raft logs now contain entries in both formats.
     for node in nodes {
         node.terminate().unwrap();
         node.start(&Stop::default()).unwrap();
@@ -117,8 +118,8 @@ fn what_the_first_release_wrote_is_whole_and_forwards() {
     }
 }
 
-/// Red when a member of a mixed cluster would write other bytes than the older one: their states would differ, or the
-/// older one could not read them.
+/// Fails if this release encodes format 0 differently from the older one. In a mixed cluster, the members'
+/// states would differ or the older member could not read the data.
 #[lab_test]
 fn format_0_is_written_as_the_first_release_did() {
     let left = std::env::temp_dir().join(format!("tg-format0-{}", std::process::id()));
@@ -127,7 +128,7 @@ fn format_0_is_written_as_the_first_release_did() {
     for name in ["node1", "node2", "witness"] {
         let store = RaftStore::open_file(&left.join(name).join("cluster/raft.redb")).unwrap();
         let snapshot = store.snapshot(0, 0).unwrap();
-        // Behind a checksum of eight bytes.
+        // The state follows an eight-byte checksum.
         let state = state_of(&snapshot).unwrap();
         assert!(state.to_bytes() == snapshot.data[8..], "the state of {name}");
         let (first, last) = (store.first_index().unwrap(), store.last_index().unwrap());
@@ -144,7 +145,8 @@ fn format_0_is_written_as_the_first_release_did() {
     fs::remove_dir_all(&left).unwrap();
 }
 
-/// Whoever dies, connections go on through the other, and it comes back as the release that it was.
+/// Kills each node in turn and asserts that connections continue through the other. Restarts the node with
+/// the binary that `build` returns.
 fn outlive_each(lab: &TestLab, build: impl Fn(u32) -> PathBuf) {
     for (dead, heir) in [(1, 2), (2, 1)] {
         let streams = streams(lab, dead);
@@ -164,7 +166,7 @@ fn outlive_each(lab: &TestLab, build: impl Fn(u32) -> PathBuf) {
     }
 }
 
-/// How often a node took another one for dead.
+/// Returns how many times the members have logged a peer as down.
 fn deaths(lab: &TestLab) -> usize {
     let said = |member: LabMember<'_>| member.log().unwrap().matches(" is down").count();
     lab.members().map(said).sum()
@@ -179,14 +181,14 @@ fn upgrade(lab: &TestLab, number: u32, build: &Path) {
     wait_in_sync(lab);
 }
 
-/// The release before, and this one.
+/// Returns the binaries of the previous and the current release.
 fn builds() -> [PathBuf; 2] {
     let older = std::env::var_os("TIDEGATE_PREVIOUS").expect("TIDEGATE_PREVIOUS names a binary");
     [older.into(), find_binary("tidegate", "TIDEGATE_BIN").unwrap()]
 }
 
-/// Red when who joins takes its own format for the cluster's: older members and it refuse each other, and it never gets a
-/// policy.
+/// Fails if a joining member assumes that the cluster uses its own newest format. It and the older members
+/// would reject each other, and it would never get a policy.
 #[lab_test]
 #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
 fn members_of_two_releases_join_one_cluster() {
@@ -214,8 +216,9 @@ fn members_of_two_releases_join_one_cluster() {
     assert!(lab.members().all(|member| format(member) == agreed), "the older ones know no other format");
 }
 
-/// Red when two releases do not enforce one policy, lose a connection that either of them held, or take each other for
-/// dead; when the newer one says what the older one does not know; or when the format does not follow the last upgrade.
+/// Fails if members of two releases enforce different policies, lose a connection or declare each other dead.
+/// Also fails if the newer release uses features that the older one does not support, or if the format is not
+/// raised after the last upgrade.
 #[lab_test]
 #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
 fn members_of_two_releases_are_one_cluster_whichever_is_upgraded_first() {

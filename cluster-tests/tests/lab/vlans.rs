@@ -1,10 +1,11 @@
-//! Frames with a VLAN tag at a port without one. VLANs that are ports need another kernel: `make vm-test`.
+//! Tests VLAN-tagged frames on an untagged interface. Testing VLAN interfaces needs a different kernel: see
+//! `make vm-test`.
 
 use tidegate_lab::sys::run_in;
 
 use crate::common::{TestLab, lab};
 
-/// Gives frames that leave a host a VLAN tag beside them, as the host's VLAN interface would.
+/// A tc BPF program that attaches a VLAN tag to outgoing frames as metadata, as a VLAN interface would.
 const TAGS: &str = concat!(env!("OUT_DIR"), "/vlan.bpf.o");
 
 fn tc(lab: &TestLab, arguments: &str) {
@@ -13,7 +14,8 @@ fn tc(lab: &TestLab, arguments: &str) {
     assert_eq!(output.code, Some(0), "tc {arguments:?}: {}", output.stderr);
 }
 
-/// Whether a ping gets its answer, in IPv4 and in IPv6. One that is awaited may take its time.
+/// Returns whether IPv4 and IPv6 pings get a reply within `wait_s` seconds. Use a long wait if a reply is
+/// expected.
 fn pings(lab: &TestLab, wait_s: u32) -> [bool; 2] {
     let plan = lab.plan();
     [&plan.server.ipv4, &plan.server.ipv6].map(|server| {
@@ -22,8 +24,8 @@ fn pings(lab: &TestLab, wait_s: u32) -> [bool; 2] {
     })
 }
 
-/// Red when a frame of another VLAN passes under the zone of the port that it came in by, because its tag lies beside it
-/// and is not asked for; or when one of VLAN 0, which is none, does not pass.
+/// Fails if a frame of another VLAN passes in the ingress interface's zone because its out-of-band tag is not
+/// checked. Also fails if a frame with VLAN ID 0, which means no VLAN, is dropped.
 #[lab_test]
 fn another_vlan_does_not_pass_for_a_ports_own() {
     let lab = lab("vlan", |_| ());

@@ -1,4 +1,4 @@
-//! What operators ask when something fails, or before it does: `explain`, a dry run, `cluster impact`.
+//! Tests the diagnostic commands: `explain`, policy dry runs and `cluster impact`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::common::cluster::cluster;
 use crate::common::repl::wait_in_sync;
 use crate::common::{PATIENCE, TestLab, pause, until};
 
-/// Each node's outcome, drop reason and last step.
+/// Runs `explain` and returns each node's outcome, drop reason and last step.
 fn explain(node: &LabMember<'_>, lab: &TestLab, destination: &str) -> Vec<[String; 3]> {
     let explained = node.json(&["explain", "tcp", &lab.plan().client.ipv4, destination]).unwrap();
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -21,8 +21,8 @@ fn explain(node: &LabMember<'_>, lab: &TestLab, destination: &str) -> Vec<[Strin
     explained["nodes"].as_array().unwrap().iter().map(one).collect()
 }
 
-/// Red when a cause is not named, only the asked node answers, or a node's death or a policy does something else than was
-/// said before.
+/// Fails if a cause is not named, if only the queried node reports, or if the predicted effect of a node
+/// failure or a policy is wrong.
 #[lab_test]
 fn causes_and_consequences_are_named_whichever_node_is_asked() {
     let lab = cluster("why", 2, true, |spec| spec.routing = Routing::Virtual);
@@ -60,7 +60,7 @@ fn causes_and_consequences_are_named_whichever_node_is_asked() {
         let effect = &tried["effect"];
         assert!(effect["ends"].as_u64() >= Some(1) && effect["ends"] == effect["sessions"], "{tried}");
 
-        // New flows are judged too, whichever node forwards them.
+        // `--watch` also evaluates new flows, on whichever node forwards them.
         let watched = std::thread::scope(|scope| {
             let watching = scope.spawn(|| {
                 node.json(&["policy", "apply", "--dry-run", "--watch", "3s", &file]).unwrap()["watched"]
@@ -79,7 +79,7 @@ fn causes_and_consequences_are_named_whichever_node_is_asked() {
             count("flows")
         );
 
-        // What has a session is in use, whenever it matched last.
+        // A rule with a live session counts as used, regardless of when it last matched.
         until("the rule that denied is unused for a second, and the one that permits is not", || {
             let unused = node.json(&["policy", "show", "--unused", "1s"]).unwrap();
             let rules = unused["rules"].as_array().unwrap();

@@ -1,4 +1,4 @@
-//! Stock WireGuard at the gateway: from `add-peer` to the day that the peer is removed.
+//! Tests standard WireGuard clients against the gateway, from `add-peer` to removal.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -22,7 +22,7 @@ action = "deny"
 log = true
 "#;
 
-/// A zone for a site: it and the server's side reach each other.
+/// A zone for a remote site, with rules that permit traffic to and from the server's zone.
 const BRANCH: &str = r#"
 [[zone]]
 name = "branch"
@@ -48,7 +48,8 @@ fn connects(from: &Netns, to: &str) -> bool {
     from.run(|| TcpStream::connect_timeout(&to.parse().unwrap(), EACH_TRY).is_ok()).unwrap()
 }
 
-/// A picture of what a terminal shows: each character is two points, one above the other.
+/// Converts a QR code printed on a terminal to a PBM image. Each character holds two vertically stacked
+/// pixels.
 fn picture(text: &str) -> String {
     const SCALE: usize = 4;
     let rows = text.lines().filter_map(|line| line.split_once("48;5;231m")?.1.strip_suffix("\x1b[0m"));
@@ -63,8 +64,8 @@ fn picture(text: &str) -> String {
     format!("P1\n{} {}\n{}\n", lines[0].len() / 2, lines.len(), lines.join("\n"))
 }
 
-/// Red when `wg-quick` or a camera does not take what `add-peer` prints, rules do not judge what comes out of a tunnel, or a
-/// peer that is blocked or removed stays in.
+/// Fails if `wg-quick` or a QR scanner cannot read the output of `add-peer`, if rules are not applied to
+/// tunnel traffic, or if a blocked or removed peer keeps access.
 #[lab_test]
 fn a_new_peer_is_judged_like_any_host_until_it_is_removed() {
     let it = WireGuardLab::start("wgnew", NO_DISCARD);
@@ -83,7 +84,7 @@ fn a_new_peer_is_judged_like_any_host_until_it_is_removed() {
     }
     let file = it.kit.secret(&format!("{}.conf", StockWireGuard::new_name()), &added.stdout).unwrap();
     let (ann, quick) = (host.netns(), Quick(host.netns(), file.display().to_string()));
-    // It leaves a program behind, which must not keep a pipe open.
+    // Redirect the output, because `wg-quick` leaves a background process that would keep a pipe open.
     let up =
         ann.command("sh").args(["-c", "wg-quick up \"$0\" >\"$0.log\" 2>&1", &quick.1]).status().unwrap();
     assert!(up.success(), "{:?}", read_file(format!("{}.log", quick.1).as_ref()));
@@ -108,7 +109,7 @@ fn a_new_peer_is_judged_like_any_host_until_it_is_removed() {
         until("the block has ended", || pings(ann, &[SERVER]));
     }
 
-    // An exported policy hides the preshared key, and keeps it when it is applied again.
+    // An exported policy hides the preshared key, and applying the export must keep that key.
     let handshakes = it.count(1, "responses");
     it.edit(|policy| format!("{policy}# again\n")).unwrap();
     assert!(pings(ann, &[SERVER]) && it.count(1, "responses") == handshakes);
@@ -138,8 +139,9 @@ fn a_new_peer_is_judged_like_any_host_until_it_is_removed() {
     until("the log has its end", || is_logged(["tunnel_down", "ann-phone"]));
 }
 
-/// Red when hosts behind a router are not reached, by the holder or through the other node; when the site is judged in the zone
-/// of all tunnels; when full segments do not fit; or when a takeover cuts it off.
+/// Fails if hosts behind a site's router are unreachable through the active node or the other node, if the
+/// site is evaluated in the default tunnel zone, if full-size segments do not fit, or if a takeover
+/// disconnects the site.
 #[lab_test]
 fn hosts_of_two_sites_reach_each_other_before_and_after_a_takeover() {
     let it = WireGuardLab::start("wgsite", BRANCH);
@@ -147,7 +149,7 @@ fn hosts_of_two_sites_reach_each_other_before_and_after_a_takeover() {
     let host = router.with_host("desk", "10.20.0").unwrap();
     let (desk, server) = (host.netns(), &it.lab.server());
     let arguments = ["--network", "10.20.0.0/16", "--zone", "branch"];
-    // It waits to be called.
+    // The site has no endpoint configured, so it waits for the gateway to initiate the handshake.
     let waiting = |file: &str| {
         let lines =
             file.lines().filter(|line| !line.starts_with("Endpoint") && !line.starts_with("Persistent"));
@@ -178,7 +180,8 @@ fn hosts_of_two_sites_reach_each_other_before_and_after_a_takeover() {
     it.lab.route(&HostRoute { out: vec![VIRTUAL], back: vec![3 - holder] }).unwrap();
     go_on();
     it.lab.route_via(VIRTUAL).unwrap();
-    // A network of a port, whose virtual address is not in it.
+    // A peer network that overlaps an interface's subnet must be refused, even if it excludes the virtual
+    // address.
     let refused = it.edit(|policy| policy.replace("10.20.0.0/16", "10.81.2.0/25")).unwrap_err();
     assert!(refused.contains("on interface `inside`"), "{refused}");
 
@@ -189,7 +192,7 @@ fn hosts_of_two_sites_reach_each_other_before_and_after_a_takeover() {
     drop((streams, site));
 }
 
-/// Red when a node with another key serves, or counts as one that could take over.
+/// Fails if a node with the wrong private key serves peers or counts as a failover target.
 #[lab_test]
 fn a_node_with_another_key_says_so() {
     let it = WireGuardLab::start("wgkey", "");

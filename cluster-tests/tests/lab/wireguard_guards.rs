@@ -9,7 +9,7 @@ use tidegate_lab::traffic::RawWire;
 use crate::common::wireguard::WireGuardLab;
 use crate::common::{PATIENCE, until};
 
-/// A host at the site, and a roaming peer, in both families.
+/// Addresses of a host at the site and of a roaming peer, in IPv4 and IPv6.
 const IN_TUNNELS: [&str; 4] = ["10.20.0.5:514", "[fd20::5]:514", "10.98.0.77:514", "[fd98::77]:514"];
 
 fn send(from: &Netns, to: &str, text: &str) -> bool {

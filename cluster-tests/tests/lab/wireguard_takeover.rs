@@ -1,5 +1,6 @@
-//! Tunnels of WireGuard outlive their node. A peer that is not called stands still for 15 s, and then makes an initiation of its
-//! own: so these tests count who has called whom. They print the pauses (`--nocapture`).
+//! Tests that WireGuard tunnels survive a node failure. Unless the new active node initiates a handshake, a
+//! peer stalls for 15 s and then initiates one itself, so these tests count which side initiated. Run with
+//! `--nocapture` to see the pauses.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +17,8 @@ use crate::common::{PATIENCE, now, until};
 
 const PACE: Duration = Duration::from_millis(10);
 
-/// A host behind a NAT that lets in only answers. The router goes last.
+/// Returns a host and the masquerading router in front of it, which admits only replies. The router is
+/// second, so it is dropped last.
 fn behind_nat(it: &WireGuardLab, name: &str, number: u8) -> (Outsider, Outsider) {
     let router = it.lab.outsider(name, number).unwrap();
     let rules = "add table ip nat; add chain ip nat out { type nat hook postrouting priority 100; }; \
@@ -25,7 +27,7 @@ fn behind_nat(it: &WireGuardLab, name: &str, number: u8) -> (Outsider, Outsider)
     (router.with_host("host", "192.168.7").unwrap(), router)
 }
 
-/// Starts a node again with a clock that is 10 s behind.
+/// Restarts a node with its clock set back by 10 s.
 fn set_back(it: &WireGuardLab, node: u32) {
     let script = format!(
         "#!/bin/sh\nexport LD_PRELOAD=/usr/lib/$(uname -m)-linux-gnu/faketime/libfaketimeMT.so.1\n\
@@ -48,7 +50,8 @@ fn set_back(it: &WireGuardLab, node: u32) {
     assert!(boot() > first, "the witness would not hear it, and a takeover take seconds");
 }
 
-/// Red without the call to the peers, without the call to where one has moved, and without the floor under timestamps.
+/// Fails if the new active node does not initiate handshakes with all peers, does not reach a peer that has
+/// roamed, or uses handshake timestamps older than those already sent.
 #[lab_test]
 fn the_next_holder_calls_all_peers() {
     let it = WireGuardLab::start("wgkill", "");
@@ -74,7 +77,7 @@ fn the_next_holder_calls_all_peers() {
         pulses.iter().for_each(|pulse| pulse.go_on(PATIENCE).unwrap());
         streams.iter().for_each(|streams| streams.go_on(PATIENCE).unwrap());
     };
-    // After these moves all peers have seen an initiation with the time of node 1.
+    // After these switchovers, every peer has seen an initiation with a timestamp from node 1's clock.
     for node in [2, 1] {
         until("the addresses move", || {
             it.lab.at(1).switch_over(it.lab.at(node)).is_ok_and(|_| it.holder() == node)
@@ -110,7 +113,7 @@ fn the_next_holder_calls_all_peers() {
     assert_eq!(it.session(2, "moved")["endpoint"], "10.81.1.23:4501");
 }
 
-/// Passes on what each of two gateways sends to its outsider, as from the other one's.
+/// Relays datagrams between two labs' gateways through one host in each, until the stop flag `ends` is set.
 fn join(hosts: [&Netns; 2], ends: &AtomicBool) {
     let sockets =
         hosts.map(|host| host.run(|| UdpSocket::bind(("0.0.0.0", WIREGUARD_AT.port())).unwrap()).unwrap());
@@ -121,7 +124,7 @@ fn join(hosts: [&Netns; 2], ends: &AtomicBool) {
             scope.spawn(move || {
                 let mut room = [0; 2_000];
                 while !ends.load(Ordering::Relaxed) && began.elapsed() < 2 * PATIENCE {
-                    // What is not passed on is lost, as on any link.
+                    // A datagram that cannot be relayed is lost, as on any link.
                     let _ = from.recv(&mut room).and_then(|length| to.send_to(&room[..length], WIREGUARD_AT));
                 }
             });
@@ -129,7 +132,8 @@ fn join(hosts: [&Netns; 2], ends: &AtomicBool) {
     });
 }
 
-/// Red without the call: neither side has keys, or traffic that reaches the other.
+/// Fails unless a new active node initiates a handshake, because neither side has session keys or traffic
+/// that reaches the other.
 #[lab_test]
 fn two_clusters_find_each_other_when_both_lose_their_holders() {
     let sites = std::thread::scope(|scope| {
@@ -154,7 +158,8 @@ fn two_clusters_find_each_other_when_both_lose_their_holders() {
         let [east, west] = sites.each_ref().map(|site| site.lab.server());
         until("the sites reach each other", || pings(&east, &["10.30.1.1"]));
         let pulse = Pulse::start(&east, &west, SocketAddr::from(([10, 30, 1, 1], 4000)), PACE).unwrap();
-        // Only what the holders have told is known now: no `endpoint` makes up for it.
+        // Remove the configured endpoints, so that only the endpoints replicated by the active nodes are
+        // known.
         sites.iter().for_each(|site| site.edit(|policy| policy.replace("endpoint = ", "# ")).unwrap());
         let holders = sites.each_ref().map(WireGuardLab::holder);
         pulse.forget();

@@ -1,5 +1,5 @@
-//! A member that forges. Its certificate, its Raft part, its links and its heartbeats are a real node's, made by the
-//! product's own code; what it says of sessions is whatever a test wants to have said.
+//! A malicious cluster member for tests. Its certificate, Raft state, links and heartbeats come from the
+//! production code, but the test controls its replication records.
 #![allow(unreachable_pub, reason = "a part of one test")]
 #![allow(clippy::disallowed_methods, reason = "a node lives in real time")]
 
@@ -29,12 +29,12 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::common::{eventually, pause, until};
 
-/// It says that it has been up for so long: sessions that its earlier boots made must be older.
+/// The uptime that the forger claims. Sessions from its earlier incarnations must be older than this.
 pub const UPTIME: Duration = Duration::from_secs(3_600);
-/// Bytes of a batch that is filled; more is taken.
+/// Nominal batch size in bytes. A batch may grow larger.
 const ROOM: usize = 16 << 10;
 
-/// In the place of a stopped node, until it is dropped.
+/// Impersonates a stopped node until dropped.
 pub struct ReplicationForger {
     me: Boot,
     started: Started,
@@ -44,15 +44,15 @@ pub struct ReplicationForger {
     runtime: Option<Runtime>,
 }
 
-/// The links that are up, by node.
+/// The established replication links, keyed by node number.
 #[derive(Default)]
 struct SeenLinks(Mutex<BTreeMap<u32, ForgedLink>>);
 
-/// One link, and what was said by it.
+/// One replication link and its send state.
 struct ForgedLink {
     link: Arc<PeerLink>,
     writer: BatchWriter,
-    /// The newest batch that the other side has applied.
+    /// Number of the latest batch that the peer has acknowledged.
     acked: u64,
 }
 
@@ -67,12 +67,13 @@ impl SeenLinks {
 }
 
 impl ReplicationForger {
-    /// Takes the place of a node whose daemon has ended, among nodes 1 to `nodes`, and links up with all others.
+    /// Impersonates the stopped node `member` in a cluster of nodes 1 to `nodes`. Returns once links to all
+    /// other nodes are up.
     pub fn instead_of(member: LabMember<'_>, nodes: u16) -> ReplicationForger {
         let directory = member.plan().cluster_dir.clone();
         let seen = Arc::new(SeenLinks::default());
         let here = seen.clone();
-        // What is made in the namespace stays there: sockets and threads.
+        // Sockets and threads created here stay in the member's namespace.
         let made = member.netns().run(move || {
             let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
             let cluster = runtime.block_on(Cluster::open(&directory, Options::default())).unwrap();
@@ -94,17 +95,17 @@ impl ReplicationForger {
         forger
     }
 
-    /// Who it says that it is.
+    /// Returns the node ID and incarnation that the forger claims.
     pub fn me(&self) -> Boot {
         self.me
     }
 
-    /// The link to a node, when it is up.
+    /// Waits for the link to `node` and returns it.
     fn linked(&self, node: u32) -> Arc<PeerLink> {
         eventually(&format!("a link to node{node}"), || self.seen.link(node))
     }
 
-    /// Says something to a node, in one batch, and waits until all of it was judged there.
+    /// Sends one batch, written by `say`, and waits until `node` has processed it.
     pub fn tell(&self, node: u32, say: impl FnOnce(&mut BatchWriter)) {
         let number = self.hand_over(node, say);
         until(&format!("node{node} has read batch {number}"), || {
@@ -114,7 +115,7 @@ impl ReplicationForger {
         });
     }
 
-    /// Says something without waiting for what becomes of it; the number of the batch.
+    /// Sends one batch without waiting for an acknowledgement, and returns the batch number.
     pub fn hand_over(&self, node: u32, say: impl FnOnce(&mut BatchWriter)) -> u64 {
         let link = self.linked(node);
         let (number, mut frame) = {
@@ -131,17 +132,17 @@ impl ReplicationForger {
         number
     }
 
-    /// Sends bytes in the place of a batch, and waits until the node has closed the link for them and taken a new one.
+    /// Sends raw bytes instead of a batch, and waits until `node` has closed the link and accepted a new one.
     pub fn break_by_batch(&self, node: u32, bytes: Vec<u8>) {
         self.broken(node, |link| drop(link.senders[0].send(bytes)));
     }
 
-    /// The same by the way back, where acknowledgements go.
+    /// Like `break_by_batch`, but on the return channel that carries acknowledgements.
     pub fn break_by_back(&self, node: u32, bytes: Vec<u8>) {
         self.broken(node, |link| drop(link.back.send(bytes)));
     }
 
-    /// Says something by the way back.
+    /// Sends a message on the return channel.
     pub fn say_back(&self, node: u32, what: Back) {
         drop(self.linked(node).back.send(what.frame()));
     }
@@ -167,7 +168,7 @@ impl Drop for ReplicationForger {
     }
 }
 
-/// Hears of links.
+/// Records links as they go up and down.
 struct ForgedLinks(Arc<SeenLinks>);
 
 impl LinkObserver for ForgedLinks {
@@ -189,7 +190,7 @@ impl LinkObserver for ForgedLinks {
     }
 }
 
-/// Says that it has applied whatever comes.
+/// Acknowledges every incoming batch without applying it.
 struct ForgedReader {
     link: Arc<PeerLink>,
     number: u16,
@@ -205,7 +206,7 @@ impl Intake for ForgedReader {
     }
 }
 
-/// Notes what was acknowledged.
+/// Records the peer's acknowledgements.
 struct ForgedAcks {
     seen: Arc<SeenLinks>,
     node: u32,
@@ -225,7 +226,7 @@ impl Intake for ForgedAcks {
     }
 }
 
-/// Says to everybody that it is in sync, whatever it holds.
+/// A heartbeat handler that always claims to be in sync.
 struct Liar {
     coordinator: Coordinator,
 }

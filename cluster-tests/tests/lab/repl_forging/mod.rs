@@ -1,5 +1,5 @@
-//! A member with a valid certificate that forges sessions: what it says is refused and counted, nothing comes of it, and
-//! the others go on replicating.
+//! Tests a member that has a valid certificate but forges session records. The records must be rejected and
+//! counted, with no effect on sessions or on replication between the other nodes.
 
 mod forger;
 
@@ -25,13 +25,13 @@ use crate::common::repl::{replicating, wait_in_sync, wait_verified};
 use crate::common::{PATIENCE, TestLab, ip, until};
 use forger::{ReplicationForger, UPTIME};
 
-/// The one that forges; the others are judged.
+/// The forging node. The other nodes are under test.
 const LIAR: u32 = 3;
 const HONEST: [u32; 2] = [1, 2];
-/// The number of a session that no node has got to.
+/// A session counter value that no node has reached.
 const NEVER_MADE: u64 = (1 << 36) - 1;
 
-/// Sessions that nobody forged: idle UDP ones, and TCP connections that are in use.
+/// Legitimate sessions: idle UDP flows and active TCP connections.
 struct Victims<'a> {
     lab: &'a TestLab,
     _echo: UdpEcho,
@@ -39,7 +39,7 @@ struct Victims<'a> {
     next: u16,
 }
 
-/// A session's identity and what of it does not change while it is idle, at one node.
+/// Maps each session ID on one node to the fields that stay constant while the session is idle.
 type HeldSession = BTreeMap<String, String>;
 
 impl<'a> Victims<'a> {
@@ -57,7 +57,7 @@ impl<'a> Victims<'a> {
         victims
     }
 
-    /// What is made through node1 is at node2 too.
+    /// Creates more UDP sessions through node 1, and waits until node 2 has their replicas.
     fn more_are_replicated(&mut self) {
         let ports = self.next..self.next + Self::EACH;
         let lab = self.lab;
@@ -68,7 +68,7 @@ impl<'a> Victims<'a> {
         until("node2 holds what node1 made", || self.held(2).len() == wanted && self.held(1) == self.held(2));
     }
 
-    /// The idle ones, as a node holds them itself.
+    /// Returns the idle sessions in the node's own table.
     fn held(&self, node: u32) -> HeldSession {
         let port = Self::UDP.to_string();
         let sessions = local(self.lab.at(node), &["--protocol", "udp", "--destination-port", &port]);
@@ -85,7 +85,7 @@ impl<'a> Victims<'a> {
         sessions.iter().map(one).collect()
     }
 
-    /// One of the idle ones, as its node would tell of it.
+    /// Returns a replication record for one of the idle sessions, as its owner would send it.
     fn one(&self, names: &mut Names) -> SessionCopy {
         let port = Self::UDP.to_string();
         let sessions = local(self.lab.at(1), &["--protocol", "udp", "--destination-port", &port]);
@@ -115,7 +115,7 @@ fn names() -> Names {
     names
 }
 
-/// A UDP session of the lab that could be.
+/// Returns a plausible replication record for a UDP session between the lab's hosts.
 fn copy(lab: &TestLab, names: &mut Names, id: SessionId, client_port: u16) -> SessionCopy {
     let tuple = Tuple {
         src: Addr::from(ip(&lab.plan().client.ipv4)),
@@ -145,7 +145,8 @@ fn copy(lab: &TestLab, names: &mut Names, id: SessionId, client_port: u16) -> Se
     }
 }
 
-/// A session that the liar could have made, and what makes it impossible.
+/// The expected reject reason, and a function that turns a valid record of the forger's into an impossible
+/// one.
 type LiarLie = (&'static str, fn(&mut SessionCopy, &mut Names));
 const LIES: [LiarLie; 16] = [
     ("tuple", |c, _| c.birth.tuple.src = Addr::from_v4([127, 0, 0, 1])),
@@ -155,7 +156,8 @@ const LIES: [LiarLie; 16] = [
     ("name", |c, names| c.birth.zones[0] = names.find_zone("a zone\nof no policy").unwrap()),
     ("age", |c, _| c.age_ms = u32::MAX),
     ("age", |c, _| c.created_age_ms = u64::MAX),
-    // An earlier boot of the liar's, that began before the present one and made it just now; and one that is to come.
+    // A session just created by an earlier incarnation of the forger, and a session from a future
+    // incarnation.
     ("identity", |c, _| c.birth.id.boot -= 1),
     ("identity", |c, _| c.birth.id.boot += 1),
     ("identity", |c, _| c.created_age_ms = 2 * UPTIME.as_millis() as u64),
@@ -167,7 +169,8 @@ const LIES: [LiarLie; 16] = [
     ("counters", |c, _| c.bytes[0] = u64::MAX),
 ];
 
-/// What a node counted of the liar, by what an operator looks at; `sync status` and metrics must say the same.
+/// A baseline of one node's reject counters for the forger. Reading them also checks that the metrics agree
+/// with `sync status`.
 struct LiarCounts<'a> {
     member: LabMember<'a>,
     before: BTreeMap<String, u64>,
@@ -180,7 +183,7 @@ impl<'a> LiarCounts<'a> {
         LiarCounts { member, before, violations }
     }
 
-    /// Records that were refused, by reason; and how often the protocol was broken.
+    /// Returns the rejected records by reason, and the number of protocol violations, since the baseline.
     fn since(&self) -> (BTreeMap<String, u64>, u64) {
         let (mut now, violations) = read(self.member);
         for (reason, count) in &mut now {
@@ -212,15 +215,15 @@ fn read(member: LabMember<'_>) -> (BTreeMap<String, u64>, u64) {
     (reasons, violations as u64)
 }
 
-/// Counts by reason, as [`LiarCounts::since`] has them.
+/// Sums counts by reason, in the format of [`LiarCounts::since`].
 fn reasons(of: &[(&str, u64)]) -> BTreeMap<String, u64> {
     let mut sums = BTreeMap::new();
     of.iter().for_each(|(reason, count)| *sums.entry((*reason).to_owned()).or_default() += count);
     sums
 }
 
-/// The others take the liar for one that is in sync, and node 1 has been up for longer than a record may wait: only then can
-/// an honest node's own earlier boots be told apart.
+/// Waits until the other nodes see the forger as in sync, and until node 1's uptime exceeds the maximum delay
+/// of a record. Only then can a node tell that a record from its own earlier incarnation is forged.
 fn wait_trusted(lab: &TestLab, me: Boot) {
     until("the others take it for one that is in sync", || {
         HONEST.into_iter().all(|node| {
@@ -234,7 +237,8 @@ fn wait_trusted(lab: &TestLab, me: Boot) {
     });
 }
 
-/// Tells one node what cannot be true, and what only others may tell. Each is refused under its own reason.
+/// Sends `node` impossible records, and records that only other nodes may send. Asserts that each is rejected
+/// for the right reason.
 fn single_lies_are_refused(victims: &Victims<'_>, forger: &ReplicationForger, names: &mut Names, node: u32) {
     let (lab, me) = (victims.lab, forger.me());
     let counted = LiarCounts::at(lab.at(node));
@@ -243,7 +247,7 @@ fn single_lies_are_refused(victims: &Victims<'_>, forger: &ReplicationForger, na
         u32::try_from(status["boot"].as_u64().unwrap()).unwrap()
     };
     let mut expected: Vec<(&str, u64)> = Vec::new();
-    // What cannot be true, of sessions of its own.
+    // Impossible records for the forger's own sessions.
     for (at, (reason, lie)) in LIES.iter().enumerate() {
         let port = 40_000 + at as u16;
         let id = SessionId { origin: me.node, boot: me.boot, counter: port.into() };
@@ -252,7 +256,8 @@ fn single_lies_are_refused(victims: &Victims<'_>, forger: &ReplicationForger, na
         forger.tell(node, |writer| writer.copy(&one, names));
         expected.push((reason, 1));
     }
-    // What it may not tell: births of the other node's boot, of this node's, and of this node's boot before.
+    // Records that the forger may not send: sessions created by the other node, by this node, and by this
+    // node's previous incarnation.
     let other = 3 - node;
     let born = |origin: u32, boot: u32| SessionId { origin: origin as u16, boot, counter: NEVER_MADE };
     let claimed = [
@@ -264,7 +269,7 @@ fn single_lies_are_refused(victims: &Victims<'_>, forger: &ReplicationForger, na
         expected.push((reason, 1));
         copy(lab, names, id, 41_000)
     });
-    // Another birth of a session that is there, and the claim that it has aged.
+    // A conflicting origin for an existing session, and a claim that the session has expired.
     let victim = victims.one(names);
     let mut reborn = victim;
     reborn.birth.zones.swap(0, 1);
@@ -278,7 +283,8 @@ fn single_lies_are_refused(victims: &Victims<'_>, forger: &ReplicationForger, na
     assert_eq!(counted.since(), (reasons(&expected), 0), "node{node}");
 }
 
-/// Floods both with what is refused, and with wishes: they go on replicating, and count every record.
+/// Floods both nodes with invalid records and resync requests. They must keep replicating and count every
+/// record.
 fn a_flood_stops_nobody(victims: &mut Victims<'_>, forger: &ReplicationForger, names: &mut Names) {
     let (lab, me) = (victims.lab, forger.me());
     let counted = HONEST.map(|node| LiarCounts::at(lab.at(node)));
@@ -298,7 +304,7 @@ fn a_flood_stops_nobody(victims: &mut Victims<'_>, forger: &ReplicationForger, n
     }
 }
 
-/// Sends garbage to node 1: each piece closes the link, and the link comes again.
+/// Sends malformed frames to node 1. Each must close the link, which must then reconnect.
 fn garbage_closes_the_link(lab: &TestLab, forger: &ReplicationForger) {
     let counted = LiarCounts::at(lab.at(1));
     let frame = |kind: FrameKind, body: &[u8]| [&envelope(kind, body.len())[..], body].concat();
@@ -308,7 +314,7 @@ fn garbage_closes_the_link(lab: &TestLab, forger: &ReplicationForger) {
     let batches = [
         garbage.clone(),
         vec![0; 60_000],
-        // A body that is shorter than it says, a batch out of order, an item of no kind, and one that is cut off.
+        // A truncated frame, an out-of-order batch, an item of unknown kind, and a truncated item.
         frame(FrameKind::Batch, &body(&[]))[..10].to_vec(),
         frame(FrameKind::Batch, &head(77)),
         frame(FrameKind::Batch, &body(&[200, 1, 2, 3])),
@@ -321,8 +327,8 @@ fn garbage_closes_the_link(lab: &TestLab, forger: &ReplicationForger) {
     assert_eq!(counted.since(), (BTreeMap::new(), broken));
 }
 
-/// Goes red when a record that its teller may not tell, or that cannot be true, is taken or not counted; when a flood or
-/// garbage stops a node, or the exchange between the others; or when it costs anybody a session.
+/// Fails if an unauthorized or impossible record is accepted or not counted, if a flood or malformed data
+/// stops a node or replication between the other nodes, or if a session is lost.
 #[lab_test]
 fn what_a_member_forges_is_refused_and_counted_and_nothing_comes_of_it() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 600\n");
@@ -343,7 +349,7 @@ fn what_a_member_forges_is_refused_and_counted_and_nothing_comes_of_it() {
     garbage_closes_the_link(&lab, &forger);
     victims.more_are_replicated();
 
-    // Whoever was there is there, and nobody else.
+    // All legitimate sessions are unchanged, and no forged session exists.
     for (node, before) in HONEST.into_iter().zip(&before) {
         let held = victims.held(node);
         let lost: Vec<_> = before.iter().filter(|(id, what)| held.get(*id) != Some(what)).collect();
