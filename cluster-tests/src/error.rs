@@ -28,14 +28,10 @@ pub enum LabError {
     },
     /// A lab with this name already exists.
     #[error("lab {name} exists already; remove it with: tidegate-lab down --name {name}")]
-    Exists {
-        name: String,
-    },
+    Exists { name: String },
     /// No lab with this name exists.
     #[error("no lab {name}; make one with: tidegate-lab up --name {name}")]
-    NoLab {
-        name: String,
-    },
+    NoLab { name: String },
     /// An external command failed.
     #[error("`{command}` failed ({status}): {stderr}")]
     Command {
@@ -47,10 +43,7 @@ pub enum LabError {
     },
     /// A required program is not installed.
     #[error("cannot run `{program}`: {source}; install it with: make setup")]
-    Missing {
-        program: String,
-        source: std::io::Error,
-    },
+    Missing { program: String, source: std::io::Error },
     /// A Tidegate binary was not found.
     #[error("no `{name}` binary (looked at {looked}); build it with: make build")]
     NoBinary {
@@ -78,11 +71,7 @@ pub enum LabError {
     },
     /// The daemon exited before it was ready.
     #[error("{node} ended before it was ready ({status}); its log ends with:\n{log_tail}")]
-    NodeEnded {
-        node: String,
-        status: String,
-        log_tail: String,
-    },
+    NodeEnded { node: String, status: String, log_tail: String },
     /// The daemon did not become ready in time.
     #[error("{node} was not ready after {waited_s} s: {last}; its log ends with:\n{log_tail}")]
     NotReady {

@@ -369,7 +369,7 @@ impl LinkArgs {
     }
 }
 
-/// Prints a line of data; a full disk behind a redirection is an error like others.
+/// Prints a line to standard output. Returns an error instead of panicking if the write fails.
 fn say(text: &str) -> Result<(), LabError> {
     let written = writeln!(std::io::stdout(), "{text}");
     written.map_err(|source| LabError::system("write to the standard output", source))

@@ -30,10 +30,7 @@ pub enum Capsule {
     /// The complete list of ranges reachable through the sender. It replaces any earlier list.
     RouteAdvertisement(Vec<Route>),
     /// A seed from which the receiver can derive reconnect tokens (B7).
-    Seed {
-        federation: FederationId,
-        seed: Seed,
-    },
+    Seed { federation: FederationId, seed: Seed },
 }
 
 /// An assigned or requested address.

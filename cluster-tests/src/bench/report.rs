@@ -154,16 +154,10 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 pub enum ReportError {
     /// A file system operation failed.
     #[error("{}: {source}", path.display())]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// The file exists, but is not a valid report.
     #[error("{} is no report ({source}): remove it and run the benches anew", path.display())]
-    Format {
-        path: PathBuf,
-        source: serde_json::Error,
-    },
+    Format { path: PathBuf, source: serde_json::Error },
 }
 
 /// The results of all benchmarks.

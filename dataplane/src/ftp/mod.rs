@@ -21,4 +21,3 @@ pub use stream::{FtpTalk, Speaker};
 /// Maximum line length in bytes; longer lines are ignored. An `EPRT` command for IPv6 takes 56 bytes, and a
 /// verbose reply about 100.
 const LINE_MAX: usize = 160;
-

@@ -38,19 +38,11 @@ pub enum LinkMessage {
         asker: NeighbourAsker,
     },
     /// An ARP reply or a neighbour advertisement, which maps `address` to `mac`.
-    IsAt {
-        address: Addr,
-        mac: Mac,
-    },
+    IsAt { address: Addr, mac: Mac },
     /// A router solicitation.
-    WhoRoutes {
-        asker: NeighbourAsker,
-    },
+    WhoRoutes { asker: NeighbourAsker },
     /// An ICMPv6 echo request.
-    Ping {
-        target: Addr,
-        source: Addr,
-    },
+    Ping { target: Addr, source: Addr },
 }
 
 /// The sender of an ARP request or a solicitation, to which the reply is addressed.

@@ -106,9 +106,7 @@ pub enum L4 {
         first_chunk: u8,
     },
     /// An ICMP or ICMPv6 query (such as echo or timestamp), or its reply.
-    IcmpQuery {
-        reply: bool,
-    },
+    IcmpQuery { reply: bool },
     /// An ICMP or ICMPv6 error and the packet that it quotes. [`Packet::tuple`] describes the outer packet.
     IcmpError(IcmpError),
     /// Any other ICMP message (neighbour discovery, multicast listener, redirect, ...).

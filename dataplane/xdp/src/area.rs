@@ -281,9 +281,7 @@ pub enum AreaError {
         "cannot allocate {bytes} bytes of packet memory; lower `frames.per_worker` in node.toml, or use \
         fewer workers"
     )]
-    Map {
-        bytes: u64,
-    },
+    Map { bytes: u64 },
 }
 
 #[cfg(test)]

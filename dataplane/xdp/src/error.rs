@@ -62,11 +62,7 @@ pub enum PortError {
         "invalid AF_XDP ring sizes (rx {rx}, tx {tx}, fill {fill}): each must be a power of two from 64 to \
          2048"
     )]
-    Rings {
-        rx: u32,
-        tx: u32,
-        fill: u32,
-    },
+    Rings { rx: u32, tx: u32, fill: u32 },
     /// A packet of the interface's MTU does not fit in a packet buffer.
     #[error(
         "{name} has an MTU of {mtu}, but packets larger than {fits} bytes are dropped because they do not \
@@ -116,30 +112,16 @@ pub enum PortError {
     },
     /// The XDP program could not be attached.
     #[error("cannot attach the XDP program to {name}: {source}{advice}", advice = capability_advice(is_permission(source)))]
-    Attach {
-        name: String,
-        source: io::Error,
-    },
+    Attach { name: String, source: io::Error },
     /// The driver refused to remove the program.
     #[error("cannot remove the XDP program from {name}: {source}{advice}", advice = detach_advice(name, *mtu, source))]
-    Detach {
-        name: String,
-        mtu: u32,
-        source: io::Error,
-    },
+    Detach { name: String, mtu: u32, source: io::Error },
     /// The packet memory could not be registered with the kernel.
     #[error("cannot set up packet memory for {name}: {source}{advice}", advice = memlock_advice(source))]
-    Umem {
-        name: String,
-        source: io::Error,
-    },
+    Umem { name: String, source: io::Error },
     /// An AF_XDP socket could not be created or bound.
     #[error("cannot bind an AF_XDP socket to {name} queue {queue}: {source}{advice}", advice = socket_advice(source))]
-    Socket {
-        name: String,
-        queue: u32,
-        source: io::Error,
-    },
+    Socket { name: String, queue: u32, source: io::Error },
     /// Another request to the kernel failed.
     #[error("{what}: {source}")]
     Kernel {
@@ -155,9 +137,7 @@ pub enum PortError {
         "Tidegate already uses interface {name} for a `[[port]]` entry; check that no two entries in \
          node.toml select that interface"
     )]
-    AlreadyOpen {
-        name: String,
-    },
+    AlreadyOpen { name: String },
     /// VLAN tags are not visible on the interface, so a VLAN's frames would be mistaken for untagged traffic.
     #[error(
         "interface {name} and its VLAN interface {vlan} cannot both be `[[port]]` entries. The XDP program \
@@ -186,19 +166,13 @@ pub enum WorkerError {
     Area(#[from] AreaError),
     /// A worker's thread or eventfd could not be created.
     #[error("cannot start worker {worker}: {source}")]
-    Start {
-        worker: u16,
-        source: io::Error,
-    },
+    Start { worker: u16, source: io::Error },
     /// The number of pipelines differs from the number of workers.
     #[error(
         "internal error: the daemon cannot start, because it prepared {pipelines} worker threads instead \
          of {workers}. Please report this bug"
     )]
-    Pipelines {
-        pipelines: usize,
-        workers: u16,
-    },
+    Pipelines { pipelines: usize, workers: u16 },
     /// The number of workers is out of range.
     #[error("cannot start {0} workers: the number of workers must be between 1 and 64")]
     Workers(u16),

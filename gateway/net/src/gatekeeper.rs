@@ -26,10 +26,7 @@ pub enum Proof {
     /// The client presented no credentials.
     Nothing,
     /// HTTP Basic authentication.
-    Password {
-        user: String,
-        password: String,
-    },
+    Password { user: String, password: String },
     /// A reconnect token (B7), not yet parsed or verified.
     Token(String),
     /// The certificate chain from the TLS handshake, leaf first. The client has proved possession of the
@@ -97,9 +94,7 @@ pub enum Refusal {
     /// HTTP 403 with a human-readable message: the client is authenticated but not authorized.
     NotAllowed(String),
     /// HTTP 429: too many login attempts have failed.
-    TooMany {
-        retry_after: Duration,
-    },
+    TooMany { retry_after: Duration },
     /// HTTP 503 with a human-readable message.
     Unavailable(String),
 }

@@ -31,9 +31,7 @@ pub enum CaptureLine {
     /// A node stopped responding. The request to that node is retried.
     Lost(UnansweredNode),
     /// A lost node is responding again. Its clock offset may have changed.
-    Found {
-        node: String,
-    },
+    Found { node: String },
     /// A node's clock offset. Sent before the node's first packet, and again every few seconds.
     Clock(NodeClock),
     /// A batch of packets from one node, which may be empty.

@@ -12,9 +12,7 @@ pub enum DropLine {
     /// A node stopped responding. The request to that node is retried.
     Lost(UnansweredNode),
     /// A lost node is responding again.
-    Found {
-        node: String,
-    },
+    Found { node: String },
     /// Some drops were omitted from the stream.
     LeftOut {
         /// Number of omitted packets, or of omitted lines from another node.

@@ -92,9 +92,7 @@ pub enum EventLine {
     /// meantime arrive later.
     Lost(super::UnansweredNode),
     /// A lost member is responding again.
-    Found {
-        node: String,
-    },
+    Found { node: String },
 }
 
 /// Query parameters for `events`.

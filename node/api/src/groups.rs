@@ -125,13 +125,9 @@ pub enum GroupWish {
         to: u16,
     },
     /// Asks the receiving node to take over the group.
-    Take {
-        group: u8,
-    },
+    Take { group: u8 },
     /// Asks the active node to clear the manual override, so that priorities apply again.
-    Reset {
-        group: u8,
-    },
+    Reset { group: u8 },
 }
 
 /// Describes the machine-readable cause of a redundancy group's role change in a few words.

@@ -299,9 +299,7 @@ pub enum CandidateLine {
     /// A node stopped responding. It is retried.
     Lost(super::UnansweredNode),
     /// A node that was lost, or did not respond initially, is reachable again.
-    Found {
-        node: String,
-    },
+    Found { node: String },
 }
 
 /// Counts of the new flows that were evaluated against a candidate policy.

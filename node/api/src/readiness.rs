@@ -10,9 +10,7 @@ use std::fmt;
 #[serde(tag = "code", rename_all = "snake_case")]
 pub enum Lack {
     /// The redundancy group requires a `[[port]]` that the node's configuration does not have.
-    NoPort {
-        port: String,
-    },
+    NoPort { port: String },
     /// An interface is down. The code is `no_carrier` whatever the cause, because release 0.4.0 knows no
     /// other.
     NoCarrier {
@@ -22,13 +20,9 @@ pub enum Lack {
         cause: PortDownCause,
     },
     /// An interface has carrier but does not forward.
-    NotForwarding {
-        port: String,
-    },
+    NotForwarding { port: String },
     /// An interface has received no packet since link-up. The switch may not be forwarding yet.
-    NothingHeard {
-        port: String,
-    },
+    NothingHeard { port: String },
     /// An interface is in a different zone than on another node.
     OtherZone {
         port: String,
@@ -46,22 +40,13 @@ pub enum Lack {
         elsewhere: u32,
     },
     /// A virtual address is also assigned to a local interface.
-    OwnAddress {
-        address: String,
-    },
+    OwnAddress { address: String },
     /// A monitored neighbour is unreachable.
-    NoNeighbour {
-        address: String,
-    },
+    NoNeighbour { address: String },
     /// A monitored route is missing or has no usable next hop.
-    NoMonitoredRoute {
-        prefix: String,
-    },
+    NoMonitoredRoute { prefix: String },
     /// Another node has a route through a zone, and this node does not.
-    NoRoute {
-        prefix: String,
-        zone: String,
-    },
+    NoRoute { prefix: String, zone: String },
     /// The node has no route to the hosts of some replicated sessions.
     NoWay {
         /// The zone of the unreachable hosts.
@@ -84,9 +69,7 @@ pub enum Lack {
     /// A monitor failed recently, and the hold-down time has not expired.
     FailedLately,
     /// Monitors are failing. Heartbeats report only their number.
-    Monitors {
-        count: u8,
-    },
+    Monitors { count: u8 },
     /// An operator has drained the node.
     Drained,
     /// The node cannot serve any of the group's virtual addresses.

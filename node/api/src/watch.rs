@@ -22,9 +22,7 @@ pub enum WatchLine {
     /// A node stopped responding and is retried. Its events are missed in the meantime.
     Lost(super::UnansweredNode),
     /// A node that was lost, or did not respond initially, is reachable again.
-    Found {
-        node: String,
-    },
+    Found { node: String },
     /// A session was created.
     Created(Box<FlowRecord>),
     /// A session changed state.
@@ -35,9 +33,7 @@ pub enum WatchLine {
     Ageing(Box<super::AgeingTurnShow>),
     /// Events were skipped here because they occurred faster than they were read. Events that a worker
     /// skipped are counted before filtering.
-    LeftOut {
-        count: u64,
-    },
+    LeftOut { count: u64 },
 }
 
 /// The participants of a cluster-wide stream, as reported in [`WatchLine::Watching`].

@@ -332,10 +332,7 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read {}: {source}\n  help: specify an existing file with `--config`; \
              deploy/examples/node.toml is a commented example", file.display())]
-    Read {
-        file: PathBuf,
-        source: std::io::Error,
-    },
+    Read { file: PathBuf, source: std::io::Error },
     /// The file's contents are invalid.
     #[error("{}", in_full(findings, text))]
     Invalid {

@@ -62,18 +62,11 @@ pub enum Command {
         store: StoreId,
     },
     /// Removes a member permanently. Stored in the log as the context of the Raft membership change.
-    Remove {
-        node: NodeId,
-    },
+    Remove { node: NodeId },
     /// Replaces the set of voters. Stored in the log as the context of the Raft membership change.
-    SetVoters {
-        voters: BTreeSet<NodeId>,
-    },
+    SetVoters { voters: BTreeSet<NodeId> },
     /// Replaces the addresses at which peers reach a member.
-    Advertise {
-        node: NodeId,
-        addresses: Vec<SocketAddr>,
-    },
+    Advertise { node: NodeId, addresses: Vec<SocketAddr> },
     /// Records a member's new certificate.
     Certify {
         node: NodeId,
@@ -92,9 +85,7 @@ pub enum Command {
         lease: Option<Lease>,
     },
     /// Confirms the newest revision, which cancels its automatic rollback.
-    ConfirmPolicy {
-        revision: u32,
-    },
+    ConfirmPolicy { revision: u32 },
     /// Creates a new revision with the text of an earlier one.
     RollbackPolicy {
         /// The revision that was active when the operator made the request.
@@ -106,9 +97,7 @@ pub enum Command {
     },
     /// Rolls back a revision that was not confirmed in time. The Raft leader proposes this when its
     /// commit-confirm timer expires.
-    ExpirePolicy {
-        revision: u32,
-    },
+    ExpirePolicy { revision: u32 },
     /// Switches aggressive ageing on or off ([`crate::ageing::epoch`]).
     SetAgeing {
         /// Number of the new epoch, which must be the current number plus one.
@@ -124,10 +113,7 @@ pub enum Command {
     },
     /// Records the remaining commit-confirm time, so that a member that restarts resumes the timer from
     /// there. Since format 1.
-    CountTrial {
-        revision: u32,
-        left_ms: u64,
-    },
+    CountTrial { revision: u32, left_ms: u64 },
     /// Reports that a node has stopped allocating from the NAT port blocks reserved for other nodes, and
     /// transfers those blocks. Since format 3.
     LetPortsGo {
@@ -144,9 +130,7 @@ pub enum Command {
     },
     /// Records that these members have certificates from the new CA, or that their time to obtain one has run
     /// out. Since format 5.
-    LeaveOldCa {
-        nodes: BTreeSet<NodeId>,
-    },
+    LeaveOldCa { nodes: BTreeSet<NodeId> },
     /// Changes address lists and blocked addresses atomically. Since format 6.
     ChangeLists {
         /// The changes, applied in order.

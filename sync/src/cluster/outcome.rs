@@ -43,18 +43,12 @@ pub enum ProposalRefusal {
     #[error(
         "the join token was used already, by node {by} ({name}): create a new one with `tidegate cluster token create`"
     )]
-    TokenUsed {
-        by: NodeId,
-        name: String,
-    },
+    TokenUsed { by: NodeId, name: String },
     #[error("a join token {0} exists already")]
     TokenExists(TokenId),
     /// Another member already has the requested name.
     #[error("node {by} is called {name} already: choose another name, or remove that node first")]
-    NameTaken {
-        name: String,
-        by: NodeId,
-    },
+    NameTaken { name: String, by: NodeId },
     /// The membership changed after the proposal was made. For a join, this means that the proposed ID is no
     /// longer the next free one.
     #[error("another node joined at the same moment; try again")]
@@ -101,10 +95,7 @@ pub enum ProposalRefusal {
     #[error(
         "the policy has {bytes} bytes; a cluster takes at most {limit}\n  help: leave comments and descriptions out, and write addresses that stand in several rules as an [[address_set]]"
     )]
-    TooLong {
-        bytes: usize,
-        limit: usize,
-    },
+    TooLong { bytes: usize, limit: usize },
     /// The last firewall node cannot be removed. Witnesses forward no traffic, and cannot admit members
     /// because they have no CA key.
     #[error("node {0} is the last that forwards and can admit others; let another node join first")]

@@ -102,9 +102,7 @@ pub enum Back {
     /// The receiver has applied a resync and had capacity for all its sessions.
     Room,
     /// The receiver requests a resync.
-    Wants {
-        why: ResyncWhy,
-    },
+    Wants { why: ResyncWhy },
 }
 
 impl Back {

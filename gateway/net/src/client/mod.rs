@@ -79,9 +79,7 @@ pub enum Change {
         search: Vec<String>,
     },
     /// The tunnel was lost. The client reconnects automatically.
-    Lost {
-        why: String,
-    },
+    Lost { why: String },
     /// A connection attempt failed, and the client will retry.
     Waiting {
         why: String,

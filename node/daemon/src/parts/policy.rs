@@ -108,10 +108,7 @@ pub(crate) enum LoadError {
     )]
     LocksOut(String),
     #[error("cannot read the policy {}: {source}", file.display())]
-    Read {
-        file: PathBuf,
-        source: std::io::Error,
-    },
+    Read { file: PathBuf, source: std::io::Error },
     /// The policy failed validation.
     #[error("the new policy ({from}) has errors; the active policy is unchanged")]
     Invalid {

@@ -20,7 +20,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use tidegate_sync::cluster::{ClusterId, NodeId, Role, StoreId};
 
-
 /// The persistent identity of a cluster member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
@@ -44,10 +43,7 @@ pub enum IdentityError {
     File(#[from] files::FileError),
     /// A key or certificate is unusable.
     #[error("{}: {error}", .path.display())]
-    Pki {
-        path: PathBuf,
-        error: PkiError,
-    },
+    Pki { path: PathBuf, error: PkiError },
     /// A required file is missing.
     #[error(
         "{} is missing: restore the file, or remove this node from the cluster and join it again",
@@ -56,10 +52,7 @@ pub enum IdentityError {
     Missing(PathBuf),
     /// The contents of a file are invalid.
     #[error("{}: {reason}", .path.display())]
-    Unreadable {
-        path: PathBuf,
-        reason: String,
-    },
+    Unreadable { path: PathBuf, reason: String },
     /// The directory contains files from different nodes or clusters.
     #[error(
         "{} belongs to {found}, but identity.json belongs to {wanted}: restore a matching set of files",

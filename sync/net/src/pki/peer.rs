@@ -118,24 +118,16 @@ pub enum PeerError {
     Unusable(String),
     /// The node was removed from the cluster.
     #[error("node {node} ({name}) was removed from the cluster: it can join again as a new node")]
-    Removed {
-        node: NodeId,
-        name: String,
-    },
+    Removed { node: NodeId, name: String },
     /// The node is neither a current nor a former member, as far as this node knows.
     #[error("node {node} is not a member of the cluster")]
-    Unknown {
-        node: NodeId,
-    },
+    Unknown { node: NodeId },
     /// A different node answered at the dialled node's address.
     #[error(
         "the wrong node answered (node {answered} answered at the address of node {dialled}). Check the \
          sync network addresses of both nodes"
     )]
-    OtherNode {
-        dialled: NodeId,
-        answered: NodeId,
-    },
+    OtherNode { dialled: NodeId, answered: NodeId },
     /// The peer presented no certificate.
     #[error("the connecting node did not present a certificate")]
     Missing,

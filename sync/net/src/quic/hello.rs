@@ -161,7 +161,11 @@ pub(crate) enum HelloAnswer {
     /// The hello was accepted. Carries the negotiated version, and the responder's hello and member list.
     /// Without the list, a node that was offline while others joined could reject a new leader and never
     /// learn that it had joined.
-    Accepted { version: u16, hello: Hello, members: BTreeMap<NodeId, Member> },
+    Accepted {
+        version: u16,
+        hello: Hello,
+        members: BTreeMap<NodeId, Member>,
+    },
     Refused(HelloRefusal),
 }
 

@@ -15,10 +15,7 @@ use tidegate_sync::raft::StoreError;
 pub enum StoreOpenError {
     /// An I/O error occurred on the file.
     #[error("{}: {error}", .path.display())]
-    File {
-        path: PathBuf,
-        error: io::Error,
-    },
+    File { path: PathBuf, error: io::Error },
     /// Other users have access to the file.
     #[error(transparent)]
     Mode(#[from] files::FileError),
@@ -28,10 +25,7 @@ pub enum StoreOpenError {
     Locked(PathBuf),
     /// The store's contents could not be read or written, or are corrupt.
     #[error("{}: {error}. To fix this, {}", .path.display(), remedy(.error))]
-    Store {
-        path: PathBuf,
-        error: StoreError,
-    },
+    Store { path: PathBuf, error: StoreError },
 }
 
 /// Returns instructions for the operator on how to fix a store error.

@@ -11,9 +11,7 @@ pub enum CoordinatorOrder {
     /// Passes a new cluster view to all shards.
     View(Arc<ClusterView>),
     /// Notifies all shards that a peer incarnation has died, so that they relay its most recent updates.
-    Died {
-        it: Boot,
-    },
+    Died { it: Boot },
     /// Makes all shards send the peer every session that this node owns.
     Resync {
         node: u16,
@@ -21,10 +19,7 @@ pub enum CoordinatorOrder {
         number: u64,
     },
     /// Requests a resync from the peer, over the acknowledgement stream.
-    AskResync {
-        node: u16,
-        why: AskWhy,
-    },
+    AskResync { node: u16, why: AskWhy },
     /// Allows all shards to resume session ageing.
     Resume,
     /// Confirms to all shards that the policy that the workers enforce is current.
@@ -49,21 +44,15 @@ pub enum AskWhy {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CoordinatorEvent {
     /// A peer has come up.
-    Alive {
-        it: Boot,
-    },
+    Alive { it: Boot },
     /// A peer has been declared dead.
-    Down {
-        it: Boot,
-    },
+    Down { it: Boot },
     /// This node is now in sync.
     InSync,
     /// This node is no longer in sync, because it was on the minority side of a partition.
     CutOff,
     /// This process stalled for `ms` milliseconds.
-    Paused {
-        ms: u64,
-    },
+    Paused { ms: u64 },
 }
 
 impl fmt::Display for CoordinatorEvent {

@@ -119,10 +119,7 @@ pub enum ToShard {
         uptime_ms: u64,
     },
     /// A link to a peer is down.
-    Down {
-        peer: Peer,
-        link: u64,
-    },
+    Down { peer: Peer, link: u64 },
     /// Starts a resync to the peer. All shards receive this message with the same number.
     Resync {
         peer: Peer,
@@ -152,11 +149,7 @@ pub enum ToShard {
     },
     /// The peer sent [`crate::replication::Back::NoRoom`] (`full` is true) or `Room` (false). While the
     /// peer's table is full, no change counts as acknowledged by the peer.
-    Full {
-        peer: Peer,
-        link: u64,
-        full: bool,
-    },
+    Full { peer: Peer, link: u64, full: bool },
     /// An incarnation of the peer has died. The shard relays its most recent updates to the other peers.
     Died {
         peer: Peer,
@@ -206,18 +199,10 @@ pub enum ShardNews {
         since: Now,
     },
     /// A session from the peer did not fit into the table. Not repeated until after [`ShardNews::Room`].
-    NoRoom {
-        peer: Peer,
-        link: u64,
-    },
+    NoRoom { peer: Peer, link: u64 },
     /// All sessions of the peer's latest resync fitted into the table.
-    Room {
-        peer: Peer,
-        link: u64,
-    },
+    Room { peer: Peer, link: u64 },
     /// This worker stalled for `ms` milliseconds. Ageing is suspended until [`ToShard::Resume`], and
     /// forwarding until [`ToShard::PolicyInForce`].
-    Paused {
-        ms: u64,
-    },
+    Paused { ms: u64 },
 }

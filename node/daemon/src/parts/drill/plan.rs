@@ -19,20 +19,32 @@ pub(crate) const BACK_S_MAX: u64 = 60;
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum Act {
     /// Makes a node inject a fault into itself.
-    Fault { node: String, fault: NodeFault, lasts_ms: u64 },
+    Fault {
+        node: String,
+        fault: NodeFault,
+        lasts_ms: u64,
+    },
     /// Moves the virtual addresses to the given node.
-    Move { to: String },
+    Move {
+        to: String,
+    },
     /// Restores selection of the active node by priority, where that applied before the drill.
     Reset,
-    Pause { ms: u64 },
+    Pause {
+        ms: u64,
+    },
     /// Waits until a killed daemon is running again.
-    Back { node: String },
+    Back {
+        node: String,
+    },
     /// Waits until the cluster is healthy again.
     Whole,
     /// Waits until all nodes have entered the aggressive epoch.
     AgeingStarted,
     /// Waits until the table of this node is below the low watermark.
-    AgedOut { node: String },
+    AgedOut {
+        node: String,
+    },
     /// Waits until all nodes have left the aggressive epoch.
     AgeingEnded,
     /// Ends all faults.
