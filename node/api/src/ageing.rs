@@ -60,8 +60,9 @@ pub struct AgeingShow {
     pub epoch: u64,
     /// True while aggressive ageing is on.
     pub aggressive: bool,
-    /// The source of the decision: `cluster`, or without quorum this node, based on the tables of reachable
-    /// nodes (`heard_tables`) or on its own table (`own_table`).
+    /// The source of the decision on the ageing mode. This is normally `cluster`. Without quorum, this node
+    /// decides by itself, based on the session tables of the reachable nodes (`heard_tables`) or on its own
+    /// table (`own_table`).
     pub decided_by: String,
     /// The reason for the current mode. Null if aggressive ageing has never started.
     pub cause: Option<String>,
@@ -87,7 +88,7 @@ pub struct AgeingTurnShow {
 pub struct ReapedShow {
     /// Sessions ended by `aging.early_ageout`.
     pub early_ageout: u64,
-    /// Sessions ended by a specific cutoff in `aging.early`.
+    /// Sessions ended by one of the more specific idle limits in `aging.early`.
     pub early: u64,
     /// Half-open connections ended because they exceeded `limits.half_open_percent`.
     pub half_open: u64,

@@ -32,7 +32,7 @@ pub struct ClusterStatus {
     pub leader: Option<String>,
     /// True if the cluster has quorum, as far as this node can determine.
     pub quorum: bool,
-    /// The reason that changes are currently refused. Null if they are accepted.
+    /// The reason that policy and membership changes are currently refused. Null if they are accepted.
     pub changes_refused: Option<String>,
     /// Index of the last log entry known to be committed.
     pub commit_index: u64,
@@ -46,7 +46,7 @@ pub struct ClusterStatus {
     pub certificate_renewal_error: Option<String>,
     /// The committed policy and the policy that this node enforces.
     pub policy: ClusterPolicy,
-    /// The cluster format, which every member supports.
+    /// The version of the data formats that the cluster currently uses. Every member supports it.
     #[serde(default)]
     pub format: u16,
     /// All members, including this one.
@@ -110,8 +110,8 @@ pub struct MemberStatus {
     pub rtt_ms: Option<f64>,
     /// The Tidegate release that the member runs.
     pub version: Option<String>,
-    /// The newest cluster format that the member supports. Null if it has not connected since this node
-    /// started.
+    /// The newest version of the cluster's data formats that the member supports. Null if the member has not
+    /// connected since this node started.
     #[serde(default)]
     pub format: Option<u16>,
     /// The revision that the member's engines enforce. Null if there is none, as on a witness, or if it is
@@ -134,7 +134,7 @@ pub struct Members {
     pub generation: u32,
     /// True if the list is known to be up to date. Without quorum, it is this node's last known state.
     pub current: bool,
-    /// The cluster format, which every member supports.
+    /// The version of the data formats that the cluster currently uses. Every member supports it.
     #[serde(default)]
     pub format: u16,
     pub members: Vec<MemberStatus>,

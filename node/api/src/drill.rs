@@ -125,7 +125,8 @@ pub struct DrillReport {
 pub struct DrillAgeing {
     /// The number of the aggressive epoch.
     pub epoch: u64,
-    /// Sessions that ended before their normal timeout, on all nodes together. Null if a node runs 0.4.0 or older.
+    /// Sessions that aggressive ageing ended before their normal timeout, on all nodes together. Null if a
+    /// node runs 0.4.0 or older.
     pub aged_out: Option<u64>,
     /// The time from the start of the flood until the flooded table was below the low watermark.
     pub took_ms: u64,
@@ -188,7 +189,7 @@ pub struct DrillSessions {
     pub before: u64,
     /// Number of sampled sessions that still exist.
     pub kept: u64,
-    /// The remaining sampled sessions, grouped by the reason that they ended.
+    /// The sampled sessions that no longer exist, grouped by the reason that they ended.
     pub lost: Vec<LostSessions>,
 }
 

@@ -18,8 +18,8 @@ pub struct EventShow {
     pub node_id: u16,
     /// A per-node sequence number that keeps increasing across restarts.
     pub number: u64,
-    /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, or `journal` for events about the event log
-    /// itself.
+    /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, `block`, `gateway`, `session`, or `journal`
+    /// for events about the event log itself.
     pub kind: EventKind,
     /// A keyword for the event type, such as `taken`, `let_go`, `aggressive`, `normal`, `joined` or `down`.
     pub what: String,

@@ -12,11 +12,13 @@ pub enum Exit {
     Error,
     /// The command line, a configuration file or a policy file is invalid.
     Usage,
-    /// No daemon responds on the control socket, or the cluster has no quorum.
+    /// No daemon responds on the control socket, the cluster has no quorum, or the outcome of a change is
+    /// unknown.
     Unreachable,
-    /// A safety check refused the command, because a required confirmation was not given.
+    /// A safety check refused the command, for example because a required confirmation was not given or the
+    /// target of a switchover is not ready.
     Refused,
-    /// The command completed, but something is unhealthy or the response is incomplete.
+    /// The command completed, but something is unhealthy, the response is incomplete or a drill failed.
     Degraded,
 }
 

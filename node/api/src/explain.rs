@@ -70,8 +70,9 @@ pub struct Explanation {
 /// One step in the processing of a packet.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ExplainStep {
-    /// The type of step: `addresses`, `comes_in`, `translation`, `route`, `sender`, `services`, `program`,
-    /// `neighbour`, `zones`, `rule`, `table`, `leaves_as` or `policy`.
+    /// The type of step: `addresses`, `block`, `comes_in`, `translation`, `route`, `sender`, `services`,
+    /// `program`, `neighbour`, `zones`, `rule`, `table`, `leaves_as` or `policy`. The explanation of a single
+    /// host also uses `zone`.
     pub about: String,
     /// A description of the step's result.
     pub says: String,
@@ -145,7 +146,8 @@ pub struct HostExplained {
 pub struct HostAtNode {
     pub node: String,
     pub node_id: u16,
-    /// The lookup steps for the address: `route`, `zone` and `neighbour`.
+    /// The lookup steps for the address: `route`, `zone`, `neighbour` and, if the address is blocked,
+    /// `block`.
     pub steps: Vec<ExplainStep>,
     /// Packets from or to the address that this node dropped recently, newest first.
     pub recent_drops: Vec<RecentDropShow>,

@@ -36,7 +36,7 @@ pub enum NodeFault {
     },
     /// This node gives up the Raft leadership.
     StepDown,
-    /// Marked dummy sessions fill the session table.
+    /// Dummy sessions fill the session table. They are removed when the fault ends.
     Fill {
         /// The target occupancy, in percent.
         percent: u8,
@@ -74,7 +74,7 @@ pub enum CutWay {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FaultRequest {
     pub fault: NodeFault,
-    /// The duration, after which the node ends the fault automatically.
+    /// The duration, after which the node ends the fault automatically. Ignored for `Exit` and `StepDown`.
     #[serde(default)]
     pub lasts_ms: u64,
     /// The drill that the fault belongs to.

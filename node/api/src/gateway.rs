@@ -17,9 +17,9 @@ pub struct GatewaySessions {
     pub node: String,
     /// Tunnels that are still connecting.
     pub short_lived: TallyShow,
-    /// Federations that are carrying traffic.
+    /// Federations (logins shared by the apps of one device) that are carrying traffic.
     pub cached: TallyShow,
-    /// Federations that have no tunnel or are idle.
+    /// Federations (shared logins) that have no tunnel or are idle.
     pub dormant: TallyShow,
     pub federations: Vec<FederationShow>,
     /// All `[wireguard]` peers, sorted by name.
@@ -87,7 +87,8 @@ pub struct FederationShow {
     pub idle_s: f64,
     /// Seconds until the login expires, regardless of activity. Null if it never expires.
     pub ends_in_s: Option<f64>,
-    /// Seconds until the federation is destroyed unless a client returns. Null if it is not dormant.
+    /// Seconds until the federation's login is discarded unless a client returns. Null if the federation is
+    /// not dormant.
     pub destroyed_in_s: Option<f64>,
 }
 
@@ -181,13 +182,14 @@ pub struct ReasonCount {
     pub count: u64,
 }
 
-/// The request body of `gateway clear`. A login or tunnel must match all of the given filters.
+/// The request body of `gateway clear`. Exactly one of `id`, `user`, `peer` and `all` must be set, except
+/// that `id` and `user` may be combined, in which case a login must match both.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 #[serde(deny_unknown_fields)]
 pub struct GatewayClear {
-    /// Clear the federation with this ID.
+    /// Clear the federation (a login shared by the apps of one device) with this ID.
     pub id: Option<String>,
-    /// Clear the federations of this user.
+    /// Clear the federations (logins) of this user.
     pub user: Option<String>,
     /// Clear the tunnel of this WireGuard peer. Omitted when unset, because older members reject unknown
     /// fields.
@@ -204,7 +206,7 @@ pub struct GatewayClear {
 /// The response of `gateway clear`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GatewayCleared {
-    /// Number of federations ended.
+    /// Number of federations (logins) ended.
     pub federations: u64,
     /// Number of tunnels closed, including those of WireGuard peers.
     pub tunnels: u64,

@@ -24,7 +24,8 @@ pub struct GroupShow {
     pub cause: Option<String>,
     /// True if an operator moved the group, in which case priorities do not move it.
     pub manual: bool,
-    /// True if split brain is possible, because another node is unreachable and no witness can break the tie.
+    /// True if split brain is possible. Either half of the nodes are unreachable and no witness can break the
+    /// tie, or this node is active for a group without quorum.
     pub doubt: bool,
     /// Each node's role in the group.
     pub nodes: Vec<GroupNode>,
@@ -46,7 +47,7 @@ pub struct GroupNode {
     pub priority: u8,
     /// `holder` (active), `standby`, `unfit` (cannot or must not become active) or `unheard` (unreachable).
     pub role: GroupRole,
-    /// True if the node has all sessions.
+    /// True if the node has all sessions that it needs for a takeover.
     pub in_sync: bool,
     /// The node's readiness issues, as text.
     pub problems: Vec<String>,
@@ -107,7 +108,8 @@ pub struct DrainReply {
     pub node: String,
     /// True if the node is now drained.
     pub drained: bool,
-    /// Groups for which the node is still active, because no other node could serve them equally well.
+    /// Groups for which the node is still active, because no other node could serve them equally well, or
+    /// because the handover did not finish in time.
     pub still_held: Vec<u8>,
     /// The reasons that the groups in `still_held` did not move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -37,7 +37,7 @@ pub enum Measure {
     Refused,
 }
 
-/// Query parameters for `top --by`. In a query string, the filter's keys are at the same level as the others.
+/// Query parameters for `top --by`. In a query string, the fields of `filter` appear as top-level parameters.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "BTreeMap<String, String>")]
 pub struct HostsQuery {
@@ -107,8 +107,9 @@ pub struct TopHosts {
 /// The figures for one host, rule or port.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HostRow {
-    /// An address, a rule as `from/to/name`, or a protocol and port such as `tcp/443`. Attempts that no rule
-    /// refused appear as `default` (the default deny) or `-`.
+    /// An address, a rule as `from/to/name`, or a protocol and port such as `tcp/443`. When grouping by rule,
+    /// attempts that matched no rule appear as `default` if the default deny refused them, and as `-`
+    /// otherwise.
     pub name: String,
     #[serde(flatten)]
     pub figures: HostFigures,

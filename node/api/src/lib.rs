@@ -15,8 +15,8 @@
 //! | [`files`] | Reading text files |
 //! | [`moment`], [`markup`] | Timestamp formatting, and escaping of text for HTML and XML |
 #![forbid(unsafe_code)]
-// The pure crates take the time as an argument. This crate is part of the I/O layer, which may read the
-// clock.
+// The crates without I/O must take the current time as an argument, and a lint enforces that. This crate is
+// part of the I/O layer, which may read the clock.
 #![allow(clippy::disallowed_methods)]
 
 mod ageing;

@@ -81,7 +81,8 @@ pub struct ExchangeHealth {
 pub struct PeerTraffic {
     /// The peer's node ID.
     pub node: u16,
-    /// The number of the current link, or `None` if the link is down.
+    /// The sequence number of the current replication link, or `None` if the link is down or, as with a
+    /// witness, carries no sessions.
     pub link: Option<u64>,
     /// The address at which the peer was last reached.
     pub address: Option<SocketAddr>,
@@ -108,13 +109,13 @@ pub struct PeerTraffic {
     pub swallowed: u64,
     /// Number of times that the link came up.
     pub links: u64,
-    /// Links that were replaced by a newer connection from the peer.
+    /// Links that ended because the peer opened a newer connection.
     pub replaced: u64,
-    /// Dial rounds in which all of the peer's addresses failed.
+    /// Rounds of connection attempts in which none of the peer's addresses could be connected to.
     pub dials_failed: u64,
     /// Links or connections closed because the peer violated the protocol.
     pub refused: u64,
-    /// Heartbeat packets sent, summed over all paths.
+    /// Heartbeat packets sent, summed over all paths. Includes packets that a drill dropped or delayed.
     pub heartbeats_sent: u64,
     /// Heartbeat packets that the kernel refused to send.
     pub heartbeats_failed: u64,

@@ -113,8 +113,9 @@ impl Drop for Exchange {
 
 /// Returns the heartbeat addresses to advertise to peers.
 ///
-/// If `listen` is empty, these are the bound addresses. Otherwise, they are the advertised addresses with the
-/// next higher port, or with the first bound port if a socket had to fall back to another port.
+/// If `listen` is empty, these are the bound addresses. Otherwise, they are the member's `advertised`
+/// addresses with the port increased by one. If any heartbeat socket had to fall back to an ephemeral port,
+/// they all get the port of the first socket instead.
 fn told(advertised: &[SocketAddr], listen: &[SocketAddr], bound: &[SocketAddr]) -> Vec<SocketAddr> {
     if listen.is_empty() {
         return bound.to_vec();

@@ -9,11 +9,11 @@ use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId, Role};
 use tokio::sync::mpsc;
 
-/// Maximum number of inbound connections from one peer that can wait to be paired. A further connection is
-/// closed, and the peer reconnects.
+/// Maximum number of inbound connections from one peer that can wait to be paired with an outbound
+/// connection. A further connection is closed, and the peer reconnects.
 const ARRIVALS: usize = 4;
-/// Polling interval for the membership. Polling is the only way that this task learns of members reported by
-/// a peer.
+/// Polling interval for the membership. Members that a peer has reported, but that are not in the local Raft
+/// log yet, are noticed only by polling or along with another change.
 const LOOK: Duration = Duration::from_secs(1);
 
 impl ExchangeShared {

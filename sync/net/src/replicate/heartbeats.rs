@@ -39,7 +39,7 @@ pub(super) struct Ending {
     pub(super) in_order: AtomicBool,
 }
 
-/// Replay protection state for one key.
+/// Replay protection state for the heartbeats received under one key.
 #[derive(Default)]
 struct Window {
     newest: Newest,
@@ -90,7 +90,7 @@ impl HeartbeatThread {
             }
             let next = self.late.send(&sockets, Instant::now()).map_or(due, |late| due.min(late));
             wait(&mut polled, next.saturating_duration_since(Instant::now()).min(gap));
-            // The process may have been paused during the wait. The handler must detect that before it
+            // The process may have stalled during the poll. The handler must detect the stall before it
             // processes any heartbeats.
             self.handler.tick(self.exchange.now());
             self.refresh();
@@ -164,8 +164,8 @@ impl HeartbeatThread {
     fn read(&mut self, socket: &UdpSocket) {
         let mut bytes = [0; PACKET_BYTES_MAX + 1];
         for _ in 0..READ_MAX {
-            // Stop if the socket is empty, or reports an error for a packet sent earlier, which concerns only
-            // that peer.
+            // Stop if the socket is empty or reports an error. Such an error refers to a packet sent earlier
+            // to one peer, so the socket is still usable.
             let Ok((length, from)) = socket.recv_from(&mut bytes) else { return };
             if self.exchange.shared.options.impairments.lets_in(from.ip()) {
                 self.take(&bytes[..length]);

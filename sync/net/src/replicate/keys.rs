@@ -114,8 +114,9 @@ pub(crate) struct HeartbeatKeys {
 #[derive(Default)]
 pub(crate) struct KeyRing(ArcSwap<HeartbeatKeys>);
 
-/// Maximum number of receive keys per incarnation. A peer that reconnects keeps using its previous key until
-/// it receives the hello response, and that response may be lost several times.
+/// Maximum number of receive keys per peer incarnation. A peer that reconnects keeps using its previous key
+/// until it receives the response to its hello. That response may be lost several times, and each attempt
+/// adds a key.
 const KEPT: usize = 8;
 
 impl KeyRing {

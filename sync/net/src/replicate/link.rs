@@ -91,8 +91,8 @@ async fn pair(
     true
 }
 
-/// Closes `held` if it leads to a different process than the new connection `met`. The process behind `held`
-/// is then the older one.
+/// Closes and removes `held` if it leads to a different peer process than the new connection `met`, which
+/// means that the peer has restarted.
 fn drop_other(held: &mut Option<PeerConnection>, met: &PeerConnection) {
     if let Some(old) = held.take_if(|held| held.process != met.process) {
         old.close(Close::Replaced);
@@ -114,7 +114,8 @@ enum LinkEnd {
     Violation(String),
     /// The peer opened a newer connection.
     Replaced(PeerConnection),
-    /// This node has no free slot for the peer.
+    /// This node rejected the link. Unless there is an internal error, the cause is that it has no free slot
+    /// for another peer.
     Unwanted,
     /// The peer is no longer a member.
     Gone,

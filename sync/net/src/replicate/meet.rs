@@ -1,5 +1,6 @@
-//! Setup of a replication connection, on both the client and the server. Each side sends the usual hello
-//! followed by a greeting. From then on, the client authenticates its heartbeats with the connection's key.
+//! Setup of a replication connection, on both the client and the server. Each side sends the hello that
+//! starts every connection between members, followed by a `Greeting`. From then on, the client authenticates
+//! its heartbeats with the connection's key.
 
 use super::greeting::Greeting;
 use super::keys::{Hearing, Seal, Speaking};

@@ -56,7 +56,7 @@ pub(crate) struct PeerLinkStatus {
 pub(crate) struct PeerConnection {
     pub(crate) connection: Connection,
     pub(crate) greeting: Greeting,
-    /// The random process ID from the peer's hello.
+    /// A random value from the peer's hello that identifies the peer's daemon process.
     pub(crate) process: [u8; 16],
 }
 
@@ -166,9 +166,9 @@ impl ExchangeShared {
         self.shared.known_members().get(&id).map_or(Role::Node, |member| member.role)
     }
 
-    /// Returns the members that this node should have links to, or none if it was removed or fenced. From
-    /// cluster format [`WITNESSES_BEAT`] on, firewall nodes also link to witnesses. Witnesses never link to
-    /// each other.
+    /// Returns the members that this node should have links to, or none if this node was removed or fenced.
+    /// From cluster format [`WITNESSES_BEAT`] on, firewall nodes also link to witnesses. Witnesses never link
+    /// to each other. Members whose ID does not fit in 16 bits are omitted.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
         let hears_witnesses =
             self.shared.state.borrow().format >= WITNESSES_BEAT && self.shared.role == Role::Node;

@@ -95,9 +95,9 @@ pub struct FrameSender(pub(super) mpsc::Sender<Vec<u8>>);
 impl FrameSender {
     /// Queues a message without blocking. Returns the message as the error if the queue is full.
     ///
-    /// A message larger than [`BATCH_BYTES_MAX`] bytes, or [`BACK_BYTES_MAX`] on the acknowledgement stream,
-    /// is counted and discarded. A message sent after the link has failed is also discarded, and the caller
-    /// learns of the failure through [`LinkObserver::down`].
+    /// A message that is empty or larger than [`BATCH_BYTES_MAX`] bytes ([`BACK_BYTES_MAX`] on the
+    /// acknowledgement stream) is counted and discarded. A message sent after the link has failed is also
+    /// discarded, and the caller learns of the failure through [`LinkObserver::down`].
     pub fn send(&self, batch: Vec<u8>) -> Result<(), Vec<u8>> {
         match self.0.try_send(batch) {
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
@@ -119,8 +119,8 @@ impl FrameSender {
 pub trait HeartbeatHandler: Send + 'static {
     /// Called for each authenticated heartbeat that has not been seen before.
     fn heard(&mut self, it: &Heartbeat, now: Now);
-    /// Called several times per interval, and before each regular `say`, to process events from workers and
-    /// links and to advance timers.
+    /// Processes events from workers and links, and advances timers. Called several times per heartbeat
+    /// interval, and before each call to `say` except the final one at shutdown.
     fn tick(&mut self, now: Now);
     /// Fills in this node's next heartbeat. The `from` field is already set.
     fn say(&mut self, into: &mut Heartbeat, now: Now);
@@ -129,8 +129,9 @@ pub trait HeartbeatHandler: Send + 'static {
     fn interval_ms(&self) -> u32;
 }
 
-/// Number of heartbeats sent per interval. With 30% packet loss and one chance per 100 ms, five consecutive
-/// losses occur about once a minute, but fifteen occur less than once a month.
+/// Number of heartbeats sent per interval. With 30% packet loss and a 100 ms interval, a single heartbeat per
+/// interval would leave five consecutive intervals silent about once a minute. With three, that takes fifteen
+/// consecutive losses, which occur less than once a month.
 pub const COPIES: u32 = 3;
 
 /// The callbacks that connect the replication transport to the node.

@@ -29,8 +29,8 @@ pub(super) struct CheckedChange<'a> {
     pub(super) hard: HardState,
     /// Index and term of the last entry after the change.
     pub(super) last: (u64, u64),
-    /// True if the change must be synced to disk. Only a change that merely advances the commit index may be
-    /// lost.
+    /// True if the change must be synced to disk. False only if the change does no more than advance the
+    /// commit index, which is safe to lose in a crash.
     pub(super) durable: bool,
 }
 

@@ -204,7 +204,8 @@ impl Storage for RaftStore {
         Ok(self.log.last().0)
     }
 
-    /// Returns the latest snapshot, or an empty one if none has been stored.
+    /// Returns the latest snapshot, or an empty one if none has been stored. Fails with
+    /// `SnapshotTemporarilyUnavailable` if the snapshot's index is below `request_index`.
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let state = &self.log.snapshot;
         if state.index < request_index {

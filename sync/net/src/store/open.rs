@@ -83,7 +83,7 @@ fn open_checked(
     let (id, mark) = below.read_header()?;
     let len = below.whole_len().map_err(|e| storage::classify("read the file size", &e))?;
     if len <= HEADER {
-        // redb would silently initialise a new database here.
+        // Given no data after the header, redb would silently initialise a new database.
         return Err(StoreError::Corrupt("the file is truncated after its header".to_owned()));
     }
     let db = open_redb(below, cache, true)?;
@@ -247,7 +247,7 @@ fn each(
     for item in table.iter().map_err(|e| redb_error(below, e))? {
         let (key, sealed) = item.map_err(|e| redb_error(below, e))?;
         seen += 1;
-        // This also stops the iteration if corruption has created a cycle.
+        // Stop at the first excess record. This also ends the iteration if corruption has created a cycle.
         if seen > count {
             break;
         }

@@ -16,11 +16,11 @@ const MAGIC: &[u8; 16] = b"tidegate raft 1\n";
 const MARKS: [u64; 2] = [512, 1_024];
 const MARK: usize = 28;
 
-/// A commit marker, which records the store's progress. It is written after each change without a sync of its
-/// own, so it is a lower bound.
+/// A commit marker, which records the store's last transaction and Raft commit index. It is written after
+/// each change without a sync of its own, so after a crash its values are lower bounds.
 ///
-/// Without the marker, redb would treat a corrupt latest transaction as one interrupted by a crash, and would
-/// roll back to the previous one.
+/// Without the marker, the store could not notice when redb treats a corrupt latest transaction as one
+/// interrupted by a crash, and rolls back to the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Mark {
     /// The marker's sequence number. The marker with the higher number is newer.
@@ -31,8 +31,8 @@ pub(super) struct Mark {
     pub(super) commit: u64,
 }
 
-/// A storage backend shared by redb and the store. After the first error, it rejects all operations, so that
-/// nothing is written after a failure, even when redb is dropped.
+/// A storage backend shared by redb and the store. After the first error, it rejects all operations except
+/// `close`, so that nothing is written after a failure, even when redb is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct GuardedStorage(Arc<GuardedState>);
 
@@ -98,7 +98,8 @@ impl GuardedStorage {
         self.at("write the Raft store's header", |s| s.write(0, &header))
     }
 
-    /// Verifies the file header, and returns the store ID and the newest valid commit marker.
+    /// Verifies the file header, and returns the store ID and the newest valid commit marker. If neither
+    /// marker is valid, returns an all-zero marker.
     pub(super) fn read_header(&self) -> Result<(StoreId, Mark), StoreError> {
         let mut header = [0; HEADER as usize];
         let read = self.at("read the Raft store's header", |s| s.read(0, &mut header));
