@@ -110,7 +110,7 @@ pub struct BlockRequest {
     pub for_s: Option<u64>,
     /// Free-text reason, shown to other operators.
     pub why: String,
-    /// Block even if a host in the prefix has a connection to a node.
+    /// Block even if that would cut off a connection to a firewall node itself, such as an SSH session.
     pub yes: bool,
 }
 
@@ -120,7 +120,7 @@ pub struct BlockRequest {
 pub enum UnblockRequest {
     /// Removes all blocks of exactly this prefix.
     Prefix(IpNet),
-    /// Removes the block with this number.
+    /// Removes the block with this ID (`BlockShow::number`).
     Number(String),
 }
 
@@ -148,9 +148,9 @@ pub struct BlockShow {
 pub struct Blocks {
     /// Oldest first.
     pub blocks: Vec<BlockShow>,
-    /// The reason why the change is not committed yet.
+    /// The reason why the requested block or unblock is not committed through Raft yet.
     pub not_agreed: Option<String>,
-    /// Nodes that have not received the uncommitted change.
+    /// Nodes that have not received the uncommitted block or unblock.
     pub unanswered_nodes: Vec<UnansweredNode>,
     /// Other blocks that still cover addresses of a removed block.
     pub remaining: Vec<BlockShow>,

@@ -45,7 +45,7 @@ pub struct LoadQuery {
 pub struct LoadStep {
     /// Start time of the step, a multiple of the step length.
     pub unix_s: u64,
-    /// The time within the step that the counters cover.
+    /// The number of milliseconds within the step that the counters cover.
     pub ms: u64,
     /// IP bytes forwarded.
     pub bytes: u64,

@@ -18,8 +18,8 @@ pub fn visible(text: &str) -> String {
     out
 }
 
-/// Returns true for control characters, line separators, zero-width characters, bidirectional controls and
-/// noncharacters.
+/// Returns true for control characters, line separators, zero-width characters, bidirectional controls, and
+/// the noncharacters U+FFFE and U+FFFF.
 fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c,

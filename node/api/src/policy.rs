@@ -59,7 +59,8 @@ pub struct RuleShow {
     pub session_ttl: Option<String>,
     /// True if first packets are logged.
     pub log: bool,
-    /// True if a non-SYN TCP packet that matches no session is answered with a RST.
+    /// True if a connection of this rule that has lost its session is reset. Both endpoints get a RST when
+    /// `syn_check` drops the connection's next packet.
     pub tcp_rst: bool,
     /// True if the rule's sessions are replicated; null: `replication.protocols` decides.
     pub sync: Option<bool>,
@@ -169,7 +170,8 @@ pub struct ApplyRequest {
     /// Roll back unless the change is confirmed within this many milliseconds.
     #[serde(default)]
     pub confirm_within_ms: Option<u64>,
-    /// Proceed even if clients that are connected to the nodes themselves could not reconnect.
+    /// Proceed even if the new policy would lock out clients that are now connected to the nodes themselves,
+    /// as with SSH.
     #[serde(default, skip_serializing_if = "is_false")]
     pub yes: bool,
 }
@@ -186,7 +188,8 @@ pub struct RollbackRequest {
     /// Undo the rollback unless it is confirmed within this many milliseconds.
     #[serde(default)]
     pub confirm_within_ms: Option<u64>,
-    /// Proceed even if clients that are connected to the nodes themselves could not reconnect.
+    /// Proceed even if the restored policy would lock out clients that are now connected to the nodes
+    /// themselves, as with SSH.
     #[serde(default, skip_serializing_if = "is_false")]
     pub yes: bool,
 }
@@ -195,7 +198,8 @@ pub struct RollbackRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReloadRequest {
-    /// Proceed even if clients that are connected to the node itself could not reconnect.
+    /// Proceed even if the new policy would lock out clients that are now connected to the node itself, as
+    /// with SSH.
     #[serde(default, skip_serializing_if = "is_false")]
     pub yes: bool,
     /// Roll back unless the change is confirmed within this many milliseconds.
@@ -244,7 +248,7 @@ pub struct PolicyApplied {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watched: Option<WatchedFlows>,
     pub warnings: Vec<Diagnostic>,
-    /// Enforcement status of every full member.
+    /// Enforcement status of every member except witnesses.
     pub nodes: Vec<NodeEnforcement>,
 }
 
@@ -257,7 +261,7 @@ pub struct PolicyEffect {
     pub ends: u64,
     /// `ends` broken down by the rule that permitted the session, as `from/to/name`.
     pub by_rule: std::collections::BTreeMap<String, u64>,
-    /// Number of rules that can never match because other rules shadow them.
+    /// Number of rules that can never match, for example because an earlier rule shadows them.
     #[serde(default)]
     pub never_match: u64,
     /// Workers that did not respond. Their sessions are missing.
@@ -285,7 +289,8 @@ pub enum CandidateLine {
         /// Nodes that did not respond. They are retried.
         unanswered_nodes: Vec<super::UnansweredNode>,
     },
-    /// For each active rule, the first permitted flow that the candidate would deny.
+    /// A permitted flow that the candidate policy would deny. Only the first such flow of each active rule is
+    /// reported.
     Refused {
         /// The active rule that permitted the flow, as `from/to/name`.
         rule: String,
@@ -311,7 +316,7 @@ pub struct WatchedFlows {
     pub refused: u64,
     /// `refused` broken down by the active rule that permitted the flow, as `from/to/name`.
     pub by_rule: std::collections::BTreeMap<String, u64>,
-    /// Events skipped because they arrived faster than they could be evaluated.
+    /// Session events skipped because they arrived faster than they could be evaluated.
     pub left_out: u64,
 }
 

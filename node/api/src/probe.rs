@@ -15,7 +15,8 @@ pub struct ProbeReport {
     pub server: String,
     /// Milliseconds since the probe started. `GET /v1/probe?since_ms=` uses the same time base.
     pub at_ms: u64,
-    /// Statistics over each flow's longest gap since `since_ms`.
+    /// Statistics over the longest traffic gap of each flow, since the time in the query parameter
+    /// `since_ms`.
     pub gaps_ms: super::Gaps,
     /// Send interval of each flow. No measured gap can be much shorter.
     #[serde(default)]
@@ -34,7 +35,8 @@ pub struct ProbeReport {
     pub flows: Vec<ProbeFlow>,
 }
 
-/// Statistics of one flow. Counters run from the start of the probe, and gaps are measured from `since_ms`.
+/// Statistics of one probe flow. Counters run from the start of the probe, and traffic gaps are measured from
+/// the time in the query parameter `since_ms`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ProbeFlow {
     /// Protocol and endpoints, such as `tcp 10.0.0.2:40001 > 10.1.0.2:7600`. Unchanged after a reconnect.
@@ -53,7 +55,7 @@ pub struct ProbeFlow {
     pub resets: u64,
     /// Received bytes that differed from the bytes sent.
     pub corrupted_bytes: u64,
-    /// Time since the last reply.
+    /// Time since the flow's last reply from the server.
     pub gap_ms: f64,
     /// Longest time between two replies, including the current gap.
     pub gap_max_ms: f64,

@@ -60,15 +60,16 @@ pub enum Lack {
     NoNatPorts,
     /// The VPN gateway that the policy configures, or a part of it, is not running.
     NoGateway,
-    /// The sessions of other nodes have not been replicated to the node yet.
+    /// The node lacks the sessions of another node, because that node is unreachable but still serves a
+    /// redundancy group.
     NoSessions,
     /// The cluster's current policy is not active on the node.
     OldPolicy,
     /// The Raft store has failed, so the node receives no further updates.
     NoStore,
-    /// A monitor failed recently, and the hold-down time has not expired.
+    /// A monitor has recovered from a recent failure, but the hold-down time (`hold_s`) has not expired.
     FailedLately,
-    /// Monitors are failing. Heartbeats report only their number.
+    /// Monitors are failing on a peer. Its heartbeats report only how many.
     Monitors { count: u8 },
     /// An operator has drained the node.
     Drained,
@@ -132,7 +133,7 @@ impl Lack {
         )
     }
 
-    /// Returns true if the issue is transient and clears by itself within a minute.
+    /// Returns true if the issue is transient and normally clears by itself, so that it is worth waiting for.
     pub fn passes(&self) -> bool {
         matches!(self, Lack::NoNatPorts | Lack::NoSessions | Lack::NothingHeard { .. } | Lack::FailedLately)
     }
@@ -273,7 +274,8 @@ pub struct NodeReadiness {
     pub lacks: Vec<Lack>,
     /// All issues for each redundancy group, by group ID.
     pub groups: BTreeMap<u8, Vec<Lack>>,
-    /// Differences that an operator has accepted on that node.
+    /// Names of the differences between nodes that an operator has accepted on the reporting node (`node
+    /// accept`).
     pub accepted: Vec<String>,
     /// The node's ability to forward. Older releases do not send this.
     #[serde(default)]
@@ -325,7 +327,8 @@ pub struct ZoneRoute {
 /// Request of `node accept`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AcceptRequest {
-    /// Names of the differences to accept. If empty, the differences are only listed.
+    /// Names of the differences between nodes to accept, such as `way:wan`. If empty, the differences are
+    /// only listed.
     #[serde(default)]
     pub names: Vec<String>,
     /// Undo the acceptance, so that the differences count as problems again.

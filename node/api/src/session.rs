@@ -47,7 +47,8 @@ pub struct SessionShow {
     /// The session owner, which decides when the session expires.
     #[serde(default)]
     pub owner: String,
-    /// Other nodes that have a replica.
+    /// Nodes other than the owner that have a replica. For nodes other than the responding one, this is
+    /// inferred from the node being in sync and the session being subject to replication.
     #[serde(default)]
     pub replicas: Vec<String>,
     /// The egress interfaces to which packets are copied. Present only for a multicast template (J13).
@@ -87,7 +88,8 @@ pub struct WingShow {
     pub destination_port: Option<u16>,
     /// Ingress zone.
     pub zone: String,
-    /// The `[[port]]` on which the last packet arrived or, before the first packet, the expected one.
+    /// The `[[port]]` on which this direction's last packet arrived. If none has arrived yet, the `[[port]]`
+    /// on which it is expected.
     pub ingress_port: Option<String>,
     /// The egress `[[port]]`, if a route currently exists.
     pub egress_port: Option<String>,
@@ -328,8 +330,8 @@ pub struct SessionSummary {
     /// Live sessions without a timeout (F6).
     #[serde(default)]
     pub never: u64,
-    /// Sessions since startup that got a timeout of 2764800 s instead of `never`, because the limit on such
-    /// sessions was reached (F6).
+    /// Sessions since startup that got a timeout of 2764800 s (32 days) instead of `never`, because the limit
+    /// on sessions without a timeout was reached (F6).
     #[serde(default)]
     pub never_capped: u64,
     /// Per-node counts.
@@ -343,7 +345,8 @@ pub struct SessionSummary {
     /// Replicas, summed over all nodes.
     #[serde(default)]
     pub copies: u64,
-    /// Sessions that match the filters, if any were given. The two breakdowns then count only these.
+    /// Sessions that match the filters, if any were given. `by_protocol` and `by_state` then count only
+    /// these.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub matching: Option<u64>,
     /// Sessions in the table by protocol.

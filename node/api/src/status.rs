@@ -104,25 +104,27 @@ pub struct FragmentUse {
 /// State of the two fail-closed guards: the kernel settings and the XDP program.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Walls {
-    /// True if kernel forwarding is off wherever it must be. Wrong redirect and router advertisement settings
-    /// appear only in `wrong_settings`.
+    /// True if kernel forwarding is off wherever it must be. Wrong ICMP redirect and router advertisement
+    /// settings do not affect this value, and appear only in `wrong_settings`.
     pub kernel_forwarding_off: bool,
-    /// Kernel settings that were wrong at the last check and could not be corrected, each as `path = value`.
+    /// Kernel settings (sysctls) that the daemon found wrong in its latest periodic check and could not
+    /// correct, each as `path = value`.
     pub wrong_settings: Vec<String>,
     /// Number of times since startup that a wrong setting was corrected.
     pub settings_repaired: u64,
     /// True if every open interface has the XDP program that drops transit traffic while no daemon runs.
     pub xdp_program_attached: bool,
-    /// Settings that should be 1 but cannot be set. Without them, the kernel does not identify itself as a
-    /// router, and IPv6 hosts drop a default route that they learned from a router advertisement.
+    /// Kernel settings (sysctls) that should be 1 but cannot be set. Without them, the kernel does not
+    /// identify itself as a router, and IPv6 hosts drop a default route that they learned from a router
+    /// advertisement.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub no_router: Vec<String>,
 }
 
-/// State of the netlink mirror.
+/// State of the netlink mirror, the daemon's copy of the kernel's routing and neighbour tables.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RouteStatus {
-    /// Generation of the active snapshot.
+    /// Generation of the active snapshot of the routing and neighbour tables.
     pub generation: u32,
     /// Routes in the snapshot.
     pub routes: u64,
@@ -177,7 +179,7 @@ pub struct PortShow {
     pub mtu: Option<u32>,
     /// IP addresses with prefix lengths.
     pub addresses: Vec<String>,
-    /// Number of bound queues.
+    /// Number of interface queues to which AF_XDP sockets are bound.
     pub queues: u16,
     /// True if frames may arrive with partial checksums.
     pub partial_checksums: bool,

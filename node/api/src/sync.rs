@@ -38,7 +38,8 @@ pub struct SyncStatus {
     /// First packets that are held until peers acknowledge their session (`setup_ack`).
     #[serde(default)]
     pub held_packets: u64,
-    /// Outcomes of parked and held packets since startup, named as in `tidegate_waiting_packets_total`.
+    /// Outcomes of the packets that waited as `parked_packets` or `held_packets` since startup, named as in
+    /// `tidegate_waiting_packets_total`.
     #[serde(default)]
     pub waited_packets: BTreeMap<String, u64>,
     /// Time needed to detect a dead node, in milliseconds.
@@ -46,7 +47,7 @@ pub struct SyncStatus {
     pub detection_ms: u32,
     /// This node's view of the cluster, including itself.
     pub view: Vec<ViewNode>,
-    /// All other full members.
+    /// All other members except witnesses.
     pub peers: Vec<SyncPeer>,
     /// The engines' replication counters, by name.
     #[serde(default)]
@@ -148,7 +149,7 @@ pub struct SyncPeer {
     pub boot: Option<u32>,
     /// Heartbeat state: `unknown`, `one_way`, `hung`, `alive` or `silent`.
     pub heartbeat: String,
-    /// True if only a third node receives the peer's heartbeats.
+    /// True if this node does not receive the peer's heartbeats, but a third node does.
     pub indirect: bool,
     /// Age of the peer's latest heartbeat in milliseconds; null if none has arrived.
     pub last_heartbeat_age_ms: Option<u64>,
@@ -156,7 +157,7 @@ pub struct SyncPeer {
     pub has_no_room: bool,
     /// True if all sessions that the peer owns have been received.
     pub caught_up: bool,
-    /// Changes not yet sent to the peer.
+    /// Session updates not yet sent to the peer.
     pub lag_entries: u64,
     /// Bytes encoded for the peer and not yet acknowledged.
     pub pending_bytes: u64,

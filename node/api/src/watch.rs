@@ -31,8 +31,8 @@ pub enum WatchLine {
     Ended(Box<FlowRecord>),
     /// A node started or stopped aggressive ageing.
     Ageing(Box<super::AgeingTurnShow>),
-    /// Events were skipped here because they occurred faster than they were read. Events that a worker
-    /// skipped are counted before filtering.
+    /// Events are missing at this point in the stream, because they occurred faster than they were read. For
+    /// events that a worker skipped, `count` also includes those that do not match the filters.
     LeftOut { count: u64 },
 }
 

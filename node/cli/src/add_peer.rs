@@ -143,7 +143,7 @@ fn new_peer(
     checked(&text, "the peer was not added, because it would make the policy invalid")?;
     let everything = ["0.0.0.0/0", "::/0"].map(str::to_owned).to_vec();
     let routes = [&wanted.route, &settings.routes].into_iter().find(|routes| !routes.is_empty());
-    // A site router keeps its own DNS resolver.
+    // A peer with networks behind it is a site router, which keeps its own DNS resolver.
     let dns = if wanted.network.is_empty() { &settings.dns[..] } else { &[] };
     let file = [
         "[Interface]\n".to_owned(),
@@ -172,7 +172,7 @@ fn new_peer(
 }
 
 /// Parses and validates a policy. An error message starts with `otherwise` and has no line number, because
-/// the operator cannot see this text.
+/// `text` is not a file that the operator could open.
 fn checked(text: &str, otherwise: &str) -> Result<PolicyFile, VerbFailure> {
     let (found, file) = check_agreed("the policy", text);
     let first = found.iter().find(|it| it.severity == Severity::Error);
