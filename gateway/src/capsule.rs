@@ -29,7 +29,7 @@ pub enum Capsule {
     AddressRequest(Vec<Address>),
     /// The complete list of ranges reachable through the sender. It replaces any earlier list.
     RouteAdvertisement(Vec<Route>),
-    /// A seed from which the receiver can derive reconnect tokens (B7).
+    /// A secret seed from which the client derives reconnect tokens for its federation (shared login) (B7).
     Seed { federation: FederationId, seed: Seed },
 }
 

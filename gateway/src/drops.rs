@@ -3,7 +3,8 @@
 /// The reason why a tunnel packet or a WireGuard message was dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TunnelDrop {
-    /// The source address is not assigned to the client that sent the packet (B1).
+    /// The source address is not assigned to the client that sent the packet, or is outside the WireGuard
+    /// peer's allowed prefixes (B1).
     ForeignSource,
     /// The destination is not among the targets of the app tunnel (B1).
     NoTarget,
@@ -11,7 +12,8 @@ pub enum TunnelDrop {
     Malformed,
     /// The queue to the workers was full.
     WorkerFull,
-    /// No connected client has the destination address.
+    /// No connected client has the destination address. For WireGuard: the peer is unreachable, too many
+    /// packets are waiting for its handshake, or this node is not active.
     NoTunnel,
     /// The packet exceeds the MTU of the path to the client.
     TooBig,
@@ -19,7 +21,8 @@ pub enum TunnelDrop {
     Unauthentic,
     /// The message is a replay.
     Replayed,
-    /// The message refers to a handshake or to session keys that this node does not have.
+    /// The WireGuard message refers to a handshake or to session keys that this node does not have, or this
+    /// node is not active.
     NoKeys,
     /// The handshake initiation came from a public key that is not in the policy.
     UnknownPeer,

@@ -32,7 +32,8 @@ pub struct Federation {
     pub apps: BTreeMap<String, App>,
     /// Time of the last reported tunnel traffic.
     pub last_packet: Now,
-    /// Time at which the federation became dormant, or `None` if it is not dormant.
+    /// Time at which the federation became dormant (lost its last tunnel or went idle), or `None` if it is
+    /// not dormant.
     pub(crate) dormant_since: Option<Now>,
     pub(crate) last: Moment,
     pub(crate) before: Option<Moment>,
@@ -86,7 +87,8 @@ impl Federation {
         self.dormant_since.map(|since| Now(since.0 + u64::from(group.dormant_timeout_s) * 1_000))
     }
 
-    /// Verifies an app's token, and returns the number of the authentication whose seed signed it (B7).
+    /// Verifies an app's reconnect token, and returns the number of the authentication whose seed signed it
+    /// (B7).
     ///
     /// The latest seed is always accepted. The previous seed is accepted only if the app has not used the
     /// latest one yet, and only within the dormant timeout after the latest authentication.

@@ -1,4 +1,5 @@
-//! The credentials with which a federation logged in, and their revalidation against the policy.
+//! The credentials with which a federation (a group of apps that share a login) logged in, and their
+//! revalidation against the policy.
 //!
 //! A federation remembers its credentials for its entire lifetime, because a later policy may revoke them.
 //! They are checked against the active policy on every policy change and whenever a token is presented.
@@ -50,7 +51,8 @@ pub fn fingerprint(text: &str) -> Fingerprint {
 
 impl Login {
     /// Returns true if `settings` would still accept this login. `login` is `None` if the record came from an
-    /// earlier release, which did not replicate it.
+    /// earlier release, which did not replicate the credentials. It is then enough that the group lists the
+    /// user or has a CA.
     pub(crate) fn still_holds(
         login: Option<Login>,
         (user, group): (&str, &str),

@@ -1,4 +1,4 @@
-//! Replication records of federations, and the rules for merging them (B8).
+//! Replication records of federations (shared logins), and the rules for merging them (B8).
 //!
 //! Normally only the active node of the gateway's redundancy group modifies federations. However, two nodes
 //! may briefly both be active, and a returning node brings its old state. The merge is therefore commutative,
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// The owner of a federation. It never changes.
+/// The user and device that own a federation (shared login). The identity never changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Identity {
     /// The user name, or the subject of the client's certificate.
@@ -24,7 +24,7 @@ pub struct Identity {
     pub federation: Option<String>,
 }
 
-/// A full authentication and the seed that was issued for it.
+/// A full authentication and the reconnect seed that was issued for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Authentication {
     /// Sequence number within the federation, starting at 1.
@@ -54,7 +54,7 @@ pub struct AppRecord {
     pub seed_of: u32,
 }
 
-/// All state that another node needs to take over a federation.
+/// All state that another node needs to take over a federation (shared login).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FederationRecord {
     pub id: FederationId,

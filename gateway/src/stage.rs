@@ -1,6 +1,7 @@
-//! The lifecycle state machine of a federation (B4 to B6, B9).
+//! The lifecycle state machine of a federation, which is a login shared by the apps on a device (B4 to B6,
+//! B9).
 
-/// The lifecycle state of a federation.
+/// The lifecycle state of a federation (shared login).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stage {
     /// The first tunnel is not up yet.
@@ -26,9 +27,10 @@ pub enum Turn {
     Quiet,
     /// The federation has been dormant for `dormant_timeout`.
     DormantTooLong,
-    /// The last full authentication is older than `max_duration`.
+    /// The last full authentication is older than `max_duration` or the RADIUS `Session-Timeout`.
     TooOld,
-    /// The federation was ended explicitly, for example by an operator or its user.
+    /// The federation was ended without a timeout: by an operator, its user or a policy change, to free its
+    /// address, or because no client could resume it.
     Cleared,
 }
 

@@ -1,4 +1,4 @@
-//! Current, peak and cumulative counts of federations (B4).
+//! Current, peak and cumulative counts of federations (shared logins) (B4).
 
 use crate::stage::Stage;
 

@@ -19,7 +19,7 @@ type HmacSha256 = Hmac<Sha256>;
 /// The TLS exporter value that binds a token to its connection.
 pub type Exporter = [u8; 32];
 
-/// A randomly generated federation ID.
+/// The randomly generated ID of a federation (shared login).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FederationId(pub [u8; 16]);
 
@@ -35,7 +35,8 @@ impl fmt::Debug for FederationId {
     }
 }
 
-/// A secret that all apps of a federation share with the gateway. The `Debug` output omits it.
+/// The secret that signs reconnect tokens. All apps of a federation (shared login) share it with the gateway.
+/// The `Debug` output omits it.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seed(pub [u8; 32]);
 

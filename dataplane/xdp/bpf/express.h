@@ -72,7 +72,7 @@ static __always_inline void *rest(void *bytes, __u32 all, __u32 *left)
 }
 
 // Returns the one's complement sum of the TCP or UDP header and payload at `bytes`, or -1 if they are too
-// long.
+// long or cannot be read.
 static __always_inline __s64 add_up(struct xdp_md *ctx, void *bytes, void *end, const struct candidate *p)
 {
 	const __u32 all = p->upper;
@@ -107,9 +107,9 @@ static __always_inline __s64 add_up(struct xdp_md *ctx, void *bytes, void *end, 
 	return (__u32)bpf_csum_diff(0, 0, (void *)last, sizeof(last), part);
 }
 
-// Verifies the TCP or UDP checksum `found`. Returns 0 if it is correct, and -1 if the packet must take the
-// slow path. If `partial` is set, a local stack may have left the checksum for the NIC to complete, and the
-// function then returns the value to write. See docs/internals/packet-path.md.
+// Verifies the TCP or UDP checksum `found`. Returns 0 if it needs no change, and -1 if the packet must take
+// the slow path. If `partial` is set, a local stack may have left the checksum for the NIC to complete, and
+// the function then returns the value to write. See docs/internals/packet-path.md.
 static __always_inline __s32 complete(struct xdp_md *ctx, void *upper, void *end, const struct candidate *p, __be16 found, __u32 partial)
 {
 	__s64 sum;

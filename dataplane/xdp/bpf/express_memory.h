@@ -15,7 +15,7 @@
 #define OWES_ACK 1
 #define SENT_FIN 2
 #define ACKED_FIN 4
-// Number of entries per group of dirty marks, and of groups per page.
+// Number of fast-path entries per group of dirty marks (see `struct marks`), and of groups per page.
 #define MARKS 64
 
 struct end {
@@ -54,7 +54,8 @@ _Static_assert(sizeof(struct lane) == 128, "two cache lines");
 struct shard {
 	__u64 lease_ns;
 	__u32 stamp, now_ms;
-	// Added to the index of one of this shard's entries to get the index of its dirty mark.
+	// Added to the index of one of this shard's fast-path entries to get the index of its dirty mark, which
+	// flags a change of TCP phase.
 	__u32 marks_offset;
 	__u32 spare[11];
 };

@@ -15,9 +15,9 @@ use tidegate_rules::{AuthGroup, GatewaySettings};
 /// Random values that the caller generates for one admission.
 #[derive(Clone, Copy, Debug)]
 pub struct Fresh {
-    /// The ID to use if a new federation is created.
+    /// The ID to use if a new federation (shared login) is created.
     pub id: FederationId,
-    /// The seed for the new authentication.
+    /// The reconnect seed for the new authentication.
     pub seed: Seed,
 }
 
@@ -47,7 +47,7 @@ pub struct Entry {
     pub seed: Option<Seed>,
     /// An earlier tunnel of the same app, which the caller must close.
     pub replaces: Option<TunnelId>,
-    /// Tunnels of the federation's other apps, to which the caller must send the new seed.
+    /// Tunnels of the other apps that share this login. The caller must send them the new reconnect seed.
     pub tell: Vec<TunnelId>,
 }
 
@@ -71,12 +71,13 @@ pub enum NoEntry {
     Full,
 }
 
-/// The reason why a token was rejected (B7). It is not disclosed to the client.
+/// The reason why a reconnect token was rejected (B7). It is not disclosed to the client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TokenRefusal {
-    /// The token is malformed, or its federation or app has ended or never existed.
+    /// The token is malformed or names a different app than the request, or its federation (shared login),
+    /// app or authentication group does not exist.
     Unknown,
-    /// The signature is not valid for this connection.
+    /// The token was not signed for this connection with a seed that is still accepted.
     Forged,
     /// This token or a later one has already been used.
     Used,
@@ -84,7 +85,8 @@ pub enum TokenRefusal {
     Expired,
     /// The policy no longer accepts the credentials of the original login.
     Withdrawn,
-    /// Reconnect tokens are disabled for the authentication group.
+    /// Reconnect tokens are disabled for the authentication group, or the tunnel request would also be
+    /// refused with credentials.
     Off,
     /// The group has no free address.
     NoAddress,
@@ -116,8 +118,8 @@ impl TokenRefusal {
 }
 
 impl Federations {
-    /// Admits a client after a full authentication (B2, B3). The client joins a matching federation if one
-    /// exists, and otherwise gets a new one.
+    /// Admits a client after a full authentication (B2, B3). The client joins a matching federation (shared
+    /// login) if one exists, and otherwise gets a new one.
     ///
     /// # Errors
     /// Fails if a limit has been reached, no address is free, or the policy no longer accepts the login.
@@ -223,9 +225,12 @@ impl Federations {
         Ok(Entry { federation: id, addresses, seed, replaces, tell: Vec::new() })
     }
 
-    /// Assigns the app an address of each family. In order of preference, uses the user's reserved address,
-    /// the address granted by RADIUS, the app's previous address, or a free address from the pool. Returns
-    /// `None` if no address of either family is available.
+    /// Assigns the app an address of each family for which its group has a pool. IPv6 also requires
+    /// `arrival.carries_v6`. Returns `None` if no address of either family is available.
+    ///
+    /// Only addresses inside the pools are used, in this order of preference: the user's reserved address,
+    /// the address granted by RADIUS, the app's previous address, and any free address. If the pools are
+    /// exhausted, a dormant federation may be ended to free an address.
     fn address(
         &mut self,
         id: FederationId,

@@ -1,5 +1,5 @@
-//! Replication of federations: sending changes to other nodes and merging the records received from them
-//! (B8).
+//! Replication of federations (shared logins): sending changes to other nodes and merging the records
+//! received from them (B8).
 
 use super::{APPS_MAX, FEDERATIONS_MAX, Federations};
 use crate::federation::{Federation, Moment, TunnelId};
@@ -23,6 +23,7 @@ impl Federations {
     }
 
     /// Merges a record from another node. Returns the local tunnels that the caller must close as a result.
+    /// The record is ignored if the federation has a tombstone, or if it is new and the table is full.
     pub fn learn(&mut self, record: FederationRecord, now: Now) -> Vec<TunnelId> {
         let id = record.id;
         if self.ended.contains_key(&id) {

@@ -1,4 +1,5 @@
-//! The gateway's table of federations: admission, address assignment and expiry (B3 to B9).
+//! The gateway's table of federations (logins that several apps on a device can share): admission, address
+//! assignment and expiry (B3 to B9).
 //!
 //! The active node of the gateway's redundancy group modifies the federations. The other nodes keep replicas
 //! so that they can take over.
@@ -22,15 +23,15 @@ use std::net::IpAddr;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{AuthGroup, GatewaySettings};
 
-/// Maximum number of federations, including replicas from other nodes.
+/// Maximum number of federations (shared logins), including replicas from other nodes.
 pub const FEDERATIONS_MAX: usize = 100_000;
 /// Maximum number of apps per federation.
 pub const APPS_MAX: usize = 64;
 /// Lifetime of a tombstone, which prevents other nodes from resurrecting an ended federation. This is longer
-/// than the federation could have lived without a new authentication.
+/// than the maximum `dormant_timeout` of seven days.
 const ENDED_FOR_MS: u64 = 8 * 24 * 3_600_000;
 
-/// Maximum number of tombstones. Above this limit, the older half is discarded.
+/// Maximum number of tombstones. Above this limit, at least the older half is discarded.
 const ENDED_MAX: usize = 200_000;
 
 /// Tombstone of an ended federation.
@@ -155,8 +156,9 @@ impl Federations {
 
     /// Applies new settings, and returns the tunnels that the caller must close.
     ///
-    /// Ends the federations whose credentials the settings no longer accept. An app whose addresses or tunnel
-    /// parameters are no longer valid loses only its tunnel, and must reconnect to get new ones.
+    /// On the active node, ends the federations whose credentials the settings no longer accept. An app whose
+    /// addresses or tunnel parameters are no longer valid loses only its tunnel, and must reconnect to get
+    /// new ones.
     pub fn go_by(
         &mut self,
         settings: &GatewaySettings,
@@ -255,7 +257,7 @@ impl Federations {
         self.all.iter()
     }
 
-    /// Returns the counts of cached and dormant federations.
+    /// Returns the counts of cached (active) and dormant (disconnected or idle) federations.
     pub fn tallies(&self) -> StageTallies {
         self.tallies
     }

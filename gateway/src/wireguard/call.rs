@@ -13,7 +13,8 @@ const SOON_AGAIN_MS: [u64; 4] = [200, 400, 800, 1_600];
 const AFTER_MOVED_MS: u64 = 500;
 /// Initiations continue for this long after the peer last needed new keys.
 const NEEDED_MS: u64 = 90_000;
-/// Initiations continue for this long after a takeover, if no traffic needs the peer.
+/// Initiations continue for this long after a takeover, unless traffic to or from the peer extends the
+/// attempt.
 const TAKEOVER_MS: u64 = 10_000;
 
 /// The priority queue in which a pending initiation waits.
@@ -56,8 +57,8 @@ impl Call {
         self.until = Now(now.0 + NEEDED_MS);
     }
 
-    /// Returns true during the fast retries after a takeover. These go only to the peer's last known address,
-    /// instead of alternating with its configured `endpoint`.
+    /// Returns true during the fast retries after a takeover. These prefer the peer's last known address
+    /// instead of alternating with its configured `endpoint`. `moved_to` still has priority.
     pub(super) fn is_hasty(&self) -> bool {
         self.is_takeover && self.tries <= SOON_AGAIN_MS.len()
     }

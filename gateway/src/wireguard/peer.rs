@@ -15,7 +15,8 @@ const KEEPALIVE_MS: u64 = 10_000;
 /// Because of keepalives, a peer that is silent for this long after a packet to it is assumed to have lost
 /// its keys. A peer that ignores initiations for this long is considered unreachable.
 const SILENCE_MS: u64 = 15_000;
-/// An initiator that only receives rekeys when its keys reach this age.
+/// If this side initiated the handshake and has only been receiving, it starts a new handshake when a message
+/// arrives after the keys have reached this age.
 const RENEW_AT_LAST_MS: u64 = 165_000;
 /// Maximum number of session indexes in a replicated record. They identify the keys that the peer may be
 /// using.
@@ -26,7 +27,7 @@ pub(super) const INDEXES_MAX: usize = 4;
 pub struct PeerStatus {
     /// The peer's configuration in the policy.
     pub settings: Arc<WireGuardPeer>,
-    /// The source address of the peer's last authenticated message.
+    /// The source address of the peer's last authenticated data message or handshake response.
     pub endpoint: Option<SocketAddr>,
     /// Creation time of the current keys, or `None` if the peer has no tunnel on this node.
     pub handshake: Option<Now>,
@@ -59,11 +60,13 @@ impl Seldom {
 pub(super) struct Peer {
     pub(super) settings: Arc<WireGuardPeer>,
     pub(super) keys: KeyRing,
-    /// The addresses of the peer's last authenticated message, received by this node or another.
+    /// The local and remote addresses of the peer's last authenticated data message or handshake response,
+    /// received by this node or another.
     pub(super) ends: Option<Ends>,
     /// The resolved addresses of the peer's configured `endpoint`.
     pub(super) places: Vec<Ends>,
-    /// Indexes of session keys that another node held. They are kept until the peer uses this node's keys.
+    /// Indexes of session keys that another node held, or that this node discarded when it became inactive.
+    /// They are kept until the peer uses this node's new keys.
     pub(super) inherited: Vec<u32>,
     /// The indexes under which this peer is registered in `Device::by_index`.
     pub(super) listed: Vec<u32>,
@@ -83,8 +86,8 @@ pub(super) struct Peer {
     pub(super) traffic: [(u64, u64); 2],
     /// Rate limit for handshake responses to the peer.
     pub(super) responses: Seldom,
-    /// Rate limits for reactions to messages with inherited indexes: keepalives (`reminders`), and
-    /// initiations to the messages' source address (`moves`).
+    /// Rate limits for reactions to messages that use keys from before a takeover: keepalives (`reminders`),
+    /// and initiations to the messages' source address (`moves`).
     pub(super) reminders: Seldom,
     pub(super) moves: Seldom,
     /// Rate limit for ICMP errors to hosts that send to the peer while it is unreachable.
@@ -175,8 +178,8 @@ impl Peer {
         Some(self.cookie.replace((cookie, now)).is_none_or(|(before, _)| before != cookie))
     }
 
-    /// Returns true if an initiation is possible: the preshared key is not hidden, and the peer has a last
-    /// known or configured endpoint.
+    /// Returns true if an initiation is possible: the preshared key, if there is one, is available (not
+    /// `Hidden`), and the peer has a last known or configured endpoint.
     pub(super) fn can_be_called(&self) -> bool {
         self.settings.preshared_key != PresharedKey::Hidden
             && (self.ends.is_some() || self.settings.endpoint.is_some())
@@ -198,7 +201,8 @@ impl Peer {
         call.moved_to.or(all.get(turn).copied())
     }
 
-    /// Checks the timers and returns the actions that are due. The silence timer is cleared when it fires.
+    /// Checks the timers and returns the actions that are due. The timer for an unanswered packet
+    /// (`awaited_since`) is cleared when it fires.
     pub(super) fn due(&mut self, now: Now) -> Due {
         let is_over = |since: Option<Now>, ms: u64| since.is_some_and(|since| now.since(since) >= ms);
         let keepalive_ms = u64::from(self.settings.keepalive_s) * 1_000;

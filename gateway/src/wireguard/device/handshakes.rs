@@ -8,7 +8,7 @@ use super::{Device, PeerId, Wires};
 use crate::drops::TunnelDrop;
 use tidegate_dataplane::time::Now;
 
-/// An initiator rekeys when its keys reach this age (REKEY_AFTER_TIME, section 6.2), or up to
+/// An initiator rekeys when it sends with keys of this age (REKEY_AFTER_TIME, section 6.2), or up to
 /// `RENEW_SPREAD_MS` earlier. The jitter is needed because all keys have the same age after a takeover.
 const RENEW_MS: u64 = 120_000;
 const RENEW_SPREAD_MS: u32 = 30_000;

@@ -261,7 +261,8 @@ impl Device {
         }
     }
 
-    /// Starts or extends a handshake attempt for a peer that needs new keys.
+    /// Starts or extends a handshake attempt for a peer that needs new keys. Does nothing if the peer has no
+    /// known or configured endpoint, or if its preshared key is unavailable.
     fn call(&mut self, id: PeerId, now: Now) {
         let Some(peer) = self.peer(id).filter(|peer| peer.can_be_called()) else { return };
         let call = peer.call.get_or_insert_with(|| Call::new(now));
@@ -323,7 +324,7 @@ impl Device {
     }
 
     /// Returns the peers whose configured `endpoint` needs resolving, because they have no tunnel or do not
-    /// respond. Pass the results to [`Device::found`].
+    /// respond. The list is empty while the device is inactive. Pass the results to [`Device::found`].
     pub fn sought(&self) -> Vec<(PublicKey, Endpoint)> {
         let is_sought = |peer: &&Peer| {
             self.serves

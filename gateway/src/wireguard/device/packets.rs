@@ -18,7 +18,7 @@ const STAGED_MAX: usize = 16_384;
 /// Maximum number of queued handshake responses. Further responses are dropped, and the initiations are
 /// retransmitted.
 const RESPONSES_MAX: usize = 4_096;
-/// Minimum interval between ICMP errors about packets for an unreachable peer.
+/// Minimum interval, per unreachable peer, between ICMP errors about packets for that peer.
 const ERROR_EVERY_MS: u64 = 10;
 /// Minimum interval between initiations to an address to which a peer may have moved. Anyone who has captured
 /// one of the peer's messages can trigger such an initiation.
@@ -117,8 +117,8 @@ impl Device {
         self.take_staged(id).iter().for_each(|packet| self.send_to(id, packet, now, wires));
     }
 
-    /// Processes a UDP datagram received on `ends`, decrypting it in place. Handshake messages are queued for
-    /// [`Device::work`].
+    /// Processes a UDP datagram, decrypting it in place. `ends` holds the datagram's local and remote
+    /// addresses. Initiations and responses are queued for [`Device::work`].
     pub fn receive(&mut self, ends: Ends, datagram: &mut [u8], now: Now, wires: &mut impl Wires) {
         let taken = match Kind::of(datagram) {
             _ if !self.serves => Err(TunnelDrop::NoKeys),
