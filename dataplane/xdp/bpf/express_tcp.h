@@ -18,8 +18,9 @@
 // A compiler barrier that keeps stores in program order. The engines read in the opposite order.
 #define in_order() asm volatile("" ::: "memory")
 
-// Returns how far an old number may lie behind the newest one: half of what the engine allows. The other half covers segments that
-// only the engine has seen; see `max_fast_path_lag` in dataplane/src/session/tcp/window.rs.
+// Returns how far a sequence or acknowledgement number may lie behind the newest one: half of what the engine
+// allows. The other half covers segments that only the engine has seen; see `max_fast_path_lag` in
+// dataplane/src/session/tcp/window.rs.
 static __always_inline __s32 reach(__u32 window)
 {
 	if (window < WINDOW_MIN)
@@ -32,9 +33,9 @@ static __always_inline __u32 later(__u32 a, __u32 b)
 	return (__s32)(b - a) >= 0 ? b : a;
 }
 
-// Returns the sender's phase after an in-window segment, or -1 if the segment must take the slow path.
-// `behind` is the sequence number just past the segment. Every segment accepted here restarts the session's
-// timer (J4, J6).
+// Returns the sender's phase (its progress in opening or closing the connection) after an in-window segment,
+// or -1 if the segment must take the slow path. `behind` is the sequence number just past the segment. Every
+// segment accepted here restarts the session's idle timer (J4, J6).
 static __always_inline int next_phase(const struct wing *own, const struct wing *other, __u32 behind, __u32 ack, __u32 fin)
 {
 	__u32 before = own->phase & 7, theirs = other->phase, phase = before;
@@ -64,8 +65,8 @@ static __always_inline int next_phase(const struct wing *own, const struct wing 
 enum followed { NOT_TAKEN, TAKEN, NEW_PHASE };
 
 // Updates the sender's TCP state (`own`) for a segment of `length` bytes. Returns NOT_TAKEN, with nothing
-// changed, if the segment is unusual or outside the window bounds of either direction. See `is_inside` and
-// `take` in dataplane/src/session/tcp.
+// changed, if the segment is unusual or outside the window bounds of either direction, or if either direction
+// has been idle for more than ALONE_MAX_MS. See `is_inside` and `take` in dataplane/src/session/tcp.
 static __always_inline enum followed follow(struct tcphdr *tcp, void *end, __u32 length, struct wing *own,
 					    const struct wing *other, __u32 shift, __u32 no_fins, __u32 now_ms)
 {
@@ -114,7 +115,8 @@ static __always_inline enum followed follow(struct tcphdr *tcp, void *end, __u32
 	return NEW_PHASE;
 }
 
-// Sets an entry's dirty mark, so that the engine reads the entry in its next pass.
+// Flags a fast-path entry as dirty after its TCP phase has changed, so that the engine reads the entry in its
+// next pass.
 static __always_inline void mark_lane(__u32 place)
 {
 	__u32 page = place / (MARKS * MARKS);

@@ -310,8 +310,9 @@ static __always_inline int have_cut(struct xdp_md *ctx, const struct sockets *to
 	return 1;
 }
 
-// Redirects a frame to the AF_XDP socket, unless it must be segmented or dropped. This applies to transit
-// traffic, and to all frames that the engine drops and counts with a specific reason.
+// Redirects a frame to the AF_XDP socket, unless it must be segmented or dropped. Besides transit traffic,
+// the socket gets malformed and unsupported frames, so that the engine can count them with a specific drop
+// reason.
 static __always_inline int to_socket(struct xdp_md *ctx, struct tag beside)
 {
 	__u32 first = 0;
@@ -466,7 +467,9 @@ struct icmp {
 };
 
 // Returns true if a packet to a local IPv4 address may belong to a NAT session, because no local socket
-// expects it. Fragments cannot be classified, so they always count as translated.
+// expects it. ICMP queries are recognized by their identifier. Fragments cannot be classified, so they count
+// as translated. Always returns false if NAT does not use this node's addresses, or if the packet has IP
+// options.
 static __always_inline int is_translated(struct xdp_md *ctx)
 {
 	struct ethhdr *eth = (void *)(long)ctx->data;

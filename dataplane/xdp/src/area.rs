@@ -37,7 +37,7 @@ pub(crate) type RawArea = MmapArea<'static, Tag>;
 pub struct PortFrame(pub(crate) RawBuffer);
 
 impl PortFrame {
-    /// Sets the ingress interface and clears the fragment note of the previous packet.
+    /// Sets the ingress interface and clears the fragment metadata of the previous packet.
     #[inline]
     pub(crate) fn set_port(&mut self, port: PortId) {
         *self.0.get_user_mut() = Tag { port: port.0, note: None };

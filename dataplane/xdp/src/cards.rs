@@ -31,8 +31,8 @@ pub(crate) fn obstacle(
     }
 }
 
-/// Returns true if the driver transmits redirected frames while our program is attached. Used before Linux 6.3, where the
-/// kernel cannot be asked.
+/// Returns true if the driver transmits redirected frames while Tidegate's XDP program is attached. Used
+/// before Linux 6.3, where the kernel does not report this.
 pub(crate) fn sends_redirected(driver: &str) -> bool {
     matches!(driver, "ena" | "i40e" | "ice" | "igb" | "ixgbe" | "mlx5_core" | "virtio_net")
 }
@@ -52,8 +52,8 @@ pub(crate) fn zero_copy_mtu_max(capacity: u32) -> u32 {
     capacity / 1024 * 1024 - FRAME_OVERHEAD
 }
 
-/// Returns true if the driver keeps its program when the link goes down, and replacing the program would take the link down
-/// again. igc does that in Linux 6.1.
+/// Returns true if the driver keeps its XDP program when the link goes down, and replacing the program would
+/// take the link down again. igc does that in Linux 6.1.
 pub(crate) fn resets_link_on_replace(driver: &str) -> bool {
     driver == "igc"
 }

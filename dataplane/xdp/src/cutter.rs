@@ -78,7 +78,7 @@ impl Cutter {
         frame_len(device.mtu)
     }
 
-    /// Returns true if the veth pair still exists.
+    /// Returns true if the veth pair still exists, and false if it is gone or the query fails.
     pub(crate) fn is_sound(&self) -> bool {
         CandidatePort::at(self.receives.ifindex).is_ok()
     }

@@ -179,7 +179,7 @@ pub enum WorkerError {
     /// The worker's command queue is full.
     #[error("worker thread {0} is overloaded and did not accept the request")]
     Busy(u16),
-    /// The command was sent to a worker that has stopped.
+    /// The worker has stopped, or did not answer a command in time.
     #[error("worker {0} has stopped")]
     Stopped(u16),
     /// The frame audit found that frames have leaked, which is a bug.
@@ -202,7 +202,8 @@ fn frames_advice(mtu: u32, frame_bytes: u32, fits: u32) -> String {
     format!(", or set `frames.size_bytes = 4096` in node.toml to allow an MTU of up to {most}")
 }
 
-/// In Linux 6.1, virtio_net applies its MTU limit for XDP also when a program is removed.
+/// Returns advice for a failure to remove an XDP program. In Linux 6.1, virtio_net applies its MTU limit for
+/// XDP also when a program is removed.
 fn detach_advice(name: &str, mtu: u32, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::InvalidInput && mtu > 1500 {
         return format!(

@@ -107,13 +107,14 @@ pub(crate) fn driver(name: &str) -> String {
     String::from_utf8_lossy(driver).into_owned()
 }
 
-/// Disables VLAN tag stripping (`rxvlan`), so that received frames keep their tags. Returns true on success.
+/// Disables VLAN tag stripping (`rxvlan`), so that received frames keep their tags. Returns true if stripping
+/// is off afterwards, or if the interface's offload flags cannot be read.
 pub(crate) fn keep_vlan_tags(name: &str) -> bool {
     switch_off(name, ETH_FLAG_RXVLAN)
 }
 
 /// Disables VLAN tag insertion offload (`txvlan`), so that the kernel writes tags into outgoing frames.
-/// Returns true on success.
+/// Returns true if the offload is off afterwards, or if the interface's offload flags cannot be read.
 pub(crate) fn send_vlan_tags(name: &str) -> bool {
     switch_off(name, ETH_FLAG_TXVLAN)
 }

@@ -20,7 +20,8 @@ pub(crate) static EXPRESS: &[u8] =
 /// Maximum number of fast-path entries over all shards, which take 145 MiB. Entries cover the first slots of
 /// a session table, which are the ones filled first.
 const LANES_MAX: u32 = 1 << 20;
-/// Fast-path entries per bucket of the index: half of a bucket's capacity.
+/// Average number of fast-path entries per bucket of the index when all entries are in use: at most half of a
+/// bucket's capacity.
 const LANES_PER_BUCKET: u32 = 4;
 const OUT: &str = "express_out";
 const MACS: &str = "express_macs";

@@ -20,7 +20,8 @@ pub trait PacketIo: Send + Sized + 'static {
     /// Stages a frame for [`PacketIo::flush`]. Returns the frame as the error if the transmit ring is full.
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame>;
 
-    /// Transmits the staged frames, and any frames that an earlier kick left in the ring.
+    /// Transmits the staged frames, and any frames that the kernel left in the transmit ring after an earlier
+    /// flush.
     fn flush(&mut self);
 
     /// Appends frames whose transmission has completed to `out`, up to its capacity.

@@ -13,7 +13,8 @@ use tidegate_dataplane::time::Now;
 pub struct Exchanged {
     /// True if there was any work to do.
     pub worked: bool,
-    /// Maximum delay before the next call, or `u32::MAX` if no call is needed until input arrives.
+    /// Maximum delay before the next call of `exchange`, or `u32::MAX` if no call is needed until input
+    /// arrives.
     pub again_ms: u32,
 }
 
@@ -60,7 +61,8 @@ pub trait Pipeline: Send + 'static {
     fn set_express_ports(&mut self, ports: PortSet) {
         let _ = ports;
     }
-    /// Does a bounded amount of replication work. Called at the end of each pass.
+    /// Does a bounded amount of replication work. Called once in each pass of the worker loop, after received
+    /// packets are processed and before the outbox is sent.
     fn exchange(&mut self, now: Now) -> Exchanged {
         let _ = now;
         Exchanged::NOTHING

@@ -165,7 +165,8 @@ impl CandidatePort {
     }
 }
 
-/// Returns the number of transmit queues that the kernel's stack, and so a socket, can use on a NIC. `ethtool` may report
+/// Returns the number of transmit queues that the kernel's stack, and so a socket, can use on a NIC. Returns
+/// `None` for a software interface such as veth, or if sysfs does not show the NIC. `ethtool` may report
 /// more: virtio_net includes the queues that it reserves for XDP, and a socket on one of those never sends.
 fn stack_tx_queues(link: &Interface) -> Option<u32> {
     if link.kind.is_some() {

@@ -75,7 +75,7 @@ struct PortTable {
     open: BTreeMap<PortId, OpenPort>,
     /// Keyed by ifindex. Each device serves at least one port.
     devices: BTreeMap<u32, Device>,
-    /// The repair history of each interface, by index. It is kept when reopening the interface fails.
+    /// The repair history of each interface, keyed by ifindex. It is kept when reopening the interface fails.
     recovery: BTreeMap<u32, Recovery>,
     local: BTreeSet<IpAddr>,
     /// True if NAT also translates to the addresses in `local`.
@@ -255,7 +255,8 @@ impl<P: Pipeline> OpenPorts<P> {
         self.table().device(port).map(|device| (device.program.mode(), device.socket_mode))
     }
 
-    /// Returns one sentence for each of the two modes in which an open port is slower than configured, with the reason.
+    /// Returns up to two sentences for operators: why an open port uses generic instead of native XDP, and
+    /// why it uses copy mode although zero-copy is configured.
     pub fn mode_notes(&self, port: PortId) -> Vec<String> {
         let table = self.table();
         let Some(Device { info, program, copy_reason, .. }) = table.device(port) else { return Vec::new() };

@@ -19,7 +19,7 @@ use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
-/// Maximum number of frames per trigger. Each trigger sends a power of two.
+/// Maximum number of frames per trigger frame. The number that one trigger sends is always a power of two.
 const COPIES: u64 = 64;
 /// Number of ring slots: two full batches, so that the next batch does not overwrite an abandoned one.
 const SLOTS: usize = 2 * BATCH_MAX;
@@ -36,7 +36,7 @@ const TAIL: usize = HEAD + 2;
 const BATCH_MIN: usize = 24;
 /// Maximum number of frames per batch.
 pub(crate) const BATCH_MAX: usize = 256;
-/// Delay before unsent frames are triggered again.
+/// Delay before another trigger frame is sent for frames that are still in the ring.
 const AGAIN_NS: u64 = 1_000_000;
 /// Delay before unsent frames are abandoned.
 const GIVE_UP_NS: u64 = 20_000_000;

@@ -36,13 +36,14 @@ pub struct Care {
 struct Reopen {
     /// The change that requires reopening, for the log.
     cause: String,
-    /// The reason, if any, that native mode must not be tried.
+    /// The reason, if any, that native XDP must not be tried.
     generic: Option<GenericReason>,
 }
 
 impl<P: Pipeline> OpenPorts<P> {
-    /// Checks an open port and repairs what it can; packets may be lost during a repair. Call it about once a second, and
-    /// after a link event. On an error the port is closed, and may be opened again.
+    /// Checks an open port and repairs what it can; packets may be lost during a repair. Call it about once a
+    /// second, and after a link event. After an error other than `PortError::Stopped`, the port is closed and
+    /// may be opened again.
     pub fn look_after(&self, port: PortId) -> Result<Care, PortError> {
         let mut table = self.table();
         let Some(index) = table.open.get(&port).map(|open| open.segment.device) else {
@@ -86,7 +87,7 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok(care)
     }
 
-    /// Attaches the program again if somebody has removed it. Returns a line for the log if so.
+    /// Reattaches the XDP program if it has been removed from the interface, and then returns a log message.
     fn put_program_back(
         &self,
         table: &mut PortTable,
@@ -105,8 +106,9 @@ impl<P: Pipeline> OpenPorts<P> {
         )))
     }
 
-    /// Samples the health of an interface, and replaces its program if the driver may have lost it: after a link-up, and when
-    /// frames bypass the program. Returns a line for the log in the second case.
+    /// Samples the health of an interface. In native mode, replaces the XDP program if the driver may have
+    /// lost it: after the link comes up (unless that would reset the link), and, with a rate limit, when
+    /// frames bypass the program. Returns a log message in the second case, or if the replacement fails.
     fn check_program_runs(&self, table: &mut PortTable, now: &CandidatePort) -> Option<String> {
         let device: &mut Device = table.devices.get_mut(&now.ifindex)?;
         let is_bypassed: bool = self.sample_health(device, now);
@@ -134,7 +136,8 @@ impl<P: Pipeline> OpenPorts<P> {
         }
     }
 
-    /// Gives the health check a sample if one is due. Returns true if the check asks for a repair.
+    /// Passes the interface's counters to the health check if a sample is due. Returns true if frames are
+    /// bypassing the XDP program and the caller should try to replace it.
     fn sample_health(&self, device: &mut Device, now: &CandidatePort) -> bool {
         if !device.health.is_due(Instant::now()) {
             return false;
@@ -155,7 +158,8 @@ impl<P: Pipeline> OpenPorts<P> {
         device.health.observe(sample, Instant::now())
     }
 
-    /// Returns why an interface loses some of its traffic, with the fix.
+    /// Returns why an interface loses some of its traffic, with the fix, or `None` if no such problem is
+    /// found.
     fn trouble(&self, table: &mut PortTable, index: u32, now: CandidatePort) -> Option<String> {
         let has_vlans = |open: &OpenPort| open.segment.device == index && open.segment.vlan != 0;
         let tag = if table.open.values().any(has_vlans) { TAG_LEN as u32 } else { 0 };

@@ -13,8 +13,8 @@ pub(super) struct Counted {
     pub(super) opened: u64,
     /// Number of times that the XDP program was reattached.
     pub(super) put_back: u64,
-    /// The counters of the program now attributed to this port, and the baseline that was attributed to other
-    /// ports on the device.
+    /// The counters of the XDP program now attributed to this port, and their values when this port took them
+    /// over from another port on the device.
     program: Option<(Arc<ProgramCounters>, ProgramStats)>,
     /// Totals from the programs that were previously attributed to this port.
     earlier: ProgramStats,

@@ -34,7 +34,8 @@ pub(super) struct Device {
     pub(super) socket_mode: SocketMode,
     /// The reason that the sockets are in copy mode although zero-copy is configured.
     pub(super) copy_reason: Option<CopyReason>,
-    /// The features after the program was attached, which can itself change them.
+    /// The interface's offload features (`ethtool -k`), read after the XDP program was attached because
+    /// attaching can change them.
     pub(super) features: Features,
     pub(super) health: Health,
 }
@@ -62,7 +63,8 @@ impl PortTable {
         }
     }
 
-    /// Returns why an interface must stay in generic mode, or `None` if native mode may be tried. Counts the attempt.
+    /// Returns why an interface must stay in generic XDP mode, or `None` if native mode may be tried. If the
+    /// interface already has a generic program, the attempt counts against the retry limit.
     fn reserve_native_attempt(&mut self, info: &CandidatePort) -> Option<GenericReason> {
         program::native_obstacle(info).or_else(|| {
             let is_allowed: bool = !program::has_generic_program(info)
@@ -156,7 +158,8 @@ impl<P: Pipeline> OpenPorts<P> {
         }
     }
 
-    /// Attaches the program to an interface and binds its sockets. Native mode is tried unless `generic` gives a reason not to.
+    /// Attaches the XDP program to an interface and binds its sockets. Native XDP is tried unless `generic`
+    /// or `reserve_native_attempt` gives a reason not to.
     fn open_device(
         &self,
         table: &mut PortTable,

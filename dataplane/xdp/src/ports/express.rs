@@ -22,7 +22,7 @@ pub(super) struct ExpressPorts {
 }
 
 /// Tracks redirect failures on an interface that is only assumed to accept redirected frames. The counters
-/// are those of the last check.
+/// hold their values at the previous periodic port check.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 struct Presumed {
     refusals: u64,
@@ -92,8 +92,8 @@ impl<P: Pipeline> OpenPorts<P> {
     }
 
     /// Returns the reason to exclude a port that is only assumed to accept redirected frames, or `None` if it
-    /// has rejected none. If drops cannot be counted, failures would go unnoticed, so every such port is
-    /// excluded.
+    /// has rejected none. Rejections around a carrier change are ignored. If drops cannot be counted,
+    /// failures would go unnoticed, so every such port is excluded.
     fn refuses(&self, table: &mut PortTable, port: PortId, now: &CandidatePort) -> Option<String> {
         let Some(losses) = self.losses() else {
             return Some(

@@ -13,9 +13,11 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(900);
 const ALARM_SAMPLES: u8 = 3;
 /// The stack may see a passed frame twice, because IPsec feeds the decrypted packet to the same interface again.
 const STACK_FRAMES_PER_PASS: u64 = 2;
-/// A bypass alarm ends when the program receives frames and none has bypassed it for this long.
+/// An alarm about frames that bypass the XDP program ends when the program receives frames and none has
+/// bypassed it for this long.
 const BYPASS_HOLD: Duration = Duration::from_secs(3);
-/// On an interface that receives nothing at all, it ends after this long.
+/// If the XDP program receives no frames at all, a bypass alarm ends this long after the last bypassing
+/// frame.
 const BYPASS_IDLE_HOLD: Duration = Duration::from_secs(60);
 
 /// The counters of one interface at one moment.
@@ -46,7 +48,7 @@ pub(super) struct Health {
     previous: Option<(Instant, Sample)>,
     bypass_samples: u8,
     last_bypass: Option<Instant>,
-    /// For each socket, the samples in which it was given frames and completed none.
+    /// For each socket, the number of samples in which it was given frames to transmit and completed none.
     stalled_samples: BTreeMap<(u32, u32), u8>,
     queues_without_buffers: usize,
     has_surplus_buffers: bool,
@@ -63,8 +65,8 @@ impl Health {
         self.previous = None;
     }
 
-    /// Compares a sample with the previous one. Returns true if frames bypass the program and the next such sample would raise
-    /// the alarm: the caller can still try a repair.
+    /// Compares a sample with the previous one. Returns true if frames bypass the XDP program and the next
+    /// such sample would raise the alarm, so that the caller can still try a repair.
     pub(super) fn observe(&mut self, sample: Sample, now: Instant) -> bool {
         let bypass_samples: u8 = self.bypass_samples;
         if let Some((_, previous)) = self.previous.take() {
@@ -90,7 +92,8 @@ impl Health {
         self.queues_without_buffers
     }
 
-    /// Returns true if idle queues of this interface hold buffers that other queues need.
+    /// Returns true if a socket of this interface held far more than its share of packet buffers in the last
+    /// two samples, while its worker was running short.
     pub(super) fn has_surplus_buffers(&self) -> bool {
         self.has_surplus_buffers
     }

@@ -14,8 +14,8 @@ use tidegate_dataplane::route::PortId;
 const MULTIPLIERS_MAX: usize = 64;
 
 impl<P: Pipeline> OpenPorts<P> {
-    /// Creates batch transmitters for a port's queues, once each time the port joins the fast path. Failure
-    /// is not fatal.
+    /// Creates batch transmitters for a port's queues, once each time the port joins the fast path. Does
+    /// nothing in zero-copy mode. Failure is not fatal.
     pub(super) fn add_multipliers(&self, table: &mut PortTable, port: PortId, device: &CandidatePort) {
         // Batch transmit copies each frame, which a zero-copy socket does not need to do.
         let is_zero_copy: bool = table.device(port).is_some_and(|it| it.socket_mode == SocketMode::ZeroCopy);
