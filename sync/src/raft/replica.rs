@@ -91,7 +91,7 @@ pub enum NotProposed {
     /// uncommitted, or the leader has not yet committed an entry in its term.
     #[error("the cluster is busy with another change; try again")]
     Busy,
-    /// Too few of the voters that would remain after the removal are reachable to form a quorum.
+    /// The proposal removes a member, and too few of the remaining voters are reachable to form a quorum.
     #[error(
         "removing this member would leave too few reachable voters for a quorum. First bring the \
          unreachable members back online, or remove the members that are permanently down"
@@ -145,12 +145,13 @@ pub struct RaftMember<S: Store> {
     /// Role, leader and term at the end of the last `drive`.
     pub(super) seen: (StateRole, u64, u64),
     pub(super) trial: super::replica::Trial,
-    /// Fingerprint of the new CA during a rotation, and the start of the old CA's grace period on the
-    /// caller's clock, in ms.
+    /// Fingerprint of the new cluster CA during a CA rotation, and the time in ms (the `now_ms` of `tidy`)
+    /// from which the old CA's grace period is measured. The time is moved forward to delay the retry of a
+    /// proposal.
     pub(super) ca_changed: Option<([u8; 32], u64)>,
     /// Tick at which this member, as a witness, last tried to transfer leadership.
     pub(super) handed_over: Option<u64>,
-    /// Tick of the oldest write that has not been synced.
+    /// Tick of the oldest store write that has not been synced to disk.
     pub(super) unsynced: Option<u64>,
 }
 
@@ -337,7 +338,7 @@ impl<S: Store> RaftMember<S> {
     }
 
     /// Returns true if a majority of the voters other than `gone` have been reachable within the last two
-    /// election timeouts.
+    /// election timeouts. This member always counts as reachable.
     fn has_quorum_without(&self, gone: NodeId) -> bool {
         let voters = self.state().map(|state| state.voters()).unwrap_or_default();
         let left: Vec<NodeId> = voters.into_iter().filter(|id| *id != gone).collect();
@@ -368,8 +369,8 @@ impl<S: Store> RaftMember<S> {
         Ok(())
     }
 
-    /// Starts a leadership transfer to the voter `to`. The transfer can fail silently, so check the role
-    /// afterwards.
+    /// Starts a leadership transfer to the voter `to`, if this member is the leader. The transfer can fail
+    /// silently, so check the role afterwards.
     pub fn transfer_leader(&mut self, to: NodeId) {
         if self.failed.is_none() && self.node.raft.state == StateRole::Leader {
             self.node.transfer_leader(to.0);
@@ -406,11 +407,13 @@ impl<S: Store> RaftMember<S> {
     }
 }
 
-/// This member's commit-confirm countdown, and the retry state of the related proposals.
+/// This member's commit-confirm countdown for an unconfirmed policy revision, and the retry state of the
+/// related proposals.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Trial {
     pub(super) count: TrialCount,
-    /// Tick at which `ExpirePolicy` was last proposed. `left_proposed` is the same for `CountTrial`.
+    /// Tick at which the expiry of the unconfirmed revision (`ExpirePolicy`) was last proposed.
+    /// `left_proposed` is the same for the record of its remaining time (`CountTrial`).
     pub(super) end_proposed: Option<u64>,
     pub(super) left_proposed: Option<u64>,
 }

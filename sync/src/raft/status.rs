@@ -40,7 +40,8 @@ pub struct PeerProgress {
     pub id: NodeId,
     /// Highest index at which the peer's log is known to match the leader's.
     pub matched: u64,
-    /// True if the peer has responded since the last quorum check.
+    /// True if the peer has responded since the leader last checked that it has a quorum, which it does once
+    /// per election timeout.
     pub active: bool,
     /// True if a snapshot is in flight to the peer.
     pub snapshot: bool,

@@ -20,7 +20,7 @@ const HAND_OVER_EVERY: u64 = 10;
 const COUNTED_PART: u64 = 60;
 const COUNTED_MS: (u64, u64) = (1_000, 60_000);
 
-/// Grace period for members to obtain certificates from a new CA.
+/// Grace period during a CA rotation, in which members must obtain certificates from the new cluster CA.
 const OLD_CA_MS: u64 = 60_000;
 /// Delay before the leader proposes the retirement of the old CA again.
 const AGAIN_MS: u64 = 2_000;
@@ -70,8 +70,9 @@ impl<S: Store> RaftMember<S> {
         })
     }
 
-    /// Transfers leadership from a witness to a forwarding node that has caught up. A witness leads only when
-    /// no other member can, because the forwarding nodes are the consumers of the replicated state.
+    /// Transfers leadership from a witness to a forwarding node that has caught up. A witness should lead
+    /// only while no other member can, because the forwarding nodes are the consumers of the replicated
+    /// state.
     fn leave_lead_to_node(&mut self) {
         let is_witness =
             |id| self.state().and_then(|s| s.members.get(&id)).is_some_and(|m| m.role == Role::Witness);
@@ -100,8 +101,8 @@ impl<S: Store> RaftMember<S> {
         (format > state.format).then_some(Command::RaiseFormat { format, spoken })
     }
 
-    /// Returns the best voter to transfer leadership to. Prefers a recently active voter, then one that is
-    /// not a witness, then the most up-to-date log.
+    /// Returns the best other voter to transfer leadership to. Prefers a recently active voter, then one that
+    /// is not a witness, then the most up-to-date log.
     pub fn successor(&self) -> Option<NodeId> {
         self.successor_among(&self.state()?.voters())
     }

@@ -130,7 +130,7 @@ impl BatchWriter {
         self.item(&WireItem::Answered { shard, number, count });
     }
 
-    /// Marks the batch to show that the sender is waiting for it to be applied.
+    /// Marks the batch as urgent, so that the peer applies and acknowledges it immediately.
     pub fn awaited(&mut self) {
         self.item(&WireItem::Awaited);
     }

@@ -68,7 +68,7 @@ pub enum HeartbeatState {
     OneWay,
     /// The peer's heartbeats arrive, but its workers are not running.
     Hung,
-    /// Heartbeats flow in both directions.
+    /// Heartbeats flow in both directions, and the peer's workers are running.
     Alive,
     /// The peer's heartbeats have stopped.
     Silent,
@@ -137,8 +137,8 @@ pub struct Detector {
     me: Boot,
     config: DetectConfig,
     peers: BTreeMap<u16, WatchedPeer>,
-    /// End of the grace period after a local stall, during which this node sent no heartbeats. Until then, a
-    /// live peer stays alive even if its heartbeats do not list this node.
+    /// End of the grace period that follows a local stall. This node sent no heartbeats during the stall, so
+    /// until this time a live peer stays alive even if its heartbeats do not list this node.
     forgiving: Now,
     /// Number of heartbeats ignored because they came from an old incarnation.
     outdated: u64,
@@ -235,7 +235,7 @@ impl Detector {
     }
 
     /// Starts the grace period after a local stall. Each peer that was alive gets one detection time for its
-    /// heartbeats to arrive, and a second one to list this node again.
+    /// heartbeats to arrive, and a second one for them to list this node as received again.
     pub fn forgive(&mut self, now: Now) {
         let detection = self.detection_ms();
         self.forgiving = Now(now.0 + 2 * detection);
@@ -284,7 +284,8 @@ impl Detector {
     }
 
     /// Returns true if there are live peers and a heartbeat of each has reached this node or a third node
-    /// within the last half detection time. Otherwise more than one node is about to time out.
+    /// within the last half detection time. If false, a peer that still counts as alive may be about to time
+    /// out.
     pub fn is_fresh(&self, now: Now) -> bool {
         let half_ms = self.detection_ms() / 2;
         let direct = || self.peers.iter().filter(|(_, p)| p.state == HeartbeatState::Alive);
@@ -303,7 +304,8 @@ impl Detector {
         self.outdated
     }
 
-    /// Returns the peers whose heartbeats currently arrive, to be listed in this node's own heartbeats.
+    /// Returns the peers whose heartbeats currently arrive and whose workers are running, to be listed in
+    /// this node's own heartbeats.
     pub fn hearing(&self, now: Now) -> ArrayVec<HeardNode, NODES_MAX> {
         let detection = self.detection_ms();
         let heard = self.peers.iter().filter(|(_, p)| {

@@ -92,9 +92,11 @@ pub struct Heartbeat {
     pub capacity: u32,
     /// Digest of the sender's cluster view.
     pub view: u64,
-    /// Peers whose heartbeats the sender receives directly, with at most one incarnation per node.
+    /// Peers whose heartbeats the sender receives directly and whose workers are running, with at most one
+    /// incarnation per node.
     pub heard: ArrayVec<HeardNode, NODES_MAX>,
-    /// Time of the newest journal event that the sender knows of, in Unix ms. 0 if not advertised.
+    /// Time of the newest entry in the event journal that the sender knows of, in Unix ms. 0 if not
+    /// advertised.
     pub latest_ms: u64,
     /// Redundancy group advertisements.
     pub groups: ArrayVec<GroupAdvert, GROUPS_MAX>,
@@ -159,8 +161,8 @@ impl Heartbeat {
         }
     }
 
-    /// Encodes the heartbeat for the cluster format `agreed`. Returns the packet length, including the
-    /// authentication tag at the end, which the caller must fill in.
+    /// Encodes the heartbeat for the cluster format `agreed`, omitting the fields that this format lacks.
+    /// Returns the packet length, including the authentication tag at the end, which the caller must fill in.
     pub fn write(&self, cover: HeartbeatCover, agreed: Format, to: &mut [u8; HEARTBEAT_BYTES_MAX]) -> usize {
         let version = if agreed == Format::FIRST { VERSION_EXACT } else { VERSION_OPEN };
         let mut at = 0;

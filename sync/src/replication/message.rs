@@ -22,7 +22,8 @@ pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum number of idle queries in one [`WireItem::Ask`].
 pub const QUESTIONS_MAX: usize = 256;
 
-/// The reason for a resync. "Sender" and "receiver" identify the side that detects the need.
+/// The reason for a resync. Each variant states which side detects the need: the sender of the sessions, or
+/// their receiver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ResyncWhy {
@@ -34,8 +35,8 @@ pub enum ResyncWhy {
     Interrupted,
     /// Receiver: the two nodes disagreed on which nodes are in sync, so stale sessions could not be removed.
     ViewsDiffered,
-    /// Receiver: relayed new sessions were rejected because their origin was alive and should have sent them
-    /// itself. The origin has since died.
+    /// Receiver: new sessions that this peer relayed were rejected, because the node that created them was
+    /// alive and should have sent them itself. That node has since died.
     OriginDied,
     /// Receiver: the table had no capacity for some of the peer's sessions, and now has capacity again.
     RoomReturned,
@@ -99,7 +100,8 @@ pub enum Back {
     },
     /// The receiver had no capacity for some of the sender's sessions.
     NoRoom,
-    /// The receiver has applied a resync and had capacity for all its sessions.
+    /// A shard of the receiver that reported `NoRoom` has since applied a resync and had capacity for all its
+    /// sessions.
     Room,
     /// The receiver requests a resync.
     Wants { why: ResyncWhy },
@@ -140,7 +142,7 @@ impl NameKind {
 /// An item of a batch, in its wire representation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum WireItem<'a> {
-    /// Binds `number` to this name for the rest of the stream.
+    /// Binds `number` to this name on this stream, until a later item redefines the number.
     Name {
         kind: u8,
         number: u32,
@@ -167,12 +169,12 @@ pub(super) enum WireItem<'a> {
         number: u64,
         count: u32,
     },
-    /// A data connection that a control session has announced. Since format 1.
+    /// A data connection that a control session has announced (ALG gate). Since format 1.
     Gate(GateRecord),
     /// The idle timeout that the preceding session keeps from an earlier policy. Since format 1.
     KeptTimeout(KeptRecord),
-    /// The sender is waiting for this batch to be applied. Since format 1. In format 0, every batch is
-    /// treated this way.
+    /// Marks the batch as urgent: the receiver should apply and acknowledge it immediately. Since format 1.
+    /// In format 0, every batch is treated this way.
     Awaited,
     /// An unknown item from a later release, which is skipped.
     Later,

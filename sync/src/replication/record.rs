@@ -71,15 +71,15 @@ mod flag {
     pub(super) const SUPERSEDES: u8 = 4;
     /// The counters have 64 bits instead of 32.
     pub(super) const WIDE: u8 = 8;
-    /// The sender sees packets of the original direction itself.
+    /// The sending node itself sees packets of the original direction.
     pub(super) const SIGHTED_0: u8 = 16;
-    /// The sender sees packets of the reply direction itself.
+    /// The sending node itself sees packets of the reply direction.
     pub(super) const SIGHTED_1: u8 = 32;
     /// An ALG opened the session, and its parent follows. Since format 1: engines do not replicate such
     /// sessions in format 0.
     pub(super) const CHILD: u8 = 64;
     /// The session uses NAT, and its translated tuple follows. Since format 3: earlier formats allow no NAT
-    /// policy. This is the last free flag bit.
+    /// policy. With this flag, all eight bits are in use.
     pub(super) const TRANSLATED: u8 = 128;
 }
 
@@ -125,8 +125,8 @@ struct ParentRecord {
     reversed: u8,
 }
 
-/// Wire format of a [`tidegate_dataplane::session::copy::GateNote`]. IPv4 addresses are IPv4-mapped, and
-/// zones are indices into the stream's name dictionary.
+/// Wire format of an expected data connection, or ALG gate ([`tidegate_dataplane::session::copy::GateNote`]).
+/// IPv4 addresses are IPv4-mapped, and zones are indices into the stream's name dictionary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct GateRecord {
@@ -139,7 +139,8 @@ pub(super) struct GateRecord {
     pub(super) reversed: u8,
 }
 
-/// Wire format of a [`tidegate_dataplane::session::copy::KeptTimeout`]. IPv4 addresses are IPv4-mapped.
+/// Wire format of the idle timeout that a session retains from an earlier policy
+/// ([`tidegate_dataplane::session::copy::KeptTimeout`]). IPv4 addresses are IPv4-mapped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct KeptRecord {

@@ -86,7 +86,7 @@ const STALE: u32 = u32::MAX - 3;
 /// The local mapping for one of the sender's IDs.
 #[derive(Clone, Debug)]
 struct Meaning {
-    /// The local ID, or one of the sentinels above.
+    /// The local ID, or one of the sentinels `UNKNOWN`, `FULL`, `BAD` and `STALE`.
     here: u32,
     /// The name, if it was interned locally. Used to refresh a stale mapping.
     name: Option<Arc<str>>,
@@ -103,7 +103,8 @@ pub(super) fn numbers(copy: &Head) -> [(NameKind, u32); 4] {
 #[derive(Debug, Default)]
 pub(super) struct Dictionary {
     numbers: [Vec<Meaning>; NameKind::ALL.len()],
-    /// The last seen generation of the local name table ([`Names::turn`]).
+    /// The last seen generation of the local name table ([`Names::turn`]). It changes when IDs may have been
+    /// reassigned.
     turn: u32,
     /// True once the generation has changed, so that mappings may be stale.
     has_turned: bool,

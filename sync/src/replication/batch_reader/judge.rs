@@ -65,7 +65,8 @@ impl Judge {
         if supersedes == Some(id) || parent.is_some_and(|parent| parent.id == id) {
             return Err(Doubt::Identity);
         }
-        // A child session and its parent are both TCP, between the same hosts.
+        // A child session, such as an FTP data connection, must be TCP like its parent, so the parent's ports
+        // cannot be 0. The parent has the same hosts, so the record carries no addresses for it.
         if parent.is_some_and(|p| tuple.protocol != proto::TCP || p.ports.contains(&0)) {
             return Err(Doubt::Tuple);
         }
@@ -182,8 +183,8 @@ fn outside(wire: &OutsideRecord, inside: &Tuple) -> Result<TranslatedEnds, Doubt
     TranslatedEnds::of(&ends).filter(|_| inside.src.is_v4()).ok_or(Doubt::Tuple)
 }
 
-/// Returns true for a non-TCP tuple whose destination is a routed multicast group, as in a multicast template
-/// (J13). Only the original direction can have such a destination.
+/// Returns true for a non-TCP tuple whose destination is a routed multicast group, as in the template session
+/// of a multicast flow (J13). Only the original direction can have such a destination.
 fn to_group<A>(wire: &TupleRecord<A>, dst: Addr) -> bool {
     is_routed_group(dst) && wire.protocol != proto::TCP
 }

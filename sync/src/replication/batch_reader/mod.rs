@@ -37,7 +37,8 @@ pub struct BatchReaderConfig {
     pub uptime_ms: u64,
     /// Local time at which the link came up.
     pub up_at: Now,
-    /// Rate limit for this stream, in records per second. Excess records are rejected.
+    /// Rate limit for this stream, in records per second. Excess records are rejected. Name definitions and
+    /// control items, such as resync markers, do not count.
     pub records_per_s_max: u32,
 }
 
@@ -62,7 +63,8 @@ pub enum Doubt {
     NamesFull,
     /// The idle time exceeds the session's age, or the age or timeout is out of range.
     Age,
-    /// The session is older than the incarnation that created it, or its ID is otherwise impossible.
+    /// The session's age contradicts the uptime of the node that created it, or the session names itself as
+    /// its parent or as the session that it supersedes.
     Identity,
     /// The TCP state is impossible, or a non-TCP session has TCP state.
     Facts,
@@ -136,14 +138,15 @@ pub enum BatchReadError {
     },
 }
 
-/// Record counts for one batch by type, including rejected records.
+/// Record counts for one batch by type, including rejected records. ALG gates and retained timeouts are not
+/// counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Records {
     /// Session records.
     pub copies: u64,
     /// Session deletions.
     pub ends: u64,
-    /// Idle queries.
+    /// Idle queries, in which the peer asks whether this node has seen more recent packets of a session.
     pub questions: u64,
     /// Name definitions.
     pub names: u64,
@@ -161,7 +164,7 @@ pub struct Decoded {
     pub records: Records,
     /// Counts of rejected records, indexed by [`Doubt`].
     pub refused: [u64; Doubt::ALL.len()],
-    /// True if the sender is waiting for this batch to be applied.
+    /// True if the sender marked this batch as urgent, because it is waiting for the acknowledgement.
     pub awaited: bool,
     /// True if names were added to the name table. The shards must then receive the new table before their
     /// items.

@@ -1,5 +1,5 @@
 //! Node-wide replication control. The coordinator computes the cluster view, decides whether this node is in
-//! sync, has the last updates of a dead peer relayed, and schedules resyncs.
+//! sync, makes the shards relay the last updates of a dead peer, and schedules resyncs.
 //!
 //! [`Coordinator`] is a state machine without I/O. The caller passes in events together with `now`, and after
 //! each batch of calls drains the resulting commands with [`Coordinator::poll_order`]. The caller must also
@@ -9,7 +9,7 @@
 //! Each node decides for itself whether it is **in sync** and advertises the same state to all peers, so that
 //! their views agree. A node becomes in sync:
 //!
-//! - immediately, if it is the only full member;
+//! - immediately, if it is the only full member (a member that is not a witness);
 //! - when every live in-sync peer has completed a resync to the node's current incarnation;
 //! - after a timeout, if no live peer is in sync. The timeout gives unreachable members time to appear.
 //!
@@ -19,7 +19,8 @@
 //!   interruption or completed a resync;
 //! - after a partition, if its side had fewer in-sync nodes than the other side and its replication links
 //!   broke;
-//! - while its session table has no capacity for the sessions that peers own.
+//! - while its session table has no capacity for the sessions that live peers own;
+//! - while any of its workers is not running.
 //!
 //! A broken replication link changes nothing by itself while heartbeats continue: no node is dead, and having
 //! one in-sync node fewer would gain nothing.
@@ -52,7 +53,8 @@ use tidegate_dataplane::time::Now;
 const ORDERS_MAX: usize = 1_024;
 /// Minimum interval between the starts of two resyncs to the same peer.
 const RESYNC_PAUSE_MS: u64 = 1_000;
-/// Assumed maximum age of a peer's resync request when it arrives.
+/// Assumed maximum transit time of a peer's resync request. A resync that started within this time before the
+/// request arrived is taken to satisfy it.
 const WISH_MS: u64 = 300;
 /// Maximum time that a resync waits for the peer's view to match the local view. With different views the
 /// peer cannot sweep stale sessions, and the resync has to be repeated.
@@ -66,14 +68,15 @@ pub struct CoordinatorConfig {
     pub shards: u16,
 }
 
-/// Link and resync state of a full member. Heartbeat state is in the [`Detector`].
+/// Link and resync state of a full member (not a witness). Heartbeat state is in the [`Detector`].
 #[derive(Clone, Default, Debug)]
 struct MemberFacts {
     /// The peer's incarnation and the link number, while a replication link is up.
     link: Option<(u32, u64)>,
-    /// The peer incarnation that completed a resync to this node and has stayed reachable since.
+    /// The peer incarnation that completed a resync to this node. Cleared when the peer restarts, or when
+    /// this node finds that it missed updates during a stall or partition.
     caught_up: Option<u32>,
-    /// Number of the link that carried that resync.
+    /// Number of the replication link that carried the resync recorded in `caught_up`.
     by_link: u64,
     /// A partly applied resync from the peer: link number, resync number and the shards that have applied it.
     applying: Option<(u64, u64, BTreeSet<u16>)>,
@@ -99,19 +102,19 @@ pub struct Coordinator {
     me: Boot,
     shards: u16,
     detector: Detector,
-    /// All other full members. Empty until the membership is known.
+    /// All other full members, which excludes witnesses. Empty until the membership is known.
     members: BTreeMap<u16, MemberFacts>,
     /// Nodes that have a link but are not known to be full members. The membership change may arrive later.
     strangers: BTreeMap<u16, MemberFacts>,
     /// Members that only vote. Their heartbeats report which other nodes are alive.
     witnesses: BTreeSet<u16>,
-    /// Node numbers of this node and `members`.
+    /// Node numbers of all full members, including this node if it is one.
     nodes: BTreeSet<u16>,
     is_member: bool,
     standing: SyncState,
     workers_ok: bool,
     occupancy: (u32, u32, u32),
-    /// Time of the latest call, for stall detection.
+    /// Time of the latest input to the coordinator. A long gap until the next one indicates a process stall.
     last: Now,
     pauses: u64,
     /// When the last stall ended.
@@ -165,7 +168,8 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// Sets the full members of the cluster. `nodes` includes this node if it is a member.
+    /// Sets the full members of the cluster, which excludes witnesses. `nodes` includes this node if it is a
+    /// member.
     pub fn set_members(&mut self, nodes: &[u16], now: Now) {
         self.pass(now);
         self.is_member = nodes.contains(&self.me.node);
@@ -273,8 +277,8 @@ impl Coordinator {
         self.judge(now);
     }
 
-    /// Records that a worker stalled for longer than the detection time while the coordinator's thread kept
-    /// running.
+    /// Records that a worker stalled for longer than the failure detection time. Takes this node out of sync,
+    /// and starts the confirmation that the worker's policy is still current.
     pub fn worker_paused(&mut self, now: Now) {
         self.pass(now);
         self.paused(0, now);
@@ -430,7 +434,8 @@ impl Coordinator {
         }
     }
 
-    /// Starts the pending resyncs that are due, at most one per peer every `RESYNC_PAUSE_MS`.
+    /// Starts the pending resyncs to connected peers, at most one per peer every `RESYNC_PAUSE_MS`. A resync
+    /// first waits up to `VIEWS_MS` for the peer's view to match the local view.
     fn start_resyncs(&mut self, now: Now) {
         let digest = self.view.digest();
         let agrees = |node: u16| self.detector.facts(node).is_some_and(|facts| facts.view == digest);

@@ -10,7 +10,8 @@ use tidegate_dataplane::time::Now;
 pub enum CoordinatorOrder {
     /// Passes a new cluster view to all shards.
     View(Arc<ClusterView>),
-    /// Notifies all shards that a peer incarnation has died, so that they relay its most recent updates.
+    /// Notifies all shards that a peer incarnation has died, so that they relay its most recent updates to
+    /// the other peers.
     Died { it: Boot },
     /// Makes all shards send the peer every session that this node owns.
     Resync {
@@ -20,9 +21,10 @@ pub enum CoordinatorOrder {
     },
     /// Requests a resync from the peer, over the acknowledgement stream.
     AskResync { node: u16, why: AskWhy },
-    /// Allows all shards to resume session ageing.
+    /// Allows all shards to resume session ageing, which they suspend after a stall.
     Resume,
-    /// Confirms to all shards that the policy that the workers enforce is current.
+    /// Confirms to all shards that the policy that the workers enforce is current, so that they forward again
+    /// after a stall.
     PolicyInForce {
         /// When the policy was confirmed.
         at: Now,

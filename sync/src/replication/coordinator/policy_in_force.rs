@@ -4,7 +4,7 @@
 use super::{Coordinator, CoordinatorOrder};
 use tidegate_dataplane::time::Now;
 
-/// Policy revisions and the state of a pending confirmation.
+/// Policy revisions, and the state of the check after a stall that the enforced policy is still current.
 #[derive(Debug, Default)]
 pub(super) struct PolicySight {
     /// Newest revision that this node knows to be committed. `enforced` is the revision that the workers
@@ -40,11 +40,12 @@ impl Coordinator {
         }
     }
 
-    /// Confirms the policy to waiting workers once it is known to be current.
+    /// Confirms the policy to stalled workers once it is known to be current. This is immediate if only a
+    /// worker stalled.
     ///
-    /// Peers may have committed a new policy during a process stall, and their latest heartbeats are fresh
-    /// only after a detection time. The wait for a newer policy is limited to `patience_ms`, like the wait
-    /// for unreachable members.
+    /// If the entire process stalled, peers may have committed a new policy meanwhile. This node first waits
+    /// 1.25 detection times for fresh heartbeats. If they advertise a newer policy, it waits for the workers
+    /// to enforce that policy, but for at most `patience_ms`.
     pub(super) fn confirm_policy(&mut self, now: Now) {
         let Some(asked) = self.policy.asked else { return };
         let detection_ms = u64::from(self.detector.pace().detection_ms);

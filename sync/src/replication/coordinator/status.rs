@@ -14,13 +14,13 @@ pub struct CoordinatorStatus {
     pub in_sync: bool,
     /// The reason why this node is waiting to become in sync, or `None` if it is not waiting.
     pub waiting: Option<Waiting>,
-    /// Live in-sync peers that have not yet completed a resync to this node.
+    /// Live in-sync peers that have not yet completed a resync to this node, by node number.
     pub missing: Vec<u16>,
-    /// Whether the session table has no capacity for some sessions that peers own.
+    /// Whether the session table has no capacity for some sessions that live peers own.
     pub no_room: bool,
     /// Whether all local workers are running.
     pub workers_ok: bool,
-    /// Number of stalls longer than the detection time.
+    /// Number of process or worker stalls longer than the failure detection time.
     pub pauses: u64,
     /// Number of heartbeats ignored because they came from an old incarnation.
     pub outdated: u64,
@@ -48,7 +48,8 @@ pub struct PeerReport {
     pub link: Option<u64>,
     /// Whether the peer's current incarnation has completed a resync to this node.
     pub caught_up: bool,
-    /// The state that the peer advertises. `None` unless heartbeats flow in both directions.
+    /// The state that the peer advertises. `None` unless heartbeats flow in both directions and the peer's
+    /// workers are running.
     pub facts: Option<HeartbeatFacts>,
     /// Time since the peer's latest heartbeat arrived.
     pub last_heartbeat_age_ms: Option<u64>,

@@ -13,7 +13,7 @@ pub enum SyncState {
     InSync,
     /// This node is missing sessions, or may be.
     Waiting {
-        /// Start of the wait, from which timeouts are measured.
+        /// Start of the wait to become in sync, from which timeouts are measured.
         since: Now,
         why: Waiting,
     },
@@ -54,7 +54,8 @@ impl Coordinator {
         self.woke = Some(now);
         self.detector.forgive(now);
         self.standing = match self.standing {
-            // Continue the existing wait, without counting the time of the stall.
+            // The node is already out of sync. Keep its timeout running, without counting the time of the
+            // stall.
             SyncState::Waiting { since, why } => SyncState::Waiting { since: Now(since.0 + gap_ms), why },
             SyncState::InSync => SyncState::Waiting { since: now, why: Waiting::Paused },
         };
@@ -108,8 +109,8 @@ impl Coordinator {
         self.order(CoordinatorOrder::Event(CoordinatorEvent::CutOff));
     }
 
-    /// Moves this node to the in-sync state if the conditions are met. Otherwise requests the missing
-    /// resyncs.
+    /// Moves this node to the in-sync state if the conditions in the coordinator's module documentation are
+    /// met. Otherwise, after a stall or partition, requests the missing resyncs.
     pub(super) fn stand(&mut self, now: Now) {
         let SyncState::Waiting { since, why } = self.standing else { return };
         if !self.is_member {

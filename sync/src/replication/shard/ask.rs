@@ -51,8 +51,8 @@ impl Asking {
 
 impl Shard {
     /// Completes the rounds that are fully answered or have timed out, which expires the sessions that are
-    /// still idle. Then starts a round for the sessions that the engine's sweep has found. After a stall,
-    /// does nothing until the queued updates have been applied.
+    /// still idle. Then starts a round for the idle sessions that the engine's ageing sweep has found. Does
+    /// nothing while ageing is suspended after a stall.
     pub(super) fn ask(&mut self, book: &mut Book, now: Now) {
         if self.held {
             return;

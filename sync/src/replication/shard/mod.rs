@@ -53,16 +53,17 @@ const SOON_MS: u64 = 1;
 pub struct ShardConfig {
     /// Size at which a batch is sent immediately.
     pub flush_bytes: usize,
-    /// Interval between batches while latency matters: a peer is forwarding packets of sessions that it does
-    /// not own, or local packets are held until their sessions are replicated. The first change after an idle
-    /// period is sent immediately. Later changes are sent together at the end of the interval.
+    /// Interval between batches while latency matters: the peer is forwarding packets of sessions that it
+    /// does not own, or this node holds first packets until peers acknowledge their sessions. The first
+    /// change after an idle period is sent immediately. Later changes are sent together at the end of the
+    /// interval.
     pub flush_ms: u64,
-    /// Interval between batches while no packets depend on them.
+    /// Interval between batches while latency does not matter (see `flush_ms`).
     pub gather_ms: u64,
     /// Replaces `gather_ms` while many changes are pending.
     pub gather_many_ms: u64,
-    /// Number of full batches that may accumulate during the interval while no packets depend on them. They
-    /// are sent together, so that the peer wakes up only once.
+    /// Number of full batches that may accumulate during the interval while latency does not matter (see
+    /// `flush_ms`). They are sent together, so that the peer wakes up only once.
     pub gather_batches: usize,
     /// Approximate number of records that one call of [`Shard::run`] receives, and sends to each peer.
     pub records_per_run: usize,
@@ -111,13 +112,13 @@ pub struct Shard {
     /// When [`Shard::watch`] was last called.
     last: Option<Now>,
     held: bool,
-    /// Ageing resumes once all queued messages have been applied.
+    /// [`ToShard::Resume`] has arrived, and ageing resumes once all queued messages have been applied.
     resuming: bool,
     /// When this worker's last stall ended. `Some` until its policy has been confirmed as current.
     doubts_policy: Option<Now>,
     pauses: u64,
     stale: u64,
-    /// Tombstones below this log sequence number have been released.
+    /// Tombstones below this change log sequence number have been released, because no peer needs them.
     released: u64,
     by_one: u64,
     by_all: u64,
@@ -146,7 +147,8 @@ impl Shard {
         }
     }
 
-    /// Detects a worker stall. Must be called first in each iteration of the worker loop.
+    /// Detects a worker stall, if the view contains a live peer. Must be called first in each iteration of
+    /// the worker loop.
     ///
     /// After a stall longer than the detection time, ageing is suspended until the queued updates have been
     /// applied ([`ToShard::Resume`]), and forwarding is suspended until the policy is confirmed as current
@@ -243,7 +245,8 @@ impl Shard {
         self.exchange(peer).filter(|exchange| exchange.link == Some(link))
     }
 
-    /// Emits the resync requests that are due.
+    /// Emits the resync requests that are due, unless a resync in that direction is already running. A
+    /// request caused by a full session table waits until enough slots are free.
     fn say_wants(&mut self, book: &Book, now: Now, wire: &mut dyn ShardWire) {
         for exchange in self.exchanges.iter_mut().flatten() {
             let Some(link) = exchange.link else { continue };
@@ -291,8 +294,8 @@ impl Shard {
             (Some(one.map_or(sure, |one| one.max(sure))), all.min(sure))
         });
         (self.by_one, self.by_all) = (one.unwrap_or(u64::MAX), all);
-        // Held first packets wait only for connected peers. A peer that is reachable only from a third node
-        // cannot acknowledge, and would only delay them.
+        // First packets that are held until peers acknowledge their sessions wait only for connected peers. A
+        // peer that is reachable only from a third node cannot acknowledge, and would only delay them.
         let connected = || others().filter_map(linked).map(|l| sure(l));
         let by_one = connected().max().unwrap_or(u64::MAX);
         let by_all = connected().min().unwrap_or(u64::MAX);
