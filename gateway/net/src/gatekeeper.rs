@@ -43,7 +43,8 @@ pub enum TunnelKind {
     Full,
 }
 
-/// A request for a tunnel. Names are at most [`tidegate_gateway::token::NAME_BYTES_MAX`] printable bytes.
+/// A request for a tunnel. The app, federation and device names have at most
+/// [`tidegate_gateway::token::NAME_BYTES_MAX`] bytes and no control characters.
 #[derive(Debug)]
 pub struct TunnelRequest {
     /// The client's address and port.
@@ -52,13 +53,14 @@ pub struct TunnelRequest {
     pub proof: Proof,
     /// Value of the `Tidegate-App` header.
     pub app: Option<String>,
-    /// Value of the `Tidegate-Federation` header.
+    /// Value of the `Tidegate-Federation` header, which names a group of apps that share a login.
     pub federation: Option<String>,
     /// Value of the `Tidegate-Device` header.
     pub device: Option<String>,
     /// Value of the `Tidegate-Tunnel` header.
     pub kind: Option<TunnelKind>,
-    /// True if the client supports reconnect seeds.
+    /// True if the client supports reconnect seeds, from which it derives tokens to reconnect without
+    /// credentials.
     pub takes_seed: bool,
     /// True if the client requests DNS settings.
     pub asks_dns: bool,
@@ -93,7 +95,7 @@ pub enum Refusal {
     Unauthorized,
     /// HTTP 403 with a human-readable message: the client is authenticated but not authorized.
     NotAllowed(String),
-    /// HTTP 429: too many login attempts have failed.
+    /// HTTP 429: too many login attempts have failed or are waiting to be checked.
     TooMany { retry_after: Duration },
     /// HTTP 503 with a human-readable message.
     Unavailable(String),

@@ -54,7 +54,7 @@ impl TunnelHandle {
         self.0.link.send(packet)
     }
 
-    /// Sends a new reconnect seed to the client asynchronously.
+    /// Sends a new reconnect seed to the client asynchronously, if the client supports seeds.
     pub fn give_seed(&self, seed: GivenSeed) {
         self.0.seed.send_replace(Some(seed));
     }
@@ -91,7 +91,7 @@ impl PartialEq for TunnelHandle {
 
 impl Eq for TunnelHandle {}
 
-/// A reconnect seed and the ID of its federation, as sent to a client.
+/// A reconnect seed and the ID of the login (federation) that it belongs to, as sent to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GivenSeed {
     pub federation: FederationId,

@@ -21,15 +21,16 @@ pub struct ClientConfig {
     pub cas: Option<Vec<CertificateDer<'static>>>,
     /// Name of the app that uses the tunnel.
     pub app: Option<String>,
-    /// Name of the app's federation. All apps of a federation share one login.
+    /// Name of the app's federation, which is a group of apps on one device that share a login.
     pub federation: Option<String>,
     /// Name of this client device.
     pub device: Option<String>,
     /// Whether the tunnel serves one app or the entire device.
     pub kind: TunnelKind,
-    /// File that stores the reconnect seed across client restarts.
+    /// File that stores the reconnect seed across client restarts. The seed lets the client reconnect without
+    /// credentials.
     pub state: Option<PathBuf>,
-    /// Whether all of the federation's apps on this machine share the `state` file, and use it both to
+    /// Whether all apps on this machine that share a login (a federation) use the same `state` file, both to
     /// connect and to reconnect.
     pub is_state_shared: bool,
     /// Whether to request the DNS servers behind the tunnel from the gateway.
@@ -48,7 +49,7 @@ pub enum Credentials {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
     },
-    /// No credentials. The client relies on the login of another app in its federation.
+    /// No credentials. The client relies on the shared login of another app in its federation.
     Federation,
 }
 

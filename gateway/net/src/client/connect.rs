@@ -28,10 +28,11 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(4);
 const SENTENCE_BYTES_MAX: usize = 500;
 /// Delay before the gateway's next address is tried in parallel with the previous one.
 const NEXT_ADDRESS: Duration = Duration::from_millis(250);
-/// Maximum number of reconnect seeds tried on one connection. The gateway allows three requests per
-/// connection.
+/// Maximum number of reconnect seeds tried on one connection. The gateway allows three concurrent requests
+/// per connection, and one is left for the credentials.
 const SEEDS_TRIED: usize = 2;
-/// Interval at which an app without credentials checks whether its federation has logged in.
+/// Minimum interval at which an app without credentials checks whether another app of its federation has
+/// stored a shared login.
 const LOGIN_EVERY: Duration = Duration::from_secs(2);
 /// Maximum number of DNS servers, and of search domains, accepted from a gateway.
 const LISTED_MAX: usize = 16;
@@ -158,7 +159,7 @@ impl Dialler {
         connection
             .export_keying_material(&mut exporter, EXPORTER_LABEL, b"")
             .map_err(|_| Failure::later("cannot export TLS keying material".to_owned()))?;
-        // After a rejection, retry if another app of the federation has logged in again and stored a new
+        // After a rejection, retry if another app that shares this login has logged in again and stored a new
         // seed.
         for _ in 0..SEEDS_TRIED {
             let Some(token) = seed.token(&exporter) else { break };

@@ -44,9 +44,9 @@ impl Barred {
     }
 }
 
-/// Forwards packets from the device into the tunnel until the device fails, and returns that error. Blocked
-/// and oversized packets get an ICMP error, as from a router, so that applications need not wait for a
-/// timeout.
+/// Forwards packets from the device into the tunnel until the device fails, and returns that error. Oversized
+/// IPv4 packets are fragmented if they allow it. Other oversized packets and those of a blocked IP family get
+/// an ICMP error, as from a router, so that applications need not wait for a timeout.
 pub async fn carry_out(device: Arc<AsyncDevice>, sender: PacketSender, barred: Arc<Barred>) -> io::Error {
     let mut back = ToHost::new(device.clone());
     let mut read = vec![0; VIRTIO_NET_HDR_LEN + usize::from(u16::MAX)];
@@ -70,7 +70,8 @@ fn send(packet: &[u8], sender: &PacketSender, barred: &Barred, back: &mut ToHost
     let answer = match barred.bars(packet) {
         true => no_route(packet),
         false => match sender.send(packet) {
-            // While the tunnel is down, drop the packet silently. The sender will retransmit it.
+            // While the tunnel is down, drop the packet silently and leave retransmission to the application
+            // or its TCP stack.
             Ok(()) | Err(NotSent::Closed) => None,
             Err(NotSent::TooLarge { longest }) => match too_long(packet, longest) {
                 TooLong::Pieces(pieces) => {

@@ -1,4 +1,5 @@
-//! Stores the reconnect seed (B7) in memory and, optionally, in a state file.
+//! Stores the reconnect seed (B7) in memory and, optionally, in a state file. The seed is a secret from the
+//! gateway, from which the client derives tokens to reconnect without credentials.
 
 use super::config::{BadClientConfig, ClientConfig};
 use crate::tunnel::GivenSeed;
@@ -17,7 +18,7 @@ const FILE_BYTES_MAX: u64 = 4096;
 /// Holds the reconnect seed and generates reconnect tokens from it.
 pub(super) struct KeptSeed {
     file: Option<PathBuf>,
-    /// Whether other apps of the federation also write the file.
+    /// Whether other apps that share this login (a federation) also write the file.
     is_shared: bool,
     app: String,
     content: Content,
@@ -32,7 +33,7 @@ pub(super) struct KeptSeed {
 struct Content {
     /// URL of the gateway for which the seed is valid.
     gateway: String,
-    /// The app's name, or the federation's name in a shared file.
+    /// The app's name or, in a file that apps with one login share, the name of their federation.
     app: String,
     seed: Option<Numbered>,
 }
@@ -176,7 +177,7 @@ impl KeptSeed {
     }
 }
 
-/// Deletes the shared state when the federation's last app exits, which logs the user out.
+/// Deletes the shared state file when the last app that uses it exits, which discards the saved login.
 impl Drop for KeptSeed {
     fn drop(&mut self) {
         let (Some(path), Some(users)) = (&self.file, &self.users) else { return };

@@ -99,10 +99,10 @@ pub enum Denied {
     /// The client is authenticated but not authorized.
     #[error("the gateway's policy does not allow this tunnel: {0}")]
     NotAllowed(String),
-    /// The server is not a tunnel gateway.
+    /// The server is not a tunnel gateway, sent an unexpected HTTP status, or violated HTTP/3.
     #[error("cannot use this server as a tunnel gateway: {0}")]
     NoGateway(String),
-    /// Another client has taken over the tunnel.
+    /// Another client with the same user, device and app has taken over the tunnel.
     #[error(
         "another client with the same user, device and app has taken over the tunnel; give this client a \
          different device name (`--device`), or stop the other client"
@@ -143,7 +143,7 @@ impl Client {
     /// within a Tokio runtime.
     ///
     /// # Errors
-    /// Fails if the configuration is invalid or the UDP socket cannot be opened.
+    /// Fails if the configuration is invalid, the state file is unusable, or the UDP socket cannot be opened.
     pub fn start(config: ClientConfig, inner: Box<dyn InnerPackets>) -> Result<Client, BadClientConfig> {
         let names = [("app", &config.app), ("federation", &config.federation), ("device", &config.device)];
         if let Some((what, _)) =
@@ -228,8 +228,8 @@ struct Keeper {
     inner: Box<dyn InnerPackets>,
     changes: mpsc::Sender<Change>,
     link: watch::Sender<Option<PacketLink>>,
-    /// The gateway's last known address. While `is_there` is true, the next attempt uses it without a DNS
-    /// lookup.
+    /// The gateway's last known address. `is_there` is true if the last connection attempt succeeded, and the
+    /// next attempt then uses this address without a DNS lookup.
     remote: Option<SocketAddr>,
     is_there: bool,
     lost_at: Option<Instant>,

@@ -120,7 +120,7 @@ struct Pulse {
     keep_alive: Duration,
     sent: (u64, Instant),
     received: u64,
-    /// Time at which a check first found that datagrams were sent but none were received.
+    /// Time at which `is_dead` first found that datagrams had been sent to the gateway but none received.
     unanswered: Option<Instant>,
 }
 

@@ -29,8 +29,8 @@ pub struct ServerConfig {
     pub secret: [u8; 32],
     /// Maximum number of concurrent connections. Further connections are refused.
     pub connections_max: usize,
-    /// Maximum number of concurrent handshakes. Further connections are refused. Above half of this limit,
-    /// clients must first validate their address with a QUIC Retry.
+    /// Maximum number of concurrent handshakes, of which one host may use a quarter. Further connections are
+    /// refused. Above half of this limit, clients must first validate their address with a QUIC Retry.
     pub handshakes_max: usize,
     /// A connection whose tunnel is not up after this time is closed (B4: 30 s).
     pub up_within: Duration,

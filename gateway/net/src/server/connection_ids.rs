@@ -11,7 +11,8 @@ use ring::hmac;
 use std::time::Duration;
 
 const RANDOM_BYTES: usize = 6;
-/// Long enough to avoid sending stateless resets in response to non-QUIC packets.
+/// Length of the truncated HMAC in a connection ID. It is long enough that non-QUIC packets rarely pass
+/// validation and cause a stateless reset.
 const SIGNATURE_BYTES: usize = 2;
 
 /// Generates connection IDs, and validates IDs that were generated with the same key.

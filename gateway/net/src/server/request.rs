@@ -19,7 +19,7 @@ pub(super) struct Asked {
     pub(super) device: Option<String>,
     pub(super) kind: Option<TunnelKind>,
     /// True if the client sent a header that shows support for Tidegate's extensions. Other clients get no
-    /// seed, because they may treat an unknown capsule as an error.
+    /// reconnect seed, because they may treat an unknown capsule as an error.
     pub(super) takes_seed: bool,
     /// True if the client requested DNS settings with the `Tidegate-DNS` header.
     pub(super) asks_dns: bool,
@@ -66,7 +66,7 @@ impl From<Refusal> for Denial {
                 .with("www-authenticate", "Basic realm=\"tidegate\""),
             Refusal::NotAllowed(sentence) => Denial::new(403, sentence),
             Refusal::TooMany { retry_after } => {
-                // Round up, because a retry that comes too early counts as another attempt.
+                // Round up, because a retry that comes too early would be refused again.
                 let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
                 Denial::new(429, "too many failed login attempts").with("retry-after", seconds.to_string())
             }
@@ -129,7 +129,7 @@ fn check_target(fields: &Fields) -> Result<(), Denial> {
     if fields.get(":protocol") != Some("connect-ip") {
         return Err(Denial::new(501, "only the connect-ip protocol is supported"));
     }
-    // Any other path is treated as a request for an unrestricted tunnel.
+    // A path without the `PATH` prefix is treated as a request for a tunnel to any target and IP protocol.
     let Some(scope) = scope else { return Ok(()) };
     match scope.replace("%2A", "*").replace("%2a", "*").as_str() {
         "*/*/" => Ok(()),

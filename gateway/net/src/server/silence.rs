@@ -19,7 +19,7 @@ pub(super) struct Watch(mpsc::Sender<Watched>);
 struct Watched {
     connection: Connection,
     dpd: Duration,
-    /// Number of UDP datagrams received as of the last check.
+    /// Total number of UDP datagrams received on the connection when `is_alive` last ran.
     datagrams: u64,
     heard: Instant,
 }

@@ -10,7 +10,7 @@ use tidegate_dataplane::engine::{Book, Peer};
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 
-/// Number of pending changes from which the longer batch interval applies, if no packets depend on them. This
+/// Number of pending changes from which `gather_many_ms` replaces `gather_ms` as the batch interval. This
 /// corresponds to 8,000 changes per second.
 const MANY: usize = 64;
 /// Maximum backoff between repeated resync requests.
@@ -26,8 +26,8 @@ const ANSWERS_MAX: usize = 256;
 const AWAITED_MS: u64 = 100;
 /// Approximate size of an encoded record.
 const RECORD_BYTES: usize = 96;
-/// How long a peer counts as forwarding packets of sessions that it does not own, after its last report of
-/// one.
+/// How long a peer counts as forwarding packets of sessions that it does not own, after it last sent an
+/// update of such a session. During this time, the short batch interval applies.
 const SHARES_MS: u64 = 10_000;
 
 /// A pending resync request, which is repeated with exponential backoff.
@@ -68,7 +68,7 @@ pub(super) struct ResyncOut {
     /// Digest of the view when the resync began. `None` before the begin marker is sent, and after a view
     /// change.
     pub(super) view: Option<u64>,
-    /// Sessions of other owners are also sent if a local observation was logged for them at or after this
+    /// Sessions that other nodes own are also sent if this node logged a change to them at or after this log
     /// sequence number.
     pub(super) observed_since: u64,
     pub(super) phase: Phase,
@@ -121,8 +121,8 @@ pub(super) struct Unacked {
     pub(super) awaited: bool,
 }
 
-/// A pending answer to a peer's idle queries. It is sent once the log has been sent up to sequence number
-/// `after`.
+/// A pending answer to a peer's idle queries. It is sent once the change log has been sent up to sequence
+/// number `after`, so that it follows the session updates that the queries caused.
 #[derive(Debug)]
 pub(super) struct DueAnswer {
     pub(super) after: u64,
@@ -147,11 +147,11 @@ pub(super) struct PeerExchange {
     pub(super) finished_at: Now,
     /// When the last batch that requests an immediate acknowledgement was finished.
     pub(super) awaited_at: Now,
-    /// A finished batch that did not fit into the ring.
+    /// A finished batch that has not been written to the outgoing ring yet, usually because the ring is full.
     pub(super) blocked_batch: Option<(Unacked, Vec<u8>)>,
     /// Sequence number of the next log entry to send.
     pub(super) cursor: u64,
-    /// The last run exhausted its budget before it reached the head of the log.
+    /// The last `Shard::run` exhausted its record budget before it reached the head of the change log.
     pub(super) is_behind: bool,
     /// All sent entries below this sequence number are acknowledged. A new link to the same incarnation
     /// resumes here.
@@ -161,8 +161,8 @@ pub(super) struct PeerExchange {
     pub(super) complete_below: u64,
     /// The peer is missing records that only a resync can deliver.
     pub(super) needs_resync: bool,
-    /// While `needs_resync` is set, the sequence number from which the peer may have missed local
-    /// observations.
+    /// While `needs_resync` is set, the log sequence number from which the peer may have missed this node's
+    /// changes, including those to sessions that other nodes own.
     pub(super) unheard_from: u64,
     /// The peer has no capacity for some of this node's sessions.
     pub(super) peer_is_full: bool,
@@ -176,23 +176,27 @@ pub(super) struct PeerExchange {
     pub(super) completes_resync: Option<u64>,
     pub(super) want_out: Option<Want>,
     pub(super) due_answers: VecDeque<DueAnswer>,
-    /// When the peer last reported a packet of a session that it does not own. Such a peer needs updates
-    /// without delay.
+    /// When the peer last sent an update of a session that it neither created nor owns. The peer forwards
+    /// packets of that session, so it needs updates without delay.
     pub(super) shares_at: Option<Now>,
 
     // Receive state.
     pub(super) usual_delay: UsualDelay,
-    /// The newest mark-and-sweep generation. It only increases during the life of the process.
+    /// The newest mark-and-sweep generation. Received sessions are marked with a generation, so that the
+    /// sweep after a resync can find those that the resync omitted. It only increases during the life of the
+    /// process.
     pub(super) mark: u32,
-    /// The first generation of the peer's current incarnation.
+    /// The first mark-and-sweep generation of the peer's current incarnation.
     pub(super) boot_mark: u32,
-    /// The generation assigned to received sessions, by stream.
+    /// The mark-and-sweep generation assigned to received sessions, by stream.
     pub(super) marks: Vec<u32>,
     pub(super) resync_in: Option<ResyncIn>,
     pub(super) want_in: Option<Want>,
-    /// Number of sessions dropped for lack of capacity since the peer's latest resync began.
+    /// Number of the peer's sessions dropped because the local table was full, since the peer's latest resync
+    /// began.
     pub(super) missed: u64,
-    /// Whether the node has been notified that sessions were dropped.
+    /// Whether `ShardNews::NoRoom` has been reported for the peer's sessions, and `ShardNews::Room` has not
+    /// followed yet.
     pub(super) no_room: bool,
 
     pub(super) sent: SentRecords,
@@ -244,8 +248,8 @@ impl PeerExchange {
         }
     }
 
-    /// Resets the state for a new incarnation of the peer. The peer has no sessions and needs a resync, and
-    /// the marks of its previous incarnation no longer count.
+    /// Resets the state for a new incarnation of the peer. The peer has no sessions and needs a resync. A new
+    /// mark-and-sweep generation distinguishes its sessions from those that its previous incarnation sent.
     pub(super) fn begin_boot(&mut self, it: Boot, head: u64, now: Now) {
         self.it = it;
         self.mark += 1;
@@ -261,8 +265,8 @@ impl PeerExchange {
     pub(super) fn begin_link(&mut self, link: u64, streams: u16, config: &ShardConfig, now: Now) {
         self.end_link(config, now);
         self.link = Some(link);
-        // The clock of a paused VM may have stopped too. Reset the baseline, so that the peer's batches do
-        // not appear late.
+        // The clock of a paused VM may have stopped too. Reset the transit delay baseline, so that the peer's
+        // batches do not appear late.
         self.usual_delay = UsualDelay::default();
         self.marks = vec![self.mark; usize::from(streams)];
         self.cursor = self.acked_below;
@@ -342,7 +346,8 @@ impl PeerExchange {
         from_one_to_the_next.saturating_sub(now.since(self.finished_at))
     }
 
-    /// Returns true if packets on this node or on the peer depend on prompt replication.
+    /// Returns true if packets depend on prompt replication: the peer forwards packets of sessions that it
+    /// does not own, or this node holds first packets until their sessions are acknowledged.
     fn is_waited_for(&self, book: &Book, now: Now) -> bool {
         self.shares_at.is_some_and(|at| now.since(at) < SHARES_MS) || book.holds_packets()
     }

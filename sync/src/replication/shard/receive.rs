@@ -1,4 +1,4 @@
-//! Receive path: applies messages from the node and items from peers.
+//! Receive path of a shard: applies messages from the node's I/O tasks and items from peers.
 
 use super::peer::{DueAnswer, PeerExchange, ResyncIn};
 use super::{Item, ResyncWhy, Shard, ShardNews, ShardWire, ToShard};
@@ -255,8 +255,8 @@ impl PeerExchange {
         }
     }
 
-    /// Completes an incoming resync after its sweep. Notifies the node, or requests another resync if
-    /// sessions were dropped for lack of capacity.
+    /// Completes an incoming resync after its sweep. Reports `ShardNews::ResyncApplied`, or requests another
+    /// resync if sessions were dropped for lack of capacity.
     fn resync_applied(&mut self, view: u64, now: Now, wire: &mut dyn ShardWire) {
         let (Some(resync), peer) = (self.resync_in.take(), self.peer) else { return };
         if self.missed > 0 {

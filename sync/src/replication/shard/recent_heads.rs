@@ -1,4 +1,5 @@
-//! Tracks the log position from which local observations may not have reached all nodes.
+//! Tracks the change log position from which this node's session updates may not have reached all nodes. A
+//! resync repeats these updates, even for sessions that other nodes own.
 //!
 //! Each stream is ordered, but there is no ordering between nodes. An update from a replica may reach the
 //! session owner only after the owner has sent the session to another node.
@@ -6,8 +7,8 @@
 use std::collections::VecDeque;
 use tidegate_dataplane::time::Now;
 
-/// Upper bound, in all but extreme cases, on the time that a local observation takes to reach the session
-/// owner and, through the owner, all other nodes.
+/// Upper bound, in all but extreme cases, on the time that this node's update of a session takes to reach the
+/// session owner and, through the owner, all other nodes.
 const LATELY_MS: u64 = 60_000;
 /// Sampling interval.
 const SAMPLE_MS: u64 = 1_000;

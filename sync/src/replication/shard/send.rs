@@ -15,7 +15,8 @@ const SLICE: usize = 64;
 const SCAN_PRICE: usize = 16;
 
 impl Shard {
-    /// Sends the records that are due to each connected peer, until its ring is full.
+    /// Sends the records that are due to each connected peer. Stops for a peer when its ring is full, too
+    /// many batches are unacknowledged, or `records_per_run` is reached.
     pub(super) fn send(&mut self, book: &Book, now: Now, wire: &mut dyn ShardWire) {
         for exchange in self.exchanges.iter_mut().flatten() {
             if exchange.link.is_some() {
@@ -33,7 +34,8 @@ impl Shard {
         }
     }
 
-    /// Starts sending all sessions that this node owns to `peer`.
+    /// Starts a resync that sends `peer` all sessions that this node owns, and other sessions that it has
+    /// recently updated. Does nothing if the peer's link is down.
     pub(super) fn begin_resync(&mut self, peer: Peer, number: u64, now: Now) {
         let lately = self.recent_heads.since(now);
         if let Some(exchange) = self.exchange(peer).filter(|exchange| exchange.link.is_some()) {
@@ -171,7 +173,8 @@ impl PeerExchange {
         }
     }
 
-    /// Adds the answers to idle queries whose related log entries have been sent.
+    /// Adds the answers to the peer's idle queries, once the session updates that those queries caused have
+    /// been sent.
     fn send_answers(&mut self) {
         while let Some(answer) = self.due_answers.pop_front_if(|a| a.after <= self.cursor) {
             self.writer.answered(answer.shard, answer.number, answer.count);
@@ -232,8 +235,8 @@ impl PeerExchange {
         }
     }
 
-    /// Prevents the resyncs in progress from causing a sweep, because a view change may have made them omit
-    /// sessions.
+    /// Prevents the resyncs in progress from causing a sweep of stale sessions, because a view change may
+    /// have made them omit sessions.
     pub(super) fn view_changed(&mut self) {
         if let Some(resync) = &mut self.resync {
             resync.view = None;
@@ -244,8 +247,8 @@ impl PeerExchange {
     }
 }
 
-/// Writes the session in `slot`, its retained timeout and its announced data connections to the batch.
-/// Returns false if there is no session to send.
+/// Writes the session in `slot` to the batch, with any timeout that it retains from an earlier policy and its
+/// expected data connections (ALG gates). Returns false if there is no session to send.
 fn tell(writer: &mut BatchWriter, book: &Book, names: &Names, slot: SlotId, now: Now) -> bool {
     let Some(copy) = book.copy(slot, now) else { return false };
     writer.copy(&copy, names);

@@ -37,7 +37,7 @@ pub struct Received {
     pub no_room: u64,
     /// Session records and deletions that the engine rejected.
     pub refused: u64,
-    /// Idle queries answered.
+    /// Idle queries received.
     pub questions: u64,
     /// Batches delivered to this shard.
     pub batches: u64,
@@ -52,13 +52,14 @@ pub struct PeerStatus {
     pub it: Boot,
     /// Link number, or `None` while the link is down.
     pub link: Option<u64>,
-    /// Log entries not yet sent.
+    /// Change log entries not yet sent, or 0 while the link is down.
     pub lag_entries: u64,
     /// Bytes encoded but not yet acknowledged.
     pub pending_bytes: u64,
     /// Batches sent but not yet acknowledged.
     pub batches_unacked: u64,
-    /// The peer has acknowledged all changes below this log sequence number.
+    /// The peer has acknowledged all changes below this log sequence number. Does not advance while the peer
+    /// needs a resync.
     pub acked: u64,
     /// The outgoing resync, if any: its number, its start time (ms of [`tidegate_dataplane::time::Now`]) and
     /// the number of sessions sent so far.
@@ -75,7 +76,7 @@ pub struct PeerStatus {
     pub received: Received,
     /// Number of records that the engine rejected, by the stable name of the reason.
     pub refused: Vec<(&'static str, u64)>,
-    /// Number of resyncs requested, indexed like [`ResyncWhy::ALL`].
+    /// Number of times that this shard found a resync necessary, by reason, indexed like [`ResyncWhy::ALL`].
     pub resyncs: [u64; ResyncWhy::ALL.len()],
 }
 

@@ -28,13 +28,13 @@ pub trait ShardWire {
 
 /// An item from a peer that the [`crate::replication::BatchReader`] has validated and assigned to this shard.
 #[derive(Clone, PartialEq, Debug)]
-#[allow(clippy::large_enum_variant)] // Nearly all items are `Copy`.
+#[allow(clippy::large_enum_variant)] // Nearly all items are `Item::Copy`, the largest variant.
 pub enum Item {
     /// The peer's current state of a session.
     Copy(SessionCopy),
     /// A session deletion.
     End(EndNote),
-    /// A data connection that a control session has announced.
+    /// A data connection that a control session has announced (ALG gate).
     Gate(GateNote),
     /// The idle timeout that the preceding session keeps from an earlier policy.
     KeptTimeout(KeptTimeout),
@@ -101,8 +101,8 @@ pub enum ToShard {
     Format(Format),
     /// The port blocks from which this node may allocate NAT ports.
     NatPorts(PortBlocks),
-    /// Ageing may resume after a stall, because the links are up again and queued updates have been handed
-    /// over. Takes effect once [`ShardWire::next`] has returned all queued messages.
+    /// Ageing may resume after a stall, because the node is in sync again or has stopped replicating. Takes
+    /// effect once [`ShardWire::next`] has returned all queued messages.
     Resume,
     /// The local policy was current at this time. A worker whose stall had ended by then may forward again.
     PolicyInForce(Now),
@@ -172,7 +172,8 @@ pub enum ShardNews {
         number: u64,
     },
     /// This shard has applied a complete resync from the peer, and has removed the sessions that no longer
-    /// exist there. Reported only if the views matched throughout the resync.
+    /// exist there. Reported only if the views matched throughout the resync and all its sessions fitted into
+    /// the table.
     ResyncApplied {
         peer: Peer,
         link: u64,
@@ -198,9 +199,11 @@ pub enum ShardNews {
         /// When the resync became necessary.
         since: Now,
     },
-    /// A session from the peer did not fit into the table. Not repeated until after [`ShardNews::Room`].
+    /// A session from the peer did not fit into the table. Not repeated until after [`ShardNews::Room`] or a
+    /// restart of the peer.
     NoRoom { peer: Peer, link: u64 },
-    /// All sessions of the peer's latest resync fitted into the table.
+    /// All sessions of the peer's latest resync fitted into the table. Reported only after
+    /// [`ShardNews::NoRoom`].
     Room { peer: Peer, link: u64 },
     /// This worker stalled for `ms` milliseconds. Ageing is suspended until [`ToShard::Resume`], and
     /// forwarding until [`ToShard::PolicyInForce`].
