@@ -79,7 +79,8 @@ impl PolicyFile {
         }
     }
 
-    /// Returns true if the zone's `services` would permit a new connection like this one.
+    /// Returns true if the `services` list of the client's zone would permit a new connection like this one.
+    /// Also returns true if the zone has no such list or is not in the policy.
     pub fn lets_in(&self, connection: &OwnConnection) -> bool {
         let zone = self.zones.iter().find(|zone| *zone.name == *connection.zone);
         let Some(services) = zone.and_then(|zone| zone.services.as_ref()) else { return true };

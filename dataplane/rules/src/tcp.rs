@@ -7,7 +7,7 @@ use crate::names::{ClassId, Names, NamesFull};
 use crate::objects::Ttl;
 use crate::timeouts::TimeoutSource;
 
-/// Idle timeout after the last ACK of a close, in seconds (J6).
+/// Idle timeout after the final ACK of a TCP FIN exchange, in seconds (J6).
 const LAST_ACK_S: u32 = 2;
 
 /// `tcp.time_wait` in compiled form (J6).
@@ -15,7 +15,7 @@ const LAST_ACK_S: u32 = 2;
 pub enum TimeWait {
     /// A closed session gets this timeout class.
     Class(ClassId),
-    /// A closed session keeps its service class.
+    /// A closed session keeps the idle timeout that it had while it was established.
     Ageout,
 }
 
@@ -26,15 +26,16 @@ pub struct TcpPolicy {
     pub initial: ClassId,
     /// Timeout after the second FIN (J6).
     pub time_wait: TimeWait,
-    /// Timeout class after the last ACK of a close: 2 s (J6).
+    /// Timeout class after the final ACK of the FIN exchange: 2 s (J6).
     pub last_ack: ClassId,
-    /// `time_wait` counts from the first FIN (J6).
+    /// Apply the `time_wait` timeout from the first FIN instead of the second (J6).
     pub half_close_time_wait: bool,
     /// A valid RST ends the session immediately (J5).
     pub rst_invalidate: bool,
     /// A completed FIN exchange ends the session immediately (J6).
     pub fin_invalidate: bool,
-    /// Drop a first packet that is not a SYN (J7).
+    /// Drop a TCP packet that has no session and is not a SYN (J7). Packets from a tunnel use
+    /// `syn_check_in_tunnel` instead.
     pub syn_check: bool,
     /// Drop payload sent before the handshake completes (J7).
     pub strict_syn_check: bool,
@@ -49,7 +50,8 @@ pub struct TcpPolicy {
     pub mss_max: Option<u16>,
     /// Like `syn_check`, for packets from a tunnel (J7).
     pub syn_check_in_tunnel: bool,
-    /// MSS clamp for SYNs that enter or leave a tunnel. `None` falls back to `mss_max` (J8).
+    /// MSS clamp for SYNs that enter or leave a tunnel. `None` falls back to `mss_max`. In either case, the
+    /// MSS is also clamped to fit the tunnel's MTU (J8).
     pub mss_tunnel: Option<u16>,
 }
 

@@ -26,7 +26,7 @@ pub enum TimeoutSource {
     TcpInitial,
     /// `tcp.time_wait`: both sides have sent FIN (J6).
     TcpTimeWait,
-    /// Two seconds after the last ACK of a close (J6).
+    /// Two seconds after the final ACK of the FIN exchange (J6).
     TcpLastAck,
     /// A timeout from an earlier policy on another node. It applies until the session's next packet (F7).
     EarlierPolicy,
@@ -67,8 +67,8 @@ pub struct TimeoutClass {
 }
 
 impl TimeoutClass {
-    /// Returns the finite class that replaces this `never` class once `never` sessions exceed their share of
-    /// the table (F6).
+    /// Returns the class with the maximum finite timeout that replaces this `never` class once sessions
+    /// without a timeout exceed their share of the session table (F6).
     pub(crate) fn fallback(self) -> TimeoutClass {
         TimeoutClass { timeout_ms: Some(u64::from(TIMEOUT_S_MAX) * 1000), source: self.source, early: None }
     }
@@ -89,8 +89,8 @@ impl TimeoutClass {
 mod tests {
     use super::*;
 
-    /// Fails if the minimum timeout is missing (as in the vendor's literal rule), if a percentage is not
-    /// relative to the class's own timeout, or if a `never` session expires.
+    /// Fails if ageing can shorten a timeout below `AGGRESSIVE_MS_MIN`, if a percentage is not relative to
+    /// the class's own timeout, or if a `never` session expires.
     #[test]
     fn j21_j22_how_long_a_session_may_idle_while_ageing_is_aggressive() {
         use Cutoff::{Percent, Seconds};
@@ -98,7 +98,7 @@ mod tests {
             (Some(1800), None, Some(1_780_000)),
             (Some(60), None, Some(40_000)),
             (Some(21), None, Some(3_000)),
-            // A handshake, whose entire timeout equals the cutoff.
+            // The timeout of a TCP handshake, which equals the 20 s cutoff.
             (Some(20), None, Some(3_000)),
             (Some(4), None, Some(3_000)),
             (Some(2), None, Some(2_000)),

@@ -1,6 +1,6 @@
 //! Tracks the IDs of names and timeout classes that sessions use.
 
-/// A kind of ID.
+/// The kind of policy object that a numeric ID in a session refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NumberKind {
     Zone,

@@ -22,7 +22,8 @@ pub struct WireGuardSettings {
     pub group: GroupId,
     /// The UDP port on which the gateway listens.
     pub port: u16,
-    /// Name of the interface on which standby nodes forward traffic for peers to the group's virtual address.
+    /// Name of the interface through which standby nodes forward packets for WireGuard peers to the active
+    /// node. The next hop is the group's virtual address on this interface.
     pub inside: Arc<str>,
     /// The gateway's public key. A node whose private key does not match does not serve WireGuard.
     pub public_key: PublicKey,

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 /// Timeout for committing the new addresses.
 const WITHIN: Duration = Duration::from_secs(30);
-/// Delay before retrying the proposal.
+/// Delay before proposing the new addresses again after a refusal or an error.
 const AGAIN: Duration = Duration::from_secs(5);
 
 /// Decides at startup which addresses to advertise, and saves them in the identity if they changed.
@@ -39,8 +39,8 @@ pub(super) fn settle(directory: &Directory, identity: &mut Identity, listen: &[S
     }
 }
 
-/// Returns true if this member is known not to be behind NAT. A positive result is persisted in a marker
-/// file.
+/// Returns true if this member is known not to be behind NAT: `listen` is empty, or all advertised addresses
+/// are local. A positive result is persisted in a marker file, and holds from then on.
 pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[SocketAddr]) -> bool {
     let mark = directory.path().join(OWN_ADDRESSES);
     if mark.exists() {
@@ -58,7 +58,8 @@ pub(super) fn are_own(directory: &Directory, identity: &Identity, listen: &[Sock
 }
 
 /// Returns the listen addresses if they should replace the advertised ones. That is the case if no advertised
-/// address is local any more (`any_here` is false), or if `listen` only adds addresses.
+/// address is local any more (`any_here` is false), or if `listen` only adds addresses. Returns `None` if the
+/// member may be behind NAT (`is_own` is false), or if `listen` is not valid for advertising.
 fn changed(
     advertised: &[SocketAddr],
     listen: &[SocketAddr],
@@ -111,7 +112,7 @@ mod tests {
 
     #[test]
     fn new_addresses_take_the_place_of_those_that_are_gone() {
-        // Without the marker check, a member behind NAT would advertise its private address. So would a
+        // Without the `is_own` check, a member behind NAT would advertise its private address. So would a
         // member with a translated port, if any difference between the lists were enough.
         let at = |list: &[&str]| list.iter().map(|a| a.parse().unwrap()).collect::<Vec<SocketAddr>>();
         let (old, new) = (at(&["10.0.0.2:7400"]), at(&["10.0.0.22:7400"]));

@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 /// Limits concurrent joins. Further clients are asked to retry.
 static JOINS: Semaphore = Semaphore::const_new(8);
-/// Maximum number of attempts at an admission when other joining nodes take the proposed ID first.
+/// Maximum number of attempts at an admission when other joining nodes take the proposed node ID first.
 const RACES: usize = 20;
 
 /// Serves one request on a connection without a client certificate, then closes the connection.
@@ -75,7 +75,8 @@ async fn exchange(
             Err(_) => return Ok(()),
         },
     };
-    // Eviction is safe again, because the client retries if the response is lost.
+    // The connection may be evicted from the pending handshakes again, because the client retries if the
+    // response is lost.
     place.protect(false);
     let told = timeout(HANDSHAKE, async {
         frame::write_message(&mut send, kind, &answer).await?;
@@ -150,7 +151,8 @@ async fn admit(
     // The leader's response may arrive before the entry is applied locally.
     let mut state = shared.state.subscribe();
     let _ = timeout(Duration::from_secs(5), state.wait_for(|s| s.members.contains_key(&node))).await;
-    // The cluster format may have been raised since the request was validated.
+    // The cluster format may have been raised since the request was validated. If the new member does not
+    // support that format, remove the member again.
     if let Err(why) = common_version(shared, versions) {
         let _ = propose::propose(shared, Command::Remove { node }, "the cluster", ANSWER / 2).await;
         return JoinAnswer::Version(why);
@@ -187,14 +189,14 @@ async fn check_token_secret(shared: &Arc<MemberShared>, request: &Admission) -> 
     judged.map_err(JoinAnswer::Refused)
 }
 
-/// Runs the checks that need no consensus, and returns the SHA-256 of the requested key. The remaining checks
-/// run when the log entry is applied.
+/// Validates the joining node's name, addresses, role and certificate request, and returns the SHA-256 of its
+/// public key. Checks that need consensus run when the Raft log entry is applied.
 fn check(shared: &MemberShared, request: &Admission) -> Result<[u8; 32], JoinAnswer> {
     let invalid = |why: String| Err(JoinAnswer::Invalid(why));
     check_name(&request.name).map_err(JoinAnswer::Invalid)?;
     check_addresses(&request.addresses).map_err(JoinAnswer::Invalid)?;
-    // A role mismatch must not consume the token. A token that is not known locally yet is checked when the
-    // entry is applied.
+    // Check the role before proposing, so that a mismatch does not consume the token. `Command::Redeem`
+    // carries no role, so this cannot be checked when the entry is applied.
     if let Some(token) = shared.state.borrow().tokens.get(&request.token)
         && token.role != request.role
     {

@@ -55,8 +55,9 @@ fn is_for_witnesses(request: &RpcRequest) -> bool {
     matches!(request, RpcRequest::Propose(_) | RpcRequest::Report | RpcRequest::Sign { .. })
 }
 
-/// Checks that a peer may submit a proposal. A peer may only propose in its own name, because that name is
-/// recorded in the history. Internal commands must come from the leader's own Raft thread.
+/// Checks that a peer may submit a proposal. The proposal must name that peer as its sender, because the
+/// sender is recorded in the history. A witness may only propose commands about itself. Internal commands
+/// must come from the leader's own Raft thread.
 fn may_propose(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(), String> {
     let full = member.role == Role::Node;
     if proposal.via != from {

@@ -28,7 +28,8 @@ async fn all<T, F: Future<Output = T>>(
     .await
 }
 
-/// Sends one request to a peer. The timeout `within` covers both the wait for a connection and the response.
+/// Sends one request to a peer. The wait for a connection and the response share the timeout `within`, and
+/// the response gets an extra allowance of `WAY` for network delay.
 async fn ask(
     shared: &Arc<MemberShared>,
     id: NodeId,

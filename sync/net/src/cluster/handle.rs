@@ -17,7 +17,7 @@ pub(crate) struct MemberHandle {
 
 impl MemberHandle {
     /// Transfers Raft leadership, closes the connections to peers, and stops the Raft thread, which releases
-    /// the store.
+    /// the store. Waits at most 10 s for the thread to exit.
     pub(crate) async fn shutdown(&self) {
         self.hand_over().await;
         self.end();
@@ -53,7 +53,8 @@ impl MemberHandle {
         if !self.shared.input(ThreadInput::Transfer) {
             return false;
         }
-        // Raft aborts a transfer that takes longer than an election timeout.
+        // Raft aborts a transfer that takes longer than an election timeout, so there is no point in waiting
+        // longer than the maximum election timeout.
         let within = self.shared.options.tick * self.shared.options.election_ticks * 2;
         let handed = timeout(within, status.wait_for(|s| !leads(s.role) && s.leader.is_some())).await;
         matches!(handed, Ok(Ok(_)))

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Timeout for a member's response, which includes committing the admission through Raft.
 pub(crate) const ANSWER: Duration = Duration::from_secs(20);
-/// Delay between rounds of trying all addresses.
+/// Delay before the joining node tries all member addresses again.
 const PAUSE: Duration = Duration::from_millis(250);
 /// Maximum number of addresses to try. Members may redirect to addresses that are not in the token.
 const ADDRESSES: usize = 32;

@@ -11,12 +11,13 @@ use tidegate_sync::cluster::{PolicyLog, Revision, TrialCount};
 /// Tracks the commit-confirm countdown of the newest revision.
 pub(crate) struct LeaseClock {
     count: TrialCount,
-    /// Whether this node has quorum, and the time of the last change.
+    /// Whether this node has quorum, and the time at which it last gained or lost quorum.
     quorum: (bool, Duration),
     /// How long a gain or loss of quorum must last before it takes effect. This outlasts an election, and the
     /// time that the log then needs to deliver the outcome of the commit-confirm.
     patience: Duration,
-    /// True if this node has rolled back locally.
+    /// True if this node has rolled back the unconfirmed revision locally, because its countdown expired
+    /// without quorum.
     alone: bool,
 }
 

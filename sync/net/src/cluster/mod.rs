@@ -138,8 +138,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails without changing anything if this member is a witness, was removed, cannot read its store, or
-    /// cannot bind the `listen` addresses.
+    /// Fails without changing anything if this member is a witness, is not a member according to its own
+    /// committed state, cannot read its store, or cannot bind the `listen` addresses.
     pub fn recover(directory: &Path, listen: &[SocketAddr], by: &str) -> Result<u32, RecoverError> {
         recover::recover(directory, listen, by)
     }
@@ -237,7 +237,8 @@ impl Cluster {
         ask::reports(&self.handle.shared, timeout).await
     }
 
-    /// Creates a join token and returns it once it is committed. Fails like [`Cluster::propose`].
+    /// Creates a join token and returns it once it is committed. Fails like [`Cluster::propose`], or with
+    /// [`ProposeError::Invalid`] if the cluster refuses the token.
     pub async fn create_token(
         &self,
         role: Role,
@@ -270,17 +271,20 @@ impl Cluster {
         self.propose(Command::RevokeToken { token }, by, timeout).await
     }
 
-    /// Permanently removes a member, and closes its connections immediately. Fails like [`Cluster::propose`].
+    /// Permanently removes a member. Each node closes its connections to that member as soon as it applies
+    /// the removal. Fails like [`Cluster::propose`].
     pub async fn remove(&self, node: NodeId, by: &str, timeout: Duration) -> Result<Outcome, ProposeError> {
         self.propose(Command::Remove { node }, by, timeout).await
     }
 
-    /// Replaces the cluster's CA, which makes the old CA key useless and invalidates outstanding join tokens.
-    /// All members must be connected.
+    /// Replaces the cluster's CA, and returns once certificates from the old CA are no longer trusted. This
+    /// invalidates outstanding join tokens. All members must be connected.
     ///
     /// # Errors
     ///
-    /// Fails if a member cannot store the new CA, or if there is no quorum.
+    /// Fails on a witness, if this node is already changing the CA, if a member cannot store the new CA, or
+    /// if there is no quorum. After [`ChangeCaError::OldStays`], the new CA is active but the old one is
+    /// still trusted.
     pub async fn change_ca(&self, by: &str) -> Result<(), ChangeCaError> {
         new_ca::change(&self.handle.shared, by).await
     }
@@ -290,7 +294,9 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Fails if no member with the CA key signs the certificate, or if it cannot be saved.
+    /// Fails if this node no longer takes part in Raft, if no member with the CA key signs the certificate,
+    /// or if it cannot be saved. After [`RotateError::NotRecorded`], the new certificate is in use, but the
+    /// cluster may not have recorded it.
     pub async fn rotate(&self, by: &str, timeout: Duration) -> Result<u64, RotateError> {
         renew::renew(&self.handle.shared, by, timeout).await
     }
@@ -358,8 +364,8 @@ impl Cluster {
         self.handle.hand_over().await
     }
 
-    /// Transfers Raft leadership if this node has it, and stops the member. On return, nothing is running any
-    /// more and the store is released.
+    /// Transfers Raft leadership if this node has it, and stops the member. On return, the store is released,
+    /// unless the Raft thread has failed to exit within 10 s.
     pub async fn shutdown(self) {
         self.handle.shutdown().await;
     }

@@ -17,11 +17,11 @@ use tokio::time::{sleep, timeout};
 
 /// Timeout for one member to store the new CA.
 const HOLD: Duration = Duration::from_secs(5);
-/// Timeout for committing a change.
+/// Timeout for each Raft proposal, linearizable read or certificate renewal during a CA change.
 const AGREE: Duration = Duration::from_secs(10);
 /// Timeout for all members to renew their certificates and for the leader to retire the old CA.
 const RENEW: Duration = Duration::from_secs(75);
-/// Delay before a member retries a failed step.
+/// Delay before a member retries its switch to the new CA after a failure.
 const AGAIN: Duration = Duration::from_secs(1);
 
 /// Replaces the cluster's CA, and returns once the old CA is retired.

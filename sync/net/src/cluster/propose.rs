@@ -13,13 +13,13 @@ use tidegate_sync::raft;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Delay before retrying an unsuccessful attempt.
+/// Delay before retrying a proposal or read after an unsuccessful attempt.
 const AGAIN: Duration = Duration::from_millis(25);
 /// A proposal without a response is resent after this time. The log deduplicates it.
 const RESEND: Duration = Duration::from_secs(2);
 /// A read without a response is retried after this time.
 const READ_AGAIN: Duration = Duration::from_millis(300);
-/// Maximum length of the requesting user's name.
+/// Maximum length of the requesting user's name, in characters.
 pub(crate) const BY_LONGEST: usize = 256;
 
 /// The result of one attempt to submit a proposal.
@@ -29,7 +29,7 @@ enum Attempt {
     NotTaken(String),
     /// The proposal may be in a log.
     Unknown(String),
-    /// No leader would accept the proposal.
+    /// The proposal is invalid or too large, so no leader would accept it.
     Never(String),
 }
 
@@ -207,9 +207,9 @@ async fn at_peer(
 }
 
 /// Handles a proposal that a peer forwarded to this node as the leader. `Busy` and `NotLeader` guarantee that
-/// it was not appended to the log.
+/// this call did not append it to the log.
 pub(crate) async fn for_peer(shared: &Arc<MemberShared>, proposal: &Proposal) -> RpcAnswer {
-    /// Longer than the peer's resend interval.
+    /// How long to wait for the proposal's outcome. This is longer than the peer's resend interval, `RESEND`.
     const WAIT: Duration = Duration::from_secs(4);
     if let Some(outcome) = shared.state.borrow().answer(&proposal.id) {
         return RpcAnswer::Outcome(outcome.clone());

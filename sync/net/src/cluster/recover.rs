@@ -47,7 +47,8 @@ pub(crate) fn recover(path: &Path, listen: &[SocketAddr], by: &str) -> Result<u3
     found(&mut store, &recovered, term + 1).map_err(|e| open(e.to_string()))?;
     close(store).map_err(open)?;
     crate::member::standing::forget(&directory).map_err(|e| open(e.to_string()))?;
-    // Update the identity only after the store, which is where the recovery takes effect.
+    // Write the new generation to the identity file only after the store, because the recovery takes effect
+    // when the store is written.
     identity.generation = generation;
     let identity_error = |e: crate::identity::IdentityError| MemberOpenError::Identity(e.to_string());
     directory.write_identity(&identity).map_err(identity_error)?;

@@ -22,9 +22,9 @@ use tidegate_sync::codec;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Maximum number of concurrent requests from one peer. Further requests get a "busy" response. Each stalled
-/// reader can use up a stream's flow control window, and this limit keeps the total below the connection's
-/// window.
+/// Maximum number of concurrent daemon-to-daemon requests from one peer. Further requests get status 503.
+/// Each stalled reader can use up a stream's flow control window, and this limit keeps the total below the
+/// connection's window.
 pub(super) const RELAYED: usize = 8;
 /// Maximum request size in bytes.
 const REQUEST_LONGEST: usize = 128 << 10;

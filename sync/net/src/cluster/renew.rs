@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep};
 const LOOK: Duration = Duration::from_secs(1);
 /// Initial and maximum backoff after a failed renewal.
 const RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3_600));
-/// The shorter backoff for a certificate that is not valid yet, which prevents all connections.
+/// Initial and maximum backoff for reissuing a certificate that is not valid yet. It is shorter than `RETRY`,
+/// because peers refuse new connections with such a certificate.
 const RETRY_EARLY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// Timeout for a renewal.
 const WITHIN: Duration = Duration::from_secs(30);
@@ -85,7 +86,8 @@ fn noted<T>(shared: &MemberShared, result: Result<T, RotateError>) -> Result<T, 
     result
 }
 
-/// Replaces this node's key and certificate. Returns the new expiry as Unix time in seconds.
+/// Replaces this node's key and certificate, and records them in the cluster state. Returns the new expiry as
+/// Unix time in seconds. If only the recording fails, the new certificate stays in use.
 pub(crate) async fn renew(
     shared: &Arc<MemberShared>,
     by: &str,

@@ -29,7 +29,7 @@ pub(crate) enum RpcRequest {
         by: String,
         timeout_ms: u64,
     },
-    /// Sign a certificate for the requesting member.
+    /// Sign a certificate for the requesting member, which must be a witness.
     Sign {
         /// The certificate signing request, in DER format.
         csr: Vec<u8>,
@@ -57,7 +57,7 @@ impl std::fmt::Debug for CaOffer {
 /// The response to an `RpcRequest`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum RpcAnswer {
-    /// The proposal was applied.
+    /// The proposal was committed and applied with this outcome, which may be a refusal.
     Outcome(Outcome),
     /// The proposal was not accepted. Retry at the given leader, if it is known.
     NotLeader(Option<NodeId>),

@@ -20,7 +20,7 @@ const RAFT: Purpose = Purpose {
     pauses: (Duration::from_millis(100), Duration::from_secs(3)),
     config: |tls| &tls.client,
 };
-/// Short messages are batched into one write until the batch reaches this many bytes.
+/// Short Raft messages are batched into one write until the batch reaches this many bytes.
 const WRITE: usize = 256 << 10;
 
 /// Reconciles the peer table with the member list. Connects to new members, and immediately closes the
@@ -113,7 +113,8 @@ fn ended(shared: &Arc<MemberShared>, peer: &DialledPeer, end: &ConnectionError) 
     last.error = Some(format!("{address}: {why}"));
 }
 
-/// Sends queued messages on `connection` until it closes.
+/// Publishes `connection` as the peer's outbound connection and sends queued Raft messages on it until it
+/// closes. Then reports the peer to Raft as unreachable, and returns the close reason.
 async fn session(
     shared: &Arc<MemberShared>,
     peer: &MemberPeer,

@@ -24,7 +24,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// Maximum number of connections per listen address, including closed ones that are still draining. Further
-/// connections are refused immediately. This is far more than a cluster needs, which is two per member.
+/// connections are refused immediately. This is far more than a cluster needs, which is two per peer: one for
+/// Raft and requests, and one for session replication.
 const CONNECTIONS: usize = 1_024;
 /// Maximum number of concurrent requests from one peer. Further requests wait in their streams.
 const QUESTIONS: usize = 32;
@@ -33,7 +34,7 @@ const QUESTIONS: usize = 32;
 pub(crate) async fn listen(shared: Arc<MemberShared>, endpoint: Endpoint, lobby: Arc<Lobby>) {
     while let Some(incoming) = endpoint.accept().await {
         // Validate the source address with a QUIC Retry first, so that spoofed packets cannot make this node
-        // do any work.
+        // allocate connection state or start a TLS handshake.
         if !incoming.remote_address_validated() {
             let _ = incoming.retry();
             continue;
@@ -112,8 +113,8 @@ async fn member(shared: &Arc<MemberShared>, id: NodeId, connection: Connection, 
 
 async fn let_in(shared: &Arc<MemberShared>, id: NodeId, connection: &Connection) -> Result<(), CallerError> {
     let caller = greet::hear_hello(shared, id, connection).await?;
-    // Raise the limits before responding, because the peer may start sending as a member right after the
-    // response.
+    // Raise the connection's stream limits and receive window before responding, because the peer may start
+    // sending as a member right after the response.
     endpoint::trust(connection);
     shared.peers.arrived(id, Inbound { connection: connection.clone(), boot: caller.hello.boot });
     let state = shared.state();

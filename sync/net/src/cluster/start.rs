@@ -37,7 +37,8 @@ pub(crate) struct Start<S> {
     pub(crate) directory: Directory,
     pub(crate) identity: Identity,
     pub(crate) store: S,
-    /// The cluster state received when the node joined. It is used until the Raft log provides a state.
+    /// The initial state of a new cluster, or a placeholder with the member list that the node received when
+    /// it joined. It is used until the Raft log provides a state.
     pub(crate) seed: Arc<ClusterState>,
     pub(crate) sockets: Vec<UdpSocket>,
     pub(crate) options: Options,

@@ -1,4 +1,5 @@
-//! The Raft thread, which owns the Raft member and its store. No other thread blocks on the store's disk I/O.
+//! The Raft thread, which owns the Raft member and its store. Once the member has started, no other thread
+//! blocks on the store's disk I/O.
 
 use super::MembershipState;
 use crate::clock::since_boot;
@@ -50,7 +51,8 @@ pub(crate) struct RaftThread<S: Store> {
     /// Set when a message from the leader shows that the store has lost acknowledged entries. The thread then
     /// exits.
     lost: Option<StoreError>,
-    /// The request ID and time of the pending housekeeping proposal, if any.
+    /// The request ID and time of the pending housekeeping proposal, if any. The leader makes these proposals
+    /// by itself, for example to change the voters.
     tidied: Option<(RequestId, Instant)>,
     next_tick: Instant,
 }
@@ -162,8 +164,9 @@ impl<S: Store + Send + 'static> RaftThread<S> {
         }
     }
 
-    /// Proposes the next housekeeping command if this member is the leader. Waits up to 40 ticks for the
-    /// outcome of the previous proposal first.
+    /// Proposes the next housekeeping command if this member is the leader: advancing a commit-confirm
+    /// countdown, retiring the old CA, changing the voters or raising the cluster format. Proposes nothing
+    /// until the previous such proposal has an outcome or is 40 ticks old.
     fn tidy(&mut self, now: Instant) {
         if let Some((id, since)) = self.tidied {
             let answered = self.replica.state().is_some_and(|s| s.answer(&id).is_some());

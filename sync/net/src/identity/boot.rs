@@ -53,8 +53,8 @@ impl Directory {
     }
 
     /// Saves the number of the incarnation in which the node became a member, unless a number is already
-    /// saved. That number came from the clock alone. If the next incarnation had a lower number, peers would
-    /// treat its heartbeats as stale.
+    /// saved. This first number was taken from the clock and never saved. If the next incarnation had a lower
+    /// number, peers would treat its heartbeats as stale.
     pub fn keep_first_boot(&self, number: u32) {
         if !self.path().join(super::BOOT).exists() {
             self.write_boot(number);
