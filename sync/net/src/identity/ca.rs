@@ -1,7 +1,8 @@
 //! Storage and rotation of the CA in a node's directory.
 //!
 //! During a rotation, every member first stores the new CA, and then each member activates it. The old CA
-//! remains trusted until no member presents a certificate issued by it.
+//! remains trusted until every member has a certificate from the new CA, or until the leader retires the old
+//! CA after a grace period.
 
 use super::IdentityError;
 use super::directory::{Directory, read_text};
@@ -25,8 +26,7 @@ impl Directory {
         self.path().join("ca.next")
     }
 
-    /// Returns the path of the previous CA's certificate, which is kept while a member may still present a
-    /// certificate issued by that CA.
+    /// Returns the path of the previous CA's certificate, which is kept until the cluster retires that CA.
     fn old_ca_path(&self) -> PathBuf {
         self.path().join("ca.old.pem")
     }

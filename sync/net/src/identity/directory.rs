@@ -99,7 +99,8 @@ impl Directory {
         Ok(files::write(&path, &[&text[..], b"\n"].concat(), 0o600)?)
     }
 
-    /// Removes the identity file, after which the remaining files belong to no member.
+    /// Removes the identity file, so that the directory can no longer be opened as a member. All other files
+    /// remain.
     pub fn forget_identity(&self) -> Result<(), IdentityError> {
         Ok(files::remove(&self.identity_path())?)
     }
@@ -117,7 +118,8 @@ impl Directory {
     /// Loads the node's certificate and key, and the certificates of the trusted CAs.
     ///
     /// # Errors
-    /// Fails if a file is missing, unreadable, accessible to other users, or belongs to another node.
+    /// Fails if a required file is missing or unreadable, if other users have access to a file that holds a
+    /// key, or if the files do not belong to the same node and cluster.
     pub fn credentials(&self) -> Result<Credentials, IdentityError> {
         let ca = self.ca_certificate()?;
         let path = self.node_path();
@@ -166,7 +168,7 @@ impl Directory {
         Ok(pending)
     }
 
-    /// Removes the state saved by [`Directory::begin_join`], once the node has joined or given up.
+    /// Removes the state saved by [`Directory::begin_join`], once the node has joined.
     pub fn end_join(&self) -> Result<(), IdentityError> {
         Ok(files::remove(&self.join_path())?)
     }

@@ -2,8 +2,8 @@
 //!
 //! All files are in one directory that only its owner can access. Each file is replaced atomically, and data
 //! that must change together shares a file (`node.pem` holds both the certificate and the key).
-//! `identity.json` is written last and marks the node as a member. Without that file, the other files are not
-//! used.
+//! `identity.json` is written last and marks the node as a member. Without that file, the directory cannot be
+//! opened as a member.
 
 mod boot;
 mod ca;

@@ -32,7 +32,8 @@ pub struct Impairment {
     pub loss_percent: u8,
     /// Delay added to packets sent to the affected members.
     pub delay: Duration,
-    /// The start time, which leaves time to answer the requester before the impairment takes effect.
+    /// The start time. It may be in the future, so that the response to the drill request can be sent before
+    /// packets are dropped.
     pub from: Instant,
     /// The time at which the impairment expires.
     pub until: Instant,
@@ -67,7 +68,8 @@ impl Impairments {
         self.0.load().as_ref().filter(|it| concerns(it)).cloned()
     }
 
-    /// Returns true if an impairment is set, in which case packets must be checked individually.
+    /// Returns true if an impairment is set, even one that has expired or not started yet. Packets must then
+    /// be checked individually.
     fn is_any(&self) -> bool {
         self.0.load().is_some()
     }

@@ -95,8 +95,8 @@ impl AsyncUdpSocket for ImpairedSocket {
             PacketFate::Leaves => self.inner.try_send(transmit),
             PacketFate::Lost => Ok(()),
             PacketFate::LeavesAfter(delay) => {
-                // quinn may still pass a GSO batch of equal-sized datagrams, as it does when no impairment is
-                // set.
+                // quinn may pass a GSO batch even though `max_transmit_segments` is 1 during an impairment,
+                // so split the batch into its datagrams.
                 let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
                 for contents in transmit.contents.chunks(size) {
                     let one = Transmit {

@@ -61,8 +61,9 @@ impl LogGate {
         LogGate { interval, seen: Mutex::default() }
     }
 
-    /// Returns `Some(n)` if the message should be logged, where `n` is the number of messages suppressed for
-    /// this subject since the last one. Returns `None` if the message should be suppressed.
+    /// Returns `Some(n)` if the message should be logged, or `None` if it should be suppressed. `n` is the
+    /// number of messages suppressed for this subject since the last logged one, not counting those
+    /// suppressed by the global limit.
     pub(crate) fn pass(&self, subject: &str, now: Instant) -> Option<u64> {
         let mut seen = self.seen.lock().unwrap_or_else(|e| e.into_inner());
         let ErrorSeen { subjects, window } = &mut *seen;

@@ -135,8 +135,9 @@ pub(crate) struct Answered {
     pub(crate) receive: RecvStream,
 }
 
-/// Sends this node's hello followed by `more`, and verifies that the response comes from `peer`. If the peer
-/// reports that this node was removed or fenced, this node may leave the cluster.
+/// Sends this node's hello followed by the bytes in `more`, and verifies that the response comes from `peer`.
+/// If the peer is a firewall node and reports that this node was removed or fenced, this node permanently
+/// leaves the cluster.
 pub(crate) async fn say_hello(
     shared: &Arc<MemberShared>,
     peer: NodeId,
@@ -166,7 +167,8 @@ pub(crate) async fn say_hello(
     }
 }
 
-/// Updates this node's membership state if the refusal says that the node was removed or fenced.
+/// Updates this node's membership state if the refusal comes from a firewall node and says that this node was
+/// removed or fenced.
 fn learn(shared: &Arc<MemberShared>, peer: NodeId, refusal: &HelloRefusal) {
     match refusal.code {
         HelloCode::Removed => shared.learn_removal(peer),
@@ -176,7 +178,7 @@ fn learn(shared: &Arc<MemberShared>, peer: NodeId, refusal: &HelloRefusal) {
 }
 
 /// Verifies the protocol version, identity, generation and store ID in the response from `peer`. A newer
-/// generation may fence this node.
+/// recovery generation from a firewall node fences this node.
 fn check(shared: &Arc<MemberShared>, peer: NodeId, version: u16, it: &Hello) -> Result<(), DialError> {
     let wrong = |what: &str| Err(DialError::Failed(what.to_owned()));
     if version < shared.versions.min || version > shared.versions.max {

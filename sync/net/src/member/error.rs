@@ -45,7 +45,7 @@ pub enum MemberOpenError {
         /// The error from the operating system.
         message: String,
     },
-    /// A member name or address is invalid.
+    /// A name or address is invalid, or the member's role does not match the join token.
     #[error("{0}")]
     Invalid(String),
     /// The join token is malformed.
@@ -54,7 +54,7 @@ pub enum MemberOpenError {
     /// The cluster refused the node.
     #[error("{}", tidegate_sync::cluster::display_text(&.0.to_string()))]
     Refused(ProposalRefusal),
-    /// The contacted member refused the join request before anything was committed.
+    /// The contacted member refused the join request because it is invalid or the versions are incompatible.
     #[error("{address} refused the join request: {message}")]
     JoinRefused {
         /// The address of the contacted member.
@@ -96,10 +96,10 @@ pub enum ProposeError {
         /// How long this node waited for the outcome.
         within: Duration,
     },
-    /// The leader rejected the proposal as invalid.
+    /// The proposal was rejected as invalid, or the cluster refused to create a join token.
     #[error("{0}")]
     Invalid(String),
-    /// This node is a witness, which cannot propose changes.
+    /// This node is a witness, which may only propose changes to its own certificate and addresses.
     #[error(
         "this node is a witness, which only votes and cannot make changes\n  help: run the command on {ask}"
     )]
@@ -139,10 +139,11 @@ pub enum RotateError {
     /// No firewall node signed the certificate request.
     #[error("no new certificate could be issued: {0}")]
     NotSigned(String),
-    /// The new certificate is not valid yet, and no member reissued it with an earlier start time.
+    /// This node's current certificate is not valid yet, and could not be reissued with an earlier start
+    /// time.
     #[error("{0}")]
     NotYetGood(String),
-    /// The certificate could not be written.
+    /// A key could not be generated, or the credentials could not be read or written.
     #[error("{0}")]
     Identity(String),
     /// This node can no longer make changes, for example because it was removed.
@@ -160,7 +161,8 @@ pub enum RotateError {
 /// An error from changing the cluster's CA.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeCaError {
-    /// The new CA could not be created or stored on this node.
+    /// The new CA could not be created or stored on this node, the member list could not be read with quorum,
+    /// or the cluster refused the change.
     #[error("cannot change the cluster's CA: {0}")]
     Identity(String),
     /// A member did not store the new CA.

@@ -45,7 +45,8 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Accepts the hello: sends this node's hello and `members`, followed by `more`, and finishes the stream.
+    /// Accepts the hello: sends this node's hello and `members`, followed by the bytes in `more`, and
+    /// finishes the stream.
     pub(crate) async fn answer(
         mut self,
         shared: &MemberShared,
@@ -60,8 +61,8 @@ impl Caller {
     }
 }
 
-/// Runs `greeting` with the handshake timeout. Fails early if the connection is evicted from its pending
-/// handshake slot.
+/// Runs the hello exchange `greeting` with a timeout of `HANDSHAKE` plus `OLD_ALIVE`, which allows for the
+/// check for a duplicate process. Fails early if the connection is evicted from its pending handshake slot.
 pub(crate) async fn in_time<T>(
     place: &LobbyPlace,
     greeting: impl Future<Output = Result<T, CallerError>>,

@@ -68,11 +68,13 @@ pub struct PeerHealth {
 pub struct ConnectionCounters {
     /// Failed handshakes, for example because of an untrusted certificate or no common protocol.
     pub handshakes_refused: u64,
-    /// Hellos refused because of their version, membership, generation or store ID.
+    /// Hellos refused because of their version, identity, membership, generation or store ID, because they
+    /// were malformed, or because the node ID was already connected.
     pub hellos_refused: u64,
     /// Messages that were malformed, too long, or from the wrong sender.
     pub messages_refused: u64,
-    /// Raft messages dropped because a queue was full. Raft retransmits them.
+    /// Raft messages and other inputs to the Raft thread that were dropped because a queue was full. Raft
+    /// retransmits its messages.
     pub messages_dropped: u64,
     pub joins_refused: u64,
     /// Proposals submitted through this node.
@@ -95,8 +97,8 @@ pub struct Enforcement {
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct NodeReport {
     pub build: String,
-    /// Revision and SHA-256 of the policy that the member's engines enforce. `None` if there is no policy and
-    /// all traffic is denied.
+    /// Revision and SHA-256 of the policy that the member's engines last reported as enforced. `None` if they
+    /// have not enforced any revision since the member started.
     pub enforced: Option<(u32, [u8; 32])>,
     /// Expiry of the member's certificate, as Unix time in seconds.
     pub certificate_not_after_unix_s: u64,

@@ -26,8 +26,9 @@ pub struct Options {
     pub certificate_life: Duration,
     /// The wall clock used to verify and issue certificates.
     pub clock: DayClock,
-    /// How long a call waits for a leader before it reports that there is no quorum. The call's own timeout
-    /// may expire earlier.
+    /// How long a proposal or read waits for a leader before it reports that there is no quorum. The call's
+    /// own timeout may expire earlier. A proposal that a leader may already have accepted waits for its full
+    /// timeout.
     pub leader_patience: Duration,
     /// Packet loss and delay between members, injected by drills.
     pub impairments: Arc<Impairments>,

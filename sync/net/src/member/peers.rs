@@ -35,7 +35,7 @@ pub(crate) struct MemberPeer {
     queue: mpsc::Sender<Vec<u8>>,
     /// Large messages, each sent on its own stream, and any messages that must not overtake them.
     bulk: mpsc::Sender<Vec<u8>>,
-    /// True while a message from the `bulk` queue is being sent.
+    /// True while the `bulk` queue has a message that is waiting, being sent or not acknowledged yet.
     pub(crate) bulk_leaves: AtomicBool,
     /// The outbound connection, if established.
     pub(crate) connection: watch::Sender<Option<Connection>>,
@@ -83,7 +83,7 @@ impl MemberPeer {
     }
 }
 
-/// An inbound connection, with the random process ID from the peer's hello.
+/// An inbound connection, with the random ID from the peer's hello that changes whenever the peer restarts.
 #[derive(Clone)]
 pub(crate) struct Inbound {
     pub(crate) connection: Connection,
@@ -123,7 +123,8 @@ impl Peers {
     }
 
     /// Queues a Raft message for a peer. Returns the message as the error if the peer is not connected or its
-    /// queue is full.
+    /// queue is full. A message that only updates the commit index is silently dropped if it would have to
+    /// wait behind large messages.
     pub(crate) fn send(&self, to: NodeId, message: Vec<u8>, counting: &Counting) -> Result<(), Vec<u8>> {
         let Some(peer) = self.dialled().get(&to).cloned() else { return Err(message) };
         if peer.connection.borrow().is_none() {

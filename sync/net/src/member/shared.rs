@@ -60,8 +60,8 @@ pub(crate) struct MemberShared {
     /// The runtime in which the member was opened. All of its tasks run there, regardless of which thread
     /// spawns them.
     pub(crate) runtime: tokio::runtime::Handle,
-    /// The bounded input queue of the Raft thread. When it is full, peers' messages are dropped and requests
-    /// are answered with `Busy`.
+    /// The bounded input queue of the Raft thread. When it is full, peers' Raft messages are dropped,
+    /// proposals from peers get a `Busy` response, and local proposals and reads are retried.
     pub(crate) raft: SyncSender<ThreadInput>,
     /// Set to make the Raft thread exit at its next loop iteration.
     pub(crate) halt: AtomicBool,
@@ -81,13 +81,14 @@ pub(crate) struct MemberShared {
     pub(crate) renewal_error: Mutex<Option<String>>,
     /// Serialises certificate renewals.
     pub(crate) renewing: tokio::sync::Mutex<()>,
-    /// Serialises CA changes, because each member can stage only one new CA.
+    /// Held while this node changes the CA. A concurrent change on this node is refused, because each member
+    /// can stage only one new CA.
     pub(crate) changing_ca: tokio::sync::Mutex<()>,
     /// Members that a firewall node has reported but that are not in this node's Raft log yet.
     pub(crate) newer: Mutex<BTreeMap<NodeId, Member>>,
     /// The handler for inbound replication connections. `None` while replication is not running.
     pub(crate) records: Mutex<Option<Arc<dyn RecordsServer>>>,
-    /// Notified when members are added to `newer`.
+    /// Notified when a peer reports members that this node did not know, so that this node connects to them.
     pub(crate) told: tokio::sync::Notify,
     /// The handler for requests from other daemons, once it is registered.
     pub(crate) handler: OnceLock<NodeHandler>,
@@ -197,8 +198,8 @@ impl MemberShared {
         }
     }
 
-    /// Updates the membership that TLS handshakes check against, and removes entries from `newer` that
-    /// `state` now covers.
+    /// Updates the membership that TLS handshakes check against, and forgets the peer-reported members
+    /// (`newer`) that `state` now lists as members or as removed.
     pub(crate) fn follow_membership(&self, state: &ClusterState) {
         let mut newer = self.newer();
         newer.retain(|id, _| !state.members.contains_key(id) && !state.removed.contains_key(id));
@@ -216,7 +217,7 @@ impl MemberShared {
     /// Records members that a peer knows and this node does not, because they joined while this node was
     /// offline. Reports from witnesses are ignored.
     pub(crate) fn learn_members(&self, from: NodeId, members: BTreeMap<NodeId, Member>) {
-        /// Maximum number of members to record.
+        /// Maximum number of peer-reported members that are kept in addition to those in the Raft log.
         const MOST: usize = 64;
         if !self.is_full_member(from) {
             return;

@@ -36,7 +36,8 @@ pub(crate) fn keep(directory: &Directory, standing: &MembershipState) {
     }
 }
 
-/// Returns this node's membership state at startup, from the marker file and the cluster state.
+/// Returns this node's membership state at startup, from the cluster state and the marker file that records a
+/// removal or fencing. A corrupt or unreadable marker file counts as a removal.
 pub(crate) fn read(directory: &Directory, id: NodeId, state: &ClusterState) -> MembershipState {
     match files::read(&path(directory), false) {
         Ok(None) => {}
@@ -58,7 +59,8 @@ pub(crate) fn read(directory: &Directory, id: NodeId, state: &ClusterState) -> M
     }
 }
 
-/// Removes the marker file after a recovery has made this node a member again.
+/// Removes the marker file that records a removal or fencing, after a recovery has made this node a member
+/// again.
 pub(crate) fn forget(directory: &Directory) -> Result<(), files::FileError> {
     files::remove(&path(directory))
 }

@@ -23,9 +23,9 @@ pub(crate) struct Tls {
     /// Start and end of the certificate's validity period, as Unix time in seconds.
     pub(crate) not_before_unix_s: u64,
     pub(crate) not_after_unix_s: u64,
-    /// The time at which the certificate should be renewed.
+    /// The time at which the certificate should be renewed, as Unix time in seconds.
     pub(crate) renewal_due_unix_s: u64,
-    /// Fingerprint of the CA.
+    /// SHA-256 fingerprint of the active CA's certificate.
     pub(crate) ca_sha256: [u8; 32],
     /// The key for QUIC stateless resets.
     pub(crate) reset_key: [u8; 32],

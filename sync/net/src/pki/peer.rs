@@ -12,8 +12,9 @@ use tidegate_sync::cluster::{ClusterId, ClusterState, NodeId};
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The nodes that may complete a TLS handshake. Built from the committed cluster state, and replaced whenever
-/// the membership changes.
+/// The nodes that may complete a TLS handshake. Replaced whenever the membership changes. A running member
+/// also lists the nodes that peers have reported, and the removed nodes, which the hello exchange then
+/// refuses.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Membership {
     cluster: ClusterId,
@@ -22,8 +23,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Creates a membership with the given members and no removed nodes, as known to a node that has just
-    /// joined.
+    /// Creates a membership that accepts the given nodes and records none as removed.
     pub fn new(cluster: ClusterId, members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         Membership { cluster, members: members.into_iter().collect(), removed: BTreeMap::new() }
     }
@@ -37,8 +37,8 @@ impl Membership {
     }
 
     /// Adds members that joined while this node was offline, as reported by a known member. Without them,
-    /// this node could reject a new leader and never learn that it had joined. Nodes known to be removed are
-    /// not added.
+    /// this node could reject a newly joined leader and so never receive the log entry that adds that leader.
+    /// Nodes known to be removed are not added.
     pub fn with_newer(mut self, members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         for (id, name) in members {
             if !self.removed.contains_key(&id) {

@@ -1,8 +1,8 @@
 //! Encrypts secrets in the Raft log so that witnesses cannot read them. The key is derived from the CA key,
 //! which only firewall nodes have. Keys derived from earlier CAs can still decrypt.
 //!
-//! Encryption is deterministic, because the nonce is an HMAC of the secret. All members therefore store the
-//! same log, and an unchanged policy is recognised as unchanged.
+//! Encryption is deterministic, because the nonce is an HMAC of the secret. All firewall nodes therefore
+//! produce the same ciphertext, and an unchanged policy is recognised as unchanged.
 
 use super::{NodeKey, PkiError};
 use data_encoding::BASE64URL_NOPAD;
@@ -74,8 +74,8 @@ mod tests {
 
     #[test]
     fn the_same_secret_gives_the_same_bytes_and_only_its_key_opens_them() {
-        // With a random nonce, every apply would produce a different policy. Without the old keys, a CA
-        // change would break every login.
+        // With a random nonce, every apply would produce a different policy. Without the old keys, the
+        // secrets in the policy could not be decrypted after a CA change.
         let (old, new) = (NodeKey::generate().unwrap().pem(), NodeKey::generate().unwrap().pem());
         let (before, after) = (Sealer::new(&old).unwrap(), Sealer::new(&(new.clone() + &old)).unwrap());
         let sealed = before.seal("secret").unwrap();

@@ -37,9 +37,10 @@ pub(crate) enum Close {
     Violation = 3,
     /// A newer connection replaced this one.
     Replaced = 4,
-    /// The hello was refused.
+    /// The connection was refused or its setup failed, for example because of the hello or because too many
+    /// handshakes were pending.
     Refused = 5,
-    /// The exchange has finished.
+    /// The connection is no longer needed, for example after the response to a join request.
     Done = 6,
 }
 
@@ -123,8 +124,9 @@ fn client_with(tls: rustls::ClientConfig, transport: TransportConfig) -> Result<
 /// for a slow peer are coalesced at the source. The server opens one stream, for its acknowledgements.
 pub(crate) fn sync_client(tls: rustls::ClientConfig) -> Result<quinn::ClientConfig, String> {
     let mut transport = settings(0, 1);
-    // The packets of a batch arrive together and are acknowledged while the peer is still awake. Delaying the
-    // ACK to wait for more packets would cost the peer another wakeup.
+    // Keep the common ACK settings. The packets of a replication batch arrive together and are acknowledged
+    // while the peer is still awake. Delaying the ACK to wait for more packets would cost the peer another
+    // wakeup.
     transport
         .send_window(2 << 20)
         .stream_receive_window(VarInt::from_u32(256 << 10))
@@ -167,7 +169,8 @@ pub(crate) fn bind_early(address: SocketAddr) -> io::Result<(UdpSocket, SocketAd
     Ok((socket, address))
 }
 
-/// Returns true if the IP address is configured on this host.
+/// Returns true if the IP address is configured on this host, which is tested by binding a socket to it. Also
+/// returns true if the bind fails for any reason other than `EADDRNOTAVAIL`.
 pub(crate) fn is_here(address: &SocketAddr) -> bool {
     let bound = UdpSocket::bind(SocketAddr::new(address.ip(), 0));
     !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)

@@ -100,7 +100,8 @@ pub(crate) enum HelloCode {
     Store,
     /// Another process with the same node ID is still alive.
     Duplicate,
-    /// The hello does not match the certificate, or names another cluster.
+    /// The hello is malformed, does not match the certificate, or claims a newer generation without coming
+    /// from a known firewall node.
     Identity,
     /// The refusing node is itself no longer a member.
     Out,
@@ -159,8 +160,8 @@ impl fmt::Display for HelloRefusal {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum HelloAnswer {
     /// The hello was accepted. Carries the negotiated version, and the responder's hello and member list.
-    /// Without the list, a node that was offline while others joined could reject a new leader and never
-    /// learn that it had joined.
+    /// Without the list, a node that was offline while others joined could reject a newly joined leader and
+    /// so never receive the log entry that adds that leader.
     Accepted {
         version: u16,
         hello: Hello,
