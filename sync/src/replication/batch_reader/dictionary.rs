@@ -22,15 +22,16 @@ pub trait NameTable {
     fn known(&self) -> &Names;
 }
 
-/// Maximum number of names that peers may add over the lifetime of the process. Without a limit, peers could
-/// exhaust the IDs that are needed to load a policy.
+/// Maximum number of names that one peer may add before the daemon resets its count. Without a limit, peers
+/// could exhaust the IDs that are needed to load a policy.
 pub const LEARNED_MAX: u32 = 16_384;
 
-/// A [`NameTable`] that adds peers' names to the process's name table, up to [`LEARNED_MAX`].
+/// A [`NameTable`] that adds a peer's names directly to `names`, up to [`LEARNED_MAX`]. Tests use it; the
+/// daemon has its own implementation.
 #[derive(Debug)]
 pub struct PeerNames<'a> {
     pub names: &'a mut Names,
-    /// Number of names added so far, across all peers and links.
+    /// Number of names added so far, which counts against [`LEARNED_MAX`].
     pub learned: &'a mut u32,
 }
 
