@@ -1,8 +1,8 @@
 //! The statistics that each worker publishes.
 //!
-//! A worker publishes every [`PUBLISH_MS`], at the end of a pass, whether or not there are readers. Reading
-//! takes no lock and does not involve the worker, so it never delays packets and also works while the worker
-//! is stalled.
+//! A worker publishes every [`PUBLISH_MS`], at the end of a pass through its loop, whether or not there are
+//! readers. Reading takes no lock and does not involve the worker, so it never delays packets and also works
+//! while the worker is stalled.
 
 use crate::stats::{QueueReport, QueueStats, SocketState, WorkerStats};
 use arc_swap::ArcSwap;
@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_dataplane::route::PortId;
 
-/// Interval between publications. An idle worker already wakes more often than this for its sweep. Each
-/// publication costs a copy of the counters and one system call per queue.
+/// Interval between publications of a worker's statistics. By default, an idle worker already wakes more
+/// often than this for its session sweep. Each publication costs a copy of the counters and one system call
+/// per queue.
 pub const PUBLISH_MS: u64 = 20;
 
-/// A consistent snapshot of one worker's statistics, taken at the end of a pass.
+/// A consistent snapshot of one worker's statistics, taken at the end of a pass through its loop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Published<F> {
     /// Number of publications so far, or 0 before the first pass. If the number has increased since some

@@ -126,14 +126,14 @@ pub(crate) fn poll(fds: &mut [libc::pollfd], timeout_ms: i32) -> usize {
     usize::try_from(ready).unwrap_or(0)
 }
 
-/// The result of a transmit kick.
+/// The result of a transmit kick: the system call that asks the kernel to send the frames in a transmit ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kick {
     /// The kernel took all frames in the ring.
     Drained,
     /// Frames remain in the ring, so the caller must kick again.
     More,
-    /// The interface is down or was deleted, and the port will be closed.
+    /// The interface is down or was deleted.
     Gone,
     /// Any other error.
     Failed,
@@ -340,7 +340,7 @@ pub(crate) fn yield_to_all() -> io::Result<()> {
 /// Loads an XDP program (`BPF_PROG_LOAD`) with the licence "GPL". If `ifindex` is given, the program is bound
 /// to that interface.
 pub(crate) fn load_xdp(name: &str, instructions: &[bpf_insn], ifindex: Option<u32>) -> io::Result<OwnedFd> {
-    /// The fields of `union bpf_attr` for this command, up to the last one used.
+    /// The fields of `union bpf_attr` for `BPF_PROG_LOAD`, up to the last one used.
     #[repr(C)]
     #[derive(Default)]
     struct ProgLoadAttr {

@@ -65,7 +65,8 @@ pub struct SysctlReport {
     pub checked: usize,
     pub fixed: Vec<Fixed>,
     pub unfixable: Vec<Unfixable>,
-    /// Interfaces on which the IPv6 Router flag is off and could not be enabled.
+    /// The settings of the interfaces on which the IPv6 Router flag is off and could not be enabled. Enabling
+    /// the flag is attempted only if `unfixable` is empty.
     pub no_router: Vec<Unfixable>,
 }
 

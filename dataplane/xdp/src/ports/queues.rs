@@ -50,8 +50,9 @@ impl fmt::Display for CopyReason {
 }
 
 impl<P: Pipeline> OpenPorts<P> {
-    /// Binds a socket to each receive queue and gives the sockets to the workers. Returns the mode that the kernel reports
-    /// for them, and the reason if that is not the configured mode.
+    /// Binds a socket to each receive queue and gives the sockets to the workers. Falls back to copy mode if
+    /// zero-copy is configured but not possible. Returns the mode that the kernel reports for the sockets,
+    /// and the reason for any fallback.
     pub(super) fn open_queues(
         &self,
         info: &CandidatePort,
@@ -72,7 +73,8 @@ impl<P: Pipeline> OpenPorts<P> {
         Ok((self.bind_queues(info, SocketMode::Copy)?, reason))
     }
 
-    /// Binds all queues in one mode, or none. Returns the mode that the kernel reports.
+    /// Binds a socket in `mode` to every receive queue and gives the sockets to the workers. If one bind
+    /// fails, closes the sockets that were already bound. Returns the mode that the kernel reports.
     fn bind_queues(&self, info: &CandidatePort, mode: SocketMode) -> Result<SocketMode, PortError> {
         let workers: u32 = u32::from(self.workers.count());
         let per_worker: u32 = info.rx_queues.div_ceil(workers);

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 /// The number of attempts in a row that are allowed.
 const ATTEMPTS_MAX: u8 = 3;
-/// Attempts are allowed again after nothing has asked for one for this long.
+/// The attempt count is reset once no attempt has been requested for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
-/// Limits the attempts at one kind of repair.
+/// Limits the consecutive attempts at one kind of XDP program repair.
 #[derive(Debug, Default)]
 pub(super) struct Attempts {
     count: u8,
@@ -33,9 +33,9 @@ impl Attempts {
 /// The repair history of one interface. It outlives the interface's program and sockets.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// Attempts to get from generic to native mode.
+    /// Attempts to switch from generic to native XDP.
     pub(super) native_retries: Attempts,
-    /// Replacements of the program because frames bypassed it.
+    /// Replacements of the XDP program because frames reached the kernel's stack without passing through it.
     pub(super) bypass_repairs: Attempts,
     link_up_repairs: Attempts,
     link: LinkState,
@@ -50,7 +50,9 @@ impl Recovery {
         self.expects_link_up = !link.is_up;
     }
 
-    /// Records the state of the link. Returns true if the link has come back up and the program should be replaced.
+    /// Records the state of the link. Returns true if the link has come back up and the XDP program should be
+    /// replaced. Returns false for the link-up that an attach caused, and after too many replacements in a
+    /// row.
     pub(super) fn observe_link(&mut self, link: LinkState, now: Instant) -> bool {
         let came_up: bool = std::mem::replace(&mut self.link, link) != link && link.is_up;
         came_up && !std::mem::take(&mut self.expects_link_up) && self.link_up_repairs.try_acquire(now)
@@ -82,7 +84,8 @@ mod tests {
         assert!(recovery.observe_link(link(true, 5), now));
     }
 
-    // This driver takes the link down only after the attach has returned, so the flap looks like somebody else's.
+    // This driver takes the link down only after the attach has returned, so the flap appears to have an
+    // external cause.
     #[test]
     fn delayed_link_reset_does_not_loop() {
         let (start, mut recovery) = (Instant::now(), Recovery::default());

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// Time for which the fault is reported after the last oversized frame.
 const TOO_LARGE_SHOWN: Duration = Duration::from_secs(60);
 
-/// An interface's count of dropped oversized frames, and its MTU, as of the last check.
+/// An interface's count of dropped oversized frames, and its MTU, as of the last call to `lately`.
 pub(super) struct TooLarge {
     count: u64,
     mtu: u32,

@@ -19,7 +19,8 @@ use tidegate_dataplane::engine::Frame;
 
 /// Ring size per worker and direction: about 400 full-size packets.
 const RING_BYTES: usize = 512 << 10;
-/// Free bytes that a ring must have before a waiting producer is woken.
+/// Free bytes that the ring to a worker must have for [`ProcessPort::has_room`] to return true, and for a
+/// waiting producer to be woken.
 const ROOM: usize = RING_BYTES / 4;
 /// Number of receive buffers that a queue keeps: two batches.
 const FRAMES_KEPT: usize = 128;
@@ -43,7 +44,7 @@ pub trait FarEnd: Send + Sync + 'static {
     fn has_room(&self, worker: usize);
 }
 
-/// The other end's side of one worker's rings.
+/// The rings to and from one worker, as seen from the far end of the port, such as the tunnel gateway.
 struct FarQueue {
     to_port: Mutex<PacketWriter>,
     from_port: Mutex<PacketReader>,
@@ -99,8 +100,8 @@ impl ProcessPort {
         queue.to_port.lock().unwrap_or_else(PoisonError::into_inner).push(parts)
     }
 
-    /// Returns true if a worker's ring has space for a large packet. Otherwise, [`FarEnd::has_room`] is
-    /// called when it does.
+    /// Returns true if at least a quarter of the ring to `worker` is free. Otherwise, [`FarEnd::has_room`] is
+    /// called once that much is free.
     pub fn has_room(&self, worker: usize) -> bool {
         let Some(queue) = self.queues.get(worker) else { return true };
         let to_port = queue.to_port.lock().unwrap_or_else(PoisonError::into_inner);
@@ -138,7 +139,8 @@ pub struct ProcessQueue {
     is_awaited: Arc<AtomicBool>,
     /// Empty receive buffers.
     free: Vec<PortFrame>,
-    /// Transmitted frames that have been copied to the ring and wait for `complete`.
+    /// Transmitted frames that have been copied to the ring, and whose buffers `complete` has not yet
+    /// returned to the worker.
     sent: Vec<PortFrame>,
     has_sent: bool,
     stats: QueueStats,

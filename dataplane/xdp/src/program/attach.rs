@@ -15,8 +15,9 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 impl Program {
-    /// Attaches the program in place of any that an earlier run left. It uses generic mode if `generic` gives a reason or if
-    /// the driver refuses native mode. The interface's sockets hold frames of up to `room` bytes.
+    /// Attaches the program in place of any that an earlier run left. Uses generic mode if `generic` gives a
+    /// reason or if the driver refuses native mode, except for errors such as missing permissions (see
+    /// `mode::allows_fallback`). The interface's sockets hold frames of up to `room` bytes.
     pub(crate) fn attach(
         mut self,
         device: &CandidatePort,
@@ -37,7 +38,8 @@ impl Program {
             Some(reason) => Some(reason),
             None => match self.attach_native(device, tags, express) {
                 Ok(()) => None,
-                // If a generic program was removed for the attempt, the interface must get one again in any case.
+                // If the attempt at native mode removed an earlier run's generic program, fall back whatever
+                // the error, so that the interface is not left without a program.
                 Err(refused)
                     if mode::allows_fallback(&refused.error)
                         || leftover.is_some_and(|it| it.mode == Some(XdpMode::Generic)) =>
@@ -61,7 +63,8 @@ impl Program {
         tags: Tags,
         express: Option<&ExpressMaps>,
     ) -> Result<(), KernelRefusal> {
-        // If the kernel cannot be asked for tags, no build can tell other VLANs from the interface's own traffic.
+        // If the kernel cannot read VLAN tags from frame metadata, no build can distinguish other VLANs from
+        // the interface's own traffic.
         let beside: bool = tags == Tags::Beside && variant::can_ask_for_tags();
         let builds: [Variant; 2] = [Variant { beside, express: true }, Variant { beside, express: false }];
         for build in builds.into_iter().filter(|v| if v.express { express.is_some() } else { v.beside }) {
@@ -94,7 +97,8 @@ impl Program {
         install(device, self.plain().map_err(std::io::Error::other)?, XdpMode::Driver)
     }
 
-    /// Releases the program that this one replaced. After this, [`Program::put_back`] does nothing.
+    /// Commits to this program by releasing the XDP program that it replaced. After this,
+    /// [`Program::put_back`] does nothing.
     pub fn keep(&mut self) {
         self.before = None;
     }

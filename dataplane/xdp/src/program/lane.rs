@@ -74,13 +74,14 @@ pub(crate) enum LanePlace {
     No(String),
     /// The kernel reports that the interface can transmit redirected frames.
     Yes,
-    /// The kernel cannot report the capability, but the driver's name or the configuration implies it. The
-    /// interface is excluded if it rejects any frame.
+    /// The kernel cannot report whether the interface can transmit redirected frames, but the driver's name
+    /// or the configuration implies it. The interface is excluded from the fast path if it rejects a frame,
+    /// except around a carrier change. It is also excluded if rejections cannot be counted.
     Presumably,
 }
 
-/// Checks whether the fast path can receive and transmit on an interface. For `trusts_veth`, see
-/// [`ExpressMaps::trusts_veth`].
+/// Checks whether the fast path can receive and transmit on an interface. If `trusts_veth` is true, a veth
+/// peer is assumed to accept redirected frames when the kernel cannot report it.
 pub(crate) fn place(
     device: &CandidatePort,
     program: &Program,

@@ -123,11 +123,11 @@ pub struct Program {
     counters: Arc<ProgramCounters>,
     /// The reason that the program is in generic mode, or `None` in native mode.
     generic: Option<GenericReason>,
-    /// The build that is attached.
+    /// The optional features of the attached build of the XDP program.
     build: Variant,
-    /// The attached program, unless that is the one in `bpf`.
+    /// The attached build, or `None` if that is the basic build in `bpf`.
     variant: Option<OwnedFd>,
-    /// A loaded copy of the attached program, for the next replacement.
+    /// A loaded copy of the attached program, which the next `replace_in_place` attaches.
     spare: Option<OwnedFd>,
     /// The packet socket whose filter counts the frames that reach the kernel's stack.
     stack_socket: Option<OwnedFd>,
@@ -229,8 +229,9 @@ impl Program {
         self.behind.replace(&mut self.bpf, addresses)
     }
 
-    /// Sets whether NAT also translates to the node's own addresses. If so, packets for these addresses go to
-    /// the AF_XDP sockets unless a local socket expects them.
+    /// Sets whether NAT also translates to the node's own addresses. If so, IPv4 packets for these addresses
+    /// that may belong to a NAT session go to the AF_XDP sockets: TCP and UDP packets that no local socket
+    /// expects, ICMP replies and errors for translated flows, and all fragments.
     pub fn share_local(&mut self, shares: bool) -> Result<(), PortError> {
         self.sockets.shares = shares;
         self.tell_sockets()
@@ -248,7 +249,7 @@ impl Program {
     /// maximum frame length of a single packet. `uncut` is the map that counts oversized packets that cannot
     /// be segmented.
     pub(crate) fn have_cut(&mut self, whole: u16, uncut: Map) -> Result<(), PortError> {
-        // A program is given a segmenter only once.
+        // Ignore the error: a program is given a segmenter only once, so the cell is still empty.
         let _ = self.counters.uncut.set(uncut);
         self.sockets.whole = whole;
         self.tell_sockets()
@@ -259,12 +260,13 @@ impl Program {
         self.counters.read()
     }
 
-    /// Returns a handle for reading the counters without locking the program's owner.
+    /// Returns a handle for reading the counters without taking the lock that protects this `Program`.
     pub(crate) fn counters(&self) -> Arc<ProgramCounters> {
         Arc::clone(&self.counters)
     }
 
-    /// Returns true if this program is still attached to the interface. An operator may have removed it.
+    /// Returns true if this program is still attached to the interface. An operator may have removed it. Also
+    /// returns false if the interface cannot be queried.
     pub fn is_attached(&self, ifindex: u32) -> bool {
         let there = netlink::link(ifindex).ok().flatten().and_then(|l| l.xdp).map(|a| a.id);
         self.id.is_some() && self.id == there
@@ -275,7 +277,8 @@ impl Program {
         self.variant.as_ref().map_or_else(|| self.plain(), |fd| Ok(fd.as_fd()))
     }
 
-    /// Returns the descriptor of the basic build, which aya loaded.
+    /// Returns the descriptor of the basic build, which has neither the fast path nor access to VLAN
+    /// metadata.
     fn plain(&self) -> Result<BorrowedFd<'_>, PortError> {
         let program: Option<&Xdp> = self.bpf.program(PROGRAM).and_then(|p| p.try_into().ok());
         program
@@ -285,8 +288,9 @@ impl Program {
     }
 }
 
-/// Returns true if no XDP program can see VLAN tags on this interface. As a side effect, disables VLAN tag
-/// stripping on a physical NIC.
+/// Returns true if VLAN tags are removed before any XDP program sees the frames of this interface. Returns
+/// false for a veth, even if the kernel is too old to read tags from frame metadata. As a side effect,
+/// disables VLAN tag stripping on a physical NIC.
 pub(crate) fn hides_tags(device: &CandidatePort) -> bool {
     tags::find(device) == Tags::Hidden
 }

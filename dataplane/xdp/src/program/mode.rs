@@ -11,14 +11,14 @@ const NO_NATIVE_XDP: &str = "does not support XDP in native mode";
 /// The reason that an interface is in generic mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct GenericReason {
-    /// A clause that can follow "because".
+    /// The reason, for messages to the operator, as a clause that can follow "because".
     pub(crate) text: String,
     /// True if no change of MTU or features can make native mode possible.
     pub(crate) is_permanent: bool,
 }
 
 impl GenericReason {
-    /// Returns a reason that a change of the interface may remove.
+    /// Creates a reason that a change of the interface's settings, such as its MTU, may remove.
     pub(crate) fn temporary(text: impl Into<String>) -> GenericReason {
         GenericReason { text: text.into(), is_permanent: false }
     }
@@ -32,7 +32,8 @@ impl GenericReason {
 /// Returns why native mode must not be tried on an interface, or `None` if it may be.
 pub(crate) fn native_obstacle(device: &CandidatePort) -> Option<GenericReason> {
     match device.kind.as_deref() {
-        // A native program would run on the members, whose queues are not the ones that the sockets are bound to.
+        // A native program would run on the bond's member interfaces, whose queues are not the ones that the
+        // sockets are bound to.
         Some("bond") => Some(GenericReason::permanent("Tidegate does not use native XDP on bonds")),
         Some(kind @ ("bridge" | "macvlan" | "vlan")) => {
             Some(GenericReason::permanent(format!("{kind} interfaces do not support native XDP")))

@@ -17,7 +17,8 @@ pub(super) enum Tags {
 /// stripping.
 pub(super) fn find(device: &CandidatePort) -> Tags {
     match device.kind.as_deref() {
-        // The sender's stack puts the tag in the metadata, regardless of this end's offload settings.
+        // The kernel stack at the other end of the veth pair puts the tag in the metadata, regardless of this
+        // end's offload settings.
         Some("veth") => Tags::Beside,
         // Frames arrive as they were on the wire, or as another program wrote them.
         Some("tun" | "vlan" | "vxlan" | "geneve" | "gretap" | "ip6gretap") => Tags::InFrame,

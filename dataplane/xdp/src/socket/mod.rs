@@ -39,10 +39,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tidegate_dataplane::engine::{BATCH_MAX, Frame};
 
-/// Frames sent per kick in copy mode, on kernels where that is not configurable (`TX_BATCH_SIZE`).
+/// Frames that the kernel sends per transmit kick (wakeup system call) in copy mode, on kernels where that is
+/// not configurable (`TX_BATCH_SIZE`).
 const KICK_FRAMES: usize = 32;
-/// Minimum number of frames to move from the pool to the fill ring at once, to limit accesses to the ring's
-/// shared cache lines.
+/// The fill ring is refilled only once it is short of this many frames, or of half its target if that is
+/// less. This limits accesses to the ring's shared cache lines.
 const FILL_STEP: u32 = 32;
 /// Backoff between bind attempts. A queue reports `EBUSY` for a short time after its previous socket is
 /// closed.
@@ -64,7 +65,7 @@ pub struct XskQueue {
     completion: UmemCompletionQueue<'static, Tag>,
     fill: UmemFillQueue<'static, Tag>,
     _umem: Arc<Umem<'static, Tag>>,
-    /// Owned by `_socket`.
+    /// The socket's descriptor, which `_socket` owns.
     fd: RawFd,
     /// The interface index and the queue that the socket is bound to.
     bound_to: (u32, u32),
@@ -72,22 +73,23 @@ pub struct XskQueue {
     area: Arc<Area>,
     lent: Ledger,
     rings: RingSizes,
-    /// Number of frames to keep lent for receiving (`fill_target`), and maximum number in flight for
-    /// transmission (`tx_most`).
+    /// Number of buffers to keep lent to the kernel for receiving (`fill_target`), and maximum number in
+    /// flight for transmission (`tx_most`).
     fill_target: u32,
     tx_most: u32,
     fill_lent: u32,
     tx_lent: u32,
     tx_completed: u64,
     kick_frames: usize,
-    /// The last kick may have left frames in the transmit ring.
+    /// True if the kernel may not have sent all frames in the transmit ring, so that another kick is needed.
     undrained: bool,
     received: QueueRings,
     staged: QueueRings,
     /// An upper bound on the length of the frames in `staged`.
     longest: usize,
     multiplier: Option<Box<Multiplier>>,
-    /// Frames that the batch transmitter has copied and that wait for `complete`.
+    /// Frames that XDP batch transmit has copied, and whose buffers `complete` has not yet returned to the
+    /// worker.
     copied: Vec<PortFrame>,
     scratch: Vec<RawBuffer>,
     stats: QueueStats,
@@ -358,8 +360,8 @@ impl PacketIo for XskQueue {
 
     fn limit(&mut self, frames: u32) {
         self.fill_target = self.rings.fill.min(frames);
-        // Transmitted frames are returned without needing incoming traffic, so a socket may always accept a
-        // full batch.
+        // Transmit buffers come back even without incoming traffic, unlike receive buffers, so the transmit
+        // limit is never set below a full batch.
         self.tx_most = self.rings.tx.min(frames.max(BATCH_MAX as u32));
     }
 

@@ -32,10 +32,12 @@ impl SocketMode {
     }
 }
 
-/// Blocks until the driver has let go of the buffers of a zero-copy socket that was just closed.
+/// Blocks until the driver has released the buffers of a zero-copy socket that was just closed. After
+/// `RELEASE_TIMEOUT`, logs an error and returns anyway.
 ///
-/// The kernel detaches the buffers from the NIC some time after `close` has returned. Until then the NIC may still write
-/// received frames into them, so they must not be reused. The queue refuses other sockets for exactly that long.
+/// The kernel detaches the buffers from the NIC some time after `close` has returned. Until then the NIC may
+/// still write received frames into them, so they must not be reused. The queue refuses other sockets for
+/// exactly that long.
 pub(super) fn wait_for_release(ifindex: u32, queue: u32) {
     let started: Instant = Instant::now();
     while is_queue_taken(ifindex, queue).unwrap_or(true) {

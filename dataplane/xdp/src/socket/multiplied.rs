@@ -7,8 +7,8 @@ use crate::multiplier::{BATCH_MAX, Multiplier};
 use crate::sys;
 use tidegate_dataplane::engine::Frame;
 
-/// Maximum number of copied frames that wait for `complete`. A batch that would exceed this is sent through
-/// AF_XDP.
+/// Maximum number of frames that XDP batch transmit has copied and that `complete` has not yet returned to
+/// the worker. A batch that would exceed this is sent through AF_XDP.
 pub(super) const COPIED_MAX: usize = 2 * BATCH_MAX;
 
 impl XskQueue {

@@ -10,7 +10,7 @@ pub struct RingSizes {
     pub rx: u32,
     /// Transmit and completion ring.
     pub tx: u32,
-    /// Fill ring, and the number of frames lent for receiving.
+    /// Fill ring, and the maximum number of buffers lent to the kernel for receiving.
     pub fill: u32,
 }
 

@@ -37,8 +37,9 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         any
     }
 
-    /// Processes at most one batch of frames from other workers, and transmits the frames that they passed
-    /// for sending. The first ring to be read rotates. Returns true if there was any frame.
+    /// Processes at most one batch of frames that other workers handed over, and transmits the frames that
+    /// they passed for sending. The handover rings take turns at being read first. Returns true if there was
+    /// any frame.
     pub(super) fn take_passed(&mut self, now: Now) -> bool {
         let n = self.links.handover_in.len();
         if n < 2 {
@@ -194,8 +195,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         let home = usize::from(self.area.home(&frame));
         match self.links.return_out[home].push(frame) {
             Ok(()) => self.links.bells[home].ring_if_short(),
-            // Unreachable: the ring has a slot for every frame of the owner. The frame is not leaked by
-            // keeping it here, because it returns to its owner the next time it is freed.
+            // Unreachable: the return ring has a slot for every frame of the owner. The frame is not leaked
+            // by keeping it in this worker's pool, because it returns to its owner the next time it is freed.
             Err(rtrb::PushError::Full(frame)) => {
                 debug_assert!(false, "return ring full");
                 self.pool.push(frame);

@@ -9,7 +9,8 @@ use crate::pipeline::Pipeline;
 use crate::stats::SocketState;
 use std::collections::BTreeMap;
 
-/// The smallest share. Some drivers take receive buffers only in groups of this size.
+/// The minimum number of receive buffers per socket. Some drivers take receive buffers only in groups of this
+/// size.
 const SHARE_MIN: u32 = 16;
 
 impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
@@ -18,11 +19,10 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.planned_sockets = sockets;
     }
 
-    /// Returns the buffers that each socket may hold for receiving, and as many for sending, once `adding` more sockets are
-    /// installed.
+    /// Returns the number of buffers that each socket may hold for receiving, and as many for sending, once
+    /// `adding` more sockets are installed.
     pub(crate) fn share(&self, adding: u32) -> u32 {
-        // Ports that have no network interface, and thus no socket, hold few buffers regardless of their
-        // share.
+        // Do not count in-process ports, which have no socket and hold few buffers regardless of their share.
         let installed: u32 = self.queues.iter().filter(|queue| queue.io.fd().is_some()).count() as u32;
         let sockets: u32 = (installed + adding).max(self.planned_sockets).max(1);
         (self.own.len() as u32 / 2 / sockets).max(SHARE_MIN)
@@ -38,7 +38,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
     pub(super) fn socket_states(&self) -> BTreeMap<(u32, u32), SocketState> {
         let states = self.queues.iter().filter_map(|q| Some(((q.device, q.queue), q.io.socket_state()?)));
         let mut states: BTreeMap<(u32, u32), SocketState> = states.collect();
-        // This happens only if interfaces or queues have appeared that the plan did not include.
+        // The sockets hold more than 7/8 of the buffers only if interfaces or queues have appeared that
+        // `planned_sockets` did not include.
         let lent: u32 = states.values().map(|state| state.rx_buffers).sum();
         if lent > self.own.len() as u32 / 8 * 7 {
             let share: u32 = self.share(0);

@@ -27,8 +27,8 @@ pub(super) struct FragmentHold {
 
 impl FragmentHold {
     /// Creates a queue whose capacity is an eighth of one worker's frames, divided by the number of workers,
-    /// because all workers may hold frames of the same receiving worker. The queue always fits one complete
-    /// datagram.
+    /// because all workers may hold frames of the same receiving worker. The capacity is at most `HELD_MAX`,
+    /// and at least the number of fragments that one datagram may have waiting.
     pub(super) fn new(area: AreaConfig) -> FragmentHold {
         let share = area.frames_per_worker as usize / 8 / usize::from(area.workers.max(1));
         let places = share.clamp(usize::from(WAITING_MAX), HELD_MAX);

@@ -19,8 +19,8 @@ pub(super) const HELD_PER_HOP: usize = HELD_MAX / 2;
 /// unreachable error. The kernel sends three probes, one second apart, and a lost probe or reply must not be
 /// mistaken for a dead host.
 pub(super) const HELD_MS: u64 = 2_500;
-/// Interval between retries of held frames. They are also retried after every command, because route updates
-/// arrive as commands.
+/// Interval between retries of the frames that are waiting for neighbour resolution. They are also retried
+/// after every control-plane command, because route updates arrive as commands.
 pub(super) const RETRY_MS: u64 = 100;
 
 type HopKey = (PortId, Addr);

@@ -57,8 +57,9 @@ pub type EventSink = Box<dyn FnMut(Event) -> bool + Send>;
 /// Maximum number of commands per pass, so that a burst of commands does not delay packets.
 const TASKS_PER_PASS: usize = 4;
 
-/// How long the XDP fast path keeps forwarding after the start of a worker's last pass. This is several times the worker's
-/// longest sleep, and short enough that a hung node stops forwarding before its peers take over.
+/// How long the XDP fast path keeps forwarding a worker's sessions after the start of that worker's last loop
+/// pass. This is several times the worker's longest sleep, and short enough that a hung node stops forwarding
+/// before its peers take over.
 const LEASE_NS: u64 = 50_000_000;
 
 /// Spin and sleep limits of an idle worker.
@@ -66,7 +67,7 @@ const LEASE_NS: u64 = 50_000_000;
 pub struct Idle {
     /// Maximum time to spin before sleeping. 0 disables spinning.
     pub spin_us: u32,
-    /// Maximum sleep time, and thus the sweep interval when no packets arrive.
+    /// Maximum sleep time, and thus the interval of the session sweep when no packets arrive.
     pub sleep_ms: u32,
 }
 
@@ -109,11 +110,11 @@ pub(crate) struct Worker<P: Pipeline, Q> {
     fragments: FragmentHold,
     retry_at: Now,
     tasks: Receiver<Task<P, Q>>,
-    /// A command that was taken from `tasks` during the last check before sleeping.
+    /// A command that `sleep` took from `tasks` while checking for pending work. The next pass runs it first.
     next_task: Option<Task<P, Q>>,
     sink: EventSink,
     stats: WorkerStats,
-    /// Accumulated counters from the queues that each interface has been disconnected from.
+    /// For each interface, the accumulated counters of the queues that it has been disconnected from.
     closed: BTreeMap<PortId, QueueStats>,
     board: Board<P::Figures>,
     publish_at: Now,
@@ -209,11 +210,12 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
         self.pipeline
     }
 
-    /// Runs one pass and renews the lease of the XDP fast path. Returns the time of the pass in microseconds since `start`,
-    /// and whether there was anything to do.
+    /// Runs one pass and renews the lease of the XDP fast path. Returns the time of the pass in microseconds
+    /// since `start`, and whether there was anything to do.
     ///
-    /// The lease counts from before the clock reading that the pipeline gets. If the worker is paused after that reading,
-    /// the pipeline only notices in the next pass, so this pass must not produce a valid lease.
+    /// The lease counts from before the clock reading that the pipeline gets. If the worker stalls after that
+    /// reading, the pipeline only detects the stall in the next pass, so this pass must not produce a valid
+    /// lease.
     fn leased_pass(&mut self, start: Started) -> (u64, bool) {
         let renewal: Option<(&AtomicU64, u64)> =
             self.lease.map(|lease| (lease, sys::monotonic_ns() + LEASE_NS));
@@ -269,7 +271,8 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
             bell.rise(false);
             return false;
         }
-        // `poll` reports neither frames left in a transmit ring nor frames waiting for neighbour resolution.
+        // `poll` does not report frames that are still waiting to be transmitted, so sleep only briefly if
+        // there are any.
         let soon = self.queues.iter().any(|q| q.io.busy());
         let timeout_ms = if soon { 1 } else { self.idle.sleep_ms.min(self.exchange_ms).max(1) };
         self.stats.sleeps += 1;
@@ -282,7 +285,7 @@ impl<P: Pipeline, Q: PacketIo> Worker<P, Q> {
 
     /// Adapts the spin time to the length of the last sleep. A short sleep would have been better spent
     /// spinning, and restores the full spin time. A long sleep means that the spin was wasted, and halves the
-    /// next one.
+    /// next one, down to an eighth of the full time.
     fn adapt_spin(&mut self, slept: Duration) {
         self.spin_us = if slept.as_micros() < 2 * u128::from(self.idle.spin_us) {
             self.idle.spin_us

@@ -125,8 +125,8 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         Ok(())
     }
 
-    /// Returns the counters of each interface on this queue. Queue-wide counters are attributed to the first
-    /// interface.
+    /// Returns the counters of each interface on this queue. Queue-wide counters, such as kernel drops, are
+    /// attributed to the untagged interface, or else to the one with the lowest VLAN ID.
     pub(super) fn stats(&mut self) -> Vec<(PortId, QueueStats)> {
         let whole = self.untagged_stats();
         let mut all: Vec<(PortId, QueueStats)> = self.tagged.iter().map(|t| (t.port, t.stats)).collect();
