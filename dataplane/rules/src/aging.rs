@@ -11,9 +11,10 @@ pub const EARLY_MAX: usize = 16;
 /// `[aging]` (J20 to J22).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AgingSettings {
-    /// Table occupancy, in percent, above which aggressive ageing starts.
+    /// Session table occupancy, in percent, above which aggressive ageing starts. 100 disables aggressive
+    /// ageing.
     pub high_watermark: u32,
-    /// Table occupancy, in percent, below which aggressive ageing stops.
+    /// Session table occupancy, in percent, below which aggressive ageing stops.
     pub low_watermark: u32,
     /// During aggressive ageing, a session ends when less than this many seconds of its timeout remain.
     pub early_ageout_s: u32,
@@ -42,15 +43,15 @@ impl AgingSettings {
     }
 }
 
-/// One entry of `aging.early` (J22).
+/// One entry of `aging.early`, which sets the aggressive-ageing cutoff for some sessions (J22).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EarlyAgeout {
     pub scope: EarlyScope,
-    /// A session in `scope` ends when less than this much of its timeout remains.
+    /// During aggressive ageing, a session in `scope` ends when less than this much of its timeout remains.
     pub cutoff: Cutoff,
 }
 
-/// The sessions to which a cutoff applies. The most specific scope takes precedence.
+/// The sessions to which an aggressive-ageing cutoff applies. The most specific scope takes precedence.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EarlyScope {
     Application(ApplicationRef),
@@ -63,12 +64,13 @@ pub enum EarlyScope {
 /// `[limits]`: restrictions on the use of the session table. 0 means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LimitSettings {
-    /// Percentage of the table reserved for replicas and `critical` rules. `None` means 2 in a cluster and 0
-    /// on a standalone node.
+    /// Percentage of the session table reserved for sessions replicated from peers and those of `critical`
+    /// rules. `None` means 2 in a cluster and 0 on a standalone node.
     pub reserve_percent: Option<u32>,
     /// Maximum number of sessions per source address.
     pub sessions_per_source: u32,
-    /// Maximum percentage of the table that half-open connections may use.
+    /// Maximum percentage of the session table that half-open TCP connections may use. Beyond that, the
+    /// oldest are expired.
     pub half_open_percent: u32,
 }
 
@@ -76,7 +78,7 @@ pub struct LimitSettings {
 pub const RESERVE_PERCENT_CLUSTERED: u32 = 2;
 
 impl LimitSettings {
-    /// Returns the effective reserve, in percent.
+    /// Returns the effective percentage of the session table that is reserved (see `reserve_percent`).
     pub fn reserve(&self, clustered: bool) -> u32 {
         self.reserve_percent.unwrap_or(if clustered { RESERVE_PERCENT_CLUSTERED } else { 0 })
     }

@@ -50,7 +50,8 @@ pub(crate) struct Applications {
     labels: Box<[(Service, Label)]>,
 }
 
-/// A protocol and destination port range of a predefined application. These ranges never overlap.
+/// A protocol and destination port range of a predefined application that labels flows matching application
+/// `any`. These ranges never overlap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Service {
     protocol: u8,

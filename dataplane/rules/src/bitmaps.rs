@@ -1,6 +1,6 @@
 //! Sets of rules, stored as sparse bitmaps and intersected one 64-bit word at a time.
 //!
-//! The first matching rule is the lowest bit in the intersection of the sets for the flow's source zone,
+//! The candidate rules for a flow are the bits in the intersection of the sets for its source zone,
 //! destination zone, source address and so on. 10,000 rules take 157 words. A summary with one bit per word
 //! lets the search skip empty words. The cost therefore hardly depends on the number of rules, provided that
 //! few words are non-empty in all sets, which [`crate::order`] ensures. Equal sets are stored only once.
@@ -44,8 +44,8 @@ impl Bitmaps {
         self.stride
     }
 
-    /// Reads the first summary of each set to bring it into the cache (see [`crate::Policy::place`]). The
-    /// return value has no meaning.
+    /// Reads the first summary of each set to bring it into the CPU cache before a batch of flows is
+    /// evaluated. The return value has no meaning.
     #[inline]
     pub(crate) fn touch(&self, union: &[SetId]) -> u32 {
         union.iter().fold(0, |sum, id| sum ^ self.summaries[*id as usize * self.stride].first)

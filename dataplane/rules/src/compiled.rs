@@ -23,8 +23,8 @@ use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::sync::Arc;
 
-/// Maximum percentage of the table for sessions with timeout `never`. Further sessions get the timeout of
-/// [`Policy::never_fallback`] and are counted (F6).
+/// Maximum percentage of the session table for sessions with timeout `never`. Further sessions get a timeout
+/// of 32 days ([`Policy::never_fallback`]) and are counted (F6).
 pub const NEVER_SHARE_PERCENT: u32 = 10;
 
 /// The parts of a rule that `evaluate` reads.
@@ -40,7 +40,8 @@ struct RuleVerdict {
     translated: bool,
     has_lists: bool,
     session_ttl: Option<ClassId>,
-    /// The label of all the rule's flows, if protocol and destination port alone determine the application.
+    /// The application label of all the rule's flows, if the rule has a single application that does not
+    /// restrict the source port.
     only: Option<Label>,
 }
 
@@ -180,19 +181,19 @@ impl Policy {
         self.blocked.as_ref().is_some_and(|blocked| blocked.holds(address))
     }
 
-    /// Evaluates the policy for a flow from zone `from` to zone `to` whose first packet has `tuple`. The
-    /// first enabled matching rule in file order decides (J1), and the idle timeout follows F5. A zone that
-    /// the policy does not declare matches no rule, not even `any`. Both addresses must be of the same
-    /// family.
+    /// Evaluates the policy for a flow from zone `from` to zone `to` whose first packet has `tuple`. A flow
+    /// from or to a blocked address is denied. Otherwise the first enabled matching rule in file order
+    /// decides (J1), and the idle timeout follows F5. A zone that the policy does not declare matches no
+    /// rule, not even `any`. Both addresses must be of the same family.
     ///
-    /// This is called once for each new flow, and again for existing flows after a commit. It does not
-    /// allocate.
+    /// Engines call this method or one of its variants for each new flow, and again for existing flows after
+    /// a commit. It does not allocate.
     pub fn evaluate(&self, from: ZoneId, to: ZoneId, tuple: &Tuple) -> Judgement {
         self.evaluate_dnat(from, to, tuple, false)
     }
 
     /// Like `evaluate`. `is_dnat` is true if the destination in `tuple` is the result of translating a public
-    /// address.
+    /// address. Only then can rules with `translated` match.
     pub fn evaluate_dnat(&self, from: ZoneId, to: ZoneId, tuple: &Tuple, is_dnat: bool) -> Judgement {
         self.evaluate_at(from, to, (tuple, is_dnat), self.matcher.place_one(tuple))
     }
@@ -334,20 +335,20 @@ impl Policy {
         crate::GatewayPlace::of(self.gateway.as_deref(), self.wireguard.as_deref())
     }
 
-    /// Returns the variant of `class` that has the same aggressive-ageing cutoff as the session's service
-    /// class `service` (J22).
+    /// Returns the timeout class that has the timeout of `class` and the aggressive-ageing cutoff of
+    /// `service`, which is the class that the policy assigned to the session (J22).
     #[inline]
     pub fn class_like(&self, class: ClassId, service: ClassId) -> ClassId {
         self.early.like(class, service)
     }
 
-    /// Returns the class of `timeouts.icmp_reply` (J2), which only shortens the protocol's default timeout.
-    /// See [`Policy::icmp_reply_class_for`].
+    /// Returns the class of `timeouts.icmp_reply` (J2), which applies only to answered ICMP queries that use
+    /// the protocol's default timeout. See [`Policy::icmp_reply_class_for`].
     pub fn icmp_reply_class(&self) -> ClassId {
         self.icmp_reply
     }
 
-    /// Returns the timeout class of an answered ICMP query whose service class is `service`.
+    /// Returns the timeout class of an answered ICMP query to which the policy assigned the class `service`.
     /// `timeouts.icmp_reply` is a protocol-level setting, so any more specific timeout takes precedence (F5).
     pub fn icmp_reply_class_for(&self, service: ClassId) -> ClassId {
         match self.classes.get(usize::from(service.0)).map(|c| c.source) {
@@ -356,8 +357,9 @@ impl Policy {
         }
     }
 
-    /// Returns the class that replaces a `never` class beyond [`NEVER_SHARE_PERCENT`] (F6). It has the same
-    /// source and a timeout of 2764800 s. Returns `None` for any other class.
+    /// Returns the class that replaces a `never` class once such sessions fill [`NEVER_SHARE_PERCENT`] of the
+    /// session table (F6). It is attributed to the same setting and has a timeout of 2764800 s (32 days).
+    /// Returns `None` for any other class.
     pub fn never_fallback(&self, class: ClassId) -> Option<ClassId> {
         self.never_fallbacks.get(&class).copied()
     }
@@ -394,7 +396,8 @@ impl Policy {
         self.rule_places.get(rule.0 as usize).is_some_and(|place| *place != u32::MAX)
     }
 
-    /// Returns the value of [`Names::turn`] when the policy was compiled.
+    /// Returns the generation of the name IDs ([`Names::turn`]) when the policy was compiled. IDs from
+    /// another generation may have been reused for other names.
     pub fn names_turn(&self) -> u32 {
         self.names_turn
     }
@@ -476,7 +479,8 @@ fn verdicts(
         .collect()
 }
 
-/// Creates a fallback for every `never` class known to the process, including those of older revisions.
+/// Creates a fallback class with a finite timeout for every `never` class known to the process, including
+/// those of older revisions.
 fn never_fallbacks(names: &mut Names) -> Result<BTreeMap<ClassId, ClassId>, NamesFull> {
     names.never_classes().into_iter().map(|(id, c)| Ok((id, names.class(c.fallback())?))).collect()
 }

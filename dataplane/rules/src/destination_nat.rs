@@ -16,7 +16,7 @@ pub struct DestinationNat {
     pub source: Vec<AddressRef>,
     /// The public addresses to match.
     pub destination: Vec<Ipv4Net>,
-    /// Also match the addresses of this node's interfaces.
+    /// If true, the addresses of this node's interfaces also match as public addresses.
     pub of_interfaces: bool,
     /// The IP protocols to match. Empty matches all.
     pub protocols: Vec<u8>,

@@ -14,7 +14,7 @@ enum CutoffScope {
     Defaults,
 }
 
-/// Maps a timeout class to the variant that carries a flow's specific cutoff.
+/// Maps a timeout class to its variant that has the same timeout and the aggressive-ageing cutoff for a flow.
 #[derive(Debug, Default)]
 pub(crate) struct EarlyClasses {
     scopes: Box<[CutoffScope]>,
@@ -26,7 +26,8 @@ pub(crate) struct EarlyClasses {
 }
 
 impl EarlyClasses {
-    /// Creates a variant of each class in `used` for each cutoff.
+    /// Creates a variant of each timeout class in `used` for each entry of `aging.early`, except for classes
+    /// with timeout `never`.
     pub(crate) fn new(
         file: &PolicyFile,
         used: &BTreeSet<ClassId>,

@@ -78,13 +78,15 @@ pub struct AuthGroup {
     pub full_tunnel: bool,
     /// Dead peer detection: a tunnel is closed after receiving nothing for this long (B5).
     pub dpd_s: u32,
-    /// A federation becomes dormant after this long without traffic. 0 disables the timeout (B4).
+    /// A federation (a login that the apps on one device share) becomes dormant after this long without
+    /// traffic. 0 disables the timeout (B4).
     pub inactivity_s: u32,
-    /// A federation is destroyed after being dormant for this long (B6).
+    /// A federation (shared login) is destroyed after being dormant for this long (B6).
     pub dormant_timeout_s: u32,
-    /// A federation ends this long after its last full authentication. 0 disables the limit (B6).
+    /// A federation (shared login) ends at most this long after its last full authentication. 0 disables this
+    /// limit (B6).
     pub max_duration_min: u32,
-    /// Allows apps to reconnect with a token (B7).
+    /// Allows apps to reconnect with a token instead of a full authentication (B7).
     pub reconnect_enable: bool,
     /// Revoked client certificates.
     pub revoked: Arc<BTreeSet<CertificateId>>,
@@ -116,7 +118,7 @@ pub struct CertificateId(pub [u8; 16]);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RadiusServer {
     pub address: SocketAddr,
-    /// The auth group to use if the server's response names none, as an index into
+    /// The user's auth group if the RADIUS server's response names none, as an index into
     /// [`GatewaySettings::auth_groups`].
     pub group: Option<u16>,
     /// Timeout of each attempt, in seconds.

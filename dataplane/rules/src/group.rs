@@ -41,7 +41,7 @@ pub struct Group {
 pub enum Monitor {
     /// The named interface has carrier.
     Port(Arc<str>),
-    /// The neighbour responds.
+    /// The neighbour with this IP address is reachable.
     Neighbour(IpAddr),
     /// A route to exactly this prefix exists, and its egress interface has carrier.
     Route(IpNet),

@@ -9,7 +9,8 @@ use crate::timeouts::{TimeoutClass, TimeoutSource};
 /// The protocols that have ports, and to which `[[session_ttl.port]]` entries with a port range apply (F2).
 pub const PORT_PROTOCOLS: [u8; 3] = [proto::TCP, proto::UDP, proto::SCTP];
 
-/// The timeouts that a flow gets from its rule and application, one for each precedence level of F5.
+/// The timeouts that a flow gets from its rule and application. Each has its own level in the timeout
+/// precedence (F5).
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Levels {
     /// The `inactivity_timeout` of an application defined in the policy.
@@ -23,7 +24,8 @@ pub(crate) struct Levels {
 /// Consecutive destination port ranges in ascending order, each as its first port and its class.
 type TtlByPort = Box<[(u16, Option<ClassId>)]>;
 
-/// The precedence levels that depend only on protocol and port.
+/// The idle timeouts that depend only on protocol and destination port: those of `[session_ttl]` and the
+/// protocol defaults of `[timeouts]`.
 #[derive(Debug)]
 pub(crate) struct TtlTable {
     /// One table for each of [`PORT_PROTOCOLS`].
@@ -111,8 +113,9 @@ pub(crate) fn class(timeout: Ttl, source: TimeoutSource) -> TimeoutClass {
     TimeoutClass { timeout_ms: timeout.timeout_ms(), source, early: None }
 }
 
-/// Returns the sort key of an entry, where a lower key takes precedence (F4). An entry without ports counts
-/// as the widest possible range.
+/// Returns the sort key of a `[[session_ttl.port]]` entry, where a lower key takes precedence (F4): a
+/// specific protocol first, then the narrower port range, then the lower ID. An entry without ports counts as
+/// the widest possible range.
 pub fn precedence(entry: &PortTtl) -> (bool, u32, u16) {
     (entry.protocol == 0, entry.ports.unwrap_or(PortRange::ALL).width(), entry.id)
 }

@@ -32,7 +32,8 @@ pub(crate) struct Nested<T> {
 pub(crate) struct Intervals<T: Number> {
     /// The start of each interval. An interval ends where the next one starts.
     starts: T::Search,
-    /// The position of each interval's list in `sets`. Entry 0 is for values below all intervals.
+    /// The position in `sets` of each interval's list of rule sets. Entry 0 is for values below all
+    /// intervals.
     lists: Box<[List]>,
     sets: Box<[SetId]>,
 }
@@ -56,8 +57,8 @@ struct Stored {
 }
 
 impl<T: Number> Intervals<T> {
-    /// Builds the index, and adds `any` to every list. The ranges must be distinct, and must not overlap
-    /// unless they are nested.
+    /// Builds the index. `any` is the set of rules that match every value, and is added to every interval's
+    /// list. The ranges must be distinct, and must not overlap unless they are nested.
     pub(crate) fn new(mut ranges: Vec<Nested<T>>, any: Option<SetId>, builder: &mut Builder) -> Self {
         // The outer of two ranges with the same start comes first.
         ranges.sort_unstable_by(|a, b| a.first.cmp(&b.first).then(b.last.cmp(&a.last)));
@@ -100,14 +101,16 @@ impl<T: Number> Intervals<T> {
         self.starts.at_or_below(value) as u32
     }
 
-    /// Returns the sets of all ranges that enclose an interval, plus `any`.
+    /// Returns the rule sets of all ranges that enclose an interval, plus the set of rules that match every
+    /// value.
     #[inline]
     pub(crate) fn around(&self, interval: u32) -> &[SetId] {
         let List { at, len } = self.lists[interval as usize];
         &self.sets[at as usize..(at + len) as usize]
     }
 
-    /// Returns the sets of all ranges that contain `value`, plus `any`.
+    /// Returns the rule sets of all ranges that contain `value`, plus the set of rules that match every
+    /// value.
     #[inline]
     pub(crate) fn holding(&self, value: T) -> &[SetId] {
         self.around(self.interval(value))

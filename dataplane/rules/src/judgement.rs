@@ -10,7 +10,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Judgement {
     pub action: Action,
-    /// The matching rule, or `None` for the default deny.
+    /// The matching rule, or `None` for the default deny or a blocked address.
     pub rule: Option<RuleId>,
     /// True if the flow is to be logged.
     pub log: bool,
@@ -18,9 +18,10 @@ pub struct Judgement {
     pub tcp_rst: bool,
     /// True if the session is replicated to peers.
     pub sync: bool,
-    /// The peer acknowledgements that the first packet waits for. Always `None` if `sync` is false.
+    /// The peer acknowledgements of the new session that the first packet waits for. Always `SetupAck::None`
+    /// if `sync` is false.
     pub setup_ack: SetupAck,
-    /// True if the session may use the table's reserve.
+    /// True if the session may use the reserved part of the session table (`limits.reserve_percent`).
     pub critical: bool,
     /// The matching application, or 0 for none.
     pub application: AppId,

@@ -6,7 +6,7 @@
 //!    keeps file parsing out of the packet path.
 //! 2. [`compile`] turns the file into an immutable [`Policy`].
 //! 3. [`Policy::with_lists`] adds the current contents of the address lists.
-//! 4. Engines call [`Policy::evaluate`] for each new flow.
+//! 4. Engines call a variant of [`Policy::evaluate`] for each new flow.
 //!
 //! This crate must not do I/O, and [`Policy::evaluate`] must not allocate, block or log.
 #![forbid(unsafe_code)]

@@ -65,8 +65,8 @@ pub struct ListedAddresses {
 }
 
 impl ListedAddresses {
-    /// Adds to `changed` every address that was added to or removed from a list since `before`. The policy
-    /// decision for these addresses may have changed.
+    /// Adds to `changed` every address that was added to or removed from a list or the blocked addresses
+    /// since `before`. The policy decision for these addresses may have changed.
     pub fn note_changes(&self, before: &ListedAddresses, changed: &mut AddressRanges) {
         let none = Arc::default();
         let gone = before
@@ -83,7 +83,7 @@ impl ListedAddresses {
     }
 }
 
-/// A [`ListedSide`], compiled.
+/// The compiled form of a rule's `source` or `destination` that refers to address lists ([`ListedSide`]).
 #[derive(Debug)]
 struct Side {
     lists: Box<[u32]>,

@@ -77,7 +77,7 @@ pub struct Matcher {
 }
 
 impl Matcher {
-    /// Compiles the enabled rules.
+    /// Compiles the rules that are enabled and not listed in `file.shadowed`.
     pub fn new(file: &PolicyFile) -> Result<Self, CompileError> {
         let order = RuleOrder::new(file);
         let mut sets = Builder::new(order.len());

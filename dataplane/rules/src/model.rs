@@ -39,12 +39,12 @@ impl Default for Timeouts {
     }
 }
 
-/// `tcp.time_wait` (J6).
+/// `tcp.time_wait`: the idle timeout of a closed TCP session (J6).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimeWaitSetting {
     /// A timeout in seconds (2..600).
     Seconds(u32),
-    /// A closed session keeps its service timeout.
+    /// A closed session keeps the idle timeout that it had while it was established.
     Ageout,
 }
 
@@ -117,7 +117,9 @@ pub struct PortTtl {
 /// `[session_ttl]` (F1, F2).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SessionTtl {
-    /// Timeout for TCP and SCTP sessions without a more specific setting. `None` uses the protocol's timeout.
+    /// Timeout for TCP and SCTP sessions that get none from their rule, a port entry or an application
+    /// defined in the policy. It overrides the timeouts of predefined applications and protocols, which apply
+    /// if this is `None`.
     pub default: Option<Ttl>,
     /// Port entries, in file order.
     pub ports: Vec<PortTtl>,
@@ -158,7 +160,8 @@ pub struct Rule {
     /// The first matching entry determines the flow's application.
     pub application: Vec<ApplicationRef>,
     pub action: Action,
-    /// Idle timeout of the rule's sessions (second in the precedence of F5).
+    /// Idle timeout of the rule's sessions. Only the `inactivity_timeout` of an application takes precedence
+    /// (F5).
     pub session_ttl: Option<Ttl>,
     pub log: bool,
     /// Reply with a RST to a first TCP packet that is not a SYN (J7).
@@ -167,7 +170,7 @@ pub struct Rule {
     pub sync: Option<bool>,
     /// The peer acknowledgements that first packets wait for. `None` defers to `replication.setup_ack`.
     pub setup_ack: Option<SetupAck>,
-    /// Allows the rule's sessions to use the table's reserve (`limits.reserve_percent`).
+    /// Allows the rule's sessions to use the reserved part of the session table (`limits.reserve_percent`).
     pub critical: bool,
     /// Match only flows whose destination was translated from a public address.
     pub translated: bool,
@@ -228,15 +231,15 @@ pub struct PolicyFile {
     pub applications: Vec<Application>,
     /// `[[rule]]`, in file order: the order in which they are matched.
     pub rules: Vec<Rule>,
-    /// The key in this policy that needs the newest cluster format, or `None` if members of all releases know
-    /// every key.
+    /// The policy key that needs the newest cluster format version, or `None` if cluster members of all
+    /// releases know every key in this policy.
     pub newest_key: Option<NewerKey>,
     /// The source text.
     pub text: Arc<str>,
     /// Indices of the address sets used in the `targets` of auth groups.
     pub target_sets: BTreeSet<u32>,
     /// Indices of the rules that can never match, which the matcher omits. The value is the earlier rule that
-    /// shadows the rule, or `None` if there is another reason.
+    /// shadows the rule, or `None` if its source and destination have no address family in common.
     pub shadowed: BTreeMap<u32, Option<u32>>,
 }
 

@@ -226,15 +226,16 @@ impl Names {
         room.iter().zip(POLICY_MAX).all(|(room, wanted)| *room >= wanted)
     }
 
-    /// Frees the IDs that neither the active policy nor any session uses. `policy` must contain only the
-    /// names of the active policy.
+    /// Frees the IDs that neither the active policy nor any session uses. `policy` must contain the names of
+    /// the active policy and no others.
     pub fn make_room(&mut self, policy: &Names, sessions: &UsedNumbers) {
         let is_used = |kind, n| sessions.has(kind, n);
         self.zones.keep(|name, n| policy.zones.holds(name) || is_used(NumberKind::Zone, n));
         self.rules.keep(|name, n| policy.rules.holds(name) || is_used(NumberKind::Rule, n));
         self.applications
             .keep(|name, n| policy.applications.holds(name) || is_used(NumberKind::Application, n));
-        // Keep the fallbacks of `never` classes in use, because a session may still be moved to its fallback.
+        // Keep the finite fallback class of each `never` class that sessions use, because such a session may
+        // still be moved to the fallback.
         let never =
             self.never_classes().into_iter().filter(|(id, _)| is_used(NumberKind::Class, id.0.into()));
         let stand_ins: Vec<TimeoutClass> = never.map(|(_, class)| class.fallback()).collect();

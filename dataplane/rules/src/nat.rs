@@ -19,7 +19,8 @@ pub struct Nat {
     destinations: Box<[DestinationMatch]>,
     sources: Box<[SourceMatch]>,
     pools: Box<[PoolAddresses]>,
-    /// All addresses that NAT may use as a translated source, as sorted ranges.
+    /// All addresses that IPv4 NAT may use as a translated source, except interface addresses, as sorted
+    /// ranges.
     outside: Box<[(u128, u128)]>,
     /// All public addresses of static and destination NAT rules, as sorted ranges.
     public: Box<[(u128, u128)]>,
@@ -87,8 +88,8 @@ impl DestinationMatch {
 pub struct RealDestination {
     /// The flow's tuple with the server's real address and port.
     pub tuple: Tuple,
-    /// True if the rule covers all ports, so the public address and port may also be in use by flows that
-    /// other hosts initiated.
+    /// True if the public address and port may also be the translated source of outbound flows. This is so
+    /// for a destination NAT rule that lists no ports and for a full-cone mapping, but never for static NAT.
     pub is_shared: bool,
 }
 
@@ -200,8 +201,8 @@ impl Nat {
             }
         }
         if shares_groups {
-            // Hairpin NAT also uses these addresses, for clients that reach a server by its public address
-            // from the server's own network.
+            // Hairpin NAT also uses the redundancy groups' virtual addresses, for clients that reach a server
+            // by its public address from the server's own network.
             let addresses = file.groups.iter().flat_map(|group| &group.addresses);
             outside.extend(addresses.filter_map(|(_, address)| match address {
                 IpAddr::V4(v4) => Some(Ipv4Net::from(*v4)),
@@ -238,8 +239,9 @@ impl Nat {
         self.shares_interfaces
     }
 
-    /// Translates the destination of a new flow from zone `from`, using the first matching rule. Returns
-    /// `None` if the destination is unchanged. `is_own` is true if the destination is an interface address.
+    /// Translates the destination of a new IPv4 flow from zone `from`. Static NAT applies first, whatever the
+    /// zone, and then the first matching destination NAT rule. Returns `None` if no rule matches or the rule
+    /// exempts the flow. `is_own` is true if the destination is an interface address.
     pub fn destination(&self, from: ZoneId, tuple: &Tuple, is_own: bool) -> Option<RealDestination> {
         if !is_own && !holds(&self.public, tuple.dst) {
             return None;
@@ -274,8 +276,9 @@ impl Nat {
             && self.destinations.iter().any(|nat| nat.named_port(address, port, protocol).is_some())
     }
 
-    /// Returns the port of the public address `outside` that is forwarded to the flow's source address and
-    /// port. The server's own outbound flows use this port as well.
+    /// Returns the port of the public address `outside` that destination NAT forwards to the flow's source
+    /// address and port. The server's own outbound flows use this port as well. `is_own` is true if `outside`
+    /// is an interface address.
     pub fn named_port(&self, outside: Addr, is_own: bool, flow: &Tuple) -> Option<u16> {
         if !self.leads_to(flow.src) {
             return None;
@@ -284,8 +287,9 @@ impl Nat {
         naming.find_map(|nat| nat.named_port(flow.src, flow.src_port, flow.protocol))
     }
 
-    /// Returns true if this port of a public address is explicitly forwarded to a server. Source NAT must not
-    /// allocate such a port to another host.
+    /// Returns true if a destination NAT rule lists this port of a public address and forwards it to a
+    /// server. Source NAT must not allocate such a port to another host. `is_own` is true if `address` is an
+    /// interface address.
     pub fn is_forwarded(&self, address: Addr, port: u16, protocol: u8, is_own: bool) -> bool {
         (is_own || holds(&self.public, address))
             && self.destinations.iter().any(|nat| {
@@ -373,7 +377,8 @@ impl Nat {
         self.prefixes.iter().find_map(|(_, map)| map.inward(address))
     }
 
-    /// Returns true if NAT may use `address` as a translated source.
+    /// Returns true if IPv4 NAT may use `address` as a translated source. This does not cover interface
+    /// addresses, which the caller must check if `shares_interfaces` is true.
     #[inline]
     pub fn gives_out(&self, address: Addr) -> bool {
         holds(&self.outside, address)

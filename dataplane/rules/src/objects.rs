@@ -112,7 +112,8 @@ pub struct Application {
     pub name: Arc<str>,
     /// A flow belongs to the application if it matches any of these terms.
     pub terms: Vec<Term>,
-    /// The application's idle timeout (first in the precedence of F5).
+    /// The application's idle timeout, which takes precedence over those of rules, `[session_ttl]` and
+    /// protocols (F5).
     pub inactivity_timeout: Option<Ttl>,
     /// The ALG that inspects the application's flows.
     pub alg: Alg,

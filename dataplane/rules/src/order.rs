@@ -24,10 +24,11 @@ const BROAD_V4: u8 = 8;
 const BROAD_V6: u8 = 16;
 /// A range of at least this many ports is treated like `any` when rules are grouped.
 const BROAD_PORTS: u32 = 1024;
-/// Number of rules per group whose addresses and ports serve as sample flows for comparing sort orders.
+/// Maximum number of rules per group whose addresses and ports serve as sample flows for comparing sort
+/// orders.
 const SAMPLES: usize = 8;
 
-/// Padding for the last word.
+/// Marks an unused bitmap position, which pads a word that has fewer than 64 rules.
 const HOLE: u32 = u32::MAX;
 
 /// The mapping between bitmap positions and rules.

@@ -1,7 +1,7 @@
 //! The predefined applications, which every policy can use without declaring them (J3).
 //!
-//! Only `http` has its own idle timeout (300 s). The vendor's table gives the others their protocol's
-//! timeout, so a change to `timeouts.tcp` must apply to them.
+//! Only `http` has its own idle timeout (300 s). The others use their protocol's timeout, so a change to
+//! `timeouts.tcp` must apply to them.
 
 use crate::addr::{ICMP_ECHO_PORT, proto};
 use crate::objects::{PortRange, Term};
@@ -15,7 +15,8 @@ pub struct Predefined {
     pub name: &'static str,
     /// A flow belongs to the application if it matches any of these terms.
     pub terms: &'static [Term],
-    /// The application's idle timeout in seconds (fifth in the precedence of F5).
+    /// The application's idle timeout in seconds. It takes precedence only over the protocol's default
+    /// timeout (F5).
     pub timeout_s: Option<u32>,
     /// True if this application labels flows that match a rule with application `any`. It is false for
     /// applications that cover an entire protocol, because such a label would add no information.
@@ -85,7 +86,7 @@ pub const PREDEFINED: &[Predefined] = &[
     protocol("esp", &[whole(proto::ESP)]),
 ];
 
-/// The applications that Junos also defines, with the prefix `junos-`.
+/// The predefined applications that Junos defines identically, under the same name with the prefix `junos-`.
 const IN_JUNOS: [&str; 21] = [
     "ssh", "telnet", "ftp", "smtp", "tftp", "http", "https", "imap", "imaps", "pop3", "ntp", "syslog", "sip",
     "bgp", "ldap", "rdp", "rtsp", "gre", "tcp-any", "udp-any", "sctp-any",

@@ -7,7 +7,7 @@ use ipnet::Ipv6Net;
 /// Maximum prefix length. The remaining bits are the interface identifier.
 pub(crate) const PREFIX_LEN_MAX: u8 = 64;
 /// Up to this prefix length, the checksum adjustment goes into the subnet field and the interface identifier
-/// is unchanged (RFC 6296 section 3.4).
+/// is unchanged (RFC 6296 section 3.4). For subnet 0xffff, the interface identifier is adjusted instead.
 const SUBNET_AT: u8 = 48;
 
 /// A mapping between an internal prefix and a public prefix.

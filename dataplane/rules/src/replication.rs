@@ -1,19 +1,21 @@
 //! The validated `[replication]` settings: which sessions are replicated, how quickly a dead peer is
-//! detected, and when packets wait for replication (see `docs/internals/replication.md`). `read_replication`
-//! parses them, and the engines, the replication shards and the failure detector use them.
+//! detected, and when packets wait for replication (see `docs/internals/replication.md`).
+//! `policy/src/read_replication.rs` parses them, and the engines, the replication shards and the failure
+//! detector use them.
 
-/// Maximum time in milliseconds that a session update is delayed for batching when something is waiting for
-/// the update.
+/// Maximum time in milliseconds that a session update is delayed for batching when a peer or a held packet
+/// may be waiting for the update.
 pub const FLUSH_MS: u32 = 1;
-/// Maximum batching delay when nothing is waiting: no peer forwards packets of sessions that it does not own,
-/// and no local packet is held for a peer's acknowledgement.
+/// Maximum batching delay in milliseconds when session updates are not urgent: no peer forwards packets of
+/// sessions that it does not own, and no local packet is held for a peer's acknowledgement.
 pub const GATHER_MS: u32 = 8;
-/// Maximum batching delay when nothing is waiting and many sessions are changing. The receiver's overhead per
-/// batch exceeds its cost for the sessions in the batch.
+/// Maximum batching delay in milliseconds when session updates are not urgent and many sessions are changing.
+/// The receiving peer's overhead per batch exceeds its cost for the sessions in the batch.
 pub const GATHER_MANY_MS: u32 = 16;
 /// Maximum time from a node's last heartbeat until it is declared dead, in milliseconds.
 pub const DETECTION_MS_MAX: u32 = 10_000;
-/// Bounds of the automatic `park_ms` value, in milliseconds.
+/// Bounds in milliseconds for how long a packet waits for its session to arrive from a peer, if `park_ms` is
+/// not set.
 const PARK_MS: std::ops::RangeInclusive<u64> = 20..=200;
 
 /// Determines whether a flow's first packet is held until peers acknowledge its session.
@@ -97,7 +99,7 @@ pub struct ReplicationSettings {
     pub setup_ack: SetupAck,
     /// Maximum time that a first packet waits for acknowledgements.
     pub setup_ack_timeout_ms: u32,
-    /// The action when that time expires.
+    /// The action for a first packet when `setup_ack_timeout_ms` expires.
     pub setup_ack_on_timeout: OnTimeout,
     /// How long a packet without a session is queued in case the session arrives from a peer. 0 disables
     /// queueing. `None` derives the time from the round-trip time to the peers.

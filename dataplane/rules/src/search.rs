@@ -7,7 +7,7 @@
 
 /// Number of values per tree node.
 const WIDE: usize = 16;
-/// Shorter lists are searched without tables.
+/// IPv4 address lists with fewer values than this are binary-searched without the /16 and /24 tables.
 const TABLES_MIN: usize = 256;
 /// A /16 block with at least this many values gets its own second-level table, which takes 1 KiB.
 const TABLE_MIN: u32 = 16;

@@ -17,9 +17,9 @@ use tidegate_dataplane::express::ExpressMemory;
 use tidegate_dataplane::time::{Now, Started};
 
 /// Maximum number of queued commands per worker. Beyond that, `Workers::send` fails with
-/// [`WorkerError::Busy`], which applies backpressure to the control plane.
+/// [`WorkerError::Busy`] and `Workers::call` blocks, which applies backpressure to the control plane.
 const COMMANDS_MAX: usize = 64;
-/// A worker that does not complete a command within this time is reported as stopped.
+/// How long a caller waits for the result of a queued command before it reports the worker as stopped.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
@@ -47,8 +47,8 @@ pub struct Workers<P: Pipeline, Q: PacketIo> {
     bells: Arc<[Bell]>,
     boards: Vec<Board<P::Figures>>,
     handles: Vec<WorkerThread<P, Q>>,
-    /// Held during a frame audit, and while the control plane has frames because it is opening or closing an
-    /// interface.
+    /// Held during a frame audit, and while the control plane holds packet buffers because it is opening or
+    /// closing an interface. An audit would otherwise report those buffers as missing.
     pub(crate) frames_moving: Mutex<()>,
 }
 
@@ -165,16 +165,16 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         self.boards.iter().map(|board| board.load_full()).collect()
     }
 
-    /// Pauses all workers for a fraction of a millisecond and accounts for every frame. This is meant for use
-    /// right after an interface is closed. For continuous monitoring use [`Workers::published`], which pauses
-    /// nothing.
+    /// Pauses all workers for a fraction of a millisecond, accounts for every packet buffer, and waits for
+    /// the result. This is meant for use right after an interface is closed. For continuous monitoring use
+    /// [`Workers::published`], which pauses nothing.
     pub fn frame_audit(&self) -> Result<FrameAudit, WorkerError> {
         let _moving = self.frames_moving.lock().unwrap_or_else(PoisonError::into_inner);
         self.audit_now()
     }
 
-    /// Like `frame_audit`, for a caller that already holds `frames_moving`. The caller must not have any
-    /// frames.
+    /// Like `frame_audit`, for a caller that already holds `frames_moving`. The caller must have returned all
+    /// packet buffers to the workers.
     pub(crate) fn audit_now(&self) -> Result<FrameAudit, WorkerError> {
         let round = Arc::new(FrameCount::new(self.area.frames_total(), self.handles.len()));
         let mut answers = Vec::new();
@@ -195,8 +195,8 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         Ok(round.result())
     }
 
-    /// Stops all workers, closes their sockets and returns the engines. The XDP programs stay attached and
-    /// drop transit traffic.
+    /// Stops all workers, waits for their threads to exit and returns the engines. The workers' sockets are
+    /// closed. The XDP programs stay attached and drop transit traffic.
     pub fn stop(mut self) -> Vec<P> {
         self.end()
     }
@@ -235,7 +235,7 @@ impl<P: Pipeline, Q: PacketIo> Workers<P, Q> {
         Ok(answer)
     }
 
-    /// Returns frames to the pools of the workers that own them.
+    /// Returns frames to the pools of the workers that own them, and waits until each worker has taken them.
     pub(crate) fn give_home(&self, frames: Vec<PortFrame>) -> Result<(), WorkerError> {
         let mut by_home: Vec<Vec<PortFrame>> = (0..self.count()).map(|_| Vec::new()).collect();
         for frame in frames {
