@@ -43,8 +43,8 @@ faults! {
     /// Sessions: a node accepts a peer's idle-timeout deletion although its own replica shows more recent
     /// activity.
     ClaimsBelieved = "claims-believed",
-    /// Sessions: a node that did not see a connection close keeps the session, ignoring the state in a peer's
-    /// deletion.
+    /// Sessions: a node that did not see a connection close keeps the session, ignoring the TCP flags in a
+    /// peer's idle-timeout deletion.
     ClosedUnseen = "closed-unseen",
     /// NAT: a node allocates ports from blocks that are not assigned to it.
     ForeignPortsDrawn = "foreign-ports-drawn",
@@ -53,8 +53,8 @@ faults! {
     PortsDrawnUnsynced = "ports-drawn-unsynced",
     /// NAT: a port is reused without quarantine, although another node may still be using its session.
     PortsNeverRest = "ports-never-rest",
-    /// Redundancy groups: a node that can reach no peer takes over the virtual addresses without probing for
-    /// them.
+    /// Redundancy groups: a node that should first probe for another active node takes over the virtual
+    /// addresses without probing.
     TakenUnasked = "taken-unasked",
 }
 

@@ -25,7 +25,7 @@ impl PortBlocks {
     const QUERIES: PortBlocks = PortBlocks([0, 0, 0, 1 << 63]);
 
     /// Returns the subset of blocks that NAT can use for `protocol` on an address that local programs also
-    /// use.
+    /// use: the `QUERIES` block for ICMP, and otherwise the blocks outside the kernel's ephemeral port range.
     pub(crate) fn beside_kernel(self, protocol: u8) -> PortBlocks {
         let of = |at: usize| match protocol {
             proto::ICMP => self.0[at] & PortBlocks::QUERIES.0[at],

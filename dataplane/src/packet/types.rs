@@ -2,7 +2,8 @@
 
 use super::Tuple;
 
-/// A parsed and validated IP packet inside an Ethernet frame, with its checksums verified.
+/// A parsed and validated IP packet inside an Ethernet frame. Its checksums are verified, except for the
+/// upper-layer checksum of a fragment.
 ///
 /// All offsets are in bytes from the start of the frame, and `l3 < l4 <= end <= frame length`. Any bytes from
 /// `end` onwards are Ethernet padding.
@@ -135,7 +136,7 @@ pub struct Tcp {
     pub flags: u8,
     /// Window as on the wire, unscaled.
     pub window: u16,
-    /// Payload length in bytes.
+    /// Payload length in bytes. In a first fragment, this counts only the bytes in that fragment.
     pub payload_len: u16,
     /// MSS option of a SYN.
     pub mss: Option<u16>,

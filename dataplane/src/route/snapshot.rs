@@ -106,7 +106,8 @@ pub struct Snapshot {
     multicast: MulticastWays,
     tunnels_by: Option<PortId>,
     tunnels: TunnelEnds,
-    /// Maps a tunnel adjacency and a zone to the index of a duplicate adjacency that has that zone.
+    /// Maps a tunnel adjacency's index and a zone to the index of a duplicate adjacency that has that zone.
+    /// Tunnels in different zones can share a next hop, but an egress handle must determine the zone.
     twins: BTreeMap<(u32, ZoneId), u32>,
 }
 
@@ -154,16 +155,16 @@ impl Snapshot {
         self.ports.iter().flatten()
     }
 
-    /// Returns true if `addr` is one of the node's own addresses. The kernel handles such traffic, and it is
-    /// never forwarded.
+    /// Returns true if `addr` is one of the node's own addresses. The kernel handles traffic to these
+    /// addresses, unless NAT also uses the address and translates the packet.
     pub fn is_local(&self, addr: Addr) -> bool {
         self.local.contains(&addr)
     }
 
     /// Looks up the route and the next hop for a packet.
     ///
-    /// `flow_hash` selects among ECMP next hops, so that a flow stays on one path. A next hop whose interface
-    /// is down is selected only if there is no other, and the result is then a drop.
+    /// `flow_hash` selects among ECMP next hops, so that a flow stays on one path. Next hops whose interface
+    /// is down are skipped. If no usable next hop remains, the result is a drop.
     pub fn resolve(&self, key: &RouteKey, flow_hash: u64) -> Resolution {
         let hops = match self.route(key) {
             None => return Resolution::No(DropReason::NoRoute),
@@ -331,7 +332,7 @@ impl SnapshotBuilder {
     }
 
     /// Adds a route to the main table, replacing any for the same prefix. A snapshot supports 254 distinct
-    /// route MTUs; routes with further values are treated as having no MTU.
+    /// MTUs for routes and tunnels combined; routes with further values are treated as having no MTU.
     pub fn route(&mut self, prefix: IpNet, route: Route) -> &mut Self {
         self.route_in(TableId::MAIN, prefix, route)
     }

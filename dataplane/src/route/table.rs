@@ -19,8 +19,8 @@ pub enum Route {
     Prohibit,
     /// End the lookup in this table and continue with the next routing rule. Shorter prefixes are not tried.
     Throw,
-    /// A kernel route that the dataplane does not support. Drop, and send ICMP "net unreachable", because
-    /// falling back to a less specific route would misroute the packet.
+    /// A kernel route or routing rule that the dataplane does not support or cannot evaluate. Drop, and send
+    /// ICMP "net unreachable", because falling back to a less specific route would misroute the packet.
     NotFollowed,
     /// Source-specific routes, longest source prefix first. If no source prefix matches, the lookup falls
     /// back to a shorter destination prefix.

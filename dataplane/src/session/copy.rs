@@ -9,8 +9,9 @@ use super::record::{SessionId, WingFacts};
 use crate::addr::{Addr, Tuple};
 use crate::names::{AppId, RuleId, ZoneId};
 
-/// The immutable attributes of a session, set at creation. Two replicas that differ in these are different
-/// sessions.
+/// The attributes that a session receives at creation. A peer's record is refused if its tuple or zones
+/// differ from those of the local session with the same ID. `rule`, `application` and `revision` change when
+/// the session is re-evaluated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Birth {
     pub id: SessionId,
@@ -22,7 +23,8 @@ pub struct Birth {
     pub rule: RuleId,
     /// The application that the session matched.
     pub application: AppId,
-    /// The policy revision that permitted the session.
+    /// The policy revision that last permitted the session, or 0 if that was a standalone policy from before
+    /// the sending node joined the cluster.
     pub revision: u32,
     /// The closing session with the same tuple that this session's SYN replaced (J6).
     pub supersedes: Option<SessionId>,
@@ -95,7 +97,7 @@ pub struct GateNote {
     pub reversed: bool,
     /// Destination port of the expected connection.
     pub port: u16,
-    /// TCP sequence number that follows the announcement on the control connection.
+    /// TCP sequence number just after the FTP command or reply that announced the data connection.
     pub number: u32,
     /// Remaining lifetime of the pinhole, in milliseconds.
     pub left_ms: u32,
@@ -104,22 +106,22 @@ pub struct GateNote {
 /// The replication record for a session: the sending node's current view of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionCopy {
-    /// The immutable attributes.
+    /// The session's identity and policy decision.
     pub birth: Birth,
-    /// Tracking state of the original (0) and reply (1) direction, including what the sender learned from
-    /// peers. For protocols other than TCP, only [`super::tcp::fact::MID`] is used: it means that the
+    /// Tracking state of the original (0) and reply (1) direction, including what the sending node learned
+    /// from peers. For protocols other than TCP, only [`super::tcp::fact::MID`] is used: it means that the
     /// direction has been seen.
     pub facts: [WingFacts; 2],
-    /// TCP only: true for each direction that the sender believes it sees itself. The sequence numbers of
-    /// such a direction come from packets, not from peers.
+    /// TCP only: true for each direction whose packets the sending node has seen itself, unless a peer has
+    /// since reported later ones. The sequence numbers of such a direction come from packets, not from peers.
     pub sighted: [bool; 2],
-    /// Milliseconds since the last packet known to the sender, whichever node saw that packet.
+    /// Milliseconds since the last packet known to the sending node, whichever node saw that packet.
     pub age_ms: u32,
     /// Milliseconds since the session was created.
     pub created_age_ms: u64,
-    /// Packets that the sender itself forwarded, per direction.
+    /// Packets that the sending node itself forwarded, per direction.
     pub packets: [u64; 2],
-    /// Bytes (IP length) that the sender itself forwarded, per direction.
+    /// Bytes (IP length) that the sending node itself forwarded, per direction.
     pub bytes: [u64; 2],
 }
 
@@ -134,26 +136,28 @@ pub struct KeptTimeout {
     pub timeout_ms: u32,
 }
 
-/// A tombstone: the record with which the session owner reports a deletion to its peers. The ID identifies
-/// the session, and the tuple only serves to look it up.
+/// A tombstone: the record with which a node reports the deletion of a session to its peers. The ID
+/// identifies the session, and the tuple serves to look it up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EndNote {
     pub id: SessionId,
     /// Tuple of the original direction.
     pub tuple: Tuple,
-    /// A peer with more recent activity may reject [`EndReason::Aged`]. All other reasons are final,
-    /// regardless of the cluster view.
+    /// A peer may reject [`EndReason::Aged`] if it knows of more recent activity, and
+    /// [`EndReason::Superseded`] if its TCP flags show that the connection is still live. All other reasons
+    /// are final, regardless of the cluster view.
     pub reason: EndReason,
-    /// Milliseconds between the last packet known to the sender and the sending of this record. Peers use
-    /// this to validate an idle expiry.
+    /// Milliseconds between the last packet known to the sending node and the sending of this record. Peers
+    /// use this to validate an idle expiry.
     pub age_ms: u32,
-    /// The sender's tracking flags for both directions. A peer that missed the FIN or RST learns from these
-    /// that the session was closing.
+    /// The sending node's tracking flags for both directions. A peer that missed the FIN or RST learns from
+    /// these that the session was closing.
     pub bits: [u8; 2],
 }
 
 impl EndReason {
-    /// Returns true if a replica with more recent activity cannot override a deletion for this reason.
+    /// Returns true if a replica with more recent activity cannot override a deletion for this reason. A peer
+    /// can still reject `Superseded` on the evidence of its TCP flags.
     pub fn is_final(self) -> bool {
         self != EndReason::Aged
     }

@@ -90,19 +90,22 @@ impl State {
 pub enum EndReason {
     /// The session was idle for longer than its timeout (J2).
     Aged = 0,
-    /// The TCP close completed and `tcp.fin_invalidate` is set (J6), or the destination sent an ICMP port or
-    /// protocol unreachable error (J9).
+    /// The TCP close completed and `tcp.fin_invalidate` is set (J6), the destination of a UDP session without
+    /// source NAT sent an ICMP port or protocol unreachable error (J9), or a multicast session has no
+    /// permitted egress interface left.
     Closed = 1,
     /// A valid RST was seen and `tcp.rst_invalidate` is set (J5).
     Reset = 2,
-    /// An operator cleared the session (J10).
+    /// An operator cleared the session, or the FTP control session that it belongs to (J10).
     Cleared = 3,
-    /// The active policy denies the session.
+    /// The active policy denies the session, or the session can no longer use its NAT address and port.
     Denied = 4,
-    /// A new session with the same tuple replaced this one (J6).
+    /// A new session with the same tuple replaced this one (J6), or this session lost a collision with one
+    /// that another node created.
     Superseded = 5,
-    /// The policy requires a peer to acknowledge new sessions (`replication.setup_ack`), and none did so in
-    /// time.
+    /// The policy requires a peer to acknowledge new sessions (`replication.setup_ack`) and drops those that
+    /// are not acknowledged. No peer answered in time, or the packet could not be queued to wait for an
+    /// answer.
     Unacknowledged = 6,
 }
 

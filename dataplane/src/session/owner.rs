@@ -13,8 +13,9 @@ pub const NODES_MAX: usize = 16;
 pub struct Boot {
     /// Node ID.
     pub node: u16,
-    /// Incarnation number: the node's start time in Unix seconds, by its own clock. A node never reuses a
-    /// number. It is part of the ID of every session that the node creates.
+    /// Incarnation number: normally the node's start time in Unix seconds, by its own clock. A cluster member
+    /// uses its previous number plus one if that is higher, so it never reuses a number. The number is part
+    /// of the ID of every session that the node creates.
     pub boot: u32,
 }
 

@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 pub mod mark {
     /// The session is a data connection that an ALG admitted after the parent session announced it (J12).
     pub const CHILD: u8 = 1;
-    /// The session is a multicast session: a template with a set of egress interfaces (J13).
+    /// The session is a multicast session, whose packets are copied to a set of egress interfaces (J13).
     pub const MULTICAST: u8 = 1 << 1;
     /// The session counts towards the per-source session limit.
     pub const COUNTED: u8 = 1 << 2;
@@ -26,7 +26,8 @@ pub mod mark {
     pub const FULL_CONE: u8 = 1 << 7;
 }
 
-/// The ID of a session, assigned by the node that saw the first packet. It never changes and is never reused.
+/// The ID of a session, assigned by the node that saw the first packet. It never changes, and a cluster
+/// member never reuses it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct SessionId {
     /// ID of the node that created the session.
@@ -42,8 +43,9 @@ pub struct SessionId {
 const NUMBER_BITS: u32 = 36;
 
 impl SessionId {
-    /// Builds a counter from the node's uptime in seconds (high bits) and the serial number `count * shards +
-    /// shard` (low bits).
+    /// Builds a counter from the node's uptime in seconds (high bits) and the serial number `number` (low
+    /// bits). Each shard numbers its sessions as `count * shards + shard`, so that shards never share a
+    /// number.
     #[inline]
     pub fn counter_of(now: Now, number: u64) -> u64 {
         (now.0 / 1000) << NUMBER_BITS | (number & ((1 << NUMBER_BITS) - 1))
@@ -91,8 +93,9 @@ impl std::str::FromStr for SessionId {
     }
 }
 
-/// The tracking state of one direction of a session. All fields are monotonic: flags merge by bitwise OR, and
+/// The tracking state of one direction of a session. Replicas merge monotonically: flags by bitwise OR, and
 /// sequence numbers by maximum in sequence space (`docs/internals/replication.md#what-a-session-is-made-of`).
+/// Relearning after a path change can replace the sequence numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct WingFacts {
@@ -121,7 +124,7 @@ pub struct WingFacts {
 pub struct Cold {
     /// Tracking state of the original (0) and reply (1) direction.
     pub wings: [WingFacts; 2],
-    /// The policy revision that permitted the session, and to which `rule` and `service_class` refer.
+    /// The policy revision that last evaluated the session, and to which `rule` and `service_class` refer.
     pub revision: u32,
     /// The rule that permits the session.
     pub rule: RuleId,
@@ -144,8 +147,9 @@ pub struct Cold {
     pub created_ms: u64,
     /// [`SessionId::boot`] of the session.
     pub id_boot: u32,
-    /// TCP only: the time ([`crate::time::Now::ms32`]) at which this node last saw each direction, or 0 for
-    /// never. It determines which window bounds this node may enforce, and is not replicated.
+    /// TCP only: the time ([`crate::time::Now::ms32`]) at which this node last saw each direction, or 0 if it
+    /// never did or a peer has seen that direction since. It determines which window bounds this node may
+    /// enforce. The times are not replicated.
     pub tcp_seen_ms: [u32; 2],
     /// Ingress interface ID of the last packet in each direction plus one, or 0 before the first packet.
     pub ingress: [u8; 2],

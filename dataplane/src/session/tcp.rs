@@ -39,9 +39,11 @@ pub mod fact {
     pub const FIN: u8 = 4;
     /// The opposite direction acknowledged the FIN.
     pub const FIN_ACKED: u8 = 8;
-    /// A RST with exactly the expected sequence number was sent in this direction.
+    /// A valid RST was sent in this direction: it had exactly the expected sequence number, or acknowledged
+    /// the opposite direction's SYN.
     pub const RST: u8 = 16;
-    /// This direction was picked up midstream, without this node seeing the handshake (`tcp.syn_check` off).
+    /// This direction was picked up midstream, because `tcp.syn_check` is off or its SYN-ACK passed through
+    /// another node. For protocols other than TCP, the flag means that the direction has been seen.
     pub const MID: u8 = 32;
     /// Mask of the flags from which the connection state is derived.
     pub const ALL: u8 = 63;
@@ -221,8 +223,9 @@ pub fn in_handshake(first: u8, reply: u8) -> bool {
 /// Returns true if a segment that changes no tracking state still belongs to the handshake, and therefore
 /// restarts the initial timeout (J4).
 ///
-/// This is the case if this node has not seen the handshake complete, or if an endpoint retransmits its SYN
-/// because it received no answer. The first transmission may have passed through another node.
+/// This is the case if the connection began with a SYN and this node has not seen the handshake complete, or
+/// if an endpoint retransmits its SYN because it received no answer. The first transmission may have passed
+/// through another node. A RST never counts.
 pub fn is_of_handshake(wings: &[WingFacts; 2], w: usize, t: &Tcp) -> bool {
     let (own, other) = (&wings[w], &wings[1 - w]);
     let again = if own.has(fact::SYN) { own.isn == t.seq } else { acknowledges_syn_of(other, t) };

@@ -4,7 +4,7 @@ use crate::addr::{Addr, Key};
 use crate::names::{ClassId, ZoneId};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Bits of [`HotLine::flags`].
+/// The bits of [`HotLine::flags`] that the table defines. The engine defines the other bits.
 pub mod flag {
     /// The slot holds a session. Only the table may set or clear this flag.
     pub const IN_USE: u8 = 1;
@@ -51,7 +51,8 @@ pub struct HotLine {
     pub class: ClassId,
     /// Ingress zone of the original (0) and reply (1) direction.
     pub zone: [ZoneId; 2],
-    /// Time of the last packet in either direction ([`crate::time::Now::ms32`]).
+    /// Time of the last packet, in either direction, that restarted the idle timer
+    /// ([`crate::time::Now::ms32`]).
     pub last_seen_ms: u32,
     /// Cached egress handle of each direction. Opaque to the table.
     pub egress: [u32; 2],
@@ -59,7 +60,7 @@ pub struct HotLine {
     pub egress_generation: u32,
     /// The policy that last permitted the session. Opaque to the table.
     pub judged_by: PolicyStamp,
-    /// Flags defined in [`flag`].
+    /// Flags defined in [`flag`] and in the engine's `hot_flag` module.
     pub flags: u8,
 }
 

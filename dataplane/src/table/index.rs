@@ -29,7 +29,7 @@ const LOAD_TENTHS: usize = 65;
 /// further levels.
 const SEARCH_MAX: usize = 128;
 
-/// Mask for the slot number in an entry. The top bit is reserved for the second key of a NAT session.
+/// Mask for the slot number in an entry. The top bit is unused.
 const SLOT_MASK: u32 = (1 << 31) - 1;
 
 /// The lowest bit of each 16-bit field of a `u64`.
@@ -153,7 +153,7 @@ impl Index {
         self.buckets.bytes()
     }
 
-    /// See [`super::Table::make_resident`].
+    /// Prefaults the pages of the buckets. See [`super::Table::make_resident`].
     pub(super) fn make_resident(&self) -> Result<(), TableError> {
         self.buckets.make_resident()
     }

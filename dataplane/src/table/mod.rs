@@ -122,7 +122,7 @@ impl Table {
     }
 
     /// Prefaults the entire table (J14: allocated at startup). No packet then waits for a page fault, and a
-    /// memory shortage appears now instead of under load.
+    /// memory shortage appears now instead of under load. Does nothing before Linux 5.14.
     pub fn make_resident(&self) -> Result<(), TableError> {
         self.index.make_resident()?;
         self.hot.make_resident()?;

@@ -13,7 +13,8 @@ const TURN_MS: u64 = 200;
 /// How long a node keeps its local decision after it regains quorum, in milliseconds. The cluster may be
 /// about to commit the same decision.
 const REJOIN_MS: u64 = 1_000;
-/// If aggressive ageing restarts within this many milliseconds of ending, its dwell time doubles.
+/// If aggressive ageing restarts within this many milliseconds of ending, its dwell time (minimum duration)
+/// doubles.
 const RETURN_MS: u64 = 60_000;
 /// Upper limit for the doubled dwell time, in milliseconds. A longer configured dwell time still applies.
 const DWELL_MS_MAX: u64 = 300_000;
@@ -21,11 +22,11 @@ const DWELL_MS_MAX: u64 = 300_000;
 /// The policy's settings for aggressive ageing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watermarks {
-    /// Occupancy in percent above which aggressive ageing starts. 100 disables it.
+    /// Occupancy in percent above which aggressive ageing starts. 100 or more disables it.
     pub high: u32,
     /// Occupancy in percent below which aggressive ageing ends.
     pub low: u32,
-    /// Minimum duration of aggressive ageing, in milliseconds.
+    /// The dwell time: the minimum duration of aggressive ageing, in milliseconds.
     pub dwell_ms: u64,
 }
 
@@ -161,8 +162,8 @@ impl Epochs {
         wish
     }
 
-    /// Returns true if aggressive ageing has lasted for its dwell time, which doubles with each quick
-    /// restart.
+    /// Returns true if aggressive ageing has lasted for its dwell time. The dwell time doubles, up to
+    /// `DWELL_MS_MAX`, each time that aggressive ageing restarts within `RETURN_MS` of ending.
     fn has_dwelt(&self, marks: &Watermarks, now: Now) -> bool {
         let doubled_ms = marks.dwell_ms.saturating_mul(1 << self.returns.min(u32::BITS));
         let dwell_ms = doubled_ms.min(DWELL_MS_MAX).max(marks.dwell_ms);
@@ -193,7 +194,7 @@ impl Epochs {
 }
 
 /// Returns the reason to start aggressive ageing if the cluster's occupancy or any single table is above the
-/// high watermark.
+/// high watermark. Always returns `None` if that watermark is 100 or more, which disables aggressive ageing.
 fn above(tables: &[TableUse], marks: &Watermarks) -> Option<String> {
     let (all, high) = (Occupancy::of(tables), f64::from(marks.high));
     if marks.high >= 100 {

@@ -1,12 +1,13 @@
 //! Relearns the sequence numbers of a connection that this node has not seen continuously
 //! (`docs/internals/replication.md#tcp-windows-on-more-than-one-node`).
 //!
-//! Replicated state may be out of date, and any single segment may be forged. A segment therefore updates the
-//! state of its direction in only two cases:
+//! Replicated state may be out of date, and any single segment may be forged. During relearning, a segment
+//! therefore updates the state of its direction in only three cases:
 //!
 //! - Both its sequence number and its acknowledgement number are close to the known values.
 //! - The opposite direction, which an off-path attacker cannot see, corroborates it: each direction
 //!   acknowledges what the other sends.
+//! - It is a FIN at exactly the expected sequence number.
 //!
 //! Any other segment is forwarded without updating the sequence numbers, and the endpoint validates it.
 
@@ -55,7 +56,8 @@ impl Claims {
     }
 
     /// Resets the sequence numbers of both directions from this segment and the unverified segment that it
-    /// corroborates, then clears both records. Allows for data in flight that has already been acknowledged.
+    /// corroborates, then clears both unverified segments. Each direction's `seq_max` becomes the end of its
+    /// segment, or the opposite direction's acknowledgement number if that is higher.
     fn settle(&mut self, w: usize, own: &mut WingFacts, other: &mut WingFacts, t: &Tcp) {
         let (end, ack, window) = (self.end[1 - w], self.ack[1 - w], self.window[1 - w]);
         own.sent_up_to(seq_max(t.seq.wrapping_add(t.segment_len()), ack), false, false);

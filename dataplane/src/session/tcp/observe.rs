@@ -15,9 +15,10 @@ use crate::session::record::WingFacts;
 pub enum Observation {
     /// The segment is valid and was applied to the tracking state.
     Taken,
-    /// A window bound was not enforced, because this node has not seen one direction recently. The segment
-    /// may have updated the state of its own direction. Only a RST or FIN at exactly the expected sequence
-    /// number closes the session or shortens its timeout
+    /// A window bound was not enforced, because this node has not seen one direction recently or at all, or
+    /// because the connection may have advanced through another node. The segment may have updated the
+    /// tracking state. Only a FIN at exactly the expected sequence number, or one that the other endpoint
+    /// acknowledges, counts towards closing the session
     /// (`docs/internals/replication.md#tcp-windows-on-more-than-one-node`).
     Learned,
     /// The segment changes nothing, but is forwarded so that the endpoint can respond. Examples are a SYN on
@@ -38,10 +39,11 @@ pub enum Observation {
 pub struct Connection<'a> {
     /// Tracking state of the original (0) and reply (1) direction.
     pub wings: &'a mut [WingFacts; 2],
-    /// The time ([`crate::time::Now::ms32`]) at which this node last saw each direction, or 0 for never.
+    /// The time ([`crate::time::Now::ms32`]) at which this node last saw each direction, or 0 if it never did
+    /// or a peer has seen that direction since.
     pub seen_ms: &'a mut [u32; 2],
-    /// The unverified segments of a connection that may also pass through other nodes. `None` if all of its
-    /// segments pass through this node.
+    /// The unverified segments of a connection that may also pass through other nodes. `None` if the session
+    /// is not replicated.
     pub claims: Option<&'a mut Claims>,
     /// Output: set when this node starts to track a direction's sequence numbers itself again. The caller
     /// must notify the peers.
@@ -105,8 +107,9 @@ impl Connection<'_> {
         if observation == Observation::Taken && !self.wings[w].is_silent() {
             let idle = || now.wrapping_sub(self.seen_ms[w]) as i32 > LEARN_AFTER_MS;
             if !stale && self.claims.is_none() && idle() {
-                // Both directions were idle, no other node carries the connection, and the segment was within
-                // the bounds. Mark the opposite direction as seen too.
+                // This direction was idle, the session is not replicated, and the segment was within bounds
+                // that are not stale. Mark the opposite direction as seen too, so that the pause does not
+                // make them stale.
                 self.seen_ms[1 - w] = now;
             }
             self.seen_ms[w] = now;
@@ -186,7 +189,8 @@ fn split(wings: &mut [WingFacts; 2], w: usize) -> (&mut WingFacts, &mut WingFact
     if w == 0 { (first, reply) } else { (reply, first) }
 }
 
-/// Starts to track a direction midstream, when this node did not see the handshake (`tcp.syn_check` off).
+/// Starts to track a direction midstream, because `tcp.syn_check` is off or its SYN-ACK passed through
+/// another node.
 fn pick_up(own: &mut WingFacts, other: &WingFacts, t: &Tcp) {
     // The opposite direction's acknowledgement number is the only reference for validating a FIN.
     let exact = !other.is_silent() && t.seq == other.ack_max;

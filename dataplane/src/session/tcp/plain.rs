@@ -19,8 +19,9 @@ pub mod phase {
 
 /// Returns the window scale shift of each direction if the XDP fast path can track the connection.
 ///
-/// Returns `None` if the SYN is unanswered, both sides have closed, or the tracking state is incomplete. A
-/// segment could then change more than the sequence numbers and the phase of its direction.
+/// Returns `None` if the SYN is unanswered, both sides have closed, the connection was reset, a segment was
+/// fragmented, or the tracking state is incomplete. A segment could then change more than the sequence
+/// numbers and the phase of its direction.
 pub fn plain_shifts(wings: &[WingFacts; 2]) -> Option<[u8; 2]> {
     let [first, reply] = wings;
     let is_settled = |wing: &WingFacts| {

@@ -66,8 +66,9 @@ pub(super) fn reach(window: u32) -> u32 {
     window.max(WINDOW_MIN).saturating_mul(2).min(REACH_MAX)
 }
 
-/// Returns how many bytes the XDP program's copy of a sender's sequence number may lag behind the engine's. The program
-/// accepts old numbers within half of [`reach`], so within this lag it accepts none that the engine would drop.
+/// Returns how many bytes the XDP program's copy of a TCP endpoint's sequence number may lag behind the
+/// engine's. `receiver` is the tracking state of the other endpoint. The program accepts old numbers within
+/// half of [`reach`], so within this lag it accepts none that the engine would drop.
 #[inline]
 pub fn max_fast_path_lag(receiver: &WingFacts) -> u32 {
     reach(receiver.window_max) / 2
@@ -106,8 +107,8 @@ pub(super) fn is_inside(own: &WingFacts, other: &WingFacts, t: &Tcp) -> bool {
 }
 
 /// Returns true if the segment's sequence number is within [`reach`] of the last one in its direction. This
-/// is the only bound that does not depend on the opposite direction's sequence numbers. Always true until
-/// that direction is seen, because no window is known before then.
+/// is the only bound that does not depend on the opposite direction's sequence numbers. Always true until the
+/// opposite direction is seen, because no window is known before then.
 #[inline]
 pub(super) fn is_near(own: &WingFacts, other: &WingFacts, t: &Tcp) -> bool {
     other.is_silent() || away(t.seq, own.seq_max) <= reach(other.window_max)
