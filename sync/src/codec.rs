@@ -21,8 +21,8 @@ pub enum CodecError {
 /// Encodes a value with bincode.
 ///
 /// # Panics
-/// Panics if bincode cannot represent the value (untagged enums, maps of unknown length). No type in this
-/// crate contains such a value.
+/// Panics if bincode cannot encode the value, for example a map or sequence of unknown length. No type in
+/// this crate contains such a value.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(value, bincode::config::standard())
         .expect("every type that is encoded has a known shape")
@@ -31,7 +31,7 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// Decodes a value that occupies all of `bytes`. Reads and allocates at most `LIMIT` bytes.
 ///
 /// # Errors
-/// Fails if the data is malformed or has trailing bytes.
+/// Fails if the data is malformed, exceeds `LIMIT` or has trailing bytes.
 pub fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, CodecError> {
     let (value, used) = read::<T, LIMIT>(bytes)?;
     match bytes.len() - used {

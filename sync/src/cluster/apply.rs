@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::session::owner::NODES_MAX;
 
 impl ClusterState {
-    /// Applies the log entry at `index` and returns its outcome. A proposal that was already applied has no
-    /// further effect and returns its original outcome.
+    /// Applies the log entry at `index` and returns its outcome. A proposal that is among the last
+    /// [`Self::ANSWERS`] applied has no further effect and returns its original outcome.
     ///
     /// If the proposal accompanies a Raft membership change, the caller must make that change if and only if
     /// the outcome is not a refusal and [`ClusterState::answer`] had no outcome for the proposal before this
@@ -24,7 +24,8 @@ impl ClusterState {
             return known.clone();
         }
         let outcome = self.change(proposal);
-        // These commands are so frequent that they would push operator actions out of the audit log.
+        // Since format 1, these commands are not audited. They are so frequent that they would push operator
+        // actions out of the audit log.
         let own_history = matches!(
             proposal.command,
             Command::SetAgeing { .. } | Command::CountTrial { .. } | Command::ChangeLists { .. }

@@ -12,7 +12,8 @@ use std::sync::Arc;
 /// The payload of a Raft log entry: a command, its requester and its request ID.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Idempotency key. A retried proposal has the same ID and takes effect only once.
+    /// Idempotency key. A retried proposal has the same ID, and has no further effect while the cluster state
+    /// still holds its outcome.
     pub id: RequestId,
     /// The requester: a user such as `uid 0 (root)`, or the cluster itself.
     pub by: String,
@@ -75,7 +76,7 @@ pub enum Command {
         /// Expiry of the certificate as Unix time in seconds.
         not_after_unix_s: u64,
     },
-    /// Creates a new policy revision.
+    /// Creates a new policy revision, unless the text equals that of the active revision.
     ApplyPolicy {
         /// The revision that was active when the operator made the request, or 0 if there was none.
         base: u32,
@@ -86,7 +87,7 @@ pub enum Command {
     },
     /// Confirms the newest revision, which cancels its automatic rollback.
     ConfirmPolicy { revision: u32 },
-    /// Creates a new revision with the text of an earlier one.
+    /// Creates a new revision with the text of an earlier one, unless that text is already active.
     RollbackPolicy {
         /// The revision that was active when the operator made the request.
         base: u32,

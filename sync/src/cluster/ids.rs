@@ -52,8 +52,8 @@ random_id!(
     16
 );
 random_id!(
-    /// The idempotency key of a proposal, which ensures that it takes effect only once however often it is
-    /// sent.
+    /// The idempotency key of a proposal. A retry with the same key has no further effect while the cluster
+    /// state still holds the outcome.
     RequestId,
     16
 );

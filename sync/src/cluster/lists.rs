@@ -13,10 +13,10 @@ pub const PREFIXES_MAX: usize = 262_144;
 pub const HOSTS_MAX: usize = 1_024;
 /// Maximum number of addresses per host name.
 pub const HOST_ADDRESSES_MAX: usize = 256;
-/// Maximum number of blocked prefixes.
+/// Maximum number of blocks, each of which blocks one prefix.
 pub const BLOCKS_MAX: usize = 4_096;
-/// Maximum number of tombstones for removed blocks. They prevent a node that was partitioned from restoring a
-/// block.
+/// Maximum number of tombstones for unblocked prefixes. They prevent a node that was partitioned from
+/// restoring a block that has been removed.
 const ENDED_MAX: usize = 2 * BLOCKS_MAX;
 
 /// The addresses of a host name. Each maps to the Unix time in milliseconds at which DNS stopped returning
@@ -58,7 +58,7 @@ pub enum ListEdit {
     Replace,
 }
 
-/// One change to the address lists or the blocks.
+/// One change to the address lists or the blocked prefixes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ListChange {
     /// Edits the entries of a list.
@@ -76,8 +76,8 @@ pub enum ListChange {
         host: String,
         addresses: HostAddresses,
     },
-    /// Adds a block with the given ID. IDs are random so that any node can create a block, even without
-    /// quorum.
+    /// Adds a block with the given ID, unless that ID has already been unblocked, and prunes expired blocks.
+    /// IDs are random so that any node can create a block, even without quorum.
     Block(u64, Block),
     /// Removes the block with the given ID. This also works if the block itself arrives later.
     Unblock(u64),
@@ -101,7 +101,7 @@ pub enum ListsFull {
     Blocks,
 }
 
-/// All address lists and blocks. Cheap to clone.
+/// All address lists and blocked prefixes. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AddressLists {
     /// The lists by name. Empty lists are omitted.

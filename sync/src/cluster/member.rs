@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 /// The role of a cluster member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Role {
-    /// A firewall node, which forwards traffic and votes.
+    /// A firewall node, which forwards traffic and can be a Raft voter.
     Node,
     /// A member that only votes. It has no dataplane and no CA key.
     Witness,

@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outcome {
     Done,
-    /// The node was admitted, or was already a member with the same key.
+    /// The node was admitted, or had already been admitted with the same token and key.
     Admitted {
         node: NodeId,
     },
     /// A policy command succeeded.
     Revision {
-        /// The newest revision after the command.
+        /// The active revision after the command.
         number: u32,
         /// True if the policy was already in the requested state, so nothing changed.
         unchanged: bool,
     },
-    /// The proposal was refused and changed nothing.
+    /// The proposal was refused, and the requested change was not made.
     Refused(ProposalRefusal),
 }
 
@@ -49,8 +49,9 @@ pub enum ProposalRefusal {
     /// Another member already has the requested name.
     #[error("node {by} is called {name} already: choose another name, or remove that node first")]
     NameTaken { name: String, by: NodeId },
-    /// The membership changed after the proposal was made. For a join, this means that the proposed ID is no
-    /// longer the next free one.
+    /// The membership changed after the proposal was made. For a join, the proposed ID is no longer the next
+    /// free one. A CA change or a format upgrade is also refused with this variant if a member is not known
+    /// to be ready for it.
     #[error("another node joined at the same moment; try again")]
     IdMoved {
         /// The next free node ID.

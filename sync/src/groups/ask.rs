@@ -21,15 +21,15 @@ pub(super) struct Round {
 pub(super) const QUICK: Round = Round { questions: 3, apart_ms: 7 };
 /// The schedule for all other cases.
 pub(super) const SLOW: Round = Round { questions: 3, apart_ms: 333 };
-/// Probe interval for an isolated active node that checks for a second active node, and for a standby whose
-/// probes are being answered.
+/// Probe interval for an active node that is isolated or lacks quorum and therefore checks for a second
+/// active node, and for a standby whose probes are being answered.
 const HOLDER_MS: u64 = 1_000;
 /// Interval at which a standby probes in normal operation, to verify that probes and replies get through.
 /// `UNPROVEN_MS` applies instead until a reply has been received.
 const WELL_MS: u64 = 60_000;
 const UNPROVEN_MS: u64 = 2_000;
-/// Number of consecutive answered probes after which an established active node releases the group. A node
-/// that has only just taken over releases it at the first reply.
+/// Number of consecutive answered probes after which an established active node stops answering for the
+/// group's addresses. A node that has only just taken over stops at the first reply.
 const CONTESTED: u8 = 2;
 
 /// Probe state for one redundancy group.
@@ -43,7 +43,7 @@ pub(super) struct Inquiry {
     silent: u8,
     /// Number of consecutive answered probes.
     answered: u8,
-    /// True if `is_silent` has seen a reply since the last reset.
+    /// True if another node has answered a probe scheduled by `is_silent` since the last `begin_anew`.
     pub(super) was_answered: bool,
 }
 
@@ -57,8 +57,9 @@ impl Inquiry {
         *self = Inquiry { number: self.number, ..Inquiry::default() };
     }
 
-    /// Schedules the periodic probe that verifies the probe path in normal operation, and resets the
-    /// consecutive counts.
+    /// Schedules a standby's periodic probe, which verifies in normal operation that probes and replies get
+    /// through. The interval is longer if `is_proven` is set, meaning that a probe was answered recently.
+    /// Also resets the counts of consecutive answered and unanswered probes.
     pub(super) fn prove(&mut self, is_proven: bool, now: Now) {
         let pause_ms = if is_proven { WELL_MS } else { UNPROVEN_MS };
         if self.asked.is_none_or(|at| now.since(at) >= pause_ms) {
@@ -91,8 +92,9 @@ impl Inquiry {
         self.silent >= round.questions
     }
 
-    /// Schedules the active node's next probe if one is due. Returns true if another node also answers for
-    /// the addresses. If `is_new` is set, this node has only just taken over, and a single reply is enough.
+    /// Schedules the active node's next probe if one is due. Returns true once another node has answered
+    /// `CONTESTED` consecutive probes for the addresses. If `is_new` is set, this node has only just taken
+    /// over, and a single reply is enough.
     pub(super) fn is_contested(&mut self, is_new: bool, segment: &SegmentSight, now: Now) -> bool {
         let Some(at) = self.asked.filter(|at| now.since(*at) < HOLDER_MS) else {
             let was_answered =

@@ -97,13 +97,15 @@ impl Claim {
     }
 }
 
-/// Special values of the health penalty. The values in between count failed monitors.
+/// Special values of the health penalty. A value between `LATELY` and `BEHIND` is the number of failed
+/// monitors plus one.
 pub mod trouble {
-    /// A monitor failed recently but has recovered.
+    /// A monitor failed recently but has recovered, or the node has a minor readiness issue.
     pub const LATELY: u8 = 1;
     /// The node does not enforce the latest committed policy.
     pub const BEHIND: u8 = 253;
-    /// The node is drained. It stays active only for groups that no other node can take over.
+    /// The node is drained or shutting down. It stays active only for groups that have no suitable failover
+    /// target.
     pub const DRAINED: u8 = 254;
     /// The node cannot answer for the group's virtual addresses.
     pub const UNABLE: u8 = 255;
@@ -113,12 +115,12 @@ pub mod trouble {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GroupAdvert {
     pub group: GroupId,
-    /// The winning claim known to the sender.
+    /// The winning claim known to the advertising node.
     pub claim: Claim,
-    /// The sender's priority. A node with priority 0 is not eligible to become active.
+    /// The advertising node's priority. A node with priority 0 is not eligible to become active.
     pub priority: u8,
-    /// The sender's health penalty, where lower is better: 0 if healthy, the number of failed monitors plus
-    /// one, or a constant from [`trouble`].
+    /// The advertising node's health penalty, where lower is better: 0 if healthy, the number of failed
+    /// monitors plus one, or a constant from [`trouble`].
     pub trouble: u8,
 }
 

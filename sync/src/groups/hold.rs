@@ -8,8 +8,8 @@ use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 
-/// Minimum time after a claim before the active node hands the group over because of its health or a drain.
-/// Dampens link flapping.
+/// Minimum time after a claim before the active node hands the group over because of its health, a drain or a
+/// priority of 0. Dampens link flapping.
 const MOVES_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,7 +33,8 @@ pub(super) struct HeldGroup {
     contested: bool,
     /// True if the addresses must be announced again.
     pub(super) announce: bool,
-    /// The claim under which this node was last active.
+    /// The claim at the time this node last started or stopped answering for the addresses, or `None` if that
+    /// claim did not name this node.
     pub(super) held_by: Option<Claim>,
     /// Announcement sequence number. Nonzero while this node answers for the addresses.
     pub(super) turn: u32,
@@ -45,7 +46,7 @@ pub(super) struct HeldGroup {
     /// Time since which this node has relied on probes, because heartbeats cannot determine the active node.
     asking_since: Option<Now>,
     /// True if this node took over while relying on probes, or just before, or has yielded to another node
-    /// since. Such a node yields at the first probe reply.
+    /// since. Such a node stops answering for the addresses as soon as another node answers one probe.
     taken_by_asking: bool,
     /// Time at which this node stopped relying on probes. An active node that is still unreachable gets a
     /// grace period from this time, because it may reappear shortly.
@@ -145,7 +146,8 @@ impl HeldGroup {
 
     /// Returns true if this node may be active, and updates the probe state.
     ///
-    /// `right` decides while the active node is reachable, or while this node has quorum and is not isolated.
+    /// The quorum decision `right` applies while another node is active and reachable, or while this node has
+    /// quorum and is not isolated. A node that is already answering may then continue even without quorum.
     /// Otherwise, probes decide where their result is reliable: an active node stays active until it detects
     /// another one, and a standby may take over if no node answers.
     fn may_hold(&mut self, me: Boot, group: GroupId, right: Right, sight: &GroupSight<'_>, now: Now) -> bool {
@@ -177,7 +179,7 @@ impl HeldGroup {
             self.taken_by_asking = is_new && !is_given;
         }
         let since = *self.asking_since.get_or_insert(now);
-        // A forced takeover overrides the probe results.
+        // A forced takeover overrides the probe results, but not a loss of quorum.
         if self.claim.holder == Some(me) && self.claim.why == HolderChange::Forced {
             return right != Right::No;
         }
@@ -245,8 +247,8 @@ impl HeldGroup {
     /// Runs on the active node, and hands the group over if health, a drain or preemption requires it.
     ///
     /// Only nodes that are in sync are eligible, but the active node does not give up the group merely
-    /// because it is out of sync itself. A planned move never goes to a node that would serve the group
-    /// worse.
+    /// because it is out of sync itself. A drain or preemption never moves the group to a node that would
+    /// serve it worse, unless the daemon is shutting down.
     fn keep(&mut self, own: &Candidate, terms: &Terms, sight: &GroupSight<'_>, now: Now) {
         let others = || others(terms.group, own.it, sight).filter(|c| c.in_sync && c.can());
         let mine = terms.trouble_undrained;
@@ -268,7 +270,8 @@ impl HeldGroup {
         };
         match (why, best) {
             (Some(why), Some(best)) if rested => return self.give(best.it.node, why, sight, now),
-            // No target is eligible. Release the group, so that a node that sees the claim can take over.
+            // This node cannot serve the addresses, and no target is eligible. Release the group, so that any
+            // node that later becomes eligible can take over.
             (Some(HolderChange::Unable), None) => {
                 return self.take(self.claim.next(None, HolderChange::Unable), now);
             }
@@ -288,8 +291,9 @@ impl HeldGroup {
         }
     }
 
-    /// Takes over a group without an active node once this node's delay has elapsed. The delay increases with
-    /// rank, so the next best candidate takes over if the best does not.
+    /// Takes over a group without a reachable active node once the group has been vacant for long enough. The
+    /// delay increases with rank, so the next best candidate takes over if the best does not. A node that is
+    /// not in sync does not take over while an eligible node is in sync.
     fn fill(&mut self, own: &Candidate, group: GroupId, vacant_ms: u64, sight: &GroupSight<'_>, now: Now) {
         let ahead = || others(group, own.it, sight).filter(|c| c.can() && c.rank() < own.rank());
         let others_in_sync = others(group, own.it, sight).any(|c| c.can() && c.in_sync);

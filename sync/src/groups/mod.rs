@@ -2,10 +2,10 @@
 //!
 //! [`Groups`] is a state machine without I/O. It runs alongside the
 //! [`Coordinator`](crate::replication::coordinator::Coordinator) and uses the same heartbeats. In every
-//! heartbeat, each node advertises the winning [`Claim`] that it knows for each group. Only two nodes may
-//! issue a new claim: the active node, to hand the group over, and the best remaining candidate, when the
-//! active node is unreachable. A switchover is therefore a single new claim, and conflicts after a partition
-//! are resolved in favour of the higher claim number.
+//! heartbeat, each node advertises the winning [`Claim`] that it knows for each group. Unless an operator
+//! forces a takeover, only two nodes may issue a new claim: the active node, to hand the group over, and the
+//! best remaining candidate, when there is no reachable active node. A switchover is therefore a single new
+//! claim, and conflicts after a partition are resolved in favour of the higher claim number.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -61,7 +61,7 @@ pub struct SegmentSight {
     pub group: GroupId,
     /// True if a standby's probe was answered in the last few minutes, so that a missing reply is meaningful.
     pub is_proven: bool,
-    /// Last time that another node claimed one of the addresses on the segment.
+    /// Last time that an ARP or neighbour discovery message showed another node using one of the addresses.
     pub claimed: Option<Now>,
     /// Last time that another node sent an unsolicited announcement, which indicates that it has just taken
     /// over.
@@ -83,7 +83,8 @@ pub struct GroupSight<'a> {
     pub witnesses: &'a BTreeSet<u16>,
     /// The peers that are alive, including witnesses.
     pub reach: &'a [NodeLife],
-    /// True if every peer in `reach` was seen within the last half of the detection time.
+    /// True if `reach` is not empty, and this node or a third member has received a heartbeat from every peer
+    /// in it within the last half of the detection time.
     pub is_fresh: bool,
     /// Nodes that report that their workers are not running, because they are hung or shutting down.
     pub resigned: &'a [u16],
@@ -92,7 +93,7 @@ pub struct GroupSight<'a> {
     /// Probe observations per group. A missing entry means that nothing was observed.
     pub segments: &'a [SegmentSight],
     /// Pairs of group and node where the node, by its own report, would serve the group worse than this node.
-    /// Planned moves avoid these nodes.
+    /// A drain or preemption avoids these nodes unless their health penalty is lower than this node's.
     pub worse: &'a [(GroupId, u16)],
     /// True if this node is in sync.
     pub in_sync: bool,
@@ -100,7 +101,8 @@ pub struct GroupSight<'a> {
     pub woke: Option<Now>,
     /// Time without heartbeats after which a peer is declared dead, in ms.
     pub detection_ms: u64,
-    /// Time to wait for unreachable members, in ms.
+    /// Time to wait for members that are unreachable or not yet in sync before taking over without them, in
+    /// ms.
     pub patience_ms: u64,
 }
 
@@ -175,7 +177,7 @@ pub struct GroupNews {
 pub enum OwnChange {
     /// The process was paused.
     Paused,
-    /// Too few peers are reachable, or none.
+    /// Too few peers are reachable, or none, and the probes do not allow this node to stay active.
     Unheard,
     /// The node is answering again after a pause or a loss of connectivity.
     Resumed,

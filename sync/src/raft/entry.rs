@@ -127,8 +127,8 @@ pub(super) fn difference(
     (!changes.is_empty()).then(|| ConfChangeV2 { changes, ..ConfChangeV2::default() })
 }
 
-/// Encodes the context of a ReadIndex request. `node` and `run` distinguish the request from those of other
-/// nodes and of this node's earlier runs.
+/// Encodes the context of a ReadIndex request. `node` distinguishes the request from those of other nodes.
+/// `run`, this member's random seed, distinguishes it from requests made before a restart.
 pub(super) fn read_context(node: NodeId, run: u64, read: ReadId) -> Vec<u8> {
     [node.0, run, read.0].iter().flat_map(|n| n.to_le_bytes()).collect()
 }

@@ -214,8 +214,8 @@ fn append_response<S: Store>(replica: &RaftMember<S>, m: &Message) -> Result<(),
     }
 }
 
-/// Checks the context of a ReadIndex message. A request must name its sender, and a response must name this
-/// node's current run.
+/// Checks the context of a ReadIndex message. A request must name its sender. A response must name this node
+/// and its current random seed, which excludes responses to requests made before a restart.
 fn read<S: Store>(replica: &RaftMember<S>, m: &Message, kind: MessageType) -> Result<(), StepError> {
     let [entry] = m.entries.as_slice() else {
         return Err(StepError::Absurd("the message is incomplete or has extra data"));

@@ -6,8 +6,8 @@ use raft::eraftpb::{Message, MessageType};
 /// The ordering constraint of a message, relative to earlier messages to the same peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Follows {
-    /// Entries or a snapshot, which must arrive after earlier ones. A peer rejects them if they arrive out of
-    /// order, and everything has to be retransmitted.
+    /// Entries or a snapshot, which must arrive after earlier ones. A peer rejects entries that arrive out of
+    /// order, and the leader has to retransmit them.
     Log,
     /// An empty append that only updates the commit index. It is also rejected if it arrives out of order,
     /// but may be dropped, because the next message repeats the commit index.

@@ -31,7 +31,8 @@ impl<S: Store> MemberStore<S> {
         MemberStore { inner: store, held_back: None }
     }
 
-    /// See [`Store::persist`].
+    /// Calls [`Store::persist`]. If the fault is enabled, writes the previous batch instead and holds this
+    /// one back.
     pub(super) fn persist(&mut self, batch: &StoreBatch<'_>) -> Result<(), StoreError> {
         if !is_planted(Fault::AckBeforeFsync) {
             return self.inner.persist(batch);
@@ -46,13 +47,13 @@ impl<S: Store> MemberStore<S> {
         Ok(())
     }
 
-    /// See [`Store::compact`].
+    /// Writes any batch that is held back, then calls [`Store::compact`].
     pub(super) fn compact(&mut self, snapshot: &Snapshot) -> Result<(), StoreError> {
         self.write_held()?;
         self.inner.compact(snapshot)
     }
 
-    /// See [`Store::flush`].
+    /// Writes any batch that is held back, then calls [`Store::flush`].
     pub(super) fn flush(&mut self) -> Result<(), StoreError> {
         self.write_held()?;
         self.inner.flush()
