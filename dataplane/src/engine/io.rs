@@ -76,7 +76,8 @@ pub enum Verdict {
     /// fragments) in the [`Outbox`].
     Consumed,
     /// Pass the frame unmodified to the worker with this index. A fragment first goes to the worker that
-    /// tracks its datagram, and then, annotated, to the worker of its flow, but never further.
+    /// tracks its datagram, and then, annotated, to the worker of its flow. A parked NAT reply may be handed
+    /// over once more, to the worker that has received its session.
     Handover(u16),
     /// The ports of this fragment are not known yet. Queue it unmodified until
     /// [`super::Forwarder::next_settled`] returns its datagram. The worker's queue is bounded: on overflow or
@@ -107,9 +108,10 @@ pub enum Event {
         port: PortId,
         next_hop: Addr,
     },
-    /// A rule with the log flag denied or rejected a first packet.
+    /// A first packet was denied or rejected by a rule, or by the default action, with logging enabled.
     Refused(RefusedFlow),
-    /// An event on a watched or logged session.
+    /// An event on a session whose rule enables logging, or on any session while a client is watching
+    /// sessions.
     Session(SessionEvent),
     /// The number of session and refused-flow events that were discarded at this point in the stream.
     LeftOut(u64),
@@ -138,7 +140,7 @@ pub struct RefusedFlow {
     pub at: Now,
     /// `deny` or `reject`.
     pub action: tidegate_rules::Action,
-    /// The tuple in the original direction.
+    /// The tuple of the refused packet, before destination NAT.
     pub tuple: Tuple,
     /// The tuple after destination NAT, if it differs.
     pub outside: Option<TranslatedEnds>,

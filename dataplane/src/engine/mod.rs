@@ -1,9 +1,10 @@
 //! One shard of the dataplane: takes a batch of frames and returns their verdicts.
 //!
-//! An [`Engine`] performs no I/O. It never blocks, does not allocate or log per packet, and gets the time
-//! only through `now`. A worker owns one engine and calls [`Engine::process`], then [`Engine::sweep`]. The
-//! control plane accesses the engine only through closures, each doing bounded work, that the worker runs
-//! between batches.
+//! An [`Engine`] performs no I/O. It never waits for other threads, apart from short locks on NAT and ALG
+//! state that the workers share, and does not allocate or log per packet. It gets the time through `now`;
+//! only taps read a clock, for their timestamps. A worker owns one engine and calls [`Engine::process`], then
+//! [`Engine::sweep`]. The control plane accesses the engine only through closures, each doing bounded work,
+//! that the worker runs between batches.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -13,7 +14,8 @@
 //! | `io` | Inputs and outputs: frames, verdicts and the outbox |
 //! | `packet_context` | The state of a packet during batch processing |
 //!
-//! The forwarder and replication never call each other. They communicate only through the shard state.
+//! Replication never calls the forwarder. It leaves notifications in the shard state, which the forwarder
+//! polls.
 
 mod book;
 mod forwarder;
@@ -53,7 +55,7 @@ mod hot_flag {
     pub(super) const REJUDGE: u8 = 1 << 2;
     /// The session counts towards the limit on sessions with the timeout `never` (F6).
     pub(super) const NEVER: u8 = 1 << 3;
-    /// The rule requires a log record when the session ends.
+    /// The rule requires log records when the session is created and when it ends.
     pub(super) const LOG: u8 = 1 << 4;
     /// A peer created the session, or has reported that it also has the session.
     pub(super) const SHARED: u8 = 1 << 5;

@@ -19,7 +19,8 @@ const UNSCALED_WINDOW: u32 = 65_535;
 impl Forwarder {
     /// Forwards an ICMP error using the session of the packet that it quotes, in the opposite direction to
     /// that packet (RFC 5508 section 4). The error may be forged, so it restarts no timer and changes no
-    /// session state. The only exception is J9.
+    /// session state. The exception is that an unreachable error from the destination host can end a UDP
+    /// session (J9, see `closes`).
     pub(in crate::engine) fn pass_icmp_error<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -74,7 +75,8 @@ impl Forwarder {
         }
         let ends = book.new_ends_of_error(slot, back, w);
         let verdict = self.send(book, frame, w, &egress, ends.as_ref());
-        // Keep a source NAT mapping, because the remote host may be about to listen (RFC 4787, REQ-12).
+        // Keep a session that uses source NAT, because an ICMP error must not end a NAT mapping: the remote
+        // host may be about to listen (RFC 4787, REQ-12).
         let is_shared =
             book.outside_ends(slot).is_some_and(|ends| ends.src != book.sessions.first_tuple(slot).src);
         if offender == 0 && closes(w, e) && !is_shared {
@@ -101,9 +103,12 @@ impl Forwarder {
     }
 }
 
-/// Returns true if an ICMP error about the original direction ends the session (J9): the destination host of
-/// a UDP session itself reports port or protocol unreachable. Only that host can know this, so the same error
-/// from a router is forwarded without ending the session. TCP has its own close mechanism.
+/// Returns true if the destination host of a UDP packet itself reports port unreachable or, for IPv4,
+/// protocol unreachable. Such an error about the original direction ends the session, unless the session uses
+/// source NAT (J9).
+///
+/// Only that host can know that nothing is listening, so the same error from a router is forwarded without
+/// ending the session. TCP has its own close mechanism.
 fn closes(w: &Work, e: &IcmpError) -> bool {
     let nobody_listens = matches!((w.packet.v4, e.kind, e.code), (true, 3, 2 | 3) | (false, 1, 4));
     nobody_listens && e.embedded.protocol == proto::UDP && w.packet.tuple.src == e.embedded.dst

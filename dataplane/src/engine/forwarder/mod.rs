@@ -59,7 +59,8 @@ use crate::fragment::FragmentCache;
 /// every few milliseconds while idle. After either call, transmit the generated packets in
 /// [`Forwarder::outbox`].
 pub struct Forwarder {
-    /// True if this node's policy is older than the cluster's, so new flows are left to other nodes.
+    /// True if this node refuses new flows and leaves them to other nodes, because its policy is older than
+    /// the cluster's.
     pub(in crate::engine) is_behind: bool,
     pub(in crate::engine) gateway: Option<tidegate_rules::GatewayPlace>,
     list_walk: Option<relist::ListWalk>,
@@ -103,7 +104,7 @@ impl Forwarder {
     }
 
     /// Sets whether to refuse new flows because this node's active policy is not the one that the cluster
-    /// committed. Existing sessions are not affected.
+    /// committed. Existing sessions, and data connections that match an ALG pinhole, are not affected.
     pub fn set_behind(&mut self, is_behind: bool) {
         self.is_behind = is_behind;
     }

@@ -19,11 +19,12 @@ use crate::session::EndReason;
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// Time that a node waits for the designated node to create a stream's template before creating it itself.
-/// The designated node may have no route for the group, or may not receive the stream.
+/// Time that a node waits for a stream's designated node, which a hash of the source and group selects, to
+/// create the template. The waiting node then creates the template itself, because the designated node may
+/// have no route for the group, or may not receive the stream.
 const BEGIN_WAIT_MS: u64 = 1_000;
-/// Number of streams that can be waited for at once. On a collision, the later stream takes the entry and the
-/// other stream's wait restarts.
+/// Number of streams for which this node can wait for another node's template at once. On a hash collision,
+/// the later stream takes the entry and the other stream's wait restarts.
 const WAITED_MAX: usize = 64;
 
 /// Streams whose template another node is expected to create. Each entry has the flow hash and the time of
@@ -41,7 +42,8 @@ impl WaitingStreams {
         &mut self.0[(stream % WAITED_MAX as u64) as usize]
     }
 
-    /// Starts the stream's wait if necessary, and returns true once `BEGIN_WAIT_MS` has elapsed.
+    /// Returns true once this node has waited `BEGIN_WAIT_MS` for the designated node to create the stream's
+    /// template. The first call for a stream starts the timer.
     fn is_over(&mut self, stream: u64, now: Now) -> bool {
         let place = self.place(stream);
         if place.0 != stream {
@@ -60,8 +62,9 @@ impl WaitingStreams {
 }
 
 impl Forwarder {
-    /// Handles a frame that is not addressed to the interface's own MAC address. Forwards routed multicast
-    /// and drops everything else.
+    /// Handles a frame that is not addressed to the interface's own MAC address. Forwards routed multicast,
+    /// and returns a drop verdict for everything else. The caller may still answer such a frame if it is a
+    /// query for a virtual address.
     #[inline(never)]
     pub(in crate::engine) fn take_for_group<F: Frame>(
         &mut self,
@@ -258,7 +261,8 @@ impl Forwarder {
     }
 
     /// Returns true if this node should create the template because the designated node has not done so in
-    /// time. Only a node that is in sync can know that a template is missing.
+    /// time. The node must be in sync, or it cannot know that a template is missing. If no node is in sync,
+    /// any live node qualifies.
     fn stands_in(&mut self, book: &mut Book, stream: u64, now: Now) -> bool {
         let holds_all = book.view.as_ref().is_none_or(|view| view.owners().contains(&view.me));
         holds_all && self.waited.is_over(stream, now)

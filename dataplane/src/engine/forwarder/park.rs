@@ -1,10 +1,11 @@
 //! Parks early packets (`docs/internals/replication.md#early-packets`). A packet that would be dropped for
-//! having no session is queued briefly if the policy permits its flow in either direction, because another
-//! node may have created the session and not replicated it yet.
+//! having no session is queued briefly if the policy permits and replicates its flow in either direction,
+//! because another node may have created the session and not replicated it yet.
 //!
 //! When the session arrives, its packets are processed normally, in arrival order. On timeout, they are
 //! processed as if they had just arrived, including any reset or ICMP error for the sender. A packet that the
-//! policy allows to create a session is never parked. A packet that the policy denies is parked if it may
+//! policy allows to create a session is not parked, unless it may be a reply to a flow that another node
+//! translated. A packet that the policy denies in both directions is parked if it may be such a reply, or may
 //! belong to a data connection announced to an ALG (J12), because the pinhole may also be in flight.
 //!
 //! The queue ([`crate::engine::forwarder::room`]) is bounded. When it is full, the oldest packet is evicted
@@ -108,8 +109,8 @@ impl Forwarder {
         park.ms = book.policy.as_ref().map_or(0, |p| p.replication().parking_ms(round_trip_us));
     }
 
-    /// Returns true if this node may report to a sender that there is no session. A node that is not in sync
-    /// must not, because it may be missing sessions.
+    /// Returns true if this node may answer a packet that has no session with a reset or an ICMP error. A
+    /// node that is not in sync must not, because it may be missing sessions.
     pub(in crate::engine) fn may_answer(&self, book: &Book) -> bool {
         book.view.as_ref().is_none_or(|v| v.in_sync().contains(&v.me))
     }
@@ -214,7 +215,7 @@ impl Forwarder {
         let Some(mut park) = self.park.take() else { return };
         while let Some(place) = park.room.first_of(&key, hash) {
             if self.outbox.room() == 0 {
-                // If the list is full, the packets are released on timeout instead.
+                // If `due` is full, the packets are released on timeout instead.
                 let _ = park.due.try_push((key, hash));
                 break;
             }

@@ -69,8 +69,9 @@ impl Forwarder {
         }
     }
 
-    /// Returns the verdict for a frame that belongs to no flow. This is `verdict`, unless the frame would be
-    /// dropped and concerns a virtual address.
+    /// Returns the final verdict for a frame that `classify` did not assign to a flow. This is `verdict`,
+    /// unless the frame would be dropped and is an ARP, neighbour discovery or ping message for a virtual
+    /// address.
     #[inline]
     pub(in crate::engine) fn unless_answered<F: Frame>(
         &mut self,
@@ -109,9 +110,9 @@ impl Forwarder {
         verdict
     }
 
-    /// Parses a frame, reverses NAT and computes the session key. Returns `Err` with the verdict if this
-    /// shard has no session lookup to do, for example because the frame is invalid or belongs to another
-    /// shard.
+    /// Parses a frame, reverses NAT and computes the session key. Returns `Err` with the verdict if the frame
+    /// needs no further session lookup: it is invalid, belongs to another shard, is a fragment that must
+    /// wait, or was already handled as multicast or VPN gateway traffic.
     pub(in crate::engine) fn classify<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -231,8 +232,8 @@ impl Forwarder {
             }
         };
         if wing == 0 && !(self.is_given_out_at(book, slot, egress.port) && book.has_its_ends(slot)) {
-            // Replies to the NAT address would arrive on another interface or not at all, so start a new
-            // session.
+            // The session's NAT mapping is no longer usable: replies would arrive on another interface or not
+            // at all. Start a new session.
             book.end(slot, EndReason::Denied);
             return self.first_packet(book, frame, w, None, now);
         }

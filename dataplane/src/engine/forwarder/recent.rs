@@ -72,7 +72,8 @@ impl RecentDrops {
     /// Records a drop. Returns the policy decision if the policy caused the drop.
     #[cold]
     pub(in crate::engine) fn note(&mut self, w: &Work, reason: DropReason, now: Now) -> Option<Refusal> {
-        // Refused multicast packets are never recorded, so the saved decision may be stale.
+        // A multicast packet can save a decision with `refuse` but never reaches `note`, so check that the
+        // saved decision belongs to this packet.
         let refusal = self.refusal.take().filter(|it| (it.hash, it.reason) == (w.hash, reason));
         let (tuple, rule) = (w.packet.tuple, refusal.and_then(|it| it.rule));
         let place = self.flows.get_mut(w.hash as usize % PLACES)?;

@@ -79,7 +79,7 @@ impl Forwarder {
 
     /// Re-evaluates a live session on receipt of a packet, and applies the rule and timeout of the active
     /// policy (F7). Returns false if the session is no longer permitted. The session is then revoked, unless
-    /// the policy is awaiting confirmation.
+    /// a peer owns it or it is kept while the policy is awaiting confirmation.
     pub(in crate::engine) fn judge_for_packet(&mut self, book: &mut Book, slot: SlotId) -> bool {
         let j = match book.judgement_of(slot) {
             Some(j) if j.action == Action::Permit => j,
@@ -113,8 +113,9 @@ impl Forwarder {
         true
     }
 
-    /// Re-evaluates up to [`BATCH_MAX`] live sessions and revokes those that the policy denies. With no
-    /// policy, ends every session that is not shared with a peer.
+    /// Re-evaluates up to [`BATCH_MAX`] live sessions and revokes those that the policy denies, except those
+    /// that are kept while the policy is awaiting confirmation. With no policy, ends every session that is
+    /// not shared with a peer.
     pub(in crate::engine) fn judge_again(&mut self, book: &mut Book, slots: &[SlotId]) {
         let Some(policy) = book.policy.clone() else {
             let (shared, own): (ArrayVec<SlotId, BATCH_MAX>, ArrayVec<SlotId, BATCH_MAX>) =

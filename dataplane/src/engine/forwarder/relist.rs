@@ -7,7 +7,8 @@ use arrayvec::ArrayVec;
 use std::sync::Arc;
 use tidegate_rules::AddressRanges;
 
-/// Duration of one table scan, in ms. A change that just misses a scan takes effect after two.
+/// Duration of one table scan, in ms. A list change that arrives just after a scan has started must wait for
+/// the next scan, so it can take twice this long to apply.
 const WALK_MS: u64 = 300;
 /// Range for the number of slots scanned per call. The minimum makes a call worthwhile, and the maximum
 /// bounds the delay to the next batch.

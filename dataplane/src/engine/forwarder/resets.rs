@@ -25,8 +25,9 @@ pub(in crate::engine) enum Found {
 }
 
 impl Forwarder {
-    /// Handles a packet that has no session and cannot create one. Parks the packet if its session may still
-    /// arrive. Otherwise drops it, and resets both endpoints if the policy requires that.
+    /// Handles a packet that has no session and cannot create one. Parks the packet if a peer may still
+    /// replicate its session, and otherwise drops it. For a TCP segment, also resets both endpoints if the
+    /// policy requires that and this node is in sync.
     pub(in crate::engine) fn refuse_sessionless<F: Frame>(
         &mut self,
         book: &mut Book,
@@ -48,8 +49,9 @@ impl Forwarder {
         Verdict::Drop(reason)
     }
 
-    /// Drops a packet to a public NAT address whose session has ended. If the policy answers stray segments,
-    /// a mid-stream TCP segment gets a reset, but a SYN (as in a port scan) does not.
+    /// Drops a packet to a public NAT address that has no session, such as a late reply. A mid-stream TCP
+    /// segment gets a reset if any rule uses `tcp_rst` or `reject` and this node is in sync. A SYN (as in a
+    /// port scan) never does.
     #[cold]
     pub(in crate::engine) fn refuse_late(
         &mut self,
@@ -78,7 +80,9 @@ impl Forwarder {
 
     /// Returns true if the policy requires resets for a TCP connection without a session, through either
     /// `tcp_rst` on a rule that would permit it or a `reject` rule. Checks both directions, because either
-    /// endpoint may be the initiator.
+    /// endpoint may be the initiator, but a `reject` in the reverse direction counts only if the packet's own
+    /// direction is denied. Returns false for a RST, a fragment, and a packet that is for this node or has no
+    /// route.
     fn speaks_for(&self, book: &Book, w: &Work) -> bool {
         let L4::Tcp(t) = &w.packet.l4_info else { return false };
         let Some(policy) = book.policy.as_ref().filter(|p| p.tcp().answers_strays) else { return false };
@@ -99,9 +103,9 @@ impl Forwarder {
         }
     }
 
-    /// Sends a reset to the receiver of a dropped segment, on behalf of the sender. Skips segments without
-    /// ACK or with SYN, since a host that retransmits its SYN finds out by other means. Returns `Err(None)`
-    /// if there is no route, and `Err(Some(verdict))` if the next hop must be resolved first.
+    /// Sends a reset to the receiver of a dropped segment, on behalf of the segment's sender. Does nothing
+    /// unless the segment has ACK without SYN, that is, belongs to an established connection. Returns
+    /// `Err(None)` if there is no route, and `Err(Some(verdict))` if the next hop must be resolved first.
     fn reset_receiver(&mut self, book: &mut Book, w: &Work, now: Now) -> Result<(), Option<Verdict>> {
         let L4::Tcp(t) = &w.packet.l4_info else { return Ok(()) };
         if t.flags & (tcp_flags::SYN | tcp_flags::ACK) != tcp_flags::ACK {
@@ -119,9 +123,10 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Ends a live session that the policy no longer permits. If `action` is reject, resets both endpoints of
-    /// a TCP connection. If that needs neighbour resolution, the session remains for one more sweep pass but
-    /// forwards nothing.
+    /// Ends a live session that the policy no longer permits. Does nothing if a peer owns the session.
+    ///
+    /// If `action` is reject, resets both endpoints of a TCP connection that is not already closing. If that
+    /// needs neighbour resolution, the session remains for one more sweep pass but forwards nothing.
     pub(in crate::engine) fn revoke(&mut self, book: &mut Book, slot: SlotId, action: Action, by: Found) {
         // Peers may be at another policy revision, so only the owner ends a session.
         if book.replication.is_some() && !book.is_mine(slot) {
@@ -137,7 +142,8 @@ impl Forwarder {
     }
 
     /// Resets both endpoints of a live connection. Returns false, without sending, if a next hop is being
-    /// resolved and the caller should retry later.
+    /// resolved and the caller should retry later. Once the sweep has deferred the resets, the next call
+    /// skips any endpoint that is still unresolved and returns true.
     fn reset_ends(&mut self, book: &mut Book, slot: SlotId, by: Found) -> bool {
         let (hot, cold, first) =
             (*book.sessions.hot(slot), *book.sessions.cold(slot), book.sessions.first_tuple(slot));

@@ -113,8 +113,9 @@ impl Forwarder {
     }
 }
 
-/// Returns the MSS clamp for a SYN on this path (J8), or `None` if there is none. Hosts behind a site's
-/// router are unaware of its tunnel, so the MSS is also clamped to fit the tunnel MTU.
+/// Returns the MSS clamp for a SYN on this path (J8), or `None` if there is none. If the path enters or
+/// leaves a VPN tunnel, the MSS is also clamped to fit the tunnel MTU, because the hosts of a site-to-site
+/// VPN are unaware of the tunnel.
 fn largest_mss(tcp: &TcpPolicy, routes: &Snapshot, w: &Work, egress: &Egress) -> Option<u16> {
     let (comes_out, goes_in) = (w.port == TUNNEL_PORT, egress.port == TUNNEL_PORT);
     if !comes_out && !goes_in {

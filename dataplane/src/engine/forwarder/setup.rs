@@ -44,8 +44,8 @@ impl Forwarder {
         }
         let at_group = self.end_at_virtual_address(book, frame, w, now);
         if w.is_restored || book.gives_out(w.tuple.dst) {
-            // The packet is either a ping of the NAT address or a late reply whose session has ended. Its
-            // real destination cannot be routed to.
+            // The packet is for a public NAT address but has no session: it is a ping of that address, a late
+            // reply, or unsolicited. There is no inside host to route it to.
             let is_answered = |verdict: &Verdict| matches!(verdict, Verdict::Transmit(_));
             return at_group
                 .filter(is_answered)
@@ -98,7 +98,7 @@ impl Forwarder {
             Ok(outside) => outside,
             Err(reason) => {
                 if reason == DropReason::NatPortsUsed {
-                    // RFC 5508, REQ-8.
+                    // Tell the sender that no NAT port is available (RFC 5508, REQ-8).
                     self.send_icmp(book, frame.data(), &w.packet, w.port, ErrorKind::AdminProhibited, now);
                 }
                 return Verdict::Drop(reason);
@@ -265,8 +265,9 @@ impl Forwarder {
         reason
     }
 
-    /// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN,
-    /// or any ACK if `tcp.syn_check` is off.
+    /// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN
+    /// or, if the SYN check is off, any ACK without RST. The check is `tcp.syn_check_in_tunnel` for packets
+    /// from a tunnel, and `tcp.syn_check` otherwise.
     fn begin_tcp(&mut self, book: &mut Book, cold: &mut Cold, t: &Tcp, now: Now) -> State {
         let (wings, seen_ms) = (&mut cold.wings, &mut cold.tcp_seen_ms);
         let mut connection = Connection { wings, seen_ms, claims: None, sighted: false };

@@ -187,7 +187,8 @@ impl Forwarder {
         }
         let is_hairpin = w.leads_elsewhere() && leaving.port == w.port;
         Ok(match nat.source(w.zone, leaving.to, &w.tuple) {
-            // Both hosts know each other by the public addresses that they learned from a third party.
+            // A hairpin flow to a full-cone mapping must come from the client's public address, because both
+            // hosts know each other by the public addresses that they learned from a third party.
             NatAddress::Keep if is_hairpin && nat.is_full_cone(w.packet.tuple.dst) => {
                 let own = book.cone_mapping(&w.tuple).map_or(w.packet.tuple.dst, |mapping| mapping.address);
                 NewSource::Shared([own].into_iter().collect())
@@ -238,13 +239,14 @@ impl Forwarder {
     /// Returns the ports of the public `address` that the flow may use, in order of preference.
     fn ports_of(&self, book: &Book, ports: PortBlocks, w: &Work, address: Addr) -> impl Iterator<Item = u16> {
         let (nat, is_own) = (book.nat(), book.shares(address));
-        // A node without the full port range may only use its own blocks. Low ICMP identifiers are avoided on
-        // interface addresses, because the kernel numbers its own queries from 1.
+        // A node without the full port range may only use its own port blocks. Low ICMP identifiers are
+        // avoided on interface addresses, because the kernel numbers its own queries from 1.
         let has_low = ports == PortBlocks::ALL && !(is_own && w.tuple.protocol == proto::ICMP);
         let ports = if is_own { ports.beside_kernel(w.tuple.protocol) } else { ports };
         let is_of_program =
             move |port: u16| is_own && w.tuple.protocol == proto::UDP && book.is_of_program(port);
-        // A forward of all ports matches any port, even one whose replies would go to the kernel.
+        // A server's own flows prefer the public port that is forwarded to their source port. A rule that
+        // forwards all ports matches any port, so skip those whose replies would go to the kernel.
         let named = nat.and_then(|nat| nat.named_port(address, is_own, &w.tuple));
         let named = named.filter(|port| w.tuple.protocol != proto::ICMP && !is_of_program(*port));
         let is_cone = nat.is_some_and(|nat| nat.is_full_cone(address));
@@ -263,8 +265,9 @@ impl Forwarder {
         w.tuple.protocol == proto::UDP && self.gateway.is_some_and(|gateway| gateway.has_port(port))
     }
 
-    /// Returns true if replies to the session's public address come back on `port`, the egress interface.
-    /// Always true without source NAT.
+    /// Returns true if the session's public source address is still valid on `port`, the egress interface: it
+    /// is a virtual or interface address there. Always true without source NAT, and for pool and static NAT
+    /// addresses, which are not tied to an interface.
     #[inline]
     pub(in crate::engine) fn is_given_out_at(&self, book: &Book, slot: SlotId, port: PortId) -> bool {
         let (Some(outside), Some(nat)) = (book.outside_ends(slot), book.nat()) else { return true };

@@ -12,7 +12,7 @@ use crate::time::Now;
 
 impl Forwarder {
     /// Returns the egress for direction `wing` of a session. The result is cached in the session until the
-    /// route snapshot changes.
+    /// route snapshot changes. The cache is bypassed if any route depends on the ingress interface.
     #[inline]
     pub(in crate::engine) fn way(
         &mut self,
@@ -78,9 +78,11 @@ impl Forwarder {
         };
         let is_open = book.routes.port(w.port).is_some_and(|port| port.up);
         let kind = match (reason, book.routes.route(key)) {
-            // The interfaces are still coming up. Send no error, so that the sender retries.
+            // The ingress interface is down too, so the interfaces are still coming up. Send no error, so
+            // that the sender retries.
             (DropReason::PortDown, _) if !is_open => None,
-            // Likewise, send no error when another node is about to take over.
+            // Likewise, send no error if there are virtual addresses, because another node is expected to
+            // take over.
             (DropReason::PortDown, _) if self.has_virtual_addresses() => None,
             (DropReason::RouteRefused, Some(Route::Blackhole)) => None,
             (DropReason::RouteRefused, Some(Route::Prohibit)) => Some(ErrorKind::AdminProhibited),

@@ -70,8 +70,8 @@ impl Forwarder {
         Some(verdict)
     }
 
-    /// Reports to the taps a frame that was dropped outside policy evaluation, because a queue was full or
-    /// the next hop was unresolved.
+    /// Reports to the taps a frame that was dropped outside normal processing, for example because a queue
+    /// was full, the next hop was unresolved, or the session ended while the frame was held.
     #[inline]
     pub fn tap_drop<F: Frame>(&mut self, book: &Book, frame: &F, reason: DropReason) {
         if let Some(taps) = &mut self.taps {
@@ -258,9 +258,10 @@ impl Taps {
         Meant { by, seen: Sighting { tuple, zones, ..seen } }
     }
 
-    /// Runs `decide` for a packet whose session matches the taps in the bitmask `by`. Blocks offload to the
-    /// XDP fast path if a capture can still exclude the session. The session counts towards a capture's limit
-    /// only if it would otherwise have been offloaded.
+    /// Runs `decide` for a packet whose session matches the taps in the bitmask `by`. Keeps the session out
+    /// of the XDP fast path, where a capture would not see its packets, if a matching capture already
+    /// excludes it or is below its `sessions_max`. The session counts towards that limit only if it would
+    /// otherwise have been offloaded.
     fn beside_lane(
         &mut self,
         book: &mut Book,

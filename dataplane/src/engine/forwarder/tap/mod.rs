@@ -67,8 +67,9 @@ impl Forwarder {
         Some(take)
     }
 
-    /// Removes the sessions that a capture matches from the XDP fast path, scanning `scan_max` slots from
-    /// `cursor`. Returns the next cursor, or `None` at the end of the table or if `owner` has no tap.
+    /// Removes the sessions that a capture matches from the XDP fast path, up to the capture's
+    /// `sessions_max`. Scans `scan_max` slots from `cursor`. Returns the next cursor, or `None` at the end of
+    /// the table or if `owner` has no tap.
     pub fn call_from_lanes(
         &mut self,
         book: &mut Book,

@@ -102,12 +102,13 @@ impl Tap {
         (place.is_ok() || self.kept.len() < sessions_max).then_some(place)
     }
 
-    /// Returns true if this tap can exclude the session from the XDP fast path within its limit.
+    /// Returns true if this tap is a capture that already excludes the session from the XDP fast path, or can
+    /// do so without exceeding `sessions_max`.
     pub(super) fn may_keep(&self, slot: SlotId) -> bool {
         self.place(slot).is_some()
     }
 
-    /// Records that this tap excludes the session from the XDP fast path. Returns false if the limit is
+    /// Records that this tap excludes the session from the XDP fast path. Returns false if `sessions_max` is
     /// reached or this tap is not a capture.
     pub(super) fn keep(&mut self, book: &Book, slot: SlotId) -> bool {
         let session = (slot, book.sessions.cold(slot).id());

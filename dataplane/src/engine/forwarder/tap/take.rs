@@ -62,9 +62,9 @@ pub struct TappedPacket {
 pub struct TapTake {
     packets: Vec<TappedPacket>,
     bytes: Vec<u8>,
-    /// Remaining budget in bytes.
+    /// Remaining budget in bytes. The reader sets the budget at each buffer swap to limit the capture rate.
     allowance: usize,
-    /// Number of packets that exceeded the capacity or the budget.
+    /// Number of packets that were not recorded because the buffer was full or its byte budget was used up.
     pub left_out: u64,
     /// True if a matching session uses the XDP fast path because the capture has reached its `sessions_max`.
     pub is_lane_limit_reached: bool,
@@ -77,7 +77,7 @@ impl TapTake {
     /// a packet to the reader.
     pub const PACKET_COST_MIN: usize = 1_000;
 
-    /// Allocates a buffer for `packets` packets and `bytes` bytes in total, with an unlimited budget.
+    /// Allocates a buffer for `packets` packets and `bytes` bytes in total, without a rate-limiting budget.
     pub fn with_room(packets: usize, bytes: usize) -> TapTake {
         let (packets, bytes) = (Vec::with_capacity(packets), Vec::with_capacity(bytes));
         TapTake { packets, bytes, allowance: usize::MAX, ..TapTake::default() }
@@ -91,7 +91,7 @@ impl TapTake {
         TapTake { packets: self.packets, bytes: self.bytes, allowance, ..TapTake::default() }
     }
 
-    /// Returns the number of bytes that the recorded packets charge to a budget.
+    /// Returns the number of bytes that the recorded packets charge to the reader's rate-limiting budget.
     pub fn cost(&self) -> usize {
         self.packets.iter().map(|packet| cost(packet.copied.into())).sum()
     }

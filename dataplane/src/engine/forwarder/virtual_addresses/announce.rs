@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 /// Times of the announcement rounds, in ms after the takeover. The repeats guard against packet loss.
 const ROUNDS_MS: [u64; 4] = [0, 100, 1_000, 3_000];
-/// Interval at which the rounds restart, if this node is certain that it is the only active node. This
-/// updates routers and switches that missed the announcements, or that cache entries for hours.
+/// Interval at which the announcement rounds restart, if this node is certain that it is the only active
+/// node. This updates routers and switches that missed the announcements, or that cache entries for hours.
 const AGAIN_MS: u64 = 60_000;
 /// Interval between router advertisements while hosts may not know the router yet (MIN_DELAY_BETWEEN_RAS, RFC
 /// 4861 section 10). Afterwards `ROUTER_LATER_MS` applies, which is about the default MinRtrAdvInterval.
@@ -34,7 +34,8 @@ pub(super) struct AnnouncementTurn {
     place: usize,
     /// Time of the next router advertisement.
     advertise_at: Now,
-    /// Number of the last address probe sent. See [`Holding::ask`](crate::group::Holding::ask).
+    /// The request number of the last probe that was sent for the group's addresses. See
+    /// [`Holding::ask`](crate::group::Holding::ask).
     question: u32,
     /// The group's interfaces that were up in route generation `generation`.
     up: Vec<PortId>,

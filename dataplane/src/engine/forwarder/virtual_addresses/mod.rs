@@ -1,5 +1,6 @@
 //! Answers ARP, neighbour discovery, router discovery and ping for the virtual addresses of the redundancy
-//! groups for which this node is active. Other traffic to a virtual address is dropped silently.
+//! groups for which this node is active. Other traffic to a virtual address is dropped silently, unless NAT
+//! or the VPN gateway handles it.
 //!
 //! None of this runs for packets of existing sessions. Only the first packet of a flow is checked, and frames
 //! that were refused as transit traffic are parsed again.
@@ -22,7 +23,7 @@ use std::sync::Arc;
 
 /// Router lifetime in router advertisements, in seconds (RFC 4861 section 6.2.1).
 const ROUTER_LIFETIME_S: u16 = 1_800;
-/// Minimum interval between reports of the same claim to an address by another node.
+/// Minimum interval between events that report the same host's claim to a virtual address.
 const CLAIM_PAUSE_MS: u64 = 1_000;
 
 /// Offset of the ICMPv6 header in a ping that [`LinkMessage`] has parsed. Such a ping has no extension
@@ -126,9 +127,9 @@ impl Forwarder {
         self.virtual_addresses.holding.turn(group, now).is_some()
     }
 
-    /// Handles the first packet of a flow to a virtual address: answers a permitted ping and drops anything
-    /// else. Returns `None` for other destinations. The address may be on any interface, but the reply always
-    /// leaves on the ingress interface.
+    /// Handles the first packet of a flow to a virtual address: answers a permitted ping if this node is
+    /// active for the address, and drops anything else. Returns `None` for other destinations. The address
+    /// may be on any interface, but the reply always leaves on the ingress interface.
     #[inline]
     pub(in crate::engine) fn end_at_virtual_address<F: Frame>(
         &mut self,
@@ -266,8 +267,9 @@ impl Forwarder {
         Verdict::Consumed
     }
 
-    /// Handles a claim that `address` is at `mac`, and reports it to the control plane with rate limiting.
-    /// Returns `None` if `address` is not a virtual address on this interface.
+    /// Handles an ARP or neighbour discovery message that claims `address` for `mac`, and reports it to the
+    /// control plane with rate limiting. `is_unasked` is true if the claim is the source address of a
+    /// request. Returns a drop verdict, or `None` if `address` is not a virtual address on this interface.
     fn heed_claim(
         &mut self,
         book: &mut Book,
