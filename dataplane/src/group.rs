@@ -75,7 +75,8 @@ const RETIRED: u32 = u32::MAX;
 
 /// Maximum number of peer MAC addresses to remember, across all peers and their interfaces.
 const MACS_MAX: usize = 64;
-/// A reply counts as the answer to a probe if it arrives within this time.
+/// An ARP reply or neighbour advertisement counts as the answer to this node's probe for a group's addresses
+/// if it arrives within this time.
 const ANSWER_MS: u64 = 1_000;
 
 /// Timestamps of the latest events on a group's network segments. Each is stored as milliseconds plus one; 0
@@ -101,9 +102,11 @@ fn noted(moment: &AtomicU64) -> Option<Now> {
 pub struct SegmentSigns {
     /// When another node last claimed one of the addresses.
     pub claimed: Option<Now>,
-    /// When another node last claimed one of the addresses in an unsolicited announcement.
+    /// When another node last claimed one of the addresses as the source of a request, such as a gratuitous
+    /// ARP request. Gratuitous ARP replies and unsolicited neighbour advertisements do not update this time.
     pub announced: Option<Now>,
-    /// When a standby's probe was last answered, by this node or another.
+    /// When a standby's probe for the group's addresses was last answered: another node's probe by this node,
+    /// or this node's probe by another.
     pub answered: Option<Now>,
 }
 
@@ -111,7 +114,8 @@ pub struct SegmentSigns {
 /// that makes failover decisions.
 #[derive(Debug)]
 pub struct Holding {
-    /// Probe number, indexed by group. Each increase requests a probe for the group's addresses.
+    /// Number of the latest probe request, indexed by group. Each change requests a probe for the group's
+    /// addresses.
     questions: [AtomicU32; 256],
     heard: [SeenOnSegments; 256],
     /// MAC addresses of peers, learned only while heartbeats from peers are arriving. 0 marks a free slot.
@@ -119,10 +123,11 @@ pub struct Holding {
     hears_others: AtomicBool,
     /// True if no other node can be active for the same groups as this node.
     is_sure: AtomicBool,
-    /// Activation number, indexed by group; 0 if this node is not active. A change makes the engines announce
-    /// the group's addresses again.
+    /// Activation number, indexed by group; 0 or `RETIRED` if this node is not active. A new number makes the
+    /// engines announce the group's addresses again.
     turns: [AtomicU32; 256],
-    /// Expiry time of the lease. From then on, the engines answer for no virtual address.
+    /// Expiry time of the lease, which the failover thread renews while it runs. From then on, the engines
+    /// answer for no virtual address.
     until_ms: AtomicU64,
 }
 
@@ -223,8 +228,9 @@ impl Holding {
         }
     }
 
-    /// Records that `mac` claimed one of the group's addresses. `is_unasked` is true for an unsolicited
-    /// announcement. Ignored unless `mac` is considered a peer.
+    /// Records that `mac` claimed one of the group's addresses. `is_unasked` is true if the address was the
+    /// source of an ARP request or neighbour solicitation, and false for any reply or advertisement. Ignored
+    /// unless `mac` is considered a peer.
     pub(crate) fn claimed(&self, group: GroupId, mac: Mac, is_unasked: bool, now: Now) {
         let heard = &self.heard[usize::from(group.0)];
         let is_answer = !is_unasked && noted(&heard.asked).is_some_and(|at| now.since(at) < ANSWER_MS);

@@ -1,9 +1,10 @@
 //! The core of Tidegate's dataplane: packet parsing, sessions, policy enforcement, and the engine that
 //! combines them.
 //!
-//! This crate does not open sockets, read clocks, generate random numbers or start threads. The time (`now`)
-//! and keys are passed as arguments. An entire cluster can therefore run in one seeded simulation, and the
-//! packet path stays free of locks, allocations and system calls.
+//! This crate does not open sockets, generate random numbers or start threads, and has no clock of its own.
+//! The time (`now`) and keys are passed as arguments. An entire cluster can therefore run in one seeded
+//! simulation. Ordinary forwarding is free of locks, allocations and system calls, although full-cone NAT and
+//! the FTP ALG take short locks.
 //!
 //! Each worker owns one [`engine::Engine`]. Create it with [`new`](engine::Engine::new) and a
 //! [`route::Snapshot`], and install a policy with [`set_policy`](engine::Engine::set_policy). Then call

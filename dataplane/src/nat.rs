@@ -31,8 +31,8 @@ const LOAD: u64 = 4;
 const TAG_AT: u32 = 38;
 const SHARD_AT: u32 = 32;
 const SHARD_MASK: u64 = (1 << (TAG_AT - SHARD_AT)) - 1;
-/// Marks a quarantined tuple. No session table has enough slots to use this bit. The other bits below the tag
-/// identify the host that last used the tuple.
+/// Marks a quarantined tuple, which has no session but is kept for the internal host that last used it. No
+/// session table has enough slots to use this bit. The other bits below the tag identify that host.
 const QUARANTINED: u64 = 1 << 31;
 
 /// A hash bucket, one cache line in size.
@@ -72,8 +72,8 @@ pub struct ReplyIndex {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct EntryPlace(u32);
 
-/// Handle for a quarantined tuple. Until it is released, only the host that last used the tuple can reserve
-/// it.
+/// Handle for a quarantined NAT tuple. Until it is released, only the internal host that last used the tuple
+/// can reserve it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct QuarantinedEnds {
     place: EntryPlace,

@@ -14,7 +14,7 @@ pub const BUCKET_WORDS: usize = 8;
 /// Size of a fast-path entry, in 64-bit words.
 pub const LANE_WORDS: usize = 16;
 /// Size of a shard's control block, in 64-bit words. The block holds the lease, the generation stamp, the
-/// current time and the offset of the marks.
+/// current time and the offset of the shard's dirty marks.
 pub const SHARD_WORDS: usize = 8;
 
 /// Offset of the per-direction state within an entry, in 64-bit words.
@@ -62,7 +62,7 @@ impl ExpressMemory {
         self.shards.get(usize::from(shard) * SHARD_WORDS + 1)
     }
 
-    /// Returns the offset that the XDP program adds to an entry's number to find its mark.
+    /// Returns the offset that the XDP program adds to an entry's number to find its dirty mark.
     pub(super) fn marks_offset(&self, shard: u16) -> Option<&'static AtomicU64> {
         self.shards.get(usize::from(shard) * SHARD_WORDS + 2)
     }
@@ -85,7 +85,7 @@ impl ExpressMemory {
         is_in
     }
 
-    /// Returns true if the flow's buckets would be at most half full after adding it.
+    /// Returns true if the flow's index buckets would be at most half full after adding it.
     pub(super) fn has_room_to_spare(&self, flow: &LaneFlow) -> bool {
         let used = |ends| self.place(ends, 0).0.iter().filter(|word| word.load(Relaxed) != 0).count();
         flow.ends().all(|ends| used(ends) < BUCKET_WORDS / 2)
@@ -210,9 +210,10 @@ pub(super) struct LaneRoute {
     pub(super) mtu: u16,
     /// Next-hop MAC address, per direction.
     pub(super) macs: [Mac; 2],
-    /// TCP window scale of the windows that each direction advertises.
+    /// The TCP window scale shift for the windows that each direction advertises.
     pub(super) shifts: [u8; 2],
-    /// Bitmask by direction: set if partial checksums are allowed.
+    /// Bitmask by direction: set if the ingress interface allows partial checksums, which the sender left for
+    /// offload.
     pub(super) partial: u8,
     /// True if TCP FINs must go to the engine.
     pub(super) no_fins: bool,
@@ -240,8 +241,8 @@ pub(crate) struct LanePosition {
 #[derive(Clone, Copy)]
 pub(super) struct Lane(&'static [AtomicU64; LANE_WORDS]);
 
-/// Index of the `u64` that holds the generation stamp. It is written last, because an entry is invalid
-/// without the current stamp.
+/// Index of the `u64` that holds the generation stamp and, in its upper half, the idle timeout or closing
+/// time. It is written last, because an entry is invalid without the current stamp.
 const STAMP_AT: usize = 5;
 
 /// Flag in the entry's `u64` at index 7: the session uses NAT.

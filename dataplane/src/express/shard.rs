@@ -13,7 +13,8 @@ use std::sync::atomic::Ordering::Release;
 /// Grace period before a closed entry is reused for another flow. By then, the XDP program has finished any
 /// packet that used the old contents.
 const REST_MS: u32 = 1_000;
-/// Maximum number of closed entries that are remembered, in case they counted one more packet in flight.
+/// Maximum number of closed entries that are queued for a final read of their counters, in case the XDP
+/// program was still forwarding a packet when the entry was closed.
 const LEFT_MAX: usize = 1_024;
 /// Sequence numbers are comparable only if fewer than this many bytes were sent between them.
 const NEAR_BYTES: u64 = 1 << 30;
@@ -35,7 +36,7 @@ pub(crate) struct LaneAdmission {
     pub(crate) partial: [bool; 2],
     /// Idle timeout, after which the XDP program passes packets to the engine.
     pub(crate) idle_ms: u32,
-    /// TCP window scale of the windows that each direction advertises.
+    /// The TCP window scale shift for the windows that each direction advertises.
     pub(crate) shifts: [u8; 2],
     /// True if TCP FINs must go to the engine.
     pub(crate) no_fins: bool,
@@ -101,7 +102,8 @@ pub(crate) struct ExpressShard {
     left: Vec<(SlotId, SessionId)>,
     /// The interfaces on which the fast path is enabled.
     ports: PortSet,
-    /// `Some` while offloading is blocked. The flag records whether a session was refused.
+    /// `Some` while a packet capture blocks offloading. The flag records whether a session would otherwise
+    /// have been offloaded.
     bar: Option<bool>,
     stamp: u32,
     now_ms: u32,
@@ -112,10 +114,11 @@ pub(crate) struct ExpressShard {
     by_port: Vec<PortTraffic>,
 }
 
-/// After the engine has had a backlog for this long, sessions are offloaded regardless. This reorders the
-/// queued packets once, but an overloaded engine could not recover otherwise.
+/// After the engine has had a receive backlog for this long, sessions are offloaded even if some of their
+/// packets may still be queued. This reorders those packets once, but an overloaded engine could not recover
+/// otherwise.
 const PATIENCE_MS: u32 = 50;
-/// A session with at least this gap between packets is assumed to have none queued.
+/// A session with at least this gap between packets is assumed to have none in the engine's receive queue.
 const GAP_MS: u32 = 5;
 
 impl ExpressShard {
@@ -214,7 +217,7 @@ impl ExpressShard {
         was_one
     }
 
-    /// Returns the marks that the XDP program sets on entries whose TCP phase it has changed.
+    /// Returns the dirty marks that the XDP program sets on entries whose TCP phase it has changed.
     pub(crate) fn marks(&self) -> LaneMarks {
         self.marks
     }
@@ -239,7 +242,8 @@ impl ExpressShard {
     }
 
     /// Returns true if offloading the session now could reorder its packets, because some may still be queued
-    /// for the engine. `gap_ms` is the time between its last two packets.
+    /// for the engine. `gap_ms` is the time between its last two packets. Returns false once the backlog has
+    /// lasted `PATIENCE_MS`, so that an overloaded engine can recover.
     pub(crate) fn would_overtake(&self, gap_ms: u32) -> bool {
         let busy_ms = self.now_ms.wrapping_sub(self.idle_ms);
         gap_ms < GAP_MS && busy_ms > 0 && busy_ms < PATIENCE_MS
@@ -250,14 +254,18 @@ impl ExpressShard {
         self.bar = Some(false);
     }
 
-    /// Allows offloading again. Returns true if a session was refused while it was blocked.
+    /// Allows offloading again. Returns true if the block kept a session with a completed handshake from
+    /// being offloaded.
     pub(crate) fn lift_bar(&mut self) -> bool {
         self.bar.take() == Some(true)
     }
 
     /// Offloads a session, or refreshes its entry. `arriving` and `leaving` are the tuples of the original
-    /// direction before and after NAT. Does nothing if offloading is blocked, the entry is in its grace
-    /// period, or the index has no space.
+    /// direction before and after NAT.
+    ///
+    /// Does nothing if the slot has no fast-path entry, a capture blocks offloading, the entry is in its
+    /// grace period after use by another flow, or the index has no space. An incomplete handshake may fill an
+    /// index bucket only halfway.
     pub(crate) fn admit(
         &mut self,
         slot: SlotId,
@@ -325,7 +333,8 @@ impl ExpressShard {
         self.lane(slot).into_iter().for_each(Lane::refuse_fins);
     }
 
-    /// Returns the highest sequence number that the XDP program knows for direction `wing` of the session in `slot`.
+    /// Returns the sequence number just past the last byte that the fast-path entry of `slot` has recorded
+    /// for direction `wing`.
     pub(crate) fn sent(&self, slot: SlotId, wing: usize) -> Option<u32> {
         self.lane(slot).map(|lane: Lane| lane.position(wing).sent)
     }
@@ -346,7 +355,8 @@ impl ExpressShard {
     pub(crate) fn leave(&mut self, slot: SlotId, id: SessionId) {
         let (Some(memory), Some(lane)) = (self.memory, self.lane(slot)) else { return };
         memory.withdraw(&lane.flow(), self.first + slot.0);
-        // For an incomplete handshake, the grace period began when the entry's idle timeout expired.
+        // The grace period before the entry is reused normally starts now. For an incomplete handshake, it
+        // began when the entry's idle timeout expired, because the XDP program stopped using the entry then.
         let seen_ms = seq_max(lane.position(0).seen_ms, lane.position(1).seen_ms);
         let idle_ms = (self.now_ms.wrapping_sub(seen_ms) as i32).max(0) as u32;
         let rested_ms =

@@ -147,7 +147,8 @@ impl FragmentCache {
         self.settled.pop()
     }
 
-    /// Returns the number of incomplete datagrams in the cache.
+    /// Returns the number of datagrams in the cache: incomplete ones, and rejected ones that have not expired
+    /// yet.
     pub fn in_use(&self) -> u32 {
         self.in_use
     }

@@ -38,8 +38,8 @@ pub struct FragmentConfig {
     /// Maximum number of incomplete datagrams, at least 1. Each takes 2.2 KiB, allocated at startup.
     pub datagrams: u32,
     /// Time after the arrival of its earliest fragment at which an incomplete datagram expires. The
-    /// reassembly timeouts of end hosts, 30 s (RFC 791) and 60 s (RFC 8200), are far too long for a
-    /// middlebox.
+    /// reassembly timeouts of end hosts, 30 s for IPv4 in Linux and 60 s for IPv6 (RFC 8200), are far too
+    /// long for a middlebox.
     pub timeout_ms: u32,
 }
 
@@ -87,7 +87,7 @@ pub struct FragmentNote {
 }
 
 /// Handle for a datagram in the cache. A handle is not reused while fragments of its datagram may still be
-/// waiting.
+/// waiting for the first fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Datagram(pub u64);
 

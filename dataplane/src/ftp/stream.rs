@@ -26,8 +26,8 @@ pub enum Speaker {
     Server = 1,
 }
 
-/// Callback for each announcement. Receives the sender, the sequence number just past the line, and the parse
-/// result.
+/// Callback for each data connection announcement. Receives the side that sent the line, the sequence number
+/// just past the line, and the parse result.
 type Each<'a> = &'a mut dyn FnMut(Speaker, u32, Said);
 
 /// Parser state for both directions of one FTP control channel.

@@ -79,8 +79,9 @@ fn read_v6(quote: &[u8]) -> Option<Header<'_>> {
     Some(Header { src, dst, protocol, later_fragment, upper })
 }
 
-/// Returns the ports and, for TCP, the sequence number. Returns `None` for a quoted ICMP error, because an
-/// error never triggers another error (RFC 1122 section 3.2.2).
+/// Returns the ports and, for TCP, the sequence number. Returns `None` if the header is truncated, is ICMP of
+/// the other IP version, or is itself an ICMP error, because an error never triggers another error (RFC 1122
+/// section 3.2.2).
 fn read_ports(protocol: u8, v4: bool, upper: &[u8]) -> Option<(u16, u16, Option<u32>)> {
     match protocol {
         proto::TCP | proto::UDP | proto::SCTP => {

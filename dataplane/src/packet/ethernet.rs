@@ -22,8 +22,9 @@ fn is_vlan(ethertype: u16) -> bool {
     matches!(ethertype, 0x8100 | 0x88a8 | 0x9100)
 }
 
-/// Parses the Ethernet header and up to two VLAN tags. The destination must be multicast or broadcast if
-/// `TO_GROUP` is set, and unicast otherwise. The engine checks whether the address belongs to this node.
+/// Parses the Ethernet header and up to two VLAN tags. The destination MAC address must be multicast or
+/// broadcast if `TO_GROUP` is set, and unicast otherwise. The engine checks whether that address belongs to
+/// this node.
 #[inline]
 pub(super) fn parse<const TO_GROUP: bool>(frame: &[u8]) -> Result<LinkLayer, DropReason> {
     let header = frame.first_chunk::<HEADER_LEN>().ok_or(DropReason::EthernetTruncated)?;

@@ -47,11 +47,13 @@ pub use glance::glance;
 pub use network::is_routed_group;
 pub use types::*;
 
-/// Parses a unicast Ethernet frame. Returns a packet whose lengths, flags and checksums are all valid, or the
-/// reason to drop the frame.
+/// Parses a unicast Ethernet frame. Returns a packet whose lengths, flags and checksums are valid, or the
+/// reason to drop the frame. The upper-layer checksum of a fragment cannot be verified, and `options` may
+/// allow a checksum that the sender left for offload.
 ///
 /// The function is pure and its cost is bounded. It does not allocate, and it makes one pass over the payload
-/// for the checksum. Every walk over options, extension headers or chunks stops at the end of the packet.
+/// for the checksum, or two if a tunnel may carry an offloaded inner checksum. Every walk over options,
+/// extension headers or chunks stops at the end of the packet.
 #[inline]
 pub fn parse(frame: &[u8], options: ParseOptions) -> Result<Packet, DropReason> {
     read::<false>(frame, options)
@@ -63,7 +65,8 @@ pub fn parse_to_group(frame: &[u8], options: ParseOptions) -> Result<Packet, Dro
     read::<true>(frame, options)
 }
 
-/// `TO_GROUP` selects multicast parsing at compile time, so the unicast path has no branch for it.
+/// Parses and validates a frame. `TO_GROUP` selects multicast parsing at compile time, so the unicast path
+/// has no branch for it.
 #[inline]
 fn read<const TO_GROUP: bool>(frame: &[u8], options: ParseOptions) -> Result<Packet, DropReason> {
     let link = ethernet::parse::<TO_GROUP>(frame)?;

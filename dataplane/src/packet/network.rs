@@ -27,7 +27,7 @@ pub(super) struct Network {
 /// The fragment fields of an IPv4 or IPv6 packet, before validation.
 pub(super) struct FragmentFields {
     pub(super) id: u32,
-    /// In bytes.
+    /// Offset of this fragment in the datagram's payload, in bytes.
     pub(super) offset: u32,
     pub(super) more: bool,
     /// Payload length of this fragment in bytes.

@@ -55,8 +55,8 @@ pub(super) struct Payload<'a> {
 }
 
 impl Payload<'_> {
-    /// Returns the drop reason for a truncated header: `whole` in an unfragmented packet, or `FragmentTiny`
-    /// in a first fragment, where truncation is an evasion technique (RFC 1858).
+    /// Returns the drop reason for a truncated header: the argument `whole` in an unfragmented packet, or
+    /// `FragmentTiny` in a first fragment, where truncation is an evasion technique (RFC 1858).
     pub(super) fn cut(&self, whole: DropReason) -> DropReason {
         if self.whole { whole } else { DropReason::FragmentTiny }
     }

@@ -28,7 +28,7 @@ const AUTONOMOUS: u8 = 0x40;
 const PREFIX_VALID_S: u32 = 2_592_000;
 const PREFIX_PREFERRED_S: u32 = 604_800;
 /// Valid lifetime of a deprecated prefix, during which existing connections can keep using it (RFC 9096
-/// section 3.4). Hosts ignore a shorter lifetime.
+/// section 3.4). Hosts do not let an advertisement reduce the lifetime below these two hours.
 pub const PREFIX_OVER_S: u32 = 7_200;
 /// Maximum number of prefixes in a router advertisement, so that it fits the IPv6 minimum MTU. Further
 /// prefixes are omitted.

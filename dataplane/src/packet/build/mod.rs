@@ -2,8 +2,8 @@
 //! the egress MTU, and announcements of virtual addresses.
 //!
 //! Each function writes one complete Ethernet frame into the caller's buffer and returns its length, or
-//! `None` if the packet must not be sent or does not fit. The engine decides whether to send a packet and
-//! applies the rate limit. No frame is longer than [`FRAME_LEN_MAX`].
+//! `None` if the packet must not be sent or does not fit. The engine decides whether to send a packet, and
+//! rate-limits ICMP errors and resets. No frame is longer than [`FRAME_LEN_MAX`].
 
 mod announcement;
 mod fragments;
