@@ -35,8 +35,9 @@ impl Book {
         self.sessions.express.held_total()
     }
 
-    /// Synchronizes with the XDP fast path at the start of each worker iteration: renews the lease, applies
-    /// TCP state changes, and adds the traffic forwarded since the last call to the counters.
+    /// Synchronizes with the XDP fast path on each call of the sweep: publishes the current time and the
+    /// generation of valid entries, applies TCP state changes, and adds the traffic forwarded since the last
+    /// call to the counters. If an idle timeout has shrunk, first invalidates all fast path entries.
     #[inline]
     pub(in crate::engine) fn tend_express(&mut self) {
         if self.sessions.expiry.take_shortened() {
@@ -98,8 +99,8 @@ impl Book {
     /// Returns the parameters for offloading the session, or `None` if its next packet may need the engine.
     fn lane_admission(&self, slot: SlotId) -> Option<LaneAdmission> {
         let (hot, cold, now_ms) = (self.sessions.hot(slot), self.sessions.cold(slot), self.clock.ms32());
-        // With this option, segments from a closed direction must not restart the idle timer (J6), but every
-        // fast path packet restarts it.
+        // With `half_close_time_wait`, segments from a closed direction must not restart the idle timer (J6),
+        // but every fast path packet restarts it.
         let no_fins = self.policy.as_ref()?.tcp().half_close_time_wait;
         let (expiry, state) = (&self.sessions.expiry, State::from_u8(hot.state));
         let idle_ms = match (hot.protocol, state) {

@@ -50,7 +50,8 @@ fn dummy_tuple(number: u64, src_port: u16) -> Tuple {
 
 impl Book {
     /// Creates up to `count` dummy sessions that have already been idle for `idle_ms`, and stops when `until`
-    /// slots are in use. Returns the number created, which is 0 if no policy is loaded.
+    /// slots are in use. Returns the number created, which is 0 if no policy is loaded or the policy has no
+    /// zone.
     pub fn fill(&mut self, until: u32, count: u32, idle_ms: u32, now: Now) -> u32 {
         self.clock = now;
         let missing = until.saturating_sub(self.sessions.len());

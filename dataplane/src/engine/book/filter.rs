@@ -60,7 +60,8 @@ pub enum Whose {
     OwnBy(Arc<ClusterView>),
 }
 
-/// Specifies how a filter treats child sessions, which the FTP ALG opens (J10, J12).
+/// Specifies how a filter treats child sessions: FTP data connections that the ALG admitted for a parent
+/// control session (J10, J12).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Children {
     /// Children match like any other session.
@@ -109,7 +110,7 @@ pub struct SessionFilter {
     pub whose: Whose,
 }
 
-/// The session fields that the first stage of a filter checks.
+/// The session fields that the first stage of a filter checks. They are all in the session's hot cache line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Outline {
     /// Tuple of the original direction.
@@ -119,7 +120,7 @@ pub struct Outline {
     pub state: State,
 }
 
-/// The session fields that the second stage of a filter checks.
+/// The session fields that the second stage of a filter checks. They require the session's cold cache lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Detail {
     pub id: SessionId,

@@ -12,8 +12,9 @@ use crate::time::Now;
 const STEPS: [State; 4] = [State::Established, State::HalfClosed, State::TimeWait, State::Closed];
 
 impl Book {
-    /// Applies the TCP state changes of all sessions that the fast path has marked. The sweep calls this at
-    /// most once per millisecond. Call it before inspecting sessions or changing the policy.
+    /// Applies the TCP state changes of all sessions in which the fast path has recorded new handshake or FIN
+    /// flags. The sweep calls this at most once per millisecond. Call it before inspecting sessions or
+    /// changing the policy.
     pub fn follow_lanes(&mut self, now: Now) {
         (self.clock, self.followed_at) = (now, now);
         self.sessions.settle_left();
@@ -45,7 +46,7 @@ impl Book {
         let [first, reply] = cold.wings.map(|wing| wing.bits);
         let (state, base) = (tcp::derive(first, reply), tcp::derive_base(first, reply));
         let before = State::from_u8(self.sessions.hot(slot).state);
-        // Only a watcher needs the intermediate states.
+        // The intermediate states matter only while an operator is watching session events.
         let last = if self.watched { base } else { before };
         for step in STEPS.into_iter().filter(|step| before < *step && *step <= last) {
             let from = self.sessions.hot(slot).state;

@@ -7,9 +7,9 @@ use crate::time::Now;
 pub(in crate::engine) const PASS_MS: u64 = 1000;
 /// Maximum number of slots that one call scans, so that the sweep never delays a packet batch for long.
 const SLICE_MAX: u32 = 65_536;
-/// Maximum number of sessions that a replicating shard ages out per millisecond. When aggressive ageing
-/// starts, much of the table expires at once, and a peer that cannot keep up with the deletions would need a
-/// full resync.
+/// Maximum number of unshared sessions (those that no peer has reported) that the sweep of a replicating
+/// shard ages out per millisecond. When aggressive ageing starts, much of the table expires at once, and a
+/// peer that cannot keep up with the deletions would need a full resync.
 const ENDS_PER_MS: u64 = 150;
 /// Maximum burst of deletions that the rate limiter can accumulate.
 const ENDS_MAX: u64 = 250 * ENDS_PER_MS;
@@ -19,7 +19,7 @@ const ENDS_MAX: u64 = 250 * ENDS_PER_MS;
 pub(in crate::engine) struct SweepHand {
     pub(in crate::engine) next: u32,
     pub(in crate::engine) last: Now,
-    /// Scan work carried over to the next call, in slots times milliseconds.
+    /// Scan work carried over to the next call of the sweep, in slots multiplied by `PASS_MS`.
     debt: u64,
     /// Remaining tokens for ageing out sessions.
     ends_left: u64,
@@ -35,7 +35,7 @@ impl SweepHand {
         self.sends_left = (self.sends_left + elapsed_ms * QUIET_PER_MS).min(PASS_MS * QUIET_PER_MS);
         self.debt += elapsed_ms * u64::from(slots);
         let owed = self.debt / PASS_MS;
-        // After a long pause, discard any backlog beyond one slice.
+        // After a long pause, discard any backlog beyond `SLICE_MAX` slots.
         self.debt = if owed > u64::from(SLICE_MAX) { 0 } else { self.debt % PASS_MS };
         owed.min(u64::from(SLICE_MAX)) as u32
     }

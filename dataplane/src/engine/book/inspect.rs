@@ -46,11 +46,13 @@ pub struct SessionView {
     pub application: AppId,
     /// The policy revision that determined the rule and the timeout.
     pub revision: u32,
-    /// The effective timeout and the setting that it comes from (F5).
+    /// The session's configured idle timeout and the setting that it comes from (F5). It does not reflect
+    /// aggressive ageing. `None` if the timeout class is unknown.
     pub timeout: Option<TimeoutClass>,
     /// Time since the last packet.
     pub idle_ms: u64,
-    /// Time until the session expires, or `None` for the timeout `never`.
+    /// Time until the configured idle timeout elapses, or `None` if the timeout is `never` or unknown.
+    /// Aggressive ageing may end the session earlier.
     pub remaining_ms: Option<u64>,
     /// Time since the session was created.
     pub duration_ms: u64,
@@ -64,7 +66,7 @@ pub struct SessionView {
     pub others_packets: [u64; 2],
     /// Bytes that peers have reported forwarding, per direction. The counts in `wings` include them.
     pub others_bytes: [u64; 2],
-    /// The egress interfaces of a multicast template, or `None` for any other session (J13).
+    /// The egress interfaces of a multicast stream's session, or `None` for any other session (J13).
     pub leaves: Option<PortSet>,
 }
 
@@ -77,9 +79,9 @@ pub struct Summary {
     pub in_use: u64,
     /// The subset of `in_use` that this node owns.
     pub owned: u64,
-    /// Sessions created since startup.
+    /// Sessions created by this shard since startup, excluding replicas.
     pub created: u64,
-    /// New sessions refused because the table was full (J14).
+    /// New sessions refused because the table was full (J14) or only reserved slots were free.
     pub failed: u64,
     /// True if only the slots reserved for critical sessions are free.
     pub is_full: bool,
@@ -101,11 +103,13 @@ pub struct Tally {
     pub pending: u64,
     /// Expired sessions that the sweep has not removed yet. They match no packets.
     pub invalidated: u64,
-    /// Live multicast templates. These are also included in the other counts.
+    /// Live sessions of multicast streams (templates). These are also included in the other counts.
     pub multicast: u64,
-    /// Sessions that the active policy denies. Their next packet is dropped, and the sweep ends them.
+    /// Sessions that the active policy no longer permits and that have not been ended yet. Their next packet
+    /// is dropped.
     pub in_drop: u64,
-    /// Live sessions that the policy excludes from replication.
+    /// Live sessions that are excluded from replication. The cause is usually the policy, but dummy sessions
+    /// and sessions that some node's release does not support also count.
     pub kept_by_policy: u64,
     /// Live sessions that are not replicated yet because they are younger than `min_age_s`.
     pub too_young: u64,
@@ -247,6 +251,7 @@ impl Book {
     }
 
     /// Ends the matching live sessions that this node owns in up to `scan_max` slots from `cursor` (J10).
+    /// Their FTP data connections end shortly afterwards, unless the filter has `Children::LeftAlone`.
     /// Returns the next cursor (`None` at the end of the table) and the number of sessions cleared.
     pub fn clear(
         &mut self,
@@ -326,7 +331,8 @@ impl Book {
         own.or_else(|| self.sessions.expiry.kept_class(class))
     }
 
-    /// Returns the time until the session expires, or `None` for the timeout `never`.
+    /// Returns the time until the session's configured idle timeout elapses, ignoring aggressive ageing.
+    /// Returns `None` if the timeout is `never` or its class is unknown.
     pub(in crate::engine) fn remaining_ms(&self, slot: SlotId, now: Now) -> Option<u64> {
         let idle_ms = u64::from(self.sessions.as_seen(slot).0.idle_ms(now.ms32()));
         self.timeout(slot)?.timeout_ms.map(|t| t.saturating_sub(idle_ms))

@@ -64,8 +64,8 @@ impl Book {
         self.judgement_of(slot).filter(|j| j.action == Action::Permit)
     }
 
-    /// Returns the active policy's decision for the session, whatever the action. Returns `None` if no policy
-    /// is loaded.
+    /// Returns the active policy's decision for the session, whatever the action. A permit becomes a reject
+    /// if the session's NAT mapping is no longer valid. Returns `None` if no policy is loaded.
     pub(in crate::engine) fn judgement_of(&self, slot: SlotId) -> Option<Judgement> {
         Some(self.unless_address_is_lost(slot, self.judged_flow(slot).judged_by(self.policy.as_ref()?)))
     }
@@ -89,8 +89,8 @@ impl Book {
         cold.revision = revision;
     }
 
-    /// Returns true if the session was last evaluated before this node joined the cluster. Its revision
-    /// number then refers to a standalone policy, not to a cluster revision.
+    /// Returns true if the session was created before this node joined the cluster and is due for
+    /// re-evaluation. Its revision number may then refer to a standalone policy, not to a cluster revision.
     pub(in crate::engine) fn has_foreign_revision(&self, slot: SlotId) -> bool {
         let created_ms = self.sessions.cold(slot).created_ms as i64;
         created_ms < self.member_since.0 as i64 && self.needs_judging(slot)
@@ -112,8 +112,8 @@ impl Book {
         hot.idle_ms(self.clock.ms32()) > self.sessions.expiry.expiry_ms(hot.class)[0]
     }
 
-    /// Records that the session was re-evaluated without a packet. Sets `REJUDGE`, so that the next packet is
-    /// still evaluated.
+    /// Records that the session was re-evaluated against the policy without a packet. Sets `REJUDGE`, so that
+    /// the next packet is still evaluated. Also counts the session against its source's limit.
     pub(in crate::engine) fn judged_without(&mut self, slot: SlotId) {
         let stamp = self.stamp;
         let hot = self.sessions.hot_mut(slot);

@@ -138,8 +138,8 @@ impl Book {
     }
 }
 
-/// Returns the longer of the shared timeout and a leaf's timeout. The leaf's timeout counts only if it comes
-/// from an application (J13).
+/// Returns the longer of two timeouts: the one that a multicast stream's leaves (egress interfaces) share so
+/// far, and that of one more leaf. The leaf's timeout counts only if it comes from an application (J13).
 fn longer(policy: &Policy, shared: ClassId, leaf: ClassId) -> ClassId {
     let class = |id: ClassId| policy.classes().get(usize::from(id.0));
     let is_application = |c: &TimeoutClass| {

@@ -20,7 +20,8 @@ pub struct LostWay {
 
 impl Book {
     /// Checks the routes for the replicas in up to `scan_max` slots from `cursor`. Returns the zones with
-    /// missing routes and the next cursor, which is `None` at the end of the table.
+    /// missing routes and the next cursor, which is `None` at the end of the table. Checks nothing if routing
+    /// depends on the ingress interface.
     pub fn scan_ways(&self, cursor: u32, scan_max: u32, now: Now) -> (Vec<LostWay>, Option<u32>) {
         let mut lost: Vec<LostWay> = Vec::new();
         if self.routes.depends_on_input() {

@@ -64,8 +64,8 @@ use std::sync::Arc;
 use tidegate_rules::{ListedAddresses, Policy};
 use unanswered::UnansweredFlows;
 
-/// Maximum number of newly arrived replicas recorded for parked packets. If the list is full, the affected
-/// packets stay parked until their timeout.
+/// Maximum number of newly arrived replicas recorded so that the forwarder can release the packets parked for
+/// them. If the list is full, the affected packets stay parked until their timeout.
 const ARRIVED_MAX: usize = 1024;
 
 /// Flags that the forwarder sets to show what its queued packets are waiting for.
@@ -75,7 +75,8 @@ pub(in crate::engine) struct Awaited {
     pub(in crate::engine) sessions: bool,
     /// First packets are held until peers acknowledge their sessions.
     pub(in crate::engine) peers: bool,
-    /// Replies are parked for sessions that a peer may replicate to any worker.
+    /// Replies to NAT addresses are parked until a peer replicates their sessions, which may arrive on any
+    /// worker.
     pub(in crate::engine) replies: bool,
 }
 
@@ -122,7 +123,8 @@ pub struct Book {
     /// True if all nodes support cluster format 1, which added FTP gates, child sessions and retained
     /// timeouts.
     pub(in crate::engine) peers_read_format_1: bool,
-    /// True if some node refuses sessions for ICMP queries other than echo.
+    /// True if some node treats every ICMP query as an echo request. Sessions for other ICMP queries are then
+    /// not replicated.
     pub(in crate::engine) peers_know_pings_alone: bool,
     pub(in crate::engine) helper: Helper,
     pub(in crate::engine) translation: Translation,
@@ -134,7 +136,8 @@ pub struct Book {
     pub(in crate::engine) events: EventQueue,
     /// Time at which this node joined the cluster.
     pub(in crate::engine) member_since: Now,
-    /// True if events are reported for every session.
+    /// True while an operator is watching sessions, so that events are reported regardless of the rules'
+    /// `log` setting.
     pub(in crate::engine) watched: bool,
     /// The `now` argument of the call in progress.
     pub(in crate::engine) clock: Now,
@@ -250,20 +253,20 @@ impl Book {
         self.awaited.sessions
     }
 
-    /// Returns true if parked replies require this worker to poll for sessions that are replicated to other
-    /// workers.
+    /// Returns true if replies to NAT addresses are parked. This worker must then poll for their sessions,
+    /// which may be replicated to other workers.
     pub fn looks_for_replies(&self) -> bool {
         self.awaited.replies
     }
 
-    /// Sets the round-trip time to the slowest connected peer. Pass the maximum while it is unknown. Unless
-    /// the policy sets a parking time, this value determines how long a packet waits for its session.
+    /// Sets the estimated round-trip time to the slowest connected peer. Unless the policy sets `park_ms`,
+    /// this value determines how long a packet waits for its session to be replicated.
     pub fn set_peer_round_trip_us(&mut self, us: u64) {
         self.learned.round_trip_us = Some(us);
     }
 
-    /// Prefaults the session table (J14), so that no packet incurs a page fault. Fails if the system does not
-    /// have enough memory.
+    /// Prefaults the session table (J14), so that no packet incurs a page fault. Does nothing before Linux
+    /// 5.14. Fails if the system does not have enough memory.
     pub fn make_resident(&self) -> Result<(), TableError> {
         self.sessions.make_resident()
     }

@@ -16,7 +16,7 @@ use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::{Action, Judgement, RealDestination, SetupAck};
 
-/// The open gate that matches the first packet of a data connection.
+/// The open gate (pinhole) that matches the first packet of an FTP data connection.
 pub(in crate::engine) struct Passage {
     place: GatePlace,
     gate: Gate,
@@ -33,8 +33,9 @@ impl Passage {
 }
 
 impl Book {
-    /// Returns the open gate that matches the first packet of a flow, provided that the policy still permits
-    /// the parent session.
+    /// Returns the open gate (pinhole) that matches the first packet of a flow into zone `to`. The packet
+    /// must be a SYN between the gate's zones, and the policy must still permit the parent session and apply
+    /// the FTP ALG to it.
     #[inline]
     pub(in crate::engine) fn find_gate(&self, w: &Work, to: ZoneId, now: Now) -> Option<Box<Passage>> {
         if self.helper.shared.gates.is_empty() { None } else { self.look_for_gate(w, to, now) }
@@ -132,7 +133,8 @@ impl Book {
         self.peers_read_format_1 || self.parent_of(slot).is_none()
     }
 
-    /// Marks a parent as cleared, so that every shard ends the parent's children.
+    /// Records that an operator cleared an FTP control session, so that every shard ends its data
+    /// connections.
     pub(in crate::engine) fn clear_children(&self, parent: SlotId) {
         if !self.helper.shared.parents.is_empty() {
             self.helper.shared.parents.clear(self.sessions.cold(parent).id());

@@ -21,16 +21,18 @@ use arrayvec::ArrayVec;
 
 /// Lifetime of a gate. This allows time for the server to find the file before it opens the data connection.
 const GATE_MS: u32 = 60_000;
-/// Time to wait for the data that precedes an out-of-order segment, if other nodes also forward the session.
-/// `EARLY_MS_MAX` limits how long the engine keeps checking whether they do. A data connection that arrives
-/// in the meantime is parked for longer than `EARLY_MS`.
+/// Time to wait for the data that precedes an out-of-order segment of a control session, if other nodes also
+/// forward the session. `EARLY_MS_MAX` limits how long the engine keeps checking whether they do. A data
+/// connection that arrives in the meantime is parked for longer than `EARLY_MS`.
 const EARLY_MS: u64 = 4;
 const EARLY_MS_MAX: u64 = 100;
 /// Maximum number of control sessions that one engine parses. Each parser takes 1.4 kB.
 const TALKS_MAX: usize = 16_384;
-/// Maximum number of announcements accepted from one segment. Real clients wait for a reply to each.
+/// Maximum number of data connection announcements accepted from one segment. Real clients wait for a reply
+/// to each.
 const SAID_MAX: usize = 4;
-/// Parsed announcements, each with its sender and the sequence number that follows its line.
+/// Parsed data connection announcements, each with its sender (client or server) and the TCP sequence number
+/// that follows its line.
 type SaidLines = ArrayVec<(Speaker, u32, Said), SAID_MAX>;
 /// Lowest port allowed for a data connection. Lower ports belong to well-known services.
 const PORT_MIN: u16 = 1_024;
@@ -152,8 +154,8 @@ impl Book {
         self.replication.as_ref().is_some_and(|r| r.others(slot).0 != [0; 2])
     }
 
-    /// Returns the time within which the sweep must run to parse buffered out-of-order segments, or `None` if
-    /// there are none.
+    /// Returns the time within which the sweep must run to parse buffered out-of-order segments of FTP
+    /// control sessions, or `None` if there are none.
     pub fn reads_again_ms(&self) -> Option<u32> {
         (!self.helper.early.is_empty()).then_some(EARLY_MS as u32)
     }
@@ -171,7 +173,8 @@ impl Book {
         }
     }
 
-    /// Validates an announcement and opens its gate. Returns `Ok(false)` if the gate already exists.
+    /// Validates the announcement of a data connection and opens its gate. Returns `Ok(false)` if the same or
+    /// a later announcement has already opened the gate.
     fn announce(
         &self,
         slot: SlotId,
@@ -221,8 +224,8 @@ impl Book {
         self.helper.shared.gates.open(place, gate)
     }
 
-    /// Calls `each` for every open gate of a control session. Replication sends the gates after the session's
-    /// record.
+    /// Calls `each` for every open gate of a control session, provided that all nodes support cluster format
+    /// 1. Replication sends the gates after the session's record.
     pub fn gates(&self, slot: SlotId, now: Now, each: &mut dyn FnMut(&GateNote)) {
         let (cold, shared) = (self.sessions.cold(slot), &self.helper.shared);
         if cold.marks & mark::CONTROL == 0 || !self.peers_read_format_1 || shared.gates.is_empty() {

@@ -4,8 +4,8 @@
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum HelperRefusal {
-    /// The announced address is not the sender's own, so the connection would go to a third party (FTP bounce
-    /// attack, RFC 2577 section 3).
+    /// The announced address is not that of the host that announced it, so the connection would go to a third
+    /// party (FTP bounce attack, RFC 2577 section 3).
     ThirdParty = 0,
     /// The port is below 1024. Such ports belong to well-known services and are not used to accept data
     /// connections.

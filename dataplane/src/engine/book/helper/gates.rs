@@ -48,8 +48,8 @@ pub(in crate::engine) struct Gate {
     pub(super) control: Tuple,
     /// Ingress zone of each direction of the data connection.
     pub(super) zones: [ZoneId; 2],
-    /// TCP sequence number that follows the announcement. An announcement with a later number reopens the
-    /// gate.
+    /// TCP sequence number that follows the announcement in the control connection. An announcement with a
+    /// later number reopens the gate.
     pub(super) number: u32,
     pub(super) until: Now,
     /// Keyed hash of the gate's `GatePlace`.
@@ -125,8 +125,8 @@ impl Gates {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a gate. Returns `Ok(false)` if the same control session already has a gate with this key from
-    /// the same or a later announcement.
+    /// Opens a gate, replacing any other gate with this key. Returns `Ok(false)` if the same control session
+    /// already has a gate with this key from the same or a later announcement. Fails if the table is full.
     pub(super) fn open(&self, place: GatePlace, gate: Gate) -> Result<bool, HelperRefusal> {
         let mut book = self.lock();
         let is_new = |known: &Gate| {

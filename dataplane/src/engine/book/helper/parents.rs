@@ -28,7 +28,7 @@ struct ParentEntry {
     children: u32,
     /// Time at which this node last saw a packet of any child, or `None` if it has seen none.
     seen_ms: Option<u32>,
-    /// True if the parent was cleared, so its children must end too.
+    /// True if an operator cleared the parent, so its children must end too.
     is_cleared: bool,
 }
 
@@ -72,7 +72,7 @@ impl ParentTable {
         self.count.fetch_sub(1, Ordering::Release);
     }
 
-    /// Marks `parent` as cleared.
+    /// Records that an operator cleared `parent`, so that its children end too.
     pub(super) fn clear(&self, parent: SessionId) {
         if let Some(family) = self.lock().get_mut(&parent) {
             family.is_cleared = true;

@@ -18,8 +18,8 @@ use crate::time::Now;
 /// Maximum number of idle queries waiting to be sent. The sweep queues the rest in its next pass.
 pub(super) const QUESTIONS_MAX: usize = 4096;
 
-/// Ages are measured in integer milliseconds on two different clocks. Two ages within this margin are treated
-/// as the same packet.
+/// Idle times are measured in integer milliseconds on two different clocks. Two idle times within this margin
+/// are taken to refer to the same packet.
 const CLOCK_MARGIN_MS: u32 = 2;
 /// Minimum interval between updates for a session that has gone idle. `QUIET_PER_MS` limits the number of
 /// such updates per millisecond across all sessions.
@@ -39,9 +39,10 @@ pub struct Question {
 /// The reason why a session's unreplicated activity is due to be sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum News {
-    /// The last packet is more than one refresh interval newer than the last update.
+    /// The session's last packet is more than one refresh interval newer than the last packet reported to
+    /// peers.
     Overdue,
-    /// The session has gone idle since the unreplicated packets.
+    /// The session has gone idle, and its last packets have not been reported to peers.
     Quiet,
 }
 
@@ -142,7 +143,8 @@ impl Book {
         }
         let asked = self.replication.as_ref().is_some_and(|r| r.sides.line(slot).has(side_flag::ASKED));
         if asked && idle_ms > shared {
-            // The idle query was not settled within the staleness bound, so stop waiting.
+            // The idle query was not settled within the staleness bound (the time for which replicas outlive
+            // their timeout), so stop waiting.
             self.end(slot, EndReason::Aged);
         } else if !asked {
             self.ask(slot);
@@ -185,8 +187,8 @@ impl Book {
         self.free(slot);
     }
 
-    /// Takes up to `max` queued idle queries and appends to `out` those whose session is still expired. The
-    /// caller must send each query to every peer and then call `settle`.
+    /// Takes up to `max` queued idle queries and appends to `out` those whose session is still past its
+    /// timeout. The caller must send each query to every peer and then call `settle`.
     pub fn take_questions(&mut self, max: usize, out: &mut Vec<(SlotId, Question)>) {
         let Some(mut r) = self.replication.take() else { return };
         let n = r.questions.len().min(max);
@@ -206,8 +208,9 @@ impl Book {
         self.replication = Some(r);
     }
 
-    /// Answers a peer's idle query. Logs the session if this node knows of a more recent packet, or logs the
-    /// deletion if the session has ended.
+    /// Answers a peer's idle query through the change log. Logs the session if this node knows of a more
+    /// recent packet, or logs the deletion if this node has a tombstone that it may send. Otherwise logs
+    /// nothing.
     pub fn answer(&mut self, question: &Question, now: Now) {
         self.clock = now;
         let found = self.sessions.find_id(question.id, &question.tuple);
@@ -230,7 +233,8 @@ impl Book {
         let r = self.replication.as_mut()?;
         let note = match r.log.tombs.find(id) {
             Some(at) => r.log.tombs.get(at)?.note(now),
-            // A peer's deletion by ageing is only a claim, which this node must not relay.
+            // A deletion by ageing that came from a peer can still be refuted by a newer packet, so this node
+            // must not relay it.
             None => r.foreign.get(r.foreign.find(id)?).filter(|tomb| tomb.reason.is_final())?.note(now),
         };
         self.bury_and_log(&note);

@@ -27,9 +27,9 @@ pub(in crate::engine) const UNCLASSED: ClassId = ClassId(u16::MAX);
 /// Maximum plausible idle time in a record. A correctly working peer never reports more.
 const AGE_MS_MAX: u32 = TIMEOUT_S_MAX * 1000 + 86_400_000;
 
-/// Converts the idle time reported by a peer to a local timestamp at least 1 ms in the past. Local and remote
-/// activity (`HEARD`) are distinguished only by timestamp, so the result must differ from that of a packet
-/// received here right now.
+/// Converts the idle time reported by a peer to a local timestamp at least 1 ms in the past. Local activity
+/// and activity reported by peers (`side_flag::HEARD`) are distinguished only by timestamp, so the result
+/// must differ from that of a packet received here right now.
 fn known_ms(age_ms: u32, now: Now) -> u32 {
     now.ms32().wrapping_sub(age_ms.max(1))
 }
@@ -40,7 +40,8 @@ pub(super) struct ReceivedCopy<'a> {
     pub(super) peer: Peer,
     /// The incarnation of the peer that sent the record.
     pub(super) sender: Boot,
-    /// The peer's resync epoch, which only increases during the lifetime of this process.
+    /// The mark-and-sweep generation under which the record was received. It increases with each resync from
+    /// the peer.
     pub(super) mark: u32,
     pub(super) copy: &'a SessionCopy,
     /// The canonical table key. `forward` is true if the original direction has the same orientation as the
@@ -60,7 +61,8 @@ struct Grown {
 
 impl Book {
     /// Applies a session record from incarnation `sender` of `peer`, and counts the result. `mark` is the
-    /// peer's resync epoch, which only increases during the lifetime of this process.
+    /// mark-and-sweep generation under which the record was received. It increases with each resync from the
+    /// peer.
     pub fn apply_copy(
         &mut self,
         peer: Peer,
@@ -80,8 +82,8 @@ impl Book {
         applied
     }
 
-    /// Relays new information from a sender that has since died, because the record may have reached no other
-    /// node.
+    /// Relays a record that changed the local state if the peer that sent it has since died, because the
+    /// record may have reached no other node.
     #[inline]
     pub(super) fn hear_the_dead(
         &mut self,
@@ -157,8 +159,9 @@ impl Book {
         }
     }
 
-    /// Checks that replication is enabled, that the sender is a valid peer, and that `hash` belongs to this
-    /// shard. Also records the peer's incarnation, liveness and resync epoch.
+    /// Checks that replication is enabled, that `sender` is a valid peer, and that the key hash `hash`
+    /// belongs to this shard. Also records that the peer is alive if the view says so and, if `mark` is
+    /// given, the peer's incarnation and mark-and-sweep generation.
     pub(super) fn admit(
         &mut self,
         peer: Peer,
@@ -242,8 +245,9 @@ impl Book {
         }
     }
 
-    /// Advances the session's last-seen time to the time that a peer reports. Returns false, and changes
-    /// nothing, unless the reported packet is more recent.
+    /// Advances the session's last-seen time to the time that a peer reports, and applies a shorter timeout
+    /// that was deferred until the next packet (F7). Returns false, and changes nothing, unless the reported
+    /// packet is more recent.
     pub(super) fn hear_of(&mut self, slot: SlotId, peer: Peer, age_ms: u32, now: Now) -> bool {
         let heard_ms = known_ms(age_ms, now);
         let hot = self.sessions.hot_mut(slot);
@@ -352,8 +356,8 @@ impl Book {
         }
         let grown = self.join_facts(slot, &heard(copy, now));
         self.set_class(slot);
-        // The owner replicates everything that it learns. Any other node does so only if it now knows more
-        // than the record contained.
+        // The owner replicates everything that it learns. Any other node does so only if it has inferred TCP
+        // flags that the record did not contain.
         if grown.beyond || self.is_mine(slot) {
             self.log_slot(slot);
         }
@@ -367,8 +371,9 @@ impl Book {
         let is_by_owner = self.view.as_ref().is_none_or(|view| view.owner(id) == received.sender);
         let Some(r) = &mut self.replication else { return };
         r.sides.clear(slot);
-        // If the record came from another node, the owner may have ended the session without ever sending it
-        // here. Mark the replica as overdue, so that the sweep sends it to the owner.
+        // If the record came from a node other than the owner, the owner may have ended the session without
+        // ever sending it here. Mark the replica's refresh as overdue, so that the sweep sends it to the
+        // owner.
         let sent_ms = if is_by_owner { last_seen_ms } else { last_seen_ms.wrapping_sub(OVERDUE_MS) };
         r.sides.set_sent_ms(slot, sent_ms);
         let side = r.sides.line_mut(slot);
@@ -392,7 +397,8 @@ impl Book {
         };
         let flow = self.judged_flow(slot);
         let cold = self.sessions.cold(slot);
-        // If the sender evaluated the same revision, reuse its rule instead of searching.
+        // If the session was already evaluated under the active policy revision, reuse its rule instead of
+        // searching.
         let is_known = cold.revision == policy.revision() && !flow.tuple.dst.is_multicast();
         let known = is_known.then(|| policy.evaluate_by(cold.rule, &flow.tuple)).flatten();
         let j = known.unwrap_or_else(|| flow.judged_by(&policy));

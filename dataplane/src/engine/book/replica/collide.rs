@@ -48,7 +48,8 @@ impl Book {
         let follows = copy.birth.supersedes == Some(found);
         let followed = self.supersedes(slot) == Some(new);
         if followed && self.is_over(new, copy) {
-            // The record is for the session that the local one superseded. The sender does not know that yet.
+            // The record is for the session that the local one superseded. The peer that sent it does not
+            // know that yet.
             self.log_slot(slot);
             return self.answer_end(new).unwrap_or(Applied::Unchanged);
         }
@@ -104,9 +105,9 @@ impl Book {
         (found || received).then_some(found)
     }
 
-    /// Replicates the local session if the received record was answered with a deletion, and returns `no`
-    /// unchanged. The sender could not insert the local session earlier, because the deleted one still
-    /// occupied the tuple.
+    /// Replicates the local session if the received record was answered with a deletion, and returns the
+    /// outcome `no` unchanged. The peer could not insert the local session earlier, because the deleted one
+    /// still occupied the tuple there.
     fn send_instead(&mut self, slot: SlotId, no: Applied) -> Applied {
         if no == Applied::Answered {
             self.log_slot(slot);
@@ -228,9 +229,9 @@ impl Book {
         self.replication.as_ref().and_then(|r| r.sides.line(slot).supersedes())
     }
 
-    /// Returns true if the ended session `id` really is finished. A superseded session is finished only if it
-    /// was closing or had traffic in one direction only. Merges the record's TCP flags into the tombstone, so
-    /// that all nodes with the same information reach the same result.
+    /// Returns true if the ended session `id` really is finished. A TCP session that was superseded, or has
+    /// no tombstone, is finished only if it was closing or had no reply. Merges the record's TCP flags into
+    /// the tombstone, so that all nodes with the same information reach the same result.
     pub(super) fn is_over(&mut self, id: SessionId, copy: &SessionCopy) -> bool {
         if let Some(r) = &mut self.replication {
             r.log.tombs.learn(id, copy.facts.map(|f| f.bits));
@@ -280,9 +281,9 @@ impl Book {
         self.free(slot);
     }
 
-    /// Writes a local tombstone of maximum age if this incarnation created the session and is discarding it
-    /// without ending it. Any later record from a peer then revives the session instead of being treated as a
-    /// record of an ended session.
+    /// Writes a local tombstone with the maximum idle time if this incarnation created the session and is
+    /// discarding it without ending it. Any later record from a peer then revives the session instead of
+    /// being treated as a record of an ended session.
     pub(super) fn remember_unended(&mut self, slot: SlotId) {
         if self.is_own(self.sessions.cold(slot).id()) {
             let note = EndNote { age_ms: u32::MAX, ..self.end_note(slot, EndReason::Aged) };

@@ -6,7 +6,8 @@ use super::{Applied, Refusal};
 /// a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationCounters {
-    /// Change log entries written: new sessions, state changes, refreshes, answers and deletions.
+    /// Change log entries written: new sessions, state changes, refreshes, corrections for peers, and
+    /// deletions.
     pub logged: u64,
     /// The subset of `logged` that consists of refreshes triggered by the sweep.
     pub refreshes: u64,
@@ -18,18 +19,19 @@ pub struct ReplicationCounters {
     pub unchanged: u64,
     /// Records that this node answered with its own, more accurate state.
     pub answered: u64,
-    /// Session records not inserted because the table was full.
+    /// Session records not inserted because the table was full or the NAT reply index could not be allocated.
     pub no_room: u64,
-    /// Records refused because a third node sent a new session whose origin is alive and will send it
-    /// directly.
+    /// Records of unknown sessions that were refused and deferred because they did not come from the node
+    /// that created the session. That node is alive and will send the session directly.
     pub refused_birth_of_another: u64,
-    /// Records refused because they name a session of this incarnation that it never created.
+    /// Records refused because the session ID names this node's current incarnation, which never created that
+    /// session.
     pub refused_never_made: u64,
     /// Records refused because they contain implausible values.
     pub refused_absurd: u64,
     /// Records refused because the active policy excludes the session from replication.
     pub refused_not_synced: u64,
-    /// Deletions by ageing refused because the sender does not own the session.
+    /// Deletions by ageing refused because the peer that sent them does not own the session.
     pub refused_not_owner: u64,
     /// Records refused because they belong to another shard or arrived while replication was off.
     pub refused_misled: u64,
@@ -41,7 +43,7 @@ pub struct ReplicationCounters {
     pub claims_refused: u64,
     /// Idle queries raised to check whether a shared session is idle on all nodes.
     pub asked: u64,
-    /// Replicas discarded after exceeding the staleness bound.
+    /// Replicas discarded locally because they stayed idle beyond their timeout plus the staleness bound.
     pub let_go: u64,
     /// Sessions removed because their owner no longer has them (mark and sweep).
     pub swept: u64,

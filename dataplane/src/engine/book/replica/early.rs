@@ -1,6 +1,6 @@
-//! Defers session records that cannot be applied yet, because the origin's record has not arrived or another
-//! session has the tuple. The queue is bounded in size and time. A record is retried when its session arrives
-//! or when the conflicting session ends.
+//! Defers session records that cannot be applied yet, because the record from the session's origin (the node
+//! that created it) has not arrived or another session has the tuple. The queue is bounded in size and time.
+//! A record is retried when its session arrives or when the conflicting session ends.
 //!
 //! Reordering is normal with three nodes, because each pair has its own connection: an update from a replica
 //! can overtake the origin's first record.
@@ -159,9 +159,9 @@ impl Book {
         }
     }
 
-    /// Returns true if a local session for the same connection has already lost its tuple to this one. The
-    /// winner is then accepted from any peer, because the connection depends on it and the origin's own
-    /// record may be delayed.
+    /// Returns true if a local session for the same connection has already lost a tuple collision to the
+    /// session in `copy`. The winner is then accepted from any peer, because the connection depends on it and
+    /// the origin's own record may be delayed.
     pub(super) fn is_won(&self, copy: &SessionCopy) -> bool {
         let (key, _) = copy.birth.tuple.canonical();
         let Some(r) = &self.replication else { return false };
@@ -240,8 +240,8 @@ impl Book {
         }
     }
 
-    /// Applies a deferred record. Relays it if the sender has died in the meantime, because no other node may
-    /// have received it.
+    /// Applies a deferred record. Relays it if it changed the local state and the peer that sent it has died
+    /// in the meantime, because the record may have reached no other node.
     fn place_early(&mut self, entry: &EarlyCopy) -> Applied {
         let EarlyCopy { peer, sender, mark, copy, .. } = entry;
         let applied = self.place_copy(&self.received(*peer, *sender, *mark, copy));
@@ -249,8 +249,8 @@ impl Book {
         applied
     }
 
-    /// Replicates a replica that was inserted late, so that its owner can answer with a deletion if the
-    /// session has ended.
+    /// Replicates a replica that was inserted from a deferred record, so that its owner can answer with a
+    /// deletion if the session has ended.
     fn confirm_late(&mut self, copy: &SessionCopy) {
         if let Some(slot) = self.sessions.find_id(copy.birth.id, &copy.birth.tuple)
             && !self.is_mine(slot)
