@@ -1,8 +1,9 @@
-//! Session lifecycle events, for watchers and for rule logging.
+//! Session lifecycle events, for operators who watch sessions and for rule logging.
 //!
-//! While a watcher is attached ([`Book::set_watched`]), every creation, state change and deletion produces a
-//! [`SessionEvent`]. Creation and deletion also produce one if the session's rule has `log = true`. Otherwise
-//! the packet path only tests a flag.
+//! While a watcher is attached ([`Book::set_watched`]), this node produces a [`SessionEvent`] when it creates
+//! a session, changes its state or ends it. Creation and deletion also produce one if the session's rule has
+//! `log = true`. Otherwise the packet path only tests a flag. Replicas that are inserted, updated or deleted
+//! at a peer's request normally produce no event.
 
 use crate::addr::Tuple;
 use crate::engine::book::filter::{Detail, Outline};
@@ -53,12 +54,13 @@ pub struct SessionEvent {
     pub is_child: bool,
     /// The policy revision that supplied the rule and the timeout.
     pub revision: u32,
-    /// Packets forwarded, per direction.
+    /// Packets forwarded per direction, including those that peers have reported.
     pub packets: [u64; 2],
-    /// Bytes forwarded (IP length), per direction.
+    /// Bytes forwarded (IP length) per direction, including those that peers have reported.
     pub bytes: [u64; 2],
     pub created: Now,
-    /// Milliseconds until the session expires, or `None` if its timeout is `never`.
+    /// Milliseconds until the configured idle timeout elapses, or `None` if the timeout is `never` or
+    /// unknown.
     pub remaining_ms: Option<u64>,
 }
 
@@ -110,7 +112,8 @@ impl Book {
         }
     }
 
-    /// Emits the end event if the session is watched or logged. Call this before removing the session.
+    /// Emits the end event if the session is watched or logged, unless it is a drill's dummy session. Call
+    /// this before removing the session.
     #[inline]
     pub(in crate::engine) fn report_end(&mut self, slot: SlotId, reason: EndReason) {
         // The mass expiry of dummy sessions would push the events of real ones out of the queue.

@@ -16,13 +16,15 @@ use tidegate_rules::{NEVER_SHARE_PERCENT, TimeWait};
 /// The result of tracking a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum Track {
-    /// The packet was accepted. It may have finished the session: see [`Book::end_if_over`].
+    /// The packet was accepted. If it reset or closed the connection, [`Book::end_if_over`] may end the
+    /// session.
     Continues,
-    /// The packet was accepted, and an ALG must inspect it (J12).
+    /// The packet was accepted, and the FTP ALG must inspect it (J12).
     Read,
     /// A SYN starts a new connection with the same tuple. The packet was not counted (J6).
     NewConnection,
-    /// A check rejected the packet. Nothing was counted or changed (J7).
+    /// A check rejected the packet (J7). It was not counted, and the session's state and idle timer are
+    /// unchanged.
     Refused(DropReason),
 }
 
@@ -70,7 +72,8 @@ impl Book {
         if self.sessions.express.holds(slot) {
             // Remove the session from the fast path after a segment that does not fit the window, because the
             // other direction may have moved too. Also remove it if the sequence number of a SYN or FIN may
-            // have changed, because the XDP program matches their acknowledgements exactly.
+            // have changed, because the XDP program matches their acknowledgements exactly, or if the
+            // program's sequence number lags too far behind.
             let moves_end =
                 tcp::in_handshake(before[0], before[1]) || is_further && before[wing] & fact::FIN != 0;
             if observation != Observation::Taken
@@ -95,7 +98,7 @@ impl Book {
                 self.counters.tcp_relearned += 1;
                 true
             }
-            // With the sequence check disabled, any packet restarts the timer (J2).
+            // With the sequence check disabled, an out-of-window segment also restarts the idle timer (J2).
             Observation::OutOfWindow => {
                 self.counters.tcp_ignored += 1;
                 true
@@ -244,8 +247,8 @@ fn is_icmp(protocol: u8) -> bool {
     matches!(protocol, proto::ICMP | proto::ICMPV6)
 }
 
-/// Returns true if the segment carries payload but does not complete the handshake (J7 `strict_syn_check`).
-/// The segment that completes the handshake may carry payload.
+/// Returns true if the handshake is in progress and the segment carries payload without completing it (J7
+/// `strict_syn_check`). A SYN that starts a new connection is exempt.
 fn is_early(cold: &Cold, claims: Option<&Claims>, wing: usize, t: &Tcp, now: Now) -> bool {
     if t.payload_len == 0 || !tcp::in_handshake(cold.wings[0].bits, cold.wings[1].bits) {
         return false;

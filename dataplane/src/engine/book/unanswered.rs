@@ -39,7 +39,8 @@ fn place(flow: &Tuple) -> usize {
 }
 
 impl Book {
-    /// Records an expiring session if no node has seen a reply.
+    /// Records an expiring session if this node forwarded packets in its original direction and no node has
+    /// reported a reply.
     pub(super) fn note_unanswered(&mut self, slot: SlotId) {
         let sent = self.sessions.cold(slot).packets;
         if sent[1] != 0 || sent[0] == 0 || self.others(slot).0[1] != 0 {

@@ -10,7 +10,8 @@ use crate::route::PortId;
 use crate::time::Now;
 
 impl Forwarder {
-    /// Answers a packet denied by a `reject` rule with a TCP RST or an ICMP unreachable (J1).
+    /// Answers a packet with a TCP RST or an ICMP unreachable, subject to the rate limit. Used for `reject`
+    /// rules (J1) and for TCP segments that have no session.
     pub(in crate::engine) fn send_refusal(&mut self, book: &mut Book, data: &[u8], w: &Work, now: Now) {
         if !matches!(w.packet.l4_info, L4::Tcp(_)) {
             let kind = if w.packet.l4_info == L4::Udp {
@@ -43,7 +44,8 @@ impl Forwarder {
     }
 
     /// Sends a rate-limited ICMP error out of the packet's ingress interface, to the neighbour that sent the
-    /// packet (RFC 1812 section 4.3.2.8, RFC 4443 section 2.4 f).
+    /// packet (RFC 1812 section 4.3.2.8, RFC 4443 section 2.4 f). Sends nothing if the interface has no
+    /// address of the packet's family.
     pub(in crate::engine) fn send_icmp(
         &mut self,
         book: &mut Book,

@@ -77,9 +77,10 @@ impl Forwarder {
         }
     }
 
-    /// Handles a non-first fragment that has no session. If the first fragment is waiting for neighbour
-    /// resolution, this one waits too. Otherwise it is parked or dropped. It is not logged or counted as a
-    /// rule hit, because the first fragment was.
+    /// Handles a non-first fragment that has no session. The fragment is parked if a peer may still replicate
+    /// the session. Otherwise it waits for neighbour resolution, like the first fragment, if its next hop is
+    /// unresolved and the policy permits the flow. In any other case it is dropped. It is not logged or
+    /// counted as a rule hit, because the first fragment was.
     pub(in crate::engine) fn stray_fragment<F: Frame>(
         &mut self,
         book: &mut Book,

@@ -26,7 +26,8 @@ pub(super) fn is_handed_over(book: &Book, w: &Work, out_zone: ZoneId) -> bool {
 }
 
 impl Forwarder {
-    /// Returns the verdict for a packet addressed to the gateway, or `None` for any other packet.
+    /// Returns the verdict for a UDP packet addressed to the tunnel gateway, or `None` for any other packet
+    /// and for non-first fragments.
     #[inline]
     pub(in crate::engine) fn give_to_gateway(&self, packet: &Packet, now: Now) -> Option<Verdict> {
         let (place, tuple) = (self.gateway?, &packet.tuple);

@@ -24,7 +24,7 @@ use tidegate_rules::{OnTimeout, SetupAck};
 pub(in crate::engine) struct HeldPacket {
     /// True for the flow's first queued packet. The flow's other packets are released with it.
     leads: bool,
-    /// The packet has been released, but the outbox was full.
+    /// Set if the flow's release has begun but stopped at this packet because the outbox was full.
     released: bool,
     ack: SetupAck,
     /// The log sequence number that peers must acknowledge.
@@ -35,7 +35,8 @@ pub(in crate::engine) struct HeldPacket {
 /// Queue of held first packets and the later packets of their flows.
 pub(in crate::engine) struct SetupQueue {
     room: Room<HeldPacket>,
-    /// The last processed value of [`Learned::held_by`](crate::engine::book::Learned::held_by).
+    /// The peers' acknowledged log sequence numbers as last read from
+    /// [`Learned::held_by`](crate::engine::book::Learned::held_by).
     held_by: (u64, u64),
     /// Set if packets may be ready for release, because an acknowledgement arrived or the outbox was full.
     stirred: bool,
@@ -111,8 +112,8 @@ impl Forwarder {
         }
     }
 
-    /// Queues a packet behind the held first packet of its flow. Returns `None` if the packet is the one
-    /// currently being released.
+    /// Queues a packet behind the held first packet of its flow, or drops it if it does not fit into the
+    /// queue. Returns `None` if the flow has no held packet, or if held packets are currently being released.
     #[cold]
     pub(in crate::engine) fn queue_behind<F: Frame>(
         &mut self,
@@ -210,8 +211,8 @@ impl Forwarder {
         true
     }
 
-    /// Returns true if a session that was not acknowledged in time must be ended: the policy says to drop,
-    /// the slot still holds session `id`, and no other node has reported packets for it.
+    /// Returns true if a session that peers did not acknowledge in time must be ended: `setup_ack_on_timeout`
+    /// says to drop, the slot still holds session `id`, and no other node has reported the session.
     fn is_to_be_dropped(&self, book: &Book, slot: SlotId, id: SessionId) -> bool {
         let drops = |p: &std::sync::Arc<tidegate_rules::Policy>| {
             p.replication().setup_ack_on_timeout == OnTimeout::Drop

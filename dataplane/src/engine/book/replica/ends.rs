@@ -11,16 +11,17 @@ use crate::table::SlotId;
 use crate::time::Now;
 
 impl Book {
-    /// Applies a deletion from incarnation `sender` of `peer`, and counts the result. A final deletion is
-    /// valid regardless of the cluster view. A deletion by ageing is only a claim, which this node refuses if
-    /// it knows of a more recent packet.
+    /// Applies a deletion from incarnation `sender` of `peer`, and counts the result. A deletion by ageing is
+    /// only a claim, which this node refuses if it knows of a more recent packet or, normally, if the peer
+    /// does not own the session. Any other deletion is final and is valid regardless of the cluster view, but
+    /// a `Superseded` deletion is refused if the session is still live.
     pub fn apply_end(&mut self, peer: Peer, sender: Boot, end: &EndNote, now: Now) -> Applied {
         self.clock = now;
         let applied = self.take_end(peer, sender, end, now);
         self.counters.replication.count(applied);
         self.hear_the_dead(peer, sender, applied, (end.id, &end.tuple));
-        // A deferred collision winner may be waiting for this tuple, and parked packets may be waiting for
-        // the winner.
+        // The deferred record of a session that won a collision may be waiting for this tuple, and parked
+        // packets may be waiting for that session.
         self.retry_early(now);
         applied
     }
@@ -61,9 +62,9 @@ impl Book {
         self.join_facts_of(slot, &facts, [false; 2]);
     }
 
-    /// Refuses a `Superseded` deletion because the combined flags show that the session is still live, and
-    /// replicates the session to correct the sender. If another session does use the tuple, the collision is
-    /// resolved when its record arrives.
+    /// Refuses a `Superseded` deletion because the local and received TCP flags together show that the
+    /// session is still live, and replicates the session to correct the peer. If another session does use the
+    /// tuple, the collision is resolved when its record arrives.
     fn refuse_superseded(&mut self, slot: SlotId, end: &EndNote) -> Applied {
         self.learn_from(slot, end);
         self.log_slot(slot);

@@ -25,8 +25,9 @@ impl Book {
         })
     }
 
-    /// Applies a retained timeout, which a peer sends after the session's record. Ignores it if this node has
-    /// already evaluated a packet of the session under the active policy.
+    /// Applies a timeout that a session retains from an earlier policy, which a peer sends after the
+    /// session's record. Ignores it unless it is longer than the session's current timeout and this node has
+    /// not yet evaluated a packet of the session under the active policy.
     pub fn apply_kept_timeout(&mut self, kept: &KeptTimeout) {
         let Some(slot) = self.sessions.find_id(kept.id, &kept.tuple) else { return };
         let is_longer =

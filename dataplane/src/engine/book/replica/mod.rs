@@ -55,8 +55,8 @@ use tombs::Tombs;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Peer(pub u8);
 
-/// Allowance for the network delay that a reported idle time does not include. Two last-seen times closer
-/// than this are treated as the same packet.
+/// Allowance for the network delay that an idle time reported by a peer does not include. Two last-seen times
+/// closer than this are taken to refer to the same packet.
 const TRANSIT_MARGIN_MS: u32 = 250;
 
 /// Maximum number of peers: every node of the cluster except this one.
@@ -136,9 +136,11 @@ pub enum Applied {
     Merged,
     /// The record was a duplicate or irrelevant.
     Unchanged,
-    /// The record was rejected and had no effect.
+    /// The record was rejected. It may still have been deferred for a retry, or its TCP flags may have been
+    /// merged.
     Refused(Refusal),
-    /// The table is full, so this node is missing some of the peer's sessions.
+    /// The table is full or the NAT reply index could not be allocated, so this node is missing some of the
+    /// peer's sessions.
     NoRoom,
     /// This node has newer information, and logged its own state of the session, or its deletion, for all
     /// peers.
@@ -148,13 +150,14 @@ pub enum Applied {
 /// The reason for rejecting a record from a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// The session was created by a third node that is alive and will replicate the session itself.
+    /// The session is unknown here and was created by a third node, which is alive and will replicate the
+    /// session itself. The record is deferred until then.
     BirthOfAnother,
     /// The session ID names this node's current incarnation, which never created that session.
     NeverMade,
     /// The record contains values that a correct node never sends.
     Absurd(&'static str),
-    /// An expiry was reported by a node that does not own the session.
+    /// A deletion by ageing came from a node that does not own the session.
     NotOwner,
     /// The session belongs to another shard of this node.
     WrongShard,
@@ -194,12 +197,13 @@ pub(in crate::engine) struct SessionReplication {
     min_age_ms: u64,
     /// See [`ReplicationConfig::quiet_ms`].
     quiet_ms: u32,
-    /// Sessions rejected because their origin was still alive, as (sending peer, origin) pairs. If the origin
-    /// dies, a resync with that peer is requested.
+    /// A (sending peer, origin) pair for each source of sessions that were rejected because their origin (the
+    /// node that created them) was still alive. If the origin dies, a resync with the sending peer is
+    /// requested.
     refused: arrayvec::ArrayVec<(Peer, Boot), REFUSED_MAX>,
     wishes: u16,
-    /// For each peer, the mark of its latest resync and the log head when that resync began. Mark-and-sweep
-    /// must not remove a session that was logged after that point.
+    /// For each peer, the mark-and-sweep generation of its latest resync and the log head when that resync
+    /// began. Mark-and-sweep must not remove a session that was logged after that point.
     marks: [Option<(u32, u64)>; PEERS_MAX],
 }
 
@@ -209,7 +213,8 @@ impl SessionReplication {
         self.sides.others(slot)
     }
 
-    /// Returns the session's unconfirmed TCP state, taken from segments that did not fit the known windows.
+    /// Returns the session's last unverified TCP segment in each direction: one that did not match the known
+    /// sequence numbers.
     pub(in crate::engine) fn claims(&self, slot: SlotId) -> &Claims {
         self.sides.claims(slot)
     }
@@ -220,7 +225,7 @@ impl SessionReplication {
     }
 }
 
-/// Maximum number of (sending peer, origin) pairs remembered for rejected sessions.
+/// Maximum number of (sending peer, origin) pairs in `SessionReplication::refused`.
 const REFUSED_MAX: usize = 32;
 
 impl Book {
@@ -295,8 +300,8 @@ impl Book {
         self.set_detection();
     }
 
-    /// Passes the failure detection time to expiry. Replicas outlive their timeout until the owner's failure
-    /// would have been detected.
+    /// Passes the cluster's failure detection time to the session expiry logic. Replicas outlive their
+    /// timeout until the owner's failure would have been detected.
     fn set_detection(&mut self) {
         let detection_ms = self.view.as_ref().map_or(0, |view| view.detection_ms);
         self.sessions.expiry.set_detection(self.replication.is_some().then_some(detection_ms));

@@ -16,9 +16,9 @@ use crate::time::Now;
 /// A dead peer's records are relayed if they were received within this time plus twice the failure detection
 /// time.
 const ECHO_MS: u64 = 2_000;
-/// The scan for those records is spread over this time, so that it does not delay a takeover.
+/// The scan for a dead peer's last records is spread over this time, so that it does not delay a takeover.
 const ECHO_PASS_MS: u64 = 500;
-/// Number of slots scanned immediately when relaying starts.
+/// Number of slots scanned immediately when the relaying of a dead peer's last records starts.
 const ECHO_FIRST: u32 = 1_024;
 
 /// Progress of the scan that relays the last records of dead peers.
@@ -47,8 +47,8 @@ impl Book {
     }
 
     /// Like [`Book::scan_owned`], but also includes other nodes' sessions that this node logged at sequence
-    /// number `since` or later. The peer may have missed those updates, and the owner may not have had them
-    /// yet when it sent the session.
+    /// number `since` or later. The peer being resynced may have missed those updates, and the owner may not
+    /// have had them yet when it sent the session.
     pub fn scan_to_send(
         &self,
         cursor: u32,
@@ -70,8 +70,8 @@ impl Book {
     /// Calls `each` for every deletion logged at sequence number `since` or later, in up to `scan_max`
     /// tombstones from `cursor`. Returns the next cursor, or `None` at the end.
     ///
-    /// The log may have dropped these entries before the peer read them. Possibly no other node sends them,
-    /// because a view change also changes the owner of a deleted session.
+    /// The log may have dropped these entries before the peer being resynced read them. Possibly no other
+    /// node sends them, because a view change also changes the owner of a deleted session.
     pub fn scan_ends(
         &self,
         cursor: u32,
@@ -125,8 +125,9 @@ impl Book {
             && self.replication.as_deref().is_some_and(|r| !young(r))
     }
 
-    /// Records the log head at the start of the peer's resync `mark`. Mark-and-sweep spares sessions logged
-    /// after this point, since the resync cannot have included them.
+    /// Records the log head at the start of a resync from the peer. `mark` is the mark-and-sweep generation
+    /// of that resync. Mark-and-sweep spares sessions logged after this point, since the resync cannot have
+    /// included them.
     pub fn resync_begins(&mut self, peer: Peer, mark: u32) {
         let Some(r) = &mut self.replication else { return };
         let head = r.log.head();
@@ -138,10 +139,12 @@ impl Book {
     }
 
     /// Runs mark-and-sweep after a resync from `peer`, over the sessions that the peer owns in up to
-    /// `scan_max` slots from `cursor`. Returns the next cursor, or `None` at the end of the table.
+    /// `scan_max` slots from `cursor`. `boot_mark` is the first mark-and-sweep generation of the peer's
+    /// current incarnation, and `since_mark` is the generation of this resync. Returns the next cursor, or
+    /// `None` at the end of the table.
     ///
-    /// - A session that the peer sent in its current incarnation (`boot_mark` or later), but not since
-    ///   `since_mark`, no longer exists there. It is removed without a tombstone.
+    /// - A session that the peer sent in its current incarnation, but not since this resync began, no longer
+    ///   exists there. It is removed without a tombstone.
     /// - If the latest packet of such a session was not reported by that peer, the session is instead sent to
     ///   the peer, which replies with its own state.
     /// - A session that the peer's current incarnation never sent is also sent to the peer.
@@ -201,8 +204,8 @@ impl Book {
         self.relay_last_changes(peer, now);
     }
 
-    /// Handles the loss of the connection to a peer's incarnation. If that incarnation never appeared alive
-    /// in the view, no death will be reported for it, so its recent records are relayed now.
+    /// Handles the loss of the connection to a peer's incarnation. If that incarnation is neither alive in
+    /// the view nor marked dead, no death will be reported for it, so its recent records are relayed now.
     pub fn link_ended(&mut self, peer: Peer, it: Boot, now: Now) {
         let is_alive = self.view.as_ref().is_none_or(|view| view.is_alive(it));
         let is_dead = self.replication.as_deref().is_none_or(|r| r.sides.is_dead(peer, it));
@@ -221,7 +224,7 @@ impl Book {
         self.echo_slice(ECHO_FIRST, now);
     }
 
-    /// Relays a session update or deletion that was still in flight when its sender died.
+    /// Relays a session update or deletion that was still in flight when the peer that sent it died.
     #[cold]
     pub(super) fn relay(&mut self, id: SessionId, tuple: &Tuple) {
         let foreign = |r: &super::SessionReplication| {
@@ -299,8 +302,8 @@ impl Book {
     }
 
     /// Calls `each` for every peer with which a resync is needed, and clears the list. Such a peer sent
-    /// sessions that were rejected because their origin seemed alive. The origin has since died, so this node
-    /// is missing those sessions.
+    /// sessions that were rejected because their origin (the node that created them) seemed alive. The origin
+    /// has since died, so this node is missing those sessions.
     pub fn take_resync_wishes(&mut self, mut each: impl FnMut(Peer)) {
         let Some(r) = &mut self.replication else { return };
         let wishes = std::mem::take(&mut r.wishes);

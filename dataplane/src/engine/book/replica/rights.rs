@@ -27,8 +27,8 @@ impl Book {
         let known: KnownEnd = end.map(|(_, bits)| bits);
         if let Some((claim, _)) = end {
             lives_on = !self.is_over(id, copy);
-            // Network delay makes a reported packet look newer than it is. Allow for that unless the sender
-            // or this node is the owner.
+            // Network delay makes a reported packet look newer than it is. Allow for that unless the sending
+            // peer or this node owns the session.
             let me = self.view.as_ref().map(|v| v.me);
             let margin_ms = if owner == me || owner == Some(sender) { 0 } else { TRANSIT_MARGIN_MS };
             if claim.is_some_and(|age_ms| copy.age_ms.saturating_add(margin_ms) < age_ms) {
@@ -37,7 +37,8 @@ impl Book {
                 return Ok(known);
             }
             if !lives_on {
-                // Only the node that decided an expiry may send it. Any node may send a final deletion.
+                // Only the node that aged the session out may send that deletion. Any node may send a
+                // deletion for another reason, which is final.
                 let is_told = claim.is_none()
                     || self.replication.as_ref().is_some_and(|r| r.log.tombs.find(id).is_some());
                 return match is_told.then(|| self.answer_end(id)) {
@@ -57,8 +58,8 @@ impl Book {
         }
         let sent_by_origin = own || sender == origin || owner != Some(origin);
         if sent_by_origin || self.is_won(copy) {
-            // The session may have been superseded by mistake, and an authorized sender has found that it is
-            // still alive.
+            // The session may have been superseded by mistake, and a peer that may introduce it has found
+            // that it is still alive.
             self.forget_tombstone(id);
             return Ok(known);
         }
@@ -72,8 +73,9 @@ impl Book {
         Err(Applied::Refused(Refusal::BirthOfAnother))
     }
 
-    /// Returns true if a missing session created by this node can only have expired, because no tombstone of
-    /// a final deletion that could be its own has been overwritten since its creation.
+    /// Returns true if a missing session created by this node can only have aged out, because no tombstone of
+    /// a final deletion (one for any other reason) that could be its own has been overwritten since its
+    /// creation.
     ///
     /// Recent traffic proves nothing here: a session that an operator cleared stays in use on nodes that have
     /// not yet received the deletion. A forgotten expiry, in contrast, does not apply to a node that has seen

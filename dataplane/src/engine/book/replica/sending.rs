@@ -17,7 +17,7 @@ use tidegate_rules::Judgement;
 /// Maximum number of log entries that one call of [`Book::next_change`] examines.
 const LOOK_MAX: u32 = 512;
 
-/// Minimum interval between updates triggered by ICMP queries of one session.
+/// Minimum interval between replication updates triggered by repeated ICMP queries of one session.
 const QUERY_MS: u32 = 1_000;
 
 /// Subtracted from a session's last-sent time to make a refresh overdue in every timeout class.
@@ -97,8 +97,9 @@ impl Book {
         facts_sent(self.sessions.hot(slot), self.sessions.cold(slot))
     }
 
-    /// Records whether the policy replicates the session. Returns true if the session was local-only and is
-    /// now replicated.
+    /// Records whether the policy replicates the session. An FTP data connection or ICMP query that some
+    /// node's release does not support stays local-only regardless. Returns true if the session was
+    /// local-only and is now replicated.
     pub(in crate::engine) fn set_synced(&mut self, slot: SlotId, synced: bool) -> bool {
         let synced = synced && self.may_send_child(slot) && self.may_send_query(slot);
         let hot = self.sessions.hot_mut(slot);
@@ -148,8 +149,8 @@ impl Book {
         }
     }
 
-    /// Logs a new session immediately, ignoring `min_age_s`. Returns the sequence number of its log entry, or
-    /// `None` if the session is not replicated.
+    /// Logs a new session immediately, ignoring `min_age_s`, unless it has been logged already. Returns the
+    /// sequence number of its log entry, or `None` if the session is not replicated.
     pub(in crate::engine) fn send_at_once(&mut self, slot: SlotId) -> Option<u64> {
         let r = self.replication.as_mut()?;
         let side = r.sides.line_mut(slot);
@@ -210,9 +211,9 @@ impl Book {
         }
     }
 
-    /// Reports that this node sees a TCP direction again after a gap, so that nodes that saw it earlier stop
-    /// enforcing their stale window. The report is logged immediately, or by the sweep if another was sent
-    /// recently.
+    /// Reports to peers that this node sees a TCP direction again after a gap, so that nodes that saw it
+    /// earlier stop enforcing their stale window. The report is logged immediately, or by the sweep if
+    /// another was sent within about a second.
     #[cold]
     pub(in crate::engine) fn send_sight(&mut self, slot: SlotId) {
         let (seen, now) = (self.sessions.hot(slot).last_seen_ms, self.clock);
@@ -260,7 +261,8 @@ impl Book {
         (end < self.sessions.slots_used()).then_some(end)
     }
 
-    /// Writes and logs a tombstone for a session that this node is about to end.
+    /// Writes and logs a tombstone for a session that this node is about to end. Does nothing if the session
+    /// is still held back by `min_age_s`, or is local-only and was never logged.
     pub(in crate::engine) fn log_end(&mut self, slot: SlotId, reason: EndReason) {
         let Some(r) = &self.replication else { return };
         let side = r.sides.line(slot);

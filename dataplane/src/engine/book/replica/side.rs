@@ -2,7 +2,7 @@
 //! metadata, a 4-byte timestamp read by the sweep, 24 bytes for relearning TCP windows, and one entry for
 //! each peer that has ever sent a session.
 //!
-//! The packet path of an established session does not touch this memory.
+//! An ordinary packet of an established TCP or UDP session does not touch this memory.
 
 use super::{PEERS_MAX, Peer};
 use crate::session::owner::Boot;
@@ -13,15 +13,16 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// Bits of [`SideLine::flags`].
 pub(super) mod side_flag {
-    /// The replica has seen no local packet yet. The first one is reported immediately.
+    /// The replica has seen no local packet yet. The first one is reported to peers immediately.
     pub(in crate::engine::book::replica) const UNSEEN: u8 = 1;
     /// An idle query for the session is outstanding.
     pub(in crate::engine::book::replica) const ASKED: u8 = 1 << 1;
-    /// `heard_ms` is valid.
+    /// A peer has reported a packet of the session, so `SideLine::heard_ms` is valid.
     pub(in crate::engine::book::replica) const HEARD: u8 = 1 << 2;
-    /// The session superseded another session.
+    /// The session superseded another session with the same tuple.
     pub(in crate::engine::book::replica) const SUPERSEDES: u8 = 1 << 3;
-    /// The policy changed. The timeout is recomputed on the next packet seen by any node (F7).
+    /// The active policy has a shorter timeout than the one that the session retains. The shorter one applies
+    /// from the next packet seen by any node (F7).
     pub(in crate::engine::book::replica) const RECLASS: u8 = 1 << 4;
     /// Not replicated yet, because the session is younger than `min_age_s`.
     pub(in crate::engine::book::replica) const YOUNG: u8 = 1 << 5;
@@ -48,8 +49,8 @@ pub(super) struct SideLine {
     pub heard_from: u8,
     /// Bits of [`side_flag`].
     pub flags: u8,
-    /// Time of the last immediate report that a direction is seen locally again, in units of
-    /// [`SIGHT_UNIT_MS`].
+    /// Time at which this node last reported to peers that it sees a TCP direction again after a gap, in
+    /// units of [`SIGHT_UNIT_MS`].
     sight_sent: u16,
 }
 
@@ -57,13 +58,13 @@ const _: () = assert!(size_of::<SideLine>() == 64);
 
 /// Resolution of `sight_sent`.
 const SIGHT_UNIT_MS: u32 = 128;
-/// Minimum interval between those reports, in units of `SIGHT_UNIT_MS`. Without it, two nodes that
-/// alternately see one direction would send a report for every packet.
+/// Minimum interval between reports that this node sees a TCP direction again, in units of `SIGHT_UNIT_MS`.
+/// Without it, two nodes that alternately see one direction would send a report for every packet.
 const SIGHT_UNITS_MIN: u16 = 8;
 
 impl SideLine {
-    /// Rate-limits reports that a direction is seen locally again. Returns true at most about once per
-    /// second, and restarts the interval when it does.
+    /// Rate-limits reports to peers that this node sees a TCP direction again after a gap. Returns true at
+    /// most about once per second, and restarts the interval when it does.
     pub(super) fn may_send_sight(&mut self, now_ms32: u32) -> bool {
         let now = (now_ms32 / SIGHT_UNIT_MS) as u16;
         let due = now.wrapping_sub(self.sight_sent) >= SIGHT_UNITS_MIN;
@@ -106,7 +107,7 @@ pub(super) struct PeerLine {
     packets: [u32; 2],
     bytes: [u32; 2],
     bytes_high: [u16; 2],
-    /// Resync mark under which the peer last sent the session.
+    /// The mark-and-sweep generation under which the peer last sent the session.
     pub mark: u32,
     /// Time at which the peer's last report was received, on the local clock.
     pub sent_ms: u32,
@@ -127,7 +128,8 @@ fn grown(now: u64, known: u64, bits: u32) -> u64 {
 pub(super) struct PeerState {
     /// The incarnation from which the peer last sent a session.
     pub boot: Option<Boot>,
-    /// First resync mark of that incarnation. Entries with a lower mark came from an earlier incarnation.
+    /// First mark-and-sweep generation of the incarnation in `boot`. A `PeerLine` with a lower generation
+    /// came from an earlier incarnation.
     pub first_mark: u32,
     /// The peer's most recently failed incarnation.
     died: Option<Boot>,
@@ -181,7 +183,8 @@ impl Sides {
         self.sent_ms.all_mut()[slot.0 as usize] = ms32;
     }
 
-    /// Returns the session's unconfirmed TCP state, taken from segments that did not fit the known windows.
+    /// Returns the session's last unverified TCP segment in each direction: one that did not match the known
+    /// sequence numbers.
     pub(super) fn claims(&self, slot: SlotId) -> &Claims {
         &self.claims.all()[slot.0 as usize]
     }
@@ -206,8 +209,9 @@ impl Sides {
         (0u8..).zip(&self.peers).filter_map(|(n, p)| p.boot.map(|boot| (Peer(n), boot)))
     }
 
-    /// Allocates the peer's per-slot array on first use and, if `mark` is given, records the sender's
-    /// incarnation. Returns false if the peer index is out of range or the allocation fails.
+    /// Allocates the peer's per-slot array on first use. If the mark-and-sweep generation `mark` is given and
+    /// the incarnation `sender` is new, records both. Returns false if the peer index is out of range or the
+    /// allocation fails.
     pub(super) fn hear(&mut self, peer: Peer, sender: Boot, mark: Option<u32>) -> bool {
         let Some(state) = self.peers.get_mut(usize::from(peer.0)) else { return false };
         if let Some(mark) = mark
@@ -249,8 +253,9 @@ impl Sides {
         lines.all().get(slot.0 as usize)
     }
 
-    /// Adds the increase in a peer's packet and byte counters to the session's totals, and records the mark
-    /// and time of the report. The counters are monotonic within one incarnation of the peer.
+    /// Adds the increase in a peer's packet and byte counters to the session's totals, and records the time
+    /// and mark-and-sweep generation (`mark`) of the report. The counters are monotonic within one
+    /// incarnation of the peer.
     pub(super) fn count(
         &mut self,
         slot: SlotId,

@@ -8,8 +8,8 @@ use crate::session::{EndReason, State, tcp};
 use crate::time::Now;
 
 const NONE: u32 = u32::MAX;
-/// Size of the hash tables that summarize overwritten tombstones of final deletions. Large enough that most
-/// session IDs do not collide.
+/// Size of the hash tables that summarize overwritten tombstones of final deletions (those for any reason but
+/// ageing). Large enough that most session IDs do not collide.
 const LOST_PLACES: usize = 1 << 16;
 
 /// The per-direction state flags from a session's tombstone, if it has one. A peer that revives the session
@@ -37,7 +37,7 @@ pub(super) struct Tomb {
     pub decided_ms: u64,
     /// Sequence number in the change log, or 0 if the tombstone is not logged.
     pub number: u64,
-    /// Index of the peer that sent the deletion, or `None` if it was decided locally.
+    /// Index of the peer that sent the deletion, or `None` if this node decided or relayed it.
     pub from: Option<u8>,
     next: u32,
     live: bool,
@@ -160,8 +160,8 @@ impl Tombs {
         }
     }
 
-    /// Merges another deletion record into a tombstone. A final reason is never replaced, the later last-seen
-    /// time wins, and the state flags are combined.
+    /// Merges another deletion record into a tombstone. A final reason (any but ageing) is never replaced,
+    /// the later last-seen time wins, and the state flags are combined.
     pub(super) fn strengthen(&mut self, at: u32, note: &EndNote, now: Now) {
         let Some(tomb) = self.get_mut(at) else { return };
         if !tomb.reason.is_final() {
@@ -220,7 +220,7 @@ impl Tombs {
         (at as u32, gone)
     }
 
-    /// Removes and returns the tombstone of a session that is being revived.
+    /// Removes and returns the session's tombstone, if it has one.
     pub(super) fn remove(&mut self, id: SessionId) -> Option<Tomb> {
         let at = self.find(id)?;
         self.unlink(at);

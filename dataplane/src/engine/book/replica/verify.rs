@@ -61,7 +61,8 @@ pub struct SessionFields {
 }
 
 impl SessionFields {
-    /// Returns every field as a stable name and a value that is comparable between nodes.
+    /// Returns every field as a stable name and a value that is comparable between nodes. `zone` must return
+    /// the zone's name.
     pub fn list(&self, zone: &dyn Fn(ZoneId) -> String) -> Vec<(&'static str, String)> {
         let mut fields = vec![("id", self.id.to_string()), ("protocol", self.tuple.protocol.to_string())];
         fields.push(("source", self.tuple.src.to_string()));
@@ -200,8 +201,8 @@ impl Book {
         next
     }
 
-    /// Returns true if the active policy replicates the session but the sweep has not re-evaluated the
-    /// session yet.
+    /// Returns true if the active policy permits and replicates the session, but the session has not been
+    /// re-evaluated under that policy yet.
     fn is_to_be_sent(&self, slot: SlotId) -> bool {
         let hot = self.sessions.hot(slot);
         hot.in_use() && hot.judged_by != self.stamp && self.judge_live(slot).is_some_and(|j| j.sync)

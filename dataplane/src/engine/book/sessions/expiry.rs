@@ -15,18 +15,19 @@ use crate::time::Now;
 use tidegate_rules::Policy;
 use tidegate_rules::timeouts::{TimeoutClass, TimeoutSource};
 
-/// First class ID for timeouts retained from earlier policies. The range ends below `UNCLASSED` in `replica`.
+/// First class ID for timeouts that sessions retain from earlier policies. The range ends below
+/// `ClassId(u16::MAX)`, which marks a replica without a class (`UNCLASSED`).
 const KEPT_FIRST: u16 = ClassId::END;
 /// Maximum number of distinct retained timeouts. Any further timeout is mapped to the longest one stored.
 const KEPT_MAX: usize = (u16::MAX - KEPT_FIRST) as usize;
 
-/// Upper bound on the refresh interval, whatever the timeout.
+/// Upper bound on the interval at which an active session is replicated again, whatever its timeout.
 const REFRESH_MAX_MS: u32 = 30_000;
 /// Allowance for the sweep to find that a refresh is due and for the refresh to reach the peer.
 const SWEEP_SLACK_MS: u32 = 1_500;
 
-/// After growing for this long, timeouts jump to their target, because the sweep has removed all expired
-/// sessions by then. A timeout of `never` would otherwise never be reached.
+/// When effective timeouts have been growing back for this long, they jump to their target, because the sweep
+/// has removed all expired sessions by then. A timeout of `never` would otherwise never be reached.
 const RISE_MAX_MS: u64 = 600_000;
 
 /// Returns the refresh interval: how far a session's last-seen time may advance beyond the value last sent to
@@ -85,6 +86,7 @@ pub(in crate::engine) struct ExpiryTimes {
     /// Effective idle timeouts, indexed by class ID.
     allowed_ms: Vec<u32>,
     /// Idle time after which lookups treat a session as expired, indexed by class ID, as `[local, shared]`.
+    /// The second value applies to sessions that another node also has, and includes the staleness bound.
     expiries_ms: Vec<[u32; 2]>,
     /// Timeouts of earlier policies, received from other nodes.
     kept_ms: Vec<u32>,
@@ -95,8 +97,9 @@ pub(in crate::engine) struct ExpiryTimes {
     early_ageout_s: u32,
     is_aggressive: bool,
     is_held: bool,
-    /// Set when an effective timeout shrinks. The half-open class is excluded: see
-    /// [`ExpiryTimes::handshake_lane_ms`].
+    /// Set when an effective timeout shrinks, which invalidates the XDP fast path entries. The half-open
+    /// class is excluded, because its fast path timeout ([`ExpiryTimes::handshake_lane_ms`]) is already short
+    /// enough.
     is_shortened: bool,
     /// Failure detection time of the cluster, or `None` if replication is disabled.
     detection_ms: Option<u32>,
@@ -110,7 +113,8 @@ impl ExpiryTimes {
         self.ages.extend(policy.classes().iter().map(|class| ClassAge::new(class, self.early_ageout_s)));
     }
 
-    /// Sets the ageing mode and the maximum number of half-open connections (0 for no limit).
+    /// Enables or disables aggressive ageing, and sets the maximum number of half-open connections (0 for no
+    /// limit).
     pub(super) fn set_limits(&mut self, is_aggressive: bool, half_open_max: u32) {
         let after_epoch = self.is_aggressive && !is_aggressive;
         self.is_aggressive = is_aggressive;
@@ -187,7 +191,8 @@ impl ExpiryTimes {
         self.is_shortened |= is_shortened;
     }
 
-    /// Returns true if an effective timeout has shrunk since the last call, and clears the flag.
+    /// Returns true if an effective timeout other than the half-open one has shrunk since the last call, and
+    /// clears the flag.
     #[inline]
     pub(in crate::engine) fn take_shortened(&mut self) -> bool {
         std::mem::take(&mut self.is_shortened)
@@ -230,15 +235,16 @@ impl ExpiryTimes {
         self.ages.get(usize::from(class.0)).map(|age| age.refresh_ms)
     }
 
-    /// Returns how much growing timeouts have increased since the last `pass_time` call, or 0 if none is
-    /// growing.
+    /// Returns the time since the last `pass_time` call if any effective timeout is growing back, and 0
+    /// otherwise. The stored timeouts do not include this growth yet.
     #[inline]
     pub(in crate::engine) fn lead_ms(&self, now: Now) -> u32 {
         if self.rise.is_none() { 0 } else { u32::try_from(now.since(self.now)).unwrap_or(u32::MAX) }
     }
 
     /// Returns the idle time after which lookups treat a session of this class as expired, as `[local,
-    /// shared]`.
+    /// shared]`. The second value applies to sessions that another node also has, and includes the staleness
+    /// bound.
     #[inline]
     pub(in crate::engine) fn expiry_ms(&self, class: ClassId) -> [u32; 2] {
         let known = self.expiries_ms.get(usize::from(class.0));

@@ -49,7 +49,8 @@ impl HalfOpen {
         self.cutoff_ms
     }
 
-    /// Returns true while a cutoff applies, that is, if the limit is or was recently exceeded.
+    /// Returns true while an idle time cutoff applies, that is, if the half-open limit is or was recently
+    /// exceeded.
     pub(in crate::engine) fn is_cut_off(&self) -> bool {
         self.cutoff_ms != NONE
     }

@@ -51,13 +51,13 @@ impl Sessions {
     pub(in crate::engine) fn is_fast_path_behind(&self, slot: SlotId, wing: usize) -> bool {
         let wings: &[WingFacts; 2] = &self.table.cold(slot).wings;
         self.express.sent(slot, wing).is_some_and(|sent: u32| {
-            // The program runs concurrently, so it may also be ahead.
+            // The XDP program runs concurrently, so its sequence number may also be ahead of the engine's.
             wings[wing].seq_max.wrapping_sub(sent) as i32 > max_fast_path_lag(&wings[1 - wing]) as i32
         })
     }
 
-    /// Accounts for packets that the XDP program was still forwarding when their session was removed from the
-    /// fast path.
+    /// Merges the counters of packets that the XDP program was still forwarding when their session was
+    /// removed from the fast path. If the session has ended since, they are not added to any session.
     #[inline]
     pub(in crate::engine) fn settle_left(&mut self) {
         while let Some((slot, id)) = self.express.next_left() {

@@ -41,8 +41,8 @@ pub struct Pressure {
     pub aggressive: bool,
     /// The node is in a cluster, so its table must leave space for other nodes' sessions.
     pub clustered: bool,
-    /// Another live node has only its reserve left. Sessions created here would consume that reserve when
-    /// replicated.
+    /// Another live node has only its reserved slots (`limits.reserve_percent`) left. Sessions created here
+    /// would consume those slots when replicated.
     pub crowded: bool,
 }
 
@@ -113,18 +113,19 @@ impl Sessions {
         self.expiry.set_limits(pressure.aggressive, share(self.limits.half_open_percent));
     }
 
-    /// Returns true if only the reserve is left.
+    /// Returns true if only the slots reserved for `critical` rules are left, or none at all.
     pub(in crate::engine) fn is_full(&self) -> bool {
         self.table.len() >= self.reserve_from
     }
 
-    /// Returns true if another live node has only its reserve left.
+    /// Returns true if another live node has only its reserved slots left.
     pub(in crate::engine) fn is_crowded(&self) -> bool {
         self.pressure.crowded
     }
 
-    /// Returns the drop reason if the reserve or the per-source limit forbids a new session. A completely
-    /// full table is not reported here.
+    /// Returns the drop reason if a new session is forbidden because only reserved slots are left on this
+    /// node or a peer, or because of the per-source limit. A `critical` session may use reserved slots. A
+    /// completely full table is not reported here.
     #[inline]
     pub(in crate::engine) fn refuse_new(&self, source: Addr, critical: bool) -> Option<DropReason> {
         let (used, capacity) = (self.table.len(), self.table.capacity());
@@ -216,7 +217,8 @@ impl Sessions {
         self.table.remove(slot);
     }
 
-    /// Returns the number of sessions that this node owns.
+    /// Returns the number of sessions that this node owns. Its share of a dead node's sessions is an
+    /// estimate.
     pub(in crate::engine) fn owned(&self, view: Option<&ClusterView>) -> u32 {
         self.origins.owned(view)
     }

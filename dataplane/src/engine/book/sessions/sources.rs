@@ -10,7 +10,7 @@ use siphasher::sip::SipHasher13;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// Counters per row: one per source for a table of a million sessions.
+/// Counters per row of the sketch: one per source for a table of a million sessions.
 const ROW: usize = 1 << 20;
 
 /// Session counts per source address. The memory (8 MiB) is allocated only once a policy sets a limit.

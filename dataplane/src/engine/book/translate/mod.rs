@@ -36,10 +36,10 @@ pub(in crate::engine) struct Translation {
     nat: Option<Arc<Nat>>,
     replies: Arc<ReplyIndex>,
     quarantine: Quarantine,
-    /// Ports that this node may allocate.
+    /// Source NAT ports that this node may allocate.
     allocatable: PortBlocks,
-    /// True once the node has been in sync since joining. Until then, peers may have sessions that use its
-    /// ports without its knowledge.
+    /// True once the node has been in sync since joining the cluster. Until then, peers may have sessions
+    /// that use its NAT ports without its knowledge.
     was_in_sync: bool,
     /// Mappings that this node created before this time are invalid, because their ports now belong to other
     /// nodes.
@@ -89,8 +89,8 @@ impl Book {
         self.translation.replies = replies;
     }
 
-    /// Sets the ports that this node may allocate. An empty set also invalidates the node's existing
-    /// mappings: it has joined a cluster in which those ports belong to other nodes.
+    /// Sets the source NAT ports that this node may allocate. An empty set also invalidates the node's
+    /// existing mappings: it has joined a cluster in which those ports belong to other nodes.
     pub fn set_allocatable_ports(&mut self, ports: PortBlocks) {
         if ports.is_empty() {
             self.translation.void_before = self.clock;
@@ -124,7 +124,7 @@ impl Book {
         self.translation.nat.as_ref()
     }
 
-    /// Returns true if `address` may be the source address of a translated flow.
+    /// Returns true if NAT may use `address` as the translated source address of a flow.
     #[inline]
     pub(in crate::engine) fn gives_out(&self, address: Addr) -> bool {
         self.nat().is_some_and(|nat| nat.gives_out(address)) || self.shares(address)
@@ -162,8 +162,8 @@ impl Book {
         self.translation.replies.find(self.sessions.hash(&ends.canonical().0), ends)
     }
 
-    /// Reserves the NAT tuple `ends` for the new flow `of`. Returns `None` if the tuple may be in use by
-    /// another flow.
+    /// Reserves the NAT tuple `ends` for the new flow `of`. Returns `None` if the tuple may be in use, is
+    /// quarantined for another host, or does not fit into the reply index.
     pub(in crate::engine) fn take_ends(&self, of: &Tuple, ends: Tuple) -> Option<OutsideEnds> {
         let hash = self.sessions.hash(&ends.canonical().0);
         let place = self.translation.replies.take(hash, self.host_hash(of))?;
@@ -260,7 +260,7 @@ impl Book {
         [caller, called]
     }
 
-    /// Returns true if translated sessions may exist.
+    /// Returns true if translated sessions may exist, because the reply index has been allocated.
     pub(in crate::engine) fn has_translated(&self) -> bool {
         self.translation.replies.is_open()
     }
@@ -316,8 +316,10 @@ impl Book {
         Some(NewEnds { ends, quoted: None })
     }
 
-    /// Like `new_ends`, for an ICMP error that travels in direction `back`. If NAT hides the addresses on the
-    /// sender's side, the error's source address is rewritten too, even if it is a router's.
+    /// Returns the addresses and ports to write into an ICMP error that travels in direction `back` and into
+    /// the packet that it quotes, or `None` if the session is not translated. If NAT hides the addresses on
+    /// the side that the error comes from, the error's source address is rewritten too, even if it is a
+    /// router's.
     pub(in crate::engine) fn new_ends_of_error(
         &self,
         slot: SlotId,

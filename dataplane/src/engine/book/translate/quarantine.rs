@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 
 /// Normal quarantine period, which covers packets still in flight.
 const QUARANTINE_MS: u64 = 1_000;
-/// Quarantine period after an unreachable member returns, long enough for that member to receive the
+/// Quarantine period after all unreachable members have returned, long enough for them to receive the session
 /// deletions.
 const QUARANTINE_AFTER_SILENCE_MS: u64 = 10_000;
 /// Idle time after which a reset or closed connection releases its NAT tuple.
@@ -51,7 +51,8 @@ impl Quarantine {
     pub(super) fn heed(&mut self, is_quieter: bool, lacks_members: bool, now: Now) {
         if is_quieter {
             self.silence_since = now;
-            // The member may have become unreachable slightly earlier and missed these deletions.
+            // The member may have become unreachable slightly earlier, and missed the deletions of the
+            // sessions whose tuples are now in quarantine.
             self.awaiting.extend(self.until.drain(..).map(|(_, ends)| ends));
         }
         if !lacks_members {
@@ -62,8 +63,8 @@ impl Quarantine {
 }
 
 impl Book {
-    /// Releases the session's full-cone mappings and quarantines its NAT tuple. Call this before removing the
-    /// session.
+    /// Releases the session's full-cone mappings and its NAT tuple. A dynamically allocated tuple is
+    /// quarantined first. Call this before removing the session.
     #[inline]
     pub(in crate::engine) fn quarantine_outside_ends(&mut self, slot: SlotId) {
         if let Some(ends) = self.outside_ends(slot) {
@@ -137,8 +138,8 @@ impl Book {
         Some(left).filter(|left| *left > 0)
     }
 
-    /// Reacquires the session's NAT address and port if they were released after a RST, which may have been
-    /// forged. Returns false if they are no longer available.
+    /// Reacquires the session's NAT address and port if they were released after a close or a RST, which may
+    /// have been forged. Returns false if they are no longer available.
     pub(in crate::engine) fn has_its_ends(&mut self, slot: SlotId) -> bool {
         if self.sessions.cold(slot).marks & mark::ENDS_RELEASED == 0 {
             return true;
@@ -154,7 +155,8 @@ impl Book {
     }
 
     /// Ends sessions that lost their NAT tuple to a newer session from another node. This happens when two
-    /// nodes allocate the same tuple while they cannot reach each other.
+    /// nodes allocate the same tuple while they cannot reach each other. A reset or closed connection is only
+    /// marked as having released its tuple.
     #[inline]
     pub(in crate::engine) fn end_displaced(&mut self) {
         for slot in self.translation.replies.take_displaced(self.config.shard) {

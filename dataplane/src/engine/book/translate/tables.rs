@@ -25,7 +25,8 @@ impl Book {
         Some(RealDestination { tuple, is_shared: true })
     }
 
-    /// Returns the real destination of an ALG child connection whose parent is subject to destination NAT.
+    /// Returns the real destination of a passive FTP data connection whose control session is subject to
+    /// destination NAT. Returns `None` for active FTP.
     pub(in crate::engine) fn real_child(
         &self,
         nat: &Nat,
@@ -96,8 +97,8 @@ impl Book {
         }
     }
 
-    /// Returns true if this node translated the session before it joined the cluster, so that the port now
-    /// belongs to another node. Such a session is not replicated.
+    /// Returns true if this node translated the session before it joined the cluster, so that the NAT port
+    /// may now belong to another node. Such a session is not replicated.
     pub(in crate::engine) fn is_void(&self, slot: SlotId) -> bool {
         let cold = self.sessions.cold(slot);
         cold.marks & mark::TRANSLATED != 0
