@@ -285,7 +285,8 @@ fn server(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Option<Ipv4Addr
     Some(Some(server.addr()))
 }
 
-/// Returns the protocols, the public port ranges, and the first server port to translate to.
+/// Returns the protocols, the public port ranges, and the first server port to translate to. An empty list
+/// matches every protocol or port.
 fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange>, Option<u16>) {
     let mut list = |key: &str| {
         let Some(value) = section.get(key) else { return &[][..] };
@@ -362,7 +363,7 @@ fn ports(section: &Section<'_>, r: &mut Reporter<'_>) -> (Vec<u8>, Vec<PortRange
 }
 
 /// Warns if the entry matches a UDP port on which the VPN gateway listens, at a virtual address of the
-/// gateway's redundancy group.
+/// gateway's redundancy group. Only /32 destinations are checked.
 fn check_gateway(
     section: &Section<'_>,
     nat: &DestinationNat,
@@ -397,7 +398,8 @@ fn check_gateway(
 }
 
 /// Returns true if `earlier` matches every flow that `later` matches. `named` holds the destination prefixes
-/// of `earlier`.
+/// of `earlier`. The test is conservative: for example, the source lists must be equal unless that of
+/// `earlier` contains `any`.
 fn covers(earlier: &DestinationNat, named: &DisjointNets<()>, later: &DestinationNat) -> bool {
     let has_ports = |wanted: &PortRange| {
         earlier.ports.iter().any(|ports| ports.first <= wanted.first && wanted.last <= ports.last)

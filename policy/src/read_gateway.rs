@@ -16,7 +16,7 @@ use tidegate_rules::{AuthGroup, GatewaySettings, TUNNEL_ZONE};
 const GATEWAY: TableKeys =
     TableKeys { known: &["group", "port", "inside", "certificate"], later: &[], node: &[] };
 
-/// The HTTPS port.
+/// The gateway listens on the HTTPS port by default.
 const PORT_DEFAULT: u16 = 443;
 
 /// Parses `[gateway]` with its auth groups and users. Also returns the indexes of the address sets that the

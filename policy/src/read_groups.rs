@@ -26,7 +26,8 @@ const HOLD_S_DEFAULT: u32 = 10;
 #[derive(Default)]
 struct Taken {
     ids: BTreeMap<u32, usize>,
-    /// Link-local addresses are also keyed by interface, because the same address can be used on each link.
+    /// The virtual addresses. Link-local ones are also keyed by interface, because the same address can be
+    /// used on each link.
     addresses: BTreeMap<(Option<Arc<str>>, IpAddr), usize>,
 }
 
@@ -240,8 +241,8 @@ fn check_gateways(section: &Section<'_>, group: &Group, r: &mut Reporter<'_>) {
     }
 }
 
-/// Returns true if `name` is a valid interface or node name in the node configuration. Otherwise reports an
-/// error.
+/// Returns true if `name` has the syntax of an interface or node name. Otherwise reports an error. Does not
+/// check that the interface or node exists.
 fn is_name(name: &str, place: usize, what: &str, r: &mut Reporter<'_>) -> bool {
     let ok = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
     let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(ok);
@@ -255,7 +256,8 @@ fn is_name(name: &str, place: usize, what: &str, r: &mut Reporter<'_>) -> bool {
     is_name
 }
 
-/// Parses a unicast host address, and reports an error for anything else.
+/// Parses a unicast host address. Reports an error for anything else, and for loopback, reserved, IPv4-mapped
+/// and IPv4 link-local addresses.
 fn host(text: &str, place: usize, r: &mut Reporter<'_>) -> Option<IpAddr> {
     let Ok(address) = text.parse::<IpAddr>() else {
         let (message, help) = match text.parse::<ipnet::IpNet>() {

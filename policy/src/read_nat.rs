@@ -65,8 +65,9 @@ pub(super) fn nat(
     (pools.into_iter().map(|(_, pool)| pool).collect(), sources, places)
 }
 
-/// Warns about source NAT entries that never match or have no public address to use. `file` must be free of
-/// errors.
+/// Warns about source NAT entries that never match because their source or destination is IPv6-only, and
+/// about entries that have no public address to use. `file` must be free of errors. `places` holds the byte
+/// offset of each entry.
 pub(super) fn check_sources(file: &PolicyFile, places: &[usize], r: &mut Reporter<'_>) {
     let is_v6 = |address: &AddressRef| {
         file.prefixes(address).is_some_and(|all| all.iter().all(|prefix| matches!(prefix, IpNet::V6(_))))

@@ -66,8 +66,8 @@ fn fewer(key: &str) -> &'static str {
     }
 }
 
-/// Opens up to `max` `[[key]]` tables and adds their names to `index`. A table with a missing or duplicate
-/// name is still returned for validation, with `None` as its name, but nothing can refer to it.
+/// Opens up to `max` `[[key]]` tables and adds their names to `index`. A table with a missing, invalid or
+/// duplicate name is still returned for validation, with `None` as its name, but nothing can refer to it.
 pub(super) fn named<'t>(
     root: &Section<'t>,
     (key, keys, max): (&str, TableKeys, usize),
@@ -165,7 +165,8 @@ pub(super) fn address_sets(
 }
 
 /// Deducts one prefix from the policy's budget. Returns false if the limit is exceeded, and reports an error
-/// the first time.
+/// the first time. `left` must start at `PREFIXES_MAX + 1`, because 0 means that the error was already
+/// reported.
 pub(super) fn take_prefix(left: &mut usize, at: usize, r: &mut Reporter<'_>) -> bool {
     match *left {
         0 => false,
@@ -279,7 +280,8 @@ fn term(section: &Section<'_>, r: &mut Reporter<'_>) -> Option<Term> {
     Some(Term { protocol: protocol?, source: source?, destination: query.or(destination)? })
 }
 
-/// Parses `icmp_type` and `icmp_code`, and returns the pseudo-port that represents this ICMP query in a flow.
+/// Parses `icmp_type` and `icmp_code`, and returns the pseudo destination port that represents this ICMP
+/// query in a flow. Returns `None` if `icmp_type` is absent or invalid.
 fn icmp_query(section: &Section<'_>, protocol: Option<u8>, r: &mut Reporter<'_>) -> Option<PortRange> {
     let mut has_one = false;
     for key in ["icmp_type", "icmp_code"] {

@@ -160,7 +160,8 @@ fn place(section: &Section<'_>, keys: &[&str]) -> usize {
     keys.iter().find_map(|key| section.get(key)).map_or(section.at, at)
 }
 
-/// Checks the replication settings against the rest of the policy.
+/// Checks that a failed node is detected before the shortest idle timeout expires, and that the `setup_ack`
+/// timeout settings are in use and suitable. Does nothing if the policy has no `[replication]`.
 pub(super) fn check(root: &Section<'_>, file: &PolicyFile, r: &mut Reporter<'_>) {
     let Some(table) = root.get("replication") else { return };
     let written = |key: &str| table.get_ref().as_table().and_then(|t| t.get(key)).map(at);
@@ -228,8 +229,10 @@ fn held(written: &dyn Fn(&str) -> Option<usize>, s: &ReplicationSettings, r: &mu
     }
 }
 
-/// Returns the shortest idle timeout of replicated sessions in seconds, and the name of the setting that
-/// defines it. ICMP is ignored: if a query's session expires early, the next query creates a new one.
+/// Returns the shortest idle timeout that may apply to replicated sessions, in seconds, and the name of the
+/// setting that defines it. Timeouts of applications and `[[session_ttl.port]]` entries count even if their
+/// protocol is not replicated. The ICMP timeouts in `[timeouts]` are ignored: if a query's session expires
+/// early, the next query creates a new one.
 fn shortest(file: &PolicyFile) -> Option<(u32, String)> {
     let seconds = |ttl: Option<Ttl>| match ttl {
         Some(Ttl::Seconds(s)) => Some(s),

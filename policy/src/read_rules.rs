@@ -21,8 +21,8 @@ pub(super) const RULES_MAX: usize = 65_535;
 const RULE_APPLICATIONS_MAX: usize = 1024;
 /// Maximum number of application terms, summed over all rules.
 const RULE_TERMS_MAX: usize = 2_000_000;
-/// Maximum number of distinct `session_ttl` values in all rules. See
-/// [`tidegate_rules::names::Names::have_room`].
+/// Maximum number of distinct `session_ttl` values in all rules. Each value needs a timeout class ID, and
+/// these IDs are limited. See [`tidegate_rules::names::Names::have_room`].
 const RULE_TIMEOUTS_MAX: usize = 8_000;
 
 const RULE: TableKeys = TableKeys {
@@ -245,8 +245,8 @@ impl PolicyObjects<'_> {
     }
 
     /// Parses a rule's `source` or `destination`, and returns the addresses for the rule lookup. If the key
-    /// refers to address lists, the lookup uses `any`, and the returned `ListedSide` is checked after the
-    /// lookup.
+    /// refers to address lists and does not contain `any`, a `ListedSide` is returned as well. The lookup
+    /// then matches any address, and the `ListedSide` is checked afterwards.
     fn side(
         &mut self,
         section: &Section<'_>,

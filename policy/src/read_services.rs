@@ -17,6 +17,7 @@ const PREFIXES_MAX: usize = 100_000;
 const EXAMPLE: &str = "write services = [\"ssh\", \"ping\"], or [] for none";
 
 /// Parses a zone's `services`. Returns `None` if the key is absent, in which case all services are reachable.
+/// Also returns `None`, after reporting an error, if the value is not a list.
 pub(super) fn services(
     zone: &Section<'_>,
     objects: &mut PolicyObjects<'_>,
@@ -75,7 +76,7 @@ pub(super) fn services(
 }
 
 /// Resolves a service name. An application defined in the policy takes precedence over a built-in node
-/// service, because the policy may have used the name first.
+/// service of the same name, because the policy may be older than the built-in service.
 fn service(name: &str, at: usize, objects: &PolicyObjects<'_>, r: &mut Reporter<'_>) -> Option<ServiceRef> {
     let of_node = NODE_SERVICES.iter().position(|service| service.name == name);
     if let Some(i) = of_node.filter(|_| !objects.applications.contains_key(name)) {

@@ -260,7 +260,8 @@ impl PeerReader<'_, '_> {
         TUNNEL_ZONE.into()
     }
 
-    /// Parses `preshared_key`. Diagnostics never include the value.
+    /// Parses `preshared_key`. Returns `PresharedKey::Hidden` if the value is redacted, encrypted or invalid.
+    /// Diagnostics never include the value.
     fn preshared_key(&mut self, section: &Section<'_>, r: &mut Reporter<'_>) -> PresharedKey {
         let Some(value) = section.get("preshared_key") else { return PresharedKey::None };
         let (text, is_agreed) = (value.get_ref().as_str().unwrap_or_default(), r.is_agreed);
@@ -341,8 +342,8 @@ impl PeerReader<'_, '_> {
         overlap(prefix, last.0).then_some(*last)
     }
 
-    /// Runs the checks that need all peers: validates their endpoints, and warns about redacted preshared
-    /// keys.
+    /// Runs the checks that need all peers. Rejects an endpoint address that is itself routed into a tunnel,
+    /// or whose family has no virtual address in `group`. Warns about redacted preshared keys.
     fn finish(&self, pool: &[IpNet], group: Option<&Group>, r: &mut Reporter<'_>) {
         for (address, at) in &self.endpoints {
             let of_peer = self.overlapping((*address).into()).map(|(prefix, _)| prefix);

@@ -337,7 +337,8 @@ impl<'t> Section<'t> {
     }
 
     /// Returns the tables of the array `[[path]]` with their byte offsets. `key` is the last component of
-    /// `path`.
+    /// `path`. A single `[path]` table is reported as an error, but still returned so that its keys are
+    /// checked.
     pub fn tables(&self, key: &str, path: &str, r: &mut Reporter<'_>) -> Vec<(usize, &'t DeTable<'t>)> {
         let Some(value) = self.get(key) else { return Vec::new() };
         let help = format!("write each entry as [[{path}]]");

@@ -43,7 +43,8 @@ pub struct Reporter<'a> {
     pub(super) now_unix_s: Option<i64>,
     /// Top-level keys that were found inside a table.
     pub(super) misplaced: Vec<String>,
-    /// Returns true if the key and value would be valid at the top level, above the first table.
+    /// Returns true if the key and value would be valid at the top level, above the first table. The default
+    /// always returns false; the parser of the node configuration replaces it.
     pub is_of_root: fn(&str, &DeValue<'_>) -> bool,
 }
 

@@ -67,7 +67,8 @@ struct Lists {
     issuers: BTreeMap<Vec<u8>, Issuer>,
 }
 
-/// Returns the certificates that `crl` revokes, and all CAs that appear in `crl` or `ca`.
+/// Returns the certificates that `crl` revokes, and the CAs that appear in `crl` or `ca`. Both are empty if
+/// `crl` cannot be parsed. If `ca` is given, also warns about missing, expired or mismatched CRLs.
 pub(super) fn read(
     section: &Section<'_>,
     ca: Option<&str>,
@@ -142,7 +143,8 @@ impl Lists {
                 self.revoked.insert(certificate_id(issuer.as_raw(), entry.raw_serial()));
             }
         }
-        // An issuer that only signs CRLs for other CAs is not itself a client CA.
+        // The issuer of an indirect CRL may only sign for other CAs. Do not record it as a client CA unless
+        // it is already known from `ca` or an earlier CRL.
         let is_known = self.issuers.contains_key(list.issuer().as_raw());
         let signs_for_others = names.len() > 1 && !is_known;
         for name in names.iter().skip(signs_for_others.into()) {

@@ -22,8 +22,9 @@ type ShadowSide<'a> = Option<Vec<Cow<'a, [(u128, u128)]>>>;
 /// The full IPv4 and IPv6 address ranges, in the representation of [`Addr`].
 const WHOLE: [(u128, u128); 2] = [(0xffff << 32, 0xffff_ffff_ffff), (0, u128::MAX)];
 
-/// Warns about each rule that never matches. Returns a map from the index of each such rule to the index of
-/// the rule that shadows it, or to `None` if the rule's source and destination share no address family.
+/// Warns about enabled rules that never match, until the work budget (`WORK_MAX`) runs out. Returns a map
+/// from the index of each such rule to the index of the rule that shadows it, or to `None` if the rule's
+/// source and destination share no address family.
 pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -> BTreeMap<u32, Option<u32>> {
     let mut found = BTreeMap::new();
     let sets: Vec<PrefixesByFamily> = file.address_sets.iter().map(|s| families(&s.prefixes)).collect();
@@ -83,8 +84,8 @@ impl Finder<'_> {
         covering.map(|(rule, ())| rule)
     }
 
-    /// Builds a sample flow that the rule matches, as a tuple with source and destination zones. It uses a
-    /// narrow address range, so that few other rules match the flow.
+    /// Builds a sample flow that the rule matches, as a tuple with source and destination zones. It prefers
+    /// addresses from the rule's narrow ranges, so that few other rules match the flow.
     fn sample(&self, rule: &Rule) -> Option<(Tuple, u16, u16)> {
         let family = self.family(rule)?;
         let zone = |z| match z {
@@ -121,7 +122,8 @@ impl Finder<'_> {
         self.side(side, family).is_none_or(|lists| lists.iter().any(|l| !l.is_empty()))
     }
 
-    /// Returns true if rule `a` matches every flow that rule `b` matches.
+    /// Returns true if rule `a` matches every flow that rule `b` matches. May return false for a covering
+    /// rule if the work budget runs out.
     fn covers(&self, a: &Rule, b: &Rule) -> bool {
         self.spend(1);
         // An address list can become empty at any time, so a rule that uses one never covers another rule.

@@ -7,7 +7,8 @@ pub(super) const COMPARISONS_MAX: u32 = 200_000;
 /// Longer names are not compared.
 const WORD_BYTES_MAX: usize = 64;
 
-/// Returns the closest name in `known`, if it is close enough for `word` to be a typo.
+/// Returns the closest name in `known`, if it is close enough for `word` to be a typo. A name also qualifies
+/// if it starts with `word` or the reverse, and both have at least three bytes.
 pub fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) -> Option<&'k str> {
     nearest_within(word, known, &mut COMPARISONS_MAX.clone())
 }

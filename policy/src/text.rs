@@ -141,7 +141,8 @@ pub fn any(bytes: Vec<u8>) -> Result<(String, Option<Recoded>), TextError> {
     Ok((finish(text)?, Some(Recoded::Windows1252(at))))
 }
 
-/// Strips the byte-order mark, rejects NUL bytes, and converts classic Mac OS line endings (CR only) to LF.
+/// Strips the byte-order mark and rejects NUL bytes. If the text contains no LF, converts classic Mac OS line
+/// endings (CR) to LF.
 fn finish(mut text: String) -> Result<String, TextError> {
     if text.starts_with('\u{feff}') {
         text.drain(..'\u{feff}'.len_utf8());

@@ -38,14 +38,15 @@ pub struct Mistake {
 /// A repaired text, and the syntax errors found in the original.
 #[derive(Debug)]
 pub struct Mended {
-    /// The repaired text. Line numbers match the original, and so do columns in lines without errors.
+    /// The repaired text, or an empty string if it would still be invalid TOML. Line numbers match the
+    /// original, and so do the columns of `key = value` lines without errors.
     pub text: String,
-    /// The syntax errors, in source order.
+    /// The syntax errors, in statement order. An error that only shows in the complete document comes last.
     pub mistakes: Vec<Mistake>,
     /// The number of errors beyond [`MISTAKES_MAX`] in the last statement that was checked.
     pub more: usize,
-    /// False if part of the original was lost in the repair. The caller must then not report anything as
-    /// missing.
+    /// False if part of the original could not be understood or was not checked. The caller must then not
+    /// report anything as missing. Omitting a duplicate key or table does not clear this flag.
     pub is_whole: bool,
 }
 
@@ -100,11 +101,12 @@ struct Mender<'t> {
     lists: &'t [&'t str],
     lines: LineStarts<'t>,
     done: Mended,
-    /// The headers of the non-repeatable tables seen so far, with their line numbers.
+    /// The headers of the non-repeatable tables seen so far, with their line numbers. Also holds `[[name]]`,
+    /// with line 0, for each array of tables that was already reported for single brackets.
     headers: BTreeMap<String, u32>,
     /// The keys of the current table, with their line numbers.
     keys: BTreeMap<&'t str, u32>,
-    /// True if the current table is being omitted from the output.
+    /// True if the current table is omitted from the output, because its header is invalid or a duplicate.
     is_skipping: bool,
 }
 
