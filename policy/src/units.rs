@@ -1,8 +1,9 @@
 //! Parses durations and percentages that are written with units.
 
-/// Converts a value such as `30m`, `1h 30m` or `80%` to the unit of `key`. Also returns a prefix for the help
-/// text that names the unit. Returns `None` if the text has another form, or if a duration is zero or not an
-/// integer in that unit.
+/// Converts a duration such as `30m` or `1h 30m` to the unit of `key`: microseconds for `*_us`, milliseconds
+/// for `*_ms`, and seconds otherwise. A percentage such as `80%` yields its number, whatever the key. Also
+/// returns a prefix for the help text that names the unit, which is empty for a percentage. Returns `None` if
+/// the text has another form, or if a duration is zero or not an integer in that unit.
 pub fn to_key_unit(key: &str, text: &str) -> Option<(u64, &'static str)> {
     let (unit_us, says) = match key {
         _ if key.ends_with("_us") => (1, "the value is in microseconds: "),

@@ -1,4 +1,5 @@
-//! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match, and unused objects.
+//! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match, unused objects, and
+//! mismatches between rules and NAT.
 
 use crate::nets::{NestedNets, held};
 use crate::report::Reporter;
@@ -12,8 +13,9 @@ use tidegate_rules::{
     Action, AddressRef, ApplicationRef, DestinationNat, PolicyFile, PortRange, PortTtl, ServiceRef, ZoneRef,
 };
 
-/// Adds the warnings for a policy without errors. Returns the rules that never match, each with the rule that
-/// shadows it, if any.
+/// Adds the warnings for a policy without errors. Returns a map from the index of each rule that never
+/// matches to the index of the rule that shadows it, or to `None` if its source and destination share no
+/// address family.
 pub(super) fn find(file: &PolicyFile, matcher: &Matcher, r: &mut Reporter<'_>) -> BTreeMap<u32, Option<u32>> {
     port_overlaps(&file.session_ttl.ports, r);
     let shadowed = shadow::find(file, matcher, r);
@@ -58,8 +60,8 @@ fn overlap(a: &PortTtl, b: &PortTtl) -> bool {
 }
 
 /// Warns about mismatches between rules and NAT. Rules match a server's real address, so a rule that names
-/// the public address does not match the translated traffic. A port forward also has no effect unless a rule
-/// permits it.
+/// the public address does not match the translated traffic. A port forward has no effect unless a rule
+/// permits it. A rule with `translated = true` never matches if no NAT changes a destination.
 fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
     for (nat, server) in unpermitted(file) {
         let message =
@@ -99,7 +101,8 @@ fn forwards(file: &PolicyFile, r: &mut Reporter<'_>) {
     }
 }
 
-/// Returns the port forwards whose server no rule permits. Each prefix of an address set is examined only
+/// Returns the port forwards whose server no rule permits. Only the source zone and the destination addresses
+/// of enabled rules are compared, not their applications. Each prefix of an address set is examined only
 /// once, regardless of how many rules use the set or how many forwards exist.
 fn unpermitted(file: &PolicyFile) -> impl Iterator<Item = (&DestinationNat, Ipv4Addr)> {
     let mut servers: Vec<u32> =
@@ -140,7 +143,8 @@ fn unpermitted(file: &PolicyFile) -> impl Iterator<Item = (&DestinationNat, Ipv4
     })
 }
 
-/// Warns about unused zones, address sets, address lists and applications.
+/// Warns about unused zones, address sets, address lists and applications. If the policy has no rules, warns
+/// only about that.
 fn unused(file: &PolicyFile, r: &mut Reporter<'_>) {
     if file.rules.is_empty() {
         r.warn(0, "the policy has no rules: all forwarded traffic is denied", "add a [[rule]]".to_string());

@@ -39,8 +39,8 @@ pub(super) fn without_value(statement: &str) -> Option<String> {
     is_end(&statement[at..]).then_some(key)
 }
 
-/// Tries to make the value valid TOML by inserting one quote. Returns the repaired value and the offset of
-/// the quote.
+/// Tries to make the value valid TOML by inserting one double quote. Returns the repaired value and the
+/// offset of that quote.
 fn with_quote(value: &str) -> Option<(String, usize)> {
     if value.len() > MISSING_QUOTE_BYTES_MAX {
         return None;

@@ -4,7 +4,7 @@ use crate::place::clip;
 use crate::units::to_key_unit;
 use toml::de::DeTable;
 
-/// Keys that take a string even though the value starts with a number.
+/// Keys that take a string, so a number with a unit is repaired by quoting it rather than by converting it.
 const TEXTS: [&str; 1] = ["cutoff"];
 
 /// A valid TOML value. If it had to be repaired, `wrong` holds the error message and the help text.
