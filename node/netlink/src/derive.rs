@@ -46,7 +46,7 @@ pub struct Derived {
     pub infos: Vec<PortInfo>,
     /// Routing tables and rules.
     pub routes: KernelRoutes,
-    /// The node's own addresses, including broadcast and anycast addresses.
+    /// The node's own addresses, including broadcast and anycast addresses but not loopback addresses.
     pub local: BTreeSet<Addr>,
     /// MAC addresses of the neighbours on each port.
     pub neighbours: BTreeMap<(PortId, Addr), Mac>,
@@ -59,7 +59,8 @@ pub struct Derived {
     pub not_forwarding: BTreeSet<PortId>,
     /// The directly connected networks of all interfaces, including those that are not ports.
     pub connected: Vec<IpNet>,
-    /// The routes that the kernel has for keeping local packets out of tunnel prefixes.
+    /// The installed kernel routes and rules that make tunnel prefixes unreachable for locally generated
+    /// packets.
     pub unreachable: UnreachableRoutes,
 }
 
@@ -148,7 +149,8 @@ fn select_all(
                 Ok(link) => (Some(link.clone()), None),
                 Err(problem) => (None, Some(problem)),
             };
-            // Such frames are recognised by their checksum, so `auto` does not depend on the interface type.
+            // Frames with a partial checksum are recognised by its value, so `auto` does not depend on the
+            // interface type.
             let partial_checksums = binding.config.partial_checksums != PartialChecksumsConfig::Off;
             let index = link.as_ref().map(|l| l.index);
             let addresses =
@@ -216,8 +218,9 @@ fn info(kernel: &Kernel, state: &PortState, link: &KernelLink, binding: &PortBin
     }
 }
 
-/// Selects the source address for ICMP errors on an interface. Like the kernel, falls back to the first other
-/// interface that has an address. Prefers global to link-local addresses, and primary to secondary.
+/// Selects the source address for ICMP errors on an interface. Prefers the interface's own global address,
+/// then (like the kernel) one of the first other interface that has one, and last its own link-local address.
+/// On each interface, prefers primary to secondary addresses.
 fn source(kernel: &Kernel, port: u32, v6: bool) -> Option<Addr> {
     let own = |a: &LinkAddress| a.link == port;
     kernel

@@ -22,7 +22,7 @@ const EVENT_BUFFER_BYTES: usize = 4 << 20;
 
 const EAFNOSUPPORT: i32 = 97;
 
-/// Pending rereads and publications.
+/// The mirror's pending work: rereading the kernel's tables, or only publishing an update.
 #[derive(Default)]
 pub(super) struct Pending {
     pub(super) first: Option<Instant>,
@@ -39,8 +39,9 @@ impl Pending {
         self.tables |= tables;
     }
 
-    /// Returns when the pending work is due. Neighbour changes are published immediately, because packets are
-    /// waiting for them. Table rereads wait for the burst to end.
+    /// Returns when the pending work is due, or `None` if there is none. A table reread waits for the burst
+    /// of events to end. Without one, changes are due immediately, because packets may be waiting for a
+    /// neighbour.
     pub(super) fn due(&self) -> Option<Instant> {
         if !self.tables {
             return self.first;

@@ -11,9 +11,10 @@ pub struct Kernel {
     /// Links by ifindex.
     pub links: BTreeMap<u32, KernelLink>,
     pub addresses: Vec<LinkAddress>,
-    /// Routes from the local and main tables, and from every table that a rule refers to.
+    /// Routes from the local and main tables, from Tidegate's table of unreachable tunnel prefixes, and from
+    /// every table that a rule refers to.
     pub routes: Vec<KernelRoute>,
-    /// Nexthop objects by id. Read only if some route does not list its own next hops.
+    /// Nexthop objects by id. Empty unless some route refers to one without listing its own next hops.
     pub next_hops: BTreeMap<u32, NextHopObject>,
     /// Routing rules in order, IPv4 first.
     pub rules: Vec<KernelRule>,
@@ -84,7 +85,7 @@ pub struct KernelRoute {
     /// Among routes for the same prefix, the lowest metric wins.
     pub metric: u32,
     pub kind: RouteKind,
-    /// Next hops. Empty unless the route is unicast.
+    /// Next hops. Empty for a route that does not forward, or that gives only the id of a nexthop object.
     pub hops: Vec<Hop>,
     /// The id of the route's nexthop object, used if `hops` is empty.
     pub next_hop: Option<u32>,
@@ -125,7 +126,7 @@ pub struct Hop {
 pub enum NextHopObject {
     /// A single next hop.
     Way(Hop),
-    /// The member ids and their weights.
+    /// A group of nexthop objects: the id and ECMP weight of each member.
     Group(Vec<(u32, u16)>),
     /// An object that the dataplane does not support.
     NotFollowed,

@@ -18,16 +18,16 @@ use tokio::task::spawn_blocking;
 
 /// Interval between readiness checks.
 const LOOK: Duration = Duration::from_millis(250);
-/// A problem must persist this long to count, because a new policy does not reach all nodes at the same
-/// moment.
+/// A problem must persist this long before a ready node signals that it is not ready, because a new policy
+/// does not reach all nodes at the same moment.
 const LASTS: Duration = Duration::from_secs(1);
-/// The file's prefix, which is followed by the system uptime in seconds.
+/// The start of the file's content, which is followed by the system uptime in seconds.
 const WORD: &str = "ready ";
 /// The key under which a failure to update the file is reported.
 const TROUBLE: &str = "ready";
 
-/// Keeps the file up to date until the daemon stops. Then removes it and, if the node was ready, waits
-/// `linger_s` for routers to react.
+/// Keeps the file up to date until the daemon stops, and then removes it. If the node was ready and the
+/// removal succeeded, waits `linger_s` for routers to react.
 pub(crate) async fn keep(node: Arc<Node>, config: ReadyConfig, mut stopping: watch::Receiver<bool>) {
     let mut verdict = Verdict::default();
     // The file's current state. It starts as unknown, because a killed daemon leaves the file behind.
@@ -97,7 +97,8 @@ async fn set(node: &Node, file: &Path, uptime_s: Option<u64>) -> bool {
     done.is_ok()
 }
 
-/// Replaces the file atomically, or removes it if `uptime_s` is `None`.
+/// Replaces the file atomically, or removes it if `uptime_s` is `None`. Fails if the path holds anything
+/// other than an empty file or a ready file.
 fn write(file: &Path, uptime_s: Option<u64>) -> io::Result<()> {
     // A mistyped path must not destroy the policy or a key.
     let is_ours = || {

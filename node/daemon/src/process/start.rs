@@ -41,11 +41,12 @@ const CONTROL_THREADS: usize = 2;
 const NETWORK_THREADS: usize = 1;
 /// VPN encryption threads per worker.
 const GATEWAY_THREADS: usize = 1;
-/// Timeout for stopping the workers and closing sockets.
+/// Timeout for each of these shutdown steps: closing the cluster connections, stopping the workers, and
+/// stopping each tokio runtime.
 const END_MAX: Duration = Duration::from_secs(5);
 
-/// Nice value of the control plane threads (see nice(2)). On a machine with few CPUs, listing many sessions
-/// must not starve the workers.
+/// Nice value of the control, network and gateway threads (see nice(2)). On a machine with few CPUs, listing
+/// many sessions must not starve the workers.
 const CONTROL_NICE: i32 = 10;
 
 /// The reason reported for an abnormal exit.
@@ -58,7 +59,8 @@ const CLOCK_LOOK: Duration = Duration::from_millis(50);
 /// Delay before retrying to bind the metrics address.
 const LISTEN_AGAIN: Duration = Duration::from_secs(2);
 
-/// Runs the node until SIGTERM or SIGINT.
+/// Runs the node until SIGTERM or SIGINT. Returns an error if startup fails, an internal task exits, or the
+/// workers do not stop in time.
 pub fn run(config: &Path) -> Result<(), VerbFailure> {
     let ended = run_node(config);
     log_queue::finish();
@@ -110,8 +112,8 @@ fn runtime(name: &str, threads: usize) -> Result<Runtime, VerbFailure> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name(name)
-        // Workers start from the main thread and keep the higher priority. On failure, the priority stays
-        // unchanged.
+        // Workers are spawned from the main thread, so they do not inherit this nice value. If the call
+        // fails, the thread keeps its priority.
         .on_thread_start(|| rustix::process::setpriority_process(None, CONTROL_NICE).unwrap_or_default())
         .enable_all()
         .build()

@@ -1,4 +1,5 @@
-//! Periodically checks that the workers respond and that both fail-closed protections are in place.
+//! Periodically checks that the workers respond and that both fail-closed protections are in place: kernel
+//! forwarding is off, and the XDP program is attached to every open port.
 
 use crate::node::Node;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ const LIFE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks of the fail-closed protections.
 const WALL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Grace period in which the port of a deleted interface is closed, or an externally detached XDP program is
-/// reattached.
+/// Delay before a missing XDP program is checked again and reported. It leaves time to close the port of a
+/// deleted interface, or to reattach a program that another process detached.
 const FLAP_GRACE: Duration = Duration::from_millis(1500);
 
 /// Keeps `node.alive` up to date, and logs changes.
@@ -96,6 +97,7 @@ async fn look_once(node: &Arc<Node>, repaired_before: u64) -> Walls {
 }
 
 /// Checks the sysctls that keep kernel forwarding off, repairs those that it can, and returns the result.
+/// Does not check the XDP program, and always reports it as attached.
 pub(crate) fn first_wall(interfaces: &[String], repaired_before: u64) -> Walls {
     let report = tidegate_xdp::sysctl::enforce(interfaces.iter().map(String::as_str));
     if !report.fixed.is_empty() {

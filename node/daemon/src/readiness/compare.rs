@@ -1,4 +1,5 @@
-//! Compares this node with its peers. Something counts as missing only if another node has it.
+//! Compares this node's interfaces and default routes with those of its peers. A working link or a route
+//! counts as missing only if another node has it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,10 +8,11 @@ use tidegate_api::{Lack, NodeReadiness, PortReadiness};
 /// A difference must persist this long to count, because routes and policies do not reach all nodes at the
 /// same moment.
 const LASTS: Duration = Duration::from_secs(3);
-/// Initial period in which issues count immediately, because the node has no history yet.
+/// Period after the first comparison in which issues count immediately, because the node has no history yet.
 const STARTS: Duration = Duration::from_secs(10);
 
-/// Returns this node's readiness issues: differences in interfaces and routes from any of the other nodes.
+/// Returns this node's readiness issues: ports that are down, have a smaller MTU or are in a different zone
+/// compared with any other node, and default routes that only another node has.
 pub(super) fn lacks(own: &NodeReadiness, others: &BTreeMap<u16, NodeReadiness>) -> Vec<Lack> {
     let mut lacks: Vec<Lack> = Vec::new();
     for other in others.values() {
@@ -65,7 +67,8 @@ pub(super) struct Lasting {
 }
 
 impl Lasting {
-    /// Records the current issues, and returns those that have persisted for `LASTS`.
+    /// Records the current issues, and returns those that have persisted for `LASTS` or that appeared within
+    /// `STARTS` of the first call.
     pub(super) fn of(&mut self, lacks: Vec<Lack>, now: Instant) -> Vec<Lack> {
         let has_just_begun = now.duration_since(*self.began.get_or_insert(now)) < STARTS;
         let before = std::mem::take(&mut self.since);

@@ -1,7 +1,8 @@
 //! Decides whether routers should send traffic to this node.
 //!
-//! A node withdraws only in favour of a healthier node, so that a problem common to all nodes does not
-//! withdraw all routes.
+//! While a peer is reachable, a node that can still forward withdraws only in favour of a healthier peer, so
+//! that a problem common to all nodes does not withdraw all routes. A node that cannot forward at all always
+//! withdraws.
 
 use crate::node::Node;
 use crate::parts::cluster::report;
@@ -21,7 +22,8 @@ pub(super) struct SelfCheck {
 }
 
 impl SelfCheck {
-    /// Checks the node. The caller supplies `outdone` through `lacking`.
+    /// Checks the node's own health. Leaves `outdone` empty; the caller sets it with `lacking` if another
+    /// node is in better condition.
     pub(super) fn of(node: &Node) -> SelfCheck {
         let ports = node.port_list(&DataplaneNumbers::default()).ports;
         let unable = [
@@ -64,8 +66,8 @@ impl SelfCheck {
         match best {
             _ if own == Fitness::Unable => why,
             Some(best) => why.filter(|_| best < own),
-            // No peer is reachable. Withdraw if nodes across a partition are known to have sessions that this
-            // node is missing.
+            // No peer is reachable. Withdraw only if this node is not in sync, or if a node across a
+            // partition is known to have sessions that this node is missing.
             None => self.outdone.clone().or_else(|| self.out_of_sync.clone()),
         }
     }

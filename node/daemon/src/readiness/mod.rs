@@ -40,8 +40,8 @@ use tokio::time::sleep;
 const LOOK: Duration = Duration::from_secs(1);
 /// Target number of queries per second. In a larger cluster, each member is queried less often.
 const ASKED_MAX: usize = 8;
-/// Slots that a worker scans per call, to bound packet latency. `SLICES` is the number of calls per worker
-/// and check.
+/// Number of session slots that a worker scans for missing routes per call, to bound packet latency. `SLICES`
+/// is the maximum number of calls per worker in each readiness check.
 const SLOTS: u32 = 1_024;
 const SLICES: usize = 4;
 
@@ -86,7 +86,8 @@ impl Looked {
                     told_revision = told_revision.max(told.policy_revision);
                     self.others.insert(other.id, told);
                 }
-                // An older release does not have this endpoint. Its state is unknown, which is not an issue.
+                // An older release does not have this endpoint. The member's state is unknown, which is not a
+                // readiness issue.
                 Err(NoMemberAnswer::NotFound) => {}
                 Err(NoMemberAnswer::Silent(_)) => has_all = false,
             }
@@ -107,8 +108,9 @@ impl Looked {
         if has_all { LOOK * others.len().div_ceil(ASKED_MAX).max(1) as u32 } else { LOOK / 2 }
     }
 
-    /// Returns an issue for each interface that has received nothing since its carrier came up. Applies only
-    /// to a standby.
+    /// Returns an issue for each interface that has received nothing since its carrier came up, for at most a
+    /// minute. Returns none unless this node is a standby: active for no group while another node is active
+    /// for one.
     async fn unheard_ports(&mut self, node: &Node, own: &NodeReadiness) -> Vec<Lack> {
         let numbers = node.core.workers.numbers().await;
         let counted = node.core.ports.numbers(&numbers.workers);
@@ -131,13 +133,14 @@ async fn ask(node: &Arc<Node>, other: &OtherMember) -> Result<NodeReadiness, NoM
     other.ask(&node.core, question::Readiness, &Nothing {}, LOOK).await
 }
 
-/// Returns the names of the accepted issues. An issue accepted on any node is accepted on all.
+/// Returns the names of the readiness issues that an operator has accepted with `tidegate node accept`. An
+/// issue accepted on any node is accepted on all.
 fn accepted_names(node: &Node, others: &BTreeMap<u16, NodeReadiness>) -> Vec<String> {
     let theirs = others.values().flat_map(|other| other.accepted.iter().cloned());
     node.accepted.names().into_iter().chain(theirs).collect()
 }
 
-/// Returns this node's interfaces, routes and readiness issues, as reported to other members.
+/// Returns this node's interfaces, default routes and readiness issues, as reported to other members.
 pub(crate) fn own(node: &Node) -> NodeReadiness {
     let ports = node.port_list(&DataplaneNumbers::default()).ports.into_iter();
     let update = node.core.mirror.updates().borrow().clone();
@@ -263,7 +266,8 @@ fn default_routes(node: &Node) -> Vec<ZoneRoute> {
     routes
 }
 
-/// Finds replicas for which this node has no route, by scanning the workers' tables incrementally.
+/// Finds replicated sessions for which this node has no route into the session's zone, by scanning the
+/// workers' session tables incrementally.
 #[derive(Default)]
 struct Ways {
     walks: Vec<Walk>,
@@ -275,7 +279,8 @@ struct Ways {
 #[derive(Clone, Default)]
 struct Walk {
     cursor: u32,
-    /// Results of the current pass. `before` holds those of the previous complete pass.
+    /// The zones with missing routes found in the current pass. `before` holds those of the previous complete
+    /// pass.
     found: Vec<LostWay>,
     before: Vec<LostWay>,
 }
@@ -301,7 +306,7 @@ impl Ways {
             sessions: lost.sessions,
             host: lost.host.to_string(),
         };
-        // VPN clients are reached through whichever node serves their tunnel.
+        // Ignore the tunnel zone, because VPN clients are reached through whichever node serves their tunnel.
         all.iter().filter(|lost| names.zone_name(lost.zone) != TUNNEL_ZONE).map(lack).collect()
     }
 }

@@ -21,8 +21,8 @@ enum Carrier {
 pub(super) struct QuietPorts(BTreeMap<String, Carrier>);
 
 impl QuietPorts {
-    /// Updates the port's state, and returns true if it is still waiting for its first packet. `packets` is
-    /// the receive count since the daemon started.
+    /// Updates the port's state, and returns true if its carrier came up less than `QUIET_MAX` ago and it has
+    /// received nothing since. `packets` is the receive count since the daemon started.
     pub(super) fn is_quiet(&mut self, port: &str, is_up: bool, packets: u64, now: Instant) -> bool {
         let next = match (is_up, self.0.get(port)) {
             (false, _) => Carrier::Down,

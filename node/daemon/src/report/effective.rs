@@ -112,7 +112,7 @@ fn services(file: &PolicyFile, zone: &Zone) -> String {
     }
 }
 
-/// Returns the settings of `[gateway]` and its auth groups. Users are only counted.
+/// Returns the settings of `[gateway]`, its auth groups and its RADIUS servers. Users are only counted.
 fn gateway(settings: &GatewaySettings, written: &toml::Table) -> Vec<Setting> {
     let GatewaySettings { group, port, inside, certificate: _, auth_groups, users, radius } = settings;
     let mut all = Vec::new();

@@ -106,8 +106,8 @@ fn heir(group: &GroupShow) -> Option<&GroupNode> {
     able.min_by_key(|it| (!it.in_sync, graves(it), !it.lacks.is_empty(), Reverse(it.priority)))
 }
 
-/// Returns the readiness issues of the failover target that the active node does not have. Ignores a monitor
-/// that failed recently but has recovered.
+/// Returns the readiness issues of the failover target that the active node does not have. Ignores a health
+/// monitor that failed recently but has recovered.
 fn beside_holder(group: &GroupShow, heir: &GroupNode) -> Vec<Lack> {
     let holder = group.nodes.iter().find(|it| Some(&it.node) == group.holder.as_ref());
     let mut lacks = lacks_beside(&heir.lacks, holder.map_or(&[], |it| &it.lacks));
@@ -120,7 +120,8 @@ pub(crate) fn in_sync(view: Option<&ClusterView>) -> Vec<u64> {
     view.map_or(Vec::new(), |view| view.in_sync().iter().map(|boot| boot.node.into()).collect())
 }
 
-/// Reports whether the cluster survives the loss of any one member.
+/// Reports whether forwarding survives the loss of any one of `members`. A loss of quorum does not count as a
+/// problem.
 pub(crate) fn failover(members: &[MemberImpact]) -> Failover {
     let problems: Vec<String> = members
         .iter()
@@ -267,7 +268,7 @@ mod tests {
                 "if a failed, node b would take over group 1 but is not ready: port guest has no carrier"
             ]
         );
-        // Issues that both nodes share, and past failures, do not count.
+        // Issues that both nodes share, and monitors that have recovered from a failure, do not count.
         of_b.groups[0].nodes[0].lacks = vec![no("inside"), no("guest")];
         assert_eq!(says(&of_b), [""; 0]);
         of_b.groups[0].nodes[0].lacks.clear();

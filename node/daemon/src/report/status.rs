@@ -159,7 +159,8 @@ impl Node {
             .iter()
             .filter_map(|port| Some(format!("port {}: {}", port.name, port.note.as_ref()?)));
         let of_zones = policy.iter().filter_map(|p| p.zones_without_port(&self.core.config.ports));
-        // A cluster reports its own commit-confirm state.
+        // Only a standalone node needs this note, because a member's cluster status includes the
+        // commit-confirm state.
         let trial = self.trial.note().filter(|_| cluster.is_none());
         let of_services = policy.iter().filter_map(|p| p.open_zones(&self.core.config.ports));
         let of_forwards =
@@ -220,14 +221,14 @@ impl Node {
         }
     }
 
-    /// The liveness probe, which passes if all workers respond.
+    /// Runs the liveness probe, which passes if all workers respond.
     pub(crate) fn livez(&self) -> api::HealthProbe {
         let problems = self.dead_workers();
         api::HealthProbe { ok: problems.is_empty(), problems }
     }
 
-    /// Returns a problem message if this non-member cannot work without a cluster: it is a witness, or has no
-    /// policy.
+    /// Returns a problem message if this node, which is not in a cluster, cannot work without one: it is a
+    /// witness, or has no policy.
     fn no_cluster(&self) -> Option<String> {
         if self.is_witness() {
             Some("this witness is not in a cluster; run `tidegate cluster join TOKEN`".to_owned())
@@ -243,8 +244,10 @@ impl Node {
         }
     }
 
-    /// The readiness probe. A node needs an active policy (for a member, the committed one), ports that are
-    /// up, live workers and current routes. A witness fails only on a problem with its membership.
+    /// Runs the readiness probe. A node needs an active policy (for a member, the committed one), ports that
+    /// are up, live workers and current routes. A member must also be in sync and have finished comparing
+    /// itself with its peers, and its readiness issues count if another node is in better condition. A
+    /// witness fails only on a problem with its membership.
     pub(crate) fn readyz(&self) -> api::HealthProbe {
         let mut problems = self.dead_workers();
         match self.core.membership.cluster() {
@@ -303,8 +306,8 @@ impl Node {
         }
     }
 
-    /// Describes this node's readiness issues, except those already reported for its ports and its Raft
-    /// store.
+    /// Describes this node's readiness issues. Omits those about a port that is down, is not forwarding or
+    /// has received nothing yet, and a failed Raft store.
     fn lacks_in_words(&self) -> Vec<String> {
         let mut lacks = readiness::lacks(self);
         lacks.retain(|it| {
@@ -407,7 +410,7 @@ fn port_problems(ports: &api::PortList, of: fn(&api::PortShow) -> bool) -> impl 
         let Some(problem) = &p.problem else { return format!("port {} is still being initialised", p.name) };
         match &p.state {
             PortState::Up => format!("port {}: {problem}", p.name),
-            // `absent` also covers an interface that exists and is not open.
+            // `absent` also covers an interface that exists but that the dataplane has not opened.
             PortState::Absent if p.interface.is_some() => {
                 format!("Tidegate cannot attach to port {}: {problem}", p.name)
             }

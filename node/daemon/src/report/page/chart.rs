@@ -10,7 +10,7 @@ const HEIGHT: f64 = 400.0;
 /// Number of colours in the style sheet. Further curves reuse them with dashed lines.
 const COLOURS: usize = 8;
 
-/// The time range that is shown.
+/// The time range that the charts show.
 pub(super) struct Window {
     pub(super) span: LoadSpan,
     pub(super) now_unix_s: u64,
@@ -26,7 +26,7 @@ impl Window {
         (ago_s <= length_s && unix_s <= self.now_unix_s + step_s).then(|| WIDTH - ago_s * WIDTH / length_s)
     }
 
-    /// Returns the non-empty steps that fall within the window.
+    /// Returns the load samples (steps) that fall within the window and have a non-zero duration.
     pub(super) fn steps<'a>(&self, steps: &'a [LoadStep]) -> impl Iterator<Item = &'a LoadStep> {
         steps.iter().filter(|step| step.ms > 0 && self.x(step.unix_s).is_some())
     }

@@ -9,7 +9,7 @@ use tidegate_dataplane::drops::DropReason;
 
 /// Number of drop reasons that get their own curve. The others share one.
 const REASONS: usize = 5;
-/// Colour index of the shared curve.
+/// Colour index of the curve that sums up all other drop reasons.
 const GREY: usize = 7;
 
 /// One node's load history.

@@ -25,7 +25,8 @@ use tidegate_api::moment::{rfc3339_s, unix_ms};
 use tidegate_api::{ClusterOccupancy, EventKind, EventList, EventShow, GroupList, LoadSpan, Status};
 
 const STYLE: &str = include_str!("page.css");
-/// Number of events per member that are searched for changes of active node.
+/// Number of recent events requested from each member. The page searches them for changes of active node, and
+/// lists the newest.
 pub(crate) const EVENTS: usize = 100;
 /// Number of events listed on the page.
 const EVENTS_SHOWN: usize = 15;
@@ -35,7 +36,7 @@ struct Facts<'a> {
     status: Status,
     groups: GroupList,
     occupancy: ClusterOccupancy,
-    /// The last successful drill on this node.
+    /// The last successful drill that this node coordinated.
     proven: Option<PassedDrill>,
     nodes: &'a [NodeLoad],
     events: EventList,

@@ -9,7 +9,7 @@ use tidegate_api::{ClusterOccupancy, GroupRole, GroupShow, MemberRole, Status};
 
 /// Maximum number of addresses listed in a group's box.
 const ADDRESSES: usize = 6;
-/// Above this number of group and member pairs, lines are drawn only to active nodes.
+/// If the number of groups times the number of members exceeds this, lines are drawn only to active nodes.
 const PAIRS_MAX: usize = 24;
 
 /// The data for one member's box.
