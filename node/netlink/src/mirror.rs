@@ -28,8 +28,8 @@ use tidegate_dataplane::route::{PortId, Snapshot};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-/// After a reread, the mirror pauses for this multiple of the time that it took, so large tables are read
-/// less often.
+/// After handling a change, the mirror defers the next one for this multiple of the time that rereading and
+/// publishing took, so large tables are read less often.
 const READ_SHARE: u32 = 5;
 /// Interval between unconditional full dumps.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
@@ -53,7 +53,8 @@ pub struct MirrorStatus {
     pub error: Option<String>,
     /// Number of full rereads after lost events or a broken connection.
     pub resyncs: u64,
-    /// Number of times that the periodic audit found a change for which there was no event.
+    /// Number of times that the periodic full dump found a change, other than to a neighbour, for which there
+    /// was no netlink event.
     pub audit_finds: u64,
 }
 
@@ -101,7 +102,7 @@ impl MirrorHandle {
         }
     }
 
-    /// Marks several ports as open in a single update.
+    /// Marks several ports as open, each on the given ifindex, in a single update.
     pub fn set_opened(&self, ports: &[(PortId, u32)]) {
         if !ports.is_empty() {
             lock(&self.inputs).open.extend(ports.iter().copied());
@@ -326,8 +327,8 @@ impl KernelMirror {
         Ok(())
     }
 
-    /// Publishes the current state. A change that does not affect forwarding, such as a neighbour becoming
-    /// stale, keeps the snapshot and its generation.
+    /// Publishes the current state. A change that does not affect forwarding keeps the snapshot and its
+    /// generation. If only the list of stale neighbours changed, subscribers are not notified.
     fn publish(&mut self) {
         let mut derived = {
             let inputs = lock(&self.inputs);

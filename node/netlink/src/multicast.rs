@@ -35,8 +35,8 @@ pub(super) async fn routes(reader: &Handle) -> Result<Vec<KernelMulticast>, rtne
     Ok(all)
 }
 
-/// Parses a multicast route. Returns `None` for other messages and for entries that a daemon has not resolved
-/// yet.
+/// Parses a multicast route. Returns `None` for other messages, for groups that are never routed, and for
+/// entries that the multicast routing daemon has not resolved yet.
 fn route(message: &RouteMessage) -> Option<KernelMulticast> {
     let v4 = match u8::from(message.header.address_family) {
         128 => true,
@@ -70,7 +70,7 @@ fn ip(address: &RouteAddress, v4: bool) -> Option<IpAddr> {
 }
 
 /// Merges the multicast routes. Configured routes precede the kernel's, and within each part source-specific
-/// routes come first.
+/// routes come first. Skips kernel routes whose incoming interface is not a configured port.
 pub(super) fn ways(
     configured: &[MulticastConfig],
     kernel: &[KernelMulticast],

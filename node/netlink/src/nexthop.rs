@@ -124,7 +124,8 @@ impl NexthopQuery {
         Ok((NexthopQuery(handle), changes))
     }
 
-    /// Returns all objects by id. The result is empty before Linux 5.3, which introduced them.
+    /// Returns all objects by id. Errors that the kernel returns are ignored, so the result is empty before
+    /// Linux 5.3, which introduced nexthop objects.
     pub(super) async fn read(&self) -> Result<BTreeMap<u32, NextHopObject>, MirrorError> {
         let mut request =
             NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(NexthopMessage::Get));

@@ -14,8 +14,8 @@ const DELAY_S: u64 = 1;
 /// Number of unicast probes, and of the multicast probes that follow. The kernel's defaults are 3 and 0.
 const PROBES: [u64; 2] = [1, 2];
 
-/// Shortens an interface's neighbour timers. `root` is `/proc/sys/net`. Failures are ignored, because they
-/// only slow detection.
+/// Shortens an interface's neighbour timers and adjusts its probe counts. `root` is `/proc/sys/net`. Failures
+/// are ignored, because they only slow the detection of a changed MAC address.
 pub fn quicken(root: &Path, interface: &str) {
     for family in ["ipv4", "ipv6"] {
         let dir = root.join(family).join("neigh").join(interface);

@@ -82,7 +82,8 @@ pub(super) fn table(message: &RouteMessage) -> u32 {
     long.unwrap_or(u32::from(message.header.table))
 }
 
-/// Parses a route, or returns `None` if it is not in one of `tables`.
+/// Parses a route. Returns `None` if it is not in one of `tables`, is a cached (cloned) or multicast route,
+/// or is neither IPv4 nor IPv6.
 pub(super) fn route(message: &RouteMessage, tables: &BTreeSet<u32>) -> Option<KernelRoute> {
     let (header, table) = (&message.header, table(message));
     if header.flags.contains(RouteFlags::Cloned) || !tables.contains(&table) {

@@ -30,22 +30,23 @@ use tokio::time::MissedTickBehavior;
 
 /// Minimum interval between resolution requests for one neighbour.
 const REPEAT: Duration = Duration::from_millis(250);
-/// Maximum number of recent requests tracked. Requests for other neighbours are dropped until entries expire.
+/// Maximum number of neighbours whose last resolution request is tracked for rate limiting. Requests for
+/// other neighbours are dropped until entries expire.
 const REMEMBERED_MAX: usize = 8_192;
 /// Capacity of the request queue. Excess requests are dropped, and the next packet triggers a new one.
 const QUEUE: usize = 1_024;
-/// Rate and burst size for confirming stale neighbours.
+/// Maximum number of stale neighbours probed per second, which is also the burst size.
 const CONFIRM_PER_S: usize = 256;
 /// Scans per second for stale neighbours that are in use.
 const LOOKS_PER_S: usize = 10;
 
 #[derive(Debug, Default)]
 pub struct ResolverStats {
-    /// Requests sent to the kernel for missing neighbours.
+    /// Requests queued for the kernel to resolve missing neighbours.
     pub requested: AtomicU64,
     /// Requests sent to confirm stale neighbours.
     pub confirmed: AtomicU64,
-    /// Requests dropped as duplicates or because of a limit.
+    /// Requests dropped as duplicates, because of a limit, or because the port has no interface.
     pub left_out: AtomicU64,
     /// Requests that the kernel refused.
     pub refused: AtomicU64,
@@ -105,15 +106,16 @@ impl Resolver {
         }
     }
 
-    /// Probes a neighbour now. If it does not answer, its entry becomes unusable.
+    /// Queues a probe of a neighbour, even if it answered recently. If it does not answer, its entry becomes
+    /// unusable. Permanent entries are left alone.
     pub fn confirm(&self, port: PortId, address: Addr) {
         if !self.request(port, address, Wish::Probe) {
             self.stats.left_out.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Installs a MAC address learned from another node, unless the local entry is reachable, incomplete,
-    /// failed or permanent.
+    /// Queues the installation of a MAC address learned from another node. The request has no effect if the
+    /// local entry is reachable, incomplete, failed, permanent or `noarp`.
     pub fn enter(&self, port: PortId, address: Addr, mac: Mac) {
         if !self.request(port, address, Wish::Enter(mac)) {
             self.stats.left_out.fetch_add(1, Ordering::Relaxed);
@@ -212,8 +214,9 @@ enum AskError {
     Broken,
 }
 
-/// Sends the request to the kernel, unless the entry is permanent. Since Linux 5.16, `NTF_USE` would turn a
-/// permanent entry into a dynamic one. The mirror may lag slightly, but soon learns of such an entry.
+/// Reads the neighbour's entry from the kernel, and then applies `wish` unless the entry is permanent or
+/// `noarp`. Since Linux 5.16, `NTF_USE` would turn a permanent entry into a dynamic one. The mirror may lag
+/// slightly, but soon learns of such an entry.
 async fn ask(handle: &mut Handle, link: u32, address: IpAddr, wish: Wish) -> Result<(), AskError> {
     use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
     let mut message = NeighbourMessage::default();
@@ -252,7 +255,7 @@ async fn ask(handle: &mut Handle, link: u32, address: IpAddr, wish: Wish) -> Res
     request(handle, wish, NLM_F_REQUEST | NLM_F_CREATE | NLM_F_REPLACE | NLM_F_ACK).await.map(drop)
 }
 
-/// Sends a request and returns the kernel's reply, or `None` for a plain acknowledgement.
+/// Sends a request and returns the kernel's reply, or `None` if there is only an acknowledgement or no reply.
 async fn request(
     handle: &mut Handle,
     message: RouteNetlinkMessage,

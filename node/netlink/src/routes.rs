@@ -16,7 +16,8 @@ pub(super) const MAIN: u32 = 254;
 pub(super) const LOCAL: u32 = 255;
 /// Number of the table that makes tunnel prefixes unreachable for local packets. Forwarding ignores it.
 pub(super) const UNREACHABLE: u32 = 7400;
-/// Maximum number of routes that get their own note. The rest are only counted.
+/// Maximum number of unusable routes that get their own message in `KernelRoutes::notes`. The rest are only
+/// counted.
 const NAMED: usize = 8;
 
 /// The routing tables and rules, converted for the dataplane.
@@ -135,7 +136,8 @@ fn note(route: &KernelRoute, why: &str) -> String {
 }
 
 /// Returns a note if no next hop of the route is on a configured port, so that its packets are dropped.
-/// Connected routes, such as a management subnet, need no note.
+/// Returns `None` for connected routes, such as a management subnet, and for routes that give only the id of
+/// a nexthop object.
 fn note_no_port(kernel: &Kernel, route: &KernelRoute, way: &Route) -> Option<String> {
     let Route::Via(hops) = way else { return None };
     if route.connected || hops.iter().any(|hop| hop.port.is_some()) {
@@ -202,8 +204,8 @@ fn hop(hop: &Hop, mtu: Option<u32>, by_link: &BTreeMap<u32, PortId>) -> NextHop 
     }
 }
 
-/// Converts the rules that can match packets received on a port. `tables` lists the kernel ids of the
-/// non-empty tables, in [`TableId`] order.
+/// Converts the rules that can match packets received on a port. `tables` lists the kernel ids of the main
+/// table and of the other non-empty tables, in [`TableId`] order.
 fn rules(
     kernel: &Kernel,
     by_link: &BTreeMap<u32, PortId>,
@@ -258,7 +260,8 @@ fn any(of_family: IpNet) -> IpNet {
     }
 }
 
-/// Converts a rule's action, or returns `None` if the rule has no effect.
+/// Converts a rule's action, or returns `None` if the rule has no effect: it is a `nop`, or its table is not
+/// in `tables`.
 fn then(rule: &KernelRule, tables: &[u32]) -> Option<Then> {
     match rule.action {
         RuleAction::Nothing => None,

@@ -12,10 +12,10 @@ use tidegate_dataplane::route::{
 
 /// MAC addresses at the two ends of the virtual tunnel port.
 pub const TUNNEL_MACS: [Mac; 2] = [Mac([2, 0x74, 0x67, 0, 0, 1]), Mac([2, 0x74, 0x67, 0, 0, 2])];
-/// The placeholder next hop for all clients.
+/// The placeholder next hop for all VPN clients whose tunnels terminate on this node.
 const CLIENTS: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
 
-/// How clients are reached from this node.
+/// How VPN clients are reached from this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum WayToTunnels {
     /// No node serves the tunnels, or that node is unreachable.
@@ -37,7 +37,7 @@ pub enum WayToTunnels {
 /// The VPN gateway's state that affects forwarding.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TunnelRoutes {
-    /// Prefixes of clients and peers, with their tunnel's zone and MTU. The longest match wins.
+    /// Prefixes of VPN clients and WireGuard peers, with their tunnel's zone and MTU. The longest match wins.
     pub prefixes: Vec<(IpNet, TunnelEnd)>,
     /// The zone of tunnels that do not set their own.
     pub zone: Option<ZoneId>,
@@ -50,7 +50,8 @@ pub struct TunnelRoutes {
 }
 
 impl TunnelRoutes {
-    /// Fills in the serving node's MAC addresses from the known claims on virtual addresses.
+    /// Fills in the serving node's MAC addresses from `known`, which maps each virtual address to the MAC
+    /// address that was seen answering for it.
     pub(super) fn with_holders(mut self, known: &BTreeMap<(PortId, Addr), Mac>) -> TunnelRoutes {
         if let WayToTunnels::Through { port, holder, macs } = &mut self.way {
             *macs = holder.map(|address| known.get(&(*port, address?)).copied());
@@ -68,7 +69,7 @@ impl TunnelRoutes {
     }
 
     /// Adds the tunnel port and its neighbours to the snapshot, and the tunnel routes to `table`. Returns the
-    /// rules that select this table.
+    /// rules that select this table. Does nothing if there are no tunnel prefixes.
     pub(super) fn put_into(&self, b: &mut SnapshotBuilder, table: TableId) -> Vec<RoutingRule> {
         let Some(mtu) = self.prefixes.iter().map(|(_, end)| end.mtu).max() else { return Vec::new() };
         b.port(PortInfo {
@@ -115,7 +116,7 @@ impl TunnelRoutes {
                 }
             }
         };
-        // Drop silently, so that senders get no ICMP error while the gateway moves.
+        // Without a next hop, drop silently, so that hosts get no ICMP error while the gateway fails over.
         next_hop.map_or(Route::Blackhole, |gateway| {
             Route::Via(vec![NextHop {
                 port: Some(TUNNEL_PORT),
@@ -203,8 +204,8 @@ mod tests {
 
     #[test]
     fn a_peer_has_its_own_zone_on_all_nodes_and_its_own_mtu() {
-        // Fails if a peer's own zone or MTU is ignored, or if the node that relays its packets puts it in a
-        // different zone.
+        // Fails if a WireGuard peer's own zone or MTU is ignored, or if the node that relays its packets puts
+        // it in a different zone.
         let here = snapshot(&derived(WayToTunnels::Here), 1);
         let of = |snapshot: &Snapshot, host| way_to(snapshot, host).map(|way| (way.zone, way.mtu));
         assert_eq!(of(&here, "10.99.0.7"), Some((Some(TUNNELS), 1280)));

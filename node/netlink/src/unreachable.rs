@@ -35,7 +35,8 @@ pub struct UnreachableRoutes {
 }
 
 impl UnreachableRoutes {
-    /// Returns the routes that make `prefixes` unreachable, except for the parts in `exempt`.
+    /// Returns the routes that make `prefixes` unreachable, except for each network in `exempt` that lies
+    /// entirely within one of them.
     pub fn new(prefixes: &[IpNet], exempt: &[IpNet]) -> UnreachableRoutes {
         let prefixes: Vec<IpNet> = IpNet::aggregate(&prefixes.to_vec());
         let mut routes: BTreeMap<IpNet, RouteKind> =
@@ -48,7 +49,7 @@ impl UnreachableRoutes {
         UnreachableRoutes { routes, rules }
     }
 
-    /// Returns the routes and rules that the kernel has.
+    /// Returns the routes and rules of this module that are currently installed in the kernel.
     pub(super) fn installed(kernel: &Kernel) -> UnreachableRoutes {
         let routes = kernel.routes.iter().filter(|route| route.table == TABLE);
         let is_ours = |rule: &&KernelRule| {
@@ -78,7 +79,8 @@ impl UnreachableRoutes {
         })
     }
 
-    /// Adds before it deletes, so that a prefix in both the old and the new set is never reachable in between.
+    /// Updates the kernel's routes and rules to match these. Adds routes before deleting any, so that an
+    /// address in both the old and the new set is never reachable in between.
     async fn reconcile(&self, handle: &Handle) -> Result<(), MirrorError> {
         let before: UnreachableRoutes = read_installed(handle).await?;
         // Exemptions first: the cluster's own connections may depend on them.
@@ -132,7 +134,8 @@ async fn read_installed(handle: &Handle) -> Result<UnreachableRoutes, MirrorErro
     Ok(UnreachableRoutes::installed(&kernel))
 }
 
-/// In a deletion, `Unspec` matches any type or protocol.
+/// Builds the message that adds or deletes a route in the table of unreachable prefixes. In a deletion,
+/// `Unspec` matches any type or protocol.
 fn route_message(prefix: IpNet, kind: RouteType, protocol: RouteProtocol) -> RouteMessage {
     let (family, destination): (AddressFamily, RouteAddress) = match prefix {
         IpNet::V4(prefix) => (AddressFamily::Inet, RouteAddress::Inet(prefix.network())),

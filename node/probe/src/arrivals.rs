@@ -38,7 +38,7 @@ impl Arrivals {
         self.runs.get(&run).map_or(0, |(count, _)| *count)
     }
 
-    /// Returns true if the server monitors this port.
+    /// Returns true if `port` is one of the denied ports on which the server counts arrivals.
     pub(crate) fn listens(&self, port: u16) -> bool {
         self.ports.contains_key(&port)
     }

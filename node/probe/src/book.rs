@@ -10,7 +10,7 @@ use tidegate_api::{Gaps, ProbeReport, Version};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProbeBook {
     server: String,
-    /// Interval between the chunks of a flow.
+    /// Interval between the requests (chunks) that each flow sends.
     every: Duration,
     flows: Vec<FlowBook>,
     denied: Denied,
@@ -68,7 +68,8 @@ impl ProbeBook {
         self.flows.iter_mut().for_each(FlowBook::end);
     }
 
-    /// Returns the report. Counts cover the whole run, and gaps cover the time from `since`.
+    /// Returns the report. Counts cover the whole run. The longest gaps between replies cover the time from
+    /// `since`.
     pub(crate) fn report(&self, now: Duration, since: Duration) -> ProbeReport {
         let flows: Vec<_> = self.flows.iter().map(|flow| flow.report(now, since)).collect();
         let unwatched = self.denied.ports.iter().filter(|(_, listens)| *listens == Some(false));
@@ -90,10 +91,12 @@ impl ProbeBook {
 /// Statistics on traffic that the policy should deny.
 #[derive(Clone, Debug, Default)]
 struct Denied {
-    /// Each port and whether the server listens on it, or `None` until the server has answered.
+    /// Each denied port and whether the probe server listens on it, or `None` until the server has answered
+    /// for that port.
     ports: Vec<(u16, Option<bool>)>,
     sent: u64,
-    /// The start time of the latest server instance, and its arrival count.
+    /// The start time of the latest probe server instance in Unix milliseconds, and its count of this
+    /// client's arrivals on denied ports.
     server: (u64, u32),
     /// Arrivals counted by earlier server instances.
     before: u64,
@@ -120,7 +123,7 @@ impl Denied {
     }
 }
 
-/// Returns the percentiles of the gaps, by the nearest-rank method.
+/// Returns the median, 99th percentile and maximum of the flows' longest gaps, by the nearest-rank method.
 fn gaps(mut all: Vec<f64>) -> Gaps {
     all.sort_by(f64::total_cmp);
     let at = |percent: usize| all.get((all.len() * percent).div_ceil(100).max(1) - 1).copied();

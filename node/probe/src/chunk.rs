@@ -5,7 +5,8 @@
 
 /// Size of a request and of its reply.
 pub(crate) const CHUNK_BYTES: usize = 256;
-/// A reply with more wrong bytes than this is not the expected chunk: it is a neighbouring chunk or garbage.
+/// A reply with more wrong bytes than this is not a corrupted copy of the expected chunk: it has another
+/// sequence number or is garbage.
 const WRONG_MAX: usize = CHUNK_BYTES / 2;
 
 /// An encoded chunk.
@@ -86,7 +87,7 @@ impl ProbeAsk {
         sent[ANSWER].copy_from_slice(&back[ANSWER]);
         let answer = ProbeAnswer::read(back);
         let wrong = if sent == *back { 0 } else { sent.iter().zip(back).filter(|(a, b)| a != b).count() };
-        // A bad checksum does not show how many of the server's bytes are wrong, so count one.
+        // A bad checksum does not show how many bytes of the server's fields are wrong, so count one.
         match wrong + usize::from(answer.is_none()) {
             wrong if wrong > WRONG_MAX => Compared::Other,
             wrong_bytes => Compared::Back { wrong_bytes, answer },

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tidegate_api::DATAGRAM_LOST_S;
 
-/// See [`DATAGRAM_LOST_S`].
+/// Time after which an unanswered datagram counts as lost (see [`DATAGRAM_LOST_S`]).
 pub(crate) const LOST_AFTER: Duration = Duration::from_secs(DATAGRAM_LOST_S);
 
 /// The datagram accounting of one flow. Only the last few seconds of datagrams are kept.
@@ -52,8 +52,8 @@ impl Datagrams {
 
     /// Marks timed-out datagrams as lost, and returns their number.
     ///
-    /// Uses the time of the previous call, so that replies queued during a stall of this process are read
-    /// first.
+    /// Timeouts are measured against the time of the previous call instead of `now`, so that replies queued
+    /// during a stall of this process are read first.
     pub(crate) fn look(&mut self, now: Duration) -> u64 {
         let seen_until = std::mem::replace(&mut self.looked_at, now);
         let is_over = |sent_at: &Duration| *sent_at + LOST_AFTER <= seen_until;

@@ -60,7 +60,7 @@ pub(crate) struct FlowBook {
     datagrams: Datagrams,
     heard_at: Duration,
     gaps: Longest,
-    /// The end and duration of the last gap longer than `silent_after`.
+    /// The end time and duration of the last gap between replies that was longer than `silent_after`.
     silence: Option<(Duration, Duration)>,
 }
 
@@ -98,7 +98,8 @@ impl FlowBook {
         self.sent - 1
     }
 
-    /// Records that data arrived, which ends the current gap whatever its content.
+    /// Records that data arrived from the server, which ends the current gap between replies even if the data
+    /// is corrupted.
     pub(crate) fn hear(&mut self, now: Duration) {
         let lasted = self.gap(now);
         self.gaps.add(now, lasted);
@@ -162,7 +163,7 @@ impl FlowBook {
         self.datagrams.end();
     }
 
-    /// Returns the duration of the last silence, if it ended after `from`.
+    /// Returns the duration of the last gap longer than `silent_after`, if that gap ended after `from`.
     pub(crate) fn silence_since(&self, from: Duration) -> Option<Duration> {
         self.silence.filter(|(end, _)| *end > from).map(|(_, lasted)| lasted)
     }
@@ -192,7 +193,7 @@ impl FlowBook {
         }
     }
 
-    /// Returns the time since the last reply.
+    /// Returns the time since the last reply, or since the flow started if there was none.
     pub(crate) fn gap(&self, now: Duration) -> Duration {
         now.saturating_sub(self.heard_at)
     }

@@ -1,8 +1,9 @@
-//! Tracks the longest time span since any given moment, in bounded memory, for runs that last weeks.
+//! Tracks the longest time span (a gap between replies, or a stall) since any given moment, in bounded
+//! memory, for runs that last weeks.
 //!
 //! Only a span that is longer than all later ones can be a result. The list is therefore kept in decreasing
-//! order of duration: a new span removes the earlier ones that are not longer. Of `n` random spans, about `ln
-//! n` remain.
+//! order of duration: a new span removes the earlier ones that are not longer. Of `n` random spans, about
+//! ln(n) remain.
 
 use std::time::Duration;
 

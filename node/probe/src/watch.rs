@@ -23,7 +23,7 @@ struct SeenFlow {
 struct FlowGroup<'a> {
     count: usize,
     first: Option<&'a FlowBook>,
-    /// The shortest and longest gap among these flows.
+    /// The shortest and longest gap between replies among these flows.
     gaps: Option<(Duration, Duration)>,
 }
 
@@ -48,7 +48,7 @@ impl<'a> FlowGroup<'a> {
         }
     }
 
-    /// Formats a line, or returns `None` if the group is empty.
+    /// Formats a line by calling `line` with the first flow, or returns `None` if the group is empty.
     fn tell(&self, line: impl FnOnce(&'a FlowBook) -> String) -> Option<String> {
         self.first.map(line)
     }
@@ -114,8 +114,8 @@ fn span(duration: Duration) -> String {
     }
 }
 
-/// Returns a remark if this process stalled for at least half of the gap, which then says nothing about the
-/// network.
+/// Returns a remark if this process stalled for at least half of the group's longest gap between replies,
+/// which then says nothing about the network. Otherwise returns an empty string.
 fn own(book: &ProbeBook, group: &FlowGroup<'_>, now: Duration) -> String {
     let (_, longest) = group.gaps.unwrap_or_default();
     let paused = book.paused_max(now.saturating_sub(longest));

@@ -61,7 +61,7 @@ pub struct Tunnel {
     pub addresses: [Option<IpAddr>; 2],
     /// Traffic from the client and to the client.
     pub traffic: [Traffic; 2],
-    /// The time of the last packet on the node's clock, or 0 if there was none.
+    /// The time of the last packet in either direction, on the node's clock, or 0 if there was none.
     last_packet_ms: AtomicU64,
     /// The time of the last ICMP "too big" error.
     last_told_ms: AtomicU64,
@@ -101,10 +101,11 @@ impl Tunnel {
     }
 }
 
-/// All VPN tunnels on this node.
+/// All VPN tunnels on this node: the QUIC tunnels of clients, and the WireGuard device.
 pub struct Tunnels {
     started: Started,
-    /// The in-process port that exchanges inner packets with the workers. Set once the node has a gateway.
+    /// The in-process port that exchanges inner (plaintext) packets with the workers. Set once the node has a
+    /// gateway.
     port: OnceLock<Arc<ProcessPort>>,
     by_id: DashMap<TunnelId, Arc<Tunnel>>,
     by_address: DashMap<IpAddr, Arc<Tunnel>>,
@@ -160,7 +161,7 @@ impl Tunnels {
         self.by_id.get(&id).map(|tunnel| tunnel.clone())
     }
 
-    /// Returns a snapshot of all tunnels.
+    /// Returns a snapshot of all registered tunnels, which does not include WireGuard peers.
     pub fn all(&self) -> Vec<Arc<Tunnel>> {
         self.by_id.iter().map(|tunnel| tunnel.clone()).collect()
     }
@@ -251,8 +252,8 @@ impl Tunnels {
 }
 
 impl Tunnels {
-    /// Injects an ICMP error as if the client had sent it. The session then forwards it to the original
-    /// sender.
+    /// Injects an ICMP error as if the VPN client had sent it. The dataplane matches it to the session, and
+    /// forwards it to the host that sent the oversized packet.
     fn tell_sender(&self, tunnel: &Tunnel, error: &[u8]) {
         let Some(port) = self.port.get() else { return };
         let worker = tunnel.worker(port);

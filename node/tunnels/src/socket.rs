@@ -19,7 +19,7 @@ use tidegate_xdp::process_port::{FarEnd, ProcessPort};
 /// Maximum number of datagrams in one QUIC transmit.
 const SEGMENTS_MAX: usize = 32;
 
-/// The wakers of the tasks that wait to receive or send on the port.
+/// The wakers of the tasks that wait to receive or send on the in-process port to the workers.
 #[derive(Default)]
 pub struct SocketWakers {
     /// The newest socket's receive waker. A previous socket lives on briefly, until its clients have been
@@ -48,7 +48,8 @@ pub struct GatewaySocket {
     number: u16,
     /// A round-robin counter that selects the worker to poll first.
     turn: AtomicUsize,
-    /// The destination of the first datagram received, used as the source of transmits that specify none.
+    /// The destination address of the first datagram received, used as the source address of transmits that
+    /// specify none.
     own: OnceLock<IpAddr>,
 }
 
@@ -165,7 +166,7 @@ impl fmt::Debug for GatewaySocket {
     }
 }
 
-/// Waits until every worker's queue has space.
+/// Waits until at least a quarter of the ring to every worker is free.
 #[derive(Debug)]
 struct RoomPoller(Arc<GatewaySocket>);
 

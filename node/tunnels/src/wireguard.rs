@@ -15,7 +15,7 @@ use tidegate_xdp::process_port::{FarEnd, ProcessPort};
 use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 
-/// Interval of the peers' timers.
+/// Interval at which the WireGuard peers' timers are checked.
 const TICK: Duration = Duration::from_millis(100);
 
 /// This node's WireGuard gateway. Spawn `serve` to process datagrams and timers, call `start` to create the
@@ -26,7 +26,8 @@ pub struct WireGuard {
     drops: Arc<DropCounts>,
     /// Notified when datagrams arrive or handshake work is pending.
     work: Notify,
-    /// Sequence number of the latest change that must be replicated to other nodes.
+    /// Sequence number of the latest change to the WireGuard device's state that must be replicated to other
+    /// nodes.
     changes: watch::Sender<u64>,
 }
 
@@ -122,8 +123,8 @@ impl WireGuard {
         }
     }
 
-    /// Processes one batch from each worker and one handshake step. Returns true if more datagrams may be
-    /// queued.
+    /// Processes one batch of datagrams from each worker and one handshake step, using `room` as the buffer.
+    /// Returns true if more datagrams may be queued.
     fn pass(&self, port: &ProcessPort, room: &mut [u8]) -> bool {
         let mut batch = Batch { of: self, running: lock(&self.running), now: self.started.reading() };
         let mut has_more = false;

@@ -17,7 +17,7 @@ const CONNECTION_EVERY: Duration = Duration::from_secs(1);
 pub(super) async fn try_datagrams(shared: Arc<ProbeClientShared>, target: SocketAddr, socket: UdpSocket) {
     while !shared.is_ending() {
         shared.with(|book, _| book.send_denied());
-        // A local send error is as good as a denial.
+        // Ignore a local send error: as with a denial, the datagram does not reach the server.
         let _ = socket.send_to(&own(&shared).encode(), target).await;
         sleep(DATAGRAM_EVERY).await;
     }

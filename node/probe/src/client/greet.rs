@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 const ANSWER_MAX: Duration = Duration::from_secs(1);
 /// Delay after a failed attempt.
 const RETRY: Duration = Duration::from_millis(250);
-/// A flow index that no real flow uses.
+/// The flow index of the initial test request. No measured flow uses it.
 const FLOW: u32 = u32::MAX;
 
 /// Retries until one of the server's addresses answers over a protocol in the plan. Returns that address and

@@ -26,7 +26,8 @@ use tokio::time::{Instant, sleep};
 
 /// A flow counts as silent after this long without a reply, or after five send intervals if that is longer.
 const SILENT_AFTER: Duration = Duration::from_millis(250);
-/// Maximum wait for outstanding replies at the end. Later replies count as lost.
+/// Maximum wait for outstanding replies at the end of the run. UDP datagrams that are still unanswered then
+/// count as lost.
 const END_MAX: Duration = Duration::from_secs(3);
 /// File descriptors needed in addition to one per flow.
 const FILES_MORE: u64 = 256;
@@ -58,7 +59,7 @@ pub struct ProbePlan {
     pub udp: u16,
     /// Interval between the chunks of a flow.
     pub every: Duration,
-    /// Ports that the policy should deny.
+    /// Ports of the probe server that the firewall's policy should deny.
     pub denied: Vec<u16>,
     /// The address on which to serve the report over HTTP.
     pub report: Option<SocketAddr>,
@@ -147,12 +148,14 @@ impl ProbeClient {
         &self.plan
     }
 
-    /// Returns the report. Counts cover the whole run, and gaps cover the time from `since`.
+    /// Returns the report. Counts cover the whole run. The longest gaps between replies cover the time from
+    /// `since`, which is relative to the start of the probe.
     pub fn report(&self, since: Duration) -> ProbeReport {
         self.shared.with(|book, now| book.report(now, since))
     }
 
-    /// Returns messages about the events since the last call with this `watch`.
+    /// Returns messages about the flows that went silent, recovered, broke or received corrupted data since
+    /// the last call with this `watch`.
     pub fn look(&self, watch: &mut BookWatch) -> Vec<String> {
         self.shared.with(|book, now| watch.look(book, now))
     }
@@ -183,7 +186,8 @@ impl ProbeClientShared {
         self.ending.load(Relaxed)
     }
 
-    /// Builds a request. Successive requests cycle through the denied ports.
+    /// Builds a request. Successive requests ask about each denied port in turn, to learn whether the server
+    /// listens on it.
     fn ask(&self, flow: usize, number: u64) -> ProbeAsk {
         let port = match self.denied.len() as u64 {
             0 => 0,

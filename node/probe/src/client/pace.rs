@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 const CATCH_UP: Duration = Duration::from_millis(5);
 /// Sampling interval for stall detection.
 const TURN: Duration = Duration::from_millis(5);
-/// Shorter delays are timer jitter.
+/// Minimum delay that counts as a stall. Shorter delays are timer jitter.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// The send timer of one flow.
@@ -31,7 +31,8 @@ impl FlowPace {
     }
 }
 
-/// Records the stalls of this process, because gaps during a stall say nothing about the network.
+/// Records the stalls of this process, because a gap between replies during a stall says nothing about the
+/// network.
 pub(super) async fn note_pauses(shared: Arc<ProbeClientShared>) {
     loop {
         let before = Instant::now();

@@ -39,7 +39,7 @@ pub(super) async fn listen(
         .fallback(async || error(StatusCode::NOT_FOUND, "no such path; use /v1/probe or /livez"))
         .with_state(shared);
     Ok(async move {
-        // Never signalled: the task is cancelled when the client is dropped.
+        // The stop channel is never signalled: the task is cancelled when the client is dropped.
         let (_alive, stop) = watch::channel(false);
         serve(Listener::Metrics(listener), router, stop).await;
     })

@@ -13,7 +13,8 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of chunks in flight. A stalled stream stops sending here, which bounds its memory.
+/// Maximum number of chunks in flight. A stalled connection stops sending at this limit, which bounds its
+/// memory.
 const UNANSWERED_MAX: u64 = 256;
 /// Connect timeout, long enough for two lost SYNs and a third that arrives.
 const CONNECT_MAX: Duration = Duration::from_secs(4);

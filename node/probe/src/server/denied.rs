@@ -9,8 +9,8 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Maximum number of connections that have not identified their client yet. Further ones count as
-/// unidentified.
+/// Maximum number of connections per denied port that have not identified their client yet. Further ones are
+/// closed and count as arrivals from an unknown client.
 const CALLERS_MAX: usize = 64;
 /// Timeout for a connection's first chunk, which identifies the client.
 const SAY_MAX: Duration = Duration::from_secs(5);

@@ -93,7 +93,7 @@ impl Server {
         self.listen
     }
 
-    /// Returns the counters since startup.
+    /// Returns the number of open connections and the counters since startup.
     pub fn report(&self) -> ProbeServer {
         let denied = self.shared.arrivals().ports().map(|(port, seen)| ProbeDenied { port, seen }).collect();
         ProbeServer {

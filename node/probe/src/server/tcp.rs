@@ -25,7 +25,7 @@ pub(super) async fn serve(listener: TcpListener, shared: Arc<ProbeServerShared>)
                 let shared = shared.clone();
                 connections.spawn(async move {
                     shared.connections.fetch_add(1, Relaxed);
-                    // The client reports connection errors.
+                    // Ignore connection errors, because the client reports them.
                     let _ = echo(stream, &shared).await;
                     shared.connections.fetch_sub(1, Relaxed);
                 });
