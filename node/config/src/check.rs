@@ -70,7 +70,8 @@ pub(super) fn is_of_root(key: &str, value: &DeValue<'_>) -> bool {
     }
 }
 
-/// Validates all sections and builds the configuration. Problems are reported to `r`.
+/// Validates all sections and builds the configuration. Problems are reported to `r`. The result may be
+/// `Some` despite errors, so the caller must also check `r`.
 pub(super) fn check(path: &Path, document: &DeTable<'_>, r: &mut Reporter<'_>) -> Option<Config> {
     let root = Section::open(document, 0, "the configuration".to_owned(), ROOT, r);
     let node = root.section("node", "node", NODE, r);

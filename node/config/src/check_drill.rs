@@ -4,7 +4,7 @@ use super::DRILL_WORDS;
 use tidegate_policy::reader::{Section, TableKeys};
 use tidegate_policy::report::Reporter;
 
-/// The only drill action that is allowed by default, because it loses no packets.
+/// The only drill action that is allowed if `drill.allow` is not set, because a switchover loses no packets.
 const ALLOWED: &str = "switchover";
 
 const DRILL: TableKeys = TableKeys::new(&["allow"]);

@@ -5,7 +5,7 @@ use std::path::Path;
 use tidegate_policy::reader::{Section, TableKeys, at};
 use tidegate_policy::report::Reporter;
 
-/// The default and the maximum timeout for the command, in seconds.
+/// The default and the maximum timeout for the notify command, in seconds.
 const TIMEOUT_S: (u32, u32) = (30, 600);
 /// Maximum number of entries in `command`, including the program.
 const WORDS_MAX: usize = 64;

@@ -6,7 +6,8 @@ use tidegate_policy::place::quote;
 use tidegate_policy::reader::{Section, TableKeys};
 use tidegate_policy::report::Reporter;
 
-/// The default and the maximum time that a node keeps forwarding during shutdown, in seconds.
+/// The default and the maximum time that a node keeps forwarding at shutdown after it has removed the ready
+/// file, in seconds.
 const LINGER_S: (u32, u32) = (3, 60);
 
 const READY: TableKeys = TableKeys::new(&["file", "linger_s"]);

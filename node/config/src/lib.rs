@@ -68,8 +68,8 @@ pub const FRAMES_TOTAL_MAX: u32 = 4_194_304;
 pub const FRAGMENT_DATAGRAMS_RANGE: std::ops::RangeInclusive<u32> = 64..=262_144;
 /// Valid range for the fragment reassembly timeout.
 pub const FRAGMENT_TIMEOUT_MS_RANGE: std::ops::RangeInclusive<u32> = 100..=60_000;
-/// Maximum number of frames per worker if `frames.per_worker` is not set, regardless of the number of
-/// sockets.
+/// Upper limit for the automatically chosen number of frames per worker, which is used if `frames.per_worker`
+/// is not set and otherwise grows with the number of AF_XDP sockets.
 pub const FRAMES_UNWRITTEN_MAX: u32 = 65_536;
 
 /// Valid values in `drill.allow`: `switchover` and the names of the injectable faults.
@@ -163,7 +163,8 @@ pub struct PortConfig {
     pub name: String,
     pub zone: String,
     pub select: Select,
-    /// Whether received frames may have partial checksums.
+    /// Whether received frames may have partial checksums, as sent by a local container or VM with checksum
+    /// offload.
     pub partial_checksums: PartialChecksumsConfig,
 }
 
@@ -201,11 +202,11 @@ pub struct MulticastConfig {
 /// The `partial_checksums` setting of an interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PartialChecksumsConfig {
-    /// The daemon chooses the setting for the interface.
+    /// The default. Equivalent to `On`.
     Auto,
     /// Frames may carry only the pseudo-header sum, and Tidegate completes the checksum.
     On,
-    /// Every frame carries a full checksum.
+    /// Every frame must carry a full checksum. Frames with a partial checksum are dropped.
     Off,
 }
 
@@ -235,14 +236,15 @@ pub struct WorkersConfig {
     pub cpus: Option<Vec<u16>>,
     /// Time for which an idle worker busy-polls before it sleeps, in microseconds.
     pub spin_us: u32,
-    /// If true, CPUs that have recently received packets are prevented from halting.
+    /// If true, CPUs that have recently received packets are kept out of their idle states, to reduce
+    /// latency.
     pub keep_awake: bool,
 }
 
 /// The `[frames]` section, which configures the packet buffers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FramesConfig {
-    /// Number of frames per worker. If `None`, it is derived from the worker's sockets.
+    /// Number of frames per worker. If `None`, it is derived from the worker's AF_XDP sockets.
     pub per_worker: Option<u32>,
     /// Frame size: 2048 or 4096.
     pub size_bytes: u32,

@@ -22,8 +22,9 @@ pub fn now_unix_s() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64
 }
 
-/// Like [`check`], but for a policy that has already been accepted: the cluster has committed it, or the node
-/// starts with it.
+/// Checks a policy that has already been accepted: the cluster has committed it, or the node starts with it.
+/// Unlike [`check`], this skips the expiry checks, and only warns about errors that an earlier release
+/// accepted.
 pub fn check_agreed(name: &str, text: &str) -> CheckedPolicy {
     sorted(tidegate_policy::check_agreed(text, name))
 }

@@ -39,8 +39,8 @@ pub fn udp_ports() -> impl Iterator<Item = u16> {
     sockets(proto::UDP).into_iter().filter(Socket::waits).map(|socket| socket.local.port())
 }
 
-/// Returns a warning for each destination NAT rule that forwards a port of an interface address on which a
-/// local program is listening.
+/// Returns a warning for each destination NAT rule that forwards a port of an interface address while a local
+/// program listens on that port at the wildcard address.
 pub fn in_the_way(name: &str, file: &PolicyFile) -> Vec<Diagnostic> {
     let own = |nat: &&DestinationNat| nat.of_interfaces && nat.address.is_some() && !nat.ports.is_empty();
     let forwards: Vec<&DestinationNat> = file.destination_nat.iter().filter(own).collect();

@@ -18,7 +18,7 @@ fn keys(errors: &dyn Fn(&str) -> String, text: &str) -> Vec<String> {
 fn add(snapshot: &mut Snapshot, errors: &dyn Fn(&str) -> String, text: &str, path: &str) {
     for key in keys(errors, text) {
         snapshot.add(if path.is_empty() { "(top)" } else { path.trim_end_matches('.') }, &key);
-        // These tables are only parsed if `[gateway]` is present.
+        // The policy's `auth_group`, `user` and `radius` tables are only parsed if `[gateway]` is present.
         let before = if path.is_empty() && ["auth_group", "user", "radius"].contains(&&*key) {
             "[gateway]\n"
         } else {

@@ -34,8 +34,8 @@ use tidegate_sync_net::cluster::Cluster;
 
 /// Time to wait for members to enforce a revision before they are reported as late.
 const ENFORCE_MAX: Duration = Duration::from_secs(10);
-/// Timeout for the first enforcement poll. It is short, because an unreachable member uses up the entire
-/// timeout.
+/// Timeout for the first poll of whether the members enforce a revision. It is short, because an unreachable
+/// member uses up the entire timeout.
 const ENFORCE_LOOK: Duration = Duration::from_millis(250);
 /// Time to wait for this node's replica of the cluster state to catch up with the leader's response.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
@@ -128,8 +128,9 @@ async fn fits_the_nodes(
     Ok(found)
 }
 
-/// Guards against accidental lockout: fails if `next` would prevent a client that is now connected to any
-/// node from reconnecting. `is_meant` (`--yes`) skips the check.
+/// Guards against accidental lockout: fails if the policy `next` would prevent a client that is now connected
+/// to a node from reconnecting. Nodes that do not respond are not checked. `is_meant` (`--yes`) skips the
+/// check.
 async fn keeps_a_way_in(node: &Arc<Node>, next: &PolicyFile, is_meant: bool) -> Result<(), ApiError> {
     if is_meant || next.zones.iter().all(|zone| zone.services.is_none()) {
         return Ok(());

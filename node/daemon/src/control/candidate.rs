@@ -24,8 +24,8 @@ use tokio::time::{MissedTickBehavior, interval};
 
 /// Interval at which the evaluation counters are sent to the client.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of rules per line. Clients accept lines of up to 1 MiB, and a rule name has at most 200
-/// bytes.
+/// Maximum number of per-rule counters in one line of the response. Clients accept lines of up to 1 MiB, and
+/// a rule name has at most 200 bytes.
 const RULES_TOLD: usize = 4_000;
 
 pub(super) async fn watch(

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use tidegate_api::{ClearReply, ClearRequest, NodeCleared, SessionQuery, SessionShow};
 use tidegate_dataplane::engine::{Children, Engine, SessionFilter};
 
-/// Number of slots that a worker clears per command. The engine's event queue has enough capacity for one
-/// slice.
+/// Number of session slots that a worker scans and clears per command. The engine's event queue has enough
+/// capacity for the events of one such slice.
 const CLEAR_SLICE: u32 = 1_024;
 
 /// Clears sessions on this node on behalf of another member.
@@ -21,7 +21,7 @@ pub(super) async fn clear_own(node: Arc<Node>, request: ClearRequest) -> Answer<
     Ok(clear_meant(&node, &request, filter).await)
 }
 
-/// Performs this node's share of an operator's clear request.
+/// Clears the matching sessions that this node owns, or only counts them for a preview.
 pub(super) async fn clear_here(node: &Node, request: &ClearRequest) -> Result<ClearReply, ApiError> {
     let filter = meant(node, &request.query, ListScope::Owned)?;
     Ok(clear_meant(node, request, filter).await)

@@ -37,7 +37,8 @@ pub(super) fn member(node: &Node) -> Result<Cluster, ApiError> {
     Ok(node.core.membership.cluster().ok_or(FormError::NoMember)?)
 }
 
-/// Returns the latest cluster state and `true`. Without quorum, returns this node's local state and `false`.
+/// Returns the latest cluster state and `true`. If the read fails, for example without quorum, returns this
+/// node's local state and `false`.
 pub(super) async fn look(cluster: &Cluster) -> (Arc<ClusterState>, bool) {
     match cluster.read(READ_MAX).await {
         Ok(state) => (state, true),

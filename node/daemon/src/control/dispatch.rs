@@ -75,7 +75,7 @@ where
     }
 }
 
-/// A builder for the router that serves one kind of caller, `Who`.
+/// A builder for the router that serves one kind of caller, `Who`: operators or other cluster members.
 pub(super) struct Dispatch<Who> {
     router: Router<Arc<Node>>,
     who: PhantomData<fn(Who)>,
@@ -137,8 +137,8 @@ impl<Who> Dispatch<Who> {
             Sent::WithPolicy => (MethodFilter::POST, POLICY_BYTES_MAX),
         };
         let handler = async move |State(node): State<Arc<Node>>, request: Request| {
-            // Requests from members have no `Operator` extension. A member names the operator in the request
-            // itself.
+            // Requests from members have no `Operator` extension. If the handler needs the operator's name,
+            // such as for a drill, the request itself carries it.
             let by = request.extensions().get::<Operator>().cloned();
             let by = by.unwrap_or_else(|| Operator("another member".to_owned()));
             match read::<Q>(request).await {

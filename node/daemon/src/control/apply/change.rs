@@ -36,12 +36,15 @@ fn revealed(in_force: Option<&str>, file: &str, text: Arc<str>) -> Result<Arc<st
     }
 }
 
-/// Returns the text to propose to the cluster: secrets are sealed, and the origin line is removed, because
-/// the text will get a new revision number. `is_meant` is true if the operator named the active revision with
-/// `--base`.
+/// Returns the text to propose to the cluster. Secrets are restored from their `hidden:` placeholders, and
+/// encrypted if the cluster supports that. The origin line, in which `policy export` names the source
+/// revision, is removed because the text will get a new revision number. If the policy is unchanged, returns
+/// the active text.
 ///
 /// # Errors
-/// Fails if the file was exported from an older revision and does not contain the changes made since.
+/// Fails if a placeholder's secret is not in the active policy. Also fails if the file was exported from an
+/// older revision and does not contain the changes made since, unless `is_meant` is true (the operator named
+/// the active revision with `--base`).
 pub(super) fn proposed(
     cluster: &Cluster,
     state: &ClusterState,
@@ -85,7 +88,9 @@ pub(super) fn ends_trial(state: &ClusterState, file: &str, text: &str) -> Option
     (pending.text.as_deref() != Some(text)).then_some(warning)
 }
 
-/// Returns true if `text`, which was exported at `origin`, is missing changes that were committed since.
+/// Returns true if `text`, which was exported at `origin`, is missing changes that were committed since. Also
+/// returns true if the history no longer has enough information to tell. Returns false for an export from
+/// another cluster.
 fn lacks(state: &ClusterState, origin: &Origin<'_>, now: &Revision, text: &str) -> bool {
     if origin.cluster != state.name || origin.revision >= now.number {
         return false;
@@ -99,8 +104,8 @@ fn lacks(state: &ClusterState, origin: &Origin<'_>, now: &Revision, text: &str) 
 }
 
 /// Returns true if `text` contains all lines that the change from `before` to `after` added, and none that it
-/// removed. This lets an operator edit and apply the same file repeatedly without updating its origin line. A
-/// change that only reorders lines cannot be detected, and counts as missing.
+/// removed. This lets an operator edit and apply the same file repeatedly without updating the revision
+/// number in its first line. A change that only reorders lines cannot be detected, and counts as missing.
 fn has_change(before: &str, after: &str, text: &str) -> bool {
     let lines = |text| -> BTreeSet<&str> { str::lines(text).map(str::trim).collect() };
     let (before, after, text) = (lines(before), lines(after), lines(text));

@@ -33,12 +33,12 @@ impl NodePorts {
 }
 
 /// Checks the interfaces and addresses of the policy's redundancy groups against all nodes, and returns
-/// warnings.
+/// warnings. Checks nothing if no group uses an interface.
 ///
 /// # Errors
-/// Fails if a group uses an interface that no node has, unless `is_meant` is set (`--yes`: the interface will
-/// be added later) or the active policy already uses that interface. Also fails if a directly connected
-/// subnet would be routed into a WireGuard tunnel.
+/// Fails if all nodes respond and a group uses an interface that none of them has, unless `is_meant` is set
+/// (`--yes`: the interface will be added later) or the active policy already uses that interface. Also fails
+/// if a directly connected subnet would be routed into a WireGuard tunnel.
 pub(super) async fn checked_there(
     node: &Arc<Node>,
     (file, text): (&str, &str),
@@ -103,8 +103,8 @@ fn behind_ports(file: &str, prefixes: &[(IpNet, (u32, u32))], nodes: &[NodePorts
     prefixes.iter().filter_map(finding).take(DIAGNOSTICS_MAX).collect()
 }
 
-/// Compares the groups' interfaces and addresses with those of the nodes. If `may_lack` returns true for an
-/// interface, its absence from all nodes is a warning instead of an error.
+/// Compares the groups' interfaces and addresses with those of the nodes. An interface that no node has is an
+/// error, unless `may_lack` returns true for it or a node did not respond. All other findings are warnings.
 fn compare(
     file: &str,
     uses: &[PortUse],
@@ -164,7 +164,7 @@ fn meant<'p>(port: &str, all: impl Iterator<Item = &'p str> + Clone) -> String {
 }
 
 /// Returns a warning if the virtual `address` is one of the node's own addresses, or is outside the subnets
-/// of interface `port`.
+/// of interface `port` and not IPv6 link-local.
 fn wrong_there(node: &str, port: &str, address: IpAddr, ports: &[(String, Vec<IpNet>)]) -> Option<String> {
     if let Some((own, _)) = ports.iter().find(|(_, nets)| nets.iter().any(|net| net.addr() == address)) {
         return Some(format!(

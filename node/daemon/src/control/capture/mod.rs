@@ -92,7 +92,8 @@ pub(super) async fn capture_own(
     }))
 }
 
-/// Handles `question::Clock`.
+/// Handles `question::Clock`: returns the microseconds since this daemon started, from which another member
+/// estimates the clock offset.
 pub(super) async fn clock(node: Arc<Node>) -> Answer<i64> {
     Ok(now_us(&node))
 }
@@ -163,7 +164,8 @@ async fn pass_packets(lines: &mut AnswerLines, sender: &Sender) -> Lost {
     }
 }
 
-/// Periodically updates the clock offset. A failed comparison only increases the error bound.
+/// Periodically updates the member's clock offset and sends it to the client. A failed comparison only
+/// increases the error bound.
 async fn keep_comparing(node: &Node, member: &OtherMember, mut known: ClockOffset, sender: &Sender) -> Lost {
     loop {
         sleep(COMPARE_EVERY).await;

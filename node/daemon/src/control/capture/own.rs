@@ -10,7 +10,8 @@ use tidegate_api::{CAPTURE_SESSIONS_MAX, CaptureLine, CapturedPackets};
 use tidegate_dataplane::engine::{Engine, SessionFilter, TapKind, TapTake};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Interval at which the taps are polled. If a node dies, the packets captured since the last poll are lost.
+/// Interval at which the workers' capture buffers (taps) are polled. If a node dies, the packets captured
+/// since the last poll are lost.
 const EVERY: Duration = Duration::from_millis(10);
 /// Interval at which an idle node sends an empty update. The client holds back the other nodes' packets until
 /// it arrives.
@@ -31,13 +32,15 @@ const LANES_SLICE: u32 = 2_048;
 /// A running capture on this node.
 pub(super) struct OwnCapture {
     taps: NodeTaps,
-    /// Each worker's position in the scan for offloaded sessions. Empty if the scan is complete and an
-    /// offloaded session cannot start to match the filter later.
+    /// Each worker's ID and position in the scan that removes matching sessions from the XDP fast path. Empty
+    /// if the scan is complete and an offloaded session cannot start to match the filter later.
     cursors: Vec<(u16, u32)>,
 }
 
 impl OwnCapture {
-    /// Starts the capture. Every matching packet is captured from the time this function returns.
+    /// Starts the capture, and removes matching sessions from the XDP fast path so that their packets can be
+    /// captured, up to `CAPTURE_SESSIONS_MAX` sessions. If the filter checks times or counters, `tell`
+    /// removes the sessions continuously instead.
     pub(super) async fn open(
         node: &Node,
         filter: SessionFilter,

@@ -26,7 +26,7 @@ pub(super) struct Traces {
     pub(super) by_hand: Vec<u8>,
     /// The revision that was active before the drill changed the policy.
     pub(super) policy_before: Option<u32>,
-    /// The number and SHA-256 of the last revision that the cluster acknowledged.
+    /// The number and SHA-256 of the revision that rolled back the drill's policy change.
     pub(super) applied: Option<(u32, String)>,
     /// The time at which the last fault was injected.
     injected_at: Instant,
@@ -137,8 +137,8 @@ where
     })
 }
 
-/// Removes the injected faults from the named nodes. A node that does not respond is partitioned or dead, and
-/// its fault expires by itself.
+/// Removes the injected faults from the named nodes, ignoring errors. If a node does not respond, its fault
+/// expires by itself.
 pub(super) async fn end_faults(node: &Arc<Node>, names: &[String]) {
     for name in names {
         if *name == node.name() {
@@ -274,8 +274,9 @@ pub(super) async fn roll_back(node: &Arc<Node>, author: &Author, traces: &mut Tr
     Ok(())
 }
 
-/// Moves the virtual addresses back to the node that was active before the drill, and clears the manual
-/// override.
+/// Undoes the drill's switchover, if there was one. Moves the virtual addresses back to the previously active
+/// node if that node responds and is not active for any group. Then clears the manual overrides that the
+/// drill set.
 pub(super) async fn move_back(node: &Arc<Node>, author: &Author, traces: &mut Traces) -> Result<(), String> {
     let Some(from) = traces.moved_from.clone() else { return Ok(()) };
     if look::member_state(node, &from).await.is_some_and(|it| it.holds.is_empty()) {

@@ -18,7 +18,8 @@ use tidegate_api::moment::unix_ms;
 use tidegate_api::{DATAGRAM_LOST_S, DrillNode, DrillStep, DrillVerdict, OwnEventQuery};
 use tokio::time::{Instant, sleep};
 
-/// Time after which all losses are known: the probe's loss timeout, [`DATAGRAM_LOST_S`], plus a margin.
+/// Time after which the traffic probe has counted all lost datagrams: its loss timeout, [`DATAGRAM_LOST_S`],
+/// plus a margin.
 const LOSSES_KNOWN: Duration = Duration::from_millis(DATAGRAM_LOST_S * 1_000 + 500);
 
 /// Interval at which the member that coordinates the drill measures its own scheduling delay.
@@ -46,7 +47,7 @@ pub(super) async fn conduct(
     let late = Arc::new(AtomicU64::new(0));
     let lateness = tokio::spawn(watch_lateness(late.clone()));
     let clock = DrillClock { began, first: Instant::now(), first_unix_ms: unix_ms() };
-    // The probe uses its own clock.
+    // The traffic probe has its own clock, so record the start time on that clock too.
     let probe_began_ms = probe.as_ref().map_or(0, AnsweringProbe::now_ms);
     note(
         &running,

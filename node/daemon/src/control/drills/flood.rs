@@ -8,17 +8,18 @@ use crate::parts::drill::scene::Scene;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long after the start of the flood the table must be below the low watermark. The fault removes its dummy sessions
-/// by itself ten seconds later.
+/// Maximum time from the start of the flood until the session table is below the low watermark. The fault
+/// removes its dummy sessions by itself ten seconds later.
 const AGED_OUT_MAX: Duration = Duration::from_secs(45);
 
-/// Follows one aggressive epoch from the start of the flood to its end.
+/// Tracks one period (epoch) of aggressive ageing, from the start of the session flood until ageing returns
+/// to normal.
 pub(super) struct FloodProgress {
     epoch: u64,
     low_watermark: u32,
     began: Instant,
     took_ms: u64,
-    /// Set once all nodes have left the epoch.
+    /// Set once all nodes have stopped aggressive ageing.
     pub(super) result: Option<FloodResult>,
 }
 
@@ -29,7 +30,7 @@ impl FloodProgress {
         FloodProgress { epoch, low_watermark, began: Instant::now(), took_ms: 0, result: None }
     }
 
-    /// Waits until all nodes have entered the epoch.
+    /// Waits until all nodes have started aggressive ageing. Fails on timeout.
     pub(super) async fn started(&self, node: &Node) -> Result<(), String> {
         let scene: Option<Scene> = all_reach(node, self.epoch, self.began + AGED_OUT_MAX).await;
         scene.map(drop).ok_or_else(|| {
@@ -55,7 +56,8 @@ impl FloodProgress {
         ))
     }
 
-    /// Waits until all nodes have left the epoch, and records their state.
+    /// Waits until all nodes have stopped aggressive ageing, and records their state in `result`. Fails on
+    /// timeout.
     pub(super) async fn ended(&mut self, node: &Node) -> Result<(), String> {
         let scene: Option<Scene> =
             all_reach(node, self.epoch + 1, Instant::now() + Duration::from_secs(BACK_S_MAX)).await;
@@ -67,8 +69,9 @@ impl FloodProgress {
     }
 }
 
-/// Returns the cluster's state once every node answers and has reached `epoch`, or `None` at the deadline. It compares epoch
-/// numbers because an epoch may be shorter than the polling interval.
+/// Returns the cluster's state once every member responds and every forwarding node has reached the ageing
+/// epoch `epoch`, or `None` at the deadline. It compares epoch numbers because an epoch may be shorter than
+/// the polling interval.
 async fn all_reach(node: &Node, epoch: u64, deadline: Instant) -> Option<Scene> {
     while Instant::now() < deadline {
         let scene: Scene = look::scene(node).await;

@@ -42,7 +42,7 @@ async fn own_state(node: &Node) -> NodeLook {
     }
 }
 
-/// Handles `question::LookForDrill` from another member.
+/// Returns this node's state to the member that plans or coordinates a drill.
 pub(in crate::control) async fn look(node: Arc<Node>) -> Answer<NodeLook> {
     Ok(own_state(&node).await)
 }

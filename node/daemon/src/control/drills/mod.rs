@@ -55,7 +55,8 @@ fn known(name: &str) -> Result<&'static Drill, ApiError> {
     })
 }
 
-/// Handles `question::Drills`.
+/// Lists the available drills, each with the reason why it cannot be planned for this cluster, if there is
+/// one.
 pub(super) async fn list(node: Arc<Node>) -> Answer<DrillList> {
     super::cluster::member(&node)?;
     let scene = look::scene(&node).await;
@@ -216,7 +217,8 @@ where
     })
 }
 
-/// Returns this node's reports, including that of a running drill, or only the report with the given ID.
+/// Returns this node's most recent reports, including that of a running drill, or only the report with the
+/// given ID.
 async fn own(node: &Node, id: Option<&str>) -> Vec<DrillReport> {
     let running = node.drills.running().clone();
     let running = running.map(|it| it.report().clone()).filter(|it| id.is_none_or(|id| it.id == id));
@@ -235,7 +237,7 @@ pub(super) async fn own_report(node: Arc<Node>, query: DrillReportQuery) -> Answ
 }
 
 /// Handles `question::DrillReports`: collects the reports of all members, or of the member that the query
-/// names.
+/// names, and returns the newest `SHOWN` reports.
 pub(super) async fn report(node: Arc<Node>, query: DrillReportQuery) -> Answer<DrillReports> {
     let is_meant = |name: &str| query.conductor.as_ref().is_none_or(|wanted| wanted == name);
     let mut reports = Vec::new();
@@ -256,7 +258,7 @@ pub(super) async fn report(node: Arc<Node>, query: DrillReportQuery) -> Answer<D
     Ok(DrillReports { reports, unanswered_nodes })
 }
 
-/// Handles `question::EndDrill` for a drill that this node coordinates.
+/// Tells a drill that this node coordinates to stop, and returns its current report without waiting.
 pub(super) async fn end_own(node: Arc<Node>, end: DrillEnd) -> Answer<DrillReport> {
     let running = node.drills.running().clone().filter(|it| it.report().id == end.id);
     let running = running
@@ -266,8 +268,9 @@ pub(super) async fn end_own(node: Arc<Node>, end: DrillEnd) -> Answer<DrillRepor
     Ok(report)
 }
 
-/// Handles `question::EndDrill`. The drill then removes its faults, waits for the cluster to recover, and
-/// finishes.
+/// Tells a drill to stop, through the member that coordinates it. The drill then removes its faults, waits
+/// for the cluster to recover, and finishes. If the request to another member fails, removes this node's own
+/// faults.
 pub(super) async fn end(node: Arc<Node>, end: DrillEnd) -> Answer<DrillReport> {
     if end.conductor == node.name() {
         return end_own(node, end).await;
