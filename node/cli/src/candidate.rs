@@ -12,8 +12,9 @@ use tokio::time::{Instant, sleep_until};
 /// Maximum number of rules in the per-rule breakdown.
 const RULES_SHOWN: usize = 10;
 
-/// Watches for the duration `within`, or until Ctrl-C. Returns the counts collected, even if the stream
-/// failed, together with the command's result.
+/// Collects the candidate policy's verdicts on new flows for the duration `within`, or until Ctrl-C, and
+/// reports denied flows on stderr. Once the stream has started, returns the counts collected even if it
+/// fails, together with the command's result.
 pub(super) async fn watch(
     client: &ControlClient,
     request: &CandidateRequest,
@@ -82,7 +83,7 @@ fn refused(rule: &str, by: &str, flow: &FlowRecord) -> String {
     )
 }
 
-/// Formats the totals as text.
+/// Formats how many new flows the candidate policy would have denied, in total and per active rule.
 pub(super) fn in_words(seen: &WatchedFlows) -> String {
     let mut text = format!("this policy would have denied {} of {} new flows\n", seen.refused, seen.flows);
     text.push_str(&by_rule(&seen.by_rule));
@@ -96,7 +97,8 @@ pub(super) fn in_words(seen: &WatchedFlows) -> String {
     text
 }
 
-/// Formats one line for each of the rules with the highest counts.
+/// Formats one line for each of the `RULES_SHOWN` rules with the highest counts. `counts` maps each active
+/// rule to the number of its flows or sessions that the new policy would deny.
 pub(super) fn by_rule(counts: &BTreeMap<String, u64>) -> String {
     let mut text = String::new();
     let mut rules: Vec<_> = counts.iter().collect();

@@ -23,7 +23,8 @@ pub(super) fn range(values: &[f64]) -> Option<(f64, f64)> {
     Some(values.iter().fold((first, first), |(low, high), v| (low.min(*v), high.max(*v))))
 }
 
-/// Draws a bar whose full `width` represents 100 %, with a mark at each watermark below 100 %.
+/// Draws a bar whose full `width` represents 100 %, with a `|` at each percentage in `marks` (the ageing
+/// watermarks) that is below 100 %.
 pub(super) fn bar(percent: f64, marks: &[f64], width: usize) -> String {
     let full = (percent.clamp(0.0, 100.0) / 100.0 * width as f64).round() as usize;
     let place = |mark: &f64| (mark * width as f64 / 100.0) as usize;

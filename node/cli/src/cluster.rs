@@ -137,7 +137,7 @@ pub(super) fn note_old(current: bool) {
     }
 }
 
-/// Returns the labelled cluster lines of `status` and `cluster status`.
+/// Returns the labelled cluster lines of `status -o wide` and `cluster status`.
 pub(super) fn facts(s: &ClusterStatus) -> Vec<(&'static str, String)> {
     let p = &s.policy;
     let leader = s.leader.as_deref().unwrap_or("none");
@@ -353,7 +353,8 @@ async fn remove_stolen(client: &ControlClient, output: OutputFormat, yes: bool, 
     if !yes {
         let preview = StolenRequest { preview: true, ..request.clone() };
         let StolenRemoval { node, away, .. } = client.ask(question::RemoveStolen, &preview).await?;
-        // Pin the request to the previewed members, so that the operator confirms exactly what is done.
+        // Pin the request to the stolen node and the unreachable members of the preview, so that no member is
+        // removed without the operator's confirmation.
         request.node = node.node_id.to_string();
         request.away = Some(away.iter().map(|member| member.node_id).collect());
         let away: Vec<_> = away.iter().map(|member| member.node.as_str()).collect();

@@ -8,7 +8,7 @@ use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{EventLine, EventList, EventQuery, EventShow};
 
-/// Shorter durations are shown in milliseconds.
+/// Durations below this number of milliseconds are shown in milliseconds, and others in larger units.
 const SECONDS_FROM_MS: u64 = 10_000;
 /// On a narrower terminal, events are printed as sentences, as with `--follow`.
 const TABLE_MIN_WIDTH: usize = 110;

@@ -47,14 +47,14 @@ fn in_words(explained: &Explained, port: Option<u16>) -> String {
     text
 }
 
-/// The reply that the flow's live session has seen. Expired sessions are ignored, because their problem may
-/// have been fixed since.
+/// The reply that the flow's newest live session has seen. Expired sessions are ignored, because their
+/// problem may have been fixed since.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Answer {
     Nothing,
     /// The first packet was answered with a RST.
     Refusal,
-    /// Replies have arrived, or it is too early to tell.
+    /// Replies have arrived, it is too early to tell, or the flow has no session.
     Some,
 }
 
@@ -62,7 +62,7 @@ impl Answer {
     fn of(explained: &Explained) -> Answer {
         let Some(it) = explained.sessions.first() else { return Answer::Some };
         match (it.forward.packets, it.reply.packets) {
-            // Allow time for a reply to arrive.
+            // Report a missing reply only after a second packet or one second, so that it has time to arrive.
             (there, 0) if there > 1 || it.age_s >= 1.0 => Answer::Nothing,
             (1, 1) if it.state == "reset" => Answer::Refusal,
             _ => Answer::Some,
@@ -88,7 +88,7 @@ fn outcome(it: &Explanation, answer: Answer) -> String {
     }
 }
 
-/// Formats one line per step. With `unlike`, omits the steps that the two explanations share.
+/// Formats one line per step of `it`, omitting any step that also appears in the explanation `unlike`.
 fn steps(it: &Explanation, unlike: Option<&Explanation>) -> String {
     let differs = |step: &&_| unlike.is_none_or(|other| !other.steps.contains(step));
     it.steps.iter().filter(differs).map(step).collect()

@@ -9,8 +9,8 @@ use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::question::{Lines, Question};
 
 /// Prints the stream until Ctrl-C, or fails if the daemon stops; `ended` describes the consequence in that
-/// error message. `text` formats each line unless the output is JSON. The exit code is the last one that
-/// `exit` returned.
+/// error message. `text` formats each line unless the output is JSON. `exit` is called for each line: the
+/// last code that it returned is the exit code after Ctrl-C, which is otherwise 0.
 pub(super) async fn follow<Q: Question<Answer = Lines<T>>, T: DeserializeOwned>(
     client: &ControlClient,
     output: OutputFormat,

@@ -101,7 +101,8 @@ fn show(all: GroupList, id: u8, output: OutputFormat) -> VerbResult {
     Ok(exit(&[group]))
 }
 
-/// Returns the name of a role in tables. JSON output keeps the released values.
+/// Returns the name of a role in tables. JSON output keeps the API's names, such as `holder`, for
+/// compatibility.
 fn role_text(role: &GroupRole) -> &str {
     match role {
         GroupRole::Holder => "active",
@@ -134,7 +135,8 @@ pub(super) async fn switchover(
     shift(client, output, MoveRequest { group, to: Some(to), forced: false }).await
 }
 
-/// Runs `cluster failover`, after asking the operator to confirm the possible losses.
+/// Runs `cluster failover`. Unless `--yes` was given, first asks the operator to confirm that sessions may
+/// break.
 pub(super) async fn failover(
     client: &ControlClient,
     output: OutputFormat,

@@ -41,8 +41,8 @@ pub(super) fn hash_password(output: OutputFormat) -> VerbResult {
     Ok(Exit::Ok)
 }
 
-/// Returns the password without its line ending. Rejects passwords that a client could not send (RFC 7617
-/// section 2).
+/// Returns the password without its line ending. Rejects a password that is empty, too long or not UTF-8, or
+/// that contains control characters, which a client could not send (RFC 7617 section 2).
 fn one_line(typed: &[u8]) -> Result<&str, String> {
     let line = typed.strip_suffix(b"\n").unwrap_or(typed);
     let line = line.strip_suffix(b"\r").unwrap_or(line);

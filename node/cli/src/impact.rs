@@ -8,7 +8,8 @@ use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{Impact, ImpactQuery, MemberImpact};
 
-/// Runs `cluster impact`. Exits with code 5 if traffic would be affected.
+/// Runs `cluster impact`. Exits with code 5 if a member's failure would affect traffic, or if a node does not
+/// respond.
 pub(super) async fn impact(client: &ControlClient, output: OutputFormat, node: Option<String>) -> VerbResult {
     let impact: Impact = client.ask(question::Impact, &ImpactQuery { node }).await?;
     match output {

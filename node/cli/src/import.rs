@@ -142,7 +142,7 @@ fn in_force(vendor: Vendor) -> Result<Vec<ImportSource>, VerbFailure> {
 /// Fails if `nft` has created tables that `iptables-save` does not show, because the import would lose their
 /// drop rules.
 fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
-    // A kernel without nftables has no such tables.
+    // Skip the check if `nft` is not installed or fails, as it does on a kernel without nftables.
     let Ok(Some(tables)) = run("nft list tables") else { return Ok(()) };
     let is_shown = |line: &&str| {
         let words: Vec<_> = line.split_whitespace().collect();
@@ -164,7 +164,7 @@ fn refuse_tables_of_nft() -> Result<(), VerbFailure> {
 /// Fails if `nft` has added rules to the iptables tables. `iptables-save` prints such rules without the
 /// conditions that it does not understand.
 fn refuse_native_nft_rules() -> Result<(), VerbFailure> {
-    // The check is impossible if `nft` was built without JSON support.
+    // Skip the check if `nft` is not installed or fails, as it does if it was built without JSON support.
     let Ok(Some(ruleset)) = run("nft -j list ruleset") else { return Ok(()) };
     match find_native_nft_rule(&ruleset.text) {
         Ok(None) => Ok(()),

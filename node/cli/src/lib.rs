@@ -4,8 +4,8 @@
 //! result. Most commands query the daemon through its control socket. The caller supplies the commands that
 //! run daemon code in [`DaemonVerbs`].
 #![forbid(unsafe_code)]
-// The pure crates take the time as an argument. This crate is part of the I/O layer, which may read the
-// clock.
+// Clippy forbids reading the clock, because the crates without I/O take the time as an argument. This crate
+// is part of the I/O layer, which may read it.
 #![allow(clippy::disallowed_methods)]
 
 mod add_peer;
@@ -84,8 +84,8 @@ use tidegate_api::{EventQuery, ExplainQuery, SessionQuery, Version};
 pub struct DaemonVerbs {
     /// Implements `run`, given the path of the node configuration.
     pub run: fn(&Path) -> Result<(), VerbFailure>,
-    /// Implements `hold-parent`, which the daemon spawns during a drill to be paused for the given
-    /// milliseconds.
+    /// Implements `hold-parent`, which the daemon spawns during a drill. The child process stops the daemon
+    /// with SIGSTOP, and resumes it after the given number of milliseconds.
     pub hold_parent: fn(u64) -> Result<(), VerbFailure>,
 }
 

@@ -111,7 +111,8 @@ fn as_file(list: &ListShow) -> String {
     list.prefixes.iter().map(|prefix| format!("{prefix}\n")).chain(hosts).collect()
 }
 
-/// Runs `block`, which adds a block or, without a prefix, lists the blocks.
+/// Runs `block`, which blocks all traffic from and to a prefix or, without a prefix, lists the blocked
+/// prefixes.
 pub(super) async fn block(
     client: &ControlClient,
     output: OutputFormat,

@@ -30,7 +30,7 @@ pub(super) fn draw_key() -> Result<SecretKey, VerbFailure> {
         .map_err(|_| VerbFailure::error("cannot get random numbers from the kernel"))
 }
 
-/// Runs `gateway make-key`.
+/// Runs `gateway make-key`, and prints the public key. If the file already exists, its key is kept and used.
 pub(super) fn make_key(file: &Path, output: OutputFormat) -> VerbResult {
     let failed = |e: io::Error| VerbFailure::error(format!("{}: {e}", file.display()));
     let new = draw_key()?;

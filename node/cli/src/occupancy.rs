@@ -79,7 +79,8 @@ fn facts(o: &ClusterOccupancy, output: OutputFormat) -> Vec<(&'static str, Strin
     facts
 }
 
-/// Formats the watermarks at which aggressive ageing starts and stops.
+/// Formats the watermarks at which aggressive ageing starts and stops, or `none` if a high watermark of 100
+/// or more disables it.
 pub(super) fn watermarks(o: &ClusterOccupancy) -> String {
     match o.high_watermark {
         100.. => "none".to_owned(),

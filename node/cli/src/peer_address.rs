@@ -10,7 +10,8 @@ use tidegate_api::exit::VerbFailure;
 use tidegate_api::{Blocks, ListQuery, ListsShow, question};
 use tidegate_rules::WireGuardSettings;
 
-/// Returns the prefixes of all blocks and address lists, including lists that the active policy does not declare.
+/// Returns all prefixes blocked with `tidegate block` and all addresses in address lists, including lists
+/// that the active policy does not declare.
 pub(super) async fn listed_prefixes(client: &ControlClient) -> Result<Vec<IpNet>, VerbFailure> {
     let blocks: Blocks = client.get(question::Blocks).await?;
     let mut prefixes: Vec<IpNet> = blocks.blocks.iter().map(|block| block.prefix).collect();
@@ -25,8 +26,9 @@ pub(super) async fn listed_prefixes(client: &ControlClient) -> Result<Vec<IpNet>
     Ok(prefixes)
 }
 
-/// Returns the lowest free address of each family that has a pool. An address is free if no peer has it, and no prefix in
-/// `referenced` that is narrower than its pool contains it.
+/// Returns one free address for each family that has a pool: the lowest in the first pool that is not full.
+/// An address is free if no peer has it, and no prefix in `referenced` that is narrower than its pool
+/// contains it. Fails if all pools of a family are full.
 pub(super) fn allocate(
     settings: &WireGuardSettings,
     referenced: &[IpNet],

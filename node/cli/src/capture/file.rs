@@ -28,7 +28,7 @@ pub(super) struct CaptureFile<W: Write> {
     /// Node name and `[[port]]` name, indexed by pcapng interface ID.
     interfaces: Vec<(String, String)>,
     snap: Option<u16>,
-    /// The Unix time that corresponds to 0 on the queried node's clock.
+    /// The Unix time that corresponds to 0 on the clock of the node that the CLI is connected to.
     pub(super) zero_unix_us: Option<i64>,
     last: Duration,
     pub(super) report: CaptureReport,
@@ -113,7 +113,7 @@ impl<W: Write> CaptureFile<W> {
         let nodes: Vec<_> =
             self.report.nodes.iter().map(|(name, it)| (name.clone(), it.in_words(), it.left_out)).collect();
         for (node, words, left_out) in nodes {
-            // A node that never responded has no known interface.
+            // A node that never responded has no known interface, so create one named `none`.
             let port =
                 self.interfaces.iter().find(|it| it.0 == node).map_or("none".to_owned(), |it| it.1.clone());
             let interface_id = self.interface(&node, &port)?;

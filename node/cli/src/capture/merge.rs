@@ -1,8 +1,8 @@
 //! Merges the captured packets of all nodes in time order. Performs no I/O and reads no clock.
 //!
 //! Packets from one node are ordered by that node's own clock, so a clock offset correction cannot reorder a
-//! worker's packets. A packet is buffered until every other node has reported that it has no earlier packet,
-//! or has been silent for too long.
+//! worker's packets. A packet is buffered until every node has reported that it has no earlier packet or has
+//! been silent for `SILENCE_MAX`, or until the buffer is full.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const HELD_MAX: usize = 50_000;
 #[derive(Debug)]
 pub(super) struct MergedPacket {
     pub(super) node: String,
-    /// Timestamp on the queried node's clock.
+    /// Timestamp on the clock of the node that the CLI is connected to.
     pub(super) at_us: i64,
     pub(super) packet: CapturedPacket,
 }
@@ -32,7 +32,8 @@ struct NodeQueue {
     /// yet.
     until_us: Option<u64>,
     heard: Duration,
-    /// The timestamp assigned to the node's last released packet.
+    /// The offset-corrected timestamp of the node's last released packet. Later packets never get an earlier
+    /// one.
     last_us: i64,
 }
 
@@ -69,7 +70,8 @@ impl Merger {
         }
     }
 
-    /// Returns the next packet once no earlier one can arrive, or if the buffer is full.
+    /// Returns the next packet once no earlier one can arrive, or if the buffer is full. Does not wait for
+    /// nodes that have been silent for `SILENCE_MAX`.
     pub(super) fn next_due(&mut self, now: Duration) -> Option<MergedPacket> {
         let awaited = self.nodes.values().filter(|queue| now.saturating_sub(queue.heard) < SILENCE_MAX);
         let known = awaited.map(|queue| queue.until_us.map_or(i64::MIN, |until| queue.time_of(until))).min();

@@ -27,7 +27,7 @@ use tidegate_api::exit::{Exit, VerbFailure, VerbResult};
 use tidegate_api::{CaptureLine, CaptureRequest, SessionQuery, Watched, question};
 use tokio::time::{Instant, sleep_until};
 
-/// Time to keep reading after Ctrl-C, because the last packets are still in flight.
+/// Time to keep reading after Ctrl-C, SIGTERM or SIGHUP, because the last packets are still in flight.
 const LAST_MOMENT: Duration = Duration::from_millis(200);
 const MEGABYTE: u64 = 1_000_000;
 

@@ -22,7 +22,7 @@ pub(super) struct CaptureReport {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct NodeReport {
     pub(super) frames: u64,
-    /// Maximum error of the node's timestamps relative to the queried node's clock.
+    /// Maximum error of the node's timestamps relative to the clock of the node that the CLI is connected to.
     pub(super) clock_error_us: u64,
     /// Frames that matched the filter but arrived too fast to be captured.
     pub(super) left_out: u64,
@@ -40,7 +40,8 @@ impl NodeReport {
         self.is_lane_limit_reached |= part.is_lane_limit_reached;
     }
 
-    /// Returns one sentence for each reason why the node's capture is incomplete.
+    /// Returns one sentence for each reason why the node's capture is incomplete. `dropped_unseen` is not
+    /// such a reason, because those packets may not match the filter.
     fn gaps(&self) -> Vec<String> {
         let unheard = self.unheard.as_ref().map(|why| {
             format!("frames may be missing because the capture lost contact with the node ({why})")
@@ -80,7 +81,8 @@ impl CaptureReport {
         self.nodes.entry(name.to_owned()).or_default()
     }
 
-    /// Returns `Exit::Degraded` if the capture is incomplete.
+    /// Returns `Exit::Degraded` if any node's capture is incomplete. Packets that XDP or the kernel dropped
+    /// (`dropped_unseen`) do not count.
     pub(super) fn exit(&self) -> Exit {
         if self.nodes.values().all(|node| node.gaps().is_empty()) { Exit::Ok } else { Exit::Degraded }
     }

@@ -49,7 +49,7 @@ async fn run(client: &ControlClient, output: OutputFormat, yes: bool, request: &
     let limit = Duration::from_secs(plan.lasts_s_max + 60);
     let report = follow(client, begun, limit).await?;
     print_value(output, &report, render::terminal)?;
-    // The report's first line has usually scrolled off the screen by now.
+    // Repeat the verdict, because the report's first line has usually scrolled off the screen by now.
     if output != OutputFormat::Json {
         eprintln!("\n{}", render::outcome(&report));
     }
@@ -73,8 +73,9 @@ enum EarlyStop {
     Heard,
 }
 
-/// Prints the drill's progress until it ends, and returns the final report. Tolerates failed requests,
-/// because the drill may kill the local daemon.
+/// Prints the drill's progress until it ends, and returns the final report. Tolerates failed requests until
+/// `limit` has elapsed, because the drill may kill the local daemon. The first Ctrl-C aborts the drill, and
+/// the second stops waiting for it.
 async fn follow(
     client: &ControlClient,
     begun: DrillReport,

@@ -15,8 +15,8 @@ pub(crate) fn terminal_width() -> Option<usize> {
     (columns > 0).then_some(usize::from(columns))
 }
 
-/// Formats a table within `max_width` characters. Long text is wrapped inside its column. If that is not enough, each row is
-/// printed as a `labelled_row`.
+/// Formats a table within `max_width` characters, if given. Long text is wrapped inside its column. If that
+/// is not enough, each row is formatted as `HEADING: value` pairs instead.
 pub(super) fn render(header: &[&str], rows: Vec<Vec<String>>, max_width: Option<usize>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(header.to_vec());
@@ -68,7 +68,8 @@ pub(crate) fn labelled_row(header: &[&str], row: &[String], max_width: usize) ->
     lines.join("\n") + "\n"
 }
 
-/// Narrows the widest columns until the table fits. Returns `None` if it cannot fit without splitting a word.
+/// Narrows the widest columns until the table fits. Returns `None` if it cannot fit without splitting a word
+/// or narrowing a column below `MIN_WRAPPED_WIDTH`.
 fn column_widths(header: &[&str], rows: &[Vec<String>], max_width: usize) -> Option<Vec<usize>> {
     let (mut widths, mut minimums) = (Vec::new(), Vec::new());
     for (column, heading) in header.iter().enumerate() {

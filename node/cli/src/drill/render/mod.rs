@@ -1,13 +1,14 @@
 //! Renders drill reports as terminal text, Markdown, JUnit XML and HTML.
 //!
-//! All functions are pure. Names come from packets, peers and operators, so every format treats them as plain
-//! text: invisible characters and terminal controls are shown as escapes (`\u{202e}`), and the format's
+//! No function prints anything. Names come from packets, peers and operators, so every format treats them as
+//! plain text: invisible characters and terminal controls are shown as escapes (`\u{202e}`), and the format's
 //! special characters are escaped.
 //!
 //! | Item | Limit | Beyond the limit |
 //! |---|---|---|
 //! | Timeline steps | 500 | Omitted, with a note |
-//! | Flows, checks, reasons | 100 each | Omitted, with a note |
+//! | Checks, reasons why sessions ended | 100 each | Omitted, with a note |
+//! | Flows | 100 (Markdown: 10, terminal: 5) | Omitted, with a note |
 //! | Characters in a name or sentence | 2000 | Truncated |
 
 mod html;

@@ -18,12 +18,12 @@ const ENLARGE_FROM: f64 = 4.0;
 /// also in pixels.
 const LABELS: u32 = 112;
 const ROW: u32 = 38;
-/// Minimum and target maximum height of all gap bars together.
+/// Minimum and target maximum height of the block of bars that show the flows' longest traffic gaps.
 const GAPS: std::ops::RangeInclusive<u32> = ROW..=300;
 const AXIS: u32 = 24;
 
-/// Renders one or two figures. Returns an empty string if there are fewer than two events and flows to
-/// compare.
+/// Renders the timeline figure, preceded by a close-up if the takeover is short. Returns an empty string if
+/// there are fewer than two events and flows in total to draw.
 pub(super) fn picture(report: &DrillReport) -> String {
     let mut steps = text::steps(report);
     steps.truncate(STEPS_MAX);

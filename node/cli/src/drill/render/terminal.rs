@@ -7,7 +7,8 @@ use tidegate_api::{
     DrillCheck, DrillFlow, DrillInfo, DrillList, DrillPlan, DrillReport, DrillStep, DrillVerdict,
 };
 
-/// Line width in columns. Only a very long word can exceed it.
+/// Width in columns to which text is wrapped. A very long word can exceed it. Progress lines and the table of
+/// `drill list` are not wrapped to this width.
 const WIDTH: usize = 80;
 /// Minimum number of columns for the text after a label. With fewer, the text starts on a new line.
 const TEXT_WIDTH_MIN: usize = 24;
@@ -129,8 +130,8 @@ fn gaps(out: &mut String, report: &DrillReport) {
     }
 }
 
-/// Appends one check. A passed check takes one line; any other lists the expected and found values
-/// separately.
+/// Appends one check. A passed check is a single sentence; any other lists the expected and found values on
+/// separate lines.
 fn check(out: &mut String, check: &DrillCheck) {
     let DrillCheck { verdict, expected, found, .. } = check;
     let name: &str = check.label();

@@ -8,11 +8,12 @@ use tidegate_api::{
 
 /// Maximum number of timeline steps shown.
 pub(super) const STEPS_MAX: usize = 500;
-/// Maximum number of flows, checks or reasons shown.
+/// Maximum number of flows, checks, or reasons why sessions ended, that a report shows.
 pub(super) const ROWS_MAX: usize = 100;
 /// One day, an upper bound on the duration of any drill.
 pub(super) const DAY_MS: f64 = 86_400_000.0;
-/// The cause of a session that disappeared although no node reported its end. Only these sessions are lost.
+/// The cause recorded for a session that disappeared although no node reported its end. The rendered report
+/// counts only these sessions as lost.
 const UNKNOWN_CAUSE: &str = "unknown";
 
 /// Returns the verdict as it is spelled in JSON.
@@ -124,7 +125,8 @@ pub(super) fn checks_summary(report: &DrillReport) -> String {
     }
 }
 
-/// Returns the flows with resets or corruption first. Otherwise keeps the report's order, which is by gap.
+/// Returns all flows, starting with those that had resets or corruption. Otherwise keeps the report's order,
+/// which is longest traffic gap first.
 pub(super) fn flows(report: &DrillReport) -> Vec<&DrillFlow> {
     let mut flows: Vec<_> = report.flows.iter().collect();
     flows.sort_by_key(|flow| flow.resets == 0 && flow.corrupted_bytes == 0);
@@ -146,7 +148,7 @@ pub(super) fn sessions(report: &DrillReport) -> String {
     match (before, kept) {
         (0, _) if report.verdict == DrillVerdict::Running => return "not known yet".to_owned(),
         (0, _) => return "none were tracked".to_owned(),
-        // If all sessions had ended, `lost` would list the causes.
+        // No final count was taken: if all sessions had ended, `lost` would list the causes.
         (_, 0) if lost.is_empty() => {
             return format!("{before} before the drill; survival unknown (no final count was taken)");
         }
