@@ -23,7 +23,8 @@ use tokio::time::{Instant, sleep};
 
 /// Interval at which repeated drops of the same flow are reported.
 const REPEATS_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of flows that a node reports per interval. Drops of further flows are only counted.
+/// Maximum number of dropped flows that a node tracks and reports at a time. Drops of further flows are only
+/// counted.
 const FLOWS_MAX: usize = 1_000;
 
 impl Relayed for WatchDrops {

@@ -9,7 +9,8 @@ use tidegate_dataplane::engine::{Engine, PolicyTrial};
 use tidegate_dataplane::names::Names;
 use tidegate_rules::{Policy, PolicyFile};
 
-/// Number of slots that a worker evaluates between two packet batches. A slice takes tens of microseconds.
+/// Number of session slots that a worker evaluates between two packet batches. Such a slice takes tens of
+/// microseconds.
 const SLICE: u32 = 256;
 
 /// Evaluates the policy against this node's session table, which includes the replicas of other nodes'

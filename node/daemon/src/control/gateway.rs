@@ -12,8 +12,8 @@ use tidegate_api::Operator;
 use tidegate_api::question::{self, AskedBy, Members, Nothing, Question};
 use tidegate_api::{GatewayClear, GatewayCleared, GatewaySessions, GatewayShow};
 
-/// Returns the member on which the VPN gateway is active, or `None` if that is this node or no node. Fails if
-/// the policy has no gateway.
+/// Returns the member on which the VPN gateway is active, or `None` if that is this node, no node or an
+/// unknown member. Fails if the policy has no gateway.
 fn elsewhere(node: &Node) -> Result<Option<OtherMember>, ApiError> {
     let policy = node.core.policy.current();
     let group = policy.as_ref().and_then(|in_force| in_force.policy.gateway_place()).map(|place| place.group);
@@ -44,7 +44,7 @@ where
     answer.map_err(why)
 }
 
-/// Handles `question::GatewaySessions`.
+/// Returns the VPN sessions from the node on which the gateway is active.
 pub(super) async fn sessions(node: Arc<Node>) -> Answer<GatewaySessions> {
     match elsewhere(&node)? {
         Some(member) => ask(&node, &member, question::GatewaySessions, &Nothing {}).await,
@@ -57,7 +57,7 @@ pub(super) async fn sessions_here(node: Arc<Node>) -> Answer<GatewaySessions> {
     Ok(node.gateway.sessions(node.name()))
 }
 
-/// Handles `question::Gateway`.
+/// Returns the VPN gateway's status from the node on which it is active.
 pub(super) async fn show(node: Arc<Node>) -> Answer<GatewayShow> {
     match elsewhere(&node)? {
         Some(member) => ask(&node, &member, question::Gateway, &Nothing {}).await,
@@ -72,7 +72,7 @@ pub(super) async fn show_here(node: Arc<Node>) -> Answer<GatewayShow> {
         .ok_or_else(|| ApiError::conflict("the policy has no VPN gateway"))
 }
 
-/// Handles `question::ClearGateway`.
+/// Disconnects the selected VPN clients or WireGuard peer on the node on which the gateway is active.
 pub(super) async fn clear(
     node: Arc<Node>,
     Operator(by): Operator,
@@ -110,13 +110,13 @@ pub(super) async fn clear_here(node: Arc<Node>, wanted: GatewayClear) -> Answer<
         "an operator disconnected VPN clients: {} tunnels were closed, and {federations} logins were ended",
         cleared.tunnels
     );
-    // A WireGuard peer has no federation, so count its tunnel as the session.
+    // A WireGuard peer has no login (federation), so count its tunnel instead.
     let federations = if wanted.peer.is_some() { cleared.tunnels } else { federations };
     node.core.journal.note(Happening::GatewayCleared { federations, cause });
     Ok(cleared)
 }
 
-/// Streams this node's federation records to another member, followed by any changes.
+/// Streams this node's records of VPN logins (federations) to another member, followed by any changes.
 pub(super) async fn records(node: Arc<Node>, _: Nothing) -> StreamAnswer {
     let gateway = Arc::clone(&node.gateway);
     Ok(lines(move |sender| gateway.tell(sender)))

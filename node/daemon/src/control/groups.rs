@@ -29,12 +29,12 @@ const SYNC_MAX: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(50);
 /// Time that a node may take to become active for a group.
 const TAKE_MAX: Duration = Duration::from_secs(5);
-/// Time for another node's state to reach this node by heartbeat. `TOLD_MAX` is the same for readiness
-/// reports, which are polled once per second.
+/// Maximum wait for another node's state to reach this node by heartbeat. `TOLD_MAX` is the same for
+/// readiness reports, which are polled once per second.
 const HEARD_MAX: Duration = Duration::from_secs(1);
 const TOLD_MAX: Duration = Duration::from_millis(2_500);
 
-/// Handles `question::Groups`.
+/// Returns the state of all redundancy groups, as known to this node.
 pub(super) async fn list(node: Arc<Node>) -> Answer<GroupList> {
     Ok(report::list(&node.core, &node.redundancy, node.replication.view().as_deref()))
 }
@@ -214,8 +214,8 @@ fn worse(node: &Node, name: &str, places: &[KnownHolder]) -> Option<(String, boo
     })
 }
 
-/// Waits until a switchover would be lossless. Fails if a node is unreachable, or if the target does not
-/// become ready in time.
+/// Waits until a switchover would be lossless. Fails if the target or the active node is unreachable, if a
+/// group has no active node, or if the target does not become ready and in sync in time.
 async fn may_take(node: &Node, to: u16, name: &str, places: &[KnownHolder]) -> Result<(), ApiError> {
     let force = "\n  help: to move the virtual addresses anyway, run `tidegate cluster failover`";
     let no = |why: String| Err(ApiError::gate(format!("nothing was moved: {why}{force}")));
@@ -302,7 +302,8 @@ pub(super) async fn wish(node: Arc<Node>, wish: GroupWish) -> Answer<()> {
     Ok(())
 }
 
-/// Handles `question::ResetGroup`.
+/// Clears a group's manual override, so that its active node is chosen automatically again, and waits for
+/// that to take effect.
 pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<GroupList> {
     member(&node)?;
     let ResetRequest { group } = request;
@@ -329,7 +330,8 @@ pub(super) async fn reset(node: Arc<Node>, request: ResetRequest) -> Answer<Grou
     Ok(report::list(&node.core, &node.redundancy, node.replication.view().as_deref()))
 }
 
-/// Handles `question::Drain`.
+/// Drains or undrains this node. A drain waits up to `TAKE_MAX` for other nodes to take over, and reports the
+/// groups for which this node is still active.
 pub(super) async fn drain(
     node: Arc<Node>,
     Operator(by): Operator,

@@ -10,7 +10,7 @@ use crate::report::impact;
 use std::sync::Arc;
 use tidegate_api::{Impact, ImpactQuery, MemberImpact, SessionQuery, SessionsAtRisk};
 
-/// Handles `question::Impact`.
+/// Predicts the effect of each reachable member failing, or only of the member that the query names.
 pub(super) async fn show(node: Arc<Node>, query: ImpactQuery) -> Answer<Impact> {
     let cluster = member(&node)?;
     let status = status_with(&cluster, &node.core.membership.view(), Vec::new());

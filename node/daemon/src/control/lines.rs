@@ -7,8 +7,8 @@ use std::convert::Infallible;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Number of chunks that are buffered for a slow client. When the buffer is full, the table scan waits, but
-/// traffic does not.
+/// Number of chunks that are buffered for a slow client. When the buffer is full, the producer (such as a
+/// session table scan) waits, but packet forwarding does not.
 pub(super) const CHUNKS: usize = 4;
 
 pub(super) type Sender = mpsc::Sender<Result<Bytes, Infallible>>;

@@ -1,4 +1,4 @@
-//! Handlers for address lists and blocks (`list`, `block` and `unblock`).
+//! Handlers for address lists and blocked prefixes (`list`, `block` and `unblock`).
 
 use super::error::{Answer, ApiError};
 use crate::node::Node;
@@ -51,7 +51,7 @@ fn no_such_list(name: &str) -> ApiError {
     ))
 }
 
-/// Handles `question::Lists`.
+/// Returns a summary of all address lists, or the entries of the list that the query names.
 pub(super) async fn show(node: Arc<Node>, ListQuery { list }: ListQuery) -> Answer<ListsShow> {
     let (declared, held) = (declared(&node), node.core.lists.in_force().lists);
     let names: BTreeSet<&String> = declared.iter().chain(held.keys()).collect();
@@ -86,7 +86,7 @@ pub(super) async fn show(node: Arc<Node>, ListQuery { list }: ListQuery) -> Answ
     })
 }
 
-/// Handles `question::EditList`.
+/// Validates an edit of an address list and applies it.
 pub(super) async fn edit(
     node: Arc<Node>,
     ListRequest { list, edit, entries }: ListRequest,
@@ -133,12 +133,13 @@ fn show_blocks<'a>(node: &Node, blocks: impl Iterator<Item = (&'a u64, &'a Block
     all
 }
 
-/// Handles `question::Blocks`.
+/// Returns the blocked prefixes that are active on this node, oldest first.
 pub(super) async fn blocks(node: Arc<Node>) -> Answer<Blocks> {
     Ok(Blocks { blocks: show_blocks(&node, node.core.lists.in_force().blocks.iter()), ..Blocks::default() })
 }
 
-/// Handles `question::Block`.
+/// Blocks a prefix. Fails if the prefix covers a member's cluster address or, without `--yes`, a client that
+/// is connected to a node.
 pub(super) async fn block(node: Arc<Node>, Operator(by): Operator, request: BlockRequest) -> Answer<Blocks> {
     let BlockRequest { prefix, for_s, why, yes } = request;
     if prefix != prefix.trunc() {
@@ -203,7 +204,7 @@ async fn spare_operators(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
     }
 }
 
-/// Handles `question::Unblock`.
+/// Removes the blocks with the given prefix or number, and reports any overlapping blocks that remain.
 pub(super) async fn unblock(
     node: Arc<Node>,
     Operator(by): Operator,
@@ -235,8 +236,8 @@ pub(super) async fn unblock(
     })
 }
 
-/// Applies block changes on this node first, and then distributes them. The local change stays active even if
-/// the cluster cannot commit it.
+/// Adds or removes blocks on this node first, and then distributes the changes if this node is a cluster
+/// member. The local change stays active even if the cluster cannot commit it.
 async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Blocks> {
     let Some(cluster) = node.core.membership.cluster() else {
         return Ok(beside(|| node.core.lists.keep(&changes)).map(|()| Blocks::default())?);
@@ -263,7 +264,8 @@ async fn change(node: &Node, changes: Vec<ListChange>, by: &str) -> Answer<Block
     }
 }
 
-/// Handles `question::KeepBlocks` from another member.
+/// Applies and saves the block changes that another member sends directly, without waiting for the cluster to
+/// commit them. Other list changes are ignored.
 pub(super) async fn keep_blocks(node: Arc<Node>, mut changes: Vec<ListChange>) -> Answer<NoChoice> {
     changes.retain(is_of_block);
     beside(|| node.core.lists.keep(&changes))?;

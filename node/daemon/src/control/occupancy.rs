@@ -5,7 +5,7 @@ use crate::node::Node;
 use std::sync::Arc;
 use tidegate_api::ClusterOccupancy;
 
-/// Handles `question::Occupancy`. A standalone node reports its own table.
+/// Returns the session table occupancy of the cluster's nodes. A standalone node reports its own table.
 pub(super) async fn occupancy(node: Arc<Node>) -> Answer<ClusterOccupancy> {
     Ok(node.ageing.occupancy())
 }

@@ -47,7 +47,7 @@ pub(super) fn route() -> MethodRouter<Arc<Node>> {
     })
 }
 
-/// Handles `question::Load` from another member.
+/// Returns this node's load history, for another member's status page.
 pub(super) async fn own_load(node: Arc<Node>, query: LoadQuery) -> Answer<Vec<LoadStep>> {
     Ok(node.load.steps(query.span))
 }
@@ -59,7 +59,7 @@ impl Drawn {
         }
         let last = OwnEventQuery { last: Some(EVENTS), ..OwnEventQuery::default() };
         let events = match node.is_witness() {
-            // Nodes do not accept requests from a witness.
+            // Nodes do not accept API requests from a witness, so show only the witness's own events.
             true => EventList { events: node.events_here(&last).events, ..EventList::default() },
             false => tokio::join!(self.ask_nodes(node, span), events::gather(node, &last)).1,
         };

@@ -29,7 +29,8 @@ pub(super) async fn show(node: Arc<Node>, query: PolicyQuery) -> Answer<PolicySh
     let which = match query.revision {
         // A witness enforces no policy, so show the committed revision.
         None if node.is_witness() => Some(agreed(&node).await?),
-        // This node has more information about its active revision, such as hit counts.
+        // If the requested revision is the active one, show this node's copy, which has more information,
+        // such as hit counts.
         Some(number) if node.core.membership.cluster().is_some() && is_in_force(&node, number) => None,
         which => which,
     };
@@ -157,8 +158,9 @@ pub(super) async fn text(node: Arc<Node>, query: PolicyTextQuery) -> Answer<Poli
     Ok(shown(number, in_force.source.clone(), text, cluster))
 }
 
-/// Builds the exported policy, with secrets redacted and the origin line in a separate field. A standalone
-/// node has no origin line, because its revision numbers restart with the daemon.
+/// Builds the exported policy, with secrets redacted. The origin line, which names the cluster and revision,
+/// goes into a separate field. A standalone node has no origin line, because its revision numbers restart
+/// with the daemon.
 fn shown(revision: u32, source: String, text: &str, cluster: Option<&str>) -> PolicyText {
     let origin = cluster.map(|cluster| Origin { revision, cluster }.to_string());
     PolicyText { revision, source, text: beside(|| hide(split(text).1).into_owned()), origin }

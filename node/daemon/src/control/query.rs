@@ -22,7 +22,7 @@ pub(crate) struct Vocabulary {
     pub(crate) names: Arc<Names>,
     /// Indexed by `PortId`: the `[[port]]` name, and the Linux interface name if the interface is present.
     pub(crate) ports: Vec<(String, Option<String>)>,
-    /// The ID and name of each node that has sessions, including this node.
+    /// The ID and name of this node and of every other forwarding node.
     pub(crate) nodes: Vec<(u16, String)>,
 }
 

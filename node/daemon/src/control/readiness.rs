@@ -7,12 +7,13 @@ use crate::readiness::{lacks, own};
 use std::sync::Arc;
 use tidegate_api::{AcceptReply, AcceptRequest, NodeReadiness};
 
-/// Handles `question::Readiness` from another member.
+/// Returns this node's readiness report to another member.
 pub(super) async fn told(node: Arc<Node>) -> Answer<NodeReadiness> {
     Ok(own(&node))
 }
 
-/// Handles `question::Accept`.
+/// Accepts the named differences between nodes as intended, or withdraws that acceptance if `again` is set.
+/// Returns the accepted differences and those that are still open.
 pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<AcceptReply> {
     super::cluster::member(&node)?;
     let AcceptRequest { names, again } = request;
@@ -29,7 +30,8 @@ pub(super) async fn accept(node: Arc<Node>, request: AcceptRequest) -> Answer<Ac
     }
     if !names.is_empty() {
         node.accepted.change(&names, !again).map_err(|error| {
-            // This error means that the list is full, so do not mention the directory.
+            // This error means that the list of accepted differences is full, so do not mention the
+            // directory.
             if error.kind() == std::io::ErrorKind::Other {
                 return ApiError::conflict(error.to_string());
             }

@@ -1,7 +1,7 @@
 //! Merges the streams of all nodes into one response, and reconnects to nodes whose stream fails.
 //!
-//! The lines about the nodes themselves have the same format in every such stream, so this module writes them
-//! as `WatchLine` values.
+//! The status lines (`Watching`, `Lost`, `Found` and `LeftOut`) have the same format in every such stream, so
+//! this module writes them as `WatchLine` values.
 
 use super::lines::{Sender, line};
 use crate::node::Node;

@@ -21,7 +21,7 @@ pub(super) async fn list(node: Arc<Node>, query: SessionQuery) -> StreamAnswer {
     everywhere::list(node, query, asked)
 }
 
-/// Handles `question::Session`.
+/// Returns one session by ID, from this node's table or from the cluster.
 pub(super) async fn show(node: Arc<Node>, query: SessionQuery) -> Answer<SessionShow> {
     let id = which(&query)?;
     if only_here(&node, &query)? {
@@ -30,7 +30,7 @@ pub(super) async fn show(node: Arc<Node>, query: SessionQuery) -> Answer<Session
     everywhere::show(&node, &query, &id).await
 }
 
-/// Handles `question::SummarizeSessions`.
+/// Returns the session counts of this node's table or of the cluster.
 pub(super) async fn summary(node: Arc<Node>, query: SessionQuery) -> Answer<SessionSummary> {
     if only_here(&node, &query)? {
         return summary_here(&node, &query, ListScope::Table).await;
@@ -38,7 +38,8 @@ pub(super) async fn summary(node: Arc<Node>, query: SessionQuery) -> Answer<Sess
     everywhere::summary(&node, &query).await
 }
 
-/// Handles `question::ClearSessions` (J10).
+/// Clears the matching sessions, or only counts them for a preview (J10). A request without a filter must set
+/// `all`.
 pub(super) async fn clear(
     node: Arc<Node>,
     Operator(by): Operator,

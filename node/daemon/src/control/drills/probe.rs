@@ -1,4 +1,4 @@
-//! Fetches measurements from a probe client over HTTP.
+//! Fetches a drill's traffic measurements over HTTP from `tidegate probe client`, the test traffic generator.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};

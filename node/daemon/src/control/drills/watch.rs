@@ -26,10 +26,11 @@ pub(super) struct WatchedSessions {
 }
 
 impl WatchedSessions {
-    /// Records the existing sessions and starts collecting their end reasons.
+    /// Records up to `SESSIONS_MAX` existing sessions that are at least `AGE_MIN` old, and starts collecting
+    /// their end reasons.
     pub(super) async fn open(node: &Arc<Node>) -> WatchedSessions {
         let mut lines = watch::listen(node).await;
-        // The first line arrives once the subscription is active on all nodes.
+        // The first line arrives once the subscription is active on all nodes that respond.
         drop(lines.next().await);
         let query = SessionQuery { min_duration: Some(AGE_MIN.to_owned()), ..SessionQuery::default() };
         let before =
@@ -69,7 +70,8 @@ impl WatchedSessions {
             .collect()
     }
 
-    /// Returns the IDs of all current sessions.
+    /// Returns the IDs of the current sessions on all nodes that respond, or an empty list if the query
+    /// fails.
     pub(super) async fn now(&self, node: &Arc<Node>) -> Vec<String> {
         // Use no limit, so that new sessions cannot push the tracked ones out of the result.
         everywhere::some(node, &SessionQuery::default(), usize::MAX, |session| session.id)

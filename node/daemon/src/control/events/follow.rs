@@ -35,8 +35,8 @@ struct JournalReader {
 /// Streams events to one client.
 pub(super) struct EventFollower {
     first: OwnEventQuery,
-    /// The time at which the stream started. A member that missed the first poll is only queried for later
-    /// events, unless `--since` was given.
+    /// The time at which the stream started. A member that missed the first poll is only queried for events
+    /// after this time, unless `--since` was given.
     begun_unix_ms: u64,
     /// Keyed by node ID. The key `None` is this node, whose ID changes when it joins a cluster.
     readers: BTreeMap<Option<u16>, JournalReader>,

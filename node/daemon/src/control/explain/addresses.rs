@@ -5,7 +5,8 @@ use tidegate_dataplane::addr::{Addr, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::packet::{ParseOptions, checksum, parse};
 
-/// Returns the reason for which the parser would drop the flow's packets, regardless of policy and routes.
+/// Returns the reason for which the parser would drop the flow's packets regardless of policy and routes: a
+/// martian address, or identical endpoints (LAND attack).
 pub(super) fn refused(flow: &Tuple) -> Option<DropReason> {
     let refusal = parse(&frame(flow), ParseOptions::default()).err();
     // Ignore other errors: the synthetic packet only represents the addresses and ports.

@@ -17,7 +17,8 @@ use tidegate_dataplane::route::{Resolution, RouteKey};
 /// Maximum number of sessions shown. The newest are chosen.
 const SESSIONS_MAX: usize = 5;
 
-/// Handles `question::ExplainHost`.
+/// Explains one host address: collects each node's route and recent failed flows for the host, and the host's
+/// sessions.
 pub(in crate::control) async fn explain(node: Arc<Node>, query: HostQuery) -> Answer<HostExplained> {
     if query.address.is_unspecified() {
         return Err(ApiError::usage(format!(
@@ -55,7 +56,8 @@ async fn sessions(node: &Arc<Node>, filter: SessionQuery) -> Answer<(u64, Vec<Se
     Ok((count, everywhere::some(node, &youngest, usize::MAX, |session| session).await?))
 }
 
-/// Returns this node's information about the host.
+/// Returns this node's information about the host: its route, any `tidegate block` entry that covers it, and
+/// its recent dropped or unanswered flows.
 pub(in crate::control) async fn own(node: Arc<Node>, query: HostQuery) -> Answer<HostAtNode> {
     let host = Addr::from(query.address);
     let mut steps = whereabouts(&node, host);
@@ -70,7 +72,8 @@ pub(in crate::control) async fn own(node: Arc<Node>, query: HostQuery) -> Answer
     })
 }
 
-/// Describes the route, zone and neighbour entry for `host`, stopping at the first step that fails.
+/// Describes the route, zone and neighbour entry for `host`. Returns only the route step if the address is
+/// virtual, local or multicast, or has no usable route.
 fn whereabouts(node: &Node, host: Addr) -> Vec<ExplainStep> {
     let step = |about: &str, says: String, fails| ExplainStep { about: about.to_owned(), says, fails };
     let routes = node.core.mirror.updates().borrow().snapshot.clone();

@@ -1,11 +1,11 @@
-//! Describes how blocks and address lists affect a flow.
+//! Describes how blocked prefixes (`tidegate block`) and address lists affect a flow.
 
 use tidegate_api::moment::rfc3339_ms;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_rules::{PolicyFile, RuleInfo};
 use tidegate_sync::cluster::lists::AddressLists;
 
-/// Describes the first block that covers any of the addresses in `ends`.
+/// Describes the first blocked prefix that covers any of the addresses in `ends`.
 pub(super) fn block(lists: &AddressLists, ends: &[Addr]) -> Option<String> {
     let (number, block) =
         lists.blocks.iter().find(|(_, it)| ends.iter().any(|end| it.prefix.contains(&end.to_ip())))?;

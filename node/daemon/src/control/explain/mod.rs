@@ -35,7 +35,8 @@ use tidegate_dataplane::route::{PortId, TUNNEL_PORT};
 use tokio::time::timeout;
 use way::{MissingNeighbour, Way, end};
 
-/// The default source port: the first port of the dynamic range (RFC 6335 section 6).
+/// The source port that `explain` assumes if none is given: the first port of the dynamic range (RFC 6335
+/// section 6).
 const ANY_CLIENT_PORT: u16 = 49_152;
 /// Time to wait for an ARP or NDP reply.
 const NEIGHBOUR_MAX: Duration = Duration::from_secs(1);
@@ -91,7 +92,8 @@ impl AskedFlow {
     }
 }
 
-/// Handles `question::Explain`.
+/// Explains a flow on all forwarding nodes and lists its newest sessions. With `--at`, traces the flow on
+/// this node only, under the policy that was active at that time.
 pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> Answer<Explained> {
     let flow = AskedFlow::read(&node, &query)?;
     if let Some(at) = &query.at {
@@ -110,7 +112,8 @@ pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> Answer<Expl
     Ok(all)
 }
 
-/// If a node is itself the sender, changes the other nodes' traces to say that they never see the packet.
+/// If a node is itself the packet's sender, changes the other nodes' traces to say that they never see the
+/// packet. A node to which the packet is addressed keeps its trace.
 fn pass_by_others(nodes: &mut [Explanation]) {
     let is_sender = |it: &Explanation| it.steps.iter().any(|step| step.about == way::SENDER);
     let Some(sender) = nodes.iter().find(|it| is_sender(it)).map(|it| it.node.clone()) else { return };
@@ -195,7 +198,7 @@ async fn look(node: &Node, flow: &AskedFlow) -> (Explanation, MissingNeighbour) 
         own_end: &OwnEnd::of(node, &flow.tuple),
         is_full: numbers.engines().any(|(_, engine)| engine.summary.is_full || engine.summary.is_crowded),
         is_behind: answers.iter().any(|(_, (is_behind, _))| *is_behind),
-        // The workers share one counter, so do not add up their values.
+        // The workers share one session counter per source address, so do not add up their values.
         of_source: answers.iter().map(|(_, (_, count))| *count).max().unwrap_or_default(),
         is_past: false,
     };

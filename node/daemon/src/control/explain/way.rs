@@ -26,14 +26,15 @@ pub(super) struct Way<'a> {
     pub(super) file: &'a PolicyFile,
     /// Local state that applies if the flow is addressed to this node.
     pub(super) own_end: &'a OwnEnd,
-    /// True if the session table has no capacity for new sessions.
+    /// True if this node or another live node has no free session slots except those reserved for critical
+    /// sessions.
     pub(super) is_full: bool,
     /// True if this node does not enforce the committed policy yet, and therefore refuses new flows.
     pub(super) is_behind: bool,
     /// The source address's session count, as tracked for `limits.sessions_per_source`.
     pub(super) of_source: u32,
-    /// True if `policy` is an earlier revision. Checks that depend only on the current state are then
-    /// skipped.
+    /// True if `policy` is an earlier revision. The trace then ends after rule evaluation, without the steps
+    /// for the neighbour, the session limits and source NAT.
     pub(super) is_past: bool,
 }
 
@@ -169,8 +170,9 @@ impl Way<'_> {
         Ok(())
     }
 
-    /// Returns true if the first packet goes to the kernel instead of the engines. If the node shares its
-    /// address with NAT, that happens only for DHCP replies and for ports on which a program is listening.
+    /// Returns true if the first packet is addressed to this node and goes to the kernel instead of the
+    /// engines. If NAT uses the interface addresses, IPv4 TCP and UDP go to the kernel only for DHCP replies
+    /// and for ports on which a program is listening.
     fn is_for_kernel(&self, tuple: &Tuple) -> bool {
         let is_lease = tuple.protocol == proto::UDP && tuple.dst_port == 68;
         let is_shared = tuple.dst.is_v4()
@@ -351,7 +353,8 @@ impl Way<'_> {
     }
 
     /// Applies destination NAT and prefix translation, and returns the tuple with the server's real address.
-    /// Stops the trace if the destination is a virtual, local or unmapped public address.
+    /// Stops the trace if the destination after translation is a virtual address, a local address or a public
+    /// NAT address.
     fn real(&self, tuple: &Tuple, from: ZoneId, steps: &mut Steps) -> Result<Tuple, Stopped> {
         let nat = self.policy.nat().filter(|_| tuple.dst.is_v4());
         let is_own = nat.is_some_and(|nat| nat.shares_interfaces()) && self.routes.is_local(tuple.dst);

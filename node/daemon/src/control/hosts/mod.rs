@@ -40,7 +40,8 @@ const OVER_MS_MAX: u64 = 3_600_000;
 enum Key {
     Host(Addr),
     Rule(RuleId),
-    /// An attempt that no rule refused. The flag is true if the default deny refused it.
+    /// A refused connection attempt that is not attributed to a rule. The flag is true if the default deny
+    /// refused it.
     NoRule(bool),
     Port(u8, Option<u16>),
 }
@@ -110,8 +111,8 @@ async fn part_of(node: &Node, member: &OtherMember, query: &HostsQuery) -> Resul
     serde_json::from_slice(&line).map_err(|e| format!("cannot parse the response: {e}"))
 }
 
-/// Returns this node's share to another member. The response is a one-line stream, because only a stream is
-/// cancelled when its client disconnects.
+/// Returns this node's top talkers to another member. The response is a one-line stream, because only a
+/// stream is cancelled when its client disconnects.
 pub(super) async fn top_own(node: Arc<Node>, query: HostsQuery) -> StreamAnswer {
     let query = HostsQuery { over_ms: query.over_ms.min(OVER_MS_MAX), ..query };
     let looking = Looking::begin(&node, meant_by_member(&node, &query.filter)).await?;

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tidegate_api::{HostFigures, Measure};
 
-/// Maximum number of keys. At this limit the smaller half is evicted, because a flood with spoofed sources
-/// has millions of keys.
+/// Maximum number of keys. At this limit the lower-ranked half is evicted, because a flood with spoofed
+/// sources has millions of keys.
 const KEYS_MAX: usize = 100_000;
 
 pub(super) struct Sums<K> {
@@ -37,7 +37,8 @@ impl<K: Ord> Sums<K> {
         }
     }
 
-    /// Returns the top `count` rows in descending order. The other counters break ties.
+    /// Returns the top `count` rows, in descending order of the selected measure. Sessions, bytes and refused
+    /// attempts break ties.
     pub(super) fn first(mut self, count: usize) -> Vec<(K, HostFigures)> {
         self.take_first(count)
     }
