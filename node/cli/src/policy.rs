@@ -66,7 +66,8 @@ pub(super) fn check(file: &Path, output: OutputFormat) -> VerbResult {
 }
 
 /// Runs `policy show --unused`: lists the enabled rules that have no sessions and have had no hit on any node
-/// for at least `since`.
+/// for at least `since`. Omits rules whose hit counters cover less than that period, and lists none if a node
+/// or worker does not respond.
 pub(super) async fn unused(client: &ControlClient, output: OutputFormat, since: Duration) -> VerbResult {
     let mut p: PolicyShow =
         client.ask(question::Policy, &PolicyQuery { usage: true, ..PolicyQuery::default() }).await?;
@@ -255,8 +256,8 @@ pub(super) async fn diff(
         }
         Err(_) => {
             let (name, text) = read_valid(Path::new(first), "is not a valid policy")?;
-            // Strip the origin line and redact secrets, as the daemon does for its revisions, so that the
-            // diff shows only real changes.
+            // Strip the header comment that `policy export` adds, and redact secrets, as the daemon does for
+            // its revisions, so that the diff shows only real changes.
             let text = hide(split(&text).1).into_owned();
             DiffSide { label: name.clone(), revision: None, file: Some(name), text }
         }

@@ -1,6 +1,6 @@
 //! Implements `port release`, which detaches the XDP program from interfaces. If no interface is named, it
-//! also removes the nftables table for `services` and the unreachable routes for tunnel prefixes. The command
-//! refuses to run while the daemon is running.
+//! also removes the nftables table that enforces the zones' `services`, and the unreachable routes for tunnel
+//! prefixes. The command refuses to run if it can connect to the daemon's control socket.
 
 use super::OutputFormat;
 use super::output::{print, print_json};
@@ -22,7 +22,8 @@ struct Released {
     untouched: Vec<String>,
 }
 
-/// Detaches the XDP program from `interfaces`, or from every interface that has it if the list is empty.
+/// Detaches the XDP program from `interfaces`. If the list is empty, detaches it from every interface that
+/// has it, and also removes Tidegate's nftables table and unreachable routes.
 pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFormat) -> VerbResult {
     if UnixStream::connect(control).is_ok() {
         return Err(VerbFailure::new(
@@ -35,7 +36,7 @@ pub(super) fn release(control: &Path, interfaces: Vec<String>, output: OutputFor
         ));
     }
     if interfaces.is_empty() {
-        // Ignore errors: if `nft` or the table does not exist, there is nothing to remove.
+        // Ignore all errors. Usually `nft` or the table does not exist, and there is nothing to remove.
         let table = ["delete", "table", "inet", "tidegate"];
         let _ = Command::new("nft").args(table).stderr(Stdio::null()).status();
         remove_unreachable_routes().map_err(|error| {

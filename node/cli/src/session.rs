@@ -26,8 +26,8 @@ const LIST_NICE: i32 = 10;
 
 /// Runs `session list`. The list is streamed, so neither the daemon nor the CLI buffers more than one batch.
 pub(super) async fn list(client: &ControlClient, output: OutputFormat, query: SessionQuery) -> VerbResult {
-    // Listing a million sessions takes about a second of CPU time, and packet processing has priority.
-    // Failing to lower the priority is harmless.
+    // Lower this process's priority, because listing a million sessions takes about a second of CPU time that
+    // packet processing may need. A failure is harmless.
     let _ = rustix::process::nice(LIST_NICE);
     note_host_bits(&query);
     let mut lines = client.follow(question::Sessions, &query).await?;
@@ -226,8 +226,8 @@ fn row(s: &SessionShow, output: OutputFormat) -> Vec<String> {
     first.into_iter().chain(rest).collect()
 }
 
-/// Formats one leaf (outgoing interface) of the multicast template in the preceding row. Only the columns
-/// that are specific to the leaf are filled in.
+/// Formats the row for one leaf (outgoing interface) of the multicast session that is listed above it. Only
+/// the columns that are specific to the leaf are filled in.
 fn leaf_row(leaf: &Leaf, output: OutputFormat) -> Vec<String> {
     let cell = |heading: &&str| match *heading {
         "ID" => format!("  leaf {}", leaf.port),

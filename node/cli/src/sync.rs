@@ -8,7 +8,7 @@ use tidegate_api::exit::{Exit, VerbResult};
 use tidegate_api::question;
 use tidegate_api::{ResyncBegun, ResyncRequest, SyncPeer, SyncStatus, Verification, ViewNode};
 
-/// Runs `sync status`. The exit code is 5 if replication is degraded.
+/// Runs `sync status`. The exit code is 5 if replication is degraded or a worker does not respond.
 pub(super) async fn status(client: &ControlClient, output: OutputFormat) -> VerbResult {
     let s: SyncStatus = client.get(question::SyncStatus).await?;
     let degraded = s.degraded();

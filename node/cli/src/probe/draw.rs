@@ -120,8 +120,8 @@ pub(super) fn text(report: &ProbeReport, output: OutputFormat, lines: usize) -> 
     text
 }
 
-/// Returns true if the probe passed: every flow is running without loss, resets or corruption, and the server
-/// monitored all denied ports and saw no traffic on them.
+/// Returns true if the probe passed: every flow is running and has received replies without loss, resets or
+/// corruption, and the server monitored all denied ports and saw no traffic on them.
 pub(super) fn is_whole(report: &ProbeReport) -> bool {
     let is_whole = |flow: &ProbeFlow| {
         let troubles = flow.lost + flow.resets + flow.corrupted_bytes;
@@ -152,7 +152,7 @@ fn denied(report: &ProbeReport) -> String {
     }
 }
 
-/// Formats a duration in milliseconds for display.
+/// Formats a duration of `ms` milliseconds, in larger units from one second up.
 fn gap(ms: f64) -> String {
     if ms < 1_000.0 { format!("{ms:.1} ms") } else { duration(Some(ms / 1_000.0)) }
 }

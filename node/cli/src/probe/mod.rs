@@ -106,7 +106,7 @@ async fn measure(output: OutputFormat, args: ProbeClientArgs) -> VerbResult {
     let mut ends = EndSignals::new()?;
     let lines = if output == OutputFormat::Json { LineOutput::Stderr } else { LineOutput::Stdout };
     let mut printer = ProbePrinter::start(output, lines);
-    // A write error can be ignored here, because the next write will fail too.
+    // Ignore a write error in this callback, because the next write outside it will fail too.
     let waiting = |why| drop(printer.say(&format!("waiting for the server: {why}")));
     tokio::select! {
         begun = client.begin(waiting) => {
@@ -162,7 +162,8 @@ async fn tell(client: &ProbeClient, printer: &mut ProbePrinter) -> Result<(), Ve
     Ok(())
 }
 
-/// Derives the exit status from the final report.
+/// Derives the exit status from the final report: code 5 if the probe did not pass, or an error if the server
+/// never answered.
 fn judge(report: &ProbeReport, server: &str) -> VerbResult {
     if report.flows.is_empty() {
         return Err(VerbFailure::new(

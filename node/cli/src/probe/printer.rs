@@ -14,7 +14,8 @@ use std::time::SystemTime;
 use tidegate_api::ProbeReport;
 use tidegate_api::exit::VerbFailure;
 
-/// Capacity of the output queue. Further messages are dropped, and the next line reports how many.
+/// Capacity of the output queue. Further messages are dropped. The next message reports how many, unless it
+/// is a table or JSON.
 const WAITING_MAX: usize = 256;
 /// Terminal rows that are reserved for event lines above the table.
 const LINES_LEFT: u16 = 4;
@@ -81,7 +82,8 @@ impl ProbePrinter {
         self.send(Say::Table(Box::new(report)))
     }
 
-    /// Writes the final text and waits until all output is written or a termination signal arrives.
+    /// Writes the final text and waits until all output is written or a termination signal arrives. Exits the
+    /// process if the output is still blocked one second after the signal.
     pub(super) async fn end(self, last: String, ends: &mut EndSignals) -> Result<(), VerbFailure> {
         let joining = tokio::task::spawn_blocking(move || {
             // If the output is closed, the thread's result carries the error.
@@ -100,7 +102,8 @@ impl ProbePrinter {
         match self.sender.try_send(say) {
             Ok(()) => self.left_out = 0,
             Err(TrySendError::Full(_)) => self.left_out += 1,
-            // The reader closed the pipe, as `head` does.
+            // The writer thread has exited after a write error. Assume that the reader closed the pipe, as
+            // `head` does.
             Err(TrySendError::Disconnected(_)) => {
                 return Err(write_failure(io::ErrorKind::BrokenPipe.into()));
             }

@@ -23,17 +23,17 @@ use tokio::time::{Instant, sleep, timeout};
 const FIGURES_MAX: Duration = Duration::from_secs(5);
 /// Timeout for session queries. Sorting a large table is slow.
 const SESSIONS_MAX: Duration = Duration::from_secs(120);
-/// Maximum period over which refused connection attempts are counted in the first query after the view
-/// changes.
+/// Maximum period over which the daemon counts refused connection attempts in the first top hosts query after
+/// the view changes, so that the new view appears quickly.
 const FIRST_LOOK: Duration = Duration::from_millis(500);
-/// Maximum number of hosts that the daemon returns.
+/// Maximum number of rows to request for the top hosts view.
 const HOSTS_MAX: u16 = 1_000;
 /// Minimum number of sessions to fetch as candidates for sorting by rate. The daemon does not track rates.
 const CANDIDATES: u16 = 100;
-/// Sessions younger than this are fetched in a separate query, because a new session can have a high rate but
-/// still a low byte count.
+/// When sorting by rate, sessions younger than this are fetched in an additional query, because a new session
+/// can have a high rate but still a low byte count.
 const YOUNG: &str = "10m";
-/// Maximum number of session events to read per interval. Above this, the subscription is dropped for
+/// Maximum number of session events to read per refresh interval. Above this, the subscription is dropped for
 /// `EVENTS_REST` intervals, because more events would be unreadable and only add load.
 const EVENTS_MAX: u32 = 50;
 const EVENTS_REST: u32 = 5;
@@ -48,7 +48,8 @@ pub(super) struct WantedSessions {
     pub(super) filter: SessionQuery,
     pub(super) order: TopOrder,
     pub(super) count: u16,
-    /// If set, sessions are aggregated in this view instead of being listed individually.
+    /// If set, sessions are aggregated by host, rule or port, as this view specifies, instead of being listed
+    /// individually.
     pub(super) view: Option<HostsView>,
 }
 
@@ -80,7 +81,8 @@ pub(super) async fn occupancy(client: &ControlClient) -> Result<ClusterOccupancy
     answer.unwrap_or_else(|_| Err(late(FIGURES_MAX)))
 }
 
-/// Fetches the redundancy groups. Returns `None` on failure, which the occupancy query will report.
+/// Fetches the redundancy groups. Returns `None` on any failure. If the daemon is unreachable, the occupancy
+/// query reports that.
 pub(super) async fn groups(client: &ControlClient) -> Option<GroupList> {
     timeout(FIGURES_MAX, client.get(question::Groups)).await.ok()?.ok()
 }
@@ -188,7 +190,8 @@ async fn lists(
                 let answer = sessions(client, &now).await.map_err(|e| e.message);
                 return (began.elapsed() - at, TopNews::Sessions(at, answer));
             };
-            // The query itself takes one interval, during which the daemon counts refused attempts.
+            // Do not sleep for the refresh interval here: the top hosts query itself lasts that long, while
+            // the daemon counts refused connection attempts.
             sleep(if is_new { Duration::ZERO } else { took }).await;
             let (at, over) = (Instant::now(), if is_new { interval.min(FIRST_LOOK) } else { interval });
             let answer = hosts(client, &now, view, over).await.map_err(|e| e.message);
@@ -197,7 +200,7 @@ async fn lists(
                 TopNews::Hosts(answer),
             )
         };
-        // Restart the query immediately if the sort order or terminal size changes.
+        // Restart the query immediately if the sort order, the view or the number of rows changes.
         let found = tokio::select! {
             found = look => Some(found),
             changed = wanted.changed() => if changed.is_err() { return } else { None },
@@ -211,8 +214,8 @@ async fn lists(
     }
 }
 
-/// Forwards session creation and deletion events. Errors are ignored, because the other queries report them
-/// too.
+/// Sends session creation and deletion events to the display. Errors are ignored, because the other queries
+/// report an unreachable daemon.
 async fn events(
     client: &ControlClient,
     interval: Duration,
@@ -248,9 +251,10 @@ async fn events(
     }
 }
 
-/// Forwards cluster events: first the recent ones, then new ones as they occur.
+/// Sends cluster events to the display: first the recent ones, then new ones as they occur.
 async fn journal(client: &ControlClient, news: &mpsc::Sender<TopNews>) {
-    // After a reconnect, the daemon sends the recent events again.
+    // Remember each event's node ID and number, because the daemon sends the recent events again after a
+    // reconnect.
     let mut told: Vec<(u16, u64)> = Vec::new();
     while !news.is_closed() {
         if let Ok(mut lines) = client.follow(question::WatchEvents, &Default::default()).await {

@@ -22,7 +22,7 @@ const BAR: usize = 24;
 const FULL_BAR_MIN_WIDTH: u16 = 100;
 /// Maximum width of the occupancy sparkline, in characters.
 const TREND: usize = 60;
-/// Maximum number of problems shown. `tidegate status` lists all of them.
+/// Maximum number of warnings about stale or missing data that are shown.
 const PROBLEMS_MAX: usize = 4;
 /// Maximum number of events shown.
 const EVENTS: usize = 8;
@@ -99,7 +99,7 @@ impl Heights {
         let at_most = |count: usize, part: u16| (count as u16).min(part);
         Heights {
             problems: at_most(state.problems().len().min(PROBLEMS_MAX), height / 4),
-            // Add the header and the row for the cluster.
+            // Two more lines hold the table header and the cluster's totals.
             nodes: at_most(state.occupancy.nodes.len() + 2, (height / 3).max(2)),
             events: at_most(state.events.len().min(EVENTS), height / 5),
             keys: u16::from(look.terminal),
@@ -167,7 +167,8 @@ fn draw_summary(state: &TopState, look: Look, area: Rect, buffer: &mut Buffer) {
     let totals = format!("{share} of {}, {}", all.capacity, growth(all.growth_per_s));
     let marks = format!("watermarks: {}", watermarks(o));
     let mode = format!("ageing: {}", ageing(&AgeingShow { since: None, ..o.ageing.clone() }));
-    // The ageing mode is the last field to go, because nothing else on the screen shows it.
+    // On a narrow terminal, the ageing mode is the last field to be omitted, because nothing else on the
+    // screen shows it.
     let variants = [
         format!("{totals}   {marks}   ageing: {}", ageing(&o.ageing)),
         format!("{totals}   {marks}   {mode}"),

@@ -15,7 +15,8 @@ pub(super) struct TopEvent {
 }
 
 impl TopEvent {
-    /// Converts a session creation or deletion. Returns `None` for any other line.
+    /// Converts a session creation or deletion into an event. Returns `None` for any other line of the
+    /// session watch stream.
     pub(super) fn of_session(line: &WatchLine) -> Option<TopEvent> {
         let (flow, what) = match line {
             WatchLine::Created(flow) => (flow, format!("created, policy {}", flow.policy)),

@@ -52,8 +52,8 @@ pub(super) enum ColumnKind {
     Essential,
     /// Shown in full or omitted. The rightmost is omitted first.
     Optional,
-    /// Space-separated items, of which at least the first is shown. Has priority over the optional
-    /// columns for that item only.
+    /// Space-separated items. The first item has priority over the optional columns; further items only get
+    /// the space that is left.
     List,
 }
 

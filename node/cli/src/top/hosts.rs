@@ -19,7 +19,8 @@ pub(super) struct HostsView {
 }
 
 impl HostsView {
-    /// Returns the view with the next grouping, which the `h` key selects.
+    /// Returns the view with the next grouping, as the `h` key cycles through source, destination, rule and
+    /// port.
     pub(super) fn next(self) -> HostsView {
         let by = match self.by {
             Grouping::Source => Grouping::Destination,

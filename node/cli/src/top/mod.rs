@@ -39,7 +39,8 @@ use tokio::time::Instant;
 const NEWS_MAX: usize = 64;
 /// Default number of sessions in batch output.
 const BATCH_SESSIONS: u16 = 20;
-/// Width of batch output if neither `COLUMNS` nor a terminal provides one. The width is clamped to `WIDTHS`.
+/// Width of batch output if neither `COLUMNS` nor a terminal provides one. A width from either source is
+/// clamped to `WIDTHS`.
 const WIDTH: u16 = 120;
 const WIDTHS: std::ops::RangeInclusive<u16> = 40..=1_000;
 /// Nice increment (see nice(2)), so that packet processing has priority.
@@ -112,7 +113,8 @@ async fn hosts_as_json(
     Ok(exit)
 }
 
-/// Returns the default number of sessions to fetch: the terminal height, or `BATCH_SESSIONS` in batch mode.
+/// Returns the default number of sessions to fetch: the terminal height, or `BATCH_SESSIONS` in batch mode or
+/// if the height cannot be read.
 fn room(is_batch: bool) -> u16 {
     let terminal = if is_batch { None } else { size().ok().map(|(_, height)| height) };
     terminal.unwrap_or(BATCH_SESSIONS).max(1)

@@ -32,12 +32,12 @@ pub(super) struct TopSessions {
 /// An update from the daemon.
 pub(super) enum TopNews {
     Occupancy(Result<ClusterOccupancy, String>),
-    /// The duration is the time of the query, measured from the start of `top`.
+    /// The top sessions, and the time at which their query began, measured from the start of `top`.
     Sessions(Duration, Result<TopSessions, String>),
     Hosts(Result<TopHosts, String>),
     Groups(GroupList),
     Event(TopEvent),
-    /// The number of events that the daemon skipped.
+    /// The number of session events that the daemon skipped.
     LeftOut(u64),
 }
 
@@ -76,7 +76,7 @@ pub(super) struct TopState {
     pub(super) groups: GroupList,
     pub(super) rows: Vec<TopRow>,
     pub(super) matched: u64,
-    /// Oldest first.
+    /// Recent session and cluster events, oldest first.
     pub(super) events: Vec<TopEvent>,
     pub(super) left_out: u64,
     /// The error of the last occupancy query, if it failed. `no_sessions` is the same for session and host
@@ -99,7 +99,8 @@ struct RatedSession {
 }
 
 impl TopState {
-    /// Creates an empty state that expects an update at least once per `interval`.
+    /// Creates an empty state. `interval` is the refresh interval, half of which is the shortest period over
+    /// which a rate is calculated.
     pub(super) fn new(order: TopOrder, interval: Duration) -> TopState {
         TopState {
             order,
@@ -120,8 +121,8 @@ impl TopState {
         }
     }
 
-    /// Applies an update, and returns true if the screen should be redrawn. Events wait for the next poll, so
-    /// that a burst of them does not flood a slow terminal.
+    /// Applies an update, and returns true if the screen should be redrawn. An event does not trigger a
+    /// redraw but appears with the next one, so that a burst of events does not flood a slow terminal.
     pub(super) fn take(&mut self, news: TopNews) -> bool {
         match news {
             TopNews::Occupancy(Ok(occupancy)) => (self.occupancy, self.no_occupancy) = (occupancy, None),
@@ -266,7 +267,8 @@ impl TopState {
         all
     }
 
-    /// Returns the exit status that corresponds to the current state.
+    /// Returns `Exit::Unreachable` if the last occupancy query failed, `Exit::Degraded` if other data is
+    /// stale or missing, and otherwise `Exit::Ok`.
     pub(super) fn exit(&self) -> Exit {
         match (&self.no_occupancy, self.problems().is_empty()) {
             (Some(_), _) => Exit::Unreachable,

@@ -101,7 +101,7 @@ fn meaning(event: &Event) -> Option<KeyInput> {
     }
 }
 
-/// Time that a pending write is given to finish after a termination signal.
+/// Time that a pending write to the terminal is given to finish after a termination signal.
 const DRAWING_MAX: Duration = Duration::from_secs(1);
 
 /// Handlers for SIGTERM, SIGINT and SIGHUP, which let a command clean up before it exits.

@@ -16,7 +16,8 @@ use tidegate_gateway_net::client::device::{self, AsyncDevice, Barred, MTU_MAX, M
 use tidegate_gateway_net::client::{Change, Client, ClientConfig, PacketSender};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Interval at which the device's MTU is adjusted to the path MTU, which grows during the first seconds.
+/// Interval at which the TUN device's MTU is adjusted to the path MTU, which grows during the first seconds
+/// of a connection.
 const MTU_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) async fn connect(
@@ -79,7 +80,7 @@ impl Session {
         };
         let sender = client.sender();
         let carry_out = device::carry_out(self.device.clone(), sender.clone(), self.barred.clone());
-        // Spawn a separate task, so that outbound packets can be handled on the other thread.
+        // Spawn a separate task, so that outbound packets can be handled in parallel with inbound packets.
         let mut carry_out = tokio::spawn(carry_out);
         let mut look = interval(MTU_EVERY);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -196,7 +197,8 @@ impl Session {
 
     fn follow_mtu(&self, sender: &PacketSender) {
         let Some(longest) = sender.longest() else { return };
-        // A full tunnel always routes IPv6, if only to block it.
+        // With `--full`, IPv6 is always routed into the tunnel, if only to block it, so the device needs the
+        // minimum IPv6 MTU.
         let has_v6 = self.shown.full || self.shown.addresses.iter().any(|net| net.addr().is_ipv6());
         let least = if has_v6 { MTU_V6 } else { MTU_MIN };
         let mtu = u16::try_from(longest).unwrap_or(MTU_MAX).clamp(least, MTU_MAX);

@@ -17,14 +17,17 @@ use tidegate_gateway_net::gatekeeper::TunnelKind;
 
 const PASSWORD_VARIABLE: &str = "TIDEGATE_PASSWORD";
 const PASSWORD_FILE_BYTES_MAX: usize = 4096;
-/// Directory for the state files that the apps of a federation share in order to connect without credentials.
+/// Directory for the state files through which the apps of a federation (a group of apps with one login)
+/// reuse that login.
 const SHARED: &str = "/run/tidegate/federations";
 
-/// Number of times to check whether another app has logged in. `LOGIN_LOOK` is the delay between checks.
+/// Number of times to check whether another app of the same federation has logged in. `LOGIN_LOOK` is the
+/// delay between checks.
 const LOGIN_LOOKS: u32 = 20;
 const LOGIN_LOOK: Duration = Duration::from_millis(100);
 
-/// Builds the client configuration. Prompts for the password if no other source provides it.
+/// Builds the client configuration. Prompts for the password if one is needed and no other source provides
+/// it.
 pub(super) fn client_config(arguments: &TunnelConnectArgs) -> Result<ClientConfig, VerbFailure> {
     let shared = arguments.federation.as_ref().filter(|_| arguments.state.is_none());
     let shared = shared.map(|federation| shared_state(arguments, federation)).transpose()?;
@@ -59,8 +62,9 @@ pub(super) fn client_config(arguments: &TunnelConnectArgs) -> Result<ClientConfi
     })
 }
 
-/// Returns the path of the state file that all apps of a federation share on this host, and creates its
-/// directory. The file lasts until the next reboot.
+/// Returns the path of the state file through which the apps of a federation share their login, and creates
+/// its directory. The path also depends on the gateway, user, device name and certificate. The file lasts
+/// until the next reboot.
 fn shared_state(arguments: &TunnelConnectArgs, federation: &str) -> Result<PathBuf, VerbFailure> {
     let folder = Path::new(SHARED);
     let parent = folder.parent().map_or(Ok(()), fs::create_dir_all);
@@ -73,8 +77,9 @@ fn shared_state(arguments: &TunnelConnectArgs, federation: &str) -> Result<PathB
     Ok(folder.join(format!("{:016x}.json", name.finish())))
 }
 
-/// Returns true if another app of the federation has logged in. Retries briefly if the state file exists,
-/// because that app receives the shared seed shortly after its login.
+/// Returns true if the shared state file has a reconnect seed, which means that another app of the federation
+/// has logged in. Retries for about two seconds if the file exists, because that app receives the seed
+/// shortly after its login.
 fn is_logged_in_soon(shared: &Path) -> bool {
     (0..LOGIN_LOOKS).any(|look| {
         if look > 0 && shared.exists() {
@@ -84,8 +89,8 @@ fn is_logged_in_soon(shared: &Path) -> bool {
     })
 }
 
-/// Returns the password from the password file, the environment or a prompt. Returns `None` if no password is
-/// needed because another app of the federation has logged in.
+/// Returns the password from the password file, the environment or a prompt, in that order. Returns `None`
+/// instead of prompting if another app of the federation has logged in, whose login can be shared.
 fn password(
     user: &str,
     arguments: &TunnelConnectArgs,

@@ -53,7 +53,8 @@ pub(super) struct Network {
     /// Prefixes that could not be routed through the tunnel and have already been reported.
     missing: BTreeSet<IpNet>,
     around: Option<RouteMessage>,
-    /// Netlink change notifications. `is_stale` is set while a received change has not been reported yet.
+    /// Netlink change notifications. `is_stale` is set from the first notification until `changed` returns,
+    /// so that a cancelled call does not lose it.
     news: UnboundedReceiver<News>,
     is_stale: bool,
     /// The tasks that drive the netlink sockets.
@@ -127,6 +128,7 @@ impl Network {
 
     /// Reconciles the bypass route and the tunnel routes with the kernel's table, because the host may have
     /// moved to another network. Returns the prefixes that cannot be routed, except those already reported.
+    /// If the bypass route cannot be updated, returns only that error and leaves the tunnel routes unchanged.
     pub(super) async fn renew(&mut self, gateway: IpAddr) -> Vec<(IpNet, String)> {
         // Update the bypass route first, or the tunnel's own packets would loop into the tunnel.
         if let Err(e) = self.go_around(gateway).await {
@@ -184,7 +186,8 @@ impl Network {
         self.is_stale = false;
     }
 
-    /// Removes the bypass route, which the kernel does not delete with the device.
+    /// Removes the host route that lets packets to the gateway bypass the tunnel. The kernel does not delete
+    /// it with the tunnel device.
     pub(super) async fn remove(mut self) -> Result<(), Error> {
         match self.around.take() {
             Some(route) => self.handle.route().del(route).execute().await,
@@ -198,8 +201,8 @@ impl Network {
             true => self.way_to(gateway, &all),
             false => None,
         };
-        // Check the table instead of `self.around`, because the kernel silently removes the route together
-        // with its interface or source address.
+        // Look for the bypass route in the kernel's table instead of `self.around`, because the kernel
+        // silently removes the route together with its interface or source address.
         let is_ours = |route: &&RouteMessage| {
             route.header.protocol == OURS
                 && metric(route) == self.interface

@@ -60,7 +60,7 @@ enum Undo {
 /// The DNS settings of one network device.
 pub(super) struct Resolver {
     interface: String,
-    /// The servers and search domains that the gateway sent last.
+    /// The DNS servers and search domains that the gateway sent last.
     wanted: (Vec<IpAddr>, Vec<String>),
     undo: Option<Undo>,
 }
@@ -139,7 +139,8 @@ fn record(pid: u32) -> String {
     format!("tun0.tidegate-{pid}")
 }
 
-/// Removes the resolvconf record of a client that was killed together with its cleanup shell.
+/// Removes the resolvconf record of the tunnel client with this PID, in case it was killed together with the
+/// shell that normally removes the record.
 pub(super) fn forget(pid: u32) {
     if matches!(Manager::of_machine(), Some(Manager::Resolvconf { .. })) {
         // Ignore errors: usually the record does not exist.

@@ -125,7 +125,7 @@ pub(super) fn tidy() -> Vec<u32> {
     let files = fs::read_dir(FOLDER).into_iter().flatten().flatten();
     let killed = files.filter_map(|file| {
         let tunnel = serde_json::from_slice::<RunningTunnel>(&fs::read(file.path()).ok()?).ok()?;
-        // A file that we may not delete remains, but is not shown.
+        // A stale file that cannot be deleted remains, but `tunnel status` ignores it.
         (!tunnel.is_running() && fs::remove_file(file.path()).is_ok()).then_some(tunnel.pid)
     });
     killed.collect()
@@ -135,7 +135,8 @@ fn now_unix_s() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |time| time.as_secs_f64())
 }
 
-/// Field 22 of `/proc/PID/stat`. The name before it may have spaces and brackets.
+/// Returns a process's start time in clock ticks since boot (field 22 of `/proc/PID/stat`). Fields are
+/// counted from the end of the process name, which may contain spaces and parentheses.
 fn start_ticks(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
