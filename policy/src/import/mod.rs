@@ -1,9 +1,10 @@
 //! Converts the configuration of another firewall to a policy file (`docs/reference/cli.md#policy-import`),
 //! so that operators can migrate their existing rules and timeouts.
 //!
-//! The result never permits traffic that the original configuration denies. Features that have an equivalent
-//! are imported exactly. Otherwise, a deny is widened until it covers at least the original traffic, and a
-//! permit is narrowed or omitted. Each such difference is reported once.
+//! Features that have an equivalent are imported exactly. Otherwise, a deny is widened until it covers at
+//! least the original traffic, and a permit is narrowed or omitted. Some features, such as rate limits,
+//! screens and Junos interface filters, are not imported at all, so the result may permit traffic that they
+//! blocked. Each such difference is reported once.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -62,7 +63,7 @@ pub struct Options<'a> {
 /// A report entry about one line of the input.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct LineNote {
-    /// The 1-based line number.
+    /// The 1-based line number, or 0 for nftables JSON, which has no meaningful lines.
     pub line: u32,
     /// The location if the line number is not sufficient: the table, chain and handle, or the file.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -80,7 +81,8 @@ pub struct Imported {
     pub policy: String,
     /// A human-readable summary of the policy, such as `2 rules, 3 zones`.
     pub contents: String,
-    /// The number of lines that were imported.
+    /// The number of lines that were imported. For nftables and iptables, this is the number of rules in
+    /// reachable chains.
     pub lines_taken: u32,
     /// The lines that were not imported, in input order.
     pub not_taken: Vec<LineNote>,
@@ -98,7 +100,8 @@ pub struct Imported {
 pub struct ImportRefusal {
     /// The file that contains the error: 0 is the main file, followed by those in [`Options::further`].
     pub file: usize,
-    /// The 1-based line number, or 0 if the error concerns the entire file.
+    /// The 1-based line number, or 0 if the error concerns the entire file or a rule or chain in nftables
+    /// JSON.
     pub line: u32,
     pub message: String,
     /// Advice on how to fix the error.

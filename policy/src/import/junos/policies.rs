@@ -32,7 +32,8 @@ struct JunosPolicy<'a> {
     pair: Option<(&'a str, &'a str)>,
 }
 
-/// The action of an imported rule, and the approximation to use for its match criteria.
+/// The action of an imported rule, and whether its inexact match criteria are narrowed (for a permit) or
+/// widened.
 struct RuleDecision {
     action: &'static str,
     bound: Reading,
@@ -52,8 +53,8 @@ pub(super) struct RuleWriter<'a, 't, 'd> {
     zone_names: NameBook,
     /// Rule name allocators, one for each zone pair.
     rule_names: BTreeMap<(String, String), NameBook>,
-    /// Pending arguments for [`WordTree::judge`]: statements with the reason why they are not imported, or an
-    /// empty string if they are.
+    /// Statements whose import status is later recorded with [`WordTree::judge`], each with the reason why it
+    /// is not imported, or an empty string if it is.
     pub(super) judged: Vec<(Id, String)>,
     /// Notes that have already been reported, to avoid duplicates.
     noted: BTreeSet<String>,
@@ -151,7 +152,8 @@ impl RuleWriter<'_, '_, '_> {
         own
     }
 
-    /// Writes the rules for a policy. A global policy is repeated for each zone pair that it matches.
+    /// Writes the rules for a policy. A global policy is repeated for each zone pair that it matches. Zone
+    /// pairs that include `junos-host` are skipped.
     fn policy(&mut self, policy: &JunosPolicy<'_>, lenient: bool) -> Result<(), ImportRefusal> {
         let tree = self.tree;
         let zones = |field: &str, own: Option<&str>| match (own, tree.at(policy.id, &["match", field])) {
@@ -172,7 +174,8 @@ impl RuleWriter<'_, '_, '_> {
         let drops = dropped(tree, policy.id).filter(|_| decision.action == "permit");
         let mut rules = vec![(policy.name.to_owned(), self.rule(policy, decision)?)];
         if let Some(drops) = drops {
-            // Add a deny, because flows that the policy drops must not reach a later policy.
+            // Add a deny, because flows that `drop-translated` or `drop-untranslated` drops must not reach a
+            // later policy.
             let because = conditions(tree, policy.id).into_iter().map(|doubt| (doubt, Effect::DeniesMore));
             let deny = RuleDecision { action: "deny", bound: Reading::Possibly, because: because.collect() };
             rules.push((format!("{}-{drops}", policy.name), self.rule(policy, deny)?));
@@ -333,7 +336,8 @@ fn decide(tree: &WordTree<'_>, id: Id, lenient: bool) -> RuleDecision {
     RuleDecision { action, bound, because }
 }
 
-/// Returns the option from [`DROPS`] that a permit uses, if any.
+/// Returns `drop-translated` or `drop-untranslated` if that is the only option under the policy's `then
+/// permit destination-address`.
 fn dropped(tree: &WordTree<'_>, id: Id) -> Option<&'static str> {
     let mut said = tree.said(id, &["then", "permit", "destination-address"]);
     let (Some(one), None) = (said.next(), said.next()) else { return None };

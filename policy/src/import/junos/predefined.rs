@@ -1,11 +1,12 @@
 //! Predefined Junos applications (see `show configuration groups junos-defaults`), port names and protocol
 //! names.
 
-/// Each application with its terms, written as `protocol/ports`, or `protocol/type` for ICMP.
+/// Each application with its terms, written as `protocol/ports`, `protocol/type` for ICMP, or `protocol` for
+/// an entire protocol.
 ///
 /// A `?` marks a term that applies only in some releases or documents, or whose ports are dynamic. An
-/// imported deny includes these terms, and a permit omits them. ICMP errors have no terms, because they are
-/// forwarded as part of their session.
+/// imported deny includes these terms, and a permit omits them. ICMP errors and replies have no terms,
+/// because they are forwarded as part of their session.
 pub(in super::super) const PREDEFINED: &[(&str, &str)] = &[
     ("junos-aol", "6/5190-5193"),
     ("junos-bgp", "6/179"),

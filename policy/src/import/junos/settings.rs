@@ -143,7 +143,8 @@ fn judge_helpers(tree: &mut WordTree<'_>, top: Id) {
         let disabled = tree.at(helper, &["disable"]);
         tree.judge(helper, ONE_HELPER);
         let Some(disabled) = disabled else { continue };
-        // `disable` counts as imported, because an ALG that Tidegate does not have is always off.
+        // `disable` counts as imported, because an ALG that Tidegate does not have is always off. A disabled
+        // FTP ALG is handled where the applications are imported.
         tree.judge(disabled, "");
     }
 }

@@ -235,7 +235,7 @@ static ADDRESS: Statements = &[
     ("web-authentication", Missing("`web-authentication` is not supported")),
 ];
 
-/// Walks the configuration and collects the arguments for [`WordTree::judge`].
+/// Walks the configuration and collects the statements that are not imported, each with the reason.
 struct Audit<'a, 't> {
     tree: &'a WordTree<'t>,
     report: &'a mut ImportReport,
@@ -313,7 +313,8 @@ impl Audit<'_, '_> {
             _ if is_own(name) => return,
             _ => self.block(id, INTERFACE),
         }
-        // An interface without a zone carries no traffic, so it needs no report.
+        // An interface without a zone carries no traffic, so it does not matter if it is disabled or is an
+        // IPsec tunnel.
         for (full, zone) in units.of_interface(name).filter_map(|(full, unit)| Some((full, unit.zone?))) {
             let unit = tree.at(id, &["unit", &full[name.len() + 1..]]).unwrap_or(id);
             if let Some(off) = tree.at(id, &["disable"]).or(tree.at(unit, &["disable"])) {

@@ -15,7 +15,8 @@ const WITH_PORTS: [u32; 3] = [proto::TCP as u32, proto::UDP as u32, proto::SCTP 
 pub(super) const HELPERS: [&str; 2] = ["ftp", "ignore"];
 
 /// A parsed term. If it cannot be imported exactly, `wider` is an upper bound on its traffic and `doubt`
-/// gives the reason.
+/// gives the reason. `exact` is also `None` for an ICMP message that needs no rule, such as a reply or an
+/// error.
 #[derive(Debug, Default)]
 pub(super) struct ReadTerm {
     pub(super) exact: Option<DraftTerm>,
@@ -100,7 +101,8 @@ enum IcmpKind {
 const QUERY_NAMES: [(&str, &str); 4] =
     [("echo-request", "8"), ("timestamp", "13"), ("info-request", "15"), ("mask-request", "17")];
 
-/// Classifies an ICMP type given by name or number. Returns `None` for types that Tidegate never forwards.
+/// Classifies an ICMP type given by name or number. Returns `None` for unknown names and for types that
+/// Tidegate never forwards.
 fn icmp(protocol: u32, kind: &str) -> Option<IcmpKind> {
     let named = QUERY_NAMES.iter().find(|(name, _)| *name == kind);
     let number = match (protocol, named) {

@@ -204,7 +204,7 @@ impl<'t> WordTree<'t> {
     }
 
     /// Returns the reason why a node is not imported, or an empty string if it is imported or has been
-    /// removed.
+    /// removed. A node without a recorded status inherits that of its nearest ancestor.
     pub(super) fn judgement(&self, id: Id) -> &str {
         let mut judged = None;
         let mut at = id;

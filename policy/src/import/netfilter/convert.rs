@@ -16,8 +16,8 @@ use super::walk::Walker;
 use super::zones::Zones;
 use std::collections::BTreeSet;
 
-/// Maximum number of drops of later packets that are compared with the permits, to report which drops block a
-/// permitted flow.
+/// Maximum number of drop decisions for a flow's later packets or replies that are compared with the permits
+/// for its first packet. The comparison serves only to report which drops block a permitted flow.
 const DROPS_COMPARED_MAX: usize = 64;
 
 /// Converts the ruleset to a policy. `known` lists the address families for which the input contains a
@@ -120,7 +120,8 @@ fn filter(
     Ok(list)
 }
 
-/// Returns the locations of the drops in `further` that may affect flows whose first packet `first` accepts.
+/// Returns the source locations of the drops in `further`, the decisions for later packets or replies, that
+/// may affect flows whose first packet `first` accepts. Checks at most [`DROPS_COMPARED_MAX`] drops.
 fn closing(first: &[Decision], further: &[Decision], work: &Work) -> Result<Vec<u32>, TooLarge> {
     let mut places = Vec::new();
     if are_alike(first, further) {
@@ -147,7 +148,8 @@ fn closing(first: &[Decision], further: &[Decision], work: &Work) -> Result<Vec<
 
 /// Returns the addresses of the IP families that the policy may permit at `hook`, and reports the others. A
 /// family is denied if the input has no ruleset for it. Unfiltered IPv6 is also denied, because such a router
-/// usually has IPv6 disabled, which the ruleset does not show.
+/// usually has IPv6 disabled, which the ruleset does not show. The exception is an input hook that does not
+/// filter IPv4 either.
 fn open_families(walker: &mut Walker<'_>, hook: Hook, known: &[IpFamily]) -> Ranges {
     let chains = walker.ruleset.base_chains(hook, false);
     let of = |family| chains.iter().filter(move |(table, ..)| table.family.is_none_or(|of| of == family));

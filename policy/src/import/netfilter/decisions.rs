@@ -117,7 +117,7 @@ pub(super) fn then(first: &[Decision], second: &[Decision], work: &Work) -> Resu
     Ok(tidy(list))
 }
 
-/// Returns true if two lists have the same verdicts, locations and flows.
+/// Returns true if two lists have the same verdicts, source locations and flows, in the same order.
 pub(super) fn are_alike(a: &[Decision], b: &[Decision]) -> bool {
     a.len() == b.len()
         && a.iter().zip(b).all(|(a, b)| (a.fate, a.place, &a.flows) == (b.fate, b.place, &b.flows))
@@ -158,7 +158,8 @@ pub(super) fn tidy(list: Vec<Decision>) -> Vec<Decision> {
             true => next.can_replace(&decision),
             false => next.flows.overlaps(&decision.flows),
         });
-        // Keep explicit rules, except for a final rule that merely repeats the chain's policy.
+        // Keep explicit rules that were imported exactly, except for a final rule that merely repeats the
+        // chain's policy.
         let is_needless =
             next.is_some_and(|next| next.acts_like(&decision)) && (!is_wanted || later.len() == 1);
         if !is_needless {

@@ -100,8 +100,8 @@ impl Flows {
         let Some(common) = self.and(other, work)? else { return Ok(vec![self.clone()]) };
         let (mut pieces, mut rest) = (Vec::new(), self.clone());
         for axis in AXES {
-            // If the sources differ only in address family, the split on the destination covers them in the
-            // same piece.
+            // Skip the source axis if the extra sources differ only in address family. The split on the
+            // destination axis then removes them, without an additional piece.
             let by_destination = || rest.replaced(Axis::Destination, common[Axis::Destination].clone());
             if common[axis].covers(&rest[axis])
                 || axis == Axis::Source

@@ -188,8 +188,9 @@ fn resolve_option<'o>(name: &'o str, earlier: &[RuleOption<'_>]) -> Result<(&'o 
     }
 }
 
-/// Returns the test for a match extension, and appends any assumptions to `missing`. Returns `None` if the
-/// extension's options are parsed individually.
+/// Returns the test for a match extension. If the test is an assumption, such as that traffic is below a rate
+/// limit, appends a description to `missing`. Returns `None` if the extension's options are parsed
+/// individually.
 fn module(name: &str, find: &FindOption<'_>, missing: &mut Vec<String>) -> Option<Test> {
     let mut assume = |holds: bool, what: &str| {
         missing.push(what.to_owned());

@@ -53,7 +53,7 @@ pub(super) struct Translations {
     pub(super) sources: Vec<Decision>,
 }
 
-/// Flows that match a test. If a reason is present, the match is uncertain.
+/// Flows that match a test, and optionally the reason why the import cannot tell whether they really match.
 pub(super) type Match = (Flows, Option<Rc<str>>);
 
 /// The context in which tests are evaluated: one class of packets, as seen by a base chain.
@@ -198,8 +198,8 @@ impl View<'_> {
         })
     }
 
-    /// Returns true if this endpoint of the packet has its public address at the current hook: the
-    /// destination before DNAT, or the source after SNAT.
+    /// Returns true if this endpoint of a transit packet has its public address at the current hook: the
+    /// destination before DNAT, or the source after SNAT. Returns false on any other path.
     fn is_outside(&self, end: End) -> bool {
         self.path == Path::Through
             && match end {

@@ -126,8 +126,8 @@ fn advise(draft: &Draft, zones: &Zones, options: &Options<'_>, report: &mut Impo
     }
 }
 
-/// Finishes the report. The report stores location numbers in place of line numbers, so this converts them to
-/// real lines and labels.
+/// Builds the import result. The report identifies rules and chains by their number in `Ruleset::places`
+/// instead of by line, so this converts those numbers to real lines and labels.
 fn finish(report: ImportReport, ruleset: &Ruleset, draft: &Draft) -> Imported {
     let lines: Vec<_> = ruleset.places().iter().map(|place| clip(&place.text)).collect();
     let mut imported = report.finish(&lines.join("\n"), draft);

@@ -86,7 +86,8 @@ impl NatKind {
 }
 
 impl NatRule {
-    /// Returns the rule's action, or an error if NAT tables cannot match exactly the same flows.
+    /// Returns the rule's action. Fails if the action is missing or unsupported, or if NAT tables cannot
+    /// match exactly the same flows.
     pub(super) fn exact_action(&self) -> Result<Id, Unsaid> {
         self.wider.clone().map_or(self.action.clone(), Err)
     }
@@ -332,8 +333,8 @@ fn is_every((first, last): Ports) -> bool {
     first <= 1 && last == u16::MAX
 }
 
-/// Returns the parsed condition. On an error, records the reason in `doubts` and returns the default, which
-/// matches everything.
+/// Returns the parsed match condition. On an error, appends the reason to `doubts`, the reasons why the rule
+/// is inexact, and returns the default, which matches everything.
 fn or_all<T: Default>(read: Result<T, Unsaid>, doubts: &mut Vec<Unsaid>) -> T {
     read.unwrap_or_else(|why| {
         doubts.push(why);

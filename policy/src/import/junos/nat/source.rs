@@ -167,7 +167,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
 
     /// Returns the `address` value that corresponds to `source-nat interface` for a destination zone.
     fn interface_address(&mut self, rule: &NatRule, zone: &str, pools: &mut Pools) -> String {
-        // `address = "group"` never selects an address that belongs to a pool.
+        // A table with `address = "group"` never selects an address that belongs to a pool. If a pool
+        // contains the interface's address, the table must therefore use that pool.
         if let Some(number) = self.pool_of_uplink(zone, pools) {
             let Pool { name, nets, .. } = pools.get(number);
             let said = format!(
@@ -183,7 +184,8 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         }
         let uplinks = self.uplinks(zone);
         if uplinks.iter().all(|(_, unit)| unit.addresses.is_empty()) {
-            // The address comes from DHCP, so it cannot be a virtual address.
+            // No egress interface has a static address. A dynamic address, such as one from DHCP, cannot be a
+            // virtual address.
             let said = "Source NAT: for outgoing zones without a static IP address, the imported rules \
                 translate to `interface` (the outgoing interface's address). This works only on a standalone \
                 node; a cluster rejects such rules";

@@ -21,8 +21,8 @@ use tidegate_rules::{NAT_ADDRESSES_MAX, PrefixMap};
 
 /// Maximum number of hosts in a rule that is expanded per host. Each host needs two tables and a pool.
 const HOSTS_MAX: usize = 16;
-/// Maximum number of rules that are checked against all other rules. This exceeds the number of tables that a
-/// policy can have.
+/// Maximum number of static NAT rules that are checked for address conflicts with all other rules. Later
+/// rules never become `[[static_nat]]` tables. The value exceeds the number of tables that a policy can have.
 const COMPARED_MAX: usize = 1024;
 
 /// A static NAT rule, with its internal prefix if that is known.
@@ -34,7 +34,8 @@ struct Mapping {
 }
 
 impl Mapping {
-    /// Returns the public and internal prefixes if the rule has no source or service conditions.
+    /// Returns the public and internal prefixes if the rule is supported and has no source or service
+    /// conditions.
     fn plain(&self) -> Option<(IpNet, IpNet)> {
         let is_plain = self.rule.flows.source.is_all() && self.rule.flows.services.is_empty();
         Some((self.outside.as_ref().ok()?.0, self.inside?)).filter(|_| is_plain)
@@ -236,8 +237,9 @@ impl NatWriter<'_, '_, '_, '_> {
         self.answers.given_out(&[outside]);
     }
 
-    /// Expands a rule that cannot be a `[[static_nat]]` table to destination and source NAT rules for each
-    /// host. If that is impossible too, the rule is skipped with the reason `why`.
+    /// Expands a rule that cannot be a `[[static_nat]]` table to a destination NAT rule for each host, plus a
+    /// source NAT rule unless the rule matches on services. If the rule is unsupported, is not IPv4 or has
+    /// more than [`HOSTS_MAX`] hosts, it is skipped with the reason `why`.
     fn host_by_host(
         &mut self,
         one: &Mapping,
@@ -283,6 +285,7 @@ impl NatWriter<'_, '_, '_, '_> {
     }
 
     /// Denies flows that `[[static_nat]]` would translate from zones in which the Junos rule did not apply.
+    /// Internal hosts that a zone reaches through another `[[static_nat]]` table are exempt.
     fn close_other_zones(&mut self, written: &[(&NatRule, IpNet)]) -> Result<(), ImportRefusal> {
         let mut closed = Vec::new();
         for zone in self.out.zones.keys().cloned().collect::<Vec<_>>() {
@@ -324,7 +327,7 @@ impl NatWriter<'_, '_, '_, '_> {
     }
 }
 
-/// Merges rules that have the same mapping for different zones.
+/// Merges rules that have the same mapping for different zones and no source or service conditions.
 fn joined(all: Vec<Mapping>) -> Vec<Mapping> {
     let mut joined: Vec<Mapping> = Vec::new();
     let mut places: BTreeMap<(IpNet, IpNet), usize> = BTreeMap::new();
