@@ -23,7 +23,8 @@ impl<'a> LineStarts<'a> {
         LineStarts { text, starts: std::iter::once(0).chain(breaks).collect() }
     }
 
-    /// Converts a byte offset to a 1-based line and column. The column counts characters.
+    /// Converts a byte offset to a 1-based line and column. The column counts characters, or bytes if the
+    /// offset is more than `COLUMN_WALK_BYTES` into the line.
     pub fn position(&self, at: usize) -> (u32, u32) {
         let at = at.min(self.text.len());
         let line = self.starts.partition_point(|start| *start <= at).max(1);

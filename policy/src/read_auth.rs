@@ -25,10 +25,11 @@ const POOLS_MAX: usize = 8;
 /// Maximum numbers of DNS servers and search domains in one auth group. These match the limits of resolvers.
 const DNS_MAX: usize = 3;
 const SEARCH_MAX: usize = 6;
-/// Maximum number of prefixes that an app tunnel can reach, after expanding address sets. The client gets a
-/// route for each.
+/// Maximum number of prefixes in an auth group's `targets`, after expanding address sets. The VPN client gets
+/// a route for each.
 const TARGETS_MAX: usize = 1024;
-/// Maximum time for which a dormant federation (a client's login state) is kept, in seconds (B6).
+/// Maximum `inactivity` and `dormant_timeout`, in seconds. These set how long a federation (a client's shared
+/// login) may be idle before it becomes dormant, and how long it is then kept (B6).
 const DORMANT_S_MAX: u32 = 604_800;
 /// Maximum time between two full authentications, in minutes (30 days).
 const DURATION_MIN_MAX: u32 = 43_200;
@@ -296,7 +297,8 @@ impl AuthReader<'_, '_> {
         Some((message, "each client needs a unique address: use pools that do not overlap".into()))
     }
 
-    /// Parses `targets`, the networks that app tunnels can reach, and expands address sets to their prefixes.
+    /// Parses `targets`, the networks that the group's VPN clients can reach through per-app tunnels, and
+    /// expands address sets to their prefixes.
     fn targets(&mut self, section: &Section<'_>, r: &mut Reporter<'_>) -> Vec<IpNet> {
         let Some(value) = section.get("targets") else { return Vec::new() };
         let mut targets = BTreeSet::new();

@@ -25,7 +25,8 @@ pub enum Effect {
 /// A difference between the source and the imported policy that affects traffic.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ImportFinding {
-    /// Line number in the source, starting at 1.
+    /// Line number in the source, starting at 1. It is 0 for nftables JSON and for findings about an entire
+    /// ruleset.
     pub line: u32,
     /// The location, if the line number is not enough: the table, chain and handle, or the file.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -38,10 +39,11 @@ pub struct ImportFinding {
     pub rules: Vec<String>,
 }
 
-/// Maximum number of findings in each section of a summary. Findings about lost rules are always shown and do
-/// not count.
+/// Maximum number of findings in each section of a summary, unless all are requested. Findings about lost
+/// rules (source rules whose function the policy does not provide) are always shown and do not count.
 const SHOWN_MAX: usize = 5;
-/// Maximum number of rules listed for one finding in a summary. Lost rules are always listed in full.
+/// Maximum number of rules listed for one finding in a summary. Rules whose function the imported policy does
+/// not provide are always listed in full.
 const RULES_SHOWN_MAX: usize = 3;
 
 impl ImportFinding {
@@ -143,8 +145,8 @@ impl Imported {
         self.findings.is_empty()
     }
 
-    /// Returns a summary for the user. It lists every lost rule and the first few other differences, or all
-    /// differences if `everything` is set.
+    /// Returns a summary for the user. It lists every source rule whose function was lost and the first few
+    /// other differences, or all differences if `everything` is set.
     pub fn summary(&self, everything: bool) -> ImportSummary<'_> {
         ImportSummary { imported: self, everything }
     }

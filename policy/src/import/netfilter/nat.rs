@@ -17,8 +17,8 @@ use tidegate_rules::{NAT_ADDRESSES_MAX, NAT_TABLES_MAX};
 
 /// Maximum length of a list in `[[destination_nat]]`.
 const LIST_MAX: usize = 64;
-/// Up to this many port ranges are written as separate tables instead of a list, which every cluster format
-/// accepts.
+/// Up to this many port ranges are written as separate tables instead of one table with a port list. A list
+/// requires cluster format 6, which older clusters do not accept.
 const TABLES_OF_PORTS_MAX: usize = 4;
 const TABLES: &str = "NAT rules than a policy can hold";
 const IPV6: &str = "IPv6 NAT cannot be imported";
@@ -112,8 +112,8 @@ impl NatWriter<'_> {
             if lost.is_none() && !decision.fate.stops() {
                 continue;
             }
-            // The `keep` table covers the widened flows, so none of them is translated and all must be
-            // denied.
+            // If a `keep` table was written to exempt these flows from later port forwards, it covers the
+            // widened flows. None of them is translated, so all must be denied.
             let flows = if hides && !is_v6 { wider } else { decision.flows.clone() };
             let is_wider = flows != decision.flows;
             let why = decision.doubt.as_deref().or(lost).or(is_wider.then_some(
@@ -370,7 +370,7 @@ impl NatWriter<'_> {
     }
 }
 
-/// Returns true if any NAT table uses `interface`, which a cluster rejects.
+/// Returns true if any NAT table uses the address keyword `interface`, which a cluster rejects.
 pub(super) fn says_interface(draft: &Draft) -> bool {
     let sources = draft.source_nat.iter().map(|table| &table.address);
     sources

@@ -116,7 +116,7 @@ fn is_dormant((family, name): (&str, &str), listed: &Listed<'_>) -> Result<bool,
         Value::Array(flags) => flags.iter().map(text).collect(),
         flag => vec![text(flag)],
     };
-    // nft 1.0.6 prints freed memory instead of the flag if a table has only one.
+    // nft 1.0.6 prints freed memory instead of the flag's name if a table has only one flag.
     if !flags.iter().all(|flag| matches!(*flag, "dormant" | "owner" | "persist")) {
         let said = format!(
             "cannot tell whether table {family} {name} is active or dormant (disabled): its flags in the \
@@ -171,7 +171,8 @@ fn table(
         let mut rules: Vec<Rule> =
             nft_rule::read(statements, place, &mut objects).map_err(|said| refuse(&said))?;
         if rules.is_empty() {
-            // A rule with an empty map keeps its position, by which it is paired with a line of `iptables-save`.
+            // A rule with an empty map yields no rules. Add a no-op rule, because rules are paired with the
+            // lines of `iptables-save` by their position in the chain.
             rules.push(Rule { place, ..Rule::default() });
         }
         table

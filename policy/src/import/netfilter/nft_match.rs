@@ -56,7 +56,8 @@ impl<'j> NamedObjects<'j> {
         self.objects.get(&(kind, name)).copied()
     }
 
-    /// Converts a `match` statement to a test, and appends any assumptions to `missing`.
+    /// Converts a `match` statement to a test. Appends a description to `missing` for each feature that is
+    /// not imported, such as a reverse-path check or later changes to a dynamic set.
     pub(super) fn test(&mut self, body: &'j Value, missing: &mut Vec<String>) -> Result<Test, String> {
         let (left, right, operator) = (&body["left"], &body["right"], text(&body["op"]));
         if left.is_null() || right.is_null() {
@@ -155,8 +156,8 @@ impl<'j> NamedObjects<'j> {
         Ok((set.get("elem").map_or(&[][..], list), Some(name)))
     }
 
-    /// Returns a test for whether the left operand is one of `elements`. Dynamic and expiring elements match
-    /// only uncertainly.
+    /// Returns a test for whether the left operand is one of `elements`. For dynamic and expiring elements,
+    /// the test's result is unknown instead of true.
     fn among(&self, left: &Value, elements: Vec<&Value>, set: Option<&str>) -> Test {
         let is_filled = set.is_some_and(|set| self.filled.contains(set));
         let (passing, lasting): (Vec<_>, Vec<_>) =
@@ -338,7 +339,8 @@ fn one_of(left: &Value, elements: &[&Value]) -> Test {
         Field::IcmpType(protocol) => {
             bytes(&|name| numbers::icmp_type(protocol, name)).map(|types| Test::IcmpType(protocol, types))
         }
-        // ICMP queries have code 0, which nft prints under the name of the corresponding error code.
+        // ICMP queries have code 0, which nft prints as `net-unreachable` (ICMP) or `no-route` (ICMPv6),
+        // after the error code with that number.
         Field::IcmpCode => bytes(&|name| Some(u128::from(!matches!(name, "net-unreachable" | "no-route"))))
             .map(|codes| Test::Is(codes.contains(0))),
         Field::Family => each(&|name| Some(family(name).map_or(Test::Is(false), Test::Family))),

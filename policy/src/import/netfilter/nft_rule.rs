@@ -6,6 +6,7 @@ use super::ruleset::{LIMIT, NatTarget, Rule, Target, Test};
 use serde_json::Value;
 
 /// Converts an nftables rule to an equivalent list of rules. A map produces one rule for each of its values.
+/// A rule that uses an iptables extension becomes a single `Target::Hidden` placeholder.
 pub(super) fn read<'j>(
     statements: &'j [Value],
     place: u32,
@@ -17,8 +18,8 @@ pub(super) fn read<'j>(
             statements.last().map(verdict).filter(|target| !matches!(target, Target::Unknown(_)));
         return Ok(vec![Rule { target: Target::Hidden(visible.map(Box::new)), ..rule }]);
     }
-    // A statement in the middle of a rule takes effect regardless of later matches, so it becomes a separate
-    // rule.
+    // A `notrack` or packet modification in the middle of a rule takes effect regardless of later matches, so
+    // it becomes a separate rule.
     let mut rules = Vec::new();
     for (index, statement) in statements.iter().enumerate() {
         let (name, body) = kind(statement);

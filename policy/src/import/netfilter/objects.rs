@@ -10,7 +10,7 @@ use tidegate_rules::{NODE_SERVICES, PREDEFINED, predefined};
 
 /// Maximum number of prefixes that are listed inline. A longer list becomes an address set.
 const INLINE_MAX: usize = 4;
-/// Maximum number of terms in an application, and of applications in a rule.
+/// Maximum number of terms in an application. A longer list of terms is split into several applications.
 const TERMS_MAX: usize = 1024;
 
 /// Writes address sets and applications to the draft, reusing identical ones.
@@ -22,7 +22,8 @@ pub(super) struct Objects<'o> {
     prefixes: usize,
     applications: BTreeMap<(Ranges, Ranges, bool), Vec<String>>,
     own_applications: BTreeMap<Vec<DraftTerm>, String>,
-    /// The predefined TCP and UDP applications and `ping`, each with its services.
+    /// The predefined TCP and UDP applications that have no timeout of their own, and `ping`, each with its
+    /// services.
     predefined: Vec<(&'static str, Ranges)>,
     names: [NameBook; 2],
 }
@@ -100,9 +101,9 @@ impl<'o> Objects<'o> {
         Ok(written)
     }
 
-    /// Returns the `application` list of a rule for these flows. If the flows match ports of a protocol for
-    /// which a policy cannot, a permit omits that protocol and a deny covers all of it. The list may
-    /// therefore be empty.
+    /// Returns the `application` list of a rule for these flows. A policy cannot match the ports of DCCP or
+    /// UDP-Lite. If the flows depend on such ports, a permit omits the protocol and a deny covers all of it.
+    /// The list may therefore be empty.
     pub(super) fn applications(&mut self, flows: &Flows, permits: bool) -> Result<Vec<String>, TooLarge> {
         let (mut services, source_ports) = (flows[Axis::Service].clone(), &flows[Axis::SourcePort]);
         // Add the other family's echo request, which cannot occur in these flows, so that `ping` can be used.
@@ -122,8 +123,8 @@ impl<'o> Objects<'o> {
             if rest.covers(&numbers::all_services()) {
                 (rest, names) = (Ranges::default(), vec!["any".to_owned()]);
             }
-            // Use a predefined application only if it matches entire ranges, because removing a port from the
-            // middle would split a range.
+            // Use a predefined application only if it covers a whole protocol or matches entire port ranges,
+            // because removing a port from the middle would split a range.
             for (name, services) in &self.predefined {
                 let is_protocol = services.iter().all(|(first, last)| last - first == PORT_MAX);
                 let is_apart = || services.iter().all(|range| rest.iter().any(|other| other == range));

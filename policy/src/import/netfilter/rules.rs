@@ -18,8 +18,8 @@ use std::collections::BTreeSet;
 const SERVICES_MAX: usize = 256;
 /// Maximum total number of source prefixes in the services of all zones.
 const SERVICE_PREFIXES_MAX: usize = 100_000;
-/// The `TooLarge::of` text for exceeding the service limits, typically because an input chain has long
-/// address lists.
+/// Completes the error message "the ruleset needs more ..." when the limits on zone services are exceeded,
+/// typically because an input chain has long address lists.
 pub(super) const SERVICES: &str = "entries for access to the firewall itself than a policy can hold";
 const DESCRIPTION_BYTES_MAX: usize = 255;
 const UNUSED: &str = "no hits in the original ruleset";
@@ -263,8 +263,9 @@ impl RuleWriter<'_> {
         Ok(whole)
     }
 
-    /// Moves the decisions for translated flows to the front if necessary. A rule can be restricted to
-    /// translated flows, but not to untranslated flows.
+    /// Moves the decisions for flows with destination NAT to the front if some decision applies to the same
+    /// flows only when they are untranslated. A rule can be restricted to translated flows, but not to
+    /// untranslated flows.
     fn translated_first(
         &self,
         list: Vec<Decision>,
@@ -299,7 +300,8 @@ impl RuleWriter<'_> {
     }
 }
 
-/// Describes the traffic that a widened deny closes, if it matches every address and service of an IP family.
+/// Returns "all IPv4", "all IPv6" or "all traffic" for a deny that the import widened to every address and
+/// service of one or both IP families. Returns `None` for any other decision.
 fn closed_traffic(decision: &Decision, all: &Flows) -> Option<&'static str> {
     let (addresses, traffic): (Ranges, &str) = match IpFamily::of(&decision.flows[Axis::Source]) {
         Some(IpFamily::V4) => (IpFamily::V4.addresses(), "all IPv4"),

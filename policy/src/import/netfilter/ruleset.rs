@@ -213,7 +213,7 @@ impl Test {
         Test::Any(tests.into_iter().collect())
     }
 
-    /// Creates the placeholder for a source condition that a policy cannot express.
+    /// Creates the placeholder for a condition of the original ruleset that a policy cannot express.
     pub(super) fn unknown(what: &str) -> Test {
         Test::Unknown(format!("Tidegate rules cannot match on `{what}`").into())
     }

@@ -16,14 +16,16 @@ const MISMATCH_HELP: &str = "export the rules again with `nft -j list ruleset`, 
     `ip6tables-nft-save -c`. If the error persists, nft and iptables may both be writing to this table. \
     Move the nft rules to a separate table";
 
-/// Replaces each rule that JSON hides with the rule at the same position in `iptables-save`, and discards the rest of
-/// that copy of the table. Tables of iptables-legacy filter independently, so they stay.
+/// Replaces each rule that the nftables JSON shows only in part with the rule at the same position in
+/// `iptables-save`, and discards the rest of that copy of the table. Tables of iptables-legacy filter
+/// independently, so they stay. Fails if the two copies do not match.
 pub(super) fn merge(ruleset: &mut Ruleset) -> Result<(), ImportRefusal> {
     let (mut saved, mut listed): (Vec<Table>, Vec<Table>) =
         std::mem::take(&mut ruleset.tables).into_iter().partition(|table| table.is_saved);
     for table in &mut listed {
         let has_hidden: bool = table.chains.values().flat_map(|chain| &chain.rules).any(is_hidden);
-        // Old releases do not name their backend in the header. Such a table is used only if it is needed.
+        // Old iptables releases do not name their backend (nf_tables or legacy) in the header. A table
+        // without the nf_tables label counts as a copy only if the JSON shows some rules incompletely.
         let best: Option<(usize, Option<u32>)> = saved
             .iter()
             .enumerate()
@@ -70,9 +72,10 @@ fn first_mismatch(table: &Table, copy: &Table) -> Option<u32> {
     differing.or(extra).map(|chain| chain.place)
 }
 
-/// Returns true if both chains have the same number of rules, and each hidden rule has the verdict that JSON shows.
+/// Returns true if both chains have the same number of rules, and each incomplete rule in the JSON chain
+/// `listed` has the same verdict as its counterpart in `saved`, where the JSON shows a verdict.
 fn can_pair(listed: &Chain, saved: &Chain) -> bool {
-    // One rule of the source may have become several, all with its location.
+    // One nftables rule may have been parsed into several rules, which all have the same source location.
     let rules: Vec<&[Rule]> = listed.rules.chunk_by(|a, b| a.place == b.place).collect();
     rules.len() == saved.rules.len()
         && rules.iter().zip(&saved.rules).all(|(rules, saved)| match rules {

@@ -13,7 +13,8 @@ use super::ruleset::{Base, Chain, DSTNAT, End, Hook, Rule, Ruleset, SRCNAT, Tabl
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// Maximum number of flow sets remembered for log-only rules. Beyond this, the oldest set is discarded.
+/// Maximum number of flow sets remembered from log-only rules, so that later verdicts for those flows are
+/// logged. Beyond this, the oldest set is discarded.
 const LOGS_MAX: usize = 16;
 /// The MSS that replaces clamping to the path MTU. The value suits PPPoE, the usual reason for such a rule.
 const MSS_OF_PPPOE: u32 = 1452;
@@ -87,7 +88,8 @@ impl Walker<'_> {
             by_family.extend(together(&flows, &|of| of == Some(family) || is_nat && of.is_none())?);
             both_end_in_pass &= by_family.last().is_some_and(|last| last.fate == Fate::Pass);
         }
-        // The two lists already decide every flow. A common last entry only lets `tidy` join their final permits.
+        // The IPv4 and IPv6 lists already decide every flow. A final permit for both families only lets
+        // `tidy` merge their separate final permits.
         if both_end_in_pass {
             by_family.extend(pass(view.all));
         }
@@ -169,7 +171,9 @@ impl Walker<'_> {
                 Target::Mss(mss) => self.lower_mss(rule, *mss, view),
                 _ => {
                     for (flows, doubt) in matches {
-                        // An unsupported target becomes a broadened deny, and the rules after it are kept.
+                        // A certain match ends the evaluation of the flows that it covers. In a filter chain,
+                        // an unsupported target is the exception: it becomes a broadened deny, and the rules
+                        // after it are kept.
                         if doubt.is_none() && (walk.is_nat || !matches!(rule.target, Target::Unknown(_))) {
                             here.retain(|(rest, _)| !flows.covers(rest));
                         }

@@ -34,9 +34,9 @@ pub(super) struct Zones {
 }
 
 impl Zones {
-    /// Creates the zones requested in `asked`, then one zone for each other interface that the ruleset names.
-    /// If `asked` is empty, each wildcard also gets a zone, and one more zone covers all interfaces that the
-    /// ruleset does not name.
+    /// Creates the zones requested in `asked`, then one zone for each other interface that the ruleset or
+    /// `addresses` names, except loopback. If `asked` is empty, each wildcard also gets a zone, and one more
+    /// zone covers all interfaces that the ruleset does not name.
     pub(super) fn new(
         ruleset: &Ruleset,
         asked: &[(String, Vec<String>)],
