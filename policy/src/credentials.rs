@@ -12,7 +12,8 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// Maximum size of a PEM value.
 const CERTIFICATES_BYTES_MAX: usize = 64 << 10;
-/// Maximum Argon2 memory cost. The gateway allocates this for each login, and must not run out of memory.
+/// Maximum Argon2 memory cost (`m`). The VPN gateway allocates a hash's memory cost for each login, and must
+/// not run out of memory.
 const HASH_MEMORY_KIB_MAX: u32 = 64 << 10;
 /// Maximum Argon2 time cost (`t`).
 const HASH_PASSES_MAX: u32 = 5;
@@ -38,7 +39,8 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
         return refuse(at, &what, "remove certificates that are not needed");
     }
     if text.contains("PRIVATE KEY-----") {
-        // Point at the table header. Diagnostics quote their line, and the value's line may contain the key.
+        // Report the error at the table header. Diagnostics quote their line, and the value's line may
+        // contain the private key.
         let help = "anyone who has seen this file may have copied the private key: generate a new key, \
                     and put only the certificate in the policy";
         return refuse(section.at, "contains a private key", help);
@@ -78,7 +80,7 @@ pub(super) fn certificates(section: &Section<'_>, key: &str, r: &mut Reporter<'_
         );
         let help = "VPN clients cannot log in with this certificate: use a P-256, P-384, RSA or Ed25519 key"
             .to_string();
-        // Only warn if another certificate in the text may be usable.
+        // Report a warning instead of an error if another certificate in the text may be usable.
         if odd_curves == count { r.error_if_new(at, message, help) } else { r.warn(at, message, help) }
     }
     Some(text.into())
@@ -90,8 +92,8 @@ pub fn until_unix_s(pem: &str) -> Option<i64> {
     Some(pem.parse_x509().ok()?.validity().not_after.timestamp())
 }
 
-/// Returns true if the certificate has an EC key on a curve other than P-256 or P-384, which the TLS
-/// libraries support.
+/// Returns true if the certificate has an EC key on a curve that the TLS libraries do not support: any curve
+/// other than P-256 or P-384. Returns false if the certificate cannot be parsed.
 fn has_odd_curve(der: &[u8]) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(der) else { return false };
     let kind = &certificate.public_key().algorithm;
@@ -100,7 +102,8 @@ fn has_odd_curve(der: &[u8]) -> bool {
     kind.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY && curve.is_some_and(|curve| !known.contains(&curve))
 }
 
-/// Adds a single warning if any password hashes are placeholders. `places` holds their byte offsets.
+/// Adds a single warning if any password hashes are `hidden:` placeholders. `places` holds their byte
+/// offsets.
 pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
     let Some(first) = places.first() else { return };
     let message = format!(
@@ -112,8 +115,8 @@ pub(super) fn warn_of_hidden(places: &[usize], r: &mut Reporter<'_>) {
     r.warn(*first, message, help.to_string());
 }
 
-/// Reads the hash under `password`. If it is a `hidden:` placeholder, also adds its byte offset to
-/// `hidden_at`.
+/// Reads and validates the hash under `password`. If it is a `hidden:` placeholder, returns it unchanged and
+/// adds its byte offset to `hidden_at`.
 pub(super) fn password(
     section: &Section<'_>,
     hidden_at: &mut Vec<usize>,

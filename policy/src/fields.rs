@@ -158,7 +158,8 @@ pub(super) fn looks_like_address(text: &str) -> bool {
         || text.parse::<IpAddr>().is_ok()
 }
 
-/// Parses an IPv4 or IPv6 address or prefix. Rejects a prefix with host bits set.
+/// Parses an IPv4 or IPv6 address or prefix. Reports an error for host bits, leading zeros or an IPv4-mapped
+/// IPv6 address, and a warning for the unspecified address.
 pub(super) fn prefix(text: &str, at: usize, r: &mut Reporter<'_>) -> Option<IpNet> {
     let parsed = match text.parse::<IpAddr>() {
         Ok(address) => Some(IpNet::from(address)),

@@ -20,10 +20,10 @@ use toml::de::DeTable;
 
 const MARK: &str = "hidden:";
 const SEALED: &str = "sealed:";
-/// Number of hexadecimal digits after the prefix.
+/// Number of hexadecimal digits in a secret's fingerprint, which follows `hidden:` or `sealed:`.
 const DIGITS: usize = 8;
 
-/// A kind of secret: its table path and key, and the wording for diagnostics.
+/// A kind of secret: the TOML table path and key under which it is stored, and the wording for diagnostics.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {
     tables: &'static [&'static str],
@@ -50,7 +50,7 @@ const KINDS: [Kind; 2] = [
 /// A secret found in one table.
 struct Secret<'t> {
     kind: &'static Kind,
-    /// The table's `name`.
+    /// The `name` of the user or WireGuard peer that has the secret.
     owner: &'t str,
     value: &'t str,
     /// The value's byte range, including its quotes.
@@ -64,7 +64,7 @@ pub(super) fn is_hidden(value: &str) -> bool {
     })
 }
 
-/// Splits a sealed value into its fingerprint and its ciphertext.
+/// Splits an encrypted (`sealed:`) value into its fingerprint and its ciphertext.
 fn sealed_parts(value: &str) -> Option<(&str, &str)> {
     value.strip_prefix(SEALED)?.split_once(':')
 }
@@ -79,13 +79,14 @@ fn digits(hash: &str) -> String {
     digest.iter().take(DIGITS / 2).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns the placeholder for a plain or sealed secret.
+/// Returns the `hidden:` placeholder for a plain or encrypted secret.
 fn stand_in(value: &str) -> String {
     let digits = sealed_parts(value).map_or_else(|| digits(value), |(digits, _)| digits.to_owned());
     format!("{MARK}{digits}")
 }
 
-/// A cheap check that avoids parsing: returns false if the text has none of the secrets' keys.
+/// Returns false if the text contains neither `password` nor `preshared_key`. This cheap check avoids parsing
+/// the text.
 fn may_have_secrets(text: &str) -> bool {
     KINDS.iter().any(|kind| text.contains(kind.key))
 }
@@ -119,7 +120,8 @@ fn replaced(text: &str, pieces: impl IntoIterator<Item = (Range<usize>, String)>
     out + &text[done..]
 }
 
-/// Replaces each secret with a placeholder. Use this for any policy text that is shown outside the process.
+/// Replaces each secret with a placeholder. Text that is not valid TOML is redacted with [`hide_in_lines`]
+/// instead. Use this for any policy text that is shown outside the process.
 pub fn hide(text: &str) -> Cow<'_, str> {
     if !may_have_secrets(text) {
         return Cow::Borrowed(text);
@@ -144,7 +146,8 @@ fn with_secrets(text: &str, change: impl Fn(&str) -> Option<String>) -> Cow<'_, 
     }
 }
 
-/// Encrypts the secrets for the Raft log. `seal` returns the ciphertext of one secret.
+/// Encrypts the secrets for the Raft log. `seal` returns the ciphertext of one secret; if it returns `None`,
+/// that secret stays unencrypted. Text that is not valid TOML is returned unchanged.
 pub fn seal(text: &str, seal: impl Fn(&str) -> Option<String>) -> Cow<'_, str> {
     with_secrets(text, |value| {
         let is_open = !is_hidden(value) && !is_sealed(value);
@@ -158,7 +161,8 @@ pub fn unseal(text: &str, open: impl Fn(&str) -> Option<String>) -> Cow<'_, str>
     with_secrets(text, |value| open(sealed_parts(value)?.1))
 }
 
-/// Returns the offset at which a secret may start in a line, and its key. The line need not be valid TOML.
+/// Returns the offset at which a secret may start in a line, and the TOML key of that kind of secret. The
+/// line need not be valid TOML.
 fn secret_in(line: &str) -> Option<(usize, &'static str)> {
     let words = [("password", "password"), ("$argon2", "password"), ("preshared", "preshared_key")];
     let lower = line.to_ascii_lowercase();

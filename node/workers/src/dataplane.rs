@@ -57,7 +57,8 @@ pub struct PortCare {
     pub queues: u16,
     /// A description of the problem that the check repaired.
     pub mended: Option<String>,
-    /// The reason that the interface does not carry all traffic, and how to fix it.
+    /// The reason why the interface does not carry all traffic, and how to fix it. `None` if there is no such
+    /// problem.
     pub trouble: Option<String>,
     /// True if `trouble` means that the interface does not forward.
     pub is_not_forwarding: bool,
@@ -69,8 +70,8 @@ pub struct PortCare {
     pub no_express: Option<String>,
 }
 
-/// Drops that occur outside the engines. Each entry has the name shown by `drops`, the key in the port's
-/// kernel counters, and a description.
+/// Packet drops that occur in the kernel or the XDP program, outside the workers' engines. Each entry has the
+/// name shown by `tidegate drops`, the key in [`PortCounters::kernel`], and a description.
 pub const LOST_BELOW: [(&str, &str, &str); 6] = [
     ("port_no_socket", "drop_no_socket", "The packet arrived on a receive queue that had no AF_XDP socket."),
     (
@@ -107,9 +108,10 @@ pub const LOST_BELOW: [(&str, &str, &str); 6] = [
 pub struct DataplaneNumbers {
     /// Counters of every port that has been open.
     pub ports: BTreeMap<PortId, PortCounters>,
-    /// Each worker's values, by metric name.
+    /// Each worker's index, with its metrics as (name, value).
     pub workers: Vec<(u16, Vec<(&'static str, u64)>)>,
-    /// Packet buffers by current location. The total is constant.
+    /// The number of packet buffers in each location: `free`, `lent` to the sockets, `rings` (in transit) and
+    /// `held` by the workers. The total is constant.
     pub frames: Vec<(&'static str, u64)>,
 }
 
@@ -123,14 +125,15 @@ impl DataplaneNumbers {
 
 /// Controls the dataplane's ports. Calls may block, so async code must use `spawn_blocking`.
 pub trait Ports: Send + Sync + 'static {
-    /// Performs the slowest part of opening one port in advance. Several calls can run concurrently.
+    /// Loads and verifies one XDP program in advance, which is the slowest part of opening a port. Several
+    /// calls can run concurrently.
     fn prepare(&self) -> Result<(), String> {
         Ok(())
     }
     /// Attaches the XDP program to an interface and opens a socket per queue. Returns the number of queues.
     fn open(&self, port: PortId, interface: &str, ifindex: u32) -> Result<u16, String>;
-    /// Closes the port's sockets. If the interface still exists, the XDP program stays attached and drops
-    /// transit traffic.
+    /// Closes the port, and also its sockets unless another open port uses the same device. If the interface
+    /// still exists, the XDP program stays attached and drops transit traffic.
     fn close(&self, port: PortId) -> Result<(), String>;
     /// Enables or disables reception of all multicast groups on an open port.
     fn receive_groups(&self, port: PortId, receive: bool) -> Result<(), String> {
@@ -139,19 +142,20 @@ pub trait Ports: Send + Sync + 'static {
     }
     /// Replaces the node's own addresses, which the XDP programs pass to the kernel.
     fn set_local(&self, addresses: BTreeSet<IpAddr>) -> Result<(), String>;
-    /// Sets whether NAT also uses the node's own addresses. If so, packets to those addresses that belong to
-    /// no local program go to the workers.
+    /// Sets whether NAT also translates to the node's own addresses. If so, packets to those addresses go to
+    /// the workers unless a local socket expects them.
     fn share_local(&self, shares: bool) -> Result<(), String> {
         let _ = shares;
         Ok(())
     }
-    /// Replaces the virtual addresses of each port. Requests for these addresses go to the workers. If a
-    /// port's set contains `ff02::2`, so do router solicitations.
+    /// Replaces the virtual addresses of each port. ARP and neighbour discovery for these addresses go to the
+    /// workers. If a port's set contains `ff02::2`, so do router solicitations.
     fn set_virtual(&self, addresses: BTreeMap<PortId, BTreeSet<IpAddr>>) -> Result<(), String> {
         let _ = addresses;
         Ok(())
     }
-    /// Opens an in-process port, which lasts as long as the workers run.
+    /// Opens an in-process port, whose packets are exchanged with `far_end` instead of a NIC. The port lasts
+    /// as long as the workers run.
     fn open_process_port(
         &self,
         port: PortId,
@@ -163,14 +167,14 @@ pub trait Ports: Send + Sync + 'static {
     }
     /// Returns true if the port is open and its XDP program is still attached.
     fn is_sound(&self, port: PortId) -> bool;
-    /// Checks an open port against its interface, and repairs what it can. An error means that the port was
-    /// closed.
+    /// Checks an open port against its interface, and repairs what it can. An error means that the port is
+    /// now closed, or that the workers have stopped.
     fn look_after(&self, port: PortId) -> Result<PortCare, String> {
         let _ = port;
         Ok(PortCare::default())
     }
-    /// Returns all counters, based on the workers' published numbers. This is the only method that never
-    /// waits for other calls.
+    /// Returns all counters, based on the snapshots that the workers published. Unlike the other methods,
+    /// this never waits for a concurrent call to finish.
     fn numbers(&self, workers: &[Arc<WorkerNumbers>]) -> DataplaneNumbers;
 }
 
@@ -242,7 +246,8 @@ impl Ports for XdpPorts {
         let spec = PortSpec { id: port, selector: PortSelector::Name(interface.to_owned()) };
         let info = self.0.open(&spec).map_err(|e| e.to_string())?;
         if info.ifindex != ifindex {
-            // The interface was recreated meanwhile. The kernel mirror will report its new ifindex.
+            // The interface was recreated while the port was being opened. The daemon's mirror of the
+            // kernel's interfaces will report the new ifindex.
             self.close(port)?;
             return Err(format!(
                 "interface {interface} was deleted and recreated during the attempt; Tidegate will retry"

@@ -13,11 +13,13 @@ use tidegate_xdp::pipeline::{Exchanged, Pipeline};
 
 /// Replicates one engine's sessions. It runs on the engine's worker thread.
 pub trait EngineExchange: Send + 'static {
-    /// Detects a stall of the worker. Called first in each pass, before any session can expire.
+    /// Detects whether the worker was stalled. Called first in each iteration of the worker loop, before any
+    /// session can expire.
     fn watch(&mut self, book: &mut Book, now: Now);
-    /// Applies received records and sends pending changes, doing a bounded amount of work.
+    /// Applies the session records received from peers and sends pending session changes, doing a bounded
+    /// amount of work.
     fn run(&mut self, book: &mut Book, now: Now) -> Exchanged;
-    /// Returns true if messages are queued.
+    /// Returns true if incoming replication records or control messages are waiting to be processed.
     fn has_mail(&self) -> bool;
     /// Returns the replication status.
     fn status(&self, book: &Book) -> ShardStatus;

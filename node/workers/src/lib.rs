@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 /// A closure that a worker runs between two batches.
 pub type WorkerCommand = Box<dyn FnOnce(&mut EngineWithSync, Now) + Send>;
 
-/// Default timeout of a call. A worker that exceeds it is reported as hung.
+/// Default timeout of a call to a worker. A call that exceeds it fails with [`NoWorkerAnswer`].
 pub const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// Delay before retrying when the command queue is full.
 const BUSY_PAUSE: Duration = Duration::from_millis(2);
@@ -146,8 +146,8 @@ impl NodeWorkers {
         tokio::time::timeout(patience, exchange).await.unwrap_or(Err(NoWorkerAnswer(worker)))
     }
 
-    /// Scans a worker's table in steps. `slice` starts at the given slot and returns a result and the next
-    /// slot, or `None` at the end. `take` receives each result.
+    /// Scans a table of one worker in steps, with one call per step. `slice` starts at the given slot and
+    /// returns a result and the next slot, or `None` at the end. `take` receives each result.
     pub async fn walk<T: Send + 'static>(
         &self,
         worker: u16,

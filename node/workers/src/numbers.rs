@@ -67,8 +67,9 @@ impl NodeWorkers {
         })
     }
 
-    /// Returns numbers that include everything that happened before this call. Waits for each worker's next
-    /// periodic publication, and lists the workers that time out in `silent`.
+    /// Waits for each worker's next periodic publication, so that the returned numbers include everything
+    /// that happened before this call. A worker that does not publish within `SILENCE_MAX` is listed in
+    /// `silent`, and its numbers are stale.
     pub async fn numbers(&self) -> Numbers {
         let before = self.published();
         let patience = Instant::now() + SILENCE_MAX;

@@ -227,7 +227,8 @@ pub(super) struct DraftStaticNat {
     pub(super) inside: String,
 }
 
-/// Serializes a single value as a scalar, because older cluster formats do not accept a list in these fields.
+/// Serializes a single value as a scalar, because clusters that use an older format version do not accept a
+/// list in these fields.
 fn one_or_list<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok, S::Error> {
     match values {
         [one] => one.serialize(serializer),

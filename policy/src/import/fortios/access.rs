@@ -13,10 +13,11 @@ use ipnet::IpNet;
 use std::rc::Rc;
 use tidegate_rules::addr::proto;
 
-/// The first release in which trusted hosts do not restrict ping.
+/// The first FortiOS release in which the administrators' trusted hosts do not restrict ping.
 const PING_UNRESTRICTED_SINCE: [u32; 3] = [6, 0, 0];
 
-/// An `allowaccess` keyword that is also a predefined application. The other keywords are Fortinet protocols.
+/// An `allowaccess` keyword that is also a predefined Tidegate application. The other keywords are Fortinet
+/// protocols.
 struct AdminService {
     name: &'static str,
     protocol: u8,
@@ -52,7 +53,8 @@ struct Restrictions<'t> {
     denies: Vec<LocalInDeny<'t>>,
 }
 
-/// Writes the `[[zone]]` tables, and reports each service that is left out although an interface allows it.
+/// Writes the `[[zone]]` tables, and reports each management service that is omitted although a FortiOS
+/// interface allows it.
 pub(super) fn write<'t>(
     vdom: Vdom<'t>,
     release: Option<[u32; 3]>,
@@ -98,7 +100,8 @@ impl<'t> Restrictions<'t> {
         Restrictions { vdom, family, admins, snmp, is_ping_restricted, denies }
     }
 
-    /// Returns the prefixes from which the zone may reach the service, and reports what is left out.
+    /// Returns the source prefixes from which clients in the zone may reach the management service. Reports
+    /// any access that FortiOS allowed but that cannot be imported.
     fn sources(
         &self,
         zones: &Zones<'t>,
@@ -168,8 +171,8 @@ impl<'t> Restrictions<'t> {
         Some(Doubt::new(global.line_of(key), reason))
     }
 
-    /// Returns the reason to omit the service if a local-in policy may deny it. The policy's addresses and
-    /// schedule are ignored.
+    /// Returns the reason to omit the service if a local-in policy may deny it. The policy is assumed to
+    /// apply whatever its addresses and schedule.
     fn local_in_deny(&self, zones: &Zones<'t>, zone: &Zone<'t>, service: &AdminService) -> Option<Doubt> {
         let term: Term = match (service.protocol, self.family) {
             (proto::ICMP, Family::V6) => Term::to(proto::ICMPV6, (128, 128)),
@@ -180,7 +183,8 @@ impl<'t> Restrictions<'t> {
             let is_for_zone: bool = interfaces.is_empty()
                 || interfaces.iter().any(|name| match zones.find(name) {
                     Some((found, _)) => found.name == zone.name,
-                    // An undefined name may be a zone that contains any of the interfaces.
+                    // A name that is not defined in the file may be a zone that contains any of this zone's
+                    // interfaces.
                     None => name == ANY || self.vdom.entry("system interface", name).is_none(),
                 });
             let denied: &[Rc<Service>] = deny.services.read(Reading::Possibly);

@@ -18,8 +18,8 @@ const WORK_MAX: usize = 8 * PREFIXES_MAX;
 /// A wildcard address is expanded only if its mask has at most this many don't-care bits between the fixed
 /// bits, which yields 4,096 prefixes.
 const WILDCARD_BITS_MAX: u32 = 12;
-/// Objects without a subnet that FortiOS fills in dynamically. Any other object without a subnet matches all
-/// addresses.
+/// Address objects without a subnet that FortiOS fills in dynamically. Any other `ipmask` or `ipprefix`
+/// object without a subnet matches all addresses.
 const FILLED_BY_DEVICE: [&str; 2] = ["FABRIC_DEVICE", "FIREWALL_AUTH_PORTAL_ADDRESS"];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -28,7 +28,7 @@ pub(super) enum Family {
     V6,
 }
 
-/// A list of prefixes that becomes one address set.
+/// A list of prefixes, which becomes at most one address set.
 #[derive(Debug)]
 pub(super) struct Prefixes {
     /// If empty, rules list the prefixes inline instead of referring to an address set.
@@ -248,7 +248,8 @@ impl<'t> Addresses<'t> {
         let nets = |parts: &[Rc<Address>], reading| -> Vec<IpNet> {
             parts.iter().flat_map(|part| part.read(reading).nets.iter().copied()).collect()
         };
-        // The certain matches are the certain members minus all possible exclusions, and vice versa.
+        // An address certainly matches if it is certainly a member and cannot be excluded. It may match if it
+        // may be a member and is not certainly excluded.
         let left = |reading, opposite| match excluded {
             [] => nets(members, reading),
             _ => family.others(&[family.others(&nets(members, reading)), nets(excluded, opposite)].concat()),

@@ -46,7 +46,8 @@ pub(super) struct Outline {
 struct Console {
     /// True if the previous command was `show`.
     is_asked: bool,
-    /// The nesting depth outside the printed table, and the suspended blocks.
+    /// While a table is being printed: the nesting depth at which the output ends, and the suspended blocks
+    /// to restore then.
     waiting: Option<(usize, Vec<OpenBlock>)>,
     /// True if the `show` output has ended and only empty prompts have followed.
     has_shown: bool,

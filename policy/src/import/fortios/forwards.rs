@@ -31,7 +31,8 @@ pub(super) enum Forward {
     Lost(Doubt),
 }
 
-/// The match criteria of a NAT rule. One rule is written for each public address of the VIP.
+/// The match criteria of a destination NAT rule. For a translated VIP, one rule is written for each external
+/// address.
 #[derive(Debug)]
 struct Match {
     from: String,
@@ -117,7 +118,7 @@ pub(super) fn write(
                 let doubt = Doubt::new(vip.entry.line, said);
                 out.lacks(&doubt);
                 // Fortinet's documents disagree on whether a VIP that no policy refers to still captures
-                // flows.
+                // flows. Assume that it does, and treat it as a VIP that could not be imported.
                 if matches!(forward, Forward::Unused) {
                     forward = Forward::Lost(doubt);
                 }
@@ -197,7 +198,8 @@ fn permitted(
     for policy in policies.iter().filter(|policy| policy.is_enabled && policy.matches_flows()).filter(is_its)
     {
         let is_denied = !policy.permits();
-        // NAT rules do not match on the server's zone, so skip policies for a different destination zone.
+        // NAT rules cannot match on the destination zone, so skip policies whose destination zone is not the
+        // server's.
         let is_for = |zone: &str| policy.to.iter().any(|to| to == zone || to == ANY);
         if behind.is_some_and(|zone| !is_for(zone)) {
             continue;
@@ -207,7 +209,8 @@ fn permitted(
             out.differs(&doubt, Effect::PermitsLess, &policy.name);
             continue;
         }
-        // The rule for this policy also denies flows of the other VIPs that map to the same server and port.
+        // The firewall rule for this deny policy also denies flows of the other VIPs that map to the same
+        // server and port.
         if is_denied && (policy.vips.contains(&at) || behind.is_none() && !is_for(ANY)) {
             out.differs(&doubt, Effect::DeniesMore, &policy.name);
         }
@@ -261,8 +264,8 @@ struct TableWriter {
 }
 
 impl TableWriter {
-    /// Writes all NAT rules of a VIP. Writes nothing and returns false if the rule limit is reached. If
-    /// `target` is `None`, the rules leave the destination unchanged.
+    /// Writes all NAT rules of a VIP. Writes nothing and returns false if this or an earlier VIP exceeds the
+    /// NAT rule limit. If `target` is `None`, the rules leave the destination unchanged.
     fn write(
         &mut self,
         vip: &Vip<'_>,

@@ -88,8 +88,8 @@ pub(super) fn read(text: &str, options: &Options, report: &mut ImportReport) -> 
         };
         return Err(ImportRefusal::new(0, "the file is not a FortiOS configuration").help(help));
     }
-    // A syntax error is fatal only if the file has rule tables, because the error could then hide a deny
-    // policy.
+    // A syntax error is fatal only if the file has policy, VIP or zone tables, because the error could then
+    // hide a deny policy.
     if let Some(fault) = tables.fault.take().or(outline.cut_off).filter(|_| tables.names_rules) {
         return Err(fault);
     }

@@ -23,7 +23,8 @@ pub(super) struct Output<'r> {
     pub(super) report: &'r mut ImportReport,
     /// Zones whose interface addresses are used for NAT and must therefore become virtual addresses.
     pub(super) own_addresses: BTreeSet<String>,
-    /// Other public addresses for which the FortiOS device answers ARP.
+    /// The public addresses of VIPs and IP pools for which the FortiOS device answers ARP. Those in a
+    /// connected subnet become virtual addresses.
     pub(super) answered: BTreeSet<Ipv4Addr>,
     set_names: NameBook,
     application_names: NameBook,

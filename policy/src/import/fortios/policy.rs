@@ -31,7 +31,7 @@ pub(super) enum MatchVip {
 #[derive(Debug)]
 pub(super) struct Policy<'t> {
     pub(super) entry: &'t Entry,
-    /// The base name of the generated rules.
+    /// The base name of the Tidegate rules that are generated from this policy.
     pub(super) name: String,
     pub(super) action: &'static str,
     pub(super) is_enabled: bool,
@@ -65,9 +65,10 @@ impl Policy<'_> {
         has_destination && !lists.contains(&0)
     }
 
-    /// Checks whether this deny policy matches the VIP through its destination addresses. Returns `None` if
-    /// not, `Some(true)` if it covers all relevant addresses of the VIP, and `Some(false)` if it covers only
-    /// some.
+    /// Checks whether this deny policy matches the VIP through its destination addresses, without referring
+    /// to the VIP. Returns `None` if it does not, or if `match_vip` is `No`. Returns `Some(true)` if the
+    /// policy covers all external and mapped addresses (only the external ones for an access list), and
+    /// `Some(false)` if it covers only some.
     pub(super) fn reaches(&self, vip: &Vip<'_>, target: Target) -> Option<bool> {
         if self.match_vip == MatchVip::No {
             return None;

@@ -17,8 +17,8 @@ use super::{Doubt, Reading, keys};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// The first release in which deny policies match VIPs by default. Fortinet's documents variously name this
-/// release and the next.
+/// The first FortiOS release in which deny policies match VIPs by default. Some of Fortinet's documents name
+/// this release, and others the next.
 const MATCH_VIP_SINCE: [u32; 3] = [7, 2, 3];
 
 /// The policy tables in evaluation order, as (path, address family of `srcaddr`, true for an access list).
@@ -76,7 +76,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
     }
 
     /// Returns all policies in evaluation order. Policies that match nothing after the import are included,
-    /// because they still activate their VIPs.
+    /// because a VIP counts as used if any enabled policy refers to it.
     pub(super) fn read(mut self, out: &mut Output<'_>) -> Result<Vec<Policy<'t>>, ImportRefusal> {
         let mut all = Vec::new();
         for (table, family, is_acl) in TABLES {
@@ -232,8 +232,8 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             let (list, negate) = (format!("{key}{six}"), format!("{key}{six}-negate"));
             let (names, line) = (entry.list(&list), entry.line_of(&list));
             let unknown = |doubt: Option<Doubt>| Rc::new(Address::unknown(vec![family.all()], doubt));
-            // An Internet service replaces the address list, and has already been recorded as an unsupported
-            // condition.
+            // A FortiOS Internet Service (`set internet-service`) replaces the address list, and has already
+            // been recorded as an unsupported condition.
             if entry.is_on(&format!("internet-service{six}{suffix}")) {
                 is_said = true;
                 all.push(unknown(None));

@@ -31,7 +31,8 @@ pub(super) struct Permit<'p, 't> {
     /// `None` for the rule that permits all intrazone traffic.
     pub(super) policy: Option<&'p Policy<'t>>,
     pub(super) destination: Vec<Rc<Prefixes>>,
-    /// True if the rule permits all flows between its addresses, regardless of service.
+    /// True if the rule permits all services between its addresses. Always false for a rule for traffic to a
+    /// VIP.
     pub(super) is_whole: bool,
 }
 
@@ -62,8 +63,8 @@ pub(super) fn write<'p, 't>(
     let policies: Vec<&Policy<'t>> = policies.iter().filter(|policy| policy.matches_flows()).collect();
     let live = vips.all.iter().zip(forwards).filter_map(|(vip, forward)| Some((vip, forward.target()?)));
     let live: Vec<(&Vip<'t>, Target)> = live.collect();
-    // For each source zone, find the index of the last policy that permits traffic to a VIP. A later deny has
-    // no effect.
+    // For each source zone, find the index of the last policy that permits traffic to a VIP. A later
+    // `match-vip` deny needs no rule, because the VIP section ends with a deny anyway.
     let mut last_permit: BTreeMap<&str, usize> = BTreeMap::new();
     for (at, policy) in
         policies.iter().enumerate().filter(|(_, policy)| policy.permits() && !policy.vips.is_empty())
@@ -213,8 +214,9 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                 ..own_rule("other-vips", (ANY, ANY), "deny", said)
             });
         }
-        // FortiOS applies the VIP to these flows. Without a NAT rule, they would be forwarded to the external
-        // address itself, so deny them.
+        // Deny the untranslated flows of VIPs that were imported only partly or not at all. FortiOS
+        // translated these flows, but without a NAT rule they would be forwarded to the external address
+        // itself.
         for (vip, forward) in vips.all.iter().zip(forwards) {
             let (Outside::Addresses(range), Forward::Lost(_) | Forward::Narrowed(_)) = (vip.outside, forward)
             else {
