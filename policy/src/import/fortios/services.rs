@@ -78,7 +78,8 @@ impl ServiceList {
         if reading == Reading::Surely { &self.surely } else { &self.possibly }
     }
 
-    /// Returns the complement of the list.
+    /// Returns the complement of the list. If the complement needs too many terms, returns
+    /// [`ServiceList::unknown`] instead.
     fn negated(self, line: u32) -> Self {
         let others = |all: &[Rc<Service>]| {
             let name = format!("not-{}", all.first().map_or("", |first| first.name.as_str()));
@@ -122,7 +123,7 @@ impl<'t> Services<'t> {
     /// Reports the ignored settings and assumed factory defaults of the resolved services.
     pub(super) fn tell(self, out: &mut Output<'_>) {
         self.missing.iter().for_each(|doubt| out.lacks(doubt));
-        // `ALL` is unambiguous and needs no remark.
+        // The meaning of `ALL` is unambiguous, so the report need not mention it.
         let assumed: Vec<&str> = self.assumed.into_iter().filter(|name| *name != "ALL").collect();
         if !assumed.is_empty() {
             let said = format!(
@@ -216,7 +217,7 @@ impl<'t> Services<'t> {
 #[derive(Debug, Default)]
 struct ReadTerms {
     exact: Vec<Term>,
-    /// An upper bound on the flows that the unsupported values may match.
+    /// An upper bound on the flows that the service's unsupported settings may match.
     wider: Vec<Term>,
     doubts: Vec<Doubt>,
 }
@@ -246,7 +247,8 @@ impl ReadTerms {
             match (terms::ports(destination), terms::ports(source)) {
                 // The predefined service `NONE` uses destination port 0.
                 (Some((0, 0)), _) => {}
-                // It is unknown whether FortiOS treats source port 0 as no port or as all ports.
+                // It is unknown whether FortiOS treats source port 0 as no port or as all ports, so the range
+                // is only a possible match.
                 (Some(destination), Some((0, 0))) => {
                     self.doubt(entry, key, Some(Term::to(protocol, destination)))
                 }

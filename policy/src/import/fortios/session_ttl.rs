@@ -80,8 +80,8 @@ impl TtlBlocks {
         self.blocks.keys().map(String::as_str).collect()
     }
 
-    /// Returns the timeouts of a VDOM. If `is_all` is true, nothing else is being imported, so a missing
-    /// block is mentioned in the report.
+    /// Returns the session timeouts of a VDOM. `is_all` means that only timeouts are being imported, in which
+    /// case the report mentions a missing `session-ttl` block.
     pub(super) fn write(mut self, vdom: &str, is_all: bool, report: &mut ImportReport) -> DraftSessionTtl {
         let mut ttl = DraftSessionTtl::default();
         match self.blocks.remove(vdom) {
@@ -101,7 +101,7 @@ impl TtlBlocks {
 }
 
 impl VdomBlock {
-    /// Opens or creates an entry. `edit 0` creates an entry with the next free ID.
+    /// Opens or creates an entry. `edit 0` creates an entry whose ID is one above the highest existing ID.
     fn edit(&mut self, line: u32, id: &str) {
         let free = self.entries.iter().map(|entry| entry.id).max().unwrap_or(0).saturating_add(1);
         let id = if id == "0" { free } else { id.parse().unwrap_or(u32::MAX) };
@@ -182,7 +182,7 @@ impl PortEdit {
             return Err((at, "the entry ID is not a number from 0 to 65535".into()));
         }
         let [protocol, start, end] = numbers;
-        // In FortiOS, 0 for both values means that no ports are specified.
+        // In FortiOS, 0 for both `start-port` and `end-port` means that no ports are specified.
         let (start_port, end_port) = match (start, end) {
             (0, 0) => (None, None),
             _ if ![0, TCP, UDP, SCTP].contains(&protocol) => {
@@ -197,7 +197,7 @@ impl PortEdit {
     }
 }
 
-/// Parses a timeout that is either `never` or at least `least` seconds.
+/// Parses a timeout that is either `never` or between `least` and 2,764,800 seconds (32 days).
 pub(super) fn time(text: &str, least: u32) -> Result<DraftSeconds, String> {
     if text == "never" {
         return Ok(DraftSeconds(Ttl::Never));

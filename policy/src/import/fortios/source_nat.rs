@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use tidegate_rules::NAT_TABLES_MAX;
 
-/// Limit on the policies of a zone pair that may get their own NAT rule, and on the later policies that each
-/// is compared with. Exceeding the limit is reported.
+/// Maximum number of policies per zone pair that may get their own NAT rule. Also the maximum number of later
+/// policies that each of them is checked against for overlap. Exceeding either limit is reported.
 const COMPARED_MAX: usize = 2 * NAT_TABLES_MAX;
 
 type Side = Vec<Rc<Prefixes>>;
@@ -60,8 +60,8 @@ pub(super) fn write<'t>(
         out.lacks(&Doubt::new(*line, said));
         tables.truncate(NAT_TABLES_MAX);
     }
-    // A `keep` rule is needed only if a later translating rule, such as one for zone `any`, would otherwise
-    // match its flows.
+    // A `keep` (no NAT) rule is needed only if a later translating rule, such as one for zone `any`, would
+    // otherwise match its flows.
     let mut later: Vec<(String, String)> = Vec::new();
     let meet = |a: &str, b: &str| a == b || a == ANY || b == ANY;
     tables.reverse();
@@ -76,8 +76,8 @@ pub(super) fn write<'t>(
     put(&tables, zones, out);
 }
 
-/// Returns each zone pair with the permits that may match its flows, in rule order. Pairs with `any` follow
-/// the more specific pairs that they include. Pairs without translated flows are omitted.
+/// Returns each zone pair with the permit rules that may match its flows, in rule order. Pairs with `any`
+/// follow the more specific pairs that they include. Pairs without translated flows are omitted.
 fn by_zones<'a, 'p, 't>(
     permits: &'a [Permit<'p, 't>],
 ) -> impl Iterator<Item = ((&'a str, &'a str), Vec<&'a Permit<'p, 't>>)> {
@@ -136,8 +136,9 @@ fn of_pair<'t>(
     let alike = own.iter().rev().take_while(|(table, _)| table.leaves == last.leaves).count();
     let mut tables: Vec<Table<'t>> = Vec::new();
     for (at, (table, is_whole)) in own[..own.len() - alike].iter().enumerate().take(COMPARED_MAX) {
-        // NAT rules cannot match on services. If a policy for some services conflicts with a later policy for
-        // all services, prefer the later one, which covers more flows.
+        // NAT rules cannot match on services. If a policy for some services has a different NAT setting from
+        // a later policy that covers all its addresses and all services, use the later policy's setting,
+        // which affects more flows.
         let mut differing =
             own[at + 1..].iter().filter(|(later, _)| !is_whole && later.leaves != table.leaves);
         let compared = differing.by_ref().take(COMPARED_MAX);
@@ -183,9 +184,10 @@ fn of_pair<'t>(
     tables
 }
 
-/// Inserts source NAT rules for the servers behind VIPs. A server whose VIP covers all ports uses the VIP's
-/// external address instead of the interface address. With `nat-source-vip`, the server of any VIP does so,
-/// and the VIP also overrides an IP pool.
+/// Inserts source NAT rules for outbound connections of the servers behind VIPs. A server whose VIP has no
+/// port forwarding uses the VIP's external address instead of the interface address. With `nat-source-vip`,
+/// the server of any VIP does so, and the VIP also overrides an IP pool. Flows without source NAT are not
+/// affected.
 fn with_vips<'t>(
     tables: Vec<Table<'t>>,
     (vips, forwards): (&Vips<'t>, &[Forward]),
@@ -233,7 +235,7 @@ fn with_vips<'t>(
 fn put(tables: &[Table<'_>], zones: &Zones<'_>, out: &mut Output<'_>) {
     let (mut pools, mut names) = (WrittenPools::default(), NameBook::default());
     // Write the pools first, because an interface address that is in a pool cannot also be used through
-    // `group`.
+    // `address = "group"`.
     let pool =
         |table: &Table<'_>| if let Leaves::Pool(pool) = table.leaves { pools.name(pool, out) } else { None };
     let of_pools: Vec<Option<String>> = tables.iter().map(pool).collect();

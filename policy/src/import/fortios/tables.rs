@@ -5,7 +5,8 @@ use super::super::ImportRefusal;
 use super::commands::{Command, OpenBlock};
 use std::collections::BTreeMap;
 
-/// Tables that permit or translate traffic. If a VDOM has none of them, only its timeouts are imported.
+/// Tables that permit or translate traffic. If a VDOM has none of them, only its session timeouts are
+/// imported.
 const OF_RULES: [&str; 6] = [
     "firewall policy",
     "firewall policy6",
@@ -14,7 +15,8 @@ const OF_RULES: [&str; 6] = [
     "firewall vip",
     "system zone",
 ];
-/// The tables that the importer reads. An invalid line in one of these tables fails the import.
+/// The tables that the importer reads. An invalid line in one of these tables fails the import, provided that
+/// the file contains a table in `OF_RULES`.
 const READ: [&str; 20] = [
     "firewall acl",
     "firewall acl6",
@@ -37,7 +39,8 @@ const READ: [&str; 20] = [
     "system sdwan/members",
     "system virtual-wan-link/members",
 ];
-/// Tables that are also read, but in which an invalid line is skipped: their secrets are often redacted.
+/// Tables that are also read, but in which an invalid line is skipped, because users often redact the secrets
+/// in them and break the syntax.
 const READ_LENIENTLY: [&str; 3] = ["system admin", "system snmp community", "system snmp user"];
 const AS_SHOWN: &str = "correct the line, or import the output of `show` from the device";
 
@@ -55,7 +58,8 @@ pub(super) struct Entry {
     pub(super) name: String,
     pub(super) line: u32,
     pub(super) settings: BTreeMap<String, Setting>,
-    /// The tables directly within the entry, with their entries kept apart.
+    /// The tables nested directly in the entry, keyed by name. Unlike in `settings`, each nested entry keeps
+    /// its own settings.
     pub(super) tables: BTreeMap<String, Table>,
 }
 
@@ -142,7 +146,7 @@ impl Table {
         self.order.iter().map(|at| &self.entries[*at])
     }
 
-    /// Opens or creates an entry. `edit 0` creates an entry with the next free ID.
+    /// Opens or creates an entry. `edit 0` creates an entry whose ID is one above the highest ID used so far.
     fn edit(&mut self, line: u32, name: String) {
         let name = if name == "0" { self.highest_id.saturating_add(1).to_string() } else { name };
         self.highest_id = self.highest_id.max(name.parse().unwrap_or(0));
@@ -175,7 +179,8 @@ impl Table {
             (within, self.entries.get_mut(self.open))
             && rest.len() <= 1
         {
-            // The match below decides whether the command is valid.
+            // Ignore an error from the nested table, because the `match` below decides whether the command is
+            // valid.
             entry.tables.entry(name.clone()).or_default().follow(command, rest).ok();
         }
         match (within, verb) {
@@ -266,8 +271,8 @@ impl Tables {
         }
     }
 
-    /// Records an error if a top-level table starts inside another table, because it could otherwise be
-    /// skipped with the outer table. Also updates `names_rules`.
+    /// Records an error if a `firewall` or `system` table starts inside another table, because it could
+    /// otherwise be skipped together with the outer table. Also updates `names_rules`.
     pub(super) fn check_nesting(&mut self, command: &Command<'_>) {
         if command.verb != "config" {
             return;

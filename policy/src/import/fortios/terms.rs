@@ -7,7 +7,8 @@ use tidegate_rules::addr::{ICMP_QUERIES, proto};
 /// An inclusive port range.
 pub(super) type Ports = (u16, u16);
 pub(super) const ALL_PORTS: Ports = (0, u16::MAX);
-/// Maximum number of terms in an application.
+/// Maximum number of terms in the complement of a service list. This is just below the limit for a Tidegate
+/// application.
 const TERMS_MAX: usize = 1000;
 
 /// A set of flows, defined by a protocol and port ranges.
@@ -117,7 +118,7 @@ pub(super) fn common(one: &[Term], other: &[Term]) -> Vec<Term> {
     one.iter().flat_map(|a| other.iter().filter_map(|b| a.common(*b))).collect()
 }
 
-/// Returns the complement of `terms`, or `None` if it needs more terms than an application can have.
+/// Returns the complement of `terms`, or `None` if it needs more than `TERMS_MAX` terms.
 pub(super) fn others(terms: impl Iterator<Item = Term>) -> Option<Vec<Term>> {
     let mut rest: Vec<Term> = (1..=u8::MAX).map(Term::whole).collect();
     for term in terms {

@@ -61,7 +61,8 @@ fn manages(admin: &Entry, vdom: Vdom<'_>) -> bool {
         || admin.list("vdom").iter().any(|name| name == vdom.name)
 }
 
-/// Returns the hosts that may send SNMP queries. SNMPv3 users have no list of hosts.
+/// Returns the hosts that may send SNMP queries. An SNMPv3 user has no host list, so one that may send
+/// queries permits all hosts.
 pub(super) fn of_snmp(vdom: Vdom<'_>, family: Family) -> Clients {
     let (table, key): (&str, &str) = if family == Family::V4 { ("hosts", "ip") } else { ("hosts6", "ipv6") };
     let is_enabled: fn(&Entry, &str) -> bool = |entry, key| entry.word(key) != Some("disable");

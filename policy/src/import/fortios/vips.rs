@@ -19,7 +19,7 @@ pub(super) struct Range(pub(super) Ipv4Addr, pub(super) Ipv4Addr);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Outside {
     Addresses(Range),
-    /// The dynamically assigned address of the interface.
+    /// The address of the external interface, for which the file gives no static value.
     Interface,
     Unknown,
 }
@@ -131,13 +131,14 @@ impl<'t> Vip<'t> {
             target: Err(Doubt::new(entry.line, "")),
             wider: None,
         };
-        // Parse every part even if another part fails, so that no more flows are denied than necessary.
+        // Parse every part even if another part fails. The flows of a VIP that cannot be imported are denied,
+        // so its match criteria should be as narrow as possible.
         vip.read_zones(zones);
         let (clients, servers, shift) =
             (vip.read_clients(), vip.read_addresses(zones), vip.read_ports(services));
         let unread = keys::VIP.unread(entry, "a VIP").conditions;
-        // Prefer to report an unsupported type, which is more informative than the settings that belong to
-        // that type.
+        // Prefer to report an unsupported VIP `type`, which is more informative than the settings that belong
+        // to that type.
         let unread = unread.iter().find(|doubt| doubt.line == entry.line_of("type")).or(unread.first());
         vip.target = match unread {
             Some(doubt) => Err(doubt.clone()),
@@ -161,8 +162,8 @@ impl<'t> Vip<'t> {
         share_address && self.shares_zone(other) && !terms::common(&self.terms, &other.terms).is_empty()
     }
 
-    /// Returns true if flows of the two VIPs may be identical after NAT. Rules see only translated flows, so
-    /// they cannot distinguish such VIPs.
+    /// Returns true if flows of the two VIPs may be identical after NAT. Firewall rules see only the
+    /// translated flows, so they cannot distinguish such VIPs.
     pub(super) fn is_twin_of(&self, other: &Vip<'_>) -> bool {
         let (Ok(own), Ok(its)) = (&self.target, &other.target) else { return false };
         own.servers.overlaps(its.servers)

@@ -59,8 +59,8 @@ impl<'t> Interface<'t> {
         Interface { name, entry, address }
     }
 
-    /// Returns true if the interface gets its address dynamically, for example by DHCP, or is not defined in
-    /// the file.
+    /// Returns true if the interface gets its address dynamically, for example by DHCP, and is not
+    /// administratively down. Also returns true if the interface is not defined in the file.
     fn is_dynamic(&self) -> bool {
         self.entry.is_none_or(|entry| {
             entry.word("mode").is_some_and(|mode| mode != "static") && entry.word("status") != Some("down")
@@ -177,8 +177,9 @@ impl<'t> Zones<'t> {
         zone.interfaces.iter().find(|interface| interface.name == name)?.address.map(|net| net.addr())
     }
 
-    /// Returns the interface addresses of a Tidegate zone, or of all zones for [`ANY`]. The result is empty
-    /// if any interface is dynamic, because a redundancy group can have only static addresses.
+    /// Returns the static interface addresses of a Tidegate zone, or of all zones for [`ANY`]. The result is
+    /// empty if any of the interfaces gets its address dynamically, because a redundancy group can have only
+    /// static addresses.
     pub(super) fn fixed_addresses(&self, zone: &str) -> Vec<Ipv4Addr> {
         let its =
             || self.all().filter(|own| zone == ANY || own.name == zone).flat_map(|zone| &zone.interfaces);
@@ -188,7 +189,8 @@ impl<'t> Zones<'t> {
         }
     }
 
-    /// Writes a redundancy group whose virtual addresses are the public addresses that NAT uses.
+    /// Writes a redundancy group whose virtual addresses are the interface addresses that NAT uses, and the
+    /// public NAT addresses in connected subnets. Writes nothing if there are none.
     pub(super) fn write_group(&self, out: &mut Output<'_>) {
         let mut addresses = BTreeMap::new();
         let (mut ports, mut held) = (NameBook::default(), BTreeSet::new());
@@ -198,7 +200,8 @@ impl<'t> Zones<'t> {
             let Some(net) = interface.address else { continue };
             let is_seen = out.own_addresses.contains(&zone.name) || out.own_addresses.contains(ANY);
             // Addresses outside the connected subnet are routed to the firewall and need no ARP. The
-            // interface address goes first, because source NAT to `group` uses the first address.
+            // interface address goes first, because source NAT with `address = "group"` uses the first
+            // address.
             let others = out.answered.range(net.network()..=net.broadcast()).copied();
             let all = is_seen.then_some(net.addr()).into_iter().chain(others).filter(|one| can_be_held(*one));
             let all: Vec<String> = all

@@ -13,10 +13,10 @@ use std::rc::Rc;
 
 /// Maximum nesting depth of address sets.
 const DEPTH_MAX: u32 = 32;
-/// Maximum number of problems that an address set inherits from its members.
+/// Maximum number of import problems that an address set inherits from its members for the report.
 const DOUBTS_MAX: usize = 4;
-/// Maximum number of prefixes that one wildcard address may expand to. The next constant limits the total for
-/// a file.
+/// Maximum number of prefixes that one wildcard address may expand to. `ALL_WILDCARD_PREFIXES_MAX` limits the
+/// total for a file.
 const WILDCARD_PREFIXES_MAX: usize = 4096;
 const ALL_WILDCARD_PREFIXES_MAX: usize = 64 * WILDCARD_PREFIXES_MAX;
 
@@ -46,8 +46,8 @@ pub(super) struct Books<'a, 't> {
     /// True if the Junos device forwards only IPv4.
     pub(super) ipv4_only: bool,
     objects: BTreeMap<Id, Rc<Object>>,
-    /// Names of the address sets written so far, keyed by (objects, approximation, true for a complement).
-    /// `None` means that the set is empty.
+    /// Names of the address sets written so far, keyed by (address book entries, certain or possible matches,
+    /// true for a complement). `None` means that the set is empty.
     written: BTreeMap<(Vec<Id>, Reading, bool), Option<String>>,
     names: NameBook,
     prefixes_left: usize,
@@ -134,8 +134,8 @@ impl<'a, 't> Books<'a, 't> {
         Ok(RuleSide::of(names))
     }
 
-    /// Returns the equivalent of Junos's `any`. For a permit, this is only IPv4 if the device does not
-    /// forward IPv6.
+    /// Returns the equivalent of Junos's `any`. For a permit rule, this is only `0.0.0.0/0` if the Junos
+    /// device does not forward IPv6.
     pub(super) fn any(&self, bound: Reading) -> RuleSide {
         match bound {
             Reading::Surely if self.ipv4_only => RuleSide::Names(vec!["0.0.0.0/0".to_owned()]),
@@ -225,7 +225,7 @@ impl<'a, 't> Books<'a, 't> {
     }
 
     /// Returns the complement of the given addresses, as for `source-address-excluded`. An address that is
-    /// only possibly excluded remains in a deny, and is removed from a permit.
+    /// only possibly excluded still matches a deny rule, but does not match a permit rule.
     fn all_but(
         &mut self,
         ids: Vec<Id>,

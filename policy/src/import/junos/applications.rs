@@ -23,7 +23,7 @@ const WHOLE: [(u32, &str); 5] =
 /// A resolved application or application set.
 #[derive(Clone, Debug, Default)]
 struct App {
-    /// Names of the Tidegate applications that cover the certain matches.
+    /// Names of the Tidegate applications for the traffic that this application certainly matches.
     surely: Vec<String>,
     /// The terms of the applications in `surely`.
     terms: BTreeSet<DraftTerm>,
@@ -37,7 +37,8 @@ pub(super) struct JunosApplications<'a, 't> {
     tree: &'a WordTree<'t>,
     top: Id,
     apps: BTreeMap<String, Rc<App>>,
-    /// Names of the applications that were generated on demand.
+    /// Names of the applications that were generated for deny rules to cover uncertain matches, keyed by the
+    /// traffic that they match.
     written: BTreeMap<Wider, String>,
     names: NameBook,
     ftp_off: bool,
@@ -121,7 +122,7 @@ impl<'a, 't> JunosApplications<'a, 't> {
     }
 
     /// Returns the name of an application that matches at least `terms`, writing it if needed. Returns `any`
-    /// if `terms` is empty or too long.
+    /// if `terms` is empty or has more than `TERMS_MAX` elements.
     pub(super) fn matching(&mut self, name: &str, terms: Vec<DraftTerm>, draft: &mut Draft) -> String {
         let fits = (1..=TERMS_MAX).contains(&terms.len());
         self.write(if fits { Wider::Terms(name.to_owned(), terms) } else { Wider::Any }, draft)
@@ -337,7 +338,8 @@ impl<'a, 't> JunosApplications<'a, 't> {
             }
         }
         if PREDEFINED.iter().any(|(theirs, _)| *theirs == name) {
-            // Junos merges these terms with the predefined ones.
+            // Junos merges these terms with those of the predefined application of the same name, so the
+            // result is unknown.
             let why = format!(
                 "application {name} redefines a predefined Junos application. Junos combines the two \
                  definitions, so the import cannot tell what the application matches"

@@ -121,8 +121,8 @@ impl<'t> BracesReader<'t> {
         while let Some(JunosToken::Word(tag)) = words.first() {
             match tag.as_ref() {
                 "inactive:" => inactive = true,
-                // Generated firewall filters use these tags. The file still contains the complete subtree, so
-                // the tags can be ignored.
+                // Tools that generate firewall filters write these tags. The file still contains the complete
+                // subtree, so the tags can be ignored.
                 "protect:" | "replace:" => {}
                 "delete:" | "rename:" | "insert:" => {
                     let said = format!(

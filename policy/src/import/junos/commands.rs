@@ -9,7 +9,8 @@ use std::borrow::Cow;
 
 /// Supported commands that change the configuration.
 pub(super) const CHANGES: [&str; 5] = ["set", "delete", "deactivate", "activate", "insert"];
-/// Unsupported commands, whose effect is not confined to a single configuration path.
+/// Unsupported commands, whose effect is not confined to a single configuration path. They fail the import,
+/// except for `rename` and `copy` outside the hierarchies in `READ`.
 const REFUSED: [&str; 7] = ["load", "rollback", "rename", "copy", "replace", "wildcard", "up"];
 /// The top-level hierarchies that the importer reads, or that can contain such hierarchies.
 const READ: [&str; 5] = ["security", "applications", "groups", "logical-systems", "tenants"];
@@ -55,7 +56,7 @@ pub(super) struct ReadCommands {
     pub(super) strays: Vec<u32>,
     /// Lines whose command refers to a statement that does not exist.
     pub(super) idle: Vec<u32>,
-    /// The line number of each `set` command, with the tree node of its last word.
+    /// The line number of each `set` command or curly-brace statement, with the tree node that represents it.
     pub(super) lines: Vec<(u32, Id)>,
 }
 
@@ -78,7 +79,7 @@ struct CommandSession<'t> {
     early: Vec<(u32, Vec<JunosToken<'t>>)>,
     has_changed: bool,
     /// The first non-command line after a configuration change. Usually this is the wrapped end of the
-    /// previous line.
+    /// previous line, so any further change fails the import.
     cut: Option<u32>,
 }
 

@@ -42,7 +42,7 @@ struct JunosStatement {
     /// The keyword. An empty string matches any word.
     word: &'static str,
     form: Form,
-    /// Statements with the same non-zero value are mutually exclusive.
+    /// Sibling statements with the same non-zero `one_of` are mutually exclusive.
     one_of: u8,
 }
 
@@ -217,7 +217,7 @@ pub(super) const START: GrammarPlace = GrammarPlace { node: ROOT, below: Allowed
 #[derive(Debug)]
 pub(super) struct GrammarStep {
     /// The nodes that represent the statement: its last word, each value of a list, or the keyword of a
-    /// single value.
+    /// single-valued statement.
     pub(super) ends: Vec<Id>,
     /// The position at which the remaining words of the line are parsed.
     pub(super) after: GrammarPlace,
@@ -233,8 +233,8 @@ pub(super) enum Touch {
     Make(u32),
 }
 
-/// Walks a path of statements and returns the last step. Returns `None` if the path is empty or does not
-/// exist.
+/// Finds or creates each statement of a configuration path, and returns the result for the last one. Returns
+/// `None` if the path is empty or is not found.
 pub(super) fn follow<'t>(
     tree: &mut WordTree<'t>,
     mut at: GrammarPlace,
@@ -288,7 +288,8 @@ pub(super) fn statement<'t>(
         List => values(tree, at, within(AllowedBelow::Statements(VALUES)), 0, words, touch),
         Ranges => {
             let is_to = |at: usize| matches!(words.get(at), Some(JunosToken::Word(word)) if word == "to");
-            // In an export, `to` can also appear on a separate line, without the first value.
+            // In an export, the end of a range (`to 8010`) can also appear on a separate line, without the
+            // first value.
             let length = (0..2).find(|at| is_to(*at)).map_or(1, |at| at + 2);
             let (range, rest) = words.split_at(length.min(words.len()));
             *words = rest;
@@ -335,7 +336,7 @@ fn named<'t>(
     Ok(Some(GrammarStep { ends: vec![node], after: inner, inner }))
 }
 
-/// Consumes the value or value list of the statement at `inner`.
+/// Consumes the value or value list of the keyword whose node is `inner.node`.
 fn values<'t>(
     tree: &mut WordTree<'t>,
     at: GrammarPlace,

@@ -24,8 +24,8 @@ struct GroupPart {
     part: Id,
 }
 
-/// Adds inherited statements to the configuration at `top`. Only the hierarchies in `parts` are expanded
-/// recursively.
+/// Adds inherited statements to the configuration at `top`. Only the top-level hierarchies named in `parts`
+/// are expanded recursively. Fails if an applied group is conditional (`when`).
 pub(super) fn inherit(tree: &mut WordTree<'_>, top: Id, parts: &[&str]) -> Result<Inherited, ImportRefusal> {
     let mut inherited = Inherited::default();
     let mut path = Vec::new();

@@ -46,8 +46,8 @@ const PROTOCOLS: [&str; 9] =
 /// A Tidegate service name and a Junos address family name.
 type FamilyService = (&'static str, &'static str);
 
-/// Writes the services of all zones. A zone without `host-inbound-traffic` gets none, as in Junos.
-/// Returns the statements that were read, each with the reason if it was not imported.
+/// Writes the services of all zones. A zone without `host-inbound-traffic` gets none, as in Junos. Returns
+/// the statements that were read, each with the reason why it was not imported, or an empty string if it was.
 pub(super) fn write(
     tree: &WordTree<'_>,
     top: Id,
@@ -104,8 +104,8 @@ pub(super) fn write(
     judged
 }
 
-/// Returns the source prefixes of each service that no filter may deny, and reports the other services as
-/// omitted.
+/// Returns the permitted source prefixes of each service: all addresses of each address family in which no
+/// filter may deny the service. Reports the service as omitted for any other family.
 fn unfiltered(
     services: BTreeSet<FamilyService>,
     zone: &str,

@@ -4,7 +4,8 @@ use super::interfaces::Units;
 use super::policies::HOST;
 use super::tree::{Id, WordTree};
 
-/// A filter or policy that is not evaluated, and so may deny any service of the firewall.
+/// A Junos input filter or `junos-host` policy. The importer does not evaluate it, and so assumes that it may
+/// deny any of the firewall's own services.
 pub(super) struct HostFilter<'a> {
     pub(super) line: u32,
     pub(super) description: String,
@@ -66,7 +67,8 @@ pub(super) fn find<'a>(tree: &'a WordTree<'_>, top: Id, units: &Units<'a>) -> Ve
     found
 }
 
-/// Returns the policy as a filter, unless it is a plain permit.
+/// Returns a `junos-host` policy as a [`HostFilter`], or `None` if its action is `permit` without further
+/// options.
 fn restrictive_policy<'a>(tree: &WordTree<'_>, policy: Id, zone: &'a str) -> Option<HostFilter<'a>> {
     let is_plain_permit: bool =
         tree.at(policy, &["then", "permit"]).is_some_and(|permit| tree.said(permit, &[]).next().is_none());

@@ -12,7 +12,7 @@ pub(super) const MAIN_INSTANCE: &str = "default";
 pub(super) struct Unit<'a> {
     pub(super) zone: Option<&'a str>,
     instance: Option<&'a str>,
-    /// The primary address, which `source-nat interface` uses, comes first.
+    /// The IPv4 addresses. The primary address, which `source-nat interface` uses, comes first.
     pub(super) addresses: Vec<Ipv4Addr>,
     /// VRRP virtual addresses.
     pub(super) virtual_addresses: Vec<Ipv4Addr>,

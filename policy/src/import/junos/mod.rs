@@ -82,7 +82,7 @@ struct UnknownPart {
     /// The source line, or 0 if the construct has none.
     line: u32,
     reason: String,
-    /// True if the problem is reported only as a note.
+    /// True if the problem is reported only as a note, and does not mark a deny rule as widened.
     is_minor: bool,
 }
 
@@ -167,7 +167,8 @@ pub(super) fn read(
     Ok(draft)
 }
 
-/// Returns true if a rule permits all TCP traffic. Such a rule enables the FTP ALG on port 21.
+/// Returns true if a permit rule has the application `any` or `tcp-any`. Such a rule enables the FTP ALG on
+/// port 21.
 fn permits_all_of_tcp(draft: &Draft) -> bool {
     let is_all = |name: &String| ["any", "tcp-any"].contains(&name.as_str());
     draft.rule.iter().any(|rule| rule.action == "permit" && rule.application.iter().any(is_all))

@@ -78,7 +78,8 @@ impl NatWriter<'_, '_, '_, '_> {
         Ok(Server { address, port })
     }
 
-    /// Reports a non-default `routing-instance` for the server as ignored.
+    /// Reports that a non-default `routing-instance` under `within`, a pool or a static NAT action, is
+    /// ignored.
     pub(super) fn tell_instance(&mut self, rule: &NatRule, within: Id) {
         let tree = self.tree;
         if let Some(said) = tree.at(within, &["routing-instance"])
@@ -181,8 +182,8 @@ impl NatWriter<'_, '_, '_, '_> {
     }
 }
 
-/// Returns the match criteria of the tables for a rule that does not translate ports. Long lists are split
-/// over several tables.
+/// Returns the protocols and ports of each `[[destination_nat]]` table for a rule that does not translate
+/// ports. Long lists are split over several tables.
 fn same_ports(rule: &NatRule) -> Vec<TablePorts> {
     fn lists<T: Clone>(all: &[T]) -> Vec<Vec<T>> {
         if all.is_empty() { vec![Vec::new()] } else { all.chunks(LIST_MAX).map(<[T]>::to_vec).collect() }
@@ -198,8 +199,8 @@ fn same_ports(rule: &NatRule) -> Vec<TablePorts> {
     tables
 }
 
-/// Returns the match criteria of the tables for a rule that translates ports. A table can only shift a port
-/// range, so a many-to-one mapping needs one table for each port.
+/// Returns the protocols and ports of each `[[destination_nat]]` table for a rule that translates ports. A
+/// table can only shift a port range, so a many-to-one mapping needs one table for each port.
 fn other_ports(rule: &NatRule, port: u16, all_to_one: bool) -> Result<Vec<TablePorts>, Unsaid> {
     let services = &rule.flows.services;
     if services.is_empty() || services.iter().any(|service| service.ports.is_empty()) {

@@ -25,7 +25,8 @@ pub(super) struct Flows {
 pub(super) struct Addresses {
     /// Sorted and disjoint.
     pub(super) nets: Vec<IpNet>,
-    /// The tree node that lists equivalent address book names, if the rule uses only names.
+    /// The tree node that lists the address book names from which `nets` was resolved, if the rule uses only
+    /// names.
     pub(super) names: Option<Id>,
 }
 

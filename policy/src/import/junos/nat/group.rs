@@ -15,14 +15,14 @@ use tidegate_rules::{ADDRESSES_MAX, NAT_ADDRESSES_MAX};
 /// An address for which the Junos device answers ARP.
 #[derive(Debug)]
 struct Answer {
-    /// The logical interface that has the address, followed by its zone.
+    /// The logical interface that has the address. `zone` is the zone of that interface.
     unit: String,
     zone: Option<String>,
     usage: Usage,
 }
 
-/// Describes how NAT rules use an address. The group's addresses are sorted in this order, so that the
-/// address shared through `address = "group"` comes first.
+/// Describes how NAT rules use an address. The redundancy group's addresses are sorted in this order, so that
+/// the address for source NAT with `address = "group"` comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Usage {
     Shared,
@@ -34,8 +34,8 @@ enum Usage {
 #[derive(Debug, Default)]
 pub(super) struct Answers {
     all: BTreeMap<Ipv4Addr, Answer>,
-    /// Each `proxy-arp` statement with its addresses. Invalid addresses and prefixes that exceed the limit
-    /// are omitted.
+    /// Each `proxy-arp` statement with its IPv4 addresses. Invalid addresses are omitted, and so are prefixes
+    /// that would take the total above `NAT_ADDRESSES_MAX`.
     proxies: Vec<(Id, Vec<Ipv4Addr>)>,
     /// Source line of `security nat`.
     line: u32,
@@ -85,8 +85,9 @@ impl Answers {
             .is_some_and(|all| self.all.range(all).any(|(_, answer)| answer.zone.as_deref() == Some(zone)))
     }
 
-    /// Marks the addresses that clients in `zones` connect to as used. If a prefix also covers addresses that
-    /// are not the firewall's own, the firewall's addresses in other zones are not marked.
+    /// Marks the firewall's addresses in `nets` as used for destination NAT from `zones`. If a prefix also
+    /// covers addresses that are not the firewall's own, the firewall's addresses in other zones are not
+    /// marked.
     pub(super) fn named_by(&mut self, zones: &[String], nets: &[IpNet]) {
         for net in nets {
             let is_own = self.is_own(*net);

@@ -116,8 +116,9 @@ impl NatWriter<'_, '_, '_, '_> {
     }
 
     /// Checks the NAT table limit for a translating rule, where `tables` is the total count including this
-    /// rule. Returns the skipped rules that overlap it, and marks them as written: the caller must write
-    /// their `keep` tables first. `count` returns the number of tables that a skipped rule needs.
+    /// rule. Returns the skipped rules that overlap this rule and have no `keep` tables yet, and marks them
+    /// as written: the caller must write their `keep` tables first. `count` returns the number of tables that
+    /// a skipped rule needs.
     fn make_room(
         &mut self,
         order: &mut TableOrder,
