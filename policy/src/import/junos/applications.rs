@@ -37,8 +37,8 @@ pub(super) struct JunosApplications<'a, 't> {
     tree: &'a WordTree<'t>,
     top: Id,
     apps: BTreeMap<String, Rc<App>>,
-    /// Names of the applications that were generated for deny rules to cover uncertain matches, keyed by the
-    /// traffic that they match.
+    /// Names of the applications that were generated for deny rules, to cover uncertain matches or the flows
+    /// of skipped NAT rules. Keyed by the traffic that they match.
     written: BTreeMap<Wider, String>,
     names: NameBook,
     ftp_off: bool,
