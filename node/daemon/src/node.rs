@@ -49,7 +49,8 @@ pub(crate) struct Node {
     pub(crate) logs: Arc<Logs>,
     /// Runtime state of the open interfaces.
     pub port_table: PortRuntimes,
-    /// State of both fail-closed guards at the last check.
+    /// State of both fail-closed guards (kernel forwarding off, XDP program attached) at the last periodic
+    /// check.
     pub walls: Mutex<api::Walls>,
     /// Creates, joins or reopens this node's cluster membership.
     pub member_starter: MemberStarter,
@@ -69,7 +70,8 @@ pub(crate) struct Node {
     pub(crate) rule_book: Arc<RuleBook>,
     /// Load history for the last 24 hours.
     pub(crate) load: Arc<LoadBook>,
-    /// Differences from other nodes that the operator has accepted.
+    /// Differences between this node and its peers, such as an MTU, that the operator has accepted with `node
+    /// accept`.
     pub(crate) accepted: Accepted,
     /// Current problems to report to the operator.
     pub(crate) troubles: Arc<Troubles>,
@@ -109,9 +111,9 @@ impl Node {
     /// Reloads the policy file of a standalone node and activates it. On error, nothing changes. Returns the
     /// new policy and the workers that have not acknowledged it yet.
     ///
-    /// A policy that would refuse connections like the current ones to the node itself is rejected unless
-    /// `may_lock_out` is set. If `within` is given, the policy must be confirmed within that time. See
-    /// [`Node::fall_back`].
+    /// Unless `may_lock_out` is set, a policy is rejected if it would lock out a client that is now connected
+    /// to one of the node's own services, such as SSH. If `within` is given, the policy must be confirmed
+    /// within that time. See [`Node::fall_back`].
     pub(crate) async fn reload(
         &self,
         may_lock_out: bool,
@@ -137,7 +139,8 @@ impl Node {
         Ok((in_force, silent))
     }
 
-    /// Rolls back to the previous policy if `revision` is still awaiting confirmation.
+    /// Rolls back to the previous policy if `revision` is still awaiting confirmation, unless the node has
+    /// become a cluster member in the meantime. The policy file is not restored.
     pub(crate) async fn fall_back(&self, revision: u32) {
         let _one_at_a_time = self.core.reloading.lock().await;
         let Some(before) = self.trial.end(Some(revision)) else { return };

@@ -17,8 +17,8 @@ use tidegate_api::{ListEnd, ListLine, NodeSummary, SessionQuery, SessionShow, Se
 use tidegate_dataplane::engine::{Engine, SessionFilter, SessionView, Tally, Whose};
 use tidegate_dataplane::session::{EndReason, State as SessionState};
 
-/// The maximum number of slots that a worker scans, and of sessions that it examines, per listing command. A
-/// slice takes tens of microseconds, which limits the delay for packets.
+/// The maximum number of slots that a worker scans, and of matching sessions that it returns, per listing
+/// command. A slice takes tens of microseconds, which limits the delay for packets.
 const LIST_SLICE: (u32, usize) = (2_048, 256);
 /// Number of slots that a worker scans per counting command. Counting mostly reads only the hot cache lines.
 const COUNT_SLICE: u32 = 2_048;
@@ -111,7 +111,7 @@ pub(super) async fn list_own(node: Arc<Node>, query: SessionQuery) -> StreamAnsw
     Ok(lines(move |sender| send_own(node, asked, sender)))
 }
 
-/// Streams this node's share of a listing, followed by its trailer.
+/// Streams this node's share of a listing, followed by the `ListEnd` line with the totals.
 pub(super) async fn send_own(node: Arc<Node>, asked: CheckedListing, sender: Sender) {
     let end = match asked.order {
         Some(order) => sorted(&node, asked, order, &sender).await,
@@ -123,7 +123,7 @@ pub(super) async fn send_own(node: Arc<Node>, asked: CheckedListing, sender: Sen
     }
 }
 
-/// Streams the matching sessions in table order. Returns `None` if the client disconnected.
+/// Streams up to `limit` matching sessions in table order. Returns `None` if the client disconnected.
 async fn stream(node: &Node, asked: CheckedListing, sender: &Sender) -> Option<ListEnd> {
     let names = node.names();
     let CheckedListing { filter, owner, limit, .. } = asked;
@@ -319,7 +319,7 @@ pub(super) async fn summary_own(node: Arc<Node>, query: SessionQuery) -> Answer<
     Ok(count(&node, &query, filter).await)
 }
 
-/// Returns this node's share of a summary.
+/// Returns this node's share of a session summary. `scope` selects whether replicas are counted too.
 pub(super) async fn summary_here(
     node: &Node,
     query: &SessionQuery,

@@ -93,7 +93,8 @@ impl Drop for ControlSocket {
     }
 }
 
-/// Checks that `path` may be replaced: it does not exist, or it is a socket without a listener.
+/// Checks that `path` may be replaced: it does not exist or cannot be examined, or it is a socket to which
+/// connecting fails.
 fn check_stale(path: &Path) -> Result<(), SocketError> {
     use std::os::unix::fs::FileTypeExt;
     match std::fs::symlink_metadata(path) {

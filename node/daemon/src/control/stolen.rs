@@ -129,7 +129,7 @@ pub(super) async fn remove(
         )));
     }
     let stolen_id = NodeId(stolen.node_id);
-    // A witness never has the CA key.
+    // A witness never has the CA key. A member that was already removed is assumed to have had it.
     let new_ca = state.members.get(&stolen_id).is_none_or(|member| member.role == Role::Node);
     let mut away = if new_ca { away(&cluster, &state, &stolen) } else { Vec::new() };
     if !preview {

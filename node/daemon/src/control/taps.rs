@@ -12,13 +12,13 @@ use tidegate_dataplane::engine::{Engine, SessionFilter, TAPS_MAX, Tap, TapKind, 
 use tidegate_dataplane::route::{GATEWAY_PORT, PortId, WIREGUARD_PORT};
 use tidegate_workers::NodeWorkers;
 
-/// Polling interval for drop taps.
+/// Interval for polling the taps that record dropped packets.
 pub(super) const DROPS_EVERY: Duration = Duration::from_millis(25);
 /// Maximum number of drops that a worker records between two polls (about 160,000 per second). Further drops
 /// are only counted.
 const DROPS_MAX: usize = 4_096;
-/// Timeout for a buffer swap. It is long enough to outlast a stalled worker, because the buffer in a late
-/// reply would be lost.
+/// Timeout for swapping a tap's buffer with a worker. It is long enough to outlast a stalled worker, because
+/// the buffer in a late reply would be lost.
 const PATIENCE: Duration = Duration::from_secs(3_600);
 
 /// The taps that belong to one client. The engines remove them when this value is dropped.

@@ -212,7 +212,8 @@ fn compare(answers: &[(u16, BucketSessions)], names: &BTreeMap<u16, String>) -> 
         let mut values: BTreeMap<&String, BTreeMap<String, String>> = BTreeMap::new();
         for (node, bucket) in answers {
             match bucket.sessions.get(*id) {
-                // The session is about to expire, and nodes remove it at slightly different times.
+                // The session is idle beyond its timeout on this node. Nodes expire a session at slightly
+                // different times, so that is not a difference.
                 None if bucket.idle.contains(*id) => return None,
                 None => session.missing_on.push(name(node)),
                 Some(fields) => {

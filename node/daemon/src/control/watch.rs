@@ -37,7 +37,8 @@ pub(super) async fn watch(node: Arc<Node>, query: SessionQuery) -> StreamAnswer 
     Ok(lines(move |sender| together(node, own, (targets.others, passed), is_everywhere, sender)))
 }
 
-/// Subscribes to the session events of all nodes, for use inside this daemon.
+/// Subscribes to the session events of all nodes, for use inside this daemon. This node's own events are
+/// silently omitted if it already has `WATCHERS_MAX` watchers.
 pub(super) async fn listen(node: &Arc<Node>) -> AnswerLines {
     let own = match node.is_witness() {
         true => None,
@@ -83,7 +84,8 @@ impl Relayed for WatchSessions {
     type Line = WatchLine;
 }
 
-/// Sends this node's events to the client. If `owned` is set, skips sessions that another node owns.
+/// Sends this node's session events, ageing mode changes and counts of dropped events to the client. If
+/// `owned` is set, skips sessions that another node owns.
 async fn tell(node: &Node, mut watch: SessionWatcher, owned: bool, sender: &Sender) {
     let clock = WallClock { start: node.core.started };
     loop {

@@ -21,8 +21,9 @@ pub(super) fn belief(node: &Node) -> Option<String> {
     Some(text.join(","))
 }
 
-/// Returns the ownership filter for a query on this node. A view that cannot be parsed, for example from
-/// another release, is ignored.
+/// Returns the ownership filter for a query on this node. Ownership follows the requester's cluster view in
+/// the query. If that view is missing or cannot be parsed, for example because it comes from another release,
+/// this node's own view applies.
 pub(super) fn whose(node: &Node, query: &SessionQuery, scope: ListScope) -> Whose {
     let own = match scope {
         ListScope::Table => return Whose::Anybodys,

@@ -18,7 +18,8 @@ use tokio::task::JoinSet;
 /// Delay before retrying a worker that did not answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// Retry interval for starting a session scan while the worker's previous scan is still running.
+/// Retry interval for starting the scan that re-evaluates sessions after an address list change, while the
+/// worker's previous scan is still running.
 const WALK_LOOK: Duration = Duration::from_millis(25);
 
 /// Receiver for the current contents of the address lists.
@@ -162,7 +163,8 @@ impl Delivery {
         all.into_iter().filter(|(_, reached)| !reached).map(|(worker, _)| worker).collect()
     }
 
-    /// Waits until every worker's route snapshot maps these interfaces to these zones.
+    /// Waits until every worker's route snapshot maps these interfaces to these zones. Interfaces that are
+    /// absent from a snapshot are ignored.
     pub(crate) async fn zones(&self, bindings: &[PortBinding]) {
         let told = |snapshot: &Option<Arc<Snapshot>>| {
             let Some(snapshot) = snapshot else { return false };

@@ -11,8 +11,8 @@ const SAMPLES_MAX: usize = 300;
 /// Interval that one point of the trend covers. A point does not change after its interval, so a display has
 /// little to redraw.
 pub(super) const STEP_MS: u64 = 5_000;
-/// Window over which growth is measured. A burst of new sessions shows at once, but a single session does
-/// not.
+/// Window over which the growth in sessions per second is measured. It is short enough to show a burst of new
+/// sessions at once, and long enough to smooth out single sessions.
 const GROWTH_MS: u64 = 10_000;
 
 struct OccupancySample {

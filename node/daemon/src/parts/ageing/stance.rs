@@ -1,5 +1,6 @@
 //! Applies the cluster's committed ageing mode to all workers, or a local decision while the cluster cannot
-//! commit. Also proposes the next ageing epoch when it is this node's turn.
+//! commit. Also proposes the next ageing epoch (a start or stop of aggressive ageing) to the cluster when
+//! `Epochs` selects this node to do so.
 
 use super::Ageing;
 use crate::parts::core::NodeCore;
@@ -21,7 +22,8 @@ use tokio::time::MissedTickBehavior;
 
 /// Interval between occupancy checks.
 const LOOK: Duration = Duration::from_millis(50);
-/// Timeout for a proposal, after which a new one can be made from the current occupancy.
+/// Timeout for a Raft proposal to change the ageing mode, after which a new one can be made from the current
+/// occupancy.
 const PROPOSE_MAX: Duration = Duration::from_secs(2);
 
 /// This node's current ageing mode and its cause.
@@ -48,7 +50,7 @@ impl Stance {
     }
 }
 
-/// Checks occupancy periodically and updates the ageing mode. Never returns.
+/// Checks occupancy periodically and updates the ageing mode. Does nothing on a witness. Never returns.
 pub(crate) async fn decide(ageing: Arc<Ageing>) {
     if ageing.core.is_witness() {
         return std::future::pending().await;
@@ -110,8 +112,8 @@ fn pressure(core: &NodeCore, tables: &[TableUse], aggressive: bool) -> Pressure 
     Pressure { aggressive, clustered, crowded }
 }
 
-/// Returns true if another live node has only its reserve left. This matters because sessions created here
-/// must also fit there. Always returns false if the reserve is 0.
+/// Returns true if another live node has only the reserved slots of its session table left. This matters
+/// because sessions created here are replicated there. Always returns false if `reserve_percent` is 0.
 fn is_crowded(tables: &[TableUse], me: u16, reserve_percent: u32) -> bool {
     let open = u64::from(100 - reserve_percent);
     let mut others = tables.iter().filter(|table| table.node != me && table.capacity > 0);

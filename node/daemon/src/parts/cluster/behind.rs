@@ -1,8 +1,8 @@
 //! Moves traffic away from a member that knows of a newer policy but does not enforce it.
 //!
-//! The member hands its redundancy groups to healthier members, and refuses new flows while another member
-//! enforces the committed policy. If no member does, it keeps forwarding with its current policy. A
-//! partitioned member knows of no newer policy, so it does not count as behind.
+//! The member hands its redundancy groups to healthier members. Once it is active for no group, it refuses
+//! new flows while another member enforces the committed policy. If no member does, it keeps forwarding with
+//! its current policy. A partitioned member knows of no newer policy, so it does not count as behind.
 
 use super::EnforcedView;
 use crate::parts::core::NodeCore;
@@ -18,7 +18,8 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 /// Timeout for the other members' answers.
 const REPORTS_MAX: Duration = Duration::from_secs(1);
 
-/// Monitors whether this node is behind, and reacts when it is. Never returns.
+/// Monitors whether this node enforces an outdated policy, and moves traffic away from it while it does.
+/// Never returns.
 pub(super) async fn follow(core: &NodeCore, redundancy: &Redundancy) {
     follow_after(core, redundancy, ENFORCE_MAX).await;
 }
@@ -68,8 +69,8 @@ async fn is_enforced_elsewhere(cluster: &Cluster, view: &EnforcedView) -> bool {
     others.any(|(.., report)| report.as_ref().is_ok_and(is_newer))
 }
 
-/// Sets whether the workers refuse new flows. A hung worker misses the update, but it forwards nothing
-/// anyway.
+/// Sets whether the workers refuse new flows. A hung worker may miss the update, which this function does not
+/// retry.
 async fn refuse_new_flows(core: &NodeCore, refuse: bool) {
     core.workers.all(move |engine, _| engine.forwarder.set_behind(refuse)).await;
 }

@@ -122,7 +122,8 @@ impl<'a> ClusterFollower<'a> {
                 }
             };
             tokio::select! {
-                // Poll the acknowledgement first, so that a stream of new revisions cannot starve it.
+                // Poll the workers' acknowledgement first, so that a stream of new revisions cannot starve
+                // it.
                 biased;
                 () = taken => self.acknowledge(),
                 changed = memberships.changed() => {
@@ -201,8 +202,9 @@ impl<'a> ClusterFollower<'a> {
             Some(_) => self.core.delivery.put_on_trial(in_force.policy.clone()),
             None => self.core.delivery.put(Some(in_force.policy.clone())),
         };
-        // Workers drop packets from the interfaces of a new zone until they have the mapping. The wait is
-        // bounded, so a failing kernel mirror delays the acknowledgement but does not prevent it.
+        // Workers drop packets from the interfaces of a new zone until they have the interface-to-zone
+        // mapping. The wait is bounded, so a failing kernel mirror delays the report that the policy is
+        // enforced, but does not prevent it.
         if tokio::time::timeout(ANSWER_MAX, self.core.delivery.zones(&bindings)).await.is_err() {
             tracing::warn!(
                 revision = wanted.revision,

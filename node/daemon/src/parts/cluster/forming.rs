@@ -131,7 +131,7 @@ impl MemberStarter {
         if token.role != own {
             return Err(FormError::Role { token: token.role.name(), own: own.name() });
         }
-        // The node that issued the token already knows the operator.
+        // `by` is not needed, because the node that issued the token recorded the operator then.
         let Forming { node, addresses, by: _ } = forming;
         let join = Join { token, node, addresses, role: own, timeout: JOIN_MAX };
         let cluster = self.join(&core.config.cluster.directory, join).await?;
@@ -155,7 +155,7 @@ impl MemberStarter {
     }
 
     /// Starts a new generation of the cluster with this node as its only member. Forwarding continues in the
-    /// meantime.
+    /// meantime. Returns the reopened cluster and the new generation number.
     pub(crate) async fn recover(&self, core: &NodeCore, by: &str) -> Result<(Cluster, u32), FormError> {
         let _one_at_a_time = core.reloading.lock().await;
         let old = Self::may_recover(core)?;

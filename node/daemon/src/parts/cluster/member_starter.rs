@@ -19,7 +19,8 @@ impl MemberStarter {
         MemberStarter { network, options, boot: None }
     }
 
-    /// Sets the incarnation number, which is saved when the node creates or joins a cluster.
+    /// Sets the incarnation number. It is saved when the node creates or joins a cluster, unless the cluster
+    /// directory already has one.
     pub(crate) fn with_boot(self, boot: u32) -> Self {
         MemberStarter { boot: Some(boot), ..self }
     }

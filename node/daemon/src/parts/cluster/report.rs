@@ -125,7 +125,7 @@ pub(crate) fn trial_left_s(cluster: &Cluster, lease: &Lease) -> f64 {
 fn policy(cluster: &Cluster, view: &EnforcedView, state: &ClusterState) -> ClusterPolicy {
     let effective = cluster.policy().borrow().clone();
     let pending = state.policy.pending().filter(|(r, _)| {
-        // A node without quorum may already have rolled back.
+        // A node without quorum may already have rolled back the unconfirmed revision on its own.
         effective.as_ref().is_some_and(|e| e.revision == r.number)
     });
     // A witness does not enforce the policy, but it still knows the committed revision.

@@ -21,7 +21,8 @@ pub(crate) fn sealed(cluster: &Cluster, text: Arc<str>) -> Arc<str> {
     sealer.map_or_else(|| text.clone(), |sealer| sealed_by(&sealer, &text))
 }
 
-/// Returns a committed policy text with its secrets decrypted. On a witness, returns the text unchanged.
+/// Returns a committed policy text with its secrets decrypted. Returns the text unchanged if this member has
+/// no usable key, as on a witness. A secret that cannot be decrypted stays encrypted, and an error is logged.
 pub(crate) fn opened(cluster: &Cluster, text: &Arc<str>) -> Arc<str> {
     let Some(sealer) = cluster.sealer() else { return text.clone() };
     as_shared(

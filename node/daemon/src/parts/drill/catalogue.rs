@@ -21,7 +21,7 @@ pub(crate) enum Hurts {
     Holder,
     /// The Raft leader.
     Leader,
-    /// A node that is not active for any virtual address, if there is one.
+    /// The forwarding node that is active for the fewest redundancy groups, normally none.
     Standby,
     /// All forwarding nodes except the drill's coordinator, one after another.
     EachInTurn,
@@ -50,7 +50,7 @@ impl Hurts {
     }
 }
 
-/// All drills in the order of `drill list`, with the least disruptive first.
+/// All drills in the order of `drill list`, which starts with the least disruptive one.
 pub(crate) const DRILLS: [Drill; 15] = [
     Drill {
         name: "switchover",

@@ -8,7 +8,8 @@ pub(super) const FILLED_PERCENT: u8 = 90;
 /// Shown before the operator confirms a flood drill.
 pub(super) const WARNING: &str = "this drill triggers aggressive ageing on all nodes, so real sessions \
                                   that are close to their idle timeout may also end early";
-/// The time to start an epoch and to sweep a small table, with a margin.
+/// The time that the cluster needs to start aggressive ageing and to sweep a small session table, with a
+/// margin.
 const REACTION_MS: u64 = 3_000;
 /// How many slots of a worker's table are filled and aged out per millisecond, with a margin.
 const SLOTS_PER_MS: u64 = 250;
@@ -18,7 +19,7 @@ const SLOTS_PER_MS: u64 = 250;
 pub(crate) struct FloodResult {
     /// The time from the start of the flood until the flooded table was below the low watermark.
     pub(crate) took_ms: u64,
-    /// The cluster after the epoch ended.
+    /// The cluster snapshot taken after aggressive ageing stopped on all nodes.
     pub(crate) after: Scene,
 }
 
@@ -64,12 +65,14 @@ pub(super) fn check_preconditions(scene: &Scene) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the number of the aggressive epoch that a flood starts in this cluster.
+/// Returns the ageing epoch that a flood will start. The epoch number increases each time that aggressive
+/// ageing starts or stops.
 pub(crate) fn next_epoch(before: &Scene) -> u64 {
     before.forwarding().map(|node| node.status.ageing.epoch).max().unwrap_or(0) + 1
 }
 
-/// Returns the figures for the report.
+/// Returns the ageing figures for the drill report: the epoch, the number of sessions aged out early, and the
+/// time taken.
 pub(super) fn measure(before: &Scene, result: &FloodResult) -> DrillAgeing {
     let aged_out = |node: &NodeLook| {
         // A daemon that was restarted in between counts from 0.
@@ -84,7 +87,8 @@ pub(super) fn measure(before: &Scene, result: &FloodResult) -> DrillAgeing {
     }
 }
 
-/// Checks that ageing itself brought every table below the low watermark in one epoch. Returns what was found in either case.
+/// Checks that a single run of aggressive ageing brought every session table below the low watermark. Both
+/// `Ok` and `Err` contain the finding for the drill report.
 pub(super) fn evaluate(before: &Scene, result: &FloodResult) -> Result<String, String> {
     let DrillAgeing { epoch, aged_out, took_ms } = measure(before, result);
     for name in before.forwarding().map(|node| &node.status.node) {
