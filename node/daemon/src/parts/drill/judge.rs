@@ -13,7 +13,8 @@ use tidegate_api::{
 
 /// Time within which the cluster must be healthy again after the last fault.
 pub(crate) const WHOLE_S_MAX: u64 = 10;
-/// If the coordinator or the probe stalls for longer than this, a failed timing check can be inconclusive.
+/// If the drill's coordinator or the traffic probe stalls for longer than this, a failed timing check can be
+/// inconclusive.
 const LATE_MS_MAX: u64 = 250;
 /// Maximum number of flows in a report.
 const FLOWS_MAX: usize = 100;
@@ -38,7 +39,8 @@ pub(crate) struct Measured {
     pub(crate) probe: Option<(ProbeReport, Result<ProbeReport, String>)>,
     /// Revision number and SHA-256 of a policy that the cluster acknowledged during the drill.
     pub(crate) applied: Option<(u32, String)>,
-    /// `None` unless the drill is a flood and its epoch has ended.
+    /// The result of a flood drill. `None` for other drills, or if aggressive ageing did not start and stop
+    /// on all nodes.
     pub(crate) flood: Option<FloodResult>,
     /// Error messages of the steps that failed.
     pub(crate) failed_steps: Vec<String>,
@@ -134,7 +136,8 @@ fn error(message: &str) -> String {
     format!("an error: {message}")
 }
 
-/// Joins the lines of a message, such as an error and its `help:` hint. Reports escape line breaks.
+/// Joins the lines of a message, such as an error and its `help:` hint, because a drill report would show
+/// line breaks as escape sequences.
 pub(crate) fn one_line(message: &str) -> String {
     message.replace("\n  help:", "; help:").split_whitespace().collect::<Vec<&str>>().join(" ")
 }
@@ -156,7 +159,8 @@ fn whole(it: &Measured) -> DrillCheck {
     }
 }
 
-/// Checks that every forwarding node enforces the last acknowledged revision or a later one.
+/// Checks that every forwarding node that answered enforces the expected policy revision or a later one. The
+/// expected revision is the one that the drill applied, or else the newest that was active before the drill.
 fn policy(it: &Measured) -> DrillCheck {
     let of = |scene: &Scene| {
         let known = |it: &tidegate_api::NodeLook| {
@@ -168,7 +172,7 @@ fn policy(it: &Measured) -> DrillCheck {
         return check("policy", true, "no policy", "no policy");
     };
     let has = |node: &&tidegate_api::NodeLook| {
-        // A later revision has a different text, so its hash is not compared.
+        // A later revision may have a different text, so its hash is not compared.
         let now = node.status.policy_revision.unwrap_or(0);
         now > revision || now == revision && node.status.policy_sha256.as_ref() == Some(&sha256)
     };
@@ -369,7 +373,8 @@ pub(crate) fn steps(events: &[EventShow], began_unix_ms: u64, hurts: &[String]) 
 }
 
 /// Returns the timeline step at which the flow with the longest gap resumed. `began_ms` is the time of the
-/// first fault on the probe's clock. Returns `None` if no flow had a significant gap.
+/// first fault on the probe's clock. Returns `None` if that gap is at most three probe intervals long, or
+/// ended before the first fault.
 pub(crate) fn first_packet(probe: &ProbeReport, began_ms: u64) -> Option<DrillStep> {
     let flow = probe.flows.iter().max_by(|a, b| a.gap_max_ms.total_cmp(&b.gap_max_ms))?;
     let is_gap = flow.gap_max_ms > 3.0 * probe.every_ms && flow.gap_max_end_ms > began_ms;

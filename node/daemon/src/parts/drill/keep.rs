@@ -86,7 +86,8 @@ impl ReportKeeper {
         Ok(files.into_iter().map(|(_, path)| path).collect())
     }
 
-    /// Returns up to `most` stored reports, newest first, or only the report with the given `id`.
+    /// Returns up to `most` stored reports, newest first, or only the report with the given `id`. Skips
+    /// unreadable reports and those of unfinished drills.
     pub(crate) async fn reports(&self, id: Option<&str>, most: usize) -> Vec<DrillReport> {
         let (keeper, id) = (self.clone(), id.map(str::to_owned));
         tokio::task::spawn_blocking(move || keeper.read(id.as_deref(), most)).await.unwrap_or_default()

@@ -39,13 +39,13 @@ pub(crate) enum Act {
     },
     /// Waits until the cluster is healthy again.
     Whole,
-    /// Waits until all nodes have entered the aggressive epoch.
+    /// Waits until all forwarding nodes have started aggressive ageing.
     AgeingStarted,
-    /// Waits until the table of this node is below the low watermark.
+    /// Waits until the session table of the named node is below the low watermark.
     AgedOut {
         node: String,
     },
-    /// Waits until all nodes have left the aggressive epoch.
+    /// Waits until all forwarding nodes have stopped aggressive ageing.
     AgeingEnded,
     /// Ends all faults.
     End,
@@ -164,7 +164,8 @@ fn hurt<'a>(
         Hurts::Leader => {
             scene.leader().map(|it| vec![it]).ok_or_else(|| "the cluster has no Raft leader".to_owned())
         }
-        // Prefer a node other than the one that received the operator's command.
+        // Choose the node that is active for the fewest groups. Among equals, prefer a node other than the
+        // one that received the operator's command.
         Hurts::Standby => {
             first(scene.forwarding().min_by_key(|it| (it.holds.len(), it.status.node == asked)))
         }
@@ -243,7 +244,8 @@ fn dying<'a>(drill: &Drill, scene: &'a Scene, hurt: &[&'a NodeLook]) -> Vec<&'a 
 /// throughout.
 fn conductor<'a>(scene: &'a Scene, asked: &str, dying: &[&str]) -> Result<&'a NodeLook, String> {
     let stays = |it: &&NodeLook| !dying.contains(&&*it.status.node);
-    // Members do not accept requests from a witness, which could otherwise take down the whole cluster.
+    // Only a forwarding node can coordinate. Members do not accept drill requests from a witness, which could
+    // otherwise take down the whole cluster.
     let left = scene.forwarding().filter(stays);
     let conductor = left.min_by_key(|it| it.status.node != asked);
     conductor.ok_or_else(|| {

@@ -12,7 +12,7 @@ pub(crate) struct Scene {
     pub(crate) silent: Vec<(String, String)>,
     /// The low watermark of the policy, in percent.
     pub(crate) low_watermark: u32,
-    /// By how much aggressive ageing shortens the timeout of a dummy session.
+    /// By how much aggressive ageing shortens the timeout of the dummy sessions that a flood drill creates.
     pub(crate) dummy_ageing_window_ms: u64,
 }
 
@@ -31,7 +31,7 @@ impl Scene {
         self.forwarding().filter(|it| !it.holds.is_empty()).max_by_key(|it| it.holds.len())
     }
 
-    /// Returns the Raft leader if all members agree on one.
+    /// Returns the Raft leader if it answered and all members that answered agree on it.
     pub(crate) fn leader(&self) -> Option<&NodeLook> {
         let named = |it: &NodeLook| it.status.cluster.as_ref()?.leader.clone();
         let first = named(self.members.first()?)?;

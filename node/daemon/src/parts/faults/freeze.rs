@@ -43,7 +43,7 @@ fn watchdog() -> Option<Duration> {
     std::env::var("WATCHDOG_USEC").ok()?.parse().ok().map(Duration::from_micros)
 }
 
-/// Stops the parent process and resumes it after `ms` milliseconds.
+/// Pauses the parent process (the daemon) with SIGSTOP, and resumes it after `ms` milliseconds.
 pub fn hold_parent(ms: u64) -> Result<(), VerbFailure> {
     let failed = |action: &str, e: rustix::io::Errno| {
         VerbFailure::error(format!("the drill could not {action} the daemon: {e}"))

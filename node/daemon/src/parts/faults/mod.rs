@@ -294,13 +294,15 @@ fn addresses(core: &NodeCore, names: &[String]) -> Result<Vec<IpAddr>, FaultRefu
     Ok(all)
 }
 
-/// Kills the daemon with SIGKILL, after the response has been sent and the journal is on disk.
+/// Kills the daemon with SIGKILL. First waits `LAST_WORDS` for the response to reach the requester, and
+/// flushes the journal.
 async fn exit(journal: &Journal) {
     tokio::time::sleep(LAST_WORDS).await;
     journal.finish();
     let me = rustix::process::getpid();
     let killed = rustix::process::kill_process(me, rustix::process::Signal::KILL);
-    // PID 1 in a container does not receive its own SIGKILL. `init: true` makes another process PID 1.
+    // PID 1 in a container does not receive its own SIGKILL. Docker Compose's `init: true` makes another
+    // process PID 1.
     tracing::error!(
         error = killed.err().map(tracing::field::display),
         "a drill asked the daemon to crash, but SIGKILL had no effect. The daemon is aborting instead"

@@ -19,8 +19,8 @@ use tokio::net::TcpStream;
 
 /// Value for `TCP_USER_TIMEOUT`. The connection fails if data stays unacknowledged for this long.
 const SILENCE_MS: u32 = 10_000;
-/// Wait after the TLS handshake. A server rejects a client certificate only after the handshake, and messages
-/// sent before the rejection would be lost.
+/// Wait after the TLS handshake. With TLS 1.3, a server's rejection of the client certificate arrives only
+/// after the client has finished the handshake, and messages sent before the rejection would be lost.
 const REFUSAL_WITHIN: Duration = Duration::from_millis(500);
 
 /// An established connection.
@@ -77,7 +77,8 @@ impl Connection {
         Ok(self.written)
     }
 
-    /// Returns the TCP stream offset up to which the server's host has acknowledged the data.
+    /// Returns the TCP stream offset up to which the server's host has acknowledged the data, or 0 if the
+    /// socket cannot be queried.
     pub(super) fn acknowledged(&self) -> u64 {
         unacknowledged_bytes(&self.stream).map_or(0, |open| self.written.saturating_sub(open.into()))
     }

@@ -99,7 +99,8 @@ impl Logs {
         self.collectors.iter().for_each(|it| it.left_out(count));
     }
 
-    /// Reports the number of dropped records to each destination whose rate limit window has ended.
+    /// Reports the number of dropped records to stderr and to each syslog server, once that destination's
+    /// rate limit window has ended. IPFIX collectors get no such report.
     pub(super) fn owed(&self, now: Instant) {
         if let Some(left_out) = self.stderr.owed(now) {
             tracing::info!(left_out, "session log records were dropped");
@@ -107,8 +108,8 @@ impl Logs {
         self.servers.iter().for_each(|s| s.owed(now));
     }
 
-    /// Exports an engine event and, if the policy requests it, logs it. The log record is built only if some
-    /// destination's rate limit admits it.
+    /// Exports an engine event to the IPFIX collectors and, if the policy requests it, logs it to stderr and
+    /// syslog. The log record is built only if some destination's rate limit admits it.
     pub(super) fn pass(&self, event: &Event, policy: &PolicyStore, clock: WallClock, now: Instant) {
         if !self.collectors.is_empty()
             && let Some(flow) = Flow::of(event, clock)

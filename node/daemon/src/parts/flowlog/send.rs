@@ -147,7 +147,8 @@ impl UdpWay {
         self.socket.is_some()
     }
 
-    /// Returns true if a datagram was refused since the last call.
+    /// Returns true if a send has failed since the last call, or the socket has a pending error. The usual
+    /// cause is an ICMP port unreachable from the server's host.
     pub(super) fn was_refused(&mut self) -> bool {
         let is_reported = |socket: &UdpSocket| socket.take_error().is_ok_and(|error| error.is_some());
         std::mem::take(&mut self.was_refused) | self.socket.as_ref().is_some_and(is_reported)
@@ -295,9 +296,10 @@ impl LogCounts {
 /// Counters of one log destination since startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LogNumbers {
-    /// `stderr`, or the server's address.
+    /// `stderr`, or the transport (or `ipfix`) and the server's address, such as `udp:192.0.2.1:514`.
     pub(crate) target: String,
-    /// Records sent.
+    /// Records sent. For TCP and TLS, this counts records written to the connection, whether or not they were
+    /// acknowledged.
     pub(crate) sent: u64,
     /// Records dropped because of the rate limit or a full queue.
     pub(crate) left_out: u64,

@@ -31,7 +31,8 @@ struct Watcher {
 /// The registry of session watchers.
 pub(crate) struct Watchers {
     workers: NodeWorkers,
-    /// Keeps the engines reporting every session even without a watcher, because all sessions are exported.
+    /// Keeps the engines reporting every session even without a watcher, because an IPFIX collector receives
+    /// all sessions.
     always_tell: bool,
     watchers: Mutex<Vec<Watcher>>,
     /// Held while event reporting is enabled or disabled in the engines, so that the commands arrive in the

@@ -19,7 +19,7 @@ struct CertificateGroup {
     name: Arc<str>,
     ca: Fingerprint,
     revoked: Arc<BTreeSet<CertificateId>>,
-    /// The certificates of `ca` that are not revoked.
+    /// The group's CA certificates, except those that are revoked or have a revoked issuer.
     authorities: Vec<CertificateDer<'static>>,
     verifier: Arc<dyn ClientCertVerifier>,
 }

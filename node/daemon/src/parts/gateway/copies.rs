@@ -25,7 +25,8 @@ const LOOK: Duration = Duration::from_millis(250);
 const AGAIN: Duration = Duration::from_millis(250);
 /// Changes within this interval are sent as one batch.
 const GATHER: Duration = Duration::from_millis(2);
-/// Maximum interval between updates of the gateway's clock, because clocks drift and can be stepped.
+/// Maximum interval between WireGuard updates to another node, even if no peer has changed. Each update
+/// carries the gateway's clock, and clocks drift and can be stepped.
 const TIME_EVERY: Duration = Duration::from_secs(1);
 
 /// Subscribes to all other nodes while the policy has a VPN gateway. Never returns.
@@ -80,9 +81,9 @@ async fn learn_federations(core: &NodeCore, gateway: &Gateway, member: &OtherMem
     }
 }
 
-/// Receives a member's WireGuard peer updates. They use a separate endpoint, because release 0.3 closes the
-/// federation stream on an unknown line. Resubscribes after each policy change, because records of peers that
-/// were unknown until then were ignored.
+/// Receives a member's WireGuard peer updates. They use a separate API endpoint, because release 0.3 closes
+/// the stream of login (federation) records on an unknown line. Resubscribes after each policy change,
+/// because records of peers that were unknown until then were ignored.
 async fn learn_peers(core: &NodeCore, gateway: &Gateway, member: &OtherMember) {
     let mut settings = gateway.peer_settings.subscribe();
     let learn = async || {
@@ -116,7 +117,8 @@ impl Gateway {
     pub(crate) async fn tell_of_peers(self: Arc<Self>, sender: mpsc::Sender<Result<Bytes, Infallible>>) {
         let (wireguard, settings) = (self.tunnels.wireguard(), self.peer_settings.subscribe());
         let (mut changes, mut told) = (wireguard.changes(), 0);
-        // A new device restarts its change sequence numbers.
+        // Stop when the settings change. They may create a new WireGuard device, whose change sequence
+        // numbers start over.
         while settings.has_changed().is_ok_and(|has_changed| !has_changed) {
             let newest = *changes.borrow_and_update();
             let Some((news, until)) = wireguard.look(|device, now| device.news_after(told, now)) else {
@@ -142,7 +144,8 @@ impl Gateway {
         self.tell_others();
     }
 
-    /// Streams all federation records to another node, followed by changes, until that node disconnects.
+    /// Streams the records of all federations (shared VPN logins) to another node, followed by changes, until
+    /// that node disconnects.
     pub(crate) async fn tell(self: Arc<Self>, sender: mpsc::Sender<Result<Bytes, Infallible>>) {
         let (mut changes, mut told) = (self.changes.subscribe(), 0);
         loop {

@@ -38,13 +38,15 @@ impl GatewayCounts {
         self.authentications[means as usize][usize::from(!is_right)].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a refused token. Returns the number of refusals to log, or `None` if logging is rate-limited.
+    /// Counts a refused reconnect token. Returns the number of refusals that the next log line covers, or
+    /// `None` if logging is rate-limited.
     pub(super) fn token_refused(&self, why: TokenRefusal, now: Instant) -> Option<u64> {
         let count = self.tokens_refused[why as usize].fetch_add(1, Ordering::Relaxed) + 1;
         lock(&self.told)[why as usize].tell(count, TOKEN_LINES_MAX, now)
     }
 
-    /// Returns the number of refused logins to log, or `None` if logging is rate-limited.
+    /// Returns the number of refused logins that the next log line covers, or `None` if logging is
+    /// rate-limited. The caller must already have counted the refusal with `authentication`.
     pub(super) fn login_refused(&self, means: Means, now: Instant) -> Option<u64> {
         let count = self.authentications[means as usize][1].load(Ordering::Relaxed);
         lock(&self.told_of_logins)[means as usize].tell(count, LOGIN_LINES_MAX, now)

@@ -10,7 +10,8 @@ use tidegate_api::lock;
 use tidegate_gateway_net::gatekeeper::host_of;
 use tokio::sync::{Notify, Semaphore};
 
-/// Number of failed attempts per [`PERIOD`] that locks out a source address and a user, respectively.
+/// Number of failed attempts per [`PERIOD`] that locks out a source (an IPv4 address or an IPv6 /64) and a
+/// user, respectively, for the rest of that period.
 const FAILURES_MAX: [u32; 2] = [10, 30];
 const PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of tracked sources and users. At the limit, the older half is evicted.

@@ -13,7 +13,7 @@ use tidegate_gateway::wireguard::Ends;
 use tidegate_rules::{Endpoint, Policy, PublicKey};
 use tokio::task::JoinSet;
 
-/// Interval for polling the device for peers that need an endpoint.
+/// Interval for polling the WireGuard device for peers whose endpoint needs resolving.
 const LOOK: Duration = Duration::from_millis(500);
 /// Interval between DNS lookups of a name while its peer does not answer.
 const ASK_EVERY: Duration = Duration::from_secs(10);
@@ -104,8 +104,9 @@ impl Name {
     }
 }
 
-/// Pairs `remote` with a local address: the group's virtual address on the interface that routes to `remote`.
-/// If there is none, prefers one that is not on the `inside` interface.
+/// Pairs `remote` with a local address, which is a global virtual address of the gateway's redundancy group
+/// in the same address family. Prefers one on the interface that routes to `remote`, and then one that is not
+/// on the `inside` interface. Returns `None` if the group has no such address.
 fn ends(core: &NodeCore, policy: &Policy, remote: SocketAddr) -> Option<Ends> {
     let settings = policy.wireguard()?;
     let group = policy.groups().iter().find(|group| group.id == settings.group)?;

@@ -31,7 +31,7 @@ const CONNECTIONS_MAX: usize = 50_000;
 const HANDSHAKES_MAX: usize = 512;
 /// Timeout for establishing a tunnel (B4).
 const UP_WITHIN: Duration = Duration::from_secs(30);
-/// Interval for expiring federations and retrying failed setup.
+/// Interval for expiring federations (shared VPN logins) and retrying a failed gateway setup.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// A running server and its settings.
@@ -98,8 +98,8 @@ async fn keep(core: &NodeCore, gateway: &Arc<Gateway>, redundancy: &Redundancy) 
     }
 }
 
-/// Reconfirms the neighbour entries for the group's addresses. Another node may have become active, and its
-/// announcement may have been missed.
+/// Reconfirms the neighbour entries for the virtual addresses through which this node reaches the active
+/// gateway node. Another node may have become active, and its address announcement may have been missed.
 fn ask_for_holder(core: &NodeCore) {
     let way = core.mirror.updates().borrow().derived.tunnels.way;
     if let WayToTunnels::Through { port, holder, .. } = way {

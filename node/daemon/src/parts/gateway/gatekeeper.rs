@@ -25,7 +25,8 @@ use tidegate_rules::AuthGroup;
 use tidegate_rules::TUNNEL_MTU;
 use tidegate_tunnels::{ClientPackets, Tunnel};
 
-/// Fixed response delay for all invalid credentials, so that timing reveals nothing about the check.
+/// Minimum time from the start of a login to its refusal for invalid credentials. It hides the duration of
+/// any check that finishes sooner.
 const ANSWER_AFTER: Duration = Duration::from_secs(1);
 
 /// An authentication method.
@@ -212,8 +213,8 @@ impl Gateway {
 
     fn by_credentials(self: &Arc<Self>, request: &TunnelRequest, known: Known) -> Result<Opening, Refusal> {
         let mut federations = lock(&self.federations);
-        // Reload the settings under the lock, because they may have changed during the check. Any later
-        // change re-evaluates all federations, including this one.
+        // Reload the settings under the lock, because they may have changed while the credentials were
+        // checked. Any later change re-evaluates all federations (shared VPN logins), including this one.
         let settings = self.settings.load_full().ok_or(Refusal::Unauthorized)?;
         let group = settings.policy.auth_group(&known.group).ok_or(Refusal::Unauthorized)?;
         let arrival = Arrival { grant: known.grant, ..arrival(request, group)? };
@@ -264,7 +265,7 @@ impl Gateway {
             let group = federations.get(&token.federation).map(|it| it.identity.group.clone());
             let group = group.and_then(|group| settings.policy.auth_group(&group));
             let group = group.cloned().ok_or(TokenRefusal::Unknown)?;
-            // The same request would also be refused with credentials.
+            // The group does not allow this kind of tunnel, so a login with credentials would be refused too.
             let arrival = arrival(request, &group).map_err(|_| TokenRefusal::Off)?;
             let entry = federations.come_back(&token, &request.exporter, &arrival, &settings.policy, now)?;
             Ok((group, arrival, entry))
@@ -375,7 +376,7 @@ async fn refused_at(at: Instant) -> Result<Opening, Refusal> {
 fn arrival(request: &TunnelRequest, group: &AuthGroup) -> Result<Arrival, Refusal> {
     let full = match request.kind {
         Some(kind) => kind == TunnelKind::Full,
-        // A client that names no app gets a full tunnel if its group allows one.
+        // A client that names neither a tunnel kind nor an app gets a full tunnel if its group allows one.
         None => request.app.is_none() && group.full_tunnel,
     };
     if full && !group.full_tunnel {

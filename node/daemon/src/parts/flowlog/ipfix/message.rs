@@ -300,8 +300,8 @@ fn value(element: Element, flow: &Flow, ifindex: impl Fn(PortId) -> Option<u32>)
     }
 }
 
-/// Returns the source and destination ports. For an ICMP query, returns the identifier and the type times
-/// 256, as collectors expect.
+/// Returns the source and destination ports. For an ICMP query or its reply, returns the identifier and the
+/// ICMP type times 256, as collectors expect.
 fn ports(tuple: &Tuple) -> [u16; 2] {
     let Tuple { protocol, src_port, dst_port, .. } = *tuple;
     let query = |port: u16| match (port, protocol) {

@@ -94,7 +94,8 @@ async fn export(
         let now_s = (unix_ms() / 1_000) as u32;
         let mut rest = flows.as_slice();
         loop {
-            // A refused datagram means that no collector was listening, so the next one needs the templates.
+            // A refused datagram means that no collector was listening. A collector that has started since
+            // then needs the templates.
             if !has_templates || way.was_refused() {
                 has_templates = way.send(&exporter.templates(now_s)).await;
             }
