@@ -80,12 +80,13 @@ impl ListStore {
         self.addresses.subscribe()
     }
 
-    /// Returns true if the block is committed or the node is standalone.
+    /// Returns true if the block with this number is committed, or if the node is standalone.
     pub(crate) fn is_agreed(&self, number: u64) -> bool {
         lock(&self.known).agreed.as_ref().is_none_or(|agreed| agreed.blocks.contains_key(&number))
     }
 
-    /// Applies the cluster's committed state, discards the local changes that it covers, and expires blocks.
+    /// Applies the cluster's committed state, discards the local changes that no longer need to be proposed
+    /// (see `not_agreed`), and expires blocks.
     pub(crate) fn follow(&self, cluster: Option<&Cluster>) {
         let mut known = lock(&self.known);
         if let Some(cluster) = cluster {
@@ -105,7 +106,7 @@ impl ListStore {
     /// Applies changes locally and saves them to disk. On error, nothing changes.
     pub(crate) fn keep(&self, changes: &[ListChange]) -> Result<(), ListError> {
         let (mut known, now) = (lock(&self.known), unix_ms());
-        // Check that the changes also fit together with the committed entries.
+        // Check that the changes also stay within the size limits when combined with the committed entries.
         changes.iter().try_fold(known.in_force.clone(), |lists, it| lists.after(it, now))?;
         let next = changes.iter().try_fold(known.own.clone(), |lists, it| lists.after(it, now))?;
         if next != known.own {
@@ -176,7 +177,9 @@ impl ListStore {
     }
 }
 
-/// Returns the part of a member's local state that the cluster does not have yet.
+/// Returns the part of a member's local state that it still has to propose: uncommitted unblocks, and
+/// uncommitted blocks that have not expired or been removed. Only the cluster's founder keeps its uncommitted
+/// address lists.
 fn not_agreed(own: &AddressLists, agreed: &AddressLists, is_founder: bool) -> AddressLists {
     let (mut rest, now) = (own.clone(), unix_ms());
     rest.lists.retain(|name, _| is_founder && !agreed.lists.contains_key(name));

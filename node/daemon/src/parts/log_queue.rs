@@ -19,7 +19,7 @@ const LINES_MAX: usize = 4_096;
 const AGAIN: Duration = Duration::from_millis(250);
 /// Maximum wait at exit for the remaining lines to be written.
 const FINISH_MAX: Duration = Duration::from_millis(500);
-/// Polling interval during that wait.
+/// Interval for checking at exit whether the remaining lines have been written.
 const FINISH_LOOK: Duration = Duration::from_millis(5);
 
 static LOG: OnceLock<LogQueue> = OnceLock::new();

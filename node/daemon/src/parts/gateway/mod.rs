@@ -54,7 +54,7 @@ struct Settings {
     certificates: Certificates,
     /// The RADIUS shared secret, or the reason why it is unavailable.
     radius_secret: Result<Vec<u8>, String>,
-    /// An error message for each unusable CA.
+    /// An error message for each CA for client certificates that cannot be used.
     unusable: Vec<String>,
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct Gateway {
     logged: Mutex<BTreeMap<TunnelId, (Instant, TunnelRecord)>>,
     /// Count of the tunnels that are still being established (B4).
     short_lived: Mutex<Tally>,
-    /// Incremented to signal federation changes that must be replicated.
+    /// Incremented to signal changes to federations (shared logins) that must be replicated.
     changes: watch::Sender<u64>,
     /// The reason why a gateway that the policy configures is not running.
     problem: Mutex<Option<String>>,
@@ -122,7 +122,7 @@ impl Gateway {
         self.me.clone()
     }
 
-    /// Wakes the tasks that replicate federation changes to other nodes.
+    /// Wakes the tasks that replicate changes to federations (shared logins) to other nodes.
     fn tell_others(&self) {
         self.changes.send_modify(|changes| *changes += 1);
     }

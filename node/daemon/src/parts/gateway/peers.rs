@@ -155,7 +155,8 @@ impl Gateway {
         }
     }
 
-    /// Closes the tunnels of the selected peers and returns their number.
+    /// Closes the tunnels of the selected peers and forgets their last known endpoints. Returns the number of
+    /// tunnels that were up.
     pub(super) fn clear_peers(&self, wanted: &GatewayClear) -> u64 {
         let is_meant = |peer: &WireGuardPeer| wanted.all || wanted.peer.as_deref() == Some(&*peer.name);
         self.tunnels.wireguard().change(|device: &mut Device, now| device.clear(is_meant, now)).unwrap_or(0)

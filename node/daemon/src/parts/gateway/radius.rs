@@ -28,9 +28,10 @@ use tokio::time::{sleep, timeout};
 const DEAD_FOR: Duration = Duration::from_secs(60);
 /// Maximum wait for a server's reply, long enough for a user to approve a push notification.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
-/// Maximum wait within one client attempt. It is shorter than the timeout for establishing a tunnel.
+/// Maximum wait for a RADIUS result within one login attempt. It is shorter than the timeout for establishing
+/// a tunnel.
 const ATTEMPT_MAX: Duration = Duration::from_secs(25);
-/// Time for which a result is kept for the client's next attempt.
+/// Time for which a RADIUS result is kept for the client's next login attempt.
 const ANSWER_KEPT: Duration = Duration::from_secs(10);
 /// Maximum number of users with a pending request. Further clients are asked to retry.
 const QUESTIONS_MAX: usize = 1_024;
@@ -51,8 +52,8 @@ pub(super) enum Verdict {
 /// A pending or recently answered request for one user.
 #[derive(Clone)]
 struct Question {
-    /// Hash of the source address and password, so that an approval admits only the client that triggered the
-    /// push.
+    /// Hash of the client's source address and password, so that an approval admits only the client that
+    /// triggered the push notification.
     asker: [u8; 32],
     /// The result. The channel closes when the result expires.
     verdict: watch::Receiver<Option<Verdict>>,
@@ -188,7 +189,8 @@ impl RadiusServers {
                 Err(_) => {}
             }
             lock(&self.silent).insert(server.address, Instant::now());
-            // Keep retrying only if the server is silent, because it may be waiting for the user's approval.
+            // After the configured tries, continue only if the server has been completely silent, because it
+            // may be waiting for the user's approval.
             if number >= server.tries && why.is_some() {
                 break;
             }
@@ -267,8 +269,8 @@ mod tests {
     use super::*;
     use tidegate_rules::GroupId;
 
-    /// Fails if a retry triggers a second push, whether it comes from the same client or from another one
-    /// with the user's password.
+    /// Fails if a retry triggers a second push notification, whether it comes from the same client or from
+    /// another one with the user's password.
     #[tokio::test]
     async fn a_user_is_asked_about_once_however_often_the_client_tries() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();

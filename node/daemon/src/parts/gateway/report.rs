@@ -33,11 +33,12 @@ fn show_revocation(group: &AuthGroup) -> Option<RevocationShow> {
     Some(RevocationShow { group: group.name.to_string(), until_unix_s, warnings })
 }
 
-/// The status warns if the certificate expires within this time.
+/// The status warns if the gateway's certificate expires within this time.
 const CERTIFICATE_LEFT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600);
 
 impl Gateway {
-    /// Returns the current and imminent problems that prevent this node's gateway from serving clients.
+    /// Returns the gateway's problems that degrade this node's status: a failure to start, kernel routes that
+    /// could not be installed, an expiring certificate, an unreadable RADIUS secret and unusable CAs.
     pub(crate) fn degraded(&self) -> Vec<String> {
         let problem = lock(&self.problem).as_ref().map(|it| format!("the VPN gateway is not running: {it}"));
         let settings = self.settings.load_full();
@@ -182,7 +183,8 @@ impl Gateway {
             .collect()
     }
 
-    /// Returns the counts of short-lived tunnels, cached federations and dormant federations.
+    /// Returns the counts of tunnels being established (`short_lived`), logins that carry traffic (`cached`)
+    /// and idle logins (`dormant`).
     pub(crate) fn tallies(&self) -> [(&'static str, TallyShow); 3] {
         let tallies = lock(&self.federations).tallies();
         let short_lived = *lock(&self.short_lived);

@@ -9,8 +9,9 @@ use tidegate_dataplane::route::{PortId, TunnelEnd};
 use tidegate_netlink::{TunnelRoutes, WayToTunnels};
 use tidegate_rules::{Policy, TUNNEL_MTU, TUNNEL_ZONE};
 
-/// Returns the tunnel routes. They end at the local gateway if `holds` is true, and otherwise lead through
-/// the group's virtual address on the inside interface.
+/// Returns the tunnel routes. If `holds` is true, this node is active and they end at the local gateway.
+/// Otherwise they lead through the redundancy group's virtual address on the inside interface, if this node
+/// has that interface.
 pub(super) fn routes(core: &NodeCore, policy: &Policy, holds: bool) -> TunnelRoutes {
     let of_clients = policy.gateway().map(|it| (it.group, &it.inside));
     let Some((group, port)) = of_clients.or(policy.wireguard().map(|it| (it.group, &it.inside))) else {

@@ -9,14 +9,15 @@ use tidegate_dataplane::group::GroupId;
 use tidegate_sync::cluster::{ClusterId, ClusterState};
 use tidegate_sync::format::Format;
 
-/// From this cluster format on, the secret includes the cluster ID. Older formats derive it from the key and
-/// group only.
+/// From this cluster format on, the gateways' shared secret includes the cluster ID. Older formats derive it
+/// from the certificate's private key and the redundancy group only.
 const OWN_SECRET: Format = Format(2);
 
 /// Maximum size of a key file.
 pub(super) const KEY_BYTES_MAX: u64 = 1 << 20;
 
-/// Reads a secret file. Fails if other users have access to it, or if it is larger than `bytes_max`.
+/// Reads a secret file. Fails if its mode gives the group or other users any access, or if it is larger than
+/// `bytes_max`.
 pub(super) fn read_private(file: &Path, bytes_max: u64) -> Result<Vec<u8>, String> {
     let metadata = std::fs::metadata(file).map_err(|e| e.to_string())?;
     let mode = metadata.permissions().mode();

@@ -22,7 +22,8 @@ struct Wanted {
     routes: UnreachableRoutes,
 }
 
-/// Installs the routes for each new policy, and restores them if another program changes them. Never returns.
+/// Installs the kernel's unreachable routes for the tunnel prefixes of each new policy, and restores them if
+/// another program changes them. Never returns.
 pub(super) async fn run(core: &NodeCore, gateway: &Gateway) {
     let mut policies = core.delivery.policies();
     let mut check: Interval = tokio::time::interval(CHECK_INTERVAL);

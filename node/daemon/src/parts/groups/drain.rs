@@ -51,7 +51,8 @@ impl Drained {
         Ok(())
     }
 
-    /// Marks the daemon as shutting down, so that other nodes take over while this one still answers.
+    /// Marks the daemon as shutting down, so that other nodes take over while this one still answers for the
+    /// virtual addresses.
     pub(super) fn end(&self) {
         self.is_out.send_modify(|out| out.ends = true);
     }

@@ -133,7 +133,8 @@ fn ask_neighbours(core: &NodeCore, groups: &[Group], facts: &TermFacts<'_>) {
     }
 }
 
-/// Returns the (group, node) pairs for which that node's reported readiness is worse than this node's.
+/// Returns the (group, node) pairs for which that node reports a readiness issue that this node does not
+/// have. Ignores `Drained` and `FailedLately`.
 fn worse(own: &Own, compared: &Compared) -> Vec<(GroupId, u16)> {
     let mut worse = Vec::new();
     for terms in &own.terms {
@@ -189,7 +190,8 @@ fn addresses(own: &Own, ports: &[PortConfig], group: GroupId) -> String {
 }
 
 impl Redundancy {
-    /// Hands the groups over to other nodes before shutdown, while this node still answers.
+    /// Hands the groups over to other nodes before shutdown, while this node still answers for the virtual
+    /// addresses. Gives up after `HAND_OVER_MAX`.
     pub(crate) async fn hand_over(&self) {
         let has_others = !self.shown.borrow().adverts.is_empty();
         if has_others && self.holds_any() {

@@ -18,8 +18,8 @@ use tidegate_sync::replication::coordinator::Coordinator;
 use tidegate_sync::replication::heartbeat::Heartbeat;
 use tidegate_workers::NodeWorkers;
 
-/// Time for which an answered probe proves that probes and replies get through. A standby probes once per
-/// minute.
+/// Time for which an answered ARP or neighbour discovery probe for the virtual addresses proves that probes
+/// and replies get through. A standby probes once per minute.
 const PROVEN_MS: u64 = 300_000;
 
 /// Time for which a probe reply shows that another node is using a group's addresses. A node that receives no
@@ -63,8 +63,8 @@ impl GroupKeeper {
         self.groups.look(&own.terms, &GroupSight { segments: &segments, worse: &own.worse, ..*sight }, now);
         holding.be_sure(self.groups.right() == Right::Yes);
         let news = self.groups.take_news();
-        // Renew the lease before updating the groups, so that an expired lease affects only earlier
-        // activations.
+        // Renew the lease that lets the engines answer for virtual addresses before updating the groups, so
+        // that an expired lease affects only earlier activations.
         holding.renew(Now(now.0 + sight.detection_ms));
         for group in self.groups.status() {
             if holding.ask(group.group, group.question) {
@@ -139,7 +139,8 @@ impl GroupKeeper {
         self.journal.note(match holds {
             true => {
                 let from = node(before).filter(|node| Some(*node) != me && own.is_none());
-                // In a switchover, sessions keep their owner.
+                // Count sessions as taken over only if the previous active node died. In a switchover,
+                // sessions keep their owner.
                 let dead = from.filter(|_| claim.why == HolderChange::HolderDown);
                 let sessions = dead.and_then(|node| coordinator.last_owned(node)).map(u64::from);
                 Happening::GroupTaken { group, from, to: me, cause, took_ms, sessions }
@@ -165,8 +166,8 @@ impl GroupKeeper {
 }
 
 impl Own {
-    /// Like the free function `segment`, but does not count the segment as proven while an interface has
-    /// received no packets, so that probing continues.
+    /// Like the free function `segment`, but clears `is_proven` while one of the group's interfaces has
+    /// received no packet since link-up, so that probing continues.
     fn segment(&self, holding: &Holding, group: GroupId, now: Now) -> SegmentSight {
         let lacks = self.all_lacks.get(&group).into_iter().flatten();
         let is_quiet = lacks.into_iter().any(|lack| matches!(lack, Lack::NothingHeard { .. }));

@@ -76,7 +76,7 @@ impl DecidedGroups {
     }
 
     /// Returns true if an unreachable node answers for a group for which this node is not active. That node
-    /// then has sessions too.
+    /// then has sessions too. Always returns false while this node has quorum and can reach a peer.
     pub(crate) fn is_served_unheard(&self) -> bool {
         let is_heard = |node: u16| self.heard.contains(&node);
         let is_elsewhere = |group: &GroupId| {
@@ -104,7 +104,7 @@ impl DecidedGroups {
 pub(crate) struct Compared {
     /// This node's readiness issues that are not specific to a group.
     pub(crate) lacks: Vec<Lack>,
-    /// Differences that an operator has accepted.
+    /// Differences between this node and its peers that an operator has accepted.
     pub(crate) accepted: Vec<Lack>,
     /// The readiness that other nodes last reported, including nodes that have since failed.
     pub(crate) others: BTreeMap<u16, NodeReadiness>,
@@ -114,7 +114,8 @@ pub(crate) struct Compared {
 
 /// This node's redundancy group state, shared by the async tasks, the heartbeat thread and the engines.
 pub(crate) struct Redundancy {
-    /// The active groups and their lease, which the engines read.
+    /// The groups for which this node is active, and the time until which the engines may answer for them.
+    /// The engines read both.
     holding: Arc<Holding>,
     /// This node's priority and health for each group.
     own: watch::Sender<Arc<Own>>,

@@ -96,7 +96,7 @@ fn lacks_of(trouble: u8, told: &[Lack]) -> Vec<Lack> {
 }
 
 /// Returns a warning if this node has only one cluster address, so that a single switch failure could isolate
-/// it.
+/// it. Returns `None` if there are no other members or no redundancy groups.
 pub(crate) fn single_way(core: &NodeCore, it: &Redundancy) -> Option<String> {
     let cluster = core.membership.cluster()?;
     let state = cluster.state().borrow().clone();

@@ -27,7 +27,8 @@ pub(super) struct Rival {
 #[derive(Clone, Copy)]
 struct SeenRival {
     it: Rival,
-    /// This node's activation number for the group when the claim was seen.
+    /// This node's activation number for the group when the claim was seen. It changes with each activation
+    /// or re-announcement, and is 0 on a standby.
     turn: u32,
     first: Instant,
     last: Instant,

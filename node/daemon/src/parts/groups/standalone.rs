@@ -12,7 +12,8 @@ use tidegate_dataplane::session::owner::Boot;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::groups::{GroupNews, GroupSight, Groups, Right, SegmentSight, Terms, trouble};
 
-/// Failure detection time and timeout for the election, which has no peers here.
+/// Failure detection time, and time to wait for missing members. The election needs both, although a
+/// standalone node has no peers.
 const PATIENCE_MS: u64 = 100;
 
 /// Runs the election while the node is standalone. Releases all groups when dropped.
@@ -61,7 +62,8 @@ impl LoneHolder {
         };
         self.groups.look(&terms, &sight, now);
         holding.be_sure(true);
-        // The lease never expires, because no other node can take over during a stall.
+        // The engines' lease on the virtual addresses never expires, because no other node can take over
+        // during a stall.
         holding.renew(Now(u64::MAX));
         self.is_waiting = false;
         for group in self.groups.status() {
@@ -90,8 +92,8 @@ impl LoneHolder {
         self.redundancy.show(DecidedGroups { right: Right::Yes, groups, ..DecidedGroups::default() });
     }
 
-    /// Returns true if this node could serve a group but is not active for it, because it is still probing or
-    /// another node answers.
+    /// Returns true if this node could serve a group but is not active for it, because it is still probing
+    /// for the virtual addresses or another node answers for them.
     pub(super) fn is_waiting(&self) -> bool {
         self.is_waiting
     }

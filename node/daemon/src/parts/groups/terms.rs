@@ -28,7 +28,8 @@ const FIRST_ANSWER_MS: u64 = 3_000;
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Own {
     pub(super) terms: Vec<Terms>,
-    /// Readiness issues by group that come from monitors or from the drain state.
+    /// Readiness issues by group that this node finds by itself: failed monitors, virtual addresses that are
+    /// also local addresses, the drain state and an outdated policy.
     pub(super) lacks: BTreeMap<GroupId, Vec<Lack>>,
     /// All readiness issues by group, including those found by comparison with other nodes.
     pub(super) all_lacks: BTreeMap<GroupId, Vec<Lack>>,
@@ -103,7 +104,7 @@ impl TermFacts<'_> {
     }
 }
 
-/// Monitor and prefix history that is kept between evaluations.
+/// The history of monitor failures and advertised IPv6 prefixes, which is kept between evaluations.
 #[derive(Default)]
 pub(super) struct Failures {
     /// The time of each group's last monitor failure.
@@ -171,7 +172,7 @@ impl Failures {
     }
 
     /// Returns the router advertisements for a group: one per interface with a link-local virtual address,
-    /// carrying that interface's own prefixes.
+    /// carrying that interface's /64 prefixes and those that it has recently lost.
     fn advertised(&mut self, group: &Group, facts: &TermFacts<'_>) -> Vec<Advertised> {
         let mut all: Vec<Advertised> = Vec::new();
         for (name, address) in &group.addresses {
@@ -245,8 +246,8 @@ impl Failures {
         lacks
     }
 
-    /// Converts the readiness issues to a health penalty. A node that is missing one of the group's
-    /// interfaces can still serve its other addresses.
+    /// Converts the readiness issues to a health penalty. Returns `UNABLE` only if the node can serve none of
+    /// the group's addresses, so a node that is missing one of the interfaces can still serve the others.
     fn trouble(&self, group: &Group, facts: &TermFacts<'_>, lacks: &[Lack], common: &[Lack]) -> u8 {
         let is_servable = |(port, address): &(Arc<str>, IpAddr)| {
             facts.port(port).is_some() && !facts.derived.local.contains(&Addr::from(*address))
@@ -276,8 +277,8 @@ fn ports_of(group: &Group) -> Vec<&Arc<str>> {
     ports
 }
 
-/// Returns true if the issue affects the group. An interface issue affects only groups with an address on
-/// that interface.
+/// Returns true if the issue affects the group. `OtherZone`, `ShorterPackets` and `NothingHeard` affect only
+/// groups with an address on the interface concerned.
 fn concerns(group: &Group, lack: &Lack) -> bool {
     match lack {
         Lack::OtherZone { port, .. } | Lack::ShorterPackets { port, .. } | Lack::NothingHeard { port } => {

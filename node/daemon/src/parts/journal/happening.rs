@@ -16,7 +16,7 @@ pub(crate) enum Happening {
         cause: String,
         /// Time for which the group had no active node.
         took_ms: Option<u64>,
-        /// Number of sessions taken over with the group.
+        /// Number of sessions that the previous active node last owned. Set only if that node died.
         sessions: Option<u64>,
     },
     /// This node released a redundancy group.
@@ -83,7 +83,7 @@ pub(crate) enum Happening {
         revision: Option<u32>,
         sha256: Option<[u8; 32]>,
         cause: Option<String>,
-        /// Time from the commit until all workers had the policy.
+        /// Time from when this node began to activate the committed policy until all workers had it.
         took_ms: Option<u64>,
     },
     /// A drill injected a fault into this node.
@@ -100,7 +100,7 @@ pub(crate) enum Happening {
     },
     /// The VPN gateway cannot run on this node.
     GatewayFailed { cause: String },
-    /// An operator blocked or unblocked a prefix on this node.
+    /// An operator blocked or unblocked a prefix with a command to this node.
     Blocked {
         prefix: ipnet::IpNet,
         /// False if the block was removed.
@@ -114,7 +114,7 @@ pub(crate) enum Happening {
         /// The requester.
         cause: String,
     },
-    /// An operator cleared sessions on this node and others.
+    /// An operator cleared sessions, either on this node only or across the cluster.
     SessionsCleared {
         sessions: u64,
         /// The requester.

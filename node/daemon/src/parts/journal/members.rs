@@ -10,8 +10,8 @@ use tidegate_api::moment::unix_ms;
 use tidegate_sync::cluster::{AuditEntry, ClusterState, display_text};
 use tidegate_sync_net::cluster::Cluster;
 
-/// Changes older than this are not recorded. This node was absent when they happened, and other nodes
-/// recorded them.
+/// Membership changes older than this are not recorded. This node was absent when they happened, and other
+/// nodes recorded them.
 const LATE_MS: u64 = 60_000;
 
 /// Maps the prefix of an audit entry about members to its event name.

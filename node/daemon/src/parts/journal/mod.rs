@@ -44,7 +44,8 @@ use writer::{JournalOrder, JournalWriter};
 const WAITING_MAX: usize = 256;
 /// Maximum number of events in memory, about as many as the files hold. The oldest are discarded first.
 const KEPT_MAX: usize = 8_192;
-/// Shorter stalls are only logged, because a busy machine can have many per minute.
+/// Stalls of the daemon that are shorter than this go to the log but not to the journal, because a busy
+/// machine can have many per minute.
 const PAUSE_MS_MIN: u64 = 1_000;
 /// Maximum wait at shutdown for the last events to be written.
 const FINISH_MAX: Duration = Duration::from_secs(1);
@@ -53,7 +54,7 @@ const FINISH_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct Journal {
     shared: Arc<JournalShared>,
     to_writer: SyncSender<JournalOrder>,
-    /// True if the last recorded sync state is "in sync".
+    /// True if an "in sync" event has been recorded, and no stall or loss of sync since.
     in_sync: AtomicBool,
 }
 
@@ -138,7 +139,7 @@ impl Journal {
         self.shared.clock.hear(ms, unix_ms());
     }
 
-    /// Returns true if the journal has an event with this cluster-wide key.
+    /// Returns true if the journal has an event with this key, which identifies the same event on all nodes.
     fn has_noted(&self, shared: &str) -> bool {
         self.shared.kept().iter().any(|event| event.shared.as_deref() == Some(shared))
     }

@@ -1,4 +1,4 @@
-//! Builds the journal events for policy activations, with their origin and the delay since the commit.
+//! Builds the journal events for policy activations, with their origin and the time that they took.
 
 use super::Happening;
 use super::happening::PolicyTurn;
@@ -73,7 +73,8 @@ impl Happening {
 
 /// Returns the kind of policy change and its cause.
 fn turn(policy: &EnforcedPolicy, state: &ClusterState, is_first: bool) -> (PolicyTurn, Option<String>) {
-    // The revision may have expired by this node's clock, or the cluster may have marked it as expired first.
+    // The unconfirmed revision may have expired by this node's clock, or the cluster may have marked it as
+    // expired first.
     let newest = state.policy.all().next_back();
     let expired = newest.filter(|r| r.number > policy.revision && r.standing == OfRevision::Expired);
     if let Some(from) = policy.fell_back_from.or(expired.map(|r| r.number)) {

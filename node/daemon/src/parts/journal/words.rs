@@ -84,7 +84,8 @@ impl From<Happening> for EventShow {
             Happening::Started { cause: why } => because(why, event(EventKind::Node, "started", "started")),
             Happening::Ending { cause: why } => because(why, event(EventKind::Node, "ending", "is stopping")),
             Happening::Ageing { epoch, is_aggressive, is_agreed, cause: why, took_ms } => {
-                // A local decision has its own timing, so it gets no cluster-wide key.
+                // A change that this node decided alone happens at a different time on each node, so it gets
+                // no key that merges it with other nodes' events.
                 let shared = is_agreed.then(|| format!("ageing {epoch}"));
                 let cause = why.and_then(cause);
                 EventShow { epoch: Some(epoch), cause, took_ms, shared, ..ageing(is_aggressive) }
@@ -180,7 +181,7 @@ fn begun(fault: &NodeFault, lasts_ms: u64) -> EventShow {
     )
 }
 
-/// Returns the cluster-wide key of a membership change.
+/// Returns the key that identifies a membership change in the journals of all nodes.
 pub(super) fn members_name(what: &str, index: u64) -> String {
     format!("{what} {index}")
 }

@@ -1,5 +1,5 @@
-//! Batches changes to list entries. Changes within 100 ms share one Raft log entry, and therefore one session
-//! scan.
+//! Batches changes to address list entries. At most one batch is committed per 100 ms. Each batch is one Raft
+//! log entry, so the workers re-evaluate their sessions once for all of its changes.
 
 use crate::parts::beside::beside;
 use crate::parts::core::NodeCore;
@@ -11,12 +11,12 @@ use tidegate_sync::cluster::{Command, Outcome};
 use tidegate_sync_net::cluster::{Cluster, ProposeError};
 use tokio::sync::{mpsc, oneshot};
 
-/// Minimum interval between two log entries.
+/// Minimum interval between two batches, each of which is one Raft log entry.
 const GATHER: Duration = Duration::from_millis(100);
 /// Maximum number of queued changes. Further changes are refused.
 const WAITING_MAX: usize = 1_024;
-/// Approximate size at which a batch is closed. The log entry must still have space for an entire list as its
-/// last change.
+/// Approximate size at which a batch is closed. The Raft log entry must still have space for an entire list
+/// as its last change.
 const BATCH_BYTES: usize = 1 << 20;
 /// Timeout for an operation that needs quorum.
 const AGREE_MAX: Duration = Duration::from_secs(10);
@@ -84,8 +84,8 @@ fn entries_of(lists: &AddressLists, change: &ListChange) -> usize {
     lists.lists.get(list).map_or(0, |entries| entries.count())
 }
 
-/// Validates each change against the current state and commits the rest as one batch. A change that does not
-/// fit fails on its own, and a change with no effect is left out.
+/// Validates each change against the current lists, and commits the valid ones as one batch. A change that
+/// exceeds a size limit fails on its own, and a change with no effect is left out.
 async fn make(core: &NodeCore, mut changes: Vec<ListChange>) -> Result<Vec<Edited>, ListError> {
     let cluster = core.membership.cluster();
     let mut lists = match &cluster {

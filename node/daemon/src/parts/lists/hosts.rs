@@ -15,7 +15,7 @@ use tidegate_api::moment::unix_ms;
 use tidegate_sync::cluster::lists::{HOST_ADDRESSES_MAX, HostAddresses, ListChange};
 use tokio::time::Instant;
 
-/// Interval for checking which names are due.
+/// Interval for checking which host names are due for a DNS lookup.
 const LOOK: Duration = Duration::from_millis(250);
 /// Time for which an address stays in the list after DNS stops returning it. Answers rotate, and clients
 /// cache old ones.

@@ -26,7 +26,8 @@ use tidegate_sync_net::cluster::Cluster;
 
 /// Interval for checking whether blocks have expired.
 const LOOK: Duration = Duration::from_millis(250);
-/// Maximum wait for members and quorum before the operator gets a block's status. Also the retry interval.
+/// Maximum wait for members and quorum before the operator gets a block's status. Also the interval at which
+/// uncommitted changes are proposed again.
 const SPREAD_MAX: Duration = Duration::from_secs(2);
 
 /// Runs the background tasks that keep lists and blocks up to date. Never returns.

@@ -96,7 +96,7 @@ pub(crate) async fn keep(core: Arc<NodeCore>, services: Arc<Services>, book: Arc
     }
 }
 
-/// Cumulative counters since the daemon started.
+/// Cumulative counters since the daemon started, and the current number of sessions.
 #[derive(Clone)]
 struct Totals {
     counted: LoadStep,

@@ -21,7 +21,8 @@ impl Steps {
         steps.iter().cloned().collect()
     }
 
-    /// Adds a sample to the interval that contains its timestamp, in each series.
+    /// Adds a sample to the interval that contains its timestamp, in each series, and discards expired
+    /// intervals. Within an interval, counters are summed and the session count is the maximum.
     pub(super) fn add(&mut self, counted: &LoadStep) {
         for (span, steps) in [(LoadSpan::Hour, &mut self.hour), (LoadSpan::Day, &mut self.day)] {
             let unix_s = counted.unix_s - counted.unix_s % span.step_s();
