@@ -20,7 +20,8 @@ use tokio::sync::mpsc;
 pub(crate) const SOON: Duration = Duration::from_secs(3);
 /// Timeout for a request that makes the member scan its session table.
 pub(crate) const WALK_MAX: Duration = Duration::from_secs(20);
-/// Timeout for a member that is believed to be down.
+/// Time that a member that is believed to be down gets to start responding, in place of the request's own
+/// timeout.
 const GONE: Duration = Duration::from_millis(200);
 /// Maximum size in bytes of a response that is not streamed.
 const ANSWER_MAX: usize = 64 << 20;
@@ -70,7 +71,8 @@ impl OtherMember {
         OtherMember { is_there: true, ..self }
     }
 
-    /// Sends a request and returns the parsed response.
+    /// Sends a request and returns the parsed response, which must be complete `within` the given time. A
+    /// member that is believed to be down must start responding within `GONE`.
     pub(crate) async fn ask<Q>(
         &self,
         core: &NodeCore,
@@ -91,7 +93,8 @@ impl OtherMember {
         tokio::time::timeout(within, read).await.unwrap_or_else(|_| Err(late()))
     }
 
-    /// Sends a request and returns the response as a stream of lines. The response must start within `SOON`.
+    /// Sends a request and returns the response as a stream of lines. The response must start within `SOON`,
+    /// or within `GONE` if the member is believed to be down.
     pub(crate) async fn follow<Q, T>(
         &self,
         core: &NodeCore,
@@ -188,8 +191,8 @@ fn others_that(core: &NodeCore, replication: &Replication, are: impl Fn(Role) ->
             let number = u16::try_from(id.0).ok()?;
             let is_there = match &view {
                 Some(view) if m.role == Role::Node => view.alive().iter().any(|b| b.node == number),
-                // Heartbeats give no information here. Assume that a forwarding node is alive, and check a
-                // witness's connection.
+                // The member is a witness, or replication has not started, so there is no heartbeat state.
+                // Assume that a forwarding node is alive, and that a witness is alive if it is connected.
                 _ => m.role == Role::Node || peers.iter().any(|peer| peer.id == *id && peer.connected),
             };
             Some(OtherMember { id: number, name: m.name.clone(), is_there })

@@ -21,8 +21,8 @@ pub(crate) struct EnforcedView {
 }
 
 impl EnforcedView {
-    /// Returns true if there is a committed policy and this node does not enforce it, or if a peer enforces a
-    /// newer one.
+    /// Returns true if there is a committed policy and either this node does not enforce it or a peer
+    /// enforces a newer one.
     pub(crate) fn is_behind(&self) -> bool {
         let enforced = self.enforced.map(|(revision, _)| revision);
         self.agreed.is_some() && (self.enforced != self.agreed || self.told_revision > enforced)

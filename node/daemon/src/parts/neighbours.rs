@@ -51,8 +51,8 @@ pub(crate) async fn follow(core: Arc<NodeCore>, redundancy: Arc<Redundancy>, rep
     }
 }
 
-/// Fetches a member's neighbour entries and installs the new ones. Ignores a member that does not support the
-/// request.
+/// Fetches a member's neighbour entries and installs the new ones. Does nothing if the request fails or this
+/// node has no policy.
 async fn learn_from(core: &NodeCore, member: &OtherMember, is_holder: bool) {
     let answer = member.ask(core, question::Neighbours, &Nothing {}, ANSWER_MAX);
     let (Ok(told), Some(in_force)) = (answer.await, core.policy.current()) else { return };
@@ -116,8 +116,9 @@ impl<'a> SharedPorts<'a> {
         told
     }
 
-    /// Returns the received entries that differ from this node's and are newer. If `is_holder` is set, this
-    /// node carries traffic too, so a peer's stale entry is no better than a local stale one.
+    /// Returns the received entries to install: fresh entries for unknown hosts, and entries whose MAC
+    /// address differs from that of a stale local entry. If `is_holder` is set, this node is active and
+    /// carries traffic too, so a peer's stale entry does not replace a local stale one.
     fn news(&self, told: &[ToldNeighbour], update: &Update, is_holder: bool) -> Vec<(PortId, Addr, Mac)> {
         let differs = |it: &ToldNeighbour| {
             let (port, address, mac) = (*self.ports.get(&*it.port)?, Addr::from(it.address), Mac(it.mac));

@@ -49,8 +49,8 @@ pub(crate) struct PolicyInForce {
 }
 
 impl PolicyInForce {
-    /// Returns a message that names the zones in which this node has no interface. Returns `None` if there
-    /// are none, or on a witness, which has no interfaces.
+    /// Returns a message that names the zones, other than tunnel zones, in which this node has no interface.
+    /// Returns `None` if there are none, or on a witness, which has no interfaces.
     pub(crate) fn zones_without_port(&self, ports: &[PortConfig]) -> Option<String> {
         // Tunnel zones need no network interface.
         let peers = self.policy.wireguard().into_iter().flat_map(|it| &it.peers);
@@ -68,8 +68,9 @@ impl PolicyInForce {
         (!empty.is_empty() && !ports.is_empty()).then(says)
     }
 
-    /// Returns a message that names the zones from which all of this node's services are reachable, if there
-    /// are any.
+    /// Returns a message that names the zones that have an interface on this node and no `services`
+    /// restriction, so that all of the node's services are reachable from them. Returns `None` if there are
+    /// none.
     pub(crate) fn open_zones(&self, ports: &[PortConfig]) -> Option<String> {
         let has_port = |name: &str| ports.iter().any(|port| port.zone == *name);
         let zones = self.file.zones.iter().filter(|zone| zone.services.is_none() && has_port(&zone.name));
@@ -162,7 +163,8 @@ impl PolicyStore {
     }
 
     /// Reads, validates and compiles the policy file, and makes it the active policy with the next revision
-    /// number. `may_follow` can veto the change. The caller must send the policy to the workers.
+    /// number. The first load validates leniently, so that a node still starts after an upgrade. `may_follow`
+    /// can veto the change. The caller must send the policy to the workers.
     pub(crate) fn load(
         &self,
         may_follow: impl FnOnce(Option<&PolicyFile>, &PolicyFile) -> Result<(), LoadError>,
@@ -179,8 +181,8 @@ impl PolicyStore {
         let mut count = lock(&self.loading);
         let mut checked = if *count == 0 { check_agreed(&from, &text) } else { check(&from, &text) };
         let mut whole = Cow::Borrowed(text.as_str());
-        // With no active policy, a `hidden:` placeholder is only a warning, because enforcing the rest is
-        // better than having no policy.
+        // Replace `hidden:` placeholders with the secrets from the active policy. With no active policy, a
+        // placeholder is only a warning, because enforcing the rest is better than having no policy.
         if let Some(before) = self.current().filter(|_| checked.1.is_some()) {
             whole = reveal(&from, &text, Some(before.policy.source_text())).map_err(|findings| {
                 LoadError::Invalid { from: from.clone(), text: text.clone(), findings }
@@ -268,10 +270,11 @@ impl PolicyStore {
     }
 }
 
-/// Assigns IDs to the names received from a peer, one batch at a time. From the first new name on, it holds
-/// the store's lock, so that no policy compilation or other batch can assign the same ID.
+/// Assigns IDs to the zone, rule and application names received from a peer, one batch at a time. From the
+/// first new name on, it holds the store's lock, so that no policy compilation or other batch can assign the
+/// same ID.
 ///
-/// The number of names that one peer can add is limited to `LEARNED_MAX`.
+/// One peer can add at most `LEARNED_MAX` names until unused IDs are next freed.
 pub(crate) struct Learner<'a> {
     store: &'a PolicyStore,
     known: Arc<Names>,
@@ -344,8 +347,8 @@ mod tests {
 
     #[test]
     fn zones_without_a_port_are_named() {
-        // Without this message, an operator who renamed a zone in only one of the two files would look for
-        // the fault in the rules.
+        // Without this message, an operator who renamed a zone in only one of the policy and node.toml would
+        // look for the fault in the rules.
         let ports = |zones: &[&str]| {
             let port = |z: &&str| format!("[[port]]\nname = \"{z}\"\nzone = \"{z}\"\ninterface = \"{z}\"\n");
             let text = format!("policy = \"p\"\n{}", zones.iter().map(port).collect::<String>());

@@ -214,8 +214,8 @@ impl PortKeeper {
 
     async fn settle(&mut self, update: &Update) {
         let mut failed = !self.settle_local(update).await | !self.settle_shared().await;
-        // Open VLANs first, so that a parent interface that hides their tags from XDP is then rejected as a
-        // port.
+        // Open VLAN interfaces first. If their parent interface hides VLAN tags from XDP, it is then the
+        // parent that is rejected as a port.
         let is_vlan = |state: &&PortState| state.link.as_ref().is_some_and(|link| link.is_vlan);
         let (vlans, others): (Vec<_>, Vec<_>) = update.derived.ports.iter().partition(is_vlan);
         self.prepare(&others).await;
@@ -374,7 +374,8 @@ impl PortKeeper {
         };
         let has_changed: bool = self.links.insert(id, link.clone()).as_ref() != Some(link);
         if before.open == wanted {
-            // A new MTU or a link-up can need a repair, which should not wait for the next periodic check.
+            // A new MTU or a link-up can require the port to be repaired, which should not wait for the next
+            // periodic health check.
             if has_changed {
                 self.look_after(id).await;
             }
@@ -454,7 +455,8 @@ mod tests {
 
     #[test]
     fn addresses_beyond_the_limit_take_nobody_elses_room() {
-        // Fails if one excess address closes a port, or if a new address displaces an existing one.
+        // Fails if an excess local address displaces one that is already installed, or counts against the
+        // other address family.
         let addresses =
             |texts: &[&str]| texts.iter().map(|it| it.parse().unwrap()).collect::<BTreeSet<IpAddr>>();
         let known = within_limit(&addresses(&["10.0.0.5", "10.0.0.6", "fd00::1"]), &BTreeSet::new(), 2);

@@ -8,10 +8,11 @@ use std::time::Duration;
 use tidegate_api::moment::unix_ms;
 use tidegate_api::{RuleUse, lock};
 
-/// Interval between saves, and thus the most that a crash can lose.
+/// Interval between saves. There is no save at shutdown, so a restart or crash loses the hits since the last
+/// one.
 const EVERY: Duration = Duration::from_secs(60);
 
-/// Usage of each rule, keyed by `from/to/name`.
+/// Usage of each rule, keyed by source zone, destination zone and rule name as `from/to/name`.
 pub(crate) type RuleUses = BTreeMap<String, RuleUse>;
 
 /// Rule usage from earlier runs of the daemon, and the file that stores it.
@@ -86,7 +87,7 @@ fn carried<'a>(before: &RuleUses, in_force: impl Iterator<Item = (&'a str, bool)
     in_force.map(of).collect()
 }
 
-/// Saves the rule usage periodically. Never returns.
+/// Saves the rule usage periodically, but skips the save if a worker did not respond. Never returns.
 pub(crate) async fn keep(core: Arc<NodeCore>, book: Arc<RuleBook>) {
     let mut last = None;
     loop {

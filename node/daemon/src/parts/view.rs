@@ -39,7 +39,8 @@ pub(crate) struct NamesView {
     pub ports: Vec<String>,
     /// Zone names, indexed by port id.
     pub zones: Vec<String>,
-    /// The active policy, used to find the rule that permits each leaf of a multicast template.
+    /// The active policy, used to find the rule that permits each egress interface (leaf) of a multicast
+    /// template session.
     pub policy: Option<Arc<Policy>>,
     /// This node's name.
     pub node: String,
@@ -104,7 +105,8 @@ impl NamesView {
         ports.iter().filter_map(leaf).collect()
     }
 
-    /// Returns the node's name, or its id if the node is unknown.
+    /// Returns the node's name, or its id if the node is unknown. On a standalone node, always returns this
+    /// node's name.
     fn node_name(&self, id: u16) -> String {
         match &self.view {
             Some(_) => self.nodes.get(&id).cloned().unwrap_or_else(|| id.to_string()),

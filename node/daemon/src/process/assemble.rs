@@ -219,7 +219,8 @@ fn engines(
         engine.book.set_lists(listed.clone());
         match in_force {
             Some(in_force) => _ = engine.set_policy(in_force.policy.clone()),
-            // A cluster member gets its NAT ports from the cluster later.
+            // A node that starts without a policy may allocate no NAT ports yet. A cluster member gets them
+            // from the cluster later.
             None => engine.book.set_allocatable_ports(PortBlocks::NONE),
         }
         Ok(engine.into())
@@ -258,7 +259,8 @@ fn start_workers(
     .map_err(|e| VerbFailure::error(e.to_string()))
 }
 
-/// Returns the socket settings. They count the queues of all configured interfaces, before the first one is opened.
+/// Returns the AF_XDP socket settings. The number of sockets per worker is derived from the NIC queues of all
+/// configured interfaces, before the first interface is opened.
 fn port_settings(config: &Config) -> PortSettings {
     let selector = |port: &PortConfig| match &port.select {
         Select::Interface(name) => PortSelector::Name(name.clone()),

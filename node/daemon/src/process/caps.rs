@@ -41,7 +41,8 @@ fn effective(status: &str) -> u64 {
     line.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
 }
 
-/// Parses the soft limit on locked memory. Privileged code can still raise it.
+/// Parses the soft limit on locked memory from `/proc/self/limits`. Returns `u64::MAX` if it is unlimited or
+/// not listed. Privileged code can still raise the limit.
 fn memlock_bytes(limits: &str) -> u64 {
     let line = limits.lines().find_map(|l| l.strip_prefix("Max locked memory"));
     let soft = line.and_then(|l| l.split_whitespace().next()).unwrap_or("unlimited");

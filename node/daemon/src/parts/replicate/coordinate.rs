@@ -12,8 +12,9 @@ use tidegate_sync::replication::heartbeat::Heartbeat;
 use tidegate_sync::replication::{Back, ResyncWhy, ShardNews, ToShard};
 use tidegate_sync_net::replicate::HeartbeatHandler;
 
-/// A worker, and with it the node, counts as hung when its loop stalls for this many detection times.
-/// `HANG_MS_MIN` is the lower bound, because a command can legitimately block a worker for a while.
+/// A worker, and with it the node, counts as hung when its loop stalls for this many times the failure
+/// detection time. `HANG_MS_MIN` is the lower bound, because a command can legitimately block a worker for a
+/// while.
 const HANG_DETECTIONS: u64 = 2;
 const HANG_MS_MIN: u64 = 200;
 /// Maximum age of the published coordinator status.
@@ -33,7 +34,7 @@ pub(super) enum ToCoordinator {
     Resync(u16),
     /// An operator requests a resync from the given node.
     Ask(u16),
-    /// The ids of the nodes, and of the witnesses that exchange heartbeats.
+    /// The ids of the forwarding nodes, and the ids of the witnesses that exchange heartbeats.
     Members(Vec<u16>, Vec<u16>),
     /// The failure detection settings of the active policy.
     Detect(DetectConfig),
@@ -56,7 +57,8 @@ pub(super) struct CoordinatorThread {
     coordinator: Coordinator,
     keeper: GroupKeeper,
     beats: Vec<Beat>,
-    /// Back-channel messages that have not been sent yet, with their destination node.
+    /// Resync requests and capacity reports that have not been sent on a link's back channel yet, with their
+    /// destination node.
     unsaid: Vec<(u16, Back)>,
     shown: Option<Now>,
 }
@@ -126,7 +128,8 @@ impl CoordinatorThread {
                 );
                 c.worker_paused(now);
             }
-            // These are covered by acknowledgements and by the shards' own status.
+            // The coordinator does not need these events. Acknowledgements and the shards' own status cover
+            // them.
             ShardNews::ResyncSent { .. } | ShardNews::Applied { .. } => {}
         }
     }

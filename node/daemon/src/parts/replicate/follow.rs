@@ -33,9 +33,9 @@ const LOOK: Duration = Duration::from_secs(1);
 const ENABLE_MAX: Duration = Duration::from_secs(60);
 /// Maximum time that a departing node waits for peers to acknowledge its final session updates.
 const FAREWELL_MAX: Duration = Duration::from_secs(3);
-/// Polling interval for those acknowledgements.
+/// Interval at which a departing node checks whether peers have acknowledged its final session updates.
 const FAREWELL_LOOK: Duration = Duration::from_millis(10);
-/// Slots that a worker scans per call, to bound packet latency.
+/// Session slots that a worker scans per call for the final session updates, to bound packet latency.
 const FAREWELL_SLOTS: u32 = 16_384;
 
 /// Runs replication for each successive cluster membership of this node. Does not return in normal operation.
@@ -123,8 +123,8 @@ async fn hand_on(replication: &Replication, cluster: &Cluster, mut policies: wat
             replication.peers_read_format_1.store(agreed > Format::FIRST, Ordering::Relaxed);
             replication.broadcast(|| ToShard::Format(agreed));
         }
-        // This must follow the cluster view, from which workers learn that peers may have sessions on these
-        // ports.
+        // Set the NAT ports only after the workers have the cluster view, from which they learn that peers
+        // may have sessions on these ports.
         let drawn = state.borrow().nat_ports.drawn_by(cluster.id());
         if ports.replace(drawn) != Some(drawn) {
             replication.allocate_from(drawn);
@@ -274,7 +274,8 @@ impl Replication {
         self.workers.call_with_sync(FAREWELL_MAX, worker, ask).await.unwrap_or(true)
     }
 
-    /// Stops the exchange and announces this node's departure, so that peers take over immediately.
+    /// Stops the replication links and heartbeats, and announces this node's departure, so that peers take
+    /// over immediately.
     async fn stop(&self) {
         let exchange = lock(&self.exchange).take();
         if let Some(exchange) = exchange {

@@ -14,13 +14,14 @@ use tidegate_sync::replication::frame::{ENVELOPE_BYTES, read_envelope};
 use tidegate_sync::replication::{Back, BatchReader, BatchReaderConfig, FrameKind, ToShard};
 use tidegate_sync_net::replicate::{FrameSender, Intake, Intakes, LinkObserver, PeerLink};
 
-/// An established link to a peer, with the sender for its back channel.
+/// An established link to a peer, with the sender for its back channel, which carries acknowledgements,
+/// capacity reports and resync requests.
 pub(super) struct LiveLink {
     pub(super) number: u64,
     pub(super) back: FrameSender,
 }
 
-/// Receives link events from the exchange.
+/// Handles replication links to peers coming up and going down.
 pub(super) struct LinkHandler(pub(super) Arc<Replication>);
 
 impl LinkObserver for LinkHandler {
@@ -142,8 +143,8 @@ impl Intake for PeerStream {
             if awaited {
                 applied.awaits(*stream, number);
             }
-            // Every worker gets a part, even an empty one, because the last worker to apply its part
-            // acknowledges the batch.
+            // Every worker gets a part of the batch, even an empty one, because the last worker to apply its
+            // part acknowledges the batch.
             for (inbox, items) in replication.inboxes().iter().zip(decoded.shards) {
                 let (peer, link, stream) = (*peer, *link, *stream);
                 inbox.items(ToShard::Items { peer, link, stream, number, sent_at, items }, awaited).await;

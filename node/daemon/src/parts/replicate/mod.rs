@@ -66,7 +66,7 @@ pub(crate) struct Origin {
 /// Per-peer counters that are kept outside the shards.
 #[derive(Clone, Debug, Default)]
 struct PeerCounts {
-    /// Number of names learned from the peer.
+    /// Number of zone, rule and application names learned from the peer since unused IDs were last freed.
     names: u32,
     refused: [u64; Doubt::ALL.len()],
 }
@@ -85,7 +85,8 @@ pub(crate) struct Replication {
     places: Mutex<Vec<u16>>,
     links: Mutex<BTreeMap<u16, links::LiveLink>>,
     counted: Mutex<BTreeMap<u16, PeerCounts>>,
-    /// Read-locked while a batch is decoded and queued for the shards. The write lock pauses all intake.
+    /// Read-locked while a batch from a peer is decoded and queued for the shards. The write lock pauses all
+    /// incoming batches.
     intake: tokio::sync::RwLock<()>,
     to_coordinator: Sender<ToCoordinator>,
     for_coordinator: Mutex<Receiver<ToCoordinator>>,

@@ -1,4 +1,5 @@
-//! Sets the NAT ports that this node allocates, and releases those promised to a newly joined node.
+//! Sets the NAT source ports that this node allocates, and releases those that the cluster has reassigned
+//! ("promised") to a newly joined node.
 
 use super::Replication;
 use std::time::Duration;
@@ -10,16 +11,16 @@ use tidegate_sync::replication::ToShard;
 use tidegate_sync_net::cluster::Cluster;
 use tokio::time::{Instant, sleep};
 
-/// Grace period for unreplicated sessions on ports that are being handed over. After it, the sessions are
-/// closed.
+/// Grace period for unreplicated sessions on NAT ports that are being handed over to another node. After it,
+/// the sessions are closed.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Interval between scans for such sessions.
+/// Interval between scans for unreplicated sessions on NAT ports that are being handed over.
 const LOOK: Duration = Duration::from_secs(1);
-/// Slots that a worker scans per call, to bound packet latency.
+/// Session slots that a worker scans per call, to bound packet latency.
 const SLOTS: u32 = 16_384;
-/// Timeout for committing the release during shutdown.
+/// Timeout for committing the release of NAT ports during shutdown.
 const END_MAX: Duration = Duration::from_secs(1);
-/// Timeout for committing the release in normal operation.
+/// Timeout for committing the release of NAT ports in normal operation.
 const PROPOSE_MAX: Duration = Duration::from_secs(10);
 
 impl Replication {
@@ -28,8 +29,8 @@ impl Replication {
         self.broadcast(|| ToShard::NatPorts(ports));
     }
 
-    /// Returns true if the peers have every session that uses `ports`, so they can safely allocate the
-    /// remaining ports. If `end` is set, closes the unreplicated sessions on these ports.
+    /// Returns true if the connected peers have every session that uses the NAT ports in `ports`, so they can
+    /// safely allocate the unused ones. If `end` is set, closes the unreplicated sessions on these ports.
     async fn is_known(&self, ports: PortBlocks, end: bool) -> bool {
         for worker in 0..self.workers.count() {
             let look = move |engine: &mut Engine, now: Now, place: u32| {
@@ -47,8 +48,8 @@ impl Replication {
     }
 }
 
-/// Releases the promised ports immediately at shutdown. Unreplicated sessions on these ports end with the
-/// node.
+/// Releases the NAT ports that were reassigned to another node, without waiting for their sessions. Called at
+/// shutdown, when unreplicated sessions on these ports end with the node.
 pub(crate) async fn let_go_at_end(cluster: &Cluster) {
     let node = cluster.id();
     if !cluster.state().borrow().nat_ports.promised_by(node).is_empty()
@@ -62,7 +63,8 @@ pub(crate) async fn let_go_at_end(cluster: &Cluster) {
     }
 }
 
-/// Releases ports whenever this node has promised some to another node. Never returns.
+/// Releases NAT ports whenever the cluster has reassigned some of this node's to another node, once the peers
+/// have all sessions that use them. Never returns.
 pub(super) async fn let_go(replication: &Replication, cluster: &Cluster) {
     let (me, mut state) = (cluster.id(), cluster.state());
     loop {

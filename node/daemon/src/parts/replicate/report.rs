@@ -65,8 +65,8 @@ impl Replication {
         })
     }
 
-    /// Returns the reason that the node is not in sync, without querying the workers. `names` maps node ids
-    /// to names.
+    /// Returns the reason that the node is not in sync, or `None` if it is in sync or standalone. Does not
+    /// query the workers. `names` maps node ids to names.
     pub(crate) fn quick_status(&self, names: &BTreeMap<u16, String>) -> Option<String> {
         let Some(c) = self.status.load_full() else {
             return self.is_wanted().then(|| "not in sync: replication is starting".to_owned());

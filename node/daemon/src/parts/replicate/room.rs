@@ -13,13 +13,14 @@ use tidegate_rules::used_numbers::UsedNumbers;
 use tidegate_workers::{ANSWER_MAX, NoWorkerAnswer};
 use tokio::time::timeout;
 
-/// Slots that a worker scans between two packet batches.
+/// Session slots that a worker scans between two packet batches.
 const SLICE: u32 = 2_048;
 /// Polling interval while waiting for a worker to drain its inbox.
 const LOOK: Duration = Duration::from_millis(1);
 
 impl Replication {
-    /// Frees unused ids if the next policy could otherwise run out. Pauses incoming replication meanwhile.
+    /// Frees unused name and timeout ids if the next policy could otherwise run out. Pauses incoming
+    /// replication meanwhile.
     pub(crate) async fn make_room(&self, delivery: &Delivery) {
         if self.policy.names().have_room() {
             return;

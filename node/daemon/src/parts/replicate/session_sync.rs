@@ -34,7 +34,8 @@ pub(super) struct ShardInbox {
     workers: NodeWorkers,
     control: mpsc::UnboundedSender<WorkerNotice>,
     items: mpsc::Sender<ToShard>,
-    /// True while the worker is waiting for sessions or acknowledgements from peers.
+    /// True while the worker is waiting for sessions or urgent acknowledgements from peers, so that each
+    /// message must wake it.
     waits: Arc<AtomicBool>,
 }
 
@@ -46,11 +47,11 @@ impl ShardInbox {
         self.workers.wake(self.worker);
     }
 
-    /// Queues a batch part or an acknowledgement, waiting while the queue is full.
+    /// Queues the worker's part of a peer's batch, or an acknowledgement, waiting while the queue is full.
     ///
-    /// Wakes the worker only if the worker is waiting for it, the peer is waiting (`awaited`), or the queue
-    /// is at least half full. Otherwise the next pass comes soon enough, and a packet always sees the records
-    /// that arrived before it.
+    /// Wakes the worker only if the worker is waiting for messages from peers, the peer is waiting for the
+    /// acknowledgement (`awaited`), or the queue is at least half full. Otherwise the worker's next loop
+    /// iteration comes soon enough, and a packet always sees the records that arrived before it.
     pub(super) async fn items(&self, items: ToShard, awaited: bool) {
         let _ = self.items.send(items).await;
         // Pairs with the fence before a worker sleeps: either the worker sees this message, or this thread
@@ -129,7 +130,7 @@ struct Linked {
     acked_at: Now,
 }
 
-/// The worker's side of the channels.
+/// The worker's side of the channels to the replication links and the coordinator.
 pub(super) struct WorkerChannels {
     worker: u16,
     control: mpsc::UnboundedReceiver<WorkerNotice>,
@@ -146,8 +147,8 @@ impl WorkerChannels {
         self.links.get_mut(usize::from(peer.0))?.as_mut().filter(|l| l.link == link)
     }
 
-    /// Acknowledges the batches that all workers have applied. If the back channel is full, the next pass
-    /// retries.
+    /// Acknowledges the batches that all workers have applied: at once if the peer is waiting, and otherwise
+    /// after `ACK_MS`. If the back channel is full, the next call retries.
     fn acknowledge(&mut self, now: Now) {
         self.owes = false;
         for linked in self.links.iter_mut().flatten() {

@@ -4,7 +4,7 @@ use super::Replication;
 use tidegate_sync::ageing::occupancy::TableUse;
 
 impl Replication {
-    /// Returns the table usage of every live peer whose heartbeats this node receives directly.
+    /// Returns the session table usage of every live peer with which this node exchanges heartbeats directly.
     pub(crate) fn peer_tables(&self) -> Vec<TableUse> {
         let status = self.status.load_full();
         let peers = status.iter().flat_map(|s| &s.peers).filter(|p| p.alive);

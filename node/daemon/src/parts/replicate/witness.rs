@@ -121,8 +121,8 @@ pub(super) struct GroupRoles {
     pub(super) standby: Option<u16>,
 }
 
-/// Derives the roles in a group from its newest claim and from the adverts of the reachable members.
-/// Standbys are ranked as the nodes rank themselves in a failover.
+/// Derives the roles in a redundancy group from the newest claim to be its active node, and from the
+/// advertisements of the reachable members. Standbys are ranked as the nodes rank themselves in a failover.
 fn group_roles<'a>(
     newest: &GroupAdvert,
     adverts: impl Iterator<Item = (u16, &'a [GroupAdvert])>,
@@ -144,7 +144,7 @@ struct Witness {
     detector: Detector,
     orders: Arc<HeartbeatOrders>,
     journal: Arc<Journal>,
-    /// Published for `status` with every heartbeat.
+    /// The roles in each redundancy group, published for `status` with every outgoing heartbeat.
     groups: Arc<Mutex<Vec<GroupRoles>>>,
     last: Now,
 }

@@ -20,7 +20,8 @@ pub(crate) fn served() -> Vec<Socket> {
     sockets
 }
 
-/// Returns the connections to the node whose clients are routed through a firewall interface.
+/// Returns up to `TOLD_MAX` TCP connections to the node whose clients are routed through a firewall
+/// interface.
 pub(crate) fn own(core: &NodeCore) -> Vec<OwnConnection> {
     let sockets = served();
     let snapshot = core.mirror.updates().borrow().snapshot.clone();

@@ -32,17 +32,18 @@ use tidegate_config::Select;
 use tidegate_netlink::FilterChanges;
 use tokio::time::Instant;
 
-/// Polling interval for membership changes. Policy and interface changes are notified.
+/// Polling interval for cluster membership changes. Policy and interface changes take effect without polling.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for reading the tables' counters.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before checking a change made by another program, so that two programs fighting over the table do
-/// not saturate a CPU.
+/// Delay before checking another program's change to the nftables table, so that two programs fighting over
+/// the table do not saturate a CPU.
 const CHANGE_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum number of change notifications drained at once. This exceeds what the socket can buffer.
+/// Maximum number of nftables change notifications drained at once. This exceeds what the netlink socket can
+/// buffer.
 const CHANGES_AT_ONCE: usize = 4_096;
-/// Maximum wait for a policy after startup, since a member gets its policy slightly later. The table from the
-/// previous run applies meanwhile.
+/// Maximum wait for a policy after startup, since a cluster member gets its policy slightly later. The
+/// nftables table from the previous run applies meanwhile.
 const POLICY_MAX: Duration = Duration::from_secs(20);
 /// The default cluster port. Heartbeats use the next port.
 const CLUSTER_PORT: u16 = 7400;
@@ -212,7 +213,8 @@ impl Keeper {
         self.own(rules.as_deref()).await;
         let (is_there, mut contents) = (rules.is_some(), None);
         if is_there {
-            // Prefer the owned table, because another program may already have changed the persistent one.
+            // Read the expected contents from the owned table if there is one, because another program may
+            // already have changed the persistent table.
             contents =
                 kernel::contents(if self.owned.is_some() { table::OWNED } else { table::LASTING }).await;
             let refused = find().await.unwrap_or_default().refused;
@@ -228,7 +230,7 @@ impl Keeper {
         if self.owned.as_ref().is_some_and(|owned| owned.has(rules)) {
             return;
         }
-        // The persistent table enforces the rules during the gap.
+        // The persistent table enforces the rules until the new owned table is loaded.
         if let Some(before) = self.owned.take() {
             before.remove().await;
         }
@@ -267,7 +269,8 @@ fn guarded(core: &NodeCore) -> Guarded {
         let link = update.derived.ports.get(i).and_then(|state| state.link.as_ref());
         let interface = match (link, &port.select) {
             (Some(link), _) => link.name.clone(),
-            // Cover the interface already, because it can appear at any moment.
+            // Create rules for the interface although it does not exist yet, because it can appear at any
+            // moment.
             (None, Select::Interface(name)) => name.clone(),
             (None, _) => return None,
         };

@@ -108,8 +108,8 @@ pub(super) fn rules(file: &PolicyFile, guarded: &Guarded) -> Option<String> {
     Some(text)
 }
 
-/// Returns rules that drop packets with a blocked address in `field`. Loopback traffic is exempt, as are
-/// members, which may have joined after the block was added.
+/// Returns rules that drop packets with a blocked address in `field` (`saddr` or `daddr`). Loopback traffic
+/// is exempt, as are cluster members, which may have joined after the block was added.
 fn blocks(guarded: &Guarded, interface: &str, field: &str) -> String {
     let rule = |(family, prefixes): (&str, Vec<IpNet>)| {
         let members: Vec<_> =
