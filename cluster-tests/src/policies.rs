@@ -168,7 +168,7 @@ mod tests {
             let text = generate_policy(shape, 300, 3_000, 7);
             let report = tidegate_policy::check(&text, "p");
             assert!(report.errors.is_empty(), "{:?}", report.errors);
-            assert_eq!(report.file.map(|file| file.rules.len()), Some(300));
+            assert_eq!(report.parsed_policy.map(|file| file.rules.len()), Some(300));
             assert_eq!(text, generate_policy(shape, 300, 3_000, 7));
             assert_ne!(text, generate_policy(shape, 300, 3_000, 8));
         }

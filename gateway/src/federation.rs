@@ -69,21 +69,21 @@ impl LocalAuthentication {
             session_timeout_s,
         } = self;
         Authentication {
-            number: auth_number,
+            sequence_number: auth_number,
             seed: reconnect_seed,
             age_ms: now.ms_since(authenticated_at),
             login: login_credentials,
-            timeout_s: session_timeout_s,
+            radius_session_timeout_s: session_timeout_s,
         }
     }
 
     pub(crate) fn from_record(record: Authentication, now: Now) -> LocalAuthentication {
         let Authentication {
-            number: auth_number,
+            sequence_number: auth_number,
             seed: reconnect_seed,
             age_ms,
             login: login_credentials,
-            timeout_s: session_timeout_s,
+            radius_session_timeout_s: session_timeout_s,
         } = record;
         LocalAuthentication {
             auth_number,
@@ -105,7 +105,7 @@ impl Federation {
         LoginCredentials::is_still_valid(
             self.latest_auth.login_credentials,
             &self.user_and_device.user,
-            &self.user_and_device.group,
+            &self.user_and_device.auth_group,
             settings,
         )
     }
@@ -163,7 +163,7 @@ impl Federation {
             identity: Some(self.user_and_device.clone()),
             latest_auth: self.latest_auth.to_record(now),
             previous_auth: self.previous_auth.map(|previous_auth| previous_auth.to_record(now)),
-            dormant_ms: self.dormant_since.map(|since| now.ms_since(since)),
+            dormant_for_ms: self.dormant_since.map(|since| now.ms_since(since)),
             apps: apps.collect(),
         }
     }

@@ -82,7 +82,7 @@ pub struct CheckReport {
     pub warnings: Vec<Diagnostic>,
     /// The parsed file, if there are no errors.
     #[serde(skip)]
-    pub file: Option<PolicyFile>,
+    pub parsed_policy: Option<PolicyFile>,
 }
 
 /// Checks the text of a policy file. `file_name` is used in diagnostics. Never panics, whatever the input.
@@ -187,7 +187,7 @@ fn build_report(mut r: DiagnosticCollector<'_>, file: Option<PolicyFile>) -> Che
     }
     let file = file.filter(|_| !r.has_errors());
     let (errors, warnings) = r.into_errors_and_warnings();
-    CheckReport { errors, warnings, file }
+    CheckReport { errors, warnings, parsed_policy: file }
 }
 
 fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollector<'_>) -> PolicyFile {

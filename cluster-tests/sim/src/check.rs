@@ -200,7 +200,9 @@ impl InvariantChecker {
                 return Err(format!("revision {number} was acknowledged and is gone"));
             }
             let stored_outcome = state.proposal_outcome(id);
-            if stored_outcome.is_some_and(|o| *o != Outcome::Revision { number: *number, unchanged: false }) {
+            if stored_outcome
+                .is_some_and(|o| *o != Outcome::ActiveRevision { number: *number, unchanged: false })
+            {
                 return Err(format!(
                     "revision {number} was acknowledged, but the answer kept is {stored_outcome:?}"
                 ));
@@ -220,11 +222,11 @@ impl InvariantChecker {
         }
         for (node, key) in &self.admitted_keys {
             let is_member = state.members.get(node).is_some_and(|m| m.key_sha256 == *key);
-            if !is_member && !state.removed.contains_key(node) {
+            if !is_member && !state.removed_members.contains_key(node) {
                 return Err(format!("node {node} was admitted and is no member"));
             }
         }
-        match self.removed_nodes.iter().find(|id| !state.removed.contains_key(id)) {
+        match self.removed_nodes.iter().find(|id| !state.removed_members.contains_key(id)) {
             Some(id) => Err(format!("the removal of node {id} was acknowledged and did not happen")),
             None => Ok(()),
         }

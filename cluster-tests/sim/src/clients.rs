@@ -66,12 +66,12 @@ impl RaftWorld {
                 let text = format!("policy {:016x}", self.rng.next()).into();
                 let confirm_timeout =
                     (confirm || self.rng.chance_per_mille(100)).then(|| random_timeout(&mut self.rng));
-                Command::ApplyPolicy { base, text, confirm_timeout }
+                Command::ApplyPolicy { base_revision: base, text, confirm_timeout }
             }
             RequestKind::Confirm(revision) => Command::ConfirmPolicy { revision },
             RequestKind::Rollback => {
                 let to = self.rng.range(1, u64::from(newest_revision(state)) + 1) as u32;
-                Command::RollbackPolicy { base, to, confirm_timeout: None }
+                Command::RollbackPolicy { base_revision: base, target_revision: to, confirm_timeout: None }
             }
             RequestKind::CreateToken(joiner) => {
                 let j = self.clients.joiners.get(&joiner)?;
@@ -84,13 +84,13 @@ impl RaftWorld {
                     token: j.token,
                     secret_sha256: j.secret_sha256,
                     key_sha256: j.key_sha256,
-                    node: state.next_node,
+                    node: state.next_free_node_id,
                     name: format!("j{joiner}"),
                     addresses: vec![],
                     store: j.store,
                 }
             }
-            RequestKind::Remove(node) => Command::Remove { node },
+            RequestKind::Remove(node) => Command::RemoveMember { node },
             RequestKind::Read => return None,
         })
     }
@@ -173,15 +173,15 @@ impl RaftWorld {
                 }
                 return self.handle_failed_request(request.kind);
             }
-            (_, Outcome::Revision { unchanged: true, .. }) => {}
-            (RequestKind::Apply { confirm }, Outcome::Revision { number, .. }) => {
+            (_, Outcome::ActiveRevision { unchanged: true, .. }) => {}
+            (RequestKind::Apply { confirm }, Outcome::ActiveRevision { number, .. }) => {
                 self.counts.policies_applied += 1;
                 self.checker.record_revision(proposal.id, request.min_revision, *number)?;
                 if confirm && self.rng.chance_per_mille(700) {
                     return self.issue_request(request.node, RequestKind::Confirm(*number));
                 }
             }
-            (RequestKind::Rollback, Outcome::Revision { number, .. }) => {
+            (RequestKind::Rollback, Outcome::ActiveRevision { number, .. }) => {
                 self.counts.rollbacks += 1;
                 self.checker.record_revision(proposal.id, request.min_revision, *number)?;
             }

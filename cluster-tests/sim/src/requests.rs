@@ -70,7 +70,13 @@ impl Clients {
 /// Wraps `command` in a proposal from `node`, with a random request ID.
 pub(super) fn new_proposal(rng: &mut Rng, node: &RaftSimNode, now: u64, command: Command) -> Proposal {
     let at_unix_ms = wall_clock_ms(node, now);
-    Proposal { id: RequestId(rng.bytes()), by: "sim".to_owned(), via: node.id, at_unix_ms, command }
+    Proposal {
+        id: RequestId(rng.bytes()),
+        requested_by: "sim".to_owned(),
+        via_node: node.id,
+        at_unix_ms,
+        command,
+    }
 }
 
 /// Returns the node's wall clock, in Unix milliseconds.

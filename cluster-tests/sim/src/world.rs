@@ -114,13 +114,13 @@ impl RaftWorld {
         let store = StoreId(rng.bytes());
         let mut state = ClusterState::bootstrap(BootstrapParams {
             cluster: ClusterId(rng.bytes()),
-            name: "sim".to_owned(),
-            node: "founder".to_owned(),
+            cluster_name: "sim".to_owned(),
+            first_node_name: "founder".to_owned(),
             addresses: vec![],
             store,
             key_sha256: rng.bytes(),
-            not_after_unix_s: 0,
-            by: "sim".to_owned(),
+            certificate_not_after_unix_s: 0,
+            created_by: "sim".to_owned(),
             at_unix_ms: 1_700_000_000_000,
             policy: None,
         });

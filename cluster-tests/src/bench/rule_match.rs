@@ -100,7 +100,9 @@ struct RuleMatchBench<'a> {
 impl BenchPolicy {
     fn new(shape: PolicyShape, rule_count: u32) -> Self {
         let text = policies::generate_policy(shape, rule_count, rule_count * PREFIXES_PER_RULE, SEED);
-        let file = tidegate_policy::check(&text, "bench").file.expect("the benches' policies have no errors");
+        let file = tidegate_policy::check(&text, "bench")
+            .parsed_policy
+            .expect("the benches' policies have no errors");
         let mut names = NameRegistry::default();
         let policy = tidegate_rules::compile(&file, 1, &mut names).expect("the benches' policies compile");
         let zones = ["outside", "inside"].map(|zone| names.find_zone(zone).expect("the policy has the zone"));

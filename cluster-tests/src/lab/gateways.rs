@@ -70,7 +70,7 @@ pub fn has_groups(policy: &str) -> bool {
 }
 
 fn parse_groups(policy: &str) -> Vec<RedundancyGroup> {
-    tidegate_policy::check(policy, "policy.toml").file.map(|file| file.groups).unwrap_or_default()
+    tidegate_policy::check(policy, "policy.toml").parsed_policy.map(|file| file.groups).unwrap_or_default()
 }
 
 /// The subnet on one side of the nodes, with one host on it. It is a veth pair in a lab with one member, and

@@ -46,7 +46,7 @@ fn mixed_policy_would_permit_denied_flows() {
     let permits = |use_first_rules, use_first_sets| {
         let text = policy(use_first_rules, use_first_sets, client, server);
         let mut names = NameRegistry::default();
-        let file = check(&text, "p").file.expect("the policy has no errors");
+        let file = check(&text, "p").parsed_policy.expect("the policy has no errors");
         let policy = compile(&file, 1, &mut names).expect("the policy compiles");
         let [from, to] = ["outside", "inside"].map(|zone| names.find_zone(zone).expect("the zone is there"));
         let flow = |dst_port| {

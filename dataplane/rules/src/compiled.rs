@@ -491,8 +491,8 @@ fn build_rule_infos(file: &PolicyFile, names: &mut NameRegistry) -> Result<Box<[
             Ok(RuleInfo {
                 id: names.intern_rule(&format!("{from}/{to}/{}", r.name))?,
                 name: r.name.clone(),
-                from: from.into(),
-                to: to.into(),
+                from_zone: from.into(),
+                to_zone: to.into(),
                 enabled: r.enabled,
                 line: r.line,
             })

@@ -51,9 +51,9 @@ pub struct RuleInfo {
     /// The rule's name, unique within its pair of zones.
     pub name: Arc<str>,
     /// Zone name, or `any`.
-    pub from: Arc<str>,
+    pub from_zone: Arc<str>,
     /// Zone name, or `any`.
-    pub to: Arc<str>,
+    pub to_zone: Arc<str>,
     /// A disabled rule matches nothing.
     pub enabled: bool,
     /// Line in the policy file.

@@ -45,7 +45,7 @@ impl SessionTtlTable {
         let entries = &file.session_ttl.port_entries;
         let classes = entries
             .iter()
-            .map(|e| names.intern_class(timeout_class(e.timeout, TimeoutSource::PortEntry(e.id))))
+            .map(|e| names.intern_class(timeout_class(e.timeout, TimeoutSource::SessionTtlPortEntry(e.id))))
             .collect::<Result<Vec<_>, _>>()?;
         let mut default_class =
             |s| names.intern_class(timeout_class(ConfiguredIdleTimeout::Seconds(s), TimeoutSource::Protocol));

@@ -55,13 +55,16 @@ pub const NODE_SERVICES: &[NodeService] = &[
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub struct LocalConnection {
     /// The client's zone.
-    pub zone: String,
+    #[serde(rename = "zone")]
+    pub source_zone: String,
     /// The client's address.
     pub source: IpAddr,
     /// The local port.
-    pub port: u16,
+    #[serde(rename = "port")]
+    pub local_port: u16,
     /// True if the connection is to the node's metrics endpoint.
-    pub is_metrics: bool,
+    #[serde(rename = "is_metrics")]
+    pub is_to_metrics_endpoint: bool,
 }
 
 impl PolicyFile {
@@ -93,7 +96,7 @@ impl PolicyFile {
     /// Returns true if the `services` list of the client's zone would permit a new connection like this one.
     /// Also returns true if the zone has no such list or is not in the policy.
     pub fn permits_local_connection(&self, connection: &LocalConnection) -> bool {
-        let zone = self.zones.iter().find(|zone| *zone.name == *connection.zone);
+        let zone = self.zones.iter().find(|zone| *zone.name == *connection.source_zone);
         let Some(services) = zone.and_then(|zone| zone.permitted_host_services.as_ref()) else { return true };
         let source = IpNet::from(connection.source);
         let matches_source = |address: &AddressRef| {
@@ -102,10 +105,10 @@ impl PolicyFile {
         services.iter().any(|service| {
             let matches_port = match self.service_ports(service.service_ref) {
                 None => true,
-                Some(AllowedPorts::Metrics) => connection.is_metrics,
+                Some(AllowedPorts::Metrics) => connection.is_to_metrics_endpoint,
                 Some(AllowedPorts::Cluster) => false,
                 Some(AllowedPorts::Fixed(terms)) => terms.iter().any(|term| {
-                    term.protocol == proto::TCP && term.destination_ports.contains(connection.port)
+                    term.protocol == proto::TCP && term.destination_ports.contains(connection.local_port)
                 }),
             };
             matches_port && service.permitted_sources.iter().any(matches_source)

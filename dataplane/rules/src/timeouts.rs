@@ -13,7 +13,7 @@ pub enum TimeoutSource {
     /// `session_ttl` of the rule (F5).
     Rule,
     /// A `[[session_ttl.port]]` entry, by its id (F2).
-    PortEntry(u16),
+    SessionTtlPortEntry(u16),
     /// The policy's default session timeout, `session_ttl.default` (F1).
     SessionTtlDefault,
     /// The timeout of a predefined application (J3).

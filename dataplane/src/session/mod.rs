@@ -109,7 +109,7 @@ pub enum EndReason {
     /// The policy requires a peer to acknowledge new sessions (`replication.setup_ack`) and drops those that
     /// are not acknowledged. No peer answered in time, or the packet could not be queued to wait for an
     /// answer.
-    Unacknowledged = 6,
+    UnacknowledgedByPeer = 6,
 }
 
 impl EndReason {
@@ -121,7 +121,7 @@ impl EndReason {
         EndReason::Cleared,
         EndReason::Denied,
         EndReason::Superseded,
-        EndReason::Unacknowledged,
+        EndReason::UnacknowledgedByPeer,
     ];
 
     /// Returns the stable external name of the reason.
@@ -133,7 +133,7 @@ impl EndReason {
             EndReason::Cleared => "cleared",
             EndReason::Denied => "denied",
             EndReason::Superseded => "superseded",
-            EndReason::Unacknowledged => "unacknowledged",
+            EndReason::UnacknowledgedByPeer => "unacknowledged",
         }
     }
 }

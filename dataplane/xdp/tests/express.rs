@@ -257,7 +257,7 @@ fn build_engine_with_config(config: EngineConfig, extra_policy: &str) -> Engine 
         )
     };
     let text = format!("{zones}{}{}{extra_policy}", rule("a", "b"), rule("b", "a"));
-    let file = tidegate_policy::check(&text, "test").file.unwrap();
+    let file = tidegate_policy::check(&text, "test").parsed_policy.unwrap();
     let policy = tidegate_rules::compile(&file, 1, &mut names).unwrap();
     let mut engine = Engine::new(config, Arc::new(RouteSnapshot::empty())).unwrap();
     engine.set_policy(Arc::new(policy));

@@ -132,12 +132,12 @@ impl FederationTable {
         random: AdmissionRandomValues,
         now: Now,
     ) -> Result<AdmittedClient, AdmissionError> {
-        let group = settings.auth_group(&user_and_device.group).ok_or(AdmissionError::GroupRemoved)?;
+        let group = settings.auth_group(&user_and_device.auth_group).ok_or(AdmissionError::GroupRemoved)?;
         // The policy may have changed while the credentials were being verified.
         if !LoginCredentials::is_still_valid(
             Some(login),
             &user_and_device.user,
-            &user_and_device.group,
+            &user_and_device.auth_group,
             settings,
         ) {
             return Err(AdmissionError::CredentialsRevoked);
@@ -191,8 +191,8 @@ impl FederationTable {
         let app = federation.apps.entry(request.app_name.clone()).or_default();
         app.replicated_record = AppRecord {
             addresses: assigned_ipv4_and_ipv6,
-            full: request.is_full_tunnel,
-            counter: 0,
+            is_full_tunnel: request.is_full_tunnel,
+            highest_token_counter: 0,
             seed_auth_number: auth_number,
         };
         let replaced_tunnel = self.attach_tunnel(id, request);
@@ -220,14 +220,15 @@ impl FederationTable {
     ) -> Result<AdmittedClient, TokenRefusal> {
         let id = token.federation_id;
         let federation = self.by_id.get(&id).ok_or(TokenRefusal::Unknown)?;
-        let group = settings.auth_group(&federation.user_and_device.group).ok_or(TokenRefusal::Unknown)?;
+        let group =
+            settings.auth_group(&federation.user_and_device.auth_group).ok_or(TokenRefusal::Unknown)?;
         if token.app != request.app_name {
             return Err(TokenRefusal::Unknown);
         }
         let app = match federation.apps.get(&token.app) {
             Some(app) => app.replicated_record.clone(),
             // The apps of a named federation share one login, so a new app may join with a token.
-            None if federation.user_and_device.federation.is_some()
+            None if federation.user_and_device.federation_header.is_some()
                 && federation.apps.len() < APPS_PER_FEDERATION_MAX =>
             {
                 AppRecord::default()
@@ -246,7 +247,7 @@ impl FederationTable {
         let seed_auth_number =
             federation.verify_token(&app, token, exporter, group, now).ok_or(TokenRefusal::BadSignature)?;
         // Each seed has its own counter sequence.
-        if (seed_auth_number, token.replay_counter) <= (app.seed_auth_number, app.counter) {
+        if (seed_auth_number, token.replay_counter) <= (app.seed_auth_number, app.highest_token_counter) {
             return Err(TokenRefusal::Replayed);
         }
         let (reconnect_seed, user) =
@@ -256,8 +257,8 @@ impl FederationTable {
         if let Some(federation) = self.by_id.get_mut(&id) {
             federation.apps.entry(token.app.clone()).or_default().replicated_record = AppRecord {
                 addresses: assigned_ipv4_and_ipv6,
-                full: request.is_full_tunnel,
-                counter: token.replay_counter,
+                is_full_tunnel: request.is_full_tunnel,
+                highest_token_counter: token.replay_counter,
                 seed_auth_number,
             };
         }

@@ -81,8 +81,8 @@ fn tombstone_lifetime_ms(settings: &GatewaySettings) -> u64 {
 /// new federation, because it cannot be distinguished from the user's other devices. Without a federation
 /// name, the key includes the app name, so that apps do not share a login (B3).
 fn federation_lookup_key(identity: &Identity, app: &str) -> Option<(Identity, String)> {
-    let app_key = if identity.federation.is_some() { String::new() } else { app.to_owned() };
-    (identity.device.is_some() || identity.federation.is_some()).then(|| (identity.clone(), app_key))
+    let app_key = if identity.federation_header.is_some() { String::new() } else { app.to_owned() };
+    (identity.device.is_some() || identity.federation_header.is_some()).then(|| (identity.clone(), app_key))
 }
 
 impl FederationTable {
@@ -145,7 +145,7 @@ impl FederationTable {
             return Vec::new();
         }
         let due_event = |it: &Federation| {
-            let group = settings.auth_group(&it.user_and_device.group)?;
+            let group = settings.auth_group(&it.user_and_device.auth_group)?;
             let inactivity_ms = u64::from(group.inactivity_timeout_s) * 1_000;
             if it.login_expires_at(group).is_some_and(|deadline| now >= deadline) {
                 Some(LifecycleEvent::LoginExpired)
@@ -202,7 +202,7 @@ impl FederationTable {
         };
         let reserved = settings.users_by_reserved_address();
         for federation in self.by_id.values() {
-            let Some(group) = settings.auth_group(&federation.user_and_device.group) else { continue };
+            let Some(group) = settings.auth_group(&federation.user_and_device.auth_group) else { continue };
             let is_changed = has_group_changed(group);
             let is_in_pool = |ip: &IpAddr| group.pool.iter().any(|pool| pool.contains(ip));
             let user = &federation.user_and_device.user;
@@ -210,7 +210,9 @@ impl FederationTable {
                 let is_invalid =
                     |ip: &IpAddr| !is_in_pool(ip) || reserved.get(ip).is_some_and(|owner| *owner != user);
                 let has_invalid_address = app.replicated_record.addresses.iter().flatten().any(is_invalid);
-                has_invalid_address || (app.replicated_record.full && !group.full_tunnel) || is_changed
+                has_invalid_address
+                    || (app.replicated_record.is_full_tunnel && !group.full_tunnel)
+                    || is_changed
             };
             to_close.extend(
                 federation.apps.values().filter(needs_reconnect).filter_map(|app| Some(app.tunnel?.id)),

@@ -36,7 +36,7 @@ impl FederationTable {
         let local = self.by_id.get(&id).map(|it| it.to_record(id, now));
         let merged = local.clone().map_or(record.clone(), |local| local.merge(record));
         let Some(user_and_device) = merged.identity.clone() else {
-            return self.end_with_tombstone(id, merged.latest_auth.number, now);
+            return self.end_with_tombstone(id, merged.latest_auth.sequence_number, now);
         };
         if local.is_none() && self.by_id.len() >= FEDERATIONS_MAX {
             return Vec::new();
@@ -59,7 +59,7 @@ impl FederationTable {
         if !federation.has_tunnel() {
             // On the active node, a federation without a local tunnel has no tunnel anywhere, so it is
             // dormant.
-            let since = merged.dormant_ms.or(self.is_active_node.then_some(0));
+            let since = merged.dormant_for_ms.or(self.is_active_node.then_some(0));
             let since = since.map(|ms| Now(now.0.saturating_sub(ms)));
             let state = if since.is_some() { LifecycleState::Dormant } else { LifecycleState::Cached };
             federation.dormant_since = since;
@@ -118,7 +118,7 @@ impl FederationTable {
     pub(super) fn expire_replicas(&mut self, settings: &GatewaySettings, now: Now) {
         let cutoff = Now(now.0.saturating_sub(EXPIRED_REPLICA_GRACE_PERIOD_MS));
         let is_expired = |it: &Federation| {
-            let group = settings.auth_group(&it.user_and_device.group);
+            let group = settings.auth_group(&it.user_and_device.auth_group);
             let deadlines = group.map(|group| [it.login_expires_at(group), it.dormant_expires_at(group)]);
             deadlines.into_iter().flatten().flatten().any(|deadline| cutoff >= deadline)
         };
@@ -130,6 +130,6 @@ impl FederationTable {
 /// Returns true if `merged` differs from the local record, `known`, in a way that must be replicated to other
 /// nodes.
 fn needs_replication(known: &FederationRecord, merged: &FederationRecord) -> bool {
-    let seed = |it: &FederationRecord| (it.latest_auth.number, it.latest_auth.seed);
+    let seed = |it: &FederationRecord| (it.latest_auth.sequence_number, it.latest_auth.seed);
     seed(known) != seed(merged) || known.apps != merged.apps
 }

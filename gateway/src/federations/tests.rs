@@ -46,7 +46,7 @@ fn settings() -> GatewaySettings {
 fn identity(device: &str, federation: Option<&str>) -> Identity {
     let device = (!device.is_empty()).then(|| device.to_owned());
     let federation = federation.map(str::to_owned);
-    Identity { user: "ann".into(), group: "staff".into(), device, federation }
+    Identity { user: "ann".into(), auth_group: "staff".into(), device, federation_header: federation }
 }
 
 /// A gateway on one node, with a counter for tunnel IDs.

@@ -252,11 +252,11 @@ impl Peer {
 
     pub(super) fn to_record(&self) -> PeerRecord {
         PeerRecord {
-            key: self.settings.public_key,
-            written_ms: self.replicated_record_written_ms,
+            public_key: self.settings.public_key,
+            written_at_unix_ms: self.replicated_record_written_ms,
             endpoints: self.endpoints,
-            indexes: self.receiver_indexes().take(MAX_REPLICATED_SESSION_INDEXES).collect(),
-            timestamp: self.greatest_initiation_timestamp,
+            receiver_indexes: self.receiver_indexes().take(MAX_REPLICATED_SESSION_INDEXES).collect(),
+            latest_initiation_timestamp: self.greatest_initiation_timestamp,
         }
     }
 

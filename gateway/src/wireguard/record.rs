@@ -41,15 +41,19 @@ impl Timestamp {
 /// `timestamp` is kept.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct PeerRecord {
-    pub(super) key: PublicKey,
+    #[serde(rename = "key")]
+    pub(super) public_key: PublicKey,
     /// Write time in Unix milliseconds, according to the [`GatewayClock`] of the node that had the tunnel.
-    pub(super) written_ms: u64,
+    #[serde(rename = "written_ms")]
+    pub(super) written_at_unix_ms: u64,
     #[serde(rename = "ends")]
     pub(super) endpoints: Option<UdpEndpoints>,
     /// The receiver indexes that the peer's messages may carry.
-    pub(super) indexes: Vec<u32>,
+    #[serde(rename = "indexes")]
+    pub(super) receiver_indexes: Vec<u32>,
     /// The highest timestamp in any initiation accepted from the peer.
-    pub(super) timestamp: Timestamp,
+    #[serde(rename = "timestamp")]
+    pub(super) latest_initiation_timestamp: Timestamp,
 }
 
 /// A replication message from one node to the others.
@@ -57,7 +61,7 @@ pub(super) struct PeerRecord {
 pub struct PeerUpdate {
     /// The gateway's clock in Unix milliseconds, if the sender knows it.
     #[serde(rename = "floor_ms")]
-    pub(super) clock_ms: Option<u64>,
+    pub(super) gateway_clock_unix_ms: Option<u64>,
     pub(super) peers: Vec<PeerRecord>,
 }
 

@@ -10,9 +10,11 @@ pub struct ClusterOccupancy {
     /// Totals for the cluster.
     pub cluster: TotalOccupancy,
     /// The occupancy at which aggressive ageing starts, in percent. 100 disables aggressive ageing.
-    pub high_watermark: u32,
+    #[serde(rename = "high_watermark")]
+    pub high_watermark_percent: u32,
     /// The occupancy at which aggressive ageing stops, in percent.
-    pub low_watermark: u32,
+    #[serde(rename = "low_watermark")]
+    pub low_watermark_percent: u32,
     /// The current ageing mode.
     pub ageing: AgeingStatus,
     /// Cluster occupancy over the last five minutes, in percent, oldest first. Each value is the peak of one
@@ -31,14 +33,17 @@ pub struct NodeOccupancy {
     pub node: String,
     pub node_id: u16,
     /// Sessions that the node owns.
-    pub owned: u64,
+    #[serde(rename = "owned")]
+    pub owned_sessions: u64,
     /// Session slots in use, including replicas of other nodes' sessions.
-    pub used: u64,
+    #[serde(rename = "used")]
+    pub used_slots: u64,
     /// Total number of session slots.
     pub capacity: u64,
     pub occupancy_percent: f64,
     /// Change in `used` per second, over the last ten seconds. Null if not known yet.
-    pub growth_per_s: Option<f64>,
+    #[serde(rename = "growth_per_s")]
+    pub session_growth_per_s: Option<f64>,
 }
 
 /// The session table occupancy of the cluster.
@@ -50,7 +55,8 @@ pub struct TotalOccupancy {
     pub capacity: u64,
     pub occupancy_percent: f64,
     /// Change in `sessions` per second, over the last ten seconds. Null if not known yet.
-    pub growth_per_s: Option<f64>,
+    #[serde(rename = "growth_per_s")]
+    pub session_growth_per_s: Option<f64>,
 }
 
 /// The current ageing mode and the reason for it.
@@ -87,9 +93,12 @@ pub struct AgeingTransition {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReapedCounts {
     /// Sessions ended by `aging.early_ageout`.
-    pub early_ageout: u64,
+    #[serde(rename = "early_ageout")]
+    pub by_early_ageout: u64,
     /// Sessions ended by one of the more specific idle limits in `aging.early`.
-    pub early: u64,
+    #[serde(rename = "early")]
+    pub by_early_idle_limit: u64,
     /// Half-open connections ended because they exceeded `limits.half_open_percent`.
-    pub half_open: u64,
+    #[serde(rename = "half_open")]
+    pub by_half_open_limit: u64,
 }

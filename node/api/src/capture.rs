@@ -61,10 +61,12 @@ pub struct NodeClock {
     /// The offset to add to this node's timestamps to convert them to the reference clock.
     pub offset_us: i64,
     /// The maximum error of `offset_us`, in either direction.
-    pub error_us: u64,
+    #[serde(rename = "error_us")]
+    pub max_offset_error_us: u64,
     /// The Unix time at which the reference clock was 0. Readers should keep the first value, because the
     /// wall clock may be stepped.
-    pub zero_unix_us: i64,
+    #[serde(rename = "zero_unix_us")]
+    pub reference_zero_unix_us: i64,
 }
 
 /// A batch of packets from one node. The packets of each worker are in processing order.
@@ -72,15 +74,16 @@ pub struct NodeClock {
 pub struct CapturedPackets {
     pub node: String,
     /// A lower bound for the timestamps in all later batches, on the node's clock.
-    pub until_us: u64,
+    #[serde(rename = "until_us")]
+    pub complete_until_us: u64,
     /// The node's interface names. Present only in its first batch.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub ports: Vec<String>,
+    #[serde(rename = "ports", default, skip_serializing_if = "Vec::is_empty")]
+    pub interface_names: Vec<String>,
     pub packets: Vec<CapturedPacket>,
     /// Matching packets omitted since the previous batch, because they exceeded the rate limit or the reader
     /// was too slow.
     #[serde(rename = "left_out")]
-    pub omitted: u64,
+    pub omitted_packets: u64,
     /// Packets of any flow that the XDP program or the kernel dropped since the previous batch, before a
     /// worker saw them.
     #[serde(rename = "dropped_unseen")]
@@ -95,16 +98,20 @@ pub struct CapturedPackets {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CapturedPacket {
     /// The timestamp, on the node's clock.
-    pub at_us: u64,
+    #[serde(rename = "at_us")]
+    pub node_timestamp_us: u64,
     /// The name of the interface.
-    pub port: String,
+    #[serde(rename = "port")]
+    pub interface: String,
     /// True for a transmitted frame, false for a received one.
     #[serde(rename = "leaves")]
     pub is_egress: bool,
     /// The original length of the frame.
-    pub length_bytes: u16,
+    #[serde(rename = "length_bytes")]
+    pub original_length_bytes: u16,
     /// The frame in Base64, possibly truncated.
-    pub data: String,
+    #[serde(rename = "data")]
+    pub frame_base64: String,
     /// A description of the verdict, session, rule and NAT mapping.
     pub comment: String,
 }

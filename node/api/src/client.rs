@@ -213,7 +213,7 @@ fn failure_from_response(status: StatusCode, body: &[u8]) -> CommandFailure {
             "the daemon runs an older release that does not support this command\n  \
              help: `tidegate status` shows the daemon's release; restart the daemon after an upgrade",
         ),
-        Ok(ErrorBody { exit, message, diagnostics }) => {
+        Ok(ErrorBody { exit_code: exit, message, diagnostics }) => {
             let mut text = tidegate_policy::diagnostic::render(&diagnostics, None);
             text.push_str(&message);
             CommandFailure::new(exit, text)
@@ -232,7 +232,8 @@ mod tests {
     fn unknown_path_reports_older_daemon() {
         // Fails if "no such path" is shown unchanged, which would send the operator looking for a path that
         // they never typed.
-        let body = ErrorBody { exit: Exit::Error, message: "no such path".into(), diagnostics: Vec::new() };
+        let body =
+            ErrorBody { exit_code: Exit::Error, message: "no such path".into(), diagnostics: Vec::new() };
         let error = failure_from_response(StatusCode::NOT_FOUND, &serde_json::to_vec(&body).unwrap());
         assert!(error.message.contains("older release") && error.exit_code == Exit::Error, "{error}");
     }

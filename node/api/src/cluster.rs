@@ -11,7 +11,8 @@ pub struct ClusterStatus {
     /// The cluster ID, in hexadecimal.
     pub cluster_id: String,
     /// Starts at 1, and increases with each forced recovery.
-    pub generation: u32,
+    #[serde(rename = "generation")]
+    pub recovery_generation: u32,
     /// This node's ID.
     pub node_id: u64,
     /// This node's name.
@@ -27,15 +28,18 @@ pub struct ClusterStatus {
     /// `leader`, `follower`, `candidate` or `learner`.
     pub raft_role: String,
     /// Raft term.
-    pub term: u64,
+    #[serde(rename = "term")]
+    pub raft_term: u64,
     /// The ID of the Raft leader, if this node knows of one.
     pub leader_id: Option<u64>,
     /// The name of the Raft leader.
     pub leader: Option<String>,
     /// True if the cluster has quorum, as far as this node can determine.
-    pub quorum: bool,
+    #[serde(rename = "quorum")]
+    pub has_quorum: bool,
     /// The reason that policy and membership changes are currently refused. Null if they are accepted.
-    pub changes_refused: Option<String>,
+    #[serde(rename = "changes_refused")]
+    pub change_refusal_reason: Option<String>,
     /// Index of the last log entry known to be committed.
     pub commit_index: u64,
     /// Index of the last applied log entry.
@@ -49,8 +53,8 @@ pub struct ClusterStatus {
     /// The committed policy and the policy that this node enforces.
     pub policy: ClusterPolicyStatus,
     /// The version of the data formats that the cluster currently uses. Every member supports it.
-    #[serde(default)]
-    pub format: u16,
+    #[serde(rename = "format", default)]
+    pub data_format_version: u16,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
 }
@@ -71,7 +75,8 @@ pub struct ClusterPolicyStatus {
     pub pending: Option<PendingPolicy>,
     /// The latest revision, if its confirmation deadline passed and this node rolled it back before the
     /// cluster could commit the rollback.
-    pub fell_back_from: Option<u32>,
+    #[serde(rename = "fell_back_from")]
+    pub locally_rolled_back_revision: Option<u32>,
     /// The reason that this node does not enforce `agreed_revision`. Null if it does, or is about to.
     pub error: Option<String>,
 }
@@ -81,7 +86,8 @@ pub struct ClusterPolicyStatus {
 pub struct PendingPolicy {
     pub revision: u32,
     /// Seconds until the confirmation deadline, by this node's clock.
-    pub remaining_s: f64,
+    #[serde(rename = "remaining_s")]
+    pub confirm_remaining_s: f64,
     /// The revision that a rollback would restore. Null if there is none, in which case all traffic would be
     /// denied.
     pub fallback_revision: Option<u32>,
@@ -101,23 +107,27 @@ pub struct MemberStatus {
     #[serde(rename = "leads")]
     pub is_leader: bool,
     /// True for the node that produced this response.
-    pub this_node: bool,
+    #[serde(rename = "this_node")]
+    pub is_this_node: bool,
     /// True if this node is connected to the member. Always true for this node itself.
     pub connected: bool,
     /// The reason that the member is not connected.
-    pub problem: Option<String>,
+    #[serde(rename = "problem")]
+    pub disconnected_reason: Option<String>,
     /// The member's advertised addresses.
-    pub addresses: Vec<String>,
+    #[serde(rename = "addresses")]
+    pub advertised_addresses: Vec<String>,
     /// The address at which this node reaches the member.
-    pub address: Option<String>,
+    #[serde(rename = "address")]
+    pub connected_address: Option<String>,
     /// Round-trip time, in milliseconds.
     pub rtt_ms: Option<f64>,
     /// The Tidegate release that the member runs.
     pub version: Option<String>,
     /// The newest version of the cluster's data formats that the member supports. Null if the member has not
     /// connected since this node started.
-    #[serde(default)]
-    pub format: Option<u16>,
+    #[serde(rename = "format", default)]
+    pub max_data_format_version: Option<u16>,
     /// The revision that the member's engines enforce. Null if there is none, as on a witness, or if it is
     /// unknown.
     pub enforced_revision: Option<u32>,
@@ -135,12 +145,14 @@ pub struct MemberList {
     /// The cluster's name.
     pub cluster: String,
     /// The cluster's recovery generation.
-    pub generation: u32,
+    #[serde(rename = "generation")]
+    pub recovery_generation: u32,
     /// True if the list is known to be up to date. Without quorum, it is this node's last known state.
-    pub current: bool,
+    #[serde(rename = "current")]
+    pub is_up_to_date: bool,
     /// The version of the data formats that the cluster currently uses. Every member supports it.
-    #[serde(default)]
-    pub format: u16,
+    #[serde(rename = "format", default)]
+    pub data_format_version: u16,
     pub members: Vec<MemberStatus>,
     /// Former members. Their node IDs are never reused.
     pub removed: Vec<FormerMember>,
@@ -158,7 +170,8 @@ pub struct FormerMember {
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
     /// The cluster's name.
-    pub name: String,
+    #[serde(rename = "name")]
+    pub cluster_name: String,
     /// This node's name. Null uses the configured name.
     pub node: Option<String>,
     /// The addresses at which peers reach this node.
@@ -219,7 +232,8 @@ pub struct CreatedToken {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TokenList {
     /// True if the list is known to be up to date. Without quorum, it is this node's last known state.
-    pub current: bool,
+    #[serde(rename = "current")]
+    pub is_up_to_date: bool,
     /// All tokens that the cluster state still records.
     pub tokens: Vec<TokenInfo>,
 }
@@ -246,7 +260,8 @@ pub struct TokenInfo {
 #[serde(deny_unknown_fields)]
 pub struct RevokeRequest {
     /// The token's public ID, or the complete token.
-    pub id: String,
+    #[serde(rename = "id")]
+    pub id_or_token: String,
 }
 
 /// The request body of `cluster remove`.
@@ -265,7 +280,8 @@ pub struct RemoveRequest {
 pub struct RemoveResponse {
     pub member: MemberStatus,
     /// Number of voting members before the removal.
-    pub voters: u32,
+    #[serde(rename = "voters")]
+    pub voters_before_removal: u32,
 }
 
 /// The request body of `cluster remove --stolen`.
@@ -280,7 +296,7 @@ pub struct RemoveStolenRequest {
     /// The IDs of the unreachable members that may be removed as well. Null allows all unreachable members to
     /// be removed.
     #[serde(rename = "away", default, skip_serializing_if = "Option::is_none")]
-    pub unreachable_members: Option<Vec<u64>>,
+    pub removable_unreachable_ids: Option<Vec<u64>>,
 }
 
 /// The response of `cluster remove --stolen`.
@@ -292,7 +308,8 @@ pub struct RemoveStolenResponse {
     #[serde(rename = "away")]
     pub unreachable_members: Vec<FormerMember>,
     /// True if the cluster gets a new CA. A stolen witness does not require one.
-    pub new_ca: bool,
+    #[serde(rename = "new_ca")]
+    pub replaces_ca: bool,
     /// The secrets known to the stolen node that an operator must change manually, one phrase each.
     #[serde(rename = "known")]
     pub exposed_secrets: Vec<String>,
@@ -337,7 +354,8 @@ pub struct RecoverRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecoverResponse {
     /// The cluster's generation after the recovery, or the current generation in a preview.
-    pub generation: u32,
+    #[serde(rename = "generation")]
+    pub recovery_generation: u32,
     /// The surviving node.
     pub node: String,
     /// Members that the recovery excludes from the cluster, or would exclude in a preview.
@@ -350,12 +368,13 @@ pub struct RecoverResponse {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterHistory {
     /// True if the history is known to be up to date. Without quorum, it is this node's last known state.
-    pub current: bool,
+    #[serde(rename = "current")]
+    pub is_up_to_date: bool,
     /// Oldest first.
     pub entries: Vec<HistoryEntry>,
     /// Transitions to and from aggressive ageing, oldest first.
-    #[serde(default)]
-    pub ageing: Vec<AgeingEpoch>,
+    #[serde(rename = "ageing", default)]
+    pub ageing_epochs: Vec<AgeingEpoch>,
 }
 
 /// One ageing epoch: the period between two changes of the ageing mode.
@@ -363,26 +382,32 @@ pub struct ClusterHistory {
 pub struct AgeingEpoch {
     pub epoch: u64,
     /// The start time, by the clock of the proposing node (RFC 3339, UTC).
-    pub at: String,
+    #[serde(rename = "at")]
+    pub started_at: String,
     /// True if ageing is aggressive during this epoch.
     pub aggressive: bool,
     /// The reason for the change, with the relevant figures.
     pub cause: String,
     /// The node that proposed the change.
-    pub via: String,
+    #[serde(rename = "via")]
+    pub proposing_node: String,
 }
 
 /// One committed change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HistoryEntry {
     /// The Raft log index.
-    pub index: u64,
+    #[serde(rename = "index")]
+    pub raft_log_index: u64,
     /// The time of the request, by the clock of the node that received it (RFC 3339, UTC).
-    pub at: String,
+    #[serde(rename = "at")]
+    pub requested_at: String,
     /// The requester.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub requested_by: String,
     /// The node that received the request.
-    pub via: String,
+    #[serde(rename = "via")]
+    pub receiving_node: String,
     /// A description of the requested change.
     #[serde(rename = "what")]
     pub description: String,
@@ -403,5 +428,6 @@ pub struct ReissueResponse {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HistoryQuery {
     /// Return only this many of the newest entries.
-    pub last: Option<usize>,
+    #[serde(rename = "last")]
+    pub max_newest_entries: Option<usize>,
 }

@@ -24,7 +24,8 @@ pub struct DrillInfo {
     #[serde(rename = "needs")]
     pub required_faults: Vec<String>,
     /// The reason that the drill cannot run now. Null if it can.
-    pub problem: Option<String>,
+    #[serde(rename = "problem")]
+    pub unavailable_reason: Option<String>,
 }
 
 /// The request body of `POST /v1/drills/plan` and `POST /v1/drills/run`.
@@ -33,14 +34,14 @@ pub struct DrillRequest {
     /// The name of the drill.
     pub name: String,
     /// The node to inject the fault into. If omitted, the drill chooses one, such as the active node.
-    #[serde(default)]
-    pub node: Option<String>,
+    #[serde(rename = "node", default)]
+    pub target_node: Option<String>,
     /// The URL at which `tidegate probe client` serves its results.
-    #[serde(default)]
-    pub probe: Option<String>,
+    #[serde(rename = "probe", default)]
+    pub probe_results_url: Option<String>,
     /// The original requester, set when a member forwards the request.
-    #[serde(default)]
-    pub by: Option<String>,
+    #[serde(rename = "by", default)]
+    pub requested_by: Option<String>,
 }
 
 /// A description of a drill that is about to run.
@@ -101,7 +102,8 @@ pub struct DrillReport {
     #[serde(rename = "conductor")]
     pub coordinator: String,
     /// The requester.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub requested_by: String,
     /// The start time (RFC 3339, UTC).
     pub started_at: String,
     /// The duration, or the elapsed time if the drill is still running.
@@ -120,7 +122,8 @@ pub struct DrillReport {
     /// The drill's events, in chronological order.
     pub timeline: Vec<DrillStep>,
     /// The distribution of the longest traffic gap per probe flow. Null if no probe was used.
-    pub gaps_ms: Option<GapDistribution>,
+    #[serde(rename = "gaps_ms")]
+    pub traffic_gaps_ms: Option<GapDistribution>,
     /// Up to 100 probe flows, with the longest gaps first.
     pub flows: Vec<DrillFlow>,
     /// Counts of the sessions that survived and that were lost.
@@ -139,9 +142,11 @@ pub struct DrillAgeing {
     pub epoch: u64,
     /// Sessions that aggressive ageing ended before their normal timeout, on all nodes together. Null if a
     /// node runs 0.4.0 or older.
-    pub aged_out: Option<u64>,
+    #[serde(rename = "aged_out")]
+    pub sessions_aged_out_early: Option<u64>,
     /// The time from the start of the flood until the flooded table was below the low watermark.
-    pub took_ms: u64,
+    #[serde(rename = "took_ms")]
+    pub time_to_low_watermark_ms: u64,
 }
 
 /// A member at the start of a drill.
@@ -158,7 +163,8 @@ pub struct DrillNode {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillStep {
     /// Time since the first fault, in milliseconds. Negative for earlier events.
-    pub at_ms: i64,
+    #[serde(rename = "at_ms")]
+    pub since_first_fault_ms: i64,
     /// The event type: `ready`, `inject`, `detect`, `decide`, `first_packet`, `restore`, `whole` (the cluster
     /// has recovered) or `note`.
     #[serde(rename = "what")]
@@ -186,9 +192,11 @@ pub struct DrillFlow {
     /// The probe's name for the flow: its protocol and both endpoints.
     pub flow: String,
     /// The flow's longest traffic gap.
-    pub gap_max_ms: f64,
+    #[serde(rename = "gap_max_ms")]
+    pub longest_traffic_gap_ms: f64,
     /// Datagrams that were not echoed back.
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub lost_datagrams: u64,
     /// Number of times that the connection was broken.
     pub resets: u64,
     /// Received bytes that differed from those sent.
@@ -199,9 +207,11 @@ pub struct DrillFlow {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DrillSessions {
     /// Number of sessions sampled before the drill.
-    pub before: u64,
+    #[serde(rename = "before")]
+    pub sampled_before_drill: u64,
     /// Number of sampled sessions that still exist.
-    pub kept: u64,
+    #[serde(rename = "kept")]
+    pub survived: u64,
     /// The sampled sessions that no longer exist, grouped by the reason that they ended.
     pub lost: Vec<LostSessions>,
 }
@@ -266,17 +276,20 @@ pub struct DrillNodeState {
     #[serde(rename = "held_by_hand")]
     pub manually_moved_groups: Vec<u8>,
     /// Packets that found the session table full, since the daemon started.
-    pub table_full: u64,
+    #[serde(rename = "table_full")]
+    pub table_full_packets: u64,
     /// Index of the last applied Raft log entry.
     #[serde(rename = "applied")]
     pub applied_index: u64,
     /// SHA-256 of the cluster state at index `applied_index`, in hexadecimal.
-    pub state_sha256: String,
+    #[serde(rename = "state_sha256")]
+    pub cluster_state_sha256: String,
     /// The occupancy at which aggressive ageing starts, in percent.
-    pub high_watermark: u32,
+    #[serde(rename = "high_watermark")]
+    pub high_watermark_percent: u32,
     /// Sessions that aggressive ageing has ended since the daemon started. Releases up to 0.4.0 do not report it.
-    #[serde(default)]
-    pub aged_out: Option<u64>,
+    #[serde(rename = "aged_out", default)]
+    pub sessions_aged_out_early: Option<u64>,
 }
 
 /// The request body of `POST /v1/drills/end`.

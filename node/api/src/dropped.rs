@@ -60,7 +60,8 @@ pub struct DroppedFlow {
     pub destination: String,
     pub destination_port: Option<u16>,
     /// The name of the ingress interface.
-    pub ingress_port: String,
+    #[serde(rename = "ingress_port")]
+    pub ingress_interface: String,
     /// The zone of the ingress interface.
     pub from_zone: Option<String>,
     /// The destination zone, if it was determined before the drop.

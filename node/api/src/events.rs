@@ -17,7 +17,8 @@ pub struct EventInfo {
     #[serde(default)]
     pub node_id: u16,
     /// A per-node sequence number that keeps increasing across restarts.
-    pub number: u64,
+    #[serde(rename = "number")]
+    pub sequence_number: u64,
     /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, `block`, `gateway`, `session`, or `journal`
     /// for events about the event log itself.
     pub kind: EventKind,
@@ -33,32 +34,32 @@ pub struct EventInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<u64>,
     /// Number of sessions that moved with the event.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sessions: Option<u64>,
+    #[serde(rename = "sessions", default, skip_serializing_if = "Option::is_none")]
+    pub moved_sessions: Option<u64>,
     /// Redundancy group.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub group: Option<u8>,
+    #[serde(rename = "group", default, skip_serializing_if = "Option::is_none")]
+    pub redundancy_group: Option<u8>,
     /// The ageing epoch, which increases each time aggressive ageing starts or stops.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub epoch: Option<u64>,
+    #[serde(rename = "epoch", default, skip_serializing_if = "Option::is_none")]
+    pub ageing_epoch: Option<u64>,
     /// Policy revision.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub revision: Option<u32>,
+    #[serde(rename = "revision", default, skip_serializing_if = "Option::is_none")]
+    pub policy_revision: Option<u32>,
     /// SHA-256 of the policy text, in hexadecimal.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sha256: Option<String>,
+    #[serde(rename = "sha256", default, skip_serializing_if = "Option::is_none")]
+    pub policy_sha256: Option<String>,
     /// The node that a redundancy group moved from.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub from: Option<String>,
+    #[serde(rename = "from", default, skip_serializing_if = "Option::is_none")]
+    pub from_node: Option<String>,
     /// The ID of `from`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub from_id: Option<u16>,
+    #[serde(rename = "from_id", default, skip_serializing_if = "Option::is_none")]
+    pub from_node_id: Option<u16>,
     /// The node that a redundancy group moved to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub to: Option<String>,
+    #[serde(rename = "to", default, skip_serializing_if = "Option::is_none")]
+    pub to_node: Option<String>,
     /// The ID of `to`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub to_id: Option<u16>,
+    #[serde(rename = "to_id", default, skip_serializing_if = "Option::is_none")]
+    pub to_node_id: Option<u16>,
     /// Another node that the event concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
@@ -114,11 +115,11 @@ pub struct LocalEventQuery {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since_unix_ms: Option<u64>,
     /// Return only events with a higher sequence number than this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub after: Option<u64>,
+    #[serde(rename = "after", default, skip_serializing_if = "Option::is_none")]
+    pub after_sequence_number: Option<u64>,
     /// Return at most this many of the newest events.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last: Option<usize>,
+    #[serde(rename = "last", default, skip_serializing_if = "Option::is_none")]
+    pub max_newest_events: Option<usize>,
 }
 
 /// The response to a [`LocalEventQuery`].
@@ -127,10 +128,11 @@ pub struct LocalEvents {
     /// Oldest first.
     pub events: Vec<EventInfo>,
     /// The sequence number of the member's newest event, even if that event did not match the query.
-    pub newest: u64,
+    #[serde(rename = "newest")]
+    pub newest_sequence_number: u64,
     /// The time of the newest event from any node that the member knows of.
-    #[serde(default)]
-    pub latest_unix_ms: u64,
+    #[serde(rename = "latest_unix_ms", default)]
+    pub newest_known_event_unix_ms: u64,
 }
 
 impl EventInfo {

@@ -21,11 +21,11 @@ pub struct ExplainQuery {
     pub destination_port: Option<u16>,
     /// The ingress interface, by its `[[port]]` name or its Linux name. Null selects the interface on the
     /// route back to the source.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub interface: Option<String>,
+    #[serde(rename = "interface", default, skip_serializing_if = "Option::is_none")]
+    pub ingress_interface: Option<String>,
     /// Evaluate the policy that was active at this time, given as a duration before now or a UTC time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub at: Option<String>,
+    #[serde(rename = "at", default, skip_serializing_if = "Option::is_none")]
+    pub policy_active_at: Option<String>,
 }
 
 /// The response of `explain` for a flow.
@@ -54,17 +54,19 @@ pub struct Explanation {
     /// The matching rule, as `from/to/name`. Null if no rule decides the outcome.
     pub rule: Option<String>,
     /// The policy revision that contains the rule.
-    pub revision: Option<u32>,
+    #[serde(rename = "revision")]
+    pub policy_revision: Option<u32>,
     /// The rule's line number in that revision.
-    pub line: Option<u32>,
+    #[serde(rename = "line")]
+    pub rule_line_number: Option<u32>,
     /// The processing steps for the first packet, in order.
     pub steps: Vec<ExplainStep>,
     /// Packets between the two addresses that this node dropped recently.
     pub recent_drops: Vec<RecentDropInfo>,
     /// The latest matching flow, with any source port, that this node forwarded and that timed out without a
     /// reply.
-    #[serde(default)]
-    pub unanswered: Option<UnansweredFlowInfo>,
+    #[serde(rename = "unanswered", default)]
+    pub last_unanswered_flow: Option<UnansweredFlowInfo>,
 }
 
 /// One step in the processing of a packet.
@@ -92,7 +94,8 @@ pub struct UnansweredFlowInfo {
     /// Number of packets forwarded.
     pub packets: u64,
     /// Seconds since the flow's session ended.
-    pub ago_s: u64,
+    #[serde(rename = "ago_s")]
+    pub session_ended_ago_s: u64,
 }
 
 /// Recently dropped packets of one flow.
@@ -113,10 +116,12 @@ pub struct RecentDropInfo {
     /// The destination address and port.
     pub destination: String,
     /// The ingress interface of the latest packet.
-    pub port: Option<String>,
+    #[serde(rename = "port")]
+    pub ingress_interface: Option<String>,
     pub packets: u64,
     /// Seconds since the latest packet.
-    pub ago_s: u64,
+    #[serde(rename = "ago_s")]
+    pub last_drop_age_s: u64,
 }
 
 /// The host address to explain.
@@ -133,11 +138,14 @@ pub struct ExplainHostResponse {
     /// Each node's information about the address, starting with the queried node.
     pub nodes: Vec<HostExplanation>,
     /// Number of sessions from the address, on all nodes.
-    pub sessions_from: u64,
+    #[serde(rename = "sessions_from")]
+    pub sessions_from_host: u64,
     /// Number of sessions to the address.
-    pub sessions_to: u64,
+    #[serde(rename = "sessions_to")]
+    pub sessions_to_host: u64,
     /// The newest few sessions from or to the address.
-    pub sessions: Vec<SessionDetails>,
+    #[serde(rename = "sessions")]
+    pub newest_sessions: Vec<SessionDetails>,
     /// Nodes that did not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_nodes: Vec<UnansweredNode>,
@@ -154,5 +162,6 @@ pub struct HostExplanation {
     /// Packets from or to the address that this node dropped recently, newest first.
     pub recent_drops: Vec<RecentDropInfo>,
     /// Forwarded flows from or to the address that timed out without a reply, newest first.
-    pub unanswered: Vec<UnansweredFlowInfo>,
+    #[serde(rename = "unanswered")]
+    pub unanswered_flows: Vec<UnansweredFlowInfo>,
 }

@@ -36,7 +36,8 @@ pub enum NodeFault {
         delay_ms: u32,
     },
     /// This node gives up the Raft leadership.
-    StepDown,
+    #[serde(rename = "step-down")]
+    ResignRaftLeadership,
     /// Dummy sessions fill the session table. They are removed when the fault ends.
     #[serde(rename = "fill")]
     FillTable {
@@ -54,7 +55,7 @@ impl NodeFault {
             NodeFault::Partition { .. } => "cut",
             NodeFault::Loss { .. } => "loss",
             NodeFault::Delay { .. } => "delay",
-            NodeFault::StepDown => "step-down",
+            NodeFault::ResignRaftLeadership => "step-down",
             NodeFault::FillTable { .. } => "fill",
         }
     }
@@ -83,8 +84,8 @@ pub struct FaultRequest {
     #[serde(default)]
     pub drill: Option<String>,
     /// The original requester, set when a member forwards the request.
-    #[serde(default)]
-    pub by: Option<String>,
+    #[serde(rename = "by", default)]
+    pub requested_by: Option<String>,
 }
 
 /// The response of `GET /v1/faults` and `POST /v1/faults`.
@@ -92,7 +93,8 @@ pub struct FaultRequest {
 pub struct FaultStatus {
     pub node: String,
     /// The faults that this node allows (`drill.allow`).
-    pub allowed: Vec<String>,
+    #[serde(rename = "allowed")]
+    pub allowed_faults: Vec<String>,
     /// The active fault, if any.
     #[serde(rename = "now")]
     pub active: Option<ActiveFault>,

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 pub struct UsageCounts {
     pub current: u64,
     pub peak: u64,
-    pub total: u64,
+    #[serde(rename = "total")]
+    pub cumulative: u64,
 }
 
 /// The response of `gateway sessions`.
@@ -16,15 +17,18 @@ pub struct GatewaySessions {
     /// The node that runs the gateway and produced this response.
     pub node: String,
     /// Tunnels that are still connecting.
-    pub short_lived: UsageCounts,
+    #[serde(rename = "short_lived")]
+    pub connecting_tunnels: UsageCounts,
     /// Federations (logins shared by the apps of one device) that are carrying traffic.
-    pub cached: UsageCounts,
+    #[serde(rename = "cached")]
+    pub active_federations: UsageCounts,
     /// Federations (shared logins) that have no tunnel or are idle.
-    pub dormant: UsageCounts,
+    #[serde(rename = "dormant")]
+    pub dormant_federations: UsageCounts,
     pub federations: Vec<FederationInfo>,
     /// All `[wireguard]` peers, sorted by name.
-    #[serde(default)]
-    pub peers: Vec<WireGuardPeerStatus>,
+    #[serde(rename = "peers", default)]
+    pub wireguard_peers: Vec<WireGuardPeerStatus>,
 }
 
 /// The status of a `[wireguard]` peer.
@@ -34,7 +38,8 @@ pub struct WireGuardPeerStatus {
     pub public_key: String,
     pub zone: String,
     /// The peer's allowed IP prefixes.
-    pub allowed: Vec<String>,
+    #[serde(rename = "allowed")]
+    pub allowed_ips: Vec<String>,
     /// The address from which the peer last sent a packet. Null if none has been received.
     pub endpoint: Option<String>,
     /// True if this node has session keys for sending to the peer.
@@ -54,12 +59,14 @@ pub struct WireGuardPeerStatus {
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct WireGuardStatus {
     /// The UDP addresses at which peers reach the gateway.
-    pub addresses: Vec<String>,
+    #[serde(rename = "addresses")]
+    pub listen_addresses: Vec<String>,
     pub public_key: String,
     /// Number of peers in the policy.
     pub peers: u64,
     /// Number of peers for which this node has session keys for sending.
-    pub connected: u64,
+    #[serde(rename = "connected")]
+    pub connected_peers: u64,
     /// Handshake initiations that this node sent.
     #[serde(rename = "calls")]
     pub initiations_sent: u64,
@@ -67,9 +74,11 @@ pub struct WireGuardStatus {
     #[serde(rename = "calls_answered")]
     pub initiations_answered: u64,
     /// Handshake responses that this node sent.
-    pub responses: u64,
+    #[serde(rename = "responses")]
+    pub handshake_responses_sent: u64,
     /// Cookie replies that this node sent because it received too many initiations.
-    pub cookies: u64,
+    #[serde(rename = "cookies")]
+    pub cookie_replies_sent: u64,
 }
 
 /// A federation: the apps on one user's device that share a login, and that log in and out together.
@@ -80,11 +89,13 @@ pub struct FederationInfo {
     pub state: String,
     pub user: String,
     /// The federation's `[[auth_group]]`.
-    pub group: String,
+    #[serde(rename = "group")]
+    pub auth_group: String,
     /// The device name, if the client sent one.
     pub device: Option<String>,
     /// The federation's name, if it has one.
-    pub federation: Option<String>,
+    #[serde(rename = "federation")]
+    pub name: Option<String>,
     pub apps: Vec<TunnelAppInfo>,
     /// Seconds since the last packet.
     pub idle_s: f64,
@@ -93,7 +104,8 @@ pub struct FederationInfo {
     pub expires_in_s: Option<f64>,
     /// Seconds until the federation's login is discarded unless a client returns. Null if the federation is
     /// not dormant.
-    pub destroyed_in_s: Option<f64>,
+    #[serde(rename = "destroyed_in_s")]
+    pub dormant_expires_in_s: Option<f64>,
 }
 
 /// An app in a federation.
@@ -126,11 +138,14 @@ pub struct GatewayStatus {
     /// The reason that the node is not serving clients.
     pub problem: Option<String>,
     /// The gateway's redundancy group.
-    pub group: u8,
+    #[serde(rename = "group")]
+    pub redundancy_group: u8,
     /// The UDP addresses at which `[gateway]` clients reach the gateway.
-    pub addresses: Vec<String>,
+    #[serde(rename = "addresses")]
+    pub listen_addresses: Vec<String>,
     /// Expiry of the gateway's certificate, as Unix time in seconds.
-    pub certificate_until_unix_s: Option<i64>,
+    #[serde(rename = "certificate_until_unix_s")]
+    pub certificate_expiry_unix_s: Option<i64>,
     /// The revocation list status of each authentication group that has a CA.
     #[serde(default)]
     pub revocation: Vec<RevocationStatus>,
@@ -141,7 +156,8 @@ pub struct GatewayStatus {
     /// Refused reconnect tokens, by reason.
     pub tokens_refused: Vec<ReasonCount>,
     /// Dropped tunnel packets, by reason.
-    pub dropped: Vec<ReasonCount>,
+    #[serde(rename = "dropped")]
+    pub dropped_packets: Vec<ReasonCount>,
     /// Null if the policy has no `[wireguard]` table.
     #[serde(default)]
     pub wireguard: Option<WireGuardStatus>,
@@ -150,9 +166,11 @@ pub struct GatewayStatus {
 /// The revocation lists of one `[[auth_group]]`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct RevocationStatus {
-    pub group: String,
+    #[serde(rename = "group")]
+    pub auth_group: String,
     /// The earliest expiry of the lists, as Unix time in seconds. `None` if a list is missing.
-    pub until_unix_s: Option<i64>,
+    #[serde(rename = "until_unix_s")]
+    pub earliest_crl_expiry_unix_s: Option<i64>,
     /// A warning, with its fix, for each list that is missing, expired or issued by another CA.
     pub warnings: Vec<String>,
 }
@@ -161,7 +179,8 @@ pub struct RevocationStatus {
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct ClientPoolUsage {
     /// The `[[auth_group]]`.
-    pub group: String,
+    #[serde(rename = "group")]
+    pub auth_group: String,
     /// The pool's IP prefix.
     pub pool: String,
     /// Number of addresses that are assigned to clients or reserved for their return.
@@ -195,26 +214,29 @@ pub struct ReasonCount {
 #[serde(deny_unknown_fields)]
 pub struct GatewayClearRequest {
     /// Clear the federation (a login shared by the apps of one device) with this ID.
-    pub id: Option<String>,
+    #[serde(rename = "id")]
+    pub federation_id: Option<String>,
     /// Clear the federations (logins) of this user.
     pub user: Option<String>,
     /// Clear the tunnel of this WireGuard peer. Omitted when unset, because older members reject unknown
     /// fields.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub peer: Option<String>,
+    #[serde(rename = "peer", default, skip_serializing_if = "Option::is_none")]
+    pub wireguard_peer: Option<String>,
     /// Clear everything. No other filter may be set.
     #[serde(default)]
     pub all: bool,
     /// The original requester, set when a member forwards the request.
-    #[serde(default)]
-    pub by: Option<String>,
+    #[serde(rename = "by", default)]
+    pub requested_by: Option<String>,
 }
 
 /// The response of `gateway clear`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GatewayClearResponse {
     /// Number of federations (logins) ended.
-    pub federations: u64,
+    #[serde(rename = "federations")]
+    pub ended_federations: u64,
     /// Number of tunnels closed, including those of WireGuard peers.
-    pub tunnels: u64,
+    #[serde(rename = "tunnels")]
+    pub closed_tunnels: u64,
 }

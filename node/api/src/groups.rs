@@ -20,11 +20,14 @@ pub struct GroupDetails {
     #[serde(rename = "holder")]
     pub active_node: Option<String>,
     /// A counter that increases each time the active node changes.
-    pub claim: u32,
+    #[serde(rename = "claim")]
+    pub active_node_generation: u32,
     /// The reason that the active node took the group.
-    pub cause: Option<String>,
+    #[serde(rename = "cause")]
+    pub takeover_cause: Option<String>,
     /// True if an operator moved the group, in which case priorities do not move it.
-    pub manual: bool,
+    #[serde(rename = "manual")]
+    pub has_manual_override: bool,
     /// True if split brain is possible. Either half of the nodes are unreachable and no witness can break the
     /// tie, or this node is active for a group without quorum.
     #[serde(rename = "doubt")]
@@ -37,7 +40,8 @@ pub struct GroupDetails {
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct GroupAddress {
     /// The interface on which hosts use the address.
-    pub port: String,
+    #[serde(rename = "port")]
+    pub interface: String,
     pub address: String,
 }
 
@@ -65,7 +69,8 @@ pub struct MoveRequest {
     pub group: Option<u8>,
     /// The name or ID of the target node. Required for a switchover. A forced failover defaults to the
     /// queried node.
-    pub to: Option<String>,
+    #[serde(rename = "to")]
+    pub target_node: Option<String>,
     /// Take over immediately, without a handover or readiness checks. The request is still refused if the
     /// target node cannot or must not be active for the group.
     pub forced: bool,
@@ -83,9 +88,11 @@ pub struct MoveResponse {
 pub struct GroupMove {
     pub group: u8,
     /// The name of the previously active node, if there was one.
-    pub from: Option<String>,
+    #[serde(rename = "from")]
+    pub from_node: Option<String>,
     /// The name of the new active node.
-    pub to: String,
+    #[serde(rename = "to")]
+    pub to_node: String,
     /// The time from the request until the new node became active.
     pub took_ms: u64,
 }
@@ -128,7 +135,8 @@ pub enum GroupRequest {
     HandOver {
         group: u8,
         /// The ID of the target node.
-        to: u16,
+        #[serde(rename = "to")]
+        target_node_id: u16,
     },
     /// Asks the receiving node to take over the group.
     #[serde(rename = "take")]

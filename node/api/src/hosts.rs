@@ -42,7 +42,8 @@ pub enum SortMeasure {
 #[serde(try_from = "BTreeMap<String, String>")]
 pub struct HostsQuery {
     /// The key to group by.
-    pub by: GroupBy,
+    #[serde(rename = "by")]
+    pub group_by: GroupBy,
     /// The measure to sort by, in descending order.
     #[serde(rename = "most")]
     pub sort_by: SortMeasure,
@@ -81,7 +82,7 @@ impl TryFrom<BTreeMap<String, String>> for HostsQuery {
             (key, flag.map_or(Value::String(text), Value::Bool))
         });
         let filter = serde_json::from_value(Value::Object(typed.collect())).map_err(|e| e.to_string())?;
-        Ok(HostsQuery { by, sort_by, limit, sample_period_ms, filter })
+        Ok(HostsQuery { group_by: by, sort_by, limit, sample_period_ms, filter })
     }
 }
 
@@ -89,7 +90,8 @@ impl TryFrom<BTreeMap<String, String>> for HostsQuery {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TopHosts {
     /// The key that the rows are grouped by.
-    pub by: GroupBy,
+    #[serde(rename = "by")]
+    pub group_by: GroupBy,
     /// The measure that the rows are sorted by.
     #[serde(rename = "most")]
     pub sort_by: SortMeasure,
@@ -116,7 +118,7 @@ pub struct HostRow {
     /// otherwise.
     pub name: String,
     #[serde(flatten)]
-    pub figures: HostCounters,
+    pub counters: HostCounters,
 }
 
 /// Session and traffic counts for one row, or for the total.
@@ -129,7 +131,8 @@ pub struct HostCounters {
     /// IP bytes of the live sessions since they started, in both directions.
     pub bytes: u64,
     /// First packets dropped during the sampling period.
-    pub refused: u64,
+    #[serde(rename = "refused")]
+    pub refused_attempts: u64,
 }
 
 impl HostCounters {
@@ -139,7 +142,7 @@ impl HostCounters {
             SortMeasure::Sessions => self.sessions,
             SortMeasure::Packets => self.packets,
             SortMeasure::Bytes => self.bytes,
-            SortMeasure::Refused => self.refused,
+            SortMeasure::Refused => self.refused_attempts,
         }
     }
 
@@ -148,7 +151,7 @@ impl HostCounters {
         self.sessions = self.sessions.saturating_add(other.sessions);
         self.packets = self.packets.saturating_add(other.packets);
         self.bytes = self.bytes.saturating_add(other.bytes);
-        self.refused = self.refused.saturating_add(other.refused);
+        self.refused_attempts = self.refused_attempts.saturating_add(other.refused_attempts);
     }
 }
 
@@ -164,13 +167,13 @@ mod tests {
         let filter = SessionQuery {
             destination_port,
             policy,
-            local: true,
+            local_table_only: true,
             tunnel: true,
             resource_manager: true,
             ..SessionQuery::default()
         };
         let query = HostsQuery {
-            by: GroupBy::Port,
+            group_by: GroupBy::Port,
             sort_by: SortMeasure::Refused,
             limit: 7,
             sample_period_ms: 500,

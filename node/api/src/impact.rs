@@ -33,7 +33,8 @@ pub struct MemberImpact {
     #[serde(rename = "can_change")]
     pub keeps_quorum: bool,
     /// Virtual addresses that would fail over.
-    pub moves: Vec<AddressMove>,
+    #[serde(rename = "moves")]
+    pub address_moves: Vec<AddressMove>,
     /// The member's sessions; null for a witness, or if they are unknown.
     pub sessions: Option<SessionsAtRisk>,
 }
@@ -45,7 +46,8 @@ pub struct AddressMove {
     pub group: u8,
     pub addresses: Vec<String>,
     /// The node that would become active; null if no node could take over.
-    pub to: Option<String>,
+    #[serde(rename = "to")]
+    pub to_node: Option<String>,
 }
 
 /// Counts of the sessions that a node owns, by whether they would survive its loss.
@@ -58,14 +60,16 @@ pub struct SessionsAtRisk {
     #[serde(rename = "kept_by_policy")]
     pub excluded_by_policy: u64,
     /// Sessions that are too young to be replicated (`min_age_s` in the policy). They would be lost.
-    pub too_young: u64,
+    #[serde(rename = "too_young")]
+    pub too_young_to_replicate: u64,
 }
 
 /// Reports whether the cluster is redundant, that is, survives the loss of any one member.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RedundancyStatus {
     /// True if traffic would continue whichever member failed.
-    pub ok: bool,
+    #[serde(rename = "ok")]
+    pub is_redundant: bool,
     /// Reasons why the cluster is not redundant.
     pub problems: Vec<String>,
 }

@@ -90,7 +90,8 @@ use tidegate_policy::diagnostic::Diagnostic;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ErrorBody {
     /// Exit code for the CLI.
-    pub exit: Exit,
+    #[serde(rename = "exit")]
+    pub exit_code: Exit,
     /// Describes the error and what to do about it.
     pub message: String,
     /// Diagnostics, if the request failed because a file is invalid.

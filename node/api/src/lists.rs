@@ -61,7 +61,8 @@ pub struct ListEditResponse {
     /// True if the edit changed the list's contents.
     pub changed: bool,
     /// Number of entries after the edit.
-    pub entries: u64,
+    #[serde(rename = "entries")]
+    pub entry_count: u64,
 }
 
 /// Request of `list show`.
@@ -85,9 +86,11 @@ pub struct AddressListInfo {
     /// True if the active policy declares the list. An undeclared list keeps its entries, in case a policy
     /// that declares it is restored.
     pub in_policy: bool,
-    pub entries: u64,
+    #[serde(rename = "entries")]
+    pub entry_count: u64,
     /// Host names that have not resolved to any address.
-    pub unresolved: Vec<String>,
+    #[serde(rename = "unresolved")]
+    pub unresolved_host_names: Vec<String>,
     /// Filled only if the list was requested by name.
     pub prefixes: Vec<IpNet>,
     /// Filled only if the list was requested by name.
@@ -110,9 +113,11 @@ pub struct BlockRequest {
     #[serde(rename = "for_s")]
     pub duration_s: Option<u64>,
     /// Free-text reason, shown to other operators.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// Block even if that would cut off a connection to a firewall node itself, such as an SSH session.
-    pub yes: bool,
+    #[serde(rename = "yes")]
+    pub allow_lockout: bool,
 }
 
 /// Request of `unblock`.
@@ -122,14 +127,16 @@ pub enum UnblockRequest {
     /// Removes all blocks of exactly this prefix.
     Prefix(IpNet),
     /// Removes the block with this ID (`BlockInfo::number`).
-    Number(String),
+    #[serde(rename = "number")]
+    BlockId(String),
 }
 
 /// One blocked prefix.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct BlockInfo {
     /// Block ID: 16 hexadecimal digits.
-    pub number: String,
+    #[serde(rename = "number")]
+    pub id: String,
     pub prefix: IpNet,
     /// Start time (RFC 3339).
     pub since: String,
@@ -137,9 +144,11 @@ pub struct BlockInfo {
     #[serde(rename = "left_s")]
     pub remaining_s: Option<f64>,
     /// The operator who created the block.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub blocked_by: String,
     /// The reason that the operator gave.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// True once the block is committed. Until there is a quorum to commit it, only the nodes that have
     /// received the block enforce it.
     #[serde(rename = "agreed")]
@@ -157,7 +166,8 @@ pub struct BlockList {
     /// Nodes that have not received the uncommitted block or unblock.
     pub unanswered_nodes: Vec<UnansweredNode>,
     /// Other blocks that still cover addresses of a removed block.
-    pub remaining: Vec<BlockInfo>,
+    #[serde(rename = "remaining")]
+    pub overlapping_blocks: Vec<BlockInfo>,
 }
 
 #[cfg(test)]

@@ -44,7 +44,8 @@ pub struct LoadQuery {
 #[serde(default)]
 pub struct LoadStep {
     /// Start time of the step, a multiple of the step length.
-    pub unix_s: u64,
+    #[serde(rename = "unix_s")]
+    pub start_unix_s: u64,
     /// The number of milliseconds within the step that the counters cover.
     #[serde(rename = "ms")]
     pub covered_ms: u64,
@@ -53,9 +54,11 @@ pub struct LoadStep {
     /// Packets forwarded.
     pub packets: u64,
     /// Sessions created.
-    pub created: u64,
+    #[serde(rename = "created")]
+    pub sessions_created: u64,
     /// Highest sampled number of sessions that the node owned.
-    pub sessions: u64,
+    #[serde(rename = "sessions")]
+    pub peak_sessions: u64,
     /// CPU time of the daemon.
     #[serde(rename = "daemon_ms")]
     pub daemon_cpu_ms: u64,

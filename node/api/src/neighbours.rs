@@ -7,7 +7,8 @@ use std::net::IpAddr;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SharedNeighbour {
     /// Name of the `[[port]]` through which the neighbour is reached.
-    pub port: String,
+    #[serde(rename = "port")]
+    pub interface: String,
     pub address: IpAddr,
     pub mac: [u8; 6],
     /// True if the neighbour has responded recently, so the entry is not stale.

@@ -8,7 +8,8 @@ use tidegate_policy::diagnostic::Diagnostic;
 pub struct PolicyCheck {
     pub file: String,
     /// True if the policy can be applied.
-    pub ok: bool,
+    #[serde(rename = "ok")]
+    pub is_valid: bool,
     pub errors: usize,
     pub warnings: usize,
     /// All diagnostics, in file order.
@@ -22,7 +23,8 @@ pub struct PolicyDetails {
     /// SHA-256 of the policy text, in hexadecimal.
     pub sha256: String,
     /// Origin of the policy: a file, or the cluster.
-    pub source: String,
+    #[serde(rename = "source")]
+    pub loaded_from: String,
     /// Time at which the revision became active on this node (RFC 3339, UTC); null for an inactive revision.
     pub loaded_at: Option<String>,
     /// Rules in evaluation order.
@@ -30,8 +32,8 @@ pub struct PolicyDetails {
     /// First packets that matched no rule; null for an inactive revision.
     pub default_deny_hits: Option<u64>,
     /// The effective value and origin of every flow setting (`--effective`).
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub effective: Vec<Setting>,
+    #[serde(rename = "effective", default, skip_serializing_if = "Vec::is_empty")]
+    pub effective_settings: Vec<Setting>,
     /// Workers that did not respond. Their counts are missing.
     pub unanswered_workers: Vec<u16>,
     /// Nodes that did not respond. Rule usage is incomplete without them.
@@ -43,9 +45,11 @@ pub struct PolicyDetails {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RuleDetails {
     /// Ingress zone.
-    pub from: String,
+    #[serde(rename = "from")]
+    pub from_zone: String,
     /// Egress zone.
-    pub to: String,
+    #[serde(rename = "to")]
+    pub to_zone: String,
     pub name: String,
     /// Source address sets, prefixes, or `any`.
     pub source: Vec<String>,
@@ -61,25 +65,28 @@ pub struct RuleDetails {
     pub log: bool,
     /// True if a connection of this rule that has lost its session is reset. Both endpoints get a RST when
     /// `syn_check` drops the connection's next packet.
-    pub tcp_rst: bool,
+    #[serde(rename = "tcp_rst")]
+    pub reset_on_lost_session: bool,
     /// True if the rule's sessions are replicated; null: `replication.protocols` decides.
-    pub sync: Option<bool>,
+    #[serde(rename = "sync")]
+    pub replicate_sessions: Option<bool>,
     /// The number of peers that must acknowledge a session before its first packet is forwarded: `none`,
     /// `one` or `all`; null: `replication.setup_ack` decides.
-    pub setup_ack: Option<String>,
+    #[serde(rename = "setup_ack")]
+    pub required_peer_acks: Option<String>,
     /// True if the rule's sessions may use the reserved slots of the session table.
-    #[serde(default)]
-    pub critical: bool,
+    #[serde(rename = "critical", default)]
+    pub may_use_reserved_slots: bool,
     /// True if the rule matches only flows that were addressed to a public (NAT) address.
-    #[serde(default)]
-    pub translated: bool,
+    #[serde(rename = "translated", default)]
+    pub matches_only_dnat: bool,
     /// A disabled rule matches nothing.
     pub enabled: bool,
     /// First packets matched since a rule of this name first became active; null for an inactive revision.
     pub hits: Option<u64>,
     /// Usage across all nodes; null unless requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cluster: Option<ClusterRuleUsage>,
+    #[serde(rename = "cluster", default, skip_serializing_if = "Option::is_none")]
+    pub cluster_usage: Option<ClusterRuleUsage>,
 }
 
 /// Usage of a rule across all nodes. The counts survive daemon restarts.
@@ -90,11 +97,13 @@ pub struct ClusterRuleUsage {
     /// Time of the last hit (RFC 3339, UTC); null if there was none since counting began.
     pub last_hit_at: Option<String>,
     /// Seconds since `last_hit_at`.
-    pub idle_s: Option<u64>,
+    #[serde(rename = "idle_s")]
+    pub last_hit_age_s: Option<u64>,
     /// Time since which all nodes have counted hits on the rule (RFC 3339, UTC).
     pub counted_since: String,
     /// Seconds since `counted_since`.
-    pub counted_s: u64,
+    #[serde(rename = "counted_s")]
+    pub counting_duration_s: u64,
     /// Live sessions that the rule permitted.
     pub sessions: u64,
 }
@@ -107,7 +116,8 @@ pub struct Setting {
     /// Effective value.
     pub value: String,
     /// Origin of the value: `file` or `default`.
-    pub from: String,
+    #[serde(rename = "from")]
+    pub value_origin: String,
 }
 
 /// The text of a policy, for `policy export` and `policy diff`.
@@ -115,24 +125,28 @@ pub struct Setting {
 pub struct PolicyText {
     pub revision: u32,
     /// Origin of the policy: a file, or the cluster.
-    pub source: String,
+    #[serde(rename = "source")]
+    pub loaded_from: String,
     /// The policy text, including comments.
     pub text: String,
     /// The first line of an exported file, which names the cluster and the revision. Null on a standalone
     /// node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub origin: Option<String>,
+    #[serde(rename = "origin", default, skip_serializing_if = "Option::is_none")]
+    pub export_header: Option<String>,
 }
 
 /// Result of `policy diff FILE|REV [REV]`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PolicyDiff {
     /// The revision on the `-` side: the active one, unless two revisions were given.
-    pub revision: u32,
+    #[serde(rename = "revision")]
+    pub old_revision: u32,
     /// The file on the `+` side; null if that side is a revision.
-    pub file: Option<String>,
+    #[serde(rename = "file")]
+    pub new_file: Option<String>,
     /// The revision on the `+` side; null if that side is a file.
-    pub with_revision: Option<u32>,
+    #[serde(rename = "with_revision")]
+    pub new_revision: Option<u32>,
     /// True if the texts differ.
     pub changed: bool,
     /// The differences as a unified diff.
@@ -145,7 +159,8 @@ pub struct PolicyReload {
     /// The revision that is now active.
     pub revision: u32,
     /// The file that the policy was read from.
-    pub source: String,
+    #[serde(rename = "source")]
+    pub policy_file: String,
     pub warnings: Vec<Diagnostic>,
     /// Seconds until the policy is rolled back unless it is confirmed; null if no confirmation is needed.
     #[serde(default)]
@@ -162,8 +177,8 @@ pub struct ApplyRequest {
     pub file: String,
     pub text: String,
     /// Apply only if this revision is active; null: no precondition.
-    #[serde(default)]
-    pub base: Option<u32>,
+    #[serde(rename = "base", default)]
+    pub expected_active_revision: Option<u32>,
     /// Only check the policy and report what would change.
     #[serde(default)]
     pub dry_run: bool,
@@ -172,8 +187,8 @@ pub struct ApplyRequest {
     pub confirm_within_ms: Option<u64>,
     /// Proceed even if the new policy would lock out clients that are now connected to the nodes themselves,
     /// as with SSH.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub yes: bool,
+    #[serde(rename = "yes", default, skip_serializing_if = "is_false")]
+    pub allow_lockout: bool,
 }
 
 /// Request body of `policy rollback`.
@@ -183,15 +198,15 @@ pub struct RollbackRequest {
     /// The revision whose text is restored.
     pub revision: u32,
     /// Roll back only if this revision is active; null: no precondition.
-    #[serde(default)]
-    pub base: Option<u32>,
+    #[serde(rename = "base", default)]
+    pub expected_active_revision: Option<u32>,
     /// Undo the rollback unless it is confirmed within this many milliseconds.
     #[serde(default)]
     pub confirm_within_ms: Option<u64>,
     /// Proceed even if the restored policy would lock out clients that are now connected to the nodes
     /// themselves, as with SSH.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub yes: bool,
+    #[serde(rename = "yes", default, skip_serializing_if = "is_false")]
+    pub allow_lockout: bool,
 }
 
 /// Request body of `policy reload`.
@@ -200,8 +215,8 @@ pub struct RollbackRequest {
 pub struct ReloadRequest {
     /// Proceed even if the new policy would lock out clients that are now connected to the node itself, as
     /// with SSH.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub yes: bool,
+    #[serde(rename = "yes", default, skip_serializing_if = "is_false")]
+    pub allow_lockout: bool,
     /// Roll back unless the change is confirmed within this many milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_within_ms: Option<u64>,
@@ -242,11 +257,11 @@ pub struct PolicyChangeResponse {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diff: Option<String>,
     /// With `dry_run`, the effect on existing sessions; null on a witness.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub effect: Option<PolicyEffect>,
+    #[serde(rename = "effect", default, skip_serializing_if = "Option::is_none")]
+    pub effect_on_sessions: Option<PolicyEffect>,
     /// With `--watch`, the new flows that the policy would have denied during the watch.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub watched: Option<WatchedFlows>,
+    #[serde(rename = "watched", default, skip_serializing_if = "Option::is_none")]
+    pub watched_flows: Option<WatchedFlows>,
     pub warnings: Vec<Diagnostic>,
     /// Enforcement status of every member except witnesses.
     pub nodes: Vec<NodeEnforcement>,
@@ -261,7 +276,8 @@ pub struct PolicyEffect {
     #[serde(rename = "ends")]
     pub closed_sessions: u64,
     /// `closed_sessions` broken down by the rule that permitted the session, as `from/to/name`.
-    pub by_rule: std::collections::BTreeMap<String, u64>,
+    #[serde(rename = "by_rule")]
+    pub closed_sessions_by_rule: std::collections::BTreeMap<String, u64>,
     /// Number of rules that can never match, for example because an earlier rule shadows them.
     #[serde(rename = "never_match", default)]
     pub unmatchable_rules: u64,
@@ -292,11 +308,14 @@ pub enum CandidateLine {
     },
     /// A permitted flow that the candidate policy would deny. Only the first such flow of each active rule is
     /// reported.
-    Refused {
+    #[serde(rename = "refused")]
+    FlowWouldBeDenied {
         /// The active rule that permitted the flow, as `from/to/name`.
-        rule: String,
+        #[serde(rename = "rule")]
+        permitting_rule: String,
         /// The candidate's rule that denies the flow, or `default`.
-        by: String,
+        #[serde(rename = "by")]
+        denying_rule: String,
         flow: Box<super::FlowRecord>,
     },
     /// Counts since the previous line of this kind, sent after each second with activity. Add them up to get
@@ -315,23 +334,29 @@ pub enum CandidateLine {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WatchedFlows {
     /// Flows evaluated.
-    pub flows: u64,
+    #[serde(rename = "flows")]
+    pub evaluated_flows: u64,
     /// Flows that the candidate would deny.
-    pub refused: u64,
+    #[serde(rename = "refused")]
+    pub denied_flows: u64,
     /// `refused` broken down by the active rule that permitted the flow, as `from/to/name`.
-    pub by_rule: std::collections::BTreeMap<String, u64>,
+    #[serde(rename = "by_rule")]
+    pub denied_flows_by_rule: std::collections::BTreeMap<String, u64>,
     /// Session events skipped because they arrived faster than they could be evaluated.
     #[serde(rename = "left_out")]
-    pub omitted: u64,
+    pub skipped_events: u64,
 }
 
 impl WatchedFlows {
     /// Adds the counts of a later interval.
     pub fn add_later_interval(&mut self, later: WatchedFlows) {
-        self.flows += later.flows;
-        self.refused += later.refused;
-        self.omitted += later.omitted;
-        later.by_rule.into_iter().for_each(|(rule, count)| *self.by_rule.entry(rule).or_default() += count);
+        self.evaluated_flows += later.evaluated_flows;
+        self.denied_flows += later.denied_flows;
+        self.skipped_events += later.skipped_events;
+        later
+            .denied_flows_by_rule
+            .into_iter()
+            .for_each(|(rule, count)| *self.denied_flows_by_rule.entry(rule).or_default() += count);
     }
 }
 
@@ -341,7 +366,8 @@ pub struct NodeEnforcement {
     pub node_id: u64,
     pub node: String,
     /// True if the member enforces the revision or a newer one.
-    pub enforced: bool,
+    #[serde(rename = "enforced")]
+    pub enforces_revision: bool,
     /// True if the member was reachable.
     pub connected: bool,
     /// The reason why the member is unreachable or does not enforce the revision.
@@ -353,7 +379,8 @@ pub struct NodeEnforcement {
 pub struct PolicyHistory {
     /// True if the history is up to date. Without quorum, this is false and the history is the node's last
     /// known state.
-    pub current: bool,
+    #[serde(rename = "current")]
+    pub is_up_to_date: bool,
     /// Oldest first.
     pub revisions: Vec<RevisionInfo>,
 }
@@ -370,19 +397,24 @@ pub struct RevisionInfo {
     #[serde(rename = "standing")]
     pub confirmation_state: String,
     /// `init`, `apply` or `rollback`.
-    pub source: String,
+    #[serde(rename = "source")]
+    pub change_kind: String,
     /// For a rollback, the revision whose text was restored.
     pub rollback_to: Option<u32>,
     /// Time of the change, by the clock of the node that received the request (RFC 3339, UTC).
-    pub at: String,
+    #[serde(rename = "at")]
+    pub changed_at: String,
     /// The operator who made the change.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub changed_by: String,
     /// The node that received the request.
-    pub via: String,
+    #[serde(rename = "via")]
+    pub via_node: String,
     /// SHA-256 of the policy text, in hexadecimal.
     pub sha256: String,
     /// Length of the policy text.
-    pub bytes: u64,
+    #[serde(rename = "bytes")]
+    pub text_size_bytes: u64,
     /// True if the text is still stored, which is required to show the revision or roll back to it.
     pub text_kept: bool,
 }
@@ -392,11 +424,11 @@ pub struct RevisionInfo {
 #[serde(deny_unknown_fields)]
 pub struct PolicyQuery {
     /// Include the effective value of every setting.
-    #[serde(default)]
-    pub effective: bool,
+    #[serde(rename = "effective", default)]
+    pub include_effective_settings: bool,
     /// Include rule usage from all nodes.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub usage: bool,
+    #[serde(rename = "usage", default, skip_serializing_if = "std::ops::Not::not")]
+    pub include_rule_usage: bool,
     /// Show this revision instead of the active one.
     #[serde(default)]
     pub revision: Option<u32>,

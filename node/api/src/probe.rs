@@ -14,24 +14,28 @@ pub struct ProbeReport {
     /// The probe server in use.
     pub server: String,
     /// Milliseconds since the probe started. `GET /v1/probe?since_ms=` uses the same time base.
-    pub at_ms: u64,
+    #[serde(rename = "at_ms")]
+    pub elapsed_ms: u64,
     /// Statistics over the longest traffic gap of each flow, since the time in the query parameter
     /// `since_ms`.
-    pub gaps_ms: super::GapDistribution,
+    #[serde(rename = "gaps_ms")]
+    pub longest_traffic_gaps_ms: super::GapDistribution,
     /// Send interval of each flow. No measured gap can be much shorter.
     #[serde(rename = "every_ms", default)]
     pub send_interval_ms: f64,
     /// Longest stall of the probe itself since `since_ms`. Gaps up to this length may have been caused by the
     /// probe.
-    #[serde(default)]
-    pub paused_max_ms: f64,
+    #[serde(rename = "paused_max_ms", default)]
+    pub longest_probe_stall_ms: f64,
     /// Datagrams and connection attempts sent to ports that the policy should deny.
-    pub denied_sent: u64,
+    #[serde(rename = "denied_sent")]
+    pub denied_probes_sent: u64,
     /// The part of `denied_sent` that reached the server.
-    pub denied_seen: u64,
+    #[serde(rename = "denied_seen")]
+    pub denied_probes_leaked: u64,
     /// Denied ports on which the server does not listen, so it could not detect a leak there.
-    #[serde(default)]
-    pub denied_unwatched: Vec<u16>,
+    #[serde(rename = "denied_unwatched", default)]
+    pub unmonitored_denied_ports: Vec<u16>,
     pub flows: Vec<ProbeFlow>,
 }
 
@@ -40,7 +44,8 @@ pub struct ProbeReport {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ProbeFlow {
     /// Protocol and endpoints, such as `tcp 10.0.0.2:40001 > 10.1.0.2:7600`. Unchanged after a reconnect.
-    pub flow: String,
+    #[serde(rename = "flow")]
+    pub protocol_and_endpoints: String,
     /// `tcp` or `udp`.
     pub protocol: String,
     /// `running`, `silent` (currently no replies) or `broken` (reconnecting).
@@ -56,12 +61,14 @@ pub struct ProbeFlow {
     /// Received bytes that differed from the bytes sent.
     pub corrupted_bytes: u64,
     /// Time since the flow's last reply from the server.
-    pub gap_ms: f64,
+    #[serde(rename = "gap_ms")]
+    pub since_last_reply_ms: f64,
     /// Longest time between two replies, including the current gap.
-    pub gap_max_ms: f64,
+    #[serde(rename = "gap_max_ms")]
+    pub longest_reply_gap_ms: f64,
     /// End time of the longest gap, in the time base of `at_ms`.
-    #[serde(default)]
-    pub gap_max_end_ms: u64,
+    #[serde(rename = "gap_max_end_ms", default)]
+    pub longest_gap_ended_at_ms: u64,
     /// Datagrams whose reply was duplicated.
     #[serde(rename = "doubled", default)]
     pub duplicated: u64,
@@ -69,11 +76,11 @@ pub struct ProbeFlow {
     #[serde(rename = "overtaken", default)]
     pub reordered: u64,
     /// Datagrams whose reply arrived after they were counted as lost.
-    #[serde(default)]
-    pub late: u64,
+    #[serde(rename = "late", default)]
+    pub late_replies: u64,
     /// The last error that broke the connection or prevented connecting.
-    #[serde(default)]
-    pub problem: Option<String>,
+    #[serde(rename = "problem", default)]
+    pub last_error: Option<String>,
 }
 
 /// Counters of `tidegate probe server` since it started.
@@ -82,19 +89,25 @@ pub struct ProbeServerStats {
     /// Software version of the probe server.
     pub version: String,
     /// Listen address, for both TCP and UDP.
-    pub listen: String,
+    #[serde(rename = "listen")]
+    pub listen_address: String,
     /// Currently open connections.
-    pub connections: u64,
+    #[serde(rename = "connections")]
+    pub open_connections: u64,
     /// Connections closed immediately because the connection limit was reached.
     pub refused_connections: u64,
     /// Chunks echoed over TCP.
-    pub chunks: u64,
+    #[serde(rename = "chunks")]
+    pub echoed_tcp_chunks: u64,
     /// Datagrams echoed over UDP.
-    pub datagrams: u64,
+    #[serde(rename = "datagrams")]
+    pub echoed_udp_datagrams: u64,
     /// Messages that did not come from a probe client and got no reply.
-    pub ignored: u64,
+    #[serde(rename = "ignored")]
+    pub ignored_messages: u64,
     /// Ports that the policy should deny.
-    pub denied: Vec<DeniedPortStats>,
+    #[serde(rename = "denied")]
+    pub denied_ports: Vec<DeniedPortStats>,
 }
 
 /// Traffic seen on a TCP and UDP port that the policy should deny.
@@ -102,5 +115,6 @@ pub struct ProbeServerStats {
 pub struct DeniedPortStats {
     pub port: u16,
     /// Datagrams and connections that reached the port, from any sender.
-    pub seen: u64,
+    #[serde(rename = "seen")]
+    pub datagrams_and_connections: u64,
 }

@@ -48,7 +48,8 @@ pub enum ReadinessIssue {
     #[serde(rename = "own_address")]
     AddressAssignedLocally { address: String },
     /// A monitored neighbour is unreachable.
-    NoNeighbour { address: String },
+    #[serde(rename = "no_neighbour")]
+    MonitoredNeighbourUnreachable { address: String },
     /// A monitored route is missing or has no usable next hop.
     NoMonitoredRoute { prefix: String },
     /// Another node has a route through a zone, and this node does not.
@@ -59,22 +60,26 @@ pub enum ReadinessIssue {
         /// The zone of the unreachable hosts.
         zone: String,
         /// Number of affected sessions.
-        sessions: u64,
+        #[serde(rename = "sessions")]
+        affected_sessions: u64,
         /// An example of an unreachable host.
-        host: String,
+        #[serde(rename = "host")]
+        example_host: String,
     },
     /// The node has no source port range for new NAT connections yet.
     NoNatPorts,
     /// The VPN gateway that the policy configures, or a part of it, is not running.
-    NoGateway,
+    #[serde(rename = "no_gateway")]
+    VpnGatewayNotRunning,
     /// The node lacks the sessions of another node, because that node is unreachable but still serves a
     /// redundancy group.
-    NoSessions,
+    #[serde(rename = "no_sessions")]
+    PeerSessionsMissing,
     /// The cluster's current policy is not active on the node.
     OldPolicy,
     /// The Raft store has failed, so the node receives no further updates.
     #[serde(rename = "no_store")]
-    StoreFailed,
+    RaftStoreFailed,
     /// A monitor has recovered from a recent failure, but the hold-down time (`hold_s`) has not expired.
     #[serde(rename = "failed_lately")]
     MonitorHoldDown,
@@ -85,7 +90,7 @@ pub enum ReadinessIssue {
     Drained,
     /// The node cannot serve any of the group's virtual addresses.
     #[serde(rename = "unable")]
-    CannotServe,
+    CannotServeVirtualAddresses,
     /// An issue that only a newer release knows.
     #[serde(other)]
     Other,
@@ -135,10 +140,10 @@ impl ReadinessIssue {
                 | ReadinessIssue::NotForwarding { .. }
                 | ReadinessIssue::ZoneMismatch { .. }
                 | ReadinessIssue::AddressAssignedLocally { .. }
-                | ReadinessIssue::NoNeighbour { .. }
+                | ReadinessIssue::MonitoredNeighbourUnreachable { .. }
                 | ReadinessIssue::NoMonitoredRoute { .. }
                 | ReadinessIssue::MonitorsFailing { .. }
-                | ReadinessIssue::CannotServe
+                | ReadinessIssue::CannotServeVirtualAddresses
                 | ReadinessIssue::Drained
                 | ReadinessIssue::OldPolicy
         )
@@ -149,7 +154,7 @@ impl ReadinessIssue {
         matches!(
             self,
             ReadinessIssue::NoNatPorts
-                | ReadinessIssue::NoSessions
+                | ReadinessIssue::PeerSessionsMissing
                 | ReadinessIssue::NoPacketsReceived { .. }
                 | ReadinessIssue::MonitorHoldDown
         )
@@ -219,7 +224,7 @@ impl fmt::Display for ReadinessIssue {
                 "virtual address {address} is also assigned to a local interface. The kernel answers for \
                  this address even when the node is a standby. Remove the address with `ip address del`"
             ),
-            ReadinessIssue::NoNeighbour { address } => {
+            ReadinessIssue::MonitoredNeighbourUnreachable { address } => {
                 write!(f, "monitored neighbour {address} is unreachable")
             }
             ReadinessIssue::NoMonitoredRoute { prefix } => {
@@ -232,7 +237,7 @@ impl fmt::Display for ReadinessIssue {
                      such a route"
                 )
             }
-            ReadinessIssue::NoRouteToHosts { zone, sessions, host } => {
+            ReadinessIssue::NoRouteToHosts { zone, affected_sessions: sessions, example_host: host } => {
                 write!(
                     f,
                     "the node has no route to some hosts in zone {zone}, such as {host}. A takeover would \
@@ -243,16 +248,16 @@ impl fmt::Display for ReadinessIssue {
                 "the node cannot create new source NAT connections yet. Each node needs its own range of \
                  source ports, and normally gets one within a minute",
             ),
-            ReadinessIssue::NoGateway => f.write_str(
+            ReadinessIssue::VpnGatewayNotRunning => f.write_str(
                 "the VPN gateway is not running (`tidegate status` on the affected node shows why)",
             ),
-            ReadinessIssue::NoSessions => {
+            ReadinessIssue::PeerSessionsMissing => {
                 f.write_str("firewall sessions from other nodes have not been replicated to the node yet")
             }
             ReadinessIssue::OldPolicy => {
                 f.write_str("the cluster's current policy is not active on the node")
             }
-            ReadinessIssue::StoreFailed => f.write_str(
+            ReadinessIssue::RaftStoreFailed => f.write_str(
                 "the node cannot save cluster data to disk, so it receives no policy updates. Check whether \
                  its disk is full or faulty, then restart its daemon",
             ),
@@ -263,7 +268,7 @@ impl fmt::Display for ReadinessIssue {
             ReadinessIssue::MonitorsFailing { count: 1 } => f.write_str("a monitor is failing"),
             ReadinessIssue::MonitorsFailing { count } => write!(f, "{count} monitors are failing"),
             ReadinessIssue::Drained => f.write_str("the node is drained"),
-            ReadinessIssue::CannotServe => f.write_str(
+            ReadinessIssue::CannotServeVirtualAddresses => f.write_str(
                 "the node cannot serve any of the group's virtual addresses. Check that its node.toml \
                  lists the group's interfaces, and that the addresses are not also configured in Linux \
                  (`ip address`)",
@@ -306,17 +311,20 @@ pub fn describe_issues(issues: &[ReadinessIssue]) -> String {
 pub struct NodeReadiness {
     pub ports: Vec<PortReadiness>,
     /// The node's default routes.
-    pub routes: Vec<ZoneRoute>,
+    #[serde(rename = "routes")]
+    pub default_routes: Vec<ZoneRoute>,
     /// The active policy revision.
     pub policy_revision: Option<u32>,
     /// Issues that apply to every redundancy group.
     #[serde(rename = "lacks")]
     pub issues: Vec<ReadinessIssue>,
     /// All issues for each redundancy group, by group ID.
-    pub groups: BTreeMap<u8, Vec<ReadinessIssue>>,
+    #[serde(rename = "groups")]
+    pub issues_by_group: BTreeMap<u8, Vec<ReadinessIssue>>,
     /// Names of the differences between nodes that an operator has accepted on the reporting node with `node
     /// accept`.
-    pub accepted: Vec<String>,
+    #[serde(rename = "accepted")]
+    pub accepted_differences: Vec<String>,
     /// The node's ability to forward. Older releases do not send this.
     #[serde(default)]
     pub fitness: ForwardingFitness,
@@ -332,7 +340,8 @@ pub enum ForwardingFitness {
     /// An operator has drained the node.
     Drained,
     /// The node is not in sync, or does not have the current policy.
-    Behind,
+    #[serde(rename = "behind")]
+    SessionsOrPolicyStale,
     /// The node has a readiness issue that another node does not have.
     #[serde(rename = "lacking")]
     NotReady,
@@ -347,10 +356,11 @@ pub struct PortReadiness {
     pub port: String,
     pub zone: String,
     /// True if the interface carries traffic.
-    pub up: bool,
+    #[serde(rename = "up")]
+    pub carries_traffic: bool,
     /// True if `up` is false although the link is up. Release 0.4.0 does not send this.
-    #[serde(default)]
-    pub not_forwarding: bool,
+    #[serde(rename = "not_forwarding", default)]
+    pub is_up_but_not_forwarding: bool,
     /// The reason why the interface is down, unless `up` or `not_forwarding` is true. Release 0.4.0 does not
     /// send this.
     #[serde(default)]
@@ -370,8 +380,8 @@ pub struct ZoneRoute {
 pub struct AcceptRequest {
     /// Names of the differences between nodes to accept, such as `way:wan`. If empty, the differences are
     /// only listed.
-    #[serde(default)]
-    pub names: Vec<String>,
+    #[serde(rename = "names", default)]
+    pub difference_names: Vec<String>,
     /// Undo the acceptance, so that the differences count as problems again.
     #[serde(rename = "again", default)]
     pub undo: bool,
@@ -383,7 +393,8 @@ pub struct AcceptReply {
     /// Name of the responding node.
     pub node: String,
     /// Names of the accepted differences.
-    pub accepted: Vec<String>,
+    #[serde(rename = "accepted")]
+    pub accepted_differences: Vec<String>,
     /// Differences that still count as problems.
     #[serde(rename = "open")]
     pub unaccepted: Vec<ReadinessIssue>,
@@ -399,8 +410,8 @@ mod tests {
             |port: &str| ReadinessIssue::NoCarrier { port: port.to_owned(), cause: PortDownCause::Unknown };
         let no_route = |sessions| ReadinessIssue::NoRouteToHosts {
             zone: "wan".to_owned(),
-            sessions,
-            host: "h".to_owned(),
+            affected_sessions: sessions,
+            example_host: "h".to_owned(),
         };
         assert_eq!(
             new_issues_after_failover(

@@ -10,7 +10,8 @@ pub struct RuleHitStats {
     /// First packets that the rule matched.
     pub hits: u64,
     /// Time of the last hit.
-    pub last_unix_s: Option<u64>,
+    #[serde(rename = "last_unix_s")]
+    pub last_hit_unix_s: Option<u64>,
 }
 
 impl RuleHitStats {
@@ -19,7 +20,7 @@ impl RuleHitStats {
         RuleHitStats {
             since_unix_s: self.since_unix_s,
             hits: self.hits.saturating_add(later.hits),
-            last_unix_s: self.last_unix_s.max(later.last_unix_s),
+            last_hit_unix_s: self.last_hit_unix_s.max(later.last_hit_unix_s),
         }
     }
 

@@ -187,7 +187,7 @@ async fn require_get_method(request: Request, next: Next) -> Response {
 }
 
 fn forbidden_response(message: &str) -> (StatusCode, Json<ErrorBody>) {
-    let body = ErrorBody { exit: Exit::Error, message: message.to_owned(), diagnostics: Vec::new() };
+    let body = ErrorBody { exit_code: Exit::Error, message: message.to_owned(), diagnostics: Vec::new() };
     (StatusCode::FORBIDDEN, Json(body))
 }
 

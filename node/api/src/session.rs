@@ -18,9 +18,11 @@ pub struct SessionDetails {
     /// Ingress zone of the reply direction.
     pub to_zone: String,
     /// The rule that permitted the session, as `from/to/name`.
-    pub policy: String,
+    #[serde(rename = "policy")]
+    pub policy_rule: String,
     /// The policy revision that the rule and timeout come from.
-    pub revision: u32,
+    #[serde(rename = "revision")]
+    pub policy_revision: u32,
     /// The matched application, if the rule names one.
     pub application: Option<String>,
     /// Effective idle timeout in seconds; null means `never`.
@@ -42,24 +44,24 @@ pub struct SessionDetails {
     /// The worker whose shard contains the session.
     pub worker: u16,
     /// The node that saw the first packet.
-    #[serde(default)]
-    pub origin: String,
+    #[serde(rename = "origin", default)]
+    pub origin_node: String,
     /// The session owner, which decides when the session expires.
-    #[serde(default)]
-    pub owner: String,
+    #[serde(rename = "owner", default)]
+    pub owner_node: String,
     /// Nodes other than the owner that have a replica. For nodes other than the responding one, this is
     /// inferred from the node being in sync and the session being subject to replication.
-    #[serde(default)]
-    pub replicas: Vec<String>,
+    #[serde(rename = "replicas", default)]
+    pub replica_nodes: Vec<String>,
     /// The egress interfaces to which packets are copied. Present only for a multicast template (J13).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub leaves: Option<Vec<MulticastLeaf>>,
+    #[serde(rename = "leaves", default, skip_serializing_if = "Option::is_none")]
+    pub multicast_leaves: Option<Vec<MulticastLeaf>>,
     /// True if an ALG opened the session, as for an FTP data connection (J12).
-    #[serde(default)]
-    pub resource_manager: bool,
+    #[serde(rename = "resource_manager", default)]
+    pub is_opened_by_alg: bool,
     /// ID of the control session that announced this one; null unless an ALG opened the session.
-    #[serde(default)]
-    pub parent: Option<String>,
+    #[serde(rename = "parent", default)]
+    pub parent_session_id: Option<String>,
 }
 
 /// One egress interface (leaf) of a multicast template, which is the session of a multicast flow. The leaf
@@ -67,11 +69,13 @@ pub struct SessionDetails {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MulticastLeaf {
     /// Name of the egress `[[port]]`.
-    pub port: String,
+    #[serde(rename = "port")]
+    pub egress_port: String,
     /// Egress zone.
     pub zone: String,
     /// The rule that permits the leaf, as `from/to/name`.
-    pub policy: String,
+    #[serde(rename = "policy")]
+    pub policy_rule: String,
     /// The matched application, if the rule names one.
     pub application: Option<String>,
     /// Always -1: a leaf has no timeout of its own.
@@ -88,7 +92,8 @@ pub struct DirectionDetails {
     /// Null if the protocol has no ports.
     pub destination_port: Option<u16>,
     /// Ingress zone.
-    pub zone: String,
+    #[serde(rename = "zone")]
+    pub ingress_zone: String,
     /// The `[[port]]` on which this direction's last packet arrived. If none has arrived yet, the `[[port]]`
     /// on which it is expected.
     pub ingress_port: Option<String>,
@@ -183,13 +188,13 @@ pub struct SessionQuery {
     pub node: Option<String>,
     /// Query only the receiving node's table, including replicas of other nodes' sessions.
     #[arg(skip)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub local: bool,
+    #[serde(rename = "local", skip_serializing_if = "std::ops::Not::not")]
+    pub local_table_only: bool,
     /// Used between nodes: the possible session owners in the requesting node's view, as comma-separated
     /// `node.incarnation` pairs.
     #[arg(skip)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub view: Option<String>,
+    #[serde(rename = "view", skip_serializing_if = "Option::is_none")]
+    pub possible_owners: Option<String>,
     /// Minimum time since the session's first packet, in seconds or as a duration such as 5m or 2h.
     #[arg(long, value_name = "DURATION")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -246,8 +251,8 @@ impl SessionQuery {
         let all = SessionQuery {
             limit: self.limit,
             sort: self.sort.clone(),
-            local: self.local,
-            view: self.view.clone(),
+            local_table_only: self.local_table_only,
+            possible_owners: self.possible_owners.clone(),
             ..SessionQuery::default()
         };
         *self == all
@@ -292,10 +297,11 @@ impl RawSessionListLine {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SessionListEnd {
     /// Number of sessions listed.
-    pub listed: u64,
+    #[serde(rename = "listed")]
+    pub listed_sessions: u64,
     /// With `sort`, the total number of matching sessions. The listing holds the first ones in sort order.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub matched: Option<u64>,
+    #[serde(rename = "matched", default, skip_serializing_if = "Option::is_none")]
+    pub matching_sessions: Option<u64>,
     /// Workers of this node that did not respond. Their sessions are missing.
     pub unanswered_workers: Vec<u16>,
     /// Nodes that did not respond, or whose response was truncated. Their sessions are missing.
@@ -319,28 +325,29 @@ pub struct SessionSummary {
     #[serde(default)]
     pub valid: u64,
     /// TCP sessions whose handshake is not complete.
-    #[serde(default)]
-    pub pending: u64,
+    #[serde(rename = "pending", default)]
+    pub handshake_pending: u64,
     /// Expired sessions whose slots have not been freed yet. They match no packets.
     #[serde(default)]
     pub invalidated: u64,
     /// Sessions that the active policy denies. Their packets are dropped, and they are removed within a
     /// second.
-    #[serde(default)]
-    pub in_drop: u64,
+    #[serde(rename = "in_drop", default)]
+    pub denied_by_policy: u64,
     /// Live sessions without a timeout (F6).
     #[serde(rename = "never", default)]
     pub without_timeout: u64,
     /// Sessions since startup that got a timeout of 2764800 s (32 days) instead of `never`, because the limit
     /// on sessions without a timeout was reached (F6).
-    #[serde(default)]
-    pub never_capped: u64,
+    #[serde(rename = "never_capped", default)]
+    pub infinite_timeouts_capped: u64,
     /// Per-node counts.
     #[serde(default)]
     pub nodes: Vec<NodeSummary>,
     /// Capacity of the session table (J14). In a cluster, every node stores every session, so this is the
     /// capacity of the smallest table.
-    pub maximum: u64,
+    #[serde(rename = "maximum")]
+    pub table_capacity: u64,
     /// Sessions in the table. In a cluster, each session is counted once.
     pub in_use: u64,
     /// Replicas, summed over all nodes.
@@ -348,8 +355,8 @@ pub struct SessionSummary {
     pub replicas: u64,
     /// Sessions that match the filters, if any were given. `by_protocol` and `by_state` then count only
     /// these.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub matching: Option<u64>,
+    #[serde(rename = "matching", default, skip_serializing_if = "Option::is_none")]
+    pub matching_sessions: Option<u64>,
     /// Sessions in the table by protocol.
     pub by_protocol: std::collections::BTreeMap<String, u64>,
     /// Sessions in the table by state.
@@ -357,9 +364,11 @@ pub struct SessionSummary {
     /// Sessions created since startup.
     pub created: u64,
     /// New sessions refused because the table was full (J14).
-    pub failed: u64,
+    #[serde(rename = "failed")]
+    pub refused_table_full: u64,
     /// Sessions ended since startup, by cause.
-    pub ended: std::collections::BTreeMap<String, u64>,
+    #[serde(rename = "ended")]
+    pub ended_by_cause: std::collections::BTreeMap<String, u64>,
     /// Workers of this node that did not respond. Their counts are missing.
     pub unanswered_workers: Vec<u16>,
     /// Nodes that did not respond. Their counts are missing.
@@ -372,7 +381,8 @@ pub struct SessionSummary {
 pub struct NodeSummary {
     pub node: String,
     pub node_id: u16,
-    pub maximum: u64,
+    #[serde(rename = "maximum")]
+    pub table_capacity: u64,
     /// Session slots in use, including replicas.
     pub in_use: u64,
     /// The part of `in_use` that is replicas.
@@ -381,17 +391,20 @@ pub struct NodeSummary {
     pub unicast: u64,
     pub multicast: u64,
     pub valid: u64,
-    pub pending: u64,
+    #[serde(rename = "pending")]
+    pub handshake_pending: u64,
     pub invalidated: u64,
-    pub in_drop: u64,
-    pub failed: u64,
+    #[serde(rename = "in_drop")]
+    pub denied_by_policy: u64,
+    #[serde(rename = "failed")]
+    pub refused_table_full: u64,
     pub created: u64,
     /// Live sessions that the policy excludes from replication.
     #[serde(rename = "kept_by_policy", default, skip_serializing_if = "Option::is_none")]
     pub excluded_by_policy: Option<u64>,
     /// Live sessions that are too young to be replicated (`min_age_s`).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub too_young: Option<u64>,
+    #[serde(rename = "too_young", default, skip_serializing_if = "Option::is_none")]
+    pub too_young_to_replicate: Option<u64>,
 }
 
 /// Request of `session clear`.
@@ -401,15 +414,15 @@ pub struct ClearRequest {
     #[serde(default)]
     pub query: SessionQuery,
     /// Confirms that all sessions are to be cleared. Required if there is no filter.
-    #[serde(default)]
-    pub all: bool,
+    #[serde(rename = "all", default)]
+    pub confirm_clear_all: bool,
     /// Only count the matching sessions, and check whether the operator's own connection is among them.
     #[serde(default)]
     pub preview: bool,
     /// The operator's own connection, from `SSH_CONNECTION`: client address, client port, server address and
     /// server port.
-    #[serde(default)]
-    pub own_connection: Option<[String; 4]>,
+    #[serde(rename = "own_connection", default)]
+    pub operator_ssh_connection: Option<[String; 4]>,
 }
 
 /// Response of `session clear`.
@@ -421,8 +434,8 @@ pub struct ClearReply {
     #[serde(default)]
     pub nodes: Vec<NodeClearCount>,
     /// With `preview`, the session of the operator's own connection, if it would be cleared.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub own_connection: Option<Box<SessionDetails>>,
+    #[serde(rename = "own_connection", default, skip_serializing_if = "Option::is_none")]
+    pub operator_ssh_session: Option<Box<SessionDetails>>,
     /// Workers of this node that did not respond. Their sessions may still exist.
     pub unanswered_workers: Vec<u16>,
     /// Nodes that did not respond. Their sessions may still exist.

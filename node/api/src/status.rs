@@ -26,8 +26,8 @@ pub struct Status {
     #[serde(default)]
     pub sync: Option<super::SyncStatus>,
     /// Reports whether the cluster survives the loss of any one member; null on a standalone node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failover: Option<super::RedundancyStatus>,
+    #[serde(rename = "failover", default, skip_serializing_if = "Option::is_none")]
+    pub redundancy: Option<super::RedundancyStatus>,
     /// The active node and the standby of each redundancy group, as far as this member knows.
     #[serde(default)]
     pub groups: Vec<GroupSummary>,
@@ -52,7 +52,8 @@ pub struct Status {
     /// State of the netlink mirror of the kernel's routing and neighbour tables.
     pub routes: RouteStatus,
     /// All current problems. Empty if the node is healthy.
-    pub degraded: Vec<String>,
+    #[serde(rename = "degraded")]
+    pub degraded_reasons: Vec<String>,
     /// Notices for the operator that do not make the node degraded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
@@ -63,9 +64,11 @@ pub struct Status {
 pub struct GroupSummary {
     pub id: u8,
     /// Name of the active node; null: the group has none, or this member does not know which node it is.
-    pub active: Option<String>,
+    #[serde(rename = "active")]
+    pub active_node: Option<String>,
     /// Name of the node that would take over next; null: no node could.
-    pub standby: Option<String>,
+    #[serde(rename = "standby")]
+    pub standby_node: Option<String>,
 }
 
 /// Session table usage, in sessions.
@@ -131,8 +134,8 @@ pub struct RouteStatus {
     /// Number of times that the mirror lost events and reread all tables.
     pub resyncs: u64,
     /// Descriptions of routes and routing rules that the dataplane does not support.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub notes: Vec<String>,
+    #[serde(rename = "notes", default, skip_serializing_if = "Vec::is_empty")]
+    pub unsupported_route_notes: Vec<String>,
     /// The error that currently keeps the mirror from tracking the kernel.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -146,7 +149,8 @@ pub struct PortDetails {
     pub id: u8,
     pub zone: String,
     /// The configured selector for the Linux interface.
-    pub select: String,
+    #[serde(rename = "select")]
+    pub interface_selector: String,
     /// Name of the matching Linux interface, if there is one.
     pub interface: Option<String>,
     pub ifindex: Option<u32>,
@@ -156,8 +160,8 @@ pub struct PortDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// True if the link is up and the interface does not forward; `problem` names the symptom.
-    #[serde(default)]
-    pub not_forwarding: bool,
+    #[serde(rename = "not_forwarding", default)]
+    pub is_up_but_not_forwarding: bool,
     /// `native` or `generic`; null while the interface is not open.
     #[serde(default)]
     pub xdp_mode: Option<XdpMode>,
@@ -169,7 +173,7 @@ pub struct PortDetails {
     pub note: Option<String>,
     /// True if established sessions can use the XDP fast path on this interface.
     #[serde(rename = "express", default)]
-    pub fastpath: bool,
+    pub is_fastpath_available: bool,
     /// The reason why the fast path is unavailable.
     #[serde(rename = "no_express", default, skip_serializing_if = "Option::is_none")]
     pub no_fastpath_reason: Option<String>,
@@ -180,9 +184,11 @@ pub struct PortDetails {
     /// Number of interface queues to which AF_XDP sockets are bound.
     pub queues: u16,
     /// True if frames may arrive with partial checksums.
-    pub partial_checksums: bool,
+    #[serde(rename = "partial_checksums")]
+    pub may_receive_partial_checksums: bool,
     /// Number of times that the interface was opened.
-    pub opened: u64,
+    #[serde(rename = "opened")]
+    pub times_opened: u64,
     pub rx_packets: u64,
     pub rx_bytes: u64,
     pub tx_packets: u64,
@@ -194,7 +200,7 @@ pub struct PortDetails {
 impl PortDetails {
     /// Returns true if the interface is up and shows no symptom of not forwarding.
     pub fn carries_traffic(&self) -> bool {
-        self.state == PortState::Up && !self.not_forwarding
+        self.state == PortState::Up && !self.is_up_but_not_forwarding
     }
 }
 

@@ -16,39 +16,40 @@ pub struct SyncStatus {
     pub in_sync: bool,
     /// The reason why the node is not in sync: `start`, `paused` (the daemon stalled) or `cut_off`
     /// (partitioned).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub waiting: Option<String>,
+    #[serde(rename = "waiting", default, skip_serializing_if = "Option::is_none")]
+    pub out_of_sync_cause: Option<String>,
     /// In-sync peers that have not yet sent all their sessions.
-    #[serde(default)]
-    pub missing: Vec<String>,
+    #[serde(rename = "missing", default)]
+    pub awaited_peers: Vec<String>,
     /// True if the session table has no free slots for replicas.
     #[serde(rename = "no_room", default)]
     pub is_table_full: bool,
     /// Number of times that this process stalled for longer than the failure detection time.
-    #[serde(default)]
-    pub pauses: u64,
+    #[serde(rename = "pauses", default)]
+    pub stall_count: u64,
     /// Workers that have suspended ageing after a stall, until they receive the updates that they missed.
-    #[serde(default)]
-    pub workers_held: u16,
+    #[serde(rename = "workers_held", default)]
+    pub workers_with_ageing_suspended: u16,
     /// Idle sessions whose expiry is waiting for peers to answer an idle query, which asks whether they have
     /// seen more recent packets.
     #[serde(rename = "asking", default)]
     pub awaiting_idle_query: u64,
     /// Packets that arrived before their session was replicated, and are queued until it arrives.
-    #[serde(default)]
-    pub parked_packets: u64,
+    #[serde(rename = "parked_packets", default)]
+    pub packets_awaiting_session: u64,
     /// First packets that are held until peers acknowledge their session (`setup_ack`).
-    #[serde(default)]
-    pub held_packets: u64,
+    #[serde(rename = "held_packets", default)]
+    pub packets_awaiting_setup_ack: u64,
     /// Outcomes of the packets that waited as `parked_packets` or `held_packets` since startup, named as in
     /// `tidegate_waiting_packets_total`.
-    #[serde(default)]
-    pub waited_packets: BTreeMap<String, u64>,
+    #[serde(rename = "waited_packets", default)]
+    pub waited_packets_by_outcome: BTreeMap<String, u64>,
     /// Time needed to detect a dead node, in milliseconds.
-    #[serde(default)]
-    pub detection_ms: u32,
+    #[serde(rename = "detection_ms", default)]
+    pub failure_detection_ms: u32,
     /// This node's view of which nodes are alive and in sync, including itself.
-    pub view: Vec<ViewNode>,
+    #[serde(rename = "view")]
+    pub membership_view: Vec<ViewNode>,
     /// All other members except witnesses.
     pub peers: Vec<SyncPeer>,
     /// The engines' replication counters, by name.
@@ -103,8 +104,8 @@ impl SyncStatus {
             "not in sync: this node's session table has no free slots for the sessions of other nodes (see \
              `table.capacity`)"
                 .to_owned()
-        } else if self.missing.is_empty() {
-            let reason = match self.waiting.as_deref() {
+        } else if self.awaited_peers.is_empty() {
+            let reason = match self.out_of_sync_cause.as_deref() {
                 Some("paused") => {
                     "the daemon on this node stalled, and may have missed session updates from other nodes"
                 }
@@ -119,7 +120,7 @@ impl SyncStatus {
             };
             format!("not in sync: {reason}")
         } else {
-            format!("not in sync: waiting for sessions from {}", self.missing.join(", "))
+            format!("not in sync: waiting for sessions from {}", self.awaited_peers.join(", "))
         })
     }
 }
@@ -152,18 +153,22 @@ pub struct SyncPeer {
     #[serde(rename = "boot")]
     pub incarnation: Option<u32>,
     /// Heartbeat state: `unknown`, `one_way`, `hung`, `alive` or `silent`.
-    pub heartbeat: String,
+    #[serde(rename = "heartbeat")]
+    pub heartbeat_state: String,
     /// True if this node does not receive the peer's heartbeats, but a third node does.
-    pub indirect: bool,
+    #[serde(rename = "indirect")]
+    pub is_seen_only_indirectly: bool,
     /// Age of the peer's latest heartbeat in milliseconds; null if none has arrived.
     pub last_heartbeat_age_ms: Option<u64>,
     /// True if the peer reported that it has no capacity for this node's sessions.
     #[serde(rename = "has_no_room")]
     pub is_table_full: bool,
     /// True if all sessions that the peer owns have been received.
-    pub caught_up: bool,
+    #[serde(rename = "caught_up")]
+    pub all_sessions_received: bool,
     /// Session updates not yet sent to the peer.
-    pub lag_entries: u64,
+    #[serde(rename = "lag_entries")]
+    pub unsent_session_updates: u64,
     /// Bytes encoded for the peer and not yet acknowledged.
     pub pending_bytes: u64,
     /// Batches that the peer has not yet acknowledged.
@@ -177,7 +182,8 @@ pub struct SyncPeer {
     /// Number of resyncs, by reason.
     pub resyncs_by_reason: BTreeMap<String, u64>,
     /// Records from the peer that were rejected, by reason.
-    pub refused_by_reason: BTreeMap<String, u64>,
+    #[serde(rename = "refused_by_reason")]
+    pub rejected_records_by_reason: BTreeMap<String, u64>,
     /// Sessions sent in the current outgoing resync; null if none is in progress.
     pub resync_sent_sessions: Option<u64>,
     /// True while a resync from the peer is being received.
@@ -187,8 +193,8 @@ pub struct SyncPeer {
     #[serde(default)]
     pub address: Option<String>,
     /// The reason why the peer is unreachable.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
+    #[serde(rename = "problem", default, skip_serializing_if = "Option::is_none")]
+    pub unreachable_reason: Option<String>,
     /// Round-trip time in microseconds.
     #[serde(default)]
     pub rtt_us: Option<u64>,
@@ -209,14 +215,16 @@ pub struct ResyncResponse {
     /// Peers with which a resync has started.
     pub peers: Vec<String>,
     /// Peers that are not connected. They resync when they connect.
-    pub unconnected: Vec<String>,
+    #[serde(rename = "unconnected")]
+    pub unconnected_peers: Vec<String>,
 }
 
 /// Response of `session verify`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VerifyResponse {
     /// True if all responding nodes have the same sessions.
-    pub agree: bool,
+    #[serde(rename = "agree")]
+    pub all_nodes_agree: bool,
     /// Session count of each responding node.
     pub nodes: Vec<VerifiedNode>,
     /// Sessions that differ between nodes, up to a limit.
@@ -224,7 +232,8 @@ pub struct VerifyResponse {
     /// Number of hash buckets that differ. If there are many, `differing` does not cover them all.
     pub differing_buckets: u32,
     /// Number of comparison rounds. The comparison is repeated to let in-flight updates arrive.
-    pub rounds: u32,
+    #[serde(rename = "rounds")]
+    pub comparison_rounds: u32,
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
@@ -244,7 +253,8 @@ pub struct DifferingSession {
     /// Nodes that do not have the session.
     pub missing_on: Vec<String>,
     /// For each differing field, its value on each node that has the session.
-    pub fields: BTreeMap<String, BTreeMap<String, String>>,
+    #[serde(rename = "fields")]
+    pub values_by_field_and_node: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 /// A node that did not respond to a request.
@@ -253,7 +263,8 @@ pub struct UnansweredNode {
     pub node: String,
     pub node_id: u16,
     /// The reason for the failure.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
 /// One node's session table digests, for `session verify`.
@@ -270,13 +281,14 @@ pub struct BucketSessions {
     pub sessions: BTreeMap<String, BTreeMap<String, String>>,
     /// IDs of sessions that are still in this node's table but, as far as the node knows, idle past their
     /// timeout.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub idle: BTreeSet<String>,
+    #[serde(rename = "idle", default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub idle_expired_session_ids: BTreeSet<String>,
 }
 
 /// Request for the sessions in one digest bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BucketQuery {
     /// Bucket index.
-    pub number: usize,
+    #[serde(rename = "number")]
+    pub bucket_index: usize,
 }

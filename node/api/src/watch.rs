@@ -9,10 +9,11 @@ pub enum WatchLine {
     /// The first line. Every event from now on is reported.
     Watching {
         /// The queried node.
-        node: String,
+        #[serde(rename = "node")]
+        queried_node: String,
         /// All nodes whose sessions are reported.
-        #[serde(default)]
-        nodes: Vec<String>,
+        #[serde(rename = "nodes", default)]
+        watched_nodes: Vec<String>,
         /// Workers that did not respond. Their sessions are not reported.
         unanswered_workers: Vec<u16>,
         /// Nodes that did not respond. They are retried.
@@ -36,16 +37,18 @@ pub enum WatchLine {
     /// Events are missing at this point in the stream, because they occurred faster than they were read. For
     /// events that a worker skipped, `count` also includes those that do not match the filters.
     #[serde(rename = "left_out")]
-    Omitted { count: u64 },
+    EventsOmitted { count: u64 },
 }
 
 /// The participants of a cluster-wide stream, as reported in [`WatchLine::Watching`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WatchParticipants {
     /// The queried node.
-    pub node: String,
+    #[serde(rename = "node")]
+    pub queried_node: String,
     /// All nodes that contribute to the stream.
-    pub nodes: Vec<String>,
+    #[serde(rename = "nodes")]
+    pub watched_nodes: Vec<String>,
     /// Workers of the queried node that did not respond and do not contribute.
     pub unanswered_workers: Vec<u16>,
     /// Nodes that did not respond. They are retried.
@@ -60,8 +63,8 @@ pub struct FlowRecord {
     /// The node that recorded the event.
     pub node: String,
     /// Session ID; null for a denied flow.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
+    #[serde(rename = "id", default, skip_serializing_if = "Option::is_none")]
+    pub session_id: Option<String>,
     /// Protocol name or number.
     pub protocol: String,
     pub protocol_number: u8,
@@ -73,8 +76,8 @@ pub struct FlowRecord {
     pub previous_state: Option<String>,
     /// The reason why the session ended: `aged`, `closed`, `reset`, `cleared`, `denied`, `superseded`
     /// (replaced by another session with the same tuple), ...
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
+    #[serde(rename = "reason", default, skip_serializing_if = "Option::is_none")]
+    pub end_reason: Option<String>,
     pub source: String,
     /// Source port, or the identifier of an ICMP query.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -105,13 +108,14 @@ pub struct FlowRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress_port: Option<String>,
     /// The matched rule, as `from/to/name`, or `default`.
-    pub policy: String,
+    #[serde(rename = "policy")]
+    pub policy_rule: String,
     /// The matched application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub application: Option<String>,
     /// The policy revision that the rule and timeout come from.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub revision: Option<u32>,
+    #[serde(rename = "revision", default, skip_serializing_if = "Option::is_none")]
+    pub policy_revision: Option<u32>,
     /// Time of the session's first packet (RFC 3339, UTC).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<String>,

@@ -31,11 +31,14 @@ struct NewPeer {
     public_key: String,
     addresses: Vec<IpAddr>,
     /// The `[[wireguard.peer]]` table for the policy.
-    table: String,
+    #[serde(rename = "table")]
+    policy_toml_table: String,
     /// The peer's WireGuard configuration file.
-    file: String,
+    #[serde(rename = "file")]
+    wireguard_config_text: String,
     /// The policy revision that contains the peer; `None` if nothing was applied.
-    revision: Option<u32>,
+    #[serde(rename = "revision")]
+    policy_revision: Option<u32>,
 }
 
 pub(super) async fn run(
@@ -57,15 +60,22 @@ pub(super) async fn run(
     if args.apply {
         require_confirmed_revision(client, active_policy.revision).await?;
         let (file, base) = (format!("gateway add-peer {}", args.name), Some(active_policy.revision));
-        let request = ApplyRequest { file, text, base, dry_run: false, confirm_within_ms: None, yes };
+        let request = ApplyRequest {
+            file,
+            text,
+            expected_active_revision: base,
+            dry_run: false,
+            confirm_within_ms: None,
+            allow_lockout: yes,
+        };
         let applied: PolicyChangeResponse = client.query(request::ApplyPolicy, &request).await?;
-        peer.revision = Some(applied.revision);
+        peer.policy_revision = Some(applied.revision);
         exit = super::apply::warn_nodes_not_enforcing_revision(&applied);
     }
     if output == OutputFormat::Json {
         print_json(&peer)?;
     } else {
-        match peer.revision {
+        match peer.policy_revision {
             Some(revision) => {
                 eprintln!(
                     "Added peer {} in revision {revision}. WireGuard configuration for the peer:\n",
@@ -75,15 +85,15 @@ pub(super) async fn run(
             None => eprintln!(
                 "Nothing has been changed yet. Add this to the policy:\n{}\n\
                  WireGuard configuration for the peer:\n",
-                peer.table
+                peer.policy_toml_table
             ),
         }
-        print(&peer.file)?;
+        print(&peer.wireguard_config_text)?;
     }
     if args.qr || (output != OutputFormat::Json && io::stderr().is_terminal()) {
         eprint!(
             "\n{}",
-            render_qr_code(&peer.file)
+            render_qr_code(&peer.wireguard_config_text)
                 .unwrap_or_else(|| "The configuration is too long for a QR code.\n".to_owned())
         );
     }
@@ -171,9 +181,9 @@ fn generate_peer_and_updated_policy(
             name: args.name.clone(),
             public_key,
             addresses,
-            table,
-            file: file.concat(),
-            revision: None,
+            policy_toml_table: table,
+            wireguard_config_text: file.concat(),
+            policy_revision: None,
         },
         text,
     ))
@@ -271,13 +281,17 @@ dns = "10.0.2.53""#;
         for part in
             ["Address = 10.98.0.1/32, fd98::1/128\n", "Endpoint = 203.0.113.1:51820\n", "DNS = 10.0.2.53\n"]
         {
-            assert!(ann.file.contains(part), "{}", ann.file);
+            assert!(ann.wireguard_config_text.contains(part), "{}", ann.wireguard_config_text);
         }
         assert!(policy.contains(&ann.public_key) && !policy.contains(&SecretKey([16; 32]).reveal_base64()));
         assert!(add_test_peer(&policy, "ann", 32).err().unwrap().contains("is already defined"));
         assert!(add_test_peer(&policy, "a\"\nb", 32).err().unwrap().contains("is not a valid name"));
         let (bob, policy) = add_test_peer(&policy, "bob", 32).unwrap();
-        assert!(bob.file.contains("Address = 10.98.0.2/32, fd98::2/128\n"), "{}", bob.file);
+        assert!(
+            bob.wireguard_config_text.contains("Address = 10.98.0.2/32, fd98::2/128\n"),
+            "{}",
+            bob.wireguard_config_text
+        );
         assert!(add_test_peer(&policy, "cy", 48).err().unwrap().contains("10.98.0.0/30 has no free address"));
     }
 
@@ -312,7 +326,11 @@ dns = "10.0.2.53""#;
             (rule("[\"10.98.0.0/30\", \"fd00::/8\"]", "\"any\""), "10.98.0.1/32, fd98::1/128"),
         ] {
             let (peer, _) = add_test_peer(&format!("{POLICY}\n{tables}"), "ann", 16).unwrap();
-            assert!(peer.file.contains(&format!("Address = {expected}\n")), "{tables}{}", peer.file);
+            assert!(
+                peer.wireguard_config_text.contains(&format!("Address = {expected}\n")),
+                "{tables}{}",
+                peer.wireguard_config_text
+            );
         }
     }
 }

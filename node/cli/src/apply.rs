@@ -43,8 +43,14 @@ pub(super) async fn run_apply(
     let ApplyArgs { file, dry_run, watch_duration, confirm_within, base_revision, yes } = args;
     let (file, text) = read_valid_policy(file, "is not a valid policy; nothing was changed")?;
     let confirm_within_ms = to_millis(confirm_within);
-    let request =
-        ApplyRequest { file, text: text.clone(), base: base_revision, dry_run, confirm_within_ms, yes };
+    let request = ApplyRequest {
+        file,
+        text: text.clone(),
+        expected_active_revision: base_revision,
+        dry_run,
+        confirm_within_ms,
+        allow_lockout: yes,
+    };
     let mut applied: PolicyChangeResponse = client.query(request::ApplyPolicy, &request).await?;
     print_warnings(&applied.warnings, Some(&text));
     let Some(watch_duration) = watch_duration else {
@@ -57,7 +63,7 @@ pub(super) async fn run_apply(
     let (watched, result) = candidate::evaluate_on_live_traffic(client, &candidate, watch_duration).await?;
     match output {
         OutputFormat::Json => {
-            applied.watched = Some(watched);
+            applied.watched_flows = Some(watched);
             print_json(&applied)?;
         }
         _ => eprint!("{}", candidate::describe_candidate_denials(&watched)),
@@ -73,7 +79,12 @@ pub(super) async fn run_rollback(
     base: Option<u32>,
     yes: bool,
 ) -> CommandResult {
-    let request = RollbackRequest { revision, base, confirm_within_ms: to_millis(confirm_within), yes };
+    let request = RollbackRequest {
+        revision,
+        expected_active_revision: base,
+        confirm_within_ms: to_millis(confirm_within),
+        allow_lockout: yes,
+    };
     let applied: PolicyChangeResponse = client.query(request::RollBackPolicy, &request).await?;
     print_warnings(&applied.warnings, None);
     print_policy_change_outcome(output, &applied, &format!("rollback to revision {revision}"))
@@ -104,7 +115,10 @@ fn print_policy_change_outcome(
         print(applied.diff.as_deref().unwrap_or_default())?;
         let verdict = if applied.unchanged { "no changes" } else { "the policy can be applied" };
         eprintln!("dry run against active revision {}: {verdict}", applied.revision);
-        applied.effect.iter().for_each(|effect| eprint!("{}", describe_effect_on_sessions(effect)));
+        applied
+            .effect_on_sessions
+            .iter()
+            .for_each(|effect| eprint!("{}", describe_effect_on_sessions(effect)));
     } else {
         print(&(format_truncated_diff(applied) + &describe_applied_revision(applied, action)))?;
     }
@@ -114,7 +128,7 @@ fn print_policy_change_outcome(
 /// Reports on stderr the nodes that do not enforce the revision yet. Returns `Exit::Degraded` if any of them
 /// is connected.
 pub(super) fn warn_nodes_not_enforcing_revision(applied: &PolicyChangeResponse) -> Exit {
-    for n in applied.nodes.iter().filter(|n| !n.enforced) {
+    for n in applied.nodes.iter().filter(|n| !n.enforces_revision) {
         let reason = n.problem.as_deref().unwrap_or("no answer");
         match n.connected {
             true => eprintln!(
@@ -129,7 +143,7 @@ pub(super) fn warn_nodes_not_enforcing_revision(applied: &PolicyChangeResponse) 
             ),
         }
     }
-    let has_lagging_node = applied.nodes.iter().any(|n| n.connected && !n.enforced);
+    let has_lagging_node = applied.nodes.iter().any(|n| n.connected && !n.enforces_revision);
     if has_lagging_node { Exit::Degraded } else { Exit::Ok }
 }
 
@@ -148,7 +162,9 @@ fn format_truncated_diff(applied: &PolicyChangeResponse) -> String {
 }
 
 fn describe_effect_on_sessions(effect: &PolicyEffect) -> String {
-    let PolicyEffect { sessions, closed_sessions, by_rule, unmatchable_rules, .. } = effect;
+    let PolicyEffect {
+        sessions, closed_sessions, closed_sessions_by_rule: by_rule, unmatchable_rules, ..
+    } = effect;
     let unmatchable_note = match unmatchable_rules {
         0 => String::new(),
         1 => "1 rule can never match any traffic (see the warnings above)\n".to_owned(),
@@ -165,7 +181,7 @@ fn describe_applied_revision(applied: &PolicyChangeResponse, action: &str) -> St
         true => format!("unchanged: revision {} is already active\n", applied.revision),
         false => format!("revision {} is active ({action})\n", applied.revision),
     };
-    for n in applied.nodes.iter().filter(|n| n.enforced) {
+    for n in applied.nodes.iter().filter(|n| n.enforces_revision) {
         text.push_str(&format!("node {} is enforcing this revision\n", n.node));
     }
     if let Some(remaining_s) = applied.confirm_within_s {
@@ -178,7 +194,7 @@ pub(super) async fn run_history(client: &ControlClient, output: OutputFormat) ->
     let history: PolicyHistory = client.get(request::PolicyHistory).await?;
     if output == OutputFormat::Json {
         print_json(&history)?;
-        warn_if_output_stale(history.current);
+        warn_if_output_stale(history.is_up_to_date);
         return Ok(Exit::Ok);
     }
     let wide = output == OutputFormat::Wide;
@@ -197,17 +213,23 @@ pub(super) async fn run_history(client: &ControlClient, output: OutputFormat) ->
                 (false, "expired") => "not confirmed in time".to_owned(),
                 (false, confirmation_state) => confirmation_state.to_owned(),
             };
-            let source = r.rollback_to.map_or(r.source.clone(), |to| format!("rollback to {to}"));
-            let mut row =
-                vec![r.revision.to_string(), state, source, r.at.clone(), r.by.clone(), r.via.clone()];
+            let source = r.rollback_to.map_or(r.change_kind.clone(), |to| format!("rollback to {to}"));
+            let mut row = vec![
+                r.revision.to_string(),
+                state,
+                source,
+                r.changed_at.clone(),
+                r.changed_by.clone(),
+                r.via_node.clone(),
+            ];
             if wide {
                 let text_state = if r.text_kept { "stored" } else { "pruned" };
-                row.extend([r.bytes.to_string(), text_state.to_owned(), r.sha256.clone()]);
+                row.extend([r.text_size_bytes.to_string(), text_state.to_owned(), r.sha256.clone()]);
             }
             row
         }),
     )?;
-    warn_if_output_stale(history.current);
+    warn_if_output_stale(history.is_up_to_date);
     Ok(Exit::Ok)
 }
 

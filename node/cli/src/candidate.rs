@@ -54,7 +54,7 @@ async fn collect_verdicts(
                 );
                 unanswered_nodes.iter().for_each(warn_node_lost);
             }
-            CandidateLine::Refused { rule, by: denied_by, flow } => {
+            CandidateLine::FlowWouldBeDenied { permitting_rule: rule, denying_rule: denied_by, flow } => {
                 eprintln!("{}", describe_denied_flow(&rule, &denied_by, &flow))
             }
             CandidateLine::Evaluated(flows) => watched.add_later_interval(flows),
@@ -70,7 +70,7 @@ async fn collect_verdicts(
 fn warn_node_lost(node: &UnansweredNode) {
     eprintln!(
         "tidegate: node {} is not responding ({}). The dry run will miss new connections through that node",
-        node.node, node.why
+        node.node, node.reason
     );
 }
 
@@ -88,14 +88,16 @@ fn describe_denied_flow(rule: &str, denied_by: &str, flow: &FlowRecord) -> Strin
 
 /// Formats how many new flows the candidate policy would have denied, in total and per active rule.
 pub(super) fn describe_candidate_denials(watched: &WatchedFlows) -> String {
-    let mut text =
-        format!("this policy would have denied {} of {} new flows\n", watched.refused, watched.flows);
-    text.push_str(&format_denials_per_rule(&watched.by_rule));
-    if watched.omitted > 0 {
+    let mut text = format!(
+        "this policy would have denied {} of {} new flows\n",
+        watched.denied_flows, watched.evaluated_flows
+    );
+    text.push_str(&format_denials_per_rule(&watched.denied_flows_by_rule));
+    if watched.skipped_events > 0 {
         text.push_str(&format!(
             "these counts may be too low: the dry run could not keep up with the traffic, and skipped up to \
              {} connections\n",
-            watched.omitted
+            watched.skipped_events
         ));
     }
     text

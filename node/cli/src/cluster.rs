@@ -28,7 +28,7 @@ pub(super) async fn run(
 ) -> CommandResult {
     match command {
         ClusterCommand::Init { name, node, addresses } => {
-            let request = InitRequest { name, node, addresses };
+            let request = InitRequest { cluster_name: name, node, addresses };
             let joined: JoinResponse = client.query(request::InitCluster, &request).await?;
             print_join_response(output, &joined, "created")
         }
@@ -42,7 +42,7 @@ pub(super) async fn run(
         }
         ClusterCommand::Token(TokenCommand::List) => run_token_list(client, output).await,
         ClusterCommand::Token(TokenCommand::Revoke { id }) => {
-            let EmptyBody {} = client.query(request::RevokeToken, &RevokeRequest { id }).await?;
+            let EmptyBody {} = client.query(request::RevokeToken, &RevokeRequest { id_or_token: id }).await?;
             print_as_json_or_text(output, &EmptyBody {}, |_| "token revoked\n".to_owned())?;
             Ok(Exit::Ok)
         }
@@ -137,7 +137,7 @@ async fn run_token_list(client: &ControlClient, output: OutputFormat) -> Command
             }),
         )
     })?;
-    warn_if_output_stale(list.current);
+    warn_if_output_stale(list.is_up_to_date);
     Ok(Exit::Ok)
 }
 
@@ -147,26 +147,32 @@ async fn run_history(client: &ControlClient, output: OutputFormat, ageing: bool)
         OutputFormat::Json => print_json(&history)?,
         _ if ageing => print_table(
             &["EPOCH", "TIME", "AGEING", "NODE", "CAUSE"],
-            history.ageing.iter().map(|e| {
+            history.ageing_epochs.iter().map(|e| {
                 let ageing = if e.aggressive { "aggressive" } else { "normal" };
-                vec![e.epoch.to_string(), e.at.clone(), ageing.to_owned(), e.via.clone(), e.cause.clone()]
+                vec![
+                    e.epoch.to_string(),
+                    e.started_at.clone(),
+                    ageing.to_owned(),
+                    e.proposing_node.clone(),
+                    e.cause.clone(),
+                ]
             }),
         )?,
         _ => print_table(
             &["INDEX", "TIME", "BY", "NODE", "CHANGE", "OUTCOME"],
             history.entries.iter().map(|e| {
                 vec![
-                    e.index.to_string(),
-                    e.at.clone(),
-                    e.by.clone(),
-                    e.via.clone(),
+                    e.raft_log_index.to_string(),
+                    e.requested_at.clone(),
+                    e.requested_by.clone(),
+                    e.receiving_node.clone(),
                     e.description.clone(),
                     e.outcome.clone(),
                 ]
             }),
         )?,
     }
-    warn_if_output_stale(history.current);
+    warn_if_output_stale(history.is_up_to_date);
     Ok(Exit::Ok)
 }
 
@@ -175,7 +181,7 @@ async fn run_remove(client: &ControlClient, output: OutputFormat, yes: bool, nod
     if !yes {
         let preview = RemoveRequest { node: node.clone(), preview: true };
         let RemoveResponse { member, .. } = client.query(request::RemoveMember, &preview).await?;
-        let self_removal_note = match member.this_node {
+        let self_removal_note = match member.is_this_node {
             true => format!(" You are running this command on {} itself.", member.node),
             false => String::new(),
         };
@@ -203,7 +209,7 @@ async fn run_remove_stolen(
     node: String,
 ) -> CommandResult {
     require_yes_or_terminal(yes, "removing a member is permanent")?;
-    let mut request = RemoveStolenRequest { node, preview: false, unreachable_members: None };
+    let mut request = RemoveStolenRequest { node, preview: false, removable_unreachable_ids: None };
     if !yes {
         let preview = RemoveStolenRequest { preview: true, ..request.clone() };
         let RemoveStolenResponse { node, unreachable_members, .. } =
@@ -211,7 +217,8 @@ async fn run_remove_stolen(
         // Pin the request to the stolen node and the unreachable members of the preview, so that no member is
         // removed without the operator's confirmation.
         request.node = node.node_id.to_string();
-        request.unreachable_members = Some(unreachable_members.iter().map(|member| member.node_id).collect());
+        request.removable_unreachable_ids =
+            Some(unreachable_members.iter().map(|member| member.node_id).collect());
         let unreachable_members: Vec<_> =
             unreachable_members.iter().map(|member| member.node.as_str()).collect();
         let unreachable_note = match unreachable_members.is_empty() {
@@ -237,7 +244,13 @@ async fn run_remove_stolen(
     print_as_json_or_text(
         output,
         &removal,
-        |RemoveStolenResponse { node, unreachable_members, new_ca, exposed_secrets, unconfirmed_members }| {
+        |RemoveStolenResponse {
+             node,
+             unreachable_members,
+             replaces_ca: new_ca,
+             exposed_secrets,
+             unconfirmed_members,
+         }| {
             let mut text = format!("{} (ID {}) is locked out", node.node, node.node_id);
             if *new_ca {
                 text.push_str(": the cluster has a new CA");
@@ -301,12 +314,16 @@ async fn run_recover(client: &ControlClient, output: OutputFormat, yes: bool) ->
     )?;
     let recovery: RecoverResponse =
         client.query(request::RecoverCluster, &RecoverRequest { preview: false }).await?;
-    print_as_json_or_text(output, &recovery, |RecoverResponse { generation, node, .. }| {
-        format!(
-            "cluster recovered: node {node} is now the only member; removed members: {fenced}\n\
+    print_as_json_or_text(
+        output,
+        &recovery,
+        |RecoverResponse { recovery_generation: generation, node, .. }| {
+            format!(
+                "cluster recovered: node {node} is now the only member; removed members: {fenced}\n\
              each recovery increases the cluster's generation number, which is now {generation}\n"
-        )
-    })?;
+            )
+        },
+    )?;
     Ok(Exit::Ok)
 }
 

@@ -29,12 +29,12 @@ pub(super) fn status_fields(status: &ClusterStatus) -> Vec<(&'static str, String
             describe_revision(policy_status.enforced_revision)
         ));
     }
-    if let Some(from) = policy_status.fell_back_from {
+    if let Some(from) = policy_status.locally_rolled_back_revision {
         policy.push_str(&format!(" (revision {from} was not confirmed in time)"));
     }
     let connected = status.members.iter().filter(|m| m.connected).count();
     let mut fields = vec![
-        ("cluster", format!("{} (generation {})", status.cluster, status.generation)),
+        ("cluster", format!("{} (generation {})", status.cluster, status.recovery_generation)),
         (
             "member",
             format!(
@@ -47,11 +47,11 @@ pub(super) fn status_fields(status: &ClusterStatus) -> Vec<(&'static str, String
         ),
         (
             "Raft leader",
-            format!("{leader} (term {}; this member's Raft role: {})", status.term, status.raft_role),
+            format!("{leader} (term {}; this member's Raft role: {})", status.raft_term, status.raft_role),
         ),
         (
             "quorum",
-            if status.quorum { "yes" } else { "NO (the policy and the membership cannot be changed)" }
+            if status.has_quorum { "yes" } else { "NO (the policy and the membership cannot be changed)" }
                 .to_owned(),
         ),
         ("members", format!("{connected} of {} connected", status.members.len())),
@@ -65,7 +65,7 @@ pub(super) fn status_fields(status: &ClusterStatus) -> Vec<(&'static str, String
                 "revision {} is awaiting confirmation; run `tidegate policy confirm` within {}, or the \
                  cluster rolls back to {fallback}",
                 pending.revision,
-                format_duration(Some(pending.remaining_s))
+                format_duration(Some(pending.confirm_remaining_s))
             ),
         ));
     }
@@ -91,16 +91,22 @@ fn abnormal_membership_suffix(membership: &MembershipStatus) -> String {
 
 /// Describes the cluster format version, and names the members that block an upgrade to a newer one.
 fn describe_cluster_format_version(status: &ClusterStatus) -> String {
-    let newest = status.members.iter().filter_map(|m| m.format).max().unwrap_or(status.format);
-    let older = status.members.iter().filter(|m| m.format.is_none_or(|format| format < newest));
+    let newest = status
+        .members
+        .iter()
+        .filter_map(|m| m.max_data_format_version)
+        .max()
+        .unwrap_or(status.data_format_version);
+    let older =
+        status.members.iter().filter(|m| m.max_data_format_version.is_none_or(|format| format < newest));
     let older: Vec<_> = older.map(|m| m.node.as_str()).collect();
-    match newest > status.format && !older.is_empty() {
+    match newest > status.data_format_version && !older.is_empty() {
         true => format!(
             "version {}; the cluster will switch to version {newest} once you have upgraded {}",
-            status.format,
+            status.data_format_version,
             older.join(", ")
         ),
-        false => status.format.to_string(),
+        false => status.data_format_version.to_string(),
     }
 }
 
@@ -114,8 +120,9 @@ fn describe_expiry(remaining_s: i64) -> String {
 
 pub(super) async fn run_status(client: &ControlClient, output: OutputFormat) -> CommandResult {
     let status: ClusterStatus = client.get(request::Cluster).await?;
-    let is_healthy =
-        status.membership_note.is_none() && status.changes_refused.is_none() && status.policy.error.is_none();
+    let is_healthy = status.membership_note.is_none()
+        && status.change_refusal_reason.is_none()
+        && status.policy.error.is_none();
     let exit = if is_healthy { Exit::Ok } else { Exit::Degraded };
     if output == OutputFormat::Json {
         print_json(&status)?;
@@ -123,7 +130,7 @@ pub(super) async fn run_status(client: &ControlClient, output: OutputFormat) -> 
     }
     let mut fields = status_fields(&status);
     fields.extend(status.membership_note.iter().map(|note| ("degraded", note.clone())));
-    fields.extend(status.changes_refused.iter().map(|reason| ("degraded", reason.clone())));
+    fields.extend(status.change_refusal_reason.iter().map(|reason| ("degraded", reason.clone())));
     fields.extend(status.policy.error.iter().map(|reason| ("degraded", reason.clone())));
     print_fields(&fields)?;
     print("\n")?;
@@ -143,7 +150,7 @@ pub(super) async fn run_members(client: &ControlClient, output: OutputFormat) ->
             print(&format!("removed: {}\n", removed.join(", ")))?;
         }
     }
-    warn_if_output_stale(list.current);
+    warn_if_output_stale(list.is_up_to_date);
     Ok(Exit::Ok)
 }
 
@@ -159,7 +166,7 @@ fn print_members(output: OutputFormat, members: &[MemberStatus]) -> Result<(), C
             (false, true) => "voter",
             (false, false) => "learner",
         };
-        let state = match (m.this_node, m.connected, &m.problem) {
+        let state = match (m.is_this_node, m.connected, &m.disconnected_reason) {
             (true, ..) => "this node".to_owned(),
             (_, true, None) => "connected".to_owned(),
             (_, true, Some(reason)) => format!("connected: {reason}"),
@@ -174,16 +181,19 @@ fn print_members(output: OutputFormat, members: &[MemberStatus]) -> Result<(), C
             state,
             or_dash(policy),
             or_dash(m.version.as_deref()),
-            m.address.clone().or_else(|| m.addresses.first().cloned()).unwrap_or_default(),
+            m.connected_address
+                .clone()
+                .or_else(|| m.advertised_addresses.first().cloned())
+                .unwrap_or_default(),
         ];
         if wide {
             row.extend([
                 or_dash(m.rtt_ms.map(|ms| format!("{ms:.1} ms"))),
-                or_dash(m.format),
+                or_dash(m.max_data_format_version),
                 or_dash(m.certificate_expires_at.as_deref()),
                 m.joined_at.clone(),
                 or_dash(m.enforced_sha256.as_deref()),
-                m.addresses.join(" "),
+                m.advertised_addresses.join(" "),
             ]);
         }
         row

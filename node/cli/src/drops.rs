@@ -13,7 +13,7 @@ use tidegate_api::{DropLine, DroppedFlow, SessionQuery, request};
 pub(super) async fn run(client: &ControlClient, output: OutputFormat, args: DropsArgs) -> CommandResult {
     match args {
         DropsArgs { follow: true, local, filter, .. } => {
-            follow_drops(client, output, SessionQuery { local, ..filter }).await
+            follow_drops(client, output, SessionQuery { local_table_only: local, ..filter }).await
         }
         DropsArgs { nonzero, filter, .. } if filter.is_unfiltered() => {
             status::run_drop_counters(client, output, nonzero).await
@@ -47,7 +47,9 @@ async fn follow_drops(client: &ControlClient, output: OutputFormat, query: Sessi
 
 fn format_drop_line(line: &DropLine) -> String {
     match line {
-        DropLine::Watching(it) => format!("watching drops on {}; press Ctrl-C to stop", it.nodes.join(", ")),
+        DropLine::Watching(it) => {
+            format!("watching drops on {}; press Ctrl-C to stop", it.watched_nodes.join(", "))
+        }
         DropLine::NodeLost(node) => format_node_lost(node),
         DropLine::NodeReconnected { node } => format_node_reconnected(node),
         DropLine::Omitted { count } => {
@@ -72,9 +74,14 @@ fn format_dropped_flow(dropped: &DroppedFlow) -> String {
         (None, Some((from, to))) => Some(format!("{from} -> {to}")),
         (None, None) => None,
     };
-    let cells =
-        [&dropped.time, &dropped.node, &dropped.reason, &flow, &format!("port {}", dropped.ingress_port)]
-            .map(String::clone);
+    let cells = [
+        &dropped.time,
+        &dropped.node,
+        &dropped.reason,
+        &flow,
+        &format!("port {}", dropped.ingress_interface),
+    ]
+    .map(String::clone);
     let session = dropped.session.as_ref().map(|id| format!("session {id}"));
     let packets = (dropped.packets > 1).then(|| format!("{} packets", dropped.packets));
     cells.into_iter().chain(rule_or_zones).chain(session).chain(packets).collect::<Vec<_>>().join("  ")

@@ -40,7 +40,7 @@ pub(super) async fn run_list(
                     event.node.clone(),
                     event.text.clone(),
                     or_dash(event.took_ms.map(format_elapsed)),
-                    or_dash(event.sessions),
+                    or_dash(event.moved_sessions),
                     or_dash(event.cause_text()),
                 ];
                 if wide {
@@ -76,7 +76,7 @@ fn format_event_line(line: &EventLine) -> String {
     match line {
         EventLine::Event(event) => format_event(event),
         EventLine::NodeLost(node) => {
-            format!("... {} is not answering: {}; retrying", node.node, node.why)
+            format!("... {} is not answering: {}; retrying", node.node, node.reason)
         }
         EventLine::NodeReconnected { node } => format!("... {node} is reachable again"),
     }
@@ -86,7 +86,7 @@ fn format_event(event: &EventInfo) -> String {
     let mut text = format!("{}  {}  {}", event.time, event.node, event.text);
     let details = [
         event.took_ms.map(format_elapsed),
-        event.sessions.map(|count| tidegate_api::format_count(count, "session")),
+        event.moved_sessions.map(|count| tidegate_api::format_count(count, "session")),
     ];
     let details: Vec<String> = details.into_iter().flatten().collect();
     if !details.is_empty() {
@@ -132,7 +132,7 @@ mod tests {
             node: "fw-2".into(),
             text: "took group 1 from fw-1".into(),
             took_ms: Some(142),
-            sessions: Some(100),
+            moved_sessions: Some(100),
             cause: Some("fw-1 is down".into()),
             ..EventInfo::default()
         };
@@ -140,7 +140,7 @@ mod tests {
             format_event_line(&EventLine::Event(Box::new(event.clone()))),
             "2026-01-31T03:00:00.000Z  fw-2  took group 1 from fw-1 (142 ms, 100 sessions): fw-1 is down"
         );
-        let bare = EventInfo { took_ms: None, sessions: None, cause: None, ..event };
+        let bare = EventInfo { took_ms: None, moved_sessions: None, cause: None, ..event };
         assert_eq!(format_event(&bare), "2026-01-31T03:00:00.000Z  fw-2  took group 1 from fw-1");
         assert_eq!((format_elapsed(9_999).as_str(), format_elapsed(75_000).as_str()), ("9999 ms", "1m15s"));
     }

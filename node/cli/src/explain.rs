@@ -18,7 +18,7 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, query: &Ex
         _ => print(&format_explanation(&response, query.destination_port))?,
     }
     for node in &response.unanswered_nodes {
-        eprintln!("tidegate: cannot query node {} ({}); its results are not shown", node.node, node.why);
+        eprintln!("tidegate: cannot query node {} ({}); its results are not shown", node.node, node.reason);
     }
     Ok(if response.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded })
 }
@@ -118,12 +118,12 @@ pub(super) fn format_unanswered_flow(flow: &UnansweredFlowInfo) -> String {
         flow.source,
         flow.destination,
         format_count(flow.packets, "packet"),
-        flow.ago_s
+        flow.session_ended_ago_s
     )
 }
 
 pub(super) fn format_recent_drop(drop: &RecentDropInfo) -> String {
-    let port = drop.port.as_ref().map(|port| format!(" on port {port}")).unwrap_or_default();
+    let port = drop.ingress_interface.as_ref().map(|port| format!(" on port {port}")).unwrap_or_default();
     let reason = drop.rule.as_ref().map_or(drop.description.clone(), |rule| format!("rule {rule}"));
     let flow = format!("{} {} -> {}", drop.protocol, drop.source, drop.destination);
     format!(
@@ -131,7 +131,7 @@ pub(super) fn format_recent_drop(drop: &RecentDropInfo) -> String {
         "dropped",
         flow.trim_start(),
         format_count(drop.packets, "packet"),
-        drop.ago_s,
+        drop.last_drop_age_s,
         drop.reason
     )
 }
@@ -147,7 +147,7 @@ fn format_session(session: &SessionDetails) -> String {
         "session",
         session.id,
         session.state,
-        session.owner,
+        session.owner_node,
         format_duration(Some(session.age_s)),
         format_count(session.forward.packets, "packet"),
         session.reply.packets
@@ -157,7 +157,7 @@ fn format_session(session: &SessionDetails) -> String {
 /// Formats the recent unanswered flow and recent drops between the two hosts. If any drops involve `port`,
 /// only those are listed.
 fn format_recent_failures(explanation: &Explanation, port: Option<u16>) -> String {
-    let mut text = explanation.unanswered.as_ref().map_or(String::new(), format_unanswered_flow);
+    let mut text = explanation.last_unanswered_flow.as_ref().map_or(String::new(), format_unanswered_flow);
     let port = port.map(|port| format!(":{port}"));
     let involves_port = |drop: &&RecentDropInfo| {
         port.as_ref().is_some_and(|port| drop.destination.ends_with(port) || drop.source.ends_with(port))
@@ -222,7 +222,8 @@ mod tests {
         // Fails if only the most recent drops are listed, which could omit the flow that the operator asked
         // about.
         let explain_port = |port| {
-            let flow = UnansweredFlowInfo { ago_s: 5, packets: 2, ..UnansweredFlowInfo::default() };
+            let flow =
+                UnansweredFlowInfo { session_ended_ago_s: 5, packets: 2, ..UnansweredFlowInfo::default() };
             let drop = |port: u16| RecentDropInfo {
                 destination: format!("192.0.2.5:{port}"),
                 reason: "table_reserved".to_owned(),
@@ -231,7 +232,7 @@ mod tests {
             let node = Explanation {
                 node: "fw-1".to_owned(),
                 outcome: "forwarded".to_owned(),
-                unanswered: Some(flow),
+                last_unanswered_flow: Some(flow),
                 recent_drops: (80..90).map(drop).collect(),
                 ..Explanation::default()
             };

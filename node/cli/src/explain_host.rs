@@ -26,9 +26,9 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, host: &str
 fn format_explanation(response: &ExplainHostResponse) -> String {
     let mut text = format!(
         "{}: {} sessions as source, {} as destination\n",
-        response.address, response.sessions_from, response.sessions_to
+        response.address, response.sessions_from_host, response.sessions_to_host
     );
-    text.extend(response.sessions.iter().map(format_session));
+    text.extend(response.newest_sessions.iter().map(format_session));
     for (index, node) in response.nodes.iter().enumerate() {
         if index > 0 && node.steps == response.nodes[0].steps {
             text.push_str(&format!("{}: same result\n", node.node));
@@ -50,7 +50,7 @@ fn format_session(session: &SessionDetails) -> String {
         format_endpoint(&forward.source, forward.source_port),
         format_endpoint(&forward.destination, forward.destination_port),
         session.state,
-        session.policy,
+        session.policy_rule,
         format_duration(Some(session.age_s)),
         forward.packets,
         session.reply.packets
@@ -60,9 +60,9 @@ fn format_session(session: &SessionDetails) -> String {
 fn format_recent_failures(explanation: &HostExplanation) -> String {
     let mut text: String =
         explanation.recent_drops.iter().take(RECENT_FLOWS_SHOWN_MAX).map(format_recent_drop).collect();
-    text.extend(explanation.unanswered.iter().take(RECENT_FLOWS_SHOWN_MAX).map(format_unanswered_flow));
+    text.extend(explanation.unanswered_flows.iter().take(RECENT_FLOWS_SHOWN_MAX).map(format_unanswered_flow));
     let more = explanation.recent_drops.len().saturating_sub(RECENT_FLOWS_SHOWN_MAX)
-        + explanation.unanswered.len().saturating_sub(RECENT_FLOWS_SHOWN_MAX);
+        + explanation.unanswered_flows.len().saturating_sub(RECENT_FLOWS_SHOWN_MAX);
     if more > 0 {
         text.push_str(&format!("  {:<12} {more} more flows; `-o json` lists them\n", ""));
     }

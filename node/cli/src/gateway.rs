@@ -18,16 +18,20 @@ pub(super) async fn run_sessions(client: &ControlClient, output: OutputFormat) -
         print_json(&sessions)?;
         return Ok(Exit::Ok);
     }
-    let has_clients =
-        sessions.peers.is_empty() || !sessions.federations.is_empty() || sessions.short_lived.total > 0;
+    let has_clients = sessions.wireguard_peers.is_empty()
+        || !sessions.federations.is_empty()
+        || sessions.connecting_tunnels.cumulative > 0;
     if has_clients {
         print_clients(&sessions, output)?;
     }
-    if !sessions.peers.is_empty() {
+    if !sessions.wireguard_peers.is_empty() {
         print(if has_clients { "\n" } else { "" })?;
         let mut header = vec!["PEER", "ZONE", "ALLOWED", "ENDPOINT", "HANDSHAKE", "IN", "OUT"];
         header.extend((output == OutputFormat::Wide).then_some("PUBLIC KEY"));
-        print_table(&header, sessions.peers.iter().map(|it| peer_row(it, output == OutputFormat::Wide)))?;
+        print_table(
+            &header,
+            sessions.wireguard_peers.iter().map(|it| peer_row(it, output == OutputFormat::Wide)),
+        )?;
     }
     Ok(Exit::Ok)
 }
@@ -36,7 +40,7 @@ fn peer_row(peer: &WireGuardPeerStatus, wide: bool) -> Vec<String> {
     let row = [
         peer.name.clone(),
         peer.zone.clone(),
-        peer.allowed.join(" "),
+        peer.allowed_ips.join(" "),
         or_dash(peer.endpoint.as_deref()),
         format_duration(peer.handshake_age_s),
         format_bytes(peer.rx_bytes),
@@ -46,11 +50,14 @@ fn peer_row(peer: &WireGuardPeerStatus, wide: bool) -> Vec<String> {
 }
 
 fn print_clients(sessions: &GatewaySessions, output: OutputFormat) -> Result<(), CommandFailure> {
-    let usage_row = |name: &str, UsageCounts { current, peak, total }: UsageCounts| {
+    let usage_row = |name: &str, UsageCounts { current, peak, cumulative: total }: UsageCounts| {
         vec![name.to_owned(), current.to_string(), peak.to_string(), total.to_string()]
     };
-    let states =
-        [("short-lived", sessions.short_lived), ("cached", sessions.cached), ("dormant", sessions.dormant)];
+    let states = [
+        ("short-lived", sessions.connecting_tunnels),
+        ("cached", sessions.active_federations),
+        ("dormant", sessions.dormant_federations),
+    ];
     print_table(&["STATE", "CURRENT", "PEAK", "TOTAL"], states.map(|(name, it)| usage_row(name, it)))?;
     if !sessions.federations.is_empty() {
         print("\n")?;
@@ -75,13 +82,13 @@ fn federation_row(federation: &FederationInfo, wide: bool) -> Vec<String> {
         )
     };
     let expires_in_s =
-        [federation.expires_in_s, federation.destroyed_in_s].into_iter().flatten().reduce(f64::min);
+        [federation.expires_in_s, federation.dormant_expires_in_s].into_iter().flatten().reduce(f64::min);
     vec![
         federation.id.clone(),
         federation.state.clone(),
         federation.user.clone(),
         or_dash(federation.device.as_deref()),
-        or_dash(federation.federation.as_deref()),
+        or_dash(federation.name.as_deref()),
         federation.apps.iter().map(app).collect::<Vec<_>>().join(", "),
         format_duration(Some(federation.idle_s)),
         format_duration(expires_in_s),
@@ -98,7 +105,9 @@ pub(super) async fn run_show(client: &ControlClient, output: OutputFormat) -> Co
     let serving = match (&status.problem, status.is_serving) {
         (Some(problem), _) => format!("no ({problem})"),
         (None, true) => "yes".to_owned(),
-        (None, false) => format!("no, because redundancy group {} has no active node", status.group),
+        (None, false) => {
+            format!("no, because redundancy group {} has no active node", status.redundancy_group)
+        }
     };
     let format_counts = |reasons: &[ReasonCount]| {
         let nonzero: Vec<String> = reasons
@@ -114,12 +123,12 @@ pub(super) async fn run_show(client: &ControlClient, output: OutputFormat) -> Co
     let mut fields = vec![
         ("node", status.node.clone()),
         ("accepting clients", serving),
-        ("group", status.group.to_string()),
+        ("group", status.redundancy_group.to_string()),
     ];
-    if !status.addresses.is_empty() {
+    if !status.listen_addresses.is_empty() {
         fields.extend([
-            ("addresses (UDP)", status.addresses.join(", ")),
-            ("certificate", or_dash(status.certificate_until_unix_s.and_then(format_expiry))),
+            ("addresses (UDP)", status.listen_addresses.join(", ")),
+            ("certificate", or_dash(status.certificate_expiry_unix_s.and_then(format_expiry))),
             ("authentications", or_dash((!authentications.is_empty()).then(|| authentications.join(", ")))),
             ("tokens refused", format_counts(&status.tokens_refused)),
         ]);
@@ -130,17 +139,17 @@ pub(super) async fn run_show(client: &ControlClient, output: OutputFormat) -> Co
              gateway was busy",
             wireguard.initiations_sent,
             wireguard.initiations_answered,
-            wireguard.responses,
-            wireguard.cookies
+            wireguard.handshake_responses_sent,
+            wireguard.cookie_replies_sent
         );
         fields.extend([
-            ("WireGuard (UDP)", wireguard.addresses.join(", ")),
+            ("WireGuard (UDP)", wireguard.listen_addresses.join(", ")),
             ("public key", wireguard.public_key.clone()),
-            ("peers", format!("{} of {} connected", wireguard.connected, wireguard.peers)),
+            ("peers", format!("{} of {} connected", wireguard.connected_peers, wireguard.peers)),
             ("handshakes", handshakes),
         ]);
     }
-    fields.push(("packets dropped", format_counts(&status.dropped)));
+    fields.push(("packets dropped", format_counts(&status.dropped_packets)));
     print_fields(&fields)?;
     for warning in status.revocation.iter().flat_map(|lists| &lists.warnings) {
         print(&format!("warning: {warning}\n"))?;
@@ -149,10 +158,9 @@ pub(super) async fn run_show(client: &ControlClient, output: OutputFormat) -> Co
         return Ok(exit);
     }
     print("\n")?;
-    let pools = status
-        .pools
-        .iter()
-        .map(|it| vec![it.group.clone(), it.pool.clone(), it.used.to_string(), format_pool_size(it.size)]);
+    let pools = status.pools.iter().map(|it| {
+        vec![it.auth_group.clone(), it.pool.clone(), it.used.to_string(), format_pool_size(it.size)]
+    });
     print_table(&["GROUP", "POOL", "USED", "SIZE"], pools)?;
     Ok(exit)
 }
@@ -181,7 +189,7 @@ pub(super) async fn run_clear(
         OutputFormat::Json => print_json(&cleared)?,
         _ => print(&format!(
             "closed {} client logins (federations) and {} tunnels\n",
-            cleared.federations, cleared.tunnels
+            cleared.ended_federations, cleared.closed_tunnels
         ))?,
     }
     Ok(Exit::Ok)

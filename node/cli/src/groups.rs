@@ -71,12 +71,12 @@ fn group_row(group: &GroupDetails) -> Vec<String> {
 }
 
 fn format_active_node_cause(group: &GroupDetails) -> String {
-    let sticky_note = if group.manual { ", sticky" } else { "" };
-    format!("{}{sticky_note}", or_dash(group.cause.as_deref().map(describe_cause)))
+    let sticky_note = if group.has_manual_override { ", sticky" } else { "" };
+    format!("{}{sticky_note}", or_dash(group.takeover_cause.as_deref().map(describe_cause)))
 }
 
 fn format_addresses(group: &GroupDetails) -> String {
-    let addresses = group.addresses.iter().map(|it| format!("{} ({})", it.address, it.port));
+    let addresses = group.addresses.iter().map(|it| format!("{} ({})", it.address, it.interface));
     addresses.collect::<Vec<_>>().join(", ")
 }
 
@@ -100,7 +100,7 @@ fn print_group(list: GroupList, id: u8, output: OutputFormat) -> CommandResult {
         ("addresses", format_addresses(&group)),
         ("active node", format!("{}{split_brain_note}", or_dash(group.active_node.as_deref()))),
         ("cause", format_active_node_cause(&group)),
-        ("claim number", group.claim.to_string()),
+        ("claim number", group.active_node_generation.to_string()),
     ])?;
     print("\n")?;
     print_table(&["NODE", "PRIORITY", "ROLE", "IN SYNC", "PROBLEMS"], group.nodes.iter().map(node_row))?;
@@ -137,7 +137,7 @@ pub(super) async fn run_switchover(
     group: Option<u8>,
     to: String,
 ) -> CommandResult {
-    move_groups(client, output, MoveRequest { group, to: Some(to), forced: false }).await
+    move_groups(client, output, MoveRequest { group, target_node: Some(to), forced: false }).await
 }
 
 /// Runs `cluster failover`. Unless `--yes` was given, first asks the operator to confirm that sessions may
@@ -152,7 +152,7 @@ pub(super) async fn run_failover(
     require_yes_or_terminal(yes, "a forced failover may break sessions")?;
     let list: GroupList = client.get(request::Groups).await?;
     confirm(yes, &failover_prompt(&list, group, to.as_deref()))?;
-    move_groups(client, output, MoveRequest { group, to, forced: true }).await
+    move_groups(client, output, MoveRequest { group, target_node: to, forced: true }).await
 }
 
 /// Builds the confirmation prompt, which describes what the failover may break.
@@ -191,8 +191,8 @@ async fn move_groups(client: &ControlClient, output: OutputFormat, request: Move
         let row = |it: &tidegate_api::GroupMove| {
             vec![
                 it.group.to_string(),
-                or_dash(it.from.as_deref()),
-                it.to.clone(),
+                or_dash(it.from_node.as_deref()),
+                it.to_node.clone(),
                 format!("{} ms", it.took_ms),
             ]
         };
@@ -210,7 +210,7 @@ pub(super) async fn run_node_command(
         NodeCommand::Drain => set_drained(client, output, true).await,
         NodeCommand::Undrain => set_drained(client, output, false).await,
         NodeCommand::Accept { names, again: undo } => {
-            run_accept_node_differences(client, output, AcceptRequest { names, undo }).await
+            run_accept_node_differences(client, output, AcceptRequest { difference_names: names, undo }).await
         }
     }
 }
@@ -225,7 +225,7 @@ async fn run_accept_node_differences(
         print_json(&reply)?;
         return Ok(Exit::Ok);
     }
-    let accepted = reply.accepted.iter().map(|name| vec![name.clone(), "accepted".to_owned()]);
+    let accepted = reply.accepted_differences.iter().map(|name| vec![name.clone(), "accepted".to_owned()]);
     let unaccepted = reply
         .unaccepted
         .iter()
@@ -282,7 +282,7 @@ mod tests {
     /// A daemon that was merely stopped reports the cause `drained` too.
     #[test]
     fn drained_cause_includes_stopped() {
-        let group = GroupDetails { cause: Some("drained".to_owned()), ..GroupDetails::default() };
+        let group = GroupDetails { takeover_cause: Some("drained".to_owned()), ..GroupDetails::default() };
         assert_eq!(group_row(&group)[2], "drained or stopped");
     }
 

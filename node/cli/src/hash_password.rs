@@ -13,7 +13,8 @@ const PASSWORD_BYTES_MAX: usize = 1024;
 
 #[derive(Serialize)]
 struct HashPasswordOutput {
-    password: String,
+    #[serde(rename = "password")]
+    password_hash: String,
 }
 
 pub(super) fn run(output: OutputFormat) -> CommandResult {
@@ -37,8 +38,8 @@ pub(super) fn run(output: OutputFormat) -> CommandResult {
     let password = parse_password(&input).map_err(CommandFailure::usage_error)?;
     let hash =
         argon2_hash(password).map_err(|e| CommandFailure::error(format!("cannot hash the password: {e}")))?;
-    print_as_json_or_text(output, &HashPasswordOutput { password: hash }, |hashed| {
-        format!("{}\n", hashed.password)
+    print_as_json_or_text(output, &HashPasswordOutput { password_hash: hash }, |hashed| {
+        format!("{}\n", hashed.password_hash)
     })?;
     Ok(Exit::Ok)
 }

@@ -36,7 +36,7 @@ fn describe_impact(member: &MemberImpact) -> String {
                 "others would break: the policy's `sync` setting excludes them from replication",
             ),
             (
-                sessions.too_young,
+                sessions.too_young_to_replicate,
                 "others would break: they are too new to be replicated (see `replication.min_age_s`)",
             ),
         ] {
@@ -45,8 +45,8 @@ fn describe_impact(member: &MemberImpact) -> String {
             }
         }
     }
-    for group in &member.moves {
-        let to = group.to.as_deref().unwrap_or("no failover target");
+    for group in &member.address_moves {
+        let to = group.to_node.as_deref().unwrap_or("no failover target");
         text.push_str(&format!("  addresses  {} -> {to}\n", group.addresses.join(", ")));
     }
     let policy = if member.keeps_quorum { "can still be changed" } else { "CANNOT be changed: no quorum" };

@@ -47,7 +47,7 @@ pub(super) fn run(
         .map_err(|ImportError { file_index, line, message, help }| {
             import_failure(&sources[file_index].name, line, &message, help.as_deref())
         })?;
-    imported.remarks.extend(sources.into_iter().filter_map(|source| source.encoding_note));
+    imported.general_remarks.extend(sources.into_iter().filter_map(|source| source.encoding_note));
     if output == OutputFormat::Json {
         print_json(&imported)?;
         return validate_imported_policy(&imported);

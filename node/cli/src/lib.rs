@@ -211,8 +211,8 @@ async fn dispatch_async(
                 source_port: source.port,
                 destination: destination.address,
                 destination_port: destination.port,
-                interface,
-                at,
+                ingress_interface: interface,
+                policy_active_at: at,
             };
             explain::run(&client, output, &query).await
         }
@@ -220,15 +220,21 @@ async fn dispatch_async(
         Command::Drops(arguments) => drops::run(&client, output, *arguments).await,
         Command::Session(command) => match *command {
             SessionCommand::List { filter, limit, sort, local } => {
-                session_list::run(&client, output, SessionQuery { limit, sort, local, ..filter }).await
+                session_list::run(
+                    &client,
+                    output,
+                    SessionQuery { limit, sort, local_table_only: local, ..filter },
+                )
+                .await
             }
             SessionCommand::Watch { filter, local } => {
-                watch::run(&client, output, SessionQuery { local, ..filter }).await
+                watch::run(&client, output, SessionQuery { local_table_only: local, ..filter }).await
             }
             SessionCommand::Capture(arguments) => capture::run(&client, output, yes, *arguments).await,
             SessionCommand::Show { id, local } => session::run_show(&client, output, &id, local).await,
             SessionCommand::Summary { filter, local } => {
-                session::run_summary(&client, output, SessionQuery { local, ..filter }).await
+                session::run_summary(&client, output, SessionQuery { local_table_only: local, ..filter })
+                    .await
             }
             SessionCommand::Clear { filter, all } => {
                 session::run_clear(&client, output, filter, all, yes).await

@@ -38,7 +38,7 @@ pub(super) async fn run_address_list_command(
         ));
     }
     let edited = client.query(request::EditList, &ListEditRequest { list: name, edit, entries }).await?;
-    print_as_json_or_text(output, &edited, |ListEditResponse { list, changed, entries }| {
+    print_as_json_or_text(output, &edited, |ListEditResponse { list, changed, entry_count: entries }| {
         let (noun, qualifier) =
             (if *entries == 1 { "entry" } else { "entries" }, if *changed { "now" } else { "(unchanged)" });
         format!("list {list} has {entries} {noun} {qualifier}\n")
@@ -89,10 +89,10 @@ async fn run_show(client: &ControlClient, output: OutputFormat, list: Option<Str
         response.lists.iter().try_for_each(|list| print(&format_as_entries_file(list)))?;
     } else {
         let row = |list: &AddressListInfo| {
-            let unresolved =
-                (!list.unresolved.is_empty()).then(|| format!("unresolved: {}", list.unresolved.join(", ")));
+            let unresolved = (!list.unresolved_host_names.is_empty())
+                .then(|| format!("unresolved: {}", list.unresolved_host_names.join(", ")));
             let note = if list.in_policy { unresolved } else { Some("not in the policy".to_owned()) };
-            vec![list.name.clone(), list.entries.to_string(), or_dash(note)]
+            vec![list.name.clone(), list.entry_count.to_string(), or_dash(note)]
         };
         print_table(&["LIST", "ENTRIES", "NOTE"], response.lists.iter().map(row))?;
     }
@@ -125,13 +125,13 @@ pub(super) async fn run_block(
         let blocks = client.get(request::Blocks).await?;
         let row = |it: &BlockInfo| {
             let quorum_note = if it.is_committed { "" } else { " (awaiting quorum)" };
-            let reason = or_dash(Some(&it.why).filter(|reason| !reason.is_empty()));
+            let reason = or_dash(Some(&it.reason).filter(|reason| !reason.is_empty()));
             vec![
-                it.number.clone(),
+                it.id.clone(),
                 format!("{}{quorum_note}", it.prefix),
                 it.since.clone(),
                 format_duration(it.remaining_s),
-                it.by.clone(),
+                it.blocked_by.clone(),
                 reason,
             ]
         };
@@ -147,8 +147,8 @@ pub(super) async fn run_block(
     let request = BlockRequest {
         prefix,
         duration_s: duration.map(|it| it.as_secs()),
-        why: reason.unwrap_or_default(),
-        yes,
+        reason: reason.unwrap_or_default(),
+        allow_lockout: yes,
     };
     print_block_change(output, &client.query(request::Block, &request).await?, "added")
 }
@@ -165,16 +165,13 @@ fn print_block_change(output: OutputFormat, changed: &BlockList, action: &str) -
     print_as_json_or_text(
         output,
         changed,
-        |BlockList { blocks, uncommitted_reason, unanswered_nodes, remaining }| {
+        |BlockList { blocks, uncommitted_reason, unanswered_nodes, overlapping_blocks: remaining }| {
             let blocks = blocks.iter().map(|it| {
-                format!(
-                    "{action} the block on traffic from and to {} (block number {})\n",
-                    it.prefix, it.number
-                )
+                format!("{action} the block on traffic from and to {} (block number {})\n", it.prefix, it.id)
             });
             let remaining = remaining
                 .iter()
-                .map(|it| format!("{} is still blocked (block number {})\n", it.prefix, it.number));
+                .map(|it| format!("{} is still blocked (block number {})\n", it.prefix, it.id));
             let quorum_note = uncommitted_reason.iter().map(|_| {
                 "the change is already in effect on the reachable nodes. It will be saved cluster-wide \
              once the cluster has a quorum\n"
@@ -182,7 +179,7 @@ fn print_block_change(output: OutputFormat, changed: &BlockList, action: &str) -
             });
             let unanswered = unanswered_nodes
                 .iter()
-                .map(|it| format!("{} has not received the change: {}\n", it.node, it.why));
+                .map(|it| format!("{} has not received the change: {}\n", it.node, it.reason));
             blocks.chain(remaining).chain(quorum_note).chain(unanswered).collect()
         },
     )?;

@@ -20,7 +20,7 @@ struct MakeKeyOutput {
     public_key: String,
     /// False if the file already existed.
     #[serde(rename = "made")]
-    created: bool,
+    key_file_created: bool,
 }
 
 /// Generates a random private or preshared key.
@@ -61,7 +61,7 @@ pub(super) fn run(file: &Path, output: OutputFormat) -> CommandResult {
         }
         Err(error) => return Err(file_error(error)),
     };
-    let result = MakeKeyOutput { public_key: public_key(&key).to_string(), created };
+    let result = MakeKeyOutput { public_key: public_key(&key).to_string(), key_file_created: created };
     print_as_json_or_text(output, &result, |result| format!("{}\n", result.public_key))?;
     Ok(Exit::Ok)
 }

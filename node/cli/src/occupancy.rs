@@ -35,15 +35,18 @@ fn print_node_table(occupancy: &ClusterOccupancy, output: OutputFormat) -> Resul
     let row = |n: &NodeOccupancy| {
         let mut row = vec![
             n.node.clone(),
-            n.owned.to_string(),
-            n.used.to_string(),
+            n.owned_sessions.to_string(),
+            n.used_slots.to_string(),
             n.capacity.to_string(),
             format_percent(n.occupancy_percent),
-            format_growth(n.growth_per_s),
+            format_growth(n.session_growth_per_s),
         ];
         if wide {
-            let wide_columns =
-                [n.node_id.into(), n.used.saturating_sub(n.owned), n.capacity.saturating_sub(n.used)];
+            let wide_columns = [
+                n.node_id.into(),
+                n.used_slots.saturating_sub(n.owned_sessions),
+                n.capacity.saturating_sub(n.used_slots),
+            ];
             row.extend(wide_columns.map(|number: u64| number.to_string()));
         }
         row
@@ -55,7 +58,7 @@ fn print_node_table(occupancy: &ClusterOccupancy, output: OutputFormat) -> Resul
         "-".to_owned(),
         totals.capacity.to_string(),
         format_percent(totals.occupancy_percent),
-        format_growth(totals.growth_per_s),
+        format_growth(totals.session_growth_per_s),
     ];
     if wide {
         let free = totals.capacity.saturating_sub(totals.sessions);
@@ -89,9 +92,9 @@ fn summary_fields(occupancy: &ClusterOccupancy, output: OutputFormat) -> Vec<(&'
 /// Formats the watermarks at which aggressive ageing starts and stops, or `none` if a high watermark of 100
 /// or more disables it.
 pub(super) fn format_watermarks(occupancy: &ClusterOccupancy) -> String {
-    match occupancy.high_watermark {
+    match occupancy.high_watermark_percent {
         100.. => "none".to_owned(),
-        high => format!("high {high} %, low {} %", occupancy.low_watermark),
+        high => format!("high {high} %, low {} %", occupancy.low_watermark_percent),
     }
 }
 
@@ -129,10 +132,13 @@ mod tests {
     #[test]
     fn disabled_watermarks_are_shown_as_none() {
         // A watermark of 100 % never triggers aggressive ageing, so it must be shown as "none".
-        let mut occupancy =
-            ClusterOccupancy { high_watermark: 100, low_watermark: 100, ..Default::default() };
+        let mut occupancy = ClusterOccupancy {
+            high_watermark_percent: 100,
+            low_watermark_percent: 100,
+            ..Default::default()
+        };
         assert_eq!(format_watermarks(&occupancy), "none");
-        (occupancy.high_watermark, occupancy.low_watermark) = (80, 60);
+        (occupancy.high_watermark_percent, occupancy.low_watermark_percent) = (80, 60);
         assert_eq!(format_watermarks(&occupancy), "high 80 %, low 60 %");
     }
 }

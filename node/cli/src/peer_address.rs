@@ -18,7 +18,7 @@ pub(super) async fn fetch_blocked_and_listed_prefixes(
     let blocks: BlockList = client.get(request::Blocks).await?;
     let mut prefixes: Vec<IpNet> = blocks.blocks.iter().map(|block| block.prefix).collect();
     let overview: AddressListsResponse = client.query(request::Lists, &ListQuery { list: None }).await?;
-    for name in overview.lists.into_iter().filter(|list| list.entries > 0).map(|list| list.name) {
+    for name in overview.lists.into_iter().filter(|list| list.entry_count > 0).map(|list| list.name) {
         let response: AddressListsResponse =
             client.query(request::Lists, &ListQuery { list: Some(name) }).await?;
         for list in response.lists {

@@ -41,7 +41,7 @@ pub(super) fn run_check(file: &Path, output: OutputFormat) -> CommandResult {
     let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
     let ok = errors == 0;
     if output == OutputFormat::Json {
-        print_json(&PolicyCheck { file: name, ok, errors, warnings, diagnostics })?;
+        print_json(&PolicyCheck { file: name, is_valid: ok, errors, warnings, diagnostics })?;
     } else {
         let mut report = render(&diagnostics, Some(&text));
         let verdict = if ok { "ok" } else { "invalid" };
@@ -77,8 +77,9 @@ pub(super) async fn run_show_unused_rules(
     output: OutputFormat,
     period: Duration,
 ) -> CommandResult {
-    let mut policy: PolicyDetails =
-        client.query(request::Policy, &PolicyQuery { usage: true, ..PolicyQuery::default() }).await?;
+    let mut policy: PolicyDetails = client
+        .query(request::Policy, &PolicyQuery { include_rule_usage: true, ..PolicyQuery::default() })
+        .await?;
     let unanswered = warn_unanswered_workers(&policy.unanswered_workers);
     let exit = match warn_unanswered_nodes(
         &policy.unanswered_nodes,
@@ -89,23 +90,31 @@ pub(super) async fn run_show_unused_rules(
     };
     let period_s = period.as_secs();
     let has_short_history =
-        |rule: &&RuleDetails| rule.cluster.as_ref().is_none_or(|it| it.counted_s < period_s);
+        |rule: &&RuleDetails| rule.cluster_usage.as_ref().is_none_or(|it| it.counting_duration_s < period_s);
     let short_history_count =
         policy.rules.iter().filter(|rule| rule.enabled).filter(has_short_history).count();
     let is_unused = |it: &ClusterRuleUsage| {
-        it.sessions == 0 && it.counted_s >= period_s && it.idle_s.is_none_or(|idle| idle >= period_s)
+        it.sessions == 0
+            && it.counting_duration_s >= period_s
+            && it.last_hit_age_s.is_none_or(|idle| idle >= period_s)
     };
     let has_all_counts = exit == Exit::Ok;
     policy
         .rules
-        .retain(|rule| has_all_counts && rule.enabled && rule.cluster.as_ref().is_some_and(is_unused));
+        .retain(|rule| has_all_counts && rule.enabled && rule.cluster_usage.as_ref().is_some_and(is_unused));
     if output == OutputFormat::Json {
         print_json(&policy)?;
         return Ok(exit);
     }
     let rows = policy.rules.iter().map(|rule| {
-        let last = rule.cluster.as_ref().and_then(|it| it.last_hit_at.clone());
-        vec![rule.from.clone(), rule.to.clone(), rule.name.clone(), rule.action.clone(), or_dash(last)]
+        let last = rule.cluster_usage.as_ref().and_then(|it| it.last_hit_at.clone());
+        vec![
+            rule.from_zone.clone(),
+            rule.to_zone.clone(),
+            rule.name.clone(),
+            rule.action.clone(),
+            or_dash(last),
+        ]
     });
     print_table(&["FROM", "TO", "RULE", "ACTION", "LAST HIT"], rows)?;
     if short_history_count > 0 {
@@ -123,7 +132,7 @@ pub(super) async fn run_show(
     revision: Option<u32>,
     effective: bool,
 ) -> CommandResult {
-    let query = PolicyQuery { effective, revision, ..PolicyQuery::default() };
+    let query = PolicyQuery { include_effective_settings: effective, revision, ..PolicyQuery::default() };
     let policy: PolicyDetails = client.query(request::Policy, &query).await?;
     if output == OutputFormat::Json {
         print_json(&policy)?;
@@ -132,7 +141,7 @@ pub(super) async fn run_show(
     print_fields(&[
         ("revision", policy.revision.to_string()),
         ("sha-256", policy.sha256.clone()),
-        ("source", policy.source.clone()),
+        ("source", policy.loaded_from.clone()),
         ("active since", policy.loaded_at.clone().unwrap_or_else(|| "not active on this node".to_owned())),
     ])?;
     print("\n")?;
@@ -158,7 +167,7 @@ pub(super) async fn run_show(
     print_table(
         header,
         policy.rules.iter().map(|r| {
-            let mut row = vec![r.from.clone(), r.to.clone(), r.name.clone()];
+            let mut row = vec![r.from_zone.clone(), r.to_zone.clone(), r.name.clone()];
             if wide {
                 row.extend([r.source.join(" "), r.destination.join(" ")]);
             }
@@ -174,11 +183,14 @@ pub(super) async fn run_show(
         Some(hits) => format!("default: deny, {hits} hits\n"),
         None => "default: deny\n".to_owned(),
     })?;
-    if !policy.effective.is_empty() {
+    if !policy.effective_settings.is_empty() {
         print("\n")?;
         print_table(
             &["SETTING", "VALUE", "FROM"],
-            policy.effective.iter().map(|s| vec![s.key.clone(), s.value.clone(), s.from.clone()]),
+            policy
+                .effective_settings
+                .iter()
+                .map(|s| vec![s.key.clone(), s.value.clone(), s.value_origin.clone()]),
         )?;
     }
     Ok(warn_unanswered_workers(&policy.unanswered_workers))
@@ -190,14 +202,15 @@ pub(super) async fn run_reload(
     confirm_within: Option<Duration>,
     yes: bool,
 ) -> CommandResult {
-    let request = ReloadRequest { yes, confirm_within_ms: confirm_within.map(saturating_millis) };
+    let request =
+        ReloadRequest { allow_lockout: yes, confirm_within_ms: confirm_within.map(saturating_millis) };
     let reloaded: PolicyReload = client.query(request::ReloadPolicy, &request).await?;
     eprint!("{}", render(&reloaded.warnings, None));
     print_as_json_or_text(output, &reloaded, |reloaded| {
         let reminder = reloaded.confirm_within_s.map_or(String::new(), policy_confirmation_reminder);
         format!(
             "policy revision {} is active, loaded from {}\n{reminder}",
-            reloaded.revision, reloaded.source
+            reloaded.revision, reloaded.policy_file
         )
     })?;
     Ok(warn_unanswered_workers(&reloaded.unanswered_workers))
@@ -284,7 +297,13 @@ pub(super) async fn run_diff(
     let diff = diff_texts(&before.label, &before.text, &after.label, &after.text);
     let (revision, with_revision) = (before.revision.unwrap_or_default(), after.revision);
     let changed = before.text != after.text;
-    let result = PolicyDiff { revision, file: after.file_name, with_revision, changed, diff };
+    let result = PolicyDiff {
+        old_revision: revision,
+        new_file: after.file_name,
+        new_revision: with_revision,
+        changed,
+        diff,
+    };
     print_as_json_or_text(output, &result, |result| result.diff.clone())?;
     Ok(Exit::Ok)
 }
@@ -297,7 +316,7 @@ pub(super) async fn run_export(
     let query = PolicyTextQuery { revision };
     let policy: PolicyText = client.query(request::PolicyText, &query).await?;
     print_as_json_or_text(output, &policy, |policy| {
-        let origin = policy.origin.as_ref().map_or(String::new(), |line| format!("{line}\n"));
+        let origin = policy.export_header.as_ref().map_or(String::new(), |line| format!("{line}\n"));
         origin + &policy.text
     })?;
     Ok(Exit::Ok)

@@ -17,9 +17,11 @@ use tidegate_xdp::program;
 #[derive(Serialize)]
 struct ReleaseOutput {
     /// Interfaces from which the XDP program was detached.
-    released: Vec<String>,
+    #[serde(rename = "released")]
+    released_interfaces: Vec<String>,
     /// Interfaces that were named but had no program attached.
-    untouched: Vec<String>,
+    #[serde(rename = "untouched")]
+    interfaces_without_program: Vec<String>,
 }
 
 /// Detaches the XDP program from `interfaces`. If the list is empty, detaches it from every interface that
@@ -55,10 +57,12 @@ pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: Output
     // Resolve all interfaces before changing any of them.
     let ports = names.into_iter().map(|name| InterfaceInfo::find(&PortSelector::Name(name)));
     let ports: Vec<InterfaceInfo> = ports.collect::<Result<_, _>>().map_err(port_error)?;
-    let mut result = ReleaseOutput { released: Vec::new(), untouched: Vec::new() };
+    let mut result =
+        ReleaseOutput { released_interfaces: Vec::new(), interfaces_without_program: Vec::new() };
     for port in ports {
         let was_attached = program::detach(&port).map_err(port_error)?;
-        if was_attached { &mut result.released } else { &mut result.untouched }.push(port.name);
+        if was_attached { &mut result.released_interfaces } else { &mut result.interfaces_without_program }
+            .push(port.name);
     }
     if output == OutputFormat::Json {
         print_json(&result)?;
@@ -69,12 +73,17 @@ pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: Output
         names => format!("{label}: {}\n", names.join(", ")),
     };
     print(&match &result {
-        ReleaseOutput { released, untouched } if released.len() + untouched.len() == 0 => {
+        ReleaseOutput { released_interfaces: released, interfaces_without_program: untouched }
+            if released.len() + untouched.len() == 0 =>
+        {
             "no interface has the Tidegate XDP program attached\n".to_owned()
         }
         result => {
-            line("XDP program detached from", &result.released)
-                + &line("these interfaces had no Tidegate XDP program to detach", &result.untouched)
+            line("XDP program detached from", &result.released_interfaces)
+                + &line(
+                    "these interfaces had no Tidegate XDP program to detach",
+                    &result.interfaces_without_program,
+                )
         }
     })?;
     Ok(Exit::Ok)

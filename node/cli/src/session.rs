@@ -17,7 +17,7 @@ use tidegate_api::{
 use tidegate_rules::NEVER_EXPIRING_SESSIONS_PERCENT_MAX;
 
 pub(super) fn format_replicas(session: &SessionDetails) -> String {
-    or_dash((!session.replicas.is_empty()).then(|| session.replicas.join(" ")))
+    or_dash((!session.replica_nodes.is_empty()).then(|| session.replica_nodes.join(" ")))
 }
 
 fn format_direction(direction: &DirectionDetails) -> String {
@@ -25,7 +25,7 @@ fn format_direction(direction: &DirectionDetails) -> String {
         "{} -> {}, zone {}, ingress {}, egress {}, {} packets, {} bytes",
         format_endpoint(&direction.source, direction.source_port),
         format_endpoint(&direction.destination, direction.destination_port),
-        direction.zone,
+        direction.ingress_zone,
         or_dash(direction.ingress_port.as_deref()),
         or_dash(direction.egress_port.as_deref()),
         direction.packets,
@@ -39,7 +39,7 @@ pub(super) async fn run_show(
     id: &str,
     local: bool,
 ) -> CommandResult {
-    let query = SessionQuery { id: Some(id.to_owned()), local, ..SessionQuery::default() };
+    let query = SessionQuery { id: Some(id.to_owned()), local_table_only: local, ..SessionQuery::default() };
     let session: SessionDetails = client.query(request::Session, &query).await?;
     if output == OutputFormat::Json {
         print_json(&session)?;
@@ -56,18 +56,18 @@ pub(super) async fn run_show(
     fields.extend(session.reply.tcp.iter().map(|tcp| ("reply TCP", format_tcp_state(tcp))));
     fields.extend([
         ("zones", format!("{} -> {}", session.from_zone, session.to_zone)),
-        ("policy", format!("{} (revision {})", session.policy, session.revision)),
+        ("policy", format!("{} (revision {})", session.policy_rule, session.policy_revision)),
         ("application", or_dash(session.application.as_deref())),
         ("timeout", format!("{}, set by {}", format_duration(session.timeout_s), session.timeout_source)),
         ("remaining", format_duration(session.remaining_s)),
         ("idle", format_duration(Some(session.idle_s))),
         ("started", format!("{} ({} ago)", session.started_at, format_duration(Some(session.age_s)))),
-        ("owner", session.owner.clone()),
+        ("owner", session.owner_node.clone()),
         ("replicas", format_replicas(&session)),
-        ("origin", session.origin.clone()),
+        ("origin", session.origin_node.clone()),
         ("worker", session.worker.to_string()),
     ]);
-    if let Some(leaves) = &session.leaves {
+    if let Some(leaves) = &session.multicast_leaves {
         let noun = if leaves.len() == 1 { "interface" } else { "interfaces" };
         fields.push((
             "multicast",
@@ -75,16 +75,16 @@ pub(super) async fn run_show(
         ));
         fields.extend(leaves.iter().map(|leaf| ("leaf", format_multicast_leaf(leaf))));
     }
-    if session.resource_manager {
+    if session.is_opened_by_alg {
         fields.push(("opened by", "the FTP application helper (ALG)".to_owned()));
-        fields.push(("parent session", or_dash(session.parent.as_deref())));
+        fields.push(("parent session", or_dash(session.parent_session_id.as_deref())));
     }
     print_fields(&fields)?;
     Ok(Exit::Ok)
 }
 
 fn format_multicast_leaf(leaf: &MulticastLeaf) -> String {
-    let MulticastLeaf { port, zone, policy, application, timeout_s } = leaf;
+    let MulticastLeaf { egress_port: port, zone, policy_rule: policy, application, timeout_s } = leaf;
     let application = or_dash(application.as_deref());
     format!("out {port}, zone {zone}, policy {policy}, application {application}, timeout {timeout_s}")
 }
@@ -115,29 +115,32 @@ pub(super) async fn run_summary(
         let parts: Vec<String> = m.iter().map(|(k, n)| format!("{k} {n}")).collect();
         if parts.is_empty() { "-".to_owned() } else { parts.join(", ") }
     };
-    let used_percent =
-        if summary.maximum == 0 { 0.0 } else { summary.in_use as f64 * 100.0 / summary.maximum as f64 };
+    let used_percent = if summary.table_capacity == 0 {
+        0.0
+    } else {
+        summary.in_use as f64 * 100.0 / summary.table_capacity as f64
+    };
     let mut fields = vec![
-        ("maximum", summary.maximum.to_string()),
+        ("maximum", summary.table_capacity.to_string()),
         ("in use", format!("{} ({used_percent:.1} %)", summary.in_use)),
     ];
     if summary.nodes.len() > 1 || summary.replicas > 0 {
         fields.push(("replicas", format!("{} (sessions owned by another node)", summary.replicas)));
     }
-    if let Some(matching) = summary.matching {
+    if let Some(matching) = summary.matching_sessions {
         fields.push(("matching", matching.to_string()));
     }
     fields.extend([
         ("unicast", summary.unicast.to_string()),
         ("multicast", summary.multicast.to_string()),
         ("valid", summary.valid.to_string()),
-        ("pending", format!("{} (TCP handshake not complete)", summary.pending)),
+        ("pending", format!("{} (TCP handshake not complete)", summary.handshake_pending)),
         ("invalidated", format!("{} (expired, about to be removed)", summary.invalidated)),
         (
             "now denied",
             format!(
                 "{} sessions are being closed because the policy no longer permits them",
-                summary.in_drop
+                summary.denied_by_policy
             ),
         ),
         (
@@ -145,7 +148,7 @@ pub(super) async fn run_summary(
             format!(
                 "{} sessions. Such sessions may fill at most {NEVER_EXPIRING_SESSIONS_PERCENT_MAX} % of the session table. \
                  Beyond that, new ones get a 32-day timeout ({} so far)",
-                summary.without_timeout, summary.never_capped
+                summary.without_timeout, summary.infinite_timeouts_capped
             ),
         ),
         ("by protocol", format_counts(&summary.by_protocol)),
@@ -153,17 +156,25 @@ pub(super) async fn run_summary(
         ("created", summary.created.to_string()),
         (
             "failed",
-            format!("{} new sessions were refused because the session table was full", summary.failed),
+            format!("{} new sessions were refused because the session table was full", summary.refused_table_full),
         ),
-        ("ended", format_counts(&summary.ended)),
+        ("ended", format_counts(&summary.ended_by_cause)),
     ]);
     print_fields(&fields)?;
     super::output::print("\n")?;
     let header =
         ["NODE", "MAXIMUM", "IN USE", "REPLICAS", "VALID", "PENDING", "INVALIDATED", "IN DROP", "FAILED"];
     let row = |n: &NodeSummary| {
-        let numbers =
-            [n.maximum, n.in_use, n.replicas, n.valid, n.pending, n.invalidated, n.in_drop, n.failed];
+        let numbers = [
+            n.table_capacity,
+            n.in_use,
+            n.replicas,
+            n.valid,
+            n.handshake_pending,
+            n.invalidated,
+            n.denied_by_policy,
+            n.refused_table_full,
+        ];
         std::iter::once(n.node.clone()).chain(numbers.map(|n| n.to_string())).collect()
     };
     print_table(&header, summary.nodes.iter().map(row))?;
@@ -196,10 +207,15 @@ pub(super) async fn run_clear(
         ));
     }
     if !yes || own_connection.is_some() {
-        let preview = ClearRequest { query: query.clone(), all, preview: true, own_connection };
+        let preview = ClearRequest {
+            query: query.clone(),
+            confirm_clear_all: all,
+            preview: true,
+            operator_ssh_connection: own_connection,
+        };
         let preview_reply: ClearReply = client.query(request::ClearSessions, &preview).await?;
         warn_unanswered_nodes(&preview_reply.unanswered_nodes, "that node's sessions are not counted");
-        if let Some(own_session) = &preview_reply.own_connection {
+        if let Some(own_session) = &preview_reply.operator_ssh_session {
             eprintln!(
                 "tidegate: warning: this command is about to clear your own SSH connection (session {}, {} \
                  -> {})",
@@ -212,7 +228,8 @@ pub(super) async fn run_clear(
             return Err(CommandFailure::new(Exit::Refused, "nothing was cleared"));
         }
     }
-    let request = ClearRequest { query, all, preview: false, own_connection: None };
+    let request =
+        ClearRequest { query, confirm_clear_all: all, preview: false, operator_ssh_connection: None };
     let reply: ClearReply = client.query(request::ClearSessions, &request).await?;
     print_as_json_or_text(output, &reply, |reply| {
         let rows = reply.nodes.iter().map(|n| format!("{}: {} sessions cleared\n", n.node, n.cleared));

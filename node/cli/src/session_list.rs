@@ -45,10 +45,10 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, query: Ses
     printer.finish().map_err(stdout_failure)?;
     match end {
         Some(end) => {
-            if let Some(matched) = end.matched.filter(|m| *m > end.listed) {
+            if let Some(matched) = end.matching_sessions.filter(|m| *m > end.listed_sessions) {
                 eprintln!(
                     "tidegate: showing the first {} of {matched} sessions; raise `--limit` to see more",
-                    end.listed
+                    end.listed_sessions
                 );
             }
             Ok(warn_unanswered_workers_and_nodes(&end.unanswered_workers, &end.unanswered_nodes))
@@ -106,7 +106,7 @@ impl SessionPrinter {
 
     fn add_session(&mut self, session: &SessionDetails) -> io::Result<()> {
         let output = self.output_format;
-        let leaves = session.leaves.iter().flatten().map(|leaf| multicast_leaf_row(leaf, output));
+        let leaves = session.multicast_leaves.iter().flatten().map(|leaf| multicast_leaf_row(leaf, output));
         std::iter::once(session_row(session, output)).chain(leaves).try_for_each(|row| self.add_row(row))
     }
 
@@ -215,7 +215,7 @@ fn session_row(session: &SessionDetails, output: OutputFormat) -> Vec<String> {
         OutputFormat::Wide => vec![
             session.from_zone.clone(),
             session.to_zone.clone(),
-            session.policy.clone(),
+            session.policy_rule.clone(),
             or_dash(session.application.as_deref()),
             format_duration(session.timeout_s),
             format_duration(session.remaining_s),
@@ -225,17 +225,17 @@ fn session_row(session: &SessionDetails, output: OutputFormat) -> Vec<String> {
             session.reply.packets.to_string(),
             session.reply.bytes.to_string(),
             format_duration(Some(session.age_s)),
-            session.owner.clone(),
+            session.owner_node.clone(),
             format_replicas(session),
-            session.origin.clone(),
+            session.origin_node.clone(),
             session.worker.to_string(),
         ],
         _ => vec![
-            session.policy.clone(),
+            session.policy_rule.clone(),
             format_duration(session.remaining_s),
             (session.forward.packets + session.reply.packets).to_string(),
             format_bytes(session.forward.bytes + session.reply.bytes),
-            session.owner.clone(),
+            session.owner_node.clone(),
         ],
     };
     common_cells.into_iter().chain(rest).collect()
@@ -245,9 +245,9 @@ fn session_row(session: &SessionDetails, output: OutputFormat) -> Vec<String> {
 /// the columns that are specific to the leaf are filled in.
 fn multicast_leaf_row(leaf: &MulticastLeaf, output: OutputFormat) -> Vec<String> {
     let cell = |heading: &&str| match *heading {
-        "ID" => format!("  leaf {}", leaf.port),
+        "ID" => format!("  leaf {}", leaf.egress_port),
         "TO" => leaf.zone.clone(),
-        "POLICY" => leaf.policy.clone(),
+        "POLICY" => leaf.policy_rule.clone(),
         "APPLICATION" => or_dash(leaf.application.as_deref()),
         "TIMEOUT" | "REMAINING" => leaf.timeout_s.to_string(),
         _ => String::new(),

@@ -57,14 +57,14 @@ pub(super) async fn print_stream<Q: ApiRequest<Response = JsonLines<T>>, T: Dese
 pub(super) fn warn_unanswered_at_stream_start(workers: &[u16], nodes: &[UnansweredNode]) -> Exit {
     let mut exit = warn_unanswered_workers(workers);
     for node in nodes {
-        eprintln!("tidegate: cannot query node {} ({}); retrying", node.node, node.why);
+        eprintln!("tidegate: cannot query node {} ({}); retrying", node.node, node.reason);
         exit = Exit::Degraded;
     }
     exit
 }
 
 pub(super) fn format_node_lost(node: &UnansweredNode) -> String {
-    format!("... {} is unreachable: {}", node.node, node.why)
+    format!("... {} is unreachable: {}", node.node, node.reason)
 }
 
 pub(super) fn format_node_reconnected(node: &str) -> String {

@@ -28,7 +28,7 @@ pub(super) async fn run_status(client: &ControlClient, output: OutputFormat) -> 
                 status.awaiting_idle_query
             ),
         ));
-        fields.push(("daemon stalls", status.pauses.to_string()));
+        fields.push(("daemon stalls", status.stall_count.to_string()));
         fields.push(("counters", format_nonzero_counts(&status.counters)));
     }
     fields.extend(problems.into_iter().map(|reason| ("degraded", reason)));
@@ -50,9 +50,12 @@ pub(super) async fn run_status(client: &ControlClient, output: OutputFormat) -> 
 pub(super) fn status_fields(status: &SyncStatus) -> Vec<(&'static str, String)> {
     let state = if status.in_sync { "in sync" } else { "not in sync" };
     let node = |n: &ViewNode| if n.in_sync { n.node.clone() } else { format!("{} (not in sync)", n.node) };
-    let alive: Vec<String> = status.view.iter().filter(|n| n.alive).map(node).collect();
+    let alive: Vec<String> = status.membership_view.iter().filter(|n| n.alive).map(node).collect();
     vec![
-        ("replication", format!("{state}; a node failure is detected within {} ms", status.detection_ms)),
+        (
+            "replication",
+            format!("{state}; a node failure is detected within {} ms", status.failure_detection_ms),
+        ),
         ("live nodes", alive.join(", ")),
     ]
 }
@@ -63,10 +66,10 @@ fn describe_queued_packets(status: &SyncStatus) -> String {
     let current = format!(
         "{} arrived before their session was replicated to this node; {} are waiting until their new \
          session is replicated to the other nodes (`setup_ack`)",
-        status.parked_packets, status.held_packets
+        status.packets_awaiting_session, status.packets_awaiting_setup_ack
     );
-    match status.waited_packets.values().any(|n| *n > 0) {
-        true => format!("{current}; totals: {}", format_nonzero_counts(&status.waited_packets)),
+    match status.waited_packets_by_outcome.values().any(|n| *n > 0) {
+        true => format!("{current}; totals: {}", format_nonzero_counts(&status.waited_packets_by_outcome)),
         false => current,
     }
 }
@@ -79,8 +82,8 @@ fn format_nonzero_counts(map: &BTreeMap<String, u64>) -> String {
 fn peer_row(peer: &SyncPeer, output: OutputFormat) -> Vec<String> {
     let yes_no = |b: bool| if b { "yes" } else { "no" }.to_owned();
     let heartbeat = match peer.last_heartbeat_age_ms {
-        Some(age) if peer.heartbeat == "alive" => format!("{age} ms ago"),
-        Some(age) => format!("{}, {age} ms ago", peer.heartbeat),
+        Some(age) if peer.heartbeat_state == "alive" => format!("{age} ms ago"),
+        Some(age) => format!("{}, {age} ms ago", peer.heartbeat_state),
         None => "never".to_owned(),
     };
     let in_sync = if peer.is_table_full { "table full".to_owned() } else { yes_no(peer.in_sync) };
@@ -89,7 +92,7 @@ fn peer_row(peer: &SyncPeer, output: OutputFormat) -> Vec<String> {
         yes_no(peer.connected),
         yes_no(peer.alive),
         in_sync,
-        peer.lag_entries.to_string(),
+        peer.unsent_session_updates.to_string(),
         format_bytes(peer.pending_bytes),
         format_bytes(peer.bytes_sent),
         format_bytes(peer.bytes_received),
@@ -102,8 +105,8 @@ fn peer_row(peer: &SyncPeer, output: OutputFormat) -> Vec<String> {
             format_nonzero_counts(&peer.records_sent),
             format_nonzero_counts(&peer.records_received),
             format_nonzero_counts(&peer.resyncs_by_reason),
-            format_nonzero_counts(&peer.refused_by_reason),
-            or_dash(peer.problem.as_deref()),
+            format_nonzero_counts(&peer.rejected_records_by_reason),
+            or_dash(peer.unreachable_reason.as_deref()),
         ]);
     }
     row
@@ -115,7 +118,7 @@ pub(super) async fn run_resync(
     peer: Option<String>,
 ) -> CommandResult {
     let response: ResyncResponse = client.query(request::Resync, &ResyncRequest { peer }).await?;
-    let exit = if response.unconnected.is_empty() { Exit::Ok } else { Exit::Degraded };
+    let exit = if response.unconnected_peers.is_empty() { Exit::Ok } else { Exit::Degraded };
     if output == OutputFormat::Json {
         print_json(&response)?;
         return Ok(exit);
@@ -127,10 +130,10 @@ pub(super) async fn run_resync(
             response.peers.join(", ")
         ),
     };
-    if !response.unconnected.is_empty() {
+    if !response.unconnected_peers.is_empty() {
         text.push_str(&format!(
             "skipped peers that are not connected: {}\n",
-            response.unconnected.join(", ")
+            response.unconnected_peers.join(", ")
         ));
     }
     super::output::print(&text)?;
@@ -140,13 +143,16 @@ pub(super) async fn run_resync(
 /// Runs `session verify`. The exit code is 5 if sessions differ or a node does not respond.
 pub(super) async fn run_verify(client: &ControlClient, output: OutputFormat) -> CommandResult {
     let verification: VerifyResponse = client.get(request::VerifySessions).await?;
-    let exit = if verification.agree && verification.unanswered_nodes.is_empty() {
+    let exit = if verification.all_nodes_agree && verification.unanswered_nodes.is_empty() {
         Exit::Ok
     } else {
         Exit::Degraded
     };
     for node in &verification.unanswered_nodes {
-        eprintln!("tidegate: cannot query node {} ({}); its sessions were not compared", node.node, node.why);
+        eprintln!(
+            "tidegate: cannot query node {} ({}); its sessions were not compared",
+            node.node, node.reason
+        );
     }
     if output == OutputFormat::Json {
         print_json(&verification)?;
@@ -155,7 +161,7 @@ pub(super) async fn run_verify(client: &ControlClient, output: OutputFormat) -> 
     let node = |n: &tidegate_api::VerifiedNode| format!("{} {}", n.node, n.sessions);
     let nodes: Vec<String> = verification.nodes.iter().map(node).collect();
     let mut text = format!("replicated sessions per node: {}\n", nodes.join(", "));
-    if verification.agree {
+    if verification.all_nodes_agree {
         text.push_str(if verification.nodes.len() > 1 {
             "the sessions match on all of these nodes\n"
         } else {
@@ -166,13 +172,13 @@ pub(super) async fn run_verify(client: &ControlClient, output: OutputFormat) -> 
         if !session.missing_on.is_empty() {
             text.push_str(&format!("{}: missing on {}\n", session.id, session.missing_on.join(", ")));
         }
-        for (field, values) in &session.fields {
+        for (field, values) in &session.values_by_field_and_node {
             let values: Vec<String> =
                 values.iter().map(|(node, value)| format!("{value} on {node}")).collect();
             text.push_str(&format!("{}: {field} is {}\n", session.id, values.join(", ")));
         }
     }
-    if !verification.agree {
+    if !verification.all_nodes_agree {
         text.push_str(&format!(
             "at least {} sessions differ between the nodes listed above\n  help: run `tidegate sync resync` \
              to replicate all sessions again\n",
@@ -190,15 +196,19 @@ mod tests {
     #[test]
     fn queued_packets_and_totals_are_described() {
         // Fails if either kind of queued packet is omitted, or if zero totals are printed.
-        let mut status = SyncStatus { parked_packets: 2, held_packets: 3, ..SyncStatus::default() };
+        let mut status = SyncStatus {
+            packets_awaiting_session: 2,
+            packets_awaiting_setup_ack: 3,
+            ..SyncStatus::default()
+        };
         let zero = ["parked", "setup_held", "setup_timeouts"].map(|name| (name.to_owned(), 0));
-        status.waited_packets = BTreeMap::from(zero);
+        status.waited_packets_by_outcome = BTreeMap::from(zero);
         assert_eq!(
             describe_queued_packets(&status),
             "2 arrived before their session was replicated to this node; 3 are waiting until their new \
              session is replicated to the other nodes (`setup_ack`)"
         );
-        status.waited_packets.extend([("parked".to_owned(), 7), ("setup_held".to_owned(), 4)]);
+        status.waited_packets_by_outcome.extend([("parked".to_owned(), 7), ("setup_held".to_owned(), 4)]);
         assert_eq!(
             describe_queued_packets(&status),
             "2 arrived before their session was replicated to this node; 3 are waiting until their new \

@@ -36,15 +36,15 @@ fn warn_if_participants_missing(line: &WatchLine) -> Option<Exit> {
 /// Formats an event as a human-readable line.
 fn format_watch_line(line: &WatchLine) -> String {
     match line {
-        WatchLine::Watching { node, nodes, .. } => {
+        WatchLine::Watching { queried_node: node, watched_nodes: nodes, .. } => {
             let node_names = if nodes.is_empty() { node.clone() } else { nodes.join(", ") };
             format!("watching sessions on {node_names}; press Ctrl-C to stop")
         }
         WatchLine::NodeLost(node) => format_node_lost(node),
         WatchLine::NodeReconnected { node } => format_node_reconnected(node),
         WatchLine::Ageing(transition) => format_ageing_transition(transition),
-        WatchLine::Omitted { count } => format!("... {count} events omitted"),
-        WatchLine::Created(flow) => format_session_event(flow, "created", flow.policy.clone()),
+        WatchLine::EventsOmitted { count } => format!("... {count} events omitted"),
+        WatchLine::Created(flow) => format_session_event(flow, "created", flow.policy_rule.clone()),
         WatchLine::Changed(flow) => {
             let previous_state = flow.previous_state.as_deref().unwrap_or("?");
             format_session_event(
@@ -54,7 +54,7 @@ fn format_watch_line(line: &WatchLine) -> String {
             )
         }
         WatchLine::Ended(flow) => {
-            let reason = flow.reason.as_deref().unwrap_or("?");
+            let reason = flow.end_reason.as_deref().unwrap_or("?");
             let (packets, bytes) = (flow.packets + flow.reply_packets, flow.bytes + flow.reply_bytes);
             let lifetime = format_duration(Some(flow.duration_s.unwrap_or_default()));
             format_session_event(
@@ -75,7 +75,7 @@ fn format_ageing_transition(transition: &AgeingTransition) -> String {
         transition.time, ageing.epoch, transition.node
     );
     if !ageing.aggressive {
-        let aged_out = reaped.early_ageout + reaped.early + reaped.half_open;
+        let aged_out = reaped.by_early_ageout + reaped.by_early_idle_limit + reaped.by_half_open_limit;
         text.push_str(&format!("; {aged_out} sessions were aged out early"));
     }
     text
@@ -85,7 +85,7 @@ fn format_session_event(flow: &FlowRecord, event: &str, detail: String) -> Strin
     format!(
         "{}  {event:7}  {}  {}  {} -> {}  {detail}",
         flow.time,
-        flow.id.as_deref().unwrap_or("-"),
+        flow.session_id.as_deref().unwrap_or("-"),
         flow.protocol,
         format_endpoint(&flow.source, flow.source_port),
         format_endpoint(&flow.destination, flow.destination_port),

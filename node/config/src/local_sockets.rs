@@ -185,7 +185,7 @@ mod tests {
             )
         };
         let conflicts = |text: &str| {
-            port_forward_conflict_warnings("p", &tidegate_policy::check(text, "p").file.unwrap())
+            port_forward_conflict_warnings("p", &tidegate_policy::check(text, "p").parsed_policy.unwrap())
         };
         let [warning] = &conflicts(&policy(port))[..] else { panic!("{:?}", conflicts(&policy(port))) };
         let program = std::fs::read_to_string("/proc/self/comm").unwrap();

@@ -61,7 +61,7 @@ pub fn diff(before_name: &str, before: &str, after_name: &str, after: &str) -> S
 fn into_checked_policy(report: tidegate_policy::CheckReport) -> CheckedPolicy {
     let mut diagnostics: Vec<Diagnostic> = report.errors.into_iter().chain(report.warnings).collect();
     diagnostics.sort_by_key(|d| (d.line, d.column));
-    (diagnostics, report.file)
+    (diagnostics, report.parsed_policy)
 }
 
 #[cfg(test)]

@@ -212,7 +212,7 @@ pub(crate) async fn wait_for_quorum(cluster: &LocalClusterMember) {
 pub(crate) async fn admit_unresponsive_member(cluster: &LocalClusterMember, name: &str, role: Role) {
     static UNREAD_SOCKET: LazyLock<UdpSocket> = LazyLock::new(|| UdpSocket::bind("127.0.0.1:0").unwrap());
     let token = cluster.create_join_token(role, HANG_TIMEOUT, "test", HANG_TIMEOUT).await.unwrap();
-    let node = cluster.linearizable_read(HANG_TIMEOUT).await.unwrap().next_node;
+    let node = cluster.linearizable_read(HANG_TIMEOUT).await.unwrap().next_free_node_id;
     let redeem = Command::RedeemToken {
         token: token.token,
         secret_sha256: token.secret_sha256(),

@@ -58,7 +58,7 @@ impl MemberRequestError {
 
 impl RemoteMember {
     pub(crate) fn to_unanswered_node(&self, reason: impl Into<String>) -> UnansweredNode {
-        UnansweredNode { node: self.name.clone(), node_id: self.id, why: reason.into() }
+        UnansweredNode { node: self.name.clone(), node_id: self.id, reason: reason.into() }
     }
 
     /// Returns true if the member is believed to be alive.
@@ -125,7 +125,7 @@ impl RemoteMember {
         };
         let (path, body) =
             encode_request(endpoint, request).map_err(|e| MemberRequestError::Failed(e.to_string()))?;
-        let request = NodeRequest { path, body, by: format!("an operator at {}", core.name()) };
+        let request = NodeRequest { path, body, requested_by: format!("an operator at {}", core.name()) };
         let timeout = if self.is_alive { timeout } else { DOWN_MEMBER_RESPONSE_TIMEOUT };
         let reply = cluster.send_request(NodeId(self.id.into()), &request, timeout).await;
         let reply = reply.map_err(MemberRequestError::Failed)?;

@@ -119,7 +119,7 @@ impl<'a> NeighbourSharingScope<'a> {
             let (port, address) = ((*names.get(&key.0)?).to_owned(), key.1.to_ip());
             let is_fresh = !stale.contains(key);
             (!self.unshared_addresses.contains(&key.1)).then_some(SharedNeighbour {
-                port,
+                interface: port,
                 address,
                 mac: mac.0,
                 is_fresh,
@@ -143,7 +143,7 @@ impl<'a> NeighbourSharingScope<'a> {
     ) -> Vec<(PortId, Addr, Mac)> {
         let entry_to_install = |it: &SharedNeighbour| {
             let (port, address, mac) =
-                (*self.port_ids_by_name.get(&*it.port)?, Addr::from(it.address), Mac(it.mac));
+                (*self.port_ids_by_name.get(&*it.interface)?, Addr::from(it.address), Mac(it.mac));
             let is_local_or_excluded = update.forwarding_state.local_addresses.contains(&address)
                 || self.unshared_addresses.contains(&address);
             // Add an unknown host only if its entry is fresh. Otherwise nodes would keep restoring a vanished
@@ -205,7 +205,7 @@ monitors = [{ neighbour = "10.1.0.9" }]
     #[test]
     fn standby_learns_unknown_and_outdated_neighbours() {
         let policy = format!("{}{GROUP_TOML}", crate::fake::PERMIT_POLICY);
-        let file = tidegate_policy::check(&policy, "p").file.unwrap();
+        let file = tidegate_policy::check(&policy, "p").parsed_policy.unwrap();
         let policy = tidegate_rules::compile(&file, 1, &mut NameRegistry::default()).unwrap();
         let text = |ports: [&str; 2]| {
             let port = |name: &str| {

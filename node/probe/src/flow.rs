@@ -217,7 +217,7 @@ impl FlowStats {
 
     pub(crate) fn report(&self, now: Duration, since: Duration) -> ProbeFlow {
         ProbeFlow {
-            flow: self.name.clone(),
+            protocol_and_endpoints: self.name.clone(),
             protocol: self.protocol.name().to_owned(),
             state: self.state(now).name().to_owned(),
             sent: self.sent_chunks,
@@ -225,13 +225,13 @@ impl FlowStats {
             lost: self.datagram_tracker.lost_datagrams,
             resets: self.reset_count,
             corrupted_bytes: self.corrupted_bytes,
-            gap_ms: to_rounded_ms(self.time_since_last_reply(now)),
-            gap_max_ms: to_rounded_ms(self.longest_gap(now, since)),
-            gap_max_end_ms: self.longest_gap_end(now, since).as_millis() as u64,
+            since_last_reply_ms: to_rounded_ms(self.time_since_last_reply(now)),
+            longest_reply_gap_ms: to_rounded_ms(self.longest_gap(now, since)),
+            longest_gap_ended_at_ms: self.longest_gap_end(now, since).as_millis() as u64,
             duplicated: self.datagram_tracker.duplicate_replies,
             reordered: self.datagram_tracker.reordered_replies,
-            late: self.datagram_tracker.late_replies,
-            problem: self.last_error.clone(),
+            late_replies: self.datagram_tracker.late_replies,
+            last_error: self.last_error.clone(),
         }
     }
 }
@@ -268,17 +268,20 @@ mod tests {
         assert_eq!(flow.state(at_ms(1_200)), FlowState::Running);
         assert_eq!(flow.state(at_ms(1_700)), FlowState::Silent);
         let stalled = flow.report(at_ms(1_701), at_ms(0));
-        assert_eq!((stalled.gap_ms, stalled.gap_max_ms, stalled.resets), (700.0, 700.0, 0));
+        assert_eq!(
+            (stalled.since_last_reply_ms, stalled.longest_reply_gap_ms, stalled.resets),
+            (700.0, 700.0, 0)
+        );
         flow.record_data_arrival(at_ms(1_901));
         assert_eq!(flow.last_silence_duration_since(at_ms(1_900)), Some(at_ms(900)));
         assert_eq!(flow.last_silence_duration_since(at_ms(1_901)), None);
         let recovered = flow.report(at_ms(1_911), at_ms(0));
         assert_eq!(
-            (recovered.state.as_str(), recovered.gap_ms, recovered.gap_max_ms),
+            (recovered.state.as_str(), recovered.since_last_reply_ms, recovered.longest_reply_gap_ms),
             ("running", 10.0, 900.0)
         );
         // A later `since` sees only the current gap.
-        assert_eq!(flow.report(at_ms(1_911), at_ms(1_902)).gap_max_ms, 10.0);
+        assert_eq!(flow.report(at_ms(1_911), at_ms(1_902)).longest_reply_gap_ms, 10.0);
     }
 
     /// Fails if a broken connection is not counted as a reset, if a failed attempt is, or if the old
@@ -293,7 +296,7 @@ mod tests {
         flow.record_connect_failure("refused".to_owned());
         let broken = flow.report(at_ms(1_010), at_ms(0));
         assert_eq!((broken.state.as_str(), broken.resets, flow.chunks_in_flight()), ("broken", 1, 0));
-        assert_eq!(broken.problem.as_deref(), Some("refused"));
+        assert_eq!(broken.last_error.as_deref(), Some("refused"));
         assert_eq!(flow.record_connected(), 1);
         assert_eq!(flow.state(at_ms(1_010)), FlowState::Running);
     }

@@ -84,13 +84,15 @@ impl ProbeStats {
         ProbeReport {
             version: Version::current().version,
             server: self.server_address.clone(),
-            at_ms: now.as_millis() as u64,
-            gaps_ms: gap_distribution(flows.iter().map(|flow| flow.gap_max_ms).collect()),
+            elapsed_ms: now.as_millis() as u64,
+            longest_traffic_gaps_ms: gap_distribution(
+                flows.iter().map(|flow| flow.longest_reply_gap_ms).collect(),
+            ),
             send_interval_ms: to_rounded_ms(self.send_interval),
-            paused_max_ms: to_rounded_ms(self.longest_stall(since)),
-            denied_sent: self.denied_port_traffic.send_attempts,
-            denied_seen: self.denied_port_traffic.total_packets_reaching_server(),
-            denied_unwatched: unwatched.map(|(port, _)| *port).collect(),
+            longest_probe_stall_ms: to_rounded_ms(self.longest_stall(since)),
+            denied_probes_sent: self.denied_port_traffic.send_attempts,
+            denied_probes_leaked: self.denied_port_traffic.total_packets_reaching_server(),
+            unmonitored_denied_ports: unwatched.map(|(port, _)| *port).collect(),
             flows,
         }
     }
@@ -165,10 +167,10 @@ mod tests {
             (make_reply(1, 9, false), 8),
         ] {
             stats.record_server_reply(22, reply);
-            assert_eq!(stats.report(Duration::ZERO, Duration::ZERO).denied_seen, seen, "{reply:?}");
+            assert_eq!(stats.report(Duration::ZERO, Duration::ZERO).denied_probes_leaked, seen, "{reply:?}");
         }
         stats.record_server_reply(23, make_reply(2, 3, false));
-        assert_eq!(stats.report(Duration::ZERO, Duration::ZERO).denied_unwatched, [23]);
+        assert_eq!(stats.report(Duration::ZERO, Duration::ZERO).unmonitored_denied_ports, [23]);
     }
 
     /// Fails if the median or the 99th percentile uses the wrong rank.

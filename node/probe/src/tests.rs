@@ -170,7 +170,7 @@ async fn each_fault_is_attributed_to_its_flow() {
     wait_for_report(&client, "a broken connection", |r| r.flows[0].resets == 1).await;
     let after =
         wait_for_report(&client, "a new connection", |r| r.flows[0].received > before.flows[0].sent).await;
-    assert_eq!(before.flows[0].flow, after.flows[0].flow);
+    assert_eq!(before.flows[0].protocol_and_endpoints, after.flows[0].protocol_and_endpoints);
 
     let ended = client.finish().await;
     assert_eq!([&ended.flows[0], &ended.flows[1]].map(fault_counts), [[0, 1, 1], [3, 0, 2]]);
@@ -200,10 +200,12 @@ async fn client_reports_arrivals_on_denied_ports() {
     let other = start_client(server.address(), [0, 1], Vec::new()).await;
     let unwatched = unwatched.local_addr().unwrap().port();
     let client = start_client(server.address(), [1, 0], vec![watched, unwatched]).await;
-    let report =
-        wait_for_report(&client, "arrivals", |r| r.denied_seen > 1 && !r.denied_unwatched.is_empty()).await;
-    assert_eq!(report.denied_unwatched, [unwatched]);
-    assert!(report.denied_seen < report.denied_sent, "{report:?}");
+    let report = wait_for_report(&client, "arrivals", |r| {
+        r.denied_probes_leaked > 1 && !r.unmonitored_denied_ports.is_empty()
+    })
+    .await;
+    assert_eq!(report.unmonitored_denied_ports, [unwatched]);
+    assert!(report.denied_probes_leaked < report.denied_probes_sent, "{report:?}");
     let quiet = wait_for_report(&other, "answers", |r| r.flows[0].received > 5).await;
-    assert_eq!((quiet.denied_sent, quiet.denied_seen), (0, 0));
+    assert_eq!((quiet.denied_probes_sent, quiet.denied_probes_leaked), (0, 0));
 }

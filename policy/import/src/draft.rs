@@ -33,8 +33,8 @@ pub(crate) enum DraftTimeWait {
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftTcp {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) initial_timeout: Option<u32>,
+    #[serde(rename = "initial_timeout", skip_serializing_if = "Option::is_none")]
+    pub(crate) initial_timeout_s: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) rst_invalidate: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,20 +60,20 @@ pub(crate) struct DraftMss {
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftAging {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) high_watermark: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) low_watermark: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) early_ageout: Option<u32>,
+    #[serde(rename = "high_watermark", skip_serializing_if = "Option::is_none")]
+    pub(crate) high_watermark_percent: Option<u32>,
+    #[serde(rename = "low_watermark", skip_serializing_if = "Option::is_none")]
+    pub(crate) low_watermark_percent: Option<u32>,
+    #[serde(rename = "early_ageout", skip_serializing_if = "Option::is_none")]
+    pub(crate) early_ageout_s: Option<u32>,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftSessionTtl {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) default: Option<DraftTimeout>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) port: Vec<DraftPortTtl>,
+    #[serde(rename = "port", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) port_timeouts: Vec<DraftPortTtl>,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -158,16 +158,18 @@ pub(crate) struct DraftTerm {
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftRule {
     pub(crate) name: String,
-    pub(crate) from: String,
-    pub(crate) to: String,
+    #[serde(rename = "from")]
+    pub(crate) from_zone: String,
+    #[serde(rename = "to")]
+    pub(crate) to_zone: String,
     pub(crate) source: Vec<String>,
     pub(crate) destination: Vec<String>,
     pub(crate) application: Vec<String>,
     pub(crate) action: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) session_ttl: Option<DraftTimeout>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) translated: bool,
+    #[serde(rename = "translated", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) matches_only_translated: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) log: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -176,7 +178,7 @@ pub(crate) struct DraftRule {
     pub(crate) description: Option<String>,
     /// True if the rule denies more traffic than the source configuration did.
     #[serde(skip)]
-    pub(crate) widened: bool,
+    pub(crate) denies_more_than_original: bool,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -196,19 +198,23 @@ pub(crate) struct DraftNatPool {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DraftSourceNat {
     pub(crate) name: String,
-    pub(crate) from: String,
-    pub(crate) to: String,
+    #[serde(rename = "from")]
+    pub(crate) from_zone: String,
+    #[serde(rename = "to")]
+    pub(crate) to_zone: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) source: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) destination: Vec<String>,
-    pub(crate) address: String,
+    #[serde(rename = "address")]
+    pub(crate) translated_address: String,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftDestinationNat {
     pub(crate) name: String,
-    pub(crate) from: String,
+    #[serde(rename = "from")]
+    pub(crate) from_zone: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) source: Vec<String>,
     #[serde(serialize_with = "serialize_one_or_list")]
@@ -217,17 +223,20 @@ pub(crate) struct DraftDestinationNat {
     pub(crate) protocol: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "serialize_one_or_list")]
     pub(crate) destination_port: Vec<String>,
-    pub(crate) address: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) port: Option<u16>,
+    #[serde(rename = "address")]
+    pub(crate) translated_address: String,
+    #[serde(rename = "port", skip_serializing_if = "Option::is_none")]
+    pub(crate) translated_port: Option<u16>,
 }
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DraftStaticNat {
     pub(crate) name: String,
     pub(crate) zone: String,
-    pub(crate) outside: String,
-    pub(crate) inside: String,
+    #[serde(rename = "outside")]
+    pub(crate) public_address: String,
+    #[serde(rename = "inside")]
+    pub(crate) private_address: String,
 }
 
 /// Serializes a single value as a scalar, because clusters that use an older format version do not accept a
@@ -290,8 +299,10 @@ impl DraftPolicy {
 
     /// Returns a summary of the contents, such as `2 rules, 3 zones`.
     pub(crate) fn describe_contents(&self) -> String {
-        let (default_timeouts, port_timeouts) =
-            self.session_ttl.as_ref().map_or((0, 0), |ttl| (ttl.default.iter().len(), ttl.port.len()));
+        let (default_timeouts, port_timeouts) = self
+            .session_ttl
+            .as_ref()
+            .map_or((0, 0), |ttl| (ttl.default.iter().len(), ttl.port_timeouts.len()));
         let counts = [
             (self.rule.len(), "rule"),
             (self.zones.len(), "zone"),

@@ -85,7 +85,8 @@ pub struct ImportResult {
     /// The text of the policy file.
     pub policy: String,
     /// A human-readable summary of the policy, such as `2 rules, 3 zones`.
-    pub contents: String,
+    #[serde(rename = "contents")]
+    pub policy_summary: String,
     /// The number of lines that were imported. For nftables and iptables, this is the number of rules in
     /// reachable chains.
     #[serde(rename = "lines_taken")]
@@ -96,7 +97,8 @@ pub struct ImportResult {
     /// Lines that were imported with a change that the operator should know about.
     pub notes: Vec<LineNote>,
     /// General remarks about the import.
-    pub remarks: Vec<String>,
+    #[serde(rename = "remarks")]
+    pub general_remarks: Vec<String>,
     /// All differences from the original configuration that affect traffic.
     pub findings: Vec<ImportFinding>,
 }

@@ -38,8 +38,8 @@ pub struct ImportFinding {
     /// A description of the construct that could not be imported.
     pub reason: String,
     /// Names of the affected rules.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub rules: Vec<String>,
+    #[serde(rename = "rules", skip_serializing_if = "Vec::is_empty")]
+    pub affected_rules: Vec<String>,
 }
 
 /// Maximum number of findings in each section of a summary, unless all are requested. Findings about lost
@@ -56,7 +56,7 @@ impl ImportFinding {
         matches!(
             self.effect,
             TrafficEffect::PermitSkipped | TrafficEffect::ImportedAsDeny | TrafficEffect::NotImported
-        ) && !self.rules.is_empty()
+        ) && !self.affected_rules.is_empty()
     }
 }
 
@@ -94,7 +94,7 @@ impl ImportReport {
             location: None,
             effect,
             reason,
-            rules,
+            affected_rules: rules,
         });
         let mut findings = findings.collect::<Vec<_>>();
         findings.sort_by_key(|finding| finding.line);
@@ -111,11 +111,11 @@ impl ImportReport {
         }
         ImportResult {
             policy,
-            contents: draft.describe_contents(),
+            policy_summary: draft.describe_contents(),
             lines_imported: self.lines_imported,
             not_imported: quote_source_lines(&mut self.not_imported_lines_with_reasons, text),
             notes: quote_source_lines(&mut self.notes_with_line_numbers, text),
-            remarks: self.remarks.iter().map(|remark| truncate_message(remark)).collect(),
+            general_remarks: self.remarks.iter().map(|remark| truncate_message(remark)).collect(),
             findings,
         }
     }
@@ -123,18 +123,19 @@ impl ImportReport {
 
 /// Returns the permit rules that are shadowed by an earlier deny rule that the import widened.
 fn shadowed_permits(policy: &str, draft: &DraftPolicy) -> Vec<String> {
-    let is_widened =
-        |shadowing_rule: u32| draft.rule.get(shadowing_rule as usize).is_some_and(|rule| rule.widened);
-    if !draft.rule.iter().any(|rule| rule.widened) {
+    let is_widened = |shadowing_rule: u32| {
+        draft.rule.get(shadowing_rule as usize).is_some_and(|rule| rule.denies_more_than_original)
+    };
+    if !draft.rule.iter().any(|rule| rule.denies_more_than_original) {
         return Vec::new();
     }
-    let Some(file) = tidegate_policy::check(policy, "import").file else { return Vec::new() };
+    let Some(file) = tidegate_policy::check(policy, "import").parsed_policy else { return Vec::new() };
     let shadowed =
         file.shadowed_rules.iter().filter(|(_, shadowing_rule)| shadowing_rule.is_some_and(is_widened));
     let shadowed = shadowed.filter_map(|(rule, _)| draft.rule.get(*rule as usize));
     shadowed
         .filter(|rule| rule.action == "permit")
-        .map(|rule| format!("{} ({} to {})", rule.name, rule.from, rule.to))
+        .map(|rule| format!("{} ({} to {})", rule.name, rule.from_zone, rule.to_zone))
         .collect()
 }
 
@@ -177,8 +178,15 @@ pub struct ImportSummary<'i> {
 
 impl fmt::Display for ImportSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ImportResult { remarks, findings, contents, lines_imported, not_imported, notes, .. } =
-            self.import_result;
+        let ImportResult {
+            general_remarks: remarks,
+            findings,
+            policy_summary: contents,
+            lines_imported,
+            not_imported,
+            notes,
+            ..
+        } = self.import_result;
         remarks.iter().try_for_each(|remark| writeln!(f, "{remark}"))?;
         let (missing, changed): (Vec<_>, Vec<_>) =
             findings.iter().partition(|finding| finding.effect == TrafficEffect::NotImported);
@@ -232,16 +240,16 @@ impl ImportSummary<'_> {
                 TrafficEffect::ImportedAsDeny => "imported as a deny rule",
                 TrafficEffect::PermitsLess => "made stricter (permits less)",
                 TrafficEffect::PermitSkipped => "skipped",
-                TrafficEffect::NotImported if finding.rules.is_empty() => continue,
+                TrafficEffect::NotImported if finding.affected_rules.is_empty() => continue,
                 TrafficEffect::NotImported => "affected rules",
             };
-            let total = finding.rules.len();
+            let total = finding.affected_rules.len();
             let shown = if finding.lists_rules_without_equivalent() {
                 total
             } else {
                 total.min(limit(MAX_RULES_SHOWN_PER_FINDING))
             };
-            write!(f, "    {effect_label}: {}", finding.rules[..shown].join(", "))?;
+            write!(f, "    {effect_label}: {}", finding.affected_rules[..shown].join(", "))?;
             match total - shown {
                 0 => writeln!(f)?,
                 more => writeln!(f, " and {more} more")?,

@@ -23,7 +23,7 @@ fn check_with_rule(text: &str) -> (Vec<String>, Vec<String>, Option<PolicyFile>)
     let describe = |diagnostics: &[crate::Diagnostic]| {
         diagnostics.iter().map(|d| format!("{}:{} {}", d.line, d.column, d.message)).collect()
     };
-    (describe(&report.errors), describe(&report.warnings), report.file)
+    (describe(&report.errors), describe(&report.warnings), report.parsed_policy)
 }
 
 /// Fails if an invalid cutoff is accepted, or watermarks with which aggressive ageing could never end.

@@ -136,7 +136,7 @@ fn missing_expired_or_foreign_crl_warns() {
         ),
     ] {
         let report = crate::check_at_time(&policy_with_crl(crl), "p", now);
-        assert!(report.file.is_some(), "it locks nobody out: {:?}", report.errors);
+        assert!(report.parsed_policy.is_some(), "it locks nobody out: {:?}", report.errors);
         let found: Vec<_> = report.warnings.iter().filter(|it| it.message.contains("revocation")).collect();
         assert_eq!(found.len(), expected.len(), "{found:?}");
         assert!(expected.iter().all(|part| found.iter().any(|it| it.message.contains(part))), "{found:?}");
@@ -147,7 +147,7 @@ fn missing_expired_or_foreign_crl_warns() {
 #[test]
 fn indirect_crl_revokes_and_delta_is_rejected() {
     let revoked = |report: crate::CheckReport| {
-        report.file.unwrap().gateway.unwrap().auth_groups[0].revoked_certificates.clone()
+        report.parsed_policy.unwrap().gateway.unwrap().auth_groups[0].revoked_certificates.clone()
     };
     let certificate_ids =
         |serials: &[u8]| serials.iter().map(|n| crate::certificate_id(CA_NAME_DER, &[*n])).collect();

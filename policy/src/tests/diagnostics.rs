@@ -31,7 +31,7 @@ fn warnings(text: &str) -> Vec<String> {
 fn example_policy_has_no_warnings() {
     let report = check(include_str!("../../../deploy/examples/policy.toml"), "policy.toml");
     assert_eq!(format_diagnostics(&report), "");
-    assert!(report.file.is_some());
+    assert!(report.parsed_policy.is_some());
 }
 
 /// Fails if checking stops at the first error, a location is wrong, or a suggestion is missing.
@@ -59,7 +59,7 @@ application = ["htp", 3]
 action = "allow"
 "#;
     let report = check(text, "p.toml");
-    assert!(report.file.is_none());
+    assert!(report.parsed_policy.is_none());
     let expected = "p.toml:1:1: error: unknown key `x` in the policy file
   help: valid keys: timeouts, tcp, mss, session_ttl, log, replication, aging, limits, group, nat_pool, source_nat, destination_nat, static_nat, gateway, auth_group, user, radius, wireguard, zone, address_set, address_list, application, rule
 p.toml:3:19: error: `initial_timeout` in [tcp] is `3`, which is out of range: expected an integer from 4 to 300

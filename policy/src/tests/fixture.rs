@@ -17,7 +17,7 @@ impl Fixture {
     /// Compiles `text`. Panics if it has errors.
     pub(super) fn new(text: &str) -> Self {
         let report = check(text, "policy.toml");
-        let Some(file) = report.file else { panic!("{text}\n{}", format_diagnostics(&report)) };
+        let Some(file) = report.parsed_policy else { panic!("{text}\n{}", format_diagnostics(&report)) };
         let mut names = NameRegistry::default();
         let policy = compile(&file, 7, &mut names).unwrap();
         Fixture { policy, names }

@@ -32,7 +32,7 @@ pub(super) fn user_lines() -> String {
 
 pub(super) fn parse_gateway_settings(text: &str) -> Arc<GatewaySettings> {
     check(text, "p")
-        .file
+        .parsed_policy
         .and_then(|file| file.gateway)
         .unwrap_or_else(|| panic!("{}", format_diagnostics(&check(text, "p"))))
 }
@@ -80,7 +80,7 @@ fn b4_to_b7_settings_parse_with_defaults() {
 fn gateway_keys_require_format_1() {
     let format = |text: &str| {
         check(text, "p")
-            .file
+            .parsed_policy
             .and_then(|file| file.key_needing_newest_format)
             .map(|key| key.min_cluster_format)
     };
@@ -237,7 +237,7 @@ fn users_without_gateway_cause_warning() {
         user_lines()
     );
     let report = check(&text, "p");
-    assert!(report.file.is_some_and(|file| file.gateway.is_none()));
+    assert!(report.parsed_policy.is_some_and(|file| file.gateway.is_none()));
     assert_eq!(report.warnings.iter().filter(|w| w.message.ends_with("there is no [gateway]")).count(), 2);
 }
 

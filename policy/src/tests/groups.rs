@@ -68,7 +68,7 @@ fn groups_are_read_and_have_defaults() {
 fn groups_require_format_1() {
     let required_format = |text: &str| {
         check(text, "p")
-            .file
+            .parsed_policy
             .and_then(|file| file.key_needing_newest_format)
             .map(|key| key.min_cluster_format)
     };

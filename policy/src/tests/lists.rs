@@ -22,7 +22,7 @@ rule = [
 fn rules_match_current_list_contents() {
     let report = check(POLICY, "p");
     assert_eq!(report.warnings, [], "a rule with a list covers no other");
-    let (file, mut names) = (report.file.unwrap(), NameRegistry::default());
+    let (file, mut names) = (report.parsed_policy.unwrap(), NameRegistry::default());
     assert_eq!(file.source_and_destination_names(&file.rules[1]), [vec!["any"], vec!["mirrors", "own"]]);
     assert_eq!(file.key_needing_newest_format.as_ref().map(|key| key.min_cluster_format), Some(6));
     let empty = compile(&file, 1, &mut names).unwrap();

@@ -84,12 +84,12 @@ fn committed_policy_downgrades_new_errors_to_warnings() {
         assert!(found.len() == 1 && found[0].contains(expected), "{found:?}");
         let committed = check_committed_policy(text, "p");
         assert!(
-            committed.file.is_some() && committed.warnings[0].message.contains(expected),
+            committed.parsed_policy.is_some() && committed.warnings[0].message.contains(expected),
             "{:?}",
             committed.errors
         );
     }
-    assert!(check("# nothing may pass\n", "p").file.is_some());
+    assert!(check("# nothing may pass\n", "p").parsed_policy.is_some());
 }
 
 /// Fails if a file in another format gets an error for each line instead of one error about the format.

@@ -277,7 +277,7 @@ fn port_forward_supports_lists_and_exemptions() {
         (None, None)
     );
     let required_format =
-        check(&text, "p").file.unwrap().key_needing_newest_format.map(|key| key.min_cluster_format);
+        check(&text, "p").parsed_policy.unwrap().key_needing_newest_format.map(|key| key.min_cluster_format);
     assert_eq!(required_format, Some(6));
 }
 

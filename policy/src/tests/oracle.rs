@@ -205,7 +205,7 @@ fn reference_timeout_class(file: &PolicyFile, rule: Option<&Rule>, t: &Tuple) ->
     });
     let width = |e: &tidegate_rules::SessionTtlPortEntry| e.ports.map_or(65_536, |p| p.port_count());
     if let Some(e) = covering.min_by_key(|e| (e.protocol == 0, width(e), e.id)) {
-        return class(e.timeout, Source::PortEntry(e.id));
+        return class(e.timeout, Source::SessionTtlPortEntry(e.id));
     }
     if let (Some(ttl), 6 | 132) = (file.session_ttl.default, t.protocol) {
         return class(ttl, Source::SessionTtlDefault);
@@ -224,7 +224,7 @@ fn reference_timeout_class(file: &PolicyFile, rule: Option<&Rule>, t: &Tuple) ->
 
 fn assert_matches_reference(text: &str, flows: &[(usize, usize, Tuple)]) -> Result<(), TestCaseError> {
     let fixture = Fixture::new(text);
-    let file = check(text, "p").file.unwrap();
+    let file = check(text, "p").parsed_policy.unwrap();
     for (from, to, t) in flows {
         let expected = file.rules.iter().position(|r| rule_matches(&file, r, *from, *to, t));
         let actual = fixture.evaluate(ZONES[*from], ZONES[*to], t);
@@ -306,7 +306,7 @@ proptest! {
     #[test]
     fn shadow_check_agrees_with_exhaustive_search(text in arb_policy(7)) {
         let report = check(&text, "p");
-        let file = report.file.as_ref().unwrap();
+        let file = report.parsed_policy.as_ref().unwrap();
         let (flows, services) = (all_flow_classes(), all_service_classes());
         let mut expected = Vec::new();
         for (i, rule) in file.rules.iter().enumerate().filter(|(_, r)| r.enabled) {
@@ -381,8 +381,8 @@ proptest! {
         }
         let text: String = text.into_iter().collect();
         let report = check(&text, "p");
-        prop_assert_eq!(report.file.is_some(), report.errors.is_empty());
-        if let Some(file) = report.file {
+        prop_assert_eq!(report.parsed_policy.is_some(), report.errors.is_empty());
+        if let Some(file) = report.parsed_policy {
             let mut names = NameRegistry::default();
             let policy = compile(&file, 1, &mut names).unwrap();
             policy.evaluate(ZoneId(0), ZoneId(1), &tuple("192.0.2.1", "192.0.2.2", 6, 1, 22));

@@ -56,7 +56,7 @@ fn f5_precedence_holds_for_every_combination() {
                 } else if has_rule_ttl {
                     timeout_class(102, Source::Rule)
                 } else if has_port_entry {
-                    timeout_class(103, Source::PortEntry(3))
+                    timeout_class(103, Source::SessionTtlPortEntry(3))
                 } else if has_default && protocol == TCP {
                     timeout_class(304, Source::SessionTtlDefault)
                 } else if kind != "own" && protocol == TCP {
@@ -129,22 +129,22 @@ fn f2_entries_match_their_protocols_and_ports() {
     for protocol in [TCP, UDP, SCTP, ICMP, ICMPV6, GRE, ESP, 0, 255] {
         assert_eq!(
             fixture.timeout_class(&flow(protocol, 9)),
-            timeout_class(500, Source::PortEntry(5)),
+            timeout_class(500, Source::SessionTtlPortEntry(5)),
             "{protocol}"
         );
     }
     let with_ports = format!("{any_port}\nstart_port = 9\nend_port = 65535");
     let fixture = Fixture::new(&policy_with_rule("\"any\"", &with_ports));
     for protocol in [TCP, UDP, SCTP] {
-        assert_eq!(fixture.timeout_class(&flow(protocol, 9)).source, Source::PortEntry(5));
-        assert_eq!(fixture.timeout_class(&flow(protocol, 65_535)).source, Source::PortEntry(5));
+        assert_eq!(fixture.timeout_class(&flow(protocol, 9)).source, Source::SessionTtlPortEntry(5));
+        assert_eq!(fixture.timeout_class(&flow(protocol, 65_535)).source, Source::SessionTtlPortEntry(5));
         assert_eq!(fixture.timeout_class(&flow(protocol, 8)).source, Source::Protocol);
     }
     for protocol in [ICMP, ICMPV6, GRE, ESP, 0, 255] {
         assert_eq!(fixture.timeout_class(&flow(protocol, 9)).source, Source::Protocol, "{protocol}");
     }
     let gre = Fixture::new(&policy_with_rule("\"any\"", "[[session_ttl.port]]\nid = 5\nprotocol = 47"));
-    assert_eq!(gre.timeout_class(&flow(GRE, 0)), timeout_class(300, Source::PortEntry(5)));
+    assert_eq!(gre.timeout_class(&flow(GRE, 0)), timeout_class(300, Source::SessionTtlPortEntry(5)));
     assert_eq!(gre.timeout_class(&flow(ESP, 0)).source, Source::Protocol);
 }
 
@@ -153,7 +153,7 @@ fn f2_entries_match_their_protocols_and_ports() {
 fn f3_lookup_uses_original_destination_port() {
     let entry = "[[session_ttl.port]]\nid = 5\nprotocol = 6\nstart_port = 5000\nend_port = 5000";
     let fixture = Fixture::new(&policy_with_rule("\"any\"", entry));
-    assert_eq!(fixture.timeout_class(&flow(TCP, 5000)).source, Source::PortEntry(5));
+    assert_eq!(fixture.timeout_class(&flow(TCP, 5000)).source, Source::SessionTtlPortEntry(5));
     assert_eq!(fixture.timeout_class(&flow(TCP, 5000).reversed()).source, Source::Protocol);
 }
 
@@ -169,7 +169,7 @@ fn f4_overlapping_entries_break_ties_in_order() {
         .timeout_class(&flow(TCP, port))
         .source
     {
-        Source::PortEntry(id) => id,
+        Source::SessionTtlPortEntry(id) => id,
         other => panic!("{other:?}"),
     };
     // An exact protocol wins over a narrower range and a lower ID.
@@ -210,8 +210,8 @@ fn f6_never_falls_back_to_maximum_timeout() {
 #[test]
 fn f6_f7_classes_of_older_revisions_stay_valid() {
     let mut names = NameRegistry::default();
-    let old = check(&policy_with_rule("\"any\"", "session_ttl = \"never\""), "p").file.unwrap();
-    let new = check(&policy_with_rule("\"any\"", "session_ttl = 5"), "p").file.unwrap();
+    let old = check(&policy_with_rule("\"any\"", "session_ttl = \"never\""), "p").parsed_policy.unwrap();
+    let new = check(&policy_with_rule("\"any\"", "session_ttl = 5"), "p").parsed_policy.unwrap();
     let old = compile(&old, 1, &mut names).unwrap();
     let (a, b) = (names.find_zone("a").unwrap(), names.find_zone("b").unwrap());
     let never = old.evaluate(a, b, &flow(TCP, 80)).timeout_class;

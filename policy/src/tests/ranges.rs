@@ -5,7 +5,7 @@ use super::*;
 use tidegate_rules::{ConfiguredIdleTimeout, PolicyFile, PortRange, TimeWaitSetting};
 
 fn parse_policy(text: &str) -> Option<PolicyFile> {
-    check(text, "p").file
+    check(text, "p").parsed_policy
 }
 
 /// Asserts that `min` and `max` are accepted and stored, and that `min - 1` and `max + 1` are rejected.
@@ -45,7 +45,7 @@ fn j2_protocol_timeout_ranges_and_defaults() {
     assert_range(key("other"), 1, 2_764_800, |f| f.timeouts.other_s);
     let t = parse_policy("[timeouts]").unwrap().timeouts;
     assert_eq!((t.tcp_s, t.udp_s, t.icmp_s, t.icmp_reply_s, t.sctp_s, t.other_s), (1800, 60, 60, 4, 60, 60));
-    assert!(check("[timeouts]\ntcp = \"never\"\n", "p").file.is_none());
+    assert!(check("[timeouts]\ntcp = \"never\"\n", "p").parsed_policy.is_none());
 }
 
 /// Fails if a bound is off by one, or if the term or `never` is not accepted.
@@ -264,7 +264,11 @@ fn f2_port_entries_are_checked() {
         assert!(report.errors[0].suggestion.is_some());
     }
     for protocol in [0, 6, 17, 132] {
-        assert!(check_entry(&format!("protocol = {protocol}\nstart_port = 7\nend_port = 7")).file.is_some());
+        assert!(
+            check_entry(&format!("protocol = {protocol}\nstart_port = 7\nend_port = 7"))
+                .parsed_policy
+                .is_some()
+        );
     }
     let twice = check("[[session_ttl.port]]\nid = 1\n[[session_ttl.port]]\nid = 1\nprotocol = 6\n", "p");
     assert_eq!(twice.errors.len(), 1);

@@ -96,10 +96,10 @@ fn j1_any_zone_matches_declared_zones_in_order() {
 #[test]
 fn j1_removed_zone_is_denied() {
     let mut names = NameRegistry::default();
-    let old = check("[[zone]]\nname = \"gone\"\n", "p").file.unwrap();
+    let old = check("[[zone]]\nname = \"gone\"\n", "p").parsed_policy.unwrap();
     compile(&old, 1, &mut names).unwrap();
     let file = check(&format!("{TWO_ZONES}{}", rule_toml("all", ["any", "any"], MATCH_ANY, "permit")), "p")
-        .file
+        .parsed_policy
         .unwrap();
     let policy = compile(&file, 2, &mut names).unwrap();
     let (gone, a) = (names.find_zone("gone").unwrap(), names.find_zone("a").unwrap());

@@ -120,7 +120,7 @@ fn boundary_flow(file: &PolicyFile, rule: &Rule, rng: &mut SplitMix64) -> Tuple 
 
 fn assert_matches_linear_search(text: &str, rule_indexes: &[Index], seed: u64) -> Result<(), TestCaseError> {
     let fixture = Fixture::new(text);
-    let file = check(text, "p").file.unwrap();
+    let file = check(text, "p").parsed_policy.unwrap();
     let mut rng = SplitMix64(seed);
     // No packet mixes address families. About half of the flows pass this filter.
     let flows: Vec<Tuple> = rule_indexes
@@ -216,7 +216,7 @@ fn check_work_scales_linearly() {
     let work = |size| {
         crate::prefix_index::lookup_counter::take_count();
         let report = check(&generate_nat_policy(size), "p");
-        assert!(report.file.is_some(), "{:?}", report.errors);
+        assert!(report.parsed_policy.is_some(), "{:?}", report.errors);
         crate::prefix_index::lookup_counter::take_count()
     };
     let (small, large) = (work(25), work(250));

@@ -36,14 +36,14 @@ fn custom_application_overrides_builtin_service() {
     let text = policy_with_services("[{ service = \"metrics\", source = \"monitor\" }]") + custom_tables;
     let report = check(&text, "p");
     assert!(report.warnings.is_empty(), "{}", format_diagnostics(&report));
-    let file = report.file.unwrap();
+    let file = report.parsed_policy.unwrap();
     let permits = |source: &str, port| {
         let source = source.parse().unwrap();
         file.permits_local_connection(&LocalConnection {
-            zone: "a".to_owned(),
+            source_zone: "a".to_owned(),
             source,
-            port,
-            is_metrics: port == 9477,
+            local_port: port,
+            is_to_metrics_endpoint: port == 9477,
         })
     };
     assert!(permits("10.0.0.2", 9100) && !permits("10.0.0.4", 9100) && !permits("10.0.0.2", 9477));

@@ -45,7 +45,7 @@ fn peers_inherit_defaults_unless_overridden() {
         peer_toml(2, "10.98.0.1", ""),
         peer_toml(3, "10.20.0.0/16", &overrides)
     );
-    let file = check(&text, "p").file.unwrap_or_else(|| panic!("{:?}", errors(&text)));
+    let file = check(&text, "p").parsed_policy.unwrap_or_else(|| panic!("{:?}", errors(&text)));
     let settings = file.wireguard.unwrap();
     assert_eq!(settings.endpoint, Some(WireGuardEndpoint::Name("vpn.example".into(), 500)));
     let [phone, site] = [0, 1].map(|at| &settings.peers[at]);
@@ -131,14 +131,14 @@ fn preshared_key_is_redacted_and_sealed() {
     assert!(restore_secrets(&redacted.replace("p2", "p3"), "p", Some(&original)).is_err());
     assert!(errors(&sealed)[0].contains("is encrypted"));
     for text in [&redacted, &sealed] {
-        let file = check_committed_policy(text, "p").file.unwrap();
+        let file = check_committed_policy(text, "p").parsed_policy.unwrap();
         assert!(
             !text.contains(PRESHARED_KEY)
                 && file.wireguard.unwrap().peers[0].preshared_key == PresharedKey::Hidden
         );
     }
     let start = &PRESHARED_KEY[..12];
-    assert!(!format!("{:?}", check(&original, "p").file.unwrap().wireguard).contains("115, 101"));
+    assert!(!format!("{:?}", check(&original, "p").parsed_policy.unwrap().wireguard).contains("115, 101"));
     let malformed_values = [
         PRESHARED_KEY.to_owned(),
         format!("\"{PRESHARED_KEY}"),

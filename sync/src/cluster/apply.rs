@@ -37,15 +37,17 @@ impl ClusterState {
             return outcome;
         }
         self.push_audit_entry(AuditEntry {
-            index,
+            raft_log_index: index,
             at_unix_ms: proposal.at_unix_ms,
-            by: proposal.by.clone(),
-            via: proposal.via,
+            requested_by: proposal.requested_by.clone(),
+            via_node: proposal.via_node,
             description: self.describe_for_audit(&proposal.command),
             outcome: match &outcome {
                 Outcome::Refused(refusal) => format!("refused: {refusal}"),
-                Outcome::Revision { number, unchanged: true } => format!("unchanged: revision {number}"),
-                Outcome::Revision { number, unchanged: false } => format!("revision {number}"),
+                Outcome::ActiveRevision { number, unchanged: true } => {
+                    format!("unchanged: revision {number}")
+                }
+                Outcome::ActiveRevision { number, unchanged: false } => format!("revision {number}"),
                 Outcome::Admitted { node } => format!("node {node}"),
                 Outcome::Done => "done".to_owned(),
             },
@@ -61,14 +63,17 @@ impl ClusterState {
     }
 
     fn execute_command(&mut self, proposal: &Proposal) -> Outcome {
-        let requester =
-            RevisionAuditInfo { user: &proposal.by, via_node: proposal.via, at_unix_ms: proposal.at_unix_ms };
+        let requester = RevisionAuditInfo {
+            user: &proposal.requested_by,
+            via_node: proposal.via_node,
+            at_unix_ms: proposal.at_unix_ms,
+        };
         let result = match &proposal.command {
-            Command::ApplyPolicy { base, text, confirm_timeout } => {
+            Command::ApplyPolicy { base_revision: base, text, confirm_timeout } => {
                 return self.policy.apply_new_policy(*base, text, *confirm_timeout, &requester);
             }
             Command::ConfirmPolicy { revision } => return self.policy.confirm(*revision),
-            Command::RollbackPolicy { base, to, confirm_timeout } => {
+            Command::RollbackPolicy { base_revision: base, target_revision: to, confirm_timeout } => {
                 return self.policy.rollback(*base, *to, *confirm_timeout, &requester);
             }
             Command::ExpirePolicy { revision } => return self.policy.expire_unconfirmed(*revision),
@@ -84,7 +89,7 @@ impl ClusterState {
                     secret_sha256: *secret_sha256,
                     role: *role,
                     expires_unix_ms: *expires_unix_ms,
-                    used_by: None,
+                    used_by_node_and_key_hash: None,
                 };
                 match self.tokens.contains_key(token) {
                     true => Err(ProposalRefusal::TokenExists(*token)),
@@ -97,21 +102,25 @@ impl ClusterState {
             Command::RevokeToken { token } => {
                 self.tokens.remove(token).map(drop).ok_or(ProposalRefusal::UnknownToken)
             }
-            Command::Remove { node } => self.remove_member(*node),
+            Command::RemoveMember { node } => self.remove_member(*node),
             Command::SetVoters { voters } => self.set_voters(voters),
-            Command::Advertise { node, addresses } => {
+            Command::SetMemberAddresses { node, addresses } => {
                 self.member_mut(*node).map(|m| m.addresses.clone_from(addresses))
             }
-            Command::RecordCertificate { node, key_sha256, not_after_unix_s } => {
-                self.member_mut(*node).map(|m| {
-                    m.key_sha256 = *key_sha256;
-                    m.not_after_unix_s = *not_after_unix_s;
-                })
-            }
-            Command::SetAgeing { epoch, on, reason } => {
+            Command::RecordCertificate {
+                node,
+                key_sha256,
+                certificate_not_after_unix_s: not_after_unix_s,
+            } => self.member_mut(*node).map(|m| {
+                m.key_sha256 = *key_sha256;
+                m.certificate_not_after_unix_s = *not_after_unix_s;
+            }),
+            Command::SetAgeing { epoch, is_aggressive: on, reason } => {
                 self.set_aggressive_ageing(*epoch, *on, reason, &requester)
             }
-            Command::RaiseFormat { format, supported } => self.raise_cluster_format(*format, supported),
+            Command::RaiseFormat { format, newest_format_by_member: supported } => {
+                self.raise_cluster_format(*format, supported)
+            }
             Command::ReleasePortBlocks { node } => {
                 self.nat_ports.complete_block_transfers_from(*node);
                 Ok(())
@@ -126,16 +135,18 @@ impl ClusterState {
                         Ok(())
                     }
                     // A member joined after the new CA was distributed.
-                    false => Err(ProposalRefusal::MembershipChanged { next: self.next_node }),
+                    false => {
+                        Err(ProposalRefusal::MembershipChanged { next_free_node_id: self.next_free_node_id })
+                    }
                 }
             }
             Command::ChangeLists { changes } => {
-                let next = changes
-                    .iter()
-                    .try_fold(self.lists.clone(), |lists, it| lists.with_change(it, proposal.at_unix_ms));
-                next.map(|lists| self.lists = lists).map_err(ProposalRefusal::ListsFull)
+                let next = changes.iter().try_fold(self.address_lists.clone(), |lists, it| {
+                    lists.with_change(it, proposal.at_unix_ms)
+                });
+                next.map(|lists| self.address_lists = lists).map_err(ProposalRefusal::AddressListsFull)
             }
-            Command::LeaveOldCa { nodes } => {
+            Command::MarkCaRotationDone { nodes } => {
                 self.ca_rotation.pending_members.retain(|id| !nodes.contains(id));
                 Ok(())
             }
@@ -152,16 +163,16 @@ impl ClusterState {
     ) -> Result<(), ProposalRefusal> {
         let current_epoch = self.ageing.epoch;
         if epoch != current_epoch + 1 {
-            return Err(ProposalRefusal::EpochConflict { given: epoch, now: current_epoch });
+            return Err(ProposalRefusal::AgeingEpochConflict { proposed_epoch: epoch, current_epoch });
         }
-        self.ageing = CurrentAgeingEpoch { epoch, on, reason: reason.to_owned() };
+        self.ageing = CurrentAgeingEpoch { epoch, is_aggressive: on, reason: reason.to_owned() };
         if self.format > Format::FIRST {
             let reason = reason.to_owned();
             let entry = AgeingHistoryEntry {
                 epoch,
-                on,
+                is_aggressive: on,
                 reason,
-                via: requester.via_node,
+                proposing_node: requester.via_node,
                 at_unix_ms: requester.at_unix_ms,
             };
             if self.ageing_history.len() == Self::AGEING_HISTORY_MAX {
@@ -183,7 +194,7 @@ impl ClusterState {
         if !self.members.keys().all(is_supported_by) {
             // Members running older releases may have to decode this refusal, so use a variant that they
             // know.
-            return Err(ProposalRefusal::MembershipChanged { next: self.next_node });
+            return Err(ProposalRefusal::MembershipChanged { next_free_node_id: self.next_free_node_id });
         }
         if self.format < Format(3) && format >= Format(3) {
             // No policy could use NAT before format 3, so no port is allocated yet.
@@ -203,12 +214,12 @@ impl ClusterState {
         if token.secret_sha256 != *secret_sha256 {
             return Err(ProposalRefusal::WrongSecret);
         }
-        if let Some((by, key)) = token.used_by {
+        if let Some((by, key)) = token.used_by_node_and_key_hash {
             // The joining node is retrying because the response was lost.
             if key == *key_sha256 && self.members.contains_key(&by) {
                 return Ok(Outcome::Admitted { node: by });
             }
-            let name = self.members.get(&by).map(|m| &m.name).or_else(|| self.removed.get(&by));
+            let name = self.members.get(&by).map(|m| &m.name).or_else(|| self.removed_members.get(&by));
             return Err(ProposalRefusal::TokenUsed { by, name: name.cloned().unwrap_or_default() });
         }
         if proposal.at_unix_ms > token.expires_unix_ms {
@@ -222,17 +233,17 @@ impl ClusterState {
             return Err(ProposalRefusal::TooManyNodes(nodes as u64));
         }
         let role = token.role;
-        if *node != self.next_node {
-            return Err(ProposalRefusal::MembershipChanged { next: self.next_node });
+        if *node != self.next_free_node_id {
+            return Err(ProposalRefusal::MembershipChanged { next_free_node_id: self.next_free_node_id });
         }
-        token.used_by = Some((*node, *key_sha256));
+        token.used_by_node_and_key_hash = Some((*node, *key_sha256));
         let member = Member {
             name: name.clone(),
             role: token.role,
             addresses: addresses.clone(),
             store: *store,
             key_sha256: *key_sha256,
-            not_after_unix_s: 0,
+            certificate_not_after_unix_s: 0,
             joined_unix_ms: proposal.at_unix_ms,
             voter: false,
         };
@@ -240,7 +251,7 @@ impl ClusterState {
         if role == Role::Node {
             self.nat_ports.add_node(*node);
         }
-        self.next_node = NodeId(node.0 + 1);
+        self.next_free_node_id = NodeId(node.0 + 1);
         Ok(Outcome::Admitted { node: *node })
     }
 
@@ -255,7 +266,7 @@ impl ClusterState {
             return Err(ProposalRefusal::LastNode(node));
         }
         if let Some(member) = self.members.remove(&node) {
-            self.removed.insert(node, member.name);
+            self.removed_members.insert(node, member.name);
         }
         let remaining_nodes = self.firewall_nodes();
         self.nat_ports.remove_node(node, &remaining_nodes);
@@ -265,7 +276,7 @@ impl ClusterState {
 
     fn set_voters(&mut self, voters: &BTreeSet<NodeId>) -> Result<(), ProposalRefusal> {
         if voters.is_empty() || voters.iter().any(|id| !self.members.contains_key(id)) {
-            return Err(ProposalRefusal::BadVoters);
+            return Err(ProposalRefusal::InvalidVoterSet);
         }
         for (id, member) in &mut self.members {
             member.voter = voters.contains(id);
@@ -287,7 +298,7 @@ impl ClusterState {
     /// Returns the short description of a command for the audit log. It contains no secrets.
     pub fn describe_for_audit(&self, command: &Command) -> String {
         let node_label = |id: &NodeId| {
-            let name = self.members.get(id).map(|m| &m.name).or_else(|| self.removed.get(id));
+            let name = self.members.get(id).map(|m| &m.name).or_else(|| self.removed_members.get(id));
             name.map_or_else(|| format!("node {id}"), |name| format!("node {id} ({name})"))
         };
         match command {
@@ -296,27 +307,29 @@ impl ClusterState {
             }
             Command::RevokeToken { token } => format!("revoke join token {token}"),
             Command::RedeemToken { token, name, .. } => format!("admit {name} by join token {token}"),
-            Command::Remove { node } => format!("remove {}", node_label(node)),
+            Command::RemoveMember { node } => format!("remove {}", node_label(node)),
             Command::SetVoters { voters } => format!("let nodes {} vote", format_node_ids(voters)),
-            Command::Advertise { node, .. } => format!("new addresses of {}", node_label(node)),
+            Command::SetMemberAddresses { node, .. } => format!("new addresses of {}", node_label(node)),
             Command::RecordCertificate { node, .. } => format!("new certificate of {}", node_label(node)),
             Command::ApplyPolicy { confirm_timeout: None, .. } => "apply policy".to_owned(),
             Command::ApplyPolicy { confirm_timeout: Some(confirm_timeout), .. } => {
                 format!("apply policy, to be confirmed within {} s", confirm_timeout.remaining_ms / 1_000)
             }
             Command::ConfirmPolicy { revision } => format!("confirm policy revision {revision}"),
-            Command::RollbackPolicy { to, .. } => format!("roll the policy back to revision {to}"),
+            Command::RollbackPolicy { target_revision: to, .. } => {
+                format!("roll the policy back to revision {to}")
+            }
             Command::ExpirePolicy { revision } => {
                 format!("policy revision {revision} was not confirmed in time")
             }
             Command::RecordConfirmTimeLeft { revision, left_ms } => {
                 format!("{left_ms} ms are left to confirm policy revision {revision}")
             }
-            Command::SetAgeing { epoch, on, reason } => {
+            Command::SetAgeing { epoch, is_aggressive: on, reason } => {
                 format!("ageing epoch {epoch} {}: {reason}", if *on { "on" } else { "off" })
             }
             Command::ChangeCa { .. } => "change the cluster's CA, and end all join tokens".to_owned(),
-            Command::LeaveOldCa { nodes } => {
+            Command::MarkCaRotationDone { nodes } => {
                 format!("nodes {} are done with the old CA", format_node_ids(nodes))
             }
             Command::ChangeLists { .. } => "change address lists".to_owned(),

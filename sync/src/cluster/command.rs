@@ -16,9 +16,9 @@ pub struct Proposal {
     /// still holds its outcome.
     pub id: RequestId,
     /// The requester: a user such as `uid 0 (root)`, or the cluster itself.
-    pub by: String,
+    pub requested_by: String,
     /// The node that received the request.
-    pub via: NodeId,
+    pub via_node: NodeId,
     /// Time of the request by that node's clock, as Unix time in milliseconds.
     pub at_unix_ms: u64,
     pub command: Command,
@@ -63,23 +63,23 @@ pub enum Command {
         store: StoreId,
     },
     /// Removes a member permanently. Stored in the log as the context of the Raft membership change.
-    Remove { node: NodeId },
+    RemoveMember { node: NodeId },
     /// Replaces the set of voters. Stored in the log as the context of the Raft membership change.
     SetVoters { voters: BTreeSet<NodeId> },
     /// Replaces the addresses at which peers reach a member.
-    Advertise { node: NodeId, addresses: Vec<SocketAddr> },
+    SetMemberAddresses { node: NodeId, addresses: Vec<SocketAddr> },
     /// Records a member's new certificate.
     RecordCertificate {
         node: NodeId,
         /// SHA-256 of the certificate's public key.
         key_sha256: [u8; 32],
         /// Expiry of the certificate as Unix time in seconds.
-        not_after_unix_s: u64,
+        certificate_not_after_unix_s: u64,
     },
     /// Creates a new policy revision, unless the text equals that of the active revision.
     ApplyPolicy {
         /// The revision that was active when the operator made the request, or 0 if there was none.
-        base: u32,
+        base_revision: u32,
         /// The contents of the policy file.
         text: Arc<str>,
         /// If set, the revision is rolled back unless it is confirmed within this time.
@@ -90,9 +90,9 @@ pub enum Command {
     /// Creates a new revision with the text of an earlier one, unless that text is already active.
     RollbackPolicy {
         /// The revision that was active when the operator made the request.
-        base: u32,
+        base_revision: u32,
         /// The revision whose text is restored.
-        to: u32,
+        target_revision: u32,
         /// If set, the new revision is rolled back unless it is confirmed within this time.
         confirm_timeout: Option<ConfirmTimeout>,
     },
@@ -103,14 +103,14 @@ pub enum Command {
     SetAgeing {
         /// Number of the new epoch, which must be the current number plus one.
         epoch: u64,
-        on: bool,
+        is_aggressive: bool,
         reason: String,
     },
     /// Raises the cluster format, which members then use to store and exchange data.
     RaiseFormat {
         format: Format,
         /// The newest format that each member reported to support.
-        supported: BTreeMap<NodeId, Format>,
+        newest_format_by_member: BTreeMap<NodeId, Format>,
     },
     /// Records the remaining commit-confirm time, so that a member that restarts resumes the timer from
     /// there. Since format 1.
@@ -131,7 +131,7 @@ pub enum Command {
     },
     /// Records that these members have certificates from the new CA, or that their time to obtain one has run
     /// out. Since format 5.
-    LeaveOldCa { nodes: BTreeSet<NodeId> },
+    MarkCaRotationDone { nodes: BTreeSet<NodeId> },
     /// Changes address lists and blocked addresses atomically. Since format 6.
     ChangeLists {
         /// The changes, applied in order.
@@ -144,8 +144,10 @@ impl Command {
     /// commands, because it votes but must not change the configuration.
     pub fn affects_only_member(&self, member: NodeId) -> bool {
         match self {
-            Command::RecordCertificate { node, .. } | Command::Advertise { node, .. } => *node == member,
-            Command::LeaveOldCa { nodes } => nodes.iter().eq([&member]),
+            Command::RecordCertificate { node, .. } | Command::SetMemberAddresses { node, .. } => {
+                *node == member
+            }
+            Command::MarkCaRotationDone { nodes } => nodes.iter().eq([&member]),
             _ => false,
         }
     }
@@ -158,14 +160,14 @@ impl Command {
             Command::RaiseFormat { format, .. } => *format,
             Command::RecordConfirmTimeLeft { .. } => Format(1),
             Command::ReleasePortBlocks { .. } => Format(3),
-            Command::ChangeCa { .. } | Command::LeaveOldCa { .. } => Format(5),
+            Command::ChangeCa { .. } | Command::MarkCaRotationDone { .. } => Format(5),
             Command::ChangeLists { .. } => Format(6),
             Command::CreateToken { .. }
             | Command::RevokeToken { .. }
             | Command::RedeemToken { .. }
-            | Command::Remove { .. }
+            | Command::RemoveMember { .. }
             | Command::SetVoters { .. }
-            | Command::Advertise { .. }
+            | Command::SetMemberAddresses { .. }
             | Command::RecordCertificate { .. }
             | Command::ApplyPolicy { .. }
             | Command::ConfirmPolicy { .. }

@@ -86,7 +86,9 @@ mod tests {
     fn unclear_phrases_are_replaced() {
         assert_eq!(stored_text_for_display("let nodes 1, 2 vote"), "allow nodes 1, 2 to vote");
         assert_eq!(
-            stored_text_for_display(&ProposalRefusal::RevisionConflict { base: 3, now: 4 }.to_string()),
+            stored_text_for_display(
+                &ProposalRefusal::RevisionConflict { base_revision: 3, active_revision: 4 }.to_string()
+            ),
             "someone else changed the policy from revision 3 to 4 in the meantime: review `tidegate policy diff`, then \
              apply again"
         );

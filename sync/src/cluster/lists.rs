@@ -37,13 +37,17 @@ pub struct ListEntries {
 pub struct Block {
     pub prefix: IpNet,
     /// Expiry as Unix time in milliseconds. If `None`, the block lasts until it is removed.
-    pub until_unix_ms: Option<u64>,
+    #[serde(rename = "until_unix_ms")]
+    pub expires_unix_ms: Option<u64>,
     /// The reason that the operator gave.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// The operator who created the block.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub created_by: String,
     /// Creation time as Unix time in milliseconds.
-    pub at_unix_ms: u64,
+    #[serde(rename = "at_unix_ms")]
+    pub created_unix_ms: u64,
 }
 
 /// The operation that an edit performs on an address list.
@@ -70,7 +74,8 @@ pub enum ListChange {
         hosts: Vec<String>,
     },
     /// Replaces the resolved addresses of a host name. Ignored if the list no longer contains the name.
-    Resolved {
+    #[serde(rename = "Resolved")]
+    SetResolvedAddresses {
         /// Name of the list.
         list: String,
         host: String,
@@ -90,15 +95,18 @@ pub enum ListLimitError {
     #[error(
         "all lists together hold at most {TOTAL_LIST_PREFIXES_MAX} prefixes: join neighbouring ones, or empty a list"
     )]
-    Prefixes,
+    #[serde(rename = "Prefixes")]
+    TooManyPrefixes,
     /// The change would exceed [`TOTAL_HOST_NAMES_MAX`].
     #[error("all lists together hold at most {TOTAL_HOST_NAMES_MAX} host names: remove some")]
-    Hosts,
+    #[serde(rename = "Hosts")]
+    TooManyHostNames,
     /// The change would exceed [`BLOCKED_PREFIXES_MAX`].
     #[error(
         "there are {BLOCKED_PREFIXES_MAX} blocks, which is the most: end some, or put many addresses into an [[address_list]]"
     )]
-    Blocks,
+    #[serde(rename = "Blocks")]
+    TooManyBlockedPrefixes,
 }
 
 /// All address lists and blocked prefixes. Cheap to clone.
@@ -107,16 +115,17 @@ pub struct AddressLists {
     /// The lists by name. Empty lists are omitted.
     pub lists: BTreeMap<String, Arc<ListEntries>>,
     /// The blocks by ID. Some may have expired already.
-    pub blocks: Arc<BTreeMap<u64, Block>>,
+    #[serde(rename = "blocks")]
+    pub blocked_prefixes: Arc<BTreeMap<u64, Block>>,
     /// Tombstones: the IDs of removed blocks, oldest first.
     #[serde(rename = "ended")]
-    pub tombstones: Arc<VecDeque<u64>>,
+    pub removed_block_ids: Arc<VecDeque<u64>>,
 }
 
 impl Block {
     /// Returns true if the block has not expired at `unix_ms`.
     pub fn is_active_at(&self, unix_ms: u64) -> bool {
-        self.until_unix_ms.is_none_or(|until| unix_ms < until)
+        self.expires_unix_ms.is_none_or(|until| unix_ms < until)
     }
 }
 
@@ -171,11 +180,11 @@ impl AddressLists {
         match change {
             ListChange::Edit { list, edit, prefixes, hosts } => {
                 if hosts.len() > TOTAL_HOST_NAMES_MAX {
-                    return Err(ListLimitError::Hosts);
+                    return Err(ListLimitError::TooManyHostNames);
                 }
                 next.change_list(list, |entries| entries.apply_edit(*edit, prefixes, hosts));
             }
-            ListChange::Resolved { list, host, addresses } => next.change_list(list, |entries| {
+            ListChange::SetResolvedAddresses { list, host, addresses } => next.change_list(list, |entries| {
                 if let Some(known) = entries.hosts.get_mut(host) {
                     *known = addresses
                         .iter()
@@ -184,15 +193,15 @@ impl AddressLists {
                         .collect();
                 }
             }),
-            ListChange::Block(id, _) | ListChange::Unblock(id) if self.tombstones.contains(id) => {}
+            ListChange::Block(id, _) | ListChange::Unblock(id) if self.removed_block_ids.contains(id) => {}
             ListChange::Block(id, block) => {
-                let blocks = Arc::make_mut(&mut next.blocks);
+                let blocks = Arc::make_mut(&mut next.blocked_prefixes);
                 blocks.insert(*id, block.clone());
                 blocks.retain(|_, block| block.is_active_at(unix_ms));
             }
             ListChange::Unblock(id) => {
-                Arc::make_mut(&mut next.blocks).remove(id);
-                let tombstones = Arc::make_mut(&mut next.tombstones);
+                Arc::make_mut(&mut next.blocked_prefixes).remove(id);
+                let tombstones = Arc::make_mut(&mut next.removed_block_ids);
                 tombstones.push_back(*id);
                 tombstones.drain(..tombstones.len().saturating_sub(UNBLOCK_TOMBSTONES_MAX));
             }
@@ -200,9 +209,15 @@ impl AddressLists {
         let sum =
             |count: fn(&ListEntries) -> usize| next.lists.values().map(|list| count(list)).sum::<usize>();
         match () {
-            () if sum(|list| list.prefixes.len()) > TOTAL_LIST_PREFIXES_MAX => Err(ListLimitError::Prefixes),
-            () if sum(|list| list.hosts.len()) > TOTAL_HOST_NAMES_MAX => Err(ListLimitError::Hosts),
-            () if next.blocks.len() > BLOCKED_PREFIXES_MAX => Err(ListLimitError::Blocks),
+            () if sum(|list| list.prefixes.len()) > TOTAL_LIST_PREFIXES_MAX => {
+                Err(ListLimitError::TooManyPrefixes)
+            }
+            () if sum(|list| list.hosts.len()) > TOTAL_HOST_NAMES_MAX => {
+                Err(ListLimitError::TooManyHostNames)
+            }
+            () if next.blocked_prefixes.len() > BLOCKED_PREFIXES_MAX => {
+                Err(ListLimitError::TooManyBlockedPrefixes)
+            }
             () => Ok(next),
         }
     }
@@ -243,7 +258,8 @@ mod tests {
     fn edits_keep_resolved_host_addresses() {
         let both = edit(ListEdit::Replace, &["10.0.2.0/24", "10.0.1.0/24", "10.0.2.0/24"], &["a.example"]);
         let addresses = AddressesOfHostName::from([([192, 0, 2, 1].into(), None)]);
-        let resolved = ListChange::Resolved { list: "x".into(), host: "a.example".into(), addresses };
+        let resolved =
+            ListChange::SetResolvedAddresses { list: "x".into(), host: "a.example".into(), addresses };
         let lists = apply_change(&apply_change(&AddressLists::default(), &both), &resolved);
         assert_eq!((lists.lists["x"].prefix_and_host_count(), lists.lists["x"].addresses().len()), (3, 3));
         assert_eq!(lists.lists["x"].matching_entry([192, 0, 2, 1].into()).as_deref(), Some("a.example"));
@@ -269,13 +285,19 @@ mod tests {
             let (why, by) = Default::default();
             ListChange::Block(
                 id,
-                Block { prefix: "10.0.0.1/32".parse().unwrap(), until_unix_ms, why, by, at_unix_ms: 0 },
+                Block {
+                    prefix: "10.0.0.1/32".parse().unwrap(),
+                    expires_unix_ms: until_unix_ms,
+                    reason: why,
+                    created_by: by,
+                    created_unix_ms: 0,
+                },
             )
         };
         let block_ids = |changes: &[ListChange], unix_ms| {
             let all =
                 changes.iter().try_fold(AddressLists::default(), |all, it| all.with_change(it, unix_ms));
-            all.map(|all| all.blocks.keys().copied().collect::<Vec<_>>())
+            all.map(|all| all.blocked_prefixes.keys().copied().collect::<Vec<_>>())
         };
         assert_eq!(
             block_ids(&[block(1, None), block(2, None), ListChange::Unblock(1), block(1, None)], 0),
@@ -291,6 +313,6 @@ mod tests {
         let prefixes =
             (0..=TOTAL_LIST_PREFIXES_MAX as u32).map(|n| IpAddr::from(n.to_be_bytes()).into()).collect();
         let many = ListChange::Edit { list: "x".into(), edit: ListEdit::Add, prefixes, hosts: Vec::new() };
-        assert_eq!(AddressLists::default().with_change(&many, 0), Err(ListLimitError::Prefixes));
+        assert_eq!(AddressLists::default().with_change(&many, 0), Err(ListLimitError::TooManyPrefixes));
     }
 }

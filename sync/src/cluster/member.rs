@@ -36,7 +36,8 @@ pub struct Member {
     /// SHA-256 of the public key in the member's newest certificate.
     pub key_sha256: [u8; 32],
     /// Expiry of the newest certificate as Unix time in seconds, or 0 if not reported yet.
-    pub not_after_unix_s: u64,
+    #[serde(rename = "not_after_unix_s")]
+    pub certificate_not_after_unix_s: u64,
     /// Join time as Unix time in milliseconds.
     pub joined_unix_ms: u64,
     /// True for a Raft voter, false for a learner.

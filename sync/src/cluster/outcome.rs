@@ -13,7 +13,7 @@ pub enum Outcome {
         node: NodeId,
     },
     /// A policy command succeeded.
-    Revision {
+    ActiveRevision {
         /// The active revision after the command.
         number: u32,
         /// True if the policy was already in the requested state, so nothing changed.
@@ -55,7 +55,7 @@ pub enum ProposalRefusal {
     #[error("another node joined at the same moment; try again")]
     MembershipChanged {
         /// The next free node ID.
-        next: NodeId,
+        next_free_node_id: NodeId,
     },
     #[error("no member is called or numbered {0}: see `tidegate cluster members`")]
     UnknownNode(String),
@@ -64,39 +64,39 @@ pub enum ProposalRefusal {
     LastVoter(NodeId),
     /// The new set of voters is empty or includes a non-member.
     #[error("only members can vote, and at least one must")]
-    BadVoters,
+    InvalidVoterSet,
     /// Another policy change was committed first.
     #[error(
-        "the policy's revision moved from {base} to {now} meanwhile: look at `tidegate policy diff`, then apply again"
+        "the policy's revision moved from {base_revision} to {active_revision} meanwhile: look at `tidegate policy diff`, then apply again"
     )]
     RevisionConflict {
         /// The revision that the request was based on.
-        base: u32,
+        base_revision: u32,
         /// The active revision.
-        now: u32,
+        active_revision: u32,
     },
     /// The revision does not exist, or its text is no longer stored.
     #[error("there is no text of revision {0}: see `tidegate policy history`")]
     NoSuchRevision(u32),
     /// The revision is not awaiting confirmation.
     #[error("revision {0} does not wait for a confirmation")]
-    NotPending(u32),
+    NotAwaitingConfirmation(u32),
     /// The commit-confirm timeout has already expired.
     #[error("revision {0} was not confirmed in time and has been rolled back: apply it again")]
     ConfirmTimeoutExpired(u32),
     /// The proposed ageing epoch is not the successor of the current one.
-    #[error("ageing epoch {given} does not follow {now}")]
-    EpochConflict {
+    #[error("ageing epoch {proposed_epoch} does not follow {current_epoch}")]
+    AgeingEpochConflict {
         /// The proposed epoch.
-        given: u64,
+        proposed_epoch: u64,
         /// The current epoch.
-        now: u64,
+        current_epoch: u64,
     },
     /// The policy text exceeds the size limit.
     #[error(
         "the policy has {bytes} bytes; a cluster takes at most {limit}\n  help: leave comments and descriptions out, and write addresses that stand in several rules as an [[address_set]]"
     )]
-    TooLong { bytes: usize, limit: usize },
+    PolicyTooLarge { bytes: usize, limit: usize },
     /// The last firewall node cannot be removed. Witnesses forward no traffic, and cannot admit members
     /// because they have no CA key.
     #[error("node {0} is the last that forwards and can admit others; let another node join first")]
@@ -107,5 +107,5 @@ pub enum ProposalRefusal {
     TooManyNodes(u64),
     /// An address list change would exceed a limit. Since format 6.
     #[error(transparent)]
-    ListsFull(ListLimitError),
+    AddressListsFull(ListLimitError),
 }

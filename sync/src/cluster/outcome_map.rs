@@ -76,7 +76,7 @@ mod tests {
         let (mut outcomes, mut plain) = (RequestOutcomeMap::default(), BTreeMap::new());
         let id = |n: u32| RequestId(u128::from(n).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
         for number in 0..1_000 {
-            let outcome = Outcome::Revision { number, unchanged: false };
+            let outcome = Outcome::ActiveRevision { number, unchanged: false };
             assert_eq!(
                 outcomes.insert(id(number % 900), outcome.clone()),
                 plain.insert(id(number % 900), outcome)

@@ -25,7 +25,7 @@ pub enum RevisionState {
     /// Confirmed, or applied without commit-confirm.
     Confirmed,
     /// Awaiting confirmation.
-    Pending(ConfirmTimeout),
+    AwaitingConfirmation(ConfirmTimeout),
     /// Not confirmed in time. The cluster rolled back to the last confirmed revision.
     Expired,
     /// Superseded by a newer revision while awaiting confirmation.
@@ -42,11 +42,11 @@ pub struct Revision {
     /// SHA-256 of the text.
     pub sha256: [u8; 32],
     /// Length of the text in bytes.
-    pub bytes: u64,
+    pub text_size_bytes: u64,
     /// The user who requested the revision.
-    pub by: String,
+    pub requested_by: String,
     /// The node that received the request.
-    pub via: NodeId,
+    pub via_node: NodeId,
     /// Time of the request by the clock of `via`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
     pub source: RevisionSource,
@@ -58,8 +58,8 @@ pub struct Revision {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicyLog {
     revisions: PagedQueue<Revision>,
-    newest: u32,
-    confirmed: u32,
+    newest_revision_number: u32,
+    last_confirmed_revision_number: u32,
 }
 
 /// Audit metadata of a request for a new revision: the user, the receiving node and the time.
@@ -86,7 +86,7 @@ impl PolicyLog {
     /// A node without quorum reverts to [`PolicyLog::last_confirmed_revision`] on its own when the confirmation
     /// timeout expires.
     pub fn active_revision(&self) -> Option<&Revision> {
-        match self.get(self.newest) {
+        match self.get(self.newest_revision_number) {
             Some(newest) if newest.state != RevisionState::Expired => Some(newest),
             _ => self.last_confirmed_revision(),
         }
@@ -94,14 +94,14 @@ impl PolicyLog {
 
     /// Returns the last confirmed revision.
     pub fn last_confirmed_revision(&self) -> Option<&Revision> {
-        self.get(self.confirmed)
+        self.get(self.last_confirmed_revision_number)
     }
 
     /// Returns the revision that is awaiting confirmation, if any, and its confirmation timeout.
     pub fn awaiting_confirmation(&self) -> Option<(&Revision, ConfirmTimeout)> {
-        let newest = self.get(self.newest)?;
+        let newest = self.get(self.newest_revision_number)?;
         match newest.state {
-            RevisionState::Pending(confirm_timeout) => Some((newest, confirm_timeout)),
+            RevisionState::AwaitingConfirmation(confirm_timeout) => Some((newest, confirm_timeout)),
             _ => None,
         }
     }
@@ -143,7 +143,7 @@ impl PolicyLog {
         requester: &RevisionAuditInfo<'_>,
     ) -> Outcome {
         if text.len() > Self::POLICY_BYTES_MAX {
-            return Outcome::Refused(ProposalRefusal::TooLong {
+            return Outcome::Refused(ProposalRefusal::PolicyTooLarge {
                 bytes: text.len(),
                 limit: Self::POLICY_BYTES_MAX,
             });
@@ -151,10 +151,13 @@ impl PolicyLog {
         let active_number = self.active_revision_number();
         let is_unchanged = self.active_revision().is_some_and(|r| r.sha256 == text_sha256(text));
         if is_unchanged {
-            return Outcome::Revision { number: active_number, unchanged: true };
+            return Outcome::ActiveRevision { number: active_number, unchanged: true };
         }
         if base != active_number {
-            return Outcome::Refused(ProposalRefusal::RevisionConflict { base, now: active_number });
+            return Outcome::Refused(ProposalRefusal::RevisionConflict {
+                base_revision: base,
+                active_revision: active_number,
+            });
         }
         self.add_revision(text.clone(), RevisionSource::Apply, confirm_timeout, requester)
     }
@@ -171,55 +174,58 @@ impl PolicyLog {
         };
         let active_number = self.active_revision_number();
         if base != active_number {
-            return Outcome::Refused(ProposalRefusal::RevisionConflict { base, now: active_number });
+            return Outcome::Refused(ProposalRefusal::RevisionConflict {
+                base_revision: base,
+                active_revision: active_number,
+            });
         }
         if self.active_revision().is_some_and(|r| r.sha256 == text_sha256(&text)) {
-            return Outcome::Revision { number: active_number, unchanged: true };
+            return Outcome::ActiveRevision { number: active_number, unchanged: true };
         }
         self.add_revision(text, RevisionSource::Rollback(to), confirm_timeout, requester)
     }
 
     pub(super) fn confirm(&mut self, revision: u32) -> Outcome {
-        let newest = self.newest;
+        let newest = self.newest_revision_number;
         match self.get_mut(revision) {
             None => Outcome::Refused(ProposalRefusal::NoSuchRevision(revision)),
             Some(r) => match r.state {
-                RevisionState::Pending(_) if revision == newest => {
+                RevisionState::AwaitingConfirmation(_) if revision == newest => {
                     r.state = RevisionState::Confirmed;
-                    self.confirmed = revision;
+                    self.last_confirmed_revision_number = revision;
                     self.prune_revisions_and_texts();
-                    Outcome::Revision { number: revision, unchanged: false }
+                    Outcome::ActiveRevision { number: revision, unchanged: false }
                 }
                 // Confirmation is idempotent.
                 RevisionState::Confirmed if revision == newest => {
-                    Outcome::Revision { number: revision, unchanged: true }
+                    Outcome::ActiveRevision { number: revision, unchanged: true }
                 }
                 RevisionState::Expired => Outcome::Refused(ProposalRefusal::ConfirmTimeoutExpired(revision)),
-                _ => Outcome::Refused(ProposalRefusal::NotPending(revision)),
+                _ => Outcome::Refused(ProposalRefusal::NotAwaitingConfirmation(revision)),
             },
         }
     }
 
     pub(super) fn expire_unconfirmed(&mut self, revision: u32) -> Outcome {
-        let newest = self.newest;
+        let newest = self.newest_revision_number;
         match self.get_mut(revision).filter(|_| revision == newest) {
-            Some(r) if matches!(r.state, RevisionState::Pending(_)) => {
+            Some(r) if matches!(r.state, RevisionState::AwaitingConfirmation(_)) => {
                 r.state = RevisionState::Expired;
-                Outcome::Revision { number: self.confirmed, unchanged: false }
+                Outcome::ActiveRevision { number: self.last_confirmed_revision_number, unchanged: false }
             }
-            _ => Outcome::Refused(ProposalRefusal::NotPending(revision)),
+            _ => Outcome::Refused(ProposalRefusal::NotAwaitingConfirmation(revision)),
         }
     }
 
     /// Records the time left to confirm `revision`. The remaining time can only decrease.
     pub(super) fn record_confirm_time_left(&mut self, revision: u32, left_ms: u64) -> Outcome {
-        let newest = self.newest;
+        let newest = self.newest_revision_number;
         match self.get_mut(revision).filter(|_| revision == newest).map(|r| &mut r.state) {
-            Some(RevisionState::Pending(confirm_timeout)) => {
+            Some(RevisionState::AwaitingConfirmation(confirm_timeout)) => {
                 confirm_timeout.remaining_ms = confirm_timeout.remaining_ms.min(left_ms);
                 Outcome::Done
             }
-            _ => Outcome::Refused(ProposalRefusal::NotPending(revision)),
+            _ => Outcome::Refused(ProposalRefusal::NotAwaitingConfirmation(revision)),
         }
     }
 
@@ -230,49 +236,49 @@ impl PolicyLog {
         confirm_timeout: Option<ConfirmTimeout>,
         requester: &RevisionAuditInfo<'_>,
     ) -> Outcome {
-        if let Some(last) = self.get_mut(self.newest)
-            && matches!(last.state, RevisionState::Pending(_))
+        if let Some(last) = self.get_mut(self.newest_revision_number)
+            && matches!(last.state, RevisionState::AwaitingConfirmation(_))
         {
             last.state = RevisionState::Replaced;
         }
-        self.newest += 1;
+        self.newest_revision_number += 1;
         self.revisions.push_back(Revision {
-            number: self.newest,
+            number: self.newest_revision_number,
             sha256: text_sha256(&text),
-            bytes: text.len() as u64,
+            text_size_bytes: text.len() as u64,
             text: Some(text),
-            by: requester.user.to_owned(),
-            via: requester.via_node,
+            requested_by: requester.user.to_owned(),
+            via_node: requester.via_node,
             at_unix_ms: requester.at_unix_ms,
             source,
-            state: confirm_timeout.map_or(RevisionState::Confirmed, RevisionState::Pending),
+            state: confirm_timeout.map_or(RevisionState::Confirmed, RevisionState::AwaitingConfirmation),
         });
         if confirm_timeout.is_none() {
-            self.confirmed = self.newest;
+            self.last_confirmed_revision_number = self.newest_revision_number;
         }
         self.prune_revisions_and_texts();
-        Outcome::Revision { number: self.newest, unchanged: false }
+        Outcome::ActiveRevision { number: self.newest_revision_number, unchanged: false }
     }
 
     /// Prunes old revisions and texts. Always retains the active revision, the last confirmed revision and
     /// the newest texts.
     fn prune_revisions_and_texts(&mut self) {
         while self.revisions.len() > Self::REVISIONS_MAX
-            && self.revisions.front().is_some_and(|r| r.number != self.confirmed)
+            && self.revisions.front().is_some_and(|r| r.number != self.last_confirmed_revision_number)
         {
             // Free the text now, because it may be large. The entry itself stays allocated until its
             // `History` page is dropped.
             self.drop_text(0);
             self.revisions.drop_front();
         }
-        let (confirmed, mut kept, mut bytes) = (self.confirmed, 0, 0);
+        let (confirmed, mut kept, mut bytes) = (self.last_confirmed_revision_number, 0, 0);
         let mut too_old = Vec::new();
         for (index, revision) in self.revisions.iter().enumerate().rev() {
             if revision.text.is_none() {
                 continue;
             }
             kept += 1;
-            bytes += revision.bytes;
+            bytes += revision.text_size_bytes;
             if kept > Self::RETAINED_POLICY_TEXTS_MIN
                 && bytes > Self::RETAINED_TEXTS_BUDGET_BYTES
                 && revision.number != confirmed

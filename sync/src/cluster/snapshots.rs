@@ -25,13 +25,22 @@ fn sample_list_changes() -> Vec<ListChange> {
         hosts: vec!["a.example".into()],
     };
     let resolved = [("192.0.2.9".parse().unwrap(), Some(11))].into();
-    let block =
-        Block { prefix, until_unix_ms: Some(1 << 50), why: "why".into(), by: "by".into(), at_unix_ms: 13 };
+    let block = Block {
+        prefix,
+        expires_unix_ms: Some(1 << 50),
+        reason: "why".into(),
+        created_by: "by".into(),
+        created_unix_ms: 13,
+    };
     vec![
         edit(ListEdit::Remove),
         edit(ListEdit::Replace),
         edit(ListEdit::Add),
-        ListChange::Resolved { list: "list".into(), host: "a.example".into(), addresses: resolved },
+        ListChange::SetResolvedAddresses {
+            list: "list".into(),
+            host: "a.example".into(),
+            addresses: resolved,
+        },
         ListChange::Block(14, block.clone()),
         ListChange::Block(15, block),
         ListChange::Unblock(14),
@@ -61,27 +70,48 @@ fn sample_commands() -> Vec<(&'static str, Command)> {
         ),
         ("revoke token", Command::RevokeToken { token: TokenId([6; 8]) }),
         ("set voters", Command::SetVoters { voters: [NodeId(1)].into() }),
-        ("advertise", Command::Advertise { node, addresses: sample_addresses() }),
-        ("certify", Command::RecordCertificate { node, key_sha256: [11; 32], not_after_unix_s: 12 }),
+        ("advertise", Command::SetMemberAddresses { node, addresses: sample_addresses() }),
+        (
+            "certify",
+            Command::RecordCertificate { node, key_sha256: [11; 32], certificate_not_after_unix_s: 12 },
+        ),
         (
             "apply policy",
-            Command::ApplyPolicy { base: 1, text: "# second\n".into(), confirm_timeout: CONFIRM_TIMEOUT },
+            Command::ApplyPolicy {
+                base_revision: 1,
+                text: "# second\n".into(),
+                confirm_timeout: CONFIRM_TIMEOUT,
+            },
         ),
         ("expire policy", Command::ExpirePolicy { revision: 2 }),
         ("confirm policy", Command::ConfirmPolicy { revision: 2 }),
         (
             "apply policy to be replaced",
-            Command::ApplyPolicy { base: 1, text: "# third\n".into(), confirm_timeout: CONFIRM_TIMEOUT },
+            Command::ApplyPolicy {
+                base_revision: 1,
+                text: "# third\n".into(),
+                confirm_timeout: CONFIRM_TIMEOUT,
+            },
         ),
-        ("roll back policy", Command::RollbackPolicy { base: 3, to: 2, confirm_timeout: CONFIRM_TIMEOUT }),
+        (
+            "roll back policy",
+            Command::RollbackPolicy {
+                base_revision: 3,
+                target_revision: 2,
+                confirm_timeout: CONFIRM_TIMEOUT,
+            },
+        ),
         ("count trial", Command::RecordConfirmTimeLeft { revision: 4, left_ms: 4_000 }),
-        ("set ageing", Command::SetAgeing { epoch: 1, on: true, reason: "reason".into() }),
-        ("raise format", Command::RaiseFormat { format: Format(5), supported: [(node, Format(6))].into() }),
+        ("set ageing", Command::SetAgeing { epoch: 1, is_aggressive: true, reason: "reason".into() }),
+        (
+            "raise format",
+            Command::RaiseFormat { format: Format(5), newest_format_by_member: [(node, Format(6))].into() },
+        ),
         ("release ports", Command::ReleasePortBlocks { node }),
         ("change CA", Command::ChangeCa { ca_sha256: [13; 32], members_with_ca: [NodeId(1), node].into() }),
-        ("leave old CA", Command::LeaveOldCa { nodes: [node].into() }),
+        ("leave old CA", Command::MarkCaRotationDone { nodes: [node].into() }),
         ("change lists", Command::ChangeLists { changes: sample_list_changes() }),
-        ("remove", Command::Remove { node: NodeId(9) }),
+        ("remove", Command::RemoveMember { node: NodeId(9) }),
     ]
 }
 
@@ -95,21 +125,21 @@ fn sample_refusals() -> Vec<ProposalRefusal> {
         TokenUsed { by: node, name: "name".into() },
         TokenExists(TOKEN),
         NameTaken { name: "name".into(), by: node },
-        MembershipChanged { next: node },
+        MembershipChanged { next_free_node_id: node },
         UnknownNode("name".into()),
         LastVoter(node),
-        BadVoters,
-        RevisionConflict { base: 1, now: 2 },
+        InvalidVoterSet,
+        RevisionConflict { base_revision: 1, active_revision: 2 },
         NoSuchRevision(4),
-        NotPending(5),
+        NotAwaitingConfirmation(5),
         ConfirmTimeoutExpired(6),
-        EpochConflict { given: 7, now: 8 },
-        TooLong { bytes: 9, limit: 10 },
+        AgeingEpochConflict { proposed_epoch: 7, current_epoch: 8 },
+        PolicyTooLarge { bytes: 9, limit: 10 },
         LastNode(node),
         TooManyNodes(16),
-        ListsFull(self::ListLimitError::Prefixes),
-        ListsFull(self::ListLimitError::Hosts),
-        ListsFull(self::ListLimitError::Blocks),
+        AddressListsFull(self::ListLimitError::TooManyPrefixes),
+        AddressListsFull(self::ListLimitError::TooManyHostNames),
+        AddressListsFull(self::ListLimitError::TooManyBlockedPrefixes),
     ]
 }
 
@@ -118,21 +148,21 @@ fn snapshot_of_replicated_state() {
     let mut snapshot = Snapshot::new("bytes-raft");
     let mut state = ClusterState::bootstrap(BootstrapParams {
         cluster: ClusterId([1; 16]),
-        name: "cluster".into(),
-        node: "first".into(),
+        cluster_name: "cluster".into(),
+        first_node_name: "first".into(),
         addresses: sample_addresses(),
         store: StoreId([2; 16]),
         key_sha256: [3; 32],
-        not_after_unix_s: 4,
-        by: "founder".into(),
+        certificate_not_after_unix_s: 4,
+        created_by: "founder".into(),
         at_unix_ms: 5,
         policy: Some("# first\n".into()),
     });
     for (index, (name, command)) in (1..).zip(sample_commands()) {
         let proposal = Proposal {
             id: RequestId([index; 16]),
-            by: "operator".into(),
-            via: NodeId(1),
+            requested_by: "operator".into(),
+            via_node: NodeId(1),
             at_unix_ms: 1_000,
             command,
         };
@@ -142,7 +172,7 @@ fn snapshot_of_replicated_state() {
         );
         state.apply_proposal(index.into(), &proposal);
     }
-    state.removed.insert(NodeId(9), "ninth".into());
+    state.removed_members.insert(NodeId(9), "ninth".into());
     // The audit entries are prose, but they are part of the digest that members compare, so they cannot
     // change either.
     for format in [0, 1, 2, 3, 4, 5, 6].map(Format) {
@@ -154,7 +184,7 @@ fn snapshot_of_replicated_state() {
     let outcomes = [
         Outcome::Done,
         Outcome::Admitted { node: NodeId(3) },
-        Outcome::Revision { number: 4, unchanged: true },
+        Outcome::ActiveRevision { number: 4, unchanged: true },
     ];
     for (number, outcome) in
         outcomes.into_iter().chain(sample_refusals().into_iter().map(Outcome::Refused)).enumerate()

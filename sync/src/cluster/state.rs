@@ -27,7 +27,7 @@ pub struct TokenRecord {
     pub expires_unix_ms: u64,
     /// The node that redeemed the token and the SHA-256 of its first public key, or `None` if the token is
     /// unused.
-    pub used_by: Option<(NodeId, [u8; 32])>,
+    pub used_by_node_and_key_hash: Option<(NodeId, [u8; 32])>,
 }
 
 /// The current ageing epoch. Each start or stop of aggressive ageing begins a new epoch.
@@ -35,7 +35,7 @@ pub struct TokenRecord {
 pub struct CurrentAgeingEpoch {
     pub epoch: u64,
     /// True while aggressive ageing is active.
-    pub on: bool,
+    pub is_aggressive: bool,
     /// Human-readable reason for the last change.
     pub reason: String,
 }
@@ -46,11 +46,11 @@ pub struct AgeingHistoryEntry {
     /// Number of the epoch that this change began.
     pub epoch: u64,
     /// True if aggressive ageing started, false if it stopped.
-    pub on: bool,
+    pub is_aggressive: bool,
     /// Human-readable reason, including the measured values.
     pub reason: String,
     /// The node that proposed the change.
-    pub via: NodeId,
+    pub proposing_node: NodeId,
     /// Time of the proposal by the clock of `via`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
 }
@@ -69,13 +69,13 @@ pub struct CaRotation {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AuditEntry {
     /// Raft log index.
-    pub index: u64,
+    pub raft_log_index: u64,
     /// Time of the request by the clock of `via`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
     /// The user who made the request.
-    pub by: String,
+    pub requested_by: String,
     /// The node that received the request.
-    pub via: NodeId,
+    pub via_node: NodeId,
     /// Short description of the request. Contains no secrets.
     pub description: String,
     /// Human-readable result of the request.
@@ -99,9 +99,9 @@ pub struct BootstrapParams {
     /// Randomly generated cluster ID.
     pub cluster: ClusterId,
     /// The cluster's name.
-    pub name: String,
+    pub cluster_name: String,
     /// Name of the first member, which is always a node and never a witness.
-    pub node: String,
+    pub first_node_name: String,
     /// Addresses at which peers reach the first member.
     pub addresses: Vec<SocketAddr>,
     /// ID of the first member's Raft store.
@@ -109,9 +109,9 @@ pub struct BootstrapParams {
     /// SHA-256 of the first member's public key.
     pub key_sha256: [u8; 32],
     /// Expiry of the first member's certificate, as Unix time in seconds.
-    pub not_after_unix_s: u64,
+    pub certificate_not_after_unix_s: u64,
     /// The user who created the cluster.
-    pub by: String,
+    pub created_by: String,
     /// Creation time, as Unix time in milliseconds.
     pub at_unix_ms: u64,
     /// The first member's existing policy, if any. It becomes revision 1.
@@ -130,9 +130,9 @@ pub struct ClusterState {
     pub generation: u32,
     pub members: BTreeMap<NodeId, Member>,
     /// IDs and names of removed members. These IDs are never admitted again.
-    pub removed: BTreeMap<NodeId, String>,
+    pub removed_members: BTreeMap<NodeId, String>,
     /// The ID to assign to the next member that joins.
-    pub next_node: NodeId,
+    pub next_free_node_id: NodeId,
     /// Join tokens. Creating a token prunes those that expired at least a day earlier.
     pub tokens: BTreeMap<TokenId, TokenRecord>,
     pub policy: PolicyLog,
@@ -151,7 +151,7 @@ pub struct ClusterState {
     pub ca_rotation: CaRotation,
     /// Contents of the address lists, and the blocked prefixes. Serialized since format 6.
     #[serde(skip)]
-    pub lists: AddressLists,
+    pub address_lists: AddressLists,
     /// The current cluster format. Serialized in the header that precedes the other fields.
     #[serde(skip)]
     pub format: Format,
@@ -174,22 +174,22 @@ impl ClusterState {
     /// Creates the initial state of a single-member cluster, before any log entry is applied.
     pub fn bootstrap(params: BootstrapParams) -> Self {
         let first = Member {
-            name: params.node,
+            name: params.first_node_name,
             role: Role::Node,
             addresses: params.addresses,
             store: params.store,
             key_sha256: params.key_sha256,
-            not_after_unix_s: params.not_after_unix_s,
+            certificate_not_after_unix_s: params.certificate_not_after_unix_s,
             joined_unix_ms: params.at_unix_ms,
             voter: true,
         };
         let mut state = ClusterState {
             cluster: params.cluster,
-            name: params.name,
+            name: params.cluster_name,
             generation: 1,
             members: BTreeMap::from([(NodeId(1), first)]),
-            removed: BTreeMap::new(),
-            next_node: NodeId(2),
+            removed_members: BTreeMap::new(),
+            next_free_node_id: NodeId(2),
             tokens: BTreeMap::new(),
             policy: PolicyLog::default(),
             ageing: CurrentAgeingEpoch::default(),
@@ -197,21 +197,21 @@ impl ClusterState {
             ageing_history: PagedQueue::default(),
             nat_ports: NatPortAssignments::distribute_blocks_round_robin(&[NodeId(1)]),
             ca_rotation: CaRotation::default(),
-            lists: AddressLists::default(),
+            address_lists: AddressLists::default(),
             format: Format::NEWEST,
             applied_index: 0,
             outcomes: RequestOutcomeMap::default(),
             outcome_order: PagedQueue::default(),
         };
         if let Some(text) = params.policy {
-            state.policy.add_initial_revision(text, &params.by, params.at_unix_ms);
+            state.policy.add_initial_revision(text, &params.created_by, params.at_unix_ms);
         }
         let description = format!("found cluster {}", state.name);
         state.push_audit_entry(AuditEntry {
-            index: 0,
+            raft_log_index: 0,
             at_unix_ms: params.at_unix_ms,
-            by: params.by,
-            via: NodeId(1),
+            requested_by: params.created_by,
+            via_node: NodeId(1),
             description,
             outcome: "done".to_owned(),
         });
@@ -225,7 +225,7 @@ impl ClusterState {
         let others: Vec<_> = self.members.keys().copied().filter(|id| *id != survivor).collect();
         for id in others {
             if let Some(member) = self.members.remove(&id) {
-                self.removed.insert(id, member.name);
+                self.removed_members.insert(id, member.name);
             }
             self.nat_ports.remove_node(id, &[survivor]);
         }
@@ -234,7 +234,14 @@ impl ClusterState {
         let description = format!("recover as generation {} with node {survivor} alone", self.generation);
         let outcome = "done".to_owned();
         let index = self.applied_index;
-        self.push_audit_entry(AuditEntry { index, at_unix_ms, by, via: survivor, description, outcome });
+        self.push_audit_entry(AuditEntry {
+            raft_log_index: index,
+            at_unix_ms,
+            requested_by: by,
+            via_node: survivor,
+            description,
+            outcome,
+        });
         Some(self)
     }
 
@@ -288,7 +295,7 @@ impl ClusterState {
             body.extend(codec::encode(&self.ca_rotation));
         }
         if self.format >= Format(6) {
-            body.extend(codec::encode(&self.lists));
+            body.extend(codec::encode(&self.address_lists));
         }
         self.format.prepend_header(body)
     }
@@ -318,7 +325,14 @@ impl ClusterState {
             false => (AddressLists::default(), rest),
         };
         match rest.is_empty() {
-            true => Ok(ClusterState { format, ageing_history, nat_ports, ca_rotation, lists, ..state }),
+            true => Ok(ClusterState {
+                format,
+                ageing_history,
+                nat_ports,
+                ca_rotation,
+                address_lists: lists,
+                ..state
+            }),
             false => Err(CodecError::TrailingBytes(rest.len()).into()),
         }
     }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 fn initial_state() -> ClusterState {
     ClusterState::bootstrap(BootstrapParams {
         cluster: ClusterId([7; 16]),
-        name: "edge".to_owned(),
-        node: "a".to_owned(),
+        cluster_name: "edge".to_owned(),
+        first_node_name: "a".to_owned(),
         addresses: vec!["192.0.2.1:7400".parse().unwrap()],
         store: StoreId([1; 16]),
         key_sha256: [1; 32],
-        not_after_unix_s: 0,
-        by: "root".to_owned(),
+        certificate_not_after_unix_s: 0,
+        created_by: "root".to_owned(),
         at_unix_ms: 1_000,
         policy: None,
     })
@@ -34,7 +34,13 @@ impl CommandLog {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&id.to_le_bytes());
         let (by, via) = ("root".to_owned(), NodeId(1));
-        Proposal { id: RequestId(bytes), by, via, at_unix_ms: self.now_unix_ms, command }
+        Proposal {
+            id: RequestId(bytes),
+            requested_by: by,
+            via_node: via,
+            at_unix_ms: self.now_unix_ms,
+            command,
+        }
     }
 
     fn apply(&mut self, command: Command) -> Outcome {
@@ -44,7 +50,7 @@ impl CommandLog {
     }
 
     fn apply_policy(&mut self, base: u32, text: &str, confirm_timeout: Option<ConfirmTimeout>) -> Outcome {
-        self.apply(Command::ApplyPolicy { base, text: Arc::from(text), confirm_timeout })
+        self.apply(Command::ApplyPolicy { base_revision: base, text: Arc::from(text), confirm_timeout })
     }
 
     fn create_token(&mut self, id: u8, role: Role) -> Outcome {
@@ -69,7 +75,7 @@ const CONFIRM_TIMEOUT: Option<ConfirmTimeout> =
     Some(ConfirmTimeout { remaining_ms: 1_000, deadline_unix_ms: 5_000 });
 
 fn revision_outcome(number: u32) -> Outcome {
-    Outcome::Revision { number, unchanged: false }
+    Outcome::ActiveRevision { number, unchanged: false }
 }
 
 #[test]
@@ -96,7 +102,7 @@ fn invalid_join_requests_are_refused() {
     assert_eq!(log.join(5, 9, "a", 2), Outcome::Refused(taken));
     assert_eq!(
         log.join(5, 9, "b", 7),
-        Outcome::Refused(ProposalRefusal::MembershipChanged { next: NodeId(2) })
+        Outcome::Refused(ProposalRefusal::MembershipChanged { next_free_node_id: NodeId(2) })
     );
     log.now_unix_ms = 10_001;
     assert_eq!(log.join(5, 9, "b", 2), Outcome::Refused(ProposalRefusal::TokenExpired));
@@ -128,11 +134,11 @@ fn node_ids_are_never_reused() {
     let mut log = CommandLog::new();
     log.create_token(5, Role::Node);
     log.join(5, 9, "b", 2);
-    assert_eq!(log.apply(Command::Remove { node: NodeId(2) }), Outcome::Done);
+    assert_eq!(log.apply(Command::RemoveMember { node: NodeId(2) }), Outcome::Done);
     log.create_token(6, Role::Node);
     assert_eq!(
         log.join(6, 9, "b", 2),
-        Outcome::Refused(ProposalRefusal::MembershipChanged { next: NodeId(3) })
+        Outcome::Refused(ProposalRefusal::MembershipChanged { next_free_node_id: NodeId(3) })
     );
     assert_eq!(log.join(6, 9, "b", 3), Outcome::Admitted { node: NodeId(3) });
 }
@@ -149,11 +155,11 @@ fn voter_count_is_never_two() {
     assert_eq!(log.state.desired_voters(), all);
     log.apply(Command::SetVoters { voters: all });
     // A witness never becomes the only voter.
-    log.apply(Command::Remove { node: NodeId(1) });
+    log.apply(Command::RemoveMember { node: NodeId(1) });
     assert_eq!(log.state.desired_voters(), [NodeId(2)].into());
     log.apply(Command::SetVoters { voters: [NodeId(2)].into() });
     let last = ProposalRefusal::LastVoter(NodeId(2));
-    assert_eq!(log.apply(Command::Remove { node: NodeId(2) }), Outcome::Refused(last));
+    assert_eq!(log.apply(Command::RemoveMember { node: NodeId(2) }), Outcome::Refused(last));
 }
 
 #[test]
@@ -166,15 +172,15 @@ fn last_firewall_node_cannot_be_removed() {
     }
     log.apply(Command::SetVoters { voters: log.state.members.keys().copied().collect() });
     let last = ProposalRefusal::LastNode(NodeId(1));
-    assert_eq!(log.apply(Command::Remove { node: NodeId(1) }), Outcome::Refused(last));
-    assert_eq!(log.apply(Command::Remove { node: NodeId(2) }), Outcome::Done);
+    assert_eq!(log.apply(Command::RemoveMember { node: NodeId(1) }), Outcome::Refused(last));
+    assert_eq!(log.apply(Command::RemoveMember { node: NodeId(2) }), Outcome::Done);
 }
 
 #[test]
 fn duplicate_proposal_takes_effect_once() {
     // Without the stored outcomes, the duplicate would create a second revision.
     let mut log = CommandLog::new();
-    let command = Command::ApplyPolicy { base: 0, text: "x".into(), confirm_timeout: None };
+    let command = Command::ApplyPolicy { base_revision: 0, text: "x".into(), confirm_timeout: None };
     let proposal = log.proposal(77, command);
     assert_eq!(log.state.apply_proposal(1, &proposal), revision_outcome(1));
     assert_eq!(log.state.apply_proposal(2, &proposal), revision_outcome(1));
@@ -186,9 +192,9 @@ fn duplicate_proposal_takes_effect_once() {
 fn concurrent_policy_apply_reports_conflict() {
     let mut log = CommandLog::new();
     assert_eq!(log.apply_policy(0, "one", None), revision_outcome(1));
-    let conflict = ProposalRefusal::RevisionConflict { base: 0, now: 1 };
+    let conflict = ProposalRefusal::RevisionConflict { base_revision: 0, active_revision: 1 };
     assert_eq!(log.apply_policy(0, "two", None), Outcome::Refused(conflict));
-    assert_eq!(log.apply_policy(0, "one", None), Outcome::Revision { number: 1, unchanged: true });
+    assert_eq!(log.apply_policy(0, "one", None), Outcome::ActiveRevision { number: 1, unchanged: true });
     assert_eq!(log.apply_policy(1, "two", None), revision_outcome(2));
 }
 
@@ -215,7 +221,7 @@ fn confirmed_revision_does_not_expire() {
     let mut log = CommandLog::new();
     log.apply_policy(0, "one", CONFIRM_TIMEOUT);
     assert_eq!(log.apply(Command::ConfirmPolicy { revision: 1 }), revision_outcome(1));
-    let not_pending = Outcome::Refused(ProposalRefusal::NotPending(1));
+    let not_pending = Outcome::Refused(ProposalRefusal::NotAwaitingConfirmation(1));
     assert_eq!(log.apply(Command::ExpirePolicy { revision: 1 }), not_pending);
     assert_eq!(log.state.policy.active_revision().unwrap().number, 1);
     assert!(log.state.policy.awaiting_confirmation().is_none());
@@ -226,7 +232,11 @@ fn rollback_creates_revision_with_old_text() {
     let mut log = CommandLog::new();
     log.apply_policy(0, "one", None);
     log.apply_policy(1, "two", None);
-    let rollback = |base, to| Command::RollbackPolicy { base, to, confirm_timeout: None };
+    let rollback = |base, to| Command::RollbackPolicy {
+        base_revision: base,
+        target_revision: to,
+        confirm_timeout: None,
+    };
     assert_eq!(log.apply(rollback(2, 9)), Outcome::Refused(ProposalRefusal::NoSuchRevision(9)));
     assert_eq!(log.apply(rollback(2, 1)), revision_outcome(3));
     let active = log.state.policy.active_revision().unwrap();
@@ -245,7 +255,7 @@ fn pruning_keeps_last_confirmed_text() {
     assert!(log.state.policy.get(1).unwrap().text.is_some());
     assert!(log.state.policy.get(2).unwrap().text.is_none());
     assert!(log.state.policy.get(20).unwrap().text.is_some());
-    let rollback = Command::RollbackPolicy { base: 20, to: 2, confirm_timeout: None };
+    let rollback = Command::RollbackPolicy { base_revision: 20, target_revision: 2, confirm_timeout: None };
     assert_eq!(log.apply(rollback), Outcome::Refused(ProposalRefusal::NoSuchRevision(2)));
 }
 
@@ -256,8 +266,8 @@ fn recovery_starts_single_member_generation() {
     log.join(5, 9, "b", 2);
     let state = log.state.recover_with_sole_member(NodeId(2), "root".to_owned(), 9_000).unwrap();
     assert_eq!((state.generation, state.voters()), (2, [NodeId(2)].into()));
-    assert_eq!(state.removed[&NodeId(1)], "a");
-    assert_eq!(state.next_node, NodeId(3));
+    assert_eq!(state.removed_members[&NodeId(1)], "a");
+    assert_eq!(state.next_free_node_id, NodeId(3));
 }
 
 #[test]
@@ -265,8 +275,12 @@ fn audit_records_user_and_outcome_without_secrets() {
     let mut log = CommandLog::new();
     log.create_token(5, Role::Node);
     log.apply_policy(3, "x", None);
-    let lines: Vec<_> =
-        log.state.audit.iter().map(|a| format!("{} {}: {}", a.by, a.description, a.outcome)).collect();
+    let lines: Vec<_> = log
+        .state
+        .audit
+        .iter()
+        .map(|a| format!("{} {}: {}", a.requested_by, a.description, a.outcome))
+        .collect();
     assert_eq!(lines[1], "root create join token 0505050505050505 for a node: done");
     assert!(
         lines[2].starts_with("root apply policy: refused: the policy's revision moved from 3 to 0"),
@@ -302,18 +316,19 @@ fn ageing_epochs_have_separate_history() {
     // actions. Also fails if they are not serialized, so that a restarted node would have a different state.
     let mut log = CommandLog::new();
     let audit = log.state.audit.len();
-    let set_ageing = |epoch, on| Command::SetAgeing { epoch, on, reason: format!("cause {epoch}") };
+    let set_ageing =
+        |epoch, on| Command::SetAgeing { epoch, is_aggressive: on, reason: format!("cause {epoch}") };
     for epoch in 1..=600 {
         assert_eq!(log.apply(set_ageing(epoch, epoch % 2 == 1)), Outcome::Done);
     }
     assert!(matches!(
         log.apply(set_ageing(600, true)),
-        Outcome::Refused(ProposalRefusal::EpochConflict { .. })
+        Outcome::Refused(ProposalRefusal::AgeingEpochConflict { .. })
     ));
     let state = &log.state;
     assert_eq!((state.audit.len(), state.ageing_history.len()), (audit, ClusterState::AGEING_HISTORY_MAX));
     assert_eq!(
-        state.ageing_history.back().map(|t| (t.epoch, t.on, t.reason.as_str())),
+        state.ageing_history.back().map(|t| (t.epoch, t.is_aggressive, t.reason.as_str())),
         Some((600, false, "cause 600"))
     );
     assert_eq!(ClusterState::from_bytes::<{ 1 << 20 }>(&state.to_bytes()).unwrap(), *state);
@@ -349,9 +364,9 @@ fn ca_rotation_revokes_tokens_and_awaits_members() {
     // A member that joins now never uses the old CA, so the change does not wait for it.
     log.create_token(7, Role::Node);
     log.join(7, 8, "b", 3);
-    log.apply(Command::LeaveOldCa { nodes: [NodeId(1)].into() });
+    log.apply(Command::MarkCaRotationDone { nodes: [NodeId(1)].into() });
     assert_eq!(log.state.ca_rotation.pending_members, [NodeId(2)].into());
-    log.apply(Command::Remove { node: NodeId(2) });
+    log.apply(Command::RemoveMember { node: NodeId(2) });
     assert!(log.state.ca_rotation.pending_members.is_empty());
 }
 
@@ -359,14 +374,17 @@ fn ca_rotation_revokes_tokens_and_awaits_members() {
 fn with_full_history() -> CommandLog {
     let mut log = CommandLog::new();
     for epoch in 1..=ClusterState::AGEING_HISTORY_MAX as u64 {
-        log.apply(Command::SetAgeing { epoch, on: true, reason: "full".to_owned() });
+        log.apply(Command::SetAgeing { epoch, is_aggressive: true, reason: "full".to_owned() });
     }
     let prefix = "192.0.2.0/24".parse().unwrap();
     let (list, edit) = ("x".to_owned(), lists::ListEdit::Add);
     let (why, by) = Default::default();
     let changes = vec![
         lists::ListChange::Edit { list, edit, prefixes: vec![prefix], hosts: Vec::new() },
-        lists::ListChange::Block(1, lists::Block { prefix, until_unix_ms: None, why, by, at_unix_ms: 0 }),
+        lists::ListChange::Block(
+            1,
+            lists::Block { prefix, expires_unix_ms: None, reason: why, created_by: by, created_unix_ms: 0 },
+        ),
     ];
     assert_eq!(log.apply(Command::ChangeLists { changes }), Outcome::Done);
     for base in 0..PolicyLog::REVISIONS_MAX as u32 + 100 {
@@ -406,8 +424,11 @@ fn commit_shares_storage_with_previous_state() {
     ];
     // At most one page is copied at each end of a history.
     assert!(counts.iter().all(|count| *count <= 2 * history::ENTRIES_PER_PAGE), "{counts:?}");
-    assert!(Arc::ptr_eq(&reader_state.lists.lists["x"], &current.lists.lists["x"]));
-    assert!(Arc::ptr_eq(&reader_state.lists.blocks, &current.lists.blocks));
+    assert!(Arc::ptr_eq(&reader_state.address_lists.lists["x"], &current.address_lists.lists["x"]));
+    assert!(Arc::ptr_eq(
+        &reader_state.address_lists.blocked_prefixes,
+        &current.address_lists.blocked_prefixes
+    ));
     assert!(reader_state.to_bytes() == bytes, "what a reader holds has changed");
 }
 

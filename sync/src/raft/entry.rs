@@ -41,7 +41,7 @@ pub(super) enum DecodedEntry {
 
 /// Returns true if `command` changes the set of members or the set of voters.
 pub(super) fn is_membership_change(command: &Command) -> bool {
-    matches!(command, Command::RedeemToken { .. } | Command::Remove { .. } | Command::SetVoters { .. })
+    matches!(command, Command::RedeemToken { .. } | Command::RemoveMember { .. } | Command::SetVoters { .. })
 }
 
 /// Returns the placeholder `ConfChangeV2` for a membership entry. It is non-empty only because raft-rs treats

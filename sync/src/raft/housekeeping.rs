@@ -71,7 +71,7 @@ impl<S: RaftLogStore> RaftMember<S> {
         (is_expired && self.raw_node.raft.state == StateRole::Leader).then(|| {
             // Retry after a delay in case this proposal is lost.
             self.new_ca_and_grace_start = Some((ca_sha256, since_ms.saturating_add(CA_RETIRE_RETRY_MS)));
-            Command::LeaveOldCa { nodes }
+            Command::MarkCaRotationDone { nodes }
         })
     }
 
@@ -109,7 +109,7 @@ impl<S: RaftLogStore> RaftMember<S> {
             state.members.keys().map(|id| Some((*id, local_format(*id).or_else(|| supported_format(*id))?)));
         let supported: BTreeMap<_, _> = supported.collect::<Option<_>>()?;
         let format = supported.values().copied().min()?.min(Format::NEWEST);
-        (format > state.format).then_some(Command::RaiseFormat { format, supported })
+        (format > state.format).then_some(Command::RaiseFormat { format, newest_format_by_member: supported })
     }
 
     /// Returns the best other voter to transfer leadership to. Prefers a recently active voter, then one that

@@ -315,7 +315,7 @@ impl<S: RaftLogStore> RaftMember<S> {
         if raft.state != StateRole::Leader {
             return Err(RaftProposeError::NotLeader { leader: self.leader() });
         }
-        if proposal.command == (Command::Remove { node: self.config.id })
+        if proposal.command == (Command::RemoveMember { node: self.config.id })
             && let Some(to) = self.leadership_successor()
         {
             // The leader must be a member that stays, because only the leader is sure to learn that the
@@ -323,7 +323,7 @@ impl<S: RaftLogStore> RaftMember<S> {
             self.transfer_leader(to);
             return Err(RaftProposeError::Busy);
         }
-        if let Command::Remove { node } = proposal.command
+        if let Command::RemoveMember { node } = proposal.command
             && !self.has_quorum_without(node)
         {
             return Err(RaftProposeError::WouldLoseQuorum);

@@ -111,7 +111,7 @@ fn decode_and_validate<S: RaftLogStore>(
     if message.to != member.id().0 {
         return Err(StepError::WrongRecipient(message.to));
     }
-    if member.applied_cluster_state().is_some_and(|s| s.removed.contains_key(&from)) {
+    if member.applied_cluster_state().is_some_and(|s| s.removed_members.contains_key(&from)) {
         return Err(StepError::SenderRemoved(from));
     }
     let kind = MessageType::from_i32(message.msg_type).ok_or(StepError::UnexpectedType(message.msg_type))?;

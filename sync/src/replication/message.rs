@@ -34,12 +34,12 @@ pub enum ResyncReason {
     /// Sender: the peer fell so far behind that the change log overwrote entries before they were sent.
     LogOverrun,
     /// Sender: the link broke during a resync.
-    Interrupted,
+    PreviousResyncInterrupted,
     /// Receiver: the two nodes disagreed on which nodes are in sync, so stale sessions could not be removed.
-    ViewsDiffered,
+    InSyncViewsDiffered,
     /// Receiver: new sessions that this peer relayed were rejected, because the node that created them was
     /// alive and should have sent them itself. That node has since died.
-    OriginDied,
+    SessionOriginNodeDied,
     /// Receiver: the table had no capacity for some of the peer's sessions, and now has capacity again.
     CapacityRestored,
     /// Receiver: the node stalled and was declared dead in the meantime.
@@ -54,9 +54,9 @@ impl ResyncReason {
     pub const ALL: [ResyncReason; 9] = [
         ResyncReason::Joined,
         ResyncReason::LogOverrun,
-        ResyncReason::Interrupted,
-        ResyncReason::ViewsDiffered,
-        ResyncReason::OriginDied,
+        ResyncReason::PreviousResyncInterrupted,
+        ResyncReason::InSyncViewsDiffered,
+        ResyncReason::SessionOriginNodeDied,
         ResyncReason::CapacityRestored,
         ResyncReason::Stalled,
         ResyncReason::Partitioned,
@@ -68,8 +68,8 @@ impl ResyncReason {
     pub fn requires_request_to_peer(self) -> bool {
         use ResyncReason::*;
         match self {
-            ViewsDiffered | OriginDied | CapacityRestored | Stalled | Partitioned => true,
-            Joined | LogOverrun | Interrupted | Operator => false,
+            InSyncViewsDiffered | SessionOriginNodeDied | CapacityRestored | Stalled | Partitioned => true,
+            Joined | LogOverrun | PreviousResyncInterrupted | Operator => false,
         }
     }
 
@@ -78,9 +78,9 @@ impl ResyncReason {
         match self {
             ResyncReason::Joined => "joined",
             ResyncReason::LogOverrun => "fell_out",
-            ResyncReason::Interrupted => "interrupted",
-            ResyncReason::ViewsDiffered => "views_differed",
-            ResyncReason::OriginDied => "origin_died",
+            ResyncReason::PreviousResyncInterrupted => "interrupted",
+            ResyncReason::InSyncViewsDiffered => "views_differed",
+            ResyncReason::SessionOriginNodeDied => "origin_died",
             ResyncReason::CapacityRestored => "room_returned",
             ResyncReason::Stalled => "paused",
             ResyncReason::Partitioned => "cut_off",

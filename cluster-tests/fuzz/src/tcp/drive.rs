@@ -240,7 +240,7 @@ impl EngineUnderTest {
         let names = &mut self.names;
         let policy = self.policies.entry(settings).or_insert_with(|| {
             let text = policy_text(&settings);
-            let file = tidegate_policy::check(&text, "model").file.expect("a right policy");
+            let file = tidegate_policy::check(&text, "model").parsed_policy.expect("a right policy");
             Arc::new(tidegate_rules::compile(&file, revision, names).expect("a small policy"))
         });
         self.engine.set_policy(policy.clone());

@@ -83,7 +83,7 @@ pub(super) fn compile(
     names: &mut NameRegistry,
 ) -> Result<Arc<Policy>, String> {
     let report = tidegate_policy::check(&policy_toml(revision, denies, uses_nat), "sim.toml");
-    let file = report.file.ok_or_else(|| format!("the simulation's policy: {:?}", report.errors))?;
+    let file = report.parsed_policy.ok_or_else(|| format!("the simulation's policy: {:?}", report.errors))?;
     let compiled = tidegate_rules::compile(&file, revision, names);
     compiled.map(Arc::new).map_err(|error| format!("the simulation's policy: {error:?}"))
 }

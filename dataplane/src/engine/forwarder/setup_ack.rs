@@ -121,7 +121,7 @@ impl Forwarder {
         match settings.setup_ack_on_timeout {
             SetupAckTimeoutAction::Release => None,
             SetupAckTimeoutAction::Drop => {
-                state.end_session(slot, EndReason::Unacknowledged);
+                state.end_session(slot, EndReason::UnacknowledgedByPeer);
                 Some(Verdict::Drop(DropReason::SetupUnacknowledged))
             }
         }
@@ -213,7 +213,7 @@ impl Forwarder {
             && timed_out
             && self.should_end_unacknowledged_session(state, slot, held.session_id)
         {
-            state.end_session(slot, EndReason::Unacknowledged);
+            state.end_session(slot, EndReason::UnacknowledgedByPeer);
             session_slot = None;
         }
         while let Some(handle) = queue.packets.oldest_in_flow(&key, hash) {

@@ -135,7 +135,7 @@ fn ack_timeout_releases_or_drops_as_configured() {
         let counters = c.node(1).engine.shard_state.counters();
         assert_eq!(counters.drops.get(DropReason::SetupUnacknowledged), if should_drop { 2 } else { 0 });
         assert_eq!(
-            counters.sessions_ended_by_reason[EndReason::Unacknowledged as usize],
+            counters.sessions_ended_by_reason[EndReason::UnacknowledgedByPeer as usize],
             u64::from(should_drop)
         );
         // The client retries. If the session was dropped, this creates a new one.

@@ -111,7 +111,7 @@ impl<P: PacketPipeline> PortManager<P> {
             if self.try_open_vlan_parent(table, &parent)? {
                 return Ok(DeviceAndVlan { ifindex: vlan.parent_ifindex, vlan: vlan.id });
             }
-            self.check_vlan_ancestors_closed(table, &parent, info)?;
+            self.ensure_no_vlan_parent_is_attached(table, &parent, info)?;
         }
         if let Some(vlan) = find_vlan_opened_as_device(table, info) {
             return Err(PortError::VlansHidden { name: info.name.clone(), vlan: vlan.name.clone() });
@@ -152,7 +152,7 @@ impl<P: PacketPipeline> PortManager<P> {
 
     /// Fails if any ancestor of a VLAN interface is an open device. As a separate device, the VLAN interface
     /// would then receive nothing.
-    fn check_vlan_ancestors_closed(
+    fn ensure_no_vlan_parent_is_attached(
         &self,
         table: &PortTable,
         parent: &InterfaceInfo,

@@ -32,9 +32,11 @@ pub(super) struct ReconnectSeedStore {
 #[derive(Serialize, Deserialize)]
 struct SeedFileContent {
     /// URL of the gateway for which the seed is valid.
-    gateway: String,
+    #[serde(rename = "gateway")]
+    gateway_url: String,
     /// The app's name or, in a file that apps with one login share, the name of their federation.
-    app: String,
+    #[serde(rename = "app")]
+    app_or_federation_name: String,
     seed: Option<SeedState>,
 }
 
@@ -43,10 +45,11 @@ struct SeedState {
     federation: FederationId,
     seed: Seed,
     /// Counter value of the last token generated.
-    counter: u64,
+    #[serde(rename = "counter")]
+    last_token_counter: u64,
     /// Per-app counters, used instead of `counter` in a shared file.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    counters: BTreeMap<String, u64>,
+    #[serde(rename = "counters", default, skip_serializing_if = "BTreeMap::is_empty")]
+    token_counters_by_app: BTreeMap<String, u64>,
 }
 
 /// Returns true if the state file contains a seed, with which a client could connect without credentials.
@@ -66,7 +69,11 @@ impl ReconnectSeedStore {
             true => config.federation_name.clone().unwrap_or_default(),
             false => app_name.clone(),
         };
-        let empty = SeedFileContent { gateway: gateway.clone(), app: owner.clone(), seed: None };
+        let empty = SeedFileContent {
+            gateway_url: gateway.clone(),
+            app_or_federation_name: owner.clone(),
+            seed: None,
+        };
         let make_store = |state_file_path, state_file_content| ReconnectSeedStore {
             state_file_path,
             is_state_file_shared: config.is_state_file_shared,
@@ -87,11 +94,11 @@ impl ReconnectSeedStore {
             Err(e) if e.kind() == io::ErrorKind::NotFound => empty,
             Err(e) => return Err(state_error(format!("cannot read the state file: {e}"))),
         };
-        if (&content.gateway, &content.app) != (&gateway, &owner) {
+        if (&content.gateway_url, &content.app_or_federation_name) != (&gateway, &owner) {
             return Err(state_error(format!(
                 "this state file belongs to another tunnel ('{}' on gateway {}). Choose a different file \
                  with `--state`",
-                content.app, content.gateway
+                content.app_or_federation_name, content.gateway_url
             )));
         }
         let mut store = make_store(Some(path.to_owned()), content);
@@ -126,7 +133,12 @@ impl ReconnectSeedStore {
             Some(old) if old.seed == issued.seed && old.federation == issued.federation => {}
             _ => {
                 let IssuedReconnectSeed { federation, seed } = issued;
-                content.seed = Some(SeedState { federation, seed, counter: 0, counters: BTreeMap::new() });
+                content.seed = Some(SeedState {
+                    federation,
+                    seed,
+                    last_token_counter: 0,
+                    token_counters_by_app: BTreeMap::new(),
+                });
             }
         });
     }
@@ -146,8 +158,8 @@ impl ReconnectSeedStore {
         let (token, seed) = self.modify_and_save(|content, app| {
             let seed_state = content.seed.as_mut()?;
             let counter = match is_shared {
-                true => seed_state.counters.entry(app.to_owned()).or_default(),
-                false => &mut seed_state.counter,
+                true => seed_state.token_counters_by_app.entry(app.to_owned()).or_default(),
+                false => &mut seed_state.last_token_counter,
             };
             *counter += 1;
             Some((

@@ -38,32 +38,33 @@ impl Device {
         let ids = changes.by_ref().take(MAX_RECORDS_PER_UPDATE);
         let peers = ids.filter_map(|(_, id)| Some(self.peers.get(*id)?.as_ref()?.to_record())).collect();
         let sent_seq = changes.next().map_or(self.latest_peer_change_seq, |(next, _)| next - 1);
-        (PeerUpdate { clock_ms: self.clock.unix_ms(now), peers }, sent_seq)
+        (PeerUpdate { gateway_clock_unix_ms: self.clock.unix_ms(now), peers }, sent_seq)
     }
 
     /// Merges a replication message from another node. If this node is active and a peer's record is newer
     /// than the local one, starts a handshake with that peer, because the other node has the peer's current
     /// keys.
     pub fn merge_update(&mut self, update: PeerUpdate, now: Now) {
-        if let Some(unix_ms) = update.clock_ms {
+        if let Some(unix_ms) = update.gateway_clock_unix_ms {
             self.clock.advance_to_remote_time(unix_ms, now);
         }
         for mut record in update.peers {
-            let Some(id) = self.peer_by_public_key.get(&record.key).copied() else { continue };
+            let Some(id) = self.peer_by_public_key.get(&record.public_key).copied() else { continue };
             let Some(peer) = self.peer_mut(id) else { continue };
-            let is_newer = record.written_ms > peer.replicated_record_written_ms;
-            if !is_newer && record.timestamp <= peer.greatest_initiation_timestamp {
+            let is_newer = record.written_at_unix_ms > peer.replicated_record_written_ms;
+            if !is_newer && record.latest_initiation_timestamp <= peer.greatest_initiation_timestamp {
                 continue;
             }
-            peer.greatest_initiation_timestamp = peer.greatest_initiation_timestamp.max(record.timestamp);
+            peer.greatest_initiation_timestamp =
+                peer.greatest_initiation_timestamp.max(record.latest_initiation_timestamp);
             if is_newer {
                 // If the record has no endpoint, keep the local one as long as there are session keys to send
                 // with.
                 let local_endpoints = peer.endpoints.filter(|_| peer.keys.current().is_some());
                 (peer.replicated_record_written_ms, peer.endpoints) =
-                    (record.written_ms, record.endpoints.or(local_endpoints));
-                record.indexes.truncate(MAX_REPLICATED_SESSION_INDEXES);
-                self.set_inherited_session_indexes(id, record.indexes, now);
+                    (record.written_at_unix_ms, record.endpoints.or(local_endpoints));
+                record.receiver_indexes.truncate(MAX_REPLICATED_SESSION_INDEXES);
+                self.set_inherited_session_indexes(id, record.receiver_indexes, now);
                 self.request_takeover_handshake(id, now);
             }
             self.queue_for_replication(id);

@@ -88,7 +88,9 @@ fn lagging_node_initiates_with_replicated_clock() {
 #[test]
 fn replication_does_not_advance_gateway_clock() {
     let mut net = TestNetwork::connected();
-    let clock_ms = |net: &TestNetwork| net.hosts[ACTIVE].device.peer_update_after_seq(0, net.now).0.clock_ms;
+    let clock_ms = |net: &TestNetwork| {
+        net.hosts[ACTIVE].device.peer_update_after_seq(0, net.now).0.gateway_clock_unix_ms
+    };
     let before = clock_ms(&net);
     for _ in 0..100 {
         net.replicate(ACTIVE, STANDBY);
@@ -152,16 +154,16 @@ fn takeover_prioritizes_peers_with_traffic() {
     let peers: Vec<_> = (0..200).map(|n| peer_config(n + 50, &format!("10.98.1.{n}/32"))).collect();
     let peer_addr = |n: usize| SocketAddr::new(socket_addr(PHONE_ADDR).ip(), 1_000 + n as u16);
     let record = |(n, peer): (usize, &WireGuardPeer)| record::PeerRecord {
-        key: peer.public_key,
-        written_ms: 1,
+        public_key: peer.public_key,
+        written_at_unix_ms: 1,
         endpoints: Some(UdpEndpoints { local: socket_addr(GATEWAY_ADDR), remote: peer_addr(n) }),
-        indexes: vec![n as u32],
-        timestamp: Default::default(),
+        receiver_indexes: vec![n as u32],
+        latest_initiation_timestamp: Default::default(),
     };
     let [mut first, mut second] =
         [1, 2].map(|seed| TestHost::new(GATEWAY_KEY_BYTE, seed, &peers, GATEWAY_ADDR));
     first.device.merge_update(
-        PeerUpdate { clock_ms: None, peers: peers.iter().enumerate().map(record).collect() },
+        PeerUpdate { gateway_clock_unix_ms: None, peers: peers.iter().enumerate().map(record).collect() },
         Now(0),
     );
     let mut sent_seq = 0;

@@ -103,6 +103,6 @@ pub struct GatewayClearArgs {
 
 impl From<GatewayClearArgs> for GatewayClearRequest {
     fn from(GatewayClearArgs { id, user, peer, all }: GatewayClearArgs) -> GatewayClearRequest {
-        GatewayClearRequest { id, user, peer, all, by: None }
+        GatewayClearRequest { federation_id: id, user, wireguard_peer: peer, all, requested_by: None }
     }
 }

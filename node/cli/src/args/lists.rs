@@ -68,7 +68,7 @@ fn parse_prefix(text: &str) -> Result<IpNet, &'static str> {
 
 pub(crate) fn parse_unblock_target(text: &str) -> Result<UnblockRequest, &'static str> {
     match u64::from_str_radix(text, 16) {
-        Ok(_) => Ok(UnblockRequest::Number(text.to_owned())),
+        Ok(_) => Ok(UnblockRequest::BlockId(text.to_owned())),
         Err(_) => parse_prefix(text).map(UnblockRequest::Prefix),
     }
 }

@@ -89,8 +89,8 @@ impl<W: Write> CaptureFile<W> {
         MergedPacket { node, at_us, packet }: MergedPacket,
         file_bytes_max: u64,
     ) -> io::Result<bool> {
-        let data = BASE64.decode(packet.data.as_bytes()).map_err(io::Error::other)?;
-        let interface_id = self.get_or_add_interface_id(&node, &packet.port)?;
+        let data = BASE64.decode(packet.frame_base64.as_bytes()).map_err(io::Error::other)?;
+        let interface_id = self.get_or_add_interface_id(&node, &packet.interface)?;
         if self.report.size_bytes + (data.len() + packet.comment.len() + PACKET_BLOCK_OVERHEAD_BYTES) as u64
             > file_bytes_max
         {
@@ -103,7 +103,7 @@ impl<W: Write> CaptureFile<W> {
         self.write_block(EnhancedPacketBlock {
             interface_id,
             timestamp,
-            original_len: packet.length_bytes.into(),
+            original_len: packet.original_length_bytes.into(),
             data: data.into(),
             options: vec![direction, EnhancedPacketOption::Common(comment_option(packet.comment))],
         })?;
@@ -120,8 +120,12 @@ impl<W: Write> CaptureFile<W> {
 
     /// Finishes the file with each node's summary, in a statistics block for the node's first interface.
     pub(super) fn finish(mut self) -> io::Result<CaptureReport> {
-        let nodes: Vec<_> =
-            self.report.nodes.iter().map(|(name, it)| (name.clone(), it.describe(), it.omitted)).collect();
+        let nodes: Vec<_> = self
+            .report
+            .nodes
+            .iter()
+            .map(|(name, it)| (name.clone(), it.describe(), it.omitted_frames))
+            .collect();
         for (node, summary, omitted) in nodes {
             // A node that never responded has no known interface, so create one named `none`.
             let port = self

@@ -63,10 +63,10 @@ impl PacketMerger {
 
     pub(super) fn add_batch(&mut self, batch: CapturedPackets, now: Duration) {
         let queue = self.queues_by_node.entry(batch.node).or_default();
-        (queue.no_packets_before_us, queue.last_seen) = (Some(batch.until_us), now);
+        (queue.no_packets_before_us, queue.last_seen) = (Some(batch.complete_until_us), now);
         for packet in batch.packets {
             self.received_packet_count += 1;
-            queue.packets_by_time.insert((packet.at_us, self.received_packet_count), packet);
+            queue.packets_by_time.insert((packet.node_timestamp_us, self.received_packet_count), packet);
         }
     }
 
@@ -110,21 +110,30 @@ mod tests {
     const START_TIME: Duration = Duration::ZERO;
 
     fn packet_batch(node: &str, times: &[u64], until_us: u64) -> CapturedPackets {
-        let packets = times.iter().map(|at_us| CapturedPacket { at_us: *at_us, ..CapturedPacket::default() });
+        let packets = times
+            .iter()
+            .map(|at_us| CapturedPacket { node_timestamp_us: *at_us, ..CapturedPacket::default() });
         CapturedPackets {
             node: node.to_owned(),
-            until_us,
+            complete_until_us: until_us,
             packets: packets.collect(),
             ..CapturedPackets::default()
         }
     }
 
     fn node_clock(node: &str, clock_offset_us: i64) -> NodeClock {
-        NodeClock { node: node.to_owned(), offset_us: clock_offset_us, error_us: 0, zero_unix_us: 0 }
+        NodeClock {
+            node: node.to_owned(),
+            offset_us: clock_offset_us,
+            max_offset_error_us: 0,
+            reference_zero_unix_us: 0,
+        }
     }
 
     fn drain_due(merger: &mut PacketMerger, now: Duration) -> Vec<(u64, i64)> {
-        std::iter::from_fn(|| merger.pop_next_in_order(now)).map(|it| (it.packet.at_us, it.at_us)).collect()
+        std::iter::from_fn(|| merger.pop_next_in_order(now))
+            .map(|it| (it.packet.node_timestamp_us, it.at_us))
+            .collect()
     }
 
     #[test]

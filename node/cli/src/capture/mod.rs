@@ -45,7 +45,7 @@ pub(super) async fn run(
              terminal\n  help: specify a file, or add `| tshark -r -`",
         ));
     }
-    let query = SessionQuery { id: session.or(filter.id.clone()), local, ..filter };
+    let query = SessionQuery { id: session.or(filter.id.clone()), local_table_only: local, ..filter };
     warn_if_host_bits_set(&query);
     let file_comment =
         format!("tidegate session capture, filter {}", serde_json::to_string(&query).unwrap_or_default());
@@ -73,7 +73,7 @@ pub(super) async fn run(
         capture.write_packets(PacketMerger::pop_without_waiting).map_err(write_error)?;
     }
     let mut report = capture.file.finish().map_err(write_error)?;
-    (report.file, report.ended_by) = (name, stop_reason.name());
+    (report.file, report.end_reason) = (name, stop_reason.name());
     match output {
         OutputFormat::Json => print_json(&report)?,
         _ => eprint!("{}", report.describe()),
@@ -183,7 +183,7 @@ impl<W: Write> RunningCapture<W> {
             CaptureLine::Watching(participants) => self.register_and_report_capturing_nodes(participants),
             CaptureLine::NodeLost(lost_node) => {
                 eprintln!("{}", format_node_lost(&lost_node));
-                self.file.report.node_mut(&lost_node.node).unreachable_reason = Some(lost_node.why);
+                self.file.report.node_mut(&lost_node.node).unreachable_reason = Some(lost_node.reason);
             }
             CaptureLine::NodeReconnected { node } => {
                 eprintln!("{}", format_node_reconnected(&node));
@@ -194,13 +194,13 @@ impl<W: Write> RunningCapture<W> {
             }
             CaptureLine::Clock(clock) => {
                 self.merger.set_clock_offset(&clock);
-                self.file.clock_epoch_unix_us.get_or_insert(clock.zero_unix_us);
+                self.file.clock_epoch_unix_us.get_or_insert(clock.reference_zero_unix_us);
                 let clock_error_us = &mut self.file.report.node_mut(&clock.node).clock_error_us;
-                *clock_error_us = clock.error_us.max(*clock_error_us);
+                *clock_error_us = clock.max_offset_error_us.max(*clock_error_us);
             }
             CaptureLine::Packets(batch) => {
                 batch
-                    .ports
+                    .interface_names
                     .iter()
                     .try_for_each(|port| self.file.get_or_add_interface_id(&batch.node, port).map(drop))?;
                 self.file.report.node_mut(&batch.node).add_batch_counts(&batch);
@@ -213,7 +213,7 @@ impl<W: Write> RunningCapture<W> {
 
     fn register_and_report_capturing_nodes(
         &mut self,
-        WatchParticipants { node, nodes, unanswered_workers, unanswered_nodes }: WatchParticipants,
+        WatchParticipants { queried_node: node, watched_nodes: nodes, unanswered_workers, unanswered_nodes }: WatchParticipants,
     ) {
         nodes.iter().for_each(|node| self.merger.start_waiting_for_node(node, self.started_at.elapsed()));
         warn_unanswered_at_stream_start(&unanswered_workers, &unanswered_nodes);
@@ -222,7 +222,7 @@ impl<W: Write> RunningCapture<W> {
                 Some(format!("workers {unanswered_workers:?} did not answer"));
         }
         for unanswered in unanswered_nodes {
-            self.file.report.node_mut(&unanswered.node).unreachable_reason = Some(unanswered.why);
+            self.file.report.node_mut(&unanswered.node).unreachable_reason = Some(unanswered.reason);
         }
         let (status_text, duration) = (
             if nodes.is_empty() {

@@ -11,7 +11,8 @@ use tidegate_api::{CAPTURE_UNOFFLOADED_SESSIONS_MAX, CapturedPackets};
 pub(super) struct CaptureReport {
     pub(super) file: String,
     /// The reason why the capture ended: `time`, `size`, `interrupted` or `daemon`.
-    pub(super) ended_by: &'static str,
+    #[serde(rename = "ended_by")]
+    pub(super) end_reason: &'static str,
     /// Frames in the file. A forwarded packet counts twice: as received and as sent.
     pub(super) frames: u64,
     pub(super) size_bytes: u64,
@@ -26,7 +27,7 @@ pub(super) struct NodeReport {
     pub(super) clock_error_us: u64,
     /// Frames that matched the filter but arrived too fast to be captured.
     #[serde(rename = "left_out")]
-    pub(super) omitted: u64,
+    pub(super) omitted_frames: u64,
     /// Packets of any flow that XDP or the kernel dropped before they reached a worker.
     #[serde(rename = "dropped_unseen")]
     pub(super) dropped_before_worker: u64,
@@ -39,7 +40,7 @@ pub(super) struct NodeReport {
 
 impl NodeReport {
     pub(super) fn add_batch_counts(&mut self, batch: &CapturedPackets) {
-        self.omitted += batch.omitted;
+        self.omitted_frames += batch.omitted_packets;
         self.dropped_before_worker += batch.dropped_before_worker;
         self.is_fastpath_limit_reached |= batch.is_fastpath_limit_reached;
     }
@@ -50,8 +51,11 @@ impl NodeReport {
         let unreachable = self.unreachable_reason.as_ref().map(|reason| {
             format!("frames may be missing because the capture lost contact with the node ({reason})")
         });
-        let omitted = (self.omitted > 0).then(|| {
-            format!("{} more frames arrived too fast to be captured (use a narrower filter)", self.omitted)
+        let omitted = (self.omitted_frames > 0).then(|| {
+            format!(
+                "{} more frames arrived too fast to be captured (use a narrower filter)",
+                self.omitted_frames
+            )
         });
         let fastpath_limit = self.is_fastpath_limit_reached.then(|| {
             format!(
@@ -96,7 +100,7 @@ impl CaptureReport {
     }
 
     pub(super) fn describe(&self) -> String {
-        let stop_note = match self.ended_by {
+        let stop_note = match self.end_reason {
             "time" => "; stopped at the time limit (`--for`)",
             "size" => "; stopped at the size limit (`--max-size`)",
             _ => "",

@@ -28,7 +28,8 @@ pub(super) async fn run(
     match command {
         DrillCommand::List => run_list(client, output).await,
         DrillCommand::Run { name, node, probe } => {
-            let request = DrillRequest { name, node, probe, by: None };
+            let request =
+                DrillRequest { name, target_node: node, probe_results_url: probe, requested_by: None };
             run_drill(client, output, yes, &request).await
         }
         DrillCommand::Report { id, format } => run_report(client, output, id, format).await,
@@ -161,7 +162,7 @@ async fn run_report(
     let is_single_report = id.is_some();
     let response = client.query(request::DrillReports, &DrillReportQuery { id, coordinator: None }).await?;
     for node in &response.unanswered_nodes {
-        eprintln!("tidegate: cannot get the drill reports from {}: {}", node.node, node.why);
+        eprintln!("tidegate: cannot get the drill reports from {}: {}", node.node, node.reason);
     }
     let exit = if response.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded };
     if format.junit {

@@ -127,7 +127,7 @@ pub(super) fn warn_unanswered_nodes(nodes: &[UnansweredNode], consequence: &str)
         eprintln!(
             "tidegate: cannot query node {} ({}); {consequence}. To check the connection to that node, run \
              `tidegate sync status`",
-            node.node, node.why
+            node.node, node.reason
         );
     }
     if nodes.is_empty() { Exit::Ok } else { Exit::Degraded }

@@ -71,7 +71,7 @@ async fn run_server(output: OutputFormat, server: &Server) -> CommandResult {
         }
         match output {
             OutputFormat::Json => printer.print_json_line(&report)?,
-            _ if last_printed.listen.is_empty() => {
+            _ if last_printed.listen_address.is_empty() => {
                 printer.print_line(&render::format_server_start(&report))?
             }
             _ => printer.print_line(&render::format_server_counters(&report))?,
@@ -171,7 +171,7 @@ async fn print_progress(client: &ProbeClient, printer: &mut ProbePrinter) -> Res
             }
         } else if poll_count.is_multiple_of(POLLS_PER_PROGRESS_LINE) {
             let report = client.report(reported_until);
-            reported_until = Duration::from_millis(report.at_ms);
+            reported_until = Duration::from_millis(report.elapsed_ms);
             printer.print_line(&render::format_progress(&report))?;
         }
     }

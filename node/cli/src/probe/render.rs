@@ -12,43 +12,45 @@ type ProbeColumn = (&'static str, fn(&ProbeFlow) -> String);
 
 /// The columns of the flow table. Only the first `NON_WIDE_COLUMN_COUNT` are shown without `-o wide`.
 const FLOW_COLUMNS: [ProbeColumn; 11] = [
-    ("FLOW", |f| f.flow.clone()),
+    ("FLOW", |f| f.protocol_and_endpoints.clone()),
     ("STATE", |f| f.state.clone()),
-    ("GAP", |f| format_gap_duration(f.gap_ms)),
-    ("MAX-GAP", |f| format_gap_duration(f.gap_max_ms)),
+    ("GAP", |f| format_gap_duration(f.since_last_reply_ms)),
+    ("MAX-GAP", |f| format_gap_duration(f.longest_reply_gap_ms)),
     ("LOST", |f| f.lost.to_string()),
     ("RESETS", |f| f.resets.to_string()),
     ("CORRUPT", |f| f.corrupted_bytes.to_string()),
     ("SENT", |f| f.sent.to_string()),
     ("DUPLICATE", |f| f.duplicated.to_string()),
     ("REORDERED", |f| f.reordered.to_string()),
-    ("LATE", |f| f.late.to_string()),
+    ("LATE", |f| f.late_replies.to_string()),
 ];
 const NON_WIDE_COLUMN_COUNT: usize = 8;
 
 pub(super) fn format_server_start(server: &ProbeServerStats) -> String {
-    let denied: Vec<_> = server.denied.iter().map(|denied| denied.port.to_string()).collect();
+    let denied: Vec<_> = server.denied_ports.iter().map(|denied| denied.port.to_string()).collect();
     let denied = match denied.is_empty() {
         true => String::new(),
         false => format!("; counting traffic to denied ports {}", denied.join(", ")),
     };
-    format!("listening on {} (TCP and UDP){denied}", server.listen)
+    format!("listening on {} (TCP and UDP){denied}", server.listen_address)
 }
 
 pub(super) fn format_server_counters(server: &ProbeServerStats) -> String {
     let error_counts =
-        [("connections refused", server.refused_connections), ("invalid messages", server.ignored)];
+        [("connections refused", server.refused_connections), ("invalid messages", server.ignored_messages)];
     let error_counts = error_counts
         .iter()
         .filter(|(_, count)| *count > 0)
         .map(|(label, count)| format!(", {count} {label}"));
-    let denied =
-        server.denied.iter().map(|denied| format!(", {} reached denied port {}", denied.seen, denied.port));
+    let denied = server
+        .denied_ports
+        .iter()
+        .map(|denied| format!(", {} reached denied port {}", denied.datagrams_and_connections, denied.port));
     format!(
         "{} connections, {} chunks and {} datagrams answered{}",
-        server.connections,
-        server.chunks,
-        server.datagrams,
+        server.open_connections,
+        server.echoed_tcp_chunks,
+        server.echoed_udp_datagrams,
         error_counts.chain(denied).collect::<String>()
     )
 }
@@ -72,7 +74,7 @@ pub(super) fn format_progress(report: &ProbeReport) -> String {
     format!(
         "{running} of {} flows running, longest gap {}, {}{}",
         report.flows.len(),
-        format_gap_duration(report.gaps_ms.max),
+        format_gap_duration(report.longest_traffic_gaps_ms.max),
         format_lost_broken_corrupted_counts(report),
         format_denied_port_counts(report)
     )
@@ -85,25 +87,25 @@ pub(super) fn format_report(report: &ProbeReport, output: OutputFormat, lines_ma
         format!(
             "{} after {}: {}{}",
             report.server,
-            format_duration(Some(report.at_ms as f64 / 1000.0)),
+            format_duration(Some(report.elapsed_ms as f64 / 1000.0)),
             format_lost_broken_corrupted_counts(report),
             format_denied_port_counts(report)
         ),
         format!(
             "longest gap per flow: median {}, 99th percentile {}, maximum {}",
-            format_gap_duration(report.gaps_ms.p50),
-            format_gap_duration(report.gaps_ms.p99),
-            format_gap_duration(report.gaps_ms.max)
+            format_gap_duration(report.longest_traffic_gaps_ms.p50),
+            format_gap_duration(report.longest_traffic_gaps_ms.p99),
+            format_gap_duration(report.longest_traffic_gaps_ms.max)
         ),
     ];
-    if report.paused_max_ms >= CLIENT_STALL_SHOWN_MIN_MS {
+    if report.longest_probe_stall_ms >= CLIENT_STALL_SHOWN_MIN_MS {
         summary_lines.push(format!(
             "the probe client itself stalled for up to {}, which may explain some gaps in the test traffic",
-            format_gap_duration(report.paused_max_ms)
+            format_gap_duration(report.longest_probe_stall_ms)
         ));
     }
-    if !report.denied_unwatched.is_empty() {
-        let ports: Vec<_> = report.denied_unwatched.iter().map(u16::to_string).collect();
+    if !report.unmonitored_denied_ports.is_empty() {
+        let ports: Vec<_> = report.unmonitored_denied_ports.iter().map(u16::to_string).collect();
         summary_lines.push(format!(
             "cannot check that the firewall denies port {}. Give `tidegate probe server` the same \
              `--denied` ports, so that it can detect traffic that gets through",
@@ -135,12 +137,14 @@ pub(super) fn has_passed(report: &ProbeReport) -> bool {
         let fault_count = flow.lost + flow.resets + flow.corrupted_bytes;
         flow.state == "running" && flow.received > 0 && fault_count == 0
     };
-    report.flows.iter().all(flow_passed) && report.denied_seen == 0 && report.denied_unwatched.is_empty()
+    report.flows.iter().all(flow_passed)
+        && report.denied_probes_leaked == 0
+        && report.unmonitored_denied_ports.is_empty()
 }
 
 /// Returns the flow's sort key, highest first: flows that are not running, then flows by longest gap.
 fn severity_sort_key(flow: &ProbeFlow) -> f64 {
-    if flow.state == "running" { flow.gap_max_ms } else { f64::MAX }
+    if flow.state == "running" { flow.longest_reply_gap_ms } else { f64::MAX }
 }
 
 fn format_lost_broken_corrupted_counts(report: &ProbeReport) -> String {
@@ -154,9 +158,9 @@ fn format_lost_broken_corrupted_counts(report: &ProbeReport) -> String {
 }
 
 fn format_denied_port_counts(report: &ProbeReport) -> String {
-    match report.denied_sent {
+    match report.denied_probes_sent {
         0 => String::new(),
-        sent => format!(", {} of {sent} probes reached denied ports", report.denied_seen),
+        sent => format!(", {} of {sent} probes reached denied ports", report.denied_probes_leaked),
     }
 }
 
@@ -172,17 +176,23 @@ mod tests {
 
     fn sample_flow(name: &str, state: &str, gap_max_ms: f64) -> ProbeFlow {
         ProbeFlow {
-            flow: name.to_owned(),
+            protocol_and_endpoints: name.to_owned(),
             state: state.to_owned(),
             received: 1,
-            gap_max_ms,
+            longest_reply_gap_ms: gap_max_ms,
             ..ProbeFlow::default()
         }
     }
 
     fn sample_report(flows: Vec<ProbeFlow>) -> ProbeReport {
         let gaps_ms = GapDistribution { p50: 20.0, p99: 30.0, max: 1_500.0 };
-        ProbeReport { server: "fw:7600".to_owned(), at_ms: 62_000, gaps_ms, flows, ..ProbeReport::default() }
+        ProbeReport {
+            server: "fw:7600".to_owned(),
+            elapsed_ms: 62_000,
+            longest_traffic_gaps_ms: gaps_ms,
+            flows,
+            ..ProbeReport::default()
+        }
     }
 
     /// Fails if the worst flows are omitted, or if the text exceeds its line limit.
@@ -212,7 +222,10 @@ mod tests {
         ] {
             assert!(!has_passed(&sample_report(vec![good.clone(), bad.clone()])), "{bad:?}");
         }
-        assert!(!has_passed(&ProbeReport { denied_seen: 1, ..sample_report(vec![good.clone()]) }));
-        assert!(!has_passed(&ProbeReport { denied_unwatched: vec![23], ..sample_report(vec![good]) }));
+        assert!(!has_passed(&ProbeReport { denied_probes_leaked: 1, ..sample_report(vec![good.clone()]) }));
+        assert!(!has_passed(&ProbeReport {
+            unmonitored_denied_ports: vec![23],
+            ..sample_report(vec![good])
+        }));
     }
 }

@@ -15,7 +15,7 @@ use tidegate_api::{DropsResponse, PortDetails, PortList, Status};
 /// Runs `status`. The exit code is 5 if the node is degraded.
 pub(super) async fn run_status(client: &ControlClient, output: OutputFormat) -> CommandResult {
     let status: Status = client.get(request::Status).await?;
-    let exit = if status.degraded.is_empty() { Exit::Ok } else { Exit::Degraded };
+    let exit = if status.degraded_reasons.is_empty() { Exit::Ok } else { Exit::Degraded };
     match output {
         OutputFormat::Json => print_json(&status)?,
         OutputFormat::Table => print_fields(&summary::status_lines(&status, false))?,
@@ -100,20 +100,24 @@ fn wide_port_row(port: &PortDetails) -> Vec<String> {
         port.state.to_string(),
         or_dash(port.problem.as_deref()),
         or_dash(port.note.as_deref()),
-        port.select.clone(),
+        port.interface_selector.clone(),
         or_dash(port.mac.as_deref()),
         or_dash(port.mtu),
         port.queues.to_string(),
         or_dash(port.xdp_mode.as_ref()),
         or_dash(port.socket_mode.as_ref()),
-        if port.partial_checksums { "yes" } else { "no" }.to_owned(),
-        if port.fastpath { "yes".to_owned() } else { or_dash(port.no_fastpath_reason.as_deref()) },
+        if port.may_receive_partial_checksums { "yes" } else { "no" }.to_owned(),
+        if port.is_fastpath_available {
+            "yes".to_owned()
+        } else {
+            or_dash(port.no_fastpath_reason.as_deref())
+        },
         or_dash(Some(port.addresses.join(" ")).filter(|a| !a.is_empty())),
         port.rx_packets.to_string(),
         format_bytes(port.rx_bytes),
         port.tx_packets.to_string(),
         format_bytes(port.tx_bytes),
-        port.opened.to_string(),
+        port.times_opened.to_string(),
         or_dash(Some(drops.join(", ")).filter(|d| !d.is_empty())),
     ]
 }

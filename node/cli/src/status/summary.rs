@@ -39,7 +39,7 @@ fn labelled_line(label: &str, value: impl Into<String>) -> LabelledLine {
 fn health_lines(status: &Status) -> Vec<LabelledLine> {
     let role = if status.role == MemberRole::Node { String::new() } else { format!(", {}", status.role) };
     let mut lines = vec![
-        labelled_line("state", if status.degraded.is_empty() { "ok" } else { "degraded" }),
+        labelled_line("state", if status.degraded_reasons.is_empty() { "ok" } else { "degraded" }),
         labelled_line("node", format!("{} (id {}{role})", status.node, status.node_id)),
     ];
     lines.extend(
@@ -48,8 +48,8 @@ fn health_lines(status: &Status) -> Vec<LabelledLine> {
             .iter()
             .map(|group| (format!("group {}", group.id), describe_roles(group, &status.node))),
     );
-    match &status.failover {
-        Some(failover) if failover.ok => {
+    match &status.redundancy {
+        Some(failover) if failover.is_redundant => {
             lines.push(labelled_line("redundant", "yes, survives the loss of any one node"))
         }
         Some(failover) => {
@@ -61,23 +61,25 @@ fn health_lines(status: &Status) -> Vec<LabelledLine> {
         }
         None => {}
     }
-    lines.extend(status.degraded.iter().map(|problem| labelled_line("degraded", problem)));
+    lines.extend(status.degraded_reasons.iter().map(|problem| labelled_line("degraded", problem)));
     lines.extend(status.notes.iter().map(|note| labelled_line("note", note)));
     lines
 }
 
 fn describe_roles(group: &GroupSummary, this_node: &str) -> String {
     let name = |node: &str| if node == this_node { format!("{node} (this node)") } else { node.to_owned() };
-    let active =
-        group.active.as_deref().map_or("NO ACTIVE NODE".to_owned(), |n| format!("active on {}", name(n)));
+    let active = group
+        .active_node
+        .as_deref()
+        .map_or("NO ACTIVE NODE".to_owned(), |n| format!("active on {}", name(n)));
     let standby =
-        group.standby.as_deref().map_or("no standby".to_owned(), |n| format!("standby {}", name(n)));
+        group.standby_node.as_deref().map_or("no standby".to_owned(), |n| format!("standby {}", name(n)));
     format!("{active}, {standby}")
 }
 
 fn cluster_lines(cluster: &ClusterStatus) -> Vec<LabelledLine> {
     let connected = cluster.members.iter().filter(|member| member.connected).count();
-    let quorum = match (&cluster.leader, cluster.quorum) {
+    let quorum = match (&cluster.leader, cluster.has_quorum) {
         (Some(leader), true) => format!("yes (Raft leader: {leader})"),
         (None, true) => "yes".to_owned(),
         (_, false) => "NO (the policy and the membership cannot be changed)".to_owned(),
@@ -90,13 +92,13 @@ fn cluster_lines(cluster: &ClusterStatus) -> Vec<LabelledLine> {
         labelled_line("quorum", quorum),
     ];
     if let Some(pending) = &cluster.policy.pending {
-        let (revision, remaining) = (pending.revision, format_duration(Some(pending.remaining_s)));
+        let (revision, remaining) = (pending.revision, format_duration(Some(pending.confirm_remaining_s)));
         let text = format!(
             "revision {revision} will be rolled back in {remaining} unless you run `tidegate policy confirm`"
         );
         lines.push(labelled_line("unconfirmed", text));
     }
-    if let Some(revision) = cluster.policy.fell_back_from {
+    if let Some(revision) = cluster.policy.locally_rolled_back_revision {
         lines.push(labelled_line("rolled back", format!("revision {revision} was not confirmed in time")));
     }
     lines
@@ -189,8 +191,12 @@ mod tests {
             policy_sha256: None,
             cluster: None,
             sync: None,
-            failover: Some(RedundancyStatus { ok: true, problems: vec![] }),
-            groups: vec![GroupSummary { id: 1, active: Some("fw-1".into()), standby: Some("fw-2".into()) }],
+            redundancy: Some(RedundancyStatus { is_redundant: true, problems: vec![] }),
+            groups: vec![GroupSummary {
+                id: 1,
+                active_node: Some("fw-1".into()),
+                standby_node: Some("fw-2".into()),
+            }],
             ports_up: 2,
             ports_configured: 2,
             workers_alive: 1,
@@ -201,7 +207,7 @@ mod tests {
             fastpath: Default::default(),
             guards: Default::default(),
             routes: Default::default(),
-            degraded: vec![],
+            degraded_reasons: vec![],
             notes: vec![],
         }
     }
@@ -224,9 +230,12 @@ mod tests {
     #[test]
     fn each_problem_has_its_own_line() {
         let status = Status {
-            groups: vec![GroupSummary { id: 1, active: None, standby: None }],
-            failover: Some(RedundancyStatus { ok: false, problems: vec!["a".into(), "b".into()] }),
-            degraded: vec!["c".into(), "d".into()],
+            groups: vec![GroupSummary { id: 1, active_node: None, standby_node: None }],
+            redundancy: Some(RedundancyStatus {
+                is_redundant: false,
+                problems: vec!["a".into(), "b".into()],
+            }),
+            degraded_reasons: vec!["c".into(), "d".into()],
             ..standby_status()
         };
         let expected = [

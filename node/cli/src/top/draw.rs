@@ -44,8 +44,8 @@ const SESSION_COLUMNS: [TopColumn; 10] = [
     ("AGE", |r| format_duration(Some(r.session.age_s))),
     ("REMAINING", |r| format_duration(r.session.remaining_s)),
     ("STATE", |r| r.session.state.clone()),
-    ("OWNER", |r| r.session.owner.clone()),
-    ("POLICY", |r| r.session.policy.clone()),
+    ("OWNER", |r| r.session.owner_node.clone()),
+    ("POLICY", |r| r.session.policy_rule.clone()),
 ];
 
 impl TopOrder {
@@ -172,8 +172,11 @@ fn draw_summary(state: &TopState, options: RenderOptions, area: Rect, buffer: &m
     let cluster_totals = &occupancy.cluster;
     let count = format!("{} sessions", cluster_totals.sessions);
     let usage = format!("{count}, {}", format_percent(cluster_totals.occupancy_percent));
-    let totals =
-        format!("{usage} of {}, {}", cluster_totals.capacity, format_growth(cluster_totals.growth_per_s));
+    let totals = format!(
+        "{usage} of {}, {}",
+        cluster_totals.capacity,
+        format_growth(cluster_totals.session_growth_per_s)
+    );
     let watermarks = format!("watermarks: {}", format_watermarks(occupancy));
     let mode =
         format!("ageing: {}", format_ageing(&AgeingStatus { since: None, ..occupancy.ageing.clone() }));
@@ -206,19 +209,19 @@ fn draw_summary(state: &TopState, options: RenderOptions, area: Rect, buffer: &m
 
 fn draw_nodes(state: &TopState, options: RenderOptions, area: Rect, buffer: &mut Buffer) {
     let occupancy = &state.occupancy;
-    let watermarks = [occupancy.low_watermark, occupancy.high_watermark].map(f64::from);
+    let watermarks = [occupancy.low_watermark_percent, occupancy.high_watermark_percent].map(f64::from);
     let bar_width =
         if area.width < FULL_BAR_MIN_TERMINAL_WIDTH { OCCUPANCY_BAR_WIDTH / 2 } else { OCCUPANCY_BAR_WIDTH };
     let format_usage =
         |value: f64| format!("{} {:>7}", percent_bar(value, &watermarks, bar_width), format_percent(value));
     let node_row = |n: &NodeOccupancy| {
-        let numbers = [n.owned, n.used, n.capacity].map(|number| number.to_string());
+        let numbers = [n.owned_sessions, n.used_slots, n.capacity].map(|number| number.to_string());
         let [owned, used, capacity] = numbers;
         let active_groups =
             state.groups.groups.iter().filter(|group| group.active_node.as_ref() == Some(&n.node));
         let active_addresses: Vec<&str> =
             active_groups.flat_map(|group| &group.addresses).map(|it| &*it.address).collect();
-        let growth = format_growth(n.growth_per_s);
+        let growth = format_growth(n.session_growth_per_s);
         let usage = format_usage(n.occupancy_percent);
         let cells = vec![n.node.clone(), usage, owned, used, capacity, growth, active_addresses.join(" ")];
         (cells, n.occupancy_percent)
@@ -230,7 +233,7 @@ fn draw_nodes(state: &TopState, options: RenderOptions, area: Rect, buffer: &mut
         cluster_totals.sessions.to_string(),
         "-".to_owned(),
         cluster_totals.capacity.to_string(),
-        format_growth(cluster_totals.growth_per_s),
+        format_growth(cluster_totals.session_growth_per_s),
         String::new(),
     ];
     let mut nodes: Vec<_> = occupancy.nodes.iter().map(node_row).collect();

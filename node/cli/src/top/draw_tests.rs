@@ -17,11 +17,11 @@ fn sample_occupancy(nodes: u16) -> ClusterOccupancy {
     let node = |node_id| NodeOccupancy {
         node: format!("fw-{node_id}"),
         node_id,
-        owned: 300,
-        used: 600,
+        owned_sessions: 300,
+        used_slots: 600,
         capacity: 1_000,
         occupancy_percent: 60.0 + f64::from(node_id),
-        growth_per_s: Some(12.0),
+        session_growth_per_s: Some(12.0),
     };
     ClusterOccupancy {
         nodes: (1..=nodes).map(node).collect(),
@@ -29,10 +29,10 @@ fn sample_occupancy(nodes: u16) -> ClusterOccupancy {
             sessions: 600,
             capacity: 1_000,
             occupancy_percent: 60.0,
-            growth_per_s: Some(24.0),
+            session_growth_per_s: Some(24.0),
         },
-        high_watermark: 80,
-        low_watermark: 70,
+        high_watermark_percent: 80,
+        low_watermark_percent: 70,
         ageing: AgeingStatus::default(),
         history_percent: vec![10.0, 35.0, 60.0],
         history_step_s: 5,
@@ -50,7 +50,8 @@ fn populated_state(nodes: u16, sessions: usize) -> TopState {
         Ok(top_sessions(sample_sessions.collect())),
     ));
     let text = "fw-1: tcp 198.51.100.7:50000 -> 192.0.2.5:443 created, policy outside/inside/web".to_owned();
-    let address = |address: &str| GroupAddress { port: "outside".to_owned(), address: address.to_owned() };
+    let address =
+        |address: &str| GroupAddress { interface: "outside".to_owned(), address: address.to_owned() };
     let group = GroupDetails {
         addresses: vec![address("198.51.100.1"), address("192.0.2.1")],
         active_node: Some("fw-2".to_owned()),
@@ -154,8 +155,9 @@ fn no_width_truncates_silently() {
         "cannot connect to {LONG_IPV6_SOURCE} within 5000 ms"
     ))));
     let mut hosts_state = state_with_ipv6();
-    let counters = HostCounters { sessions: 123_456, packets: 987_654_321, bytes: 2_048, refused: 77_777 };
-    let rows = vec![HostRow { name: LONG_IPV6_SOURCE.to_owned(), figures: counters }];
+    let counters =
+        HostCounters { sessions: 123_456, packets: 987_654_321, bytes: 2_048, refused_attempts: 77_777 };
+    let rows = vec![HostRow { name: LONG_IPV6_SOURCE.to_owned(), counters }];
     hosts_state.hosts_view = Some(SessionGroupingAndSort::default());
     hosts_state.apply_update(TopUpdate::Hosts(Ok(TopHosts { rows, total: counters, ..TopHosts::default() })));
     for mut state in [populated_state(2, 2), state_with_ipv6(), degraded, hosts_state] {
@@ -197,11 +199,11 @@ fn keys_switch_between_hosts_and_sessions() {
         keys.chars().filter_map(command_for_key).for_each(|command| state.apply_command(command));
         screen_lines(&draw_to_terminal(state, MONOCHROME_OPTIONS, 120, 18))[8..12].to_vec()
     };
-    let counters = HostCounters { sessions: 3, packets: 40, bytes: 2_048, refused: 7 };
-    let rows = vec![HostRow { name: "192.0.2.5".to_owned(), figures: counters }];
+    let counters = HostCounters { sessions: 3, packets: 40, bytes: 2_048, refused_attempts: 7 };
+    let rows = vec![HostRow { name: "192.0.2.5".to_owned(), counters }];
     let (by, sort_by) = (GroupBy::Destination, SortMeasure::Bytes);
     state.apply_update(TopUpdate::Hosts(Ok(TopHosts {
-        by,
+        group_by: by,
         sort_by,
         sample_period_ms: 2_000,
         rows,
@@ -244,7 +246,8 @@ fn text_output_has_no_height_limit() {
     // Fails if text output is truncated to a terminal height, which would hide nodes or sessions from
     // scripts.
     let mut state = populated_state(16, 50);
-    let unanswered = UnansweredNode { node: "fw-17".to_owned(), node_id: 17, why: "it is down".to_owned() };
+    let unanswered =
+        UnansweredNode { node: "fw-17".to_owned(), node_id: 17, reason: "it is down".to_owned() };
     let occupancy = ClusterOccupancy { unanswered_nodes: vec![unanswered], ..sample_occupancy(16) };
     state.apply_update(TopUpdate::Occupancy(Ok(occupancy)));
     let text = render_screen_as_text(&state, BATCH_OPTIONS, 120);
@@ -275,7 +278,7 @@ fn only_changed_cells_are_redrawn() {
     let mut state = populated_state(2, 20);
     let mut screen = draw_to_terminal(&state, MONOCHROME_OPTIONS, 100, 30);
     let before = screen.backend().buffer().clone();
-    state.occupancy.nodes[0].used = 601;
+    state.occupancy.nodes[0].used_slots = 601;
     screen.draw(|frame| draw_screen(&state, MONOCHROME_OPTIONS, frame.area(), frame.buffer_mut())).unwrap();
     assert_eq!(before.diff(screen.backend().buffer()).len(), 1);
 }

@@ -18,7 +18,7 @@ impl TopEvent {
     /// session watch stream.
     pub(super) fn from_session_line(line: &WatchLine) -> Option<TopEvent> {
         let (flow, description) = match line {
-            WatchLine::Created(flow) => (flow, format!("created, policy {}", flow.policy)),
+            WatchLine::Created(flow) => (flow, format!("created, policy {}", flow.policy_rule)),
             WatchLine::Ended(flow) => (flow, describe_session_end(flow)),
             _ => return None,
         };
@@ -50,7 +50,7 @@ impl TopEvent {
 }
 
 fn describe_session_end(flow: &FlowRecord) -> String {
-    let reason = flow.reason.as_deref().unwrap_or("ended");
+    let reason = flow.end_reason.as_deref().unwrap_or("ended");
     let bytes = format_bytes(flow.bytes.saturating_add(flow.reply_bytes));
     format!("{reason} after {}, {bytes}", format_duration(Some(flow.duration_s.unwrap_or_default())))
 }

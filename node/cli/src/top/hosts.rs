@@ -65,10 +65,10 @@ pub(super) fn table_rows(hosts: &TopHosts) -> Vec<Vec<String>> {
             counters.sessions.to_string(),
             counters.packets.to_string(),
             format_bytes(counters.bytes),
-            counters.refused.to_string(),
+            counters.refused_attempts.to_string(),
         ]
     };
     std::iter::once(row("all", &hosts.total))
-        .chain(hosts.rows.iter().map(|it| row(&it.name, &it.figures)))
+        .chain(hosts.rows.iter().map(|it| row(&it.name, &it.counters)))
         .collect()
 }

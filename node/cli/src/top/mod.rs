@@ -66,7 +66,7 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, args: TopA
     state.hosts_view =
         args.by.map(|group_by| SessionGroupingAndSort { group_by, sort_by: args.most.unwrap_or_default() });
     let selection = SessionSelection {
-        filter: SessionQuery { local: args.local, ..args.filter },
+        filter: SessionQuery { local_table_only: args.local, ..args.filter },
         sort_order: args.sort,
         max_sessions: session_count,
         hosts_view: state.hosts_view,

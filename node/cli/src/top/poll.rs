@@ -110,7 +110,7 @@ pub(super) async fn fetch_sessions(
             let (sessions, end) = read_session_list(client, query).await?;
             merged.sessions.extend(sessions.into_iter().filter(|s| seen_ids.insert(s.id.clone())));
             if index == 0 {
-                merged.sessions_matching_filter = end.matched.unwrap_or(end.listed);
+                merged.sessions_matching_filter = end.matching_sessions.unwrap_or(end.listed_sessions);
             }
             merged
                 .unanswered_nodes
@@ -131,8 +131,7 @@ pub(super) async fn fetch_hosts(
 ) -> Result<TopHosts, CommandFailure> {
     let (limit, sample_period_ms) =
         (selection.max_sessions.min(HOST_ROWS_MAX), sample_period.as_millis() as u64);
-    let query =
-        HostsQuery { by: group_by, sort_by, limit, sample_period_ms, filter: selection.filter.clone() };
+    let query = HostsQuery { group_by, sort_by, limit, sample_period_ms, filter: selection.filter.clone() };
     let time_limit = SESSION_QUERY_TIMEOUT + sample_period;
     timeout(time_limit, client.query(request::TopHosts, &query))
         .await
@@ -256,7 +255,7 @@ async fn forward_session_events(
                     break;
                 }
                 let update = match serde_json::from_slice(&line) {
-                    Ok(WatchLine::Omitted { count }) => Some(TopUpdate::EventsOmitted(count)),
+                    Ok(WatchLine::EventsOmitted { count }) => Some(TopUpdate::EventsOmitted(count)),
                     Ok(line) => TopEvent::from_session_line(&line).map(TopUpdate::Event),
                     Err(_) => None,
                 };
@@ -280,7 +279,7 @@ async fn forward_cluster_events(client: &ControlClient, updates: &mpsc::Sender<T
         if let Ok(mut lines) = client.open_stream(request::WatchEvents, &Default::default()).await {
             while let Ok(Some(line)) = lines.next_line().await {
                 let Ok(EventLine::Event(event)) = serde_json::from_slice(&line) else { continue };
-                let event_id = (event.node_id, event.number);
+                let event_id = (event.node_id, event.sequence_number);
                 if seen_events.contains(&event_id) {
                     continue;
                 }

@@ -235,7 +235,7 @@ impl TopState {
     /// Returns the top hosts for the selected view, or `None` if they have not arrived yet.
     pub(super) fn top_hosts(&self) -> Option<&TopHosts> {
         self.top_hosts.as_ref().filter(|it| {
-            self.hosts_view == Some(SessionGroupingAndSort { group_by: it.by, sort_by: it.sort_by })
+            self.hosts_view == Some(SessionGroupingAndSort { group_by: it.group_by, sort_by: it.sort_by })
         })
     }
 
@@ -293,7 +293,7 @@ impl TopState {
                 problems.push(format!(
                     "{} did not respond, so its sessions are not shown: {}",
                     node.node,
-                    first_line(&node.why)
+                    first_line(&node.reason)
                 ));
             }
         }
@@ -320,7 +320,7 @@ pub(super) fn merge_unanswered_nodes_and_workers(
     let worker_entry = |worker| UnansweredNode {
         node: "this node".to_owned(),
         node_id: 0,
-        why: format!("worker {worker} did not respond"),
+        reason: format!("worker {worker} did not respond"),
     };
     nodes.iter().cloned().chain(workers.iter().map(worker_entry)).collect()
 }

@@ -115,8 +115,9 @@ fn failed_queries_are_reported_and_data_kept() {
         Ok(top_sessions(vec![tcp_session("a", 5, 10.0, None)]))
     )));
     assert_eq!((state.stale_data_warnings(), state.exit_code()), (vec![], Exit::Ok));
-    let unanswered =
-        |reason: &str| vec![UnansweredNode { node: "fw-2".to_owned(), node_id: 2, why: reason.to_owned() }];
+    let unanswered = |reason: &str| {
+        vec![UnansweredNode { node: "fw-2".to_owned(), node_id: 2, reason: reason.to_owned() }]
+    };
     let occupancy = ClusterOccupancy { unanswered_nodes: unanswered("it is down"), ..Default::default() };
     state.apply_update(TopUpdate::Occupancy(Ok(occupancy)));
     let list = TopSessions {

@@ -42,7 +42,7 @@ pub(super) async fn run(
     let client = GatewayClient::start(config, Box::new(TunWriter::new(tun_device.clone())))
         .map_err(|e| CommandFailure::usage_error(e.to_string()))?;
     let mut status = TunnelStatus::new(interface, arguments.gateway.to_string(), arguments.app.clone());
-    (status.federation, status.full) = (arguments.federation.clone(), arguments.full);
+    (status.app_federation, status.is_full_tunnel) = (arguments.federation.clone(), arguments.full);
     let dns_settings = DnsSettings::new(&status.interface);
     let blocked_families = Arc::<BlockedIpFamilies>::default();
     let mut session = TunnelSession {
@@ -136,7 +136,7 @@ impl TunnelSession {
                 // A dual-stack socket reports an IPv4 address in IPv4-mapped form.
                 let ip = gateway.ip().to_canonical();
                 self.gateway_address = Some(ip);
-                if self.status.full {
+                if self.status.is_full_tunnel {
                     // Block any address family that the tunnel does not carry, so that it cannot bypass the
                     // tunnel.
                     let has_family = |v6: bool| addresses.iter().any(|net| net.addr().is_ipv6() == v6);
@@ -232,7 +232,8 @@ impl TunnelSession {
         let Some(path_mtu) = sender.mtu() else { return };
         // With `--full`, IPv6 is always routed into the tunnel, if only to block it, so the device needs the
         // minimum IPv6 MTU.
-        let has_v6 = self.status.full || self.status.addresses.iter().any(|net| net.addr().is_ipv6());
+        let has_v6 =
+            self.status.is_full_tunnel || self.status.addresses.iter().any(|net| net.addr().is_ipv6());
         let mtu_min = if has_v6 { IPV6_MIN_MTU } else { IPV4_MIN_MTU };
         let mtu = u16::try_from(path_mtu).unwrap_or(TUNNEL_MTU_MAX).clamp(mtu_min, TUNNEL_MTU_MAX);
         if self.tun_device.mtu().is_ok_and(|current| current != mtu)

@@ -16,11 +16,14 @@ pub(super) struct TunnelStatus {
     pub(super) interface: String,
     pub(super) state: TunnelState,
     /// Unix time at which the tunnel entered its current state.
-    pub(super) since_unix_s: f64,
+    #[serde(rename = "since_unix_s")]
+    pub(super) state_since_unix_s: f64,
     pub(super) gateway: String,
     pub(super) app: String,
-    pub(super) federation: Option<String>,
-    pub(super) full: bool,
+    #[serde(rename = "federation")]
+    pub(super) app_federation: Option<String>,
+    #[serde(rename = "full")]
+    pub(super) is_full_tunnel: bool,
     pub(super) addresses: Vec<IpNet>,
     pub(super) routes: Vec<IpNet>,
     /// Number of reconnects after a lost connection.
@@ -55,11 +58,11 @@ impl TunnelStatus {
         TunnelStatus {
             interface,
             state: TunnelState::Connecting,
-            since_unix_s: now_unix_s(),
+            state_since_unix_s: now_unix_s(),
             gateway,
             app,
-            federation: None,
-            full: false,
+            app_federation: None,
+            is_full_tunnel: false,
             addresses: Vec::new(),
             routes: Vec::new(),
             reconnects: 0,
@@ -70,12 +73,12 @@ impl TunnelStatus {
 
     pub(super) fn set_state(&mut self, state: TunnelState) {
         if self.state != state {
-            (self.state, self.since_unix_s) = (state, now_unix_s());
+            (self.state, self.state_since_unix_s) = (state, now_unix_s());
         }
     }
 
     pub(super) fn time_in_state_s(&self) -> f64 {
-        (now_unix_s() - self.since_unix_s).max(0.0)
+        (now_unix_s() - self.state_since_unix_s).max(0.0)
     }
 
     /// Replaces the status file atomically, so that readers never see a partial file.

@@ -97,7 +97,8 @@ fn committed_ageing_mode_and_cause(core: &NodeCore) -> Option<(CommittedAgeingMo
     let state = cluster.subscribe_state().borrow().clone();
     let ageing = &state.ageing;
     let cause = (ageing.epoch > 0).then(|| ageing.reason.clone());
-    is_authoritative.then_some((CommittedAgeingMode { epoch: ageing.epoch, is_aggressive: ageing.on }, cause))
+    is_authoritative
+        .then_some((CommittedAgeingMode { epoch: ageing.epoch, is_aggressive: ageing.is_aggressive }, cause))
 }
 
 /// Returns the watermarks of the active policy.
@@ -163,9 +164,9 @@ fn record_ageing_decision(
         node: core.name(),
         ageing: mode.status(),
         reaped: api::ReapedCounts {
-            early_ageout: reaped_in_epoch.early_ageout,
-            early: reaped_in_epoch.early_cutoff,
-            half_open: reaped_in_epoch.half_open,
+            by_early_ageout: reaped_in_epoch.early_ageout,
+            by_early_idle_limit: reaped_in_epoch.early_cutoff,
+            by_half_open_limit: reaped_in_epoch.half_open,
         },
     };
     drop(mode);
@@ -190,9 +191,9 @@ fn log_transition(transition: &api::AgeingTransition) {
         tracing::info!(
             epoch = status.epoch,
             decided_by = status.decided_by,
-            early_ageout = reaped.early_ageout,
-            early = reaped.early,
-            half_open = reaped.half_open,
+            early_ageout = reaped.by_early_ageout,
+            early = reaped.by_early_idle_limit,
+            half_open = reaped.by_half_open_limit,
             "aggressive ageing stopped: {cause}"
         );
     }
@@ -216,7 +217,7 @@ fn early_expiry_delta(current: EarlyExpiryCounters, earlier: EarlyExpiryCounters
 async fn propose_ageing_mode_switch(core: Arc<NodeCore>, change: AgeingModeSwitch) {
     let Some(cluster) = core.membership.cluster() else { return };
     let AgeingModeSwitch { epoch, switches_to_aggressive, switch_reason } = change;
-    let command = Command::SetAgeing { epoch, on: switches_to_aggressive, reason: switch_reason };
+    let command = Command::SetAgeing { epoch, is_aggressive: switches_to_aggressive, reason: switch_reason };
     let action = if switches_to_aggressive { "start" } else { "stop" };
     match cluster.propose(command, "the cluster", MODE_CHANGE_PROPOSAL_TIMEOUT).await {
         // A refusal means that another node proposed first. Its change has arrived or will arrive.

@@ -21,16 +21,17 @@ impl AgeingManager {
                 Some(table) => nodes.push(NodeOccupancy {
                     node: name,
                     node_id,
-                    owned: table.owned_sessions,
-                    used: table.used_slots,
+                    owned_sessions: table.owned_sessions,
+                    used_slots: table.used_slots,
                     capacity: table.capacity,
                     occupancy_percent: table.percent(),
-                    growth_per_s: history.growth_per_s(|sample| find_table(sample).map(|t| t.used_slots)),
+                    session_growth_per_s: history
+                        .growth_per_s(|sample| find_table(sample).map(|t| t.used_slots)),
                 }),
                 None => unanswered_nodes.push(UnansweredNode {
                     node: name,
                     node_id,
-                    why: self.reason_for_missing_occupancy(node_id),
+                    reason: self.reason_for_missing_occupancy(node_id),
                 }),
             }
         }
@@ -41,11 +42,11 @@ impl AgeingManager {
                 sessions: total.sessions,
                 capacity: total.capacity,
                 occupancy_percent: total.percent(),
-                growth_per_s: history
+                session_growth_per_s: history
                     .growth_per_s(|sample| Some(SessionTableOccupancy::from_tables(sample).sessions)),
             },
-            high_watermark: watermarks.high_percent,
-            low_watermark: watermarks.low_percent,
+            high_watermark_percent: watermarks.high_percent,
+            low_watermark_percent: watermarks.low_percent,
             ageing: self.status(),
             history_percent: history.peak_percent_per_step(),
             history_step_s: (OCCUPANCY_TREND_STEP_MS / 1_000) as u32,

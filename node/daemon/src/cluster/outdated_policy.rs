@@ -105,8 +105,8 @@ async fn is_policy_enforced_by_peer(cluster: &LocalClusterMember, enforcement: &
     let mut others = reports.iter().filter(|(id, ..)| *id != cluster.local_node_id());
     let is_up_to_date = |report: &NodeReport| {
         let revision = |key: Option<RevisionAndHash>| key.map(|(revision, _)| revision);
-        report.enforced == enforcement.committed_revision
-            || revision(report.enforced) > revision(enforcement.committed_revision)
+        report.enforced_policy == enforcement.committed_revision
+            || revision(report.enforced_policy) > revision(enforcement.committed_revision)
     };
     others.any(|(.., report)| report.as_ref().is_ok_and(is_up_to_date))
 }

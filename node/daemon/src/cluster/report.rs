@@ -45,25 +45,25 @@ pub(crate) fn cluster_status_from_member_reports(
     ClusterStatus {
         cluster: health.cluster_name.clone(),
         cluster_id: health.cluster.to_string(),
-        generation: health.recovery_generation,
+        recovery_generation: health.recovery_generation,
         node_id: health.node.0,
         node: health.node_name.clone(),
         role: health.role.name().into(),
         membership,
         membership_note,
         raft_role: health.raft_role.name().to_owned(),
-        term: health.term,
+        raft_term: health.term,
         leader_id: health.leader.map(|l| l.0),
         leader: health.leader.map(|l| member_name(&state, l)),
-        quorum: health.has_quorum,
-        changes_refused: cluster_change_refusal_reason(&health, &state),
+        has_quorum: health.has_quorum,
+        change_refusal_reason: cluster_change_refusal_reason(&health, &state),
         commit_index: health.commit_index,
         applied_index: health.applied_index,
         certificate_expires_at: rfc3339_from_unix_s(expiry_s),
         certificate_remaining_s: i64::try_from(expiry_s).unwrap_or(i64::MAX).saturating_sub(now_s),
         certificate_renewal_error: health.renewal_error.clone(),
         policy: policy_status(cluster, enforcement, &state),
-        format: state.format.0,
+        data_format_version: state.format.0,
         members: member_statuses(&health, &state, enforcement, reports),
     }
 }
@@ -151,10 +151,10 @@ fn policy_status(
         enforced_sha256: enforcement.enforced_revision.map(|(_, sha256)| to_hex(&sha256)),
         pending: pending.map(|(revision, confirm_timeout)| PendingPolicy {
             revision: revision.number,
-            remaining_s: confirm_time_left_s(cluster, &confirm_timeout),
+            confirm_remaining_s: confirm_time_left_s(cluster, &confirm_timeout),
             fallback_revision: state.policy.last_confirmed_revision().map(|r| r.number),
         }),
-        fell_back_from: effective.as_ref().and_then(|e| e.locally_rolled_back_revision),
+        locally_rolled_back_revision: effective.as_ref().and_then(|e| e.locally_rolled_back_revision),
         error: enforcement.activation_error.clone(),
     }
 }
@@ -192,12 +192,12 @@ fn member_status(
     };
     let enforced = match this_node {
         true => enforcement.enforced_revision,
-        false => report.as_ref().and_then(|r| r.enforced),
+        false => report.as_ref().and_then(|r| r.enforced_policy),
     };
     let expiry_s = match (&report, this_node) {
         (_, true) => health.certificate_not_after_unix_s,
         (Some(report), _) => report.certificate_not_after_unix_s,
-        (None, _) => m.not_after_unix_s,
+        (None, _) => m.certificate_not_after_unix_s,
     };
     let last_error = peer.and_then(|p| p.last_error.clone());
     let problem = match connected {
@@ -211,17 +211,17 @@ fn member_status(
         role: m.role.name().into(),
         is_voter: m.voter,
         is_leader: health.leader == Some(id),
-        this_node,
+        is_this_node: this_node,
         connected,
-        problem,
-        addresses: m.addresses.iter().map(ToString::to_string).collect(),
-        address: peer.filter(|_| connected).and_then(|p| p.address).map(|a| a.to_string()),
+        disconnected_reason: problem,
+        advertised_addresses: m.addresses.iter().map(ToString::to_string).collect(),
+        connected_address: peer.filter(|_| connected).and_then(|p| p.address).map(|a| a.to_string()),
         rtt_ms: peer.filter(|_| connected).and_then(|p| p.rtt_ms),
         version: match this_node {
             true => Some(env!("CARGO_PKG_VERSION").to_owned()),
             false => report.map(|r| r.build).or_else(|| peer.and_then(|p| p.software_build.clone())),
         },
-        format: match this_node {
+        max_data_format_version: match this_node {
             true => Some(Format::NEWEST.0),
             false => peer.and_then(|p| p.newest_supported_format).map(|format| format.0),
         },
@@ -237,7 +237,7 @@ pub(crate) fn degraded_reasons(s: &ClusterStatus) -> Vec<String> {
     let mut reasons = Vec::new();
     match &s.membership_note {
         Some(note) => reasons.push(note.clone()),
-        None => reasons.extend(s.changes_refused.iter().map(|reason| {
+        None => reasons.extend(s.change_refusal_reason.iter().map(|reason| {
             format!(
                 "{reason}. Forwarding continues with the last agreed policy, but policy and membership \
                  changes are refused"
@@ -246,7 +246,12 @@ pub(crate) fn degraded_reasons(s: &ClusterStatus) -> Vec<String> {
     }
     let unreachable = s.members.iter().filter(|m| !m.connected);
     reasons.extend(unreachable.map(|m| {
-        format!("{} {} is not connected: {}", m.role, m.node, m.problem.as_deref().unwrap_or("unknown"))
+        format!(
+            "{} {} is not connected: {}",
+            m.role,
+            m.node,
+            m.disconnected_reason.as_deref().unwrap_or("unknown")
+        )
     }));
     reasons.extend(policy_not_enforced_reason(s));
     reasons.extend(describe_policy_mismatches(s));
@@ -275,7 +280,7 @@ pub(crate) fn degraded_reasons(s: &ClusterStatus) -> Vec<String> {
 /// Returns a message for each other member that reports enforcing a policy other than the committed one.
 fn describe_policy_mismatches(s: &ClusterStatus) -> impl Iterator<Item = String> {
     let committed = s.policy.agreed_revision.zip(s.policy.agreed_sha256.as_ref());
-    let others = s.members.iter().filter(|member| !member.this_node);
+    let others = s.members.iter().filter(|member| !member.is_this_node);
     others.filter_map(move |member| {
         let (enforced, (committed, sha256)) = (member.enforced_revision?, committed?);
         let differs = (enforced, member.enforced_sha256.as_ref()) != (committed, Some(sha256));

@@ -112,10 +112,14 @@ async fn apply_policy(
     confirm_timeout: Option<ConfirmTimeout>,
 ) -> u32 {
     match member
-        .propose(Command::ApplyPolicy { base, text: text.into(), confirm_timeout }, "test", HANG_TIMEOUT)
+        .propose(
+            Command::ApplyPolicy { base_revision: base, text: text.into(), confirm_timeout },
+            "test",
+            HANG_TIMEOUT,
+        )
         .await
     {
-        Ok(Outcome::Revision { number, .. }) => number,
+        Ok(Outcome::ActiveRevision { number, .. }) => number,
         other => panic!("{other:?}"),
     }
 }
@@ -201,7 +205,11 @@ async fn removed_node_denies_traffic_and_reports_reason() {
     assert_eq!(fixture.drop_count(DropReason::PolicyRevoked).await, 1);
     let status = fixture.node.status().await;
     assert_eq!(status.policy_revision, None);
-    assert!(status.degraded.iter().any(|d| d.contains("removed from the cluster")), "{:?}", status.degraded);
+    assert!(
+        status.degraded_reasons.iter().any(|d| d.contains("removed from the cluster")),
+        "{:?}",
+        status.degraded_reasons
+    );
     assert!(!fixture.node.readiness_probe().ok);
 }
 
@@ -219,7 +227,7 @@ async fn compile_failure_is_reported_and_keeps_old_policy() {
     tokio::time::timeout(HANG_TIMEOUT, error_reported).await.unwrap();
     fixture.wait_until_enforced(Some(1)).await;
     let status = fixture.node.status().await;
-    let message = status.degraded.iter().find(|d| d.contains("revision 2")).expect("not told");
+    let message = status.degraded_reasons.iter().find(|d| d.contains("revision 2")).expect("not told");
     assert!(message.contains("of_a_later_release"), "{message}");
     apply_policy(&member, 2, DENY_ALL_POLICY, None).await;
     fixture.wait_until_enforced(Some(3)).await;

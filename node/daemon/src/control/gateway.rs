@@ -93,9 +93,13 @@ pub(super) async fn clear(
     Operator(by): Operator,
     request: GatewayClearRequest,
 ) -> ApiResult<GatewayClearResponse> {
-    let request = GatewayClearRequest { by: Some(by), ..request };
-    let has_id_or_user = request.id.is_some() || request.user.is_some();
-    if [request.all, has_id_or_user, request.peer.is_some()].iter().filter(|is_given| **is_given).count() != 1
+    let request = GatewayClearRequest { requested_by: Some(by), ..request };
+    let has_id_or_user = request.federation_id.is_some() || request.user.is_some();
+    if [request.all, has_id_or_user, request.wireguard_peer.is_some()]
+        .iter()
+        .filter(|is_given| **is_given)
+        .count()
+        != 1
     {
         return Err(ApiError::usage(
             "select the VPN sessions to clear with `--id`, `--user`, `--peer` or `--all`\n  \
@@ -104,7 +108,8 @@ pub(super) async fn clear(
     }
     let policy = node.core.policy.active_policy();
     let peers = policy.iter().filter_map(|it| it.policy.wireguard()).flat_map(|it| &it.peers);
-    if let Some(name) = request.peer.as_deref().filter(|name| peers.clone().all(|peer| *peer.name != **name))
+    if let Some(name) =
+        request.wireguard_peer.as_deref().filter(|name| peers.clone().all(|peer| *peer.name != **name))
     {
         return Err(ApiError::usage(format!(
             "there is no WireGuard peer `{name}`\n  help: `tidegate gateway sessions` lists all peers"
@@ -122,16 +127,16 @@ pub(super) async fn clear_local_gateway_sessions(
     request: GatewayClearRequest,
 ) -> ApiResult<GatewayClearResponse> {
     let cleared = node.gateway.log_out_clients(&request);
-    let (federations, cause) = (cleared.federations, request.by.unwrap_or_default());
+    let (federations, cause) = (cleared.ended_federations, request.requested_by.unwrap_or_default());
     tracing::info!(
         federations,
-        tunnels = cleared.tunnels,
+        tunnels = cleared.closed_tunnels,
         by = cause,
         "an operator disconnected VPN clients: {} tunnels were closed, and {federations} logins were ended",
-        cleared.tunnels
+        cleared.closed_tunnels
     );
     // A WireGuard peer has no login (federation), so count its tunnel instead.
-    let federations = if request.peer.is_some() { cleared.tunnels } else { federations };
+    let federations = if request.wireguard_peer.is_some() { cleared.closed_tunnels } else { federations };
     node.core.journal.record(JournalEvent::GatewayCleared { federations, cause });
     Ok(cleared)
 }

@@ -75,8 +75,8 @@ pub(super) async fn show_address_lists(
         AddressListInfo {
             name: name.clone(),
             in_policy: declared.contains(name),
-            entries: entries.prefix_and_host_count() as u64,
-            unresolved: hosts
+            entry_count: entries.prefix_and_host_count() as u64,
+            unresolved_host_names: hosts
                 .clone()
                 .filter(|host| host.addresses.is_empty())
                 .map(|host| host.name)
@@ -118,24 +118,24 @@ pub(super) async fn edit_address_list(
         })
     })?;
     if prefixes.len() > TOTAL_LIST_PREFIXES_MAX {
-        return Err(ListError::LimitExceeded(ListLimitError::Prefixes).into());
+        return Err(ListError::LimitExceeded(ListLimitError::TooManyPrefixes).into());
     }
     let (prefixes, hosts) = (prefixes.into_iter().collect(), hosts.into_iter().collect());
     let (entries, changed) = node
         .list_editor
         .submit_and_wait(ListChange::Edit { list: list.clone(), edit, prefixes, hosts })
         .await?;
-    Ok(ListEditResponse { list, changed, entries: entries as u64 })
+    Ok(ListEditResponse { list, changed, entry_count: entries as u64 })
 }
 
 fn block_infos<'a>(node: &Node, blocks: impl Iterator<Item = (&'a u64, &'a Block)>) -> Vec<BlockInfo> {
     let to_info = |(number, block): (&u64, &Block)| BlockInfo {
-        number: format!("{number:016x}"),
+        id: format!("{number:016x}"),
         prefix: block.prefix,
-        since: rfc3339_from_unix_ms(block.at_unix_ms),
-        remaining_s: block.until_unix_ms.map(|until| until.saturating_sub(unix_ms()) as f64 / 1e3),
-        by: block.by.clone(),
-        why: block.why.clone(),
+        since: rfc3339_from_unix_ms(block.created_unix_ms),
+        remaining_s: block.expires_unix_ms.map(|until| until.saturating_sub(unix_ms()) as f64 / 1e3),
+        blocked_by: block.created_by.clone(),
+        reason: block.reason.clone(),
         is_committed: node.core.address_lists.is_address_block_committed(*number),
     };
     let mut infos: Vec<_> = blocks.map(to_info).collect();
@@ -146,7 +146,7 @@ fn block_infos<'a>(node: &Node, blocks: impl Iterator<Item = (&'a u64, &'a Block
 /// Returns the blocked prefixes that are active on this node, oldest first.
 pub(super) async fn list_blocks(node: Arc<Node>) -> ApiResult<BlockList> {
     Ok(BlockList {
-        blocks: block_infos(&node, node.core.address_lists.active_lists().blocks.iter()),
+        blocks: block_infos(&node, node.core.address_lists.active_lists().blocked_prefixes.iter()),
         ..BlockList::default()
     })
 }
@@ -158,7 +158,7 @@ pub(super) async fn add_block(
     Operator(by): Operator,
     request: BlockRequest,
 ) -> ApiResult<BlockList> {
-    let BlockRequest { prefix, duration_s, why: reason, yes } = request;
+    let BlockRequest { prefix, duration_s, reason, allow_lockout: yes } = request;
     if prefix != prefix.trunc() {
         return Err(ApiError::usage(format!(
             "{prefix} has host bits set\n  \
@@ -182,7 +182,13 @@ pub(super) async fn add_block(
     let (number, at_unix_ms) = (rand::random(), unix_ms());
     let until_unix_ms = duration_s.map(|s| at_unix_ms.saturating_add(s.saturating_mul(1_000)));
     let cause = if reason.is_empty() { by.clone() } else { format!("{by}: {reason}") };
-    let block = Block { prefix, until_unix_ms, why: reason, by: by.clone(), at_unix_ms };
+    let block = Block {
+        prefix,
+        expires_unix_ms: until_unix_ms,
+        reason,
+        created_by: by.clone(),
+        created_unix_ms: at_unix_ms,
+    };
     let response = apply_block_changes(&node, vec![ListChange::Block(number, block.clone())], &by).await?;
     node.core.journal.record(JournalEvent::BlockChanged { prefix, is_blocked: true, cause });
     Ok(BlockList { blocks: block_infos(&node, [(&number, &block)].into_iter()), ..response })
@@ -214,7 +220,7 @@ async fn check_operators_not_blocked(node: &Node, prefix: IpNet) -> Result<(), A
     )
     .await;
     let remote = responses.responses.iter().flat_map(|(member, member_connections)| {
-        member_connections.iter().map(|it| (it.source, it.port, member.name.clone()))
+        member_connections.iter().map(|it| (it.source, it.local_port, member.name.clone()))
     });
     let local = connections::inbound_tcp_sockets()
         .into_iter()
@@ -235,11 +241,11 @@ pub(super) async fn remove_block(
     Operator(by): Operator,
     request: UnblockRequest,
 ) -> ApiResult<BlockList> {
-    let active_blocks = node.core.address_lists.active_lists().blocks;
+    let active_blocks = node.core.address_lists.active_lists().blocked_prefixes;
     let (selected, others): (Vec<_>, Vec<_>) =
         active_blocks.iter().partition(|(number, block)| match &request {
             UnblockRequest::Prefix(prefix) => block.prefix == *prefix,
-            UnblockRequest::Number(text) => u64::from_str_radix(text, 16) == Ok(**number),
+            UnblockRequest::BlockId(text) => u64::from_str_radix(text, 16) == Ok(**number),
         });
     let Some(prefix) = selected.first().map(|(_, block)| block.prefix) else {
         return Err(ApiError::not_found(
@@ -261,7 +267,7 @@ pub(super) async fn remove_block(
         .map(|it| BlockInfo { is_committed: response.uncommitted_reason.is_none(), ..it });
     Ok(BlockList {
         blocks: blocks.collect(),
-        remaining: block_infos(&node, others.into_iter().filter(overlaps)),
+        overlapping_blocks: block_infos(&node, others.into_iter().filter(overlaps)),
         ..response
     })
 }

@@ -21,7 +21,8 @@ const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 fn find_stolen_member(state: &ClusterState, name_or_id: &str) -> Result<FormerMember, ApiError> {
     let to_entry = |id: NodeId, name: &str| FormerMember { node_id: id.0, node: name.to_owned() };
     let members = state.members.iter().map(|(id, member)| to_entry(*id, &member.name));
-    let all: Vec<_> = members.chain(state.removed.iter().map(|(id, name)| to_entry(*id, name))).collect();
+    let all: Vec<_> =
+        members.chain(state.removed_members.iter().map(|(id, name)| to_entry(*id, name))).collect();
     let by_name: Vec<_> = all.iter().filter(|it| it.node == name_or_id).collect();
     let by_id = name_or_id.parse().ok().and_then(|id: u64| all.iter().find(|it| it.node_id == id));
     match (&by_name[..], by_id) {
@@ -111,7 +112,7 @@ fn exposed_secret_warnings(policy: Option<&PolicyFile>) -> Vec<String> {
 pub(super) async fn remove(
     node: Arc<Node>,
     Operator(by): Operator,
-    RemoveStolenRequest { node: name_or_id, preview, unreachable_members: expected_disconnected }: RemoveStolenRequest,
+    RemoveStolenRequest { node: name_or_id, preview, removable_unreachable_ids: expected_disconnected }: RemoveStolenRequest,
 ) -> ApiResult<RemoveStolenResponse> {
     let cluster = require_cluster(&node)?;
     let state = cluster.linearizable_read(PROPOSAL_TIMEOUT).await?;
@@ -162,7 +163,7 @@ pub(super) async fn remove(
     let mut removal = RemoveStolenResponse {
         node: stolen.clone(),
         unreachable_members: disconnected,
-        new_ca: needs_new_ca,
+        replaces_ca: needs_new_ca,
         exposed_secrets: warnings,
         unconfirmed_members: Vec::new(),
     };
@@ -177,7 +178,7 @@ pub(super) async fn remove(
         for id in ids_to_remove.filter(|id| state.members.contains_key(id)) {
             require_proposal_accepted(cluster.remove_member(id, &by, PROPOSAL_TIMEOUT).await?)?;
         }
-        if removal.new_ca {
+        if removal.replaces_ca {
             cluster.change_ca(&by).await.map_err(|error| {
                 let FormerMember { node: name, node_id } = &removal.node;
                 ApiError::conflict(format!(

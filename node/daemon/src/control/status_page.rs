@@ -62,8 +62,10 @@ impl PageCache {
         {
             return page.clone();
         }
-        let event_query =
-            LocalEventQuery { last: Some(EVENTS_REQUESTED_PER_MEMBER), ..LocalEventQuery::default() };
+        let event_query = LocalEventQuery {
+            max_newest_events: Some(EVENTS_REQUESTED_PER_MEMBER),
+            ..LocalEventQuery::default()
+        };
         let events = match node.is_witness() {
             // Nodes do not accept API requests from a witness, so show only the witness's own events.
             true => EventList { events: node.local_events(&event_query).events, ..EventList::default() },

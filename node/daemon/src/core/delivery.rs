@@ -358,7 +358,7 @@ mod tests {
 
     fn compile_test_policy(revision: u32) -> Arc<Policy> {
         let report = tidegate_policy::check(crate::fake::PERMIT_POLICY, "p");
-        let file = report.file.unwrap_or_else(|| panic!("{:?}", report.errors));
+        let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
         Arc::new(tidegate_rules::compile(&file, revision, &mut NameRegistry::default()).unwrap())
     }
 

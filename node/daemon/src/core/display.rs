@@ -70,8 +70,8 @@ impl NameResolver {
             state: session.state.name().to_owned(),
             from_zone: self.name_registry.zone_name(forward.zone).to_owned(),
             to_zone: self.name_registry.zone_name(reply.zone).to_owned(),
-            policy: self.name_registry.rule_name(session.rule).to_owned(),
-            revision: session.policy_revision,
+            policy_rule: self.name_registry.rule_name(session.rule).to_owned(),
+            policy_revision: session.policy_revision,
             application: (session.application != AppId(0))
                 .then(|| self.name_registry.application_name(session.application).to_owned()),
             timeout_s: session.idle_timeout.and_then(|t| t.timeout_ms).map(seconds),
@@ -85,14 +85,14 @@ impl NameResolver {
             forward: self.direction_details(forward, reply),
             reply: self.direction_details(reply, forward),
             worker,
-            origin: self.node_name(session.id.origin_node),
-            owner: session
+            origin_node: self.node_name(session.id.origin_node),
+            owner_node: session
                 .owner
                 .map_or_else(|| self.local_node_name.clone(), |owner| self.node_name(owner.node)),
-            replicas: self.replica_nodes(session),
-            leaves: session.multicast_egress.map(|ports| self.multicast_leaves(session, ports)),
-            resource_manager: session.ftp_control_session.is_some(),
-            parent: session.ftp_control_session.map(|id| id.to_string()),
+            replica_nodes: self.replica_nodes(session),
+            multicast_leaves: session.multicast_egress.map(|ports| self.multicast_leaves(session, ports)),
+            is_opened_by_alg: session.ftp_control_session.is_some(),
+            parent_session_id: session.ftp_control_session.map(|id| id.to_string()),
         }
     }
 
@@ -104,9 +104,9 @@ impl NameResolver {
             let decision = self.policy.as_ref()?.evaluate(first.zone, to, &first.tuple);
             let application = Some(decision.application).filter(|id| *id != AppId(0));
             Some(MulticastLeaf {
-                port: self.port_name(Some(port))?,
+                egress_port: self.port_name(Some(port))?,
                 zone: zone.clone(),
-                policy: decision
+                policy_rule: decision
                     .rule
                     .map(|rule| self.name_registry.rule_name(rule).to_owned())
                     .unwrap_or_default(),
@@ -161,7 +161,7 @@ impl NameResolver {
             source_port: l4_port_for_display(t, t.src_port),
             destination: t.dst.to_string(),
             destination_port: l4_port_for_display(t, t.dst_port),
-            zone: self.name_registry.zone_name(direction.zone).to_owned(),
+            ingress_zone: self.name_registry.zone_name(direction.zone).to_owned(),
             ingress_port: self.port_name(direction.ingress.or(opposite.egress)),
             egress_port: self.port_name(direction.egress),
             packets: direction.packets,
@@ -192,7 +192,7 @@ pub(crate) fn timeout_source_name(source: TimeoutSource) -> String {
     match source {
         TimeoutSource::Application => "application".to_owned(),
         TimeoutSource::Rule => "rule".to_owned(),
-        TimeoutSource::PortEntry(id) => format!("session_ttl.port {id}"),
+        TimeoutSource::SessionTtlPortEntry(id) => format!("session_ttl.port {id}"),
         TimeoutSource::SessionTtlDefault => "session_ttl.default".to_owned(),
         TimeoutSource::PredefinedApplication => "predefined application".to_owned(),
         TimeoutSource::Protocol => "protocol".to_owned(),
@@ -210,6 +210,6 @@ pub(crate) fn to_hex(bytes: &[u8]) -> String {
 
 /// Returns a node's name, even if the node has been removed from the cluster.
 pub(crate) fn member_name(state: &ClusterState, node: NodeId) -> String {
-    let member = state.members.get(&node).map(|m| &m.name).or_else(|| state.removed.get(&node));
+    let member = state.members.get(&node).map(|m| &m.name).or_else(|| state.removed_members.get(&node));
     member.map_or_else(|| format!("node {node}"), Clone::clone)
 }

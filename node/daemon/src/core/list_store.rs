@@ -84,7 +84,7 @@ impl AddressListStore {
         lock(&self.state)
             .committed_lists
             .as_ref()
-            .is_none_or(|committed| committed.blocks.contains_key(&number))
+            .is_none_or(|committed| committed.blocked_prefixes.contains_key(&number))
     }
 
     /// Applies the cluster's committed state, discards the local changes that no longer need to be proposed
@@ -92,7 +92,7 @@ impl AddressListStore {
     pub(crate) fn reconcile_with_cluster(&self, cluster: Option<&LocalClusterMember>) {
         let mut state = lock(&self.state);
         if let Some(cluster) = cluster {
-            let committed = cluster.subscribe_state().borrow().lists.clone();
+            let committed = cluster.subscribe_state().borrow().address_lists.clone();
             let uncommitted = uncommitted_changes(
                 &state.local_lists,
                 &committed,
@@ -133,8 +133,9 @@ impl AddressListStore {
             prefixes: entries.prefixes.clone(),
             hosts: entries.hosts.keys().cloned().collect(),
         });
-        let blocks = local.blocks.iter().map(|(number, block)| ListChange::Block(*number, block.clone()));
-        local.tombstones.iter().copied().map(ListChange::Unblock).chain(blocks).chain(lists).collect()
+        let blocks =
+            local.blocked_prefixes.iter().map(|(number, block)| ListChange::Block(*number, block.clone()));
+        local.removed_block_ids.iter().copied().map(ListChange::Unblock).chain(blocks).chain(lists).collect()
     }
 
     fn publish_active_lists(&self, state: &mut AddressListState) {
@@ -154,18 +155,22 @@ impl AddressListStore {
                 same.unwrap_or_else(|| Arc::new(AddressRanges::from_prefixes(&entries.addresses()))),
             )
         });
-        let blocked_addresses = match next.blocks == before.blocks {
+        let blocked_addresses = match next.blocked_prefixes == before.blocked_prefixes {
             true => addresses.blocked_addresses.clone(),
             false => Arc::new(AddressRanges::from_prefixes(
-                &next.blocks.values().map(|it| it.prefix).collect::<Vec<_>>(),
+                &next.blocked_prefixes.values().map(|it| it.prefix).collect::<Vec<_>>(),
             )),
         };
         let snapshot = AddressListSnapshot { lists: lists.collect(), blocked_addresses };
-        for (number, block) in next.blocks.iter().filter(|(number, _)| !before.blocks.contains_key(number)) {
+        for (number, block) in
+            next.blocked_prefixes.iter().filter(|(number, _)| !before.blocked_prefixes.contains_key(number))
+        {
             let number = format!("{number:016x}");
-            tracing::info!(number, by = block.by, why = block.why, "{} is blocked", block.prefix);
+            tracing::info!(number, by = block.created_by, why = block.reason, "{} is blocked", block.prefix);
         }
-        for (number, block) in before.blocks.iter().filter(|(number, _)| !next.blocks.contains_key(number)) {
+        for (number, block) in
+            before.blocked_prefixes.iter().filter(|(number, _)| !next.blocked_prefixes.contains_key(number))
+        {
             tracing::info!(
                 number = format!("{number:016x}"),
                 "the `tidegate block` entry for {} has expired or was removed",
@@ -197,22 +202,23 @@ impl AddressListStore {
 fn uncommitted_changes(local: &AddressLists, committed: &AddressLists, is_founder: bool) -> AddressLists {
     let (mut uncommitted, now) = (local.clone(), unix_ms());
     uncommitted.lists.retain(|name, _| is_founder && !committed.lists.contains_key(name));
-    let is_not_unblocked = |number: &u64| !committed.tombstones.contains(number);
-    Arc::make_mut(&mut uncommitted.blocks).retain(|number, it| {
-        it.is_active_at(now) && !committed.blocks.contains_key(number) && is_not_unblocked(number)
+    let is_not_unblocked = |number: &u64| !committed.removed_block_ids.contains(number);
+    Arc::make_mut(&mut uncommitted.blocked_prefixes).retain(|number, it| {
+        it.is_active_at(now) && !committed.blocked_prefixes.contains_key(number) && is_not_unblocked(number)
     });
-    Arc::make_mut(&mut uncommitted.tombstones).retain(is_not_unblocked);
+    Arc::make_mut(&mut uncommitted.removed_block_ids).retain(is_not_unblocked);
     uncommitted
 }
 
 /// Merges the local and committed state, without expired or removed blocks.
 fn merge_lists(local: &AddressLists, committed: &AddressLists, unix_ms: u64) -> AddressLists {
-    let blocks = committed.blocks.iter().filter(|(number, _)| !local.tombstones.contains(number));
-    let blocks = blocks.chain(local.blocks.iter()).filter(|(_, block)| block.is_active_at(unix_ms));
+    let blocks =
+        committed.blocked_prefixes.iter().filter(|(number, _)| !local.removed_block_ids.contains(number));
+    let blocks = blocks.chain(local.blocked_prefixes.iter()).filter(|(_, block)| block.is_active_at(unix_ms));
     AddressLists {
         lists: local.lists.clone().into_iter().chain(committed.lists.clone()).collect(),
-        blocks: Arc::new(blocks.map(|(number, block)| (*number, block.clone())).collect()),
-        tombstones: committed.tombstones.clone(),
+        blocked_prefixes: Arc::new(blocks.map(|(number, block)| (*number, block.clone())).collect()),
+        removed_block_ids: committed.removed_block_ids.clone(),
     }
 }
 
@@ -223,7 +229,10 @@ mod tests {
 
     fn block_change(number: u64, until_unix_ms: Option<u64>) -> ListChange {
         let (prefix, (why, by)) = (format!("192.0.2.{number}/32").parse().unwrap(), Default::default());
-        ListChange::Block(number, Block { prefix, until_unix_ms, why, by, at_unix_ms: 0 })
+        ListChange::Block(
+            number,
+            Block { prefix, expires_unix_ms: until_unix_ms, reason: why, created_by: by, created_unix_ms: 0 },
+        )
     }
 
     fn lists_from_changes(changes: &[ListChange]) -> AddressLists {
@@ -261,7 +270,11 @@ mod tests {
         let uncommitted = uncommitted_changes(&local, &committed, false);
         assert_eq!(uncommitted, lists_from_changes(&[ListChange::Unblock(2), block_change(4, None)]));
         let active_blocks = |unix_ms| {
-            merge_lists(&uncommitted, &committed, unix_ms).blocks.keys().copied().collect::<Vec<_>>()
+            merge_lists(&uncommitted, &committed, unix_ms)
+                .blocked_prefixes
+                .keys()
+                .copied()
+                .collect::<Vec<_>>()
         };
         assert_eq!((active_blocks(4), active_blocks(5)), (vec![1, 3, 4], vec![1, 4]));
     }

@@ -122,7 +122,7 @@ impl NodeCore {
         match self.membership.cluster() {
             Some(cluster) => {
                 let state = cluster.subscribe_state().borrow().clone();
-                state.removed.iter().for_each(|(id, name)| insert_name(id.0, name));
+                state.removed_members.iter().for_each(|(id, name)| insert_name(id.0, name));
                 state.members.iter().for_each(|(id, m)| insert_name(id.0, &m.name));
             }
             None => insert_name(self.id().into(), &self.name()),

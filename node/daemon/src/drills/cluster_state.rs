@@ -43,7 +43,7 @@ impl ClusterSnapshot {
     /// Returns true if members with the same applied index have the same cluster state.
     fn has_consistent_raft_state(&self) -> bool {
         let is_consistent = |a: &DrillNodeState, b: &DrillNodeState| {
-            a.applied_index != b.applied_index || a.state_sha256 == b.state_sha256
+            a.applied_index != b.applied_index || a.cluster_state_sha256 == b.cluster_state_sha256
         };
         self.members.iter().all(|a| self.members.iter().all(|b| is_consistent(a, b)))
     }
@@ -57,7 +57,11 @@ impl ClusterSnapshot {
             .collect();
         for member in &self.members {
             problems.extend(
-                member.status.degraded.iter().map(|reason| format!("{}: {reason}", member.status.node)),
+                member
+                    .status
+                    .degraded_reasons
+                    .iter()
+                    .map(|reason| format!("{}: {reason}", member.status.node)),
             );
             if member.status.sync.as_ref().is_some_and(|sync| !sync.in_sync) {
                 problems.push(format!("{} is not in sync", member.status.node));
@@ -83,7 +87,7 @@ impl ClusterSnapshot {
     /// Returns the longest failure detection time of any member.
     pub(crate) fn max_failure_detection_ms(&self) -> u64 {
         let member_detection_ms =
-            |it: &DrillNodeState| it.status.sync.as_ref().map(|sync| u64::from(sync.detection_ms));
+            |it: &DrillNodeState| it.status.sync.as_ref().map(|sync| u64::from(sync.failure_detection_ms));
         self.members.iter().filter_map(member_detection_ms).max().unwrap_or(0)
     }
 }
@@ -95,7 +99,7 @@ pub(super) mod tests {
     use tidegate_config::DRILL_ACTIONS;
 
     fn node_state(name: &str, role: &str, active_groups: &[u8]) -> DrillNodeState {
-        let sync = api::SyncStatus { in_sync: true, detection_ms: 100, ..api::SyncStatus::default() };
+        let sync = api::SyncStatus { in_sync: true, failure_detection_ms: 100, ..api::SyncStatus::default() };
         let cluster = serde_json::from_value(serde_json::json!({
             "cluster": "c", "cluster_id": "", "generation": 1, "node_id": 1, "node": name, "role": role,
             "standing": "member", "standing_note": null, "raft_role": "follower", "term": 1, "leader_id": 3,
@@ -114,7 +118,7 @@ pub(super) mod tests {
             policy_sha256: Some("aa".into()),
             cluster: Some(cluster.unwrap()),
             sync: (role == "node").then_some(sync),
-            failover: None,
+            redundancy: None,
             groups: Vec::new(),
             ports_up: 0,
             ports_configured: 0,
@@ -126,22 +130,22 @@ pub(super) mod tests {
             fragments: api::FragmentCacheUsage::default(),
             guards: api::GuardStatus::default(),
             routes: api::RouteStatus::default(),
-            degraded: Vec::new(),
+            degraded_reasons: Vec::new(),
             notes: Vec::new(),
         };
         DrillNodeState {
             status,
             faults: api::FaultStatus {
-                allowed: DRILL_ACTIONS.map(String::from).into(),
+                allowed_faults: DRILL_ACTIONS.map(String::from).into(),
                 ..api::FaultStatus::default()
             },
             active_groups: active_groups.into(),
             manually_moved_groups: Vec::new(),
-            table_full: 0,
+            table_full_packets: 0,
             applied_index: 7,
-            state_sha256: "bb".into(),
-            high_watermark: 80,
-            aged_out: Some(0),
+            cluster_state_sha256: "bb".into(),
+            high_watermark_percent: 80,
+            sessions_aged_out_early: Some(0),
         }
     }
 
@@ -177,10 +181,10 @@ pub(super) mod tests {
         assert_eq!(healthy_cluster().health_problems(), [""; 0]);
         let faults: [fn(&mut ClusterSnapshot); 7] = [
             |it| it.unreachable_members_with_reasons.push(("c".into(), "no answer".into())),
-            |it| it.members[0].status.degraded.push("port x is down".into()),
+            |it| it.members[0].status.degraded_reasons.push("port x is down".into()),
             |it| it.members[1].status.sync.as_mut().unwrap().in_sync = false,
             |it| it.members[1].status.cluster.as_mut().unwrap().leader = Some("b".into()),
-            |it| it.members[2].state_sha256 = "cc".into(),
+            |it| it.members[2].cluster_state_sha256 = "cc".into(),
             |it| it.members[1].status.policy_sha256 = None,
             |it| it.members[1].status.policy_revision = Some(2),
         ];

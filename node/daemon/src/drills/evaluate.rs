@@ -69,7 +69,7 @@ pub(crate) fn evaluate_drill(
         match after {
             Ok(after) => {
                 report.flows = flow_results(before, after);
-                report.gaps_ms = Some(gap_percentiles(&report.flows));
+                report.traffic_gaps_ms = Some(gap_percentiles(&report.flows));
                 checks.extend(check_traffic(expectations, before, after, &report.flows));
             }
             Err(message) => {
@@ -84,7 +84,9 @@ pub(crate) fn evaluate_drill(
         }
     }
     let stall_ms = match &measurements.probe_reports_before_and_after {
-        Some((_, Ok(probe))) => measurements.longest_coordinator_stall_ms.max(probe.paused_max_ms as u64),
+        Some((_, Ok(probe))) => {
+            measurements.longest_coordinator_stall_ms.max(probe.longest_probe_stall_ms as u64)
+        }
         _ => measurements.longest_coordinator_stall_ms,
     };
     // A timing failure that a slow machine can explain is inconclusive. A slow machine never excuses lost
@@ -127,7 +129,7 @@ fn describe_check(check: &DrillCheck) -> String {
 }
 
 fn success_summary(report: &DrillReport) -> String {
-    match &report.gaps_ms {
+    match &report.traffic_gaps_ms {
         Some(gaps) => format!("all checks passed; the longest traffic gap was {:.0} ms", gaps.max),
         None => "all checks passed".to_owned(),
     }
@@ -143,7 +145,7 @@ const TRAFFIC_GAP_CHECK_NAME: &str = "gaps";
 /// Returns true if a stall of `stall_ms` can explain why the longest gap exceeds its limit. After an outage,
 /// TCP backoff can delay the next retransmission by up to twice the length of the outage.
 fn stall_explains_traffic_gap(stall_ms: u64, expectations: &DrillExpectations, flows: &[DrillFlow]) -> bool {
-    let longest = flows.first().map_or(0.0, |flow| flow.gap_max_ms);
+    let longest = flows.first().map_or(0.0, |flow| flow.longest_traffic_gap_ms);
     longest <= (expectations.traffic_gap_ms_max + 3 * stall_ms) as f64
 }
 
@@ -266,7 +268,7 @@ fn check_session_tables(measurements: &DrillMeasurements) -> DrillCheck {
             .snapshot_before
             .member(&node.status.node)
             .filter(|previous| previous.status.uptime_s <= node.status.uptime_s);
-        node.table_full.saturating_sub(before.map_or(0, |previous| previous.table_full))
+        node.table_full_packets.saturating_sub(before.map_or(0, |previous| previous.table_full_packets))
     };
     let packets: u64 = measurements.snapshot_after.members.iter().map(table_full_drops).sum();
     let drops =
@@ -282,7 +284,7 @@ fn check_lost_sessions(measurements: &DrillMeasurements) -> DrillCheck {
         .filter(|lost| lost.cause == UNKNOWN_END_CAUSE)
         .map(|lost| lost.sessions)
         .sum();
-    let found = format!("{unknown} of {} lost", measurements.sessions.before);
+    let found = format!("{unknown} of {} lost", measurements.sessions.sampled_before_drill);
     new_drill_check("sessions", unknown == 0, "none lost", found)
 }
 
@@ -305,8 +307,8 @@ pub(crate) fn compare_sessions(
         .into_iter()
         .map(|(cause, sessions)| tidegate_api::LostSessions { cause: cause.to_owned(), sessions });
     DrillSessions {
-        before: before.len() as u64,
-        kept: before.len() as u64 - lost_total,
+        sampled_before_drill: before.len() as u64,
+        survived: before.len() as u64 - lost_total,
         lost: lost.collect(),
     }
 }
@@ -348,23 +350,25 @@ fn check_ageing(expectations: &DrillExpectations, measurements: &DrillMeasuremen
 /// Returns each flow's results for the drill, sorted by longest gap, descending.
 fn flow_results(before: &ProbeReport, after: &ProbeReport) -> Vec<DrillFlow> {
     let previous_flows: BTreeMap<&str, &ProbeFlow> =
-        before.flows.iter().map(|flow| (&*flow.flow, flow)).collect();
+        before.flows.iter().map(|flow| (&*flow.protocol_and_endpoints, flow)).collect();
     let empty_flow = ProbeFlow::default();
     let mut flows: Vec<DrillFlow> = after
         .flows
         .iter()
         .map(|flow| {
-            let previous = previous_flows.get(&*flow.flow).copied().unwrap_or(&empty_flow);
+            let previous = previous_flows.get(&*flow.protocol_and_endpoints).copied().unwrap_or(&empty_flow);
             DrillFlow {
-                flow: flow.flow.clone(),
-                gap_max_ms: flow.gap_max_ms.max(flow.gap_ms),
-                lost: flow.lost.saturating_sub(previous.lost),
+                flow: flow.protocol_and_endpoints.clone(),
+                longest_traffic_gap_ms: flow.longest_reply_gap_ms.max(flow.since_last_reply_ms),
+                lost_datagrams: flow.lost.saturating_sub(previous.lost),
                 resets: flow.resets.saturating_sub(previous.resets),
                 corrupted_bytes: flow.corrupted_bytes.saturating_sub(previous.corrupted_bytes),
             }
         })
         .collect();
-    flows.sort_by(|a, b| b.gap_max_ms.total_cmp(&a.gap_max_ms).then(a.flow.cmp(&b.flow)));
+    flows.sort_by(|a, b| {
+        b.longest_traffic_gap_ms.total_cmp(&a.longest_traffic_gap_ms).then(a.flow.cmp(&b.flow))
+    });
     flows
 }
 
@@ -373,7 +377,7 @@ fn gap_percentiles(flows: &[DrillFlow]) -> GapDistribution {
     let percentile = |percent: usize| {
         // The percentile is the smallest gap that `percent` percent of the flows do not exceed.
         let longer = flows.len() * (100 - percent) / 100;
-        flows.get(longer).map_or(0.0, |flow| flow.gap_max_ms)
+        flows.get(longer).map_or(0.0, |flow| flow.longest_traffic_gap_ms)
     };
     GapDistribution { p50: percentile(50), p99: percentile(99), max: percentile(100) }
 }
@@ -388,10 +392,11 @@ fn check_traffic(
         return vec![new_drill_check("probe", false, "at least one probe flow", "no flows")];
     }
     let sum = |counter: fn(&DrillFlow) -> u64| flows.iter().map(counter).sum::<u64>();
-    let (resets, corrupted, lost) = (sum(|it| it.resets), sum(|it| it.corrupted_bytes), sum(|it| it.lost));
-    let gap = flows.first().map_or(0.0, |flow| flow.gap_max_ms);
+    let (resets, corrupted, lost) =
+        (sum(|it| it.resets), sum(|it| it.corrupted_bytes), sum(|it| it.lost_datagrams));
+    let gap = flows.first().map_or(0.0, |flow| flow.longest_traffic_gap_ms);
     let limit = expectations.traffic_gap_ms_max;
-    let denied = after.denied_seen.saturating_sub(before.denied_seen);
+    let denied = after.denied_probes_leaked.saturating_sub(before.denied_probes_leaked);
     let mut checks = vec![
         new_drill_check("connections", resets == 0, "none broken", format!("{resets} broken")),
         new_drill_check(
@@ -410,7 +415,7 @@ fn check_traffic(
     if expectations.requires_zero_loss {
         checks.push(new_drill_check("datagrams", lost == 0, "none lost", format!("{lost} lost")));
     }
-    if after.denied_sent > 0 {
+    if after.denied_probes_sent > 0 {
         let found = format!("{} reaching the server", format_count(denied, "denied attempt"));
         checks.push(new_drill_check(
             "denied traffic",
@@ -444,7 +449,7 @@ pub(crate) fn timeline_steps(
     };
     let is_timeline_event = |event: &&EventInfo| event.kind != EventKind::Drill;
     let step = |event: &EventInfo| DrillStep {
-        at_ms: event.at_unix_ms as i64 - start_unix_ms as i64,
+        since_first_fault_ms: event.at_unix_ms as i64 - start_unix_ms as i64,
         kind: step_kind(event).to_owned(),
         node: Some(event.node.clone()),
         text: match event.cause_text() {
@@ -459,15 +464,16 @@ pub(crate) fn timeline_steps(
 /// first fault on the probe's clock. Returns `None` if that gap is at most three probe intervals long, or
 /// ended before the first fault.
 pub(crate) fn traffic_resumed_step(probe: &ProbeReport, start_ms: u64) -> Option<DrillStep> {
-    let flow = probe.flows.iter().max_by(|a, b| a.gap_max_ms.total_cmp(&b.gap_max_ms))?;
-    let is_gap = flow.gap_max_ms > 3.0 * probe.send_interval_ms && flow.gap_max_end_ms > start_ms;
+    let flow = probe.flows.iter().max_by(|a, b| a.longest_reply_gap_ms.total_cmp(&b.longest_reply_gap_ms))?;
+    let is_gap =
+        flow.longest_reply_gap_ms > 3.0 * probe.send_interval_ms && flow.longest_gap_ended_at_ms > start_ms;
     is_gap.then(|| DrillStep {
-        at_ms: flow.gap_max_end_ms as i64 - start_ms as i64,
+        since_first_fault_ms: flow.longest_gap_ended_at_ms as i64 - start_ms as i64,
         kind: "first_packet".to_owned(),
         node: None,
         text: format!(
             "packets are passing again on all test connections; the longest gap was {:.0} ms",
-            flow.gap_max_ms
+            flow.longest_reply_gap_ms
         ),
     })
 }
@@ -490,8 +496,18 @@ mod tests {
     };
 
     fn probe_report(gap_max_ms: f64, resets: u64, denied_seen: u64) -> ProbeReport {
-        let flow = ProbeFlow { flow: "tcp a > b".into(), gap_max_ms, resets, ..ProbeFlow::default() };
-        ProbeReport { flows: vec![flow], denied_sent: 10, denied_seen, ..ProbeReport::default() }
+        let flow = ProbeFlow {
+            protocol_and_endpoints: "tcp a > b".into(),
+            longest_reply_gap_ms: gap_max_ms,
+            resets,
+            ..ProbeFlow::default()
+        };
+        ProbeReport {
+            flows: vec![flow],
+            denied_probes_sent: 10,
+            denied_probes_leaked: denied_seen,
+            ..ProbeReport::default()
+        }
     }
 
     fn takeover_event(node: &str) -> EventInfo {
@@ -530,7 +546,7 @@ mod tests {
         // Each case violates one expectation, and exactly the corresponding check must fail.
         let report = evaluated_report(&TAKEOVER_EXPECTATIONS, &passing_measurements());
         assert_eq!(report.verdict, DrillVerdict::Passed, "{}", report.summary);
-        assert_eq!(report.gaps_ms, Some(GapDistribution { p50: 210.0, p99: 210.0, max: 210.0 }));
+        assert_eq!(report.traffic_gaps_ms, Some(GapDistribution { p50: 210.0, p99: 210.0, max: 210.0 }));
         type Violation = fn(&mut DrillMeasurements);
         let violations: [(&str, Violation); 13] = [
             ("steps", |it| it.step_errors.push("no answer".into())),
@@ -540,7 +556,7 @@ mod tests {
             ("policy", |it| it.snapshot_after.members[1].status.policy_sha256 = Some("cc".into())),
             ("virtual addresses", |it| it.events.clear()),
             ("virtual addresses", |it| it.snapshot_after.members[0].active_groups.clear()),
-            ("session tables", |it| it.snapshot_after.members[0].table_full = 1),
+            ("session tables", |it| it.snapshot_after.members[0].table_full_packets = 1),
             ("sessions", |it| {
                 it.sessions.lost =
                     vec![tidegate_api::LostSessions { cause: UNKNOWN_END_CAUSE.into(), sessions: 1 }]
@@ -613,17 +629,24 @@ mod tests {
         let lost = |cause: &str| tidegate_api::LostSessions { cause: cause.to_owned(), sessions: 1 };
         assert_eq!(
             found,
-            DrillSessions { before: 3, kept: 1, lost: vec![lost("closed"), lost(UNKNOWN_END_CAUSE)] }
+            DrillSessions {
+                sampled_before_drill: 3,
+                survived: 1,
+                lost: vec![lost("closed"), lost(UNKNOWN_END_CAUSE)]
+            }
         );
     }
 
     #[test]
     fn first_packet_step_follows_longest_gap() {
-        let flow =
-            |gap_max_ms, gap_max_end_ms| ProbeFlow { gap_max_ms, gap_max_end_ms, ..ProbeFlow::default() };
+        let flow = |gap_max_ms, gap_max_end_ms| ProbeFlow {
+            longest_reply_gap_ms: gap_max_ms,
+            longest_gap_ended_at_ms: gap_max_end_ms,
+            ..ProbeFlow::default()
+        };
         let flows = vec![flow(300.0, 5_400), flow(420.0, 5_500)];
         let probe = ProbeReport { send_interval_ms: 20.0, flows, ..ProbeReport::default() };
-        assert_eq!(traffic_resumed_step(&probe, 5_000).unwrap().at_ms, 500);
+        assert_eq!(traffic_resumed_step(&probe, 5_000).unwrap().since_first_fault_ms, 500);
         let quiet = ProbeReport { flows: vec![flow(45.0, 5_400)], ..probe };
         assert_eq!(traffic_resumed_step(&quiet, 5_000), None);
     }
@@ -643,7 +666,8 @@ mod tests {
             EventInfo { kind: EventKind::Drill, ..takeover_event("a") },
         ];
         let steps = timeline_steps(&events, 1_000, &["a".to_owned()]);
-        let seen: Vec<(i64, &str)> = steps.iter().map(|step| (step.at_ms, &*step.kind)).collect();
+        let seen: Vec<(i64, &str)> =
+            steps.iter().map(|step| (step.since_first_fault_ms, &*step.kind)).collect();
         assert_eq!(seen, [(100, "detect"), (130, "decide"), (140, "note")]);
     }
 }

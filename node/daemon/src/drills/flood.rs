@@ -26,7 +26,8 @@ pub(crate) struct FloodResult {
 /// Checks that aggressive ageing can start, and that expiring the dummy sessions is enough to stop it. The
 /// error is the reason for refusing the drill.
 pub(super) fn check_flood_preconditions(snapshot: &ClusterSnapshot) -> Result<(), String> {
-    let high_watermark: u32 = snapshot.forwarding_nodes().map(|node| node.high_watermark).max().unwrap_or(0);
+    let high_watermark: u32 =
+        snapshot.forwarding_nodes().map(|node| node.high_watermark_percent).max().unwrap_or(0);
     if high_watermark >= FLOOD_FILL_PERCENT.into() {
         return Err(format!(
             "the drill fills a session table to {FLOOD_FILL_PERCENT} %, but the policy's high watermark is \
@@ -81,19 +82,23 @@ pub(super) fn ageing_summary(before: &ClusterSnapshot, result: &FloodResult) -> 
         let earlier: Option<&DrillNodeState> = before
             .member(&node.status.node)
             .filter(|previous| previous.status.uptime_s <= node.status.uptime_s);
-        Some(node.aged_out?.saturating_sub(earlier.and_then(|previous| previous.aged_out).unwrap_or(0)))
+        Some(
+            node.sessions_aged_out_early?
+                .saturating_sub(earlier.and_then(|previous| previous.sessions_aged_out_early).unwrap_or(0)),
+        )
     };
     DrillAgeing {
         epoch: next_ageing_epoch(before),
-        aged_out: result.snapshot_after.forwarding_nodes().map(aged_out).sum(),
-        took_ms: result.time_to_low_watermark_ms,
+        sessions_aged_out_early: result.snapshot_after.forwarding_nodes().map(aged_out).sum(),
+        time_to_low_watermark_ms: result.time_to_low_watermark_ms,
     }
 }
 
 /// Checks that a single run of aggressive ageing brought every session table below the low watermark. Both
 /// `Ok` and `Err` contain the finding for the drill report.
 pub(super) fn check_flood_aged_out(before: &ClusterSnapshot, result: &FloodResult) -> Result<String, String> {
-    let DrillAgeing { epoch, aged_out, took_ms } = ageing_summary(before, result);
+    let DrillAgeing { epoch, sessions_aged_out_early: aged_out, time_to_low_watermark_ms: took_ms } =
+        ageing_summary(before, result);
     for name in before.forwarding_nodes().map(|node| &node.status.node) {
         let node: &DrillNodeState =
             result.snapshot_after.member(name).ok_or_else(|| format!("no response from {name}"))?;
@@ -115,7 +120,7 @@ pub(super) fn check_flood_aged_out(before: &ClusterSnapshot, result: &FloodResul
     // Normal timeouts free slots too, so ageing must account for at least half of the distance between the watermarks.
     let watermark_gap_sessions = |node: &DrillNodeState| {
         node.status.table.capacity
-            * u64::from(node.high_watermark.saturating_sub(before.ageing_low_watermark_percent))
+            * u64::from(node.high_watermark_percent.saturating_sub(before.ageing_low_watermark_percent))
             / 100
     };
     let min_aged_out: u64 =
@@ -143,7 +148,7 @@ mod tests {
     fn passing_result() -> FloodResult {
         let mut after = healthy_cluster();
         after.members.iter_mut().for_each(|node| node.status.ageing.epoch = 2);
-        after.members[0].aged_out = Some(9_000);
+        after.members[0].sessions_aged_out_early = Some(9_000);
         FloodResult { time_to_low_watermark_ms: 700, snapshot_after: after }
     }
 
@@ -151,7 +156,7 @@ mod tests {
     fn only_aggressive_ageing_passes_the_check() {
         assert_eq!(
             ageing_summary(&healthy_cluster(), &passing_result()),
-            DrillAgeing { epoch: 1, aged_out: Some(9_000), took_ms: 700 }
+            DrillAgeing { epoch: 1, sessions_aged_out_early: Some(9_000), time_to_low_watermark_ms: 700 }
         );
         assert!(
             check_flood_aged_out(&healthy_cluster(), &passing_result())
@@ -161,7 +166,7 @@ mod tests {
         type SnapshotEdit = fn(&mut ClusterSnapshot);
         let failures: [(&str, SnapshotEdit); 5] = [
             // The table was cleared, or its sessions reached their normal timeout.
-            ("only 999 sessions", |after| after.members[0].aged_out = Some(999)),
+            ("only 999 sessions", |after| after.members[0].sessions_aged_out_early = Some(999)),
             ("never started on node b", |after| after.members[1].status.ageing.epoch = 0),
             ("more than once on node a", |after| after.members[0].status.ageing.epoch = 4),
             ("still 60 % full", |after| after.members[1].status.table.occupancy_percent = 60.0),
@@ -178,7 +183,7 @@ mod tests {
     #[test]
     fn earlier_ageing_does_not_count() {
         let mut before = healthy_cluster();
-        before.members[0].aged_out = Some(9_000);
+        before.members[0].sessions_aged_out_early = Some(9_000);
         assert!(check_flood_aged_out(&before, &passing_result()).unwrap_err().contains("only 0 sessions"));
     }
 
@@ -187,7 +192,7 @@ mod tests {
         check_flood_preconditions(&healthy_cluster()).unwrap();
         type SnapshotEdit = fn(&mut ClusterSnapshot);
         let refusals: [(&str, SnapshotEdit); 5] = [
-            ("high watermark is 100", |snapshot| snapshot.members[0].high_watermark = 100),
+            ("high watermark is 100", |snapshot| snapshot.members[0].high_watermark_percent = 100),
             ("60 % full", |snapshot| snapshot.members[1].status.table.occupancy_percent = 60.0),
             ("already in progress", |snapshot| snapshot.members[1].status.ageing.aggressive = true),
             ("only 0 s", |snapshot| snapshot.dummy_session_timeout_reduction_ms = 0),

@@ -238,7 +238,7 @@ fn check_drill_requirements(
         flood::check_flood_preconditions(snapshot)?;
     }
     for member in targets {
-        let allowed = &member.faults.allowed;
+        let allowed = &member.faults.allowed_faults;
         let Some(missing) = drill
             .required_drill_allow_entries
             .iter()
@@ -487,7 +487,7 @@ mod tests {
     #[test]
     fn disallowed_fault_error_shows_config_line() {
         let mut snapshot = healthy_cluster();
-        snapshot.members[0].faults.allowed = vec!["switchover".into(), "cut".into()];
+        snapshot.members[0].faults.allowed_faults = vec!["switchover".into(), "cut".into()];
         let refused = plan_by_name("kill-active", &snapshot, "b").unwrap_err();
         assert!(refused.contains("allow = [\"switchover\", \"cut\", \"exit\"]"), "{refused}");
         plan_by_name("partition", &snapshot, "b").unwrap();
@@ -497,7 +497,7 @@ mod tests {
     fn policy_drill_refuses_unconfirmed_policy() {
         let mut snapshot = healthy_cluster();
         let pending =
-            tidegate_api::PendingPolicy { revision: 4, remaining_s: 9.0, fallback_revision: Some(3) };
+            tidegate_api::PendingPolicy { revision: 4, confirm_remaining_s: 9.0, fallback_revision: Some(3) };
         snapshot.members[1].status.cluster.as_mut().unwrap().policy.pending = Some(pending);
         assert!(plan_by_name("policy-under-failure", &snapshot, "a").unwrap_err().contains("policy confirm"));
         plan_by_name("partition", &snapshot, "a").unwrap();

@@ -259,9 +259,9 @@ impl Gateway {
         };
         let identity = Identity {
             user: client.user,
-            group: client.auth_group_name,
+            auth_group: client.auth_group_name,
             device: request.device_name.clone(),
-            federation: request.federation_name.clone(),
+            federation_header: request.federation_name.clone(),
         };
         let randomness = AdmissionRandomValues {
             new_federation_id: FederationId(rand::random()),
@@ -280,7 +280,7 @@ impl Gateway {
         let admitted = admitted.map_err(|reason: AdmissionError| {
             tracing::warn!(
                 user = identity.user,
-                group = identity.group,
+                group = identity.auth_group,
                 "a client authenticated successfully, but the gateway refused its tunnel: {reason}"
             );
             match reason {
@@ -295,7 +295,7 @@ impl Gateway {
         {
             tracing::warn!(
                 user = identity.user,
-                group = identity.group,
+                group = identity.auth_group,
                 "RADIUS assigned the address {granted} to a VPN client, but the gateway gave the client a \
                  different address. Check that {granted} is free and inside the `pool` of the client's \
                  group"
@@ -314,7 +314,7 @@ impl Gateway {
         let admit_result = Token::parse(token_text).map_err(|_| TokenRefusal::Unknown).and_then(|token| {
             let mut federations = lock(&self.federations);
             let settings = self.settings.load_full().ok_or(TokenRefusal::Unknown)?;
-            let group = federations.get(&token.federation_id).map(|it| it.user_and_device.group.clone());
+            let group = federations.get(&token.federation_id).map(|it| it.user_and_device.auth_group.clone());
             let group = group.and_then(|group| settings.policy_settings.auth_group(&group));
             let group = group.cloned().ok_or(TokenRefusal::Unknown)?;
             // The group does not allow this kind of tunnel, so a login with credentials would be refused too.
@@ -407,7 +407,7 @@ impl Gateway {
         let Some(tunnel) = self.tunnels.get(id) else { return };
         let record = lock(&self.federations).tunnel_owner(id).map(|(identity, app)| TunnelRecord {
             user: identity.user.clone(),
-            auth_group: identity.group.clone(),
+            auth_group: identity.auth_group.clone(),
             device: identity.device.clone(),
             app: app.to_owned(),
             outer_address: handle.remote_address().to_string(),

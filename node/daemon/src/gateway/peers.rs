@@ -124,7 +124,7 @@ fn peer_status(peer: PeerStatus, now: Now) -> WireGuardPeerStatus {
         name: peer.settings.name.to_string(),
         public_key: peer.settings.public_key.to_string(),
         zone: peer.settings.zone.to_string(),
-        allowed: format_allowed_prefixes(&peer.settings),
+        allowed_ips: format_allowed_prefixes(&peer.settings),
         endpoint: peer.endpoint.map(|endpoint| endpoint.to_string()),
         connected: peer.latest_handshake.is_some(),
         handshake_age_s: peer.latest_handshake.map(|at| now.ms_since(at) as f64 / 1e3),
@@ -160,21 +160,22 @@ impl Gateway {
             .with_device(|device, _| (device.connected_peer_count(), device.handshake_counts()));
         let (connected, handshakes) = counts.unwrap_or_default();
         WireGuardStatus {
-            addresses,
+            listen_addresses: addresses,
             public_key: settings.public_key.to_string(),
             peers: settings.peers.len() as u64,
-            connected: connected as u64,
+            connected_peers: connected as u64,
             initiations_sent: handshakes.initiations_sent,
             initiations_answered: handshakes.valid_responses_received,
-            responses: handshakes.responses_sent,
-            cookies: handshakes.cookie_replies_sent,
+            handshake_responses_sent: handshakes.responses_sent,
+            cookie_replies_sent: handshakes.cookie_replies_sent,
         }
     }
 
     /// Closes the tunnels of the selected peers and forgets their last known endpoints. Returns the number of
     /// tunnels that were up.
     pub(super) fn disconnect_peers(&self, request: &GatewayClearRequest) -> u64 {
-        let is_selected = |peer: &WireGuardPeer| request.all || request.peer.as_deref() == Some(&*peer.name);
+        let is_selected =
+            |peer: &WireGuardPeer| request.all || request.wireguard_peer.as_deref() == Some(&*peer.name);
         self.tunnels
             .wireguard()
             .with_device_mut(|device: &mut Device, now| device.disconnect_peers(is_selected, now))

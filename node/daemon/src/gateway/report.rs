@@ -21,7 +21,7 @@ use tidegate_tunnels::Tunnel;
 use tidegate_util::lock;
 
 fn usage_counts(PeakGauge { current, peak, total_increments }: PeakGauge) -> UsageCounts {
-    UsageCounts { current, peak, total: total_increments }
+    UsageCounts { current, peak, cumulative: total_increments }
 }
 
 /// Returns the group's revocation list status, or `None` if the group has no CA.
@@ -31,7 +31,11 @@ fn revocation_status(group: &AuthGroup) -> Option<RevocationStatus> {
     let warnings = warnings
         .map(|(warning, help)| format!("authentication group {} {warning}; {help}", group.name))
         .collect();
-    Some(RevocationStatus { group: group.name.to_string(), until_unix_s: crl_expiry_unix_s, warnings })
+    Some(RevocationStatus {
+        auth_group: group.name.to_string(),
+        earliest_crl_expiry_unix_s: crl_expiry_unix_s,
+        warnings,
+    })
 }
 
 /// The status warns if the gateway's certificate expires within this time.
@@ -103,9 +107,9 @@ impl Gateway {
             node: core.name(),
             is_serving: is_active && problem.is_none(),
             problem,
-            group: binding.group.0,
-            addresses: binding.connect_ip_port.map(addresses_with_port).unwrap_or_default(),
-            certificate_until_unix_s: settings
+            redundancy_group: binding.group.0,
+            listen_addresses: binding.connect_ip_port.map(addresses_with_port).unwrap_or_default(),
+            certificate_expiry_unix_s: settings
                 .and_then(|it| certificate_expiry_unix_s(&it.certificate_chain_pem)),
             revocation: settings
                 .iter()
@@ -123,7 +127,7 @@ impl Gateway {
                 })
                 .collect(),
             tokens_refused: self.counters.refused_token_counts().map(count).collect(),
-            dropped: self.tunnels.drop_counts_by_reason().map(count).collect(),
+            dropped_packets: self.tunnels.drop_counts_by_reason().map(count).collect(),
             wireguard: policy.wireguard().map(|it| self.wireguard_status(it, addresses_with_port(it.port))),
         })
     }
@@ -136,18 +140,18 @@ impl Gateway {
         let federations = lock(&self.federations);
         let gauges = federations.gauges();
         let to_info = |(id, federation): (&FederationId, &Federation)| {
-            let group = settings
-                .as_ref()
-                .and_then(|settings| settings.policy_settings.auth_group(&federation.user_and_device.group));
+            let group = settings.as_ref().and_then(|settings| {
+                settings.policy_settings.auth_group(&federation.user_and_device.auth_group)
+            });
             self.federation_info(*id, federation, group, now)
         };
         GatewaySessions {
             node,
-            short_lived,
-            cached: usage_counts(gauges.cached_federations),
-            dormant: usage_counts(gauges.dormant_federations),
+            connecting_tunnels: short_lived,
+            active_federations: usage_counts(gauges.cached_federations),
+            dormant_federations: usage_counts(gauges.dormant_federations),
             federations: federations.iter().map(to_info).collect(),
-            peers,
+            wireguard_peers: peers,
         }
     }
 
@@ -164,13 +168,13 @@ impl Gateway {
             id: id.to_string(),
             state: federation.state.name().to_owned(),
             user: federation.user_and_device.user.clone(),
-            group: federation.user_and_device.group.clone(),
+            auth_group: federation.user_and_device.auth_group.clone(),
             device: federation.user_and_device.device.clone(),
-            federation: federation.user_and_device.federation.clone(),
+            name: federation.user_and_device.federation_header.clone(),
             apps: federation.apps.iter().map(|(name, app)| self.app_info(name, app)).collect(),
             idle_s: seconds(now.ms_since(federation.last_packet_at)),
             expires_in_s: seconds_until(group.and_then(|group| federation.login_expires_at(group))),
-            destroyed_in_s: seconds_until(group.and_then(|group| federation.dormant_expires_at(group))),
+            dormant_expires_in_s: seconds_until(group.and_then(|group| federation.dormant_expires_at(group))),
         }
     }
 
@@ -185,7 +189,7 @@ impl Gateway {
             });
         TunnelAppInfo {
             name: name.to_owned(),
-            kind: if app.replicated_record.full { "full" } else { "app" }.to_owned(),
+            kind: if app.replicated_record.is_full_tunnel { "full" } else { "app" }.to_owned(),
             addresses: app.replicated_record.addresses.iter().flatten().map(ToString::to_string).collect(),
             connected: tunnel.is_some(),
             rx_packets,
@@ -198,8 +202,8 @@ impl Gateway {
     /// Implements `gateway clear`, which logs out the selected clients and closes their tunnels.
     pub(crate) fn log_out_clients(&self, request: &GatewayClearRequest) -> GatewayClearResponse {
         let matches = |id: &FederationId, federation: &Federation| {
-            request.peer.is_none()
-                && request.id.as_ref().is_none_or(|requested_id| *requested_id == id.to_string())
+            request.wireguard_peer.is_none()
+                && request.federation_id.as_ref().is_none_or(|requested_id| *requested_id == id.to_string())
                 && request.user.as_ref().is_none_or(|user| *user == federation.user_and_device.user)
         };
         let (tunnels, federations) =
@@ -207,7 +211,7 @@ impl Gateway {
         let count = tunnels.len() as u64 + self.disconnect_peers(request);
         self.tunnels.close(tunnels, "an operator logged you out of the VPN; log in again");
         self.wake_federation_replication();
-        GatewayClearResponse { federations: federations as u64, tunnels: count }
+        GatewayClearResponse { ended_federations: federations as u64, closed_tunnels: count }
     }
 
     fn pool_usage(&self) -> Vec<ClientPoolUsage> {
@@ -218,7 +222,7 @@ impl Gateway {
         pools
             .map(|(group, pool)| {
                 let (used, size) = federations.pool_used_and_total(pool);
-                ClientPoolUsage { group, pool: pool.to_string(), used, size: size as f64 }
+                ClientPoolUsage { auth_group: group, pool: pool.to_string(), used, size: size as f64 }
             })
             .collect()
     }

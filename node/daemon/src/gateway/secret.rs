@@ -65,13 +65,13 @@ mod tests {
         // each other's tunnels could end only by timeout.
         let mut state = ClusterState::bootstrap(BootstrapParams {
             cluster: ClusterId([7; 16]),
-            name: "edge".to_owned(),
-            node: "a".to_owned(),
+            cluster_name: "edge".to_owned(),
+            first_node_name: "a".to_owned(),
             addresses: Vec::new(),
             store: StoreId([0; 16]),
             key_sha256: [0; 32],
-            not_after_unix_s: 0,
-            by: String::new(),
+            certificate_not_after_unix_s: 0,
+            created_by: String::new(),
             at_unix_ms: 0,
             policy: None,
         });

@@ -79,7 +79,7 @@ impl EditQueue {
 fn estimated_bytes(change: &ListChange) -> usize {
     match change {
         ListChange::Edit { prefixes, hosts, .. } => 128 + 18 * prefixes.len() + 256 * hosts.len(),
-        ListChange::Resolved { addresses, .. } => 512 + 32 * addresses.len(),
+        ListChange::SetResolvedAddresses { addresses, .. } => 512 + 32 * addresses.len(),
         ListChange::Block(..) | ListChange::Unblock(_) => 512,
     }
 }
@@ -99,7 +99,9 @@ async fn commit_batch(
     let mut lists = match &cluster {
         Some(cluster) => {
             let read = cluster.linearizable_read(QUORUM_OPERATION_TIMEOUT).await;
-            read.map_err(|error| ListError::NoQuorum(format!("{error}; nothing was changed")))?.lists.clone()
+            read.map_err(|error| ListError::NoQuorum(format!("{error}; nothing was changed")))?
+                .address_lists
+                .clone()
         }
         None => core.address_lists.active_lists(),
     };

@@ -115,7 +115,7 @@ async fn refresh_host(
         .unwrap_or_default();
     let addresses = merge_dns_answer(&known, &addresses, unix_ms());
     if addresses != known
-        && editor.submit_and_wait(ListChange::Resolved { list, host, addresses }).await.is_err()
+        && editor.submit_and_wait(ListChange::SetResolvedAddresses { list, host, addresses }).await.is_err()
     {
         return HOST_REFRESH_RETRY_DELAY;
     }

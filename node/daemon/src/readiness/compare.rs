@@ -26,7 +26,7 @@ pub(super) fn issues_relative_to_peers(
             };
             issues.extend(port_mismatch_issues(local_port, peer_port));
         }
-        let missing = other.routes.iter().filter(|route| !local.routes.contains(route));
+        let missing = other.default_routes.iter().filter(|route| !local.default_routes.contains(route));
         issues.extend(
             missing.map(|it| ReadinessIssue::NoRoute { prefix: it.prefix.clone(), zone: it.zone.clone() }),
         );
@@ -46,15 +46,15 @@ fn port_mismatch_issues(local_port: &PortReadiness, peer_port: &PortReadiness) -
             peer_zone: peer_port.zone.clone(),
         });
     }
-    if peer_port.up && !local_port.up {
-        issues.push(match local_port.not_forwarding {
+    if peer_port.carries_traffic && !local_port.carries_traffic {
+        issues.push(match local_port.is_up_but_not_forwarding {
             true => ReadinessIssue::NotForwarding { port: port() },
             false => ReadinessIssue::NoCarrier { port: port(), cause: local_port.down_cause },
         });
     }
     if let (Some(mtu), Some(peer_mtu)) = (local_port.mtu, peer_port.mtu)
         && mtu < peer_mtu
-        && local_port.up
+        && local_port.carries_traffic
     {
         issues.push(ReadinessIssue::SmallerMtu { port: port(), mtu, peer_mtu });
     }
@@ -122,8 +122,8 @@ mod tests {
         let port = |(port, zone, up): &(&str, &str, bool)| PortReadiness {
             port: (*port).to_owned(),
             zone: (*zone).to_owned(),
-            up: *up,
-            not_forwarding: false,
+            carries_traffic: *up,
+            is_up_but_not_forwarding: false,
             down_cause: PortDownCause::NoCarrier,
             mtu: Some(1500),
         };
@@ -133,7 +133,7 @@ mod tests {
         };
         NodeReadiness {
             ports: ports.iter().map(port).collect(),
-            routes: routes.iter().map(route).collect(),
+            default_routes: routes.iter().map(route).collect(),
             ..NodeReadiness::default()
         }
     }
@@ -155,7 +155,7 @@ mod tests {
         let swapped = node_readiness(&[("wan", "lan", true), ("lan", "wan", true)], &[("0.0.0.0/0", "lan")]);
         assert_eq!(issue_codes(&swapped, &healthy), ["other_zone", "other_zone", "no_route"]);
         let mut faulty = healthy.clone();
-        (faulty.ports[1].up, faulty.ports[1].not_forwarding) = (false, true);
+        (faulty.ports[1].carries_traffic, faulty.ports[1].is_up_but_not_forwarding) = (false, true);
         assert_eq!(issue_codes(&faulty, &healthy), ["not_forwarding"]);
         let mut small_mtu = healthy.clone();
         small_mtu.ports[0].mtu = Some(1400);

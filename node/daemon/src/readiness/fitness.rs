@@ -65,7 +65,7 @@ impl SelfCheckResult {
             (ForwardingFitness::CannotForward, self.cannot_forward_reason.clone()),
             (ForwardingFitness::NotReady, self.not_ready_reason.clone()),
             (
-                ForwardingFitness::Behind,
+                ForwardingFitness::SessionsOrPolicyStale,
                 self.out_of_sync_reason.clone().or_else(|| self.outdated_policy_reason.clone()),
             ),
             (ForwardingFitness::Drained, self.is_drained.then(|| "the node is drained".to_owned())),
@@ -99,7 +99,7 @@ mod tests {
         SelfCheckResult {
             cannot_forward_reason: reason(ForwardingFitness::CannotForward),
             not_ready_reason: reason(ForwardingFitness::NotReady),
-            out_of_sync_reason: reason(ForwardingFitness::Behind),
+            out_of_sync_reason: reason(ForwardingFitness::SessionsOrPolicyStale),
             outdated_policy_reason: None,
             is_drained: fitness == ForwardingFitness::Drained,
         }
@@ -112,7 +112,7 @@ mod tests {
         let all = [
             ForwardingFitness::Fit,
             ForwardingFitness::Drained,
-            ForwardingFitness::Behind,
+            ForwardingFitness::SessionsOrPolicyStale,
             ForwardingFitness::NotReady,
             ForwardingFitness::CannotForward,
         ];

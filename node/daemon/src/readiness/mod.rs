@@ -134,7 +134,12 @@ impl ReadinessChecker {
         let mut issues = Vec::new();
         for (index, port) in local.ports.iter().enumerate() {
             let rx_packets = dataplane_metrics.ports.get(&PortId(index as u8)).map_or(0, |it| it.rx_packets);
-            if self.quiet_port_detector.update_and_check_quiet(&port.port, port.up, rx_packets, now) {
+            if self.quiet_port_detector.update_and_check_quiet(
+                &port.port,
+                port.carries_traffic,
+                rx_packets,
+                now,
+            ) {
                 issues.push(ReadinessIssue::NoPacketsReceived { port: port.port.clone() });
             }
         }
@@ -155,7 +160,7 @@ async fn query_readiness(
 /// Returns the names of the readiness issues that an operator has accepted with `tidegate node accept`. An
 /// issue accepted on any node is accepted on all.
 fn operator_accepted_issue_names(node: &Node, others: &BTreeMap<u16, NodeReadiness>) -> Vec<String> {
-    let accepted_by_peers = others.values().flat_map(|other| other.accepted.iter().cloned());
+    let accepted_by_peers = others.values().flat_map(|other| other.accepted_differences.iter().cloned());
     node.accepted_peer_differences.names().into_iter().chain(accepted_by_peers).collect()
 }
 
@@ -164,8 +169,8 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
     let ports = node.port_list(&DataplaneMetrics::default()).ports.into_iter();
     let update = node.core.kernel_mirror.subscribe_updates().borrow().clone();
     let ports = ports.map(|port| PortReadiness {
-        up: port.carries_traffic(),
-        not_forwarding: port.not_forwarding,
+        carries_traffic: port.carries_traffic(),
+        is_up_but_not_forwarding: port.is_up_but_not_forwarding,
         down_cause: match port.state == PortState::Up {
             true => PortDownCause::Unknown,
             false => down_cause(PortId(port.id), &update.forwarding_state, &node.port_runtimes),
@@ -177,7 +182,7 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
     let groups = node.redundancy.readiness_issues().into_iter().map(|(id, issues)| (id.0, issues));
     NodeReadiness {
         ports: ports.collect(),
-        routes: default_routes(node),
+        default_routes: default_routes(node),
         policy_revision: node
             .core
             .membership
@@ -185,8 +190,8 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
             .enforced_revision
             .map(|(revision, _)| revision),
         issues: current_node_wide_issues(node),
-        groups: groups.collect(),
-        accepted: node.accepted_peer_differences.names(),
+        issues_by_group: groups.collect(),
+        accepted_differences: node.accepted_peer_differences.names(),
         fitness: self_check(node).forwarding_fitness_and_reason().0,
     }
 }
@@ -207,7 +212,7 @@ fn self_detected_issues(node: &Node) -> Vec<ReadinessIssue> {
     let mut issues = Vec::new();
     let Some(cluster) = node.core.membership.cluster() else { return issues };
     if matches!(*cluster.subscribe_membership_state().borrow(), MembershipState::StoreFailed { .. }) {
-        issues.push(ReadinessIssue::StoreFailed);
+        issues.push(ReadinessIssue::RaftStoreFailed);
     }
     let policy = node.core.policy.active_policy();
     let allocates_nat_ports = policy
@@ -220,10 +225,10 @@ fn self_detected_issues(node: &Node) -> Vec<ReadinessIssue> {
         issues.push(ReadinessIssue::NoNatPorts);
     }
     if node.gateway.has_startup_error() {
-        issues.push(ReadinessIssue::NoGateway);
+        issues.push(ReadinessIssue::VpnGatewayNotRunning);
     }
     if node.redundancy.watch_election().borrow().has_group_on_unreachable_node() {
-        issues.push(ReadinessIssue::NoSessions);
+        issues.push(ReadinessIssue::PeerSessionsMissing);
     }
     issues
 }
@@ -344,8 +349,8 @@ impl MissingRouteScanner {
         let names = node.core.policy.name_registry();
         let to_issue = |missing: &MissingRoute| ReadinessIssue::NoRouteToHosts {
             zone: names.zone_name(missing.zone).to_owned(),
-            sessions: missing.affected_sessions,
-            host: missing.example_host.to_string(),
+            affected_sessions: missing.affected_sessions,
+            example_host: missing.example_host.to_string(),
         };
         // Ignore the tunnel zone, because VPN clients are reached through whichever node serves their tunnel.
         all.iter().filter(|missing| names.zone_name(missing.zone) != TUNNEL_ZONE).map(to_issue).collect()

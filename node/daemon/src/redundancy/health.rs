@@ -96,7 +96,7 @@ impl HealthInputs<'_> {
                 None => Some(ReadinessIssue::NoPort { port: name.to_string() }),
             },
             HealthMonitor::Neighbour(address) => (!self.is_neighbour_resolved(*address))
-                .then(|| ReadinessIssue::NoNeighbour { address: address.to_string() }),
+                .then(|| ReadinessIssue::MonitoredNeighbourUnreachable { address: address.to_string() }),
             HealthMonitor::Route(prefix) => {
                 let is_usable = |route: &Route| {
                     matches!(route, Route::Via(hops) if hops.iter().any(|hop| {

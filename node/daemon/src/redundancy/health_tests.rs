@@ -17,7 +17,7 @@ advertise = true
 "#;
 
 fn policy_groups() -> Vec<RedundancyGroup> {
-    check(POLICY, "p").file.unwrap().groups
+    check(POLICY, "p").parsed_policy.unwrap().groups
 }
 
 fn port_config(name: &str) -> PortConfig {

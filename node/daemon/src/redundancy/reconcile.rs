@@ -158,7 +158,7 @@ fn less_ready_peers(local: &LocalGroupState, comparison: &ReadinessComparison) -
         let local_issues =
             local.all_readiness_issues_by_group.get(&inputs.group).map_or(&[][..], Vec::as_slice);
         for (node, readiness) in &comparison.readiness_by_node {
-            let peer_issues = readiness.groups.get(&inputs.group.0).map_or(&[][..], Vec::as_slice);
+            let peer_issues = readiness.issues_by_group.get(&inputs.group.0).map_or(&[][..], Vec::as_slice);
             if !new_issues_after_switchover(peer_issues, local_issues).is_empty() {
                 candidates.push((inputs.group, *node));
             }

@@ -34,9 +34,9 @@ pub(crate) fn group_list(
             id: group.id.0,
             addresses: group_addresses(group),
             active_node: active_node.map(name),
-            claim: claim.sequence_number,
-            cause: active_node.map(|_| claim.reason.name().to_owned()),
-            manual: claim.is_manual_switchover,
+            active_node_generation: claim.sequence_number,
+            takeover_cause: active_node.map(|_| claim.reason.name().to_owned()),
+            has_manual_override: claim.is_manual_switchover,
             split_brain_possible: election.quorum_decision == QuorumDecision::PossibleSplitBrain
                 || election.is_active_without_quorum(),
             nodes: report_group_nodes(core, group, &local, &comparison, &election, view),
@@ -47,7 +47,7 @@ pub(crate) fn group_list(
 
 fn group_addresses(group: &RedundancyGroup) -> Vec<api::GroupAddress> {
     let address = |(port, address): &(std::sync::Arc<str>, std::net::IpAddr)| api::GroupAddress {
-        port: port.to_string(),
+        interface: port.to_string(),
         address: address.to_string(),
     };
     group.virtual_addresses.iter().map(address).collect()
@@ -77,7 +77,7 @@ fn report_group_nodes(
                 let reported = comparison
                     .readiness_by_node
                     .get(&id)
-                    .and_then(|reported| reported.groups.get(&group.id.0));
+                    .and_then(|reported| reported.issues_by_group.get(&group.id.0));
                 (
                     penalty,
                     peer_readiness_issues(penalty.unwrap_or_default(), reported.map_or(&[], Vec::as_slice)),
@@ -109,7 +109,7 @@ fn peer_readiness_issues(penalty: u8, reported: &[ReadinessIssue]) -> Vec<Readin
         penalty::MINOR_ISSUE => vec![ReadinessIssue::MonitorHoldDown],
         penalty::POLICY_OUTDATED => vec![ReadinessIssue::OldPolicy],
         penalty::DRAINED => vec![ReadinessIssue::Drained],
-        penalty::UNABLE_TO_SERVE => vec![ReadinessIssue::CannotServe],
+        penalty::UNABLE_TO_SERVE => vec![ReadinessIssue::CannotServeVirtualAddresses],
         other => vec![ReadinessIssue::MonitorsFailing { count: other - 1 }],
     }
 }

@@ -48,21 +48,27 @@ impl NodeReplicationState {
             node_id: coordinator.local_incarnation.node,
             incarnation: coordinator.local_incarnation.incarnation,
             in_sync: coordinator.in_sync,
-            waiting: coordinator.sync_wait_reason.map(|w| w.name().to_owned()),
-            missing: coordinator
+            out_of_sync_cause: coordinator.sync_wait_reason.map(|w| w.name().to_owned()),
+            awaited_peers: coordinator
                 .peers_with_incoming_resync_pending
                 .iter()
                 .map(|n| node_name(&names, *n))
                 .collect(),
             is_table_full: coordinator.is_table_full,
-            pauses: coordinator.stall_count,
-            workers_held: shards.iter().filter(|s| s.ageing_suspended).count() as u16,
+            stall_count: coordinator.stall_count,
+            workers_with_ageing_suspended: shards.iter().filter(|s| s.ageing_suspended).count() as u16,
             awaiting_idle_query: shards.iter().map(|s| s.pending_idle_queries).sum(),
-            parked_packets: engines().map(|e| u64::from(e.packets_awaiting_session_and_ack.0)).sum(),
-            held_packets: engines().map(|e| u64::from(e.packets_awaiting_session_and_ack.1)).sum(),
-            waited_packets: sum_by_name(engines().flat_map(|e| e.counters.queued_packets.names_and_values())),
-            detection_ms: view.failure_detection_ms,
-            view: nodes_in_cluster_view(&view, &names),
+            packets_awaiting_session: engines()
+                .map(|e| u64::from(e.packets_awaiting_session_and_ack.0))
+                .sum(),
+            packets_awaiting_setup_ack: engines()
+                .map(|e| u64::from(e.packets_awaiting_session_and_ack.1))
+                .sum(),
+            waited_packets_by_outcome: sum_by_name(
+                engines().flat_map(|e| e.counters.queued_packets.names_and_values()),
+            ),
+            failure_detection_ms: view.failure_detection_ms,
+            membership_view: nodes_in_cluster_view(&view, &names),
             peers: coordinator.peers.iter().map(|p| self.peer_status(p, &shards, &names)).collect(),
             counters: sum_by_name(engines().flat_map(|e| e.counters.replication.fields())),
             unanswered_workers: metrics.stalled_workers.clone(),
@@ -83,8 +89,8 @@ impl NodeReplicationState {
         let witnessed: Vec<GroupRoles> = lock(&self.witnessed_group_roles).clone();
         let summary = |roles: &GroupRoles| GroupSummary {
             id: roles.group_id.0,
-            active: roles.active_node_id.map(|node| node_name(names, node)),
-            standby: roles.standby_node_id.map(|node| node_name(names, node)),
+            active_node: roles.active_node_id.map(|node| node_name(names, node)),
+            standby_node: roles.standby_node_id.map(|node| node_name(names, node)),
         };
         witnessed.iter().map(summary).collect()
     }
@@ -102,11 +108,11 @@ impl NodeReplicationState {
             alive: report.alive,
             in_sync: report.in_sync,
             incarnation: report.incarnation,
-            heartbeat: heartbeat_state_name(report.heartbeat_state).to_owned(),
-            indirect: report.is_only_indirectly_reachable,
+            heartbeat_state: heartbeat_state_name(report.heartbeat_state).to_owned(),
+            is_seen_only_indirectly: report.is_only_indirectly_reachable,
             last_heartbeat_age_ms: report.last_heartbeat_age_ms,
             is_table_full: report.is_table_full,
-            caught_up: report.resync_complete,
+            all_sessions_received: report.resync_complete,
             ..SyncPeer::default()
         };
         let peer_index = lock(&self.node_by_peer_index).iter().position(|n| *n == report.node);
@@ -119,14 +125,14 @@ impl NodeReplicationState {
             transport_health.and_then(|e| e.peers.into_iter().find(|p| p.node == report.node))
         {
             (peer.bytes_sent, peer.bytes_received) = (link_health.bytes_sent, link_health.bytes_received);
-            (peer.rtt_us, peer.problem) = (link_health.rtt_us, link_health.last_error);
+            (peer.rtt_us, peer.unreachable_reason) = (link_health.rtt_us, link_health.last_error);
             peer.address = link_health.address.map(|a| a.to_string());
         }
         if let Some(counters) = lock(&self.peer_counters_by_node).get(&report.node) {
             let rejections =
                 RejectReason::ALL.iter().zip(counters.rejected_by_reason).filter(|(_, n)| *n > 0);
             rejections.for_each(|(reason, n)| {
-                *peer.refused_by_reason.entry(reason.name().to_owned()).or_default() += n
+                *peer.rejected_records_by_reason.entry(reason.name().to_owned()).or_default() += n
             });
         }
         peer
@@ -134,7 +140,7 @@ impl NodeReplicationState {
 }
 
 fn add_shard_status(sum: &mut SyncPeer, part: &PeerReplicationStatus) {
-    sum.lag_entries += part.unsent_change_log_entries;
+    sum.unsent_session_updates += part.unsent_change_log_entries;
     sum.pending_bytes += part.pending_bytes;
     sum.pending_batches += part.batches_unacked;
     let (s, r) = (&part.sent, &part.received);
@@ -162,7 +168,7 @@ fn add_shard_status(sum: &mut SyncPeer, part: &PeerReplicationStatus) {
         *count = (*count).max(n);
     }
     for (reason, n) in &part.rejected_records_by_reason {
-        *sum.refused_by_reason.entry((*reason).to_owned()).or_default() += n;
+        *sum.rejected_records_by_reason.entry((*reason).to_owned()).or_default() += n;
     }
     if let Some((_, _, sessions)) = part.outgoing_resync_progress {
         *sum.resync_sent_sessions.get_or_insert(0) += sessions;
@@ -183,8 +189,8 @@ fn heartbeat_state_name(state: PeerHeartbeatState) -> &'static str {
 fn basic_sync_status(c: &CoordinatorStatus, names: &BTreeMap<u16, String>) -> SyncStatus {
     SyncStatus {
         in_sync: c.in_sync,
-        waiting: c.sync_wait_reason.map(|w| w.name().to_owned()),
-        missing: c.peers_with_incoming_resync_pending.iter().map(|n| node_name(names, *n)).collect(),
+        out_of_sync_cause: c.sync_wait_reason.map(|w| w.name().to_owned()),
+        awaited_peers: c.peers_with_incoming_resync_pending.iter().map(|n| node_name(names, *n)).collect(),
         is_table_full: c.is_table_full,
         ..SyncStatus::default()
     }

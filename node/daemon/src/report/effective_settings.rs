@@ -17,7 +17,7 @@ pub(crate) fn effective_settings(file: &PolicyFile) -> Vec<Setting> {
     let mut add = |section: &str, key: &str, value: String| {
         let in_file = file_toml.get(section).and_then(|s| s.get(key)).is_some();
         let from = if in_file { "file" } else { "default" };
-        entries.push(Setting { key: format!("{section}.{key}"), value, from: from.to_owned() });
+        entries.push(Setting { key: format!("{section}.{key}"), value, value_origin: from.to_owned() });
     };
     // Destructure exhaustively, so that a new setting cannot be forgotten.
     let Timeouts { tcp_s, udp_s, icmp_s, icmp_reply_s, sctp_s, other_s } = file.timeouts;
@@ -88,13 +88,13 @@ pub(crate) fn effective_settings(file: &PolicyFile) -> Vec<Setting> {
         entries.push(Setting {
             key: format!("session_ttl.port {}", entry.id),
             value,
-            from: "file".to_owned(),
+            value_origin: "file".to_owned(),
         });
     }
     for zone in &file.zones {
         let from = if zone.permitted_host_services.is_some() { "file" } else { "default" };
         let key = format!("zone {}.services", zone.name);
-        entries.push(Setting { key, value: describe_services(file, zone), from: from.to_owned() });
+        entries.push(Setting { key, value: describe_services(file, zone), value_origin: from.to_owned() });
     }
     entries.extend(file.gateway.iter().flat_map(|gateway| self::gateway_settings(gateway, &file_toml)));
     entries.extend(file.wireguard.iter().flat_map(|it| wireguard_settings(it, file_toml.get("wireguard"))));
@@ -135,7 +135,7 @@ fn gateway_settings(settings: &GatewaySettings, file_toml: &toml::Table) -> Vec<
     let mut entries = Vec::new();
     let mut add = |table: Option<&toml::Value>, name: &str, key: &str, value: String| {
         let from = if table.is_some_and(|table| table.get(key).is_some()) { "file" } else { "default" };
-        entries.push(Setting { key: format!("{name}.{key}"), value, from: from.to_owned() });
+        entries.push(Setting { key: format!("{name}.{key}"), value, value_origin: from.to_owned() });
     };
     let table = file_toml.get("gateway");
     add(table, "gateway", "group", redundancy_group.0.to_string());
@@ -150,13 +150,17 @@ fn gateway_settings(settings: &GatewaySettings, file_toml: &toml::Table) -> Vec<
         }
     }
     let value = users.len().to_string();
-    entries.push(Setting { key: "user (number)".to_owned(), value, from: "file".to_owned() });
+    entries.push(Setting { key: "user (number)".to_owned(), value, value_origin: "file".to_owned() });
     for server in radius {
         let group = server.default_auth_group_index.and_then(|group| auth_groups.get(usize::from(group)));
         let group = group.map_or("from the server's reply", |group| &group.name);
         let value =
             format!("{} attempts with a timeout of {} s; group: {group}", server.tries, server.timeout_s);
-        entries.push(Setting { key: format!("radius {}", server.address), value, from: "file".to_owned() });
+        entries.push(Setting {
+            key: format!("radius {}", server.address),
+            value,
+            value_origin: "file".to_owned(),
+        });
     }
     entries
 }
@@ -188,7 +192,7 @@ fn wireguard_settings(settings: &WireGuardSettings, table: Option<&toml::Value>)
     ];
     let setting = |(key, value): (&str, String)| {
         let from = if table.is_some_and(|table| table.get(key).is_some()) { "file" } else { "default" };
-        Setting { key: format!("wireguard.{key}"), value, from: from.to_owned() }
+        Setting { key: format!("wireguard.{key}"), value, value_origin: from.to_owned() }
     };
     values.map(setting).into()
 }
@@ -312,9 +316,10 @@ mod tests {
         let text = "[tcp]\ninitial_timeout = 20\n[mss]\nall_tcp = 1400\n[timeouts]\nudp = 30\n\
                     [replication]\nsetup_ack = \"one\"\npark_ms = 40\n";
         let report = tidegate_policy::check(text, "p");
-        let file = report.file.unwrap_or_else(|| panic!("{:?}", report.errors));
+        let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
         let all = super::effective_settings(&file);
-        let find = |key: &str| all.iter().find(|s| s.key == key).map(|s| (s.value.clone(), s.from.clone()));
+        let find =
+            |key: &str| all.iter().find(|s| s.key == key).map(|s| (s.value.clone(), s.value_origin.clone()));
         assert_eq!(find("tcp.initial_timeout"), Some(("20 s".into(), "file".into())));
         assert_eq!(find("timeouts.udp"), Some(("30 s".into(), "file".into())));
         assert_eq!(find("timeouts.tcp"), Some(("1800 s".into(), "default".into())));

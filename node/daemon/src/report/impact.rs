@@ -95,14 +95,14 @@ fn member_loss_impact(
     let moves = targets.iter().map(|(group, target)| AddressMove {
         group: group.id,
         addresses: group.addresses.iter().map(|it| it.address.clone()).collect(),
-        to: target.map(|target| target.node.clone()),
+        to_node: target.map(|target| target.node.clone()),
     });
     MemberImpact {
         node: lost_member.node.clone(),
         node_id: lost_member.node_id,
         problems,
         keeps_quorum: votes_left * 2 > votes,
-        moves: moves.collect(),
+        address_moves: moves.collect(),
         sessions: None,
     }
 }
@@ -111,8 +111,8 @@ fn member_loss_impact(
 pub(crate) fn group_summaries(groups: &GroupList) -> Vec<GroupSummary> {
     let summary = |group: &GroupDetails| GroupSummary {
         id: group.id,
-        active: group.active_node.clone(),
-        standby: failover_target(group).map(|target| target.node.clone()),
+        active_node: group.active_node.clone(),
+        standby_node: failover_target(group).map(|target| target.node.clone()),
     };
     groups.groups.iter().map(summary).collect()
 }
@@ -153,7 +153,7 @@ pub(crate) fn redundancy_status(members: &[MemberImpact]) -> RedundancyStatus {
         .iter()
         .flat_map(|it| it.problems.iter().map(|problem| format!("if {} failed, {problem}", it.node)))
         .collect();
-    RedundancyStatus { ok: problems.is_empty(), problems }
+    RedundancyStatus { is_redundant: problems.is_empty(), problems }
 }
 
 #[cfg(test)]
@@ -169,14 +169,14 @@ mod tests {
             role: role.into(),
             is_voter: true,
             is_leader: false,
-            this_node: false,
+            is_this_node: false,
             connected,
-            problem: None,
-            addresses: Vec::new(),
-            address: None,
+            disconnected_reason: None,
+            advertised_addresses: Vec::new(),
+            connected_address: None,
             rtt_ms: None,
             version: None,
-            format: None,
+            max_data_format_version: None,
             enforced_revision: None,
             enforced_sha256: None,
             certificate_expires_at: None,
@@ -188,25 +188,25 @@ mod tests {
         ClusterStatus {
             cluster: String::new(),
             cluster_id: String::new(),
-            generation: 1,
+            recovery_generation: 1,
             node_id: 1,
             node: "a".to_owned(),
             role: MemberRole::Node,
             membership: MembershipStatus::Member,
             membership_note: None,
             raft_role: "leader".to_owned(),
-            term: 1,
+            raft_term: 1,
             leader_id: None,
             leader: None,
-            quorum: true,
-            changes_refused: None,
+            has_quorum: true,
+            change_refusal_reason: None,
             commit_index: 0,
             applied_index: 0,
             certificate_expires_at: String::new(),
             certificate_remaining_s: 0,
             certificate_renewal_error: None,
             policy: ClusterPolicyStatus::default(),
-            format: 0,
+            data_format_version: 0,
             members,
         }
     }
@@ -220,7 +220,7 @@ mod tests {
             problems: Vec::new(),
             readiness_issues: Vec::new(),
         };
-        let address = GroupAddress { port: "inside".to_owned(), address: "10.0.2.1".to_owned() };
+        let address = GroupAddress { interface: "inside".to_owned(), address: "10.0.2.1".to_owned() };
         let group = GroupDetails {
             id: 1,
             addresses: vec![address],
@@ -250,9 +250,12 @@ mod tests {
             &group_list("standby", true),
             &cluster_readiness(&[1, 2]),
         );
-        assert!(redundancy_status(&impacts).ok && impacts.iter().all(|it| it.keeps_quorum), "{impacts:?}");
-        assert_eq!(impacts[0].moves[0].to.as_deref(), Some("b"));
-        assert!(impacts[1].moves.is_empty());
+        assert!(
+            redundancy_status(&impacts).is_redundant && impacts.iter().all(|it| it.keeps_quorum),
+            "{impacts:?}"
+        );
+        assert_eq!(impacts[0].address_moves[0].to_node.as_deref(), Some("b"));
+        assert!(impacts[1].address_moves.is_empty());
 
         let drained = redundancy_status(&member_loss_impacts(
             &cluster_status(healthy_members()),
@@ -287,7 +290,10 @@ mod tests {
             &group_list("standby", true),
             &cluster_readiness(&[1, 2]),
         );
-        assert!(redundancy_status(&impacts).ok && impacts.iter().all(|it| !it.keeps_quorum), "{impacts:?}");
+        assert!(
+            redundancy_status(&impacts).is_redundant && impacts.iter().all(|it| !it.keeps_quorum),
+            "{impacts:?}"
+        );
         let mut alone = healthy_members();
         alone[1].connected = false;
         let alone = redundancy_status(&member_loss_impacts(
@@ -302,8 +308,8 @@ mod tests {
     fn summary_names_active_node_and_standby() {
         let summary = |standby: Option<&str>| GroupSummary {
             id: 1,
-            active: Some("a".to_owned()),
-            standby: standby.map(str::to_owned),
+            active_node: Some("a".to_owned()),
+            standby_node: standby.map(str::to_owned),
         };
         assert_eq!(group_summaries(&group_list("standby", true)), [summary(Some("b"))]);
         assert_eq!(group_summaries(&group_list("unfit", true)), [summary(None)]);

@@ -92,9 +92,9 @@ fn set_metric(name: &'static str, labels: &[(&'static str, &str)], value: f64) {
 fn set_node_metrics(node: &Node, status: &tidegate_api::Status) {
     set_metric("info", &[("version", status.version.as_str()), ("node", status.node.as_str())], 1.0);
     set_metric("uptime_seconds", &[], status.uptime_s);
-    set_metric("degraded", &[], status.degraded.len() as f64);
-    if let Some(failover) = &status.failover {
-        set_metric("failover_ready", &[], f64::from(u8::from(failover.ok)));
+    set_metric("degraded", &[], status.degraded_reasons.len() as f64);
+    if let Some(failover) = &status.redundancy {
+        set_metric("failover_ready", &[], f64::from(u8::from(failover.is_redundant)));
     }
     set_metric("policy_revision", &[], f64::from(status.policy_revision.unwrap_or(0)));
     set_metric("watch_events_left_out_total", &[], node.session_watchers.events_dropped() as f64);
@@ -147,10 +147,10 @@ fn set_cluster_metrics(node: &Node, status: &tidegate_api::Status) {
     let as_gauge = |b: bool| f64::from(u8::from(b));
     let health = cluster.health();
     set_metric("cluster_member", &[], as_gauge(cluster_status.membership == MembershipStatus::Member));
-    set_metric("cluster_generation", &[], f64::from(cluster_status.generation));
+    set_metric("cluster_generation", &[], f64::from(cluster_status.recovery_generation));
     set_metric("cluster_members", &[], cluster_status.members.len() as f64);
     set_metric("cluster_voters", &[], cluster_status.members.iter().filter(|m| m.is_voter).count() as f64);
-    set_metric("cluster_quorum", &[], as_gauge(cluster_status.quorum));
+    set_metric("cluster_quorum", &[], as_gauge(cluster_status.has_quorum));
     for peer in &health.peers {
         let labels = [("peer", peer.name.as_str())];
         set_metric("cluster_peer_connected", &labels, as_gauge(peer.outbound_connected));
@@ -161,7 +161,11 @@ fn set_cluster_metrics(node: &Node, status: &tidegate_api::Status) {
     let policy = &cluster_status.policy;
     set_metric("cluster_policy_agreed_revision", &[], f64::from(policy.agreed_revision.unwrap_or(0)));
     set_metric("cluster_policy_enforced_revision", &[], f64::from(policy.enforced_revision.unwrap_or(0)));
-    set_metric("cluster_policy_pending_seconds", &[], policy.pending.as_ref().map_or(0.0, |p| p.remaining_s));
+    set_metric(
+        "cluster_policy_pending_seconds",
+        &[],
+        policy.pending.as_ref().map_or(0.0, |p| p.confirm_remaining_s),
+    );
     let counters = &health.counters;
     for (name, value) in [
         ("cluster_handshakes_refused_total", counters.handshakes_refused),
@@ -169,7 +173,7 @@ fn set_cluster_metrics(node: &Node, status: &tidegate_api::Status) {
         ("cluster_joins_refused_total", counters.joins_refused),
         ("cluster_messages_refused_total", counters.messages_refused),
         ("cluster_messages_dropped_total", counters.messages_dropped),
-        ("raft_term", cluster_status.term),
+        ("raft_term", cluster_status.raft_term),
         ("raft_commit_index", cluster_status.commit_index),
         ("raft_applied_index", cluster_status.applied_index),
         ("raft_proposals_total", counters.proposals_submitted),
@@ -206,25 +210,29 @@ fn set_group_metrics(node: &Node) {
 fn set_gateway_metrics(node: &Node) {
     let Some(status) = node.gateway.status(&node.core, &node.redundancy) else { return };
     set_metric("gateway_serves", &[], f64::from(u8::from(status.is_serving)));
-    if let Some(expires_unix_s) = status.certificate_until_unix_s {
+    if let Some(expires_unix_s) = status.certificate_expiry_unix_s {
         set_metric("gateway_certificate_expiry_timestamp_seconds", &[], expires_unix_s as f64);
     }
     for revocation in &status.revocation {
-        let expires_unix_s = revocation.until_unix_s.unwrap_or(0) as f64;
-        set_metric("gateway_crl_expiry_timestamp_seconds", &[("group", &revocation.group)], expires_unix_s);
+        let expires_unix_s = revocation.earliest_crl_expiry_unix_s.unwrap_or(0) as f64;
+        set_metric(
+            "gateway_crl_expiry_timestamp_seconds",
+            &[("group", &revocation.auth_group)],
+            expires_unix_s,
+        );
     }
     for (state, usage) in node.gateway.client_counts_by_state() {
         set_metric("gateway_tunnels", &[("state", state)], usage.current as f64);
-        set_metric("gateway_tunnels_total", &[("state", state)], usage.total as f64);
+        set_metric("gateway_tunnels_total", &[("state", state)], usage.cumulative as f64);
     }
     if let Some(it) = &status.wireguard {
         set_metric("wireguard_peers", &[], it.peers as f64);
-        set_metric("wireguard_peers_connected", &[], it.connected as f64);
+        set_metric("wireguard_peers_connected", &[], it.connected_peers as f64);
         let counts = [
             ("call", it.initiations_sent),
             ("call_answered", it.initiations_answered),
-            ("response", it.responses),
-            ("cookie", it.cookies),
+            ("response", it.handshake_responses_sent),
+            ("cookie", it.cookie_replies_sent),
         ];
         for (kind, count) in counts {
             set_metric("wireguard_handshakes_total", &[("kind", kind)], count as f64);
@@ -236,7 +244,7 @@ fn set_gateway_metrics(node: &Node) {
     }
     for (name, reasons) in [
         ("gateway_tokens_refused_total", &status.tokens_refused),
-        ("gateway_dropped_packets_total", &status.dropped),
+        ("gateway_dropped_packets_total", &status.dropped_packets),
     ] {
         for it in reasons {
             set_metric(name, &[("reason", it.reason.as_str())], it.count as f64);
@@ -253,14 +261,18 @@ fn set_gateway_metrics(node: &Node) {
 fn set_sync_metrics(status: &tidegate_api::SyncStatus) {
     let as_gauge = |b: bool| f64::from(u8::from(b));
     set_metric("sync_in_sync", &[], as_gauge(status.in_sync));
-    let in_sync = status.view.iter().filter(|n| n.in_sync).count();
+    let in_sync = status.membership_view.iter().filter(|n| n.in_sync).count();
     set_metric("sync_view_nodes", &[("state", "in_sync")], in_sync as f64);
-    set_metric("sync_view_nodes", &[("state", "not_in_sync")], (status.view.len() - in_sync) as f64);
-    set_metric("sync_detection_seconds", &[], f64::from(status.detection_ms) / 1e3);
-    set_metric("sync_pauses_total", &[], status.pauses as f64);
+    set_metric(
+        "sync_view_nodes",
+        &[("state", "not_in_sync")],
+        (status.membership_view.len() - in_sync) as f64,
+    );
+    set_metric("sync_detection_seconds", &[], f64::from(status.failure_detection_ms) / 1e3);
+    set_metric("sync_pauses_total", &[], status.stall_count as f64);
     set_metric("sync_asking_sessions", &[], status.awaiting_idle_query as f64);
-    set_metric("sync_parked_packets", &[], status.parked_packets as f64);
-    set_metric("sync_held_packets", &[], status.held_packets as f64);
+    set_metric("sync_parked_packets", &[], status.packets_awaiting_session as f64);
+    set_metric("sync_held_packets", &[], status.packets_awaiting_setup_ack as f64);
     for (event, count) in &status.counters {
         set_metric("sync_engine_total", &[("what", event)], *count as f64);
     }
@@ -270,7 +282,7 @@ fn set_sync_metrics(status: &tidegate_api::SyncStatus) {
             ("sync_peer_connected", as_gauge(peer_status.connected)),
             ("sync_peer_alive", as_gauge(peer_status.alive)),
             ("sync_peer_in_sync", as_gauge(peer_status.in_sync)),
-            ("sync_peer_lag_changes", peer_status.lag_entries as f64),
+            ("sync_peer_lag_changes", peer_status.unsent_session_updates as f64),
             ("sync_peer_pending_bytes", peer_status.pending_bytes as f64),
             ("sync_peer_sent_bytes_total", peer_status.bytes_sent as f64),
             ("sync_peer_received_bytes_total", peer_status.bytes_received as f64),
@@ -280,7 +292,7 @@ fn set_sync_metrics(status: &tidegate_api::SyncStatus) {
         for (name, label, counts) in [
             ("sync_peer_records_sent_total", "kind", &peer_status.records_sent),
             ("sync_peer_records_received_total", "result", &peer_status.records_received),
-            ("sync_peer_records_refused_total", "reason", &peer_status.refused_by_reason),
+            ("sync_peer_records_refused_total", "reason", &peer_status.rejected_records_by_reason),
             ("sync_peer_resyncs_total", "reason", &peer_status.resyncs_by_reason),
         ] {
             for (value, count) in counts {
@@ -396,7 +408,7 @@ fn set_port_metrics(port_list: &PortList) {
     for port in &port_list.ports {
         let labels = [("port", port.name.as_str())];
         set_metric("port_up", &labels, f64::from(u8::from(port.carries_traffic())));
-        set_metric("port_opened_total", &labels, port.opened as f64);
+        set_metric("port_opened_total", &labels, port.times_opened as f64);
         set_metric("port_receive_packets_total", &labels, port.rx_packets as f64);
         set_metric("port_receive_bytes_total", &labels, port.rx_bytes as f64);
         set_metric("port_transmit_packets_total", &labels, port.tx_packets as f64);

@@ -54,10 +54,10 @@ impl Node {
                 name: config.name.clone(),
                 id: id.0,
                 zone: config.zone.clone(),
-                select: config.selector.to_string(),
+                interface_selector: config.selector.to_string(),
                 interface: link.map(|l| l.name.clone()),
                 ifindex: link.map(|l| l.ifindex),
-                not_forwarding: port_state == PortState::Up && runtime.is_not_forwarding,
+                is_up_but_not_forwarding: port_state == PortState::Up && runtime.is_not_forwarding,
                 xdp_mode: runtime.xdp_and_socket_modes.map(|(mode, _)| match mode {
                     XdpMode::Driver => api::XdpMode::Native,
                     XdpMode::Generic => api::XdpMode::Generic,
@@ -69,15 +69,15 @@ impl Node {
                 state: port_state,
                 problem,
                 note: runtime.operator_notice.clone(),
-                fastpath: is_open && runtime.no_fastpath_reason.is_none(),
+                is_fastpath_available: is_open && runtime.no_fastpath_reason.is_none(),
                 no_fastpath_reason: runtime.no_fastpath_reason.clone(),
                 mac: link.and_then(|l| l.mac).map(|m| m.to_string()),
                 mtu: link.map(|l| l.mtu),
                 addresses: state
                     .map_or(Vec::new(), |s| s.addresses.iter().map(ToString::to_string).collect()),
                 queues: runtime.queue_count,
-                partial_checksums: state.is_some_and(|s| s.allows_partial_checksums),
-                opened: counters.times_opened,
+                may_receive_partial_checksums: state.is_some_and(|s| s.allows_partial_checksums),
+                times_opened: counters.times_opened,
                 rx_packets: counters.rx_packets,
                 rx_bytes: counters.rx_bytes,
                 tx_packets: counters.tx_packets,
@@ -150,7 +150,7 @@ impl Node {
             policy_sha256: policy.as_ref().map(|p| display::to_hex(&p.sha256)),
             cluster,
             sync,
-            failover,
+            redundancy: failover,
             groups,
             ports_up: ports.ports.iter().filter(|p| p.carries_traffic()).count() as u32,
             ports_configured: ports.ports.len() as u32,
@@ -160,7 +160,7 @@ impl Node {
             ageing: self.ageing.status(),
             fragments: fragment_cache_usage(metrics),
             fastpath: fastpath_usage(metrics, &ports),
-            degraded,
+            degraded_reasons: degraded,
             notes,
             guards,
             routes,
@@ -256,7 +256,7 @@ impl Node {
             )
         });
         port_notes
-            .chain(routes.notes.iter().cloned())
+            .chain(routes.unsupported_route_notes.iter().cloned())
             .chain(portless_zone_notes)
             .chain(open_zone_notes)
             .chain(self.zone_services_status.other_firewall_warning())
@@ -396,7 +396,7 @@ impl Node {
                 ReadinessIssue::NoCarrier { .. }
                     | ReadinessIssue::NotForwarding { .. }
                     | ReadinessIssue::NoPacketsReceived { .. }
-                    | ReadinessIssue::StoreFailed
+                    | ReadinessIssue::RaftStoreFailed
             )
         });
         let describe = |issue: &ReadinessIssue| match issue.accept_command_argument() {
@@ -423,7 +423,7 @@ impl Node {
             routes: update.forwarding_state.routes.route_count() as u64,
             neighbours: update.forwarding_state.neighbour_macs.len() as u64,
             resyncs: status.full_resync_count,
-            notes: update.forwarding_state.routes.unusable_route_and_rule_notes.clone(),
+            unsupported_route_notes: update.forwarding_state.routes.unusable_route_and_rule_notes.clone(),
             error: status.error,
         }
     }
@@ -497,7 +497,7 @@ fn fragment_cache_usage(metrics: &MetricsSnapshot) -> api::FragmentCacheUsage {
 
 fn fastpath_usage(metrics: &MetricsSnapshot, ports: &api::PortList) -> api::FastPathUsage {
     let (fastpath_ports, excluded_ports): (Vec<_>, Vec<_>) =
-        ports.ports.iter().partition(|port| port.fastpath);
+        ports.ports.iter().partition(|port| port.is_fastpath_available);
     api::FastPathUsage {
         sessions: metrics
             .engine_metrics_by_worker()

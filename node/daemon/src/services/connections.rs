@@ -34,7 +34,12 @@ pub(crate) fn connections_via_firewall_interfaces(core: &NodeCore) -> Vec<LocalC
     let metrics = core.config.metrics_listen.map(|address| address.port());
     let connections = sockets.iter().filter_map(|socket| {
         let (zone, port) = (ingress_port(socket)?.zone.clone(), socket.local.port());
-        Some(LocalConnection { zone, source: socket.remote.ip(), port, is_metrics: metrics == Some(port) })
+        Some(LocalConnection {
+            source_zone: zone,
+            source: socket.remote.ip(),
+            local_port: port,
+            is_to_metrics_endpoint: metrics == Some(port),
+        })
     });
     connections.take(REPORTED_CONNECTIONS_PER_NODE_MAX).collect()
 }
@@ -56,8 +61,9 @@ pub(crate) fn newly_refused_connections<'a>(
 
 /// Formats up to five of the connections for the operator.
 pub(crate) fn describe_connections(node: &str, connections: &[&LocalConnection]) -> String {
-    let describe =
-        |c: &&LocalConnection| format!("{} to port {} of {node} (zone {})", c.source, c.port, c.zone);
+    let describe = |c: &&LocalConnection| {
+        format!("{} to port {} of {node} (zone {})", c.source, c.local_port, c.source_zone)
+    };
     let descriptions: BTreeSet<String> = connections.iter().map(describe).collect();
     descriptions.into_iter().take(5).collect::<Vec<_>>().join(", ")
 }

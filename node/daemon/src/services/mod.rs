@@ -333,7 +333,7 @@ fn collect_table_inputs(core: &NodeCore) -> NftTableInputs {
         blocked_prefixes: core
             .address_lists
             .active_lists()
-            .blocks
+            .blocked_prefixes
             .values()
             .map(|block| block.prefix)
             .collect(),

@@ -214,7 +214,7 @@ mod tests {
              application = [\"any\"]\naction = \"permit\"\n"
         );
         let report = tidegate_policy::check(&policy, "p");
-        let file = report.file.unwrap_or_else(|| panic!("{:?}", report.errors));
+        let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
         let port = |interface: &str, zone: &str| (interface.to_owned(), zone.to_owned());
         let inputs = NftTableInputs {
             zone_by_interface: [port("eth0", "wan"), port("eth1.5", "lan")].into(),

@@ -56,7 +56,7 @@ impl RuleUsageStore {
                 let read_stats = |id: &tidegate_dataplane::names::RuleId| RuleHitStats {
                     since_unix_s: 0,
                     hits: engine.forwarder.rule_hits(Some(*id)),
-                    last_unix_s: engine
+                    last_hit_unix_s: engine
                         .forwarder
                         .last_rule_hit_at(*id)
                         .map(|at| now_s - (now.ms_since(at) / 1_000).min(now_s)),
@@ -133,23 +133,23 @@ mod tests {
         // to cover a month.
         let directory = crate::fake::create_temp_dir("rule-use");
         let store = RuleUsageStore::open(directory.path());
-        let a = RuleHitStats { since_unix_s: 100, hits: 3, last_unix_s: Some(150) };
+        let a = RuleHitStats { since_unix_s: 100, hits: 3, last_hit_unix_s: Some(150) };
         store.save(&BTreeMap::from([("a/b/c".to_owned(), a)])).unwrap();
         let reopened = RuleUsageStore::open(directory.path());
         assert_eq!(lock(&reopened.usage_from_earlier_runs).get("a/b/c"), Some(&a));
-        let later = RuleHitStats { since_unix_s: 0, hits: 1, last_unix_s: None };
+        let later = RuleHitStats { since_unix_s: 0, hits: 1, last_hit_unix_s: None };
         assert_eq!(a.merge_later_period(later), RuleHitStats { hits: 4, ..a });
-        let other = RuleHitStats { since_unix_s: 900, hits: 0, last_unix_s: None };
+        let other = RuleHitStats { since_unix_s: 900, hits: 0, last_hit_unix_s: None };
         assert_eq!(
             a.merge_other_node(other),
-            RuleHitStats { since_unix_s: 900, hits: 3, last_unix_s: Some(150) }
+            RuleHitStats { since_unix_s: 900, hits: 3, last_hit_unix_s: Some(150) }
         );
     }
     #[test]
     fn disabled_or_restored_rule_restarts_observation() {
         // Fails if a rule that was restored yesterday keeps its old start time, and so looks unused for a
         // month.
-        let earlier = RuleHitStats { since_unix_s: 100, hits: 3, last_unix_s: Some(150) };
+        let earlier = RuleHitStats { since_unix_s: 100, hits: 3, last_hit_unix_s: Some(150) };
         let earlier_usage = BTreeMap::from(["kept", "off", "gone"].map(|name| (name.to_owned(), earlier)));
         let current = carry_over_usage(&earlier_usage, [("kept", true), ("off", false)].into_iter(), 900);
         assert_eq!((current["kept"], current["off"].since_unix_s, current.len()), (earlier, 900, 2));

@@ -19,8 +19,8 @@ use tokio::sync::watch;
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ReportQuery {
-    #[serde(default)]
-    since_ms: u64,
+    #[serde(rename = "since_ms", default)]
+    gaps_since_ms: u64,
 }
 
 /// Binds the address, and returns the future that serves requests.
@@ -50,7 +50,7 @@ async fn get_report(
     query: Result<Query<ReportQuery>, QueryRejection>,
 ) -> Response {
     let since = match query {
-        Ok(Query(query)) => Duration::from_millis(query.since_ms),
+        Ok(Query(query)) => Duration::from_millis(query.gaps_since_ms),
         Err(e) => {
             return error_response(
                 StatusCode::BAD_REQUEST,
@@ -68,6 +68,6 @@ async fn get_report(
 
 fn error_response(status: StatusCode, message: &str) -> Response {
     let exit = if status == StatusCode::BAD_REQUEST { Exit::Usage } else { Exit::Error };
-    let body = ErrorBody { exit, message: message.to_owned(), diagnostics: Vec::new() };
+    let body = ErrorBody { exit_code: exit, message: message.to_owned(), diagnostics: Vec::new() };
     (status, Json(body)).into_response()
 }

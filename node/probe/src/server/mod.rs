@@ -100,17 +100,17 @@ impl Server {
             .shared
             .lock_denied_arrivals()
             .arrival_counts_by_port()
-            .map(|(port, seen)| DeniedPortStats { port, seen })
+            .map(|(port, seen)| DeniedPortStats { port, datagrams_and_connections: seen })
             .collect();
         ProbeServerStats {
             version: Version::current().version,
-            listen: self.listen_address.to_string(),
-            connections: self.shared.open_connections.load(Relaxed),
+            listen_address: self.listen_address.to_string(),
+            open_connections: self.shared.open_connections.load(Relaxed),
             refused_connections: self.shared.refused_connections.load(Relaxed),
-            chunks: self.shared.echoed_tcp_chunks.load(Relaxed),
-            datagrams: self.shared.echoed_datagrams.load(Relaxed),
-            ignored: self.shared.invalid_requests.load(Relaxed),
-            denied,
+            echoed_tcp_chunks: self.shared.echoed_tcp_chunks.load(Relaxed),
+            echoed_udp_datagrams: self.shared.echoed_datagrams.load(Relaxed),
+            ignored_messages: self.shared.invalid_requests.load(Relaxed),
+            denied_ports: denied,
         }
     }
 }

@@ -351,13 +351,13 @@ impl DnatWriter {
             };
             out.draft.destination_nat.push(DraftDestinationNat {
                 name: self.name_allocator.allocate(&vip.config_entry.name, |_| true),
-                from: from_zone.clone(),
+                from_zone: from_zone.clone(),
                 source: source.clone(),
                 destination: destination.clone(),
                 protocol: protocol.into_iter().collect(),
                 destination_port: terms::format_ports(service_term.destination_ports).into_iter().collect(),
-                address: if *is_nat_exemption { "keep".to_owned() } else { address.clone() },
-                port: (port_offset != 0 && !is_nat_exemption)
+                translated_address: if *is_nat_exemption { "keep".to_owned() } else { address.clone() },
+                translated_port: (port_offset != 0 && !is_nat_exemption)
                     .then(|| service_term.with_port_offset(port_offset).destination_ports.0),
             });
         }

@@ -267,7 +267,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             let message = "this rule denies all VIP traffic that the rules above do not permit";
             self.push_rule(DraftRule {
                 destination,
-                translated: true,
+                matches_only_translated: true,
                 ..synthetic_rule("other-vips", ANY_ZONE, ANY_ZONE, "deny", message)
             });
         }
@@ -358,7 +358,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                 self.push_rule(DraftRule {
                     destination: destination.clone(),
                     application,
-                    translated: true,
+                    matches_only_translated: true,
                     ..rule
                 });
             }
@@ -387,11 +387,11 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             application: self.import_output.write_applications_for_services(criteria.services),
             action: policy.action,
             session_ttl: policy.session_ttl,
-            translated: criteria.matches_dnat_flows,
+            matches_only_translated: criteria.matches_dnat_flows,
             log: entry.value("logtraffic") == Some("all"),
             enabled: (!policy.is_enabled).then_some(false),
             description: Some(rule_description(policy)),
-            widened: criteria.is_widened,
+            denies_more_than_original: criteria.is_widened,
             ..DraftRule::default()
         };
         let permits_all_services = !criteria.matches_dnat_flows
@@ -399,7 +399,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         for (from, to) in
             criteria.from.iter().flat_map(|from| policy.to_zones.iter().map(move |to| (from, to)))
         {
-            self.push_rule(DraftRule { from: from.clone(), to: to.clone(), ..rule.clone() });
+            self.push_rule(DraftRule { from_zone: from.clone(), to_zone: to.clone(), ..rule.clone() });
             if !policy.is_permit() || !policy.is_enabled {
                 continue;
             }
@@ -422,8 +422,10 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
     }
 
     fn push_rule(&mut self, mut rule: DraftRule) {
-        let names =
-            self.name_allocators_by_zone_pair.entry((rule.from.clone(), rule.to.clone())).or_default();
+        let names = self
+            .name_allocators_by_zone_pair
+            .entry((rule.from_zone.clone(), rule.to_zone.clone()))
+            .or_default();
         rule.name = names.allocate(&rule.name, |_| true);
         self.import_output.draft.rule.push(rule);
     }
@@ -434,8 +436,8 @@ fn synthetic_rule(name: &str, from: &str, to: &str, action: &'static str, descri
     let any = || vec![ANY_ZONE.to_owned()];
     DraftRule {
         name: name.to_owned(),
-        from: from.to_owned(),
-        to: to.to_owned(),
+        from_zone: from.to_owned(),
+        to_zone: to.to_owned(),
         source: any(),
         destination: any(),
         application: any(),

@@ -140,7 +140,7 @@ impl VdomSessionTtlBlock {
         for entry in entries {
             match entry.to_port_ttl() {
                 Ok(port) => {
-                    ttl.port.push(port);
+                    ttl.port_timeouts.push(port);
                     report.lines_imported += entry.line_numbers.len() as u32 - 1;
                 }
                 Err((error_line, error)) => {

@@ -305,7 +305,14 @@ fn append_to_draft(rules: &[SnatRule<'_>], zones: &ZoneTable<'_>, out: &mut Impo
         });
         let (name, from, to) =
             (names.allocate(&rule.name, |_| true), rule.from_zone.clone(), rule.to_zone.clone());
-        out.draft.source_nat.push(DraftSourceNat { name, from, to, source, destination, address });
+        out.draft.source_nat.push(DraftSourceNat {
+            name,
+            from_zone: from,
+            to_zone: to,
+            source,
+            destination,
+            translated_address: address,
+        });
     }
 }
 

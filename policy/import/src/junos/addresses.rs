@@ -2,7 +2,7 @@
 
 use super::super::ImportError;
 use super::super::draft::{DraftAddressSet, DraftPolicy, NameAllocator};
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 use super::{MatchBound, RuleFieldValue, UnsupportedConstruct};
 use crate::prefixes::{WildcardAddress, complement, parse_prefix, range_to_prefixes};
 use ipnet::IpNet;
@@ -41,22 +41,22 @@ enum AdditionalPossibleMatches {
 pub(super) struct AddressBooks<'a, 't> {
     tree: &'a ConfigTree<'t>,
     /// The address books attached to each zone, keyed by zone name.
-    address_books_by_zone: BTreeMap<&'a str, Vec<NodeId>>,
-    global_address_books: Vec<NodeId>,
+    address_books_by_zone: BTreeMap<&'a str, Vec<StatementId>>,
+    global_address_books: Vec<StatementId>,
     /// True if the Junos device forwards only IPv4.
     pub(super) ipv4_only: bool,
-    resolved_by_tree_node: BTreeMap<NodeId, Rc<ResolvedAddress>>,
+    resolved_by_tree_node: BTreeMap<StatementId, Rc<ResolvedAddress>>,
     /// Names of the address sets written so far, keyed by (address book entries, certain or possible matches,
     /// true for a complement). `None` means that the set is empty.
-    written_set_names: BTreeMap<(Vec<NodeId>, MatchBound, bool), Option<String>>,
+    written_set_names: BTreeMap<(Vec<StatementId>, MatchBound, bool), Option<String>>,
     address_set_name_allocator: NameAllocator,
     remaining_prefix_budget: usize,
     remaining_wildcard_prefix_budget: usize,
 }
 
 impl<'a, 't> AddressBooks<'a, 't> {
-    pub(super) fn new(tree: &'a ConfigTree<'t>, root: NodeId, ipv4_only: bool) -> Self {
-        let mut address_books_by_zone: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    pub(super) fn new(tree: &'a ConfigTree<'t>, root: StatementId, ipv4_only: bool) -> Self {
+        let mut address_books_by_zone: BTreeMap<&str, Vec<StatementId>> = BTreeMap::new();
         for address_book in tree.active_children_at(root, &["security", "address-book"]) {
             for zone in tree.active_children_at(address_book, &["attach", "zone"]) {
                 address_books_by_zone.entry(tree.word(zone)).or_default().push(address_book);
@@ -92,7 +92,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
     pub(super) fn resolve_rule_addresses(
         &mut self,
         zone: Option<&str>,
-        list: Option<NodeId>,
+        list: Option<StatementId>,
         excluded: bool,
         bound: MatchBound,
         draft: &mut DraftPolicy,
@@ -177,7 +177,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
         Ok(families.iter().filter_map(|text| parse_prefix(text)).collect())
     }
 
-    fn find_entry(&self, address_books: &[NodeId], name: &str) -> Option<NodeId> {
+    fn find_entry(&self, address_books: &[StatementId], name: &str) -> Option<StatementId> {
         let kinds = ["address", "address-set"];
         address_books.iter().find_map(|address_book| {
             kinds.iter().find_map(|kind| self.tree.find_active_path(*address_book, &[kind, name]))
@@ -187,7 +187,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
     /// Returns a reference to the address set for an object, and writes the set on first use.
     fn get_or_write_address_set(
         &mut self,
-        id: NodeId,
+        id: StatementId,
         bound: MatchBound,
         draft: &mut DraftPolicy,
         unsupported: &mut Vec<UnsupportedConstruct>,
@@ -239,7 +239,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
     /// only possibly excluded still matches a deny rule, but does not match a permit rule.
     fn complement_of_excluded_addresses(
         &mut self,
-        ids: Vec<NodeId>,
+        ids: Vec<StatementId>,
         families: &[IpNet],
         bound: MatchBound,
         draft: &mut DraftPolicy,
@@ -279,7 +279,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
         Ok(RuleFieldValue::from_names(name.into_iter().collect()))
     }
 
-    fn resolve(&mut self, id: NodeId, depth: u32) -> Rc<ResolvedAddress> {
+    fn resolve(&mut self, id: StatementId, depth: u32) -> Rc<ResolvedAddress> {
         if let Some(cached) = self.resolved_by_tree_node.get(&id) {
             return cached.clone();
         }
@@ -315,7 +315,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
 
     /// Resolves an `address NAME ...` statement, or returns the reason why it cannot be converted to
     /// prefixes.
-    fn resolve_address(&mut self, id: NodeId) -> Result<ResolvedAddress, String> {
+    fn resolve_address(&mut self, id: StatementId) -> Result<ResolvedAddress, String> {
         let tree = self.tree;
         let Some(statement) =
             tree.statements_at(id, &[]).find(|statement| tree.word(*statement) != "description")
@@ -354,7 +354,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
 
     /// Expands the wildcards of an address to prefixes. If a limit is exceeded, returns only their covering
     /// prefixes, as possible matches.
-    fn expand_wildcards(&mut self, id: NodeId, wildcards: &[WildcardAddress]) -> ResolvedAddress {
+    fn expand_wildcards(&mut self, id: StatementId, wildcards: &[WildcardAddress]) -> ResolvedAddress {
         let count =
             wildcards.iter().fold(0, |sum: usize, wildcard| sum.saturating_add(wildcard.prefix_count()));
         let reason = match self.remaining_wildcard_prefix_budget.checked_sub(count) {
@@ -385,7 +385,12 @@ impl<'a, 't> AddressBooks<'a, 't> {
     }
 
     /// Returns the union of a set's members, which are looked up in the set's own address book.
-    fn resolve_members(&mut self, set: NodeId, address_book: Option<NodeId>, depth: u32) -> ResolvedAddress {
+    fn resolve_members(
+        &mut self,
+        set: StatementId,
+        address_book: Option<StatementId>,
+        depth: u32,
+    ) -> ResolvedAddress {
         let tree = self.tree;
         let mut combined = ResolvedAddress::default();
         let mut extra = Vec::new();
@@ -417,7 +422,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
                 AdditionalPossibleMatches::Any => combined.possible_matches = AdditionalPossibleMatches::Any,
             }
         }
-        let is_known = |id: &NodeId| ["address", "address-set", "description"].contains(&tree.word(*id));
+        let is_known = |id: &StatementId| ["address", "address-set", "description"].contains(&tree.word(*id));
         if let Some(other) = tree.statements_at(set, &[]).find(|id| !is_known(id)) {
             let reason = format!(
                 "address set {} contains the unknown statement `{}`",

@@ -3,7 +3,7 @@
 use super::super::draft::{DraftApplication, DraftPolicy, DraftTerm, DraftTimeout, NameAllocator};
 use super::predefined::PREDEFINED_APPLICATIONS;
 use super::terms::{self, ParsedTerm, TrafficUpperBound};
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 use super::{MatchBound, RuleFieldValue, UnsupportedConstruct};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -35,7 +35,7 @@ struct ResolvedApplication {
 /// All applications of a configuration.
 pub(super) struct ApplicationResolver<'a, 't> {
     tree: &'a ConfigTree<'t>,
-    config_root: NodeId,
+    config_root: StatementId,
     resolved_by_name: BTreeMap<String, Rc<ResolvedApplication>>,
     /// Names of the applications that were generated for deny rules, to cover uncertain matches or the flows
     /// of skipped NAT rules. Keyed by the traffic that they match.
@@ -48,7 +48,7 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
     /// Creates the resolver, and writes all applications that the configuration defines to `draft`.
     pub(super) fn new(
         tree: &'a ConfigTree<'t>,
-        config_root: NodeId,
+        config_root: StatementId,
         ftp_alg_disabled: bool,
         draft: &mut DraftPolicy,
     ) -> Self {
@@ -69,7 +69,7 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
     /// Returns a rule's application list for the names under `list`, and writes applications as needed.
     pub(super) fn resolve_rule_applications(
         &mut self,
-        list: Option<NodeId>,
+        list: Option<StatementId>,
         bound: MatchBound,
         draft: &mut DraftPolicy,
         unsupported: &mut Vec<UnsupportedConstruct>,
@@ -232,7 +232,12 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
         Some(app)
     }
 
-    fn resolve_members(&mut self, set: NodeId, depth: u32, draft: &mut DraftPolicy) -> ResolvedApplication {
+    fn resolve_members(
+        &mut self,
+        set: StatementId,
+        depth: u32,
+        draft: &mut DraftPolicy,
+    ) -> ResolvedApplication {
         let tree = self.tree;
         let mut combined = ResolvedApplication::default();
         let members = ["application", "application-set"]
@@ -261,7 +266,7 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
             }
         }
         let is_known =
-            |id: &NodeId| ["application", "application-set", "description"].contains(&tree.word(*id));
+            |id: &StatementId| ["application", "application-set", "description"].contains(&tree.word(*id));
         if let Some(other) = tree.statements_at(set, &[]).find(|id| !is_known(id)) {
             let reason = format!(
                 "application set {} contains the unknown statement `{}`",
@@ -360,11 +365,11 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
     }
 
     /// Converts and writes an application that the configuration defines.
-    fn resolve_custom(&mut self, id: NodeId, draft: &mut DraftPolicy) -> ResolvedApplication {
+    fn resolve_custom(&mut self, id: StatementId, draft: &mut DraftPolicy) -> ResolvedApplication {
         let tree = self.tree;
         let name = tree.word(id);
         let top_level = terms::parse_term(tree, id);
-        let has_match = |id: NodeId| {
+        let has_match = |id: StatementId| {
             tree.active_children(id)
                 .any(|field| !["inactivity-timeout", "description", "term"].contains(&tree.word(field)))
         };

@@ -4,7 +4,7 @@
 use super::super::ImportError;
 use super::super::tokenizer::{Token, Tokenizer};
 use super::grammar::{JunosToken, MissingNodeAction, START_POSITION, parse_path};
-use super::tree::{ConfigTree, NodeId, ROOT};
+use super::tree::{ConfigTree, ROOT, StatementId};
 use std::borrow::Cow;
 
 /// Supported commands that change the configuration.
@@ -57,7 +57,7 @@ pub(super) struct ParsedLines {
     /// Lines whose command refers to a statement that does not exist.
     pub(super) lines_referencing_missing_statements: Vec<u32>,
     /// The line number of each `set` command or curly-brace statement, with the tree node that represents it.
-    pub(super) statement_line_numbers_and_nodes: Vec<(u32, NodeId)>,
+    pub(super) statement_line_numbers_and_nodes: Vec<(u32, StatementId)>,
 }
 
 /// Strips a leading CLI prompt from the line.

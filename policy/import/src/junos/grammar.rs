@@ -5,7 +5,7 @@
 //! child of the previous word.
 
 use super::super::ImportError;
-use super::tree::{ConfigTree, ConfigWord, NodeId, ROOT};
+use super::tree::{ConfigTree, ConfigWord, ROOT, StatementId};
 
 /// A single word, or a list such as `[ a b ]`.
 #[derive(Clone, Debug)]
@@ -263,7 +263,7 @@ enum ChildSyntax {
 /// A parser position: a tree node and the syntax that is valid under it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ParsePosition {
-    pub(super) node: NodeId,
+    pub(super) node: StatementId,
     child_syntax: ChildSyntax,
 }
 
@@ -276,7 +276,7 @@ pub(super) const START_POSITION: ParsePosition =
 pub(super) struct ParsedStatement {
     /// The nodes that represent the statement: its last word, each value of a list, or the keyword of a
     /// single-valued statement.
-    pub(super) tree_node_ids: Vec<NodeId>,
+    pub(super) tree_node_ids: Vec<StatementId>,
     /// The position at which the remaining words of the line are parsed.
     pub(super) next_position: ParsePosition,
     /// The position at which a following curly-brace block is parsed.
@@ -406,7 +406,7 @@ pub(super) fn parse_statement<'t>(
 /// Consumes a name and enters its block. If no name follows, the block that follows contains the names.
 fn parse_named_block<'t>(
     tree: &mut ConfigTree<'t>,
-    node: NodeId,
+    node: StatementId,
     block: Option<&'static [StatementSpec]>,
     tokens: &mut &[JunosToken<'t>],
     mode: MissingNodeAction,
@@ -474,7 +474,7 @@ fn parse_values<'t>(
 /// Consumes all remaining words, treating each as a child of the previous word.
 fn parse_words_as_nested_nodes<'t>(
     tree: &mut ConfigTree<'t>,
-    mut node: NodeId,
+    mut node: StatementId,
     tokens: &mut &[JunosToken<'t>],
     mode: MissingNodeAction,
 ) -> Result<Option<ParsedStatement>, ImportError> {
@@ -495,11 +495,11 @@ fn parse_words_as_nested_nodes<'t>(
 
 fn find_or_create_child<'t>(
     tree: &mut ConfigTree<'t>,
-    parent: NodeId,
+    parent: StatementId,
     word: &ConfigWord<'t>,
     exclusion_group: u8,
     mode: MissingNodeAction,
-) -> Result<Option<NodeId>, ImportError> {
+) -> Result<Option<StatementId>, ImportError> {
     match mode {
         MissingNodeAction::Find => Ok(tree.find_child(parent, word)),
         MissingNodeAction::Create(line) => {

@@ -5,7 +5,7 @@
 //! entries.
 
 use super::super::ImportError;
-use super::tree::{ConfigTree, ConfigWord, NodeId, ROOT};
+use super::tree::{ConfigTree, ConfigWord, ROOT, StatementId};
 
 /// Results of the group expansion, for the import report.
 #[derive(Debug, Default)]
@@ -14,21 +14,21 @@ pub(super) struct GroupExpansion {
     pub(super) undefined_groups: Vec<(u32, String)>,
     /// The group that was substituted for `${node}`.
     pub(super) group_substituted_for_node_variable: Option<String>,
-    pub(super) applied_groups: Vec<NodeId>,
+    pub(super) applied_groups: Vec<StatementId>,
 }
 
 /// A configuration group, and its subtree that corresponds to the node being expanded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct GroupSubtree {
-    group_node: NodeId,
-    subtree_node: NodeId,
+    group_node: StatementId,
+    subtree_node: StatementId,
 }
 
 /// Adds inherited statements to the configuration at `root`. Only the top-level hierarchies named in `hierarchies`
 /// are expanded recursively. Fails if an applied group is conditional (`when`).
 pub(super) fn expand_groups(
     tree: &mut ConfigTree<'_>,
-    root: NodeId,
+    root: StatementId,
     hierarchies: &[&str],
 ) -> Result<GroupExpansion, ImportError> {
     let mut expansion = GroupExpansion::default();
@@ -63,7 +63,7 @@ pub(super) fn expand_groups(
 /// Adds inherited statements to `node`, and then recursively to its children.
 fn inherit_group_statements_recursively<'t>(
     tree: &mut ConfigTree<'t>,
-    node: NodeId,
+    node: StatementId,
     path: &mut Vec<ConfigWord<'t>>,
     outer_sources: Vec<GroupSubtree>,
     only_hierarchies: Option<&[&str]>,
@@ -112,7 +112,11 @@ fn inherit_group_statements_recursively<'t>(
 
 /// Copies the group's node `subtree` under `node`, unless an existing statement takes precedence. The caller
 /// copies the children later.
-fn inherit_statement(tree: &mut ConfigTree<'_>, node: NodeId, subtree: NodeId) -> Result<(), ImportError> {
+fn inherit_statement(
+    tree: &mut ConfigTree<'_>,
+    node: StatementId,
+    subtree: StatementId,
+) -> Result<(), ImportError> {
     let word = tree.clone_word(subtree);
     if glob_pattern(&word).is_some() || word.starts_with("apply-groups") {
         return Ok(());
@@ -133,7 +137,7 @@ fn inherit_statement(tree: &mut ConfigTree<'_>, node: NodeId, subtree: NodeId) -
 /// missing groups in `expansion`.
 fn collect_applied_groups(
     tree: &ConfigTree<'_>,
-    node: NodeId,
+    node: StatementId,
     path: &[ConfigWord<'_>],
     expansion: &mut GroupExpansion,
 ) -> Vec<GroupSubtree> {
@@ -175,8 +179,8 @@ fn descend_group_subtrees(tree: &ConfigTree<'_>, sources: &[GroupSubtree], word:
 }
 
 /// Returns the children of a group's subtree that are wildcard patterns, such as `<*>`.
-fn wildcard_children(tree: &ConfigTree<'_>, source: GroupSubtree) -> Vec<NodeId> {
-    let is_pattern = |id: &NodeId| glob_pattern(tree.word(*id)).is_some();
+fn wildcard_children(tree: &ConfigTree<'_>, source: GroupSubtree) -> Vec<StatementId> {
+    let is_pattern = |id: &StatementId| glob_pattern(tree.word(*id)).is_some();
     tree.active_children(source.subtree_node).filter(is_pattern).collect()
 }
 
@@ -189,11 +193,11 @@ fn glob_pattern(word: &str) -> Option<&str> {
 fn matching_children(
     tree: &ConfigTree<'_>,
     source: GroupSubtree,
-    patterns: &[NodeId],
+    patterns: &[StatementId],
     word: &str,
 ) -> Vec<GroupSubtree> {
     let exact = tree.find_active_path(source.subtree_node, &[word]);
-    let is_match = |id: &NodeId| {
+    let is_match = |id: &StatementId| {
         glob_pattern(tree.word(*id)).is_some_and(|p| glob_matches(p.as_bytes(), word.as_bytes()))
     };
     let matching = patterns.iter().copied().filter(is_match);

@@ -3,7 +3,7 @@
 use super::super::draft::{DraftPolicy, DraftService};
 use super::super::report::{ImportReport, TrafficEffect};
 use super::host_filters::HostFilter;
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,17 +50,17 @@ type ServiceAndFamily = (&'static str, &'static str);
 /// the statements that were read, each with the reason why it was not imported, or an empty string if it was.
 pub(super) fn write_zone_services(
     tree: &ConfigTree<'_>,
-    root: NodeId,
+    root: StatementId,
     zones: &BTreeMap<String, String>,
     filters: &[HostFilter<'_>],
     ipv4_only: bool,
     draft: &mut DraftPolicy,
     report: &mut ImportReport,
-) -> Vec<(NodeId, String)> {
-    let zone_nodes: Vec<NodeId> =
+) -> Vec<(StatementId, String)> {
+    let zone_nodes: Vec<StatementId> =
         tree.active_children_at(root, &["security", "zones", "security-zone"]).collect();
-    let interfaces = |zone: NodeId| tree.active_children_at(zone, &["interfaces"]);
-    let blocks = |zone: NodeId| {
+    let interfaces = |zone: StatementId| tree.active_children_at(zone, &["interfaces"]);
+    let blocks = |zone: StatementId| {
         std::iter::once(zone)
             .chain(interfaces(zone))
             .filter_map(|at| tree.find_active_path(at, &[HOST_INBOUND_KEYWORD]))
@@ -72,7 +72,7 @@ pub(super) fn write_zone_services(
         let zone_block = tree.find_active_path(zone, &[HOST_INBOUND_KEYWORD]);
         // An interface's block overrides the zone's block. Tidegate has no per-interface services, so use the
         // intersection of all interfaces.
-        let allowed_services = |block: Option<NodeId>| {
+        let allowed_services = |block: Option<StatementId>| {
             block.map_or(BTreeSet::new(), |block| permitted_services(tree, block, ipv4_only))
         };
         let interface_services = || {
@@ -162,7 +162,11 @@ fn service_address_families(name: &str, ipv4_only: bool) -> &'static [&'static s
 }
 
 /// Returns the services that a `host-inbound-traffic` block permits.
-fn permitted_services(tree: &ConfigTree<'_>, block: NodeId, ipv4_only: bool) -> BTreeSet<ServiceAndFamily> {
+fn permitted_services(
+    tree: &ConfigTree<'_>,
+    block: StatementId,
+    ipv4_only: bool,
+) -> BTreeSet<ServiceAndFamily> {
     let (mut found, mut except) = (BTreeSet::new(), BTreeSet::new());
     for kind in tree
         .active_children(block)
@@ -189,7 +193,11 @@ fn permitted_services(tree: &ConfigTree<'_>, block: NodeId, ipv4_only: bool) -> 
     &found - &except
 }
 
-fn record_import_statuses(tree: &ConfigTree<'_>, block: NodeId, statuses: &mut Vec<(NodeId, String)>) {
+fn record_import_statuses(
+    tree: &ConfigTree<'_>,
+    block: StatementId,
+    statuses: &mut Vec<(StatementId, String)>,
+) {
     statuses.push((block, String::new()));
     for service in tree.active_children(block).flat_map(|kind| tree.active_children(kind)) {
         let word = tree.word(service);

@@ -2,7 +2,7 @@
 
 use super::interfaces::LogicalInterfaces;
 use super::policies::HOST_ZONE;
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 
 /// A Junos input filter or `junos-host` policy. The importer does not evaluate it, and so assumes that it may
 /// deny any of the firewall's own services.
@@ -25,11 +25,11 @@ impl HostFilter<'_> {
 /// Returns the input filters and `junos-host` policies that may deny traffic to the firewall.
 pub(super) fn find_host_filters<'a>(
     tree: &'a ConfigTree<'_>,
-    root: NodeId,
+    root: StatementId,
     units: &LogicalInterfaces<'a>,
 ) -> Vec<HostFilter<'a>> {
     let mut found: Vec<HostFilter<'a>> = Vec::new();
-    let interface_ranges: Vec<NodeId> =
+    let interface_ranges: Vec<StatementId> =
         tree.statements_at(root, &["interfaces", "interface-range"]).collect();
     for interface in tree.statements_at(root, &["interfaces"]).chain(interface_ranges.iter().copied()) {
         for unit in tree.statements_at(interface, &["unit"]) {
@@ -41,7 +41,7 @@ pub(super) fn find_host_filters<'a>(
                 zone => zone,
             };
             for family in ["inet", "inet6"] {
-                let input: Option<NodeId> = ["filter", "simple-filter"]
+                let input: Option<StatementId> = ["filter", "simple-filter"]
                     .into_iter()
                     .flat_map(|kind| tree.statements_at(unit, &["family", family, kind]))
                     .find(|direction| tree.word(*direction).starts_with("input"));
@@ -77,7 +77,7 @@ pub(super) fn find_host_filters<'a>(
 /// options.
 fn host_filter_from_policy<'a>(
     tree: &ConfigTree<'_>,
-    policy: NodeId,
+    policy: StatementId,
     zone: &'a str,
 ) -> Option<HostFilter<'a>> {
     let is_plain_permit: bool = tree

@@ -1,6 +1,6 @@
 //! Reads logical interfaces with their zones, routing instances and IPv4 addresses.
 
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
@@ -25,7 +25,7 @@ pub(super) struct LogicalInterface<'a> {
 pub(super) struct LogicalInterfaces<'a>(BTreeMap<String, LogicalInterface<'a>>);
 
 impl<'a> LogicalInterfaces<'a> {
-    pub(super) fn new(tree: &'a ConfigTree<'_>, root: NodeId) -> Self {
+    pub(super) fn new(tree: &'a ConfigTree<'_>, root: StatementId) -> Self {
         let mut units: BTreeMap<String, LogicalInterface<'a>> = BTreeMap::new();
         for interface in tree.statements_at(root, &["interfaces"]) {
             for unit in tree.statements_at(interface, &["unit"]) {
@@ -93,8 +93,8 @@ pub(super) fn is_loopback_or_management(name: &str) -> bool {
     ["lo0", "fxp", "em", "me0", "vme"].iter().any(|prefix| name.starts_with(prefix))
 }
 
-fn read_unit<'a>(tree: &ConfigTree<'_>, interface: NodeId, unit: NodeId) -> LogicalInterface<'a> {
-    let parse_host = |id: NodeId| tree.word(id).split('/').next()?.parse::<Ipv4Addr>().ok();
+fn read_unit<'a>(tree: &ConfigTree<'_>, interface: StatementId, unit: StatementId) -> LogicalInterface<'a> {
+    let parse_host = |id: StatementId| tree.word(id).split('/').next()?.parse::<Ipv4Addr>().ok();
     let address_nodes = || tree.statements_at(unit, &["family", "inet", "address"]);
     // If no address is marked `primary`, the lowest address is the primary one.
     let ranked = address_nodes()

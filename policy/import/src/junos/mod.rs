@@ -38,7 +38,7 @@ use super::report::{ImportReport, TrafficEffect};
 use addresses::AddressBooks;
 use applications::ApplicationResolver;
 use std::collections::BTreeSet;
-use tree::{ConfigTree, NodeId, ROOT};
+use tree::{ConfigTree, ROOT, StatementId};
 
 /// Hierarchies that contain complete nested configurations.
 const NESTED_CONFIG_HIERARCHIES: [&str; 2] = ["logical-systems", "tenants"];
@@ -214,7 +214,7 @@ fn select_config_root(
     tree: &ConfigTree<'_>,
     context: Option<&str>,
     report: &mut ImportReport,
-) -> Result<NodeId, ImportError> {
+) -> Result<StatementId, ImportError> {
     let contexts = NESTED_CONFIG_HIERARCHIES.iter().flat_map(|kind| tree.active_children_at(ROOT, &[kind]));
     let contexts = contexts.map(|id| (tree.word(id), id)).collect::<Vec<_>>();
     let names = contexts.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");

@@ -4,7 +4,7 @@
 use super::super::ImportError;
 use super::super::draft::{DraftPolicy, DraftRule, DraftZone, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 use super::{AddressBooks, ApplicationResolver, MatchBound, RuleFieldValue, UnsupportedConstruct};
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_policy::RULES_MAX;
@@ -27,7 +27,7 @@ const IGNORED_SETTINGS: [&str; 6] = [
 
 /// A security policy and its zone pair, which is `None` for a global policy.
 struct JunosPolicy<'a> {
-    id: NodeId,
+    id: StatementId,
     name: &'a str,
     zone_pair: Option<(&'a str, &'a str)>,
 }
@@ -55,7 +55,7 @@ pub(super) struct RuleWriter<'a, 't, 'd> {
     rule_name_allocators: BTreeMap<(String, String), NameAllocator>,
     /// Statements whose import status is later recorded with [`ConfigTree::set_import_status`], each with the reason why it
     /// is not imported, or an empty string if it is.
-    pub(super) pending_import_statuses: Vec<(NodeId, String)>,
+    pub(super) pending_import_statuses: Vec<(StatementId, String)>,
     /// Notes that have already been reported, to avoid duplicates.
     reported_notes: BTreeSet<String>,
 }
@@ -63,7 +63,7 @@ pub(super) struct RuleWriter<'a, 't, 'd> {
 /// Writes the zones, and the rules of all policies.
 pub(super) fn write_policies<'a, 't, 'd>(
     tree: &'a ConfigTree<'t>,
-    root: NodeId,
+    root: StatementId,
     address_books: AddressBooks<'a, 't>,
     applications: ApplicationResolver<'a, 't>,
     draft_policy: &'d mut DraftPolicy,
@@ -113,7 +113,10 @@ pub(super) fn write_policies<'a, 't, 'd>(
 }
 
 /// Returns all security policies in evaluation order.
-fn collect_policies<'a>(tree: &'a ConfigTree<'_>, root: NodeId) -> Result<Vec<JunosPolicy<'a>>, ImportError> {
+fn collect_policies<'a>(
+    tree: &'a ConfigTree<'_>,
+    root: StatementId,
+) -> Result<Vec<JunosPolicy<'a>>, ImportError> {
     let mut pairs = Vec::new();
     for from in tree.active_children_at(root, &["security", "policies", "from-zone"]) {
         for to in tree.active_children_at(from, &["to-zone"]) {
@@ -204,7 +207,7 @@ impl RuleWriter<'_, '_, '_> {
             if drop_option == NAT_DROP_OPTIONS[0] {
                 rules.reverse();
             }
-            rules[0].1.iter_mut().for_each(|first| first.translated = true);
+            rules[0].1.iter_mut().for_each(|first| first.matches_only_translated = true);
         }
         for (name, rule) in rules {
             let Some(rule) = rule else { continue };
@@ -279,7 +282,7 @@ impl RuleWriter<'_, '_, '_> {
             log: tree.find_active_path(id, &["then", "log"]).is_some(),
             enabled: is_inactive.then_some(false),
             description: description.map(|text| tree.word(text).to_owned()),
-            widened: match_bound == MatchBound::Possible
+            denies_more_than_original: match_bound == MatchBound::Possible
                 && unsupported_constructs.iter().any(|(cause, _)| !cause.is_note_only),
             ..build_rule(action, source, destination, application)
         }))
@@ -329,7 +332,7 @@ impl RuleWriter<'_, '_, '_> {
                 .notes_with_line_numbers
                 .push((line, format!("rule {name} is renamed to {final_name}")));
         }
-        self.draft_policy.rule.push(DraftRule { name: final_name, from, to, ..rule });
+        self.draft_policy.rule.push(DraftRule { name: final_name, from_zone: from, to_zone: to, ..rule });
         Ok(())
     }
 }
@@ -355,7 +358,11 @@ fn build_rule(
 /// inspection, becomes a deny, because a later rule could otherwise permit the traffic without that action.
 /// `tcp_checks_disabled` is true if TCP checks are disabled globally, in which case a policy's `tcp-options` may enable
 /// them.
-fn decide_action(tree: &ConfigTree<'_>, id: NodeId, tcp_checks_disabled: bool) -> RuleActionAndMatchBound {
+fn decide_action(
+    tree: &ConfigTree<'_>,
+    id: StatementId,
+    tcp_checks_disabled: bool,
+) -> RuleActionAndMatchBound {
     let mut unsupported_constructs = Vec::new();
     let action = tree
         .active_children_at(id, &["then"])
@@ -368,7 +375,7 @@ fn decide_action(tree: &ConfigTree<'_>, id: NodeId, tcp_checks_disabled: bool) -
                 .push((UnsupportedConstruct::new(tree.line(id), reason), TrafficEffect::ImportedAsDeny));
         }
         Some((permit, "permit")) => {
-            let is_harmless = |option: &NodeId| match tree.word(*option) {
+            let is_harmless = |option: &StatementId| match tree.word(*option) {
                 "services-offload" => true,
                 "destination-address" => nat_drop_option(tree, id).is_some(),
                 "tcp-options" => !tcp_checks_disabled,
@@ -401,14 +408,14 @@ fn decide_action(tree: &ConfigTree<'_>, id: NodeId, tcp_checks_disabled: bool) -
 
 /// Returns `drop-translated` or `drop-untranslated` if that is the only option under the policy's `then
 /// permit destination-address`.
-fn nat_drop_option(tree: &ConfigTree<'_>, id: NodeId) -> Option<&'static str> {
+fn nat_drop_option(tree: &ConfigTree<'_>, id: StatementId) -> Option<&'static str> {
     let mut options = tree.statements_at(id, &["then", "permit", "destination-address"]);
     let (Some(option), None) = (options.next(), options.next()) else { return None };
     NAT_DROP_OPTIONS.into_iter().find(|drop_option| *drop_option == tree.word(option))
 }
 
 /// Returns a message that describes an unsupported option of `then permit`.
-fn describe_permit_option(tree: &ConfigTree<'_>, option: NodeId) -> String {
+fn describe_permit_option(tree: &ConfigTree<'_>, option: StatementId) -> String {
     let services =
         || tree.active_children(option).map(|service| tree.word(service)).collect::<Vec<_>>().join(", ");
     match tree.word(option) {
@@ -422,7 +429,7 @@ fn describe_permit_option(tree: &ConfigTree<'_>, option: NodeId) -> String {
 }
 
 /// Returns the match conditions of a policy that are missing or that Tidegate rules do not support.
-fn unsupported_conditions(tree: &ConfigTree<'_>, id: NodeId) -> Vec<UnsupportedConstruct> {
+fn unsupported_conditions(tree: &ConfigTree<'_>, id: StatementId) -> Vec<UnsupportedConstruct> {
     const REQUIRED_MATCH_FIELDS: [&str; 3] = ["source-address", "destination-address", "application"];
     const OPTIONAL_MATCH_FIELDS: [&str; 4] =
         ["from-zone", "to-zone", "source-address-excluded", "destination-address-excluded"];

@@ -8,7 +8,7 @@ use super::super::report::{ImportReport, TrafficEffect};
 use super::interfaces::is_loopback_or_management;
 use super::policies::HOST_ZONE;
 use super::terms;
-use super::tree::{ConfigTree, NodeId, ROOT};
+use super::tree::{ConfigTree, ROOT, StatementId};
 
 const TUNNEL_SETTING_SKIP_REASON: &str =
     "the setting applies to GRE and IPsec tunnels, which Tidegate does not terminate";
@@ -22,7 +22,7 @@ pub(super) const FTP_ALG_DISABLED_FINDING: &str = "the FTP ALG is disabled in Ju
 
 /// Returns true if the device does not forward IPv6: either the IPv6 forwarding mode is `drop`, or no mode is
 /// set and the configuration does not use IPv6.
-pub(super) fn is_ipv4_only(tree: &ConfigTree<'_>, root: NodeId) -> bool {
+pub(super) fn is_ipv4_only(tree: &ConfigTree<'_>, root: StatementId) -> bool {
     let mode = |root| tree.value_at(root, &["security", "forwarding-options", "family", "inet6", "mode"]);
     // A logical system inherits the mode of the main configuration.
     match mode(root).or_else(|| mode(ROOT)).map(|mode| tree.word(mode)) {
@@ -31,7 +31,7 @@ pub(super) fn is_ipv4_only(tree: &ConfigTree<'_>, root: NodeId) -> bool {
     }
 }
 
-fn config_uses_ipv6(tree: &ConfigTree<'_>, root: NodeId) -> bool {
+fn config_uses_ipv6(tree: &ConfigTree<'_>, root: StatementId) -> bool {
     let zones = tree.active_children_at(root, &["security", "zones", "security-zone"]);
     let zone_address_books = zones.filter_map(|zone| tree.find_active_path(zone, &["address-book"]));
     let address_books =
@@ -39,7 +39,7 @@ fn config_uses_ipv6(tree: &ConfigTree<'_>, root: NodeId) -> bool {
     let mut values = address_books
         .flat_map(|address_book| tree.active_children_at(address_book, &["address"]))
         .flat_map(|address| tree.active_children(address));
-    let is_ipv6 = |value: NodeId| {
+    let is_ipv6 = |value: StatementId| {
         let text = tree.word(value);
         text == "range-address" && tree.active_children(value).any(|first| tree.word(first).contains(':'))
             || text.contains(':')
@@ -50,7 +50,7 @@ fn config_uses_ipv6(tree: &ConfigTree<'_>, root: NodeId) -> bool {
 
 /// Imports the flow settings, and marks the supported hierarchies and ALG statements as imported or not
 /// imported.
-pub(super) fn write_settings(tree: &mut ConfigTree<'_>, root: NodeId, draft: &mut DraftPolicy) {
+pub(super) fn write_settings(tree: &mut ConfigTree<'_>, root: StatementId, draft: &mut DraftPolicy) {
     for hierarchy in ["policies", "address-book", "zones", "flow", "nat"] {
         if let Some(id) = tree.find_active_path(root, &["security", hierarchy]) {
             tree.set_import_status(id, "");
@@ -63,7 +63,7 @@ pub(super) fn write_settings(tree: &mut ConfigTree<'_>, root: NodeId, draft: &mu
     set_alg_import_statuses(tree, root);
 }
 
-fn import_flow_settings(tree: &mut ConfigTree<'_>, root: NodeId, draft: &mut DraftPolicy) {
+fn import_flow_settings(tree: &mut ConfigTree<'_>, root: StatementId, draft: &mut DraftPolicy) {
     let mut tcp = DraftTcp::default();
     let mut aging = DraftAging::default();
     let mut is_configured = [false; 2];
@@ -108,14 +108,14 @@ fn import_tcp_session_option(field: &str, value: &str, tcp: &mut DraftTcp) -> Re
         "strict-syn-check" => tcp.strict_syn_check = Some(true),
         "no-sequence-check" => tcp.sequence_check = Some(false),
         "rst-sequence-check" => tcp.rst_sequence_check = Some(true),
-        "tcp-initial-timeout" => tcp.initial_timeout = Some(parse_number(value, 4..=300)?),
+        "tcp-initial-timeout" => tcp.initial_timeout_s = Some(parse_number(value, 4..=300)?),
         "no-syn-check-in-tunnel" => return Err(TUNNEL_SETTING_SKIP_REASON.into()),
         _ => return Err("Tidegate has no equivalent setting".into()),
     }
     Ok(())
 }
 
-fn import_time_wait(tree: &ConfigTree<'_>, id: NodeId, tcp: &mut DraftTcp) -> Result<(), String> {
+fn import_time_wait(tree: &ConfigTree<'_>, id: StatementId, tcp: &mut DraftTcp) -> Result<(), String> {
     for field in tree.active_children(id) {
         match tree.word(field) {
             "session-timeout" => {
@@ -132,9 +132,9 @@ fn import_time_wait(tree: &ConfigTree<'_>, id: NodeId, tcp: &mut DraftTcp) -> Re
 
 fn import_ageing_option(field: &str, value: &str, aging: &mut DraftAging) -> Result<(), String> {
     match field {
-        "early-ageout" => aging.early_ageout = Some(parse_number(value, 1..=65_535)?),
-        "high-watermark" => aging.high_watermark = Some(parse_number(value, 0..=100)?),
-        "low-watermark" => aging.low_watermark = Some(parse_number(value, 0..=100)?),
+        "early-ageout" => aging.early_ageout_s = Some(parse_number(value, 1..=65_535)?),
+        "high-watermark" => aging.high_watermark_percent = Some(parse_number(value, 0..=100)?),
+        "low-watermark" => aging.low_watermark_percent = Some(parse_number(value, 0..=100)?),
         _ => return Err("Tidegate has no equivalent ageing setting".into()),
     }
     Ok(())
@@ -143,11 +143,11 @@ fn import_ageing_option(field: &str, value: &str, aging: &mut DraftAging) -> Res
 /// Defaults the low watermark to the high watermark. Without a low watermark, Junos stops aggressive ageing
 /// below the high watermark.
 fn with_default_low_watermark(aging: DraftAging) -> DraftAging {
-    let high = aging.high_watermark.filter(|high| *high < 100);
-    DraftAging { low_watermark: aging.low_watermark.or(high), ..aging }
+    let high = aging.high_watermark_percent.filter(|high| *high < 100);
+    DraftAging { low_watermark_percent: aging.low_watermark_percent.or(high), ..aging }
 }
 
-fn set_alg_import_statuses(tree: &mut ConfigTree<'_>, root: NodeId) {
+fn set_alg_import_statuses(tree: &mut ConfigTree<'_>, root: StatementId) {
     for alg in tree.active_children_at(root, &["security", "alg"]).collect::<Vec<_>>() {
         let disabled = tree.find_active_path(alg, &["disable"]);
         tree.set_import_status(alg, ALG_SETTING_REASON);
@@ -162,9 +162,9 @@ fn set_alg_import_statuses(tree: &mut ConfigTree<'_>, root: NodeId) {
 /// that are not imported, each with the reason.
 pub(super) fn report_unsupported_settings(
     tree: &ConfigTree<'_>,
-    root: NodeId,
+    root: StatementId,
     report: &mut ImportReport,
-) -> Vec<(NodeId, String)> {
+) -> Vec<(StatementId, String)> {
     if is_packet_mode(tree, root) {
         let message = "The Junos device runs in packet mode and does not enforce its security policies. \
             Tidegate will enforce them";
@@ -211,13 +211,16 @@ pub(super) fn report_unsupported_settings(
 }
 
 /// Returns true if the device runs in packet mode, that is, forwards all address families statelessly.
-fn is_packet_mode(tree: &ConfigTree<'_>, root: NodeId) -> bool {
+fn is_packet_mode(tree: &ConfigTree<'_>, root: StatementId) -> bool {
     let mode = tree.value_at(root, &["security", "forwarding-options", "family", "mpls", "mode"]);
     mode.is_some_and(|mode| tree.word(mode) == "packet-based")
 }
 
 /// Returns the `family` nodes of all interfaces that forward transit traffic.
-fn transit_family_nodes<'a>(tree: &'a ConfigTree<'_>, root: NodeId) -> impl Iterator<Item = NodeId> + 'a {
+fn transit_family_nodes<'a>(
+    tree: &'a ConfigTree<'_>,
+    root: StatementId,
+) -> impl Iterator<Item = StatementId> + 'a {
     let interfaces = tree
         .active_children_at(root, &["interfaces"])
         .filter(move |interface| !is_loopback_or_management(tree.word(*interface)));

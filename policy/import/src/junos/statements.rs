@@ -5,7 +5,7 @@
 
 use super::super::report::{ImportReport, TrafficEffect};
 use super::interfaces::{LogicalInterfaces, is_loopback_or_management};
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 
 /// Specifies how a statement and its subtree are handled.
 #[derive(Clone, Copy, Debug)]
@@ -289,17 +289,17 @@ static INTERFACE_ADDRESS_DISPOSITIONS: DispositionTable = &[
 struct StatementAuditor<'a, 't> {
     tree: &'a ConfigTree<'t>,
     report: &'a mut ImportReport,
-    skipped_statements: Vec<(NodeId, String)>,
+    skipped_statements: Vec<(StatementId, String)>,
 }
 
 /// Reports statements that affect traffic but are not imported. Returns all statements that are not imported,
 /// each with the reason.
 pub(super) fn report_unimported_statements(
     tree: &ConfigTree<'_>,
-    root: NodeId,
+    root: StatementId,
     units: &LogicalInterfaces<'_>,
     report: &mut ImportReport,
-) -> Vec<(NodeId, String)> {
+) -> Vec<(StatementId, String)> {
     let mut auditor = StatementAuditor { tree, report, skipped_statements: Vec::new() };
     for (hierarchy, statements) in
         [("security", SECURITY_DISPOSITIONS), ("applications", APPLICATIONS_SECTION_DISPOSITIONS)]
@@ -325,7 +325,7 @@ pub(super) fn report_unimported_statements(
 }
 
 impl StatementAuditor<'_, '_> {
-    fn audit_block(&mut self, block: NodeId, statements: DispositionTable) {
+    fn audit_block(&mut self, block: StatementId, statements: DispositionTable) {
         let tree = self.tree;
         for id in tree.statements_at(block, &[]) {
             let word = tree.word(id);
@@ -342,7 +342,7 @@ impl StatementAuditor<'_, '_> {
         }
     }
 
-    fn audit_statement(&mut self, id: NodeId, disposition: StatementDisposition) {
+    fn audit_statement(&mut self, id: StatementId, disposition: StatementDisposition) {
         let tree = self.tree;
         match disposition {
             HandledElsewhere => {}
@@ -355,12 +355,12 @@ impl StatementAuditor<'_, '_> {
         }
     }
 
-    fn report_not_imported(&mut self, id: NodeId, message: &str) {
+    fn report_not_imported(&mut self, id: StatementId, message: &str) {
         self.report.add_finding(self.tree.line(id), message, TrafficEffect::NotImported, None);
         self.skipped_statements.push((id, message.to_owned()));
     }
 
-    fn audit_interface(&mut self, id: NodeId, units: &LogicalInterfaces<'_>) {
+    fn audit_interface(&mut self, id: StatementId, units: &LogicalInterfaces<'_>) {
         let tree = self.tree;
         let name = tree.word(id);
         match name {

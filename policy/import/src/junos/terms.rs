@@ -3,7 +3,7 @@
 use super::super::draft::{DraftTerm, DraftTimeout};
 use super::super::parse_number;
 use super::predefined::{PORT_NAMES, PROTOCOL_NAMES};
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 use tidegate_rules::ConfiguredIdleTimeout;
 use tidegate_rules::addr::{ICMP_QUERY_TYPES, proto};
 
@@ -27,7 +27,7 @@ pub(super) struct ParsedTerm {
 }
 
 /// Parses the fields of an application or of one of its terms.
-pub(super) fn parse_term(tree: &ConfigTree<'_>, id: NodeId) -> ParsedTerm {
+pub(super) fn parse_term(tree: &ConfigTree<'_>, id: StatementId) -> ParsedTerm {
     let mut parsed = ParsedTerm::default();
     let mut term = DraftTerm::default();
     let mut unsupported_reason = None;

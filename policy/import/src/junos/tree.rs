@@ -20,11 +20,11 @@ const NO_NODE: u32 = u32::MAX;
 /// Sentinel `skip_reason_index` for a node that inherits the import status of its parent.
 const INHERITED_SKIP_REASON_INDEX: u32 = u32::MAX;
 
-/// Identifies a node of a [`ConfigTree`].
+/// Identifies a statement, which is a node of a [`ConfigTree`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) struct NodeId(u32);
+pub(super) struct StatementId(u32);
 
-pub(super) const ROOT: NodeId = NodeId(0);
+pub(super) const ROOT: StatementId = StatementId(0);
 
 #[derive(Debug)]
 struct TreeNode<'t> {
@@ -64,57 +64,57 @@ impl<'t> ConfigTree<'t> {
         tree
     }
 
-    pub(super) fn word(&self, id: NodeId) -> &str {
+    pub(super) fn word(&self, id: StatementId) -> &str {
         &self.node(id).word
     }
 
     /// Returns the source line on which the node was first defined.
-    pub(super) fn line(&self, id: NodeId) -> u32 {
+    pub(super) fn line(&self, id: StatementId) -> u32 {
         self.node(id).line
     }
 
-    pub(super) fn parent(&self, id: NodeId) -> Option<NodeId> {
-        Some(NodeId(self.node(id).parent)).filter(|parent| parent.0 != NO_NODE)
+    pub(super) fn parent(&self, id: StatementId) -> Option<StatementId> {
+        Some(StatementId(self.node(id).parent)).filter(|parent| parent.0 != NO_NODE)
     }
 
-    pub(super) fn is_inactive(&self, id: NodeId) -> bool {
+    pub(super) fn is_inactive(&self, id: StatementId) -> bool {
         self.node(id).inactive
     }
 
-    pub(super) fn set_inactive(&mut self, id: NodeId, inactive: bool) {
+    pub(super) fn set_inactive(&mut self, id: StatementId, inactive: bool) {
         self.node_mut(id).inactive = inactive;
     }
 
     /// Returns the child named `word`, even if it is inactive.
-    pub(super) fn find_child(&self, parent: NodeId, word: &str) -> Option<NodeId> {
-        self.child_by_parent_and_word.get(&(parent.0, Cow::Borrowed(word))).copied().map(NodeId)
+    pub(super) fn find_child(&self, parent: StatementId, word: &str) -> Option<StatementId> {
+        self.child_by_parent_and_word.get(&(parent.0, Cow::Borrowed(word))).copied().map(StatementId)
     }
 
     /// Returns the node at `path`, or `None` if any node on the path is missing or inactive.
-    pub(super) fn find_active_path(&self, from: NodeId, path: &[&str]) -> Option<NodeId> {
+    pub(super) fn find_active_path(&self, from: StatementId, path: &[&str]) -> Option<StatementId> {
         let step = |current, word: &&str| self.find_child(current, word).filter(|id| !self.is_inactive(*id));
         path.iter().try_fold(from, step)
     }
 
     /// Returns all children in order, including inactive ones.
-    pub(super) fn all_children(&self, parent: NodeId) -> impl Iterator<Item = NodeId> + '_ {
-        let to_id = |id: u32| Some(NodeId(id)).filter(|id| id.0 != NO_NODE);
+    pub(super) fn all_children(&self, parent: StatementId) -> impl Iterator<Item = StatementId> + '_ {
+        let to_id = |id: u32| Some(StatementId(id)).filter(|id| id.0 != NO_NODE);
         std::iter::successors(to_id(self.node(parent).first_child), move |id| {
             to_id(self.node(*id).next_sibling)
         })
     }
 
     /// Returns the active children in order.
-    pub(super) fn active_children(&self, parent: NodeId) -> impl Iterator<Item = NodeId> + '_ {
+    pub(super) fn active_children(&self, parent: StatementId) -> impl Iterator<Item = StatementId> + '_ {
         self.all_children(parent).filter(|id| !self.is_inactive(*id))
     }
 
     /// Returns the active children of the node at `path`.
     pub(super) fn active_children_at<'a>(
         &'a self,
-        from: NodeId,
+        from: StatementId,
         path: &[&str],
-    ) -> impl Iterator<Item = NodeId> + use<'a, 't> {
+    ) -> impl Iterator<Item = StatementId> + use<'a, 't> {
         self.find_active_path(from, path).into_iter().flat_map(|id| self.active_children(id))
     }
 
@@ -122,16 +122,16 @@ impl<'t> ConfigTree<'t> {
     /// that are valid at any level.
     pub(super) fn statements_at<'a>(
         &'a self,
-        from: NodeId,
+        from: StatementId,
         path: &[&str],
-    ) -> impl Iterator<Item = NodeId> + use<'a, 't> {
+    ) -> impl Iterator<Item = StatementId> + use<'a, 't> {
         const APPLY_KEYWORDS: [&str; 4] =
             ["apply-groups", "apply-groups-except", "apply-flags", "apply-macro"];
         self.active_children_at(from, path).filter(|id| !APPLY_KEYWORDS.contains(&self.word(*id)))
     }
 
     /// Returns the first active child of the node at `path`, which is the value of a single-valued statement.
-    pub(super) fn value_at(&self, from: NodeId, path: &[&str]) -> Option<NodeId> {
+    pub(super) fn value_at(&self, from: StatementId, path: &[&str]) -> Option<StatementId> {
         self.active_children_at(from, path).next()
     }
 
@@ -139,11 +139,11 @@ impl<'t> ConfigTree<'t> {
     /// non-zero `exclusion_group`.
     pub(super) fn add_child(
         &mut self,
-        parent: NodeId,
+        parent: StatementId,
         word: ConfigWord<'t>,
         line: u32,
         exclusion_group: u8,
-    ) -> Result<NodeId, ImportError> {
+    ) -> Result<StatementId, ImportError> {
         let id = match self.find_child(parent, &word) {
             Some(id) => id,
             None if self.nodes.len() >= MAX_NODES => {
@@ -164,8 +164,8 @@ impl<'t> ConfigTree<'t> {
                 self.nodes
                     .push(TreeNode { depth, ..TreeNode::new(word.clone(), line, parent.0, exclusion_group) });
                 self.child_by_parent_and_word.insert((parent.0, word), id);
-                self.link_between_siblings(NodeId(id), self.node(parent).last_child, NO_NODE);
-                NodeId(id)
+                self.link_between_siblings(StatementId(id), self.node(parent).last_child, NO_NODE);
+                StatementId(id)
             }
         };
         if exclusion_group != 0 {
@@ -180,17 +180,17 @@ impl<'t> ConfigTree<'t> {
     }
 
     /// Returns true if `parent` has an active child with this non-zero `exclusion_group`.
-    pub(super) fn has_exclusive_child(&self, parent: NodeId, exclusion_group: u8) -> bool {
+    pub(super) fn has_exclusive_child(&self, parent: StatementId, exclusion_group: u8) -> bool {
         exclusion_group != 0
             && self.active_children(parent).any(|id| self.node(id).mutual_exclusion_group == exclusion_group)
     }
 
-    pub(super) fn mutual_exclusion_group(&self, id: NodeId) -> u8 {
+    pub(super) fn mutual_exclusion_group(&self, id: StatementId) -> u8 {
         self.node(id).mutual_exclusion_group
     }
 
     /// Detaches a node and its subtree from the tree. For the root, detaches all children instead.
-    pub(super) fn remove(&mut self, id: NodeId) {
+    pub(super) fn remove(&mut self, id: StatementId) {
         if id == ROOT {
             self.all_children(ROOT).collect::<Vec<_>>().into_iter().for_each(|id| self.remove(id));
             return;
@@ -204,7 +204,7 @@ impl<'t> ConfigTree<'t> {
     }
 
     /// Moves a node directly before or after a sibling.
-    pub(super) fn move_next_to(&mut self, id: NodeId, sibling: NodeId, before: bool) {
+    pub(super) fn move_next_to(&mut self, id: StatementId, sibling: StatementId, before: bool) {
         if id == sibling {
             return;
         }
@@ -218,7 +218,7 @@ impl<'t> ConfigTree<'t> {
     }
 
     /// Records why a node and its subtree are not imported. An empty reason marks them as imported.
-    pub(super) fn set_import_status(&mut self, id: NodeId, reason: impl Into<String>) {
+    pub(super) fn set_import_status(&mut self, id: StatementId, reason: impl Into<String>) {
         let reason = reason.into();
         if self.skip_reasons.last() != Some(&reason) {
             self.skip_reasons.push(reason);
@@ -228,7 +228,7 @@ impl<'t> ConfigTree<'t> {
 
     /// Returns the reason why a node is not imported, or an empty string if it is imported or has been
     /// removed. A node without a recorded status inherits that of its nearest ancestor.
-    pub(super) fn skip_reason(&self, id: NodeId) -> &str {
+    pub(super) fn skip_reason(&self, id: StatementId) -> &str {
         let mut status = None;
         let mut current = id;
         loop {
@@ -242,12 +242,12 @@ impl<'t> ConfigTree<'t> {
                     return status.map_or(super::OUT_OF_SCOPE_REASON, String::as_str);
                 }
                 NO_NODE => return "",
-                parent => current = NodeId(parent),
+                parent => current = StatementId(parent),
             }
         }
     }
 
-    fn unlink_from_parent(&mut self, id: NodeId) {
+    fn unlink_from_parent(&mut self, id: StatementId) {
         let TreeNode { previous_sibling: previous, next_sibling: next, parent, .. } = *self.node(id);
         match previous {
             NO_NODE => self.nodes[parent as usize].first_child = next,
@@ -259,7 +259,7 @@ impl<'t> ConfigTree<'t> {
         }
     }
 
-    fn link_between_siblings(&mut self, id: NodeId, previous: u32, next: u32) {
+    fn link_between_siblings(&mut self, id: StatementId, previous: u32, next: u32) {
         let parent = self.node(id).parent as usize;
         match previous {
             NO_NODE => self.nodes[parent].first_child = id.0,
@@ -273,16 +273,16 @@ impl<'t> ConfigTree<'t> {
         (node.previous_sibling, node.next_sibling) = (previous, next);
     }
 
-    fn node(&self, id: NodeId) -> &TreeNode<'t> {
+    fn node(&self, id: StatementId) -> &TreeNode<'t> {
         &self.nodes[id.0 as usize]
     }
 
-    fn node_mut(&mut self, id: NodeId) -> &mut TreeNode<'t> {
+    fn node_mut(&mut self, id: StatementId) -> &mut TreeNode<'t> {
         &mut self.nodes[id.0 as usize]
     }
 
     /// Returns a clone of the node's word that does not borrow the tree.
-    pub(super) fn clone_word(&self, id: NodeId) -> ConfigWord<'t> {
+    pub(super) fn clone_word(&self, id: StatementId) -> ConfigWord<'t> {
         self.node(id).word.clone()
     }
 }

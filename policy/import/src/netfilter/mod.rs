@@ -162,7 +162,7 @@ fn build_result(report: ImportReport, ruleset: &Ruleset, draft: &DraftPolicy) ->
     }
     for finding in &mut imported.findings {
         let mut seen = std::collections::BTreeSet::new();
-        finding.rules.retain(|rule| seen.insert(rule.clone()));
+        finding.affected_rules.retain(|rule| seen.insert(rule.clone()));
     }
     imported
 }

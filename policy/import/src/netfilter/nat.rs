@@ -194,7 +194,14 @@ impl NatWriter<'_> {
                         decision.location_id,
                         objects.draft_policy.source_nat.len(),
                     )?;
-                    let table = DraftSourceNat { name, from: from.clone(), to, source, destination, address };
+                    let table = DraftSourceNat {
+                        name,
+                        from_zone: from.clone(),
+                        to_zone: to,
+                        source,
+                        destination,
+                        translated_address: address,
+                    };
                     objects.draft_policy.source_nat.push(table);
                 }
             }
@@ -229,9 +236,9 @@ impl NatWriter<'_> {
         }
         objects.draft_policy.destination_nat.push(DraftDestinationNat {
             name: self.name_allocator.allocate("own-addresses", |_| true),
-            from: "any".to_owned(),
+            from_zone: "any".to_owned(),
             destination: vec!["interface".to_owned()],
-            address: "keep".to_owned(),
+            translated_address: "keep".to_owned(),
             ..Default::default()
         });
         Ok(())
@@ -334,13 +341,13 @@ impl NatWriter<'_> {
                     self.allocate_nat_table_name(location_id, objects.draft_policy.destination_nat.len())?;
                 objects.draft_policy.destination_nat.push(DraftDestinationNat {
                     name,
-                    from,
+                    from_zone: from,
                     source: source.clone(),
                     destination: destination.clone(),
                     protocol: protocol.clone(),
                     destination_port: destination_port.clone(),
-                    address: address.clone(),
-                    port,
+                    translated_address: address.clone(),
+                    translated_port: port,
                 });
             }
         }
@@ -459,7 +466,7 @@ fn unsupported_dnat_reason(
 
 /// Returns true if any NAT table uses the address keyword `interface`, which a cluster rejects.
 pub(super) fn nat_uses_interface_keyword(draft: &DraftPolicy) -> bool {
-    let sources = draft.source_nat.iter().map(|table| &table.address);
+    let sources = draft.source_nat.iter().map(|table| &table.translated_address);
     sources
         .chain(draft.destination_nat.iter().flat_map(|table| &table.destination))
         .any(|address| address == "interface")

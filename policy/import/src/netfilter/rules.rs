@@ -106,10 +106,10 @@ impl RuleWriter<'_> {
                     Verdict::Reject => "reject",
                     _ => "deny",
                 },
-                translated: !decision.flows[FlowAxis::FlowKind].contains(FLOW_KIND_UNTRANSLATED),
+                matches_only_translated: !decision.flows[FlowAxis::FlowKind].contains(FLOW_KIND_UNTRANSLATED),
                 log: decision.log,
                 description: rule_description(is_unused, comment),
-                widened: decision.deny_widening_reason.is_some(),
+                denies_more_than_original: decision.deny_widening_reason.is_some(),
                 ..Default::default()
             };
             for from in self.zones.zone_names(&decision.flows[FlowAxis::Ingress]) {
@@ -127,8 +127,8 @@ impl RuleWriter<'_> {
                     }
                     objects.draft_policy.rule.push(DraftRule {
                         name,
-                        from: from.clone(),
-                        to,
+                        from_zone: from.clone(),
+                        to_zone: to,
                         ..rule.clone()
                     });
                 }

@@ -114,14 +114,14 @@ set applications application rpc protocol tcp rpc-program-number 100003
         // The other denies do not cover UDP or all destinations, so they do not shadow the permit.
         let covers_all = ["host name", "nothing-such"].contains(&expected);
         let is_reported =
-            imported.remarks.iter().any(|remark| remark.contains("shadow these later permit rules"));
-        assert_eq!(is_reported, covers_all, "{expected}: {:?}", imported.remarks);
+            imported.general_remarks.iter().any(|remark| remark.contains("shadow these later permit rules"));
+        assert_eq!(is_reported, covers_all, "{expected}: {:?}", imported.general_remarks);
         assert!(findings.iter().all(|reason| reason.contains(expected)), "{findings:?}");
         assert!(
             imported
                 .findings
                 .iter()
-                .all(|f| f.rules == ["no (a to b)"] && f.effect == TrafficEffect::DeniesMore)
+                .all(|f| f.affected_rules == ["no (a to b)"] && f.effect == TrafficEffect::DeniesMore)
         );
     }
     // The deny is widened only to the prefix that encloses the wildcard.
@@ -179,7 +179,7 @@ fn permit_with_unsupported_action_becomes_deny() {
             finding.reason.contains(expected) && finding.effect == TrafficEffect::ImportedAsDeny,
             "{finding:?}"
         );
-        assert_eq!(finding.rules, ["first (a to b)", "second (a to b)"]);
+        assert_eq!(finding.affected_rules, ["first (a to b)", "second (a to b)"]);
     }
 }
 

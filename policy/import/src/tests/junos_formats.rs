@@ -264,7 +264,7 @@ fn logical_systems_are_imported_by_name() {
         .unwrap();
         (
             parse_valid_policy(&imported).rules.iter().map(|r| r.name.to_string()).collect::<Vec<_>>(),
-            imported.remarks,
+            imported.general_remarks,
         )
     };
     let (outer, remarks) = rules(None);
@@ -295,7 +295,7 @@ fn apply_groups_precedence_is_respected() {
         let imported = import_junos(&format!("{text}{apply}"));
         (
             permitted_ports(&imported, ("10.0.0.9", "192.0.2.1"), &[1000, 1001, 1002, 1003]),
-            imported.remarks.len(),
+            imported.general_remarks.len(),
         )
     };
     // One remark is about IPv6, and one about SSH.

@@ -39,7 +39,7 @@ fn junos_import_error(text: &str) -> ImportError {
 fn parse_valid_policy(imported: &ImportResult) -> PolicyFile {
     let report = check(&imported.policy, "imported.toml");
     assert!(report.errors.is_empty(), "{:#?}\n{}", report.errors, imported.policy);
-    report.file.unwrap()
+    report.parsed_policy.unwrap()
 }
 
 /// Returns the TCP ports among `ports` that the policy permits from zone `a` to zone `b`.

@@ -315,7 +315,7 @@ fn twenty_thousand_rules_fit_step_limit() {
         format!("-A FORWARD -i a0 -d {host} -p tcp --dport {} -j {target}\n", 1 + i % 1000)
     };
     let imported = try_import_iptables(&filter_table(&(0..20_001).map(rule).collect::<String>())).unwrap();
-    assert!(imported.contents.starts_with("20001 rules"), "{}", imported.contents);
+    assert!(imported.policy_summary.starts_with("20001 rules"), "{}", imported.policy_summary);
 }
 
 /// Fails if every rule for replies is compared with every rule for first packets.

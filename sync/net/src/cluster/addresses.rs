@@ -93,7 +93,8 @@ pub(super) async fn propose_address_changes(shared: Arc<SharedMemberState>) {
             }
             continue;
         }
-        let command = Command::Advertise { node: shared.id, addresses: shared.advertised_addresses.clone() };
+        let command =
+            Command::SetMemberAddresses { node: shared.id, addresses: shared.advertised_addresses.clone() };
         match propose::propose(&shared, command, "the cluster", ADDRESS_PROPOSAL_TIMEOUT).await {
             Ok(Outcome::Refused(refusal)) => {
                 tracing::warn!(

@@ -167,8 +167,13 @@ async fn admit_joining_node(
     // The cluster format may have been raised since the request was validated. If the new member does not
     // support that format, remove the member again.
     if let Err(reason) = negotiate_version(shared, versions) {
-        let _ = propose::propose(shared, Command::Remove { node }, "the cluster", JOIN_RESPONSE_TIMEOUT / 2)
-            .await;
+        let _ = propose::propose(
+            shared,
+            Command::RemoveMember { node },
+            "the cluster",
+            JOIN_RESPONSE_TIMEOUT / 2,
+        )
+        .await;
         return AdmissionResponse::VersionMismatch(reason);
     }
     match build_grant(shared, request, node, key_sha256) {
@@ -236,7 +241,7 @@ async fn redeem_token(
     request: &AdmissionRequest,
     key_sha256: [u8; 32],
 ) -> Result<NodeId, AdmissionResponse> {
-    let mut node = shared.cluster_state.borrow().next_node;
+    let mut node = shared.cluster_state.borrow().next_free_node_id;
     for _ in 0..MAX_TOKEN_REDEEM_ATTEMPTS {
         let command = Command::RedeemToken {
             token: request.token,
@@ -252,7 +257,9 @@ async fn redeem_token(
             .await
         {
             Ok(Outcome::Admitted { node }) => return Ok(node),
-            Ok(Outcome::Refused(ProposalRefusal::MembershipChanged { next })) => node = next,
+            Ok(Outcome::Refused(ProposalRefusal::MembershipChanged { next_free_node_id: next })) => {
+                node = next
+            }
             Ok(Outcome::Refused(refusal)) => return Err(AdmissionResponse::Refused(refusal)),
             Ok(_) => {
                 return Err(AdmissionResponse::Retry(
@@ -285,7 +292,8 @@ fn build_grant(
     // The expiry date is only informational. The node has already joined, and reports the date again when it
     // renews.
     shared.spawn(async move {
-        let command = Command::RecordCertificate { node, key_sha256, not_after_unix_s };
+        let command =
+            Command::RecordCertificate { node, key_sha256, certificate_not_after_unix_s: not_after_unix_s };
         if let Err(error) =
             propose::propose(&task_shared, command, "the cluster", JOIN_RESPONSE_TIMEOUT).await
         {
@@ -303,10 +311,10 @@ fn build_grant(
     Ok(AdmissionGrant {
         cluster: shared.cluster_id,
         cluster_name: shared.cluster_name.clone(),
-        generation: shared.recovery_generation,
+        cluster_generation: shared.recovery_generation,
         node,
         certificate: issued.der().to_vec(),
-        ca_key,
+        ca_private_keys_pem: ca_key,
         members: state.members.clone(),
     })
 }

@@ -110,13 +110,13 @@ pub(crate) async fn create_cluster(
     let mut store = create_store(&identity_directory, StoreId(rand::random()))?;
     let state = ClusterState::bootstrap(BootstrapParams {
         cluster: cluster_id,
-        name: create_options.name.clone(),
-        node: create_options.node_name.clone(),
+        cluster_name: create_options.name.clone(),
+        first_node_name: create_options.node_name.clone(),
         addresses: addresses.clone(),
         store: store.id(),
         key_sha256: key.public_key_sha256(),
-        not_after_unix_s: certificate.not_after_unix_s(),
-        by: crate::quic::hello::sanitize_for_log(
+        certificate_not_after_unix_s: certificate.not_after_unix_s(),
+        created_by: crate::quic::hello::sanitize_for_log(
             &create_options.requesting_user,
             super::propose::MAX_REQUESTER_CHARS,
         ),
@@ -190,7 +190,7 @@ pub(crate) async fn join_cluster(
         node_name: join_options.node_name.clone(),
         role: join_options.role,
         addresses: request.addresses,
-        recovery_generation: grant.generation,
+        recovery_generation: grant.cluster_generation,
         store_id: store.id(),
     };
     identity_directory.write_identity(&identity).map_err(identity_error)?;
@@ -223,7 +223,7 @@ fn save_credentials(
             "the join failed: the cluster returned a certificate with the wrong node ID or cluster ID",
         ));
     }
-    directory.write_ca(&ca, grant.ca_key.as_deref()).map_err(identity_error)?;
+    directory.write_ca(&ca, grant.ca_private_keys_pem.as_deref()).map_err(identity_error)?;
     let TlsCredentials { certificate, key, .. } =
         TlsCredentials::new(certificate, key, ca).map_err(identity_error)?;
     directory.write_certificate(&certificate, &key).map_err(identity_error)
@@ -257,13 +257,13 @@ fn provisional_cluster_state(
 ) -> Arc<ClusterState> {
     let mut state = ClusterState::bootstrap(BootstrapParams {
         cluster: identity.cluster_id,
-        name: identity.cluster_name.clone(),
-        node: identity.node_name.clone(),
+        cluster_name: identity.cluster_name.clone(),
+        first_node_name: identity.node_name.clone(),
         addresses: Vec::new(),
         store: identity.store_id,
         key_sha256: [0; 32],
-        not_after_unix_s: 0,
-        by: String::new(),
+        certificate_not_after_unix_s: 0,
+        created_by: String::new(),
         at_unix_ms: 0,
         policy: None,
     });

@@ -43,7 +43,7 @@ pub(crate) async fn change_ca(shared: &Arc<SharedMemberState>, requester: &str) 
             .map_err(|e| identity_error(&e))?;
         for (id, member) in state.members.iter().filter(|(id, _)| !members_with_ca.contains(id)) {
             let keys = (member.role == Role::Node).then(|| keys.clone());
-            let offer = CaOffer { certificate: ca.certificate().der().to_vec(), keys };
+            let offer = CaOffer { certificate: ca.certificate().der().to_vec(), private_keys_pem: keys };
             let staged = send_ca_offer(shared, *id, offer).await;
             staged.map_err(|reason| ChangeCaError::NotStaged { member: member.name.clone(), reason })?;
         }
@@ -83,14 +83,17 @@ pub(crate) fn stage_offered_ca(shared: &SharedMemberState, offer: &CaOffer) -> R
             "the CA certificate that it received has the wrong cluster ID (internal error)".to_owned()
         );
     }
-    if offer.keys.is_some() != (shared.role == Role::Node) {
+    if offer.private_keys_pem.is_some() != (shared.role == Role::Node) {
         return Err(format!(
             "role mismatch: that node runs with the role `{}`, but `tidegate cluster members` lists it with \
              a different role",
             shared.role.name()
         ));
     }
-    shared.identity_directory.stage_ca(&certificate, offer.keys.as_deref()).map_err(|e| e.to_string())?;
+    shared
+        .identity_directory
+        .stage_ca(&certificate, offer.private_keys_pem.as_deref())
+        .map_err(|e| e.to_string())?;
     // From now on, also accept peers that present a certificate from the new CA.
     certificate::reload_tls(shared).map_err(|e| e.to_string())
 }
@@ -148,7 +151,7 @@ async fn switch_to_new_ca(shared: &Arc<SharedMemberState>, rotation: &CaRotation
         );
     }
     if rotation.pending_members.contains(&shared.id) {
-        let command = Command::LeaveOldCa { nodes: [shared.id].into() };
+        let command = Command::MarkCaRotationDone { nodes: [shared.id].into() };
         propose::propose(shared, command, "the cluster", CA_CHANGE_STEP_TIMEOUT)
             .await
             .map_err(|e| e.reason())?;

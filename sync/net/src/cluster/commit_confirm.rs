@@ -89,13 +89,13 @@ mod tests {
             TestLog(
                 ClusterState::bootstrap(BootstrapParams {
                     cluster: ClusterId([7; 16]),
-                    name: "edge".to_owned(),
-                    node: "a".to_owned(),
+                    cluster_name: "edge".to_owned(),
+                    first_node_name: "a".to_owned(),
                     addresses: vec![],
                     store: StoreId([1; 16]),
                     key_sha256: [1; 32],
-                    not_after_unix_s: 0,
-                    by: "root".to_owned(),
+                    certificate_not_after_unix_s: 0,
+                    created_by: "root".to_owned(),
                     at_unix_ms: 1_000,
                     policy: Some("one".into()),
                 }),
@@ -106,14 +106,20 @@ mod tests {
         fn apply(&mut self, command: Command) {
             self.1 += 1;
             let id = RequestId([self.1 as u8; 16]);
-            let proposal = Proposal { id, by: "root".to_owned(), via: NodeId(1), at_unix_ms: 1_000, command };
+            let proposal = Proposal {
+                id,
+                requested_by: "root".to_owned(),
+                via_node: NodeId(1),
+                at_unix_ms: 1_000,
+                command,
+            };
             self.0.apply_proposal(self.1, &proposal);
         }
 
         /// Applies a policy with a 10 s commit-confirm timeout, proposed by a node whose clock is far behind.
         fn apply_unconfirmed(&mut self, base: u32, text: &str) {
             let confirm_timeout = Some(ConfirmTimeout { remaining_ms: 10_000, deadline_unix_ms: 1 });
-            self.apply(Command::ApplyPolicy { base, text: text.into(), confirm_timeout });
+            self.apply(Command::ApplyPolicy { base_revision: base, text: text.into(), confirm_timeout });
         }
     }
 

@@ -77,10 +77,15 @@ pub(crate) async fn wait_policy_enforced(
             if id == shared.id {
                 return rpc_handler::wait_revision_enforced(shared, revision, sha256, time_limit).await;
             }
-            match call_peer(shared, id, RpcRequest::WaitEnforced { revision, sha256, timeout_ms }, time_limit)
-                .await?
+            match call_peer(
+                shared,
+                id,
+                RpcRequest::WaitEnforced { revision, policy_sha256: sha256, timeout_ms },
+                time_limit,
+            )
+            .await?
             {
-                RpcResponse::Enforced(result) => result,
+                RpcResponse::PolicyEnforced(result) => result,
                 other => unexpected_response_error(other),
             }
         },
@@ -104,7 +109,7 @@ pub(crate) async fn collect_status_reports(
             if id == shared.id {
                 return Ok(shared.build_node_report().await);
             }
-            match call_peer(shared, id, RpcRequest::Report, time_limit).await? {
+            match call_peer(shared, id, RpcRequest::GetStatusReport, time_limit).await? {
                 RpcResponse::Report(report) => Ok(report),
                 other => unexpected_response_error(other),
             }
@@ -132,12 +137,12 @@ pub(crate) async fn rotate_all_certificates(
             match call_peer(
                 shared,
                 id,
-                RpcRequest::Rotate { by: requester.to_owned(), timeout_ms },
+                RpcRequest::RotateCertificate { requested_by: requester.to_owned(), timeout_ms },
                 time_limit,
             )
             .await?
             {
-                RpcResponse::Rotated(result) => result,
+                RpcResponse::CertificateRotated(result) => result,
                 other => unexpected_response_error(other),
             }
         },

@@ -138,7 +138,7 @@ async fn accept_hello(
         InboundConnection { connection: connection.clone(), process_id: pending_hello.hello.process_id },
     );
     let state = shared.cluster_state();
-    if state.removed.contains_key(&id) {
+    if state.removed_members.contains_key(&id) {
         // The node was removed after its hello was checked.
         connection
             .close(CloseCode::Removed.code(), format!("node {id} was removed from the cluster").as_bytes());

@@ -71,12 +71,12 @@ pub(crate) enum AdmissionResponse {
 pub(crate) struct AdmissionGrant {
     pub(crate) cluster: ClusterId,
     pub(crate) cluster_name: String,
-    pub(crate) generation: u32,
+    pub(crate) cluster_generation: u32,
     pub(crate) node: NodeId,
     /// The new member's certificate, in DER format.
     pub(crate) certificate: Vec<u8>,
     /// The private keys of the current and all previous CAs, in PEM format. Witnesses do not receive them.
-    pub(crate) ca_key: Option<String>,
+    pub(crate) ca_private_keys_pem: Option<String>,
     /// All members, including the new one. The new member connects to these until its Raft log provides the
     /// list.
     pub(crate) members: BTreeMap<NodeId, Member>,

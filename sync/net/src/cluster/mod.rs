@@ -297,7 +297,7 @@ impl LocalClusterMember {
         requester: &str,
         timeout: Duration,
     ) -> Result<Outcome, ProposeError> {
-        self.propose(Command::Remove { node }, requester, timeout).await
+        self.propose(Command::RemoveMember { node }, requester, timeout).await
     }
 
     /// Replaces the cluster's CA, and returns once certificates from the old CA are no longer trusted. This

@@ -59,8 +59,8 @@ pub(crate) async fn propose(
     let requester = crate::quic::hello::sanitize_for_log(requester, MAX_REQUESTER_CHARS);
     let proposal = Proposal {
         id: RequestId(rand::random()),
-        by: requester,
-        via: shared.id,
+        requested_by: requester,
+        via_node: shared.id,
         at_unix_ms: unix_ms(),
         command,
     };

@@ -200,7 +200,8 @@ impl<S: RaftLogStore + Send + 'static> RaftThread<S> {
     fn propose_housekeeping(&mut self, command: Command, now: Instant) {
         let id = RequestId(rand::random());
         let (requester, via) = ("the cluster".to_owned(), self.raft_member.id());
-        let proposal = Proposal { id, by: requester, via, at_unix_ms: unix_ms(), command };
+        let proposal =
+            Proposal { id, requested_by: requester, via_node: via, at_unix_ms: unix_ms(), command };
         if self.raft_member.propose(&proposal).is_ok() {
             self.pending_housekeeping_proposal = Some((id, now));
         }
@@ -232,7 +233,7 @@ impl<S: RaftLogStore + Send + 'static> RaftThread<S> {
             // so that a reader never sees an older state than its read returned.
             self.shared.update_tls_membership(state);
             self.shared.cluster_state.send_replace(state.clone());
-            if state.removed.contains_key(&self.shared.id) {
+            if state.removed_members.contains_key(&self.shared.id) {
                 self.shared.mark_removed_or_fenced(MembershipState::Removed { reported_by: None });
             }
         }

@@ -132,7 +132,7 @@ pub(super) async fn serve_request(
 ) -> Result<(), MessageError> {
     let Ok(body) = timeout(REQUEST_TIMEOUT, frame::read_body(receive, length)).await else { return Ok(()) };
     let mut request = codec::decode::<NodeRequest, MAX_REQUEST_BYTES>(&body?)?;
-    request.by = format!("{} (via node {from})", sanitize_for_log(&request.by, 200));
+    request.requested_by = format!("{} (via node {from})", sanitize_for_log(&request.requested_by, 200));
     let _ = send_stream.set_priority(RELAY_STREAM_PRIORITY);
     let handler = shared.request_handler.get().cloned();
     let permit = permits.clone().try_acquire_owned();

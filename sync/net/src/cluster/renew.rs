@@ -128,7 +128,11 @@ async fn replace_certificate(
     };
     save_and_activate(shared, &certificate, &key)?;
     let (key_sha256, not_after_unix_s) = (key.public_key_sha256(), certificate.not_after_unix_s());
-    let command = Command::RecordCertificate { node: shared.id, key_sha256, not_after_unix_s };
+    let command = Command::RecordCertificate {
+        node: shared.id,
+        key_sha256,
+        certificate_not_after_unix_s: not_after_unix_s,
+    };
     let remaining = deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1));
     propose::propose(shared, command, requester, remaining)
         .await
@@ -164,12 +168,16 @@ async fn request_signed_certificate(
                 continue;
             }
         };
-        match rpc::call(&connection, &RpcRequest::Sign { csr: csr.to_vec() }, time_limit).await {
-            Ok(RpcResponse::Signed(Ok(der))) => match validate_issued_certificate(shared, &der, key_sha256) {
-                Ok(certificate) => return Ok(certificate),
-                Err(reason) => errors.push(format!("node {id} returned an unusable certificate ({reason})")),
-            },
-            Ok(RpcResponse::Signed(Err(reason)) | RpcResponse::Invalid(reason)) => {
+        match rpc::call(&connection, &RpcRequest::SignCertificate { csr: csr.to_vec() }, time_limit).await {
+            Ok(RpcResponse::CertificateSigned(Ok(der))) => {
+                match validate_issued_certificate(shared, &der, key_sha256) {
+                    Ok(certificate) => return Ok(certificate),
+                    Err(reason) => {
+                        errors.push(format!("node {id} returned an unusable certificate ({reason})"))
+                    }
+                }
+            }
+            Ok(RpcResponse::CertificateSigned(Err(reason)) | RpcResponse::Invalid(reason)) => {
                 errors.push(format!("node {id} refused ({reason})"))
             }
             Ok(_) => errors.push(format!("node {id} sent an unexpected response")),

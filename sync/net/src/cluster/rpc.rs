@@ -18,19 +18,19 @@ pub(crate) enum RpcRequest {
     WaitEnforced {
         revision: u32,
         /// SHA-256 of the revision's text.
-        sha256: [u8; 32],
+        policy_sha256: [u8; 32],
         timeout_ms: u64,
     },
     /// Return a status report.
-    Report,
+    GetStatusReport,
     /// Renew the key and certificate.
-    Rotate {
+    RotateCertificate {
         /// The requesting user.
-        by: String,
+        requested_by: String,
         timeout_ms: u64,
     },
     /// Sign a certificate for the requesting member, which must be a witness.
-    Sign {
+    SignCertificate {
         /// The certificate signing request, in DER format.
         csr: Vec<u8>,
     },
@@ -44,7 +44,7 @@ pub(crate) struct CaOffer {
     /// The CA certificate, in DER format.
     pub(crate) certificate: Vec<u8>,
     /// The private keys of this CA and all previous CAs, in PEM format. Witnesses do not receive them.
-    pub(crate) keys: Option<String>,
+    pub(crate) private_keys_pem: Option<String>,
 }
 
 /// Omits the keys.
@@ -68,13 +68,13 @@ pub(crate) enum RpcResponse {
     /// The proposal may be in the log, but its outcome was not known in time.
     OutcomeUnknown,
     /// `Ok` if the revision is enforced. The error describes what the node enforces instead.
-    Enforced(Result<(), String>),
+    PolicyEnforced(Result<(), String>),
     /// The member's status.
     Report(NodeReport),
     /// Expiry of the new certificate, as Unix time in seconds.
-    Rotated(Result<u64, String>),
+    CertificateRotated(Result<u64, String>),
     /// The new certificate, in DER format.
-    Signed(Result<Vec<u8>, String>),
+    CertificateSigned(Result<Vec<u8>, String>),
     /// `Ok` if the CA was stored.
     CaStaged(Result<(), String>),
 }
@@ -118,9 +118,13 @@ impl RpcResponse {
         let sanitize_text = |text: String| sanitize_for_log(&text, 400);
         match self {
             RpcResponse::Invalid(text) => RpcResponse::Invalid(sanitize_text(text)),
-            RpcResponse::Enforced(Err(text)) => RpcResponse::Enforced(Err(sanitize_text(text))),
-            RpcResponse::Rotated(Err(text)) => RpcResponse::Rotated(Err(sanitize_text(text))),
-            RpcResponse::Signed(Err(text)) => RpcResponse::Signed(Err(sanitize_text(text))),
+            RpcResponse::PolicyEnforced(Err(text)) => RpcResponse::PolicyEnforced(Err(sanitize_text(text))),
+            RpcResponse::CertificateRotated(Err(text)) => {
+                RpcResponse::CertificateRotated(Err(sanitize_text(text)))
+            }
+            RpcResponse::CertificateSigned(Err(text)) => {
+                RpcResponse::CertificateSigned(Err(sanitize_text(text)))
+            }
             RpcResponse::CaStaged(Err(text)) => RpcResponse::CaStaged(Err(sanitize_text(text))),
             RpcResponse::Report(mut report) => {
                 report.build = sanitize_for_log(&report.build, crate::quic::hello::MAX_BUILD_STRING_CHARS);

@@ -38,20 +38,20 @@ pub(crate) async fn handle_request(
             Ok(()) => RpcResponse::NotLeader(None),
             Err(reason) => RpcResponse::Invalid(reason),
         },
-        RpcRequest::WaitEnforced { revision, sha256, timeout_ms } => {
+        RpcRequest::WaitEnforced { revision, policy_sha256: sha256, timeout_ms } => {
             let time_limit = Duration::from_millis(timeout_ms).min(MAX_REQUEST_TIMEOUT);
-            RpcResponse::Enforced(wait_revision_enforced(shared, revision, sha256, time_limit).await)
+            RpcResponse::PolicyEnforced(wait_revision_enforced(shared, revision, sha256, time_limit).await)
         }
-        RpcRequest::Report => RpcResponse::Report(shared.build_node_report().await),
-        RpcRequest::Rotate { by: requester, timeout_ms } => {
+        RpcRequest::GetStatusReport => RpcResponse::Report(shared.build_node_report().await),
+        RpcRequest::RotateCertificate { requested_by: requester, timeout_ms } => {
             let requester = format!("{} (via node {from})", sanitize_for_log(&requester, 200));
             let time_limit = Duration::from_millis(timeout_ms).min(MAX_REQUEST_TIMEOUT);
-            RpcResponse::Rotated(
+            RpcResponse::CertificateRotated(
                 renew::renew_certificate(shared, &requester, time_limit).await.map_err(|e| e.to_string()),
             )
         }
-        RpcRequest::Sign { csr } => {
-            RpcResponse::Signed(renew::sign_witness_certificate(shared, from, &member, &csr))
+        RpcRequest::SignCertificate { csr } => {
+            RpcResponse::CertificateSigned(renew::sign_witness_certificate(shared, from, &member, &csr))
         }
         RpcRequest::StageCa(offer) => RpcResponse::CaStaged(ca_rotation::stage_offered_ca(shared, &offer)),
     }
@@ -60,7 +60,10 @@ pub(crate) async fn handle_request(
 /// Returns true for the requests that a witness may make. A witness needs them to maintain its own
 /// certificate and addresses, and to query the status of other members.
 fn is_allowed_for_witness(request: &RpcRequest) -> bool {
-    matches!(request, RpcRequest::Propose(_) | RpcRequest::Report | RpcRequest::Sign { .. })
+    matches!(
+        request,
+        RpcRequest::Propose(_) | RpcRequest::GetStatusReport | RpcRequest::SignCertificate { .. }
+    )
 }
 
 /// Checks that a peer may submit a proposal. The proposal must name that peer as its sender, because the
@@ -68,15 +71,15 @@ fn is_allowed_for_witness(request: &RpcRequest) -> bool {
 /// must come from the leader's own Raft thread.
 fn authorize_proposal(from: NodeId, member: &Member, proposal: &Proposal) -> Result<(), String> {
     let is_firewall_node = member.role == Role::Node;
-    if proposal.via != from {
+    if proposal.via_node != from {
         return Err(format!(
             "the change was refused (internal error): the request from node {from} has the wrong sender ID \
              ({})",
-            proposal.via
+            proposal.via_node
         ));
     }
-    if proposal.by.len() > 2 * propose::MAX_REQUESTER_CHARS
-        || sanitize_for_log(&proposal.by, usize::MAX) != proposal.by
+    if proposal.requested_by.len() > 2 * propose::MAX_REQUESTER_CHARS
+        || sanitize_for_log(&proposal.requested_by, usize::MAX) != proposal.requested_by
     {
         return Err("the name of the user who requested the change is too long or contains unprintable \
             characters"
@@ -90,7 +93,7 @@ fn authorize_proposal(from: NodeId, member: &Member, proposal: &Proposal) -> Res
             "the change was refused (internal error): node {from} sent a type of request that is not \
              allowed"
         )),
-        Command::LeaveOldCa { .. } if !proposal.command.affects_only_member(from) => Err(format!(
+        Command::MarkCaRotationDone { .. } if !proposal.command.affects_only_member(from) => Err(format!(
             "the change was refused (internal error): node {from} sent an invalid message about replacing \
              the cluster CA"
         )),
@@ -145,7 +148,7 @@ mod tests {
             addresses: vec![],
             store: StoreId([0; 16]),
             key_sha256: [0; 32],
-            not_after_unix_s: 0,
+            certificate_not_after_unix_s: 0,
             joined_unix_ms: 0,
             voter: true,
         }
@@ -154,8 +157,8 @@ mod tests {
     fn proposal_via(via: u64, requester: &str, command: Command) -> Proposal {
         Proposal {
             id: RequestId([1; 16]),
-            by: requester.to_owned(),
-            via: NodeId(via),
+            requested_by: requester.to_owned(),
+            via_node: NodeId(via),
             at_unix_ms: 0,
             command,
         }
@@ -197,12 +200,13 @@ mod tests {
         let certify = |node| Command::RecordCertificate {
             node: NodeId(node),
             key_sha256: [0; 32],
-            not_after_unix_s: 0,
+            certificate_not_after_unix_s: 0,
         };
         assert!(is_allowed(Role::Witness, proposal_via(2, "root", certify(2))));
         assert!(!is_allowed(Role::Witness, proposal_via(2, "root", certify(1))));
-        let leave =
-            |nodes: &[u64]| Command::LeaveOldCa { nodes: nodes.iter().copied().map(NodeId).collect() };
+        let leave = |nodes: &[u64]| Command::MarkCaRotationDone {
+            nodes: nodes.iter().copied().map(NodeId).collect(),
+        };
         assert!(is_allowed(Role::Witness, proposal_via(2, "root", leave(&[2]))));
         for others in [&[][..], &[1], &[1, 2]] {
             assert!(!is_allowed(Role::Node, proposal_via(2, "root", leave(others))), "{others:?}");
@@ -236,20 +240,23 @@ mod tests {
                 addresses: vec![],
                 store: StoreId([0; 16]),
             },
-            Command::Remove { node },
+            Command::RemoveMember { node },
             Command::SetVoters { voters: [node].into() },
-            Command::Advertise { node, addresses: vec![] },
-            Command::RecordCertificate { node, key_sha256: [0; 32], not_after_unix_s: 0 },
-            Command::ApplyPolicy { base: 0, text: "".into(), confirm_timeout: None },
+            Command::SetMemberAddresses { node, addresses: vec![] },
+            Command::RecordCertificate { node, key_sha256: [0; 32], certificate_not_after_unix_s: 0 },
+            Command::ApplyPolicy { base_revision: 0, text: "".into(), confirm_timeout: None },
             Command::ConfirmPolicy { revision: 1 },
-            Command::RollbackPolicy { base: 0, to: 1, confirm_timeout: None },
+            Command::RollbackPolicy { base_revision: 0, target_revision: 1, confirm_timeout: None },
             Command::ExpirePolicy { revision: 1 },
-            Command::SetAgeing { epoch: 1, on: true, reason: String::new() },
-            Command::RaiseFormat { format: Format::NEWEST, supported: [(node, Format::NEWEST)].into() },
+            Command::SetAgeing { epoch: 1, is_aggressive: true, reason: String::new() },
+            Command::RaiseFormat {
+                format: Format::NEWEST,
+                newest_format_by_member: [(node, Format::NEWEST)].into(),
+            },
             Command::RecordConfirmTimeLeft { revision: 1, left_ms: 0 },
             Command::ReleasePortBlocks { node },
             Command::ChangeCa { ca_sha256: [0; 32], members_with_ca: std::collections::BTreeSet::new() },
-            Command::LeaveOldCa { nodes: [node].into() },
+            Command::MarkCaRotationDone { nodes: [node].into() },
             Command::ChangeLists { changes: Vec::new() },
         ];
         for command in &all {
@@ -257,9 +264,9 @@ mod tests {
                 Command::CreateToken { .. }
                 | Command::RevokeToken { .. }
                 | Command::RedeemToken { .. }
-                | Command::Remove { .. }
+                | Command::RemoveMember { .. }
                 | Command::SetVoters { .. }
-                | Command::Advertise { .. }
+                | Command::SetMemberAddresses { .. }
                 | Command::RecordCertificate { .. }
                 | Command::ApplyPolicy { .. }
                 | Command::ConfirmPolicy { .. }
@@ -270,7 +277,7 @@ mod tests {
                 | Command::RecordConfirmTimeLeft { .. }
                 | Command::ReleasePortBlocks { .. }
                 | Command::ChangeCa { .. }
-                | Command::LeaveOldCa { .. }
+                | Command::MarkCaRotationDone { .. }
                 | Command::ChangeLists { .. } => {}
             }
         }
@@ -298,16 +305,20 @@ mod tests {
         assert_eq!(allowed_commands(NodeId(1)), []);
         assert!(matches!(
             allowed_commands(witness)[..],
-            [Command::Advertise { .. }, Command::RecordCertificate { .. }, Command::LeaveOldCa { .. }]
+            [
+                Command::SetMemberAddresses { .. },
+                Command::RecordCertificate { .. },
+                Command::MarkCaRotationDone { .. }
+            ]
         ));
         let propose = RpcRequest::Propose(proposal_via(2, "root", Command::ConfirmPolicy { revision: 1 }));
-        let offer = CaOffer { certificate: vec![], keys: None };
+        let offer = CaOffer { certificate: vec![], private_keys_pem: None };
         for (request, is_allowed) in [
             (propose, true),
-            (RpcRequest::WaitEnforced { revision: 1, sha256: [0; 32], timeout_ms: 0 }, false),
-            (RpcRequest::Report, true),
-            (RpcRequest::Rotate { by: String::new(), timeout_ms: 0 }, false),
-            (RpcRequest::Sign { csr: vec![] }, true),
+            (RpcRequest::WaitEnforced { revision: 1, policy_sha256: [0; 32], timeout_ms: 0 }, false),
+            (RpcRequest::GetStatusReport, true),
+            (RpcRequest::RotateCertificate { requested_by: String::new(), timeout_ms: 0 }, false),
+            (RpcRequest::SignCertificate { csr: vec![] }, true),
             (RpcRequest::StageCa(offer), false),
         ] {
             // The exhaustive match stops compiling when a request is added, as a reminder to extend the list
@@ -315,9 +326,9 @@ mod tests {
             match request {
                 RpcRequest::Propose(_)
                 | RpcRequest::WaitEnforced { .. }
-                | RpcRequest::Report
-                | RpcRequest::Rotate { .. }
-                | RpcRequest::Sign { .. }
+                | RpcRequest::GetStatusReport
+                | RpcRequest::RotateCertificate { .. }
+                | RpcRequest::SignCertificate { .. }
                 | RpcRequest::StageCa(_) => {
                     assert_eq!(is_allowed_for_witness(&request), is_allowed, "{request:?}")
                 }

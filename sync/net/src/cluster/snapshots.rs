@@ -38,17 +38,17 @@ fn add_join_messages(snapshot: &mut Snapshot) {
         addresses: addresses.clone(),
         store: STORE,
         key_sha256: [6; 32],
-        not_after_unix_s: 7,
+        certificate_not_after_unix_s: 7,
         joined_unix_ms: 8,
         voter: false,
     };
     let grant = AdmissionGrant {
         cluster: CLUSTER,
         cluster_name: "cluster".into(),
-        generation: 9,
+        cluster_generation: 9,
         node: NodeId(10),
         certificate: vec![11],
-        ca_key: Some("key".into()),
+        ca_private_keys_pem: Some("key".into()),
         members: [(NodeId(12), member)].into(),
     };
     for (name, response) in [
@@ -65,23 +65,31 @@ fn add_join_messages(snapshot: &mut Snapshot) {
 
 fn add_rpc_messages(snapshot: &mut Snapshot) {
     let command = Command::ConfirmPolicy { revision: 4 };
-    let proposal =
-        Proposal { id: RequestId([1; 16]), by: "by".into(), via: NodeId(2), at_unix_ms: 3, command };
+    let proposal = Proposal {
+        id: RequestId([1; 16]),
+        requested_by: "by".into(),
+        via_node: NodeId(2),
+        at_unix_ms: 3,
+        command,
+    };
     for (name, request) in [
         ("propose", RpcRequest::Propose(proposal)),
-        ("wait", RpcRequest::WaitEnforced { revision: 1, sha256: [2; 32], timeout_ms: 3 }),
-        ("report", RpcRequest::Report),
-        ("rotate", RpcRequest::Rotate { by: "by".into(), timeout_ms: 1 }),
-        ("sign", RpcRequest::Sign { csr: vec![1] }),
-        ("store CA", RpcRequest::StageCa(CaOffer { certificate: vec![1], keys: Some("keys".into()) })),
+        ("wait", RpcRequest::WaitEnforced { revision: 1, policy_sha256: [2; 32], timeout_ms: 3 }),
+        ("report", RpcRequest::GetStatusReport),
+        ("rotate", RpcRequest::RotateCertificate { requested_by: "by".into(), timeout_ms: 1 }),
+        ("sign", RpcRequest::SignCertificate { csr: vec![1] }),
+        (
+            "store CA",
+            RpcRequest::StageCa(CaOffer { certificate: vec![1], private_keys_pem: Some("keys".into()) }),
+        ),
     ] {
         snapshot.add_bytes(format!("request {name}"), &encode(&request));
     }
     let report = NodeReport {
         build: "build".into(),
-        enforced: Some((1, [2; 32])),
+        enforced_policy: Some((1, [2; 32])),
         certificate_not_after_unix_s: 3,
-        applied: 4,
+        applied_index: 4,
         state_sha256: [5; 32],
         uptime_s: 6,
     };
@@ -91,10 +99,10 @@ fn add_rpc_messages(snapshot: &mut Snapshot) {
         ("busy", RpcResponse::Busy),
         ("invalid", RpcResponse::Invalid("text".into())),
         ("lost", RpcResponse::OutcomeUnknown),
-        ("enforced", RpcResponse::Enforced(Err("text".into()))),
+        ("enforced", RpcResponse::PolicyEnforced(Err("text".into()))),
         ("report", RpcResponse::Report(report)),
-        ("rotated", RpcResponse::Rotated(Ok(1))),
-        ("signed", RpcResponse::Signed(Ok(vec![1]))),
+        ("rotated", RpcResponse::CertificateRotated(Ok(1))),
+        ("signed", RpcResponse::CertificateSigned(Ok(vec![1]))),
         ("CA stored", RpcResponse::CaStaged(Ok(()))),
     ] {
         snapshot.add_bytes(format!("response {name}"), &encode(&response));
@@ -107,7 +115,7 @@ fn snapshot_of_member_messages() {
     let hello = Hello {
         cluster: CLUSTER,
         node: NodeId(3),
-        generation: 4,
+        cluster_generation: 4,
         store: STORE,
         process_id: [5; 16],
         build: "build".into(),
@@ -117,7 +125,7 @@ fn snapshot_of_member_messages() {
     add_rpc_messages(&mut snapshot);
     snapshot.add_bytes(
         "API request",
-        &encode(&NodeRequest { path: "/path".into(), body: Some(vec![1]), by: "by".into() }),
+        &encode(&NodeRequest { path: "/path".into(), body: Some(vec![1]), requested_by: "by".into() }),
     );
     let kinds = {
         use MessageKind::*;

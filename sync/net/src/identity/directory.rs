@@ -157,9 +157,9 @@ impl IdentityDirectory {
             let file: PendingJoinFile =
                 serde_json::from_slice(&bytes).map_err(|e| unreadable(e.to_string()))?;
             if file.token == token.to_string() {
-                let private_key = NodeKey::from_pem(&file.key)
+                let private_key = NodeKey::from_pem(&file.private_key_pem)
                     .map_err(|error| IdentityError::Pki { path: path.clone(), error })?;
-                let store_id = StoreId::parse(&file.store)
+                let store_id = StoreId::parse(&file.store_id)
                     .ok_or_else(|| unreadable("`store` is not a valid store ID".to_owned()))?;
                 return Ok(PendingJoin { private_key, store_id });
             }
@@ -171,8 +171,8 @@ impl IdentityDirectory {
         };
         let file = PendingJoinFile {
             token: token.to_string(),
-            store: pending.store_id.to_string(),
-            key: pending.private_key.pem(),
+            store_id: pending.store_id.to_string(),
+            private_key_pem: pending.private_key.pem(),
         };
         let text = serde_json::to_vec_pretty(&file)
             .map_err(|e| IdentityError::Unreadable { path: path.clone(), reason: e.to_string() })?;
@@ -199,8 +199,10 @@ pub struct PendingJoin {
 #[serde(deny_unknown_fields)]
 struct PendingJoinFile {
     token: String,
-    store: String,
-    key: String,
+    #[serde(rename = "store")]
+    store_id: String,
+    #[serde(rename = "key")]
+    private_key_pem: String,
 }
 
 /// Generates a new key for the node and signs a certificate with the local CA key. This works even if every

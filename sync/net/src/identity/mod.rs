@@ -74,15 +74,19 @@ pub enum IdentityError {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct IdentityFile {
-    format: u32,
-    cluster: String,
+    #[serde(rename = "format")]
+    file_format_version: u32,
+    #[serde(rename = "cluster")]
+    cluster_id: String,
     cluster_name: String,
     node: u64,
     node_name: String,
     role: String,
     addresses: Vec<SocketAddr>,
-    generation: u32,
-    store: String,
+    #[serde(rename = "generation")]
+    cluster_generation: u32,
+    #[serde(rename = "store")]
+    store_id: String,
 }
 
 const FILE_FORMAT_VERSION: u32 = 1;
@@ -99,38 +103,38 @@ pub(crate) const NO_NAT_BETWEEN_MEMBERS_FILE: &str = "addresses-own";
 impl From<&MemberIdentity> for IdentityFile {
     fn from(identity: &MemberIdentity) -> Self {
         IdentityFile {
-            format: FILE_FORMAT_VERSION,
-            cluster: identity.cluster_id.to_string(),
+            file_format_version: FILE_FORMAT_VERSION,
+            cluster_id: identity.cluster_id.to_string(),
             cluster_name: identity.cluster_name.clone(),
             node: identity.node_id.0,
             node_name: identity.node_name.clone(),
             role: identity.role.name().to_owned(),
             addresses: identity.addresses.clone(),
-            generation: identity.recovery_generation,
-            store: identity.store_id.to_string(),
+            cluster_generation: identity.recovery_generation,
+            store_id: identity.store_id.to_string(),
         }
     }
 }
 
 impl IdentityFile {
     fn into_identity(self) -> Result<MemberIdentity, String> {
-        if self.format != FILE_FORMAT_VERSION {
+        if self.file_format_version != FILE_FORMAT_VERSION {
             return Err(format!(
                 "the file has format version {}, but this release only reads version {FILE_FORMAT_VERSION}. Run the \
                  Tidegate release that wrote the file",
-                self.format
+                self.file_format_version
             ));
         }
         let role = [Role::Node, Role::Witness].into_iter().find(|role| role.name() == self.role);
         Ok(MemberIdentity {
-            cluster_id: ClusterId::parse(&self.cluster).ok_or("`cluster` is not a valid cluster ID")?,
+            cluster_id: ClusterId::parse(&self.cluster_id).ok_or("`cluster` is not a valid cluster ID")?,
             cluster_name: self.cluster_name,
             node_id: NodeId(self.node),
             node_name: self.node_name,
             role: role.ok_or("`role` is neither node nor witness")?,
             addresses: self.addresses,
-            recovery_generation: self.generation,
-            store_id: StoreId::parse(&self.store).ok_or("`store` is not a valid store ID")?,
+            recovery_generation: self.cluster_generation,
+            store_id: StoreId::parse(&self.store_id).ok_or("`store` is not a valid store ID")?,
         })
     }
 }

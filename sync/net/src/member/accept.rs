@@ -184,14 +184,14 @@ fn validate_hello(shared: &Arc<SharedMemberState>, id: NodeId, hello: &Hello) ->
         );
     }
     let state = shared.cluster_state();
-    shared.on_recovery_generation_reported(id, hello.generation);
+    shared.on_recovery_generation_reported(id, hello.cluster_generation);
     if !shared.is_member() {
         return refuse(
             HelloRefusalCode::ResponderNotMember,
             format!("the receiving node (node {}) is no longer a member of the cluster", shared.id),
         );
     }
-    if hello.generation != shared.recovery_generation {
+    if hello.cluster_generation != shared.recovery_generation {
         let mut refusal = HelloRefusal::new(
             HelloRefusalCode::Fenced,
             format!(
@@ -200,7 +200,7 @@ fn validate_hello(shared: &Arc<SharedMemberState>, id: NodeId, hello: &Hello) ->
             ),
         );
         refusal.newer_generation = u64::from(shared.recovery_generation);
-        return match hello.generation < shared.recovery_generation {
+        return match hello.cluster_generation < shared.recovery_generation {
             true => Err(refusal),
             false => refuse(
                 HelloRefusalCode::IdentityMismatch,
@@ -212,7 +212,7 @@ fn validate_hello(shared: &Arc<SharedMemberState>, id: NodeId, hello: &Hello) ->
             ),
         };
     }
-    if let Some(name) = state.removed.get(&id) {
+    if let Some(name) = state.removed_members.get(&id) {
         return refuse(
             HelloRefusalCode::Removed,
             format!("node {id} ({name}) was removed from the cluster: it can join again as a new node"),

@@ -210,14 +210,14 @@ fn verify_hello_response(
             "the peer has the certificate of node {peer}, but claims a different node ID or cluster ID"
         ));
     }
-    if hello.generation > shared.recovery_generation {
-        shared.on_recovery_generation_reported(peer, hello.generation);
+    if hello.cluster_generation > shared.recovery_generation {
+        shared.on_recovery_generation_reported(peer, hello.cluster_generation);
         return fail(&format!(
             "node {peer} reports that `tidegate cluster recover` rebuilt the cluster without this node. This \
              node may now deny all traffic. Check `tidegate status`"
         ));
     }
-    if hello.generation < shared.recovery_generation {
+    if hello.cluster_generation < shared.recovery_generation {
         return fail(&format!(
             "node {peer} must join the cluster again, because `tidegate cluster recover` rebuilt the cluster \
              without it"

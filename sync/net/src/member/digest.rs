@@ -51,13 +51,13 @@ mod tests {
     async fn digest_is_computed_off_thread_once_per_state() {
         let mut state = Arc::new(ClusterState::bootstrap(BootstrapParams {
             cluster: ClusterId([7; 16]),
-            name: "edge".to_owned(),
-            node: "a".to_owned(),
+            cluster_name: "edge".to_owned(),
+            first_node_name: "a".to_owned(),
             addresses: Vec::new(),
             store: StoreId([1; 16]),
             key_sha256: [1; 32],
-            not_after_unix_s: 0,
-            by: "root".to_owned(),
+            certificate_not_after_unix_s: 0,
+            created_by: "root".to_owned(),
             at_unix_ms: 1_000,
             policy: None,
         }));

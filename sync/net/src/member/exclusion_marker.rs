@@ -73,7 +73,7 @@ pub(crate) fn load_membership_state(
         // The file is unreadable, but it exists only if this node was removed or fenced.
         Err(_) => return MembershipState::Removed { reported_by: None },
     }
-    match state.removed.contains_key(&id) {
+    match state.removed_members.contains_key(&id) {
         true => MembershipState::Removed { reported_by: None },
         false => MembershipState::Member,
     }

@@ -99,11 +99,11 @@ pub struct NodeReport {
     pub build: String,
     /// Revision and SHA-256 of the policy that the member's engines last reported as enforced. `None` if they
     /// have not enforced any revision since the member started.
-    pub enforced: Option<(u32, [u8; 32])>,
+    pub enforced_policy: Option<(u32, [u8; 32])>,
     /// Expiry of the member's certificate, as Unix time in seconds.
     pub certificate_not_after_unix_s: u64,
     /// Index of the last applied log entry.
-    pub applied: u64,
+    pub applied_index: u64,
     /// SHA-256 of the member's cluster state at index `applied`.
     pub state_sha256: [u8; 32],
     pub uptime_s: u64,

@@ -15,7 +15,7 @@ pub struct NodeRequest {
     /// The request body, or `None` for a read-only request.
     pub body: Option<Vec<u8>>,
     /// The user who made the request on the sending node, such as `uid 0 (root)`.
-    pub by: String,
+    pub requested_by: String,
 }
 
 /// A daemon's response: a status code and a streamed body.

@@ -142,7 +142,7 @@ impl SharedMemberState {
         Hello {
             cluster: self.cluster_id,
             node: self.id,
-            generation: self.recovery_generation,
+            cluster_generation: self.recovery_generation,
             store: self.store_id,
             process_id: self.process_instance_id,
             build: self.options.build_string.clone(),
@@ -209,7 +209,8 @@ impl SharedMemberState {
     /// (`peer_reported_members`) that `state` now lists as members or as removed.
     pub(crate) fn update_tls_membership(&self, state: &ClusterState) {
         let mut reported_members = self.peer_reported_members();
-        reported_members.retain(|id, _| !state.members.contains_key(id) && !state.removed.contains_key(id));
+        reported_members
+            .retain(|id, _| !state.members.contains_key(id) && !state.removed_members.contains_key(id));
         let membership = tls::build_tls_membership(state, &reported_members);
         drop(reported_members);
         if **self.tls_membership.load() != membership {
@@ -233,7 +234,8 @@ impl SharedMemberState {
         let mut reported_members = self.peer_reported_members();
         let before = reported_members.len();
         for (id, member) in members {
-            let known = state.members.contains_key(&id) || state.removed.contains_key(&id) || id == self.id;
+            let known =
+                state.members.contains_key(&id) || state.removed_members.contains_key(&id) || id == self.id;
             let validation = checks::check_name(&member.name).and(checks::check_addresses(&member.addresses));
             if !known && validation.is_ok() && reported_members.len() < MAX_PEER_REPORTED_MEMBERS {
                 reported_members.entry(id).or_insert(member);
@@ -320,9 +322,9 @@ impl SharedMemberState {
         let state_sha256 = self.state_digest_cache.get(&state).await;
         NodeReport {
             build: self.options.build_string.clone(),
-            enforced: *self.enforced_revision_and_sha256.borrow(),
+            enforced_policy: *self.enforced_revision_and_sha256.borrow(),
             certificate_not_after_unix_s: self.tls.load().not_after_unix_s,
-            applied: state.applied_index,
+            applied_index: state.applied_index,
             state_sha256,
             uptime_s: self.started_at.elapsed().as_secs(),
         }

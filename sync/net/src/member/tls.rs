@@ -70,7 +70,7 @@ pub(crate) fn build_tls_membership(
     reported_members: &BTreeMap<NodeId, Member>,
 ) -> TlsAllowedNodes {
     let members = state.members.iter().chain(reported_members).map(|(id, m)| (*id, m.name.clone()));
-    let removed = state.removed.iter().map(|(id, name)| (*id, name.clone()));
+    let removed = state.removed_members.iter().map(|(id, name)| (*id, name.clone()));
     TlsAllowedNodes::new(state.cluster, members.chain(removed))
 }
 

@@ -36,7 +36,7 @@ impl TlsAllowedNodes {
     pub fn from_state(state: &ClusterState) -> Self {
         let members = state.members.iter().map(|(id, m)| (*id, m.name.clone()));
         let mut membership = TlsAllowedNodes::new(state.cluster, members);
-        membership.removed_node_names.clone_from(&state.removed);
+        membership.removed_node_names.clone_from(&state.removed_members);
         membership
     }
 

@@ -54,7 +54,7 @@ pub(crate) struct Hello {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     /// The recovery generation that the member belongs to.
-    pub(crate) generation: u32,
+    pub(crate) cluster_generation: u32,
     /// The ID of the member's Raft store.
     pub(crate) store: StoreId,
     /// A random ID chosen at startup, which distinguishes two processes with the same node ID.
@@ -239,7 +239,7 @@ mod tests {
         let hello = Hello {
             cluster: ClusterId([1; 16]),
             node: NodeId(2),
-            generation: 3,
+            cluster_generation: 3,
             store: StoreId([4; 16]),
             process_id: [5; 16],
             build: "0.1".to_owned(),

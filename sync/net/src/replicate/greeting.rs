@@ -19,10 +19,10 @@ pub(crate) struct Greeting {
     /// The node's incarnation number.
     pub(crate) incarnation: u32,
     /// Number of record streams that the node sends: one per worker, or 0 for a witness.
-    pub(crate) streams: u16,
+    pub(crate) stream_count: u16,
     pub(crate) uptime_ms: u64,
     /// The addresses at which the node receives heartbeats.
-    pub(crate) heartbeats: Vec<SocketAddr>,
+    pub(crate) heartbeat_addresses: Vec<SocketAddr>,
 }
 
 impl Greeting {
@@ -46,10 +46,10 @@ impl Greeting {
 
     fn validate(self, peer_role: Role) -> Result<Greeting, MessageError> {
         let is_invalid = |a: &SocketAddr| a.ip().is_unspecified() || a.ip().is_multicast() || a.port() == 0;
-        let addresses = &self.heartbeats;
+        let addresses = &self.heartbeat_addresses;
         match () {
-            () if !is_valid_stream_count(peer_role, self.streams) => {
-                Err(MessageError::InvalidStreamCount(self.streams))
+            () if !is_valid_stream_count(peer_role, self.stream_count) => {
+                Err(MessageError::InvalidStreamCount(self.stream_count))
             }
             () if addresses.is_empty()
                 || addresses.len() > MAX_HEARTBEAT_ADDRESSES
@@ -78,18 +78,18 @@ mod tests {
     fn invalid_greetings_are_refused() {
         let good = Greeting {
             incarnation: 1,
-            streams: 2,
+            stream_count: 2,
             uptime_ms: 3,
-            heartbeats: vec!["127.0.0.1:4".parse().unwrap()],
+            heartbeat_addresses: vec!["127.0.0.1:4".parse().unwrap()],
         };
         assert_eq!(good.clone().validate(Role::Node).unwrap(), good);
         assert!(matches!(good.clone().validate(Role::Witness), Err(MessageError::InvalidStreamCount(2))));
-        let streams = |streams| Greeting { streams, ..good.clone() }.validate(Role::Node);
+        let streams = |streams| Greeting { stream_count: streams, ..good.clone() }.validate(Role::Node);
         assert!(matches!(streams(0), Err(MessageError::InvalidStreamCount(0))));
         assert!(matches!(streams(65), Err(MessageError::InvalidStreamCount(65))));
         let with_addresses = |list: Vec<&str>| {
             let heartbeats = list.iter().map(|a| a.parse().unwrap()).collect();
-            Greeting { heartbeats, ..good.clone() }.validate(Role::Node)
+            Greeting { heartbeat_addresses: heartbeats, ..good.clone() }.validate(Role::Node)
         };
         for list in [vec![], vec!["0.0.0.0:1"], vec!["224.0.0.1:1"], vec!["127.0.0.1:0"], vec!["[::1]:1"; 9]]
         {

@@ -208,7 +208,7 @@ async fn run_heartbeat_only_link(
     inbound_rx: &mut Receiver<PeerConnection>,
 ) -> LinkDownReason {
     peer.dial_state.last_dial().error = None;
-    peer.status().heartbeat_addresses.clone_from(&inbound_side.greeting.heartbeats);
+    peer.status().heartbeat_addresses.clone_from(&inbound_side.greeting.heartbeat_addresses);
     tokio::select! {
         end = outbound_side.connection.closed() => LinkDownReason::Closed(describe_connection_error(&end)),
         end = inbound_side.connection.closed() => LinkDownReason::Closed(describe_connection_error(&end)),
@@ -235,13 +235,13 @@ async fn run_link(
     let receivers = transport.link_observer.on_link_up(PeerLink {
         incarnation,
         link_number,
-        stream_count: inbound_side.greeting.streams,
+        stream_count: inbound_side.greeting.stream_count,
         peer_uptime_at_connect_ms: inbound_side.greeting.uptime_ms,
         record_senders: senders.into_iter().map(FrameSender).collect(),
         ack_sender: FrameSender(ack_tx),
     });
     let Some(receivers) =
-        receivers.filter(|i| i.record_receivers.len() == usize::from(inbound_side.greeting.streams))
+        receivers.filter(|i| i.record_receivers.len() == usize::from(inbound_side.greeting.stream_count))
     else {
         return LinkDownReason::Rejected;
     };
@@ -250,7 +250,7 @@ async fn run_link(
     {
         let mut status = peer.status();
         status.link_number = Some(link_number);
-        status.heartbeat_addresses.clone_from(&inbound_side.greeting.heartbeats);
+        status.heartbeat_addresses.clone_from(&inbound_side.greeting.heartbeat_addresses);
     }
     increment(&peer.counters.links_established);
     tracing::info!(

@@ -49,7 +49,7 @@ async fn set_up_outbound(
         incarnation,
         mac_key,
         &transport.bound_heartbeat_addresses,
-        &greeting.heartbeats,
+        &greeting.heartbeat_addresses,
         counters,
     ));
     Ok(PeerConnection { connection, greeting, process_instance_id: accepted.peer_hello.process_id })
@@ -107,7 +107,7 @@ async fn set_up_inbound_connection(
     let peer = transport.peer(id).ok_or(AcceptError::Other(
         "session replication is not set up for the connecting node yet; that node will retry",
     ))?;
-    set_replication_connection_limits(connection, greeting.streams);
+    set_replication_connection_limits(connection, greeting.stream_count);
     // Install the key before responding, because the first heartbeat may follow the response immediately.
     let incarnation = NodeIncarnation { node: peer.node, incarnation: greeting.incarnation };
     let mac_key = MacKey::derive(connection, id, shared.id).map_err(AcceptError::Other)?;

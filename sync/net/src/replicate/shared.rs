@@ -142,9 +142,9 @@ impl SharedTransportState {
     pub(crate) fn greeting(&self) -> Greeting {
         Greeting {
             incarnation: self.config.incarnation,
-            streams: self.config.stream_count,
+            stream_count: self.config.stream_count,
             uptime_ms: self.now().0,
-            heartbeats: self.advertised_heartbeat_addresses.clone(),
+            heartbeat_addresses: self.advertised_heartbeat_addresses.clone(),
         }
     }
 

@@ -7,9 +7,9 @@ use tidegate_snapshots::Snapshot;
 fn snapshot_of_link_greeting() {
     let greeting = Greeting {
         incarnation: 1,
-        streams: 2,
+        stream_count: 2,
         uptime_ms: 3,
-        heartbeats: vec!["192.0.2.1:7401".parse().unwrap()],
+        heartbeat_addresses: vec!["192.0.2.1:7401".parse().unwrap()],
     };
     let mut snapshot = Snapshot::new("bytes-link");
     snapshot.add_bytes("greeting", &greeting.encode());

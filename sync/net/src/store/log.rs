@@ -195,7 +195,7 @@ fn snapshot_info(snapshot: &Snapshot) -> SnapshotInfo {
         index: meta.index,
         term: meta.term,
         conf_state: meta.get_conf_state().encode_to_vec(),
-        bytes: snapshot.data.len() as u64,
+        size_bytes: snapshot.data.len() as u64,
     }
 }
 

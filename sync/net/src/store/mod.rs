@@ -126,15 +126,15 @@ impl RaftStore {
         }
         let state = StoreState {
             store: Some(self.id),
-            seq,
+            transaction_seq: seq,
             term: change.hard_state.term,
-            vote: change.hard_state.vote,
-            commit: change.hard_state.commit,
+            voted_for: change.hard_state.vote,
+            commit_index: change.hard_state.commit,
             snapshot: change
                 .snapshot
                 .as_ref()
                 .map_or_else(|| self.log_metadata.snapshot.clone(), |s| s.1.clone()),
-            last: change.last_index_and_term,
+            last_index_and_term: change.last_index_and_term,
         };
         let encoded =
             record::prepend_checksum(StoreRecordKind::State, 0, &tidegate_sync::codec::encode(&state));

@@ -124,34 +124,37 @@ fn load_and_verify_log(
     if state.store != Some(id) {
         return corruption_error("the file's header does not match its contents");
     }
-    if state.seq < marker.transaction_seq {
+    if state.transaction_seq < marker.transaction_seq {
         return corruption_error(format!(
             "data is missing from the end of the file (its last transaction is number {}, but should be at \
              least number {}). Either the latest transaction is corrupt, or the file was replaced with an \
              older copy",
-            state.seq, marker.transaction_seq
+            state.transaction_seq, marker.transaction_seq
         ));
     }
-    let commit = state.commit.max(marker.commit_index);
+    let commit = state.commit_index.max(marker.commit_index);
     let conf_state = ConfState::decode(&state.snapshot.conf_state[..])
         .map_err(|_| StoreError::Corrupt("the member list in the Raft snapshot cannot be read".to_owned()))?;
     let log = LogMetadata {
-        hard_state: HardState { term: state.term, vote: state.vote, commit },
+        hard_state: HardState { term: state.term, vote: state.voted_for, commit },
         entry_terms: read_entry_terms(backend, &transaction, &state)?,
         snapshot: state.snapshot,
         conf_state,
     };
-    if log.last_index_and_term() != state.last || commit > state.last.0 || commit < log.snapshot.index {
+    if log.last_index_and_term() != state.last_index_and_term
+        || commit > state.last_index_and_term.0
+        || commit < log.snapshot.index
+    {
         let (index, term) = log.last_index_and_term();
         return corruption_error(format!(
             "the Raft log does not match the saved Raft state. The Raft log ends at entry {index} (term \
              {term}). According to the saved state, it ends at entry {} (term {}) and is committed up to \
              entry {commit}",
-            state.last.0, state.last.1
+            state.last_index_and_term.0, state.last_index_and_term.1
         ));
     }
     read_snapshot_data(backend, &transaction, &log.snapshot)?;
-    Ok((log, state.seq))
+    Ok((log, state.transaction_seq))
 }
 
 fn check_tables(backend: &FailStopStorage, transaction: &ReadTransaction) -> Result<(), StoreError> {
@@ -182,7 +185,7 @@ fn read_entry_terms(
     transaction: &ReadTransaction,
     state: &StoreState,
 ) -> Result<VecDeque<u64>, StoreError> {
-    let Some(count) = state.last.0.checked_sub(state.snapshot.index) else {
+    let Some(count) = state.last_index_and_term.0.checked_sub(state.snapshot.index) else {
         return corruption_error("the Raft log ends at an earlier entry than the Raft snapshot");
     };
     let mut terms = VecDeque::new();
@@ -239,7 +242,7 @@ pub(super) fn read_snapshot_data(
     let (mut data, mut expected_key) = (Vec::new(), 0);
     for_each_record(backend, transaction, SNAPSHOT_TABLE, snapshot.chunk_count(), |key, encoded| {
         let chunk = record::verify_checksum(StoreRecordKind::SnapshotChunk, key, encoded)?;
-        let remaining = snapshot.bytes.saturating_sub(key.saturating_mul(SNAPSHOT_CHUNK_BYTES as u64));
+        let remaining = snapshot.size_bytes.saturating_sub(key.saturating_mul(SNAPSHOT_CHUNK_BYTES as u64));
         if key != expected_key || chunk.len() as u64 != remaining.min(SNAPSHOT_CHUNK_BYTES as u64) {
             return corruption_error(format!(
                 "Raft snapshot chunk {key} is out of order or has the wrong size"

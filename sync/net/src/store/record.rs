@@ -67,13 +67,13 @@ pub(super) struct StoreState {
     /// The store that this record belongs to.
     pub(super) store: Option<StoreId>,
     /// The sequence number of the transaction.
-    pub(super) seq: u64,
+    pub(super) transaction_seq: u64,
     pub(super) term: u64,
-    pub(super) vote: u64,
-    pub(super) commit: u64,
+    pub(super) voted_for: u64,
+    pub(super) commit_index: u64,
     pub(super) snapshot: SnapshotInfo,
     /// Index and term of the last entry, or of the snapshot if there are no entries.
-    pub(super) last: (u64, u64),
+    pub(super) last_index_and_term: (u64, u64),
 }
 
 /// Metadata of the latest snapshot. All fields are zero or empty if there is none.
@@ -84,12 +84,12 @@ pub(super) struct SnapshotInfo {
     /// The Raft configuration, as an encoded raft-rs `ConfState`.
     pub(super) conf_state: Vec<u8>,
     /// Size of the snapshot data, in bytes.
-    pub(super) bytes: u64,
+    pub(super) size_bytes: u64,
 }
 
 impl SnapshotInfo {
     /// Returns the number of chunks in which the snapshot data is stored.
     pub(super) fn chunk_count(&self) -> u64 {
-        self.bytes.div_ceil(SNAPSHOT_CHUNK_BYTES as u64)
+        self.size_bytes.div_ceil(SNAPSHOT_CHUNK_BYTES as u64)
     }
 }

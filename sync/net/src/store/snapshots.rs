@@ -11,15 +11,15 @@ use tidegate_sync::codec::encode;
 #[test]
 fn snapshot_of_store_records() {
     let (mut snapshot, id) = (Snapshot::new("bytes-store"), StoreId([1; 16]));
-    let compacted = SnapshotInfo { index: 6, term: 7, conf_state: vec![8], bytes: 9 };
+    let compacted = SnapshotInfo { index: 6, term: 7, conf_state: vec![8], size_bytes: 9 };
     let state = StoreState {
         store: Some(id),
-        seq: 2,
+        transaction_seq: 2,
         term: 3,
-        vote: 4,
-        commit: 5,
+        voted_for: 4,
+        commit_index: 5,
         snapshot: compacted,
-        last: (10, 11),
+        last_index_and_term: (10, 11),
     };
     snapshot.add_bytes("state record", &prepend_checksum(StoreRecordKind::State, 0, &encode(&state)));
     snapshot.add_bytes("entry record", &prepend_checksum(StoreRecordKind::Entry, 12, b"entry"));

@@ -107,7 +107,7 @@ fn quorum_loss_refuses_requests_but_keeps_policy() {
         let health = node.cluster().health();
         !health.has_quorum && health.peers.iter().all(|p| !p.outbound_connected)
     });
-    let command = Command::ApplyPolicy { base: 1, text: "x".into(), confirm_timeout: None };
+    let command = Command::ApplyPolicy { base_revision: 1, text: "x".into(), confirm_timeout: None };
     let error = node.block_on(node.cluster().propose(command, "test", TEST_TIMEOUT)).unwrap_err();
     let ProposeError::NoQuorum(text) = &error else { panic!("{error}") };
     assert!(text.contains("unreachable voters"), "{text}");
@@ -141,7 +141,7 @@ fn unconfirmed_policy_rolls_back_without_quorum() {
     let leader_index = wait_for_leader(&nodes);
     let survivor = (leader_index + 1) % 3;
     let confirm_timeout = Some(tidegate_sync::cluster::ConfirmTimeout::from_ms(3_000));
-    let command = Command::ApplyPolicy { base: 1, text: "risky".into(), confirm_timeout };
+    let command = Command::ApplyPolicy { base_revision: 1, text: "risky".into(), confirm_timeout };
     nodes[leader_index]
         .block_on(nodes[leader_index].cluster().propose(command, "test", TEST_TIMEOUT))
         .unwrap();

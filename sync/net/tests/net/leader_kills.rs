@@ -31,9 +31,10 @@ fn acknowledged_changes_survive_leader_kills() {
         let start = Instant::now();
         let state = node.block_on(node.cluster().linearizable_read(TEST_TIMEOUT)).unwrap();
         let base = state.policy.active_revision().unwrap().number;
-        let command = Command::ApplyPolicy { base, text: text.as_str().into(), confirm_timeout: None };
+        let command =
+            Command::ApplyPolicy { base_revision: base, text: text.as_str().into(), confirm_timeout: None };
         match node.block_on(node.cluster().propose(command, "test", Duration::from_secs(20))) {
-            Ok(Outcome::Revision { number, unchanged: false }) => {
+            Ok(Outcome::ActiveRevision { number, unchanged: false }) => {
                 assert!(acknowledged.insert(number, text).is_none(), "revision {number} twice");
             }
             Err(ProposeError::OutcomeUnknown { .. }) => unknown_outcomes += 1,

@@ -20,7 +20,7 @@ fn pair_survives_learner_loss_and_recovers_from_learner() {
     wait_until("it to catch up", || b.active_revision() == 2);
     a.kill();
     wait_until("the loss to be noticed", || !b.cluster().health().has_quorum);
-    let policy_change = || Command::ApplyPolicy { base: 2, text: "x".into(), confirm_timeout: None };
+    let policy_change = || Command::ApplyPolicy { base_revision: 2, text: "x".into(), confirm_timeout: None };
     let error = b.block_on(b.cluster().propose(policy_change(), "test", TEST_TIMEOUT)).unwrap_err();
     assert!(matches!(error, ProposeError::NoQuorum(_)), "{error}");
     assert_eq!(b.cluster().subscribe_policy().borrow().as_ref().unwrap().revision, 2);

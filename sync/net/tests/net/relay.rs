@@ -18,7 +18,7 @@ fn streaming_handler(chunks_produced: Arc<AtomicU64>) -> NodeRequestHandler {
         async move {
             let chunk_count: u64 = request.path.parse().unwrap_or(10);
             let (should_fail, should_panic) = (request.path == "broken", request.path == "fault");
-            let text = format!("{from} {} {:?}\n", request.by, request.body.map(|b| b.len()));
+            let text = format!("{from} {} {:?}\n", request.requested_by, request.body.map(|b| b.len()));
             let first = futures::stream::iter([Ok(text.into())]);
             let rest = futures::stream::iter(0..chunk_count).map(move |n| {
                 chunks_produced.fetch_add(1, Ordering::Relaxed);
@@ -36,7 +36,7 @@ fn streaming_handler(chunks_produced: Arc<AtomicU64>) -> NodeRequestHandler {
 }
 
 fn node_request(path: &str, body: Option<Vec<u8>>) -> NodeRequest {
-    NodeRequest { path: path.to_owned(), body, by: "uid 0 (root)".to_owned() }
+    NodeRequest { path: path.to_owned(), body, requested_by: "uid 0 (root)".to_owned() }
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn start_older_release_node(temp_dir: &std::path::Path, format: Format) -> TestN
     std::fs::remove_file(&path).unwrap();
     let mut store = RaftStore::create_file(&path, own_member.store).unwrap();
     state.members.insert(NodeId(2), Member { name: "away".to_owned(), voter: false, ..own_member });
-    (state.next_node, state.format) = (NodeId(3), format);
+    (state.next_free_node_id, state.format) = (NodeId(3), format);
     bootstrap_store(&mut store, &state, 2).unwrap();
     store.close().unwrap();
     node.options.protocol_versions = VersionRange { min: 1, max: format.0 + 1 };

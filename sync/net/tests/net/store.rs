@@ -20,7 +20,7 @@ fn start_with_leader_and_follower(temp_dir: &std::path::Path) -> (Vec<TestNode>,
 fn replace_follower(nodes: &mut [TestNode], leader: usize, follower: usize, temp_dir: &std::path::Path) {
     let removed_id =
         nodes[leader].cluster().subscribe_state().borrow().find_member(["a", "b", "c"][follower]).unwrap();
-    let remove = tidegate_sync::cluster::Command::Remove { node: removed_id };
+    let remove = tidegate_sync::cluster::Command::RemoveMember { node: removed_id };
     nodes[leader].block_on(nodes[leader].cluster().propose(remove, "test", TEST_TIMEOUT)).unwrap();
     let token = nodes[leader].create_token(Role::Node);
     nodes[follower] = TestNode::join(temp_dir, "again", &token);

@@ -5,7 +5,7 @@ use crate::cluster::*;
 use crate::raft::*;
 
 fn revision_outcome(number: u32) -> Outcome {
-    Outcome::Revision { number, unchanged: false }
+    Outcome::ActiveRevision { number, unchanged: false }
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn retried_proposal_gets_outcome_and_applies_once() {
     // Without the lookup of known outcomes in `propose`, the last proposal would never be answered.
     let mut cluster = RaftTestCluster::with_members(3);
     let leader = cluster.leader();
-    let proposal =
-        cluster.proposal(N2, Command::ApplyPolicy { base: 0, text: "x".into(), confirm_timeout: None });
+    let proposal = cluster
+        .proposal(N2, Command::ApplyPolicy { base_revision: 0, text: "x".into(), confirm_timeout: None });
     for _ in 0..2 {
         cluster.nodes.get_mut(&leader).unwrap().propose(&proposal).unwrap();
     }
@@ -94,8 +94,10 @@ fn misdirected_or_oversized_proposals_are_refused() {
     let refused = cluster.nodes.get_mut(&other).unwrap().propose(&proposal);
     assert_eq!(refused, Err(RaftProposeError::NotLeader { leader: Some(leader) }));
     let text = "x".repeat(9 << 20);
-    let long =
-        cluster.proposal(leader, Command::ApplyPolicy { base: 0, text: text.into(), confirm_timeout: None });
+    let long = cluster.proposal(
+        leader,
+        Command::ApplyPolicy { base_revision: 0, text: text.into(), confirm_timeout: None },
+    );
     let refused = cluster.nodes.get_mut(&leader).unwrap().propose(&long);
     assert!(matches!(refused, Err(RaftProposeError::TooLong { .. })), "{refused:?}");
 }
@@ -198,7 +200,7 @@ fn leader_expires_unconfirmed_policy() {
     let mut cluster = RaftTestCluster::with_members(3);
     cluster.apply_policy(0, "one");
     let confirm_timeout = Some(ConfirmTimeout { remaining_ms: 1_000, deadline_unix_ms: 1 });
-    cluster.commit(Command::ApplyPolicy { base: 1, text: "two".into(), confirm_timeout });
+    cluster.commit(Command::ApplyPolicy { base_revision: 1, text: "two".into(), confirm_timeout });
     cluster.run_ticks(15);
     assert_eq!(cluster.state(N1).policy.active_revision().unwrap().number, 2);
     cluster.run_ticks(10);
@@ -215,7 +217,7 @@ fn confirm_timer_resumes_after_cluster_restart() {
     let mut cluster = RaftTestCluster::with_members(3);
     cluster.apply_policy(0, "one");
     cluster.commit(Command::ApplyPolicy {
-        base: 1,
+        base_revision: 1,
         text: "two".into(),
         confirm_timeout: Some(ConfirmTimeout::from_ms(60_000)),
     });

@@ -83,7 +83,8 @@ fn concurrent_join_blocks_format_upgrade() {
     let mut cluster = old_format_cluster();
     let supported = [N1, N2, N3].map(|id| (id, Format::NEWEST)).into();
     assert_eq!(cluster.join(N4, Role::Node), Outcome::Admitted { node: N4 });
-    let outcome = cluster.commit(Command::RaiseFormat { format: Format::NEWEST, supported });
+    let outcome =
+        cluster.commit(Command::RaiseFormat { format: Format::NEWEST, newest_format_by_member: supported });
     assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
     assert_eq!(cluster.state(N1).format, Format::FIRST);
 }

@@ -13,13 +13,13 @@ pub(super) const N4: NodeId = NodeId(4);
 pub(super) fn initial_state() -> ClusterState {
     ClusterState::bootstrap(BootstrapParams {
         cluster: ClusterId([7; 16]),
-        name: "edge".to_owned(),
-        node: "n1".to_owned(),
+        cluster_name: "edge".to_owned(),
+        first_node_name: "n1".to_owned(),
         addresses: vec![],
         store: StoreId([1; 16]),
         key_sha256: [1; 32],
-        not_after_unix_s: 0,
-        by: "root".to_owned(),
+        certificate_not_after_unix_s: 0,
+        created_by: "root".to_owned(),
         at_unix_ms: 1_000,
         policy: None,
     })
@@ -150,7 +150,13 @@ impl RaftTestCluster {
         self.proposal_count += 1;
         let mut id = [0; 16];
         id[..8].copy_from_slice(&self.proposal_count.to_le_bytes());
-        Proposal { id: RequestId(id), by: "root".to_owned(), via, at_unix_ms: self.now_ms, command }
+        Proposal {
+            id: RequestId(id),
+            requested_by: "root".to_owned(),
+            via_node: via,
+            at_unix_ms: self.now_ms,
+            command,
+        }
     }
 
     pub(super) fn propose(&mut self, to: NodeId, command: Command) -> RequestId {
@@ -168,7 +174,7 @@ impl RaftTestCluster {
     }
 
     pub(super) fn apply_policy(&mut self, base: u32, text: &str) -> Outcome {
-        self.commit(Command::ApplyPolicy { base, text: text.into(), confirm_timeout: None })
+        self.commit(Command::ApplyPolicy { base_revision: base, text: text.into(), confirm_timeout: None })
     }
 
     pub(super) fn create_token(&mut self, id: NodeId, role: Role) {

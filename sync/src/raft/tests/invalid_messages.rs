@@ -197,7 +197,7 @@ fn unreadable_entries_are_rejected() {
         Err(StepError::UnreadableEntry(status.last_index + 1, EntryError::Malformed))
     );
     // A membership change in a normal entry is also rejected.
-    let proposal = cluster.proposal(leader, Command::Remove { node: N2 });
+    let proposal = cluster.proposal(leader, Command::RemoveMember { node: N2 });
     m.entries[0].data = crate::codec::encode(&proposal);
     let node = cluster.nodes.get_mut(&follower).unwrap();
     assert_eq!(

@@ -55,7 +55,7 @@ fn lagging_learner_is_not_promoted() {
     cluster.commit(redeem);
     cluster.run_ticks(100);
     assert_eq!(cluster.nodes[&N1].status().voters, [N1]);
-    assert_eq!(cluster.apply_policy(0, "one"), Outcome::Revision { number: 1, unchanged: false });
+    assert_eq!(cluster.apply_policy(0, "one"), Outcome::ActiveRevision { number: 1, unchanged: false });
     cluster.open_member(N3, MemoryStore::new());
     cluster.run_ticks(100);
     assert_eq!(cluster.nodes[&N1].status().voters, [N1, N2, N3]);
@@ -78,7 +78,7 @@ fn refused_change_keeps_raft_configuration() {
             addresses: vec![],
             store: StoreId([4; 16]),
         },
-        Command::Remove { node: NodeId(9) },
+        Command::RemoveMember { node: NodeId(9) },
         Command::SetVoters { voters: [NodeId(9)].into() },
         Command::SetVoters { voters: [].into() },
     ];
@@ -110,8 +110,8 @@ fn second_membership_change_waits_for_first() {
     let mut cluster = RaftTestCluster::with_members(3);
     let leader = cluster.leader();
     cluster.isolated = [N1, N2, N3].into_iter().filter(|id| *id != leader).collect();
-    let first = cluster.proposal(leader, Command::Remove { node: N3 });
-    let second = cluster.proposal(leader, Command::Remove { node: N2 });
+    let first = cluster.proposal(leader, Command::RemoveMember { node: N3 });
+    let second = cluster.proposal(leader, Command::RemoveMember { node: N2 });
     let node = cluster.nodes.get_mut(&leader).unwrap();
     node.propose(&first).unwrap();
     assert_eq!(node.propose(&second), Err(RaftProposeError::Busy));
@@ -121,10 +121,10 @@ fn second_membership_change_waits_for_first() {
 fn removed_node_learns_removal_and_is_rejected() {
     let mut cluster = RaftTestCluster::with_members(4);
     let removed = [N4, N2].into_iter().find(|id| *id != cluster.leader()).unwrap();
-    assert_eq!(cluster.commit(Command::Remove { node: removed }), Outcome::Done);
+    assert_eq!(cluster.commit(Command::RemoveMember { node: removed }), Outcome::Done);
     cluster.run_ticks(5);
     assert_eq!(cluster.nodes[&removed].role(), RaftRole::NonMember);
-    assert!(cluster.state(removed).removed.contains_key(&removed));
+    assert!(cluster.state(removed).removed_members.contains_key(&removed));
     let leader = cluster.leader();
     let term = cluster.nodes[&leader].status().term;
     cluster.run_ticks(200);
@@ -147,7 +147,7 @@ fn leader_does_not_remove_itself() {
     // voters, the other one might not know of the commit, and would wait forever for the leader's vote.
     let mut cluster = RaftTestCluster::with_members(3);
     let leader = cluster.leader();
-    let removal = cluster.proposal(leader, Command::Remove { node: leader });
+    let removal = cluster.proposal(leader, Command::RemoveMember { node: leader });
     let refused = cluster.nodes.get_mut(&leader).unwrap().propose(&removal);
     assert_eq!(refused, Err(RaftProposeError::Busy));
     cluster.deliver();
@@ -165,7 +165,7 @@ fn removed_leader_steps_down() {
     let mut cluster = RaftTestCluster::with_members(4);
     let leader = cluster.leader();
     let next = cluster.nodes[&leader].leadership_successor().unwrap();
-    let removal = cluster.propose(leader, Command::Remove { node: next });
+    let removal = cluster.propose(leader, Command::RemoveMember { node: next });
     cluster.nodes.get_mut(&leader).unwrap().transfer_leader(next);
     // All members receive the entry before any of them learns that it is committed.
     for _ in 0..2 {
@@ -181,7 +181,10 @@ fn removed_leader_steps_down() {
     cluster.in_flight.clear();
     for _ in 0..60 {
         if cluster.leaders() == [next] {
-            cluster.propose(next, Command::ApplyPolicy { base: 0, text: "x".into(), confirm_timeout: None });
+            cluster.propose(
+                next,
+                Command::ApplyPolicy { base_revision: 0, text: "x".into(), confirm_timeout: None },
+            );
             break;
         }
         cluster.run_ticks(1);
@@ -205,14 +208,14 @@ fn firewall_node_becomes_sole_voter_of_two() {
         cluster.nodes.get_mut(&leader).unwrap().transfer_leader(N3);
         cluster.run_ticks(10);
     }
-    assert_eq!(cluster.commit(Command::Remove { node: N2 }), Outcome::Done);
+    assert_eq!(cluster.commit(Command::RemoveMember { node: N2 }), Outcome::Done);
     cluster.nodes.remove(&N2);
     cluster.run_ticks(100);
     cluster.assert_converged();
     let status = cluster.nodes[&N1].status();
     assert_eq!((status.role, status.voters, status.learners), (RaftRole::Leader, vec![N1], vec![N3]));
     let last = Outcome::Refused(ProposalRefusal::LastVoter(N1));
-    assert_eq!(cluster.commit(Command::Remove { node: N1 }), last);
+    assert_eq!(cluster.commit(Command::RemoveMember { node: N1 }), last);
 }
 
 #[test]
@@ -228,7 +231,7 @@ fn witness_leads_only_while_no_node_can() {
     cluster.isolated.remove(&N2);
     cluster.run_ticks(200);
     assert_eq!(cluster.leader(), N2);
-    assert_eq!(cluster.commit(Command::Remove { node: N1 }), Outcome::Done);
+    assert_eq!(cluster.commit(Command::RemoveMember { node: N1 }), Outcome::Done);
 }
 
 #[test]
@@ -272,7 +275,7 @@ fn removal_that_loses_quorum_is_refused() {
     }
     cluster.isolated.insert(N2);
     cluster.run_ticks(100);
-    let remove = |node| Command::Remove { node };
+    let remove = |node| Command::RemoveMember { node };
     let proposal = cluster.proposal(N1, remove(N3));
     assert_eq!(
         cluster.nodes.get_mut(&N1).unwrap().propose(&proposal),
@@ -282,7 +285,7 @@ fn removal_that_loses_quorum_is_refused() {
     assert_eq!(cluster.commit(remove(N2)), Outcome::Done);
     cluster.run_ticks(100);
     assert_eq!(cluster.commit(remove(N3)), Outcome::Done);
-    assert_eq!(cluster.apply_policy(0, "one"), Outcome::Revision { number: 1, unchanged: false });
+    assert_eq!(cluster.apply_policy(0, "one"), Outcome::ActiveRevision { number: 1, unchanged: false });
 }
 
 #[test]
@@ -291,7 +294,7 @@ fn old_ca_retires_despite_unreachable_member() {
     let mut cluster = RaftTestCluster::with_members(3);
     cluster.commit(Command::ChangeCa { ca_sha256: [3; 32], members_with_ca: [N1, N2, N3].into() });
     cluster.isolated.insert(N3);
-    cluster.commit(Command::LeaveOldCa { nodes: [N1, N2].into() });
+    cluster.commit(Command::MarkCaRotationDone { nodes: [N1, N2].into() });
     cluster.run_ticks(60_000 / 50 - 100);
     assert_eq!(cluster.state(N2).ca_rotation.pending_members, [N3].into());
     // The timeout survives a change of leader, because every member runs the timer.

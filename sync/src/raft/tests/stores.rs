@@ -11,7 +11,8 @@ fn store_failure_stops_member_without_sending() {
     let mut cluster = RaftTestCluster::with_members(3);
     let leader = cluster.leader();
     let follower = [N1, N2, N3].into_iter().find(|id| *id != leader).unwrap();
-    cluster.propose(leader, Command::ApplyPolicy { base: 0, text: "x".into(), confirm_timeout: None });
+    cluster
+        .propose(leader, Command::ApplyPolicy { base_revision: 0, text: "x".into(), confirm_timeout: None });
     cluster.drive(leader);
     let (_, _, append) = cluster.in_flight.iter().find(|(_, to, _)| *to == follower).cloned().unwrap();
     let mut store = cluster.nodes.remove(&follower).unwrap().into_store();
@@ -68,7 +69,7 @@ fn applied_membership_change_survives_power_loss() {
     cluster.runs_housekeeping = false;
     let leader = cluster.leader();
     for other in [N1, N2, N3].into_iter().filter(|id| *id != leader) {
-        assert_eq!(cluster.commit(Command::Remove { node: other }), Outcome::Done);
+        assert_eq!(cluster.commit(Command::RemoveMember { node: other }), Outcome::Done);
     }
     cluster.nodes.retain(|id, _| *id == leader);
     cluster.crash_and_restart(leader);
@@ -151,7 +152,7 @@ fn recovered_survivor_starts_new_generation() {
     let revision = survivor.state(N2).policy.active_revision().unwrap().number;
     assert_eq!(
         survivor.apply_policy(revision, "two"),
-        Outcome::Revision { number: revision + 1, unchanged: false }
+        Outcome::ActiveRevision { number: revision + 1, unchanged: false }
     );
     assert_eq!(survivor.state(N2).generation, 2);
     // Snapshots from the old generation are rejected.

@@ -284,7 +284,7 @@ impl PeerReplication {
             let reason = self
                 .outgoing_resync_request
                 .as_ref()
-                .map_or(ResyncReason::Interrupted, |request| request.reason);
+                .map_or(ResyncReason::PreviousResyncInterrupted, |request| request.reason);
             self.outgoing_resync_request = Some(PendingResyncRequest::new(reason, now));
         }
         // Discard a partly received resync. The sender knows that it has to start again.

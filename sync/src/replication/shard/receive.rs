@@ -106,7 +106,7 @@ impl ShardReplicator {
         state.set_cluster_view(view);
         state.take_resync_requests(|peer| {
             if let Some(peer_state) = self.peer_mut(peer) {
-                peer_state.request_incoming_resync(ResyncReason::OriginDied, now);
+                peer_state.request_incoming_resync(ResyncReason::SessionOriginNodeDied, now);
             }
         });
     }
@@ -207,7 +207,7 @@ impl ShardReplicator {
             let Some(cursor) = resync.next_slot_to_sweep else { continue };
             if !resync.cluster_views_matched {
                 peer_state.incoming_resync = None;
-                peer_state.request_incoming_resync(ResyncReason::ViewsDiffered, now);
+                peer_state.request_incoming_resync(ResyncReason::InSyncViewsDiffered, now);
                 continue;
             }
             let (peer, incarnation, generation) =
@@ -313,7 +313,7 @@ impl PeerReplication {
         } else {
             // With different views, sweeping is unsafe and sessions may be missing.
             self.incoming_resync = None;
-            self.request_incoming_resync(ResyncReason::ViewsDiffered, now);
+            self.request_incoming_resync(ResyncReason::InSyncViewsDiffered, now);
         }
     }
 

@@ -74,8 +74,8 @@ fn flow_table(flows: &[&DrillFlow]) -> String {
     let rows = flows.iter().map(|flow| {
         vec![
             TableCell("name", escape_for_html(&flow.flow)),
-            TableCell("number", text::format_duration_ms(flow.gap_max_ms)),
-            count_cell(flow.lost),
+            TableCell("number", text::format_duration_ms(flow.longest_traffic_gap_ms)),
+            count_cell(flow.lost_datagrams),
             count_cell(flow.resets),
             count_cell(flow.corrupted_bytes),
         ]
@@ -93,7 +93,7 @@ fn timeline_section(report: &DrillReport) -> String {
     let (steps, omitted_note) = truncate_with_note(&steps, STEPS_SHOWN_MAX, "steps are");
     let rows = steps.iter().map(|step| {
         vec![
-            TableCell("number", text::format_timeline_offset(step.at_ms)),
+            TableCell("number", text::format_timeline_offset(step.since_first_fault_ms)),
             TableCell("short", escape_for_html(&text::step_kind_display_name(&step.kind))),
             TableCell("short", escape_for_html(step.node.as_deref().unwrap_or_default())),
             TableCell("", escape_for_html(&step.text)),

@@ -55,7 +55,7 @@ fn append_timeline(out: &mut String, report: &DrillReport) {
     let rows = steps.iter().map(|step| {
         let node = step.node.as_deref().unwrap_or_default();
         vec![
-            text::format_timeline_offset(step.at_ms),
+            text::format_timeline_offset(step.since_first_fault_ms),
             escape_cell(&text::step_kind_display_name(&step.kind)),
             escape_cell(node),
             escape_cell(&step.text),
@@ -73,9 +73,12 @@ fn append_traffic_gaps(out: &mut String, report: &DrillReport) {
     let omitted = flows.len().saturating_sub(FLOWS_SHOWN_MAX);
     let omitted_note = (omitted > 0).then(|| format!("and {omitted} more flows"));
     let rows = flows.iter().take(FLOWS_SHOWN_MAX).map(|flow| {
-        let counts = [flow.lost, flow.resets, flow.corrupted_bytes].map(|count| count.to_string());
+        let counts = [flow.lost_datagrams, flow.resets, flow.corrupted_bytes].map(|count| count.to_string());
         [
-            vec![code_span(&flow.flow).replace('|', "\\|"), text::format_duration_ms(flow.gap_max_ms)],
+            vec![
+                code_span(&flow.flow).replace('|', "\\|"),
+                text::format_duration_ms(flow.longest_traffic_gap_ms),
+            ],
             counts.to_vec(),
         ]
         .concat()

@@ -20,13 +20,13 @@ const FLOWS_SHOWN_MAX: usize = 5;
 /// Formats `drill list`. The reasons why drills cannot run follow the table, to keep its rows short.
 pub fn format_drill_list(list: &DrillList) -> String {
     let row = |drill: &DrillInfo| {
-        let can_run: &str = if drill.problem.is_none() { "yes" } else { "no" };
+        let can_run: &str = if drill.unavailable_reason.is_none() { "yes" } else { "no" };
         vec![drill.name.clone(), drill.description.clone(), can_run.to_owned()]
     };
     let mut out: String = format_table(&["DRILL", "WHAT IT DOES", "CAN RUN"], list.drills.iter().map(row));
     let mut names_by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for drill in &list.drills {
-        if let Some(reason) = drill.problem.as_deref().and_then(|problem| problem.lines().next()) {
+        if let Some(reason) = drill.unavailable_reason.as_deref().and_then(|problem| problem.lines().next()) {
             names_by_reason.entry(reason).or_default().push(&drill.name);
         }
     }
@@ -109,7 +109,7 @@ fn format_step_leading_columns(step: &DrillStep, width: usize) -> String {
     let gap = if width == 0 && node.is_empty() { "" } else { "  " };
     format!(
         "{:>9}  {:<12}  {node:<width$}{gap}",
-        text::format_timeline_offset(step.at_ms),
+        text::format_timeline_offset(step.since_first_fault_ms),
         escape_invisible(&text::step_kind_display_name(&step.kind))
     )
 }
@@ -130,7 +130,14 @@ fn append_traffic_gaps(out: &mut String, report: &DrillReport) {
         return;
     }
     out.push_str("     GAP  LOST  RESETS  BAD BYTES  FLOW\n");
-    for DrillFlow { flow, gap_max_ms, lost, resets, corrupted_bytes } in flows.iter().take(FLOWS_SHOWN_MAX) {
+    for DrillFlow {
+        flow,
+        longest_traffic_gap_ms: gap_max_ms,
+        lost_datagrams: lost,
+        resets,
+        corrupted_bytes,
+    } in flows.iter().take(FLOWS_SHOWN_MAX)
+    {
         let gap = text::format_duration_ms(*gap_max_ms);
         append_wrapped(out, &format!("{gap:>8}  {lost:>4}  {resets:>6}  {corrupted_bytes:>9}  "), flow);
     }

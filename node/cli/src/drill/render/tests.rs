@@ -61,7 +61,7 @@ fn only_unexplained_sessions_count_as_lost() {
     let report_with_end_cause = |cause: &str| {
         let lost: Vec<LostSessions> = vec![LostSessions { cause: cause.into(), sessions: 1200 }];
         DrillReport {
-            sessions: DrillSessions { before: 1200, kept: 0, lost },
+            sessions: DrillSessions { sampled_before_drill: 1200, survived: 0, lost },
             ..parse_report(PASSED_REPORT_JSON)
         }
     };
@@ -78,7 +78,7 @@ fn only_unexplained_sessions_count_as_lost() {
 fn list_groups_reasons_below_the_table() {
     let drill = |name: &str, problem: Option<&str>| DrillInfo {
         name: name.into(),
-        problem: problem.map(str::to_owned),
+        unavailable_reason: problem.map(str::to_owned),
         ..DrillInfo::default()
     };
     let refusal: Option<&str> = Some("no witness\n  help: add one");
@@ -103,10 +103,15 @@ fn plan_fits_in_80_columns() {
 
 #[test]
 fn progress_step_is_always_one_line() {
-    let step = DrillStep { at_ms: 104, kind: "first_packet".into(), node: None, text: "a\nb".into() };
-    assert_eq!(progress_line(&step), "   +0.104  first packet  a\\nb");
     let step =
-        DrillStep { at_ms: -1010, kind: "ready".into(), node: Some("fw-a".into()), text: "in sync".into() };
+        DrillStep { since_first_fault_ms: 104, kind: "first_packet".into(), node: None, text: "a\nb".into() };
+    assert_eq!(progress_line(&step), "   +0.104  first packet  a\\nb");
+    let step = DrillStep {
+        since_first_fault_ms: -1010,
+        kind: "ready".into(),
+        node: Some("fw-a".into()),
+        text: "in sync".into(),
+    };
     assert_eq!(progress_line(&step), "   -1.010  ready         fw-a  in sync");
 }
 
@@ -135,7 +140,7 @@ fn missing_report_sections_are_explained() {
     }
     // Sessions were counted before the drill, but the node that would recount them did not return.
     let mut lost = parse_report(PASSED_REPORT_JSON);
-    lost.sessions.kept = 0;
+    lost.sessions.survived = 0;
     assert!(terminal_report(&lost).contains("1240 before the drill; survival unknown"));
     // A report with only a verdict must not contain empty tables or an empty chart.
     let empty = DrillReport { verdict: DrillVerdict::Stopped, ..DrillReport::default() };
@@ -188,7 +193,7 @@ fn short_takeover_gets_close_up_chart() {
     assert!(close_up_chart.contains(">100 ms</text>") && full_chart.contains(">60 s</text>"), "{page}");
     // In a drill of 0.2 s, the same takeover needs no second chart.
     let mut short = parse_report(FAILED_REPORT_JSON);
-    short.timeline.retain(|step| step.at_ms < 200);
+    short.timeline.retain(|step| step.since_first_fault_ms < 200);
     assert_eq!(count_matches(&html_report(&short), "<svg"), 1);
 }
 
@@ -196,7 +201,10 @@ fn short_takeover_gets_close_up_chart() {
 fn chart_labels_never_overlap() {
     // With 400 events within 4 ms, each kind of event gets one row, and each row gets one label.
     let mut drill = parse_report(PASSED_REPORT_JSON);
-    let event = |n: i64| DrillStep { at_ms: 100 + n % 4, ..drill.timeline[3 + n as usize % 4].clone() };
+    let event = |n: i64| DrillStep {
+        since_first_fault_ms: 100 + n % 4,
+        ..drill.timeline[3 + n as usize % 4].clone()
+    };
     drill.timeline = (0..400).map(event).collect();
     let page = html_report(&drill);
     let mut labels: Vec<_> =
@@ -209,8 +217,9 @@ fn chart_labels_never_overlap() {
 #[test]
 fn items_beyond_limits_are_counted_not_shown() {
     let mut drill = parse_report(PASSED_REPORT_JSON);
-    drill.timeline =
-        (0..620).map(|n| DrillStep { at_ms: n, kind: "note".into(), ..DrillStep::default() }).collect();
+    drill.timeline = (0..620)
+        .map(|n| DrillStep { since_first_fault_ms: n, kind: "note".into(), ..DrillStep::default() })
+        .collect();
     drill.flows = vec![DrillFlow::default(); 130];
     drill.checks = vec![DrillCheck::default(); 107];
     let page = html_report(&drill);
@@ -279,7 +288,7 @@ fn durations_use_most_readable_unit() {
     let spans = [0.0, 3.24, 104.4, 2915.0, 62_000.0, 1e300].map(super::text::format_duration_ms);
     assert_eq!(spans, ["0 ms", "3.2 ms", "104 ms", "2.92 s", "62.0 s", "over a day"]);
     let drill = DrillReport {
-        gaps_ms: Some(GapDistribution { p50: 88.0, p99: 104.0, max: 1200.0 }),
+        traffic_gaps_ms: Some(GapDistribution { p50: 88.0, p99: 104.0, max: 1200.0 }),
         ..parse_report(PASSED_REPORT_JSON)
     };
     assert!(terminal_report(&drill).contains("p50 88 ms, p99 104 ms, max 1.20 s"));

@@ -91,7 +91,7 @@ pub(super) fn header_fields(report: &DrillReport) -> Vec<(&'static str, String)>
         ("cluster", report.cluster.clone()),
         ("members", report.nodes.iter().map(describe_member).collect::<Vec<_>>().join(", ")),
         ("started", timing),
-        ("started by", report.by.clone()),
+        ("started by", report.requested_by.clone()),
         ("coordinator", report.coordinator.clone()),
         ("report", report.id.clone()),
     ];
@@ -101,7 +101,7 @@ pub(super) fn header_fields(report: &DrillReport) -> Vec<(&'static str, String)>
 /// Returns the steps sorted by time. Steps from different nodes may have been recorded out of order.
 pub(super) fn steps_in_time_order(report: &DrillReport) -> Vec<&DrillStep> {
     let mut steps: Vec<_> = report.timeline.iter().collect();
-    steps.sort_by_key(|step| step.at_ms);
+    steps.sort_by_key(|step| step.since_first_fault_ms);
     steps
 }
 
@@ -139,7 +139,7 @@ pub(super) fn flows_worst_first(report: &DrillReport) -> Vec<&DrillFlow> {
 
 /// Summarises the gap percentiles over all flows.
 pub(super) fn traffic_gaps_summary(report: &DrillReport) -> String {
-    match report.gaps_ms {
+    match report.traffic_gaps_ms {
         Some(g) => {
             format!(
                 "p50 {}, p99 {}, max {}",
@@ -155,7 +155,7 @@ pub(super) fn traffic_gaps_summary(report: &DrillReport) -> String {
 
 /// Summarises how many sessions were lost, were kept or ended.
 pub(super) fn sessions_summary(report: &DrillReport) -> String {
-    let DrillSessions { before, kept, lost } = &report.sessions;
+    let DrillSessions { sampled_before_drill: before, survived: kept, lost } = &report.sessions;
     match (before, kept) {
         (0, _) if report.verdict == DrillVerdict::Running => return "not known yet".to_owned(),
         (0, _) => return "none were tracked".to_owned(),

@@ -36,7 +36,7 @@ pub(super) fn render_charts(report: &DrillReport) -> String {
         return String::new();
     }
     let gap_max_ms = longest_gap_ms(&flows);
-    let start_ms = events.first().map_or(0.0, |step| step.at_ms as f64).min(0.0);
+    let start_ms = events.first().map_or(0.0, |step| step.since_first_fault_ms as f64).min(0.0);
     let full_axis = TimeAxis::new(start_ms, last_step_at_ms(&steps).max(gap_max_ms));
 
     let restore_index = events.iter().position(|step| step.kind == "restore").unwrap_or(events.len());
@@ -65,11 +65,11 @@ pub(super) fn render_charts(report: &DrillReport) -> String {
 
 /// Returns the time of the last step in milliseconds, or 0 if there is none.
 fn last_step_at_ms(steps: &[&DrillStep]) -> f64 {
-    steps.last().map_or(0.0, |step| step.at_ms as f64)
+    steps.last().map_or(0.0, |step| step.since_first_fault_ms as f64)
 }
 
 fn longest_gap_ms(flows: &[&DrillFlow]) -> f64 {
-    flows.iter().map(|flow| flow.gap_max_ms).fold(0.0, f64::max)
+    flows.iter().map(|flow| flow.longest_traffic_gap_ms).fold(0.0, f64::max)
 }
 
 /// Renders one figure with its caption. `shaded_range` is the time range that another figure enlarges.
@@ -142,7 +142,8 @@ fn render_grid(axis: &TimeAxis, height: u32) -> String {
 /// event.
 fn render_event_row(axis: &TimeAxis, kind: &str, events: &[&DrillStep], y: u32) -> String {
     let middle = y + ROW_HEIGHT_PX / 2;
-    let mut times: Vec<_> = events.iter().map(|step| text::format_signed_duration_ms(step.at_ms)).collect();
+    let mut times: Vec<_> =
+        events.iter().map(|step| text::format_signed_duration_ms(step.since_first_fault_ms)).collect();
     times.dedup();
     let times = match &times[..] {
         [one] => one.clone(),
@@ -150,18 +151,19 @@ fn render_event_row(axis: &TimeAxis, kind: &str, events: &[&DrillStep], y: u32) 
         [first, others @ ..] => format!("{first} (+{})", others.len()),
         [] => String::new(),
     };
-    let end_percent = events.last().map_or(0.0, |step| axis.position_percent(step.at_ms as f64));
+    let end_percent =
+        events.last().map_or(0.0, |step| axis.position_percent(step.since_first_fault_ms as f64));
     let mut out = render_row_label(&text::step_kind_display_name(kind), &times, y);
     out.push_str(&format!(
         "<line class=\"reach {kind}\" x1=\"{:.2}%\" x2=\"{end_percent:.2}%\" y1=\"{middle}\" y2=\"{middle}\"/>",
         axis.position_percent(0.0)
     ));
     for step in events {
-        let x_percent = axis.position_percent(step.at_ms as f64);
+        let x_percent = axis.position_percent(step.since_first_fault_ms as f64);
         let node = step.node.as_ref().map(|node| format!("{node}: ")).unwrap_or_default();
         let title = escape_xml_special_chars(&escape_invisible(&format!(
             "{} s, {node}{}",
-            text::format_timeline_offset(step.at_ms),
+            text::format_timeline_offset(step.since_first_fault_ms),
             step.text
         )));
         out.push_str(&format!(
@@ -187,13 +189,13 @@ fn gap_bars_svg_and_height(axis: &TimeAxis, flows: &[&DrillFlow], y: u32) -> (St
         let title = escape_xml_special_chars(&escape_invisible(&format!(
             "{}: {}",
             flow.flow,
-            text::format_duration_ms(flow.gap_max_ms)
+            text::format_duration_ms(flow.longest_traffic_gap_ms)
         )));
         out.push_str(&format!(
             "<rect class=\"gap\" x=\"{origin_percent:.2}%\" y=\"{}\" width=\"{:.2}%\" \
              height=\"{}\"><title>{title}</title></rect>",
             y + 4 + n * pitch,
-            (axis.position_percent(flow.gap_max_ms) - origin_percent).max(0.0),
+            (axis.position_percent(flow.longest_traffic_gap_ms) - origin_percent).max(0.0),
             pitch - (pitch / 4).max(1),
         ));
     }

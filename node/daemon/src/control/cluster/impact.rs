@@ -35,11 +35,11 @@ pub(in crate::control) async fn predict_failure_impact(
     for member in &mut members {
         let node_summary = summary.nodes.iter().find(|it| u64::from(it.node_id) == member.node_id);
         member.sessions = node_summary.and_then(|it| {
-            let (excluded_by_policy, too_young) = (it.excluded_by_policy?, it.too_young?);
+            let (excluded_by_policy, too_young) = (it.excluded_by_policy?, it.too_young_to_replicate?);
             let has_synced_peer = readiness.in_sync_node_ids.iter().any(|other| *other != member.node_id);
-            let live = if has_synced_peer { it.valid + it.pending } else { 0 };
+            let live = if has_synced_peer { it.valid + it.handshake_pending } else { 0 };
             let replicated = live.saturating_sub(excluded_by_policy + too_young);
-            Some(SessionsAtRisk { replicated, excluded_by_policy, too_young })
+            Some(SessionsAtRisk { replicated, excluded_by_policy, too_young_to_replicate: too_young })
         });
     }
     Ok(Impact { members, unanswered_nodes: summary.unanswered_nodes })

@@ -144,7 +144,7 @@ pub(super) async fn init(
     operator: Operator,
     request: InitRequest,
 ) -> ApiResult<JoinResponse> {
-    let InitRequest { name: cluster, node: node_name, addresses } = request;
+    let InitRequest { cluster_name: cluster, node: node_name, addresses } = request;
     let cluster = validate_name("cluster", &cluster)?;
     if node.commit_confirm.awaiting_confirmation_notice().is_some() {
         return Err(ApiError::refused(
@@ -219,11 +219,11 @@ pub(super) async fn list_tokens(node: Arc<Node>) -> ApiResult<TokenList> {
     let (state, is_current) = read_state_with_freshness_flag(&require_cluster(&node)?).await;
     let now_ms = unix_ms();
     let tokens = state.tokens.iter().map(|(id, token)| token_info(&state, *id, token, now_ms)).collect();
-    Ok(TokenList { current: is_current, tokens })
+    Ok(TokenList { is_up_to_date: is_current, tokens })
 }
 
 fn token_info(state: &ClusterState, id: TokenId, token: &TokenRecord, now_ms: u64) -> TokenInfo {
-    let used_by = token.used_by.map(|(node, _)| node);
+    let used_by = token.used_by_node_and_key_hash.map(|(node, _)| node);
     TokenInfo {
         id: id.to_string(),
         role: token.role.name().into(),
@@ -242,7 +242,7 @@ fn token_info(state: &ClusterState, id: TokenId, token: &TokenRecord, now_ms: u6
 pub(super) async fn revoke_token(
     node: Arc<Node>,
     Operator(by): Operator,
-    RevokeRequest { id }: RevokeRequest,
+    RevokeRequest { id_or_token: id }: RevokeRequest,
 ) -> ApiResult<EmptyBody> {
     let cluster = require_cluster(&node)?;
     let token = TokenId::parse(&id).or_else(|| JoinToken::parse(&id).ok().map(|t| t.token));
@@ -270,16 +270,20 @@ pub(super) async fn list_members(node: Arc<Node>) -> ApiResult<MemberList> {
     let (state, is_current) = read_state_with_freshness_flag(&cluster).await;
     Ok(MemberList {
         cluster: state.name.clone(),
-        generation: state.generation,
-        current: is_current,
-        format: state.format.0,
+        recovery_generation: state.generation,
+        is_up_to_date: is_current,
+        data_format_version: state.format.0,
         members: member_statuses(&cluster, &node, &state).await,
         removed: former_members(&state),
     })
 }
 
 fn former_members(state: &ClusterState) -> Vec<FormerMember> {
-    state.removed.iter().map(|(id, name)| FormerMember { node_id: id.0, node: name.clone() }).collect()
+    state
+        .removed_members
+        .iter()
+        .map(|(id, name)| FormerMember { node_id: id.0, node: name.clone() })
+        .collect()
 }
 
 pub(super) async fn remove_member(
@@ -301,7 +305,7 @@ pub(super) async fn remove_member(
     if !preview {
         require_proposal_accepted(cluster.remove_member(id, &by, PROPOSAL_TIMEOUT).await?)?;
     }
-    Ok(RemoveResponse { member, voters: state.voters().len() as u32 })
+    Ok(RemoveResponse { member, voters_before_removal: state.voters().len() as u32 })
 }
 
 pub(super) async fn rotate_certificates(
@@ -346,30 +350,34 @@ pub(super) async fn recover_cluster(
         }
     };
     let policy_revision = cluster.subscribe_policy().borrow().as_ref().map(|p| p.revision);
-    Ok(RecoverResponse { generation, node: node_name, fenced, policy_revision })
+    Ok(RecoverResponse { recovery_generation: generation, node: node_name, fenced, policy_revision })
 }
 
 pub(super) async fn cluster_history(
     node: Arc<Node>,
-    HistoryQuery { last }: HistoryQuery,
+    HistoryQuery { max_newest_entries: last }: HistoryQuery,
 ) -> ApiResult<ClusterHistory> {
     let (state, is_current) = read_state_with_freshness_flag(&require_cluster(&node)?).await;
     let skipped = last.map_or(0, |last| state.audit.len().saturating_sub(last));
     let entries = state.audit.iter().skip(skipped).map(|e| HistoryEntry {
-        index: e.index,
-        at: rfc3339_from_unix_ms(e.at_unix_ms),
-        by: e.by.clone(),
-        via: member_name(&state, e.via),
+        raft_log_index: e.raft_log_index,
+        requested_at: rfc3339_from_unix_ms(e.at_unix_ms),
+        requested_by: e.requested_by.clone(),
+        receiving_node: member_name(&state, e.via_node),
         description: tidegate_sync::cluster::stored_text_for_display(&e.description),
         outcome: tidegate_sync::cluster::stored_text_for_display(&e.outcome),
     });
     let skipped = last.map_or(0, |last| state.ageing_history.len().saturating_sub(last));
     let ageing = state.ageing_history.iter().skip(skipped).map(|transition| AgeingEpoch {
         epoch: transition.epoch,
-        at: rfc3339_from_unix_ms(transition.at_unix_ms),
-        aggressive: transition.on,
+        started_at: rfc3339_from_unix_ms(transition.at_unix_ms),
+        aggressive: transition.is_aggressive,
         cause: transition.reason.clone(),
-        via: member_name(&state, transition.via),
+        proposing_node: member_name(&state, transition.proposing_node),
     });
-    Ok(ClusterHistory { current: is_current, entries: entries.collect(), ageing: ageing.collect() })
+    Ok(ClusterHistory {
+        is_up_to_date: is_current,
+        entries: entries.collect(),
+        ageing_epochs: ageing.collect(),
+    })
 }

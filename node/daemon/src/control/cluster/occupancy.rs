@@ -36,9 +36,12 @@ mod tests {
         };
         let [node] = &occupancy.nodes[..] else { panic!("{occupancy:?}") };
         assert_eq!((node.node.as_str(), node.node_id), ("n1", 1));
-        assert_eq!((node.owned, node.used, node.capacity, node.occupancy_percent), (500, 500, 2_000, 25.0));
+        assert_eq!(
+            (node.owned_sessions, node.used_slots, node.capacity, node.occupancy_percent),
+            (500, 500, 2_000, 25.0)
+        );
         assert_eq!((occupancy.cluster.capacity, occupancy.cluster.occupancy_percent), (2_000, 25.0));
-        assert_eq!((occupancy.high_watermark, occupancy.low_watermark), (100, 100));
+        assert_eq!((occupancy.high_watermark_percent, occupancy.low_watermark_percent), (100, 100));
         assert!(
             !occupancy.ageing.aggressive
                 && occupancy.ageing.decided_by == "cluster"
@@ -56,7 +59,8 @@ mod tests {
         // Fails if the unresponsive node is silently omitted, which understates occupancy, or if the witness
         // is listed, which would make the result always incomplete.
         let fixture = ControlFixture::new("occupancy-silent", 1, 1_000, 0, &[]).await;
-        let init = InitRequest { name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+        let init =
+            InitRequest { cluster_name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
         let _: JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
         fake::wait_for_quorum(&fixture.cluster_handle()).await;
         fake::admit_unresponsive_member(&fixture.cluster_handle(), "n2", Role::Node).await;

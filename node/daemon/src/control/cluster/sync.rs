@@ -33,7 +33,7 @@ pub(in crate::control) async fn resync(node: Arc<Node>, request: ResyncRequest) 
     let mut response = ResyncResponse::default();
     for peer in status.peers.iter().filter(|p| selected_peer.is_none_or(|w| w == p.node_id)) {
         node.replication.start_resync(peer.node_id);
-        let list = if peer.connected { &mut response.peers } else { &mut response.unconnected };
+        let list = if peer.connected { &mut response.peers } else { &mut response.unconnected_peers };
         list.push(peer.node.clone());
     }
     tracing::info!(peers = ?response.peers, "operator requested a resync");

@@ -129,7 +129,8 @@ async fn inject_fault(
     author: &DrillAuthor,
 ) -> Result<(), String> {
     let DrillAuthor { drill_id, operator } = author.clone();
-    let request = FaultRequest { fault, duration_ms, drill: Some(drill_id), by: Some(operator.clone()) };
+    let request =
+        FaultRequest { fault, duration_ms, drill: Some(drill_id), requested_by: Some(operator.clone()) };
     if name == node.name() {
         return node.fault_injector.start(&node.core, request, &operator).await.map_err(|e| e.to_string());
     }
@@ -172,7 +173,7 @@ pub(super) async fn end_faults(node: &Arc<Node>, names: &[String]) {
 
 async fn switch_over_to(node: &Arc<Node>, to: &str, author: &DrillAuthor) -> Result<(), String> {
     let operator = Operator(format!("drill {}, requested by {}", author.drill_id, author.operator));
-    let request = MoveRequest { group: None, to: Some(to.to_owned()), forced: false };
+    let request = MoveRequest { group: None, target_node: Some(to.to_owned()), forced: false };
     let result = redundancy::move_groups(node.clone(), operator, request).await;
     result.map(drop).map_err(|e| e.to_string())
 }
@@ -254,7 +255,7 @@ async fn commit_and_roll_back_policy(
     );
     let marked_text = format!("{}{}", text.trim_end(), policy_marker_comment(author));
     let started_at = Instant::now();
-    let apply = Command::ApplyPolicy { base, text: marked_text.into(), confirm_timeout: None };
+    let apply = Command::ApplyPolicy { base_revision: base, text: marked_text.into(), confirm_timeout: None };
     // Record this before proposing, so that the change is rolled back even if the drill is stopped in the
     // meantime.
     undo_state.revision_before_drill = Some(base);
@@ -271,7 +272,7 @@ fn policy_marker_comment(author: &DrillAuthor) -> String {
 
 fn committed_revision(outcome: Result<Outcome, impl std::fmt::Display>) -> Result<u32, String> {
     match outcome {
-        Ok(Outcome::Revision { number, .. }) => Ok(number),
+        Ok(Outcome::ActiveRevision { number, .. }) => Ok(number),
         Ok(other) => Err(format!("unexpected response from the cluster: {other:?}")),
         Err(e) => Err(e.to_string()),
     }
@@ -297,7 +298,8 @@ pub(super) async fn roll_back_policy(
         return Ok(());
     }
     let sha256 = state.policy.get(to).map(|revision| crate::core::display::to_hex(&revision.sha256));
-    let rollback = Command::RollbackPolicy { base, to, confirm_timeout: None };
+    let rollback =
+        Command::RollbackPolicy { base_revision: base, target_revision: to, confirm_timeout: None };
     let revision =
         committed_revision(cluster.propose(rollback, &author.operator, POLICY_COMMIT_TIMEOUT).await)?;
     undo_state.revision_before_drill = None;

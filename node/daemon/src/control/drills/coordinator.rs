@@ -41,7 +41,7 @@ pub(super) async fn run_drill(
     let started_at = Instant::now();
     let author = {
         let report = running.lock_report();
-        DrillAuthor { drill_id: report.id.clone(), operator: report.by.clone() }
+        DrillAuthor { drill_id: report.id.clone(), operator: report.requested_by.clone() }
     };
     let snapshot_before = member_poll::cluster_snapshot(&node).await;
     running.lock_report().nodes =
@@ -123,7 +123,7 @@ fn finish_report(
     if let Some((_, Ok(probe))) = &measurements.probe_reports_before_and_after {
         report.timeline.extend(evaluate::traffic_resumed_step(probe, probe_start_ms));
     }
-    report.timeline.sort_by_key(|step| step.at_ms);
+    report.timeline.sort_by_key(|step| step.since_first_fault_ms);
     report.timeline.truncate(MAX_TIMELINE_STEPS);
     evaluate::evaluate_drill(&mut report, expectations, measurements);
     evaluate::truncate_flows(&mut report);
@@ -157,7 +157,7 @@ fn add_timeline_step(
     report.took_ms = clock.started_at.elapsed().as_millis() as u64;
     let at_ms = clock.timeline_start.elapsed().as_millis() as i64;
     report.timeline.push(DrillStep {
-        at_ms,
+        since_first_fault_ms: at_ms,
         kind: step_kind.to_owned(),
         node,
         text: evaluate::join_lines(&text),
@@ -189,7 +189,7 @@ async fn run_actions(
                 if step_kind == "inject"
                     && let Some(step) = running.lock_report().timeline.last_mut()
                 {
-                    step.at_ms = step_start_ms;
+                    step.since_first_fault_ms = step_start_ms;
                 }
             }
             Err(reason) => {
@@ -255,10 +255,13 @@ async fn verify_sessions_match_across_nodes(
         return None;
     }
     Some(match verify::verify(node.clone()).await {
-        Ok(verification) if verification.unanswered_nodes.is_empty() => Ok(verification.agree),
+        Ok(verification) if verification.unanswered_nodes.is_empty() => Ok(verification.all_nodes_agree),
         Ok(verification) => {
-            let unanswered: Vec<String> =
-                verification.unanswered_nodes.iter().map(|it| format!("{}: {}", it.node, it.why)).collect();
+            let unanswered: Vec<String> = verification
+                .unanswered_nodes
+                .iter()
+                .map(|it| format!("{}: {}", it.node, it.reason))
+                .collect();
             Err(unanswered.join("; "))
         }
         Err(e) => Err(e.to_string()),

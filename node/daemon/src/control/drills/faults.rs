@@ -37,7 +37,7 @@ pub(in crate::control) async fn inject_for_member(
     node: Arc<Node>,
     request: FaultRequest,
 ) -> ApiResult<FaultStatus> {
-    let by = request.by.clone().unwrap_or_else(|| "another member".to_owned());
+    let by = request.requested_by.clone().unwrap_or_else(|| "another member".to_owned());
     node.fault_injector.start(&node.core, request, &by).await?;
     show(node).await
 }

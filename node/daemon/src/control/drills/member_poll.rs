@@ -36,11 +36,11 @@ async fn local_state(node: &Node) -> DrillNodeState {
             .filter(|group| group.active_node_claim.is_manual_switchover)
             .map(|group| group.group.0)
             .collect(),
-        table_full,
+        table_full_packets: table_full,
         applied_index: state.as_ref().map_or(0, |state| state.applied_index),
-        state_sha256: state.map_or(String::new(), |state| to_hex(&state.digest())),
-        high_watermark: active_watermarks(&node.core).high_percent,
-        aged_out: Some(
+        cluster_state_sha256: state.map_or(String::new(), |state| to_hex(&state.digest())),
+        high_watermark_percent: active_watermarks(&node.core).high_percent,
+        sessions_aged_out_early: Some(
             metrics
                 .engine_metrics_by_worker()
                 .map(|(_, n)| n.counters.reaped_early.early_ageout + n.counters.reaped_early.early_cutoff)
@@ -84,7 +84,7 @@ pub(super) async fn cluster_snapshot(node: &Node) -> ClusterSnapshot {
     let (local, responses) = tokio::join!(local_state(node), requests);
     let remote = responses.responses.into_iter().map(|(_, state)| state);
     let unreachable_members_with_reasons =
-        responses.unanswered_nodes.into_iter().map(|it| (it.node, it.why)).collect();
+        responses.unanswered_nodes.into_iter().map(|it| (it.node, it.reason)).collect();
     let window: Option<Range<u64>> =
         node.core.policy.active_policy().and_then(|it| dummy_early_ageout_range_ms(&it.policy));
     let mut snapshot: ClusterSnapshot = ClusterSnapshot {

@@ -72,7 +72,7 @@ pub(super) async fn list(node: Arc<Node>) -> ApiResult<DrillList> {
         description: drill.summary.to_owned(),
         expected_result: drill.expected_result.replace("{node}", "the target node"),
         required_faults: drill.required_drill_allow_entries.iter().map(ToString::to_string).collect(),
-        problem: plan::plan_drill(drill, &snapshot, &node.name(), None).err(),
+        unavailable_reason: plan::plan_drill(drill, &snapshot, &node.name(), None).err(),
     };
     Ok(DrillList { drills: DRILLS.iter().map(to_info).collect() })
 }
@@ -90,7 +90,7 @@ async fn check_and_plan_drill(node: &Arc<Node>, request: &DrillRequest) -> Resul
             problems.join("\n  ")
         )));
     }
-    plan::plan_drill(drill, &snapshot, &node.name(), request.node.as_deref()).map_err(refusal)
+    plan::plan_drill(drill, &snapshot, &node.name(), request.target_node.as_deref()).map_err(refusal)
 }
 
 /// Handles `request::PlanDrill`: returns the plan without running it.
@@ -105,7 +105,7 @@ pub(super) async fn run(
     request: DrillRequest,
 ) -> ApiResult<DrillReport> {
     let plan = check_and_plan_drill(&node, &request).await?;
-    let request = DrillRequest { by: Some(format!("{by} on {}", node.name())), ..request };
+    let request = DrillRequest { requested_by: Some(format!("{by} on {}", node.name())), ..request };
     if plan.plan_summary.coordinator == node.name() {
         return start_drill(&node, plan, request).await;
     }
@@ -113,8 +113,10 @@ pub(super) async fn run(
     let target =
         plan.plan_summary.target_nodes.first().filter(|_| plan.plan_summary.target_nodes.len() == 1).cloned();
     let has_single_target = find_drill(&request.name)?.default_targets.is_single_node();
-    let request =
-        DrillRequest { node: target.filter(|_| has_single_target).or(request.node.clone()), ..request };
+    let request = DrillRequest {
+        target_node: target.filter(|_| has_single_target).or(request.target_node.clone()),
+        ..request
+    };
     send_member_request(
         &node,
         &plan.plan_summary.coordinator,
@@ -145,7 +147,7 @@ async fn start_drill(
     plan: PlannedDrill,
     request: DrillRequest,
 ) -> Result<DrillReport, ApiError> {
-    let probe = match &request.probe {
+    let probe = match &request.probe_results_url {
         Some(url) => Some(ProbeClientHandle::open(url).await.map_err(|reason| {
             ApiError::usage(format!(
                 "the drill did not start, because `--probe {url}` failed: {reason}\n  \
@@ -170,7 +172,7 @@ async fn start_drill(
             .map(|cluster| cluster.cluster_id_and_name().1.to_owned())
             .unwrap_or_default(),
         coordinator: node.name(),
-        by: request.by.unwrap_or_default(),
+        requested_by: request.requested_by.unwrap_or_default(),
         started_at: rfc3339_from_unix_s(now_ms / 1_000),
         description: plan.plan_summary.description.clone(),
         expected_result: plan.plan_summary.expected_result.clone(),
@@ -192,7 +194,7 @@ async fn start_drill(
         }
         *active_drill = Some(running.clone());
     }
-    tracing::warn!(id = report.id, by = report.by, hurts = ?report.target_nodes, "drill started");
+    tracing::warn!(id = report.id, by = report.requested_by, hurts = ?report.target_nodes, "drill started");
     let node = node.clone();
     tokio::spawn(async move {
         // Run the drill in a nested task, so that a panic does not block later drills.

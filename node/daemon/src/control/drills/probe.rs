@@ -43,7 +43,7 @@ impl ProbeClientHandle {
 
     /// Estimates the current time on the probe's clock.
     pub(super) fn estimated_probe_clock_ms(&self) -> u64 {
-        self.first_report.at_ms + self.first_report_at.elapsed().as_millis() as u64
+        self.first_report.elapsed_ms + self.first_report_at.elapsed().as_millis() as u64
     }
 
     /// Fetches the measurements since `since_ms` on the probe's clock.

@@ -46,7 +46,7 @@ impl SessionTracker {
         let end_event_listener_task = tokio::spawn(async move {
             while let Ok(Some(line)) = lines.next_line().await {
                 let Ok(WatchLine::Ended(flow)) = serde_json::from_slice(&line) else { continue };
-                let (Some(id), Some(reason)) = (flow.id, flow.reason) else { continue };
+                let (Some(id), Some(reason)) = (flow.session_id, flow.end_reason) else { continue };
                 if let Some(entry) = lock(&shared_reasons).get_mut(&id) {
                     *entry = reason;
                 }

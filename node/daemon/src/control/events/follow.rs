@@ -73,9 +73,10 @@ impl EventFollower {
     /// Builds the next query for a node's journal.
     fn next_query(&self, node: Option<u16>, is_first: bool) -> LocalEventQuery {
         match self.cursors_by_node.get(&node).and_then(|cursor| cursor.last_event_number) {
-            Some(last_event_number) => {
-                LocalEventQuery { after: Some(last_event_number), ..LocalEventQuery::default() }
-            }
+            Some(last_event_number) => LocalEventQuery {
+                after_sequence_number: Some(last_event_number),
+                ..LocalEventQuery::default()
+            },
             None if is_first => self.initial_query,
             None => {
                 let since = self.initial_query.since_unix_ms.unwrap_or(self.started_unix_ms);
@@ -113,7 +114,7 @@ impl EventFollower {
         }
         let mut events = merge_events(events);
         events.retain(|event| self.record_dedup_key_if_new(event));
-        if is_first && self.initial_query.last.is_some() {
+        if is_first && self.initial_query.max_newest_events.is_some() {
             events.drain(..events.len().saturating_sub(DEFAULT_EVENT_COUNT));
         }
         lines.extend(events.into_iter().map(|event| EventLine::Event(Box::new(event))));
@@ -122,7 +123,7 @@ impl EventFollower {
 
     fn advance_cursor_and_take_events(&mut self, node: Option<u16>, response: LocalEvents) -> Vec<EventInfo> {
         let cursor = self.cursors_by_node.entry(node).or_default();
-        (cursor.last_event_number, cursor.failed_polls) = (Some(response.newest), 0);
+        (cursor.last_event_number, cursor.failed_polls) = (Some(response.newest_sequence_number), 0);
         response.events
     }
 

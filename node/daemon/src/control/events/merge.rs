@@ -6,7 +6,7 @@ use tidegate_api::EventInfo;
 /// Sorts events by time. An event that several nodes recorded appears once, at its earliest position, with
 /// those nodes in `recorded_by`.
 pub(super) fn merge_events(mut events: Vec<EventInfo>) -> Vec<EventInfo> {
-    events.sort_by_key(|event| (event.at_unix_ms, event.node_id, event.number));
+    events.sort_by_key(|event| (event.at_unix_ms, event.node_id, event.sequence_number));
     let mut index_by_key: BTreeMap<String, usize> = BTreeMap::new();
     let mut timeline: Vec<EventInfo> = Vec::new();
     for mut event in events {

@@ -26,7 +26,10 @@ const EVENTS_FETCHED_PER_NODE: usize = 4 * DEFAULT_EVENT_COUNT;
 /// Converts the client's query to a journal query, resolving a relative time against this node's clock.
 fn to_journal_query(query: &EventQuery) -> Result<LocalEventQuery, ApiError> {
     let Some(text) = &query.since else {
-        return Ok(LocalEventQuery { last: Some(EVENTS_FETCHED_PER_NODE), ..LocalEventQuery::default() });
+        return Ok(LocalEventQuery {
+            max_newest_events: Some(EVENTS_FETCHED_PER_NODE),
+            ..LocalEventQuery::default()
+        });
     };
     let since_unix_ms = parse_time_ms(text, SystemTime::now()).ok_or_else(|| {
         ApiError::usage(format!(
@@ -74,14 +77,14 @@ async fn fetch_member_events(
         .send_request(&node.core, request::LocalEvents, journal_query, timeout)
         .await
         .map_err(MemberRequestError::into_message)?;
-    node.core.journal.observe_peer_timestamp(response.latest_unix_ms);
+    node.core.journal.observe_peer_timestamp(response.newest_known_event_unix_ms);
     Ok(response)
 }
 
 pub(super) async fn list_events(node: Arc<Node>, query: EventQuery) -> ApiResult<EventList> {
     let journal_query = to_journal_query(&query)?;
     let mut list = collect_all_events(&node, &journal_query).await;
-    if journal_query.last.is_some() {
+    if journal_query.max_newest_events.is_some() {
         list.events.drain(..list.events.len().saturating_sub(DEFAULT_EVENT_COUNT));
     }
     Ok(list)

@@ -16,7 +16,7 @@ fn test_event(node: u16, at_unix_ms: u64, number: u64, dedup_key: Option<&str>) 
         node: format!("fw-{node}"),
         node_id: node,
         at_unix_ms,
-        number,
+        sequence_number: number,
         dedup_key,
         ..EventInfo::default()
     }
@@ -35,7 +35,7 @@ fn merge_sorts_events_and_removes_duplicates() {
         test_event(2, 40, 10, Some("policy 3")),
     ];
     let timeline = merge_events(events);
-    let order: Vec<_> = timeline.iter().map(|event| (event.node_id, event.number)).collect();
+    let order: Vec<_> = timeline.iter().map(|event| (event.node_id, event.sequence_number)).collect();
     assert_eq!(order, [(1, 1), (2, 1), (2, 2), (1, 3), (2, 9), (2, 10)]);
     let recorded_by: Vec<_> = timeline.iter().map(|event| event.recorded_by.join(" ")).collect();
     assert_eq!(recorded_by, ["fw-1", "fw-2", "fw-2 fw-1", "fw-1", "fw-2", "fw-2"]);
@@ -62,7 +62,7 @@ fn time_parses_as_duration_or_timestamp() {
 /// Starts a single-node cluster.
 async fn single_node_cluster(name: &str) -> ControlFixture {
     let fixture = ControlFixture::new(name, 1, 1_000, 0, &[]).await;
-    let init = InitRequest { name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+    let init = InitRequest { cluster_name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
     let _: JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
     fake::wait_for_quorum(&fixture.cluster_handle()).await;
     fixture
@@ -80,25 +80,25 @@ async fn list_shows_cluster_events_and_unresponsive_nodes() {
     let addresses = vec![unread_socket.local_addr().unwrap()];
     for (command, by) in [
         (Command::SetVoters { voters: [NodeId(1)].into() }, "the cluster"),
-        (Command::Advertise { node: NodeId(3), addresses }, "n3"),
-        (Command::Remove { node: NodeId(3) }, "uid 0"),
+        (Command::SetMemberAddresses { node: NodeId(3), addresses }, "n3"),
+        (Command::RemoveMember { node: NodeId(3) }, "uid 0"),
     ] {
         assert_eq!(cluster.propose(command, by, HANG_TIMEOUT).await, Ok(Outcome::Done));
     }
     let apply = ApplyRequest {
         file: "p.toml".into(),
         text: "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n".into(),
-        base: None,
+        expected_active_revision: None,
         dry_run: false,
         confirm_within_ms: None,
-        yes: false,
+        allow_lockout: false,
     };
     let applied: PolicyChangeResponse = fixture.client.query(request::ApplyPolicy, &apply).await.unwrap();
     let deadline = Instant::now() + HANG_TIMEOUT;
     let list = loop {
         let list: EventList = fixture.client.query(request::Events, &query_since("1h")).await.unwrap();
         let has_event = |event_type: &str| list.events.iter().any(|event| event.event_type == event_type);
-        if has_event("removed") && list.events.iter().any(|event| event.revision == Some(2)) {
+        if has_event("removed") && list.events.iter().any(|event| event.policy_revision == Some(2)) {
             break list;
         }
         assert!(Instant::now() < deadline, "{list:?}");
@@ -111,8 +111,11 @@ async fn list_shows_cluster_events_and_unresponsive_nodes() {
         .map(|event| event.event_type.as_str())
         .collect();
     assert_eq!(members, ["founded", "joined", "joined", "voters", "moved", "removed"]);
-    let policy = list.events.iter().find(|event| event.revision == Some(2)).unwrap();
-    assert_eq!((policy.event_type.as_str(), policy.sha256.as_ref()), ("in_force", Some(&applied.sha256)));
+    let policy = list.events.iter().find(|event| event.policy_revision == Some(2)).unwrap();
+    assert_eq!(
+        (policy.event_type.as_str(), policy.policy_sha256.as_ref()),
+        ("in_force", Some(&applied.sha256))
+    );
     assert!(policy.cause.as_ref().is_some_and(|cause| cause.contains("uid")), "{policy:?}");
     let unanswered: Vec<_> = list.unanswered_nodes.iter().map(|node| node.node.as_str()).collect();
     assert_eq!(unanswered, ["n2"]);
@@ -139,7 +142,7 @@ async fn follower_receives_each_event_once() {
             }
         }
     }
-    let mut numbers: Vec<u64> = received.iter().map(|event| event.number).collect();
+    let mut numbers: Vec<u64> = received.iter().map(|event| event.sequence_number).collect();
     assert!(numbers.len() >= 3, "{received:?}");
     numbers.sort_unstable();
     numbers.dedup();

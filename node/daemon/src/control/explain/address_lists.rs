@@ -8,14 +8,14 @@ use tidegate_sync::cluster::lists::AddressLists;
 /// Describes the first blocked prefix that covers any of the addresses in `addresses`.
 pub(super) fn describe_blocked_prefix(lists: &AddressLists, addresses: &[Addr]) -> Option<String> {
     let (number, block) = lists
-        .blocks
+        .blocked_prefixes
         .iter()
         .find(|(_, it)| addresses.iter().any(|address| it.prefix.contains(&address.to_ip())))?;
-    let reason = if block.why.is_empty() { String::new() } else { format!(": {}", block.why) };
-    let since = rfc3339_from_unix_ms(block.at_unix_ms);
+    let reason = if block.reason.is_empty() { String::new() } else { format!(": {}", block.reason) };
+    let since = rfc3339_from_unix_ms(block.created_unix_ms);
     Some(format!(
         "{} was blocked at {since} by {}{reason}; `tidegate unblock {number:016x}` removes the block",
-        block.prefix, block.by
+        block.prefix, block.created_by
     ))
 }
 

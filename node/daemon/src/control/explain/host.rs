@@ -50,9 +50,9 @@ pub(in crate::control) async fn explain(node: Arc<Node>, query: HostQuery) -> Ap
         nodes: std::iter::once(local?)
             .chain(responses.responses.into_iter().map(|(_, remote)| remote))
             .collect(),
-        sessions_from,
-        sessions_to,
-        sessions,
+        sessions_from_host: sessions_from,
+        sessions_to_host: sessions_to,
+        newest_sessions: sessions,
         unanswered_nodes: responses.unanswered_nodes,
     })
 }
@@ -62,7 +62,7 @@ async fn session_count_and_newest(
     node: &Arc<Node>,
     filter: SessionQuery,
 ) -> ApiResult<(u64, Vec<SessionDetails>)> {
-    let count = cluster_wide::summary(node, &filter).await?.matching.unwrap_or(0);
+    let count = cluster_wide::summary(node, &filter).await?.matching_sessions.unwrap_or(0);
     let newest_query =
         SessionQuery { sort: Some("duration".to_owned()), limit: Some(MAX_SHOWN_SESSIONS as u64), ..filter };
     Ok((count, cluster_wide::collect_sessions(node, &newest_query, usize::MAX, |session| session).await?))
@@ -86,7 +86,7 @@ pub(in crate::control) async fn explain_local(
             engine.forwarder.recent_drops_for_host(host)
         })
         .await,
-        unanswered: unanswered_flows(&node, move |engine: &Engine| {
+        unanswered_flows: unanswered_flows(&node, move |engine: &Engine| {
             engine.shard_state.unanswered_flows_for_host(host)
         })
         .await,

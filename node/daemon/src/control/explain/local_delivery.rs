@@ -165,7 +165,7 @@ mod tests {
         let policy = "[[zone]]\nname = \"lan\"\nservices = [\"metrics\", { service = \"ssh\", source = [\"10.0.0.7\"] }]\n\
                       [[zone]]\nname = \"wan\"\n[[rule]]\nname = \"r\"\nfrom = \"lan\"\nto = \"wan\"\nsource = [\"any\"]\n\
                       destination = [\"any\"]\napplication = [\"any\"]\naction = \"permit\"\n";
-        let file = tidegate_policy::check(policy, "p").file.unwrap();
+        let file = tidegate_policy::check(policy, "p").parsed_policy.unwrap();
         let local_state = LocalDeliveryState {
             cluster_udp_ports: [7400, 7401].into(),
             member_addresses: ["10.0.0.2".parse().unwrap()].into(),

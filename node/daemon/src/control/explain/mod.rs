@@ -85,7 +85,7 @@ impl FlowToExplain {
                 )));
             }
         }
-        let ingress = match query.interface.as_deref() {
+        let ingress = match query.ingress_interface.as_deref() {
             Some("tunnel") => Some(TUNNEL_PORT),
             Some(text) => Some(SessionFilterNames::from_node(node).resolve_interface(text)?),
             None => None,
@@ -98,7 +98,7 @@ impl FlowToExplain {
 /// this node only, under the policy that was active at that time.
 pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> ApiResult<ExplainResponse> {
     let flow = FlowToExplain::from_query(&node, &query)?;
-    if let Some(at) = &query.at {
+    if let Some(at) = &query.policy_active_at {
         let nodes = vec![past_policy::explain_under_past_policy(&node, &flow, at).await?];
         return Ok(ExplainResponse { nodes, ..ExplainResponse::default() });
     }
@@ -111,7 +111,7 @@ pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> ApiResult<E
     let nodes = std::iter::once(local).chain(remote).collect();
     let mut response =
         ExplainResponse { nodes, sessions: sessions?, unanswered_nodes: responses.unanswered_nodes };
-    if query.interface.is_none() {
+    if query.ingress_interface.is_none() {
         mark_traces_not_seeing_packet(&mut response.nodes);
     }
     Ok(response)
@@ -126,7 +126,8 @@ fn mark_traces_not_seeing_packet(nodes: &mut [Explanation]) {
         let description = format!("this node never sees the packet, because node {sender} sends it directly");
         let steps = vec![ExplainStep { kind: "route".to_owned(), description, fails: false }];
         let (outcome, original) = ("direct".to_owned(), std::mem::take(it));
-        *it = Explanation { outcome, steps, drop_reason: None, rule: None, line: None, ..original };
+        *it =
+            Explanation { outcome, steps, drop_reason: None, rule: None, rule_line_number: None, ..original };
     }
 }
 
@@ -179,7 +180,7 @@ async fn explain_local(node: &Node, flow: &FlowToExplain) -> Explanation {
         move |engine: &Engine| engine.forwarder.recent_drops_between([tuple.src, tuple.dst]);
     explanation.recent_drops = recent_failures::recent_drops(node, drops_between_hosts).await;
     let unanswered_flows = move |engine: &Engine| Vec::from_iter(engine.shard_state.find_unanswered(&tuple));
-    explanation.unanswered =
+    explanation.last_unanswered_flow =
         recent_failures::unanswered_flows(node, unanswered_flows).await.into_iter().next();
     explanation
 }

@@ -92,9 +92,9 @@ fn describe_revision(state: &ClusterState, revision: &Revision) -> String {
     let mut description = format!(
         "revision {}, applied by {} at {} on {}. The zones and routes below are the current ones",
         revision.number,
-        revision.by,
+        revision.requested_by,
         rfc3339_from_unix_ms(revision.at_unix_ms),
-        member_name(state, revision.via)
+        member_name(state, revision.via_node)
     );
     if revision.state == RevisionState::Expired {
         description.push_str(". This revision was never confirmed and has been rolled back");

@@ -26,9 +26,9 @@ pub(super) async fn recent_drops(
                 protocol: protocol_name(drop.tuple.protocol),
                 source,
                 destination,
-                port: names.port_name(Some(drop.port)),
+                ingress_interface: names.port_name(Some(drop.port)),
                 packets: drop.dropped_packets.into(),
-                ago_s,
+                last_drop_age_s: ago_s,
             }
         });
     infos.collect()
@@ -42,7 +42,7 @@ pub(super) async fn unanswered_flows(
     let infos = collect_engine_records_with_age(node, select, |flow| flow.ended_at).await.into_iter().map(
         |(ago_s, flow)| {
             let [source, destination] = format_endpoints(&flow.tuple);
-            UnansweredFlowInfo { source, destination, packets: flow.packets, ago_s }
+            UnansweredFlowInfo { source, destination, packets: flow.packets, session_ended_ago_s: ago_s }
         },
     );
     infos.collect()

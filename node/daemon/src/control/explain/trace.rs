@@ -107,7 +107,7 @@ impl FlowTracer<'_> {
     pub(super) fn trace(&self, tuple: &Tuple, ingress: Option<PortId>) -> (Explanation, MissingNeighbour) {
         let mut steps = TraceBuilder::default();
         steps.explanation.outcome = "forwarded".to_owned();
-        steps.explanation.revision = Some(self.policy.revision());
+        steps.explanation.policy_revision = Some(self.policy.revision());
         let _ = self.trace_steps(tuple, ingress, &mut steps);
         (steps.explanation, steps.missing_neighbour)
     }
@@ -524,7 +524,7 @@ impl FlowTracer<'_> {
             );
             return Err(steps.drop_at_step("rule", description, DropReason::PolicyDefault));
         };
-        let name = format!("{}/{}/{}", rule.from, rule.to, rule.name);
+        let name = format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name);
         let action = match decision.action {
             Action::Permit => "permit",
             Action::Deny => "deny",
@@ -534,7 +534,7 @@ impl FlowTracer<'_> {
             address_lists::describe_matching_entries(self.policy_file, self.address_lists, rule, post_dnat);
         let description =
             format!("{name}, line {} of revision {revision}: {action}{list_matches}", rule.line);
-        (steps.explanation.rule, steps.explanation.line) = (Some(name), Some(rule.line));
+        (steps.explanation.rule, steps.explanation.rule_line_number) = (Some(name), Some(rule.line));
         match decision.action {
             Action::Permit => {
                 steps.add_step("rule", description);

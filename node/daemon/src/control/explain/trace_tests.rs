@@ -61,7 +61,7 @@ fn explain_with_session_count(
     sessions_from_source_address: u32,
 ) -> Explanation {
     let mut names = NameRegistry::default();
-    let file = tidegate_policy::check(TEST_POLICY, "p").file.unwrap();
+    let file = tidegate_policy::check(TEST_POLICY, "p").parsed_policy.unwrap();
     let policy = tidegate_rules::compile(&file, 7, &mut names).unwrap();
     let port_info = |id: u8, name: &str| PortInfo {
         id: PortId(id),
@@ -115,7 +115,10 @@ fn drop_reason_is_reported_at_failing_step() {
     let forwarded = explain(|_| (), "192.0.2.10", 443, false);
     let step_kinds: Vec<_> = forwarded.steps.iter().map(|step| &*step.kind).collect();
     assert_eq!(step_kinds, ["comes_in", "route", "zones", "rule", "neighbour"]);
-    assert_eq!((&*forwarded.outcome, forwarded.line, forwarded.revision), ("forwarded", Some(7), Some(7)));
+    assert_eq!(
+        (&*forwarded.outcome, forwarded.rule_line_number, forwarded.policy_revision),
+        ("forwarded", Some(7), Some(7))
+    );
     let unresolved_next_hop = |routes: &mut SnapshotBuilder| {
         let other =
             NextHop { port: Some(PortId(1)), gateway: Some(ip("198.51.100.2")), weight: 1, mtu: None };

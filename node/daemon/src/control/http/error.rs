@@ -26,7 +26,10 @@ pub(in crate::control) struct ApiError {
 
 impl ApiError {
     fn new(status: StatusCode, exit: Exit, message: impl Into<String>) -> Self {
-        ApiError { status, body: ErrorBody { exit, message: message.into(), diagnostics: Vec::new() } }
+        ApiError {
+            status,
+            body: ErrorBody { exit_code: exit, message: message.into(), diagnostics: Vec::new() },
+        }
     }
 
     /// Creates an error for an invalid request (exit code 2).

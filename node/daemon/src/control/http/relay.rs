@@ -66,8 +66,8 @@ pub(in crate::control) async fn merge_streams<Q: RelayedEndpoint>(
     }
     let unanswered_workers = local.as_mut().map(|local| std::mem::take(&mut local.unanswered_workers));
     let first_line = WatchLine::Watching {
-        node: node.name(),
-        nodes,
+        queried_node: node.name(),
+        watched_nodes: nodes,
         unanswered_workers: unanswered_workers.unwrap_or_default(),
         unanswered_nodes,
     };
@@ -160,7 +160,7 @@ async fn relay_lines(lines: &mut ResponseLines, sender: &ChunkSender) -> String 
             }
             Ok(Some(next)) => {
                 if omitted > 0 {
-                    buffered.extend_from_slice(&encode_line(&WatchLine::Omitted {
+                    buffered.extend_from_slice(&encode_line(&WatchLine::EventsOmitted {
                         count: std::mem::take(&mut omitted),
                     }));
                 }

@@ -40,7 +40,7 @@ pub(in crate::control) async fn watch(
     let mut flows = subscribe_all_nodes(&node).await;
     let first_line = flows.next_line().await.map_err(ApiError::unreachable)?.unwrap_or_default();
     let (nodes, unanswered_nodes) = match serde_json::from_slice(&first_line) {
-        Ok(WatchLine::Watching { nodes, unanswered_nodes, .. }) => (nodes, unanswered_nodes),
+        Ok(WatchLine::Watching { watched_nodes: nodes, unanswered_nodes, .. }) => (nodes, unanswered_nodes),
         _ => (Vec::new(), Vec::new()),
     };
     if !nodes.contains(&node.name()) {
@@ -83,7 +83,8 @@ impl CandidateEvaluator {
                 _ = report_timer.tick() => self.take_unsent_counters_if_due(true),
                 () = sender.closed() => return,
             };
-            let is_line_full = self.unsent_flow_counters.by_rule.len() >= MAX_RULES_PER_RESPONSE_LINE;
+            let is_line_full =
+                self.unsent_flow_counters.denied_flows_by_rule.len() >= MAX_RULES_PER_RESPONSE_LINE;
             for output_line in output_line.into_iter().chain(self.take_unsent_counters_if_due(is_line_full)) {
                 if sender.send(Ok(encode_line(&output_line))).await.is_err() {
                     return;
@@ -103,8 +104,8 @@ impl CandidateEvaluator {
     fn evaluate_session_event(&mut self, node: &Node, event: &[u8]) -> Option<CandidateLine> {
         match serde_json::from_slice(event).ok()? {
             WatchLine::Created(flow) => self.evaluate_flow(node, flow),
-            WatchLine::Omitted { count } => {
-                self.unsent_flow_counters.omitted += count;
+            WatchLine::EventsOmitted { count } => {
+                self.unsent_flow_counters.skipped_events += count;
                 None
             }
             WatchLine::NodeLost(lost_node) => Some(CandidateLine::NodeLost(lost_node)),
@@ -123,19 +124,23 @@ impl CandidateEvaluator {
         let active_policy = node.core.policy.active_policy()?;
         policy_decision(&active_policy.policy, &node.core.policy.name_registry(), &flow, &tuple)
             .filter(|it| it.action == Action::Permit)?;
-        self.unsent_flow_counters.flows += 1;
+        self.unsent_flow_counters.evaluated_flows += 1;
         let decision = policy_decision(&self.policy, &self.names, &flow, &tuple);
         if decision.is_some_and(|it| it.action == Action::Permit) {
             return None;
         }
-        self.unsent_flow_counters.refused += 1;
-        *self.unsent_flow_counters.by_rule.entry(flow.policy.clone()).or_default() += 1;
-        if !self.rules_with_new_denial_reported.insert(flow.policy.clone()) {
+        self.unsent_flow_counters.denied_flows += 1;
+        *self.unsent_flow_counters.denied_flows_by_rule.entry(flow.policy_rule.clone()).or_default() += 1;
+        if !self.rules_with_new_denial_reported.insert(flow.policy_rule.clone()) {
             return None;
         }
         let denying_rule =
             decision.and_then(|it| it.rule).map_or("default", |rule| self.names.rule_name(rule)).to_owned();
-        Some(CandidateLine::Refused { rule: flow.policy.clone(), by: denying_rule, flow })
+        Some(CandidateLine::FlowWouldBeDenied {
+            permitting_rule: flow.policy_rule.clone(),
+            denying_rule,
+            flow,
+        })
     }
 }
 

@@ -33,7 +33,7 @@ pub(in crate::control) async fn compute_policy_effect(
     Ok(Some(PolicyEffect {
         sessions: result.permitted_sessions,
         closed_sessions: result.sessions_to_end_by_rule.values().sum(),
-        by_rule: by_rule.collect(),
+        closed_sessions_by_rule: by_rule.collect(),
         unmatchable_rules,
         unanswered_workers,
     }))

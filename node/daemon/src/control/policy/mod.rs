@@ -47,7 +47,7 @@ pub(super) async fn show_policy(node: Arc<Node>, query: PolicyQuery) -> ApiResul
         stored_revision => stored_revision,
     };
     if let Some(number) = stored_revision {
-        return show_revision(&node, number, query.effective).await;
+        return show_revision(&node, number, query.include_effective_settings).await;
     }
     let Some(active_policy) = node.core.policy.active_policy() else {
         return Err(ApiError::degraded(NO_POLICY_MESSAGE));
@@ -64,11 +64,11 @@ pub(super) async fn show_policy(node: Arc<Node>, query: PolicyQuery) -> ApiResul
     let mut details = PolicyDetails {
         revision: active_policy.policy.revision(),
         sha256: to_hex(&active_policy.sha256),
-        source: active_policy.loaded_from.clone(),
+        loaded_from: active_policy.loaded_from.clone(),
         loaded_at: Some(humantime::format_rfc3339_millis(active_policy.loaded_at).to_string()),
         default_deny_hits: total_hits(active_policy.policy.rules().len()),
         rules: all_rule_details(&active_policy.policy_file, total_hits),
-        effective: if query.effective {
+        effective_settings: if query.include_effective_settings {
             effective_settings::effective_settings(&active_policy.policy_file)
         } else {
             Vec::new()
@@ -76,7 +76,7 @@ pub(super) async fn show_policy(node: Arc<Node>, query: PolicyQuery) -> ApiResul
         unanswered_workers,
         unanswered_nodes: Vec::new(),
     };
-    if query.usage {
+    if query.include_rule_usage {
         rule_usage::add_cluster_usage(&node, &active_policy, &mut details).await;
     }
     Ok(details)
@@ -94,8 +94,8 @@ fn all_rule_details(file: &PolicyFile, hits: impl Fn(usize) -> Option<u64>) -> V
 fn rule_details(file: &PolicyFile, rule: &Rule, hits: Option<u64>) -> RuleDetails {
     let [source, destination] = file.source_and_destination_names(rule);
     RuleDetails {
-        from: file.zone_name(rule.from).to_string(),
-        to: file.zone_name(rule.to).to_string(),
+        from_zone: file.zone_name(rule.from).to_string(),
+        to_zone: file.zone_name(rule.to).to_string(),
         name: rule.name.to_string(),
         source,
         destination,
@@ -103,14 +103,14 @@ fn rule_details(file: &PolicyFile, rule: &Rule, hits: Option<u64>) -> RuleDetail
         action: action_name(rule.action).to_owned(),
         session_ttl: rule.session_ttl.map(|t| t.to_string()),
         log: rule.is_logging_enabled,
-        tcp_rst: rule.tcp_rst,
-        sync: rule.replicate_sessions,
-        setup_ack: rule.setup_ack.map(|ack| ack.name().to_owned()),
-        critical: rule.may_use_session_reserve,
-        translated: rule.matches_only_dnat_flows,
+        reset_on_lost_session: rule.tcp_rst,
+        replicate_sessions: rule.replicate_sessions,
+        required_peer_acks: rule.setup_ack.map(|ack| ack.name().to_owned()),
+        may_use_reserved_slots: rule.may_use_session_reserve,
+        matches_only_dnat: rule.matches_only_dnat_flows,
         enabled: rule.enabled,
         hits,
-        cluster: None,
+        cluster_usage: None,
     }
 }
 
@@ -152,11 +152,15 @@ async fn show_revision(node: &Node, number: u32, effective: bool) -> Result<Poli
     Ok(PolicyDetails {
         revision: number,
         sha256,
-        source: format!("cluster {}", state.name),
+        loaded_from: format!("cluster {}", state.name),
         loaded_at: None,
         default_deny_hits: None,
         rules: all_rule_details(&file, |_| None),
-        effective: if effective { effective_settings::effective_settings(&file) } else { Vec::new() },
+        effective_settings: if effective {
+            effective_settings::effective_settings(&file)
+        } else {
+            Vec::new()
+        },
         unanswered_workers: Vec::new(),
         unanswered_nodes: Vec::new(),
     })
@@ -187,15 +191,15 @@ fn build_export(revision: u32, source: String, text: &str, cluster: Option<&str>
     let origin = cluster.map(|cluster| ExportOrigin { revision, cluster }.to_string());
     PolicyText {
         revision,
-        source,
+        loaded_from: source,
         text: run_blocking(|| redact(split_origin_header(text).1).into_owned()),
-        origin,
+        export_header: origin,
     }
 }
 
 pub(super) async fn reload_policy(
     node: Arc<Node>,
-    ReloadRequest { yes, confirm_within_ms }: ReloadRequest,
+    ReloadRequest { allow_lockout: yes, confirm_within_ms }: ReloadRequest,
 ) -> ApiResult<PolicyReload> {
     validate_confirm_timeout(confirm_within_ms)?;
     let confirm_timeout = confirm_within_ms.map(Duration::from_millis);
@@ -211,7 +215,7 @@ pub(super) async fn reload_policy(
     }
     Ok(PolicyReload {
         revision: active_policy.policy.revision(),
-        source: active_policy.loaded_from.clone(),
+        policy_file: active_policy.loaded_from.clone(),
         warnings: active_policy
             .warnings
             .iter()
@@ -227,7 +231,7 @@ pub(super) async fn policy_history(node: Arc<Node>) -> ApiResult<PolicyHistory> 
     let (state, is_current) = read_state_with_freshness_flag(&require_cluster(&node)?).await;
     let active_revision = state.policy.active_revision().map(|r| r.number);
     let revisions = state.policy.iter().map(|r| revision_info(&state, r, active_revision)).collect();
-    Ok(PolicyHistory { current: is_current, revisions })
+    Ok(PolicyHistory { is_up_to_date: is_current, revisions })
 }
 
 fn revision_info(state: &ClusterState, revision: &Revision, active_revision: Option<u32>) -> RevisionInfo {
@@ -241,18 +245,18 @@ fn revision_info(state: &ClusterState, revision: &Revision, active_revision: Opt
         is_active: active_revision == Some(revision.number),
         confirmation_state: match revision.state {
             RevisionState::Confirmed => "confirmed",
-            RevisionState::Pending(_) => "pending",
+            RevisionState::AwaitingConfirmation(_) => "pending",
             RevisionState::Expired => "expired",
             RevisionState::Replaced => "replaced",
         }
         .to_owned(),
-        source: source.to_owned(),
+        change_kind: source.to_owned(),
         rollback_to,
-        at: rfc3339_from_unix_ms(revision.at_unix_ms),
-        by: revision.by.clone(),
-        via: member_name(state, revision.via),
+        changed_at: rfc3339_from_unix_ms(revision.at_unix_ms),
+        changed_by: revision.requested_by.clone(),
+        via_node: member_name(state, revision.via_node),
         sha256: to_hex(&revision.sha256),
-        bytes: revision.bytes,
+        text_size_bytes: revision.text_size_bytes,
         text_kept: revision.text.is_some(),
     }
 }

@@ -82,13 +82,13 @@ pub(in crate::control) async fn add_cluster_usage(
     details.unanswered_workers.dedup();
     let now_s = unix_ms() / 1_000;
     for (rule, info) in details.rules.iter_mut().zip(active_policy.policy.rules()) {
-        let rule_usage = usage.get(&format!("{}/{}/{}", info.from, info.to, info.name));
-        rule.cluster = rule_usage.map(|NodeRuleUsage { hit_stats, sessions }| ClusterRuleUsage {
+        let rule_usage = usage.get(&format!("{}/{}/{}", info.from_zone, info.to_zone, info.name));
+        rule.cluster_usage = rule_usage.map(|NodeRuleUsage { hit_stats, sessions }| ClusterRuleUsage {
             hits: hit_stats.hits,
-            last_hit_at: hit_stats.last_unix_s.map(rfc3339_from_unix_s),
-            idle_s: hit_stats.last_unix_s.map(|last| now_s.saturating_sub(last)),
+            last_hit_at: hit_stats.last_hit_unix_s.map(rfc3339_from_unix_s),
+            last_hit_age_s: hit_stats.last_hit_unix_s.map(|last| now_s.saturating_sub(last)),
             counted_since: rfc3339_from_unix_s(hit_stats.since_unix_s),
-            counted_s: now_s.saturating_sub(hit_stats.since_unix_s),
+            counting_duration_s: now_s.saturating_sub(hit_stats.since_unix_s),
             sessions: *sessions,
         });
     }

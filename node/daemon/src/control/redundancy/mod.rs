@@ -77,7 +77,7 @@ pub(super) async fn move_groups(
     request: MoveRequest,
 ) -> ApiResult<MoveResponse> {
     require_cluster(&node)?;
-    let to = match (&request.to, request.forced) {
+    let to = match (&request.target_node, request.forced) {
         (Some(to), _) => SessionFilterNames::from_node(&node).resolve_node("to", to)?,
         (None, true) => node.id(),
         (None, false) => {
@@ -119,7 +119,8 @@ pub(super) async fn move_groups(
         let started_at = Instant::now();
         match (request.forced, from) {
             (false, Some(active_node)) => {
-                send_group_request(&node, active_node, GroupRequest::HandOver { group, to }).await?
+                send_group_request(&node, active_node, GroupRequest::HandOver { group, target_node_id: to })
+                    .await?
             }
             _ => send_group_request(&node, to, GroupRequest::TakeOver { group }).await?,
         }
@@ -133,8 +134,8 @@ pub(super) async fn move_groups(
         let took_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         moves.moves.push(GroupMove {
             group,
-            from: from.map(|n| node_name(&node, n)),
-            to: name.clone(),
+            from_node: from.map(|n| node_name(&node, n)),
+            to_node: name.clone(),
             took_ms,
         });
     }
@@ -350,7 +351,9 @@ async fn send_group_request(node: &Node, to: u16, request: GroupRequest) -> Resu
 
 fn submit_group_request_locally(node: &Node, request: GroupRequest) {
     node.replication.send_group_request(match request {
-        GroupRequest::HandOver { group, to } => OperatorRequest::Switchover(GroupId(group), to),
+        GroupRequest::HandOver { group, target_node_id: to } => {
+            OperatorRequest::Switchover(GroupId(group), to)
+        }
         GroupRequest::TakeOver { group } => OperatorRequest::ForceTakeover(GroupId(group)),
         GroupRequest::Reset { group } => OperatorRequest::ClearManual(GroupId(group)),
     });

@@ -19,7 +19,7 @@ pub(in crate::control) async fn accept_node_differences(
     request: AcceptRequest,
 ) -> ApiResult<AcceptReply> {
     crate::control::cluster::require_cluster(&node)?;
-    let AcceptRequest { names, undo } = request;
+    let AcceptRequest { difference_names: names, undo } = request;
     let is_valid_name = |name: &String| {
         let parts =
             name.split_once(':').filter(|(_, subject)| !subject.is_empty() && !subject.contains('\n'));
@@ -49,5 +49,5 @@ pub(in crate::control) async fn accept_node_differences(
     let accepted = node.accepted_peer_differences.names();
     let mut unaccepted = current_node_wide_issues(&node);
     unaccepted.retain(|issue| issue.accept_command_argument().is_some_and(|name| !accepted.contains(&name)));
-    Ok(AcceptReply { node: node.name(), accepted, unaccepted })
+    Ok(AcceptReply { node: node.name(), accepted_differences: accepted, unaccepted })
 }

@@ -49,7 +49,7 @@ fn alg_child_filter(query: &SessionQuery) -> ChildSessionFilter {
 async fn clear_matching(node: &Node, request: &ClearRequest, filter: SessionFilter) -> ClearReply {
     let filter = SessionFilter { child_session_filter: alg_child_filter(&request.query), ..filter };
     if request.preview {
-        return preview_clear(node, filter, request.own_connection.as_ref()).await;
+        return preview_clear(node, filter, request.operator_ssh_connection.as_ref()).await;
     }
     let filter = Arc::new(filter);
     let mut reply = ClearReply::default();
@@ -82,7 +82,7 @@ async fn preview_clear(node: &Node, filter: SessionFilter, connection: Option<&[
     ClearReply {
         cleared,
         nodes: local_clear_counts(node, cleared),
-        own_connection: operator_connection.map(Box::new),
+        operator_ssh_session: operator_connection.map(Box::new),
         unanswered_workers,
         unanswered_nodes: Vec::new(),
     }

@@ -33,13 +33,13 @@ const SESSION_LINE_PREFIX: &[u8] = b"{\"session\"";
 
 /// Returns the query to forward to another node, without the options that select nodes.
 pub(in crate::control) fn query_for_peers(query: &SessionQuery) -> SessionQuery {
-    SessionQuery { node: None, owner: None, local: false, ..query.clone() }
+    SessionQuery { node: None, owner: None, local_table_only: false, ..query.clone() }
 }
 
 /// Attaches this node's cluster view to the query, so that all nodes determine session ownership
 /// consistently.
 pub(in crate::control) fn attach_cluster_view(node: &Node, query: SessionQuery) -> SessionQuery {
-    SessionQuery { view: encode_cluster_view(node), ..query }
+    SessionQuery { possible_owners: encode_cluster_view(node), ..query }
 }
 
 /// Streams the cluster-wide `session list`.
@@ -118,8 +118,8 @@ fn merge_listing_totals(
     member: Option<&RemoteMember>,
     node_trailer: SessionListEnd,
 ) {
-    if let Some(matched) = node_trailer.matched {
-        *trailer.matched.get_or_insert(0) += matched;
+    if let Some(matched) = node_trailer.matching_sessions {
+        *trailer.matching_sessions.get_or_insert(0) += matched;
     }
     match member {
         None => trailer.unanswered_workers.extend(node_trailer.unanswered_workers),
@@ -148,12 +148,12 @@ async fn stream_unsorted(
     let mut trailer = SessionListEnd::default();
     for member in nodes_to_query(&targets) {
         let remaining_listing =
-            ValidatedListRequest { limit: listing.limit - trailer.listed, ..listing.clone() };
+            ValidatedListRequest { limit: listing.limit - trailer.listed_sessions, ..listing.clone() };
         if remaining_listing.limit == 0 {
             break;
         }
         let result = match open_listing(node, member, query, &remaining_listing).await {
-            Ok(mut lines) => forward_listing(&mut lines, &mut trailer.listed, sender).await?,
+            Ok(mut lines) => forward_listing(&mut lines, &mut trailer.listed_sessions, sender).await?,
             Err(reason) => Err(reason),
         };
         match result {
@@ -168,7 +168,7 @@ async fn stream_unsorted(
 fn unanswered_node(node: &Node, member: Option<&RemoteMember>, reason: String) -> UnansweredNode {
     match member {
         Some(member) => member.to_unanswered_node(reason),
-        None => UnansweredNode { node: node.name(), node_id: node.id(), why: reason },
+        None => UnansweredNode { node: node.name(), node_id: node.id(), reason },
     }
 }
 
@@ -267,9 +267,9 @@ async fn stream_sorted(
         let node_stream = &mut node_streams[next_index];
         let head = node_stream.next_session.take();
         // Keep reading beyond the limit, because each node's trailer contains its match count.
-        if let Some((_, line)) = head.filter(|_| trailer.listed < listing.limit) {
+        if let Some((_, line)) = head.filter(|_| trailer.listed_sessions < listing.limit) {
             chunk.extend_from_slice(&line);
-            trailer.listed += 1;
+            trailer.listed_sessions += 1;
         }
         node_stream.read_next_session(order, node, &mut trailer).await;
         if chunk.len() >= RESPONSE_CHUNK_BYTES {
@@ -292,7 +292,7 @@ pub(in crate::control) async fn show(
     let QueryTargets { includes_local, remote_members } = select_targets(node, query)?;
     let (local_session, unanswered_workers): (Option<SessionDetails>, Vec<u16>) =
         if includes_local { local::find_local_session(node, query).await? } else { (None, Vec::new()) };
-    if let Some(session) = local_session.clone().filter(|s| s.owner == node.name()) {
+    if let Some(session) = local_session.clone().filter(|s| s.owner_node == node.name()) {
         return Ok(session);
     }
     let forwarded = query_for_peers(query);
@@ -304,7 +304,7 @@ pub(in crate::control) async fn show(
     for (member, response) in remote_members.iter().zip(join_all(requests).await) {
         match response {
             // The owner's version is authoritative.
-            Ok(session) if session.owner == member.name => return Ok(session),
+            Ok(session) if session.owner_node == member.name => return Ok(session),
             Ok(session) => found.push(session),
             Err(MemberRequestError::NotFound) => {}
             Err(MemberRequestError::Failed(reason)) => failures.push(format!("{}: {reason}", member.name)),
@@ -365,27 +365,27 @@ fn merge_summaries(mut a: SessionSummary, b: SessionSummary) -> SessionSummary {
     let merge_counts = |a: &mut BTreeMap<String, u64>, b: BTreeMap<String, u64>| {
         b.into_iter().for_each(|(k, n)| *a.entry(k).or_default() += n);
     };
-    a.maximum = a.maximum.min(b.maximum);
+    a.table_capacity = a.table_capacity.min(b.table_capacity);
     for (sum, increment) in [
         (&mut a.unicast, b.unicast),
         (&mut a.multicast, b.multicast),
         (&mut a.valid, b.valid),
-        (&mut a.pending, b.pending),
+        (&mut a.handshake_pending, b.handshake_pending),
         (&mut a.invalidated, b.invalidated),
-        (&mut a.in_drop, b.in_drop),
+        (&mut a.denied_by_policy, b.denied_by_policy),
         (&mut a.without_timeout, b.without_timeout),
-        (&mut a.never_capped, b.never_capped),
+        (&mut a.infinite_timeouts_capped, b.infinite_timeouts_capped),
         (&mut a.in_use, b.in_use),
         (&mut a.replicas, b.replicas),
         (&mut a.created, b.created),
-        (&mut a.failed, b.failed),
+        (&mut a.refused_table_full, b.refused_table_full),
     ] {
         *sum += increment;
     }
-    a.matching = a.matching.map(|n| n + b.matching.unwrap_or(0));
+    a.matching_sessions = a.matching_sessions.map(|n| n + b.matching_sessions.unwrap_or(0));
     merge_counts(&mut a.by_protocol, b.by_protocol);
     merge_counts(&mut a.by_state, b.by_state);
-    merge_counts(&mut a.ended, b.ended);
+    merge_counts(&mut a.ended_by_cause, b.ended_by_cause);
     a.nodes.extend(b.nodes);
     a.unanswered_workers.extend(b.unanswered_workers);
     a
@@ -417,7 +417,7 @@ pub(in crate::control) async fn clear(
     for (member, node_reply) in responses {
         reply.cleared += node_reply.cleared;
         reply.nodes.extend(node_reply.nodes);
-        reply.own_connection = reply.own_connection.take().or(node_reply.own_connection);
+        reply.operator_ssh_session = reply.operator_ssh_session.take().or(node_reply.operator_ssh_session);
         reply.unanswered_nodes.extend(unanswered_node_from_workers(member, &node_reply.unanswered_workers));
     }
     reply.nodes.sort_by_key(|n| n.node_id);

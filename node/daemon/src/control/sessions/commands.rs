@@ -48,13 +48,13 @@ pub(in crate::control) async fn clear(
     Operator(by): Operator,
     request: ClearRequest,
 ) -> ApiResult<ClearReply> {
-    if request.query.local {
+    if request.query.local_table_only {
         return Err(ApiError::usage(
             "`tidegate session clear` does not support `--local`\n  \
              help: to clear the sessions that one node owns, use `--node NAME`",
         ));
     }
-    if request.query.is_unfiltered() && !request.all {
+    if request.query.is_unfiltered() && !request.confirm_clear_all {
         return Err(ApiError::usage(
             "no sessions were selected\n  help: give a filter in `query`, or set `\"all\": true`",
         ));

@@ -35,7 +35,7 @@ impl RelayedEndpoint for WatchDrops {
 
 pub(in crate::control) async fn watch(node: Arc<Node>, query: SessionQuery) -> StreamResult {
     let filter = query::parse_filter_rejecting_sort_limit(&query, &SessionFilterNames::from_node(&node))?;
-    let QueryTargets { includes_local, remote_members } = match query.local {
+    let QueryTargets { includes_local, remote_members } = match query.local_table_only {
         true => QueryTargets { includes_local: true, remote_members: Vec::new() },
         false => select_targets(&node, &query)?,
     };
@@ -59,7 +59,7 @@ pub(in crate::control) async fn watch_on_member_request(
     node: Arc<Node>,
     query: SessionQuery,
 ) -> StreamResult {
-    watch(node, SessionQuery { local: true, ..query }).await
+    watch(node, SessionQuery { local_table_only: true, ..query }).await
 }
 
 /// Streams this node's drops. If `is_unfiltered` is true, also reports drops that are only visible in counters.
@@ -152,7 +152,7 @@ fn to_drop_line(
         source_port,
         destination: tuple.dst.to_string(),
         destination_port,
-        ingress_port: port_name(names, packet.port),
+        ingress_interface: port_name(names, packet.port),
         from_zone,
         to_zone,
         packets,

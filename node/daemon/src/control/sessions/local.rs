@@ -77,7 +77,7 @@ impl ValidatedListRequest {
 /// Returns true if the query concerns only this node's table. Fails if `--local` is combined with a `--node`
 /// that names another node.
 pub(in crate::control) fn is_local_only_query(node: &Node, query: &SessionQuery) -> Result<bool, ApiError> {
-    if query.local
+    if query.local_table_only
         && let Some(text) = &query.node
         && SessionFilterNames::from_node(node).resolve_node("node", text)? != node.id()
     {
@@ -86,7 +86,7 @@ pub(in crate::control) fn is_local_only_query(node: &Node, query: &SessionQuery)
              help: use only one of the two options",
         ));
     }
-    Ok(query.local || !member_client::is_clustered(&node.core))
+    Ok(query.local_table_only || !member_client::is_clustered(&node.core))
 }
 
 /// Builds the filter for a command that acts on all matching sessions, without sorting or a limit.
@@ -162,7 +162,7 @@ async fn stream_unsorted(
         let mut cursor = Some(0);
         let mut throttle = ScanThrottle::new();
         while let Some(position) = cursor {
-            if trailer.listed >= limit {
+            if trailer.listed_sessions >= limit {
                 return Some(trailer);
             }
             let started_at = Instant::now();
@@ -175,12 +175,12 @@ async fn stream_unsorted(
             cursor = next;
             views.retain(|view| is_owned_by(view, owner));
             let wall_time = SystemTime::now();
-            let remaining = usize::try_from(limit - trailer.listed).unwrap_or(usize::MAX);
+            let remaining = usize::try_from(limit - trailer.listed_sessions).unwrap_or(usize::MAX);
             let mut chunk = Vec::with_capacity(views.len().min(remaining) * 1024);
             for view in views.iter().take(remaining) {
                 let session = names.session_details(view, worker, wall_time);
                 chunk.extend_from_slice(&encode_line(&SessionListLine::Session(Box::new(session))));
-                trailer.listed += 1;
+                trailer.listed_sessions += 1;
             }
             let pause = throttle.pause_after_slice(started_at, forwarded_packets);
             if !chunk.is_empty() && sender.send(Ok(chunk.into())).await.is_err() {
@@ -218,13 +218,13 @@ async fn stream_sorted(
         unanswered_workers = for_each_session(node, filter, push) => trailer.unanswered_workers = unanswered_workers,
         () = sender.closed() => return None,
     }
-    trailer.matched = Some(top.total_pushed);
+    trailer.matching_sessions = Some(top.total_pushed);
     let (names, wall_time) = (node.name_resolver(), SystemTime::now());
     for (view, worker) in top.into_sorted() {
         let session =
             encode_line(&SessionListLine::Session(Box::new(names.session_details(&view, worker, wall_time))));
         sender.send(Ok(session)).await.ok()?;
-        trailer.listed += 1;
+        trailer.listed_sessions += 1;
     }
     Some(trailer)
 }
@@ -404,14 +404,14 @@ async fn build_summary(node: &Node, query: &SessionQuery, filter: SessionFilter)
     for (_, n) in
         metrics.engine_metrics_by_worker().filter(|(worker, _)| !metrics.stalled_workers.contains(worker))
     {
-        summary.maximum += n.table_summary.capacity;
+        summary.table_capacity += n.table_summary.capacity;
         summary.in_use += n.table_summary.in_use;
         summary.created += n.table_summary.sessions_created;
-        summary.failed += n.table_summary.creations_refused_table_full;
+        summary.refused_table_full += n.table_summary.creations_refused_table_full;
         summary.without_timeout += n.counters.never_expiring_sessions;
-        summary.never_capped += n.counters.never_timeouts_capped;
+        summary.infinite_timeouts_capped += n.counters.never_timeouts_capped;
         for reason in EndReason::ALL {
-            *summary.ended.entry(reason.name().to_owned()).or_default() +=
+            *summary.ended_by_cause.entry(reason.name().to_owned()).or_default() +=
                 n.counters.sessions_ended_by_reason[reason as usize];
         }
     }
@@ -431,23 +431,23 @@ async fn build_summary(node: &Node, query: &SessionQuery, filter: SessionFilter)
         summary.replicas = table_in_use - summary.in_use;
     }
     fill_summary_counts(&mut summary, &counts);
-    summary.matching = (!query.is_unfiltered()).then_some(summary.unicast + summary.multicast);
+    summary.matching_sessions = (!query.is_unfiltered()).then_some(summary.unicast + summary.multicast);
     summary.nodes = vec![NodeSummary {
         node: node.name(),
         node_id: node.id(),
-        maximum: summary.maximum,
+        table_capacity: summary.table_capacity,
         in_use: table_in_use,
         replicas: summary.replicas,
         unicast: summary.unicast,
         multicast: summary.multicast,
         valid: summary.valid,
-        pending: summary.pending,
+        handshake_pending: summary.handshake_pending,
         invalidated: summary.invalidated,
-        in_drop: summary.in_drop,
-        failed: summary.failed,
+        denied_by_policy: summary.denied_by_policy,
+        refused_table_full: summary.refused_table_full,
         created: summary.created,
         excluded_by_policy: Some(counts.local_only),
-        too_young: Some(counts.below_min_age),
+        too_young_to_replicate: Some(counts.below_min_age),
     }];
     unanswered_workers.sort_unstable();
     unanswered_workers.dedup();
@@ -456,7 +456,7 @@ async fn build_summary(node: &Node, query: &SessionQuery, filter: SessionFilter)
 }
 
 fn fill_summary_counts(summary: &mut SessionSummary, counts: &SessionCounts) {
-    (summary.valid, summary.pending, summary.invalidated, summary.in_drop) = (
+    (summary.valid, summary.handshake_pending, summary.invalidated, summary.denied_by_policy) = (
         counts.valid_sessions,
         counts.tcp_handshake_incomplete,
         counts.expired_unswept,

@@ -34,7 +34,7 @@ pub(in crate::control) fn owner_filter_for(
         ListScope::WholeTable => return OwnerFilter::Any,
         ListScope::Owned => node.replication.cluster_view(),
     };
-    let views = local_view.as_ref().zip(query.view.as_deref());
+    let views = local_view.as_ref().zip(query.possible_owners.as_deref());
     match views.and_then(|(local_view, text)| parse_cluster_view(text, local_view.local_node)) {
         Some(view) => OwnerFilter::ThisNodeInView(Arc::new(view)),
         None => OwnerFilter::ThisNode,

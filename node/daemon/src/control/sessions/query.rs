@@ -63,8 +63,8 @@ pub(in crate::control) fn parse_filter(
         max_bytes,
         limit: _,
         sort: _,
-        local: _,
-        view: _,
+        local_table_only: _,
+        possible_owners: _,
     } = query;
     for (flag, text) in [("owner", owner), ("node", node)] {
         if let Some(text) = text {

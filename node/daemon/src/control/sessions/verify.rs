@@ -40,10 +40,10 @@ pub(in crate::control) async fn bucket_sessions_on_member_request(
     node: Arc<Node>,
     query: BucketQuery,
 ) -> ApiResult<BucketSessions> {
-    if query.number >= VERIFY_BUCKETS {
+    if query.bucket_index >= VERIFY_BUCKETS {
         return Err(ApiError::usage("no such bucket"));
     }
-    local_sessions_in_bucket(&node, query.number).await.map_err(ApiError::degraded)
+    local_sessions_in_bucket(&node, query.bucket_index).await.map_err(ApiError::degraded)
 }
 
 /// Returns the FNV-1a hash of each zone name, indexed by this node's zone ID.
@@ -110,7 +110,10 @@ async fn local_sessions_in_bucket(node: &Node, number: usize) -> Result<BucketSe
         let list = s.field_names_and_values(&|zone| names.zone_name(zone).to_owned());
         list.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
     };
-    Ok(BucketSessions { sessions: found.iter().map(|s| (s.id.to_string(), fields(s))).collect(), idle })
+    Ok(BucketSessions {
+        sessions: found.iter().map(|s| (s.id.to_string(), fields(s))).collect(),
+        idle_expired_session_ids: idle,
+    })
 }
 
 /// Sends a request to the other nodes. Returns all responses, with this node's first, and the nodes that did
@@ -133,7 +136,7 @@ where
     match local {
         Ok(local) => responses.push((node.id(), local)),
         Err(reason) => {
-            unresponsive.insert(0, UnansweredNode { node: node.name(), node_id: node.id(), why: reason })
+            unresponsive.insert(0, UnansweredNode { node: node.name(), node_id: node.id(), reason })
         }
     }
     responses.extend(remote.responses.into_iter().map(|(member, response)| (member.id, response)));
@@ -193,11 +196,11 @@ pub(in crate::control) async fn verify(node: Arc<Node>) -> ApiResult<VerifyRespo
         sessions: d.buckets.iter().map(|(_, n)| u64::from(*n)).sum(),
     };
     Ok(VerifyResponse {
-        agree: found.is_empty() && unchanged_count <= MAX_DIFFERING_BUCKETS_INSPECTED,
+        all_nodes_agree: found.is_empty() && unchanged_count <= MAX_DIFFERING_BUCKETS_INSPECTED,
         nodes: digests.iter().map(to_verified_node).collect(),
         differing: found,
         differing_buckets: differing.len() as u32,
-        rounds,
+        comparison_rounds: rounds,
         unanswered_nodes,
     })
 }
@@ -213,7 +216,7 @@ async fn find_differing_sessions(
 ) -> Vec<DifferingSession> {
     let mut found = Vec::new();
     for number in buckets {
-        let query = BucketQuery { number: *number };
+        let query = BucketQuery { bucket_index: *number };
         let (responses, unresponsive) =
             query_all_nodes(node, others, local_sessions_in_bucket(node, *number), DigestBucket, &query)
                 .await;
@@ -243,7 +246,7 @@ fn compare_bucket(
             match bucket.sessions.get(*id) {
                 // The session is idle beyond its timeout on this node. Nodes expire a session at slightly
                 // different times, so that is not a difference.
-                None if bucket.idle.contains(*id) => return None,
+                None if bucket.idle_expired_session_ids.contains(*id) => return None,
                 None => session.missing_on.push(name(node)),
                 Some(fields) => {
                     for (field, value) in fields {
@@ -253,8 +256,8 @@ fn compare_bucket(
             }
         }
         let differing = values.into_iter().filter(|(_, v)| v.values().collect::<BTreeSet<_>>().len() > 1);
-        session.fields = differing.map(|(field, values)| (field.clone(), values)).collect();
-        (!session.missing_on.is_empty() || !session.fields.is_empty()).then_some(session)
+        session.values_by_field_and_node = differing.map(|(field, values)| (field.clone(), values)).collect();
+        (!session.missing_on.is_empty() || !session.values_by_field_and_node.is_empty()).then_some(session)
     };
     ids.iter().filter_map(find_difference).collect()
 }
@@ -313,12 +316,12 @@ mod tests {
         let differing = DifferingSession {
             id: "1-1-1".to_owned(),
             missing_on: Vec::new(),
-            fields: BTreeMap::from([("zone".to_owned(), by_node(["x", "y"]))]),
+            values_by_field_and_node: BTreeMap::from([("zone".to_owned(), by_node(["x", "y"]))]),
         };
         let missing = DifferingSession {
             id: "1-1-2".to_owned(),
             missing_on: vec!["b".to_owned()],
-            fields: BTreeMap::new(),
+            values_by_field_and_node: BTreeMap::new(),
         };
         assert_eq!(found, [differing, missing]);
         assert_eq!(compare_bucket(&[(1, local.clone()), (2, local)], &names), []);
@@ -330,7 +333,10 @@ mod tests {
         // another. That would give false reports on any cluster where sessions expire continuously.
         let names = BTreeMap::from([(1, "a".to_owned()), (2, "b".to_owned())]);
         let local = bucket_with_sessions(&[("1-1-1", &[]), ("1-1-2", &[])]);
-        let remote = BucketSessions { idle: BTreeSet::from(["1-1-1".to_owned()]), ..Default::default() };
+        let remote = BucketSessions {
+            idle_expired_session_ids: BTreeSet::from(["1-1-1".to_owned()]),
+            ..Default::default()
+        };
         let found = compare_bucket(&[(1, local), (2, remote)], &names);
         assert_eq!(found.iter().map(|s| s.id.as_str()).collect::<Vec<_>>(), ["1-1-2"]);
     }

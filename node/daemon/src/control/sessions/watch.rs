@@ -28,7 +28,7 @@ const RESPONSE_CHUNK_BYTES: usize = 32 * 1024;
 
 pub(in crate::control) async fn watch(node: Arc<Node>, query: SessionQuery) -> StreamResult {
     let filter = query::parse_filter_rejecting_sort_limit(&query, &SessionFilterNames::from_node(&node))?;
-    let is_cluster_wide = !query.local && member_client::is_clustered(&node.core);
+    let is_cluster_wide = !query.local_table_only && member_client::is_clustered(&node.core);
     let targets = match is_cluster_wide {
         true => targets::select_targets(&node, &query)?,
         false => QueryTargets { includes_local: true, remote_members: Vec::new() },
@@ -127,7 +127,7 @@ async fn stream_local_events(
                 FlowLogWatcherItem::AgeingTransition(transition) => {
                     Some(WatchLine::Ageing(Box::new((*transition).clone())))
                 }
-                FlowLogWatcherItem::EventsDropped(count) => Some(WatchLine::Omitted { count }),
+                FlowLogWatcherItem::EventsDropped(count) => Some(WatchLine::EventsOmitted { count }),
             };
             if let Some(output_line) = output_line {
                 chunk.extend_from_slice(&encode_line(&output_line));

@@ -11,7 +11,7 @@ const DENY_ALL_POLICY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"
 
 async fn single_node_cluster(name: &str) -> ControlFixture {
     let fixture = ControlFixture::new(name, 2, 1_000, 0, &[]).await;
-    let init = InitRequest { name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+    let init = InitRequest { cluster_name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
     let joined: JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
     assert_eq!((joined.cluster.as_str(), joined.node_id, joined.node.as_str()), ("edge", 1, "n1"));
     assert_eq!(joined.policy_revision, Some(1));
@@ -23,10 +23,10 @@ fn apply_request(text: &str) -> ApplyRequest {
     ApplyRequest {
         file: "p.toml".into(),
         text: text.into(),
-        base: None,
+        expected_active_revision: None,
         dry_run: false,
         confirm_within_ms: None,
-        yes: false,
+        allow_lockout: false,
     }
 }
 
@@ -52,21 +52,25 @@ async fn apply_is_idempotent_and_records_operator() {
     let fixture = single_node_cluster("apply").await;
     let applied = fixture.apply_policy(&apply_request(DENY_ALL_POLICY)).await.unwrap();
     assert_eq!((applied.revision, applied.unchanged, applied.confirm_within_s), (2, false, None));
-    let nodes: Vec<_> = applied.nodes.iter().map(|n| (n.node.as_str(), n.enforced)).collect();
+    let nodes: Vec<_> = applied.nodes.iter().map(|n| (n.node.as_str(), n.enforces_revision)).collect();
     assert_eq!(nodes, [("n1", true)]);
     let again = fixture.apply_policy(&apply_request(DENY_ALL_POLICY)).await.unwrap();
     assert_eq!((again.revision, again.unchanged, again.sha256), (2, true, applied.sha256.clone()));
     let response: PolicyDetails = fixture.client.query(request::Policy, &Default::default()).await.unwrap();
     assert_eq!(
-        (response.revision, &response.sha256, response.source.as_str()),
+        (response.revision, &response.sha256, response.loaded_from.as_str()),
         (2, &applied.sha256, "cluster edge")
     );
     let history: PolicyHistory = fixture.client.get(request::PolicyHistory).await.unwrap();
     let revisions: Vec<_> =
-        history.revisions.iter().map(|r| (r.revision, r.is_active, r.source.as_str())).collect();
-    assert_eq!((revisions, history.current), (vec![(1, false, "init"), (2, true, "apply")], true));
+        history.revisions.iter().map(|r| (r.revision, r.is_active, r.change_kind.as_str())).collect();
+    assert_eq!((revisions, history.is_up_to_date), (vec![(1, false, "init"), (2, true, "apply")], true));
     let uid = rustix::process::geteuid().as_raw();
-    assert!(history.revisions[1].by.starts_with(&format!("uid {uid}")), "{}", history.revisions[1].by);
+    assert!(
+        history.revisions[1].changed_by.starts_with(&format!("uid {uid}")),
+        "{}",
+        history.revisions[1].changed_by
+    );
     let audit: ClusterHistory =
         fixture.client.query(request::ClusterHistory, &Default::default()).await.unwrap();
     assert_eq!(audit.entries.last().unwrap().outcome, "unchanged: revision 2");
@@ -152,8 +156,10 @@ async fn stale_base_revision_is_rejected() {
     // change.
     let fixture = single_node_cluster("moved").await;
     fixture.apply_policy(&apply_request(DENY_ALL_POLICY)).await.unwrap();
-    let stale_request =
-        ApplyRequest { base: Some(1), ..apply_request(&format!("# late\n{DENY_ALL_POLICY}")) };
+    let stale_request = ApplyRequest {
+        expected_active_revision: Some(1),
+        ..apply_request(&format!("# late\n{DENY_ALL_POLICY}"))
+    };
     let refused = fixture.apply_policy(&stale_request).await.unwrap_err();
     assert!(
         refused.exit_code == Exit::Error && refused.message.contains("from revision 1 to 2"),
@@ -179,9 +185,9 @@ async fn replacing_unconfirmed_policy_warns() {
 #[tokio::test]
 async fn init_refuses_unconfirmed_policy() {
     let fixture = ControlFixture::new("init-trial", 2, 1_000, 0, &[]).await;
-    let unconfirmed_request = ReloadRequest { confirm_within_ms: Some(600_000), yes: false };
+    let unconfirmed_request = ReloadRequest { confirm_within_ms: Some(600_000), allow_lockout: false };
     let _: PolicyReload = fixture.client.query(request::ReloadPolicy, &unconfirmed_request).await.unwrap();
-    let init = InitRequest { name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+    let init = InitRequest { cluster_name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
     assert_eq!(fixture.client.query(request::InitCluster, &init).await.unwrap_err().exit_code, Exit::Refused);
     let _: PolicyChangeResponse =
         fixture.client.query(request::ConfirmPolicy, &ConfirmRequest { revision: None }).await.unwrap();
@@ -205,7 +211,12 @@ async fn confirm_keeps_revision_and_rollback_adds_one() {
     assert_eq!((confirmed.revision, confirmed.confirm_within_s), (2, None));
     let error = fixture.client.query(request::ConfirmPolicy, &confirm).await.unwrap_err();
     assert!(error.message.contains("no revision is awaiting"), "{error}");
-    let rollback = RollbackRequest { revision: 1, base: None, confirm_within_ms: None, yes: false };
+    let rollback = RollbackRequest {
+        revision: 1,
+        expected_active_revision: None,
+        confirm_within_ms: None,
+        allow_lockout: false,
+    };
     let rolled_back: PolicyChangeResponse =
         fixture.client.query(request::RollBackPolicy, &rollback).await.unwrap();
     assert_eq!((rolled_back.revision, rolled_back.unchanged), (3, false));
@@ -228,13 +239,21 @@ async fn quorum_loss_refuses_changes_and_marks_reads_stale() {
     let refused = fixture.client.query(request::CreateToken, &token).await.unwrap_err();
     assert_eq!(refused.exit_code, Exit::Unreachable);
     let members: MemberList = fixture.client.get(request::ClusterMembers).await.unwrap();
-    assert_eq!((members.current, members.members.len()), (false, 2));
-    assert!(!members.members[1].connected && members.members[1].problem.is_some());
+    assert_eq!((members.is_up_to_date, members.members.len()), (false, 2));
+    assert!(!members.members[1].connected && members.members[1].disconnected_reason.is_some());
     let status: Status = fixture.client.get(request::Status).await.unwrap();
     let cluster = status.cluster.unwrap();
-    assert!(!cluster.quorum && cluster.changes_refused.is_some());
-    assert!(status.degraded.iter().any(|d| d.contains("last agreed policy")), "{:?}", status.degraded);
-    assert!(status.degraded.iter().any(|d| d.contains("node n2 is not connected")), "{:?}", status.degraded);
+    assert!(!cluster.has_quorum && cluster.change_refusal_reason.is_some());
+    assert!(
+        status.degraded_reasons.iter().any(|d| d.contains("last agreed policy")),
+        "{:?}",
+        status.degraded_reasons
+    );
+    assert!(
+        status.degraded_reasons.iter().any(|d| d.contains("node n2 is not connected")),
+        "{:?}",
+        status.degraded_reasons
+    );
     let metrics = fixture.client.get_text("/metrics").await.unwrap();
     assert!(metrics.contains("tidegate_cluster_quorum 0"), "{metrics}");
     assert!(metrics.contains("tidegate_cluster_peer_connected{peer=\"n2\"} 0"), "{metrics}");
@@ -278,7 +297,7 @@ async fn tokens_are_shown_once_and_revocable() {
     let list: TokenList = fixture.client.get(request::Tokens).await.unwrap();
     let tokens: Vec<_> = list.tokens.iter().map(|t| (&t.id, t.role.as_str(), t.state.as_str())).collect();
     assert_eq!(tokens, [(&created.id, "witness", "open")]);
-    let revoke = RevokeRequest { id: created.id.clone() };
+    let revoke = RevokeRequest { id_or_token: created.id.clone() };
     let EmptyBody {} = fixture.client.query(request::RevokeToken, &revoke).await.unwrap();
     let error = fixture.client.query(request::RevokeToken, &revoke).await.unwrap_err();
     assert!(error.message.contains("not known"), "{error}");
@@ -298,7 +317,7 @@ async fn member_removal_supports_preview_name_and_id() {
     let remove_request = |node: &str, preview| RemoveRequest { node: node.into(), preview };
     let previewed: RemoveResponse =
         fixture.client.query(request::RemoveMember, &remove_request("2", true)).await.unwrap();
-    assert_eq!((previewed.member.node.as_str(), previewed.member.this_node), ("n2", false));
+    assert_eq!((previewed.member.node.as_str(), previewed.member.is_this_node), ("n2", false));
     let removed: RemoveResponse =
         fixture.client.query(request::RemoveMember, &remove_request("n2", false)).await.unwrap();
     assert_eq!(removed.member.node_id, 2);
@@ -320,11 +339,17 @@ async fn stolen_removal_replaces_ca_and_removes_unreachable_members() {
     let ca =
         || std::fs::read_to_string(fixture.node.core.config.cluster.state_directory.join("ca.pem")).unwrap();
     let before = ca();
-    let remove_request =
-        |node: &str, preview| RemoveStolenRequest { node: node.into(), preview, unreachable_members: None };
+    let remove_request = |node: &str, preview| RemoveStolenRequest {
+        node: node.into(),
+        preview,
+        removable_unreachable_ids: None,
+    };
     let previewed: RemoveStolenResponse =
         fixture.client.query(request::RemoveStolen, &remove_request("n2", true)).await.unwrap();
-    assert_eq!((previewed.node.node_id, previewed.unreachable_members.len(), previewed.new_ca), (2, 1, true));
+    assert_eq!(
+        (previewed.node.node_id, previewed.unreachable_members.len(), previewed.replaces_ca),
+        (2, 1, true)
+    );
     assert_eq!(ca(), before);
     let removal: RemoveStolenResponse =
         fixture.client.query(request::RemoveStolen, &remove_request("n2", false)).await.unwrap();
@@ -343,7 +368,7 @@ async fn stolen_removal_replaces_ca_and_removes_unreachable_members() {
         fixture.client.query(request::RemoveStolen, &remove_request("n2", false)).await.unwrap_err();
     assert!(ambiguous.message.contains("number 4 (current member), number 2 (removed)"), "{ambiguous}");
     let stale_request =
-        RemoveStolenRequest { unreachable_members: Some(Vec::new()), ..remove_request("2", false) };
+        RemoveStolenRequest { removable_unreachable_ids: Some(Vec::new()), ..remove_request("2", false) };
     let error = fixture.client.query(request::RemoveStolen, &stale_request).await.unwrap_err();
     assert!(error.message.contains("n2 became unreachable"), "{error}");
     for (wrong, expected_text) in [("n9", "no current or former member"), ("n1", "is the local node")] {
@@ -388,12 +413,15 @@ async fn commands_for_wrong_cluster_mode_are_refused() {
         fixture.client.query(request::ReloadPolicy, &ReloadRequest::default()).await.unwrap();
     for (name, addresses) in [("no name", vec!["10.0.0.1"]), ("edge", vec![]), ("edge", vec!["0.0.0.0"])] {
         let addresses = addresses.into_iter().map(str::to_owned).collect();
-        let wrong = InitRequest { name: name.into(), node: None, addresses };
+        let wrong = InitRequest { cluster_name: name.into(), node: None, addresses };
         let refused = fixture.client.query(request::InitCluster, &wrong).await.unwrap_err();
         assert_eq!(refused.exit_code, Exit::Usage, "{refused}");
     }
-    let init =
-        InitRequest { name: "edge".into(), node: Some("fw-1".into()), addresses: vec!["127.0.0.1:0".into()] };
+    let init = InitRequest {
+        cluster_name: "edge".into(),
+        node: Some("fw-1".into()),
+        addresses: vec!["127.0.0.1:0".into()],
+    };
     let joined: JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
     assert_eq!(joined.node, "fw-1");
     let refused = fixture.client.query(request::ReloadPolicy, &ReloadRequest::default()).await.unwrap_err();
@@ -423,13 +451,14 @@ async fn unresponsive_node_is_reported_without_failing_request() {
     assert_eq!(sorted.unanswered_nodes.len(), 1, "{sorted:?}");
     let reply: ClearReply = fixture
         .client
-        .query(request::ClearSessions, &ClearRequest { all: true, ..ClearRequest::default() })
+        .query(request::ClearSessions, &ClearRequest { confirm_clear_all: true, ..ClearRequest::default() })
         .await
         .unwrap();
     assert_eq!(reply.unanswered_nodes.len(), 1, "{reply:?}");
     let verified: VerifyResponse = fixture.client.get(request::VerifySessions).await.unwrap();
-    assert_eq!((verified.agree, verified.unanswered_nodes.len()), (true, 1), "{verified:?}");
-    for local_query in [query_with(|q| q.node = Some("n1".into())), query_with(|q| q.local = true)] {
+    assert_eq!((verified.all_nodes_agree, verified.unanswered_nodes.len()), (true, 1), "{verified:?}");
+    for local_query in [query_with(|q| q.node = Some("n1".into())), query_with(|q| q.local_table_only = true)]
+    {
         assert_eq!(list_sessions(&fixture, &local_query).await.1.unanswered_nodes, []);
     }
     let unknown = list_error(&fixture, &query_with(|q| q.node = Some("n3".into()))).await;

@@ -57,7 +57,7 @@ async fn standalone_node_activates_eligible_groups() {
     let status: Status = fixture.client.get(request::Status).await.unwrap();
     assert!(
         status
-            .degraded
+            .degraded_reasons
             .iter()
             .any(|problem| problem.contains("has no active node") && problem.contains("group 3"))
     );
@@ -80,12 +80,12 @@ async fn invalid_group_moves_are_rejected() {
     let fixture = fixture_with_groups("groups-move").await;
     wait_for_active_group(&fixture).await;
     let move_error = async |group: Option<u8>, to: Option<&str>| {
-        let request = MoveRequest { group, to: to.map(str::to_owned), forced: false };
+        let request = MoveRequest { group, target_node: to.map(str::to_owned), forced: false };
         fixture.client.query(request::MoveGroups, &request).await.unwrap_err()
     };
     assert_eq!(move_error(None, Some("n1")).await.exit_code, Exit::Error);
     let init = tidegate_api::InitRequest {
-        name: "c".to_owned(),
+        cluster_name: "c".to_owned(),
         node: None,
         addresses: vec!["127.0.0.1:0".to_owned()],
     };

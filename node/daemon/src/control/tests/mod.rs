@@ -123,10 +123,10 @@ async fn j11_every_session_is_listed_exactly_once() {
     let mut ids: Vec<_> = sessions.iter().map(|s| s.id.clone()).collect();
     ids.sort();
     ids.dedup();
-    assert_eq!((ids.len(), trailer.listed, trailer.unanswered_workers.len()), (9_000, 9_000, 0));
+    assert_eq!((ids.len(), trailer.listed_sessions, trailer.unanswered_workers.len()), (9_000, 9_000, 0));
     assert!(sessions.iter().any(|s| s.worker == 0) && sessions.iter().any(|s| s.worker == 1));
     let (limited, trailer) = list_sessions(&fixture, &query_with(|q| q.limit = Some(1_500))).await;
-    assert_eq!((limited.len(), trailer.listed), (1_500, 1_500));
+    assert_eq!((limited.len(), trailer.listed_sessions), (1_500, 1_500));
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn j11_session_shows_both_directions_and_timeout() {
     let s: SessionDetails = fixture.client.query(request::Session, &query).await.unwrap();
     assert_eq!((s.protocol.as_str(), s.protocol_number, s.state.as_str()), ("udp", 17, "one_way"));
     assert_eq!((s.from_zone.as_str(), s.to_zone.as_str()), ("outside", "inside"));
-    assert_eq!((s.policy.as_str(), s.application.as_deref()), ("outside/inside/in", Some("dns")));
+    assert_eq!((s.policy_rule.as_str(), s.application.as_deref()), ("outside/inside/in", Some("dns")));
     assert_eq!((s.forward.source.as_str(), s.forward.source_port), ("10.0.1.2", Some(1025)));
     assert_eq!((s.reply.source.as_str(), s.reply.source_port), ("10.1.0.2", Some(53)));
     assert_eq!(
@@ -150,7 +150,7 @@ async fn j11_session_shows_both_directions_and_timeout() {
     assert_eq!(s.timeout_s, Some(60.0));
     assert!(s.remaining_s.unwrap() <= 60.0 && s.remaining_s.unwrap() > 0.0);
     assert!(s.forward.tcp.is_none());
-    assert_eq!((s.owner.as_str(), s.replicas.len()), ("n1", 0));
+    assert_eq!((s.owner_node.as_str(), s.replica_nodes.len()), ("n1", 0));
 }
 
 #[tokio::test]
@@ -164,11 +164,11 @@ async fn j11_sorted_list_merges_workers_and_counts_matches() {
     .await;
     let ports: Vec<u16> = sessions.iter().filter_map(|s| s.forward.source_port).collect();
     assert_eq!(ports, (1024 + 7_000..1024 + 9_000).rev().collect::<Vec<u16>>());
-    assert_eq!((trailer.listed, trailer.matched), (2_000, Some(9_000)));
+    assert_eq!((trailer.listed_sessions, trailer.matching_sessions), (2_000, Some(9_000)));
     let (sessions, trailer) =
         list_sessions(&fixture, &query_with(|q| q.sort = Some("source-port".into()))).await;
     assert_eq!(
-        (sessions[0].forward.source_port, trailer.listed, trailer.matched),
+        (sessions[0].forward.source_port, trailer.listed_sessions, trailer.matching_sessions),
         (Some(1024), 1_000, Some(9_000))
     );
     let too_many = query_with(|q| (q.sort, q.limit) = (Some("bytes".into()), Some(1 << 40)));
@@ -186,8 +186,8 @@ async fn j11_watch_streams_session_events_until_disconnect() {
         lines.next_value().await.unwrap().expect("cut off")
     };
     let watching = WatchLine::Watching {
-        node: "n1".into(),
-        nodes: vec!["n1".into()],
+        queried_node: "n1".into(),
+        watched_nodes: vec!["n1".into()],
         unanswered_workers: vec![],
         unanswered_nodes: vec![],
     };
@@ -195,14 +195,17 @@ async fn j11_watch_streams_session_events_until_disconnect() {
     fake::send_ssh_syn(&node).await;
     let WatchLine::Created(created) = next(&mut lines).await else { panic!("not created") };
     assert_eq!((created.source_port, created.destination_port), (Some(50_000), Some(22)));
-    assert_eq!((created.policy.as_str(), created.state.as_deref()), ("outside/inside/in", Some("syn_sent")));
+    assert_eq!(
+        (created.policy_rule.as_str(), created.state.as_deref()),
+        ("outside/inside/in", Some("syn_sent"))
+    );
     // Fails if an empty request, which may be a mistake, clears all sessions.
     let refused = fixture.client.query(request::ClearSessions, &ClearRequest::default()).await;
     assert_eq!(refused.unwrap_err().exit_code, Exit::Usage);
-    let request = ClearRequest { all: true, ..ClearRequest::default() };
+    let request = ClearRequest { confirm_clear_all: true, ..ClearRequest::default() };
     let _: ClearReply = fixture.client.query(request::ClearSessions, &request).await.unwrap();
     let WatchLine::Ended(ended) = next(&mut lines).await else { panic!("not ended") };
-    assert_eq!((ended.id, ended.reason.as_deref()), (created.id, Some("cleared")));
+    assert_eq!((ended.session_id, ended.end_reason.as_deref()), (created.session_id, Some("cleared")));
     assert_eq!((ended.packets, ended.reply_packets), (1, 0));
     drop(lines);
     // Wait until all engines have stopped emitting session events.
@@ -222,27 +225,40 @@ async fn j10_clear_removes_only_matching_sessions() {
     let fixture = new_fixture("clear", 2, 1_000, 100, &[]).await;
     let port_query = query_with(|q| q.source_port = Some("1024-1033".into()));
     let connection = Some(["10.0.1.2", "1024", "10.1.0.2", "53"].map(str::to_owned));
-    let request =
-        ClearRequest { query: port_query.clone(), preview: true, own_connection: connection, all: false };
+    let request = ClearRequest {
+        query: port_query.clone(),
+        preview: true,
+        operator_ssh_connection: connection,
+        confirm_clear_all: false,
+    };
     let preview: ClearReply = fixture.client.query(request::ClearSessions, &request).await.unwrap();
     // The matching session is not TCP, so it cannot be the operator's SSH connection.
-    assert_eq!((preview.cleared, preview.own_connection), (10, None));
+    assert_eq!((preview.cleared, preview.operator_ssh_session), (10, None));
     let request = ClearRequest { query: port_query, ..ClearRequest::default() };
     let reply: ClearReply = fixture.client.query(request::ClearSessions, &request).await.unwrap();
     assert_eq!((reply.cleared, reply.nodes.len(), reply.nodes[0].cleared), (10, 1, 10));
     assert_eq!((reply.nodes[0].node.as_str(), reply.nodes[0].node_id), ("n1", 1));
-    assert_eq!(list_sessions(&fixture, &SessionQuery::default()).await.1.listed, 90);
+    assert_eq!(list_sessions(&fixture, &SessionQuery::default()).await.1.listed_sessions, 90);
     let summary: SessionSummary =
         fixture.client.query(request::SummarizeSessions, &Default::default()).await.unwrap();
-    assert_eq!((summary.in_use, summary.created, summary.ended["cleared"]), (90, 100, 10));
-    assert_eq!((summary.valid, summary.pending, summary.in_drop, summary.unicast), (90, 0, 0, 90));
-    assert_eq!((summary.nodes.len(), summary.nodes[0].in_use, summary.nodes[0].maximum), (1, 90, 2_000));
-    assert_eq!((summary.maximum, summary.by_protocol["udp"], summary.by_state["one_way"]), (2_000, 90, 90));
+    assert_eq!((summary.in_use, summary.created, summary.ended_by_cause["cleared"]), (90, 100, 10));
+    assert_eq!(
+        (summary.valid, summary.handshake_pending, summary.denied_by_policy, summary.unicast),
+        (90, 0, 0, 90)
+    );
+    assert_eq!(
+        (summary.nodes.len(), summary.nodes[0].in_use, summary.nodes[0].table_capacity),
+        (1, 90, 2_000)
+    );
+    assert_eq!(
+        (summary.table_capacity, summary.by_protocol["udp"], summary.by_state["one_way"]),
+        (2_000, 90, 90)
+    );
     // The clear is recorded as one event that names the requesting user.
     let list: EventList =
         fixture.client.query(request::Events, &EventQuery { since: Some("1h".to_owned()) }).await.unwrap();
     let cleared: Vec<_> = list.events.iter().filter(|event| event.kind == EventKind::Session).collect();
-    assert_eq!((cleared.len(), cleared[0].sessions), (1, Some(reply.cleared)), "{cleared:?}");
+    assert_eq!((cleared.len(), cleared[0].moved_sessions), (1, Some(reply.cleared)), "{cleared:?}");
     assert!(cleared[0].cause.as_ref().is_some_and(|by| by.starts_with("uid ")), "{cleared:?}");
 }
 
@@ -253,11 +269,15 @@ async fn j10_preview_names_operator_connection_only_if_matched() {
     let (fixture, node) = fixture_and_node("own", 1, 1_000, 10, &[]).await;
     fake::send_ssh_syn(&node).await;
     let connection = ["10.0.1.9", "50000", "10.1.0.2", "22"].map(str::to_owned);
-    let preview =
-        |query| ClearRequest { query, all: true, preview: true, own_connection: Some(connection.clone()) };
+    let preview = |query| ClearRequest {
+        query,
+        confirm_clear_all: true,
+        preview: true,
+        operator_ssh_connection: Some(connection.clone()),
+    };
     let tcp = preview(query_with(|q| q.protocol = Some("tcp".into())));
     let reply: ClearReply = fixture.client.query(request::ClearSessions, &tcp).await.unwrap();
-    let found = reply.own_connection.expect("the SSH connection");
+    let found = reply.operator_ssh_session.expect("the SSH connection");
     assert_eq!(
         (reply.cleared, found.state.as_str(), found.forward.source_port),
         (1, "syn_sent", Some(50_000))
@@ -265,8 +285,8 @@ async fn j10_preview_names_operator_connection_only_if_matched() {
     assert!(found.forward.tcp.is_some());
     let udp = preview(query_with(|q| q.protocol = Some("udp".into())));
     let reply: ClearReply = fixture.client.query(request::ClearSessions, &udp).await.unwrap();
-    assert_eq!((reply.cleared, reply.own_connection), (10, None));
-    assert_eq!(list_sessions(&fixture, &SessionQuery::default()).await.1.listed, 11);
+    assert_eq!((reply.cleared, reply.operator_ssh_session), (10, None));
+    assert_eq!(list_sessions(&fixture, &SessionQuery::default()).await.1.listed_sessions, 11);
 }
 
 #[tokio::test]
@@ -315,7 +335,7 @@ async fn hung_worker_is_reported_and_others_respond() {
     assert_eq!(drops.reasons.len(), reasons + 1);
     let status: Status = fixture.client.get(request::Status).await.unwrap();
     assert_eq!((status.workers_alive, status.workers_started), (1, 2));
-    assert!(status.degraded.iter().any(|d| d.contains("worker 1")), "{:?}", status.degraded);
+    assert!(status.degraded_reasons.iter().any(|d| d.contains("worker 1")), "{:?}", status.degraded_reasons);
     let livez = fixture.client.get_text("/livez").await.unwrap_err();
     assert!(livez.message.contains("503"), "{livez}");
 }
@@ -398,10 +418,10 @@ async fn standalone_dry_run_validates_base_and_timeout() {
     let dry_run_request = |base, confirm_within_ms| ApplyRequest {
         file: "p.toml".into(),
         text: fake::PERMIT_POLICY.into(),
-        base: Some(base),
+        expected_active_revision: Some(base),
         dry_run: true,
         confirm_within_ms,
-        yes: false,
+        allow_lockout: false,
     };
     let same: PolicyChangeResponse = fixture
         .client

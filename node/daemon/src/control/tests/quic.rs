@@ -24,8 +24,11 @@ fn fixture_and_node(name: &str) -> (ControlFixture, Arc<Node>) {
 
 /// Creates a cluster on `a` and joins `b` to it.
 async fn form_cluster(a: &ControlFixture, b: &ControlFixture) -> JoinResponse {
-    let init =
-        InitRequest { name: "edge".into(), node: Some("fw-1".into()), addresses: loopback_addresses() };
+    let init = InitRequest {
+        cluster_name: "edge".into(),
+        node: Some("fw-1".into()),
+        addresses: loopback_addresses(),
+    };
     let _: JoinResponse = a.client.query(request::InitCluster, &init).await.unwrap();
     let request = TokenRequest { ttl_ms: 60_000, role: "node".into() };
     let created: CreatedToken = a.client.query(request::CreateToken, &request).await.unwrap();
@@ -72,14 +75,14 @@ async fn policy_applied_on_one_node_reaches_both() {
     let apply = ApplyRequest {
         file: "p.toml".into(),
         text: DENY_ALL_POLICY.into(),
-        base: None,
+        expected_active_revision: None,
         dry_run: false,
         confirm_within_ms: None,
-        yes: false,
+        allow_lockout: false,
     };
     let applied: PolicyChangeResponse = b.client.query(request::ApplyPolicy, &apply).await.unwrap();
     assert_eq!((applied.revision, applied.unchanged), (2, false));
-    let nodes: Vec<_> = applied.nodes.iter().map(|n| (n.node.as_str(), n.enforced)).collect();
+    let nodes: Vec<_> = applied.nodes.iter().map(|n| (n.node.as_str(), n.enforces_revision)).collect();
     assert_eq!(nodes, [("fw-1", true), ("fw-2", true)], "{applied:?}");
     for fixture in [&a, &b] {
         let details: PolicyDetails =
@@ -88,13 +91,16 @@ async fn policy_applied_on_one_node_reaches_both() {
         let s =
             fixture.wait_for_status("both are connected", |s| s.members.iter().all(|m| m.connected)).await;
         let members: Vec<_> =
-            s.members.iter().map(|m| (m.node_id, m.is_voter, m.enforced_revision, m.this_node)).collect();
+            s.members.iter().map(|m| (m.node_id, m.is_voter, m.enforced_revision, m.is_this_node)).collect();
         let local_id = s.node_id;
         assert_eq!(members, [(1, true, Some(2), local_id == 1), (2, false, Some(2), local_id == 2)]);
-        assert!(s.quorum && s.changes_refused.is_none() && s.certificate_remaining_s > 0, "{s:?}");
+        assert!(s.has_quorum && s.change_refusal_reason.is_none() && s.certificate_remaining_s > 0, "{s:?}");
     }
     let audit: ClusterHistory = a.client.query(request::ClusterHistory, &Default::default()).await.unwrap();
-    assert!(audit.entries.iter().any(|e| e.description == "apply policy" && e.via == "fw-2"), "{audit:?}");
+    assert!(
+        audit.entries.iter().any(|e| e.description == "apply policy" && e.receiving_node == "fw-2"),
+        "{audit:?}"
+    );
     let removed: RemoveResponse = a
         .client
         .query(request::RemoveMember, &RemoveRequest { node: "fw-2".into(), preview: false })
@@ -146,22 +152,22 @@ async fn j10_j11_session_commands_cover_all_nodes() {
     for fixture in [&a, &b] {
         let (sessions, trailer) = list_sessions(fixture, &SessionQuery::default()).await;
         assert_eq!(
-            (sessions.len(), trailer.listed, trailer.unanswered_nodes.len()),
+            (sessions.len(), trailer.listed_sessions, trailer.unanswered_nodes.len()),
             (320, 320, 0),
             "{trailer:?}"
         );
         let count_from = |origin: &str| sessions.iter().filter(|s| s.id.starts_with(origin)).count();
         assert_eq!((count_from("1-"), count_from("2-")), (300, 20));
         let (limited, trailer) = list_sessions(fixture, &query_with(|q| q.limit = Some(310))).await;
-        assert_eq!((limited.len(), trailer.listed), (310, 310));
+        assert_eq!((limited.len(), trailer.listed_sessions), (310, 310));
         let sort = query_with(|q| (q.sort, q.limit) = (Some("source-port:desc".into()), Some(50)));
         let (sorted, trailer) = list_sessions(fixture, &sort).await;
-        assert_eq!((sorted.len(), trailer.matched), (50, Some(320)));
+        assert_eq!((sorted.len(), trailer.matching_sessions), (50, Some(320)));
         let ports: Vec<_> = sorted.iter().map(|s| s.forward.source_port).collect();
         assert!(ports.is_sorted_by(|x, y| x >= y), "{ports:?}");
         let (node_sessions, _) = list_sessions(fixture, &query_with(|q| q.node = Some("fw-2".into()))).await;
         assert!(
-            node_sessions.len() == 20 && node_sessions.iter().all(|s| s.owner == "fw-2"),
+            node_sessions.len() == 20 && node_sessions.iter().all(|s| s.owner_node == "fw-2"),
             "{}",
             node_sessions.len()
         );
@@ -171,12 +177,18 @@ async fn j10_j11_session_commands_cover_all_nodes() {
         assert_eq!((summary.valid, nodes), (320, vec![("fw-1", 300), ("fw-2", 20)]));
         let id = query_with(|q| q.id = Some(node_sessions[0].id.clone()));
         let details: SessionDetails = fixture.client.query(request::Session, &id).await.unwrap();
-        assert_eq!((details.id.as_str(), details.owner.as_str()), (node_sessions[0].id.as_str(), "fw-2"));
+        assert_eq!(
+            (details.id.as_str(), details.owner_node.as_str()),
+            (node_sessions[0].id.as_str(), "fw-2")
+        );
     }
-    assert_eq!(list_sessions(&a, &query_with(|q| q.local = true)).await.0.len(), 300);
+    assert_eq!(list_sessions(&a, &query_with(|q| q.local_table_only = true)).await.0.len(), 300);
     let mut watch = b.client.open_stream(request::WatchSessions, &Default::default()).await.unwrap();
     let watching: WatchLine = serde_json::from_slice(&watch.next_line().await.unwrap().unwrap()).unwrap();
-    assert!(matches!(&watching, WatchLine::Watching { nodes, .. } if nodes.len() == 2), "{watching:?}");
+    assert!(
+        matches!(&watching, WatchLine::Watching { watched_nodes: nodes, .. } if nodes.len() == 2),
+        "{watching:?}"
+    );
     let request = ClearRequest {
         query: query_with(|q| q.source_port = Some("1024-1033".into())),
         ..Default::default()

@@ -41,8 +41,12 @@ impl From<JournalEvent> for EventInfo {
                 let from_text = if from.is_some() && from != to { " from {from}" } else { "" };
                 let takeover =
                     new_event(EventKind::Group, "taken", format!("took over group {group}{from_text}"));
-                let takeover = EventInfo { took_ms: vacant_ms, sessions, ..with_cause(reason, takeover) };
-                EventInfo { group: Some(group), from_id: from, to_id: to, ..takeover }
+                let takeover = EventInfo {
+                    took_ms: vacant_ms,
+                    moved_sessions: sessions,
+                    ..with_cause(reason, takeover)
+                };
+                EventInfo { redundancy_group: Some(group), from_node_id: from, to_node_id: to, ..takeover }
             }
             JournalEvent::GroupReleased { group, from, to, cause: reason, vacant_ms } => {
                 let text: String = match to.is_some() && from != to {
@@ -51,22 +55,30 @@ impl From<JournalEvent> for EventInfo {
                 };
                 let released = new_event(EventKind::Group, "let_go", text);
                 let released = EventInfo { took_ms: vacant_ms, ..with_cause(reason, released) };
-                EventInfo { group: Some(group), from_id: from, to_id: to, ..released }
+                EventInfo { redundancy_group: Some(group), from_node_id: from, to_node_id: to, ..released }
             }
             JournalEvent::MoveRequested { group, from, to, is_forced, cause: reason } => {
                 let request = failover_or_switchover_request_event(group, to.is_some(), is_forced);
-                EventInfo { group, from_id: from, to_id: to, ..with_cause(reason, request) }
+                EventInfo {
+                    redundancy_group: group,
+                    from_node_id: from,
+                    to_node_id: to,
+                    ..with_cause(reason, request)
+                }
             }
             JournalEvent::MonitorFailed { group, cause: reason } => {
                 let text = format!("is not ready for group {group}");
                 EventInfo {
-                    group: Some(group),
+                    redundancy_group: Some(group),
                     ..with_cause(reason, new_event(EventKind::Group, "monitor_failed", text))
                 }
             }
             JournalEvent::MonitorRecovered { group } => {
                 let text = format!("is ready for group {group} again");
-                EventInfo { group: Some(group), ..new_event(EventKind::Group, "monitor_well", text) }
+                EventInfo {
+                    redundancy_group: Some(group),
+                    ..new_event(EventKind::Group, "monitor_well", text)
+                }
             }
             JournalEvent::NodeUp { node } => {
                 EventInfo { peer_id: Some(node), ..new_event(EventKind::Node, "alive", "{peer} is up") }
@@ -100,7 +112,7 @@ impl From<JournalEvent> for EventInfo {
                 let dedup_key = is_cluster_decision.then(|| format!("ageing {epoch}"));
                 let cause = reason.and_then(flatten_and_truncate_cause);
                 EventInfo {
-                    epoch: Some(epoch),
+                    ageing_epoch: Some(epoch),
                     cause,
                     took_ms: duration_ms,
                     dedup_key,
@@ -112,8 +124,8 @@ impl From<JournalEvent> for EventInfo {
                 EventInfo { dedup_key, ..with_cause(reason, new_event(EventKind::Member, event_type, text)) }
             }
             JournalEvent::PolicyChanged { kind, revision, sha256, cause: reason, duration_ms } => EventInfo {
-                revision,
-                sha256: sha256.map(|sha256| to_hex(&sha256)),
+                policy_revision: revision,
+                policy_sha256: sha256.map(|sha256| to_hex(&sha256)),
                 cause: reason.and_then(flatten_and_truncate_cause),
                 took_ms: duration_ms,
                 ..policy_event(kind, revision.unwrap_or_default())
@@ -152,7 +164,7 @@ impl From<JournalEvent> for EventInfo {
                         format!("cleared {}", format_count(sessions, "session")),
                     ),
                 );
-                EventInfo { sessions: Some(sessions), ..cleared }
+                EventInfo { moved_sessions: Some(sessions), ..cleared }
             }
             JournalEvent::DrainChanged { is_drained, cause: reason } => with_cause(
                 reason,
@@ -241,7 +253,16 @@ fn policy_event(kind: PolicyChangeKind, revision: u32) -> EventInfo {
 
 /// Fills in a stored event's node names and replaces the placeholders in its text.
 pub(crate) fn fill_in_node_names(event: &mut EventInfo, name: impl Fn(u16) -> String) {
-    let EventInfo { text, peer, peer_id, from, from_id, to, to_id, .. } = event;
+    let EventInfo {
+        text,
+        peer,
+        peer_id,
+        from_node: from,
+        from_node_id: from_id,
+        to_node: to,
+        to_node_id: to_id,
+        ..
+    } = event;
     for (placeholder, id, node_name) in
         [("{peer}", peer_id, peer), ("{from}", from_id, from), ("{to}", to_id, to)]
     {
@@ -273,7 +294,7 @@ mod tests {
             (event.text.as_str(), event.cause.as_deref()),
             ("took over group 3 from fw-1", Some("node 1 is down"))
         );
-        assert_eq!((event.from.as_deref(), event.to.as_deref()), (Some("fw-1"), Some("fw-2")));
+        assert_eq!((event.from_node.as_deref(), event.to_node.as_deref()), (Some("fw-1"), Some("fw-2")));
         let mut down = EventInfo::from(JournalEvent::NodeDown { node: 2 });
         fill_in_node_names(&mut down, |node| format!("fw-{node}"));
         assert_eq!(down.text, "fw-2 is down");

@@ -41,7 +41,10 @@ impl JournalFiles {
             };
             for line in text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
                 match serde_json::from_slice::<EventInfo>(line) {
-                    Ok(event) if event.number.max(event.at_unix_ms) < IMPLAUSIBLE_NUMBER_OR_TIMESTAMP_MIN => {
+                    Ok(event)
+                        if event.sequence_number.max(event.at_unix_ms)
+                            < IMPLAUSIBLE_NUMBER_OR_TIMESTAMP_MIN =>
+                    {
                         events.push(event)
                     }
                     _ => corrupt_lines += 1,

@@ -52,12 +52,15 @@ async fn record_membership_changes(journal: &EventJournal, cluster: &LocalCluste
         let joined_ms =
             state.members.get(&cluster.local_node_id()).map_or(u64::MAX, |member| member.joined_unix_ms);
         let since_ms = joined_ms.max(unix_ms().saturating_sub(MAX_MEMBERSHIP_CHANGE_AGE_MS));
-        let is_new = |entry: &&AuditEntry| last_index.is_none_or(|last_index| entry.index > last_index);
+        let is_new =
+            |entry: &&AuditEntry| last_index.is_none_or(|last_index| entry.raft_log_index > last_index);
         let new_entries: Vec<_> = state.audit.iter().rev().take_while(is_new).collect();
         for entry in new_entries.into_iter().rev() {
             let Some(change_kind) = membership_change_kind(entry, since_ms) else { continue };
             // After a restart, the audit log includes entries that the journal already has.
-            if last_index.is_some() || !journal.has_event(&membership_dedup_key(change_kind, entry.index)) {
+            if last_index.is_some()
+                || !journal.has_event(&membership_dedup_key(change_kind, entry.raft_log_index))
+            {
                 journal.record(membership_event(&state, entry, change_kind));
             }
         }
@@ -80,11 +83,11 @@ fn membership_change_kind(entry: &AuditEntry, since_ms: u64) -> Option<&'static 
 }
 
 fn membership_event(state: &ClusterState, entry: &AuditEntry, change_kind: &'static str) -> JournalEvent {
-    let cause = format!("requested by {} on {}", entry.by, member_name(state, entry.via));
+    let cause = format!("requested by {} on {}", entry.requested_by, member_name(state, entry.via_node));
     JournalEvent::MembershipChanged {
         change_kind,
         text: stored_text_for_display(&entry.description),
         cause,
-        log_index: entry.index,
+        log_index: entry.raft_log_index,
     }
 }

@@ -158,13 +158,18 @@ impl EventJournal {
         let stored = self.shared.lock_events();
         let matches_query = |event: &&EventInfo| {
             query.since_unix_ms.is_none_or(|since| event.at_unix_ms >= since)
-                && query.after.is_none_or(|after| event.number > after)
+                && query.after_sequence_number.is_none_or(|after| event.sequence_number > after)
         };
-        let newest_first = stored.iter().rev().filter(matches_query).take(query.last.unwrap_or(usize::MAX));
+        let newest_first =
+            stored.iter().rev().filter(matches_query).take(query.max_newest_events.unwrap_or(usize::MAX));
         let mut events: Vec<EventInfo> = newest_first.cloned().collect();
         events.reverse();
-        let newest = stored.back().map_or(0, |event| event.number);
-        LocalEvents { events, newest, latest_unix_ms: self.latest_timestamp_ms() }
+        let newest = stored.back().map_or(0, |event| event.sequence_number);
+        LocalEvents {
+            events,
+            newest_sequence_number: newest,
+            newest_known_event_unix_ms: self.latest_timestamp_ms(),
+        }
     }
 
     /// Waits briefly at shutdown until all queued events are stored.

@@ -101,7 +101,8 @@ fn classify_change(
         );
     }
     let revision = state.policy.get(policy.revision);
-    let author = revision.map(|revision| format!("{} at {}", revision.by, member_name(state, revision.via)));
+    let author = revision
+        .map(|revision| format!("{} at {}", revision.requested_by, member_name(state, revision.via_node)));
     match revision.map(|revision| revision.source) {
         Some(RevisionSource::Rollback(to)) => (
             PolicyChangeKind::RolledBack,

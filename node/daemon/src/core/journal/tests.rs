@@ -30,16 +30,19 @@ fn events_survive_restart_in_order() {
     let first = flushed_events(&journal);
     drop(journal);
     let journal = EventJournal::open(&dir.path().join("cluster"));
-    assert!(journal.latest_timestamp_ms() >= first.latest_unix_ms);
+    assert!(journal.latest_timestamp_ms() >= first.newest_known_event_unix_ms);
     journal.record_daemon_start();
     let all = flushed_events(&journal);
     assert_eq!(all.events[..3], first.events);
     let causes: Vec<_> = all.events.iter().filter_map(|event| event.cause.as_deref()).collect();
     assert_eq!(causes, ["first start on this machine", "SIGTERM", "the previous run shut down cleanly"]);
-    assert!(all.events.is_sorted_by_key(|event| (event.at_unix_ms, event.number)), "{all:?}");
-    let new = journal.events(&LocalEventQuery { after: Some(first.newest), ..LocalEventQuery::default() });
-    assert_eq!((new.events.len(), new.newest), (1, all.newest));
-    let last = journal.events(&LocalEventQuery { last: Some(2), ..LocalEventQuery::default() });
+    assert!(all.events.is_sorted_by_key(|event| (event.at_unix_ms, event.sequence_number)), "{all:?}");
+    let new = journal.events(&LocalEventQuery {
+        after_sequence_number: Some(first.newest_sequence_number),
+        ..LocalEventQuery::default()
+    });
+    assert_eq!((new.events.len(), new.newest_sequence_number), (1, all.newest_sequence_number));
+    let last = journal.events(&LocalEventQuery { max_newest_events: Some(2), ..LocalEventQuery::default() });
     assert_eq!(last.events, all.events[2..]);
 }
 
@@ -67,7 +70,8 @@ fn rotation_limits_size_and_keeps_newest() {
     // Fails if rotation never replaces the older file, or replaces both files.
     let dir = create_temp_dir("journal-full");
     let files = JournalFiles::in_directory(dir.path());
-    let event = |number| EventInfo { number, text: "x".repeat(20_000), ..EventInfo::default() };
+    let event =
+        |number| EventInfo { sequence_number: number, text: "x".repeat(20_000), ..EventInfo::default() };
     for number in 0..200 {
         files.append(&event(number)).unwrap();
     }
@@ -77,7 +81,7 @@ fn rotation_limits_size_and_keeps_newest() {
         .collect();
     assert!(sizes.len() == 2 && sizes.iter().all(|size| *size <= JOURNAL_FILE_BYTES_MAX), "{sizes:?}");
     let (events, corrupt_lines) = files.read_events_counting_corrupt_lines().unwrap();
-    let numbers: Vec<u64> = events.iter().map(|event| event.number).collect();
+    let numbers: Vec<u64> = events.iter().map(|event| event.sequence_number).collect();
     assert_eq!(corrupt_lines, 0);
     assert!(numbers.len() > 50 && numbers.iter().copied().eq(200 - numbers.len() as u64..200), "{numbers:?}");
 }

@@ -55,7 +55,7 @@ impl JournalWriter {
         events.iter().for_each(|event| writer.shared.clock.advance_if_plausible(event.at_unix_ms, now_ms));
         // Start no lower than the current time, so that numbers increase even if the files were lost. Clients
         // request the events after the last number that they saw.
-        let newest = events.iter().map(|event| event.number).max();
+        let newest = events.iter().map(|event| event.sequence_number).max();
         writer.next_event_number = newest.map_or(0, |newest| newest + 1).max(now_ms);
         let surplus = events.len().saturating_sub(IN_MEMORY_EVENTS_MAX);
         writer.shared.lock_events().extend(events.into_iter().skip(surplus));
@@ -83,7 +83,7 @@ impl JournalWriter {
 
     fn number_and_store_event(&mut self, event: EventInfo) {
         let event = EventInfo {
-            number: self.next_event_number,
+            sequence_number: self.next_event_number,
             time: rfc3339_from_unix_ms(event.at_unix_ms),
             ..event
         };

@@ -94,7 +94,7 @@ impl FaultInjector {
         let active = running.as_ref().and_then(|it| Some((it, remaining_ms(it.ends_at)?)));
         tidegate_api::FaultStatus {
             node,
-            allowed: self.allowed_faults.iter().map(ToString::to_string).collect(),
+            allowed_faults: self.allowed_faults.iter().map(ToString::to_string).collect(),
             active: active.map(|(it, remaining_ms)| ActiveFault { fault: it.fault.clone(), remaining_ms }),
         }
     }
@@ -116,7 +116,7 @@ impl FaultInjector {
         request: FaultRequest,
         requester: &str,
     ) -> Result<(), FaultError> {
-        let FaultRequest { fault, duration_ms, drill, by: _ } = request;
+        let FaultRequest { fault, duration_ms, drill, requested_by: _ } = request;
         self.check_allowed(core, fault.name())?;
         let duration = validate_duration(&fault, duration_ms)?;
         let ends_at = Instant::now() + duration;
@@ -167,7 +167,7 @@ impl FaultInjector {
                 let delay = Duration::from_millis((*delay_ms).into());
                 Some(Impairment { delay, ..no_op_impairment(peer_addresses(core, peers)?, ends_at) })
             }
-            NodeFault::StepDown if cluster.is_none() => {
+            NodeFault::ResignRaftLeadership if cluster.is_none() => {
                 return impossible("this node is not a member of a cluster".to_owned());
             }
             NodeFault::FillTable { .. } if core.is_witness() => {
@@ -185,7 +185,7 @@ impl FaultInjector {
                 Ok(Some(tokio::spawn(async move { kill_daemon(&journal).await })))
             }
             NodeFault::Freeze => freeze::freeze_daemon(duration).map(|()| None),
-            NodeFault::StepDown => {
+            NodeFault::ResignRaftLeadership => {
                 let reason: &str =
                     if cluster.as_ref().is_some_and(|it| it.health().leader == Some(it.local_node_id())) {
                         "no other member took over as Raft leader"
@@ -260,7 +260,7 @@ fn validate_duration(fault: &NodeFault, duration_ms: u64) -> Result<Duration, Fa
         Err(FaultError::Invalid(format!("cannot inject the fault `{name}` ({description}): {reason}")))
     };
     match fault {
-        NodeFault::Exit | NodeFault::StepDown => return Ok(Duration::ZERO),
+        NodeFault::Exit | NodeFault::ResignRaftLeadership => return Ok(Duration::ZERO),
         NodeFault::Loss { percent, .. } if !(1..=100).contains(percent) => {
             return invalid(format!("the packet loss must be between 1 and 100 %, not {percent} %"));
         }

@@ -29,7 +29,7 @@ impl TimeWindow {
 
     /// Returns the load samples (steps) that fall within the window and have a non-zero duration.
     pub(super) fn visible_steps<'a>(&self, steps: &'a [LoadStep]) -> impl Iterator<Item = &'a LoadStep> {
-        steps.iter().filter(|step| step.covered_ms > 0 && self.x_coordinate(step.unix_s).is_some())
+        steps.iter().filter(|step| step.covered_ms > 0 && self.x_coordinate(step.start_unix_s).is_some())
     }
 }
 

@@ -123,8 +123,8 @@ fn render_group_box(group: &GroupDetails) -> String {
     let standbys: Vec<String> = standbys.map(|it| escape_for_html(&it.node)).collect();
     let standbys = if standbys.is_empty() { "none".to_owned() } else { standbys.join(", ") };
     let mut addresses = String::new();
-    for port_addresses in
-        group.addresses[..group.addresses.len().min(MAX_ADDRESSES_SHOWN)].chunk_by(|a, b| a.port == b.port)
+    for port_addresses in group.addresses[..group.addresses.len().min(MAX_ADDRESSES_SHOWN)]
+        .chunk_by(|a, b| a.interface == b.interface)
     {
         let codes: String = port_addresses
             .iter()
@@ -133,7 +133,7 @@ fn render_group_box(group: &GroupDetails) -> String {
         let _ = write!(
             addresses,
             "<li><span class=\"muted\">{}</span>{codes}</li>",
-            escape_for_html(&port_addresses[0].port)
+            escape_for_html(&port_addresses[0].interface)
         );
     }
     if let Some(more @ 1..) = group.addresses.len().checked_sub(MAX_ADDRESSES_SHOWN) {
@@ -201,7 +201,7 @@ fn render_member_box(
         let percent = it.occupancy_percent;
         format!(
             "<p>{} sessions, {percent:.1}&nbsp;%&nbsp;full</p><progress max=\"100\" value=\"{percent:.1}\"></progress>",
-            it.used
+            it.used_slots
         )
     });
     format!(

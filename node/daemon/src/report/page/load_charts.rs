@@ -46,13 +46,13 @@ const LOAD_CHARTS: [ChartSpec; 6] = [
         title: "Sessions",
         unit: "owned by the node",
         smallest_y_axis_top: 10.0,
-        extract_value: |it| it.sessions as f64,
+        extract_value: |it| it.peak_sessions as f64,
     },
     ChartSpec {
         title: "New sessions",
         unit: "per second",
         smallest_y_axis_top: 2.0,
-        extract_value: |it| rate_per_s(it.created, it),
+        extract_value: |it| rate_per_s(it.sessions_created, it),
     },
     ChartSpec {
         title: "Daemon CPU",
@@ -116,7 +116,7 @@ fn render_per_node_curves(spec: &ChartSpec, nodes: &[NodeLoadHistory], window: &
     let curves = nodes.iter().enumerate().map(|(colour_index, node)| {
         let unix_s_and_value_points: Vec<_> = window
             .visible_steps(&node.load_samples)
-            .map(|it| (it.unix_s, (spec.extract_value)(it)))
+            .map(|it| (it.start_unix_s, (spec.extract_value)(it)))
             .collect();
         let latest = unix_s_and_value_points.last().filter(|_| !node.is_unresponsive);
         ChartSeries {
@@ -156,7 +156,7 @@ fn render_drop_charts(nodes: &[NodeLoadHistory], window: &TimeWindow) -> String 
             let sum: f64 = window.visible_steps(&node.load_samples).map(|it| packets(it) as f64).sum();
             let unix_s_and_value_points = window
                 .visible_steps(&node.load_samples)
-                .map(|it| (it.unix_s, rate_per_s(packets(it), it)))
+                .map(|it| (it.start_unix_s, rate_per_s(packets(it), it)))
                 .collect();
             (sum > 0.0).then(|| ChartSeries {
                 name,
@@ -174,7 +174,7 @@ fn render_drop_charts(nodes: &[NodeLoadHistory], window: &TimeWindow) -> String 
         let mut curves: Vec<_> = top_curves.chain([other_curve]).flatten().collect();
         if curves.is_empty() && !node.load_samples.is_empty() {
             let unix_s_and_value_points =
-                window.visible_steps(&node.load_samples).map(|it| (it.unix_s, 0.0)).collect();
+                window.visible_steps(&node.load_samples).map(|it| (it.start_unix_s, 0.0)).collect();
             curves.push(ChartSeries {
                 name: "none",
                 colour_index: OTHER_DROPS_COLOUR_INDEX,
@@ -194,8 +194,12 @@ mod tests {
     #[test]
     fn virtual_address_drops_are_not_charted() {
         let counts = [("virtual_address".to_owned(), 9_000), ("policy_deny".to_owned(), 7)];
-        let step =
-            LoadStep { unix_s: 10_000, covered_ms: 10_000, drops: counts.into(), ..LoadStep::default() };
+        let step = LoadStep {
+            start_unix_s: 10_000,
+            covered_ms: 10_000,
+            drops: counts.into(),
+            ..LoadStep::default()
+        };
         let nodes = [NodeLoadHistory {
             id: 1,
             name: "fw-1".to_owned(),

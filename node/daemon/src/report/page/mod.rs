@@ -82,18 +82,18 @@ async fn collect_page_data<'a>(
 }
 
 fn is_active_node_change(event: &EventInfo) -> bool {
-    event.kind == EventKind::Group && event.event_type == "taken" && event.from_id.is_some()
+    event.kind == EventKind::Group && event.event_type == "taken" && event.from_node_id.is_some()
 }
 
 impl ReportPageData<'_> {
     fn redact_names(&mut self) {
         let virtual_addresses = self.groups.groups.iter().flat_map(|group| &group.addresses);
         let member_addresses =
-            self.status.cluster.iter().flat_map(|it| &it.members).flat_map(|it| &it.addresses);
+            self.status.cluster.iter().flat_map(|it| &it.members).flat_map(|it| &it.advertised_addresses);
         let visible_addresses: Vec<&str> =
             virtual_addresses.map(|it| &it.address).chain(member_addresses).map(String::as_str).collect();
-        let problems = self.status.failover.iter_mut().flat_map(|it| &mut it.problems);
-        for message in problems.chain(&mut self.status.degraded) {
+        let problems = self.status.redundancy.iter_mut().flat_map(|it| &mut it.problems);
+        for message in problems.chain(&mut self.status.degraded_reasons) {
             *message = privacy::redact_host_addresses(message, &visible_addresses);
         }
         self.events.events = self.events.events.drain(..).map(privacy::redact_event).collect();
@@ -129,21 +129,22 @@ fn render_health_banner(status: &Status) -> String {
         let items: String = items.iter().map(|it| format!("<li>{}</li>\n", escape_for_html(it))).collect();
         if items.is_empty() { items } else { format!("<ul>\n{items}</ul>\n") }
     };
-    let failover = status.failover.as_ref().map(|it| match it.ok {
+    let failover = status.redundancy.as_ref().map(|it| match it.is_redundant {
         true => "<p class=\"yes\"><b>Redundant: survives the loss of any one node</b></p>\n".to_owned(),
         false => format!("<p class=\"no\"><b>No redundancy</b></p>\n{}", list(&it.problems)),
     });
-    let health_html = match status.degraded.is_empty() {
+    let health_html = match status.degraded_reasons.is_empty() {
         true => format!("<p>{} is healthy.</p>\n", escape_for_html(&status.node)),
         false => {
             format!(
                 "<p class=\"no\">{} is degraded:</p>\n{}",
                 escape_for_html(&status.node),
-                list(&status.degraded)
+                list(&status.degraded_reasons)
             )
         }
     };
-    let is_healthy = status.degraded.is_empty() && status.failover.as_ref().is_none_or(|it| it.ok);
+    let is_healthy =
+        status.degraded_reasons.is_empty() && status.redundancy.as_ref().is_none_or(|it| it.is_redundant);
     let class = if is_healthy { "well" } else { "unwell" };
     format!("<div class=\"verdict {class}\">\n{}{health_html}</div>\n", failover.unwrap_or_default())
 }
@@ -152,8 +153,9 @@ fn render_policy(status: &Status) -> String {
     let revision =
         status.policy_revision.map_or("No active policy".to_owned(), |it| format!("Revision {it}"));
     let unconfirmed = status.cluster.as_ref().and_then(|cluster| cluster.policy.pending.as_ref());
-    let unconfirmed = unconfirmed
-        .map_or(String::new(), |it| format!(", awaiting confirmation ({:.0} s left)", it.remaining_s));
+    let unconfirmed = unconfirmed.map_or(String::new(), |it| {
+        format!(", awaiting confirmation ({:.0} s left)", it.confirm_remaining_s)
+    });
     format!("<h2>Policy</h2>\n<p>{revision}{unconfirmed}</p>\n")
 }
 
@@ -234,7 +236,8 @@ mod tests {
         let mut status = collect_page_data(&node, LoadSpan::Hour, &[], EventList::default()).await.status;
         for (ok, banner) in [(true, "Redundant: survives the loss of any one node"), (false, "No redundancy")]
         {
-            status.failover = Some(tidegate_api::RedundancyStatus { ok, problems: Vec::new() });
+            status.redundancy =
+                Some(tidegate_api::RedundancyStatus { is_redundant: ok, problems: Vec::new() });
             assert!(render_health_banner(&status).contains(&format!("<b>{banner}</b>")));
         }
     }
@@ -254,7 +257,7 @@ mod tests {
         let injection = || "<script>\"'&</script>".to_owned();
         let drops = [(injection(), u64::MAX), (String::new(), u64::MAX)].into();
         let step = LoadStep {
-            unix_s: unix_ms() / 1_000,
+            start_unix_s: unix_ms() / 1_000,
             covered_ms: 1,
             bytes: u64::MAX,
             drops,
@@ -277,10 +280,10 @@ mod tests {
         let mut data = collect_page_data(&node, LoadSpan::Hour, &nodes, events).await;
         assert!(render_page_html(&data).contains("<b>n1</b>"));
         data.status.node = injection();
-        data.status.degraded = vec![injection()];
-        data.status.failover =
-            Some(tidegate_api::RedundancyStatus { ok: false, problems: vec![injection()] });
-        let addresses = vec![GroupAddress { port: injection(), address: injection() }];
+        data.status.degraded_reasons = vec![injection()];
+        data.status.redundancy =
+            Some(tidegate_api::RedundancyStatus { is_redundant: false, problems: vec![injection()] });
+        let addresses = vec![GroupAddress { interface: injection(), address: injection() }];
         data.groups.groups =
             vec![GroupDetails { addresses, active_node: Some(injection()), ..GroupDetails::default() }];
         let page = render_page_html(&data);

@@ -71,13 +71,13 @@ pub(crate) fn session_record(
     let at = clock.to_system_time(event.occurred_at);
     let lifetime = Duration::from_millis(event.occurred_at.ms_since(event.created_at));
     FlowRecord {
-        id: Some(event.id.to_string()),
+        session_id: Some(event.id.to_string()),
         state: Some(event.state.name().to_owned()),
         previous_state: match event.kind {
             SessionEventKind::StateChanged { from } => Some(from.name().to_owned()),
             _ => None,
         },
-        reason: match event.kind {
+        end_reason: match event.kind {
             SessionEventKind::Ended(reason) => Some(reason.name().to_owned()),
             _ => None,
         },
@@ -85,9 +85,9 @@ pub(crate) fn session_record(
         to_zone: names.name_registry.zone_name(event.zones[1]).to_owned(),
         ingress_port: names.port_name(event.ingress_and_egress_ports[0]),
         egress_port: names.port_name(event.ingress_and_egress_ports[1]),
-        policy: names.name_registry.rule_name(event.rule).to_owned(),
+        policy_rule: names.name_registry.rule_name(event.rule).to_owned(),
         application: application_name(names, event.application),
-        revision: Some(event.policy_revision),
+        policy_revision: Some(event.policy_revision),
         started_at: Some(format_rfc3339(at.checked_sub(lifetime).unwrap_or(at))),
         duration_s: Some(lifetime.as_millis() as f64 / 1000.0),
         packets: event.packets_by_direction[0],
@@ -109,7 +109,7 @@ pub(crate) fn refused_flow_record(
         to_zone: names.name_registry.zone_name(event.zones[1]).to_owned(),
         ingress_port: names.port_name(event.ingress_and_egress_ports[0]),
         egress_port: names.port_name(event.ingress_and_egress_ports[1]),
-        policy: event.rule.map_or("default", |r| names.name_registry.rule_name(r)).to_owned(),
+        policy_rule: event.rule.map_or("default", |r| names.name_registry.rule_name(r)).to_owned(),
         application: application_name(names, event.application),
         packets: 1,
         bytes: event.ip_len.into(),

@@ -85,10 +85,10 @@ impl SyslogEncoder {
     /// Encodes a flow record.
     pub(super) fn encode_flow(&self, kind: RecordKind, record: &FlowRecord, dropped: u64) -> String {
         let format_port = |n: Option<u16>| n.map(|n| n.to_string());
-        let reply_counter = |n: u64| record.id.is_some().then(|| n.to_string());
+        let reply_counter = |n: u64| record.session_id.is_some().then(|| n.to_string());
         let fields = [
-            ("session", record.id.clone()),
-            ("reason", record.reason.clone()),
+            ("session", record.session_id.clone()),
+            ("reason", record.end_reason.clone()),
             ("start", record.started_at.clone()),
             ("end", (kind == RecordKind::Close).then(|| record.time.clone())),
             ("duration_s", record.duration_s.map(|s| format!("{s:.3}"))),
@@ -105,7 +105,7 @@ impl SyslogEncoder {
             ("to_zone", Some(record.to_zone.clone())),
             ("ingress_port", record.ingress_port.clone()),
             ("egress_port", record.egress_port.clone()),
-            ("policy", Some(record.policy.clone())),
+            ("policy", Some(record.policy_rule.clone())),
             ("application", record.application.clone()),
             ("state", record.state.clone()),
             ("packets", Some(record.packets.to_string())),

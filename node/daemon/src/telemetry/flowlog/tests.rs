@@ -50,16 +50,16 @@ fn record_is_encoded_as_rfc_5424() {
     let config = syslog_config("192.0.2.9:514".parse().unwrap(), SyslogTransport::Udp);
     let record = FlowRecord {
         time: "2026-01-02T03:04:05.678Z".into(),
-        id: Some("1-ab-7".into()),
+        session_id: Some("1-ab-7".into()),
         protocol: "udp".into(),
-        reason: Some("aged".into()),
+        end_reason: Some("aged".into()),
         source: "10.0.0.1".into(),
         source_port: Some(1024),
         destination: "10.0.0.2".into(),
         destination_port: Some(53),
         from_zone: "trust".into(),
         to_zone: "un]tr\"u\\st".into(),
-        policy: "trust/untrust/dns".into(),
+        policy_rule: "trust/untrust/dns".into(),
         started_at: Some("2026-01-02T03:03:05.000Z".into()),
         duration_s: Some(60.678),
         packets: 2,
@@ -80,7 +80,7 @@ fn record_is_encoded_as_rfc_5424() {
              reply_packets=\"1\" reply_bytes=\"60\"] session closed"
         )
     );
-    let refused = FlowRecord { id: None, packets: 1, ..record };
+    let refused = FlowRecord { session_id: None, packets: 1, ..record };
     let text = encoder.encode_flow(RecordKind::Deny, &refused, 9);
     assert!(text.starts_with("<133>1 ") && text.contains(" FLOW_DENY ["), "{text}");
     assert!(

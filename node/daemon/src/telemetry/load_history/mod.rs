@@ -90,7 +90,7 @@ pub(crate) async fn record_load_samples(
         let current = CumulativeCounters::collect(&core, &services).await;
         let sample = current.delta_since(&std::mem::replace(&mut before, current.clone()));
         lock(&history.series).add_sample(&LoadStep {
-            unix_s: unix_ms().saturating_sub(SAMPLE_INTERVAL_MS / 2) / 1_000,
+            start_unix_s: unix_ms().saturating_sub(SAMPLE_INTERVAL_MS / 2) / 1_000,
             ..sample
         });
         if count == SAMPLES_PER_SAVE - 1 {
@@ -121,8 +121,8 @@ impl CumulativeCounters {
         for (_, engine) in metrics.engine_metrics_by_worker() {
             load_totals.bytes += engine.counters.forwarded_bytes;
             load_totals.packets += engine.counters.forwarded_packets;
-            load_totals.created += engine.counters.sessions_created;
-            load_totals.sessions += engine.table_summary.owned_by_this_node;
+            load_totals.sessions_created += engine.counters.sessions_created;
+            load_totals.peak_sessions += engine.table_summary.owned_by_this_node;
             drops.add(&engine.counters.drops);
         }
         let kernel_drops = core
@@ -146,12 +146,12 @@ impl CumulativeCounters {
             (delta > 0).then(|| (reason.clone(), delta))
         };
         LoadStep {
-            unix_s: 0,
+            start_unix_s: 0,
             covered_ms,
             bytes: current.bytes.saturating_sub(earlier.bytes),
             packets: current.packets.saturating_sub(earlier.packets),
-            created: current.created.saturating_sub(earlier.created),
-            sessions: current.sessions,
+            sessions_created: current.sessions_created.saturating_sub(earlier.sessions_created),
+            peak_sessions: current.peak_sessions,
             daemon_cpu_ms: self.cpu_times.daemon_cpu_ms_since(&before.cpu_times),
             machine_cpu_ms: (self.cpu_times.utilization_since(&before.cpu_times) * covered_ms as f64) as u64,
             drops: current.drops.iter().filter_map(dropped).collect(),
@@ -169,7 +169,7 @@ mod tests {
         let directory = crate::fake::create_temp_dir("load");
         let history = LoadHistory::open(directory.path());
         lock(&history.series).add_sample(&LoadStep {
-            unix_s: 600,
+            start_unix_s: 600,
             covered_ms: 10_000,
             bytes: 7,
             ..LoadStep::default()

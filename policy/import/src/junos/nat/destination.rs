@@ -3,7 +3,7 @@
 use super::super::super::ImportError;
 use super::super::super::draft::{DraftDestinationNat, DraftRule};
 use super::super::interfaces::DEFAULT_ROUTING_INSTANCE;
-use super::super::tree::NodeId;
+use super::super::tree::StatementId;
 use super::flows::NatService;
 use super::rules::NatRule;
 use super::values::{self, PortRange, format_port_range, format_prefix};
@@ -53,12 +53,17 @@ impl NatWriter<'_, '_, '_, '_> {
         (rule, target)
     }
 
-    fn resolve_destination_pool(&mut self, rule: &NatRule, action: NodeId) -> Result<DnatTarget, SkipReason> {
+    fn resolve_destination_pool(
+        &mut self,
+        rule: &NatRule,
+        action: StatementId,
+    ) -> Result<DnatTarget, SkipReason> {
         let tree = self.tree;
         let name = values::descendant_words(tree, action).join(" ");
         let pool = tree.find_active_path(self.nat_node, &["destination", "pool", &name]);
         let pool = pool.ok_or(format!("pool `{name}` is not defined in the file"))?;
-        let is_known = |id: &NodeId| ["address", "description", "routing-instance"].contains(&tree.word(*id));
+        let is_known =
+            |id: &StatementId| ["address", "description", "routing-instance"].contains(&tree.word(*id));
         if let Some(other) = tree.statements_at(pool, &[]).find(|id| !is_known(id)) {
             return Err(format!("the pool contains the unknown statement `{}`", tree.word(other)));
         }
@@ -86,7 +91,7 @@ impl NatWriter<'_, '_, '_, '_> {
 
     /// Reports that a non-default `routing-instance` under `parent`, a pool or a static NAT action, is
     /// ignored.
-    pub(super) fn report_ignored_routing_instance(&mut self, rule: &NatRule, parent: NodeId) {
+    pub(super) fn report_ignored_routing_instance(&mut self, rule: &NatRule, parent: StatementId) {
         let tree = self.tree;
         if let Some(instance) = tree.find_active_path(parent, &["routing-instance"])
             && values::descendant_words(tree, instance) != [DEFAULT_ROUTING_INSTANCE]
@@ -157,7 +162,7 @@ impl NatWriter<'_, '_, '_, '_> {
             .iter()
             .all(|net| self.arp_addresses.answers_arp_for_all(*net));
         let template = DraftRule {
-            widened: true,
+            denies_more_than_original: true,
             ..deny_rule_template(
                 rule.kind,
                 "a Junos NAT rule could not be imported, so its traffic is denied here",
@@ -191,15 +196,15 @@ impl NatWriter<'_, '_, '_, '_> {
             for (NatService { protocols, ports }, port) in ports {
                 let table = DraftDestinationNat {
                     name: table_state.name_allocator.allocate(&rule.name, |_| true),
-                    from: self.rule_writer.get_or_create_zone(from),
+                    from_zone: self.rule_writer.get_or_create_zone(from),
                     source: source.clone(),
                     destination: destination.iter().map(|net| format_prefix((*net).into())).collect(),
                     protocol: protocols.iter().copied().map(format_protocol).collect(),
                     destination_port: ports.iter().copied().map(format_port_range).collect(),
-                    address: target.map_or(NO_TRANSLATION_ADDRESS_KEYWORD.to_owned(), |target| {
+                    translated_address: target.map_or(NO_TRANSLATION_ADDRESS_KEYWORD.to_owned(), |target| {
                         target.address.to_string()
                     }),
-                    port: *port,
+                    translated_port: *port,
                 };
                 self.rule_writer.draft_policy.destination_nat.push(table);
             }

@@ -1,7 +1,7 @@
 //! Describes the set of flows that a NAT rule matches.
 
 use super::super::super::draft::DraftTerm;
-use super::super::tree::NodeId;
+use super::super::tree::StatementId;
 use super::values::{PortRange, format_port_range, format_prefix, prefixes_overlap};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use tidegate_rules::addr::proto;
@@ -27,7 +27,7 @@ pub(super) struct NatAddresses {
     pub(super) nets: Vec<IpNet>,
     /// The tree node that lists the address book names from which `nets` was resolved, if the rule uses only
     /// names.
-    pub(super) address_name_list_node: Option<NodeId>,
+    pub(super) address_name_list_node: Option<StatementId>,
 }
 
 /// A set of protocols that share the same destination ports.

@@ -4,7 +4,7 @@ use super::super::super::draft::{DraftGroup, NameAllocator};
 use super::super::super::report::TrafficEffect;
 use super::super::interfaces::{LogicalInterfaces, with_default_unit_number};
 use super::super::policies::RuleWriter;
-use super::super::tree::{ConfigTree, NodeId};
+use super::super::tree::{ConfigTree, StatementId};
 use super::flows::includes_zone;
 use super::values::{self, address_count};
 use ipnet::IpNet;
@@ -36,13 +36,13 @@ pub(super) struct ArpAnsweredAddresses {
     by_address: BTreeMap<Ipv4Addr, ArpAddress>,
     /// Each `proxy-arp` statement with its IPv4 addresses. Invalid addresses are omitted, and so are prefixes
     /// that would take the total above `NAT_POOL_ADDRESSES_MAX`.
-    proxy_arp_statements: Vec<(NodeId, Vec<Ipv4Addr>)>,
+    proxy_arp_statements: Vec<(StatementId, Vec<Ipv4Addr>)>,
     /// Source line of `security nat`.
     security_nat_line: u32,
 }
 
 impl ArpAnsweredAddresses {
-    pub(super) fn new(tree: &ConfigTree<'_>, nat_node: NodeId, units: &LogicalInterfaces<'_>) -> Self {
+    pub(super) fn new(tree: &ConfigTree<'_>, nat_node: StatementId, units: &LogicalInterfaces<'_>) -> Self {
         let mut arp_addresses = ArpAnsweredAddresses {
             security_nat_line: tree.line(nat_node),
             ..ArpAnsweredAddresses::default()

@@ -30,7 +30,7 @@ use super::super::draft::{DraftRule, NameAllocator};
 use super::super::report::TrafficEffect;
 use super::interfaces::LogicalInterfaces;
 use super::policies::RuleWriter;
-use super::tree::{ConfigTree, NodeId};
+use super::tree::{ConfigTree, StatementId};
 use super::{MatchBound, RuleFieldValue};
 use flows::{NatAddresses, NatMatch};
 use rules::{NatKind, NatRule};
@@ -47,7 +47,7 @@ const NO_TRANSLATION_ADDRESS_KEYWORD: &str = "keep";
 struct NatWriter<'w, 'a, 't, 'd> {
     tree: &'a ConfigTree<'t>,
     /// The `security nat` node.
-    nat_node: NodeId,
+    nat_node: StatementId,
     logical_interfaces: &'w LogicalInterfaces<'a>,
     rule_writer: &'w mut RuleWriter<'a, 't, 'd>,
     arp_addresses: group::ArpAnsweredAddresses,
@@ -66,7 +66,7 @@ struct NatTableWriterState {
 /// Converts all of `security nat`. The security policies must already have been written.
 pub(super) fn write_nat<'a>(
     rule_writer: &mut RuleWriter<'a, '_, '_>,
-    root: NodeId,
+    root: StatementId,
     logical_interfaces: &LogicalInterfaces<'a>,
 ) -> Result<(), ImportError> {
     let tree = rule_writer.tree;
@@ -76,7 +76,7 @@ pub(super) fn write_nat<'a>(
     let arp_addresses = group::ArpAnsweredAddresses::new(tree, nat_node, logical_interfaces);
     let policy_rule_count = rule_writer.draft_policy.rule.len();
     let permits = rule_writer.draft_policy.rule.iter().filter(|rule| rule.action == "permit");
-    let source_zones_with_permit_rules = permits.map(|rule| rule.from.clone()).collect();
+    let source_zones_with_permit_rules = permits.map(|rule| rule.from_zone.clone()).collect();
     let mut writer = NatWriter {
         tree,
         nat_node,
@@ -122,7 +122,7 @@ impl NatWriter<'_, '_, '_, '_> {
 
     /// Reports that an imported rule behaves differently from Junos. `statement` is the statement that causes the
     /// difference.
-    fn report_difference_from_junos(&mut self, rule: &NatRule, statement: NodeId, difference: &str) {
+    fn report_difference_from_junos(&mut self, rule: &NatRule, statement: StatementId, difference: &str) {
         let message = format!("{} NAT: {difference}", rule.kind.keyword());
         self.rule_writer.report.add_finding(
             self.tree.line(statement),

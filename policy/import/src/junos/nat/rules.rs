@@ -5,7 +5,7 @@ use super::super::applications::ApplicationResolver;
 use super::super::interfaces::{DEFAULT_ROUTING_INSTANCE, LogicalInterfaces, with_default_unit_number};
 use super::super::policies::{HOST_TRAFFIC_SKIP_REASON, HOST_ZONE, RuleWriter};
 use super::super::terms;
-use super::super::tree::NodeId;
+use super::super::tree::StatementId;
 use super::SkipReason;
 use super::flows::{NatAddresses, NatMatch, NatService, PROTOCOLS_WITH_PORTS};
 use super::values::{self, PortRange};
@@ -35,7 +35,7 @@ pub(super) enum NatKind {
 /// A Junos NAT rule.
 #[derive(Clone, Debug)]
 pub(super) struct NatRule {
-    pub(super) id: NodeId,
+    pub(super) id: StatementId,
     pub(super) kind: NatKind,
     pub(super) name: String,
     /// Identifies the rule in the import summary.
@@ -45,7 +45,7 @@ pub(super) struct NatRule {
     /// The reason why `flows` may be a superset. `None` if it is exact.
     pub(super) inexact_match_reason: Option<SkipReason>,
     /// The statement under `then source-nat`, `then destination-nat` or `then static-nat`.
-    pub(super) action: Result<NodeId, SkipReason>,
+    pub(super) action: Result<StatementId, SkipReason>,
 }
 
 /// The `from` or `to` context of a rule set.
@@ -67,8 +67,8 @@ struct NatRuleReader<'w, 'a, 't, 'd> {
 /// Returns the static, destination and source NAT rules, in that order.
 pub(super) fn read_nat_rules<'a>(
     rule_writer: &mut RuleWriter<'a, '_, '_>,
-    root: NodeId,
-    nat_node: NodeId,
+    root: StatementId,
+    nat_node: StatementId,
     logical_interfaces: &LogicalInterfaces<'a>,
 ) -> [Vec<NatRule>; 3] {
     let applications = ApplicationResolver::new(rule_writer.tree, root, false, &mut DraftPolicy::default());
@@ -89,13 +89,13 @@ impl NatKind {
 impl NatRule {
     /// Returns the rule's action. Fails if the action is missing or unsupported, or if NAT tables cannot
     /// match exactly the same flows.
-    pub(super) fn action_if_match_is_exact(&self) -> Result<NodeId, SkipReason> {
+    pub(super) fn action_if_match_is_exact(&self) -> Result<StatementId, SkipReason> {
         self.inexact_match_reason.clone().map_or(self.action.clone(), Err)
     }
 }
 
 impl NatRuleReader<'_, '_, '_, '_> {
-    fn read_rules(&mut self, nat_node: NodeId, kind: NatKind) -> Vec<NatRule> {
+    fn read_rules(&mut self, nat_node: StatementId, kind: NatKind) -> Vec<NatRule> {
         let tree = self.rule_writer.tree;
         let mut ranked = Vec::new();
         for rule_set in tree.statements_at(nat_node, &[kind.keyword(), "rule-set"]) {
@@ -128,9 +128,9 @@ impl NatRuleReader<'_, '_, '_, '_> {
         ranked.into_iter().map(|(_, rule)| rule).collect()
     }
 
-    fn read_rule_set_context(&self, rule_set: NodeId, side: &str) -> RuleSetContext {
+    fn read_rule_set_context(&self, rule_set: StatementId, side: &str) -> RuleSetContext {
         let tree = self.rule_writer.tree;
-        let statements: Vec<NodeId> = tree.statements_at(rule_set, &[side]).collect();
+        let statements: Vec<StatementId> = tree.statements_at(rule_set, &[side]).collect();
         let names: Vec<&str> = statements
             .iter()
             .flat_map(|statement| tree.statements_at(*statement, &[]))
@@ -206,7 +206,7 @@ impl NatRuleReader<'_, '_, '_, '_> {
 
     fn read_rule(
         &mut self,
-        id: NodeId,
+        id: StatementId,
         kind: NatKind,
         from: &RuleSetContext,
         to: &RuleSetContext,
@@ -259,11 +259,12 @@ impl NatRuleReader<'_, '_, '_, '_> {
         }
     }
 
-    fn read_action(&self, rule: NodeId, kind: NatKind) -> Result<NodeId, SkipReason> {
+    fn read_action(&self, rule: StatementId, kind: NatKind) -> Result<StatementId, SkipReason> {
         let tree = self.rule_writer.tree;
         let action_keyword = format!("{}-nat", kind.keyword());
-        let is_known =
-            |id: &NodeId| [action_keyword.as_str(), "rule-session-count-alarm"].contains(&tree.word(*id));
+        let is_known = |id: &StatementId| {
+            [action_keyword.as_str(), "rule-session-count-alarm"].contains(&tree.word(*id))
+        };
         let mut actions = tree.statements_at(rule, &["then", &action_keyword]);
         let action = actions.next().ok_or(format!("the rule has no `then {action_keyword}`"))?;
         match tree.statements_at(rule, &["then"]).find(|id| !is_known(id)).or(actions.next()) {
@@ -274,7 +275,7 @@ impl NatRuleReader<'_, '_, '_, '_> {
 
     /// Resolves the source or destination addresses of a rule. Returns `None` if the rule does not match on
     /// that field.
-    fn read_addresses(&mut self, rule: NodeId, field: &str) -> Result<Option<NatAddresses>, SkipReason> {
+    fn read_addresses(&mut self, rule: StatementId, field: &str) -> Result<Option<NatAddresses>, SkipReason> {
         let tree = self.rule_writer.tree;
         let mut nets = Vec::new();
         for text in tree.statements_at(rule, &["match", field]).map(|id| tree.word(id)) {
@@ -293,7 +294,7 @@ impl NatRuleReader<'_, '_, '_, '_> {
     }
 
     /// Returns the port ranges of a match field. An empty list matches all ports.
-    fn read_ports(&self, rule: NodeId, field: &str) -> Result<Vec<PortRange>, SkipReason> {
+    fn read_ports(&self, rule: StatementId, field: &str) -> Result<Vec<PortRange>, SkipReason> {
         let tree = self.rule_writer.tree;
         let words = tree
             .find_active_path(rule, &["match", field])
@@ -308,9 +309,9 @@ impl NatRuleReader<'_, '_, '_, '_> {
         })
     }
 
-    fn read_services(&mut self, rule: NodeId, inexact_reasons: &mut Vec<SkipReason>) -> Vec<NatService> {
+    fn read_services(&mut self, rule: StatementId, inexact_reasons: &mut Vec<SkipReason>) -> Vec<NatService> {
         let tree = self.rule_writer.tree;
-        let protocol = |id: NodeId| {
+        let protocol = |id: StatementId| {
             let number = terms::parse_protocol(tree.word(id)).and_then(|number| u8::try_from(number).ok());
             number.ok_or(format!("unknown protocol {}", tree.word(id)))
         };

@@ -3,7 +3,7 @@
 use super::super::super::ImportError;
 use super::super::super::draft::{DraftRule, DraftSourceNat};
 use super::super::interfaces::LogicalInterface;
-use super::super::tree::NodeId;
+use super::super::tree::StatementId;
 use super::flows::{NatAddresses, NatMatch};
 use super::pools::{PoolRegistry, SourceNatPool};
 use super::rules::NatRule;
@@ -53,7 +53,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
         (rule, target)
     }
 
-    fn resolve_source_pool(&self, name: &str, action: NodeId) -> Result<SourceNatPool, SkipReason> {
+    fn resolve_source_pool(&self, name: &str, action: StatementId) -> Result<SourceNatPool, SkipReason> {
         let tree = self.tree;
         let pool = tree
             .find_active_path(self.nat_node, &["source", "pool", name])
@@ -168,11 +168,11 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
             for from in &rule.matched_flows.from_zones {
                 let table = DraftSourceNat {
                     name: table_state.name_allocator.allocate(&rule.name, |_| true),
-                    from: self.rule_writer.get_or_create_zone(from),
-                    to: self.rule_writer.get_or_create_zone(to),
+                    from_zone: self.rule_writer.get_or_create_zone(from),
+                    to_zone: self.rule_writer.get_or_create_zone(to),
                     source: source.clone(),
                     destination: destination.clone(),
-                    address: address.clone(),
+                    translated_address: address.clone(),
                 };
                 self.rule_writer.draft_policy.source_nat.push(table);
             }
@@ -312,7 +312,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
             let source_addresses = NatAddresses::from_prefixes(&complement(&exempt));
             if !source_addresses.nets.is_empty() {
                 let template = DraftRule {
-                    widened: true,
+                    denies_more_than_original: true,
                     ..deny_rule_template(
                         rule.kind,
                         "Junos drops traffic from hosts outside the NAT pool's `host-address-base` range, \

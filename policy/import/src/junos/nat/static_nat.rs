@@ -272,8 +272,12 @@ impl NatWriter<'_, '_, '_, '_> {
             }
         };
         let (name, zone) = (names.allocate(&rule.name, |_| true), self.rule_writer.get_or_create_zone(&zone));
-        let table =
-            DraftStaticNat { name, zone, outside: format_prefix(public), inside: format_prefix(private) };
+        let table = DraftStaticNat {
+            name,
+            zone,
+            public_address: format_prefix(public),
+            private_address: format_prefix(private),
+        };
         self.rule_writer.draft_policy.static_nat.push(table);
         self.arp_addresses.mark_nat_public_addresses(&[public]);
     }
@@ -361,7 +365,7 @@ impl NatWriter<'_, '_, '_, '_> {
                 services: Vec::new(),
             };
             let template = DraftRule {
-                translated: true,
+                matches_only_translated: true,
                 ..deny_rule_template(
                     NatKind::Static,
                     "on Junos, this zone could not reach the internal hosts at their public addresses. \

@@ -1,7 +1,7 @@
 //! Parses addresses, ports and ranges. A range `a to b` may be on one line, on two lines or in nested blocks,
 //! and always flattens to the same sequence of words.
 
-use super::super::tree::{ConfigTree, NodeId};
+use super::super::tree::{ConfigTree, StatementId};
 use crate::prefixes::{parse_prefix, range_to_prefixes};
 use ipnet::IpNet;
 
@@ -9,9 +9,9 @@ use ipnet::IpNet;
 pub(super) type PortRange = (u16, u16);
 
 /// Returns all words under a statement, in pre-order.
-pub(super) fn descendant_words<'a>(tree: &'a ConfigTree<'_>, id: NodeId) -> Vec<&'a str> {
+pub(super) fn descendant_words<'a>(tree: &'a ConfigTree<'_>, id: StatementId) -> Vec<&'a str> {
     let subtree_words =
-        |child: NodeId| std::iter::once(tree.word(child)).chain(descendant_words(tree, child));
+        |child: StatementId| std::iter::once(tree.word(child)).chain(descendant_words(tree, child));
     tree.statements_at(id, &[]).flat_map(subtree_words).collect()
 }
 

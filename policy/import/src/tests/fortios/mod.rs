@@ -82,7 +82,7 @@ fn session_ttl_is_found_despite_prompts_and_vdoms() {
         "{}",
         root.policy
     );
-    assert!(root.remarks.iter().any(|remark| remark.contains("dmz")), "{:?}", root.remarks);
+    assert!(root.general_remarks.iter().any(|remark| remark.contains("dmz")), "{:?}", root.general_remarks);
 
     let dmz = import(
         Vendor::FortiOs,
@@ -116,8 +116,8 @@ fn fortios_default_timeout_is_written_and_reported() {
             parse_valid_policy(&imported).session_ttl.default,
             Some(ConfiguredIdleTimeout::Seconds(3600))
         );
-        assert!(imported.remarks[0].contains("only the timeouts"), "{:?}", imported.remarks);
-        assert!(imported.remarks[1].contains(expected), "{:?}", imported.remarks);
+        assert!(imported.general_remarks[0].contains("only the timeouts"), "{:?}", imported.general_remarks);
+        assert!(imported.general_remarks[1].contains(expected), "{:?}", imported.general_remarks);
     }
     let bad = import_fortios(
         "config system session-ttl\nconfig port\nedit 9\nset protocol 1\nset start-port 5\nset end-port 6\nnext\nend\nend",

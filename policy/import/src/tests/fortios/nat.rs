@@ -34,7 +34,7 @@ fn vip_is_reachable_only_through_its_policies() {
         &["wan dmz client 10.0.2.10 22"],
         &["wan dmz client 192.0.2.10 2222", "wan dmz client 10.0.2.10 443"],
     );
-    assert!(firewall.imported.remarks.iter().any(|remark| remark.contains("hairpin")));
+    assert!(firewall.imported.general_remarks.iter().any(|remark| remark.contains("hairpin")));
     assert!(firewall.imported.policy.contains("wan = [\"192.0.2.10\"]"), "{}", firewall.imported.policy);
 }
 
@@ -245,6 +245,9 @@ fn nat_rule_limits_are_enforced() {
     ]);
     firewall.assert_flows(&["wan dmz client 192.0.2.10 2255"], &["wan dmz client 192.0.2.10 2256"]);
     firewall.assert_finding(TrafficEffect::PermitSkipped, "the limit of 256 destination NAT rules");
-    assert_eq!((firewall.imported.findings.len(), firewall.imported.findings[0].rules.len()), (1, 44));
+    assert_eq!(
+        (firewall.imported.findings.len(), firewall.imported.findings[0].affected_rules.len()),
+        (1, 44)
+    );
     assert_eq!(firewall.source_nat_address("vlan99 wan host client 80"), "group");
 }

@@ -176,7 +176,11 @@ fn inspection_is_dropped_only_on_request() {
         &["lan wan host client 80", "dmz wan 10.0.2.9 client 80"],
     );
     firewall.assert_finding(TrafficEffect::ImportedAsDeny, "inspection");
-    assert!(firewall.imported.remarks[0].contains("--without-inspection"), "{:?}", firewall.imported.remarks);
+    assert!(
+        firewall.imported.general_remarks[0].contains("--without-inspection"),
+        "{:?}",
+        firewall.imported.general_remarks
+    );
     let firewall = ImportedFirewall::new(
         &text,
         &ImportOptions { permit_without_inspection: true, ..ImportOptions::default() },
@@ -185,7 +189,11 @@ fn inspection_is_dropped_only_on_request() {
     firewall.assert_finding(TrafficEffect::NotImported, "inspection");
     let expected = "2 policies is now permitted without inspection. These security profiles were not \
         imported: antivirus (1), intrusion prevention (2)";
-    assert!(firewall.imported.remarks[0].ends_with(expected), "{:?}", firewall.imported.remarks);
+    assert!(
+        firewall.imported.general_remarks[0].ends_with(expected),
+        "{:?}",
+        firewall.imported.general_remarks
+    );
     let vpn = device_config(&[policy_table(&[
         "lan wan staff all ALL; action ipsec; vpntunnel branch",
         PERMIT_ALL,

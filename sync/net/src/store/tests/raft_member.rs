@@ -11,13 +11,13 @@ use tidegate_sync::raft::{CompactionThresholds, RaftConfig, RaftMember, bootstra
 fn initial_cluster_state() -> ClusterState {
     ClusterState::bootstrap(BootstrapParams {
         cluster: ClusterId([1; 16]),
-        name: "east".to_owned(),
-        node: "fw1".to_owned(),
+        cluster_name: "east".to_owned(),
+        first_node_name: "fw1".to_owned(),
         addresses: Vec::new(),
         store: STORE_ID,
         key_sha256: [0; 32],
-        not_after_unix_s: 0,
-        by: "test".to_owned(),
+        certificate_not_after_unix_s: 0,
+        created_by: "test".to_owned(),
         at_unix_ms: 0,
         policy: None,
     })
@@ -27,8 +27,14 @@ fn policy_proposal(revision: u32) -> Proposal {
     let mut id = [0; 16];
     id[..4].copy_from_slice(&revision.to_le_bytes());
     let text = Arc::from(format!("policy {revision}: {}", "x".repeat(revision as usize * 37 % 9_000)));
-    let command = Command::ApplyPolicy { base: revision - 1, text, confirm_timeout: None };
-    Proposal { id: RequestId(id), by: "test".to_owned(), via: NodeId(1), at_unix_ms: 1, command }
+    let command = Command::ApplyPolicy { base_revision: revision - 1, text, confirm_timeout: None };
+    Proposal {
+        id: RequestId(id),
+        requested_by: "test".to_owned(),
+        via_node: NodeId(1),
+        at_unix_ms: 1,
+        command,
+    }
 }
 
 #[test]
@@ -61,7 +67,7 @@ fn acknowledged_revisions_survive_kill() {
             member.propose(&policy_proposal(revision)).unwrap();
             let outcomes = member.drive().unwrap().proposal_outcomes;
             assert_eq!(outcomes.len(), 1);
-            assert_eq!(outcomes[0].1, Outcome::Revision { number: revision, unchanged: false });
+            assert_eq!(outcomes[0].1, Outcome::ActiveRevision { number: revision, unchanged: false });
         }
         compactions += u32::from(member.store().first_index().unwrap() > before);
         member.into_store().drop_without_writing();

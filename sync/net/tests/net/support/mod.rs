@@ -186,8 +186,9 @@ impl TestNode {
         for _ in 0..50 {
             let state = self.block_on(self.cluster().linearizable_read(TEST_TIMEOUT)).unwrap();
             let base = state.policy.active_revision().map_or(0, |r| r.number);
-            let command = Command::ApplyPolicy { base, text: text.into(), confirm_timeout: None };
-            if let Outcome::Revision { number, .. } =
+            let command =
+                Command::ApplyPolicy { base_revision: base, text: text.into(), confirm_timeout: None };
+            if let Outcome::ActiveRevision { number, .. } =
                 self.block_on(self.cluster().propose(command, "test", TEST_TIMEOUT)).unwrap()
             {
                 return number;

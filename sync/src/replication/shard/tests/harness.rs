@@ -197,7 +197,7 @@ impl TestNode {
         let (mut names, hash_key) = (NameRegistry::default(), [u64::from(incarnation.node), 7]);
         // Make the name IDs differ between nodes.
         (0..incarnation.node).for_each(|n| assert!(names.intern_zone(&format!("unused-{n}")).is_ok()));
-        let file = tidegate_policy::check(POLICY, "test.toml").file.unwrap();
+        let file = tidegate_policy::check(POLICY, "test.toml").parsed_policy.unwrap();
         let compiled = Arc::new(tidegate_rules::compile(&file, 1, &mut names).unwrap());
         let routes = Arc::new(routes(&names));
         let workers = (0..node_config.workers).map(|shard_index| {
@@ -262,7 +262,7 @@ impl TestNode {
     /// Returns how often a resync was requested because the views differed.
     pub(super) fn view_mismatch_count(&self) -> usize {
         let is_view_mismatch = |n: &&ShardEvent| {
-            matches!(n, ShardEvent::ResyncNeeded { reason: ResyncReason::ViewsDiffered, .. })
+            matches!(n, ShardEvent::ResyncNeeded { reason: ResyncReason::InSyncViewsDiffered, .. })
         };
         self.events.iter().filter(is_view_mismatch).count()
     }

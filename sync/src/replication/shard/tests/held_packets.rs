@@ -9,7 +9,7 @@ use crate::format::Format;
 fn apply_replication_settings(cluster: &mut TestCluster, settings: &str) {
     for node in &mut cluster.nodes {
         let text = format!("{POLICY}[replication]\n{settings}\n");
-        let file = tidegate_policy::check(&text, "test.toml").file.unwrap();
+        let file = tidegate_policy::check(&text, "test.toml").parsed_policy.unwrap();
         let compiled = Arc::new(tidegate_rules::compile(&file, 2, &mut node.names).unwrap());
         for worker in &mut node.workers {
             worker.engine.set_policy(compiled.clone());

@@ -137,7 +137,7 @@ fn nothing_is_removed_while_views_differ() {
     // Without the view comparison, the stale replicas would be removed based on a view that the nodes do not
     // share. Only the deletions that still have tombstones were replicated, and those apply in every view.
     assert_eq!(cluster.flows(1), (0..84).chain(100..200).collect());
-    assert!(resync_count(&cluster, 1, 0, ResyncReason::ViewsDiffered) >= 2, "asked for again");
+    assert!(resync_count(&cluster, 1, 0, ResyncReason::InSyncViewsDiffered) >= 2, "asked for again");
     assert!(cluster.nodes[1].view_mismatch_count() < 20, "with growing pauses");
     cluster.set_view(1, &[0, 1]);
     cluster.run_until("swept", |cluster| cluster.flows(1) == (100..200).collect());

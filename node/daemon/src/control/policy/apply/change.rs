@@ -156,8 +156,8 @@ fn describe_outdated_policy_export(
          the active policy is revision {number}, applied by {} on {} at {}\n  \
          help: `tidegate {hint_command}` shows the later changes; merge them into the file, or pass \
          `--base {number}` to apply the file as it is and lose those changes",
-        active.by,
-        member_name(state, active.via),
+        active.requested_by,
+        member_name(state, active.via_node),
         rfc3339_from_unix_ms(active.at_unix_ms)
     )
 }
@@ -187,13 +187,13 @@ mod tests {
     fn new_cluster_state(text: &str) -> ClusterState {
         ClusterState::bootstrap(BootstrapParams {
             cluster: ClusterId([7; 16]),
-            name: "edge".to_owned(),
-            node: "a".to_owned(),
+            cluster_name: "edge".to_owned(),
+            first_node_name: "a".to_owned(),
             addresses: vec![],
             store: StoreId([1; 16]),
             key_sha256: [1; 32],
-            not_after_unix_s: 0,
-            by: "root".to_owned(),
+            certificate_not_after_unix_s: 0,
+            created_by: "root".to_owned(),
             at_unix_ms: 1_000,
             policy: Some(text.into()),
         })
@@ -205,9 +205,13 @@ mod tests {
         // cluster or from a revision with the same text as the active one.
         let mut state = new_cluster_state("one");
         for (index, text) in [(1, "two"), (2, "one")] {
-            let command = Command::ApplyPolicy { base: index, text: text.into(), confirm_timeout: None };
+            let command =
+                Command::ApplyPolicy { base_revision: index, text: text.into(), confirm_timeout: None };
             let (id, by, via) = (RequestId([index as u8; 16]), "root".to_owned(), NodeId(1));
-            state.apply_proposal(index.into(), &Proposal { id, by, via, at_unix_ms: 1_000, command });
+            state.apply_proposal(
+                index.into(),
+                &Proposal { id, requested_by: by, via_node: via, at_unix_ms: 1_000, command },
+            );
         }
         let active = state.policy.active_revision().unwrap();
         let is_outdated = |revision, cluster| {

@@ -88,7 +88,7 @@ async fn fetch_node_ports(node: &Arc<Node>) -> Vec<NodePorts> {
     nodes.extend(
         responses.responses.into_iter().map(|(it, ports)| NodePorts::new(it.name.clone(), Ok(ports))),
     );
-    nodes.extend(responses.unanswered_nodes.into_iter().map(|it| NodePorts::new(it.node, Err(it.why))));
+    nodes.extend(responses.unanswered_nodes.into_iter().map(|it| NodePorts::new(it.node, Err(it.reason))));
     nodes
 }
 

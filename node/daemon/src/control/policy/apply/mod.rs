@@ -63,7 +63,7 @@ pub(in crate::control) fn validate_confirm_timeout(
 fn validate_policy(name: &str, text: &str) -> Result<(Vec<Diagnostic>, PolicyFile), ApiError> {
     let bytes = text.len();
     if bytes > PolicyLog::POLICY_BYTES_MAX {
-        return Err(ProposalRefusal::TooLong { bytes, limit: PolicyLog::POLICY_BYTES_MAX }.into());
+        return Err(ProposalRefusal::PolicyTooLarge { bytes, limit: PolicyLog::POLICY_BYTES_MAX }.into());
     }
     let (diagnostics, file) = run_blocking(|| check_at_current_time(name, text));
     let Some(file) = file else {
@@ -210,7 +210,9 @@ fn resolve_base_revision(state: &ClusterState, expected_base: Option<u32>) -> Re
 
 fn check_base_revision(active: u32, expected_base: Option<u32>) -> Result<u32, ApiError> {
     match expected_base {
-        Some(base) if base != active => Err(ProposalRefusal::RevisionConflict { base, now: active }.into()),
+        Some(base) if base != active => {
+            Err(ProposalRefusal::RevisionConflict { base_revision: base, active_revision: active }.into())
+        }
         _ => Ok(active),
     }
 }
@@ -223,7 +225,14 @@ pub(in crate::control) async fn apply(
     if request.dry_run && node.core.membership.cluster().is_none() && !node.is_witness() {
         return dry_run_standalone(&node, request).await;
     }
-    let ApplyRequest { file, text, base: expected_base, dry_run, confirm_within_ms, yes } = request;
+    let ApplyRequest {
+        file,
+        text,
+        expected_active_revision: expected_base,
+        dry_run,
+        confirm_within_ms,
+        allow_lockout: yes,
+    } = request;
     let cluster = require_cluster(&node)?;
     if !dry_run {
         cluster.check_may_propose()?;
@@ -243,7 +252,7 @@ pub(in crate::control) async fn apply(
             state.policy.active_revision().map(|r| (r.number, r.text.as_deref().unwrap_or_default()));
         let preview = build_dry_run_response(active, &file, &text, warnings);
         return Ok(PolicyChangeResponse {
-            effect: compute_policy_effect(&node, new_policy).await?,
+            effect_on_sessions: compute_policy_effect(&node, new_policy).await?,
             ..preview
         });
     }
@@ -251,14 +260,21 @@ pub(in crate::control) async fn apply(
     let base = resolve_base_revision(&state, expected_base)?;
     let text = prepare_policy_for_proposal(&cluster, &state, &file, text, expected_base.is_some())?;
     warnings.extend(unconfirmed_revision_warning(&state, &file, &text).filter(|_| confirm_timeout.is_none()));
-    let command = Command::ApplyPolicy { base, text: text.clone(), confirm_timeout };
+    let command = Command::ApplyPolicy { base_revision: base, text: text.clone(), confirm_timeout };
     let outcome = require_proposal_accepted(cluster.propose(command, &by, PROPOSAL_TIMEOUT).await?)?;
     respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text).await
 }
 
 /// Performs a dry run on a standalone node: reports what a reload would do if the policy file had this text.
 async fn dry_run_standalone(node: &Arc<Node>, request: ApplyRequest) -> ApiResult<PolicyChangeResponse> {
-    let ApplyRequest { file, text, base: expected_base, dry_run: _, confirm_within_ms, yes } = request;
+    let ApplyRequest {
+        file,
+        text,
+        expected_active_revision: expected_base,
+        dry_run: _,
+        confirm_within_ms,
+        allow_lockout: yes,
+    } = request;
     validate_confirm_timeout(confirm_within_ms)?;
     let (diagnostics, new_policy) = run_blocking(|| check_at_current_time(&file, &text));
     let Some(new_policy) = new_policy else {
@@ -270,7 +286,7 @@ async fn dry_run_standalone(node: &Arc<Node>, request: ApplyRequest) -> ApiResul
     check_base_revision(active.map_or(0, |(number, _)| number), expected_base)?;
     check_management_lockout(node, &new_policy, yes).await?;
     let preview = build_dry_run_response(active, &file, &text, diagnostics);
-    Ok(PolicyChangeResponse { effect: compute_policy_effect(node, new_policy).await?, ..preview })
+    Ok(PolicyChangeResponse { effect_on_sessions: compute_policy_effect(node, new_policy).await?, ..preview })
 }
 
 /// Builds the dry-run response, including the diff. `active` is the number and text of the active revision.
@@ -300,7 +316,12 @@ pub(in crate::control) async fn rollback(
     Operator(by): Operator,
     request: RollbackRequest,
 ) -> ApiResult<PolicyChangeResponse> {
-    let RollbackRequest { revision, base: expected_base, confirm_within_ms, yes } = request;
+    let RollbackRequest {
+        revision,
+        expected_active_revision: expected_base,
+        confirm_within_ms,
+        allow_lockout: yes,
+    } = request;
     let cluster = require_cluster(&node)?;
     cluster.check_may_propose()?;
     let confirm_timeout = validate_confirm_timeout(confirm_within_ms)?;
@@ -314,7 +335,7 @@ pub(in crate::control) async fn rollback(
     let (mut warnings, new_policy) = validate_policy(&name, &decrypted)?;
     check_cluster_format_supports_key(&cluster, new_policy.key_needing_newest_format.as_ref())?;
     warnings.extend(check_lockout_and_interfaces(&node, &name, &decrypted, &new_policy, yes).await?);
-    let command = Command::RollbackPolicy { base, to: revision, confirm_timeout };
+    let command = Command::RollbackPolicy { base_revision: base, target_revision: revision, confirm_timeout };
     let outcome = require_proposal_accepted(cluster.propose(command, &by, PROPOSAL_TIMEOUT).await?)?;
     respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text).await
 }
@@ -380,7 +401,7 @@ async fn respond_with_diff_after_enforcement(
     before: &Arc<ClusterState>,
     text: Arc<str>,
 ) -> ApiResult<PolicyChangeResponse> {
-    let Outcome::Revision { number, unchanged: false } = outcome else {
+    let Outcome::ActiveRevision { number, unchanged: false } = outcome else {
         return respond_after_enforcement(cluster, outcome, warnings).await;
     };
     let state = before.clone();
@@ -400,7 +421,7 @@ async fn respond_after_enforcement(
     outcome: Outcome,
     warnings: Vec<Diagnostic>,
 ) -> Result<PolicyChangeResponse, ApiError> {
-    let Outcome::Revision { number, unchanged } = outcome else {
+    let Outcome::ActiveRevision { number, unchanged } = outcome else {
         return Err(ApiError::conflict(format!("unexpected response from the cluster: {outcome:?}")));
     };
     let nodes = wait_for_enforcement(cluster, number).await;
@@ -441,7 +462,7 @@ async fn wait_for_enforcement(cluster: &LocalClusterMember, revision: u32) -> Ve
         let statuses = members.into_iter().map(|m| NodeEnforcement {
             node_id: m.node.0,
             node: m.member_name,
-            enforced: m.result.is_ok(),
+            enforces_revision: m.result.is_ok(),
             connected: is_connected(m.node),
             problem: m.result.err(),
         });

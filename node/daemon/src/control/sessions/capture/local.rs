@@ -102,7 +102,7 @@ impl LocalCapture {
         let mut until_us = 0;
         let first_update = CapturedPackets {
             node: node.name(),
-            ports: node.name_resolver().port_names,
+            interface_names: node.name_resolver().port_names,
             ..CapturedPackets::default()
         };
         if sender.send(Ok(encode_line(&CaptureLine::Packets(first_update)))).await.is_err() {
@@ -119,7 +119,7 @@ impl LocalCapture {
             let Some(buffers) = self.taps.swap_buffers(allowance as usize).await else { return };
             allowance -= buffers.iter().map(|buffer| buffer.rate_limit_cost_bytes() as f64).sum::<f64>();
             let mut update = CapturedPackets {
-                omitted: buffers.iter().map(|buffer| buffer.missed_packets).sum(),
+                omitted_packets: buffers.iter().map(|buffer| buffer.missed_packets).sum(),
                 is_fastpath_limit_reached: buffers
                     .iter()
                     .any(|buffer| buffer.is_fastpath_exclusion_limit_reached),
@@ -144,7 +144,7 @@ impl LocalCapture {
                     let packets = std::mem::take(&mut update.packets);
                     let partial_update = CapturedPackets {
                         node: names.local_node_name.clone(),
-                        until_us,
+                        complete_until_us: until_us,
                         packets,
                         ..Default::default()
                     };
@@ -156,7 +156,8 @@ impl LocalCapture {
             }
             until_us =
                 buffers.iter().map(|buffer| buffer.next_buffer_min_timestamp_us).min().unwrap_or(until_us);
-            let update = CapturedPackets { node: names.local_node_name, until_us, ..update };
+            let update =
+                CapturedPackets { node: names.local_node_name, complete_until_us: until_us, ..update };
             if sender.send(Ok(encode_line(&CaptureLine::Packets(update)))).await.is_err() {
                 return;
             }

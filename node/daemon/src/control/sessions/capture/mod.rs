@@ -45,7 +45,7 @@ pub(in crate::control) async fn capture(
     let duration = validate_request(&request)?;
     let filter =
         query::parse_filter_rejecting_sort_limit(&request.query, &SessionFilterNames::from_node(&node))?;
-    let QueryTargets { includes_local, remote_members } = match request.query.local {
+    let QueryTargets { includes_local, remote_members } = match request.query.local_table_only {
         true => QueryTargets { includes_local: true, remote_members: Vec::new() },
         false => select_targets(&node, &request.query)?,
     };
@@ -152,8 +152,8 @@ fn encode_clock_offset_line(
     encode_line(&CaptureLine::Clock(NodeClock {
         node: node_name,
         offset_us,
-        error_us: error_bound_us,
-        zero_unix_us,
+        max_offset_error_us: error_bound_us,
+        reference_zero_unix_us: zero_unix_us,
     }))
 }
 

@@ -11,14 +11,14 @@ use tidegate_dataplane::engine::{PacketDisposition, TappedPacket, TappedPacketMe
 
 pub(super) fn to_captured_packet(packet: &TappedPacket, data: &[u8], names: &NameResolver) -> CapturedPacket {
     CapturedPacket {
-        at_us: packet.timestamp_us,
-        port: port_name(names, packet.port),
+        node_timestamp_us: packet.timestamp_us,
+        interface: port_name(names, packet.port),
         is_egress: matches!(
             packet.disposition,
             PacketDisposition::Transmitted(_) | PacketDisposition::Generated
         ),
-        length_bytes: packet.frame_len,
-        data: BASE64.encode(data),
+        original_length_bytes: packet.frame_len,
+        frame_base64: BASE64.encode(data),
         comment: build_comment(packet, names),
     }
 }

@@ -55,7 +55,7 @@ impl<K: Ord> TopHostsAggregator<K> {
     fn take_top_rows(&mut self, count: usize) -> Vec<(K, HostCounters)> {
         let mut rows: Vec<_> = std::mem::take(&mut self.counters_by_key).into_iter().collect();
         rows.sort_by_key(|(_, it)| {
-            Reverse((it.count_for_measure(self.sort_by), it.sessions, it.bytes, it.refused))
+            Reverse((it.count_for_measure(self.sort_by), it.sessions, it.bytes, it.refused_attempts))
         });
         rows.truncate(count);
         rows

@@ -102,7 +102,7 @@ pub(in crate::control) async fn top_talkers(node: Arc<Node>, query: HostsQuery) 
     let mut aggregator = TopHostsAggregator::new(query.sort_by);
     for part in responses.iter().chain([&local]) {
         aggregator
-            .add_partial_result(part.rows.iter().map(|row| (row.name.clone(), row.figures)), &part.total);
+            .add_partial_result(part.rows.iter().map(|row| (row.name.clone(), row.counters)), &part.total);
         aggregator.is_approximate |= part.is_approximate || part.rows.len() >= usize::from(forwarded.limit);
     }
     Ok(TopHosts {
@@ -175,10 +175,10 @@ async fn local_top_talkers(
             sessions: 1,
             packets: original.packets.saturating_add(reply.packets),
             bytes: original.bytes.saturating_add(reply.bytes),
-            refused: 0,
+            refused_attempts: 0,
         };
         aggregator.add(
-            AggregationKey::new(query.by, &original.tuple, AggregationKey::Rule(session.rule)),
+            AggregationKey::new(query.group_by, &original.tuple, AggregationKey::Rule(session.rule)),
             &counters,
         );
     };
@@ -211,11 +211,11 @@ async fn count_refused_connection_attempts(
                     packet.disposition == PacketDisposition::Dropped(DropReason::PolicyDefault),
                 );
                 let key = AggregationKey::new(
-                    query.by,
+                    query.group_by,
                     tuple,
                     packet.metadata.rule.map_or(no_rule, AggregationKey::Rule),
                 );
-                aggregator.add(key, &HostCounters { refused: 1, ..HostCounters::default() });
+                aggregator.add(key, &HostCounters { refused_attempts: 1, ..HostCounters::default() });
             }
         }
     }
@@ -232,9 +232,9 @@ fn build_response<K: Ord>(
     let rows = aggregator
         .into_top_rows(query.limit.into())
         .into_iter()
-        .map(|(key, counters)| HostRow { name: name(key), figures: counters });
+        .map(|(key, counters)| HostRow { name: name(key), counters });
     TopHosts {
-        by: query.by,
+        group_by: query.group_by,
         sort_by: query.sort_by,
         sample_period_ms: query.sample_period_ms,
         rows: rows.collect(),
