@@ -150,11 +150,23 @@ drop_reasons! {
     IcmpReplyUnmatched = "icmp_reply_unmatched",
     /// The session table is full.
     TableFull = "table_full",
-    /// The session table is full except for its reserved slots (`limits.reserve_percent`). The full table is
-    /// either on this node or on a peer that must store a copy of the session.
+    /// The session table is full except for its reserved slots (`limits.reserve_percent`).
     TableReserved = "table_reserved",
-    /// The source address has reached its session limit (`limits.sessions_per_source`).
+    /// Session slots or NAT ports are running out, and the flow's source or destination already has more than
+    /// its fair share of them (`limits.fair_share`).
+    FairShare = "fair_share",
+    /// The source address has reached its session limit (`sessions_per_source`).
     SourceLimit = "source_limit",
+    /// The destination address has reached its session limit (`sessions_per_destination`).
+    DestinationLimit = "destination_limit",
+    /// The source address opens new sessions faster than its limit allows (`new_per_source`).
+    RateLimit = "rate_limit",
+    /// The destination is under a SYN flood (`syn_flood`), so the SYN was answered with a challenge. A real
+    /// client answers the challenge and repeats its SYN.
+    SynChallenged = "syn_challenged",
+    /// The route to the packet's source address does not lead into the zone from which the packet came
+    /// (`reverse_path`).
+    ReversePath = "reverse_path",
     /// The packet was waiting for a peer to acknowledge its new session (`replication.setup_ack`). Either the
     /// wait timed out and the policy drops such packets, or the session ended first.
     SetupUnacknowledged = "setup_unacknowledged",

@@ -45,6 +45,10 @@ impl PortBlocks {
         self.0.iter().map(|word| word.count_ones()).sum()
     }
 
+    pub(crate) fn port_count(self) -> u32 {
+        self.block_count() * PORTS_PER_BLOCK as u32
+    }
+
     pub fn insert(&mut self, block: u8) {
         self.0[usize::from(block / 64)] |= 1 << (block % 64);
     }

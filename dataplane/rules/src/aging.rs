@@ -67,11 +67,13 @@ pub struct SessionLimitSettings {
     /// Percentage of the session table reserved for sessions replicated from peers and those of `critical`
     /// rules. `None` means 2 in a cluster and 0 on a standalone node.
     pub reserve_percent: Option<u32>,
-    /// Maximum number of sessions per source address.
+    /// Maximum number of sessions per source address (or IPv6 /64) in each zone.
     pub sessions_per_source: u32,
     /// Maximum percentage of the session table that half-open TCP connections may use. Beyond that, the
-    /// oldest are expired.
+    /// oldest are displaced.
     pub half_open_percent: u32,
+    /// True if the policy sets `fair_share = false`.
+    pub is_fair_share_disabled: bool,
 }
 
 /// Default of `reserve_percent` in a cluster.

@@ -9,6 +9,7 @@ use crate::decision::{PolicyDecision, RuleInfo, ZoneInfo};
 use crate::early_ageout::EarlyAgeoutClasses;
 use crate::error::CompileError;
 use crate::idle_timeout::{SessionTtlTable, TimeoutOverrides, timeout_class};
+use crate::limits::{LimitId, LimitIndex, NamedLimit, RuleLimit};
 use crate::lists::{AddressListConditionTable, AddressListSnapshot, AddressRanges};
 use crate::matcher::{FlowPrefixPositions, FlowToMatch, Matcher};
 use crate::model::PolicyFile;
@@ -37,6 +38,7 @@ struct RuleVerdict {
     replicates_sessions: Option<bool>,
     setup_ack: SetupAck,
     may_use_session_reserve: bool,
+    limit: RuleLimit,
     requires_dnat: bool,
     uses_address_lists: bool,
     session_ttl: Option<TimeoutClassId>,
@@ -78,6 +80,9 @@ pub struct CompiledPolicy {
     replication: ReplicationSettings,
     aging: AgingSettings,
     limits: SessionLimitSettings,
+    named_limits: Box<[NamedLimit]>,
+    has_syn_flood_limit: bool,
+    has_reverse_path_check: bool,
     groups: Vec<crate::RedundancyGroup>,
     nat_rules: Option<Arc<crate::NatRules>>,
     gateway_settings: Option<Arc<crate::GatewaySettings>>,
@@ -109,7 +114,13 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         .iter()
         .map(|z| {
             let (name, description) = (z.name.clone(), z.description.clone());
-            Ok(ZoneInfo { id: names.intern_zone(&name)?, name, description })
+            Ok(ZoneInfo {
+                id: names.intern_zone(&name)?,
+                name,
+                description,
+                limit: z.limit,
+                checks_reverse_path: z.checks_reverse_path,
+            })
         })
         .collect::<Result<Box<[_]>, IdsExhausted>>()?;
     let mut zone_index = vec![None; zones.iter().map(|z| usize::from(z.id.0) + 1).max().unwrap_or(0)];
@@ -151,6 +162,9 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         replication: file.replication,
         aging: file.aging.clone(),
         limits: file.limits,
+        named_limits: file.named_limits.as_slice().into(),
+        has_syn_flood_limit: file.named_limits.iter().any(|limit| limit.syn_flood_handshakes > 0),
+        has_reverse_path_check: file.zones.iter().any(|zone| zone.checks_reverse_path),
         groups: file.groups.clone(),
         nat_rules,
         gateway_settings: file.gateway.clone(),
@@ -258,17 +272,22 @@ impl Policy {
             },
         );
         match found {
-            Some((rule, label)) => self.build_decision(rule, label, tuple),
+            Some((rule, label)) => self.build_decision(rule, label, from_zone, tuple),
             None => self.default_deny(tuple),
         }
     }
 
     /// Like [`Policy::evaluate`], but skips the search because this same policy has already matched the flow
     /// to `rule`. Returns `None` if the policy has no such rule, or if the rule's applications do not match.
-    pub fn evaluate_already_matched_rule(&self, rule: RuleId, tuple: &Tuple) -> Option<PolicyDecision> {
+    pub fn evaluate_already_matched_rule(
+        &self,
+        rule: RuleId,
+        from: ZoneId,
+        tuple: &Tuple,
+    ) -> Option<PolicyDecision> {
         let rule = self.rule_index_by_id.get(rule.0 as usize).copied().filter(|index| *index != u32::MAX)?;
         let label = self.application_label(rule, tuple)?;
-        Some(self.build_decision(rule, label, tuple))
+        Some(self.build_decision(rule, label, self.find_zone_index(from)?, tuple))
     }
 
     /// Returns the label of the rule's application that matches the flow, or `None` if none matches.
@@ -284,6 +303,7 @@ impl Policy {
         &self,
         rule: u32,
         label: MatchedApplicationProperties,
+        from_zone_index: u16,
         tuple: &Tuple,
     ) -> PolicyDecision {
         let verdict = &self.verdicts[rule as usize];
@@ -303,6 +323,7 @@ impl Policy {
             is_replicated,
             setup_ack: if is_replicated { verdict.setup_ack } else { SetupAck::None },
             may_use_session_reserve: verdict.may_use_session_reserve,
+            limit: verdict.limit.or_zone_limit(self.zones[usize::from(from_zone_index)].limit),
             application: label.id,
             timeout_class: self.early_ageout_classes.early_ageout_class_for_flow(
                 self.ttl_table.class_for_flow(tuple, levels),
@@ -351,6 +372,38 @@ impl Policy {
     #[inline]
     pub fn limits(&self) -> &SessionLimitSettings {
         &self.limits
+    }
+
+    /// Returns the `[[limit]]` tables, in file order.
+    pub fn named_limits(&self) -> &[NamedLimit] {
+        &self.named_limits
+    }
+
+    #[inline]
+    pub fn named_limit(&self, index: LimitIndex) -> Option<&NamedLimit> {
+        self.named_limits.get(usize::from(index.0))
+    }
+
+    pub fn find_named_limit(&self, id: LimitId) -> Option<&NamedLimit> {
+        self.named_limits.iter().find(|limit| limit.id == id)
+    }
+
+    /// Returns true if any named limit sets `syn_flood`.
+    #[inline]
+    pub fn has_syn_flood_limit(&self) -> bool {
+        self.has_syn_flood_limit
+    }
+
+    /// Returns true if the zone sets `reverse_path = true`.
+    #[inline]
+    pub fn checks_reverse_path(&self, zone: ZoneId) -> bool {
+        self.has_reverse_path_check && self.find_zone(zone).is_some_and(|zone| zone.checks_reverse_path)
+    }
+
+    /// Returns the zone with this ID, or `None` if the policy does not declare it.
+    #[inline]
+    pub fn find_zone(&self, id: ZoneId) -> Option<&ZoneInfo> {
+        self.zones.get(usize::from(self.find_zone_index(id)?))
     }
 
     /// Returns the redundancy groups.
@@ -475,6 +528,7 @@ impl Policy {
             is_replicated: false,
             setup_ack: SetupAck::None,
             may_use_session_reserve: false,
+            limit: None,
             application: AppId::default(),
             timeout_class: self.ttl_table.class_for_flow(tuple, TimeoutOverrides::default()),
             is_ftp_control: false,
@@ -519,6 +573,7 @@ fn compile_verdicts(
                 replicates_sessions: rule.replicate_sessions,
                 setup_ack: rule.setup_ack.unwrap_or(file.replication.setup_ack),
                 may_use_session_reserve: rule.may_use_session_reserve,
+                limit: rule.limit,
                 requires_dnat: rule.matches_only_dnat_flows,
                 uses_address_lists: rule.uses_address_lists(),
                 session_ttl: ttl.transpose()?,

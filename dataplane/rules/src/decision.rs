@@ -23,6 +23,8 @@ pub struct PolicyDecision {
     pub setup_ack: SetupAck,
     /// True if the session may use the reserved part of the session table (`limits.reserve_percent`).
     pub may_use_session_reserve: bool,
+    /// The named limit that applies to the flow: that of its rule, or otherwise that of its source zone.
+    pub limit: Option<crate::LimitIndex>,
     /// The matching application, or 0 for none.
     pub application: AppId,
     /// Idle timeout of the flow's session (F5).
@@ -40,6 +42,11 @@ pub struct ZoneInfo {
     pub id: ZoneId,
     pub name: Arc<str>,
     pub description: Option<Arc<str>>,
+    /// The limit for flows from this zone whose rule has no `limit` key.
+    #[serde(skip)]
+    pub limit: Option<crate::LimitIndex>,
+    /// True if the zone sets `reverse_path = true`.
+    pub checks_reverse_path: bool,
 }
 
 /// Identifies a rule for hit counters. The rule's contents are at the same index in the policy file.

@@ -24,6 +24,7 @@ mod gateway;
 mod group;
 mod idle_timeout;
 mod intervals;
+mod limits;
 mod lists;
 mod matcher;
 mod model;
@@ -59,6 +60,7 @@ pub use gateway::{
 pub use group::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId, HealthMonitor, PRIORITY_DEFAULT, RedundancyGroup};
 pub use idle_timeout::{PROTOCOLS_WITH_PORTS, port_ttl_precedence_key};
 pub use intervals::{RangesByFamily, ranges_by_family};
+pub use limits::{LimitId, LimitIndex, NAMED_LIMITS_MAX, NamedLimit, RuleLimit, SessionRate};
 pub use lists::{AddressListSnapshot, AddressRanges};
 pub use matcher::{FlowPrefixPositions, FlowToMatch, Matcher};
 pub use model::{

@@ -171,6 +171,7 @@ pub struct Rule {
     pub setup_ack: Option<SetupAck>,
     /// Allows the rule's sessions to use the reserved part of the session table (`limits.reserve_percent`).
     pub may_use_session_reserve: bool,
+    pub limit: crate::RuleLimit,
     /// Match only flows whose destination was translated from a public address.
     pub matches_only_dnat_flows: bool,
     /// The source and destination conditions, if they refer to address lists. The corresponding `source` or
@@ -204,6 +205,8 @@ pub struct PolicyFile {
     pub aging: AgingSettings,
     /// `[limits]`.
     pub limits: SessionLimitSettings,
+    /// `[[limit]]`, in file order.
+    pub named_limits: Vec<crate::NamedLimit>,
     /// `[[group]]`, in file order.
     pub groups: Vec<crate::RedundancyGroup>,
     /// `[[nat_pool]]`, in file order.

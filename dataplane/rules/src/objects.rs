@@ -207,6 +207,10 @@ pub struct Zone {
     pub description: Option<Arc<str>>,
     /// The services on the nodes that hosts in this zone may reach. `None` permits all.
     pub permitted_host_services: Option<Vec<ZoneService>>,
+    /// The limit for flows from this zone whose rule has no `limit` key.
+    pub limit: Option<crate::LimitIndex>,
+    /// True if a new flow from this zone is dropped unless the route to its source leads into this zone.
+    pub checks_reverse_path: bool,
     /// Byte offset in the policy text.
     pub text_offset: usize,
 }

@@ -4,7 +4,7 @@
 //! verdict, drains the [`PacketOutbox`] and the events, and finally calls [`super::Engine::sweep_expired`] with the same
 //! `now`.
 
-use super::SessionEvent;
+use super::{LimitHit, SessionEvent};
 use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
 use crate::fragment::{DatagramId, FragmentPorts};
@@ -126,12 +126,11 @@ pub enum EngineEvent {
         /// True if this node is also active for the address.
         is_contested: bool,
     },
-    /// A new session was refused because of a capacity limit (J14).
-    CapacityExceeded {
-        /// The refused flow's tuple in the original direction.
-        tuple: Tuple,
-        /// The limit that was hit: the table size, the table's reserve, or the per-source limit.
-        reason: crate::drops::DropReason,
+    /// A new flow reached a limit (J14). Each shard sends at most one event per kind of limit and millisecond.
+    LimitReached {
+        hit: LimitHit,
+        /// The number of flows that reached a limit of this kind since the previous event, including this one.
+        flows: u32,
     },
 }
 

@@ -11,7 +11,8 @@
 //! | `forwarder` | Packet processing, based on the shard state |
 //! | `inspect` | Queries for the control plane: filters, session views, dry run and verification |
 //! | `state` | [`ShardState`], which owns the components below and runs the operations that span them |
-//! | `sessions` | The session table, idle timeouts and admission limits. The other components build on it |
+//! | `sessions` | The session table, idle timeouts and the reserve. The other components build on it |
+//! | `limits` | Session counts by host, for fair share, named limits and SYN flood protection |
 //! | `nat` | NAT tuples of sessions, and their quarantine |
 //! | `alg` | The FTP ALG |
 //! | `replication` | The change log, tombstones and per-session replication metadata |
@@ -31,6 +32,7 @@ mod fastpath;
 mod forwarder;
 mod inspect;
 mod io;
+mod limits;
 mod nat;
 mod replication;
 mod sessions;
@@ -57,10 +59,10 @@ pub use inspect::verify::CorruptibleField;
 pub use inspect::verify::{BucketDigests, ReplicaComparisonFields, VERIFY_BUCKETS};
 pub use inspect::views::{SessionCounts, SessionDirectionSnapshot, SessionSnapshot, TableSummary};
 pub use io::*;
+pub use limits::{LimitHit, LimitKind, NewFlow, SharedLimitState, SynCookieSecret};
 pub use replication::*;
 pub use sessions::{
-    EarlyExpiryCounters, SourceSessionCounts, TablePressure, replica_grace_period_ms,
-    replica_refresh_interval_ms,
+    EarlyExpiryCounters, TablePressure, replica_grace_period_ms, replica_refresh_interval_ms,
 };
 pub use state::ShardState;
 pub use state::counters::{EngineCounters, QueuedPacketCounters};

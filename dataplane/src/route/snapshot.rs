@@ -212,6 +212,18 @@ impl RouteSnapshot {
         rules::find_route(rules, &self.tables, key)
     }
 
+    /// Returns true if any next hop of the route from `destination` back to `source` is in `zone`, whether or
+    /// not its interface is up.
+    pub fn is_reverse_path_in_zone(&self, source: Addr, destination: Addr, zone: ZoneId) -> bool {
+        let reply_key: RouteKey = RouteKey { src: destination, dst: source, ingress_port: None };
+        let Some(Route::Via(hops)) = self.route(&reply_key) else { return false };
+        !self.is_local_address(source)
+            && hops
+                .iter()
+                .filter_map(|hop| hop.port)
+                .any(|port| self.host_zone_by_port_id(port, source) == Some(zone))
+    }
+
     /// Returns true if a routing rule matches on the ingress interface, so that packets of one flow may take
     /// different routes.
     #[inline]

@@ -10,8 +10,6 @@ pub mod cold_flag {
     pub const ALG_CHILD: u8 = 1;
     /// The session is a multicast session, whose packets are copied to a set of egress interfaces (J13).
     pub const MULTICAST: u8 = 1 << 1;
-    /// The session counts towards the per-source session limit.
-    pub const COUNTS_TOWARDS_SOURCE_LIMIT: u8 = 1 << 2;
     /// The session is an FTP control connection, which the ALG inspects (J12).
     pub const ALG_CONTROL: u8 = 1 << 3;
     /// The policy rejects the session, and its deletion waits for neighbour resolution so that a RST can be
@@ -24,6 +22,24 @@ pub mod cold_flag {
     /// The session holds a full-cone NAT mapping: any host can reach the internal host through its public
     /// port.
     pub const FULL_CONE: u8 = 1 << 7;
+}
+
+/// The counts that include a session, stored in [`ColdLines::counted_in`].
+pub mod count_flag {
+    /// The fair share counts of the session's source and destination.
+    pub const FAIR_SHARE: u8 = 1;
+    /// The count for `limits.sessions_per_source`.
+    pub const SOURCE_LIMIT: u8 = 1 << 1;
+    /// The queue of unfinished TCP handshakes.
+    pub const HANDSHAKE: u8 = 1 << 2;
+    /// The source and destination counts of the session's named limit.
+    pub const NAMED_LIMIT_SESSIONS: u8 = 1 << 3;
+    /// The count for `syn_flood` of the session's named limit.
+    pub const NAMED_LIMIT_HANDSHAKES: u8 = 1 << 4;
+    /// The fair share counts of NAT ports.
+    pub const NAT_PORT: u8 = 1 << 5;
+    /// The fair share counts of the NAT ports in this node's own port blocks.
+    pub const NAT_PORT_IN_OWN_BLOCKS: u8 = 1 << 6;
 }
 
 /// The ID of a session, assigned by the node that saw the first packet. It never changes, and a cluster
@@ -134,8 +150,10 @@ pub struct ColdLines {
     pub application: AppId,
     /// [`SessionId::origin_node`] of the session.
     pub id_origin_node: u16,
-    /// Padding at the end of the first cache line.
-    pub padding: u16,
+    /// Flags defined in [`count_flag`].
+    pub counted_in: u8,
+    /// The shard's number for the named limit that counts the session, plus one, or 0 if there is none.
+    pub counted_limit_plus_1: u8,
     /// Packets per direction.
     pub packets_by_direction: [u64; 2],
     /// Bytes (IP length) per direction.

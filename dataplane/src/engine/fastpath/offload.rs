@@ -21,6 +21,8 @@ pub(in crate::engine) struct OffloadInputs<'a> {
     pub(in crate::engine) routes: &'a RouteSnapshot,
     pub(in crate::engine) policy: Option<&'a Policy>,
     pub(in crate::engine) policy_stamp: PolicyActivationStamp,
+    /// True if new handshakes are likely to be displaced, so that offloading them would be wasted work.
+    pub(in crate::engine) is_displacing_handshakes: bool,
     pub(in crate::engine) now: Now,
 }
 
@@ -75,8 +77,10 @@ impl OffloadInputs<'_> {
             (proto::TCP, State::HalfClosed) if !passes_fins_to_engine => {
                 expiry.local_and_shared_expiry_ms(hot.timeout_class)[0]
             }
-            (proto::TCP, State::SynReceived) if sessions.fastpath_shard().can_offload_handshake() => {
-                expiry.fastpath_handshake_timeout_ms(hot.timeout_class)?
+            (proto::TCP, State::SynReceived)
+                if sessions.fastpath_shard().can_offload_handshake() && !self.is_displacing_handshakes =>
+            {
+                expiry.fastpath_handshake_timeout_ms(hot.timeout_class)
             }
             _ => return None,
         };

@@ -92,7 +92,12 @@ impl Forwarder {
     }
 
     /// Returns the source and destination MAC addresses for a reply to a received frame.
-    fn reply_src_and_dst_macs(&self, state: &ShardState, data: &[u8], port: PortId) -> Option<(Mac, Mac)> {
+    pub(super) fn reply_src_and_dst_macs(
+        &self,
+        state: &ShardState,
+        data: &[u8],
+        port: PortId,
+    ) -> Option<(Mac, Mac)> {
         let own_mac = state.routes.port(port)?.mac;
         let sender_mac = data.get(6..12)?.try_into().ok()?;
         Some((own_mac, Mac(sender_mac)))
@@ -100,7 +105,7 @@ impl Forwarder {
 }
 
 /// Parses a frame as it was received, without reversing NAT.
-fn parse_without_undoing_nat(state: &ShardState, data: &[u8], port: PortId) -> Option<Packet> {
+pub(super) fn parse_without_undoing_nat(state: &ShardState, data: &[u8], port: PortId) -> Option<Packet> {
     let accepts_partial_checksums =
         state.routes.port(port).is_some_and(|port| port.accepts_partial_checksums);
     packet::parse(data, ParseOptions { accepts_partial_checksums }).ok()

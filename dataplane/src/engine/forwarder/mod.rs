@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `process` | The batch pipeline and the path for established sessions |
 //! | `setup` | A flow's first packet: route lookup, policy evaluation and session creation |
+//! | `syn_challenge` | Verifying the sources of SYNs during a flood |
 //! | `egress`, `send` | Egress selection, header rewriting and fragmentation |
 //! | `nat`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
 //! | `icmp_errors` | ICMP errors related to a session |
@@ -39,6 +40,7 @@ mod send;
 mod setup;
 mod setup_ack;
 mod sweep;
+mod syn_challenge;
 pub(super) mod tap;
 mod virtual_addresses;
 
@@ -50,7 +52,7 @@ use crate::engine::forwarder::reevaluate::RuleHits;
 use crate::engine::forwarder::setup_ack::SetupAckQueue;
 use crate::engine::forwarder::tap::Taps;
 use crate::engine::forwarder::virtual_addresses::VirtualAddressState;
-use crate::engine::{EngineConfig, EngineError, PacketOutbox};
+use crate::engine::{EngineConfig, EngineError, PacketOutbox, SynCookieSecret};
 use crate::fragment::FragmentCache;
 
 /// Decides the verdict for each packet, using the per-shard state in [`ShardState`](super::ShardState).
@@ -77,6 +79,7 @@ pub struct Forwarder {
     /// processed.
     pub(in crate::engine) taps: Option<Box<Taps>>,
     pub(in crate::engine) error_reply_rate_limit: RateLimit,
+    syn_cookie_secret: SynCookieSecret,
     pub(in crate::engine) fragment_cache: FragmentCache,
     pub(in crate::engine) streams_awaiting_template: StreamsAwaitingTemplate,
     pub(in crate::engine) outbox: PacketOutbox,
@@ -98,6 +101,7 @@ impl Forwarder {
             recent_drops: RecentDrops::default(),
             taps: None,
             error_reply_rate_limit: RateLimit::new(config.icmp_errors_per_s),
+            syn_cookie_secret: SynCookieSecret { key: config.hash_key, time_slot: 0 },
             fragment_cache,
             streams_awaiting_template: StreamsAwaitingTemplate::default(),
             outbox: PacketOutbox::default(),

@@ -9,6 +9,8 @@
 use super::setup::FirstPacketEgress;
 use crate::addr::{Mac, Tuple, proto};
 use crate::drops::DropReason;
+use crate::engine::forwarder::setup::fails_reverse_path_check;
+use crate::engine::limits::NewFlow;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::state::multicast::{CachedLeaves, MulticastLeaves, cold_flags_for_tuple};
 use crate::engine::{Forwarder, Frame, FrameCopyRequest, ShardState, Verdict, shard_for_flow_hash};
@@ -255,6 +257,9 @@ impl Forwarder {
         if let Some(drop_reason) = self.first_packet_drop_reason(state, ctx) {
             return Err(drop_reason);
         }
+        if fails_reverse_path_check(state, ctx) {
+            return Err(DropReason::ReversePath);
+        }
         let is_designated = self.is_multicast_session_creator(state, &ctx.tuple);
         if !is_designated && !self.poll_should_take_over_template(state, ctx.session_key_hash, now) {
             return Err(DropReason::MulticastOtherNode);
@@ -266,15 +271,13 @@ impl Forwarder {
         }
         let drop_reason = self.evaluate_policy_per_egress(state, frame, ctx, route, now);
         let Some((to_zone, decision)) = first_permitted else { return Err(drop_reason) };
-        if let Some(reason) =
-            state.sessions.admission_drop_reason(ctx.tuple.src, decision.may_use_session_reserve)
-        {
-            return Err(self.report_capacity_drop(state, ctx, reason));
-        }
+        let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
+        state.admit_session(&flow, None)?;
         let Some(slot) = self.create_session(state, ctx, to_zone, &decision, EgressId::UNRESOLVED, now)
         else {
-            return Err(self.report_capacity_drop(state, ctx, DropReason::TableFull));
+            return Err(state.report_limit_hit(state.table_hit(&flow)));
         };
+        state.assign_limit(slot, decision.limit);
         state.sessions.cold_mut(slot).flags |= cold_flags_for_tuple(&ctx.tuple);
         self.cache_multicast_egress_ports(state, slot, ports, decision.timeout_class);
         state.replication.log_new_session(

@@ -4,6 +4,7 @@
 use super::port_order;
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
+use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
@@ -90,6 +91,7 @@ impl Forwarder {
         &self,
         state: &mut ShardState,
         ctx: &PacketContext,
+        flow: &NewFlow,
         params: &NatFlowParams,
         now: Now,
     ) -> Result<Option<NatReservation>, DropReason> {
@@ -160,7 +162,8 @@ impl Forwarder {
         {
             return Ok(Some(reservation));
         }
-        let mut drop_reason = DropReason::NatNotReady;
+        let (mut drop_reason, mut share_hit): (DropReason, Option<LimitHit>) =
+            (DropReason::NatNotReady, None);
         for address in addresses {
             let Some(ports) = state
                 .nat
@@ -168,12 +171,65 @@ impl Forwarder {
             else {
                 continue;
             };
+            if let Some(hit) = state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, ports)
+            {
+                share_hit = Some(hit);
+                continue;
+            }
             drop_reason = DropReason::NatPortsExhausted;
             if let Some(reservation) = self.allocate_nat_port(state, ports, ctx, address) {
                 return Ok(Some(reservation));
             }
         }
-        Err(drop_reason)
+        Err(share_hit.map_or(drop_reason, |hit| state.report_limit_hit(hit)))
+    }
+
+    /// Returns the limit that a new flow towards `to_zone` and the interface `out_port` would reach now, if
+    /// any. A limit that refuses the flow takes precedence over one that challenges or only logs it. Changes
+    /// nothing.
+    pub fn predict_limit_hit(
+        &self,
+        state: &ShardState,
+        flow: &NewFlow,
+        to_zone: ZoneId,
+        out_port: PortId,
+        now: Now,
+    ) -> Option<LimitHit> {
+        let hits: [Option<LimitHit>; 2] = [
+            state.predict_session_limit_hit(flow, now),
+            self.predict_nat_port_hit(state, flow, to_zone, out_port, now),
+        ];
+        hits.into_iter().flatten().min_by_key(|hit| (hit.is_log_only, hit.kind == LimitKind::SynFlood))
+    }
+
+    /// Returns a hit if the flow needs a NAT port, and its source is over its share on every public address.
+    fn predict_nat_port_hit(
+        &self,
+        state: &ShardState,
+        flow: &NewFlow,
+        to_zone: ZoneId,
+        out_port: PortId,
+        now: Now,
+    ) -> Option<LimitHit> {
+        let source: Addr = flow.tuple.src;
+        let nat = state
+            .nat
+            .nat_rules()
+            .filter(|nat| source.is_v4() && nat.static_public_address(to_zone, source).is_none())?;
+        let rule_address: SourceNatAddress = nat.source_nat_address(flow.from_zone, to_zone, &flow.tuple);
+        let Ok(PostNatSourceAddress::Shared(addresses)) =
+            self.resolve_nat_source(state, nat, rule_address, source, out_port, now)
+        else {
+            return None;
+        };
+        let mut hit: Option<LimitHit> = None;
+        for address in addresses {
+            let is_exclusive: bool = self.is_active_for_address(address, now);
+            let ports: PortBlocks =
+                state.nat.available_nat_ports(state.cluster_view.as_deref(), is_exclusive)?;
+            hit = Some(state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, ports)?);
+        }
+        hit
     }
 
     /// Returns the tuple that NAT would give a packet without a session, which is how the receiver knows the
@@ -227,7 +283,7 @@ impl Forwarder {
             return Ok(PostNatSourceAddress::OneToOne(address));
         }
         let is_hairpin = ctx.has_dnat_tuple() && params.out_port == ctx.ingress_port;
-        Ok(match nat.source_nat_address(ctx.zone, params.to_zone, &ctx.tuple) {
+        match nat.source_nat_address(ctx.zone, params.to_zone, &ctx.tuple) {
             // A hairpin flow to a full-cone mapping must come from the client's public address, because both
             // hosts know each other by the public addresses that they learned from a third party.
             SourceNatAddress::Keep if is_hairpin && nat.is_full_cone(ctx.packet.tuple.dst) => {
@@ -235,21 +291,37 @@ impl Forwarder {
                     .nat
                     .full_cone_mapping(&ctx.tuple)
                     .map_or(ctx.packet.tuple.dst, |mapping| mapping.address);
-                PostNatSourceAddress::Shared([public_address].into_iter().collect())
+                Ok(PostNatSourceAddress::Shared([public_address].into_iter().collect()))
             }
+            rule_address => {
+                self.resolve_nat_source(state, nat, rule_address, ctx.tuple.src, params.out_port, now)
+            }
+        }
+    }
+
+    /// Returns the public addresses that `rule_address`, from a source NAT rule, gives to `host`.
+    fn resolve_nat_source(
+        &self,
+        state: &ShardState,
+        nat: &NatRules,
+        rule_address: SourceNatAddress,
+        host: Addr,
+        out_port: PortId,
+        now: Now,
+    ) -> Result<PostNatSourceAddress, DropReason> {
+        Ok(match rule_address {
             SourceNatAddress::Keep => PostNatSourceAddress::Unchanged,
             SourceNatAddress::Group => PostNatSourceAddress::Shared(
-                [self.snat_address_on_interface(state, nat, params.out_port, now)?].into_iter().collect(),
+                [self.snat_address_on_interface(state, nat, out_port, now)?].into_iter().collect(),
             ),
             SourceNatAddress::Interface => {
-                let address = interface_address(state, params.out_port).ok_or(DropReason::NatNoAddress)?;
+                let address = interface_address(state, out_port).ok_or(DropReason::NatNoAddress)?;
                 PostNatSourceAddress::Shared([address].into_iter().collect())
             }
             SourceNatAddress::Pool(pool) => {
                 let pool = nat.pool(pool).ok_or(DropReason::NatNoAddress)?;
                 // Start from a hash of the client, so that a client keeps the same pool address.
-                let first_index =
-                    port_order::host_hash(ctx.tuple.src) % u64::from(pool.address_count().max(1));
+                let first_index = port_order::host_hash(host) % u64::from(pool.address_count().max(1));
                 let indices =
                     (first_index as u32..).take(MAX_POOL_ADDRESSES_TRIED.min(pool.address_count() as usize));
                 PostNatSourceAddress::Shared(indices.map(|index| pool.address(index)).collect())

@@ -126,7 +126,7 @@ impl Forwarder {
         state.set_service_timeout_class(slot, decision.timeout_class);
         state.update_timeout_class(slot);
         state.restart_timer_if_expired(slot);
-        state.sessions.count_against_source_limit(slot);
+        state.assign_limit(slot, decision.limit);
         state.nat.register_full_cone(&mut state.sessions, slot);
         state.replication.log_first_local_packet(
             &state.sessions,
@@ -161,6 +161,7 @@ impl Forwarder {
             if decision.action == Action::Permit {
                 // Mark the session as evaluated. Its rule and timeout are updated on its next packet (F7).
                 state.mark_evaluated_without_packet(*slot);
+                state.assign_limit(*slot, decision.limit);
                 state.nat.register_full_cone(&mut state.sessions, *slot);
                 state.apply_replication_setting(*slot, &decision);
                 // Do not extend the timeout of a session that has already idled out.

@@ -4,6 +4,7 @@ use crate::drops::DropReason;
 use crate::engine::alg::PinholeMatch;
 use crate::engine::egress::{EgressError, resolve_egress};
 use crate::engine::forwarder::nat::NatFlowParams;
+use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
 use crate::engine::{EngineEvent, Forwarder, Frame, RefusedFlow, ShardState, Verdict};
@@ -52,6 +53,9 @@ impl Forwarder {
         replaced_slot: Option<SlotId>,
         now: Now,
     ) -> Verdict {
+        if self.accept_challenge_response(state, ctx, now) {
+            return Verdict::Consumed;
+        }
         let dnat_destination = state.new_flow_dnat_destination(ctx, now);
         if state.nat.may_be_unreplicated_nat_reply(&state.routes, ctx, dnat_destination.as_ref())
             && self.try_park(state, frame, ctx, DropReason::NatMismatch, now)
@@ -71,8 +75,8 @@ impl Forwarder {
     }
 
     /// Handles the packets without a session that never reach the policy: later fragments, packets for the
-    /// node's own, virtual or NAT addresses, and packets that cannot open a flow. Returns `None` for any
-    /// other.
+    /// node's own, virtual or NAT addresses, packets that cannot open a flow, and packets that fail the
+    /// reverse-path check. Returns `None` for any other.
     #[inline]
     fn pre_policy_verdict<F: Frame>(
         &mut self,
@@ -104,7 +108,7 @@ impl Forwarder {
         if state.routes.is_local_address(ctx.tuple.dst) {
             return Some(Verdict::Drop(DropReason::ForThisNode));
         }
-        None
+        fails_reverse_path_check(state, ctx).then_some(Verdict::Drop(DropReason::ReversePath))
     }
 
     /// Routes a new flow, checks it against the policy, the TTL, the MTU and the session limits, and reserves
@@ -147,6 +151,15 @@ impl Forwarder {
             replaced_session_slot.is_none(),
             now,
         )?;
+        let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
+        // The answer to a challenge is recognised only if its tuple has no session. An FTP data connection
+        // needs no challenge, because its control connection has proved the address.
+        if replaced_session_slot.is_none()
+            && pinhole_match.is_none()
+            && let Some(reason) = self.challenge_syn_if_flooded(state, frame.data(), ctx, &flow, now)
+        {
+            return Err(Verdict::Drop(reason));
+        }
         let (egress_id, egress) = match egress_result {
             Ok(resolved) => resolved,
             Err(error) => {
@@ -159,13 +172,7 @@ impl Forwarder {
         if self.exceeds_mtu(ctx, &egress) && ctx.packet.dont_fragment {
             return Err(self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now));
         }
-        // A replacement reuses the old session's capacity, so the limits do not apply.
-        if replaced_session_slot.is_none()
-            && let Some(reason) =
-                state.sessions.admission_drop_reason(ctx.tuple.src, decision.may_use_session_reserve)
-        {
-            return Err(Verdict::Drop(self.report_capacity_drop(state, ctx, reason)));
-        }
+        state.admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
         let alg_source = pinhole_match.as_ref().and_then(|pinhole_match| pinhole_match.active_ftp_source());
         let nat_params = NatFlowParams {
             to_zone,
@@ -173,10 +180,11 @@ impl Forwarder {
             alg_source,
             replaced_slot: replaced_session_slot,
         };
-        let nat_reservation = match self.allocate_nat_tuple(state, ctx, &nat_params, now) {
+        let nat_reservation = match self.allocate_nat_tuple(state, ctx, &flow, &nat_params, now) {
             Ok(reservation) => reservation,
             Err(reason) => {
                 if reason == DropReason::NatPortsExhausted {
+                    state.report_limit_hit(LimitHit::new(LimitKind::NatPortsExhausted, &flow, 0, 0));
                     // Tell the sender that no NAT port is available (RFC 5508, REQ-8).
                     self.send_icmp_error(
                         state,
@@ -230,11 +238,13 @@ impl Forwarder {
             nat_reservation
                 .into_iter()
                 .for_each(|reservation| state.nat.cancel_nat_reservation(&reservation));
-            return Verdict::Drop(self.report_capacity_drop(state, ctx, DropReason::TableFull));
+            let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
+            return Verdict::Drop(state.report_limit_hit(state.table_hit(&flow)));
         };
         if let Some(reservation) = nat_reservation {
             state.nat.assign_nat_tuple(&mut state.sessions, slot, &reservation);
         }
+        state.assign_limit(slot, decision.limit);
         if pinhole_match.is_some_and(|pinhole_match| !state.consume_pinhole(slot, &pinhole_match)) {
             return Verdict::Drop(DropReason::PolicyDefault);
         }
@@ -359,6 +369,8 @@ impl Forwarder {
         Err(Verdict::Drop(reason))
     }
 
+    /// Creates a session, or returns `None` if the table is full. The caller must assign its NAT tuple, if it
+    /// has one, and then its limit.
     pub(in crate::engine) fn create_session(
         &mut self,
         state: &mut ShardState,
@@ -407,21 +419,7 @@ impl Forwarder {
         );
         state.set_service_timeout_class(slot, decision.timeout_class);
         state.update_timeout_class(slot);
-        state.sessions.count_against_source_limit(slot);
         Some(slot)
-    }
-
-    /// Records that a session could not be created because of a capacity limit (J14), and returns `reason`.
-    #[cold]
-    pub(in crate::engine) fn report_capacity_drop(
-        &mut self,
-        state: &mut ShardState,
-        ctx: &PacketContext,
-        reason: DropReason,
-    ) -> DropReason {
-        state.counters.creation_failures += u64::from(reason != DropReason::SourceLimit);
-        state.push_event(EngineEvent::CapacityExceeded { tuple: ctx.tuple, reason });
-        reason
     }
 
     /// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN
@@ -452,4 +450,11 @@ impl Forwarder {
             cold.tracking_by_direction[1].tcp_tracking_flags,
         )
     }
+}
+
+/// Returns true if the packet's zone sets `reverse_path`, and the route to its source leads elsewhere.
+#[inline]
+pub(super) fn fails_reverse_path_check(state: &ShardState, ctx: &PacketContext) -> bool {
+    state.policy.as_ref().is_some_and(|policy| policy.checks_reverse_path(ctx.zone))
+        && !state.routes.is_reverse_path_in_zone(ctx.tuple.src, ctx.tuple.dst, ctx.zone)
 }

@@ -82,12 +82,12 @@ pub struct TableSummary {
     pub owned_by_this_node: u64,
     /// Sessions created by this shard since startup, excluding replicas.
     pub sessions_created: u64,
-    /// New sessions refused because the table was full (J14) or only reserved slots were free.
+    /// New sessions refused because the table was full (J14), because only reserved slots were free, or by
+    /// fair share of the table.
     pub creations_refused_table_full: u64,
-    /// True if only the slots reserved for critical sessions are free.
+    /// True if only the slots reserved for critical sessions are free, and would be even if all unfinished
+    /// handshakes were displaced.
     pub is_unreserved_capacity_full: bool,
-    /// True if the table of another live node has only reserved slots free.
-    pub is_peer_table_full: bool,
 }
 
 /// Session counts from a table scan (J11). Every session that matches the filter is counted in exactly one of
@@ -163,12 +163,6 @@ impl SessionCounts {
 }
 
 impl ShardState {
-    /// Returns the number of sessions that count against the per-source limit of `source`, or 0 if the policy
-    /// sets no such limit.
-    pub fn source_session_count(&self, source: Addr) -> u32 {
-        self.sessions.source_session_count(source)
-    }
-
     /// Returns the statistics of this shard's session table.
     pub fn table_summary(&self) -> TableSummary {
         TableSummary {
@@ -177,8 +171,8 @@ impl ShardState {
             owned_by_this_node: u64::from(self.sessions.owned_session_count(self.cluster_view.as_deref())),
             sessions_created: self.counters.sessions_created,
             creations_refused_table_full: self.counters.creation_failures,
-            is_unreserved_capacity_full: self.sessions.is_full(),
-            is_peer_table_full: self.sessions.is_peer_table_full(),
+            is_unreserved_capacity_full: self.sessions.len() - self.limits.handshakes().len()
+                >= self.sessions.unreserved_slots(),
         }
     }
 

@@ -16,14 +16,17 @@
 //! | This module | Reserving, assigning and looking up NAT tuples |
 //! | `quarantine` | Delaying the reuse of NAT tuples |
 //! | `rules` | Checking live sessions against a policy's NAT rules |
+//! | `share` | Each host's fair share of the ports |
 
 mod quarantine;
 mod rules;
+mod share;
 
 pub(in crate::engine) use quarantine::is_closed_or_reset;
 
 use crate::addr::{Addr, SessionKey, Tuple};
 use crate::engine::EngineConfig;
+use crate::engine::limits::SharedLimitState;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::sessions::Sessions;
 use crate::full_cone::TransportEndpoint;
@@ -50,6 +53,8 @@ pub(in crate::engine) struct NatState {
     incarnation: u32,
     rules: Option<Arc<NatRules>>,
     reply_index: Arc<ReplyIndex>,
+    /// Holds the counts of the ports that each host uses.
+    limit_state: Arc<SharedLimitState>,
     quarantine: NatTupleQuarantine,
     /// Source NAT ports that this node may allocate.
     allocatable_ports: PortBlocks,
@@ -76,13 +81,14 @@ fn nat_conflict_tie_breaker(id: SessionId) -> u64 {
 }
 
 impl NatState {
-    pub(in crate::engine) fn new(config: &EngineConfig) -> NatState {
+    pub(in crate::engine) fn new(config: &EngineConfig, limit_state: Arc<SharedLimitState>) -> NatState {
         let reply_index = Arc::new(ReplyIndex::new(config.shard_count, config.session_capacity));
         NatState {
             shard: config.shard_index,
             incarnation: config.incarnation,
             rules: None,
             reply_index,
+            limit_state,
             quarantine: NatTupleQuarantine::default(),
             allocatable_ports: PortBlocks::ALL,
             was_in_sync: false,
@@ -103,6 +109,10 @@ impl NatState {
     /// Sets the reply index shared with the node's other workers.
     pub(in crate::engine) fn set_shared_reply_index(&mut self, reply_index: Arc<ReplyIndex>) {
         self.reply_index = reply_index;
+    }
+
+    pub(in crate::engine) fn set_shared_limit_state(&mut self, limit_state: Arc<SharedLimitState>) {
+        self.limit_state = limit_state;
     }
 
     pub(in crate::engine) fn set_allocatable_ports(&mut self, ports: PortBlocks, now: Now) {
@@ -252,6 +262,7 @@ impl NatState {
         let order = nat_conflict_tie_breaker(sessions.cold_lines(slot).id());
         self.reply_index.bind_to_session(*index_entry, *hash, self.session_location(slot), nat_tuple, order);
         sessions.cold_mut(slot).flags |= cold_flag::HAS_NAT;
+        self.count_port(sessions, slot, nat_tuple);
         self.register_full_cone(sessions, slot);
     }
 
@@ -268,6 +279,7 @@ impl NatState {
         );
         self.reply_index.insert_replica(hash, self.session_location(slot), nat_tuple, order);
         sessions.cold_mut(slot).flags |= cold_flag::HAS_NAT;
+        self.count_port(sessions, slot, nat_tuple);
         self.register_full_cone(sessions, slot);
     }
 

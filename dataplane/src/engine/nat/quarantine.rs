@@ -80,6 +80,7 @@ impl NatState {
         now: Now,
     ) {
         if let Some(nat_tuple) = self.nat_tuple(sessions, slot) {
+            self.uncount_port(sessions, slot, &nat_tuple);
             self.release_full_cone(sessions, slot);
             self.quarantine_nat_tuple(sessions, cluster_view, slot, &nat_tuple, now);
         }

@@ -1,13 +1,13 @@
 //! Counters of sessions that expired early.
 
-/// Counts of sessions ended before their normal timeout, by aggressive ageing or by the half-open limit.
+/// Counts of sessions ended before their normal timeout, by aggressive ageing or by displacement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct EarlyExpiryCounters {
     /// Sessions ended by `aging.early_ageout`.
     pub early_ageout: u64,
     /// Sessions ended by aggressive ageing at a cutoff of their own (`aging.early`).
     pub early_cutoff: u64,
-    /// Half-open sessions ended because they exceeded `limits.half_open_percent`.
+    /// Unfinished TCP handshakes that were displaced to free their slots.
     pub half_open: u64,
 }
 

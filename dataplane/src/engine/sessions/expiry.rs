@@ -1,14 +1,12 @@
 //! Effective idle timeouts, derived from the policy, cluster-wide table occupancy and replication.
 //!
 //! There is no expiry queue. Lookups and the sweep compare a session's idle time with the effective timeout
-//! of its class. That timeout shrinks during aggressive ageing (J21) or while there are too many half-open
-//! connections.
+//! of its class. That timeout shrinks during aggressive ageing (J21).
 //!
 //! The timeout grows back no faster than time passes. An expired session therefore stays expired even if the
 //! sweep has not removed it yet, while all other sessions get the longer timeout.
 
 use super::counters::EarlyExpiryCounters;
-use super::half_open::{HALF_OPEN_CUTOFF_MIN_MS, HalfOpenLimiter};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::TimeoutClassId;
 use crate::time::Now;
@@ -29,6 +27,9 @@ const REFRESH_DELAY_ALLOWANCE_MS: u32 = 1_500;
 /// When effective timeouts have been growing back for this long, they jump to their target, because the sweep
 /// has removed all expired sessions by then. A timeout of `never` would otherwise never be reached.
 const TIMEOUT_RAMP_UP_DEADLINE_MS: u64 = 600_000;
+
+/// The longest time for which the XDP fast path waits for a TCP handshake to complete.
+const FASTPATH_HANDSHAKE_TIMEOUT_MAX_MS: u32 = 256;
 
 /// Returns the refresh interval: how far a session's last-seen time may advance beyond the value last sent to
 /// peers before it is sent again.
@@ -105,7 +106,6 @@ pub(in crate::engine) struct ExpiryTimes {
     has_any_timeout_shrunk: bool,
     /// Failure detection time of the cluster, or `None` if replication is disabled.
     failure_detection_ms: Option<u32>,
-    pub(super) half_open_limiter: HalfOpenLimiter,
 }
 
 impl ExpiryTimes {
@@ -120,12 +120,10 @@ impl ExpiryTimes {
         );
     }
 
-    /// Enables or disables aggressive ageing, and sets the maximum number of half-open connections (0 for no
-    /// limit).
-    pub(super) fn set_aggressive_and_half_open(&mut self, is_aggressive: bool, half_open_max: u32) {
+    /// Enables or disables aggressive ageing.
+    pub(super) fn set_aggressive(&mut self, is_aggressive: bool) {
         let after_aggressive_ageing = self.is_aggressive && !is_aggressive;
         self.is_aggressive = is_aggressive;
-        self.half_open_limiter.set_max_sessions(half_open_max);
         self.recompute_effective_timeouts();
         if let Some(ramp_up) = &mut self.ramp_up {
             ramp_up.after_aggressive_ageing |= after_aggressive_ageing;
@@ -228,15 +226,9 @@ impl ExpiryTimes {
         if self.is_suspended { [u32::MAX; 2] } else { [effective_ms, effective_ms.saturating_add(stale_ms)] }
     }
 
-    /// Returns the target timeout of a class, given the ageing mode and the half-open cutoff.
+    /// Returns the target timeout of a class in the current ageing mode.
     fn target_timeout_ms(&self, timeouts: &TimeoutClassDurations) -> u32 {
-        let mode_timeout_ms =
-            if self.is_aggressive { timeouts.aggressive_timeout_ms } else { timeouts.timeout_ms };
-        if timeouts.is_half_open {
-            mode_timeout_ms.min(self.half_open_limiter.idle_cutoff_ms())
-        } else {
-            mode_timeout_ms
-        }
+        if self.is_aggressive { timeouts.aggressive_timeout_ms } else { timeouts.timeout_ms }
     }
 
     /// Returns the configured timeouts of a policy class or of a retained timeout class.
@@ -287,11 +279,9 @@ impl ExpiryTimes {
     }
 
     /// Returns how long the XDP fast path may wait for a TCP handshake to complete. The value is short enough
-    /// that neither a flood nor aggressive ageing can undercut it. Returns `None` while the half-open cutoff
-    /// is active.
-    pub(in crate::engine) fn fastpath_handshake_timeout_ms(&self, class: TimeoutClassId) -> Option<u32> {
-        (!self.half_open_limiter.has_idle_cutoff())
-            .then(|| self.local_and_shared_expiry_ms(class)[0].min(HALF_OPEN_CUTOFF_MIN_MS))
+    /// that aggressive ageing cannot undercut it.
+    pub(in crate::engine) fn fastpath_handshake_timeout_ms(&self, class: TimeoutClassId) -> u32 {
+        self.local_and_shared_expiry_ms(class)[0].min(FASTPATH_HANDSHAKE_TIMEOUT_MAX_MS)
     }
 
     /// Returns the `[local, shared]` expiry times of all policy classes.
@@ -359,12 +349,5 @@ impl ExpiryTimes {
     fn retained_class_timeouts(&self, class: TimeoutClassId) -> Option<TimeoutClassDurations> {
         self.retained_timeout_class(class)
             .map(|class| TimeoutClassDurations::new(&class, self.early_ageout_s))
-    }
-
-    /// Updates the half-open cutoff. Call this after each complete pass of the sweep.
-    pub(in crate::engine) fn finish_sweep_pass(&mut self) {
-        if self.half_open_limiter.finish_sweep_pass() {
-            self.recompute_effective_timeouts();
-        }
     }
 }

@@ -1,38 +1,32 @@
-//! A shard's session table, with ownership counts, idle timeouts and admission control. This is the base
+//! A shard's session table, with ownership counts, idle timeouts and its reserve. This is the base
 //! layer: the other components take [`Sessions`] as a parameter.
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | `fastpath` | Merging XDP fast path counters, and removing sessions from the fast path |
 //! | `expiry` | The effective idle timeout of each class |
-//! | `half_open` | The limit on half-open connections |
-//! | `origins`, `sources` | Session counts per originating node and per source address |
+//! | `origins` | Session counts per originating node |
 //! | `counters` | Counts of sessions that expired early |
 
 mod counters;
 mod expiry;
 mod fastpath;
-mod half_open;
 mod origins;
-mod sources;
 
 pub use counters::EarlyExpiryCounters;
 pub use expiry::{replica_grace_period_ms, replica_refresh_interval_ms};
-pub use sources::SourceSessionCounts;
 
-use crate::addr::{Addr, SessionKey, Tuple};
-use crate::drops::DropReason;
+use crate::addr::{SessionKey, Tuple};
 use crate::engine::hot_flag;
 use crate::fastpath::FastPathShard;
 use crate::route::{EgressId, PortId, RouteSnapshot};
 use crate::session::owner::ClusterLivenessView;
-use crate::session::record::{ColdLines, SessionId, cold_flag};
+use crate::session::record::{ColdLines, SessionId};
 use crate::table::{HotLine, InsertError, SessionTable, SlotId, flag};
 use crate::time::Now;
 use expiry::ExpiryTimes;
 use origins::OriginSessionCounts;
 use std::ops::{Deref, Range};
-use std::sync::Arc;
 use tidegate_rules::{Policy, SessionLimitSettings};
 
 /// A session with a packet within this time (two passes of the sweep) counts as using its next hop.
@@ -45,28 +39,31 @@ pub struct TablePressure {
     pub aggressive_ageing: bool,
     /// The node is in a cluster, so its table must leave space for other nodes' sessions.
     pub is_clustered: bool,
-    /// Another live node has only its reserved slots (`limits.reserve_percent`) left. Sessions created here
-    /// would consume those slots when replicated.
-    pub is_peer_table_full: bool,
+    /// The number of unreserved slots that the fullest peer has left, if that peer is at least half full.
+    /// Sessions created here use those slots when they are replicated. Peers that are drained, not in sync or
+    /// already full are ignored, because refusing sessions would not help them.
+    pub fullest_peer_free_slots: Option<u32>,
+    /// The cluster has not reached the format in which a policy can switch fair share off, so it stays off.
+    pub is_cluster_too_old_for_fair_share: bool,
 }
 
-/// The session table together with its timeouts, XDP fast path state and admission limits. Dereferences to
+/// The session table together with its timeouts, XDP fast path state and reserve. Dereferences to
 /// [`SessionTable`] for reading.
 ///
-/// To create a session, call [`Sessions::admission_drop_reason`], [`Sessions::insert`] and
-/// [`Sessions::init_slot`], in that order. Check the result of a lookup with [`Sessions::is_expired`]. Modify
-/// a session through [`Sessions::hot_mut`] or [`Sessions::cold_mut`], which remove it from the fast path, and
-/// delete it with [`Sessions::free`].
+/// To create a session, call [`Sessions::insert`] and then [`Sessions::init_slot`]. Check the result of a
+/// lookup with [`Sessions::is_expired`]. Modify a session through [`Sessions::hot_mut`] or
+/// [`Sessions::cold_mut`], which remove it from the fast path, and delete it with [`Sessions::free`].
 pub(in crate::engine) struct Sessions {
     table: SessionTable,
     expiry_times: ExpiryTimes,
     fastpath_shard: FastPathShard,
     session_counts_by_creator: OriginSessionCounts,
-    source_counts: Arc<SourceSessionCounts>,
     limits: SessionLimitSettings,
     table_pressure: TablePressure,
     /// Session count at or above which only `critical` rules may create sessions.
-    critical_only_session_threshold: u32,
+    unreserved_slots: u32,
+    /// Maximum number of unfinished TCP handshakes (`limits.half_open_percent`).
+    handshakes_max: u32,
 }
 
 impl Deref for Sessions {
@@ -79,14 +76,14 @@ impl Deref for Sessions {
 }
 
 impl Sessions {
-    pub(in crate::engine) fn new(table: SessionTable, source_counts: Arc<SourceSessionCounts>) -> Sessions {
+    pub(in crate::engine) fn new(table: SessionTable) -> Sessions {
         Sessions {
-            critical_only_session_threshold: table.capacity(),
+            unreserved_slots: table.capacity(),
+            handshakes_max: u32::MAX,
             table,
             expiry_times: ExpiryTimes::default(),
             fastpath_shard: FastPathShard::default(),
             session_counts_by_creator: OriginSessionCounts::default(),
-            source_counts,
             limits: SessionLimitSettings::default(),
             table_pressure: TablePressure::default(),
         }
@@ -112,16 +109,9 @@ impl Sessions {
         &mut self.fastpath_shard
     }
 
-    pub(in crate::engine) fn set_source_counts(&mut self, source_counts: Arc<SourceSessionCounts>) {
-        self.source_counts = source_counts;
-    }
-
     pub(in crate::engine) fn set_policy(&mut self, policy: &Policy) {
         self.expiry_times.set_policy(policy);
         self.limits = *policy.limits();
-        if self.limits.sessions_per_source > 0 {
-            self.source_counts.allocate();
-        }
         self.set_pressure(self.table_pressure);
     }
 
@@ -133,45 +123,34 @@ impl Sessions {
         self.table_pressure = pressure;
         let capacity = self.table.capacity();
         let percent_of_capacity = |percent: u32| (u64::from(capacity) * u64::from(percent) / 100) as u32;
-        self.critical_only_session_threshold =
+        self.unreserved_slots =
             capacity - percent_of_capacity(self.limits.effective_reserve_percent(pressure.is_clustered));
-        self.expiry_times.set_aggressive_and_half_open(
-            pressure.aggressive_ageing,
-            percent_of_capacity(self.limits.half_open_percent),
-        );
+        self.handshakes_max = match self.limits.half_open_percent {
+            0 => u32::MAX,
+            percent => percent_of_capacity(percent).max(1),
+        };
+        self.expiry_times.set_aggressive(pressure.aggressive_ageing);
+    }
+
+    #[inline]
+    pub(in crate::engine) fn unreserved_slots(&self) -> u32 {
+        self.unreserved_slots
+    }
+
+    #[inline]
+    pub(in crate::engine) fn handshakes_max(&self) -> u32 {
+        self.handshakes_max
+    }
+
+    #[inline]
+    pub(in crate::engine) fn is_fair_share_enabled(&self) -> bool {
+        !self.limits.is_fair_share_disabled && !self.table_pressure.is_cluster_too_old_for_fair_share
     }
 
     /// Returns true if only the slots reserved for `critical` rules are left, or none at all.
-    pub(in crate::engine) fn is_full(&self) -> bool {
-        self.table.len() >= self.critical_only_session_threshold
-    }
-
-    /// Returns true if another live node has only its reserved slots left.
-    pub(in crate::engine) fn is_peer_table_full(&self) -> bool {
-        self.table_pressure.is_peer_table_full
-    }
-
-    /// Returns the drop reason if a new session is forbidden because only reserved slots are left on this
-    /// node or a peer, or because of the per-source limit. A `critical` session may use reserved slots. A
-    /// completely full table is not reported here.
     #[inline]
-    pub(in crate::engine) fn admission_drop_reason(
-        &self,
-        source: Addr,
-        critical: bool,
-    ) -> Option<DropReason> {
-        let (used, capacity) = (self.table.len(), self.table.capacity());
-        if !critical && used < capacity && (self.is_full() || self.is_peer_table_full()) {
-            return Some(DropReason::TableReserved);
-        }
-        let max = self.limits.sessions_per_source;
-        let is_full = max > 0 && self.source_counts.count(source) >= max;
-        is_full.then_some(DropReason::SourceLimit)
-    }
-
-    /// Returns the source's session count for `limits.sessions_per_source`, or 0 if there is no limit.
-    pub(in crate::engine) fn source_session_count(&self, source: Addr) -> u32 {
-        if self.limits.sessions_per_source > 0 { self.source_counts.count(source) } else { 0 }
+    pub(in crate::engine) fn is_full(&self) -> bool {
+        self.table.len() >= self.unreserved_slots
     }
 
     /// Like [`SessionTable::hot_mut`], but first removes the session from the XDP fast path. For per-packet
@@ -218,26 +197,6 @@ impl Sessions {
         hot
     }
 
-    /// Counts the session against its source's limit, if the policy has one. Idempotent.
-    pub(in crate::engine) fn count_against_source_limit(&mut self, slot: SlotId) {
-        if self.limits.sessions_per_source == 0
-            || self.table.cold_lines(slot).flags & cold_flag::COUNTS_TOWARDS_SOURCE_LIMIT != 0
-        {
-            return;
-        }
-        self.source_counts.add(self.original_tuple(slot).src);
-        self.table.cold_mut(slot).flags |= cold_flag::COUNTS_TOWARDS_SOURCE_LIMIT;
-    }
-
-    /// Adds the half-open connections in `slots` to the histogram, if the policy limits them. Called by the
-    /// sweep.
-    pub(in crate::engine) fn update_half_open_histogram(&mut self, slots: Range<u32>, now_ms32: u32) {
-        let half_open = &mut self.expiry_times.half_open_limiter;
-        if half_open.has_limit() {
-            occupied_hot_lines(&self.table, slots).for_each(|hot| half_open.record_session(hot, now_ms32));
-        }
-    }
-
     /// Marks the next hops of recently active sessions in `slots` as in use, so that their neighbour entries
     /// are confirmed. Called by the sweep.
     pub(in crate::engine) fn mark_next_hops_used(
@@ -257,14 +216,11 @@ impl Sessions {
             });
     }
 
-    /// Removes the session from the table, the fast path and the origin and source counts.
+    /// Removes the session from the table, the fast path and the origin counts.
     pub(in crate::engine) fn free(&mut self, slot: SlotId) {
         self.unoffload(slot);
         let cold = self.table.cold_lines(slot);
         self.session_counts_by_creator.remove(cold.id());
-        if cold.flags & cold_flag::COUNTS_TOWARDS_SOURCE_LIMIT != 0 {
-            self.source_counts.remove(self.original_tuple(slot).src);
-        }
         self.table.remove(slot);
     }
 

@@ -64,6 +64,10 @@ pub struct EngineCounters {
     pub nat_port_searches: u64,
     /// Candidate ports tried in the searches that `nat_port_searches` counts.
     pub nat_ports_tried: u64,
+    /// New flows that exceeded a limit with `log_only = true`, and were therefore not refused.
+    pub log_only_limit_hits: u64,
+    /// SYN challenges that a client answered with the correct cookie.
+    pub syn_challenges_answered: u64,
     /// FTP ALG counters (J12).
     pub alg: AlgCounters,
     pub drops: DropCounters,
@@ -99,6 +103,8 @@ impl EngineCounters {
             queued_packets,
             nat_port_searches,
             nat_ports_tried,
+            log_only_limit_hits,
+            syn_challenges_answered,
             alg,
             drops,
         } = other;
@@ -129,6 +135,8 @@ impl EngineCounters {
         self.queued_packets.add(queued_packets);
         self.nat_port_searches += nat_port_searches;
         self.nat_ports_tried += nat_ports_tried;
+        self.log_only_limit_hits += log_only_limit_hits;
+        self.syn_challenges_answered += syn_challenges_answered;
         self.alg.add(alg);
         self.drops.add(drops);
     }

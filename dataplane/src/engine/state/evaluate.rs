@@ -128,13 +128,12 @@ impl ShardState {
     }
 
     /// Records that the session was re-evaluated against the policy without a packet. Sets `REEVALUATE`, so
-    /// that the next packet is still evaluated. Also counts the session against its source's limit.
+    /// that the next packet is still evaluated.
     pub(in crate::engine) fn mark_evaluated_without_packet(&mut self, slot: SlotId) {
         let stamp = self.policy_stamp;
         let hot = self.sessions.hot_mut(slot);
         hot.policy_stamp = stamp;
         hot.flags |= hot_flag::NEEDS_REEVALUATION;
-        self.sessions.count_against_source_limit(slot);
     }
 
     pub(in crate::engine) fn timeout_class(&self, slot: SlotId) -> Option<TimeoutClass> {

@@ -72,6 +72,7 @@ impl ShardState {
                 routes: &self.routes,
                 policy: self.policy.as_deref(),
                 policy_stamp: self.policy_stamp,
+                is_displacing_handshakes: self.is_displacing_handshakes(),
                 now: self.clock,
             };
             inputs.offload_or_unoffload(&mut self.sessions, slot, gap_ms);
@@ -122,6 +123,7 @@ impl ShardState {
         }
         let class = self.tcp_timeout_class_for_state(slot, base);
         self.sessions.set_state_keep_offloaded(slot, state, class);
+        self.update_limit_counts(slot);
         if state < State::Closed {
             let idle_timeout_ms: u32 = self.sessions.expiry_times().local_and_shared_expiry_ms(class)[0];
             self.sessions.fastpath_mut().mark_handshake_complete(slot, idle_timeout_ms);

@@ -1,6 +1,6 @@
 //! Per-shard state: the components of a shard, and the operations that span several of them.
 //!
-//! The components (`sessions`, `nat`, `alg`, `replication`, `ageing` and `fastpath`) never import this
+//! The components (`sessions`, `limits`, `nat`, `alg`, `replication`, `ageing` and `fastpath`) never import this
 //! module. [`ShardState`] owns them and passes each what it needs.
 //!
 //! The [`Forwarder`](super::Forwarder) updates this state for packets, and replication ([`replica`]) updates
@@ -11,6 +11,7 @@
 //! |---|---|
 //! | This module | Activating policies and routes, and ending or removing a session |
 //! | `evaluate`, `multicast` | Policy evaluation for live sessions and multicast egress interfaces |
+//! | `admission`, `displacement` | Session limits for new flows, and ending old handshakes to free slots |
 //! | `track` | Per-packet updates of session state and timeout |
 //! | `nat` | Sessions whose NAT mapping is no longer valid |
 //! | `alg` | Admitting, replicating and ending FTP data connections |
@@ -20,8 +21,10 @@
 //! | `counters` | Statistics |
 //! | `events`, `session_events` | Control plane events: unresolved neighbours, watched or logged sessions |
 
+mod admission;
 mod alg;
 pub(super) mod counters;
+mod displacement;
 pub(super) mod dummy_sessions;
 pub(super) mod evaluate;
 pub(super) mod events;
@@ -37,15 +40,17 @@ use crate::drops::DropReason;
 use crate::engine::ageing::{SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
 use crate::engine::fastpath::FastPathPoller;
+use crate::engine::limits::{LimitKind, Limits};
 use crate::engine::nat::NatState;
 use crate::engine::replication::Replication;
-use crate::engine::sessions::{Sessions, SourceSessionCounts, TablePressure};
+use crate::engine::sessions::{Sessions, TablePressure};
 use crate::engine::{EngineConfig, hot_flag};
 use crate::route::RouteSnapshot;
 use crate::session::EndReason;
 use crate::session::owner::ClusterLivenessView;
 use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError};
 use crate::time::Now;
+use admission::HitEventThrottle;
 use counters::EngineCounters;
 use events::EventQueue;
 use std::sync::Arc;
@@ -83,7 +88,7 @@ pub(in crate::engine) struct ReplicationProgress {
 ///
 /// [`Engine::new`](crate::engine::Engine::new) creates this state. To use it:
 ///
-/// - Before the first policy and the first packet, attach node-wide state with `set_shared_source_session_counts`,
+/// - Before the first policy and the first packet, attach node-wide state with `set_shared_limit_state`,
 ///   `set_shared_alg_state` and `attach_fastpath`.
 /// - Load a policy with `Engine::set_policy`, and supply changes with `set_routes`, `set_address_lists` and
 ///   `set_cluster_view`.
@@ -95,6 +100,11 @@ pub(in crate::engine) struct ReplicationProgress {
 pub struct ShardState {
     pub(in crate::engine) config: EngineConfig,
     pub(in crate::engine) sessions: Sessions,
+    pub(in crate::engine) limits: Limits,
+    /// Indexed by [`LimitKind`], and then by whether the limit is log-only.
+    hit_event_throttles: [[HitEventThrottle; 2]; LimitKind::COUNT],
+    /// Time at which a handshake was last displaced to free its slot.
+    last_displacement_at: Option<Now>,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
     /// Current contents of the address lists. They persist across policy changes.
     address_lists: Arc<AddressListSnapshot>,
@@ -136,8 +146,13 @@ impl ShardState {
         routes: Arc<RouteSnapshot>,
     ) -> Result<ShardState, TableError> {
         let table = SessionTable::try_new(config.session_capacity, config.hash_key)?;
+        let limits: Limits = Limits::new(&config)?;
         Ok(ShardState {
-            sessions: Sessions::new(table, Arc::new(SourceSessionCounts::new(config.hash_key))),
+            sessions: Sessions::new(table),
+            nat: NatState::new(&config, limits.shared().clone()),
+            limits,
+            hit_event_throttles: Default::default(),
+            last_displacement_at: None,
             config,
             policy: None,
             address_lists: Arc::default(),
@@ -147,7 +162,6 @@ impl ShardState {
             is_policy_stale: false,
             replication: Replication::new(&config),
             alg: AlgState::new(&config),
-            nat: NatState::new(&config),
             cluster_view: None,
             routes,
             counters: EngineCounters::default(),
@@ -172,6 +186,7 @@ impl ShardState {
     pub(in crate::engine) fn set_policy(&mut self, policy: Arc<Policy>) -> Option<Arc<Policy>> {
         self.is_policy_unconfirmed = false;
         self.sessions.set_policy(&policy);
+        self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);
         self.advance_policy_stamp();
         let previous = self.policy.replace(Arc::new(policy.with_address_lists(&self.address_lists)));
@@ -257,6 +272,7 @@ impl ShardState {
     /// Prefaults the session table (J14), so that no packet incurs a page fault. Does nothing before Linux
     /// 5.14. Fails if the system does not have enough memory.
     pub fn prefault_session_table(&self) -> Result<(), TableError> {
+        self.limits.handshakes().make_resident()?;
         self.sessions.make_resident()
     }
 
@@ -334,11 +350,12 @@ impl ShardState {
         self.remove_local(slot);
     }
 
-    /// Removes the session locally and releases its NAT, ALG and replication state. Unlike `end_session`,
+    /// Removes the session locally and releases its counts and its NAT, ALG and replication state. Unlike `end_session`,
     /// this does not count the removal or report it to peers.
     fn remove_local(&mut self, slot: SlotId) {
         self.counters.never_expiring_sessions -=
             u64::from(self.sessions.hot(slot).flags & hot_flag::NEVER_EXPIRES != 0);
+        self.uncount_session(slot);
         self.alg.release_alg_state(&mut self.sessions, &self.nat, &self.routes, &mut self.counters.alg, slot);
         self.nat.release_nat_mapping(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
         self.replication.clear_replication_meta(&self.sessions, slot);
@@ -354,11 +371,5 @@ impl ShardState {
     /// Returns the session table pressure that this shard currently applies.
     pub fn table_pressure(&self) -> TablePressure {
         self.sessions.pressure()
-    }
-
-    /// Shares the per-source session counts with the node's other shards. Call this before loading the first
-    /// policy.
-    pub fn set_shared_source_session_counts(&mut self, sources: Arc<SourceSessionCounts>) {
-        self.sessions.set_source_counts(sources);
     }
 }

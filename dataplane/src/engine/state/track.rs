@@ -145,6 +145,7 @@ impl ShardState {
         let mut state_changed = false;
         if flags != before {
             self.sessions.hot_mut(slot).connection_state = tcp::derive_state(flags[0], flags[1]) as u8;
+            self.update_limit_counts(slot);
             state_changed = base != tcp::derive_state_ignoring_rst(before[0], before[1]);
             self.nat.schedule_nat_release(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
         }

@@ -16,7 +16,7 @@ pub use announcement::{
 };
 pub use fragments::{FragmentWriter, ipv4_fragments};
 pub use icmp_error::{IcmpErrorKind, icmp_error};
-pub use reset::{TcpReset, tcp_reset};
+pub use reset::{SynChallenge, TcpReset, tcp_reset};
 
 use super::{checksum, ethernet, ipv4, ipv6};
 use crate::addr::{Addr, Mac};

@@ -1,4 +1,4 @@
-//! Builds TCP resets (RFC 9293 sections 3.5.2 and 3.10.7.1).
+//! Builds TCP resets (RFC 9293 sections 3.5.2 and 3.10.7.1), and the challenges that provoke a reset.
 
 use super::FrameHeaders;
 use crate::addr::{Mac, Tuple, proto};
@@ -38,8 +38,47 @@ impl TcpReset {
 
     /// Writes the reset as an Ethernet frame and returns its length, or `None` if `out` is too short.
     pub fn write(&self, out: &mut [u8], src_mac: Mac, dst_mac: Mac) -> Option<usize> {
-        let Tuple { src, dst, src_port, dst_port, .. } = self.tuple;
         let flags = if self.ack.is_some() { tcp_flags::RST | tcp_flags::ACK } else { tcp_flags::RST };
+        EmptySegment { tuple: self.tuple, seq: self.seq.unwrap_or(0), ack: self.ack.unwrap_or(0), flags }
+            .write(out, src_mac, dst_mac)
+    }
+}
+
+/// Writes the [reset](TcpReset::in_response_to) that responds to segment `packet`, if there is one.
+pub fn tcp_reset(out: &mut [u8], packet: &Packet, src_mac: Mac, dst_mac: Mac) -> Option<usize> {
+    TcpReset::in_response_to(packet)?.write(out, src_mac, dst_mac)
+}
+
+/// A bare ACK that answers a SYN with an unacceptable acknowledgement number. The client must respond with a
+/// RST whose sequence number is `cookie`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SynChallenge {
+    /// The source and destination of the challenge.
+    pub tuple: Tuple,
+    pub cookie: u32,
+}
+
+impl SynChallenge {
+    /// Writes the challenge as an Ethernet frame and returns its length, or `None` if `out` is too short.
+    pub fn write(&self, out: &mut [u8], src_mac: Mac, dst_mac: Mac) -> Option<usize> {
+        // The sequence number must be 0. Linux connection tracking in front of the client considers the RST
+        // valid only if its acknowledgement field, which is 0, equals the end of this segment.
+        EmptySegment { tuple: self.tuple, seq: 0, ack: self.cookie, flags: tcp_flags::ACK }
+            .write(out, src_mac, dst_mac)
+    }
+}
+
+/// A TCP segment without options or payload, and with a window of 0.
+struct EmptySegment {
+    tuple: Tuple,
+    seq: u32,
+    ack: u32,
+    flags: u8,
+}
+
+impl EmptySegment {
+    fn write(&self, out: &mut [u8], src_mac: Mac, dst_mac: Mac) -> Option<usize> {
+        let Tuple { src, dst, src_port, dst_port, .. } = self.tuple;
         let headers = FrameHeaders {
             src_mac,
             dst_mac,
@@ -53,9 +92,9 @@ impl TcpReset {
         let header = out.get_mut(start..)?.first_chunk_mut::<{ tcp::HEADER_LEN }>()?;
         header[..2].copy_from_slice(&src_port.to_be_bytes());
         header[2..4].copy_from_slice(&dst_port.to_be_bytes());
-        header[4..8].copy_from_slice(&self.seq.unwrap_or(0).to_be_bytes());
-        header[8..12].copy_from_slice(&self.ack.unwrap_or(0).to_be_bytes());
-        header[12..14].copy_from_slice(&[(tcp::HEADER_LEN as u8 / 4) << 4, flags]);
+        header[4..8].copy_from_slice(&self.seq.to_be_bytes());
+        header[8..12].copy_from_slice(&self.ack.to_be_bytes());
+        header[12..14].copy_from_slice(&[(tcp::HEADER_LEN as u8 / 4) << 4, self.flags]);
         // Window, checksum, urgent pointer.
         header[14..].fill(0);
         let field = checksum::fold_and_complement(
@@ -64,9 +103,4 @@ impl TcpReset {
         header[tcp::CHECKSUM_OFFSET..tcp::CHECKSUM_OFFSET + 2].copy_from_slice(&field.to_be_bytes());
         Some(start + tcp::HEADER_LEN)
     }
-}
-
-/// Writes the [reset](TcpReset::in_response_to) that responds to segment `packet`, if there is one.
-pub fn tcp_reset(out: &mut [u8], packet: &Packet, src_mac: Mac, dst_mac: Mac) -> Option<usize> {
-    TcpReset::in_response_to(packet)?.write(out, src_mac, dst_mac)
 }

@@ -1,11 +1,13 @@
 //! Decides whether to accept an unknown session from the peer that sent it
 //! (`docs/internals/replication.md#who-decides` and `docs/internals/replication.md#ends`).
 
+use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::{
     ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerRecordRefusal, ReceivedRecord, TombstoneFlags,
 };
 use crate::session::owner::NodeIncarnation;
+use crate::session::tcp;
 
 impl ShardState {
     /// Checks whether an unknown session may be inserted. Returns `Ok` with the state flags from its
@@ -28,13 +30,21 @@ impl ShardState {
         let mut is_still_live = false;
         let tombstone = self.replication.tombstone_idle_and_flags(id, self.clock);
         let tombstone_flags: TombstoneFlags = tombstone.map(|(_, flags)| flags);
-        if let Some((aged_idle_ms, _)) = tombstone {
+        if let Some((aged_idle_ms, flags_at_deletion)) = tombstone {
             is_still_live = !self.replication.merge_flags_and_check_finished(id, record);
             // Network delay makes a reported packet look newer than it is. Allow for that unless the sending
             // peer or this node owns the session.
             let me = self.cluster_view.as_ref().map(|v| v.local_node);
             let margin_ms = if owner == me || owner == Some(sender) { 0 } else { NETWORK_DELAY_MARGIN_MS };
-            if aged_idle_ms.is_some_and(|idle_ms| record.idle_ms.saturating_add(margin_ms) < idle_ms) {
+            // A handshake that was displaced here may have completed on the peer at the same moment.
+            let has_completed: bool = record.origin.tuple.protocol == proto::TCP
+                && tcp::is_established_since(
+                    flags_at_deletion,
+                    record.direction_states.map(|it| it.tcp_tracking_flags),
+                );
+            if aged_idle_ms
+                .is_some_and(|idle_ms| has_completed || record.idle_ms.saturating_add(margin_ms) < idle_ms)
+            {
                 self.replication.remove_tombstone(id);
                 self.counters.replication.revived += 1;
                 return Ok(tombstone_flags);

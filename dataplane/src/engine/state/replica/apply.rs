@@ -16,11 +16,15 @@ use crate::session::tcp::{self, PeerTcpState, track_flag};
 use crate::session::{Direction, EndReason, State};
 use crate::table::{PolicyActivationStamp, SlotId};
 use crate::time::Now;
-use tidegate_rules::{Action, PolicyDecision};
+use tidegate_rules::{Action, LimitIndex, PolicyDecision};
 
 /// Timeout class of a replica that arrived while no policy was loaded. The replica does not age until a
 /// policy is loaded.
 pub(in crate::engine) const NO_TIMEOUT_CLASS: TimeoutClassId = TimeoutClassId(u16::MAX);
+
+/// A replica younger than this counts against its source's `new_per_source` rate. Older ones come from a
+/// resync or were held back by `min_age_s`.
+const NEW_SESSION_AGE_MAX_MS: u64 = 1_000;
 
 /// The result of merging a peer's per-direction state into a session.
 struct DirectionStateMergeResult {
@@ -265,6 +269,7 @@ impl ShardState {
         if flags != before.map(|f| f.tcp_tracking_flags) {
             self.sessions.hot_mut(slot).connection_state = tcp::derive_state(flags[0], flags[1]) as u8;
             self.update_timeout_class(slot);
+            self.update_limit_counts(slot);
             self.nat.schedule_nat_release(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
             self.replication.schedule_deferred_retry(&self.sessions, slot);
         }
@@ -310,14 +315,24 @@ impl ShardState {
         }
         self.replication.init_replica_meta(self.cluster_view.as_deref(), slot, received, last_seen_ms);
         self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
-        self.apply_policy_to_replica(slot, false);
-        self.sessions.count_against_source_limit(slot);
+        let limit: Option<LimitIndex> = self.apply_policy_to_replica(slot, false);
         if self.recheck_replication_exclusion(slot, record) {
             self.remove_local(slot);
             return ApplyOutcome::Refused(PeerRecordRefusal::ExcludedByPolicy);
         }
         let merged = self.merge_directions(slot, &tcp_state_from_record(record, now));
         self.update_timeout_class(slot);
+        self.update_limit_counts(slot);
+        if record.age_ms < NEW_SESSION_AGE_MAX_MS
+            && let Some(limit) = limit.and_then(|index| self.policy.as_ref()?.named_limit(index))
+        {
+            self.limits.take_rate_token(
+                limit,
+                origin.ingress_zones[Direction::Original],
+                origin.tuple.src,
+                now,
+            );
+        }
         // The owner replicates everything that it learns. Any other node does so only if it has inferred TCP
         // flags that the record did not contain.
         if merged.has_inferred_tcp_flags || self.is_local_owner(slot) {
@@ -330,21 +345,27 @@ impl ShardState {
     /// Sets a replica's timeout and its logging, replication and ALG flags from the active policy. The next
     /// local packet is always re-evaluated, so a denied replica is kept but forwards nothing. If
     /// `longer_only` is true, a shorter timeout is deferred until any node sees another packet (F7).
-    pub(in crate::engine) fn apply_policy_to_replica(&mut self, slot: SlotId, longer_only: bool) {
+    /// Returns the named limit to which the replica was assigned.
+    pub(in crate::engine) fn apply_policy_to_replica(
+        &mut self,
+        slot: SlotId,
+        longer_only: bool,
+    ) -> Option<LimitIndex> {
         let Some(policy) = self.policy.clone() else {
             let stale_stamp = PolicyActivationStamp::from(self.policy_generation.wrapping_sub(1));
             self.sessions.cold_mut(slot).service_timeout_class = NO_TIMEOUT_CLASS;
             let hot = self.sessions.hot_mut(slot);
             (hot.timeout_class, hot.policy_stamp) = (NO_TIMEOUT_CLASS, stale_stamp);
-            return;
+            return None;
         };
         let flow = self.policy_input(slot);
         let cold = self.sessions.cold_lines(slot);
         // If the session was already evaluated under the active policy revision, reuse its rule instead of
         // searching.
         let is_same_revision = cold.policy_revision == policy.revision() && !flow.tuple.dst.is_multicast();
-        let cached_decision =
-            is_same_revision.then(|| policy.evaluate_already_matched_rule(cold.rule, &flow.tuple)).flatten();
+        let cached_decision = is_same_revision
+            .then(|| policy.evaluate_already_matched_rule(cold.rule, flow.zones[0], &flow.tuple))
+            .flatten();
         let decision = cached_decision.unwrap_or_else(|| flow.evaluate(&policy));
         let decision = PolicyDecision {
             timeout_class: self.multicast_timeout_class(
@@ -381,5 +402,7 @@ impl ShardState {
             self.set_service_timeout_class(slot, decision.timeout_class);
             self.update_timeout_class(slot);
         }
+        self.assign_limit(slot, decision.limit);
+        decision.limit
     }
 }

@@ -1,15 +1,16 @@
 //! Applies session deletions received from peers.
 
+use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::{
     ApplyOutcome, PeerIndex, PeerRecordRefusal, is_permanently_replaceable, is_session_replaceable,
     replicated_directions,
 };
 use crate::injected_bug::{InjectedBug, is_injected};
-use crate::session::EndReason;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;
 use crate::session::replica::DeletionRecord;
+use crate::session::{EndReason, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -145,7 +146,14 @@ impl ShardState {
         if !is_injected(InjectedBug::PeerCloseIgnored) {
             self.merge_deletion_flags(slot, deletion);
         }
-        if self.replication.knows_newer_packet(&self.sessions, slot, Some(peer), deletion.idle_ms, now)
+        // The owner may have displaced a handshake just before it would have learned that it had completed.
+        let local_flags: [u8; 2] =
+            replicated_directions(&self.sessions, slot).map(|it| it.tcp_tracking_flags);
+        let has_completed: bool = deletion.tuple.protocol == proto::TCP
+            && tcp::is_established_since(deletion.tcp_tracking_flags, local_flags)
+            && !self.is_past_timeout(slot);
+        if (has_completed
+            || self.replication.knows_newer_packet(&self.sessions, slot, Some(peer), deletion.idle_ms, now))
             && !is_injected(InjectedBug::StaleExpiryAccepted)
         {
             self.counters.replication.expiries_refused += 1;

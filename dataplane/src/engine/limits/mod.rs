@@ -1,0 +1,83 @@
+//! Overload protection: counts sessions by host, and finds the limit that a new flow has reached
+//! (`docs/internals/overload.md`).
+//!
+//! Call [`Limits::set_policy`] for each policy. Call [`Limits::assign_limit`] whenever the policy has evaluated
+//! a session, [`Limits::update_counts`] when its TCP state changes, and [`Limits::uncount`] before removing
+//! it. The `*_hit` methods only read the counts. `state::admission` acts on their results.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `counting` | Adding sessions to the counts and removing them |
+//! | `fair_share` | The default protection against hosts that fill the table |
+//! | `configured` | Session counts and rates that the policy limits |
+//! | `syn_flood` | Cookies and verified sources for the SYN challenge |
+//! | `handshakes` | The queue of unfinished TCP handshakes |
+//! | `hit` | The description of a limit that was reached |
+//! | `shared`, `sketch`, `deadlines` | The tables that all shards of a node share |
+
+mod configured;
+mod counting;
+mod deadlines;
+mod fair_share;
+mod handshakes;
+mod hit;
+mod shared;
+mod sketch;
+mod syn_flood;
+
+pub use hit::{LimitHit, LimitKind, NewFlow};
+pub(in crate::engine) use shared::KeyKind;
+pub use shared::SharedLimitState;
+pub(in crate::engine) use sketch::{CountChange, KeyHash};
+pub use syn_flood::SynCookieSecret;
+
+use crate::engine::EngineConfig;
+use crate::table::TableError;
+use counting::CountedLimits;
+use fair_share::FairShareState;
+use handshakes::HandshakeQueue;
+use std::sync::Arc;
+use tidegate_rules::Policy;
+
+/// The limit state of one shard.
+pub(in crate::engine) struct Limits {
+    shared: Arc<SharedLimitState>,
+    shard_count: u32,
+    /// `limits.sessions_per_source`, or 0 for no limit.
+    sessions_per_source: u32,
+    counted_limits: CountedLimits,
+    fair_share: FairShareState,
+    handshakes: HandshakeQueue,
+}
+
+impl Limits {
+    pub(in crate::engine) fn new(config: &EngineConfig) -> Result<Limits, TableError> {
+        Ok(Limits {
+            shared: Arc::new(SharedLimitState::new(config.hash_key, config.session_capacity)),
+            shard_count: config.shard_count.into(),
+            sessions_per_source: 0,
+            counted_limits: CountedLimits::default(),
+            fair_share: FairShareState::default(),
+            handshakes: HandshakeQueue::new(config.session_capacity, config.hash_key[0])?,
+        })
+    }
+
+    pub(in crate::engine) fn shared(&self) -> &Arc<SharedLimitState> {
+        &self.shared
+    }
+
+    pub(in crate::engine) fn set_shared(&mut self, shared: Arc<SharedLimitState>) {
+        self.shared = shared;
+    }
+
+    pub(in crate::engine) fn set_policy(&mut self, policy: &Policy) {
+        self.shared.allocate_for(policy);
+        self.sessions_per_source = policy.limits().sessions_per_source;
+        self.counted_limits.set_limits(policy.named_limits());
+    }
+
+    #[inline]
+    pub(in crate::engine) fn handshakes(&self) -> &HandshakeQueue {
+        &self.handshakes
+    }
+}

@@ -1,0 +1,204 @@
+//! Decides whether a permitted flow gets a session, and keeps the counts for that decision up to date
+//! (`docs/internals/overload.md`).
+
+use crate::addr::{Addr, proto};
+use crate::drops::DropReason;
+use crate::engine::limits::{LimitHit, LimitKind, NewFlow, SharedLimitState};
+use crate::engine::nat::NatState;
+use crate::engine::sessions::Sessions;
+use crate::engine::{EngineEvent, ShardState};
+use crate::session::State;
+use crate::table::SlotId;
+use crate::time::Now;
+use std::ops::Range;
+use std::sync::Arc;
+use tidegate_rules::{LimitIndex, NamedLimit};
+
+/// Limits the events about limit hits to one per kind and millisecond.
+#[derive(Clone, Copy, Default)]
+pub(super) struct HitEventThrottle {
+    last_event_at: Option<Now>,
+    unreported_flows: u32,
+}
+
+impl ShardState {
+    /// Shares the limit state with the node's other shards. Call this before loading the first policy.
+    pub fn set_shared_limit_state(&mut self, shared: Arc<SharedLimitState>) {
+        self.nat.set_shared_limit_state(shared.clone());
+        self.limits.set_shared(shared);
+    }
+
+    /// Returns the named limit that applies to the flow.
+    #[inline]
+    pub(in crate::engine) fn named_limit(&self, flow: &NewFlow) -> Option<&NamedLimit> {
+        self.policy.as_ref()?.named_limit(flow.decision.limit?)
+    }
+
+    /// Checks a new flow against all session limits, and displaces handshakes if it needs their slots. If the
+    /// flow is refused, reports the limit and returns the drop reason. `replaced_slot` is a closed session
+    /// whose slot the flow takes over.
+    #[inline]
+    pub(in crate::engine) fn admit_session(
+        &mut self,
+        flow: &NewFlow,
+        replaced_slot: Option<SlotId>,
+    ) -> Result<(), DropReason> {
+        // Replacing a session increases no count, unless that session was reset and no longer counts.
+        let adds_to_counts: bool =
+            replaced_slot.is_none_or(|old| self.sessions.hot(old).connection_state == State::Reset as u8);
+        if let Some(hit) = self.limits.global_source_limit_hit(flow).filter(|_| adds_to_counts) {
+            return Err(self.report_limit_hit(hit));
+        }
+        let named_limit_hit: Option<LimitHit> = self.named_limit_hit(flow, adds_to_counts, self.clock);
+        if let Some(hit) = named_limit_hit {
+            let reason: DropReason = self.report_limit_hit(hit);
+            if !hit.is_log_only {
+                return Err(reason);
+            }
+        }
+        if replaced_slot.is_none()
+            && let Err(hit) = self.ensure_free_slot(flow)
+        {
+            return Err(self.report_limit_hit(hit));
+        }
+        // A flow that a log-only limit would have refused takes no token, as if the limit were enforced.
+        if let Some(limit) = self.named_limit(flow).filter(|_| named_limit_hit.is_none()) {
+            self.limits.take_rate_token(limit, flow.from_zone, flow.tuple.src, self.clock);
+        }
+        Ok(())
+    }
+
+    /// Returns the first limit that a new flow would reach in [`ShardState::admit_session`] or by being
+    /// challenged, or otherwise a log-only limit that it would reach. Changes nothing.
+    pub(in crate::engine) fn predict_session_limit_hit(&self, flow: &NewFlow, now: Now) -> Option<LimitHit> {
+        let tcp_limit: Option<&NamedLimit> =
+            self.named_limit(flow).filter(|_| flow.tuple.protocol == proto::TCP);
+        let is_destination_refused =
+            || !flow.decision.may_use_session_reserve && self.oldest_handshake_to(flow.tuple.dst).is_none();
+        let hits: [Option<LimitHit>; 6] = [
+            self.limits.global_source_limit_hit(flow),
+            self.named_limit_hit(flow, true, now),
+            self.full_table_hit(flow),
+            self.limits.source_share_hit(&self.sessions, flow),
+            self.limits.destination_share_hit(&self.sessions, flow).filter(|_| is_destination_refused()),
+            // A real client answers the challenge, so any other limit matters more.
+            tcp_limit.and_then(|limit| self.limits.syn_flood_hit(limit, flow, now)),
+        ];
+        hits.into_iter().flatten().min_by_key(|hit| hit.is_log_only)
+    }
+
+    #[inline]
+    fn named_limit_hit(&self, flow: &NewFlow, adds_to_counts: bool, now: Now) -> Option<LimitHit> {
+        let limit: &NamedLimit = self.named_limit(flow)?;
+        let count_hit: Option<LimitHit> =
+            self.limits.session_count_hit(limit, flow).filter(|_| adds_to_counts);
+        count_hit.or_else(|| self.limits.rate_hit(limit, flow, now))
+    }
+
+    /// Returns a hit if the flow may use no slot, even if all handshakes were displaced.
+    #[inline]
+    fn full_table_hit(&self, flow: &NewFlow) -> Option<LimitHit> {
+        let other_sessions: u32 = self.sessions.len() - self.limits.handshakes().len();
+        (other_sessions >= self.usable_slots(flow)).then(|| self.table_hit(flow))
+    }
+
+    #[inline]
+    fn usable_slots(&self, flow: &NewFlow) -> u32 {
+        if flow.decision.may_use_session_reserve {
+            self.sessions.capacity()
+        } else {
+            self.sessions.unreserved_slots()
+        }
+    }
+
+    #[cold]
+    pub(in crate::engine) fn table_hit(&self, flow: &NewFlow) -> LimitHit {
+        let has_reserve_left: bool = self.sessions.len() < self.sessions.capacity();
+        LimitHit::new(
+            if has_reserve_left { LimitKind::TableReserve } else { LimitKind::TableFull },
+            flow,
+            0,
+            0,
+        )
+    }
+
+    /// Applies fair share, and displaces handshakes until the flow has a slot.
+    #[inline]
+    fn ensure_free_slot(&mut self, flow: &NewFlow) -> Result<(), LimitHit> {
+        if let Some(hit) =
+            self.full_table_hit(flow).or_else(|| self.limits.source_share_hit(&self.sessions, flow))
+        {
+            return Err(hit);
+        }
+        let (is_critical, sessions_before): (bool, u32) =
+            (flow.decision.may_use_session_reserve, self.sessions.len());
+        if let Some(hit) = self.limits.destination_share_hit(&self.sessions, flow) {
+            if self.displace_oldest_handshake(Some(flow.tuple.dst)) {
+                // The share shrinks as other hosts open sessions, so the destination must shrink too.
+                self.displace_oldest_handshake(Some(flow.tuple.dst));
+            } else if !is_critical {
+                return Err(hit);
+            }
+        }
+        let is_at_handshake_limit: bool = flow.tuple.protocol == proto::TCP
+            && self.limits.handshakes().len() >= self.sessions.handshakes_max();
+        // A critical flow prefers the reserve to displacing a handshake, unless handshakes flood the table.
+        let should_spare_reserve: bool = self.sessions.is_full() && self.is_flooded_with_handshakes();
+        if is_at_handshake_limit || should_spare_reserve || self.sessions.len() >= self.usable_slots(flow) {
+            self.displace_oldest_handshake(None);
+        }
+        let has_slot: bool = self.sessions.len() < self.usable_slots(flow).max(sessions_before);
+        if has_slot { Ok(()) } else { Err(self.table_hit(flow)) }
+    }
+
+    /// Counts a limit hit and reports it to the control plane. Returns the drop reason for the flow.
+    #[cold]
+    pub(in crate::engine) fn report_limit_hit(&mut self, hit: LimitHit) -> DropReason {
+        self.counters.creation_failures += u64::from(hit.kind.is_table_shortage());
+        self.counters.log_only_limit_hits += u64::from(hit.is_log_only);
+        // Log-only hits have their own throttle, so that they cannot hide refusals.
+        let throttle: &mut HitEventThrottle =
+            &mut self.hit_event_throttles[hit.kind as usize][usize::from(hit.is_log_only)];
+        throttle.unreported_flows = throttle.unreported_flows.saturating_add(1);
+        if throttle.last_event_at.replace(self.clock) != Some(self.clock) {
+            let flows: u32 = std::mem::take(&mut throttle.unreported_flows);
+            self.push_event(EngineEvent::LimitReached { hit, flows });
+        }
+        hit.kind.drop_reason()
+    }
+
+    /// Assigns the session to the limit that the policy has selected for it, and counts it. The session must
+    /// have its NAT tuple already.
+    #[inline]
+    pub(in crate::engine) fn assign_limit(&mut self, slot: SlotId, limit: Option<LimitIndex>) {
+        self.limits.assign_limit(&mut self.sessions, slot, limit, real_destination_of(&self.nat, slot));
+    }
+
+    /// Updates the session's counts after its TCP state has changed.
+    #[inline]
+    pub(in crate::engine) fn update_limit_counts(&mut self, slot: SlotId) {
+        self.limits.update_counts(&mut self.sessions, slot, real_destination_of(&self.nat, slot));
+    }
+
+    #[inline]
+    pub(super) fn uncount_session(&mut self, slot: SlotId) {
+        self.limits.uncount(&mut self.sessions, slot, real_destination_of(&self.nat, slot));
+    }
+
+    /// Counts the sessions in `slots` that were created before fair share started counting.
+    pub(in crate::engine) fn catch_up_fair_share_counts(&mut self, slots: Range<u32>) {
+        if self.limits.is_catching_up() {
+            for slot in slots.map(SlotId) {
+                if self.sessions.hot(slot).in_use() {
+                    self.update_limit_counts(slot);
+                }
+            }
+        }
+    }
+}
+
+/// Returns a function that looks up the session's destination address after destination NAT.
+#[inline]
+fn real_destination_of(nat: &NatState, slot: SlotId) -> impl Fn(&Sessions) -> Addr {
+    move |sessions: &Sessions| nat.tuple_with_real_addresses(sessions, slot).dst
+}

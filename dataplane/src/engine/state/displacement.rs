@@ -1,0 +1,106 @@
+//! Ends the oldest unfinished TCP handshakes to free their slots. No other session is ever ended for that
+//! purpose (J14).
+
+use crate::addr::Addr;
+use crate::engine::ShardState;
+use crate::session::record::count_flag;
+use crate::table::SlotId;
+use crate::time::Now;
+
+/// Maximum number of handshakes to other destinations that a search for one destination's handshake skips.
+const OTHER_DESTINATIONS_SKIPPED_MAX: usize = 16;
+/// Maximum number of candidates per displacement that turn out to have completed in the XDP fast path.
+const COMPLETED_CANDIDATES_MAX: usize = 32;
+/// Maximum number of excess handshakes that one call of the sweep ends.
+const TRIMMED_PER_SWEEP_MAX: usize = 256;
+/// After a displacement, new handshakes are kept out of the XDP fast path for this long.
+const DISPLACEMENT_COOLDOWN_MS: u64 = 1_000;
+
+impl ShardState {
+    /// Removes the oldest handshake to `destination`, or the oldest of all if that is `None`. Returns false if
+    /// there is none, or if peers could not keep up with another deletion.
+    ///
+    /// Only the owner may end a session, so another node's handshake is only discarded here. If it completes
+    /// after all, its owner replicates it again.
+    #[cold]
+    pub(super) fn displace_oldest_handshake(&mut self, destination: Option<Addr>) -> bool {
+        // A node that was paused does not know yet which handshakes have completed.
+        if self.is_ageing_suspended() {
+            return false;
+        }
+        for _ in 0..COMPLETED_CANDIDATES_MAX {
+            let oldest: Option<SlotId> = match destination {
+                Some(destination) => self.oldest_handshake_to(destination),
+                None => self.oldest_handshake(),
+            };
+            let Some(slot) = oldest else { return false };
+            self.sessions.unoffload(slot);
+            self.merge_fastpath_state(slot);
+            if !self.sessions.hot(slot).in_use() {
+                return true;
+            }
+            if self.sessions.cold_lines(slot).counted_in & count_flag::HANDSHAKE == 0 {
+                continue;
+            }
+            let notifies_peers: bool = self.replication.is_enabled()
+                && !self.sessions.is_local_only(slot)
+                && self.is_local_owner(slot);
+            if notifies_peers && !self.sweep_cursor.take_deletion_token() {
+                return false;
+            }
+            self.expire_session(slot);
+            self.last_displacement_at = Some(self.clock);
+            return true;
+        }
+        false
+    }
+
+    fn oldest_handshake(&self) -> Option<SlotId> {
+        self.limits
+            .handshakes()
+            .list_heads()
+            .max_by_key(|slot| self.sessions.cold_lines(*slot).age_ms(self.clock))
+    }
+
+    /// Returns the oldest handshake to `destination`. If many older handshakes to other destinations precede
+    /// it in its list, returns the oldest of those instead, which bounds the search.
+    pub(super) fn oldest_handshake_to(&self, destination: Addr) -> Option<SlotId> {
+        for (skipped, slot) in self.limits.handshakes().list_for(destination).enumerate() {
+            if self.nat.tuple_with_real_addresses(&self.sessions, slot).dst == destination {
+                return Some(slot);
+            }
+            if skipped == OTHER_DESTINATIONS_SKIPPED_MAX {
+                return self.limits.handshakes().list_for(destination).next();
+            }
+        }
+        None
+    }
+
+    /// Returns true if there are more handshakes than reserved slots.
+    #[inline]
+    pub(super) fn is_flooded_with_handshakes(&self) -> bool {
+        self.limits.handshakes().len() > self.sessions.capacity() - self.sessions.unreserved_slots()
+    }
+
+    /// Ends this node's oldest handshakes while they exceed `half_open_percent` or a flood of them occupies
+    /// the reserve. New flows displace handshakes themselves, so an excess comes from replicas or from a
+    /// change of policy.
+    #[inline]
+    pub(in crate::engine) fn trim_excess_handshakes(&mut self) {
+        for _ in 0..TRIMMED_PER_SWEEP_MAX {
+            let has_excess: bool = self.limits.handshakes().len() > self.sessions.handshakes_max()
+                || self.sessions.len() > self.sessions.unreserved_slots()
+                    && self.is_flooded_with_handshakes();
+            let owns_oldest = || self.oldest_handshake().is_some_and(|slot| self.is_local_owner(slot));
+            if !has_excess || !owns_oldest() || !self.displace_oldest_handshake(None) {
+                return;
+            }
+        }
+    }
+
+    /// Returns true if a handshake was displaced within the last second.
+    #[inline]
+    pub(super) fn is_displacing_handshakes(&self) -> bool {
+        self.last_displacement_at.is_some_and(|at: Now| self.clock.ms_since(at) < DISPLACEMENT_COOLDOWN_MS)
+    }
+}
