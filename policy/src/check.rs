@@ -4,8 +4,8 @@ use crate::diagnostic::Diagnostic;
 use crate::parse::objects::{IndexByName, PREFIXES_PER_POLICY_MAX};
 use crate::parse::rules::PolicyObjects;
 use crate::parse::{
-    aging, destination_nat, gateway, groups, lists, log, nat, objects, replication, rules, services, tcp,
-    timeouts, wireguard,
+    aging, destination_nat, gateway, groups, limits, lists, log, nat, objects, replication, rules, services,
+    tcp, timeouts, wireguard,
 };
 use crate::reader::{TableKeys, TomlSection};
 use crate::report::DiagnosticCollector;
@@ -14,8 +14,8 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_rules::{
-    CLUSTER_POLICY_BYTES_MAX, CompileError, GatewayListenConfig, Matcher, POLICY_TOO_LONG_HELP, PolicyFile,
-    Zone,
+    CLUSTER_POLICY_BYTES_MAX, CompileError, GatewayListenConfig, LimitIndex, Matcher, NamedLimit,
+    POLICY_TOO_LONG_HELP, PolicyFile, Zone,
 };
 use toml::de::DeTable;
 
@@ -23,8 +23,9 @@ use toml::de::DeTable;
 pub const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Arrays of tables, which are written `[[name]]`.
-const ARRAY_OF_TABLES_KEYS: [&str; 17] = [
+const ARRAY_OF_TABLES_KEYS: [&str; 18] = [
     "session_ttl.port",
+    "limit",
     "group",
     "group.monitors",
     "nat_pool",
@@ -53,6 +54,7 @@ const ROOT_KEYS: TableKeys = TableKeys {
         "replication",
         "aging",
         "limits",
+        "limit",
         "group",
         "nat_pool",
         "source_nat",
@@ -200,7 +202,9 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     let session_ttl = timeouts::parse_session_ttl(&root, r);
     let log_settings = log::parse_log(&root, r);
     let replication = replication::parse_replication(&root, r);
-    let limits = aging::parse_limits(&root, r);
+    let limits = limits::parse_limits(&root, r);
+    let mut limit_index_by_name: IndexByName = IndexByName::new();
+    let named_limits: Vec<NamedLimit> = limits::parse_named_limits(&root, &mut limit_index_by_name, r);
     let groups = groups::parse_groups(&root, r);
     let zone_tables = objects::parse_zones(&root, &mut zones, r);
     let address_sets = objects::parse_address_sets(&root, &mut sets, &mut remaining_prefix_budget, r);
@@ -214,14 +218,16 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         address_set_index_by_name: &sets,
         address_list_index_by_name: &lists,
         application_index_by_name: &apps,
+        limit_index_by_name: &limit_index_by_name,
         term_counts_by_application: &term_counts,
         remaining_prefix_budget,
     };
-    let with_services = |(table, zone): (TomlSection<'_>, Zone)| {
+    let with_services_and_limit = |(table, zone): (TomlSection<'_>, Zone)| {
         let permitted_host_services = services::parse_services(&table, &mut objects, r);
-        Zone { permitted_host_services, ..zone }
+        let limit: Option<LimitIndex> = limits::parse_zone_limit(&table, &limit_index_by_name, r);
+        Zone { permitted_host_services, limit, ..zone }
     };
-    let zone_list = zone_tables.into_iter().map(with_services).collect();
+    let zone_list = zone_tables.into_iter().map(with_services_and_limit).collect();
     let rules = rules::parse_rules(&root, &mut objects, r);
     let (gateway, auth_target_address_set_indices) =
         gateway::parse_gateway(&root, &mut objects, &groups, &address_sets, r);
@@ -244,6 +250,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         replication,
         aging,
         limits,
+        named_limits,
         groups,
         nat_pools,
         source_nat,

@@ -1,5 +1,5 @@
-//! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match, unused objects, and
-//! mismatches between rules and NAT.
+//! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match, unused objects,
+//! empty limits, and mismatches between rules and NAT.
 
 use crate::prefix_index::{NestedPrefixMap, address_indexes_within};
 use crate::report::DiagnosticCollector;
@@ -10,7 +10,7 @@ use std::net::Ipv4Addr;
 use tidegate_rules::Matcher;
 use tidegate_rules::port_ttl_precedence_key;
 use tidegate_rules::{
-    Action, AddressRef, ApplicationRef, DestinationNat, PolicyFile, PortRange, ServiceRef,
+    Action, AddressRef, ApplicationRef, DestinationNat, LimitIndex, PolicyFile, PortRange, ServiceRef,
     SessionTtlPortEntry, ZoneRef,
 };
 
@@ -25,6 +25,7 @@ pub(super) fn warn_and_find_shadowed_rules(
     warn_overlapping_port_ttls(&file.session_ttl.port_entries, r);
     let shadowed = shadow::find_shadowed_rules(file, matcher, r);
     warn_unused_objects(file, r);
+    warn_empty_limits(file, r);
     warn_rule_nat_mismatches(file, r);
     shadowed
 }
@@ -169,8 +170,21 @@ fn port_forwards_without_permit(file: &PolicyFile) -> impl Iterator<Item = (&Des
     })
 }
 
-/// Warns about unused zones, address sets, address lists and applications. If the policy has no rules, warns
-/// only about that.
+/// Warns about each `[[limit]]` that sets neither a count nor a rate.
+fn warn_empty_limits(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
+    for limit in &file.named_limits {
+        let counts: [u32; 3] =
+            [limit.sessions_per_source, limit.sessions_per_destination, limit.syn_flood_handshakes];
+        if counts == [0; 3] && limit.new_per_source.is_none() {
+            let help: &str =
+                "set `sessions_per_source`, `sessions_per_destination`, `new_per_source` or `syn_flood`";
+            r.warn(limit.text_offset, format!("the limit `{}` limits nothing", limit.name), help.to_string());
+        }
+    }
+}
+
+/// Warns about unused zones, address sets, address lists, applications and limits. If the policy has no
+/// rules, warns only about that.
 fn warn_unused_objects(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
     if file.rules.is_empty() {
         r.warn(0, "the policy has no rules: all forwarded traffic is denied", "add a [[rule]]".to_string());
@@ -227,5 +241,22 @@ fn warn_unused_objects(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
     }
     for (application, _) in file.applications.iter().zip(used_applications).filter(|(_, used)| !used) {
         r.warn(application.text_offset, format!("no rule uses the application `{}`", application.name), None);
+    }
+    warn_unused_limits(file, r);
+}
+
+fn warn_unused_limits(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
+    let mut used_limits: Vec<bool> = vec![false; file.named_limits.len()];
+    let zone_limits = file.zones.iter().filter_map(|zone| zone.limit);
+    let rule_limits = file.rules.iter().filter_map(|rule| rule.limit.or_zone_limit(None));
+    for LimitIndex(i) in zone_limits.chain(rule_limits) {
+        used_limits[usize::from(i)] = true;
+    }
+    for (limit, _) in file.named_limits.iter().zip(used_limits).filter(|(_, used)| !used) {
+        r.warn(
+            limit.text_offset,
+            format!("no zone or rule uses the limit `{}`", limit.name),
+            format!("add limit = \"{}\" to a [[zone]] or a [[rule]]", limit.name),
+        );
     }
 }

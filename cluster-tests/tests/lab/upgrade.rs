@@ -29,9 +29,25 @@ use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for, wait_until};
 /// and a join token. The keys belong only to that test cluster.
 const FORMAT_0_ARCHIVE: &[u8] = include_bytes!("../data/format-0.tar.gz");
 
-/// Returns a policy that needs the newest cluster format.
+/// Returns a policy that needs the newest cluster format. Its limit is too high to refuse any test traffic.
 fn newest_format_policy() -> String {
-    format!("{DEFAULT_POLICY}\n[[address_list]]\nname = \"none\"\n")
+    let zone = "name = \"outside\"\n";
+    let policy = DEFAULT_POLICY.replacen(zone, &format!("{zone}limit = \"clients\"\n"), 1);
+    format!("{policy}\n[[limit]]\nname = \"clients\"\nsessions_per_source = 1000\n")
+}
+
+/// Asserts that `member` refuses policies with keys of the newest format, and that it names `older_member`
+/// as the cause. A key is refused even with its default value, because the older release does not know it.
+fn assert_newest_keys_are_refused(member: LabMember<'_>, older_member: &str) {
+    let needed_format = format!("needs cluster format version {}", Format::NEWEST);
+    for policy in [newest_format_policy(), format!("{DEFAULT_POLICY}\n[limits]\nfair_share = true\n")] {
+        let refused = apply_policy(member, &policy, &[]).unwrap_err();
+        assert_eq!(refused.code, Some(4), "{refused:?}");
+        assert!(
+            refused.stderr.contains(&needed_format) && refused.stderr.contains(older_member),
+            "{refused:?}"
+        );
+    }
 }
 
 fn unpack_format_0(directory: &Path) {
@@ -110,8 +126,7 @@ fn first_release_data_loads_and_forwards() {
     open_streams_via(&lab, 1).wait_for_progress(WAIT_TIMEOUT).unwrap();
 
     // The change must be refused, because the formats that the absent witness supports are unknown.
-    let refused = apply_policy(lab.member(2), &newest_format_policy(), &[]).unwrap_err();
-    assert!(refused.code == Some(4) && refused.stderr.contains("witness"), "{refused:?}");
+    assert_newest_keys_are_refused(lab.member(2), "witness");
     lab.member(2).run_checked(&["cluster", "remove", "witness", "--yes"]).unwrap();
     for node in nodes {
         wait_newest_format(node);
@@ -255,12 +270,17 @@ fn members_of_two_releases_keep_cluster_running() {
                 wait_enforced(lab.member(node), &numbered_policy(number));
             }
         }
-        if initial_format < Some(Format::NEWEST.0.into()) {
-            let refused = apply_policy(lab.member(first), &newest_format_policy(), &[]).unwrap_err();
-            let older_node = format!("node{second}");
-            assert!(refused.code == Some(4) && refused.stderr.contains(&older_node), "{refused:?}");
+        let is_format_outdated = initial_format < Some(Format::NEWEST.0.into());
+        if is_format_outdated {
+            assert_newest_keys_are_refused(lab.member(first), &format!("node{second}"));
+        }
+        if initial_format < Some(6) {
             let refused = lab.member(first).tidegate(&["block", "192.0.2.1"]).unwrap();
-            assert!(refused.code == Some(4) && refused.stderr.contains("format 6"), "{}", refused.stderr);
+            assert!(
+                refused.code == Some(4) && refused.stderr.contains("format version 6"),
+                "{}",
+                refused.stderr
+            );
         }
         assert_eq!(cluster_format(lab.member(first)), initial_format);
         assert_eq!(peer_down_count(&lab), before, "a node was taken for dead");
@@ -270,9 +290,15 @@ fn members_of_two_releases_keep_cluster_running() {
         apply_policy_with_retry(lab.member(second), &numbered_policy(3));
         check_failover_of_each_node(&lab, |_| newer.clone());
         assert_eq!(cluster_format(lab.member(first)), initial_format, "the witness is of the older release");
+        if is_format_outdated {
+            assert_newest_keys_are_refused(lab.member(first), "witness");
+        }
         upgrade_member(&lab, WITNESS, &newer);
         wait_newest_format(lab.member(first));
         apply_policy_with_retry(lab.member(first), &newest_format_policy());
+        for node in [1, 2] {
+            wait_enforced(lab.member(node), &newest_format_policy());
+        }
         check_failover_of_each_node(&lab, |_| newer.clone());
     }
 }

@@ -313,6 +313,7 @@ mod tests {
             replicate_sessions: None,
             setup_ack: None,
             may_use_session_reserve: false,
+            limit: crate::RuleLimit::FromZone,
             matches_only_dnat_flows: false,
             list_conditions: [None, None],
             enabled: true,

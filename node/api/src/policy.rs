@@ -77,6 +77,10 @@ pub struct RuleDetails {
     /// True if the rule's sessions may use the reserved slots of the session table.
     #[serde(rename = "critical", default)]
     pub may_use_reserved_slots: bool,
+    /// The name of the rule's `[[limit]]`, or `none` if the rule is exempt from named limits; null: the limit
+    /// of the ingress zone applies.
+    #[serde(default)]
+    pub limit: Option<String>,
     /// True if the rule matches only flows that were addressed to a public (NAT) address.
     #[serde(rename = "translated", default)]
     pub matches_only_dnat: bool,

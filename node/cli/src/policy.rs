@@ -26,6 +26,7 @@ use tidegate_policy::diagnostic::{Diagnostic, Severity, render};
 use tidegate_policy::origin::split_origin_header;
 use tidegate_policy::secrets::redact;
 use tidegate_policy::text::TextError;
+use tidegate_rules::PolicyFile;
 
 /// Runs `policy check FILE`, which needs no daemon. The diagnostics are the command's output, so they go to
 /// stdout.
@@ -48,25 +49,55 @@ pub(super) fn run_check(file: &Path, output: OutputFormat) -> CommandResult {
         let (errors, warnings) =
             (format_count(errors as u64, "error"), format_count(warnings as u64, "warning"));
         report.push_str(&format!("{name}: {verdict} ({errors}, {warnings})\n"));
-        let unrestricted_zones =
-            checked.iter().flat_map(|file| &file.zones).filter(|zone| zone.permitted_host_services.is_none());
-        let unrestricted_zones: Vec<&str> = unrestricted_zones.map(|zone| &*zone.name).collect();
-        if !unrestricted_zones.is_empty() {
-            report.push_str(&format!(
-                "hosts in these zones can reach every service that runs on the firewall nodes: {}; to \
-                 restrict access, set `services` in each zone\n",
-                unrestricted_zones.join(", ")
-            ));
-        }
-        if checked.is_some_and(|file| file.limits.half_open_percent == 0) {
-            report.push_str(
-                "half-open TCP sessions are not limited; set `limits.half_open_percent` to protect against \
-                 SYN floods\n",
-            );
-        }
+        report.extend(checked.iter().flat_map(protection_notes).map(|note| note + "\n"));
         print(&report)?;
     }
     Ok(if ok { Exit::Ok } else { Exit::Usage })
+}
+
+/// Returns one line for each protection that a valid policy leaves off. These are not warnings, because the
+/// choice may be deliberate.
+fn protection_notes(file: &PolicyFile) -> Vec<String> {
+    let mut notes: Vec<String> = Vec::new();
+    let unrestricted_zones: Vec<&str> = file
+        .zones
+        .iter()
+        .filter(|zone| zone.permitted_host_services.is_none())
+        .map(|zone| &*zone.name)
+        .collect();
+    if !unrestricted_zones.is_empty() {
+        notes.push(format!(
+            "hosts in these zones can reach every service that runs on the firewall nodes: {}; to restrict \
+             access, set `services` in each zone",
+            unrestricted_zones.join(", ")
+        ));
+    }
+    if file.limits.is_fair_share_disabled {
+        notes.push(
+            "fair share is off, so one host without a limit can fill the session table; to turn it on, \
+             remove `limits.fair_share`"
+                .to_owned(),
+        );
+    }
+    let log_only_limits: Vec<&str> =
+        file.named_limits.iter().filter(|limit| limit.is_log_only).map(|limit| &*limit.name).collect();
+    if !log_only_limits.is_empty() {
+        notes.push(format!(
+            "these limits only log, and refuse no flows: {}; to enforce them, remove `log_only`",
+            log_only_limits.join(", ")
+        ));
+    }
+    let has_published_servers: bool = file.destination_nat.iter().any(|nat| nat.address.is_some())
+        || !file.static_nat.is_empty()
+        || !file.prefix_nat.is_empty();
+    if has_published_servers && file.named_limits.iter().all(|limit| limit.syn_flood_handshakes == 0) {
+        notes.push(
+            "SYN floods are forwarded to published servers; to protect a server that has no SYN cookies, \
+             set `syn_flood` in a [[limit]]"
+                .to_owned(),
+        );
+    }
+    notes
 }
 
 /// Runs `policy show --unused`: lists the enabled rules that have no sessions and have had no hit on any node
@@ -156,6 +187,7 @@ pub(super) async fn run_show(
             "APPLICATION",
             "ACTION",
             "TTL",
+            "LIMIT",
             "LOG",
             "ENABLED",
             "HITS",
@@ -173,7 +205,12 @@ pub(super) async fn run_show(
             }
             row.extend([r.application.join(" "), r.action.clone()]);
             if wide {
-                row.extend([or_dash(r.session_ttl.as_deref()), yes_no(r.log), yes_no(r.enabled)]);
+                row.extend([
+                    or_dash(r.session_ttl.as_deref()),
+                    or_dash(r.limit.as_deref()),
+                    yes_no(r.log),
+                    yes_no(r.enabled),
+                ]);
             }
             row.push(if r.enabled { or_dash(r.hits) } else { "disabled".to_owned() });
             row
@@ -320,4 +357,31 @@ pub(super) async fn run_export(
         origin + &policy.text
     })?;
     Ok(Exit::Ok)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::protection_notes;
+
+    /// Fails if a note is missing, or if it appears although the policy has the protection.
+    #[test]
+    fn notes_name_protections_that_are_off() {
+        let port_forward = "[[destination_nat]]\nname = \"web\"\nfrom = \"any\"\n\
+                            destination = \"192.0.2.1\"\naddress = \"10.0.0.1\"\n";
+        let limit = "[[limit]]\nname = \"public\"\nsyn_flood = 500\n";
+        for (text, expected) in [
+            ("[limits]\n".to_owned(), None),
+            ("[[zone]]\nname = \"a\"\n".to_owned(), Some("on the firewall nodes: a;")),
+            ("[limits]\nfair_share = false\n".to_owned(), Some("fair share is off")),
+            (format!("{limit}log_only = true\n"), Some("refuse no flows: public;")),
+            (port_forward.to_owned(), Some("set `syn_flood`")),
+            (format!("{port_forward}{limit}"), None),
+        ] {
+            let report = tidegate_policy::check(&text, "p");
+            let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
+            let notes = protection_notes(&file);
+            assert_eq!(notes.len(), usize::from(expected.is_some()), "{text}{notes:?}");
+            assert!(expected.is_none_or(|part| notes[0].contains(part)), "{text}{notes:?}");
+        }
+    }
 }

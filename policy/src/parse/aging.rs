@@ -1,4 +1,4 @@
-//! Parses `[aging]` (J20 to J22), `[limits]`, and the `critical` key of a rule.
+//! Parses `[aging]` (J20 to J22).
 
 use crate::fields;
 use crate::location::quote_for_message;
@@ -7,12 +7,11 @@ use crate::reader::{TableKeys, TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
 use tidegate_rules::timeouts::AgeoutCutoff;
-use tidegate_rules::{Action, PREDEFINED_APPLICATIONS, predefined};
 use tidegate_rules::{
-    AgingSettings, EARLY_AGEOUT_ENTRIES_MAX, EarlyAgeout, EarlyAgeoutScope, SessionLimitSettings,
-    has_too_many_timeout_classes,
+    AgingSettings, EARLY_AGEOUT_ENTRIES_MAX, EarlyAgeout, EarlyAgeoutScope, has_too_many_timeout_classes,
 };
 use tidegate_rules::{ApplicationRef, ConfiguredIdleTimeout, PolicyFile};
+use tidegate_rules::{PREDEFINED_APPLICATIONS, predefined};
 use toml::de::DeTable;
 
 const AGING_KEYS: TableKeys = TableKeys {
@@ -25,16 +24,9 @@ const EARLY_AGEOUT_ENTRY_KEYS: TableKeys = TableKeys {
     unsupported_keys: &[],
     node_config_only_keys: &[],
 };
-const LIMITS_KEYS: TableKeys = TableKeys {
-    valid_keys: &["reserve_percent", "sessions_per_source", "half_open_percent"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
 
 /// Maximum `early_ageout` and `cutoff`, in seconds (J20).
 const EARLY_AGEOUT_S_MAX: u32 = 65_535;
-/// Maximum `sessions_per_source`, which is the size of the largest session table.
-const SESSIONS_PER_SOURCE_MAX: u32 = 50_000_000;
 
 /// Parses `[aging]` (J20 to J22).
 pub(crate) fn parse_aging(
@@ -205,46 +197,6 @@ fn parse_ageout_cutoff(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_
         );
     }
     cutoff
-}
-
-/// Parses `[limits]`, the settings that preserve capacity in the session table.
-pub(crate) fn parse_limits(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> SessionLimitSettings {
-    root.record_required_cluster_format(1, "limits", r);
-    let Some((at, table)) = root.subtable_with_offset("limits", r) else {
-        return SessionLimitSettings::default();
-    };
-    let section = TomlSection::open(table, at, "[limits]".into(), LIMITS_KEYS, r);
-    SessionLimitSettings {
-        reserve_percent: section.integer("reserve_percent", 0..=50, r),
-        sessions_per_source: section
-            .integer("sessions_per_source", 0..=SESSIONS_PER_SOURCE_MAX, r)
-            .unwrap_or(0),
-        half_open_percent: section.integer("half_open_percent", 0..=100, r).unwrap_or(0),
-    }
-}
-
-/// Parses the `critical` key of a rule, which is valid only in permit rules.
-pub(crate) fn parse_rule_critical_flag(
-    section: &TomlSection<'_>,
-    action: Option<Action>,
-    r: &mut DiagnosticCollector<'_>,
-) -> bool {
-    section.record_required_cluster_format(1, "critical", r);
-    let critical = section.boolean("critical", r).unwrap_or(false);
-    if let (true, Some(Action::Deny | Action::Reject), Some(value)) =
-        (critical, action, section.get("critical"))
-    {
-        let message =
-            format!("`critical` in {} is only valid with action = \"permit\"", section.diagnostic_label);
-        r.error(
-            start_offset(value),
-            message,
-            "remove `critical`. It lets a rule create sessions when the session table is nearly full, but a \
-             deny or reject rule creates no sessions"
-                .to_string(),
-        );
-    }
-    critical
 }
 
 /// Checks the ageing settings against the rest of the policy.

@@ -25,7 +25,7 @@ pub const APPLICATIONS_MAX: usize = 16_384;
 const TERMS_PER_APPLICATION_MAX: usize = 1024;
 
 const ZONE_KEYS: TableKeys = TableKeys {
-    valid_keys: &["name", "description", "services"],
+    valid_keys: &["name", "description", "services", "limit", "reverse_path"],
     unsupported_keys: &[],
     node_config_only_keys: &[],
 };
@@ -68,6 +68,7 @@ fn too_many_tables_help(key: &str) -> &'static str {
             "combine related applications into one [[application]] with several [[application.term]] \
              entries"
         }
+        "limit" => "use one limit for several zones or rules: each source is still counted separately",
         "wireguard.peer" => "use one tunnel for each site's router instead of one tunnel for each device",
         _ => "use larger prefixes to merge entries that differ only in their addresses",
     }
@@ -130,8 +131,8 @@ pub(crate) fn name_or_placeholder(name: Option<Arc<str>>) -> Arc<str> {
     name.unwrap_or_else(|| "?".into())
 }
 
-/// Parses `[[zone]]`. Each zone is returned with its section, because `services` refers to objects that are
-/// parsed later.
+/// Parses `[[zone]]`. Each zone is returned with its section, because `services` and `limit` refer to other
+/// objects. The caller parses these two keys.
 pub(crate) fn parse_zones<'t>(
     root: &TomlSection<'t>,
     index: &mut IndexByName,
@@ -142,7 +143,17 @@ pub(crate) fn parse_zones<'t>(
         .map(|(section, name)| {
             let (name, description, text_offset) =
                 (name_or_placeholder(name), section.description(r), section.header_offset);
-            (section, Zone { name, description, permitted_host_services: None, text_offset })
+            section.record_required_cluster_format(7, "reverse_path", r);
+            let checks_reverse_path: bool = section.boolean("reverse_path", r).unwrap_or(false);
+            let zone: Zone = Zone {
+                name,
+                description,
+                permitted_host_services: None,
+                limit: None,
+                checks_reverse_path,
+                text_offset,
+            };
+            (section, zone)
         })
         .collect()
 }

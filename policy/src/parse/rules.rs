@@ -2,7 +2,7 @@
 
 use crate::fields::{looks_like_address, parse_prefix};
 use crate::location::quote_for_message;
-use crate::parse::aging;
+use crate::parse::limits;
 use crate::parse::objects::{IndexByName, consume_prefix_budget, table_label};
 use crate::parse::replication;
 use crate::reader::{TableKeys, TomlSection, start_offset};
@@ -12,7 +12,7 @@ use crate::toml_repair::suggest_address_fix;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidegate_rules::{Action, AddressListCondition, PREDEFINED_APPLICATIONS, predefined};
-use tidegate_rules::{AddressRef, ApplicationRef, Rule, ZoneRef};
+use tidegate_rules::{AddressRef, ApplicationRef, Rule, RuleLimit, ZoneRef};
 use toml::de::DeTable;
 
 /// Maximum number of rules in a policy.
@@ -41,6 +41,7 @@ const RULE_KEYS: TableKeys = TableKeys {
         "sync",
         "setup_ack",
         "critical",
+        "limit",
         "translated",
         "enabled",
     ],
@@ -55,6 +56,7 @@ pub(crate) struct PolicyObjects<'a> {
     pub(crate) address_set_index_by_name: &'a IndexByName,
     pub(crate) address_list_index_by_name: &'a IndexByName,
     pub(crate) application_index_by_name: &'a IndexByName,
+    pub(crate) limit_index_by_name: &'a IndexByName,
     /// The number of terms in each application, by application index.
     pub(crate) term_counts_by_application: &'a [usize],
     pub(crate) remaining_prefix_budget: usize,
@@ -137,7 +139,8 @@ fn parse_rule<'t>(
     let is_logging_enabled = section.boolean("log", r).unwrap_or(false);
     let tcp_rst = parse_tcp_rst(&section, action, r);
     let (replicate_sessions, setup_ack) = replication::parse_rule_replication(&section, action, r);
-    let may_use_session_reserve = aging::parse_rule_critical_flag(&section, action, r);
+    let may_use_session_reserve = limits::parse_rule_critical_flag(&section, action, r);
+    let limit: RuleLimit = limits::parse_rule_limit(&section, action, objects.limit_index_by_name, r);
     section.record_required_cluster_format(6, "translated", r);
     let matches_only_dnat_flows = section.boolean("translated", r).unwrap_or(false);
     let enabled = section.boolean("enabled", r).unwrap_or(true);
@@ -159,6 +162,7 @@ fn parse_rule<'t>(
         replicate_sessions,
         setup_ack,
         may_use_session_reserve,
+        limit,
         matches_only_dnat_flows,
         enabled,
         description,

@@ -6,6 +6,7 @@ mod diagnostics;
 mod fixture;
 mod gateway;
 mod groups;
+mod limits;
 mod lists;
 mod mistakes;
 mod nat;

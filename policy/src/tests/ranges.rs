@@ -9,7 +9,7 @@ fn parse_policy(text: &str) -> Option<PolicyFile> {
 }
 
 /// Asserts that `min` and `max` are accepted and stored, and that `min - 1` and `max + 1` are rejected.
-fn assert_range(
+pub(super) fn assert_range(
     make_text: impl Fn(i64) -> String,
     min: i64,
     max: i64,

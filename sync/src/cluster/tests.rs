@@ -340,6 +340,20 @@ fn ageing_epochs_have_separate_history() {
 }
 
 #[test]
+fn format_7_changes_only_the_state_header() {
+    // Fails if format 7 is not supported, or if its state differs from that of format 6 beyond the header.
+    use crate::format::Format;
+    let [old_body, new_body] = [Format(6), Format(7)].map(|format| {
+        let mut state = initial_state();
+        state.format = format;
+        let bytes = state.to_bytes();
+        assert_eq!(ClusterState::from_bytes::<{ 1 << 20 }>(&bytes).unwrap(), state);
+        Format::parse_header(&bytes).unwrap().1.to_vec()
+    });
+    assert_eq!(old_body, new_body);
+}
+
+#[test]
 fn ca_rotation_revokes_tokens_and_awaits_members() {
     // Fails if join tokens survive a CA change, so that a stolen token could join with the old CA's
     // fingerprint. Also fails if `pending_members` is not serialized, so that a member that restarts during

@@ -5,13 +5,14 @@ use crate::core::display::protocol_name;
 use tidegate_api::Setting;
 use tidegate_rules::{
     AddressRef, AgingSettings, AuthGroup, CLUSTER_RESERVE_PERCENT_DEFAULT, EarlyAgeout, EarlyAgeoutScope,
-    GatewaySettings, LogSettings, MssSettings, PolicyFile, ProtocolSet, ReplicationSettings,
-    SessionLimitSettings, SessionTtl, TcpSettings, TimeWaitSetting, Timeouts, WireGuardSettings, Zone,
-    ZoneService,
+    GatewaySettings, LogSettings, MssSettings, NamedLimit, PolicyFile, ProtocolSet, ReplicationSettings,
+    SessionLimitSettings, SessionRate, SessionTtl, TcpSettings, TimeWaitSetting, Timeouts, WireGuardSettings,
+    Zone, ZoneService,
 };
 
-/// Returns all effective settings, in the order of the file format.
-pub(crate) fn effective_settings(file: &PolicyFile) -> Vec<Setting> {
+/// Returns all effective settings, in the order of the file format. `is_fair_share_available` is false in a
+/// cluster whose format is too old for fair share.
+pub(crate) fn effective_settings(file: &PolicyFile, is_fair_share_available: bool) -> Vec<Setting> {
     let file_toml: toml::Table = toml::from_str(file.text()).unwrap_or_default();
     let mut entries = Vec::new();
     let mut add = |section: &str, key: &str, value: String| {
@@ -68,16 +69,25 @@ pub(crate) fn effective_settings(file: &PolicyFile) -> Vec<Setting> {
     for (key, value) in aging_settings(file) {
         add("aging", key, value);
     }
-    let SessionLimitSettings { reserve_percent, sessions_per_source, half_open_percent } = file.limits;
+    let SessionLimitSettings {
+        reserve_percent,
+        sessions_per_source,
+        half_open_percent,
+        is_fair_share_disabled,
+    } = file.limits;
     let reserve = reserve_percent.map(|p| format!("{p} %"));
     let reserve = reserve.unwrap_or_else(|| {
         format!("unset ({CLUSTER_RESERVE_PERCENT_DEFAULT} % in a cluster, 0 % standalone)")
     });
     add("limits", "reserve_percent", reserve);
-    let format_limit =
-        |n: u32, unit: &str| if n == 0 { "0 (no limit)".to_owned() } else { format!("{n}{unit}") };
     add("limits", "sessions_per_source", format_limit(sessions_per_source, ""));
     add("limits", "half_open_percent", format_limit(half_open_percent, " %"));
+    let fair_share: &str = match (is_fair_share_disabled, is_fair_share_available) {
+        (true, _) => "false",
+        (false, true) => "true",
+        (false, false) => "true (inactive until all members are upgraded)",
+    };
+    add("limits", "fair_share", fair_share.to_owned());
     let SessionTtl { default, port_entries } = &file.session_ttl;
     let default = default.map_or("unset (the protocol's timeout applies)".to_owned(), |t| format!("{t} s"));
     add("session_ttl", "default", default.replace("never s", "never"));
@@ -91,14 +101,69 @@ pub(crate) fn effective_settings(file: &PolicyFile) -> Vec<Setting> {
             value_origin: "file".to_owned(),
         });
     }
-    for zone in &file.zones {
-        let from = if zone.permitted_host_services.is_some() { "file" } else { "default" };
-        let key = format!("zone {}.services", zone.name);
-        entries.push(Setting { key, value: describe_services(file, zone), value_origin: from.to_owned() });
+    for (i, limit) in file.named_limits.iter().enumerate() {
+        let table: Option<&toml::Value> = file_toml.get("limit").and_then(|limits| limits.get(i));
+        let label: String = format!("limit {}", limit.name);
+        entries
+            .extend(named_limit_settings(limit).map(|(key, value)| table_setting(table, &label, key, value)));
+    }
+    for (i, zone) in file.zones.iter().enumerate() {
+        let table: Option<&toml::Value> = file_toml.get("zone").and_then(|zones| zones.get(i));
+        let label: String = format!("zone {}", zone.name);
+        entries
+            .extend(zone_settings(file, zone).map(|(key, value)| table_setting(table, &label, key, value)));
     }
     entries.extend(file.gateway.iter().flat_map(|gateway| self::gateway_settings(gateway, &file_toml)));
     entries.extend(file.wireguard.iter().flat_map(|it| wireguard_settings(it, file_toml.get("wireguard"))));
     entries
+}
+
+/// Builds the setting `label.key`. The value comes from the file if `table` has the key.
+fn table_setting(table: Option<&toml::Value>, label: &str, key: &str, value: String) -> Setting {
+    let origin: &str = if table.is_some_and(|table| table.get(key).is_some()) { "file" } else { "default" };
+    Setting { key: format!("{label}.{key}"), value, value_origin: origin.to_owned() }
+}
+
+fn format_limit(limit: u32, unit: &str) -> String {
+    if limit == 0 { "0 (no limit)".to_owned() } else { format!("{limit}{unit}") }
+}
+
+fn named_limit_settings(limit: &NamedLimit) -> [(&'static str, String); 7] {
+    let NamedLimit {
+        name: _,
+        id: _,
+        sessions_per_source,
+        sessions_per_destination,
+        new_per_source,
+        ipv6_prefix_len,
+        syn_flood_handshakes,
+        is_log_only,
+        text_offset: _,
+    } = *limit;
+    let (rate, burst): (String, String) = match new_per_source {
+        Some(SessionRate { sessions, period_s, burst }) => {
+            (format!("{sessions}/{}", if period_s == 1 { "s" } else { "m" }), burst.to_string())
+        }
+        None => ("unset (no limit)".to_owned(), "unset".to_owned()),
+    };
+    [
+        ("sessions_per_source", format_limit(sessions_per_source, "")),
+        ("sessions_per_destination", format_limit(sessions_per_destination, "")),
+        ("new_per_source", rate),
+        ("burst", burst),
+        ("ipv6_prefix", ipv6_prefix_len.to_string()),
+        ("syn_flood", format_limit(syn_flood_handshakes, "")),
+        ("log_only", is_log_only.to_string()),
+    ]
+}
+
+fn zone_settings(file: &PolicyFile, zone: &Zone) -> [(&'static str, String); 3] {
+    let limit: Option<&NamedLimit> = zone.limit.and_then(|index| file.named_limits.get(usize::from(index.0)));
+    [
+        ("services", describe_services(file, zone)),
+        ("limit", limit.map_or("none".to_owned(), |limit| limit.name.to_string())),
+        ("reverse_path", zone.checks_reverse_path.to_string()),
+    ]
 }
 
 fn describe_services(file: &PolicyFile, zone: &Zone) -> String {
@@ -134,8 +199,7 @@ fn gateway_settings(settings: &GatewaySettings, file_toml: &toml::Table) -> Vec<
     } = settings;
     let mut entries = Vec::new();
     let mut add = |table: Option<&toml::Value>, name: &str, key: &str, value: String| {
-        let from = if table.is_some_and(|table| table.get(key).is_some()) { "file" } else { "default" };
-        entries.push(Setting { key: format!("{name}.{key}"), value, value_origin: from.to_owned() });
+        entries.push(table_setting(table, name, key, value));
     };
     let table = file_toml.get("gateway");
     add(table, "gateway", "group", redundancy_group.0.to_string());
@@ -190,11 +254,7 @@ fn wireguard_settings(settings: &WireGuardSettings, table: Option<&toml::Value>)
         ("dns", format_list(dns_servers)),
         ("peer", tidegate_api::format_count(peers.len() as u64, "peer")),
     ];
-    let setting = |(key, value): (&str, String)| {
-        let from = if table.is_some_and(|table| table.get(key).is_some()) { "file" } else { "default" };
-        Setting { key: format!("wireguard.{key}"), value, value_origin: from.to_owned() }
-    };
-    values.map(setting).into()
+    values.map(|(key, value)| table_setting(table, "wireguard", key, value)).into()
 }
 
 fn format_list(items: &[impl ToString]) -> String {
@@ -317,7 +377,7 @@ mod tests {
                     [replication]\nsetup_ack = \"one\"\npark_ms = 40\n";
         let report = tidegate_policy::check(text, "p");
         let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
-        let all = super::effective_settings(&file);
+        let all = super::effective_settings(&file, true);
         let find =
             |key: &str| all.iter().find(|s| s.key == key).map(|s| (s.value.clone(), s.value_origin.clone()));
         assert_eq!(find("tcp.initial_timeout"), Some(("20 s".into(), "file".into())));
@@ -329,5 +389,54 @@ mod tests {
         assert_eq!(find("replication.protocols"), Some(("any".into(), "default".into())));
         assert_eq!(find("mss.all_tcp"), Some(("1400 bytes".into(), "file".into())));
         assert_eq!(find("mss.tunnel"), Some(("unset (same as all_tcp)".into(), "default".into())));
+    }
+
+    fn setting_lines(text: &str, is_fair_share_available: bool) -> Vec<String> {
+        let report = tidegate_policy::check(text, "p");
+        let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
+        let settings = super::effective_settings(&file, is_fair_share_available);
+        settings.iter().map(|s| format!("{} = {} [{}]", s.key, s.value, s.value_origin)).collect()
+    }
+
+    /// Fails if a setting is missing, or is read from the table of another limit or zone.
+    #[test]
+    fn limit_and_zone_settings_are_listed() {
+        let text = r#"
+            limit = [
+                { name = "x", sessions_per_source = 2, sessions_per_destination = 3, syn_flood = 4 },
+                { name = "y", new_per_source = "30/m", ipv6_prefix = 64, log_only = true },
+            ]
+            zone = [{ name = "a" }, { name = "b", limit = "y", reverse_path = true }]
+        "#;
+        let lines = setting_lines(text, true);
+        for expected in [
+            "limit x.sessions_per_source = 2 [file]",
+            "limit x.sessions_per_destination = 3 [file]",
+            "limit x.syn_flood = 4 [file]",
+            "limit x.new_per_source = unset (no limit) [default]",
+            "limit y.new_per_source = 30/m [file]",
+            "limit y.burst = 30 [default]",
+            "limit y.ipv6_prefix = 64 [file]",
+            "limit y.log_only = true [file]",
+            "zone a.limit = none [default]",
+            "zone b.limit = y [file]",
+            "zone b.reverse_path = true [file]",
+            "zone b.services = unset (all services permitted) [default]",
+        ] {
+            assert!(lines.iter().any(|line| line == expected), "{expected}: {lines:#?}");
+        }
+    }
+
+    /// Fails if fair share is reported as active in a cluster that cannot use it yet.
+    #[test]
+    fn fair_share_shows_whether_it_is_active() {
+        for (text, is_available, expected) in [
+            ("[limits]", true, "true [default]"),
+            ("[limits]\nfair_share = false", true, "false [file]"),
+            ("[limits]", false, "true (inactive until all members are upgraded) [default]"),
+        ] {
+            let lines = setting_lines(text, is_available);
+            assert!(lines.contains(&format!("limits.fair_share = {expected}")), "{expected}: {lines:#?}");
+        }
     }
 }

@@ -88,7 +88,7 @@ static SOURCE_POOL: DispositionTable = &[
         "limit-ports-per-host",
         NotImported(
             "source NAT: `limit-ports-per-host` is not imported; to limit each host, set \
-            `sessions_per_source`",
+            `sessions_per_source` in a [[limit]]",
         ),
     ),
     (
@@ -140,7 +140,10 @@ static ZONE_DISPOSITIONS: DispositionTable = &[
     ("tcp-rst", Harmless("Tidegate has no per-zone `tcp-rst`; set `tcp_rst` in each [[rule]] instead")),
     (
         "screen",
-        NotImported("screens (protection against floods, scans and malformed packets) are not imported"),
+        NotImported(
+            "screens (protection against floods, scans and malformed packets) are not imported; for session \
+            limits and SYN floods, add a [[limit]], and for `ip spoofing`, set `reverse_path` in the zone",
+        ),
     ),
     (
         "advance-policy-based-routing-profile",
@@ -262,7 +265,12 @@ static INET_FAMILY: DispositionTable = &[
     ),
     ("filter simple-filter", INTERFACE_FILTER),
     ("policer", INTERFACE_POLICER),
-    ("rpf-check", NotImported("`rpf-check` (unicast reverse-path forwarding) is not imported")),
+    (
+        "rpf-check",
+        NotImported(
+            "`rpf-check` (unicast reverse-path forwarding) is not imported; set `reverse_path` in the zone",
+        ),
+    ),
     ("service", NotImported("service sets on interfaces are not supported")),
     (
         "targeted-broadcast",

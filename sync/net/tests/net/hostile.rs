@@ -155,7 +155,7 @@ fn malicious_member_cannot_disrupt_cluster() {
             malicious.encode_hello(identity.cluster_id, identity.node_id, 1, StoreId([9; 16])),
             "a different Raft store",
         ),
-        (vec![9, 0, 9, 0], "no common protocol version"),
+        (vec![99, 0, 99, 0], "no common protocol version"),
         ([&encoded_version_range()[..], &[255, 255]].concat(), "not a valid message"),
     ];
     for (hello, expected) in invalid_hellos {
@@ -203,7 +203,7 @@ fn malformed_join_is_refused_and_counted() {
     let config = quinn::ClientConfig::new(Arc::new(crypto));
     let malformed_requests = [
         encode_message(7, 6, &[1, 0, 1, 0, 9, 9]),
-        encode_message(7, 4, &[8, 0, 9, 0]),
+        encode_message(7, 4, &[98, 0, 99, 0]),
         encode_message(7, (64 << 10) + 1, &[]),
         encode_message(3, 1, &[0]),
     ];

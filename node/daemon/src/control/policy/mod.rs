@@ -32,8 +32,9 @@ use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_config::policy::check_committed_policy;
 use tidegate_policy::origin::{ExportOrigin, split_origin_header};
 use tidegate_policy::secrets::redact;
-use tidegate_rules::{Action, PolicyFile, Rule};
+use tidegate_rules::{Action, PolicyFile, Rule, RuleLimit};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
+use tidegate_sync::format::Format;
 
 const NO_POLICY_MESSAGE: &str = "there is no active policy; all traffic is dropped";
 
@@ -69,7 +70,7 @@ pub(super) async fn show_policy(node: Arc<Node>, query: PolicyQuery) -> ApiResul
         default_deny_hits: total_hits(active_policy.policy.rules().len()),
         rules: all_rule_details(&active_policy.policy_file, total_hits),
         effective_settings: if query.include_effective_settings {
-            effective_settings::effective_settings(&active_policy.policy_file)
+            effective_settings::effective_settings(&active_policy.policy_file, is_fair_share_available(&node))
         } else {
             Vec::new()
         },
@@ -85,6 +86,14 @@ pub(super) async fn show_policy(node: Arc<Node>, query: PolicyQuery) -> ApiResul
 /// Returns true if this node enforces revision `number`.
 fn is_active_revision(node: &Node, number: u32) -> bool {
     node.core.policy.active_policy().is_some_and(|p| p.policy.revision() == number)
+}
+
+/// Returns false if this node is in a cluster whose format is too old for fair share.
+fn is_fair_share_available(node: &Node) -> bool {
+    node.core
+        .membership
+        .cluster()
+        .is_none_or(|cluster| cluster.subscribe_state().borrow().format >= Format::FIRST_WITH_FAIR_SHARE)
 }
 
 fn all_rule_details(file: &PolicyFile, hits: impl Fn(usize) -> Option<u64>) -> Vec<RuleDetails> {
@@ -107,6 +116,13 @@ fn rule_details(file: &PolicyFile, rule: &Rule, hits: Option<u64>) -> RuleDetail
         replicate_sessions: rule.replicate_sessions,
         required_peer_acks: rule.setup_ack.map(|ack| ack.name().to_owned()),
         may_use_reserved_slots: rule.may_use_session_reserve,
+        limit: match rule.limit {
+            RuleLimit::FromZone => None,
+            RuleLimit::Exempt => Some("none".to_owned()),
+            RuleLimit::Named(index) => {
+                file.named_limits.get(usize::from(index.0)).map(|limit| limit.name.to_string())
+            }
+        },
         matches_only_dnat: rule.matches_only_dnat_flows,
         enabled: rule.enabled,
         hits,
@@ -157,7 +173,7 @@ async fn show_revision(node: &Node, number: u32, effective: bool) -> Result<Poli
         default_deny_hits: None,
         rules: all_rule_details(&file, |_| None),
         effective_settings: if effective {
-            effective_settings::effective_settings(&file)
+            effective_settings::effective_settings(&file, is_fair_share_available(node))
         } else {
             Vec::new()
         },
