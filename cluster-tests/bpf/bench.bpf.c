@@ -5,8 +5,9 @@
 // - `multiply` broadcasts a trigger frame to all slots of `copies`, which point to the same interface.
 // - `generate` runs for each slot and rewrites the clone into a frame of the next flow, unless `left_out`
 //   says to discard it. Flow numbers wrap around. Each flow is one UDP tuple, and its checksums are valid.
+// - `generate_syn` can take the place of `generate`. It makes TCP SYNs from random forged sources.
 // - `sink` counts frames that carry `MARK`, in total and for a sample of flows. It then drops them, or
-//   reflects them if `answers` is set.
+//   reflects them if `answers` is set. It also counts and drops replies to forged sources.
 // - `pass` lets the receiving end of a veth pair accept frames sent by XDP and hand them to the kernel.
 // - `redirect` is a minimal forwarder, used as a baseline.
 #include <linux/bpf.h>
@@ -30,6 +31,14 @@
 #define FIRST_PORT 1024
 // A paced generator that falls further behind than this skips the excess instead of catching up.
 #define LATE_MAX_NS 1000000
+// Forged sources are in 10.128.0.0/9. Must match `FORGED_SOURCE_PREFIX` in `frames.rs`.
+#define FORGED_NETWORK 0x0a800000
+#define FORGED_HOST_MASK 0x007fffff
+// The header fields of a forged SYN: a 24-byte header with the SYN flag, and an MSS option of 1460.
+#define SYN_HEADER_BYTES 24
+#define SYN_OFFSET_AND_FLAGS 0x6002
+#define SYN_WINDOW 64240
+#define SYN_MSS_OPTION 0x020405b4
 
 const volatile __u32 CLIENT_BASE = 0;
 const volatile __u32 SERVER = 0;
@@ -55,12 +64,37 @@ struct frame {
 
 _Static_assert(sizeof(struct frame) == 60, "the smallest Ethernet frame, without its check sequence");
 
+struct syn_frame {
+	struct ethhdr eth;
+	struct iphdr ip;
+	__be16 source_port;
+	__be16 destination_port;
+	__be32 sequence;
+	__be32 acknowledgement;
+	__be16 offset_and_flags;
+	__be16 window;
+	__be16 checksum;
+	__be16 urgent_pointer;
+	__be32 mss_option;
+	__be16 padding;
+} __attribute__((packed));
+
+_Static_assert(sizeof(struct syn_frame) == sizeof(struct frame), "both are made from the same trigger");
+
 struct {
 	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
 	__uint(max_entries, 1);
 	__type(key, __u32);
 	__type(value, __u64);
 } frames SEC(".maps");
+
+// The number of frames to forged sources that the sink has dropped.
+struct {
+	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, __u64);
+} forged_replies SEC(".maps");
 
 // The number of the next frame. Not per-CPU: a generator runs on only one CPU at a time, but may migrate.
 struct {
@@ -161,29 +195,63 @@ int multiply(struct xdp_md *ctx)
 	return bpf_redirect_map(&copies, 0, BPF_F_BROADCAST);
 }
 
+// Waits until the next frame is due, counts it and stores its number. Returns 0 if this clone must be
+// discarded instead.
+static __always_inline int claim_frame(__u64 *frame_number)
+{
+	__u32 zero = 0;
+	__u64 *next = bpf_map_lookup_elem(&next_frame, &zero);
+	__u64 *to_discard = bpf_map_lookup_elem(&left_out, &zero);
+	__u64 *due = bpf_map_lookup_elem(&due_ns, &zero);
+
+	if (!next || !to_discard || !due)
+		return 0;
+	if (*to_discard) {
+		*to_discard -= 1;
+		return 0;
+	}
+	if (GAP_NS)
+		wait_due(due);
+	*frame_number = *next;
+	*next += 1;
+	return 1;
+}
+
+// Writes the Ethernet and IPv4 headers. `length` includes the IPv4 header.
+static __always_inline void set_headers(struct frame *frame, __u8 protocol, __u16 length, __u32 source,
+					__u32 destination)
+{
+	__u32 addresses = sum_halves(source) + sum_halves(destination);
+
+	set_mac(frame->eth.h_dest, DESTINATION_MAC);
+	set_mac(frame->eth.h_source, SOURCE_MAC);
+	frame->eth.h_proto = bpf_htons(ETH_P_IP);
+	frame->ip.version = 4;
+	frame->ip.ihl = 5;
+	frame->ip.tos = 0;
+	frame->ip.tot_len = bpf_htons(length);
+	frame->ip.id = 0;
+	frame->ip.frag_off = bpf_htons(0x4000);
+	frame->ip.ttl = 64;
+	frame->ip.protocol = protocol;
+	frame->ip.check = bpf_htons(fold(0x4500 + length + 0x4000 + (64 << 8 | protocol) + addresses));
+	frame->ip.saddr = bpf_htonl(source);
+	frame->ip.daddr = bpf_htonl(destination);
+}
+
 SEC("xdp/devmap")
 int generate(struct xdp_md *ctx)
 {
 	struct frame *frame = (void *)(long)ctx->data;
-	__u32 zero = 0, number, client, client_port, source, destination, source_port, destination_port;
-	__u64 *next, *to_discard, *due;
+	__u32 number, client, client_port, source, destination, source_port, destination_port;
+	__u64 frame_number;
 	__u32 addresses;
 
 	if ((void *)(frame + 1) > (void *)(long)ctx->data_end)
 		return XDP_ABORTED;
-	next = bpf_map_lookup_elem(&next_frame, &zero);
-	to_discard = bpf_map_lookup_elem(&left_out, &zero);
-	due = bpf_map_lookup_elem(&due_ns, &zero);
-	if (!next || !to_discard || !due)
-		return XDP_ABORTED;
-	if (*to_discard) {
-		*to_discard -= 1;
+	if (!claim_frame(&frame_number))
 		return XDP_DROP;
-	}
-	if (GAP_NS)
-		wait_due(due);
-	number = *next % FLOWS;
-	*next += 1;
+	number = frame_number % FLOWS;
 	client = CLIENT_BASE + (number >> PORT_BITS);
 	client_port = FIRST_PORT + (number & ((1 << PORT_BITS) - 1));
 	source = REVERSE ? SERVER : client;
@@ -192,20 +260,7 @@ int generate(struct xdp_md *ctx)
 	destination_port = REVERSE ? client_port : SERVER_PORT;
 	addresses = sum_halves(source) + sum_halves(destination);
 
-	set_mac(frame->eth.h_dest, DESTINATION_MAC);
-	set_mac(frame->eth.h_source, SOURCE_MAC);
-	frame->eth.h_proto = bpf_htons(ETH_P_IP);
-	frame->ip.version = 4;
-	frame->ip.ihl = 5;
-	frame->ip.tos = 0;
-	frame->ip.tot_len = bpf_htons(46);
-	frame->ip.id = 0;
-	frame->ip.frag_off = bpf_htons(0x4000);
-	frame->ip.ttl = 64;
-	frame->ip.protocol = 17;
-	frame->ip.check = bpf_htons(fold(0x4500 + 46 + 0x4000 + (64 << 8 | 17) + addresses));
-	frame->ip.saddr = bpf_htonl(source);
-	frame->ip.daddr = bpf_htonl(destination);
+	set_headers(frame, 17, 46, source, destination);
 	frame->udp.source = bpf_htons(source_port);
 	frame->udp.dest = bpf_htons(destination_port);
 	frame->udp.len = bpf_htons(26);
@@ -217,6 +272,37 @@ int generate(struct xdp_md *ctx)
 	// A checksum of zero is sent as all ones (RFC 768).
 	if (!frame->udp.check)
 		frame->udp.check = 0xffff;
+	return XDP_PASS;
+}
+
+SEC("xdp/devmap")
+int generate_syn(struct xdp_md *ctx)
+{
+	struct syn_frame *syn = (void *)(long)ctx->data;
+	__u32 source, source_port, sequence, sum;
+	__u64 frame_number;
+
+	if ((void *)(syn + 1) > (void *)(long)ctx->data_end)
+		return XDP_ABORTED;
+	if (!claim_frame(&frame_number))
+		return XDP_DROP;
+	source = FORGED_NETWORK | (bpf_get_prandom_u32() & FORGED_HOST_MASK);
+	sequence = bpf_get_prandom_u32();
+	source_port = FIRST_PORT + (sequence & ((1 << PORT_BITS) - 1));
+	sum = sum_halves(source) + sum_halves(SERVER) + 6 + SYN_HEADER_BYTES + source_port + SERVER_PORT +
+	      sum_halves(sequence) + SYN_OFFSET_AND_FLAGS + SYN_WINDOW + sum_halves(SYN_MSS_OPTION);
+
+	set_headers((struct frame *)syn, 6, sizeof(struct iphdr) + SYN_HEADER_BYTES, source, SERVER);
+	syn->source_port = bpf_htons(source_port);
+	syn->destination_port = bpf_htons(SERVER_PORT);
+	syn->sequence = bpf_htonl(sequence);
+	syn->acknowledgement = 0;
+	syn->offset_and_flags = bpf_htons(SYN_OFFSET_AND_FLAGS);
+	syn->window = bpf_htons(SYN_WINDOW);
+	syn->checksum = bpf_htons(fold(sum));
+	syn->urgent_pointer = 0;
+	syn->mss_option = bpf_htonl(SYN_MSS_OPTION);
+	syn->padding = 0;
 	return XDP_PASS;
 }
 
@@ -249,6 +335,24 @@ static __always_inline int reflect(struct frame *frame)
 	return XDP_TX;
 }
 
+// Counts and drops a frame that is addressed to a forged source, and passes any other frame. Such a reply can
+// be shorter than `struct frame`, because veth adds no padding.
+static __always_inline int drop_if_forged_reply(struct xdp_md *ctx)
+{
+	struct frame *frame = (void *)(long)ctx->data;
+	__u32 zero = 0;
+	__u64 *count;
+
+	if ((void *)frame + sizeof(struct ethhdr) + sizeof(struct iphdr) > (void *)(long)ctx->data_end ||
+	    frame->eth.h_proto != bpf_htons(ETH_P_IP) ||
+	    (bpf_ntohl(frame->ip.daddr) & ~FORGED_HOST_MASK) != FORGED_NETWORK)
+		return XDP_PASS;
+	count = bpf_map_lookup_elem(&forged_replies, &zero);
+	if (count)
+		*count += 1;
+	return XDP_DROP;
+}
+
 SEC("xdp")
 int sink(struct xdp_md *ctx)
 {
@@ -257,13 +361,13 @@ int sink(struct xdp_md *ctx)
 	__u64 *count;
 
 	if ((void *)(frame + 1) > (void *)(long)ctx->data_end || frame->eth.h_proto != bpf_htons(ETH_P_IP))
-		return XDP_PASS;
+		return drop_if_forged_reply(ctx);
 	if (frame->mark == bpf_htonl(PROBE)) {
 		record_probe(frame);
 		return XDP_DROP;
 	}
 	if (frame->mark != bpf_htonl(MARK))
-		return XDP_PASS;
+		return drop_if_forged_reply(ctx);
 	count = bpf_map_lookup_elem(&frames, &zero);
 	if (count)
 		*count += 1;

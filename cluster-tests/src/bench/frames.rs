@@ -14,8 +14,10 @@ pub(super) const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("O
 /// The number of flows that the sink counts individually, spread evenly over all flows.
 const SAMPLED_FLOW_COUNT: u32 = 16;
 /// The number of flows per client address. Must match `PORT_BITS` in `bpf/bench.bpf.c`.
-const FLOWS_PER_ADDRESS: u32 = 1 << 14;
+pub(super) const FLOWS_PER_ADDRESS: u32 = 1 << 14;
 const FIRST_CLIENT_PORT: u16 = 1024;
+/// The source addresses of forged SYNs. Must match `FORGED_NETWORK` in `bpf/bench.bpf.c`.
+pub(super) const FORGED_SOURCE_PREFIX: &str = "10.128.0.0/9";
 
 /// The flows of a benchmark: UDP tuples from many clients to one server port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +85,16 @@ impl FrameSink {
 
     /// Returns the number of frames received so far.
     pub fn frame_count(&self) -> Result<u64, LabError> {
-        let map = self.program.map("frames").ok_or_else(|| missing_symbol_error("frames"))?;
+        self.sum_over_cpus("frames")
+    }
+
+    /// Returns the number of frames to [`FORGED_SOURCE_PREFIX`] that the sink has dropped so far.
+    pub(super) fn forged_reply_count(&self) -> Result<u64, LabError> {
+        self.sum_over_cpus("forged_replies")
+    }
+
+    fn sum_over_cpus(&self, map_name: &str) -> Result<u64, LabError> {
+        let map = self.program.map(map_name).ok_or_else(|| missing_symbol_error(map_name))?;
         let counts: PerCpuArray<&MapData, u64> = map.try_into().map_err(bpf_error)?;
         Ok(counts.get(&0, 0).map_err(bpf_error)?.iter().sum())
     }

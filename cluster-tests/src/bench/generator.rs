@@ -75,6 +75,28 @@ impl FrameGenerator {
         ifname: &str,
         destination_mac: [u8; 6],
     ) -> Result<FrameGenerator, LabError> {
+        FrameGenerator::load_program("generate", flows, direction, gap, ifname, destination_mac)
+    }
+
+    /// Like [`FrameGenerator::load`], but each frame is a TCP SYN from a random forged source to the server
+    /// and port of `flows`.
+    pub(super) fn load_forged_syns(
+        flows: &BenchFlows,
+        gap: Duration,
+        ifname: &str,
+        destination_mac: [u8; 6],
+    ) -> Result<FrameGenerator, LabError> {
+        FrameGenerator::load_program("generate_syn", flows, Direction::Forward, gap, ifname, destination_mac)
+    }
+
+    fn load_program(
+        program_name: &str,
+        flows: &BenchFlows,
+        direction: Direction,
+        gap: Duration,
+        ifname: &str,
+        destination_mac: [u8; 6],
+    ) -> Result<FrameGenerator, LabError> {
         let ifindex = nix::net::if_::if_nametoindex(ifname)
             .map_err(|errno| LabError::system(format!("find {ifname}"), errno))?;
         let reverse = u32::from(direction == Direction::Reply);
@@ -93,7 +115,7 @@ impl FrameGenerator {
             .override_global("SOURCE_MAC", &source, true)
             .load(BPF_OBJECT)
             .map_err(bpf_error)?;
-        let generate = xdp_program(&mut program, "generate")?;
+        let generate = xdp_program(&mut program, program_name)?;
         generate.load().map_err(bpf_error)?;
         let generate = generate.fd().map_err(bpf_error)?.try_clone().map_err(bpf_error)?;
         let mut take_map = |name| program.take_map(name).ok_or_else(|| missing_symbol_error(name));

@@ -149,10 +149,7 @@ impl Testbed {
     ) -> Result<Testbed, LabError> {
         let testbed = Testbed::build(kind, flows, (capacity, SNAT_POLICY_TOML), stop)?;
         if kind == ForwarderKind::Conntrack {
-            let loaded = run_in(Some(&testbed.lab.node()), "nft", &[NFT_SNAT_RULES])?;
-            if !loaded.success {
-                return Err(LabError::CheckFailed(format!("nft: {}", loaded.stderr)));
-            }
+            add_nft_rules(&testbed.lab.node(), NFT_SNAT_RULES)?;
         }
         Ok(testbed)
     }
@@ -196,6 +193,16 @@ impl Testbed {
 
     pub fn lab(&self) -> &Lab {
         &self.lab
+    }
+
+    /// Makes the server's sink answer every frame of the generator's flows.
+    pub(super) fn enable_replies(&mut self) -> Result<(), LabError> {
+        self.server_sink.set_reflect(true)
+    }
+
+    /// Returns the number of replies to forged sources that have reached the client's sink so far.
+    pub(super) fn forged_replies_received(&self) -> Result<u64, LabError> {
+        self.client_sink.forged_reply_count()
     }
 
     /// Returns the process ID of the daemon under test.
@@ -472,9 +479,14 @@ fn prepare_conntrack(node: &Netns, capacity: u32) -> Result<Vec<SysctlGuard>, La
 
 /// Loads the nftables equivalent of the default policy.
 pub(super) fn load_nft_rules(node: &Netns) -> Result<(), LabError> {
+    add_nft_rules(node, NFT_RULES)
+}
+
+/// Adds the tables in `text` to the node's nftables ruleset.
+pub(super) fn add_nft_rules(node: &Netns, text: &str) -> Result<(), LabError> {
     let rules = tempfile::NamedTempFile::new()
         .map_err(|e| LabError::CheckFailed(format!("cannot create a file for the nftables rules: {e}")))?;
-    write_file(rules.path(), NFT_RULES)?;
+    write_file(rules.path(), text)?;
     let loaded = run_in(Some(node), "nft", &["-f", &rules.path().display().to_string()])?;
     if !loaded.success {
         return Err(LabError::CheckFailed(format!("nft: {}", loaded.stderr)));
@@ -534,6 +546,6 @@ impl Drop for RawForwarder {
     }
 }
 
-fn format_mac(mac: [u8; 6]) -> String {
+pub(super) fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
