@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::{DemoOutput, TIMEOUT, wait_for};
 use crate::LabError;
 use crate::bench::flood::start_syn_flood;
-use crate::lab::Lab;
+use crate::lab::{Lab, ScrapedMetrics};
 use crate::sys::StopFlag;
 use crate::traffic::{EchoStreams, Flood};
 
@@ -40,7 +40,9 @@ pub(super) fn flood_one_node(
     output.print_passed(&format!(
         "below {LOW_WATERMARK} % occupancy, both nodes return to normal ageing (epoch 2): {occupancy}"
     ));
-    let aged_out: f64 = lab.member(1).metrics()?.sum("tidegate_sessions_reaped_total", &[]).unwrap_or(0.0);
+    let metrics: ScrapedMetrics = lab.member(1).metrics()?;
+    let aged_out: f64 =
+        metrics.sum("tidegate_sessions_reaped_total", &[("cause", "early_ageout")]).unwrap_or(0.0);
     if aged_out == 0.0 {
         return Err(LabError::CheckFailed("no session was aged out early".into()));
     }

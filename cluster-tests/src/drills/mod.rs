@@ -30,8 +30,8 @@ const SESSION_CAPACITY: u32 = 20_000;
 /// allows.
 const CLIENT_BLOCK_DURATION: Duration = Duration::from_secs(6);
 
-/// How long the negative control of `table-flood` waits for the drill to start aggressive ageing.
-const AGEING_START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the negative control of `table-flood` waits for aggressive ageing to start or to stop.
+const AGEING_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of a drill run.
 #[derive(Debug, Clone, Default)]
@@ -134,6 +134,9 @@ pub fn run_and_report(
         start.elapsed().as_secs_f64(),
         field("summary")
     );
+    if negative_control && name == "table-flood" {
+        wait_for_normal_ageing(lab, stop)?;
+    }
     Ok(report)
 }
 
@@ -155,13 +158,30 @@ fn outrun_ageing(lab: &Lab, stop: &StopFlag) -> Result<Flood, LabError> {
     let flood: Flood = start_syn_flood(lab, &lab.member(1).netns(), 0)?;
     let start: Instant = Instant::now();
     while lab.member(1).json(&["status"])?["ageing"]["aggressive"] != true {
-        if start.elapsed() > AGEING_START_TIMEOUT {
+        if start.elapsed() > AGEING_CHANGE_TIMEOUT {
             return Err(LabError::CheckFailed("the drill did not start aggressive ageing".to_owned()));
         }
         stop.sleep(Duration::from_millis(20))?;
     }
     flood.set_rate(SESSION_CAPACITY.into());
     Ok(flood)
+}
+
+/// Waits until every member has stopped aggressive ageing, because the next flood drill would refuse to start.
+fn wait_for_normal_ageing(lab: &Lab, stop: &StopFlag) -> Result<(), LabError> {
+    let start: Instant = Instant::now();
+    for member in lab.members() {
+        while member.json(&["status"])?["ageing"]["aggressive"] == true {
+            if start.elapsed() > AGEING_CHANGE_TIMEOUT {
+                return Err(LabError::CheckFailed(format!(
+                    "{} did not stop aggressive ageing",
+                    member.name()
+                )));
+            }
+            stop.sleep(Duration::from_millis(200))?;
+        }
+    }
+    Ok(())
 }
 
 /// Blocks all traffic to the client for `CLIENT_BLOCK_DURATION`, whatever the cluster does.

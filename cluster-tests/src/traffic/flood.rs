@@ -1,12 +1,13 @@
-//! Generates a flood of unanswered SYNs, bypassing the host's network stack.
+//! Generates a flood of unanswered SYNs, bypassing the host's TCP stack.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use etherparse::PacketBuilder;
+use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{PacketSocket, TrafficThreads};
 use crate::LabError;
@@ -34,7 +35,33 @@ impl Flood {
         addresses: [Ipv4Addr; 2],
         syns_per_s: u64,
     ) -> Result<Flood, LabError> {
-        let socket = PacketSocket::open_sender(host, ifname)?;
+        let socket: PacketSocket = PacketSocket::open_sender(host, ifname)?;
+        Flood::start_paced(host, syns_per_s, move |number| send_syn(&socket, gateway_mac, addresses, number))
+    }
+
+    /// Starts sending `syns_per_s` SYNs per second to `server`, from all the addresses of the /16 network
+    /// `source_network` in turn. The SYNs follow the host's routes, so the flood continues after a failover.
+    pub fn start_spoofed(
+        host: &Netns,
+        source_network: Ipv4Addr,
+        server: SocketAddrV4,
+        syns_per_s: u64,
+    ) -> Result<Flood, LabError> {
+        let protocol: Protocol = Protocol::from(nix::libc::IPPROTO_RAW);
+        let socket: Socket = host
+            .run(|| Socket::new(Domain::IPV4, Type::RAW.nonblocking(), Some(protocol)))?
+            .map_err(|error| LabError::system("open a raw socket", error))?;
+        Flood::start_paced(host, syns_per_s, move |number| {
+            send_spoofed_syn(&socket, source_network, server, number)
+        })
+    }
+
+    /// Calls `send` with consecutive numbers, `syns_per_s` times per second.
+    fn start_paced(
+        host: &Netns,
+        syns_per_s: u64,
+        send: impl Fn(u64) -> io::Result<()> + Send + 'static,
+    ) -> Result<Flood, LabError> {
         let syns_per_s = Arc::new(AtomicU64::new(syns_per_s));
         let (rate, mut threads) = (syns_per_s.clone(), TrafficThreads::default());
         threads.spawn(
@@ -51,7 +78,7 @@ impl Flood {
                     for _ in 0..syns_due as u64 {
                         sent += 1;
                         // Drops from a full queue are normal in a flood.
-                        let _ = send_syn(&socket, gateway_mac, addresses, sent);
+                        let _ = send(sent);
                     }
                     syns_due = syns_due.fract();
                 }
@@ -81,4 +108,21 @@ fn send_syn(
     let mut bytes = Vec::with_capacity(64);
     frame.write(&mut bytes, &[]).map_err(io::Error::other)?;
     socket.send(&bytes)
+}
+
+fn send_spoofed_syn(
+    socket: &Socket,
+    source_network: Ipv4Addr,
+    server: SocketAddrV4,
+    number: u64,
+) -> io::Result<()> {
+    let source: Ipv4Addr = Ipv4Addr::from_bits(source_network.to_bits() | u32::from(number as u16));
+    let source_port: u16 = 1024 + (number % PORT_COUNT) as u16;
+    let mut bytes: Vec<u8> = Vec::with_capacity(40);
+    PacketBuilder::ipv4(source.octets(), server.ip().octets(), 64)
+        .tcp(source_port, server.port(), 1, 1_000)
+        .syn()
+        .write(&mut bytes, &[])
+        .map_err(io::Error::other)?;
+    socket.send_to(&bytes, &server.into()).map(drop)
 }

@@ -13,17 +13,18 @@ use tidegate_lab::traffic::run_paced_churn;
 
 use crate::common::cluster::{short_or_soak, wait_leader};
 use crate::common::replication::{start_synced_cluster, wait_in_sync};
-use crate::common::{TestLab, WAIT_TIMEOUT, sleep, wait_for};
+use crate::common::{NO_FAIR_SHARE_TOML, TestLab, WAIT_TIMEOUT, sleep, wait_for, wait_until};
 
 const SESSION_CAPACITY: u32 = 50_000;
 /// Reaches the high watermark in eight seconds.
 const FLOOD_SYNS_PER_S: u64 = 5_000;
 const AGING_TOML: &str = "[aging]\nhigh_watermark = 80\nlow_watermark = 60\n";
 
+/// Starts three nodes without fair share, which would stop the flood's only source without any ageing.
 fn start_flood_lab(test_name: &str) -> TestLab {
     start_synced_cluster(test_name, 3, |spec| {
         (spec.capacity, spec.routing) = (SESSION_CAPACITY, Routing::Ecmp);
-        spec.policy = Some(format!("{DEFAULT_POLICY}\n{AGING_TOML}"));
+        spec.policy = Some(format!("{DEFAULT_POLICY}\n{AGING_TOML}{NO_FAIR_SHARE_TOML}"));
     })
 }
 
@@ -75,6 +76,16 @@ fn max_occupancy_percent(lab: &TestLab, observer: u32) -> f64 {
     nodes.filter_map(|node| node["occupancy_percent"].as_f64()).fold(0.0, f64::max)
 }
 
+/// Waits until aggressive ageing has ended further sessions on `member`. New connections succeed even without
+/// ageing, because they displace the flood's handshakes.
+fn wait_sessions_aged_out(member: LabMember<'_>) {
+    let aged_out = || {
+        member.metrics().unwrap().sum("tidegate_sessions_reaped_total", &[("cause", "early_ageout")]).unwrap()
+    };
+    let before = aged_out();
+    wait_until("aggressive ageing ends sessions", || aged_out() > before);
+}
+
 /// Opens 100 connections and returns how many succeeded.
 fn count_successful_connections(lab: &TestLab) -> u64 {
     let spec = lab.churn_spec(100, 10, 8000..8001);
@@ -97,6 +108,7 @@ fn j23_flood_triggers_cluster_ageing_without_harming_traffic() {
 
     let flood = start_syn_flood(&lab, &lab.member(flooded_node).netns(), FLOOD_SYNS_PER_S).unwrap();
     let first_epoch = wait_ageing_mode(&lab, &[1, 2, 3], true);
+    wait_sessions_aged_out(lab.member(flooded_node));
     assert!(count_successful_connections(&lab) >= 99);
     streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
     assert!(max_occupancy_percent(&lab, flooded_node) < 100.0);
@@ -108,6 +120,7 @@ fn j23_flood_triggers_cluster_ageing_without_harming_traffic() {
     streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
     assert!(count_successful_connections(&lab) >= 99);
     assert!(max_occupancy_percent(&lab, flooded_node) < 100.0);
+    wait_sessions_aged_out(lab.member(flooded_node));
     drop(flood);
     let last_epoch = wait_ageing_mode(&lab, &[survivors[0], flooded_node], false);
     assert!(last_epoch > first_epoch, "{first_epoch} to {last_epoch}");
@@ -146,6 +159,7 @@ fn j23_partitioned_node_decides_ageing_locally_until_healed() {
         assert!(max_occupancy_percent(&lab, 3) < 100.0);
     }
     assert!(count_successful_connections(&lab) >= 99);
+    wait_sessions_aged_out(lab.member(3));
     lab.heal_links().unwrap();
     drop(flood);
     wait_ageing_mode(&lab, &[1, 2, 3], false);

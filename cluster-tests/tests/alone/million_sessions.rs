@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use crate::common::raw::{RawEndpoints, ipv4_addresses, open_raw_endpoints_without_sessions};
-use crate::common::{TestLab, memory_kib, start_lab};
+use crate::common::{NO_FAIR_SHARE_TOML, TestLab, memory_kib, start_lab};
 use tidegate_lab::lab::DEFAULT_POLICY;
 
 const SESSION_COUNT: u64 = 1_000_000;
@@ -20,7 +20,7 @@ const BURST_PACKETS: u16 = 200;
 fn j11_million_sessions_list_in_bounded_memory() {
     let lab = start_lab("million", |spec| {
         spec.capacity = 1_100_000;
-        spec.policy = Some(format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 3600\n"));
+        spec.policy = Some(format!("{DEFAULT_POLICY}{NO_FAIR_SHARE_TOML}[timeouts]\nudp = 3600\n"));
     });
     let endpoints = open_raw_endpoints_without_sessions(&lab);
     let mut frame = template_frame(&endpoints);

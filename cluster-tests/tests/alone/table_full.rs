@@ -7,7 +7,7 @@ use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::traffic::{UdpEcho, probe_udp_flows};
 
 use crate::common::tcp::reload_policy;
-use crate::common::{MAX_ATTEMPTS, memory_kib, start_lab, wait_until};
+use crate::common::{MAX_ATTEMPTS, NO_FAIR_SHARE_TOML, memory_kib, start_lab, wait_until};
 
 const SESSION_CAPACITY: u64 = 1000;
 /// A timeout that outlasts all flows in the test.
@@ -19,9 +19,10 @@ const SHORT_TIMEOUT_TOML: &str = "[timeouts]\nudp = 2";
 /// leaks a slot (fewer than 1,000 sessions fit the second time).
 #[lab_test]
 fn j14_full_table_refuses_flows_until_sessions_expire() {
+    let base_policy = format!("{DEFAULT_POLICY}{NO_FAIR_SHARE_TOML}");
     let lab = start_lab("full", |spec| {
         spec.capacity = SESSION_CAPACITY as u32;
-        spec.policy = Some(format!("{DEFAULT_POLICY}\n{LONG_TIMEOUT_TOML}\n"));
+        spec.policy = Some(format!("{base_policy}\n{LONG_TIMEOUT_TOML}\n"));
     });
     let server = lab.server_v4(7);
     let _echo = UdpEcho::start(&lab.server(), server).unwrap();
@@ -57,7 +58,7 @@ fn j14_full_table_refuses_flows_until_sessions_expire() {
     );
 
     // An existing session adopts the active policy's timeout on its next packet.
-    reload_policy(&lab, DEFAULT_POLICY, SHORT_TIMEOUT_TOML);
+    reload_policy(&lab, &base_policy, SHORT_TIMEOUT_TOML);
     assert_eq!(
         answered_ports(20_000..21_000, MAX_ATTEMPTS, 2_000),
         port_set(20_000..21_000),
@@ -67,7 +68,7 @@ fn j14_full_table_refuses_flows_until_sessions_expire() {
         let summary = lab.json(&["session", "summary"]).unwrap();
         summary["in_use"].as_u64() == Some(0)
     });
-    reload_policy(&lab, DEFAULT_POLICY, LONG_TIMEOUT_TOML);
+    reload_policy(&lab, &base_policy, LONG_TIMEOUT_TOML);
     assert_eq!(
         answered_ports(30_000..31_000, MAX_ATTEMPTS, 2_000),
         port_set(30_000..31_000),

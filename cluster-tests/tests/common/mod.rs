@@ -42,6 +42,9 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub const MAX_ATTEMPTS: u32 = 30;
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Policy text that lets a single host fill the whole session table.
+pub const NO_FAIR_SHARE_TOML: &str = "\n[limits]\nfair_share = false\n";
+
 /// A lab that is removed when the test ends or, if shared, kept for the next test.
 pub struct TestLab {
     /// `None` only during drop.

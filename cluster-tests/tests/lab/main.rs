@@ -46,6 +46,7 @@ mod nat;
 mod next_hops;
 mod not_forwarding;
 mod occupancy;
+mod overload;
 mod policy;
 mod ports;
 mod probe;

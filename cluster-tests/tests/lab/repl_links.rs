@@ -126,7 +126,9 @@ fn sessions_converge_after_partition() {
 fn sessions_converge_over_impaired_link() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 600\n");
     let lab = start_synced_cluster("bad", 2, |spec| {
-        (spec.routing, spec.policy) = (Routing::Asymmetric, Some(policy))
+        (spec.routing, spec.policy) = (Routing::Asymmetric, Some(policy));
+        // The 10,000 flows of a soak run must stay within the client's fair share.
+        spec.capacity = 20_000;
     });
     let address = lab.server_v4(5300);
     let _echo = UdpEcho::start(&lab.server(), address).unwrap();

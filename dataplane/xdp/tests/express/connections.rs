@@ -258,7 +258,9 @@ fn fastpath_entry_outlives_handshake_timeout() {
 /// entries during or after a flood.
 #[root_test]
 fn j4_syn_flood_evicts_no_fastpath_entries() {
-    let mut node = TestNode::new(EngineConfig { session_capacity: 2_048, ..engine_config() }, "", true);
+    // The flood and the established connections come from the same address.
+    let limits = "[limits]\nfair_share = false\n";
+    let mut node = TestNode::new(EngineConfig { session_capacity: 2_048, ..engine_config() }, limits, true);
     let open_connections = |node: &mut TestNode, ports: std::ops::Range<u16>| -> usize {
         let fastpath_segments = ports
             .map(|port| {
@@ -301,27 +303,28 @@ fn j4_syn_flood_evicts_no_fastpath_entries() {
     assert!(all_use_fastpath(&mut node, 641));
 }
 
-/// Fails if the fast path completes a handshake that `limits.half_open_percent` has ended, or offloads
-/// further handshakes during that time.
+/// Fails if the fast path completes a handshake that was displaced at `limits.half_open_percent`, or if one
+/// that it has just completed is displaced. Also fails if handshakes are offloaded while others are being
+/// displaced, or no longer offloaded afterwards.
 #[root_test]
 fn j4_half_open_limit_applies_to_fastpath() {
+    // This allows 20 unfinished handshakes.
     let limits = "[limits]\nhalf_open_percent = 1\n";
     let mut node = TestNode::new(EngineConfig { session_capacity: 2_048, ..engine_config() }, limits, true);
-    (20_000..20_100).for_each(|port| _ = node.forward_segments(port, &SYN_AND_SYN_ACK));
-    assert_eq!(node.engine.shard_state.offloaded_sessions(), 100);
-    while node.count_in_state(State::SynReceived) > 0 {
-        node.advance_ms(10);
+    let final_ack = &SEGMENTS_AFTER_SYN_ACK[..1];
+    (20_000..20_020).for_each(|port| _ = node.forward_segments(port, &SYN_AND_SYN_ACK));
+    assert_eq!(node.engine.shard_state.offloaded_sessions(), 20);
+    assert_eq!(node.forward_segments(20_000, final_ack), 1, "the oldest one completes on the fast path");
+
+    (21_000..21_020).for_each(|port| _ = node.forward_segments(port, &SYN_AND_SYN_ACK));
+    assert_eq!((node.count_in_state(State::SynReceived), node.count_in_state(State::Established)), (20, 1));
+    for port in 20_001..20_020 {
+        assert_eq!(node.process_frame(0, &final_ack[0].build_frame(port)), (None, false), "port {port}");
     }
-    assert!(node.now.0 < 1_004_000, "they end long before their timeout");
-    assert!(
-        (20_000..20_100)
-            .all(|port| node.process_frame(0, &SEGMENTS_AFTER_SYN_ACK[0].build_frame(port)) == (None, false))
-    );
-    assert_eq!(
-        node.forward_segments(4000, &SYN_AND_SYN_ACK)
-            + node.forward_segments(4000, &SEGMENTS_AFTER_SYN_ACK[..1]),
-        0
-    );
+    assert_eq!(node.forward_segments(21_019, final_ack), 0, "the engine finishes this handshake");
+
+    node.advance_ms(1_100);
+    assert_eq!(node.forward_segments(4000, &SYN_AND_SYN_ACK) + node.forward_segments(4000, final_ack), 1);
 }
 
 /// Two nodes, of which the first forwards the traffic.
