@@ -42,7 +42,25 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is refusing new sessions"
-          description: "The session table is full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused"
+          description: "The session table is full or almost full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused"
+
+      # A series exists only until 10 s after its last flow, so `max_over_time` bridges short pauses. The address
+      # is empty if too many addresses reach the limit. TidegateSessionsRefused covers a full table.
+      - alert: TidegateLimitReached
+        expr: max_over_time(tidegate_limit_episode_flows{action="refused", kind!~"table_.*"}[1m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is refusing new sessions of {{ or $labels.address \"several addresses\" }} ({{ $labels.kind }}{{ with $labels.limit }}, limit {{ . }}{{ end }})"
+          description: "Run `tidegate status` on the node to see the count and the next step. See docs/operating/alerts.md#tidegatelimitreached"
+
+      - alert: TidegateSynFlood
+        expr: max_over_time(tidegate_limit_episode_flows{action="challenged"}[1m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: SYN flood against {{ or $labels.address \"several addresses\" }}"
+          description: "The node challenges SYNs, so clients that answer can still connect. See docs/operating/alerts.md#tidegatesynflood"
 
       - alert: TidegateNotInSync
         expr: tidegate_sync_in_sync == 0

@@ -82,7 +82,46 @@ tests:
           - exp_labels: {severity: critical, job: tidegate, instance: fw-1}
             exp_annotations:
               summary: fw-1 is refusing new sessions
-              description: The session table is full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused
+              description: The session table is full or almost full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused
+
+  # 10.0.0.7 pauses now and then, and 10.0.0.8 is refused only briefly. The episodes on fw-2 end after 4 minutes.
+  - name: lasting refusals and SYN floods name their address
+    interval: 15s
+    input_series:
+      - {series: 'tidegate_limit_episode_flows{instance="fw-1", kind="source_share", action="refused", address="10.0.0.7", zone="lan"}', values: '5 9 stale 5 9 stale 5 9 stale 5 9 stale 5+5x30'}
+      - {series: 'tidegate_limit_episode_flows{instance="fw-1", kind="source_share", action="refused", address="10.0.0.8", zone="lan"}', values: '_x8 5 9 stale'}
+      - {series: 'tidegate_limit_episode_flows{instance="fw-1", kind="sessions_per_source", action="logged", address="10.0.0.9", zone="lan", limit="office"}', values: '5+5x40'}
+      - {series: 'tidegate_limit_episode_flows{instance="fw-1", kind="table_full", action="refused"}', values: '5+5x40'}
+      - {series: 'tidegate_limit_episode_flows{instance="fw-2", kind="sessions_per_destination", action="refused", address="10.1.0.2", zone="wan", limit="public"}', values: '5+5x15 stale'}
+      - {series: 'tidegate_limit_episode_flows{instance="fw-2", kind="new_per_source", action="refused"}', values: '5+5x15 stale'}
+      - {series: 'tidegate_limit_episode_flows{instance="fw-2", kind="syn_flood", action="challenged", address="10.1.0.3", zone="wan", limit="public"}', values: '5+5x15 stale'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TidegateLimitReached}
+      - eval_time: 3m
+        alertname: TidegateLimitReached
+        exp_alerts:
+          - &refused_source
+            exp_labels: {severity: warning, instance: fw-1, kind: source_share, action: refused, address: 10.0.0.7, zone: lan}
+            exp_annotations:
+              summary: fw-1 is refusing new sessions of 10.0.0.7 (source_share)
+              description: Run `tidegate status` on the node to see the count and the next step. See docs/operating/alerts.md#tidegatelimitreached
+          - exp_labels: {severity: warning, instance: fw-2, kind: sessions_per_destination, action: refused, address: 10.1.0.2, zone: wan, limit: public}
+            exp_annotations:
+              summary: fw-2 is refusing new sessions of 10.1.0.2 (sessions_per_destination, limit public)
+              description: Run `tidegate status` on the node to see the count and the next step. See docs/operating/alerts.md#tidegatelimitreached
+          - exp_labels: {severity: warning, instance: fw-2, kind: new_per_source, action: refused}
+            exp_annotations:
+              summary: fw-2 is refusing new sessions of several addresses (new_per_source)
+              description: Run `tidegate status` on the node to see the count and the next step. See docs/operating/alerts.md#tidegatelimitreached
+      - {eval_time: 6m, alertname: TidegateLimitReached, exp_alerts: [*refused_source]}
+      - eval_time: 3m
+        alertname: TidegateSynFlood
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: fw-2, kind: syn_flood, action: challenged, address: 10.1.0.3, zone: wan, limit: public}
+            exp_annotations:
+              summary: "fw-2: SYN flood against 10.1.0.3"
+              description: The node challenges SYNs, so clients that answer can still connect. See docs/operating/alerts.md#tidegatesynflood
+      - {eval_time: 6m, alertname: TidegateSynFlood}
 
   # fw-1 has just started and completes its resync; fw-2 never does.
   - name: a node that stays out of sync

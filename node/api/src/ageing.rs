@@ -98,7 +98,7 @@ pub struct ReapedCounts {
     /// Sessions ended by one of the more specific idle limits in `aging.early`.
     #[serde(rename = "early")]
     pub by_early_idle_limit: u64,
-    /// Half-open connections ended because they exceeded `limits.half_open_percent`.
+    /// Unfinished TCP handshakes that new flows displaced, in a full table or at `limits.half_open_percent`.
     #[serde(rename = "half_open")]
     pub by_half_open_limit: u64,
 }

@@ -19,8 +19,8 @@ pub struct EventInfo {
     /// A per-node sequence number that keeps increasing across restarts.
     #[serde(rename = "number")]
     pub sequence_number: u64,
-    /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, `block`, `gateway`, `session`, or `journal`
-    /// for events about the event log itself.
+    /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, `block`, `gateway`, `session`, `limit`, or
+    /// `journal` for events about the event log itself.
     pub kind: EventKind,
     /// A keyword for the event type, such as `taken`, `let_go`, `aggressive`, `normal`, `joined` or `down`.
     #[serde(rename = "what")]

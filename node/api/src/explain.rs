@@ -73,8 +73,8 @@ pub struct Explanation {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ExplainStep {
     /// The type of step: `addresses`, `block`, `comes_in`, `translation`, `route`, `sender`, `services`,
-    /// `program`, `neighbour`, `zones`, `rule`, `table`, `leaves_as` or `policy`. The explanation of a single
-    /// host also uses `zone`.
+    /// `program`, `neighbour`, `reverse_path`, `zones`, `rule`, `table`, `limit`, `leaves_as` or `policy`. The
+    /// explanation of a single host also uses `zone`.
     #[serde(rename = "about")]
     pub kind: String,
     /// A description of the step's result.

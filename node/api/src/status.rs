@@ -43,6 +43,9 @@ pub struct Status {
     /// State of aggressive ageing.
     #[serde(default)]
     pub ageing: super::AgeingStatus,
+    /// The limits that new flows are currently reaching on this node.
+    #[serde(default)]
+    pub limit_episodes: Vec<super::LimitEpisode>,
     pub fragments: FragmentCacheUsage,
     #[serde(rename = "express", default)]
     pub fastpath: FastPathUsage,

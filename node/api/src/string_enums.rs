@@ -118,6 +118,15 @@ string_enums! {
         Unreachable = "unheard",
     }
 
+    /// What happens to a new flow that reaches a limit.
+    LimitAction {
+        Refused = "refused",
+        /// The SYN is answered with a challenge, after which a real client can connect.
+        Challenged = "challenged",
+        /// The limit has `log_only = true`, so the flow is forwarded.
+        Logged = "logged",
+    }
+
     /// The category of an event in the event log.
     EventKind {
         /// Aggressive ageing.
@@ -132,6 +141,8 @@ string_enums! {
         Group = "group",
         /// The event log itself.
         Journal = "journal",
+        /// A limit that new flows have reached.
+        Limit = "limit",
         /// Cluster membership.
         Member = "member",
         Node = "node",

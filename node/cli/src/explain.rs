@@ -106,6 +106,7 @@ pub(super) fn format_step(step: &ExplainStep) -> String {
         "leaves_as" => "source NAT",
         "translation" => "NAT",
         "program" => "listener",
+        "reverse_path" => "reverse path",
         other => other,
     };
     format!("  {label:<12} {}{mark}\n", step.description)

@@ -75,8 +75,9 @@ fn format_ageing_transition(transition: &AgeingTransition) -> String {
         transition.time, ageing.epoch, transition.node
     );
     if !ageing.aggressive {
-        let aged_out = reaped.by_early_ageout + reaped.by_early_idle_limit + reaped.by_half_open_limit;
-        text.push_str(&format!("; {aged_out} sessions were aged out early"));
+        let ended_early: u64 =
+            reaped.by_early_ageout + reaped.by_early_idle_limit + reaped.by_half_open_limit;
+        text.push_str(&format!("; {ended_early} sessions were ended early"));
     }
     text
 }

@@ -23,6 +23,7 @@ use crate::redundancy::accepted_differences::AcceptedReadinessDifferences;
 use crate::replication::{NodeReplicationState, SharedEngineParams};
 use crate::telemetry::flowlog;
 use crate::telemetry::flowlog::{EventRingSender, FlowLogs, WallClockConverter, WatcherRegistry};
+use crate::telemetry::limits::LimitReporter;
 use crate::telemetry::load_history::LoadHistory;
 use crate::telemetry::rule_usage::RuleUsageStore;
 use crate::telemetry::worker_events::WorkerEventHandler;
@@ -34,13 +35,14 @@ use std::sync::{Arc, LazyLock, Mutex, mpsc};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidegate_config::DRILL_ACTIONS;
-use tidegate_dataplane::addr::{Addr, Mac};
-use tidegate_dataplane::engine::{BATCH_MAX, Engine, EngineConfig, FrameBuffer};
+use tidegate_dataplane::addr::{Addr, Mac, Tuple, proto};
+use tidegate_dataplane::engine::{BATCH_MAX, Engine, EngineConfig, FrameBuffer, LimitHit, LimitKind};
 use tidegate_dataplane::fragment::FragmentConfig;
-use tidegate_dataplane::names::ZoneId;
+use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route, RouteSnapshot, SnapshotBuilder};
 use tidegate_dataplane::time::UptimeClock;
 use tidegate_netlink::{KernelMirror, MirrorUpdate, NeighbourResolver};
+use tidegate_rules::Policy;
 use tidegate_sync::cluster::{Command, Outcome, Role, StoreId};
 use tidegate_sync_net::clock::time_since_system_boot;
 use tidegate_sync_net::cluster::{LocalClusterMember, MemberOptions};
@@ -81,6 +83,37 @@ destination = ["any"]
 application = ["any"]
 action = "permit"
 "#;
+
+/// Compiles [`PERMIT_POLICY`] with the limit `public` on its rule.
+pub(crate) fn policy_with_named_limit() -> Policy {
+    let text = format!(
+        "{PERMIT_POLICY}limit = \"public\"\n[[limit]]\nname = \"public\"\nnew_per_source = \"50/s\"\nsyn_flood = 1\n"
+    );
+    let report = tidegate_policy::check(&text, "p");
+    let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
+    tidegate_rules::compile(&file, 1, &mut NameRegistry::default()).unwrap()
+}
+
+/// Returns a hit with a count of 201 and a threshold of 200, for TCP from zone `outside` to 10.1.0.2:22.
+pub(crate) fn limit_hit(kind: LimitKind, source: &str) -> LimitHit {
+    let ip = |text: &str| Addr::from(text.parse::<IpAddr>().unwrap());
+    LimitHit {
+        kind,
+        from_zone: ZoneId(0),
+        tuple: Tuple {
+            src: ip(source),
+            dst: ip("10.1.0.2"),
+            src_port: 50_000,
+            dst_port: 22,
+            protocol: proto::TCP,
+        },
+        ipv6_prefix_len: 128,
+        count: 201,
+        threshold: 200,
+        named_limit: None,
+        is_log_only: false,
+    }
+}
 
 const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
@@ -297,6 +330,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
         neighbour_resolver.clone(),
         kernel_mirror.clone(),
         redundancy.clone(),
+        LimitReporter::new(policy.clone(), journal.clone()),
     ));
     let core = Arc::new(NodeCore {
         config,
@@ -316,7 +350,12 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
         core: core.clone(),
         workers_alive,
         worker_event_handler,
-        ageing: AgeingManager::new(core.clone(), replication.clone(), session_watchers.clone()),
+        ageing: AgeingManager::new(
+            core.clone(),
+            replication.clone(),
+            redundancy.clone(),
+            session_watchers.clone(),
+        ),
         session_watchers,
         flow_logs: logs.clone(),
         port_runtimes: Arc::default(),
@@ -368,11 +407,31 @@ pub(crate) async fn send_ssh_syn(node: &Node) {
         .core
         .workers
         .run_on_all(|engine, now| {
-            let mut frames = [FrameBuffer::new(PortId(0), tcp_syn_frame())];
+            let mut frames = [FrameBuffer::new(PortId(0), tcp_syn_frame(50_000))];
             engine.process_batch(&mut frames, &mut arrayvec::ArrayVec::new(), now);
         })
         .await;
     assert!(unresponsive.is_empty());
+}
+
+/// Sends the same 32 SYNs to each worker, and returns the cookies of the challenges that answer them.
+pub(crate) async fn challenge_cookies_by_worker(node: &Node) -> Vec<Vec<[u8; 4]>> {
+    /// Offset of the acknowledgement number in an Ethernet frame with IPv4 and TCP.
+    const ACK_OFFSET: usize = 14 + 20 + 8;
+    let (cookies, unresponsive) = node
+        .core
+        .workers
+        .run_on_all(|engine, now| {
+            let mut frames: Vec<FrameBuffer> =
+                (50_000..50_032).map(|port| FrameBuffer::new(PortId(0), tcp_syn_frame(port))).collect();
+            engine.forwarder.outbox().clear();
+            engine.process_batch(&mut frames, &mut arrayvec::ArrayVec::new(), now);
+            let challenges = engine.forwarder.outbox().packets_to_transmit();
+            challenges.map(|(_, frame)| *frame[ACK_OFFSET..].first_chunk::<4>().unwrap()).collect::<Vec<_>>()
+        })
+        .await;
+    assert!(unresponsive.is_empty());
+    cookies.into_iter().map(|(_, cookies)| cookies).collect()
 }
 
 fn route_snapshot() -> RouteSnapshot {
@@ -408,10 +467,10 @@ fn udp_frame(n: u32) -> Vec<u8> {
     ipv4_frame(17, [10, 0, 1 + (n >> 22) as u8, 2 + (n >> 14 & 0x7f) as u8], &l4)
 }
 
-fn tcp_syn_frame() -> Vec<u8> {
+fn tcp_syn_frame(source_port: u16) -> Vec<u8> {
     let (source, destination) = ([10, 0, 1, 9], [10, 1, 0, 2]);
     let mut l4 = [0; 20];
-    l4[..2].copy_from_slice(&50_000u16.to_be_bytes());
+    l4[..2].copy_from_slice(&source_port.to_be_bytes());
     l4[2..4].copy_from_slice(&22u16.to_be_bytes());
     l4[12] = 0x50;
     l4[13] = 0x02;

@@ -23,6 +23,7 @@
 //! | `neighbours` | Shares ARP and NDP entries between nodes |
 //! | `readiness` | Checks whether this node could take over from another |
 //! | `ageing` | Session table occupancy and aggressive ageing |
+//! | `syn_cookie` | The secret for the cookies of SYN challenges |
 //! | `lists` | Distributes changes to address lists and blocked addresses |
 //! | `services` | The nftables rules that restrict access to the node itself |
 //! | `gateway` | The VPN gateway (CONNECT-IP and WireGuard) |
@@ -58,6 +59,7 @@ mod redundancy;
 mod replication;
 mod report;
 mod services;
+mod syn_cookie;
 mod telemetry;
 
 pub use drills::faults::pause_parent;

@@ -203,6 +203,7 @@ mod tests {
             workers_started: 1,
             table: Default::default(),
             ageing: Default::default(),
+            limit_episodes: vec![],
             fragments: Default::default(),
             fastpath: Default::default(),
             guards: Default::default(),

@@ -6,12 +6,15 @@
 //! | `history` | Trend and growth over the last minutes |
 //! | `report` | The output of `cluster occupancy` |
 //! | `mode` | The current ageing mode and its start time, as decided by the cluster or by this node |
+//! | `pressure` | The facts about the cluster's tables that the engines need |
 
 mod history;
 mod mode;
+mod pressure;
 mod report;
 
 use crate::core::NodeCore;
+use crate::redundancy::RedundancyState;
 use crate::replication::NodeReplicationState;
 use crate::telemetry::flowlog::WatcherRegistry;
 use history::OccupancyHistory;
@@ -32,6 +35,7 @@ const OCCUPANCY_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct AgeingManager {
     core: Arc<NodeCore>,
     replication: Arc<NodeReplicationState>,
+    redundancy: Arc<RedundancyState>,
     session_watchers: Arc<WatcherRegistry>,
     occupancy_history: Mutex<OccupancyHistory>,
     mode: Mutex<AgeingMode>,
@@ -42,11 +46,13 @@ impl AgeingManager {
     pub(crate) fn new(
         core: Arc<NodeCore>,
         replication: Arc<NodeReplicationState>,
+        redundancy: Arc<RedundancyState>,
         session_watchers: Arc<WatcherRegistry>,
     ) -> Arc<AgeingManager> {
         Arc::new(AgeingManager {
             core,
             replication,
+            redundancy,
             session_watchers,
             occupancy_history: Mutex::default(),
             mode: Mutex::default(),

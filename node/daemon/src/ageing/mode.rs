@@ -3,19 +3,19 @@
 //! `AgeingController` selects this node to do so.
 
 use super::AgeingManager;
+use super::pressure::table_pressure;
 use crate::core::NodeCore;
 use crate::core::journal::JournalEvent;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api as api;
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
-use tidegate_dataplane::engine::{EarlyExpiryCounters, TablePressure};
+use tidegate_dataplane::engine::EarlyExpiryCounters;
 use tidegate_sync::ageing::epoch::{
     AgeingController, AgeingDecision, AgeingDecisionSource, AgeingInputs, AgeingModeSwitch, AgeingWatermarks,
     CommittedAgeingMode,
 };
-use tidegate_sync::ageing::occupancy::TableUsage;
-use tidegate_sync::cluster::{Command, Outcome, Role};
+use tidegate_sync::cluster::{Command, Outcome};
 use tidegate_sync_net::cluster::MembershipState;
 use tidegate_util::unix_ms;
 use tidegate_workers::NodeWorkers;
@@ -80,7 +80,7 @@ fn reevaluate_ageing_mode(
         committed_mode: committed.as_ref().map(|(committed, _)| *committed),
     };
     let decision = controller.evaluate(&inputs, &active_watermarks(core), core.clock.now());
-    core.update_delivery.set_table_pressure(table_pressure(core, &tables, decision.aggressive));
+    core.update_delivery.set_table_pressure(table_pressure(ageing, decision.aggressive));
     record_ageing_decision(ageing, &decision, committed);
     let can_propose = proposal_task.as_ref().is_none_or(JoinHandle::is_finished);
     if let Some(change) = decision.switch_to_propose.filter(|_| can_propose) {
@@ -110,27 +110,6 @@ pub(crate) fn active_watermarks(core: &NodeCore) -> AgeingWatermarks {
         low_percent: settings.low_watermark,
         aggressive_dwell_ms: u64::from(settings.dwell_s) * 1_000,
     }
-}
-
-/// Computes the table pressure state to send to the engines.
-fn table_pressure(core: &NodeCore, tables: &[TableUsage], aggressive_ageing: bool) -> TablePressure {
-    let forwarding_node_count = |state: &tidegate_sync::cluster::ClusterState| {
-        state.members.values().filter(|m| m.role == Role::Node).count()
-    };
-    let is_clustered =
-        core.membership.cluster().is_some_and(|c| forwarding_node_count(&c.subscribe_state().borrow()) > 1);
-    let limits = core.policy.active_policy().map(|p| *p.policy.limits()).unwrap_or_default();
-    let is_peer_table_full =
-        is_any_peer_table_full(tables, core.id(), limits.effective_reserve_percent(is_clustered));
-    TablePressure { aggressive_ageing, is_clustered, is_peer_table_full }
-}
-
-/// Returns true if another live node has only the reserved slots of its session table left. This matters
-/// because sessions created here are replicated there. Always returns false if `reserve_percent` is 0.
-fn is_any_peer_table_full(tables: &[TableUsage], local_node: u16, reserve_percent: u32) -> bool {
-    let unreserved_percent = u64::from(100 - reserve_percent);
-    let mut others = tables.iter().filter(|table| table.node != local_node && table.capacity > 0);
-    reserve_percent > 0 && others.any(|table| table.used_slots * 100 >= table.capacity * unreserved_percent)
 }
 
 /// Records the decision. If the mode changed, reports that to the log, the journal and session watchers.
@@ -237,28 +216,5 @@ async fn propose_ageing_mode_switch(core: Arc<NodeCore>, change: AgeingModeSwitc
                  there is no quorum, each node starts and stops aggressive ageing on its own"
             )
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn peer_counts_as_full_only_with_reserve() {
-        // Fails if the check includes the local table, which the engine counts exactly itself. Also fails if
-        // it applies without a reserve, because one small full table would then block the whole cluster,
-        // contrary to the policy.
-        let table = |node, used_slots| TableUsage { node, owned_sessions: 0, used_slots, capacity: 1_000 };
-        let is_peer_full =
-            |others: u64, reserve| is_any_peer_table_full(&[table(1, 1_000), table(2, others)], 1, reserve);
-        assert_eq!(
-            [is_peer_full(979, 2), is_peer_full(980, 2), is_peer_full(1_000, 0)],
-            [false, true, false]
-        );
-        assert!(
-            !is_any_peer_table_full(&[TableUsage { node: 2, ..TableUsage::default() }], 1, 2),
-            "it has just started"
-        );
     }
 }

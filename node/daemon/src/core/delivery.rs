@@ -1,12 +1,12 @@
-//! Delivers policies, address lists, route snapshots, virtual addresses and the ageing state to the workers,
-//! and retries until each worker has them.
+//! Delivers policies, address lists, route snapshots, virtual addresses, the table pressure and the SYN cookie
+//! secret to the workers, and retries until each worker has them.
 //!
 //! Each worker has one task per kind of update, which reads the desired state from a `watch` channel. A slow
 //! worker skips outdated values but always receives the latest.
 
 use std::sync::Arc;
 use std::time::Duration;
-use tidegate_dataplane::engine::TablePressure;
+use tidegate_dataplane::engine::{SynCookieSecret, TablePressure};
 use tidegate_dataplane::group::VirtualAddresses;
 use tidegate_dataplane::route::{PortId, RouteSnapshot};
 use tidegate_netlink::{MirrorUpdate, PortZoneBinding};
@@ -40,6 +40,7 @@ pub(crate) struct DesiredPolicy {
 pub(crate) struct UpdateDelivery {
     desired_policy: Arc<watch::Sender<DesiredPolicy>>,
     table_pressure: Arc<watch::Sender<TablePressure>>,
+    syn_cookie_secret: Arc<watch::Sender<Option<SynCookieSecret>>>,
     virtual_addresses: Arc<watch::Sender<Arc<VirtualAddresses>>>,
     acked_policy_serial_by_worker: Vec<watch::Receiver<u64>>,
     acked_routes_by_worker: Vec<watch::Receiver<Option<Arc<RouteSnapshot>>>>,
@@ -57,6 +58,7 @@ impl UpdateDelivery {
         let (desired_policy, _) =
             watch::channel(DesiredPolicy { delivery_serial: 0, policy, is_unconfirmed: false });
         let (pressure, _) = watch::channel(TablePressure::default());
+        let syn_cookie_secret: Arc<watch::Sender<Option<SynCookieSecret>>> = Arc::default();
         let virtual_addresses = watch::Sender::<Arc<VirtualAddresses>>::default();
         let (acked_policy_serial_by_worker, acked_routes_by_worker) = (0..workers.worker_count())
             .map(|worker| {
@@ -70,6 +72,11 @@ impl UpdateDelivery {
                 ));
                 tasks.spawn(deliver_address_lists(workers.clone(), worker, lists.clone()));
                 tasks.spawn(deliver_table_pressure(workers.clone(), worker, pressure.subscribe()));
+                tasks.spawn(deliver_syn_cookie_secret(
+                    workers.clone(),
+                    worker,
+                    syn_cookie_secret.subscribe(),
+                ));
                 tasks.spawn(deliver_virtual_addresses(
                     workers.clone(),
                     worker,
@@ -85,6 +92,7 @@ impl UpdateDelivery {
         UpdateDelivery {
             desired_policy: desired,
             table_pressure,
+            syn_cookie_secret,
             virtual_addresses,
             acked_policy_serial_by_worker,
             acked_routes_by_worker,
@@ -138,6 +146,11 @@ impl UpdateDelivery {
     /// Sends the table pressure state to all workers if it has changed.
     pub(crate) fn set_table_pressure(&self, pressure: TablePressure) {
         self.table_pressure.send_if_modified(|current| std::mem::replace(current, pressure) != pressure);
+    }
+
+    /// Sends the secret for SYN cookies to all workers if it has changed.
+    pub(crate) fn set_syn_cookie_secret(&self, secret: SynCookieSecret) {
+        self.syn_cookie_secret.send_if_modified(|current| current.replace(secret) != Some(secret));
     }
 
     /// Sends the virtual addresses to all workers, which answer for them while this node is the active node.
@@ -284,6 +297,22 @@ async fn deliver_table_pressure(
                 Ok(()) => break,
                 Err(WorkerUnresponsive(_)) => warn_and_delay_retry(worker, "ageing").await,
             }
+        }
+    }
+}
+
+async fn deliver_syn_cookie_secret(
+    workers: NodeWorkers,
+    worker: u16,
+    mut desired: watch::Receiver<Option<SynCookieSecret>>,
+) {
+    while desired.changed().await.is_ok() {
+        let Some(secret) = *desired.borrow_and_update() else { continue };
+        let set =
+            workers.run_on_worker(worker, move |engine, _| engine.forwarder.set_syn_cookie_secret(secret));
+        if set.await.is_err() {
+            desired.mark_changed();
+            warn_and_delay_retry(worker, "SYN cookie secret").await;
         }
     }
 }

@@ -48,7 +48,8 @@ impl ClusterSnapshot {
         self.members.iter().all(|a| self.members.iter().all(|b| is_consistent(a, b)))
     }
 
-    /// Returns the cluster's health problems. An empty list means that it is healthy.
+    /// Returns the cluster's health problems. An empty list means that it is healthy. A limit that refuses
+    /// some host's flows is not a problem, or any host could prevent a drill or make it fail.
     pub(crate) fn health_problems(&self) -> Vec<String> {
         let mut problems: Vec<String> = self
             .unreachable_members_with_reasons
@@ -56,11 +57,14 @@ impl ClusterSnapshot {
             .map(|(node, reason)| format!("{node} is unreachable: {reason}"))
             .collect();
         for member in &self.members {
+            let is_limit_episode =
+                |reason: &str| member.status.limit_episodes.iter().any(|episode| episode.message == reason);
             problems.extend(
                 member
                     .status
                     .degraded_reasons
                     .iter()
+                    .filter(|reason| !is_limit_episode(reason))
                     .map(|reason| format!("{}: {reason}", member.status.node)),
             );
             if member.status.sync.as_ref().is_some_and(|sync| !sync.in_sync) {
@@ -126,6 +130,7 @@ pub(super) mod tests {
             workers_started: 0,
             table: api::SessionTableUsage { capacity: 10_000, ..api::SessionTableUsage::default() },
             ageing: api::AgeingStatus::default(),
+            limit_episodes: Vec::new(),
             fastpath: api::FastPathUsage::default(),
             fragments: api::FragmentCacheUsage::default(),
             guards: api::GuardStatus::default(),
@@ -173,6 +178,17 @@ pub(super) mod tests {
             |it: &mut DrillNodeState| it.status.cluster.as_mut().unwrap().leader = Some("a".into());
         snapshot.members.iter_mut().for_each(set_leader);
         snapshot
+    }
+
+    #[test]
+    fn limit_episode_does_not_prevent_drill() {
+        let mut snapshot = healthy_cluster();
+        let status = &mut snapshot.members[0].status;
+        status.degraded_reasons = vec!["refusing new flows".into(), "port x is down".into()];
+        status
+            .limit_episodes
+            .push(api::LimitEpisode { message: "refusing new flows".into(), ..Default::default() });
+        assert_eq!(snapshot.health_problems(), ["a: port x is down"]);
     }
 
     #[test]

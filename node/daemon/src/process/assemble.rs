@@ -26,10 +26,12 @@ use crate::redundancy::RedundancyState;
 use crate::redundancy::accepted_differences::AcceptedReadinessDifferences;
 use crate::replication::{NodeReplicationState, SharedEngineParams};
 use crate::services;
+use crate::syn_cookie;
 use crate::telemetry::flowlog;
 use crate::telemetry::flowlog::{
     EventReceiver, EventRingSender, FlowLogs, WallClockConverter, WatcherRegistry,
 };
+use crate::telemetry::limits::LimitReporter;
 use crate::telemetry::load_history;
 use crate::telemetry::load_history::LoadHistory;
 use crate::telemetry::rule_usage;
@@ -43,7 +45,7 @@ use tidegate_api::exit::CommandFailure;
 use tidegate_config::{
     AUTO_FRAMES_PER_WORKER_MAX, Config, FRAMES_TOTAL_MAX, InterfaceSelector, PortConfig, Role,
 };
-use tidegate_dataplane::engine::{Engine, EngineConfig, EngineEvent, SharedAlgState, SourceSessionCounts};
+use tidegate_dataplane::engine::{Engine, EngineConfig, EngineEvent, SharedAlgState, SharedLimitState};
 use tidegate_dataplane::fragment::FragmentConfig;
 use tidegate_dataplane::group::ActiveGroups;
 use tidegate_dataplane::nat::ReplyIndex;
@@ -118,7 +120,10 @@ pub(crate) fn assemble_node(
 ) -> Result<(Arc<Node>, Option<Arc<XdpWorkers>>), CommandFailure> {
     let config: Config = params.config;
     let active_policy: Option<&ActivePolicy> = params.active_policy.as_deref();
-    let dataplane: Dataplane = start_dataplane(&config, params.incarnation, active_policy, tasks)?;
+    let journal: Arc<EventJournal> = EventJournal::open(&config.cluster.state_directory);
+    let limit_reporter: LimitReporter = LimitReporter::new(params.policy_store.clone(), journal.clone());
+    let dataplane: Dataplane =
+        start_dataplane(&config, params.incarnation, active_policy, limit_reporter, tasks)?;
     let session_watchers: Arc<WatcherRegistry> =
         WatcherRegistry::new(dataplane.workers.clone(), config.exports_all_sessions());
     let flow_logs: Arc<FlowLogs> = Arc::new(FlowLogs::start(&config, &dataplane.mirror_handle, tasks));
@@ -129,7 +134,6 @@ pub(crate) fn assemble_node(
         dataplane.mirror_handle.subscribe_updates(),
         tasks,
     );
-    let journal: Arc<EventJournal> = EventJournal::open(&config.cluster.state_directory);
     let drills: DrillCoordinatorState = DrillCoordinatorState::new(&config.cluster.state_directory);
     let rule_usage: Arc<RuleUsageStore> = Arc::new(RuleUsageStore::open(&config.cluster.state_directory));
     record_startup_events(&journal, active_policy);
@@ -155,8 +159,12 @@ pub(crate) fn assemble_node(
         dataplane.redundancy.clone(),
         core.journal.clone(),
     );
-    let ageing: Arc<AgeingManager> =
-        AgeingManager::new(core.clone(), replication.clone(), session_watchers.clone());
+    let ageing: Arc<AgeingManager> = AgeingManager::new(
+        core.clone(),
+        replication.clone(),
+        dataplane.redundancy.clone(),
+        session_watchers.clone(),
+    );
     let gateway: Arc<Gateway> =
         Gateway::new(core.clock, core.workers.worker_count(), params.gateway_runtime, flow_logs.clone());
     let (list_editor, list_edits): (ListEditor, EditQueue) = ListEditor::new();
@@ -196,6 +204,7 @@ fn start_dataplane(
     config: &Config,
     incarnation: u32,
     active_policy: Option<&ActivePolicy>,
+    limit_reporter: LimitReporter,
     tasks: &mut JoinSet<()>,
 ) -> Result<Dataplane, CommandFailure> {
     let is_forwarding_node: bool = config.role == Role::Node;
@@ -210,6 +219,7 @@ fn start_dataplane(
         neighbour_resolver.clone(),
         mirror_handle.clone(),
         redundancy.clone(),
+        limit_reporter,
     ));
     let (event_senders, event_receiver): (Vec<EventRingSender>, EventReceiver) =
         flowlog::create_event_rings(if is_forwarding_node { config.workers.worker_count } else { 0 });
@@ -301,6 +311,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()));
     tasks.spawn(ageing::sample_occupancy(node.ageing.clone()));
     tasks.spawn(ageing::run_ageing_controller(node.ageing.clone()));
+    tasks.spawn(syn_cookie::maintain_secret(core.clone()));
     tasks.spawn(redundancy::run_groups(core.clone(), node.redundancy.clone(), node.port_runtimes.clone()));
     tasks.spawn(load_history::record_load_samples(
         core.clone(),
@@ -341,7 +352,8 @@ fn build_engines(
     let shards = u32::from(count);
     let SharedEngineParams { incarnation, hash_key, .. } = *engine_params;
     let (routes, alg_state) = (Arc::new(RouteSnapshot::empty()), Arc::<SharedAlgState>::default());
-    let source_counts = Arc::new(SourceSessionCounts::new(hash_key));
+    let limit_state: Arc<SharedLimitState> =
+        Arc::new(SharedLimitState::new(hash_key, config.session_table_capacity));
     let engines = (0..count).map(|shard_index| {
         let engine_config = EngineConfig {
             shard_index,
@@ -368,7 +380,7 @@ fn build_engines(
             ))
         })?;
         engine.shard_state.set_has_session_watcher(config.exports_all_sessions());
-        engine.shard_state.set_shared_source_session_counts(source_counts.clone());
+        engine.shard_state.set_shared_limit_state(limit_state.clone());
         engine.shard_state.set_shared_reply_index(reply_index.clone());
         if let Some(memory) = fastpath.memory() {
             engine.shard_state.attach_fastpath(memory);

@@ -145,7 +145,7 @@ impl NodeReplicationState {
     }
 
     /// Returns the index of the shard that handles this flow.
-    fn shard_of(&self, tuple: &Tuple) -> u16 {
+    pub(crate) fn shard_of(&self, tuple: &Tuple) -> u16 {
         shard_for_flow_hash(
             self.tuple_hasher.hash(&tuple.key_and_forward_flag().0),
             self.workers.worker_count(),

@@ -119,13 +119,22 @@ pub(crate) const METRIC_DEFINITIONS: &[MetricDefinition] = &[
     (
         "sessions_failed_total",
         Counter,
-        "New sessions refused because the session table was full or almost full",
+        "New sessions refused because the session table was full or almost full, including by fair share",
     ),
+    (
+        "limit_episode_flows",
+        Gauge,
+        "New flows that have reached a limit in a current episode, by kind, action, address, zone and limit. \
+         A series disappears 10 s after its last flow",
+    ),
+    ("log_only_limit_hits_total", Counter, "New flows that exceeded a limit with `log_only = true`"),
+    ("syn_challenges_answered_total", Counter, "SYN challenges that a client answered correctly"),
     ("sessions_ended_total", Counter, "Sessions that ended, by cause"),
     (
         "sessions_reaped_total",
         Counter,
-        "Sessions that were removed early, either by aggressive ageing or to limit half-open sessions",
+        "Sessions that were removed early: by aggressive ageing, or as unfinished TCP handshakes that new \
+         flows displaced",
     ),
     (
         "ageing_epoch",

@@ -9,8 +9,10 @@ use crate::report::metric_definitions::METRIC_DEFINITIONS;
 use crate::report::metric_definitions::MetricKind::{Counter, Gauge};
 use metrics::{Label, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tidegate_api::LimitEpisode;
 use tidegate_api::MembershipStatus;
 use tidegate_api::PortList;
 use tidegate_dataplane::drops::DropCounters;
@@ -50,6 +52,7 @@ impl MetricsRenderer {
             set_node_metrics(node, &status);
             set_cluster_metrics(node, &status);
             set_occupancy_metrics(node);
+            set_limit_episode_metrics(node);
             set_group_metrics(node);
             set_gateway_metrics(node);
             status.sync.iter().for_each(set_sync_metrics);
@@ -106,7 +109,11 @@ fn set_node_metrics(node: &Node, status: &tidegate_api::Status) {
             set_metric("log_records_total", &labels, count as f64);
         }
     }
-    set_metric("log_lines_left_out_total", &[], node.worker_event_handler.suppressed_log_lines() as f64);
+    set_metric(
+        "log_lines_left_out_total",
+        &[],
+        node.worker_event_handler.limit_reporter.suppressed_log_lines() as f64,
+    );
     set_metric("log_lines_lost_total", &[], crate::telemetry::log_queue::dropped_line_count() as f64);
     // A witness has no fail-closed protections or routes, and zeros would look like a fault.
     if node.is_witness() {
@@ -194,6 +201,27 @@ fn set_occupancy_metrics(node: &Node) {
         let ageing = node.ageing.status();
         set_metric("ageing_epoch", &[], ageing.epoch as f64);
         set_metric("ageing_aggressive", &[], f64::from(u8::from(ageing.aggressive)));
+    }
+}
+
+/// Sets one series for each current episode. The episodes of one kind that may not be named share a series
+/// whose address, zone and limit are empty.
+fn set_limit_episode_metrics(node: &Node) {
+    let mut flows_by_labels: BTreeMap<[String; 5], u64> = BTreeMap::new();
+    for episode in node.worker_event_handler.limit_reporter.current_episodes(Instant::now().into_std()) {
+        let LimitEpisode { kind, action, address, zone, limit_name, flows, .. }: LimitEpisode =
+            episode.to_api();
+        let label = |value: Option<String>| value.filter(|_| episode.is_announced()).unwrap_or_default();
+        let labels: [String; 5] = [kind, action.to_string(), label(address), label(zone), label(limit_name)];
+        *flows_by_labels.entry(labels).or_default() += flows;
+    }
+    for (values, flows) in &flows_by_labels {
+        let [kind, action, address, zone, limit]: [&str; 5] = values.each_ref().map(String::as_str);
+        set_metric(
+            "limit_episode_flows",
+            &[("kind", kind), ("action", action), ("address", address), ("zone", zone), ("limit", limit)],
+            *flows as f64,
+        );
     }
 }
 
@@ -326,6 +354,8 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
         for (name, value) in [
             ("sessions_created_total", counters.sessions_created),
             ("sessions_failed_total", counters.creation_failures),
+            ("log_only_limit_hits_total", counters.log_only_limit_hits),
+            ("syn_challenges_answered_total", counters.syn_challenges_answered),
             ("sessions_never_capped_total", counters.never_timeouts_capped),
             ("forwarded_packets_total", counters.forwarded_packets),
             ("forwarded_bytes_total", counters.forwarded_bytes),

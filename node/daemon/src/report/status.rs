@@ -8,15 +8,16 @@ use crate::readiness;
 use crate::redundancy::{self, ReadinessComparison};
 use crate::report::impact;
 use crate::report::impact::ClusterReadiness;
+use crate::telemetry::limits::Episode;
 use crate::telemetry::log_queue;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 use tidegate_api as api;
 use tidegate_api::PortState;
 use tidegate_api::ReadinessIssue;
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
-use tidegate_dataplane::engine::TableSummary;
 use tidegate_dataplane::route::PortId;
 use tidegate_util::lock;
 use tidegate_workers::dataplane::DataplaneMetrics;
@@ -139,6 +140,13 @@ impl Node {
             false => impact::group_summaries(&group_list),
         };
         notes.extend(self.redundancy_notes());
+        let limit_episodes: Vec<api::LimitEpisode> = self.limit_episodes();
+        for episode in &limit_episodes {
+            match episode.action {
+                api::LimitAction::Refused => degraded.push(episode.message.clone()),
+                _ => notes.push(episode.message.clone()),
+            }
+        }
         api::Status {
             version: api::Version::current().version,
             node: self.name(),
@@ -158,6 +166,7 @@ impl Node {
             workers_started: self.core.workers.worker_count(),
             table: session_table_usage(metrics),
             ageing: self.ageing.status(),
+            limit_episodes,
             fragments: fragment_cache_usage(metrics),
             fastpath: fastpath_usage(metrics, &ports),
             degraded_reasons: degraded,
@@ -165,6 +174,12 @@ impl Node {
             guards,
             routes,
         }
+    }
+
+    fn limit_episodes(&self) -> Vec<api::LimitEpisode> {
+        let episodes: Vec<Episode> =
+            self.worker_event_handler.limit_reporter.current_episodes(Instant::now());
+        episodes.iter().map(Episode::to_api).collect()
     }
 
     /// Returns the reasons for being degraded that concern only this node, such as a dead worker, a full session
@@ -514,21 +529,14 @@ fn fastpath_usage(metrics: &MetricsSnapshot, ports: &api::PortList) -> api::Fast
 
 /// Returns a message if a full session table is causing new sessions to be refused.
 fn table_full_problem(metrics: &MetricsSnapshot) -> Option<String> {
-    let any_engine = |predicate: fn(&TableSummary) -> bool| {
-        metrics.engine_metrics_by_worker().any(|(_, engine)| predicate(&engine.table_summary))
-    };
-    let full_table = match (
-        any_engine(|summary| summary.is_unreserved_capacity_full),
-        any_engine(|summary| summary.is_peer_table_full),
-    ) {
-        (true, _) => "the session table",
-        (false, true) => "the session table of another node",
-        (false, false) => return None,
-    };
-    Some(format!(
-        "{full_table} is full, so this node refuses new sessions unless they match a rule with \
+    let is_full: bool = metrics
+        .engine_metrics_by_worker()
+        .any(|(_, engine)| engine.table_summary.is_unreserved_capacity_full);
+    is_full.then(|| {
+        "the session table is full, so this node refuses new sessions unless they match a rule with \
          `critical = true`; see `table.capacity`"
-    ))
+            .to_owned()
+    })
 }
 
 fn port_problems(

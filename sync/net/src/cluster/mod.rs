@@ -33,6 +33,7 @@ pub use crate::member::health::{
 pub use crate::member::options::MemberOptions;
 pub use crate::member::request::{NodeRequest, NodeRequestHandler, NodeResponse};
 pub use crate::pki::SecretSealer;
+use crate::pki::derive_syn_cookie_key;
 pub use crate::quic::VersionRange;
 use crate::quic::endpoint;
 use crate::replicate::{
@@ -346,6 +347,20 @@ impl LocalClusterMember {
             .sealing_keys_pem()
             .ok()
             .and_then(|keys| SecretSealer::new(&keys).ok())
+    }
+
+    /// Returns the fingerprint of the active CA, without reading the disk. During a CA change, the new key is
+    /// stored before the fingerprint changes.
+    pub fn ca_sha256(&self) -> [u8; 32] {
+        self.member_handle.shared.tls.load().ca_sha256
+    }
+
+    /// Reads the key of the active CA from disk, and derives the key for the cookies of SYN challenges, which
+    /// is the same on all firewall nodes. Fails on a witness. The error is a message for the operator.
+    pub fn syn_cookie_key(&self) -> Result<[u64; 2], String> {
+        let ca_keys_pem: String =
+            self.member_handle.shared.identity_directory.ca_keys_pem().map_err(|e| e.to_string())?;
+        derive_syn_cookie_key(&ca_keys_pem).map_err(|e| e.to_string())
     }
 
     /// Installs the handler for requests from other members' daemons. Only the first call has an effect.

@@ -11,6 +11,7 @@ mod key;
 mod name;
 mod peer;
 mod seal;
+mod syn_cookie;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -22,6 +23,7 @@ pub use name::{node_dns_name, server_name};
 pub use peer::{PeerVerificationError, TlsAllowedNodes};
 pub(crate) use peer::{format_utc, is_issued_by};
 pub use seal::SecretSealer;
+pub(crate) use syn_cookie::derive_syn_cookie_key;
 pub use tls::{
     AcceptedConnectionKind, PresentedCaVerification, TlsCredentials, client_config, describe_error,
     identify_peer, join_client_config, server_config,

@@ -82,6 +82,22 @@ fn stolen_keys_are_useless_after_ca_rotation() {
 }
 
 #[test]
+fn firewall_nodes_share_syn_cookie_key_of_active_ca() {
+    // Fails if the nodes derive different keys, or if a CA change leaves the key or the fingerprint as it was.
+    let temp_dir = tempfile::tempdir().unwrap();
+    let nodes = start_three_members(temp_dir.path(), Role::Witness);
+    wait_until("all connections", || all_connected(&nodes));
+    let key = |index: usize| nodes[index].cluster().syn_cookie_key();
+    let (old_key, old_ca) = (key(0).unwrap(), nodes[0].cluster().ca_sha256());
+    assert_eq!(key(1), Ok(old_key));
+    assert!(key(2).is_err(), "a witness has no key");
+    nodes[0].block_on(nodes[0].cluster().change_ca("test")).unwrap();
+    wait_until("the new CA", || nodes.iter().all(|node| node.cluster().ca_sha256() != old_ca));
+    assert_ne!(key(0).unwrap(), old_key);
+    assert_eq!(key(0), key(1));
+}
+
+#[test]
 fn offline_member_blocks_ca_rotation() {
     // If the CA were changed anyway, the offline member could never return.
     let temp_dir = tempfile::tempdir().unwrap();

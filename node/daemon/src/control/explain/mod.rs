@@ -6,6 +6,7 @@
 //! | `trace` | Tracing the engines' decisions for the flow's first packet |
 //! | `past_policy` | Tracing under an earlier policy revision |
 //! | `local_delivery` | Traffic to the node itself |
+//! | `limits` | The limit that the flow would reach |
 //! | `address_lists` | Blocks and address lists |
 //! | `recent_failures` | The workers' records of recently failed flows |
 //! | `host` | Explaining a single address instead of a flow |
@@ -14,6 +15,7 @@
 mod address_lists;
 pub(super) mod host;
 mod invalid_addresses;
+mod limits;
 mod local_delivery;
 mod past_policy;
 mod recent_failures;
@@ -29,11 +31,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::request::ExplainLocally;
 use tidegate_api::{ExplainQuery, ExplainResponse, ExplainStep, Explanation, SessionQuery};
-use tidegate_dataplane::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
-use tidegate_dataplane::engine::Engine;
+use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
+use tidegate_dataplane::engine::{Engine, LimitHit};
 use tidegate_dataplane::route::{PortId, TUNNEL_PORT};
+use tidegate_rules::Policy;
 use tokio::time::timeout;
-use trace::{FlowTracer, MissingNeighbour, format_endpoint};
+use trace::{FlowTrace, FlowTracer, format_endpoint};
 
 /// The source port that `explain` assumes if none is given: the first port of the dynamic range (RFC 6335
 /// section 6).
@@ -46,6 +49,8 @@ const MAX_SHOWN_SESSIONS: usize = 3;
 /// A validated flow to explain, with its ingress interface if the operator specified one.
 struct FlowToExplain {
     tuple: Tuple,
+    /// True if the operator did not specify the source port or ICMP identifier in `tuple`.
+    is_source_port_assumed: bool,
     ingress: Option<PortId>,
 }
 
@@ -90,7 +95,18 @@ impl FlowToExplain {
             Some(text) => Some(SessionFilterNames::from_node(node).resolve_interface(text)?),
             None => None,
         };
-        Ok(FlowToExplain { tuple, ingress })
+        let is_source_port_assumed: bool = tuple.src_port != 0 && query.source_port != Some(tuple.src_port);
+        Ok(FlowToExplain { tuple, is_source_port_assumed, ingress })
+    }
+
+    /// Returns the shard that would handle the flow, or `None` if that depends on an unknown source port.
+    fn shard(&self, node: &Node, policy: &Policy) -> Option<u16> {
+        // The engines select the shard after prefix translation and before destination NAT.
+        let dst: Addr = policy
+            .nat_rules()
+            .and_then(|nat| nat.prefix_nat_to_private(self.tuple.dst))
+            .unwrap_or(self.tuple.dst);
+        (!self.is_source_port_assumed).then(|| node.replication.shard_of(&Tuple { dst, ..self.tuple }))
     }
 }
 
@@ -165,13 +181,13 @@ async fn newest_matching_sessions(
 /// Explains the flow on this node. If the next hop is unresolved, starts neighbour resolution and waits
 /// briefly for the result.
 async fn explain_local(node: &Node, flow: &FlowToExplain) -> Explanation {
-    let (mut explanation, missing_neighbour) = trace_flow(node, flow).await;
+    let FlowTrace { mut explanation, missing_neighbour, .. }: FlowTrace = trace_flow(node, flow).await;
     if let Some((port, next_hop)) = missing_neighbour {
         let mut updates = node.core.kernel_mirror.subscribe_updates().clone();
         node.core.neighbour_resolver.request_resolution(port, next_hop);
         let resolved = updates.wait_for(|update| update.snapshot.has_neighbour(port, next_hop));
         if timeout(NEIGHBOUR_RESOLUTION_TIMEOUT, resolved).await.is_ok() {
-            explanation = trace_flow(node, flow).await.0;
+            explanation = trace_flow(node, flow).await.explanation;
         }
     }
     (explanation.node, explanation.node_id) = (node.name(), node.id());
@@ -185,8 +201,9 @@ async fn explain_local(node: &Node, flow: &FlowToExplain) -> Explanation {
     explanation
 }
 
-async fn trace_flow(node: &Node, flow: &FlowToExplain) -> (Explanation, MissingNeighbour) {
-    let metrics = node.core.workers.fresh_metrics().await;
+/// Traces the flow under the active policy. The workers can predict a limit only from the zones and the rule
+/// that a trace finds, so the flow is traced a second time if it reaches a limit.
+async fn trace_flow(node: &Node, flow: &FlowToExplain) -> FlowTrace {
     let Some(active_policy) = node.core.policy.active_policy() else {
         let reason = tidegate_dataplane::drops::DropReason::NoPolicy;
         let no_policy = Explanation {
@@ -194,32 +211,30 @@ async fn trace_flow(node: &Node, flow: &FlowToExplain) -> (Explanation, MissingN
             drop_reason: Some(reason.name().to_owned()),
             ..Explanation::default()
         };
-        return (no_policy, None);
+        return FlowTrace { explanation: no_policy, ..FlowTrace::default() };
     };
     let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
-    let source = flow.tuple.src;
-    let read_engine_state = move |engine: &mut Engine, _| {
-        (engine.forwarder.is_policy_behind(), engine.shard_state.source_session_count(source))
+    let (is_behind_by_worker, _): (Vec<(u16, bool)>, Vec<u16>) =
+        node.core.workers.run_on_all(|engine, _| engine.forwarder.is_policy_behind()).await;
+    let trace_with_hit = |predicted_limit_hit: Option<LimitHit>| {
+        let tracer: FlowTracer<'_> = FlowTracer {
+            routes: &routes,
+            names: &node.core.policy.name_registry(),
+            policy: &node.core.policy_with_current_address_lists(&active_policy.policy),
+            address_lists: &node.core.address_lists.active_lists(),
+            policy_file: &active_policy.policy_file,
+            local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
+            is_behind_committed_policy: is_behind_by_worker.iter().any(|(_, is_behind)| *is_behind),
+            predicted_limit_hit,
+            is_past_revision: false,
+        };
+        tracer.trace(&flow.tuple, flow.ingress)
     };
-    let (responses, _) = node.core.workers.run_on_all(read_engine_state).await;
-    let tracer = FlowTracer {
-        routes: &routes,
-        names: &node.core.policy.name_registry(),
-        policy: &node.core.policy_with_current_address_lists(&active_policy.policy),
-        address_lists: &node.core.address_lists.active_lists(),
-        policy_file: &active_policy.policy_file,
-        local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
-        is_table_full: metrics.engine_metrics_by_worker().any(|(_, engine)| {
-            engine.table_summary.is_unreserved_capacity_full || engine.table_summary.is_peer_table_full
-        }),
-        is_behind_committed_policy: responses.iter().any(|(_, (is_behind, _))| *is_behind),
-        // The workers share one session counter per source address, so do not add up their values.
-        sessions_from_source_address: responses
-            .iter()
-            .map(|(_, (_, count))| *count)
-            .max()
-            .unwrap_or_default(),
-        is_past_revision: false,
-    };
-    tracer.trace(&flow.tuple, flow.ingress)
+    let first_trace: FlowTrace = trace_with_hit(None);
+    let Some(permitted_flow) = first_trace.permitted_flow else { return first_trace };
+    let own_shard: Option<u16> = flow.shard(node, &active_policy.policy);
+    match limits::predict_limit_hit(&node.core.workers, permitted_flow, own_shard).await {
+        Some(hit) => trace_with_hit(Some(hit)),
+        None => first_trace,
+    }
 }

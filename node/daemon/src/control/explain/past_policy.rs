@@ -69,12 +69,11 @@ pub(super) async fn explain_under_past_policy(
         address_lists: &node.core.address_lists.active_lists(),
         policy_file: &file,
         local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
-        is_table_full: false,
         is_behind_committed_policy: false,
-        sessions_from_source_address: 0,
+        predicted_limit_hit: None,
         is_past_revision: true,
     };
-    let (mut explanation, _) = tracer.trace(&flow.tuple, flow.ingress);
+    let mut explanation: Explanation = tracer.trace(&flow.tuple, flow.ingress).explanation;
     let description = describe_revision(&state, revision);
     explanation.steps.insert(0, ExplainStep { kind: "policy".to_owned(), description, fails: false });
     (explanation.node, explanation.node_id) = (node.name(), node.id());

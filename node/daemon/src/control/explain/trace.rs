@@ -3,15 +3,19 @@
 
 use super::address_lists;
 use super::invalid_addresses;
+use super::limits::{self, PermittedFlow};
 use super::local_delivery::{LocalDeliveryState, ServiceVerdict};
 use tidegate_api::{ExplainStep, Explanation};
 use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Mac, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
+use tidegate_dataplane::engine::{LimitHit, NewFlow};
 use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{
     PortId, PortInfo, Route, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT,
 };
-use tidegate_rules::{Action, Policy, PolicyDecision, PolicyFile, RedundancyGroup, SourceNatAddress};
+use tidegate_rules::{
+    Action, NamedLimit, Policy, PolicyDecision, PolicyFile, RedundancyGroup, SourceNatAddress,
+};
 use tidegate_sync::cluster::lists::AddressLists;
 
 /// The label of the step that reports that this node is the flow's sender.
@@ -28,13 +32,10 @@ pub(super) struct FlowTracer<'a> {
     pub(super) policy_file: &'a PolicyFile,
     /// Local state that applies if the flow is addressed to this node.
     pub(super) local_delivery_state: &'a LocalDeliveryState,
-    /// True if this node or another live node has no free session slots except those reserved for critical
-    /// sessions.
-    pub(super) is_table_full: bool,
     /// True if this node does not enforce the committed policy yet, and therefore refuses new flows.
     pub(super) is_behind_committed_policy: bool,
-    /// The source address's session count, as tracked for `limits.sessions_per_source`.
-    pub(super) sessions_from_source_address: u32,
+    /// The limit that the flow would reach, according to the workers.
+    pub(super) predicted_limit_hit: Option<LimitHit>,
     /// True if `policy` is an earlier revision. The trace then ends after rule evaluation, without the steps
     /// for the neighbour, the session limits and source NAT.
     pub(super) is_past_revision: bool,
@@ -52,16 +53,17 @@ struct EgressHop<'a> {
 /// Signals that the trace has reached its outcome early.
 struct TraceEndedEarly;
 
-/// The interface and address of a neighbour whose MAC address is unresolved, if any.
-pub(super) type MissingNeighbour = Option<(PortId, Addr)>;
-
+/// The result of a trace.
 #[derive(Default)]
-struct TraceBuilder {
-    explanation: Explanation,
-    missing_neighbour: MissingNeighbour,
+pub(super) struct FlowTrace {
+    pub(super) explanation: Explanation,
+    /// The interface and address of a neighbour whose MAC address is unresolved, if any.
+    pub(super) missing_neighbour: Option<(PortId, Addr)>,
+    /// The flow, if the trace got as far as the limits.
+    pub(super) permitted_flow: Option<PermittedFlow>,
 }
 
-impl TraceBuilder {
+impl FlowTrace {
     fn add_step(&mut self, kind: &str, description: impl Into<String>) {
         self.explanation.steps.push(ExplainStep {
             kind: kind.to_owned(),
@@ -104,19 +106,19 @@ impl TraceBuilder {
 impl FlowTracer<'_> {
     /// Traces the first packet of a flow that arrives on `ingress`. If `ingress` is `None`, the interface of the
     /// route back to the source is assumed.
-    pub(super) fn trace(&self, tuple: &Tuple, ingress: Option<PortId>) -> (Explanation, MissingNeighbour) {
-        let mut steps = TraceBuilder::default();
+    pub(super) fn trace(&self, tuple: &Tuple, ingress: Option<PortId>) -> FlowTrace {
+        let mut steps = FlowTrace::default();
         steps.explanation.outcome = "forwarded".to_owned();
         steps.explanation.policy_revision = Some(self.policy.revision());
         let _ = self.trace_steps(tuple, ingress, &mut steps);
-        (steps.explanation, steps.missing_neighbour)
+        steps
     }
 
     fn trace_steps(
         &self,
         tuple: &Tuple,
         ingress: Option<PortId>,
-        steps: &mut TraceBuilder,
+        steps: &mut FlowTrace,
     ) -> Result<(), TraceEndedEarly> {
         if self.routes.is_local_address(tuple.src) {
             let description = "this node's own address; policy rules do not apply to packets that the node itself \
@@ -143,6 +145,7 @@ impl FlowTracer<'_> {
             steps.add_step("route", description);
             return Err(steps.end_with_outcome("direct"));
         }
+        self.trace_reverse_path(&post_dnat, from, steps)?;
         let EgressHop { port, next_hop, zone, mac } = self.trace_egress(&post_dnat, ingress, steps)?;
         let Some(to) = zone.and_then(|zone| self.to_policy_zone_id(zone)) else {
             let description =
@@ -170,22 +173,48 @@ impl FlowTracer<'_> {
                 return Err(steps.drop_at_step("neighbour", description, DropReason::NeighbourUnresolved));
             }
         }
-        if self.is_table_full && !decision.may_use_session_reserve {
-            let description = "the session table is full, so new sessions are refused; `tidegate top` shows which \
-                hosts have the most sessions";
-            return Err(steps.drop_at_step("table", description, DropReason::TableReserved));
-        }
-        let limit = self.policy.limits().sessions_per_source;
-        if limit > 0 && self.sessions_from_source_address >= limit {
-            let description = format!(
-                "too many sessions from {}: it has {}, and the limit is {limit} \
-                 (`limits.sessions_per_source`)",
-                tuple.src, self.sessions_from_source_address
-            );
-            return Err(steps.drop_at_step("table", description, DropReason::SourceLimit));
-        }
+        let flow: NewFlow = NewFlow { from_zone: from, tuple: post_dnat, decision };
+        steps.permitted_flow = Some(PermittedFlow { flow, to_zone: to, out_port: port.id });
+        self.trace_limits(&decision, steps)?;
         self.trace_source_nat(&post_dnat, from, to, steps);
         Ok(())
+    }
+
+    /// Checks that the route back to the source leads into the ingress zone, if that zone requires it.
+    fn trace_reverse_path(
+        &self,
+        post_dnat: &Tuple,
+        from: ZoneId,
+        steps: &mut FlowTrace,
+    ) -> Result<(), TraceEndedEarly> {
+        if !self.policy.checks_reverse_path(from) {
+            return Ok(());
+        }
+        let (source, zone_name): (Addr, &str) = (post_dnat.src, self.policy_zone_name(from));
+        // The routes use the daemon's zone IDs, which differ from those of a past policy.
+        let zone: Option<ZoneId> = self.names.find_zone(zone_name);
+        if zone.is_some_and(|zone| self.routes.is_reverse_path_in_zone(source, post_dnat.dst, zone)) {
+            steps.add_step("reverse_path", format!("the route back to {source} leads into zone {zone_name}"));
+            return Ok(());
+        }
+        let description: String = format!(
+            "no route back to {source} leads into zone {zone_name}, which has `reverse_path = true`; the \
+             source address is forged, or a route is missing"
+        );
+        Err(steps.drop_at_step("reverse_path", description, DropReason::ReversePath))
+    }
+
+    /// Reports the limit that the flow would reach, or otherwise the named limit that applies to it.
+    fn trace_limits(&self, decision: &PolicyDecision, steps: &mut FlowTrace) -> Result<(), TraceEndedEarly> {
+        let Some(hit) = self.predicted_limit_hit else {
+            let limit: Option<&NamedLimit> = decision.limit.and_then(|index| self.policy.named_limit(index));
+            steps.explanation.steps.extend(limit.map(limits::unreached_limit_step));
+            return Ok(());
+        };
+        let step: ExplainStep = limits::reached_limit_step(hit, self.policy);
+        let is_refused: bool = step.fails;
+        steps.explanation.steps.push(step);
+        if is_refused { Err(steps.finish_dropped(hit.kind.drop_reason().name())) } else { Ok(()) }
     }
 
     /// Returns true if the first packet is addressed to this node and goes to the kernel instead of the
@@ -205,7 +234,7 @@ impl FlowTracer<'_> {
         &self,
         tuple: &Tuple,
         ingress: Option<PortId>,
-        steps: &mut TraceBuilder,
+        steps: &mut FlowTrace,
     ) -> TraceEndedEarly {
         let reverse_key = RouteKey { src: tuple.dst, dst: tuple.src, ingress_port: None };
         let port = match ingress
@@ -300,7 +329,7 @@ impl FlowTracer<'_> {
         group: &RedundancyGroup,
         tuple: &Tuple,
         from: ZoneId,
-        steps: &mut TraceBuilder,
+        steps: &mut FlowTrace,
     ) -> TraceEndedEarly {
         let Tuple { src, dst, dst_port, protocol, .. } = *tuple;
         let is_tunnel = self.policy.gateway_binding().is_some_and(|binding| {
@@ -337,7 +366,7 @@ impl FlowTracer<'_> {
         RouteResolution::Routed { port, next_hop: Addr::default(), egress: None }
     }
 
-    fn fail_no_reverse_route(tuple: &Tuple, reason: DropReason, steps: &mut TraceBuilder) -> TraceEndedEarly {
+    fn fail_no_reverse_route(tuple: &Tuple, reason: DropReason, steps: &mut FlowTrace) -> TraceEndedEarly {
         let description = format!(
             "the trace cannot determine the ingress interface without a usable route back to the source \
              {}; specify the interface with `--interface`",
@@ -351,7 +380,7 @@ impl FlowTracer<'_> {
         &self,
         tuple: &Tuple,
         ingress: Option<PortId>,
-        steps: &mut TraceBuilder,
+        steps: &mut FlowTrace,
     ) -> Result<(PortId, ZoneId), TraceEndedEarly> {
         let reverse_key = RouteKey { src: tuple.dst, dst: tuple.src, ingress_port: None };
         let port = match ingress
@@ -399,7 +428,7 @@ impl FlowTracer<'_> {
         &self,
         tuple: &Tuple,
         from: ZoneId,
-        steps: &mut TraceBuilder,
+        steps: &mut FlowTrace,
     ) -> Result<Tuple, TraceEndedEarly> {
         let nat = self.policy.nat_rules().filter(|_| tuple.dst.is_v4());
         let is_interface_address =
@@ -463,7 +492,7 @@ impl FlowTracer<'_> {
         &self,
         post_dnat: &Tuple,
         ingress: PortId,
-        steps: &mut TraceBuilder,
+        steps: &mut FlowTrace,
     ) -> Result<EgressHop<'_>, TraceEndedEarly> {
         let key = RouteKey { src: post_dnat.src, dst: post_dnat.dst, ingress_port: Some(ingress) };
         let (port, next_hop, egress) = match self.routes.resolve_route(&key, 0) {
@@ -499,7 +528,7 @@ impl FlowTracer<'_> {
         Ok(EgressHop { port: info, next_hop, zone, mac: egress.map(|egress| egress.dst_mac) })
     }
 
-    fn trace_blocked_prefixes(&self, flow: &Tuple, steps: &mut TraceBuilder) -> Result<(), TraceEndedEarly> {
+    fn trace_blocked_prefixes(&self, flow: &Tuple, steps: &mut FlowTrace) -> Result<(), TraceEndedEarly> {
         address_lists::describe_blocked_prefix(self.address_lists, &[flow.src, flow.dst])
             .map_or(Ok(()), |description| Err(steps.drop_at_step("block", description, DropReason::Blocked)))
     }
@@ -510,7 +539,7 @@ impl FlowTracer<'_> {
         is_dnat: bool,
         from: ZoneId,
         to: ZoneId,
-        steps: &mut TraceBuilder,
+        steps: &mut FlowTrace,
     ) -> Result<PolicyDecision, TraceEndedEarly> {
         self.trace_blocked_prefixes(post_dnat, steps)?;
         let decision = self.policy.evaluate_with_dnat_flag(from, to, post_dnat, is_dnat);
@@ -545,7 +574,7 @@ impl FlowTracer<'_> {
         }
     }
 
-    fn trace_source_nat(&self, post_dnat: &Tuple, from: ZoneId, to: ZoneId, steps: &mut TraceBuilder) {
+    fn trace_source_nat(&self, post_dnat: &Tuple, from: ZoneId, to: ZoneId, steps: &mut FlowTrace) {
         let Some(nat) = self.policy.nat_rules() else { return };
         if !post_dnat.src.is_v4() {
             let public_address = nat.prefix_nat_to_public(to, post_dnat.src);

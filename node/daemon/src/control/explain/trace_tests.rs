@@ -1,7 +1,10 @@
 use super::*;
+use crate::fake::limit_hit;
 use ipnet::IpNet;
 use std::net::IpAddr;
+use tidegate_dataplane::engine::LimitKind;
 use tidegate_dataplane::route::{NextHop, SnapshotBuilder};
+use tidegate_rules::LimitId;
 
 const TEST_POLICY: &str = r#"
 [[zone]]
@@ -43,25 +46,35 @@ fn ip(text: &str) -> Addr {
 }
 
 /// Explains a TCP flow from 10.0.0.7.
-fn explain(
-    change: impl FnOnce(&mut SnapshotBuilder),
-    to: &str,
-    port: u16,
-    is_table_full: bool,
-) -> Explanation {
-    explain_with_session_count(change, to, port, is_table_full, 99)
+fn explain(change: impl FnOnce(&mut SnapshotBuilder), to: &str, port: u16) -> Explanation {
+    trace(TEST_POLICY, change, to, port, None).explanation
 }
 
-/// Like `explain`, but the source host already has `sessions_from_source_address` sessions. Its limit is 100.
-fn explain_with_session_count(
+/// Explains a permitted flow from a zone with the limit `office`, given the prediction of the workers.
+fn explain_with_hit(hit: Option<LimitHit>) -> Explanation {
+    let policy =
+        policy_with_lan_key("limit = \"office\"") + "[[limit]]\nname = \"office\"\nsyn_flood = 200\n";
+    trace(&policy, |_| (), "192.0.2.10", 443, hit).explanation
+}
+
+fn policy_with_lan_key(line: &str) -> String {
+    TEST_POLICY.replace("services = [\"ssh\"]", line)
+}
+
+fn route(port: u8, gateway: Option<&str>) -> Route {
+    Route::Via(vec![NextHop { port: Some(PortId(port)), gateway: gateway.map(ip), weight: 1, mtu: None }])
+}
+
+/// Traces a TCP flow from 10.0.0.7. It arrives from zone `lan`, even if `change` alters the route back.
+fn trace(
+    policy_text: &str,
     change: impl FnOnce(&mut SnapshotBuilder),
     to: &str,
     port: u16,
-    is_table_full: bool,
-    sessions_from_source_address: u32,
-) -> Explanation {
+    predicted_limit_hit: Option<LimitHit>,
+) -> FlowTrace {
     let mut names = NameRegistry::default();
-    let file = tidegate_policy::check(TEST_POLICY, "p").parsed_policy.unwrap();
+    let file = tidegate_policy::check(policy_text, "p").parsed_policy.unwrap();
     let policy = tidegate_rules::compile(&file, 7, &mut names).unwrap();
     let port_info = |id: u8, name: &str| PortInfo {
         id: PortId(id),
@@ -73,10 +86,6 @@ fn explain_with_session_count(
         icmp_source_v4: None,
         icmp_source_v6: None,
         accepts_partial_checksums: false,
-    };
-    let route = |port: u8, gateway: Option<&str>| {
-        let gateway = gateway.map(ip);
-        Route::Via(vec![NextHop { port: Some(PortId(port)), gateway, weight: 1, mtu: None }])
     };
     let mut routes = SnapshotBuilder::new(1);
     routes.port(port_info(0, "lan")).port(port_info(1, "wan"));
@@ -90,6 +99,8 @@ fn explain_with_session_count(
     let tuple =
         Tuple { src: ip("10.0.0.7"), dst: ip(to), src_port: 49_152, dst_port: port, protocol: proto::TCP };
     let routes = routes.build();
+    let ingress = (!routes.is_reverse_path_in_zone(tuple.src, tuple.dst, names.find_zone("lan").unwrap()))
+        .then_some(PortId(0));
     FlowTracer {
         routes: &routes,
         names: &names,
@@ -100,19 +111,17 @@ fn explain_with_session_count(
             has_listener: [22, 80].contains(&port),
             ..LocalDeliveryState::default()
         },
-        is_table_full,
         is_behind_committed_policy: false,
-        sessions_from_source_address,
+        predicted_limit_hit,
         is_past_revision: false,
     }
-    .trace(&tuple, None)
-    .0
+    .trace(&tuple, ingress)
 }
 
 #[test]
 fn drop_reason_is_reported_at_failing_step() {
     // Fails if a step is skipped, so that a drop gets the wrong cause or none.
-    let forwarded = explain(|_| (), "192.0.2.10", 443, false);
+    let forwarded = explain(|_| (), "192.0.2.10", 443);
     let step_kinds: Vec<_> = forwarded.steps.iter().map(|step| &*step.kind).collect();
     assert_eq!(step_kinds, ["comes_in", "route", "zones", "rule", "neighbour"]);
     assert_eq!(
@@ -124,12 +133,15 @@ fn drop_reason_is_reported_at_failing_step() {
             NextHop { port: Some(PortId(1)), gateway: Some(ip("198.51.100.2")), weight: 1, mtu: None };
         routes.add_route("192.0.2.0/24".parse().unwrap(), Route::Via(vec![other]));
     };
+    let explain_unnamed_limit = |kind| explain_with_hit(Some(limit_hit(kind, "10.0.0.7")));
     for (explained, step_kind, reason) in [
-        (explain(|_| (), "192.0.2.10", 80, false), "rule", "policy_default"),
-        (explain(|_| (), "172.16.0.1", 443, false), "route", "no_route"),
-        (explain(|_| (), "192.0.2.10", 443, true), "table", "table_reserved"),
-        (explain(unresolved_next_hop, "192.0.2.10", 443, false), "neighbour", "neighbour_unresolved"),
-        (explain_with_session_count(|_| (), "192.0.2.10", 443, false, 100), "table", "source_limit"),
+        (explain(|_| (), "192.0.2.10", 80), "rule", "policy_default"),
+        (explain(|_| (), "172.16.0.1", 443), "route", "no_route"),
+        (explain_unnamed_limit(LimitKind::TableReserve), "table", "table_reserved"),
+        (explain_unnamed_limit(LimitKind::TableFull), "table", "table_full"),
+        (explain_unnamed_limit(LimitKind::SourceShare), "limit", "fair_share"),
+        (explain(unresolved_next_hop, "192.0.2.10", 443), "neighbour", "neighbour_unresolved"),
+        (explain_unnamed_limit(LimitKind::SessionsPerSource), "table", "source_limit"),
     ] {
         let last = explained.steps.last().unwrap();
         assert_eq!(
@@ -152,7 +164,7 @@ fn local_and_direct_traffic_differ_from_transit() {
         ("10.0.0.9", 22, "direct", None, "route"),
         ("240.0.0.1", 443, "dropped", Some("martian"), "addresses"),
     ] {
-        let explanation = explain(|_| (), to, port, false);
+        let explanation = explain(|_| (), to, port);
         let last = explanation.steps.last().unwrap();
         assert_eq!(
             (&*explanation.outcome, explanation.drop_reason.as_deref(), &*last.kind),
@@ -165,7 +177,7 @@ fn local_and_direct_traffic_differ_from_transit() {
 #[test]
 fn rules_match_destination_after_nat() {
     // Fails if rules are evaluated against the destination before NAT instead of the real server.
-    let mail = explain(|_| (), "203.0.113.1", 25, false);
+    let mail = explain(|_| (), "203.0.113.1", 25);
     assert!(
         mail.steps
             .iter()
@@ -173,4 +185,52 @@ fn rules_match_destination_after_nat() {
         "{mail:?}"
     );
     assert_eq!(mail.drop_reason.as_deref(), Some("policy_default"));
+}
+
+#[test]
+fn named_limit_fails_only_if_it_refuses() {
+    let hit =
+        |kind| LimitHit { named_limit: Some(LimitId::from_name("office")), ..limit_hit(kind, "10.0.0.7") };
+    let log_only = LimitHit { is_log_only: true, ..hit(LimitKind::SessionsPerSource) };
+    for (predicted, reason, text) in [
+        (None, None, "is not reached"),
+        (Some(hit(LimitKind::SessionsPerSource)), Some("source_limit"), "it has 201, and the limit is 200"),
+        (Some(hit(LimitKind::NewSessionRate)), Some("rate_limit"), "`new_per_source`"),
+        (Some(log_only), None, "only logged"),
+        (Some(hit(LimitKind::SynFlood)), None, "answered with a challenge"),
+    ] {
+        let explanation = explain_with_hit(predicted);
+        let last = explanation.steps.last().unwrap();
+        assert_eq!(
+            (&*last.kind, last.fails, explanation.drop_reason.as_deref(), explanation.outcome == "forwarded"),
+            ("limit", reason.is_some(), reason, reason.is_none())
+        );
+        assert!(last.description.contains("limit office") && last.description.contains(text), "{last:?}");
+    }
+}
+
+#[test]
+fn limits_are_predicted_for_destination_after_nat() {
+    let policy = TEST_POLICY.replace("application = \"https\"", "application = \"any\"");
+    let permitted = trace(&policy, |_| (), "203.0.113.1", 25, None).permitted_flow.unwrap();
+    assert_eq!((permitted.flow.tuple.dst, permitted.out_port), (ip("192.0.2.25"), PortId(1)));
+    assert!(trace(TEST_POLICY, |_| (), "203.0.113.1", 25, None).permitted_flow.is_none());
+}
+
+#[test]
+fn reverse_path_is_checked_before_route_and_rules() {
+    let strict = policy_with_lan_key("reverse_path = true");
+    let route_source_to_wan = |routes: &mut SnapshotBuilder| {
+        routes.add_route("10.0.0.7/32".parse().unwrap(), route(1, Some("198.51.100.1")));
+    };
+    // There is no route to this destination, so a later check would report `no_route`.
+    let forged = trace(&strict, route_source_to_wan, "172.16.0.1", 443, None).explanation;
+    let last = forged.steps.last().unwrap();
+    assert_eq!(
+        (&*last.kind, last.fails, forged.drop_reason.as_deref()),
+        ("reverse_path", true, Some("reverse_path"))
+    );
+    let genuine = trace(&strict, |_| (), "192.0.2.10", 443, None).explanation;
+    assert_eq!((&*genuine.outcome, &*genuine.steps[1].kind), ("forwarded", "reverse_path"));
+    assert_eq!(explain(route_source_to_wan, "192.0.2.10", 443).outcome, "forwarded");
 }

@@ -5,6 +5,8 @@ mod cluster;
 #[cfg(test)]
 mod groups;
 #[cfg(test)]
+mod limits;
+#[cfg(test)]
 mod quic;
 
 use super::*;

@@ -119,6 +119,9 @@ impl From<JournalEvent> for EventInfo {
                     ..ageing_event(is_aggressive)
                 }
             }
+            JournalEvent::LimitReached { action, text, cause: reason } => {
+                with_cause(reason, new_event(EventKind::Limit, action.as_str(), text))
+            }
             JournalEvent::MembershipChanged { change_kind: event_type, text, cause: reason, log_index } => {
                 let dedup_key = Some(membership_dedup_key(event_type, log_index));
                 EventInfo { dedup_key, ..with_cause(reason, new_event(EventKind::Member, event_type, text)) }

@@ -1,6 +1,6 @@
 //! The kinds of events that the journal records.
 
-use tidegate_api::{AgeingTransition, NodeFault};
+use tidegate_api::{AgeingTransition, LimitAction, NodeFault};
 use tidegate_sync::replication::coordinator::CoordinatorEvent;
 
 /// An event without a timestamp. Nodes are identified by number, and each `cause` is intended for operators.
@@ -67,6 +67,14 @@ pub(crate) enum JournalEvent {
         cause: Option<String>,
         /// Duration of the aggressive ageing that has just stopped.
         duration_ms: Option<u64>,
+    },
+    /// New flows have started to reach a limit.
+    LimitReached {
+        action: LimitAction,
+        /// What happens to whose flows.
+        text: String,
+        /// The limit and the count.
+        cause: String,
     },
     /// The cluster's membership or a member's details changed.
     MembershipChanged {

@@ -94,6 +94,9 @@ impl ReportPageData<'_> {
             virtual_addresses.map(|it| &it.address).chain(member_addresses).map(String::as_str).collect();
         let problems = self.status.redundancy.iter_mut().flat_map(|it| &mut it.problems);
         for message in problems.chain(&mut self.status.degraded_reasons) {
+            if self.status.limit_episodes.iter().any(|episode| episode.message == *message) {
+                *message = privacy::redact_source_prefixes(message);
+            }
             *message = privacy::redact_host_addresses(message, &visible_addresses);
         }
         self.events.events = self.events.events.drain(..).map(privacy::redact_event).collect();
@@ -240,6 +243,20 @@ mod tests {
                 Some(tidegate_api::RedundancyStatus { is_redundant: ok, problems: Vec::new() });
             assert!(render_health_banner(&status).contains(&format!("<b>{banner}</b>")));
         }
+    }
+
+    #[tokio::test]
+    async fn refused_sources_are_redacted() {
+        use tidegate_dataplane::engine::{EngineEvent, LimitHit, LimitKind};
+        let dir = fake::create_temp_dir("page-limits");
+        let (node, _tasks) = fake::build_node(dir.path(), 1, 1_000, &[]);
+        for source in ["10.0.0.7", "2001:db8::7"] {
+            let hit = LimitHit { ipv6_prefix_len: 64, ..fake::limit_hit(LimitKind::SourceShare, source) };
+            node.worker_event_handler.handle_event(EngineEvent::LimitReached { hit, flows: 1 });
+        }
+        let page = render_status_page(&node, LoadSpan::Hour, &[], EventList::default()).await;
+        assert_eq!(page.matches("refusing new flows from (address)").count(), 2, "{page}");
+        assert!(!page.contains("10.0.0.7") && !page.contains("2001:db8"), "{page}");
     }
 
     #[test]

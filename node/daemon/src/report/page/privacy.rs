@@ -2,6 +2,7 @@
 //!
 //! Redaction uses an allowlist, because events from newer releases could contain anything.
 
+use ipnet::Ipv6Net;
 use std::net::{IpAddr, SocketAddr};
 use tidegate_api::{EventInfo, EventKind};
 
@@ -40,6 +41,14 @@ pub(super) fn redact_host_addresses(message: &str, visible_addresses: &[&str]) -
         }
     };
     message.split(' ').map(word).collect::<Vec<_>>().join(" ")
+}
+
+/// Redacts the IPv6 prefixes in the message of a limit episode. Unlike the prefix of a route, such a prefix
+/// identifies a source.
+pub(super) fn redact_source_prefixes(message: &str) -> String {
+    let words =
+        message.split(' ').map(|word| if word.parse::<Ipv6Net>().is_ok() { "(address)" } else { word });
+    words.collect::<Vec<&str>>().join(" ")
 }
 
 #[cfg(test)]
