@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{
     BATCH_MAX, Engine, EngineConfig, EngineEvent, FrameBuffer, OutboxDisposition, PacketReturnedToWorker,
-    ReplicationConfig, SessionEvent, Verdict,
+    ReplicationConfig, SessionEvent, SharedLimitState, Verdict,
 };
 use tidegate_dataplane::fragment::FragmentConfig;
 use tidegate_dataplane::group::ActiveGroups;
@@ -111,6 +111,8 @@ impl SessionSimNode {
         let routes = policies::build_routes(&node.names)?;
         let reply_index =
             Arc::new(ReplyIndex::new(shard_count, plan.capacity(local.node) / u32::from(shard_count)));
+        let limit_state: Arc<SharedLimitState> =
+            Arc::new(SharedLimitState::new(hash_key, plan.capacity(local.node)));
         for shard_index in 0..shard_count {
             let config = EngineConfig {
                 shard_index,
@@ -125,6 +127,7 @@ impl SessionSimNode {
             let mut engine = Engine::new(config, routes.clone()).map_err(|e| e.to_string())?;
             engine.shard_state.set_has_session_watcher(true);
             engine.shard_state.set_shared_reply_index(reply_index.clone());
+            engine.shard_state.set_shared_limit_state(limit_state.clone());
             engine.shard_state.set_snat_port_blocks(PortBlocks::NONE);
             if plan.has_virtual_nat_address {
                 node.active_groups.renew_lease(Now(u64::MAX));

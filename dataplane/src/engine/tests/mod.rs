@@ -18,6 +18,7 @@ mod icmp;
 mod multicast;
 mod nat;
 mod nat_linux_compat;
+mod overload;
 mod park;
 mod pressure;
 mod replica;
@@ -81,6 +82,9 @@ name = "discard"
 protocol = "tcp"
 destination_port = 9
 "#;
+
+/// Append this to the policy of a test that fills the table or a port range from one host on purpose.
+pub(super) const FAIR_SHARE_OFF: &str = "\n[limits]\nfair_share = false\n";
 
 pub(super) fn ip(s: &str) -> Addr {
     s.parse::<IpAddr>().unwrap().into()

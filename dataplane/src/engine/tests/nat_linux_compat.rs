@@ -187,7 +187,7 @@ fn portless_protocol_serves_one_host() {
 // Fails if a host gets no ICMP error when all ports are in use (RFC 5508, REQ-8).
 #[test]
 fn port_exhaustion_sends_icmp_error() {
-    let mut lab = EngineLab::new(&pool_nat_policy(), 80_000);
+    let mut lab = EngineLab::new(&(pool_nat_policy() + FAIR_SHARE_OFF), 80_000);
     lab.engine.shard_state.set_snat_port_blocks([5].into_iter().collect());
     let first_dropped_port = (1..).find(|sport| send_udp_query(&mut lab, *sport).0 != Verdict::Transmit(IN));
     assert!(first_dropped_port.is_some_and(|sport| sport > 200));

@@ -3,8 +3,12 @@
 use super::*;
 use crate::session::EndReason;
 
-const AGGRESSIVE_AGEING: TablePressure =
-    TablePressure { aggressive_ageing: true, is_clustered: false, is_peer_table_full: false };
+const AGGRESSIVE_AGEING: TablePressure = TablePressure {
+    aggressive_ageing: true,
+    is_clustered: false,
+    fullest_peer_free_slots: None,
+    is_cluster_too_old_for_fair_share: false,
+};
 
 fn policy_with_ageing(extra: &str) -> String {
     format!("{POLICY}\n[timeouts]\nudp = 60\n[aging]\nhigh_watermark = 80\nlow_watermark = 60\n{extra}")
@@ -128,23 +132,14 @@ fn reserved_slots_serve_only_critical_rules() {
          application = \"ssh\"\naction = \"permit\"\ncritical = true\n[[rule]]\nname = \"out\"",
         1,
     );
-    let mut lab = EngineLab::new(&format!("{policy}\n[limits]\nreserve_percent = 10"), 100);
+    let mut lab = EngineLab::new(&format!("{policy}{FAIR_SHARE_OFF}reserve_percent = 10"), 100);
     for port in 1..=90 {
         assert_eq!(lab.verdict(OUT, udp(true, port, 7777, 1)), Verdict::Transmit(IN), "{port}");
     }
     assert_eq!(drop_reason(lab.verdict(OUT, udp(true, 91, 7777, 1))), DropReason::TableReserved);
-    for port in 1..=10 {
-        assert_eq!(lab.verdict(OUT, tcp(true, port, 22, SYN, 1, 0, 0)), Verdict::Transmit(IN), "{port}");
-    }
+    (1..=10).for_each(|port| lab.connect(port, 22));
     assert_eq!(drop_reason(lab.verdict(OUT, tcp(true, 11, 22, SYN, 1, 0, 0))), DropReason::TableFull);
     assert_eq!(lab.engine.shard_state.counters().creation_failures, 2);
-    // Free slots on this node do not help if another node's table is full.
-    let mut lab = EngineLab::new(&policy, 100);
-    lab.engine
-        .shard_state
-        .set_table_pressure(TablePressure { is_peer_table_full: true, ..TablePressure::default() });
-    assert_eq!(drop_reason(lab.verdict(OUT, udp(true, 1, 7777, 1))), DropReason::TableReserved);
-    assert_eq!(lab.verdict(OUT, tcp(true, 1, 22, SYN, 1, 0, 0)), Verdict::Transmit(IN));
 }
 
 #[test]
@@ -216,24 +211,4 @@ fn idle_dummy_sessions_need_aggressive_ageing() {
         (0, 900)
     );
     lab.engine.shard_state.take_events(&mut |event| panic!("a dummy session was reported: {event:?}"));
-}
-
-#[test]
-fn excess_half_open_sessions_expire_oldest_first() {
-    // Fails if `half_open_percent` is not enforced, or if enforcing it ends established connections.
-    let mut lab = EngineLab::new(&format!("{POLICY}\n[limits]\nhalf_open_percent = 10"), 1000);
-    lab.connect(60_000, 80);
-    for port in 1..=600 {
-        lab.verdict(OUT, tcp(true, port, 80, SYN, 1, 0, 0));
-        lab.wait_ms(10);
-    }
-    let sessions = lab.sessions();
-    let is_established = |s: &&SessionSnapshot| s.state == State::Established;
-    let (established, half_open): (Vec<&SessionSnapshot>, Vec<&SessionSnapshot>) =
-        sessions.iter().partition(is_established);
-    assert!(established.len() == 1 && established[0].directions[0].tuple.src_port == 60_000);
-    // The limit may be exceeded by the sessions created in the second between two checks.
-    assert!((1..=200).contains(&half_open.len()), "{}", half_open.len());
-    assert!(half_open.iter().all(|s| s.directions[0].tuple.src_port > 400));
-    assert!(lab.engine.shard_state.counters().reaped_early.half_open > 300);
 }

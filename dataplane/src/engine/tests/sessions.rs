@@ -237,7 +237,7 @@ fn icmp_error_must_quote_sent_sequence_number() {
 #[test]
 fn j14_full_table_refuses_only_new_sessions() {
     // Fails if a live session is evicted, or if refused sessions are not counted.
-    let mut lab = EngineLab::new(POLICY, 1000);
+    let mut lab = EngineLab::new(&format!("{POLICY}{FAIR_SHARE_OFF}"), 1000);
     let mut refused = 0;
     for sport in 1..=2000 {
         match lab.verdict(OUT, udp(true, sport, 53, 1)) {

@@ -270,7 +270,8 @@ fn j21_aggressive_ageing_spares_sessions_active_on_peers() {
     c.replicate();
     c.node(2).verdict(OUT, udp(true, 4000, 7777, 1));
     c.replicate();
-    let aggressive = TablePressure { aggressive_ageing: true, is_clustered: true, is_peer_table_full: false };
+    let aggressive =
+        TablePressure { aggressive_ageing: true, is_clustered: true, ..TablePressure::default() };
     c.nodes.iter_mut().for_each(|lab| lab.engine.shard_state.set_table_pressure(aggressive));
     for _ in 0..5 {
         c.wait_ms(38_000);

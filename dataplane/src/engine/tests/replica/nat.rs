@@ -114,7 +114,7 @@ fn joining_node_drops_standalone_mappings() {
 #[test]
 fn newer_session_wins_public_tuple_conflict() {
     for first in [1, 2] {
-        let mut c = EngineCluster::with_policy(2, &pool_nat_policy());
+        let mut c = EngineCluster::with_policy(2, &(pool_nat_policy() + FAIR_SHARE_OFF));
         let second = 3 - first;
         // Make both nodes allocate the same public port, as can happen after a restart during a partition.
         let public = send_query(&mut c, first, 4000);
@@ -143,7 +143,7 @@ fn newer_session_wins_public_tuple_conflict() {
 // Fails if a host is given the port of a session that an unreachable node may still be forwarding.
 #[test]
 fn ports_stay_quarantined_while_member_is_unreachable() {
-    let mut c = nat_cluster();
+    let mut c = EngineCluster::with_policy(2, &(pool_nat_policy() + FAIR_SHARE_OFF));
     let single_block: PortBlocks = [5].into_iter().collect();
     c.node(1).engine.shard_state.set_snat_port_blocks(single_block);
     for sport in 1..=200 {

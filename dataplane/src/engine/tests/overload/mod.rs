@@ -1,0 +1,20 @@
+//! Tests for overload protection (`docs/internals/overload.md`).
+
+mod counts;
+mod displacement;
+mod fair_share;
+mod named_limits;
+mod nat_port_share;
+mod network;
+mod prediction;
+mod reverse_path;
+mod syn_challenge;
+mod syn_floods;
+mod traffic;
+
+use super::nat::parse_output;
+use super::replica::{EngineCluster, ReplicationRecord};
+use super::*;
+use crate::addr::Tuple;
+use network::*;
+use traffic::*;
