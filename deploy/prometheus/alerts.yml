@@ -42,7 +42,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is refusing new sessions"
-          description: "The session table is full or almost full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused"
+          description: "The session table is full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused"
 
       # A series exists only until 10 s after its last flow, so `max_over_time` bridges short pauses. The address
       # is empty if too many addresses reach the limit. TidegateSessionsRefused covers a full table.

@@ -82,7 +82,7 @@ tests:
           - exp_labels: {severity: critical, job: tidegate, instance: fw-1}
             exp_annotations:
               summary: fw-1 is refusing new sessions
-              description: The session table is full or almost full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused
+              description: The session table is full, so new connections fail. See docs/operating/alerts.md#tidegatesessionsrefused
 
   # 10.0.0.7 pauses now and then, and 10.0.0.8 is refused only briefly. The episodes on fw-2 end after 4 minutes.
   - name: lasting refusals and SYN floods name their address

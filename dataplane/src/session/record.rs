@@ -40,6 +40,8 @@ pub mod count_flag {
     pub const NAT_PORT: u8 = 1 << 5;
     /// The fair share counts of the NAT ports in this node's own port blocks.
     pub const NAT_PORT_IN_OWN_BLOCKS: u8 = 1 << 6;
+    /// The counts of unfinished handshakes that accompany the `FAIR_SHARE` counts.
+    pub const FAIR_SHARE_HANDSHAKES: u8 = 1 << 7;
 }
 
 /// The ID of a session, assigned by the node that saw the first packet. It never changes, and a cluster

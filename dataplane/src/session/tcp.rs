@@ -232,10 +232,13 @@ pub fn is_in_tcp_handshake(original: u8, reply: u8) -> bool {
 }
 
 /// Returns true if the tracking flags in `before` show an unfinished handshake, and those in `after` an
-/// established connection that neither side has closed or reset.
+/// established connection that is still open in at least one direction.
 pub fn is_established_since(before: [u8; 2], after: [u8; 2]) -> bool {
     is_in_tcp_handshake(before[0], before[1])
-        && derive_state(before[0] | after[0], before[1] | after[1]) == State::Established
+        && matches!(
+            derive_state(before[0] | after[0], before[1] | after[1]),
+            State::Established | State::HalfClosed
+        )
 }
 
 /// Returns true if a segment that changes no tracking state still belongs to the handshake, and therefore

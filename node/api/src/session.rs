@@ -363,7 +363,7 @@ pub struct SessionSummary {
     pub by_state: std::collections::BTreeMap<String, u64>,
     /// Sessions created since startup.
     pub created: u64,
-    /// New sessions refused because the table was full or almost full (J14), including by fair share.
+    /// New sessions refused because the table was full (J14).
     #[serde(rename = "failed")]
     pub refused_table_full: u64,
     /// Sessions ended since startup, by cause.

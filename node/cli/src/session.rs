@@ -156,10 +156,7 @@ pub(super) async fn run_summary(
         ("created", summary.created.to_string()),
         (
             "failed",
-            format!(
-                "{} new sessions were refused because the session table was full or almost full",
-                summary.refused_table_full
-            ),
+            format!("{} new sessions were refused because the session table was full", summary.refused_table_full),
         ),
         ("ended", format_counts(&summary.ended_by_cause)),
     ]);

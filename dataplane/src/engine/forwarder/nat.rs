@@ -171,8 +171,11 @@ impl Forwarder {
             else {
                 continue;
             };
-            if let Some(hit) = state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, ports)
-            {
+            // The counts are estimates and omit privileged ports, so only the search below can show that no
+            // port is left.
+            let hit: Option<LimitHit> =
+                state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, ports);
+            if let Some(hit) = hit.filter(|hit| hit.kind == LimitKind::NatPortShare) {
                 share_hit = Some(hit);
                 continue;
             }
@@ -202,7 +205,7 @@ impl Forwarder {
         hits.into_iter().flatten().min_by_key(|hit| (hit.is_log_only, hit.kind == LimitKind::SynFlood))
     }
 
-    /// Returns a hit if the flow needs a NAT port, and its source is over its share on every public address.
+    /// Returns a hit if the flow needs a NAT port, and none of its public addresses has one for its source.
     fn predict_nat_port_hit(
         &self,
         state: &ShardState,

@@ -39,7 +39,7 @@ impl Forwarder {
             self.apply_replication_progress(state, now);
             state.queued_packet_waits.awaits_sessions = self.parked_and_held_packet_counts().0 > 0;
         }
-        state.limits.update_fair_share_counting(&state.sessions);
+        state.maintain_fair_share_counts();
         state.trim_excess_handshakes();
         self.advance_address_list_scan(state, elapsed_ms);
         match state.sweep_cursor.take_scan_budget(elapsed_ms, state.sessions.slot_high_water_mark()) {
@@ -81,11 +81,9 @@ impl Forwarder {
             }
         }
         stale.chunks(BATCH_MAX).for_each(|slots| self.reevaluate_sessions(state, slots));
-        state.catch_up_fair_share_counts(scanned.clone());
         state.sessions.mark_next_hops_used(scanned, &state.routes, now_ms);
         if step.next_slot == 0 {
             state.counters.ageing_sweep_passes += 1;
-            state.limits.finish_sweep_pass();
         }
     }
 }

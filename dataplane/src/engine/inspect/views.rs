@@ -2,7 +2,7 @@
 //! and each call scans a bounded number of slots.
 
 use super::filter::{ChildSessionFilter, SessionFilter};
-use crate::addr::{Addr, Tuple, proto};
+use crate::addr::{Tuple, proto};
 use crate::engine::ShardState;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::names::{AppId, RuleId, ZoneId};
@@ -82,8 +82,7 @@ pub struct TableSummary {
     pub owned_by_this_node: u64,
     /// Sessions created by this shard since startup, excluding replicas.
     pub sessions_created: u64,
-    /// New sessions refused because the table was full (J14), because only reserved slots were free, or by
-    /// fair share of the table.
+    /// New sessions refused because the table was full (J14) or only reserved slots were free.
     pub creations_refused_table_full: u64,
     /// True if only the slots reserved for critical sessions are free, and would be even if all unfinished
     /// handshakes were displaced.

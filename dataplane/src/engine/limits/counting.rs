@@ -17,8 +17,7 @@ pub(super) const IPV6_SUBNET_LEN: u8 = 64;
 
 const NAMED_LIMIT_FLAGS: u8 = count_flag::NAMED_LIMIT_SESSIONS | count_flag::NAMED_LIMIT_HANDSHAKES;
 /// The flags that this module maintains. The NAT component maintains the others.
-const SESSION_FLAGS: u8 =
-    count_flag::FAIR_SHARE | count_flag::SOURCE_LIMIT | count_flag::HANDSHAKE | NAMED_LIMIT_FLAGS;
+const SESSION_FLAGS: u8 = !(count_flag::NAT_PORT | count_flag::NAT_PORT_IN_OWN_BLOCKS);
 
 /// The properties of a named limit that determine which counters a session increments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,8 +118,9 @@ impl Limits {
         let is_open: bool = hot.connection_state != State::Reset as u8;
         let has_limit: bool = cold.counted_limit_plus_1 != 0;
         let flag_if = |condition: bool, flag: u8| if condition { flag } else { 0 };
-        let wanted: u8 = cold.counted_in & count_flag::FAIR_SHARE
-            | flag_if(self.fair_share.is_counting(), count_flag::FAIR_SHARE)
+        let has_share: bool = self.fair_share.is_counting() || cold.counted_in & count_flag::FAIR_SHARE != 0;
+        let wanted: u8 = flag_if(has_share, count_flag::FAIR_SHARE)
+            | flag_if(has_share && is_handshake, count_flag::FAIR_SHARE_HANDSHAKES)
             | flag_if(is_open && self.sessions_per_source > 0, count_flag::SOURCE_LIMIT)
             | flag_if(is_open && has_limit, count_flag::NAMED_LIMIT_SESSIONS)
             | flag_if(is_handshake, count_flag::HANDSHAKE)
@@ -180,11 +180,19 @@ impl Limits {
             Some(CountChange::Remove) => self.handshakes.remove(slot),
             None => {}
         }
-        if let Some(change) = change_of(count_flag::FAIR_SHARE) {
-            shared.share_counts.change(shared.key(KeyKind::Source, zone.0.into(), source), change);
-            shared.share_counts.change(shared.key(KeyKind::Destination, 0, destination), change);
-            if !source.is_v4() {
-                shared.share_counts.change(subnet_key(shared, zone, source), change);
+        if toggled & (count_flag::FAIR_SHARE | count_flag::FAIR_SHARE_HANDSHAKES) != 0 {
+            let keys: [Option<KeyHash>; 3] = [
+                Some(shared.key(KeyKind::Source, zone.0.into(), source)),
+                Some(shared.key(KeyKind::Destination, 0, destination)),
+                (!source.is_v4()).then(|| subnet_key(shared, zone, source)),
+            ];
+            for key in keys.into_iter().flatten() {
+                if let Some(change) = change_of(count_flag::FAIR_SHARE) {
+                    shared.share_counts.change(key, change);
+                }
+                if let Some(change) = change_of(count_flag::FAIR_SHARE_HANDSHAKES) {
+                    shared.share_counts.change(key.sibling(), change);
+                }
             }
         }
         if let Some(change) = change_of(count_flag::SOURCE_LIMIT) {

@@ -10,6 +10,7 @@ use super::hit::{LimitHit, LimitKind, NewFlow};
 use super::shared::KeyKind;
 use super::sketch::KeyHash;
 use crate::engine::sessions::{Sessions, TablePressure};
+use std::ops::Range;
 
 /// A source address may have this many sessions per free slot, so a single host stops at 8/9 of the table.
 const SESSIONS_PER_FREE_SLOT_FOR_SOURCE: u32 = 8;
@@ -22,13 +23,16 @@ const SESSIONS_PER_FREE_SLOT_FOR_GROUP: u32 = 32;
 const START_COUNTING_PERCENT: u64 = 50;
 const STOP_COUNTING_PERCENT: u64 = 40;
 
+/// Number of older sessions that are counted after each batch of packets. It is several times the batch size,
+/// so that counting finishes before even the fastest host can fill the rest of the table.
+const CATCH_UP_SLOTS_PER_STEP: u32 = 512;
+
 /// Tracks whether sessions are being counted for fair share.
 #[derive(Default)]
 pub(super) struct FairShareState {
     is_counting: bool,
-    /// Number of times that the sweep must still reach the end of the table before it has visited all the
-    /// sessions that existed when counting started.
-    catch_up_passes_left: u8,
+    /// While the sessions that existed when counting started are being counted, the next slot to visit.
+    next_catch_up_slot: Option<u32>,
 }
 
 impl FairShareState {
@@ -39,7 +43,7 @@ impl FairShareState {
 }
 
 impl Limits {
-    /// Starts or stops counting, depending on the table's occupancy. The sweep calls this.
+    /// Starts or stops counting, depending on the table's occupancy.
     #[inline]
     pub(in crate::engine) fn update_fair_share_counting(&mut self, sessions: &Sessions) {
         let state: &mut FairShareState = &mut self.fair_share;
@@ -49,20 +53,20 @@ impl Limits {
             || sessions.pressure().fullest_peer_free_slots.is_some();
         let should_count: bool = is_filling && sessions.is_fair_share_enabled();
         if should_count != state.is_counting {
-            *state = FairShareState {
-                is_counting: should_count,
-                catch_up_passes_left: 2 * u8::from(should_count),
-            };
+            *state =
+                FairShareState { is_counting: should_count, next_catch_up_slot: should_count.then_some(0) };
         }
     }
 
-    /// Returns true while the sweep must update the counts of the sessions that it visits.
-    pub(in crate::engine) fn is_catching_up(&self) -> bool {
-        self.fair_share.catch_up_passes_left > 0
-    }
-
-    pub(in crate::engine) fn finish_sweep_pass(&mut self) {
-        self.fair_share.catch_up_passes_left = self.fair_share.catch_up_passes_left.saturating_sub(1);
+    /// Returns the next slots whose sessions may have been created before counting started. The range is
+    /// empty once all slots have been visited.
+    #[inline]
+    pub(in crate::engine) fn take_catch_up_slots(&mut self, sessions: &Sessions) -> Range<u32> {
+        let Some(first) = self.fair_share.next_catch_up_slot else { return 0..0 };
+        let (end, next): (u32, Option<u32>) =
+            sessions.scan_end_and_next_cursor(first, CATCH_UP_SLOTS_PER_STEP);
+        self.fair_share.next_catch_up_slot = next;
+        first..end
     }
 
     /// Returns a hit if the flow's source address or IPv6 /64 is over its share.
@@ -90,7 +94,7 @@ impl Limits {
     }
 
     /// Returns a hit if the flow's destination is over its share. This confines a flood from forged sources
-    /// to its target. The reserve is ignored, so that a flood cannot take it through a `critical` rule.
+    /// to its target. The reserve is ignored, so that a SYN flood cannot take it through a `critical` rule.
     #[inline]
     pub(in crate::engine) fn destination_share_hit(
         &self,
@@ -112,10 +116,11 @@ impl Limits {
     /// Returns the number of sessions with this key, and the number from which it is over its share.
     fn count_and_share(&self, key: KeyHash, sessions_per_free_slot: u32, free_slots: u32) -> (u32, u32) {
         let count: u32 = self.shared.share_counts.count(key);
+        let own_handshakes: u32 = self.shared.share_counts.count(key.sibling());
         // The handshakes of other hosts can be displaced, so their slots count as free. Otherwise, a SYN
         // flood that fills the table would put every ordinary host over its share.
         let handshakes_of_others: u32 =
-            self.handshakes.len().saturating_mul(self.shard_count).saturating_sub(count);
+            self.handshakes.len().saturating_mul(self.shard_count).saturating_sub(own_handshakes);
         (count, free_slots.saturating_add(handshakes_of_others).max(1).saturating_mul(sessions_per_free_slot))
     }
 

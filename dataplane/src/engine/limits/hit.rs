@@ -63,12 +63,6 @@ impl LimitKind {
         use LimitKind::{DestinationShare, NatPortsExhausted, SessionsPerDestination, SynFlood};
         matches!(self, DestinationShare | NatPortsExhausted | SessionsPerDestination | SynFlood)
     }
-
-    /// Returns true if the flow is refused because session slots are scarce.
-    pub(in crate::engine) fn is_table_shortage(self) -> bool {
-        use LimitKind::{DestinationShare, SourceShare, TableFull, TableReserve};
-        matches!(self, TableFull | TableReserve | SourceShare | DestinationShare)
-    }
 }
 
 /// A limit that a new flow has reached.

@@ -35,12 +35,16 @@ pub struct SharedLimitState {
 }
 
 impl SharedLimitState {
-    /// Creates the state without allocating its tables. `hash_key` must be chosen at random on every start.
+    /// Creates the state without the tables that only configured limits need. `hash_key` must be chosen at
+    /// random on every start.
     pub fn new(hash_key: [u64; 2], node_session_capacity: u32) -> SharedLimitState {
+        // Replicas are counted even before the node has a policy.
+        let share_counts: CountSketch = CountSketch::default();
+        share_counts.allocate((node_session_capacity as usize).clamp(1 << 16, 1 << 21));
         SharedLimitState {
             hasher: SipHasher13::new_with_keys(hash_key[0], hash_key[1]),
             node_session_capacity: node_session_capacity as usize,
-            share_counts: CountSketch::default(),
+            share_counts,
             limit_counts: CountSketch::default(),
             rate_buckets: DeadlineMap::default(),
             verified_sources: DeadlineMap::default(),
@@ -50,9 +54,6 @@ impl SharedLimitState {
     /// Allocates the tables that the policy needs, unless they exist already.
     pub(super) fn allocate_for(&self, policy: &Policy) {
         let limits: &[NamedLimit] = policy.named_limits();
-        if !policy.limits().is_fair_share_disabled {
-            self.share_counts.allocate(self.node_session_capacity.clamp(1 << 16, 1 << 21));
-        }
         if policy.limits().sessions_per_source > 0 || !limits.is_empty() {
             self.limit_counts.allocate((4 * self.node_session_capacity).clamp(1 << 21, 1 << 22));
         }

@@ -18,7 +18,8 @@ use crate::table::SlotId;
 const PORTS_PER_FREE_PORT: u32 = 3;
 
 impl NatState {
-    /// Returns a hit if the flow's source has used up its share of `ports` on the address `public`.
+    /// Returns a hit if the flow's source has used up its share of `ports` on the address `public`, or if
+    /// sessions use all of them.
     pub(in crate::engine) fn port_share_hit(
         &self,
         sessions: &Sessions,
@@ -39,8 +40,10 @@ impl NatState {
             true => ports.usable_on_local_address(flow.tuple.protocol),
             false => ports,
         };
-        // Without any free port, the caller reports that the ports are exhausted.
-        let free_ports: u32 = usable.port_count().checked_sub(used_by_all).filter(|free| *free > 0)?;
+        let free_ports: u32 = usable.port_count().saturating_sub(used_by_all);
+        if free_ports == 0 {
+            return Some(LimitHit::new(LimitKind::NatPortsExhausted, flow, 0, 0));
+        }
         let share: u32 = free_ports * PORTS_PER_FREE_PORT;
         (used_by_host >= share).then(|| LimitHit::new(LimitKind::NatPortShare, flow, used_by_host, share))
     }
@@ -48,10 +51,7 @@ impl NatState {
     /// Counts the port of a session that has just received `nat_tuple`. Idempotent.
     pub(super) fn count_port(&self, sessions: &mut Sessions, slot: SlotId, nat_tuple: &Tuple) {
         let is_counted: bool = sessions.cold_lines(slot).counted_in & count_flag::NAT_PORT != 0;
-        if !is_counted
-            && sessions.is_fair_share_enabled()
-            && nat_tuple.src != sessions.original_tuple(slot).src
-        {
+        if !is_counted && nat_tuple.src != sessions.original_tuple(slot).src {
             let is_in_own_blocks: bool = self.allocatable_ports != PortBlocks::ALL
                 && self.allocatable_ports.contains_port(nat_tuple.src_port);
             let own_block_flag: u8 = if is_in_own_blocks { count_flag::NAT_PORT_IN_OWN_BLOCKS } else { 0 };

@@ -10,7 +10,6 @@ use crate::engine::{EngineEvent, ShardState};
 use crate::session::State;
 use crate::table::SlotId;
 use crate::time::Now;
-use std::ops::Range;
 use std::sync::Arc;
 use tidegate_rules::{LimitIndex, NamedLimit};
 
@@ -132,7 +131,9 @@ impl ShardState {
         }
         let (is_critical, sessions_before): (bool, u32) =
             (flow.decision.may_use_session_reserve, self.sessions.len());
-        if let Some(hit) = self.limits.destination_share_hit(&self.sessions, flow) {
+        // A critical flow uses the reserve instead of displacing a handshake, unless handshakes flood the table.
+        let may_displace: bool = !is_critical || self.is_flooded_with_handshakes();
+        if let Some(hit) = self.limits.destination_share_hit(&self.sessions, flow).filter(|_| may_displace) {
             if self.displace_oldest_handshake(Some(flow.tuple.dst)) {
                 // The share shrinks as other hosts open sessions, so the destination must shrink too.
                 self.displace_oldest_handshake(Some(flow.tuple.dst));
@@ -142,7 +143,6 @@ impl ShardState {
         }
         let is_at_handshake_limit: bool = flow.tuple.protocol == proto::TCP
             && self.limits.handshakes().len() >= self.sessions.handshakes_max();
-        // A critical flow prefers the reserve to displacing a handshake, unless handshakes flood the table.
         let should_spare_reserve: bool = self.sessions.is_full() && self.is_flooded_with_handshakes();
         if is_at_handshake_limit || should_spare_reserve || self.sessions.len() >= self.usable_slots(flow) {
             self.displace_oldest_handshake(None);
@@ -154,7 +154,8 @@ impl ShardState {
     /// Counts a limit hit and reports it to the control plane. Returns the drop reason for the flow.
     #[cold]
     pub(in crate::engine) fn report_limit_hit(&mut self, hit: LimitHit) -> DropReason {
-        self.counters.creation_failures += u64::from(hit.kind.is_table_shortage());
+        self.counters.creation_failures +=
+            u64::from(matches!(hit.kind, LimitKind::TableFull | LimitKind::TableReserve));
         self.counters.log_only_limit_hits += u64::from(hit.is_log_only);
         // Log-only hits have their own throttle, so that they cannot hide refusals.
         let throttle: &mut HitEventThrottle =
@@ -185,13 +186,14 @@ impl ShardState {
         self.limits.uncount(&mut self.sessions, slot, real_destination_of(&self.nat, slot));
     }
 
-    /// Counts the sessions in `slots` that were created before fair share started counting.
-    pub(in crate::engine) fn catch_up_fair_share_counts(&mut self, slots: Range<u32>) {
-        if self.limits.is_catching_up() {
-            for slot in slots.map(SlotId) {
-                if self.sessions.hot(slot).in_use() {
-                    self.update_limit_counts(slot);
-                }
+    /// Starts or stops counting for fair share, and counts some of the sessions that were created before it
+    /// started. The sweep calls this.
+    #[inline]
+    pub(in crate::engine) fn maintain_fair_share_counts(&mut self) {
+        self.limits.update_fair_share_counting(&self.sessions);
+        for slot in self.limits.take_catch_up_slots(&self.sessions).map(SlotId) {
+            if self.sessions.hot(slot).in_use() {
+                self.update_limit_counts(slot);
             }
         }
     }

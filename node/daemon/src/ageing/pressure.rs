@@ -12,9 +12,6 @@ use tidegate_sync::cluster::{ClusterState, Role};
 use tidegate_sync::format::Format;
 use tidegate_sync::groups::penalty;
 
-/// The first cluster format in which a policy can switch fair share off.
-const FAIR_SHARE_MIN_FORMAT: Format = Format(7);
-
 pub(super) fn table_pressure(ageing: &AgeingManager, aggressive_ageing: bool) -> TablePressure {
     let core: &NodeCore = &ageing.core;
     let cluster_state: Option<Arc<ClusterState>> =
@@ -41,7 +38,7 @@ pub(super) fn table_pressure(ageing: &AgeingManager, aggressive_ageing: bool) ->
 
 /// `cluster_format` is `None` on a standalone node.
 fn is_too_old_for_fair_share(cluster_format: Option<Format>) -> bool {
-    cluster_format.is_some_and(|format| format < FAIR_SHARE_MIN_FORMAT)
+    cluster_format.is_some_and(|format| format < Format::FIRST_WITH_FAIR_SHARE)
 }
 
 /// Returns true if the peer advertises that it is drained. A cluster without redundancy groups has no

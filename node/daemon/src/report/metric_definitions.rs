@@ -119,7 +119,7 @@ pub(crate) const METRIC_DEFINITIONS: &[MetricDefinition] = &[
     (
         "sessions_failed_total",
         Counter,
-        "New sessions refused because the session table was full or almost full, including by fair share",
+        "New sessions refused because the session table was full or almost full",
     ),
     (
         "limit_episode_flows",

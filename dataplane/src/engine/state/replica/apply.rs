@@ -282,6 +282,9 @@ impl ShardState {
         if origin.nat_endpoints.is_some() && !self.nat.ensure_reply_index() {
             return ApplyOutcome::NoCapacity;
         }
+        if self.sessions.len() == self.sessions.capacity() {
+            self.displace_oldest_handshake(None);
+        }
         let Ok(slot) = self.sessions.insert(&received.key, received.hash) else {
             return ApplyOutcome::NoCapacity;
         };

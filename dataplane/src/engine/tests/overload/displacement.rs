@@ -167,3 +167,17 @@ fn handshake_completed_on_peer_survives_displacement() {
         assert_eq!(states, [Some(State::Established); 2], "node {first_sender} sent first");
     }
 }
+
+#[test]
+fn replica_displaces_handshake_in_full_table() {
+    // Fails if a standby whose table is full of handshakes cannot store an established session.
+    let mut c = overload_pair(&policy_with(FAIR_SHARE_OFF));
+    start_handshakes(c.node(2), 0..1000);
+    let flow = http_flow(OFFICE_HOST, REMOTE_SERVER, 0);
+    c.node(1).open_flow(&flow).unwrap();
+    for record in c.read_records(1, 2) {
+        c.apply(1, 2, &record);
+    }
+    assert_eq!(c.node(2).session_state(&flow), Some(State::Established));
+    assert_eq!(c.node(2).session_state(&flood_flow(WEB_SERVER, 999)), Some(State::SynSent));
+}

@@ -86,3 +86,19 @@ fn users_are_served_after_takeover_in_flood() {
     serve_users_during_flood(c.node(2), None);
     assert!(c.node(2).sessions().iter().all(|session| session.id.origin_node == 2));
 }
+
+#[test]
+fn flood_does_not_starve_another_busy_destination() {
+    // Fails if a destination's established sessions are subtracted from the handshakes that it may displace.
+    let mut lab = overload_lab(&policy_with(""), 1000);
+    for n in 0..500 {
+        lab.open_flow(&dns_flow(&user_address(n % 100), RESOLVER, n)).unwrap();
+    }
+    for n in 0..1000 {
+        lab.wait_ms(1);
+        lab.start_flow(&flood_flow(WEB_SERVER, n)).unwrap();
+    }
+    for n in 500..600 {
+        assert_eq!(lab.open_flow(&dns_flow(&user_address(n % 100), RESOLVER, n)), Ok(()), "query {n}");
+    }
+}
