@@ -82,6 +82,8 @@ fn users_are_served_after_takeover_in_flood() {
     }
     c.replicate();
     assert_eq!(c.session_counts(), [1000, 1000]);
+    // Handshakes of the same millisecond are displaced in any order.
+    c.wait_ms(10);
     c.set_view(2, &[2]);
     serve_users_during_flood(c.node(2), None);
     assert!(c.node(2).sessions().iter().all(|session| session.id.origin_node == 2));
