@@ -10,7 +10,7 @@ use crate::early_ageout::EarlyAgeoutClasses;
 use crate::error::CompileError;
 use crate::idle_timeout::{SessionTtlTable, TimeoutOverrides, timeout_class};
 use crate::limits::{LimitId, LimitIndex, NamedLimit, RuleLimit};
-use crate::lists::{AddressListConditionTable, AddressListSnapshot, AddressRanges};
+use crate::lists::{AddressListConditionsByRule, AddressListSnapshot, AddressRanges};
 use crate::matcher::{FlowPrefixPositions, FlowToMatch, Matcher};
 use crate::model::PolicyFile;
 use crate::names::{AppId, IdsExhausted, NameRegistry, RuleId, TimeoutClassId, ZoneId};
@@ -69,7 +69,7 @@ impl std::ops::Deref for Policy {
 #[derive(Debug)]
 pub struct CompiledPolicy {
     revision: u32,
-    list_conditions: AddressListConditionTable,
+    list_conditions: AddressListConditionsByRule,
     rule_matcher: Matcher,
     verdicts: Box<[RuleVerdict]>,
     /// The applications of each rule. They are kept separate from `verdicts`, which is read for every flow.
@@ -152,7 +152,7 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
     hasher.write(file.text.as_bytes());
     let compiled = Arc::new(CompiledPolicy {
         revision,
-        list_conditions: AddressListConditionTable::new(file),
+        list_conditions: AddressListConditionsByRule::new(file),
         rule_matcher,
         verdicts,
         rule_applications: file.rules.iter().map(|rule| rule.application.as_slice().into()).collect(),

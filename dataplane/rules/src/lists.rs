@@ -94,14 +94,14 @@ struct ListCondition {
 
 /// The address list conditions of a policy's rules.
 #[derive(Debug)]
-pub(crate) struct AddressListConditionTable {
+pub(crate) struct AddressListConditionsByRule {
     list_names: Box<[Arc<str>]>,
     /// The source and destination conditions, by rule index.
     address_conditions_by_rule: BTreeMap<u32, [Option<ListCondition>; 2]>,
 }
 
-impl AddressListConditionTable {
-    pub(crate) fn new(file: &PolicyFile) -> AddressListConditionTable {
+impl AddressListConditionsByRule {
+    pub(crate) fn new(file: &PolicyFile) -> AddressListConditionsByRule {
         // Share the ranges of each address set, because a large set may appear in many rules.
         let mut ranges_cache: BTreeMap<AddressRef, Arc<AddressRanges>> = BTreeMap::new();
         let mut compile = |side: &AddressListCondition| {
@@ -117,7 +117,7 @@ impl AddressListConditionTable {
             }
         };
         let listed = (0..).zip(&file.rules).filter(|(_, rule)| rule.uses_address_lists());
-        AddressListConditionTable {
+        AddressListConditionsByRule {
             list_names: file.address_lists.iter().map(|list| list.name.clone()).collect(),
             address_conditions_by_rule: listed
                 .map(|(i, rule)| (i, rule.list_conditions.each_ref().map(|it| it.as_ref().map(&mut compile))))

@@ -21,14 +21,14 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, query: Ses
         &query,
         "sessions are no longer being watched",
         format_watch_line,
-        warn_if_participants_missing,
+        warn_if_watch_is_incomplete,
     )
     .await
 }
 
 /// On the `Watching` line, warns on stderr about workers and nodes that did not respond, and returns the exit
 /// status. Returns `None` for other lines.
-fn warn_if_participants_missing(line: &WatchLine) -> Option<Exit> {
+fn warn_if_watch_is_incomplete(line: &WatchLine) -> Option<Exit> {
     let WatchLine::Watching { unanswered_workers, unanswered_nodes, .. } = line else { return None };
     Some(warn_unanswered_at_stream_start(unanswered_workers, unanswered_nodes))
 }

@@ -232,7 +232,7 @@ pub(crate) fn member_options() -> MemberOptions {
 }
 
 /// A generous timeout that only guards against hangs.
-const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+const TEST_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until the member has quorum.
 pub(crate) async fn wait_for_quorum(cluster: &LocalClusterMember) {
@@ -244,8 +244,8 @@ pub(crate) async fn wait_for_quorum(cluster: &LocalClusterMember) {
 /// Admits a member that never answers. Its address is a socket that nothing reads.
 pub(crate) async fn admit_unresponsive_member(cluster: &LocalClusterMember, name: &str, role: Role) {
     static UNREAD_SOCKET: LazyLock<UdpSocket> = LazyLock::new(|| UdpSocket::bind("127.0.0.1:0").unwrap());
-    let token = cluster.create_join_token(role, HANG_TIMEOUT, "test", HANG_TIMEOUT).await.unwrap();
-    let node = cluster.linearizable_read(HANG_TIMEOUT).await.unwrap().next_free_node_id;
+    let token = cluster.create_join_token(role, TEST_WAIT_TIMEOUT, "test", TEST_WAIT_TIMEOUT).await.unwrap();
+    let node = cluster.linearizable_read(TEST_WAIT_TIMEOUT).await.unwrap().next_free_node_id;
     let redeem = Command::RedeemToken {
         token: token.token,
         secret_sha256: token.secret_sha256(),
@@ -255,14 +255,18 @@ pub(crate) async fn admit_unresponsive_member(cluster: &LocalClusterMember, name
         addresses: vec![UNREAD_SOCKET.local_addr().unwrap()],
         store: StoreId(rand::random()),
     };
-    assert_eq!(cluster.propose(redeem, "test", HANG_TIMEOUT).await, Ok(Outcome::Admitted { node }));
+    assert_eq!(cluster.propose(redeem, "test", TEST_WAIT_TIMEOUT).await, Ok(Outcome::Admitted { node }));
 }
 
 /// Makes all members voters and waits until quorum is lost. Most members must be unresponsive ones from
 /// `admit_unresponsive_member`.
 pub(crate) async fn lose_quorum(cluster: &LocalClusterMember) {
-    let voters = cluster.linearizable_read(HANG_TIMEOUT).await.unwrap().members.keys().copied().collect();
-    assert_eq!(cluster.propose(Command::SetVoters { voters }, "test", HANG_TIMEOUT).await, Ok(Outcome::Done));
+    let voters =
+        cluster.linearizable_read(TEST_WAIT_TIMEOUT).await.unwrap().members.keys().copied().collect();
+    assert_eq!(
+        cluster.propose(Command::SetVoters { voters }, "test", TEST_WAIT_TIMEOUT).await,
+        Ok(Outcome::Done)
+    );
     while cluster.health().has_quorum {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

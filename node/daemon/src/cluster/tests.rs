@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 const DENY_ALL_POLICY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n";
 
 /// A generous timeout that only guards against hangs.
-const HANG_TIMEOUT: Duration = Duration::from_secs(30);
+const TEST_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct ClusterFixture {
     node: Arc<Node>,
@@ -69,7 +69,8 @@ impl ClusterFixture {
                 .await
                 .unwrap();
         fake::wait_for_quorum(&first).await;
-        let token = first.create_join_token(Role::Node, HANG_TIMEOUT, "test", HANG_TIMEOUT).await.unwrap();
+        let token =
+            first.create_join_token(Role::Node, TEST_WAIT_TIMEOUT, "test", TEST_WAIT_TIMEOUT).await.unwrap();
         self.node
             .member_starter
             .join_by_token(
@@ -90,7 +91,7 @@ impl ClusterFixture {
             }
         };
         let enforcement = || self.node.core.membership.policy_enforcement();
-        tokio::time::timeout(HANG_TIMEOUT, poll)
+        tokio::time::timeout(TEST_WAIT_TIMEOUT, poll)
             .await
             .unwrap_or_else(|_| panic!("not {revision:?}: {:?}", enforcement()));
         let (enforced, _) =
@@ -115,7 +116,7 @@ async fn apply_policy(
         .propose(
             Command::ApplyPolicy { base_revision: base, text: text.into(), confirm_timeout },
             "test",
-            HANG_TIMEOUT,
+            TEST_WAIT_TIMEOUT,
         )
         .await
     {
@@ -133,7 +134,7 @@ async fn revision_is_enforced_after_all_workers_acknowledge() {
     fixture.wait_until_enforced(Some(1)).await;
     fake::send_ssh_syn(&fixture.node).await;
     assert_eq!(apply_policy(&member, 1, DENY_ALL_POLICY, None).await, 2);
-    let all = member.wait_policy_enforced(2, HANG_TIMEOUT).await;
+    let all = member.wait_policy_enforced(2, TEST_WAIT_TIMEOUT).await;
     assert_eq!(all[0].result, Ok(()));
     fake::send_ssh_syn(&fixture.node).await;
     assert_eq!(fixture.drop_count(DropReason::PolicyRevoked).await, 1);
@@ -175,7 +176,7 @@ async fn unconfirmed_revision_is_rolled_back() {
     let confirm_timeout = ConfirmTimeout::from_ms(60_000);
     apply_policy(&member, 1, DENY_ALL_POLICY, Some(confirm_timeout)).await;
     fixture.wait_until_enforced(Some(2)).await;
-    member.propose(Command::ExpirePolicy { revision: 2 }, "the cluster", HANG_TIMEOUT).await.unwrap();
+    member.propose(Command::ExpirePolicy { revision: 2 }, "the cluster", TEST_WAIT_TIMEOUT).await.unwrap();
     fixture.wait_until_enforced(Some(1)).await;
     fake::send_ssh_syn(&fixture.node).await;
     assert_eq!(
@@ -199,7 +200,7 @@ async fn removed_node_denies_traffic_and_reports_reason() {
     let first = fixture.join_other_cluster(fake::PERMIT_POLICY).await;
     fixture.wait_until_enforced(Some(1)).await;
     fake::send_ssh_syn(&fixture.node).await;
-    first.remove_member(NodeId(2), "test", HANG_TIMEOUT).await.unwrap();
+    first.remove_member(NodeId(2), "test", TEST_WAIT_TIMEOUT).await.unwrap();
     fixture.wait_until_enforced(None).await;
     fake::send_ssh_syn(&fixture.node).await;
     assert_eq!(fixture.drop_count(DropReason::PolicyRevoked).await, 1);
@@ -224,7 +225,7 @@ async fn compile_failure_is_reported_and_keeps_old_policy() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(HANG_TIMEOUT, error_reported).await.unwrap();
+    tokio::time::timeout(TEST_WAIT_TIMEOUT, error_reported).await.unwrap();
     fixture.wait_until_enforced(Some(1)).await;
     let status = fixture.node.status().await;
     let message = status.degraded_reasons.iter().find(|d| d.contains("revision 2")).expect("not told");
@@ -264,7 +265,7 @@ async fn outdated_member_leaves_new_flows_to_peer() {
     };
     tokio::select! {
         () = super::outdated_policy::monitor_policy_lag_with_timeout(&fixture.node.core, &fixture.node.redundancy, Duration::from_millis(50)) => {}
-        done = tokio::time::timeout(HANG_TIMEOUT, scenario) => done.unwrap(),
+        done = tokio::time::timeout(TEST_WAIT_TIMEOUT, scenario) => done.unwrap(),
     }
 }
 
@@ -284,7 +285,7 @@ async fn stalled_worker_accepts_new_flows_after_catch_up() {
         wait_until(|| redundancy.is_policy_outdated()).await;
         let is_stalled = Arc::new(AtomicBool::new(false));
         let worker_flag = is_stalled.clone();
-        let stall = core.workers.run_with_timeout(HANG_TIMEOUT, 0, move |engine, _| {
+        let stall = core.workers.run_with_timeout(TEST_WAIT_TIMEOUT, 0, move |engine, _| {
             engine.forwarder.set_policy_behind(true);
             worker_flag.store(true, Ordering::SeqCst);
             while worker_flag.load(Ordering::SeqCst) {
@@ -310,7 +311,7 @@ async fn stalled_worker_accepts_new_flows_after_catch_up() {
     };
     tokio::select! {
         () = super::outdated_policy::monitor_policy_lag_with_timeout(core, redundancy, Duration::ZERO) => {}
-        done = tokio::time::timeout(HANG_TIMEOUT, scenario) => done.unwrap(),
+        done = tokio::time::timeout(TEST_WAIT_TIMEOUT, scenario) => done.unwrap(),
     }
 }
 

@@ -123,8 +123,8 @@ pub(crate) enum PolicyLoadError {
          is intended"
     )]
     WouldLockOutClients(String),
-    #[error("cannot read the policy {}: {loaded_from}", file.display())]
-    ReadFailed { file: PathBuf, loaded_from: std::io::Error },
+    #[error("cannot read the policy {}: {io_error}", file.display())]
+    ReadFailed { file: PathBuf, io_error: std::io::Error },
     /// The policy failed validation.
     #[error("the new policy ({source_name}) has errors; the active policy is unchanged")]
     Invalid {
@@ -135,11 +135,11 @@ pub(crate) enum PolicyLoadError {
         /// All findings, warnings included.
         diagnostics: Vec<Diagnostic>,
     },
-    #[error("the policy {source_name} cannot be compiled: {loaded_from}")]
+    #[error("the policy {source_name} cannot be compiled: {compile_error}")]
     CompileFailed {
         /// The file name or revision.
         source_name: String,
-        loaded_from: tidegate_rules::CompileError,
+        compile_error: tidegate_rules::CompileError,
     },
 }
 
@@ -187,7 +187,7 @@ impl PolicyStore {
         let file = self.path.as_ref().ok_or(PolicyLoadError::NoFile)?;
         let source_name = file.display().to_string();
         let text = read_utf8(file, tidegate_policy::FILE_BYTES_MAX).map_err(|error| match error {
-            TextError::Read(loaded_from) => PolicyLoadError::ReadFailed { file: file.clone(), loaded_from },
+            TextError::Read(io_error) => PolicyLoadError::ReadFailed { file: file.clone(), io_error },
             error => {
                 let diagnostics = vec![Diagnostic::from_text_error(&source_name, &error)];
                 PolicyLoadError::Invalid {
@@ -303,9 +303,10 @@ impl PolicyStore {
             });
         };
         let mut names = NameRegistry::clone(&self.name_registry.load());
-        let policy = tidegate_rules::compile(&policy_file, revision, &mut names).map_err(|loaded_from| {
-            PolicyLoadError::CompileFailed { source_name: source_name(), loaded_from }
-        })?;
+        let policy =
+            tidegate_rules::compile(&policy_file, revision, &mut names).map_err(|compile_error| {
+                PolicyLoadError::CompileFailed { source_name: source_name(), compile_error }
+            })?;
         let active_policy = Arc::new(ActivePolicy {
             policy: Arc::new(policy),
             policy_file,

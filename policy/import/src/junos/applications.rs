@@ -132,7 +132,7 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
 
     /// Returns the name of an application that matches at least `terms`, writing it if needed. Returns `any`
     /// if `terms` is empty or has more than `MAX_TERMS_PER_APPLICATION` elements.
-    pub(super) fn get_or_write_covering_application(
+    pub(super) fn get_or_create_application_matching_terms(
         &mut self,
         name: &str,
         terms: Vec<DraftTerm>,

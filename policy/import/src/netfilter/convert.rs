@@ -160,7 +160,7 @@ fn evaluate_filter_chains(
                 location_id,
                 &reason,
                 TrafficEffect::DeniesMore,
-                Some(evaluator.ruleset.location_name(location_id)),
+                Some(evaluator.ruleset.rule_or_chain_name(location_id)),
             );
         }
         decisions = intersect_accepted_flows(&decisions, &follow_up, context.budget)?;

@@ -90,7 +90,7 @@ impl ChainEvaluator<'_> {
                             chain.location_id,
                             reason,
                             TrafficEffect::DeniesMore,
-                            Some(self.ruleset.location_name(chain.location_id)),
+                            Some(self.ruleset.rule_or_chain_name(chain.location_id)),
                         );
                     }
                     chain_decisions =
@@ -276,7 +276,7 @@ impl ChainEvaluator<'_> {
                 rule.location_id,
                 reason,
                 effect,
-                Some(self.ruleset.location_name(rule.location_id)),
+                Some(self.ruleset.rule_or_chain_name(rule.location_id)),
             );
             if effect == TrafficEffect::PermitSkipped {
                 return Ok(());
@@ -299,7 +299,7 @@ impl ChainEvaluator<'_> {
         if context.packet_class != PacketClass::First || rule.target == Target::Continue {
             return;
         }
-        let name = self.ruleset.location_name(rule.location_id);
+        let name = self.ruleset.rule_or_chain_name(rule.location_id);
         for feature in &rule.unimported_features {
             self.report.add_finding(
                 rule.location_id,

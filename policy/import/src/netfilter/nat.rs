@@ -267,7 +267,7 @@ impl NatWriter<'_> {
                 decision.location_id,
                 reason,
                 TrafficEffect::ImportedAsDeny,
-                Some(self.ruleset.location_name(decision.location_id)),
+                Some(self.ruleset.rule_or_chain_name(decision.location_id)),
             );
         }
     }

@@ -78,7 +78,7 @@ impl RuleWriter<'_> {
             self.work_budget.current_location_id.set(decision.location_id);
             let application =
                 objects.application_list(&decision.flows, decision.verdict == Verdict::Accept)?;
-            let rule_name = self.ruleset.location_name(decision.location_id);
+            let rule_name = self.ruleset.rule_or_chain_name(decision.location_id);
             if application.is_empty() {
                 let reason = "Tidegate rules can match ports only for TCP, UDP and SCTP";
                 self.report.add_finding(
@@ -244,7 +244,7 @@ impl RuleWriter<'_> {
                     forward.location_id,
                     reason,
                     TrafficEffect::DeniesMore,
-                    Some(self.ruleset.location_name(forward.location_id)),
+                    Some(self.ruleset.rule_or_chain_name(forward.location_id)),
                 );
                 permitted = subtract_all(permitted, [&forward.flows], self.work_budget)?;
             }
@@ -307,7 +307,7 @@ impl RuleWriter<'_> {
                     decision.location_id,
                     ZONE_INTERFACES_DIFFER_REASON,
                     effect,
-                    Some(self.ruleset.location_name(decision.location_id)),
+                    Some(self.ruleset.rule_or_chain_name(decision.location_id)),
                 );
             }
             let mut decision: FlowDecision = decision.clone();

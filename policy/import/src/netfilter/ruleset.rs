@@ -63,14 +63,14 @@ impl Ruleset {
     }
 
     /// Returns the name of the rule or chain with this location number, or "default" if there is none.
-    pub(super) fn location_name(&self, location_id: u32) -> &str {
+    pub(super) fn rule_or_chain_name(&self, location_id: u32) -> &str {
         self.source_location(location_id).map_or("default", |location| &location.name)
     }
 
     /// Returns a name for the next policy entry made from a source rule. The first entry gets the rule's own name,
     /// and further entries get a suffix that no other source rule has.
     pub(super) fn allocate_policy_entry_name(&self, location_id: u32, names: &mut NameAllocator) -> String {
-        let base_name: &str = self.location_name(location_id);
+        let base_name: &str = self.rule_or_chain_name(location_id);
         names.allocate(base_name, |name| name == base_name || !self.location_names.contains(name))
     }
 

@@ -130,7 +130,7 @@ impl RecordValidator {
         if !record
             .tcp_state_flags
             .iter()
-            .all(|track_flags| are_valid_track_flags(*track_flags, tuple.protocol))
+            .all(|track_flags| are_valid_tcp_tracking_flags(*track_flags, tuple.protocol))
         {
             return Err(RejectReason::InvalidTcpState);
         }
@@ -273,7 +273,7 @@ fn build_tuple<A>(wire: &WireTuple<A>, src: Addr, dst: Addr) -> Result<Tuple, Re
     Ok(Tuple { src, dst, src_port, dst_port, protocol })
 }
 
-fn are_valid_track_flags(track_flags: u8, protocol: u8) -> bool {
+fn are_valid_tcp_tracking_flags(track_flags: u8, protocol: u8) -> bool {
     let allowed_flags = if protocol == proto::TCP {
         track_flag::CONNECTION_STATE_FLAGS_MASK | track_flag::FRAGMENTED_SEGMENT_SEEN
     } else {
@@ -287,7 +287,7 @@ fn is_valid_tcp_state(direction_state: &DirectionState, protocol: u8) -> bool {
         tcp_tracking_flags: direction_state.tcp_tracking_flags,
         ..DirectionState::default()
     };
-    are_valid_track_flags(direction_state.tcp_tracking_flags, protocol)
+    are_valid_tcp_tracking_flags(direction_state.tcp_tracking_flags, protocol)
         && direction_state.window_scale_plus_1 <= 15
         && direction_state.window_max <= MAX_TCP_WINDOW
         && (protocol == proto::TCP || *direction_state == flags_only)

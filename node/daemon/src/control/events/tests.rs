@@ -8,7 +8,7 @@ use tidegate_api::*;
 use tidegate_sync::cluster::{Command, NodeId, Outcome, Role};
 
 /// A generous timeout that only guards against hangs.
-const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+const TEST_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn test_event(node: u16, at_unix_ms: u64, number: u64, dedup_key: Option<&str>) -> EventInfo {
     let dedup_key = dedup_key.map(str::to_owned);
@@ -83,7 +83,7 @@ async fn list_shows_cluster_events_and_unresponsive_nodes() {
         (Command::SetMemberAddresses { node: NodeId(3), addresses }, "n3"),
         (Command::RemoveMember { node: NodeId(3) }, "uid 0"),
     ] {
-        assert_eq!(cluster.propose(command, by, HANG_TIMEOUT).await, Ok(Outcome::Done));
+        assert_eq!(cluster.propose(command, by, TEST_WAIT_TIMEOUT).await, Ok(Outcome::Done));
     }
     let apply = ApplyRequest {
         file: "p.toml".into(),
@@ -94,7 +94,7 @@ async fn list_shows_cluster_events_and_unresponsive_nodes() {
         allow_lockout: false,
     };
     let applied: PolicyChangeResponse = fixture.client.query(request::ApplyPolicy, &apply).await.unwrap();
-    let deadline = Instant::now() + HANG_TIMEOUT;
+    let deadline = Instant::now() + TEST_WAIT_TIMEOUT;
     let list = loop {
         let list: EventList = fixture.client.query(request::Events, &query_since("1h")).await.unwrap();
         let has_event = |event_type: &str| list.events.iter().any(|event| event.event_type == event_type);
@@ -134,7 +134,8 @@ async fn follower_receives_each_event_once() {
         fake::admit_unresponsive_member(&fixture.cluster_handle(), name, Role::Node).await;
         let text = format!("admit {name} ");
         loop {
-            let line = tokio::time::timeout(HANG_TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
+            let line =
+                tokio::time::timeout(TEST_WAIT_TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
             let EventLine::Event(event) = serde_json::from_slice(&line).unwrap() else { continue };
             received.push(*event);
             if received.last().unwrap().text.starts_with(&text) {

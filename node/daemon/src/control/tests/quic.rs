@@ -10,7 +10,7 @@ use tidegate_api::*;
 
 const DENY_ALL_POLICY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n";
 /// A generous timeout that only guards against hangs.
-const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+const TEST_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn new_fixture(name: &str) -> ControlFixture {
     fixture_and_node(name).0
@@ -51,7 +51,7 @@ impl ControlFixture {
         description: &str,
         condition: impl Fn(&ClusterStatus) -> bool,
     ) -> ClusterStatus {
-        let deadline = Instant::now() + HANG_TIMEOUT;
+        let deadline = Instant::now() + TEST_WAIT_TIMEOUT;
         loop {
             let status = self.cluster_status().await;
             if condition(&status) {
@@ -119,7 +119,7 @@ async fn both_nodes_list_identical_event_timeline() {
     // it.
     let (a, b) = (new_fixture("quic-events-a"), new_fixture("quic-events-b"));
     form_cluster(&a, &b).await;
-    let deadline = Instant::now() + HANG_TIMEOUT;
+    let deadline = Instant::now() + TEST_WAIT_TIMEOUT;
     loop {
         let events_a: EventList = a.client.query(request::Events, &Default::default()).await.unwrap();
         let events_b: EventList = b.client.query(request::Events, &Default::default()).await.unwrap();

@@ -212,7 +212,7 @@ impl NatWriter<'_, '_, '_, '_> {
             {
                 continue;
             }
-            let application = self.rule_writer.applications.get_or_write_covering_application(
+            let application = self.rule_writer.applications.get_or_create_application_matching_terms(
                 "nat-left-out",
                 flows.to_terms(),
                 self.rule_writer.draft_policy,
