@@ -1,7 +1,7 @@
-//! Asks the workers which limit a permitted flow would reach, and describes the answer as a step.
+//! Asks the workers which limit a permitted flow would reach, and describes the answer.
 
 use crate::telemetry::limits::NamedHit;
-use tidegate_api::{ExplainStep, LimitAction};
+use tidegate_api::LimitAction;
 use tidegate_dataplane::engine::{Engine, LimitHit, LimitKind, NewFlow};
 use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::route::PortId;
@@ -44,8 +44,17 @@ fn select_prediction(hits_by_shard: &[(u16, Option<LimitHit>)], own_shard: Optio
     }
 }
 
-/// Describes a limit that the flow would reach. The step fails only if the limit refuses the flow.
-pub(super) fn reached_limit_step(hit: LimitHit, policy: &Policy) -> ExplainStep {
+/// Returns true if the limit concerns the table as a whole: its capacity, or `limits.sessions_per_source`.
+pub(super) fn is_table_limit(hit: &LimitHit) -> bool {
+    match hit.kind {
+        LimitKind::TableFull | LimitKind::TableReserve => true,
+        LimitKind::SessionsPerSource => hit.named_limit.is_none(),
+        _ => false,
+    }
+}
+
+/// Describes a limit that the flow would reach. Also returns true if the limit refuses the flow.
+pub(super) fn describe_reached_limit(hit: LimitHit, policy: &Policy) -> (String, bool) {
     let named_hit: NamedHit = NamedHit::new(hit, policy);
     let action: LimitAction = named_hit.action();
     let consequence: &str = match action {
@@ -53,20 +62,14 @@ pub(super) fn reached_limit_step(hit: LimitHit, policy: &Policy) -> ExplainStep 
         LimitAction::Logged => "the flow is only logged; ",
         _ => "",
     };
-    let is_global_source_limit: bool = hit.kind == LimitKind::SessionsPerSource && hit.named_limit.is_none();
-    let kind: &str = if named_hit.is_full_table() || is_global_source_limit { "table" } else { "limit" };
-    ExplainStep {
-        kind: kind.to_owned(),
-        description: format!("{}; {consequence}{}", named_hit.describe(), named_hit.next_step()),
-        fails: action == LimitAction::Refused,
-    }
+    let description: String = format!("{}; {consequence}{}", named_hit.describe(), named_hit.next_step());
+    (description, action == LimitAction::Refused)
 }
 
 /// Describes a named limit that applies to the flow and is not reached.
-pub(super) fn unreached_limit_step(limit: &NamedLimit) -> ExplainStep {
+pub(super) fn describe_unreached_limit(limit: &NamedLimit) -> String {
     let mode: &str = if limit.is_log_only { " (log-only)" } else { "" };
-    let description: String = format!("limit {}{mode} applies, and is not reached", limit.name);
-    ExplainStep { kind: "limit".to_owned(), description, fails: false }
+    format!("limit {}{mode} applies, and is not reached", limit.name)
 }
 
 #[cfg(test)]

@@ -13,9 +13,7 @@ use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{
     PortId, PortInfo, Route, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT,
 };
-use tidegate_rules::{
-    Action, NamedLimit, Policy, PolicyDecision, PolicyFile, RedundancyGroup, SourceNatAddress,
-};
+use tidegate_rules::{Action, Policy, PolicyDecision, PolicyFile, RedundancyGroup, SourceNatAddress};
 use tidegate_sync::cluster::lists::AddressLists;
 
 /// The label of the step that reports that this node is the flow's sender.
@@ -207,14 +205,18 @@ impl FlowTracer<'_> {
     /// Reports the limit that the flow would reach, or otherwise the named limit that applies to it.
     fn trace_limits(&self, decision: &PolicyDecision, steps: &mut FlowTrace) -> Result<(), TraceEndedEarly> {
         let Some(hit) = self.predicted_limit_hit else {
-            let limit: Option<&NamedLimit> = decision.limit.and_then(|index| self.policy.named_limit(index));
-            steps.explanation.steps.extend(limit.map(limits::unreached_limit_step));
+            if let Some(limit) = decision.limit.and_then(|index| self.policy.named_limit(index)) {
+                steps.add_step("limit", limits::describe_unreached_limit(limit));
+            }
             return Ok(());
         };
-        let step: ExplainStep = limits::reached_limit_step(hit, self.policy);
-        let is_refused: bool = step.fails;
-        steps.explanation.steps.push(step);
-        if is_refused { Err(steps.finish_dropped(hit.kind.drop_reason().name())) } else { Ok(()) }
+        let step_kind: &str = if limits::is_table_limit(&hit) { "table" } else { "limit" };
+        let (description, is_refused): (String, bool) = limits::describe_reached_limit(hit, self.policy);
+        if is_refused {
+            return Err(steps.drop_at_step(step_kind, description, hit.kind.drop_reason()));
+        }
+        steps.add_step(step_kind, description);
+        Ok(())
     }
 
     /// Returns true if the first packet is addressed to this node and goes to the kernel instead of the

@@ -58,7 +58,7 @@ impl NamedHit {
     }
 
     /// Returns true if the table is full for all hosts alike, so that the flow's source is not the cause.
-    pub(crate) fn is_full_table(&self) -> bool {
+    pub(super) fn is_full_table(&self) -> bool {
         matches!(self.hit.kind, LimitKind::TableFull | LimitKind::TableReserve)
     }
 
