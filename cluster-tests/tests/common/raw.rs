@@ -108,10 +108,12 @@ impl RawEndpoints {
                 if self.server.receive_udp(4999, Duration::from_millis(200)).is_some() {
                     break;
                 }
-                assert!(start.elapsed() < WAIT_TIMEOUT, "the way to {to} does not open");
+                assert!(start.elapsed() < WAIT_TIMEOUT, "the path to {to} does not open");
             }
-            self.client.send_udp((*from, 4999), (to, 4999), b"open");
-            while self.server.receive_udp(4999, WAIT_TIMEOUT).expect("the way stays open") != b"open" {}
+            // Tests recognise a late ICMP error about any probe by the end of its payload.
+            let last_probe = [b"last ", PATH_PROBE_PAYLOAD].concat();
+            self.client.send_udp((*from, 4999), (to, 4999), &last_probe);
+            while self.server.receive_udp(4999, WAIT_TIMEOUT).expect("the path stays open") != last_probe {}
         }
     }
 }
