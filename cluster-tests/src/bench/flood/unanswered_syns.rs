@@ -70,7 +70,7 @@ pub(super) fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(
         runs,
     ));
 
-    progress(&format!("{NAME}: three nodes decide"));
+    progress(&format!("{NAME}: aggressive ageing on three nodes"));
     let runs = (0..round_count(scale))
         .map(|_| Ok(BenchRun::new(measure_ageing_start_ms(stop)?, MAX_AGEING_START_MS)));
     let runs = runs.collect::<Result<Vec<_>, LabError>>()?;
@@ -122,7 +122,7 @@ fn measure_new_connections(
                 .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
         });
         let (ours, theirs): (f64, f64) = (ours?, theirs?);
-        progress(&format!("{NAME}: {ours:.0} % of new connections came about, nf_conntrack {theirs:.0} %"));
+        progress(&format!("{NAME}: {ours:.0} % of new connections succeeded, nf_conntrack {theirs:.0} %"));
         runs.push(BenchRun::new(ours, theirs));
     }
     Ok(runs)
