@@ -22,26 +22,31 @@ const WATERMARKS_TOML: &str = "\n[aging]\nhigh_watermark = 80\nlow_watermark = 6
 /// The server's port for TCP and UDP.
 const ECHO_PORT: u16 = 7000;
 
-/// Starts an HA pair with a witness, and waits until node 1 is active.
+/// Starts an HA pair with a witness, and makes node 1 active.
 fn start_pair(test_name: &str, policy: &str) -> TestLab {
     let lab = start_cluster(test_name, 2, true, |spec| {
         (spec.routing, spec.capacity) = (Routing::Virtual, SESSION_CAPACITY);
         spec.policy = Some(format!("{policy}{VIRTUAL_GROUP_TOML}"));
     });
     wait_in_sync(&lab);
-    wait_active(lab.member(1));
+    // The group does not preempt, so node 2 keeps it if that node was ready first.
+    wait_until("node1 is active", || {
+        let is_active = is_active(lab.member(1));
+        if !is_active {
+            let _ = lab.member(1).switch_over(lab.member(1));
+        }
+        is_active
+    });
     lab
 }
 
-fn wait_active(node: LabMember<'_>) {
-    wait_until(&format!("{} is active", node.name()), || {
-        node.group_view(1).is_ok_and(|view| view.active_node == Some(node.number()))
-    });
+fn is_active(node: LabMember<'_>) -> bool {
+    node.group_view(1).is_ok_and(|view| view.active_node == Some(node.number()))
 }
 
 fn fail_over_to_node2(lab: &TestLab) {
     lab.member(1).kill().unwrap();
-    wait_active(lab.member(2));
+    wait_until("node2 is active", || is_active(lab.member(2)));
 }
 
 /// Adds a host to the client's segment, with the address 10.81.1.20 and the pair as its gateway.
