@@ -38,7 +38,7 @@ impl Timestamp {
 }
 
 /// The replicated state of one peer. When two records are merged, the later write wins, and the higher
-/// `timestamp` is kept.
+/// `latest_initiation_timestamp` is kept.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct PeerRecord {
     #[serde(rename = "key")]

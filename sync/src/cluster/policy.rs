@@ -47,7 +47,7 @@ pub struct Revision {
     pub requested_by: String,
     /// The node that received the request.
     pub via_node: NodeId,
-    /// Time of the request by the clock of `via`, as Unix time in milliseconds.
+    /// Time of the request by the clock of `via_node`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
     pub source: RevisionSource,
     /// Commit-confirm state.

@@ -51,7 +51,7 @@ pub struct AgeingHistoryEntry {
     pub reason: String,
     /// The node that proposed the change.
     pub proposing_node: NodeId,
-    /// Time of the proposal by the clock of `via`, as Unix time in milliseconds.
+    /// Time of the proposal by the clock of `proposing_node`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
 }
 
@@ -70,7 +70,7 @@ pub struct CaRotation {
 pub struct AuditEntry {
     /// Raft log index.
     pub raft_log_index: u64,
-    /// Time of the request by the clock of `via`, as Unix time in milliseconds.
+    /// Time of the request by the clock of `via_node`, as Unix time in milliseconds.
     pub at_unix_ms: u64,
     /// The user who made the request.
     pub requested_by: String,

@@ -34,7 +34,7 @@ fn first_packet_waits_for_peer_acks() {
     for (peers, too_few, enough) in [("one", (1, 1), (2, 1)), ("all", (2, 1), (2, 2))] {
         let mut c = cluster_with_setup_ack(peers, "");
         assert_eq!(c.node(1).verdict(OUT, syn(4000)), Verdict::Consumed, "{peers}");
-        assert_eq!(c.node(1).engine.shard_state.change_log_head(), 2, "told at once");
+        assert_eq!(c.node(1).engine.shard_state.change_log_head(), 2, "replicated at once");
         set_acked_below(&mut c, too_few.0, too_few.1);
         c.node(1).wait_ms(100);
         assert!(drain_outbox(c.node(1)).is_empty(), "{peers}");

@@ -47,7 +47,7 @@ struct SeedState {
     /// Counter value of the last token generated.
     #[serde(rename = "counter")]
     last_token_counter: u64,
-    /// Per-app counters, used instead of `counter` in a shared file.
+    /// Per-app counters, used instead of `last_token_counter` in a shared file.
     #[serde(rename = "counters", default, skip_serializing_if = "BTreeMap::is_empty")]
     token_counters_by_app: BTreeMap<String, u64>,
 }

@@ -228,7 +228,8 @@ async fn compile_failure_is_reported_and_keeps_old_policy() {
     tokio::time::timeout(TEST_WAIT_TIMEOUT, error_reported).await.unwrap();
     fixture.wait_until_enforced(Some(1)).await;
     let status = fixture.node.status().await;
-    let message = status.degraded_reasons.iter().find(|d| d.contains("revision 2")).expect("not told");
+    let message =
+        status.degraded_reasons.iter().find(|d| d.contains("revision 2")).expect("status names the revision");
     assert!(message.contains("of_a_later_release"), "{message}");
     apply_policy(&member, 2, DENY_ALL_POLICY, None).await;
     fixture.wait_until_enforced(Some(3)).await;

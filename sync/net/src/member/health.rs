@@ -104,7 +104,7 @@ pub struct NodeReport {
     pub certificate_not_after_unix_s: u64,
     /// Index of the last applied log entry.
     pub applied_index: u64,
-    /// SHA-256 of the member's cluster state at index `applied`.
+    /// SHA-256 of the member's cluster state at `applied_index`.
     pub state_sha256: [u8; 32],
     pub uptime_s: u64,
 }

@@ -129,7 +129,7 @@ fn denied_replica_drops_until_owner_ends_it() {
     assert_eq!(drop_reason(c.node(2).verdict(OUT, udp(true, 4000, 7777, 1))), DropReason::PolicyRevoked);
     c.wait_ms(3_000);
     assert_eq!(c.session_counts(), [1, 1]);
-    assert_eq!(c.node(2).engine.shard_state.change_log_head(), 1, "nothing of it is told");
+    assert_eq!(c.node(2).engine.shard_state.change_log_head(), 1, "nothing is replicated");
     c.node(1).set_policy(&POLICY.replace("action = \"permit\"", "action = \"deny\""));
     c.wait_ms(3_000);
     assert_eq!(c.session_counts(), [0, 0]);

@@ -76,7 +76,7 @@ fn sweep_removes_only_sessions_missing_at_owner() {
     assert_eq!(
         c.node(2).engine.shard_state.local_and_received_tombstone_counts(),
         (0, 0),
-        "no end is told for it"
+        "no deletion is replicated for it"
     );
 }
 

@@ -18,10 +18,10 @@ use tidegate_rules::LimitId;
 const EPISODE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of addresses with an episode of their own, for each kind. All others share one episode.
 const TRACKED_ADDRESSES_MAX: usize = 5;
-/// An address is announced at most once in this time, however often its episodes end and start again.
+/// The event journal names an address at most once in this time, however often it reaches its limit again.
 const ANNOUNCEMENT_WINDOW: Duration = Duration::from_secs(600);
-/// Maximum number of addresses that are announced in one window, for each kind. The episode of any other
-/// address is announced later, if it lasts long enough.
+/// Maximum number of addresses that the journal names in one window, for each kind. The episode of any other
+/// address is recorded later, if it lasts long enough.
 const ANNOUNCED_ADDRESSES_MAX: usize = 8;
 
 /// Identifies the address that has reached a limit.
