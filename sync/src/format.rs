@@ -13,12 +13,12 @@
 //! | 3 | `[[nat_pool]]` and `[[source_nat]]` in the policy; the assignment of NAT port blocks to nodes; the NAT tuple in session records. |
 //! | 4 | `services` in `[[zone]]`. |
 //! | 5 | CA rotation; sealed password hashes in the policy; gateway settings for RADIUS, certificate revocation lists, DNS and fixed user addresses. |
-//! | 6 | Address lists and blocked prefixes in the state; `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]`. |
-//! | 7 | `[[limit]]`; `fair_share` in `[limits]`; `limit` and `reverse_path` in `[[zone]]`; `limit` in `[[rule]]`. Fair share is off in earlier formats, because a policy could not disable it. |
+//! | 6 | Address lists and blocked prefixes in the state; `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists, `destination = "any"` and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]`. |
+//! | 7 | `[[limit]]`; `fair_share` in `[limits]`; `limit` and `reverse_path` in `[[zone]]`; `limit` in `[[rule]]`. Fair share is off in earlier formats, because a policy could not disable it. State: the Raft index of the last operator change to lists and blocks; retired DNS addresses. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
-//! of a new policy key where the key is parsed (`Section::record_required_cluster_format`).
+//! of a new policy key or value where it is parsed (`Section::record_required_cluster_format`).
 //!
 //! [`ClusterState::to_bytes`]: crate::cluster::ClusterState::to_bytes
 //! [`Command::min_format`]: crate::cluster::Command::min_format

@@ -204,7 +204,7 @@ fn upgrade_member(lab: &TestLab, number: u32, binary: &Path) {
 }
 
 /// Returns the binaries of the previous and the current release.
-fn release_binaries() -> [PathBuf; 2] {
+pub(crate) fn release_binaries() -> [PathBuf; 2] {
     let older = std::env::var_os("TIDEGATE_PREVIOUS").expect("TIDEGATE_PREVIOUS names a binary");
     [older.into(), find_binary("tidegate", "TIDEGATE_BIN").unwrap()]
 }
@@ -281,6 +281,10 @@ fn members_of_two_releases_keep_cluster_running() {
                 "{}",
                 refused.stderr
             );
+            let redirect = "[[destination_nat]]\nname = 'dns'\ndestination = 'any'\naddress = '10.0.2.53'\n";
+            let refused =
+                apply_policy(lab.member(first), &format!("{DEFAULT_POLICY}\n{redirect}"), &[]).unwrap_err();
+            assert!(refused.code == Some(4) && refused.stderr.contains("format version 6"), "{refused:?}");
         }
         assert_eq!(cluster_format(lab.member(first)), initial_format);
         assert_eq!(peer_down_count(&lab), before, "a node was taken for dead");

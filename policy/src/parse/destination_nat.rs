@@ -338,7 +338,10 @@ fn parse_destinations(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>
     let (interface_keywords, texts): (Vec<_>, Vec<_>) =
         texts.into_iter().partition(|(_, text)| *text == KEYWORD_INTERFACE);
     let prefixes = texts.into_iter().filter_map(|(offset, text)| match text {
-        "any" => Some(Ipv4Net::default()),
+        "any" => {
+            section.record_required_cluster_format(6, "destination", r);
+            Some(Ipv4Net::default())
+        }
         text => require_v4(parse_prefix(text, offset, r)?, offset, r),
     });
     (prefixes.collect(), !interface_keywords.is_empty())
