@@ -1,5 +1,5 @@
 //! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match, unused objects,
-//! empty limits, and mismatches between rules and NAT.
+//! empty limits, mismatches between rules and NAT, and TFTP rules.
 
 use crate::prefix_index::{NestedPrefixMap, address_indexes_within};
 use crate::report::DiagnosticCollector;
@@ -8,11 +8,15 @@ use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use tidegate_rules::Matcher;
+use tidegate_rules::addr::proto;
 use tidegate_rules::port_ttl_precedence_key;
 use tidegate_rules::{
-    Action, AddressRef, ApplicationRef, DestinationNat, LimitIndex, PolicyFile, PortRange, ServiceRef,
-    SessionTtlPortEntry, ZoneRef,
+    Action, AddressRef, ApplicationRef, ApplicationTerm, DestinationNat, LimitIndex, PREDEFINED_APPLICATIONS,
+    PolicyFile, PortRange, ServiceRef, SessionTtlPortEntry, ZoneRef,
 };
+
+/// The UDP port on which a TFTP server receives requests (RFC 1350).
+const TFTP_PORT: PortRange = PortRange { first: 69, last: 69 };
 
 /// Adds the warnings for a policy without errors. Returns a map from the index of each rule that never
 /// matches to the index of the rule that shadows it, or to `None` if its source and destination share no
@@ -27,6 +31,7 @@ pub(super) fn warn_and_find_shadowed_rules(
     warn_unused_objects(file, r);
     warn_empty_limits(file, r);
     warn_rule_nat_mismatches(file, r);
+    warn_tftp_without_helper(file, r);
     shadowed
 }
 
@@ -168,6 +173,30 @@ fn port_forwards_without_permit(file: &PolicyFile) -> impl Iterator<Item = (&Des
             .iter()
             .any(|(zone, permitted_servers)| matches_source_zone(*zone) && permitted_servers[server])
     })
+}
+
+/// Warns about each enabled permit rule that names TFTP, either as `tftp` or as a term of its own application.
+/// A wider port range does not count, because it shows no intent to use TFTP.
+fn warn_tftp_without_helper(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
+    let is_tftp = |term: &ApplicationTerm| term.protocol == proto::UDP && term.destination_ports == TFTP_PORT;
+    let names_tftp = |application: &ApplicationRef| match *application {
+        ApplicationRef::Any => false,
+        ApplicationRef::Predefined(i) => PREDEFINED_APPLICATIONS[usize::from(i)].terms.iter().any(is_tftp),
+        ApplicationRef::Custom(i) => file.applications[usize::from(i)].terms.iter().any(is_tftp),
+    };
+    for rule in file.rules.iter().filter(|rule| rule.enabled && rule.action == Action::Permit) {
+        if rule.application.iter().any(names_tftp) {
+            let message: String = format!(
+                "rule `{}` permits TFTP requests, but `tftp` has no helper (ALG): the server replies from \
+                 another port, so this rule does not permit the reply",
+                rule.name
+            );
+            let help: &str = "make the server reply from port 69 (dnsmasq: --tftp-single-port), or permit UDP \
+                              from the server to its clients in another rule. Such a rule does not work for \
+                              clients that share a source NAT address";
+            r.warn(rule.text_offset, message, help.to_string());
+        }
+    }
 }
 
 /// Warns about each `[[limit]]` that sets neither a count nor a rate.

@@ -204,6 +204,31 @@ fn j3_first_matching_application_names_flow() {
     assert_eq!(label("\"any\"", &tuple("10.0.0.1", "10.9.0.1", GRE, 0, 0)), "");
 }
 
+/// Fails if a rule permits TFTP without a warning, or if a rule that does not ask for TFTP gets the warning.
+#[test]
+fn permitting_tftp_warns_about_missing_helper() {
+    let applications = "[[application]]\nname = 'boot'\n\
+                        term = [{ protocol = 'tcp' }, { protocol = 'udp', destination_port = 69 }]\n\
+                        [[application]]\nname = 'other'\n\
+                        term = [{ protocol = 'tcp', destination_port = 69 }, { protocol = 'udp' }]\n";
+    for (application, action, extra_line, is_warned) in [
+        ("'tftp'", "permit", "", true),
+        ("['dns', 'junos-tftp']", "permit", "", true),
+        ("'boot'", "permit", "", true),
+        ("'tftp'", "permit", "enabled = false", false),
+        ("'tftp'", "deny", "", false),
+        ("'tftp'", "reject", "", false),
+        ("'any'", "permit", "", false),
+        ("['udp-any', 'other']", "permit", "", false),
+    ] {
+        let rule = rule_toml("r", ZONES_A_TO_B, ["'any'", "'any'", application], action);
+        let report = check(&format!("{TWO_ZONES}{applications}{rule}{extra_line}\n"), "p");
+        let output = format_diagnostics(&report);
+        assert!(report.errors.is_empty(), "{output}");
+        assert_eq!(output.contains("`tftp` has no helper"), is_warned, "{rule}{extra_line}\n{output}");
+    }
+}
+
 /// Fails if a predefined application has a wrong term, and thus matches the wrong flows.
 #[test]
 fn j3_predefined_applications_match_their_flows() {
