@@ -305,11 +305,13 @@ async fn fetch_revision(client: &ControlClient, number: Option<u32>) -> Result<D
     })
 }
 
+/// Runs `policy diff`. With `fail_if_different`, a difference gives exit code 1, as in `git diff --exit-code`.
 pub(super) async fn run_diff(
     client: &ControlClient,
     output: OutputFormat,
     first: &str,
     second: Option<u32>,
+    fail_if_different: bool,
 ) -> CommandResult {
     let first_side = match first.parse() {
         Ok(number) => fetch_revision(client, Some(number)).await?,
@@ -342,16 +344,20 @@ pub(super) async fn run_diff(
         diff,
     };
     print_as_json_or_text(output, &result, |result| result.diff.clone())?;
-    Ok(Exit::Ok)
+    Ok(if fail_if_different && changed { Exit::Error } else { Exit::Ok })
 }
 
 pub(super) async fn run_export(
     client: &ControlClient,
     output: OutputFormat,
     revision: Option<u32>,
+    omit_header: bool,
 ) -> CommandResult {
     let query = PolicyTextQuery { revision };
-    let policy: PolicyText = client.query(request::PolicyText, &query).await?;
+    let mut policy: PolicyText = client.query(request::PolicyText, &query).await?;
+    if omit_header {
+        policy.export_header = None;
+    }
     print_as_json_or_text(output, &policy, |policy| {
         let origin = policy.export_header.as_ref().map_or(String::new(), |line| format!("{line}\n"));
         origin + &policy.text

@@ -114,7 +114,7 @@ Examples:
     /// file named 41.
     ///
     /// If the file has errors, the command prints them and exits with code 2. Otherwise it exits with code 0,
-    /// whether or not the policies differ. In scripts, use -o json and read `changed`.
+    /// whether or not the policies differ. In scripts, add --exit-code, or use -o json and read `changed`.
     #[command(after_help = "\
 Examples:
   tidegate policy diff policy.toml
@@ -129,6 +129,9 @@ Examples:
         /// Second revision, to compare with the first.
         #[arg(value_name = "REV")]
         second: Option<u32>,
+        /// Exit with code 1 if the policies differ, and with code 0 if they are identical.
+        #[arg(long)]
+        exit_code: bool,
     },
     /// List the cluster's policy revisions with their time, author and outcome.
     History,
@@ -152,15 +155,21 @@ Examples:
     },
     /// Print the active policy as it was written, including comments.
     ///
-    /// In a cluster, the first line records the revision.
+    /// In a cluster, the first line records the revision. `policy apply` uses this line to refuse an outdated
+    /// export.
     #[command(after_help = "\
 Examples:
   tidegate policy export > policy.toml
-  tidegate policy export 41 > before.toml")]
+  tidegate policy export 41 > before.toml
+  tidegate policy export --no-header > backup.toml")]
     Export {
         /// Export this revision instead of the active one.
         #[arg(value_name = "REV")]
         revision: Option<u32>,
+        /// Omit the line that records the revision, so that `policy apply` accepts the file even if it
+        /// reverts later changes.
+        #[arg(long)]
+        no_header: bool,
     },
     /// Convert a Junos, FortiOS, nftables or iptables configuration to a policy file.
     ///
