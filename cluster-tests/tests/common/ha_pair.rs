@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use tidegate_lab::lab::{MemberGroupView, Routing};
+use tidegate_lab::lab::{LabMember, MemberGroupView, Routing};
 use tidegate_lab::traffic::{AddressMonitor, DuplexUdpFlow, EchoStreams};
 
 use super::cluster::start_cluster;
@@ -20,6 +20,22 @@ const MAX_SPLIT_BRAIN_DURATION: Duration = Duration::from_secs(3);
 const ADDRESS_RELEASE_TIME: Duration = Duration::from_millis(500);
 /// Interval between probes for a virtual address.
 const ADDRESS_PROBE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns the number of the active node, as seen by `member`.
+pub fn active_node(member: LabMember<'_>) -> Option<u32> {
+    member.group_view(GROUP_ID).ok()?.active_node
+}
+
+/// Switches over to `node` if necessary, and waits until both nodes see it as the active node.
+pub fn make_active(lab: &TestLab, node: u32) {
+    let target = lab.member(node);
+    wait_until(&format!("the switchover to node{node} succeeds"), || {
+        active_node(target) == Some(node) || target.switch_over(target).is_ok()
+    });
+    wait_until(&format!("node{node} is active"), || {
+        (1..=2).all(|number| active_node(lab.member(number)) == Some(node))
+    });
+}
 
 /// The HA pair and its background traffic.
 pub struct HaPair {

@@ -7,10 +7,13 @@
 pub mod background_traffic;
 pub mod client_ca;
 pub mod cluster;
+pub mod disk;
+pub mod dns;
 pub mod forge;
 pub mod fragments;
 pub mod gateway;
 pub mod ha_pair;
+pub mod lists;
 pub mod raw;
 pub mod rejoin;
 pub mod replication;

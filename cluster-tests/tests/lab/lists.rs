@@ -1,36 +1,21 @@
 //! Tests address lists and blocks, which take effect on all nodes without a policy change.
 
-use std::net::{SocketAddr, UdpSocket};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use serde_json::Value;
-use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, WITNESS};
+use tidegate_lab::lab::{LabMember, WITNESS};
 use tidegate_lab::sys::{StopFlag, find_binary, run_in, write_file};
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
 use crate::common::cluster::{probe_forwarding, short_or_soak, start_cluster};
+use crate::common::dns::DnsServer;
+use crate::common::lists::{DENIED_TIMEOUT, list_blocks, policy_with_list};
 use crate::common::replication::wait_in_sync;
 use crate::common::{TestLab, WAIT_TIMEOUT, now, parse_ip, sleep, start_lab, wait_until};
-
-/// Timeout for attempts that should fail, because denied traffic gets no reply.
-const DENIED_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Returns the default policy, preceded by a rule that denies sources in the address list `bad`.
-fn policy_with_list() -> String {
-    let list = "[[address_list]]\nname = \"bad\"\ndns = \"10.81.2.10\"\n[[rule]]\nname = \"bad\"\nfrom = \"any\"\nto = \"any\"\n\
-                source = \"bad\"\ndestination = \"any\"\napplication = \"any\"\naction = \"deny\"\n";
-    format!("{list}{DEFAULT_POLICY}")
-}
 
 fn explain_output(lab: &TestLab, member: LabMember<'_>) -> String {
     let (client, server) = (&lab.plan().client.ipv4, lab.server_v4(7000).to_string());
     member.tidegate(&["explain", "tcp", client, &server]).unwrap().stdout
-}
-
-fn list_blocks(member: LabMember<'_>) -> Vec<Value> {
-    member.json(&["block"]).map_or(Vec::new(), |it| it["blocks"].as_array().unwrap().clone())
 }
 
 /// Fails if a block misses an existing connection, a node or a node's own services, needs quorum, is lost on
@@ -125,45 +110,16 @@ fn lists_follow_dns_and_concurrent_changes() {
     });
     assert!(!node1.tidegate(&["cluster", "history"]).unwrap().stdout.contains("address lists"));
 
-    let (dns, resolved_address, should_stop) = (
-        server.run(|| UdpSocket::bind(lab.server_v4(53))).unwrap().unwrap(),
-        Mutex::new([192, 0, 2, 1]),
-        AtomicBool::new(false),
-    );
-    dns.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let deadline = now() + 3 * WAIT_TIMEOUT;
-            while !should_stop.load(Ordering::Relaxed) && now() < deadline {
-                answer_dns_query(&dns, *resolved_address.lock().unwrap());
-                sleep(Duration::from_millis(5));
-            }
-        });
-        node2.json(&["list", "replace", "bad", "pc.example"]).unwrap();
-        wait_until("the name has its address", || show_list(node2).to_string().contains("192.0.2.1"));
-        node1.kill().unwrap();
-        *resolved_address.lock().unwrap() =
-            lab.plan().client.ipv4.parse::<std::net::Ipv4Addr>().unwrap().octets();
-        wait_until("the next node follows it", || {
-            explain_output(&lab, node2).contains("matches pc.example in list bad")
-        });
-        should_stop.store(true, Ordering::Relaxed);
+    let dns = DnsServer::start(&lab, "192.0.2.1");
+    node2.json(&["list", "replace", "bad", "pc.example"]).unwrap();
+    wait_until("the name has its address", || show_list(node2).to_string().contains("192.0.2.1"));
+    node1.kill().unwrap();
+    dns.set_address(&lab.plan().client.ipv4);
+    wait_until("the next node follows it", || {
+        explain_output(&lab, node2).contains("matches pc.example in list bad")
     });
     assert!(show_list(node2).to_string().contains("192.0.2.1"), "the old address stays");
     wait_until("the connection stands", || check_echo(&mut stream, b"?", DENIED_TIMEOUT).is_err());
-}
-
-/// Answers one DNS query. Every name has the A record `address` with a TTL of 1 s, and no AAAA record.
-fn answer_dns_query(socket: &UdpSocket, address: [u8; 4]) {
-    let mut query = [0; 512];
-    let Ok((length, from)) = socket.recv_from(&mut query) else { return };
-    let mut response = query[..length].to_vec();
-    response[2] |= 0x80;
-    if response.ends_with(&[0, 1, 0, 1]) {
-        response[7] = 1;
-        response.extend([&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 1, 0, 4][..], &address].concat());
-    }
-    socket.send_to(&response, from).unwrap();
 }
 
 /// Fails if the command in the manual does not fill a list, or if a failed download empties it. Also fails if

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tidegate_lab::lab::{LabMember, Routing, http_get};
+use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, Routing, VIRTUAL_GROUP_TOML, http_get};
 
-use crate::common::cluster::start_cluster;
+use crate::common::cluster::{apply_policy, start_cluster, wait_enforced};
 use crate::common::replication::wait_in_sync;
 use crate::common::{TestLab, sleep, wait_until};
 
@@ -151,4 +151,25 @@ fn unready_standby_blocks_switchover_and_drain() {
     let notes = second.json(&["status"]).unwrap()["notes"].to_string();
     assert!(notes.contains("no usable route to 0.0.0.0/0 via zone outside"), "{notes}");
     assert_eq!(exit_code(first, &["cluster", "switchover", "--to", "node2"]), Some(0));
+}
+
+/// Neither node has the private key that the policy's WireGuard gateway needs. Fails if the standby is not
+/// ready although the active node has the same issue.
+#[lab_test]
+fn nodes_with_the_same_issue_are_both_ready() {
+    let lab = start_cluster("sameissue", 2, true, |spec| spec.routing = Routing::Virtual);
+    wait_in_sync(&lab);
+    let nodes = [1, 2].map(|node| lab.member(node));
+    let policy = format!(
+        "{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}[[zone]]\nname = \"tunnel\"\n[wireguard]\ngroup = 1\n\
+         inside = \"inside\"\npublic_key = \"AQIDBAUGBwgJCgsMDQ4PEBESExQVFhcYGRobHB0eHyA=\"\n"
+    );
+    apply_policy(nodes[0], &policy, &[]).unwrap();
+    for node in nodes {
+        wait_enforced(node, &policy);
+        wait_until("the missing key is reported", || exit_code(node, &["status"]) == Some(5));
+    }
+    // An issue affects readiness only after it has lasted for a while and the nodes have compared their issues.
+    sleep(Duration::from_secs(5));
+    wait_until("both nodes are ready", || nodes.into_iter().all(is_ready));
 }
