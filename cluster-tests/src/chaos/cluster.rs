@@ -12,9 +12,10 @@ use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML, WITNESS, http_get};
 use crate::sys::StopFlag;
 
+const DENY_LIST_TOML: &str = include_str!("deny-list.toml");
 const NAT_POLICY_TOML: &str = include_str!("policy.toml");
 /// ID of the redundancy group in the lab's policy.
-const GROUP_ID: u32 = 1;
+pub(super) const GROUP_ID: u32 = 1;
 const SESSION_CAPACITY: u32 = 20_000;
 /// Log messages that must never appear.
 const FORBIDDEN_LOG_MESSAGES: [&str; 5] = [
@@ -31,6 +32,7 @@ pub(super) struct ChaosCluster {
     pub(super) traffic: ChaosTraffic,
     /// SHA-256 of the last acknowledged policy, or `None` if the outcome of the last apply is unknown.
     expected_policy_sha256: Mutex<Option<String>>,
+    restarted_nodes: Mutex<Vec<u32>>,
     // Declared last, so that the traffic in the lab's namespaces is dropped before the lab.
     pub(super) lab: Lab,
 }
@@ -68,7 +70,12 @@ impl ChaosCluster {
         // disruption.
         lab.heal_links()?;
         let expected_policy_sha256 = Mutex::new(Some(sha256(&policy_with_comment(""))));
-        let cluster = ChaosCluster { traffic: ChaosTraffic::start(&lab)?, expected_policy_sha256, lab };
+        let cluster: ChaosCluster = ChaosCluster {
+            traffic: ChaosTraffic::start(&lab)?,
+            expected_policy_sha256,
+            restarted_nodes: Mutex::default(),
+            lab,
+        };
         cluster.wait_recovered(stop)?;
         Ok(cluster)
     }
@@ -104,6 +111,19 @@ impl ChaosCluster {
 
     fn expected_policy_sha256(&self) -> MutexGuard<'_, Option<String>> {
         self.expected_policy_sha256.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the numbers of the nodes whose daemons have been restarted in this round.
+    pub(super) fn restarted_nodes(&self) -> MutexGuard<'_, Vec<u32>> {
+        self.restarted_nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts the daemon of a member that a fault has stopped, and records the restart of a node.
+    pub(super) fn restart(&self, member: LabMember<'_>) -> Result<(), LabError> {
+        if member.number() != WITNESS {
+            self.restarted_nodes().push(member.number());
+        }
+        member.spawn()
     }
 
     /// Waits until all members report that they are healthy.
@@ -208,7 +228,7 @@ fn health_problem(member: LabMember<'_>) -> Result<Option<String>, LabError> {
 }
 
 fn policy_with_comment(comment: &str) -> String {
-    format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{NAT_POLICY_TOML}\n# {comment}\n")
+    format!("{DENY_LIST_TOML}{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{NAT_POLICY_TOML}\n# {comment}\n")
 }
 
 fn sha256(text: &str) -> String {

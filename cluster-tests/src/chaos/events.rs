@@ -59,7 +59,7 @@ impl EventContext<'_> {
             Fault::Kill(role) => {
                 member(role).kill()?;
                 self.wait_fault_duration(event)?;
-                member(role).spawn()
+                cluster.restart(member(role))
             }
             Fault::Freeze(role) => {
                 member(role).freeze()?;
@@ -75,7 +75,7 @@ impl EventContext<'_> {
                     )));
                 }
                 self.wait_fault_duration(event)?;
-                member(role).spawn()
+                cluster.restart(member(role))
             }
             Fault::Drain(role) => {
                 self.run_command(member(role), &["node", "drain"])?;

@@ -9,7 +9,7 @@ use crate::sys::write_file;
 
 const EVIDENCE_DIR: &str = "target/luck";
 /// Commands run on each member. The output of the first `PRINTED_COMMAND_COUNT` commands is also printed.
-const DIAGNOSTIC_COMMANDS: [&[&str]; 9] = [
+const DIAGNOSTIC_COMMANDS: [&[&str]; 12] = [
     &["status", "-o", "wide"],
     &["group", "list"],
     &["cluster", "members"],
@@ -17,6 +17,9 @@ const DIAGNOSTIC_COMMANDS: [&[&str]; 9] = [
     &["session", "verify"],
     &["drops", "--nonzero"],
     &["port", "list"],
+    &["block"],
+    &["list", "show"],
+    &["list", "show", "denied"],
     &["cluster", "history"],
     &["events"],
 ];

@@ -7,22 +7,31 @@
 //! | `events` | fault injection |
 //! | `cluster` | the lab and its health checks |
 //! | `traffic` | background traffic and its checks |
+//! | `lists` | changes to blocks and address lists, and their checks |
+//! | `probes` | packets from the addresses that those changes deny |
+//! | `leaks` | the cases in which a node may lack such a change |
 //! | `evidence` | diagnostics saved after a violation |
 
 mod cluster;
 mod deadline;
 mod events;
 mod evidence;
+mod leaks;
+mod lists;
+mod probes;
 mod schedule;
 mod traffic;
 
 use std::io::Write;
+use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::LabError;
+use crate::policies::SeededRng;
 use crate::sys::StopFlag;
 use cluster::ChaosCluster;
 use deadline::check_failed;
+use lists::ListChecks;
 use schedule::{Round, rounds};
 
 /// Maximum traffic interruption for a single fault. This is the limit that drills use: four times the failure
@@ -48,22 +57,28 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
     let (start, seed) = (Instant::now(), options.seed);
     println!("seed {seed}");
     let (mut reusable_cluster, mut violations, mut round_count) = (None, Vec::new(), 0);
-    for (number, round) in (1..).zip(rounds(seed)).skip(options.first_round.saturating_sub(1)) {
+    for (number, round) in (1_u64..).zip(rounds(seed)).skip(options.first_round.saturating_sub(1)) {
         if start.elapsed() >= options.duration {
             break;
         }
-        let cluster = match reusable_cluster.take() {
-            Some(cluster) => cluster,
-            None => ChaosCluster::start(&options.lab_name, stop)?,
+        let (cluster, mut lists): (ChaosCluster, ListChecks) = match reusable_cluster.take() {
+            Some(reused) => reused,
+            None => {
+                let cluster: ChaosCluster = ChaosCluster::start(&options.lab_name, stop)?;
+                let lists: ListChecks = ListChecks::start(&cluster, stop)?;
+                (cluster, lists)
+            }
         };
+        // The list changes have their own generator, so they do not affect the faults of a seed.
+        let list_rng: SeededRng = SeededRng::new(seed.rotate_left(32) ^ number);
         print!("{:>5} s  {number}: {round}", start.elapsed().as_secs());
         // The line is completed when the round ends. A closed terminal is not an error.
         let _ = std::io::stdout().flush();
         round_count += 1;
-        match run_round(&cluster, &round, stop) {
+        match run_round(&cluster, &round, &mut lists, list_rng, stop) {
             Ok(outcome) => {
                 println!(": {outcome}");
-                reusable_cluster = Some(cluster);
+                reusable_cluster = Some((cluster, lists));
             }
             Err(LabError::Interrupted) => {
                 println!();
@@ -87,11 +102,26 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
 }
 
 /// Runs one round and waits for the cluster to recover. Returns a summary of the outcome.
-fn run_round(cluster: &ChaosCluster, round: &Round, stop: &StopFlag) -> Result<String, LabError> {
+fn run_round(
+    cluster: &ChaosCluster,
+    round: &Round,
+    lists: &mut ListChecks,
+    list_rng: SeededRng,
+    stop: &StopFlag,
+) -> Result<String, LabError> {
     cluster.traffic.reset_stats();
-    events::run_round_events(cluster, round, stop)?;
+    cluster.restarted_nodes().clear();
+    std::thread::scope(|scope| {
+        let faults: ScopedJoinHandle<'_, Result<(), LabError>> =
+            scope.spawn(|| events::run_round_events(cluster, round, stop));
+        let list_result: Result<(), LabError> =
+            lists.run_during_faults(cluster, list_rng, || faults.is_finished(), stop);
+        faults.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(list_result)
+    })?;
     let faults_ended_at = Instant::now();
     cluster.wait_recovered(stop)?;
+    let recovery_time: Duration = faults_ended_at.elapsed();
+    lists.verify_after_recovery(cluster, stop)?;
     let ((gap, flow), machine_stall) = (cluster.traffic.longest_gap(), cluster.traffic.longest_stall());
     let failures = cluster.traffic.describe_failures();
     if let ([event], None) = (&round.events[..], round.follow_up) {
@@ -105,5 +135,8 @@ fn run_round(cluster: &ChaosCluster, round: &Round, stop: &StopFlag) -> Result<S
         }
     }
     let failures = failures.map_or(String::new(), |failures| format!(", new connections failed: {failures}"));
-    Ok(format!("well after {:.1?}, longest gap {gap:.0?} ({flow}){failures}", faults_ended_at.elapsed()))
+    Ok(format!(
+        "well after {recovery_time:.1?}, longest gap {gap:.0?} ({flow}){failures}, {}",
+        lists.summary()
+    ))
 }

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tidegate_lab::sys::{Netns, find_binary};
@@ -13,7 +14,8 @@ use crate::common::send_sigint;
 const SEED: &str = "13";
 
 /// Fails if an unscheduled daemon exit goes unnoticed, if no diagnostics are saved, or if Ctrl-C leaves a lab
-/// behind.
+/// behind. The first round starts only after probes have shown that blocks and list entries stop packets that
+/// passed before, so the test also fails if the probes cannot tell the difference.
 #[lab_test]
 fn chaos_reports_unscheduled_daemon_exit() {
     let directory = tempfile::tempdir().unwrap();
@@ -31,7 +33,9 @@ fn chaos_reports_unscheduled_daemon_exit() {
     stdout.read_until(b':', &mut Vec::new()).unwrap();
     let node = Netns::new(format!("tg-luck-{}-node2", chaos.id()));
     for pid in node.pids() {
-        kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+        // The namespace also contains the round's short-lived commands, which may have exited by now.
+        let result = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        assert!(matches!(result, Ok(()) | Err(Errno::ESRCH)), "{result:?}");
     }
     let mut lines = stdout.lines().map(Result::unwrap);
     let violation = lines.find(|line| line.starts_with("VIOLATION")).unwrap();
@@ -40,6 +44,10 @@ fn chaos_reports_unscheduled_daemon_exit() {
     let saved_log =
         std::fs::read_to_string(directory.path().join("target/luck/seed-13-turn-1/node2.log")).unwrap();
     assert!(saved_log.contains("started node=\"node2\""), "{saved_log}");
+    let saved_state =
+        std::fs::read_to_string(directory.path().join("target/luck/seed-13-turn-1/node1.txt")).unwrap();
+    let blocks = saved_state.split("$ tidegate ").find(|output| output.starts_with("block\n")).unwrap();
+    assert!(blocks.contains("10.81.1.20"), "the chaos test has blocked no probe address: {blocks}");
     send_sigint(&chaos);
     // Drain the remaining output, so that the process can finish.
     lines.for_each(drop);
