@@ -1,6 +1,7 @@
-//! Tests the daemon as a service: its systemd notifications, and the commands that are refused while it runs.
+//! Tests the daemon as a service: its systemd notifications, the commands that are refused while it runs, and
+//! the check of its configuration.
 
-use super::{TestProcess, create_witness_dir, run_against_daemon, utf8_lossy};
+use super::{MINIMAL_POLICY, TestProcess, create_witness_dir, run_against_daemon, run_tidegate, utf8_lossy};
 use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
@@ -36,4 +37,37 @@ fn running_daemon_notifies_systemd_and_refuses_port_release() {
     assert!(daemon.0.wait().unwrap().success());
     let released = run_against_daemon(dir.path(), &["port", "release", "tg-none0"]);
     assert_eq!(released.status.code(), Some(1), "{}", utf8_lossy(&released.stderr));
+}
+
+// Fails if `node check` accepts a configuration with which the daemon would not start, or changes anything.
+#[test]
+fn node_check_reports_what_startup_would_refuse() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, state) = (dir.path().join("node.toml"), dir.path().join("state"));
+    let valid = format!(
+        "policy = \"policy.toml\"\n[cluster]\ndirectory = \"{}\"\n\
+         [[port]]\nname = \"a\"\nzone = \"a\"\ninterface = \"tg-none0\"\n",
+        state.display()
+    );
+    for (extra, policy, error) in [
+        ("", MINIMAL_POLICY, None),
+        ("[metrics]\nlistn = \"127.0.0.1:9477\"\n", MINIMAL_POLICY, Some("listn")),
+        ("[control]\nread_group = \"tg-no-group\"\n", MINIMAL_POLICY, Some("no such group")),
+        ("", "[[zone]\n", Some("policy.toml:1")),
+    ] {
+        std::fs::write(&file, format!("{valid}{extra}")).unwrap();
+        std::fs::write(dir.path().join("policy.toml"), policy).unwrap();
+        for format in [&[][..], &["-o", "json"]] {
+            let checked =
+                run_tidegate(&[format, &["node", "check", "--config", file.to_str().unwrap()]].concat());
+            let report = utf8_lossy(&checked.stdout);
+            assert_eq!(checked.status.code(), Some(if error.is_some() { 2 } else { 0 }), "{report}");
+            assert!(report.contains(error.unwrap_or("ok")), "{report}");
+            if !format.is_empty() {
+                let json: serde_json::Value = serde_json::from_str(&report).unwrap();
+                assert_eq!(json["ok"], error.is_none(), "{report}");
+            }
+        }
+    }
+    assert!(!state.exists());
 }

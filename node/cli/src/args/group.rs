@@ -1,6 +1,7 @@
 //! Command-line arguments of `group` and `node`.
 
 use clap::Subcommand;
+use std::path::PathBuf;
 
 /// Subcommands of `group`.
 #[derive(Subcommand, Debug)]
@@ -28,6 +29,19 @@ pub enum GroupCommand {
 /// Subcommands of `node`.
 #[derive(Subcommand, Debug)]
 pub enum NodeCommand {
+    /// Check node.toml for errors that would keep the daemon from starting.
+    ///
+    /// The command also checks that `control.read_group` exists. On a standalone node, it checks the policy
+    /// file. On a cluster member, it checks that the configured role is the member's role. The exit code is 2
+    /// if there are errors.
+    ///
+    /// Does not need the daemon, and changes nothing.
+    #[command(after_help = "Example:\n  tidegate node check && systemctl restart tidegate")]
+    Check {
+        /// Node configuration file (node.toml).
+        #[arg(long, value_name = "FILE", default_value = "/etc/tidegate/node.toml")]
+        config: PathBuf,
+    },
     /// Drain this node for maintenance, moving its redundancy groups to other nodes.
     ///
     /// The node does not become active for any group until you run `node undrain`. A restart does not end the
