@@ -34,6 +34,8 @@ for extra in tidegate-drill.timer tidegate-routes.service; do
   [ "$(systemctl is-enabled "$extra")" = disabled ] || fail "installing enabled $extra"
   output=$(systemd-analyze verify "/lib/systemd/system/$extra" 2>&1) || fail "systemd-analyze verify: $output"
 done
+[ "$(systemctl is-enabled tidegate-services.service)" = enabled ] || fail "installing did not enable the boot unit"
+output=$(systemd-analyze verify /lib/systemd/system/tidegate-services.service 2>&1) || fail "systemd-analyze verify: $output"
 ok "installing starts nothing; /etc/tidegate holds examples"
 
 man1=/usr/share/man/man1
@@ -100,13 +102,16 @@ witness=/proc/$(systemctl show --value -p MainPID "$unit")/status
 [ "$(awk '/^CapBnd:/ { print $2 }' "$witness")" = 0000000000000000 ] || fail "the witness may have capabilities"
 tidegate cluster init --name edge --address 127.0.0.1 >/tmp/said 2>&1 && fail "a witness created a cluster"
 grep -q 'a witness cannot create a cluster' /tmp/said || fail "$(cat /tmp/said)"
+[ ! -e /var/lib/tidegate/services.nft ] || fail "the witness kept the firewall's saved services rules"
 ok "a witness runs without privileges"
 systemctl stop "$unit"
 unit=tidegate.service
 mv /etc/tidegate/firewall.toml /etc/tidegate/node.toml
 systemctl start "$unit" || fail "the firewall does not start after the witness"
 
+await "the services rules are not saved" test -e /var/lib/tidegate/services.nft
 dpkg --remove tidegate >/dev/null || fail "removing failed"
+[ ! -e /var/lib/tidegate/services.nft ] || fail "removing left the saved services rules"
 if has_program inside0 || has_program outside0; then fail "removing left the XDP program"; fi
 [ -z "$(pidof tidegate)" ] || fail "removing left the daemon"
 [ -e /etc/tidegate/node.toml ] || fail "removing deleted the configuration"

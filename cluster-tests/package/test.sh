@@ -39,23 +39,37 @@ if [ ! -d "$base" ]; then
   (cd "$work/base.new/root" && apt-get -o APT::Sandbox::User=root -qq download resolvconf openresolv)
   mv "$work/base.new" "$base"
 fi
-cp -a --reflink=auto "$base" "$machine"
-cp "$package" "$machine/root/tidegate.deb"
-cp "$here"/{common,inside,beside,names}.sh "$machine/root/"
-touch "$machine/root/said"
-: >"$machine/etc/machine-id"
-cat >"$machine/etc/systemd/system/package-test.service" <<'END'
-[Service]
-ExecStart=/bin/sh -c 'cd /root; { ./inside.sh tidegate.deb && ./beside.sh tidegate.deb && ./names.sh; } >said 2>&1; echo $? >/root/result; systemctl poweroff'
-END
-ln -s ../package-test.service "$machine/etc/systemd/system/multi-user.target.wants/"
 
-# /proc/sys/net must be writable: the daemon switches the kernel's forwarding off there.
-SYSTEMD_NSPAWN_API_VFS_WRITABLE=network SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 \
-  timeout 600 systemd-nspawn --quiet --boot --directory="$machine" --machine="$name" --private-network \
-  --capability=CAP_NET_ADMIN,CAP_NET_RAW,CAP_IPC_LOCK,CAP_BPF --system-call-filter=bpf \
-  --register=no --keep-unit --link-journal=no --resolv-conf=off --console=pipe </dev/null >"$work/boot.log" 2>&1 &
-pid=$!
-tail -n +1 -f --pid="$pid" "$machine/root/said"
-wait "$pid" || true
-[ "$(cat "$machine/root/result" 2>/dev/null)" = 0 ] || { tail -n 20 "$work/boot.log" >&2; echo "the package's test failed" >&2; exit 1; }
+# Creates a fresh container that runs a command in each boot, and then powers off.
+create() { # COMMAND
+  rm -rf "$machine"
+  cp -a --reflink=auto "$base" "$machine"
+  cp "$package" "$machine/root/tidegate.deb"
+  cp "$here"/{common,inside,beside,names,boot}.sh "$machine/root/"
+  : >"$machine/etc/machine-id"
+  cat >"$machine/etc/systemd/system/package-test.service" <<END
+[Service]
+ExecStart=/bin/sh -c 'cd /root; { $1; } >said 2>&1; echo \$? >/root/result; systemctl poweroff'
+END
+  ln -s ../package-test.service "$machine/etc/systemd/system/multi-user.target.wants/"
+}
+
+boot() {
+  rm -rf "$machine/root/result" "/run/systemd/nspawn/propagate/$name"
+  : >"$machine/root/said"
+  # /proc/sys/net must be writable: the daemon switches the kernel's forwarding off there.
+  SYSTEMD_NSPAWN_API_VFS_WRITABLE=network SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 \
+    timeout 600 systemd-nspawn --quiet --boot --directory="$machine" --machine="$name" --private-network \
+    --capability=CAP_NET_ADMIN,CAP_NET_RAW,CAP_IPC_LOCK,CAP_BPF --system-call-filter=bpf \
+    --register=no --keep-unit --link-journal=no --resolv-conf=off --console=pipe </dev/null >"$work/boot.log" 2>&1 &
+  pid=$!
+  tail -n +1 -f --pid="$pid" "$machine/root/said"
+  wait "$pid" || true
+  pid=
+  [ "$(cat "$machine/root/result" 2>/dev/null)" = 0 ] || { tail -n 20 "$work/boot.log" >&2; echo "the package's test failed" >&2; exit 1; }
+}
+
+create './inside.sh tidegate.deb && ./beside.sh tidegate.deb && ./names.sh'
+boot
+create './boot.sh tidegate.deb'
+for _ in 1 2 3; do boot; done

@@ -1,6 +1,7 @@
 //! Implements `port release`, which detaches the XDP program from interfaces. If no interface is named, it
-//! also removes the nftables table that enforces the zones' `services`, and the unreachable routes for tunnel
-//! prefixes. The command refuses to run if it can connect to the daemon's control socket.
+//! also removes the nftables table that enforces the zones' `services`, the copy of those rules that is
+//! restored at boot, and the unreachable routes for tunnel prefixes. The command refuses to run if it can
+//! connect to the daemon's control socket.
 
 use super::OutputFormat;
 use super::output::{print, print_json};
@@ -9,6 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
+use tidegate_config::{CONTROL_SOCKET_DEFAULT, SAVED_SERVICES_FILE};
 use tidegate_netlink::UnreachableRoutes;
 use tidegate_xdp::port::{InterfaceInfo, PortSelector};
 use tidegate_xdp::program;
@@ -25,7 +27,7 @@ struct ReleaseOutput {
 }
 
 /// Detaches the XDP program from `interfaces`. If the list is empty, detaches it from every interface that
-/// has it, and also removes Tidegate's nftables table and unreachable routes.
+/// has it, and also removes Tidegate's nftables table, saved rules and unreachable routes.
 pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: OutputFormat) -> CommandResult {
     if UnixStream::connect(control_socket).is_ok() {
         return Err(CommandFailure::new(
@@ -38,6 +40,9 @@ pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: Output
         ));
     }
     if interfaces.is_empty() {
+        if !is_lab_node(control_socket) {
+            delete_saved_rules(Path::new(SAVED_SERVICES_FILE))?;
+        }
         // Ignore all errors. Usually `nft` or the table does not exist, and there is nothing to remove.
         let delete_table_args = ["delete", "table", "inet", "tidegate"];
         let _ = Command::new("nft").args(delete_table_args).stderr(Stdio::null()).status();
@@ -89,8 +94,46 @@ pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: Output
     Ok(Exit::Ok)
 }
 
+/// Returns true if the command addresses a node that has its own control socket and network namespace. The
+/// machine's saved rules do not belong to such a node.
+fn is_lab_node(control_socket: &Path) -> bool {
+    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/net")).ok();
+    control_socket != Path::new(CONTROL_SOCKET_DEFAULT)
+        && namespace("1").zip(namespace("self")).is_some_and(|(machine, own)| machine != own)
+}
+
+fn delete_saved_rules(file: &Path) -> Result<(), CommandFailure> {
+    match std::fs::remove_file(file) {
+        // On a read-only file system, even the deletion of a missing file fails.
+        Err(error) if !matches!(file.try_exists(), Ok(false)) => Err(CommandFailure::error(format!(
+            "nothing was released: cannot delete the saved `services` rules in {}: {error}\n  help: run \
+             `tidegate port release` again, as root",
+            file.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
 fn remove_unreachable_routes() -> std::io::Result<()> {
     let runtime: tokio::runtime::Runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(UnreachableRoutes::default().install())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fails if the rules survive a release, if a second release fails, or if a failed deletion is ignored.
+    #[test]
+    fn saved_rules_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("services.nft");
+        std::fs::write(&file, "rules").unwrap();
+        for _ in 0..2 {
+            delete_saved_rules(&file).unwrap();
+            assert!(!file.exists());
+        }
+        assert!(delete_saved_rules(dir.path()).is_err());
+    }
 }

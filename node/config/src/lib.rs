@@ -45,6 +45,8 @@ pub const SESSION_CAPACITY_RANGE: std::ops::RangeInclusive<u32> = 1_000..=50_000
 pub const CONTROL_SOCKET_DEFAULT: &str = "/run/tidegate/control.sock";
 /// Default directory for a member's identity, keys and Raft store.
 pub const CLUSTER_DIRECTORY_DEFAULT: &str = "/var/lib/tidegate";
+/// The `services` rules that `tidegate-services.service` restores at boot.
+pub const SAVED_SERVICES_FILE: &str = "/var/lib/tidegate/services.nft";
 /// Default UDP port for traffic between members.
 pub const CLUSTER_PORT_DEFAULT: u16 = 7400;
 /// Maximum number of addresses per member.

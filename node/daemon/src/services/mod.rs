@@ -6,15 +6,19 @@
 //! | (this file) | Tracks the policy, interfaces and members, and counts dropped packets |
 //! | `table` | Generates the tables in `nft` syntax |
 //! | `owned` | The table that no other program can change while the daemon runs |
+//! | `boot_table` | Generates the script that restores the rules at boot |
+//! | `saved` | Keeps that script up to date on disk |
 //! | `kernel` | Queries the kernel for these tables and for other firewalls |
 //! | `connections` | Lists connections to the node, to prevent an operator lockout |
 //!
 //! Only the kernel sees all of this traffic, because the XDP program passes it on before a worker could
 //! evaluate it.
 
+mod boot_table;
 pub(crate) mod connections;
 mod kernel;
 mod owned;
+pub(crate) mod saved;
 mod table;
 
 use crate::core::NodeCore;
@@ -292,9 +296,15 @@ impl NftTableManager {
     }
 }
 
+fn collect_table_inputs(core: &NodeCore) -> NftTableInputs {
+    let blocked_prefixes: Vec<ipnet::IpNet> =
+        core.address_lists.active_lists().blocked_prefixes.values().map(|block| block.prefix).collect();
+    NftTableInputs { blocked_prefixes, ..collect_inputs_without_blocks(core) }
+}
+
 /// Collects the node-specific inputs of the tables, such as the zone of each interface and the members'
 /// addresses.
-fn collect_table_inputs(core: &NodeCore) -> NftTableInputs {
+fn collect_inputs_without_blocks(core: &NodeCore) -> NftTableInputs {
     let config = &core.config;
     let update = core.kernel_mirror.subscribe_updates().borrow().clone();
     let ports = config.ports.iter().enumerate().filter_map(|(i, port)| {
@@ -330,12 +340,6 @@ fn collect_table_inputs(core: &NodeCore) -> NftTableInputs {
         member_addresses,
         cluster_udp_ports,
         metrics_port: config.metrics_listen.map(|address| address.port()),
-        blocked_prefixes: core
-            .address_lists
-            .active_lists()
-            .blocked_prefixes
-            .values()
-            .map(|block| block.prefix)
-            .collect(),
+        blocked_prefixes: Vec::new(),
     }
 }

@@ -12,6 +12,10 @@ pub(super) const PERSISTENT_NFT_TABLE_NAME: &str = "tidegate";
 /// The owned table, which exists only while the daemon runs.
 pub(super) const PROCESS_OWNED_TABLE: &str = "tidegate_running";
 
+/// The start of the chain that passes each packet to the chain of its zone.
+pub(super) const INPUT_CHAIN_HEADER: &str =
+    " chain input {\n  type filter hook input priority filter; policy accept;\n";
+
 /// Rules that apply in every zone. They accept replies to the node's own connections, and IGMP, MLD,
 /// neighbour discovery and DHCP replies. A connection that predates the table is recognised by its socket.
 const COMMON_ACCEPT_RULES: &str = "  ct state established,related accept
@@ -55,16 +59,24 @@ fn delete_table_script(name: &str) -> String {
     format!("table inet {name}\ndelete table inet {name}\n")
 }
 
-/// Returns the body of both tables, or `None` if no zone on this node has `services` and nothing is blocked.
-pub(super) fn build_rules(file: &PolicyFile, inputs: &NftTableInputs) -> Option<String> {
+/// The part of a table that does not depend on how interfaces are matched.
+pub(super) struct ZoneChains {
+    /// The counter and the chains, in `nft` syntax.
+    pub(super) text: String,
+    /// The chain of each zone that has `services` and a port on this node.
+    pub(super) chain_by_zone: BTreeMap<String, String>,
+}
+
+/// Builds a chain for each zone that has `services` and for whose name `has_port` returns true.
+pub(super) fn build_zone_chains(
+    file: &PolicyFile,
+    inputs: &NftTableInputs,
+    has_port: impl Fn(&str) -> bool,
+) -> ZoneChains {
     let zones = file.zones.iter().enumerate().filter_map(|(i, zone)| {
-        let has_port = inputs.zone_by_interface.values().any(|name| **name == *zone.name);
-        Some((i, &zone.name, zone.permitted_host_services.as_ref().filter(|_| has_port)?))
+        Some((i, &zone.name, zone.permitted_host_services.as_ref().filter(|_| has_port(&zone.name))?))
     });
     let zones: Vec<_> = zones.collect();
-    if zones.is_empty() && inputs.blocked_prefixes.is_empty() {
-        return None;
-    }
     let mut text = format!(" counter refused {{ }}\n chain always {{\n{COMMON_ACCEPT_RULES}");
     let members = inputs.member_addresses.iter().map(|address| IpNet::from(*address)).collect();
     for source in source_match_expressions(members) {
@@ -101,11 +113,23 @@ pub(super) fn build_rules(file: &PolicyFile, inputs: &NftTableInputs) -> Option<
              counter name refused drop\n }}\n"
         ));
     }
-    text.push_str(" chain input {\n  type filter hook input priority filter; policy accept;\n");
+    let chain_by_zone: BTreeMap<String, String> =
+        zones.iter().map(|(i, name, _)| (name.to_string(), format!("zone_{i}"))).collect();
+    ZoneChains { text, chain_by_zone }
+}
+
+/// Returns the body of both tables, or `None` if no zone on this node has `services` and nothing is blocked.
+pub(super) fn build_rules(file: &PolicyFile, inputs: &NftTableInputs) -> Option<String> {
+    let ZoneChains { mut text, chain_by_zone } =
+        build_zone_chains(file, inputs, |zone| inputs.zone_by_interface.values().any(|name| name == zone));
+    if chain_by_zone.is_empty() && inputs.blocked_prefixes.is_empty() {
+        return None;
+    }
+    text.push_str(INPUT_CHAIN_HEADER);
     text.push_str(&blocked_prefix_rules(inputs, "iif", "saddr"));
     for (interface, zone) in &inputs.zone_by_interface {
-        if let Some((i, ..)) = zones.iter().find(|(_, name, _)| ***name == **zone) {
-            text.push_str(&format!("  iifname \"{interface}\" goto zone_{i}\n"));
+        if let Some(chain) = chain_by_zone.get(zone) {
+            text.push_str(&format!("  iifname \"{interface}\" goto {chain}\n"));
         }
     }
     text.push_str(" }\n");
@@ -139,13 +163,13 @@ fn blocked_prefix_rules(inputs: &NftTableInputs, interface: &str, field: &str) -
 
 /// Splits the prefixes by address family, omitting empty families. Aggregates them, because an nftables set
 /// rejects overlapping prefixes.
-fn aggregate_by_family(prefixes: &[IpNet]) -> impl Iterator<Item = (&'static str, Vec<IpNet>)> {
+pub(super) fn aggregate_by_family(prefixes: &[IpNet]) -> impl Iterator<Item = (&'static str, Vec<IpNet>)> {
     let (v4, v6): (Vec<IpNet>, Vec<IpNet>) =
         IpNet::aggregate(&prefixes.to_vec()).into_iter().partition(|prefix| prefix.addr().is_ipv4());
     [("ip", v4), ("ip6", v6)].into_iter().filter(|(_, prefixes)| !prefixes.is_empty())
 }
 
-fn format_nft_set<T: Display>(items: impl IntoIterator<Item = T>) -> String {
+pub(super) fn format_nft_set<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     format!("{{ {} }}", items.join(", "))
 }

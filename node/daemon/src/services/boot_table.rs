@@ -1,0 +1,148 @@
+//! Generates the script that restores the zones' `services` at boot, before any interface is configured.
+//!
+//! The script contains no blocked addresses, because nothing would expire them. It refers to interfaces by
+//! name or by address, and never by index, so it loads while the interfaces do not exist.
+
+use super::table::{self, NftTableInputs, PROCESS_OWNED_TABLE, ZoneChains};
+use ipnet::IpNet;
+use std::net::IpAddr;
+use tidegate_rules::PolicyFile;
+
+/// Matches a packet whose destination address is configured on the interface on which the packet arrived.
+const TO_INGRESS_INTERFACE: &str = "fib daddr . iif type local";
+
+/// A `[[port]]` that is selected by `address` or `prefix`. Its interface may have another name after a reboot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct AddressSelectedPort {
+    pub(super) zone: String,
+    pub(super) selector: IpNet,
+    /// The current name of the interface, or `None` if no interface matches the selector.
+    pub(super) interface: Option<String>,
+    /// The current addresses of the interface.
+    pub(super) addresses: Vec<IpAddr>,
+}
+
+/// Returns the script, or `None` if no zone on this node has `services`.
+pub(super) fn build_script(
+    file: &PolicyFile,
+    inputs: &NftTableInputs,
+    address_selected_ports: &[AddressSelectedPort],
+) -> Option<String> {
+    let chains: ZoneChains = table::build_zone_chains(file, inputs, |zone| {
+        inputs.zone_by_interface.values().any(|name| name == zone)
+            || address_selected_ports.iter().any(|port| port.zone == zone)
+    });
+    if chains.chain_by_zone.is_empty() {
+        return None;
+    }
+    let verdict = |zone: &str| {
+        chains.chain_by_zone.get(zone).map_or_else(|| "accept".to_owned(), |chain| format!("goto {chain}"))
+    };
+    let mut input: String = "  iifname \"lo\" accept\n".to_owned();
+    for (interface, zone) in &inputs.zone_by_interface {
+        if !address_selected_ports.iter().any(|port| port.interface.as_ref() == Some(interface)) {
+            input.push_str(&format!("  iifname \"{interface}\" {}\n", verdict(zone)));
+        }
+    }
+    for port in address_selected_ports {
+        // Several interfaces can have the same link-local address, so it does not identify a port.
+        let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let addresses = port.addresses.iter().copied().filter(|ip| !is_link_local(ip)).map(IpNet::from);
+        let destinations: Vec<IpNet> = addresses.chain([port.selector]).collect();
+        for (family, prefixes) in table::aggregate_by_family(&destinations) {
+            let set: String = table::format_nft_set(prefixes);
+            input.push_str(&format!(
+                "  {family} daddr {set} {TO_INGRESS_INTERFACE} {}\n",
+                verdict(&port.zone)
+            ));
+        }
+    }
+    // All other packets are matched by the interface's last name. If that interface has an address that the
+    // rules above do not know, the name has passed to another interface, which must not get this zone's rules.
+    for port in address_selected_ports {
+        let Some(interface) = &port.interface else { continue };
+        let family: &str = match port.selector {
+            IpNet::V4(_) => "meta nfproto ipv4",
+            IpNet::V6(_) => "ip6 daddr != fe80::/10",
+        };
+        input.push_str(&format!("  iifname \"{interface}\" {family} {TO_INGRESS_INTERFACE} accept\n"));
+        input.push_str(&format!("  iifname \"{interface}\" {}\n", verdict(&port.zone)));
+    }
+    let rules: String = format!("{}{}{input} }}\n", chains.text, table::INPUT_CHAIN_HEADER);
+    // The script is one transaction. `create` makes it fail as a whole while a daemon owns its table.
+    Some(format!(
+        "# Written by the Tidegate daemon, and loaded at boot by tidegate-services.service. Do not edit.\n\
+         create table inet {PROCESS_OWNED_TABLE}\ndelete table inet {PROCESS_OWNED_TABLE}\n{}",
+        table::persistent_nft_table_script(Some(&rules))
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn script(wan_services: &str, zone_of_eth0: &str, ports: &[AddressSelectedPort]) -> Option<String> {
+        let policy = format!("[[zone]]\nname = \"wan\"\n{wan_services}\n[[zone]]\nname = \"lan\"\n");
+        let file = tidegate_config::policy::check_committed_policy("p", &policy).1.unwrap();
+        let inputs = NftTableInputs {
+            zone_by_interface: [("eth0".to_owned(), zone_of_eth0.to_owned())].into(),
+            member_addresses: ["10.9.0.2".parse().unwrap()].into(),
+            cluster_udp_ports: [7400].into(),
+            metrics_port: None,
+            blocked_prefixes: vec!["192.0.2.7/32".parse().unwrap()],
+        };
+        build_script(&file, &inputs, ports)
+    }
+
+    fn wan_port(interface: Option<&str>, addresses: &[&str]) -> AddressSelectedPort {
+        AddressSelectedPort {
+            zone: "wan".to_owned(),
+            selector: "203.0.113.0/24".parse().unwrap(),
+            interface: interface.map(str::to_owned),
+            addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
+        }
+    }
+
+    /// Fails if a block outlives a reboot, if members are refused, or if the script can replace the table of
+    /// a running daemon.
+    #[test]
+    fn script_has_services_and_members_but_no_blocks() {
+        let text = script("services = [\"ssh\"]", "wan", &[]).unwrap();
+        for expected in [
+            "\ncreate table inet tidegate_running\n",
+            "tcp dport 22 accept",
+            "ip saddr { 10.9.0.2/32 } udp dport { 7400 } accept",
+            "iifname \"eth0\" goto zone_0",
+        ] {
+            assert!(text.contains(expected), "{expected}: {text}");
+        }
+        assert!(!text.contains("192.0.2.7") && !text.contains("iif "), "{text}");
+        assert_eq!(script("", "wan", &[]), None);
+    }
+
+    /// Fails if a port that is selected by address is matched by its name first, which locks the operator
+    /// out when interfaces swap names.
+    #[test]
+    fn address_selected_port_is_matched_by_address_first() {
+        let port = wan_port(Some("eth0"), &["203.0.113.9", "2001:db8::1", "fe80::1"]);
+        let text = script("services = []", "wan", &[port]).unwrap();
+        let input: Vec<&str> = text.split_once("\"lo\" accept\n").unwrap().1.lines().map(str::trim).collect();
+        let expected = [
+            "ip daddr { 203.0.113.0/24 } fib daddr . iif type local goto zone_0",
+            "ip6 daddr { 2001:db8::1/128 } fib daddr . iif type local goto zone_0",
+            "iifname \"eth0\" meta nfproto ipv4 fib daddr . iif type local accept",
+            "iifname \"eth0\" goto zone_0",
+        ];
+        assert_eq!(input[..4], expected);
+    }
+
+    /// Fails if a zone is left open because its port had no DHCP lease when the rules were saved.
+    #[test]
+    fn port_without_interface_keeps_its_rules() {
+        let text = script("services = []", "lan", &[wan_port(None, &[])]).unwrap();
+        assert!(
+            text.contains("ip daddr { 203.0.113.0/24 } fib daddr . iif type local goto zone_0"),
+            "{text}"
+        );
+    }
+}
