@@ -15,6 +15,10 @@ use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
 
+/// A packet's timestamp that is up to this far ahead of the shard's clock counts as the present, and not as a
+/// time before the 32-bit clock wrapped.
+const TIMESTAMP_LEAD_MS_MAX: u32 = 60_000;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SessionEventKind {
     Created,
@@ -56,6 +60,8 @@ pub struct SessionEvent {
     /// Bytes forwarded (IP length) per direction, including those that peers have reported.
     pub bytes_by_direction: [u64; 2],
     pub created_at: Now,
+    /// The time of the latest packet that this node has seen or a peer has reported.
+    pub last_packet_at: Now,
     /// Milliseconds until the configured idle timeout elapses, or `None` if the timeout is `never` or
     /// unknown.
     pub remaining_timeout_ms: Option<u64>,
@@ -119,6 +125,18 @@ impl ShardState {
         self.sessions.hot(slot).flags & hot_flag::LOGGING_ENABLED != 0
     }
 
+    /// Returns the time since the session's latest packet. This can be less than the idle time, because the
+    /// segments of a closing TCP connection do not restart the idle timer.
+    fn ms_since_last_packet(&self, slot: SlotId) -> u64 {
+        let ms_since = |seen_ms: u32| {
+            let elapsed_ms: u32 = self.clock.wrapping_ms_u32().wrapping_sub(seen_ms);
+            if elapsed_ms > u32::MAX - TIMESTAMP_LEAD_MS_MAX { 0 } else { u64::from(elapsed_ms) }
+        };
+        let segments_seen_ms: [u32; 2] = self.sessions.cold_lines(slot).tcp_last_seen_locally_ms;
+        let idle_ms: u64 = ms_since(self.sessions.hot(slot).last_seen_ms);
+        segments_seen_ms.into_iter().filter(|seen_ms| *seen_ms != 0).map(ms_since).fold(idle_ms, u64::min)
+    }
+
     fn emit_session_event(&mut self, slot: SlotId, kind: SessionEventKind) {
         let (hot, cold, now) = (self.sessions.hot(slot), self.sessions.cold_lines(slot), self.clock);
         let [_, reply_ingress] = self.sessions.ingress_ports(slot);
@@ -154,6 +172,7 @@ impl ShardState {
             bytes_by_direction: Direction::BOTH
                 .map(|dir| cold.bytes_by_direction[dir].saturating_add(bytes[dir])),
             created_at: Now(now.0.saturating_sub(cold.age_ms(now))),
+            last_packet_at: Now(now.0.saturating_sub(self.ms_since_last_packet(slot).min(cold.age_ms(now)))),
             remaining_timeout_ms: self.remaining_timeout_ms(slot, now),
         };
         self.push_session_event(EngineEvent::Session(event));

@@ -228,3 +228,56 @@ fn j11_each_session_counts_in_one_category() {
     lab.set_policy(&POLICY.replace("action = \"permit\"", "action = \"deny\""));
     assert_eq!(count_sessions(&lab), (0, 0, 2, 1));
 }
+
+/// Waits up to 200 s for a session to time out. Returns its last state and the time from its creation to its
+/// last packet.
+fn state_and_active_ms_at_timeout(lab: &mut EngineLab) -> (State, u64) {
+    lab.wait_ms(200_000);
+    let ended = take_session_events(lab).pop().unwrap();
+    assert_eq!(ended.kind, SessionEventKind::Ended(EndReason::Aged));
+    (ended.state, ended.last_packet_at.ms_since(ended.created_at))
+}
+
+#[test]
+fn end_event_has_time_of_last_segment() {
+    // Fails if the final timeout counts as activity, or if the repeated last ACK, which does not restart the
+    // idle timer, does not.
+    let mut lab = EngineLab::new(POLICY, 1000);
+    lab.engine.shard_state.set_has_session_watcher(true);
+    lab.connect(4000, 80);
+    lab.verdict(OUT, tcp(true, 4000, 80, FIN | ACK, 1001, 5001, 0));
+    lab.verdict(IN, tcp(false, 4000, 80, FIN | ACK, 5001, 1002, 0));
+    lab.verdict(OUT, tcp(true, 4000, 80, ACK, 1002, 5002, 0));
+    lab.wait_ms(200);
+    lab.verdict(OUT, tcp(true, 4000, 80, ACK, 1002, 5002, 0));
+    assert_eq!(state_and_active_ms_at_timeout(&mut lab), (State::Closed, 200));
+}
+
+#[test]
+fn end_event_has_time_of_last_fastpath_packet() {
+    // Fails if only the packets that reach the engine count.
+    let mut lab = EngineLab::new(&format!("{POLICY}[timeouts]\nudp = 15\n"), 1000);
+    let fastpath = crate::fastpath::FastPathMemory::for_test(1000);
+    lab.engine.shard_state.attach_fastpath(fastpath);
+    lab.engine.shard_state.set_fastpath_ports([OUT, IN].into_iter().collect());
+    lab.engine.shard_state.set_has_session_watcher(true);
+    lab.verdict(OUT, udp(true, 4000, 5000, 10));
+    lab.verdict(IN, udp(false, 4000, 5000, 10));
+    lab.wait_ms(500);
+    assert!(fastpath.simulate_forward(&lab.only_session().directions[0].tuple, 100, None));
+    assert_eq!(state_and_active_ms_at_timeout(&mut lab), (State::Replied, 500));
+}
+
+#[test]
+fn end_event_after_takeover_has_reported_time() {
+    // Fails if the takeover or the timeout on the new owner counts as a packet.
+    let mut cluster =
+        super::replica::EngineCluster::with_policy(2, &format!("{POLICY}[timeouts]\nudp = 15\n"));
+    cluster.node(1).verdict(OUT, udp(true, 4000, 5000, 10));
+    cluster.node(1).verdict(IN, udp(false, 4000, 5000, 10));
+    cluster.wait_ms(5_000);
+    cluster.set_view(2, &[2]);
+    cluster.node(2).engine.shard_state.set_has_session_watcher(true);
+    let (_, active_ms) = state_and_active_ms_at_timeout(cluster.node(2));
+    assert!(active_ms < 1_500, "{active_ms}");
+}

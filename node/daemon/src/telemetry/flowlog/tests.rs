@@ -40,6 +40,7 @@ pub(super) fn session_event(creation_time_and_serial: u64, kind: SessionEventKin
         packets_by_direction: [2, 1],
         bytes_by_direction: [120, 60],
         created_at: Now(5_000),
+        last_packet_at: Now(5_400),
         remaining_timeout_ms: Some(0),
     }
 }

@@ -10,8 +10,8 @@ use std::time::UNIX_EPOCH;
 use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Tuple, is_icmp_query_port};
 use tidegate_dataplane::engine::{EngineEvent, SessionEventKind};
 use tidegate_dataplane::route::PortId;
-use tidegate_dataplane::session::EndReason;
 use tidegate_dataplane::session::record::SessionId;
+use tidegate_dataplane::session::{EndReason, State};
 use tidegate_dataplane::time::Now;
 
 /// Maximum message size in bytes, which fits any IPv6 path without fragmentation (RFC 7011 section 10.3.3).
@@ -42,8 +42,9 @@ pub(crate) struct ExportedFlow {
     tuple: Tuple,
     nat_tuple: Option<Tuple>,
     ingress_and_egress_interfaces: [Option<PortId>; 2],
-    /// The start time of the flow and the time of the event.
+    /// The times of the flow's first and last packet.
     time_range_unix_ms: [u64; 2],
+    event_unix_ms: u64,
     /// Counts for the original and reply directions.
     packets_by_direction: [u64; 2],
     bytes_by_direction: [u64; 2],
@@ -62,9 +63,11 @@ impl ExportedFlow {
                     SessionEventKind::Created if e.nat_endpoints.is_some() => {
                         (FlowEventKind::Created, [0; 2], [0; 2])
                     }
-                    SessionEventKind::Ended(reason) => {
-                        (FlowEventKind::Ended(reason), e.packets_by_direction, e.bytes_by_direction)
-                    }
+                    SessionEventKind::Ended(reason) => (
+                        FlowEventKind::Ended(flow_end_reason(reason, e.state)),
+                        e.packets_by_direction,
+                        e.bytes_by_direction,
+                    ),
                     SessionEventKind::Created | SessionEventKind::StateChanged { .. } => return None,
                 };
                 let at_ms = to_unix_ms(e.occurred_at);
@@ -75,22 +78,28 @@ impl ExportedFlow {
                     tuple: e.tuple,
                     nat_tuple: e.nat_endpoints.map(|endpoints| endpoints.tuple(e.tuple.protocol)),
                     ingress_and_egress_interfaces: e.ingress_and_egress_ports,
-                    time_range_unix_ms: [at_ms.saturating_sub(e.occurred_at.ms_since(e.created_at)), at_ms],
+                    time_range_unix_ms: [e.created_at, e.last_packet_at]
+                        .map(|at| at_ms.saturating_sub(e.occurred_at.ms_since(at))),
+                    event_unix_ms: at_ms,
                     packets_by_direction,
                     bytes_by_direction,
                 })
             }
-            EngineEvent::Refused(e) => Some(ExportedFlow {
-                policy_requests_log: true,
-                kind: FlowEventKind::Refused,
-                id: 0,
-                tuple: e.tuple,
-                nat_tuple: None,
-                ingress_and_egress_interfaces: e.ingress_and_egress_ports,
-                time_range_unix_ms: [to_unix_ms(e.refused_at); 2],
-                packets_by_direction: [1, 0],
-                bytes_by_direction: [e.ip_len.into(), 0],
-            }),
+            EngineEvent::Refused(e) => {
+                let at_ms: u64 = to_unix_ms(e.refused_at);
+                Some(ExportedFlow {
+                    policy_requests_log: true,
+                    kind: FlowEventKind::Refused,
+                    id: 0,
+                    tuple: e.tuple,
+                    nat_tuple: None,
+                    ingress_and_egress_interfaces: e.ingress_and_egress_ports,
+                    time_range_unix_ms: [at_ms; 2],
+                    event_unix_ms: at_ms,
+                    packets_by_direction: [1, 0],
+                    bytes_by_direction: [e.ip_len.into(), 0],
+                })
+            }
             _ => None,
         }
     }
@@ -109,6 +118,16 @@ impl ExportedFlow {
             bytes_by_direction: [self.bytes_by_direction[1], 0],
             ..*self
         }
+    }
+}
+
+/// Returns why the flow ended, given why its session was removed. The session of a closed or reset TCP
+/// connection normally stays in the table until a timeout, but the timeout is not what ended the flow.
+fn flow_end_reason(removal_reason: EndReason, last_state: State) -> EndReason {
+    match (removal_reason, last_state) {
+        (EndReason::Aged, State::TimeWait | State::Closed) => EndReason::Closed,
+        (EndReason::Aged, State::Reset) => EndReason::Reset,
+        _ => removal_reason,
     }
 }
 
@@ -307,7 +326,8 @@ fn element_value(
         (EgressInterface, _) => interface(flow.ingress_and_egress_interfaces[1]),
         (FlowId, _) => flow.id.into(),
         (FlowStartMilliseconds, _) => flow.time_range_unix_ms[0].into(),
-        (FlowEndMilliseconds | ObservationTimeMilliseconds, _) => flow.time_range_unix_ms[1].into(),
+        (FlowEndMilliseconds, _) => flow.time_range_unix_ms[1].into(),
+        (ObservationTimeMilliseconds, _) => flow.event_unix_ms.into(),
         // The values are 1 for idle timeout, 3 for end of flow detected, and 4 for forced end.
         (FlowEndReason, FlowEventKind::Ended(EndReason::Aged)) => 1,
         (

@@ -6,7 +6,7 @@ use super::message::MESSAGE_BYTES_MAX;
 use super::*;
 use std::collections::BTreeMap;
 use tidegate_dataplane::engine::{EngineEvent, SessionEvent, SessionEventKind};
-use tidegate_dataplane::session::EndReason;
+use tidegate_dataplane::session::{EndReason, State};
 use tidegate_dataplane::time::UptimeClock;
 use tidegate_netlink::KernelMirror;
 use tokio::net::UdpSocket;
@@ -98,12 +98,42 @@ fn flows_are_split_into_unfragmented_messages() {
         [key_fields(98), key_fields(99)],
         [[1024, 128 << 8, 10, 11, 2, 120], [1024, 129 << 8, 11, 10, 1, 60]]
     );
-    assert_eq!(collector.records[0][&153] - collector.records[0][&152], 2_500);
     assert_eq!([98, 99].map(|record| collector.records[record].get(&233)), [Some(&2), None]);
     assert!(
         sample_flow(|e| e.kind = SessionEventKind::Created).is_none(),
         "only translated sessions tell their beginning"
     );
+}
+
+/// Returns the record of the flow's original direction, by information element.
+fn decoded_record(change: impl FnOnce(&mut SessionEvent)) -> BTreeMap<u128, u128> {
+    let (mut exporter, mut collector) = (IpfixMessageEncoder::new(1), Collector::default());
+    collector.decode_message(&exporter.encode_templates(0));
+    collector.decode_message(&exporter.encode_flows(&[sample_flow(change).unwrap()], 0, |_| None).0);
+    collector.records.remove(0)
+}
+
+#[test]
+fn flow_ends_with_its_last_packet() {
+    // Fails if the idle timeout counts towards the flow's duration, or if the time of the event is lost.
+    let record = decoded_record(|_| {});
+    assert_eq!([153, 323].map(|element| record[&element] - record[&152]), [400, 2_500]);
+}
+
+#[test]
+fn closed_connection_is_not_reported_as_timed_out() {
+    // Fails if the timeout that follows a close or a reset is exported as the reason for the flow's end.
+    for (reason, state, expected) in [
+        (EndReason::Aged, State::TimeWait, 3),
+        (EndReason::Aged, State::Closed, 3),
+        (EndReason::Aged, State::Reset, 3),
+        (EndReason::Aged, State::HalfClosed, 1),
+        (EndReason::Aged, State::Established, 1),
+        (EndReason::Cleared, State::Established, 4),
+    ] {
+        let record = decoded_record(|e| (e.kind, e.state) = (SessionEventKind::Ended(reason), state));
+        assert_eq!(record[&136], expected, "{reason:?} in {state:?}");
+    }
 }
 
 #[tokio::test]
