@@ -10,7 +10,7 @@ use crate::early_ageout::EarlyAgeoutClasses;
 use crate::error::CompileError;
 use crate::idle_timeout::{SessionTtlTable, TimeoutOverrides, timeout_class};
 use crate::limits::{LimitId, LimitIndex, NamedLimit, RuleLimit};
-use crate::lists::{AddressListConditionsByRule, AddressListSnapshot, AddressRanges};
+use crate::lists::{AddressListConditionsByRule, AddressListSnapshot, AddressRanges, ListContents};
 use crate::matcher::{FlowPrefixPositions, FlowToMatch, Matcher};
 use crate::model::PolicyFile;
 use crate::names::{AppId, IdsExhausted, NameRegistry, RuleId, TimeoutClassId, ZoneId};
@@ -52,9 +52,10 @@ struct RuleVerdict {
 #[derive(Debug)]
 pub struct Policy {
     compiled: Arc<CompiledPolicy>,
-    /// The contents of each address list, in file order.
-    address_lists: Box<[Arc<AddressRanges>]>,
+    address_lists: ListContents,
     blocked_addresses: Option<Arc<AddressRanges>>,
+    /// The same policy with the lists' retired addresses, if there are any.
+    with_retired: Option<Box<Policy>>,
 }
 
 impl std::ops::Deref for Policy {
@@ -183,19 +184,32 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         source_text: file.text.clone(),
         fingerprint: hasher.finish128().as_u128(),
     });
-    Ok(Policy { compiled, address_lists: Box::default(), blocked_addresses: None })
+    Ok(Policy {
+        compiled,
+        address_lists: ListContents::default(),
+        blocked_addresses: None,
+        with_retired: None,
+    })
 }
 
 impl Policy {
     /// Returns this policy with new contents for its address lists, without recompiling the rules.
     pub fn with_address_lists(&self, addresses: &AddressListSnapshot) -> Policy {
-        let blocked_addresses =
-            Some(addresses.blocked_addresses.clone()).filter(|blocked| !blocked.is_empty());
-        Policy {
+        let build = |address_lists: ListContents, with_retired: Option<Box<Policy>>| Policy {
             compiled: self.compiled.clone(),
-            address_lists: self.list_conditions.resolve_lists(addresses),
-            blocked_addresses,
-        }
+            address_lists,
+            blocked_addresses: Some(addresses.blocked_addresses.clone()).filter(|it| !it.is_empty()),
+            with_retired,
+        };
+        let retired: Option<ListContents> = self.list_conditions.resolve_lists_with_retired(addresses);
+        build(self.list_conditions.resolve_lists(addresses), retired.map(|it| Box::new(build(it, None))))
+    }
+
+    /// Returns the variant of this policy that evaluates existing sessions. Its permit rules also match
+    /// [`AddressListSnapshot::retired_addresses`].
+    #[inline]
+    pub fn for_existing_sessions(&self) -> &Policy {
+        self.with_retired.as_deref().unwrap_or(self)
     }
 
     /// Returns true if all traffic from and to `address` is blocked.
@@ -209,8 +223,8 @@ impl Policy {
     /// decides (J1), and the idle timeout follows F5. A zone that the policy does not declare matches no
     /// rule, not even `any`. Both addresses must be of the same family.
     ///
-    /// Engines call this method or one of its variants for each new flow, and again for existing flows after
-    /// a commit. It does not allocate.
+    /// Engines call this method or one of its variants for each new flow, and on
+    /// [`Policy::for_existing_sessions`] for existing flows after a commit. It does not allocate.
     pub fn evaluate(&self, from: ZoneId, to: ZoneId, tuple: &Tuple) -> PolicyDecision {
         self.evaluate_with_dnat_flag(from, to, tuple, false)
     }
@@ -267,7 +281,7 @@ impl Policy {
                 let verdict = &self.verdicts[rule as usize];
                 let conditions_match = (is_dnat || !verdict.requires_dnat)
                     && (!verdict.uses_address_lists
-                        || self.list_conditions.matches(rule, tuple, &self.address_lists));
+                        || self.list_conditions.matches(rule, verdict.action, tuple, &self.address_lists));
                 self.application_label(rule, tuple).filter(|_| conditions_match)
             },
         );

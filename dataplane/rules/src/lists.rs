@@ -3,7 +3,7 @@
 
 use crate::addr::{Addr, Tuple};
 use crate::intervals::{RangesByFamily, merge_ranges, ranges_by_family};
-use crate::model::PolicyFile;
+use crate::model::{Action, PolicyFile};
 use crate::objects::{AddressListCondition, AddressRef};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -59,29 +59,43 @@ impl AddressRanges {
 pub struct AddressListSnapshot {
     /// The contents of each list, by name.
     pub lists: BTreeMap<String, Arc<AddressRanges>>,
+    /// The addresses that have aged out of the DNS answers of each list, by list name. They match only for
+    /// existing sessions, and only in rules that permit, so that they can never end a session.
+    pub retired_addresses: BTreeMap<String, Arc<AddressRanges>>,
     /// Addresses that are denied before any rule is evaluated.
     pub blocked_addresses: Arc<AddressRanges>,
 }
 
 impl AddressListSnapshot {
-    /// Adds to `changed` every address that was added to or removed from a list or the blocked addresses
-    /// since `before`. The policy decision for these addresses may have changed.
+    /// Adds to `changed` every address that was added to or removed from a list, its retired addresses or the
+    /// blocked addresses since `before`. The policy decision for these addresses may have changed.
     pub fn collect_changed_addresses(&self, before: &AddressListSnapshot, changed: &mut AddressRanges) {
-        let empty = Arc::default();
-        let removed = before
-            .lists
-            .iter()
-            .filter(|(name, _)| !self.lists.contains_key(*name))
-            .map(|(_, it)| (&empty, it));
-        let lists = self.lists.iter().map(|(name, it)| (it, before.lists.get(name).unwrap_or(&empty)));
-        for (current, before) in
-            lists.chain(removed).chain([(&self.blocked_addresses, &before.blocked_addresses)])
-        {
+        let empty: Arc<AddressRanges> = Arc::default();
+        let mut compare = |current: &Arc<AddressRanges>, before: &Arc<AddressRanges>| {
             if !Arc::ptr_eq(current, before) {
                 changed.add_symmetric_difference(current, before);
             }
+        };
+        for (current, before) in
+            [(&self.lists, &before.lists), (&self.retired_addresses, &before.retired_addresses)]
+        {
+            for (name, ranges) in current {
+                compare(ranges, before.get(name).unwrap_or(&empty));
+            }
+            for (_, removed) in before.iter().filter(|(name, _)| !current.contains_key(*name)) {
+                compare(&empty, removed);
+            }
         }
+        compare(&self.blocked_addresses, &before.blocked_addresses);
     }
+}
+
+/// The contents of a policy's address lists, each in file order.
+#[derive(Debug, Default)]
+pub(crate) struct ListContents {
+    current: Box<[Arc<AddressRanges>]>,
+    /// Empty in the contents against which new flows are evaluated.
+    retired: Box<[Arc<AddressRanges>]>,
 }
 
 /// The compiled form of a rule's `source` or `destination` that refers to address lists
@@ -125,19 +139,37 @@ impl AddressListConditionsByRule {
         }
     }
 
-    /// Returns the contents of each of the policy's lists, in file order. A list missing from `addresses` is
-    /// empty.
-    pub(crate) fn resolve_lists(&self, addresses: &AddressListSnapshot) -> Box<[Arc<AddressRanges>]> {
-        self.list_names.iter().map(|name| addresses.lists.get(&**name).cloned().unwrap_or_default()).collect()
+    /// Returns the contents of the policy's lists for new flows. A list missing from `addresses` is empty.
+    pub(crate) fn resolve_lists(&self, addresses: &AddressListSnapshot) -> ListContents {
+        ListContents { current: self.in_file_order(&addresses.lists), retired: Box::default() }
+    }
+
+    /// Returns the contents of the policy's lists for existing sessions, or `None` if no list has retired
+    /// addresses.
+    pub(crate) fn resolve_lists_with_retired(&self, addresses: &AddressListSnapshot) -> Option<ListContents> {
+        (!addresses.retired_addresses.is_empty()).then(|| ListContents {
+            current: self.in_file_order(&addresses.lists),
+            retired: self.in_file_order(&addresses.retired_addresses),
+        })
+    }
+
+    fn in_file_order(&self, by_name: &BTreeMap<String, Arc<AddressRanges>>) -> Box<[Arc<AddressRanges>]> {
+        self.list_names.iter().map(|name| by_name.get(&**name).cloned().unwrap_or_default()).collect()
     }
 
     /// Returns true if the flow satisfies the rule's list conditions on source and destination, or if the
-    /// rule has none.
-    pub(crate) fn matches(&self, rule: u32, tuple: &Tuple, lists: &[Arc<AddressRanges>]) -> bool {
+    /// rule has none. `action` is the rule's action.
+    pub(crate) fn matches(&self, rule: u32, action: Action, tuple: &Tuple, lists: &ListContents) -> bool {
+        let has_retired: bool = !lists.retired.is_empty() && action == Action::Permit;
         let side_matches = |(side, address): (&Option<ListCondition>, Addr)| {
             side.as_ref().is_none_or(|side| {
-                let listed = side.list_indices.iter().filter_map(|i| lists.get(*i as usize));
-                listed.chain(&side.static_ranges).any(|ranges| ranges.contains(address))
+                let is_listed_in = |contents: &[Arc<AddressRanges>]| {
+                    let mut listed = side.list_indices.iter().filter_map(|i| contents.get(*i as usize));
+                    listed.any(|ranges| ranges.contains(address))
+                };
+                is_listed_in(&lists.current)
+                    || side.static_ranges.iter().any(|ranges| ranges.contains(address))
+                    || has_retired && is_listed_in(&lists.retired)
             })
         };
         self.address_conditions_by_rule

@@ -31,6 +31,11 @@ impl Forwarder {
         is_idle
     }
 
+    /// Returns true until the most recently started scan has re-evaluated all of its sessions.
+    pub fn is_address_list_scan_running(&self) -> bool {
+        self.address_list_scan.is_some()
+    }
+
     /// Advances the scan in proportion to `elapsed_ms`.
     #[inline]
     pub(in crate::engine) fn advance_address_list_scan(&mut self, state: &mut ShardState, elapsed_ms: u64) {

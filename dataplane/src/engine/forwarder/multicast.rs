@@ -264,7 +264,8 @@ impl Forwarder {
         if !is_designated && !self.poll_should_take_over_template(state, ctx.session_key_hash, now) {
             return Err(DropReason::MulticastOtherNode);
         }
-        let MulticastLeaves { ports, first_permitted } = state.multicast_leaves(&ctx.tuple, ctx.zone, route);
+        let MulticastLeaves { ports, first_permitted } =
+            state.leaves_under_policy(state.policy.as_deref(), &ctx.tuple, ctx.zone, route);
         // Other nodes never learn of an unreplicated template, so only the designated node may create one.
         if !is_designated && first_permitted.is_none_or(|(_, decision)| !decision.is_replicated) {
             return Err(DropReason::MulticastOtherNode);

@@ -220,7 +220,8 @@ impl Forwarder {
             |(from_zone, to_zone, tuple)| {
                 // Assume destination NAT, since it cannot be ruled out. At worst the packet is parked
                 // needlessly.
-                let decision = policy.evaluate_with_dnat_flag(*from_zone, *to_zone, tuple, true);
+                let decision =
+                    policy.for_existing_sessions().evaluate_with_dnat_flag(*from_zone, *to_zone, tuple, true);
                 decision.action == Action::Permit && decision.is_replicated
             },
         )

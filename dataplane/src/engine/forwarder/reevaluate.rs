@@ -148,6 +148,7 @@ impl Forwarder {
             shared.into_iter().for_each(|slot| state.mark_evaluated_without_packet(slot));
             return;
         };
+        let policy: &Policy = policy.for_existing_sessions();
         let flows: ArrayVec<_, BATCH_MAX> = slots.iter().map(|slot| state.policy_input(*slot)).collect();
         let tuples: ArrayVec<Tuple, BATCH_MAX> = flows.iter().map(|flow| flow.tuple).collect();
         let mut positions = [FlowPrefixPositions::default(); BATCH_MAX];

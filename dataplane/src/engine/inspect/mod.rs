@@ -7,6 +7,7 @@
 //! | `filter` | The session filter |
 //! | `views` | Session list, show, summary and clear |
 //! | `dry_run` | Dry run of a candidate policy |
+//! | `used_addresses` | Addresses that sessions still use |
 //! | `used_ids` | Name and timeout class IDs that sessions still use |
 //! | `missing_routes` | Detection of replicas for which this node has no route |
 //! | `unanswered` | Recent flows that got no reply |
@@ -16,6 +17,7 @@ pub(super) mod dry_run;
 pub(super) mod filter;
 pub(super) mod missing_routes;
 mod unanswered;
+mod used_addresses;
 mod used_ids;
 pub(super) mod verify;
 pub(super) mod views;

@@ -54,7 +54,12 @@ impl ShardState {
         let open: OpenPinhole = self.alg.match_pinhole(&self.sessions, ctx, to, now)?;
         let ([from, to], control_tuple) = (open.control_zones(), open.control_tuple());
         let real = self.nat.tuple_after_dnat(&self.routes, from, control_tuple);
-        let decision = self.policy.as_ref()?.evaluate_with_dnat_flag(from, to, &real, real != control_tuple);
+        let decision = self.policy.as_ref()?.for_existing_sessions().evaluate_with_dnat_flag(
+            from,
+            to,
+            &real,
+            real != control_tuple,
+        );
         if decision.action != Action::Permit || !decision.is_ftp_control {
             return None;
         }

@@ -22,7 +22,12 @@ pub(in crate::engine) struct PolicyInput {
 
 impl PolicyInput {
     pub(in crate::engine) fn evaluate(&self, policy: &Policy) -> PolicyDecision {
-        policy.evaluate_with_dnat_flag(self.zones[0], self.zones[1], &self.tuple, self.is_dnat)
+        policy.for_existing_sessions().evaluate_with_dnat_flag(
+            self.zones[0],
+            self.zones[1],
+            &self.tuple,
+            self.is_dnat,
+        )
     }
 }
 

@@ -60,16 +60,16 @@ impl ShardState {
         self.routes.port(port).filter(|info| info.up)?.zone
     }
 
-    /// Iterates over the egress interfaces that the active policy permits, with the zone and policy decision
-    /// of each.
+    /// Iterates over the egress interfaces that `policy` permits, with the zone and policy decision of each.
     fn permitted_multicast_egresses<'a>(
         &'a self,
+        policy: Option<&'a Policy>,
         tuple: &'a Tuple,
         from: ZoneId,
         route: &MulticastRoute,
     ) -> impl Iterator<Item = (PortId, ZoneId, PolicyDecision)> + 'a {
         let outputs = route.egress_ports;
-        self.policy.iter().flat_map(move |policy| {
+        policy.into_iter().flat_map(move |policy| {
             let evaluate_leaf = move |port| {
                 let to = self.leaf_zone(port)?;
                 let decision = policy.evaluate(from, to, tuple);
@@ -92,22 +92,39 @@ impl ShardState {
         }
         let tuple = self.sessions.original_tuple(slot);
         let route = self.routes.multicast_routes().find(tuple.src, tuple.dst);
+        let policy: Option<&Policy> = self.policy.as_deref().map(Policy::for_existing_sessions);
         route.is_some_and(|route| {
-            self.permitted_multicast_egresses(&tuple, hot.ingress_zones[Direction::Original], route)
+            self.permitted_multicast_egresses(policy, &tuple, hot.ingress_zones[Direction::Original], route)
                 .any(|(_, to, leaf)| predicate(to, &leaf))
         })
     }
 
-    /// Returns the leaves that the active policy permits, with their shared timeout.
+    /// Returns the leaves that the active policy permits for an existing template, with their shared timeout.
     pub(in crate::engine) fn multicast_leaves(
         &self,
         tuple: &Tuple,
         from: ZoneId,
         route: &MulticastRoute,
     ) -> MulticastLeaves {
+        self.leaves_under_policy(
+            self.policy.as_deref().map(Policy::for_existing_sessions),
+            tuple,
+            from,
+            route,
+        )
+    }
+
+    /// Returns the leaves that `policy` permits, with their shared timeout.
+    pub(in crate::engine) fn leaves_under_policy(
+        &self,
+        policy: Option<&Policy>,
+        tuple: &Tuple,
+        from: ZoneId,
+        route: &MulticastRoute,
+    ) -> MulticastLeaves {
         let mut leaves = MulticastLeaves { ports: PortSet::default(), first_permitted: None };
-        let Some(policy) = &self.policy else { return leaves };
-        for (port, to, decision) in self.permitted_multicast_egresses(tuple, from, route) {
+        let Some(policy) = policy else { return leaves };
+        for (port, to, decision) in self.permitted_multicast_egresses(Some(policy), tuple, from, route) {
             leaves.ports.insert(port);
             let (_, combined) = leaves.first_permitted.get_or_insert_with(|| {
                 let timeout_class = policy.protocol_timeout_class(tuple.protocol);

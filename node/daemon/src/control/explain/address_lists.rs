@@ -2,7 +2,8 @@
 
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_dataplane::addr::{Addr, Tuple};
-use tidegate_rules::{PolicyFile, RuleInfo};
+use tidegate_dataplane::names::ZoneId;
+use tidegate_rules::{Action, Policy, PolicyFile, RuleInfo};
 use tidegate_sync::cluster::lists::AddressLists;
 
 /// Describes the first blocked prefix that covers any of the addresses in `addresses`.
@@ -42,4 +43,55 @@ pub(super) fn describe_matching_entries(
         })
     });
     descriptions.collect()
+}
+
+/// Returns a remark if the policy refuses a new flow but still permits the same flow's existing sessions, and
+/// otherwise an empty string. The text is meant to be appended to the rule's description.
+pub(super) fn describe_retired_match(
+    policy: &Policy,
+    [from, to]: [ZoneId; 2],
+    flow: &Tuple,
+    is_dnat: bool,
+) -> &'static str {
+    let permits =
+        |policy: &Policy| policy.evaluate_with_dnat_flag(from, to, flow, is_dnat).action == Action::Permit;
+    if !permits(policy) && permits(policy.for_existing_sessions()) {
+        "; existing sessions continue, because the address has only aged out of a list's DNS answers"
+    } else {
+        ""
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::IpAddr;
+    use std::sync::Arc;
+    use tidegate_dataplane::names::NameRegistry;
+    use tidegate_rules::{AddressListSnapshot, AddressRanges};
+
+    /// Fails if `explain` does not say why a session continues although its flow is now denied.
+    #[test]
+    fn retired_address_is_explained() {
+        let text = r#"
+zone = [{ name = "a" }]
+address_list = [{ name = "cdn" }]
+rule = [{ name = "out", from = "a", to = "a", source = "any", destination = "cdn", application = "any", action = "permit" }]
+"#;
+        let (file, mut names) =
+            (tidegate_policy::check(text, "p").parsed_policy.unwrap(), NameRegistry::default());
+        let address = |last: u8| IpAddr::from([192, 0, 2, last]);
+        let retired = Arc::new(AddressRanges::from_prefixes(&[address(1).into()]));
+        let policy =
+            tidegate_rules::compile(&file, 1, &mut names).unwrap().with_address_lists(&AddressListSnapshot {
+                retired_addresses: [("cdn".to_owned(), retired)].into(),
+                ..AddressListSnapshot::default()
+            });
+        let has_remark = |last: u8| {
+            let (src, dst) = (address(9).into(), address(last).into());
+            let flow = Tuple { src, dst, src_port: 4000, dst_port: 443, protocol: 6 };
+            !describe_retired_match(&policy, [names.find_zone("a").unwrap(); 2], &flow, false).is_empty()
+        };
+        assert_eq!([1, 2].map(has_remark), [true, false]);
+    }
 }

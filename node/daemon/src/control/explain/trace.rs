@@ -545,13 +545,15 @@ impl FlowTracer<'_> {
     ) -> Result<PolicyDecision, TraceEndedEarly> {
         self.trace_blocked_prefixes(post_dnat, steps)?;
         let decision = self.policy.evaluate_with_dnat_flag(from, to, post_dnat, is_dnat);
+        let retired: &str =
+            address_lists::describe_retired_match(self.policy, [from, to], post_dnat, is_dnat);
         let revision = self.policy.revision();
         let rule = decision.rule.and_then(|id| self.policy.rules().iter().find(|rule| rule.id == id));
         let Some(rule) = rule else {
             let (from, to) = (self.policy_zone_name(from), self.policy_zone_name(to));
             let description = format!(
                 "no rule from zone {from} to zone {to} matches (policy revision {revision}): denied \
-                 by default"
+                 by default{retired}"
             );
             return Err(steps.drop_at_step("rule", description, DropReason::PolicyDefault));
         };
@@ -564,7 +566,7 @@ impl FlowTracer<'_> {
         let list_matches =
             address_lists::describe_matching_entries(self.policy_file, self.address_lists, rule, post_dnat);
         let description =
-            format!("{name}, line {} of revision {revision}: {action}{list_matches}", rule.line);
+            format!("{name}, line {} of revision {revision}: {action}{list_matches}{retired}", rule.line);
         (steps.explanation.rule, steps.explanation.rule_line_number) = (Some(name), Some(rule.line));
         match decision.action {
             Action::Permit => {
