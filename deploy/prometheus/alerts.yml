@@ -137,6 +137,14 @@ groups:
           summary: "{{ $labels.job }}: a revocation list of auth group {{ $labels.group }} is missing or has expired"
           description: "Clients with revoked certificates may be able to connect. See docs/operating/alerts.md#tidegaterevocationliststale"
 
+      - alert: TidegateHostNamesStale
+        expr: max by (job, list) (tidegate_list_stale_host_names) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: address list {{ $labels.list }} has stale host names (names: {{ $value }})"
+          description: "Rules may match outdated addresses. See docs/operating/alerts.md#tidegatehostnamesstale"
+
       - alert: TidegateNotProven
         expr: >-
           max by (job) (tidegate_drill_last_passed_timestamp_seconds) < time() - 90 * 86400

@@ -218,6 +218,22 @@ tests:
               summary: "tidegate: a revocation list of auth group staff is missing or has expired"
               description: Clients with revoked certificates may be able to connect. See docs/operating/alerts.md#tidegaterevocationliststale
 
+  - name: one list with stale host names and one without
+    interval: 1m
+    input_series:
+      - {series: 'tidegate_list_stale_host_names{job="tidegate", instance="fw-1", list="partners"}', values: '2x20'}
+      - {series: 'tidegate_list_stale_host_names{job="tidegate", instance="fw-2", list="partners"}', values: '2x20'}
+      - {series: 'tidegate_list_stale_host_names{job="tidegate", instance="fw-1", list="mirrors"}', values: '0x20'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: TidegateHostNamesStale}
+      - eval_time: 10m
+        alertname: TidegateHostNamesStale
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidegate, list: partners}
+            exp_annotations:
+              summary: "tidegate: address list partners has stale host names (names: 2)"
+              description: Rules may match outdated addresses. See docs/operating/alerts.md#tidegatehostnamesstale
+
   # fw-1 tries five ports per allocation, and fw-2 tries three.
   - name: NAT ports are running out
     interval: 1m

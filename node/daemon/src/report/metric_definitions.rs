@@ -21,6 +21,7 @@ pub(crate) const METRIC_DEFINITIONS: &[MetricDefinition] = &[
         "1 if the cluster is redundant: it survives the loss of any one member (see `tidegate status`)",
     ),
     ("policy_revision", Gauge, "Revision of the active policy; 0 if there is none"),
+    ("list_stale_host_names", Gauge, "Host names in the address list whose addresses cannot be refreshed"),
     ("cluster_member", Gauge, "1 if this node is a cluster member, otherwise 0"),
     (
         "cluster_generation",

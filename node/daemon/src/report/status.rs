@@ -140,6 +140,7 @@ impl Node {
             false => impact::group_summaries(&group_list),
         };
         notes.extend(self.redundancy_notes());
+        notes.extend(self.host_names.status_notes());
         let limit_episodes: Vec<api::LimitEpisode> = self.limit_episodes();
         for episode in &limit_episodes {
             match episode.action {
