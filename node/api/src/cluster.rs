@@ -1,5 +1,6 @@
 //! API types for cluster membership, status, history and join tokens.
 
+use crate::UnansweredNode;
 use crate::string_enums::{MemberRole, MembershipStatus};
 use serde::{Deserialize, Serialize};
 
@@ -176,6 +177,10 @@ pub struct InitRequest {
     pub node: Option<String>,
     /// The addresses at which peers reach this node.
     pub addresses: Vec<String>,
+    /// Succeed without a change if this node is already a member of a cluster with this name.
+    /// Omitted when false, because older daemons do not know the field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub if_needed: bool,
 }
 
 /// The request body of `cluster join`.
@@ -187,6 +192,10 @@ pub struct JoinRequest {
     pub node: Option<String>,
     /// The addresses at which peers reach this node.
     pub addresses: Vec<String>,
+    /// Succeed without a change if this node is already a member of the token's cluster.
+    /// Omitted when false, because older daemons do not know the field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub if_needed: bool,
 }
 
 /// The response of `cluster init` and `cluster join`, which describes this node's new membership.
@@ -203,6 +212,18 @@ pub struct JoinResponse {
     pub role: MemberRole,
     /// The active policy revision. Null if there is none yet.
     pub policy_revision: Option<u32>,
+    /// False if `if_needed` was set and this node was already a member.
+    #[serde(default = "changed_by_default")]
+    pub changed: bool,
+    /// Members that have not confirmed the new membership.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<UnansweredNode>,
+}
+
+/// Returns the value of `changed` for a daemon that does not send the field. Such a daemon fails a request that
+/// would change nothing.
+pub(crate) fn changed_by_default() -> bool {
+    true
 }
 
 /// The request body of `cluster token create`.
@@ -226,6 +247,9 @@ pub struct CreatedToken {
     pub role: MemberRole,
     /// The expiry time (RFC 3339, UTC).
     pub expires_at: String,
+    /// Members that have not confirmed the new token.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
 /// The response of `cluster token list`.
@@ -264,6 +288,15 @@ pub struct RevokeRequest {
     pub id_or_token: String,
 }
 
+/// The response of `cluster token revoke`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RevokeResponse {
+    /// Members that have not confirmed the revocation. Omitted when empty, because older clients expect an empty
+    /// object.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unanswered_nodes: Vec<UnansweredNode>,
+}
+
 /// The request body of `cluster remove`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -282,6 +315,9 @@ pub struct RemoveResponse {
     /// Number of voting members before the removal.
     #[serde(rename = "voters")]
     pub voters_before_removal: u32,
+    /// Remaining members that have not confirmed the removal.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
 /// The request body of `cluster remove --stolen`.
@@ -317,6 +353,9 @@ pub struct RemoveStolenResponse {
     /// again.
     #[serde(rename = "silent", default, skip_serializing_if = "Vec::is_empty")]
     pub unconfirmed_members: Vec<FormerMember>,
+    /// Remaining members that have not confirmed the removal or the new CA.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
 /// The empty request body of commands that have no options.

@@ -1,5 +1,6 @@
 //! API types for the VPN gateways: the tunnel gateway and WireGuard.
 
+use crate::UnansweredNode;
 use serde::{Deserialize, Serialize};
 
 /// The current, peak and cumulative values of a count.
@@ -239,4 +240,7 @@ pub struct GatewayClearResponse {
     /// Number of tunnels closed, including those of WireGuard peers.
     #[serde(rename = "tunnels")]
     pub closed_tunnels: u64,
+    /// Nodes that the active gateway cannot reach. They may still have copies of the logins and tunnels.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<UnansweredNode>,
 }

@@ -1,5 +1,6 @@
 //! API types for redundancy groups.
 
+use crate::UnansweredNode;
 use crate::string_enums::GroupRole;
 use serde::{Deserialize, Serialize};
 
@@ -74,6 +75,10 @@ pub struct MoveRequest {
     /// Take over immediately, without a handover or readiness checks. The request is still refused if the
     /// target node cannot or must not be active for the group.
     pub forced: bool,
+    /// Succeed without a change if the target node is already active for all selected groups.
+    /// Omitted when false, because older daemons do not know the field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub if_needed: bool,
 }
 
 /// The response of `cluster switchover` and `cluster failover`.
@@ -81,6 +86,12 @@ pub struct MoveRequest {
 pub struct MoveResponse {
     /// One entry per moved group.
     pub moves: Vec<GroupMove>,
+    /// False if `if_needed` was set and no group had to move.
+    #[serde(default = "crate::cluster::changed_by_default")]
+    pub changed: bool,
+    /// Nodes whose heartbeats have not confirmed the move.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
 /// The result of moving one redundancy group.
@@ -124,6 +135,9 @@ pub struct DrainReply {
     /// The reasons that the groups in `still_active_groups` did not move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
+    /// Nodes whose heartbeats have not confirmed the change.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
 /// A command from one member to another about a redundancy group.

@@ -12,7 +12,9 @@ use std::io::{self, IsTerminal};
 use std::net::{IpAddr, SocketAddr};
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
-use tidegate_api::{ApplyRequest, PolicyChangeResponse, PolicyHistory, PolicyText, PolicyTextQuery, request};
+use tidegate_api::{
+    ApplyRequest, PolicyChangeResponse, PolicyHistory, PolicyText, PolicyTextQuery, UnansweredNode, request,
+};
 use tidegate_config::policy::check_committed_policy;
 use tidegate_gateway::wireguard::public_key;
 use tidegate_policy::diagnostic::Severity;
@@ -39,6 +41,8 @@ struct NewPeer {
     /// The policy revision that contains the peer; `None` if nothing was applied.
     #[serde(rename = "revision")]
     policy_revision: Option<u32>,
+    /// Nodes that have not confirmed that they enforce that revision.
+    unanswered_nodes: Vec<UnansweredNode>,
 }
 
 pub(super) async fn run(
@@ -71,6 +75,7 @@ pub(super) async fn run(
         let applied: PolicyChangeResponse = client.query(request::ApplyPolicy, &request).await?;
         peer.policy_revision = Some(applied.revision);
         exit = super::apply::warn_nodes_not_enforcing_revision(&applied);
+        peer.unanswered_nodes = applied.unanswered_nodes;
     }
     if output == OutputFormat::Json {
         print_json(&peer)?;
@@ -184,6 +189,7 @@ fn generate_peer_and_updated_policy(
             policy_toml_table: table,
             wireguard_config_text: file.concat(),
             policy_revision: None,
+            unanswered_nodes: Vec::new(),
         },
         text,
     ))

@@ -1,6 +1,7 @@
 //! The `policy apply`, `rollback`, `confirm` and `history` commands.
 
 use super::cluster_status::warn_if_output_stale;
+use super::missed_change::warn_member_missed_change;
 use super::output::{policy_confirmation_reminder, print, print_json, print_table};
 use super::policy::read_valid_policy;
 use super::{OutputFormat, candidate};
@@ -125,8 +126,8 @@ fn print_policy_change_outcome(
     Ok(warn_nodes_not_enforcing_revision(applied))
 }
 
-/// Reports on stderr the nodes that do not enforce the revision yet. Returns `Exit::Degraded` if any of them
-/// is connected.
+/// Reports on stderr the members that missed the change. Returns `Exit::Degraded` if a connected node does not
+/// enforce the revision yet.
 pub(super) fn warn_nodes_not_enforcing_revision(applied: &PolicyChangeResponse) -> Exit {
     for n in applied.nodes.iter().filter(|n| !n.enforces_revision) {
         let reason = n.problem.as_deref().unwrap_or("no answer");
@@ -141,6 +142,16 @@ pub(super) fn warn_nodes_not_enforcing_revision(applied: &PolicyChangeResponse) 
                  it reconnects. If it is still running, it enforces its previous policy until then",
                 n.node, applied.revision
             ),
+        }
+    }
+    for member in &applied.unanswered_nodes {
+        let is_reported: bool = applied.nodes.iter().any(|n| n.node == member.node && !n.enforces_revision);
+        if !is_reported {
+            warn_member_missed_change(
+                &member.node,
+                &member.reason,
+                "A node that misses a confirmation rolls the policy back when its timer expires",
+            );
         }
     }
     let has_lagging_node = applied.nodes.iter().any(|n| n.connected && !n.enforces_revision);

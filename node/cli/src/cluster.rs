@@ -1,6 +1,7 @@
 //! Dispatches the `cluster` commands, and implements those for membership, tokens, certificates and history.
 
 use super::cluster_status::{run_members, run_status, warn_if_output_stale};
+use super::missed_change::{UNTIL_CAUGHT_UP, warn_missed_change};
 use super::output::{format_table, or_dash, print, print_as_json_or_text, print_json, print_table};
 use super::prompt::{confirm, require_yes_or_terminal};
 use super::{ClusterCommand, OutputFormat, TokenCommand};
@@ -14,11 +15,13 @@ use tidegate_api::request;
 use tidegate_api::{
     ClusterHistory, CreatedToken, EmptyBody, InitRequest, JoinRequest, JoinResponse, RecoverRequest,
     RecoverResponse, RemoveRequest, RemoveResponse, RemoveStolenRequest, RemoveStolenResponse, RevokeRequest,
-    RotateResponse, TokenList, TokenRequest,
+    RevokeResponse, RotateResponse, TokenList, TokenRequest,
 };
 
 /// Maximum number of bytes read from a token file or stdin.
 const TOKEN_BYTES_MAX: u64 = 64 * 1024;
+/// The consequence for a member that missed a removal.
+const STILL_TRUSTS_REMOVED_MEMBER: &str = "That member still trusts the removed member until it catches up";
 
 pub(super) async fn run(
     client: &ControlClient,
@@ -27,13 +30,13 @@ pub(super) async fn run(
     command: ClusterCommand,
 ) -> CommandResult {
     match command {
-        ClusterCommand::Init { name, node, addresses } => {
-            let request = InitRequest { cluster_name: name, node, addresses };
+        ClusterCommand::Init { name, node, addresses, if_needed } => {
+            let request = InitRequest { cluster_name: name, node, addresses, if_needed };
             let joined: JoinResponse = client.query(request::InitCluster, &request).await?;
             print_join_response(output, &joined, "created")
         }
-        ClusterCommand::Join { token, node, addresses } => {
-            let request = JoinRequest { token: read_token(&token)?, node, addresses };
+        ClusterCommand::Join { token, node, addresses, if_needed } => {
+            let request = JoinRequest { token: read_token(&token)?, node, addresses, if_needed };
             let joined: JoinResponse = client.query(request::JoinCluster, &request).await?;
             print_join_response(output, &joined, "joined")
         }
@@ -42,14 +45,16 @@ pub(super) async fn run(
         }
         ClusterCommand::Token(TokenCommand::List) => run_token_list(client, output).await,
         ClusterCommand::Token(TokenCommand::Revoke { id }) => {
-            let EmptyBody {} = client.query(request::RevokeToken, &RevokeRequest { id_or_token: id }).await?;
-            print_as_json_or_text(output, &EmptyBody {}, |_| "token revoked\n".to_owned())?;
+            let revoked: RevokeResponse =
+                client.query(request::RevokeToken, &RevokeRequest { id_or_token: id }).await?;
+            print_as_json_or_text(output, &revoked, |_| "token revoked\n".to_owned())?;
+            warn_missed_change(&revoked.unanswered_nodes, UNTIL_CAUGHT_UP);
             Ok(Exit::Ok)
         }
         ClusterCommand::Status => run_status(client, output).await,
         ClusterCommand::Members => run_members(client, output).await,
-        ClusterCommand::Switchover { group, to } => {
-            super::groups::run_switchover(client, output, group, to).await
+        ClusterCommand::Switchover { group, to, if_needed } => {
+            super::groups::run_switchover(client, output, group, to, if_needed).await
         }
         ClusterCommand::Failover { group, to } => {
             super::groups::run_failover(client, output, yes, group, to).await
@@ -89,6 +94,7 @@ fn read_token(argument: &str) -> Result<String, CommandFailure> {
 }
 
 fn print_join_response(output: OutputFormat, joined: &JoinResponse, action: &str) -> CommandResult {
+    let action: &str = if joined.changed { action } else { "unchanged: already a member of" };
     print_as_json_or_text(
         output,
         joined,
@@ -97,6 +103,7 @@ fn print_join_response(output: OutputFormat, joined: &JoinResponse, action: &str
             format!("{action} cluster {cluster} as {node} (ID {node_id}, role {role}){policy}\n")
         },
     )?;
+    warn_missed_change(&joined.unanswered_nodes, UNTIL_CAUGHT_UP);
     Ok(Exit::Ok)
 }
 
@@ -118,6 +125,7 @@ async fn run_token_create(
             );
         }
     }
+    warn_missed_change(&created.unanswered_nodes, UNTIL_CAUGHT_UP);
     Ok(Exit::Ok)
 }
 
@@ -199,6 +207,7 @@ async fn run_remove(client: &ControlClient, output: OutputFormat, yes: bool, nod
     print_as_json_or_text(output, &removal, |RemoveResponse { member: m, .. }| {
         format!("removed {} {} (ID {})\n", m.role, m.node, m.node_id)
     })?;
+    warn_missed_change(&removal.unanswered_nodes, STILL_TRUSTS_REMOVED_MEMBER);
     Ok(Exit::Ok)
 }
 
@@ -250,6 +259,7 @@ async fn run_remove_stolen(
              replaces_ca: new_ca,
              exposed_secrets,
              unconfirmed_members,
+             unanswered_nodes: _,
          }| {
             let mut text = format!("{} (ID {}) is locked out", node.node, node.node_id);
             if *new_ca {
@@ -275,6 +285,7 @@ async fn run_remove_stolen(
             text
         },
     )?;
+    warn_missed_change(&removal.unanswered_nodes, STILL_TRUSTS_REMOVED_MEMBER);
     Ok(Exit::Ok)
 }
 

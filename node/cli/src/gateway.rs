@@ -1,6 +1,7 @@
 //! The `gateway sessions`, `show` and `clear` commands.
 
 use super::OutputFormat;
+use super::missed_change::warn_missed_change;
 use super::output::{format_bytes, format_duration, or_dash, print, print_fields, print_json, print_table};
 use super::prompt::{confirm, require_yes_or_terminal};
 use std::time::{Duration, SystemTime};
@@ -192,5 +193,9 @@ pub(super) async fn run_clear(
             cleared.ended_federations, cleared.closed_tunnels
         ))?,
     }
+    warn_missed_change(
+        &cleared.unanswered_nodes,
+        "If that node takes over before it reconnects, the clients may resume without logging in again",
+    );
     Ok(Exit::Ok)
 }

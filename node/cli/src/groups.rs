@@ -1,6 +1,7 @@
 //! The `group` and `node` commands, and `cluster switchover` and `cluster failover`.
 
 use super::OutputFormat;
+use super::missed_change::{warn_member_missed_change, warn_missed_change};
 use super::output::{or_dash, print, print_fields, print_json, print_table};
 use super::prompt::{confirm, require_yes_or_terminal};
 use crate::args::group::{GroupCommand, NodeCommand};
@@ -12,6 +13,9 @@ use tidegate_api::{
     AcceptReply, AcceptRequest, DrainReply, DrainRequest, GroupDetails, GroupList, GroupNode, MoveRequest,
     MoveResponse, ResetRequest, describe_cause,
 };
+
+/// The consequence for a node that missed a change of a redundancy group.
+const UNTIL_HEARTBEATS_RESUME: &str = "That node learns of the change when heartbeats resume";
 
 pub(super) async fn run_group_command(
     client: &ControlClient,
@@ -26,6 +30,11 @@ pub(super) async fn run_group_command(
         }
         GroupCommand::Reset { id } => {
             let list: GroupList = client.query(request::ResetGroup, &ResetRequest { group: id }).await?;
+            let nodes: &[GroupNode] =
+                list.groups.iter().find(|group| group.id == id).map_or(&[][..], |group| &group.nodes);
+            for node in nodes.iter().filter(|node| node.role == GroupRole::Unreachable) {
+                warn_member_missed_change(&node.node, "it is unreachable", UNTIL_HEARTBEATS_RESUME);
+            }
             match output {
                 OutputFormat::Json => print_group(list, id, output),
                 _ => print(&format!(
@@ -136,8 +145,9 @@ pub(super) async fn run_switchover(
     output: OutputFormat,
     group: Option<u8>,
     to: String,
+    if_needed: bool,
 ) -> CommandResult {
-    move_groups(client, output, MoveRequest { group, target_node: Some(to), forced: false }).await
+    move_groups(client, output, MoveRequest { group, target_node: Some(to), forced: false, if_needed }).await
 }
 
 /// Runs `cluster failover`. Unless `--yes` was given, first asks the operator to confirm that sessions may
@@ -152,7 +162,7 @@ pub(super) async fn run_failover(
     require_yes_or_terminal(yes, "a forced failover may break sessions")?;
     let list: GroupList = client.get(request::Groups).await?;
     confirm(yes, &failover_prompt(&list, group, to.as_deref()))?;
-    move_groups(client, output, MoveRequest { group, target_node: to, forced: true }).await
+    move_groups(client, output, MoveRequest { group, target_node: to, forced: true, if_needed: false }).await
 }
 
 /// Builds the confirmation prompt, which describes what the failover may break.
@@ -187,6 +197,9 @@ async fn move_groups(client: &ControlClient, output: OutputFormat, request: Move
     let moves: MoveResponse = client.query(request::MoveGroups, &request).await?;
     if output == OutputFormat::Json {
         print_json(&moves)?;
+    } else if !moves.changed {
+        let target: &str = request.target_node.as_deref().unwrap_or_default();
+        print(&format!("unchanged: node {target} is already active for the selected redundancy groups\n"))?;
     } else {
         let row = |it: &tidegate_api::GroupMove| {
             vec![
@@ -198,6 +211,7 @@ async fn move_groups(client: &ControlClient, output: OutputFormat, request: Move
         };
         print_table(&["GROUP", "FROM", "TO", "TOOK"], moves.moves.iter().map(row))?;
     }
+    warn_missed_change(&moves.unanswered_nodes, UNTIL_HEARTBEATS_RESUME);
     Ok(Exit::Ok)
 }
 
@@ -207,6 +221,7 @@ pub(super) async fn run_node_command(
     command: NodeCommand,
 ) -> CommandResult {
     match command {
+        NodeCommand::Check { .. } => unreachable!("handled without a daemon"),
         NodeCommand::Drain => set_drained(client, output, true).await,
         NodeCommand::Undrain => set_drained(client, output, false).await,
         NodeCommand::Accept { names, again: undo } => {
@@ -244,6 +259,7 @@ async fn run_accept_node_differences(
 async fn set_drained(client: &ControlClient, output: OutputFormat, drained: bool) -> CommandResult {
     let request = DrainRequest { drained };
     let reply: DrainReply = client.query(request::Drain, &request).await?;
+    warn_missed_change(&reply.unanswered_nodes, UNTIL_HEARTBEATS_RESUME);
     let exit = if reply.still_active_groups.is_empty() { Exit::Ok } else { Exit::Degraded };
     if output == OutputFormat::Json {
         print_json(&reply)?;

@@ -33,6 +33,9 @@ Examples:
         /// Repeat this option for each heartbeat path, with the preferred path first.
         #[arg(long = "address", value_name = "IP[:PORT]", required = true, num_args = 1..)]
         addresses: Vec<String>,
+        /// Succeed without a change if this node is already a member of a cluster with this name.
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Join this node to a cluster, using a join token.
     ///
@@ -59,6 +62,11 @@ Examples:
         /// Repeat this option for each heartbeat path, with the preferred path first.
         #[arg(long = "address", value_name = "IP[:PORT]", required = true, num_args = 1..)]
         addresses: Vec<String>,
+        /// Succeed without a change if this node is already a member of the token's cluster.
+        ///
+        /// The token is then not used up, and may already be used or expired.
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Create, list and revoke single-use join tokens.
     #[command(subcommand)]
@@ -112,6 +120,9 @@ Examples:
         /// Node that becomes active (name or number).
         #[arg(long, value_name = "NODE")]
         to: String,
+        /// Succeed without a change if the node is already active for all selected groups.
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Force an immediate failover, without waiting for session sync or health monitors.
     ///

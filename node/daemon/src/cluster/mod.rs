@@ -3,10 +3,12 @@
 //!
 //! Consensus itself is in `tidegate-sync-net`. This module covers policy activation ([`activation`]),
 //! creating, joining and recovering a cluster ([`setup`], [`member_starter`]), the reaction to a policy that
-//! cannot be enforced ([`outdated_policy`]), status for operators ([`report`]), and encryption of the policy
-//! secrets that witnesses must not read ([`secrets`]).
+//! cannot be enforced ([`outdated_policy`]), status for operators ([`report`]), the members that missed a
+//! change ([`confirmation`]), and encryption of the policy secrets that witnesses must not read
+//! ([`secrets`]).
 
 mod activation;
+pub(crate) mod confirmation;
 mod member_starter;
 mod outdated_policy;
 pub(crate) mod report;

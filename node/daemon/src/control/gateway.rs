@@ -4,13 +4,21 @@
 use super::http::error::{ApiError, ApiResult, StreamResult};
 use super::http::json_lines::stream_lines;
 use crate::core::journal::JournalEvent;
-use crate::member_client::{MemberRequestError, RemoteMember, SESSION_SCAN_REQUEST_TIMEOUT};
+use crate::member_client::{
+    MemberRequestError, RemoteMember, SESSION_SCAN_REQUEST_TIMEOUT, request_from_members,
+};
 use crate::node::Node;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
+use std::time::Duration;
 use tidegate_api::Operator;
 use tidegate_api::request::{self, ApiRequest, CallableBy, MemberCaller, NoParams};
-use tidegate_api::{GatewayClearRequest, GatewayClearResponse, GatewaySessions, GatewayStatus};
+use tidegate_api::{
+    GatewayClearRequest, GatewayClearResponse, GatewaySessions, GatewayStatus, UnansweredNode,
+};
+
+/// Time that the other nodes get to show that they are reachable after `gateway clear`.
+const REACHABILITY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Returns the member on which the VPN gateway is active, or `None` if that is this node, no node or an
 /// unknown member. Fails if the policy has no gateway.
@@ -138,7 +146,14 @@ pub(super) async fn clear_local_gateway_sessions(
     // A WireGuard peer has no login (federation), so count its tunnel instead.
     let federations = if request.wireguard_peer.is_some() { cleared.closed_tunnels } else { federations };
     node.core.journal.record(JournalEvent::GatewayCleared { federations, cause });
-    Ok(cleared)
+    // The logouts reach the other nodes through streams that have no acknowledgements. The streams use the same
+    // links as this request, and do not depend on the Raft store.
+    let others: Vec<RemoteMember> = node.other_forwarding_nodes();
+    let unanswered_nodes: Vec<UnansweredNode> =
+        request_from_members(&node.core, &others, request::Readiness, &NoParams {}, REACHABILITY_TIMEOUT)
+            .await
+            .unanswered_nodes;
+    Ok(GatewayClearResponse { unanswered_nodes, ..cleared })
 }
 
 /// Streams this node's records of VPN logins (federations) to another member, followed by any changes.

@@ -1,7 +1,9 @@
 //! Implements `cluster remove --stolen`, which removes a member and replaces the cluster CA if that member
 //! had the CA key.
 
-use super::cluster::{PROPOSAL_TIMEOUT, require_cluster, require_proposal_accepted};
+use super::cluster::{
+    PROPOSAL_TIMEOUT, remaining_members_behind, require_cluster, require_proposal_accepted,
+};
 use super::http::error::{ApiError, ApiResult};
 use super::policy::apply::members_not_supporting_format;
 use crate::node::Node;
@@ -166,6 +168,7 @@ pub(super) async fn remove(
         replaces_ca: needs_new_ca,
         exposed_secrets: warnings,
         unconfirmed_members: Vec::new(),
+        unanswered_nodes: Vec::new(),
     };
     if preview {
         return Ok(removal);
@@ -174,8 +177,8 @@ pub(super) async fn remove(
     let removal_task = tokio::spawn(async move {
         // Remove the stolen node last, because its vote may be needed to remove the others.
         let disconnected_ids = removal.unreachable_members.iter().map(|member| NodeId(member.node_id));
-        let ids_to_remove = disconnected_ids.chain([stolen_id]);
-        for id in ids_to_remove.filter(|id| state.members.contains_key(id)) {
+        let ids_to_remove: Vec<NodeId> = disconnected_ids.chain([stolen_id]).collect();
+        for &id in ids_to_remove.iter().filter(|id| state.members.contains_key(*id)) {
             require_proposal_accepted(cluster.remove_member(id, &by, PROPOSAL_TIMEOUT).await?)?;
         }
         if removal.replaces_ca {
@@ -192,6 +195,7 @@ pub(super) async fn remove(
             removal.unconfirmed_members =
                 self::disconnected_members(&cluster, &cluster.subscribe_state().borrow().clone(), &stolen);
         }
+        removal.unanswered_nodes = remaining_members_behind(&cluster, &ids_to_remove).await;
         Ok(removal)
     });
     removal_task.await.unwrap_or_else(|_| Err(ApiError::unreachable("the daemon is shutting down")))

@@ -15,6 +15,7 @@ pub(super) mod occupancy;
 pub(super) mod sync;
 
 use super::http::error::{ApiError, ApiResult};
+use crate::cluster::confirmation::members_behind;
 use crate::cluster::{ClusterSetupError, CreateOrJoinParams, MemberStarter, report};
 use crate::core::display::member_name;
 use crate::node::Node;
@@ -25,12 +26,12 @@ use tidegate_api::timestamp::{rfc3339_from_unix_ms, rfc3339_from_unix_s};
 use tidegate_api::{
     AgeingEpoch, ClusterHistory, ClusterStatus, CreatedToken, EmptyBody, FormerMember, HistoryEntry,
     HistoryQuery, InitRequest, JoinRequest, JoinResponse, MemberList, MemberStatus, NodeRotationResult,
-    Operator, RecoverRequest, RecoverResponse, RemoveRequest, RemoveResponse, RevokeRequest, RotateResponse,
-    TokenInfo, TokenList, TokenRequest,
+    Operator, RecoverRequest, RecoverResponse, RemoveRequest, RemoveResponse, RevokeRequest, RevokeResponse,
+    RotateResponse, TokenInfo, TokenList, TokenRequest, UnansweredNode,
 };
 use tidegate_config::{ADDRESSES_PER_MEMBER_MAX, parse_cluster_address};
-use tidegate_sync::cluster::{ClusterState, Command, JoinToken, Outcome, Role, TokenId, TokenRecord};
-use tidegate_sync_net::cluster::LocalClusterMember;
+use tidegate_sync::cluster::{ClusterState, Command, JoinToken, NodeId, Outcome, Role, TokenId, TokenRecord};
+use tidegate_sync_net::cluster::{LocalClusterMember, MembershipState};
 use tidegate_util::unix_ms;
 
 /// Timeout for committing a change, including any Raft elections.
@@ -127,7 +128,7 @@ async fn run_uncancellable<T: Send + 'static>(
     }
 }
 
-fn join_response(cluster: &LocalClusterMember) -> JoinResponse {
+fn join_response(cluster: &LocalClusterMember, changed: bool) -> JoinResponse {
     let (id, name) = cluster.cluster_id_and_name();
     JoinResponse {
         cluster: name.to_owned(),
@@ -136,6 +137,28 @@ fn join_response(cluster: &LocalClusterMember) -> JoinResponse {
         node: cluster.local_node_name().to_owned(),
         role: cluster.role().name().into(),
         policy_revision: cluster.subscribe_policy().borrow().as_ref().map(|p| p.revision),
+        changed,
+        unanswered_nodes: Vec::new(),
+    }
+}
+
+/// Returns true unless this node was removed or fenced.
+fn is_current_member(cluster: &LocalClusterMember) -> bool {
+    matches!(cluster.health().membership_state, MembershipState::Member | MembershipState::StoreFailed { .. })
+}
+
+/// Answers a refused `init` or `join`. Reports success without a change if this node is a current member of a
+/// cluster for which `is_requested` returns true. Otherwise returns `error`.
+fn unchanged_membership_or(
+    error: ApiError,
+    node: &Node,
+    is_requested: impl FnOnce(&LocalClusterMember) -> bool,
+) -> ApiResult<JoinResponse> {
+    match node.core.membership.cluster() {
+        Some(cluster) if is_current_member(&cluster) && is_requested(&cluster) => {
+            Ok(join_response(&cluster, false))
+        }
+        _ => Err(error),
     }
 }
 
@@ -144,8 +167,8 @@ pub(super) async fn init(
     operator: Operator,
     request: InitRequest,
 ) -> ApiResult<JoinResponse> {
-    let InitRequest { cluster_name: cluster, node: node_name, addresses } = request;
-    let cluster = validate_name("cluster", &cluster)?;
+    let InitRequest { cluster_name, node: node_name, addresses, if_needed } = request;
+    let name: String = validate_name("cluster", &cluster_name)?;
     if node.commit_confirm.awaiting_confirmation_notice().is_some() {
         return Err(ApiError::refused(
             "cannot create a cluster while the active policy is awaiting confirmation; nothing was \
@@ -155,10 +178,18 @@ pub(super) async fn init(
         ));
     }
     let params = create_or_join_params(&node, node_name.as_deref(), &addresses, operator)?;
-    let cluster =
-        run_uncancellable(async move { node.member_starter.init_cluster(&node.core, cluster, params).await })
-            .await?;
-    Ok(join_response(&cluster))
+    let founder: Arc<Node> = node.clone();
+    let created: Result<LocalClusterMember, ApiError> =
+        run_uncancellable(
+            async move { founder.member_starter.init_cluster(&founder.core, name, params).await },
+        )
+        .await;
+    match created {
+        Ok(cluster) => Ok(join_response(&cluster, true)),
+        Err(error) => unchanged_membership_or(error, &node, |cluster| {
+            if_needed && cluster.cluster_id_and_name().1 == cluster_name
+        }),
+    }
 }
 
 pub(super) async fn join(
@@ -166,13 +197,23 @@ pub(super) async fn join(
     operator: Operator,
     request: JoinRequest,
 ) -> ApiResult<JoinResponse> {
-    let JoinRequest { token, node: node_name, addresses } = request;
+    let JoinRequest { token, node: node_name, addresses, if_needed } = request;
+    // The fingerprint identifies the cluster even if the token is used, expired or no longer recorded.
+    let token_ca_sha256: Option<[u8; 32]> = JoinToken::parse(&token).ok().map(|token| token.ca_sha256);
     let params = create_or_join_params(&node, node_name.as_deref(), &addresses, operator)?;
     let joining_node = node.clone();
-    let cluster = run_uncancellable(async move {
+    let joined: Result<LocalClusterMember, ApiError> = run_uncancellable(async move {
         joining_node.member_starter.join_by_token(&joining_node.core, &token, params).await
     })
-    .await?;
+    .await;
+    let cluster: LocalClusterMember = match joined {
+        Ok(cluster) => cluster,
+        Err(error) => {
+            return unchanged_membership_or(error, &node, |cluster| {
+                if_needed && token_ca_sha256 == Some(cluster.ca_sha256())
+            });
+        }
+    };
     // The join has already succeeded. Wait for the policy anyway, because the operator expects the node to
     // forward once the command returns.
     let deadline = Instant::now() + POLICY_ENFORCEMENT_AFTER_JOIN_TIMEOUT;
@@ -182,7 +223,8 @@ pub(super) async fn join(
     {
         tokio::time::sleep(POST_JOIN_POLICY_POLL_INTERVAL).await;
     }
-    Ok(join_response(&cluster))
+    let unanswered_nodes: Vec<UnansweredNode> = members_behind(&cluster).await;
+    Ok(JoinResponse { unanswered_nodes, ..join_response(&cluster, true) })
 }
 
 fn parse_role(text: &str) -> Result<Role, ApiError> {
@@ -207,11 +249,13 @@ pub(super) async fn create_token(
     let expires_ms = unix_ms() + ttl_ms;
     let token =
         cluster.create_join_token(token_role, Duration::from_millis(ttl_ms), &by, PROPOSAL_TIMEOUT).await?;
+    let unanswered_nodes: Vec<UnansweredNode> = members_behind(&cluster).await;
     Ok(CreatedToken {
         id: token.token.to_string(),
         token: token.to_string(),
         role: token_role.name().into(),
         expires_at: rfc3339_from_unix_ms(expires_ms),
+        unanswered_nodes,
     })
 }
 
@@ -243,7 +287,7 @@ pub(super) async fn revoke_token(
     node: Arc<Node>,
     Operator(by): Operator,
     RevokeRequest { id_or_token: id }: RevokeRequest,
-) -> ApiResult<EmptyBody> {
+) -> ApiResult<RevokeResponse> {
     let cluster = require_cluster(&node)?;
     let token = TokenId::parse(&id).or_else(|| JoinToken::parse(&id).ok().map(|t| t.token));
     let token = token.ok_or_else(|| {
@@ -252,7 +296,7 @@ pub(super) async fn revoke_token(
         ))
     })?;
     require_proposal_accepted(cluster.propose(Command::RevokeToken { token }, &by, PROPOSAL_TIMEOUT).await?)?;
-    Ok(EmptyBody {})
+    Ok(RevokeResponse { unanswered_nodes: members_behind(&cluster).await })
 }
 
 /// Returns the status of all members, including the report that each member sends about itself.
@@ -302,10 +346,27 @@ pub(super) async fn remove_member(
     let member = members.into_iter().find(|m| m.node_id == id.0);
     let member =
         member.ok_or_else(|| ApiError::not_found(format!("{name_or_id} is no longer a cluster member")))?;
+    let mut unanswered_nodes: Vec<UnansweredNode> = Vec::new();
     if !preview {
         require_proposal_accepted(cluster.remove_member(id, &by, PROPOSAL_TIMEOUT).await?)?;
+        unanswered_nodes = remaining_members_behind(&cluster, &[id]).await;
     }
-    Ok(RemoveResponse { member, voters_before_removal: state.voters().len() as u32 })
+    Ok(RemoveResponse { member, voters_before_removal: state.voters().len() as u32, unanswered_nodes })
+}
+
+/// Returns the members that missed the removal of the members `removed`.
+pub(super) async fn remaining_members_behind(
+    cluster: &LocalClusterMember,
+    removed: &[NodeId],
+) -> Vec<UnansweredNode> {
+    // A node that has removed itself cannot query the members any more.
+    if removed.contains(&cluster.local_node_id()) {
+        return Vec::new();
+    }
+    let mut behind: Vec<UnansweredNode> = members_behind(cluster).await;
+    // This node's copy of the state may still list the removed members.
+    behind.retain(|member| !removed.contains(&NodeId(member.node_id.into())));
+    behind
 }
 
 pub(super) async fn rotate_certificates(

@@ -4,8 +4,10 @@
 //! Only the target node takes over a group by force. The node that receives an operator's command therefore
 //! forwards it to one of those two.
 //!
-//! The `readiness` module handles `node accept` and the readiness reports that members exchange.
+//! The `readiness` module handles `node accept` and the readiness reports that members exchange, and
+//! `confirmation` finds the nodes that missed a change.
 
+mod confirmation;
 pub(super) mod readiness;
 
 use super::cluster::require_cluster;
@@ -15,13 +17,15 @@ use crate::core::journal::JournalEvent;
 use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, MemberRequestError};
 use crate::node::Node;
 use crate::redundancy::{ElectionSnapshot, report};
+use confirmation::nodes_missing_group_change;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::GroupRole;
 use tidegate_api::request::RequestGroupChange;
 use tidegate_api::{
     DrainReply, DrainRequest, GroupDetails, GroupList, GroupMove, GroupNode, GroupRequest, MoveRequest,
-    MoveResponse, Operator, ReadinessIssue, ResetRequest, describe_issues, new_issues_after_switchover,
+    MoveResponse, Operator, ReadinessIssue, ResetRequest, UnansweredNode, describe_issues,
+    new_issues_after_switchover,
 };
 use tidegate_dataplane::group::GroupId;
 use tidegate_sync::groups::{ElectionInputs, OperatorRequest, penalty};
@@ -90,6 +94,7 @@ pub(super) async fn move_groups(
     let name = node_name(&node, to);
     if to_move.is_empty() {
         return match request.group {
+            _ if request.if_needed => Ok(MoveResponse { changed: false, ..MoveResponse::default() }),
             Some(group) => {
                 Err(ApiError::conflict(format!("node {name} is already active for redundancy group {group}")))
             }
@@ -113,7 +118,7 @@ pub(super) async fn move_groups(
         let is_forced = request.forced;
         node.core.journal.record(JournalEvent::MoveRequested { group, from, to: Some(to), is_forced, cause });
     }
-    let mut moves = MoveResponse::default();
+    let mut moves: Vec<GroupMove> = Vec::new();
     for placement in to_move {
         let (group, from) = (placement.group.0, placement.active_node);
         let started_at = Instant::now();
@@ -132,14 +137,14 @@ pub(super) async fn move_groups(
             )));
         }
         let took_ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        moves.moves.push(GroupMove {
+        moves.push(GroupMove {
             group,
             from_node: from.map(|n| node_name(&node, n)),
             to_node: name.clone(),
             took_ms,
         });
     }
-    Ok(moves)
+    Ok(MoveResponse { moves, changed: true, unanswered_nodes: nodes_missing_group_change(&node).await })
 }
 
 fn node_name(node: &Node, id: u16) -> String {
@@ -420,7 +425,14 @@ pub(super) async fn drain(
             let still_active_groups = if drained { still_active_groups } else { Vec::new() };
             let problems =
                 if still_active_groups.is_empty() { Vec::new() } else { target_readiness_problems };
-            return Ok(DrainReply { node: node.name(), drained, still_active_groups, problems });
+            let unanswered_nodes: Vec<UnansweredNode> = nodes_missing_group_change(&node).await;
+            return Ok(DrainReply {
+                node: node.name(),
+                drained,
+                still_active_groups,
+                problems,
+                unanswered_nodes,
+            });
         }
         sleep(GROUP_POLL_INTERVAL).await;
     }

@@ -11,7 +11,12 @@ const DENY_ALL_POLICY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"
 
 async fn single_node_cluster(name: &str) -> ControlFixture {
     let fixture = ControlFixture::new(name, 2, 1_000, 0, &[]).await;
-    let init = InitRequest { cluster_name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+    let init = InitRequest {
+        cluster_name: "edge".into(),
+        node: None,
+        addresses: vec!["127.0.0.1:0".into()],
+        if_needed: false,
+    };
     let joined: JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
     assert_eq!((joined.cluster.as_str(), joined.node_id, joined.node.as_str()), ("edge", 1, "n1"));
     assert_eq!(joined.policy_revision, Some(1));
@@ -187,7 +192,12 @@ async fn init_refuses_unconfirmed_policy() {
     let fixture = ControlFixture::new("init-trial", 2, 1_000, 0, &[]).await;
     let unconfirmed_request = ReloadRequest { confirm_within_ms: Some(600_000), allow_lockout: false };
     let _: PolicyReload = fixture.client.query(request::ReloadPolicy, &unconfirmed_request).await.unwrap();
-    let init = InitRequest { cluster_name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+    let init = InitRequest {
+        cluster_name: "edge".into(),
+        node: None,
+        addresses: vec!["127.0.0.1:0".into()],
+        if_needed: false,
+    };
     assert_eq!(fixture.client.query(request::InitCluster, &init).await.unwrap_err().exit_code, Exit::Refused);
     let _: PolicyChangeResponse =
         fixture.client.query(request::ConfirmPolicy, &ConfirmRequest { revision: None }).await.unwrap();
@@ -298,7 +308,8 @@ async fn tokens_are_shown_once_and_revocable() {
     let tokens: Vec<_> = list.tokens.iter().map(|t| (&t.id, t.role.as_str(), t.state.as_str())).collect();
     assert_eq!(tokens, [(&created.id, "witness", "open")]);
     let revoke = RevokeRequest { id_or_token: created.id.clone() };
-    let EmptyBody {} = fixture.client.query(request::RevokeToken, &revoke).await.unwrap();
+    let revoked: RevokeResponse = fixture.client.query(request::RevokeToken, &revoke).await.unwrap();
+    assert!(revoked.unanswered_nodes.is_empty());
     let error = fixture.client.query(request::RevokeToken, &revoke).await.unwrap_err();
     assert!(error.message.contains("not known"), "{error}");
     for (ttl_ms, role) in [(0, "node"), (60_000, "king")] {
@@ -413,7 +424,7 @@ async fn commands_for_wrong_cluster_mode_are_refused() {
         fixture.client.query(request::ReloadPolicy, &ReloadRequest::default()).await.unwrap();
     for (name, addresses) in [("no name", vec!["10.0.0.1"]), ("edge", vec![]), ("edge", vec!["0.0.0.0"])] {
         let addresses = addresses.into_iter().map(str::to_owned).collect();
-        let wrong = InitRequest { cluster_name: name.into(), node: None, addresses };
+        let wrong = InitRequest { cluster_name: name.into(), node: None, addresses, if_needed: false };
         let refused = fixture.client.query(request::InitCluster, &wrong).await.unwrap_err();
         assert_eq!(refused.exit_code, Exit::Usage, "{refused}");
     }
@@ -421,6 +432,7 @@ async fn commands_for_wrong_cluster_mode_are_refused() {
         cluster_name: "edge".into(),
         node: Some("fw-1".into()),
         addresses: vec!["127.0.0.1:0".into()],
+        if_needed: false,
     };
     let joined: JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
     assert_eq!(joined.node, "fw-1");

@@ -28,12 +28,17 @@ async fn form_cluster(a: &ControlFixture, b: &ControlFixture) -> JoinResponse {
         cluster_name: "edge".into(),
         node: Some("fw-1".into()),
         addresses: loopback_addresses(),
+        if_needed: false,
     };
     let _: JoinResponse = a.client.query(request::InitCluster, &init).await.unwrap();
     let request = TokenRequest { ttl_ms: 60_000, role: "node".into() };
     let created: CreatedToken = a.client.query(request::CreateToken, &request).await.unwrap();
-    let join =
-        JoinRequest { token: created.token, node: Some("fw-2".into()), addresses: loopback_addresses() };
+    let join = JoinRequest {
+        token: created.token,
+        node: Some("fw-2".into()),
+        addresses: loopback_addresses(),
+        if_needed: false,
+    };
     b.client.query(request::JoinCluster, &join).await.unwrap()
 }
 

@@ -6,6 +6,7 @@ mod interface_check;
 
 use super::dry_run::compute_policy_effect;
 use crate::cluster::INTERFACE_ADDRESS_NAT_ERROR;
+use crate::cluster::confirmation::members_behind;
 use crate::cluster::report::confirm_time_left_s;
 use crate::cluster::secrets::decrypt_policy_secrets;
 use crate::control::cluster::{
@@ -26,6 +27,7 @@ use tidegate_api::Operator;
 use tidegate_api::request::{self, NoParams};
 use tidegate_api::{
     ApplyRequest, ConfirmRequest, NodeEnforcement, PolicyChangeResponse, PortList, RollbackRequest,
+    UnansweredNode,
 };
 use tidegate_config::policy::{check_at_current_time, diff};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
@@ -366,7 +368,7 @@ pub(in crate::control) async fn confirm(
     let outcome = require_proposal_accepted(
         cluster.propose(Command::ConfirmPolicy { revision }, &by, PROPOSAL_TIMEOUT).await?,
     )?;
-    respond_after_enforcement(&cluster, outcome, Vec::new()).await
+    respond_for_existing_revision(&cluster, outcome, Vec::new()).await
 }
 
 /// Confirms the pending revision on a standalone node.
@@ -402,7 +404,7 @@ async fn respond_with_diff_after_enforcement(
     text: Arc<str>,
 ) -> ApiResult<PolicyChangeResponse> {
     let Outcome::ActiveRevision { number, unchanged: false } = outcome else {
-        return respond_after_enforcement(cluster, outcome, warnings).await;
+        return respond_for_existing_revision(cluster, outcome, warnings).await;
     };
     let state = before.clone();
     let diff_task = tokio::task::spawn_blocking(move || {
@@ -413,6 +415,22 @@ async fn respond_with_diff_after_enforcement(
     let applied = respond_after_enforcement(cluster, outcome, warnings).await?;
     let previous_revision = before.policy.active_revision().map(|r| r.number);
     Ok(PolicyChangeResponse { previous_revision, diff: diff_task.await.ok().flatten(), ..applied })
+}
+
+/// Like `respond_after_enforcement`, for a change that creates no revision, such as a confirmation. A node may
+/// enforce the revision although it missed such a change, so the members must also have applied the Raft log.
+async fn respond_for_existing_revision(
+    cluster: &LocalClusterMember,
+    outcome: Outcome,
+    warnings: Vec<Diagnostic>,
+) -> ApiResult<PolicyChangeResponse> {
+    let (response, behind): (ApiResult<PolicyChangeResponse>, Vec<UnansweredNode>) =
+        tokio::join!(respond_after_enforcement(cluster, outcome, warnings), members_behind(cluster));
+    let mut response: PolicyChangeResponse = response?;
+    response.unanswered_nodes.extend(behind);
+    response.unanswered_nodes.sort_by_key(|member| member.node_id);
+    response.unanswered_nodes.dedup_by_key(|member| member.node_id);
+    Ok(response)
 }
 
 /// Waits until the members enforce the committed revision or the wait times out, and builds the response.
@@ -437,8 +455,17 @@ async fn respond_after_enforcement(
         unchanged,
         confirm_within_s: pending.map(|(_, confirm_timeout)| confirm_time_left_s(cluster, &confirm_timeout)),
         warnings,
+        unanswered_nodes: nodes.iter().filter_map(unanswered_unless_enforcing).collect(),
         nodes,
         ..PolicyChangeResponse::default()
+    })
+}
+
+fn unanswered_unless_enforcing(status: &NodeEnforcement) -> Option<UnansweredNode> {
+    status.problem.as_ref().map(|reason| UnansweredNode {
+        node: status.node.clone(),
+        node_id: u16::try_from(status.node_id).unwrap_or(u16::MAX),
+        reason: reason.clone(),
     })
 }
 
