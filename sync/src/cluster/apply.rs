@@ -2,6 +2,7 @@
 
 use super::command::{Command, Proposal};
 use super::ids::NodeId;
+use super::lists::{AddressLists, ListChange};
 use super::member::{Member, Role};
 use super::nat_ports::NatPortAssignments;
 use super::outcome::{Outcome, ProposalRefusal};
@@ -140,18 +141,28 @@ impl ClusterState {
                     }
                 }
             }
-            Command::ChangeLists { changes } => {
-                let next = changes.iter().try_fold(self.address_lists.clone(), |lists, it| {
-                    lists.with_change(it, proposal.at_unix_ms)
-                });
-                next.map(|lists| self.address_lists = lists).map_err(ProposalRefusal::AddressListsFull)
-            }
+            Command::ChangeLists { changes } => self.change_lists(changes, proposal.at_unix_ms),
             Command::MarkCaRotationDone { nodes } => {
                 self.ca_rotation.pending_members.retain(|id| !nodes.contains(id));
                 Ok(())
             }
         };
         result.map_or_else(Outcome::Refused, |()| Outcome::Done)
+    }
+
+    fn change_lists(&mut self, changes: &[ListChange], unix_ms: u64) -> Result<(), ProposalRefusal> {
+        let mut next: AddressLists = changes
+            .iter()
+            .try_fold(self.address_lists.clone(), |lists, it| lists.with_change(it, unix_ms))
+            .map_err(ProposalRefusal::AddressListsFull)?;
+        if self.format >= Format(7) {
+            changes.iter().for_each(|change| next.change_indices.record(change, self.applied_index));
+        } else {
+            // A snapshot in an earlier format cannot store retired addresses, so members would diverge.
+            next.retired_addresses = Default::default();
+        }
+        self.address_lists = next;
+        Ok(())
     }
 
     fn set_aggressive_ageing(

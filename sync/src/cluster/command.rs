@@ -161,7 +161,12 @@ impl Command {
             Command::RecordConfirmTimeLeft { .. } => Format(1),
             Command::ReleasePortBlocks { .. } => Format(3),
             Command::ChangeCa { .. } | Command::MarkCaRotationDone { .. } => Format(5),
-            Command::ChangeLists { .. } => Format(6),
+            Command::ChangeLists { changes } => {
+                match changes.iter().any(|it| matches!(it, ListChange::ForgetRetiredAddresses(_))) {
+                    true => Format(7),
+                    false => Format(6),
+                }
+            }
             Command::CreateToken { .. }
             | Command::RevokeToken { .. }
             | Command::RedeemToken { .. }

@@ -1,6 +1,7 @@
 //! The contents of the address lists, and the blocked addresses. They change often and independently of the
 //! policy.
 
+use super::retired_addresses::RetiredAddresses;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
@@ -86,6 +87,33 @@ pub enum ListChange {
     Block(u64, Block),
     /// Removes the block with the given ID. This also works if the block itself arrives later.
     Unblock(u64),
+    /// Discards these [retired addresses](RetiredAddresses), which no session uses any more. Since format 7.
+    ForgetRetiredAddresses(Vec<IpAddr>),
+}
+
+/// The Raft log indices of the last changes that operators made. DNS refreshes do not count.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct OperatorChangeIndices {
+    /// The last edit of a list, or 0 if there has been none.
+    pub last_edit: u64,
+    /// The last block or unblock, or 0 if there has been none.
+    pub last_block_change: u64,
+}
+
+impl OperatorChangeIndices {
+    /// Returns the index of the last change of either kind.
+    pub fn newest(self) -> u64 {
+        self.last_edit.max(self.last_block_change)
+    }
+
+    /// Records that `change` was applied at the log index `index`.
+    pub(super) fn record(&mut self, change: &ListChange, index: u64) {
+        match change {
+            ListChange::Edit { .. } => self.last_edit = index,
+            ListChange::Block(..) | ListChange::Unblock(_) => self.last_block_change = index,
+            ListChange::SetResolvedAddresses { .. } | ListChange::ForgetRetiredAddresses(_) => {}
+        }
+    }
 }
 
 /// The error for a change that would exceed a limit.
@@ -120,6 +148,12 @@ pub struct AddressLists {
     /// Tombstones: the IDs of removed blocks, oldest first.
     #[serde(rename = "ended")]
     pub removed_block_ids: Arc<VecDeque<u64>>,
+    /// The cluster state serializes this field and the next one separately, since format 7. A standalone node
+    /// does not save them, because its sessions do not survive a restart.
+    #[serde(skip)]
+    pub retired_addresses: RetiredAddresses,
+    #[serde(skip)]
+    pub change_indices: OperatorChangeIndices,
 }
 
 impl Block {
@@ -183,16 +217,14 @@ impl AddressLists {
                     return Err(ListLimitError::TooManyHostNames);
                 }
                 next.change_list(list, |entries| entries.apply_edit(*edit, prefixes, hosts));
+                let entries: Option<&Arc<ListEntries>> = next.lists.get(list);
+                next.retired_addresses
+                    .retain_hosts(list, |host| entries.is_some_and(|it| it.hosts.contains_key(host)));
             }
-            ListChange::SetResolvedAddresses { list, host, addresses } => next.change_list(list, |entries| {
-                if let Some(known) = entries.hosts.get_mut(host) {
-                    *known = addresses
-                        .iter()
-                        .take(ADDRESSES_PER_HOSTNAME_MAX)
-                        .map(|(ip, stale_since)| (*ip, *stale_since))
-                        .collect();
-                }
-            }),
+            ListChange::SetResolvedAddresses { list, host, addresses } => {
+                next.set_resolved_addresses(list, host, addresses)
+            }
+            ListChange::ForgetRetiredAddresses(addresses) => next.retired_addresses.forget(addresses),
             ListChange::Block(id, _) | ListChange::Unblock(id) if self.removed_block_ids.contains(id) => {}
             ListChange::Block(id, block) => {
                 let blocks = Arc::make_mut(&mut next.blocked_prefixes);
@@ -220,6 +252,16 @@ impl AddressLists {
             }
             () => Ok(next),
         }
+    }
+
+    /// Replaces the addresses of a host name, and retires those that it no longer has.
+    fn set_resolved_addresses(&mut self, list: &str, host: &str, addresses: &AddressesOfHostName) {
+        let Some(known) = self.lists.get(list).and_then(|entries| entries.hosts.get(host)) else { return };
+        let current: AddressesOfHostName =
+            addresses.iter().take(ADDRESSES_PER_HOSTNAME_MAX).map(|(ip, since)| (*ip, *since)).collect();
+        let dropped: Vec<IpAddr> = known.keys().copied().filter(|ip| !current.contains_key(ip)).collect();
+        self.retired_addresses.retire(list, host, &dropped);
+        self.change_list(list, |entries| drop(entries.hosts.insert(host.to_owned(), current)));
     }
 
     fn change_list(&mut self, name: &str, change: impl FnOnce(&mut ListEntries)) {
@@ -305,6 +347,30 @@ mod tests {
         );
         assert_eq!(block_ids(&[ListChange::Unblock(1), block(1, None)], 0), Ok(vec![]));
         assert_eq!(block_ids(&[block(1, Some(5)), block(2, Some(6))], 5), Ok(vec![2]));
+    }
+
+    /// Fails if an address that DNS dropped is forgotten at once, or if it outlives its host name.
+    #[test]
+    fn dropped_addresses_are_retired_with_their_name() {
+        let [a, b] = [1, 2].map(|n| IpAddr::from([192, 0, 2, n]));
+        let resolved = |ip| ListChange::SetResolvedAddresses {
+            list: "x".into(),
+            host: "a.example".into(),
+            addresses: [(ip, None)].into(),
+        };
+        let changes = [edit(ListEdit::Add, &[], &["a.example", "b.example"]), resolved(a), resolved(b)];
+        let lists = changes.iter().fold(AddressLists::default(), |lists, it| apply_change(&lists, it));
+        assert_eq!(lists.lists["x"].addresses(), [IpNet::from(b)]);
+        let retired_after = |change| apply_change(&lists, &change).retired_addresses.all();
+        assert_eq!(retired_after(edit(ListEdit::Remove, &[], &["b.example"])), [a].into());
+        assert_eq!(retired_after(ListChange::ForgetRetiredAddresses(vec![b])), [a].into());
+        for change in [
+            edit(ListEdit::Remove, &[], &["a.example"]),
+            edit(ListEdit::Replace, &[], &[]),
+            ListChange::ForgetRetiredAddresses(vec![a]),
+        ] {
+            assert!(retired_after(change).is_empty());
+        }
     }
 
     /// Fails if the lists can grow without limit.

@@ -17,6 +17,7 @@ mod nat_ports;
 mod outcome;
 mod outcome_map;
 mod policy;
+pub mod retired_addresses;
 #[cfg(test)]
 mod snapshots;
 mod state;

@@ -2,12 +2,13 @@
 
 use super::history::PagedQueue;
 use super::ids::{ClusterId, NodeId, RequestId, StoreId, TokenId};
-use super::lists::AddressLists;
+use super::lists::{AddressLists, OperatorChangeIndices};
 use super::member::{Member, Role};
 use super::nat_ports::NatPortAssignments;
 use super::outcome::Outcome;
 use super::outcome_map::RequestOutcomeMap;
 use super::policy::PolicyLog;
+use super::retired_addresses::RetiredAddresses;
 use crate::codec::{self, CodecError};
 use crate::format::{Format, NewerFormatError};
 use serde::{Deserialize, Serialize};
@@ -297,6 +298,10 @@ impl ClusterState {
         if self.format >= Format(6) {
             body.extend(codec::encode(&self.address_lists));
         }
+        if self.format >= Format(7) {
+            let lists: &AddressLists = &self.address_lists;
+            body.extend(codec::encode(&(&lists.retired_addresses, lists.change_indices)));
+        }
         self.format.prepend_header(body)
     }
 
@@ -324,13 +329,17 @@ impl ClusterState {
             true => codec::decode_with_remainder::<AddressLists, LIMIT>(rest)?,
             false => (AddressLists::default(), rest),
         };
+        let ((retired_addresses, change_indices), rest) = match format >= Format(7) {
+            true => codec::decode_with_remainder::<(RetiredAddresses, OperatorChangeIndices), LIMIT>(rest)?,
+            false => (Default::default(), rest),
+        };
         match rest.is_empty() {
             true => Ok(ClusterState {
                 format,
                 ageing_history,
                 nat_ports,
                 ca_rotation,
-                address_lists: lists,
+                address_lists: AddressLists { retired_addresses, change_indices, ..lists },
                 ..state
             }),
             false => Err(CodecError::TrailingBytes(rest.len()).into()),

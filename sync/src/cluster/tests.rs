@@ -340,17 +340,33 @@ fn ageing_epochs_have_separate_history() {
 }
 
 #[test]
-fn format_7_changes_only_the_state_header() {
-    // Fails if format 7 is not supported, or if its state differs from that of format 6 beyond the header.
+fn format_7_tracks_operator_changes_and_retired_addresses() {
+    // Fails if a DNS refresh counts as an operator's change, or if a format holds state that its snapshot
+    // loses.
     use crate::format::Format;
-    let [old_body, new_body] = [Format(6), Format(7)].map(|format| {
-        let mut state = initial_state();
-        state.format = format;
-        let bytes = state.to_bytes();
-        assert_eq!(ClusterState::from_bytes::<{ 1 << 20 }>(&bytes).unwrap(), state);
-        Format::parse_header(&bytes).unwrap().1.to_vec()
-    });
-    assert_eq!(old_body, new_body);
+    use lists::{ListChange, ListEdit};
+    for format in [Format(6), Format(7)] {
+        let mut log = CommandLog::new();
+        log.state.format = format;
+        let mut apply = |change| {
+            assert_eq!(log.apply(Command::ChangeLists { changes: vec![change] }), Outcome::Done);
+            if format == Format(7) { log.state.applied_index } else { 0 }
+        };
+        let (list, host) = ("x".to_owned(), "a.example".to_owned());
+        let hosts = vec![host.clone()];
+        let last_edit =
+            apply(ListChange::Edit { list: list.clone(), edit: ListEdit::Add, prefixes: Vec::new(), hosts });
+        let last_block_change = apply(ListChange::Unblock(1));
+        for n in [1, 2] {
+            let addresses = [([192, 0, 2, n].into(), None)].into();
+            apply(ListChange::SetResolvedAddresses { list: list.clone(), host: host.clone(), addresses });
+        }
+        let lists = &log.state.address_lists;
+        assert_eq!(lists.change_indices, lists::OperatorChangeIndices { last_edit, last_block_change });
+        assert_eq!(lists.retired_addresses.all().len(), usize::from(format == Format(7)));
+        let restored = ClusterState::from_bytes::<{ 1 << 20 }>(&log.state.to_bytes()).unwrap();
+        assert_eq!(restored.address_lists, *lists);
+    }
 }
 
 #[test]
