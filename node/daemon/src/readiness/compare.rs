@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use tidegate_api::{NodeReadiness, PortReadiness, ReadinessIssue};
+use tidegate_api::{NodeReadiness, PortReadiness, ReadinessIssue, new_issues_after_failover};
 
 /// A difference must persist this long to count, because routes and policies do not reach all nodes at the
 /// same moment.
@@ -63,23 +63,22 @@ fn port_mismatch_issues(local_port: &PortReadiness, peer_port: &PortReadiness) -
 
 /// The properties by which two nodes are ranked.
 #[derive(Clone, Copy)]
-pub(super) struct NodeHealthRank {
-    /// The number of readiness issues.
-    pub(super) issue_count: usize,
+pub(super) struct NodeHealthRank<'a> {
+    pub(super) issues: &'a [ReadinessIssue],
     /// True if the node is active for a redundancy group.
     pub(super) is_active: bool,
 }
 
 /// Returns true if the peer is in better condition, which normally means that it has fewer readiness issues.
 ///
-/// If both nodes have issues, and equally many, the active node wins. If neither is active, neither wins, since
-/// otherwise no node would be ready.
-pub(super) fn is_peer_healthier(peer: NodeHealthRank, local: NodeHealthRank) -> bool {
-    peer.issue_count < local.issue_count
-        || peer.issue_count == local.issue_count
-            && local.issue_count > 0
+/// If the nodes have equally many issues but different ones, the active node wins. If neither is active, neither
+/// wins, since otherwise no node would be ready.
+pub(super) fn is_peer_healthier(peer: NodeHealthRank<'_>, local: NodeHealthRank<'_>) -> bool {
+    peer.issues.len() < local.issues.len()
+        || peer.issues.len() == local.issues.len()
             && peer.is_active
             && !local.is_active
+            && !new_issues_after_failover(local.issues, peer.issues).is_empty()
 }
 
 /// Debounces readiness issues by tracking when each first appeared.
@@ -177,11 +176,13 @@ mod tests {
     fn differing_nodes_are_not_all_unready() {
         // Fails if different uplinks without a redundancy group make both nodes not ready, or if a standby
         // with swapped zones is ready.
-        let active = |issue_count| NodeHealthRank { issue_count, is_active: true };
-        let standby = |issue_count| NodeHealthRank { issue_count, is_active: false };
-        assert!(is_peer_healthier(standby(0), active(1)) && is_peer_healthier(active(1), standby(1)));
-        assert!(!is_peer_healthier(standby(1), standby(1)) && !is_peer_healthier(standby(1), active(1)));
-        assert!(!is_peer_healthier(active(0), standby(0)));
+        // Also fails if an issue that both nodes share makes the standby not ready.
+        let active = |issues| NodeHealthRank { issues, is_active: true };
+        let standby = |issues| NodeHealthRank { issues, is_active: false };
+        let (a, b) = (&[ReadinessIssue::NoNatPorts][..], &[ReadinessIssue::VpnGatewayNotRunning][..]);
+        assert!(is_peer_healthier(standby(&[]), active(a)) && is_peer_healthier(active(a), standby(b)));
+        assert!(!is_peer_healthier(standby(a), standby(b)) && !is_peer_healthier(standby(a), active(b)));
+        assert!(!is_peer_healthier(active(&[]), standby(&[])) && !is_peer_healthier(active(b), standby(b)));
     }
 
     #[test]
