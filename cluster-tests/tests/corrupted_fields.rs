@@ -15,7 +15,7 @@ use std::time::Duration;
 use libtest_mimic::{Arguments, Trial};
 use serde_json::Value;
 use tidegate_cli::DaemonEntryPoints;
-use tidegate_daemon::{pause_parent, run};
+use tidegate_daemon::{find_startup_errors, pause_parent, run};
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember};
 use tidegate_lab::sys::{StallMonitor, StopFlag};
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
@@ -43,7 +43,7 @@ const CORRUPTIBLE_FIELDS: [&str; 10] = [
 fn main() -> ExitCode {
     // The daemon's `run` is followed by more arguments. A lone `run` is a test name filter.
     if std::env::args().nth(1).is_some_and(|first| first == "run") && std::env::args().len() > 2 {
-        return tidegate_cli::main(&DaemonEntryPoints { run_daemon: run, pause_parent });
+        return tidegate_cli::main(&DaemonEntryPoints { run_daemon: run, find_startup_errors, pause_parent });
     }
     let test = Trial::test(TEST_NAME, || {
         let _stall_monitor = StallMonitor::report_on_panic();

@@ -176,6 +176,14 @@ fn policy_commands_act_cluster_wide_from_any_node() {
     let exported = lab.member(3).run_checked(&["policy", "export"]).unwrap();
     let (origin, text) = exported.split_once('\n').unwrap();
     assert_eq!(text, texts[0]);
+    // Fails if `--no-header` leaves the line that makes `policy apply` refuse an older backup.
+    assert_eq!(lab.member(3).run_checked(&["policy", "export", "--no-header"]).unwrap(), texts[0]);
+    // Fails if `--exit-code` ignores a difference, counts the header as one, or hides an invalid file.
+    for (file_text, code) in [(exported.as_str(), 0), (&texts[1][..], 1), ("nonsense", 2)] {
+        let path = lab.member(3).write_file("compared.toml", file_text).unwrap().display().to_string();
+        let compared = lab.member(3).tidegate(&["policy", "diff", "--exit-code", &path]).unwrap();
+        assert_eq!(compared.code, Some(code), "{}{}", compared.stdout, compared.stderr);
+    }
     assert!(
         origin.starts_with('#') && origin.contains(&format!("revision {}", second_revision + 2)),
         "{origin}"

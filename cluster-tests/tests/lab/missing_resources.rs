@@ -6,7 +6,6 @@ use std::fs::File;
 use std::net::{Ipv6Addr, TcpListener};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
 
 use etherparse::PacketBuilder;
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, METRICS_LISTEN, http_get};
@@ -14,6 +13,7 @@ use tidegate_lab::sys::{StopFlag, run};
 use tidegate_lab::traffic::{PacketSocket, UdpEcho};
 
 use crate::common::cluster::{cluster_view, probe_forwarding, start_cluster, wait_converged};
+use crate::common::disk::SmallTmpfs;
 use crate::common::{TestLab, start_lab, wait_until};
 
 /// A rate limit high enough to log every flow, and a syslog server that is not listening.
@@ -116,36 +116,6 @@ fn member_survives_sync_address_loss_and_change() {
     wait_converged(&lab);
 }
 
-/// A small tmpfs for a member's identity and Raft store.
-struct SmallTmpfs(PathBuf);
-
-impl SmallTmpfs {
-    fn mount(member: LabMember<'_>) -> SmallTmpfs {
-        let mount_point = member.plan().cluster_dir.clone();
-        std::fs::create_dir_all(&mount_point).unwrap();
-        run(
-            "mount",
-            &["-t", "tmpfs", "-o", "size=12m,mode=700", "tmpfs", &mount_point.display().to_string()],
-        )
-        .unwrap();
-        SmallTmpfs(mount_point)
-    }
-
-    fn fill(&self) {
-        let mut file = File::create(self.0.join("filler")).unwrap();
-        while std::io::Write::write_all(&mut file, &[0x5a; 4096]).is_ok() {}
-    }
-}
-
-impl Drop for SmallTmpfs {
-    fn drop(&mut self) {
-        // Unmount lazily, because the daemon may still have files open.
-        if let Err(error) = run("umount", &["--lazy", &self.0.display().to_string()]) {
-            eprintln!("{error}");
-        }
-    }
-}
-
 /// Fails if a member with a full disk does not start, or denies traffic that the last committed policy
 /// permits.
 #[lab_test]
@@ -162,7 +132,7 @@ fn member_starts_and_forwards_on_full_disk() {
     member.terminate().unwrap();
     member.spawn().unwrap();
     wait_until("it forwards from its start on", || probe_forwarding(&lab, 2));
-    std::fs::remove_file(disk.0.join("filler")).unwrap();
+    disk.remove_filler();
     member.terminate().unwrap();
     member.start(&StopFlag::default()).unwrap();
     wait_converged(&lab);

@@ -3,46 +3,11 @@
 use crate::UnansweredNode;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::str::FromStr;
+use tidegate_sync::cluster::lists::{AddressLists, OperatorChangeIndices};
 pub use tidegate_sync::cluster::lists::{ListChange, ListEdit};
-
-/// An entry of an address list.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum AddressListEntry {
-    /// A prefix, or a single address.
-    Prefix(IpNet),
-    /// A host name, in lower case.
-    Host(String),
-}
-
-impl FromStr for AddressListEntry {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<AddressListEntry, Self::Err> {
-        if let Ok(prefix) =
-            text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| IpNet::from(ip.to_canonical())))
-        {
-            return Ok(AddressListEntry::Prefix(prefix.trunc()));
-        }
-        let name = text.strip_suffix('.').unwrap_or(text);
-        let is_label = |label: &str| {
-            (1..=63).contains(&label.len())
-                && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
-        };
-        // Require a top-level domain that starts with a letter, so that a mistyped address or text from an
-        // error page is not accepted as a host name.
-        let has_domain =
-            name.rsplit_once('.').is_some_and(|(_, top)| top.starts_with(|c: char| c.is_ascii_alphabetic()));
-        match has_domain && name.len() <= 253 && name.split('.').all(is_label) {
-            true => Ok(AddressListEntry::Host(name.to_ascii_lowercase())),
-            false => {
-                Err("expected an IP address, a prefix such as 192.0.2.0/24, or a fully qualified host name \
-                     such as deb.example.org")
-            }
-        }
-    }
-}
+use tidegate_sync::cluster::retired_addresses::RetiredAddresses;
 
 /// Request of `list add`, `list remove` and `list replace`.
 #[derive(Serialize, Deserialize, Clone, Debug)]
@@ -50,7 +15,7 @@ pub struct ListEditRequest {
     /// Name of the `[[address_list]]`.
     pub list: String,
     pub edit: ListEdit,
-    /// Each string must parse as a [`AddressListEntry`].
+    /// Each string must parse as an [`AddressListEntry`](crate::AddressListEntry).
     pub entries: Vec<String>,
 }
 
@@ -63,6 +28,12 @@ pub struct ListEditResponse {
     /// Number of entries after the edit.
     #[serde(rename = "entries")]
     pub entry_count: u64,
+    /// Forwarding nodes that have not confirmed that they enforce the edited list.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<UnansweredNode>,
+    /// Names of the `unanswered_nodes` that carry traffic.
+    #[serde(default)]
+    pub forwarding_without_change: Vec<String>,
 }
 
 /// Request of `list show`.
@@ -91,6 +62,9 @@ pub struct AddressListInfo {
     /// Host names that have not resolved to any address.
     #[serde(rename = "unresolved")]
     pub unresolved_host_names: Vec<String>,
+    /// Host names that no node can refresh at present. The list keeps their last known addresses.
+    #[serde(default)]
+    pub stale: Vec<StaleHostName>,
     /// Filled only if the list was requested by name.
     pub prefixes: Vec<IpNet>,
     /// Filled only if the list was requested by name.
@@ -103,6 +77,28 @@ pub struct ListedHost {
     pub name: String,
     /// Addresses that the name resolves to, or resolved to recently.
     pub addresses: Vec<IpAddr>,
+}
+
+/// A host name whose addresses may be out of date.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct StaleHostName {
+    pub name: String,
+    /// Seconds since the responding node found the name to be stale.
+    pub stale_for_s: f64,
+    /// The reason why the last refresh failed.
+    #[serde(rename = "why")]
+    pub reason: String,
+}
+
+/// A node's report to other members on the host names that it resolves. Both maps are keyed by list name.
+#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+pub struct HostNameReport {
+    /// The names whose current addresses the node has looked up and committed.
+    #[serde(default)]
+    pub fresh: BTreeMap<String, BTreeSet<String>>,
+    /// The names whose last refresh failed, each with the reason.
+    #[serde(default)]
+    pub failures: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 /// Request of `block ADDRESS`.
@@ -118,6 +114,10 @@ pub struct BlockRequest {
     /// Block even if that would cut off a connection to a firewall node itself, such as an SSH session.
     #[serde(rename = "yes")]
     pub allow_lockout: bool,
+    /// Add no block if exactly this prefix is already blocked. A timed block satisfies only a request for a
+    /// timed block.
+    #[serde(default)]
+    pub if_needed: bool,
 }
 
 /// Request of `unblock`.
@@ -163,35 +163,64 @@ pub struct BlockList {
     /// The reason why the requested block or unblock is not committed through Raft yet.
     #[serde(rename = "not_agreed")]
     pub uncommitted_reason: Option<String>,
-    /// Nodes that have not received the uncommitted block or unblock.
+    /// Forwarding nodes that have not confirmed that they enforce the block or unblock.
     pub unanswered_nodes: Vec<UnansweredNode>,
+    /// Names of the `unanswered_nodes` that carry traffic.
+    #[serde(default)]
+    pub forwarding_without_change: Vec<String>,
+    /// Whether the request added or removed a block. Absent from a listing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed: Option<bool>,
+    /// Limits of the change that the operator should know, such as a block that could not be saved.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// Other blocks that still cover addresses of a removed block.
     #[serde(rename = "remaining")]
     pub overlapping_blocks: Vec<BlockInfo>,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Asks a member to respond once its workers enforce the lists as of a Raft log index.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct AwaitListsQuery {
+    pub log_index: u64,
+}
 
-    /// Fails if a mistyped address or text from an error page is accepted as a host name.
-    #[test]
-    fn entries_are_prefixes_or_qualified_names() {
-        let prefix = |text: &str| Ok(AddressListEntry::Prefix(text.parse().unwrap()));
-        assert_eq!("192.0.2.7/24".parse(), prefix("192.0.2.0/24"));
-        assert_eq!("::ffff:192.0.2.7".parse(), prefix("192.0.2.7/32"));
-        assert_eq!("Deb.Example.org.".parse(), Ok(AddressListEntry::Host("deb.example.org".into())));
-        for wrong in [
-            "192.0.2.256",
-            "10.0.0.1-10.0.0.9",
-            "Forbidden",
-            "<html>",
-            "*.example.org",
-            "a..org",
-            "10.0.0.0/33",
-            "",
-        ] {
-            assert!(wrong.parse::<AddressListEntry>().is_err(), "{wrong}");
-        }
+/// Identifies the operators' changes to lists and blocks that a member has.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ListVersion {
+    pub change_indices: OperatorChangeIndices,
+    /// The XOR of the random IDs of the active blocks.
+    pub block_digest: u64,
+}
+
+impl ListVersion {
+    /// Returns true if `other` has a change that this version does not. Blocks also reach a member outside the
+    /// Raft log, so a newer index alone does not show that a block was missed.
+    pub fn is_behind(&self, other: &ListVersion) -> bool {
+        let (local, peer): (OperatorChangeIndices, OperatorChangeIndices) =
+            (self.change_indices, other.change_indices);
+        local.last_edit < peer.last_edit
+            || local.last_block_change < peer.last_block_change && self.block_digest != other.block_digest
+    }
+}
+
+/// A member's committed lists and blocks, for a node that cannot reach the Raft leader.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct CommittedLists {
+    lists: AddressLists,
+    retired_addresses: RetiredAddresses,
+    change_indices: OperatorChangeIndices,
+}
+
+impl From<AddressLists> for CommittedLists {
+    fn from(lists: AddressLists) -> CommittedLists {
+        let retired_addresses: RetiredAddresses = lists.retired_addresses.clone();
+        CommittedLists { retired_addresses, change_indices: lists.change_indices, lists }
+    }
+}
+
+impl From<CommittedLists> for AddressLists {
+    fn from(CommittedLists { lists, retired_addresses, change_indices }: CommittedLists) -> AddressLists {
+        AddressLists { retired_addresses, change_indices, ..lists }
     }
 }

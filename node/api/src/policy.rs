@@ -269,6 +269,10 @@ pub struct PolicyChangeResponse {
     pub warnings: Vec<Diagnostic>,
     /// Enforcement status of every member except witnesses.
     pub nodes: Vec<NodeEnforcement>,
+    /// Members that have not confirmed the change. Unlike `nodes`, this includes a member that missed the
+    /// confirmation of a revision that it enforces.
+    #[serde(default)]
+    pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
 /// The effect that a candidate policy (one that is not applied yet) would have on existing sessions.

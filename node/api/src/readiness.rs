@@ -77,6 +77,8 @@ pub enum ReadinessIssue {
     PeerSessionsMissing,
     /// The cluster's current policy is not active on the node.
     OldPolicy,
+    /// The node has missed an operator's change to a block or an address list.
+    OldLists,
     /// The Raft store has failed, so the node receives no further updates.
     #[serde(rename = "no_store")]
     RaftStoreFailed,
@@ -146,6 +148,7 @@ impl ReadinessIssue {
                 | ReadinessIssue::CannotServeVirtualAddresses
                 | ReadinessIssue::Drained
                 | ReadinessIssue::OldPolicy
+                | ReadinessIssue::OldLists
         )
     }
 
@@ -256,6 +259,9 @@ impl fmt::Display for ReadinessIssue {
             }
             ReadinessIssue::OldPolicy => {
                 f.write_str("the cluster's current policy is not active on the node")
+            }
+            ReadinessIssue::OldLists => {
+                f.write_str("the node has missed a change to the blocks or address lists")
             }
             ReadinessIssue::RaftStoreFailed => f.write_str(
                 "the node cannot save cluster data to disk, so it receives no policy updates. Check whether \

@@ -145,7 +145,7 @@ api_endpoints! {
     OperatorCaller: RecoverCluster JsonBody "/v1/cluster/recover", api::RecoverRequest => api::RecoverResponse;
     OperatorCaller: Tokens QueryString "/v1/cluster/tokens", NoParams => api::TokenList;
     OperatorCaller: CreateToken JsonBody "/v1/cluster/tokens", api::TokenRequest => api::CreatedToken;
-    OperatorCaller: RevokeToken JsonBody "/v1/cluster/tokens/revoke", api::RevokeRequest => EmptyBody;
+    OperatorCaller: RevokeToken JsonBody "/v1/cluster/tokens/revoke", api::RevokeRequest => api::RevokeResponse;
 
     OperatorCaller: SyncStatus QueryString "/v1/sync", NoParams => api::SyncStatus;
     OperatorCaller: Resync JsonBody "/v1/sync/resync", api::ResyncRequest => api::ResyncResponse;
@@ -162,6 +162,11 @@ api_endpoints! {
     OperatorCaller: Blocks QueryString "/v1/blocks", NoParams => api::BlockList;
     OperatorCaller: Block JsonBody "/v1/blocks/begin", api::BlockRequest => api::BlockList;
     OperatorCaller: Unblock JsonBody "/v1/blocks/end", api::UnblockRequest => api::BlockList;
+    MemberCaller: AwaitLists QueryString "/v1/lists/await", api::AwaitListsQuery => EmptyBody;
+    MemberCaller: ListVersion QueryString "/v1/lists/version", NoParams => api::ListVersion;
+    MemberCaller: CommittedLists QueryString "/v1/lists/committed", NoParams => api::CommittedLists;
+    MemberCaller: RetiredAddressesInUse QueryString "/v1/lists/retired", NoParams => Vec<std::net::IpAddr>;
+    MemberCaller: HostNames QueryString "/v1/lists/host-names", NoParams => api::HostNameReport;
     MemberCaller: StoreBlocks LargeJsonBody "/v1/blocks/keep", Vec<api::ListChange> => EmptyBody;
 
     OperatorCaller and MemberCaller: Gateway QueryString "/v1/gateway", NoParams => api::GatewayStatus;

@@ -12,6 +12,7 @@
 //! | `output` | Tables, JSON and value formatting, shared by all commands |
 //! | `capture` | `session capture`: merges the packets of all nodes into one pcapng file |
 //! | `drill` | `drill`: runs failover tests and renders their reports |
+//! | `lists` | `list`: reads entries from the command line and from published list files |
 //! | `probe` | `probe`: runs the test traffic client or server and prints its reports |
 //! | `status` | `status`, `port list` and the drop counters |
 //! | `top` | `top`: the live view of nodes, sessions and events |
@@ -24,6 +25,7 @@
 mod add_peer;
 mod apply;
 mod args;
+mod blocks;
 mod candidate;
 mod capture;
 mod chart;
@@ -43,6 +45,8 @@ mod import;
 mod lists;
 mod make_key;
 mod man;
+mod missed_change;
+mod node_check;
 mod occupancy;
 mod output;
 mod peer_address;
@@ -64,6 +68,7 @@ mod tunnel;
 mod vendor_hints;
 mod watch;
 
+pub use args::blocks::BlockArgs;
 pub use args::capture::CaptureArgs;
 pub use args::cluster::{ClusterCommand, MemberRole, TokenCommand};
 pub use args::drill::{DrillCommand, ReportFormat};
@@ -89,6 +94,8 @@ use tidegate_api::{EventQuery, ExplainQuery, SessionQuery, Version};
 pub struct DaemonEntryPoints {
     /// Implements `run`, given the path of the node configuration.
     pub run_daemon: fn(&Path) -> Result<(), CommandFailure>,
+    /// Returns the reasons why `run` would refuse a valid node configuration, for `node check`.
+    pub find_startup_errors: fn(&tidegate_config::Config) -> Vec<String>,
     /// Implements `hold-parent`, which the daemon spawns during a drill. The child process stops the daemon
     /// with SIGSTOP, and resumes it after the given number of milliseconds.
     pub pause_parent: fn(u64) -> Result<(), CommandFailure>,
@@ -169,6 +176,9 @@ fn dispatch_command(cli: Cli, daemon: &DaemonEntryPoints) -> CommandResult {
         Command::Gateway(GatewayCommand::MakeKey { file }) => make_key::run(&file, output),
         Command::HoldParent { ms } => (daemon.pause_parent)(ms).map(|()| Exit::Ok),
         Command::Cluster(ClusterCommand::Reissue { config }) => reissue::run(&config, output),
+        Command::Node(NodeCommand::Check { config }) => {
+            node_check::run(&config, daemon.find_startup_errors, output)
+        }
         Command::Tunnel(command) => tunnel::run(command, output),
         Command::Port(PortCommand::Release { interfaces }) => release::run(&control, interfaces, output),
         command => {
@@ -253,8 +263,8 @@ async fn dispatch_async(
             add_peer::run(&client, output, arguments, yes).await
         }
         Command::List(command) => lists::run_address_list_command(&client, output, yes, command).await,
-        Command::Block(arguments) => lists::run_block(&client, output, yes, arguments).await,
-        Command::Unblock { which: target } => lists::run_unblock(&client, output, target).await,
+        Command::Block(arguments) => blocks::run_block(&client, output, yes, arguments).await,
+        Command::Unblock { which, if_needed } => blocks::run_unblock(&client, output, which, if_needed).await,
         Command::Group(command) => groups::run_group_command(&client, output, command).await,
         Command::Node(command) => groups::run_node_command(&client, output, command).await,
         Command::Drill(command) => drill::run(&client, output, yes, command).await,
@@ -302,8 +312,12 @@ async fn dispatch_policy(
         PolicyCommand::Show { revision, effective, unused: None } => {
             policy::run_show(client, output, revision, effective).await
         }
-        PolicyCommand::Diff { first, second } => policy::run_diff(client, output, &first, second).await,
-        PolicyCommand::Export { revision } => policy::run_export(client, output, revision).await,
+        PolicyCommand::Diff { first, second, exit_code } => {
+            policy::run_diff(client, output, &first, second, exit_code).await
+        }
+        PolicyCommand::Export { revision, no_header } => {
+            policy::run_export(client, output, revision, no_header).await
+        }
         PolicyCommand::Reload { confirm_within } => {
             policy::run_reload(client, output, confirm_within, yes).await
         }

@@ -377,6 +377,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
         commit_confirm: CommitConfirm::default(),
         zone_services_status: Arc::default(),
         list_editor: ListEditor::new().0,
+        host_names: Arc::default(),
     });
     tasks.spawn(ageing::sample_occupancy(node.ageing.clone()));
     tasks.spawn(redundancy::run_groups(core.clone(), redundancy.clone(), node.port_runtimes.clone()));

@@ -63,4 +63,4 @@ mod syn_cookie;
 mod telemetry;
 
 pub use drills::faults::pause_parent;
-pub use process::start::run;
+pub use process::start::{find_startup_errors, run};

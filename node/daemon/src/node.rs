@@ -10,7 +10,7 @@ use crate::core::problems::ProblemRegistry;
 use crate::drills::faults::FaultInjector;
 use crate::drills::running::DrillCoordinatorState;
 use crate::gateway::Gateway;
-use crate::lists::ListEditor;
+use crate::lists::{HostNameHealth, ListEditor};
 use crate::member_client;
 use crate::member_client::RemoteMember;
 use crate::policy::commit_confirm::CommitConfirm;
@@ -82,6 +82,8 @@ pub(crate) struct Node {
     pub(crate) zone_services_status: Arc<ZoneServicesStatus>,
     /// Accepts changes to address lists.
     pub(crate) list_editor: ListEditor,
+    /// Tells which host names in address lists are fresh and which are stale.
+    pub(crate) host_names: Arc<HostNameHealth>,
 }
 
 impl Node {

@@ -32,6 +32,7 @@ fn rules_match_current_list_contents() {
     let filled = empty.with_address_lists(&AddressListSnapshot {
         lists: lists.into(),
         blocked_addresses: ranges("10.9.9.9/32"),
+        ..AddressListSnapshot::default()
     });
     let zone = names.find_zone("a").unwrap();
     for (src, dst, before, after) in [

@@ -22,6 +22,7 @@ const OTHER_ROOTS: &[(&str, &str, &str)] = &[
     ("cli gateway add-peer", "node/cli", "NewPeer"),
     ("cli gateway hash-password", "node/cli", "HashPasswordOutput"),
     ("cli gateway make-key", "node/cli", "MakeKeyOutput"),
+    ("cli node check", "node/cli", "NodeCheckOutput"),
     ("cli policy check", "node/api", "PolicyCheck"),
     ("cli policy diff", "node/api", "PolicyDiff"),
     ("cli policy import", "policy/import", "ImportResult"),

@@ -1,5 +1,6 @@
 //! Command-line definition: top-level commands, filters and help texts.
 
+pub(crate) mod blocks;
 pub(crate) mod capture;
 pub(crate) mod cluster;
 pub(crate) mod drill;
@@ -12,6 +13,7 @@ pub(crate) mod probe;
 pub(crate) mod top;
 pub(crate) mod tunnel;
 
+use blocks::{BlockArgs, parse_unblock_target};
 use capture::CaptureArgs;
 use clap::{Parser, Subcommand, ValueEnum};
 use cluster::ClusterCommand;
@@ -19,7 +21,7 @@ use drill::DrillCommand;
 use drops::DropsArgs;
 use gateway::GatewayCommand;
 use group::{GroupCommand, NodeCommand};
-use lists::{BlockArgs, ListCommand, parse_unblock_target};
+use lists::ListCommand;
 use policy::PolicyCommand;
 use probe::ProbeCommand;
 use std::net::{IpAddr, SocketAddr};
@@ -223,8 +225,11 @@ Examples:
         /// `tidegate block` lists.
         #[arg(value_name = "ADDRESS|NUMBER", value_parser = parse_unblock_target)]
         which: UnblockRequest,
+        /// Succeed without a change if there is no such block.
+        #[arg(long)]
+        if_needed: bool,
     },
-    /// Drain or undrain this node, or accept differences between nodes.
+    /// Check node.toml, drain this node, or accept differences between nodes.
     #[command(subcommand)]
     Node(NodeCommand),
     /// Run failover and flood drills, and show their reports.

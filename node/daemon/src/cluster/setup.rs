@@ -153,6 +153,12 @@ impl MemberStarter {
             timeout: JOIN_TIMEOUT,
         };
         let cluster = self.join(&core.config.cluster.state_directory, join).await?;
+        for prefix in core.address_lists.discard_standalone_blocks() {
+            tracing::warn!(
+                "the block of {prefix} was discarded when this node joined the cluster; run `tidegate block` \
+                 again to block it on all nodes"
+            );
+        }
         core.membership.set_cluster(Some(cluster.clone()));
         Ok(cluster)
     }

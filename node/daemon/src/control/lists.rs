@@ -1,32 +1,20 @@
-//! Handlers for address lists and blocked prefixes (`list`, `block` and `unblock`).
+//! Handlers for address lists (`list`), including the requests with which members compare their lists.
 
+use super::cluster::require_cluster;
 use super::http::error::{ApiError, ApiResult};
+use super::list_confirmation::{confirm_list_edit, nodes_carrying_traffic};
 use crate::core::blocking::run_blocking;
-use crate::core::journal::JournalEvent;
 use crate::core::list_store::ListError;
-use crate::lists::{distribute_changes, is_block_change};
-use crate::member_client::{other_forwarding_nodes, request_from_members};
+use crate::lists::retired::local_addresses_in_use;
 use crate::node::Node;
-use crate::services::connections;
-use ipnet::IpNet;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use tidegate_api::request::{self, NoParams};
-use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_api::{
-    AddressListEntry, AddressListInfo, AddressListsResponse, BlockInfo, BlockList, BlockRequest, EmptyBody,
-    ListEdit, ListEditRequest, ListEditResponse, ListQuery, ListedHost, Operator, UnblockRequest,
+    AddressListEntry, AddressListInfo, AddressListsResponse, CommittedLists, ListEdit, ListEditRequest,
+    ListEditResponse, ListQuery, ListVersion, ListedHost, UnansweredNode,
 };
-use tidegate_sync::cluster::Command;
-use tidegate_sync::cluster::lists::{Block, ListChange, ListLimitError, TOTAL_LIST_PREFIXES_MAX};
-use tidegate_util::unix_ms;
-
-/// Maximum length of `--why`, in characters.
-const MAX_BLOCK_REASON_CHARS: usize = 200;
-/// Timeout for other nodes to report their management connections. It is short, so that a block is not
-/// delayed.
-const MANAGEMENT_CONNECTIONS_QUERY_TIMEOUT: Duration = Duration::from_millis(300);
+use tidegate_sync::cluster::lists::{ListChange, ListLimitError, TOTAL_LIST_PREFIXES_MAX};
 
 impl From<ListError> for ApiError {
     fn from(error: ListError) -> ApiError {
@@ -81,6 +69,7 @@ pub(super) async fn show_address_lists(
                 .filter(|host| host.addresses.is_empty())
                 .map(|host| host.name)
                 .collect(),
+            stale: node.host_names.stale_names(name),
             prefixes: if list.is_some() { entries.prefixes.clone() } else { Vec::new() },
             hosts: hosts.filter(|_| list.is_some()).collect(),
         }
@@ -94,7 +83,7 @@ pub(super) async fn show_address_lists(
     })
 }
 
-/// Validates an edit of an address list and applies it.
+/// Validates an edit of an address list and applies it. Reports the nodes that have not confirmed the result.
 pub(super) async fn edit_address_list(
     node: Arc<Node>,
     ListEditRequest { list, edit, entries }: ListEditRequest,
@@ -125,193 +114,27 @@ pub(super) async fn edit_address_list(
         .list_editor
         .submit_and_wait(ListChange::Edit { list: list.clone(), edit, prefixes, hosts })
         .await?;
-    Ok(ListEditResponse { list, changed, entry_count: entries as u64 })
-}
-
-fn block_infos<'a>(node: &Node, blocks: impl Iterator<Item = (&'a u64, &'a Block)>) -> Vec<BlockInfo> {
-    let to_info = |(number, block): (&u64, &Block)| BlockInfo {
-        id: format!("{number:016x}"),
-        prefix: block.prefix,
-        since: rfc3339_from_unix_ms(block.created_unix_ms),
-        remaining_s: block.expires_unix_ms.map(|until| until.saturating_sub(unix_ms()) as f64 / 1e3),
-        blocked_by: block.created_by.clone(),
-        reason: block.reason.clone(),
-        is_committed: node.core.address_lists.is_address_block_committed(*number),
-    };
-    let mut infos: Vec<_> = blocks.map(to_info).collect();
-    infos.sort_by(|a, b| a.since.cmp(&b.since));
-    infos
-}
-
-/// Returns the blocked prefixes that are active on this node, oldest first.
-pub(super) async fn list_blocks(node: Arc<Node>) -> ApiResult<BlockList> {
-    Ok(BlockList {
-        blocks: block_infos(&node, node.core.address_lists.active_lists().blocked_prefixes.iter()),
-        ..BlockList::default()
+    let unanswered_nodes: Vec<UnansweredNode> = confirm_list_edit(&node).await;
+    Ok(ListEditResponse {
+        list,
+        changed,
+        entry_count: entries as u64,
+        forwarding_without_change: nodes_carrying_traffic(&node, &unanswered_nodes),
+        unanswered_nodes,
     })
 }
 
-/// Blocks a prefix. Fails if the prefix covers a member's cluster address or, without `--yes`, a client that
-/// is connected to a node.
-pub(super) async fn add_block(
-    node: Arc<Node>,
-    Operator(by): Operator,
-    request: BlockRequest,
-) -> ApiResult<BlockList> {
-    let BlockRequest { prefix, duration_s, reason, allow_lockout: yes } = request;
-    if prefix != prefix.trunc() {
-        return Err(ApiError::usage(format!(
-            "{prefix} has host bits set\n  \
-             help: write {} for the whole network, or {} for the single host",
-            prefix.trunc(),
-            prefix.addr()
-        )));
-    }
-    if reason.chars().count() > MAX_BLOCK_REASON_CHARS || reason.chars().any(char::is_control) {
-        return Err(ApiError::usage(format!(
-            "`--why` must be a single line of at most {MAX_BLOCK_REASON_CHARS} characters"
-        )));
-    }
-    if duration_s == Some(0) {
-        return Err(ApiError::usage("`--for` must be at least one second"));
-    }
-    check_members_not_blocked(&node, prefix)?;
-    if !yes {
-        check_operators_not_blocked(&node, prefix).await?;
-    }
-    let (number, at_unix_ms) = (rand::random(), unix_ms());
-    let until_unix_ms = duration_s.map(|s| at_unix_ms.saturating_add(s.saturating_mul(1_000)));
-    let cause = if reason.is_empty() { by.clone() } else { format!("{by}: {reason}") };
-    let block = Block {
-        prefix,
-        expires_unix_ms: until_unix_ms,
-        reason,
-        created_by: by.clone(),
-        created_unix_ms: at_unix_ms,
-    };
-    let response = apply_block_changes(&node, vec![ListChange::Block(number, block.clone())], &by).await?;
-    node.core.journal.record(JournalEvent::BlockChanged { prefix, is_blocked: true, cause });
-    Ok(BlockList { blocks: block_infos(&node, [(&number, &block)].into_iter()), ..response })
+pub(super) async fn version_for_member(node: Arc<Node>) -> ApiResult<ListVersion> {
+    Ok(node.core.address_lists.version())
 }
 
-fn check_members_not_blocked(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
-    let Some(cluster) = node.core.membership.cluster() else { return Ok(()) };
-    let state = cluster.subscribe_state().borrow().clone();
-    let mut addresses =
-        state.members.values().flat_map(|member| member.addresses.iter().map(move |it| (member, it.ip())));
-    match addresses.find(|(_, address)| prefix.contains(address)) {
-        Some((member, address)) => Err(ApiError::usage(format!(
-            "cannot block {prefix}: it contains {address}, the cluster address of member {}\n  \
-             help: block a narrower prefix, or remove the member with `tidegate cluster remove`",
-            member.name
-        ))),
-        None => Ok(()),
-    }
+pub(super) async fn committed_lists_for_member(node: Arc<Node>) -> ApiResult<CommittedLists> {
+    Ok(require_cluster(&node)?.subscribe_state().borrow().address_lists.clone().into())
 }
 
-async fn check_operators_not_blocked(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
-    let members = other_forwarding_nodes(&node.core, &node.replication);
-    let responses = request_from_members(
-        &node.core,
-        &members,
-        request::LocalConnections,
-        &NoParams {},
-        MANAGEMENT_CONNECTIONS_QUERY_TIMEOUT,
-    )
-    .await;
-    let remote = responses.responses.iter().flat_map(|(member, member_connections)| {
-        member_connections.iter().map(|it| (it.source, it.local_port, member.name.clone()))
-    });
-    let local = connections::inbound_tcp_sockets()
-        .into_iter()
-        .map(|it| (it.remote.ip(), it.local.port(), node.name()));
-    match local.chain(remote).find(|(source, ..)| prefix.contains(source) && !source.is_loopback()) {
-        Some((source, port, name)) => Err(ApiError::refused(format!(
-            "the block could lock you out: it covers {source}, and that address has a connection to TCP port \
-             {port} on node {name}; nothing was changed\n  \
-             help: if this is not your own connection, pass `--yes` to add the block anyway"
-        ))),
-        None => Ok(()),
+pub(super) async fn retired_addresses_in_use(node: Arc<Node>) -> ApiResult<Vec<IpAddr>> {
+    match local_addresses_in_use(&node.core).await {
+        Ok(in_use) => Ok(in_use.into_iter().collect()),
+        Err(_) => Err(ApiError::unreachable("a worker is not responding")),
     }
-}
-
-/// Removes the blocks with the given prefix or number, and reports any overlapping blocks that remain.
-pub(super) async fn remove_block(
-    node: Arc<Node>,
-    Operator(by): Operator,
-    request: UnblockRequest,
-) -> ApiResult<BlockList> {
-    let active_blocks = node.core.address_lists.active_lists().blocked_prefixes;
-    let (selected, others): (Vec<_>, Vec<_>) =
-        active_blocks.iter().partition(|(number, block)| match &request {
-            UnblockRequest::Prefix(prefix) => block.prefix == *prefix,
-            UnblockRequest::BlockId(text) => u64::from_str_radix(text, 16) == Ok(**number),
-        });
-    let Some(prefix) = selected.first().map(|(_, block)| block.prefix) else {
-        return Err(ApiError::not_found(
-            "no blocked address matches that prefix or number\n  \
-             help: give the block's prefix or number exactly as `tidegate block` lists it",
-        ));
-    };
-    let response = apply_block_changes(
-        &node,
-        selected.iter().map(|(number, _)| ListChange::Unblock(**number)).collect(),
-        &by,
-    )
-    .await?;
-    node.core.journal.record(JournalEvent::BlockChanged { prefix, is_blocked: false, cause: by });
-    let overlaps =
-        |(_, block): &(&u64, &Block)| block.prefix.contains(&prefix) || prefix.contains(&block.prefix);
-    let blocks = block_infos(&node, selected.into_iter())
-        .into_iter()
-        .map(|it| BlockInfo { is_committed: response.uncommitted_reason.is_none(), ..it });
-    Ok(BlockList {
-        blocks: blocks.collect(),
-        overlapping_blocks: block_infos(&node, others.into_iter().filter(overlaps)),
-        ..response
-    })
-}
-
-/// Adds or removes blocks on this node first, and then distributes the changes if this node is a cluster
-/// member. The local change stays active even if the cluster cannot commit it.
-async fn apply_block_changes(node: &Node, changes: Vec<ListChange>, by: &str) -> ApiResult<BlockList> {
-    let Some(cluster) = node.core.membership.cluster() else {
-        return Ok(run_blocking(|| node.core.address_lists.store_local_changes(&changes))
-            .map(|()| BlockList::default())?);
-    };
-    let (format, needed) = (
-        cluster.subscribe_state().borrow().format,
-        Command::ChangeLists { changes: Vec::new() }.min_format(),
-    );
-    if format < needed {
-        return Err(ApiError::refused(format!(
-            "blocking an address needs cluster format version {needed}, but the cluster still uses version \
-             {format}\n  \
-             help: upgrade all members; until then, deny the address with a [[rule]]"
-        )));
-    }
-    let store_result = run_blocking(|| node.core.address_lists.store_local_changes(&changes));
-    if let Err(full @ ListError::LimitExceeded(_)) = store_result {
-        return Err(full.into());
-    }
-    match (distribute_changes(&node.core, &node.replication, &cluster, changes, by).await, store_result) {
-        (Ok(()), _) => Ok(BlockList::default()),
-        (Err((error, unanswered_nodes)), Ok(())) => Ok(BlockList {
-            uncommitted_reason: Some(error.to_string()),
-            unanswered_nodes,
-            ..BlockList::default()
-        }),
-        (Err(_), Err(error)) => Err(error.into()),
-    }
-}
-
-/// Applies and saves the block changes that another member sends directly, without waiting for the cluster to
-/// commit them. Other list changes are ignored.
-pub(super) async fn store_uncommitted_blocklist_changes(
-    node: Arc<Node>,
-    mut changes: Vec<ListChange>,
-) -> ApiResult<EmptyBody> {
-    changes.retain(is_block_change);
-    run_blocking(|| node.core.address_lists.store_local_changes(&changes))?;
-    Ok(EmptyBody {})
 }

@@ -4,11 +4,11 @@
 use super::drills::faults;
 use super::http::dispatch::RouterBuilder;
 use super::http::error::ApiError;
-use super::lists;
 use super::policy::{apply, rule_usage};
 use super::redundancy::readiness;
 use super::sessions::{capture, drop_watch, hosts};
 use super::sessions::{clear, local, verify, watch};
+use super::{blocks, list_confirmation, lists};
 use super::{drills, events, explain, gateway, redundancy};
 use crate::neighbours;
 use crate::node::Node;
@@ -76,11 +76,16 @@ fn member_router(node: Arc<Node>) -> Router {
         .route_json(request::ClearGateway, gateway::clear_local_gateway_sessions)
         .route_stream(request::GatewayRecords, gateway::stream_login_records)
         .route_stream(request::PeerRecords, gateway::stream_wireguard_peer_records)
-        .route_json(request::StoreBlocks, lists::store_uncommitted_blocklist_changes)
+        .route_json(request::StoreBlocks, blocks::store_blocks_from_member)
+        .route_json(request::AwaitLists, list_confirmation::await_lists_for_member)
+        .route_json(request::ListVersion, lists::version_for_member)
+        .route_json(request::CommittedLists, lists::committed_lists_for_member)
+        .route_json(request::RetiredAddressesInUse, lists::retired_addresses_in_use)
         .route_json(request::RequestGroupChange, redundancy::handle_forwarded_group_request)
         .route_json(request::Neighbours, async |node: Arc<Node>| {
             Ok(neighbours::neighbours_to_share(&node.core))
         })
+        .route_json(request::HostNames, async |node: Arc<Node>| Ok(node.host_names.report()))
         .route_json(request::Load, super::status_page::local_load_history)
         .route_json(request::RuleUsage, rule_usage::usage_for_member)
         .route_json(request::Readiness, readiness::report_for_member)

@@ -7,7 +7,8 @@
 //! | `http` | The control socket, request dispatch, errors and streamed responses |
 //! | `sessions` | Session commands, packet capture, dropped flows and top talkers |
 //! | `policy` | Showing, testing and changing the policy |
-//! | `lists` | Address lists and blocked prefixes |
+//! | `lists`, `blocks` | Address lists and blocked prefixes |
+//! | `list_confirmation` | Waiting until all nodes enforce a change to either |
 //! | `explain` | Tracing why a flow is forwarded or dropped |
 //! | `cluster`, `remove_stolen` | Membership, certificates and the state of replication |
 //! | `redundancy` | Redundancy groups, switchovers and draining |
@@ -16,15 +17,18 @@
 //! | `events` | The merged event journals of all members |
 //! | `status_page` | Fetching the data for the HTML status page, and caching the page |
 
+mod blocks;
 mod cluster;
 pub(crate) mod drills;
 mod events;
 mod explain;
 mod gateway;
 pub(crate) mod http;
+mod list_confirmation;
 mod lists;
 pub(crate) mod member_routes;
 mod policy;
+mod public_addresses;
 mod redundancy;
 mod remove_stolen;
 mod routes;

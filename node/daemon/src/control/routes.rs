@@ -4,12 +4,11 @@ use super::cluster::{impact, occupancy, sync};
 use super::drills::faults;
 use super::http::dispatch::RouterBuilder;
 use super::http::error::{ApiError, ApiResult};
-use super::lists;
 use super::policy::{apply, candidate};
 use super::redundancy::readiness;
 use super::sessions::{capture, drop_watch, hosts};
 use super::sessions::{commands, verify, watch};
-use super::{cluster, drills, events, explain, gateway, policy, redundancy, remove_stolen};
+use super::{blocks, cluster, drills, events, explain, gateway, lists, policy, redundancy, remove_stolen};
 use crate::node::Node;
 use crate::report::metrics::MetricsRenderer;
 use axum::extract::{Request, State};
@@ -46,9 +45,9 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route_json(request::AcceptDifferences, readiness::accept_node_differences)
         .route_json(request::Lists, lists::show_address_lists)
         .route_json(request::EditList, lists::edit_address_list)
-        .route_json(request::Blocks, lists::list_blocks)
-        .route_json(request::Block, lists::add_block)
-        .route_json(request::Unblock, lists::remove_block)
+        .route_json(request::Blocks, blocks::list_blocks)
+        .route_json(request::Block, blocks::add_block)
+        .route_json(request::Unblock, blocks::remove_block)
         .route_json(request::Gateway, gateway::show_status)
         .route_json(request::GatewaySessions, gateway::list_gateway_sessions)
         .route_json(request::ClearGateway, gateway::clear)

@@ -42,6 +42,9 @@ pub(crate) struct UpdateDelivery {
     table_pressure: Arc<watch::Sender<TablePressure>>,
     syn_cookie_secret: Arc<watch::Sender<Option<SynCookieSecret>>>,
     virtual_addresses: Arc<watch::Sender<Arc<VirtualAddresses>>>,
+    /// The serial number of the last request to acknowledge the current address lists.
+    list_ack_request: Arc<watch::Sender<u64>>,
+    acked_list_request_by_worker: Vec<watch::Receiver<u64>>,
     acked_policy_serial_by_worker: Vec<watch::Receiver<u64>>,
     acked_routes_by_worker: Vec<watch::Receiver<Option<Arc<RouteSnapshot>>>>,
 }
@@ -60,6 +63,8 @@ impl UpdateDelivery {
         let (pressure, _) = watch::channel(TablePressure::default());
         let syn_cookie_secret: Arc<watch::Sender<Option<SynCookieSecret>>> = Arc::default();
         let virtual_addresses = watch::Sender::<Arc<VirtualAddresses>>::default();
+        let list_ack_request: Arc<watch::Sender<u64>> = Arc::default();
+        let mut acked_list_request_by_worker: Vec<watch::Receiver<u64>> = Vec::new();
         let (acked_policy_serial_by_worker, acked_routes_by_worker) = (0..workers.worker_count())
             .map(|worker| {
                 let (sender, acked_serial) = watch::channel(0);
@@ -70,7 +75,15 @@ impl UpdateDelivery {
                     lists.clone(),
                     sender,
                 ));
-                tasks.spawn(deliver_address_lists(workers.clone(), worker, lists.clone()));
+                let acked_list_request: watch::Sender<u64> = watch::Sender::default();
+                acked_list_request_by_worker.push(acked_list_request.subscribe());
+                tasks.spawn(deliver_address_lists(
+                    workers.clone(),
+                    worker,
+                    lists.clone(),
+                    list_ack_request.subscribe(),
+                    acked_list_request,
+                ));
                 tasks.spawn(deliver_table_pressure(workers.clone(), worker, pressure.subscribe()));
                 tasks.spawn(deliver_syn_cookie_secret(
                     workers.clone(),
@@ -94,6 +107,8 @@ impl UpdateDelivery {
             table_pressure,
             syn_cookie_secret,
             virtual_addresses,
+            list_ack_request,
+            acked_list_request_by_worker,
             acked_policy_serial_by_worker,
             acked_routes_by_worker,
         }
@@ -194,6 +209,23 @@ impl UpdateDelivery {
         all.into_iter().filter(|(_, acked)| !acked).map(|(worker, _)| worker).collect()
     }
 
+    /// Returns true if, within the timeout, every worker has the current address lists and blocks, and has
+    /// re-evaluated the sessions that they affect.
+    pub(crate) async fn wait_for_address_list_acks(&self, timeout: Duration) -> bool {
+        let mut serial: u64 = 0;
+        self.list_ack_request.send_modify(|last| {
+            *last += 1;
+            serial = *last;
+        });
+        let waits = self
+            .acked_list_request_by_worker
+            .iter()
+            .cloned()
+            .map(|mut acked| async move { acked.wait_for(|acked| *acked >= serial).await.is_ok() });
+        let acks = tokio::time::timeout(timeout, futures::future::join_all(waits)).await;
+        acks.is_ok_and(|acks| !acks.contains(&false))
+    }
+
     /// Waits until every worker's route snapshot maps these interfaces to these zones. Interfaces that are
     /// absent from a snapshot are ignored.
     pub(crate) async fn wait_for_zone_bindings(&self, bindings: &[PortZoneBinding]) {
@@ -243,41 +275,55 @@ async fn deliver_policies(
 }
 
 /// Delivers address list changes to one worker. New flows use the new lists at once. Live sessions are
-/// re-evaluated in scans, each covering all changes since the previous scan began.
-async fn deliver_address_lists(workers: NodeWorkers, worker: u16, mut lists_receiver: AddressListReceiver) {
+/// re-evaluated in scans, each covering all changes since the previous scan began. A request in `ack_requests`
+/// is acknowledged once all changes that preceded it have been scanned.
+async fn deliver_address_lists(
+    workers: NodeWorkers,
+    worker: u16,
+    mut lists_receiver: AddressListReceiver,
+    mut ack_requests: watch::Receiver<u64>,
+    acked_request: watch::Sender<u64>,
+) {
     let (mut last_delivered, mut changed_ranges) =
         (lists_receiver.borrow().clone(), Arc::<AddressRanges>::default());
+    let (mut last_request, mut request_of_running_scan): (u64, u64) = (0, 0);
     loop {
+        let has_work: bool = !changed_ranges.is_empty() || *acked_request.borrow() < last_request;
         tokio::select! {
-            notification = lists_receiver.changed() => {
-                if notification.is_err() {
-                    return;
-                }
-                // The worker reads the channel itself, as in `deliver_policies`, so older lists can never
-                // replace newer ones.
-                let receiver = lists_receiver.clone();
-                let set = workers.run_on_worker(worker, move |engine, _| {
-                    let current = receiver.borrow().clone();
-                    (engine.shard_state.set_address_lists(current.clone()), current)
-                });
-                let Ok((before, current)) = set.await else {
-                    lists_receiver.mark_changed();
-                    warn_and_delay_retry(worker, "address lists").await;
-                    continue;
-                };
-                before.collect_changed_addresses(&last_delivered, Arc::make_mut(&mut changed_ranges));
-                current.collect_changed_addresses(&before, Arc::make_mut(&mut changed_ranges));
-                last_delivered = current;
-            }
-            () = tokio::time::sleep(SESSION_REEVALUATION_RETRY_INTERVAL), if !changed_ranges.is_empty() => {}
+            notification = lists_receiver.changed() => match notification {
+                Ok(()) => lists_receiver.mark_changed(),
+                Err(_) => return,
+            },
+            Ok(()) = ack_requests.changed() => {}
+            () = tokio::time::sleep(SESSION_REEVALUATION_RETRY_INTERVAL), if has_work => {}
         }
-        let addresses = changed_ranges.clone();
-        if !changed_ranges.is_empty()
-            && let Ok(true) = workers
-                .run_on_worker(worker, |engine, _| engine.forwarder.start_address_list_scan(addresses))
-                .await
-        {
-            changed_ranges = Arc::default();
+        last_request = *ack_requests.borrow_and_update();
+        if lists_receiver.borrow_and_update().has_changed() {
+            // The worker reads the channel itself, as in `deliver_policies`, so older lists can never replace
+            // newer ones.
+            let receiver: AddressListReceiver = lists_receiver.clone();
+            let set = workers.run_on_worker(worker, move |engine, _| {
+                let current: Arc<AddressListSnapshot> = receiver.borrow().clone();
+                (engine.shard_state.set_address_lists(current.clone()), current)
+            });
+            let Ok((before, current)) = set.await else {
+                lists_receiver.mark_changed();
+                warn_and_delay_retry(worker, "address lists").await;
+                continue;
+            };
+            before.collect_changed_addresses(&last_delivered, Arc::make_mut(&mut changed_ranges));
+            current.collect_changed_addresses(&before, Arc::make_mut(&mut changed_ranges));
+            last_delivered = current;
+        }
+        let addresses: Arc<AddressRanges> = changed_ranges.clone();
+        let was_idle = workers.run_on_worker(worker, |engine, _| match addresses.is_empty() {
+            true => !engine.forwarder.is_address_list_scan_running(),
+            false => engine.forwarder.start_address_list_scan(addresses),
+        });
+        if let Ok(true) = was_idle.await {
+            let is_done: bool = std::mem::take(&mut changed_ranges).is_empty();
+            acked_request.send_replace(if is_done { last_request } else { request_of_running_scan });
+            request_of_running_scan = last_request;
         }
     }
 }
@@ -411,6 +457,35 @@ mod tests {
             let revision =
                 workers.run_on_worker(worker, |e, _| e.shard_state.policy().map(|p| p.revision())).await;
             assert_eq!(revision, Ok(Some(7)));
+        }
+    }
+
+    #[tokio::test]
+    async fn block_is_acknowledged_only_by_all_workers() {
+        // Fails if a block counts as enforced before the workers have it, or while one of them hangs.
+        for hung_workers in [&[][..], &[1]] {
+            let (_, mirror) = tidegate_netlink::KernelMirror::new(Vec::new());
+            let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(2, 1000, hung_workers)));
+            let (mut tasks, lists) = (JoinSet::new(), watch::Sender::default());
+            let delivery = UpdateDelivery::start(
+                &workers,
+                None,
+                lists.subscribe(),
+                mirror.subscribe_updates(),
+                &mut tasks,
+            );
+            tokio::task::yield_now().await;
+            let blocked_addresses =
+                Arc::new(AddressRanges::from_prefixes(&["192.0.2.1/32".parse().unwrap()]));
+            let blocked = Arc::new(AddressListSnapshot { blocked_addresses, ..Default::default() });
+            lists.send_replace(blocked.clone());
+            let timeout = Duration::from_secs(if hung_workers.is_empty() { 30 } else { 1 });
+            assert_eq!(delivery.wait_for_address_list_acks(timeout).await, hung_workers.is_empty());
+            if hung_workers.is_empty() {
+                let on_worker =
+                    workers.run_on_worker(1, |e, _| e.shard_state.set_address_lists(Arc::default()));
+                assert_eq!(on_worker.await, Ok(blocked));
+            }
         }
     }
 

@@ -101,7 +101,8 @@ impl NameResolver {
         let leaf = |port: PortId| {
             let zone = self.zone_names_by_port.get(usize::from(port.0))?;
             let (first, to) = (&session.directions[0], self.name_registry.find_zone(zone)?);
-            let decision = self.policy.as_ref()?.evaluate(first.zone, to, &first.tuple);
+            let decision =
+                self.policy.as_ref()?.for_existing_sessions().evaluate(first.zone, to, &first.tuple);
             let application = Some(decision.application).filter(|id| *id != AppId(0));
             Some(MulticastLeaf {
                 egress_port: self.port_name(Some(port))?,

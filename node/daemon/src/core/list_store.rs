@@ -3,12 +3,15 @@
 //! A standalone node stores everything locally. A cluster member stores only the changes that are waiting for
 //! a quorum.
 
+use ipnet::IpNet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use tidegate_api::ListVersion;
 use tidegate_rules::{AddressListSnapshot, AddressRanges};
 use tidegate_sync::cluster::NodeId;
 use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEdit, ListLimitError};
+use tidegate_sync::cluster::retired_addresses::RetiredAddresses;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::{lock, unix_ms};
 use tokio::sync::watch;
@@ -32,9 +35,14 @@ pub(crate) enum ListError {
 #[derive(Default)]
 struct AddressListState {
     local_lists: AddressLists,
-    /// The cluster's committed state, or `None` on a standalone node.
+    /// The cluster's committed state, or `None` on a standalone node. It is newer than this node's Raft state
+    /// after [`AddressListStore::adopt_committed_lists`].
     committed_lists: Option<AddressLists>,
     active_lists: AddressLists,
+    /// The reason why the file does not match `local_lists`.
+    save_error: Option<String>,
+    /// True while other members have changes by operators that this node has missed.
+    has_missed_changes: bool,
 }
 
 /// Stores the address lists and blocks, and publishes the active addresses.
@@ -87,41 +95,102 @@ impl AddressListStore {
             .is_none_or(|committed| committed.blocked_prefixes.contains_key(&number))
     }
 
+    /// Returns the version of the active lists and blocks, for comparison with other members.
+    pub(crate) fn version(&self) -> ListVersion {
+        let active: &AddressLists = &lock(&self.state).active_lists;
+        ListVersion {
+            change_indices: active.change_indices,
+            block_digest: active.blocked_prefixes.keys().fold(0, |digest, id| digest ^ id),
+        }
+    }
+
+    /// Returns true while other members have changes by operators that this node has missed.
+    pub(crate) fn has_missed_changes(&self) -> bool {
+        lock(&self.state).has_missed_changes
+    }
+
+    pub(crate) fn set_missed_changes(&self, has_missed_changes: bool) {
+        lock(&self.state).has_missed_changes = has_missed_changes;
+    }
+
     /// Applies the cluster's committed state, discards the local changes that no longer need to be proposed
     /// (see [`uncommitted_changes`]), and expires blocks.
     pub(crate) fn reconcile_with_cluster(&self, cluster: Option<&LocalClusterMember>) {
         let mut state = lock(&self.state);
         if let Some(cluster) = cluster {
-            let committed = cluster.subscribe_state().borrow().address_lists.clone();
-            let uncommitted = uncommitted_changes(
-                &state.local_lists,
-                &committed,
-                cluster.local_node_id() == FOUNDER_NODE_ID,
-            );
-            if uncommitted != state.local_lists {
-                if let Err(error) = self.save(&uncommitted) {
-                    tracing::warn!("{error}");
-                }
-                state.local_lists = uncommitted;
-            }
-            state.committed_lists = Some(committed);
+            let committed: AddressLists = cluster.subscribe_state().borrow().address_lists.clone();
+            self.set_committed_lists(&mut state, committed, cluster.local_node_id() == FOUNDER_NODE_ID);
         }
         self.publish_active_lists(&mut state);
     }
 
-    /// Applies changes locally and saves them to disk. On error, nothing changes.
-    pub(crate) fn store_local_changes(&self, changes: &[ListChange]) -> Result<(), ListError> {
-        let (mut state, now) = (lock(&self.state), unix_ms());
-        // Check that the changes also stay within the size limits when combined with the committed entries.
-        changes.iter().try_fold(state.active_lists.clone(), |lists, it| lists.with_change(it, now))?;
-        let next =
-            changes.iter().try_fold(state.local_lists.clone(), |lists, it| lists.with_change(it, now))?;
+    /// Activates committed lists that another member has provided. They stay active, in memory only, until this
+    /// node's Raft state has caught up with them.
+    pub(crate) fn adopt_committed_lists(&self, committed: AddressLists) {
+        let mut state = lock(&self.state);
+        self.set_committed_lists(&mut state, committed, true);
+        self.publish_active_lists(&mut state);
+    }
+
+    fn set_committed_lists(&self, state: &mut AddressListState, committed: AddressLists, keeps_lists: bool) {
+        let is_newer =
+            |known: &AddressLists| known.change_indices.newest() > committed.change_indices.newest();
+        let committed: AddressLists = state.committed_lists.take().filter(is_newer).unwrap_or(committed);
+        self.set_local_lists(state, uncommitted_changes(&state.local_lists, &committed, keeps_lists));
+        state.committed_lists = Some(committed);
+    }
+
+    /// Replaces the local state, even if it cannot be saved.
+    fn set_local_lists(&self, state: &mut AddressListState, next: AddressLists) {
+        if next != state.local_lists {
+            state.save_error = self.save(&next).err().map(|error| error.to_string());
+            state.local_lists = next;
+        }
+    }
+
+    /// Applies changes to the lists of a standalone node and saves them to disk. On error, nothing changes.
+    pub(crate) fn store_list_changes(&self, changes: &[ListChange]) -> Result<(), ListError> {
+        let mut state = lock(&self.state);
+        let next: AddressLists = local_lists_after(&state, changes)?;
         if next != state.local_lists {
             self.save(&next)?;
-            state.local_lists = next;
+            (state.local_lists, state.save_error) = (next, None);
             self.publish_active_lists(&mut state);
         }
         Ok(())
+    }
+
+    /// Adds and removes blocks on this node. The changes take effect even if they cannot be saved, which
+    /// [`AddressListStore::retry_failed_save`] then reports.
+    pub(crate) fn store_block_changes(&self, changes: &[ListChange]) -> Result<(), ListError> {
+        let mut state = lock(&self.state);
+        let mut next: AddressLists = local_lists_after(&state, changes)?;
+        if let Some(committed) = &state.committed_lists {
+            // A member whose Raft store has failed keeps sending blocks that the cluster has since removed.
+            next = uncommitted_changes(&next, committed, true);
+        }
+        self.set_local_lists(&mut state, next);
+        self.publish_active_lists(&mut state);
+        Ok(())
+    }
+
+    /// Saves the local state again if the last attempt failed. Returns the error if it is still not saved.
+    pub(crate) fn retry_failed_save(&self) -> Option<String> {
+        let mut state = lock(&self.state);
+        if state.save_error.is_some() {
+            state.save_error = self.save(&state.local_lists).err().map(|error| error.to_string());
+        }
+        state.save_error.clone()
+    }
+
+    /// Discards the blocks of a node that is joining a cluster, so that they do not become the cluster's.
+    /// Returns their prefixes. The next reconciliation discards the node's lists, and activates the result.
+    pub(crate) fn discard_standalone_blocks(&self) -> Vec<IpNet> {
+        let mut state = lock(&self.state);
+        let blocked: Vec<IpNet> = state.active_lists.blocked_prefixes.values().map(|it| it.prefix).collect();
+        let lists = state.local_lists.lists.clone();
+        self.set_local_lists(&mut state, AddressLists { lists, ..AddressLists::default() });
+        blocked
     }
 
     /// Returns the local changes that a member still has to propose.
@@ -161,7 +230,21 @@ impl AddressListStore {
                 &next.blocked_prefixes.values().map(|it| it.prefix).collect::<Vec<_>>(),
             )),
         };
-        let snapshot = AddressListSnapshot { lists: lists.collect(), blocked_addresses };
+        let retired_addresses = next.retired_addresses.by_list.iter().map(|(name, hosts)| {
+            let is_same: bool =
+                before.retired_addresses.by_list.get(name).is_some_and(|it| Arc::ptr_eq(it, hosts));
+            let new_ranges = || {
+                let prefixes: Vec<IpNet> = hosts.values().flatten().map(|ip| IpNet::from(*ip)).collect();
+                Arc::new(AddressRanges::from_prefixes(&prefixes))
+            };
+            let same = addresses.retired_addresses.get(name).filter(|_| is_same).cloned();
+            (name.clone(), same.unwrap_or_else(new_ranges))
+        });
+        let snapshot = AddressListSnapshot {
+            lists: lists.collect(),
+            retired_addresses: retired_addresses.collect(),
+            blocked_addresses,
+        };
         for (number, block) in
             next.blocked_prefixes.iter().filter(|(number, _)| !before.blocked_prefixes.contains_key(number))
         {
@@ -196,12 +279,26 @@ impl AddressListStore {
     }
 }
 
+/// Returns the local state with `changes` applied. Fails if it would exceed a limit, alone or together with the
+/// committed entries.
+fn local_lists_after(
+    state: &AddressListState,
+    changes: &[ListChange],
+) -> Result<AddressLists, ListLimitError> {
+    let now: u64 = unix_ms();
+    let apply =
+        |lists: &AddressLists| changes.iter().try_fold(lists.clone(), |all, it| all.with_change(it, now));
+    apply(&state.active_lists)?;
+    apply(&state.local_lists)
+}
+
 /// Returns the part of a member's local state that it still has to propose: uncommitted unblocks, and
-/// uncommitted blocks that have not expired or been removed. Only the cluster's founder keeps its uncommitted
-/// address lists.
-fn uncommitted_changes(local: &AddressLists, committed: &AddressLists, is_founder: bool) -> AddressLists {
+/// uncommitted blocks that have not expired or been removed. Uncommitted address lists are kept only if
+/// `keeps_lists` is true, as it is on the cluster's founder.
+fn uncommitted_changes(local: &AddressLists, committed: &AddressLists, keeps_lists: bool) -> AddressLists {
     let (mut uncommitted, now) = (local.clone(), unix_ms());
-    uncommitted.lists.retain(|name, _| is_founder && !committed.lists.contains_key(name));
+    uncommitted.lists.retain(|name, _| keeps_lists && !committed.lists.contains_key(name));
+    uncommitted.retired_addresses.by_list.retain(|name, _| uncommitted.lists.contains_key(name));
     let is_not_unblocked = |number: &u64| !committed.removed_block_ids.contains(number);
     Arc::make_mut(&mut uncommitted.blocked_prefixes).retain(|number, it| {
         it.is_active_at(now) && !committed.blocked_prefixes.contains_key(number) && is_not_unblocked(number)
@@ -215,7 +312,11 @@ fn merge_lists(local: &AddressLists, committed: &AddressLists, unix_ms: u64) -> 
     let blocks =
         committed.blocked_prefixes.iter().filter(|(number, _)| !local.removed_block_ids.contains(number));
     let blocks = blocks.chain(local.blocked_prefixes.iter()).filter(|(_, block)| block.is_active_at(unix_ms));
+    let mut retired_addresses: RetiredAddresses = local.retired_addresses.clone();
+    retired_addresses.by_list.extend(committed.retired_addresses.by_list.clone());
     AddressLists {
+        retired_addresses,
+        change_indices: committed.change_indices,
         lists: local.lists.clone().into_iter().chain(committed.lists.clone()).collect(),
         blocked_prefixes: Arc::new(blocks.map(|(number, block)| (*number, block.clone())).collect()),
         removed_block_ids: committed.removed_block_ids.clone(),
@@ -244,11 +345,43 @@ mod tests {
     fn local_blocks_survive_restart() {
         let temp_dir = crate::fake::create_temp_dir("lists");
         let directory = temp_dir.path().join("new");
-        AddressListStore::open(&directory).unwrap().store_local_changes(&[block_change(1, None)]).unwrap();
+        AddressListStore::open(&directory).unwrap().store_block_changes(&[block_change(1, None)]).unwrap();
         let addresses = AddressListStore::open(&directory).unwrap().subscribe_addresses().borrow().clone();
         assert!(addresses.blocked_addresses.contains(std::net::IpAddr::from([192, 0, 2, 1]).into()));
         std::fs::write(directory.join(FILE_NAME), "{").unwrap();
         assert!(AddressListStore::open(&directory).is_err_and(|why| why.contains("help:")));
+    }
+
+    fn active_block_ids(store: &AddressListStore) -> Vec<u64> {
+        store.active_lists().blocked_prefixes.keys().copied().collect()
+    }
+
+    /// Fails if a block needs a writable disk, if the failure is hidden, or if the block is not saved later.
+    #[test]
+    fn unsaved_block_is_enforced_and_saved_later() {
+        let directory = crate::fake::create_temp_dir("lists");
+        let store = AddressListStore::open(directory.path()).unwrap();
+        let obstacle = directory.path().join("lists.new");
+        std::fs::create_dir(&obstacle).unwrap();
+        store.store_block_changes(&[block_change(1, None)]).unwrap();
+        assert_eq!(active_block_ids(&store), [1]);
+        assert!(store.retry_failed_save().is_some_and(|error| error.contains("cannot write")));
+        std::fs::remove_dir(obstacle).unwrap();
+        assert_eq!(store.retry_failed_save(), None);
+        assert_eq!(active_block_ids(&AddressListStore::open(directory.path()).unwrap()), [1]);
+    }
+
+    /// Fails if older committed lists replace newer ones, or if a peer can restore a removed block.
+    #[test]
+    fn stale_state_does_not_restore_a_block() {
+        let directory = crate::fake::create_temp_dir("lists");
+        let store = AddressListStore::open(directory.path()).unwrap();
+        let mut newer = lists_from_changes(&[ListChange::Unblock(1), block_change(2, None)]);
+        newer.change_indices.last_block_change = 9;
+        store.adopt_committed_lists(newer);
+        store.adopt_committed_lists(lists_from_changes(&[block_change(1, None)]));
+        store.store_block_changes(&[block_change(1, None)]).unwrap();
+        assert_eq!(active_block_ids(&store), [2]);
     }
 
     /// Fails if blocking or unblocking waits for a quorum, if a block outlives its expiry, or if a node keeps

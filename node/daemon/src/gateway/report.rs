@@ -211,7 +211,11 @@ impl Gateway {
         let count = tunnels.len() as u64 + self.disconnect_peers(request);
         self.tunnels.close(tunnels, "an operator logged you out of the VPN; log in again");
         self.wake_federation_replication();
-        GatewayClearResponse { ended_federations: federations as u64, closed_tunnels: count }
+        GatewayClearResponse {
+            ended_federations: federations as u64,
+            closed_tunnels: count,
+            unanswered_nodes: Vec::new(),
+        }
     }
 
     fn pool_usage(&self) -> Vec<ClientPoolUsage> {

@@ -80,6 +80,7 @@ fn estimated_bytes(change: &ListChange) -> usize {
     match change {
         ListChange::Edit { prefixes, hosts, .. } => 128 + 18 * prefixes.len() + 256 * hosts.len(),
         ListChange::SetResolvedAddresses { addresses, .. } => 512 + 32 * addresses.len(),
+        ListChange::ForgetRetiredAddresses(addresses) => 128 + 32 * addresses.len(),
         ListChange::Block(..) | ListChange::Unblock(_) => 512,
     }
 }
@@ -121,13 +122,13 @@ async fn commit_batch(
         Some(cluster) => {
             propose_changes(core, cluster, changes, "the cluster", QUORUM_OPERATION_TIMEOUT).await?
         }
-        None => run_blocking(|| core.address_lists.store_local_changes(&changes))?,
+        None => run_blocking(|| core.address_lists.store_list_changes(&changes))?,
     }
     Ok(results)
 }
 
 /// Commits changes through Raft and activates them on this node.
-pub(super) async fn propose_changes(
+pub(crate) async fn propose_changes(
     core: &NodeCore,
     cluster: &LocalClusterMember,
     changes: Vec<ListChange>,

@@ -5,30 +5,44 @@
 //! | (this file) | Tracks the cluster state, and distributes blocks without waiting for a quorum |
 //! | `edits` | Batches changes to list entries into Raft log entries |
 //! | `hosts` | Refreshes the addresses of host names |
+//! | `host_schedule` | Decides which node looks up a host name, and when |
+//! | `host_health` | Reports fresh and stale host names |
 //! | `dns` | The DNS client |
+//! | `server_ranking` | Moves DNS servers that time out to the end |
+//! | `retired` | Discards addresses that have aged out of DNS, once no session uses them |
+//! | `lag` | Detects that this node has missed an operator's change |
 
 mod dns;
 mod edits;
+mod host_health;
+mod host_schedule;
 mod hosts;
+mod lag;
+pub(crate) mod retired;
+mod server_ranking;
 
-pub(crate) use edits::{EditQueue, ListEditor};
+pub(crate) use edits::{EditQueue, ListEditor, propose_changes};
+pub(crate) use host_health::HostNameHealth;
 
 use crate::core::NodeCore;
-use crate::core::list_store::ListError;
+use crate::core::blocking::run_blocking;
+use crate::core::problems::ProblemRegistry;
 use crate::member_client::{other_forwarding_nodes, request_from_members};
 use crate::replication::NodeReplicationState;
-use edits::propose_changes;
 use std::sync::Arc;
 use std::time::Duration;
-use tidegate_api::{UnansweredNode, request};
+use tidegate_api::request;
 use tidegate_sync::cluster::lists::ListChange;
 use tidegate_sync_net::cluster::LocalClusterMember;
 
 /// Interval for checking whether blocks have expired.
 const BLOCK_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum wait for members and quorum before the operator gets a block's status. Also the interval at which
-/// uncommitted changes are proposed again.
-const BLOCK_DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for committing a block, and the interval at which uncommitted changes are proposed again.
+pub(crate) const BLOCK_DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between attempts to save blocks after a write error.
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Key in [`ProblemRegistry`] for blocks that could not be saved.
+const UNSAVED_BLOCKS_PROBLEM_KEY: &str = "blocks";
 
 /// Runs the background tasks that keep lists and blocks up to date. Never returns.
 pub(crate) async fn run_list_tasks(
@@ -36,13 +50,31 @@ pub(crate) async fn run_list_tasks(
     replication: Arc<NodeReplicationState>,
     editor: ListEditor,
     queue: EditQueue,
+    host_names: Arc<HostNameHealth>,
 ) {
     tokio::join!(
         track_committed_lists(&core),
         propose_pending_changes(&core, &replication),
         queue.commit_queued_changes(&core),
-        hosts::refresh_hosts_periodically(&core, &replication, &editor)
+        lag::monitor_missed_changes(&core, &replication),
+        retired::forget_unused_periodically(&core, &replication, &editor),
+        hosts::refresh_hosts_periodically(&core, &replication, &editor, &host_names)
     );
+}
+
+/// Saves blocks again after a write error, and reports the error in the meantime. Never returns.
+pub(crate) async fn retry_failed_saves(core: Arc<NodeCore>, problems: Arc<ProblemRegistry>) {
+    loop {
+        tokio::time::sleep(SAVE_RETRY_INTERVAL).await;
+        match run_blocking(|| core.address_lists.retry_failed_save()) {
+            Some(error) => problems.report(UNSAVED_BLOCKS_PROBLEM_KEY, describe_save_error(&error)),
+            None => problems.mark_resolved(UNSAVED_BLOCKS_PROBLEM_KEY),
+        }
+    }
+}
+
+pub(crate) fn describe_save_error(error: &str) -> String {
+    format!("changes to the blocks are in effect, but a restart of this node could undo them: {error}")
 }
 
 async fn track_committed_lists(core: &NodeCore) {
@@ -66,8 +98,7 @@ async fn propose_pending_changes(core: &NodeCore, replication: &NodeReplicationS
             core.address_lists.reconcile_with_cluster(Some(&cluster));
             let pending = core.address_lists.changes_to_propose();
             if !pending.is_empty() {
-                // Ignore failures, because `tidegate block` shows the uncommitted blocks.
-                let _ = distribute_changes(core, replication, &cluster, pending, "the cluster").await;
+                distribute_changes(core, replication, &cluster, pending).await;
             }
         }
         let _ = tokio::time::timeout(BLOCK_DISTRIBUTION_TIMEOUT, membership.changed()).await;
@@ -75,29 +106,23 @@ async fn propose_pending_changes(core: &NodeCore, replication: &NodeReplicationS
 }
 
 /// Proposes changes. Also sends the blocks among them directly to the reachable members, in case there is no
-/// quorum.
-///
-/// # Errors
-/// Returns the reason why the changes were not committed, and the members that did not receive the blocks
-/// directly either.
-pub(crate) async fn distribute_changes(
+/// quorum. Ignores failures, because `tidegate block` shows the uncommitted blocks.
+async fn distribute_changes(
     core: &NodeCore,
     replication: &NodeReplicationState,
     cluster: &LocalClusterMember,
     changes: Vec<ListChange>,
-    requested_by: &str,
-) -> Result<(), (ListError, Vec<UnansweredNode>)> {
+) {
     let (members, blocks) = (
         other_forwarding_nodes(core, replication),
         changes.iter().filter(|it| is_block_change(it)).cloned().collect(),
     );
     let direct_delivery =
         request_from_members(core, &members, request::StoreBlocks, &blocks, BLOCK_DISTRIBUTION_TIMEOUT);
-    let (direct_delivery, committed) = tokio::join!(
+    let _ = tokio::join!(
         direct_delivery,
-        propose_changes(core, cluster, changes, requested_by, BLOCK_DISTRIBUTION_TIMEOUT)
+        propose_changes(core, cluster, changes, "the cluster", BLOCK_DISTRIBUTION_TIMEOUT)
     );
-    committed.map_err(|error| (error, direct_delivery.unanswered_nodes))
 }
 
 /// Returns true if the change adds or removes a block.

@@ -190,6 +190,7 @@ pub(crate) fn assemble_node(
         commit_confirm: CommitConfirm::default(),
         zone_services_status: Arc::default(),
         list_editor,
+        host_names: Arc::default(),
     });
 
     if core.config.role == Role::Node {
@@ -309,6 +310,10 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(supervise::monitor_fail_closed_guards(node.clone()));
     tasks.spawn(readiness::monitor_readiness(node.clone()));
     tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()));
+    let reloading_node: Arc<Node> = node.clone();
+    tasks.spawn(services::saved::save_rules_for_boot(core.clone(), node.problems.clone(), move || {
+        reloading_node.commit_confirm.awaiting_confirmation_notice().is_some()
+    }));
     tasks.spawn(ageing::sample_occupancy(node.ageing.clone()));
     tasks.spawn(ageing::run_ageing_controller(node.ageing.clone()));
     tasks.spawn(syn_cookie::maintain_secret(core.clone()));
@@ -329,7 +334,9 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
         node.replication.clone(),
         node.list_editor.clone(),
         list_edits,
+        node.host_names.clone(),
     ));
+    tasks.spawn(lists::retry_failed_saves(core.clone(), node.problems.clone()));
     tasks.spawn(gateway::run_gateway(
         core.clone(),
         node.gateway.clone(),

@@ -15,6 +15,7 @@ use crate::process::supervise;
 use crate::process::systemd;
 use crate::replication;
 use crate::report::metrics::MetricsRenderer;
+use crate::services;
 use crate::telemetry::log_queue;
 use futures::future::OptionFuture;
 use std::net::SocketAddr;
@@ -88,6 +89,9 @@ fn run_node(config_path: &Path) -> Result<(), CommandFailure> {
     let read_group = find_read_only_group(&config)?;
     let socket = ControlSocket::bind(&config.control_socket, read_group.is_some())
         .map_err(|e| CommandFailure::error(e.to_string()))?;
+    if config.role == Role::Witness {
+        services::saved::delete_saved_rules(&config);
+    }
     let (control, network) =
         (build_runtime("control", CONTROL_THREADS)?, build_runtime("network", CLUSTER_NETWORK_THREADS)?);
     let gateway = build_runtime(
@@ -106,6 +110,40 @@ fn run_node(config_path: &Path) -> Result<(), CommandFailure> {
         runtime.shutdown_timeout(SHUTDOWN_STEP_TIMEOUT);
     }
     result
+}
+
+/// Returns the reasons why the daemon would refuse to start with this valid configuration on this machine.
+/// Changes nothing, and works while a daemon runs.
+pub fn find_startup_errors(config: &Config) -> Vec<String> {
+    let directory: &Path = &config.cluster.state_directory;
+    let role_or_policy: Result<(), CommandFailure> = if LocalClusterMember::is_member_directory(directory) {
+        IdentityDirectory::open(directory)
+            .and_then(|opened| opened.map_or(Ok(None), |opened| opened.identity()))
+            .map_err(|e| CommandFailure::error(format!("cannot start as a cluster member: {e}")))
+            .and_then(|identity| identity.map_or(Ok(()), |identity| check_member_role(config, identity.role)))
+    } else if config.policy.is_some() {
+        let policy_store: PolicyStore = PolicyStore::new(config.policy.clone());
+        policy_store.load_and_activate(|_, _| Ok(())).map(drop).map_err(policy_load_failure)
+    } else {
+        Ok(())
+    };
+    let failures: [Option<CommandFailure>; 2] = [find_read_only_group(config).err(), role_or_policy.err()];
+    failures.into_iter().flatten().map(|failure| failure.message).collect()
+}
+
+/// Checks that the configured role is the one with which this member joined its cluster.
+fn check_member_role(config: &Config, member_role: Role) -> Result<(), CommandFailure> {
+    if member_role == config.role {
+        return Ok(());
+    }
+    Err(CommandFailure::usage_error(format!(
+        "role mismatch: the cluster directory {0} was created with the role \"{1}\", but the configuration \
+         has role = \"{2}\"\n  help: set `role` under [node] to \"{1}\", or use a different \
+         `cluster.directory`",
+        config.cluster.state_directory.display(),
+        member_role.name(),
+        config.role.name()
+    )))
 }
 
 /// Looks up the group that has read-only access to the control socket.
@@ -163,16 +201,7 @@ async fn open_cluster_or_load_policy(
     if let Some(cluster) =
         opened.map_err(|e| CommandFailure::error(format!("cannot start as a cluster member: {e}")))?
     {
-        if cluster.role() != config.role {
-            return Err(CommandFailure::usage_error(format!(
-                "role mismatch: the cluster directory {0} was created with the role \"{1}\", but the \
-                 configuration has role = \"{2}\"\n  help: set `role` under [node] to \"{1}\", or use a \
-                 different `cluster.directory`",
-                directory.display(),
-                cluster.role().name(),
-                config.role.name()
-            )));
-        }
+        check_member_role(config, cluster.role())?;
         if config.policy.is_some() {
             tracing::info!("ignoring the configured policy file: this node uses the cluster's policy");
         }

@@ -214,6 +214,9 @@ fn self_detected_issues(node: &Node) -> Vec<ReadinessIssue> {
     if matches!(*cluster.subscribe_membership_state().borrow(), MembershipState::StoreFailed { .. }) {
         issues.push(ReadinessIssue::RaftStoreFailed);
     }
+    if node.core.address_lists.has_missed_changes() {
+        issues.push(ReadinessIssue::OldLists);
+    }
     let policy = node.core.policy.active_policy();
     let allocates_nat_ports = policy
         .as_ref()
@@ -237,19 +240,20 @@ fn self_detected_issues(node: &Node) -> Vec<ReadinessIssue> {
 /// virtual addresses. A lone survivor is otherwise as ready as it can be.
 pub(crate) fn has_healthier_peer(node: &Node) -> bool {
     let comparison = node.redundancy.readiness_comparison();
-    let issue_count = current_node_wide_issues(node).len();
+    let issues: Vec<ReadinessIssue> = current_node_wide_issues(node);
     if node.redundancy.watch_election().borrow().has_group_on_unreachable_node() {
         return true;
     }
     let election = node.redundancy.watch_election().borrow().clone();
     let is_active =
         |id: u16| election.groups.iter().any(|it| election.active_node(it.group, node.id()) == Some(id));
-    let local_condition: NodeHealthRank = NodeHealthRank { issue_count, is_active: is_active(node.id()) };
+    let local_condition: NodeHealthRank<'_> =
+        NodeHealthRank { issues: &issues, is_active: is_active(node.id()) };
     let others = node.other_forwarding_nodes();
     let alive_peers = others.iter().filter(|other| other.is_alive());
     let mut peer_conditions = alive_peers.filter_map(|other| {
         Some(NodeHealthRank {
-            issue_count: comparison.readiness_by_node.get(&other.id)?.issues.len(),
+            issues: &comparison.readiness_by_node.get(&other.id)?.issues,
             is_active: is_active(other.id),
         })
     });

@@ -318,9 +318,10 @@ impl MonitorAndPrefixHistory {
         let hold_ms = u64::from(group.hold_s) * 1_000;
         let failed_recently =
             self.last_failure_at.get(&group.id).is_some_and(|at| inputs.now.ms_since(*at) < hold_ms);
-        let zone_mismatches =
-            common_issues.iter().filter(|issue| matches!(issue, ReadinessIssue::ZoneMismatch { .. }));
-        match issues.iter().filter(|issue| issue.affects_traffic()).chain(zone_mismatches).count() {
+        let severe_common_issues = common_issues
+            .iter()
+            .filter(|issue| matches!(issue, ReadinessIssue::ZoneMismatch { .. } | ReadinessIssue::OldLists));
+        match issues.iter().filter(|issue| issue.affects_traffic()).chain(severe_common_issues).count() {
             0 if failed_recently || !common_issues.is_empty() => penalty::MINOR_ISSUE,
             0 => 0,
             count => (count + 1).min(usize::from(penalty::POLICY_OUTDATED) - 1) as u8,

@@ -59,8 +59,12 @@ mod tests {
         // Fails if the unresponsive node is silently omitted, which understates occupancy, or if the witness
         // is listed, which would make the result always incomplete.
         let fixture = ControlFixture::new("occupancy-silent", 1, 1_000, 0, &[]).await;
-        let init =
-            InitRequest { cluster_name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+        let init = InitRequest {
+            cluster_name: "edge".into(),
+            node: None,
+            addresses: vec!["127.0.0.1:0".into()],
+            if_needed: false,
+        };
         let _: JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
         fake::wait_for_quorum(&fixture.cluster_handle()).await;
         fake::admit_unresponsive_member(&fixture.cluster_handle(), "n2", Role::Node).await;

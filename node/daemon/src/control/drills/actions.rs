@@ -173,7 +173,8 @@ pub(super) async fn end_faults(node: &Arc<Node>, names: &[String]) {
 
 async fn switch_over_to(node: &Arc<Node>, to: &str, author: &DrillAuthor) -> Result<(), String> {
     let operator = Operator(format!("drill {}, requested by {}", author.drill_id, author.operator));
-    let request = MoveRequest { group: None, target_node: Some(to.to_owned()), forced: false };
+    let request =
+        MoveRequest { group: None, target_node: Some(to.to_owned()), forced: false, if_needed: false };
     let result = redundancy::move_groups(node.clone(), operator, request).await;
     result.map(drop).map_err(|e| e.to_string())
 }

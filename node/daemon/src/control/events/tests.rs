@@ -62,7 +62,12 @@ fn time_parses_as_duration_or_timestamp() {
 /// Starts a single-node cluster.
 async fn single_node_cluster(name: &str) -> ControlFixture {
     let fixture = ControlFixture::new(name, 1, 1_000, 0, &[]).await;
-    let init = InitRequest { cluster_name: "edge".into(), node: None, addresses: vec!["127.0.0.1:0".into()] };
+    let init = InitRequest {
+        cluster_name: "edge".into(),
+        node: None,
+        addresses: vec!["127.0.0.1:0".into()],
+        if_needed: false,
+    };
     let _: JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
     fake::wait_for_quorum(&fixture.cluster_handle()).await;
     fixture

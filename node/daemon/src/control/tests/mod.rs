@@ -7,6 +7,8 @@ mod groups;
 #[cfg(test)]
 mod limits;
 #[cfg(test)]
+mod membership;
+#[cfg(test)]
 mod quic;
 
 use super::*;

@@ -1,0 +1,247 @@
+//! Handlers for blocked prefixes (`block` and `unblock`).
+
+use super::http::error::{ApiError, ApiResult};
+use super::list_confirmation::{deliver_block_changes, nodes_carrying_traffic, wait_for_local_workers};
+use super::public_addresses::check_block_of_public_address;
+use crate::core::blocking::run_blocking;
+use crate::core::journal::JournalEvent;
+use crate::lists::{BLOCK_DISTRIBUTION_TIMEOUT, describe_save_error, is_block_change, propose_changes};
+use crate::member_client::{other_forwarding_nodes, request_from_members};
+use crate::node::Node;
+use crate::services::connections;
+use ipnet::IpNet;
+use std::sync::Arc;
+use std::time::Duration;
+use tidegate_api::request::{self, NoParams};
+use tidegate_api::timestamp::rfc3339_from_unix_ms;
+use tidegate_api::{BlockInfo, BlockList, BlockRequest, EmptyBody, Operator, UnblockRequest};
+use tidegate_sync::cluster::Command;
+use tidegate_sync::cluster::lists::{Block, ListChange};
+use tidegate_sync::format::Format;
+use tidegate_sync_net::cluster::LocalClusterMember;
+use tidegate_util::unix_ms;
+
+/// Maximum length of `--why`, in characters.
+const MAX_BLOCK_REASON_CHARS: usize = 200;
+/// Timeout for other nodes to report their management connections. It is short, so that a block is not
+/// delayed.
+const MANAGEMENT_CONNECTIONS_QUERY_TIMEOUT: Duration = Duration::from_millis(300);
+
+fn block_infos<'a>(node: &Node, blocks: impl Iterator<Item = (&'a u64, &'a Block)>) -> Vec<BlockInfo> {
+    let to_info = |(number, block): (&u64, &Block)| BlockInfo {
+        id: format!("{number:016x}"),
+        prefix: block.prefix,
+        since: rfc3339_from_unix_ms(block.created_unix_ms),
+        remaining_s: block.expires_unix_ms.map(|until| until.saturating_sub(unix_ms()) as f64 / 1e3),
+        blocked_by: block.created_by.clone(),
+        reason: block.reason.clone(),
+        is_committed: node.core.address_lists.is_address_block_committed(*number),
+    };
+    let mut infos: Vec<_> = blocks.map(to_info).collect();
+    infos.sort_by(|a, b| a.since.cmp(&b.since));
+    infos
+}
+
+/// Returns the blocked prefixes that are active on this node, oldest first.
+pub(super) async fn list_blocks(node: Arc<Node>) -> ApiResult<BlockList> {
+    Ok(BlockList {
+        blocks: block_infos(&node, node.core.address_lists.active_lists().blocked_prefixes.iter()),
+        ..BlockList::default()
+    })
+}
+
+/// Blocks a prefix. Fails if the prefix covers a member's cluster address, is a public NAT address or,
+/// without `--yes`, covers a client that is connected to a node.
+pub(super) async fn add_block(
+    node: Arc<Node>,
+    Operator(by): Operator,
+    request: BlockRequest,
+) -> ApiResult<BlockList> {
+    let BlockRequest { prefix, duration_s, reason, allow_lockout: yes, if_needed } = request;
+    if prefix != prefix.trunc() {
+        return Err(ApiError::usage(format!(
+            "{prefix} has host bits set\n  \
+             help: write {} for the whole network, or {} for the single host",
+            prefix.trunc(),
+            prefix.addr()
+        )));
+    }
+    if reason.chars().count() > MAX_BLOCK_REASON_CHARS || reason.chars().any(char::is_control) {
+        return Err(ApiError::usage(format!(
+            "`--why` must be a single line of at most {MAX_BLOCK_REASON_CHARS} characters"
+        )));
+    }
+    if duration_s == Some(0) {
+        return Err(ApiError::usage("`--for` must be at least one second"));
+    }
+    check_members_not_blocked(&node, prefix)?;
+    let nat_warnings: Vec<String> = check_block_of_public_address(&node, prefix, yes)?;
+    if if_needed && let Some((number, block)) = find_equivalent_block(&node, prefix, duration_s.is_some()) {
+        return confirm_existing_block(&node, number, block).await;
+    }
+    if !yes {
+        check_operators_not_blocked(&node, prefix).await?;
+    }
+    let (number, at_unix_ms) = (rand::random(), unix_ms());
+    let until_unix_ms = duration_s.map(|s| at_unix_ms.saturating_add(s.saturating_mul(1_000)));
+    let cause = if reason.is_empty() { by.clone() } else { format!("{by}: {reason}") };
+    let block = Block {
+        prefix,
+        expires_unix_ms: until_unix_ms,
+        reason,
+        created_by: by.clone(),
+        created_unix_ms: at_unix_ms,
+    };
+    let mut response: BlockList =
+        apply_block_changes(&node, vec![ListChange::Block(number, block.clone())], &by).await?;
+    response.warnings.extend(nat_warnings);
+    node.core.journal.record(JournalEvent::BlockChanged { prefix, is_blocked: true, cause });
+    Ok(BlockList { blocks: block_infos(&node, [(&number, &block)].into_iter()), ..response })
+}
+
+/// Returns an active block of exactly `prefix`. A timed block qualifies only if `may_expire` is true.
+fn find_equivalent_block(node: &Node, prefix: IpNet, may_expire: bool) -> Option<(u64, Block)> {
+    let blocks = node.core.address_lists.active_lists().blocked_prefixes;
+    let found: Option<(&u64, &Block)> =
+        blocks.iter().find(|(_, it)| it.prefix == prefix && (may_expire || it.expires_unix_ms.is_none()));
+    found.map(|(number, block)| (*number, block.clone()))
+}
+
+/// Reports a block that already exists, with the nodes that do not confirm that they enforce it.
+async fn confirm_existing_block(node: &Node, number: u64, block: Block) -> ApiResult<BlockList> {
+    let blocks: Vec<BlockInfo> = block_infos(node, [(&number, &block)].into_iter());
+    let unanswered_nodes = deliver_block_changes(node, vec![ListChange::Block(number, block)]).await;
+    Ok(BlockList {
+        blocks,
+        forwarding_without_change: nodes_carrying_traffic(node, &unanswered_nodes),
+        unanswered_nodes,
+        changed: Some(false),
+        ..BlockList::default()
+    })
+}
+
+fn check_members_not_blocked(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
+    let Some(cluster) = node.core.membership.cluster() else { return Ok(()) };
+    let state = cluster.subscribe_state().borrow().clone();
+    let mut addresses =
+        state.members.values().flat_map(|member| member.addresses.iter().map(move |it| (member, it.ip())));
+    match addresses.find(|(_, address)| prefix.contains(address)) {
+        Some((member, address)) => Err(ApiError::usage(format!(
+            "cannot block {prefix}: it contains {address}, the cluster address of member {}\n  \
+             help: block a narrower prefix, or remove the member with `tidegate cluster remove`",
+            member.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+async fn check_operators_not_blocked(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
+    let members = other_forwarding_nodes(&node.core, &node.replication);
+    let responses = request_from_members(
+        &node.core,
+        &members,
+        request::LocalConnections,
+        &NoParams {},
+        MANAGEMENT_CONNECTIONS_QUERY_TIMEOUT,
+    )
+    .await;
+    let remote = responses.responses.iter().flat_map(|(member, member_connections)| {
+        member_connections.iter().map(|it| (it.source, it.local_port, member.name.clone()))
+    });
+    let local = connections::inbound_tcp_sockets()
+        .into_iter()
+        .map(|it| (it.remote.ip(), it.local.port(), node.name()));
+    match local.chain(remote).find(|(source, ..)| prefix.contains(source) && !source.is_loopback()) {
+        Some((source, port, name)) => Err(ApiError::refused(format!(
+            "the block could lock you out: it covers {source}, and that address has a connection to TCP port \
+             {port} on node {name}; nothing was changed\n  \
+             help: if this is not your own connection, pass `--yes` to add the block anyway"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Removes the blocks with the given prefix or number, and reports any overlapping blocks that remain.
+pub(super) async fn remove_block(
+    node: Arc<Node>,
+    Operator(by): Operator,
+    request: UnblockRequest,
+) -> ApiResult<BlockList> {
+    let active_blocks = node.core.address_lists.active_lists().blocked_prefixes;
+    let (selected, others): (Vec<_>, Vec<_>) =
+        active_blocks.iter().partition(|(number, block)| match &request {
+            UnblockRequest::Prefix(prefix) => block.prefix == *prefix,
+            UnblockRequest::BlockId(text) => u64::from_str_radix(text, 16) == Ok(**number),
+        });
+    let Some(prefix) = selected.first().map(|(_, block)| block.prefix) else {
+        return Err(ApiError::not_found(
+            "no blocked address matches that prefix or number\n  \
+             help: give the block's prefix or number exactly as `tidegate block` lists it",
+        ));
+    };
+    let response = apply_block_changes(
+        &node,
+        selected.iter().map(|(number, _)| ListChange::Unblock(**number)).collect(),
+        &by,
+    )
+    .await?;
+    node.core.journal.record(JournalEvent::BlockChanged { prefix, is_blocked: false, cause: by });
+    let overlaps =
+        |(_, block): &(&u64, &Block)| block.prefix.contains(&prefix) || prefix.contains(&block.prefix);
+    let blocks = block_infos(&node, selected.into_iter())
+        .into_iter()
+        .map(|it| BlockInfo { is_committed: response.uncommitted_reason.is_none(), ..it });
+    Ok(BlockList {
+        blocks: blocks.collect(),
+        overlapping_blocks: block_infos(&node, others.into_iter().filter(overlaps)),
+        ..response
+    })
+}
+
+/// Adds or removes blocks on this node first, and then distributes the changes if this node is a cluster
+/// member. The local change stays active even if it cannot be saved or committed.
+async fn apply_block_changes(node: &Node, changes: Vec<ListChange>, by: &str) -> ApiResult<BlockList> {
+    let cluster: Option<LocalClusterMember> = node.core.membership.cluster();
+    let needed: Format = Command::ChangeLists { changes: Vec::new() }.min_format();
+    let format: Format = cluster.as_ref().map_or(needed, |it| it.subscribe_state().borrow().format);
+    // Below the required format, any block exists on this node only, and can always be removed.
+    if format < needed && changes.iter().any(|it| matches!(it, ListChange::Block(..))) {
+        return Err(ApiError::refused(format!(
+            "blocking an address needs cluster format version {needed}, but the cluster still uses version \
+             {format}\n  \
+             help: upgrade all members; until then, deny the address with a [[rule]]"
+        )));
+    }
+    run_blocking(|| node.core.address_lists.store_block_changes(&changes))?;
+    let mut response: BlockList = BlockList { changed: Some(true), ..BlockList::default() };
+    match &cluster {
+        Some(_) if format < needed => {}
+        Some(cluster) => {
+            let (unanswered_nodes, committed) = tokio::join!(
+                deliver_block_changes(node, changes.clone()),
+                propose_changes(&node.core, cluster, changes, by, BLOCK_DISTRIBUTION_TIMEOUT)
+            );
+            response.unanswered_nodes = unanswered_nodes;
+            response.uncommitted_reason = committed.err().map(|error| error.to_string());
+        }
+        None => response.unanswered_nodes = deliver_block_changes(node, changes).await,
+    }
+    response.forwarding_without_change = nodes_carrying_traffic(node, &response.unanswered_nodes);
+    if cluster.is_none() || response.uncommitted_reason.is_some() {
+        let save_error: Option<String> = run_blocking(|| node.core.address_lists.retry_failed_save());
+        response.warnings.extend(save_error.as_deref().map(describe_save_error));
+    }
+    Ok(response)
+}
+
+/// Applies the block changes that another member sends directly, without waiting for the cluster to commit
+/// them. Responds once the workers enforce them. Other list changes are ignored.
+pub(super) async fn store_blocks_from_member(
+    node: Arc<Node>,
+    mut changes: Vec<ListChange>,
+) -> ApiResult<EmptyBody> {
+    changes.retain(is_block_change);
+    run_blocking(|| node.core.address_lists.store_block_changes(&changes))?;
+    wait_for_local_workers(&node).await.map_err(ApiError::unreachable)?;
+    Ok(EmptyBody {})
+}
