@@ -4,7 +4,7 @@ use super::cluster::require_cluster;
 use super::http::error::{ApiError, ApiResult};
 use super::list_confirmation::{confirm_list_edit, nodes_carrying_traffic};
 use crate::core::blocking::run_blocking;
-use crate::core::list_store::ListError;
+use crate::core::list_store::{ListError, version_of};
 use crate::lists::retired::local_addresses_in_use;
 use crate::node::Node;
 use std::collections::BTreeSet;
@@ -125,7 +125,11 @@ pub(super) async fn edit_address_list(
 }
 
 pub(super) async fn version_for_member(node: Arc<Node>) -> ApiResult<ListVersion> {
-    Ok(node.core.address_lists.version())
+    // A witness enforces no lists, and has them only in its Raft state.
+    Ok(match node.is_witness() {
+        true => version_of(&require_cluster(&node)?.subscribe_state().borrow().address_lists),
+        false => node.core.address_lists.version(),
+    })
 }
 
 pub(super) async fn committed_lists_for_member(node: Arc<Node>) -> ApiResult<CommittedLists> {

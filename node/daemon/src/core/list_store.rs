@@ -97,11 +97,7 @@ impl AddressListStore {
 
     /// Returns the version of the active lists and blocks, for comparison with other members.
     pub(crate) fn version(&self) -> ListVersion {
-        let active: &AddressLists = &lock(&self.state).active_lists;
-        ListVersion {
-            change_indices: active.change_indices,
-            block_digest: active.blocked_prefixes.keys().fold(0, |digest, id| digest ^ id),
-        }
+        version_of(&lock(&self.state).active_lists)
     }
 
     /// Returns true while other members have changes by operators that this node has missed.
@@ -276,6 +272,16 @@ impl AddressListStore {
             std::fs::rename(&temp_path, &self.file)
         };
         write().map_err(|error| ListError::Refused(format!("cannot write {}: {error}", self.file.display())))
+    }
+}
+
+/// Returns the version of `lists`, without the blocks that have expired.
+pub(crate) fn version_of(lists: &AddressLists) -> ListVersion {
+    let now: u64 = unix_ms();
+    let active_blocks = lists.blocked_prefixes.iter().filter(|(_, block)| block.is_active_at(now));
+    ListVersion {
+        change_indices: lists.change_indices,
+        block_digest: active_blocks.fold(0, |digest, (id, _)| digest ^ id),
     }
 }
 
