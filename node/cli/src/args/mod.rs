@@ -229,7 +229,7 @@ Examples:
         #[arg(long)]
         if_needed: bool,
     },
-    /// Check node.toml, drain this node, or accept differences between nodes.
+    /// Check node.toml, drain this node, or accept differences.
     #[command(subcommand)]
     Node(NodeCommand),
     /// Run failover and flood drills, and show their reports.

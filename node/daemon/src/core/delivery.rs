@@ -461,30 +461,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn block_is_acknowledged_only_by_all_workers() {
-        // Fails if a block counts as enforced before the workers have it, or while one of them hangs.
-        for hung_workers in [&[][..], &[1]] {
-            let (_, mirror) = tidegate_netlink::KernelMirror::new(Vec::new());
-            let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(2, 1000, hung_workers)));
-            let (mut tasks, lists) = (JoinSet::new(), watch::Sender::default());
-            let delivery = UpdateDelivery::start(
-                &workers,
-                None,
-                lists.subscribe(),
-                mirror.subscribe_updates(),
-                &mut tasks,
-            );
-            tokio::task::yield_now().await;
-            let blocked_addresses =
-                Arc::new(AddressRanges::from_prefixes(&["192.0.2.1/32".parse().unwrap()]));
-            let blocked = Arc::new(AddressListSnapshot { blocked_addresses, ..Default::default() });
-            lists.send_replace(blocked.clone());
-            let timeout = Duration::from_secs(if hung_workers.is_empty() { 30 } else { 1 });
-            assert_eq!(delivery.wait_for_address_list_acks(timeout).await, hung_workers.is_empty());
-            if hung_workers.is_empty() {
-                let on_worker =
-                    workers.run_on_worker(1, |e, _| e.shard_state.set_address_lists(Arc::default()));
-                assert_eq!(on_worker.await, Ok(blocked));
+    async fn block_is_acknowledged_after_all_scans() {
+        // Fails if a block counts as enforced before every worker has re-evaluated its sessions.
+        let (_, mirror) = tidegate_netlink::KernelMirror::new(Vec::new());
+        let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(2, 1000, &[])));
+        let (mut tasks, lists) = (JoinSet::new(), watch::Sender::default());
+        let delivery =
+            UpdateDelivery::start(&workers, None, lists.subscribe(), mirror.subscribe_updates(), &mut tasks);
+        assert!(delivery.wait_for_address_list_acks(Duration::from_secs(30)).await);
+        let blocked_addresses = Arc::new(AddressRanges::from_prefixes(&["192.0.2.1/32".parse().unwrap()]));
+        lists.send_replace(Arc::new(AddressListSnapshot { blocked_addresses, ..Default::default() }));
+        // A fake worker advances its scan only when the test runs a sweep.
+        for (worker, timeout_s, is_acked) in [(0, 1, false), (1, 30, true)] {
+            let sweeps = async {
+                loop {
+                    workers.run_on_worker(worker, |engine, now| engine.sweep_expired(now)).await.unwrap();
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+            };
+            tokio::select! {
+                result = delivery.wait_for_address_list_acks(Duration::from_secs(timeout_s)) => {
+                    assert_eq!(result, is_acked);
+                }
+                () = sweeps => {}
             }
         }
     }

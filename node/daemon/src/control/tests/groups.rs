@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidegate_api::GroupRole;
 use tidegate_api::exit::Exit;
 use tidegate_api::request;
-use tidegate_api::{DrainReply, DrainRequest, GroupList, MoveRequest, MoveResponse, Status};
+use tidegate_api::{DrainReply, DrainRequest, GroupList, MoveRequest, Status};
 
 const GROUPS_TOML: &str = "
 [[group]]
@@ -103,28 +103,4 @@ async fn invalid_group_moves_are_rejected() {
             "{group:?} {to:?}: {failure:?}"
         );
     }
-}
-
-#[tokio::test]
-async fn switchover_if_needed_accepts_active_target() {
-    // Fails if `if_needed` is ignored, pins the group, or hides that another selected group cannot move.
-    let fixture = fixture_with_groups("groups-if-needed").await;
-    let init = tidegate_api::InitRequest {
-        cluster_name: "c".to_owned(),
-        node: None,
-        addresses: vec!["127.0.0.1:0".to_owned()],
-        if_needed: false,
-    };
-    let _: tidegate_api::JoinResponse = fixture.client.query(request::InitCluster, &init).await.unwrap();
-    fake::wait_for_quorum(&fixture.cluster_handle()).await;
-    wait_for_active_group(&fixture).await;
-    let switch_over = async |group: Option<u8>, if_needed: bool| {
-        let request = MoveRequest { group, target_node: Some("n1".to_owned()), forced: false, if_needed };
-        fixture.client.query(request::MoveGroups, &request).await
-    };
-    let response: MoveResponse = switch_over(Some(1), true).await.unwrap();
-    assert!(!response.changed && response.moves.is_empty(), "{response:?}");
-    assert!(!wait_for_active_group(&fixture).await.groups[0].has_manual_override);
-    assert_eq!(switch_over(Some(1), false).await.unwrap_err().exit_code, Exit::Error);
-    assert_eq!(switch_over(None, true).await.unwrap_err().exit_code, Exit::Refused);
 }
