@@ -135,8 +135,8 @@ pub struct DrainReply {
     /// The reasons that the groups in `still_active_groups` did not move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
-    /// Nodes whose heartbeats have not confirmed the change.
-    #[serde(default)]
+    /// Nodes whose heartbeats have not confirmed the change. Omitted when empty, like `problems`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
