@@ -16,7 +16,7 @@ use super::{TestLab, WAIT_TIMEOUT, now};
 pub const NO_PACKET_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Payload of the probes that a raw endpoint sends until the path works.
-pub const PATH_PROBE_PAYLOAD: &[u8] = b"open?";
+const PATH_PROBE_PAYLOAD: &[u8] = b"open?";
 
 /// One raw endpoint.
 pub struct RawEndpoint {
@@ -74,6 +74,9 @@ pub fn open_raw_endpoints(lab: &TestLab) -> RawEndpoints {
         let mac = socket.mac().map(|byte| format!("{byte:02x}")).join(":");
         for address in [IpAddr::V4(ipv4), IpAddr::V6(ipv6)] {
             node.ip(&format!("neigh replace {address} lladdr {mac} dev {port} nud permanent")).unwrap();
+            // The host's kernel receives these frames too. If it forwards, it would answer them with an ICMP
+            // error a few seconds later.
+            netns.ip(&format!("route replace blackhole {address}")).unwrap();
         }
         let gateway_mac = interface_mac(&node, port).unwrap();
         RawEndpoint { socket, gateway_mac, ipv4, ipv6 }
@@ -110,7 +113,6 @@ impl RawEndpoints {
                 }
                 assert!(start.elapsed() < WAIT_TIMEOUT, "the path to {to} does not open");
             }
-            // Tests recognise a late ICMP error about any probe by the end of its payload.
             let last_probe = [b"last ", PATH_PROBE_PAYLOAD].concat();
             self.client.send_udp((*from, 4999), (to, 4999), &last_probe);
             while self.server.receive_udp(4999, WAIT_TIMEOUT).expect("the path stays open") != last_probe {}

@@ -9,8 +9,8 @@ use etherparse::{IpNumber, PacketBuilder};
 use tidegate_lab::lab::DEFAULT_POLICY;
 
 use crate::common::raw::{
-    NO_PACKET_TIMEOUT, PATH_PROBE_PAYLOAD, RawEndpoint, RawEndpoints, RawSegment, ipv4_addresses,
-    ipv6_addresses, open_raw_endpoints,
+    NO_PACKET_TIMEOUT, RawEndpoint, RawEndpoints, RawSegment, ipv4_addresses, ipv6_addresses,
+    open_raw_endpoints,
 };
 use crate::common::{TestLab, WAIT_TIMEOUT, parse_ip, shared_lab, wait_until};
 
@@ -70,9 +70,7 @@ fn receive_icmp_error(host: &RawEndpoint, timeout: Duration) -> Option<(u8, u8, 
             IpNumber::IPV6_ICMP => &[1, 2, 3, 4],
             _ => return None,
         };
-        // Ignore late errors about the probes sent during setup.
-        let is_relevant = error_types.contains(icmp.first()?) && !icmp.ends_with(PATH_PROBE_PAYLOAD);
-        is_relevant.then(|| (icmp[0], icmp[1], icmp[8..].to_vec()))
+        error_types.contains(icmp.first()?).then(|| (icmp[0], icmp[1], icmp[8..].to_vec()))
     })
 }
 
