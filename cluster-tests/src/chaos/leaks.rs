@@ -19,7 +19,7 @@ pub(super) enum LeakTolerance {
     UntilRecovery,
 }
 
-/// The reasons why a node may lack a change.
+/// The reasons why a node may not have applied a change.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LeakContext<'a> {
     /// The nodes that the command named in `unanswered_nodes`.

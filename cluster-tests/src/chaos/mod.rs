@@ -9,7 +9,7 @@
 //! | `traffic` | background traffic and its checks |
 //! | `lists` | changes to blocks and address lists, and their checks |
 //! | `probes` | packets from the addresses that those changes deny |
-//! | `leaks` | the cases in which a node may lack such a change |
+//! | `leaks` | the cases in which a node may not have applied such a change |
 //! | `evidence` | diagnostics saved after a violation |
 
 mod cluster;

@@ -1,4 +1,4 @@
-//! Tests that a block or list change is either enforced or reported when a node is in trouble.
+//! Tests that a block or list change is either enforced or reported when a node has a fault.
 
 use std::time::Duration;
 
@@ -163,7 +163,7 @@ fn missed_list_change_moves_group() {
 }
 
 /// Both nodes reach the witness but not each other, and the standby is the Raft leader. Fails if `block`
-/// reports success although the active node lacks the block, or if the host keeps passing.
+/// reports success although the active node missed the block, or if the host keeps passing.
 #[lab_test]
 fn block_names_and_reaches_cut_off_active_node() {
     let lab = start_cluster("blkcut", 2, true, use_group_and_list);

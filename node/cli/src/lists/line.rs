@@ -332,7 +332,7 @@ mod tests {
 
     /// Fails if a line that its author may have meant differently is refused, or is accepted in silence.
     #[test]
-    fn doubtful_lines_get_a_warning() {
+    fn ambiguous_lines_get_a_warning() {
         for (line, entries) in [
             ("192.0.2.7/2", "192.0.0.0/2"),
             ("192.0.2.7 255.255.255.0", "192.0.2.0/24"),

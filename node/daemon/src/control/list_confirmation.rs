@@ -127,7 +127,7 @@ pub(super) async fn await_lists_for_member(
 /// Returns the names of the `nodes` that carry traffic.
 ///
 /// With redundancy groups, those are the active nodes. Without groups, routers may send traffic to any node, and a
-/// node that has failed cannot be told apart from one that is partitioned, so every node counts.
+/// node that has failed cannot be distinguished from one that is partitioned, so every node counts.
 pub(super) fn nodes_carrying_traffic(node: &Node, nodes: &[UnansweredNode]) -> Vec<String> {
     let election: Arc<ElectionSnapshot> = node.redundancy.watch_election().borrow().clone();
     let may_be_active = |id: u16, group: &GroupStatus| match election.active_node(group.group, node.id()) {

@@ -11,7 +11,7 @@ use tidegate_util::lock;
 /// Maximum number of host names in one note of `status`.
 const NAMES_PER_NOTE_MAX: usize = 3;
 
-/// Tells which host names are fresh and which are stale.
+/// Tracks which host names are fresh and which are stale.
 #[derive(Default)]
 pub(crate) struct HostNameHealth(Mutex<HostSchedule>);
 
