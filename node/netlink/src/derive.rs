@@ -129,6 +129,11 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
             builder.route_in_table(TableId(id), *prefix, route.clone());
         }
     }
+    for ((table, prefix), entries) in &state.routes.details {
+        for details in entries {
+            builder.add_route_details(*table, *prefix, details.clone());
+        }
+    }
     let tunnel_table = TableId(1 + state.routes.other_tables.len() as u16);
     let tunnel_rules = state.tunnel_routes.add_to_snapshot(&mut builder, tunnel_table);
     builder.set_routing_rules(tunnel_rules.into_iter().chain(state.routes.rules.iter().cloned()));

@@ -193,6 +193,7 @@ fn local_table_yields_addresses_not_routes() {
             next_hops,
             nexthop_id,
             mtu,
+            preferred_source: None,
             is_connected_route: false,
         });
     }

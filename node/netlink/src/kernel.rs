@@ -89,6 +89,8 @@ pub struct KernelRoute {
     /// The id of the route's nexthop object, used if `next_hops` is empty.
     pub nexthop_id: Option<u32>,
     pub mtu: Option<u32>,
+    /// The preferred source address (`src` in `ip route`).
+    pub preferred_source: Option<IpAddr>,
     /// True if the kernel created the route for an interface address.
     pub is_connected_route: bool,
 }

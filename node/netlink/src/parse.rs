@@ -97,6 +97,7 @@ pub(super) fn parse_route(message: &RouteMessage, tables: &BTreeSet<u32>) -> Opt
         next_hops: Vec::new(),
         nexthop_id: None,
         mtu: None,
+        preferred_source: None,
         is_connected_route: header.protocol == RouteProtocol::Kernel,
     };
     let mut single_hop = RouteNextHop::default();
@@ -108,6 +109,7 @@ pub(super) fn parse_route(message: &RouteMessage, tables: &BTreeSet<u32>) -> Opt
             RouteAttribute::Source(RouteAddress::Inet6(source)) => {
                 route.source_prefix = Ipv6Net::new(*source, header.source_prefix_length).ok();
             }
+            RouteAttribute::PrefSource(source) => route.preferred_source = parse_ip(source),
             RouteAttribute::Priority(p) => route.metric = *p,
             RouteAttribute::Oif(index) => single_hop.interface_index = *index,
             RouteAttribute::MultiPath(hops) => route.next_hops = hops.iter().map(parse_next_hop).collect(),

@@ -10,7 +10,9 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::route::{NextHop, PortId, Route, RoutingAction, RoutingRule, TableId};
+use tidegate_dataplane::route::{
+    BackupHop, NextHop, PortId, Route, RouteDetails, RoutingAction, RoutingRule, TableId,
+};
 
 /// The id of the main table (RT_TABLE_MAIN).
 pub(super) const RT_TABLE_MAIN: u32 = 254;
@@ -28,6 +30,9 @@ pub struct RoutingTables {
     pub main_table: BTreeMap<IpNet, Route>,
     /// The other tables that rules refer to, starting at [`TableId`] 1.
     pub other_tables: Vec<BTreeMap<IpNet, Route>>,
+    /// The preferred source address and the backup next hops of each prefix that has either. A prefix has
+    /// several entries only if it has source-specific routes.
+    pub details: BTreeMap<(TableId, IpNet), Vec<RouteDetails>>,
     /// The rules that select a table for each packet.
     pub rules: Vec<RoutingRule>,
     /// Messages about routes and rules that the dataplane cannot use.
@@ -46,11 +51,22 @@ pub(super) fn convert_routes(
     port_by_ifindex: &BTreeMap<u32, PortId>,
 ) -> RoutingTables {
     let mut unusable_route_and_rule_notes = Vec::new();
-    let mut tables: BTreeMap<u32, BestRoutes<'_>> = BTreeMap::new();
+    let mut tables: BTreeMap<u32, RankedRoutes<'_>> = BTreeMap::new();
     for route in
         kernel.routes.iter().filter(|route| route.table != UNREACHABLE_TABLE && is_forwarding_route(route))
     {
         tables.entry(route.table).or_default().add(route);
+    }
+    let table_ids: Vec<u32> = std::iter::once(RT_TABLE_MAIN)
+        .chain(tables.keys().copied().filter(|id| *id != RT_TABLE_MAIN))
+        .collect();
+    let mut details: BTreeMap<(TableId, IpNet), Vec<RouteDetails>> = BTreeMap::new();
+    for (index, kernel_id) in (0..).zip(&table_ids) {
+        for (prefix, routes) in tables.get(kernel_id).into_iter().flat_map(RankedRoutes::lists) {
+            if let Some(entry) = route_details(kernel, routes, port_by_ifindex) {
+                details.entry((TableId(index), prefix)).or_default().push(entry);
+            }
+        }
     }
     let mut tables: BTreeMap<u32, BTreeMap<IpNet, Route>> = tables
         .into_iter()
@@ -70,11 +86,11 @@ pub(super) fn convert_routes(
         ));
     }
     let main_table = tables.remove(&RT_TABLE_MAIN).unwrap_or_default();
-    let table_ids: Vec<u32> = std::iter::once(RT_TABLE_MAIN).chain(tables.keys().copied()).collect();
     let rules = convert_rules(kernel, port_by_ifindex, &table_ids, &mut unusable_route_and_rule_notes);
     RoutingTables {
         main_table,
         other_tables: tables.into_values().collect(),
+        details,
         rules,
         unusable_route_and_rule_notes,
     }
@@ -95,28 +111,36 @@ fn is_forwarding_route(route: &KernelRoute) -> bool {
     }
 }
 
-/// The best route of one table for each destination prefix, and for each pair of destination and source
-/// prefix.
+/// The routes of one table for each destination prefix, and for each pair of destination and source prefix.
+/// Each list starts with the best route and is never empty.
 #[derive(Default)]
-struct BestRoutes<'a> {
-    routes_without_source_prefix: BTreeMap<IpNet, &'a KernelRoute>,
-    source_specific: BTreeMap<IpNet, BTreeMap<Ipv6Net, &'a KernelRoute>>,
+struct RankedRoutes<'a> {
+    routes_without_source_prefix: BTreeMap<IpNet, Vec<&'a KernelRoute>>,
+    source_specific: BTreeMap<IpNet, BTreeMap<Ipv6Net, Vec<&'a KernelRoute>>>,
 }
 
-impl<'a> BestRoutes<'a> {
-    /// Keeps the route with the lowest metric. On a tie the first wins, because the kernel dumps routes in
+impl<'a> RankedRoutes<'a> {
+    /// Inserts the route in order of its metric. On a tie the first wins, because the kernel dumps routes in
     /// lookup order.
     fn add(&mut self, route: &'a KernelRoute) {
         let prefix = route.prefix.trunc();
-        let best = match route.source_prefix {
-            None => self.routes_without_source_prefix.entry(prefix).or_insert(route),
+        let routes: &mut Vec<&'a KernelRoute> = match route.source_prefix {
+            None => self.routes_without_source_prefix.entry(prefix).or_default(),
             Some(source) => {
-                self.source_specific.entry(prefix).or_default().entry(source.trunc()).or_insert(route)
+                self.source_specific.entry(prefix).or_default().entry(source.trunc()).or_default()
             }
         };
-        if route.metric < best.metric {
-            *best = route;
-        }
+        let rank: usize = routes.partition_point(|other| other.metric <= route.metric);
+        routes.insert(rank, route);
+    }
+
+    /// Returns each list of competing routes with its destination prefix.
+    fn lists(&self) -> impl Iterator<Item = (IpNet, &[&'a KernelRoute])> {
+        self.source_specific
+            .iter()
+            .flat_map(|(prefix, sources)| sources.values().map(move |routes| (prefix, routes)))
+            .chain(&self.routes_without_source_prefix)
+            .map(|(prefix, routes)| (*prefix, routes.as_slice()))
     }
 
     fn into_forwarding_table(
@@ -135,17 +159,51 @@ impl<'a> BestRoutes<'a> {
                 Route::Unsupported
             }
         };
-        let mut table: BTreeMap<_, _> =
-            self.routes_without_source_prefix.into_iter().map(|(prefix, r)| (prefix, convert(r))).collect();
+        let mut table: BTreeMap<_, _> = self
+            .routes_without_source_prefix
+            .into_iter()
+            .map(|(prefix, r)| (prefix, convert(r[0])))
+            .collect();
         for (prefix, sources) in self.source_specific {
             let mut routes: Vec<_> =
-                sources.into_iter().map(|(source, route)| (source, convert(route))).collect();
+                sources.into_iter().map(|(source, ranked)| (source, convert(ranked[0]))).collect();
             routes.extend(table.remove(&prefix).map(|route| (Ipv6Net::default(), route)));
             routes.sort_by_key(|(source, _)| std::cmp::Reverse(source.prefix_len()));
             table.insert(prefix, Route::BySource(routes));
         }
         table
     }
+}
+
+/// Returns the details of competing routes, which are given best first. Returns `None` if there is neither a
+/// preferred source address nor a backup next hop.
+///
+/// Only next hops on a configured port that has carrier are backups. An unusable route that lost gets no
+/// note, because it drops no packets.
+fn route_details(
+    kernel: &KernelTables,
+    routes: &[&KernelRoute],
+    port_by_ifindex: &BTreeMap<u32, PortId>,
+) -> Option<RouteDetails> {
+    let (best, others): (&&KernelRoute, &[&KernelRoute]) = routes.split_first()?;
+    let mut backups: Vec<BackupHop> = Vec::new();
+    for route in others.iter().filter(|route| route.kind == RouteKind::Unicast) {
+        let preferred_source: Option<Addr> = route.preferred_source.map(Addr::from);
+        let hops: Cow<'_, [KernelNextHop]> = resolve_next_hops(kernel, route).unwrap_or_default();
+        backups.extend(
+            hops.iter()
+                .filter(|hop| !hop.dead)
+                .filter(|hop| kernel.links_by_ifindex.get(&hop.ifindex).is_some_and(|link| link.oper_up))
+                .map(|hop| convert_next_hop(hop, route.mtu, port_by_ifindex))
+                .filter(|hop| hop.port.is_some())
+                .map(|hop| BackupHop { hop, preferred_source }),
+        );
+    }
+    (best.preferred_source.is_some() || !backups.is_empty()).then(|| RouteDetails {
+        source_prefix: best.source_prefix.map(|source| source.trunc()),
+        preferred_source: best.preferred_source.map(Addr::from),
+        backups,
+    })
 }
 
 fn unusable_route_note(route: &KernelRoute, reason: &str) -> String {
@@ -194,12 +252,8 @@ fn convert_route(
         }
         RouteKind::Unsupported(reason) => Err(reason),
         RouteKind::Unicast => {
-            let hops = match route.nexthop_id.filter(|_| route.next_hops.is_empty()) {
-                Some(id) => {
-                    Cow::Owned(resolve_nexthop_object(kernel, id).ok_or("the nexthop object is unknown")?)
-                }
-                None => Cow::Borrowed(route.next_hops.as_slice()),
-            };
+            let hops: Cow<'_, [KernelNextHop]> =
+                resolve_next_hops(kernel, route).ok_or("the nexthop object is unknown")?;
             let live_hops: Vec<_> = hops.iter().filter(|hop| !hop.dead).collect();
             match live_hops.iter().all(|hop| hop.encapsulated) {
                 true if live_hops.is_empty() => Err("the route has no next hop"),
@@ -212,6 +266,14 @@ fn convert_route(
                 )),
             }
         }
+    }
+}
+
+/// Returns the route's own next hops or those of its nexthop object, or `None` if that object is unknown.
+fn resolve_next_hops<'a>(kernel: &KernelTables, route: &'a KernelRoute) -> Option<Cow<'a, [KernelNextHop]>> {
+    match route.nexthop_id.filter(|_| route.next_hops.is_empty()) {
+        Some(id) => resolve_nexthop_object(kernel, id).map(Cow::Owned),
+        None => Some(Cow::Borrowed(route.next_hops.as_slice())),
     }
 }
 

@@ -27,6 +27,7 @@ fn kernel_route(prefix: &str, kind: RouteKind, links: &[u32]) -> KernelRoute {
         next_hops,
         nexthop_id: None,
         mtu: None,
+        preferred_source: None,
         is_connected_route: false,
     }
 }
