@@ -19,6 +19,7 @@ pub mod rejoin;
 pub mod replication;
 pub mod tcp;
 pub mod two_policies;
+pub mod two_providers;
 pub mod unpacked;
 pub mod wireguard;
 
