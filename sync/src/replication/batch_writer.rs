@@ -7,12 +7,14 @@ use super::record::{
     WireDeletion, WireIdleQuery, WireNatEndpoints, WirePinhole, WireRetainedTimeout, WireSession,
     WireSessionHeader, WireTuple,
 };
+use crate::format::Format;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::IdleQuery;
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::replica::{
     DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionRecord,
 };
+use tidegate_dataplane::session::uplink::SessionUplink;
 use tidegate_dataplane::time::Now;
 
 /// Builds the numbered batches of one stream, and tracks the names that the receiver already knows. Each
@@ -27,16 +29,18 @@ pub struct BatchWriter {
     sent_name_bitmaps: [Vec<u64>; PolicyObjectKind::ALL.len()],
     /// The generation of the name table ([`NameRegistry::id_reuse_generation`]) for which `sent_name_bitmaps` is valid.
     name_id_reuse_generation: u32,
+    /// The cluster format, which determines whether session records carry their uplink.
+    format: Format,
 }
 
 /// Length of the header before a frame's first item: the envelope, the batch number and the send time.
 const BATCH_HEADER_BYTES: usize = FRAME_HEADER_BYTES + 16;
-/// Size at which a batch is full. The margin guarantees that one more item and all its names still fit into a
-/// frame.
+/// Size at which a batch is full. The margin guarantees that the sessions that a shard adds between two size
+/// checks still fit into a frame, with all their names and related items.
 pub(super) const FULL_BATCH_BYTES: usize = MAX_BODY_BYTES - 16 * 1024;
 
 impl BatchWriter {
-    /// Creates a writer for a new stream. `expected_bytes` is the expected batch size in bytes.
+    /// Creates a writer for a new stream, in format 0. `expected_bytes` is the expected batch size in bytes.
     pub fn new(expected_bytes: usize) -> Self {
         let expected_batch_bytes = expected_bytes.min(FULL_BATCH_BYTES);
         BatchWriter {
@@ -45,7 +49,13 @@ impl BatchWriter {
             expected_batch_bytes,
             sent_name_bitmaps: Default::default(),
             name_id_reuse_generation: 0,
+            format: Format::FIRST,
         }
+    }
+
+    /// Sets the cluster format for the session records that are added from now on.
+    pub fn set_format(&mut self, format: Format) {
+        self.format = format;
     }
 
     /// Returns true if the current batch has no items.
@@ -58,7 +68,8 @@ impl BatchWriter {
         self.frame_buffer.len()
     }
 
-    /// Appends a session record, preceded by any of its names that have not been sent yet.
+    /// Appends a session record, preceded by any of its names that have not been sent yet. Omits the
+    /// session's uplink if the cluster format does not include it.
     pub fn add_session(&mut self, replica: &SessionRecord, names: &NameRegistry) {
         let origin = &replica.origin;
         if std::mem::replace(&mut self.name_id_reuse_generation, names.id_reuse_generation())
@@ -79,8 +90,10 @@ impl BatchWriter {
             names,
         );
         self.add_item(&match wire_tuple_v4(&origin.tuple) {
-            Some(tuple) => WireBatchItem::SessionV4(wire_session(replica, tuple)),
-            None => WireBatchItem::SessionV6(wire_session(replica, wire_tuple_v6(&origin.tuple))),
+            Some(tuple) => WireBatchItem::SessionV4(wire_session(replica, tuple, self.format)),
+            None => {
+                WireBatchItem::SessionV6(wire_session(replica, wire_tuple_v6(&origin.tuple), self.format))
+            }
         });
     }
 
@@ -224,7 +237,7 @@ fn wire_tuple<A>(tuple: &Tuple, src: A, dst: A) -> WireTuple<A> {
     WireTuple { src, dst, src_port: src_port.into(), dst_port: dst_port.into(), protocol }
 }
 
-fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>) -> WireSession<A> {
+fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>, format: Format) -> WireSession<A> {
     let SessionRecord {
         origin,
         direction_states,
@@ -233,6 +246,7 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>) -> WireSession<
         age_ms,
         forwarded_packets,
         forwarded_bytes,
+        uplink,
     } = *replica;
     let header = WireSessionHeader {
         id: origin.id.into(),
@@ -249,6 +263,8 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>) -> WireSession<
         [forwarded_packets[0], forwarded_packets[1], forwarded_bytes[0], forwarded_bytes[1]];
     let (superseded_session, parent_session) = (origin.superseded_session, origin.alg_parent);
     let nat_endpoints = origin.nat_endpoints.map(wire_nat_endpoints);
+    let sends_uplink: bool =
+        format >= Format::FIRST_WITH_SESSION_UPLINKS && uplink != SessionUplink::Unpinned;
     WireSession {
         header,
         tuple,
@@ -258,6 +274,7 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>) -> WireSession<
         parent_session,
         nat_endpoints,
         packet_and_byte_counts,
+        uplink: sends_uplink.then(|| uplink.to_bytes()),
     }
 }
 

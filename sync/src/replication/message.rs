@@ -6,8 +6,9 @@
 //! times as long for that many fields.
 //!
 //! An item with a tag of 128 or above has a length field, so that a receiver can skip it if the tag is
-//! unknown. Later releases add their items in this range, and send them only once the cluster format is at
-//! least 1 ([`crate::format`]).
+//! unknown. Later releases add optional items in this range, and send them only once the cluster format is at
+//! least 1 ([`crate::format`]). A receiver must never skip a session, so a new layout of the session record
+//! has a tag below 128 and is sent only in a format that includes the layout.
 //!
 //! Each name is sent once per stream, before its first use, and is then referred to by number. This module
 //! checks only the syntax. [`super::BatchReader`] validates the contents.
@@ -194,6 +195,9 @@ mod tag {
     pub(super) const RESYNC_END: u8 = 7;
     pub(super) const IDLE_QUERIES: u8 = 8;
     pub(super) const QUERIES_ANSWERED: u8 = 9;
+    /// A session record that ends with the session's uplink. Since format 7.
+    pub(super) const PINNED_SESSION_V4: u8 = 10;
+    pub(super) const PINNED_SESSION_V6: u8 = 11;
     pub(super) const PINHOLE: u8 = 129;
     pub(super) const RETAINED_TIMEOUT: u8 = 130;
     pub(super) const URGENT: u8 = 131;
@@ -208,7 +212,13 @@ impl WireBatchItem<'_> {
             WireBatchItem::Name { kind, number, text } => {
                 write_value(buffer, &(tag::NAME_DICTIONARY_ENTRY, *kind, *number, *text))
             }
+            WireBatchItem::SessionV4(session) if session.uplink.is_some() => {
+                session.write(tag::PINNED_SESSION_V4, buffer)
+            }
             WireBatchItem::SessionV4(session) => session.write(tag::SESSION_V4, buffer),
+            WireBatchItem::SessionV6(session) if session.uplink.is_some() => {
+                session.write(tag::PINNED_SESSION_V6, buffer)
+            }
             WireBatchItem::SessionV6(session) => session.write(tag::SESSION_V6, buffer),
             WireBatchItem::DeletionV4(deletion) => deletion.write(tag::DELETION_V4, buffer),
             WireBatchItem::DeletionV6(deletion) => deletion.write(tag::DELETION_V6, buffer),
@@ -255,8 +265,10 @@ pub(super) fn read_item<'a>(bytes: &mut &'a [u8]) -> Result<WireBatchItem<'a>, F
             *bytes = &bytes[used..];
             WireBatchItem::Name { kind, number, text }
         }
-        tag::SESSION_V4 => WireBatchItem::SessionV4(WireSession::read(bytes)?),
-        tag::SESSION_V6 => WireBatchItem::SessionV6(WireSession::read(bytes)?),
+        tag::SESSION_V4 => WireBatchItem::SessionV4(WireSession::read(bytes, false)?),
+        tag::PINNED_SESSION_V4 => WireBatchItem::SessionV4(WireSession::read(bytes, true)?),
+        tag::SESSION_V6 => WireBatchItem::SessionV6(WireSession::read(bytes, false)?),
+        tag::PINNED_SESSION_V6 => WireBatchItem::SessionV6(WireSession::read(bytes, true)?),
         tag::DELETION_V4 => WireBatchItem::DeletionV4(read_record(bytes)?),
         tag::DELETION_V6 => WireBatchItem::DeletionV6(read_record(bytes)?),
         tag::RESYNC_BEGIN => {

@@ -3,11 +3,13 @@
 //!
 //! A session record has a header and a tuple, followed by optional parts selected by the header's flags: the
 //! TCP state of each direction that has more than flag bits, the closing session that this one replaced, the
-//! parent session and the NAT tuple. It ends with 32-bit or 64-bit counters.
+//! parent session and the NAT tuple. Then come 32-bit or 64-bit counters. The record of a session that is
+//! pinned to an uplink ends with that uplink. All flags are in use, so the item's tag marks such a record.
 
 use super::frame::FrameError;
 use tidegate_dataplane::session::record::{DirectionState, SessionId};
 use tidegate_dataplane::session::replica::ParentSession;
+use tidegate_dataplane::session::uplink::SessionUplink;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -112,6 +114,8 @@ pub(super) struct WireSession<A> {
     pub(super) nat_endpoints: Option<WireNatEndpoints>,
     /// Packet counts of both directions, then byte counts of both directions.
     pub(super) packet_and_byte_counts: [u64; 4],
+    /// The encoded [`SessionUplink`] of a pinned session. Since format 7.
+    pub(super) uplink: Option<[u8; SessionUplink::ENCODED_LEN]>,
 }
 
 /// Addresses and ports of the original direction after NAT.
@@ -197,6 +201,7 @@ impl<A: FromBytes + IntoBytes + Unaligned + Immutable> WireSession<A> {
             parent_session,
             nat_endpoints,
             packet_and_byte_counts,
+            uplink,
         } = self;
         let has_sequence_state = |state: &DirectionState| {
             *state
@@ -253,10 +258,14 @@ impl<A: FromBytes + IntoBytes + Unaligned + Immutable> WireSession<A> {
         } else {
             buffer.extend_from_slice(packet_and_byte_counts.map(|n| U32::new(n as u32)).as_bytes());
         }
+        if let Some(uplink) = uplink {
+            buffer.extend_from_slice(uplink);
+        }
     }
 
-    /// Decodes the record that follows the tag, and advances `bytes` past it.
-    pub(super) fn read(bytes: &mut &[u8]) -> Result<Self, FrameError> {
+    /// Decodes the record that follows the tag, and advances `bytes` past it. `is_pinned` is true if the tag
+    /// says that the record ends with an uplink.
+    pub(super) fn read(bytes: &mut &[u8], is_pinned: bool) -> Result<Self, FrameError> {
         let header: WireSessionHeader = read_record(bytes)?;
         let has_flag = |flag: u8| header.flags & flag != 0;
         let tuple = read_record(bytes)?;
@@ -284,6 +293,8 @@ impl<A: FromBytes + IntoBytes + Unaligned + Immutable> WireSession<A> {
         } else {
             read_record::<[U32; 4]>(bytes)?.map(|n| u64::from(n.get()))
         };
+        let uplink: Option<[u8; SessionUplink::ENCODED_LEN]> =
+            if is_pinned { Some(read_record(bytes)?) } else { None };
         let seen_directly_by_direction = [has_flag(flag::SEEN_ORIGINAL), has_flag(flag::SEEN_REPLY)];
         Ok(WireSession {
             header,
@@ -294,6 +305,7 @@ impl<A: FromBytes + IntoBytes + Unaligned + Immutable> WireSession<A> {
             parent_session,
             nat_endpoints,
             packet_and_byte_counts,
+            uplink,
         })
     }
 }

@@ -19,6 +19,7 @@ use tidegate_dataplane::session::replica::{
     SessionRecord,
 };
 use tidegate_dataplane::session::tcp::track_flag;
+use tidegate_dataplane::session::uplink::{SessionUplink, UplinkTag};
 use tidegate_dataplane::time::Now;
 use tidegate_snapshots::Snapshot;
 
@@ -26,6 +27,7 @@ const SESSION_ID: SessionId = SessionId { origin_node: 1, incarnation: 2, creati
 
 fn add_batch(snapshot: &mut Snapshot, name: &str, write: impl FnOnce(&mut BatchWriter)) {
     let mut writer = BatchWriter::new(4_096);
+    writer.set_format(Format::NEWEST);
     write(&mut writer);
     snapshot.add_bytes(format!("batch {name}"), &writer.finish(Now(99)).unwrap().1);
 }
@@ -72,6 +74,7 @@ fn add_batches(snapshot: &mut Snapshot) {
         age_ms: 22,
         forwarded_packets: [23, 24],
         forwarded_bytes: [25, 26],
+        uplink: SessionUplink::Unpinned,
     };
     let full = SessionRecord {
         origin: SessionOrigin {
@@ -98,6 +101,15 @@ fn add_batches(snapshot: &mut Snapshot) {
     add_batch(snapshot, "IPv6 session", |writer| {
         writer
             .add_session(&SessionRecord { origin: SessionOrigin { tuple: ipv6, ..origin }, ..plain }, &names)
+    });
+    add_batch(snapshot, "session with outbound uplink", |writer| {
+        let uplink = SessionUplink::Outbound { interface: UplinkTag(91), gateway: UplinkTag(92), moves: 93 };
+        writer.add_session(&SessionRecord { uplink, ..full }, &names)
+    });
+    add_batch(snapshot, "IPv6 session with inbound uplink", |writer| {
+        let uplink = SessionUplink::Inbound { interface: UplinkTag(91), public_prefix: UplinkTag(92) };
+        let origin = SessionOrigin { tuple: ipv6, ..origin };
+        writer.add_session(&SessionRecord { origin, uplink, ..plain }, &names)
     });
     let deletion = DeletionRecord {
         id: SESSION_ID,

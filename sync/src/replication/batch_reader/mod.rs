@@ -74,11 +74,13 @@ pub enum RejectReason {
     UnknownDeletionReason,
     /// The stream exceeded its rate limit.
     RateLimited,
+    /// The session's uplink has an invalid encoding.
+    InvalidUplink,
 }
 
 impl RejectReason {
     /// All variants, in discriminant order.
-    pub const ALL: [RejectReason; 9] = [
+    pub const ALL: [RejectReason; 10] = [
         RejectReason::InvalidTuple,
         RejectReason::InvalidName,
         RejectReason::NameTableFull,
@@ -88,6 +90,7 @@ impl RejectReason {
         RejectReason::InvalidCounters,
         RejectReason::UnknownDeletionReason,
         RejectReason::RateLimited,
+        RejectReason::InvalidUplink,
     ];
 
     /// Returns the stable, externally visible name of the reason.
@@ -102,6 +105,7 @@ impl RejectReason {
             RejectReason::InvalidCounters => "counters",
             RejectReason::UnknownDeletionReason => "reason",
             RejectReason::RateLimited => "flood",
+            RejectReason::InvalidUplink => "uplink",
         }
     }
 }

@@ -2,8 +2,10 @@
 
 mod child_sessions;
 mod names;
+mod uplinks;
 
 use super::*;
+use crate::format::Format;
 use crate::replication::batch_writer::BatchWriter;
 use crate::replication::frame::{FRAME_HEADER_BYTES, FrameKind, parse_frame};
 use crate::replication::message::PolicyObjectKind;
@@ -16,6 +18,7 @@ use tidegate_dataplane::session::replica::{
     DeletionRecord, NatEndpoints, RetainedIdleTimeout, SessionOrigin, SessionRecord,
 };
 use tidegate_dataplane::session::tcp::track_flag;
+use tidegate_dataplane::session::uplink::SessionUplink;
 use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 
 const SENDER: NodeIncarnation = NodeIncarnation { node: 2, incarnation: 200 };
@@ -94,6 +97,7 @@ pub(in crate::replication) fn sample_session(
         age_ms: 1000,
         forwarded_packets: [3, 4],
         forwarded_bytes: [180, 6000],
+        uplink: SessionUplink::Unpinned,
     }
 }
 
@@ -450,12 +454,14 @@ fn deletion_with_unknown_reason_is_rejected() {
 fn mutated_batches_never_panic() {
     let mut sender_names = sample_names();
     let mut writer = BatchWriter::new(4096);
+    writer.set_format(Format::NEWEST);
     writer.add_resync_begin(1, 2);
     for n in 0..6 {
         let mut session = sample_session(&mut sender_names, n);
         if n % 2 == 1 {
             session.origin.tuple = Tuple { src: ipv6_addr(n), dst: ipv6_addr(99), ..session.origin.tuple };
         }
+        session.uplink = [SessionUplink::Unpinned, uplinks::OUTBOUND, uplinks::INBOUND][n as usize % 3];
         writer.add_session(&session, &sender_names);
         writer.add_deletion(&deletion_of(&session));
     }

@@ -15,6 +15,7 @@ use tidegate_dataplane::session::replica::{
     DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionOrigin, SessionRecord,
 };
 use tidegate_dataplane::session::tcp::track_flag;
+use tidegate_dataplane::session::uplink::SessionUplink;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 
@@ -94,6 +95,10 @@ impl RecordValidator {
             return Err(RejectReason::InvalidTcpState);
         }
         let (forwarded_packets, forwarded_bytes) = validate_counters(packet_and_byte_counts, age_ms)?;
+        let uplink: SessionUplink = match record.uplink {
+            Some(bytes) => SessionUplink::from_bytes(bytes).ok_or(RejectReason::InvalidUplink)?,
+            None => SessionUplink::Unpinned,
+        };
         let [from, to] = header.zone_name_indices;
         let origin = SessionOrigin {
             id,
@@ -116,6 +121,7 @@ impl RecordValidator {
                 age_ms,
                 forwarded_packets,
                 forwarded_bytes,
+                uplink,
             }),
         ))
     }

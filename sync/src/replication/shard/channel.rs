@@ -103,7 +103,7 @@ pub enum ShardMessage {
     SetNames(Arc<NameRegistry>),
     /// A new cluster view.
     SetView(Arc<ClusterLivenessView>),
-    /// The cluster format. In format 0, peers do not understand all the items that the engine can send.
+    /// The cluster format, which determines the items and record layouts that peers understand.
     SetFormat(Format),
     /// The port blocks from which this node may allocate NAT ports.
     SetNatPorts(PortBlocks),

@@ -36,6 +36,7 @@ pub use super::message::ResyncReason;
 pub use channel::{ReceivedBatchItem, ShardChannel, ShardEvent, ShardMessage};
 pub use status::{PeerReplicationStatus, ReceivedCounters, SentCounters, ShardStatus};
 
+use crate::format::Format;
 use idle_query::PendingIdleQueries;
 use log_head_history::ChangeLogHeadHistory;
 use peer::PeerReplication;
@@ -108,6 +109,7 @@ impl Default for ShardReplicatorConfig {
 pub struct ShardReplicator {
     config: ShardReplicatorConfig,
     names: Arc<NameRegistry>,
+    cluster_format: Format,
     /// State of every peer that has ever connected, by peer index.
     peers: [Option<Box<PeerReplication>>; PEERS_MAX],
     idle_queries: PendingIdleQueries,
@@ -135,6 +137,7 @@ impl ShardReplicator {
         ShardReplicator {
             config,
             names: Arc::default(),
+            cluster_format: Format::FIRST,
             peers: Default::default(),
             idle_queries: PendingIdleQueries::default(),
             change_log_head_history: ChangeLogHeadHistory::default(),

@@ -20,6 +20,7 @@ impl ShardReplicator {
     pub(super) fn send_due_records(&mut self, state: &ShardState, now: Now, channel: &mut dyn ShardChannel) {
         for peer_state in self.peers.iter_mut().flatten() {
             if peer_state.link_number.is_some() {
+                peer_state.batch_writer.set_format(self.cluster_format);
                 peer_state.send_due_records(state, &self.names, &self.config, now, channel);
             }
         }

@@ -147,7 +147,7 @@ fn udp_frame(t: Tuple, forward: bool) -> Vec<u8> {
     frame
 }
 
-fn routes(names: &NameRegistry) -> RouteSnapshot {
+fn routes(names: &NameRegistry, has_gateways: bool) -> RouteSnapshot {
     let mut b = SnapshotBuilder::new(1);
     for (id, zone, addr) in [(PortId(0), "outside", "10.1.0.1"), (PortId(1), "inside", "10.2.0.1")] {
         b.port(PortInfo {
@@ -165,7 +165,7 @@ fn routes(names: &NameRegistry) -> RouteSnapshot {
     for (prefix, port, host) in
         [("10.1.0.0/24", PortId(0), "10.1.0.2"), ("10.2.0.0/24", PortId(1), "10.2.0.2")]
     {
-        let hop = NextHop { port: Some(port), gateway: None, weight: 1, mtu: None };
+        let hop = NextHop { port: Some(port), gateway: has_gateways.then(|| ip(host)), weight: 1, mtu: None };
         b.add_route(prefix.parse().unwrap(), Route::Via(vec![hop]));
         b.add_neighbour(port, ip(host), Mac([2, 0xc, 0, 0, 0, port.0]));
     }
@@ -179,6 +179,8 @@ pub(super) struct NodeConfig {
     pub(super) capacity: u32,
     pub(super) replication: ReplicationConfig,
     pub(super) shard: ShardReplicatorConfig,
+    /// True if the routes use gateways, so that new sessions are pinned to an uplink.
+    pub(super) has_gateways: bool,
 }
 
 impl Default for NodeConfig {
@@ -188,6 +190,7 @@ impl Default for NodeConfig {
             capacity: 4096,
             replication: ReplicationConfig::default(),
             shard: ShardReplicatorConfig::default(),
+            has_gateways: false,
         }
     }
 }
@@ -199,7 +202,7 @@ impl TestNode {
         (0..incarnation.node).for_each(|n| assert!(names.intern_zone(&format!("unused-{n}")).is_ok()));
         let file = tidegate_policy::check(POLICY, "test.toml").parsed_policy.unwrap();
         let compiled = Arc::new(tidegate_rules::compile(&file, 1, &mut names).unwrap());
-        let routes = Arc::new(routes(&names));
+        let routes = Arc::new(routes(&names, node_config.has_gateways));
         let workers = (0..node_config.workers).map(|shard_index| {
             let config = EngineConfig {
                 shard_index,

@@ -7,3 +7,4 @@ mod harness;
 mod held_packets;
 mod hostile;
 mod resync;
+mod uplinks;
