@@ -11,6 +11,10 @@ use tidegate_dataplane::time::Now;
 
 /// Number of log entries sent, or slots scanned, in one step. The two alternate during a resync.
 const SEND_STEP_WORK_LIMIT: usize = 64;
+/// Number of slots that a resync scans between two checks of the batch size. A session takes up to 1.6 KiB
+/// with its names, uplink, retained timeout and pinholes, so these slots fit into the margin above
+/// [`FULL_BATCH_BYTES`].
+const SCANNED_SLOTS_PER_SIZE_CHECK: u32 = 8;
 /// Number of scanned slots that count as one record against the budget. Scanning an empty slot is cheap.
 const SCANNED_SLOTS_PER_BUDGET_UNIT: usize = 16;
 
@@ -244,10 +248,20 @@ impl PeerReplication {
             ResyncPhase::ScanSessions(cursor) => {
                 let mut sent = 0;
                 let changes_from = resync.foreign_changes_from_seq;
-                let next =
-                    state.scan_for_resync(cursor, SEND_STEP_WORK_LIMIT as u32, changes_from, &mut |slot| {
-                        sent += u64::from(write_session(&mut self.batch_writer, state, names, slot, now));
-                    });
+                let mut next: Option<u32> = Some(cursor);
+                while let Some(from) = next
+                    && from - cursor < SEND_STEP_WORK_LIMIT as u32
+                    && self.batch_writer.len() < config.flush_threshold_bytes
+                {
+                    next = state.scan_for_resync(
+                        from,
+                        SCANNED_SLOTS_PER_SIZE_CHECK,
+                        changes_from,
+                        &mut |slot| {
+                            sent += u64::from(write_session(&mut self.batch_writer, state, names, slot, now));
+                        },
+                    );
+                }
                 resync.sessions_sent += sent;
                 self.sent_counters.resync_sessions += sent;
                 resync.phase = next.map_or(ResyncPhase::ScanTombstones(0), ResyncPhase::ScanSessions);

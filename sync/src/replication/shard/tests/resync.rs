@@ -50,6 +50,22 @@ fn initial_sync_completes_during_changes() {
     );
 }
 
+/// Fails if a resync adds a whole step of 64 sessions without checking the size of the batch. With large
+/// sessions, such a batch would exceed the frame limit, and the peer would close the link.
+#[test]
+fn resync_stops_filling_a_full_batch() {
+    let shard = ShardReplicatorConfig { flush_threshold_bytes: 256, ..ShardReplicatorConfig::default() };
+    let mut cluster = TestCluster::new(&[NodeConfig { shard, ..NodeConfig::default() }; 2]);
+    cluster.set_view(0, &[0]);
+    cluster.run_for_ms(10);
+    (0..1000).for_each(|n| assert!(cluster.send_packet(0, n, true)));
+    (0..2).for_each(|node| cluster.set_view(node, &[0, 1]));
+    cluster.connect(0, 1);
+    cluster.run_until("resynced", |cluster| cluster.flows(1).len() == 1000);
+    let sent = cluster.peer_status(0, 1).sent;
+    assert!(sent.resync_sessions >= 1000 && sent.resync_sessions / sent.batches <= 12, "{sent:?}");
+}
+
 #[test]
 fn log_overrun_resync_removes_stale_replicas() {
     let mut cluster = TestCluster::connected(&[small_rings_config(), small_rings_config()]);
