@@ -37,6 +37,13 @@ pub struct PortState {
     pub addresses: Vec<IpNet>,
 }
 
+impl PortState {
+    /// Returns true if one of the interface's subnets contains both addresses.
+    pub fn has_subnet_with(&self, first: IpAddr, second: IpAddr) -> bool {
+        self.addresses.iter().any(|subnet| subnet.contains(&first) && subnet.contains(&second))
+    }
+}
+
 /// All state that forwarding depends on. A new snapshot is built only when this changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ForwardingState {
@@ -48,6 +55,8 @@ pub struct ForwardingState {
     pub routes: RoutingTables,
     /// The node's own addresses, including broadcast and anycast addresses but not loopback addresses.
     pub local_addresses: BTreeSet<Addr>,
+    /// The candidate source addresses of each port for NAT and ICMP errors, most preferred first.
+    pub source_addresses: Vec<(PortId, IpNet)>,
     /// MAC addresses of the neighbours on each port.
     pub neighbour_macs: BTreeMap<(PortId, Addr), Mac>,
     /// Multicast routes. The mirror fills this in, because it has the configured routes.
@@ -104,6 +113,7 @@ pub fn derive_forwarding_state(
         port_infos,
         routes,
         local_addresses,
+        source_addresses: collect_source_addresses(kernel, &port_by_ifindex),
         neighbour_macs,
         multicast_routes,
         tunnel_routes,
@@ -139,6 +149,9 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
     builder.set_routing_rules(tunnel_rules.into_iter().chain(state.routes.rules.iter().cloned()));
     for addr in &state.local_addresses {
         builder.local_address(*addr);
+    }
+    for (port, address) in &state.source_addresses {
+        builder.add_source_address(*port, *address);
     }
     for ((port, addr), mac) in &state.neighbour_macs {
         builder.add_neighbour(*port, *addr, *mac);
@@ -254,11 +267,28 @@ fn build_port_info(
     }
 }
 
-/// Selects the source address for ICMP errors on an interface. Prefers the interface's own global address,
-/// then (like the kernel) one of the first other interface that has one, and last its own link-local address.
-/// On each interface, prefers primary to secondary addresses.
+/// Returns the ports' usable addresses of global scope in the kernel's order, except that secondary and
+/// deprecated addresses come last. Addresses of a narrower scope are left out, because a link-local gateway
+/// would otherwise select a source address that is not valid beyond the link.
+fn collect_source_addresses(
+    kernel: &KernelTables,
+    port_by_ifindex: &BTreeMap<u32, PortId>,
+) -> Vec<(PortId, IpNet)> {
+    let mut addresses: Vec<&LinkAddress> =
+        kernel.addresses.iter().filter(|a| a.is_usable_as_source && a.has_global_scope).collect();
+    addresses.sort_by_key(|a| a.is_secondary_or_deprecated);
+    addresses
+        .into_iter()
+        .filter_map(|a| Some((*port_by_ifindex.get(&a.ifindex)?, a.address_with_prefix_len)))
+        .collect()
+}
+
+/// Selects the source address to use on an interface if neither the route nor the next hop determines one.
+/// Prefers the interface's own global address, then (like the kernel) one of the first other interface that
+/// has one, and last its own link-local address. On each interface, prefers primary to secondary addresses.
 fn icmp_source_address(kernel: &KernelTables, ifindex: u32, v6: bool) -> Option<Addr> {
     let is_on_interface = |a: &LinkAddress| a.ifindex == ifindex;
+    let is_global = |a: &LinkAddress| a.has_global_scope && !is_link_local(a.address_with_prefix_len.addr());
     kernel
         .addresses
         .iter()
@@ -267,15 +297,8 @@ fn icmp_source_address(kernel: &KernelTables, ifindex: u32, v6: bool) -> Option<
                 && a.address_with_prefix_len.addr().is_ipv6() == v6
                 && !a.address_with_prefix_len.addr().is_loopback()
         })
-        .filter(|a| is_on_interface(a) || !is_link_local(a.address_with_prefix_len.addr()))
-        .min_by_key(|a| {
-            (
-                is_link_local(a.address_with_prefix_len.addr()),
-                !is_on_interface(a),
-                a.ifindex,
-                a.is_secondary_or_deprecated,
-            )
-        })
+        .filter(|a| is_on_interface(a) || is_global(a))
+        .min_by_key(|a| (!is_global(a), !is_on_interface(a), a.ifindex, a.is_secondary_or_deprecated))
         .map(|a| Addr::from(a.address_with_prefix_len.addr()))
 }
 

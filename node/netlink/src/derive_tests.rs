@@ -18,18 +18,23 @@ fn ethernet_link(ifindex: u32, name: &str) -> KernelLink {
     }
 }
 
+fn link_address(ifindex: u32, address: &str) -> LinkAddress {
+    LinkAddress {
+        ifindex,
+        address_with_prefix_len: net(address),
+        is_usable_as_source: true,
+        is_secondary_or_deprecated: false,
+        has_global_scope: !address.starts_with("fe80:"),
+    }
+}
+
 fn sample_kernel_tables() -> KernelTables {
     let mut kernel = KernelTables::default();
     for l in [ethernet_link(1, "veth1"), ethernet_link(2, "eth2"), ethernet_link(3, "eth3")] {
         kernel.links_by_ifindex.insert(l.ifindex, l);
     }
     for (l, n) in [(1, "10.1.0.1/24"), (1, "fe80::1/64"), (1, "2001:db8:1::1/64"), (2, "10.2.0.1/24")] {
-        kernel.addresses.push(LinkAddress {
-            ifindex: l,
-            address_with_prefix_len: net(n),
-            is_usable_as_source: true,
-            is_secondary_or_deprecated: false,
-        });
+        kernel.addresses.push(link_address(l, n));
     }
     kernel
 }
@@ -80,12 +85,7 @@ fn port_keeps_interface_when_others_match() {
     let mut kernel = sample_kernel_tables();
     kernel.links_by_ifindex.insert(9, KernelLink { mac: None, ..ethernet_link(9, "lo") });
     let add = |kernel: &mut KernelTables, ifindex, address| {
-        kernel.addresses.push(LinkAddress {
-            ifindex,
-            address_with_prefix_len: net(address),
-            is_usable_as_source: true,
-            is_secondary_or_deprecated: false,
-        });
+        kernel.addresses.push(link_address(ifindex, address));
     };
     let ports = [port_binding(0, InterfaceSelector::Prefix(net("10.2.0.0/24")))];
     let chosen = |kernel: &KernelTables, open: bool| {
@@ -135,32 +135,14 @@ fn icmp_source_falls_back_to_other_interfaces() {
     };
     let addr = |text: &str| Some(Addr::from(text.parse::<IpAddr>().unwrap()));
     assert_eq!(derive_with_two_ports(&kernel).port_infos[0].icmp_source_v6, addr("2001:db8:1::1"));
-    kernel.addresses.insert(
-        0,
-        LinkAddress {
-            ifindex: 0,
-            address_with_prefix_len: net("127.0.0.1/8"),
-            is_usable_as_source: true,
-            is_secondary_or_deprecated: false,
-        },
-    );
+    kernel.addresses.insert(0, link_address(0, "127.0.0.1/8"));
     assert_eq!(sources(&kernel), (addr("10.1.0.1"), addr("2001:db8:1::1")));
     // The interface's own link-local address is used only if the node has no global address.
-    kernel.addresses.push(LinkAddress {
-        ifindex: 3,
-        address_with_prefix_len: net("fe80::3/64"),
-        is_usable_as_source: true,
-        is_secondary_or_deprecated: false,
-    });
+    kernel.addresses.push(link_address(3, "fe80::3/64"));
     assert_eq!(sources(&kernel).1, addr("2001:db8:1::1"));
     kernel.addresses.retain(|a| a.address_with_prefix_len != net("2001:db8:1::1/64"));
     assert_eq!(sources(&kernel).1, addr("fe80::3"));
-    kernel.addresses.push(LinkAddress {
-        ifindex: 3,
-        address_with_prefix_len: net("10.3.0.1/24"),
-        is_usable_as_source: true,
-        is_secondary_or_deprecated: true,
-    });
+    kernel.addresses.push(LinkAddress { is_secondary_or_deprecated: true, ..link_address(3, "10.3.0.1/24") });
     assert_eq!(sources(&kernel).0, addr("10.3.0.1"));
 }
 
@@ -215,4 +197,45 @@ fn neighbour_staleness_leaves_forwarding_state_unchanged() {
     assert_eq!(derive_with_two_ports(&kernel), before);
     kernel.neighbours.insert(key, Neighbour { mac: Mac([4; 6]), stale: true });
     assert_ne!(derive_with_two_ports(&kernel), before);
+}
+
+#[test]
+fn source_addresses_follow_kernel_preference() {
+    // Fails if a tentative or link-local address is offered, if a deprecated address precedes a preferred
+    // one, or if the addresses are sorted by value.
+    let mut kernel = sample_kernel_tables();
+    kernel.addresses = vec![
+        link_address(1, "192.168.100.2/24"),
+        link_address(1, "10.1.0.1/24"),
+        LinkAddress { is_secondary_or_deprecated: true, ..link_address(1, "2001:db8:1::1/64") },
+        LinkAddress { is_usable_as_source: false, ..link_address(1, "2001:db8:2::1/64") },
+        link_address(1, "2001:db8:3::1/64"),
+        link_address(1, "fe80::1/64"),
+        link_address(3, "10.3.0.1/24"),
+    ];
+    let expected = ["192.168.100.2/24", "10.1.0.1/24", "2001:db8:3::1/64", "2001:db8:1::1/64"];
+    assert_eq!(derive_with_two_ports(&kernel).source_addresses, expected.map(|text| (PortId(0), net(text))));
+}
+
+#[test]
+fn link_scope_address_yields_to_global_address() {
+    // The kernel lists addresses of link scope first. Fails if such an address becomes the NAT address.
+    let mut kernel = sample_kernel_tables();
+    kernel
+        .addresses
+        .insert(0, LinkAddress { has_global_scope: false, ..link_address(1, "192.168.100.2/24") });
+    let state = derive_with_two_ports(&kernel);
+    assert_eq!(state.source_addresses[0], (PortId(0), net("10.1.0.1/24")));
+    assert_eq!(state.port_infos[0].icmp_source_v4, Some(Addr::from(net("10.1.0.1/24").addr())));
+}
+
+#[test]
+fn addresses_must_share_one_subnet() {
+    // Fails if two addresses in different subnets of the interface count as neighbours.
+    let mut kernel = sample_kernel_tables();
+    kernel.addresses.push(link_address(1, "192.168.100.2/24"));
+    let state = derive_with_two_ports(&kernel);
+    let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+    assert!(state.ports[0].has_subnet_with(ip("192.168.100.7"), ip("192.168.100.1")));
+    assert!(!state.ports[0].has_subnet_with(ip("10.1.0.7"), ip("192.168.100.1")));
 }

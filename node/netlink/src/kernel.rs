@@ -52,6 +52,8 @@ pub struct LinkAddress {
     pub is_usable_as_source: bool,
     /// True if the address is secondary or deprecated, so that others are preferred.
     pub is_secondary_or_deprecated: bool,
+    /// False if the address has a narrower scope, such as `link` or `host`.
+    pub has_global_scope: bool,
 }
 
 /// The route's type.

@@ -422,6 +422,7 @@ fn is_same_forwarding_state(a: &ForwardingState, b: &ForwardingState) -> bool {
     a.port_infos == b.port_infos
         && a.routes == b.routes
         && a.local_addresses == b.local_addresses
+        && a.source_addresses == b.source_addresses
         && a.neighbour_macs == b.neighbour_macs
         && a.multicast_routes == b.multicast_routes
         && a.tunnel_routes == b.tunnel_routes
@@ -439,6 +440,18 @@ fn is_equal_ignoring_neighbours(a: &KernelTables, b: &KernelTables) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn source_address_order_changes_forwarding_state() {
+        // Fails if the snapshot is kept when the same addresses get another order of preference.
+        let state = |addresses: [&str; 2]| ForwardingState {
+            source_addresses: addresses.map(|text| (PortId(0), text.parse().unwrap())).to_vec(),
+            ..ForwardingState::default()
+        };
+        let before = state(["10.1.0.1/24", "10.2.0.1/24"]);
+        assert!(is_same_forwarding_state(&before, &before));
+        assert!(!is_same_forwarding_state(&before, &state(["10.2.0.1/24", "10.1.0.1/24"])));
+    }
 
     #[test]
     fn stable_connection_resets_reconnect_backoff() {

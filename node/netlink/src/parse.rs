@@ -7,7 +7,7 @@ use super::routes::{RT_TABLE_LOCAL, RT_TABLE_MAIN, UNREACHABLE_TABLE};
 use ipnet::{IpNet, Ipv6Net};
 use rtnetlink::packet_core::Nla;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
     InfoKind, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
@@ -70,6 +70,7 @@ pub(super) fn parse_address(message: &AddressMessage) -> Option<LinkAddress> {
         is_usable_as_source: !flags.intersects(AddressFlags::Tentative | AddressFlags::Dadfailed)
             || flags.contains(AddressFlags::Optimistic),
         is_secondary_or_deprecated: flags.intersects(AddressFlags::Secondary | AddressFlags::Deprecated),
+        has_global_scope: message.header.scope == AddressScope::Universe,
     })
 }
 

@@ -282,3 +282,92 @@ fn packets_from_vrf_interface_are_dropped() {
     );
     assert_eq!(convert_and_build_snapshot(&kernel).0.unusable_route_and_rule_notes.len(), 1);
 }
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+/// Returns the egress links of the backup next hops for a prefix of the main table.
+fn backup_links(kernel: &KernelTables, prefix: &str) -> Vec<u8> {
+    let (converted, _) = convert_and_build_snapshot(kernel);
+    let entries = converted.details.get(&(TableId::MAIN, net(prefix))).into_iter().flatten();
+    entries.flat_map(|entry| &entry.backups).map(|backup| backup.hop.port.unwrap().0 + 1).collect()
+}
+
+#[test]
+fn backups_are_ordered_by_metric() {
+    // Fails if the best route is listed as a backup, if a tie does not keep the kernel's order, or if a
+    // multipath route or a nexthop object contributes no next hops.
+    let mut kernel = default_kernel_tables();
+    assert!(convert_and_build_snapshot(&kernel).0.details.is_empty());
+    kernel.nexthop_objects.insert(7, NextHopObject::Single(route_via("0.0.0.0/0", 2).next_hops[0].clone()));
+    kernel.routes.extend([
+        KernelRoute { metric: 200, ..kernel_route("0.0.0.0/0", RouteKind::Unicast, &[3, 1]) },
+        KernelRoute { metric: 100, ..route_via("0.0.0.0/0", 3) },
+        KernelRoute {
+            metric: 100,
+            nexthop_id: Some(7),
+            ..kernel_route("0.0.0.0/0", RouteKind::Unicast, &[])
+        },
+    ]);
+    assert_eq!(backup_links(&kernel, "0.0.0.0/0"), [3, 2, 3, 1]);
+    assert_eq!(egress_link_to(&kernel, "10.7.0.1"), Ok(1));
+}
+
+#[test]
+fn unusable_next_hops_are_not_backups() {
+    // Fails if a next hop that cannot carry packets is offered, or if a route that lost causes a note.
+    let mut kernel = default_kernel_tables();
+    let mut multipath = kernel_route("0.0.0.0/0", RouteKind::Unicast, &[1, 1, 9, 3, 2]);
+    multipath.next_hops[0].dead = true;
+    multipath.next_hops[1].encapsulated = true;
+    kernel.links_by_ifindex.get_mut(&3).unwrap().oper_up = false;
+    kernel.routes.extend([
+        KernelRoute { metric: 10, ..kernel_route("0.0.0.0/0", RouteKind::Unsupported("because"), &[1]) },
+        KernelRoute { metric: 20, nexthop_id: Some(7), ..kernel_route("0.0.0.0/0", RouteKind::Unicast, &[]) },
+        KernelRoute { metric: 30, ..multipath },
+    ]);
+    assert_eq!(backup_links(&kernel, "0.0.0.0/0"), [2]);
+    assert_eq!(convert_and_build_snapshot(&kernel).0.unusable_route_and_rule_notes, [""; 0]);
+}
+
+#[test]
+fn backup_keeps_own_source_and_mtu() {
+    // Fails if a backup inherits the preferred source address or the MTU of the best route.
+    let mut kernel = default_kernel_tables();
+    kernel.routes[0].preferred_source = Some(ip("10.1.0.1"));
+    kernel.routes.push(KernelRoute {
+        metric: 100,
+        mtu: Some(1400),
+        preferred_source: Some(ip("10.2.0.1")),
+        ..route_via("0.0.0.0/0", 2)
+    });
+    let hop = NextHop { port: Some(PortId(1)), gateway: None, weight: 1, mtu: Some(1400) };
+    let expected = RouteDetails {
+        source_prefix: None,
+        preferred_source: Some(ip("10.1.0.1").into()),
+        backups: vec![BackupHop { hop, preferred_source: Some(ip("10.2.0.1").into()) }],
+    };
+    assert_eq!(convert_and_build_snapshot(&kernel).0.details[&(TableId::MAIN, net("0.0.0.0/0"))], [expected]);
+}
+
+#[test]
+fn details_stay_with_table_and_source_prefix() {
+    // Fails if routes of different tables or source prefixes become backups of each other, or if a table
+    // with a lower kernel id takes the place of the main table.
+    let mut kernel = default_kernel_tables();
+    let source_prefix: Option<Ipv6Net> = "fd01::/64".parse().ok();
+    kernel.routes.extend([
+        KernelRoute { table: 100, source_prefix, ..route_via("::/0", 1) },
+        KernelRoute { table: 100, source_prefix, metric: 10, ..route_via("::/0", 2) },
+        KernelRoute { table: 100, metric: 20, ..route_via("::/0", 1) },
+        KernelRoute { table: 100, metric: 30, ..route_via("::/0", 3) },
+    ]);
+    let details = convert_and_build_snapshot(&kernel).0.details;
+    assert_eq!(details.len(), 1);
+    let entries: Vec<(Option<Ipv6Net>, Vec<Option<PortId>>)> = details[&(TableId(1), net("::/0"))]
+        .iter()
+        .map(|entry| (entry.source_prefix, entry.backups.iter().map(|backup| backup.hop.port).collect()))
+        .collect();
+    assert_eq!(entries, [(source_prefix, vec![Some(PortId(1))]), (None, vec![Some(PortId(2))])]);
+}

@@ -4,6 +4,7 @@
 extern crate tidegate_test_macros;
 
 mod route_lookup;
+mod uplinks;
 
 use ipnet::IpNet;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
