@@ -5,11 +5,12 @@ use super::Gateway;
 use super::routes::is_not_link_local;
 use crate::core::NodeCore;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_dataplane::route::{RouteKey, RouteResolution};
 use tidegate_gateway::wireguard::UdpEndpoints;
+use tidegate_netlink::MirrorUpdate;
 use tidegate_rules::{Policy, PublicKey, WireGuardEndpoint};
 use tokio::task::JoinSet;
 
@@ -113,8 +114,9 @@ impl HostResolutionState {
 }
 
 /// Pairs `remote` with a local address, which is a global virtual address of the gateway's redundancy group
-/// in the same address family. Prefers one on the interface that routes to `remote`, and then one that is not
-/// on the `inside` interface. Returns `None` if the group has no such address.
+/// in the same address family. Prefers one on the interface that routes to `remote`, then one in the subnet
+/// of the next hop, and then one that is not on the `inside` interface. Returns `None` if the group has no
+/// such address.
 fn select_wireguard_udp_endpoints(
     core: &NodeCore,
     policy: &Policy,
@@ -122,15 +124,88 @@ fn select_wireguard_udp_endpoints(
 ) -> Option<UdpEndpoints> {
     let settings = policy.wireguard()?;
     let group = policy.groups().iter().find(|group| group.id == settings.redundancy_group)?;
-    let routes = core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
+    let update: MirrorUpdate = core.kernel_mirror.subscribe_updates().borrow().clone();
     let local_addresses = group
         .virtual_addresses
         .iter()
         .filter(|(_, ip)| ip.is_ipv6() == remote.is_ipv6() && is_not_link_local(ip));
     let (_, ip) = local_addresses.min_by_key(|(port_name, ip)| {
-        let route = routes.resolve_route(&RouteKey { src: (*ip).into(), dst: remote.ip().into(), ingress_port: None }, 0);
-        let is_egress_port = matches!(route, RouteResolution::Routed { port, .. } if routes.port(port).is_some_and(|it| it.name == *port_name));
-        (!is_egress_port, *port_name == settings.inside_interface)
+        (rank_local_address(&update, port_name, *ip, remote.ip()), *port_name == settings.inside_interface)
     })?;
     Some(UdpEndpoints { local: SocketAddr::new(*ip, settings.port), remote })
+}
+
+/// How well a local address suits the route to a peer, best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum LocalAddressRank {
+    NextHopSubnet,
+    EgressInterface,
+    OtherInterface,
+}
+
+fn rank_local_address(
+    update: &MirrorUpdate,
+    port_name: &str,
+    local: IpAddr,
+    remote: IpAddr,
+) -> LocalAddressRank {
+    let key: RouteKey = RouteKey { src: local.into(), dst: remote.into(), ingress_port: None };
+    let RouteResolution::Routed { port, next_hop, .. } = update.snapshot.resolve_route(&key, 0) else {
+        return LocalAddressRank::OtherInterface;
+    };
+    if update.snapshot.port(port).is_none_or(|info| *info.name != *port_name) {
+        return LocalAddressRank::OtherInterface;
+    }
+    let is_in_next_hop_subnet: bool = update
+        .forwarding_state
+        .ports
+        .iter()
+        .any(|state| state.id == port && state.has_subnet_with(local, next_hop.to_ip()));
+    if is_in_next_hop_subnet { LocalAddressRank::NextHopSubnet } else { LocalAddressRank::EgressInterface }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_dataplane::addr::Mac;
+    use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route};
+    use tidegate_netlink::{ForwardingState, PortState, build_snapshot};
+
+    /// Fails if a handshake can leave with the address of one provider through the gateway of another
+    /// provider on the same interface.
+    #[test]
+    fn next_hop_subnet_ranks_first() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let id = PortId(0);
+        let mut state = ForwardingState::default();
+        state.ports.push(PortState {
+            id,
+            link: None,
+            no_link_reason: None,
+            allows_partial_checksums: false,
+            addresses: vec!["192.0.2.2/24".parse().unwrap(), "198.51.100.2/24".parse().unwrap()],
+        });
+        state.port_infos.push(PortInfo {
+            id,
+            name: "outside".into(),
+            mac: Mac([2; 6]),
+            mtu: 1500,
+            up: true,
+            zone: None,
+            icmp_source_v4: None,
+            icmp_source_v6: None,
+            accepts_partial_checksums: false,
+        });
+        let hop =
+            NextHop { port: Some(id), gateway: Some(ip("198.51.100.254").into()), weight: 1, mtu: None };
+        state.routes.main_table.insert("0.0.0.0/0".parse().unwrap(), Route::Via(vec![hop]));
+        let update = MirrorUpdate {
+            snapshot: Arc::new(build_snapshot(&state, 1)),
+            forwarding_state: Arc::new(state),
+            stale_neighbours: Arc::default(),
+        };
+        let rank = |port: &str, local: &str| rank_local_address(&update, port, ip(local), ip("203.0.113.7"));
+        assert!(rank("outside", "198.51.100.1") < rank("outside", "192.0.2.1"));
+        assert!(rank("outside", "192.0.2.1") < rank("dmz", "10.2.0.1"));
+    }
 }
