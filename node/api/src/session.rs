@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// One session, with both directions (J11).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -41,6 +42,9 @@ pub struct SessionDetails {
     pub forward: DirectionDetails,
     /// The reply direction.
     pub reply: DirectionDetails,
+    /// The uplink that the session keeps. Omitted if the session has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uplink: Option<UplinkDetails>,
     /// The worker whose shard contains the session.
     pub worker: u16,
     /// The node that saw the first packet.
@@ -62,6 +66,30 @@ pub struct SessionDetails {
     /// ID of the control session that announced this one; null unless an ALG opened the session.
     #[serde(rename = "parent", default)]
     pub parent_session_id: Option<String>,
+}
+
+/// The next hop by which an outbound flow leaves, or by which the replies leave if the flow was translated on
+/// arrival.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct UplinkDetails {
+    /// Name of the egress `[[port]]`; null if the uplink is lost or there is no route.
+    pub port: Option<String>,
+    /// The gateway's address; null if `port` is null or the remote host is directly connected.
+    pub gateway: Option<String>,
+    /// True if the uplink has failed and the session cannot move to another one. Omitted if false.
+    #[serde(rename = "lost", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
+}
+
+impl fmt::Display for UplinkDetails {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.port, &self.gateway) {
+            _ if self.is_lost => f.write_str("lost (packets are dropped as uplink_lost)"),
+            (Some(port), Some(gateway)) => write!(f, "{port} via {gateway}"),
+            (Some(port), None) => f.write_str(port),
+            (None, _) => f.write_str("no route"),
+        }
+    }
 }
 
 /// One egress interface (leaf) of a multicast template, which is the session of a multicast flow. The leaf

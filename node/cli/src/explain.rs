@@ -143,8 +143,9 @@ fn has_same_result(a: &Explanation, b: &Explanation) -> bool {
 
 fn format_session(session: &SessionDetails) -> String {
     let from = session.forward.source_port.map_or(String::new(), |port| format!(" from port {port}"));
+    let uplink: String = session.uplink.as_ref().map_or(String::new(), |uplink| format!(", uplink {uplink}"));
     format!(
-        "  {:<12} {}{from}, {}, owner {}, age {}: {} sent, {} received\n",
+        "  {:<12} {}{from}, {}{uplink}, owner {}, age {}: {} sent, {} received\n",
         "session",
         session.id,
         session.state,
@@ -216,6 +217,30 @@ mod tests {
         assert_eq!(outcome_line("reset", 1, 1), ": forwarded, BUT REFUSED BY THE SERVER (TCP reset)");
         assert_eq!(outcome_line("reset", 9, 8), ": forwarded");
         assert_eq!(outcome_line("syn_sent", 2, 0), ": forwarded, BUT NO REPLY RECEIVED");
+    }
+
+    #[test]
+    fn session_line_names_the_uplink() {
+        let direction =
+            serde_json::json!({"source": "", "destination": "", "zone": "", "packets": 1, "bytes": 0});
+        for (uplink, expected) in [
+            (
+                serde_json::json!({"port": "wan2", "gateway": "203.0.113.1"}),
+                "replied, uplink wan2 via 203.0.113.1,",
+            ),
+            (serde_json::json!({"port": null, "gateway": null, "lost": true}), "replied, uplink lost"),
+            (serde_json::Value::Null, "replied, owner"),
+        ] {
+            let session = serde_json::json!({
+                "id": "1-1-1", "protocol": "udp", "protocol_number": 17, "state": "replied",
+                "from_zone": "lan", "to_zone": "wan", "policy": "lan/wan/out", "revision": 1,
+                "timeout_source": "", "idle_s": 0.1, "age_s": 0.1, "started_at": "", "worker": 0,
+                "forward": direction, "reply": direction, "uplink": uplink,
+            });
+            let session: SessionDetails = serde_json::from_value(session).unwrap();
+            assert!(format_session(&session).contains(expected), "{}", format_session(&session));
+            assert_eq!(serde_json::to_value(&session).unwrap()["uplink"], uplink);
+        }
     }
 
     #[test]

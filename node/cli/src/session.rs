@@ -52,6 +52,7 @@ pub(super) async fn run_show(
         ("forward", format_direction(&session.forward)),
         ("reply", format_direction(&session.reply)),
     ];
+    fields.extend(session.uplink.iter().map(|uplink| ("uplink", uplink.to_string())));
     fields.extend(session.forward.tcp.iter().map(|tcp| ("forward TCP", format_tcp_state(tcp))));
     fields.extend(session.reply.tcp.iter().map(|tcp| ("reply TCP", format_tcp_state(tcp))));
     fields.extend([

@@ -4,7 +4,7 @@ use data_encoding::HEXLOWER;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tidegate_api::{DirectionDetails, DirectionTcpState, MulticastLeaf, SessionDetails};
+use tidegate_api::{DirectionDetails, DirectionTcpState, MulticastLeaf, SessionDetails, UplinkDetails};
 use tidegate_dataplane::addr::{Tuple, is_icmp_query_port, proto};
 use tidegate_dataplane::engine::{SessionDirectionSnapshot, SessionSnapshot};
 use tidegate_dataplane::names::{AppId, NameRegistry};
@@ -84,6 +84,7 @@ impl NameResolver {
             started_at: humantime::format_rfc3339_millis(started).to_string(),
             forward: self.direction_details(forward, reply),
             reply: self.direction_details(reply, forward),
+            uplink: self.uplink_details(session),
             worker,
             origin_node: self.node_name(session.id.origin_node),
             owner_node: session
@@ -94,6 +95,16 @@ impl NameResolver {
             is_opened_by_alg: session.ftp_control_session.is_some(),
             parent_session_id: session.ftp_control_session.map(|id| id.to_string()),
         }
+    }
+
+    /// Returns the session's uplink, or `None` if the session is not pinned to one.
+    fn uplink_details(&self, session: &SessionSnapshot) -> Option<UplinkDetails> {
+        let outgoing: &SessionDirectionSnapshot = &session.directions[session.uplink_direction?];
+        Some(UplinkDetails {
+            port: self.port_name(outgoing.egress),
+            gateway: outgoing.gateway.map(|gateway| gateway.to_string()),
+            is_lost: session.is_uplink_lost,
+        })
     }
 
     /// Returns the leaves (egress interfaces) of a multicast template (J13).

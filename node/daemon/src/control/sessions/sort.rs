@@ -216,6 +216,7 @@ mod tests {
             zone: ZoneId(0),
             ingress: None,
             egress: None,
+            gateway: None,
             packets: 1,
             bytes,
             tcp_state: Default::default(),
@@ -237,6 +238,8 @@ mod tests {
             peer_packets: [0; 2],
             peer_bytes: [0; 2],
             multicast_egress: None,
+            uplink_direction: None,
+            is_uplink_lost: false,
         }
     }
 
