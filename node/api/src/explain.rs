@@ -1,6 +1,6 @@
 //! API types for `explain`, which shows why a flow is forwarded or dropped.
 
-use super::{SessionDetails, UnansweredNode};
+use super::{SessionDetails, UnansweredNode, UplinkDetails};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
@@ -59,6 +59,9 @@ pub struct Explanation {
     /// The rule's line number in that revision.
     #[serde(rename = "line")]
     pub rule_line_number: Option<u32>,
+    /// The uplink of a permitted flow, or of its existing session. Omitted if the flow has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uplink: Option<UplinkDetails>,
     /// The processing steps for the first packet, in order.
     pub steps: Vec<ExplainStep>,
     /// Packets between the two addresses that this node dropped recently.
@@ -73,8 +76,8 @@ pub struct Explanation {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ExplainStep {
     /// The type of step: `addresses`, `block`, `comes_in`, `translation`, `route`, `sender`, `services`,
-    /// `program`, `neighbour`, `reverse_path`, `zones`, `rule`, `table`, `limit`, `leaves_as` or `policy`. The
-    /// explanation of a single host also uses `zone`.
+    /// `program`, `neighbour`, `reverse_path`, `zones`, `rule`, `uplink`, `table`, `limit`, `leaves_as` or
+    /// `policy`. The explanation of a single host also uses `zone`.
     #[serde(rename = "about")]
     pub kind: String,
     /// A description of the step's result.

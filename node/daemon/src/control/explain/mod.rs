@@ -6,6 +6,8 @@
 //! | `trace` | Tracing the engines' decisions for the flow's first packet |
 //! | `past_policy` | Tracing under an earlier policy revision |
 //! | `local_delivery` | Traffic to the node itself |
+//! | `uplink` | The uplink of the flow or of its existing session |
+//! | `source_nat` | The flow's public source address |
 //! | `limits` | The limit that the flow would reach |
 //! | `address_lists` | Blocks and address lists |
 //! | `recent_failures` | The workers' records of recently failed flows |
@@ -19,7 +21,9 @@ mod limits;
 mod local_delivery;
 mod past_policy;
 mod recent_failures;
+mod source_nat;
 mod trace;
+mod uplink;
 
 use super::http::error::{ApiError, ApiResult};
 use super::sessions::cluster_wide;
@@ -37,6 +41,7 @@ use tidegate_dataplane::route::{PortId, TUNNEL_PORT};
 use tidegate_rules::Policy;
 use tokio::time::timeout;
 use trace::{FlowTrace, FlowTracer, format_endpoint};
+use uplink::SessionPin;
 
 /// The source port that `explain` assumes if none is given: the first port of the dynamic range (RFC 6335
 /// section 6).
@@ -99,14 +104,15 @@ impl FlowToExplain {
         Ok(FlowToExplain { tuple, is_source_port_assumed, ingress })
     }
 
-    /// Returns the shard that would handle the flow, or `None` if that depends on an unknown source port.
-    fn shard(&self, node: &Node, policy: &Policy) -> Option<u16> {
-        // The engines select the shard after prefix translation and before destination NAT.
+    /// Returns the tuple that identifies the flow's session, or `None` if the source port is unknown.
+    fn session_tuple(&self, policy: &Policy) -> Option<Tuple> {
+        // The engines select the shard and look up the session after prefix translation and before
+        // destination NAT.
         let dst: Addr = policy
             .nat_rules()
             .and_then(|nat| nat.prefix_nat_to_private(self.tuple.dst))
             .unwrap_or(self.tuple.dst);
-        (!self.is_source_port_assumed).then(|| node.replication.shard_of(&Tuple { dst, ..self.tuple }))
+        (!self.is_source_port_assumed).then_some(Tuple { dst, ..self.tuple })
     }
 }
 
@@ -142,8 +148,15 @@ fn mark_traces_not_seeing_packet(nodes: &mut [Explanation]) {
         let description = format!("this node never sees the packet, because node {sender} sends it directly");
         let steps = vec![ExplainStep { kind: "route".to_owned(), description, fails: false }];
         let (outcome, original) = ("direct".to_owned(), std::mem::take(it));
-        *it =
-            Explanation { outcome, steps, drop_reason: None, rule: None, rule_line_number: None, ..original };
+        *it = Explanation {
+            outcome,
+            steps,
+            drop_reason: None,
+            rule: None,
+            rule_line_number: None,
+            uplink: None,
+            ..original
+        };
     }
 }
 
@@ -216,6 +229,12 @@ async fn trace_flow(node: &Node, flow: &FlowToExplain) -> FlowTrace {
     let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
     let (is_behind_by_worker, _): (Vec<(u16, bool)>, Vec<u16>) =
         node.core.workers.run_on_all(|engine, _| engine.forwarder.is_policy_behind()).await;
+    let session_tuple: Option<Tuple> = flow.session_tuple(&active_policy.policy);
+    let own_shard: Option<u16> = session_tuple.map(|tuple| node.replication.shard_of(&tuple));
+    let session_pin: Option<SessionPin> = match own_shard.zip(session_tuple) {
+        Some((shard, tuple)) => uplink::find_session_pin(&node.core.workers, shard, tuple).await,
+        None => None,
+    };
     let trace_with_hit = |predicted_limit_hit: Option<LimitHit>| {
         let tracer: FlowTracer<'_> = FlowTracer {
             routes: &routes,
@@ -226,13 +245,13 @@ async fn trace_flow(node: &Node, flow: &FlowToExplain) -> FlowTrace {
             local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
             is_behind_committed_policy: is_behind_by_worker.iter().any(|(_, is_behind)| *is_behind),
             predicted_limit_hit,
+            session_pin,
             is_past_revision: false,
         };
         tracer.trace(&flow.tuple, flow.ingress)
     };
     let first_trace: FlowTrace = trace_with_hit(None);
     let Some(permitted_flow) = first_trace.permitted_flow else { return first_trace };
-    let own_shard: Option<u16> = flow.shard(node, &active_policy.policy);
     match limits::predict_limit_hit(&node.core.workers, permitted_flow, own_shard).await {
         Some(hit) => trace_with_hit(Some(hit)),
         None => first_trace,

@@ -71,6 +71,7 @@ pub(super) async fn explain_under_past_policy(
         local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
         is_behind_committed_policy: false,
         predicted_limit_hit: None,
+        session_pin: None,
         is_past_revision: true,
     };
     let mut explanation: Explanation = tracer.trace(&flow.tuple, flow.ingress).explanation;

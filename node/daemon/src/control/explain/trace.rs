@@ -5,15 +5,17 @@ use super::address_lists;
 use super::invalid_addresses;
 use super::limits::{self, PermittedFlow};
 use super::local_delivery::{LocalDeliveryState, ServiceVerdict};
+use super::source_nat;
+use super::uplink::{self, Hop, RoutedFlow, SessionPin};
 use tidegate_api::{ExplainStep, Explanation};
 use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Mac, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{LimitHit, NewFlow};
 use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{
-    PortId, PortInfo, Route, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT,
+    PortId, PortInfo, Route, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT, flow_hash,
 };
-use tidegate_rules::{Action, Policy, PolicyDecision, PolicyFile, RedundancyGroup, SourceNatAddress};
+use tidegate_rules::{Action, Policy, PolicyDecision, PolicyFile, RedundancyGroup};
 use tidegate_sync::cluster::lists::AddressLists;
 
 /// The label of the step that reports that this node is the flow's sender.
@@ -34,8 +36,10 @@ pub(super) struct FlowTracer<'a> {
     pub(super) is_behind_committed_policy: bool,
     /// The limit that the flow would reach, according to the workers.
     pub(super) predicted_limit_hit: Option<LimitHit>,
+    /// The uplink of the flow's session, if the flow already has one on this node.
+    pub(super) session_pin: Option<SessionPin>,
     /// True if `policy` is an earlier revision. The trace then ends after rule evaluation, without the steps
-    /// for the neighbour, the session limits and source NAT.
+    /// for the uplink, the neighbour, the session limits and source NAT.
     pub(super) is_past_revision: bool,
 }
 
@@ -103,7 +107,7 @@ impl FlowTrace {
 
 impl FlowTracer<'_> {
     /// Traces the first packet of a flow that arrives on `ingress`. If `ingress` is `None`, the interface of the
-    /// route back to the source is assumed.
+    /// route back to the source is assumed, or the uplink to which the destination address belongs.
     pub(super) fn trace(&self, tuple: &Tuple, ingress: Option<PortId>) -> FlowTrace {
         let mut steps = FlowTrace::default();
         steps.explanation.outcome = "forwarded".to_owned();
@@ -144,7 +148,9 @@ impl FlowTracer<'_> {
             return Err(steps.end_with_outcome("direct"));
         }
         self.trace_reverse_path(&post_dnat, from, steps)?;
-        let EgressHop { port, next_hop, zone, mac } = self.trace_egress(&post_dnat, ingress, steps)?;
+        let key: RouteKey = RouteKey { src: post_dnat.src, dst: post_dnat.dst, ingress_port: Some(ingress) };
+        let EgressHop { port, next_hop, zone, mac } =
+            self.trace_egress(&key, flow_hash(&post_dnat), steps)?;
         let Some(to) = zone.and_then(|zone| self.to_policy_zone_id(zone)) else {
             let description =
                 format!("egress interface {} is not in any zone, so the packet is dropped", port.name);
@@ -160,6 +166,14 @@ impl FlowTracer<'_> {
         if self.is_past_revision {
             return Ok(());
         }
+        let routed_flow: RoutedFlow = RoutedFlow {
+            public_destination: tuple.dst,
+            post_dnat,
+            is_translated_on_arrival: post_dnat != *tuple,
+            ingress,
+            egress: Hop::towards(post_dnat.dst, port.id, next_hop),
+        };
+        self.trace_uplink(&routed_flow, steps)?;
         match mac {
             Some(mac) => steps.add_step("neighbour", format!("{next_hop} is at {mac}")),
             None => {
@@ -174,7 +188,25 @@ impl FlowTracer<'_> {
         let flow: NewFlow = NewFlow { from_zone: from, tuple: post_dnat, decision };
         steps.permitted_flow = Some(PermittedFlow { flow, to_zone: to, out_port: port.id });
         self.trace_limits(&decision, steps)?;
-        self.trace_source_nat(&post_dnat, from, to, steps);
+        let interface_address: Option<Addr> = self.routes.interface_address_towards(&key, port.id, next_hop);
+        if let Some(nat) = self.policy.nat_rules()
+            && let Some(source) =
+                source_nat::describe_public_source(nat, &post_dnat, from, to, interface_address)
+        {
+            steps.add_step("leaves_as", format!("source address translated to {source}"));
+        }
+        Ok(())
+    }
+
+    fn trace_uplink(&self, flow: &RoutedFlow, steps: &mut FlowTrace) -> Result<(), TraceEndedEarly> {
+        let Some((details, description)) = uplink::describe_uplink(self.routes, flow, self.session_pin)
+        else {
+            return Ok(());
+        };
+        if steps.explanation.uplink.insert(details).is_lost {
+            return Err(steps.drop_at_step("uplink", description, DropReason::UplinkLost));
+        }
+        steps.add_step("uplink", description);
         Ok(())
     }
 
@@ -388,7 +420,13 @@ impl FlowTracer<'_> {
         let port = match ingress
             .map_or_else(|| self.routes.resolve_route(&reverse_key, 0), Self::route_for_given_ingress)
         {
-            RouteResolution::Routed { port, .. } => port,
+            RouteResolution::Routed { port, .. } if ingress.is_some() => port,
+            RouteResolution::Routed { port, next_hop, .. } => {
+                let route_back: Hop = Hop::towards(tuple.src, port, next_hop);
+                uplink::assume_ingress(self.routes, self.policy, tuple, route_back, |info| {
+                    self.to_policy_zone_id(info.zone?)
+                })
+            }
             RouteResolution::Drop(reason) => return Err(Self::fail_no_reverse_route(tuple, reason, steps)),
         };
         let Some(info) = self.routes.port(port) else {
@@ -489,44 +527,52 @@ impl FlowTracer<'_> {
         Ok(post_dnat)
     }
 
-    /// Looks up the egress route.
+    /// Looks up the egress route. The uplink of an existing session takes precedence over the best route.
     fn trace_egress(
         &self,
-        post_dnat: &Tuple,
-        ingress: PortId,
+        key: &RouteKey,
+        hash: u64,
         steps: &mut FlowTrace,
     ) -> Result<EgressHop<'_>, TraceEndedEarly> {
-        let key = RouteKey { src: post_dnat.src, dst: post_dnat.dst, ingress_port: Some(ingress) };
-        let (port, next_hop, egress) = match self.routes.resolve_route(&key, 0) {
+        if let Some(SessionPin::Outbound(Hop { port, gateway: Some(next_hop) })) = self.session_pin
+            && let Some(info) = self.routes.port(port)
+        {
+            let description: String =
+                format!("interface {}, next hop {next_hop}, as for the existing session", info.name);
+            steps.add_step("route", description);
+            let mac: Option<Mac> = self.routes.neighbour_mac(port, next_hop);
+            return Ok(EgressHop { port: info, next_hop, zone: info.zone, mac });
+        }
+        let (port, next_hop, egress) = match self.routes.resolve_route(key, hash) {
             RouteResolution::Routed { port, next_hop, egress } => (port, next_hop, egress),
             RouteResolution::Drop(reason) => {
                 return Err(steps.drop_at_step(
                     "route",
-                    format!("cannot reach {}: {}", post_dnat.dst, reason.describe().trim()),
+                    format!("cannot reach {}: {}", key.dst, reason.describe().trim()),
                     reason,
                 ));
             }
         };
         let Some(info) = self.routes.port(port).filter(|info| info.up) else {
-            let description = format!("the route to {} uses an interface that is down", post_dnat.dst);
+            let description = format!("the route to {} uses an interface that is down", key.dst);
             return Err(steps.drop_at_step("route", description, DropReason::PortDown));
         };
-        let via_text =
-            if next_hop == post_dnat.dst { String::new() } else { format!(", next hop {next_hop}") };
-        let ecmp_text = match self.routes.route(&key) {
-            Some(Route::Via(hops)) if hops.len() > 1 => {
-                format!("; the route has {} ECMP next hops, so this flow may use another one", hops.len())
-            }
+        let via_text = if next_hop == key.dst { String::new() } else { format!(", next hop {next_hop}") };
+        let ecmp_text = match self.routes.route(key) {
+            Some(Route::Via(hops)) if hops.len() > 1 => format!(
+                "; the route has {} ECMP next hops, so a flow from another source port may use another one",
+                hops.len()
+            ),
             _ => String::new(),
         };
-        let hairpin_text = if port == ingress && port != TUNNEL_PORT {
+        let hairpin_text = if Some(port) == key.ingress_port && port != TUNNEL_PORT {
             "; the packet leaves by its ingress interface (hairpin routing, which is supported)"
         } else {
             ""
         };
         steps.add_step("route", format!("interface {}{via_text}{ecmp_text}{hairpin_text}", info.name));
         let egress = egress.and_then(|id| self.routes.resolve_egress(id));
-        let zone = egress.map_or(self.routes.host_zone(info, post_dnat.dst), |egress| egress.zone);
+        let zone = egress.map_or(self.routes.host_zone(info, key.dst), |egress| egress.zone);
         Ok(EgressHop { port: info, next_hop, zone, mac: egress.map(|egress| egress.dst_mac) })
     }
 
@@ -578,42 +624,6 @@ impl FlowTracer<'_> {
         }
     }
 
-    fn trace_source_nat(&self, post_dnat: &Tuple, from: ZoneId, to: ZoneId, steps: &mut FlowTrace) {
-        let Some(nat) = self.policy.nat_rules() else { return };
-        if !post_dnat.src.is_v4() {
-            let public_address = nat.prefix_nat_to_public(to, post_dnat.src);
-            return public_address.into_iter().for_each(|public_address| {
-                steps.add_step("leaves_as", format!("source address translated to {public_address}"))
-            });
-        }
-        let description =
-            match (nat.static_public_address(to, post_dnat.src), nat.source_nat_address(from, to, post_dnat))
-            {
-                (Some(static_address), _) => format!("source address translated to {static_address}"),
-                (None, SourceNatAddress::Keep) => return,
-                (None, SourceNatAddress::Interface) => {
-                    "source address translated to the address of the egress interface".to_owned()
-                }
-                (None, SourceNatAddress::Group) => {
-                    "source address translated to a virtual address on the egress interface".to_owned()
-                }
-                (None, SourceNatAddress::Pool(pool)) => match nat.pool(pool) {
-                    Some(pool) if pool.address_count() == 1 => {
-                        format!("source address translated to {}", pool.address(0))
-                    }
-                    Some(pool) => {
-                        format!(
-                            "source address translated to one of {} pool addresses, such as {}",
-                            pool.address_count(),
-                            pool.address(0)
-                        )
-                    }
-                    None => return,
-                },
-            };
-        steps.add_step("leaves_as", description);
-    }
-
     /// Maps an interface's zone ID, which comes from the daemon's name table, to the policy's ID for the same
     /// zone.
     fn to_policy_zone_id(&self, zone: ZoneId) -> Option<ZoneId> {
@@ -638,3 +648,6 @@ pub(super) fn format_endpoint(address: Addr, port: u16) -> String {
 #[cfg(test)]
 #[path = "trace_tests.rs"]
 mod tests;
+#[cfg(test)]
+#[path = "trace_uplink_tests.rs"]
+mod uplink_tests;

@@ -113,6 +113,7 @@ fn trace(
         },
         is_behind_committed_policy: false,
         predicted_limit_hit,
+        session_pin: None,
         is_past_revision: false,
     }
     .trace(&tuple, ingress)
@@ -123,7 +124,7 @@ fn drop_reason_is_reported_at_failing_step() {
     // Fails if a step is skipped, so that a drop gets the wrong cause or none.
     let forwarded = explain(|_| (), "192.0.2.10", 443);
     let step_kinds: Vec<_> = forwarded.steps.iter().map(|step| &*step.kind).collect();
-    assert_eq!(step_kinds, ["comes_in", "route", "zones", "rule", "neighbour"]);
+    assert_eq!(step_kinds, ["comes_in", "route", "zones", "rule", "uplink", "neighbour"]);
     assert_eq!(
         (&*forwarded.outcome, forwarded.rule_line_number, forwarded.policy_revision),
         ("forwarded", Some(7), Some(7))
