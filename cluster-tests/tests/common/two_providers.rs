@@ -27,7 +27,8 @@ const REMOTE_NETWORKS: [(&str, &str); 2] = [("ip", "198.51.100.0/24"), ("ip6", "
 const PRIMARY_METRIC: u32 = 100;
 const BACKUP_METRIC: u32 = 200;
 
-/// The interfaces and addresses of one provider. Each array has the IPv4 entry first and the IPv6 entry second.
+/// The interfaces and addresses of one provider. Each array has the IPv4 entry first and the IPv6 entry
+/// second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Provider {
     /// The name of the interface and of its `[[port]]` on each node.
@@ -69,7 +70,8 @@ pub const PROVIDERS: [Provider; 2] = [FIRST_PROVIDER, SECOND_PROVIDER];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ZoneLayout {
     /// Both providers are in the zone `outside`. A zone maps the inside prefix only once, so both providers
-    /// accept the first provider's IPv6 prefix. Packets to that prefix always arrive through the first provider.
+    /// accept the first provider's IPv6 prefix. Packets to that prefix always arrive through the first
+    /// provider.
     OneZone,
     /// The second provider is in the zone `wan2`, and each provider accepts only its own IPv6 prefix.
     TwoZones,
