@@ -165,7 +165,7 @@ pub fn describe_cause(cause: &str) -> &str {
     match cause {
         "vacant" => "first to be ready",
         "holder_down" => "active node unreachable",
-        "monitors" => "monitor failed",
+        "monitors" => "monitor failed or route lost",
         "priority" => "higher priority",
         "operator" => "manual switchover",
         "forced" => "forced failover",

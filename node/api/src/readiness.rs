@@ -53,7 +53,13 @@ pub enum ReadinessIssue {
     /// A monitored route is missing or has no usable next hop.
     NoMonitoredRoute { prefix: String },
     /// Another node has a route through a zone, and this node does not.
-    NoRoute { prefix: String, zone: String },
+    NoRoute {
+        prefix: String,
+        zone: String,
+        /// The interface of the missing route, if the node has another route through the same zone.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        port: Option<String>,
+    },
     /// The node has no route to the hosts of some replicated sessions.
     #[serde(rename = "no_way")]
     NoRouteToHosts {
@@ -233,7 +239,11 @@ impl fmt::Display for ReadinessIssue {
             ReadinessIssue::NoMonitoredRoute { prefix } => {
                 write!(f, "monitored route {prefix} is missing or has no usable next hop")
             }
-            ReadinessIssue::NoRoute { prefix, zone } => {
+            ReadinessIssue::NoRoute { prefix, zone, port: Some(port) } => write!(
+                f,
+                "the node is missing a route to {prefix} via port {port} (zone {zone}) that another node has"
+            ),
+            ReadinessIssue::NoRoute { prefix, zone, port: None } => {
                 write!(
                     f,
                     "the node has no usable route to {prefix} via zone {zone}, but another node has \
@@ -316,9 +326,18 @@ pub fn describe_issues(issues: &[ReadinessIssue]) -> String {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeReadiness {
     pub ports: Vec<PortReadiness>,
-    /// The node's default routes.
+    /// The node's best default routes.
     #[serde(rename = "routes")]
     pub default_routes: Vec<ZoneRoute>,
+    /// The node's default routes of any metric, by interface. Release 0.4.0 does not send this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uplinks: Vec<UplinkRoute>,
+    /// The node's other routes through gateways. Release 0.4.0 does not send this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub specific_routes: Vec<ZoneRoute>,
+    /// True if `specific_routes` is empty because the routing table is too large to compare.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub omits_specific_routes: bool,
     /// The active policy revision.
     pub policy_revision: Option<u32>,
     /// Issues that apply to every redundancy group.
@@ -379,6 +398,14 @@ pub struct PortReadiness {
 pub struct ZoneRoute {
     pub prefix: String,
     pub zone: String,
+}
+
+/// The default routes of one address family through one interface.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct UplinkRoute {
+    pub prefix: String,
+    pub port: String,
+    pub gateway_count: usize,
 }
 
 /// Request of `node accept`.

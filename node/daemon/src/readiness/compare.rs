@@ -1,6 +1,7 @@
-//! Compares this node's interfaces and default routes with those of its peers. A working link or a route
+//! Compares this node's interfaces and routes with those of its peers. A working link or a route
 //! counts as missing only if another node has it.
 
+use super::routes::{SpecificRouteHistory, missing_default_routes};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tidegate_api::{NodeReadiness, PortReadiness, ReadinessIssue, new_issues_after_failover};
@@ -12,9 +13,10 @@ const READINESS_DIFFERENCE_DEBOUNCE_PERIOD: Duration = Duration::from_secs(3);
 const STARTUP_NO_DEBOUNCE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Returns this node's readiness issues: ports that are down, have a smaller MTU or are in a different zone
-/// compared with any other node, and default routes that only another node has.
+/// compared with any other node, and routes that only another node has.
 pub(super) fn issues_relative_to_peers(
     local: &NodeReadiness,
+    history: &SpecificRouteHistory,
     peers: &BTreeMap<u16, NodeReadiness>,
 ) -> Vec<ReadinessIssue> {
     let mut issues: Vec<ReadinessIssue> = Vec::new();
@@ -26,10 +28,8 @@ pub(super) fn issues_relative_to_peers(
             };
             issues.extend(port_mismatch_issues(local_port, peer_port));
         }
-        let missing = other.default_routes.iter().filter(|route| !local.default_routes.contains(route));
-        issues.extend(
-            missing.map(|it| ReadinessIssue::NoRoute { prefix: it.prefix.clone(), zone: it.zone.clone() }),
-        );
+        issues.extend(missing_default_routes(local, other));
+        issues.extend(history.lost_routes(local, other));
     }
     issues.sort();
     issues.dedup_by(|a, b| a.is_same_issue(b));
@@ -59,6 +59,10 @@ fn port_mismatch_issues(local_port: &PortReadiness, peer_port: &PortReadiness) -
         issues.push(ReadinessIssue::SmallerMtu { port: port(), mtu, peer_mtu });
     }
     issues
+}
+
+pub(super) fn is_accepted(issue: &ReadinessIssue, accepted_names: &[String]) -> bool {
+    issue.accept_command_argument().is_some_and(|name| accepted_names.contains(&name))
 }
 
 /// The properties by which two nodes are ranked.
@@ -96,7 +100,7 @@ impl ReadinessIssueDebouncer {
             now.duration_since(*self.started_at.get_or_insert(now)) < STARTUP_NO_DEBOUNCE_PERIOD;
         let before = std::mem::take(&mut self.issues_with_first_seen_time);
         let first_seen_at = |issue: &ReadinessIssue| {
-            let known = before.iter().find(|(other, _)| other.is_same_issue(issue));
+            let known = before.iter().find(|(other, _)| is_continuation(other, issue));
             known.map_or(
                 if is_starting { now.checked_sub(READINESS_DIFFERENCE_DEBOUNCE_PERIOD) } else { None }
                     .unwrap_or(now),
@@ -109,6 +113,18 @@ impl ReadinessIssueDebouncer {
             (now.duration_since(*at) >= READINESS_DIFFERENCE_DEBOUNCE_PERIOD).then(|| issue.clone())
         };
         self.issues_with_first_seen_time.iter().filter_map(if_persistent).collect()
+    }
+}
+
+/// Returns true if `current` continues the issue `earlier`. Missing routes into one zone count as one issue,
+/// because a gap between two of them would let the node preempt.
+fn is_continuation(earlier: &ReadinessIssue, current: &ReadinessIssue) -> bool {
+    match (earlier, current) {
+        (
+            ReadinessIssue::NoRoute { prefix, zone, .. },
+            ReadinessIssue::NoRoute { prefix: current_prefix, zone: current_zone, .. },
+        ) => prefix == current_prefix && zone == current_zone,
+        _ => earlier.is_same_issue(current),
     }
 }
 
@@ -141,10 +157,14 @@ mod tests {
     fn only_differences_from_peers_are_issues() {
         let healthy = node_readiness(&[("wan", "wan", true), ("lan", "lan", true)], &[("0.0.0.0/0", "wan")]);
         let issue_codes = |local: &NodeReadiness, other: &NodeReadiness| {
-            issues_relative_to_peers(local, &BTreeMap::from([(2, other.clone())]))
-                .iter()
-                .map(|issue| serde_json::to_value(issue).unwrap()["code"].as_str().unwrap().to_owned())
-                .collect::<Vec<_>>()
+            issues_relative_to_peers(
+                local,
+                &SpecificRouteHistory::default(),
+                &BTreeMap::from([(2, other.clone())]),
+            )
+            .iter()
+            .map(|issue| serde_json::to_value(issue).unwrap()["code"].as_str().unwrap().to_owned())
+            .collect::<Vec<_>>()
         };
         assert_eq!(issue_codes(&healthy, &healthy), [""; 0]);
         let unplugged = node_readiness(&[("wan", "wan", true), ("lan", "lan", false)], &[]);
@@ -168,7 +188,11 @@ mod tests {
         let peer: NodeReadiness = node_readiness(&[("lan", "lan", true)], &[]);
         let mut starting: NodeReadiness = node_readiness(&[("lan", "lan", false)], &[]);
         starting.ports[0].down_cause = PortDownCause::NotOpenedYet;
-        let issues: Vec<ReadinessIssue> = issues_relative_to_peers(&starting, &BTreeMap::from([(2, peer)]));
+        let issues: Vec<ReadinessIssue> = issues_relative_to_peers(
+            &starting,
+            &SpecificRouteHistory::default(),
+            &BTreeMap::from([(2, peer)]),
+        );
         assert_eq!(tidegate_api::describe_issues(&issues), "port lan is still being initialised");
     }
 
@@ -183,6 +207,16 @@ mod tests {
         assert!(is_peer_healthier(standby(&[]), active(a)) && is_peer_healthier(active(a), standby(b)));
         assert!(!is_peer_healthier(standby(a), standby(b)) && !is_peer_healthier(standby(a), active(b)));
         assert!(!is_peer_healthier(active(&[]), standby(&[])) && !is_peer_healthier(active(b), standby(b)));
+    }
+
+    #[test]
+    fn second_lost_uplink_leaves_no_gap() {
+        let (start, mut debouncer) = (Instant::now(), ReadinessIssueDebouncer::default());
+        let issue = |port: Option<String>| {
+            vec![ReadinessIssue::NoRoute { prefix: "::/0".to_owned(), zone: "wan".to_owned(), port }]
+        };
+        debouncer.debounce(issue(Some("wan1".to_owned())), start);
+        assert_eq!(debouncer.debounce(issue(None), start + STARTUP_NO_DEBOUNCE_PERIOD), issue(None));
     }
 
     #[test]

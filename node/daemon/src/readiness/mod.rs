@@ -9,30 +9,38 @@
 //! | `compare` | Compares this node with its peers |
 //! | `fitness` | Decides whether routers should send traffic to this node |
 //! | `quiet_ports` | Detects interfaces behind a switch that is not forwarding yet |
+//! | `route_failover` | Decides when a group moves to a standby that has a route which this node is missing |
+//! | `routes` | Reports this node's routes, and finds the routes that only a peer has |
 
 mod compare;
 mod fitness;
 mod quiet_ports;
+mod route_failover;
+mod routes;
 
 use crate::member_client::{MemberRequestError, RemoteMember};
 use crate::node::Node;
 use crate::ports::down_cause;
-use crate::redundancy::ReadinessComparison;
-use compare::{NodeHealthRank, ReadinessIssueDebouncer};
+use crate::redundancy::{ElectionSnapshot, ReadinessComparison};
+use compare::{NodeHealthRank, ReadinessIssueDebouncer, is_accepted};
 use fitness::SelfCheckResult;
 use futures::future::join_all;
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use quiet_ports::QuietPortDetector;
+use route_failover::{GroupState, RouteComparison, RouteFailover, RouteFailoverDecision};
+use routes::SpecificRouteHistory;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_api::request::{self, NoParams};
 use tidegate_api::{
-    ForwardingFitness, NodeReadiness, PortDownCause, PortReadiness, PortState, ReadinessIssue, ZoneRoute,
+    ForwardingFitness, NodeReadiness, PortDownCause, PortReadiness, PortState, ReadinessIssue,
 };
 use tidegate_dataplane::engine::{Engine, MissingRoute};
-use tidegate_dataplane::route::{PortId, Route};
+use tidegate_dataplane::group::GroupId;
+use tidegate_dataplane::route::PortId;
+use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_dataplane::time::Now;
+use tidegate_netlink::ForwardingState;
 use tidegate_rules::TUNNEL_ZONE;
 use tidegate_sync_net::cluster::MembershipState;
 use tidegate_workers::dataplane::DataplaneMetrics;
@@ -40,6 +48,11 @@ use tokio::time::sleep;
 
 /// Polling interval and timeout for querying the other members.
 const MEMBER_QUERY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which this node's routes are compared with the peers' last reports. A failover must be known to be
+/// pending before the engines' grace period for a lost uplink ends.
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Age beyond which a peer's report no longer justifies a route failover.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(4);
 /// Target number of queries per second. In a larger cluster, each member is queried less often.
 const TARGET_MEMBER_QUERIES_PER_S: usize = 8;
 /// Number of session slots that a worker scans for missing routes per call, to bound packet latency.
@@ -57,8 +70,14 @@ pub(crate) async fn monitor_readiness(node: Arc<Node>) {
         let mut checker = ReadinessChecker::default();
         while node.core.membership.cluster().is_some() {
             let delay = checker.compare_and_publish_issues(&node).await;
-            sleep(delay).await;
+            let next_query_at: Instant = Instant::now() + delay;
+            while Instant::now() < next_query_at {
+                checker.update_route_failover(&node).await;
+                sleep(ROUTE_CHECK_INTERVAL.min(next_query_at.saturating_duration_since(Instant::now())))
+                    .await;
+            }
         }
+        checker.apply_route_failover(&node, RouteFailoverDecision::default()).await;
         node.redundancy.publish_readiness_comparison(ReadinessComparison::default());
         node.core.membership.update_policy_enforcement(|enforcement| enforcement.newest_peer_revision = None);
     }
@@ -68,6 +87,11 @@ pub(crate) async fn monitor_readiness(node: Arc<Node>) {
 #[derive(Default)]
 struct ReadinessChecker {
     readiness_by_node: BTreeMap<u16, NodeReadiness>,
+    report_received_at: BTreeMap<u16, Instant>,
+    route_history: SpecificRouteHistory,
+    route_failover: RouteFailover,
+    /// The value of `RouteFailoverDecision::is_pending` that all workers have confirmed, if any.
+    is_failover_pending_on_workers: Option<bool>,
     debouncer: ReadinessIssueDebouncer,
     quiet_port_detector: QuietPortDetector,
     route_scanner: MissingRouteScanner,
@@ -79,6 +103,7 @@ impl ReadinessChecker {
     async fn compare_and_publish_issues(&mut self, node: &Arc<Node>) -> Duration {
         let others = node.other_forwarding_nodes();
         self.readiness_by_node.retain(|id, _| others.iter().any(|other| other.id == *id));
+        self.report_received_at.retain(|id, _| others.iter().any(|other| other.id == *id));
         let responses = join_all(others.iter().map(|other| query_readiness(node, other))).await;
         let mut all_responded = true;
         let mut newest_peer_revision = None;
@@ -87,6 +112,7 @@ impl ReadinessChecker {
                 Ok(readiness) => {
                     newest_peer_revision = newest_peer_revision.max(readiness.policy_revision);
                     self.readiness_by_node.insert(other.id, readiness);
+                    self.report_received_at.insert(other.id, Instant::now());
                 }
                 // An older release does not have this endpoint. The member's state is unknown, which is not a
                 // readiness issue.
@@ -99,17 +125,17 @@ impl ReadinessChecker {
                 enforcement.newest_peer_revision = newest_peer_revision
             });
         }
+        self.update_route_failover(node).await;
         let local = local_readiness(node);
-        let mut issues = compare::issues_relative_to_peers(&local, &self.readiness_by_node);
+        self.route_history.record(&local);
+        let mut issues =
+            compare::issues_relative_to_peers(&local, &self.route_history, &self.readiness_by_node);
         issues.extend(self.route_scanner.find_missing_routes(node).await);
         let mut issues = self.debouncer.debounce(issues, Instant::now());
         issues.extend(self.quiet_port_issues(node, &local).await);
         let accepted = operator_accepted_issue_names(node, &self.readiness_by_node);
-        let is_accepted = |issue: &ReadinessIssue| {
-            issue.accept_command_argument().is_some_and(|name| accepted.contains(&name))
-        };
         let (accepted_differences, mut issues): (Vec<ReadinessIssue>, Vec<ReadinessIssue>) =
-            issues.into_iter().partition(is_accepted);
+            issues.into_iter().partition(|issue| is_accepted(issue, &accepted));
         issues.extend(self_detected_issues(node));
         node.redundancy.publish_readiness_comparison(ReadinessComparison {
             node_wide_issues: issues,
@@ -121,6 +147,44 @@ impl ReadinessChecker {
             MEMBER_QUERY_INTERVAL * others.len().div_ceil(TARGET_MEMBER_QUERIES_PER_S).max(1) as u32
         } else {
             MEMBER_QUERY_INTERVAL / 2
+        }
+    }
+
+    /// Compares this node's current routes with the peers' last reports, and acts on the result.
+    async fn update_route_failover(&mut self, node: &Node) {
+        let local: NodeReadiness = local_routes(node);
+        self.route_history.record(&local);
+        let now: Instant = Instant::now();
+        let view: Option<Arc<ClusterLivenessView>> = node.replication.cluster_view();
+        let is_usable = |id: u16| {
+            view.as_ref().is_some_and(|view| view.in_sync_nodes().iter().any(|it| it.node == id))
+                && self.report_received_at.get(&id).is_some_and(|at| now.duration_since(*at) < MAX_REPORT_AGE)
+        };
+        let accepted: Vec<String> = operator_accepted_issue_names(node, &self.readiness_by_node);
+        let routes: RouteComparison<'_> = RouteComparison {
+            local: &local,
+            history: &self.route_history,
+            peers: self
+                .readiness_by_node
+                .iter()
+                .filter(|(id, _)| is_usable(**id))
+                .map(|(id, report)| (*id, report))
+                .collect(),
+            accepted: &accepted,
+        };
+        let decision: RouteFailoverDecision = self.route_failover.evaluate(&routes, &group_states(node), now);
+        self.apply_route_failover(node, decision).await;
+    }
+
+    /// Passes the due handovers to the election, and tells the workers whether a failover is pending.
+    async fn apply_route_failover(&mut self, node: &Node, decision: RouteFailoverDecision) {
+        let RouteFailoverDecision { is_pending, due_handovers } = decision;
+        node.redundancy.publish_route_handovers(due_handovers);
+        if self.is_failover_pending_on_workers != Some(is_pending) {
+            let update =
+                move |engine: &mut Engine, _: Now| engine.forwarder.set_route_failover_pending(is_pending);
+            let unresponsive_workers: Vec<u16> = node.core.workers.run_on_all(update).await.1;
+            self.is_failover_pending_on_workers = unresponsive_workers.is_empty().then_some(is_pending);
         }
     }
 
@@ -164,7 +228,7 @@ fn operator_accepted_issue_names(node: &Node, others: &BTreeMap<u16, NodeReadine
     node.accepted_peer_differences.names().into_iter().chain(accepted_by_peers).collect()
 }
 
-/// Returns this node's interfaces, default routes and readiness issues, as reported to other members.
+/// Returns this node's interfaces, routes and readiness issues, as reported to other members.
 pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
     let ports = node.port_list(&DataplaneMetrics::default()).ports.into_iter();
     let update = node.core.kernel_mirror.subscribe_updates().borrow().clone();
@@ -182,7 +246,6 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
     let groups = node.redundancy.readiness_issues().into_iter().map(|(id, issues)| (id.0, issues));
     NodeReadiness {
         ports: ports.collect(),
-        default_routes: default_routes(node),
         policy_revision: node
             .core
             .membership
@@ -193,6 +256,7 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
         issues_by_group: groups.collect(),
         accepted_differences: node.accepted_peer_differences.names(),
         fitness: self_check(node).forwarding_fitness_and_reason().0,
+        ..routes::route_report(&update.forwarding_state, &node.core.config.ports)
     }
 }
 
@@ -292,23 +356,33 @@ fn self_check(node: &Node) -> SelfCheckResult {
     if has_healthier_peer(node) { check.with_issues(&current_node_wide_issues(node)) } else { check }
 }
 
-fn default_routes(node: &Node) -> Vec<ZoneRoute> {
-    let update = node.core.kernel_mirror.subscribe_updates().borrow().clone();
-    let prefixes = [IpNet::from(Ipv4Net::default()), IpNet::from(Ipv6Net::default())];
-    let mut routes = Vec::new();
-    for prefix in prefixes {
-        let Some(Route::Via(hops)) = update.forwarding_state.routes.main_table.get(&prefix) else { continue };
-        for port in hops.iter().filter_map(|hop| hop.port) {
-            let is_up = update.forwarding_state.port_infos.iter().any(|info| info.id == port && info.up);
-            let Some(config) = node.core.config.ports.get(usize::from(port.0)).filter(|_| is_up) else {
-                continue;
-            };
-            routes.push(ZoneRoute { prefix: prefix.to_string(), zone: config.zone.clone() });
-        }
-    }
-    routes.sort();
-    routes.dedup();
-    routes
+fn local_routes(node: &Node) -> NodeReadiness {
+    let forwarding: Arc<ForwardingState> =
+        node.core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
+    routes::route_report(&forwarding, &node.core.config.ports)
+}
+
+fn group_states(node: &Node) -> Vec<GroupState> {
+    let election: Arc<ElectionSnapshot> = node.redundancy.watch_election().borrow().clone();
+    let mut issues: BTreeMap<GroupId, Vec<ReadinessIssue>> = node.redundancy.readiness_issues();
+    election
+        .groups
+        .iter()
+        .filter_map(|status| {
+            Some(GroupState {
+                group: status.group,
+                claim: status.active_node_claim,
+                is_active_here: status.address_announcement_seq != 0,
+                local_penalty: node.redundancy.election_inputs(status.group)?.penalty_without_drain,
+                local_issues: issues.remove(&status.group).unwrap_or_default(),
+                adverts: election
+                    .adverts_by_node
+                    .iter()
+                    .filter_map(|(id, _)| Some((*id, *election.advert(*id, status.group)?)))
+                    .collect(),
+            })
+        })
+        .collect()
 }
 
 /// Finds replicated sessions for which this node has no route into the session's zone, by scanning the

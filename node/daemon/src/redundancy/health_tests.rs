@@ -296,7 +296,7 @@ fn peer_differences_are_minor_except_zone_mismatch() {
             0,
         )
     };
-    let route = ReadinessIssue::NoRoute { prefix: "::/0".to_owned(), zone: "wan".to_owned() };
+    let route = ReadinessIssue::NoRoute { prefix: "::/0".to_owned(), zone: "wan".to_owned(), port: None };
     let zone = |port: &str| ReadinessIssue::ZoneMismatch {
         port: port.to_owned(),
         zone: "wan".to_owned(),

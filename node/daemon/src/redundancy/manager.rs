@@ -2,7 +2,7 @@
 //! the engines answer for virtual addresses accordingly.
 
 use super::health::LocalGroupState;
-use super::{ElectionSnapshot, RedundancyState};
+use super::{ElectionSnapshot, RedundancyState, RouteHandover};
 use crate::core::journal::{EventJournal, JournalEvent};
 use arrayvec::ArrayVec;
 use std::collections::BTreeMap;
@@ -91,6 +91,9 @@ impl GroupManager {
             },
             now,
         );
+        for &RouteHandover { group, claim, target } in self.redundancy.route_handovers.borrow().iter() {
+            self.election.hand_over_for_missing_route(group, claim, target, view, now);
+        }
         active_groups.set_exclusively_active(self.election.quorum_decision() == QuorumDecision::HasQuorum);
         let events = self.election.take_events();
         // Renew the lease that lets the engines answer for virtual addresses before updating the groups, so

@@ -11,6 +11,7 @@
 //! | `address_conflicts` | Detects address conflicts on the active virtual addresses |
 //! | `drain` | The drain state, which persists across restarts |
 //! | `accepted_differences` | Differences between nodes, such as an MTU, that an operator has accepted |
+//! | `preferred_node` | The status note for a group that is not on its preferred node |
 //! | `report` | Status output |
 //!
 //! The election logic is in `tidegate_sync::groups`. A standalone node has no peers, so it activates every
@@ -22,6 +23,7 @@ mod drain;
 mod health;
 mod manager;
 mod notify;
+mod preferred_node;
 mod reconcile;
 pub(crate) mod report;
 mod standalone;
@@ -38,7 +40,7 @@ use std::sync::Arc;
 use tidegate_api::{NodeReadiness, ReadinessIssue};
 use tidegate_config::Config;
 use tidegate_dataplane::group::{ActiveGroups, GroupId};
-use tidegate_sync::groups::{ElectionInputs, GroupAdvert, GroupStatus, QuorumDecision};
+use tidegate_sync::groups::{ActiveNodeClaim, ElectionInputs, GroupAdvert, GroupStatus, QuorumDecision};
 use tokio::sync::watch;
 
 /// A recent snapshot of the election results.
@@ -122,6 +124,15 @@ pub(crate) struct ReadinessComparison {
     pub(crate) is_first_peer_comparison_done: bool,
 }
 
+/// A request to hand a group to a node that has a route which this node is missing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RouteHandover {
+    pub(crate) group: GroupId,
+    /// The claim under which this node is active. The request lapses when the claim changes.
+    pub(crate) claim: ActiveNodeClaim,
+    pub(crate) target: u16,
+}
+
 /// This node's redundancy group state, shared by the async tasks, the heartbeat thread and the engines.
 pub(crate) struct RedundancyState {
     /// The groups for which this node is active, and the time until which the engines may answer for them.
@@ -131,6 +142,7 @@ pub(crate) struct RedundancyState {
     local_state: watch::Sender<Arc<LocalGroupState>>,
     readiness_comparison: watch::Sender<Arc<ReadinessComparison>>,
     election_snapshot: watch::Sender<Arc<ElectionSnapshot>>,
+    route_handovers: watch::Sender<Vec<RouteHandover>>,
     drain_state: DrainState,
     address_conflicts: ConflictTracker,
     group_change_notifier: GroupChangeNotifier,
@@ -144,6 +156,7 @@ impl RedundancyState {
             local_state: watch::Sender::default(),
             readiness_comparison: watch::Sender::default(),
             election_snapshot: watch::Sender::default(),
+            route_handovers: watch::Sender::default(),
             drain_state: DrainState::load(&config.cluster.state_directory),
             address_conflicts: ConflictTracker::default(),
             group_change_notifier: GroupChangeNotifier::new(config),
@@ -178,6 +191,11 @@ impl RedundancyState {
             }
             changed
         });
+    }
+
+    /// Replaces the handovers that the election is to carry out because of missing routes.
+    pub(crate) fn publish_route_handovers(&self, handovers: Vec<RouteHandover>) {
+        self.route_handovers.send_replace(handovers);
     }
 
     /// Returns all of this node's readiness issues, by group.

@@ -1,6 +1,7 @@
 //! Builds the status output for redundancy groups.
 
 use super::health::LocalGroupState;
+use super::preferred_node::preferred_node_note;
 use super::{ElectionSnapshot, ReadinessComparison, RedundancyState};
 use crate::core::NodeCore;
 use tidegate_api::GroupRole;
@@ -128,6 +129,14 @@ pub(crate) fn single_cluster_address_warning(
          cluster; add the address of a forwarding interface to `cluster.listen`"
             .to_owned()
     })
+}
+
+/// Returns a note for each group that is not active on its preferred node.
+pub(crate) fn preferred_node_notes(redundancy: &RedundancyState, list: &api::GroupList) -> Vec<String> {
+    let note = |group: &api::GroupDetails| {
+        preferred_node_note(group, redundancy.election_inputs(GroupId(group.id))?.preempt)
+    };
+    list.groups.iter().filter_map(note).collect()
 }
 
 /// Returns a message for each redundancy group problem that degrades this node's status.

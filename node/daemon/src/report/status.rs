@@ -140,6 +140,9 @@ impl Node {
             false => impact::group_summaries(&group_list),
         };
         notes.extend(self.redundancy_notes());
+        if !self.is_witness() {
+            notes.extend(redundancy::report::preferred_node_notes(&self.redundancy, &group_list));
+        }
         notes.extend(self.host_names.status_notes());
         let limit_episodes: Vec<api::LimitEpisode> = self.limit_episodes();
         for episode in &limit_episodes {
