@@ -29,6 +29,7 @@ mod sessions;
 mod setup_ack;
 mod taps;
 mod tcp;
+mod uplinks;
 mod virtual_addresses;
 
 use super::*;

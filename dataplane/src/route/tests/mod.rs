@@ -1,6 +1,7 @@
 //! Tests for route lookups in a routing snapshot.
 
 mod property;
+mod uplinks;
 
 use super::*;
 use crate::addr::{Addr, Mac};

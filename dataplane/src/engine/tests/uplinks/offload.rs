@@ -1,0 +1,48 @@
+//! Tests that the XDP fast path uses the same uplink as the engine.
+
+use super::*;
+use crate::fastpath::FastPathMemory;
+
+/// Creates a node with a fast path on all interfaces, which prefers provider A.
+fn site_with_fastpath(nat: &str) -> (Site, FastPathMemory) {
+    let (mut site, fastpath) = (Site::standalone(OneZone, nat), FastPathMemory::for_test(1000));
+    let state = &mut site.active().engine.shard_state;
+    state.attach_fastpath(fastpath);
+    state.set_fastpath_ports([Lan.port(), WAN1, WAN2].into_iter().collect());
+    site.set_routes(&[ProviderA], &[ProviderB]);
+    (site, fastpath)
+}
+
+fn forwards(fastpath: &FastPathMemory, tuple: &Tuple) -> bool {
+    fastpath.simulate_forward(tuple, 100, None)
+}
+
+// After a route change, only the direction towards the LAN has a packet. Fails if the offload takes the other
+// direction's egress from the best route: the path would seem asymmetric, and the session stay in the engine.
+#[test]
+fn sessions_on_backup_uplink_are_offloaded() {
+    let (mut site, fastpath) = site_with_fastpath(&format!("{PORT_FORWARD}{GROUP_NAT}"));
+    site.set_routes(&[ProviderB], &[]);
+    let outgoing = site.open(Lan, outbound(V4, proto::UDP, 4000));
+    let incoming = site.open(ProviderB, inbound(V4, proto::UDP, PUBLIC_B, 4001));
+    site.set_routes(&[ProviderA], &[ProviderB]);
+    site.reply(&outgoing).unwrap();
+    site.request(&incoming).unwrap();
+    assert!(forwards(&fastpath, &outgoing.sent));
+    assert!(forwards(&fastpath, &incoming.received.reversed()));
+}
+
+// The route moves to another provider on the same interface, and a late reply arrives. Fails if that reply
+// offloads the session, so that the fast path sends its packets to the wrong provider.
+#[test]
+fn session_with_lost_uplink_is_not_offloaded() {
+    let (mut site, fastpath) = site_with_fastpath(GROUP_NAT);
+    let flow = site.open(Lan, outbound(V4, proto::UDP, 4000));
+    assert!(forwards(&fastpath, &flow.sent));
+    site.set_routes(&[ProviderC], &[]);
+    let _ = site.reply(&flow);
+    assert!(!forwards(&fastpath, &flow.sent));
+    site.set_routes(&[ProviderA], &[ProviderC]);
+    site.assert_forwards(&flow);
+    assert!(forwards(&fastpath, &flow.sent));
+}
