@@ -8,6 +8,7 @@ use super::world::SessionWorld;
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{SessionEvent, SessionEventKind, SessionFilter, SessionSnapshot};
+use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::session::{EndReason, State};
@@ -41,6 +42,7 @@ impl SessionWorld {
                     (0..self.machines.len()).filter(|other| !self.net.is_reachable(node_index, *other));
                 self.oracle.record_created(event.id, flow, node_index, partitioned.collect());
                 let Some(flow) = flow else { return Ok(()) };
+                self.uplink_oracle.record_created(flow);
                 if self.oracle.replicated_flows.contains(&flow)
                     && self.flows[flow].connection_number == 1
                     && self.is_calm()
@@ -78,9 +80,11 @@ impl SessionWorld {
         reason: EndReason,
     ) -> Result<(), SessionViolation> {
         let now = self.time.now;
-        // The policy denies only `UdpSometimesDenied` flows, so any other denial is a NAT tuple collision.
-        let is_displaced =
-            reason == EndReason::Denied && self.flows[flow].kind != FlowKind::UdpSometimesDenied;
+        // The policy denies only `UdpSometimesDenied` flows, so any other denial is a lost uplink or a NAT
+        // tuple collision.
+        let is_displaced: bool = reason == EndReason::Denied
+            && self.flows[flow].kind != FlowKind::UdpSometimesDenied
+            && !self.check_end_for_lost_uplink(node_index, flow, event)?;
         // During a partition, each side may have had its own active node for the NAT address.
         let may_follow_partition = self.plan.has_virtual_nat_address && !self.is_calm();
         if is_displaced && !self.oracle.allocated_ports_unsynced && !may_follow_partition {
@@ -146,6 +150,9 @@ impl SessionWorld {
         segment: &SimSegment,
     ) -> Result<(), SessionViolation> {
         self.counts.packets_dropped += 1;
+        if reason == DropReason::UplinkLost {
+            self.check_uplink_lost_drop(node_index, flow)?;
+        }
         let denied = self.flows[flow].kind == FlowKind::UdpSometimesDenied
             && self.revision_denies[self.revision as usize];
         if !self.is_calm() || !self.must_be_replicated(flow) || !self.is_flow_alive(flow) || denied {
@@ -244,7 +251,15 @@ impl SessionWorld {
         let describe = |s: &SessionSnapshot| {
             let zones = s.directions.map(|direction| node.names.zone_name(direction.zone).to_owned());
             let flags = s.directions.map(|direction| direction.tcp_state.tcp_tracking_flags & 0x3f);
-            format!("{:?} zones {zones:?} {:?} facts {flags:?}", s.directions[0].tuple, s.state)
+            let uplink: Option<PortId> = self
+                .plan
+                .uplinks
+                .and(s.uplink_direction)
+                .and_then(|direction| s.directions[direction].egress);
+            format!(
+                "{:?} zones {zones:?} {:?} facts {flags:?} uplink {uplink:?}",
+                s.directions[0].tuple, s.state
+            )
         };
         self.node_sessions(node_index).iter().map(|s| (s.id, describe(s))).collect()
     }

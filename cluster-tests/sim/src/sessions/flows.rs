@@ -1,7 +1,9 @@
 //! Flows between the simulated hosts, and the packets that each flow sends.
 
 use super::frame::{FIN, FlowTuple, SYN, SimSegment, TCP, UDP};
+use super::plan::SessionSimPlan;
 use super::tcp_endpoint::{EndpointEvent, TcpEndpoint};
+use super::uplinks::{DESTINATION_NAT_NETWORKS, UplinkLayout};
 use crate::rng::Rng;
 
 /// The longest idle timeout of any flow kind, in microseconds.
@@ -119,7 +121,8 @@ pub(super) struct SimFlow {
 }
 
 impl SimFlow {
-    pub(super) fn new(number: u32, kind: FlowKind, uses_nat: bool, rng: &mut Rng) -> Self {
+    pub(super) fn new(number: u32, kind: FlowKind, plan: &SessionSimPlan, rng: &mut Rng) -> Self {
+        let uses_nat: bool = plan.uses_nat;
         let host = |net: u8| [10, net, (number >> 8) as u8, number as u8];
         // Use few ports, so that clients behind one NAT address compete for the same ones.
         let port = if kind == FlowKind::TcpSimultaneousOpen {
@@ -130,8 +133,14 @@ impl SimFlow {
         // With NAT, clients also share three servers, so that only the ports distinguish flows. Half of the
         // clients use a server's destination NAT address.
         let server = if uses_nat { [10, 2, 0, 1 + (number % 3) as u8] } else { host(2) };
-        let server_addr =
-            if uses_nat && (number / 3).is_multiple_of(2) { [10, 2, 9, server[3]] } else { server };
+        let public_network: Option<[u8; 3]> = match plan.uplink_layout() {
+            _ if !uses_nat || !(number / 3).is_multiple_of(2) => None,
+            // A session that is translated on arrival is not pinned to an uplink towards the servers.
+            Some(UplinkLayout::ZonePerUplink) => None,
+            Some(UplinkLayout::PortForwards) => Some(DESTINATION_NAT_NETWORKS[number as usize / 6 % 2]),
+            Some(UplinkLayout::SharedZone) | None => Some(DESTINATION_NAT_NETWORKS[0]),
+        };
+        let server_addr: [u8; 4] = public_network.map_or(server, |[a, b, c]| [a, b, c, server[3]]);
         let tuple = FlowTuple {
             protocol: kind.protocol(),
             client: (host(1), port),

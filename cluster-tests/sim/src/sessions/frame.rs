@@ -6,6 +6,11 @@ use tidegate_dataplane::route::PortId;
 /// The interface of each node that faces the clients. `SERVER_SIDE` faces the servers.
 pub(super) const CLIENT_SIDE: PortId = PortId(0);
 pub(super) const SERVER_SIDE: PortId = PortId(1);
+/// The additional interface in runs with two uplinks. It faces the clients or the servers.
+pub(super) const SECOND_UPLINK: PortId = PortId(2);
+
+/// The TTL with which the hosts and the nodes send their own packets.
+const INITIAL_TTL: u8 = 64;
 
 /// Returns the MAC address of an interface. It is the same on every node, because the simulated routing
 /// selects the node that receives a frame.
@@ -70,19 +75,16 @@ fn fold_checksum(mut sum: u32) -> [u8; 2] {
     (!(sum as u16)).to_be_bytes()
 }
 
-/// Builds a frame as a node receives it. `from_client` means from the client to the server. The flow number goes into
-/// the IPv4 identification field, which no node modifies.
+/// Builds a frame as a node receives it on `port`. `from_client` means from the client to the server. The flow number
+/// goes into the IPv4 identification field, which no node modifies.
 pub(super) fn build(
+    port: PortId,
     flow_index: usize,
     tuple: &FlowTuple,
     from_client: bool,
     segment: &SimSegment,
 ) -> Vec<u8> {
-    let (port, from, to) = if from_client {
-        (CLIENT_SIDE, tuple.client, tuple.server)
-    } else {
-        (SERVER_SIDE, tuple.server, tuple.client)
-    };
+    let (from, to) = if from_client { (tuple.client, tuple.server) } else { (tuple.server, tuple.client) };
     let l4_header_len = if tuple.protocol == TCP { 20 } else { 8 };
     let total_len = 20 + l4_header_len + segment.len;
     let mut out = Vec::with_capacity(14 + usize::from(total_len));
@@ -91,7 +93,7 @@ pub(super) fn build(
     out.extend([8, 0, 0x45, 0]);
     out.extend(total_len.to_be_bytes());
     out.extend((flow_index as u16).to_be_bytes());
-    out.extend([0x40, 0, 64, tuple.protocol, 0, 0]);
+    out.extend([0x40, 0, INITIAL_TTL, tuple.protocol, 0, 0]);
     out.extend(from.0);
     out.extend(to.0);
     let sum = fold_checksum(sum16(&out[14..34]));
@@ -146,6 +148,16 @@ pub(super) fn parse(bytes: &[u8]) -> Option<ParsedFrame> {
     let (client, server) = if from_client { (from, to) } else { (to, from) };
     let tuple = FlowTuple { protocol, client, server };
     Some(ParsedFrame { flow: usize::from(read_u16(18)?), tuple, from_client, segment })
+}
+
+/// Returns the interface by which a transmitted frame left, from its source MAC address.
+pub(super) fn egress_port(bytes: &[u8]) -> PortId {
+    PortId(bytes[11])
+}
+
+/// Returns true if a transmitted frame is a TCP reset that the node generated. A forwarded frame has a lower TTL.
+pub(super) fn is_generated_reset(bytes: &[u8]) -> bool {
+    bytes.get(22) == Some(&INITIAL_TTL) && parse(bytes).is_some_and(|frame| frame.segment.has_flag(RST))
 }
 
 /// Converts a session tuple of either direction to client/server form. Returns `None` for IPv6.

@@ -2,7 +2,7 @@
 //!
 //! The engines, the replication shards and the coordinator, which decides which nodes are alive and in sync,
 //! are production code. Their environment is simulated: time, hosts whose traffic a changing routing sends
-//! through the nodes, the sync network, crashes, pauses and operator actions.
+//! through the nodes, the sync network, crashes, pauses, route withdrawals and operator actions.
 
 mod check;
 mod counts;
@@ -17,9 +17,12 @@ mod peer_links;
 mod periodic_checks;
 mod plan;
 mod policies;
+mod route_faults;
 mod routing;
 mod tcp_endpoint;
 mod traffic;
+mod uplink_checks;
+mod uplinks;
 mod world;
 
 pub use counts::Counts;
@@ -77,6 +80,9 @@ impl SessionWorld {
             self.in_fault_phase = true;
             self.net.paths.impairments = self.plan.impairments;
             self.time.schedule(self.time.now, SessionSimEvent::InjectFault);
+            if self.plan.uplinks.is_some() {
+                self.time.schedule(self.time.now, SessionSimEvent::ChangeRoute);
+            }
             self.run_until(self.time.now + self.plan.fault_phase_us)?;
             self.repair_all()?;
             self.run_until_converged()?;
@@ -84,6 +90,9 @@ impl SessionWorld {
                 self.close_connections_during_partition()?;
             }
             self.run_calm_phase()?;
+        }
+        if let Some(uplinks) = self.plan.uplinks {
+            self.run_route_outage_phase(uplinks.layout)?;
         }
         self.expire_all_sessions()?;
         self.counts.virtual_seconds = self.time.now / 1_000_000;
@@ -116,13 +125,15 @@ impl SessionWorld {
         self.run_until_converged()
     }
 
-    /// Ends the fault phase: heals the network, resumes or restarts all nodes, and restores normal ageing.
+    /// Ends the fault phase: heals the network, resumes or restarts all nodes, and restores the routes and
+    /// normal ageing.
     fn repair_all(&mut self) -> Result<(), SessionViolation> {
         self.log(None, || "everything is repaired".to_owned());
         self.in_fault_phase = false;
         self.latest_fault_id += 1;
         self.heal_network(self.latest_fault_id);
         self.net.paths.impairments = Impairments::HEALTHY;
+        self.restore_route();
         for node_index in 0..self.machines.len() {
             self.resume_node(node_index);
             self.start_node(node_index)?;

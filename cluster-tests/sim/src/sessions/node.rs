@@ -17,8 +17,10 @@ use tidegate_dataplane::group::ActiveGroups;
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::nat::ReplyIndex;
 use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
+use tidegate_sync::format::Format;
 use tidegate_sync::replication::{ShardMessage, ShardReplicator, ShardReplicatorConfig};
 
 /// The capacity of a worker's receive ring, in frames.
@@ -64,9 +66,12 @@ pub(super) struct SessionSimNode {
     clock_rate: u64,
     /// The time at which the node was paused, or `None` if it is not paused.
     pub(super) paused_at: Option<u64>,
-    /// The capacity of the ring from a worker to the links, in batches.
-    outbox_capacity: usize,
-    uses_nat: bool,
+    plan: SessionSimPlan,
+    /// The uplink for which the node has no route.
+    pub(super) withdrawn_uplink: Option<usize>,
+    /// The simulation time at which the node received its current routes.
+    pub(super) routes_changed_at: u64,
+    route_generation: u32,
     /// Tracks whether this node is active for the redundancy group of the source NAT address.
     active_groups: Arc<ActiveGroups>,
     /// The time of the next poll, or `u64::MAX` if none is scheduled.
@@ -84,7 +89,7 @@ impl SessionSimNode {
         let shard_count = plan.workers(local.node);
         let hash_key = [rng.next(), rng.next()];
         let clock_rate = 1_000_000 + rng.range(0, 2_000) - 1_000;
-        policies::compile(0, false, plan.uses_nat, &mut names)?;
+        policies::compile(0, false, plan, &mut names)?;
         let peer_links = PeerLinks::new(
             local,
             plan.nodes as u16,
@@ -103,12 +108,14 @@ impl SessionSimNode {
             started_at: now,
             clock_rate,
             paused_at: None,
-            outbox_capacity: plan.outbox_capacity,
-            uses_nat: plan.uses_nat,
+            plan: *plan,
+            withdrawn_uplink: None,
+            routes_changed_at: now,
+            route_generation: 1,
             active_groups: Arc::default(),
             next_poll_at: u64::MAX,
         };
-        let routes = policies::build_routes(&node.names)?;
+        let routes = policies::build_routes(&node.names, plan.uplinks, None, node.route_generation)?;
         let reply_index =
             Arc::new(ReplyIndex::new(shard_count, plan.capacity(local.node) / u32::from(shard_count)));
         let limit_state: Arc<SharedLimitState> =
@@ -134,7 +141,7 @@ impl SessionSimNode {
                 engine.forwarder.set_shared_active_groups(node.active_groups.clone());
                 engine
                     .forwarder
-                    .set_virtual_addresses(&mut engine.shard_state, policies::virtual_nat_address());
+                    .set_virtual_addresses(&mut engine.shard_state, policies::virtual_nat_addresses(plan));
             }
             let (change_log_capacity, tombstone_capacity) = (plan.log_entries, plan.tombstone_capacity);
             engine
@@ -149,8 +156,11 @@ impl SessionSimNode {
                 max_unacked_batches: plan.max_unacked_batches,
                 ..ShardReplicatorConfig::default()
             });
-            let (inbox, outbox, shard_events) = (VecDeque::new(), VecDeque::new(), Vec::new());
-            node.shard_queues.push(ShardQueues { shard, inbox, outbox, events: shard_events });
+            let mut inbox: VecDeque<ShardMessage> = VecDeque::new();
+            if plan.uplinks.is_some() {
+                inbox.push_back(ShardMessage::SetFormat(Format::NEWEST));
+            }
+            node.shard_queues.push(ShardQueues { shard, inbox, outbox: VecDeque::new(), events: Vec::new() });
         }
         Ok(node)
     }
@@ -168,12 +178,28 @@ impl SessionSimNode {
     }
 
     pub(super) fn set_policy(&mut self, revision: u32, denies: bool) -> Result<(), String> {
-        let policy = policies::compile(revision, denies, self.uses_nat, &mut self.names)?;
+        let policy = policies::compile(revision, denies, &self.plan, &mut self.names)?;
         self.revision = revision;
         let names = Arc::new(self.names.clone());
         for (worker, queues) in self.workers.iter_mut().zip(&mut self.shard_queues) {
             queues.inbox.push_back(ShardMessage::SetNames(names.clone()));
             worker.engine.set_policy(policy.clone());
+        }
+        Ok(())
+    }
+
+    /// Gives the workers new routes if `uplink` differs from the uplink that is currently withdrawn.
+    pub(super) fn set_withdrawn_uplink(&mut self, uplink: Option<usize>, now: u64) -> Result<(), String> {
+        if uplink == self.withdrawn_uplink {
+            return Ok(());
+        }
+        self.withdrawn_uplink = uplink;
+        self.routes_changed_at = now;
+        self.route_generation += 1;
+        let routes: Arc<RouteSnapshot> =
+            policies::build_routes(&self.names, self.plan.uplinks, uplink, self.route_generation)?;
+        for worker in &mut self.workers {
+            worker.engine.shard_state.set_routes(routes.clone());
         }
         Ok(())
     }
@@ -206,8 +232,12 @@ impl SessionSimNode {
             let mut handovers = Vec::new();
             let (worker, queues) = (&mut self.workers[index], &mut self.shard_queues[index]);
             let ShardQueues { shard, inbox, outbox, events: shard_events } = queues;
-            let mut rings =
-                WorkerRings { inbox, outbox, events: shard_events, outbox_capacity: self.outbox_capacity };
+            let mut rings = WorkerRings {
+                inbox,
+                outbox,
+                events: shard_events,
+                outbox_capacity: self.plan.outbox_capacity,
+            };
             shard.detect_stall(&mut worker.engine.shard_state, now, &mut rings);
             let batch_len = worker.rx_ring.len().min(BATCH_MAX);
             let mut batch: Vec<FrameBuffer> = worker.rx_ring.drain(..batch_len).collect();

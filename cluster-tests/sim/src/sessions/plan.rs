@@ -1,5 +1,6 @@
 //! The parameters of a session simulation run.
 
+use super::uplinks::{UplinkLayout, UplinkPlan};
 use crate::net::Impairments;
 use crate::rng::Rng;
 use tidegate_dataplane::port_blocks::PortBlocks;
@@ -39,6 +40,8 @@ pub(super) struct SessionSimPlan {
     /// Follows the first fault phase with a partition during which connections close. A node that missed a
     /// close is only detectable right after such a partition.
     pub(super) closes_during_partition: bool,
+    /// Gives the nodes two uplinks and the newest cluster format. With `None`, they have one uplink and format 0.
+    pub(super) uplinks: Option<UplinkPlan>,
 }
 
 impl SessionSimPlan {
@@ -74,12 +77,18 @@ impl SessionSimPlan {
             uses_nat: rng.chance_per_mille(400),
             has_virtual_nat_address: false,
             closes_during_partition: false,
+            uplinks: None,
         };
         // Use a separate generator, so that these choices do not affect the rest of the seed's run.
         let mut side_rng = Rng::new(rng.clone().next());
         plan.has_virtual_nat_address = side_rng.chance_per_mille(400) && plan.uses_nat;
         plan.closes_during_partition = side_rng.chance_per_mille(200);
+        plan.uplinks = UplinkPlan::random(plan.uses_nat, plan.has_virtual_nat_address, &mut side_rng);
         plan
+    }
+
+    pub(super) fn uplink_layout(&self) -> Option<UplinkLayout> {
+        self.uplinks.map(|uplinks| uplinks.layout)
     }
 
     pub(super) fn workers(&self, node_id: u16) -> u16 {

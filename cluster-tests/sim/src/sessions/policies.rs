@@ -2,12 +2,17 @@
 //! different order, so that the numeric IDs of the names differ between nodes.
 
 use super::flows::FlowKind;
-use super::frame::{CLIENT_SIDE, SERVER_SIDE, next_hop_mac, port_mac};
+use super::frame::{CLIENT_SIDE, SECOND_UPLINK, SERVER_SIDE, next_hop_mac, port_mac};
+use super::plan::SessionSimPlan;
+use super::uplinks::{DESTINATION_NAT_NETWORKS, SOURCE_NAT_ADDRESSES, UplinkLayout, UplinkPlan};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::group::{GroupId, VirtualAddress, VirtualAddresses};
-use tidegate_dataplane::names::NameRegistry;
-use tidegate_dataplane::route::{NextHop, PortInfo, Route, RouteSnapshot, SnapshotBuilder};
+use tidegate_dataplane::names::{NameRegistry, ZoneId};
+use tidegate_dataplane::route::{
+    BackupHop, NextHop, PortId, PortInfo, Route, RouteDetails, RouteSnapshot, SnapshotBuilder, TableId,
+};
 use tidegate_rules::Policy;
 
 /// The longest idle timeout of a TCP session during its handshake or close, in microseconds (J4, J6).
@@ -16,15 +21,22 @@ pub(super) const TCP_INITIAL_TIMEOUT_US: u64 = 4_000_000;
 /// The redundancy group of the source NAT address, in runs where that is a virtual address.
 pub(super) const GROUP: GroupId = GroupId(1);
 
-/// Returns the source NAT address as a virtual address on the interface that faces the servers.
-pub(super) fn virtual_nat_address() -> Arc<VirtualAddresses> {
-    let address = VirtualAddress { group: GROUP, port: SERVER_SIDE, address: Addr::from_v4([10, 3, 0, 1]) };
-    Arc::new(VirtualAddresses { addresses: vec![address], router_adverts: Vec::new() })
+/// Returns the source NAT addresses as virtual addresses on the interfaces that face the servers.
+pub(super) fn virtual_nat_addresses(plan: &SessionSimPlan) -> Arc<VirtualAddresses> {
+    let count: usize = if plan.uplink_layout() == Some(UplinkLayout::ZonePerUplink) { 2 } else { 1 };
+    let addresses: Vec<VirtualAddress> = [SERVER_SIDE, SECOND_UPLINK]
+        .into_iter()
+        .zip(SOURCE_NAT_ADDRESSES)
+        .take(count)
+        .map(|(port, address)| VirtualAddress { group: GROUP, port, address: Addr::from_v4(address) })
+        .collect();
+    Arc::new(VirtualAddresses { addresses, router_adverts: Vec::new() })
 }
 
-/// Returns the TOML text of a policy revision. `denies` denies `UdpSometimesDenied` flows, and `uses_nat` adds the NAT
-/// rules.
-pub(super) fn policy_toml(revision: u32, denies: bool, uses_nat: bool) -> String {
+/// Returns the TOML text of a policy revision. `denies` denies `UdpSometimesDenied` flows.
+fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
+    let has_second_zone: bool = plan.uplink_layout() == Some(UplinkLayout::ZonePerUplink);
+    let server_zone: &str = if has_second_zone { "any" } else { "inside" };
     let mut out = format!(
         "[tcp]\ninitial_timeout = {}\ntime_wait = 2\n[aging]\nearly_ageout = 8\n[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n",
         TCP_INITIAL_TIMEOUT_US / 1_000_000
@@ -51,25 +63,38 @@ pub(super) fn policy_toml(revision: u32, denies: bool, uses_nat: bool) -> String
         let action = if denies && kind == FlowKind::UdpSometimesDenied { "deny" } else { "permit" };
         // A simultaneous open can start from either zone.
         let (from, to) =
-            if kind == FlowKind::TcpSimultaneousOpen { ("any", "any") } else { ("outside", "inside") };
+            if kind == FlowKind::TcpSimultaneousOpen { ("any", "any") } else { ("outside", server_zone) };
         out.push_str(&format!(
             "[[rule]]\nname = \"{kind:?}-{}\"\nfrom = \"{from}\"\nto = \"{to}\"\nsource = [\"any\"]\n\
              destination = [\"any\"]\napplication = [\"{kind:?}\"]\naction = \"{action}\"\n",
             revision % 3,
         ));
     }
-    if uses_nat {
+    if has_second_zone {
+        out.push_str("[[zone]]\nname = \"second\"\n");
+        for (zone, address) in ["inside", "second"].into_iter().zip(SOURCE_NAT_ADDRESSES.map(Ipv4Addr::from))
+        {
+            out.push_str(&format!(
+                "[[nat_pool]]\nname = \"pool-{zone}\"\naddresses = \"{address}\"\n\
+                 [[source_nat]]\nname = \"to-{zone}\"\nto = \"{zone}\"\naddress = \"pool-{zone}\"\n"
+            ));
+        }
+    } else if plan.uses_nat {
         // Traffic to one of the servers is exempt from source NAT.
-        out.push_str(
-            "[[nat_pool]]\nname = \"shared\"\naddresses = \"10.3.0.1\"\n\
+        out.push_str(&format!(
+            "[[nat_pool]]\nname = \"shared\"\naddresses = \"{}\"\n\
              [[source_nat]]\nname = \"own\"\ndestination = \"10.2.0.3\"\naddress = \"keep\"\n\
              [[source_nat]]\nname = \"shared\"\nfrom = \"outside\"\naddress = \"shared\"\n",
-        );
-        for server in 1..4 {
-            out.push_str(&format!(
-                "[[destination_nat]]\nname = \"server-{server}\"\ndestination = \"10.2.9.{server}\"\n\
-                 address = \"10.2.0.{server}\"\n"
-            ));
+            Ipv4Addr::from(SOURCE_NAT_ADDRESSES[0])
+        ));
+        let networks: usize = if plan.uplink_layout() == Some(UplinkLayout::PortForwards) { 2 } else { 1 };
+        for [a, b, c] in DESTINATION_NAT_NETWORKS.into_iter().take(networks) {
+            for server in 1..4 {
+                out.push_str(&format!(
+                    "[[destination_nat]]\nname = \"server-{c}-{server}\"\n\
+                     destination = \"{a}.{b}.{c}.{server}\"\naddress = \"10.2.0.{server}\"\n"
+                ));
+            }
         }
     }
     out
@@ -79,37 +104,73 @@ pub(super) fn policy_toml(revision: u32, denies: bool, uses_nat: bool) -> String
 pub(super) fn compile(
     revision: u32,
     denies: bool,
-    uses_nat: bool,
+    plan: &SessionSimPlan,
     names: &mut NameRegistry,
 ) -> Result<Arc<Policy>, String> {
-    let report = tidegate_policy::check(&policy_toml(revision, denies, uses_nat), "sim.toml");
+    let report = tidegate_policy::check(&policy_toml(revision, denies, plan), "sim.toml");
     let file = report.parsed_policy.ok_or_else(|| format!("the simulation's policy: {:?}", report.errors))?;
     let compiled = tidegate_rules::compile(&file, revision, names);
     compiled.map(Arc::new).map_err(|error| format!("the simulation's policy: {error:?}"))
 }
 
-/// Returns the routes of a node: one next hop towards the clients and one towards the servers.
-pub(super) fn build_routes(names: &NameRegistry) -> Result<Arc<RouteSnapshot>, String> {
-    let mut builder = SnapshotBuilder::new(1);
-    let addr = |host: [u8; 4]| Addr::from(std::net::IpAddr::from(host));
+/// Returns the routes of a node: one towards the clients and one towards the servers. With `uplinks`, one of
+/// the two has a second next hop, and the next hop of `withdrawn_uplink` is left out.
+pub(super) fn build_routes(
+    names: &NameRegistry,
+    uplinks: Option<UplinkPlan>,
+    withdrawn_uplink: Option<usize>,
+    generation: u32,
+) -> Result<Arc<RouteSnapshot>, String> {
+    let mut builder: SnapshotBuilder = SnapshotBuilder::new(generation);
     for (id, name, net) in [(CLIENT_SIDE, "outside", 1), (SERVER_SIDE, "inside", 2)] {
-        builder.port(PortInfo {
-            id,
-            name: name.into(),
-            mac: Mac(port_mac(id)),
-            mtu: 1500,
-            up: true,
-            zone: names.find_zone(name),
-            icmp_source_v4: Some(addr([10, net, 255, 1])),
-            icmp_source_v6: None,
-            accepts_partial_checksums: false,
-        });
-        builder.local_address(addr([10, net, 255, 1]));
-        let gateway = addr([10, net, 255, 2]);
-        builder.add_neighbour(id, gateway, Mac(next_hop_mac(id)));
-        let next_hop = NextHop { port: Some(id), gateway: Some(gateway), weight: 1, mtu: None };
+        let mut hops: Vec<NextHop> = vec![add_interface(&mut builder, id, name, names.find_zone(name), net)];
+        let mut backups: Vec<BackupHop> = Vec::new();
+        if let Some(uplinks) = uplinks.filter(|uplinks| uplinks.ports()[0] == id) {
+            let zone: &str = if uplinks.layout == UplinkLayout::ZonePerUplink { "second" } else { name };
+            hops.push(add_interface(&mut builder, SECOND_UPLINK, "second", names.find_zone(zone), 4));
+            if let Some(uplink) = withdrawn_uplink {
+                hops.remove(uplink);
+            }
+            if uplinks.is_second_backup {
+                backups.extend(hops.drain(1..).map(|hop| BackupHop { hop, preferred_source: None }));
+            }
+        }
         let prefix = format!("10.{net}.0.0/16").parse().map_err(|e| format!("{e}"))?;
-        builder.add_route(prefix, Route::Via(vec![next_hop]));
+        builder.add_route(prefix, Route::Via(hops));
+        if !backups.is_empty() {
+            builder.add_route_details(
+                TableId::MAIN,
+                prefix,
+                RouteDetails { backups, ..RouteDetails::default() },
+            );
+        }
     }
     Ok(Arc::new(builder.build()))
+}
+
+/// Adds an interface with the address 10.`net`.255.1 and the neighbour 10.`net`.255.2. Returns that neighbour as a
+/// next hop.
+fn add_interface(
+    builder: &mut SnapshotBuilder,
+    id: PortId,
+    name: &str,
+    zone: Option<ZoneId>,
+    net: u8,
+) -> NextHop {
+    let address: Addr = Addr::from_v4([10, net, 255, 1]);
+    let gateway: Addr = Addr::from_v4([10, net, 255, 2]);
+    builder.port(PortInfo {
+        id,
+        name: name.into(),
+        mac: Mac(port_mac(id)),
+        mtu: 1500,
+        up: true,
+        zone,
+        icmp_source_v4: Some(address),
+        icmp_source_v6: None,
+        accepts_partial_checksums: false,
+    });
+    builder.local_address(address);
+    builder.add_neighbour(id, gateway, Mac(next_hop_mac(id)));
+    NextHop { port: Some(id), gateway: Some(gateway), weight: 1, mtu: None }
 }

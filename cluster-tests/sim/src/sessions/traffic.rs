@@ -2,12 +2,14 @@
 //! through the nodes.
 
 use super::flows::{FlowKind, SentPacket, SimFlow};
-use super::frame::{self, CLIENT_SIDE, FlowTuple, ParsedFrame, SERVER_SIDE};
+use super::frame::{self, FlowTuple, ParsedFrame};
 use super::node::FrameOutcome;
 use super::oracle::SessionViolation;
 use super::tcp_endpoint::TcpEndpoint;
+use super::uplinks;
 use super::world::{SessionSimEvent, SessionWorld};
 use tidegate_dataplane::engine::FrameBuffer;
+use tidegate_dataplane::route::PortId;
 
 /// The maximum latency between a host and a node, in microseconds.
 const MAX_HOST_DELAY_US: u64 = 1_500;
@@ -40,7 +42,7 @@ impl SessionWorld {
 
     pub(super) fn start_flow(&mut self, kind: FlowKind) {
         let flow_index = self.flows.len();
-        let flow = SimFlow::new(flow_index as u32, kind, self.plan.uses_nat, &mut self.rng);
+        let flow = SimFlow::new(flow_index as u32, kind, &self.plan, &mut self.rng);
         self.flows_by_tuple.insert(flow.tuple, flow_index);
         self.log(Some(flow_index), || format!("flow {flow_index}: {kind:?} begins, {:?}", flow.tuple));
         self.flows.push(flow);
@@ -118,8 +120,9 @@ impl SessionWorld {
         let flow = &self.flows[flow_index];
         let Some(tuple) = flow.packet_tuple(from_client) else { return };
         let node_index = self.routing.select_node(flow, from_client, &mut self.rng);
-        let bytes = frame::build(flow_index, &tuple, from_client, &segment);
-        let frame = FrameBuffer::new(if from_client { CLIENT_SIDE } else { SERVER_SIDE }, bytes);
+        let port: PortId = uplinks::ingress_port(self.plan.uplinks, flow_index, &tuple, from_client);
+        let frame: FrameBuffer =
+            FrameBuffer::new(port, frame::build(port, flow_index, &tuple, from_client, &segment));
         self.counts.packets_sent += 1;
         let when = self.time.now.max(self.traffic_paused_until) + self.rng.range(50, MAX_HOST_DELAY_US);
         self.log(Some(flow_index), || {
@@ -177,6 +180,7 @@ impl SessionWorld {
         let (mut outcomes, mut events) = (Vec::new(), Vec::new());
         let (local, clock) = (node.local, node.clock(now));
         self.receive_streams(node_index, clock)?;
+        self.update_node_routes(node_index)?;
         let Some(node) = self.unpaused_node(node_index) else { return Ok(()) };
         node.poll(clock, &mut outcomes, &mut events);
         for event in events {
@@ -200,7 +204,13 @@ impl SessionWorld {
         outcome: FrameOutcome,
     ) -> Result<(), SessionViolation> {
         match outcome {
+            // A generated reset has no flow number, so it is not delivered. The hosts time out instead.
+            FrameOutcome::Transmitted(bytes) if frame::is_generated_reset(&bytes) => {
+                self.counts.resets_generated += 1;
+                Ok(())
+            }
             FrameOutcome::Transmitted(bytes) => {
+                self.check_egress_uplink(node_index, &bytes)?;
                 // Skip a reply to a NAT port that now belongs to another client: it was forwarded as a packet
                 // of that client's flow.
                 if let Some(ParsedFrame { flow, tuple, from_client, .. }) = frame::parse(&bytes)

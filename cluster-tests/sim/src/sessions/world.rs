@@ -7,7 +7,9 @@ use super::net::{SimNetwork, StreamArrival};
 use super::node::SessionSimNode;
 use super::oracle::{Oracle, SessionViolation};
 use super::plan::SessionSimPlan;
+use super::route_faults::RouteOutage;
 use super::routing::SimRouting;
+use super::uplink_checks::UplinkOracle;
 use crate::rng::{Rng, mix};
 use crate::time::Scheduler;
 use std::collections::BTreeMap;
@@ -41,6 +43,8 @@ pub(super) enum SessionSimEvent {
     StartFlow,
     /// Injects a random fault.
     InjectFault,
+    /// Withdraws or restores the route of an uplink.
+    ChangeRoute,
     /// Ends the network fault with this number, unless a later one has replaced it.
     HealNetwork(u64),
     /// Starts a node. `ResumeNode` resumes a paused node.
@@ -73,7 +77,9 @@ pub(super) struct SessionWorld {
     pub(super) flows: Vec<SimFlow>,
     pub(super) flows_by_tuple: BTreeMap<FlowTuple, usize>,
     pub(super) routing: SimRouting,
+    pub(super) route_outage: Option<RouteOutage>,
     pub(super) oracle: Oracle,
+    pub(super) uplink_oracle: UplinkOracle,
     pub(super) counts: Counts,
     pub(super) plan: SessionSimPlan,
     /// True during a fault phase. `is_starting_flows` is true while new flows start, and `calm_since` is the start of
@@ -105,7 +111,9 @@ impl SessionWorld {
             flows: Vec::new(),
             flows_by_tuple: BTreeMap::new(),
             routing: SimRouting::Single(0),
+            route_outage: None,
             oracle: Oracle::default(),
+            uplink_oracle: UplinkOracle::default(),
             counts: Counts::default(),
             plan,
             in_fault_phase: false,
@@ -165,6 +173,7 @@ impl SessionWorld {
             SessionSimEvent::MaintainLinks => self.maintain_links(),
             SessionSimEvent::StartFlow => self.start_random_flow(),
             SessionSimEvent::InjectFault => self.inject_random_fault()?,
+            SessionSimEvent::ChangeRoute => self.change_random_route(),
             SessionSimEvent::HealNetwork(fault_id) => self.heal_network(fault_id),
             SessionSimEvent::StartNode(node_index) => self.start_node(node_index)?,
             SessionSimEvent::ResumeNode(node_index) => self.resume_node(node_index),
