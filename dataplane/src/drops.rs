@@ -191,6 +191,9 @@ drop_reasons! {
     /// The packet is for a public NAT address but matches no session, or the packet belongs to a session but
     /// does not match that session's NAT mapping.
     NatMismatch = "nat_mismatch",
+    /// The session is translated, and the uplink on which its public address is valid no longer has a route.
+    /// The session ends unless the route returns within 3 seconds or another node takes over.
+    UplinkLost = "uplink_lost",
     /// No policy is loaded.
     NoPolicy = "no_policy",
     /// This node stalled and may have missed a policy change. The node has not yet confirmed that its policy

@@ -46,6 +46,8 @@ injected_bugs! {
     /// Sessions: a node that did not see a connection close keeps the session, ignoring the TCP flags in a
     /// peer's idle-timeout deletion.
     PeerCloseIgnored = "closed-unseen",
+    /// Sessions: a node ignores the uplink in a peer's record.
+    UplinkNotReplicated = "uplink-not-replicated",
     /// NAT: a node allocates ports from blocks that are not assigned to it.
     ForeignPortsAllocated = "foreign-ports-drawn",
     /// NAT: a node that has just started allocates ports before it is in sync and knows which ports are in

@@ -414,6 +414,11 @@ impl NatRules {
         self.prefix_maps.iter().find_map(|(_, map)| map.to_public(address))
     }
 
+    /// Returns the IPv6 prefix mappings of all zones.
+    pub fn prefix_mappings(&self) -> impl Iterator<Item = &NatPrefixMapping> {
+        self.prefix_maps.iter().map(|(_, map)| map)
+    }
+
     /// Translates a public IPv6 address to its internal address.
     pub fn prefix_nat_to_private(&self, address: Addr) -> Option<Addr> {
         self.prefix_maps.iter().find_map(|(_, map)| map.to_private(address))

@@ -18,7 +18,16 @@ pub(in crate::engine) fn resolve_egress(
     key: &RouteKey,
     hash: u64,
 ) -> Result<(EgressId, Egress), EgressError> {
-    match routes.resolve_route(key, hash) {
+    egress_for_route(routes, routes.resolve_route(key, hash))
+}
+
+/// Returns the egress of a resolved route and marks its next hop as in use.
+#[inline]
+pub(in crate::engine) fn egress_for_route(
+    routes: &RouteSnapshot,
+    route: RouteResolution,
+) -> Result<(EgressId, Egress), EgressError> {
+    match route {
         RouteResolution::Routed { egress: Some(id), .. } => {
             routes.mark_neighbour_used(id);
             routes

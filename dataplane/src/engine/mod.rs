@@ -18,6 +18,7 @@
 //! | `replication` | The change log, tombstones and per-session replication metadata |
 //! | `ageing` | The pace of the sweep, and flows that expired without a reply |
 //! | `fastpath` | The decision to offload a session to the XDP fast path |
+//! | `uplinks` | The route of a live session, which keeps the session on its uplink |
 //! | `egress` | Route lookup for forwarded packets |
 //! | `io` | Inputs and outputs: frames, verdicts and the outbox |
 //! | `packet_context` | The state of a packet during batch processing |
@@ -37,6 +38,7 @@ mod nat;
 mod replication;
 mod sessions;
 mod state;
+mod uplinks;
 
 pub use crate::table::shard_for_flow_hash;
 pub use ageing::UnansweredFlow;
@@ -68,6 +70,7 @@ pub use state::ShardState;
 pub use state::counters::{EngineCounters, QueuedPacketCounters};
 pub use state::dummy_sessions::dummy_early_ageout_range_ms;
 pub use state::session_events::{SessionEvent, SessionEventKind};
+pub use state::uplinks::UPLINK_LOSS_GRACE_MS;
 
 use crate::fragment::FragmentConfig;
 use crate::route::RouteSnapshot;

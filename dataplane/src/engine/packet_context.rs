@@ -3,7 +3,7 @@
 use crate::addr::{SessionKey, Tuple};
 use crate::names::ZoneId;
 use crate::packet::{L4, Packet, tcp_flags};
-use crate::route::{PortId, RouteKey};
+use crate::route::{PortId, RouteKey, flow_hash};
 use tidegate_rules::FlowPrefixPositions;
 
 /// A parsed packet with its session key and ingress metadata.
@@ -36,6 +36,12 @@ impl PacketContext {
             _ => (self.tuple.src, self.tuple.dst),
         };
         RouteKey { src, dst, ingress_port: Some(self.ingress_port) }
+    }
+
+    /// Returns the hash that selects the next hop, if the packet is the first of its flow.
+    #[inline]
+    pub(super) fn flow_hash(&self) -> u64 {
+        flow_hash(&self.tuple)
     }
 
     /// Returns a copy with `tuple`, the result of destination NAT, for the first packet of a flow.

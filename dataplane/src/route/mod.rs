@@ -5,17 +5,20 @@
 //! cached egress.
 
 mod multicast;
+mod next_hops;
 mod rules;
 mod snapshot;
+mod source_address;
 mod table;
 #[cfg(test)]
 mod tests;
 mod tunnels;
 
 pub use multicast::{MulticastRoute, MulticastRoutes, PortSet};
+pub use next_hops::{OfferedHops, flow_hash, select_by_weight};
 pub use rules::{RouteKey, RoutingAction, RoutingRule};
 pub use snapshot::{Adjacency, Egress, EgressId, PortInfo, RouteResolution, RouteSnapshot, SnapshotBuilder};
-pub use table::{NextHop, Route};
+pub use table::{BackupHop, NextHop, Route, RouteDetails};
 pub use tunnels::TunnelInfo;
 
 /// The index of a network interface in the node's configuration. Stable for the lifetime of the process.

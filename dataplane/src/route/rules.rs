@@ -1,6 +1,6 @@
 //! Policy routing rules (`ip rule`), which select the routing tables to search for a packet, and their order.
 
-use super::table::{Route, RouteTable};
+use super::table::{Route, RouteMatch, RouteTable};
 use super::{PortId, TableId};
 use crate::addr::Addr;
 use ipnet::IpNet;
@@ -16,7 +16,7 @@ pub struct RouteKey {
 }
 
 /// A policy routing rule. It applies to the address family of its prefixes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RoutingRule {
     /// The source prefix to match.
     pub from: IpNet,
@@ -33,7 +33,7 @@ pub struct RoutingRule {
 }
 
 /// The action of a routing rule.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum RoutingAction {
     /// Looks up the packet in a table. If the table has no route, the search continues with the next rule.
     Lookup {
@@ -88,16 +88,18 @@ impl RoutingRule {
         tables: &'a [RouteTable],
         src: IpAddr,
         dst: IpAddr,
-    ) -> Option<Option<&'a Route>> {
+    ) -> Option<Option<RouteMatch<'a>>> {
         let (table, suppress_prefix_len) = match &self.action {
             RoutingAction::Lookup { table, suppress_prefix_len } => (table, *suppress_prefix_len),
-            RoutingAction::Reject(route) => return Some(Some(route)),
+            RoutingAction::Reject(route) => return Some(Some(RouteMatch::outside_tables(route))),
             RoutingAction::NoRoute => return Some(None),
         };
-        match tables.get(usize::from(table.0))?.longest_prefix_match(src, dst)? {
-            (_, Route::Throw) => None,
-            (length, Route::Via(_)) if suppress_prefix_len.is_some_and(|limit| length <= limit) => None,
-            (_, route) => Some(Some(route)),
+        let matched: RouteMatch<'a> = tables.get(usize::from(table.0))?.longest_prefix_match(src, dst)?;
+        let is_suppressed = |limit: u8| matched.prefix().is_some_and(|prefix| prefix.prefix_len() <= limit);
+        match matched.route {
+            Route::Throw => None,
+            Route::Via(_) if suppress_prefix_len.is_some_and(is_suppressed) => None,
+            _ => Some(Some(matched)),
         }
     }
 }
@@ -109,8 +111,10 @@ pub(super) fn find_route<'a>(
     rules: &'a [RoutingRule],
     tables: &'a [RouteTable],
     key: &RouteKey,
-) -> Option<&'a Route> {
+) -> Option<RouteMatch<'a>> {
     static UNSUPPORTED_ROUTE: Route = Route::Unsupported;
+    let unsupported = || Some(RouteMatch::outside_tables(&UNSUPPORTED_ROUTE));
+    let route_of = |outcome: Option<RouteMatch<'a>>| outcome.map(|matched| matched.route);
     let (src, dst) = (key.src.to_ip(), key.dst.to_ip());
     let (mut found, mut possible_outcome, mut decided_selectors) = (None, None, 0u64);
     for rule in rules {
@@ -128,10 +132,33 @@ pub(super) fn find_route<'a>(
             found = outcome;
             break;
         }
-        if possible_outcome.is_some_and(|other| other != outcome) {
-            return Some(&UNSUPPORTED_ROUTE);
+        if possible_outcome.is_some_and(|other| route_of(other) != route_of(outcome)) {
+            return unsupported();
         }
         (possible_outcome, decided_selectors) = (Some(outcome), decided_selectors | selector_bit);
     }
-    if possible_outcome.is_some_and(|other| other != found) { Some(&UNSUPPORTED_ROUTE) } else { found }
+    if possible_outcome.is_some_and(|other| route_of(other) != route_of(found)) {
+        unsupported()
+    } else {
+        found
+    }
+}
+
+/// Returns the tables of all rules that certainly match a packet, in order, up to the first such rule that
+/// ends the search.
+pub(super) fn selected_tables<'a>(
+    rules: &'a [RoutingRule],
+    tables: &'a [RouteTable],
+    key: RouteKey,
+) -> impl Iterator<Item = &'a RouteTable> {
+    rules
+        .iter()
+        .filter(move |rule| {
+            rule.match_packet(key.src.to_ip(), key.dst.to_ip(), key.ingress_port) == RuleMatch::Yes
+        })
+        .map_while(|rule| match rule.action {
+            RoutingAction::Lookup { table, .. } => Some(table),
+            RoutingAction::Reject(_) | RoutingAction::NoRoute => None,
+        })
+        .filter_map(|table| tables.get(usize::from(table.0)))
 }

@@ -7,12 +7,14 @@
 //! - [`record`] defines how a session is stored.
 //! - [`replica`] defines the replication records.
 //! - [`owner`] determines which node decides when a session expires.
+//! - [`uplink`] identifies the uplink that a session is pinned to.
 
 mod direction;
 pub mod owner;
 pub mod record;
 pub mod replica;
 pub mod tcp;
+pub mod uplink;
 
 pub use direction::Direction;
 
@@ -101,7 +103,8 @@ pub enum EndReason {
     Reset = 2,
     /// An operator cleared the session, or the FTP control session that it belongs to (J10).
     Cleared = 3,
-    /// The active policy denies the session, or the session can no longer use its NAT address and port.
+    /// The active policy denies the session, or the session can no longer use its NAT address and port, or
+    /// the uplink on which they are valid.
     Denied = 4,
     /// A new session with the same tuple replaced this one (J6), or this session lost a collision with one
     /// that another node created.

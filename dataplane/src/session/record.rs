@@ -12,8 +12,8 @@ pub mod cold_flag {
     pub const MULTICAST: u8 = 1 << 1;
     /// The session is an FTP control connection, which the ALG inspects (J12).
     pub const ALG_CONTROL: u8 = 1 << 3;
-    /// The policy rejects the session, and its deletion waits for neighbour resolution so that a RST can be
-    /// sent to both endpoints.
+    /// The policy rejects the session or its uplink has failed, and its deletion waits for neighbour
+    /// resolution so that a RST can be sent to both endpoints.
     pub const REJECT_AWAITING_NEIGHBOUR: u8 = 1 << 4;
     /// NAT applies to the session.
     pub const HAS_NAT: u8 = 1 << 5;

@@ -6,6 +6,7 @@
 
 use super::EndReason;
 use super::record::{DirectionState, SessionId};
+use super::uplink::SessionUplink;
 use crate::addr::{Addr, Tuple};
 use crate::names::{AppId, RuleId, ZoneId};
 
@@ -123,6 +124,8 @@ pub struct SessionRecord {
     pub forwarded_packets: [u64; 2],
     /// Bytes (IP length) that the sending node itself forwarded, per direction.
     pub forwarded_bytes: [u64; 2],
+    /// The session's uplink. It is [`SessionUplink::Unpinned`] in all records below cluster format 7.
+    pub uplink: SessionUplink,
 }
 
 /// An idle timeout that a session keeps until its next packet, although the active policy has a shorter one

@@ -2,7 +2,7 @@
 //!
 //! The capacity is reserved at startup and never grows. When the table is full, new sessions are refused
 //! (J14). Each session has one hot cache line, which every packet reads and writes, and two cold cache lines.
-//! The index maps the keyed hash of the canonical key to a slot.
+//! A third array holds the uplinks, which only route lookups read. The index maps the keyed hash of the canonical key to a slot.
 //!
 //! The table never reads a clock, evicts a session in favour of another, or allocates after
 //! [`SessionTable::new`]. It also does not decide which sessions have expired: the engine supplies that
@@ -29,6 +29,7 @@ pub use sweep::SweepProgress;
 
 use crate::addr::SessionKey;
 use crate::session::record::ColdLines;
+use crate::session::uplink::UplinkEntry;
 use index::SessionHashIndex;
 pub(crate) use memory::ZeroedArray;
 
@@ -81,6 +82,7 @@ pub struct SessionTable {
     hash_index: SessionHashIndex,
     hot_lines: ZeroedArray<HotLine>,
     cold_lines: ZeroedArray<ColdLines>,
+    uplinks: ZeroedArray<UplinkEntry>,
     capacity: u32,
     session_count: u32,
     /// The first slot that was never used. The memory from this slot onwards is still zero.
@@ -95,7 +97,7 @@ impl SessionTable {
     /// Creates a table for `capacity` sessions. `hash_key` is the key of the index hash and must be chosen at
     /// random on each start.
     ///
-    /// This reserves all memory, 202 bytes per session. Pages become resident on first use unless
+    /// This reserves all memory, 210 bytes per session. Pages become resident on first use unless
     /// [`SessionTable::make_resident`] is called.
     pub fn try_new(capacity: u32, hash_key: [u64; 2]) -> Result<Self, TableError> {
         if capacity == 0 || capacity > CAPACITY_MAX {
@@ -106,6 +108,7 @@ impl SessionTable {
             hash_index: SessionHashIndex::new(capacity)?,
             hot_lines: ZeroedArray::zeroed(capacity as usize)?,
             cold_lines: ZeroedArray::zeroed(capacity as usize)?,
+            uplinks: ZeroedArray::zeroed(capacity as usize)?,
             capacity,
             session_count: 0,
             first_unused_slot: 0,
@@ -128,7 +131,8 @@ impl SessionTable {
     pub fn make_resident(&self) -> Result<(), TableError> {
         self.hash_index.make_resident()?;
         self.hot_lines.make_resident()?;
-        self.cold_lines.make_resident()
+        self.cold_lines.make_resident()?;
+        self.uplinks.make_resident()
     }
 
     /// Returns the maximum number of sessions.
@@ -153,7 +157,10 @@ impl SessionTable {
     /// Returns the address space of all arrays in bytes, which is an upper bound on the table's resident
     /// size.
     pub fn reserved_bytes(&self) -> usize {
-        self.hash_index.reserved_bytes() + self.hot_lines.reserved_bytes() + self.cold_lines.reserved_bytes()
+        self.hash_index.reserved_bytes()
+            + self.hot_lines.reserved_bytes()
+            + self.cold_lines.reserved_bytes()
+            + self.uplinks.reserved_bytes()
     }
 
     /// Returns one more than the highest slot number ever used. A scan of the table can stop there.
@@ -212,6 +219,16 @@ impl SessionTable {
         )
     }
 
+    #[inline]
+    pub fn uplink_entry(&self, slot: SlotId) -> UplinkEntry {
+        self.uplinks.as_slice()[slot.0 as usize]
+    }
+
+    #[inline]
+    pub fn uplink_entry_mut(&mut self, slot: SlotId) -> &mut UplinkEntry {
+        &mut self.uplinks.as_mut_slice()[slot.0 as usize]
+    }
+
     /// Allocates a slot for `key`, which must not be in the table. Writes the key and marks the slot as in
     /// use. All other fields are zero, for the caller to fill in.
     pub fn insert(&mut self, key: &SessionKey, hash: u64) -> Result<SlotId, InsertError> {
@@ -235,6 +252,7 @@ impl SessionTable {
             self.free_list_head = line.egress_ids[0];
             // Only a reused slot needs clearing. The cold lines of a fresh slot are already zero.
             self.cold_lines.as_mut_slice()[slot as usize] = ColdLines::default();
+            self.uplinks.as_mut_slice()[slot as usize] = UplinkEntry::default();
         }
         *line = HotLine::for_key(key);
         self.session_count += 1;

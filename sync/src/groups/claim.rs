@@ -30,7 +30,7 @@ pub enum ClaimReason {
     Vacant,
     /// The previous active node became unreachable.
     ActiveNodeDown,
-    /// Monitors failed on the previous active node, and the new active node is healthier.
+    /// The previous active node had failed monitors or lost a route, and the new active node is healthier.
     MonitorsFailed,
     /// The new active node has a higher priority, and either preemption is enabled or the previous active
     /// node has priority 0.

@@ -365,6 +365,27 @@ impl GroupElection {
         }
     }
 
+    /// Hands a group to node `target`, which has a route that this node is missing. Does nothing unless this
+    /// node is still active under `claim` and the target is in sync.
+    pub fn hand_over_for_missing_route(
+        &mut self,
+        id: GroupId,
+        claim: ActiveNodeClaim,
+        target: u16,
+        view: &ElectionClusterView<'_>,
+        now: Now,
+    ) {
+        let Some(group) = self.groups.get_mut(&id) else { return };
+        if group.winning_claim == claim
+            && claim.active_node == Some(self.local_id)
+            && group.address_announcement_seq != 0
+            && view.live_peers.iter().any(|peer| peer.id.node == target && peer.in_sync)
+        {
+            // Release 0.4.0 cannot decode a new reason, so the route counts as a monitor.
+            group.start_handover(target, ClaimReason::MonitorsFailed, view, now);
+        }
+    }
+
     /// Returns the advertisements for this node's heartbeats.
     pub fn adverts(&self, inputs: &[ElectionInputs]) -> ArrayVec<GroupAdvert, GROUPS_MAX> {
         let advert = |inputs: &ElectionInputs| {

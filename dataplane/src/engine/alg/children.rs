@@ -15,6 +15,7 @@ use crate::route::RouteSnapshot;
 use crate::session::State;
 use crate::session::record::cold_flag;
 use crate::session::replica::ParentSession;
+use crate::session::uplink::SessionUplink;
 use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
@@ -159,6 +160,26 @@ impl AlgState {
         to: ZoneId,
         now: Now,
     ) -> Option<OpenPinhole> {
+        self.pinhole_for_syn(sessions, ctx, now).filter(|open| open.pinhole.zones[1] == to)
+    }
+
+    /// Returns the uplink of the control session that announced the packet's connection, and the address at
+    /// which the client knows the server. Returns `None` unless the connection must leave by that uplink.
+    #[cold]
+    pub(in crate::engine) fn announced_uplink(
+        &self,
+        sessions: &Sessions,
+        ctx: &PacketContext,
+        now: Now,
+    ) -> Option<(SessionUplink, Addr)> {
+        let pinhole: Pinhole = self.pinhole_for_syn(sessions, ctx, now)?.pinhole;
+        let is_control_inbound: bool = matches!(pinhole.control_uplink, SessionUplink::Inbound { .. });
+        (is_control_inbound == pinhole.parent.server_connects_to_client)
+            .then_some((pinhole.control_uplink, pinhole.control_tuple.dst))
+    }
+
+    /// Returns the open pinhole that the packet matches, whatever zone the packet is routed to.
+    fn pinhole_for_syn(&self, sessions: &Sessions, ctx: &PacketContext, now: Now) -> Option<OpenPinhole> {
         // Only a SYN may use a pinhole, even if `tcp.syn_check` is off.
         if !is_opening_packet(ctx) {
             return None;
@@ -166,7 +187,7 @@ impl AlgState {
         let key = PinholeKey::from_tuple(&ctx.packet.tuple);
         let hash = address_pair_hash(sessions, key.src, key.dst, key.dst_port);
         let pinhole = self.shared.pinholes.find(&key, hash, now)?;
-        if pinhole.zones != [ctx.zone, to] {
+        if pinhole.zones[0] != ctx.zone {
             return None;
         }
         Some(OpenPinhole { key, pinhole })

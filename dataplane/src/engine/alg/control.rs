@@ -167,6 +167,10 @@ impl AlgState {
         let pinhole = Pinhole {
             parent,
             control_tuple: tuple,
+            control_uplink: sessions
+                .find_by_id(control_session_id, &tuple)
+                .map(|slot| sessions.uplink_entry(slot).uplink())
+                .unwrap_or_default(),
             zones: parent.orient_zones_for_child(record.ingress_zones),
             announcement_seq: announcement_end_tcp_seq,
             expires_at: Now(now.0 + u64::from(record.remaining_lifetime_ms.min(PINHOLE_LIFETIME_MS))),

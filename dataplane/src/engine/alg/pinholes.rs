@@ -11,6 +11,7 @@ use crate::addr::{Addr, Tuple};
 use crate::names::ZoneId;
 use crate::session::record::SessionId;
 use crate::session::replica::ParentSession;
+use crate::session::uplink::SessionUplink;
 use crate::time::Now;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -46,6 +47,8 @@ pub(in crate::engine) struct Pinhole {
     pub(super) parent: ParentSession,
     /// Original-direction tuple of the control session, as the client sent it.
     pub(super) control_tuple: Tuple,
+    /// The uplink of the control session when the pinhole was opened.
+    pub(super) control_uplink: SessionUplink,
     /// Ingress zone of each direction of the data connection.
     pub(super) zones: [ZoneId; 2],
     /// TCP sequence number that follows the announcement in the control connection. An announcement with a
@@ -243,6 +246,7 @@ mod tests {
                 server_connects_to_client: false,
             },
             control_tuple: Tuple::default(),
+            control_uplink: SessionUplink::Unpinned,
             zones: [ZoneId(0), ZoneId(1)],
             announcement_seq,
             expires_at: Now(expires_at),

@@ -2,12 +2,12 @@
 //! qualifies only if the engine is certain to forward its next ordinary packet, and knows how.
 
 use crate::addr::proto;
-use crate::engine::egress::resolve_egress;
+use crate::engine::egress::egress_for_route;
 use crate::engine::hot_flag;
-use crate::engine::nat::NatState;
 use crate::engine::sessions::Sessions;
+use crate::engine::uplinks::{PinStatus, SessionRoute, SessionRouter};
 use crate::fastpath::{FastPathDirState, OffloadParams};
-use crate::route::{Egress, EgressId, RouteKey, RouteSnapshot};
+use crate::route::{Egress, EgressId};
 use crate::session::record::cold_flag;
 use crate::session::tcp::{RELEARN_WINDOW_BOUNDS_AFTER_MS, fastpath_window_scales};
 use crate::session::{Direction, State};
@@ -17,8 +17,7 @@ use tidegate_rules::Policy;
 
 /// The shard state on which the offload decision depends, apart from the session itself.
 pub(in crate::engine) struct OffloadInputs<'a> {
-    pub(in crate::engine) nat: &'a NatState,
-    pub(in crate::engine) routes: &'a RouteSnapshot,
+    pub(in crate::engine) router: SessionRouter<'a>,
     pub(in crate::engine) policy: Option<&'a Policy>,
     pub(in crate::engine) policy_stamp: PolicyActivationStamp,
     /// True if new handshakes are likely to be displaced, so that offloading them would be wasted work.
@@ -42,7 +41,7 @@ impl OffloadInputs<'_> {
             Some(params) => {
                 let positions = Direction::BOTH.map(|direction| sessions.fastpath_dir_state(slot, direction));
                 let original = sessions.original_tuple(slot);
-                let translated = self.nat.nat_tuple(sessions, slot).unwrap_or(original);
+                let translated = self.router.nat.nat_tuple(sessions, slot).unwrap_or(original);
                 sessions.fastpath_mut().offload_session(slot, [&original, &translated], positions, &params);
             }
             None => sessions.unoffload(slot),
@@ -54,13 +53,15 @@ impl OffloadInputs<'_> {
     fn current_egress(&self, sessions: &Sessions, slot: SlotId, direction: Direction) -> Option<Egress> {
         let hot = sessions.hot(slot);
         let cached = EgressId(hot.egress_ids[direction]);
-        if hot.egress_route_generation == self.routes.generation() && cached != EgressId::UNRESOLVED {
-            return self.routes.resolve_egress(cached);
+        if hot.egress_route_generation == self.router.routes.generation() && cached != EgressId::UNRESOLVED {
+            return self.router.routes.resolve_egress(cached);
         }
-        let real = self.nat.tuple_with_real_addresses(sessions, slot);
-        let tuple = if direction == Direction::Original { real } else { real.reversed() };
-        let key = RouteKey { src: tuple.src, dst: tuple.dst, ingress_port: None };
-        resolve_egress(self.routes, &key, sessions.hash(&hot.key())).ok().map(|(_, egress)| egress)
+        let route: SessionRoute = self.router.current_route(sessions, slot, direction);
+        if matches!(route.pin, PinStatus::Moved(_)) {
+            // Only a packet in the engine moves the session.
+            return None;
+        }
+        egress_for_route(self.router.routes, route.resolution).ok().map(|(_, egress)| egress)
     }
 
     /// Returns the parameters for offloading the session, or `None` if its next packet may need the engine.
@@ -103,10 +104,10 @@ impl OffloadInputs<'_> {
             && hot.flags & (hot_flag::NEEDS_REEVALUATION | hot_flag::AWAITING_PEER_ACK) == 0;
         // Only the engine performs IPv6 prefix translation.
         let no_prefix_translation =
-            || hot.low_addr.is_v4() || self.nat.nat_rules().is_none_or(|nat| !nat.has_prefix_nat());
+            || hot.low_addr.is_v4() || self.router.nat.nat_rules().is_none_or(|nat| !nat.has_prefix_nat());
         if needs_engine
             || !is_evaluated
-            || self.routes.routing_depends_on_ingress()
+            || self.router.routes.routing_depends_on_ingress()
             || !no_prefix_translation()
         {
             return None;
@@ -132,7 +133,7 @@ impl OffloadInputs<'_> {
             next_hop_macs: egresses.map(|egress| egress.dst_mac),
             mtu: egresses[0].mtu.min(egresses[1].mtu),
             partial_checksums_allowed: ingress_ports
-                .map(|port| self.routes.port(port).is_some_and(|port| port.accepts_partial_checksums)),
+                .map(|port| self.router.routes.port(port).is_some_and(|port| port.accepts_partial_checksums)),
             idle_timeout_ms,
             window_scales,
             passes_fins_to_engine,

@@ -1,13 +1,16 @@
 //! Egress lookup, and handling of packets that have no route or an unresolved next hop.
 
-use crate::addr::Tuple;
+use super::error_replies::parse_without_undoing_nat;
+use crate::addr::Addr;
 use crate::drops::DropReason;
-use crate::engine::egress::{EgressError, resolve_egress};
+use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::packet_context::PacketContext;
+use crate::engine::uplinks::port_tag;
 use crate::engine::{EngineEvent, Forwarder, ShardState, Verdict};
 use crate::packet::build::IcmpErrorKind;
-use crate::route::{Egress, EgressId, PortId, Route, RouteKey};
+use crate::route::{Egress, EgressId, PortId, Route, RouteKey, RouteResolution, TUNNEL_PORT};
 use crate::session::Direction;
+use crate::session::uplink::{SessionUplink, UplinkTag};
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -30,11 +33,20 @@ impl Forwarder {
         {
             return Ok(egress);
         }
-        let (id, egress) = resolve_egress(
-            &state.routes,
-            &state.nat.session_route_key(&state.sessions, slot, direction, ctx),
-            ctx.session_key_hash,
-        )?;
+        self.resolve_and_cache_session_egress(state, slot, direction, ctx.ingress_port)
+    }
+
+    #[inline(never)]
+    fn resolve_and_cache_session_egress(
+        &mut self,
+        state: &mut ShardState,
+        slot: SlotId,
+        direction: Direction,
+        ingress_port: PortId,
+    ) -> Result<Egress, EgressError> {
+        let route: RouteResolution = state.route_session_packet(slot, direction, ingress_port);
+        let (id, egress): (EgressId, Egress) = egress_for_route(&state.routes, route)?;
+        let generation: u32 = state.routes.generation();
         let hot = state.sessions.hot_mut(slot);
         if hot.egress_route_generation != generation {
             hot.egress_ids = [EgressId::UNRESOLVED.0; 2];
@@ -44,21 +56,63 @@ impl Forwarder {
         Ok(egress)
     }
 
-    /// Returns the egress for a locally generated packet, routed as if it had arrived on `ingress`. If the
-    /// next hop is unresolved, requests resolution and returns `Err` with the verdict to wait for it.
-    /// `Err(None)` means that there is no usable route.
+    /// Routes the first packet of a flow. An FTP data connection takes the uplink of its control connection.
+    #[inline]
+    pub(in crate::engine) fn route_first_packet(
+        state: &ShardState,
+        ctx: &PacketContext,
+        now: Now,
+    ) -> RouteResolution {
+        let key: RouteKey = ctx.route_key();
+        if state.alg.has_pinholes()
+            && let Some((uplink, public_source)) = state.alg.announced_uplink(&state.sessions, ctx, now)
+            && let Some(route) = state.session_router().route_like_parent(&key, uplink, public_source)
+        {
+            return route;
+        }
+        state.routes.resolve_route(&key, ctx.flow_hash())
+    }
+
+    /// Returns the uplink for a new session whose first packet, `data`, leaves on `out_port` through
+    /// `next_hop`.
+    #[inline]
+    pub(in crate::engine) fn uplink_for_new_session(
+        state: &ShardState,
+        data: &[u8],
+        ctx: &PacketContext,
+        out_port: PortId,
+        next_hop: Addr,
+    ) -> SessionUplink {
+        let tag_of = |port: PortId| state.routes.port(port).map_or(UplinkTag::NONE, port_tag);
+        if ctx.is_dnat_or_prefix_translated() {
+            let addressed_prefix = || {
+                state
+                    .nat
+                    .public_prefix_tag(parse_without_undoing_nat(state, data, ctx.ingress_port)?.tuple.dst)
+            };
+            let public_prefix: UplinkTag =
+                ctx.is_prefix_translated.then(addressed_prefix).flatten().unwrap_or_default();
+            return SessionUplink::Inbound { interface: tag_of(ctx.ingress_port), public_prefix };
+        }
+        if next_hop == ctx.tuple.dst || out_port == TUNNEL_PORT {
+            return SessionUplink::Unpinned;
+        }
+        SessionUplink::Outbound {
+            interface: tag_of(out_port),
+            gateway: UplinkTag::of_address(next_hop),
+            moves: 0,
+        }
+    }
+
+    /// Returns the egress for a locally generated packet that takes `route`. If the next hop is unresolved,
+    /// requests resolution and returns `Err` with the verdict to wait for it. `Err(None)` means that there is
+    /// no usable route.
     pub(in crate::engine) fn generated_packet_egress(
         &mut self,
         state: &mut ShardState,
-        tuple: &Tuple,
-        ingress: Option<PortId>,
-        hash: u64,
+        route: RouteResolution,
     ) -> Result<Egress, Option<Verdict>> {
-        match resolve_egress(
-            &state.routes,
-            &RouteKey { src: tuple.src, dst: tuple.dst, ingress_port: ingress },
-            hash,
-        ) {
+        match egress_for_route(&state.routes, route) {
             Ok((_, egress)) => Ok(egress),
             Err(EgressError::AwaitNeighbour(verdict)) => {
                 self.request_neighbour_resolution(state, verdict);

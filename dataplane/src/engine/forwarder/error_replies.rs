@@ -1,12 +1,12 @@
 //! Generates rate-limited ICMP errors and TCP resets for the senders of dropped packets.
 
-use crate::addr::Mac;
+use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState};
 use crate::packet::build::{self, IcmpErrorKind};
 use crate::packet::{self, L4, Packet, ParseOptions};
-use crate::route::PortId;
+use crate::route::{PortId, RouteKey};
 use crate::time::Now;
 
 impl Forwarder {
@@ -70,12 +70,12 @@ impl Forwarder {
         kind: IcmpErrorKind,
         now: Now,
     ) {
-        let source = state
+        let default_source: Option<Addr> = state
             .routes
             .port(port)
             .and_then(|info| if packet.is_v4 { info.icmp_source_v4 } else { info.icmp_source_v6 });
-        let (Some(source), Some((own_mac, sender_mac))) =
-            (source, self.reply_src_and_dst_macs(state, data, port))
+        let (Some(default_source), Some((own_mac, sender_mac))) =
+            (default_source, self.reply_src_and_dst_macs(state, data, port))
         else {
             return;
         };
@@ -83,6 +83,15 @@ impl Forwarder {
             state.counters.error_replies_rate_limited += 1;
             return;
         }
+        let key: RouteKey = RouteKey { src: packet.tuple.dst, dst: packet.tuple.src, ingress_port: None };
+        let gateway: Option<Addr> = state
+            .routes
+            .reply_hop(&key, key.src, |candidate| candidate.id == port)
+            .and_then(|hop| hop.gateway);
+        let source: Addr = state
+            .routes
+            .interface_address_towards(&key, port, gateway.unwrap_or(key.dst))
+            .unwrap_or(default_source);
         if self
             .outbox
             .push(port, |out| build::icmp_error(out, data, packet, kind, own_mac, sender_mac, source))

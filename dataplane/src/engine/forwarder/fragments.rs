@@ -94,7 +94,7 @@ impl Forwarder {
         }
         let untracked = Verdict::Drop(DropReason::FragmentUntracked);
         let Err(EgressError::AwaitNeighbour(verdict)) =
-            resolve_egress(&state.routes, &ctx.route_key(), ctx.session_key_hash)
+            resolve_egress(&state.routes, &ctx.route_key(), ctx.flow_hash())
         else {
             return untracked;
         };

@@ -7,6 +7,8 @@
 //! | `syn_challenge` | Verifying the sources of SYNs during a flood |
 //! | `egress`, `send` | Egress selection, header rewriting and fragmentation |
 //! | `nat`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
+//! | `prefix_nat` | IPv6 prefix translation |
+//! | `uplink_loss` | Ending the sessions of an uplink that has failed |
 //! | `icmp_errors` | ICMP errors related to a session |
 //! | `multicast` | Multicast sessions (templates) and their egress interfaces (leaves) |
 //! | `fragments` | Steering fragments to their flow's worker |
@@ -31,6 +33,7 @@ mod nat;
 mod packet_queue;
 mod park;
 mod port_order;
+mod prefix_nat;
 mod process;
 pub(super) mod rate_limit;
 pub(super) mod recent_drops;
@@ -42,6 +45,7 @@ mod setup_ack;
 mod sweep;
 mod syn_challenge;
 pub(super) mod tap;
+mod uplink_loss;
 mod virtual_addresses;
 
 use crate::engine::forwarder::multicast::StreamsAwaitingTemplate;
@@ -66,6 +70,7 @@ pub struct Forwarder {
     pub(in crate::engine) is_policy_behind: bool,
     pub(in crate::engine) gateway_binding: Option<tidegate_rules::GatewayListenConfig>,
     address_list_scan: Option<address_lists::AddressListScan>,
+    uplink_loss_scan: uplink_loss::UplinkLossScan,
     /// Packets that arrived before their session was replicated here. `None` if replication is disabled, and
     /// temporarily while a parked packet is processed.
     pub(in crate::engine) park_queue: Option<Box<ParkQueue>>,
@@ -94,6 +99,7 @@ impl Forwarder {
             is_policy_behind: false,
             gateway_binding: None,
             address_list_scan: None,
+            uplink_loss_scan: uplink_loss::UplinkLossScan::default(),
             park_queue: None,
             setup_ack_queue: None,
             virtual_addresses: VirtualAddressState::default(),

@@ -7,13 +7,12 @@ use crate::drops::DropReason;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
-use crate::engine::{Forwarder, Frame, ShardState, Verdict};
+use crate::engine::{Forwarder, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::nat::SessionLocation;
-use crate::packet::rewrite::{self, PrefixRewrite};
 use crate::packet::{L4, Packet};
 use crate::port_blocks::PortBlocks;
-use crate::route::{Egress, PortId};
+use crate::route::{Egress, PortId, RouteKey, RouteResolution, flow_hash};
 use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
@@ -34,15 +33,34 @@ enum PostNatSourceAddress {
     Shared(ArrayVec<Addr, MAX_POOL_ADDRESSES_TRIED>),
 }
 
-/// The properties of a new flow that affect its NAT mapping: egress zone and interface, ALG address and
-/// replaced session.
+/// The properties of a new flow that affect its NAT mapping: egress zone, interface and next hop, ALG
+/// address and replaced session.
 pub(in crate::engine) struct NatFlowParams {
     pub(in crate::engine) to_zone: ZoneId,
     pub(in crate::engine) out_port: PortId,
+    /// The gateway, or the destination if it is directly connected.
+    pub(in crate::engine) next_hop: Addr,
     /// The source address that an ALG pinhole assigns to the flow.
     pub(in crate::engine) alg_source: Option<Addr>,
     /// The session that the new flow replaces.
     pub(in crate::engine) replaced_slot: Option<SlotId>,
+}
+
+impl NatFlowParams {
+    /// Returns the parameters that a flow with `tuple` would have if it started now.
+    fn predicted(
+        state: &ShardState,
+        key: &RouteKey,
+        tuple: &Tuple,
+        to_zone: ZoneId,
+        out_port: PortId,
+    ) -> NatFlowParams {
+        let next_hop: Addr = match state.routes.resolve_route(key, flow_hash(tuple)) {
+            RouteResolution::Routed { next_hop, .. } => next_hop,
+            RouteResolution::Drop(_) => key.dst,
+        };
+        NatFlowParams { to_zone, out_port, next_hop, alg_source: None, replaced_slot: None }
+    }
 }
 
 impl Forwarder {
@@ -130,7 +148,9 @@ impl Forwarder {
             PostNatSourceAddress::Shared(addresses) => addresses,
             // The flow is a hairpin, or its tuple collides with another flow. Translate the client to one of
             // this node's addresses.
-            _ => [self.snat_address_on_interface(state, nat, params.out_port, now)?].into_iter().collect(),
+            _ => {
+                [self.snat_address_on_interface(state, &ctx.route_key(), params, now)?].into_iter().collect()
+            }
         };
         if !matches!(ctx.tuple.protocol, proto::TCP | proto::UDP | proto::ICMP) {
             // Without ports, only one host at a time can use a public address for a given protocol and
@@ -220,8 +240,10 @@ impl Forwarder {
             .nat_rules()
             .filter(|nat| source.is_v4() && nat.static_public_address(to_zone, source).is_none())?;
         let rule_address: SourceNatAddress = nat.source_nat_address(flow.from_zone, to_zone, &flow.tuple);
+        let key: RouteKey = RouteKey { src: source, dst: flow.tuple.dst, ingress_port: None };
+        let params: NatFlowParams = NatFlowParams::predicted(state, &key, &flow.tuple, to_zone, out_port);
         let Ok(PostNatSourceAddress::Shared(addresses)) =
-            self.resolve_nat_source(state, nat, rule_address, source, out_port, now)
+            self.resolve_nat_source(state, nat, rule_address, &key, &params, now)
         else {
             return None;
         };
@@ -245,12 +267,8 @@ impl Forwarder {
         now: Now,
     ) -> Option<Tuple> {
         let Some(nat) = state.nat.nat_rules().filter(|_| ctx.packet.is_v4) else { return Some(ctx.tuple) };
-        let params = NatFlowParams {
-            to_zone: egress.zone?,
-            out_port: egress.port,
-            alg_source: None,
-            replaced_slot: None,
-        };
+        let params: NatFlowParams =
+            NatFlowParams::predicted(state, &ctx.route_key(), &ctx.tuple, egress.zone?, egress.port);
         let nat_tuple = match self.select_nat_source(state, nat, ctx, &params, now).ok()? {
             PostNatSourceAddress::Unchanged => return Some(ctx.tuple),
             PostNatSourceAddress::OneToOne(src) => Tuple { src, ..ctx.tuple },
@@ -296,35 +314,36 @@ impl Forwarder {
                     .map_or(ctx.packet.tuple.dst, |mapping| mapping.address);
                 Ok(PostNatSourceAddress::Shared([public_address].into_iter().collect()))
             }
-            rule_address => {
-                self.resolve_nat_source(state, nat, rule_address, ctx.tuple.src, params.out_port, now)
-            }
+            rule_address => self.resolve_nat_source(state, nat, rule_address, &ctx.route_key(), params, now),
         }
     }
 
-    /// Returns the public addresses that `rule_address`, from a source NAT rule, gives to `host`.
+    /// Returns the public addresses that `rule_address`, from a source NAT rule, gives to the host `key.src`.
     fn resolve_nat_source(
         &self,
         state: &ShardState,
         nat: &NatRules,
         rule_address: SourceNatAddress,
-        host: Addr,
-        out_port: PortId,
+        key: &RouteKey,
+        params: &NatFlowParams,
         now: Now,
     ) -> Result<PostNatSourceAddress, DropReason> {
         Ok(match rule_address {
             SourceNatAddress::Keep => PostNatSourceAddress::Unchanged,
             SourceNatAddress::Group => PostNatSourceAddress::Shared(
-                [self.snat_address_on_interface(state, nat, out_port, now)?].into_iter().collect(),
+                [self.snat_address_on_interface(state, key, params, now)?].into_iter().collect(),
             ),
             SourceNatAddress::Interface => {
-                let address = interface_address(state, out_port).ok_or(DropReason::NatNoAddress)?;
+                let address: Addr = state
+                    .routes
+                    .interface_address_towards(key, params.out_port, params.next_hop)
+                    .ok_or(DropReason::NatNoAddress)?;
                 PostNatSourceAddress::Shared([address].into_iter().collect())
             }
             SourceNatAddress::Pool(pool) => {
                 let pool = nat.pool(pool).ok_or(DropReason::NatNoAddress)?;
                 // Start from a hash of the client, so that a client keeps the same pool address.
-                let first_index = port_order::host_hash(host) % u64::from(pool.address_count().max(1));
+                let first_index = port_order::host_hash(key.src) % u64::from(pool.address_count().max(1));
                 let indices =
                     (first_index as u32..).take(MAX_POOL_ADDRESSES_TRIED.min(pool.address_count() as usize));
                 PostNatSourceAddress::Shared(indices.map(|index| pool.address(index)).collect())
@@ -332,21 +351,32 @@ impl Forwarder {
         })
     }
 
-    /// Returns a shared NAT address on the interface `port`: a virtual address, or otherwise the interface's
-    /// own address if NAT may use that.
+    /// Returns a shared NAT address on the egress interface: a virtual address, or otherwise the interface's
+    /// own address if NAT may use that. Prefers an address in the next hop's subnet.
     fn snat_address_on_interface(
         &self,
         state: &ShardState,
-        nat: &NatRules,
-        port: PortId,
+        key: &RouteKey,
+        params: &NatFlowParams,
         now: Now,
     ) -> Result<Addr, DropReason> {
-        let may_share = |address| !nat.is_pool_address(address) && !nat.is_static_public_address(address);
+        let NatFlowParams { out_port, next_hop, .. }: NatFlowParams = *params;
+        let may_share = |address: Addr| state.nat.is_tied_to_interface(address);
+        let is_in_next_hop_subnet = |address: Addr| state.routes.shares_subnet(out_port, address, next_hop);
         let local_address = || {
-            interface_address(state, port)
+            state
+                .routes
+                .interface_address_towards(key, out_port, next_hop)
                 .filter(|address| state.nat.is_local_snat_address(&state.routes, *address))
         };
-        self.virtual_snat_address(port, may_share, now).or_else(local_address).ok_or(DropReason::NatNoAddress)
+        self.virtual_snat_address(
+            out_port,
+            |address| may_share(address) && is_in_next_hop_subnet(address),
+            now,
+        )
+        .or_else(|| self.virtual_snat_address(out_port, may_share, now))
+        .or_else(local_address)
+        .ok_or(DropReason::NatNoAddress)
     }
 
     fn allocate_nat_port(
@@ -436,12 +466,8 @@ impl Forwarder {
             || nat.is_pool_address(nat_tuple.src)
             || nat.is_static_public_address(nat_tuple.src)
             || self.is_virtual_address_on(port, nat_tuple.src)
-            || nat.uses_interface_addresses() && interface_address(state, port) == Some(nat_tuple.src)
+            || nat.uses_interface_addresses() && state.routes.has_interface_address(port, nat_tuple.src)
     }
-}
-
-fn interface_address(state: &ShardState, port: PortId) -> Option<Addr> {
-    state.routes.port(port)?.icmp_source_v4
 }
 
 /// Returns the tuple, after NAT, of the outgoing packet that `packet` replies to or quotes in an ICMP error.
@@ -449,57 +475,5 @@ pub(in crate::engine) fn translated_request_tuple(packet: &Packet) -> Tuple {
     match &packet.l4_info {
         L4::IcmpError(error) => error.quoted_tuple,
         _ => packet.tuple.reversed(),
-    }
-}
-
-/// Reverses IPv6 prefix translation in the parsed headers of a packet to a host's public address. Returns
-/// true if the destination was translated.
-#[inline]
-pub(in crate::engine) fn reverse_prefix_translation(state: &ShardState, packet: &mut Packet) -> bool {
-    let Some(nat) = state.nat.nat_rules().filter(|nat| !packet.is_v4 && nat.has_prefix_nat()) else {
-        return false;
-    };
-    let Some(host) = nat.prefix_nat_to_private(packet.tuple.dst) else { return false };
-    packet.tuple.dst = host;
-    if let L4::IcmpError(error) = &mut packet.l4_info {
-        error.quoted_tuple.src =
-            nat.prefix_nat_to_private(error.quoted_tuple.src).unwrap_or(error.quoted_tuple.src);
-    }
-    true
-}
-
-/// Applies IPv6 prefix translation to the frame, including the packet quoted in an ICMP error.
-#[inline]
-pub(in crate::engine) fn apply_prefix_translation<F: Frame>(
-    state: &ShardState,
-    frame: &mut F,
-    ctx: &PacketContext,
-    egress: &Egress,
-) {
-    let Some(nat) = state.nat.nat_rules().filter(|nat| !ctx.packet.is_v4 && nat.has_prefix_nat()) else {
-        return;
-    };
-    let to_public = |host: Addr| {
-        if ctx.is_prefix_translated {
-            nat.prefix_nat_to_public_zoneless(host)
-        } else {
-            nat.prefix_nat_to_public(egress.zone?, host)
-        }
-    };
-    let tuple = ctx.packet.tuple;
-    let quoted_packet_addresses = match ctx.packet.l4_info {
-        L4::IcmpError(error) => Some([
-            error.quoted_tuple.src,
-            to_public(error.quoted_tuple.dst).unwrap_or(error.quoted_tuple.dst),
-        ]),
-        _ => None,
-    };
-    let public_src = to_public(tuple.src);
-    if ctx.is_prefix_translated || public_src.is_some() {
-        let prefixes = PrefixRewrite {
-            src_dst_addresses: [public_src.unwrap_or(tuple.src), tuple.dst],
-            quoted_packet_addresses,
-        };
-        rewrite::apply_prefix_translation(frame.data_mut(), &ctx.packet, &prefixes);
     }
 }

@@ -206,7 +206,7 @@ impl Forwarder {
             return false;
         }
         let RouteResolution::Routed { port, .. } =
-            state.routes.resolve_route(&ctx.route_key(), ctx.session_key_hash)
+            state.routes.resolve_route(&ctx.route_key(), ctx.flow_hash())
         else {
             return false;
         };

@@ -2,15 +2,17 @@
 //! one by one.
 
 use super::gateway::is_relayed_to_local_tunnel;
-use super::nat::reverse_prefix_translation;
+use super::prefix_nat::reverse_prefix_translation;
 use crate::addr::{SessionKey, Tuple};
 use crate::drops::DropReason;
 use crate::engine::alg::rewrite_ftp_server_address;
+use crate::engine::egress::EgressError;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::state::track::TrackResult;
+use crate::engine::uplinks::route_key;
 use crate::engine::{BATCH_MAX, Forwarder, Frame, ShardState, Verdict, hot_flag};
 use crate::packet::{self, L4, ParseOptions, tcp_flags};
-use crate::route::{QUIC_GATEWAY_PORT, WIREGUARD_PORT};
+use crate::route::{QUIC_GATEWAY_PORT, RouteKey, WIREGUARD_PORT};
 use crate::session::{Direction, EndReason, tcp};
 use crate::table::{HotLine, SlotId, shard_for_flow_hash};
 use crate::time::Now;
@@ -259,8 +261,12 @@ impl Forwarder {
         }
         let egress = match self.session_egress(state, slot, direction, ctx) {
             Ok(egress) => egress,
+            Err(EgressError::Drop(DropReason::UplinkLost)) => {
+                return self.process_packet_without_uplink(state, frame, ctx, slot, direction, now);
+            }
             Err(error) => {
-                let key = state.nat.session_route_key(&state.sessions, slot, direction, ctx);
+                let real: Tuple = state.nat.tuple_with_real_addresses(&state.sessions, slot);
+                let key: RouteKey = route_key(&real, direction, Some(ctx.ingress_port));
                 return self.handle_egress_error(state, frame.data(), ctx, &key, error, now);
             }
         };
@@ -311,7 +317,8 @@ impl Forwarder {
         }
         state.report_state_change(slot, previous_state);
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, direction);
-        let verdict = self.forward_packet(state, frame, ctx, &egress, nat_rewrite.as_ref());
+        let verdict =
+            self.forward_packet(state, frame, ctx, (slot, direction), &egress, nat_rewrite.as_ref());
         if track_result == TrackResult::NeedsAlg
             && direction == Direction::Reply
             && verdict == Verdict::Transmit(egress.port)

@@ -2,22 +2,23 @@
 //! endpoints get a reset that they will accept. Resets share a rate limit with the ICMP errors that the
 //! engine generates.
 
-use crate::addr::{Tuple, proto};
+use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::build::TcpReset;
 use crate::packet::{Fragment, L4, tcp_flags};
-use crate::route::{Egress, PortId, RouteResolution};
+use crate::route::{Egress, RouteResolution};
 use crate::session::record::cold_flag;
 use crate::session::tcp::rst_seq_and_ack;
 use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
+use arrayvec::ArrayVec;
 use tidegate_rules::{Action, PolicyDecision};
 
-/// Indicates whether a packet or the sweep found that the policy no longer permits a session.
+/// Indicates whether a packet or the sweep found that a session must end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum RevocationTrigger {
     Packet,
@@ -103,7 +104,7 @@ impl Forwarder {
             return false;
         }
         let RouteResolution::Routed { port, .. } =
-            state.routes.resolve_route(&ctx.route_key(), ctx.session_key_hash)
+            state.routes.resolve_route(&ctx.route_key(), ctx.flow_hash())
         else {
             return false;
         };
@@ -139,9 +140,13 @@ impl Forwarder {
         if segment.flags & (tcp_flags::SYN | tcp_flags::ACK) != tcp_flags::ACK {
             return Ok(());
         }
-        let egress =
-            self.generated_packet_egress(state, &ctx.tuple, Some(ctx.ingress_port), ctx.session_key_hash)?;
-        let Some(tuple) = self.predict_nat_tuple(state, ctx, &egress, now) else { return Ok(()) };
+        let route: RouteResolution = state.routes.resolve_route(&ctx.route_key(), ctx.flow_hash());
+        let egress: Egress = self.generated_packet_egress(state, route)?;
+        let Some(mut tuple) = self.predict_nat_tuple(state, ctx, &egress, now) else { return Ok(()) };
+        if let Some(nat) = state.nat.nat_rules().filter(|_| !ctx.packet.is_v4) {
+            tuple.src =
+                egress.zone.and_then(|zone| nat.prefix_nat_to_public(zone, tuple.src)).unwrap_or(tuple.src);
+        }
         let reset = TcpReset { tuple, seq: Some(segment.seq), ack: Some(segment.ack) };
         self.send_reset(state, &reset, &egress, now);
         // The sequence number of a keep-alive is one less than the receiver expects.
@@ -171,68 +176,66 @@ impl Forwarder {
         let should_reset = action == Action::Reject
             && hot.protocol == proto::TCP
             && !State::from_u8(hot.connection_state).is_closing();
-        if should_reset && !self.reset_both_endpoints(state, slot, trigger) {
-            return;
+        if should_reset {
+            let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return };
+            resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
         }
         state.end_session(slot, EndReason::Denied);
     }
 
-    /// Resets both endpoints of a live connection. Returns false, without sending, if a next hop is being
-    /// resolved and the caller should retry later. Once the sweep has deferred the resets, the next call
-    /// skips any endpoint that is still unresolved and returns true.
-    fn reset_both_endpoints(
+    /// Returns the resets for those endpoints of a live connection that have a route. Returns `None` if a next
+    /// hop is being resolved and the caller should retry later. Once the sweep has deferred the resets, the
+    /// next call skips any endpoint that is still unresolved.
+    pub(super) fn resets_for_both_endpoints(
         &mut self,
         state: &mut ShardState,
         slot: SlotId,
         trigger: RevocationTrigger,
-    ) -> bool {
+    ) -> Option<ArrayVec<(TcpReset, Egress), 2>> {
+        state.sessions.unoffload(slot);
         let (hot, cold, original) = (
             *state.sessions.hot(slot),
             *state.sessions.cold_lines(slot),
             state.sessions.original_tuple(slot),
         );
-        let (hash, dnat_tuple) =
-            (state.sessions.hash(&hot.key()), state.nat.tuple_with_real_addresses(&state.sessions, slot));
         let nat_tuple = state.nat.nat_tuple(&state.sessions, slot).unwrap_or(original);
-        // Route each reset like a packet from the opposite endpoint.
-        let resets = [
-            (Direction::Reply, original.reversed(), dnat_tuple.reversed()),
-            (Direction::Original, nat_tuple, dnat_tuple),
-        ]
-        .map(|(direction, tuple, dnat_tuple)| {
-            let ingress = cold.ingress_ports_plus_1[direction].checked_sub(1).map(PortId);
-            (tuple, self.generated_packet_egress(state, &dnat_tuple, ingress, hash))
-        });
+        // Route and translate each reset like a packet from the opposite endpoint.
+        let resets = [(Direction::Reply, original.reversed()), (Direction::Original, nat_tuple)].map(
+            |(direction, tuple)| {
+                let route: RouteResolution =
+                    state.session_router().current_route(&state.sessions, slot, direction).resolution;
+                let src: Addr =
+                    state.nat.public_source(&state.sessions, slot, direction).unwrap_or(tuple.src);
+                (Tuple { src, ..tuple }, self.generated_packet_egress(state, route))
+            },
+        );
         if resets.iter().any(|(_, route)| matches!(route, Err(Some(_))))
             && cold.flags & cold_flag::REJECT_AWAITING_NEIGHBOUR == 0
         {
             if trigger == RevocationTrigger::Sweep {
                 state.sessions.cold_mut(slot).flags |= cold_flag::REJECT_AWAITING_NEIGHBOUR;
             }
-            return false;
+            return None;
         }
-        for (direction, (tuple, route)) in Direction::BOTH.into_iter().zip(resets) {
+        let routed = Direction::BOTH.into_iter().zip(resets).filter_map(|(direction, (tuple, route))| {
             let (seq, ack) = rst_seq_and_ack(&cold.tracking_by_direction, direction);
-            if let Ok(egress) = route
-                && egress.zone == Some(hot.ingress_zones[direction])
-            {
-                self.send_reset(state, &TcpReset { tuple, seq, ack }, &egress, state.clock);
-            }
-        }
-        true
+            let egress: Egress =
+                route.ok().filter(|egress| egress.zone == Some(hot.ingress_zones[direction]))?;
+            Some((TcpReset { tuple, seq, ack }, egress))
+        });
+        Some(routed.collect())
     }
 
     fn send_reset(&mut self, state: &mut ShardState, reset: &TcpReset, egress: &Egress, now: Now) {
-        if !self.error_reply_rate_limit.try_acquire(now) {
+        if self.error_reply_rate_limit.try_acquire(now) {
+            self.queue_reset(state, reset, egress);
+        } else {
             state.counters.error_replies_rate_limited += 1;
-            return;
         }
-        let prefix_nat = state.nat.nat_rules().filter(|nat| nat.has_prefix_nat() && !reset.tuple.src.is_v4());
-        let src = prefix_nat
-            .zip(egress.zone)
-            .and_then(|(nat, to_zone)| nat.prefix_nat_to_public(to_zone, reset.tuple.src));
-        let tuple = Tuple { src: src.unwrap_or(reset.tuple.src), ..reset.tuple };
-        let reset = TcpReset { tuple, ..*reset };
+    }
+
+    /// Queues a reset for transmission without checking the rate limit.
+    pub(super) fn queue_reset(&mut self, state: &mut ShardState, reset: &TcpReset, egress: &Egress) {
         if self.outbox.push(egress.port, |out| reset.write(out, egress.src_mac, egress.dst_mac)) {
             state.counters.resets_sent += 1;
         }

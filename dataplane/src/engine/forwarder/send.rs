@@ -1,6 +1,6 @@
 //! Packet egress: header rewriting, MSS clamping, fragmentation, and the TTL and MTU checks.
 
-use super::nat::apply_prefix_translation;
+use super::prefix_nat::apply_prefix_translation;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
@@ -9,6 +9,7 @@ use crate::packet::rewrite::NatRewrite;
 use crate::packet::{self, L4};
 use crate::route::{Egress, RouteSnapshot, TUNNEL_PORT};
 use crate::session::Direction;
+use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::TcpPolicy;
 
@@ -21,6 +22,7 @@ impl Forwarder {
         state: &mut ShardState,
         frame: &mut F,
         ctx: &PacketContext,
+        (slot, direction): (SlotId, Direction),
         egress: &Egress,
         nat_rewrite: Option<&NatRewrite>,
     ) -> Verdict {
@@ -31,12 +33,13 @@ impl Forwarder {
                 mss_limit(policy.tcp(), &state.routes, ctx, egress).filter(|max_mss| *max_mss < mss)
         {
             packet::rewrite::clamp_mss(frame.data_mut(), &ctx.packet, segment, max_mss);
-            self.record_clamped_mss(state, ctx, max_mss);
+            // The session shows the value that the receiver saw.
+            state.sessions.cold_mut(slot).tracking_by_direction[direction].mss = max_mss;
         }
         if let Some(nat_rewrite) = nat_rewrite {
             packet::rewrite::apply_nat(frame.data_mut(), &ctx.packet, nat_rewrite);
         }
-        apply_prefix_translation(state, frame, ctx, egress);
+        apply_prefix_translation(state, frame, ctx, slot, direction);
         if self.exceeds_mtu(ctx, egress) {
             let verdict = self.send_fragments(state, frame.data(), ctx, egress);
             if verdict != Verdict::Consumed {
@@ -46,17 +49,6 @@ impl Forwarder {
         state.counters.forwarded_packets += 1;
         state.counters.forwarded_bytes += u64::from(ctx.packet.ip_len());
         if self.exceeds_mtu(ctx, egress) { Verdict::Consumed } else { Verdict::Transmit(egress.port) }
-    }
-
-    /// Stores the clamped MSS in the session, so that the session shows the value that the receiver saw.
-    #[cold]
-    fn record_clamped_mss(&mut self, state: &mut ShardState, ctx: &PacketContext, mss: u16) {
-        if let Some(slot) = state.sessions.find(&ctx.key, ctx.session_key_hash) {
-            let direction: Direction = Direction::from_is_reply(
-                state.sessions.hot(slot).is_original_low_to_high() != ctx.is_low_to_high,
-            );
-            state.sessions.cold_mut(slot).tracking_by_direction[direction].mss = mss;
-        }
     }
 
     /// Fragments an IPv4 packet that is already rewritten for egress, and queues the fragments in the outbox

@@ -1,8 +1,9 @@
 //! Handles the first packet of a flow: route lookup, policy evaluation and session creation.
 
+use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::alg::PinholeMatch;
-use crate::engine::egress::{EgressError, resolve_egress};
+use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::forwarder::nat::NatFlowParams;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
@@ -11,10 +12,11 @@ use crate::engine::{EngineEvent, Forwarder, Frame, RefusedFlow, ShardState, Verd
 use crate::names::ZoneId;
 use crate::packet::build::IcmpErrorKind;
 use crate::packet::{Fragment, L4, TcpHeaderFields, tcp_flags};
-use crate::route::{Egress, EgressId, PortId, TUNNEL_PORT};
+use crate::route::{Egress, EgressId, PortId, RouteResolution, TUNNEL_PORT};
 use crate::session::record::{ColdLines, SessionId};
 use crate::session::replica::NatEndpoints;
 use crate::session::tcp::{self, ConnectionTracker, TrackingResult};
+use crate::session::uplink::SessionUplink;
 use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -28,6 +30,7 @@ struct AdmittedFlow {
     pinhole_match: Option<Box<PinholeMatch>>,
     egress_id: EgressId,
     egress: Egress,
+    uplink: SessionUplink,
     /// The flow's NAT tuple, which must be either assigned to the session or cancelled.
     nat_reservation: Option<NatReservation>,
     /// The closed session whose tuple the flow reuses.
@@ -122,26 +125,20 @@ impl Forwarder {
         replaced_session_slot: Option<SlotId>,
         now: Now,
     ) -> Result<AdmittedFlow, Verdict> {
+        let route: RouteResolution = Self::route_first_packet(state, ctx, now);
+        let (route_port, next_hop): (PortId, Addr) = match route {
+            RouteResolution::Routed { port, next_hop, .. } => (port, next_hop),
+            RouteResolution::Drop(reason) => {
+                let error: EgressError = EgressError::Drop(reason);
+                return Err(self.handle_egress_error(state, frame.data(), ctx, &ctx.route_key(), error, now));
+            }
+        };
         // Resolve a missing neighbour only after the policy has permitted the flow.
-        let (to_zone, out_port, egress_result) =
-            match resolve_egress(&state.routes, &ctx.route_key(), ctx.session_key_hash) {
-                Ok((egress_id, egress)) => (egress.zone, egress.port, Ok((egress_id, egress))),
-                Err(EgressError::AwaitNeighbour(Verdict::AwaitNeighbour { port, next_hop })) => (
-                    state.routes.host_zone_by_port_id(port, ctx.route_key().dst),
-                    port,
-                    Err(EgressError::AwaitNeighbour(Verdict::AwaitNeighbour { port, next_hop })),
-                ),
-                Err(error) => {
-                    return Err(self.handle_egress_error(
-                        state,
-                        frame.data(),
-                        ctx,
-                        &ctx.route_key(),
-                        error,
-                        now,
-                    ));
-                }
-            };
+        let egress_result: Result<(EgressId, Egress), EgressError> = egress_for_route(&state.routes, route);
+        let (to_zone, out_port): (Option<ZoneId>, PortId) = match &egress_result {
+            Ok((_, egress)) => (egress.zone, egress.port),
+            Err(_) => (state.routes.host_zone_by_port_id(route_port, ctx.tuple.dst), route_port),
+        };
         let Some(to_zone) = to_zone else { return Err(Verdict::Drop(DropReason::NoZone)) };
         let (decision, pinhole_match) = self.evaluate_first_packet(
             state,
@@ -177,6 +174,7 @@ impl Forwarder {
         let nat_params = NatFlowParams {
             to_zone,
             out_port: egress.port,
+            next_hop,
             alg_source,
             replaced_slot: replaced_session_slot,
         };
@@ -204,6 +202,7 @@ impl Forwarder {
             pinhole_match,
             egress_id,
             egress,
+            uplink: Self::uplink_for_new_session(state, frame.data(), ctx, route_port, next_hop),
             nat_reservation,
             replaced_session_slot,
         })
@@ -226,6 +225,7 @@ impl Forwarder {
             pinhole_match,
             egress_id,
             egress,
+            uplink,
             nat_reservation,
             replaced_session_slot,
         } = flow;
@@ -243,6 +243,9 @@ impl Forwarder {
         };
         if let Some(reservation) = nat_reservation {
             state.nat.assign_nat_tuple(&mut state.sessions, slot, &reservation);
+        }
+        if uplink != SessionUplink::Unpinned {
+            state.pin_session(slot, uplink, matches!(uplink, SessionUplink::Outbound { .. }));
         }
         state.assign_limit(slot, decision.limit);
         if pinhole_match.is_some_and(|pinhole_match| !state.consume_pinhole(slot, &pinhole_match)) {
@@ -267,7 +270,7 @@ impl Forwarder {
         cold.ingress_ports_plus_1[Direction::Original] = ctx.ingress_port.0 + 1;
         state.report_session_created(slot);
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, Direction::Original);
-        self.forward_packet(state, frame, ctx, &egress, nat_rewrite.as_ref())
+        self.forward_packet(state, frame, ctx, (slot, Direction::Original), &egress, nat_rewrite.as_ref())
     }
 
     /// Returns the drop reason if the packet cannot create a session, whatever the rules permit.

@@ -4,7 +4,7 @@ use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::ShardState;
 use crate::names::ZoneId;
-use crate::route::{RouteKey, RouteResolution};
+use crate::route::RouteResolution;
 use crate::session::Direction;
 use crate::table::SlotId;
 use crate::time::Now;
@@ -40,11 +40,9 @@ impl ShardState {
                 continue;
             }
             let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
-            for (zone, tuple) in [
-                (hot.ingress_zones[Direction::Reply], real),
-                (hot.ingress_zones[Direction::Original], real.reversed()),
-            ] {
-                if !tuple.dst.is_multicast() && self.is_route_missing(zone, tuple.src, tuple.dst) {
+            for (direction, tuple) in [(Direction::Original, real), (Direction::Reply, real.reversed())] {
+                let zone: ZoneId = hot.ingress_zones[direction.opposite()];
+                if !tuple.dst.is_multicast() && self.is_route_missing(slot, direction, zone, tuple.dst) {
                     match missing.iter_mut().find(|entry| entry.zone == zone) {
                         Some(entry) => entry.affected_sessions += 1,
                         None => {
@@ -57,13 +55,14 @@ impl ShardState {
         (missing, next)
     }
 
-    /// Returns true if the route to `dst` is missing or does not lead into `zone`. Ignores an interface that
-    /// is down, which is a separate fault, and a zone without interfaces, which may be a tunnel zone.
-    fn is_route_missing(&self, zone: ZoneId, src: Addr, dst: Addr) -> bool {
+    /// Returns true if the session's route to `dst` is missing, does not lead into `zone`, or does not lead
+    /// to the session's uplink. Ignores an interface that is down, which is a separate fault, and a zone without
+    /// interfaces, which may be a tunnel zone.
+    fn is_route_missing(&self, slot: SlotId, direction: Direction, zone: ZoneId, dst: Addr) -> bool {
         if !self.routes.ports().any(|port| port.zone == Some(zone)) {
             return false;
         }
-        match self.routes.resolve_route(&RouteKey { src, dst, ingress_port: None }, 0) {
+        match self.session_router().current_route(&self.sessions, slot, direction).resolution {
             RouteResolution::Routed { port, egress, .. } => {
                 let port_zone = self.routes.host_zone_by_port_id(port, dst);
                 let egress_zone = egress

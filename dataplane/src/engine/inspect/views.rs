@@ -2,13 +2,15 @@
 //! and each call scans a bounded number of slots.
 
 use super::filter::{ChildSessionFilter, SessionFilter};
-use crate::addr::{Tuple, proto};
+use crate::addr::{Addr, Tuple, proto};
 use crate::engine::ShardState;
 use crate::engine::state::multicast::is_multicast_session;
+use crate::engine::uplinks::UPLINK_LOST;
 use crate::names::{AppId, RuleId, ZoneId};
-use crate::route::{EgressId, PortId, PortSet, RouteKey, RouteResolution};
+use crate::route::{EgressId, PortId, PortSet, RouteResolution, TUNNEL_PORT};
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::{DirectionState, SessionId};
+use crate::session::uplink::{SessionUplink, UplinkTag};
 use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -25,6 +27,8 @@ pub struct SessionDirectionSnapshot {
     pub ingress: Option<PortId>,
     /// Current egress interface, or `None` if there is no route.
     pub egress: Option<PortId>,
+    /// Current gateway, or `None` if the destination is directly connected or there is no route.
+    pub gateway: Option<Addr>,
     /// Packets forwarded by this node, plus those that peers have reported.
     pub packets: u64,
     /// Bytes (IP length) forwarded by this node, plus those that peers have reported.
@@ -69,6 +73,10 @@ pub struct SessionSnapshot {
     pub peer_bytes: [u64; 2],
     /// The egress interfaces of a multicast stream's session, or `None` for any other session (J13).
     pub multicast_egress: Option<PortSet>,
+    /// The direction that leaves by the session's uplink, or `None` if the session is not pinned to one.
+    pub uplink_direction: Option<Direction>,
+    /// True if the session is translated and its uplink no longer has a route.
+    pub is_uplink_lost: bool,
 }
 
 /// Statistics of one shard's session table (J11).
@@ -283,6 +291,15 @@ impl ShardState {
         (next, cleared)
     }
 
+    /// Returns the live session whose original direction has `tuple`, after IPv6 prefix translation and before
+    /// destination NAT.
+    pub fn find_session_view(&self, tuple: &Tuple, now: Now) -> Option<SessionSnapshot> {
+        let (key, _) = tuple.key_and_forward_flag();
+        let slot: SlotId = self.sessions.find(&key, self.sessions.hash(&key))?;
+        (self.sessions.original_tuple(slot) == *tuple && !self.sessions.is_expired(slot, now))
+            .then(|| self.session_view(slot, now))
+    }
+
     fn is_live_and_matches_filter(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
         self.sessions.hot(slot).in_use()
             && !self.sessions.is_expired(slot, now)
@@ -299,6 +316,15 @@ impl ShardState {
             self.nat.nat_tuple(&self.sessions, slot),
             self.nat.tuple_with_real_addresses(&self.sessions, slot),
         );
+        let routes: [RouteResolution; 2] = Direction::BOTH
+            .map(|dir| self.session_router().current_route(&self.sessions, slot, dir).resolution);
+        let lost_direction: Option<Direction> =
+            Direction::BOTH.into_iter().find(|dir| routes[*dir] == UPLINK_LOST);
+        let pinned_direction: Option<Direction> = match self.sessions.uplink_entry(slot).uplink() {
+            SessionUplink::Unpinned | SessionUplink::Inbound { interface: UplinkTag::NONE, .. } => None,
+            SessionUplink::Outbound { .. } => Some(Direction::Original),
+            SessionUplink::Inbound { .. } => Some(Direction::Reply),
+        };
         let direction_view = |dir: Direction| {
             let tuple = if dir == Direction::Original { real } else { real.reversed() };
             SessionDirectionSnapshot {
@@ -310,6 +336,14 @@ impl ShardState {
                 zone: hot.ingress_zones[dir],
                 ingress: ingress_ports[dir],
                 egress: self.egress_port(slot, dir, tuple),
+                gateway: match routes[dir] {
+                    RouteResolution::Routed { port, next_hop, .. }
+                        if port != TUNNEL_PORT && !tuple.dst.is_multicast() =>
+                    {
+                        Some(next_hop).filter(|next_hop| *next_hop != tuple.dst)
+                    }
+                    _ => None,
+                },
                 packets: cold.packets_by_direction[dir].saturating_add(peer_packets[dir]),
                 bytes: cold.bytes_by_direction[dir].saturating_add(peer_bytes[dir]),
                 tcp_state: if is_tcp { cold.tracking_by_direction[dir] } else { DirectionState::default() },
@@ -332,6 +366,8 @@ impl ShardState {
             peer_packets,
             peer_bytes,
             multicast_egress: self.current_leaf_ports(slot),
+            uplink_direction: lost_direction.or(pinned_direction),
+            is_uplink_lost: lost_direction.is_some(),
         }
     }
 
@@ -358,12 +394,7 @@ impl ShardState {
         {
             return Some(egress.port);
         }
-        let key = RouteKey {
-            src: tuple.src,
-            dst: tuple.dst,
-            ingress_port: self.sessions.ingress_ports(slot)[direction],
-        };
-        match self.routes.resolve_route(&key, self.sessions.hash(&hot.key())) {
+        match self.session_router().current_route(&self.sessions, slot, direction).resolution {
             RouteResolution::Routed { port, .. } => Some(port),
             RouteResolution::Drop(_) => None,
         }

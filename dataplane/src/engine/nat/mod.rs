@@ -14,10 +14,12 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | This module | Reserving, assigning and looking up NAT tuples |
+//! | `public_address` | The public address with which a session's packets leave |
 //! | `quarantine` | Delaying the reuse of NAT tuples |
 //! | `rules` | Checking live sessions against a policy's NAT rules |
 //! | `share` | Each host's fair share of the ports |
 
+mod public_address;
 mod quarantine;
 mod rules;
 mod share;
@@ -35,7 +37,7 @@ use crate::names::ZoneId;
 use crate::nat::{ReplyIndex, ReplyIndexPosition, SessionLocation};
 use crate::packet::rewrite::NatRewrite;
 use crate::port_blocks::PortBlocks;
-use crate::route::{RouteKey, RouteSnapshot};
+use crate::route::RouteSnapshot;
 use crate::session::Direction;
 use crate::session::owner::ClusterLivenessView;
 use crate::session::record::{SessionId, cold_flag};
@@ -445,23 +447,6 @@ impl NatState {
         direction == Direction::Reply
             && is_translated != ctx.is_nat_undone
             && self.nat_tuple(sessions, slot) != Some(sessions.original_tuple(slot))
-    }
-
-    /// Returns the route lookup key for a packet of the session. With NAT, the key has the real addresses of
-    /// the hosts.
-    pub(in crate::engine) fn session_route_key(
-        &self,
-        sessions: &Sessions,
-        slot: SlotId,
-        direction: Direction,
-        ctx: &PacketContext,
-    ) -> RouteKey {
-        if sessions.cold_lines(slot).flags & cold_flag::HAS_NAT == 0 {
-            return ctx.route_key();
-        }
-        let real = self.tuple_with_real_addresses(sessions, slot);
-        let Tuple { src, dst, .. } = if direction == Direction::Original { real } else { real.reversed() };
-        RouteKey { src, dst, ingress_port: Some(ctx.ingress_port) }
     }
 }
 

@@ -22,6 +22,7 @@ use crate::fastpath::FastPathShard;
 use crate::route::{EgressId, PortId, RouteSnapshot};
 use crate::session::owner::ClusterLivenessView;
 use crate::session::record::{ColdLines, SessionId};
+use crate::session::uplink::UplinkEntry;
 use crate::table::{HotLine, InsertError, SessionTable, SlotId, flag};
 use crate::time::Now;
 use expiry::ExpiryTimes;
@@ -166,6 +167,11 @@ impl Sessions {
     pub(in crate::engine) fn cold_mut(&mut self, slot: SlotId) -> &mut ColdLines {
         self.unoffload(slot);
         self.table.cold_mut(slot)
+    }
+
+    #[inline]
+    pub(in crate::engine) fn uplink_entry_mut(&mut self, slot: SlotId) -> &mut UplinkEntry {
+        self.table.uplink_entry_mut(slot)
     }
 
     #[cfg(feature = "corrupt")]

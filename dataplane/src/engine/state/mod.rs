@@ -1,7 +1,7 @@
 //! Per-shard state: the components of a shard, and the operations that span several of them.
 //!
-//! The components (`sessions`, `limits`, `nat`, `alg`, `replication`, `ageing` and `fastpath`) never import this
-//! module. [`ShardState`] owns them and passes each what it needs.
+//! The components (`sessions`, `limits`, `nat`, `alg`, `replication`, `ageing`, `uplinks` and `fastpath`) never
+//! import this module. [`ShardState`] owns them and passes each what it needs.
 //!
 //! The [`Forwarder`](super::Forwarder) updates this state for packets, and replication ([`replica`]) updates
 //! it for records from peers. Neither calls the other. They communicate through [`QueuedPacketWaitFlags`] and
@@ -14,6 +14,7 @@
 //! | `admission`, `displacement` | Session limits for new flows, and ending old handshakes to free slots |
 //! | `track` | Per-packet updates of session state and timeout |
 //! | `nat` | Sessions whose NAT mapping is no longer valid |
+//! | `uplinks` | Pinning sessions to uplinks, and the time at which an uplink was lost |
 //! | `alg` | Admitting, replicating and ending FTP data connections |
 //! | `fastpath` | Offloading, and TCP connections that open and close in the XDP fast path |
 //! | `replica` | Records sent to and received from peers |
@@ -34,6 +35,7 @@ mod nat;
 mod replica;
 pub(super) mod session_events;
 pub(super) mod track;
+pub(super) mod uplinks;
 
 use crate::addr::SessionKey;
 use crate::drops::DropReason;
@@ -45,6 +47,7 @@ use crate::engine::nat::NatState;
 use crate::engine::replication::Replication;
 use crate::engine::sessions::{Sessions, TablePressure};
 use crate::engine::{EngineConfig, hot_flag};
+use crate::group::VirtualAddresses;
 use crate::route::RouteSnapshot;
 use crate::session::EndReason;
 use crate::session::owner::ClusterLivenessView;
@@ -55,6 +58,7 @@ use counters::EngineCounters;
 use events::EventQueue;
 use std::sync::Arc;
 use tidegate_rules::{AddressListSnapshot, Policy};
+use uplinks::RoutingChange;
 
 /// Maximum number of newly arrived replicas recorded so that the forwarder can release the packets parked for
 /// them. If the list is full, the affected packets stay parked until their timeout.
@@ -122,6 +126,9 @@ pub struct ShardState {
     pub(in crate::engine) nat: NatState,
     pub(in crate::engine) cluster_view: Option<Arc<ClusterLivenessView>>,
     pub(in crate::engine) routes: Arc<RouteSnapshot>,
+    pub(in crate::engine) routing_change: RoutingChange,
+    /// The virtual addresses of the active policy. They tie a NAT session to an uplink.
+    pub(in crate::engine) virtual_addresses: Arc<VirtualAddresses>,
     pub(in crate::engine) counters: EngineCounters,
     /// Number of session IDs that this shard has allocated.
     pub(in crate::engine) session_ids_allocated: u64,
@@ -164,6 +171,8 @@ impl ShardState {
             alg: AlgState::new(&config),
             cluster_view: None,
             routes,
+            routing_change: RoutingChange::default(),
+            virtual_addresses: Arc::default(),
             counters: EngineCounters::default(),
             session_ids_allocated: 0,
             events: EventQueue::default(),
@@ -301,6 +310,9 @@ impl ShardState {
     /// Activates a route snapshot and invalidates the fast path entries. The snapshot's generation must
     /// differ from the previous one.
     pub fn set_routes(&mut self, routes: Arc<RouteSnapshot>) {
+        if routes.routing_digest() != self.routes.routing_digest() {
+            self.routing_change = RoutingChange::default();
+        }
         self.routes = routes;
         self.sessions.fastpath_mut().invalidate_all();
     }

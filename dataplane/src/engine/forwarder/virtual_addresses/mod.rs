@@ -80,6 +80,7 @@ impl Forwarder {
         state: &mut ShardState,
         addresses: Arc<VirtualAddresses>,
     ) -> Arc<VirtualAddresses> {
+        state.virtual_addresses = Arc::clone(&addresses);
         let previous = std::mem::replace(&mut self.virtual_addresses.configured, addresses);
         let VirtualAddressState { configured, sorted_index, last_claims, announcements, .. } =
             &mut self.virtual_addresses;
@@ -111,6 +112,10 @@ impl Forwarder {
     pub(in crate::engine) fn is_active_for_address(&self, address: Addr, now: Now) -> bool {
         let mut entries = self.virtual_addresses.entries_for_address(address);
         entries.any(|(_, entry)| self.virtual_addresses.is_active(&entry, now))
+    }
+
+    pub(in crate::engine) fn is_virtual_address(&self, address: Addr) -> bool {
+        self.virtual_addresses.entries_for_address(address).next().is_some()
     }
 
     /// Returns true if `address` is a virtual address on the interface `port`.

@@ -176,6 +176,7 @@ impl ShardState {
             return ApplyOutcome::Corrected;
         }
         self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
+        let has_new_uplink: bool = self.merge_uplink(slot, record.uplink, has_newer_packet);
         // Peers may have discarded their replicas by now, and accept the session again only from its owner.
         let is_revived = was_past_timeout && has_newer_packet && self.is_local_owner(slot);
         if merged.has_inferred_tcp_flags || is_revived {
@@ -184,7 +185,7 @@ impl ShardState {
         if merged.has_local_state_changed && self.is_local_owner(slot) {
             self.end_if_closed(slot);
         }
-        if merged.has_local_state_changed || has_newer_packet {
+        if merged.has_local_state_changed || has_newer_packet || has_new_uplink {
             ApplyOutcome::Merged
         } else {
             ApplyOutcome::Unchanged
@@ -313,6 +314,7 @@ impl ShardState {
                 &nat_tuple.tuple(origin.tuple.protocol),
             );
         }
+        self.merge_uplink(slot, record.uplink, true);
         if let Some(parent) = origin.alg_parent {
             self.alg.register_child_replica(&mut self.sessions, &self.nat, slot, parent);
         }

@@ -8,6 +8,7 @@ use crate::engine::replication::{
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;
 use crate::session::replica::{DeletionRecord, SessionOrigin, SessionRecord};
+use crate::session::uplink::SessionUplink;
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -55,7 +56,13 @@ impl ShardState {
         };
         let direction_states = [DirectionState::default(); 2];
         // Insertion merges the loser's saved state into the winner and replicates the result.
-        let winner = SessionRecord { origin, direction_states, idle_ms: deletion.idle_ms, ..loser };
+        let winner = SessionRecord {
+            origin,
+            direction_states,
+            idle_ms: deletion.idle_ms,
+            uplink: SessionUplink::Unpinned,
+            ..loser
+        };
         self.insert_replica(&build_received_record(&self.sessions, peer, sender, 0, &winner))
             == ApplyOutcome::New
     }

@@ -1,12 +1,17 @@
 //! An immutable snapshot of the interfaces, the routing tables and the neighbour table.
 
-use super::table::{NextHop, Route, RouteTable};
+mod builder;
+
+pub use builder::SnapshotBuilder;
+
+use super::next_hops::select_by_weight;
+use super::table::{NextHop, Route, RouteMatch, RouteTable};
 use super::tunnels::{TunnelInfo, TunnelTable};
-use super::{MulticastRoutes, PortId, RouteKey, RoutingAction, RoutingRule, TUNNEL_PORT, TableId, rules};
+use super::{MulticastRoutes, PortId, RouteKey, RoutingRule, TUNNEL_PORT, rules};
 use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,7 +60,6 @@ impl EgressId {
 
 const ADJACENCY_INDEX_BITS: u32 = 24;
 const ADJACENCIES_MAX: usize = 1 << ADJACENCY_INDEX_BITS;
-const DISTINCT_ROUTE_MTUS_MAX: usize = 254;
 
 /// The result of route and neighbour lookup: everything needed to rewrite and transmit a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,8 +95,11 @@ pub enum RouteResolution {
 #[derive(Clone, Debug)]
 pub struct RouteSnapshot {
     generation: u32,
+    routing_digest: u64,
     ports: Vec<Option<PortInfo>>,
-    tables: Vec<RouteTable>,
+    /// The addresses of each interface with their prefix lengths, in the kernel's order of preference.
+    pub(super) source_addresses_by_port: Vec<Vec<IpNet>>,
+    pub(super) tables: Vec<RouteTable>,
     rules_v4: Vec<RoutingRule>,
     rules_v6: Vec<RoutingRule>,
     has_rules_matching_ingress_port: bool,
@@ -120,6 +127,12 @@ impl RouteSnapshot {
     /// Returns the generation number, which changes each time the snapshot is replaced.
     pub fn generation(&self) -> u32 {
         self.generation
+    }
+
+    /// Returns a hash of the routes, the routing rules, the interfaces and their addresses. Snapshots that
+    /// differ only in their neighbours have the same digest.
+    pub fn routing_digest(&self) -> u64 {
+        self.routing_digest
     }
 
     /// Returns the interface with the given ID.
@@ -165,22 +178,31 @@ impl RouteSnapshot {
     /// `flow_hash` selects among ECMP next hops, so that a flow stays on one path. Next hops whose interface
     /// is down are skipped. If no usable next hop remains, the result is a drop.
     pub fn resolve_route(&self, key: &RouteKey, flow_hash: u64) -> RouteResolution {
-        let hops = match self.route(key) {
-            None => return RouteResolution::Drop(DropReason::NoRoute),
-            Some(Route::Via(hops)) => hops,
-            Some(_) => return RouteResolution::Drop(DropReason::RouteRefused),
-        };
-        let Some(hop) = self.select_next_hop(hops, flow_hash) else {
-            return RouteResolution::Drop(DropReason::NoRoute);
-        };
+        match self.route(key) {
+            None => RouteResolution::Drop(DropReason::NoRoute),
+            Some(Route::Via(hops)) => self.resolve_best_hop(hops, key.dst, flow_hash),
+            Some(_) => RouteResolution::Drop(DropReason::RouteRefused),
+        }
+    }
+
+    /// Selects one of the next hops of a route, as [`RouteSnapshot::resolve_route`] does, and resolves it.
+    #[inline]
+    pub fn resolve_best_hop(&self, hops: &[NextHop], dst: Addr, flow_hash: u64) -> RouteResolution {
+        select_by_weight(hops, flow_hash, |hop| self.usable_port(hop).is_some())
+            .or(hops.first())
+            .map_or(RouteResolution::Drop(DropReason::NoRoute), |hop| self.resolve_hop(hop, dst))
+    }
+
+    /// Looks up the neighbour to which `hop` sends packets for `dst`.
+    pub fn resolve_hop(&self, hop: &NextHop, dst: Addr) -> RouteResolution {
         let Some(port) = hop.port else { return RouteResolution::Drop(DropReason::NoRoute) };
         if !self.port(port).is_some_and(|p| p.up) {
             return RouteResolution::Drop(DropReason::PortDown);
         }
-        let next_hop = hop.gateway.unwrap_or(key.dst);
+        let next_hop = hop.gateway.unwrap_or(dst);
         let egress =
             self.adjacency_index_by_neighbour.get(&(port, next_hop)).map(|adjacency_idx| match port {
-                TUNNEL_PORT => self.tunnel_egress(*adjacency_idx, key.dst),
+                TUNNEL_PORT => self.tunnel_egress(*adjacency_idx, dst),
                 _ => self.egress_id(*adjacency_idx, hop.mtu),
             });
         RouteResolution::Routed { port, next_hop, egress }
@@ -208,18 +230,27 @@ impl RouteSnapshot {
     /// Returns the route that the routing rules select for a packet. The route also determines the code of an
     /// ICMP error.
     pub fn route(&self, key: &RouteKey) -> Option<&Route> {
-        let rules = if key.dst.is_v4() { &self.rules_v4 } else { &self.rules_v6 };
-        rules::find_route(rules, &self.tables, key)
+        self.match_route(key).map(|matched| matched.route)
     }
 
-    /// Returns true if any next hop of the route from `destination` back to `source` is in `zone`, whether or
-    /// not its interface is up.
+    #[inline]
+    pub(super) fn match_route(&self, key: &RouteKey) -> Option<RouteMatch<'_>> {
+        rules::find_route(self.rules_for(key), &self.tables, key)
+    }
+
+    #[inline]
+    pub(super) fn rules_for(&self, key: &RouteKey) -> &[RoutingRule] {
+        if key.dst.is_v4() { &self.rules_v4 } else { &self.rules_v6 }
+    }
+
+    /// Returns true if any next hop of the route from `destination` back to `source` is in `zone`, whatever
+    /// its metric, and whether or not its interface is up.
     pub fn is_reverse_path_in_zone(&self, source: Addr, destination: Addr, zone: ZoneId) -> bool {
         let reply_key: RouteKey = RouteKey { src: destination, dst: source, ingress_port: None };
-        let Some(Route::Via(hops)) = self.route(&reply_key) else { return false };
+        let Ok(hops) = self.offered_hops(&reply_key) else { return false };
         !self.is_local_address(source)
             && hops
-                .iter()
+                .all()
                 .filter_map(|hop| hop.port)
                 .any(|port| self.host_zone_by_port_id(port, source) == Some(zone))
     }
@@ -270,24 +301,6 @@ impl RouteSnapshot {
         used.is_some_and(|used| used.swap(false, Ordering::Relaxed))
     }
 
-    fn select_next_hop<'a>(&self, hops: &'a [NextHop], flow_hash: u64) -> Option<&'a NextHop> {
-        if let [only] = hops {
-            return Some(only);
-        }
-        let usable = |hop: &&NextHop| hop.port.and_then(|p| self.port(p)).is_some_and(|p| p.up);
-        let total: u64 = hops.iter().filter(usable).map(|hop| u64::from(hop.weight.max(1))).sum();
-        if total == 0 {
-            return hops.first();
-        }
-        let mut point = flow_hash % total;
-        hops.iter().filter(usable).find(|hop| {
-            let weight = u64::from(hop.weight.max(1));
-            let hit = point < weight;
-            point = point.wrapping_sub(weight);
-            hit
-        })
-    }
-
     fn egress_id(&self, adjacency: u32, mtu: Option<u32>) -> EgressId {
         let mtu_index =
             mtu.and_then(|m| self.route_mtus.iter().position(|r| *r == m)).map_or(0, |i| i as u32 + 1);
@@ -299,169 +312,4 @@ impl RouteSnapshot {
 #[inline]
 fn adjacency_index(id: EgressId) -> usize {
     (id.0 & (ADJACENCIES_MAX as u32 - 1)) as usize
-}
-
-/// Builds a [`RouteSnapshot`].
-#[derive(Clone, Debug)]
-pub struct SnapshotBuilder(RouteSnapshot);
-
-impl SnapshotBuilder {
-    /// Creates an empty builder. Successive snapshots must have different values of `generation`.
-    pub fn new(generation: u32) -> Self {
-        let main_table_rules = |default_prefix| {
-            vec![RoutingRule::match_all(
-                default_prefix,
-                RoutingAction::Lookup { table: TableId::MAIN, suppress_prefix_len: None },
-            )]
-        };
-        SnapshotBuilder(RouteSnapshot {
-            generation,
-            ports: Vec::new(),
-            tables: Vec::new(),
-            rules_v4: main_table_rules(Ipv4Net::default().into()),
-            rules_v6: main_table_rules(Ipv6Net::default().into()),
-            has_rules_matching_ingress_port: false,
-            local_addresses: BTreeSet::new(),
-            adjacency_index_by_neighbour: BTreeMap::new(),
-            adjacencies: Vec::new(),
-            adjacency_used_flags: Arc::default(),
-            route_mtus: Vec::new(),
-            multicast_routes: MulticastRoutes::default(),
-            tunnel_relay_port: None,
-            tunnels: TunnelTable::default(),
-            adjacency_by_index_and_zone: BTreeMap::new(),
-        })
-    }
-
-    /// Adds an interface, replacing any with the same ID.
-    pub fn port(&mut self, port: PortInfo) -> &mut Self {
-        let i = usize::from(port.id.0);
-        if self.0.ports.len() <= i {
-            self.0.ports.resize(i + 1, None);
-        }
-        self.0.ports[i] = Some(port);
-        self
-    }
-
-    /// Sets the interface on which other nodes forward packets to the tunnels that terminate on this node.
-    pub fn tunnel_relay_port(&mut self, port: Option<PortId>) -> &mut Self {
-        self.0.tunnel_relay_port = port;
-        self
-    }
-
-    /// Records that `prefix` is reached through a tunnel with the given zone and MTU.
-    pub fn add_tunnel(&mut self, prefix: IpNet, tunnel: TunnelInfo) -> &mut Self {
-        self.register_route_mtu(tunnel.mtu.into());
-        self.0.tunnels.insert(prefix, tunnel);
-        self
-    }
-
-    /// Adds a route to the main table, replacing any for the same prefix. A snapshot supports 254 distinct
-    /// MTUs for routes and tunnels combined; routes with further values are treated as having no MTU.
-    pub fn add_route(&mut self, prefix: IpNet, route: Route) -> &mut Self {
-        self.route_in_table(TableId::MAIN, prefix, route)
-    }
-
-    /// Like [`SnapshotBuilder::add_route`], but adds the route to `table`.
-    pub fn route_in_table(&mut self, table: TableId, prefix: IpNet, route: Route) -> &mut Self {
-        self.register_route_mtus(&route);
-        let table = usize::from(table.0);
-        if self.0.tables.len() <= table {
-            self.0.tables.resize_with(table + 1, RouteTable::default);
-        }
-        self.0.tables[table].insert(prefix, route);
-        self
-    }
-
-    fn register_route_mtus(&mut self, route: &Route) {
-        let hops = match route {
-            Route::Via(hops) => hops,
-            Route::BySource(routes) => {
-                return routes.iter().for_each(|(_, route)| self.register_route_mtus(route));
-            }
-            _ => return,
-        };
-        hops.iter().filter_map(|hop| hop.mtu).for_each(|mtu| self.register_route_mtu(mtu));
-    }
-
-    fn register_route_mtu(&mut self, mtu: u32) {
-        if !self.0.route_mtus.contains(&mtu) && self.0.route_mtus.len() < DISTINCT_ROUTE_MTUS_MAX {
-            self.0.route_mtus.push(mtu);
-        }
-    }
-
-    /// Replaces the routing rules, which are evaluated in the given order. By default, all packets use the
-    /// main table.
-    pub fn set_routing_rules(&mut self, rules: impl IntoIterator<Item = RoutingRule>) -> &mut Self {
-        let (v4, v6) = rules.into_iter().partition(|rule| matches!(rule.to, IpNet::V4(_)));
-        (self.0.rules_v4, self.0.rules_v6) = (v4, v6);
-        let mut all = self.0.rules_v4.iter().chain(&self.0.rules_v6);
-        self.0.has_rules_matching_ingress_port = all.any(|rule| rule.ingress_port.is_some());
-        self
-    }
-
-    /// Adds or replaces a resolved neighbour. Neighbours beyond the limit of 2^24 - 1 are ignored and remain
-    /// unresolved.
-    pub fn add_neighbour(&mut self, port: PortId, addr: Addr, mac: Mac) -> &mut Self {
-        self.insert_adjacency((port, addr), Adjacency { port, mac, zone: None })
-    }
-
-    /// Adds a neighbour of the virtual interface `port` that is physically reached through the interface
-    /// `physical_port`. The neighbour keeps the zone of `port`.
-    pub fn neighbour_via_physical_port(
-        &mut self,
-        port: PortId,
-        addr: Addr,
-        physical_port: PortId,
-        mac: Mac,
-    ) -> &mut Self {
-        let zone = self.0.port(port).and_then(|port| port.zone);
-        self.insert_adjacency((port, addr), Adjacency { port: physical_port, mac, zone })
-    }
-
-    fn insert_adjacency(&mut self, neighbour: (PortId, Addr), adjacency: Adjacency) -> &mut Self {
-        let snapshot = &mut self.0;
-        match snapshot.adjacency_index_by_neighbour.get(&neighbour) {
-            Some(i) => snapshot.adjacencies[*i as usize] = adjacency,
-            None if snapshot.adjacencies.len() < ADJACENCIES_MAX - 1 => {
-                snapshot.adjacency_index_by_neighbour.insert(neighbour, snapshot.adjacencies.len() as u32);
-                snapshot.adjacencies.push(adjacency);
-            }
-            None => {}
-        }
-        self
-    }
-
-    /// Adds one of the node's own addresses.
-    pub fn local_address(&mut self, addr: Addr) -> &mut Self {
-        self.0.local_addresses.insert(addr);
-        self
-    }
-
-    /// Replaces the multicast routes.
-    pub fn set_multicast_routes(&mut self, routes: MulticastRoutes) -> &mut Self {
-        self.0.multicast_routes = routes;
-        self
-    }
-
-    /// Finishes the snapshot, adding a duplicate of each tunnel adjacency for every tunnel zone.
-    pub fn build(mut self) -> RouteSnapshot {
-        let RouteSnapshot {
-            adjacency_index_by_neighbour,
-            adjacencies,
-            tunnels,
-            adjacency_by_index_and_zone,
-            ..
-        } = &mut self.0;
-        for (_, adjacency_idx) in
-            adjacency_index_by_neighbour.iter().filter(|((port, _), _)| *port == TUNNEL_PORT)
-        {
-            for zone in tunnels.zones.iter().take((ADJACENCIES_MAX - 1).saturating_sub(adjacencies.len())) {
-                adjacency_by_index_and_zone.insert((*adjacency_idx, *zone), adjacencies.len() as u32);
-                adjacencies.push(Adjacency { zone: Some(*zone), ..adjacencies[*adjacency_idx as usize] });
-            }
-        }
-        let adjacency_used_flags = self.0.adjacencies.iter().map(|_| AtomicBool::default()).collect();
-        RouteSnapshot { adjacency_used_flags, ..self.0 }
-    }
 }

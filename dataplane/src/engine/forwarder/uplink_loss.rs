@@ -1,0 +1,172 @@
+//! Ends the translated sessions of an uplink that has failed, so that their hosts reconnect over another one
+//! (`docs/internals/sessions.md#uplinks`).
+//!
+//! A session with traffic is found by its next packet. The others are found by a table scan, which runs after
+//! each routing change and is repeated while any session is waiting for its uplink.
+
+use super::resets::RevocationTrigger;
+use crate::addr::{Addr, proto};
+use crate::drops::DropReason;
+use crate::engine::packet_context::{PacketContext, is_opening_packet};
+use crate::engine::{Forwarder, Frame, ShardState, UPLINK_LOSS_GRACE_MS, Verdict};
+use crate::names::ZoneId;
+use crate::session::uplink::SessionUplink;
+use crate::session::{Direction, EndReason, State};
+use crate::table::SlotId;
+use crate::time::Now;
+
+/// Target duration of one pass over the table.
+const PASS_DURATION_MS: u64 = 1_000;
+/// Range for the number of slots per step. The maximum bounds the delay to the next batch.
+const SLOTS_PER_STEP_RANGE: std::ops::RangeInclusive<u64> = 256..=4_096;
+/// Pause between two passes over the waiting sessions. A next hop for a reset can be resolved in this time.
+const REPEAT_DELAY_MS: u64 = 100;
+const RESETS_PER_SESSION: usize = 2;
+
+/// The state of the scan for sessions that have lost their uplink.
+#[derive(Default)]
+pub(in crate::engine) struct UplinkLossScan {
+    /// True while another node is expected to take over with a route that this node has lost.
+    is_route_failover_pending: bool,
+    next_slot: u32,
+    /// The number of slots, from `next_slot` on, that have not been checked since the latest routing change.
+    /// In all other slots, only sessions that are marked as lost are checked.
+    unchecked_slots: u32,
+    /// True if a session was marked as lost in this pass, so that another pass must follow.
+    has_waiting_sessions: bool,
+    /// The earliest start of the next pass over the waiting sessions.
+    repeat_at: Now,
+}
+
+impl Forwarder {
+    /// Sets whether a ready standby has a route that this node has lost, and is expected to take over. While
+    /// that is so, no session is ended for a lost uplink.
+    pub fn set_route_failover_pending(&mut self, is_pending: bool) {
+        self.uplink_loss_scan.is_route_failover_pending = is_pending;
+    }
+
+    /// Handles a packet of a session that has lost its uplink. The packet is dropped, unless the session ends
+    /// now and the packet can start a new one.
+    #[cold]
+    pub(super) fn process_packet_without_uplink<F: Frame>(
+        &mut self,
+        state: &mut ShardState,
+        frame: &mut F,
+        ctx: &PacketContext,
+        slot: SlotId,
+        direction: Direction,
+        now: Now,
+    ) -> Verdict {
+        // Routing rules may depend on the ingress interface, which only a forwarded packet would record.
+        state.sessions.cold_mut(slot).ingress_ports_plus_1[direction] = ctx.ingress_port.0 + 1;
+        self.uplink_loss_scan.has_waiting_sessions = true;
+        let can_start_session: bool =
+            direction == Direction::Original && (ctx.tuple.protocol != proto::TCP || is_opening_packet(ctx));
+        if self.end_if_uplink_failed(state, slot, RevocationTrigger::Packet) && can_start_session {
+            return self.process_first_packet(state, frame, ctx, None, now);
+        }
+        Verdict::Drop(DropReason::UplinkLost)
+    }
+
+    /// Advances the scan in proportion to `elapsed_ms`.
+    #[inline]
+    pub(super) fn advance_uplink_loss_scan(&mut self, state: &mut ShardState, elapsed_ms: u64) {
+        let scan: &mut UplinkLossScan = &mut self.uplink_loss_scan;
+        if !std::mem::replace(&mut state.routing_change.is_scan_scheduled, true) {
+            state.routing_change.age_ms(state.clock);
+            scan.unchecked_slots = state.nat.nat_rules().map_or(0, |_| state.sessions.slot_high_water_mark());
+        }
+        let is_repeat_due: bool = scan.has_waiting_sessions && state.clock >= scan.repeat_at;
+        if elapsed_ms > 0 && (scan.unchecked_slots > 0 || scan.next_slot != 0 || is_repeat_due) {
+            self.uplink_loss_scan_step(state, elapsed_ms);
+        }
+    }
+
+    fn uplink_loss_scan_step(&mut self, state: &mut ShardState, elapsed_ms: u64) {
+        let slots_used: u32 = state.sessions.slot_high_water_mark();
+        let slot_count: u64 = (elapsed_ms * u64::from(slots_used))
+            .div_ceil(PASS_DURATION_MS)
+            .clamp(*SLOTS_PER_STEP_RANGE.start(), *SLOTS_PER_STEP_RANGE.end());
+        let first_slot: u32 = self.uplink_loss_scan.next_slot;
+        if first_slot == 0 {
+            self.uplink_loss_scan.has_waiting_sessions = false;
+        }
+        let (end, next): (u32, Option<u32>) =
+            state.sessions.scan_end_and_next_cursor(first_slot, slot_count as u32);
+        for slot in (first_slot..end).map(SlotId) {
+            if self.outbox.free_packet_slots() < RESETS_PER_SESSION {
+                self.uplink_loss_scan.next_slot = slot.0;
+                self.uplink_loss_scan.has_waiting_sessions = true;
+                return;
+            }
+            let is_unchecked: bool = self.uplink_loss_scan.unchecked_slots > 0;
+            self.uplink_loss_scan.unchecked_slots -= u32::from(is_unchecked);
+            if (is_unchecked || state.sessions.uplink_entry(slot).is_marked_lost())
+                && state.sessions.hot(slot).in_use()
+                && !self.end_if_uplink_failed(state, slot, RevocationTrigger::Sweep)
+            {
+                self.uplink_loss_scan.has_waiting_sessions |=
+                    state.sessions.uplink_entry(slot).is_marked_lost();
+            }
+        }
+        self.uplink_loss_scan.next_slot = next.unwrap_or(0);
+        self.uplink_loss_scan.repeat_at = Now(state.clock.0 + REPEAT_DELAY_MS);
+    }
+
+    /// Ends the session if its uplink has been absent for the grace period and this node carries it. Resets
+    /// the endpoints of a TCP connection that can still be reached. Returns true if the session has ended.
+    fn end_if_uplink_failed(
+        &mut self,
+        state: &mut ShardState,
+        slot: SlotId,
+        trigger: RevocationTrigger,
+    ) -> bool {
+        let has_failed: bool =
+            state.update_uplink_loss(slot).is_some_and(|absent_ms| absent_ms >= UPLINK_LOSS_GRACE_MS);
+        if !has_failed
+            || self.uplink_loss_scan.is_route_failover_pending
+            || !self.carries(state, slot, trigger)
+        {
+            return false;
+        }
+        // A client that is still connecting needs no reset, because its next SYN takes the other uplink.
+        let connection_state: State = State::from_u8(state.sessions.hot(slot).connection_state);
+        let needs_reset: bool =
+            matches!(connection_state, State::SynReceived | State::Established | State::HalfClosed);
+        if needs_reset {
+            let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return false };
+            // These resets bypass the rate limit: a host that misses its reset would hang.
+            resets.iter().for_each(|(reset, egress)| self.queue_reset(state, reset, egress));
+        }
+        state.end_session(slot, EndReason::Denied);
+        true
+    }
+
+    /// Returns true if the session's traffic passes through this node. A standby must not end a session for a
+    /// route that only the standby has lost.
+    fn carries(&self, state: &ShardState, slot: SlotId, trigger: RevocationTrigger) -> bool {
+        let is_inbound: bool =
+            matches!(state.sessions.uplink_entry(slot).uplink(), SessionUplink::Inbound { .. });
+        let outgoing: Direction = Direction::from_is_reply(is_inbound);
+        let public_source: Option<Addr> = state.nat.public_source(&state.sessions, slot, outgoing);
+        if let Some(address) = public_source.filter(|address| self.is_virtual_address(*address)) {
+            return self.is_active_for_address(address, state.clock);
+        }
+        // The inside host sends to one of the virtual addresses in its zone, if there are any.
+        let inside_zone: ZoneId = state.sessions.hot(slot).ingress_zones[outgoing];
+        let mut is_active_for_gateways = state
+            .virtual_addresses
+            .addresses
+            .iter()
+            .filter(|entry| state.routes.port(entry.port).is_some_and(|port| port.zone == Some(inside_zone)))
+            .map(|entry| self.is_active_for_group(entry.group, state.clock));
+        let first: Option<bool> = is_active_for_gateways.next();
+        match first {
+            Some(is_active) if is_active_for_gateways.all(|other| other == is_active) => is_active,
+            _ => {
+                trigger == RevocationTrigger::Packet
+                    || state.replication.was_last_packet_local(&state.sessions, slot)
+            }
+        }
+    }
+}

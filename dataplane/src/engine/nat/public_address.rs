@@ -1,0 +1,79 @@
+//! Determines the public source address of a session's packets, for IPv4 NAT and IPv6 prefix translation.
+
+use super::NatState;
+use crate::addr::{Addr, Tuple};
+use crate::engine::sessions::Sessions;
+use crate::names::ZoneId;
+use crate::session::Direction;
+use crate::session::uplink::{SessionUplink, UplinkTag};
+use crate::table::SlotId;
+use tidegate_rules::{NatPrefixMapping, NatRules};
+
+impl NatState {
+    /// Returns the source address with which the session's packets leave in `direction`, or `None` if their
+    /// source is not translated.
+    #[inline]
+    pub(in crate::engine) fn public_source(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        direction: Direction,
+    ) -> Option<Addr> {
+        let original: Tuple = sessions.original_tuple(slot);
+        let is_original: bool = direction == Direction::Original;
+        if !original.src.is_v4() {
+            let host: Addr = if is_original { original.src } else { original.dst };
+            return self.public_ipv6_address(sessions, slot, direction, host);
+        }
+        let translated: Tuple = self.nat_tuple(sessions, slot)?;
+        let (real, public): (Addr, Addr) =
+            if is_original { (original.src, translated.src) } else { (translated.dst, original.dst) };
+        (public != real).then_some(public)
+    }
+
+    /// Returns the public address of `host` for a packet of the session that travels in `direction`, or `None`
+    /// if no prefix translation applies.
+    pub(in crate::engine) fn public_ipv6_address(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        direction: Direction,
+        host: Addr,
+    ) -> Option<Addr> {
+        let nat: &NatRules = self.nat_rules().filter(|nat| nat.has_prefix_nat())?;
+        let zones: [ZoneId; 2] = sessions.hot(slot).ingress_zones;
+        let for_egress_zone = || nat.prefix_nat_to_public(zones[direction.opposite()], host);
+        match (sessions.uplink_entry(slot).uplink(), direction) {
+            (SessionUplink::Inbound { public_prefix, .. }, Direction::Reply) => nat
+                .prefix_mappings()
+                .filter(|mapping| prefix_tag(mapping) == public_prefix)
+                .find_map(|mapping| mapping.to_public(host))
+                .or_else(for_egress_zone),
+            // The server must answer an inside client through the firewall (hairpin).
+            (SessionUplink::Inbound { .. }, Direction::Original) => nat.prefix_nat_to_public_zoneless(host),
+            _ => for_egress_zone(),
+        }
+    }
+
+    /// Returns the tag of the public IPv6 prefix that contains `address`.
+    pub(in crate::engine) fn public_prefix_tag(&self, address: Addr) -> Option<UplinkTag> {
+        self.nat_rules()?
+            .prefix_mappings()
+            .find(|mapping| mapping.to_private(address).is_some())
+            .map(prefix_tag)
+    }
+
+    /// Returns true if the public `address` is valid on one interface only, as virtual and interface addresses
+    /// are. Pools, static NAT addresses and IPv6 prefixes are valid on every interface of their zone.
+    #[inline]
+    pub(in crate::engine) fn is_tied_to_interface(&self, address: Addr) -> bool {
+        address.is_v4()
+            && self
+                .nat_rules()
+                .is_some_and(|nat| !nat.is_pool_address(address) && !nat.is_static_public_address(address))
+    }
+}
+
+fn prefix_tag(mapping: &NatPrefixMapping) -> UplinkTag {
+    UplinkTag::of_address(Addr(mapping.public_prefix().network().to_bits()))
+}

@@ -1,0 +1,124 @@
+//! Chooses among the next hops that the routing tables offer for a destination.
+
+use super::table::{BackupHop, NextHop, Route, RouteMatch};
+use super::{PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, rules};
+use crate::addr::{Addr, Tuple};
+use crate::drops::DropReason;
+use crate::splitmix;
+
+/// Returns the hash that selects a flow's next hop. It has no secret key, so that every node makes the same
+/// choice. `tuple` is the flow's first packet after destination NAT.
+#[inline]
+pub fn flow_hash(tuple: &Tuple) -> u64 {
+    let fold =
+        |address: Addr| ((address.0 >> 64) as u64).wrapping_mul(splitmix::GOLDEN_GAMMA) ^ address.0 as u64;
+    let ports: u64 =
+        u64::from(tuple.protocol) << 32 | u64::from(tuple.src_port) << 16 | u64::from(tuple.dst_port);
+    [fold(tuple.src), fold(tuple.dst), ports]
+        .into_iter()
+        .fold(0, |hash, word| splitmix::next_output(hash ^ word))
+}
+
+/// The next hops of all routes for one prefix.
+#[derive(Clone, Copy)]
+pub struct OfferedHops<'a> {
+    /// The next hops of the route with the lowest metric.
+    pub best: &'a [NextHop],
+    backups: &'a [BackupHop],
+}
+
+impl<'a> OfferedHops<'a> {
+    /// Returns `None` if the best route does not forward.
+    fn of_route(matched: RouteMatch<'a>) -> Option<OfferedHops<'a>> {
+        let Route::Via(best) = matched.route else { return None };
+        Some(OfferedHops { best, backups: matched.details().map_or(&[], |details| &details.backups) })
+    }
+
+    /// Returns the next hops of all routes, lowest metric first.
+    pub fn all(self) -> impl Iterator<Item = &'a NextHop> + Clone {
+        self.best.iter().chain(self.backups.iter().map(|backup| &backup.hop))
+    }
+
+    /// Returns a next hop for which `is_eligible` is true: one of the best route, chosen by `flow_hash`, or
+    /// otherwise the one with the lowest metric.
+    pub fn select(self, flow_hash: u64, is_eligible: impl Fn(&NextHop) -> bool) -> Option<&'a NextHop> {
+        select_by_weight(self.best, flow_hash, &is_eligible)
+            .or_else(|| self.backups.iter().map(|backup| &backup.hop).find(|hop| is_eligible(hop)))
+    }
+}
+
+/// Chooses one of the `hops` for which `is_eligible` is true, in proportion to their weights.
+pub fn select_by_weight(
+    hops: &[NextHop],
+    flow_hash: u64,
+    is_eligible: impl Fn(&NextHop) -> bool,
+) -> Option<&NextHop> {
+    if let [only] = hops {
+        return is_eligible(only).then_some(only);
+    }
+    let eligible = || hops.iter().filter(|hop| is_eligible(hop));
+    let total: u64 = eligible().map(|hop| u64::from(hop.weight.max(1))).sum();
+    let mut point: u64 = flow_hash.checked_rem(total)?;
+    eligible().find(|hop| {
+        let weight: u64 = u64::from(hop.weight.max(1));
+        let is_hit: bool = point < weight;
+        point = point.wrapping_sub(weight);
+        is_hit
+    })
+}
+
+impl RouteSnapshot {
+    /// Returns the next hops of the longest prefix that matches the packet, or the reason to drop it.
+    pub fn offered_hops(&self, key: &RouteKey) -> Result<OfferedHops<'_>, DropReason> {
+        OfferedHops::of_route(self.match_route(key).ok_or(DropReason::NoRoute)?)
+            .ok_or(DropReason::RouteRefused)
+    }
+
+    /// Returns the interface of `hop` if the dataplane controls it and it is up.
+    #[inline]
+    pub fn usable_port(&self, hop: &NextHop) -> Option<&PortInfo> {
+        self.port(hop.port?).filter(|port| port.up)
+    }
+
+    /// Routes a reply out of the interface `port`, on which its connection arrived. `key` has the server's
+    /// real address, and `public_source` is the address that the client used. Returns `None` if the ordinary
+    /// route applies.
+    pub fn resolve_reply_via(
+        &self,
+        key: &RouteKey,
+        public_source: Addr,
+        port: PortId,
+    ) -> Option<RouteResolution> {
+        let hop: &NextHop = self.reply_hop(key, public_source, |candidate| candidate.id == port)?;
+        Some(self.resolve_hop(hop, key.dst))
+    }
+
+    /// Returns a next hop to `key.dst` on an interface for which `is_arrival_port` is true. Routes of any
+    /// metric and prefix length count, in every table that the rules select for the public or the real source.
+    /// Returns `None` if there is no such next hop, or if the ordinary route refuses the packet.
+    pub fn reply_hop(
+        &self,
+        key: &RouteKey,
+        public_source: Addr,
+        is_arrival_port: impl Fn(&PortInfo) -> bool,
+    ) -> Option<&NextHop> {
+        if self.route(key).is_some_and(|route| !matches!(route, Route::Via(_))) {
+            return None;
+        }
+        let hash: u64 = flow_hash(&Tuple { src: key.dst, dst: public_source, ..Tuple::default() });
+        let is_on_port = |hop: &NextHop| self.usable_port(hop).is_some_and(&is_arrival_port);
+        // Two providers can share one interface. The public address then identifies the gateway.
+        let is_in_public_subnet = |hop: &NextHop| {
+            let (Some(port), Some(gateway)) = (hop.port, hop.gateway) else { return false };
+            is_on_port(hop) && self.shares_subnet(port, public_source, gateway)
+        };
+        [public_source, key.src].into_iter().find_map(|src| {
+            let key: RouteKey = RouteKey { src, ..*key };
+            rules::selected_tables(self.rules_for(&key), &self.tables, key).find_map(|table| {
+                table.covering_routes(src.to_ip(), key.dst.to_ip()).map_while(OfferedHops::of_route).find_map(
+                    |hops| hops.select(hash, is_in_public_subnet).or_else(|| hops.select(hash, is_on_port)),
+                )
+            })
+        })
+    }
+}

@@ -1,0 +1,213 @@
+//! Assembles a [`RouteSnapshot`].
+
+use super::{ADJACENCIES_MAX, Adjacency, PortInfo, RouteSnapshot};
+use crate::addr::{Addr, Mac};
+use crate::route::table::{Route, RouteDetails, RouteTable};
+use crate::route::tunnels::{TunnelInfo, TunnelTable};
+use crate::route::{MulticastRoutes, PortId, RoutingAction, RoutingRule, TUNNEL_PORT, TableId};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+const DISTINCT_ROUTE_MTUS_MAX: usize = 254;
+
+/// Builds a [`RouteSnapshot`].
+#[derive(Clone, Debug)]
+pub struct SnapshotBuilder(RouteSnapshot);
+
+impl SnapshotBuilder {
+    /// Creates an empty builder. Successive snapshots must have different values of `generation`.
+    pub fn new(generation: u32) -> Self {
+        let main_table_rules = |default_prefix| {
+            vec![RoutingRule::match_all(
+                default_prefix,
+                RoutingAction::Lookup { table: TableId::MAIN, suppress_prefix_len: None },
+            )]
+        };
+        SnapshotBuilder(RouteSnapshot {
+            generation,
+            routing_digest: 0,
+            ports: Vec::new(),
+            source_addresses_by_port: Vec::new(),
+            tables: Vec::new(),
+            rules_v4: main_table_rules(Ipv4Net::default().into()),
+            rules_v6: main_table_rules(Ipv6Net::default().into()),
+            has_rules_matching_ingress_port: false,
+            local_addresses: BTreeSet::new(),
+            adjacency_index_by_neighbour: BTreeMap::new(),
+            adjacencies: Vec::new(),
+            adjacency_used_flags: Arc::default(),
+            route_mtus: Vec::new(),
+            multicast_routes: MulticastRoutes::default(),
+            tunnel_relay_port: None,
+            tunnels: TunnelTable::default(),
+            adjacency_by_index_and_zone: BTreeMap::new(),
+        })
+    }
+
+    /// Adds an interface, replacing any with the same ID.
+    pub fn port(&mut self, port: PortInfo) -> &mut Self {
+        self.add_to_routing_digest((port.id, port.up, port.zone, port.icmp_source_v4));
+        let index: usize = port.id.0.into();
+        *element_or_default(&mut self.0.ports, index) = Some(port);
+        self
+    }
+
+    /// Sets the interface on which other nodes forward packets to the tunnels that terminate on this node.
+    pub fn tunnel_relay_port(&mut self, port: Option<PortId>) -> &mut Self {
+        self.0.tunnel_relay_port = port;
+        self
+    }
+
+    /// Records that `prefix` is reached through a tunnel with the given zone and MTU.
+    pub fn add_tunnel(&mut self, prefix: IpNet, tunnel: TunnelInfo) -> &mut Self {
+        self.register_route_mtu(tunnel.mtu.into());
+        self.0.tunnels.insert(prefix, tunnel);
+        self
+    }
+
+    /// Adds a route to the main table, replacing any for the same prefix. A snapshot supports 254 distinct
+    /// MTUs for routes and tunnels combined; routes with further values are treated as having no MTU.
+    pub fn add_route(&mut self, prefix: IpNet, route: Route) -> &mut Self {
+        self.route_in_table(TableId::MAIN, prefix, route)
+    }
+
+    /// Like [`SnapshotBuilder::add_route`], but adds the route to `table`.
+    pub fn route_in_table(&mut self, table: TableId, prefix: IpNet, route: Route) -> &mut Self {
+        self.register_route_mtus(&route);
+        self.add_to_routing_digest((table, prefix, &route));
+        self.table_mut(table).insert(prefix, route);
+        self
+    }
+
+    /// Adds the preferred source address and the backup next hops of a prefix in `table`.
+    pub fn add_route_details(&mut self, table: TableId, prefix: IpNet, details: RouteDetails) -> &mut Self {
+        details
+            .backups
+            .iter()
+            .filter_map(|backup| backup.hop.mtu)
+            .for_each(|mtu| self.register_route_mtu(mtu));
+        self.add_to_routing_digest((table, prefix, &details));
+        self.table_mut(table).insert_details(prefix, details);
+        self
+    }
+
+    /// Adds an address, with its prefix length, that the interface `port` may use as a source. Call this in
+    /// the kernel's order of preference.
+    pub fn add_source_address(&mut self, port: PortId, address: IpNet) -> &mut Self {
+        self.add_to_routing_digest((port, address));
+        element_or_default(&mut self.0.source_addresses_by_port, port.0.into()).push(address);
+        self
+    }
+
+    fn table_mut(&mut self, table: TableId) -> &mut RouteTable {
+        element_or_default(&mut self.0.tables, table.0.into())
+    }
+
+    fn add_to_routing_digest(&mut self, item: impl Hash) {
+        let hash: u64 = BuildHasherDefault::<DefaultHasher>::default().hash_one(item);
+        self.0.routing_digest = self.0.routing_digest.wrapping_add(hash);
+    }
+
+    fn register_route_mtus(&mut self, route: &Route) {
+        let hops = match route {
+            Route::Via(hops) => hops,
+            Route::BySource(routes) => {
+                return routes.iter().for_each(|(_, route)| self.register_route_mtus(route));
+            }
+            _ => return,
+        };
+        hops.iter().filter_map(|hop| hop.mtu).for_each(|mtu| self.register_route_mtu(mtu));
+    }
+
+    fn register_route_mtu(&mut self, mtu: u32) {
+        if !self.0.route_mtus.contains(&mtu) && self.0.route_mtus.len() < DISTINCT_ROUTE_MTUS_MAX {
+            self.0.route_mtus.push(mtu);
+        }
+    }
+
+    /// Replaces the routing rules, which are evaluated in the given order. By default, all packets use the
+    /// main table.
+    pub fn set_routing_rules(&mut self, rules: impl IntoIterator<Item = RoutingRule>) -> &mut Self {
+        let (v4, v6): (Vec<RoutingRule>, Vec<RoutingRule>) =
+            rules.into_iter().partition(|rule| matches!(rule.to, IpNet::V4(_)));
+        self.add_to_routing_digest((&v4, &v6));
+        (self.0.rules_v4, self.0.rules_v6) = (v4, v6);
+        let mut all = self.0.rules_v4.iter().chain(&self.0.rules_v6);
+        self.0.has_rules_matching_ingress_port = all.any(|rule| rule.ingress_port.is_some());
+        self
+    }
+
+    /// Adds or replaces a resolved neighbour. Neighbours beyond the limit of 2^24 - 1 are ignored and remain
+    /// unresolved.
+    pub fn add_neighbour(&mut self, port: PortId, addr: Addr, mac: Mac) -> &mut Self {
+        self.insert_adjacency((port, addr), Adjacency { port, mac, zone: None })
+    }
+
+    /// Adds a neighbour of the virtual interface `port` that is physically reached through the interface
+    /// `physical_port`. The neighbour keeps the zone of `port`.
+    pub fn neighbour_via_physical_port(
+        &mut self,
+        port: PortId,
+        addr: Addr,
+        physical_port: PortId,
+        mac: Mac,
+    ) -> &mut Self {
+        let zone = self.0.port(port).and_then(|port| port.zone);
+        self.insert_adjacency((port, addr), Adjacency { port: physical_port, mac, zone })
+    }
+
+    fn insert_adjacency(&mut self, neighbour: (PortId, Addr), adjacency: Adjacency) -> &mut Self {
+        let snapshot = &mut self.0;
+        match snapshot.adjacency_index_by_neighbour.get(&neighbour) {
+            Some(i) => snapshot.adjacencies[*i as usize] = adjacency,
+            None if snapshot.adjacencies.len() < ADJACENCIES_MAX - 1 => {
+                snapshot.adjacency_index_by_neighbour.insert(neighbour, snapshot.adjacencies.len() as u32);
+                snapshot.adjacencies.push(adjacency);
+            }
+            None => {}
+        }
+        self
+    }
+
+    /// Adds one of the node's own addresses.
+    pub fn local_address(&mut self, addr: Addr) -> &mut Self {
+        self.0.local_addresses.insert(addr);
+        self
+    }
+
+    /// Replaces the multicast routes.
+    pub fn set_multicast_routes(&mut self, routes: MulticastRoutes) -> &mut Self {
+        self.0.multicast_routes = routes;
+        self
+    }
+
+    /// Finishes the snapshot, adding a duplicate of each tunnel adjacency for every tunnel zone.
+    pub fn build(mut self) -> RouteSnapshot {
+        let RouteSnapshot {
+            adjacency_index_by_neighbour,
+            adjacencies,
+            tunnels,
+            adjacency_by_index_and_zone,
+            ..
+        } = &mut self.0;
+        for (_, adjacency_idx) in
+            adjacency_index_by_neighbour.iter().filter(|((port, _), _)| *port == TUNNEL_PORT)
+        {
+            for zone in tunnels.zones.iter().take((ADJACENCIES_MAX - 1).saturating_sub(adjacencies.len())) {
+                adjacency_by_index_and_zone.insert((*adjacency_idx, *zone), adjacencies.len() as u32);
+                adjacencies.push(Adjacency { zone: Some(*zone), ..adjacencies[*adjacency_idx as usize] });
+            }
+        }
+        let adjacency_used_flags = self.0.adjacencies.iter().map(|_| AtomicBool::default()).collect();
+        RouteSnapshot { adjacency_used_flags, ..self.0 }
+    }
+}
+
+/// Returns the element at `index`, after extending `elements` with default values if it is too short.
+fn element_or_default<T: Default>(elements: &mut Vec<T>, index: usize) -> &mut T {
+    elements.resize_with(elements.len().max(index + 1), T::default);
+    &mut elements[index]
+}

@@ -1,0 +1,187 @@
+//! The uplink that a session is pinned to (`docs/internals/sessions.md#uplinks`).
+//!
+//! Interface IDs differ between nodes, and a gateway address takes 16 bytes. A session therefore stores short
+//! hashes of both, which only have to tell apart the few next hops that one route offers.
+
+use crate::addr::Addr;
+use crate::splitmix;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
+/// A 16-bit hash of an interface name or an address. It is the same on every node and in every release.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct UplinkTag(pub u16);
+
+impl UplinkTag {
+    /// Stands for no interface or address. No hash has this value.
+    pub const NONE: UplinkTag = UplinkTag(0);
+
+    /// Returns the tag of the `[[port]]` called `name`.
+    pub fn of_name(name: &str) -> UplinkTag {
+        let hash: u64 = name.bytes().fold(0, |hash, byte| hash.wrapping_mul(257).wrapping_add(byte.into()));
+        UplinkTag::from_hash(hash)
+    }
+
+    pub fn of_address(address: Addr) -> UplinkTag {
+        UplinkTag::from_hash(splitmix::finalize((address.0 >> 64) as u64) ^ address.0 as u64)
+    }
+
+    fn from_hash(hash: u64) -> UplinkTag {
+        UplinkTag((splitmix::next_output(hash) as u16).max(1))
+    }
+}
+
+/// The replicated choice of an uplink for one session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum SessionUplink {
+    /// The destination is directly connected or behind a tunnel, or the node that created the session did not
+    /// report an uplink.
+    #[default]
+    Unpinned,
+    /// The original direction leaves by this next hop.
+    Outbound {
+        interface: UplinkTag,
+        gateway: UplinkTag,
+        /// How often the session has changed its next hop. Between nodes, the higher count wins.
+        moves: u8,
+    },
+    /// The destination was translated on arrival, so replies leave by the arrival interface.
+    Inbound {
+        interface: UplinkTag,
+        /// The public IPv6 prefix that the client addressed, or [`UplinkTag::NONE`] for IPv4.
+        public_prefix: UplinkTag,
+    },
+}
+
+impl SessionUplink {
+    pub const ENCODED_LEN: usize = 6;
+
+    /// Encodes the uplink for the session table and for replication: the kind, the number of moves, and two
+    /// little-endian tags.
+    #[inline]
+    pub fn to_bytes(self) -> [u8; Self::ENCODED_LEN] {
+        let (kind, moves, tags): (u8, u8, [UplinkTag; 2]) = match self {
+            SessionUplink::Unpinned => (0, 0, [UplinkTag::NONE; 2]),
+            SessionUplink::Outbound { interface, gateway, moves } => (1, moves, [interface, gateway]),
+            SessionUplink::Inbound { interface, public_prefix } => (2, 0, [interface, public_prefix]),
+        };
+        let [[a, b], [c, d]]: [[u8; 2]; 2] = tags.map(|tag| tag.0.to_le_bytes());
+        [kind, moves, a, b, c, d]
+    }
+
+    /// Returns `None` for bytes that [`SessionUplink::to_bytes`] never produces.
+    #[inline]
+    pub fn from_bytes(bytes: [u8; Self::ENCODED_LEN]) -> Option<SessionUplink> {
+        let tag = |at: usize| UplinkTag(u16::from_le_bytes([bytes[at], bytes[at + 1]]));
+        match bytes {
+            [0, 0, 0, 0, 0, 0] => Some(SessionUplink::Unpinned),
+            [1, moves, ..] => Some(SessionUplink::Outbound { interface: tag(2), gateway: tag(4), moves }),
+            [2, 0, ..] => Some(SessionUplink::Inbound { interface: tag(2), public_prefix: tag(4) }),
+            _ => None,
+        }
+    }
+
+    /// Returns true if `reported`, from a peer's record, replaces this uplink. If two nodes have moved a
+    /// session equally often, the node that saw the later packet wins.
+    pub fn yields_to(self, reported: SessionUplink, peer_has_later_packet: bool) -> bool {
+        match (self, reported) {
+            _ if self == reported => false,
+            (SessionUplink::Unpinned, _) => true,
+            (SessionUplink::Outbound { moves: own, .. }, SessionUplink::Outbound { moves, .. }) => {
+                moves > own || moves == own && peer_has_later_packet
+            }
+            _ => false,
+        }
+    }
+}
+
+/// A session's uplink as the session table stores it, together with what this node knows about its routes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(C)]
+pub struct UplinkEntry {
+    /// The encoded [`SessionUplink`]. The first byte also holds `WAS_OFFERED` and `IS_LOST`.
+    encoded: [u8; SessionUplink::ENCODED_LEN],
+    /// The low bits of the time in milliseconds at which the uplink was lost. Valid only with `IS_LOST`.
+    lost_at_ms: u16,
+}
+
+const WAS_OFFERED: u8 = 1 << 6;
+const IS_LOST: u8 = 1 << 7;
+
+impl UplinkEntry {
+    #[inline]
+    pub fn new(uplink: SessionUplink, was_offered: bool) -> UplinkEntry {
+        let mut entry: UplinkEntry = UplinkEntry { encoded: uplink.to_bytes(), lost_at_ms: 0 };
+        if was_offered {
+            entry.mark_offered();
+        }
+        entry
+    }
+
+    #[inline]
+    pub fn uplink(mut self) -> SessionUplink {
+        self.encoded[0] &= !(WAS_OFFERED | IS_LOST);
+        SessionUplink::from_bytes(self.encoded).unwrap_or_default()
+    }
+
+    /// Returns true if this node has had a route over the uplink for this session.
+    pub fn was_offered(self) -> bool {
+        self.encoded[0] & WAS_OFFERED != 0
+    }
+
+    #[inline]
+    pub fn mark_offered(&mut self) {
+        self.encoded[0] |= WAS_OFFERED;
+    }
+
+    #[inline]
+    pub fn is_marked_lost(self) -> bool {
+        self.encoded[0] & IS_LOST != 0
+    }
+
+    /// Records that the uplink was lost `ago_ms` before `now_ms`, unless it is already marked as lost. Returns
+    /// the time since the loss. That time wraps after 65 s, so it may be too short but is never too long.
+    pub fn mark_lost(&mut self, now_ms: u64, ago_ms: u64) -> u64 {
+        if !self.is_marked_lost() {
+            self.encoded[0] |= IS_LOST;
+            self.lost_at_ms = now_ms.wrapping_sub(ago_ms) as u16;
+        }
+        (now_ms as u16).wrapping_sub(self.lost_at_ms).into()
+    }
+
+    pub fn clear_lost(&mut self) {
+        self.encoded[0] &= !IS_LOST;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn outbound(gateway: u16, moves: u8) -> SessionUplink {
+        SessionUplink::Outbound { interface: UplinkTag(0x0102), gateway: UplinkTag(gateway), moves }
+    }
+
+    // Nodes of different releases compare tags, so a changed hash would unpin every session in an upgrade.
+    #[test]
+    fn tags_are_stable() {
+        let tags = [UplinkTag::of_name("wan2"), UplinkTag::of_address(Addr::from_v4([192, 0, 2, 1]))];
+        assert_eq!(tags, [UplinkTag(12173), UplinkTag(47356)]);
+    }
+
+    #[test]
+    fn local_marks_do_not_change_the_uplink() {
+        let mut entry = UplinkEntry::new(outbound(7, 255), true);
+        assert_eq!(entry.mark_lost(65_000, 100), 100);
+        assert_eq!(entry.mark_lost(67_000, 0), 2_100);
+        assert_eq!(entry.uplink(), outbound(7, 255));
+    }
+
+    #[test]
+    fn later_move_wins_between_nodes() {
+        assert!(outbound(1, 0).yields_to(outbound(2, 1), false));
+        assert!(!outbound(1, 1).yields_to(outbound(2, 0), true));
+        assert!(outbound(1, 1).yields_to(outbound(2, 1), true));
+        assert!(!outbound(1, 1).yields_to(outbound(2, 1), false));
+        assert!(!outbound(1, 0).yields_to(SessionUplink::Unpinned, true));
+    }
+}
