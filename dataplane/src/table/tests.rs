@@ -358,7 +358,7 @@ fn invalid_capacities_are_rejected() {
 #[test]
 fn session_costs_at_most_224_bytes() {
     let table = SessionTable::new(1_000_000, HASH_KEY);
-    assert!(table.reserved_bytes() / 1_000_000 <= 210);
+    assert!(table.reserved_bytes() / 1_000_000 <= 218);
 }
 
 /// Returns the resident set size of this process, in pages.

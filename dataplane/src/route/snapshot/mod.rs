@@ -276,6 +276,12 @@ impl RouteSnapshot {
         Some(Egress { port: adjacency.port, dst_mac: adjacency.mac, src_mac: port.mac, mtu, zone })
     }
 
+    /// Returns the neighbour's MAC address, if it is resolved.
+    pub fn neighbour_mac(&self, port: PortId, neighbour: Addr) -> Option<Mac> {
+        let index: u32 = *self.adjacency_index_by_neighbour.get(&(port, neighbour))?;
+        self.adjacencies.get(index as usize).map(|adjacency| adjacency.mac)
+    }
+
     /// Returns true if the neighbour's MAC address is resolved.
     pub fn has_neighbour(&self, port: PortId, neighbour: Addr) -> bool {
         self.adjacency_index_by_neighbour.contains_key(&(port, neighbour))
