@@ -189,3 +189,31 @@ fn backups_belong_to_their_source_prefix() {
     let next_hop = |src| reply_next_hop(&snapshot, &key_from_to(src, "2001:db8::9"), src, 1);
     assert_eq!((next_hop("fd01::5"), next_hop("fd02::5")), (Some(addr("fe80::2")), None));
 }
+
+#[test]
+fn reverse_path_accepts_backup_route() {
+    let (mut builder, zone) = (three_port_builder(), crate::names::ZoneId(7));
+    builder.port(PortInfo { zone: Some(zone), ..port_info(1, true) });
+    let accepts = |builder: &SnapshotBuilder| {
+        builder.clone().build().is_reverse_path_in_zone(addr(CLIENT), addr(SERVER), zone)
+    };
+    assert!(!accepts(&builder));
+    builder.add_route_details(
+        TableId::MAIN,
+        "0.0.0.0/0".parse().unwrap(),
+        with_backups(&[backup_via(1, "198.51.100.254")]),
+    );
+    assert!(accepts(&builder));
+}
+
+// Fails if every new neighbour starts a scan of the session table, or if a changed route starts none.
+#[test]
+fn routing_digest_ignores_neighbours() {
+    let mut builder = three_port_builder();
+    let digest = |builder: &SnapshotBuilder| builder.clone().build().routing_digest();
+    let before = digest(&builder);
+    builder.add_neighbour(PortId(0), addr("192.0.2.77"), Mac([2; 6]));
+    assert_eq!(digest(&builder), before);
+    builder.add_route("0.0.0.0/0".parse().unwrap(), route_via_gateway(0, "192.0.2.254"));
+    assert_ne!(digest(&builder), before);
+}
