@@ -29,9 +29,10 @@ pub(in crate::engine) struct UplinkLossScan {
     /// True while another node is expected to take over with a route that this node has lost.
     is_route_failover_pending: bool,
     next_slot: u32,
-    /// The number of slots, from `next_slot` on, that have not been checked since the latest routing change.
-    /// In all other slots, only sessions that are marked as lost are checked.
-    unchecked_slots: u32,
+    /// True if the routes have changed since the current pass started.
+    needs_full_pass: bool,
+    /// False if the current pass checks only the sessions that are marked as lost.
+    is_full_pass: bool,
     /// True if a session was marked as lost in this pass, so that another pass must follow.
     has_waiting_sessions: bool,
     /// The earliest start of the next pass over the waiting sessions.
@@ -74,10 +75,10 @@ impl Forwarder {
         let scan: &mut UplinkLossScan = &mut self.uplink_loss_scan;
         if !std::mem::replace(&mut state.routing_change.is_scan_scheduled, true) {
             state.routing_change.age_ms(state.clock);
-            scan.unchecked_slots = state.nat.nat_rules().map_or(0, |_| state.sessions.slot_high_water_mark());
+            scan.needs_full_pass = state.nat.nat_rules().is_some();
         }
         let is_repeat_due: bool = scan.has_waiting_sessions && state.clock >= scan.repeat_at;
-        if elapsed_ms > 0 && (scan.unchecked_slots > 0 || scan.next_slot != 0 || is_repeat_due) {
+        if elapsed_ms > 0 && (scan.needs_full_pass || scan.next_slot != 0 || is_repeat_due) {
             self.uplink_loss_scan_step(state, elapsed_ms);
         }
     }
@@ -89,19 +90,21 @@ impl Forwarder {
             .clamp(*SLOTS_PER_STEP_RANGE.start(), *SLOTS_PER_STEP_RANGE.end());
         let first_slot: u32 = self.uplink_loss_scan.next_slot;
         if first_slot == 0 {
+            if self.outbox.free_packet_slots() < RESETS_PER_SESSION {
+                return;
+            }
+            self.uplink_loss_scan.is_full_pass = std::mem::take(&mut self.uplink_loss_scan.needs_full_pass);
             self.uplink_loss_scan.has_waiting_sessions = false;
         }
         let (end, next): (u32, Option<u32>) =
             state.sessions.scan_end_and_next_cursor(first_slot, slot_count as u32);
+        let checks_all: bool = self.uplink_loss_scan.is_full_pass || self.uplink_loss_scan.needs_full_pass;
         for slot in (first_slot..end).map(SlotId) {
             if self.outbox.free_packet_slots() < RESETS_PER_SESSION {
                 self.uplink_loss_scan.next_slot = slot.0;
-                self.uplink_loss_scan.has_waiting_sessions = true;
                 return;
             }
-            let is_unchecked: bool = self.uplink_loss_scan.unchecked_slots > 0;
-            self.uplink_loss_scan.unchecked_slots -= u32::from(is_unchecked);
-            if (is_unchecked || state.sessions.uplink_entry(slot).is_marked_lost())
+            if (checks_all || state.sessions.uplink_entry(slot).is_marked_lost())
                 && state.sessions.hot(slot).in_use()
                 && !self.end_if_uplink_failed(state, slot, RevocationTrigger::Sweep)
             {
