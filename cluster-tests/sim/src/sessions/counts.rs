@@ -48,17 +48,17 @@ counts! {
     /// Periods of aggressive ageing.
     aggressive_ageing_periods: 50,
     /// Withdrawals of an uplink's route.
-    route_withdrawals: 100,
+    route_withdrawals: 150,
     /// Packets whose uplink was checked: those of outbound sessions, and replies of port forwards.
-    outbound_uplinks_checked: 20_000,
-    reply_uplinks_checked: 3_000,
+    outbound_uplinks_checked: 200_000,
+    reply_uplinks_checked: 8_000,
     /// Movable sessions that were checked again after their uplink had been withdrawn.
-    sessions_followed_after_withdrawal: 100,
+    sessions_followed_after_withdrawal: 1_000,
     /// Packets that were dropped, and sessions that ended, because of a lost uplink.
-    uplink_loss_drops: 200,
-    uplink_loss_ends: 50,
+    uplink_loss_drops: 5_000,
+    uplink_loss_ends: 400,
     /// TCP resets that the nodes generated.
-    resets_generated: 10,
+    resets_generated: 150,
     /// Datagrams between nodes that were lost, duplicated or corrupted.
     datagrams_lost: 85_000,
     datagrams_duplicated: 35_000,

@@ -185,7 +185,10 @@ impl SessionWorld {
     /// flows that started in the route outage phase and that a single node forwarded, because that node is
     /// certain to be responsible for ending them.
     pub(super) fn check_lost_sessions_ended(&self, uplink: usize) -> Result<(), SessionViolation> {
-        let Some(uplinks) = self.plan.uplinks else { return Ok(()) };
+        // In the other layouts, the public addresses are valid on both uplinks, so no session is lost.
+        let Some(uplinks) = self.plan.uplinks.filter(|it| it.layout == UplinkLayout::ZonePerUplink) else {
+            return Ok(());
+        };
         let Some(first_flow) = self.uplink_oracle.outage_phase_first_flow else { return Ok(()) };
         for node_index in self.running_nodes() {
             let Some(node) = self.machines[node_index].node.as_ref() else { continue };
@@ -197,8 +200,7 @@ impl SessionWorld {
                     continue;
                 };
                 let Some(flow) = self.flows_by_tuple.get(&original).copied() else { continue };
-                // A connection that arrived during the outage never had a route by its uplink. The margin covers
-                // the imprecise creation time of a replica.
+                // The margin covers the imprecise creation time of a replica.
                 let predates_outage: bool = session.duration_ms > outage_ms + 500;
                 let is_open: bool = matches!(session.state, State::Replied | State::Established)
                     && session.remaining_ms != Some(0);
