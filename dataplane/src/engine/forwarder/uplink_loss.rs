@@ -155,13 +155,13 @@ impl Forwarder {
         if let Some(address) = public_source.filter(|address| self.is_virtual_address(*address)) {
             return self.is_active_for_address(address, state.clock);
         }
-        // The inside host sends to one of the virtual addresses in its zone, if there are any.
-        let inside_zone: ZoneId = state.sessions.hot(slot).ingress_zones[outgoing];
+        // The session's packets arrive at the virtual addresses in its zones, if there are any.
+        let zones: [Option<ZoneId>; 2] = state.sessions.hot(slot).ingress_zones.map(Some);
         let mut is_active_for_gateways = state
             .virtual_addresses
             .addresses
             .iter()
-            .filter(|entry| state.routes.port(entry.port).is_some_and(|port| port.zone == Some(inside_zone)))
+            .filter(|entry| state.routes.port(entry.port).is_some_and(|port| zones.contains(&port.zone)))
             .map(|entry| self.is_active_for_group(entry.group, state.clock));
         let first: Option<bool> = is_active_for_gateways.next();
         match first {

@@ -168,7 +168,7 @@ fn rank_local_address(
 mod tests {
     use super::*;
     use tidegate_dataplane::addr::Mac;
-    use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route};
+    use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route, RoutingAction, RoutingRule, TableId};
     use tidegate_netlink::{ForwardingState, PortState, build_snapshot};
 
     /// Fails if a handshake can leave with the address of one provider through the gateway of another
@@ -199,6 +199,8 @@ mod tests {
         let hop =
             NextHop { port: Some(id), gateway: Some(ip("198.51.100.254").into()), weight: 1, mtu: None };
         state.routes.main_table.insert("0.0.0.0/0".parse().unwrap(), Route::Via(vec![hop]));
+        let lookup = RoutingAction::Lookup { table: TableId::MAIN, suppress_prefix_len: None };
+        state.routes.rules.push(RoutingRule::match_all("0.0.0.0/0".parse().unwrap(), lookup));
         let update = MirrorUpdate {
             snapshot: Arc::new(build_snapshot(&state, 1)),
             forwarding_state: Arc::new(state),

@@ -165,9 +165,10 @@ fn routes(names: &NameRegistry, has_gateways: bool) -> RouteSnapshot {
     for (prefix, port, host) in
         [("10.1.0.0/24", PortId(0), "10.1.0.2"), ("10.2.0.0/24", PortId(1), "10.2.0.2")]
     {
-        let hop = NextHop { port: Some(port), gateway: has_gateways.then(|| ip(host)), weight: 1, mtu: None };
+        let gateway = has_gateways.then(|| ip("192.0.2.254"));
+        let hop = NextHop { port: Some(port), gateway, weight: 1, mtu: None };
         b.add_route(prefix.parse().unwrap(), Route::Via(vec![hop]));
-        b.add_neighbour(port, ip(host), Mac([2, 0xc, 0, 0, 0, port.0]));
+        b.add_neighbour(port, gateway.unwrap_or(ip(host)), Mac([2, 0xc, 0, 0, 0, port.0]));
     }
     b.build()
 }
