@@ -154,9 +154,9 @@ impl SessionRouter<'_> {
                 pin: PinStatus::Followed,
             };
         }
-        let ordinary: RouteResolution = self.routes.resolve_best_hop(hops.best, flow.key.dst, flow.hash);
-        let RouteResolution::Routed { port: ordinary_port, .. } = ordinary else {
-            return SessionRoute::unpinned(ordinary);
+        let ordinary = || self.routes.resolve_best_hop(hops.best, flow.key.dst, flow.hash);
+        let Some(ordinary_port) = hops.best.iter().find_map(|hop| self.routes.usable_port(hop)) else {
+            return SessionRoute::unpinned(ordinary());
         };
         let fits = |hop: &NextHop| self.leads_into_zone(flow, hop) && self.is_source_valid_on_hop(flow, hop);
         // Prefer the same interface, where the gateway was replaced. Then prefer the same gateway, because
@@ -170,12 +170,11 @@ impl SessionRouter<'_> {
         let Some(hop) = similar.or_else(|| hops.select(flow.hash, fits)) else {
             let is_lost: bool = flow.public_source.is_some_and(|source| {
                 // If the address has disappeared and the uplink has not, waiting for a route is pointless.
-                let is_other_interface: bool = pinned_tags
-                    .zip(self.routes.port(ordinary_port))
-                    .is_some_and(|([interface, _], port)| port_tag(port) != interface);
+                let is_other_interface: bool =
+                    pinned_tags.is_some_and(|[interface, _]| port_tag(ordinary_port) != interface);
                 !self.is_address_gone(source) || flow.entry.was_offered() && is_other_interface
             });
-            return SessionRoute::unpinned(if is_lost { UPLINK_LOST } else { ordinary });
+            return SessionRoute::unpinned(if is_lost { UPLINK_LOST } else { ordinary() });
         };
         let pin: PinStatus = match pinned_tags.and(self.hop_tags(hop)) {
             Some([interface, gateway]) => PinStatus::Moved(SessionUplink::Outbound {
