@@ -3,16 +3,21 @@
 //!
 //! Each server runs on the node between a lab's client and server: Tidegate's inside the daemon, and the
 //! baseline's on top of kernel forwarding. Both labs exist at the same time and share the CPUs.
+//!
+//! `--only` selects three parts separately: `wireguard`, `wireguard_takeover` and `tunnels` (CONNECT-IP). All
+//! their rows are named `tunnels`.
 
 mod gateway;
 mod many_tunnels;
 mod openvpn;
+mod server_cpu;
+mod takeover_diagnostics;
 mod testbed;
 mod throughput;
-mod wireguard;
-mod wireguard_failover;
+pub mod wireguard;
+pub mod wireguard_failover;
 
-use super::report::BenchMethod;
+use super::report::{BenchMethod, BenchRow};
 use super::{BenchResult, BenchScale};
 use crate::sys::StopFlag;
 use testbed::TunnelTestbed;
@@ -28,16 +33,17 @@ const METHOD: BenchMethod<'_> = BenchMethod {
     cpu_placement: "as the kernel runs it",
 };
 
-/// Measures one tunnel and then many, first for WireGuard and then for CONNECT-IP.
+/// Measures one CONNECT-IP tunnel and then many.
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     openvpn::require_installed()?;
-    let mut rows = wireguard::run(scale, stop, progress)?;
-    rows.extend(wireguard_failover::run(scale, stop, progress)?);
     progress(&format!("{NAME}: connecting one client each"));
     let mut testbeds = [TunnelTestbed::start_tidegate(stop)?, TunnelTestbed::start_openvpn(stop)?];
     testbeds[0].connect_tidegate_client(stop)?;
     testbeds[1].connect_openvpn_client(stop)?;
-    rows.extend(throughput::run(testbeds, ("one", BASELINE_NAME), scale, stop, progress)?);
+    let mut rows: Vec<BenchRow> =
+        throughput::run(&mut testbeds, ("one", BASELINE_NAME), scale, stop, progress)?;
+    // These labs must not compete with the next ones for the CPUs.
+    drop(testbeds);
     rows.extend(many_tunnels::run(scale, stop, progress)?);
     Ok(rows)
 }

@@ -12,24 +12,32 @@ use crate::sys::{StopFlag, run_in};
 /// The minimum ratio of Tidegate's throughput to the baseline's.
 const MIN_THROUGHPUT_RATIO: f64 = 1.0;
 /// The label and iperf3 arguments for each direction.
-const DIRECTIONS: [(&str, &[&str]); 2] = [("TCP to the server", &[]), ("TCP to the client", &["--reverse"])];
+pub(super) const DIRECTIONS: [(&str, &[&str]); 2] =
+    [("TCP to the server", &[]), ("TCP to the client", &["--reverse"])];
 
-/// Measures Tidegate and the baseline alternately. Both clients must already be connected. The row labels
-/// start with `kind`.
+/// What the receiver of one iperf3 run got.
+#[derive(Clone, Copy)]
+pub(super) struct Transfer {
+    pub(super) bytes: f64,
+    pub(super) mbit_per_s: f64,
+}
+
+/// Measures Tidegate and the baseline alternately, and leaves an iperf3 server running in each testbed. Both
+/// clients must already be connected. The row labels start with `kind`.
 pub(super) fn run(
-    mut testbeds: [TunnelTestbed; 2],
+    testbeds: &mut [TunnelTestbed; 2],
     (kind, baseline): (&str, &str),
     scale: &BenchScale,
     stop: &StopFlag,
     progress: &mut dyn FnMut(&str),
 ) -> BenchResult {
-    for testbed in &mut testbeds {
+    for testbed in testbeds.iter_mut() {
         let mut server = testbed.lab.server().command("iperf3");
         // iperf3 prints an error when it is terminated.
         server.arg("--server").stderr(Stdio::null());
         testbed.programs.push(ChildGuard::start(server)?);
         // The first connections also perform path MTU discovery.
-        wait_until("iperf3 connects", stop, || Ok(measure_mbit_per_s(testbed, &["--time", "2"])?.is_some()))?;
+        wait_until("iperf3 connects", stop, || Ok(run_iperf(testbed, &["--time", "2"])?.is_some()))?;
     }
     let seconds = scale.window.as_secs().max(1).to_string();
     let mut rows = Vec::new();
@@ -40,7 +48,8 @@ pub(super) fn run(
         for round in 0..scale.rounds {
             stop.check()?;
             let [ours, theirs] = measure_alternating(round, |index| {
-                let measured = measure_mbit_per_s(&testbeds[index], &arguments)?;
+                let measured: Option<f64> =
+                    run_iperf(&testbeds[index], &arguments)?.map(|transfer| transfer.mbit_per_s);
                 measured.ok_or_else(|| LabError::CheckFailed(format!("{case}: iperf3 did not get through")))
             })?;
             progress(&format!("{NAME}: {case}: tidegate {ours:.0}, {baseline} {theirs:.0} Mbit/s"));
@@ -58,16 +67,15 @@ pub(super) fn run(
     Ok(rows)
 }
 
-/// Returns the received Mbit/s of a TCP connection bound to the tunnel interface, or `None` if the connection
-/// failed.
-fn measure_mbit_per_s(testbed: &TunnelTestbed, arguments: &[&str]) -> Result<Option<f64>, LabError> {
+/// Runs a TCP connection that is bound to the tunnel interface. Returns `None` if the connection failed.
+pub(super) fn run_iperf(testbed: &TunnelTestbed, arguments: &[&str]) -> Result<Option<Transfer>, LabError> {
     let server = &testbed.lab.plan().server.ipv4;
     let device = testbed.wireguard_go.last().map_or(TUNNEL_IFNAME, |client| &client.device);
     let iperf_args = [&["--json", "--bind-dev", device, "--client", server], arguments].concat();
     let output = run_in(Some(&testbed.lab.client()), "iperf3", &iperf_args)?;
     let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
-    Ok(report["end"]["sum_received"]["bits_per_second"]
-        .as_f64()
-        .map(|rate| rate / 1e6)
-        .filter(|rate| *rate > 0.0))
+    let received = |key: &str| report["end"]["sum_received"][key].as_f64().filter(|value| *value > 0.0);
+    Ok(received("bytes")
+        .zip(received("bits_per_second"))
+        .map(|(bytes, rate)| Transfer { bytes, mbit_per_s: rate / 1e6 }))
 }

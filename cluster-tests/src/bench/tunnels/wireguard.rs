@@ -1,11 +1,12 @@
-//! WireGuard throughput. A `wireguard-go` client connects either to Tidegate's gateway or to another
-//! `wireguard-go` on a node with kernel forwarding.
+//! WireGuard throughput and server CPU time. A `wireguard-go` client connects either to Tidegate's gateway or
+//! to another `wireguard-go` on a node with kernel forwarding.
 
 use std::net::SocketAddr;
 
+use super::super::report::BenchRow;
 use super::super::{BenchResult, BenchScale};
 use super::testbed::{TunnelTestbed, wait_until};
-use super::{NAME, throughput};
+use super::{server_cpu, throughput};
 use crate::LabError;
 use crate::lab::{
     DEFAULT_POLICY, Forwarder, GatewayCredentials, Lab, LabSpec, PeerKeys, VIRTUAL_GROUP_TOML,
@@ -13,21 +14,21 @@ use crate::lab::{
 };
 use crate::sys::StopFlag;
 
+pub const NAME: &str = "wireguard";
 const BASELINE_NAME: &str = "wireguard-go";
 /// The client's address inside the tunnel.
 const CLIENT_TUNNEL_ADDRESS: &str = "10.98.0.1/32";
 
 /// Measures both gateways alternately.
-pub(super) fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: connecting one peer of WireGuard each"));
     let keys = PeerKeys::new()?;
-    throughput::run(
-        [start_tidegate_gateway(&keys, stop)?, start_wireguard_go_gateway(&keys, stop)?],
-        ("WireGuard", BASELINE_NAME),
-        scale,
-        stop,
-        progress,
-    )
+    let mut testbeds: [TunnelTestbed; 2] =
+        [start_tidegate_gateway(&keys, stop)?, start_wireguard_go_gateway(&keys, stop)?];
+    let labels: (&str, &str) = ("WireGuard", BASELINE_NAME);
+    let mut rows: Vec<BenchRow> = throughput::run(&mut testbeds, labels, scale, stop, progress)?;
+    rows.extend(server_cpu::run(&testbeds, labels, scale, stop, progress)?);
+    Ok(rows)
 }
 
 fn start_tidegate_gateway(client: &PeerKeys, stop: &StopFlag) -> Result<TunnelTestbed, LabError> {

@@ -13,9 +13,10 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::super::report::{BenchRun, BetterWhen};
 use super::super::{BenchResult, BenchScale};
+use super::METHOD;
 use super::many_tunnels::{SPARE_FILE_DESCRIPTORS, raise_open_file_limit};
+use super::takeover_diagnostics::{CompletedHandshake, PeerTrace, TakeoverCounters, describe_peers};
 use super::testbed::{WAIT_TIMEOUT, wait_until};
-use super::{METHOD, NAME};
 use crate::LabError;
 use crate::lab::{
     DEFAULT_POLICY, GatewayCredentials, InProcessPeer, Lab, LabSpec, PeerKeys, Routing, VIRTUAL_GROUP_TOML,
@@ -23,6 +24,7 @@ use crate::lab::{
 };
 use crate::sys::StopFlag;
 
+pub const NAME: &str = "wireguard_takeover";
 const PEER_COUNT: u32 = 5_000;
 /// One in this many peers has traffic, and sends a packet on every tick.
 const BUSY_PEER_STRIDE: u32 = 10;
@@ -33,16 +35,15 @@ const MAX_CONCURRENT_HANDSHAKES: usize = 64;
 /// The time without a response after which a peer with traffic initiates a handshake on its own (section 6.5
 /// of the WireGuard protocol).
 const NEW_HANDSHAKE_TIMEOUT_MS: f64 = 15_000.0;
-
-/// A completed handshake: whether the peer has traffic, and the time of completion.
-type CompletedHandshake = (bool, Instant);
+/// The first byte of a handshake initiation (section 5.4.2 of the WireGuard protocol).
+const INITIATION_TYPE: u8 = 1;
 
 /// Measures the time from the active node's death until the last peer has new keys.
-pub(super) fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     raise_open_file_limit(u64::from(PEER_COUNT) + SPARE_FILE_DESCRIPTORS)?;
     let mut runs = [Vec::new(), Vec::new()];
     for _ in 0..scale.rounds {
-        let [initial_ms, busy_ms, all_ms] = measure_round(stop)?;
+        let [initial_ms, busy_ms, all_ms] = measure_round(stop, progress)?;
         progress(&format!(
             "{NAME}: {PEER_COUNT} peers connect in {initial_ms:.0} ms; after a takeover those with traffic are back in {busy_ms:.0} ms, all in {all_ms:.0}"
         ));
@@ -68,8 +69,8 @@ fn peer_address(number: u32) -> Ipv4Addr {
 }
 
 /// Returns three durations in milliseconds: the initial connection of all peers, the recovery of the peers
-/// with traffic after the kill, and the recovery of all peers.
-fn measure_round(stop: &StopFlag) -> Result<[f64; 3], LabError> {
+/// with traffic after the kill, and the recovery of all peers. Reports the takeover's counters to `progress`.
+fn measure_round(stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> Result<[f64; 3], LabError> {
     let name = format!("b{}-peers", std::process::id());
     let credentials = GatewayCredentials::new(&name)?;
     let keys = (0..PEER_COUNT).map(|_| PeerKeys::new()).collect::<Result<Vec<_>, _>>()?;
@@ -104,25 +105,18 @@ fn measure_round(stop: &StopFlag) -> Result<[f64; 3], LabError> {
             handshake_tx.clone(),
         ));
     }
-    let mut wait_handshakes_ms = |since: Instant| {
-        let mut completed = Vec::new();
+    // Returns fewer than `PEER_COUNT` handshakes after a timeout.
+    let mut collect_handshakes = || {
+        let mut completed: Vec<CompletedHandshake> = Vec::new();
         let receive_all = async {
             while completed.len() < PEER_COUNT as usize {
                 completed.extend(handshake_rx.recv().await)
             }
         };
-        let waited = runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT / 5, receive_all).await });
-        waited.map_err(|_| {
-            LabError::CheckFailed(format!("only {} of {PEER_COUNT} peers have new keys", completed.len()))
-        })?;
-        let elapsed_ms =
-            |(_, at): &CompletedHandshake| at.saturating_duration_since(since).as_secs_f64() * 1e3;
-        Ok::<_, LabError>([
-            completed.iter().filter(|it| it.0).map(elapsed_ms).fold(0.0, f64::max),
-            completed.iter().map(elapsed_ms).fold(0.0, f64::max),
-        ])
+        let _ = runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT / 5, receive_all).await });
+        completed
     };
-    let [_, initial_ms] = wait_handshakes_ms(start)?;
+    let [_, initial_ms]: [f64; 2] = last_handshakes_ms(&collect_handshakes(), start)?;
     // Let the last peers' state replicate to the standby.
     stop.sleep(Duration::from_secs(1))?;
     let active_node = lab
@@ -130,10 +124,32 @@ fn measure_round(stop: &StopFlag) -> Result<[f64; 3], LabError> {
         .group_view(1)?
         .active_node
         .ok_or_else(|| LabError::CheckFailed("nobody holds the group".into()))?;
+    let standby: u32 = if active_node == 1 { 2 } else { 1 };
+    let counters_before: TakeoverCounters = TakeoverCounters::read(&lab, standby)?;
     let killed_at = Instant::now();
     lab.member(active_node).kill()?;
-    let [busy_ms, all_ms] = wait_handshakes_ms(killed_at)?;
+    let handshakes: Vec<CompletedHandshake> = collect_handshakes();
+    progress(&format!("{NAME}: {}", describe_peers(&handshakes, killed_at)));
+    progress(&format!("{NAME}: {}", TakeoverCounters::read(&lab, standby)?.describe_since(&counters_before)));
+    let [busy_ms, all_ms]: [f64; 2] = last_handshakes_ms(&handshakes, killed_at)?;
     Ok([initial_ms, busy_ms, all_ms])
+}
+
+/// Returns the milliseconds from `since` to the last handshake of a peer with traffic, and to the last
+/// handshake of any peer. Fails unless every peer has completed a handshake.
+fn last_handshakes_ms(completed: &[CompletedHandshake], since: Instant) -> Result<[f64; 2], LabError> {
+    if completed.len() < PEER_COUNT as usize {
+        return Err(LabError::CheckFailed(format!(
+            "only {} of {PEER_COUNT} peers have new keys",
+            completed.len()
+        )));
+    }
+    let elapsed_ms =
+        |handshake: &CompletedHandshake| handshake.at.saturating_duration_since(since).as_secs_f64() * 1e3;
+    Ok([
+        completed.iter().filter(|handshake| handshake.is_busy).map(elapsed_ms).fold(0.0, f64::max),
+        completed.iter().map(elapsed_ms).fold(0.0, f64::max),
+    ])
 }
 
 /// Emulates one peer, and reports its first two handshakes on `handshake_tx`.
@@ -155,10 +171,21 @@ async fn emulate_peer(
     let length = datagram_header.write(&[], &mut header).unwrap_or(0);
     let mut tick = tokio::time::interval(if is_busy { BUSY_TICK_INTERVAL } else { IDLE_TICK_INTERVAL });
     let (mut buffer, mut handshake, mut reported) = ([0; 256], None, 0);
+    let mut trace: PeerTrace = PeerTrace::default();
     loop {
         let datagrams = tokio::select! {
-            _ = tick.tick() => [peer.tick(), if is_busy { peer.send(&header[..length]) } else { Vec::new() }].concat(),
-            received = socket.recv(&mut buffer) => peer.receive(&mut buffer[..received?]),
+            due_at = tick.tick() => {
+                trace.max_timer_delay = trace.max_timer_delay.max(due_at.elapsed());
+                [peer.tick(), if is_busy { peer.send(&header[..length]) } else { Vec::new() }].concat()
+            }
+            received = socket.recv(&mut buffer) => {
+                let datagram: &mut [u8] = &mut buffer[..received?];
+                let initiation_at: Option<Instant> = (datagram.first() == Some(&INITIATION_TYPE)).then(Instant::now);
+                let replies: Vec<Vec<u8>> = peer.receive(datagram);
+                trace.initiations_at.extend(initiation_at);
+                trace.unanswered_initiations += usize::from(initiation_at.is_some() && replies.is_empty());
+                replies
+            }
         };
         for datagram in datagrams {
             socket.send_to(&datagram, WIREGUARD_ENDPOINT).await?;
@@ -167,7 +194,11 @@ async fn emulate_peer(
             reported += 1;
             drop(permit.take());
             // The receiver is gone if the round has failed.
-            let _ = handshake_tx.send((is_busy, Instant::now()));
+            let _ = handshake_tx.send(CompletedHandshake {
+                is_busy,
+                at: Instant::now(),
+                trace: std::mem::take(&mut trace),
+            });
         }
     }
 }
