@@ -6,12 +6,14 @@ use std::ops::Range;
 use tidegate_dataplane::addr::{Addr, proto};
 use tidegate_dataplane::packet::checksum;
 
-const UDP_HEADER_LEN: usize = 8;
-const IPV4_HEADER_LEN: usize = 20;
-const IPV6_HEADER_LEN: usize = 40;
+pub(crate) const UDP_HEADER_LEN: usize = 8;
+pub(crate) const IPV4_HEADER_LEN: usize = 20;
+pub(crate) const IPV6_HEADER_LEN: usize = 40;
 /// Maximum number of header bytes that [`DatagramHeader::write`] writes.
 pub const MAX_HEADER_LEN: usize = IPV6_HEADER_LEN + UDP_HEADER_LEN;
 const TTL: u8 = 64;
+/// The DF flag in byte 6 of the IPv4 header.
+const DONT_FRAGMENT: u8 = 0x40;
 
 /// The IP and UDP header fields that the gateway uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,14 +26,15 @@ pub struct DatagramHeader {
 
 impl DatagramHeader {
     /// Parses an IP packet that the dataplane has already validated, and returns the header fields and the
-    /// byte range of the UDP payload. Returns `None` if the packet is not UDP, is truncated or has IPv6
-    /// extension headers.
+    /// byte range of the UDP payload. Returns `None` if the packet is not UDP, is truncated, is a fragment
+    /// or has IPv6 extension headers.
     pub fn parse(packet: &[u8]) -> Option<(DatagramHeader, Range<usize>)> {
         let (src, dst, ecn, udp_offset) = if packet.first()? >> 4 == 4 {
             let header = packet.first_chunk::<IPV4_HEADER_LEN>()?;
             let ip = |at: usize| IpAddr::from([header[at], header[at + 1], header[at + 2], header[at + 3]]);
             let length = usize::from(header[0] & 0xf) * 4;
-            (header[9] == proto::UDP).then_some((ip(12), ip(16), header[1] & 3, length))?
+            let is_fragment: bool = header[6] & 0x3f != 0 || header[7] != 0;
+            (header[9] == proto::UDP && !is_fragment).then_some((ip(12), ip(16), header[1] & 3, length))?
         } else {
             let header = packet.first_chunk::<IPV6_HEADER_LEN>()?;
             let ip = |at: usize| header[at..].first_chunk::<16>().map(|octets| IpAddr::from(*octets));
@@ -48,7 +51,29 @@ impl DatagramHeader {
 
     /// Writes the IP and UDP headers for `payload` to `out`, and returns their length. Returns `None` if the
     /// payload is too long, or if the source and destination have different address families.
+    ///
+    /// An IPv4 header has DF set, because QUIC does its own path MTU discovery (RFC 9000 section 14).
     pub fn write(&self, payload: &[u8], out: &mut [u8; MAX_HEADER_LEN]) -> Option<usize> {
+        self.write_headers(None, payload, out)
+    }
+
+    /// Writes the headers like [`DatagramHeader::write`], but an IPv4 header has DF clear and carries
+    /// `identification`, so that routers can fragment the packet. WireGuard does not probe the path MTU.
+    pub fn write_fragmentable(
+        &self,
+        identification: u16,
+        payload: &[u8],
+        out: &mut [u8; MAX_HEADER_LEN],
+    ) -> Option<usize> {
+        self.write_headers(Some(identification), payload, out)
+    }
+
+    fn write_headers(
+        &self,
+        identification: Option<u16>,
+        payload: &[u8],
+        out: &mut [u8; MAX_HEADER_LEN],
+    ) -> Option<usize> {
         let length = u16::try_from(UDP_HEADER_LEN + payload.len()).ok()?;
         let ip_header_len = match (self.src.ip(), self.dst.ip()) {
             (IpAddr::V4(src), IpAddr::V4(dst)) => {
@@ -56,8 +81,11 @@ impl DatagramHeader {
                 header.fill(0);
                 (header[0], header[1]) = (0x45, self.ecn & 3);
                 header[2..4].copy_from_slice(&length.checked_add(IPV4_HEADER_LEN as u16)?.to_be_bytes());
-                // Set DF, because QUIC does its own path MTU discovery (RFC 9000 section 14).
-                (header[6], header[8], header[9]) = (0x40, TTL, proto::UDP);
+                match identification {
+                    Some(identification) => header[4..6].copy_from_slice(&identification.to_be_bytes()),
+                    None => header[6] = DONT_FRAGMENT,
+                }
+                (header[8], header[9]) = (TTL, proto::UDP);
                 header[12..16].copy_from_slice(&src.octets());
                 header[16..].copy_from_slice(&dst.octets());
                 let sum = checksum::fold_and_complement(checksum::sum_ipv4_header(header));
@@ -139,7 +167,7 @@ mod tests {
                 assert_eq!(DatagramHeader::parse(&packet), Some((header, length..length + payload.len())));
                 let ethertype: [u8; 2] = if src.starts_with('[') { [0x86, 0xdd] } else { [8, 0] };
                 let frame = [&[2; 12][..], &ethertype, &packet].concat();
-                parse(&frame, ParseOptions { accepts_partial_checksums: false }).unwrap();
+                assert!(parse(&frame, ParseOptions::default()).unwrap().dont_fragment);
             }
         }
     }

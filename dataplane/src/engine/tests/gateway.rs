@@ -144,22 +144,60 @@ fn tunnel_replies_may_arrive_via_peer() {
 }
 
 #[test]
-fn wireguard_uses_own_port_and_drops_fragments() {
-    // Fails if WireGuard messages go to the QUIC gateway, if fragments have no drop reason of their own, or
-    // if a message to a peer is routed back into a tunnel.
+fn wireguard_uses_own_port() {
+    // Fails if WireGuard messages go to the QUIC gateway, or if a message to a peer is routed back into a
+    // tunnel.
     let (mut lab, active_groups) = gateway_lab();
     active_groups.activate(GROUP, 1);
     let hello = datagram(CLIENT, GATEWAY_ADDRESS, [5000, 51_820]);
     assert_eq!(lab.verdict(OUT, hello), Verdict::Transmit(WIREGUARD_PORT));
-    let udp_header =
-        [&5000_u16.to_be_bytes()[..], &51_820_u16.to_be_bytes(), &[0, 99, 0, 0], &[0; 8]].concat();
-    let mut first_fragment = ipv4(CLIENT, GATEWAY_ADDRESS, 64, proto::UDP, None, &udp_header);
-    (first_fragment[20], first_fragment[24], first_fragment[25]) = (0x20, 0, 0);
-    let sum = checksum::fold_and_complement(checksum::ones_complement_sum(&first_fragment[14..34]));
-    first_fragment[24..26].copy_from_slice(&sum.to_be_bytes());
-    assert_eq!(lab.verdict(OUT, first_fragment), Verdict::Drop(DropReason::GatewayFragment));
     let reply = |to| datagram(GATEWAY_ADDRESS, to, [51_820, 5000]);
     assert_eq!(lab.verdict(WIREGUARD_PORT, reply(CLIENT)), Verdict::Transmit(OUT));
     lab.set_routes(RoutingSetup { server_port: TUNNEL_PORT, ..RoutingSetup::default() });
     assert_eq!(lab.verdict(WIREGUARD_PORT, reply(SERVER)), Verdict::Drop(DropReason::NoRoute));
+}
+
+/// Replaces the flags and the fragment offset of an IPv4 frame.
+fn with_fragment_field(mut frame: Vec<u8>, flags_and_offset: u16) -> Vec<u8> {
+    frame[20..22].copy_from_slice(&flags_and_offset.to_be_bytes());
+    frame[24..26].fill(0);
+    let sum = checksum::fold_and_complement(checksum::ones_complement_sum(&frame[14..34]));
+    frame[24..26].copy_from_slice(&sum.to_be_bytes());
+    frame
+}
+
+#[test]
+fn only_wireguard_receives_fragments() {
+    // Fails if a later fragment, which has no ports, does not follow the first one.
+    let (mut lab, active_groups) = gateway_lab();
+    active_groups.activate(GROUP, 1);
+    for (port, expected) in
+        [(51_820_u16, Verdict::Transmit(WIREGUARD_PORT)), (443, Verdict::Drop(DropReason::GatewayFragment))]
+    {
+        let start = [&5000_u16.to_be_bytes()[..], &port.to_be_bytes(), &[0, 99, 0, 0], &[0; 56]].concat();
+        for (data, flags_and_offset) in [(&start[..], 0x2000), (&[0; 35][..], 8)] {
+            let frame = ipv4(CLIENT, GATEWAY_ADDRESS, 64, proto::UDP, None, data);
+            assert_eq!(lab.verdict(OUT, with_fragment_field(frame, flags_and_offset)), expected);
+        }
+    }
+}
+
+#[test]
+fn only_wireguard_is_fragmented_for_egress_mtu() {
+    // Fails if a narrow uplink swallows large WireGuard packets, or if QUIC's path MTU probes get through.
+    let (mut lab, active_groups) = gateway_lab();
+    active_groups.activate(GROUP, 1);
+    lab.set_routes(RoutingSetup { inside_mtu: 1300, ..RoutingSetup::default() });
+    let udp = [&[0, 1, 0, 2][..], &1320_u16.to_be_bytes(), &[0; 1314]].concat();
+    let large = with_fragment_field(ipv4(GATEWAY_ADDRESS, SERVER, 64, proto::UDP, Some(6), &udp), 0);
+    assert_eq!(lab.verdict(QUIC_GATEWAY_PORT, large.clone()), Verdict::Drop(DropReason::TooBig));
+    assert_eq!(lab.verdict(WIREGUARD_PORT, large), Verdict::Consumed);
+    let sent: Vec<(PortId, usize, bool)> = lab
+        .engine
+        .forwarder
+        .outbox()
+        .packets_to_transmit()
+        .map(|(port, frame)| (port, frame.len() - 14, frame[..6] == SERVER_MAC.0))
+        .collect();
+    assert_eq!(sent, [(IN, 1300, true), (IN, 60, true)]);
 }
