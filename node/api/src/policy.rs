@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tidegate_policy::diagnostic::Diagnostic;
+use tidegate_rules::PublicKey;
 
 /// Result of `policy check FILE`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -224,6 +225,22 @@ pub struct ReloadRequest {
     /// Roll back unless the change is confirmed within this many milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub confirm_within_ms: Option<u64>,
+}
+
+/// The WireGuard public keys whose private keys a node has, for a member that is validating a policy change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WireGuardKeys {
+    /// The key in the node's key file; null if the node has no usable file.
+    pub in_file: Option<PublicKey>,
+    /// The key of the running device; null if there is no device.
+    pub in_use: Option<PublicKey>,
+}
+
+impl WireGuardKeys {
+    /// Returns true if the node could serve a policy with this public key.
+    pub fn contains(&self, key: PublicKey) -> bool {
+        self.in_file == Some(key) || self.in_use == Some(key)
+    }
 }
 
 /// Lets serde omit a false flag, because older releases do not know the field.

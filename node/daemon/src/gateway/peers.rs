@@ -3,15 +3,14 @@
 
 use super::Gateway;
 use super::ports::GatewayPorts;
-use super::secret::{KEY_FILE_BYTES_MAX, read_private_file};
+use super::private_key::read_matching_key;
 use crate::core::NodeCore;
 use crate::telemetry::flowlog::TunnelRecord;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::{GatewayClearRequest, WireGuardPeerStatus, WireGuardStatus};
 use tidegate_dataplane::time::Now;
-use tidegate_gateway::wireguard::{Device, PeerEvent, PeerStatus, public_key};
+use tidegate_gateway::wireguard::{Device, PeerEvent, PeerStatus};
 use tidegate_rules::{PublicKey, SecretKey, WireGuardPeer, WireGuardSettings};
 use tidegate_util::unix_ms;
 
@@ -22,6 +21,9 @@ const TUNNEL_LOG_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Applies the WireGuard settings, and serves peers if `is_active` says that this node is active for their group.
 /// This is cheap if nothing has changed.
+///
+/// If a new key or port cannot be used, the running device keeps its key and its tunnels. That device still
+/// follows the policy's peers and the group state, so that a removed peer loses access.
 pub(super) async fn apply_wireguard_settings(
     core: &NodeCore,
     gateway: &Gateway,
@@ -29,60 +31,65 @@ pub(super) async fn apply_wireguard_settings(
     is_active: bool,
     ports: &mut GatewayPorts,
 ) -> Result<(), String> {
-    let (wireguard, before) = (gateway.tunnels.wireguard(), gateway.wireguard_settings.borrow().clone());
-    let identity = |it: &WireGuardSettings| (it.public_key, it.port);
-    let is_same_device = before.as_deref().map(identity) == desired.map(|it| identity(it));
-    if !is_same_device && let Some(mut device) = wireguard.stop_device() {
-        device.deactivate(gateway.clock.now());
-        device
-            .take_events()
-            .into_iter()
-            .for_each(|event| gateway.flow_logs.log_tunnel(&tunnel_log_record(event)));
-        gateway.wireguard_settings.send_replace(None);
+    let Some(desired) = desired else {
+        stop_device(gateway);
+        return Ok(());
+    };
+    let running: Option<(PublicKey, u16)> =
+        gateway.wireguard_settings.borrow().as_ref().map(|it| (it.public_key, it.port));
+    if running != Some((desired.public_key, desired.port))
+        && let Err(error) = replace_device(core, gateway, desired, ports).await
+    {
+        let Some((public_key, port)) = running else { return Err(error) };
+        let fallback: Arc<WireGuardSettings> =
+            Arc::new(WireGuardSettings { public_key, port, ..WireGuardSettings::clone(desired) });
+        // Reuse equal settings, so that the peers are not reloaded on every retry.
+        let current: Option<Arc<WireGuardSettings>> = gateway.wireguard_settings.borrow().clone();
+        configure_device(gateway, &current.filter(|it| *it == fallback).unwrap_or(fallback), is_active);
+        return Err(format!("{error}. Until then, this node keeps using the previous key, {public_key}"));
     }
-    let Some(desired) = desired else { return Ok(()) };
-    if !is_same_device {
-        let key = read_wireguard_private_key(
-            core.config.gateway_secret_files.wireguard_key.as_deref(),
-            &desired.public_key,
-        )?;
-        let [inner, outer] = ports.ensure_wireguard_ports(core, gateway).await?;
-        wireguard.start_device(key, inner, outer);
-        tracing::info!(group = desired.redundancy_group.0, port = desired.port, "WireGuard is listening");
+    configure_device(gateway, desired, is_active);
+    Ok(())
+}
+
+/// Starts a device with the key for `desired`. Stops the running device only once nothing can fail any more.
+async fn replace_device(
+    core: &NodeCore,
+    gateway: &Gateway,
+    desired: &WireGuardSettings,
+    ports: &mut GatewayPorts,
+) -> Result<(), String> {
+    let key: SecretKey = read_matching_key(core, &desired.public_key)?;
+    let [inner, outer] = ports.ensure_wireguard_ports(core, gateway).await?;
+    stop_device(gateway);
+    gateway.tunnels.wireguard().start_device(key, inner, outer);
+    tracing::info!(group = desired.redundancy_group.0, port = desired.port, "WireGuard is listening");
+    Ok(())
+}
+
+/// Stops the device, if there is one, and logs the end of its tunnels.
+fn stop_device(gateway: &Gateway) {
+    let Some(mut device) = gateway.tunnels.wireguard().stop_device() else { return };
+    device.deactivate(gateway.clock.now());
+    device
+        .take_events()
+        .into_iter()
+        .for_each(|event| gateway.flow_logs.log_tunnel(&tunnel_log_record(event)));
+    gateway.wireguard_settings.send_replace(None);
+}
+
+/// Gives the device the peers of `settings`, and activates or deactivates it.
+fn configure_device(gateway: &Gateway, settings: &Arc<WireGuardSettings>, is_active: bool) {
+    let before: Option<Arc<WireGuardSettings>> = gateway.wireguard_settings.borrow().clone();
+    if !before.is_some_and(|before| Arc::ptr_eq(&before, settings)) {
+        gateway.tunnels.wireguard().with_device_mut(|device, now| device.set_peers(&settings.peers, now));
+        gateway.wireguard_settings.send_replace(Some(settings.clone()));
     }
-    if !before.is_some_and(|before| Arc::ptr_eq(&before, desired)) {
-        wireguard.with_device_mut(|device, now| device.set_peers(&desired.peers, now));
-        gateway.wireguard_settings.send_replace(Some(desired.clone()));
-    }
-    wireguard.with_device_mut(|device, now| match (is_active, device.is_active()) {
+    gateway.tunnels.wireguard().with_device_mut(|device, now| match (is_active, device.is_active()) {
         (true, false) => device.activate(now, unix_ms()),
         (false, true) => device.deactivate(now),
         _ => {}
     });
-    Ok(())
-}
-
-/// Reads the private key and checks that it matches the policy's public key.
-fn read_wireguard_private_key(file: Option<&Path>, expected: &PublicKey) -> Result<SecretKey, String> {
-    let file = file.ok_or(
-        "the policy has a [wireguard] section, but this node has no WireGuard private key; set \
-         `wireguard_key` under [gateway] in node.toml to the path of the key file",
-    )?;
-    let key_error =
-        |reason: String| format!("cannot use the WireGuard private key file {}: {reason}", file.display());
-    let text = read_private_file(file, KEY_FILE_BYTES_MAX).map_err(key_error)?;
-    let key = String::from_utf8_lossy(&text)
-        .trim()
-        .parse::<SecretKey>()
-        .map_err(|reason| key_error(reason.to_string()))?;
-    match public_key(&key) {
-        derived_key if derived_key == *expected => Ok(key),
-        derived_key => Err(format!(
-            "the WireGuard private key in {} does not match the policy. It has the public key {derived_key}, but \
-             the policy expects {expected}. Install the matching private key on all nodes",
-            file.display()
-        )),
-    }
 }
 
 /// Logs tunnels as they come up and go down, with their peers' addresses. Never returns.

@@ -3,6 +3,8 @@
 
 mod change;
 mod interface_check;
+pub(in crate::control) mod key_check;
+mod lockout_check;
 
 use super::dry_run::compute_policy_effect;
 use crate::cluster::INTERFACE_ADDRESS_NAT_ERROR;
@@ -15,16 +17,16 @@ use crate::control::cluster::{
 use crate::control::http::error::{ApiError, ApiResult};
 use crate::core::blocking::run_blocking;
 use crate::core::display::to_hex;
-use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, request_from_members};
 use crate::node::Node;
-use crate::policy::{PolicyLoadError, sha256};
+use crate::policy::sha256;
 use crate::services::connections;
 use change::{diff_if_small, prepare_policy_for_proposal, unconfirmed_revision_warning};
 use interface_check::check_node_interfaces;
+use key_check::check_wireguard_key;
+use lockout_check::check_management_lockout;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_api::Operator;
-use tidegate_api::request::{self, NoParams};
 use tidegate_api::{
     ApplyRequest, ConfirmRequest, NodeEnforcement, PolicyChangeResponse, PortList, RollbackRequest,
     UnansweredNode,
@@ -135,60 +137,21 @@ fn check_cluster_format_supports_key(
     )))
 }
 
-/// Runs the checks that need information from the nodes: their management connections and their interfaces.
-/// Returns warnings. `is_forced` is true if the operator passed `--yes`.
-async fn check_lockout_and_interfaces(
+/// Runs the checks that need information from the nodes: their management connections, interfaces and
+/// WireGuard keys. Returns warnings. `is_forced` is true if the operator passed `--yes`.
+async fn check_against_nodes(
     node: &Arc<Node>,
     file: &str,
     text: &str,
     new_policy: &PolicyFile,
     is_forced: bool,
 ) -> Result<Vec<Diagnostic>, ApiError> {
-    let ((), warnings) = tokio::try_join!(
+    let ((), interface_warnings, key_warnings): ((), Vec<Diagnostic>, Vec<Diagnostic>) = tokio::try_join!(
         check_management_lockout(node, new_policy, is_forced),
-        check_node_interfaces(node, file, text, is_forced)
+        check_node_interfaces(node, file, text, is_forced),
+        check_wireguard_key(node, file, text, new_policy, is_forced)
     )?;
-    Ok(warnings)
-}
-
-/// Guards against accidental lockout: fails if `new_policy` would prevent a client that is now connected
-/// to a node from reconnecting. Nodes that do not respond are not checked. `is_forced` (`--yes`) skips the
-/// check.
-async fn check_management_lockout(
-    node: &Arc<Node>,
-    new_policy: &PolicyFile,
-    is_forced: bool,
-) -> Result<(), ApiError> {
-    if is_forced || new_policy.zones.iter().all(|zone| zone.permitted_host_services.is_none()) {
-        return Ok(());
-    }
-    let others = node.other_forwarding_nodes();
-    let responses = request_from_members(
-        &node.core,
-        &others,
-        request::LocalConnections,
-        &NoParams {},
-        CHEAP_MEMBER_REQUEST_TIMEOUT,
-    )
-    .await
-    .responses;
-    let remote = responses.iter().map(|(member, connections)| (&member.name, connections));
-    let (name, local) = (node.name(), connections::connections_via_firewall_interfaces(&node.core));
-    let active_policy = node.core.policy.active_policy();
-    let locked_out = std::iter::once((&name, &local)).chain(remote).filter_map(|(name, node_connections)| {
-        let locked_out = connections::newly_refused_connections(
-            node_connections,
-            active_policy.as_ref().map(|policy| &policy.policy_file),
-            new_policy,
-        );
-        (!locked_out.is_empty()).then(|| connections::describe_connections(name, &locked_out))
-    });
-    match locked_out.collect::<Vec<_>>() {
-        locked_out if locked_out.is_empty() => Ok(()),
-        locked_out => {
-            Err(ApiError::refused(PolicyLoadError::WouldLockOutClients(locked_out.join(", ")).to_string()))
-        }
-    }
+    Ok([interface_warnings, key_warnings].concat())
 }
 
 /// Returns the connections to this node's own services, for a member that is validating a policy change.
@@ -243,7 +206,7 @@ pub(in crate::control) async fn apply(
     let (mut warnings, new_policy) = validate_policy(&file, &text)?;
     let confirm_timeout = validate_confirm_timeout(confirm_within_ms)?;
     check_cluster_format_supports_key(&cluster, new_policy.key_needing_newest_format.as_ref())?;
-    warnings.extend(check_lockout_and_interfaces(&node, &file, &text, &new_policy, yes).await?);
+    warnings.extend(check_against_nodes(&node, &file, &text, &new_policy, yes).await?);
     if dry_run {
         let (state, _) = read_state_with_freshness_flag(&cluster).await;
         resolve_base_revision(&state, expected_base)?;
@@ -278,7 +241,7 @@ async fn dry_run_standalone(node: &Arc<Node>, request: ApplyRequest) -> ApiResul
         allow_lockout: yes,
     } = request;
     validate_confirm_timeout(confirm_within_ms)?;
-    let (diagnostics, new_policy) = run_blocking(|| check_at_current_time(&file, &text));
+    let (mut diagnostics, new_policy) = run_blocking(|| check_at_current_time(&file, &text));
     let Some(new_policy) = new_policy else {
         return Err(ApiError::usage(format!("{file}: the policy has errors; nothing was changed"))
             .with_diagnostics(diagnostics));
@@ -287,6 +250,7 @@ async fn dry_run_standalone(node: &Arc<Node>, request: ApplyRequest) -> ApiResul
     let active = active.as_ref().map(|it| (it.policy.revision(), &**it.policy.source_text()));
     check_base_revision(active.map_or(0, |(number, _)| number), expected_base)?;
     check_management_lockout(node, &new_policy, yes).await?;
+    diagnostics.extend(check_wireguard_key(node, &file, &text, &new_policy, yes).await?);
     let preview = build_dry_run_response(active, &file, &text, diagnostics);
     Ok(PolicyChangeResponse { effect_on_sessions: compute_policy_effect(node, new_policy).await?, ..preview })
 }
@@ -336,7 +300,7 @@ pub(in crate::control) async fn rollback(
     let (name, decrypted) = (format!("revision {revision}"), decrypt_policy_secrets(&cluster, &text));
     let (mut warnings, new_policy) = validate_policy(&name, &decrypted)?;
     check_cluster_format_supports_key(&cluster, new_policy.key_needing_newest_format.as_ref())?;
-    warnings.extend(check_lockout_and_interfaces(&node, &name, &decrypted, &new_policy, yes).await?);
+    warnings.extend(check_against_nodes(&node, &name, &decrypted, &new_policy, yes).await?);
     let command = Command::RollbackPolicy { base_revision: base, target_revision: revision, confirm_timeout };
     let outcome = require_proposal_accepted(cluster.propose(command, &by, PROPOSAL_TIMEOUT).await?)?;
     respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text).await

@@ -1,0 +1,50 @@
+//! Checks that a policy does not lock out the clients of the nodes' own services, such as SSH.
+
+use crate::control::http::error::ApiError;
+use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, request_from_members};
+use crate::node::Node;
+use crate::policy::PolicyLoadError;
+use crate::services::connections;
+use std::sync::Arc;
+use tidegate_api::request::{self, NoParams};
+use tidegate_rules::PolicyFile;
+
+/// Guards against accidental lockout: fails if `new_policy` would prevent a client that is now connected
+/// to a node from reconnecting. Nodes that do not respond are not checked. `is_forced` (`--yes`) skips the
+/// check.
+pub(super) async fn check_management_lockout(
+    node: &Arc<Node>,
+    new_policy: &PolicyFile,
+    is_forced: bool,
+) -> Result<(), ApiError> {
+    if is_forced || new_policy.zones.iter().all(|zone| zone.permitted_host_services.is_none()) {
+        return Ok(());
+    }
+    let others = node.other_forwarding_nodes();
+    let responses = request_from_members(
+        &node.core,
+        &others,
+        request::LocalConnections,
+        &NoParams {},
+        CHEAP_MEMBER_REQUEST_TIMEOUT,
+    )
+    .await
+    .responses;
+    let remote = responses.iter().map(|(member, connections)| (&member.name, connections));
+    let (name, local) = (node.name(), connections::connections_via_firewall_interfaces(&node.core));
+    let active_policy = node.core.policy.active_policy();
+    let locked_out = std::iter::once((&name, &local)).chain(remote).filter_map(|(name, node_connections)| {
+        let locked_out = connections::newly_refused_connections(
+            node_connections,
+            active_policy.as_ref().map(|policy| &policy.policy_file),
+            new_policy,
+        );
+        (!locked_out.is_empty()).then(|| connections::describe_connections(name, &locked_out))
+    });
+    match locked_out.collect::<Vec<_>>() {
+        locked_out if locked_out.is_empty() => Ok(()),
+        locked_out => {
+            Err(ApiError::refused(PolicyLoadError::WouldLockOutClients(locked_out.join(", ")).to_string()))
+        }
+    }
+}
