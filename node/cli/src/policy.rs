@@ -5,6 +5,7 @@ use super::output::{
     or_dash, policy_confirmation_reminder, print, print_as_json_or_text, print_fields, print_json,
     print_table, warn_unanswered_nodes, warn_unanswered_workers,
 };
+use super::policy_peers::with_kept_peers;
 use crate::args::policy::saturating_millis;
 use std::path::Path;
 use std::time::Duration;
@@ -312,6 +313,7 @@ pub(super) async fn run_diff(
     first: &str,
     second: Option<u32>,
     fail_if_different: bool,
+    keep_peers: bool,
 ) -> CommandResult {
     let first_side = match first.parse() {
         Ok(number) => fetch_revision(client, Some(number)).await?,
@@ -329,10 +331,13 @@ pub(super) async fn run_diff(
             DiffSide { label: name.clone(), revision: None, file_name: Some(name), text }
         }
     };
-    let (before, after) = match second {
+    let (before, mut after) = match second {
         Some(second) => (first_side, fetch_revision(client, Some(second)).await?),
         None => (fetch_revision(client, None).await?, first_side),
     };
+    if keep_peers {
+        after.text = with_kept_peers(&after.label, &after.text, &before.text)?;
+    }
     let diff = diff_texts(&before.label, &before.text, &after.label, &after.text);
     let (revision, with_revision) = (before.revision.unwrap_or_default(), after.revision);
     let changed = before.text != after.text;

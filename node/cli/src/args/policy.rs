@@ -38,6 +38,12 @@ Examples:
     /// A new policy can cut off a connection to a firewall node, such as your SSH session. In that case, the
     /// command shows the connection and exits with code 4. Add --yes to apply the policy anyway.
     ///
+    /// The command also exits with code 4 if the file replaces a working WireGuard `public_key` with a key
+    /// that no node has. Add --yes to apply the policy anyway.
+    ///
+    /// If the file would remove WireGuard peers, the command names them. On a terminal, it also asks for
+    /// confirmation, unless you give --yes.
+    ///
     /// If the same text is already active, nothing changes and the exit code is 0. If the file has errors,
     /// nothing changes and the exit code is 2.
     ///
@@ -78,6 +84,12 @@ Examples:
         /// Overrides the revision recorded in the first line of an exported file.
         #[arg(long, value_name = "REV")]
         base: Option<u32>,
+        /// Keep the WireGuard peers that the file omits.
+        ///
+        /// Appends each active peer whose name and public key are both absent from the file, with its
+        /// preshared key. If the policy changes meanwhile, nothing is applied and the exit code is 1.
+        #[arg(long)]
+        keep_peers: bool,
     },
     /// Confirm a policy applied with --confirm-within, so that it is not rolled back.
     Confirm {
@@ -132,6 +144,9 @@ Examples:
         /// Exit with code 1 if the policies differ, and with code 0 if they are identical.
         #[arg(long)]
         exit_code: bool,
+        /// Compare as `policy apply --keep-peers` would.
+        #[arg(long, conflicts_with = "second")]
+        keep_peers: bool,
     },
     /// List the cluster's policy revisions with their time, author and outcome.
     History,
@@ -170,6 +185,28 @@ Examples:
         /// reverts later changes.
         #[arg(long)]
         no_header: bool,
+    },
+    /// Save the policy with its secrets, lists and blocks.
+    ///
+    /// Unlike an export, the backup contains the password hashes, the WireGuard preshared keys, the entries
+    /// of the address lists and the permanent blocks. It does not contain the key files that node.toml names.
+    ///
+    /// Run this command as root on a firewall node. The file gets mode 600, and replaces an existing file
+    /// atomically. While a revision awaits confirmation, the command exits with code 4.
+    #[command(after_help = "Example:\n  tidegate policy backup /root/tidegate-backup.json")]
+    Backup {
+        /// Backup file to write.
+        file: PathBuf,
+    },
+    /// Load a backup into the cluster.
+    ///
+    /// Applies the policy as `policy apply` does, with the same checks and exit codes. Then replaces the
+    /// entries of each address list, and adds the blocks. If a step fails, fix the cause and run the command
+    /// again. On a new node, run `tidegate cluster init` first.
+    #[command(after_help = "Example:\n  tidegate policy restore /root/tidegate-backup.json")]
+    Restore {
+        /// File that `policy backup` wrote.
+        file: PathBuf,
     },
     /// Convert a Junos, FortiOS, nftables or iptables configuration to a policy file.
     ///

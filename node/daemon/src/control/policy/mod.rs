@@ -4,11 +4,13 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `apply` | Applying, confirming and rolling back a policy |
+//! | `backup` | The policy with its secrets, the list entries and the blocks, for a backup |
 //! | `dry_run` | The effect of a candidate policy on the existing sessions |
 //! | `candidate` | Streaming the new flows that a candidate policy would deny |
 //! | `rule_usage` | Cluster-wide hit and session counts for each rule |
 
 pub(super) mod apply;
+pub(super) mod backup;
 pub(super) mod candidate;
 pub(super) mod dry_run;
 pub(super) mod rule_usage;
