@@ -4,6 +4,7 @@
 //! replaces it entirely. Each snapshot has a new generation number, so one comparison validates a session's
 //! cached egress.
 
+mod ecmp;
 mod multicast;
 mod next_hops;
 mod rules;
@@ -14,8 +15,9 @@ mod table;
 mod tests;
 mod tunnels;
 
+pub use ecmp::{flow_hash, select_by_weight};
 pub use multicast::{MulticastRoute, MulticastRoutes, PortSet};
-pub use next_hops::{OfferedHops, flow_hash, select_by_weight};
+pub use next_hops::OfferedHops;
 pub use rules::{RouteKey, RoutingAction, RoutingRule};
 pub use snapshot::{Adjacency, Egress, EgressId, PortInfo, RouteResolution, RouteSnapshot, SnapshotBuilder};
 pub use table::{BackupHop, NextHop, Route, RouteDetails};

@@ -22,6 +22,7 @@ mod routing;
 mod tcp_endpoint;
 mod traffic;
 mod uplink_checks;
+mod uplink_oracle;
 mod uplinks;
 mod world;
 

@@ -2,20 +2,12 @@
 
 use super::oracle::{SessionViolation, TIMING_TOLERANCE_US};
 use super::uplink_checks::{GRACE_US, LOSS_DEADLINE_US};
-use super::uplinks::UplinkLayout;
+use super::uplinks::{RouteOutage, UplinkLayout};
 use super::world::{SessionSimEvent, SessionWorld};
 
 /// The time within which a session's move to another uplink must reach all nodes of a healthy cluster, in
 /// microseconds.
 const MOVE_REPLICATION_US: u64 = 500_000;
-
-/// The absence of an uplink's route. At most one route is absent at a time.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RouteOutage {
-    pub(super) uplink: usize,
-    /// The index of a node that keeps the route.
-    pub(super) spared_node: Option<usize>,
-}
 
 impl SessionWorld {
     /// Withdraws a random uplink's route or restores the absent one, and schedules the next change. Does

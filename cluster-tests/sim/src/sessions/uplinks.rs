@@ -84,3 +84,11 @@ pub(super) fn ingress_port(
         None => SERVER_SIDE,
     }
 }
+
+/// The absence of an uplink's route. At most one route is absent at a time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RouteOutage {
+    pub(super) uplink: usize,
+    /// The index of a node that keeps the route.
+    pub(super) spared_node: Option<usize>,
+}

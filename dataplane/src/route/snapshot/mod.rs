@@ -4,7 +4,7 @@ mod builder;
 
 pub use builder::SnapshotBuilder;
 
-use super::next_hops::select_by_weight;
+use super::ecmp::select_by_weight;
 use super::table::{NextHop, Route, RouteMatch, RouteTable};
 use super::tunnels::{TunnelInfo, TunnelTable};
 use super::{MulticastRoutes, PortId, RouteKey, RoutingRule, TUNNEL_PORT, rules};
@@ -183,6 +183,12 @@ impl RouteSnapshot {
             Some(Route::Via(hops)) => self.resolve_best_hop(hops, key.dst, flow_hash),
             Some(_) => RouteResolution::Drop(DropReason::RouteRefused),
         }
+    }
+
+    /// Returns the interface of `hop` if the dataplane controls it and it is up.
+    #[inline]
+    pub fn usable_port(&self, hop: &NextHop) -> Option<&PortInfo> {
+        self.port(hop.port?).filter(|port| port.up)
     }
 
     /// Selects one of the next hops of a route, as [`RouteSnapshot::resolve_route`] does, and resolves it.

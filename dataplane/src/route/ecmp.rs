@@ -1,0 +1,38 @@
+//! Distributes flows over the next hops of a route (ECMP, RFC 2992).
+
+use super::table::NextHop;
+use crate::addr::{Addr, Tuple};
+use crate::splitmix;
+
+/// Returns the hash that selects a flow's next hop. It has no secret key, so that every node makes the same
+/// choice. `tuple` is the flow's first packet after destination NAT.
+#[inline]
+pub fn flow_hash(tuple: &Tuple) -> u64 {
+    let fold =
+        |address: Addr| ((address.0 >> 64) as u64).wrapping_mul(splitmix::GOLDEN_GAMMA) ^ address.0 as u64;
+    let ports: u64 =
+        u64::from(tuple.protocol) << 32 | u64::from(tuple.src_port) << 16 | u64::from(tuple.dst_port);
+    [fold(tuple.src), fold(tuple.dst), ports]
+        .into_iter()
+        .fold(0, |hash, word| splitmix::next_output(hash ^ word))
+}
+
+/// Chooses one of the `hops` for which `is_eligible` is true, in proportion to their weights.
+pub fn select_by_weight(
+    hops: &[NextHop],
+    flow_hash: u64,
+    is_eligible: impl Fn(&NextHop) -> bool,
+) -> Option<&NextHop> {
+    if let [only] = hops {
+        return is_eligible(only).then_some(only);
+    }
+    let eligible = || hops.iter().filter(|hop| is_eligible(hop));
+    let total: u64 = eligible().map(|hop| u64::from(hop.weight.max(1))).sum();
+    let mut point: u64 = flow_hash.checked_rem(total)?;
+    eligible().find(|hop| {
+        let weight: u64 = u64::from(hop.weight.max(1));
+        let is_hit: bool = point < weight;
+        point = point.wrapping_sub(weight);
+        is_hit
+    })
+}
