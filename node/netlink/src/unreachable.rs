@@ -1,8 +1,9 @@
-//! Makes tunnel prefixes unreachable for the node's own programs.
+//! Routes the node's own packets for tunnel prefixes into the tunnels, or refuses them.
 //!
 //! Tunnels exist only in the dataplane, so the kernel would send a local packet for a tunnel prefix
 //! unencrypted by another route. To prevent that, a routing rule has the kernel look up local packets in a
-//! table of `unreachable` routes first. The rule and the table stay while the daemon is stopped.
+//! table of `unreachable` routes first. The rule and the table stay while the daemon is stopped. On the active
+//! node, the same table has preferred routes to a TUN device, which disappear together with the device.
 
 use super::kernel::{KernelRoute, KernelRule, KernelTables, RouteKind, RuleAction};
 use super::routes::UNREACHABLE_TABLE as TABLE;
@@ -16,8 +17,9 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction as Action, RuleAttribute, RuleMessage};
 use rtnetlink::{Handle, RouteMessageBuilder};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use tokio::task::JoinSet;
 
 /// The priority of the rule. It comes after the `local` table, and before the usual priorities of an
@@ -25,12 +27,49 @@ use tokio::task::JoinSet;
 const ROUTING_RULE_PRIORITY: u32 = 50;
 /// Locally generated packets match this input interface.
 const LOCAL_INPUT_INTERFACE: &str = "lo";
+/// The metric of the routes to the TUN device.
+const DEVICE_METRIC: u32 = 100;
+/// The metric of the `unreachable` routes and their exemptions.
+const GUARD_METRIC: u32 = 200;
 
-/// The routes and rules that keep local packets for tunnel prefixes from leaving the node.
+/// The TUN device that carries the node's own packets into the tunnels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TunnelDevice {
+    pub ifindex: u32,
+    /// The IPv4 and IPv6 source address. A family without one stays unreachable.
+    pub source_by_family: [Option<IpAddr>; 2],
+}
+
+/// What the kernel does with a packet that the node itself sends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum OwnPacketPath {
+    /// The destination is not behind a tunnel, so the ordinary routes apply.
+    #[default]
+    Ordinary,
+    Tunnel,
+    Refused,
+}
+
+/// A route in the table, without its prefix and metric.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct RouteTarget {
+    /// `Unreachable`, `Throw` for an exemption, or `Unicast` for a route to the TUN device.
+    kind: RouteKind,
+    ifindex: Option<u32>,
+    source: Option<IpAddr>,
+}
+
+impl RouteTarget {
+    const UNREACHABLE: RouteTarget =
+        RouteTarget { kind: RouteKind::Unreachable, ifindex: None, source: None };
+    const THROW: RouteTarget = RouteTarget { kind: RouteKind::Throw, ifindex: None, source: None };
+}
+
+/// The routes and rules that keep local packets for tunnel prefixes from leaving the node unencrypted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UnreachableRoutes {
-    /// Each route is `Unreachable`, or `Throw` for an exemption.
-    routes: BTreeMap<IpNet, RouteKind>,
+    /// The routes by prefix and metric.
+    routes: BTreeMap<(IpNet, u32), RouteTarget>,
     /// Whether the rule exists for IPv4 and for IPv6.
     has_routing_rule_by_family: [bool; 2],
 }
@@ -40,14 +79,44 @@ impl UnreachableRoutes {
     /// entirely within one of them.
     pub fn new(prefixes: &[IpNet], exempt: &[IpNet]) -> UnreachableRoutes {
         let prefixes: Vec<IpNet> = IpNet::aggregate(&prefixes.to_vec());
-        let mut routes: BTreeMap<IpNet, RouteKind> =
-            prefixes.iter().map(|prefix| (*prefix, RouteKind::Unreachable)).collect();
+        let mut routes: BTreeMap<(IpNet, u32), RouteTarget> =
+            prefixes.iter().map(|prefix| ((*prefix, GUARD_METRIC), RouteTarget::UNREACHABLE)).collect();
         let overlapping =
             exempt.iter().filter(|network| prefixes.iter().any(|prefix| prefix.contains(*network)));
-        routes.extend(overlapping.map(|network| (network.trunc(), RouteKind::Throw)));
+        routes.extend(overlapping.map(|network| ((network.trunc(), GUARD_METRIC), RouteTarget::THROW)));
         let has_routing_rule_by_family: [bool; 2] =
             [false, true].map(|is_v6| prefixes.iter().any(|prefix| prefix.addr().is_ipv6() == is_v6));
         UnreachableRoutes { routes, has_routing_rule_by_family }
+    }
+
+    /// Adds a preferred route to `device` for each unreachable prefix.
+    pub fn with_device(mut self, device: Option<TunnelDevice>) -> UnreachableRoutes {
+        let Some(device) = device else { return self };
+        let unreachable = self.routes.iter().filter(|(_, target)| **target == RouteTarget::UNREACHABLE);
+        let device_routes: Vec<((IpNet, u32), RouteTarget)> = unreachable
+            .filter_map(|((prefix, _), _)| {
+                let source: IpAddr = device.source_by_family[usize::from(prefix.addr().is_ipv6())]?;
+                let target: RouteTarget = RouteTarget {
+                    kind: RouteKind::Unicast,
+                    ifindex: Some(device.ifindex),
+                    source: Some(source),
+                };
+                Some(((*prefix, DEVICE_METRIC), target))
+            })
+            .collect();
+        self.routes.extend(device_routes);
+        self
+    }
+
+    /// Returns what these routes do with the node's own packets to `destination`.
+    pub fn path_to(&self, destination: IpAddr) -> OwnPacketPath {
+        let matching = self.routes.iter().filter(|((prefix, _), _)| prefix.contains(&destination));
+        let best = matching.max_by_key(|((prefix, metric), _)| (prefix.prefix_len(), Reverse(*metric)));
+        match best.map(|(_, target)| target.kind) {
+            None | Some(RouteKind::Throw) => OwnPacketPath::Ordinary,
+            Some(RouteKind::Unicast) => OwnPacketPath::Tunnel,
+            Some(_) => OwnPacketPath::Refused,
+        }
     }
 
     /// Returns the routes and rules of this module that are currently installed in the kernel.
@@ -57,27 +126,59 @@ impl UnreachableRoutes {
             (rule.action, rule.priority, rule.input_interface.as_deref())
                 == (RuleAction::Lookup(TABLE), ROUTING_RULE_PRIORITY, Some(LOCAL_INPUT_INTERFACE))
         };
+        let target = |route: &KernelRoute| RouteTarget {
+            kind: route.kind,
+            ifindex: route.next_hops.first().map(|hop| hop.ifindex),
+            source: route.preferred_source,
+        };
         UnreachableRoutes {
-            routes: routes.map(|route: &KernelRoute| (route.prefix, route.kind)).collect(),
+            routes: routes.map(|route| ((route.prefix, route.metric), target(route))).collect(),
             has_routing_rule_by_family: [false, true].map(|is_v6| {
                 kernel.rules.iter().filter(is_ours).any(|rule| rule.from.addr().is_ipv6() == is_v6)
             }),
         }
     }
 
-    /// Makes the kernel's routes and rules equal to these. The default value removes them all.
+    /// Makes the kernel's routes and rules equal to these, but adds no route to the TUN device. The default
+    /// value removes them all.
     ///
     /// # Errors
     /// Returns the first error of the kernel. The changes before it stay.
     pub async fn install(&self) -> std::io::Result<()> {
-        let (connection, handle, _) = rtnetlink::new_connection()?;
-        // Dropping the set ends the connection.
-        let mut tasks: JoinSet<()> = JoinSet::new();
-        tasks.spawn(connection);
-        self.reconcile(&handle).await.map_err(|error: MirrorError| match error {
-            MirrorError::Read(rtnetlink::Error::NetlinkError(error)) => error.to_io(),
-            other => std::io::Error::other(other.to_string()),
-        })
+        let (handle, _connection): (Handle, JoinSet<()>) = connect()?;
+        self.reconcile(&handle).await.map_err(to_io_error)
+    }
+
+    /// Adds the routes to the TUN device. This is separate from [`Self::install`], because a failure here
+    /// cannot cause a leak.
+    ///
+    /// # Errors
+    /// Returns the first error of the kernel. The changes before it stay.
+    pub async fn install_device_routes(&self) -> std::io::Result<()> {
+        let (handle, _connection): (Handle, JoinSet<()>) = connect()?;
+        let installed: UnreachableRoutes =
+            read_installed_unreachable_routes(&handle).await.map_err(to_io_error)?;
+        self.add_missing(&handle, &installed, (RouteKind::Unicast, RouteType::Unicast))
+            .await
+            .map_err(to_io_error)
+    }
+
+    /// Adds the routes of one kind that are missing from `installed`, or that differ there.
+    async fn add_missing(
+        &self,
+        handle: &Handle,
+        installed: &UnreachableRoutes,
+        (kind, route_type): (RouteKind, RouteType),
+    ) -> Result<(), MirrorError> {
+        for (key, target) in &self.routes {
+            if target.kind == kind && installed.routes.get(key) != Some(target) {
+                let mut message: RouteMessage = route_message(*key, route_type, RouteProtocol::Static);
+                message.attributes.extend(target.ifindex.map(RouteAttribute::Oif));
+                message.attributes.extend(target.source.map(route_address).map(RouteAttribute::PrefSource));
+                handle.route().add(message).replace().execute().await?;
+            }
+        }
+        Ok(())
     }
 
     /// Updates the kernel's routes and rules to match these. Adds routes before deleting any, so that an
@@ -85,20 +186,8 @@ impl UnreachableRoutes {
     async fn reconcile(&self, handle: &Handle) -> Result<(), MirrorError> {
         let installed: UnreachableRoutes = read_installed_unreachable_routes(handle).await?;
         // Exemptions first: the cluster's own connections may depend on them.
-        for kind in [RouteKind::Throw, RouteKind::Unreachable] {
-            for (prefix, _) in self.routes.iter().filter(|(_, wanted)| **wanted == kind) {
-                if installed.routes.get(prefix) != Some(&kind) {
-                    let kind: RouteType =
-                        if kind == RouteKind::Throw { RouteType::Throw } else { RouteType::Unreachable };
-                    handle
-                        .route()
-                        .add(route_message(*prefix, kind, RouteProtocol::Static))
-                        .replace()
-                        .execute()
-                        .await?;
-                }
-            }
-        }
+        self.add_missing(handle, &installed, (RouteKind::Throw, RouteType::Throw)).await?;
+        self.add_missing(handle, &installed, (RouteKind::Unreachable, RouteType::Unreachable)).await?;
         for (index, family) in [AddressFamily::Inet, AddressFamily::Inet6].into_iter().enumerate() {
             match (installed.has_routing_rule_by_family[index], self.has_routing_rule_by_family[index]) {
                 (false, true) => {
@@ -110,14 +199,36 @@ impl UnreachableRoutes {
                 _ => {}
             }
         }
-        for prefix in installed.routes.keys().filter(|prefix| !self.routes.contains_key(prefix)) {
+        for key in installed.routes.keys().filter(|key| !self.routes.contains_key(key)) {
             handle
                 .route()
-                .del(route_message(*prefix, RouteType::Unspec, RouteProtocol::Unspec))
+                .del(route_message(*key, RouteType::Unspec, RouteProtocol::Unspec))
                 .execute()
                 .await?;
         }
         Ok(())
+    }
+}
+
+/// Opens a netlink connection, which ends when the returned set is dropped.
+fn connect() -> std::io::Result<(Handle, JoinSet<()>)> {
+    let (connection, handle, _) = rtnetlink::new_connection()?;
+    let mut tasks: JoinSet<()> = JoinSet::new();
+    tasks.spawn(connection);
+    Ok((handle, tasks))
+}
+
+fn to_io_error(error: MirrorError) -> std::io::Error {
+    match error {
+        MirrorError::Read(rtnetlink::Error::NetlinkError(error)) => error.to_io(),
+        other => std::io::Error::other(other.to_string()),
+    }
+}
+
+fn route_address(address: IpAddr) -> RouteAddress {
+    match address {
+        IpAddr::V4(address) => RouteAddress::Inet(address),
+        IpAddr::V6(address) => RouteAddress::Inet6(address),
     }
 }
 
@@ -138,11 +249,9 @@ async fn read_installed_unreachable_routes(handle: &Handle) -> Result<Unreachabl
 
 /// Builds the message that adds or deletes a route in the table of unreachable prefixes. In a deletion,
 /// `Unspec` matches any type or protocol.
-fn route_message(prefix: IpNet, kind: RouteType, protocol: RouteProtocol) -> RouteMessage {
-    let (family, destination): (AddressFamily, RouteAddress) = match prefix {
-        IpNet::V4(prefix) => (AddressFamily::Inet, RouteAddress::Inet(prefix.network())),
-        IpNet::V6(prefix) => (AddressFamily::Inet6, RouteAddress::Inet6(prefix.network())),
-    };
+fn route_message((prefix, metric): (IpNet, u32), kind: RouteType, protocol: RouteProtocol) -> RouteMessage {
+    let family: AddressFamily =
+        if prefix.addr().is_ipv6() { AddressFamily::Inet6 } else { AddressFamily::Inet };
     let mut message: RouteMessage = RouteMessage::default();
     message.header.address_family = family;
     message.header.destination_prefix_length = prefix.prefix_len();
@@ -151,7 +260,11 @@ fn route_message(prefix: IpNet, kind: RouteType, protocol: RouteProtocol) -> Rou
     if kind == RouteType::Unspec {
         message.header.scope = RouteScope::NoWhere;
     }
-    message.attributes = vec![RouteAttribute::Table(TABLE), RouteAttribute::Destination(destination)];
+    message.attributes = vec![
+        RouteAttribute::Table(TABLE),
+        RouteAttribute::Destination(route_address(prefix.network())),
+        RouteAttribute::Priority(metric),
+    ];
     message
 }
 
@@ -165,4 +278,25 @@ fn rule_message(family: AddressFamily) -> RuleMessage {
         RuleAttribute::Table(TABLE),
     ];
     message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn device_routes_keep_guards_and_exemptions() {
+        // Fails if a route to the device replaces the route that must remain when the device disappears.
+        let prefixes = ["10.20.0.0/16", "fd20::/48"].map(|it| it.parse::<IpNet>().unwrap());
+        let standby = UnreachableRoutes::new(&prefixes, &["10.20.9.0/24".parse().unwrap()]);
+        let device = TunnelDevice { ifindex: 9, source_by_family: ["10.0.0.1".parse().ok(), None] };
+        let active = standby.clone().with_device(Some(device));
+        assert!(standby.routes.iter().all(|(key, target)| active.routes.get(key) == Some(target)));
+        let paths = |routes: &UnreachableRoutes| {
+            ["10.20.0.5", "10.20.9.5", "10.21.0.5", "fd20::5"].map(|it| routes.path_to(it.parse().unwrap()))
+        };
+        use OwnPacketPath::{Ordinary, Refused, Tunnel};
+        assert_eq!(paths(&standby), [Refused, Ordinary, Ordinary, Refused]);
+        assert_eq!(paths(&active), [Tunnel, Ordinary, Ordinary, Refused]);
+    }
 }

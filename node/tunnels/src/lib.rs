@@ -6,15 +6,22 @@
 //!
 //! Create [`VpnTunnelRegistry`], attach the workers' port with [`Tunnels::attach_port`], and spawn
 //! [`Tunnels::deliver_worker_packets`] for each worker. Register each client with [`Tunnels::register_tunnel`], and pass its
-//! packets to [`ClientPacketSink`].
+//! packets to [`ClientPacketSink`]. To connect the node's own programs to the tunnels, call
+//! [`VpnTunnelRegistry::set_node_access`] and spawn [`VpnTunnelRegistry::serve_node`].
 #![forbid(unsafe_code)]
 
+mod node_filter;
+mod node_link;
 mod rings;
 pub mod socket;
 pub mod wireguard;
 
+pub use node_filter::NodeAccess;
+pub use node_link::{NODE_DEVICE_NAME, NodeDevice};
+
 use dashmap::DashMap;
 use ipnet::IpNet;
+use node_link::{AttachedDevice, NodeLink};
 use rings::{DropCounts, MAX_BATCH_PACKETS, MAX_WORKER_PACKET_BYTES};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -111,6 +118,7 @@ pub struct VpnTunnelRegistry {
     by_id: DashMap<TunnelId, Arc<Tunnel>>,
     tunnels_by_address: DashMap<IpAddr, Arc<Tunnel>>,
     wireguard: Arc<WireGuardGateway>,
+    node_link: NodeLink,
     drop_counts: Arc<DropCounts>,
     /// Total traffic from and to clients, including closed tunnels.
     total_traffic_by_direction: [TrafficCounters; 2],
@@ -127,6 +135,7 @@ impl VpnTunnelRegistry {
             by_id: DashMap::new(),
             tunnels_by_address: DashMap::new(),
             wireguard: Arc::new(WireGuardGateway::new(clock, drop_counts.clone())),
+            node_link: NodeLink::default(),
             drop_counts,
             total_traffic_by_direction: Default::default(),
             packets_ready_by_worker: (0..workers).map(|_| Notify::new()).collect(),
@@ -206,13 +215,50 @@ impl VpnTunnelRegistry {
         }
     }
 
+    /// Replaces the rules for traffic between the tunnels and the node itself.
+    pub fn set_node_access(&self, access: impl NodeAccess + 'static) {
+        let access: Box<dyn NodeAccess> = Box::new(access);
+        self.node_link.access.store(Some(Arc::new(access)));
+    }
+
+    /// Connects `device` to the tunnels, and sends the node's own packets into them. Returns if the device
+    /// fails, which happens when another program deletes it.
+    pub async fn serve_node(self: Arc<Self>, device: NodeDevice) {
+        let device: Arc<NodeDevice> = Arc::new(device);
+        let _attached: AttachedDevice<'_> = self.node_link.attach(device.clone());
+        let mut packet: Vec<u8> = vec![0; MAX_WORKER_PACKET_BYTES];
+        while let Ok(length) = device.tun.recv(&mut packet).await {
+            self.send_from_node(&packet[..length]);
+            // Yield to the tasks that carry forwarded packets.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn send_from_node(&self, packet: &[u8]) {
+        let now: Now = self.clock.now();
+        if self.node_link.admit_outbound(packet, now)
+            && !self.wireguard.lock_device().is_some_and(|mut device| device.send(packet))
+        {
+            self.deliver_packet(packet, &mut None, now);
+        }
+    }
+
     /// Delivers up to `MAX_BATCH_PACKETS` packets. Returns true if more may be queued.
     fn deliver_batch(&self, port: &InProcessPort, worker: usize, buffer: &mut [u8]) -> bool {
         let (mut wireguard_device, mut last_tunnel) = (self.wireguard.lock_device(), None);
         let now = self.clock.now();
+        let node_access: Option<Arc<Box<dyn NodeAccess>>> = self.node_link.access.load_full();
         for _ in 0..MAX_BATCH_PACKETS {
             let Some(length) = port.receive(worker, buffer) else { return false };
-            if !wireguard_device
+            // The node's addresses come first, because a site's prefix may contain them.
+            if let Some(access) = node_access.as_deref()
+                && src_and_dst_addresses(&buffer[..length])
+                    .is_some_and(|(_, dst)| access.is_node_address(dst.into()))
+            {
+                if !self.node_link.deliver(&buffer[..length], &**access, now) {
+                    self.count_drop(TunnelDropReason::NoTunnel);
+                }
+            } else if !wireguard_device
                 .as_mut()
                 .is_some_and(|wireguard_device| wireguard_device.send(&buffer[..length]))
             {

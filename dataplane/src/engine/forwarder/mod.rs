@@ -19,6 +19,7 @@
 //! | `sweep` | The periodic table scan that expires and re-evaluates sessions |
 //! | `park`, `setup_ack`, `packet_queue` | Packets queued for a peer's session or acknowledgement |
 //! | `virtual_addresses` | ARP, neighbour discovery and ping for the active node's virtual addresses |
+//! | `node_traffic` | Packets from a tunnel to the node itself |
 //! | `address_lists` | Re-evaluating sessions after an address list changes |
 //! | `gateway` | Packets to and from the tunnel gateway |
 
@@ -30,6 +31,7 @@ pub(super) mod gateway;
 mod icmp_errors;
 mod multicast;
 mod nat;
+mod node_traffic;
 mod packet_queue;
 mod park;
 mod port_order;

@@ -2,6 +2,7 @@
 //! one by one.
 
 use super::gateway::is_relayed_to_local_tunnel;
+use super::node_traffic::tunnel_to_node_verdict;
 use super::prefix_nat::reverse_prefix_translation;
 use crate::addr::{SessionKey, Tuple};
 use crate::drops::DropReason;
@@ -221,6 +222,11 @@ impl Forwarder {
             }
             other => other,
         };
+        if slot.is_none()
+            && let Some(verdict) = tunnel_to_node_verdict(state, ctx, now)
+        {
+            return verdict;
+        }
         if let L4::IcmpError(error) = ctx.packet.l4_info {
             return self.forward_icmp_error(state, frame, ctx, &error, slot, now);
         }

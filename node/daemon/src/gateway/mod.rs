@@ -8,6 +8,7 @@
 //! | `peers`, `endpoints` | WireGuard, and endpoint resolution for the handshakes that it initiates |
 //! | `ports`, `routes` | Packet channels to the workers, and routes to clients and peers |
 //! | `unreachable` | Kernel routes that keep the node's own packets for tunnels from leaving unencrypted |
+//! | `node_device`, `node_access` | The TUN device for the node's own traffic, and the services that peers may reach |
 //! | `replication` | Replication of federations and peers between nodes |
 //! | `secret` | The secret that the gateways of all nodes share |
 //! | `counters`, `report` | Counters and status output |
@@ -20,6 +21,8 @@ mod certificates;
 mod counters;
 mod credentials;
 mod endpoints;
+mod node_access;
+mod node_device;
 mod peers;
 mod ports;
 mod radius;
@@ -38,6 +41,7 @@ use authentication::Authenticators;
 use certificates::CertificateGroups;
 use counters::GatewayCounters;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 use tidegate_dataplane::time::UptimeClock;
@@ -82,7 +86,7 @@ pub(crate) struct Gateway {
     federation_change_signal: watch::Sender<u64>,
     /// The reason why a gateway that the policy configures is not running.
     startup_error: Mutex<Option<String>>,
-    /// Why the kernel's routes for tunnel prefixes could not be updated.
+    /// Why the kernel's routes or the TUN device for tunnel prefixes could not be set up.
     kernel_route_error: Mutex<Option<String>>,
 }
 
@@ -116,6 +120,25 @@ impl Gateway {
     /// Returns true if a gateway that the policy configures is not running.
     pub(crate) fn has_startup_error(&self) -> bool {
         lock(&self.startup_error).is_some()
+    }
+
+    /// Returns why a packet for `address` cannot enter a WireGuard tunnel, or `None` if it may be able to.
+    pub(crate) fn missing_tunnel_reason(
+        &self,
+        settings: &WireGuardSettings,
+        address: IpAddr,
+    ) -> Option<String> {
+        match self.tunnels.wireguard().with_device(|device, _| device.has_ever_connected(address))? {
+            Some(true) => None,
+            Some(false) => Some(format!(
+                "the WireGuard peer for {address} has never connected and has no `endpoint`, so the gateway \
+                 cannot reach it"
+            )),
+            None => {
+                let is_in_pool: bool = settings.peer_address_pool.iter().any(|pool| pool.contains(&address));
+                is_in_pool.then(|| format!("no WireGuard peer has the address {address}"))
+            }
+        }
     }
 
     /// Returns true if the RADIUS secret is needed but could not be read. The caller retries, because the

@@ -7,11 +7,12 @@ use super::routes::tunnel_routes;
 use super::secret::{
     KEY_FILE_BYTES_MAX, cluster_id_for_secret, derive_shared_gateway_secret, read_private_file,
 };
-use super::{ActiveSettings, Gateway, endpoints, peers, radius, replication, unreachable};
+use super::{ActiveSettings, Gateway, endpoints, node_access, peers, radius, replication, unreachable};
 use crate::core::NodeCore;
 use crate::core::journal::JournalEvent;
 use crate::redundancy::RedundancyState;
 use crate::replication::NodeReplicationState;
+use crate::services::ZoneServicesStatus;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use std::path::Path;
@@ -50,6 +51,7 @@ pub(crate) async fn run_gateway(
     gateway: Arc<Gateway>,
     redundancy: Arc<RedundancyState>,
     replication: Arc<NodeReplicationState>,
+    services: Arc<ZoneServicesStatus>,
 ) {
     tokio::join!(
         run_reconciler(&core, &gateway, &redundancy),
@@ -57,6 +59,7 @@ pub(crate) async fn run_gateway(
         endpoints::run_peer_endpoint_resolver(&core, &gateway),
         peers::log_wireguard_tunnel_events(&gateway),
         unreachable::maintain_unreachable_routes(&core, &gateway),
+        node_access::maintain_node_access(&core, &gateway, services),
     );
 }
 

@@ -5,7 +5,8 @@ use crate::core::NodeCore;
 use std::collections::BTreeSet;
 use tidegate_config::local_sockets::{ProcNetSocket, list_sockets};
 use tidegate_dataplane::addr::proto;
-use tidegate_dataplane::route::{RouteKey, RouteResolution};
+use tidegate_dataplane::names::ZoneId;
+use tidegate_dataplane::route::{RouteKey, RouteResolution, TUNNEL_PORT};
 use tidegate_rules::{LocalConnection, PolicyFile};
 
 /// Maximum number of connections reported per node.
@@ -21,24 +22,31 @@ pub(crate) fn inbound_tcp_sockets() -> Vec<ProcNetSocket> {
 }
 
 /// Returns up to `REPORTED_CONNECTIONS_PER_NODE_MAX` TCP connections to the node whose clients are routed through a firewall
-/// interface.
+/// interface or a VPN tunnel.
 pub(crate) fn connections_via_firewall_interfaces(core: &NodeCore) -> Vec<LocalConnection> {
     let sockets = inbound_tcp_sockets();
     let snapshot = core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
-    let ingress_port = |socket: &ProcNetSocket| {
+    // Returns the zone of the client, and true if the client is behind a tunnel.
+    let ingress_zone = |socket: &ProcNetSocket| {
         let key =
             RouteKey { src: socket.local.ip().into(), dst: socket.remote.ip().into(), ingress_port: None };
         let RouteResolution::Routed { port, .. } = snapshot.resolve_route(&key, 0) else { return None };
-        core.config.ports.get(usize::from(port.0))
+        if port == TUNNEL_PORT {
+            let zone: ZoneId = snapshot.host_zone_by_port_id(port, key.dst)?;
+            return Some((core.policy.name_registry().zone_name(zone).to_owned(), true));
+        }
+        Some((core.config.ports.get(usize::from(port.0))?.zone.clone(), false))
     };
     let metrics = core.config.metrics_listen.map(|address| address.port());
     let connections = sockets.iter().filter_map(|socket| {
-        let (zone, port) = (ingress_port(socket)?.zone.clone(), socket.local.port());
+        let ((zone, is_from_tunnel), port): ((String, bool), u16) =
+            (ingress_zone(socket)?, socket.local.port());
         Some(LocalConnection {
             source_zone: zone,
             source: socket.remote.ip(),
             local_port: port,
             is_to_metrics_endpoint: metrics == Some(port),
+            is_from_tunnel,
         })
     });
     connections.take(REPORTED_CONNECTIONS_PER_NODE_MAX).collect()

@@ -9,14 +9,16 @@
 //! | `boot_table` | Generates the script that restores the rules at boot |
 //! | `saved` | Keeps that script up to date on disk |
 //! | `kernel` | Queries the kernel for these tables and for other firewalls |
+//! | `matching` | Evaluates a `services` list for one flow |
 //! | `connections` | Lists connections to the node, to prevent an operator lockout |
 //!
 //! Only the kernel sees all of this traffic, because the XDP program passes it on before a worker could
-//! evaluate it.
+//! evaluate it. Traffic from VPN tunnels is the exception: the gateway filters it with `matching`.
 
 mod boot_table;
 pub(crate) mod connections;
 mod kernel;
+pub(crate) mod matching;
 mod owned;
 pub(crate) mod saved;
 mod table;
@@ -25,6 +27,7 @@ use crate::core::NodeCore;
 use crate::policy::ActivePolicy;
 use futures::FutureExt;
 use kernel::{normalized_table_lines, query_ruleset, run_nft};
+use matching::NodePorts;
 use owned::ProcessOwnedNftTable;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,6 +59,8 @@ const DEFAULT_CLUSTER_PORT: u16 = 7400;
 #[derive(Debug, Default)]
 pub(crate) struct ZoneServicesStatus {
     refused_packets: AtomicU64,
+    /// Packets from VPN tunnels, which the gateway refuses before they reach the kernel.
+    refused_tunnel_packets: AtomicU64,
     enforcement_error: Mutex<Option<String>>,
     /// Tables of other firewalls.
     other_firewall_tables: Mutex<Vec<String>>,
@@ -78,6 +83,10 @@ impl ZoneServicesStatus {
         })
     }
 
+    pub(crate) fn count_refusal_from_tunnel(&self) {
+        self.refused_tunnel_packets.fetch_add(1, Ordering::Relaxed);
+    }
+
     fn set_enforcement_error(&self, error: Option<String>) {
         let mut current = lock(&self.enforcement_error);
         if *current != error {
@@ -91,7 +100,8 @@ impl ZoneServicesStatus {
 
     /// Returns the drop reason's name for `drops` and the metrics, the packet count and a description.
     pub(crate) fn drop_reason_count_and_description(&self) -> (&'static str, u64, &'static str) {
-        let packets = self.refused_packets.load(Ordering::Relaxed);
+        let packets: u64 = self.refused_packets.load(Ordering::Relaxed)
+            + self.refused_tunnel_packets.load(Ordering::Relaxed);
         (
             "service",
             packets,
@@ -294,6 +304,13 @@ impl NftTableManager {
         }
         !is_owned_missing && ruleset.has_persistent_table
     }
+}
+
+/// Returns the ports of this node's `cluster` and `metrics` services.
+pub(crate) fn node_ports(core: &NodeCore) -> NodePorts {
+    let NftTableInputs { cluster_udp_ports, metrics_port, .. }: NftTableInputs =
+        collect_inputs_without_blocks(core);
+    NodePorts { cluster_udp_ports, metrics_port }
 }
 
 fn collect_table_inputs(core: &NodeCore) -> NftTableInputs {

@@ -2,14 +2,15 @@
 //! is listening.
 
 use crate::node::Node;
-use ipnet::IpNet;
+use crate::services::matching::NodePorts;
+use crate::services::node_ports;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 use tidegate_dataplane::addr::{Tuple, proto};
-use tidegate_rules::{AllowedPorts, PolicyFile, ZoneService};
+use tidegate_netlink::{ForwardingState, OwnPacketPath};
+use tidegate_rules::{PolicyFile, ZoneService};
 
-/// The default port for traffic between members.
-const DEFAULT_CLUSTER_PORT: u16 = 7400;
 /// The state code of a listening TCP socket in `/proc/net`.
 const TCP_STATE_LISTEN: &str = "0A";
 /// The state code of an unconnected UDP socket, which accepts datagrams from any sender.
@@ -20,10 +21,12 @@ const UDP_STATE_UNCONNECTED: &str = "07";
 pub(super) struct LocalDeliveryState {
     /// True if a local program is listening for the flow.
     pub(super) has_listener: bool,
-    /// The ports on which the node receives cluster traffic.
-    pub(super) cluster_udp_ports: BTreeSet<u16>,
+    pub(super) ports: NodePorts,
     pub(super) member_addresses: BTreeSet<IpAddr>,
-    pub(super) metrics_port: Option<u16>,
+    /// The path of the node's own packets to the flow's source.
+    pub(super) path_to_source: OwnPacketPath,
+    /// The path of the node's own packets to the flow's destination.
+    pub(super) path_to_destination: OwnPacketPath,
     /// True if the kernel is not currently enforcing the `services` lists.
     pub(super) is_services_filter_unenforced: bool,
 }
@@ -38,31 +41,28 @@ pub(super) enum ServiceVerdict<'a> {
     /// Allowed by the named service.
     AllowedBy(&'a str),
     Refused,
+    /// Refused, because the flow comes from a VPN tunnel and its zone has no `services` list.
+    NoListForTunnel,
 }
 
 impl LocalDeliveryState {
     pub(super) fn new(node: &Node, flow: &Tuple) -> LocalDeliveryState {
-        let config = &node.core.config;
-        let mut listen_ports: BTreeSet<u16> =
-            config.cluster.listen_addresses.iter().map(|address| address.port()).collect();
-        let mut member_addresses = BTreeSet::new();
+        let mut member_addresses: BTreeSet<IpAddr> = BTreeSet::new();
         if let Some(cluster) = node.core.membership.cluster() {
             for (id, member) in &cluster.subscribe_state().borrow().members {
-                match *id == cluster.local_node_id() {
-                    true => listen_ports.extend(member.addresses.iter().map(|address| address.port())),
-                    false => member_addresses.extend(member.addresses.iter().map(|address| address.ip())),
+                if *id != cluster.local_node_id() {
+                    member_addresses.extend(member.addresses.iter().map(|address| address.ip()));
                 }
             }
         }
-        if listen_ports.is_empty() {
-            listen_ports.insert(DEFAULT_CLUSTER_PORT);
-        }
+        let kernel: Arc<ForwardingState> =
+            node.core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
         LocalDeliveryState {
             has_listener: has_listener(flow),
-            // Heartbeats use the next higher port.
-            cluster_udp_ports: listen_ports.iter().flat_map(|port| [*port, port.saturating_add(1)]).collect(),
+            ports: node_ports(&node.core),
             member_addresses,
-            metrics_port: config.metrics_listen.map(|address| address.port()),
+            path_to_source: kernel.unreachable_routes.path_to(flow.src.to_ip()),
+            path_to_destination: kernel.unreachable_routes.path_to(flow.dst.to_ip()),
             is_services_filter_unenforced: node.zone_services_status.enforcement_error().is_some(),
         }
     }
@@ -74,42 +74,43 @@ impl LocalDeliveryState {
         zone: &str,
         flow: &Tuple,
     ) -> ServiceVerdict<'a> {
-        let zone = file.zones.iter().find(|it| *it.name == *zone);
-        let Some(services) = zone
-            .and_then(|zone| zone.permitted_host_services.as_ref())
-            .filter(|_| !self.is_services_filter_unenforced)
-        else {
+        let Some(services) = zone_services(file, zone).filter(|_| !self.is_services_filter_unenforced) else {
             return ServiceVerdict::Unrestricted;
         };
         let source = flow.src.to_ip();
-        let is_cluster_traffic =
-            flow.protocol == proto::UDP && self.cluster_udp_ports.contains(&flow.dst_port);
         let is_dhcp_reply =
             flow.protocol == proto::UDP && matches!((flow.src_port, flow.dst_port), (67, 68) | (547, 546));
-        if is_cluster_traffic && self.member_addresses.contains(&source) || is_dhcp_reply {
+        if self.ports.is_cluster_traffic(flow) && self.member_addresses.contains(&source) || is_dhcp_reply {
             return ServiceVerdict::AlwaysAllowed;
         }
-        let source = IpNet::from(source);
-        let allows_flow = |service: &&ZoneService| {
-            let matches_port = match file.service_ports(service.service_ref) {
-                None => true,
-                Some(AllowedPorts::Cluster) => is_cluster_traffic,
-                Some(AllowedPorts::Metrics) => {
-                    flow.protocol == proto::TCP && self.metrics_port == Some(flow.dst_port)
-                }
-                Some(AllowedPorts::Fixed(terms)) => {
-                    terms.iter().any(|term| term.matches(flow.protocol, flow.src_port, flow.dst_port))
-                }
-            };
-            let mut prefixes = service.permitted_sources.iter().map(|address| file.address_prefixes(address));
-            matches_port
-                && prefixes.any(|all| all.is_none_or(|all| all.iter().any(|it| it.contains(&source))))
-        };
-        let service = services.iter().find(allows_flow);
-        service.map_or(ServiceVerdict::Refused, |service| {
+        self.evaluate_list(file, services, flow)
+    }
+
+    /// Evaluates the `services` list of `zone` for a flow from a VPN tunnel, which reaches only listed services.
+    pub(super) fn evaluate_tunnel_services<'a>(
+        &self,
+        file: &'a PolicyFile,
+        zone: &str,
+        flow: &Tuple,
+    ) -> ServiceVerdict<'a> {
+        zone_services(file, zone)
+            .map_or(ServiceVerdict::NoListForTunnel, |it| self.evaluate_list(file, it, flow))
+    }
+
+    fn evaluate_list<'a>(
+        &self,
+        file: &'a PolicyFile,
+        services: &[ZoneService],
+        flow: &Tuple,
+    ) -> ServiceVerdict<'a> {
+        self.ports.find_permitting_service(file, services, flow).map_or(ServiceVerdict::Refused, |service| {
             ServiceVerdict::AllowedBy(file.service_name(service.service_ref))
         })
     }
+}
+
+fn zone_services<'a>(file: &'a PolicyFile, zone: &str) -> Option<&'a [ZoneService]> {
+    file.zones.iter().find(|it| *it.name == *zone)?.permitted_host_services.as_deref()
 }
 
 /// Returns true if `/proc/net` lists a socket that would accept the flow.
@@ -167,9 +168,8 @@ mod tests {
                       destination = [\"any\"]\napplication = [\"any\"]\naction = \"permit\"\n";
         let file = tidegate_policy::check(policy, "p").parsed_policy.unwrap();
         let local_state = LocalDeliveryState {
-            cluster_udp_ports: [7400, 7401].into(),
+            ports: NodePorts { cluster_udp_ports: [7400, 7401].into(), metrics_port: Some(9477) },
             member_addresses: ["10.0.0.2".parse().unwrap()].into(),
-            metrics_port: Some(9477),
             ..LocalDeliveryState::default()
         };
         for (zone, protocol, source, port, expected) in [
@@ -192,6 +192,11 @@ mod tests {
             ServiceVerdict::Unrestricted,
             "`nft` is missing"
         );
+        // Tunnels fail closed, and have no traffic that is always allowed.
+        assert_eq!(unenforced.evaluate_tunnel_services(&file, "lan", &ssh), ServiceVerdict::Refused);
+        assert_eq!(local_state.evaluate_tunnel_services(&file, "wan", &ssh), ServiceVerdict::NoListForTunnel);
+        let heartbeat = test_flow(proto::UDP, "10.0.0.2", "10.0.0.1:7401".parse().unwrap());
+        assert_eq!(local_state.evaluate_tunnel_services(&file, "lan", &heartbeat), ServiceVerdict::Refused);
     }
 
     /// Fails if a wildcard or dual-stack listener is missed, or if a closed socket is found.

@@ -250,8 +250,16 @@ async fn trace_flow(node: &Node, flow: &FlowToExplain) -> FlowTrace {
         };
         tracer.trace(&flow.tuple, flow.ingress)
     };
-    let first_trace: FlowTrace = trace_with_hit(None);
+    let mut first_trace: FlowTrace = trace_with_hit(None);
     let Some(permitted_flow) = first_trace.permitted_flow else { return first_trace };
+    if permitted_flow.out_port == TUNNEL_PORT
+        && let Some(settings) = active_policy.policy.wireguard()
+        && let Some(reason) =
+            node.gateway.missing_tunnel_reason(settings, permitted_flow.flow.tuple.dst.to_ip())
+    {
+        first_trace.drop_without_tunnel(reason);
+        return first_trace;
+    }
     match limits::predict_limit_hit(&node.core.workers, permitted_flow, own_shard).await {
         Some(hit) => trace_with_hit(Some(hit)),
         None => first_trace,

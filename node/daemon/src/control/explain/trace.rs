@@ -15,11 +15,16 @@ use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{
     PortId, PortInfo, Route, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT, flow_hash,
 };
+use tidegate_gateway::drops::TunnelDropReason;
+use tidegate_netlink::OwnPacketPath;
 use tidegate_rules::{Action, Policy, PolicyDecision, PolicyFile, RedundancyGroup};
 use tidegate_sync::cluster::lists::AddressLists;
 
 /// The label of the step that reports that this node is the flow's sender.
 pub(super) const LOCAL_SENDER_STEP_KIND: &str = "sender";
+
+/// Why the node's own packets for a tunnel are refused.
+const OWN_PACKETS_REFUSED: &str = "only the active VPN gateway can send its own packets through a tunnel, and it needs /dev/net/tun for that";
 
 /// The node state that a trace depends on.
 pub(super) struct FlowTracer<'a> {
@@ -89,6 +94,12 @@ impl FlowTrace {
         self.finish_dropped(reason.name())
     }
 
+    /// Changes the outcome of a forwarded flow, because no tunnel leads to its destination.
+    pub(super) fn drop_without_tunnel(&mut self, description: String) {
+        self.add_failed_step("tunnel", description);
+        self.finish_dropped(TunnelDropReason::NoTunnel.name());
+    }
+
     fn finish_dropped(&mut self, reason: &str) -> TraceEndedEarly {
         self.explanation.drop_reason = Some(reason.to_owned());
         self.end_with_outcome("dropped")
@@ -126,9 +137,21 @@ impl FlowTracer<'_> {
             let description = "this node's own address; policy rules do not apply to packets that the node itself \
                         sends";
             steps.add_step(LOCAL_SENDER_STEP_KIND, format!("{} is {description}", tuple.src));
+            match self.local_delivery_state.path_to_destination {
+                OwnPacketPath::Ordinary => {}
+                OwnPacketPath::Tunnel => {
+                    steps.add_step("route", format!("{} is reached through a VPN tunnel", tuple.dst))
+                }
+                OwnPacketPath::Refused => {
+                    steps.add_failed_step(
+                        "route",
+                        format!("{} is unreachable: {OWN_PACKETS_REFUSED}", tuple.dst),
+                    );
+                }
+            }
             return Err(steps.end_with_outcome("local"));
         }
-        if self.is_delivered_to_kernel(tuple) {
+        if self.is_delivered_to_kernel(tuple, ingress) {
             return Err(self.trace_local_delivery(tuple, ingress, steps));
         }
         if self.group_with_address(tuple.dst).is_none()
@@ -254,7 +277,19 @@ impl FlowTracer<'_> {
     /// Returns true if the first packet is addressed to this node and goes to the kernel instead of the
     /// engines. If NAT uses the interface addresses, IPv4 TCP and UDP go to the kernel only for DHCP replies
     /// and for ports on which a program is listening.
-    fn is_delivered_to_kernel(&self, tuple: &Tuple) -> bool {
+    /// A packet from a tunnel goes to the kernel unless destination NAT translates it.
+    fn is_delivered_to_kernel(&self, tuple: &Tuple, ingress: Option<PortId>) -> bool {
+        if ingress.map_or_else(|| self.routes.tunnel_to(tuple.src).is_some(), |port| port == TUNNEL_PORT) {
+            let zone: Option<ZoneId> = self
+                .routes
+                .host_zone_by_port_id(TUNNEL_PORT, tuple.src)
+                .and_then(|it| self.to_policy_zone_id(it));
+            let is_translated: bool = tuple.dst.is_v4()
+                && self.policy.nat_rules().zip(zone).is_some_and(|(nat, zone)| {
+                    nat.translate_destination(zone, tuple, nat.uses_interface_addresses()).is_some()
+                });
+            return self.routes.is_local_address(tuple.dst) && !is_translated;
+        }
         let is_dhcp_reply = tuple.protocol == proto::UDP && tuple.dst_port == 68;
         let is_shared_with_nat = tuple.dst.is_v4()
             && matches!(tuple.protocol, proto::TCP | proto::UDP)
@@ -306,8 +341,20 @@ impl FlowTracer<'_> {
         if let Err(stopped) = self.trace_blocked_prefixes(&Tuple { dst: tuple.src, ..*tuple }, steps) {
             return stopped;
         }
+        let is_from_tunnel: bool = port.is_some_and(|port| port.id == TUNNEL_PORT);
         if let Some(zone) = zone {
-            match self.local_delivery_state.evaluate_zone_services(self.policy_file, zone, tuple) {
+            let verdict: ServiceVerdict<'_> = match is_from_tunnel {
+                true => self.local_delivery_state.evaluate_tunnel_services(self.policy_file, zone, tuple),
+                false => self.local_delivery_state.evaluate_zone_services(self.policy_file, zone, tuple),
+            };
+            match verdict {
+                ServiceVerdict::NoListForTunnel => {
+                    let description: String = format!(
+                        "zone {zone} has no `services` list, so its VPN peers and clients cannot reach this node"
+                    );
+                    steps.add_failed_step("services", description);
+                    return steps.finish_dropped("service");
+                }
                 ServiceVerdict::Unrestricted => steps
                     .add_step("services", format!("access to this node from zone {zone} is not restricted")),
                 ServiceVerdict::AlwaysAllowed => steps.add_step(
@@ -329,6 +376,13 @@ impl FlowTracer<'_> {
                     return steps.finish_dropped("service");
                 }
             }
+        }
+        if is_from_tunnel && self.local_delivery_state.path_to_source == OwnPacketPath::Refused {
+            steps.add_failed_step(
+                "route",
+                format!("this node cannot reply to {}: {OWN_PACKETS_REFUSED}", tuple.src),
+            );
+            return steps.finish_dropped(TunnelDropReason::NoTunnel.name());
         }
         if matches!(tuple.protocol, proto::TCP | proto::UDP) && !self.local_delivery_state.has_listener {
             steps.add_failed_step(

@@ -1,0 +1,26 @@
+//! Recognises packets that arrive through a VPN tunnel and are addressed to the node itself.
+//!
+//! On other interfaces, the XDP program passes such packets to the kernel. The tunnel port has no XDP program,
+//! so the engine returns them to the gateway, which checks the zone's `services` and passes them on.
+
+use crate::drops::DropReason;
+use crate::engine::packet_context::PacketContext;
+use crate::engine::{ShardState, Verdict};
+use crate::route::TUNNEL_PORT;
+use crate::time::Now;
+
+/// Returns the verdict for a packet without a session that came through a tunnel and is for the node itself.
+/// Returns `None` for any other packet, including one that NAT translates.
+#[inline]
+pub(super) fn tunnel_to_node_verdict(state: &ShardState, ctx: &PacketContext, now: Now) -> Option<Verdict> {
+    let is_for_node: bool = ctx.ingress_port == TUNNEL_PORT
+        && !ctx.is_nat_undone
+        && !ctx.is_prefix_translated
+        && state.routes.is_local_address(ctx.packet.tuple.dst)
+        && state.new_flow_dnat_destination(ctx, now).is_none();
+    is_for_node.then(|| match &state.policy {
+        None => Verdict::Drop(DropReason::NoPolicy),
+        Some(policy) if policy.is_blocked(ctx.packet.tuple.src) => Verdict::Drop(DropReason::Blocked),
+        Some(_) => Verdict::Transmit(TUNNEL_PORT),
+    })
+}

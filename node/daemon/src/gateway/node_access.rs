@@ -1,0 +1,75 @@
+//! Tells the tunnels which of the node's own services their peers and clients may reach.
+
+use super::Gateway;
+use crate::core::NodeCore;
+use crate::policy::ActivePolicy;
+use crate::services::matching::NodePorts;
+use crate::services::{ZoneServicesStatus, node_ports};
+use std::sync::Arc;
+use tidegate_dataplane::addr::{Addr, Tuple};
+use tidegate_dataplane::names::ZoneId;
+use tidegate_dataplane::route::{RouteSnapshot, TUNNEL_PORT};
+use tidegate_rules::ZoneService;
+use tidegate_tunnels::NodeAccess;
+
+/// The `services` of the tunnels' zones, under one policy and one state of the kernel.
+struct TunnelServices {
+    policy: Arc<ActivePolicy>,
+    routes: Arc<RouteSnapshot>,
+    ports: NodePorts,
+    status: Arc<ZoneServicesStatus>,
+}
+
+impl TunnelServices {
+    /// Returns the `services` of the zone of a host behind a tunnel, or `None` if the zone lists none.
+    fn services_for(&self, host: Addr) -> Option<&[ZoneService]> {
+        self.routes.tunnel_to(host)?;
+        let id: ZoneId = self.routes.host_zone_by_port_id(TUNNEL_PORT, host)?;
+        let name: &str = &self.policy.policy.zones().iter().find(|zone| zone.id == id)?.name;
+        self.policy
+            .policy_file
+            .zones
+            .iter()
+            .find(|zone| *zone.name == *name)?
+            .permitted_host_services
+            .as_deref()
+    }
+}
+
+impl NodeAccess for TunnelServices {
+    fn is_node_address(&self, address: Addr) -> bool {
+        self.routes.is_local_address(address)
+    }
+
+    fn permits(&self, flow: &Tuple) -> bool {
+        self.services_for(flow.src).is_some_and(|services| {
+            self.ports.find_permitting_service(&self.policy.policy_file, services, flow).is_some()
+        })
+    }
+
+    fn count_refusal(&self) {
+        self.status.count_refusal_from_tunnel();
+    }
+}
+
+/// Updates the tunnels' access to the node after each change of the policy or the routes. Never returns.
+pub(super) async fn maintain_node_access(
+    core: &NodeCore,
+    gateway: &Gateway,
+    status: Arc<ZoneServicesStatus>,
+) {
+    let (mut policies, mut updates) =
+        (core.update_delivery.subscribe_policy(), core.kernel_mirror.subscribe_updates());
+    loop {
+        let routes: Arc<RouteSnapshot> = updates.borrow_and_update().snapshot.clone();
+        if let Some(policy) = core.policy.active_policy() {
+            let ports: NodePorts = node_ports(core);
+            gateway.tunnels.set_node_access(TunnelServices { policy, routes, ports, status: status.clone() });
+        }
+        tokio::select! {
+            Ok(()) = policies.changed() => {}
+            Ok(()) = updates.changed() => {}
+            else => return std::future::pending().await,
+        }
+    }
+}
