@@ -45,7 +45,7 @@ create() { # COMMAND
   rm -rf "$machine"
   cp -a --reflink=auto "$base" "$machine"
   cp "$package" "$machine/root/tidegate.deb"
-  cp "$here"/{common,inside,beside,names,boot}.sh "$machine/root/"
+  cp "$here"/{common,inside,beside,names,tunnel,boot}.sh "$machine/root/"
   : >"$machine/etc/machine-id"
   cat >"$machine/etc/systemd/system/package-test.service" <<END
 [Service]
@@ -70,6 +70,8 @@ boot() {
 }
 
 create './inside.sh tidegate.deb && ./beside.sh tidegate.deb && ./names.sh'
+boot
+create './tunnel.sh tidegate.deb'
 boot
 create './boot.sh tidegate.deb'
 for _ in 1 2 3; do boot; done
