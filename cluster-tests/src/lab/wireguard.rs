@@ -144,7 +144,7 @@ pub struct InProcessPeer {
 struct DatagramCollector(Vec<Vec<u8>>);
 
 impl DeviceOutput for DatagramCollector {
-    fn send_datagram(&mut self, _: UdpEndpoints, datagram: &[u8]) -> bool {
+    fn send_datagram(&mut self, _: UdpEndpoints, _: u8, datagram: &[u8]) -> bool {
         self.0.push(datagram.to_vec());
         true
     }
@@ -207,11 +207,11 @@ impl InProcessPeer {
     /// Processes a datagram from the gateway and returns the datagrams to send.
     pub fn receive(&mut self, datagram: &mut [u8]) -> Vec<Vec<u8>> {
         self.with_device(|device, now, output| {
-            device.receive_datagram(GATEWAY_ENDPOINTS, datagram, now, output)
+            device.receive_datagram(GATEWAY_ENDPOINTS, 0, datagram, now, output)
         })
     }
 
-    /// Returns the time of the handshake that produced the current sending keys.
+    /// Returns the time of the latest completed handshake, even if its keys have expired.
     pub fn last_handshake(&self) -> Option<Now> {
         self.device.peer_statuses().next()?.latest_handshake
     }
