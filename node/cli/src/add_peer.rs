@@ -3,22 +3,21 @@
 
 use super::make_key::generate_key;
 use super::output::{print, print_json};
-use super::{AddPeerArgs, OutputFormat, peer_address};
+use super::peer_change::{
+    append_tables, apply_edited_policy, fetch_active_policy, parse_policy, quote, require_wireguard,
+};
+use super::{AddPeerArgs, OutputFormat, peer_address, peer_endpoint};
 use ipnet::IpNet;
 use qrcode::render::unicode::Dense1x2;
 use qrcode::{EcLevel, QrCode};
 use serde::Serialize;
 use std::io::{self, IsTerminal};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
-use tidegate_api::{
-    ApplyRequest, PolicyChangeResponse, PolicyHistory, PolicyText, PolicyTextQuery, UnansweredNode, request,
-};
-use tidegate_config::policy::check_committed_policy;
+use tidegate_api::{PolicyChangeResponse, PolicyText, UnansweredNode};
 use tidegate_gateway::wireguard::public_key;
-use tidegate_policy::diagnostic::Severity;
-use tidegate_rules::{PolicyFile, SecretKey, WireGuardEndpoint, WireGuardSettings};
+use tidegate_rules::{PolicyFile, PublicKey, SecretKey, WireGuardEndpoint, WireGuardSettings};
 
 /// The peer's `PersistentKeepalive`, in seconds. It keeps the peer's NAT mapping open, so that a new active
 /// node can initiate a handshake with the peer.
@@ -26,6 +25,33 @@ const PERSISTENT_KEEPALIVE_S: u32 = 25;
 /// ANSI sequences that select black on white and then reset. Scanners cannot read an inverted QR code, so the
 /// terminal's colours must not apply.
 const QR_ANSI_COLOUR_AND_RESET: [&str; 2] = ["\x1b[38;5;16;48;5;231m", "\x1b[0m"];
+
+/// Replaces the `PrivateKey` line for a peer that has generated its own key pair.
+const PRIVATE_KEY_PLACEHOLDER: &str = "# Add the peer's own PrivateKey here.\n";
+
+/// The keys of a new peer.
+struct PeerKeys {
+    public: PublicKey,
+    /// `None` if the peer has generated its own key pair.
+    private: Option<SecretKey>,
+    /// `None` if the peer has generated its own key pair, so that its configuration file contains no secret.
+    preshared: Option<SecretKey>,
+}
+
+impl PeerKeys {
+    /// Generates all keys, unless the peer already has a public key.
+    fn new(existing: Option<PublicKey>) -> Result<PeerKeys, CommandFailure> {
+        if let Some(public) = existing {
+            return Ok(PeerKeys { public, private: None, preshared: None });
+        }
+        let private: SecretKey = generate_key()?;
+        Ok(PeerKeys {
+            public: public_key(&private),
+            private: Some(private),
+            preshared: Some(generate_key()?),
+        })
+    }
+}
 
 #[derive(Serialize)]
 struct NewPeer {
@@ -51,28 +77,19 @@ pub(super) async fn run(
     args: AddPeerArgs,
     yes: bool,
 ) -> CommandResult {
-    let active_policy: PolicyText =
-        client.query(request::PolicyText, &PolicyTextQuery { revision: None }).await?;
+    let (active, file): (PolicyText, PolicyFile) = fetch_active_policy(client).await?;
+    let uplinks: Vec<String> = peer_endpoint::fetch_uplinks(client).await?;
+    let endpoint: WireGuardEndpoint =
+        peer_endpoint::choose_endpoint(&file, require_wireguard(&file)?, &uplinks)?;
     let listed_prefixes: Vec<IpNet> = peer_address::fetch_blocked_and_listed_prefixes(client).await?;
-    let (mut peer, text) = generate_peer_and_updated_policy(
-        &active_policy.text,
-        &listed_prefixes,
-        &args,
-        [generate_key()?, generate_key()?],
-    )?;
-    let mut exit = Exit::Ok;
+    let keys: PeerKeys = PeerKeys::new(args.public_key)?;
+    let (mut peer, text): (NewPeer, String) =
+        generate_peer_and_updated_policy(&active.text, &file, &listed_prefixes, &args, &endpoint, &keys)?;
+    let mut exit: Exit = Exit::Ok;
     if args.apply {
-        require_confirmed_revision(client, active_policy.revision).await?;
-        let (file, base) = (format!("gateway add-peer {}", args.name), Some(active_policy.revision));
-        let request = ApplyRequest {
-            file,
-            text,
-            expected_active_revision: base,
-            dry_run: false,
-            confirm_within_ms: None,
-            allow_lockout: yes,
-        };
-        let applied: PolicyChangeResponse = client.query(request::ApplyPolicy, &request).await?;
+        let command: String = format!("gateway add-peer {}", args.name);
+        let applied: PolicyChangeResponse =
+            apply_edited_policy(client, command, active.revision, text, yes).await?;
         peer.policy_revision = Some(applied.revision);
         exit = super::apply::warn_nodes_not_enforcing_revision(&applied);
         peer.unanswered_nodes = applied.unanswered_nodes;
@@ -95,7 +112,8 @@ pub(super) async fn run(
         }
         print(&peer.wireguard_config_text)?;
     }
-    if args.qr || (output != OutputFormat::Json && io::stderr().is_terminal()) {
+    // The apps cannot import a QR code without a private key.
+    if keys.private.is_some() && (args.qr || (output != OutputFormat::Json && io::stderr().is_terminal())) {
         eprint!(
             "\n{}",
             render_qr_code(&peer.wireguard_config_text)
@@ -105,40 +123,17 @@ pub(super) async fn run(
     Ok(exit)
 }
 
-/// Fails if `revision` awaits confirmation, because applying its text with a peer added would make it
-/// permanent. The check is not racy: a confirmed revision stays confirmed, and the apply uses `revision` as
-/// its base.
-async fn require_confirmed_revision(client: &ControlClient, revision: u32) -> Result<(), CommandFailure> {
-    let history: PolicyHistory = client.get(request::PolicyHistory).await?;
-    if history.revisions.iter().any(|it| it.revision == revision && it.confirmation_state == "pending") {
-        let message: String = format!(
-            "cannot add the peer while policy revision {revision} is awaiting confirmation. Adding the \
-             peer would make that revision permanent. Nothing was changed\n  help: run `tidegate policy \
-             confirm` or wait for the automatic rollback, then add the peer"
-        );
-        return Err(CommandFailure::new(Exit::Refused, message));
-    }
-    Ok(())
-}
-
 /// Returns the new peer, and the policy text with the peer added. `listed_prefixes` holds the prefixes of address
 /// lists and blocks.
 fn generate_peer_and_updated_policy(
     policy: &str,
+    file: &PolicyFile,
     listed_prefixes: &[IpNet],
     args: &AddPeerArgs,
-    [private, preshared]: [SecretKey; 2],
+    endpoint: &WireGuardEndpoint,
+    keys: &PeerKeys,
 ) -> Result<(NewPeer, String), CommandFailure> {
-    let file = parse_policy(
-        policy,
-        "no peer was added, because this command cannot read the active policy. The command and the daemon \
-         may be different releases. The policy error is",
-    )?;
-    let settings = file.wireguard.as_deref().ok_or_else(|| {
-        CommandFailure::usage_error(
-            "the policy has no [wireguard] section\n  help: see docs/operating/wireguard.md for the setup",
-        )
-    })?;
+    let settings: &WireGuardSettings = require_wireguard(file)?;
     let addresses: Vec<IpAddr> =
         peer_address::allocate_addresses(settings, &[&file.referenced_prefixes(), listed_prefixes].concat())?;
     if addresses.is_empty() && args.network.is_empty() {
@@ -148,18 +143,18 @@ fn generate_peer_and_updated_policy(
         ));
     }
     let own_prefixes: Vec<IpNet> = addresses.iter().map(|address| IpNet::from(*address)).collect();
-    let (public_key, quote) =
-        (public_key(&private).to_string(), |text: &str| serde_json::Value::from(text).to_string());
+    let public_key: String = keys.public.to_string();
+    let preshared_key: Option<String> = keys.preshared.as_ref().map(SecretKey::reveal_base64);
     let allowed: Vec<String> =
         own_prefixes.iter().chain(&args.network).map(|prefix| format!("\"{prefix}\"")).collect();
     let table = format!(
-        "\n[[wireguard.peer]]\nname = {}\npublic_key = \"{public_key}\"\npreshared_key = \"{}\"\nallowed = [{}]\n{}",
+        "\n[[wireguard.peer]]\nname = {}\npublic_key = \"{public_key}\"\n{}allowed = [{}]\n{}",
         quote(&args.name),
-        preshared.reveal_base64(),
+        preshared_key.as_ref().map_or(String::new(), |key| format!("preshared_key = \"{key}\"\n")),
         allowed.join(", "),
         args.zone.as_deref().map_or(String::new(), |zone| format!("zone = {}\n", quote(zone))),
     );
-    let text = format!("{policy}{}{table}", if policy.ends_with('\n') { "" } else { "\n" });
+    let text: String = append_tables(policy, &table);
     parse_policy(&text, "the peer was not added, because it would make the policy invalid")?;
     let default_routes = ["0.0.0.0/0", "::/0"].map(str::to_owned).to_vec();
     let routes = [&args.route, &settings.routes].into_iter().find(|routes| !routes.is_empty());
@@ -167,14 +162,16 @@ fn generate_peer_and_updated_policy(
     let dns = if args.network.is_empty() { &settings.dns_servers[..] } else { &[] };
     let file = [
         "[Interface]\n".to_owned(),
-        format_config_line("PrivateKey", &[private.reveal_base64()]),
+        keys.private.as_ref().map_or(PRIVATE_KEY_PLACEHOLDER.to_owned(), |key| {
+            format_config_line("PrivateKey", &[key.reveal_base64()])
+        }),
         format_config_line("Address", &own_prefixes),
         format_config_line("DNS", dns),
         format_config_line("MTU", &[settings.mtu]),
         "\n[Peer]\n".to_owned(),
         format_config_line("PublicKey", &[settings.public_key]),
-        format_config_line("PresharedKey", &[preshared.reveal_base64()]),
-        format_config_line("Endpoint", &[gateway_endpoint(&file, settings)?]),
+        format_config_line("PresharedKey", preshared_key.as_slice()),
+        format_config_line("Endpoint", &[endpoint]),
         routes.map_or_else(
             || format_config_line("AllowedIPs", &default_routes),
             |routes| format_config_line("AllowedIPs", routes),
@@ -195,52 +192,10 @@ fn generate_peer_and_updated_policy(
     ))
 }
 
-/// Parses and validates a policy. An error message starts with `error_prefix` and has no line number, because
-/// `text` is not a file that the operator could open.
-fn parse_policy(text: &str, error_prefix: &str) -> Result<PolicyFile, CommandFailure> {
-    let (diagnostics, file) = check_committed_policy("the policy", text);
-    let first_error = diagnostics.iter().find(|it| it.severity == Severity::Error);
-    let help = first_error
-        .and_then(|it| it.suggestion.as_ref())
-        .map_or(String::new(), |help| format!("\n  help: {help}"));
-    file.ok_or_else(|| {
-        CommandFailure::usage_error(format!(
-            "{error_prefix}: {}{help}",
-            first_error.map_or("", |it| &it.message)
-        ))
-    })
-}
-
 /// Formats a `key = a, b` line, or returns an empty string if there are no values.
 fn format_config_line(key: &str, values: &[impl ToString]) -> String {
     let values: Vec<String> = values.iter().map(ToString::to_string).collect();
     if values.is_empty() { String::new() } else { format!("{key} = {}\n", values.join(", ")) }
-}
-
-/// Returns the endpoint that peers connect to: the configured `endpoint`, or else a virtual address of the
-/// group. Prefers an address that is not on the `inside` interface, and then IPv4, which every network
-/// supports.
-fn gateway_endpoint(
-    file: &PolicyFile,
-    settings: &WireGuardSettings,
-) -> Result<WireGuardEndpoint, CommandFailure> {
-    let group_addresses = file
-        .groups
-        .iter()
-        .filter(|group| group.id == settings.redundancy_group)
-        .flat_map(|group| &group.virtual_addresses);
-    let usable =
-        group_addresses.filter(|(_, ip)| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-    let virtual_endpoint = usable.min_by_key(|(port, ip)| (*port == settings.inside_interface, ip.is_ipv6()));
-    let virtual_endpoint =
-        virtual_endpoint.map(|(_, ip)| WireGuardEndpoint::Address(SocketAddr::new(*ip, settings.port)));
-    settings.endpoint.clone().or(virtual_endpoint).ok_or_else(|| {
-        CommandFailure::usage_error(
-            "WireGuard peers have no address to connect to: `endpoint` is not set in [wireguard], and the \
-             redundancy group has no virtual address to use instead (IPv6 link-local addresses do not \
-             count)\n  help: set `endpoint` in [wireguard]",
-        )
-    })
 }
 
 /// Renders `text` as a QR code for a terminal. Returns `None` if the text is too long.
@@ -267,15 +222,28 @@ pool = ["10.98.0.0/30", "fd98::/64"]
 dns = "10.0.2.53""#;
 
     fn add_test_peer(policy: &str, name: &str, key_byte: u8) -> Result<(NewPeer, String), String> {
+        let private = SecretKey([key_byte; 32]);
+        let keys = PeerKeys {
+            public: public_key(&private),
+            private: Some(private),
+            preshared: Some(SecretKey([9; 32])),
+        };
+        add_peer_with_keys(policy, name, &keys)
+    }
+
+    fn add_peer_with_keys(policy: &str, name: &str, keys: &PeerKeys) -> Result<(NewPeer, String), String> {
         let args = AddPeerArgs {
             name: name.into(),
             apply: false,
+            public_key: None,
             network: vec![],
             route: vec![],
             zone: None,
             qr: false,
         };
-        generate_peer_and_updated_policy(policy, &[], &args, [SecretKey([key_byte; 32]), SecretKey([9; 32])])
+        let file = parse_policy(policy, "invalid").unwrap();
+        let endpoint = peer_endpoint::choose_endpoint(&file, require_wireguard(&file).unwrap(), &[]).unwrap();
+        generate_peer_and_updated_policy(policy, &file, &[], &args, &endpoint, keys)
             .map_err(|it| format!("{it:?}"))
     }
 
@@ -299,6 +267,17 @@ dns = "10.0.2.53""#;
             bob.wireguard_config_text
         );
         assert!(add_test_peer(&policy, "cy", 48).err().unwrap().contains("10.98.0.0/30 has no free address"));
+    }
+
+    /// Fails if the given key is replaced, or if the peer needs a secret that it does not have.
+    #[test]
+    fn existing_public_key_needs_no_secrets() {
+        let keys = PeerKeys::new(Some(PublicKey([7; 32]))).unwrap();
+        let (ann, policy) = add_peer_with_keys(POLICY, "ann", &keys).unwrap();
+        assert!(policy.contains(&PublicKey([7; 32]).to_string()) && !policy.contains("preshared_key"));
+        let config = ann.wireguard_config_text;
+        assert!(!config.contains("PrivateKey =") && !config.contains("PresharedKey"), "{config}");
+        assert!(add_peer_with_keys(&policy, "bob", &keys).err().unwrap().contains("is already used"));
     }
 
     /// A new peer must not inherit access that the policy still grants to the address of a removed peer.

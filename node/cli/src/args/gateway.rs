@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 use ipnet::IpNet;
 use std::path::PathBuf;
 use tidegate_api::GatewayClearRequest;
+use tidegate_rules::PublicKey;
 
 /// Subcommands of `gateway`.
 #[derive(Subcommand, Debug)]
@@ -56,6 +57,25 @@ Examples:
   tidegate gateway add-peer ann-phone --apply
   tidegate gateway add-peer branch --network 10.20.0.0/16 --apply > branch.conf")]
     AddPeer(AddPeerArgs),
+    /// Remove a WireGuard peer from the policy.
+    ///
+    /// With `--apply`, the peer's tunnel closes immediately. Otherwise the command prints the TOML table that
+    /// you must delete from the policy. Rules that name the peer's address are not changed.
+    #[command(after_help = "Example:\n  tidegate gateway remove-peer ann-phone --apply")]
+    RemovePeer(RemovePeerArgs),
+    /// Import the peers of an existing WireGuard server.
+    ///
+    /// Reads the server's configuration file, and prints the TOML tables that you must add to the policy. The
+    /// peers keep their keys and addresses, so their own files stay valid. A comment next to `[Peer]` becomes
+    /// the peer's name. The server's own tunnel address is reserved, so that `add-peer` never assigns it.
+    ///
+    /// The policy must already have a `[wireguard]` section with the server's public key. The server's private
+    /// key is only compared with that key, and is never printed or sent to the cluster.
+    #[command(after_help = "\
+Examples:
+  tidegate gateway import wg0.conf
+  tidegate gateway import wg0.conf --apply")]
+    Import(ImportPeersArgs),
 }
 
 /// Arguments of `gateway add-peer`.
@@ -66,6 +86,11 @@ pub struct AddPeerArgs {
     /// Add the peer to the cluster's policy immediately.
     #[arg(long)]
     pub apply: bool,
+    /// Public key of a peer that has its own key pair.
+    ///
+    /// The command then generates no keys, and prints a configuration file without `PrivateKey`.
+    #[arg(long, value_name = "KEY", conflicts_with = "qr")]
+    pub public_key: Option<PublicKey>,
     /// Network behind the peer, for a site-to-site tunnel (repeatable).
     #[arg(long, value_name = "PREFIX")]
     pub network: Vec<IpNet>,
@@ -78,6 +103,29 @@ pub struct AddPeerArgs {
     /// Print the QR code even if stderr is not a terminal.
     #[arg(long)]
     pub qr: bool,
+}
+
+/// Arguments of `gateway remove-peer`.
+#[derive(Args, Debug)]
+pub struct RemovePeerArgs {
+    /// Peer name, as `gateway sessions` shows it.
+    pub name: String,
+    /// Remove the peer from the policy immediately.
+    #[arg(long)]
+    pub apply: bool,
+}
+
+/// Arguments of `gateway import`.
+#[derive(Args, Debug)]
+pub struct ImportPeersArgs {
+    /// The server's configuration file, such as wg0.conf.
+    pub file: PathBuf,
+    /// Add the peers to the cluster's policy immediately.
+    #[arg(long)]
+    pub apply: bool,
+    /// Zone of the peers (default: tunnel).
+    #[arg(long, value_name = "NAME")]
+    pub zone: Option<String>,
 }
 
 /// Arguments of `gateway clear`.
@@ -93,7 +141,7 @@ pub struct GatewayClearArgs {
     user: Option<String>,
     /// Disconnect this WireGuard peer.
     ///
-    /// The peer reconnects automatically. To lock it out, remove it from the policy.
+    /// The peer reconnects automatically. To lock it out, use `gateway remove-peer`.
     #[arg(long, value_name = "NAME")]
     peer: Option<String>,
     /// Disconnect all clients and peers.
