@@ -9,6 +9,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
+use zeroize::{Zeroize, Zeroizing};
 
 /// The MTU that every tunnel supports, which is the IPv6 minimum (RFC 8200 section 5).
 pub const TUNNEL_MTU: u16 = 1280;
@@ -74,7 +75,8 @@ pub enum PresharedKey {
 #[serde(into = "String", try_from = "String")]
 pub struct PublicKey(pub [u8; 32]);
 
-/// A private or preshared key. Only [`SecretKey::reveal_base64`] formats its value.
+/// A private or preshared key. Only [`SecretKey::reveal_base64`] formats its value. Dropping the key
+/// erases it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretKey(pub [u8; 32]);
 
@@ -84,7 +86,8 @@ pub struct SecretKey(pub [u8; 32]);
 pub struct InvalidKey;
 
 fn decode_key(text: &str) -> Result<[u8; 32], InvalidKey> {
-    BASE64.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok()).ok_or(InvalidKey)
+    let bytes: Zeroizing<Vec<u8>> = Zeroizing::new(BASE64.decode(text.as_bytes()).map_err(|_| InvalidKey)?);
+    bytes.as_slice().try_into().map_err(|_| InvalidKey)
 }
 
 impl FromStr for PublicKey {
@@ -128,6 +131,12 @@ impl SecretKey {
     }
 }
 
+impl Drop for SecretKey {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
+
 impl FromStr for SecretKey {
     type Err = InvalidKey;
 
@@ -164,5 +173,17 @@ impl WireGuardSettings {
     /// Returns all prefixes that are routed to tunnels: the pools and the peers' allowed prefixes.
     pub fn tunnel_routed_prefixes(&self) -> impl Iterator<Item = IpNet> {
         self.peer_address_pool.iter().chain(self.peers.iter().flat_map(|peer| &peer.allowed_ips)).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::mem::needs_drop;
+
+    /// Fails if secret keys lose the destructor that erases them. Safe code cannot inspect the freed memory.
+    #[test]
+    fn only_secret_keys_have_destructor() {
+        assert_eq!([needs_drop::<SecretKey>(), needs_drop::<PublicKey>()], [true, false]);
     }
 }

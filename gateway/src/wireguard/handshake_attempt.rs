@@ -16,6 +16,9 @@ const REKEY_ATTEMPT_TIME_MS: u64 = 90_000;
 /// Initiations continue for this long after a takeover, unless traffic to or from the peer extends the
 /// attempt.
 const TAKEOVER_ATTEMPT_DURATION_MS: u64 = 10_000;
+/// Maximum number of responses that are checked per initiation. A peer sends one, but each wrong response
+/// costs a handshake computation.
+const MAX_RESPONSES_PER_INITIATION: u8 = 4;
 
 /// The priority queue in which a pending initiation waits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -23,6 +26,32 @@ pub(super) enum InitiationPriority {
     /// For peers that have traffic.
     High,
     Low,
+}
+
+/// An initiation that was sent and waits for its response.
+pub(super) struct PendingInitiation {
+    pub(super) sender_index: u32,
+    /// `None` while a handshake job uses the state to check a response.
+    pub(super) state: Option<Box<InitiatorState>>,
+    /// Number of admitted responses that still wait in the device's queue.
+    pub(super) queued_responses: u8,
+    admitted_responses: u8,
+}
+
+impl PendingInitiation {
+    pub(super) fn new(sender_index: u32, state: Box<InitiatorState>) -> PendingInitiation {
+        PendingInitiation { sender_index, state: Some(state), queued_responses: 0, admitted_responses: 0 }
+    }
+
+    /// Counts a response as queued. Returns false if the initiation has reached its limit of responses.
+    pub(super) fn try_admit_response(&mut self) -> bool {
+        if self.admitted_responses >= MAX_RESPONSES_PER_INITIATION {
+            return false;
+        }
+        self.admitted_responses += 1;
+        self.queued_responses += 1;
+        true
+    }
 }
 
 pub(super) struct HandshakeAttempt {
@@ -36,8 +65,8 @@ pub(super) struct HandshakeAttempt {
     pub(super) initiation_queue_priority: Option<InitiationPriority>,
     /// If set, the next initiation goes to this endpoint instead of the peer's last known one.
     pub(super) endpoint_override: Option<UdpEndpoints>,
-    /// Sender index and handshake state of the last initiation.
-    pub(super) last_sender_index_and_state: Option<(u32, Box<InitiatorState>)>,
+    /// The last initiation that was sent.
+    pub(super) pending_initiation: Option<PendingInitiation>,
 }
 
 impl HandshakeAttempt {
@@ -51,7 +80,7 @@ impl HandshakeAttempt {
             deadline,
             initiation_queue_priority: None,
             endpoint_override: None,
-            last_sender_index_and_state: None,
+            pending_initiation: None,
         }
     }
 

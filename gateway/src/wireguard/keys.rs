@@ -21,7 +21,8 @@ pub(super) const MAX_DATA_MESSAGE_LEN: usize = DATA_HEADER_LEN + PEER_MTU_MAX as
 pub(super) struct SessionKeys {
     /// The receiver index by which incoming messages select these keys.
     pub(super) local_index: u32,
-    remote_index: u32,
+    /// The receiver index in outgoing messages.
+    pub(super) remote_index: u32,
     pub(super) created_at: Now,
     /// Sending at or after this time triggers a rekey. `None` if this side was the responder.
     pub(super) rekey_at: Option<Now>,
@@ -37,6 +38,23 @@ fn nonce_from_counter(counter: [u8; 8]) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
+fn cipher_key(bytes: &[u8; 32]) -> Option<LessSafeKey> {
+    UnboundKey::new(&CHACHA20_POLY1305, bytes).ok().map(LessSafeKey::new)
+}
+
+impl Drop for SessionKeys {
+    /// Overwrites both keys in place, because `ring` offers no way to erase a key.
+    fn drop(&mut self) {
+        for key in [&mut self.sending_key, &mut self.receiving_key] {
+            if let Some(zero_key) = cipher_key(&[0; 32]) {
+                *key = zero_key;
+            }
+            // The compiler would otherwise remove a write to memory that is about to be freed.
+            std::hint::black_box(key);
+        }
+    }
+}
+
 impl SessionKeys {
     pub(super) fn new(
         transport_keys: &TransportKeys,
@@ -44,9 +62,8 @@ impl SessionKeys {
         created_at: Now,
         rekey_at: Option<Now>,
     ) -> Option<Box<SessionKeys>> {
-        let key = |bytes: &[u8; 32]| UnboundKey::new(&CHACHA20_POLY1305, bytes).ok().map(LessSafeKey::new);
-        let (sending_key, receiving_key) =
-            (key(&transport_keys.sending_key)?, key(&transport_keys.receiving_key)?);
+        let sending_key: LessSafeKey = cipher_key(&transport_keys.sending_key.0)?;
+        let receiving_key: LessSafeKey = cipher_key(&transport_keys.receiving_key.0)?;
         let replay_window = ReplayWindow::default();
         Some(Box::new(SessionKeys {
             local_index,
@@ -96,7 +113,7 @@ impl SessionKeys {
     /// Decrypts a data message in place and checks it against the replay window. Returns the payload,
     /// including padding.
     #[inline]
-    pub(super) fn decrypt<'m>(&mut self, message: &'m mut [u8]) -> Result<&'m [u8], TunnelDropReason> {
+    pub(super) fn decrypt<'m>(&mut self, message: &'m mut [u8]) -> Result<&'m mut [u8], TunnelDropReason> {
         let (header, ciphertext) =
             message.split_first_chunk_mut::<DATA_HEADER_LEN>().ok_or(TunnelDropReason::Malformed)?;
         let counter = *header.last_chunk().ok_or(TunnelDropReason::Malformed)?;

@@ -6,6 +6,7 @@ use super::macs::{self, COOKIE_NONCE_LEN, Cookie};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use tidegate_dataplane::time::Now;
+use tidegate_rules::SecretKey;
 
 /// Maximum number of queued initiations. Further initiations are dropped.
 pub(super) const MAX_QUEUED_INITIATIONS: usize = 1_024;
@@ -33,7 +34,7 @@ pub(super) enum InitiationVerdict {
 
 /// The periodically rotated secret from which cookies are derived.
 struct CookieSecret {
-    key: [u8; 32],
+    key: SecretKey,
     /// Starts at a random value and is incremented for each cookie reply.
     nonce: [u8; COOKIE_NONCE_LEN],
     created_at: Now,
@@ -92,12 +93,13 @@ impl HandshakeLoad {
         self.roll_over_rate_window(now);
         self.cookie_secret.take_if(|secret| now.ms_since(secret.created_at) >= COOKIE_LIFETIME_MS);
         let secret = self.cookie_secret.get_or_insert_with(|| {
-            let mut secret = CookieSecret { key: [0; 32], nonce: [0; COOKIE_NONCE_LEN], created_at: now };
-            fill_random(&mut secret.key);
+            let mut secret =
+                CookieSecret { key: SecretKey([0; 32]), nonce: [0; COOKIE_NONCE_LEN], created_at: now };
+            fill_random(&mut secret.key.0);
             fill_random(&mut secret.nonce);
             secret
         });
-        let cookie = macs::derive_cookie(&secret.key, source);
+        let cookie = macs::derive_cookie(&secret.key.0, source);
         if macs::has_valid_mac2(initiation, &cookie) {
             return if queued < MAX_QUEUED_INITIATIONS && self.rate_limit_window.try_admit_host(source.ip()) {
                 InitiationVerdict::Process
@@ -123,11 +125,29 @@ impl HandshakeRateWindow {
             IpAddr::V6(ip) => Ipv6Addr::from(u128::from(ip) >> 64 << 64).into(),
             v4 => v4,
         };
-        if self.initiations_by_host.len() >= MAX_INITIATING_HOSTS_PER_SECOND {
+        if self.initiations_by_host.len() >= MAX_INITIATING_HOSTS_PER_SECOND
+            && !self.initiations_by_host.contains_key(&host)
+        {
             return false;
         }
         let count = self.initiations_by_host.entry(host).or_default();
         *count = count.saturating_add(1);
         *count <= MAX_HOST_INITIATIONS_PER_SECOND
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fails if a full table also rejects the hosts that it already contains.
+    #[test]
+    fn full_host_table_admits_known_hosts() {
+        let mut window = HandshakeRateWindow::default();
+        let host = |number: usize| IpAddr::from((number as u32).to_be_bytes());
+        assert!((0..MAX_INITIATING_HOSTS_PER_SECOND).all(|number| window.try_admit_host(host(number))));
+        assert!(!window.try_admit_host(host(MAX_INITIATING_HOSTS_PER_SECOND)));
+        let admitted = (0..100).filter(|_| window.try_admit_host(host(0))).count();
+        assert_eq!(admitted, usize::from(MAX_HOST_INITIATIONS_PER_SECOND) - 1);
     }
 }

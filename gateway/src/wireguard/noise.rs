@@ -10,6 +10,7 @@ use snow::resolvers::{CryptoResolver, RingResolver};
 use snow::types::{Cipher, Dh, Hash, Random};
 use snow::{Builder, Error, HandshakeState};
 use tidegate_rules::{PresharedKey, PublicKey, SecretKey};
+use zeroize::Zeroizing;
 
 const CONSTRUCTION: &str = "Noise_IKpsk2_25519_ChaChaPoly_BLAKE2s";
 const IDENTIFIER: &[u8] = b"WireGuard v1 zx2c4 Jason@zx2c4.com";
@@ -23,8 +24,8 @@ pub fn public_key(private: &SecretKey) -> PublicKey {
 
 /// The transport keys that a completed handshake produces.
 pub(super) struct TransportKeys {
-    pub(super) sending_key: [u8; 32],
-    pub(super) receiving_key: [u8; 32],
+    pub(super) sending_key: SecretKey,
+    pub(super) receiving_key: SecretKey,
 }
 
 #[derive(Clone)]
@@ -48,8 +49,11 @@ impl KeyPair {
         KeyPair { public: public_key(&private), private }
     }
 
-    fn noise_builder(&self, ephemeral_private: [u8; 32]) -> Option<Builder<'_>> {
-        let primitives = Box::new(NoisePrimitives { static_keypair: self.clone(), ephemeral_private });
+    fn noise_builder(&self, ephemeral_private: &SecretKey) -> Option<Builder<'_>> {
+        let primitives = Box::new(NoisePrimitives {
+            static_keypair: self.clone(),
+            ephemeral_private: ephemeral_private.clone(),
+        });
         let builder = Builder::with_resolver(CONSTRUCTION.parse().ok()?, primitives);
         builder.prologue(IDENTIFIER).ok()?.local_private_key(&self.private.0).ok()
     }
@@ -60,7 +64,7 @@ impl KeyPair {
         &self,
         responder_static_public: &PublicKey,
         timestamp: Timestamp,
-        ephemeral_private: [u8; 32],
+        ephemeral_private: &SecretKey,
         out: &mut [u8],
     ) -> Option<InitiatorState> {
         let mut state = self
@@ -78,7 +82,7 @@ impl KeyPair {
     pub(super) fn consume_initiation(
         &self,
         initiation: &[u8],
-        ephemeral_private: [u8; 32],
+        ephemeral_private: &SecretKey,
     ) -> Option<ResponderState> {
         let mut state = self.noise_builder(ephemeral_private)?.build_responder().ok()?;
         let mut timestamp = [0; 12];
@@ -92,25 +96,37 @@ impl KeyPair {
     }
 }
 
-fn set_preshared_key(state: &mut HandshakeState, preshared_key: &PresharedKey) -> Option<()> {
-    let key = match preshared_key {
+/// Runs the last step of a handshake with the preshared key, and then overwrites `snow`'s copy of that key.
+/// Returns the initiator's sending key and the responder's sending key.
+fn finish_handshake(
+    state: &mut HandshakeState,
+    preshared_key: &PresharedKey,
+    last_step: impl FnOnce(&mut HandshakeState) -> Result<usize, Error>,
+) -> Option<(SecretKey, SecretKey)> {
+    let key: &[u8; 32] = match preshared_key {
         PresharedKey::None => &[0; 32],
         PresharedKey::Known(key) => &key.0,
         PresharedKey::Hidden => return None,
     };
-    state.set_psk(PSK_POSITION, key).ok()
+    state.set_psk(PSK_POSITION, key).ok()?;
+    let result: Result<usize, Error> = last_step(state);
+    state.set_psk(PSK_POSITION, &[0; 32]).ok()?;
+    // The compiler would otherwise remove a write to memory that is about to be freed.
+    std::hint::black_box(&mut *state);
+    result.ok()?;
+    let (initiator_key, responder_key): ([u8; 32], [u8; 32]) = state.dangerously_get_raw_split();
+    Some((SecretKey(initiator_key), SecretKey(responder_key)))
 }
 
 impl ResponderState {
     /// Writes the Noise message of the response to `out`, and returns the transport keys.
     pub(super) fn create_response(
-        mut self,
+        &mut self,
         preshared_key: &PresharedKey,
         out: &mut [u8],
     ) -> Option<TransportKeys> {
-        set_preshared_key(&mut self.state, preshared_key)?;
-        self.state.write_message(&[], out).ok()?;
-        let (receiving_key, sending_key) = self.state.dangerously_get_raw_split();
+        let (receiving_key, sending_key): (SecretKey, SecretKey) =
+            finish_handshake(&mut self.state, preshared_key, |state| state.write_message(&[], out))?;
         Some(TransportKeys { sending_key, receiving_key })
     }
 }
@@ -123,9 +139,8 @@ impl InitiatorState {
         preshared_key: &PresharedKey,
         response: &[u8],
     ) -> Option<TransportKeys> {
-        set_preshared_key(&mut self.0, preshared_key)?;
-        self.0.read_message(response, &mut []).ok()?;
-        let (sending_key, receiving_key) = self.0.dangerously_get_raw_split();
+        let (sending_key, receiving_key): (SecretKey, SecretKey) =
+            finish_handshake(&mut self.0, preshared_key, |state| state.read_message(response, &mut []))?;
         Some(TransportKeys { sending_key, receiving_key })
     }
 }
@@ -133,12 +148,12 @@ impl InitiatorState {
 /// Supplies `snow` with the cryptographic primitives for one handshake.
 struct NoisePrimitives {
     static_keypair: KeyPair,
-    ephemeral_private: [u8; 32],
+    ephemeral_private: SecretKey,
 }
 
 impl CryptoResolver for NoisePrimitives {
     fn resolve_rng(&self) -> Option<Box<dyn Random>> {
-        Some(Box::new(EphemeralKeyRng(Some(self.ephemeral_private))))
+        Some(Box::new(EphemeralKeyRng { key: self.ephemeral_private.clone(), is_used: false }))
     }
 
     fn resolve_dh(&self, _: &DHChoice) -> Option<Box<dyn Dh>> {
@@ -155,12 +170,17 @@ impl CryptoResolver for NoisePrimitives {
 }
 
 /// A single-use random source that returns the pre-generated ephemeral key.
-struct EphemeralKeyRng(Option<[u8; 32]>);
+struct EphemeralKeyRng {
+    key: SecretKey,
+    is_used: bool,
+}
 
 impl Random for EphemeralKeyRng {
     fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Error> {
-        let bytes = self.0.take().filter(|bytes| bytes.len() == out.len()).ok_or(Error::Rng)?;
-        out.copy_from_slice(&bytes);
+        if std::mem::replace(&mut self.is_used, true) || out.len() != self.key.0.len() {
+            return Err(Error::Rng);
+        }
+        out.copy_from_slice(&self.key.0);
         Ok(())
     }
 }
@@ -185,9 +205,8 @@ impl Dh for KeyPair {
     }
 
     fn generate(&mut self, random: &mut dyn Random) -> Result<(), Error> {
-        let mut private = [0; 32];
-        random.try_fill_bytes(&mut private)?;
-        *self = KeyPair::from_private(SecretKey(private));
+        random.try_fill_bytes(&mut self.private.0)?;
+        self.public = public_key(&self.private);
         Ok(())
     }
 
@@ -200,13 +219,13 @@ impl Dh for KeyPair {
     }
 
     fn dh(&self, public: &[u8], out: &mut [u8]) -> Result<(), Error> {
-        let shared_secret =
-            MontgomeryPoint(*public.first_chunk().ok_or(Error::Dh)?).mul_clamped(self.private.0);
+        let point: MontgomeryPoint = MontgomeryPoint(*public.first_chunk().ok_or(Error::Dh)?);
+        let shared_secret: Zeroizing<[u8; 32]> = Zeroizing::new(point.mul_clamped(self.private.0).0);
         // Reject low-order points, for which the shared secret is predictable (RFC 7748 section 6.1).
-        if shared_secret == MontgomeryPoint([0; 32]) {
+        if MontgomeryPoint(*shared_secret) == MontgomeryPoint([0; 32]) {
             return Err(Error::Dh);
         }
-        *out.first_chunk_mut().ok_or(Error::Dh)? = shared_secret.0;
+        *out.first_chunk_mut().ok_or(Error::Dh)? = *shared_secret;
         Ok(())
     }
 }

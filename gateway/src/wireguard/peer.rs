@@ -29,7 +29,9 @@ pub struct PeerStatus {
     pub settings: Arc<WireGuardPeer>,
     /// The source address of the peer's last authenticated data message or handshake response.
     pub endpoint: Option<SocketAddr>,
-    /// Creation time of the current keys, or `None` if the peer has no tunnel on this node.
+    /// True if this node has session keys for sending to the peer.
+    pub is_connected: bool,
+    /// Time of the latest handshake that this node completed with the peer, even if its keys are gone.
     pub latest_handshake: Option<Now>,
     /// `(packets, bytes)`: first received from the peer, then sent to it.
     pub rx_tx_packets_and_bytes: [(u64, u64); 2],
@@ -70,14 +72,18 @@ pub(super) struct Peer {
     pub(super) inherited_session_indexes: Vec<u32>,
     /// The indexes under which this peer is registered in `Device::peer_by_session_index`.
     pub(super) registered_session_indexes: Vec<u32>,
-    /// The highest timestamp in any initiation accepted from the peer.
+    /// The index under which this peer is registered in `Device::peers_by_remote_index`.
+    pub(super) registered_remote_index: Option<u32>,
+    /// The highest timestamp in any initiation accepted from the peer since `timestamp_reset_unix_ms`.
     pub(super) greatest_initiation_timestamp: Timestamp,
+    pub(super) timestamp_reset_unix_ms: Option<u64>,
+    pub(super) latest_handshake: Option<Now>,
     /// The write time of the peer's replicated record.
     pub(super) replicated_record_written_ms: u64,
     /// The local sequence number of the record's latest change.
     pub(super) record_change_seq: u64,
     pub(super) handshake_attempt: Option<HandshakeAttempt>,
-    /// Time of the first initiation that has not been followed by a successful handshake.
+    /// Time of the first initiation of the current handshake attempt.
     pub(super) initiation_unanswered_since: Option<Now>,
     /// Outgoing packets that wait for session keys.
     pub(super) staged_packets: Vec<Vec<u8>>,
@@ -114,7 +120,10 @@ impl Peer {
             resolved_endpoints: Vec::new(),
             inherited_session_indexes: Vec::new(),
             registered_session_indexes: Vec::new(),
+            registered_remote_index: None,
             greatest_initiation_timestamp: Timestamp::default(),
+            timestamp_reset_unix_ms: None,
+            latest_handshake: None,
             replicated_record_written_ms: 0,
             record_change_seq: 0,
             handshake_attempt: None,
@@ -257,6 +266,7 @@ impl Peer {
             endpoints: self.endpoints,
             receiver_indexes: self.receiver_indexes().take(MAX_REPLICATED_SESSION_INDEXES).collect(),
             latest_initiation_timestamp: self.greatest_initiation_timestamp,
+            timestamp_reset_unix_ms: self.timestamp_reset_unix_ms,
         }
     }
 
@@ -264,7 +274,8 @@ impl Peer {
         PeerStatus {
             settings: self.settings.clone(),
             endpoint: self.endpoints.map(|endpoints| endpoints.remote),
-            latest_handshake: self.keys.current().map(|keys| keys.created_at),
+            is_connected: self.keys.current().is_some(),
+            latest_handshake: self.latest_handshake,
             rx_tx_packets_and_bytes: self.rx_tx_packets_and_bytes,
         }
     }

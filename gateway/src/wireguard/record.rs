@@ -38,7 +38,7 @@ impl Timestamp {
 }
 
 /// The replicated state of one peer. When two records are merged, the later write wins, and the higher
-/// `latest_initiation_timestamp` is kept.
+/// `latest_initiation_timestamp` since the latest reset is kept.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct PeerRecord {
     #[serde(rename = "key")]
@@ -54,6 +54,10 @@ pub(super) struct PeerRecord {
     /// The highest timestamp in any initiation accepted from the peer.
     #[serde(rename = "timestamp")]
     pub(super) latest_initiation_timestamp: Timestamp,
+    /// The time at which an operator last reset that timestamp, by the [`GatewayClock`]. Requires cluster
+    /// format 7.
+    #[serde(rename = "timestamp_reset_ms", default, skip_serializing_if = "Option::is_none")]
+    pub(super) timestamp_reset_unix_ms: Option<u64>,
 }
 
 /// A replication message from one node to the others.

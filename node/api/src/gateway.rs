@@ -45,7 +45,7 @@ pub struct WireGuardPeerStatus {
     pub endpoint: Option<String>,
     /// True if this node has session keys for sending to the peer.
     pub connected: bool,
-    /// Seconds since the last handshake.
+    /// Seconds since this node's last handshake with the peer, even if the keys have expired since.
     #[serde(rename = "handshake_s")]
     pub handshake_age_s: Option<f64>,
     /// Packets that this node received from the peer.
@@ -80,6 +80,10 @@ pub struct WireGuardStatus {
     /// Cookie replies that this node sent because it received too many initiations.
     #[serde(rename = "cookies")]
     pub cookie_replies_sent: u64,
+    /// Seconds by which the timestamps of the gateway's initiations are ahead of this node's system clock.
+    /// Omitted if the lead is less than a second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock_lead_s: Option<u64>,
 }
 
 /// A federation: the apps on one user's device that share a login, and that log in and out together.

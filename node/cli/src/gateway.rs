@@ -38,12 +38,13 @@ pub(super) async fn run_sessions(client: &ControlClient, output: OutputFormat) -
 }
 
 fn peer_row(peer: &WireGuardPeerStatus, wide: bool) -> Vec<String> {
+    let has_lost_keys: bool = !peer.connected && peer.handshake_age_s.is_some();
     let row = [
         peer.name.clone(),
         peer.zone.clone(),
         peer.allowed_ips.join(" "),
         or_dash(peer.endpoint.as_deref()),
-        format_duration(peer.handshake_age_s),
+        format_duration(peer.handshake_age_s) + if has_lost_keys { " (disconnected)" } else { "" },
         format_bytes(peer.rx_bytes),
         format_bytes(peer.tx_bytes),
     ];
@@ -149,6 +150,10 @@ pub(super) async fn run_show(client: &ControlClient, output: OutputFormat) -> Co
             ("peers", format!("{} of {} connected", wireguard.connected_peers, wireguard.peers)),
             ("handshakes", handshakes),
         ]);
+        if let Some(lead_s) = wireguard.clock_lead_s {
+            let lead: String = format_duration(Some(lead_s as f64));
+            fields.push(("handshake clock", format!("{lead} ahead of this node's system clock")));
+        }
     }
     fields.push(("packets dropped", format_counts(&status.dropped_packets)));
     print_fields(&fields)?;

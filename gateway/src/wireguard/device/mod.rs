@@ -4,12 +4,15 @@
 //! |---|---|
 //! | `mod.rs` | Peer configuration, takeover and deactivation, timers |
 //! | `packets` | The data path, which does no expensive work |
-//! | `handshakes` | Expensive handshake processing, one step at a time |
+//! | `handshake_queues`, `handshakes` | Selection of the next handshake job, and validation of its result |
 //! | `replication` | Replication of peer state between nodes |
+//! | `status` | Queries and events for the daemon |
 
+mod handshake_queues;
 mod handshakes;
 mod packets;
 mod replication;
+mod status;
 
 use super::handshake_attempt::{HandshakeAttempt, InitiationPriority};
 use super::keys::{KeyRing, MAX_DATA_MESSAGE_LEN};
@@ -17,7 +20,7 @@ use super::load::HandshakeLoad;
 use super::macs::MacKeys;
 use super::message::{INITIATION_LEN, RESPONSE_LEN};
 use super::noise::KeyPair;
-use super::peer::{MAX_REPLICATED_SESSION_INDEXES, Peer, PeerStatus};
+use super::peer::{MAX_REPLICATED_SESSION_INDEXES, Peer};
 use super::record::{GatewayClock, UdpEndpoints};
 use crate::drops::TunnelDropReason;
 use ipnet::IpNet;
@@ -36,8 +39,8 @@ pub type EntropySource = Box<dyn FnMut(&mut [u8]) + Send>;
 
 /// The packet output of a [`Device`].
 pub trait DeviceOutput {
-    /// Sends a UDP datagram. Returns false if the output queue is full.
-    fn send_datagram(&mut self, endpoints: UdpEndpoints, datagram: &[u8]) -> bool;
+    /// Sends a UDP datagram with the given ECN bits. Returns false if the output queue is full.
+    fn send_datagram(&mut self, endpoints: UdpEndpoints, ecn: u8, datagram: &[u8]) -> bool;
     /// Delivers an IP packet from the peer with the given id. Returns false if the output queue is full.
     fn deliver_decrypted(&mut self, peer: usize, packet: &[u8]) -> bool;
     /// Counts a dropped packet.
@@ -55,6 +58,15 @@ pub struct PeerEvent {
     pub tunnel_lifetime_ms_if_closed: Option<u64>,
 }
 
+/// The sender of a valid initiation whose public key is not in the policy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct UnknownInitiator {
+    pub public_key: PublicKey,
+    pub source: SocketAddr,
+    /// Number of initiations from any unknown key since the previous report.
+    pub initiations: u64,
+}
+
 /// Cumulative handshake counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HandshakeCounts {
@@ -69,20 +81,28 @@ pub struct HandshakeCounts {
 /// An index into `Device::peers`. It is stable for as long as the policy contains the peer's public key.
 type PeerId = usize;
 
+/// The party for which a handshake job runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum JobOwner {
+    Peer(PeerId),
+    /// The sender of an initiation that has not been decrypted yet.
+    UnidentifiedInitiator,
+}
+
 /// A WireGuard interface: one private key and all its peers. The device performs no I/O and reads no clock.
 ///
 /// 1. Create the device with [`Device::new`], and configure its peers with [`Device::set_peers`].
 /// 2. Call [`Device::activate`] when this node becomes active, and [`Device::deactivate`] when it stops being
 ///    active.
 /// 3. Pass outgoing IP packets to [`Device::send_packet`] and incoming datagrams to [`Device::receive_datagram`].
-/// 4. Between packets, call [`Device::run_handshake_step`] while [`Device::has_handshake_work`] returns true.
-///    Call [`Device::run_timers`] periodically.
+/// 4. While [`Device::has_handshake_work`] returns true, call [`Device::take_handshake_job`], run the job, and
+///    pass its result to [`Device::commit_handshake_job`]. Call [`Device::run_timers`] periodically.
 /// 5. Resolve the endpoints that [`Device::endpoints_to_resolve`] returns, and pass the results to
 ///    [`Device::set_resolved_endpoints`].
 /// 6. Send the messages from [`Device::peer_update_after_seq`] to the other nodes, which pass them to
 ///    [`Device::merge_update`].
 pub struct Device {
-    static_keypair: KeyPair,
+    static_keypair: Arc<KeyPair>,
     mac_keys: MacKeys,
     entropy: EntropySource,
     /// True while this node is active. An inactive device neither sends nor accepts packets.
@@ -92,6 +112,8 @@ pub struct Device {
     peers: Vec<Option<Peer>>,
     peer_by_public_key: BTreeMap<PublicKey, PeerId>,
     peer_by_session_index: BTreeMap<u32, PeerId>,
+    /// The index that each peer chose for its current keys. Several peers may choose the same index.
+    peers_by_remote_index: BTreeSet<(u32, PeerId)>,
     /// The peers' allowed prefixes, keyed by network address.
     peer_by_allowed_prefix: BTreeMap<IpAddr, (IpNet, PeerId)>,
     /// Peers keyed by the sequence number of their latest change.
@@ -102,8 +124,11 @@ pub struct Device {
     due_initiations_by_priority: [VecDeque<PeerId>; 2],
     received_initiations: VecDeque<(UdpEndpoints, [u8; INITIATION_LEN])>,
     received_responses: VecDeque<(UdpEndpoints, [u8; RESPONSE_LEN])>,
-    /// Alternates between sending an initiation and processing a received one.
-    is_outbound_initiation_next: bool,
+    /// The handshake queue whose turn is next.
+    next_handshake_queue: usize,
+    /// The owner of the job that has been taken but not committed. Clearing this field cancels the job.
+    running_job_owner: Option<JobOwner>,
+    latest_unknown_initiator: Option<UnknownInitiator>,
     handshake_load: HandshakeLoad,
     /// Number of packets waiting for session keys, summed over all peers.
     staged_packet_count: usize,
@@ -117,7 +142,7 @@ pub struct Device {
 impl Device {
     /// Creates an inactive device with no peers.
     pub fn new(private_key: SecretKey, entropy: EntropySource) -> Device {
-        let static_keypair = KeyPair::from_private(private_key);
+        let static_keypair: Arc<KeyPair> = Arc::new(KeyPair::from_private(private_key));
         Device {
             mac_keys: MacKeys::from_public_key(&static_keypair.public),
             static_keypair,
@@ -127,13 +152,16 @@ impl Device {
             peers: Vec::new(),
             peer_by_public_key: BTreeMap::new(),
             peer_by_session_index: BTreeMap::new(),
+            peers_by_remote_index: BTreeSet::new(),
             peer_by_allowed_prefix: BTreeMap::new(),
             peer_by_latest_change_seq: BTreeMap::new(),
             latest_peer_change_seq: 0,
             due_initiations_by_priority: Default::default(),
             received_initiations: VecDeque::new(),
             received_responses: VecDeque::new(),
-            is_outbound_initiation_next: false,
+            next_handshake_queue: 0,
+            running_job_owner: None,
+            latest_unknown_initiator: None,
             handshake_load: HandshakeLoad::default(),
             staged_packet_count: 0,
             encrypt_buffer: [0; MAX_DATA_MESSAGE_LEN],
@@ -150,6 +178,12 @@ impl Device {
 
     fn peer_mut(&mut self, id: PeerId) -> Option<&mut Peer> {
         self.peers.get_mut(id)?.as_mut()
+    }
+
+    fn random_u32(&mut self) -> u32 {
+        let mut bytes: [u8; 4] = [0; 4];
+        (self.entropy)(&mut bytes);
+        u32::from_le_bytes(bytes)
     }
 
     /// Replaces the set of peers. Public keys must be unique and allowed prefixes must not overlap. A tunnel
@@ -209,6 +243,7 @@ impl Device {
         self.due_initiations_by_priority = Default::default();
         self.received_initiations.clear();
         self.received_responses.clear();
+        self.running_job_owner = None;
     }
 
     /// Closes the tunnels of the matching peers and forgets their last known endpoints. Returns the number of
@@ -230,6 +265,7 @@ impl Device {
     }
 
     fn close_tunnel(&mut self, id: PeerId, now: Now) {
+        self.running_job_owner.take_if(|owner| *owner == JobOwner::Peer(id));
         let Some(peer) = self.peer_mut(id) else { return };
         (peer.keys, peer.handshake_attempt, peer.initiation_unanswered_since) =
             (KeyRing::default(), None, None);
@@ -244,18 +280,23 @@ impl Device {
         self.refresh_indexes_and_tunnel_state(id, now);
     }
 
-    /// Updates `peer_by_session_index` and the tunnel's up/down state, and queues an event if that state changed. Must be
-    /// called after a peer's keys or pending handshake change.
+    /// Updates the lookup tables for session indexes and the tunnel's up/down state, and queues an event if that
+    /// state changed. Must be called after a peer's keys or pending handshake change.
     fn refresh_indexes_and_tunnel_state(&mut self, id: PeerId, now: Now) {
         let Some(peer) = self.peers.get_mut(id).and_then(Option::as_mut) else { return };
         for index in std::mem::take(&mut peer.registered_session_indexes) {
             self.peer_by_session_index.remove(&index);
         }
+        if let Some(index) = peer.registered_remote_index {
+            self.peers_by_remote_index.remove(&(index, id));
+        }
+        peer.registered_remote_index = peer.keys.current().map(|keys| keys.remote_index);
+        self.peers_by_remote_index.extend(peer.registered_remote_index.map(|index| (index, id)));
         let pending_index = peer
             .handshake_attempt
             .as_ref()
-            .and_then(|attempt| attempt.last_sender_index_and_state.as_ref())
-            .map(|(index, _)| *index);
+            .and_then(|attempt| attempt.pending_initiation.as_ref())
+            .map(|pending| pending.sender_index);
         // An index chosen by another node may already belong to a different peer on this node.
         let try_register = |index: &u32| *self.peer_by_session_index.entry(*index).or_insert(id) == id;
         peer.registered_session_indexes =
@@ -330,6 +371,10 @@ impl Device {
             let has_given_up = peer.handshake_attempt.take_if(|attempt| attempt.is_expired(now)).is_some();
             let is_retry_due = peer.handshake_attempt.as_ref().is_some_and(|attempt| attempt.is_due(now));
             let has_undeliverable_packets = !peer.staged_packets.is_empty() && peer.is_unreachable(now);
+            if has_given_up {
+                // The peer may return, so the next packet waits for the result of a new attempt.
+                peer.initiation_unanswered_since = None;
+            }
             let actions = peer.poll_timers(now);
             if has_expired || has_given_up {
                 self.refresh_indexes_and_tunnel_state(id, now);
@@ -382,29 +427,5 @@ impl Device {
             attempt.retry_now(now);
         }
         peer.resolved_endpoints = resolved;
-    }
-
-    /// Returns the status of every configured peer.
-    pub fn peer_statuses(&self) -> impl Iterator<Item = PeerStatus> {
-        self.peers.iter().flatten().map(Peer::status)
-    }
-
-    /// Returns the number of peers that have a tunnel on this node.
-    pub fn connected_peer_count(&self) -> usize {
-        self.peers.iter().flatten().filter(|peer| peer.tunnel_up_since_and_source.is_some()).count()
-    }
-
-    /// Removes and returns the queued tunnel up and down events.
-    pub fn take_events(&mut self) -> Vec<PeerEvent> {
-        std::mem::take(&mut self.events)
-    }
-
-    pub fn handshake_counts(&self) -> HandshakeCounts {
-        self.handshake_counts
-    }
-
-    /// Returns `(packets, bytes)` summed over all peers: first received, then sent.
-    pub fn rx_tx_packets_and_bytes(&self) -> [(u64, u64); 2] {
-        self.rx_tx_packets_and_bytes
     }
 }

@@ -1,7 +1,8 @@
 //! The data path: encrypts outgoing packets and processes datagrams that arrive on the gateway's UDP port. It
 //! does not allocate while session keys are available.
 
-use super::super::handshake_attempt::{HandshakeAttempt, InitiationPriority};
+use super::super::ecn::{NOT_ECT, apply_outer_codepoint, read_codepoint};
+use super::super::handshake_attempt::{HandshakeAttempt, InitiationPriority, PendingInitiation};
 use super::super::load::InitiationVerdict;
 use super::super::message::{MessageType, read_session_index};
 use super::super::record::UdpEndpoints;
@@ -33,7 +34,7 @@ fn count_packet(traffic: &mut (u64, u64), packet: &[u8]) {
 impl Device {
     /// Returns the peer whose allowed prefixes contain the address.
     #[inline]
-    fn peer_for_address(&self, address: IpAddr) -> Option<PeerId> {
+    pub(super) fn peer_for_address(&self, address: IpAddr) -> Option<PeerId> {
         let (_, (prefix, id)) = self.peer_by_allowed_prefix.range(..=address).next_back()?;
         prefix.contains(&address).then_some(*id)
     }
@@ -61,7 +62,7 @@ impl Device {
         let Some((endpoints, message)) = peer.encrypt(packet, now, &mut self.encrypt_buffer) else {
             return self.stage_packet(id, packet, now, output);
         };
-        if !output.send_datagram(endpoints, message) {
+        if !output.send_datagram(endpoints, read_codepoint(packet), message) {
             return output.count_drop(TunnelDropReason::WorkerQueueFull);
         }
         count_packet(&mut peer.rx_tx_packets_and_bytes[1], packet);
@@ -73,7 +74,7 @@ impl Device {
         if let Some((endpoints, message)) =
             peer.and_then(|peer| peer.encrypt(&[], now, &mut self.encrypt_buffer))
         {
-            output.send_datagram(endpoints, message);
+            output.send_datagram(endpoints, NOT_ECT, message);
         }
     }
 
@@ -126,6 +127,7 @@ impl Device {
     pub(super) fn on_session_established(&mut self, id: PeerId, now: Now, output: &mut impl DeviceOutput) {
         if let Some(peer) = self.peer_mut(id) {
             (peer.handshake_attempt, peer.initiation_unanswered_since) = (None, None);
+            peer.latest_handshake = peer.keys.current().map(|keys| keys.created_at);
         }
         self.refresh_indexes_and_tunnel_state(id, now);
         self.mark_record_modified_locally(id, now);
@@ -133,17 +135,19 @@ impl Device {
     }
 
     /// Processes a UDP datagram, decrypting it in place. `endpoints` holds the datagram's local and remote
-    /// addresses. Initiations and responses are queued for [`Device::run_handshake_step`].
+    /// addresses, and `ecn` the ECN bits of its IP header. Initiations and responses are queued for
+    /// [`Device::take_handshake_job`].
     pub fn receive_datagram(
         &mut self,
         endpoints: UdpEndpoints,
+        ecn: u8,
         datagram: &mut [u8],
         now: Now,
         output: &mut impl DeviceOutput,
     ) {
         let result = match MessageType::from_datagram(datagram) {
             _ if !self.is_active => Err(TunnelDropReason::NoKeys),
-            Some(MessageType::TransportData) => self.receive_data(endpoints, datagram, now, output),
+            Some(MessageType::TransportData) => self.receive_data(endpoints, ecn, datagram, now, output),
             Some(MessageType::Initiation) => self.receive_initiation(endpoints, datagram, now, output),
             Some(MessageType::Response) => self.receive_response(endpoints, datagram),
             Some(MessageType::CookieReply) => self.receive_cookie_reply(datagram, now),
@@ -156,6 +160,7 @@ impl Device {
     fn receive_data(
         &mut self,
         endpoints: UdpEndpoints,
+        ecn: u8,
         message: &mut [u8],
         now: Now,
         output: &mut impl DeviceOutput,
@@ -181,6 +186,7 @@ impl Device {
         if padded.is_empty() {
             return Ok(());
         }
+        apply_outer_codepoint(ecn, padded);
         let packet = strip_padding(padded).ok_or(TunnelDropReason::Malformed)?;
         let (src, _) = src_and_dst_addresses(packet).ok_or(TunnelDropReason::Malformed)?;
         if self.peer_for_address(src) != Some(id) {
@@ -254,7 +260,7 @@ impl Device {
             InitiationVerdict::SendCookieReply(cookie, nonce) => {
                 let reply = self.mac_keys.build_cookie_reply(message, cookie, &nonce);
                 self.handshake_counts.cookie_replies_sent +=
-                    u64::from(reply.is_some_and(|reply| output.send_datagram(endpoints, &reply)));
+                    u64::from(reply.is_some_and(|reply| output.send_datagram(endpoints, NOT_ECT, &reply)));
             }
             InitiationVerdict::Drop => {}
         }
@@ -262,13 +268,16 @@ impl Device {
     }
 
     /// Queues a handshake response. No cookie is required even under load, because the response must carry
-    /// the index of a pending initiation.
+    /// the index of a pending initiation, and each initiation admits only a few responses.
     fn receive_response(&mut self, endpoints: UdpEndpoints, message: &[u8]) -> Result<(), TunnelDropReason> {
-        self.peer_for_initiation(read_session_index(message, 1)).ok_or(TunnelDropReason::NoKeys)?;
+        let sender_index: u32 = read_session_index(message, 1);
+        self.pending_initiation(sender_index).ok_or(TunnelDropReason::NoKeys)?;
         if !self.mac_keys.has_valid_mac1(message) {
             return Err(TunnelDropReason::AuthenticationFailed);
         }
-        if self.received_responses.len() >= MAX_QUEUED_HANDSHAKE_RESPONSES {
+        if self.received_responses.len() >= MAX_QUEUED_HANDSHAKE_RESPONSES
+            || !self.pending_initiation(sender_index).is_some_and(|(_, pending)| pending.try_admit_response())
+        {
             return Err(TunnelDropReason::UnderLoad);
         }
         self.received_responses
@@ -276,12 +285,15 @@ impl Device {
         Ok(())
     }
 
-    /// Returns the peer whose latest outgoing initiation has the given sender index.
-    pub(super) fn peer_for_initiation(&self, sender_index: u32) -> Option<PeerId> {
-        let id = *self.peer_by_session_index.get(&sender_index)?;
-        let (pending_index, _) =
-            self.peers.get(id)?.as_ref()?.handshake_attempt.as_ref()?.last_sender_index_and_state.as_ref()?;
-        (*pending_index == sender_index).then_some(id)
+    /// Returns the unanswered initiation with the given sender index, and the peer to which it was sent.
+    pub(super) fn pending_initiation(
+        &mut self,
+        sender_index: u32,
+    ) -> Option<(PeerId, &mut PendingInitiation)> {
+        let id: PeerId = *self.peer_by_session_index.get(&sender_index)?;
+        let pending: &mut PendingInitiation =
+            self.peer_mut(id)?.handshake_attempt.as_mut()?.pending_initiation.as_mut()?;
+        (pending.sender_index == sender_index).then_some((id, pending))
     }
 
     fn receive_cookie_reply(&mut self, reply: &[u8], now: Now) -> Result<(), TunnelDropReason> {

@@ -1,7 +1,7 @@
 //! Replication of WireGuard peer state between nodes.
 
-use super::super::peer::MAX_REPLICATED_SESSION_INDEXES;
-use super::super::record::PeerUpdate;
+use super::super::peer::{MAX_REPLICATED_SESSION_INDEXES, Peer};
+use super::super::record::{PeerUpdate, Timestamp};
 use super::{Device, PeerId};
 use tidegate_dataplane::time::Now;
 
@@ -14,6 +14,20 @@ impl Device {
         let unix_ms = self.clock.unix_ms(now).unwrap_or(0);
         let Some(peer) = self.peer_mut(id) else { return };
         peer.replicated_record_written_ms = unix_ms.max(peer.replicated_record_written_ms.saturating_add(1));
+        self.queue_for_replication(id);
+    }
+
+    /// Forgets the highest initiation timestamp of the named peer on all nodes, so that the peer can connect
+    /// after its clock was set back. Nodes that predate cluster format 7 would restore the old timestamp.
+    pub fn reset_initiation_timestamp(&mut self, peer_name: &str, now: Now) {
+        let unix_ms: u64 = self.clock.unix_ms(now).unwrap_or(0);
+        let is_named =
+            |slot: &Option<Peer>| slot.as_ref().is_some_and(|peer| *peer.settings.name == *peer_name);
+        let Some(id) = self.peers.iter().position(is_named) else { return };
+        let Some(peer) = self.peer_mut(id) else { return };
+        let previous_reset_ms: u64 = peer.timestamp_reset_unix_ms.unwrap_or(0);
+        peer.timestamp_reset_unix_ms = Some(unix_ms.max(previous_reset_ms.saturating_add(1)));
+        peer.greatest_initiation_timestamp = Timestamp::default();
         self.queue_for_replication(id);
     }
 
@@ -52,11 +66,15 @@ impl Device {
             let Some(id) = self.peer_by_public_key.get(&record.public_key).copied() else { continue };
             let Some(peer) = self.peer_mut(id) else { continue };
             let is_newer = record.written_at_unix_ms > peer.replicated_record_written_ms;
-            if !is_newer && record.latest_initiation_timestamp <= peer.greatest_initiation_timestamp {
+            // A timestamp that was accepted after a reset replaces all timestamps from before that reset.
+            let local: (Option<u64>, Timestamp) =
+                (peer.timestamp_reset_unix_ms, peer.greatest_initiation_timestamp);
+            let remote: (Option<u64>, Timestamp) =
+                (record.timestamp_reset_unix_ms, record.latest_initiation_timestamp);
+            if !is_newer && remote <= local {
                 continue;
             }
-            peer.greatest_initiation_timestamp =
-                peer.greatest_initiation_timestamp.max(record.latest_initiation_timestamp);
+            (peer.timestamp_reset_unix_ms, peer.greatest_initiation_timestamp) = local.max(remote);
             if is_newer {
                 // If the record has no endpoint, keep the local one as long as there are session keys to send
                 // with.

@@ -1,6 +1,8 @@
 //! Tests with WireGuard devices connected by a simulated network. A lab test covers interoperability with
 //! `wireguard-go`.
 
+mod handshake_jobs;
+mod peer_state;
 mod takeover;
 mod tunnels;
 
@@ -50,9 +52,13 @@ fn phone_peer() -> WireGuardPeer {
 
 /// Returns an IP packet whose length requires padding.
 fn packet(src: &str, dst: &str) -> Vec<u8> {
+    packet_with_ecn(src, dst, 0)
+}
+
+fn packet_with_ecn(src: &str, dst: &str, ecn: u8) -> Vec<u8> {
     let [src, dst] = [src, dst].map(|ip| SocketAddr::new(ip.parse().unwrap(), 9));
     let mut header = [0; MAX_HEADER_LEN];
-    let length = DatagramHeader { src, dst, ecn: 0 }.write(b"hello", &mut header).unwrap();
+    let length = DatagramHeader { src, dst, ecn }.write(b"hello", &mut header).unwrap();
     [&header[..length], b"hello"].concat()
 }
 
@@ -60,12 +66,15 @@ fn packet(src: &str, dst: &str) -> Vec<u8> {
 #[derive(Default)]
 struct RecordedOutput {
     sent: Vec<(UdpEndpoints, Vec<u8>)>,
+    /// The ECN bits of the last datagram.
+    last_ecn: u8,
     delivered: Vec<Vec<u8>>,
     dropped: Vec<TunnelDropReason>,
 }
 
 impl DeviceOutput for RecordedOutput {
-    fn send_datagram(&mut self, endpoints: UdpEndpoints, datagram: &[u8]) -> bool {
+    fn send_datagram(&mut self, endpoints: UdpEndpoints, ecn: u8, datagram: &[u8]) -> bool {
+        self.last_ecn = ecn;
         self.sent.push((endpoints, datagram.to_vec()));
         true
     }
@@ -170,6 +179,7 @@ impl TestNetwork {
         let TestHost { device, output, public_addr, .. } = &mut self.hosts[host];
         device.receive_datagram(
             UdpEndpoints { local: *public_addr, remote },
+            0,
             &mut datagram,
             self.now,
             output,

@@ -159,6 +159,7 @@ fn takeover_prioritizes_peers_with_traffic() {
         endpoints: Some(UdpEndpoints { local: socket_addr(GATEWAY_ADDR), remote: peer_addr(n) }),
         receiver_indexes: vec![n as u32],
         latest_initiation_timestamp: Default::default(),
+        timestamp_reset_unix_ms: None,
     };
     let [mut first, mut second] =
         [1, 2].map(|seed| TestHost::new(GATEWAY_KEY_BYTE, seed, &peers, GATEWAY_ADDR));
@@ -178,6 +179,7 @@ fn takeover_prioritizes_peers_with_traffic() {
     let data = [&[4, 0, 0, 0, 33, 0, 0, 0][..], &[0; 24]].concat();
     device.receive_datagram(
         UdpEndpoints { local: socket_addr(GATEWAY_ADDR), remote: peer_addr(33) },
+        0,
         &mut data.clone(),
         Now(0),
         &mut output,

@@ -119,6 +119,13 @@ async fn receive_wireguard_updates(core: &NodeCore, gateway: &Gateway, member: &
 }
 
 impl Gateway {
+    /// Forgets the highest handshake timestamp of a WireGuard peer, and replicates the reset to all nodes.
+    pub(crate) fn reset_wireguard_timestamp(&self, peer_name: &str) {
+        self.tunnels
+            .wireguard()
+            .with_device_mut(|device, now| device.reset_initiation_timestamp(peer_name, now));
+    }
+
     /// Streams the state of all WireGuard peers to another node, followed by changes, until that node
     /// disconnects or the policy changes.
     pub(crate) async fn stream_wireguard_updates(

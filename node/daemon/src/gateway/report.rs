@@ -1,4 +1,4 @@
-//! Builds the gateway's status output.
+//! Builds the gateway's status output, and reports unknown WireGuard peers.
 
 use super::Gateway;
 use crate::core::NodeCore;
@@ -15,10 +15,11 @@ use tidegate_dataplane::time::Now;
 use tidegate_gateway::federation::{Federation, FederationApp};
 use tidegate_gateway::gauge::PeakGauge;
 use tidegate_gateway::token::FederationId;
+use tidegate_gateway::wireguard::UnknownInitiator;
 use tidegate_policy::{certificate_expiry_unix_s, crl_warning};
 use tidegate_rules::AuthGroup;
 use tidegate_tunnels::Tunnel;
-use tidegate_util::lock;
+use tidegate_util::{lock, unix_ms};
 
 fn usage_counts(PeakGauge { current, peak, total_increments }: PeakGauge) -> UsageCounts {
     UsageCounts { current, peak, cumulative: total_increments }
@@ -40,8 +41,39 @@ fn revocation_status(group: &AuthGroup) -> Option<RevocationStatus> {
 
 /// The status warns if the gateway's certificate expires within this time.
 const CERTIFICATE_EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * 24 * 3_600);
+/// Minimum interval between log lines about unknown WireGuard peers.
+const UNKNOWN_PEER_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Logs the key and address of the latest initiator that is not in the policy, once per interval. Never
+/// returns.
+pub(super) async fn log_unknown_wireguard_peers(gateway: &Gateway) {
+    loop {
+        tokio::time::sleep(UNKNOWN_PEER_LOG_INTERVAL).await;
+        let latest: Option<UnknownInitiator> = gateway
+            .tunnels
+            .wireguard()
+            .with_device_mut(|device, _| device.take_unknown_initiator())
+            .flatten();
+        if let Some(UnknownInitiator { public_key, source, initiations }) = latest {
+            tracing::warn!(
+                %public_key,
+                %source,
+                initiations,
+                "refused a WireGuard handshake from a public key that is not in the policy; to admit this \
+                 peer, add it with `tidegate gateway add-peer NAME --public-key KEY`"
+            );
+        }
+    }
+}
 
 impl Gateway {
+    /// Returns the lead of the WireGuard gateway's clock in seconds, or `None` if it is less than a second.
+    pub(super) fn wireguard_clock_lead_s(&self) -> Option<u64> {
+        let lead_ms: u64 =
+            self.tunnels.wireguard().with_device(|device, now| device.clock_lead_ms(now, unix_ms()))?;
+        (lead_ms >= 1_000).then_some(lead_ms / 1_000)
+    }
+
     /// Returns the gateway's problems that degrade this node's status: a failure to start, kernel routes that
     /// could not be installed, an expiring certificate, an unreadable RADIUS secret and unusable CAs.
     pub(crate) fn health_problems(&self) -> Vec<String> {
