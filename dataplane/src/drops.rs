@@ -98,8 +98,7 @@ drop_reasons! {
     /// The packet is for a virtual address, but either the address is active on another node or the packet is
     /// not a ping. These drops are usually harmless.
     VirtualAddress = "virtual_address",
-    /// The packet is the first fragment of a datagram for the VPN gateway, which does not accept
-    /// fragments.
+    /// The packet is a fragment for the QUIC tunnel gateway, which does not accept fragments.
     GatewayFragment = "gateway_fragment",
     /// The ingress interface has no zone, or its zone is not declared in the policy.
     NoZone = "no_zone",

@@ -28,11 +28,13 @@ pub enum TunnelDropReason {
     UnknownPeer,
     /// The handshake message was dropped because too many are arriving.
     UnderLoad,
+    /// The fragments of a WireGuard message were incomplete, overlapped or exceeded a limit.
+    ReassemblyFailed,
 }
 
 impl TunnelDropReason {
     /// All variants, in discriminant order.
-    pub const ALL: [TunnelDropReason; 11] = [
+    pub const ALL: [TunnelDropReason; 12] = [
         TunnelDropReason::SourceNotAllowed,
         TunnelDropReason::TargetNotAllowed,
         TunnelDropReason::Malformed,
@@ -44,6 +46,7 @@ impl TunnelDropReason {
         TunnelDropReason::NoKeys,
         TunnelDropReason::UnknownPeer,
         TunnelDropReason::UnderLoad,
+        TunnelDropReason::ReassemblyFailed,
     ];
 
     /// Returns the name used in reports and metrics.
@@ -60,6 +63,7 @@ impl TunnelDropReason {
             TunnelDropReason::NoKeys => "no_keys",
             TunnelDropReason::UnknownPeer => "unknown_peer",
             TunnelDropReason::UnderLoad => "under_load",
+            TunnelDropReason::ReassemblyFailed => "reassembly_failed",
         }
     }
 }

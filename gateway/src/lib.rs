@@ -15,6 +15,7 @@
 //! | [`radius`] | RADIUS requests and responses |
 //! | [`login`] | The credentials of a login, and their revalidation against the policy |
 //! | [`wireguard`] | The gateway for standard WireGuard peers |
+//! | [`narrow_path`] | Path MTU, fragmentation and reassembly of WireGuard datagrams |
 //! | [`too_big`], [`drops`] | Fragmentation and ICMP errors; drop reasons |
 //! | `pool`, [`gauge`] | Client address allocation; counters |
 #![forbid(unsafe_code)]
@@ -27,6 +28,7 @@ pub mod federations;
 pub mod gauge;
 pub mod lifecycle;
 pub mod login;
+pub mod narrow_path;
 mod pool;
 pub mod radius;
 pub mod record;

@@ -18,6 +18,7 @@
 //! | `shadow`, `warnings` | Rules that never match, overlaps, unused names |
 //! | [`secrets`] | Redaction of passwords and keys |
 //! | `port_references` | Group interfaces and peer prefixes, which only the nodes can validate |
+//! | [`peer_tables`] | WireGuard peers that a new policy would remove, and carrying them over |
 //! | [`origin`] | The revision that a file was exported from |
 //!
 //! This crate must not perform I/O.
@@ -30,6 +31,8 @@ mod fields;
 pub mod location;
 pub mod origin;
 mod parse;
+mod peer_range;
+pub mod peer_tables;
 mod port_references;
 mod prefix_index;
 pub mod reader;
@@ -51,6 +54,7 @@ pub use diagnostic::{Diagnostic, Severity};
 pub use fields::looks_like_address;
 pub use parse::objects::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_PER_POLICY_MAX, ZONES_MAX};
 pub use parse::rules::RULES_MAX;
+pub use peer_range::wireguard_peer_range;
 pub use port_references::{InterfaceReference, interface_references, wireguard_routed_prefixes};
 pub use report::DIAGNOSTICS_PER_SEVERITY_MAX;
 pub use revocation::{certificate_id, crl_warning};

@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use tidegate_rules::Matcher;
+use tidegate_rules::OLD_SERVER_ADDRESS_SET;
 use tidegate_rules::addr::proto;
 use tidegate_rules::port_ttl_precedence_key;
 use tidegate_rules::{
@@ -220,7 +221,9 @@ fn warn_unused_objects(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
         return;
     }
     let mut used_zones = vec![false; file.zones.len()];
-    let mut used_sets = vec![false; file.address_sets.len()];
+    // A set that only reserves addresses is in use even without a rule.
+    let mut used_sets: Vec<bool> =
+        file.address_sets.iter().map(|set| set.name.starts_with(OLD_SERVER_ADDRESS_SET)).collect();
     let mut used_applications = vec![false; file.applications.len()];
     for set in &file.auth_target_address_set_indices {
         used_sets[*set as usize] = true;

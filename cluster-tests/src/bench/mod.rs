@@ -39,7 +39,7 @@ pub type BenchResult = Result<Vec<BenchRow>, LabError>;
 type BenchFn = fn(&BenchScale, &StopFlag, &mut dyn FnMut(&str)) -> BenchResult;
 
 /// All benchmarks in execution order, with the names that `--only` accepts.
-pub const BENCHMARKS: [(&str, BenchFn); 19] = [
+pub const BENCHMARKS: [(&str, BenchFn); 21] = [
     (forward::NAME, forward::run),
     (new_flows::NAME, new_flows::run),
     (nat::NAME, nat::run),
@@ -61,6 +61,8 @@ pub const BENCHMARKS: [(&str, BenchFn); 19] = [
     (takeover::NAME, takeover::run),
     (failover::NAME, failover::run),
     (forwarding::NAME, forwarding::run),
+    (tunnels::wireguard::NAME, tunnels::wireguard::run),
+    (tunnels::wireguard_failover::NAME, tunnels::wireguard_failover::run),
     (tunnels::NAME, tunnels::run),
 ];
 
@@ -122,7 +124,10 @@ pub fn run(quick: bool, only: Option<&str>, stop: &StopFlag) -> Result<(), LabEr
     let path = Path::new(REPORT_PATH).with_file_name(if quick { "quick.json" } else { "report.json" });
     let bad_report = |error: report::ReportError| LabError::CheckFailed(error.to_string());
     let mut failed: Vec<String> = Vec::new();
-    for (name, run) in BENCHMARKS.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)) {
+    for (name, run) in BENCHMARKS
+        .iter()
+        .filter(|(name, _)| only.is_none_or(|only| only == *name || tunnels::is_part_of(only, name)))
+    {
         match run(&scale, stop, &mut log) {
             // Save after each benchmark, so that a later failure loses no results.
             Ok(rows) => drop(BenchReport::update(&path, rows).map_err(bad_report)?),

@@ -83,6 +83,6 @@ pub use services::{AllowedPorts, LocalConnection, NODE_SERVICES, NodeService, No
 pub use source_nat::{NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX, NatPool, SourceNat, SourceNatAddress};
 pub use tcp::{TcpPolicy, TimeWait};
 pub use wireguard::{
-    InvalidKey, PEER_MTU_MAX, PresharedKey, PublicKey, SecretKey, TUNNEL_MTU, WireGuardEndpoint,
-    WireGuardPeer, WireGuardSettings,
+    InvalidKey, OLD_SERVER_ADDRESS_SET, PEER_MTU_MAX, PresharedKey, PublicKey, SecretKey, TUNNEL_MTU,
+    WireGuardEndpoint, WireGuardPeer, WireGuardSettings,
 };

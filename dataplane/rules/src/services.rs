@@ -65,6 +65,9 @@ pub struct LocalConnection {
     /// True if the connection is to the node's metrics endpoint.
     #[serde(rename = "is_metrics")]
     pub is_to_metrics_endpoint: bool,
+    /// True if the client is behind a VPN tunnel.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_from_tunnel: bool,
 }
 
 impl PolicyFile {
@@ -93,11 +96,20 @@ impl PolicyFile {
         }
     }
 
+    /// Returns true if WireGuard peers or clients of the tunnel gateway can be in the zone.
+    pub fn is_tunnel_zone(&self, zone: &str) -> bool {
+        let has_tunnels: bool = self.gateway.is_some() || self.wireguard.is_some();
+        (has_tunnels && zone == crate::TUNNEL_ZONE)
+            || self.wireguard.iter().flat_map(|settings| &settings.peers).any(|peer| *peer.zone == *zone)
+    }
+
     /// Returns true if the `services` list of the client's zone would permit a new connection like this one.
-    /// Also returns true if the zone has no such list or is not in the policy.
+    /// If the zone has no such list or is not in the policy, returns true unless the client is behind a tunnel.
     pub fn permits_local_connection(&self, connection: &LocalConnection) -> bool {
         let zone = self.zones.iter().find(|zone| *zone.name == *connection.source_zone);
-        let Some(services) = zone.and_then(|zone| zone.permitted_host_services.as_ref()) else { return true };
+        let Some(services) = zone.and_then(|zone| zone.permitted_host_services.as_ref()) else {
+            return !connection.is_from_tunnel;
+        };
         let source = IpNet::from(connection.source);
         let matches_source = |address: &AddressRef| {
             self.address_prefixes(address).is_none_or(|all| all.iter().any(|prefix| prefix.contains(&source)))

@@ -13,6 +13,8 @@ use zeroize::{Zeroize, Zeroizing};
 
 /// The MTU that every tunnel supports, which is the IPv6 minimum (RFC 8200 section 5).
 pub const TUNNEL_MTU: u16 = 1280;
+/// Start of the name of the address set in which `gateway import` reserves the old server's tunnel addresses.
+pub const OLD_SERVER_ADDRESS_SET: &str = "wireguard-old-server";
 /// Maximum MTU of a peer. With IPv4 encapsulation, a packet of this size fills an Ethernet frame.
 pub const PEER_MTU_MAX: u16 = 1440;
 

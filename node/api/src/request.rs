@@ -130,6 +130,9 @@ api_endpoints! {
     OperatorCaller: ConfirmPolicy JsonBody "/v1/policy/confirm", api::ConfirmRequest => api::PolicyChangeResponse;
     OperatorCaller: RollBackPolicy JsonBody "/v1/policy/rollback", api::RollbackRequest => api::PolicyChangeResponse;
     OperatorCaller: WatchCandidatePolicy LargeJsonBody "/v1/policy/watch", api::CandidateRequest => JsonLines<api::CandidateLine>;
+    // A POST, so that read-only users cannot make a backup: it contains the policy's secrets.
+    OperatorCaller: BackUpPolicy JsonBody "/v1/policy/backup", NoParams => api::PolicyBackup;
+    MemberCaller: WireGuardKeys QueryString "/v1/policy/wireguard-keys", NoParams => api::WireGuardKeys;
     MemberCaller: RuleUsage QueryString "/v1/policy/usage", NoParams => api::RuleUsageByName;
 
     OperatorCaller: Cluster QueryString "/v1/cluster", NoParams => api::ClusterStatus;

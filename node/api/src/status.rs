@@ -184,6 +184,9 @@ pub struct PortDetails {
     pub mtu: Option<u32>,
     /// IP addresses with prefix lengths.
     pub addresses: Vec<String>,
+    /// True if the preferred IPv4 or IPv6 default route of the main table uses this interface.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_default_route: bool,
     /// Number of interface queues to which AF_XDP sockets are bound.
     pub queues: u16,
     /// True if frames may arrive with partial checksums.

@@ -4,6 +4,7 @@ use super::cluster_status::warn_if_output_stale;
 use super::missed_change::warn_member_missed_change;
 use super::output::{policy_confirmation_reminder, print, print_json, print_table};
 use super::policy::read_valid_policy;
+use super::policy_peers::{review_apply, review_rollback};
 use super::{OutputFormat, candidate};
 use crate::args::policy::saturating_millis;
 use std::path::Path;
@@ -27,6 +28,7 @@ pub(super) struct ApplyArgs<'a> {
     pub(super) watch_duration: Option<Duration>,
     pub(super) confirm_within: Option<Duration>,
     pub(super) base_revision: Option<u32>,
+    pub(super) keep_peers: bool,
     pub(super) yes: bool,
 }
 
@@ -41,26 +43,27 @@ pub(super) async fn run_apply(
     output: OutputFormat,
     args: ApplyArgs<'_>,
 ) -> CommandResult {
-    let ApplyArgs { file, dry_run, watch_duration, confirm_within, base_revision, yes } = args;
+    let ApplyArgs { file, dry_run, watch_duration, confirm_within, base_revision, keep_peers, yes } = args;
     let (file, text) = read_valid_policy(file, "is not a valid policy; nothing was changed")?;
     let confirm_within_ms = to_millis(confirm_within);
-    let request = ApplyRequest {
+    let mut request: ApplyRequest = ApplyRequest {
         file,
-        text: text.clone(),
+        text,
         expected_active_revision: base_revision,
         dry_run,
         confirm_within_ms,
         allow_lockout: yes,
     };
+    review_apply(client, &mut request, keep_peers).await?;
     let mut applied: PolicyChangeResponse = client.query(request::ApplyPolicy, &request).await?;
-    print_warnings(&applied.warnings, Some(&text));
+    print_warnings(&applied.warnings, Some(&request.text));
     let Some(watch_duration) = watch_duration else {
         return print_policy_change_outcome(output, &applied, "applied");
     };
     if output != OutputFormat::Json {
         print_policy_change_outcome(output, &applied, "applied")?;
     }
-    let candidate = CandidateRequest { file: request.file, text };
+    let candidate = CandidateRequest { file: request.file, text: request.text };
     let (watched, result) = candidate::evaluate_on_live_traffic(client, &candidate, watch_duration).await?;
     match output {
         OutputFormat::Json => {
@@ -80,12 +83,13 @@ pub(super) async fn run_rollback(
     base: Option<u32>,
     yes: bool,
 ) -> CommandResult {
-    let request = RollbackRequest {
+    let mut request: RollbackRequest = RollbackRequest {
         revision,
         expected_active_revision: base,
         confirm_within_ms: to_millis(confirm_within),
         allow_lockout: yes,
     };
+    review_rollback(client, &mut request).await?;
     let applied: PolicyChangeResponse = client.query(request::RollBackPolicy, &request).await?;
     print_warnings(&applied.warnings, None);
     print_policy_change_outcome(output, &applied, &format!("rollback to revision {revision}"))

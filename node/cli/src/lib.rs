@@ -12,6 +12,7 @@
 //! | `output` | Tables, JSON and value formatting, shared by all commands |
 //! | `capture` | `session capture`: merges the packets of all nodes into one pcapng file |
 //! | `drill` | `drill`: runs failover tests and renders their reports |
+//! | `import_peers` | `gateway import`: converts a WireGuard server's configuration to policy tables |
 //! | `lists` | `list`: reads entries from the command line and from published list files |
 //! | `probe` | `probe`: runs the test traffic client or server and prints its reports |
 //! | `status` | `status`, `port list` and the drop counters |
@@ -42,6 +43,7 @@ mod hash_password;
 mod help;
 mod impact;
 mod import;
+mod import_peers;
 mod lists;
 mod make_key;
 mod man;
@@ -50,11 +52,16 @@ mod node_check;
 mod occupancy;
 mod output;
 mod peer_address;
+mod peer_change;
+mod peer_endpoint;
 mod policy;
+mod policy_backup;
+mod policy_peers;
 mod probe;
 mod prompt;
 mod reissue;
 mod release;
+mod remove_peer;
 mod session;
 mod session_list;
 mod signals;
@@ -73,7 +80,7 @@ pub use args::capture::CaptureArgs;
 pub use args::cluster::{ClusterCommand, MemberRole, TokenCommand};
 pub use args::drill::{DrillCommand, ReportFormat};
 pub use args::drops::DropsArgs;
-pub use args::gateway::{AddPeerArgs, GatewayCommand};
+pub use args::gateway::{AddPeerArgs, GatewayCommand, ImportPeersArgs, RemovePeerArgs};
 pub use args::group::{GroupCommand, NodeCommand};
 pub use args::lists::*;
 pub use args::policy::{ImportVendor, PolicyCommand};
@@ -262,6 +269,12 @@ async fn dispatch_async(
         Command::Gateway(GatewayCommand::AddPeer(arguments)) => {
             add_peer::run(&client, output, arguments, yes).await
         }
+        Command::Gateway(GatewayCommand::RemovePeer(arguments)) => {
+            remove_peer::run(&client, output, arguments, yes).await
+        }
+        Command::Gateway(GatewayCommand::Import(arguments)) => {
+            import_peers::run(&client, output, arguments, yes).await
+        }
         Command::List(command) => lists::run_address_list_command(&client, output, yes, command).await,
         Command::Block(arguments) => blocks::run_block(&client, output, yes, arguments).await,
         Command::Unblock { which, if_needed } => blocks::run_unblock(&client, output, which, if_needed).await,
@@ -296,9 +309,17 @@ async fn dispatch_policy(
             watch: watch_duration,
             confirm_within,
             base: base_revision,
+            keep_peers,
         } => {
-            let apply_args =
-                apply::ApplyArgs { file: &file, dry_run, watch_duration, confirm_within, base_revision, yes };
+            let apply_args = apply::ApplyArgs {
+                file: &file,
+                dry_run,
+                watch_duration,
+                confirm_within,
+                base_revision,
+                keep_peers,
+                yes,
+            };
             apply::run_apply(client, output, apply_args).await
         }
         PolicyCommand::Confirm { revision } => apply::run_confirm(client, output, revision).await,
@@ -312,12 +333,14 @@ async fn dispatch_policy(
         PolicyCommand::Show { revision, effective, unused: None } => {
             policy::run_show(client, output, revision, effective).await
         }
-        PolicyCommand::Diff { first, second, exit_code } => {
-            policy::run_diff(client, output, &first, second, exit_code).await
+        PolicyCommand::Diff { first, second, exit_code, keep_peers } => {
+            policy::run_diff(client, output, &first, second, exit_code, keep_peers).await
         }
         PolicyCommand::Export { revision, no_header } => {
             policy::run_export(client, output, revision, no_header).await
         }
+        PolicyCommand::Backup { file } => policy_backup::run_backup(client, output, &file).await,
+        PolicyCommand::Restore { file } => policy_backup::run_restore(client, output, &file, yes).await,
         PolicyCommand::Reload { confirm_within } => {
             policy::run_reload(client, output, confirm_within, yes).await
         }

@@ -60,17 +60,24 @@ pub(super) fn run_check(file: &Path, output: OutputFormat) -> CommandResult {
 /// choice may be deliberate.
 fn protection_notes(file: &PolicyFile) -> Vec<String> {
     let mut notes: Vec<String> = Vec::new();
-    let unrestricted_zones: Vec<&str> = file
+    let (tunnel_zones, unrestricted_zones): (Vec<&str>, Vec<&str>) = file
         .zones
         .iter()
         .filter(|zone| zone.permitted_host_services.is_none())
         .map(|zone| &*zone.name)
-        .collect();
+        .partition(|zone| file.is_tunnel_zone(zone));
     if !unrestricted_zones.is_empty() {
         notes.push(format!(
             "hosts in these zones can reach every service that runs on the firewall nodes: {}; to restrict \
              access, set `services` in each zone",
             unrestricted_zones.join(", ")
+        ));
+    }
+    if !tunnel_zones.is_empty() {
+        notes.push(format!(
+            "VPN peers and clients in these zones can reach no service on the firewall nodes: {}; to permit \
+             some, set `services`. An interface in such a zone is not restricted",
+            tunnel_zones.join(", ")
         ));
     }
     if file.limits.is_fair_share_disabled {

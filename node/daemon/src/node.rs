@@ -115,7 +115,8 @@ impl Node {
     /// new policy and the workers that have not acknowledged it yet.
     ///
     /// Unless `allow_lockout` is set, a policy is rejected if it would lock out a client that is now connected
-    /// to one of the node's own services, such as SSH. If `confirm_timeout` is given, the policy must be confirmed
+    /// to one of the node's own services, such as SSH, or if it would replace a working WireGuard key with one
+    /// that the node does not have. If `confirm_timeout` is given, the policy must be confirmed
     /// within that time. See [`Node::roll_back_policy`].
     pub(crate) async fn reload_policy(
         &self,
@@ -126,7 +127,10 @@ impl Node {
         if let Some(cluster) = self.core.membership.cluster() {
             return Err(PolicyLoadError::ManagedByCluster(cluster.cluster_id_and_name().1.to_owned()));
         }
-        let check_lockout = |before: Option<&PolicyFile>, next: &PolicyFile| {
+        let check_change = |before: Option<&PolicyFile>, next: &PolicyFile| {
+            if !allow_lockout && self.gateway.would_lose_wireguard_key(&self.core, before, next) {
+                return Err(PolicyLoadError::WouldLoseWireGuardKey);
+            }
             let local_connections = connections::connections_via_firewall_interfaces(&self.core);
             match connections::newly_refused_connections(&local_connections, before, next).as_slice() {
                 locked_out if locked_out.is_empty() || allow_lockout => Ok(()),
@@ -138,7 +142,7 @@ impl Node {
         };
         let previous = self.core.policy.active_policy();
         self.replication.reclaim_name_ids_if_needed(&self.core.update_delivery).await;
-        let active_policy = run_blocking(|| self.core.policy.load_and_activate(check_lockout))?;
+        let active_policy = run_blocking(|| self.core.policy.load_and_activate(check_change))?;
         let is_unconfirmed = self.commit_confirm.record_activation_and_arm_rollback(
             active_policy.policy.revision(),
             previous,

@@ -40,4 +40,4 @@ pub use nftables::NftablesMonitor;
 pub use resolver::{NeighbourResolver, ResolverStats};
 pub use routes::RoutingTables;
 pub use tunnels::{TUNNEL_PORT_MACS, TunnelPath, TunnelRoutes};
-pub use unreachable::UnreachableRoutes;
+pub use unreachable::{OwnPacketPath, TunnelDevice, UnreachableRoutes};

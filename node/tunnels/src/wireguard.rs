@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidegate_dataplane::time::{Now, UptimeClock};
 use tidegate_gateway::datagram::DatagramHeader;
 use tidegate_gateway::drops::TunnelDropReason;
-use tidegate_gateway::wireguard::{Device, DeviceOutput, FinishedHandshakeJob, HandshakeJob, UdpEndpoints};
+use tidegate_gateway::wireguard::{Device, FinishedHandshakeJob, HandshakeJob, UdpEndpoints};
 use tidegate_rules::SecretKey;
 use tidegate_util::{lock, unix_ms};
 use tidegate_xdp::process_port::{FarEndWaker, InProcessPort};
@@ -160,6 +160,7 @@ impl WireGuardGateway {
         if let Some(mut guard) = self.lock_device()
             && let Some(RunningDevice { device, rings }) = guard.running_device.as_mut()
         {
+            rings.expire(guard.now);
             device.run_timers(guard.now, unix_ms(), rings);
         }
     }
@@ -200,7 +201,11 @@ impl DeviceGuard<'_> {
                     rings,
                 );
             }
-            None => rings.count_drop(TunnelDropReason::Malformed),
+            None => {
+                if let Some(mut reassembled) = rings.receive_fragment_or_error(packet, device, self.now) {
+                    self.receive(&mut reassembled);
+                }
+            }
         }
     }
 }

@@ -40,6 +40,7 @@ fn custom_application_overrides_builtin_service() {
     let permits = |source: &str, port| {
         let source = source.parse().unwrap();
         file.permits_local_connection(&LocalConnection {
+            is_from_tunnel: false,
             source_zone: "a".to_owned(),
             source,
             local_port: port,

@@ -4,8 +4,8 @@
 //! Each server runs on the node between a lab's client and server: Tidegate's inside the daemon, and the
 //! baseline's on top of kernel forwarding. Both labs exist at the same time and share the CPUs.
 //!
-//! `--only` selects three parts separately: `wireguard`, `wireguard_takeover` and `tunnels` (CONNECT-IP). All
-//! their rows are named `tunnels`.
+//! `--only tunnels` runs everything, and `--only wireguard` and `--only wireguard_takeover` run one part. All
+//! rows are named `tunnels`.
 
 mod gateway;
 mod many_tunnels;
@@ -32,6 +32,11 @@ const METHOD: BenchMethod<'_> = BenchMethod {
     sink: "many: the servers' processes in /proc; one: iperf3",
     cpu_placement: "as the kernel runs it",
 };
+
+/// Returns true if `--only selection` includes the separately selectable benchmark `name`.
+pub fn is_part_of(selection: &str, name: &str) -> bool {
+    selection == NAME && [wireguard::NAME, wireguard_failover::NAME].contains(&name)
+}
 
 /// Measures one CONNECT-IP tunnel and then many.
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {

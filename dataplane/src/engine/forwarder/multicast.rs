@@ -396,7 +396,7 @@ impl Forwarder {
             return state.count_drop(DropReason::TooBig);
         }
         set_src_mac(frame.data_mut(), egress.src_mac);
-        match self.send_fragments(state, frame.data(), ctx, egress) {
+        match self.send_fragments(state, frame.data(), &ctx.packet, egress) {
             Verdict::Drop(reason) => state.count_drop(reason),
             _ => self.count_forwarded_packet(state, ctx),
         }

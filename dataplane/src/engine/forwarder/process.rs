@@ -152,12 +152,12 @@ impl Forwarder {
         let Some(zone) = state.routes.host_zone(info, packet.tuple.src) else {
             return Err(Verdict::Drop(DropReason::NoZone));
         };
+        if let Some(fragment) = packet.fragmentation.info() {
+            packet.tuple = self.resolve_fragment_tuple(state, frame, &packet, &fragment, zone, now)?;
+        }
         if let Some(verdict) = self.gateway_ingress_verdict(&packet, now) {
             let is_blocked = state.policy.as_ref().is_some_and(|policy| policy.is_blocked(packet.tuple.src));
             return Err(if is_blocked { Verdict::Drop(DropReason::Blocked) } else { verdict });
-        }
-        if let Some(fragment) = packet.fragmentation.info() {
-            packet.tuple = self.resolve_fragment_tuple(state, frame, &packet, &fragment, zone, now)?;
         }
         let is_prefix_translated = reverse_prefix_translation(state, &mut packet);
         let is_nat_undone = self.undo_nat_for_lookup(state, &mut packet)?;

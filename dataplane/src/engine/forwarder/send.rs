@@ -6,7 +6,7 @@ use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::build::{self, IcmpErrorKind};
 use crate::packet::rewrite::NatRewrite;
-use crate::packet::{self, L4};
+use crate::packet::{self, L4, Packet};
 use crate::route::{Egress, RouteSnapshot, TUNNEL_PORT};
 use crate::session::Direction;
 use crate::table::SlotId;
@@ -41,7 +41,7 @@ impl Forwarder {
         }
         apply_prefix_translation(state, frame, ctx, slot, direction);
         if self.exceeds_mtu(ctx, egress) {
-            let verdict = self.send_fragments(state, frame.data(), ctx, egress);
+            let verdict = self.send_fragments(state, frame.data(), &ctx.packet, egress);
             if verdict != Verdict::Consumed {
                 return verdict;
             }
@@ -57,12 +57,12 @@ impl Forwarder {
         &mut self,
         state: &mut ShardState,
         data: &[u8],
-        ctx: &PacketContext,
+        packet: &Packet,
         egress: &Egress,
     ) -> Verdict {
         state.counters.packets_fragmented += 1;
         let mtu = u16::try_from(egress.mtu).unwrap_or(u16::MAX);
-        let Some(mut fragments) = build::ipv4_fragments(data, &ctx.packet, mtu) else {
+        let Some(mut fragments) = build::ipv4_fragments(data, packet, mtu) else {
             return Verdict::Drop(DropReason::TooBig);
         };
         if fragments.remaining_fragment_count() > self.outbox.free_packet_slots() {

@@ -89,6 +89,7 @@ fn member_router(node: Arc<Node>) -> Router {
         .route_json(request::Load, super::status_page::local_load_history)
         .route_json(request::RuleUsage, rule_usage::usage_for_member)
         .route_json(request::Readiness, readiness::report_for_member)
+        .route_json(request::WireGuardKeys, apply::key_check::local_wireguard_keys)
         .route_json(request::Ports, apply::local_ports)
         .route_json(request::LocalConnections, apply::local_service_connections)
         .into_router()

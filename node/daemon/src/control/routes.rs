@@ -54,6 +54,7 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route_json(request::Impact, impact::predict_failure_impact)
         .route_json(request::Occupancy, occupancy::occupancy)
         .route_stream(request::WatchCandidatePolicy, candidate::watch)
+        .route_json(request::BackUpPolicy, policy::backup::create_backup)
         .route_json(request::SyncStatus, sync::status)
         .route_json(request::Resync, sync::resync)
         .route_json(request::Drills, drills::list)

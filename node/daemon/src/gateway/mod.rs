@@ -9,6 +9,7 @@
 //! | `ports`, `routes` | Packet channels to the workers, and routes to clients and peers |
 //! | `unreachable` | Kernel routes that keep the node's own packets for tunnels from leaving unencrypted |
 //! | `node_device`, `node_access` | The TUN device for the node's own traffic, and the services that peers may reach |
+//! | `private_key` | The WireGuard key file, and the public keys that this node can serve |
 //! | `replication` | Replication of federations and peers between nodes |
 //! | `secret` | The secret that the gateways of all nodes share |
 //! | `counters`, `report` | Counters and status output |
@@ -25,6 +26,7 @@ mod node_access;
 mod node_device;
 mod peers;
 mod ports;
+mod private_key;
 mod radius;
 mod reconcile;
 mod replication;

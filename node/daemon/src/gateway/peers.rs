@@ -133,7 +133,7 @@ fn peer_status(peer: PeerStatus, now: Now) -> WireGuardPeerStatus {
         zone: peer.settings.zone.to_string(),
         allowed_ips: format_allowed_prefixes(&peer.settings),
         endpoint: peer.endpoint.map(|endpoint| endpoint.to_string()),
-        connected: peer.latest_handshake.is_some(),
+        connected: peer.is_connected,
         handshake_age_s: peer.latest_handshake.map(|at| now.ms_since(at) as f64 / 1e3),
         rx_packets,
         rx_bytes,
@@ -175,6 +175,7 @@ impl Gateway {
             initiations_answered: handshakes.valid_responses_received,
             handshake_responses_sent: handshakes.responses_sent,
             cookie_replies_sent: handshakes.cookie_replies_sent,
+            clock_lead_s: self.wireguard_clock_lead_s(),
         }
     }
 

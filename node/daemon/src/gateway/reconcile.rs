@@ -3,6 +3,7 @@
 
 use super::certificates::{CertificateGroups, parse_pem_certificates};
 use super::ports::GatewayPorts;
+use super::report::log_unknown_wireguard_peers;
 use super::routes::tunnel_routes;
 use super::secret::{
     KEY_FILE_BYTES_MAX, cluster_id_for_secret, derive_shared_gateway_secret, read_private_file,
@@ -58,6 +59,7 @@ pub(crate) async fn run_gateway(
         replication::subscribe_to_other_nodes(core.clone(), gateway.clone(), replication),
         endpoints::run_peer_endpoint_resolver(&core, &gateway),
         peers::log_wireguard_tunnel_events(&gateway),
+        log_unknown_wireguard_peers(&gateway),
         unreachable::maintain_unreachable_routes(&core, &gateway),
         node_access::maintain_node_access(&core, &gateway, services),
     );

@@ -123,6 +123,13 @@ pub(crate) enum PolicyLoadError {
          is intended"
     )]
     WouldLockOutClients(String),
+    /// The policy would replace a working WireGuard key with one that no node has.
+    #[error(
+        "no node has the private key for the new `public_key` in [wireguard]. The active policy is \
+         unchanged\n  help: correct the key, or first install the new private key in the `wireguard_key` \
+         file of every node. Pass `--yes` if you will install it later"
+    )]
+    WouldLoseWireGuardKey,
     #[error("cannot read the policy {}: {io_error}", file.display())]
     ReadFailed { file: PathBuf, io_error: std::io::Error },
     /// The policy failed validation.

@@ -342,6 +342,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
         node.gateway.clone(),
         node.redundancy.clone(),
         node.replication.clone(),
+        node.zone_services_status.clone(),
     ));
 }
 

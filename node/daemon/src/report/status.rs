@@ -10,6 +10,7 @@ use crate::report::impact;
 use crate::report::impact::ClusterReadiness;
 use crate::telemetry::limits::Episode;
 use crate::telemetry::log_queue;
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +19,7 @@ use tidegate_api as api;
 use tidegate_api::PortState;
 use tidegate_api::ReadinessIssue;
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
-use tidegate_dataplane::route::PortId;
+use tidegate_dataplane::route::{PortId, Route};
 use tidegate_util::lock;
 use tidegate_workers::dataplane::DataplaneMetrics;
 use tidegate_workers::metrics::MetricsSnapshot;
@@ -29,6 +30,15 @@ impl Node {
     /// Returns the current state of the ports, with counters from `metrics`.
     pub(crate) fn port_list(&self, metrics: &DataplaneMetrics) -> api::PortList {
         let update = self.core.kernel_mirror.subscribe_updates().borrow().clone();
+        let uplinks: Vec<PortId> = [IpNet::from(Ipv4Net::default()), IpNet::from(Ipv6Net::default())]
+            .iter()
+            .filter_map(|prefix| match update.forwarding_state.routes.main_table.get(prefix)? {
+                Route::Via(hops) => Some(hops),
+                _ => None,
+            })
+            .flatten()
+            .filter_map(|hop| hop.port)
+            .collect();
         let ports = self.core.config.ports.iter().enumerate().map(|(i, config)| {
             let id = PortId(i as u8);
             let state = update.forwarding_state.ports.get(i);
@@ -76,6 +86,7 @@ impl Node {
                 mtu: link.map(|l| l.mtu),
                 addresses: state
                     .map_or(Vec::new(), |s| s.addresses.iter().map(ToString::to_string).collect()),
+                has_default_route: uplinks.contains(&id),
                 queues: runtime.queue_count,
                 may_receive_partial_checksums: state.is_some_and(|s| s.allows_partial_checksums),
                 times_opened: counters.times_opened,

@@ -84,7 +84,9 @@ impl From<PolicyLoadError> for ApiError {
                 ApiError::usage(message).with_diagnostics(diagnostics)
             }
             PolicyLoadError::ManagedByCluster(_) => ApiError::conflict(message),
-            PolicyLoadError::WouldLockOutClients(_) => ApiError::refused(message),
+            PolicyLoadError::WouldLockOutClients(_) | PolicyLoadError::WouldLoseWireGuardKey => {
+                ApiError::refused(message)
+            }
             PolicyLoadError::NoFile
             | PolicyLoadError::ReadFailed { .. }
             | PolicyLoadError::CompileFailed { .. } => ApiError::usage(message),

@@ -17,7 +17,11 @@ pub(super) async fn check_management_lockout(
     new_policy: &PolicyFile,
     is_forced: bool,
 ) -> Result<(), ApiError> {
-    if is_forced || new_policy.zones.iter().all(|zone| zone.permitted_host_services.is_none()) {
+    let may_refuse_clients: bool = new_policy
+        .zones
+        .iter()
+        .any(|zone| zone.permitted_host_services.is_some() || new_policy.is_tunnel_zone(&zone.name));
+    if is_forced || !may_refuse_clients {
         return Ok(());
     }
     let others = node.other_forwarding_nodes();
