@@ -38,6 +38,8 @@ ip netns exec "$netns" sysctl -qw net.ipv6.conf.default.disable_ipv6=1
 mkdir "$run/payload"
 cp "$root"/target/release/tidegate{,-lab} "$here"/*.{sh,py} ${VM_FILE:+"$VM_FILE"} "$run/payload/"
 cp "$script" "$run/payload/"
+# The guest runs the same Debian release as this machine, so it can use this machine's WireGuard tools.
+cp /usr/bin/wg{,-quick} "$run/payload/"
 install -m 755 "$here/first.sh" "$run/init"
 { (cd "$kernel/first" && find . | cpio -o -H newc --quiet); (cd "$run" && echo init | cpio -o -H newc --quiet); } >"$run/initrd"
 { printf 'exec bash /payload/%q' "$(basename "$script")"; [ $# = 0 ] || printf ' %q' "$@"; echo; } >"$run/payload/command"
