@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::iter::Rev;
 use std::ops::Range;
 use std::str::SplitInclusive;
+use tidegate_rules::OLD_SERVER_ADDRESS_SET;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -37,12 +38,39 @@ pub fn missing_peers(active: &str, proposed: &str) -> Vec<PeerTable> {
 
 /// Returns `text` followed by the tables of `peers`. The lines of `text` keep their numbers.
 pub fn append_peers(text: &str, peers: &[PeerTable]) -> String {
+    append_tables(text, peers.iter().map(|peer| peer.text.as_str()))
+}
+
+/// Returns `text` followed by the address sets that only `active` has and that reserve the tunnel address of an
+/// imported server. The imported peers may still use that address, for example for DNS.
+pub fn append_reservations(text: &str, active: &str) -> String {
+    let present: Vec<(String, String)> = reservations(text);
+    let wanted: Vec<(String, String)> = reservations(active);
+    let missing = wanted.iter().filter(|(name, _)| present.iter().all(|(other, _)| other != name));
+    append_tables(text, missing.map(|(_, table)| table.as_str()))
+}
+
+fn append_tables<'a>(text: &str, tables: impl Iterator<Item = &'a str>) -> String {
     let mut result: String = text.to_owned();
-    for peer in peers {
+    for table in tables {
         result.push_str(if result.ends_with('\n') { "\n" } else { "\n\n" });
-        result.push_str(&peer.text);
+        result.push_str(table);
     }
     result
+}
+
+/// Returns the name and the text of each address set that `gateway import` has added.
+fn reservations(text: &str) -> Vec<(String, String)> {
+    let document: Option<Spanned<DeTable<'_>>> =
+        text.contains(OLD_SERVER_ADDRESS_SET).then(|| DeTable::parse(text).ok()).flatten();
+    let sets: Option<&Spanned<DeValue<'_>>> =
+        document.as_ref().and_then(|it| it.get_ref().get("address_set"));
+    let read = |set: &Spanned<DeValue<'_>>| {
+        let name: String =
+            string_field(set, "name").filter(|name| name.starts_with(OLD_SERVER_ADDRESS_SET))?;
+        Some((name, table_text(text, set, "[[address_set]]")?))
+    };
+    sets.into_iter().flat_map(array_elements_or_single_value).filter_map(read).collect()
 }
 
 fn peer_tables(text: &str) -> Vec<PeerTable> {
@@ -54,13 +82,25 @@ fn peer_tables(text: &str) -> Vec<PeerTable> {
 }
 
 fn read_peer(text: &str, peer: &Spanned<DeValue<'_>>) -> Option<PeerTable> {
-    let table: &DeTable<'_> = peer.get_ref().as_table()?;
-    let string = |key: &str| Some(table.get(key)?.get_ref().as_str()?.to_owned());
+    Some(PeerTable {
+        name: string_field(peer, "name")?,
+        public_key: string_field(peer, "public_key")?,
+        text: table_text(text, peer, PEER_TABLE_HEADER)?,
+    })
+}
+
+fn string_field(table: &Spanned<DeValue<'_>>, key: &str) -> Option<String> {
+    Some(table.get_ref().as_table()?.get(key)?.get_ref().as_str()?.to_owned())
+}
+
+/// Returns an element of an array of tables in the form in which it can be appended under `header`.
+fn table_text(text: &str, element: &Spanned<DeValue<'_>>, header: &str) -> Option<String> {
+    let table: &DeTable<'_> = element.get_ref().as_table()?;
     let mut entries: Vec<(&str, Range<usize>)> =
         table.iter().map(|(key, value)| (&**key.get_ref(), value.span())).collect();
     entries.sort_by_key(|(_, span)| span.start);
-    let start: usize = peer.span().start;
-    let table_text: String = if text[start..].starts_with("[[") {
+    let start: usize = element.span().start;
+    Some(if text[start..].starts_with("[[") {
         let values_end: usize = entries.last()?.1.end;
         let end: usize = text[values_end..].find('\n').map_or(text.len(), |offset| values_end + offset);
         format!("{}\n", &text[start_of_leading_comments(text, start)..end])
@@ -68,9 +108,8 @@ fn read_peer(text: &str, peer: &Spanned<DeValue<'_>>) -> Option<PeerTable> {
         // An inline table cannot be appended as it was written.
         let lines: Vec<String> =
             entries.into_iter().map(|(key, span)| format!("{key} = {}\n", &text[span])).collect();
-        format!("{PEER_TABLE_HEADER}\n{}", lines.concat())
-    };
-    Some(PeerTable { name: string("name")?, public_key: string("public_key")?, text: table_text })
+        format!("{header}\n{}", lines.concat())
+    })
 }
 
 /// Returns the offset of the first comment line directly above the line that contains `offset`, or the start
@@ -114,6 +153,16 @@ mod tests {
             assert_eq!(missing.iter().map(|peer| &*peer.name).collect::<Vec<_>>(), ["ann"], "{bob}");
         }
         assert_eq!(missing_peers(&active, "").len(), 2);
+    }
+
+    /// Fails if a deploy from a file frees the old server's address, or copies other address sets.
+    #[test]
+    fn reservation_is_kept_once() {
+        let set = |name: &str| format!("\n[[address_set]]\nname = \"{name}\"\naddresses = \"10.8.0.1\"\n");
+        let active = [FILE, &set(OLD_SERVER_ADDRESS_SET), &set("printers")].concat();
+        let merged = append_reservations(FILE, &active);
+        assert_eq!(merged, [FILE, &set(OLD_SERVER_ADDRESS_SET)].concat());
+        assert_eq!(append_reservations(&merged, &active), merged);
     }
 
     /// Fails if a peer that is written as an inline table is lost.

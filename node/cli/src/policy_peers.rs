@@ -7,7 +7,7 @@ use tidegate_api::{ApplyRequest, PolicyText, PolicyTextQuery, RollbackRequest, f
 use tidegate_config::policy::{CheckedPolicy, check_at_current_time, check_committed_policy};
 use tidegate_policy::diagnostic::{Severity, render};
 use tidegate_policy::origin::split_origin_header;
-use tidegate_policy::peer_tables::{PeerTable, append_peers, missing_peers};
+use tidegate_policy::peer_tables::{PeerTable, append_peers, append_reservations, missing_peers};
 
 /// Maximum number of peers that a message names.
 const PEER_NAMES_SHOWN_MAX: usize = 50;
@@ -104,7 +104,7 @@ pub(super) fn with_kept_peers(name: &str, text: &str, active: &str) -> Result<St
     if kept.is_empty() {
         return Ok(text.to_owned());
     }
-    let merged: String = append_peers(text, &kept);
+    let merged: String = append_reservations(&append_peers(text, &kept), active);
     let (diagnostics, parsed): CheckedPolicy = check_at_current_time(name, &merged);
     if parsed.is_some() {
         eprintln!("keeping {}", describe_peers(&kept));

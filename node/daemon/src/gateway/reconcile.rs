@@ -281,7 +281,7 @@ impl Gateway {
     fn set_startup_error(&self, core: &NodeCore, error: Option<String>) {
         let mut last_error = lock(&self.startup_error);
         if let Some(error) = error.as_ref().filter(|error| last_error.as_ref() != Some(*error)) {
-            tracing::error!("the VPN gateway is not running: {error}");
+            tracing::error!("the VPN gateway cannot start with the active policy: {error}");
             core.journal.record(JournalEvent::GatewayFailed { cause: error.clone() });
         }
         *last_error = error;

@@ -77,8 +77,9 @@ impl Gateway {
     /// Returns the gateway's problems that degrade this node's status: a failure to start, kernel routes that
     /// could not be installed, an expiring certificate, an unreadable RADIUS secret and unusable CAs.
     pub(crate) fn health_problems(&self) -> Vec<String> {
-        let problem =
-            lock(&self.startup_error).as_ref().map(|it| format!("the VPN gateway is not running: {it}"));
+        let problem = lock(&self.startup_error)
+            .as_ref()
+            .map(|it| format!("the VPN gateway cannot start with the active policy: {it}"));
         let settings = self.settings.load_full();
         let expiry_unix_s = settings
             .as_ref()
