@@ -29,8 +29,10 @@ fn own_packets_to_tunnel_prefixes_never_leave() {
         node.ip("route add 10.20.0.0/24 via 10.81.1.10").unwrap();
         node.ip("route add default via 10.81.1.10 table 100").unwrap();
         node.ip("rule add priority 100 to 10.98.0.0/16 table 100").unwrap();
-        wait_until("the site is unreachable", || {
-            TUNNEL_DESTINATIONS.iter().all(|to| !try_send(&node, to, "early"))
+        // The active node sends these packets into the tunnels, and the standby refuses them.
+        wait_until("the node has routes for the site", || {
+            let routes = node.ip("route show table all").unwrap();
+            ["10.20.0.0/16", "fd20::/48"].iter().all(|it| routes.contains(&format!("unreachable {it}")))
         });
     }
     let uplink = PacketSocket::open(&fixture.lab.client(), &fixture.lab.plan().client.ifname).unwrap();
@@ -48,7 +50,8 @@ fn own_packets_to_tunnel_prefixes_never_leave() {
     };
     [1, 2].into_iter().for_each(assert_no_cleartext);
 
-    let (member, node) = (fixture.lab.member(2), fixture.lab.member(2).netns());
+    let member = fixture.lab.member(3 - fixture.active_node());
+    let node = member.netns();
     node.ip("route flush table 7400").unwrap();
     node.ip("-6 rule del priority 50").unwrap();
     wait_until("the routes are restored", || {

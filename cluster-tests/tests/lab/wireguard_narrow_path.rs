@@ -48,8 +48,8 @@ fn large_packets_cross_narrow_ipv4_path() {
 
     set_node_routes(&fixture, " mtu 1280");
     wait_until("the node fragments large packets", || {
-        let metrics = fixture.lab.member(fixture.active_node()).metrics().unwrap();
-        metrics.sum("tidegate_fragmented_packets_total", &[]).unwrap() as u64 > 0 && ping_full_size(&peer)
+        let metrics = || fixture.lab.member(fixture.active_node()).metrics().unwrap();
+        ping_full_size(&peer) && metrics().sum("tidegate_fragmented_packets_total", &[]).unwrap() as u64 > 0
     });
 }
 
@@ -64,6 +64,6 @@ fn large_packets_cross_narrow_ipv6_path() {
 
     set_node_routes(&fixture, " mtu 1280");
     wait_until("the gateway learns its route's MTU", || {
-        fixture.drop_count("too_big") > errors && ping_full_size(&peer)
+        ping_full_size(&peer) && fixture.drop_count("too_big") > errors
     });
 }

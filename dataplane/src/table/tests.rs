@@ -361,23 +361,29 @@ fn session_costs_at_most_224_bytes() {
     assert!(table.reserved_bytes() / 1_000_000 <= 218);
 }
 
-/// Returns the resident set size of this process, in pages.
+/// Returns true if the page that holds `value` is in memory. The size of the whole process would also depend on
+/// the tests in other threads.
 #[cfg(target_os = "linux")]
-fn resident_pages() -> usize {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
-    statm.split_whitespace().nth(1).unwrap().parse().unwrap()
+fn is_resident<T>(value: &T) -> bool {
+    use std::os::unix::fs::FileExt;
+    let (page, mut entry) = (std::ptr::from_ref(value).addr() / 4096, [0; 8]);
+    std::fs::File::open("/proc/self/pagemap").unwrap().read_exact_at(&mut entry, page as u64 * 8).unwrap();
+    u64::from_ne_bytes(entry) >> 63 == 1
 }
 
-/// J14, "allocated at start": 50 MB become resident, and the table's contents are unchanged. Fails if pages
+/// J14, "allocated at start": the arrays become resident, and the table's contents are unchanged. Fails if pages
 /// are left to be faulted in under load, on a kernel that can prefault them.
 #[test]
 #[cfg(target_os = "linux")]
 fn j14_make_resident_prefaults_table() {
     let mut table = SessionTable::new(262_144, HASH_KEY);
     let slot = insert(&mut table, &key(5)).unwrap();
-    let before = resident_pages();
+    let residency = |table: &SessionTable| {
+        [is_resident(table.hot(SlotId(131_072))), is_resident(table.cold_lines(SlotId(131_072)))]
+    };
+    assert_eq!(residency(&table), [false; 2]);
     table.make_resident().unwrap();
-    assert!(resident_pages() - before > 40_000_000 / 4096);
+    assert_eq!(residency(&table), [true; 2]);
     assert_eq!(find(&table, &key(5)), Some(slot));
     check_integrity(&table);
 }

@@ -25,6 +25,7 @@ const OTHER_ROOTS: &[(&str, &str, &str)] = &[
     ("cli gateway make-key", "node/cli", "MakeKeyOutput"),
     ("cli gateway remove-peer", "node/cli", "RemovedPeer"),
     ("cli node check", "node/cli", "NodeCheckOutput"),
+    ("cli policy backup", "node/cli", "BackupSummary"),
     ("cli policy check", "node/api", "PolicyCheck"),
     ("cli policy diff", "node/api", "PolicyDiff"),
     ("cli policy import", "policy/import", "ImportResult"),
