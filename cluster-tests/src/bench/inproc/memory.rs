@@ -12,10 +12,12 @@ pub(super) fn run(scale: &InprocScale, quick: bool, pinned: &CpuPinGuard) -> Vec
     vec![BenchMethod { name: "bytes_per_session", generator: "distinct live IPv6 sessions, hot and cold lines written; resident set less before the table", sink: "none", cpu_placement: pinned.cpu_placement() }.build_row(&format_count(scale.large_table_sessions), "gate", "bytes", BetterWhen::Lower, (!quick).then_some(1.0), vec![BenchRun::new(bytes, MAX_BYTES_PER_SESSION)])]
 }
 
-/// Returns the bytes per session, or `None` on a system without `/proc`.
+/// Returns the bytes per session, or `None` on a system without `/proc` or without enough memory.
 fn measure_bytes_per_session(sessions: u32) -> Option<f64> {
     let before = resident_bytes()?;
     let mut table = SessionTable::new(sessions, HASH_KEY);
+    // The daemon does the same, so arrays that these sessions never touch count too.
+    table.make_resident().ok()?;
     for n in 0..sessions {
         let key = flow_key(n);
         let hash = table.hash(&key);

@@ -29,6 +29,11 @@ fn active_gateway_node_if_remote(node: &Node) -> Result<Option<RemoteMember>, Ap
         .as_ref()
         .and_then(|active_policy| active_policy.policy.gateway_binding())
         .map(|binding| binding.group);
+    if policy.is_none() {
+        return Err(ApiError::conflict(
+            "this node has not loaded a policy yet\n  help: `tidegate status` shows what the node is waiting for",
+        ));
+    }
     let group = group.ok_or_else(|| {
         ApiError::conflict(
             "the policy has no VPN gateway\n  \

@@ -1,6 +1,7 @@
 use super::*;
 use ipnet::IpNet;
 use std::net::IpAddr;
+use tidegate_dataplane::addr::proto;
 use tidegate_dataplane::route::{BackupHop, NextHop, RouteDetails, SnapshotBuilder, TableId};
 
 const POLICY: &str = r#"

@@ -2,6 +2,7 @@ use super::*;
 use crate::fake::limit_hit;
 use ipnet::IpNet;
 use std::net::IpAddr;
+use tidegate_dataplane::addr::proto;
 use tidegate_dataplane::engine::LimitKind;
 use tidegate_dataplane::route::{NextHop, SnapshotBuilder};
 use tidegate_rules::LimitId;

@@ -1,0 +1,188 @@
+//! Traces packets that are addressed to this node or to a virtual address, or that this node sends itself.
+
+use super::{FlowTrace, FlowTracer, OWN_PACKETS_REFUSED, TraceEndedEarly};
+use crate::control::explain::local_delivery::ServiceVerdict;
+use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
+use tidegate_dataplane::drops::DropReason;
+use tidegate_dataplane::names::ZoneId;
+use tidegate_dataplane::route::{PortId, RouteKey, RouteResolution, TUNNEL_PORT};
+use tidegate_gateway::drops::TunnelDropReason;
+use tidegate_netlink::OwnPacketPath;
+use tidegate_rules::RedundancyGroup;
+
+impl FlowTracer<'_> {
+    /// Returns true if the first packet is addressed to this node and goes to the kernel instead of the
+    /// engines. If NAT uses the interface addresses, IPv4 TCP and UDP go to the kernel only for DHCP replies
+    /// and for ports on which a program is listening.
+    /// A packet from a tunnel goes to the kernel unless destination NAT translates it.
+    pub(super) fn is_delivered_to_kernel(&self, tuple: &Tuple, ingress: Option<PortId>) -> bool {
+        if ingress.map_or_else(|| self.routes.tunnel_to(tuple.src).is_some(), |port| port == TUNNEL_PORT) {
+            let zone: Option<ZoneId> = self
+                .routes
+                .host_zone_by_port_id(TUNNEL_PORT, tuple.src)
+                .and_then(|it| self.to_policy_zone_id(it));
+            let is_translated: bool = tuple.dst.is_v4()
+                && self.policy.nat_rules().zip(zone).is_some_and(|(nat, zone)| {
+                    nat.translate_destination(zone, tuple, nat.uses_interface_addresses()).is_some()
+                });
+            return self.routes.is_local_address(tuple.dst) && !is_translated;
+        }
+        let is_dhcp_reply = tuple.protocol == proto::UDP && tuple.dst_port == 68;
+        let is_shared_with_nat = tuple.dst.is_v4()
+            && matches!(tuple.protocol, proto::TCP | proto::UDP)
+            && self.policy.nat_rules().is_some_and(|nat| nat.uses_interface_addresses());
+        self.routes.is_local_address(tuple.dst)
+            && (!is_shared_with_nat || is_dhcp_reply || self.local_delivery_state.has_listener)
+    }
+
+    /// Traces a flow that is addressed to the node itself.
+    pub(super) fn trace_local_delivery(
+        &self,
+        tuple: &Tuple,
+        ingress: Option<PortId>,
+        steps: &mut FlowTrace,
+    ) -> TraceEndedEarly {
+        let reverse_key = RouteKey { src: tuple.dst, dst: tuple.src, ingress_port: None };
+        let port = match ingress
+            .map_or_else(|| self.routes.resolve_route(&reverse_key, 0), Self::route_for_given_ingress)
+        {
+            RouteResolution::Routed { port, .. } => self.routes.port(port),
+            // The route uses an interface that is not configured as a `[[port]]`.
+            RouteResolution::Drop(DropReason::NoRoute) if self.routes.route(&reverse_key).is_some() => None,
+            RouteResolution::Drop(reason) => return Self::fail_no_reverse_route(tuple, reason, steps),
+        };
+        let zone = port
+            .and_then(|port| self.routes.host_zone(port, tuple.src))
+            .and_then(|zone| self.to_policy_zone_id(zone));
+        let zone = zone.map(|zone| self.policy_zone_name(zone));
+        match (port, zone) {
+            (Some(port), Some(zone)) => {
+                steps.add_step("comes_in", format!("interface {}, zone {zone}", port.name))
+            }
+            (Some(port), None) => {
+                steps.add_step(
+                    "comes_in",
+                    format!(
+                        "interface {} is not in any zone, so no `services` list restricts access",
+                        port.name
+                    ),
+                );
+            }
+            (None, _) => steps.add_step(
+                "comes_in",
+                "`services` lists do not restrict this packet, because it arrives on an interface that is \
+                 not a [[port]]",
+            ),
+        }
+        steps.add_step("route", format!("{} is a local address of this node", tuple.dst));
+        if let Err(stopped) = self.trace_blocked_prefixes(&Tuple { dst: tuple.src, ..*tuple }, steps) {
+            return stopped;
+        }
+        let is_from_tunnel: bool = port.is_some_and(|port| port.id == TUNNEL_PORT);
+        if let Some(zone) = zone {
+            let verdict: ServiceVerdict<'_> = match is_from_tunnel {
+                true => self.local_delivery_state.evaluate_tunnel_services(self.policy_file, zone, tuple),
+                false => self.local_delivery_state.evaluate_zone_services(self.policy_file, zone, tuple),
+            };
+            match verdict {
+                ServiceVerdict::NoListForTunnel => {
+                    let description: String = format!(
+                        "zone {zone} has no `services` list, so its VPN peers and clients cannot reach this node"
+                    );
+                    steps.add_failed_step("services", description);
+                    return steps.finish_dropped("service");
+                }
+                ServiceVerdict::Unrestricted => steps
+                    .add_step("services", format!("access to this node from zone {zone} is not restricted")),
+                ServiceVerdict::AlwaysAllowed => steps.add_step(
+                    "services",
+                    "cluster traffic from other members is always allowed, and so are DHCP replies",
+                ),
+                ServiceVerdict::AllowedBy(service) => {
+                    steps.add_step(
+                        "services",
+                        format!("allowed by `{service}` in the `services` list of zone {zone}"),
+                    );
+                }
+                ServiceVerdict::Refused => {
+                    let description = format!(
+                        "no entry in the `services` list of zone {zone} allows this traffic from {}",
+                        tuple.src
+                    );
+                    steps.add_failed_step("services", description);
+                    return steps.finish_dropped("service");
+                }
+            }
+        }
+        if is_from_tunnel && self.local_delivery_state.path_to_source == OwnPacketPath::Refused {
+            steps.add_failed_step(
+                "route",
+                format!("this node cannot reply to {}: {OWN_PACKETS_REFUSED}", tuple.src),
+            );
+            return steps.finish_dropped(TunnelDropReason::NoTunnel.name());
+        }
+        if matches!(tuple.protocol, proto::TCP | proto::UDP) && !self.local_delivery_state.has_listener {
+            steps.add_failed_step(
+                "program",
+                format!("no process on this node is listening on destination port {}", tuple.dst_port),
+            );
+        }
+        steps.end_with_outcome("local")
+    }
+
+    /// Returns true if both endpoints are directly connected to interface `port`, so that they need no
+    /// gateway. Tunnel clients always go through this node.
+    pub(super) fn are_both_endpoints_on_link(&self, tuple: &Tuple, port: PortId) -> bool {
+        let is_on_link = |src, dst| {
+            let resolution = self.routes.resolve_route(&RouteKey { src, dst, ingress_port: None }, 0);
+            matches!(resolution, RouteResolution::Routed { port: egress_port, next_hop, .. } if egress_port == port && next_hop == dst)
+        };
+        port != TUNNEL_PORT && is_on_link(tuple.src, tuple.dst) && is_on_link(tuple.dst, tuple.src)
+    }
+
+    /// Returns the redundancy group that has `address` as a virtual address.
+    pub(super) fn group_with_address(&self, address: Addr) -> Option<&RedundancyGroup> {
+        let has_address = |group: &&RedundancyGroup| {
+            group.virtual_addresses.iter().any(|(_, virtual_address)| Addr::from(*virtual_address) == address)
+        };
+        self.policy.groups().iter().find(has_address)
+    }
+
+    /// Traces a flow that is addressed to a virtual address.
+    pub(super) fn trace_virtual_address(
+        &self,
+        group: &RedundancyGroup,
+        tuple: &Tuple,
+        from: ZoneId,
+        steps: &mut FlowTrace,
+    ) -> TraceEndedEarly {
+        let Tuple { src, dst, dst_port, protocol, .. } = *tuple;
+        let is_tunnel = self.policy.gateway_binding().is_some_and(|binding| {
+            binding.group == group.id && binding.has_port(dst_port) && protocol == proto::UDP
+        });
+        let is_ping = matches!(protocol, proto::ICMP | proto::ICMPV6) && dst_port == ICMP_ECHO_PSEUDO_PORT;
+        let describe = |detail: &str| format!("{dst} is a virtual address, and {detail}");
+        if is_tunnel {
+            return steps
+                .finish_as_local_delivery(describe("the packet goes to the VPN gateway on the active node"));
+        }
+        if is_ping && self.policy.answers_ping(from, src) {
+            return steps.finish_as_local_delivery(describe("the active node answers pings to it"));
+        }
+        if !is_ping && self.policy.nat_rules().is_some_and(|nat| nat.is_snat_address(dst)) {
+            let description = describe(
+                "no port forwarding rule matches the packet. The packet is dropped unless it belongs to an \
+                 existing session",
+            );
+            return steps.drop_at_step("translation", description, DropReason::NatMismatch);
+        }
+        let description = match is_ping {
+            true => describe(&format!(
+                "the `services` list of zone {} does not allow ping from {src}",
+                self.policy_zone_name(from)
+            )),
+            false => describe("only ping and VPN traffic are accepted on virtual addresses"),
+        };
+        steps.drop_at_step("route", description, DropReason::VirtualAddress)
+    }
+}
