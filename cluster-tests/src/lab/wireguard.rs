@@ -1,6 +1,7 @@
 //! WireGuard peers for labs: Debian's `wireguard-go`, and in-process peers driven by a test or benchmark.
 
 use std::net::{SocketAddr, SocketAddrV4};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
@@ -78,7 +79,10 @@ impl WireGuardGo {
         let child =
             command.spawn().map_err(|source| LabError::ProgramMissing { program: "ip".into(), source })?;
         let (instance, start) = (WireGuardGo { child, netns: netns.clone(), device }, Instant::now());
-        while let Err(error) = instance.wg("show", &[]) {
+        // Do not poll with `wg`. It deletes a socket that is bound but not yet listening, and `wireguard-go`
+        // exits when its socket is deleted.
+        let socket: String = format!("/var/run/wireguard/{}.sock", instance.device);
+        while let Err(error) = UnixStream::connect(&socket) {
             if start.elapsed() > START_STOP_TIMEOUT {
                 return Err(LabError::CheckFailed(format!(
                     "wireguard-go does not start (`make setup` installs it): {error}"
