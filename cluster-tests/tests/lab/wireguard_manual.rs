@@ -38,7 +38,7 @@ fn observed_source(client: &Netns, server: &Netns, address: &str) -> IpAddr {
     listener.accept().unwrap().1.ip()
 }
 
-/// Fails if the recipe lacks the rule, either NAT entry or either default route. The lab's client acts as the
+/// Fails if the recipe omits the rule, either NAT entry or either default route. The lab's client acts as the
 /// provider's router and as a server on the Internet.
 #[lab_test]
 fn full_tunnel_recipe_reaches_the_internet() {
@@ -65,7 +65,7 @@ fn full_tunnel_recipe_reaches_the_internet() {
     assert!(PUBLIC_PREFIX.parse::<IpNet>().unwrap().contains(&source), "{source}");
 }
 
-/// Fails if the recipe uses a zone that it does not declare, or lacks a rule for either direction.
+/// Fails if the recipe uses a zone that it does not declare, or omits a rule for either direction.
 #[lab_test]
 fn site_recipe_connects_both_directions() {
     let fixture = WireGuardLab::start("wgbranch", "");

@@ -1,7 +1,7 @@
 //! The uplink that a session is pinned to (`docs/internals/sessions.md#uplinks`).
 //!
 //! Interface IDs differ between nodes, and a gateway address takes 16 bytes. A session therefore stores short
-//! hashes of both, which only have to tell apart the few next hops that one route offers.
+//! hashes of both, which only have to distinguish the few next hops that one route offers.
 
 use crate::addr::Addr;
 use crate::splitmix;

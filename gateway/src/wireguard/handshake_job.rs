@@ -44,7 +44,7 @@ pub(super) enum JobInput {
     },
 }
 
-/// In each variant, `None` means that key agreement or authentication failed. Created messages still lack
+/// In each variant, `None` means that key agreement or authentication failed. Created messages do not yet have
 /// their header and MACs.
 pub(super) enum JobOutput {
     InitiationCreated { state: Option<Box<InitiatorState>>, initiation: [u8; INITIATION_LEN] },

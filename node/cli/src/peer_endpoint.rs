@@ -84,7 +84,7 @@ mod tests {
 
     const WITH_DMZ: &str = r#", dmz = "10.2.0.1", outside = ["2001:db8::1", "203.0.113.1"]"#;
 
-    /// Fails if a peer is told to connect to the address of the DMZ.
+    /// Fails if a peer's file gets the DMZ address as its endpoint.
     #[test]
     fn default_route_selects_among_several_addresses() {
         assert_eq!(choose(WITH_DMZ, "", &["outside"]), "203.0.113.1:51820");

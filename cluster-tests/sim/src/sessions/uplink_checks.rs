@@ -108,7 +108,7 @@ impl SessionWorld {
         Err(SessionViolation { message, flow: Some(flow) })
     }
 
-    /// Checks a packet that was dropped as `uplink_lost`. The node must lack a route, and a healthy cluster must
+    /// Checks a packet that was dropped as `uplink_lost`. A route must be withdrawn, and a healthy cluster must
     /// not leave the session in that state beyond `LOSS_DEADLINE_US`.
     pub(super) fn check_uplink_lost_drop(
         &mut self,

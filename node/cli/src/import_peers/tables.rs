@@ -22,7 +22,7 @@ pub(super) struct Conversion {
     pub(super) warnings: Vec<Problem>,
 }
 
-/// Returns the tables that `policy` lacks, or all errors. `file` and `settings` are parsed from `policy`.
+/// Returns the tables to add to `policy`, or all errors. `file` and `settings` are parsed from `policy`.
 pub(super) fn convert(
     config: &ServerConfig,
     policy: &str,

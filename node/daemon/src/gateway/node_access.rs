@@ -1,4 +1,4 @@
-//! Tells the tunnels which of the node's own services their peers and clients may reach.
+//! Determines which of the node's own services VPN peers and clients may reach.
 
 use super::Gateway;
 use crate::core::NodeCore;

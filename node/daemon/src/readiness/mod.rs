@@ -176,7 +176,7 @@ impl ReadinessChecker {
         self.apply_route_failover(node, decision).await;
     }
 
-    /// Passes the due handovers to the election, and tells the workers whether a failover is pending.
+    /// Passes the due handovers to the election, and notifies the workers whether a failover is pending.
     async fn apply_route_failover(&mut self, node: &Node, decision: RouteFailoverDecision) {
         let RouteFailoverDecision { is_pending, due_handovers } = decision;
         node.redundancy.publish_route_handovers(due_handovers);
