@@ -37,13 +37,6 @@ pub struct PortState {
     pub addresses: Vec<IpNet>,
 }
 
-impl PortState {
-    /// Returns true if one of the interface's subnets contains both addresses.
-    pub fn has_subnet_with(&self, first: IpAddr, second: IpAddr) -> bool {
-        self.addresses.iter().any(|subnet| subnet.contains(&first) && subnet.contains(&second))
-    }
-}
-
 /// All state that forwarding depends on. A new snapshot is built only when this changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ForwardingState {

@@ -234,8 +234,8 @@ fn addresses_must_share_one_subnet() {
     // Fails if two addresses in different subnets of the interface count as neighbours.
     let mut kernel = sample_kernel_tables();
     kernel.addresses.push(link_address(1, "192.168.100.2/24"));
-    let state = derive_with_two_ports(&kernel);
-    let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-    assert!(state.ports[0].has_subnet_with(ip("192.168.100.7"), ip("192.168.100.1")));
-    assert!(!state.ports[0].has_subnet_with(ip("10.1.0.7"), ip("192.168.100.1")));
+    let snapshot = build_snapshot(&derive_with_two_ports(&kernel), 1);
+    let ip = |text: &str| Addr::from(text.parse::<IpAddr>().unwrap());
+    assert!(snapshot.shares_subnet(PortId(0), ip("192.168.100.7"), ip("192.168.100.1")));
+    assert!(!snapshot.shares_subnet(PortId(0), ip("10.1.0.7"), ip("192.168.100.1")));
 }

@@ -8,9 +8,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidegate_dataplane::route::{RouteKey, RouteResolution};
+use tidegate_dataplane::route::{RouteKey, RouteResolution, RouteSnapshot};
 use tidegate_gateway::wireguard::UdpEndpoints;
-use tidegate_netlink::MirrorUpdate;
 use tidegate_rules::{Policy, PublicKey, WireGuardEndpoint};
 use tokio::task::JoinSet;
 
@@ -124,13 +123,13 @@ fn select_wireguard_udp_endpoints(
 ) -> Option<UdpEndpoints> {
     let settings = policy.wireguard()?;
     let group = policy.groups().iter().find(|group| group.id == settings.redundancy_group)?;
-    let update: MirrorUpdate = core.kernel_mirror.subscribe_updates().borrow().clone();
+    let routes: Arc<RouteSnapshot> = core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
     let local_addresses = group
         .virtual_addresses
         .iter()
         .filter(|(_, ip)| ip.is_ipv6() == remote.is_ipv6() && is_not_link_local(ip));
     let (_, ip) = local_addresses.min_by_key(|(port_name, ip)| {
-        (rank_local_address(&update, port_name, *ip, remote.ip()), *port_name == settings.inside_interface)
+        (rank_local_address(&routes, port_name, *ip, remote.ip()), *port_name == settings.inside_interface)
     })?;
     Some(UdpEndpoints { local: SocketAddr::new(*ip, settings.port), remote })
 }
@@ -144,23 +143,19 @@ enum LocalAddressRank {
 }
 
 fn rank_local_address(
-    update: &MirrorUpdate,
+    routes: &RouteSnapshot,
     port_name: &str,
     local: IpAddr,
     remote: IpAddr,
 ) -> LocalAddressRank {
     let key: RouteKey = RouteKey { src: local.into(), dst: remote.into(), ingress_port: None };
-    let RouteResolution::Routed { port, next_hop, .. } = update.snapshot.resolve_route(&key, 0) else {
+    let RouteResolution::Routed { port, next_hop, .. } = routes.resolve_route(&key, 0) else {
         return LocalAddressRank::OtherInterface;
     };
-    if update.snapshot.port(port).is_none_or(|info| *info.name != *port_name) {
+    if routes.port(port).is_none_or(|info| *info.name != *port_name) {
         return LocalAddressRank::OtherInterface;
     }
-    let is_in_next_hop_subnet: bool = update
-        .forwarding_state
-        .ports
-        .iter()
-        .any(|state| state.id == port && state.has_subnet_with(local, next_hop.to_ip()));
+    let is_in_next_hop_subnet: bool = routes.shares_subnet(port, key.src, next_hop);
     if is_in_next_hop_subnet { LocalAddressRank::NextHopSubnet } else { LocalAddressRank::EgressInterface }
 }
 
@@ -169,7 +164,7 @@ mod tests {
     use super::*;
     use tidegate_dataplane::addr::Mac;
     use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route, RoutingAction, RoutingRule, TableId};
-    use tidegate_netlink::{ForwardingState, PortState, build_snapshot};
+    use tidegate_netlink::{ForwardingState, build_snapshot};
 
     /// Fails if a handshake can leave with the address of one provider through the gateway of another
     /// provider on the same interface.
@@ -178,13 +173,9 @@ mod tests {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let id = PortId(0);
         let mut state = ForwardingState::default();
-        state.ports.push(PortState {
-            id,
-            link: None,
-            no_link_reason: None,
-            allows_partial_checksums: false,
-            addresses: vec!["192.0.2.2/24".parse().unwrap(), "198.51.100.2/24".parse().unwrap()],
-        });
+        state
+            .source_addresses
+            .extend(["192.0.2.2/24", "198.51.100.2/24"].map(|it| (id, it.parse().unwrap())));
         state.port_infos.push(PortInfo {
             id,
             name: "outside".into(),
@@ -201,12 +192,8 @@ mod tests {
         state.routes.main_table.insert("0.0.0.0/0".parse().unwrap(), Route::Via(vec![hop]));
         let lookup = RoutingAction::Lookup { table: TableId::MAIN, suppress_prefix_len: None };
         state.routes.rules.push(RoutingRule::match_all("0.0.0.0/0".parse().unwrap(), lookup));
-        let update = MirrorUpdate {
-            snapshot: Arc::new(build_snapshot(&state, 1)),
-            forwarding_state: Arc::new(state),
-            stale_neighbours: Arc::default(),
-        };
-        let rank = |port: &str, local: &str| rank_local_address(&update, port, ip(local), ip("203.0.113.7"));
+        let routes = build_snapshot(&state, 1);
+        let rank = |port: &str, local: &str| rank_local_address(&routes, port, ip(local), ip("203.0.113.7"));
         assert!(rank("outside", "198.51.100.1") < rank("outside", "192.0.2.1"));
         assert!(rank("outside", "192.0.2.1") < rank("dmz", "10.2.0.1"));
     }
