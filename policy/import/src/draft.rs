@@ -90,11 +90,53 @@ pub(crate) struct DraftPortTtl {
 }
 
 /// A `[[zone]]` table, whose services may be restricted to certain source addresses.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftZone {
     pub(crate) name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) services: Option<Vec<DraftService>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) limit: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) reverse_path: bool,
+}
+
+/// A `[[limit]]` table.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub(crate) struct DraftLimit {
+    pub(crate) name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sessions_per_source: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sessions_per_destination: Option<u32>,
+    /// A rate such as `50/s` or `30/m`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) new_per_source: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) burst: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ipv6_prefix: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) syn_flood: Option<u32>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) log_only: bool,
+}
+
+/// An `[[address_list]]` table. A policy only declares the list, so the summary explains how to fill it.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct DraftAddressList {
+    pub(crate) name: String,
+    #[serde(skip)]
+    pub(crate) contents: ListContents,
+}
+
+/// The origin of an address list's entries.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum ListContents {
+    /// The members of the ipset with this name.
+    Ipset(String),
+    /// These host names, each of which is a valid entry of an address list.
+    HostNames(Vec<String>),
 }
 
 /// An entry of a zone's `services` list.
@@ -168,6 +210,8 @@ pub(crate) struct DraftRule {
     pub(crate) action: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) session_ttl: Option<DraftTimeout>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) limit: Option<String>,
     #[serde(rename = "translated", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) matches_only_translated: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -271,6 +315,8 @@ pub(crate) struct DraftPolicy {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) session_ttl: Option<DraftSessionTtl>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) limit: Vec<DraftLimit>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) group: Vec<DraftGroup>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) nat_pool: Vec<DraftNatPool>,
@@ -284,6 +330,8 @@ pub(crate) struct DraftPolicy {
     pub(crate) zones: Vec<DraftZone>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) address_set: Vec<DraftAddressSet>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) address_list: Vec<DraftAddressList>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) application: Vec<DraftApplication>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -307,7 +355,9 @@ impl DraftPolicy {
             (self.rule.len(), "rule"),
             (self.zones.len(), "zone"),
             (self.address_set.len(), "address set"),
+            (self.address_list.len(), "address list"),
             (self.application.len(), "application"),
+            (self.limit.len(), "limit"),
             (self.static_nat.len() + self.destination_nat.len() + self.source_nat.len(), "NAT rule"),
             (default_timeouts, "default timeout"),
             (port_timeouts, "port timeout"),

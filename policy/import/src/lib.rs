@@ -55,6 +55,8 @@ pub struct ImportOptions<'a> {
     pub logical_system_or_vdom: Option<&'a str>,
     /// FortiOS: if true, policies that permit traffic with inspection become plain permits instead of denies.
     pub permit_without_inspection: bool,
+    /// If true, ipsets and host name objects become address lists, which the operator must fill.
+    pub use_address_lists: bool,
     /// nftables and iptables: zone names, each with its interfaces.
     pub interfaces_by_zone: &'a [(String, Vec<String>)],
     /// nftables and iptables: interface names, each with its addresses. A non-empty list must contain all

@@ -25,6 +25,8 @@ pub(super) struct Ruleset {
     location_names: BTreeSet<String>,
     /// Names of the address sets that are named in the source, keyed by their contents.
     pub(super) set_names_by_addresses: BTreeMap<RangeSet, String>,
+    /// The ipsets that rules fill with `-j SET`.
+    pub(super) ipsets_filled_by_rules: BTreeSet<String>,
 }
 
 /// The source location of a rule or chain, with the details that identify it to the user.
@@ -161,7 +163,7 @@ pub(super) struct Rule {
     pub(super) conditions: Vec<MatchCondition>,
     pub(super) target: Target,
     pub(super) log: bool,
-    /// Descriptions of the rule's features that are not imported, such as rate limits and dynamic sets.
+    /// Descriptions of the rule's effects that are not imported, such as setting a mark or assigning a helper.
     pub(super) unimported_features: Vec<String>,
 }
 
@@ -207,11 +209,35 @@ pub(super) enum MatchCondition {
     OriginalPort(RangeSet),
     /// The destination is one of the router's own addresses.
     LocalDestination,
+    /// The packet violates a guard. Ordinary traffic violates none.
+    Violates(Rc<Guard>),
+    /// The address is a member of the ipset with this name.
+    InIpset(PacketSide, Rc<str>),
     /// A condition that the import cannot evaluate, with the reason.
     Unsupported(Rc<str>),
 }
 
+/// A check that ordinary traffic passes, such as a rate limit. The rules are imported as if every guard passed.
+/// A guard that affects a verdict then becomes a limit or a zone setting, or is reported as missing.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Guard {
+    /// A source may have at most `max` connections. `prefix_len` groups sources; `None` means single addresses.
+    SessionsPerSource { max: u32, prefix_len: Option<u8> },
+    /// A destination address may have at most `max` connections.
+    SessionsPerDestination { max: u32 },
+    /// A source may send `count` matching packets in `period_s` seconds, and `burst` at once.
+    RatePerSource { count: u32, period_s: u32, burst: u32, prefix_len: Option<u8> },
+    /// The route back to the source must use the ingress interface.
+    ReversePath,
+    /// A check without an equivalent. The text is a noun phrase, such as "the rate limit for all sources together".
+    Other(String),
+}
+
 impl MatchCondition {
+    pub(super) fn violates(guard: Guard) -> MatchCondition {
+        MatchCondition::Violates(Rc::new(guard))
+    }
+
     pub(super) fn any(conditions: impl IntoIterator<Item = MatchCondition>) -> MatchCondition {
         MatchCondition::Any(conditions.into_iter().collect())
     }
@@ -297,10 +323,3 @@ pub(super) struct NatTarget {
     pub(super) address_range: (u128, u128),
     pub(super) port_range: Option<(u128, u128)>,
 }
-
-/// The finding for a rule with a rate or connection limit.
-pub(super) const RATE_LIMIT_FINDING: &str = "the rate or connection limit is not enforced; the rule is imported as if all \
-    traffic were below the limit";
-/// The finding for a rule with a reverse-path check.
-pub(super) const REVERSE_PATH_FINDING: &str =
-    "the reverse-path check is not enforced; no source address is treated as spoofed";
