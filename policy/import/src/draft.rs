@@ -8,6 +8,8 @@ use tidegate_rules::ConfiguredIdleTimeout;
 
 /// Maximum length of a name in a policy file.
 const MAX_NAME_LEN: usize = 63;
+/// Maximum length of a description in a policy file.
+const MAX_DESCRIPTION_BYTES: usize = 255;
 
 /// A timeout that serializes as a number of seconds or as `never`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -176,7 +178,7 @@ pub(crate) struct DraftAddressSet {
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftApplication {
     pub(crate) name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_description")]
     pub(crate) description: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) inactivity_timeout: Option<DraftTimeout>,
@@ -218,7 +220,7 @@ pub(crate) struct DraftRule {
     pub(crate) log: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) enabled: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "serialize_description")]
     pub(crate) description: Option<String>,
     /// True if the rule denies more traffic than the source configuration did.
     #[serde(skip)]
@@ -281,6 +283,12 @@ pub(crate) struct DraftStaticNat {
     pub(crate) public_address: String,
     #[serde(rename = "inside")]
     pub(crate) private_address: String,
+}
+
+/// Serializes a description as the single, short line that a policy allows.
+fn serialize_description<S: Serializer>(text: &Option<String>, serializer: S) -> Result<S::Ok, S::Error> {
+    let line: String = text.as_deref().unwrap_or_default().replace(char::is_control, " ");
+    serializer.serialize_str(&line[..line.floor_char_boundary(MAX_DESCRIPTION_BYTES)])
 }
 
 /// Serializes a single value as a scalar, because clusters that use an older format version do not accept a

@@ -1,10 +1,9 @@
 //! Converts the configuration of another firewall to a policy file (`docs/reference/cli.md#policy-import`),
 //! so that operators can migrate their existing rules and timeouts.
 //!
-//! Features that have an equivalent are imported exactly. Otherwise, a deny is widened until it covers at
-//! least the original traffic, and a permit is narrowed or omitted. Some features, such as rate limits,
-//! screens and Junos interface filters, are not imported at all, so the result may permit traffic that they
-//! blocked. Each such difference is reported once.
+//! Every construct is converted, is known not to affect a verdict, or is reported. If a reported construct can
+//! deny traffic, a deny is widened until it covers at least the original traffic, and a permit is narrowed or
+//! omitted. Marks, helpers and limits without an equivalent are only reported. Each difference is reported once.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -14,11 +13,13 @@
 //! | `netfilter/` | Imports nftables and iptables filter and NAT chains |
 //! | `draft` | Models the policy file that is being written |
 //! | `prefixes` | Converts address ranges and wildcards to prefixes |
+//! | `address_lists` | Explains how to fill the address lists of the policy |
 //! | `report` | Collects the import report |
 //!
 //! Call [`import`] with the text of the configuration. This crate must not perform I/O.
 #![forbid(unsafe_code)]
 
+mod address_lists;
 mod draft;
 mod fortios;
 mod junos;
@@ -29,6 +30,7 @@ mod report;
 mod tests;
 mod tokenizer;
 
+pub use address_lists::ListToFill;
 pub use netfilter::find_native_nft_rule;
 pub use report::{ImportFinding, ImportSummary, TrafficEffect};
 
@@ -103,6 +105,11 @@ pub struct ImportResult {
     pub general_remarks: Vec<String>,
     /// All differences from the original configuration that affect traffic.
     pub findings: Vec<ImportFinding>,
+    /// The zones that no effective permit rule leads from or to.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub zones_without_traffic: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub address_lists: Vec<ListToFill>,
 }
 
 /// An error that prevents the import. Displays as one line.

@@ -1,9 +1,10 @@
 //! Collects and formats the import report. Differences that affect traffic come first, and each appears once.
 
-use super::draft::DraftPolicy;
+use super::address_lists::{self, ListToFill};
+use super::draft::{DraftPolicy, DraftRule};
 use super::{ImportResult, LineNote, truncate_message};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The effect of an [`ImportFinding`] on traffic.
@@ -99,7 +100,8 @@ impl ImportReport {
         let mut findings = findings.collect::<Vec<_>>();
         findings.sort_by_key(|finding| finding.line);
         let policy = draft.to_toml();
-        let shadowed = shadowed_permits(&policy, draft);
+        let shadowed_rules: BTreeMap<u32, Option<u32>> = find_shadowed_rules(&policy, draft);
+        let shadowed: Vec<String> = permits_behind_widened_denies(&shadowed_rules, draft);
         if let Some(first) = shadowed.first() {
             let more =
                 if shadowed.len() > 1 { format!(" and {} more", shadowed.len() - 1) } else { String::new() };
@@ -117,21 +119,41 @@ impl ImportReport {
             notes: quote_source_lines(&mut self.notes_with_line_numbers, text),
             general_remarks: self.remarks.iter().map(|remark| truncate_message(remark)).collect(),
             findings,
+            zones_without_traffic: zones_without_traffic(&shadowed_rules, draft),
+            address_lists: draft.address_list.iter().map(ListToFill::from).collect(),
         }
     }
 }
 
+/// Returns the indexes of the rules that never match, each with the rule that shadows it, if there is one.
+fn find_shadowed_rules(policy: &str, draft: &DraftPolicy) -> BTreeMap<u32, Option<u32>> {
+    // Checking a large policy takes seconds, and only a deny can take all traffic from a permit.
+    if draft.rule.iter().all(|rule| rule.action == "permit") {
+        return BTreeMap::new();
+    }
+    tidegate_policy::check(policy, "import").parsed_policy.map(|file| file.shadowed_rules).unwrap_or_default()
+}
+
+/// Returns the zones that are neither the source nor the destination of a permit rule that can match.
+fn zones_without_traffic(shadowed_rules: &BTreeMap<u32, Option<u32>>, draft: &DraftPolicy) -> Vec<String> {
+    let is_effective = |(index, rule): &(u32, &DraftRule)| {
+        rule.action == "permit" && rule.enabled != Some(false) && !shadowed_rules.contains_key(index)
+    };
+    let permitted: BTreeSet<&str> = (0..)
+        .zip(&draft.rule)
+        .filter(is_effective)
+        .flat_map(|(_, rule)| [rule.from_zone.as_str(), rule.to_zone.as_str()])
+        .collect();
+    let names = draft.zones.iter().map(|zone| &zone.name);
+    names.filter(|name| !permitted.contains("any") && !permitted.contains(name.as_str())).cloned().collect()
+}
+
 /// Returns the permit rules that are shadowed by an earlier deny rule that the import widened.
-fn shadowed_permits(policy: &str, draft: &DraftPolicy) -> Vec<String> {
+fn permits_behind_widened_denies(shadowed_rules: &BTreeMap<u32, Option<u32>>, draft: &DraftPolicy) -> Vec<String> {
     let is_widened = |shadowing_rule: u32| {
         draft.rule.get(shadowing_rule as usize).is_some_and(|rule| rule.denies_more_than_original)
     };
-    if !draft.rule.iter().any(|rule| rule.denies_more_than_original) {
-        return Vec::new();
-    }
-    let Some(file) = tidegate_policy::check(policy, "import").parsed_policy else { return Vec::new() };
-    let shadowed =
-        file.shadowed_rules.iter().filter(|(_, shadowing_rule)| shadowing_rule.is_some_and(is_widened));
+    let shadowed = shadowed_rules.iter().filter(|(_, shadowing_rule)| shadowing_rule.is_some_and(is_widened));
     let shadowed = shadowed.filter_map(|(rule, _)| draft.rule.get(*rule as usize));
     shadowed
         .filter(|rule| rule.action == "permit")
@@ -185,8 +207,18 @@ impl fmt::Display for ImportSummary<'_> {
             lines_imported,
             not_imported,
             notes,
+            zones_without_traffic,
+            address_lists,
             ..
         } = self.import_result;
+        if !zones_without_traffic.is_empty() {
+            writeln!(
+                f,
+                "The imported policy permits no traffic from or to {}: {}",
+                if zones_without_traffic.len() == 1 { "this zone" } else { "these zones" },
+                zones_without_traffic.join(", ")
+            )?;
+        }
         remarks.iter().try_for_each(|remark| writeln!(f, "{remark}"))?;
         let (missing, changed): (Vec<_>, Vec<_>) =
             findings.iter().partition(|finding| finding.effect == TrafficEffect::NotImported);
@@ -200,6 +232,7 @@ impl fmt::Display for ImportSummary<'_> {
             "These features were not imported, or work differently in Tidegate:",
             &missing,
         )?;
+        address_lists::write_instructions(f, address_lists)?;
         write!(
             f,
             "Imported {contents} from {lines_imported} line{}",

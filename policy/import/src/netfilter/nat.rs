@@ -3,7 +3,9 @@
 //! Flows whose translation cannot be reproduced are denied, so that they neither pass untranslated nor fall
 //! through to a later table.
 
-use super::super::draft::{DraftDestinationNat, DraftNatPool, DraftPolicy, DraftSourceNat, NameAllocator};
+mod source;
+
+use super::super::draft::{DraftDestinationNat, DraftPolicy, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
 use super::decisions::{
     FlowDecision, Verdict, build_overlap_index, flows_captured_by_widening, flows_reaching_decision,
@@ -18,13 +20,15 @@ use super::objects::ObjectWriter;
 use super::ranges::RangeSet;
 use super::ruleset::{NatTarget, Ruleset};
 use super::zones::ZoneMap;
-use tidegate_rules::{NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX};
+use tidegate_rules::NAT_RULES_PER_KIND_MAX;
 
 /// Maximum length of a list in `[[destination_nat]]`.
 const MAX_DNAT_LIST_LEN: usize = 64;
 /// Up to this many port ranges are written as separate tables instead of one table with a port list. A list
 /// requires cluster format 6, which older clusters do not accept.
 const MAX_DNAT_RANGES_WRITTEN_SEPARATELY: usize = 4;
+/// Up to this many zones get a table each. Beyond that, exempting the other zones may need fewer tables.
+const MAX_ZONES_LISTED_SEPARATELY: usize = 3;
 const NAT_RULE_LIMIT_DESCRIPTION: &str = "NAT rules than a policy can hold";
 const IPV6_NAT_REASON: &str = "IPv6 NAT cannot be imported";
 
@@ -78,7 +82,14 @@ impl NatWriter<'_> {
             let unsupported_reason: Option<&str> =
                 unsupported_dnat_reason(decision, &wider, is_exact, router_addresses.as_ref());
             if let (Verdict::Dnat(target), None) = (decision.verdict, unsupported_reason) {
-                self.write_dnat_tables(decision.location_id, &wider, Some(target), objects)?;
+                let later_dnat = decisions[i + 1..].iter().filter(|next| matches!(next.verdict, Verdict::Dnat(_)));
+                match self.split_off_exempt_zones(&wider, FlowAxis::Ingress, later_dnat) {
+                    Some((exempt, from_any_zone)) => {
+                        self.write_dnat_tables(decision.location_id, &exempt, None, objects)?;
+                        self.write_dnat_tables(decision.location_id, &from_any_zone, Some(target), objects)?;
+                    }
+                    None => self.write_dnat_tables(decision.location_id, &wider, Some(target), objects)?,
+                }
                 self.record_port_forward(&wider, target);
                 for flows in flows_reaching_decision(decisions, i, wider, self.work_budget)? {
                     self.port_forward_decisions.extend(
@@ -125,90 +136,6 @@ impl NatWriter<'_> {
         Ok(())
     }
 
-    pub(super) fn write_source_nat(
-        &mut self,
-        decisions: &[FlowDecision],
-        all_flows: &FlowSet,
-        objects: &mut ObjectWriter<'_>,
-        report: &mut ImportReport,
-    ) -> Result<(), LimitExceeded> {
-        let is_snat =
-            |decision: &FlowDecision| matches!(decision.verdict, Verdict::Snat(_) | Verdict::Masquerade);
-        let overlap_index = build_overlap_index(decisions);
-        for (i, decision) in decisions.iter().enumerate() {
-            self.work_budget.current_location_id.set(decision.location_id);
-            self.work_budget.spend(decisions.len() - i)?;
-            let shadows_later_nat =
-                decisions[i + 1..].iter().any(|next| is_snat(next) && next.flows.overlaps(&decision.flows));
-            if decision.verdict == Verdict::Accept && !shadows_later_nat {
-                continue;
-            }
-            let wider = [FlowAxis::FlowKind, FlowAxis::Service, FlowAxis::SourcePort]
-                .into_iter()
-                .fold(widen_to_zones(&decision.flows, self.zones), |flows, axis| {
-                    flows.replace_axis(axis, all_flows[axis].clone()).unwrap_or(flows)
-                });
-            let is_v6 = IpFamily::from_addresses(&wider[FlowAxis::Source]) == Some(IpFamily::V6);
-            let address = match decision.verdict {
-                Verdict::Accept if is_v6 => continue,
-                verdict if verdict.is_deny_or_reject() => Err(decision.deny_widening_reason.as_deref()),
-                _ if is_v6 => Err(Some(IPV6_NAT_REASON)),
-                _ if !flows_captured_by_widening(decisions, &overlap_index, i, &wider, self.work_budget)?
-                    .is_empty() =>
-                {
-                    Err(Some(
-                        "Tidegate's source NAT can match only on zones and addresses, but this rule has other \
-                     conditions; matching traffic is denied",
-                    ))
-                }
-                Verdict::Snat(addresses) => self.snat_address(addresses, &wider, objects).map_err(Some),
-                Verdict::Masquerade => Ok("interface".to_owned()),
-                _ => Ok("keep".to_owned()),
-            };
-            let reached = flows_reaching_decision(decisions, i, decision.flows.clone(), self.work_budget)?;
-            let address = match address {
-                Ok(address) => address,
-                Err(reason) => {
-                    self.report_imported_as_deny(decision, reason, report);
-                    let denial = |flows| FlowDecision {
-                        verdict: Verdict::Deny,
-                        deny_widening_reason: reason.map(Into::into),
-                        ..decision.with_flows(flows)
-                    };
-                    self.transit_deny_decisions.extend(reached.into_iter().map(denial));
-                    continue;
-                }
-            };
-            if is_snat(decision) {
-                self.nat_mappings
-                    .snat_decisions
-                    .extend(reached.into_iter().map(|flows| decision.with_flows(flows)));
-            }
-            let source = ipv4_address_list(&wider[FlowAxis::Source], objects)?;
-            let destination = ipv4_address_list(&wider[FlowAxis::Destination], objects)?;
-            for from in self.zones.zone_names(&wider[FlowAxis::Ingress]) {
-                for to in self.zones.zone_names(&wider[FlowAxis::Egress]) {
-                    let (source, destination, address) =
-                        (source.clone(), destination.clone(), address.clone());
-                    let name = self.allocate_nat_table_name(
-                        decision.location_id,
-                        objects.draft_policy.source_nat.len(),
-                    )?;
-                    let table = DraftSourceNat {
-                        name,
-                        from_zone: from.clone(),
-                        to_zone: to,
-                        source,
-                        destination,
-                        translated_address: address,
-                    };
-                    objects.draft_policy.source_nat.push(table);
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Appends a no-op table that uses `interface` if a public NAT address may be one of the router's own. A
     /// node translates its interface addresses only if some table uses `interface`.
     pub(super) fn append_noop_interface_nat_table(
@@ -242,6 +169,31 @@ impl NatWriter<'_> {
             ..Default::default()
         });
         Ok(())
+    }
+
+    /// Restates "all zones but a few" on an interface axis as two sets: the flows of the other zones, which need
+    /// `keep` tables, and the flows of all zones. Returns `None` if that saves no tables, or if the `keep` tables
+    /// could hide one of the `later` translations.
+    fn split_off_exempt_zones<'d>(
+        &self,
+        flows: &FlowSet,
+        axis: FlowAxis,
+        mut later: impl Iterator<Item = &'d FlowDecision>,
+    ) -> Option<(FlowSet, FlowSet)> {
+        let all_interfaces: RangeSet = RangeSet::from_range(0, self.zones.interface_count().checked_sub(1)? as u128);
+        let exempt: FlowSet = flows.replace_axis(axis, all_interfaces.subtract(&flows[axis]))?;
+        let [listed_count, exempt_count]: [usize; 2] =
+            [flows, &exempt].map(|flows| self.zones.zone_names(&flows[axis]).len());
+        let is_shorter: bool = listed_count > MAX_ZONES_LISTED_SEPARATELY.max(exempt_count + 1);
+        // A table for one of the router's own addresses also matches the flows that name that address.
+        let hidden: FlowSet = exempt.replace_axis(
+            FlowAxis::FlowKind,
+            RangeSet::from_values([FLOW_KIND_UNTRANSLATED, FLOW_KIND_DNAT, FLOW_KIND_TO_ROUTER]),
+        )?;
+        if !is_shorter || later.any(|next| next.flows.overlaps(&hidden)) {
+            return None;
+        }
+        Some((exempt, flows.replace_axis(axis, all_interfaces)?))
     }
 
     /// Returns the flows that may be addressed to the router, widened to all destinations because zone
@@ -373,52 +325,6 @@ impl NatWriter<'_> {
         self.nat_mappings.port_forwards.extend(
             after_dnat.map(|after_dnat| PortForward { before_dnat: before_dnat.clone(), after_dnat }),
         );
-    }
-
-    /// Returns the `address` value of a `[[source_nat]]` table for a range of public addresses, and writes a
-    /// pool if needed.
-    fn snat_address(
-        &mut self,
-        (first, last): (u128, u128),
-        flows: &FlowSet,
-        objects: &mut ObjectWriter<'_>,
-    ) -> Result<String, &'static str> {
-        let primary_address = |i: u128| {
-            let interface_addresses = self.zones.addresses_by_interface.get(i as usize)?;
-            interface_addresses.iter().copied().find(|address| encoding::decode_address(*address).is_ipv4())
-        };
-        if first == last && flows[FlowAxis::Egress].values().all(|i| primary_address(i) == Some(first)) {
-            return Ok("interface".to_owned());
-        }
-        if let Some((_, name)) =
-            self.pool_ranges_and_names.iter().find(|(addresses, _)| *addresses == (first, last))
-        {
-            return Ok(name.clone());
-        }
-        let addresses = RangeSet::from_range(first, last);
-        if IpFamily::from_addresses(&addresses) != Some(IpFamily::V4) || addresses.is_empty() {
-            return Err(IPV6_NAT_REASON);
-        }
-        let used_addresses: u128 =
-            self.pool_ranges_and_names.iter().map(|((first, last), _)| last - first + 1).sum();
-        if self.pool_ranges_and_names.iter().any(|((a, b), _)| *a <= last && first <= *b)
-            || used_addresses + last - first >= NAT_POOL_ADDRESSES_MAX as u128
-        {
-            return Err(
-                "this rule's public addresses overlap another NAT pool, or exceed the limit of 65536 \
-                 addresses for all pools; matching traffic is denied",
-            );
-        }
-        let name =
-            self.name_allocator.allocate(&format!("pool-{}", encoding::decode_address(first)), |_| true);
-        let pool = DraftNatPool {
-            name: name.clone(),
-            addresses: encoding::format_prefixes(&addresses),
-            full_cone: false,
-        };
-        objects.draft_policy.nat_pool.push(pool);
-        self.pool_ranges_and_names.push(((first, last), name.clone()));
-        Ok(name)
     }
 }
 

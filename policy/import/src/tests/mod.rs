@@ -14,8 +14,10 @@ mod junos_nat_model;
 mod junos_statements;
 mod netfilter;
 mod netfilter_model;
+mod netfilter_nat;
 mod netfilter_nft;
 mod property;
+mod summary;
 
 use super::{ImportError, ImportOptions, ImportResult, TrafficEffect, Vendor, import};
 use fixture::{Fixture, tuple};
