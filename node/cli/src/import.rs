@@ -1,26 +1,18 @@
 //! The `policy import` command.
 
+mod active_ruleset;
+mod namespace;
+mod nft_listing;
+mod nft_script;
+mod source;
+
 use super::output::{print, print_json};
 use super::{ImportVendor, OutputFormat};
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use active_ruleset::read_active_ruleset;
+use source::{ImportSource, import_failure, read_source_file};
+use std::path::PathBuf;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
-use tidegate_import::{
-    ImportError, ImportOptions, ImportResult, LineNote, Vendor, find_native_nft_rule, import as convert,
-};
-use tidegate_policy::FILE_BYTES_MAX;
-use tidegate_policy::text;
-
-/// Directories of administrative programs, which may be missing from a non-root user's `PATH`.
-const SBIN_DIRECTORIES: [&str; 2] = ["/usr/sbin", "/sbin"];
-
-/// A configuration to import, read from a file or from a program's output.
-struct ImportSource {
-    name: String,
-    text: String,
-    /// A note on how the text's encoding was converted.
-    encoding_note: Option<String>,
-}
+use tidegate_import::{ImportError, ImportOptions, ImportResult, LineNote, Vendor, import as convert};
 
 /// Runs `policy import --from VENDOR [FILE]...`. Prints the policy to stdout, and the summary and notes to
 /// stderr.
@@ -38,15 +30,28 @@ pub(super) fn run(
         ImportVendor::Iptables => Vendor::Iptables,
     };
     reject_flags_of_other_vendors(vendor, &options, files)?;
-    let sources = match files {
+    let sources: Vec<ImportSource> = match files {
         [] => read_active_ruleset(vendor)?,
         _ => files.iter().map(|file| read_source_file(file)).collect::<Result<_, _>>()?,
     };
-    let texts: Vec<_> = sources.iter().map(|source| source.text.as_str()).collect();
-    let mut imported = convert(vendor, texts[0], &ImportOptions { extra_file_texts: &texts[1..], ..options })
-        .map_err(|ImportError { file_index, line, message, help }| {
-            import_failure(&sources[file_index].name, line, &message, help.as_deref())
-        })?;
+    let texts: Vec<&str> = sources.iter().map(|source| source.text.as_str()).collect();
+    let script_json: Option<String> = match files.first() {
+        Some(file) if vendor == Vendor::Nftables && nft_script::is_script(texts[0]) => {
+            Some(nft_script::convert_to_json(file, texts[0], options.interfaces_by_zone)?)
+        }
+        _ => None,
+    };
+    let main_text: &str = script_json.as_deref().unwrap_or(texts[0]);
+    let options: ImportOptions<'_> = ImportOptions { extra_file_texts: &texts[1..], ..options };
+    let mut imported: ImportResult = convert(vendor, main_text, &options).map_err(|error| {
+        let ImportError { file_index, line, message, help }: ImportError = error;
+        // A line number in the generated JSON is not a line number of the script.
+        let line: u32 = if file_index == 0 && script_json.is_some() { 0 } else { line };
+        import_failure(&sources[file_index].name, line, &message, help.as_deref())
+    })?;
+    if script_json.is_some() {
+        imported.general_remarks.extend(nft_script::remark_on_includes(texts[0]));
+    }
     imported.general_remarks.extend(sources.into_iter().filter_map(|source| source.encoding_note));
     if output == OutputFormat::Json {
         print_json(&imported)?;
@@ -95,129 +100,6 @@ fn reject_flags_of_other_vendors(
         ))),
         None => Ok(()),
     }
-}
-
-fn read_source_file(file: &Path) -> Result<ImportSource, CommandFailure> {
-    let name = file.display().to_string();
-    let opened = std::fs::File::open(file).map_err(|e| {
-        CommandFailure::usage_error(format!(
-            "cannot read {name}: {e}\n  help: specify a text file that contains the configuration"
-        ))
-    })?;
-    decode_source(name, opened)
-}
-
-fn decode_source(name: String, bytes: impl std::io::Read) -> Result<ImportSource, CommandFailure> {
-    let (text, encoding_note) = text::read_with_size_limit(bytes, FILE_BYTES_MAX)
-        .and_then(text::decode_detecting_encoding)
-        .map_err(|e| import_failure(&name, 0, &e.to_string(), e.help()))?;
-    Ok(ImportSource { name, text, encoding_note: encoding_note.map(|note| note.to_string()) })
-}
-
-/// Reads this machine's active ruleset. Each tool shows only part of it, so several are run. An additional
-/// tool that is not installed is assumed to have created no rules.
-fn read_active_ruleset(vendor: Vendor) -> Result<Vec<ImportSource>, CommandFailure> {
-    let main_command = if vendor == Vendor::Nftables { "nft -j list ruleset" } else { "iptables-save -c" };
-    let not_installed_error = || {
-        CommandFailure::usage_error(format!(
-            "cannot run `{main_command}` because the program is not installed; nothing was imported\n  help: run \
-             `{main_command}` on the router, save its output to a file, and import that file"
-        ))
-    };
-    let mut sources = vec![read_command_output(main_command)?.ok_or_else(not_installed_error)?];
-    let mut extra_commands = vec!["iptables-legacy-save -c", "ip6tables-legacy-save -c"];
-    // Skip legacy tables that the kernel has not loaded, because querying them would load them.
-    extra_commands.retain(|command| {
-        let tables = if command.starts_with("ip6") { "ip6_tables_names" } else { "ip_tables_names" };
-        std::fs::read(Path::new("/proc/net").join(tables)).is_ok_and(|names| !names.is_empty())
-    });
-    if vendor == Vendor::Iptables {
-        refuse_native_nft_tables()?;
-        extra_commands.push("ip6tables-save -c");
-    } else if sources[0].text.contains("{\"xt\":") {
-        extra_commands.extend(["iptables-nft-save -c", "ip6tables-nft-save -c"]);
-    }
-    for command in extra_commands {
-        sources.extend(read_command_output(command)?);
-    }
-    if vendor == Vendor::Iptables {
-        // Put non-empty output first: with `iptables-legacy`, the first command prints nothing.
-        sources.sort_by_key(|source| !source.text.contains("COMMIT"));
-    }
-    Ok(sources)
-}
-
-/// Fails if `nft` has created tables that `iptables-save` does not show, because the import would lose their
-/// drop rules.
-fn refuse_native_nft_tables() -> Result<(), CommandFailure> {
-    // Skip the check if `nft` is not installed or fails, as it does on a kernel without nftables.
-    let Ok(Some(tables)) = read_command_output("nft list tables") else { return Ok(()) };
-    let is_known_table = |line: &&str| {
-        let fields: Vec<_> = line.split_whitespace().collect();
-        matches!(
-            fields[..],
-            [_, "ip" | "ip6", "filter" | "nat" | "mangle" | "raw" | "security"]
-                | [_, "inet", "tidegate" | "tidegate_running"]
-        )
-    };
-    match tables.text.lines().find(|line| line.starts_with("table ") && !is_known_table(line)) {
-        Some(table) => Err(CommandFailure::usage_error(format!(
-            "nothing was imported, because `iptables-save` does not show the rules in the nftables \
-             {table}\n  help: use `--from nftables`, which reads both nftables and iptables rules"
-        ))),
-        None => refuse_native_nft_rules(),
-    }
-}
-
-/// Fails if `nft` has added rules to the iptables tables. `iptables-save` prints such rules without the
-/// conditions that it does not understand.
-fn refuse_native_nft_rules() -> Result<(), CommandFailure> {
-    // Skip the check if `nft` is not installed or fails, as it does if it was built without JSON support.
-    let Ok(Some(ruleset)) = read_command_output("nft -j list ruleset") else { return Ok(()) };
-    match find_native_nft_rule(&ruleset.text) {
-        Ok(None) => Ok(()),
-        Ok(Some(rule)) => Err(CommandFailure::usage_error(format!(
-            "nothing was imported, because `iptables-save` may omit parts of a rule that was added with \
-             `nft` (chain {rule})\n  help: use `--from nftables`, which reads both nftables and iptables \
-             rules"
-        ))),
-        Err(error) => Err(import_failure(&ruleset.name, error.line, &error.message, error.help.as_deref())),
-    }
-}
-
-/// Runs a command and returns its output, or `None` if the program is not installed.
-fn read_command_output(command: &str) -> Result<Option<ImportSource>, CommandFailure> {
-    let (program, arguments) = command.split_once(' ').unwrap_or((command, ""));
-    let command_error = |reason: &str| {
-        CommandFailure::usage_error(format!(
-            "`{command}` failed ({reason}); nothing was imported\n  help: run the import as root, or save the \
-             output of `{command}` to a file and import that file"
-        ))
-    };
-    for path in [PathBuf::from(program)]
-        .into_iter()
-        .chain(SBIN_DIRECTORIES.map(|directory| Path::new(directory).join(program)))
-    {
-        match Command::new(path).args(arguments.split(' ')).output() {
-            Ok(output) if output.status.success() => {
-                return decode_source(command.to_owned(), &output.stdout[..]).map(Some);
-            }
-            Ok(output) => {
-                return Err(command_error(
-                    String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("the command failed"),
-                ));
-            }
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-            Err(e) => return Err(command_error(&e.to_string())),
-        }
-    }
-    Ok(None)
-}
-
-fn import_failure(name: &str, line: u32, reason: &str, help: Option<&str>) -> CommandFailure {
-    let location = if line > 0 { format!("{name}:{line}") } else { name.to_owned() };
-    let help = help.map(|help| format!("\n  help: {help}")).unwrap_or_default();
-    CommandFailure::usage_error(format!("{location}: {reason}; nothing was imported{help}"))
 }
 
 /// Validates the imported policy like any other, so that an import that cannot be applied does not appear

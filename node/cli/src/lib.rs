@@ -12,6 +12,7 @@
 //! | `output` | Tables, JSON and value formatting, shared by all commands |
 //! | `capture` | `session capture`: merges the packets of all nodes into one pcapng file |
 //! | `drill` | `drill`: runs failover tests and renders their reports |
+//! | `import` | `policy import`: reads files, the active ruleset and nftables scripts |
 //! | `import_peers` | `gateway import`: converts a WireGuard server's configuration to policy tables |
 //! | `lists` | `list`: reads entries from the command line and from published list files |
 //! | `probe` | `probe`: runs the test traffic client or server and prints its reports |
@@ -167,12 +168,14 @@ fn dispatch_command(cli: Cli, daemon: &DaemonEntryPoints) -> CommandResult {
             zones,
             addresses,
             without_inspection: permit_without_inspection,
+            address_lists: use_address_lists,
             verbose,
             files,
         }) => {
             let options = tidegate_import::ImportOptions {
                 logical_system_or_vdom: context.as_deref(),
                 permit_without_inspection,
+                use_address_lists,
                 interfaces_by_zone: &zones,
                 addresses_by_interface: &addresses,
                 extra_file_texts: &[],

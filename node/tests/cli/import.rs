@@ -124,3 +124,15 @@ fn flag_for_other_format_is_rejected() {
     }
     assert_eq!(run_tidegate(&["policy", "import", "--from", "junos"]).status.code(), Some(2));
 }
+
+#[test]
+fn address_lists_flag_converts_ipsets() {
+    // Fails if the flag does not reach the importer, or if lists that would be empty are created without it.
+    let deny = "-A FORWARD -m set --match-set banned src -j DROP\n[0:0] -A FORWARD -i eth1";
+    let (_dir, path) = write_temp_file("rules.v4", &IPTABLES_RULES.replace("-A FORWARD -i eth1", deny));
+    for (arguments, has_list) in [(&["iptables"][..], false), (&["iptables", "--address-lists"], true)] {
+        let output = run_import(&path, arguments);
+        assert_eq!(output.status.code(), Some(5), "{}", utf8_lossy(&output.stderr));
+        assert_eq!(utf8_lossy(&output.stdout).contains("[[address_list]]"), has_list);
+    }
+}

@@ -221,7 +221,8 @@ Examples:
   # The active nftables ruleset; run as root on the router.
   tidegate policy import --from nftables \\
       --zone wan=eth0 --zone lan=eth1,eth2 > policy.toml
-  # Saved output of `nft -j list ruleset`.
+  # A ruleset file, or the saved output of `nft -j list ruleset`.
+  tidegate policy import --from nftables /etc/nftables.conf > policy.toml
   tidegate policy import --from nftables ruleset.json > policy.toml
   # Saved output of `iptables-save -c` and `ip6tables-save -c`.
   tidegate policy import --from iptables rules.v4 rules.v6 > policy.toml
@@ -248,6 +249,12 @@ Examples:
         /// policies become deny rules.
         #[arg(long)]
         without_inspection: bool,
+        /// Convert ipsets and FQDN objects to address lists that you fill.
+        ///
+        /// The summary shows the commands that fill the lists. Without this option, a deny rule that uses
+        /// such an object is made to match more traffic.
+        #[arg(long)]
+        address_lists: bool,
         /// Explain every input line that the import skipped or changed.
         #[arg(long)]
         verbose: bool,
