@@ -149,13 +149,45 @@ const PROTOCOL_NAMES: &str = "icmp=1 igmp=2 ipencap=4 tcp=6 egp=8 udp=17 dccp=33
 const ICMP_TYPE_NAMES: &str = "echo-reply=0 destination-unreachable=3 fragmentation-needed=3 source-quench=4 \
     redirect=5 echo-request=8 router-advertisement=9 router-solicitation=10 time-exceeded=11 \
     parameter-problem=12 timestamp-request=13 timestamp-reply=14 info-request=15 info-reply=16 \
-    address-mask-request=17 address-mask-reply=18";
+    address-mask-request=17 address-mask-reply=18 ping=8 pong=0 network-unreachable=3 \
+    host-unreachable=3 protocol-unreachable=3 port-unreachable=3 source-route-failed=3 network-unknown=3 \
+    host-unknown=3 network-prohibited=3 host-prohibited=3 tos-network-unreachable=3 tos-host-unreachable=3 \
+    communication-prohibited=3 host-precedence-violation=3 precedence-cutoff=3 network-redirect=5 \
+    host-redirect=5 tos-network-redirect=5 tos-host-redirect=5 ttl-exceeded=11 ttl-zero-during-transit=11 \
+    ttl-zero-during-reassembly=11 ip-header-bad=12 required-option-missing=12";
 const ICMPV6_TYPE_NAMES: &str = "destination-unreachable=1 packet-too-big=2 time-exceeded=3 parameter-problem=4 \
     echo-request=128 echo-reply=129 mld-listener-query=130 mld-listener-report=131 mld-listener-done=132 \
     mld-listener-reduction=132 nd-router-solicit=133 nd-router-advert=134 nd-neighbor-solicit=135 \
     nd-neighbor-advert=136 nd-redirect=137 router-renumbering=138 ind-neighbor-solicit=141 \
-    ind-neighbor-advert=142 mld2-listener-report=143";
+    ind-neighbor-advert=142 mld2-listener-report=143 ping=128 pong=129 no-route=1 \
+    communication-prohibited=1 beyond-scope=1 address-unreachable=1 port-unreachable=1 failed-policy=1 \
+    reject-route=1 ttl-exceeded=3 ttl-zero-during-transit=3 ttl-zero-during-reassembly=3 bad-header=4 \
+    unknown-header-type=4 unknown-option=4 router-solicitation=133 router-advertisement=134 \
+    neighbour-solicitation=135 neighbor-solicitation=135 neighbour-advertisement=136 \
+    neighbor-advertisement=136 redirect=137";
 const TCP_FLAG_NAMES: &str = "none=0 fin=1 syn=2 rst=4 psh=8 ack=16 urg=32 all=63 ecn=64 cwr=128";
+/// Common names and aliases in `/etc/services`.
+const SERVICE_NAMES: &str = "echo=7 discard=9 daytime=13 chargen=19 ftp-data=20 ftp=21 ssh=22 telnet=23 \
+    smtp=25 mail=25 time=37 whois=43 nicname=43 tacacs=49 domain=53 bootps=67 bootpc=68 tftp=69 gopher=70 \
+    finger=79 http=80 www=80 kerberos=88 pop3=110 pop-3=110 sunrpc=111 portmapper=111 auth=113 ident=113 \
+    nntp=119 ntp=123 epmap=135 netbios-ns=137 netbios-dgm=138 netbios-ssn=139 imap=143 imap2=143 snmp=161 \
+    snmp-trap=162 snmptrap=162 xdmcp=177 bgp=179 ldap=389 https=443 microsoft-ds=445 kpasswd=464 \
+    submissions=465 ssmtp=465 smtps=465 urd=465 isakmp=500 rtsp=554 ipp=631 ldp=646 exec=512 login=513 \
+    shell=514 syslog=514 printer=515 route=520 dhcpv6-client=546 dhcpv6-server=547 afpovertcp=548 \
+    nntps=563 submission=587 ldaps=636 tinc=655 kerberos-adm=749 domain-s=853 rsync=873 ftps-data=989 \
+    ftps=990 telnets=992 imaps=993 pop3s=995 socks=1080 openvpn=1194 ms-sql-s=1433 ms-sql-m=1434 l2f=1701 \
+    l2tp=1701 radius=1812 radius-acct=1813 nfs=2049 iscsi-target=3260 mysql=3306 ms-wbt-server=3389 \
+    nut=3493 svn=3690 sieve=4190 ipsec-nat-t=4500 iax=4569 munin=4949 sip=5060 sip-tls=5061 \
+    xmpp-client=5222 xmpp-server=5269 mdns=5353 postgresql=5432 nrpe=5666 amqps=5671 amqp=5672 x11=6000 \
+    redis=6379 ircd=6667 ircs-u=6697 http-alt=8080 webcache=8080 puppet=8140 git=9418 zabbix-agent=10050 \
+    zabbix-trapper=10051";
+
+/// Returns the port of a common service name, such as `ssh`.
+pub(super) fn parse_service_name(text: &str) -> Option<u128> {
+    let (_, port): (&str, &str) =
+        SERVICE_NAMES.split(' ').filter_map(|pair| pair.split_once('=')).find(|(name, _)| *name == text)?;
+    port.parse().ok()
+}
 
 pub(super) fn parse_protocol(text: &str) -> Option<u128> {
     parse_byte_by_number_or_name(PROTOCOL_NAMES, text)
