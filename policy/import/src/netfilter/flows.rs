@@ -41,14 +41,23 @@ pub(super) const FLOW_KIND_TO_ROUTER: u128 = 2;
 
 /// The Cartesian product of a set of values for each [`FlowAxis`], which is what a single rule can match. The set
 /// is never empty, and its source and destination have the same address families.
+///
+/// The contents of an address list are unknown during the import, so membership in a list is a further, binary
+/// axis. `lists::ListRegistry` assigns one bit to each combination of a list and an endpoint of the flow.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct FlowSet([RangeSet; 7]);
+pub(super) struct FlowSet {
+    axes: [RangeSet; 7],
+    /// Bitmask of the lists that must contain the flow's address.
+    in_lists: u128,
+    /// Bitmask of the lists that must not contain the flow's address. Shares no bit with `in_lists`.
+    not_in_lists: u128,
+}
 
 impl Index<FlowAxis> for FlowSet {
     type Output = RangeSet;
 
     fn index(&self, axis: FlowAxis) -> &RangeSet {
-        &self.0[axis as usize]
+        &self.axes[axis as usize]
     }
 }
 
@@ -57,7 +66,7 @@ impl FlowSet {
     pub(super) fn all(interface_count: usize, kinds: &[u128]) -> FlowSet {
         let interfaces = RangeSet::from_range(0, interface_count.saturating_sub(1) as u128);
         let addresses = RangeSet::from_range(0, u128::MAX);
-        FlowSet([
+        let axes: [RangeSet; 7] = [
             interfaces.clone(),
             interfaces,
             RangeSet::from_values(kinds.iter().copied()),
@@ -65,7 +74,38 @@ impl FlowSet {
             addresses,
             encoding::all_services(),
             RangeSet::from_range(0, MAX_PORT),
-        ])
+        ];
+        FlowSet { axes, in_lists: 0, not_in_lists: 0 }
+    }
+
+    /// Restricts the set to the flows whose address is in the list `bit`. Returns `None` if no flows remain.
+    pub(super) fn restrict_to_list(&self, bit: u32) -> Option<FlowSet> {
+        let mask: u128 = 1u128.checked_shl(bit)?;
+        (self.not_in_lists & mask == 0).then(|| FlowSet { in_lists: self.in_lists | mask, ..self.clone() })
+    }
+
+    /// Returns the bits of the lists that must contain the flow's address.
+    pub(super) fn required_lists(&self) -> impl Iterator<Item = u32> + use<> {
+        set_bits(self.in_lists)
+    }
+
+    /// Returns the bits of the lists that must not contain the flow's address.
+    pub(super) fn excluded_lists(&self) -> impl Iterator<Item = u32> + use<> {
+        set_bits(self.not_in_lists)
+    }
+
+    pub(super) fn depends_on_lists(&self) -> bool {
+        (self.in_lists | self.not_in_lists) != 0
+    }
+
+    /// Widens the set by removing all conditions on address lists.
+    pub(super) fn without_lists(&self) -> FlowSet {
+        FlowSet { in_lists: 0, not_in_lists: 0, ..self.clone() }
+    }
+
+    /// Widens the set by removing the conditions that an address is not in a list.
+    pub(super) fn without_excluded_lists(&self) -> FlowSet {
+        FlowSet { not_in_lists: 0, ..self.clone() }
     }
 
     /// Restricts one axis to `values`. Returns `None` if no flows remain.
@@ -79,7 +119,7 @@ impl FlowSet {
             return None;
         }
         let mut flows = self.clone();
-        flows.0[axis as usize] = values;
+        flows.axes[axis as usize] = values;
         if matches!(axis, FlowAxis::Source | FlowAxis::Destination) {
             flows.restrict_to_common_family()
         } else {
@@ -89,11 +129,15 @@ impl FlowSet {
 
     pub(super) fn overlaps(&self, other: &FlowSet) -> bool {
         // Compare in reverse order, because most rules differ in their addresses or services.
-        self.0.iter().zip(&other.0).rev().all(|(a, b)| a.overlaps(b))
+        self.axes.iter().zip(&other.axes).rev().all(|(a, b)| a.overlaps(b))
+            && self.in_lists & other.not_in_lists == 0
+            && self.not_in_lists & other.in_lists == 0
     }
 
     pub(super) fn covers(&self, other: &FlowSet) -> bool {
-        self.0.iter().zip(&other.0).rev().all(|(a, b)| a.covers(b))
+        self.axes.iter().zip(&other.axes).rev().all(|(a, b)| a.covers(b))
+            && self.in_lists & !other.in_lists == 0
+            && self.not_in_lists & !other.not_in_lists == 0
     }
 
     pub(super) fn intersect(
@@ -101,15 +145,22 @@ impl FlowSet {
         other: &FlowSet,
         budget: &WorkBudget,
     ) -> Result<Option<FlowSet>, LimitExceeded> {
-        let comparisons =
-            self.0.iter().zip(&other.0).map(|(a, b)| a.range_count().min(b.range_count())).sum::<usize>();
+        let comparisons = self
+            .axes
+            .iter()
+            .zip(&other.axes)
+            .map(|(a, b)| a.range_count().min(b.range_count()))
+            .sum::<usize>();
         budget.spend(1 + comparisons / 32)?;
         if !self.overlaps(other) {
             return Ok(None);
         }
-        let common =
-            FlowSet(std::array::from_fn(|i| self.0[i].intersect(&other.0[i]))).restrict_to_common_family();
-        common.map(|flows| budget.charge_for_new_flow_set(flows)).transpose()
+        let common: FlowSet = FlowSet {
+            axes: std::array::from_fn(|i| self.axes[i].intersect(&other.axes[i])),
+            in_lists: self.in_lists | other.in_lists,
+            not_in_lists: self.not_in_lists | other.not_in_lists,
+        };
+        common.restrict_to_common_family().map(|flows| budget.charge_for_new_flow_set(flows)).transpose()
     }
 
     /// Returns `self` minus `other`, as disjoint sets.
@@ -134,8 +185,20 @@ impl FlowSet {
             if let Some(piece) = rest.replace_axis(axis, rest[axis].subtract(&common[axis])) {
                 pieces.push(budget.charge_for_new_flow_set(piece)?);
             }
-            let Some(inner) = rest.replace_axis(axis, common[axis].clone()) else { break };
+            let Some(inner) = rest.replace_axis(axis, common[axis].clone()) else { return Ok(pieces) };
             rest = inner;
+        }
+        // Split on lists last, so that as few pieces as possible depend on them.
+        for bit in set_bits((common.in_lists ^ rest.in_lists) | (common.not_in_lists ^ rest.not_in_lists)) {
+            let (required, excluded): (u128, u128) =
+                (common.in_lists & (1 << bit), common.not_in_lists & (1 << bit));
+            pieces.push(budget.charge_for_new_flow_set(FlowSet {
+                in_lists: rest.in_lists | excluded,
+                not_in_lists: rest.not_in_lists | required,
+                ..rest.clone()
+            })?);
+            rest.in_lists |= required;
+            rest.not_in_lists |= excluded;
         }
         Ok(pieces)
     }
@@ -145,12 +208,17 @@ impl FlowSet {
             [(FlowAxis::Source, FlowAxis::Destination), (FlowAxis::Destination, FlowAxis::Source)]
         {
             if let Some(family) = IpFamily::from_addresses(&self[axis]) {
-                self.0[other as usize] = self[other].intersect(&family.all_encoded_addresses());
+                self.axes[other as usize] = self[other].intersect(&family.all_encoded_addresses());
                 return (!self[other].is_empty()).then_some(self);
             }
         }
         Some(self)
     }
+}
+
+/// Returns the positions of the bits that are set in `mask`, in ascending order.
+fn set_bits(mask: u128) -> impl Iterator<Item = u32> {
+    (mask.trailing_zeros()..u128::BITS).filter(move |bit| (mask >> bit) & 1 == 1)
 }
 
 /// Returns the flows in `region` that are in none of the `excluded` sets.
@@ -193,13 +261,13 @@ pub(super) fn merge_flow_sets(
         }
         let mut groups: BTreeMap<FlowSet, Vec<RangeSet>> = BTreeMap::new();
         for mut flows in region {
-            let values = std::mem::take(&mut flows.0[axis as usize]);
+            let values = std::mem::take(&mut flows.axes[axis as usize]);
             groups.entry(flows).or_default().push(values);
         }
         region = Vec::new();
         for (mut flows, values) in groups {
             budget.spend(values.len() * 4)?;
-            flows.0[axis as usize] = match values.as_slice() {
+            flows.axes[axis as usize] = match values.as_slice() {
                 [only] => only.clone(),
                 _ => {
                     budget.spend(values.iter().map(RangeSet::range_count).sum())?;
@@ -253,7 +321,7 @@ impl WorkBudget {
     pub(super) fn charge_for_new_flow_set(&self, flows: FlowSet) -> Result<FlowSet, LimitExceeded> {
         self.spend(
             WORK_COST_PER_FLOW_SET
-                + 2 * flows.0.iter().map(RangeSet::range_count_unless_storage_shared).sum::<usize>(),
+                + 2 * flows.axes.iter().map(RangeSet::range_count_unless_storage_shared).sum::<usize>(),
         )?;
         Ok(flows)
     }

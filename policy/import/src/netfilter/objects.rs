@@ -1,11 +1,15 @@
-//! Writes the address sets and applications that rules, NAT tables and zone services refer to.
+//! Writes the address sets, address lists and applications that rules, NAT tables and zone services refer to.
 
-use super::super::draft::{DraftAddressSet, DraftApplication, DraftPolicy, DraftTerm, NameAllocator};
+use super::super::draft::{
+    DraftAddressList, DraftAddressSet, DraftApplication, DraftPolicy, DraftTerm, ListContents, NameAllocator,
+};
 use super::encoding::{self, ICMP, ICMP_QUERY_AND_REPLY_TYPES, ICMPV6, IpFamily, MAX_PORT, SCTP, TCP, UDP};
 use super::flows::{FlowAxis, FlowSet, LimitExceeded, WorkBudget};
+use super::lists::ListRegistry;
 use super::ranges::RangeSet;
 use std::collections::BTreeMap;
-use tidegate_policy::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_PER_POLICY_MAX};
+use std::rc::Rc;
+use tidegate_policy::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_PER_POLICY_MAX, looks_like_address};
 use tidegate_rules::{NODE_SERVICES, PREDEFINED_APPLICATIONS, predefined};
 
 /// Maximum number of prefixes that are listed inline. A longer list becomes an address set.
@@ -70,12 +74,26 @@ impl<'o> ObjectWriter<'o> {
     }
 
     /// Returns the `source` and `destination` lists of a rule for these flows. One list is enough to restrict
-    /// the address family, so the other may be `any`.
+    /// the address family, so the other may be `any`. An endpoint that must be in an ipset is written as that
+    /// address list alone, so the flows must have passed `list_rules::make_expressible`.
     pub(super) fn source_and_destination_lists(
         &mut self,
         flows: &FlowSet,
+        lists: &ListRegistry,
     ) -> Result<(Vec<String>, Vec<String>), LimitExceeded> {
         let (source, destination) = (&flows[FlowAxis::Source], &flows[FlowAxis::Destination]);
+        let [source_list, destination_list]: [Option<Vec<String>>; 2] =
+            [FlowAxis::Source, FlowAxis::Destination].map(|endpoint| {
+                let ipset: Rc<str> = lists.ipset_name(*lists.required_at(flows, endpoint).first()?)?;
+                Some(vec![self.declare_address_list(&ipset)])
+            });
+        match (source_list, destination_list) {
+            // An ipset holds addresses of one family, so two lists need no further restriction.
+            (Some(source), Some(destination)) => return Ok((source, destination)),
+            (Some(source), None) => return Ok((source, self.address_list(destination)?)),
+            (None, Some(destination)) => return Ok((self.address_list(source)?, destination)),
+            (None, None) => {}
+        }
         let is_entire_family = |addresses: &RangeSet| {
             IpFamily::from_addresses(addresses).is_some_and(|f| *addresses == f.all_encoded_addresses())
         };
@@ -85,6 +103,22 @@ impl<'o> ObjectWriter<'o> {
             (true, false) => (any(), self.address_list(destination)?),
             (false, false) => (self.address_list(source)?, self.address_list(destination)?),
         })
+    }
+
+    /// Returns the name of the address list that replaces an ipset, and declares the list on first use.
+    fn declare_address_list(&mut self, ipset: &str) -> String {
+        let contents: ListContents = ListContents::Ipset(ipset.to_owned());
+        if let Some(list) = self.draft_policy.address_list.iter().find(|list| list.contents == contents) {
+            return list.name.clone();
+        }
+        let name: String = self.allocate_address_name(ipset);
+        self.draft_policy.address_list.push(DraftAddressList { name: name.clone(), contents });
+        name
+    }
+
+    /// Allocates a name for an address set or an address list, which share one namespace.
+    fn allocate_address_name(&mut self, preferred: &str) -> String {
+        self.set_and_application_name_allocators[0].allocate(preferred, |name| !looks_like_address(name))
     }
 
     pub(super) fn address_list(&mut self, addresses: &RangeSet) -> Result<Vec<String>, LimitExceeded> {
@@ -108,9 +142,8 @@ impl<'o> ObjectWriter<'o> {
         let list = match self.address_set_names_by_ranges.get(addresses) {
             None if prefixes.len() <= MAX_INLINE_PREFIXES => prefixes,
             source_name => {
-                let is_allowed = |name: &str| encoding::parse_prefix(name).is_none();
-                let name = self.set_and_application_name_allocators[0]
-                    .allocate(source_name.map_or("addresses", String::as_str), is_allowed);
+                let name: String =
+                    self.allocate_address_name(source_name.map_or("addresses", String::as_str));
                 self.draft_policy.address_set.push(DraftAddressSet { name: name.clone(), prefixes });
                 vec![name]
             }

@@ -1,34 +1,28 @@
-//! Converts the decisions of filter chains to `[[rule]]` tables and zone `services`.
+//! Converts the decisions of filter chains to `[[rule]]` tables.
 
-use super::super::draft::{DraftLog, DraftRule, DraftService, DraftZone, NameAllocator};
+use super::super::draft::{DraftLog, DraftRule, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
 use super::decisions::{
-    DecisionSource, FlowDecision, Verdict, build_overlap_index, flows_captured_by_widening, push_decision,
-    remove_redundant_decisions, widen_to_zones,
+    DecisionSource, FlowDecision, Verdict, build_overlap_index, push_decision, remove_redundant_decisions,
+    widen_to_zones,
 };
-use super::encoding::{self, IpFamily};
+use super::encoding::IpFamily;
 use super::flows::{
     FLOW_KIND_DNAT, FLOW_KIND_UNTRANSLATED, FlowAxis, FlowSet, LimitExceeded, WorkBudget, merge_flow_sets,
     subtract_all,
 };
+use super::list_rules::make_expressible;
+use super::lists::ListRegistry;
 use super::matching::PortForward;
 use super::objects::ObjectWriter;
 use super::ranges::RangeSet;
 use super::ruleset::Ruleset;
+use super::widening::flows_with_other_outcome;
 use super::zones::ZoneMap;
 use std::collections::BTreeSet;
 use tidegate_policy::APPLICATIONS_MAX;
 use tidegate_policy::RULES_MAX;
 
-/// Maximum number of entries in a zone's `services`.
-const MAX_SERVICES_PER_ZONE: usize = 256;
-/// Maximum total number of source prefixes in the services of all zones.
-const MAX_ZONE_SERVICE_SOURCE_PREFIXES: usize = 100_000;
-/// Completes the error message "the ruleset needs more ..." when the limits on zone services are exceeded,
-/// typically because an input chain has long address lists.
-pub(super) const ZONE_SERVICE_LIMIT_DESCRIPTION: &str =
-    "entries for access to the firewall itself than a policy can hold";
-const MAX_DESCRIPTION_BYTES: usize = 255;
 const NO_HITS_LABEL: &str = "no hits in the original ruleset";
 const ZONE_INTERFACES_DIFFER_REASON: &str =
     "the ruleset treats interfaces of the same zone differently; use `--zone` to put them in separate zones";
@@ -38,6 +32,7 @@ pub(super) struct RuleWriter<'r> {
     pub(super) ruleset: &'r Ruleset,
     pub(super) zones: &'r ZoneMap,
     pub(super) work_budget: &'r WorkBudget,
+    pub(super) lists: &'r ListRegistry,
     pub(super) report: &'r mut ImportReport,
 }
 
@@ -56,6 +51,10 @@ impl RuleWriter<'_> {
             all_flows,
             port_forwards,
         )?);
+        if decisions.iter().any(|decision| decision.flows.depends_on_lists()) {
+            decisions =
+                make_expressible(&decisions, self.lists, self.ruleset, self.work_budget, self.report)?;
+        }
         let logs_default_deny = decisions
             .last()
             .is_some_and(|last| last.verdict == Verdict::Deny && last.log && last.flows.covers(all_flows));
@@ -89,7 +88,7 @@ impl RuleWriter<'_> {
                 );
                 continue;
             }
-            let (source, destination) = objects.source_and_destination_lists(&decision.flows)?;
+            let (source, destination) = objects.source_and_destination_lists(&decision.flows, self.lists)?;
             let location = self.ruleset.source_location(decision.location_id);
             let is_unused =
                 has_nonzero_counter && location.is_some_and(|location| location.packet_count == Some(0));
@@ -106,6 +105,11 @@ impl RuleWriter<'_> {
                     Verdict::Reject => "reject",
                     _ => "deny",
                 },
+                limit: decision
+                    .limit
+                    .as_deref()
+                    .filter(|_| decision.verdict == Verdict::Accept)
+                    .map(str::to_owned),
                 matches_only_translated: !decision.flows[FlowAxis::FlowKind].contains(FLOW_KIND_UNTRANSLATED),
                 log: decision.log,
                 description: rule_description(is_unused, comment),
@@ -155,105 +159,9 @@ impl RuleWriter<'_> {
         Ok(())
     }
 
-    /// Writes the zones and their `services`. `all_flows` is the set of all flows to the router.
-    pub(super) fn write_zones(
-        &mut self,
-        decisions: Vec<FlowDecision>,
-        all_flows: &FlowSet,
-        forwarded: &[FlowDecision],
-        objects: &mut ObjectWriter<'_>,
-    ) -> Result<(), LimitExceeded> {
-        let decisions = self.convert_to_zone_decisions(decisions)?;
-        let mut prefix_count = 0;
-        for zone in &self.zones.zones {
-            let Some(all_flows) = all_flows.restrict_axis(FlowAxis::Ingress, &zone.interface_indexes) else {
-                continue;
-            };
-            // Services are unordered and can only permit, so subtract the earlier denies from each permit.
-            let (mut denied, mut permitted) = (Vec::new(), Vec::new());
-            for run in
-                decisions.chunk_by(|a, b| a.verdict.is_deny_or_reject() == b.verdict.is_deny_or_reject())
-            {
-                let mut flows = Vec::new();
-                for decision in run {
-                    self.work_budget.current_location_id.set(decision.location_id);
-                    flows.extend(decision.flows.intersect(&all_flows, self.work_budget)?);
-                }
-                let flows = merge_flow_sets(flows, self.work_budget)?;
-                match run[0].verdict.is_deny_or_reject() {
-                    true => denied.extend(flows),
-                    false => permitted.extend(subtract_all(flows, &denied, self.work_budget)?),
-                }
-            }
-            let mut permitted = merge_flow_sets(permitted, self.work_budget)?;
-            // If the input chain accepts an entire address family, it does not restrict services, so do not
-            // subtract the forwarded ports.
-            let covers_family = |flows: &FlowSet| {
-                IpFamily::from_addresses(&flows[FlowAxis::Source]).is_some_and(|family| {
-                    all_flows
-                        .restrict_axis(FlowAxis::Source, &family.all_encoded_addresses())
-                        .is_some_and(|all_flows| flows.covers(&all_flows))
-                })
-            };
-            let permits_all = permitted.iter().any(|flows| flows.covers(&all_flows));
-            if !permits_all && !permitted.iter().any(covers_family) {
-                permitted = self.subtract_port_forwards(permitted, forwarded)?;
-            }
-            let mut services = Vec::new();
-            for flows in &permitted {
-                let source = objects.address_list(&flows[FlowAxis::Source])?;
-                let count = encoding::format_prefixes(&flows[FlowAxis::Source]).len();
-                for service in objects.application_list(flows, true)? {
-                    prefix_count += count;
-                    let service = match source == ["any"] {
-                        true => DraftService::Name(service),
-                        false => DraftService::Restricted { service, source: source.clone() },
-                    };
-                    if !services.contains(&service) {
-                        services.push(service);
-                    }
-                }
-                if services.len() > MAX_SERVICES_PER_ZONE || prefix_count > MAX_ZONE_SERVICE_SOURCE_PREFIXES {
-                    return Err(LimitExceeded {
-                        location_id: self.work_budget.current_location_id.get(),
-                        resource_description: ZONE_SERVICE_LIMIT_DESCRIPTION,
-                    });
-                }
-            }
-            objects
-                .draft_policy
-                .zones
-                .push(DraftZone { name: zone.name.clone(), services: (!permits_all).then_some(services) });
-        }
-        Ok(())
-    }
-
-    /// Removes the forwarded ports from the permitted services, and reports each conflict. In Tidegate, a
-    /// process on the node would otherwise take precedence over the port forward.
-    fn subtract_port_forwards(
-        &mut self,
-        mut permitted: Vec<FlowSet>,
-        forwarded: &[FlowDecision],
-    ) -> Result<Vec<FlowSet>, LimitExceeded> {
-        for forward in forwarded {
-            if permitted.iter().any(|flows| flows.overlaps(&forward.flows)) {
-                let reason = "this port forward uses ports that are also open on the firewall itself. The \
-                    port forward still works, but its clients can no longer reach the firewall's own \
-                    services on these ports";
-                self.report.add_finding(
-                    forward.location_id,
-                    reason,
-                    TrafficEffect::DeniesMore,
-                    Some(self.ruleset.rule_or_chain_name(forward.location_id)),
-                );
-                permitted = subtract_all(permitted, [&forward.flows], self.work_budget)?;
-            }
-        }
-        Ok(permitted)
-    }
-
     /// Merges adjacent decisions with the same action if the list exceeds the policy limits. Otherwise
-    /// returns the list unchanged, so that each original rule remains a separate rule.
+    /// returns the list unchanged, so that each original rule remains a separate rule. A widened deny is never
+    /// merged with another source rule, because the operator may delete it.
     fn merge_decisions_to_fit_limits(
         &mut self,
         decisions: Vec<FlowDecision>,
@@ -273,6 +181,7 @@ impl RuleWriter<'_> {
         for run in decisions.chunk_by(|a, b| {
             a.has_same_action(b)
                 && a.deny_widening_reason == b.deny_widening_reason
+                && (a.deny_widening_reason.is_none() || a.location_id == b.location_id)
                 && is_unused(a) == is_unused(b)
         }) {
             let flows = merge_flow_sets(
@@ -286,7 +195,7 @@ impl RuleWriter<'_> {
 
     /// Converts per-interface decisions to per-zone decisions. A flow is permitted only if it is permitted
     /// between all interfaces of its zones.
-    fn convert_to_zone_decisions(
+    pub(super) fn convert_to_zone_decisions(
         &mut self,
         decisions: Vec<FlowDecision>,
     ) -> Result<Vec<FlowDecision>, LimitExceeded> {
@@ -295,7 +204,7 @@ impl RuleWriter<'_> {
             let wider = widen_to_zones(&decision.flows, self.zones);
             let captured = match wider == decision.flows {
                 true => Vec::new(),
-                false => flows_captured_by_widening(&decisions, &overlap_index, i, &wider, self.work_budget)?,
+                false => flows_with_other_outcome(&decisions, &overlap_index, i, &wider, self.work_budget)?,
             };
             if !captured.is_empty() {
                 let effect = if decision.verdict.is_deny_or_reject() {
@@ -395,13 +304,12 @@ fn describe_blanket_deny(decision: &FlowDecision, all_flows: &FlowSet) -> Option
     ]
     .into_iter()
     .all(|axis| decision.flows[axis].covers(&family[axis]));
-    (decision.deny_widening_reason.is_some() && is_total).then_some(traffic)
+    (decision.deny_widening_reason.is_some() && is_total && !decision.flows.depends_on_lists())
+        .then_some(traffic)
 }
 
-/// Builds a single-line rule description, truncated to the length that a policy allows.
+/// Builds a rule description from the source rule's comment and packet counter.
 fn rule_description(is_unused: bool, comment: Option<&str>) -> Option<String> {
     let parts: Vec<_> = is_unused.then_some(NO_HITS_LABEL).into_iter().chain(comment).collect();
-    let mut text = parts.join(": ").replace(char::is_control, " ");
-    text.truncate(text.floor_char_boundary(MAX_DESCRIPTION_BYTES));
-    Some(text).filter(|text| !text.trim().is_empty())
+    Some(parts.join(": ")).filter(|text| !text.trim().is_empty())
 }
