@@ -10,7 +10,7 @@ RUN_TESTS := CARGO_TARGET_$(shell uname -m | tr a-z A-Z)_UNKNOWN_LINUX_GNU_RUNNE
 
 BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++ make protobuf-compiler
 LAB_PACKAGES := iproute2 iputils-ping nftables ethtool iperf3 tcpdump curl openssl procps mount e2fsprogs python3 python3-venv \
-  wireguard-go wireguard-tools zbar-tools libfaketime
+  wireguard-go wireguard-tools zbar-tools libfaketime iptables ipset
 BENCH_PACKAGES := etcd-server conntrack conntrackd keepalived openvpn
 PACKAGES := $(BUILD_PACKAGES) $(LAB_PACKAGES)
 
@@ -164,6 +164,7 @@ soak: test-all test-browser ## run all tests without reruns, then the long tests
 	$(TEST) --lib -- --ignored random_faults_soak
 	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
 	TIDEGATE_LONG=1 $(TEST) --test lab --test alone -- --test-threads=1 cluster_ repl_ ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
+	TIDEGATE_IMPORT_SEEDS=200 $(TEST) --test lab -- import_differential::generated
 	$(SUDO) target/release/tidegate-lab luck
 
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
