@@ -2,14 +2,14 @@
 
 use super::super::ImportError;
 use super::super::draft::{DraftAddressSet, DraftPolicy, NameAllocator};
+use super::host_names::{self, HostNameLists};
 use super::tree::{ConfigTree, StatementId};
 use super::{MatchBound, RuleFieldValue, UnsupportedConstruct};
 use crate::prefixes::{WildcardAddress, complement, parse_prefix, range_to_prefixes};
 use ipnet::IpNet;
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use tidegate_policy::PREFIXES_PER_POLICY_MAX;
+use tidegate_policy::{PREFIXES_PER_POLICY_MAX, looks_like_address};
 
 /// Maximum nesting depth of address sets.
 const MAX_ADDRESS_SET_DEPTH: u32 = 32;
@@ -24,6 +24,8 @@ const MAX_TOTAL_WILDCARD_PREFIXES: usize = 64 * MAX_PREFIXES_PER_WILDCARD;
 #[derive(Debug, Default)]
 struct ResolvedAddress {
     certain_matches: Vec<IpNet>,
+    /// The `dns-name` values, whose addresses the object matches as well.
+    host_names: BTreeSet<String>,
     possible_matches: AdditionalPossibleMatches,
     unsupported_constructs: Vec<UnsupportedConstruct>,
 }
@@ -49,13 +51,20 @@ pub(super) struct AddressBooks<'a, 't> {
     /// Names of the address sets written so far, keyed by (address book entries, certain or possible matches,
     /// true for a complement). `None` means that the set is empty.
     written_set_names: BTreeMap<(Vec<StatementId>, MatchBound, bool), Option<String>>,
+    host_name_lists: HostNameLists,
+    /// Allocates the names of address sets and address lists, which must differ.
     address_set_name_allocator: NameAllocator,
     remaining_prefix_budget: usize,
     remaining_wildcard_prefix_budget: usize,
 }
 
 impl<'a, 't> AddressBooks<'a, 't> {
-    pub(super) fn new(tree: &'a ConfigTree<'t>, root: StatementId, ipv4_only: bool) -> Self {
+    pub(super) fn new(
+        tree: &'a ConfigTree<'t>,
+        root: StatementId,
+        ipv4_only: bool,
+        use_address_lists: bool,
+    ) -> Self {
         let mut address_books_by_zone: BTreeMap<&str, Vec<StatementId>> = BTreeMap::new();
         for address_book in tree.active_children_at(root, &["security", "address-book"]) {
             for zone in tree.active_children_at(address_book, &["attach", "zone"]) {
@@ -79,6 +88,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
             ipv4_only,
             resolved_by_tree_node: BTreeMap::new(),
             written_set_names: BTreeMap::new(),
+            host_name_lists: HostNameLists::new(use_address_lists),
             address_set_name_allocator: NameAllocator::default(),
             remaining_prefix_budget: PREFIXES_PER_POLICY_MAX,
             remaining_wildcard_prefix_budget: MAX_TOTAL_WILDCARD_PREFIXES,
@@ -139,6 +149,20 @@ impl<'a, 't> AddressBooks<'a, 't> {
                 RuleFieldValue::Names(extra) => names.extend(extra),
                 RuleFieldValue::Nothing => {}
             }
+            let resolved: Rc<ResolvedAddress> = self.resolve(id, MAX_ADDRESS_SET_DEPTH);
+            if resolved.host_names.is_empty() {
+                continue;
+            }
+            let allocator: &mut NameAllocator = &mut self.address_set_name_allocator;
+            match self.host_name_lists.get_or_write(tree, id, &resolved.host_names, allocator, draft) {
+                Ok(list_name) => names.push(list_name),
+                Err(reason) => {
+                    unsupported.push(UnsupportedConstruct::new(tree.line(id), reason));
+                    if bound == MatchBound::Possible {
+                        return Ok(RuleFieldValue::Any);
+                    }
+                }
+            }
         }
         Ok(RuleFieldValue::from_names(names))
     }
@@ -166,6 +190,9 @@ impl<'a, 't> AddressBooks<'a, 't> {
                 let resolved = self.resolve(id, MAX_ADDRESS_SET_DEPTH);
                 return match resolved.unsupported_constructs.first() {
                     Some(cause) => Err(cause.reason.clone()),
+                    None if !resolved.host_names.is_empty() => {
+                        Err(host_names::describe(name, "which a NAT rule cannot match"))
+                    }
                     None if resolved.certain_matches.is_empty() => Err(format!(
                         "address {name} has no usable prefixes (IPv6 prefixes count only if IPv6 is enabled \
                          in Junos)"
@@ -229,7 +256,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
             ));
         };
         self.remaining_prefix_budget = remaining;
-        let name = self.address_set_name_allocator.allocate(base_name, |n| n.parse::<IpAddr>().is_err());
+        let name = self.address_set_name_allocator.allocate(base_name, |name| !looks_like_address(name));
         let prefixes = prefixes.iter().map(ToString::to_string).collect();
         draft.address_set.push(DraftAddressSet { name: name.clone(), prefixes });
         Ok(name)
@@ -250,6 +277,13 @@ impl<'a, 't> AddressBooks<'a, 't> {
             let resolved = self.resolve(*id, MAX_ADDRESS_SET_DEPTH);
             unsupported.extend(resolved.unsupported_constructs.iter().cloned());
             excluded.extend(&resolved.certain_matches);
+            if !resolved.host_names.is_empty() {
+                let reason: String = host_names::describe(self.tree.word(*id), "which a rule cannot exclude");
+                unsupported.push(UnsupportedConstruct::new(self.tree.line(*id), reason));
+                if bound == MatchBound::Certain {
+                    return Ok(RuleFieldValue::Nothing);
+                }
+            }
             match (&resolved.possible_matches, bound) {
                 (AdditionalPossibleMatches::Any, MatchBound::Certain) => return Ok(RuleFieldValue::Nothing),
                 (AdditionalPossibleMatches::Prefixes(extra), MatchBound::Certain) => excluded.extend(extra),
@@ -265,6 +299,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
             return Ok(RuleFieldValue::from_names(set_name.clone().into_iter().collect()));
         }
         let mut remaining = complement(&excluded);
+        remaining.retain(|net| !is_ipv4_mapped(net));
         if self.ipv4_only && bound == MatchBound::Certain {
             remaining.retain(|net| matches!(net, IpNet::V4(_)));
         }
@@ -325,9 +360,8 @@ impl<'a, 't> AddressBooks<'a, 't> {
         let values = tree.statements_at(statement, &[]);
         let prefixes = match tree.word(statement) {
             "dns-name" => {
-                return Err(
-                    "is a host name (`dns-name`), but Tidegate rules match only on IP prefixes".into()
-                );
+                let host_names: BTreeSet<String> = host_names::read(tree, statement, self.ipv4_only)?;
+                return Ok(ResolvedAddress { host_names, ..ResolvedAddress::default() });
             }
             "wildcard-address" | "range-address" if tree.statements_at(statement, &[]).next().is_none() => {
                 return Err("has no value".into());
@@ -345,7 +379,8 @@ impl<'a, 't> AddressBooks<'a, 't> {
             }
             prefix => vec![parse_prefix(prefix).ok_or("is not a valid prefix")?],
         };
-        let is_forwarded = |net: &IpNet| !self.ipv4_only || matches!(net, IpNet::V4(_));
+        let is_forwarded =
+            |net: &IpNet| matches!(net, IpNet::V4(_)) || !(self.ipv4_only || is_ipv4_mapped(net));
         Ok(ResolvedAddress {
             certain_matches: prefixes.into_iter().filter(is_forwarded).collect(),
             ..ResolvedAddress::default()
@@ -412,6 +447,7 @@ impl<'a, 't> AddressBooks<'a, 't> {
             };
             let resolved = self.resolve(id, depth);
             combined.certain_matches.extend(&resolved.certain_matches);
+            combined.host_names.extend(resolved.host_names.iter().cloned());
             let unsupported = resolved.unsupported_constructs.iter().take(
                 MAX_PROBLEMS_INHERITED_FROM_MEMBERS.saturating_sub(combined.unsupported_constructs.len()),
             );
@@ -439,4 +475,10 @@ impl<'a, 't> AddressBooks<'a, 't> {
         combined.certain_matches.dedup();
         combined
     }
+}
+
+/// Returns true for a prefix in `::ffff:0:0/96`. A policy cannot contain such a prefix, and Tidegate drops
+/// packets with these addresses as martians.
+fn is_ipv4_mapped(net: &IpNet) -> bool {
+    matches!(net, IpNet::V6(net) if net.addr().to_ipv4_mapped().is_some())
 }

@@ -7,6 +7,7 @@ use super::tree::{ConfigTree, StatementId};
 use super::{MatchBound, RuleFieldValue, UnsupportedConstruct};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use tidegate_rules::NODE_SERVICES;
 use tidegate_rules::addr::proto;
 use tidegate_rules::predefined;
 use tidegate_rules::predefined::FTP_CONTROL_PORT;
@@ -15,6 +16,8 @@ use tidegate_rules::predefined::FTP_CONTROL_PORT;
 const MAX_SET_DEPTH: u32 = 32;
 /// Maximum number of terms in a Tidegate application.
 const MAX_TERMS_PER_APPLICATION: usize = 1024;
+/// Maximum number of applications in a Tidegate rule.
+const MAX_APPLICATIONS_PER_RULE: usize = 1024;
 const TCP: u32 = proto::TCP as u32;
 /// Protocols for which a predefined Tidegate application matches all traffic.
 const PREDEFINED_APPLICATION_BY_PROTOCOL: [(u32, &str); 5] =
@@ -111,7 +114,16 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
                     .map(|upper_bound| self.get_or_write_superset_application(upper_bound, draft)),
             );
         }
-        RuleFieldValue::from_names(names)
+        match RuleFieldValue::from_names(names) {
+            RuleFieldValue::Names(mut names) if names.len() > MAX_APPLICATIONS_PER_RULE => {
+                let reason: String =
+                    format!("a Tidegate rule can list at most {MAX_APPLICATIONS_PER_RULE} applications");
+                unsupported.push(UnsupportedConstruct::new(tree.line(list), reason));
+                names.truncate(MAX_APPLICATIONS_PER_RULE);
+                if bound == MatchBound::Certain { RuleFieldValue::Names(names) } else { RuleFieldValue::Any }
+            }
+            value => value,
+        }
     }
 
     /// Returns the exact terms of the named applications, or the reason why they cannot be determined.
@@ -185,7 +197,11 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
         application: DraftApplication,
         draft: &mut DraftPolicy,
     ) -> String {
-        let name = self.name_allocator.allocate(base_name, |n| predefined::find_by_exact_name(n).is_none());
+        // In a zone's `services`, an application would replace the node service of the same name.
+        let name: String = self.name_allocator.allocate(base_name, |name| {
+            predefined::find_by_exact_name(name).is_none()
+                && NODE_SERVICES.iter().all(|service| service.name != name)
+        });
         draft.application.push(DraftApplication { name: name.clone(), ..application });
         name
     }
@@ -406,7 +422,11 @@ impl<'a, 't> ApplicationResolver<'a, 't> {
             };
             let alg = alg.filter(|alg| *alg != "ftp" || term.protocol == TCP);
             // A Tidegate application has one timeout and one ALG, so group the terms by these.
-            match parts.iter_mut().find(|part| part.inactivity_timeout == timeout && part.alg == alg) {
+            match parts.iter_mut().find(|part| {
+                part.inactivity_timeout == timeout
+                    && part.alg == alg
+                    && part.term.len() < MAX_TERMS_PER_APPLICATION
+            }) {
                 Some(part) => part.term.push(term),
                 None => parts.push(DraftApplication {
                     inactivity_timeout: timeout,

@@ -12,8 +12,22 @@ pub(super) const EDIT_COMMANDS: [&str; 5] = ["set", "delete", "deactivate", "act
 /// Unsupported commands, whose effect is not confined to a single configuration path. They fail the import,
 /// except for `rename` and `copy` outside the hierarchies in `IMPORTED_HIERARCHIES`.
 const UNSUPPORTED_COMMANDS: [&str; 7] = ["load", "rollback", "rename", "copy", "replace", "wildcard", "up"];
-/// The top-level hierarchies that the importer reads, or that can contain such hierarchies.
-const IMPORTED_HIERARCHIES: [&str; 5] = ["security", "applications", "groups", "logical-systems", "tenants"];
+/// The top-level hierarchies that the importer reads.
+pub(super) const IMPORTED_HIERARCHIES: [&str; 11] = [
+    "security",
+    "applications",
+    "interfaces",
+    "firewall",
+    "forwarding-options",
+    "routing-options",
+    "routing-instances",
+    "vlans",
+    "bridge-domains",
+    "system",
+    "snmp",
+];
+/// The top-level hierarchies that can contain those in `IMPORTED_HIERARCHIES`.
+const CONTAINER_HIERARCHIES: [&str; 3] = ["groups", "logical-systems", "tenants"];
 /// Commands that do not change the configuration and are ignored.
 const IGNORED_COMMANDS: [&str; 16] = [
     "configure",
@@ -148,9 +162,10 @@ fn read_line_tokens<'t>(tokenizer: &mut Tokenizer<'t>) -> Result<Vec<JunosToken<
     }
 }
 
-/// Returns true if the path starts with one of the hierarchies in `IMPORTED_HIERARCHIES`.
+/// Returns true if the path starts with a hierarchy that the importer reads, or that can contain one.
 fn is_imported_path(path: &[JunosToken<'_>]) -> bool {
-    matches!(path.first(), Some(JunosToken::Word(hierarchy)) if IMPORTED_HIERARCHIES.contains(&hierarchy.as_ref()))
+    let Some(JunosToken::Word(hierarchy)) = path.first() else { return false };
+    IMPORTED_HIERARCHIES.contains(&hierarchy.as_ref()) || CONTAINER_HIERARCHIES.contains(&hierarchy.as_ref())
 }
 
 impl<'t> CommandInterpreter<'t> {

@@ -2,7 +2,8 @@
 
 use super::super::draft::{DraftPolicy, DraftService};
 use super::super::report::{ImportReport, TrafficEffect};
-use super::host_filters::HostFilter;
+use super::restrictions::Restriction;
+use super::system_services::is_service_disabled;
 use super::tree::{ConfigTree, StatementId};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +53,7 @@ pub(super) fn write_zone_services(
     tree: &ConfigTree<'_>,
     root: StatementId,
     zones: &BTreeMap<String, String>,
-    filters: &[HostFilter<'_>],
+    filters: &[Restriction],
     ipv4_only: bool,
     draft: &mut DraftPolicy,
     report: &mut ImportReport,
@@ -126,7 +127,7 @@ pub(super) fn write_zone_services(
 fn allowed_sources(
     services: BTreeSet<ServiceAndFamily>,
     zone: &str,
-    filters: &[HostFilter<'_>],
+    filters: &[Restriction],
     report: &mut ImportReport,
 ) -> BTreeMap<&'static str, Vec<IpNet>> {
     let mut sources: BTreeMap<&str, Vec<IpNet>> = BTreeMap::new();
@@ -135,7 +136,8 @@ fn allowed_sources(
             "inet" => ("IPv4", Ipv4Net::default().into()),
             _ => ("IPv6", Ipv6Net::default().into()),
         };
-        let Some(filter) = filters.iter().find(|filter| filter.applies_to(zone, family)) else {
+        let Some(filter) = filters.iter().find(|filter| filter.may_deny_service(zone, family, service))
+        else {
             sources.entry(service).or_default().push(any_prefix);
             continue;
         };
@@ -167,7 +169,8 @@ fn permitted_services(
     block: StatementId,
     ipv4_only: bool,
 ) -> BTreeSet<ServiceAndFamily> {
-    let (mut found, mut except) = (BTreeSet::new(), BTreeSet::new());
+    let (mut found, mut except): (BTreeSet<ServiceAndFamily>, BTreeSet<ServiceAndFamily>) =
+        (BTreeSet::new(), BTreeSet::new());
     for kind in tree
         .active_children(block)
         .filter(|kind| ["system-services", "protocols"].contains(&tree.word(*kind)))
@@ -190,6 +193,7 @@ fn permitted_services(
             ));
         }
     }
+    found.retain(|(service, _)| !is_service_disabled(tree, service));
     &found - &except
 }
 

@@ -3,41 +3,54 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `grammar`, `tree` | Define the statement syntax and the configuration tree |
+//! | `syntax`, `grammar`, `tree` | Define the statement syntax and the configuration tree |
 //! | `commands`, `braces` | Parse the `set` and curly-brace formats |
 //! | `groups` | Expands `apply-groups` |
 //! | `settings` | Converts flow, ALG and IPv6 settings |
-//! | `statements` | Classifies each statement, and reports those that affect traffic but are not imported |
+//! | `dispositions`, `statements` | Classify each statement, and report those that affect traffic but are not imported |
+//! | `filters` | Recognises firewall filters that accept all traffic |
+//! | `restrictions` | Denies the traffic that unconverted statements may deny |
+//! | `screens` | Converts screens and `rpf-check` to limits and reverse-path checks |
 //! | `interfaces` | Reads the zones and addresses of interfaces |
-//! | `host`, `host_filters` | Determine which of the firewall's own services each zone may reach |
-//! | `addresses` | Resolves address books |
+//! | `host`, `host_policies`, `system_services` | Determine which of the firewall's own services each zone may reach |
+//! | `addresses`, `host_names` | Resolve address books |
 //! | `applications`, `terms`, `predefined` | Resolve applications |
-//! | `policies` | Writes the firewall rules |
+//! | `policies`, `actions` | Write the firewall rules |
 //! | `nat/` | Converts NAT |
 
+mod actions;
 mod addresses;
 mod applications;
 mod braces;
 mod commands;
+mod dispositions;
+mod filters;
 mod grammar;
 mod groups;
 mod host;
-mod host_filters;
+mod host_names;
+mod host_policies;
 mod interfaces;
 mod nat;
 mod policies;
 pub(crate) mod predefined;
+mod restrictions;
+mod screens;
 mod settings;
 mod statements;
+mod syntax;
+mod system_services;
 mod terms;
 mod tree;
 
-use super::ImportError;
 use super::draft::DraftPolicy;
 use super::report::{ImportReport, TrafficEffect};
+use super::{ImportError, ImportOptions};
 use addresses::AddressBooks;
 use applications::ApplicationResolver;
+use restrictions::Restriction;
 use std::collections::BTreeSet;
+use tidegate_policy::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, ZONES_MAX};
 use tree::{ConfigTree, ROOT, StatementId};
 
 /// Hierarchies that contain complete nested configurations.
@@ -108,15 +121,14 @@ impl RuleFieldValue {
     }
 }
 
-/// Imports a Junos configuration. `context` selects a logical system or tenant instead of the main
-/// configuration.
+/// Imports a Junos configuration, or the logical system or tenant that `options` selects.
 pub(crate) fn import(
     text: &str,
-    context: Option<&str>,
+    options: &ImportOptions<'_>,
     report: &mut ImportReport,
 ) -> Result<DraftPolicy, ImportError> {
     let (mut tree, parsed_lines) = parse(text)?;
-    let root = select_config_root(&tree, context, report)?;
+    let root = select_config_root(&tree, options.logical_system_or_vdom, report)?;
     let misplaced = tree.active_children(root).find(|id| KEYWORDS_REQUIRING_PARENT.contains(&tree.word(*id)));
     let misplaced = misplaced.or_else(|| {
         tree.active_children_at(root, &["security"]).find(|id| {
@@ -130,13 +142,16 @@ pub(crate) fn import(
         );
         return Err(ImportError::new(tree.line(misplaced_node), message).with_help(CONFIG_EXPORT_HELP));
     }
-    let hierarchies = ["security", "applications", "interfaces", "routing-instances"];
-    let expansion = groups::expand_groups(&mut tree, root, &hierarchies)?;
+    let expansion = groups::expand_groups(&mut tree, root, &commands::IMPORTED_HIERARCHIES)?;
+    if root != ROOT {
+        // A logical system uses the daemons of the main configuration.
+        groups::expand_groups(&mut tree, ROOT, &["system", "snmp"])?;
+    }
     if ["security", "applications"].iter().all(|hierarchy| tree.find_child(root, hierarchy).is_none()) {
         return Err(ImportError::new(0, "the file has no `security` or `applications` hierarchy")
             .with_help(CONFIG_EXPORT_HELP));
     }
-    report_group_expansion(&expansion, report);
+    let mut restrictions: Vec<Restriction> = report_group_expansion(&expansion, report).into_iter().collect();
 
     let ipv4_only = settings::is_ipv4_only(&tree, root);
     if ipv4_only {
@@ -148,20 +163,27 @@ pub(crate) fn import(
     settings::write_settings(&mut tree, root, &mut draft);
     let ftp_alg_disabled = tree.find_active_path(root, &["security", "alg", "ftp", "disable"]).is_some();
     let applications = ApplicationResolver::new(&tree, root, ftp_alg_disabled, &mut draft);
-    let address_books = AddressBooks::new(&tree, root, ipv4_only);
+    let address_books = AddressBooks::new(&tree, root, ipv4_only, options.use_address_lists);
     let units = interfaces::LogicalInterfaces::new(&tree, root);
-    let mut statuses = statements::report_unimported_statements(&tree, root, &units, report);
     let mut writer = policies::write_policies(&tree, root, address_books, applications, &mut draft, report)?;
     nat::write_nat(&mut writer, root, &units)?;
+    screens::write_screens(&mut writer, root);
+    let rpf_checks: BTreeSet<StatementId> = screens::write_rpf_checks(&mut writer, root, &units);
+    let statements::StatementAudit { skipped_statements: mut statuses, restrictions: audited } =
+        statements::audit_statements(&tree, root, &units, &rpf_checks, writer.report);
+    restrictions.extend(audited);
+    restrictions::write_deny_rules(&mut writer, &restrictions)?;
     let policies::RuleWriter { zone_names_by_junos_name, pending_import_statuses: rule_statuses, .. } =
         writer;
+    check_object_counts(&draft)?;
     statuses.extend(rule_statuses);
-    let filters: Vec<host_filters::HostFilter<'_>> = host_filters::find_host_filters(&tree, root, &units);
+    restrictions.extend(host_policies::find_restrictions(&tree, root));
+    restrictions.extend(system_services::find_restrictions(&tree, root, &units, report));
     statuses.extend(host::write_zone_services(
         &tree,
         root,
         &zone_names_by_junos_name,
-        &filters,
+        &restrictions,
         ipv4_only,
         &mut draft,
         report,
@@ -176,6 +198,23 @@ pub(crate) fn import(
     expansion.applied_groups.iter().for_each(|group| tree.set_import_status(*group, ""));
     report_line_import_statuses(&tree, &parsed_lines, report);
     Ok(draft)
+}
+
+/// Fails if the policy has more objects of one kind than a policy file may contain.
+fn check_object_counts(draft: &DraftPolicy) -> Result<(), ImportError> {
+    for (count, limit, kind) in [
+        (draft.zones.len(), ZONES_MAX, "zones"),
+        (draft.address_set.len(), ADDRESS_SETS_MAX, "address sets"),
+        (draft.application.len(), APPLICATIONS_MAX, "applications"),
+    ] {
+        if count > limit {
+            let message: String = format!(
+                "the configuration needs {count} {kind}, but a Tidegate policy can have only {limit}"
+            );
+            return Err(ImportError::new(0, message));
+        }
+    }
+    Ok(())
 }
 
 /// Returns true if a permit rule has the application `any` or `tcp-any`. Such a rule enables the FTP ALG on
@@ -241,22 +280,26 @@ fn select_config_root(
     }
 }
 
-fn report_group_expansion(expansion: &groups::GroupExpansion, report: &mut ImportReport) {
+/// Reports which group replaced `${node}`. Returns a restriction if applied groups are missing from the file,
+/// because they may contain policies and filters that deny traffic.
+fn report_group_expansion(
+    expansion: &groups::GroupExpansion,
+    report: &mut ImportReport,
+) -> Option<Restriction> {
     if let Some(node) = &expansion.group_substituted_for_node_variable {
         report.remarks.push(format!(
             "Each node of the chassis cluster has its own configuration group; the settings of {node} \
              were used"
         ));
     }
-    if let Some((line, _)) = expansion.undefined_groups.first() {
-        let names =
-            expansion.undefined_groups.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>().join(", ");
-        let message = format!(
-            "`apply-groups` refers to groups that are not in the file, so any rules and settings in these \
-             groups are missing: {names}"
-        );
-        report.add_finding(*line, &message, TrafficEffect::NotImported, None);
-    }
+    let (line, _) = expansion.undefined_groups.first()?;
+    let names: Vec<&str> = expansion.undefined_groups.iter().map(|(_, name)| name.as_str()).collect();
+    let description: String =
+        format!("`apply-groups` for groups that are not in the file ({})", names.join(", "));
+    Some(Restriction {
+        deny_rule_name: Some("missing-groups".to_owned()),
+        ..Restriction::on_services(*line, description)
+    })
 }
 
 /// Records each line in the report as imported or not imported.

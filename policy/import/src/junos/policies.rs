@@ -4,6 +4,10 @@
 use super::super::ImportError;
 use super::super::draft::{DraftPolicy, DraftRule, DraftZone, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
+use super::actions::{
+    JunosPolicy, NAT_DROP_OPTIONS, RuleActionAndMatchBound, decide_action, nat_drop_option,
+    unsupported_conditions,
+};
 use super::tree::{ConfigTree, StatementId};
 use super::{AddressBooks, ApplicationResolver, MatchBound, RuleFieldValue, UnsupportedConstruct};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,37 +17,31 @@ use tidegate_policy::RULES_MAX;
 pub(super) const HOST_ZONE: &str = "junos-host";
 pub(super) const HOST_TRAFFIC_SKIP_REASON: &str =
     "the statement is skipped: it applies only to traffic to or from the firewall itself (`junos-host`)";
-/// Options that restrict a permit to flows without or with destination NAT, respectively.
-const NAT_DROP_OPTIONS: [&str; 2] = ["drop-translated", "drop-untranslated"];
-/// Statements under `security policies` that do not affect which traffic is permitted.
-const IGNORED_SETTINGS: [&str; 6] = [
-    "lookup-intact-on-commit",
-    "policy-rematch",
-    "policy-stats",
-    "pre-id-default-policy",
-    "traceoptions",
-    "unified-policy",
+/// Predefined Junos applications that use an ALG which Tidegate lacks, by their imported names, each with the
+/// name of its ALG under `security alg`.
+const MISSING_ALGS: [(&str, &str); 16] = [
+    ("tftp", "tftp"),
+    ("junos-tftp", "tftp"),
+    ("sip", "sip"),
+    ("junos-sip", "sip"),
+    ("rtsp", "rtsp"),
+    ("junos-rtsp", "rtsp"),
+    ("junos-h323", "h323"),
+    ("junos-mgcp", "mgcp"),
+    ("junos-mgcp-ca", "mgcp"),
+    ("junos-mgcp-ua", "mgcp"),
+    ("junos-pptp", "pptp"),
+    ("junos-rsh", "rsh"),
+    ("junos-sccp", "sccp"),
+    ("junos-sqlnet-v2", "sql"),
+    ("junos-talk", "talk"),
+    ("junos-ntalk", "talk"),
 ];
-
-/// A security policy and its zone pair, which is `None` for a global policy.
-struct JunosPolicy<'a> {
-    id: StatementId,
-    name: &'a str,
-    zone_pair: Option<(&'a str, &'a str)>,
-}
-
-/// The action of an imported rule, and whether its inexact match criteria are narrowed (for a permit) or
-/// widened.
-struct RuleActionAndMatchBound {
-    action: &'static str,
-    match_bound: MatchBound,
-    /// The constructs that the rule cannot express, each with its effect on traffic.
-    unsupported_constructs: Vec<(UnsupportedConstruct, TrafficEffect)>,
-}
 
 /// Writes zones and rules.
 pub(super) struct RuleWriter<'a, 't, 'd> {
     pub(super) tree: &'a ConfigTree<'t>,
+    root: StatementId,
     pub(super) address_books: AddressBooks<'a, 't>,
     pub(super) applications: ApplicationResolver<'a, 't>,
     pub(super) draft_policy: &'d mut DraftPolicy,
@@ -71,6 +69,7 @@ pub(super) fn write_policies<'a, 't, 'd>(
 ) -> Result<RuleWriter<'a, 't, 'd>, ImportError> {
     let mut writer = RuleWriter {
         tree,
+        root,
         address_books,
         applications,
         draft_policy,
@@ -89,15 +88,6 @@ pub(super) fn write_policies<'a, 't, 'd>(
     }
     for policy in collect_policies(tree, root)? {
         writer.write_policy(&policy, tcp_checks_disabled)?;
-    }
-    for statement in tree.active_children_at(root, &["security", "policies"]) {
-        let word = tree.word(statement);
-        let is_known =
-            ["from-zone", "global", "default-policy"].contains(&word) || IGNORED_SETTINGS.contains(&word);
-        if !is_known && !word.starts_with("apply-groups") {
-            let message = format!("unknown statement `{word}` under `security policies` is ignored");
-            writer.report.add_finding(tree.line(statement), &message, TrafficEffect::NotImported, None);
-        }
     }
     if let Some(permit_all) =
         tree.find_active_path(root, &["security", "policies", "default-policy", "permit-all"])
@@ -127,8 +117,9 @@ fn collect_policies<'a>(
     pairs.extend(
         tree.find_active_path(root, &["security", "policies", "global"]).map(|global| (global, None)),
     );
-    let mut policies = Vec::new();
+    let mut policies: Vec<JunosPolicy<'a>> = Vec::new();
     for (block, zone_pair) in pairs {
+        let first_of_block: usize = policies.len();
         for statement in tree.active_children(block) {
             match tree.word(statement) {
                 // Include inactive policies, which become disabled rules at the same position.
@@ -136,6 +127,7 @@ fn collect_policies<'a>(
                     id,
                     name: tree.word(id),
                     zone_pair,
+                    precedes_standard_deny: false,
                 })),
                 word if word.starts_with("apply-groups") => {}
                 word => {
@@ -144,6 +136,15 @@ fn collect_policies<'a>(
                         .with_help("correct or remove the line"));
                 }
             }
+        }
+        let mut has_standard_deny: bool = false;
+        for policy in policies[first_of_block..].iter_mut().rev() {
+            policy.precedes_standard_deny = has_standard_deny;
+            let dynamic_application: Option<StatementId> =
+                tree.value_at(policy.id, &["match", "dynamic-application"]);
+            has_standard_deny |= !tree.is_inactive(policy.id)
+                && tree.find_active_path(policy.id, &["then", "permit"]).is_none()
+                && dynamic_application.is_none_or(|value| tree.word(value) == "none");
         }
     }
     Ok(policies)
@@ -160,7 +161,11 @@ impl RuleWriter<'_, '_, '_> {
         }
         let tidegate_name = self.zone_name_allocator.allocate(name, |_| true);
         self.zone_names_by_junos_name.insert(name.to_owned(), tidegate_name.clone());
-        self.draft_policy.zones.push(DraftZone { name: tidegate_name.clone(), services: Some(Vec::new()) });
+        self.draft_policy.zones.push(DraftZone {
+            name: tidegate_name.clone(),
+            services: Some(Vec::new()),
+            ..DraftZone::default()
+        });
         tidegate_name
     }
 
@@ -172,14 +177,15 @@ impl RuleWriter<'_, '_, '_> {
         tcp_checks_disabled: bool,
     ) -> Result<(), ImportError> {
         let tree = self.tree;
-        let zones_for = |field: &str, pair_zone: Option<&str>| match (
-            pair_zone,
-            tree.find_active_path(policy.id, &["match", field]),
-        ) {
-            (Some(zone), _) => vec![zone.to_owned()],
-            (None, None) => vec!["any".to_owned()],
-            (None, Some(list)) => tree.active_children(list).map(|zone| tree.word(zone).to_owned()).collect(),
-        };
+        let zones_for =
+            |field: &str, pair_zone: Option<&str>| match (pair_zone, find_match_list(tree, policy.id, field))
+            {
+                (Some(zone), _) => vec![zone.to_owned()],
+                (None, None) => vec!["any".to_owned()],
+                (None, Some(list)) => {
+                    tree.active_children(list).map(|zone| tree.word(zone).to_owned()).collect()
+                }
+            };
         let mut from_zones = zones_for("from-zone", policy.zone_pair.map(|(from, _)| from));
         let mut to_zones = zones_for("to-zone", policy.zone_pair.map(|(_, to)| to));
         from_zones.retain(|zone| zone != HOST_ZONE);
@@ -189,13 +195,13 @@ impl RuleWriter<'_, '_, '_> {
             return Ok(());
         }
         from_zones.iter().chain(&to_zones).for_each(|zone| drop(self.get_or_create_zone(zone)));
-        let decision = decide_action(tree, policy.id, tcp_checks_disabled);
+        let decision = decide_action(tree, policy, tcp_checks_disabled);
         let drop_option = nat_drop_option(tree, policy.id).filter(|_| decision.action == "permit");
         let mut rules = vec![(policy.name.to_owned(), self.convert_policy(policy, decision)?)];
         if let Some(drop_option) = drop_option {
             // Add a deny, because flows that `drop-translated` or `drop-untranslated` drops must not reach a
             // later policy.
-            let causes = unsupported_conditions(tree, policy.id)
+            let causes = unsupported_conditions(tree, policy)
                 .into_iter()
                 .map(|cause| (cause, TrafficEffect::DeniesMore));
             let deny = RuleActionAndMatchBound {
@@ -230,13 +236,16 @@ impl RuleWriter<'_, '_, '_> {
         let (tree, id) = (self.tree, policy.id);
         let RuleActionAndMatchBound { action, match_bound, mut unsupported_constructs } = decision;
         let (from, to) = policy.zone_pair.unzip();
-        let list = |field: &str| tree.find_active_path(id, &["match", field]);
-        let excluded = |field: &str| tree.find_active_path(id, &["match", field]).is_some();
+        let list = |field: &str| find_match_list(tree, id, field);
+        let excluded = |field: &str| {
+            list(field).is_some()
+                && tree.find_active_path(id, &["match", &format!("{field}-excluded")]).is_some()
+        };
         let mut unsupported = Vec::new();
         let source: RuleFieldValue = self.address_books.resolve_rule_addresses(
             from,
             list("source-address"),
-            excluded("source-address-excluded"),
+            excluded("source-address"),
             match_bound,
             self.draft_policy,
             &mut unsupported,
@@ -244,7 +253,7 @@ impl RuleWriter<'_, '_, '_> {
         let destination: RuleFieldValue = self.address_books.resolve_rule_addresses(
             to,
             list("destination-address"),
-            excluded("destination-address-excluded"),
+            excluded("destination-address"),
             match_bound,
             self.draft_policy,
             &mut unsupported,
@@ -276,6 +285,8 @@ impl RuleWriter<'_, '_, '_> {
         }
         if is_inactive {
             self.pending_import_statuses.push((id, String::new()));
+        } else if let ("permit", RuleFieldValue::Names(names)) = (action, &application) {
+            self.report_missing_algs(tree.line(id), names);
         }
         let description = tree.value_at(id, &["description"]);
         Ok(Some(DraftRule {
@@ -286,6 +297,21 @@ impl RuleWriter<'_, '_, '_> {
                 && unsupported_constructs.iter().any(|(cause, _)| !cause.is_note_only),
             ..build_rule(action, source, destination, application)
         }))
+    }
+
+    /// Reports the enabled ALGs of the predefined applications among `application_names`.
+    fn report_missing_algs(&mut self, line: u32, application_names: &[String]) {
+        for (name, alg) in MISSING_ALGS {
+            if application_names.iter().any(|permitted| permitted == name)
+                && self.tree.find_active_path(self.root, &["security", "alg", alg, "disable"]).is_none()
+            {
+                let message: String = format!(
+                    "application {name} is imported without the {alg} ALG, so related flows on other ports \
+                     need their own rules"
+                );
+                self.report.add_finding(line, &message, TrafficEffect::NotImported, None);
+            }
+        }
     }
 
     fn report_unsupported_constructs(
@@ -337,6 +363,11 @@ impl RuleWriter<'_, '_, '_> {
     }
 }
 
+/// Returns the node of a policy's match field, unless the field is missing or has no active values.
+fn find_match_list(tree: &ConfigTree<'_>, policy: StatementId, field: &str) -> Option<StatementId> {
+    tree.find_active_path(policy, &["match", field]).filter(|list| tree.value_at(*list, &[]).is_some())
+}
+
 fn build_rule(
     action: &'static str,
     source: RuleFieldValue,
@@ -350,124 +381,4 @@ fn build_rule(
     };
     let [source, destination, application] = [source, destination, application].map(names);
     DraftRule { action, source, destination, application, ..DraftRule::default() }
-}
-
-/// Determines the action of a policy, and the constructs that cannot be expressed.
-///
-/// A permit with an unsupported match condition is skipped. A permit with an unsupported action, such as
-/// inspection, becomes a deny, because a later rule could otherwise permit the traffic without that action.
-/// `tcp_checks_disabled` is true if TCP checks are disabled globally, in which case a policy's `tcp-options` may enable
-/// them.
-fn decide_action(
-    tree: &ConfigTree<'_>,
-    id: StatementId,
-    tcp_checks_disabled: bool,
-) -> RuleActionAndMatchBound {
-    let mut unsupported_constructs = Vec::new();
-    let action = tree
-        .active_children_at(id, &["then"])
-        .find(|word| ["permit", "deny", "reject"].contains(&tree.word(*word)));
-    let mut action = action.map(|action| (action, tree.word(action)));
-    match action {
-        None => {
-            let reason = "the Junos policy has no `then permit`, `then deny` or `then reject`".to_owned();
-            unsupported_constructs
-                .push((UnsupportedConstruct::new(tree.line(id), reason), TrafficEffect::ImportedAsDeny));
-        }
-        Some((permit, "permit")) => {
-            let is_harmless = |option: &StatementId| match tree.word(*option) {
-                "services-offload" => true,
-                "destination-address" => nat_drop_option(tree, id).is_some(),
-                "tcp-options" => !tcp_checks_disabled,
-                _ => false,
-            };
-            let option = tree.active_children(permit).find(|option| !is_harmless(option));
-            if let Some(option) = option {
-                unsupported_constructs.push((
-                    UnsupportedConstruct::new(tree.line(option), describe_permit_option(tree, option)),
-                    TrafficEffect::ImportedAsDeny,
-                ));
-                action = None;
-            }
-        }
-        Some(_) => {}
-    }
-    let (action, match_bound) = match action {
-        Some((_, "permit")) => ("permit", MatchBound::Certain),
-        Some((_, "reject")) => ("reject", MatchBound::Possible),
-        _ => ("deny", MatchBound::Possible),
-    };
-    let effect = if match_bound == MatchBound::Certain {
-        TrafficEffect::PermitSkipped
-    } else {
-        TrafficEffect::DeniesMore
-    };
-    unsupported_constructs.extend(unsupported_conditions(tree, id).into_iter().map(|cause| (cause, effect)));
-    RuleActionAndMatchBound { action, match_bound, unsupported_constructs }
-}
-
-/// Returns `drop-translated` or `drop-untranslated` if that is the only option under the policy's `then
-/// permit destination-address`.
-fn nat_drop_option(tree: &ConfigTree<'_>, id: StatementId) -> Option<&'static str> {
-    let mut options = tree.statements_at(id, &["then", "permit", "destination-address"]);
-    let (Some(option), None) = (options.next(), options.next()) else { return None };
-    NAT_DROP_OPTIONS.into_iter().find(|drop_option| *drop_option == tree.word(option))
-}
-
-/// Returns a message that describes an unsupported option of `then permit`.
-fn describe_permit_option(tree: &ConfigTree<'_>, option: StatementId) -> String {
-    let services =
-        || tree.active_children(option).map(|service| tree.word(service)).collect::<Vec<_>>().join(", ");
-    match tree.word(option) {
-        "tunnel" => "`permit tunnel` requires an IPsec VPN, which is not supported".to_owned(),
-        "application-services" => {
-            format!("inspection with `application-services` is not supported: {}", services())
-        }
-        "firewall-authentication" => "user login with `firewall-authentication` is not supported".to_owned(),
-        other => format!("`permit {other}` is not supported"),
-    }
-}
-
-/// Returns the match conditions of a policy that are missing or that Tidegate rules do not support.
-fn unsupported_conditions(tree: &ConfigTree<'_>, id: StatementId) -> Vec<UnsupportedConstruct> {
-    const REQUIRED_MATCH_FIELDS: [&str; 3] = ["source-address", "destination-address", "application"];
-    const OPTIONAL_MATCH_FIELDS: [&str; 4] =
-        ["from-zone", "to-zone", "source-address-excluded", "destination-address-excluded"];
-    let mut unsupported = Vec::new();
-    for list in REQUIRED_MATCH_FIELDS {
-        if tree.active_children_at(id, &["match", list]).next().is_none() {
-            unsupported.push(UnsupportedConstruct::new(tree.line(id), format!("`match {list}` is missing")));
-        }
-    }
-    for field in tree.active_children_at(id, &["match"]) {
-        let word = tree.word(field);
-        let is_known = REQUIRED_MATCH_FIELDS.contains(&word)
-            || OPTIONAL_MATCH_FIELDS.contains(&word)
-            || word.starts_with("apply-groups");
-        let is_any = tree.active_children(field).all(|value| ["any", "none"].contains(&tree.word(value)));
-        let is_explicit_any = is_any && tree.active_children(field).next().is_some();
-        if !is_known && !is_explicit_any {
-            unsupported.push(UnsupportedConstruct::new(
-                tree.line(field),
-                format!("Tidegate rules cannot match on `{word}`"),
-            ));
-        }
-    }
-    for statement in tree.active_children(id) {
-        match tree.word(statement) {
-            "match" | "then" | "description" => {}
-            "scheduler-name" => {
-                unsupported.push(UnsupportedConstruct::new(
-                    tree.line(statement),
-                    "schedulers (`scheduler-name`) are not supported".to_owned(),
-                ));
-            }
-            word if word.starts_with("apply-groups") => {}
-            word => unsupported.push(UnsupportedConstruct::new(
-                tree.line(statement),
-                format!("the policy contains the unknown statement `{word}`"),
-            )),
-        }
-    }
-    unsupported
 }

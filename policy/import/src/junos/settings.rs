@@ -20,13 +20,13 @@ pub(super) const FTP_ALG_DISABLED_FINDING: &str = "the FTP ALG is disabled in Ju
      application `any` or `tcp-any`. To disable the ALG, define an application for TCP port 21 with `alg = \
      \"ignore\"`, and use that application in an earlier rule";
 
-/// Returns true if the device does not forward IPv6: either the IPv6 forwarding mode is `drop`, or no mode is
-/// set and the configuration does not use IPv6.
+/// Returns true if the device does not forward IPv6: either the IPv6 forwarding mode is `drop` or unknown,
+/// or no mode is set and the configuration does not use IPv6.
 pub(super) fn is_ipv4_only(tree: &ConfigTree<'_>, root: StatementId) -> bool {
     let mode = |root| tree.value_at(root, &["security", "forwarding-options", "family", "inet6", "mode"]);
     // A logical system inherits the mode of the main configuration.
     match mode(root).or_else(|| mode(ROOT)).map(|mode| tree.word(mode)) {
-        Some(mode) => mode == "drop",
+        Some(mode) => !["flow-based", "packet-based"].contains(&mode),
         None => !config_uses_ipv6(tree, root),
     }
 }
@@ -96,6 +96,9 @@ fn import_flow_settings(tree: &mut ConfigTree<'_>, root: StatementId, draft: &mu
             tree.set_import_status(section, "Tidegate has no equivalent setting");
         }
     }
+    // A policy cannot disable a check and enable its stricter form, so the stricter setting wins.
+    tcp.syn_check = tcp.syn_check.filter(|_| tcp.strict_syn_check.is_none());
+    tcp.sequence_check = tcp.sequence_check.filter(|_| tcp.rst_sequence_check.is_none());
     draft.tcp = is_configured[0].then_some(tcp);
     draft.aging = is_configured[1].then(|| with_default_low_watermark(aging));
 }
@@ -133,18 +136,18 @@ fn import_time_wait(tree: &ConfigTree<'_>, id: StatementId, tcp: &mut DraftTcp) 
 fn import_ageing_option(field: &str, value: &str, aging: &mut DraftAging) -> Result<(), String> {
     match field {
         "early-ageout" => aging.early_ageout_s = Some(parse_number(value, 1..=65_535)?),
-        "high-watermark" => aging.high_watermark_percent = Some(parse_number(value, 0..=100)?),
-        "low-watermark" => aging.low_watermark_percent = Some(parse_number(value, 0..=100)?),
+        "high-watermark" => aging.high_watermark_percent = Some(parse_number(value, 1..=100)?),
+        "low-watermark" => aging.low_watermark_percent = Some(parse_number(value, 1..=100)?),
         _ => return Err("Tidegate has no equivalent ageing setting".into()),
     }
     Ok(())
 }
 
-/// Defaults the low watermark to the high watermark. Without a low watermark, Junos stops aggressive ageing
-/// below the high watermark.
+/// Defaults and limits the low watermark to the high watermark. Without a low watermark, Junos stops aggressive
+/// ageing below the high watermark.
 fn with_default_low_watermark(aging: DraftAging) -> DraftAging {
     let high = aging.high_watermark_percent.filter(|high| *high < 100);
-    DraftAging { low_watermark_percent: aging.low_watermark_percent.or(high), ..aging }
+    DraftAging { low_watermark_percent: aging.low_watermark_percent.into_iter().chain(high).min(), ..aging }
 }
 
 fn set_alg_import_statuses(tree: &mut ConfigTree<'_>, root: StatementId) {

@@ -135,6 +135,12 @@ impl<'t> ConfigTree<'t> {
         self.active_children_at(from, path).next()
     }
 
+    /// Returns true if one of `words` is the word of an active node at any depth below `id`.
+    pub(super) fn contains_any_word(&self, id: StatementId, words: &[&str]) -> bool {
+        self.active_children(id)
+            .any(|child| words.contains(&self.word(child)) || self.contains_any_word(child, words))
+    }
+
     /// Returns the child named `word`, appending it if it does not exist. Removes any siblings with the same
     /// non-zero `exclusion_group`.
     pub(super) fn add_child(

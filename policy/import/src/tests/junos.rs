@@ -316,7 +316,11 @@ fn predefined_applications_are_resolved() {
     let names =
         names.filter(|name| !["junos-tcp-any", "junos-udp-any"].contains(name)).collect::<Vec<_>>().join(" ");
     let all = import_junos(&junos_policies(&[["all", "any", "any", &format!("[ {names} ]"), "permit"]]));
-    assert!(all.findings.iter().all(|f| f.reason.contains("RPC")), "{:#?}", all.findings);
+    assert!(
+        all.findings.iter().all(|f| f.reason.contains("RPC") || f.reason.contains("ALG")),
+        "{:#?}",
+        all.findings
+    );
     let ports = permitted_ports(&all, FLOW_ADDRESSES, &[23, 79, 139, 445, 515, 5800, 6063, 5900, 9999]);
     assert_eq!(ports, [23, 79, 139, 445, 515, 5800, 6063]);
     let no_rpc = import_junos(&junos_policies(&[
@@ -388,7 +392,6 @@ set security nat source rule-set x to zone b
 set security zones security-zone a screen s
 set interfaces ge-0/0/0 unit 0 family inet filter input f
 set interfaces lo0 unit 0 family inet filter input own
-set apply-groups elsewhere
 "
     .to_owned()
         + &junos_policies(&[PERMIT_ALL]);
@@ -396,7 +399,7 @@ set apply-groups elsewhere
     let found = imported.findings.iter().map(|f| (f.line, f.effect)).collect::<Vec<_>>();
     assert_eq!(
         found,
-        [1, 3, 4, 5, 6].map(|line| (line, TrafficEffect::NotImported)),
+        [1, 3, 4, 5].map(|line| (line, TrafficEffect::NotImported)),
         "{:#?}",
         imported.findings
     );

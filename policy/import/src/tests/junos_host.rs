@@ -55,7 +55,7 @@ fn filters_and_host_policies_close_services() {
     let cases: [(&str, &[&str]); 11] = [
         ("interfaces lo0 unit 0 family inet filter input f", &["ssh ::/0"]),
         ("interfaces lo0 unit 0 family inet6 filter input-list [ f g ]", &["ssh 0.0.0.0/0"]),
-        ("interfaces lo0 unit 0 family inet filter output f", &["ssh"]),
+        ("interfaces lo0 unit 0 family inet filter output f", &["ssh ::/0"]),
         ("interfaces ge-0/0/0 unit 0 family inet filter input f", &["ssh ::/0"]),
         ("interfaces ge-0/0/1 unit 0 family inet filter input f", &["ssh"]),
         ("interfaces interface-range r unit 0 family inet filter input f", &["ssh ::/0"]),

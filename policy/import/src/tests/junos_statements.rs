@@ -40,7 +40,7 @@ fn significant_and_unknown_statements_are_reported() {
         ("security nat proxy-ndp interface ge-0/0/0.0 address 2001:db8::1/128", "proxy-ndp"),
         ("security nat source pool p port no-translation", "no-translation"),
         ("interfaces ge-0/0/0 disable", "is disabled"),
-        ("interfaces ge-0/0/0 unit 0 family inet rpf-check", "rpf-check"),
+        ("interfaces ge-0/0/0 unit 0 family inet rpf-check mode loose", "rpf-check"),
         ("interfaces lo0 unit 0 family inet filter input own", "lo0"),
         ("applications application x protocol udp application-protocol sip", "sip"),
         ("applications application x protocol udp inactivity-timeout soon", "soon"),
