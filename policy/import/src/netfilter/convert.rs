@@ -9,20 +9,27 @@ use super::decisions::{
 use super::encoding::IpFamily;
 use super::evaluator::ChainEvaluator;
 use super::flows::{
-    FLOW_KIND_DNAT, FLOW_KIND_TO_ROUTER, FLOW_KIND_UNTRANSLATED, FlowAxis, FlowSet, LimitExceeded, WorkBudget,
+    FLOW_KIND_DNAT, FLOW_KIND_TO_ROUTER, FLOW_KIND_UNTRANSLATED, FlowAxis, FlowSet, LimitExceeded,
+    WorkBudget, merge_flow_sets,
 };
+use super::guards::GuardConverter;
+use super::lists::ListRegistry;
 use super::matching::{ConditionEvalContext, FlowPath, NatMappings, PacketClass};
 use super::nat::NatWriter;
 use super::objects::ObjectWriter;
 use super::ranges::RangeSet;
 use super::rules::RuleWriter;
-use super::ruleset::{Hook, Ruleset, Table};
+use super::ruleset::{Chain, Hook, Ruleset, Table, Target};
 use super::zones::ZoneMap;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
 /// Maximum number of drop decisions for a flow's later packets or replies that are compared with the permits
 /// for its first packet. The comparison serves only to report which drops block a permitted flow.
 const MAX_COMPARED_LATER_PACKET_DROPS: usize = 64;
+/// Maximum length of a decision list for later packets or replies that is evaluated a second time, to keep the
+/// rules behind its drops.
+const MAX_REEVALUATED_DECISIONS: usize = 2_000;
 
 /// Converts the ruleset to a policy. `known_families` lists the address families for which the input contains a
 /// ruleset.
@@ -30,6 +37,7 @@ pub(super) fn convert_ruleset(
     ruleset: &Ruleset,
     zones: &ZoneMap,
     known_families: &[IpFamily],
+    use_address_lists: bool,
     report: &mut ImportReport,
 ) -> Result<DraftPolicy, LimitExceeded> {
     let work_budget = &WorkBudget::default();
@@ -40,7 +48,8 @@ pub(super) fn convert_ruleset(
         all_flows(&[FLOW_KIND_UNTRANSLATED]),
     );
     let mut objects = ObjectWriter::new(&ruleset.set_names_by_addresses, work_budget);
-    let mut evaluator = ChainEvaluator { ruleset, report, lowest_mss: None };
+    let lists: &ListRegistry = &ListRegistry::default();
+    let mut evaluator = ChainEvaluator::new(ruleset, report);
     let mut nat = NatWriter {
         ruleset,
         zones,
@@ -57,10 +66,15 @@ pub(super) fn convert_ruleset(
         zones,
         nat_mappings: &NatMappings::default(),
         budget: work_budget,
+        lists,
+        use_address_lists,
+        ipsets_filled_by_rules: &ruleset.ipsets_filled_by_rules,
+        violated_guards: &BTreeSet::new(),
         path: FlowPath::Undetermined,
         packet_class: PacketClass::First,
         hook: Hook::Prerouting,
         chain_priority: 0,
+        is_nat: false,
     };
     let dnat_decisions = evaluator.evaluate_hook(context, true)?;
     nat.write_destination_nat(&dnat_decisions, &mut objects, evaluator.report)?;
@@ -74,28 +88,24 @@ pub(super) fn convert_ruleset(
         evaluator.evaluate_hook(ConditionEvalContext { nat_mappings: &nat.nat_mappings, ..context }, true)?;
     nat.write_source_nat(&snat_decisions, &transit, &mut objects, evaluator.report)?;
     nat.append_noop_interface_nat_table(&mut objects)?;
+    nat.nat_mappings.flows_of_skipped_snat_rules =
+        merge_flow_sets(std::mem::take(&mut evaluator.flows_of_skipped_snat_rules), work_budget)?;
 
     let context = ConditionEvalContext { nat_mappings: &nat.nat_mappings, ..context };
     let mut rules = nat.transit_deny_decisions;
-    let hooks = [Hook::Forward, Hook::Prerouting, Hook::Postrouting];
-    rules.extend(evaluate_filter_chains(&mut evaluator, context, &hooks, &hooks)?);
+    rules.extend(evaluate_filter_chains(&mut evaluator, context)?);
 
     let context = ConditionEvalContext { all_flows: &to_router, path: FlowPath::ToRouter, ..context };
     let mut services = nat.to_router_deny_decisions;
     let input_nat_decisions =
         evaluator.evaluate_hook(ConditionEvalContext { hook: Hook::Input, ..context }, true)?;
-    let filtered = evaluate_filter_chains(
-        &mut evaluator,
-        context,
-        &[Hook::Input, Hook::Prerouting],
-        &[Hook::Output, Hook::Postrouting],
-    )?;
+    let filtered = evaluate_filter_chains(&mut evaluator, context)?;
     services.extend(intersect_accepted_flows(&filtered, &input_nat_decisions, work_budget)?);
 
     objects.draft_policy.mss = evaluator.lowest_mss.map(|all_tcp| DraftMss { all_tcp });
     let [transit_addresses, input_addresses] = [Hook::Forward, Hook::Input]
         .map(|hook| addresses_of_permitted_families(&mut evaluator, hook, known_families));
-    let restrict_sources = |decisions: Vec<FlowDecision>, allowed: &RangeSet| {
+    let restrict_sources = |decisions: Vec<FlowDecision>, allowed: &RangeSet| -> Vec<FlowDecision> {
         decisions
             .iter()
             .filter_map(|decision| {
@@ -103,11 +113,22 @@ pub(super) fn convert_ruleset(
             })
             .collect()
     };
-    let mut writer = RuleWriter { ruleset, zones, work_budget, report };
-    if let Some(allowed) = transit.restrict_axis(FlowAxis::Source, &transit_addresses) {
+    let permitted_transit: Option<FlowSet> = transit.restrict_axis(FlowAxis::Source, &transit_addresses);
+    let mut guards: GuardConverter<'_> =
+        GuardConverter::new(ruleset, restrict_sources(rules, &transit_addresses));
+    guards.report_nat_guards(report);
+    if let Some(all_flows) = &permitted_transit {
+        guards.convert_path(ConditionEvalContext { all_flows, path: FlowPath::Transit, ..context }, report);
+    }
+    if let Some(all_flows) = &to_router.restrict_axis(FlowAxis::Source, &input_addresses) {
+        guards.convert_path(ConditionEvalContext { all_flows, ..context }, report);
+    }
+
+    let mut writer = RuleWriter { ruleset, zones, work_budget, lists, report };
+    if let Some(allowed) = &permitted_transit {
         writer.write_rules(
-            restrict_sources(rules, &transit_addresses),
-            &allowed,
+            std::mem::take(&mut guards.transit_decisions),
+            allowed,
             &nat.nat_mappings.port_forwards,
             &mut objects,
         )?;
@@ -118,51 +139,50 @@ pub(super) fn convert_ruleset(
         &nat.port_forward_decisions,
         &mut objects,
     )?;
+    guards.write_settings(&mut objects.draft_policy);
     Ok(objects.draft_policy)
 }
 
 /// Returns the filter decisions for entire flows. A session permits all packets of its flow, so a flow is
-/// permitted only if the ruleset accepts its first packet, later packets and replies at every hook. `original_hooks`
-/// lists the hooks of the original direction, and `reply_hooks` those of the reply direction.
+/// permitted only if the ruleset accepts its first packet, later packets and replies at every hook.
 fn evaluate_filter_chains(
     evaluator: &mut ChainEvaluator<'_>,
     context: ConditionEvalContext<'_>,
-    original_hooks: &[Hook],
-    reply_hooks: &[Hook],
 ) -> Result<Vec<FlowDecision>, LimitExceeded> {
-    let evaluate_hooks = |evaluator: &mut ChainEvaluator<'_>, packet_class, hooks: &[Hook]| {
-        hooks.iter().try_fold(
-            vec![FlowDecision::without_source_rule(context.all_flows.clone(), Verdict::Accept)],
-            |decisions, hook| {
-                intersect_accepted_flows(
-                    &decisions,
-                    &evaluator.evaluate_hook(
-                        ConditionEvalContext { packet_class, hook: *hook, ..context },
-                        false,
-                    )?,
-                    context.budget,
-                )
-            },
+    let ruleset: &Ruleset = evaluator.ruleset;
+    let chain_locations: BTreeSet<u32> = ruleset
+        .tables
+        .iter()
+        .flat_map(|table| table.chains.values())
+        .map(|chain| chain.location_id)
+        .collect();
+    let mut decisions = evaluator.evaluate_packet_class(context, PacketClass::First)?;
+    for (packets, packet_label) in [(PacketClass::Later, "later packets"), (PacketClass::Replies, "replies")]
+    {
+        let mut follow_up = evaluator.evaluate_packet_class(context, packets)?;
+        let reason: Rc<str> = format!(
+            "this rule lets some connections start, but drops their {packet_label}. The imported policy denies \
+             these connections completely"
         )
-    };
-    let mut decisions = evaluate_hooks(evaluator, PacketClass::First, original_hooks)?;
-    for (packets, hooks, packet_label) in [
-        (PacketClass::Later, original_hooks, "later packets"),
-        (PacketClass::Replies, reply_hooks, "replies"),
-    ] {
-        let follow_up = evaluate_hooks(evaluator, packets, hooks)?;
+        .into();
         for location_id in find_later_packet_drops(&decisions, &follow_up, context.budget)? {
-            let reason = format!(
-                "this rule lets some connections start, but drops their {packet_label}. The imported policy denies \
-                 these connections completely"
-            );
-            evaluator.report.add_finding(
-                location_id,
-                &reason,
-                TrafficEffect::DeniesMore,
-                Some(evaluator.ruleset.rule_or_chain_name(location_id)),
-            );
+            let name: &str = ruleset.rule_or_chain_name(location_id);
+            evaluator.report.add_finding(location_id, &reason, TrafficEffect::DeniesMore, Some(name));
+            if !chain_locations.contains(&location_id) {
+                evaluator.widened_drops.insert(location_id, reason.clone());
+            }
         }
+        // The operator may delete a deny that is reported as stricter, so it must not absorb other decisions.
+        if follow_up.len() > MAX_REEVALUATED_DECISIONS {
+            for decision in follow_up.iter_mut().filter(|decision| decision.verdict.is_deny_or_reject()) {
+                if evaluator.widened_drops.contains_key(&decision.location_id) {
+                    decision.deny_widening_reason.get_or_insert_with(|| reason.clone());
+                }
+            }
+        } else if !evaluator.widened_drops.is_empty() {
+            follow_up = evaluator.evaluate_packet_class(context, packets)?;
+        }
+        evaluator.widened_drops.clear();
         decisions = intersect_accepted_flows(&decisions, &follow_up, context.budget)?;
     }
     Ok(decisions)
@@ -223,6 +243,7 @@ fn addresses_of_permitted_families(
     let is_filtered = |family| {
         let is_relevant = |table: &Table| table.family.is_some() || !is_default_deny(IpFamily::V4);
         is_default_deny(family)
+            || for_family(family).any(|(_, chain, _)| ends_with_unconditional_deny(chain))
             || for_family(family).any(|(table, chain, _)| !chain.rules.is_empty() && is_relevant(table))
     };
     let direction = if hook == Hook::Input { "to the node" } else { "through the node" };
@@ -259,4 +280,11 @@ fn addresses_of_permitted_families(
         );
     }
     allowed
+}
+
+/// Returns true if the last rule denies all traffic. firewalld uses such a rule instead of a `drop` policy.
+fn ends_with_unconditional_deny(chain: &Chain) -> bool {
+    chain.rules.last().is_some_and(|rule| {
+        rule.conditions.is_empty() && matches!(rule.target, Target::Drop | Target::Reject)
+    })
 }

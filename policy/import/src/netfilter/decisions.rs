@@ -54,6 +54,8 @@ pub(super) struct FlowDecision {
     pub(super) log: bool,
     /// The reason why this decision denies flows that the original ruleset may accept.
     pub(super) deny_widening_reason: Option<Rc<str>>,
+    /// The name of the `[[limit]]` that applies to the accepted flows.
+    pub(super) limit: Option<Rc<str>>,
 }
 
 impl FlowDecision {
@@ -66,6 +68,7 @@ impl FlowDecision {
             decided_by: DecisionSource::Implied,
             log: false,
             deny_widening_reason: None,
+            limit: None,
         }
     }
 
@@ -75,7 +78,7 @@ impl FlowDecision {
     }
 
     pub(super) fn has_same_action(&self, other: &FlowDecision) -> bool {
-        (self.verdict, self.log) == (other.verdict, other.log)
+        (self.verdict, self.log, &self.limit) == (other.verdict, other.log, &other.limit)
     }
 
     /// Returns true if this decision covers all flows of `other`, so that `other` may be omitted. The operator may
@@ -219,6 +222,56 @@ pub(super) fn flows_reaching_decision(
         subtract_all(vec![flows], list[..i].iter().map(|earlier| &earlier.flows), budget)?,
         budget,
     )
+}
+
+/// A decision list, and a predicate that selects some of its decisions.
+pub(super) type SelectedDecisions<'d> = (&'d [FlowDecision], fn(&FlowDecision) -> bool);
+
+/// Returns the flows that a selected decision decides in both lists. To avoid fragments, a returned set may also
+/// contain some flows that `first` decides otherwise.
+pub(super) fn flows_selected_in_both(
+    first: SelectedDecisions<'_>,
+    second: SelectedDecisions<'_>,
+    budget: &WorkBudget,
+) -> Result<Vec<FlowSet>, LimitExceeded> {
+    let first_index: OverlapIndex = build_overlap_index(first.0);
+    let second_index: OverlapIndex = build_overlap_index(second.0);
+    budget.spend(first.0.len() + second.0.len())?;
+    let mut selected: Vec<FlowSet> = Vec::new();
+    for (j, decision) in second.0.iter().enumerate().filter(|(_, decision)| (second.1)(decision)) {
+        for i in first_index.find_possibly_overlapping_sets(&decision.flows, budget)? {
+            if !(first.1)(&first.0[i]) {
+                continue;
+            }
+            let Some(common) = first.0[i].flows.intersect(&decision.flows, budget)? else { continue };
+            for flows in subtract_earlier_unselected(common, second, &second_index, j, budget)? {
+                if !subtract_earlier_unselected(flows.clone(), first, &first_index, i, budget)?.is_empty() {
+                    selected.push(flows);
+                }
+            }
+        }
+    }
+    merge_flow_sets(selected, budget)
+}
+
+/// Returns the subset of `flows` that no unselected decision before decision `i` matches.
+fn subtract_earlier_unselected(
+    flows: FlowSet,
+    (list, is_selected): SelectedDecisions<'_>,
+    overlap_index: &OverlapIndex,
+    i: usize,
+    budget: &WorkBudget,
+) -> Result<Vec<FlowSet>, LimitExceeded> {
+    let earlier: Vec<&FlowSet> = overlap_index
+        .find_possibly_overlapping_sets(&flows, budget)?
+        .into_iter()
+        .filter(|j| *j < i && !is_selected(&list[*j]))
+        .map(|j| &list[j].flows)
+        .collect();
+    if earlier.iter().any(|excluded| excluded.covers(&flows)) {
+        return Ok(Vec::new());
+    }
+    subtract_all(vec![flows], earlier, budget)
 }
 
 /// Returns the flows that decision `i` would capture from later decisions with a different verdict if it were

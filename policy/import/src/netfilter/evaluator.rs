@@ -2,7 +2,7 @@
 //!
 //! If a condition cannot be evaluated, the stricter interpretation applies: a drop is assumed to match, and
 //! an accept is skipped. After a `return` that may have matched, the rest of the chain is treated the same
-//! way.
+//! way. Source NAT is the exception, because it does not decide whether traffic passes: such a rule is skipped.
 
 use super::super::report::{ImportReport, TrafficEffect};
 use super::decisions::{
@@ -10,13 +10,16 @@ use super::decisions::{
     intersect_accepted_flows, push_decision, remove_redundant_decisions,
 };
 use super::encoding::{self, IpFamily};
-use super::flows::{FlowAxis, FlowSet, LimitExceeded, merge_flow_sets, subtract_all};
-use super::matching::{ConditionEvalContext, FlowPath, FlowsAndUncertaintyReason, PacketClass};
+use super::flows::{FlowAxis, FlowSet, LimitExceeded};
+use super::matching::{
+    ConditionEvalContext, FlowPath, FlowsAndUncertaintyReason, PacketClass, subtract_returned_flows,
+};
+use super::reachability::reachable_rules;
 use super::ruleset::{
     BaseChainConfig, Chain, Hook, MatchCondition, PRIORITY_DSTNAT, PRIORITY_SRCNAT, PacketSide, Rule,
     Ruleset, Table, Target,
 };
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 /// Maximum number of flow sets remembered from log-only rules, so that later verdicts for those flows are
@@ -33,19 +36,50 @@ pub(super) struct ChainEvaluator<'w> {
     pub(super) report: &'w mut ImportReport,
     /// The lowest MSS that any rule sets for forwarded packets.
     pub(super) lowest_mss: Option<u32>,
+    /// The flows to which a skipped source NAT rule may apply.
+    pub(super) flows_of_skipped_snat_rules: Vec<FlowSet>,
+    /// The locations of rules to treat as widened denies even if they match with certainty, each with the reason.
+    pub(super) widened_drops: BTreeMap<u32, Rc<str>>,
 }
 
 /// State for the evaluation of one base chain.
 struct BaseChainEvaluation<'w> {
     table: &'w Table,
     context: ConditionEvalContext<'w>,
-    is_nat: bool,
+    /// True if an uncertain `return` or `goto` is skipped, which is safe in source NAT chains that deny nothing.
+    skips_uncertain_returns: bool,
     decisions: Vec<FlowDecision>,
     /// Flows that matched a logging rule without a verdict.
     flows_matched_by_log_rules: VecDeque<FlowSet>,
 }
 
-impl ChainEvaluator<'_> {
+impl<'w> ChainEvaluator<'w> {
+    pub(super) fn new(ruleset: &'w Ruleset, report: &'w mut ImportReport) -> Self {
+        ChainEvaluator {
+            ruleset,
+            report,
+            lowest_mss: None,
+            flows_of_skipped_snat_rules: Vec::new(),
+            widened_drops: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the combined decisions of all filter chains that see this class of packets on the path of `context`.
+    pub(super) fn evaluate_packet_class(
+        &mut self,
+        context: ConditionEvalContext<'_>,
+        packet_class: PacketClass,
+    ) -> Result<Vec<FlowDecision>, LimitExceeded> {
+        let mut decisions: Vec<FlowDecision> =
+            vec![FlowDecision::without_source_rule(context.all_flows.clone(), Verdict::Accept)];
+        for hook in context.path.hooks(packet_class) {
+            let at_hook: Vec<FlowDecision> =
+                self.evaluate_hook(ConditionEvalContext { packet_class, hook: *hook, ..context }, false)?;
+            decisions = intersect_accepted_flows(&decisions, &at_hook, context.budget)?;
+        }
+        Ok(decisions)
+    }
+
     /// Returns the combined decisions of all NAT or all filter base chains at the hook of `context`.
     pub(super) fn evaluate_hook(
         &mut self,
@@ -53,6 +87,7 @@ impl ChainEvaluator<'_> {
         is_nat: bool,
     ) -> Result<Vec<FlowDecision>, LimitExceeded> {
         let chains = self.ruleset.base_chains(context.hook, is_nat);
+        let context: ConditionEvalContext<'_> = ConditionEvalContext { is_nat, ..context };
         let accept_all =
             |flows: &FlowSet| vec![FlowDecision::without_source_rule(flows.clone(), Verdict::Accept)];
         let combine = if is_nat { compose_decision_lists_in_series } else { intersect_accepted_flows };
@@ -143,7 +178,9 @@ impl ChainEvaluator<'_> {
         let mut state = BaseChainEvaluation {
             table,
             context,
-            is_nat: base.is_nat,
+            skips_uncertain_returns: is_source_nat(context)
+                && !base.is_policy_drop
+                && !self.source_nat_can_deny(context)?,
             decisions: Vec::new(),
             flows_matched_by_log_rules: VecDeque::new(),
         };
@@ -165,6 +202,14 @@ impl ChainEvaluator<'_> {
         Ok(remove_redundant_decisions(state.decisions))
     }
 
+    /// Returns true if a source NAT chain contains a rule that is imported as a deny.
+    fn source_nat_can_deny(&self, context: ConditionEvalContext<'_>) -> Result<bool, LimitExceeded> {
+        let rules: Vec<&Rule> =
+            reachable_rules(self.ruleset, |base| base.is_nat && base.hook == Hook::Postrouting);
+        context.budget.spend(rules.len())?;
+        Ok(rules.iter().any(|rule| target_verdict(&rule.target).is_some_and(Verdict::is_deny_or_reject)))
+    }
+
     /// Evaluates a chain and the chains that it jumps to. `remaining` holds the flows that enter the chain.
     fn evaluate_chain(
         &mut self,
@@ -184,8 +229,19 @@ impl ChainEvaluator<'_> {
             }
             context.budget.current_location_id.set(rule.location_id);
             context.budget.spend(WORK_STEPS_PER_RULE + remaining.len())?;
-            self.report_unimported_features(rule, context);
-            let matches = context.restrict_by_conditions(remaining.clone(), &rule.conditions)?;
+            self.report_multicast_permit(rule, context);
+            let mut matches = context.restrict_by_conditions(remaining.clone(), &rule.conditions)?;
+            if is_source_nat(context) {
+                match rule.target {
+                    Target::Accept | Target::Snat(_) | Target::Masquerade => {
+                        self.skip_uncertain_source_nat(rule, &mut matches)
+                    }
+                    Target::Return | Target::Goto(_) if state.skips_uncertain_returns => {
+                        self.skip_uncertain_source_nat(rule, &mut matches)
+                    }
+                    _ => {}
+                }
+            }
             if matches.is_empty() {
                 continue;
             }
@@ -228,11 +284,17 @@ impl ChainEvaluator<'_> {
                 Target::ClampMss(mss) => self.record_mss_clamp(rule, *mss, context),
                 _ => {
                     for (flows, uncertainty) in matches {
+                        let uncertainty: Option<Rc<str>> = match rule.target {
+                            Target::Drop | Target::Reject => {
+                                uncertainty.or_else(|| self.widened_drops.get(&rule.location_id).cloned())
+                            }
+                            _ => uncertainty,
+                        };
                         // A certain match ends the evaluation of the flows that it covers. In a filter chain,
                         // an unsupported target is the exception: it becomes a widened deny, and the rules
                         // after it are kept.
                         if uncertainty.is_none()
-                            && (state.is_nat || !matches!(rule.target, Target::Unsupported(_)))
+                            && (context.is_nat || !matches!(rule.target, Target::Unsupported(_)))
                         {
                             remaining.retain(|(rest, _)| !flows.covers(rest));
                         }
@@ -268,7 +330,7 @@ impl ChainEvaluator<'_> {
         if let Some(reason) = &uncertainty {
             let effect = match verdict {
                 // It is unknown whether the rule translates these flows.
-                _ if state.is_nat => TrafficEffect::ImportedAsDeny,
+                _ if state.context.is_nat => TrafficEffect::ImportedAsDeny,
                 Verdict::Accept => TrafficEffect::PermitSkipped,
                 _ => TrafficEffect::DeniesMore,
             };
@@ -292,29 +354,37 @@ impl ChainEvaluator<'_> {
             decided_by: DecisionSource::ExplicitRule,
             log: rule.log,
             deny_widening_reason: uncertainty,
+            limit: None,
         })
     }
 
-    fn report_unimported_features(&mut self, rule: &Rule, context: ConditionEvalContext<'_>) {
-        if context.packet_class != PacketClass::First || rule.target == Target::Continue {
-            return;
-        }
-        let name = self.ruleset.rule_or_chain_name(rule.location_id);
-        for feature in &rule.unimported_features {
+    /// Removes the uncertain matches of a rule in a source NAT chain, and reports the rule if there are any.
+    fn skip_uncertain_source_nat(&mut self, rule: &Rule, matches: &mut Vec<FlowsAndUncertaintyReason>) {
+        matches.retain(|(flows, uncertainty)| {
+            let Some(reason) = uncertainty else { return true };
             self.report.add_finding(
                 rule.location_id,
-                &format!("in rule {name}, {feature}"),
+                &format!(
+                    "{reason}. This source NAT rule is skipped, so its flows may get another source address"
+                ),
                 TrafficEffect::NotImported,
-                None,
+                Some(self.ruleset.rule_or_chain_name(rule.location_id)),
             );
-        }
-        if context.path == FlowPath::ToRouter && context.hook == Hook::Input && rule.target == Target::Accept
+            self.flows_of_skipped_snat_rules.push(flows.clone());
+            false
+        });
+    }
+
+    fn report_multicast_permit(&mut self, rule: &Rule, context: ConditionEvalContext<'_>) {
+        if context.packet_class == PacketClass::First
+            && context.hook == Hook::Input
+            && rule.target == Target::Accept
+            && rule.conditions.iter().any(matches_multicast_destination)
         {
             let reason = "this rule accepts multicast or broadcast traffic to the firewall itself. The import \
                 cannot convert such rules";
-            if rule.conditions.iter().any(matches_multicast_destination) {
-                self.report.add_finding(rule.location_id, reason, TrafficEffect::PermitSkipped, Some(name));
-            }
+            let name: &str = self.ruleset.rule_or_chain_name(rule.location_id);
+            self.report.add_finding(rule.location_id, reason, TrafficEffect::PermitSkipped, Some(name));
         }
     }
 
@@ -378,8 +448,12 @@ fn target_verdict(target: &Target) -> Option<Verdict> {
     })
 }
 
+fn is_source_nat(context: ConditionEvalContext<'_>) -> bool {
+    context.is_nat && context.hook == Hook::Postrouting
+}
+
 fn is_nat_verdict_supported_here(state: &BaseChainEvaluation<'_>, verdict: Verdict) -> bool {
-    state.is_nat
+    state.context.is_nat
         && state.context.hook
             == if matches!(verdict, Verdict::Dnat(_)) { Hook::Prerouting } else { Hook::Postrouting }
 }
@@ -392,36 +466,4 @@ fn matches_multicast_destination(condition: &MatchCondition) -> bool {
         MatchCondition::All(conditions) => conditions.iter().any(matches_multicast_destination),
         _ => false,
     }
-}
-
-/// Returns the flows of `remaining` that remain in a chain after the flows in `returned` have returned from it. Flows
-/// that only may have returned remain, marked as uncertain.
-fn subtract_returned_flows(
-    remaining: Vec<FlowsAndUncertaintyReason>,
-    returned: Vec<FlowsAndUncertaintyReason>,
-    context: ConditionEvalContext<'_>,
-) -> Result<Vec<FlowsAndUncertaintyReason>, LimitExceeded> {
-    let (maybe_returned, certainly_returned): (Vec<_>, Vec<_>) =
-        returned.into_iter().partition(|(_, uncertainty)| uncertainty.is_some());
-    let certainly_returned =
-        merge_flow_sets(certainly_returned.into_iter().map(|(flows, _)| flows).collect(), context.budget)?;
-    let mut rest = Vec::new();
-    for (flows, uncertainty) in remaining {
-        let staying = subtract_all(vec![flows], &certainly_returned, context.budget)?;
-        if uncertainty.is_some() {
-            rest.extend(staying.into_iter().map(|flows| (flows, uncertainty.clone())));
-            continue;
-        }
-        let mut uncertain: Vec<(FlowSet, Option<Rc<str>>)> = Vec::new();
-        for flows in &staying {
-            for (maybe_flows, reason) in &maybe_returned {
-                uncertain.extend(
-                    flows.intersect(maybe_flows, context.budget)?.map(|flows| (flows, reason.clone())),
-                );
-            }
-        }
-        let certain = subtract_all(staying, maybe_returned.iter().map(|(flows, _)| flows), context.budget)?;
-        rest.extend(certain.into_iter().map(|flows| (flows, None)).chain(uncertain));
-    }
-    Ok(rest)
 }

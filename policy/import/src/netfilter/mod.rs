@@ -12,6 +12,7 @@
 //! | `ruleset`, `reachability`, `zones` | Model the ruleset, find its relevant chains, and assign interfaces to zones |
 //! | `ranges`, `encoding`, `flows`, `overlaps`, `decisions` | Implement number sets, flow sets and decision lists |
 //! | `matching`, `evaluator`, `convert` | Evaluate a condition, a chain and all hooks, respectively |
+//! | `guards`, `limits` | Convert limits and reverse-path checks, or report them as missing |
 //! | `nat`, `rules`, `objects` | Write the policy tables |
 
 mod convert;
@@ -19,11 +20,24 @@ mod decisions;
 mod encoding;
 mod evaluator;
 mod flows;
+mod guards;
 mod iptables;
+mod iptables_guards;
+mod iptables_match;
+mod iptables_options;
 mod iptables_rule;
+mod iptables_table;
+mod iptables_target;
+mod limits;
+mod list_rules;
+mod lists;
 mod matching;
 mod nat;
 mod nft;
+mod nft_effects;
+mod nft_fields;
+mod nft_guards;
+mod nft_json;
 mod nft_match;
 mod nft_rule;
 mod objects;
@@ -32,13 +46,16 @@ mod ranges;
 mod reachability;
 mod rules;
 mod ruleset;
+mod services;
 mod shared_tables;
+mod widening;
 mod zones;
 
 use super::draft::DraftPolicy;
 use super::report::{ImportReport, TrafficEffect};
 use super::{ImportError, ImportOptions, ImportResult, Vendor, tokenizer, truncate_message};
 use encoding::IpFamily;
+use flows::LimitExceeded;
 use ruleset::Ruleset;
 use zones::ZoneMap;
 
@@ -64,8 +81,11 @@ pub(crate) fn import(
     }
     shared_tables::merge_iptables_nft_table_copies(&mut ruleset)?;
     reachability::check_jumps_and_reachability(&ruleset, &mut report)?;
+    reachability::report_unimported_features(&ruleset, &mut report);
     let zones = ZoneMap::new(&ruleset, options.interfaces_by_zone, options.addresses_by_interface)?;
-    let draft = convert::convert_ruleset(&ruleset, &zones, &known_families, &mut report).map_err(|limit_error| {
+    let converted: Result<DraftPolicy, LimitExceeded> =
+        convert::convert_ruleset(&ruleset, &zones, &known_families, options.use_address_lists, &mut report);
+    let draft = converted.map_err(|limit_error| {
         let message = format!("the ruleset is too complex to import: it needs more {}", limit_error.resource_description);
         let help = match limit_error.resource_description {
             rules::ZONE_SERVICE_LIMIT_DESCRIPTION => {

@@ -1,9 +1,9 @@
-//! Determines which chains are reachable, validates their jumps, and reports the chains that are not
-//! imported.
+//! Determines which chains are reachable, validates their jumps, and reports the chains and rule effects
+//! that are not imported.
 
 use super::super::ImportError;
 use super::super::report::{ImportReport, TrafficEffect};
-use super::ruleset::{Chain, Hook, Ruleset, Table, Target};
+use super::ruleset::{BaseChainConfig, Chain, Hook, Rule, Ruleset, Table, Target};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum nesting depth of chain jumps. nftables allows 16, but `iptables-legacy` has no limit.
@@ -63,6 +63,45 @@ pub(super) fn check_jumps_and_reachability(
         }
     }
     Ok(())
+}
+
+/// Reports the effects of reachable rules that are not imported, such as marks and helpers.
+pub(super) fn report_unimported_features(ruleset: &Ruleset, report: &mut ImportReport) {
+    for rule in reachable_rules(ruleset, |_| true) {
+        let name: &str = ruleset.rule_or_chain_name(rule.location_id);
+        for feature in &rule.unimported_features {
+            report.add_finding(rule.location_id, feature, TrafficEffect::NotImported, Some(name));
+        }
+    }
+}
+
+/// Returns the rules of the base chains that `is_selected` accepts and of the chains that they jump to, in
+/// input order.
+pub(super) fn reachable_rules(
+    ruleset: &Ruleset,
+    is_selected: impl Fn(&BaseChainConfig) -> bool,
+) -> Vec<&Rule> {
+    let mut rules: Vec<&Rule> = Vec::new();
+    for table in &ruleset.tables {
+        let mut pending: Vec<&Chain> = table
+            .chains
+            .values()
+            .filter(|chain| chain.base_chain_config.as_ref().is_some_and(&is_selected))
+            .collect();
+        let mut visited: BTreeSet<&str> = BTreeSet::new();
+        while let Some(chain) = pending.pop() {
+            for rule in &chain.rules {
+                if let Target::Jump(name) | Target::Goto(name) = &rule.target
+                    && visited.insert(name.as_str())
+                {
+                    pending.extend(table.chains.get(name));
+                }
+                rules.push(rule);
+            }
+        }
+    }
+    rules.sort_by_key(|rule| rule.location_id);
+    rules
 }
 
 /// Follows the jumps from a chain and returns their maximum nesting depth, counting the chain itself. `caller_depth`

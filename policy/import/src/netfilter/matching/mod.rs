@@ -4,26 +4,24 @@
 //! replies have source and destination swapped, and packets carry public addresses before DNAT and after
 //! SNAT.
 
-use super::decisions::{FlowDecision, Verdict};
-use super::encoding::{self, ICMP_QUERY_AND_REPLY_TYPES, IpFamily, PROTOCOLS_WITH_PORTS, TCP};
+mod addresses;
+
+use super::decisions::FlowDecision;
+use super::encoding::{self, ICMP_QUERY_AND_REPLY_TYPES, PROTOCOLS_WITH_PORTS, TCP};
 use super::flows::{
-    FLOW_KIND_DNAT, FLOW_KIND_TO_ROUTER, FLOW_KIND_UNTRANSLATED, FlowAxis, FlowSet, LimitExceeded,
-    WorkBudget, merge_flow_sets, subtract_all,
+    FLOW_KIND_DNAT, FlowAxis, FlowSet, LimitExceeded, WorkBudget, merge_flow_sets, subtract_all,
 };
+use super::lists::ListRegistry;
 use super::ranges::RangeSet;
 use super::ruleset::{
-    Hook, MatchCondition, PRIORITY_CONNTRACK, PRIORITY_DSTNAT, PRIORITY_SRCNAT, PacketSide,
+    Guard, Hook, MatchCondition, PRIORITY_CONNTRACK, PRIORITY_DSTNAT, PRIORITY_SRCNAT, PacketSide,
 };
 use super::zones::ZoneMap;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 pub(super) const UNKNOWN_ROUTER_ADDRESSES_REASON: &str =
     "the rule depends on the router's own addresses; specify them with `--address`";
-const ONLY_SOME_ROUTER_ADDRESSES_REASON: &str = "Tidegate cannot limit a service to only some of the firewall's addresses. If \
-    this rule is meant for every address of the firewall, import again and list those addresses with \
-    `--address`";
-const PRE_DNAT_MATCH_REASON: &str = "the rule matches on the destination before DNAT, but Tidegate rules see only the \
-    translated address and port";
 
 /// The classes of packets in a flow that netfilter may treat differently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +41,34 @@ pub(super) enum FlowPath {
     Undetermined,
 }
 
+impl FlowPath {
+    /// Returns the hooks whose filter chains see this class of packets.
+    pub(super) fn hooks(self, packet_class: PacketClass) -> &'static [Hook] {
+        match (self, packet_class) {
+            (FlowPath::ToRouter, PacketClass::Replies) => &[Hook::Output, Hook::Postrouting],
+            (FlowPath::ToRouter, _) => &[Hook::Input, Hook::Prerouting],
+            _ => &[Hook::Forward, Hook::Prerouting, Hook::Postrouting],
+        }
+    }
+}
+
+/// Identifies the guard conditions that a packet violates together.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum GuardId<'r> {
+    /// One guard, by its address in memory. Equal guards in different rules count their traffic separately.
+    Single(*const Guard),
+    /// All reverse-path checks.
+    ReversePath,
+    /// All matches on the ipset with this name, which rules fill.
+    FilledIpset(&'r str),
+}
+
+impl GuardId<'_> {
+    pub(super) fn of(guard: &Rc<Guard>) -> Self {
+        if **guard == Guard::ReversePath { GuardId::ReversePath } else { GuardId::Single(Rc::as_ptr(guard)) }
+    }
+}
+
 /// A port forward, described by its flows before and after destination NAT.
 #[derive(Debug)]
 pub(super) struct PortForward {
@@ -56,6 +82,8 @@ pub(super) struct NatMappings {
     pub(super) port_forwards: Vec<PortForward>,
     /// Disjoint decisions for the flows whose source is translated.
     pub(super) snat_decisions: Vec<FlowDecision>,
+    /// The flows whose source address after SNAT is unknown, because a skipped rule may apply to them.
+    pub(super) flows_of_skipped_snat_rules: Vec<FlowSet>,
 }
 
 /// Flows that match a condition, and optionally the reason why the import cannot tell whether they really
@@ -70,10 +98,18 @@ pub(super) struct ConditionEvalContext<'v> {
     pub(super) zones: &'v ZoneMap,
     pub(super) nat_mappings: &'v NatMappings,
     pub(super) budget: &'v WorkBudget,
+    pub(super) lists: &'v ListRegistry,
+    /// True if ipsets become address lists.
+    pub(super) use_address_lists: bool,
+    pub(super) ipsets_filled_by_rules: &'v BTreeSet<String>,
+    /// The guards that the packets violate. Ordinary traffic violates none.
+    pub(super) violated_guards: &'v BTreeSet<GuardId<'v>>,
     pub(super) path: FlowPath,
     pub(super) packet_class: PacketClass,
     pub(super) hook: Hook,
     pub(super) chain_priority: i64,
+    /// True if the base chain is a NAT chain.
+    pub(super) is_nat: bool,
 }
 
 impl ConditionEvalContext<'_> {
@@ -159,6 +195,12 @@ impl ConditionEvalContext<'_> {
                 &encoding::encode_services(PROTOCOLS_WITH_PORTS, ports),
             )?,
             MatchCondition::LocalDestination => self.match_local_destination()?,
+            MatchCondition::Violates(guard) => self.all_flows_if(match **guard {
+                // Every connection exceeds a maximum of zero.
+                Guard::SessionsPerSource { max: 0, .. } | Guard::SessionsPerDestination { max: 0 } => true,
+                _ => self.violated_guards.contains(&GuardId::of(guard)),
+            }),
+            MatchCondition::InIpset(side, name) => self.match_ipset(*side, name),
         })
     }
 
@@ -210,19 +252,6 @@ impl ConditionEvalContext<'_> {
         })
     }
 
-    fn match_address(
-        &self,
-        side: PacketSide,
-        addresses: &RangeSet,
-    ) -> Result<Vec<FlowsAndUncertaintyReason>, LimitExceeded> {
-        match (self.is_server_side(side), self.has_public_address_at_hook(side)) {
-            (true, true) => self.match_before_dnat(FlowAxis::Destination, addresses),
-            (true, false) => Ok(self.match_server_address(addresses)),
-            (false, true) => self.match_source_after_snat(addresses),
-            (false, false) => Ok(self.match_axis(FlowAxis::Source, addresses)),
-        }
-    }
-
     fn match_port(
         &self,
         side: PacketSide,
@@ -272,30 +301,6 @@ impl ConditionEvalContext<'_> {
         tcp.filter(|_| segments.contains(&true)).map(|flows| (flows, uncertainty)).into_iter().collect()
     }
 
-    /// Returns the flows whose packets are addressed to one of the router's own addresses at this hook.
-    fn match_local_destination(&self) -> Result<Vec<FlowsAndUncertaintyReason>, LimitExceeded> {
-        Ok(match (self.path, self.zones.router_addresses()) {
-            (FlowPath::ToRouter, _) => self.all_flows_if(!self.is_reply()),
-            (FlowPath::Transit, _) if !self.has_public_address_at_hook(PacketSide::Destination) => Vec::new(),
-            (FlowPath::Undetermined, None) => {
-                self.match_axis(FlowAxis::FlowKind, &RangeSet::from_values([FLOW_KIND_TO_ROUTER]))
-            }
-            (_, Some(router_addresses)) => {
-                self.match_condition(&MatchCondition::Address(PacketSide::Destination, router_addresses))?
-            }
-            (FlowPath::Transit, None) => {
-                let translated: Vec<FlowSet> = match self.is_reply() {
-                    true => self.nat_mappings.snat_decisions.iter().map(|d| d.flows.clone()).collect(),
-                    false => self.nat_mappings.port_forwards.iter().map(|f| f.after_dnat.clone()).collect(),
-                };
-                translated
-                    .into_iter()
-                    .map(|flows| (flows, Some(UNKNOWN_ROUTER_ADDRESSES_REASON.into())))
-                    .collect()
-            }
-        })
-    }
-
     fn is_reply(&self) -> bool {
         self.packet_class == PacketClass::Replies
     }
@@ -331,110 +336,40 @@ impl ConditionEvalContext<'_> {
     fn match_axis(&self, axis: FlowAxis, values: &RangeSet) -> Vec<FlowsAndUncertaintyReason> {
         to_certain_matches(self.all_flows.restrict_axis(axis, values))
     }
-
-    /// Returns the flows whose server has one of these addresses. For traffic to the router, the match is
-    /// uncertain unless it covers all of the router's addresses in the family.
-    fn match_server_address(&self, addresses: &RangeSet) -> Vec<FlowsAndUncertaintyReason> {
-        if self.path != FlowPath::ToRouter {
-            return self.match_axis(FlowAxis::Destination, addresses);
-        }
-        let match_family = |family: IpFamily| {
-            let configured = self
-                .zones
-                .router_addresses()
-                .map(|router_addresses| router_addresses.intersect(&family.all_encoded_addresses()))
-                .filter(|router_addresses| !router_addresses.is_empty());
-            let router_addresses = configured
-                .unwrap_or_else(|| encoding::unicast_addresses().intersect(&family.all_encoded_addresses()));
-            let flows = self
-                .all_flows
-                .restrict_axis(FlowAxis::Source, &family.all_encoded_addresses())
-                .filter(|_| addresses.overlaps(&router_addresses))?;
-            Some((
-                flows,
-                (!addresses.covers(&router_addresses)).then(|| ONLY_SOME_ROUTER_ADDRESSES_REASON.into()),
-            ))
-        };
-        [IpFamily::V4, IpFamily::V6].into_iter().filter_map(match_family).collect()
-    }
-
-    /// Returns the flows whose original destination address or service, before DNAT, is in `values`.
-    fn match_before_dnat(
-        &self,
-        axis: FlowAxis,
-        values: &RangeSet,
-    ) -> Result<Vec<FlowsAndUncertaintyReason>, LimitExceeded> {
-        match (self.path, axis) {
-            (FlowPath::Transit, _) => {}
-            (_, FlowAxis::Destination) => return Ok(self.match_server_address(values)),
-            _ => return Ok(self.match_axis(axis, values)),
-        }
-        let mut matches = to_certain_matches(
-            self.all_flows
-                .restrict_axis(FlowAxis::FlowKind, &RangeSet::from_values([FLOW_KIND_UNTRANSLATED]))
-                .and_then(|f| f.restrict_axis(axis, values)),
-        );
-        let port_forwards = &self.nat_mappings.port_forwards;
-        self.budget.spend(port_forwards.len())?;
-        for forward in port_forwards.iter().filter(|forward| forward.before_dnat[axis].overlaps(values)) {
-            self.budget.spend(port_forwards.len())?;
-            let mut overlapping =
-                port_forwards.iter().filter(|other| other.after_dnat.overlaps(&forward.after_dnat));
-            let uncertainty =
-                overlapping.find(|other| !values.covers(&other.before_dnat[axis])).map(|other| {
-                    let is_local = axis == FlowAxis::Destination
-                        && !other.before_dnat[FlowAxis::FlowKind].contains(FLOW_KIND_UNTRANSLATED);
-                    if is_local { UNKNOWN_ROUTER_ADDRESSES_REASON } else { PRE_DNAT_MATCH_REASON }.into()
-                });
-            matches.push((forward.after_dnat.clone(), uncertainty));
-        }
-        Ok(matches)
-    }
-
-    /// Returns the flows whose source address after SNAT is in `addresses`.
-    fn match_source_after_snat(
-        &self,
-        addresses: &RangeSet,
-    ) -> Result<Vec<FlowsAndUncertaintyReason>, LimitExceeded> {
-        let snat_decisions = &self.nat_mappings.snat_decisions;
-        let matching_sources =
-            self.all_flows.restrict_axis(FlowAxis::Source, addresses).into_iter().collect();
-        let untranslated =
-            subtract_all(matching_sources, snat_decisions.iter().map(|source| &source.flows), self.budget)?;
-        let mut matches: Vec<FlowsAndUncertaintyReason> =
-            untranslated.into_iter().map(|flows| (flows, None)).collect();
-        for source in snat_decisions {
-            let primary_address = |i: u128| {
-                self.zones
-                    .addresses_by_interface
-                    .get(i as usize)?
-                    .iter()
-                    .find(|a| encoding::decode_address(**a).is_ipv4())
-            };
-            let public_addresses = match source.verdict {
-                Verdict::Snat((first, last)) => RangeSet::from_range(first, last),
-                _ => match source.flows[FlowAxis::Egress]
-                    .values()
-                    .map(primary_address)
-                    .collect::<Option<Vec<_>>>()
-                {
-                    Some(interface_addresses) => {
-                        RangeSet::from_values(interface_addresses.into_iter().copied())
-                    }
-                    None => encoding::unicast_addresses().intersect(&IpFamily::V4.all_encoded_addresses()),
-                },
-            };
-            if addresses.overlaps(&public_addresses) {
-                matches.push((
-                    source.flows.clone(),
-                    (!addresses.covers(&public_addresses)).then(|| UNKNOWN_ROUTER_ADDRESSES_REASON.into()),
-                ));
-            }
-        }
-        Ok(matches)
-    }
 }
 
 fn to_certain_matches(flows: Option<FlowSet>) -> Vec<FlowsAndUncertaintyReason> {
     flows.map(|flows| (flows, None)).into_iter().collect()
+}
+
+/// Returns the flows of `remaining` that remain in a chain after the flows in `returned` have returned from it. Flows
+/// that only may have returned remain, marked as uncertain.
+pub(super) fn subtract_returned_flows(
+    remaining: Vec<FlowsAndUncertaintyReason>,
+    returned: Vec<FlowsAndUncertaintyReason>,
+    context: ConditionEvalContext<'_>,
+) -> Result<Vec<FlowsAndUncertaintyReason>, LimitExceeded> {
+    let (maybe_returned, certainly_returned): (Vec<_>, Vec<_>) =
+        returned.into_iter().partition(|(_, uncertainty)| uncertainty.is_some());
+    let certainly_returned =
+        merge_flow_sets(certainly_returned.into_iter().map(|(flows, _)| flows).collect(), context.budget)?;
+    let mut rest = Vec::new();
+    for (flows, uncertainty) in remaining {
+        let staying = subtract_all(vec![flows], &certainly_returned, context.budget)?;
+        if uncertainty.is_some() {
+            rest.extend(staying.into_iter().map(|flows| (flows, uncertainty.clone())));
+            continue;
+        }
+        let mut uncertain: Vec<(FlowSet, Option<Rc<str>>)> = Vec::new();
+        for flows in &staying {
+            for (maybe_flows, reason) in &maybe_returned {
+                uncertain.extend(
+                    flows.intersect(maybe_flows, context.budget)?.map(|flows| (flows, reason.clone())),
+                );
+            }
+        }
+        let certain = subtract_all(staying, maybe_returned.iter().map(|(flows, _)| flows), context.budget)?;
+        rest.extend(certain.into_iter().map(|flows| (flows, None)).chain(uncertain));
+    }
+    Ok(rest)
 }
