@@ -4,7 +4,8 @@
 use super::super::ImportError;
 use super::super::report::{ImportReport, TrafficEffect};
 use super::encoding::IpFamily;
-use super::nft_match::{NamedObjects, str_or_empty};
+use super::nft_json::{find_unknown_object_key, has_only_flags, single_key_and_value, str_or_empty};
+use super::nft_match::NamedObjects;
 use super::nft_rule;
 use super::ruleset::{
     BaseChainConfig, Chain, Hook, MatchCondition, PacketSide, Rule, Ruleset, SourceLocation, Table, Target,
@@ -18,6 +19,11 @@ const SKIP_TABLE_HELP: &str = "to import without this table, run `nft -j list ta
     by hand";
 /// The tables in which a running Tidegate node enforces its zone services. The import ignores them.
 const TIDEGATE_TABLES: [&str; 2] = ["tidegate", "tidegate_running"];
+/// The hook priority at which conntrack reassembles fragments.
+const PRIORITY_DEFRAGMENTATION: i64 = -400;
+const EMPTY_OUTPUT_HELP: &str = "nft probably failed to load or list the rules; check its error output. If the \
+    rules are in a file such as nftables.conf, import that file itself. If the router uses iptables-legacy, \
+    import the output of `iptables-legacy-save -c` with `--from iptables`";
 
 /// The JSON objects of one table, each with its type name.
 type TableJsonObjects<'j> = Vec<(&'j str, &'j Value)>;
@@ -34,8 +40,7 @@ pub(super) fn parse(
         let format_error =
             || ImportError::new(0, "the `nft -j` output is not an nftables ruleset").with_help(EXPORT_HELP);
         for item in document["nftables"].as_array().ok_or_else(format_error)? {
-            let (kind, object) =
-                item.as_object().and_then(|item| item.iter().next()).ok_or_else(format_error)?;
+            let (kind, object): (&str, &Value) = single_key_and_value(item);
             if kind == "metainfo" {
                 continue;
             }
@@ -50,16 +55,24 @@ pub(super) fn parse(
     }
     tables.retain(|((family, name), _)| *family != "inet" || !TIDEGATE_TABLES.contains(name));
     if tables.is_empty() {
-        let help = "if the router uses iptables-legacy, import the output of `iptables-legacy-save -c` \
-            with `--from iptables`";
-        return Err(ImportError::new(0, "the ruleset is empty").with_help(help));
+        return Err(ImportError::new(0, "the ruleset is empty").with_help(EMPTY_OUTPUT_HELP));
     }
+    let mut uses_conntrack: bool = false;
+    let mut active_tables: Vec<(&str, &str, &TableJsonObjects<'_>)> = Vec::new();
     for ((family, name), table_objects) in &tables {
         if is_table_dormant(family, name, table_objects)? {
             report.remarks.push(format!("Table {family} {name} is dormant (disabled) and was skipped"));
             continue;
         }
-        let table = parse_table(family, name, table_objects, ruleset, report)?;
+        reject_unknown_objects(family, name, table_objects)?;
+        // Conntrack is enabled separately for each family, so the tables of one family tell nothing about the other.
+        uses_conntrack |= *family == "inet" && has_conntrack_rule(table_objects);
+        active_tables.push((*family, *name, table_objects));
+    }
+    for (family, name, table_objects) in active_tables {
+        let sees_fragments: bool = has_chain_before_defragmentation(family, table_objects)
+            || !(uses_conntrack || has_conntrack_rule(table_objects));
+        let table: Table = parse_table(family, name, table_objects, sees_fragments, ruleset, report)?;
         ruleset.tables.push(table);
     }
     Ok(())
@@ -67,6 +80,9 @@ pub(super) fn parse(
 
 /// Extracts the JSON documents from a text that may also contain prompts and warnings.
 pub(super) fn extract_json_documents(source: &str) -> Result<Vec<Value>, ImportError> {
+    if source.trim().is_empty() {
+        return Err(ImportError::new(0, "the file is empty").with_help(EMPTY_OUTPUT_HELP));
+    }
     let (mut documents, mut offset) = (Vec::new(), 0);
     while let Some(line) = source[offset..].split_inclusive('\n').next() {
         if !line.trim_start().starts_with('{') {
@@ -100,10 +116,7 @@ pub(super) fn extract_json_documents(source: &str) -> Result<Vec<Value>, ImportE
     if documents.is_empty() {
         let help = match source.lines().any(|line| line.trim() == "COMMIT") {
             true => "this looks like iptables-save output: import it with `--from iptables`".to_owned(),
-            false => format!(
-                "{EXPORT_HELP}. To convert a ruleset file that is not loaded, run: unshare -n sh -c 'nft -f \
-                 FILE; nft -j list ruleset'"
-            ),
+            false => format!("{EXPORT_HELP}, or import a ruleset file such as nftables.conf"),
         };
         return Err(ImportError::new(0, "the file is not nftables JSON").with_help(help));
     }
@@ -135,17 +148,70 @@ fn is_table_dormant(
     Ok(flags.contains(&"dormant"))
 }
 
+/// Fails if the table has a kind of object, or a property of a table, chain or rule, whose effect is unknown.
+fn reject_unknown_objects(
+    family: &str,
+    name: &str,
+    table_objects: &TableJsonObjects<'_>,
+) -> Result<(), ImportError> {
+    for (kind, object) in table_objects {
+        let unknown: Option<&str> = match *kind {
+            "table" => find_unknown_object_key(object, &["flags"]),
+            "chain" if !has_only_flags(&object["type"], &["filter", "nat", "route"]) => Some("type"),
+            "chain" if !has_only_flags(&object["flags"], &["offload"]) => Some("flags"),
+            "chain" => find_unknown_object_key(object, &["type", "hook", "prio", "policy", "dev", "flags"]),
+            "rule" => find_unknown_object_key(object, &["chain", "expr"]),
+            // These objects act only through the statements that refer to them.
+            "set" | "map" | "flowtable" | "counter" | "quota" | "limit" | "ct count" | "ct helper"
+            | "ct timeout" | "ct expectation" | "secmark" | "synproxy" | "tunnel" => None,
+            _ => {
+                let message: String =
+                    format!("table {family} {name} has an object of the unknown kind `{kind}`");
+                return Err(ImportError::new(0, message).with_help(SKIP_TABLE_HELP));
+            }
+        };
+        if let Some(key) = unknown {
+            let message: String =
+                format!("in table {family} {name}, the import does not understand the `{key}` of a {kind}");
+            return Err(ImportError::new(0, message).with_help(SKIP_TABLE_HELP));
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if a rule of the table enables conntrack, which reassembles fragments. The options of iptables
+/// extensions are hidden, but their names are sufficient.
+fn has_conntrack_rule(table_objects: &TableJsonObjects<'_>) -> bool {
+    objects_of_kind(table_objects, "rule").filter_map(|rule| rule["expr"].as_array()).flatten().any(
+        |statement| match single_key_and_value(statement) {
+            ("match", body) => body["left"].get("ct").is_some(),
+            ("vmap", body) => body["key"].get("ct").is_some(),
+            ("xt", body) => matches!(str_or_empty(&body["name"]), "conntrack" | "state"),
+            (name, _) => matches!(name, "dnat" | "snat" | "masquerade" | "redirect"),
+        },
+    )
+}
+
+fn has_chain_before_defragmentation(family: &str, table_objects: &TableJsonObjects<'_>) -> bool {
+    family == "netdev"
+        || objects_of_kind(table_objects, "chain").any(|chain| {
+            chain["hook"] == "ingress"
+                || chain["prio"].as_i64().is_some_and(|priority| priority <= PRIORITY_DEFRAGMENTATION)
+        })
+}
+
 fn parse_table(
     family: &str,
     name: &str,
     table_objects: &TableJsonObjects<'_>,
+    sees_fragments: bool,
     ruleset: &mut Ruleset,
     report: &mut ImportReport,
 ) -> Result<Table, ImportError> {
     let ip = [("ip", IpFamily::V4), ("ip6", IpFamily::V6)].into_iter().find(|(name, _)| *name == family);
     let mut table = Table { name: name.to_owned(), family: ip.map(|(_, ip)| ip), ..Table::default() };
     add_chains(&mut table, family, table_objects, ruleset)?;
-    add_rules(&mut table, family, table_objects, ruleset)?;
+    add_rules(&mut table, family, table_objects, sees_fragments, ruleset)?;
     attach_base_chains_to_hooks(&mut table, family, table_objects, ruleset, report)?;
     Ok(table)
 }
@@ -186,10 +252,11 @@ fn add_rules(
     table: &mut Table,
     family: &str,
     table_objects: &TableJsonObjects<'_>,
+    sees_fragments: bool,
     ruleset: &mut Ruleset,
 ) -> Result<(), ImportError> {
     let name: &str = &table.name;
-    let mut objects = NamedObjects::new(table_objects);
+    let mut objects = NamedObjects::new(table_objects, sees_fragments);
     for rule in objects_of_kind(table_objects, "rule") {
         let (chain, handle) = (str_or_empty(&rule["chain"]), &rule["handle"]);
         let statements = rule["expr"].as_array();
@@ -238,6 +305,8 @@ fn attach_base_chains_to_hooks(
     };
     let has_drops =
         table.chains.values().flat_map(|chain| &chain.rules).any(|rule| !is_harmless(&rule.target));
+    let has_unimported_features: bool =
+        table.chains.values().flat_map(|chain| &chain.rules).any(|rule| !rule.unimported_features.is_empty());
     for chain_json in objects_of_kind(table_objects, "chain").filter(|chain| !chain["hook"].is_null()) {
         let Some(chain) = table.chains.get_mut(str_or_empty(&chain_json["name"])) else { continue };
         let (hook, is_policy_drop) = (str_or_empty(&chain_json["hook"]), chain_json["policy"] == "drop");
@@ -267,7 +336,14 @@ fn attach_base_chains_to_hooks(
         let has_devices = devices.iter().all(Value::is_string);
         chain.base_chain_config = match (family, hook, Hook::from_name(hook)) {
             ("ip" | "ip6" | "inet", _, Some(hook)) => make_base(hook, priority, None),
-            _ if !is_policy_drop && !has_drops => None,
+            _ if !is_policy_drop && !has_drops => {
+                if has_unimported_features {
+                    let reason: &str = "this chain is skipped because it drops nothing, but its table has rules \
+                        with other effects, such as setting marks or filling sets";
+                    report.add_finding(chain.location_id, reason, TrafficEffect::NotImported, None);
+                }
+                None
+            }
             ("inet" | "netdev", "ingress", _) if has_devices => {
                 make_base(Hook::Prerouting, i64::MIN, match_devices(PacketSide::Source))
             }

@@ -1,67 +1,70 @@
 //! Parses the statements of one nftables rule.
 
 use super::encoding::{IpFamily, TCP};
-use super::nft_match::{
-    NamedObjects, parse_address_range, parse_port_range, single_key_and_value, str_or_empty,
+use super::nft_effects::{self, MARK_NOT_IMPORTED};
+use super::nft_json::{
+    has_key_other_than, has_only_flags, parse_address_range, parse_port_range, single_key_and_value,
+    str_or_empty,
 };
-use super::ruleset::{MatchCondition, NatTarget, RATE_LIMIT_FINDING, Rule, Target};
+use super::nft_match::NamedObjects;
+use super::ruleset::{MatchCondition, NatTarget, Rule, Target};
 use serde_json::Value;
 
 /// Converts an nftables rule to an equivalent list of rules. A map produces one rule for each of its values.
-/// A rule that uses an iptables extension becomes a single `Target::IptablesExtension` placeholder.
+/// A rule that uses an iptables extension becomes a single `Target::IptablesExtension` placeholder, which holds
+/// as much of the rule as the JSON shows.
 pub(super) fn parse_rule<'j>(
     statements: &'j [Value],
     location_id: u32,
     objects: &mut NamedObjects<'j>,
 ) -> Result<Vec<Rule>, String> {
-    let mut rule = Rule { location_id, ..Rule::default() };
-    if statements.iter().any(|statement| statement.get("xt").is_some()) {
-        let visible_verdict: Option<Target> =
-            statements.last().map(parse_verdict).filter(|target| !matches!(target, Target::Unsupported(_)));
-        return Ok(vec![Rule { target: Target::IptablesExtension(visible_verdict.map(Box::new)), ..rule }]);
+    let rules: Vec<Rule> = parse_statements(statements, location_id, objects)?;
+    if statements.iter().all(|statement| statement.get("xt").is_none()) {
+        return Ok(rules);
     }
+    Ok(vec![match rules.as_slice() {
+        [rule] if !matches!(rule.target, Target::Unsupported(_)) => {
+            Rule { target: Target::IptablesExtension(Some(Box::new(rule.target.clone()))), ..rule.clone() }
+        }
+        [rule] => Rule { target: Target::IptablesExtension(None), ..rule.clone() },
+        _ => Rule { location_id, target: Target::IptablesExtension(None), ..Rule::default() },
+    }])
+}
+
+fn parse_statements<'j>(
+    statements: &'j [Value],
+    location_id: u32,
+    objects: &mut NamedObjects<'j>,
+) -> Result<Vec<Rule>, String> {
+    let mut rule: Rule = Rule { location_id, ..Rule::default() };
     // A `notrack` or packet modification in the middle of a rule takes effect regardless of later matches, so
     // it becomes a separate rule.
-    let mut rules = Vec::new();
+    let mut rules: Vec<Rule> = Vec::new();
     for (index, statement) in statements.iter().enumerate() {
-        let (name, body) = single_key_and_value(statement);
+        let (name, body): (&str, &Value) = single_key_and_value(statement);
+        if nft_effects::apply_statement(statements, index, objects, &mut rule)? {
+            continue;
+        }
         rule.target = match name {
             "match" => {
                 let condition = objects.parse_match(body, &mut rule.unimported_features)?;
                 rule.conditions.push(condition);
                 continue;
             }
-            "log" => {
-                rule.log = true;
-                continue;
-            }
-            "counter" | "flow" | "ct helper" | "ct timeout" | "secmark" | "last" => continue,
-            "limit" | "ct count" | "quota" => {
-                add_limit_condition(name, body, objects, &mut rule);
-                continue;
-            }
-            "set" | "map" | "meter" => {
-                let inner =
-                    body["stmt"].as_array().map_or(std::slice::from_ref(&body["stmt"]), Vec::as_slice);
-                let named_set = objects.find("set", str_or_empty(&body["set"]).trim_start_matches('@'));
-                let inner = inner
-                    .iter()
-                    .chain(named_set.and_then(|set| set["stmt"].as_array()).into_iter().flatten());
-                for (name, body) in
-                    inner.map(single_key_and_value).filter(|(name, _)| !matches!(*name, "" | "counter"))
-                {
-                    add_limit_condition(name, body, objects, &mut rule);
-                }
-                continue;
-            }
+            "xt" => parse_iptables_extension(body, index + 1 == statements.len(), &mut rule),
             "mangle" => {
-                rules.extend(parse_mangle(body).map(|target| Rule { target, log: false, ..rule.clone() }));
+                let is_last: bool = index + 1 == statements.len();
+                let target: Option<Target> = nft_effects::apply_mangle(body, is_last, objects, &mut rule)?;
+                rules.extend(target.map(|target| Rule { target, log: false, ..rule.clone() }));
                 continue;
             }
             "notrack" => {
                 rules.push(Rule { target: Target::unsupported(name), ..rule.clone() });
                 continue;
             }
+            _ if has_unknown_option(name, body) => Target::Unsupported(
+                format!("the `{name}` statement has an unknown option; matching traffic is denied").into(),
+            ),
             "vmap" => {
                 for (condition, verdict) in
                     objects.parse_map_into_conditions(body, &mut rule.unimported_features)?
@@ -131,27 +134,57 @@ fn family_condition(name: &str) -> Option<MatchCondition> {
     }
 }
 
-fn add_limit_condition(name: &str, body: &Value, objects: &NamedObjects<'_>, rule: &mut Rule) {
-    let limit = if body.is_object() {
-        Some(body).filter(|body| body.get("map").is_none())
-    } else {
-        objects.find(name, str_or_empty(body))
-    };
-    match limit.filter(|_| name == "limit" || name == "ct count") {
-        Some(limit) => {
-            rule.conditions.push(MatchCondition::Constant(limit["inv"] != true));
-            rule.unimported_features.push(RATE_LIMIT_FINDING.to_owned());
+/// Returns true if a NAT or `reject` statement has a key or flag that the import does not know. The known flags
+/// only influence the choice of the public port and address.
+fn has_unknown_option(name: &str, body: &Value) -> bool {
+    match name {
+        "dnat" | "snat" | "masquerade" | "redirect" => {
+            has_key_other_than(body, &["family", "addr", "port", "flags", "type_flags"])
+                || !has_only_flags(&body["flags"], &["random", "fully-random", "persistent", "netmap"])
+                || !has_only_flags(&body["type_flags"], &["interval", "concat", "prefix"])
         }
-        None => rule.conditions.push(MatchCondition::unsupported(name)),
+        "reject" => has_key_other_than(body, &["type", "expr"]),
+        _ => false,
+    }
+}
+
+/// Reads an iptables match or target, of which the JSON shows at most the name. Returns the target, which is
+/// `Continue` for a match. Old versions of nft do not show the type, but a target is always the last statement.
+fn parse_iptables_extension(body: &Value, is_last: bool, rule: &mut Rule) -> Target {
+    let name: &str = str_or_empty(&body["name"]);
+    if body["type"] == "match" || !is_last {
+        if name != "comment" {
+            let reason: String = format!(
+                "neither `nft -j` nor `iptables-save` shows the options of `-m {name}`. Move the rules that \
+                 were created with nft to a separate table, and export the ruleset again"
+            );
+            rule.conditions.push(MatchCondition::Unsupported(reason.into()));
+        }
+        return Target::Continue;
+    }
+    match name {
+        "LOG" | "NFLOG" => {
+            rule.log = true;
+            Target::Continue
+        }
+        "MARK" | "CONNMARK" => {
+            rule.unimported_features.push(MARK_NOT_IMPORTED.to_owned());
+            Target::Continue
+        }
+        "TCPMSS" => Target::ClampMss(None),
+        "REJECT" => Target::Reject,
+        "MASQUERADE" => Target::Masquerade,
+        _ => Target::unsupported(&format!("-j {name}")),
     }
 }
 
 fn parse_verdict(verdict: &Value) -> Target {
     match single_key_and_value(verdict) {
-        ("accept", _) => Target::Accept,
+        ("accept", Value::Null) => Target::Accept,
         ("drop", _) => Target::Drop,
-        ("return", _) => Target::Return,
-        ("continue", _) => Target::Continue,
+        ("return", Value::Null) => Target::Return,
+        ("continue", Value::Null) => Target::Continue,
+        (name @ ("jump" | "goto"), jump) if has_key_other_than(jump, &["target"]) => Target::unsupported(name),
         ("jump", jump) => Target::Jump(str_or_empty(&jump["target"]).to_owned()),
         ("goto", jump) => Target::Goto(str_or_empty(&jump["target"]).to_owned()),
         ("tproxy", _) => Target::unsupported_redirect(),
@@ -162,20 +195,6 @@ fn parse_verdict(verdict: &Value) -> Target {
                 .into(),
         ),
         (name, _) => Target::unsupported(name),
-    }
-}
-
-/// Returns the target that corresponds to a packet modification, or `None` if the modification does not
-/// affect the flow.
-fn parse_mangle(body: &Value) -> Option<Target> {
-    let (name, key) = single_key_and_value(&body["key"]);
-    match (name, str_or_empty(&key["field"])) {
-        ("tcp option", "size") => {
-            Some(Target::ClampMss(body["value"].as_u64().and_then(|mss| mss.try_into().ok())))
-        }
-        ("meta" | "ct" | "tcp option", _)
-        | ("payload", "dscp" | "ecn" | "ttl" | "hoplimit" | "flowlabel") => None,
-        (_, field) => Some(Target::unsupported(&format!("{field} set"))),
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::super::ImportError;
 use super::nft;
-use super::nft_match::{single_key_and_value, str_or_empty};
+use super::nft_json::{single_key_and_value, str_or_empty};
 use super::ruleset::{Chain, Rule, Ruleset, Table, Target};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -19,12 +19,19 @@ const CHAIN_MISMATCH_HELP: &str = "export the rules again with `nft -j list rule
 /// Replaces each rule that the nftables JSON shows only in part with the rule at the same position in
 /// `iptables-save`, and discards the rest of that copy of the table. Tables of iptables-legacy filter
 /// independently, so they stay. Fails if the two copies do not match.
-pub(super) fn merge_iptables_nft_table_copies(ruleset: &mut Ruleset) -> Result<(), ImportError> {
+///
+/// If one of `iptables_texts` says that it cannot show a table, the table's incomplete rules are imported from
+/// the JSON alone, with their hidden parts unsupported.
+pub(super) fn merge_iptables_nft_table_copies(
+    ruleset: &mut Ruleset,
+    iptables_texts: &[&str],
+) -> Result<(), ImportError> {
     let (mut iptables_tables, mut nft_tables): (Vec<Table>, Vec<Table>) =
         std::mem::take(&mut ruleset.tables).into_iter().partition(|table| table.is_from_iptables_save);
     for table in &mut nft_tables {
         let has_incomplete_rules: bool =
             table.chains.values().flat_map(|chain| &chain.rules).any(uses_iptables_extension);
+        let is_incompatible: bool = has_incomplete_rules && is_reported_incompatible(table, iptables_texts);
         // Old iptables releases do not name their backend (nf_tables or legacy) in the header. A table
         // without the nf_tables label counts as a copy only if the JSON shows some rules incompletely.
         let best: Option<(usize, Option<u32>)> = iptables_tables
@@ -33,12 +40,18 @@ pub(super) fn merge_iptables_nft_table_copies(ruleset: &mut Ruleset) -> Result<(
             .filter(|(_, iptables_table)| {
                 (&iptables_table.name, iptables_table.family) == (&table.name, table.family)
             })
-            .filter(|(_, iptables_table)| iptables_table.is_from_iptables_nft || has_incomplete_rules)
+            .filter(|(_, iptables_table)| {
+                iptables_table.is_from_iptables_nft || has_incomplete_rules && !is_incompatible
+            })
             .map(|(index, iptables_table)| (index, first_mismatched_chain_location(table, iptables_table)))
             .max_by_key(|(index, mismatch)| {
                 (iptables_tables[*index].is_from_iptables_nft, mismatch.is_none())
             });
         let iptables_table: Table = match best {
+            None if is_incompatible => {
+                use_visible_parts_of_rules(table);
+                continue;
+            }
             None => continue,
             Some((_, Some(location_id))) => {
                 return Err(ruleset
@@ -63,6 +76,23 @@ pub(super) fn merge_iptables_nft_table_copies(ruleset: &mut Ruleset) -> Result<(
     nft_tables.extend(iptables_tables);
     ruleset.tables = nft_tables;
     Ok(())
+}
+
+/// Returns true if `iptables-save` printed a comment in place of a table with this name.
+fn is_reported_incompatible(table: &Table, iptables_texts: &[&str]) -> bool {
+    let comment: String = format!("# Table `{}' is incompatible", table.name);
+    table.family.is_some() && iptables_texts.iter().any(|text| text.contains(&comment))
+}
+
+/// Replaces each placeholder for an incomplete rule with the target that the JSON shows, or else with a deny.
+fn use_visible_parts_of_rules(table: &mut Table) {
+    let reason: &str = "neither `nft -j` nor `iptables-save` shows this rule's target in full; matching traffic \
+        is denied. Move the rules that were created with nft to a separate table, and export the ruleset again";
+    for rule in table.chains.values_mut().flat_map(|chain| &mut chain.rules) {
+        if let Target::IptablesExtension(visible) = &rule.target {
+            rule.target = visible.as_deref().cloned().unwrap_or_else(|| Target::Unsupported(reason.into()));
+        }
+    }
 }
 
 fn uses_iptables_extension(rule: &Rule) -> bool {
@@ -92,7 +122,11 @@ fn chain_rules_correspond_by_position(nft_chain: &Chain, iptables_chain: &Chain)
     rules.len() == iptables_chain.rules.len()
         && rules.iter().zip(&iptables_chain.rules).all(|(rules, iptables_rule)| match rules {
             [Rule { target: Target::IptablesExtension(Some(verdict)), .. }] => {
-                **verdict == iptables_rule.target
+                let is_native: bool = matches!(
+                    **verdict,
+                    Target::Accept | Target::Drop | Target::Return | Target::Jump(_) | Target::Goto(_)
+                );
+                !is_native || **verdict == iptables_rule.target
             }
             _ => true,
         })

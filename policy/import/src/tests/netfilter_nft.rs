@@ -13,7 +13,7 @@ pub(super) fn payload_expr(protocol: &str, field: &str) -> Value {
     json!({"payload": {"protocol": protocol, "field": field}})
 }
 
-fn match_tcp_port(port: u16) -> Value {
+pub(super) fn match_tcp_port(port: u16) -> Value {
     match_expr(payload_expr("tcp", "dport"), "==", json!(port))
 }
 
@@ -23,7 +23,7 @@ fn accept_verdict() -> Value {
 
 /// Builds a table with `objects` and a forward chain that accepts replies. `rules` follow, starting at handle
 /// 2.
-fn nft_ruleset(objects: &[(&str, Value)], rules: &[Value]) -> String {
+pub(super) fn nft_ruleset(objects: &[(&str, Value)], rules: &[Value]) -> String {
     let replies = json!([{"vmap": {"key": {"ct": {"key": "state"}}, "data": {"set": [["established", accept_verdict()]]}}}]);
     let rules = (1..).zip([&replies].into_iter().chain(rules));
     let rules =
@@ -38,7 +38,7 @@ fn nft_ruleset(objects: &[(&str, Value)], rules: &[Value]) -> String {
     json!({"nftables": entries.collect::<Vec<_>>()}).to_string()
 }
 
-fn import_nft(text: &str, extra_file_texts: &[&str]) -> Result<ImportResult, ImportError> {
+pub(super) fn import_nft(text: &str, extra_file_texts: &[&str]) -> Result<ImportResult, ImportError> {
     import(
         Vendor::Nftables,
         text,
@@ -140,12 +140,12 @@ fn iptables_extensions_require_iptables_save() {
 
 const MULTIPORT_RULE: &str = "-A FORWARD -p tcp -m multiport --dports 22,80 -j ACCEPT";
 
-fn xt_accept_rule() -> Value {
+pub(super) fn xt_accept_rule() -> Value {
     json!([{"xt": {"type": "match", "name": "multiport"}}, accept_verdict()])
 }
 
 /// Returns [`nft_ruleset`] as the table `ip filter`, which iptables uses too.
-fn shared_table(rules: &[Value]) -> String {
+pub(super) fn shared_table(rules: &[Value]) -> String {
     nft_ruleset(&[], rules)
         .replace("inet", "ip")
         .replace("\"t\"", "\"filter\"")
