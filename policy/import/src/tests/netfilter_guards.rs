@@ -202,7 +202,11 @@ fn address_after_skipped_source_nat_is_uncertain() {
 fn deny_for_dropped_replies_absorbs_no_rule() {
     let mangle = "*mangle\n:FORWARD ACCEPT\n-A FORWARD -p tcp --sport 22:23 -m state --state ESTABLISHED \
                   -m conntrack --ctdir REPLY -j DROP\nCOMMIT\n";
-    let rules = filter(&["-A FORWARD -p tcp --dport 23 -j DROP", "-A FORWARD -j ACCEPT"]);
+    let rules = filter(&[
+        "-A FORWARD -p udp -j ACCEPT",
+        "-A FORWARD -p tcp --dport 23 -j DROP",
+        "-A FORWARD -j ACCEPT",
+    ]);
     let imported = import_v4(&format!("{mangle}{rules}"));
     assert_eq!(reachable_ports(&imported), [80]);
     assert_eq!(reachable_ports(&without_rule(&imported, "FORWARD-3")), [22, 80]);
