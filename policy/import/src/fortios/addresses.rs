@@ -21,6 +21,10 @@ const MAX_EXPANDED_WILDCARD_MASK_BITS: u32 = 12;
 /// Address objects without a subnet that FortiOS fills in dynamically. Any other `ipmask` or `ipprefix`
 /// object without a subnet matches all addresses.
 const DYNAMIC_BUILTIN_ADDRESS_NAMES: [&str; 2] = ["FABRIC_DEVICE", "FIREWALL_AUTH_PORTAL_ADDRESS"];
+const FQDN_WITHOUT_LISTS_REASON: &str =
+    "an address of type fqdn has no fixed prefixes; `--address-lists` converts it to an address list";
+const FQDN_EXCLUSION_REASON: &str =
+    "addresses of type fqdn are not supported in a negation, or in a group with exclusions";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum AddressFamily {
@@ -46,12 +50,15 @@ pub(super) struct ResolvedAddress {
     possibly_matched: Rc<PrefixSet>,
     /// The unsupported constructs that make `certainly_matched` and `possibly_matched` differ.
     pub(super) unsupported_constructs: BTreeSet<UnsupportedConstruct>,
+    /// Host names whose addresses match in addition to the prefixes. Empty without `--address-lists`.
+    pub(super) host_names: BTreeSet<String>,
 }
 
 /// Resolves address names and caches the results.
 #[derive(Debug)]
 pub(super) struct AddressResolver<'t> {
     vdom: Vdom<'t>,
+    use_address_lists: bool,
     resolved_by_family_and_name: BTreeMap<(AddressFamily, &'t str), Rc<ResolvedAddress>>,
     /// Cache of negated lists, keyed by the names in the list.
     negated_list_cache: BTreeMap<(AddressFamily, &'t [String]), Rc<ResolvedAddress>>,
@@ -135,6 +142,7 @@ impl ResolvedAddress {
             certainly_matched: prefixes.clone(),
             possibly_matched: prefixes,
             unsupported_constructs: BTreeSet::new(),
+            host_names: BTreeSet::new(),
         }
     }
 
@@ -149,7 +157,12 @@ impl ResolvedAddress {
             certainly_matched,
             possibly_matched,
             unsupported_constructs: unsupported.into_iter().collect(),
+            host_names: BTreeSet::new(),
         }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.certainly_matched.name
     }
 
     pub(super) fn prefixes(&self, bound: MatchBound) -> &Rc<PrefixSet> {
@@ -158,9 +171,10 @@ impl ResolvedAddress {
 }
 
 impl<'t> AddressResolver<'t> {
-    pub(super) fn new(vdom: Vdom<'t>) -> Self {
+    pub(super) fn new(vdom: Vdom<'t>, use_address_lists: bool) -> Self {
         AddressResolver {
             vdom,
+            use_address_lists,
             resolved_by_family_and_name: BTreeMap::new(),
             negated_list_cache: BTreeMap::new(),
             expanded_prefix_count: 0,
@@ -211,7 +225,10 @@ impl<'t> AddressResolver<'t> {
         };
         let resolved = match (self.vdom.entry(address_table, name), self.vdom.entry(group_table, name)) {
             (Some(entry), _) => {
-                let resolved = parse_address(family, entry);
+                let resolved: ResolvedAddress = match entry.value("type") {
+                    Some("fqdn") => parse_fqdn_address(family, entry, self.use_address_lists),
+                    _ => parse_address(family, entry),
+                };
                 self.charge_prefix_budget(resolved.possibly_matched.nets.len(), entry.line)?;
                 resolved
             }
@@ -278,9 +295,16 @@ impl<'t> AddressResolver<'t> {
             part.certainly_matched.nets.len()
                 + part.possibly_matched.nets.len()
                 + part.unsupported_constructs.len()
+                + part.host_names.len()
         };
         self.charge_prefix_budget(parts().map(size).sum(), line)?;
-        let nets = |parts: &[Rc<ResolvedAddress>], bound| -> Vec<IpNet> {
+        let nets = |parts: &[Rc<ResolvedAddress>], bound: MatchBound| -> Vec<IpNet> {
+            // A rule cannot subtract from an address list, or subtract a list from prefixes. With exclusions,
+            // a host name is therefore treated as an unknown address.
+            let has_host_names: bool = parts.iter().any(|part| !part.host_names.is_empty());
+            if has_host_names && !excluded.is_empty() && bound == MatchBound::Possible {
+                return vec![family.any_prefix()];
+            }
             parts.iter().flat_map(|part| part.prefixes(bound).nets.iter().copied()).collect()
         };
         // An address certainly matches if it is certainly a member and cannot be excluded. It may match if it
@@ -295,10 +319,19 @@ impl<'t> AddressResolver<'t> {
         let unsupported = parts()
             .flat_map(|part| &part.unsupported_constructs)
             .filter(|cause| reasons.insert(&cause.reason));
-        let unsupported_constructs: BTreeSet<UnsupportedConstruct> = unsupported.cloned().collect();
+        let mut unsupported_constructs: BTreeSet<UnsupportedConstruct> = unsupported.cloned().collect();
+        let mut host_names: BTreeSet<String> = parts().flat_map(|part| &part.host_names).cloned().collect();
+        if !excluded.is_empty() {
+            let count: usize = unsupported_constructs.len();
+            unsupported_constructs.retain(|cause| cause.reason != FQDN_WITHOUT_LISTS_REASON);
+            if !host_names.is_empty() || unsupported_constructs.len() < count {
+                unsupported_constructs.insert(UnsupportedConstruct::new(line, FQDN_EXCLUSION_REASON));
+            }
+            host_names.clear();
+        }
         let certain = remaining(MatchBound::Certain, MatchBound::Possible);
         if unsupported_constructs.is_empty() {
-            return Ok(ResolvedAddress::exact(name, certain));
+            return Ok(ResolvedAddress { host_names, ..ResolvedAddress::exact(name, certain) });
         }
         let possibly_matched =
             PrefixSet::new(&format!("{name}-wider"), remaining(MatchBound::Possible, MatchBound::Certain));
@@ -306,6 +339,7 @@ impl<'t> AddressResolver<'t> {
             certainly_matched: PrefixSet::new(name, certain),
             possibly_matched,
             unsupported_constructs,
+            host_names,
         })
     }
 
@@ -321,6 +355,44 @@ impl<'t> AddressResolver<'t> {
         Err(ImportError::new(line, message)
             .with_help("use large groups directly in policies instead of nesting them in other groups"))
     }
+}
+
+fn parse_fqdn_address(
+    family: AddressFamily,
+    entry: &ConfigEntry,
+    use_address_lists: bool,
+) -> ResolvedAddress {
+    let mut causes: Vec<UnsupportedConstruct> =
+        keys::FQDN_ADDRESS_SCHEMA.find_unsupported(entry, "an address").unsupported_match_conditions;
+    match parse_host_name(&entry.values("fqdn").join(" ")) {
+        Some(_) if !causes.is_empty() => {}
+        Some(host_name) if use_address_lists => {
+            let host_names: BTreeSet<String> = BTreeSet::from([host_name]);
+            return ResolvedAddress { host_names, ..ResolvedAddress::exact(&entry.name, Vec::new()) };
+        }
+        Some(_) => causes.push(UnsupportedConstruct::new(entry.line_of("type"), FQDN_WITHOUT_LISTS_REASON)),
+        None => causes.push(UnsupportedConstruct::new(
+            entry.line_of("fqdn"),
+            "addresses of type fqdn with a wildcard, or without a fully qualified name, are not supported",
+        )),
+    }
+    ResolvedAddress::from_possible_matches(vec![family.any_prefix()], causes)
+}
+
+/// Returns the host name in lower case, or `None` if an address list would not accept it.
+fn parse_host_name(text: &str) -> Option<String> {
+    let name: &str = text.strip_suffix('.').unwrap_or(text);
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
+    };
+    let (_, top_level_domain): (&str, &str) = name.rsplit_once('.')?;
+    // A leading hyphen would turn the name into an option of the command that fills the list.
+    let is_valid: bool = top_level_domain.starts_with(|c: char| c.is_ascii_alphabetic())
+        && !name.starts_with('-')
+        && name.len() <= 253
+        && name.split('.').all(is_label);
+    is_valid.then(|| name.to_ascii_lowercase())
 }
 
 fn parse_address(family: AddressFamily, entry: &ConfigEntry) -> ResolvedAddress {

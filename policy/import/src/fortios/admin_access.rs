@@ -2,6 +2,7 @@
 
 use super::super::draft::{DraftService, DraftZone};
 use super::addresses::{AddressFamily, PrefixSet};
+use super::filters::UnsupportedFilter;
 use super::output::ImportOutput;
 use super::services::{ServiceList, ServiceResolver};
 use super::tables::{ConfigEntry, Vdom};
@@ -41,10 +42,11 @@ const ADMIN_SERVICES: [AdminService; 6] = [
     },
 ];
 
-/// An enabled local-in policy whose action is not `accept`.
+/// An enabled local-in policy whose action is not `accept`, or an enabled access list entry.
 struct LocalInDeny<'t> {
     config_entry: &'t ConfigEntry,
     table_path: &'static str,
+    interfaces: &'t [String],
     services: ServiceList,
 }
 
@@ -56,6 +58,8 @@ struct AccessRestrictions<'t> {
     snmp_clients: AllowedClients,
     is_ping_restricted: bool,
     local_in_denies: Vec<LocalInDeny<'t>>,
+    /// The zones (or `any`) that an unsupported filter closes, each with the cause.
+    filtered_zones: Vec<(String, UnsupportedConstruct)>,
 }
 
 /// Writes the `[[zone]]` tables, and reports each management service that is omitted although a FortiOS
@@ -64,11 +68,12 @@ pub(super) fn write_zones<'t>(
     vdom: Vdom<'t>,
     release: Option<[u32; 3]>,
     zones: &ZoneTable<'t>,
+    filters: &[UnsupportedFilter],
     services: &mut ServiceResolver<'t>,
     out: &mut ImportOutput<'_>,
 ) {
     let families: [AccessRestrictions<'t>; 2] = [AddressFamily::V4, AddressFamily::V6]
-        .map(|family| AccessRestrictions::read(vdom, family, release, services));
+        .map(|family| AccessRestrictions::read(vdom, family, release, filters, services));
     let mut has_ssh: bool = false;
     for zone in zones.iter() {
         let mut allowed: Vec<DraftService> = Vec::new();
@@ -80,7 +85,11 @@ pub(super) fn write_zones<'t>(
             has_ssh |= service.name == "ssh" && !sources.is_empty();
             allowed.extend(DraftService::for_sources(service.name, &sources));
         }
-        out.draft.zones.push(DraftZone { name: zone.name.clone(), services: Some(allowed) });
+        out.draft.zones.push(DraftZone {
+            name: zone.name.clone(),
+            services: Some(allowed),
+            ..DraftZone::default()
+        });
     }
     let ssh_remark: &str = if has_ssh { "" } else { ". No zone allows SSH in the imported policy" };
     out.report.remarks.push(format!(
@@ -95,29 +104,40 @@ impl<'t> AccessRestrictions<'t> {
         vdom: Vdom<'t>,
         family: AddressFamily,
         release: Option<[u32; 3]>,
+        filters: &[UnsupportedFilter],
         services: &mut ServiceResolver<'t>,
     ) -> Self {
-        let table_path: &str = match family {
-            AddressFamily::V4 => "firewall local-in-policy",
-            AddressFamily::V6 => "firewall local-in-policy6",
+        let tables_and_interface_keys: [(&'static str, &str); 2] = match family {
+            AddressFamily::V4 => [("firewall local-in-policy", "intf"), ("firewall acl", "interface")],
+            AddressFamily::V6 => [("firewall local-in-policy6", "intf"), ("firewall acl6", "interface")],
         };
-        let local_in_denies: Vec<LocalInDeny<'t>> = vdom
-            .entries(table_path)
-            .filter(|entry| {
-                entry.value("status") != Some("disable") && entry.value("action") != Some("accept")
-            })
-            .map(|config_entry| LocalInDeny {
-                config_entry,
-                table_path,
-                services: services.resolve_for_policy(config_entry),
-            })
-            .collect();
+        let mut local_in_denies: Vec<LocalInDeny<'t>> = Vec::new();
+        for (table_path, interface_key) in tables_and_interface_keys {
+            for entry in vdom.enabled_entries(table_path).filter(|it| it.value("action") != Some("accept")) {
+                local_in_denies.push(LocalInDeny {
+                    config_entry: entry,
+                    table_path,
+                    interfaces: entry.values(interface_key),
+                    services: services.resolve_for_policy(entry),
+                });
+            }
+        }
+        let filtered_zones: Vec<(String, UnsupportedConstruct)> =
+            filters.iter().filter_map(|filter| filter.node_restriction(family)).collect();
         let admin_clients: AllowedClients = trusted_hosts::admin_clients(vdom, family);
         let snmp_clients: AllowedClients =
             trusted_hosts::snmp_clients(vdom, family).intersect(&admin_clients);
         let is_ping_restricted: bool =
             release.is_none_or(|release| release < PING_UNRESTRICTED_SINCE_RELEASE);
-        AccessRestrictions { vdom, family, admin_clients, snmp_clients, is_ping_restricted, local_in_denies }
+        AccessRestrictions {
+            vdom,
+            family,
+            admin_clients,
+            snmp_clients,
+            is_ping_restricted,
+            local_in_denies,
+            filtered_zones,
+        }
     }
 
     /// Returns the source prefixes from which clients in the zone may reach the management service. Reports
@@ -139,6 +159,9 @@ impl<'t> AccessRestrictions<'t> {
             .filter(|entry| entry.values(key).iter().any(|keyword| keyword == service.name))
             .collect();
         let Some(first) = allowing_entries.first() else { return Vec::new() };
+        if service.name == "telnet" && self.is_telnet_disabled() {
+            return Vec::new();
+        }
         let label: String = format!("{} over {} (zone {})", service.name, self.family.name(), zone.name);
         let omit_reason: Option<UnsupportedConstruct> = if allowing_entries.len() < access_entries.len() {
             let reason: String = format!(
@@ -150,6 +173,7 @@ impl<'t> AccessRestrictions<'t> {
         } else {
             self.custom_port_omission_reason(service)
                 .or_else(|| self.local_in_omission_reason(zones, zone, service))
+                .or_else(|| self.filter_omission_reason(zone))
         };
         if let Some(omit_reason) = omit_reason {
             out.report_blocked_service(&omit_reason, &label);
@@ -182,6 +206,22 @@ impl<'t> AccessRestrictions<'t> {
         }
     }
 
+    fn is_telnet_disabled(&self) -> bool {
+        let global: Option<&ConfigEntry> = self.vdom.table("system global").map(|it| &it.top_level_settings);
+        global.is_some_and(|global| global.value("admin-telnet") == Some("disable"))
+    }
+
+    /// Returns the reason to omit all services if an unsupported filter may apply to the zone.
+    fn filter_omission_reason(&self, zone: &Zone<'t>) -> Option<UnsupportedConstruct> {
+        let (_, cause): &(String, UnsupportedConstruct) =
+            self.filtered_zones.iter().find(|(name, _)| *name == zone.name || name == ANY_ZONE)?;
+        let reason: String = format!(
+            "the management service below is now blocked, because FortiOS may have restricted it: {}",
+            cause.reason
+        );
+        Some(UnsupportedConstruct::new(cause.line, reason))
+    }
+
     /// Returns the reason to omit the service if it is configured on a non-default port.
     fn custom_port_omission_reason(&self, service: &AdminService) -> Option<UnsupportedConstruct> {
         let global: &ConfigEntry = &self.vdom.table("system global")?.top_level_settings;
@@ -194,8 +234,8 @@ impl<'t> AccessRestrictions<'t> {
         Some(UnsupportedConstruct::new(global.line_of(key), reason))
     }
 
-    /// Returns the reason to omit the service if a local-in policy may deny it. The policy is assumed to
-    /// apply whatever its addresses and schedule.
+    /// Returns the reason to omit the service if a local-in policy or an access list may deny it. The entry
+    /// is assumed to apply whatever its addresses and schedule.
     fn local_in_omission_reason(
         &self,
         zones: &ZoneTable<'t>,
@@ -211,7 +251,7 @@ impl<'t> AccessRestrictions<'t> {
             }
         };
         let deny: &LocalInDeny<'t> = self.local_in_denies.iter().find(|deny| {
-            let interfaces: &[String] = deny.config_entry.values("intf");
+            let interfaces: &[String] = deny.interfaces;
             let is_for_zone: bool = interfaces.is_empty()
                 || interfaces.iter().any(|name| match zones.find_by_zone_or_interface(name) {
                     Some((found, _)) => found.name == zone.name,

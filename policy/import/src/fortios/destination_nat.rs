@@ -7,7 +7,7 @@
 use super::super::draft::{DraftDestinationNat, NameAllocator};
 use super::super::report::TrafficEffect;
 use super::UnsupportedConstruct;
-use super::addresses::{self, PrefixSet};
+use super::addresses::{self, AddressFamily, PrefixSet};
 use super::output::{ImportOutput, format_prefix};
 use super::policy::ResolvedPolicy;
 use super::terms::{self, ServiceTerm};
@@ -15,6 +15,7 @@ use super::vips::{ExternalAddress, Vip, VipTable, VipTarget};
 use super::zones::{self, ANY_ZONE, ZoneTable};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use tidegate_rules::NAT_RULES_PER_KIND_MAX;
 use tidegate_rules::addr::proto;
 
@@ -239,7 +240,30 @@ fn criteria_for_permitted_vip_flows(
         {
             out.report_rule_difference(&cause, TrafficEffect::DeniesMore, &policy.name);
         }
-        let Some(source) = intersect_policy_and_vip_sources(vip, policy, out) else { continue };
+        // NAT rules cannot use address lists, so a deny applies to all sources and a permit omits the list.
+        let mut sources: Vec<Rc<PrefixSet>> = policy.source_prefix_sets.clone();
+        if policy.source_host_lists.iter().any(|hosts| hosts.family == AddressFamily::V4) {
+            if is_nat_exemption {
+                sources = vec![PrefixSet::new("", vec![AddressFamily::V4.any_prefix()])];
+                out.report_rule_difference(&cause, TrafficEffect::DeniesMore, &policy.name);
+            } else {
+                out.report_rule_difference(&cause, TrafficEffect::PermitsLess, &policy.name);
+            }
+        }
+        let Some(source) = intersect_with_vip_sources(vip, &sources, out) else { continue };
+        if is_nat_exemption && policy.is_deny_widened {
+            let message: String = format!(
+                "if you delete this deny rule, also delete its [[destination_nat]] rules for VIP `{}`, if there \
+                 are any. They have `address = \"keep\"`",
+                vip.config_entry.name
+            );
+            out.report.add_finding(
+                policy.config_entry.line,
+                &message,
+                TrafficEffect::DeniesMore,
+                Some(&policy.name),
+            );
+        }
         let mut terms = BTreeSet::new();
         for term in policy.services.iter().flat_map(|service| policy.post_nat_service_terms(service, vip)) {
             if !term.is_expressible_as_destination_nat() && is_nat_exemption {
@@ -269,23 +293,20 @@ fn criteria_for_permitted_vip_flows(
     matches
 }
 
-/// Returns the intersection of the policy's sources and the VIP's source filter, or `None` if it is empty.
-fn intersect_policy_and_vip_sources(
+/// Returns the intersection of `sources` and the VIP's source filter, or `None` if it is empty.
+fn intersect_with_vip_sources(
     vip: &Vip<'_>,
-    policy: &ResolvedPolicy<'_>,
+    sources: &[Rc<PrefixSet>],
     out: &mut ImportOutput<'_>,
 ) -> Option<Vec<String>> {
     if vip.source_filter.is_empty() {
-        return Some(out.address_list(&policy.source_prefix_sets));
+        return (!sources.is_empty()).then(|| out.address_list(sources));
     }
     let filter = [PrefixSet::new("", vip.source_filter.clone())];
     // If two prefixes overlap, one contains the other.
-    let policy_nets = addresses::ipv4_prefixes(&policy.source_prefix_sets)
-        .filter(|net| addresses::any_contains(&filter, net));
+    let policy_nets = addresses::ipv4_prefixes(sources).filter(|net| addresses::any_contains(&filter, net));
     let intersection: Vec<IpNet> = policy_nets
-        .chain(
-            vip.source_filter.iter().filter(|net| addresses::any_contains(&policy.source_prefix_sets, net)),
-        )
+        .chain(vip.source_filter.iter().filter(|net| addresses::any_contains(sources, net)))
         .copied()
         .collect();
     (!intersection.is_empty()).then(|| out.address_list(&[PrefixSet::new("", intersection)]))

@@ -21,6 +21,8 @@ pub(super) struct KeySchema {
     /// Settings that affect how traffic is forwarded, but not which traffic matches. These are reported and
     /// ignored, unless `handled_keys` lists the key with the same value.
     reported_and_ignored_keys: &'static str,
+    /// True if the keys in [`SECURITY_PROFILES`] are handled too.
+    has_security_profiles: bool,
     handled_and_ignored_key_indexes: OnceLock<[KeyIndex; 2]>,
 }
 
@@ -41,13 +43,15 @@ pub(super) struct UnsupportedSettings {
     pub(super) ignored_settings: Vec<UnsupportedConstruct>,
 }
 
+/// FortiOS 5.4 itself spells one key `delay-tcp-npu-sessoin`.
 pub(super) static POLICY_SCHEMA: KeySchema = KeySchema::new(
     "name status action srcintf dstintf srcaddr dstaddr srcaddr6 dstaddr6 service schedule \
      srcaddr-negate dstaddr-negate srcaddr6-negate dstaddr6-negate service-negate \
-     nat ippool poolname poolname6 match-vip match-vip-only send-deny-packet session-ttl \
+     nat ippool poolname poolname6 match-vip match-vip-only send-deny-packet session-ttl per-ip-shaper \
      utm-status ssl-ssh-profile profile-type profile-protocol-options inspection-mode \
      logtraffic logtraffic-start log-http-transaction custom-log-fields capture-packet traffic-log \
      auto-asic-offload np-acceleration delay-tcp-npu-session dynamic-shaping passive-wan-health-measurement \
+     delay-tcp-npu-sessoin \
      fec schedule-timeout firewall-session-dirty replacemsg-override-group block-notification \
      fsso wsso fsso-agent-for-ntlm ntlm-guest auth-path auth-cert auth-redirect-addr captive-portal-exempt \
      radius-mac-auth-bypass radius-ip-auth-bypass geoip-anycast geoip-match port-preserve port-random \
@@ -70,8 +74,9 @@ pub(super) static POLICY_SCHEMA: KeySchema = KeySchema::new(
      dsri ssl-mirror=disable pcp-inbound=disable pcp-outbound=disable",
     "anti-replay tcp-session-without-syn tcp-mss-sender tcp-mss-receiver timeout-send-rst fixedport \
      permit-any-host permit-stun-host rtp-nat rtp-addr natip diffserv-* vlan-cos-* wccp wanopt* webcache* \
-     ssl-mirror* decrypted-traffic-mirror pcp-* traffic-shaper* per-ip-shaper",
-);
+     ssl-mirror* decrypted-traffic-mirror pcp-* traffic-shaper*",
+)
+.with_security_profiles();
 
 /// The policy keys that select a security profile, each with the name of the inspection feature that is lost.
 pub(super) const SECURITY_PROFILES: [(&str, &str); 23] = [
@@ -107,6 +112,10 @@ pub(super) static ADDRESS_SCHEMA: KeySchema = KeySchema::new(
      clearpass-spt=unknown sub-type obj-type node-ip-only route-tag=0 subnet-name",
     "",
 );
+pub(super) static FQDN_ADDRESS_SCHEMA: KeySchema = KeySchema::new(
+    "type fqdn associated-interface allow-routing cache-ttl clearpass-spt=unknown sub-type obj-type",
+    "",
+);
 pub(super) static ADDRESS_GROUP_SCHEMA: KeySchema =
     KeySchema::new("type member exclude exclude-member allow-routing", "");
 pub(super) static SERVICE_SCHEMA: KeySchema = KeySchema::new(
@@ -131,15 +140,29 @@ pub(super) static POOL_SCHEMA: KeySchema = KeySchema::new(
      port-per-user=0 privileged-port-use-pba",
     "type source-startip source-endip startport endport port-per-user",
 );
+pub(super) static SCHEDULE_SCHEMA: KeySchema = KeySchema::new("start end day", "");
 pub(super) static ZONE_SCHEMA: KeySchema = KeySchema::new("interface intrazone", "");
 
+impl UnsupportedSettings {
+    /// Returns the settings of both kinds, for an entry in which they have the same effect.
+    pub(super) fn into_all(self) -> impl Iterator<Item = UnsupportedConstruct> {
+        self.unsupported_match_conditions.into_iter().chain(self.ignored_settings)
+    }
+}
+
 impl KeySchema {
-    const fn new(handled_keys: &'static str, reported_and_ignored_keys: &'static str) -> Self {
+    pub(super) const fn new(handled_keys: &'static str, reported_and_ignored_keys: &'static str) -> Self {
         KeySchema {
             handled_keys,
             reported_and_ignored_keys,
+            has_security_profiles: false,
             handled_and_ignored_key_indexes: OnceLock::new(),
         }
+    }
+
+    const fn with_security_profiles(mut self) -> Self {
+        self.has_security_profiles = true;
+        self
     }
 
     /// Returns the settings of `entry` that are not imported. `entry_description` describes the entry in messages, for
@@ -160,7 +183,9 @@ impl KeySchema {
             // A nested table counts as one setting.
             let key = key.split(' ').next().unwrap_or(key);
             let value = setting.values.first().map_or("", String::as_str);
-            if handled.contains(key, value) || SECURITY_PROFILES.iter().any(|(profile, _)| *profile == key) {
+            if handled.contains(key, value)
+                || self.has_security_profiles && SECURITY_PROFILES.iter().any(|(profile, _)| *profile == key)
+            {
                 continue;
             }
             let label = if key == "type" { format!("type {value}") } else { key.to_owned() };

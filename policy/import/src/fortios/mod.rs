@@ -4,12 +4,15 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `commands`, `tables` | Parse the commands and build the configuration tables |
-//! | `keys` | Classifies settings by their effect on traffic |
+//! | `keys`, `system_keys` | Classify settings by their effect on traffic |
 //! | `session_ttl` | Converts per-port timeouts |
 //! | `zones` | Converts zones and interfaces |
 //! | `admin_access`, `trusted_hosts` | Determine which of the firewall's own services each zone may reach |
 //! | `addresses`, `services`, `terms`, `vips`, `pools` | Resolve the objects that policies refer to |
-//! | `policy`, `read_policies` | Resolve each policy |
+//! | `host_lists` | Groups the host names of FQDN addresses into address lists |
+//! | `policy`, `read_policies`, `policy_addresses`, `policy_problems` | Resolve each policy |
+//! | `filters` | Closes zones for other configuration that may drop traffic |
+//! | `dos_policies`, `limits`, `reverse_path` | Convert DoS policies, per-IP shapers and source checks |
 //! | `destination_nat`, `rules`, `source_nat` | Write destination NAT, firewall rules and source NAT |
 //! | `output` | Collects the policy file and the report |
 //! | `not_imported` | Reports other configuration that affects traffic but is not imported |
@@ -18,25 +21,35 @@ mod addresses;
 mod admin_access;
 mod commands;
 mod destination_nat;
+mod dos_policies;
+mod filters;
+mod host_lists;
 mod keys;
+mod limits;
 mod not_imported;
 mod output;
 mod policy;
+mod policy_addresses;
+mod policy_problems;
 mod pools;
 mod read_policies;
+mod reverse_path;
 mod rules;
 mod services;
 mod session_ttl;
 mod source_nat;
+mod system_keys;
 mod tables;
 mod terms;
 mod trusted_hosts;
 mod vips;
 mod zones;
 
-use super::draft::DraftPolicy;
+use super::draft::{DraftPolicy, DraftRule};
 use super::report::ImportReport;
 use super::{ImportError, ImportOptions};
+use filters::UnsupportedFilter;
+use limits::LimitWriter;
 use output::ImportOutput;
 use session_ttl::SessionTtlBlocks;
 use std::collections::BTreeSet;
@@ -139,13 +152,20 @@ fn convert_vdom(
     let vips = vips::VipTable::read(vdom, &zones, &mut services);
     let reader = read_policies::PolicyReader::new(vdom, &zones, &vips, &mut services, release, options);
     let policies = reader.read_all(&mut out)?;
-    admin_access::write_zones(vdom, release, &zones, &mut services, &mut out);
+    let unsupported_filters: Vec<UnsupportedFilter> =
+        filters::read_filters(vdom, &zones, options.permit_without_inspection, &mut out);
+    admin_access::write_zones(vdom, release, &zones, &unsupported_filters, &mut services, &mut out);
+    reverse_path::write_reverse_path_checks(vdom, &zones, &mut out);
+    let mut limits: LimitWriter<'_> =
+        LimitWriter::new(vdom, dos_policies::read_zone_limits(vdom, &zones, &policies, &mut out), &mut out);
     services.report_ignored_settings_and_defaults(&mut out);
     let vip_outcomes = destination_nat::write_dnat_rules(&policies, &vips, &zones, &mut out);
-    let permits = rules::write_rules(&policies, &vips, &vip_outcomes, &zones, &mut out)?;
+    let filter_rules: Vec<DraftRule> = filters::deny_rules(&unsupported_filters, &policies, &zones, &mut out);
+    let permits =
+        rules::write_rules(filter_rules, &policies, &vips, &vip_outcomes, &zones, &mut limits, &mut out)?;
     source_nat::write_snat_rules(&permits, &vips, &vip_outcomes, &zones, &mut out);
     zones.write_redundancy_group(&mut out);
-    not_imported::report_unsupported_tables_and_settings(vdom, out.report);
+    not_imported::report_unsupported_tables_and_settings(vdom, &mut out);
     Ok(out.draft)
 }
 

@@ -2,11 +2,13 @@
 //! use.
 
 use super::super::draft::{
-    DraftAddressSet, DraftApplication, DraftPolicy, DraftTerm, DraftTimeout, NameAllocator,
+    DraftAddressList, DraftAddressSet, DraftApplication, DraftPolicy, DraftRule, DraftTerm, DraftTimeout,
+    ListContents, NameAllocator,
 };
 use super::super::report::{ImportReport, TrafficEffect};
 use super::UnsupportedConstruct;
 use super::addresses::PrefixSet;
+use super::host_lists::{HostList, RuleAddresses};
 use super::terms::{ImportedService, ServiceTerm};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +17,9 @@ use std::rc::Rc;
 use tidegate_policy::ADDRESS_SETS_MAX;
 use tidegate_policy::looks_like_address;
 use tidegate_rules::{ConfiguredIdleTimeout, predefined};
+
+/// Maximum number of terms in one application.
+const MAX_TERMS_PER_APPLICATION: usize = 1024;
 
 /// Name, terms and timeout. Services with equal keys share one application.
 type ServiceNameTermsAndTimeout = (String, Vec<ServiceTerm>, Option<u32>);
@@ -28,9 +33,10 @@ pub(super) struct ImportOutput<'r> {
     /// The public addresses of VIPs and IP pools for which the FortiOS device answers ARP. Those in a
     /// connected subnet become virtual addresses.
     pub(super) proxy_arp_addresses: BTreeSet<Ipv4Addr>,
+    /// Address sets and address lists share one namespace.
     address_set_name_allocator: NameAllocator,
     application_name_allocator: NameAllocator,
-    application_name_by_service: BTreeMap<ServiceNameTermsAndTimeout, String>,
+    application_names_by_service: BTreeMap<ServiceNameTermsAndTimeout, Vec<String>>,
 }
 
 impl<'r> ImportOutput<'r> {
@@ -42,7 +48,7 @@ impl<'r> ImportOutput<'r> {
             proxy_arp_addresses: BTreeSet::new(),
             address_set_name_allocator: NameAllocator::default(),
             application_name_allocator: NameAllocator::default(),
-            application_name_by_service: BTreeMap::new(),
+            application_names_by_service: BTreeMap::new(),
         }
     }
 
@@ -89,6 +95,26 @@ impl<'r> ImportOutput<'r> {
         names
     }
 
+    /// Returns the `source` or `destination` of a rule. Writes address sets and lists as needed.
+    pub(super) fn write_rule_addresses(&mut self, addresses: &RuleAddresses) -> Vec<String> {
+        match addresses {
+            RuleAddresses::Prefixes(sets) => self.address_list(sets),
+            RuleAddresses::List(list) => vec![self.write_host_list(list)],
+        }
+    }
+
+    /// Returns the name of an address list, and declares the list on first use.
+    pub(super) fn write_host_list(&mut self, list: &HostList) -> String {
+        let name: &String = list.cached_list_name.get_or_init(|| {
+            let name: String =
+                self.address_set_name_allocator.allocate(&list.object_name, |name| !looks_like_address(name));
+            let contents: ListContents = ListContents::HostNames(list.host_names.iter().cloned().collect());
+            self.draft.address_list.push(DraftAddressList { name: name.clone(), contents });
+            name
+        });
+        name.clone()
+    }
+
     fn write_address_set(&mut self, set: &PrefixSet) -> Vec<String> {
         let prefixes = set.nets.iter().map(format_prefix).collect();
         let matches_any = set.nets.iter().all(|net| net.prefix_len() == 0);
@@ -115,29 +141,56 @@ impl<'r> ImportOutput<'r> {
         {
             return any();
         }
-        deduplicate(services.iter().map(|service| self.write_application(service)).collect())
+        deduplicate(services.iter().flat_map(|service| self.write_applications(service)).collect())
     }
 
-    fn write_application(&mut self, service: &ImportedService) -> String {
+    /// Returns the applications for a service. A service with very many terms needs more than one.
+    fn write_applications(&mut self, service: &ImportedService) -> Vec<String> {
         let seconds = service
             .timeout
             .map(|DraftTimeout(ttl)| if let ConfiguredIdleTimeout::Seconds(s) = ttl { s } else { 0 });
         let key = (service.name.clone(), service.terms.clone(), seconds);
-        if let Some(name) = self.application_name_by_service.get(&key) {
-            return name.clone();
+        if let Some(names) = self.application_names_by_service.get(&key) {
+            return names.clone();
         }
-        let name = self
-            .application_name_allocator
-            .allocate(&service.name, |name| predefined::find_by_name_or_alias(name).is_none());
-        let term: Vec<DraftTerm> = service.terms.iter().flat_map(|term| term.to_draft_terms()).collect();
-        self.draft.application.push(DraftApplication {
-            name: name.clone(),
-            inactivity_timeout: service.timeout,
-            term,
-            ..DraftApplication::default()
-        });
-        self.application_name_by_service.insert(key, name.clone());
-        name
+        let terms: Vec<DraftTerm> = service.terms.iter().flat_map(|term| term.to_draft_terms()).collect();
+        let mut names: Vec<String> = Vec::new();
+        for chunk in terms.chunks(MAX_TERMS_PER_APPLICATION) {
+            let name: String = self
+                .application_name_allocator
+                .allocate(&service.name, |name| predefined::find_by_name_or_alias(name).is_none());
+            self.draft.application.push(DraftApplication {
+                name: name.clone(),
+                inactivity_timeout: service.timeout,
+                term: chunk.to_vec(),
+                ..DraftApplication::default()
+            });
+            names.push(name);
+        }
+        self.application_names_by_service.insert(key, names.clone());
+        names
+    }
+}
+
+/// Returns a rule that has no corresponding FortiOS policy and matches all flows between two zones.
+pub(super) fn synthetic_rule(
+    name: &str,
+    from: &str,
+    to: &str,
+    action: &'static str,
+    description: &str,
+) -> DraftRule {
+    let any = || vec!["any".to_owned()];
+    DraftRule {
+        name: name.to_owned(),
+        from_zone: from.to_owned(),
+        to_zone: to.to_owned(),
+        source: any(),
+        destination: any(),
+        application: any(),
+        action,
+        description: Some(description.to_owned()),
+        ..DraftRule::default()
     }
 }
 

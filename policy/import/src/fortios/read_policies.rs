@@ -1,11 +1,12 @@
 //! Resolves policies and access lists, and reports how the imported rules differ from them.
 
 use super::super::draft::NameAllocator;
-use super::super::report::TrafficEffect;
 use super::super::{ImportError, ImportOptions};
-use super::addresses::{AddressFamily, AddressResolver, PrefixSet, ResolvedAddress};
+use super::addresses::AddressFamily;
 use super::output::ImportOutput;
 use super::policy::{MatchVipSetting, ResolvedPolicy, SourceNatMode};
+use super::policy_addresses::{PolicyAddressResolver, PolicyAddresses};
+use super::policy_problems::PolicyImportProblems;
 use super::pools::IpPool;
 use super::services::{ServiceList, ServiceResolver};
 use super::session_ttl::parse_timeout;
@@ -29,24 +30,13 @@ const POLICY_TABLES: [(&str, AddressFamily, bool); 4] = [
     ("firewall policy6", AddressFamily::V6, false),
 ];
 
-/// The import problems found in one policy.
-#[derive(Debug, Default)]
-struct PolicyImportProblems {
-    /// Unsupported conditions that restrict when the policy matches.
-    unsupported_conditions: Vec<UnsupportedConstruct>,
-    /// Members of the policy's lists that cannot be resolved exactly.
-    unsupported_list_members: Vec<UnsupportedConstruct>,
-    /// Ignored settings that do not affect which traffic the policy matches.
-    ignored_settings: Vec<UnsupportedConstruct>,
-}
-
 /// Reads policies and resolves the objects that they refer to.
 pub(super) struct PolicyReader<'t, 'o> {
     vdom: Vdom<'t>,
     zones: &'o ZoneTable<'t>,
     vips: &'o VipTable<'t>,
     services: &'o mut ServiceResolver<'t>,
-    address_resolver: AddressResolver<'t>,
+    address_resolver: PolicyAddressResolver<'t, 'o>,
     fortios_release: Option<[u32; 3]>,
     permit_without_inspection: bool,
     name_allocator: NameAllocator,
@@ -70,7 +60,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             zones,
             vips,
             services,
-            address_resolver: AddressResolver::new(vdom),
+            address_resolver: PolicyAddressResolver::new(vdom, vips, options.use_address_lists),
             fortios_release,
             permit_without_inspection: options.permit_without_inspection,
             name_allocator: NameAllocator::default(),
@@ -155,6 +145,23 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         let base_name =
             config_entry.value("name").map_or_else(|| format!("{kind}-{}", config_entry.name), str::to_owned);
         let mut vip_indices = BTreeSet::new();
+        let source: PolicyAddresses =
+            self.address_resolver.resolve(config_entry, "srcaddr", family, bound, None, &mut problems)?;
+        let destination: PolicyAddresses = self.address_resolver.resolve(
+            config_entry,
+            "dstaddr",
+            family,
+            bound,
+            Some(&mut vip_indices),
+            &mut problems,
+        )?;
+        if source.host_lists.iter().any(|a| destination.host_lists.iter().any(|b| a.family == b.family)) {
+            problems.unsupported_list_members.push(UnsupportedConstruct::new(
+                config_entry.line,
+                "a rule between two address lists cannot be restricted to one address family, so addresses of \
+                 type fqdn are not supported in both the source and the destination",
+            ));
+        }
         let mut policy = ResolvedPolicy {
             config_entry,
             name: self.name_allocator.allocate(&base_name, |_| true),
@@ -176,22 +183,10 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             } else {
                 self.resolve_zones(config_entry, "dstintf", bound, &mut problems)
             },
-            source_prefix_sets: self.resolve_addresses(
-                config_entry,
-                "srcaddr",
-                family,
-                bound,
-                None,
-                &mut problems,
-            )?,
-            destination_prefix_sets: self.resolve_addresses(
-                config_entry,
-                "dstaddr",
-                family,
-                bound,
-                Some(&mut vip_indices),
-                &mut problems,
-            )?,
+            source_prefix_sets: source.prefix_sets,
+            source_host_lists: source.host_lists,
+            destination_prefix_sets: destination.prefix_sets,
+            destination_host_lists: destination.host_lists,
             vip_indices,
             match_vip: if action == "deny" {
                 self.read_match_vip_setting(config_entry)
@@ -217,6 +212,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                 || !problems.unsupported_list_members.is_empty());
         if is_permit && !problems.unsupported_conditions.is_empty() {
             policy.source_prefix_sets.clear();
+            policy.source_host_lists.clear();
         }
         if is_enabled && inspection.is_some() && policy.can_match_some_flow() {
             self.policies_with_inspection_count += 1;
@@ -275,90 +271,6 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         zones.into_iter().collect()
     }
 
-    /// Resolves the source or destination addresses of a policy, for both address families. For the
-    /// destination, `vips` is `Some` and receives the indices of the VIPs in the list.
-    fn resolve_addresses(
-        &mut self,
-        entry: &'t ConfigEntry,
-        key: &str,
-        family: AddressFamily,
-        bound: MatchBound,
-        mut vips: Option<&mut BTreeSet<usize>>,
-        problems: &mut PolicyImportProblems,
-    ) -> Result<Vec<Rc<PrefixSet>>, ImportError> {
-        let suffix = if vips.is_some() { "" } else { "-src" };
-        let mut resolved: Vec<Rc<ResolvedAddress>> = Vec::new();
-        let mut is_configured = false;
-        for (v6_suffix, family) in [("", family), ("6", AddressFamily::V6)] {
-            let (list_key, negate_key) = (format!("{key}{v6_suffix}"), format!("{key}{v6_suffix}-negate"));
-            let (names, line) = (entry.values(&list_key), entry.line_of(&list_key));
-            let unknown = |cause: Option<UnsupportedConstruct>| {
-                Rc::new(ResolvedAddress::from_possible_matches(vec![family.any_prefix()], cause))
-            };
-            // A FortiOS Internet Service (`set internet-service`) replaces the address list, and has already
-            // been recorded as an unsupported condition.
-            if entry.is_enabled(&format!("internet-service{v6_suffix}{suffix}")) {
-                is_configured = true;
-                resolved.push(unknown(None));
-                continue;
-            }
-            is_configured |= !names.is_empty();
-            let mut members = Vec::new();
-            for name in names {
-                match (
-                    vips.as_mut().filter(|_| family == AddressFamily::V4),
-                    self.vips.resolve_vip_or_group(name),
-                ) {
-                    (Some(vips), Some((vip_indices, undefined_members))) => {
-                        vips.extend(vip_indices);
-                        problems.unsupported_list_members.extend(undefined_members);
-                        problems
-                            .unsupported_conditions
-                            .extend(self.vips.unsupported_vip_group_settings(name));
-                    }
-                    _ => members.push(self.address_resolver.resolve(family, name, line)?),
-                }
-            }
-            // In some releases, one `-negate` setting applies to both address families.
-            let is_negation_ambiguous = !v6_suffix.is_empty()
-                && entry.value(&negate_key).is_none()
-                && entry.is_enabled(&format!("{key}-negate"));
-            if names.is_empty() || !entry.is_enabled(&negate_key) && !is_negation_ambiguous {
-                resolved.append(&mut members);
-            } else if is_negation_ambiguous {
-                let reason = format!(
-                    "the import cannot tell whether `set {key}-negate` also negates this policy's IPv6 \
-                     addresses, because FortiOS releases differ on this"
-                );
-                resolved.push(unknown(Some(UnsupportedConstruct::new(line, reason))));
-            } else if members.len() < names.len() {
-                problems
-                    .unsupported_conditions
-                    .push(UnsupportedConstruct::new(line, "negated VIPs are not supported"));
-                resolved.push(unknown(None));
-            } else {
-                resolved.push(self.address_resolver.resolve_negated(family, names, &members, line)?);
-            }
-        }
-        if !is_configured {
-            problems
-                .unsupported_conditions
-                .push(UnsupportedConstruct::new(entry.line, format!("the policy has no `set {key}`")));
-            resolved.push(Rc::new(ResolvedAddress::from_possible_matches(
-                vec![family.any_prefix(), AddressFamily::V6.any_prefix()],
-                None,
-            )));
-        }
-        problems
-            .unsupported_list_members
-            .extend(resolved.iter().flat_map(|address| address.unsupported_constructs.iter().cloned()));
-        Ok(resolved
-            .iter()
-            .map(|address| address.prefixes(bound).clone())
-            .filter(|set| !set.nets.is_empty())
-            .collect())
-    }
-
     fn resolve_services(
         &mut self,
         entry: &'t ConfigEntry,
@@ -386,7 +298,13 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             self.vdom.entry("firewall schedule recurring", name).map_or(name == "always", |schedule| {
                 let [start, end] = ["start", "end"].map(|key| schedule.value(key).unwrap_or("00:00"));
                 let days: BTreeSet<&String> = schedule.values("day").iter().collect();
-                start == end && (days.len() == 7 || days.is_empty() && name == "always")
+                start == end
+                    && (days.len() == 7 || days.is_empty() && name == "always")
+                    && keys::SCHEDULE_SCHEMA
+                        .find_unsupported(schedule, "a schedule")
+                        .into_all()
+                        .next()
+                        .is_none()
             });
         (!is_always).then(|| {
             UnsupportedConstruct::new(
@@ -429,7 +347,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             ));
         } else if entry.is_enabled("match-vip")
             && !self.vips.entries.is_empty()
-            && !policy.destination_prefix_sets.is_empty()
+            && policy.has_ordinary_destination()
         {
             problems.unsupported_list_members.push(unsupported_at(
                 "match-vip",
@@ -467,55 +385,6 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
                 Ok(pool) => policy.source_nat = SourceNatMode::Pool(pool),
                 Err(cause) => problems.unsupported_conditions.push(cause),
             }
-        }
-    }
-}
-
-impl PolicyImportProblems {
-    /// Reports how the imported rules differ from the FortiOS policy. `deny_reason` is the reason why a permit
-    /// was replaced with a deny, if it was.
-    fn report_policy_differences(
-        self,
-        policy: &ResolvedPolicy<'_>,
-        deny_reason: Option<UnsupportedConstruct>,
-        out: &mut ImportOutput<'_>,
-    ) {
-        let (effect, causes) = match (deny_reason, policy.is_permit()) {
-            (Some(deny_reason), _) => (
-                TrafficEffect::ImportedAsDeny,
-                [vec![deny_reason], self.unsupported_conditions, self.unsupported_list_members].concat(),
-            ),
-            (_, false) => (
-                TrafficEffect::DeniesMore,
-                [self.unsupported_conditions, self.unsupported_list_members].concat(),
-            ),
-            _ if policy.can_match_some_flow() => (TrafficEffect::PermitsLess, self.unsupported_list_members),
-            _ => (
-                TrafficEffect::PermitSkipped,
-                [self.unsupported_conditions, self.unsupported_list_members].concat(),
-            ),
-        };
-        for cause in &causes {
-            if policy.is_enabled {
-                out.report_rule_difference(cause, effect, &policy.name)
-            } else {
-                out.mark_not_imported(cause)
-            }
-        }
-        for cause in &self.ignored_settings {
-            let affects_traffic = policy.is_enabled && policy.is_permit() && policy.can_match_some_flow();
-            if affects_traffic {
-                out.report_rule_difference(cause, TrafficEffect::NotImported, &policy.name)
-            } else {
-                out.mark_not_imported(cause)
-            }
-        }
-        if !policy.can_match_some_flow() {
-            out.mark_not_imported(&UnsupportedConstruct::new(
-                policy.config_entry.line,
-                "this FortiOS policy is skipped: its interfaces, addresses or services are empty or cannot \
-                 be imported",
-            ));
         }
     }
 }

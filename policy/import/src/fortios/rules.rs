@@ -11,7 +11,9 @@ use super::super::report::TrafficEffect;
 use super::UnsupportedConstruct;
 use super::addresses::{self, PrefixSet};
 use super::destination_nat::VipImportOutcome;
-use super::output::ImportOutput;
+use super::host_lists::{HostListMatch, RuleAddresses};
+use super::limits::LimitWriter;
+use super::output::{ImportOutput, synthetic_rule};
 use super::policy::{MatchVipSetting, ResolvedPolicy, SourceNatMode};
 use super::terms::{ImportedService, ServiceTerm};
 use super::vips::{ExternalAddress, Vip, VipTable, VipTarget};
@@ -20,8 +22,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use tidegate_policy::RULES_MAX;
 
-/// Maximum length of a rule description, in bytes.
-const MAX_DESCRIPTION_BYTES: usize = 255;
+/// Maximum number of applications in one rule.
+const MAX_APPLICATIONS_PER_RULE: usize = 1024;
 
 /// The flows that an enabled rule permits. Source NAT rules are derived from these.
 #[derive(Debug)]
@@ -30,9 +32,10 @@ pub(super) struct PermittedFlows<'p, 't> {
     pub(super) to_zone: String,
     /// `None` for the rule that permits all intrazone traffic.
     pub(super) policy: Option<&'p ResolvedPolicy<'t>>,
+    pub(super) source_prefix_sets: Vec<Rc<PrefixSet>>,
     pub(super) destination_prefix_sets: Vec<Rc<PrefixSet>>,
     /// True if the rule permits all services between its addresses. Always false for a rule for traffic to a
-    /// VIP.
+    /// VIP, and for a rule with an address list.
     pub(super) permits_all_services: bool,
 }
 
@@ -40,6 +43,7 @@ pub(super) struct PermittedFlows<'p, 't> {
 struct MatchCriteria<'a> {
     from: &'a [String],
     destination: &'a [Rc<PrefixSet>],
+    destination_lists: &'a [HostListMatch],
     services: &'a [Rc<ImportedService>],
     matches_dnat_flows: bool,
     is_widened: bool,
@@ -47,24 +51,29 @@ struct MatchCriteria<'a> {
 
 struct RuleWriter<'w, 'r, 'p, 't> {
     import_output: &'w mut ImportOutput<'r>,
+    limits: &'w mut LimitWriter<'t>,
     /// Rule name allocators, one for each pair of source and destination zone.
     name_allocators_by_zone_pair: BTreeMap<(String, String), NameAllocator>,
     permitted_flows: Vec<PermittedFlows<'p, 't>>,
 }
 
-/// Writes all firewall rules, and returns the permitted flows for source NAT.
+/// Writes all firewall rules, starting with `filter_rules`, and returns the permitted flows for source NAT.
 pub(super) fn write_rules<'p, 't>(
+    filter_rules: Vec<DraftRule>,
     policies: &'p [ResolvedPolicy<'t>],
     vips: &VipTable<'t>,
     outcomes: &[VipImportOutcome],
     zones: &ZoneTable<'t>,
+    limits: &mut LimitWriter<'t>,
     import_output: &mut ImportOutput<'_>,
 ) -> Result<Vec<PermittedFlows<'p, 't>>, ImportError> {
     let mut writer = RuleWriter {
         import_output,
+        limits,
         name_allocators_by_zone_pair: BTreeMap::new(),
         permitted_flows: Vec::new(),
     };
+    filter_rules.into_iter().for_each(|rule| writer.push_rule(rule));
     let policies: Vec<&ResolvedPolicy<'t>> =
         policies.iter().filter(|policy| policy.can_match_some_flow()).collect();
     let imported_vips = vips
@@ -95,12 +104,13 @@ pub(super) fn write_rules<'p, 't>(
     }
     writer.write_final_vip_denies(vips, outcomes, &imported_vips);
     for policy in policies.iter().filter(|policy| {
-        !policy.destination_prefix_sets.is_empty() && !policy.config_entry.is_enabled("match-vip-only")
+        policy.has_ordinary_destination() && !policy.config_entry.is_enabled("match-vip-only")
     }) {
         writer.write_zone_pair_rules(policy, &MatchCriteria::from_policy(policy))?;
     }
     writer.write_intrazone_rules(zones);
     writer.write_full_cone_rules(&policies);
+    writer.check_rule_count(0, 0)?;
     Ok(writer.permitted_flows)
 }
 
@@ -110,6 +120,7 @@ impl<'a> MatchCriteria<'a> {
         MatchCriteria {
             from: from_zones,
             destination: destination_prefix_sets,
+            destination_lists: &policy.destination_host_lists,
             services,
             matches_dnat_flows: false,
             is_widened: *is_deny_widened,
@@ -150,7 +161,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             }
         }
         let is_fully_skipped =
-            skipped_vips.len() == policy.vip_indices.len() && policy.destination_prefix_sets.is_empty();
+            skipped_vips.len() == policy.vip_indices.len() && !policy.has_ordinary_destination();
         for cause in skipped_vips.iter().filter(|_| policy.is_permit() && policy.is_enabled) {
             self.import_output.report_rule_difference(
                 cause,
@@ -196,7 +207,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             for (vip, target) in imported_vips {
                 let Some(is_exact) = policy.deny_covers_entire_vip(vip, *target) else { continue };
                 if !is_exact {
-                    let message = "this deny policy covers only some of a VIP's addresses (external or \
+                    let message = "this deny policy may cover only some of a VIP's addresses (external or \
                         mapped), but the imported rule denies traffic to the whole VIP";
                     causes.push(UnsupportedConstruct::new(policy.config_entry.line_of("dstaddr"), message));
                 }
@@ -244,7 +255,14 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         let destination = &[PrefixSet::new("", target.server_addresses.prefixes())];
         self.write_zone_pair_rules(
             policy,
-            &MatchCriteria { from, destination, services: &services, matches_dnat_flows: true, is_widened },
+            &MatchCriteria {
+                from,
+                destination,
+                destination_lists: &[],
+                services: &services,
+                matches_dnat_flows: true,
+                is_widened,
+            },
         )
     }
 
@@ -300,6 +318,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                 rule.destination = self.import_output.address_list(&[PrefixSet::new("", range.prefixes())]);
                 rule.application =
                     self.import_output.write_applications_for_services(std::slice::from_ref(&service));
+                rule.denies_more_than_original = matches!(outcome, VipImportOutcome::NotImported(_));
                 if !vip.source_filter.is_empty() {
                     rule.source =
                         self.import_output.address_list(&[PrefixSet::new("", vip.source_filter.clone())]);
@@ -331,6 +350,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                     from_zone,
                     to_zone,
                     policy: None,
+                    source_prefix_sets: destination_prefix_sets.clone(),
                     destination_prefix_sets,
                     permits_all_services: true,
                 });
@@ -343,7 +363,15 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
     fn write_full_cone_rules(&mut self, policies: &[&ResolvedPolicy<'t>]) {
         let uses_full_cone = |policy: &&&ResolvedPolicy<'t>| matches!(policy.source_nat, SourceNatMode::Pool(pool) if pool.is_full_cone());
         for policy in policies.iter().filter(|policy| policy.is_enabled).filter(uses_full_cone) {
-            let destination = self.import_output.address_list(&policy.source_prefix_sets);
+            let mut destination: Vec<String> = self.import_output.address_list(&policy.source_prefix_sets);
+            for hosts in &policy.source_host_lists {
+                if hosts.family == addresses::AddressFamily::V4 && destination != ["any"] {
+                    destination.push(self.import_output.write_host_list(&hosts.list));
+                }
+            }
+            if destination.is_empty() {
+                continue;
+            }
             for (from, to) in
                 policy.to_zones.iter().flat_map(|to| policy.from_zones.iter().map(move |from| (to, from)))
             {
@@ -365,41 +393,69 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         }
     }
 
-    /// Writes one rule for each pair of source and destination zone.
+    /// Writes the rules for each pair of source and destination zone.
     fn write_zone_pair_rules(
         &mut self,
         policy: &'p ResolvedPolicy<'t>,
         criteria: &MatchCriteria<'_>,
     ) -> Result<(), ImportError> {
-        let entry = policy.config_entry;
-        if self.import_output.draft.rule.len() + criteria.from.len() * policy.to_zones.len() > RULES_MAX {
-            let message = format!(
-                "importing this FortiOS policy would exceed the limit of {RULES_MAX} rules in total (each \
-                 pair of interfaces needs its own rule)"
-            );
-            return Err(ImportError::new(entry.line, message)
-                .with_help("group interfaces into zones with `config system zone`"));
+        for addresses in policy.rule_addresses(criteria.destination, criteria.destination_lists) {
+            self.check_rule_count(criteria.from.len() * policy.to_zones.len(), policy.config_entry.line)?;
+            self.write_rules_between(policy, criteria, &addresses);
         }
+        Ok(())
+    }
+
+    /// Fails if `added_count` more rules would exceed the limit.
+    fn check_rule_count(&self, added_count: usize, line: u32) -> Result<(), ImportError> {
+        if self.import_output.draft.rule.len() + added_count <= RULES_MAX {
+            return Ok(());
+        }
+        let message: String = format!(
+            "the FortiOS policies would exceed the limit of {RULES_MAX} rules in total (each pair of \
+             interfaces needs its own rule)"
+        );
+        Err(ImportError::new(line, message)
+            .with_help("group interfaces into zones with `config system zone`"))
+    }
+
+    fn write_rules_between(
+        &mut self,
+        policy: &'p ResolvedPolicy<'t>,
+        criteria: &MatchCriteria<'_>,
+        addresses: &[RuleAddresses; 2],
+    ) {
+        let [source, destination]: &[RuleAddresses; 2] = addresses;
         let rule = DraftRule {
             name: policy.name.clone(),
-            source: self.import_output.address_list(&policy.source_prefix_sets),
-            destination: self.import_output.address_list(criteria.destination),
-            application: self.import_output.write_applications_for_services(criteria.services),
+            source: self.import_output.write_rule_addresses(source),
+            destination: self.import_output.write_rule_addresses(destination),
             action: policy.action,
             session_ttl: policy.session_ttl,
             matches_only_translated: criteria.matches_dnat_flows,
-            log: entry.value("logtraffic") == Some("all"),
+            log: policy.config_entry.value("logtraffic") == Some("all"),
             enabled: (!policy.is_enabled).then_some(false),
-            description: Some(rule_description(policy)),
+            description: Some(policy.description()),
             denies_more_than_original: criteria.is_widened,
             ..DraftRule::default()
         };
-        let permits_all_services = !criteria.matches_dnat_flows
+        let applications: Vec<String> = self.import_output.write_applications_for_services(criteria.services);
+        let permits_all_services: bool = !criteria.matches_dnat_flows
+            && addresses.iter().all(|side| matches!(side, RuleAddresses::Prefixes(_)))
             && criteria.services.iter().any(|service| service.terms.contains(&ServiceTerm::ALL));
         for (from, to) in
             criteria.from.iter().flat_map(|from| policy.to_zones.iter().map(move |to| (from, to)))
         {
-            self.push_rule(DraftRule { from_zone: from.clone(), to_zone: to.clone(), ..rule.clone() });
+            let limit: Option<String> = self.limits.limit_for_rule(policy, from, self.import_output);
+            for chunk in applications.chunks(MAX_APPLICATIONS_PER_RULE) {
+                self.push_rule(DraftRule {
+                    from_zone: from.clone(),
+                    to_zone: to.clone(),
+                    application: chunk.to_vec(),
+                    limit: limit.clone(),
+                    ..rule.clone()
+                });
+            }
             if !policy.is_permit() || !policy.is_enabled {
                 continue;
             }
@@ -408,17 +464,15 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             if criteria.matches_dnat_flows && from == to && to != ANY_ZONE {
                 self.import_output.interface_nat_zones.insert(to.clone());
             }
-            let (from_zone, to_zone, destination_prefix_sets) =
-                (from.clone(), to.clone(), criteria.destination.to_vec());
             self.permitted_flows.push(PermittedFlows {
-                from_zone,
-                to_zone,
+                from_zone: from.clone(),
+                to_zone: to.clone(),
                 policy: Some(policy),
-                destination_prefix_sets,
+                source_prefix_sets: source.prefixes_for_nat(),
+                destination_prefix_sets: destination.prefixes_for_nat(),
                 permits_all_services,
             });
         }
-        Ok(())
     }
 
     fn push_rule(&mut self, mut rule: DraftRule) {
@@ -429,38 +483,4 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         rule.name = names.allocate(&rule.name, |_| true);
         self.import_output.draft.rule.push(rule);
     }
-}
-
-/// Returns a rule that has no corresponding FortiOS policy and matches all flows between two zones.
-fn synthetic_rule(name: &str, from: &str, to: &str, action: &'static str, description: &str) -> DraftRule {
-    let any = || vec![ANY_ZONE.to_owned()];
-    DraftRule {
-        name: name.to_owned(),
-        from_zone: from.to_owned(),
-        to_zone: to.to_owned(),
-        source: any(),
-        destination: any(),
-        application: any(),
-        action,
-        description: Some(description.to_owned()),
-        ..DraftRule::default()
-    }
-}
-
-/// Returns a rule description with the policy's number, by which operators know it, and its comment.
-fn rule_description(policy: &ResolvedPolicy<'_>) -> String {
-    let comment =
-        policy.config_entry.value("comments").map(|comment| format!(": {comment}")).unwrap_or_default();
-    let kind = if policy.is_acl { "access list" } else { "policy" };
-    let mut text = String::new();
-    for c in format!("{kind} {}{comment}", policy.config_entry.name)
-        .chars()
-        .map(|c| if c.is_control() { ' ' } else { c })
-    {
-        if text.len() + c.len_utf8() > MAX_DESCRIPTION_BYTES {
-            break;
-        }
-        text.push(c);
-    }
-    text
 }

@@ -144,7 +144,7 @@ fn rules_for_zone_pair<'t>(
         line: permit.policy.map_or(1, |policy| policy.config_entry.line),
         from_zone: from.to_owned(),
         to_zone: to.to_owned(),
-        source_prefix_sets: permit.policy.map_or_else(any_ipv4, |policy| policy.source_prefix_sets.clone()),
+        source_prefix_sets: permit.source_prefix_sets.clone(),
         destination_prefix_sets: permit.destination_prefix_sets.clone(),
         mode: source_nat_mode(permit),
     };
@@ -179,7 +179,7 @@ fn rules_for_zone_pair<'t>(
             let message = format!(
                 "some traffic of policy {0} may now use the source NAT setting of policy {1}. This happens \
                  where their addresses overlap, because Tidegate's source NAT rules cannot match on the \
-                 service",
+                 service or on an address list",
                 loser.name, winner.name
             );
             out.report.add_finding(loser.line, &message, TrafficEffect::NotImported, Some(&loser.name));

@@ -17,7 +17,10 @@ const FILTER_AND_NAT_TABLES: [&str; 6] = [
 ];
 /// The tables that the importer reads. An invalid line in one of these tables fails the import, provided that
 /// the file contains a table in `FILTER_AND_NAT_TABLES`.
-const IMPORTED_TABLES: [&str; 20] = [
+const IMPORTED_TABLES: [&str; 23] = [
+    "firewall DoS-policy",
+    "firewall DoS-policy6",
+    "firewall shaper per-ip-shaper",
     "firewall acl",
     "firewall acl6",
     "firewall policy",
@@ -307,6 +310,11 @@ impl<'t> Vdom<'t> {
 
     pub(super) fn entries(self, path: &str) -> impl Iterator<Item = &'t ConfigEntry> + use<'t> {
         self.table(path).into_iter().flat_map(ConfigTable::entries)
+    }
+
+    /// Returns the entries of a table that do not have `set status disable`.
+    pub(super) fn enabled_entries(self, path: &str) -> impl Iterator<Item = &'t ConfigEntry> + use<'t> {
+        self.entries(path).filter(|entry| entry.value("status") != Some("disable"))
     }
 
     pub(super) fn entry(self, path: &str, name: &str) -> Option<&'t ConfigEntry> {

@@ -1,8 +1,9 @@
 //! The hosts that may manage the firewall: trusted hosts of administrators, and hosts of SNMP communities.
 
-use super::UnsupportedConstruct;
 use super::addresses::{AddressFamily, parse_subnet};
+use super::keys::KeySchema;
 use super::tables::{ConfigEntry, Vdom};
+use super::{UnsupportedConstruct, system_keys};
 use crate::prefixes;
 use ipnet::IpNet;
 
@@ -10,7 +11,7 @@ use ipnet::IpNet;
 #[derive(Debug, Default)]
 pub(super) struct AllowedClients {
     pub(super) prefixes: Vec<IpNet>,
-    /// Settings that are not valid prefixes. They permit no client.
+    /// Settings that are unknown, or are not valid prefixes. They permit no client.
     pub(super) invalid_settings: Vec<UnsupportedConstruct>,
 }
 
@@ -23,6 +24,18 @@ impl AllowedClients {
             prefixes: prefixes::complement(&excluded),
             invalid_settings: [self.invalid_settings, other.invalid_settings.clone()].concat(),
         }
+    }
+
+    /// Records the unknown settings of an entry, which may restrict its clients. Returns true if there are any.
+    fn record_unknown_settings(
+        &mut self,
+        schema: &KeySchema,
+        entry: &ConfigEntry,
+        description: &str,
+    ) -> bool {
+        let count: usize = self.invalid_settings.len();
+        self.invalid_settings.extend(schema.find_unsupported(entry, description).into_all());
+        self.invalid_settings.len() > count
     }
 
     fn add_from_setting(&mut self, family: AddressFamily, entry: &ConfigEntry, key: &str) {
@@ -44,6 +57,9 @@ pub(super) fn admin_clients(vdom: Vdom<'_>, family: AddressFamily) -> AllowedCli
         clients.prefixes.push(family.any_prefix());
     }
     for admin in vdom.entries("system admin").filter(|admin| manages_vdom(admin, vdom)) {
+        if clients.record_unknown_settings(&system_keys::ADMIN_SCHEMA, admin, "an administrator") {
+            continue;
+        }
         // `show full-configuration` prints unused slots as the prefix of length 0.
         let keys: Vec<&String> = admin
             .settings
@@ -77,17 +93,24 @@ pub(super) fn snmp_clients(vdom: Vdom<'_>, family: AddressFamily) -> AllowedClie
     if vdom.table("system snmp sysinfo").is_some_and(|agent| !agent.top_level_settings.is_enabled("status")) {
         return clients;
     }
-    if vdom.entries("system snmp user").any(|user| is_enabled(user, "status") && is_enabled(user, "queries"))
-    {
-        clients.prefixes.push(family.any_prefix());
+    for user in vdom.enabled_entries("system snmp user").filter(|user| is_enabled(user, "queries")) {
+        if !clients.record_unknown_settings(&system_keys::SNMP_SCHEMA, user, "an SNMP user") {
+            clients.prefixes.push(family.any_prefix());
+        }
     }
     for community in vdom.entries("system snmp community") {
         let has_queries: bool =
             is_enabled(community, "query-v1-status") || is_enabled(community, "query-v2c-status");
-        if !is_enabled(community, "status") || !has_queries {
+        if !is_enabled(community, "status")
+            || !has_queries
+            || clients.record_unknown_settings(&system_keys::SNMP_SCHEMA, community, "an SNMP community")
+        {
             continue;
         }
         for host in community.entries(table).filter(|host| host.value("host-type") != Some("trap")) {
+            if clients.record_unknown_settings(&system_keys::SNMP_SCHEMA, host, "an SNMP host") {
+                continue;
+            }
             match host.value(key) {
                 Some(_) => clients.add_from_setting(family, host, key),
                 None => clients.prefixes.push(family.any_prefix()),

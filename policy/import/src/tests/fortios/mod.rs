@@ -3,9 +3,12 @@
 mod access;
 mod device;
 mod files;
+mod host_names;
+mod limits;
 mod model;
 mod nat;
 mod rules;
+mod settings;
 
 use super::*;
 use tidegate_rules::ConfiguredIdleTimeout;

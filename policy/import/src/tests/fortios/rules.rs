@@ -299,7 +299,7 @@ fn timeout_log_and_reject_settings_are_imported() {
 #[test]
 fn unsupported_settings_are_reported() {
     for (extra_table, reason) in [
-        (config_table("firewall something-new", &["1; intf wan"]), "firewall something-new"),
+        (config_table("system something-new", &["1; intf wan"]), "system something-new"),
         (config_table("firewall central-snat-map", &["1; srcintf lan"]), "central NAT"),
         ("config system settings\nset central-nat enable\nend\n".to_owned(), "central-nat"),
         (config_table("firewall policy", &["1; tcp-mss-sender 1400"]), "tcp-mss-sender"),
