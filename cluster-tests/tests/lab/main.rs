@@ -35,6 +35,8 @@ mod host_names;
 mod icmp;
 mod icmp_errors;
 mod idle_timeouts;
+mod import_differential;
+mod import_nft_script;
 mod ipfix;
 mod lab_chaos;
 mod lab_itself;

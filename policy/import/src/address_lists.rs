@@ -17,7 +17,10 @@ impl From<&DraftAddressList> for ListToFill {
         let name: &str = &list.name;
         let commands: Vec<String> = match &list.contents {
             ListContents::Ipset(ipset) => vec![
-                format!("ipset save {} | awk '$1 == \"add\" && !/nomatch/ {{ print $3 }}' > {name}.txt", shell_word(ipset)),
+                format!(
+                    "ipset save {} | awk '$1 == \"add\" && !/nomatch/ {{ print $3 }}' > {name}.txt",
+                    shell_word(ipset)
+                ),
                 format!("tidegate list replace {name} --file {name}.txt"),
             ],
             ListContents::HostNames(hosts) => {
@@ -43,7 +46,10 @@ pub(crate) fn write_instructions(f: &mut fmt::Formatter<'_>, lists: &[ListToFill
         return Ok(());
     }
     writeln!(f, "A new address list is empty, so a rule that denies it denies nothing. Keep this order:")?;
-    writeln!(f, "  1. Declare the lists: add these tables to the node's active policy, and apply that policy.")?;
+    writeln!(
+        f,
+        "  1. Declare the lists: add these tables to the node's active policy, and apply that policy."
+    )?;
     for list in lists {
         writeln!(f, "       [[address_list]]\n       name = \"{}\"", list.name)?;
     }
@@ -52,7 +58,10 @@ pub(crate) fn write_instructions(f: &mut fmt::Formatter<'_>, lists: &[ListToFill
         writeln!(f, "       {command}")?;
     }
     if lists.iter().flat_map(|list| &list.commands).any(|command| command.starts_with("ipset")) {
-        writeln!(f, "     Run `ipset` on the old router. Lists have no `nomatch` exceptions; split such prefixes.")?;
+        writeln!(
+            f,
+            "     Run `ipset` on the old router. Lists have no `nomatch` exceptions; split such prefixes."
+        )?;
     }
     writeln!(f, "  3. Apply the imported policy.")
 }

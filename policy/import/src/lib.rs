@@ -143,13 +143,14 @@ impl ImportError {
 /// Converts a vendor's configuration, or the part that `options` selects, to a policy file. Does not panic on
 /// any input. The caller should validate the result with [`tidegate_policy::check()`].
 pub fn import(vendor: Vendor, text: &str, options: &ImportOptions<'_>) -> Result<ImportResult, ImportError> {
-    if text.trim().is_empty() {
+    // The nftables parser has more specific advice for an empty file.
+    if text.trim().is_empty() && vendor != Vendor::Nftables {
         return Err(ImportError::new(0, "the file is empty").with_help("export the configuration again"));
     }
     let clean_text = tokenizer::strip_terminal_artefacts(text);
     let mut report = report::ImportReport::default();
     let draft = match vendor {
-        Vendor::Junos => junos::import(&clean_text, options.logical_system_or_vdom, &mut report)?,
+        Vendor::Junos => junos::import(&clean_text, options, &mut report)?,
         Vendor::FortiOs => fortios::import(&clean_text, options, &mut report)?,
         Vendor::Nftables | Vendor::Iptables => return netfilter::import(vendor, &clean_text, options),
     };

@@ -149,7 +149,10 @@ fn zones_without_traffic(shadowed_rules: &BTreeMap<u32, Option<u32>>, draft: &Dr
 }
 
 /// Returns the permit rules that are shadowed by an earlier deny rule that the import widened.
-fn permits_behind_widened_denies(shadowed_rules: &BTreeMap<u32, Option<u32>>, draft: &DraftPolicy) -> Vec<String> {
+fn permits_behind_widened_denies(
+    shadowed_rules: &BTreeMap<u32, Option<u32>>,
+    draft: &DraftPolicy,
+) -> Vec<String> {
     let is_widened = |shadowing_rule: u32| {
         draft.rule.get(shadowing_rule as usize).is_some_and(|rule| rule.denies_more_than_original)
     };

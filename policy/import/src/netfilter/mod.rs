@@ -6,14 +6,15 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `nft`, `nft_rule`, `nft_match` | Parse `nft -j list ruleset` |
-//! | `iptables`, `iptables_rule` | Parse `iptables-save` |
+//! | `nft`, `nft_*` | Parse `nft -j list ruleset` |
+//! | `iptables`, `iptables_*` | Parse `iptables-save` output and hand-written files for `iptables-restore` |
 //! | `shared_tables` | Merges tables that appear in both nft and iptables output |
 //! | `ruleset`, `reachability`, `zones` | Model the ruleset, find its relevant chains, and assign interfaces to zones |
 //! | `ranges`, `encoding`, `flows`, `overlaps`, `decisions` | Implement number sets, flow sets and decision lists |
 //! | `matching`, `evaluator`, `convert` | Evaluate a condition, a chain and all hooks, respectively |
 //! | `guards`, `limits` | Convert limits and reverse-path checks, or report them as missing |
-//! | `nat`, `rules`, `objects` | Write the policy tables |
+//! | `nat`, `rules`, `services`, `objects` | Write the policy tables |
+//! | `lists`, `list_rules`, `widening` | Number the ipsets, and rewrite decisions to forms that a rule can match |
 
 mod convert;
 mod decisions;
@@ -79,16 +80,19 @@ pub(crate) fn import(
         };
         known_families.extend(families.map_err(|error| error.in_file(file))?);
     }
-    shared_tables::merge_iptables_nft_table_copies(&mut ruleset)?;
+    shared_tables::merge_iptables_nft_table_copies(&mut ruleset, options.extra_file_texts)?;
     reachability::check_jumps_and_reachability(&ruleset, &mut report)?;
     reachability::report_unimported_features(&ruleset, &mut report);
     let zones = ZoneMap::new(&ruleset, options.interfaces_by_zone, options.addresses_by_interface)?;
     let converted: Result<DraftPolicy, LimitExceeded> =
         convert::convert_ruleset(&ruleset, &zones, &known_families, options.use_address_lists, &mut report);
     let draft = converted.map_err(|limit_error| {
-        let message = format!("the ruleset is too complex to import: it needs more {}", limit_error.resource_description);
+        let message = format!(
+            "the ruleset is too complex to import: it needs more {}",
+            limit_error.resource_description
+        );
         let help = match limit_error.resource_description {
-            rules::ZONE_SERVICE_LIMIT_DESCRIPTION => {
+            services::ZONE_SERVICE_LIMIT_DESCRIPTION => {
                 "the usual cause is a large blocklist in an `input` chain. Import the ruleset without the \
                  blocklist's chain or table. You can keep the blocklist loaded on the node, alongside \
                  Tidegate"

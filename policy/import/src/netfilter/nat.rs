@@ -82,7 +82,8 @@ impl NatWriter<'_> {
             let unsupported_reason: Option<&str> =
                 unsupported_dnat_reason(decision, &wider, is_exact, router_addresses.as_ref());
             if let (Verdict::Dnat(target), None) = (decision.verdict, unsupported_reason) {
-                let later_dnat = decisions[i + 1..].iter().filter(|next| matches!(next.verdict, Verdict::Dnat(_)));
+                let later_dnat =
+                    decisions[i + 1..].iter().filter(|next| matches!(next.verdict, Verdict::Dnat(_)));
                 match self.split_off_exempt_zones(&wider, FlowAxis::Ingress, later_dnat) {
                     Some((exempt, from_any_zone)) => {
                         self.write_dnat_tables(decision.location_id, &exempt, None, objects)?;
@@ -180,7 +181,8 @@ impl NatWriter<'_> {
         axis: FlowAxis,
         mut later: impl Iterator<Item = &'d FlowDecision>,
     ) -> Option<(FlowSet, FlowSet)> {
-        let all_interfaces: RangeSet = RangeSet::from_range(0, self.zones.interface_count().checked_sub(1)? as u128);
+        let all_interfaces: RangeSet =
+            RangeSet::from_range(0, self.zones.interface_count().checked_sub(1)? as u128);
         let exempt: FlowSet = flows.replace_axis(axis, all_interfaces.subtract(&flows[axis]))?;
         let [listed_count, exempt_count]: [usize; 2] =
             [flows, &exempt].map(|flows| self.zones.zone_names(&flows[axis]).len());

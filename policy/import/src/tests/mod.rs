@@ -11,11 +11,16 @@ mod junos_host;
 mod junos_model;
 mod junos_nat;
 mod junos_nat_model;
+mod junos_restrictions;
 mod junos_statements;
 mod netfilter;
+mod netfilter_guards;
+mod netfilter_iptables;
+mod netfilter_lists;
 mod netfilter_model;
 mod netfilter_nat;
 mod netfilter_nft;
+mod netfilter_nft_statements;
 mod property;
 mod summary;
 

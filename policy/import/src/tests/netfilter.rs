@@ -83,7 +83,10 @@ fn unsupported_matches_fail_closed() {
         &imported,
         "line 6: Tidegate rules cannot match on `-m mark`\n    skipped: FORWARD-6"
     ));
-    assert!(summary_contains(&imported, "ipset bad\n    made stricter (denies more): FORWARD-7"));
+    assert!(summary_contains(
+        &imported,
+        "ipset bad; `--address-lists` converts it to an address list\n    made stricter (denies more): FORWARD-7"
+    ));
 }
 
 /// Fails if a rate limit closes its service, or is silently lost.
@@ -94,7 +97,7 @@ fn rate_limit_is_reported_as_not_imported() {
     let imported = import_iptables(&filter_table(rules));
     assert_eq!(reachable_ports(&imported), [22]);
     let missing = imported.findings.iter().filter(|finding| finding.effect == TrafficEffect::NotImported);
-    assert_eq!(missing.map(|finding| finding.line).collect::<Vec<_>>(), [6, 7]);
+    assert_eq!(missing.map(|finding| finding.line).collect::<Vec<_>>(), [7]);
 }
 
 /// Fails if only first packets are considered. A session would then admit replies that the original drops.
@@ -285,7 +288,7 @@ fn malformed_file_error_has_line_number() {
         (filter_table("-A FORWARD -s 10.0.0.300 -j DROP"), 6, "cannot parse"),
         (filter_table("-A FORWARD -p tcp --dport 2 2 -j DROP"), 6, "cannot parse"),
         (filter_table("-A FORWARD -m comment --comment \"a"), 6, "quote"),
-        (filter_table("-I FORWARD -j DROP"), 6, "expected a rule"),
+        (filter_table("-E sub other"), 6, "expected a rule"),
         (filter_table("-A nowhere -j DROP"), 6, "not declared"),
         (filter_table("-A FORWARD -j nowhere"), 6, "nowhere does not exist"),
         (filter_table("-A FORWARD -j sub\n-A sub -j sub"), 4, "form a loop"),
@@ -430,7 +433,7 @@ fn rules_after_widened_deny_are_kept() {
         ),
         (filter_table(&format!("-A FORWARD -j NFQUEUE\n{ssh}")), "FORWARD-6"),
         (mangle + &filter_table(ssh), "PREROUTING-3"),
-        (filter_and_nat_tables("-A POSTROUTING -m mark --mark 1 -j MASQUERADE", ssh), "POSTROUTING-11"),
+        (filter_and_nat_tables("-A POSTROUTING -j NETMAP --to 192.0.2.0/24", ssh), "POSTROUTING-11"),
     ] {
         let imported = import_dual_stack(&text);
         assert!(reachable_ports(&imported).is_empty(), "{text}");

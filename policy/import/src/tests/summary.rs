@@ -15,9 +15,14 @@ fn import_forward_rules(rules: &str, use_address_lists: bool) -> ImportResult {
 
 #[test]
 fn zones_without_traffic_come_first() {
-    let first_line = |rules| import_forward_rules(rules, false).summary(false).to_string().lines().next().unwrap().to_owned();
+    let first_line = |rules| {
+        import_forward_rules(rules, false).summary(false).to_string().lines().next().unwrap().to_owned()
+    };
     assert!(first_line("").ends_with("no traffic from or to this zone: c"));
-    assert!(first_line("-A FORWARD -m mac --mac-source 02:00:00:00:00:01 -j DROP").ends_with("these zones: a, b, c"));
+    assert!(
+        first_line("-A FORWARD -m mac --mac-source 02:00:00:00:00:01 -j DROP")
+            .ends_with("these zones: a, b, c")
+    );
     assert!(first_line("-A FORWARD -i c0 -o b0 -j ACCEPT").starts_with("Zones"));
 }
 
@@ -25,7 +30,12 @@ fn zones_without_traffic_come_first() {
 fn summary_gives_safe_order_for_lists() {
     let imported = import_forward_rules("-A FORWARD -m set --match-set bad;'hosts src -j DROP", true);
     let summary = imported.summary(false).to_string();
-    let steps = ["name = \"bad__hosts\"", r"ipset save 'bad;'\''hosts' |", "list replace bad__hosts", "Apply the imported"];
+    let steps = [
+        "name = \"bad__hosts\"",
+        r"ipset save 'bad;'\''hosts' |",
+        "list replace bad__hosts",
+        "Apply the imported",
+    ];
     assert!(steps.map(|step| summary.find(step).expect(&summary)).is_sorted(), "{summary}");
 }
 
@@ -33,7 +43,9 @@ fn summary_gives_safe_order_for_lists() {
 fn any_description_passes_the_check() {
     let policy = junos_policies(&[["p", "any", "any", "any", "permit"]]);
     for description in ["tab\there".to_owned(), "next\u{85}line".to_owned(), "ä".repeat(200)] {
-        let text = format!("{policy}set security policies from-zone a to-zone b policy p description \"{description}\"\n");
+        let text = format!(
+            "{policy}set security policies from-zone a to-zone b policy p description \"{description}\"\n"
+        );
         let imported = import_junos(&text);
         assert!(imported.policy.contains("description"));
         parse_valid_policy(&imported);

@@ -129,22 +129,31 @@ impl NatWriter<'_> {
             return Ok(TableFit::Exact);
         }
         self.work_budget.spend(self.nat_mappings.port_forwards.len())?;
-        Ok(if self.is_hairpin(&decisions[i].flows) { TableFit::ReplacedByHairpinNat } else { TableFit::TooWide })
+        Ok(if self.is_hairpin(&decisions[i].flows) {
+            TableFit::ReplacedByHairpinNat
+        } else {
+            TableFit::TooWide
+        })
     }
 
     /// Returns true for the flows of a typical hairpin rule: from a host to itself, only through port forwards, or
     /// to the port of a forwarded server.
     fn is_hairpin(&self, flows: &FlowSet) -> bool {
         let destinations: &RangeSet = &flows[FlowAxis::Destination];
-        let is_to_itself: bool = flows[FlowAxis::Source] == *destinations && destinations.values().nth(1).is_none();
+        let is_to_itself: bool =
+            flows[FlowAxis::Source] == *destinations && destinations.values().nth(1).is_none();
         let is_specific: bool = !flows[FlowAxis::FlowKind].contains(FLOW_KIND_UNTRANSLATED)
-            || !destinations.covers(&encoding::unicast_addresses().intersect(&IpFamily::V4.all_encoded_addresses()));
+            || !destinations
+                .covers(&encoding::unicast_addresses().intersect(&IpFamily::V4.all_encoded_addresses()));
         // The forward may be limited to other clients than the hairpin rule, so compare only the server side.
         let reaches_server = |server: &FlowSet| {
-            [FlowAxis::Destination, FlowAxis::Service].into_iter().all(|axis| server[axis].overlaps(&flows[axis]))
+            [FlowAxis::Destination, FlowAxis::Service]
+                .into_iter()
+                .all(|axis| server[axis].overlaps(&flows[axis]))
         };
         is_to_itself
-            || is_specific && self.nat_mappings.port_forwards.iter().any(|forward| reaches_server(&forward.after_dnat))
+            || is_specific
+                && self.nat_mappings.port_forwards.iter().any(|forward| reaches_server(&forward.after_dnat))
     }
 
     /// Records the flows whose source the original ruleset translates, for filter rules that run after NAT.
