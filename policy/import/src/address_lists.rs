@@ -4,6 +4,11 @@ use super::draft::{DraftAddressList, ListContents};
 use serde::Serialize;
 use std::fmt;
 
+/// Maximum number of address lists in a policy.
+pub(crate) const MAX_ADDRESS_LISTS: usize = 256;
+/// Maximum number of host names in all address lists together.
+pub(crate) const MAX_HOST_NAMES: usize = 1024;
+
 /// An address list that the imported policy declares, and that the operator must fill.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct ListToFill {
@@ -30,6 +35,22 @@ impl From<&DraftAddressList> for ListToFill {
         };
         ListToFill { name: name.to_owned(), commands }
     }
+}
+
+/// Returns a host name as an address list stores it, or `None` if a list does not accept the name.
+pub(crate) fn parse_host_name(text: &str) -> Option<String> {
+    let name: &str = text.strip_suffix('.').unwrap_or(text);
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
+    };
+    let (_, top_level_domain): (&str, &str) = name.rsplit_once('.')?;
+    // A leading hyphen would turn the name into an option of the command that fills the list.
+    let is_valid: bool = top_level_domain.starts_with(|c: char| c.is_ascii_alphabetic())
+        && !name.starts_with('-')
+        && name.len() <= 253
+        && name.split('.').all(is_label);
+    is_valid.then(|| name.to_ascii_lowercase())
 }
 
 /// Quotes text from the source configuration, so that a shell reads it as one word and runs nothing.
@@ -60,7 +81,8 @@ pub(crate) fn write_instructions(f: &mut fmt::Formatter<'_>, lists: &[ListToFill
     if lists.iter().flat_map(|list| &list.commands).any(|command| command.starts_with("ipset")) {
         writeln!(
             f,
-            "     Run `ipset` on the old router. Lists have no `nomatch` exceptions; split such prefixes."
+            "     Run `ipset` on the old router. A list holds only addresses and prefixes, so first check\n     \
+             that the set has no ports, MAC addresses or `nomatch` entries."
         )?;
     }
     writeln!(f, "  3. Apply the imported policy.")

@@ -4,6 +4,7 @@
 use super::super::ImportError;
 use super::tables::{ConfigEntry, Vdom};
 use super::{MAX_GROUP_NESTING_DEPTH, MatchBound, UnsupportedConstruct, keys};
+use crate::address_lists::parse_host_name;
 use crate::prefixes;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::cell::OnceCell;
@@ -377,22 +378,6 @@ fn parse_fqdn_address(
         )),
     }
     ResolvedAddress::from_possible_matches(vec![family.any_prefix()], causes)
-}
-
-/// Returns the host name in lower case, or `None` if an address list would not accept it.
-fn parse_host_name(text: &str) -> Option<String> {
-    let name: &str = text.strip_suffix('.').unwrap_or(text);
-    let is_label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
-    };
-    let (_, top_level_domain): (&str, &str) = name.rsplit_once('.')?;
-    // A leading hyphen would turn the name into an option of the command that fills the list.
-    let is_valid: bool = top_level_domain.starts_with(|c: char| c.is_ascii_alphabetic())
-        && !name.starts_with('-')
-        && name.len() <= 253
-        && name.split('.').all(is_label);
-    is_valid.then(|| name.to_ascii_lowercase())
 }
 
 fn parse_address(family: AddressFamily, entry: &ConfigEntry) -> ResolvedAddress {

@@ -2,14 +2,10 @@
 
 use super::UnsupportedConstruct;
 use super::addresses::{AddressFamily, PrefixSet, ResolvedAddress};
+use crate::address_lists::{MAX_ADDRESS_LISTS, MAX_HOST_NAMES};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-
-/// Maximum number of address lists in a policy.
-const MAX_ADDRESS_LISTS: usize = 256;
-/// Maximum number of host names in all address lists together.
-const MAX_HOST_NAMES: usize = 1024;
 
 /// A set of host names, which becomes one address list.
 #[derive(Debug)]

@@ -2,13 +2,9 @@
 
 use super::super::draft::{DraftAddressList, DraftPolicy, ListContents, NameAllocator};
 use super::tree::{ConfigTree, StatementId};
+use crate::address_lists::{MAX_ADDRESS_LISTS, MAX_HOST_NAMES, parse_host_name};
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_policy::looks_like_address;
-
-/// Maximum number of address lists in a policy.
-const MAX_LISTS: usize = 256;
-/// Maximum number of host names in all address lists together.
-const MAX_HOST_NAMES: usize = 1024;
 
 /// The address lists written so far: one for each address or address set that a policy names.
 pub(super) struct HostNameLists {
@@ -40,9 +36,11 @@ impl HostNameLists {
             let problem: &str = "which is not imported; `--address-lists` converts it to an address list";
             return Err(describe(object_name, problem));
         }
-        if draft.address_list.len() >= MAX_LISTS || self.host_name_count + host_names.len() > MAX_HOST_NAMES {
+        if draft.address_list.len() >= MAX_ADDRESS_LISTS
+            || self.host_name_count + host_names.len() > MAX_HOST_NAMES
+        {
             let problem: String = format!(
-                "which exceeds the limit of {MAX_LISTS} address lists or {MAX_HOST_NAMES} host names"
+                "which exceeds the limit of {MAX_ADDRESS_LISTS} address lists or {MAX_HOST_NAMES} host names"
             );
             return Err(describe(object_name, &problem));
         }
@@ -73,23 +71,7 @@ pub(super) fn read(
         if let Some(option) = options.find(|option| !(ipv4_only && *option == "ipv4-only")) {
             return Err(format!("is a host name with `{option}`, which an address list does not support"));
         }
-        let name: &str = tree.word(value).strip_suffix('.').unwrap_or(tree.word(value));
-        if !is_fully_qualified(name) {
-            return Err("is not a fully qualified host name".to_owned());
-        }
-        host_names.insert(name.to_ascii_lowercase());
+        host_names.insert(parse_host_name(tree.word(value)).ok_or("is not a fully qualified host name")?);
     }
     if host_names.is_empty() { Err("has no value".to_owned()) } else { Ok(host_names) }
-}
-
-/// Returns true if an address list accepts the host name.
-fn is_fully_qualified(name: &str) -> bool {
-    let is_label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && !label.starts_with('-')
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-    };
-    name.len() <= 253
-        && name.split('.').all(is_label)
-        && name.rsplit_once('.').is_some_and(|(_, top)| top.starts_with(|c: char| c.is_ascii_alphabetic()))
 }

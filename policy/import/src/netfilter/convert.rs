@@ -3,9 +3,7 @@
 
 use super::super::draft::{DraftMss, DraftPolicy, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
-use super::decisions::{
-    FlowDecision, Verdict, are_equivalent, flows_reaching_decision, intersect_accepted_flows,
-};
+use super::decisions::{FlowDecision, are_equivalent, flows_reaching_decision, intersect_accepted_flows};
 use super::encoding::IpFamily;
 use super::evaluator::ChainEvaluator;
 use super::flows::{

@@ -180,7 +180,7 @@ fn render_nft_json(model: &[ModelChains]) -> String {
         let policy = if chains.is_policy_drop { "drop" } else { "accept" };
         objects.push(
             json!({"chain": {"family": "ip", "table": table, "name": hook, "hook": hook.to_lowercase(),
-            "type": kind, "prio": priority, "policy": policy}}),
+            "type": if kind == "nat" { "nat" } else { "filter" }, "prio": priority, "policy": policy}}),
         );
         objects.extend(
             (1..=3).map(|i| json!({"chain": {"family": "ip", "table": table, "name": chain_name(base, i)}})),
