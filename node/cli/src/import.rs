@@ -1,6 +1,7 @@
 //! The `policy import` command.
 
 mod active_ruleset;
+mod flowtables;
 mod namespace;
 mod nft_listing;
 mod nft_script;

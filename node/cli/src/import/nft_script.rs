@@ -1,6 +1,7 @@
 //! Converts an nftables script, such as `nftables.conf`, to JSON by having `nft` load it in a throwaway
 //! network namespace.
 
+use super::flowtables::remove_flowtables;
 use super::namespace::{NamespaceRunner, ShellOutput, is_interface_name};
 use super::nft_listing::{add_chain_devices, find_interface_index};
 use super::source::import_failure;
@@ -74,7 +75,13 @@ pub(super) fn convert_to_json(
         .cloned()
         .collect();
     let arguments: [&OsStr; 2] = [include_directory.as_os_str(), copy.as_os_str()];
-    let output: ShellOutput = load(directory.path(), &arguments, stand_ins).map_err(setup_failure)?;
+    let mut output: ShellOutput =
+        load(directory.path(), &arguments, stand_ins.clone()).map_err(setup_failure)?;
+    if !output.is_success && has_flowtable_error(&output.stderr) {
+        std::fs::write(&copy, remove_flowtables(script))
+            .map_err(|e| setup_failure(format!("cannot write {}: {e}", copy.display())))?;
+        output = load(directory.path(), &arguments, stand_ins).map_err(setup_failure)?;
+    }
     if !output.is_success {
         return Err(load_failure(&name, &output.stderr.replace(&copy.display().to_string(), &name)));
     }
@@ -154,16 +161,18 @@ fn parse_hook_devices(hooks: &str) -> Vec<String> {
         .collect()
 }
 
+fn has_flowtable_error(errors: &str) -> bool {
+    errors.contains("Could not process rule") && errors.contains("flowtable ")
+}
+
 /// Passes on the errors of `nft`, with advice if the cause may lie outside the file.
 fn load_failure(name: &str, errors: &str) -> CommandFailure {
-    let has_flowtable_error: bool =
-        errors.contains("Could not process rule") && errors.contains("flowtable ");
     let advice: &str = if errors.contains("Message too long") {
         "the ruleset is too large for a user namespace. Run the import as root"
     } else if errors.contains("Could not resolve hostname") {
         "the file is loaded without network access. Replace host names with addresses"
-    } else if has_flowtable_error {
-        "this kernel may lack flowtables or hardware offload. Remove the flowtable and its `flow add` rules"
+    } else if has_flowtable_error(errors) || errors.contains("flow add @") {
+        "this kernel may not support flowtables or hardware offload. Remove the flowtable and its `flow add` rules"
     } else {
         "correct the file"
     };
