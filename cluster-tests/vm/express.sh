@@ -5,20 +5,6 @@ set -u
 hosts="left right"
 . "$(dirname "$0")/node.sh"
 
-# Runs a short TCP transfer. Sets `bits` to the throughput and `offloaded` to the number of fast path packets.
-measure_fast_path() {
-  before=$(tidegate status -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["express"]["packets"])')
-  ip netns exec left iperf3 -c 10.0.2.10 -t 4 -J >/run/iperf.json
-  bits=$(python3 -c 'import json; print(int(json.load(open("/run/iperf.json"))["end"]["sum_received"]["bits_per_second"]))')
-  sleep 2
-  after=$(tidegate status -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["express"]["packets"])')
-  offloaded=$((after - before))
-  echo "TCP: $((bits / 1000000)) Mbit/s, $offloaded packets on the fast path"
-}
-is_true() { # CONDITION WHAT
-  if [ "$1" = 1 ]; then echo "ok: $2"; else echo "WRONG: expected: $2"; tidegate port list -o wide; failed=1; fi
-}
-
 ip link set hub0a netns node
 ip link set hub1a netns node
 ip link set hub0b netns left
@@ -31,7 +17,7 @@ ip netns exec right iperf3 -s -D
 echo "== network cards"
 start 2 < <(port left hub0a; port right hub1a)
 check yes left 2 "through the node"
-measure_fast_path
+measure_fast_path left 2
 is_true $((offloaded > 1000)) "packets between cards use the fast path"
 stop
 
@@ -51,7 +37,7 @@ done
 echo "== veth pairs with the fast path enabled explicitly"
 start 2 < <(printf '[express]\nmode = "on"\n'; port left vleft; port right vright)
 check yes left 2 "through the node"
-measure_fast_path
+measure_fast_path left 2
 is_true $((offloaded > 1000)) "packets between veth pairs use the fast path"
 baseline_bits=$bits
 stop
@@ -61,8 +47,8 @@ if [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 603) }')" = 1 ]; then
   ip netns exec right ethtool -K port gro off
   start 2 < <(printf '[express]\nmode = "on"\n'; port left vleft; port right vright)
   check yes left 2 "through the node"
-  measure_fast_path
-  measure_fast_path
+  measure_fast_path left 2
+  measure_fast_path left 2
   is_true $((offloaded == 0 && bits > baseline_bits / 4)) "TCP continues without the fast path"
   says "rejected frames that XDP redirected" tidegate port list -o json
   stop

@@ -29,13 +29,23 @@ for vlan in "red 10" "blue 20"; do
 done
 join green hub1b 2 hub1a
 join grey wire 1 trunk
-permit "red green" "grey green" "blue red"
+permit "red green" "grey green" "blue red" "blue grey"
+for host in red grey green; do ip netns exec $host iperf3 -s -D; done
+seen=yes
+[ "$kind" = veth ] && [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 >= 608) }')" = 0 ] && seen=no
 
 rules() {
   check yes red 2 "$1, permitted"
   check no blue 2 "$1, not permitted"
   check yes blue 10 "$1, from VLAN to VLAN"
   check no red 20 "$1, the reverse direction is denied"
+}
+# on|off: a veth peer accepts frames from the XDP fast path only while GRO is on.
+peer_gro() { [ "$kind" != veth ] || ip netns exec grey ethtool -K wire gro "$1"; }
+uses_fast_path() { # FROM TO-NUMBER DESCRIPTION
+  check yes "$1" "$2" "$3"
+  measure_fast_path "$1" "$2"
+  is_true $((offloaded > 1000)) "$3: the packets use the fast path"
 }
 megabits() { # HOST: prints the TCP throughput from HOST to green.
   ip netns exec "$1" iperf3 -c 10.0.2.10 -t 2 -J | python3 -c 'import json, sys
@@ -53,34 +63,42 @@ speeds() {
 }
 
 echo "== two VLANs, and not the trunk itself"
+[ $seen = no ] || peer_gro on
 start 3 < <(port red trunk.10; port blue trunk.20; port green hub1a)
 rules "two VLANs"
 check no grey 2 "the trunk is not configured"
 for own in 10.0.10.1 fd00:10::1; do
   ip netns exec red ping -q -c 1 -W 20 "$own" >/dev/null && echo "ok: the node answers on $own" || { echo "WRONG: no reply from $own"; failed=1; }
 done
+if [ $seen = yes ]; then
+  uses_fast_path blue 10 "from VLAN to VLAN"
+  uses_fast_path red 2 "from a VLAN to another interface"
+fi
 stop
 
 echo "== two VLANs and the trunk"
-seen=yes
-[ "$kind" = veth ] && [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 >= 608) }')" = 0 ] && seen=no
 if [ $seen = yes ]; then
-  # Tagged frames cannot use the fast path, so the cost of a tag is measured without it.
+  # Measure what a tag costs in the workers.
+  peer_gro off
   start 4 < <(printf '[express]\nmode = "off"\n'; port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
   for host in grey red; do check yes $host 2 "without the fast path"; done
-  ip netns exec green iperf3 -s -D
-  sleep 1
   speeds
   echo "TCP: $plain Mbit/s without a tag, $tagged Mbit/s with one"
   [ "$tagged" -ge $((plain * 2 / 3)) ] || { echo "WRONG: a VLAN costs more than a third"; failed=1; }
   stop
+  peer_gro on
   start 4 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
   rules "with the trunk"
   check yes grey 2 "the trunk, permitted"
+  uses_fast_path blue 1 "from a VLAN to its untagged trunk"
+  $node ip link set trunk.20 address 02:00:00:00:20:01
+  ip -n blue neighbour flush all
+  uses_fast_path blue 10 "from a VLAN with its own MAC address"
   # Frames of an unconfigured VLAN must not be treated as untagged frames of the trunk.
   $node ip link delete trunk.10
   sleep 1
   check no red 2 "an interface was removed or replaced"
+  uses_fast_path blue 1 "after another VLAN was removed"
 else
   start 3 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
   rules "with a trunk that hides tags"

@@ -41,7 +41,8 @@ impl RedirectDropMonitor {
         Ok(RedirectDropMonitor { bpf })
     }
 
-    /// Attributes drops on the interface with ifindex `ifindex` to `port`.
+    /// Attributes drops on the interface with ifindex `ifindex` to `port`, instead of the port given earlier.
+    /// The kernel does not report the VLAN of a dropped frame, so one port counts for the whole device.
     pub(crate) fn track_device(&mut self, ifindex: u32, port: PortId) {
         let devices = self.bpf.map_mut("port_of").and_then(|map| HashMap::<_, u32, u32>::try_from(map).ok());
         if let Some(mut devices) = devices

@@ -1,14 +1,33 @@
 //! Per-port counters other than those of the queues, accumulated over all XDP programs that the port's device
 //! has had.
 
+use super::PortTable;
 use crate::program::ProgramCounters;
 use crate::stats::{PortStats, ProgramStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_dataplane::route::PortId;
 
+impl PortTable {
+    /// Returns the open ports on a device, each after its VLAN id, which is 0 for the untagged port.
+    pub(super) fn ports_on_device(&self, ifindex: u32) -> impl Iterator<Item = (u16, PortId)> {
+        self.open_ports
+            .iter()
+            .filter(move |(_, open)| open.ethernet_segment.ifindex == ifindex)
+            .map(|(port, open)| (open.ethernet_segment.vlan, *port))
+    }
+
+    /// Returns the port to which a device's own counters are attributed: the untagged port, or else the one
+    /// with the lowest VLAN id.
+    pub(super) fn counting_port(&self, ifindex: u32) -> Option<PortId> {
+        self.ports_on_device(ifindex).min_by_key(|(vlan, _)| *vlan).map(|(_, port)| port)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct PortCounters {
+    /// True if the port was last opened as a VLAN on its parent's device.
+    pub(super) is_tagged: bool,
     /// Number of times that the port was opened.
     pub(super) times_opened: u64,
     /// Number of times that the XDP program was reattached.
@@ -25,6 +44,7 @@ impl PortCounters {
         let mut xdp_program = self.previous_program_totals;
         xdp_program.add(&self.current_program_stats());
         PortStats {
+            is_tagged: self.is_tagged,
             times_opened: self.times_opened,
             program_reattaches: self.reattach_count,
             xdp_program,

@@ -1,10 +1,14 @@
 //! Decides which interfaces use the XDP fast path. The decision is repeated in each periodic port check.
+//!
+//! The ports on one device share its support for the fast path, its drop counters and its batch transmitters.
+//! Each port has its own entries in the fast path's maps.
 
 use super::{PortManager, PortTable};
 use crate::fastpath::{FastPathError, FastPathMaps};
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
 use crate::program::fastpath::{self, FastPathSupport};
+use crate::worker::DeviceAndVlan;
 use std::collections::BTreeMap;
 use tidegate_dataplane::route::{PortId, PortSet};
 
@@ -14,29 +18,33 @@ pub(super) struct FastPathPorts {
     pub(super) maps: Result<FastPathMaps, String>,
     /// The ports between which the fast path may forward.
     enabled_ports: PortSet,
-    /// Ports that are assumed to accept redirected frames only because of their driver's name or the
+    /// Devices that are assumed to accept redirected frames only because of their driver's name or the
     /// configuration.
-    ports_assumed_to_accept_redirect: BTreeMap<PortId, RedirectRejectionTracker>,
-    /// Number of XDP batch transmitters on each fast-path port.
-    pub(super) batch_transmitter_count_by_port: BTreeMap<PortId, usize>,
+    rejection_trackers_by_ifindex: BTreeMap<u32, RedirectRejectionTracker>,
+    /// Number of XDP batch transmitters on each device that has a fast-path port.
+    pub(super) batch_transmitter_count_by_ifindex: BTreeMap<u32, usize>,
 }
 
 /// Tracks redirect failures on an interface that is only assumed to accept redirected frames. The counters
 /// hold their values at the previous periodic port check.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 struct RedirectRejectionTracker {
+    /// The port under which the rejections were counted. The counts of two ports are not comparable.
+    counting_port: Option<PortId>,
     rejected_redirect_batches: u64,
     /// Number of carrier transitions. Failures around a transition are ignored, because a driver also rejects
     /// frames then.
     carrier_changes: u64,
-    /// True if the interface is excluded from the fast path until the daemon restarts.
+    /// True if the interface is excluded from the fast path for as long as it stays open.
     is_excluded_from_fastpath: bool,
 }
 
 impl RedirectRejectionTracker {
-    fn observe_counters(&mut self, rejected_batches: u64, carrier_changes: u64) {
-        self.is_excluded_from_fastpath |=
-            rejected_batches > self.rejected_redirect_batches && carrier_changes == self.carrier_changes;
+    fn observe_counters(&mut self, counting_port: PortId, rejected_batches: u64, carrier_changes: u64) {
+        self.is_excluded_from_fastpath |= self.counting_port == Some(counting_port)
+            && rejected_batches > self.rejected_redirect_batches
+            && carrier_changes == self.carrier_changes;
+        self.counting_port = Some(counting_port);
         (self.rejected_redirect_batches, self.carrier_changes) = (rejected_batches, carrier_changes);
     }
 }
@@ -46,8 +54,8 @@ impl FastPathPorts {
         FastPathPorts {
             maps,
             enabled_ports: PortSet::default(),
-            ports_assumed_to_accept_redirect: BTreeMap::new(),
-            batch_transmitter_count_by_port: BTreeMap::new(),
+            rejection_trackers_by_ifindex: BTreeMap::new(),
+            batch_transmitter_count_by_ifindex: BTreeMap::new(),
         }
     }
 
@@ -58,8 +66,8 @@ impl FastPathPorts {
 }
 
 impl<P: PacketPipeline> PortManager<P> {
-    /// Enables or disables the fast path on a port, given the interface's current state `current`. Returns
-    /// the reason if the port cannot use the fast path.
+    /// Enables or disables the fast path on a port, given the current state `current` of its device, which is
+    /// the parent for a VLAN port. Returns the reason if the port cannot use the fast path.
     pub(super) fn reconcile_fastpath(
         &self,
         table: &mut PortTable,
@@ -71,10 +79,11 @@ impl<P: PacketPipeline> PortManager<P> {
             Err(reason) => return Some(reason.clone()),
         };
         let open = table.open_ports.get(&port)?;
-        let (ifindex, is_vlan) = (open.ethernet_segment.ifindex, open.ethernet_segment.vlan != 0);
-        let support = match table.devices_by_ifindex.get(&ifindex) {
-            _ if is_vlan => {
-                FastPathSupport::Unsupported("VLAN interfaces cannot use the XDP fast path".to_owned())
+        let (segment, port_ifindex): (DeviceAndVlan, u32) =
+            (open.ethernet_segment, open.interface_info.ifindex);
+        let support = match table.devices_by_ifindex.get(&segment.ifindex) {
+            Some(device) if segment.vlan != 0 && !device.program.sees_vlan_tags() => {
+                FastPathSupport::Unsupported("VLAN tags are not visible on the parent interface".to_owned())
             }
             Some(device) => fastpath::check_fastpath_support(
                 current,
@@ -87,25 +96,33 @@ impl<P: PacketPipeline> PortManager<P> {
         let blocker = match support {
             FastPathSupport::Unsupported(reason) => Some(reason),
             FastPathSupport::Supported => None,
-            FastPathSupport::Assumed => self.redirect_rejection_exclusion_reason(table, port, current),
+            FastPathSupport::Assumed => self.redirect_rejection_exclusion_reason(table, current),
         };
         if blocker.is_some() {
             self.disable_fastpath(table, port);
             return blocker;
         }
-        match self.enable_fastpath(table, port, current) {
-            Ok(()) => None,
-            Err(error) => Some(error.to_string()),
-        }
+        // A VLAN interface may have a different MAC address from its parent.
+        let mac: [u8; 6] = if port_ifindex == current.ifindex {
+            current.mac
+        } else {
+            match InterfaceInfo::from_ifindex(port_ifindex) {
+                Ok(vlan_interface) => vlan_interface.mac,
+                Err(error) => {
+                    self.disable_fastpath(table, port);
+                    return Some(error.to_string());
+                }
+            }
+        };
+        self.enable_fastpath(table, port, segment.vlan, mac, current).err().map(|error| error.to_string())
     }
 
-    /// Returns the reason to exclude a port that is only assumed to accept redirected frames, or `None` if it
-    /// has rejected none. Rejections around a carrier change are ignored. If drops cannot be counted,
-    /// failures would go unnoticed, so every such port is excluded.
+    /// Returns the reason to exclude a device that is only assumed to accept redirected frames, or `None` if
+    /// it has rejected none. Rejections around a carrier change are ignored. If drops cannot be counted,
+    /// failures would go unnoticed, so every such device is excluded.
     fn redirect_rejection_exclusion_reason(
         &self,
         table: &mut PortTable,
-        port: PortId,
         current: &InterfaceInfo,
     ) -> Option<String> {
         let Some(drop_monitor) = self.lock_drop_monitor() else {
@@ -115,9 +132,14 @@ impl<P: PacketPipeline> PortManager<P> {
                     .to_owned(),
             );
         };
-        let tracker = table.fastpath_ports.ports_assumed_to_accept_redirect.entry(port).or_default();
+        let counting_port: PortId = table.counting_port(current.ifindex)?;
+        let trackers: &mut BTreeMap<u32, RedirectRejectionTracker> =
+            &mut table.fastpath_ports.rejection_trackers_by_ifindex;
+        trackers.retain(|ifindex, _| table.devices_by_ifindex.contains_key(ifindex));
+        let tracker: &mut RedirectRejectionTracker = trackers.entry(current.ifindex).or_default();
         tracker.observe_counters(
-            drop_monitor.batches_rejected_by_driver(port),
+            counting_port,
+            drop_monitor.batches_rejected_by_driver(counting_port),
             current.link.carrier_changes.into(),
         );
         tracker.is_excluded_from_fastpath.then(|| {
@@ -127,42 +149,57 @@ impl<P: PacketPipeline> PortManager<P> {
         })
     }
 
+    /// Enables the fast path for a port with the MAC address `mac` on the device `current`. `vlan` is 0 for
+    /// the device's untagged port.
     fn enable_fastpath(
         &self,
         table: &mut PortTable,
         port: PortId,
+        vlan: u16,
+        mac: [u8; 6],
         current: &InterfaceInfo,
     ) -> Result<(), FastPathError> {
+        let counting_port: PortId = table.counting_port(current.ifindex).unwrap_or(port);
         let (Ok(maps), Some(device)) =
             (&mut table.fastpath_ports.maps, table.devices_by_ifindex.get_mut(&current.ifindex))
         else {
             return Ok(());
         };
-        maps.enable_egress(port, current)?;
+        maps.enable_vlan_egress(port, current.ifindex, mac, vlan)?;
         if let Some(mut drop_monitor) = self.lock_drop_monitor() {
-            drop_monitor.track_device(current.ifindex, port);
+            drop_monitor.track_device(current.ifindex, counting_port);
         }
-        device.program.configure_fastpath(Some(port), current.mac, maps)?;
+        match vlan {
+            0 => device.program.configure_fastpath(Some(port), mac, maps)?,
+            _ => device.program.configure_vlan_fastpath(vlan, Some(port), maps)?,
+        }
         self.set_port_fastpath_enabled(table, port, true);
         self.add_batch_transmitters(table, port, current);
         Ok(())
     }
 
-    /// Disables the fast path for packets that enter or leave through this port.
+    /// Disables the fast path for packets that enter or leave through this port, which must still be open.
+    /// The other ports on its device keep the fast path.
     pub(super) fn disable_fastpath(&self, table: &mut PortTable, port: PortId) {
         if !table.fastpath_ports.enabled_ports.contains(port) {
             return;
         }
         // Update the engines first, so that no session stays offloaded to this port.
         self.set_port_fastpath_enabled(table, port, false);
-        self.remove_batch_transmitters(table, port);
+        let Some(DeviceAndVlan { ifindex, vlan }) =
+            table.open_ports.get(&port).map(|open| open.ethernet_segment)
+        else {
+            return;
+        };
+        let enabled_ports: PortSet = table.fastpath_ports.enabled_ports;
+        if !table.ports_on_device(ifindex).any(|(_, other)| enabled_ports.contains(other)) {
+            self.remove_batch_transmitters(table, port, ifindex);
+        }
         let Ok(maps) = &mut table.fastpath_ports.maps else { return };
-        let device = table
-            .open_ports
-            .get(&port)
-            .and_then(|open| table.devices_by_ifindex.get_mut(&open.ethernet_segment.ifindex));
-        let result =
-            device.map_or(Ok(()), |device| device.program.configure_fastpath(None, device.info.mac, maps));
+        let result = table.devices_by_ifindex.get_mut(&ifindex).map_or(Ok(()), |device| match vlan {
+            0 => device.program.configure_fastpath(None, device.info.mac, maps),
+            _ => device.program.configure_vlan_fastpath(vlan, None, maps),
+        });
         if let Err(error) = result.map_err(FastPathError::from).and_then(|()| maps.disable_egress(port)) {
             tracing::error!(
                 port = port.0,
@@ -197,13 +234,26 @@ mod tests {
     #[test]
     fn rejections_exclude_port_unless_carrier_changed() {
         let mut tracker = RedirectRejectionTracker::default();
-        tracker.observe_counters(0, 2);
-        tracker.observe_counters(5, 4);
+        tracker.observe_counters(PortId(0), 0, 2);
+        tracker.observe_counters(PortId(0), 5, 4);
         assert!(!tracker.is_excluded_from_fastpath, "its cable was out");
-        tracker.observe_counters(5, 4);
+        tracker.observe_counters(PortId(0), 5, 4);
         assert!(!tracker.is_excluded_from_fastpath);
-        tracker.observe_counters(6, 4);
-        tracker.observe_counters(6, 4);
+        tracker.observe_counters(PortId(0), 6, 4);
+        tracker.observe_counters(PortId(0), 6, 4);
         assert!(tracker.is_excluded_from_fastpath);
+    }
+
+    // When a trunk's counting port closes, another port's counter takes over, and may hold old rejections.
+    #[test]
+    fn new_counting_port_only_resets_baseline() {
+        let mut tracker = RedirectRejectionTracker::default();
+        tracker.observe_counters(PortId(0), 3, 0);
+        tracker.observe_counters(PortId(1), 7, 0);
+        assert!(!tracker.is_excluded_from_fastpath);
+        tracker.observe_counters(PortId(1), 8, 0);
+        assert!(tracker.is_excluded_from_fastpath);
+        tracker.observe_counters(PortId(2), 0, 0);
+        assert!(tracker.is_excluded_from_fastpath, "the device still rejects frames");
     }
 }
