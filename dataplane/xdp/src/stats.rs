@@ -118,6 +118,8 @@ pub struct WorkerStats {
     pub worker_index: u16,
     /// Number of passes through the worker loop. If it stops increasing, the worker is stuck.
     pub loop_passes: u64,
+    /// Microseconds spent in passes that had work. Spinning and sleeping do not count.
+    pub busy_us: u64,
     /// Batches given to the engine.
     pub batches_processed: u64,
     /// Number of times that the worker slept in `poll`.

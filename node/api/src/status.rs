@@ -38,6 +38,10 @@ pub struct Status {
     /// Workers that responded in time.
     pub workers_alive: u16,
     pub workers_started: u16,
+    /// Estimated kernel memory of the AF_XDP sockets. Absent if no socket is open, or the member is too old to
+    /// report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub socket_kernel_memory_bytes: Option<u64>,
     /// Session table usage.
     pub table: SessionTableUsage,
     /// State of aggressive ageing.

@@ -16,6 +16,7 @@ pub mod policy;
 #[cfg(test)]
 mod snapshots;
 
+pub use check::auto_workers::usable_cpu_count;
 pub use check::host_name;
 pub use check::ipfix::{ExportedSessionScope, IpfixConfig};
 
@@ -224,6 +225,7 @@ pub struct ReadyFileConfig {
 /// The `[workers]` section.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WorkersConfig {
+    /// The number of workers. `"auto"` is resolved when the configuration is parsed.
     pub worker_count: u16,
     /// The CPU to pin each worker to. If `None`, workers are not pinned.
     pub cpus: Option<Vec<u16>>,

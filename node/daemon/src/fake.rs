@@ -353,6 +353,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
     let node = Arc::new(Node {
         core: core.clone(),
         workers_alive,
+        worker_saturation_note: Mutex::default(),
         worker_event_handler,
         ageing: AgeingManager::new(
             core.clone(),

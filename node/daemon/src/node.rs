@@ -42,6 +42,8 @@ pub(crate) struct Node {
     pub core: Arc<NodeCore>,
     /// For each worker, whether it answered the last health check.
     pub workers_alive: Vec<AtomicBool>,
+    /// The note for `status` while a worker is saturated and CPUs are idle.
+    pub(crate) worker_saturation_note: Mutex<Option<String>>,
     /// Handles events that the workers raise.
     pub worker_event_handler: Arc<WorkerEventHandler>,
     /// Subscribers to session events.

@@ -169,6 +169,10 @@ pub trait PortControl: Send + Sync + 'static {
         let _ = (port, macs, far_end);
         Err("this member has no dataplane".to_owned())
     }
+    /// Returns an estimate of the kernel memory that all open sockets use. Does not block.
+    fn socket_kernel_memory_bytes(&self) -> u64 {
+        0
+    }
     /// Returns true if the port is open and its XDP program is still attached.
     fn is_xdp_program_attached(&self, port: PortId) -> bool;
     /// Checks an open port against its interface, and repairs what it can. An error means that the port is
@@ -287,6 +291,10 @@ impl PortControl for XdpPortControl {
         far_end: &Arc<dyn FarEndWaker>,
     ) -> Result<InProcessPort, String> {
         self.0.open_process_port(port, macs, far_end).map_err(|e| e.to_string())
+    }
+
+    fn socket_kernel_memory_bytes(&self) -> u64 {
+        self.0.socket_kernel_memory_bytes()
     }
 
     fn is_xdp_program_attached(&self, port: PortId) -> bool {

@@ -40,8 +40,14 @@ pub(crate) struct WorkerWaker {
     eventfd: EventFd,
     sleeping: AtomicBool,
     is_short_of_frames: AtomicBool,
-    loop_passes: AtomicU64,
+    loop_passes: LoopPassCounter,
 }
+
+/// The worker writes this counter in every pass, so it must not share a cache line with the flags that other
+/// workers read for each frame.
+#[repr(align(128))]
+#[derive(Debug)]
+struct LoopPassCounter(AtomicU64);
 
 impl WorkerWaker {
     pub(crate) fn new() -> io::Result<WorkerWaker> {
@@ -49,7 +55,7 @@ impl WorkerWaker {
             eventfd: EventFd::new()?,
             sleeping: AtomicBool::new(false),
             is_short_of_frames: AtomicBool::new(false),
-            loop_passes: AtomicU64::new(0),
+            loop_passes: LoopPassCounter(AtomicU64::new(0)),
         })
     }
 
@@ -99,11 +105,11 @@ impl WorkerWaker {
 
     pub(super) fn count_loop_pass(&self) {
         // Only the worker writes this counter, so it needs no atomic increment.
-        self.loop_passes.store(self.loop_passes.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        self.loop_passes.0.store(self.loop_passes() + 1, Ordering::Relaxed);
     }
 
     pub(crate) fn loop_passes(&self) -> u64 {
-        self.loop_passes.load(Ordering::Relaxed)
+        self.loop_passes.0.load(Ordering::Relaxed)
     }
 }
 

@@ -61,6 +61,16 @@ const MAX_COMMANDS_PER_PASS: usize = 4;
 /// pass. This is several times the worker's longest sleep, and short enough that a hung node stops forwarding
 /// before its peers take over.
 const FASTPATH_LEASE_NS: u64 = 50_000_000;
+/// The lease is written only when it advances by this much, because every CPU that runs the fast path reads its
+/// cache line.
+const FASTPATH_LEASE_STEP_NS: u64 = 1_000_000;
+
+/// Extends `lease` to `until_ns`, unless that gains less than `FASTPATH_LEASE_STEP_NS`.
+fn renew_fastpath_lease(lease: &AtomicU64, until_ns: u64) {
+    if until_ns.saturating_sub(lease.load(Relaxed)) >= FASTPATH_LEASE_STEP_NS {
+        lease.store(until_ns, Relaxed);
+    }
+}
 
 /// Spin and sleep limits of an idle worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,6 +137,8 @@ pub(crate) struct Worker<P: PacketPipeline, Q> {
     handover_round_robin_index: usize,
     idle_config: IdleConfig,
     spin_us: u32,
+    /// The start of the latest pass, if that pass had work.
+    busy_since_us: Option<u64>,
     /// Milliseconds until the pipeline needs its next exchange with other nodes.
     replication_poll_delay_ms: u32,
     /// Deadline until which the XDP fast path may forward this worker's sessions, in nanoseconds of
@@ -193,6 +205,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             handover_round_robin_index: 0,
             idle_config,
             spin_us: idle_config.spin_us,
+            busy_since_us: None,
             replication_poll_delay_ms: u32::MAX,
             fastpath_lease_deadline_ns,
             poll_fds: Vec::new(),
@@ -207,6 +220,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         let mut last_work_us = 0;
         while !self.should_stop {
             let (now_us, did_work): (u64, bool) = self.run_pass_renewing_fastpath_lease(clock);
+            self.account_busy_time(now_us, did_work);
             if did_work {
                 last_work_us = now_us;
             } else if now_us - last_work_us < u64::from(self.spin_us) {
@@ -238,9 +252,18 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         let now_us: u64 = clock.elapsed().as_micros() as u64;
         let did_work: bool = self.run_loop_pass(Now(now_us / 1000));
         if let Some((lease, until_ns)) = renewal {
-            lease.store(until_ns, Relaxed);
+            renew_fastpath_lease(lease, until_ns);
         }
         (now_us, did_work)
+    }
+
+    /// Records a pass that started at `start_us`. A pass with work counts as busy time until the next pass
+    /// starts.
+    fn account_busy_time(&mut self, start_us: u64, did_work: bool) {
+        if let Some(since_us) = self.busy_since_us {
+            self.stats.busy_us += start_us.saturating_sub(since_us);
+        }
+        self.busy_since_us = did_work.then_some(start_us);
     }
 
     /// Runs one pass of the loop. Returns true if there was any work.

@@ -1,6 +1,6 @@
 //! The text of `tidegate status`: health, roles and problems first, then the state of each subsystem.
 
-use crate::output::format_duration;
+use crate::output::{format_bytes, format_duration};
 use tidegate_api::{ClusterStatus, FastPathUsage, GroupSummary, GuardStatus, MemberRole, Status};
 
 type LabelledLine = (String, String);
@@ -133,8 +133,12 @@ fn dataplane_lines(status: &Status, is_wide: bool) -> Vec<LabelledLine> {
             .iter()
             .map(|(port, reason)| labelled_line("  not used", format!("port {port}: {reason}"))),
     );
+    let workers: String = format!("{} of {} running", status.workers_alive, status.workers_started);
+    lines.push(labelled_line("workers", workers));
+    if let Some(bytes) = status.socket_kernel_memory_bytes {
+        lines.push(labelled_line("socket memory", format!("about {} in the kernel", format_bytes(bytes))));
+    }
     lines.extend([
-        labelled_line("workers", format!("{} of {} running", status.workers_alive, status.workers_started)),
         labelled_line(
             "fragments",
             format!(
@@ -201,6 +205,7 @@ mod tests {
             ports_configured: 2,
             workers_alive: 1,
             workers_started: 1,
+            socket_kernel_memory_bytes: None,
             table: Default::default(),
             ageing: Default::default(),
             limit_episodes: vec![],
@@ -250,6 +255,14 @@ mod tests {
             "degraded: d",
         ];
         assert_eq!(printed_lines(&status, false)[..8], expected);
+    }
+
+    #[test]
+    fn wide_output_shows_socket_memory() {
+        let status = Status { socket_kernel_memory_bytes: Some(20 << 20), ..standby_status() };
+        let line = "socket memory: about 20.0 MiB in the kernel".to_owned();
+        assert!(printed_lines(&status, true).contains(&line));
+        assert!(!printed_lines(&status, false).contains(&line));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Converts the parsed `node.toml` into a `Config`: validates ranges, choices and duplicates, and applies
 //! defaults.
 
+pub(crate) mod auto_workers;
 pub(crate) mod cluster;
 pub(crate) mod drill;
 pub(crate) mod gateway;
@@ -17,6 +18,7 @@ use super::{
     FRAMES_PER_WORKER_RANGE, FRAMES_TOTAL_MAX, FastPathMode, FramesConfig, GatewaySecretFiles, Role,
     SESSION_CAPACITY_DEFAULT, SESSION_CAPACITY_RANGE, WORKERS_MAX, WorkersConfig,
 };
+use auto_workers::{auto_worker_count, usable_cpu_count};
 use cluster::{parse_cluster, reject_dataplane_settings};
 use drill::parse_drill;
 use gateway::parse_gateway;
@@ -103,13 +105,14 @@ pub(super) fn build_config(
         reject_dataplane_settings(&root, r);
     }
     let ports = if forwards_traffic { parse_ports(&root, r) } else { Vec::new() };
-    let workers = parse_workers(root.open_subsection("workers", "workers", WORKERS_KEYS, r), r);
+    let (workers, is_count_from_cpus): (WorkersConfig, bool) =
+        parse_workers(root.open_subsection("workers", "workers", WORKERS_KEYS, r), r);
     let table = root.open_subsection("table", "table", SESSION_TABLE_KEYS, r);
     let fastpath = root.open_subsection("express", "express", FASTPATH_KEYS, r);
     let control = root.open_subsection("control", "control", CONTROL_KEYS, r);
     let metrics = root.open_subsection("metrics", "metrics", METRICS_KEYS, r);
     let log = parse_log(&root, forwards_traffic, r);
-    Some(Config {
+    let mut config: Config = Config {
         config_file_path: path.to_owned(),
         node_id: node_id.map_or(1, |id| id as u16),
         role,
@@ -154,22 +157,51 @@ pub(super) fn build_config(
         policy: parse_policy_path(&root, path, forwards_traffic && root.get("cluster").is_none(), r),
         // This field comes last, so that an invalid name does not skip the other checks.
         name: name?,
-    })
+    };
+    if is_count_from_cpus {
+        config.workers.worker_count = auto_worker_count(&config, usable_cpu_count());
+    }
+    Some(config)
 }
 
-fn parse_workers(section: Option<TomlSection<'_>>, r: &mut DiagnosticCollector<'_>) -> WorkersConfig {
+/// Parses `[workers]`. Also returns true if the caller must derive the number of workers from the usable CPUs.
+fn parse_workers(section: Option<TomlSection<'_>>, r: &mut DiagnosticCollector<'_>) -> (WorkersConfig, bool) {
     let mut workers =
         WorkersConfig { worker_count: 1, cpus: None, spin_us: SPIN_US_DEFAULT, keep_awake: false };
-    let Some(section) = section else { return workers };
-    let count = section.integer("count", 1..=WORKERS_MAX.into(), r);
-    workers.worker_count = count.map_or(workers.worker_count, |count| count as u16);
+    let Some(section) = section else { return (workers, false) };
+    let count: Option<u16> = parse_worker_count(&section, r);
     workers.spin_us = section.integer("spin_us", 0..=SPIN_US_MAX, r).unwrap_or(workers.spin_us);
     workers.keep_awake = section.boolean("keep_awake", r).unwrap_or_default();
-    workers.cpus = section.get("cpus").and_then(|value| parse_cpus(value, workers.worker_count, r));
-    workers
+    workers.cpus = section.get("cpus").and_then(|value| parse_cpus(value, count, r));
+    let fixed_count: Option<u16> = count.or(workers.cpus.as_ref().map(|cpus| cpus.len() as u16));
+    workers.worker_count = fixed_count.unwrap_or(1);
+    (workers, fixed_count.is_none())
 }
 
-fn parse_cpus(value: SpannedValue<'_>, count: u16, r: &mut DiagnosticCollector<'_>) -> Option<Vec<u16>> {
+/// Returns `workers.count`, or `None` for `"auto"`.
+fn parse_worker_count(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Option<u16> {
+    // A quoted number gets the diagnostic for integers.
+    if let Some(value) = section.get("count")
+        && let DeValue::String(text) = value.get_ref()
+        && text.parse::<i64>().is_err()
+    {
+        if text != "auto" {
+            let message: String =
+                format!("`count` in [workers] has the invalid value {}", quote_for_message(text));
+            let help: String = format!("write \"auto\", or an integer from 1 to {WORKERS_MAX}");
+            r.error(start_offset(value), message, help);
+        }
+        return None;
+    }
+    Some(section.integer("count", 1..=WORKERS_MAX.into(), r).map_or(1, |count| count as u16))
+}
+
+/// Parses `workers.cpus`. `count` is the number of workers, or `None` if the list decides that number.
+fn parse_cpus(
+    value: SpannedValue<'_>,
+    count: Option<u16>,
+    r: &mut DiagnosticCollector<'_>,
+) -> Option<Vec<u16>> {
     let parse_cpu = |item: SpannedValue<'_>| match item.get_ref() {
         DeValue::Integer(n) => u16::from_str_radix(n.as_str(), n.radix()).ok().filter(|cpu| *cpu < 1024),
         _ => None,
@@ -193,7 +225,15 @@ fn parse_cpus(value: SpannedValue<'_>, count: u16, r: &mut DiagnosticCollector<'
             }
         }
     }
-    if cpus.len() != usize::from(count) {
+    if count.is_none() && !(1..=usize::from(WORKERS_MAX)).contains(&cpus.len()) {
+        let message: String =
+            format!("`cpus` in [workers] must list 1 to {WORKERS_MAX} CPUs, but lists {}", cpus.len());
+        r.error(start_offset(value), message, "list one CPU per worker, or remove `cpus`".to_owned());
+        return None;
+    }
+    if let Some(count) = count
+        && cpus.len() != usize::from(count)
+    {
         let message = format!(
             "`cpus` in [workers] must list one CPU per worker (CPUs: {}, workers: {count})",
             cpus.len()

@@ -128,6 +128,7 @@ pub(super) mod tests {
             ports_configured: 0,
             workers_alive: 0,
             workers_started: 0,
+            socket_kernel_memory_bytes: None,
             table: api::SessionTableUsage { capacity: 10_000, ..api::SessionTableUsage::default() },
             ageing: api::AgeingStatus::default(),
             limit_episodes: Vec::new(),

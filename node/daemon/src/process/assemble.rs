@@ -171,6 +171,7 @@ pub(crate) fn assemble_node(
     let node: Arc<Node> = Arc::new(Node {
         core: core.clone(),
         workers_alive: (0..core.workers.worker_count()).map(|_| AtomicBool::new(true)).collect(),
+        worker_saturation_note: Mutex::default(),
         worker_event_handler: dataplane.worker_events,
         session_watchers,
         flow_logs,
@@ -307,6 +308,7 @@ fn spawn_dataplane_tasks(node: &Node, pending: DataplaneTaskInputs, tasks: &mut 
 fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut JoinSet<()>) {
     let core: &Arc<NodeCore> = &node.core;
     tasks.spawn(supervise::monitor_workers(node.clone()));
+    tasks.spawn(supervise::monitor_worker_load(node.clone()));
     tasks.spawn(supervise::monitor_fail_closed_guards(node.clone()));
     tasks.spawn(readiness::monitor_readiness(node.clone()));
     tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()));

@@ -5,6 +5,7 @@ pub(crate) mod caps;
 pub(crate) mod fastpath;
 pub(crate) mod logging;
 pub(crate) mod ready_file;
+mod saturation;
 pub(crate) mod start;
 pub(crate) mod supervise;
 pub(crate) mod systemd;

@@ -1,6 +1,7 @@
-//! Periodically checks that the workers respond and that both fail-closed protections are in place: kernel
-//! forwarding is off, and the XDP program is attached to every open port.
+//! Periodically checks that the workers respond and keep up, and that both fail-closed protections are in place:
+//! kernel forwarding is off, and the XDP program is attached to every open port.
 
+use super::saturation::{LoadSample, SATURATED_INTERVALS_MIN, read_cpu_idle_us, saturation_note};
 use crate::node::Node;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,6 +12,8 @@ use tidegate_util::lock;
 
 /// Interval and timeout of the workers' liveness check.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between samples of the workers' load.
+const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks of the fail-closed protections.
 const FAIL_CLOSED_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -46,6 +49,33 @@ pub(crate) async fn monitor_workers(node: Arc<Node>) {
             }
         });
         futures::future::join_all(checks).await;
+    }
+}
+
+/// Keeps `node.worker_saturation_note` up to date.
+pub(crate) async fn monitor_worker_load(node: Arc<Node>) {
+    let usable_cpus: u32 = tidegate_config::usable_cpu_count();
+    let mut samples: Vec<LoadSample> = Vec::new();
+    loop {
+        tokio::time::sleep(LOAD_SAMPLE_INTERVAL).await;
+        if samples.len() > SATURATED_INTERVALS_MIN {
+            samples.remove(0);
+        }
+        match read_cpu_idle_us() {
+            Some(cpu_idle_us) => samples.push(LoadSample {
+                uptime_us: node.core.clock.elapsed().as_micros() as u64,
+                busy_us_by_worker: node
+                    .core
+                    .workers
+                    .published_metrics()
+                    .iter()
+                    .map(|it| it.stats.busy_us)
+                    .collect(),
+                cpu_idle_us,
+            }),
+            None => samples.clear(),
+        }
+        *lock(&node.worker_saturation_note) = saturation_note(&samples, usable_cpus);
     }
 }
 

@@ -155,6 +155,8 @@ impl Node {
             notes.extend(redundancy::report::preferred_node_notes(&self.redundancy, &group_list));
         }
         notes.extend(self.host_names.status_notes());
+        notes.extend(lock(&self.worker_saturation_note).clone());
+        let socket_memory_bytes: u64 = self.core.port_control.socket_kernel_memory_bytes();
         let limit_episodes: Vec<api::LimitEpisode> = self.limit_episodes();
         for episode in &limit_episodes {
             match episode.action {
@@ -179,6 +181,7 @@ impl Node {
             ports_configured: ports.ports.len() as u32,
             workers_alive: self.alive_worker_count(),
             workers_started: self.core.workers.worker_count(),
+            socket_kernel_memory_bytes: (socket_memory_bytes > 0).then_some(socket_memory_bytes),
             table: session_table_usage(metrics),
             ageing: self.ageing.status(),
             limit_episodes,
