@@ -1,11 +1,14 @@
-//! Packet memory: one area (the UMEM) that all interfaces share, divided into frames that each have exactly
-//! one owner.
+//! Packet memory, divided into frames that each have exactly one owner.
+//!
+//! Each worker has its own [`WorkerArea`], which only that worker's sockets register as their UMEM. The kernel
+//! keeps state for every frame that a socket registers, so with one area for all workers, kernel memory would
+//! grow with the square of their number. Frames are numbered consecutively across all areas.
 //!
 //! `afxdp` does not tie a buffer to its area, and its rings consume buffers and keep only their addresses.
 //! Only this module and [`crate::socket`] handle its buffers. The rest of the crate moves [`PortFrame`]s,
 //! which cannot be created, copied or unwrapped outside the crate.
 //!
-//! The area is never unmapped, so no frame can outlive its memory. The kernel may write to the area as long
+//! An area is never unmapped, so no frame can outlive its memory. The kernel may write to the area as long
 //! as any socket exists, and unmapping it before the process exits would gain nothing.
 
 use crate::ledger::FrameLedger;
@@ -21,9 +24,12 @@ use tidegate_dataplane::route::PortId;
 /// Bytes reserved for the driver at the start of each frame (`XDP_PACKET_HEADROOM`).
 pub const HEADROOM: usize = 256;
 
-/// Per-frame metadata in user space. It is not preserved, or needed, while the kernel owns the frame.
+/// Per-frame metadata in user space. The `afxdp` rings reset it, so [`WorkerArea::reclaim_buffer`] restores the
+/// frame number.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FrameMetadata {
+    /// The frame number in native byte order. The alignment of a `u32` would make every frame handle larger.
+    number: [u8; 4],
     port: u8,
     fragment_ports: Option<FragmentPorts>,
 }
@@ -31,7 +37,13 @@ pub(crate) struct FrameMetadata {
 pub(crate) type RawBuffer = BufMmap<'static, FrameMetadata>;
 pub(crate) type RawUmemArea = MmapArea<'static, FrameMetadata>;
 
-/// An exclusively owned packet buffer in the memory area. It is moved, never copied. Dropping a frame leaks
+/// Returns the frame number of a buffer that came out of a [`PortFrame`].
+#[inline]
+pub(crate) fn raw_frame_number(buffer: &RawBuffer) -> u32 {
+    u32::from_ne_bytes(buffer.get_user().number)
+}
+
+/// An exclusively owned packet buffer in a memory area. It is moved, never copied. Dropping a frame leaks
 /// its memory, so the crate always returns frames to a pool, and the frame audit checks that.
 #[derive(Debug)]
 pub struct PortFrame(pub(crate) RawBuffer);
@@ -40,7 +52,8 @@ impl PortFrame {
     /// Sets the ingress interface and clears the fragment metadata of the previous packet.
     #[inline]
     pub(crate) fn set_port(&mut self, port: PortId) {
-        *self.0.get_user_mut() = FrameMetadata { port: port.0, fragment_ports: None };
+        let metadata: &mut FrameMetadata = self.0.get_user_mut();
+        (metadata.port, metadata.fragment_ports) = (port.0, None);
     }
 
     /// Returns the maximum packet length in bytes.
@@ -63,6 +76,14 @@ impl PortFrame {
         self.0.get_data_mut()[..packet.len()].copy_from_slice(packet);
         self.set_len(packet.len());
         true
+    }
+
+    /// Copies the packet and its metadata from `original`. Returns false if the packet does not fit.
+    #[inline]
+    pub(crate) fn copy_from(&mut self, original: &PortFrame) -> bool {
+        let metadata: &mut FrameMetadata = self.0.get_user_mut();
+        *metadata = FrameMetadata { number: metadata.number, ..*original.0.get_user() };
+        self.write(original.data())
     }
 }
 
@@ -94,25 +115,20 @@ impl Frame for PortFrame {
     }
 }
 
-/// The layout of the memory area.
+/// The layout of the packet memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UmemConfig {
-    /// Number of workers. Each has its own pool of frames.
+    /// Number of workers. Each has its own area and pool of frames.
     pub worker_count: u16,
     pub frames_per_worker: u32,
     /// Frame size including headroom: 2048 (for an MTU up to 1,778) or 4096 (up to 3,826).
     pub frame_bytes: u32,
 }
 
-/// The packet memory that all sockets and workers share.
+/// The packet memory of all workers.
 pub struct UmemArea {
-    raw_area: Arc<RawUmemArea>,
-    base_address: usize,
+    worker_areas: Vec<Arc<WorkerArea>>,
     config: UmemConfig,
-    frame_size_log2: u32,
-    /// A bitwise copy of each frame's original buffer, used to recreate a frame that the kernel owned when
-    /// its socket was closed. Only `recreate_frame` reads a copy as a buffer.
-    buffer_handle_templates: Mutex<Box<[MaybeUninit<RawBuffer>]>>,
 }
 
 impl UmemArea {
@@ -126,40 +142,22 @@ impl UmemArea {
             .checked_mul(u32::from(config.worker_count))
             .filter(|n| *n > 0 && *n <= 1 << 22)
             .ok_or(UmemError::InvalidFrameCount)?;
-        let (raw_area, buffers) =
-            RawUmemArea::new(total as usize, config.frame_bytes as usize, MmapAreaOptions::default())
-                .map_err(|_| UmemError::MapFailed {
+        let mut worker_areas: Vec<Arc<WorkerArea>> = Vec::new();
+        let mut pools: Vec<Vec<PortFrame>> = Vec::new();
+        for worker in 0..u32::from(config.worker_count) {
+            let (area, pool): (WorkerArea, Vec<PortFrame>) =
+                WorkerArea::new(worker * config.frames_per_worker, config).ok_or(UmemError::MapFailed {
                     bytes: u64::from(total) * u64::from(config.frame_bytes),
                 })?;
-        // Leak a reference so that the area is never unmapped. See the module documentation.
-        std::mem::forget(Arc::clone(&raw_area));
-        let buffer_templates = buffers
-            .iter()
-            .map(|b| {
-                let mut copy = MaybeUninit::uninit();
-                // SAFETY: `b` is a valid, initialized buffer, and `copy` has the same size and alignment. The
-                // copy stays a `MaybeUninit`, so no second `&mut` to the frame exists. Only `recreate_frame`
-                // turns it into a buffer, under the condition stated there. A buffer has no destructor that
-                // frees anything.
-                unsafe { std::ptr::copy_nonoverlapping(b, MaybeUninit::as_mut_ptr(&mut copy), 1) };
-                copy
-            })
-            .collect();
-        let base_address = raw_area.get_ptr() as usize;
-        let frame_size_log2 = config.frame_bytes.trailing_zeros();
-        let area = UmemArea {
-            raw_area,
-            base_address,
-            config,
-            frame_size_log2,
-            buffer_handle_templates: Mutex::new(buffer_templates),
-        };
-        let mut pools: Vec<Vec<PortFrame>> =
-            (0..config.worker_count).map(|_| Vec::with_capacity(config.frames_per_worker as usize)).collect();
-        for (i, buffer) in buffers.into_iter().enumerate() {
-            pools[i / config.frames_per_worker as usize].push(PortFrame(buffer));
+            worker_areas.push(Arc::new(area));
+            pools.push(pool);
         }
-        Ok((Arc::new(area), pools))
+        Ok((Arc::new(UmemArea { worker_areas, config }), pools))
+    }
+
+    /// Returns the area of each worker, in worker order.
+    pub fn worker_areas(&self) -> &[Arc<WorkerArea>] {
+        &self.worker_areas
     }
 
     pub fn config(&self) -> UmemConfig {
@@ -187,40 +185,115 @@ impl UmemArea {
         first..first + self.config.frames_per_worker
     }
 
-    /// Returns the frame's index in the area.
+    /// Returns the frame's number, which is unique across the areas of all workers.
     #[inline]
     pub(crate) fn frame_number(&self, frame: &PortFrame) -> u32 {
-        self.frame_number_of_raw_buffer(&frame.0)
+        raw_frame_number(&frame.0)
+    }
+}
+
+/// The packet memory of one worker. The rings of a socket identify a frame by its offset in this area, so they
+/// must never be given a frame of another area.
+pub struct WorkerArea {
+    raw_area: Arc<RawUmemArea>,
+    base_address: usize,
+    len_bytes: usize,
+    first_frame_number: u32,
+    frame_bytes: usize,
+    frame_size_log2: u32,
+    /// A bitwise copy of each frame's original buffer, used to recreate a frame that the kernel owned when
+    /// its socket was closed. Only `recreate_frame` reads a copy as a buffer.
+    buffer_handle_templates: Mutex<Box<[MaybeUninit<RawBuffer>]>>,
+}
+
+impl WorkerArea {
+    /// Maps the memory and creates the frames of one worker. Returns `None` if the mapping fails.
+    fn new(first_frame_number: u32, config: UmemConfig) -> Option<(WorkerArea, Vec<PortFrame>)> {
+        let (frames, frame_bytes): (usize, usize) =
+            (config.frames_per_worker as usize, config.frame_bytes as usize);
+        let (raw_area, mut buffers): (Arc<RawUmemArea>, Vec<RawBuffer>) =
+            RawUmemArea::new(frames, frame_bytes, MmapAreaOptions::default()).ok()?;
+        // Leak a reference so that the area is never unmapped. See the module documentation.
+        std::mem::forget(Arc::clone(&raw_area));
+        for (number, buffer) in (first_frame_number..).zip(&mut buffers) {
+            buffer.get_user_mut().number = number.to_ne_bytes();
+        }
+        let buffer_templates: Box<[MaybeUninit<RawBuffer>]> = buffers
+            .iter()
+            .map(|b| {
+                let mut copy: MaybeUninit<RawBuffer> = MaybeUninit::uninit();
+                // SAFETY: `b` is a valid, initialized buffer, and `copy` has the same size and alignment. The
+                // copy stays a `MaybeUninit`, so no second `&mut` to the frame exists. Only `recreate_frame`
+                // turns it into a buffer, under the condition stated there. A buffer has no destructor that
+                // frees anything.
+                unsafe { std::ptr::copy_nonoverlapping(b, MaybeUninit::as_mut_ptr(&mut copy), 1) };
+                copy
+            })
+            .collect();
+        let area: WorkerArea = WorkerArea {
+            base_address: raw_area.get_ptr() as usize,
+            raw_area,
+            len_bytes: frames * frame_bytes,
+            first_frame_number,
+            frame_bytes,
+            frame_size_log2: frame_bytes.trailing_zeros(),
+            buffer_handle_templates: Mutex::new(buffer_templates),
+        };
+        Some((area, buffers.into_iter().map(PortFrame).collect()))
     }
 
-    /// Returns the frame number of a raw buffer, such as one that is about to be passed to the kernel.
-    #[inline]
-    pub(crate) fn frame_number_of_raw_buffer(&self, buffer: &RawBuffer) -> u32 {
-        (self.packet_offset_in_area(buffer) >> self.frame_size_log2) as u32
-    }
-
-    /// Returns the memory that sockets register as their UMEM.
+    /// Returns the memory that the worker's sockets register as their UMEM.
     pub(crate) fn raw_area(&self) -> &Arc<RawUmemArea> {
         &self.raw_area
     }
 
+    /// Returns the number of frames that each socket of the worker registers.
+    pub(crate) fn frame_count(&self) -> u32 {
+        self.raw_area.get_buf_num() as u32
+    }
+
+    /// Returns an empty ledger that can hold all frames of this area.
+    pub(crate) fn new_ledger(&self) -> FrameLedger {
+        FrameLedger::new(self.first_frame_number + self.frame_count())
+    }
+
+    /// Returns true if the frame lies in this area.
+    #[inline]
+    pub(crate) fn contains(&self, frame: &PortFrame) -> bool {
+        self.packet_offset_in_area(&frame.0) < self.len_bytes
+    }
+
+    /// Removes the last `count` frames from `pool` as the iterator advances. Frames of other areas among them
+    /// stay in the pool.
+    #[inline]
+    pub(crate) fn take_own_frames(
+        &self,
+        pool: &mut Vec<PortFrame>,
+        count: usize,
+    ) -> impl Iterator<Item = PortFrame> {
+        let first: usize = pool.len().saturating_sub(count);
+        pool.extract_if(first.., move |frame| self.contains(frame))
+    }
+
+    /// Returns the offset of the packet, which is at least `len_bytes` for a buffer of another area.
     #[inline]
     fn packet_offset_in_area(&self, buffer: &RawBuffer) -> usize {
-        buffer.get_data().as_ptr() as usize - self.base_address
+        (buffer.get_data().as_ptr() as usize).wrapping_sub(self.base_address)
     }
 
     /// Takes ownership of a buffer returned by a ring, and removes it from `lent`. Returns `None` and
     /// discards the buffer if the kernel was never given that frame, because the frame then has another
     /// owner.
     #[inline]
-    pub(crate) fn reclaim_buffer(&self, lent: &mut FrameLedger, buffer: RawBuffer) -> Option<PortFrame> {
+    pub(crate) fn reclaim_buffer(&self, lent: &mut FrameLedger, mut buffer: RawBuffer) -> Option<PortFrame> {
         let offset = self.packet_offset_in_area(&buffer);
-        let number = (offset >> self.frame_size_log2) as u32;
+        let number: u32 = self.first_frame_number.wrapping_add((offset >> self.frame_size_log2) as u32);
         if !lent.remove(number) {
             return None;
         }
-        let packet_offset = offset & (self.config.frame_bytes as usize - 1);
+        let packet_offset = offset & (self.frame_bytes - 1);
         if packet_offset == HEADROOM {
+            buffer.get_user_mut().number = number.to_ne_bytes();
             return Some(PortFrame(buffer));
         }
         Some(self.realign_packet(number, buffer, packet_offset))
@@ -230,11 +303,11 @@ impl UmemArea {
     /// metadata, but the `afxdp` rings transmit only from the standard offset.
     #[cold]
     fn realign_packet(&self, number: u32, buffer: RawBuffer, packet_offset: usize) -> PortFrame {
-        let available = (self.config.frame_bytes as usize).saturating_sub(packet_offset);
-        let len = usize::from(buffer.get_len()).min(available).min(self.frame_capacity());
+        let available = self.frame_bytes.saturating_sub(packet_offset);
+        let len = usize::from(buffer.get_len()).min(available).min(self.frame_bytes - HEADROOM);
         let port = buffer.get_user().port;
         drop(buffer);
-        let start = number as usize * self.config.frame_bytes as usize;
+        let start = (number - self.first_frame_number) as usize * self.frame_bytes;
         let base = self.raw_area.get_ptr().cast::<u8>();
         // SAFETY: the frame was lent to the kernel and is now exclusively ours (`reclaim_buffer` removed it
         // from the ledger). Both ranges lie within the frame (`packet_offset + len <= frame_bytes`,
@@ -258,11 +331,12 @@ impl UmemArea {
     fn recreate_frame(&self, number: u32) -> PortFrame {
         let buffer_templates =
             self.buffer_handle_templates.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let index: usize = (number - self.first_frame_number) as usize;
         // SAFETY: `new` initialized every buffer template, and no other buffer for this frame exists. Both
         // callers found the frame in a ledger. A frame is added to a ledger when a kernel ring consumes its
         // only buffer, and removed when it returns. The entry cannot be used twice:
-        // `UmemArea::recover_lent_frames` consumes the ledger, and `reclaim_buffer` removed the entry.
-        let buffer = unsafe { buffer_templates[number as usize].assume_init_read() };
+        // `recover_lent_frames` consumes the ledger, and `reclaim_buffer` removed the entry.
+        let buffer = unsafe { buffer_templates[index].assume_init_read() };
         PortFrame(buffer)
     }
 }
@@ -273,7 +347,15 @@ impl std::fmt::Debug for UmemArea {
     }
 }
 
-/// An error from creating the memory area.
+impl std::fmt::Debug for WorkerArea {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WorkerArea")
+            .field("first_frame_number", &self.first_frame_number)
+            .finish_non_exhaustive()
+    }
+}
+
+/// An error from creating the packet memory.
 #[derive(Debug, thiserror::Error)]
 pub enum UmemError {
     /// The kernel does not support this frame size.
@@ -320,11 +402,11 @@ mod tests {
     fn buffer_not_lent_is_rejected() {
         let (area, mut pools) = UmemArea::new(SMALL_CONFIG).unwrap();
         let mut lent = FrameLedger::new(area.frames_total());
-        let frame = pools[0].pop().unwrap();
+        let frame = pools[1].pop().unwrap();
         let number = area.frame_number(&frame);
-        assert!(area.reclaim_buffer(&mut lent, frame.0).is_none());
+        assert!(area.worker_areas[1].reclaim_buffer(&mut lent, frame.0).is_none());
         lent.insert(number);
-        let recovered = area.recover_lent_frames(lent);
+        let recovered = area.worker_areas[1].recover_lent_frames(lent);
         assert_eq!(recovered.len(), 1);
         assert_eq!(area.frame_number(&recovered[0]), number);
     }
@@ -334,16 +416,51 @@ mod tests {
     fn packet_at_nonstandard_offset_is_realigned() {
         let (area, mut pools) = UmemArea::new(SMALL_CONFIG).unwrap();
         let mut lent = FrameLedger::new(area.frames_total());
-        let mut frame = pools[0].pop().unwrap();
+        let mut frame = pools[1].pop().unwrap();
         let number = area.frame_number(&frame);
         assert!(frame.write(&[9; 80]));
         frame.0.get_data_mut()[..80].copy_from_slice(&std::array::from_fn::<u8, 80, _>(|i| i as u8));
         lent.insert(number);
         frame.set_len(64);
-        let moved = area.realign_packet(number, frame.0, HEADROOM + 16);
+        let moved = area.worker_areas[1].realign_packet(number, frame.0, HEADROOM + 16);
         assert_eq!(moved.data().len(), 64);
         assert_eq!(moved.data()[..4], [16, 17, 18, 19]);
         assert_eq!(area.frame_number(&moved), number);
+    }
+
+    // Fails if a frame loses its number in a ring, which resets the metadata, or when its port is set.
+    #[test]
+    fn reclaimed_frame_keeps_its_number() {
+        let (area, mut pools) = UmemArea::new(SMALL_CONFIG).unwrap();
+        let mut lent = area.worker_areas[1].new_ledger();
+        let mut buffer = pools[1].pop().unwrap().0;
+        assert!(lent.insert(raw_frame_number(&buffer)));
+        *buffer.get_user_mut() = FrameMetadata::default();
+        let mut frame = area.worker_areas[1].reclaim_buffer(&mut lent, buffer).unwrap();
+        frame.set_port(PortId(3));
+        assert_eq!(area.frame_number(&frame), 15);
+    }
+
+    // Fails if a frame of another worker could reach a fill ring, where its offset would name the wrong frame.
+    #[test]
+    fn area_takes_only_its_own_frames() {
+        for worker in 0..2 {
+            let (area, pools) = UmemArea::new(SMALL_CONFIG).unwrap();
+            let mut mixed: Vec<PortFrame> = pools.into_iter().flatten().collect();
+            let taken: Vec<PortFrame> = area.worker_areas[worker].take_own_frames(&mut mixed, 16).collect();
+            assert_eq!((taken.len(), mixed.len()), (8, 8));
+            assert!(taken.iter().all(|frame| usize::from(area.owning_worker(frame)) == worker));
+        }
+    }
+
+    // Fails if a socket registers more than its worker's frames. Each worker has one socket here.
+    #[test]
+    fn registered_frames_grow_linearly_with_workers() {
+        let registered = [1, 8, 32].map(|worker_count| {
+            let (area, _) = UmemArea::new(UmemConfig { worker_count, ..SMALL_CONFIG }).unwrap();
+            area.worker_areas().iter().map(|area| area.raw_area().get_buf_num()).sum::<usize>()
+        });
+        assert_eq!(registered, [8, 64, 256]);
     }
 
     // Fails if an unsupported frame size or frame count is accepted.

@@ -4,8 +4,7 @@
 //! The fake uses the real packet memory and behaves like a real queue (a fill list, a bounded transmit ring
 //! and deferred completions), so the worker loop runs on it unchanged.
 
-use crate::area::PortFrame;
-use crate::area::UmemArea;
+use crate::area::{PortFrame, WorkerArea, raw_frame_number};
 use crate::io::{FrameBatch, PacketIo};
 use crate::stats::QueueStats;
 use crate::sys::EventFd;
@@ -63,7 +62,7 @@ impl FakeWire {
 /// One queue of an in-memory interface.
 #[derive(Debug)]
 pub struct FakeQueue {
-    area: Arc<UmemArea>,
+    area: Arc<WorkerArea>,
     wire: FakeWire,
     ring_frames: usize,
     frame_limit: usize,
@@ -74,8 +73,9 @@ pub struct FakeQueue {
 }
 
 impl FakeQueue {
-    /// Creates a queue attached to `wire`, with rings of `ring_frames` frames.
-    pub fn new(area: &Arc<UmemArea>, wire: FakeWire, ring_frames: usize) -> FakeQueue {
+    /// Creates a queue attached to `wire`, with rings of `ring_frames` frames. Like a socket, it accepts
+    /// only frames of `area`.
+    pub fn new(area: &Arc<WorkerArea>, wire: FakeWire, ring_frames: usize) -> FakeQueue {
         FakeQueue {
             area: Arc::clone(area),
             wire,
@@ -113,6 +113,9 @@ impl PacketIo for FakeQueue {
     }
 
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame> {
+        if !self.area.contains(&frame) {
+            return Err(frame);
+        }
         if self.tx_ring.len() + self.completed.len() >= self.frame_limit {
             self.stats.tx_ring_full += 1;
             return Err(frame);
@@ -139,9 +142,9 @@ impl PacketIo for FakeQueue {
         out.extend(self.completed.drain(..n));
     }
 
-    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>) {
-        let n = self.frame_limit.saturating_sub(self.fill_ring.len()).min(pool.len());
-        self.fill_ring.extend(pool.drain(pool.len() - n..));
+    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>, reserve: usize) {
+        let n = self.frame_limit.saturating_sub(self.fill_ring.len()).min(pool.len().saturating_sub(reserve));
+        self.fill_ring.extend(self.area.take_own_frames(pool, n));
     }
 
     fn set_held_frame_limit(&mut self, frames: u32) {
@@ -166,7 +169,7 @@ impl PacketIo for FakeQueue {
 
     fn for_each_held_frame(&self, report: &mut dyn FnMut(u32)) {
         for frame in self.fill_ring.iter().chain(&self.tx_ring).chain(&self.completed) {
-            report(self.area.frame_number(frame));
+            report(raw_frame_number(&frame.0));
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tracks the frames that are lent to the kernel, with one bit per frame of the area.
+//! Tracks the frames that are lent to the kernel, with one bit per frame number.
 //!
 //! Each socket has a ledger. The ledger verifies that a frame returned by a ring was actually lent, because
 //! accepting any other frame would duplicate it. It also identifies the frames to recover when the socket is

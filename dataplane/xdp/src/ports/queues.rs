@@ -1,7 +1,7 @@
 //! Opening and closing the sockets of an interface, in copy or zero-copy mode.
 
 use super::PortManager;
-use crate::area::PortFrame;
+use crate::area::{PortFrame, UmemArea, WorkerArea};
 use crate::error::{PortError, WorkerError};
 use crate::io::PacketIo;
 use crate::netlink::XdpMode;
@@ -9,8 +9,9 @@ use crate::nic_quirks;
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
 use crate::queue::PortQueue;
-use crate::socket::{SocketMode, XskQueue};
+use crate::socket::{SocketMode, XskQueue, estimate_kernel_memory_bytes};
 use crate::worker::DeviceQueue;
+use std::sync::Arc;
 use std::{fmt, io};
 
 /// The reason that an interface is in copy mode although zero-copy is configured.
@@ -121,18 +122,21 @@ impl<P: PacketPipeline> PortManager<P> {
         new_sockets: u32,
     ) -> Result<XskQueue, PortError> {
         let (rings, planned) = (self.settings.rings, self.settings.sockets_per_worker);
+        let area: &Arc<WorkerArea> = self
+            .workers
+            .umem_area()
+            .worker_areas()
+            .get(usize::from(worker))
+            .ok_or(PortError::WorkerStopped)?;
         let frames: Vec<PortFrame> = self
             .workers
             .run_on_worker(worker, move |w, _| {
                 w.set_configured_socket_count(planned);
-                let from: usize = w
-                    .free_frames
-                    .len()
-                    .saturating_sub(rings.fill_ring_size.min(w.buffers_per_socket(new_sockets)) as usize);
-                w.free_frames.split_off(from)
+                let count: u32 = rings.fill_ring_size.min(w.buffers_per_socket(new_sockets));
+                w.take_rx_buffers(count)
             })
             .map_err(|_| PortError::WorkerStopped)?;
-        XskQueue::open(self.workers.umem_area(), info, queue, rings, mode, frames)
+        XskQueue::open(area, info, queue, rings, mode, frames)
             .or_else(|(error, frames)| self.return_frames_to_pools(frames).and(Err(error)))
     }
 
@@ -145,6 +149,22 @@ impl<P: PacketPipeline> PortManager<P> {
             }
         }
         self.workers.return_frames_to_pools(frames)
+    }
+
+    /// Returns an estimate of the kernel memory of all open sockets, in bytes. Takes no lock, because it counts
+    /// the sockets in the statistics that the workers last published.
+    pub fn socket_kernel_memory_bytes(&self) -> u64 {
+        let memory: &UmemArea = self.workers.umem_area();
+        let frame_bytes: u32 = memory.config().frame_bytes;
+        self.workers
+            .stats_snapshots()
+            .iter()
+            .zip(memory.worker_areas())
+            .map(|(snapshot, area)| {
+                snapshot.sockets_by_ifindex_and_queue.len() as u64
+                    * estimate_kernel_memory_bytes(area.frame_count(), frame_bytes, self.settings.rings)
+            })
+            .sum()
     }
 
     /// Returns the bytes that one packet buffer holds.

@@ -218,8 +218,9 @@ impl PacketIo for InProcessQueue {
         out.extend(self.sent_frames.drain(self.sent_frames.len() - n..));
     }
 
-    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>) {
-        let n = RX_BUFFER_COUNT.saturating_sub(self.free_frames.len()).min(pool.len());
+    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>, reserve: usize) {
+        let n =
+            RX_BUFFER_COUNT.saturating_sub(self.free_frames.len()).min(pool.len().saturating_sub(reserve));
         self.free_frames.extend(pool.drain(pool.len() - n..));
     }
 

@@ -3,7 +3,7 @@
 //! The wrapper works around these problems in `afxdp`:
 //!
 //! - Buffers do not track their owner. A [`FrameLedger`] records the frames that the rings hold, and every frame
-//!   that a ring returns must be in it (see [`crate::umem_area`]).
+//!   that a ring returns must be in it (see [`crate::area`]).
 //! - Rings must not be accessed after the socket is gone, and the socket's teardown reads the fill and
 //!   completion rings. One [`XskQueue`] owns all of them and drops its fields in the correct order.
 //! - The file descriptor is private. It is found as the one AF_XDP socket that creation adds to
@@ -13,15 +13,18 @@
 //!   sends 32 frames). [`PacketIo::flush`] issues its own kicks until the ring is drained.
 
 mod batch_tx;
+mod fill;
+mod kernel_memory;
 mod mode;
 mod panic_filter;
 mod rings;
 mod umem;
 
+pub(crate) use kernel_memory::estimate_kernel_memory_bytes;
 pub use mode::SocketMode;
 pub use rings::RingSizes;
 
-use crate::area::{FrameMetadata, PortFrame, RawBuffer, UmemArea};
+use crate::area::{FrameMetadata, PortFrame, RawBuffer, WorkerArea, raw_frame_number};
 use crate::batch_tx::BatchTransmitter;
 use crate::error::PortError;
 use crate::io::{FrameBatch, PacketIo};
@@ -33,6 +36,7 @@ use afxdp::PENDING_LEN;
 use afxdp::socket::{Socket, SocketNewError, SocketOptions, SocketRx, SocketTx};
 use afxdp::umem::{Umem, UmemCompletionQueue, UmemFillQueue};
 use arraydeque::{ArrayDeque, Wrapping};
+use fill::lend_to_fill_ring;
 use panic_filter::{catch_expected_panic, install_panic_filter};
 use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
@@ -68,7 +72,7 @@ pub struct XskQueue {
     /// The interface index and the queue that the socket is bound to.
     ifindex_and_queue: (u32, u32),
     mode: SocketMode,
-    umem_area: Arc<UmemArea>,
+    umem_area: Arc<WorkerArea>,
     frames_lent_to_kernel: FrameLedger,
     ring_sizes: RingSizes,
     /// Number of buffers to keep lent to the kernel for receiving (`rx_buffer_target`), and maximum number in
@@ -95,9 +99,10 @@ pub struct XskQueue {
 
 impl XskQueue {
     /// Binds a socket to a queue of an interface that has Tidegate's XDP program, retrying while the queue is
-    /// busy. `frames` go into the fill ring. On failure, all frames are returned with the error.
+    /// busy. The socket registers `area`, and `frames`, which must be of that area, go into the fill ring. On
+    /// failure, all frames are returned with the error.
     pub fn open(
-        area: &Arc<UmemArea>,
+        area: &Arc<WorkerArea>,
         device: &InterfaceInfo,
         queue: u32,
         rings: RingSizes,
@@ -123,7 +128,7 @@ impl XskQueue {
     }
 
     fn try_open(
-        area: &Arc<UmemArea>,
+        area: &Arc<WorkerArea>,
         device: &InterfaceInfo,
         queue: u32,
         ring_sizes: RingSizes,
@@ -137,7 +142,7 @@ impl XskQueue {
                 Err(e) => return Err((umem_error(e), frames)),
             };
         // Fill the ring before binding, because some drivers take their buffers during the bind.
-        let mut frames_lent_to_kernel = FrameLedger::new(area.frames_total());
+        let mut frames_lent_to_kernel = area.new_ledger();
         let mut scratch_buffers = Vec::with_capacity(BATCH_MAX);
         lend_to_fill_ring(
             area,
@@ -245,7 +250,7 @@ impl XskQueue {
     /// operation half done: every frame that left `staged_for_tx` is in the ring.
     fn send_staged(&mut self) -> usize {
         for buffer in self.staged_for_tx.iter() {
-            self.frames_lent_to_kernel.insert(frame_number(&self.umem_area, buffer));
+            self.frames_lent_to_kernel.insert(raw_frame_number(buffer));
         }
         let before = self.staged_for_tx.len();
         let (tx, staged, max_frames) = (&mut self.tx, &mut self.staged_for_tx, self.frames_per_kick);
@@ -257,7 +262,7 @@ impl XskQueue {
             self.stats.kick_errors += 1;
         }
         for buffer in self.staged_for_tx.iter() {
-            self.frames_lent_to_kernel.remove(frame_number(&self.umem_area, buffer));
+            self.frames_lent_to_kernel.remove(raw_frame_number(buffer));
         }
         before - self.staged_for_tx.len()
     }
@@ -286,6 +291,10 @@ impl PacketIo for XskQueue {
     }
 
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame> {
+        // The kernel would send whichever frame has the same offset in this socket's area.
+        if !self.umem_area.contains(&frame) {
+            return Err(frame);
+        }
         if self.tx_in_flight as usize + self.staged_for_tx.len() >= self.max_tx_in_flight as usize {
             self.stats.tx_ring_full += 1;
             // Request another kick. One that failed while the link was down leaves the ring full, and nothing
@@ -360,18 +369,19 @@ impl PacketIo for XskQueue {
         }
     }
 
-    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>) {
+    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>, reserve: usize) {
         let shortfall = self.rx_buffer_target.saturating_sub(self.rx_buffers_lent_to_kernel);
         if shortfall < MIN_REFILL_FRAMES.min(self.rx_buffer_target / 2) {
             return;
         }
+        let available: u32 = pool.len().saturating_sub(reserve) as u32;
         let given = lend_to_fill_ring(
             &self.umem_area,
             &mut self.fill_ring,
             &mut self.frames_lent_to_kernel,
             pool,
             &mut self.scratch_buffers,
-            shortfall,
+            shortfall.min(available),
         );
         self.rx_buffers_lent_to_kernel += given;
         if given > 0 && self.fill_ring.needs_wakeup() {
@@ -423,8 +433,8 @@ impl PacketIo for XskQueue {
 
     fn for_each_held_frame(&self, report: &mut dyn FnMut(u32)) {
         self.frames_lent_to_kernel.iter().for_each(&mut *report);
-        self.staged_for_tx.iter().for_each(|b| report(frame_number(&self.umem_area, b)));
-        self.unreaped_batch_tx_frames.iter().for_each(|frame| report(self.umem_area.frame_number(frame)));
+        self.staged_for_tx.iter().for_each(|b| report(raw_frame_number(b)));
+        self.unreaped_batch_tx_frames.iter().for_each(|frame| report(raw_frame_number(&frame.0)));
     }
 
     fn held_frame_count(&self) -> u32 {
@@ -450,45 +460,4 @@ impl PacketIo for XskQueue {
         frames.extend(area.recover_lent_frames(lent));
         frames
     }
-}
-
-/// Returns the frame number of a raw buffer that is not wrapped in a `PortFrame`.
-#[inline]
-fn frame_number(area: &UmemArea, buffer: &RawBuffer) -> u32 {
-    area.frame_number_of_raw_buffer(buffer)
-}
-
-/// Moves up to `max_frames` frames from `pool` into the fill ring and records them in `lent`. Returns the
-/// number moved.
-fn lend_to_fill_ring(
-    area: &UmemArea,
-    fill: &mut UmemFillQueue<'static, FrameMetadata>,
-    lent: &mut FrameLedger,
-    pool: &mut Vec<PortFrame>,
-    scratch: &mut Vec<RawBuffer>,
-    max_frames: u32,
-) -> u32 {
-    let mut given = 0;
-    while given < max_frames {
-        debug_assert!(scratch.is_empty());
-        let step = ((max_frames - given) as usize).min(BATCH_MAX).min(pool.len());
-        if step == 0 {
-            break;
-        }
-        for frame in pool.drain(pool.len() - step..) {
-            lent.insert(frame_number(area, &frame.0));
-            scratch.push(frame.0);
-        }
-        // All or nothing: the ring takes all `step` frames, or none if it has too little space.
-        let taken = fill.fill(scratch, step).unwrap_or(0);
-        for buffer in scratch.drain(..) {
-            lent.remove(frame_number(area, &buffer));
-            pool.push(PortFrame(buffer));
-        }
-        given += taken as u32;
-        if taken == 0 {
-            break;
-        }
-    }
-    given
 }

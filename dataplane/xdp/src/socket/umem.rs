@@ -1,4 +1,4 @@
-//! Registers the packet memory as the UMEM of a new AF_XDP socket.
+//! Registers a worker's packet memory as the UMEM of a new AF_XDP socket.
 
 use super::RingSizes;
 use crate::area::{FrameMetadata, RawUmemArea};

@@ -3,8 +3,12 @@
 //! Half of the buffers are for receiving, in equal shares. The kernel returns a receive buffer only with a
 //! frame in it, so an idle queue keeps what it was given. Shares therefore allow for all configured
 //! interfaces from the start.
+//!
+//! With several workers, some buffers are never lent for receiving. A worker needs a free buffer of its own to
+//! transmit another worker's frame, and receive queues that are short of buffers would take every one.
 
 use super::Worker;
+use crate::area::PortFrame;
 use crate::io::PacketIo;
 use crate::pipeline::PacketPipeline;
 use crate::stats::SocketRingState;
@@ -13,6 +17,9 @@ use std::collections::BTreeMap;
 /// The minimum number of receive buffers per socket. Some drivers take receive buffers only in groups of this
 /// size.
 const MIN_RX_BUFFERS_PER_SOCKET: u32 = 16;
+/// One in this many buffers is reserved for transmission. The reserve must be less than an eighth, or the
+/// sockets could never hold enough buffers to be reported as holding too many.
+const TX_RESERVE_DIVISOR: usize = 16;
 
 impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
     /// Sets the number of sockets that the worker will have once all configured interfaces are open.
@@ -27,6 +34,23 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         let installed: u32 = self.queues.iter().filter(|queue| queue.packet_io.fd().is_some()).count() as u32;
         let sockets: u32 = (installed + new_sockets).max(self.expected_socket_count).max(1);
         (self.owned_frame_numbers.len() as u32 / 2 / sockets).max(MIN_RX_BUFFERS_PER_SOCKET)
+    }
+
+    /// Returns the number of free buffers that the receive queues must leave in the pool.
+    #[inline]
+    pub(super) fn tx_reserve(&self) -> usize {
+        if self.umem_area.config().worker_count > 1 {
+            self.owned_frame_numbers.len() / TX_RESERVE_DIVISOR
+        } else {
+            0
+        }
+    }
+
+    /// Removes up to `count` buffers from the pool, for the fill ring of a new socket.
+    pub(crate) fn take_rx_buffers(&mut self, count: u32) -> Vec<PortFrame> {
+        let available: usize = self.free_frames.len().saturating_sub(self.tx_reserve());
+        let kept: usize = self.free_frames.len() - available.min(count as usize);
+        self.free_frames.split_off(kept)
     }
 
     /// Sets each socket's buffer limit to its share.

@@ -145,18 +145,43 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
 
     /// Transmits a frame on one of this worker's queues, or drops it. A frame is never passed to a further
     /// worker from here.
-    fn transmit_on_own_queue(&mut self, port: PortId, frame: PortFrame) {
+    fn transmit_on_own_queue(&mut self, port: PortId, mut frame: PortFrame) {
         let at = usize::from(port.0);
         let (Some(TransmitPath::Queue(_)), Some(Some(segment))) =
             (self.transmit_path_by_port.get(at), self.device_and_vlan_by_port.get(at))
         else {
             return self.drop_frame(frame, DropReason::PortDown);
         };
-        if let Err(frame) =
-            self.queues[usize::from(self.tx_queue_index_by_port[at])].transmit(frame, segment.vlan)
-        {
+        let (queue, vlan): (usize, u16) = (usize::from(self.tx_queue_index_by_port[at]), segment.vlan);
+        // A socket can only send frames of its worker's area. An in-process port has no descriptor, and
+        // copies every packet itself.
+        if !self.owns_frame(&frame) && self.queues[queue].packet_io.fd().is_some() {
+            let Some(copy) = self.move_to_own_frame(frame) else { return };
+            frame = copy;
+        }
+        if let Err(frame) = self.queues[queue].transmit(frame, vlan) {
             self.drop_frame(frame, DropReason::TransmitFull);
         }
+    }
+
+    /// Copies another worker's frame into a free frame of this worker, and frees the original. Returns `None`
+    /// and counts a drop if no frame is free.
+    fn move_to_own_frame(&mut self, original: PortFrame) -> Option<PortFrame> {
+        if let Some(mut copy) = self.free_frames.pop() {
+            if copy.copy_from(&original) {
+                self.free_frame(original);
+                return Some(copy);
+            }
+            self.free_frames.push(copy);
+        }
+        self.stats.loops_with_empty_buffer_pool += 1;
+        self.drop_frame(original, DropReason::TransmitFull);
+        None
+    }
+
+    #[inline]
+    fn owns_frame(&self, frame: &PortFrame) -> bool {
+        self.owned_frame_numbers.contains(&self.umem_area.frame_number(frame))
     }
 
     fn hand_over_to_worker(&mut self, worker: u16, frame: PortFrame) {
@@ -196,7 +221,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
 
     /// Returns a frame to the pool of the worker that owns it.
     pub(crate) fn free_frame(&mut self, frame: PortFrame) {
-        if self.owned_frame_numbers.contains(&self.umem_area.frame_number(&frame)) {
+        if self.owns_frame(&frame) {
             self.free_frames.push(frame);
             return;
         }
@@ -205,6 +230,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             Ok(()) => self.inter_worker_rings.wakers[owner].wake_if_short_of_frames(),
             // Unreachable: the return ring has a slot for every frame of the owner. The frame is not leaked
             // by keeping it in this worker's pool, because it returns to its owner the next time it is freed.
+            // Sockets refuse it in the meantime.
             Err(rtrb::PushError::Full(frame)) => {
                 debug_assert!(false, "return ring full");
                 self.free_frames.push(frame);
@@ -251,12 +277,13 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
     }
 
     pub(super) fn refill_rx_buffers(&mut self) {
+        let reserve: usize = self.tx_reserve();
         let mut is_starved = false;
         for queue in &mut self.queues {
-            queue.packet_io.refill_rx_buffers(&mut self.free_frames);
+            queue.packet_io.refill_rx_buffers(&mut self.free_frames, reserve);
             is_starved |= queue.packet_io.is_low_on_rx_buffers();
         }
-        let is_starved = is_starved && self.free_frames.is_empty();
+        let is_starved = is_starved && self.free_frames.len() <= reserve;
         self.stats.loops_with_empty_buffer_pool += u64::from(is_starved);
         self.inter_worker_rings.wakers[usize::from(self.worker_index)].set_short_of_frames(is_starved);
     }

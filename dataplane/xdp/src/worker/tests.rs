@@ -1,6 +1,7 @@
 //! Tests for the worker loop with fake queues. They run one pass at a time without threads, so any order of
 //! events can be reproduced.
 
+mod foreign_frames;
 mod fragments;
 mod multicast_copies;
 mod vlans;
@@ -224,7 +225,11 @@ impl WorkerRig {
 
     fn open(&mut self, worker: u16, port: u8) {
         let w = usize::from(worker);
-        let io = FakeQueue::new(&self.area, self.wires[w][usize::from(port)].clone(), QUEUE_RING_SIZE);
+        let io = FakeQueue::new(
+            &self.area.worker_areas()[w],
+            self.wires[w][usize::from(port)].clone(),
+            QUEUE_RING_SIZE,
+        );
         self.workers[w].add_queues(vec![DeviceQueue::new(port.into(), worker.into(), io)]);
         self.workers[w].connect_port(PortId(port), segment(port), TransmitPath::Queue(worker.into()));
     }

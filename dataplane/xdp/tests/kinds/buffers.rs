@@ -78,3 +78,24 @@ fn queue_without_buffers_is_reported() {
     assert!(fault.contains("no packet buffers for 16 ") && fault.contains("`frames.per_worker`"), "{fault}");
     assert_eq!(check_port(&lab, &ports, OUTSIDE_PORT).traffic_loss_reason, None);
 }
+
+// Two interfaces with one queue per worker. Fails if a socket registers the frames of other workers, or if a
+// closed socket is still counted.
+#[root_test]
+fn kernel_memory_grows_linearly_with_workers() {
+    let [one, four] = [1_u16, 4].map(|workers| {
+        let lab = VethLab::new(workers.into());
+        let ports = lab.start(workers);
+        let kernel_memory = || {
+            wait_for_fresh_stats(&ports);
+            ports.socket_kernel_memory_bytes()
+        };
+        let both_ports = kernel_memory();
+        let closing = Arc::clone(&ports);
+        assert!(run_in_netns(&lab.node_netns, move || closing.close(INSIDE_PORT)).unwrap());
+        assert_eq!(kernel_memory(), both_ports / 2);
+        both_ports
+    });
+    assert!(one > 0);
+    assert_eq!(four, 4 * one);
+}
