@@ -5,6 +5,7 @@
 // slow path to the engine.
 #include "fastpath_memory.h"
 #include "fastpath_tcp.h"
+#include "fastpath_vlan.h"
 
 // The parsed headers of a packet that may be eligible for the fast path.
 struct parsed_packet {
@@ -19,6 +20,10 @@ struct parsed_packet {
 	__be32 nat_src, nat_dst, nat_ports;
 	// Index of the packet's entry in `express_lanes`.
 	__u32 entry_index;
+	// The ingress interface's port id + 1, and the length of the VLAN tag in the received frame.
+	__u32 ingress_port, tag_len;
+	// The egress interface's VLAN ID, or 0 if the interface is untagged.
+	__be16 egress_vlan;
 };
 
 static __always_inline __u64 hash_endpoint(const struct ip_address *address, __be16 port, const __u64 *key)
@@ -104,7 +109,7 @@ static __always_inline __s64 sum_l4(struct xdp_md *ctx, void *bytes, void *end, 
 	// from optimizing that proof away.
 	asm volatile("" : "+r"(left));
 	left = (left - 1 & sizeof(last) - 1) + 1;
-	if (bpf_xdp_load_bytes(ctx, sizeof(struct ethhdr) + pkt->length - left, last, left))
+	if (bpf_xdp_load_bytes(ctx, sizeof(struct ethhdr) + pkt->tag_len + pkt->length - left, last, left))
 		return -1;
 	return (__u32)bpf_csum_diff(0, 0, (void *)last, sizeof(last), part);
 }
@@ -181,7 +186,7 @@ static __always_inline void update_l4_checksum(__be16 *checksum, const struct pa
 }
 
 // Looks up and validates the packet, updates the entry, rewrites the MAC addresses and the TCP or UDP
-// checksum, and returns the XDP action of the redirect. The caller must update the IP header and ports.
+// checksum, and returns the XDP action of the redirect. The caller must update the IP header, ports and tag.
 // Returns 0, with nothing changed, if the packet must take the slow path.
 static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct port_config *config, struct ethhdr *eth,
 					     void *l4,
@@ -196,7 +201,8 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	struct direction_state *own, *other;
 	struct shard_control *shard;
 	__be16 *checksum;
-	__u64 *mac;
+	const union port_link *link;
+	union port_link egress;
 
 	if (!entry || entry->protocol != pkt->protocol)
 		return 0;
@@ -209,8 +215,12 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	if (!shard || entry->generation != shard->generation || shard->lease_ns < bpf_ktime_get_coarse_ns())
 		return 0;
 	out = entry->ingress_ports[!dir];
-	mac = bpf_map_lookup_elem(&express_macs, &out);
-	if (entry->ingress_ports[dir] != config->fastpath_port || !mac || !*mac || pkt->length > entry_mtu(entry))
+	link = bpf_map_lookup_elem(&express_macs, &out);
+	if (entry->ingress_ports[dir] != pkt->ingress_port || !link || pkt->length > entry_mtu(entry))
+		return 0;
+	// Read the word once, so that a packet does not leave untagged if the daemon clears the word meanwhile.
+	egress.word = *(volatile __u64 *)&link->word;
+	if (!egress.word)
 		return 0;
 	now_ms = shard->now_ms;
 	own = dir ? &entry->directions[1] : &entry->directions[0];
@@ -239,7 +249,8 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	if (tracked == PHASE_CHANGED)
 		mark_entry_dirty(pkt->entry_index + shard->marks_offset);
 	__builtin_memcpy(eth->h_dest, dir ? entry->next_hops[1].mac : entry->next_hops[0].mac, ETH_ALEN);
-	__builtin_memcpy(eth->h_source, mac, ETH_ALEN);
+	__builtin_memcpy(eth->h_source, egress.mac, ETH_ALEN);
+	pkt->egress_vlan = egress.vlan;
 	return bpf_redirect_map(&express_out, out, 0);
 }
 
@@ -279,30 +290,55 @@ static __always_inline int parse_ipv6(struct ipv6hdr *ip, void *end, struct pars
 	return pkt->src.high && pkt->dst.high;
 }
 
-// Runs the fast path on an untagged frame. Returns the XDP action, or 0 if the fast path does not handle the
-// frame.
+// Decrements the TTL, and writes the translated addresses and ports if the session has NAT.
+static __always_inline void rewrite_ipv4(struct iphdr *ip, struct udphdr *ports, const struct parsed_packet *pkt)
+{
+	__u32 sum = ip->check + bpf_htons(0x0100);
+
+	ip->check = sum + (sum >= 0xffff);
+	ip->ttl--;
+	if (pkt->nat_src) {
+		ip->check = ~fold((__u16)~ip->check + nat_address_delta(pkt));
+		ip->saddr = pkt->nat_src;
+		ip->daddr = pkt->nat_dst;
+		*(__be32 *)ports = pkt->nat_ports;
+	}
+}
+
+// Runs the fast path on a frame. Returns the XDP action, or 0, with the frame unchanged, if the fast path does
+// not handle the frame.
 static __always_inline int run_fastpath(struct xdp_md *ctx)
 {
+	struct vlan_tag stripped = stripped_vlan_tag(ctx);
 	void *end = (void *)(long)ctx->data_end;
 	struct ethhdr *eth = (void *)(long)ctx->data;
 	struct parsed_packet pkt = {};
-	__u32 zero = 0, frame = ctx->data_end - ctx->data, sum;
+	__u32 zero = 0, frame = ctx->data_end - ctx->data;
 	struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
 	struct udphdr *ports;
-	struct iphdr *ip = (void *)(eth + 1);
+	struct iphdr *ip;
+	__be16 *ethertype;
 	int action, v4;
 
-	if (!config || !config->fastpath_port || !in_bounds(eth, sizeof(*eth), end))
+	// Require space for a tag in every frame, so that the verifier knows the same bounds with and without one.
+	if (!config || !in_bounds(eth, sizeof(*eth) + sizeof(struct vlan_tag), end))
 		return 0;
-	if ((*(__u32 *)eth->h_dest ^ *(__u32 *)config->mac) |
-	    (*(__u16 *)(eth->h_dest + 4) ^ *(__u16 *)(config->mac + 4)))
+	pkt.ingress_port = find_ingress_port(eth, stripped, config);
+	if (!pkt.ingress_port)
 		return 0;
-	v4 = eth->h_proto == bpf_htons(ETH_P_IP);
-	if (v4 ? !parse_ipv4(ip, end, &pkt) : eth->h_proto != bpf_htons(ETH_P_IPV6) ||
+	pkt.tag_len = frame_tag_len(eth);
+	ethertype = (void *)&eth->h_proto + pkt.tag_len;
+	// The barrier makes the compiler derive all later pointers from this one, whose bounds the verifier tracks.
+	asm volatile("" : "+r"(ethertype));
+	if (!in_bounds(ethertype, sizeof(*ethertype), end))
+		return 0;
+	ip = (void *)(ethertype + 1);
+	v4 = *ethertype == bpf_htons(ETH_P_IP);
+	if (v4 ? !parse_ipv4(ip, end, &pkt) : *ethertype != bpf_htons(ETH_P_IPV6) ||
 	    !parse_ipv6((void *)ip, end, &pkt))
 		return 0;
-	if ((pkt.protocol != IPPROTO_TCP && pkt.protocol != IPPROTO_UDP) || pkt.length + sizeof(*eth) > frame ||
-	    pkt.l4_length < sizeof(*ports))
+	if ((pkt.protocol != IPPROTO_TCP && pkt.protocol != IPPROTO_UDP) ||
+	    sizeof(*eth) + pkt.tag_len + pkt.length > frame || pkt.l4_length < sizeof(*ports))
 		return 0;
 	// Skip the IPv4 or IPv6 header with an offset that the verifier cannot predict, so that it verifies the
 	// following code once instead of once per address family.
@@ -317,18 +353,12 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	action = forward_offloaded(ctx, config, eth, ports, &pkt);
 	if (!action)
 		return 0;
-	if (!v4) {
+	if (v4)
+		rewrite_ipv4(ip, ports, &pkt);
+	else
 		((struct ipv6hdr *)ip)->hop_limit--;
-		return action;
-	}
-	sum = ip->check + bpf_htons(0x0100);
-	ip->check = sum + (sum >= 0xffff);
-	ip->ttl--;
-	if (pkt.nat_src) {
-		ip->check = ~fold((__u16)~ip->check + nat_address_delta(&pkt));
-		ip->saddr = pkt.nat_src;
-		ip->daddr = pkt.nat_dst;
-		*(__be32 *)ports = pkt.nat_ports;
-	}
+	// This fails only if the driver leaves no headroom, which the redirect needs as well.
+	if ((pkt.tag_len | pkt.egress_vlan) && replace_vlan_tag(ctx, pkt.tag_len, pkt.egress_vlan))
+		return XDP_DROP;
 	return action;
 }

@@ -96,6 +96,15 @@ struct bucket {
 	__u64 entries[BUCKET_ENTRIES];
 };
 
+// An interface's MAC address and its VLAN ID, which is 0 if the interface is untagged.
+union port_link {
+	struct {
+		__u8 mac[ETH_ALEN];
+		__be16 vlan;
+	};
+	__u64 word;
+};
+
 // The programs on all interfaces share the following maps. src/fastpath.rs creates them with their real sizes.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
@@ -129,13 +138,13 @@ struct {
 	__type(value, struct dirty_marks);
 } express_marks SEC(".maps");
 
-// The MAC address of each interface, indexed by port id + 1. Zero disables fast-path transmission on the
+// The `port_link` of each interface, indexed by port id + 1. Zero disables fast-path transmission on the
 // interface.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
 	__uint(max_entries, FASTPATH_PORTS);
 	__type(key, __u32);
-	__type(value, __u64);
+	__type(value, union port_link);
 } express_macs SEC(".maps");
 
 struct {

@@ -152,8 +152,8 @@ struct port_config {
 	__u8 mac[ETH_ALEN];
 	// The longest frame that can be a single packet, or 0 if GSO segmentation (segment.bpf.c) is not in use.
 	__u16 max_single_packet_len;
-	// Fast path settings: the interface's port id + 1 (0 disables the fast path), and the mask and hash key of
-	// the flow index.
+	// Fast path settings: the untagged interface's port id + 1 (0 sends untagged frames to the slow path), and
+	// the mask and hash key of the flow index.
 	__u32 fastpath_port;
 	__u32 index_mask;
 	__u64 hash_key[2];
@@ -167,6 +167,15 @@ struct {
 	__type(key, __u32);
 	__type(value, struct port_config);
 } sockets SEC(".maps");
+
+// The port id + 1 of each VLAN interface on this device that uses the fast path, indexed by VLAN ID. All other
+// entries are 0, including that of VLAN 0. Every build declares the map, because the basic build creates it.
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, VLAN_ID_MASK + 1);
+	__type(key, __u32);
+	__type(value, __u32);
+} vlan_ports SEC(".maps");
 
 struct {
 	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
@@ -183,15 +192,6 @@ static __always_inline __u32 fold(__u64 sum)
 	sum = (sum & 0xffff) + (sum >> 16);
 	return (sum & 0xffff) + (sum >> 16);
 }
-
-#ifdef FASTPATH
-#include "fastpath.h"
-#else
-static __always_inline int run_fastpath(struct xdp_md *ctx)
-{
-	return 0;
-}
-#endif
 
 static __always_inline void count(__u32 counter)
 {
@@ -240,6 +240,15 @@ static __always_inline struct vlan_tag stripped_vlan_tag(struct xdp_md *ctx)
 }
 
 static __always_inline int reinsert_vlan_tag(struct xdp_md *ctx, struct vlan_tag tag)
+{
+	return 0;
+}
+#endif
+
+#ifdef FASTPATH
+#include "fastpath.h"
+#else
+static __always_inline int run_fastpath(struct xdp_md *ctx)
 {
 	return 0;
 }
@@ -576,18 +585,19 @@ static __always_inline __u32 classify(struct ethhdr *eth, void *end, struct vlan
 SEC("xdp")
 int tidegate_xdp(struct xdp_md *ctx)
 {
-	void *data = (void *)(long)ctx->data;
-	void *end = (void *)(long)ctx->data_end;
-	struct vlan_tag stripped = stripped_vlan_tag(ctx);
-	struct ethhdr *eth = data;
+	int action = run_fastpath(ctx);
 	__u32 class = TO_SOCKET;
-	int action;
+	struct vlan_tag stripped;
+	struct ethhdr *eth;
+	void *end;
 
-	if (!stripped.protocol) {
-		action = run_fastpath(ctx);
-		if (action)
-			return action;
-	}
+	if (action)
+		return action;
+	// The fast path reads the tag separately. If the value were kept across the fast path, the verifier would
+	// verify that code once for tagged frames and once for untagged frames.
+	stripped = stripped_vlan_tag(ctx);
+	eth = (void *)(long)ctx->data;
+	end = (void *)(long)ctx->data_end;
 	if ((void *)(eth + 1) <= end)
 		class = classify(eth, end, stripped);
 	if (class == TO_SOCKET || (class == PASS_LOCAL && may_belong_to_nat(ctx)))

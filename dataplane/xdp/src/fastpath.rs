@@ -89,25 +89,40 @@ impl FastPathMaps {
         self.maps.get(name)
     }
 
-    /// Enables fast-path transmission on an interface, with the interface's MAC address as the source.
+    /// Enables fast-path transmission on an untagged interface, with its MAC address as the source.
     pub fn enable_egress(&mut self, port: PortId, device: &InterfaceInfo) -> Result<(), FastPathError> {
-        let port_number = bpf_port_number(port);
+        self.enable_vlan_egress(port, device.ifindex, device.mac, 0)
+    }
+
+    /// Enables fast-path transmission on an interface whose frames leave through the device `device_ifindex`,
+    /// with the source address `mac` and a tag for `vlan`, or untagged if `vlan` is 0. A VLAN interface also
+    /// needs this call to receive on the fast path, which accepts only frames that are addressed to `mac`.
+    pub fn enable_vlan_egress(
+        &mut self,
+        port: PortId,
+        device_ifindex: u32,
+        mac: [u8; 6],
+        vlan: u16,
+    ) -> Result<(), FastPathError> {
+        let port_number: u32 = bpf_port_number(port);
         let devmap = self.maps.get_mut(EGRESS_DEVMAP_NAME).ok_or_else(missing_map_error)?;
         let mut devmap = DevMap::try_from(devmap).map_err(|e| to_fastpath_error(&e))?;
-        devmap.set(port_number, device.ifindex, None, 0).map_err(|e| to_fastpath_error(&e))?;
-        let [a, b, c, d, e, f] = device.mac;
-        self.set_port_mac(port_number, u64::from_le_bytes([a, b, c, d, e, f, 0, 0]))
+        devmap.set(port_number, device_ifindex, None, 0).map_err(|e| to_fastpath_error(&e))?;
+        let [a, b, c, d, e, f] = mac;
+        let [vlan_high, vlan_low]: [u8; 2] = vlan.to_be_bytes();
+        self.set_port_link(port_number, u64::from_ne_bytes([a, b, c, d, e, f, vlan_high, vlan_low]))
     }
 
     /// Disables fast-path transmission on an interface.
     pub(crate) fn disable_egress(&mut self, port: PortId) -> Result<(), FastPathError> {
-        self.set_port_mac(bpf_port_number(port), 0)
+        self.set_port_link(bpf_port_number(port), 0)
     }
 
-    fn set_port_mac(&mut self, port_number: u32, mac: u64) -> Result<(), FastPathError> {
+    /// Writes an interface's MAC address and VLAN ID (`union port_link` in bpf/fastpath_memory.h).
+    fn set_port_link(&mut self, port_number: u32, link: u64) -> Result<(), FastPathError> {
         let macs = self.maps.get_mut(MACS_MAP_NAME).ok_or_else(missing_map_error)?;
         Array::<_, u64>::try_from(macs)
-            .and_then(|mut macs| macs.set(port_number, mac, 0))
+            .and_then(|mut macs| macs.set(port_number, link, 0))
             .map_err(|e| to_fastpath_error(&e))
     }
 }

@@ -11,6 +11,8 @@ mod connections;
 #[allow(dead_code)]
 #[path = "../../../cluster-tests/fuzz/src/tcp/mod.rs"]
 mod tcp;
+#[path = "express/vlans.rs"]
+mod vlans;
 
 use arrayvec::ArrayVec;
 use std::net::IpAddr;
@@ -66,7 +68,7 @@ impl KernelFastPath {
             maps.enable_egress(port, &device).unwrap();
         }
         let programs =
-            PORTS.map(|port| XdpProgram::load_with_fastpath(port, port_mac(port).0, &maps).unwrap());
+            PORTS.map(|port| XdpProgram::load_with_fastpath(Some(port), port_mac(port).0, &maps).unwrap());
         (0..shards).for_each(|shard| {
             maps.shared_memory().lease_expiry_ns(shard).unwrap().store(u64::MAX, Ordering::Relaxed)
         });
@@ -469,78 +471,84 @@ fn list_sessions(engine: &Engine, now: Now) -> Vec<SessionSnapshot> {
 #[root_test]
 fn fastpath_output_matches_engine_only() {
     for seed in 1..=25u64 {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let extra_policy = if seed % 2 == 0 { "" } else { NAT_RULES };
-        let (mut accelerated, mut reference) = (build_engine(extra_policy), build_engine(extra_policy));
-        let mut fastpath = KernelFastPath::new(64);
-        tcp::drive::FastPathDriver::attach(&mut fastpath, &mut accelerated);
-        let mut flows: Vec<TestFlow> = (0..8u8)
-            .map(|n| TestFlow {
-                is_ipv4: n & 1 == 0,
-                is_tcp: n & 2 == 0,
-                host_number: 2 + n / 4,
-                client_port: 4000,
-                next_seq: [1_000, 4_294_960_000],
-                reply_tuple: None,
-            })
-            .collect();
-        // `of_v4` counts the IPv4 packets on the fast path, which may be translated.
-        let (mut now, mut fastpath_v4_packets) = (Now(1_000_000), 0);
-        for step in 0..400 {
-            now = Now(now.0 + [0, 1, 30, 700][random.below(4) as usize]);
-            let (flow, sender) = (&mut flows[random.below(8) as usize], random.below(2) as usize);
-            let mut packet_options = random_packet_options(&mut random);
-            if step < 8 * 4 {
-                // Every flow starts with a regular handshake.
-                let handshake_step = step / 8;
-                let flags = [0x02, 0x12, 0x10, 0x10][handshake_step];
-                packet_options =
-                    PacketOptions { tcp_flags: Some(flags), payload_len: 0, ..PacketOptions::default() };
-                let frame = flows[step % 8].build_frame(handshake_step % 2, &packet_options);
-                let port = PORTS[handshake_step % 2];
-                assert_eq!(
-                    process_in_engine(&mut accelerated, port, frame.clone(), now),
-                    process_in_engine(&mut reference, port, frame, now)
-                );
-                let (client, protocol) =
-                    (flows[step % 8].host_address(0), if flows[step % 8].is_tcp { 6 } else { 17 });
-                let belongs_to_flow = |session: &SessionSnapshot| {
-                    let original_tuple = session.directions[0].tuple;
-                    (original_tuple.src.to_string(), original_tuple.protocol) == (client.clone(), protocol)
-                };
-                flows[step % 8].reply_tuple = list_sessions(&reference, now)
-                    .iter()
-                    .find(|session| belongs_to_flow(session))
-                    .map(|s| s.directions[1].tuple);
-                continue;
-            }
-            let (frame, port) = (flow.build_frame(sender, &packet_options), PORTS[sender]);
-            // Mark the policy as possibly stale for a few steps, as after a worker pause.
-            for engine in [&mut accelerated, &mut reference] {
-                engine.shard_state.set_policy_stale((200..210).contains(&step));
-                engine.sweep_expired(now);
-            }
-            let mut fastpath_frame = frame.clone();
-            let took_fastpath = tcp::drive::FastPathDriver::forward(&mut fastpath, port, &mut fastpath_frame);
-            fastpath_v4_packets += u32::from(took_fastpath && flow.is_ipv4);
-            let forwarded = if took_fastpath {
-                Some(fastpath_frame)
-            } else {
-                process_in_engine(&mut accelerated, port, frame.clone(), now)
-            };
-            accelerated.shard_state.poll_fastpath_tcp_changes(now);
-            let expected = process_in_engine(&mut reference, port, frame, now);
-            assert_eq!(forwarded, expected, "seed {seed}, step {step}, by the lane: {took_fastpath}");
+        compare_with_engine(&mut KernelFastPath::new(64), seed);
+    }
+}
+
+/// Sends random packets through an engine with `fastpath` and an engine without it, and compares the results.
+/// Odd seeds use NAT.
+fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64) {
+    let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let extra_policy = if seed.is_multiple_of(2) { "" } else { NAT_RULES };
+    let (mut accelerated, mut reference) = (build_engine(extra_policy), build_engine(extra_policy));
+    fastpath.attach(&mut accelerated);
+    let mut flows: Vec<TestFlow> = (0..8u8)
+        .map(|n| TestFlow {
+            is_ipv4: n & 1 == 0,
+            is_tcp: n & 2 == 0,
+            host_number: 2 + n / 4,
+            client_port: 4000,
+            next_seq: [1_000, 4_294_960_000],
+            reply_tuple: None,
+        })
+        .collect();
+    // `fastpath_v4_packets` counts the IPv4 packets on the fast path, which may be translated.
+    let (mut now, mut fastpath_packets, mut fastpath_v4_packets) = (Now(1_000_000), 0, 0);
+    for step in 0..400 {
+        now = Now(now.0 + [0, 1, 30, 700][random.below(4) as usize]);
+        let (flow, sender) = (&mut flows[random.below(8) as usize], random.below(2) as usize);
+        let mut packet_options = random_packet_options(&mut random);
+        if step < 8 * 4 {
+            // Every flow starts with a regular handshake.
+            let handshake_step = step / 8;
+            let flags = [0x02, 0x12, 0x10, 0x10][handshake_step];
+            packet_options =
+                PacketOptions { tcp_flags: Some(flags), payload_len: 0, ..PacketOptions::default() };
+            let frame = flows[step % 8].build_frame(handshake_step % 2, &packet_options);
+            let port = PORTS[handshake_step % 2];
             assert_eq!(
-                list_sessions(&accelerated, now),
-                list_sessions(&reference, now),
-                "seed {seed}, step {step}, by the lane: {took_fastpath}"
+                process_in_engine(&mut accelerated, port, frame.clone(), now),
+                process_in_engine(&mut reference, port, frame, now)
             );
+            let (client, protocol) =
+                (flows[step % 8].host_address(0), if flows[step % 8].is_tcp { 6 } else { 17 });
+            let belongs_to_flow = |session: &SessionSnapshot| {
+                let original_tuple = session.directions[0].tuple;
+                (original_tuple.src.to_string(), original_tuple.protocol) == (client.clone(), protocol)
+            };
+            flows[step % 8].reply_tuple = list_sessions(&reference, now)
+                .iter()
+                .find(|session| belongs_to_flow(session))
+                .map(|s| s.directions[1].tuple);
+            continue;
         }
-        let fastpath_counts = (fastpath.forwarded_packets, fastpath_v4_packets);
-        assert!(
-            fastpath_counts.0 > 100 && fastpath_counts.1 > 40,
-            "seed {seed}: the lane was hardly used: {fastpath_counts:?}"
+        let (frame, port) = (flow.build_frame(sender, &packet_options), PORTS[sender]);
+        // Mark the policy as possibly stale for a few steps, as after a worker pause.
+        for engine in [&mut accelerated, &mut reference] {
+            engine.shard_state.set_policy_stale((200..210).contains(&step));
+            engine.sweep_expired(now);
+        }
+        let mut fastpath_frame = frame.clone();
+        let took_fastpath = fastpath.forward(port, &mut fastpath_frame);
+        fastpath_packets += u32::from(took_fastpath);
+        fastpath_v4_packets += u32::from(took_fastpath && flow.is_ipv4);
+        let forwarded = if took_fastpath {
+            Some(fastpath_frame)
+        } else {
+            process_in_engine(&mut accelerated, port, frame.clone(), now)
+        };
+        accelerated.shard_state.poll_fastpath_tcp_changes(now);
+        let expected = process_in_engine(&mut reference, port, frame, now);
+        assert_eq!(forwarded, expected, "seed {seed}, step {step}, by the lane: {took_fastpath}");
+        assert_eq!(
+            list_sessions(&accelerated, now),
+            list_sessions(&reference, now),
+            "seed {seed}, step {step}, by the lane: {took_fastpath}"
         );
     }
+    let fastpath_counts = (fastpath_packets, fastpath_v4_packets);
+    assert!(
+        fastpath_counts.0 > 100 && fastpath_counts.1 > 40,
+        "seed {seed}: the lane was hardly used: {fastpath_counts:?}"
+    );
 }

@@ -3,34 +3,67 @@
 
 use super::config::ProgramConfig;
 use super::variant::{self, BuildVariant};
-use super::{COUNTERS_MAP_NAME, XdpProgram, to_load_error};
+use super::{COUNTERS_MAP_NAME, XdpProgram, missing_map_error, to_load_error};
 use crate::error::PortError;
 use crate::fastpath::{self, FastPathMaps};
 use crate::netlink::XdpMode;
 use crate::port::InterfaceInfo;
 use crate::socket::SocketMode;
 use crate::{ethtool, netdev, nic_quirks, sys};
+use aya::maps::{Array, Map};
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
+use tidegate_dataplane::fastpath::FastPathMemory;
 use tidegate_dataplane::route::PortId;
 
+const VLAN_PORTS_MAP_NAME: &str = "vlan_ports";
+
 impl XdpProgram {
-    /// Enables the fast path for packets received on this interface, identifying it as `port`. `None`
-    /// disables the fast path.
+    /// Enables the fast path for untagged packets received on this device, which belong to `port`. `None`
+    /// disables the fast path for these packets.
     pub(crate) fn configure_fastpath(
         &mut self,
         port: Option<PortId>,
         mac: [u8; 6],
         maps: &FastPathMaps,
     ) -> Result<(), PortError> {
-        let memory = maps.shared_memory();
-        let config = ProgramConfig {
-            mac,
-            fastpath_port: port.map_or(0, fastpath::bpf_port_number),
+        let fastpath_port: u32 = port.map_or(0, fastpath::bpf_port_number);
+        self.update_fastpath_config(ProgramConfig { mac, fastpath_port, ..self.config }, maps)
+    }
+
+    /// Enables the fast path for packets received on this device in `vlan`, which belong to `port`. `None`
+    /// disables the fast path for these packets. The port also needs [`FastPathMaps::enable_vlan_egress`].
+    /// VLAN 0 is ignored, because priority-tagged frames always take the slow path.
+    pub fn configure_vlan_fastpath(
+        &mut self,
+        vlan: u16,
+        port: Option<PortId>,
+        maps: &FastPathMaps,
+    ) -> Result<(), PortError> {
+        if vlan == 0 {
+            return Ok(());
+        }
+        self.update_fastpath_config(self.config, maps)?;
+        let map: &mut Map =
+            self.bpf.map_mut(VLAN_PORTS_MAP_NAME).ok_or_else(|| missing_map_error(VLAN_PORTS_MAP_NAME))?;
+        Array::<_, u32>::try_from(map)
+            .and_then(|mut ports| ports.set(u32::from(vlan), port.map_or(0, fastpath::bpf_port_number), 0))
+            .map_err(|e| to_load_error(&e))
+    }
+
+    /// Adds the parameters of the flow index to `config`, and writes the result if it differs from the
+    /// program's settings.
+    fn update_fastpath_config(
+        &mut self,
+        config: ProgramConfig,
+        maps: &FastPathMaps,
+    ) -> Result<(), PortError> {
+        let memory: FastPathMemory = maps.shared_memory();
+        let config: ProgramConfig = ProgramConfig {
             fastpath_index_mask: memory.bucket_index_mask(),
             hash_key: memory.hash_key,
-            ..self.config
+            ..config
         };
         if config == self.config {
             return Ok(());
@@ -44,10 +77,10 @@ impl XdpProgram {
         self.fastpath_error.as_deref()
     }
 
-    /// Loads the fast-path build for tests, without attaching it. Frames passed to [`XdpProgram::test_run`]
-    /// are treated as received on `port`.
+    /// Loads the fast-path build for tests, without attaching it. Untagged frames passed to
+    /// [`XdpProgram::test_run`] are treated as received on `port`.
     pub fn load_with_fastpath(
-        port: PortId,
+        port: Option<PortId>,
         mac: [u8; 6],
         maps: &FastPathMaps,
     ) -> Result<XdpProgram, PortError> {
@@ -58,7 +91,7 @@ impl XdpProgram {
             Some(maps),
         );
         program.program_variant_fd = Some(fd.map_err(|e| to_load_error(&e))?);
-        program.configure_fastpath(Some(port), mac, maps)?;
+        program.configure_fastpath(port, mac, maps)?;
         Ok(program)
     }
 

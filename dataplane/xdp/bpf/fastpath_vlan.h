@@ -1,0 +1,77 @@
+// SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
+//
+// VLANs in the XDP fast path: finds a frame's ingress interface, and gives the frame the tag of its egress
+// interface. The results must match those of src/worker/segments.rs.
+
+// Returns the position of a frame's first VLAN tag. In an untagged frame, `protocol` is the EtherType.
+static __always_inline struct vlan_tag *tag_position(struct ethhdr *eth)
+{
+	return (void *)eth + 2 * ETH_ALEN;
+}
+
+// Returns the length of the 802.1Q tag in the frame, or 0 if there is none. The computation is branchless, so
+// that the verifier cannot predict the result and verifies the following code only once.
+static __always_inline __u64 frame_tag_len(struct ethhdr *eth)
+{
+	// Read the field again, because the verifier knows the value of a register that has been compared.
+	__u64 difference = ((const volatile struct vlan_tag *)tag_position(eth))->protocol ^ bpf_htons(ETH_P_8021Q);
+
+	asm volatile("" : "+r"(difference));
+	return (difference - 1) >> 61 & sizeof(struct vlan_tag);
+}
+
+static __always_inline __u32 mac_differs(const __u8 *a, const __u8 *b)
+{
+	return (*(__u32 *)a ^ *(__u32 *)b) | (*(__u16 *)(a + 4) ^ *(__u16 *)(b + 4));
+}
+
+// Returns the port id + 1 of the interface that the frame is addressed to, or 0 if the frame must take the slow
+// path. `stripped` is the tag in the frame's metadata. The caller must check that the frame is long enough for
+// a tag, and must reject a second tag in the frame.
+static __always_inline __u32 find_ingress_port(struct ethhdr *eth, struct vlan_tag stripped,
+					       const struct port_config *config)
+{
+	struct vlan_tag tag = stripped;
+	const union port_link *link;
+	__u32 vlan, port, *entry;
+
+	if (tag_position(eth)->protocol == bpf_htons(ETH_P_8021Q)) {
+		if (stripped.protocol)
+			return 0;
+		tag = *tag_position(eth);
+	} else if (!stripped.protocol) {
+		return mac_differs(eth->h_dest, config->mac) ? 0 : config->fastpath_port;
+	}
+	vlan = bpf_ntohs(tag.tci) & VLAN_ID_MASK;
+	entry = bpf_map_lookup_elem(&vlan_ports, &vlan);
+	if (tag.protocol != bpf_htons(ETH_P_8021Q) || !entry)
+		return 0;
+	port = *entry;
+	link = bpf_map_lookup_elem(&express_macs, &port);
+	if (!link || link->vlan != (tag.tci & bpf_htons(VLAN_ID_MASK)) || mac_differs(eth->h_dest, link->mac))
+		return 0;
+	return port;
+}
+
+// Replaces the frame's tag of `old_tag_len` bytes with a tag for `vlan`, or with none if `vlan` is 0. The new
+// tag has priority 0. Invalidates all packet pointers, and returns 0 on success.
+static __always_inline int replace_vlan_tag(struct xdp_md *ctx, __u32 old_tag_len, __be16 vlan)
+{
+	struct vlan_tag tag = { bpf_htons(ETH_P_8021Q), vlan };
+	int shift = old_tag_len - (vlan ? sizeof(tag) : 0);
+	__u32 addresses[2 * ETH_ALEN / sizeof(__u32)];
+	__u32 *data = (void *)(long)ctx->data;
+
+	if (!in_bounds(data, sizeof(addresses), (void *)(long)ctx->data_end))
+		return -1;
+	__builtin_memcpy(addresses, data, sizeof(addresses));
+	if (shift && bpf_xdp_adjust_head(ctx, shift))
+		return -1;
+	data = (void *)(long)ctx->data;
+	if (!in_bounds(data, sizeof(addresses) + sizeof(tag), (void *)(long)ctx->data_end))
+		return -1;
+	__builtin_memcpy(data, addresses, sizeof(addresses));
+	if (vlan)
+		*tag_position((void *)data) = tag;
+	return 0;
+}
