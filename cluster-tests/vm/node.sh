@@ -64,6 +64,20 @@ check() {
     echo "$word: $4: $2 to $target: $got"
   done
 }
+# FROM TO-NUMBER: runs a short TCP transfer to an iperf3 server. Sets `bits` to the throughput and `offloaded` to the
+# number of fast path packets.
+measure_fast_path() {
+  before=$(tidegate status -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["express"]["packets"])')
+  ip netns exec "$1" iperf3 -c "10.0.$2.10" -t 4 -J >/run/iperf.json
+  bits=$(python3 -c 'import json; print(int(json.load(open("/run/iperf.json"))["end"]["sum_received"]["bits_per_second"]))')
+  sleep 2
+  after=$(tidegate status -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["express"]["packets"])')
+  offloaded=$((after - before))
+  echo "TCP: $((bits / 1000000)) Mbit/s, $offloaded packets on the fast path"
+}
+is_true() { # CONDITION WHAT
+  if [ "$1" = 1 ]; then echo "ok: $2"; else echo "WRONG: expected: $2"; tidegate port list -o wide; failed=1; fi
+}
 says() { # PATTERN COMMAND...
   pattern=$1
   shift

@@ -174,7 +174,8 @@ drop_reasons! {
     /// The packet had to be passed to the worker thread that handles its flow, but that worker's queue was
     /// full.
     HandoverFull = "handover_full",
-    /// The transmit ring of the egress interface is full, or the interface has no transmit queue.
+    /// The transmit ring of the egress interface is full, the interface has no transmit queue, or no packet
+    /// buffer was free for transmission.
     TransmitFull = "transmit_full",
     /// No NAT port is free on the flow's public addresses (`[[source_nat]]`): add addresses to the pool, or
     /// shorten session timeouts.

@@ -186,7 +186,11 @@ impl FastPathShard {
         if let Some(word) =
             self.shared_maps.as_ref().and_then(|memory| memory.generation_and_now_ms(self.shard_index))
         {
-            word.store(u64::from(self.valid_entry_generation) | u64::from(self.now_ms) << 32, Release);
+            // Every CPU that runs the fast path reads this cache line, so it is written only on a change.
+            let value: u64 = u64::from(self.valid_entry_generation) | u64::from(self.now_ms) << 32;
+            if word.load(std::sync::atomic::Ordering::Relaxed) != value {
+                word.store(value, Release);
+            }
         }
     }
 

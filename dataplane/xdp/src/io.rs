@@ -17,7 +17,8 @@ pub trait PacketIo: Send + Sized + 'static {
     /// Appends received frames to `out` until it is full or none is left. Never blocks.
     fn receive(&mut self, out: &mut FrameBatch);
 
-    /// Stages a frame for [`PacketIo::flush`]. Returns the frame as the error if the transmit ring is full.
+    /// Stages a frame for [`PacketIo::flush`]. Returns the frame as the error if the transmit ring is full,
+    /// or if the queue is a socket and the frame lies in another worker's area.
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame>;
 
     /// Transmits the staged frames, and any frames that the kernel left in the transmit ring after an earlier
@@ -27,8 +28,8 @@ pub trait PacketIo: Send + Sized + 'static {
     /// Appends frames whose transmission has completed to `out`, up to its capacity.
     fn reap_completions(&mut self, out: &mut FrameBatch);
 
-    /// Tops up the fill ring with frames from `pool`.
-    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>);
+    /// Tops up the fill ring with frames from `pool`, but leaves `reserve` frames there.
+    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>, reserve: usize);
 
     /// Limits the number of frames that the queue may hold for receiving, and separately for transmitting.
     /// The ring sizes may impose a lower limit.

@@ -191,6 +191,7 @@ impl<P: PacketPipeline> PortManager<P> {
             return Err(error);
         }
         self.lock_counters().entry(spec.id).or_default().times_opened += 1;
+        self.lock_counters().entry(spec.id).or_default().is_tagged = ethernet_segment.vlan != 0;
         self.attribute_program_counters_to_ports(&table);
         Ok(info)
     }
@@ -381,14 +382,10 @@ impl<P: PacketPipeline> PortManager<P> {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Attributes each XDP program's counters to one port on its device: the untagged port, or else the one
-    /// with the lowest VLAN id.
+    /// Attributes each XDP program's counters to the counting port of its device.
     fn attribute_program_counters_to_ports(&self, table: &PortTable) {
         let counters_with_port = |(ifindex, device): (&u32, &XdpInterface)| {
-            let device_ports =
-                table.open_ports.iter().filter(|(_, open)| open.ethernet_segment.ifindex == *ifindex);
-            let (port, _) = device_ports.min_by_key(|(_, open)| open.ethernet_segment.vlan)?;
-            Some((*port, device.program.counters()))
+            Some((table.counting_port(*ifindex)?, device.program.counters()))
         };
         counters::reassign_program_counters(
             &mut self.lock_counters(),

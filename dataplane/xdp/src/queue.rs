@@ -42,8 +42,8 @@ impl PacketIo for PortQueue {
         delegate!(self, io => io.reap_completions(out))
     }
     #[inline]
-    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>) {
-        delegate!(self, io => io.refill_rx_buffers(pool))
+    fn refill_rx_buffers(&mut self, pool: &mut Vec<PortFrame>, reserve: usize) {
+        delegate!(self, io => io.refill_rx_buffers(pool, reserve))
     }
     fn set_held_frame_limit(&mut self, frames: u32) {
         delegate!(self, io => io.set_held_frame_limit(frames))

@@ -146,7 +146,8 @@ pub struct WorkerStats {
     pub outbox_dropped: u64,
     /// Events dropped because the channel to the control plane was full.
     pub events_dropped: u64,
-    /// Number of loop passes that ended with an empty buffer pool while a queue was short of receive buffers.
+    /// Number of loop passes that ended with no spare buffer while a queue was short of receive buffers, plus
+    /// the frames of other workers that were dropped because no buffer was free to copy them into.
     pub loops_with_empty_buffer_pool: u64,
     /// Control-plane commands executed.
     pub commands_executed: u64,
@@ -165,6 +166,8 @@ pub struct PortStats {
     pub program_reattaches: u64,
     /// Packets that the XDP fast path redirected to this interface and that the interface dropped.
     pub fastpath_tx_drops: u64,
+    /// True if the port's frames carry a VLAN tag, which the byte counters include.
+    pub is_tagged: bool,
 }
 
 /// The XDP program's frame counters.

@@ -358,7 +358,8 @@ mod tests {
         for (worker, wire) in [(0, &ingress), (1, &egress)] {
             let port = PortId(worker as u8);
             let ifindex = worker.into();
-            let io = FakeQueue::new(workers.umem_area(), wire.clone(), 16);
+            let io =
+                FakeQueue::new(&workers.umem_area().worker_areas()[usize::from(worker)], wire.clone(), 16);
             workers
                 .run_on_worker(worker, move |w, _| {
                     w.add_queues(vec![DeviceQueue::new(ifindex, 0, io)]);

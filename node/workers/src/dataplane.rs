@@ -36,18 +36,20 @@ pub struct PortCounters {
 }
 
 impl PortCounters {
-    /// Adds traffic forwarded by the XDP fast path. Adds the Ethernet headers, which the workers' byte counts
-    /// include.
-    fn add_fastpath_traffic(&mut self, traffic: &PortTraffic) {
+    /// Adds traffic forwarded by the XDP fast path. Adds the Ethernet headers and VLAN tags, which the
+    /// workers' byte counts include.
+    fn add_fastpath_traffic(&mut self, traffic: &PortTraffic, is_tagged: bool) {
+        let header_bytes: u64 = ETHERNET_HEADER_BYTES + if is_tagged { VLAN_TAG_BYTES } else { 0 };
         let PortTraffic { rx_packets, rx_bytes, tx_packets, tx_bytes } = *traffic;
         self.rx_packets += rx_packets;
-        self.rx_bytes += rx_bytes + rx_packets * ETHERNET_HEADER_BYTES;
+        self.rx_bytes += rx_bytes + rx_packets * header_bytes;
         self.tx_packets += tx_packets;
-        self.tx_bytes += tx_bytes + tx_packets * ETHERNET_HEADER_BYTES;
+        self.tx_bytes += tx_bytes + tx_packets * header_bytes;
     }
 }
 
 const ETHERNET_HEADER_BYTES: u64 = 14;
+const VLAN_TAG_BYTES: u64 = 4;
 
 /// The result of a health check on an open port.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -318,12 +320,14 @@ impl PortControl for XdpPortControl {
     }
 
     fn metrics(&self, workers: &[Arc<WorkerMetrics>]) -> DataplaneMetrics {
+        let port_stats: BTreeMap<PortId, PortStats> = self.0.stats(workers);
         let mut ports: BTreeMap<PortId, PortCounters> =
-            self.0.stats(workers).into_iter().map(|(id, stats)| (id, port_counters(&stats))).collect();
+            port_stats.iter().map(|(id, stats)| (*id, port_counters(stats))).collect();
         for (id, traffic) in
             workers.iter().flat_map(|worker| &worker.pipeline_stats.fastpath_sessions_and_traffic.1)
         {
-            ports.entry(*id).or_default().add_fastpath_traffic(traffic);
+            let is_tagged: bool = port_stats.get(id).is_some_and(|stats| stats.is_tagged);
+            ports.entry(*id).or_default().add_fastpath_traffic(traffic, is_tagged);
         }
         let total = u64::from(self.0.workers().umem_area().frames_total());
         let workers: Vec<&WorkerStats> = workers.iter().map(|w| &w.stats).collect();

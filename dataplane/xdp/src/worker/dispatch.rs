@@ -45,8 +45,15 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         if n < 2 {
             return false;
         }
-        self.handover_round_robin_index =
-            if self.handover_round_robin_index + 1 < n { self.handover_round_robin_index + 1 } else { 0 };
+        // Empty rings get no turn, because the ring after them would otherwise be first more often.
+        let next: usize = self.handover_round_robin_index + 1;
+        let Some(first) = (next..n)
+            .chain(0..next)
+            .find(|&from| !self.inter_worker_rings.inbound_handover_rings[from].is_empty())
+        else {
+            return false;
+        };
+        self.handover_round_robin_index = first;
         let mut did_work = false;
         let mut batch = std::mem::take(&mut self.batch);
         for i in 0..n {

@@ -3,6 +3,7 @@
 
 mod foreign_frames;
 mod fragments;
+mod load;
 mod multicast_copies;
 mod vlans;
 
