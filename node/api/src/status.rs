@@ -186,6 +186,12 @@ pub struct PortDetails {
     pub no_fastpath_reason: Option<String>,
     pub mac: Option<String>,
     pub mtu: Option<u32>,
+    /// The largest packet that can be forwarded, in bytes, if that is less than `mtu`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forwarding_mtu: Option<u32>,
+    /// The members of the interface's bond, if the bond runs in native mode.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bond_members: Vec<BondMember>,
     /// IP addresses with prefix lengths.
     pub addresses: Vec<String>,
     /// True if the preferred IPv4 or IPv6 default route of the main table uses this interface.
@@ -205,6 +211,16 @@ pub struct PortDetails {
     pub tx_bytes: u64,
     /// Counters from the kernel and the XDP program, by cause.
     pub kernel_counters: std::collections::BTreeMap<String, u64>,
+}
+
+/// One member of a bond in `port list`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BondMember {
+    /// Name of the Linux interface.
+    pub interface: String,
+    /// True if transit traffic is sent through the member.
+    #[serde(rename = "active")]
+    pub is_active: bool,
 }
 
 impl PortDetails {

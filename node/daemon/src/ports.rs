@@ -17,7 +17,9 @@ use tidegate_api::PortDownCause;
 use tidegate_config::local_sockets::listening_udp_ports;
 use tidegate_dataplane::nat::ReplyIndex;
 use tidegate_dataplane::route::PortId;
-use tidegate_netlink::{ForwardingState, KernelLink, MirrorHandle, MirrorUpdate, PortState};
+use tidegate_netlink::{
+    ForwardingState, KernelBondMember, KernelLink, MirrorHandle, MirrorUpdate, PortState,
+};
 use tidegate_workers::dataplane::{LOCAL_ADDRESSES_MAX, PortControl, PortHealth};
 use tidegate_xdp::XdpMode;
 use tidegate_xdp::socket::SocketMode;
@@ -52,6 +54,10 @@ pub(crate) struct PortRuntimeState {
     pub operator_notice: Option<String>,
     /// The reason that the interface does not use the XDP fast path.
     pub no_fastpath_reason: Option<String>,
+    /// The largest packet that can be forwarded, if that is less than the interface's MTU.
+    pub forwarding_mtu: Option<u32>,
+    /// The name of each member of a bond in native mode, and whether the member is active.
+    pub bond_members: Vec<(String, bool)>,
 }
 
 /// Runtime state of all ports, shared with status reporting.
@@ -96,6 +102,8 @@ pub(crate) struct PortReconciler {
     opened_ports_awaiting_kernel_mirror: Vec<(PortId, u32)>,
     /// The interface of each port as of the last update, to notice link events.
     last_seen_links: BTreeMap<PortId, KernelLink>,
+    /// The members of all bonds as of the last update, to notice their link events.
+    last_seen_bond_members: BTreeMap<u32, KernelBondMember>,
     problems: Arc<ProblemRegistry>,
 }
 
@@ -121,6 +129,7 @@ impl PortReconciler {
             ports_in_allmulti_mode: BTreeSet::new(),
             opened_ports_awaiting_kernel_mirror: Vec::new(),
             last_seen_links: BTreeMap::new(),
+            last_seen_bond_members: BTreeMap::new(),
             problems,
         }
     }
@@ -177,6 +186,8 @@ impl PortReconciler {
                 xdp_and_socket_modes,
                 operator_notice,
                 no_fastpath_reason,
+                forwarding_mtu,
+                bond_members,
             }) => {
                 if let Some(repair) = repaired_problem {
                     tracing::warn!(port = id.0, "{repair}");
@@ -211,6 +222,8 @@ impl PortReconciler {
                         xdp_and_socket_modes,
                         operator_notice,
                         no_fastpath_reason,
+                        forwarding_mtu,
+                        bond_members,
                     },
                 );
             }
@@ -238,6 +251,11 @@ impl PortReconciler {
     async fn reconcile(&mut self, update: &MirrorUpdate) {
         let mut failed =
             !self.reconcile_local_addresses(update).await | !self.reconcile_interface_nat().await;
+        // Flows must leave a failed bond member without waiting for the next periodic health check.
+        if self.last_seen_bond_members != update.forwarding_state.bond_members {
+            self.last_seen_bond_members.clone_from(&update.forwarding_state.bond_members);
+            self.check_open_ports().await;
+        }
         // Open VLAN interfaces first. If their parent interface hides VLAN tags from XDP, it is then the
         // parent that is rejected as a port.
         let is_vlan = |state: &&PortState| state.link.as_ref().is_some_and(|link| link.is_vlan);
@@ -468,6 +486,7 @@ impl PortReconciler {
 
     fn set_port_runtime(&self, id: PortId, runtime: PortRuntimeState) {
         self.netlink_mirror.set_port_not_forwarding(id, runtime.is_not_forwarding);
+        self.netlink_mirror.set_port_forwarding_mtu(id, runtime.forwarding_mtu);
         self.port_runtimes.insert(id, runtime);
     }
 

@@ -1,6 +1,6 @@
 //! Derives the forwarding state from the kernel's tables. These functions are pure.
 
-use super::kernel::{KernelLink, KernelTables, LinkAddress, RouteKind};
+use super::kernel::{KernelBondMember, KernelLink, KernelTables, LinkAddress, RouteKind};
 use super::routes::{RT_TABLE_LOCAL, RoutingTables, convert_routes};
 use super::tunnels::TunnelRoutes;
 use super::unreachable::UnreachableRoutes;
@@ -59,6 +59,11 @@ pub struct ForwardingState {
     /// Ports that the dataplane has found not to forward. The mirror fills this in. These ports stay up in
     /// the snapshot, because a node that has no standby should still forward what it can.
     pub ports_not_forwarding: BTreeSet<PortId>,
+    /// The largest packet that each port can forward, if that is less than its interface's MTU. The mirror
+    /// fills this in from its inputs.
+    pub forwarding_mtus: BTreeMap<PortId, u32>,
+    /// The members of all bonds, by the member's ifindex. A change prompts a check of the ports.
+    pub bond_members: BTreeMap<u32, KernelBondMember>,
     /// The directly connected networks of all interfaces, including those that are not ports.
     pub connected_networks: Vec<IpNet>,
     /// The installed kernel routes and rules that make tunnel prefixes unreachable for locally generated
@@ -111,6 +116,8 @@ pub fn derive_forwarding_state(
         multicast_routes,
         tunnel_routes,
         ports_not_forwarding: BTreeSet::new(),
+        forwarding_mtus: BTreeMap::new(),
+        bond_members: kernel.bond_members.clone(),
         connected_networks: kernel
             .addresses
             .iter()
@@ -125,6 +132,9 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
     let mut builder = SnapshotBuilder::new(generation);
     for info in &state.port_infos {
         builder.port(info.clone());
+    }
+    for (port, mtu) in &state.forwarding_mtus {
+        builder.limit_port_mtu(*port, *mtu);
     }
     for (id, table) in (0..).zip(std::iter::once(&state.routes.main_table).chain(&state.routes.other_tables))
     {

@@ -239,3 +239,29 @@ fn addresses_must_share_one_subnet() {
     assert!(snapshot.shares_subnet(PortId(0), ip("192.168.100.7"), ip("192.168.100.1")));
     assert!(!snapshot.shares_subnet(PortId(0), ip("10.1.0.7"), ip("192.168.100.1")));
 }
+
+#[test]
+fn forwarding_mtu_limits_only_its_port() {
+    let mut state = derive_with_two_ports(&sample_kernel_tables());
+    state.forwarding_mtus.insert(PortId(0), 1400);
+    let snapshot = build_snapshot(&state, 1);
+    assert_eq!([PortId(0), PortId(1)].map(|port| snapshot.mtu_limit(port)), [Some(1400), None]);
+}
+
+#[test]
+fn bond_failover_changes_forwarding_state() {
+    // Fails if a change of the active member is not published, because no port's own link changes with it.
+    use rtnetlink::packet_route::link::{
+        BondPortState, InfoBondPort, InfoPortData, LinkAttribute, LinkInfo, LinkMessage,
+    };
+    let derive_with_member = |state| {
+        let mut message = LinkMessage::default();
+        let data = InfoPortData::BondPort(vec![InfoBondPort::BondPortState(state)]);
+        message.attributes =
+            vec![LinkAttribute::Controller(2), LinkAttribute::LinkInfo(vec![LinkInfo::PortData(data)])];
+        let mut kernel = sample_kernel_tables();
+        kernel.bond_members.insert(9, crate::parse::parse_bond_member(&message).unwrap());
+        derive_with_two_ports(&kernel)
+    };
+    assert_ne!(derive_with_member(BondPortState::Active), derive_with_member(BondPortState::Backup));
+}

@@ -10,6 +10,8 @@ use tidegate_dataplane::addr::Mac;
 pub struct KernelTables {
     /// Links by ifindex.
     pub links_by_ifindex: BTreeMap<u32, KernelLink>,
+    /// The members of all bonds, by the member's ifindex.
+    pub bond_members: BTreeMap<u32, KernelBondMember>,
     pub addresses: Vec<LinkAddress>,
     /// Routes from the local and main tables, from Tidegate's table of unreachable tunnel prefixes, and from
     /// every table that a rule refers to.
@@ -39,6 +41,17 @@ pub struct KernelLink {
     pub oper_up: bool,
     pub is_vlan: bool,
     pub in_vrf: bool,
+}
+
+/// The state of a bond member. A change to this state does not have to change the bond's own link.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KernelBondMember {
+    pub link: KernelLink,
+    pub bond_ifindex: u32,
+    /// True if the bonding driver considers the member active, and not a backup.
+    pub is_active: bool,
+    /// True if the bonding driver's link monitor considers the member up.
+    pub is_mii_up: bool,
 }
 
 /// An IP address on an interface.

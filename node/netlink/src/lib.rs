@@ -31,8 +31,8 @@ mod unreachable;
 
 pub use derive::{ForwardingState, PortState, PortZoneBinding, build_snapshot, derive_forwarding_state};
 pub use kernel::{
-    KernelLink, KernelMulticastRoute, KernelNextHop, KernelRoute, KernelRule, KernelTables, LinkAddress,
-    Neighbour, NextHopObject, RouteKind, RuleAction,
+    KernelBondMember, KernelLink, KernelMulticastRoute, KernelNextHop, KernelRoute, KernelRule, KernelTables,
+    LinkAddress, Neighbour, NextHopObject, RouteKind, RuleAction,
 };
 pub use mirror::{KernelMirror, MirrorHandle, MirrorStatus, MirrorUpdate};
 pub use neighbour_timers::shorten_neighbour_timers;

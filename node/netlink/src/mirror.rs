@@ -72,6 +72,7 @@ struct MirrorInputs {
     port_zone_bindings: Vec<PortZoneBinding>,
     ifindex_by_open_port: BTreeMap<PortId, u32>,
     not_forwarding_ports: BTreeSet<PortId>,
+    forwarding_mtus: BTreeMap<PortId, u32>,
     tunnel_routes: TunnelRoutes,
     /// MAC addresses at which other nodes answer for virtual addresses. The kernel does not learn these.
     virtual_address_macs: BTreeMap<(PortId, Addr), Mac>,
@@ -125,6 +126,17 @@ impl MirrorHandle {
             false => lock(&self.inputs).not_forwarding_ports.remove(&port),
         };
         if has_changed {
+            self.inputs_changed.notify_one();
+        }
+    }
+
+    /// Records the largest packet that a port can forward, or `None` if only its interface's MTU limits it.
+    pub fn set_port_forwarding_mtu(&self, port: PortId, mtu: Option<u32>) {
+        let before: Option<u32> = match mtu {
+            Some(mtu) => lock(&self.inputs).forwarding_mtus.insert(port, mtu),
+            None => lock(&self.inputs).forwarding_mtus.remove(&port),
+        };
+        if before != mtu {
             self.inputs_changed.notify_one();
         }
     }
@@ -314,9 +326,13 @@ impl KernelMirror {
         let dump_handle = &connections.dump_handle;
         let mut links = dump_handle.link().get().execute();
         self.kernel_tables.links_by_ifindex.clear();
+        self.kernel_tables.bond_members.clear();
         while let Some(message) = links.try_next().await? {
             let message: LinkMessage = message;
             self.kernel_tables.links_by_ifindex.insert(message.header.index, parse::parse_link(&message));
+            if let Some(member) = parse::parse_bond_member(&message) {
+                self.kernel_tables.bond_members.insert(message.header.index, member);
+            }
         }
         self.kernel_tables.addresses = dump_handle
             .address()
@@ -376,6 +392,7 @@ impl KernelMirror {
                     .clone()
                     .with_virtual_address_macs(&inputs.virtual_address_macs),
                 ports_not_forwarding: inputs.not_forwarding_ports.clone(),
+                forwarding_mtus: inputs.forwarding_mtus.clone(),
                 ..derive_forwarding_state(&self.kernel_tables, &inputs.port_zone_bindings, &is_open)
             }
         };
@@ -420,6 +437,7 @@ fn next_reconnect_backoff(previous: Duration, uptime: Duration) -> Duration {
 
 fn is_same_forwarding_state(a: &ForwardingState, b: &ForwardingState) -> bool {
     a.port_infos == b.port_infos
+        && a.forwarding_mtus == b.forwarding_mtus
         && a.routes == b.routes
         && a.local_addresses == b.local_addresses
         && a.source_addresses == b.source_addresses
@@ -451,6 +469,17 @@ mod tests {
         let before = state(["10.1.0.1/24", "10.2.0.1/24"]);
         assert!(is_same_forwarding_state(&before, &before));
         assert!(!is_same_forwarding_state(&before, &state(["10.2.0.1/24", "10.1.0.1/24"])));
+    }
+
+    #[test]
+    fn forwarding_mtu_replaces_the_snapshot() {
+        let (mut mirror, handle) = KernelMirror::new(Vec::new());
+        let generation_with = |mtu| {
+            handle.set_port_forwarding_mtu(PortId(0), mtu);
+            mirror.publish_forwarding_state();
+            mirror.route_snapshot_generation
+        };
+        assert_eq!([None, Some(1774), Some(1774), None].map(generation_with), [1, 2, 2, 3]);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Parses netlink messages into plain values. Incomplete or irrelevant messages yield `None`.
 
 use super::kernel::{
-    KernelLink, KernelNextHop, KernelRoute, KernelRule, LinkAddress, Neighbour, RouteKind, RuleAction,
+    KernelBondMember, KernelLink, KernelNextHop, KernelRoute, KernelRule, LinkAddress, Neighbour, RouteKind,
+    RuleAction,
 };
 use super::routes::{RT_TABLE_LOCAL, RT_TABLE_MAIN, UNREACHABLE_TABLE};
 use ipnet::{IpNet, Ipv6Net};
@@ -9,7 +10,8 @@ use rtnetlink::packet_core::Nla;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
-    InfoKind, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
+    BondPortState, InfoBondPort, InfoKind, InfoPortData, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo,
+    LinkLayerType, LinkMessage, MiiStatus,
 };
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -48,6 +50,28 @@ pub(super) fn parse_link(message: &LinkMessage) -> KernelLink {
         }
     }
     link
+}
+
+/// Returns `None` unless the link is a member of a bond.
+pub(super) fn parse_bond_member(message: &LinkMessage) -> Option<KernelBondMember> {
+    let bond_ifindex: u32 = message.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::Controller(ifindex) => Some(*ifindex),
+        _ => None,
+    })?;
+    let infos: &Vec<LinkInfo> = message.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::LinkInfo(infos) => Some(infos),
+        _ => None,
+    })?;
+    let state: &Vec<InfoBondPort> = infos.iter().find_map(|info| match info {
+        LinkInfo::PortData(InfoPortData::BondPort(state)) => Some(state),
+        _ => None,
+    })?;
+    Some(KernelBondMember {
+        link: parse_link(message),
+        bond_ifindex,
+        is_active: state.contains(&InfoBondPort::BondPortState(BondPortState::Active)),
+        is_mii_up: state.contains(&InfoBondPort::MiiStatus(MiiStatus::Up)),
+    })
 }
 
 pub(super) fn parse_address(message: &AddressMessage) -> Option<LinkAddress> {

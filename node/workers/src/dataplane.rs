@@ -69,6 +69,10 @@ pub struct PortHealth {
     pub operator_notice: Option<String>,
     /// The reason that the interface cannot use the XDP fast path, or `None` if it can.
     pub no_fastpath_reason: Option<String>,
+    /// The largest packet that can be forwarded, if that is less than the interface's MTU.
+    pub forwarding_mtu: Option<u32>,
+    /// The name of each member of a bond in native mode, and whether the member is active.
+    pub bond_members: Vec<(String, bool)>,
 }
 
 /// Packet drops that occur in the kernel or the XDP program, outside the workers' engines. Each entry has the
@@ -78,8 +82,8 @@ pub const KERNEL_DROP_REASONS: [(&str, &str, &str); 6] = [
     (
         "port_too_large",
         "drop_too_large",
-        "The packet did not fit in a packet buffer, because the sender's MTU is larger than this \
-         interface's MTU.",
+        "The packet was too large to receive, because the sender's MTU is larger than this interface \
+         supports.",
     ),
     (
         "port_other_device",
@@ -245,6 +249,23 @@ impl CommandSink for XdpCommandSink {
 const VLAN_TAGS_HIDDEN_NOTICE: &str = "VLAN tags are not visible on this interface, so Tidegate treats frames from \
     every VLAN as untagged traffic (see docs/operating/vlans.md)";
 
+/// The largest MTU that Tidegate forwards on any kernel.
+const JUMBO_MTU_MAX: u32 = 9216;
+
+/// Returns the notice for an interface whose MTU exceeds `forwarding_mtu`, with the cause and the fix.
+fn mtu_limit_notice(forwarding_mtu: u32) -> String {
+    let (cause, other_fix): (&str, &str) = if forwarding_mtu >= JUMBO_MTU_MAX {
+        ("that is the largest MTU that Tidegate supports", "")
+    } else {
+        ("this kernel has no multi-buffer AF_XDP sockets", ", or upgrade to Linux 6.6 or later")
+    };
+    format!(
+        "packets of up to {forwarding_mtu} bytes are forwarded and larger frames are dropped, because {cause}. \
+         Tidegate clamps the TCP MSS and reports the path MTU to senders. Lower the MTU of the link to \
+         {forwarding_mtu}{other_fix}"
+    )
+}
+
 struct XdpPortControl(PortManager<ReplicatedEngine>);
 
 impl PortControl for XdpPortControl {
@@ -306,8 +327,9 @@ impl PortControl for XdpPortControl {
     fn check_and_repair(&self, port: PortId) -> Result<PortHealth, String> {
         let health = self.0.check_and_repair(port).map_err(|e| e.to_string())?;
         let vlan_notice = (!self.0.are_vlan_tags_visible(port)).then(|| VLAN_TAGS_HIDDEN_NOTICE.to_owned());
+        let mtu_notice: Option<String> = health.forwarding_mtu.map(mtu_limit_notice);
         let notices: Vec<String> =
-            self.0.mode_fallback_reasons(port).into_iter().chain(vlan_notice).collect();
+            self.0.mode_fallback_reasons(port).into_iter().chain(vlan_notice).chain(mtu_notice).collect();
         Ok(PortHealth {
             queue_count: health.rx_queues as u16,
             repaired_problem: health.repair_message,
@@ -316,6 +338,8 @@ impl PortControl for XdpPortControl {
             xdp_and_socket_modes: self.0.xdp_and_socket_modes(port),
             operator_notice: (!notices.is_empty()).then(|| notices.join("; ")),
             no_fastpath_reason: health.no_fastpath_reason,
+            forwarding_mtu: health.forwarding_mtu,
+            bond_members: health.bond_members,
         })
     }
 
@@ -448,6 +472,12 @@ fn worker_metrics(w: &WorkerStats) -> Vec<(&'static str, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mtu_notice_suggests_upgrade_only_if_useful() {
+        assert!(mtu_limit_notice(1774).contains("Linux 6.6"));
+        assert!(!mtu_limit_notice(9216).contains("Linux"));
+    }
 
     #[test]
     fn frame_counts_sum_to_total() {

@@ -322,7 +322,7 @@ Examples:
 pub enum PortCommand {
     /// List the configured interfaces with their state, addresses and packet counters.
     ///
-    /// `-o wide` adds the MAC address, MTU and drops.
+    /// `-o wide` adds the MAC address, MTU, bond members and drops.
     List,
     /// Return interfaces to the kernel after you have stopped the daemon permanently.
     ///

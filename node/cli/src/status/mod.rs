@@ -69,6 +69,7 @@ pub(super) async fn run_port_list(client: &ControlClient, output: OutputFormat) 
                 "SELECT",
                 "MAC",
                 "MTU",
+                "MEMBERS",
                 "QUEUES",
                 "XDP",
                 "SOCKETS",
@@ -91,6 +92,11 @@ pub(super) async fn run_port_list(client: &ControlClient, output: OutputFormat) 
 fn wide_port_row(port: &PortDetails) -> Vec<String> {
     let drops: Vec<String> =
         port.kernel_counters.iter().filter(|(_, n)| **n > 0).map(|(k, n)| format!("{k} {n}")).collect();
+    let members: Vec<String> = port
+        .bond_members
+        .iter()
+        .map(|m| format!("{} ({})", m.interface, if m.is_active { "active" } else { "inactive" }))
+        .collect();
     vec![
         port.name.clone(),
         port.id.to_string(),
@@ -103,6 +109,7 @@ fn wide_port_row(port: &PortDetails) -> Vec<String> {
         port.interface_selector.clone(),
         or_dash(port.mac.as_deref()),
         or_dash(port.mtu),
+        or_dash(Some(members.join(", ")).filter(|m| !m.is_empty())),
         port.queues.to_string(),
         or_dash(port.xdp_mode.as_ref()),
         or_dash(port.socket_mode.as_ref()),

@@ -264,7 +264,7 @@ fn parse_frames(
         r.error(start_offset(value), message, "remove `size_bytes`, or write 4096".to_owned());
     }
     if let (false, Some(value)) = ([2048, 4096].contains(&size_bytes), section.get("size_bytes")) {
-        let help = "write 2048 (MTU up to 1778) or 4096 (MTU up to 3826)";
+        let help = "write 2048 or 4096";
         r.error(
             start_offset(value),
             format!("`size_bytes` in [frames] has the invalid value {size_bytes}"),

@@ -84,6 +84,15 @@ impl Node {
                 no_fastpath_reason: runtime.no_fastpath_reason.clone(),
                 mac: link.and_then(|l| l.mac).map(|m| m.to_string()),
                 mtu: link.map(|l| l.mtu),
+                forwarding_mtu: runtime.forwarding_mtu,
+                bond_members: runtime
+                    .bond_members
+                    .iter()
+                    .map(|(name, is_active)| api::BondMember {
+                        interface: name.clone(),
+                        is_active: *is_active,
+                    })
+                    .collect(),
                 addresses: state
                     .map_or(Vec::new(), |s| s.addresses.iter().map(ToString::to_string).collect()),
                 has_default_route: uplinks.contains(&id),
