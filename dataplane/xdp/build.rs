@@ -9,6 +9,8 @@ fn main() {
     println!("cargo::rerun-if-changed=bpf");
     println!("cargo::rerun-if-env-changed=CLANG");
     compile("bpf/tidegate.bpf.c", &[], "tidegate.bpf.o");
+    // For frames that span several buffers, which requires Linux 5.18 or later.
+    compile("bpf/tidegate.bpf.c", &["-DMULTI_BUFFER"], "tidegate-frags.bpf.o");
     // For devices that store a frame's VLAN tag in metadata instead of in the frame.
     compile("bpf/tidegate.bpf.c", &["-DVLAN_METADATA"], "tidegate-vlan.bpf.o");
     // Variants with the XDP fast path, which requires Linux 5.18 or later.

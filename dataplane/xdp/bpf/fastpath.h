@@ -185,6 +185,20 @@ static __always_inline void update_l4_checksum(__be16 *checksum, const struct pa
 	*checksum = !sum && pkt->protocol == IPPROTO_UDP ? 0xffff : sum;
 }
 
+// Returns the index of the bond member, out of `count`, that transmits the packet. The hash covers the addresses
+// and ports after NAT. It must match that of the workers, so that both paths send a flow through one member.
+static __always_inline __u32 choose_member(const struct parsed_packet *pkt, __u32 count)
+{
+	__u64 addresses = pkt->src.high ^ pkt->src.low ^ pkt->dst.high ^ pkt->dst.low;
+	__u32 x = addresses ^ addresses >> 32 ^ (pkt->src_port | (__u32)pkt->dst_port << 16);
+
+	if (pkt->nat_src)
+		x = pkt->nat_src ^ pkt->nat_dst ^ pkt->nat_ports;
+	x = (x ^ x >> 16) * 0x9e3779b1;
+	x = (x ^ x >> 15) * 0x85ebca6b;
+	return (x >> 16) * count >> 16;
+}
+
 // Looks up and validates the packet, updates the entry, rewrites the MAC addresses and the TCP or UDP
 // checksum, and returns the XDP action of the redirect. The caller must update the IP header, ports and tag.
 // Returns 0, with nothing changed, if the packet must take the slow path.
@@ -194,7 +208,7 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 {
 	void *end = (void *)(long)ctx->data_end;
 	struct fastpath_entry *entry = find_entry(pkt, config);
-	__u32 dir, number, idle, now_ms, out;
+	__u32 dir, number, idle, now_ms, out, slot;
 	enum track_result tracked = ACCEPTED;
 	__s32 full_checksum;
 	int direction;
@@ -250,8 +264,12 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 		mark_entry_dirty(pkt->entry_index + shard->marks_offset);
 	__builtin_memcpy(eth->h_dest, dir ? entry->next_hops[1].mac : entry->next_hops[0].mac, ETH_ALEN);
 	__builtin_memcpy(eth->h_source, egress.mac, ETH_ALEN);
-	pkt->egress_vlan = egress.vlan;
-	return bpf_redirect_map(&express_out, out, 0);
+	pkt->egress_vlan = link_vlan(&egress);
+	slot = out * EGRESS_DEVICES_MAX;
+	if (link_device_count(&egress) > 1)
+		slot += choose_member(pkt, link_device_count(&egress));
+	// The kernel empties the slot of a device that is deleted. The packet is already counted and rewritten.
+	return bpf_redirect_map(&express_out, slot, XDP_DROP);
 }
 
 static __always_inline int parse_ipv4(struct iphdr *ip, void *end, struct parsed_packet *pkt)
@@ -321,7 +339,7 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	int action, v4;
 
 	// Require space for a tag in every frame, so that the verifier knows the same bounds with and without one.
-	if (!config || !in_bounds(eth, sizeof(*eth) + sizeof(struct vlan_tag), end))
+	if (!config || config->drops_transit || !in_bounds(eth, sizeof(*eth) + sizeof(struct vlan_tag), end))
 		return 0;
 	pkt.ingress_port = find_ingress_port(eth, stripped, config);
 	if (!pkt.ingress_port)
@@ -339,6 +357,10 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 		return 0;
 	if ((pkt.protocol != IPPROTO_TCP && pkt.protocol != IPPROTO_UDP) ||
 	    sizeof(*eth) + pkt.tag_len + pkt.length > frame || pkt.l4_length < sizeof(*ports))
+		return 0;
+	// Multi-buffer frames take the slow path. The check above has caught those whose packet continues in another
+	// buffer, but not those that only have more padding there.
+	if (frame_len(ctx) != frame)
 		return 0;
 	// Skip the IPv4 or IPv6 header with an offset that the verifier cannot predict, so that it verifies the
 	// following code once instead of once per address family.

@@ -5,6 +5,8 @@
 
 #define BUCKET_ENTRIES 8
 #define FASTPATH_PORTS 65
+// Slots per interface in `express_out`. It must match src/fastpath.rs and redirect_drops.bpf.c.
+#define EGRESS_DEVICES_MAX 16
 // Layout of `direction_state.traffic`: the packet count starts at this bit, and the byte count is below it.
 #define PACKET_COUNT_SHIFT 38
 // Flags in `next_hops[1].packed` of an entry.
@@ -96,14 +98,27 @@ struct bucket {
 	__u64 entries[BUCKET_ENTRIES];
 };
 
-// An interface's MAC address and its VLAN ID, which is 0 if the interface is untagged.
+// An interface's MAC address, VLAN ID and number of egress devices.
 union port_link {
 	struct {
 		__u8 mac[ETH_ALEN];
-		__be16 vlan;
+		// Bits 0-11: the VLAN ID; bits 12-15: the number of egress devices - 1. Read it through the accessors.
+		__be16 packed;
 	};
 	__u64 word;
 };
+
+// Returns the interface's VLAN ID, or 0 if the interface is untagged.
+static __always_inline __be16 link_vlan(const union port_link *link)
+{
+	return link->packed & bpf_htons(VLAN_ID_MASK);
+}
+
+// Returns the number of devices that transmit for the interface, which exceeds 1 only on a bond.
+static __always_inline __u32 link_device_count(const union port_link *link)
+{
+	return (bpf_ntohs(link->packed) >> 12) + 1;
+}
 
 // The programs on all interfaces share the following maps. src/fastpath.rs creates them with their real sizes.
 struct {
@@ -147,9 +162,10 @@ struct {
 	__type(value, union port_link);
 } express_macs SEC(".maps");
 
+// The egress devices of each interface, from slot (port id + 1) * EGRESS_DEVICES_MAX on.
 struct {
 	__uint(type, BPF_MAP_TYPE_DEVMAP);
-	__uint(max_entries, FASTPATH_PORTS);
+	__uint(max_entries, FASTPATH_PORTS * EGRESS_DEVICES_MAX);
 	__uint(key_size, sizeof(__u32));
 	__uint(value_size, sizeof(struct bpf_devmap_val));
 } express_out SEC(".maps");

@@ -48,7 +48,7 @@ static __always_inline __u32 find_ingress_port(struct ethhdr *eth, struct vlan_t
 		return 0;
 	port = *entry;
 	link = bpf_map_lookup_elem(&express_macs, &port);
-	if (!link || link->vlan != (tag.tci & bpf_htons(VLAN_ID_MASK)) || mac_differs(eth->h_dest, link->mac))
+	if (!link || link_vlan(link) != (tag.tci & bpf_htons(VLAN_ID_MASK)) || mac_differs(eth->h_dest, link->mac))
 		return 0;
 	return port;
 }

@@ -8,8 +8,11 @@
 #include <bpf/bpf_tracing.h>
 #include <bpf/bpf_core_read.h>
 
-#define DEVICES_MAX 64
+// Each of 64 interfaces can be a bond with 16 members.
+#define DEVICES_MAX 1024
 #define PORTS 65
+// Slots per interface in the fast path's devmap (fastpath_memory.h).
+#define EGRESS_DEVICES_MAX 16
 
 // The kernel structure fields that the programs read. Their offsets are relocated at load time (CO-RE).
 #pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
@@ -84,7 +87,7 @@ int BPF_PROG(tidegate_refused, const struct net_device *from, const void *progra
 	     int map_type, __u32 map,
 	     __u32 index)
 {
-	__u32 ingress_ifindex = from->ifindex, port = index - 1;
+	__u32 ingress_ifindex = from->ifindex, port = index / EGRESS_DEVICES_MAX - 1;
 	__u64 *count;
 
 	if (map_type != BPF_MAP_TYPE_DEVMAP || from->nd_net.net->ns.inum != namespace ||

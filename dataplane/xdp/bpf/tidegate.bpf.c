@@ -17,6 +17,9 @@
 // the tag into metadata: the program reads the tag from the kernel and reinserts it before redirecting the
 // frame to the socket.
 //
+// MULTI_BUFFER selects a build that measures frames correctly if they span several buffers, which requires
+// Linux 5.18. The other optional builds need at least that version, so they always have this ability.
+//
 // Invariant: the program passes only packets that the kernel would not forward even if someone enabled IP
 // forwarding, that is, packets to an address of this node or with link-local scope.
 #include <linux/bpf.h>
@@ -46,6 +49,8 @@
 #define ETH_P_PTP 0x88f7
 // Frames up to this length fit in a packet buffer of any supported size.
 #define MIN_BUFFER_CAPACITY 1792
+// The length to which an oversized frame is truncated. It covers all that an ICMP error quotes.
+#define TRUNCATED_FRAME_LEN 1280
 
 // The order must match `Counter` in src/program/mod.rs.
 enum counter {
@@ -58,6 +63,7 @@ enum counter {
 	DROP_TOO_LARGE,
 	DROP_OTHER_DEVICE,
 	REACHED_STACK,
+	DROP_INACTIVE_MEMBER,
 	COUNTERS,
 	// Not a counter: the verdict for a frame that goes to the AF_XDP socket.
 	TO_SOCKET,
@@ -146,9 +152,9 @@ struct {
 struct port_config {
 	// The interface to which the sockets are bound.
 	__u32 ifindex;
-	// Capacity of a packet buffer in bytes.
+	// The longest frame that the sockets can receive, in bytes.
 	__u32 frame_capacity;
-	// The interface's MAC address.
+	// The interface's MAC address or, on a bond member, that of the bond.
 	__u8 mac[ETH_ALEN];
 	// The longest frame that can be a single packet, or 0 if GSO segmentation (segment.bpf.c) is not in use.
 	__u16 max_single_packet_len;
@@ -158,7 +164,12 @@ struct port_config {
 	__u32 index_mask;
 	__u64 hash_key[2];
 	// Nonzero if NAT also translates to this node's own addresses.
-	__u64 nat_uses_local_addresses;
+	__u8 nat_uses_local_addresses;
+	// Nonzero on a bond member that must not receive transit traffic.
+	__u8 drops_transit;
+	// Nonzero if oversized unicast IP frames go to the socket truncated, so that the engine can report the MTU.
+	__u8 truncates_oversized;
+	__u8 padding[5];
 };
 
 struct {
@@ -199,6 +210,16 @@ static __always_inline void count(__u32 counter)
 
 	if (value)
 		*value += 1;
+}
+
+// Returns the length of the frame, including the parts in further buffers.
+static __always_inline __u32 frame_len(struct xdp_md *ctx)
+{
+#if defined(MULTI_BUFFER) || defined(FASTPATH) || defined(VLAN_METADATA)
+	return bpf_xdp_get_buff_len(ctx);
+#else
+	return ctx->data_end - ctx->data;
+#endif
 }
 
 #ifdef VLAN_METADATA
@@ -257,10 +278,10 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 // Returns the drop counter for a frame that the socket cannot receive, or 0. The kernel would drop such a
 // frame during the redirect without attributing the drop.
 static __always_inline __u32 socket_drop_reason(struct xdp_md *ctx, const struct port_config *config,
-						struct vlan_tag stripped)
+						struct vlan_tag stripped, __u32 length)
 {
-	__u32 length = ctx->data_end - ctx->data;
-
+	if (config && config->drops_transit)
+		return DROP_INACTIVE_MEMBER;
 	if (!config || !config->ifindex)
 		return 0;
 	// A bond, or a NIC that fronts another NIC, runs its program on the lower device, which has its own queues.
@@ -303,7 +324,7 @@ static __always_inline int is_partial_checksum_udp(struct ethhdr *eth, void *end
 
 // Marks a frame for segment.bpf.c and returns 1 if GSO segmentation is in use, the frame is addressed to this
 // interface, and it may hold several packets.
-static __always_inline int divert_to_segmenter(struct xdp_md *ctx, const struct port_config *config)
+static __always_inline int divert_to_segmenter(struct xdp_md *ctx, const struct port_config *config, __u32 length)
 {
 	struct ethhdr *eth = (void *)(long)ctx->data;
 	void *end = (void *)(long)ctx->data_end;
@@ -316,10 +337,27 @@ static __always_inline int divert_to_segmenter(struct xdp_md *ctx, const struct 
 			return 0;
 	max_single_packet_len = config->max_single_packet_len +
 		(eth->h_proto == bpf_htons(ETH_P_8021Q) ? sizeof(struct vlan_tag) : 0);
-	if (ctx->data_end - ctx->data <= max_single_packet_len && !is_partial_checksum_udp(eth, end))
+	if (length <= max_single_packet_len && !is_partial_checksum_udp(eth, end))
 		return 0;
 	mark_for_segmentation(eth->h_dest);
 	return 1;
+}
+
+// Truncates an oversized unicast IP frame of `length` bytes and returns 1, if the interface is configured to.
+// Invalidates all packet pointers.
+static __always_inline int truncate_oversized(struct xdp_md *ctx, const struct port_config *config, __u32 length)
+{
+	struct ethhdr *eth = (void *)(long)ctx->data;
+	__be16 *inner_protocol = (void *)&eth->h_proto + sizeof(struct vlan_tag);
+	__be16 protocol;
+
+	if (!config || !config->truncates_oversized || (void *)(inner_protocol + 1) > (void *)(long)ctx->data_end ||
+	    eth->h_dest[0] & 1)
+		return 0;
+	protocol = eth->h_proto == bpf_htons(ETH_P_8021Q) ? *inner_protocol : eth->h_proto;
+	if (protocol != bpf_htons(ETH_P_IP) && protocol != bpf_htons(ETH_P_IPV6))
+		return 0;
+	return !bpf_xdp_adjust_tail(ctx, TRUNCATED_FRAME_LEN - (int)length);
 }
 
 // Redirects a frame to the AF_XDP socket, unless it must be segmented or dropped. Besides transit traffic,
@@ -329,14 +367,15 @@ static __always_inline int redirect_to_socket(struct xdp_md *ctx, struct vlan_ta
 {
 	__u32 zero = 0;
 	const struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
-	__u32 drop_reason = socket_drop_reason(ctx, config, stripped);
+	__u32 length = frame_len(ctx);
+	__u32 drop_reason = socket_drop_reason(ctx, config, stripped, length);
 	long action = XDP_DROP;
 
-	if ((!drop_reason || drop_reason == DROP_TOO_LARGE) && divert_to_segmenter(ctx, config)) {
+	if ((!drop_reason || drop_reason == DROP_TOO_LARGE) && divert_to_segmenter(ctx, config, length)) {
 		count(PASS_TO_SEGMENTER);
 		return XDP_PASS;
 	}
-	if (drop_reason) {
+	if (drop_reason && (drop_reason != DROP_TOO_LARGE || !truncate_oversized(ctx, config, length))) {
 		count(drop_reason);
 		return XDP_DROP;
 	}

@@ -24,6 +24,11 @@ const MAX_FASTPATH_ENTRIES: u32 = 1 << 20;
 /// bucket's capacity.
 const ENTRIES_PER_BUCKET: u32 = 4;
 const EGRESS_DEVMAP_NAME: &str = "express_out";
+/// The key of a copy of the egress devmap for programs that accept multi-buffer frames. The kernel does not let
+/// programs with and without `BPF_F_XDP_HAS_FRAGS` share a devmap.
+const FRAGS_EGRESS_DEVMAP_KEY: &str = "express_out_frags";
+/// Maximum number of devices that transmit for one interface (`EGRESS_DEVICES_MAX` in the C source).
+const EGRESS_DEVICES_MAX: u32 = 16;
 const MACS_MAP_NAME: &str = "express_macs";
 
 /// An error from creating or updating the fast path's maps.
@@ -65,9 +70,15 @@ impl FastPathMaps {
                 max_entries,
                 declared.map_flags(),
             );
-            let is_devmap = name == EGRESS_DEVMAP_NAME;
-            let data = MapData::create(definition, &name, None).map_err(|e| to_fastpath_error(&e))?;
-            maps.insert(name, if is_devmap { Map::DevMap(data) } else { Map::Array(data) });
+            let create =
+                || MapData::create(definition.clone(), &name, None).map_err(|e| to_fastpath_error(&e));
+            let map: Map = if name == EGRESS_DEVMAP_NAME {
+                maps.insert(FRAGS_EGRESS_DEVMAP_KEY.to_owned(), Map::DevMap(create()?));
+                Map::DevMap(create()?)
+            } else {
+                Map::Array(create()?)
+            };
+            maps.insert(name, map);
         }
         let words = |name: &str, words: usize| mmap_bpf_array(maps.get(name), words);
         let shared_memory = FastPathMemory {
@@ -85,32 +96,52 @@ impl FastPathMaps {
         self.shared_memory
     }
 
-    pub(crate) fn map(&self, name: &str) -> Option<&Map> {
-        self.maps.get(name)
+    /// Returns the map that a program knows as `name`. `has_frags` is true if the program accepts multi-buffer
+    /// frames.
+    pub(crate) fn map(&self, name: &str, has_frags: bool) -> Option<&Map> {
+        self.maps.get(if has_frags && name == EGRESS_DEVMAP_NAME { FRAGS_EGRESS_DEVMAP_KEY } else { name })
     }
 
     /// Enables fast-path transmission on an untagged interface, with its MAC address as the source.
     pub fn enable_egress(&mut self, port: PortId, device: &InterfaceInfo) -> Result<(), FastPathError> {
-        self.enable_vlan_egress(port, device.ifindex, device.mac, 0)
+        self.enable_vlan_egress(port, &[device.ifindex], device.mac, 0)
     }
 
-    /// Enables fast-path transmission on an interface whose frames leave through the device `device_ifindex`,
-    /// with the source address `mac` and a tag for `vlan`, or untagged if `vlan` is 0. A VLAN interface also
-    /// needs this call to receive on the fast path, which accepts only frames that are addressed to `mac`.
+    /// Enables fast-path transmission on an interface, with the source address `mac` and a tag for `vlan`, or
+    /// untagged if `vlan` is 0. A VLAN interface also needs this call to receive on the fast path, which accepts
+    /// only frames that are addressed to `mac`.
+    ///
+    /// Flows are spread over `device_ifindexes`: one device, or a bond's active members in ascending order. An
+    /// empty list disables transmission, and more than 16 devices are an error. Repeating the call does not
+    /// disturb traffic.
     pub fn enable_vlan_egress(
         &mut self,
         port: PortId,
-        device_ifindex: u32,
+        device_ifindexes: &[u32],
         mac: [u8; 6],
         vlan: u16,
     ) -> Result<(), FastPathError> {
+        if device_ifindexes.is_empty() {
+            return self.disable_egress(port);
+        }
+        if device_ifindexes.len() > EGRESS_DEVICES_MAX as usize {
+            return Err(FastPathError(format!("the bond has more than {EGRESS_DEVICES_MAX} active members")));
+        }
         let port_number: u32 = bpf_port_number(port);
-        let devmap = self.maps.get_mut(EGRESS_DEVMAP_NAME).ok_or_else(missing_map_error)?;
-        let mut devmap = DevMap::try_from(devmap).map_err(|e| to_fastpath_error(&e))?;
-        devmap.set(port_number, device_ifindex, None, 0).map_err(|e| to_fastpath_error(&e))?;
+        // Fill the slots before publishing their number. Slots beyond that number are left as they are, because
+        // a program that has read the previous number may still use them.
+        for key in [EGRESS_DEVMAP_NAME, FRAGS_EGRESS_DEVMAP_KEY] {
+            let map: &mut Map = self.maps.get_mut(key).ok_or_else(missing_map_error)?;
+            let mut devmap: DevMap<&mut MapData> =
+                DevMap::try_from(map).map_err(|e| to_fastpath_error(&e))?;
+            for (slot, &ifindex) in (port_number * EGRESS_DEVICES_MAX..).zip(device_ifindexes) {
+                devmap.set(slot, ifindex, None, 0).map_err(|e| to_fastpath_error(&e))?;
+            }
+        }
+        let last_device_index: u16 = device_ifindexes.len() as u16 - 1;
         let [a, b, c, d, e, f] = mac;
-        let [vlan_high, vlan_low]: [u8; 2] = vlan.to_be_bytes();
-        self.set_port_link(port_number, u64::from_ne_bytes([a, b, c, d, e, f, vlan_high, vlan_low]))
+        let [high, low]: [u8; 2] = ((last_device_index << 12) | (vlan & 0x0fff)).to_be_bytes();
+        self.set_port_link(port_number, u64::from_ne_bytes([a, b, c, d, e, f, high, low]))
     }
 
     /// Disables fast-path transmission on an interface.
@@ -118,7 +149,7 @@ impl FastPathMaps {
         self.set_port_link(bpf_port_number(port), 0)
     }
 
-    /// Writes an interface's MAC address and VLAN ID (`union port_link` in bpf/fastpath_memory.h).
+    /// Writes an interface's `union port_link` (bpf/fastpath_memory.h).
     fn set_port_link(&mut self, port_number: u32, link: u64) -> Result<(), FastPathError> {
         let macs = self.maps.get_mut(MACS_MAP_NAME).ok_or_else(missing_map_error)?;
         Array::<_, u64>::try_from(macs)

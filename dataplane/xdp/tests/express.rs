@@ -6,6 +6,8 @@
 #[macro_use]
 extern crate tidegate_test_macros;
 
+#[path = "express/bonds.rs"]
+mod bonds;
 #[path = "express/connections.rs"]
 mod connections;
 #[allow(dead_code)]

@@ -379,3 +379,45 @@ fn unclaimed_packets_to_nat_address_reach_workers() {
     assert!(program.would_pass_to_stack(&frame).unwrap());
     drop(client);
 }
+
+#[root_test]
+fn inactive_member_drops_transit() {
+    let mut program = load_program();
+    let transit_frame = ipv4_frame("10.9.9.9", 17, &udp_header(53));
+    program.set_receives_transit(false).unwrap();
+    assert!(!program.would_pass_to_stack(&transit_frame).unwrap());
+    assert!(program.would_pass_to_stack(&ethernet_frame([1, 0x80, 0xc2, 0, 0, 2], 0x8809, &[1, 1])).unwrap());
+    assert_eq!((program.stats().drop_inactive_member, program.stats().drop_no_socket), (1, 0));
+
+    program.set_receives_transit(true).unwrap();
+    assert!(!program.would_pass_to_stack(&transit_frame).unwrap());
+    assert_eq!((program.stats().drop_inactive_member, program.stats().drop_no_socket), (1, 1));
+}
+
+/// A test run has no socket, so a frame that would reach the socket is counted in `drop_no_socket`.
+#[root_test]
+fn oversized_unicast_ip_is_truncated_on_request() {
+    let mut program = load_program();
+    program.limit_test_run_frames(1_792).unwrap();
+    let output_len = |program: &XdpProgram, frame: &[u8]| {
+        let mut output = frame.to_vec();
+        program.test_run(&mut output).unwrap();
+        assert!(frame.starts_with(&output));
+        output.len()
+    };
+    let oversized = ipv4_frame("10.9.9.9", 6, &[7; 3_000]);
+    assert_eq!(output_len(&program, &oversized), oversized.len());
+
+    program.set_truncates_oversized(true).unwrap();
+    for frame in [&oversized, &with_vlan_tag(&oversized), &ipv6_frame("fd09::9", 6, &[7; 3_000])] {
+        assert_eq!(output_len(&program, frame), 1_280);
+    }
+    let largest_that_fits = &oversized[..1_792];
+    let multicast = [&[1][..], &oversized[1..]].concat();
+    let not_ip = ethernet_frame(LOCAL_MAC, 0x8847, &[7; 3_000]);
+    let local = ipv4_frame("10.0.0.1", 6, &[7; 3_000]);
+    for frame in [largest_that_fits, &multicast[..], &not_ip[..], &local[..]] {
+        assert_eq!(output_len(&program, frame), frame.len());
+    }
+    assert_eq!((program.stats().drop_too_large, program.stats().drop_no_socket), (3, 4));
+}

@@ -1,6 +1,11 @@
 //! The settings that the XDP program receives about its interface and the AF_XDP sockets bound to it.
 
+use super::XdpProgram;
+use crate::error::PortError;
+
 pub(super) const CONFIG_LEN: usize = 48;
+/// The interface on which the kernel pretends to receive the frames of a test run.
+const LOOPBACK_IFINDEX: u32 = 1;
 
 /// Mirrors `struct port_config` in bpf/tidegate.bpf.c, which documents the fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -13,6 +18,8 @@ pub(super) struct ProgramConfig {
     pub(super) fastpath_index_mask: u32,
     pub(super) hash_key: [u64; 2],
     pub(super) nat_uses_local_addresses: bool,
+    pub(super) drops_transit: bool,
+    pub(super) truncates_oversized: bool,
 }
 
 impl ProgramConfig {
@@ -26,7 +33,45 @@ impl ProgramConfig {
         out[20..24].copy_from_slice(&self.fastpath_index_mask.to_ne_bytes());
         out[24..32].copy_from_slice(&self.hash_key[0].to_ne_bytes());
         out[32..40].copy_from_slice(&self.hash_key[1].to_ne_bytes());
-        out[40..].copy_from_slice(&u64::from(self.nat_uses_local_addresses).to_ne_bytes());
+        out[40] = u8::from(self.nat_uses_local_addresses);
+        out[41] = u8::from(self.drops_transit);
+        out[42] = u8::from(self.truncates_oversized);
         out
+    }
+}
+
+impl XdpProgram {
+    /// Sets whether the device receives transit traffic, as it does by default. If not, the program skips the
+    /// fast path and drops every frame that would go to a socket, as an inactive bond member must.
+    pub fn set_receives_transit(&mut self, receives_transit: bool) -> Result<(), PortError> {
+        self.update_config(ProgramConfig { drops_transit: !receives_transit, ..self.config })
+    }
+
+    /// Sets the destination MAC address of the untagged frames that may take the fast path, and of the frames
+    /// that may go to the GSO segmenter. On a bond member, this is the bond's address.
+    pub fn set_mac(&mut self, mac: [u8; 6]) -> Result<(), PortError> {
+        self.update_config(ProgramConfig { mac, ..self.config })
+    }
+
+    /// Sets whether unicast IP frames that are too large for the sockets are truncated to 1,280 bytes, so that
+    /// the engine can answer with the path MTU. By default, they are dropped. Frames for the GSO segmenter are
+    /// never truncated.
+    pub fn set_truncates_oversized(&mut self, truncates_oversized: bool) -> Result<(), PortError> {
+        self.update_config(ProgramConfig { truncates_oversized, ..self.config })
+    }
+
+    /// Makes [`XdpProgram::test_run`] apply the limit of sockets that receive frames of up to `frame_capacity`
+    /// bytes. This is only for programs that are not attached.
+    pub fn limit_test_run_frames(&mut self, frame_capacity: u32) -> Result<(), PortError> {
+        self.update_config(ProgramConfig { ifindex: LOOPBACK_IFINDEX, frame_capacity, ..self.config })
+    }
+
+    /// Writes `config` if it differs from the program's settings. After an error, the next call tries again.
+    pub(super) fn update_config(&mut self, config: ProgramConfig) -> Result<(), PortError> {
+        if config == self.config {
+            return Ok(());
+        }
+        let previous: ProgramConfig = std::mem::replace(&mut self.config, config);
+        self.write_config().inspect_err(|_| self.config = previous)
     }
 }

@@ -60,16 +60,11 @@ impl XdpProgram {
         maps: &FastPathMaps,
     ) -> Result<(), PortError> {
         let memory: FastPathMemory = maps.shared_memory();
-        let config: ProgramConfig = ProgramConfig {
+        self.update_config(ProgramConfig {
             fastpath_index_mask: memory.bucket_index_mask(),
             hash_key: memory.hash_key,
             ..config
-        };
-        if config == self.config {
-            return Ok(());
-        }
-        self.config = config;
-        self.write_config()
+        })
     }
 
     /// Returns the reason that the fast-path build could not be loaded or attached, if it failed.
@@ -86,7 +81,7 @@ impl XdpProgram {
     ) -> Result<XdpProgram, PortError> {
         let mut program = XdpProgram::load(&BTreeSet::new())?;
         let fd = program.load_variant(
-            BuildVariant { reads_vlan_from_metadata: false, has_fastpath: true },
+            BuildVariant { reads_vlan_from_metadata: false, has_fastpath: true, has_frags: false },
             None,
             Some(maps),
         );
@@ -102,7 +97,7 @@ impl XdpProgram {
         fastpath_maps: Option<&FastPathMaps>,
     ) -> io::Result<OwnedFd> {
         let map = |name: &str| {
-            let shared = fastpath_maps.and_then(|maps| maps.map(name));
+            let shared = fastpath_maps.and_then(|maps| maps.map(name, variant.has_frags));
             shared
                 .or_else(|| self.bpf.map(name))
                 .or_else(|| (name == COUNTERS_MAP_NAME).then_some(&self.counters.counter_map))

@@ -71,6 +71,7 @@ enum ProgramCounterIndex {
     DropTooLarge,
     DropOtherDevice,
     ReachedStack,
+    DropInactiveMember,
 }
 
 /// The program's counters, which can be read while the program is being changed.
@@ -98,6 +99,7 @@ impl ProgramCounters {
             drop_no_socket: sum(ProgramCounterIndex::DropNoSocket),
             drop_too_large: sum(ProgramCounterIndex::DropTooLarge) + segmenter_drops.unwrap_or_default(),
             drop_wrong_ingress_device: sum(ProgramCounterIndex::DropOtherDevice),
+            drop_inactive_member: sum(ProgramCounterIndex::DropInactiveMember),
         }
     }
 
@@ -173,7 +175,7 @@ impl XdpProgram {
             bpf,
             counters,
             generic_mode_reason: None,
-            build_variant: BuildVariant { reads_vlan_from_metadata: false, has_fastpath: false },
+            build_variant: BuildVariant::default(),
             program_variant_fd: None,
             spare_program_fd: None,
             stack_frame_counter_socket: None,

@@ -33,7 +33,9 @@ impl Trunk {
         let device_mac = untagged_port.map_or([2, 8, 8, 8, 8, 8], |port| port_mac(port).0);
         let mut program = XdpProgram::load_with_fastpath(untagged_port, device_mac, &fastpath.maps).unwrap();
         for (port, vlan) in PORTS.into_iter().zip(vlans) {
-            fastpath.maps.enable_vlan_egress(port, 1, port_mac(port).0, vlan).unwrap();
+            // The member count shares a field with the VLAN ID, so make one interface a bond.
+            let devices: &[u32] = if port == PORTS[0] { &[1] } else { &[1; 16] };
+            fastpath.maps.enable_vlan_egress(port, devices, port_mac(port).0, vlan).unwrap();
             program.configure_vlan_fastpath(vlan, Some(port), &fastpath.maps).unwrap();
         }
         Trunk { fastpath, program, vlans }
