@@ -24,7 +24,7 @@ pub struct QueueStats {
     /// Frames that the kernel dropped because the receive ring was full (`rx_ring_full`).
     pub rx_ring_full: u64,
     /// Frames that the kernel dropped for another reason, such as having no free packet buffer
-    /// (`rx_dropped`).
+    /// (`rx_dropped`), plus packets for which the worker had no free jumbo frame.
     pub kernel_dropped: u64,
     /// Descriptors that the kernel rejected (`rx_invalid_descs + tx_invalid_descs`). A nonzero value
     /// indicates a bug.

@@ -6,7 +6,7 @@
 
 mod ring;
 
-use crate::area::{PortFrame, UmemArea};
+use crate::area::{JUMBO_FRAME_CAPACITY, PortFrame, UmemArea};
 use crate::io::{FrameBatch, PacketIo};
 use crate::stats::QueueStats;
 use crate::worker::WorkerWaker;
@@ -155,11 +155,9 @@ pub struct InProcessQueue {
 }
 
 impl InProcessQueue {
-    /// Copies the next packet into `frame` behind an Ethernet header. Returns the frame length, or `None` if
+    /// Copies the next packet into `data` behind an Ethernet header. Returns the frame length, or `None` if
     /// the ring is empty. A packet that does not fit is discarded, and yields a frame with only the header.
-    fn read_packet(&mut self, frame: &mut PortFrame) -> Option<usize> {
-        frame.set_len(frame.capacity());
-        let data = frame.data_mut();
+    fn read_packet(&mut self, data: &mut [u8]) -> Option<usize> {
         let length = self.rx_ring.pop(data.get_mut(ETHERNET_HEADER_LEN..)?)?;
         let (header, packet) = data.split_first_chunk_mut::<ETHERNET_HEADER_LEN>()?;
         header[..6].copy_from_slice(&self.macs.worker_end.0);
@@ -168,24 +166,58 @@ impl InProcessQueue {
         header[12..].copy_from_slice(if is_v6 { &[0x86, 0xdd] } else { &[0x08, 0x00] });
         Some(ETHERNET_HEADER_LEN + length)
     }
+
+    /// Appends the next packet to `out` as one frame, and returns its length. Returns `None` if the ring is
+    /// empty or no receive buffer is free.
+    fn receive_whole(&mut self, out: &mut FrameBatch) -> Option<usize> {
+        let mut frame: PortFrame = self.free_frames.pop()?;
+        frame.set_len(frame.capacity());
+        let Some(length) = self.read_packet(frame.data_mut()) else {
+            self.free_frames.push(frame);
+            return None;
+        };
+        frame.set_len(length);
+        frame.set_continued(false);
+        out.push(frame);
+        Some(length)
+    }
+
+    /// Appends the next packet to `out` in `part_count` parts, and returns its length. That many receive
+    /// buffers must be free, and `out` must have space for them.
+    #[inline(never)]
+    fn receive_in_parts(&mut self, out: &mut FrameBatch, part_count: usize) -> Option<usize> {
+        let mut data: [u8; JUMBO_FRAME_CAPACITY] = [0; JUMBO_FRAME_CAPACITY];
+        let length: usize = self.read_packet(&mut data)?;
+        for (at, chunk) in data[..length].chunks(self.umem_area.frame_capacity()).enumerate() {
+            let mut part: PortFrame = self.free_frames.pop()?;
+            part.write(chunk);
+            part.set_continued(at + 1 < part_count);
+            out.push(part);
+        }
+        Some(length)
+    }
 }
 
 impl PacketIo for InProcessQueue {
     fn receive(&mut self, out: &mut FrameBatch) {
         let before = out.len();
-        while !out.is_full() && !self.rx_ring.is_empty() {
-            let Some(mut frame) = self.free_frames.pop() else {
+        while let Some(packet_len) = self.rx_ring.peek_len() {
+            let frame_len: usize = ETHERNET_HEADER_LEN + packet_len;
+            let capacity: usize = self.umem_area.frame_capacity();
+            let is_jumbo: bool = frame_len > capacity && frame_len <= JUMBO_FRAME_CAPACITY;
+            let part_count: usize = if is_jumbo { frame_len.div_ceil(capacity) } else { 1 };
+            if out.remaining_capacity() < part_count {
+                break;
+            }
+            if self.free_frames.len() < part_count {
                 self.stats.fill_ring_empty += 1;
                 break;
-            };
-            let Some(length) = self.read_packet(&mut frame) else {
-                self.free_frames.push(frame);
-                break;
-            };
-            frame.set_len(length);
+            }
+            let received: Option<usize> =
+                if is_jumbo { self.receive_in_parts(out, part_count) } else { self.receive_whole(out) };
+            let Some(length) = received else { break };
             self.stats.rx_packets += 1;
             self.stats.rx_bytes += length as u64;
-            out.push(frame);
         }
         let has_space = self.rx_ring.queued_bytes() <= RING_BYTES - MIN_FREE_SEND_RING_BYTES;
         if out.len() > before && has_space && self.is_far_end_awaiting_space.load(Ordering::SeqCst) {
@@ -205,6 +237,11 @@ impl PacketIo for InProcessQueue {
         self.stats.tx_bytes += frame.data().len() as u64;
         self.sent_frames.push(frame);
         Ok(())
+    }
+
+    /// Large packets are received in parts. `transmit` takes them whole, in a jumbo frame.
+    fn is_multi_buffer(&self) -> bool {
+        true
     }
 
     fn flush(&mut self) {

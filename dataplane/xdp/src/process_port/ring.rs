@@ -57,15 +57,20 @@ impl WriteCursor<'_> {
 }
 
 impl PacketReader {
-    /// Moves the next packet into `out` and returns its length, or `None` if the ring is empty. A packet that
-    /// does not fit is discarded and reported with length 0.
-    pub(super) fn pop(&mut self, out: &mut [u8]) -> Option<usize> {
+    /// Returns the length of the next packet, or `None` if the ring is empty.
+    pub(super) fn peek_len(&mut self) -> Option<usize> {
         let mut header = [0; LENGTH_PREFIX_BYTES];
         let chunk = self.0.read_chunk(LENGTH_PREFIX_BYTES).ok()?;
         let (first, second) = chunk.as_slices();
         // This chunk is not committed, so the length prefix stays in the ring.
         copy_from_concatenation(first, second, 0, &mut header);
-        let length = usize::from(u16::from_ne_bytes(header));
+        Some(usize::from(u16::from_ne_bytes(header)))
+    }
+
+    /// Moves the next packet into `out` and returns its length, or `None` if the ring is empty. A packet that
+    /// does not fit is discarded and reported with length 0.
+    pub(super) fn pop(&mut self, out: &mut [u8]) -> Option<usize> {
+        let length: usize = self.peek_len()?;
         let chunk = self.0.read_chunk(LENGTH_PREFIX_BYTES + length).ok()?;
         let (first, second) = chunk.as_slices();
         let fits = out

@@ -100,6 +100,14 @@ fn packets_cross_ports_and_wake_both_sides() {
         wait_until("the packet's arrival", || wakeups.0[0].load(Ordering::SeqCst) > u64::from(round));
         assert_eq!((receiver.receive(0, &mut out), &out[..5]), (Some(5), &packet[..]));
     }
+    // A jumbo packet crosses in parts, which the worker joins.
+    let jumbo: Vec<u8> = (0..9_000_u32).map(|n| (n % 251) as u8).collect();
+    assert!(sender.send(0, [&jumbo, &[]]));
+    sender.wake_worker(0);
+    wait_until("the jumbo packet's arrival", || wakeups.0[0].load(Ordering::SeqCst) > 200);
+    let mut jumbo_out = vec![0; 9_000];
+    assert_eq!(receiver.receive(0, &mut jumbo_out), Some(9_000));
+    assert_eq!(jumbo_out, jumbo);
     // Send more than the ring can hold while the far end reads nothing.
     let packet = [0x45; 1_300];
     let mut sent = 0;

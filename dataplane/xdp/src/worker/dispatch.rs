@@ -1,9 +1,10 @@
 //! Frame handling in a worker: receiving, acting on verdicts, handing frames to other workers, transmitting,
 //! and returning frames to their pools.
 
+use super::bond::{ActiveMember, BondEgress};
 use super::mesh::{HANDOVER_RING_SIZE, HandoverFrame};
 use super::neighbour_queue::HELD_FRAME_RETRY_INTERVAL_MS;
-use super::{TransmitPath, Worker};
+use super::{TransmitPath, VLAN_TAG_LEN, Worker};
 use crate::area::{PortFrame, UmemArea};
 use crate::io::{FrameBatch, PacketIo};
 use crate::pipeline::PacketPipeline;
@@ -23,10 +24,18 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         if n == 0 {
             return false;
         }
+        // Other workers may have returned jumbo frames while this worker slept.
+        if self.jumbo_pool.free_frames.len() < BATCH_MAX {
+            self.reclaim_frames_freed_elsewhere();
+        }
         self.rx_round_robin_index = (self.rx_round_robin_index + 1) % n;
         let mut batch = std::mem::take(&mut self.batch);
         for i in 0..n {
-            self.queues[(self.rx_round_robin_index + i) % n].receive(&mut batch);
+            self.queues[(self.rx_round_robin_index + i) % n].receive(
+                &mut batch,
+                &mut self.jumbo_pool,
+                &mut self.free_frames,
+            );
             if batch.is_full() {
                 break;
             }
@@ -106,13 +115,11 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             let FrameCopyRequest { frame_index, port, src_mac } =
                 self.pipeline.generated_packet_queue().extra_egress_copy_requests()[at];
             let Some(original) = batch.get(usize::from(frame_index)) else { continue };
-            let Some(mut copy) = self.free_frames.pop() else {
+            let Some(mut copy) = self.jumbo_pool.copy_packet(original.data(), &mut self.free_frames) else {
                 self.pipeline.count_drop(DropReason::MulticastCopyLost);
                 continue;
             };
-            if copy.write(original.data())
-                && let Some(source) = copy.data_mut().get_mut(6..12)
-            {
+            if let Some(source) = copy.data_mut().get_mut(6..12) {
                 source.copy_from_slice(&src_mac.0);
                 self.transmit(port, copy);
             } else {
@@ -127,7 +134,12 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             Some(Verdict::Transmit(port)) => self.transmit(port, frame),
             Some(Verdict::Handover(worker)) => self.hand_over_to_worker(worker, frame),
             Some(Verdict::AwaitNeighbour { port, next_hop }) => {
-                if let Err(frame) = self.neighbour_queue.push(frame, (port, next_hop), queued_at) {
+                if frame.is_jumbo()
+                    && self.neighbour_queue.frames().filter(|held| held.is_jumbo()).count()
+                        >= self.jumbo_pool.held_frame_limit
+                {
+                    self.drop_frame(frame, DropReason::NeighbourQueueFull);
+                } else if let Err(frame) = self.neighbour_queue.push(frame, (port, next_hop), queued_at) {
                     self.drop_frame(frame, DropReason::NeighbourQueueFull);
                 }
             }
@@ -146,28 +158,68 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
                 let worker = *worker;
                 self.send_to_worker(worker, HandoverFrame::Transmit(frame, port));
             }
-            Some(TransmitPath::None) | None => self.drop_frame(frame, DropReason::PortDown),
+            Some(TransmitPath::None) | None => match self.choose_bond_member(port, &frame) {
+                Some((ActiveMember { tx_queue_index: Some(queue), .. }, vlan)) => {
+                    self.transmit_on_queue(queue, vlan, frame)
+                }
+                Some((ActiveMember { path: TransmitPath::Via(worker), .. }, _)) => {
+                    self.send_to_worker(worker, HandoverFrame::Transmit(frame, port))
+                }
+                _ => self.drop_frame(frame, DropReason::PortDown),
+            },
         }
+    }
+
+    /// Returns the bond member on which a frame leaves, and the interface's VLAN. Returns `None` if the
+    /// interface is not on a bond in native mode, or if no member is active.
+    fn choose_bond_member(&self, port: PortId, frame: &PortFrame) -> Option<(ActiveMember, u16)> {
+        let bond: &BondEgress = self.bond_egress_by_port.get(usize::from(port.0))?.as_ref()?;
+        Some((bond.choose_member(frame.data())?, bond.vlan))
     }
 
     /// Transmits a frame on one of this worker's queues, or drops it. A frame is never passed to a further
     /// worker from here.
-    fn transmit_on_own_queue(&mut self, port: PortId, mut frame: PortFrame) {
+    fn transmit_on_own_queue(&mut self, port: PortId, frame: PortFrame) {
         let at = usize::from(port.0);
-        let (Some(TransmitPath::Queue(_)), Some(Some(segment))) =
-            (self.transmit_path_by_port.get(at), self.device_and_vlan_by_port.get(at))
-        else {
-            return self.drop_frame(frame, DropReason::PortDown);
-        };
-        let (queue, vlan): (usize, u16) = (usize::from(self.tx_queue_index_by_port[at]), segment.vlan);
-        // A socket can only send frames of its worker's area. An in-process port has no descriptor, and
-        // copies every packet itself.
-        if !self.owns_frame(&frame) && self.queues[queue].packet_io.fd().is_some() {
-            let Some(copy) = self.move_to_own_frame(frame) else { return };
-            frame = copy;
-        }
-        if let Err(frame) = self.queues[queue].transmit(frame, vlan) {
+        let (queue, vlan): (usize, u16) =
+            match (self.transmit_path_by_port.get(at), self.device_and_vlan_by_port.get(at)) {
+                (Some(TransmitPath::Queue(_)), Some(Some(segment))) => {
+                    (usize::from(self.tx_queue_index_by_port[at]), segment.vlan)
+                }
+                _ => match self.choose_bond_member(port, &frame) {
+                    Some((ActiveMember { tx_queue_index: Some(queue), .. }, vlan)) => (queue, vlan),
+                    _ => return self.drop_frame(frame, DropReason::PortDown),
+                },
+            };
+        self.transmit_on_queue(queue, vlan, frame);
+    }
+
+    /// Transmits a frame on `self.queues[queue]`, or drops it.
+    #[inline]
+    fn transmit_on_queue(&mut self, queue: usize, vlan: u16, frame: PortFrame) {
+        // A socket can only send ordinary frames of its worker's area. An in-process port has no descriptor,
+        // and copies every packet itself.
+        let is_foreign: bool = !self.owns_frame(&frame) && self.queues[queue].packet_io.fd().is_some();
+        if is_foreign || (vlan != 0 && frame.data().len() + VLAN_TAG_LEN > frame.capacity()) {
+            self.transmit_copy_on_queue(queue, vlan, frame);
+        } else if let Err(frame) = self.queues[queue].transmit(frame, vlan) {
             self.drop_frame(frame, DropReason::TransmitFull);
+        }
+    }
+
+    /// Transmits a packet from one or more free frames of this worker, and frees the original. Counts a drop if
+    /// too few frames are free or the queue refuses them.
+    fn transmit_copy_on_queue(&mut self, queue: usize, vlan: u16, original: PortFrame) {
+        if !original.is_jumbo() && original.data().len() + VLAN_TAG_LEN <= original.capacity() {
+            if let Some(copy) = self.move_to_own_frame(original)
+                && let Err(copy) = self.queues[queue].transmit(copy, vlan)
+            {
+                self.drop_frame(copy, DropReason::TransmitFull);
+            }
+        } else if self.queues[queue].transmit_copy(original.data(), vlan, &mut self.free_frames) {
+            self.free_frame(original);
+        } else {
+            self.drop_frame(original, DropReason::TransmitFull);
         }
     }
 
@@ -186,6 +238,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         None
     }
 
+    /// Returns true if the frame is an ordinary frame of this worker's area.
     #[inline]
     fn owns_frame(&self, frame: &PortFrame) -> bool {
         self.owned_frame_numbers.contains(&self.umem_area.frame_number(frame))
@@ -233,6 +286,9 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             return;
         }
         let owner = usize::from(self.umem_area.owning_worker(&frame));
+        if owner == usize::from(self.worker_index) {
+            return self.jumbo_pool.release(frame, &mut self.free_frames);
+        }
         match self.inter_worker_rings.freed_frames_out[owner].push(frame) {
             Ok(()) => self.inter_worker_rings.wakers[owner].wake_if_short_of_frames(),
             // Unreachable: the return ring has a slot for every frame of the owner. The frame is not leaked
@@ -240,7 +296,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             // Sockets refuse it in the meantime.
             Err(rtrb::PushError::Full(frame)) => {
                 debug_assert!(false, "return ring full");
-                self.free_frames.push(frame);
+                self.jumbo_pool.release(frame, &mut self.free_frames);
             }
         }
     }
@@ -277,7 +333,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             if let Ok(chunk) = ring.read_chunk(n) {
                 for frame in chunk {
                     on_frame(&self.umem_area, &frame);
-                    self.free_frames.push(frame);
+                    self.jumbo_pool.release(frame, &mut self.free_frames);
                 }
             }
         }
@@ -331,15 +387,9 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         let outbox = self.pipeline.generated_packet_queue();
         let mut written: ArrayVec<(OutboxDisposition, PortFrame), OUTBOX_CAPACITY> = ArrayVec::new();
         for (disposition, packet) in outbox.packets_with_disposition() {
-            let Some(mut frame) = self.free_frames.pop() else {
-                self.stats.outbox_dropped += 1;
-                continue;
-            };
-            if frame.write(packet) {
-                written.push((disposition, frame));
-            } else {
-                self.free_frames.push(frame);
-                self.stats.outbox_dropped += 1;
+            match self.jumbo_pool.copy_packet(packet, &mut self.free_frames) {
+                Some(frame) => written.push((disposition, frame)),
+                None => self.stats.outbox_dropped += 1,
             }
         }
         outbox.clear();

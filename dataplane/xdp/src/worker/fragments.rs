@@ -51,6 +51,15 @@ impl FragmentQueue {
         }
     }
 
+    /// Evicts and returns the oldest jumbo frame if the queue holds more than `limit` of them.
+    fn evict_jumbo_frame_above(&mut self, limit: usize) -> Option<PortFrame> {
+        if self.frames().filter(|frame| frame.is_jumbo()).count() <= limit {
+            return None;
+        }
+        let oldest: usize = self.frames().position(|frame| frame.is_jumbo())?;
+        self.held_fragments.remove(oldest).map(|held| held.frame)
+    }
+
     /// Moves the frames that match `predicate` to `out` in arrival order, until `out` is full.
     fn take_matching(&mut self, out: &mut FrameBatch, predicate: impl Fn(&HeldFragment) -> bool) {
         for _ in 0..self.held_fragments.len() {
@@ -74,7 +83,14 @@ impl FragmentQueue {
 
 impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
     pub(super) fn hold_fragment(&mut self, frame: PortFrame, datagram: DatagramId, deadline: Now) {
+        let is_jumbo: bool = frame.is_jumbo();
         if let Some(oldest) = self.fragment_queue.push(frame, datagram, deadline) {
+            self.drop_frame(oldest, DropReason::FragmentQueueFull);
+        }
+        if is_jumbo
+            && let Some(oldest) =
+                self.fragment_queue.evict_jumbo_frame_above(self.jumbo_pool.held_frame_limit)
+        {
             self.drop_frame(oldest, DropReason::FragmentQueueFull);
         }
     }

@@ -3,9 +3,9 @@
 //! Each ordered pair of workers has two single-producer rings: one for handovers, and one for returning
 //! frames to their owner. If a handover ring is full, the frame is dropped as `handover_full`, because the
 //! other worker is overloaded and blocking would only spread the overload. A return ring is never full,
-//! because it has a slot for every frame in the owner's pool.
+//! because it has a slot for every ordinary frame and every jumbo frame of the owner.
 
-use crate::area::PortFrame;
+use crate::area::{PortFrame, UmemArea};
 use crate::sys::EventFd;
 use rtrb::{Consumer, Producer, RingBuffer};
 use std::io;
@@ -131,6 +131,7 @@ impl WorkerRings {
         handover_ring_size: usize,
     ) -> Vec<WorkerRings> {
         let n = wakers.len();
+        let return_ring_size: usize = frames_per_worker as usize + UmemArea::JUMBO_FRAMES_PER_WORKER as usize;
         let mut rings: Vec<WorkerRings> = (0..n)
             .map(|_| WorkerRings {
                 wakers: Arc::clone(wakers),
@@ -146,7 +147,7 @@ impl WorkerRings {
                 let (p, c) = RingBuffer::new(if is_self { 1 } else { handover_ring_size });
                 rings[from].handover_out.push(p);
                 rings[to].inbound_handover_rings.push(c);
-                let (p, c) = RingBuffer::new(if is_self { 1 } else { frames_per_worker as usize });
+                let (p, c) = RingBuffer::new(if is_self { 1 } else { return_ring_size });
                 rings[from].freed_frames_out.push(p);
                 rings[to].freed_frame_consumers.push(c);
             }

@@ -15,9 +15,12 @@
 //! An idle worker spins for some microseconds, and shortens the spin if spinning does not pay off. It then
 //! sleeps in a single `poll` on all its sockets and its eventfd.
 
+mod bond;
 mod buffers;
+mod connections;
 mod dispatch;
 mod fragments;
+mod jumbo;
 mod mesh;
 mod neighbour_queue;
 mod publish;
@@ -35,7 +38,9 @@ use crate::published::SnapshotCell;
 use crate::stats::{QueueStats, WorkerStats};
 use crate::sys;
 use arrayvec::ArrayVec;
+use bond::BondEgress;
 use fragments::FragmentQueue;
+use jumbo::JumboPool;
 use mesh::HandoverFrame;
 use neighbour_queue::NeighbourQueue;
 use std::collections::BTreeMap;
@@ -103,7 +108,8 @@ pub(crate) struct Worker<P: PacketPipeline, Q> {
     pub(crate) umem_area: Arc<UmemArea>,
     pub(crate) pipeline: P,
     pub(crate) free_frames: Vec<PortFrame>,
-    /// The range of frame numbers that this worker owns.
+    jumbo_pool: JumboPool,
+    /// The range of the numbers of the ordinary frames that this worker owns.
     owned_frame_numbers: std::ops::Range<u32>,
     queues: Vec<DeviceQueue<Q>>,
     /// The number of sockets that the worker will have once all configured interfaces are open.
@@ -113,6 +119,9 @@ pub(crate) struct Worker<P: PacketPipeline, Q> {
     transmit_path_by_port: [TransmitPath; PORT_ID_COUNT],
     /// For each interface, the index in `queues` of the queue that `transmit_path_by_port` names.
     tx_queue_index_by_port: [u16; PORT_ID_COUNT],
+    /// The active members of each interface on a bond in native mode. The entry of such an interface in
+    /// `transmit_path_by_port` is `TransmitPath::None`.
+    bond_egress_by_port: [Option<BondEgress>; PORT_ID_COUNT],
     inter_worker_rings: WorkerRings,
     /// Bitmask of the workers that were passed a frame in this pass and need a wakeup.
     workers_to_wake_mask: u64,
@@ -179,6 +188,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         let mut worker = Worker {
             worker_index,
             owned_frame_numbers,
+            jumbo_pool: JumboPool::new(&umem_area, worker_index),
             fragment_queue: FragmentQueue::new(umem_area.config()),
             umem_area,
             pipeline,
@@ -188,6 +198,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             device_and_vlan_by_port: [None; PORT_ID_COUNT],
             transmit_path_by_port: [TransmitPath::None; PORT_ID_COUNT],
             tx_queue_index_by_port: [0; PORT_ID_COUNT],
+            bond_egress_by_port: std::array::from_fn(|_| None),
             inter_worker_rings,
             workers_to_wake_mask: 0,
             neighbour_queue: NeighbourQueue::default(),
@@ -359,86 +370,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             did_work = true;
         }
         did_work
-    }
-
-    /// Adds queues of a device. Their frames belong to no interface until `connect_port` is called.
-    pub(crate) fn add_queues(&mut self, queues: Vec<DeviceQueue<Q>>) {
-        self.queues.extend(queues);
-        self.update_buffer_limits();
-        self.rebuild_queue_lookup();
-        // A packet may already be waiting for a receive buffer.
-        self.refill_rx_buffers();
-    }
-
-    /// Removes and returns the queues of a device. The device's interfaces must already be disconnected.
-    pub(crate) fn remove_queues(&mut self, ifindex: u32) -> Vec<DeviceQueue<Q>> {
-        let (removed, kept) =
-            std::mem::take(&mut self.queues).into_iter().partition(|q| q.ifindex == ifindex);
-        self.queues = kept;
-        self.update_buffer_limits();
-        self.rebuild_queue_lookup();
-        removed
-    }
-
-    /// Attaches an interface to `segment` and sets its transmit path.
-    pub(crate) fn connect_port(&mut self, port: PortId, segment: DeviceAndVlan, egress: TransmitPath) {
-        let at = usize::from(port.0);
-        if at >= PORT_ID_COUNT {
-            return;
-        }
-        (self.device_and_vlan_by_port[at], self.transmit_path_by_port[at]) = (Some(segment), egress);
-        self.map_ingress_segment_to_port(port, segment);
-        self.rebuild_queue_lookup();
-    }
-
-    /// Assigns the frames received on `segment` to the interface `port`.
-    pub(crate) fn map_ingress_segment_to_port(&mut self, port: PortId, segment: DeviceAndVlan) {
-        for queue in self.queues.iter_mut().filter(|queue| queue.ifindex == segment.ifindex) {
-            queue.connect_port(port, segment.vlan);
-        }
-    }
-
-    /// Stops receiving and transmitting on an interface, and keeps its counters.
-    pub(crate) fn disconnect_port(&mut self, port: PortId) {
-        let at = usize::from(port.0);
-        if at >= PORT_ID_COUNT {
-            return;
-        }
-        (self.device_and_vlan_by_port[at], self.transmit_path_by_port[at]) = (None, TransmitPath::None);
-        for queue in &mut self.queues {
-            self.closed_queue_stats.entry(port).or_default().add(&queue.disconnect_port(port));
-        }
-        self.rebuild_queue_lookup();
-    }
-
-    /// Returns this worker's own transmit queue for an interface, if it has one.
-    pub(crate) fn tx_queue_mut(&mut self, port: PortId) -> Option<&mut Q> {
-        let at = usize::from(port.0);
-        let queue_index = matches!(self.transmit_path_by_port.get(at)?, TransmitPath::Queue(_))
-            .then_some(self.tx_queue_index_by_port[at])?;
-        Some(&mut self.queues.get_mut(usize::from(queue_index))?.packet_io)
-    }
-
-    /// Recomputes the index of each interface's transmit queue, and the list of file descriptors to poll.
-    fn rebuild_queue_lookup(&mut self) {
-        for (port, egress) in self.transmit_path_by_port.iter_mut().enumerate() {
-            if let (TransmitPath::Queue(queue), Some(DeviceAndVlan { ifindex, .. })) =
-                (*egress, self.device_and_vlan_by_port[port])
-            {
-                let queue_index =
-                    self.queues.iter().position(|q| q.ifindex == ifindex && q.queue_index == queue);
-                match queue_index.and_then(|p| u16::try_from(p).ok()) {
-                    Some(queue_index) => self.tx_queue_index_by_port[port] = queue_index,
-                    None => *egress = TransmitPath::None,
-                }
-            }
-        }
-        let waker_fd = self.inter_worker_rings.wakers[usize::from(self.worker_index)].fd();
-        let fds = self.queues.iter().filter_map(|q| q.packet_io.fd());
-        self.poll_fds = std::iter::once(waker_fd)
-            .chain(fds)
-            .map(|fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 })
-            .collect();
     }
 
     pub(crate) fn stop(&mut self) {

@@ -1,6 +1,7 @@
 //! Maps a frame's device and VLAN to its ingress interface. The VLAN tag is stripped on receive and inserted
 //! on transmit, so all other code sees untagged frames.
 
+use super::jumbo::{JumboPool, PacketParts, release_parts, split_packet};
 use crate::area::PortFrame;
 use crate::io::{FrameBatch, PacketIo};
 use crate::stats::QueueStats;
@@ -30,6 +31,10 @@ pub(crate) struct DeviceQueue<Q> {
     pub(crate) ifindex: u32,
     pub(crate) queue_index: u32,
     pub(crate) packet_io: Q,
+    /// True if the queue receives and transmits large packets in parts.
+    is_multi_buffer: bool,
+    /// Packets that arrived in parts, and were dropped because no jumbo frame could take them.
+    join_failures: u64,
     /// The interface that receives untagged frames.
     untagged_port: Option<PortId>,
     /// The VLAN interfaces, sorted by VLAN ID.
@@ -51,6 +56,8 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         DeviceQueue {
             ifindex,
             queue_index,
+            is_multi_buffer: packet_io.is_multi_buffer(),
+            join_failures: 0,
             packet_io,
             untagged_port: None,
             vlan_ports: Vec::new(),
@@ -79,11 +86,20 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         port_stats
     }
 
-    /// Appends received frames to `batch` and sets the ingress interface of each.
+    /// Appends received frames to `batch` and sets the ingress interface of each. A packet that arrives in
+    /// parts becomes one frame from `jumbo_pool`, and its parts go to `ordinary_pool`.
     #[inline]
-    pub(super) fn receive(&mut self, batch: &mut FrameBatch) {
+    pub(super) fn receive(
+        &mut self,
+        batch: &mut FrameBatch,
+        jumbo_pool: &mut JumboPool,
+        ordinary_pool: &mut Vec<PortFrame>,
+    ) {
         let first = batch.len();
         self.packet_io.receive(batch);
+        if self.is_multi_buffer {
+            self.join_failures += jumbo_pool.join_packets(batch, first, ordinary_pool);
+        }
         for frame in &mut batch[first..] {
             let port = match frame.data().get(VLAN_TAG_OFFSET..VLAN_TAG_OFFSET + 2) {
                 Some(ethertype) if ethertype == ETHERTYPE_VLAN => self.classify_and_strip_tag(frame),
@@ -127,11 +143,35 @@ impl<Q: PacketIo> DeviceQueue<Q> {
         }
         let bytes = frame.data().len() as u64;
         self.packet_io.transmit(frame)?;
+        self.count_vlan_transmit(vlan, bytes);
+        Ok(())
+    }
+
+    /// Copies a packet into as many frames from `pool` as it needs, and queues them for transmission, tagged
+    /// unless `vlan` is 0. Returns false if the pool or the ring has no space, or if the packet needs several
+    /// frames and the queue is not multi-buffer.
+    pub(super) fn transmit_copy(&mut self, packet: &[u8], vlan: u16, pool: &mut Vec<PortFrame>) -> bool {
+        let tag_len: usize = if vlan == 0 { 0 } else { VLAN_TAG_LEN };
+        let Some(mut parts): Option<PacketParts> = split_packet(packet, tag_len, pool) else { return false };
+        let is_queued: bool = (vlan == 0 || insert_vlan_tag(&mut parts[0], vlan))
+            && if parts.len() == 1 {
+                self.packet_io.transmit(parts.remove(0)).map_err(|refused| parts.push(refused)).is_ok()
+            } else {
+                self.packet_io.transmit_parts(&mut parts)
+            };
+        release_parts(parts, pool);
+        if is_queued {
+            self.count_vlan_transmit(vlan, (packet.len() + tag_len) as u64);
+        }
+        is_queued
+    }
+
+    #[inline]
+    fn count_vlan_transmit(&mut self, vlan: u16, bytes: u64) {
         if let Ok(at) = self.vlan_ports.binary_search_by_key(&vlan, |t| t.vlan) {
             self.vlan_ports[at].stats.tx_packets += 1;
             self.vlan_ports[at].stats.tx_bytes += bytes;
         }
-        Ok(())
     }
 
     /// Returns the counters of each interface on this queue. Queue-wide counters, such as kernel drops, are
@@ -158,6 +198,7 @@ impl<Q: PacketIo> DeviceQueue<Q> {
     /// Returns the queue's counters, minus those of its VLAN interfaces and of disconnected interfaces.
     fn untagged_stats(&mut self) -> QueueStats {
         let mut stats = self.packet_io.stats();
+        stats.kernel_dropped += self.join_failures;
         for other in self.vlan_ports.iter().map(|t| &t.stats).chain([&self.disconnected_port_stats]) {
             stats.subtract(other);
         }

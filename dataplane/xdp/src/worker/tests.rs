@@ -1,8 +1,10 @@
 //! Tests for the worker loop with fake queues. They run one pass at a time without threads, so any order of
 //! events can be reproduced.
 
+mod bonds;
 mod foreign_frames;
 mod fragments;
+mod jumbo;
 mod load;
 mod multicast_copies;
 mod vlans;
