@@ -6,13 +6,14 @@
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage,
-    NetlinkPayload,
+    NetlinkPayload, Nla,
 };
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{
-    InfoData, InfoKind, InfoVeth, InfoVlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
-    LinkXdp, VlanProtocol, XdpAttached,
+    BondAdInfo, BondAllPortActive, BondMode, BondPortState, InfoBond, InfoBondPort, InfoData, InfoKind,
+    InfoPortData, InfoVeth, InfoVlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
+    LinkXdp, MiiStatus, VlanProtocol, XdpAttached,
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use std::io;
@@ -56,6 +57,26 @@ pub struct Vlan {
     pub id: u16,
 }
 
+/// The settings of a bond that decide which members carry traffic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BondSettings {
+    pub(crate) is_active_backup_or_lacp: bool,
+    /// The `all_slaves_active` option: frames from inactive members are delivered too.
+    pub(crate) all_members_receive: bool,
+    /// The id of the active 802.3ad aggregator.
+    pub(crate) active_aggregator: Option<u16>,
+}
+
+/// The bonding driver's view of one member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BondMemberAttributes {
+    /// False for a backup member.
+    pub(crate) is_active: bool,
+    pub(crate) is_mii_up: bool,
+    /// The id of the member's 802.3ad aggregator.
+    pub(crate) aggregator: Option<u16>,
+}
+
 /// An interface as the kernel describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KernelInterface {
@@ -73,11 +94,30 @@ pub(crate) struct KernelInterface {
     pub(crate) vlan: Option<Vlan>,
     pub(crate) num_rx_queues: u32,
     pub(crate) xdp: Option<AttachedProgram>,
+    /// The ifindex of the bond, bridge or VRF that this interface belongs to.
+    pub(crate) master: Option<u32>,
+    /// Set only for a bond.
+    pub(crate) bond: Option<BondSettings>,
+    /// Set only for a member of a bond.
+    pub(crate) bond_member: Option<BondMemberAttributes>,
 }
 
 /// Returns all interfaces in this network namespace.
 pub(crate) fn list_links() -> io::Result<Vec<KernelInterface>> {
-    let replies = send_request(Message::GetLink(LinkMessage::default()), NLM_F_DUMP)?;
+    dump_links(LinkMessage::default())
+}
+
+/// Returns the members of the bond with this ifindex.
+pub(crate) fn list_bond_members(ifindex: u32) -> io::Result<Vec<KernelInterface>> {
+    let mut filter: LinkMessage = LinkMessage::default();
+    filter.attributes.push(LinkAttribute::Controller(ifindex));
+    let mut links: Vec<KernelInterface> = dump_links(filter)?;
+    links.retain(|link| link.master == Some(ifindex) && link.bond_member.is_some());
+    Ok(links)
+}
+
+fn dump_links(filter: LinkMessage) -> io::Result<Vec<KernelInterface>> {
+    let replies: Vec<Message> = send_request(Message::GetLink(filter), NLM_F_DUMP)?;
     Ok(replies
         .into_iter()
         .filter_map(|m| match m {
@@ -184,6 +224,9 @@ fn parse_link(message: &LinkMessage) -> KernelInterface {
         vlan: None,
         num_rx_queues: 1,
         xdp: None,
+        master: None,
+        bond: None,
+        bond_member: None,
     };
     let (mut parent, mut in_other_namespace, mut id) = (None, false, None);
     for attribute in &message.attributes {
@@ -200,7 +243,10 @@ fn parse_link(message: &LinkMessage) -> KernelInterface {
                     _ => None,
                 });
                 id = infos.iter().find_map(vlan_id);
+                link.bond = infos.iter().find_map(parse_bond_settings);
+                link.bond_member = infos.iter().find_map(parse_bond_member);
             }
+            LinkAttribute::Controller(index) => link.master = Some(*index),
             LinkAttribute::Link(index) => parent = Some(*index),
             LinkAttribute::LinkNetNsId(_) => in_other_namespace = true,
             LinkAttribute::Xdp(xdp) => link.xdp = parse_attached_program(xdp),
@@ -222,6 +268,47 @@ fn vlan_id(info: &LinkInfo) -> Option<u16> {
         return None;
     }
     attributes.iter().find_map(|attribute| if let InfoVlan::Id(id) = attribute { Some(*id) } else { None })
+}
+
+fn parse_bond_settings(info: &LinkInfo) -> Option<BondSettings> {
+    let LinkInfo::Data(InfoData::Bond(attributes)) = info else { return None };
+    let mut bond: BondSettings = BondSettings::default();
+    for attribute in attributes {
+        match attribute {
+            InfoBond::Mode(BondMode::ActiveBackup | BondMode::Ieee8023Ad) => {
+                bond.is_active_backup_or_lacp = true;
+            }
+            InfoBond::AllPortsActive(BondAllPortActive::Delivered) => bond.all_members_receive = true,
+            InfoBond::AdInfo(lacp) => {
+                bond.active_aggregator = lacp
+                    .iter()
+                    .find_map(|it| if let BondAdInfo::Aggregator(id) = it { Some(*id) } else { None });
+            }
+            _ => {}
+        }
+    }
+    Some(bond)
+}
+
+fn parse_bond_member(info: &LinkInfo) -> Option<BondMemberAttributes> {
+    const IFLA_BOND_SLAVE_AD_AGGREGATOR_ID: u16 = 6;
+    let LinkInfo::PortData(InfoPortData::BondPort(attributes)) = info else { return None };
+    let mut member: BondMemberAttributes = BondMemberAttributes::default();
+    for attribute in attributes {
+        match attribute {
+            InfoBondPort::BondPortState(BondPortState::Active) => member.is_active = true,
+            InfoBondPort::MiiStatus(MiiStatus::Up) => member.is_mii_up = true,
+            InfoBondPort::Other(other)
+                if other.kind() == IFLA_BOND_SLAVE_AD_AGGREGATOR_ID && other.value_len() == 2 =>
+            {
+                let mut id: [u8; 2] = [0; 2];
+                other.emit_value(&mut id);
+                member.aggregator = Some(u16::from_ne_bytes(id));
+            }
+            _ => {}
+        }
+    }
+    Some(member)
 }
 
 fn parse_attached_program(xdp: &[LinkXdp]) -> Option<AttachedProgram> {

@@ -9,12 +9,14 @@
 //!
 //! A port is a `[[port]]` entry, and its device is the interface that has the XDP program and the sockets.
 //! The device is the port's own interface, or the parent of a VLAN interface if VLAN tags are visible on the
-//! parent. All ports on a device share its program and sockets. See [`devices_by_ifindex`].
+//! parent. All ports on a device share its program and sockets. A native bond has one device for each
+//! member: see `bonds`.
 //!
 //! `check` inspects open ports periodically, using `health` (symptoms of forwarding failure) and `repair_history_by_ifindex`
 //! (limits on repairs). `queues` binds the sockets.
 
 mod batch_tx;
+mod bonds;
 mod check;
 mod counters;
 mod devices;
@@ -29,8 +31,8 @@ use crate::error::{PortError, WorkerError};
 use crate::fastpath::FastPathMaps;
 use crate::netlink::XdpMode;
 use crate::pipeline::PacketPipeline;
-use crate::port::{InterfaceInfo, PortSelector, PortSpec};
-use crate::program::{self, MAX_RX_QUEUES, XdpProgram};
+use crate::port::{InterfaceInfo, PortSpec};
+use crate::program::{ProgramCounters, XdpProgram};
 use crate::published::WorkerSnapshot;
 use crate::queue::PortQueue;
 use crate::redirect_drops::RedirectDropMonitor;
@@ -39,9 +41,11 @@ use crate::stats::PortStats;
 use crate::sys;
 use crate::worker::DeviceAndVlan;
 use crate::workers::Workers;
+use bonds::{GenericBond, NativeBond};
 pub use check::PortCheckResult;
 use counters::PortCounters;
 use devices::XdpInterface;
+pub use devices::max_sockets_per_worker;
 use fastpath::FastPathPorts;
 use recovery::RepairHistory;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +79,10 @@ struct PortTable {
     open_ports: BTreeMap<PortId, OpenPort>,
     /// Keyed by ifindex. Each device serves at least one port.
     devices_by_ifindex: BTreeMap<u32, XdpInterface>,
+    /// The bonds that are served through their members, keyed by the bond's ifindex.
+    native_bonds: BTreeMap<u32, NativeBond>,
+    /// The bonds that were found to need generic mode, keyed by ifindex. An entry outlives the bond's ports.
+    generic_bonds: BTreeMap<u32, GenericBond>,
     /// The repair history of each interface, keyed by ifindex. It is kept when reopening the interface fails.
     repair_history_by_ifindex: BTreeMap<u32, RepairHistory>,
     local_addresses: BTreeSet<IpAddr>,
@@ -121,6 +129,8 @@ impl<P: PacketPipeline> PortManager<P> {
         let table = PortTable {
             open_ports: BTreeMap::new(),
             devices_by_ifindex: BTreeMap::new(),
+            native_bonds: BTreeMap::new(),
+            generic_bonds: BTreeMap::new(),
             repair_history_by_ifindex: BTreeMap::new(),
             local_addresses: BTreeSet::new(),
             nat_uses_local_addresses: false,
@@ -173,9 +183,7 @@ impl<P: PacketPipeline> PortManager<P> {
             );
             None
         });
-        if let Some(device) = table.devices_by_ifindex.get(&ethernet_segment.ifindex) {
-            (info.rx_queues, info.tx_queues) = (device.info.rx_queues, device.info.tx_queues);
-        }
+        (info.rx_queues, info.tx_queues) = table.rx_tx_queue_counts(ethernet_segment.ifindex);
         table.open_ports.insert(
             spec.id,
             OpenPort {
@@ -214,8 +222,7 @@ impl<P: PacketPipeline> PortManager<P> {
             self.attribute_program_counters_to_ports(&table);
             return Ok(true);
         }
-        self.close_device(&mut table, ethernet_segment.ifindex)?;
-        table.repair_history_by_ifindex.remove(&ethernet_segment.ifindex);
+        self.close_segment(&mut table, ethernet_segment.ifindex)?;
         self.attribute_program_counters_to_ports(&table);
         let audit_guard = self.workers.frame_audit_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let audit = self.workers.audit_frames_locked()?;
@@ -256,9 +263,11 @@ impl<P: PacketPipeline> PortManager<P> {
         self.lock_table().open_ports.iter().map(|(id, open)| (*id, open.interface_info.clone())).collect()
     }
 
-    /// Returns true if the port is open and its XDP program is still attached.
+    /// Returns true if the port is open and the XDP programs of all its devices are still attached.
     pub fn is_program_attached(&self, port: PortId) -> bool {
-        self.lock_table().device(port).is_some_and(XdpInterface::is_program_attached)
+        let table: MutexGuard<'_, PortTable> = self.lock_table();
+        let Ok(ifindex) = table.segment_ifindex(port) else { return false };
+        table.devices_of(ifindex).all(XdpInterface::is_program_attached)
     }
 
     /// Returns false if the port is open and VLAN tags are not visible on it, so that frames of other VLANs
@@ -322,7 +331,8 @@ impl<P: PacketPipeline> PortManager<P> {
         let mut table = self.lock_table();
         table.virtual_addresses = addresses;
         let mut result = Ok(());
-        let devices: Vec<u32> = table.devices_by_ifindex.keys().copied().collect();
+        let devices: BTreeSet<u32> =
+            table.open_ports.values().map(|open| open.ethernet_segment.ifindex).collect();
         for device in devices {
             result = result.and(table.sync_virtual_addresses(device));
         }
@@ -382,15 +392,15 @@ impl<P: PacketPipeline> PortManager<P> {
         self.counters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Attributes each XDP program's counters to the counting port of its device.
+    /// Attributes each XDP program's counters to the counting port of its device or bond.
     fn attribute_program_counters_to_ports(&self, table: &PortTable) {
         let counters_with_port = |(ifindex, device): (&u32, &XdpInterface)| {
-            Some((table.counting_port(*ifindex)?, device.program.counters()))
+            let port: PortId = table.counting_port(table.native_bond_of(*ifindex).unwrap_or(*ifindex))?;
+            Some((port, device.program.counters()))
         };
-        counters::reassign_program_counters(
-            &mut self.lock_counters(),
-            table.devices_by_ifindex.iter().filter_map(counters_with_port).collect(),
-        );
+        let assignments: Vec<(PortId, Arc<ProgramCounters>)> =
+            table.devices_by_ifindex.iter().filter_map(counters_with_port).collect();
+        counters::reassign_program_counters(&mut self.lock_counters(), assignments);
     }
 }
 
@@ -429,24 +439,6 @@ fn solicited_node_group(address: &IpAddr) -> Option<Ipv6Addr> {
             Some(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c])))
         }
     }
-}
-
-/// Returns the largest number of sockets that one worker gets when these ports are open, with one socket per
-/// receive queue. A missing interface counts as one queue.
-pub fn max_sockets_per_worker(ports: &[PortSelector], workers: u16) -> u32 {
-    let mut devices: BTreeMap<u32, u32> = BTreeMap::new();
-    let mut missing = 0;
-    for selector in ports {
-        let Ok(info) = InterfaceInfo::find(selector) else {
-            missing += 1;
-            continue;
-        };
-        // VLAN interfaces share their parent's queues if VLAN tags are visible on the parent.
-        let parent = info.vlan.and_then(|vlan| InterfaceInfo::from_ifindex(vlan.parent_ifindex).ok());
-        let device = parent.filter(|parent| !program::probe_vlan_tags_hidden(parent)).unwrap_or(info);
-        devices.insert(device.ifindex, device.rx_queues.min(MAX_RX_QUEUES));
-    }
-    missing + devices.values().map(|queues| queues.div_ceil(workers.max(1).into())).sum::<u32>()
 }
 
 #[cfg(test)]

@@ -16,11 +16,12 @@ const MAX_BATCH_TRANSMITTERS: usize = 64;
 
 impl<P: PacketPipeline> PortManager<P> {
     /// Creates batch transmitters for the queues of a port's device, when the first port on the device joins
-    /// the fast path. Does nothing in zero-copy mode. Failure is not fatal.
+    /// the fast path. Does nothing in zero-copy mode or on a bond. Failure is not fatal.
     pub(super) fn add_batch_transmitters(&self, table: &mut PortTable, port: PortId, device: &InterfaceInfo) {
         // Batch transmit copies each frame, which a zero-copy socket does not need to do.
         let is_zero_copy: bool = table.device(port).is_some_and(|it| it.socket_mode == SocketMode::ZeroCopy);
         if is_zero_copy
+            || table.native_bonds.contains_key(&device.ifindex)
             || table.fastpath_ports.batch_transmitter_count_by_ifindex.contains_key(&device.ifindex)
         {
             return;

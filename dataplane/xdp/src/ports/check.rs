@@ -1,21 +1,25 @@
 //! The periodic check of an open port. It tracks changes to the interface, repairs what it can and reports
 //! other faults.
 
+use super::bonds::{NativeBond, describe_restart};
 use super::devices::XdpInterface;
 use super::health::{ForwardingFailureSymptom, HealthSample};
 use super::queues::CopyModeReason;
-use super::{OpenPort, PortManager, PortTable};
+use super::{PortManager, PortTable};
 use crate::error::PortError;
+use crate::frame_limits::FrameLimits;
 use crate::netlink::XdpMode;
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
 use crate::program::{self, GenericModeReason, MAX_RX_QUEUES};
 use crate::segmenter::GsoSegmenter;
 use crate::socket::SocketMode;
-use crate::worker::VLAN_TAG_LEN;
 use crate::{ethtool, nic_quirks};
 use std::time::Instant;
 use tidegate_dataplane::route::PortId;
+
+/// The largest MTU at which the engine forwards packets.
+const FORWARDING_MTU_MAX: u32 = 9_216;
 
 /// The result of checking an open port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +34,10 @@ pub struct PortCheckResult {
     pub is_not_forwarding: bool,
     /// The reason that the interface cannot use the XDP fast path, or `None` if it can.
     pub no_fastpath_reason: Option<String>,
+    /// The largest packet that can be forwarded, if that is below the interface's MTU.
+    pub forwarding_mtu: Option<u32>,
+    /// The name of each member and whether it is active, if the interface is on a bond in native mode.
+    pub bond_members: Vec<(String, bool)>,
 }
 
 /// A decision to close an interface's sockets and open it again.
@@ -46,48 +54,77 @@ impl<P: PacketPipeline> PortManager<P> {
     /// closed and may be opened again.
     pub fn check_and_repair(&self, port: PortId) -> Result<PortCheckResult, PortError> {
         let mut table = self.lock_table();
-        let Some(ifindex) = table.open_ports.get(&port).map(|open| open.ethernet_segment.ifindex) else {
-            return Err(PortError::Closed);
-        };
-        let mut result = PortCheckResult::default();
-        // If the interface was deleted, the caller closes the port, because the caller monitors the kernel's
+        let repair_message: Option<String> = self.reconcile_bond(&mut table, port)?;
+        let mut result: PortCheckResult = PortCheckResult { repair_message, ..PortCheckResult::default() };
+        // If an interface was deleted, the caller closes the port, because the caller monitors the kernel's
         // interfaces.
-        if let Ok(current) = InterfaceInfo::from_ifindex(ifindex) {
-            let reopen: Option<ReopenRequest> = match self.reattach_if_missing(&mut table, port, &current) {
-                Ok(repair_message) => {
-                    result.repair_message = repair_message;
-                    self.reason_to_reopen(&table, &current)
-                }
-                // The interface has changed while it had no program, and needs the other XDP mode now.
-                Err(error @ PortError::AttachFailed { .. }) => {
-                    Some(ReopenRequest { cause: error.to_string(), generic_mode_reason: None })
-                }
-                Err(error) => {
-                    result.is_not_forwarding = matches!(error, PortError::ForeignProgram { .. });
-                    result.traffic_loss_reason = Some(error.to_string());
-                    None
-                }
-            };
-            if let Some(ReopenRequest { cause, generic_mode_reason }) = reopen {
-                self.reopen_device(&mut table, ifindex, generic_mode_reason)?;
-                result.repair_message = Some(format!(
-                    "Tidegate restarted forwarding on interface {}, and may have dropped some packets. \
-                     Reason: {cause}",
-                    current.name
-                ));
-            } else if result.traffic_loss_reason.is_none() {
-                result.repair_message =
-                    self.replace_program_if_lost(&mut table, &current).or(result.repair_message);
-                result.traffic_loss_reason =
-                    table.devices_by_ifindex.get(&ifindex).and_then(describe_forwarding_failure);
-                result.is_not_forwarding = result.traffic_loss_reason.is_some();
+        let devices: Vec<u32> = table.device_ifindexes(table.segment_ifindex(port)?);
+        for current in devices.into_iter().filter_map(|device| InterfaceInfo::from_ifindex(device).ok()) {
+            // Repairing one member may have moved the whole bond to generic mode.
+            if !table.devices_by_ifindex.contains_key(&current.ifindex) {
+                continue;
             }
-            result.no_fastpath_reason = self.reconcile_fastpath(&mut table, port, &current);
-            result.traffic_loss_reason = result
-                .traffic_loss_reason
-                .or_else(|| self.diagnose_traffic_loss(&mut table, ifindex, current));
+            let bond: Option<&NativeBond> = table.native_bonds.get(&table.segment_ifindex(port)?);
+            let is_active: bool = bond.is_none_or(|bond| bond.active.contains(&current.ifindex));
+            let is_down_member: bool = bond.is_some() && !current.link.is_up;
+            let found: PortCheckResult = self.check_device(&mut table, port, current)?;
+            result.repair_message = found.repair_message.or(result.repair_message);
+            if found.is_not_forwarding && is_active {
+                (result.is_not_forwarding, result.traffic_loss_reason) = (true, found.traffic_loss_reason);
+            } else if !is_down_member {
+                result.traffic_loss_reason = result.traffic_loss_reason.or(found.traffic_loss_reason);
+            }
         }
-        result.rx_queues = table.devices_by_ifindex.get(&ifindex).map_or(0, |device| device.info.rx_queues);
+        let ifindex: u32 = table.segment_ifindex(port)?;
+        if let Ok(current) = InterfaceInfo::from_ifindex(ifindex) {
+            result.no_fastpath_reason = self.reconcile_fastpath(&mut table, port, &current);
+            result.forwarding_mtu = reduced_forwarding_mtu(&table, port, &current);
+        }
+        result.rx_queues = table.rx_tx_queue_counts(ifindex).0;
+        result.bond_members = table.describe_bond_members(ifindex);
+        Ok(result)
+    }
+
+    /// Checks and repairs one device of a port. Only the repair message and the fields about faults are set in
+    /// the result.
+    fn check_device(
+        &self,
+        table: &mut PortTable,
+        port: PortId,
+        current: InterfaceInfo,
+    ) -> Result<PortCheckResult, PortError> {
+        let ifindex: u32 = current.ifindex;
+        let mut result: PortCheckResult = PortCheckResult::default();
+        let reopen: Option<ReopenRequest> = match self.reattach_if_missing(table, port, &current) {
+            Ok(repair_message) => {
+                result.repair_message = repair_message;
+                self.reason_to_reopen(table, &current)
+            }
+            // The interface has changed while it had no program, and needs the other XDP mode now.
+            Err(error @ PortError::AttachFailed { .. }) => {
+                Some(ReopenRequest { cause: error.to_string(), generic_mode_reason: None })
+            }
+            Err(error) => {
+                result.is_not_forwarding = matches!(error, PortError::ForeignProgram { .. });
+                result.traffic_loss_reason = Some(error.to_string());
+                None
+            }
+        };
+        if let Some(ReopenRequest { cause, generic_mode_reason }) = reopen {
+            if table.native_bond_of(ifindex).is_some() {
+                self.reopen_member(table, port, ifindex, generic_mode_reason)?;
+            } else {
+                self.reopen_device(table, ifindex, generic_mode_reason)?;
+            }
+            result.repair_message = Some(describe_restart(&current.name, &cause));
+        } else if result.traffic_loss_reason.is_none() {
+            result.repair_message = self.replace_program_if_lost(table, &current).or(result.repair_message);
+            result.traffic_loss_reason =
+                table.devices_by_ifindex.get(&ifindex).and_then(describe_forwarding_failure);
+            result.is_not_forwarding = result.traffic_loss_reason.is_some();
+        }
+        result.traffic_loss_reason =
+            result.traffic_loss_reason.or_else(|| self.diagnose_traffic_loss(table, ifindex, current));
         Ok(result)
     }
 
@@ -173,19 +210,12 @@ impl<P: PacketPipeline> PortManager<P> {
         ifindex: u32,
         current: InterfaceInfo,
     ) -> Option<String> {
-        let has_vlans =
-            |open: &OpenPort| open.ethernet_segment.ifindex == ifindex && open.ethernet_segment.vlan != 0;
-        let vlan_tag_len = if table.open_ports.values().any(has_vlans) { VLAN_TAG_LEN as u32 } else { 0 };
-        let mtu_check = current.check_mtu(self.workers.umem_area().config().frame_bytes, vlan_tag_len);
         let InterfaceInfo { name, rx_queues: queues, mtu, .. } = current;
         let device = table.devices_by_ifindex.get_mut(&ifindex)?;
         let count = device.program.stats().drop_too_large;
         let has_recent_drops = device.oversized_drops.observe_drops(count, mtu);
         if queues > MAX_RX_QUEUES {
             return Some(PortError::TooManyQueues { name, queues, max: MAX_RX_QUEUES }.to_string());
-        }
-        if let Err(error) = mtu_check {
-            return Some(error.to_string());
         }
         match device.health_monitor.queues_without_buffers() {
             0 => has_recent_drops.then(|| PortError::OversizedPackets { name, mtu, count }.to_string()),
@@ -216,6 +246,13 @@ impl<P: PacketPipeline> PortManager<P> {
                 "the queue counts changed from {} receive and {} transmit to {} receive and {} transmit",
                 before.rx_queues, before.tx_queues, current.rx_queues, current.tx_queues
             ));
+        }
+        // The program truncates oversized frames only if the MTU exceeded the limit when it was attached.
+        let forwarding_mtu: u32 = device.limits.forwarding_mtu();
+        if FrameLimits::choose(current.mtu, self.frame_capacity()) != device.limits
+            || (current.mtu > forwarding_mtu) != (before.mtu > forwarding_mtu)
+        {
+            return reopen(mtu_change());
         }
         if device.health_monitor.is_hoarding_buffers() {
             let cause: String = "this automatic restart frees unused packet buffers".to_owned();
@@ -259,6 +296,19 @@ impl<P: PacketPipeline> PortManager<P> {
             fits_zero_copy && matches!(device.copy_mode_reason, Some(CopyModeReason::MtuAbove(_)));
         if could_split || may_use_zero_copy { reopen(mtu_change()) } else { None }
     }
+}
+
+/// Returns the largest packet that a port on the device or bond `current` can forward, if that is below the
+/// MTU of the port's own interface.
+fn reduced_forwarding_mtu(table: &PortTable, port: PortId, current: &InterfaceInfo) -> Option<u32> {
+    let limits = table.devices_of(current.ifindex).map(|device| device.limits.forwarding_mtu());
+    let limit: u32 = limits.fold(FORWARDING_MTU_MAX, u32::min);
+    if current.mtu <= limit {
+        return None;
+    }
+    // A VLAN interface may have a smaller MTU than its parent.
+    let ifindex: u32 = table.open_ports.get(&port)?.interface_info.ifindex;
+    (InterfaceInfo::from_ifindex(ifindex).map_or(current.mtu, |own| own.mtu) > limit).then_some(limit)
 }
 
 /// Returns the message for an interface that does not forward, or `None` if it shows no symptom.

@@ -32,9 +32,9 @@ pub(super) struct PortCounters {
     pub(super) times_opened: u64,
     /// Number of times that the XDP program was reattached.
     pub(super) reattach_count: u64,
-    /// The counters of the XDP program now attributed to this port, and their values when this port took them
-    /// over from another port on the device.
-    program_counters_and_baseline: Option<(Arc<ProgramCounters>, ProgramStats)>,
+    /// The counters of the XDP programs now attributed to this port (one for each member of a bond), and their
+    /// values when this port took them over from another port on the device.
+    program_counters_and_baselines: Vec<(Arc<ProgramCounters>, ProgramStats)>,
     /// Totals from the programs that were previously attributed to this port.
     previous_program_totals: ProgramStats,
 }
@@ -42,7 +42,9 @@ pub(super) struct PortCounters {
 impl PortCounters {
     pub(super) fn stats(&self) -> PortStats {
         let mut xdp_program = self.previous_program_totals;
-        xdp_program.add(&self.current_program_stats());
+        for (counters, baseline) in &self.program_counters_and_baselines {
+            xdp_program.add(&counted_since(counters, baseline));
+        }
         PortStats {
             is_tagged: self.is_tagged,
             times_opened: self.times_opened,
@@ -51,39 +53,37 @@ impl PortCounters {
             ..PortStats::default()
         }
     }
+}
 
-    fn current_program_stats(&self) -> ProgramStats {
-        let Some((counters, baseline)) = &self.program_counters_and_baseline else {
-            return ProgramStats::default();
-        };
-        let mut stats = counters.read();
-        stats.subtract(baseline);
-        stats
-    }
+fn counted_since(counters: &ProgramCounters, baseline: &ProgramStats) -> ProgramStats {
+    let mut stats: ProgramStats = counters.read();
+    stats.subtract(baseline);
+    stats
 }
 
 /// Attributes each program's counters to the port given in `assignments`. Earlier counts stay with the port
 /// to which they were attributed.
 pub(super) fn reassign_program_counters(
     ports: &mut BTreeMap<PortId, PortCounters>,
-    mut assignments: BTreeMap<PortId, Arc<ProgramCounters>>,
+    mut assignments: Vec<(PortId, Arc<ProgramCounters>)>,
 ) {
-    let mut released = Vec::new();
+    let mut released: Vec<Arc<ProgramCounters>> = Vec::new();
     for (port, port_counters) in &mut *ports {
-        let is_unchanged = match (&port_counters.program_counters_and_baseline, assignments.get(port)) {
-            (Some((counters, _)), Some(next)) => Arc::ptr_eq(counters, next),
-            _ => false,
-        };
-        if is_unchanged {
-            assignments.remove(port);
-        } else {
-            port_counters.previous_program_totals.add(&port_counters.current_program_stats());
-            released.extend(port_counters.program_counters_and_baseline.take().map(|(counters, _)| counters));
+        for (counters, baseline) in std::mem::take(&mut port_counters.program_counters_and_baselines) {
+            let unchanged: Option<usize> =
+                assignments.iter().position(|(other, next)| other == port && Arc::ptr_eq(&counters, next));
+            if let Some(index) = unchanged {
+                assignments.swap_remove(index);
+                port_counters.program_counters_and_baselines.push((counters, baseline));
+            } else {
+                port_counters.previous_program_totals.add(&counted_since(&counters, &baseline));
+                released.push(counters);
+            }
         }
     }
     for (port, counters) in assignments {
         let moved = released.iter().any(|other| Arc::ptr_eq(other, &counters));
         let baseline = if moved { counters.read() } else { ProgramStats::default() };
-        ports.entry(port).or_default().program_counters_and_baseline = Some((counters, baseline));
+        ports.entry(port).or_default().program_counters_and_baselines.push((counters, baseline));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A VLAN interface such as `eth1.100` is served through its parent, so that several VLANs and the parent
 //! itself can all be ports in native XDP mode. That requires VLAN tags to be visible on the parent. If the
-//! parent hides them (a bond, a bridge, or veth before Linux 6.8), the VLAN interface becomes a separate
+//! parent hides them (a generic bond, a bridge, or veth before Linux 6.8), the VLAN interface becomes a separate
 //! device in generic mode. The parent then cannot be a port, because it would mistake the VLAN's frames for
 //! its own.
 
@@ -10,16 +10,18 @@ use super::health::PortHealthMonitor;
 use super::oversized::OversizedDropTracker;
 use super::queues::CopyModeReason;
 use super::{PortManager, PortTable};
+use crate::bond::BondState;
 use crate::error::{PortError, WorkerError};
 use crate::ethtool::{self, OffloadFeatures};
+use crate::frame_limits::FrameLimits;
 use crate::netlink::{Vlan, XdpMode};
 use crate::pipeline::PacketPipeline;
-use crate::port::InterfaceInfo;
+use crate::port::{InterfaceInfo, PortSelector};
 use crate::program::{self, GenericModeReason, MAX_RX_QUEUES, VlanAddress, XdpProgram};
 use crate::segmenter::{self, GsoSegmenter};
 use crate::socket::SocketMode;
-use crate::worker::{DeviceAndVlan, TransmitPath, VLAN_TAG_LEN};
-use std::collections::BTreeSet;
+use crate::worker::{DeviceAndVlan, TransmitPath};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
 use std::time::Instant;
 use tidegate_dataplane::route::PortId;
@@ -28,6 +30,8 @@ use tidegate_dataplane::route::PortId;
 pub(super) struct XdpInterface {
     pub(super) info: InterfaceInfo,
     pub(super) program: XdpProgram,
+    /// The frame sizes for which the program and the sockets were set up.
+    pub(super) limits: FrameLimits,
     /// The GSO segmenter, which is used only in generic mode.
     pub(super) segmenter: Option<GsoSegmenter>,
     pub(super) oversized_drops: OversizedDropTracker,
@@ -48,9 +52,30 @@ impl XdpInterface {
 }
 
 impl PortTable {
-    /// Returns the device of an open port.
+    /// Returns the ifindex in the segment of an open port: that of its device or native bond.
+    pub(super) fn segment_ifindex(&self, port: PortId) -> Result<u32, PortError> {
+        self.open_ports.get(&port).map(|open| open.ethernet_segment.ifindex).ok_or(PortError::Closed)
+    }
+
+    /// Returns the members if `ifindex` is a native bond, and otherwise `ifindex` itself.
+    pub(super) fn device_ifindexes(&self, ifindex: u32) -> Vec<u32> {
+        self.native_bonds.get(&ifindex).map_or_else(|| vec![ifindex], |bond| bond.members.clone())
+    }
+
+    /// Returns the device with this ifindex, or the members of the native bond with this ifindex.
+    pub(super) fn devices_of(&self, ifindex: u32) -> impl Iterator<Item = &XdpInterface> {
+        self.device_ifindexes(ifindex).into_iter().filter_map(|device| self.devices_by_ifindex.get(&device))
+    }
+
+    /// Returns the device of an open port, or the first member of its native bond.
     pub(super) fn device(&self, port: PortId) -> Option<&XdpInterface> {
-        self.devices_by_ifindex.get(&self.open_ports.get(&port)?.ethernet_segment.ifindex)
+        self.devices_of(self.segment_ifindex(port).ok()?).next()
+    }
+
+    /// Returns the numbers of receive and transmit queues of a device, or their sums over a native bond.
+    pub(super) fn rx_tx_queue_counts(&self, ifindex: u32) -> (u32, u32) {
+        self.devices_of(ifindex)
+            .fold((0, 0), |(rx, tx), device| (rx + device.info.rx_queues, tx + device.info.tx_queues))
     }
 
     /// Records that a program was just attached to an interface, which may have taken its link down.
@@ -83,8 +108,8 @@ impl PortTable {
         })
     }
 
-    /// Writes the virtual addresses of all ports on a device, each with its VLAN id, to the device's XDP
-    /// program.
+    /// Writes the virtual addresses of all ports on a device or native bond, each with its VLAN id, to the
+    /// XDP programs that serve those ports.
     pub(super) fn sync_virtual_addresses(&mut self, ifindex: u32) -> Result<(), PortError> {
         let mut addresses: BTreeSet<VlanAddress> = BTreeSet::new();
         for (port, open) in
@@ -93,9 +118,11 @@ impl PortTable {
             let port_addresses = self.virtual_addresses.get(port).into_iter().flatten();
             addresses.extend(port_addresses.map(|address| (open.ethernet_segment.vlan, *address)));
         }
-        self.devices_by_ifindex
-            .get_mut(&ifindex)
-            .map_or(Ok(()), |device| device.program.set_virtual_addresses(&addresses))
+        self.device_ifindexes(ifindex).iter().try_for_each(|device| {
+            self.devices_by_ifindex
+                .get_mut(device)
+                .map_or(Ok(()), |device| device.program.set_virtual_addresses(&addresses))
+        })
     }
 }
 
@@ -106,9 +133,17 @@ impl<P: PacketPipeline> PortManager<P> {
         table: &mut PortTable,
         info: &InterfaceInfo,
     ) -> Result<DeviceAndVlan, PortError> {
+        let lower: u32 = info.vlan.map_or(info.ifindex, |vlan| vlan.parent_ifindex);
+        if table.native_bond_of(lower).is_some() {
+            let kind: &str = match info.vlan {
+                Some(_) => "a VLAN on a member of a bond that Tidegate already uses",
+                None => "a member of a bond that Tidegate already uses",
+            };
+            return Err(PortError::Unsuitable { name: info.name.clone(), kind });
+        }
         if let Some(vlan) = info.vlan {
             let parent = InterfaceInfo::from_ifindex(vlan.parent_ifindex)?;
-            if self.try_open_vlan_parent(table, &parent)? {
+            if self.try_open_native_bond(table, &parent)? || self.try_open_vlan_parent(table, &parent)? {
                 return Ok(DeviceAndVlan { ifindex: vlan.parent_ifindex, vlan: vlan.id });
             }
             self.ensure_no_vlan_parent_is_attached(table, &parent, info)?;
@@ -116,9 +151,10 @@ impl<P: PacketPipeline> PortManager<P> {
         if let Some(vlan) = find_vlan_opened_as_device(table, info) {
             return Err(PortError::VlansHidden { name: info.name.clone(), vlan: vlan.name.clone() });
         }
-        if !table.devices_by_ifindex.contains_key(&info.ifindex) {
-            info.check_mtu(self.workers.umem_area().config().frame_bytes, 0)?;
-            self.open_device(table, info, None)?;
+        if !table.devices_by_ifindex.contains_key(&info.ifindex) && !self.try_open_native_bond(table, info)? {
+            let generic_reason: Option<GenericModeReason> =
+                table.generic_bonds.get(&lower).map(|bond| bond.reason.clone());
+            self.open_device(table, info, generic_reason)?;
         }
         Ok(DeviceAndVlan { ifindex: info.ifindex, vlan: 0 })
     }
@@ -130,7 +166,6 @@ impl<P: PacketPipeline> PortManager<P> {
         if parent.vlan.is_some() || program::probe_vlan_tags_hidden(parent) {
             return Ok(false);
         }
-        parent.check_mtu(self.workers.umem_area().config().frame_bytes, VLAN_TAG_LEN as u32)?;
         let lookup_sees_tags = |table: &PortTable| {
             table.devices_by_ifindex.get(&parent.ifindex).map(|device| device.program.sees_vlan_tags())
         };
@@ -160,7 +195,9 @@ impl<P: PacketPipeline> PortManager<P> {
     ) -> Result<(), PortError> {
         let mut ancestor = parent.clone();
         loop {
-            if table.devices_by_ifindex.contains_key(&ancestor.ifindex) {
+            if table.devices_by_ifindex.contains_key(&ancestor.ifindex)
+                || table.native_bonds.contains_key(&ancestor.ifindex)
+            {
                 return Err(PortError::VlansHidden { name: ancestor.name, vlan: vlan.name.clone() });
             }
             let Some(Vlan { parent_ifindex, .. }) = ancestor.vlan else { return Ok(()) };
@@ -170,7 +207,7 @@ impl<P: PacketPipeline> PortManager<P> {
 
     /// Attaches the XDP program to an interface and binds its sockets. Native XDP is tried unless
     /// `generic_reason` or `reserve_native_xdp_attempt` gives a reason not to.
-    fn open_device(
+    pub(super) fn open_device(
         &self,
         table: &mut PortTable,
         info: &InterfaceInfo,
@@ -189,10 +226,11 @@ impl<P: PacketPipeline> PortManager<P> {
             .lock_preloaded_programs()
             .pop()
             .map_or_else(|| XdpProgram::load(&table.local_addresses), Ok)?;
+        let limits: FrameLimits = FrameLimits::choose(info.mtu, self.frame_capacity());
         let mut program = program.attach(
             info,
             generic_reason,
-            self.frame_capacity(),
+            limits,
             &table.local_addresses,
             table.fastpath_ports.maps.as_ref().ok(),
         )?;
@@ -200,7 +238,7 @@ impl<P: PacketPipeline> PortManager<P> {
             program.set_nat_uses_local_addresses(true)?;
         }
         let audit_guard = self.workers.frame_audit_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (socket_mode, copy_mode_reason) = match self.open_queues(info, program.mode()) {
+        let (socket_mode, copy_mode_reason) = match self.open_queues(info, program.mode(), limits) {
             Ok(opened) => opened,
             Err(error) => {
                 // Another daemon may own the queues, so restore its program. If that fails, this program
@@ -226,6 +264,7 @@ impl<P: PacketPipeline> PortManager<P> {
         let device: XdpInterface = XdpInterface {
             info: info.clone(),
             program,
+            limits,
             segmenter: None,
             oversized_drops: OversizedDropTracker::new(info.mtu),
             socket_mode,
@@ -237,7 +276,7 @@ impl<P: PacketPipeline> PortManager<P> {
         table.record_attach(info.ifindex);
         if is_generic && !segmenter::is_segmenter_veth(&info.name) {
             // Failure is not fatal: only unsegmented GRO and TSO packets are lost.
-            if let Err(error) = self.open_segmenter(table, info) {
+            if let Err(error) = self.open_segmenter(table, info, limits) {
                 tracing::error!(
                     device = info.name,
                     %error,
@@ -250,8 +289,13 @@ impl<P: PacketPipeline> PortManager<P> {
     }
 
     /// Sets up GSO segmentation for an interface, and opens the sockets that receive the segmented packets.
-    fn open_segmenter(&self, table: &mut PortTable, info: &InterfaceInfo) -> Result<(), PortError> {
-        let (segmenter, drop_counter) = GsoSegmenter::new(info)?;
+    fn open_segmenter(
+        &self,
+        table: &mut PortTable,
+        info: &InterfaceInfo,
+        limits: FrameLimits,
+    ) -> Result<(), PortError> {
+        let (segmenter, drop_counter) = GsoSegmenter::new(info, limits)?;
         let veth_ifindex = segmenter.rx_veth.ifindex;
         self.open_device(table, &segmenter.rx_veth, None)?;
         if table
@@ -279,6 +323,15 @@ impl<P: PacketPipeline> PortManager<P> {
             table.repair_history_by_ifindex.remove(&segmenter.rx_veth.ifindex);
             self.close_queues(segmenter.rx_veth.ifindex)?;
         }
+        Ok(())
+    }
+
+    /// Closes the device or native bond with this ifindex, whose ports must be disconnected, and discards its
+    /// repair history.
+    pub(super) fn close_segment(&self, table: &mut PortTable, ifindex: u32) -> Result<(), WorkerError> {
+        self.close_native_bond(table, ifindex)?;
+        self.close_device(table, ifindex)?;
+        table.repair_history_by_ifindex.remove(&ifindex);
         Ok(())
     }
 
@@ -320,6 +373,9 @@ impl<P: PacketPipeline> PortManager<P> {
         port: PortId,
         segment: DeviceAndVlan,
     ) -> Result<(), PortError> {
+        if let Some(bond) = table.native_bonds.get(&segment.ifindex) {
+            return self.connect_workers_to_bond(table, bond, port, segment.vlan);
+        }
         let Some(XdpInterface { info, segmenter, .. }) = table.devices_by_ifindex.get(&segment.ifindex)
         else {
             return Ok(());
@@ -357,13 +413,40 @@ fn find_vlan_opened_as_device<'t>(table: &'t PortTable, parent: &InterfaceInfo) 
 
 /// Returns each worker's transmit path for a device whose first `tx_queues` queues can transmit. Queue `q`
 /// belongs to worker `q % workers`.
-fn transmit_paths(workers: u32, tx_queues: u32) -> Vec<(u16, TransmitPath)> {
+pub(super) fn transmit_paths(workers: u32, tx_queues: u32) -> Vec<(u16, TransmitPath)> {
     let path_for = |worker: u32| match tx_queues {
         0 => TransmitPath::None,
         _ if worker < tx_queues => TransmitPath::Queue(worker),
         _ => TransmitPath::Via((worker % tx_queues.min(workers)) as u16),
     };
     (0..workers).map(|worker| (worker as u16, path_for(worker))).collect()
+}
+
+/// Returns the largest number of sockets that one worker gets when these ports are open, with one socket per
+/// receive queue. A missing interface counts as one queue, and a bond is expected to run on its members if
+/// its mode allows that.
+pub fn max_sockets_per_worker(ports: &[PortSelector], workers: u16) -> u32 {
+    let mut devices: BTreeMap<u32, u32> = BTreeMap::new();
+    let mut missing = 0;
+    for selector in ports {
+        let Ok(info) = InterfaceInfo::find(selector) else {
+            missing += 1;
+            continue;
+        };
+        let lower: u32 = info.vlan.map_or(info.ifindex, |vlan| vlan.parent_ifindex);
+        if let Ok(Some(bond)) = BondState::read(lower)
+            && bond.has_native_mode
+        {
+            let members = bond.members.iter().filter_map(|it| InterfaceInfo::from_ifindex(it.ifindex).ok());
+            devices.extend(members.map(|member| (member.ifindex, member.rx_queues.min(MAX_RX_QUEUES))));
+            continue;
+        }
+        // VLAN interfaces share their parent's queues if VLAN tags are visible on the parent.
+        let parent = info.vlan.and_then(|vlan| InterfaceInfo::from_ifindex(vlan.parent_ifindex).ok());
+        let device = parent.filter(|parent| !program::probe_vlan_tags_hidden(parent)).unwrap_or(info);
+        devices.insert(device.ifindex, device.rx_queues.min(MAX_RX_QUEUES));
+    }
+    missing + devices.values().map(|queues| queues.div_ceil(workers.max(1).into())).sum::<u32>()
 }
 
 #[cfg(test)]

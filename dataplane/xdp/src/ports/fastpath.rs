@@ -4,6 +4,7 @@
 //! Each port has its own entries in the fast path's maps.
 
 use super::{PortManager, PortTable};
+use crate::error::PortError;
 use crate::fastpath::{FastPathError, FastPathMaps};
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
@@ -65,9 +66,17 @@ impl FastPathPorts {
     }
 }
 
+impl PortTable {
+    /// Returns the active members if `ifindex` is a native bond, and otherwise `ifindex` itself.
+    fn egress_ifindexes(&self, ifindex: u32) -> Vec<u32> {
+        self.native_bonds.get(&ifindex).map_or_else(|| vec![ifindex], |bond| bond.active.clone())
+    }
+}
+
 impl<P: PacketPipeline> PortManager<P> {
     /// Enables or disables the fast path on a port, given the current state `current` of its device, which is
-    /// the parent for a VLAN port. Returns the reason if the port cannot use the fast path.
+    /// the parent for a VLAN port and the bond for a native bond. Returns the reason if the port cannot use
+    /// the fast path.
     pub(super) fn reconcile_fastpath(
         &self,
         table: &mut PortTable,
@@ -81,22 +90,11 @@ impl<P: PacketPipeline> PortManager<P> {
         let open = table.open_ports.get(&port)?;
         let (segment, port_ifindex): (DeviceAndVlan, u32) =
             (open.ethernet_segment, open.interface_info.ifindex);
-        let support = match table.devices_by_ifindex.get(&segment.ifindex) {
-            Some(device) if segment.vlan != 0 && !device.program.sees_vlan_tags() => {
-                FastPathSupport::Unsupported("VLAN tags are not visible on the parent interface".to_owned())
+        let blocker: Option<String> = match table.egress_ifindexes(segment.ifindex).as_slice() {
+            [] => Some("the bond has no active member".to_owned()),
+            devices => {
+                self.find_fastpath_blocker(table, devices, segment.vlan, current, assume_veth_redirect)
             }
-            Some(device) => fastpath::check_fastpath_support(
-                current,
-                &device.program,
-                device.socket_mode,
-                assume_veth_redirect,
-            ),
-            None => FastPathSupport::Unsupported("Tidegate is not attached to the interface".to_owned()),
-        };
-        let blocker = match support {
-            FastPathSupport::Unsupported(reason) => Some(reason),
-            FastPathSupport::Supported => None,
-            FastPathSupport::Assumed => self.redirect_rejection_exclusion_reason(table, current),
         };
         if blocker.is_some() {
             self.disable_fastpath(table, port);
@@ -117,13 +115,57 @@ impl<P: PacketPipeline> PortManager<P> {
         self.enable_fastpath(table, port, segment.vlan, mac, current).err().map(|error| error.to_string())
     }
 
+    /// Returns why a port on the device or bond `current` cannot use the fast path, or `None` if all of
+    /// `devices`, on which the port transmits, support it.
+    fn find_fastpath_blocker(
+        &self,
+        table: &mut PortTable,
+        devices: &[u32],
+        vlan: u16,
+        current: &InterfaceInfo,
+        assume_veth_redirect: bool,
+    ) -> Option<String> {
+        let (mut is_assumed, mut carrier_changes): (bool, u64) = (false, 0);
+        for ifindex in devices {
+            let Some(device) = table.devices_by_ifindex.get(ifindex) else {
+                return Some("Tidegate is not attached to the interface".to_owned());
+            };
+            if vlan != 0 && !device.program.sees_vlan_tags() {
+                return Some("VLAN tags are not visible on the parent interface".to_owned());
+            }
+            let is_member: bool = *ifindex != current.ifindex;
+            let member: Option<InterfaceInfo> = is_member
+                .then(|| InterfaceInfo::from_ifindex(*ifindex).unwrap_or_else(|_| device.info.clone()));
+            let info: &InterfaceInfo = member.as_ref().unwrap_or(current);
+            carrier_changes += u64::from(info.link.carrier_changes);
+            match fastpath::check_fastpath_support(
+                info,
+                &device.program,
+                device.socket_mode,
+                assume_veth_redirect,
+            ) {
+                FastPathSupport::Unsupported(reason) if is_member => {
+                    return Some(format!("bond member {}: {reason}", info.name));
+                }
+                FastPathSupport::Unsupported(reason) => return Some(reason),
+                FastPathSupport::Supported => {}
+                FastPathSupport::Assumed => is_assumed = true,
+            }
+        }
+        if !is_assumed {
+            return None;
+        }
+        self.redirect_rejection_exclusion_reason(table, current.ifindex, carrier_changes)
+    }
+
     /// Returns the reason to exclude a device that is only assumed to accept redirected frames, or `None` if
     /// it has rejected none. Rejections around a carrier change are ignored. If drops cannot be counted,
     /// failures would go unnoticed, so every such device is excluded.
     fn redirect_rejection_exclusion_reason(
         &self,
         table: &mut PortTable,
-        current: &InterfaceInfo,
+        ifindex: u32,
+        carrier_changes: u64,
     ) -> Option<String> {
         let Some(drop_monitor) = self.lock_drop_monitor() else {
             return Some(
@@ -132,15 +174,22 @@ impl<P: PacketPipeline> PortManager<P> {
                     .to_owned(),
             );
         };
-        let counting_port: PortId = table.counting_port(current.ifindex)?;
+        let counting_port: PortId = table.counting_port(ifindex)?;
         let trackers: &mut BTreeMap<u32, RedirectRejectionTracker> =
             &mut table.fastpath_ports.rejection_trackers_by_ifindex;
-        trackers.retain(|ifindex, _| table.devices_by_ifindex.contains_key(ifindex));
-        let tracker: &mut RedirectRejectionTracker = trackers.entry(current.ifindex).or_default();
+        trackers.retain(|other, _| {
+            table.devices_by_ifindex.contains_key(other) || table.native_bonds.contains_key(other)
+        });
+        let tracker: &mut RedirectRejectionTracker = trackers.entry(ifindex).or_default();
+        // A member that has failed rejects frames until it is removed from the active members. Without a
+        // counting port, the next observation is only a baseline.
+        if table.native_bonds.get(&ifindex).is_some_and(|bond| bond.has_changed_recently()) {
+            tracker.counting_port = None;
+        }
         tracker.observe_counters(
             counting_port,
             drop_monitor.batches_rejected_by_driver(counting_port),
-            current.link.carrier_changes.into(),
+            carrier_changes,
         );
         tracker.is_excluded_from_fastpath.then(|| {
             "the interface's driver or veth peer rejected frames that XDP redirected to it. The interface \
@@ -160,18 +209,19 @@ impl<P: PacketPipeline> PortManager<P> {
         current: &InterfaceInfo,
     ) -> Result<(), FastPathError> {
         let counting_port: PortId = table.counting_port(current.ifindex).unwrap_or(port);
-        let (Ok(maps), Some(device)) =
-            (&mut table.fastpath_ports.maps, table.devices_by_ifindex.get_mut(&current.ifindex))
-        else {
-            return Ok(());
-        };
-        maps.enable_vlan_egress(port, current.ifindex, mac, vlan)?;
-        if let Some(mut drop_monitor) = self.lock_drop_monitor() {
-            drop_monitor.track_device(current.ifindex, counting_port);
-        }
-        match vlan {
-            0 => device.program.configure_fastpath(Some(port), mac, maps)?,
-            _ => device.program.configure_vlan_fastpath(vlan, Some(port), maps)?,
+        let (devices, egress): (Vec<u32>, Vec<u32>) =
+            (table.device_ifindexes(current.ifindex), table.egress_ifindexes(current.ifindex));
+        let Ok(maps) = &mut table.fastpath_ports.maps else { return Ok(()) };
+        maps.enable_vlan_egress(port, &egress, mac, vlan)?;
+        for ifindex in devices {
+            let Some(device) = table.devices_by_ifindex.get_mut(&ifindex) else { continue };
+            if let Some(mut drop_monitor) = self.lock_drop_monitor() {
+                drop_monitor.track_device(ifindex, counting_port);
+            }
+            match vlan {
+                0 => device.program.configure_fastpath(Some(port), mac, maps)?,
+                _ => device.program.configure_vlan_fastpath(vlan, Some(port), maps)?,
+            }
         }
         self.set_port_fastpath_enabled(table, port, true);
         self.add_batch_transmitters(table, port, current);
@@ -195,10 +245,13 @@ impl<P: PacketPipeline> PortManager<P> {
         if !table.ports_on_device(ifindex).any(|(_, other)| enabled_ports.contains(other)) {
             self.remove_batch_transmitters(table, port, ifindex);
         }
+        let devices: Vec<u32> = table.device_ifindexes(ifindex);
         let Ok(maps) = &mut table.fastpath_ports.maps else { return };
-        let result = table.devices_by_ifindex.get_mut(&ifindex).map_or(Ok(()), |device| match vlan {
-            0 => device.program.configure_fastpath(None, device.info.mac, maps),
-            _ => device.program.configure_vlan_fastpath(vlan, None, maps),
+        let result: Result<(), PortError> = devices.iter().try_for_each(|device| {
+            table.devices_by_ifindex.get_mut(device).map_or(Ok(()), |device| match vlan {
+                0 => device.program.configure_fastpath(None, device.info.mac, maps),
+                _ => device.program.configure_vlan_fastpath(vlan, None, maps),
+            })
         });
         if let Err(error) = result.map_err(FastPathError::from).and_then(|()| maps.disable_egress(port)) {
             tracing::error!(
