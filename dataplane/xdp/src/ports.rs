@@ -12,8 +12,8 @@
 //! parent. All ports on a device share its program and sockets. A native bond has one device for each
 //! member: see `bonds`.
 //!
-//! `check` inspects open ports periodically, using `health` (symptoms of forwarding failure) and `repair_history_by_ifindex`
-//! (limits on repairs). `queues` binds the sockets.
+//! `check` inspects open ports periodically, using `health` (symptoms of forwarding failure) and
+//! `repair_history_by_ifindex` (limits on repairs). `queues` binds the sockets.
 
 mod batch_tx;
 mod bonds;

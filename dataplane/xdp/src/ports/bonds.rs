@@ -148,7 +148,7 @@ impl<P: PacketPipeline> PortManager<P> {
         // Remove what an earlier run in generic mode left. The kernel does not attach a program to a member
         // of a bond that has one. Programs on the members are replaced in place, which keeps their links up.
         if program::has_generic_mode_program(info) {
-            program::detach(info)?;
+            program::detach_from_device(info)?;
         }
         segmenter::remove_veth_pair(info.ifindex);
         program::detach_from_vlan_interfaces(info)?;
@@ -234,8 +234,8 @@ impl<P: PacketPipeline> PortManager<P> {
         self.reconcile_bond(table, port).map(drop)
     }
 
-    /// Makes all workers receive a port's frames on every member, and transmit on the active members. A worker
-    /// only sends through workers with a lower index, which are connected before it.
+    /// Makes all workers receive a port's frames on every member, and transmit on the active members. A
+    /// worker only sends through workers with a lower index, which are connected before it.
     pub(super) fn connect_workers_to_bond(
         &self,
         table: &PortTable,
@@ -365,7 +365,8 @@ impl<P: PacketPipeline> PortManager<P> {
     }
 
     /// Closes all devices that serve a bond and its VLANs, and opens them again: in generic mode if
-    /// `generic_reason` is given, and otherwise in the best possible mode. Closes the ports for which that fails.
+    /// `generic_reason` is given, and otherwise in the best possible mode. Closes the ports for which that
+    /// fails.
     fn reopen_bond_ports(
         &self,
         table: &mut PortTable,
@@ -402,7 +403,7 @@ impl<P: PacketPipeline> PortManager<P> {
             self.lock_counters().entry(port).or_default().is_tagged = ethernet_segment.vlan != 0;
             self.connect_workers_to_port(table, port, ethernet_segment)?;
             if let Err(error) = table.sync_virtual_addresses(ethernet_segment.ifindex) {
-                tracing::error!(port = port.0, %error, "cannot restore the virtual addresses of an interface");
+                tracing::error!(port = port.0, %error, "cannot restore virtual addresses");
             }
         }
         self.attribute_program_counters_to_ports(table);
@@ -413,7 +414,8 @@ impl<P: PacketPipeline> PortManager<P> {
 /// Returns the log message for an interface that was closed and opened again.
 pub(super) fn describe_restart(name: &str, cause: &str) -> String {
     format!(
-        "Tidegate restarted forwarding on interface {name}, and may have dropped some packets. Reason: {cause}"
+        "Tidegate restarted forwarding on interface {name}, and may have dropped some packets. \
+         Reason: {cause}"
     )
 }
 
@@ -449,7 +451,7 @@ fn parent_or_self(info: &InterfaceInfo) -> u32 {
 /// Removes Tidegate's program from a current or former member, if the interface still exists.
 fn detach_from_member(ifindex: u32) {
     if let Ok(info) = InterfaceInfo::from_ifindex(ifindex)
-        && let Err(error) = program::detach(&info)
+        && let Err(error) = program::detach_from_device(&info)
     {
         tracing::warn!(device = info.name, %error, "cannot release a current or former bond member");
     }

@@ -85,8 +85,8 @@ impl<P: PacketPipeline> PortManager<P> {
         Ok(result)
     }
 
-    /// Checks and repairs one device of a port. Only the repair message and the fields about faults are set in
-    /// the result.
+    /// Checks and repairs one device of a port. Only the repair message and the fields about faults are set
+    /// in the result.
     fn check_device(
         &self,
         table: &mut PortTable,

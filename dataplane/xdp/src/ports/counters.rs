@@ -32,8 +32,8 @@ pub(super) struct PortCounters {
     pub(super) times_opened: u64,
     /// Number of times that the XDP program was reattached.
     pub(super) reattach_count: u64,
-    /// The counters of the XDP programs now attributed to this port (one for each member of a bond), and their
-    /// values when this port took them over from another port on the device.
+    /// The counters of the XDP programs now attributed to this port (one for each member of a bond), and
+    /// their values when this port took them over from another port on the device.
     program_counters_and_baselines: Vec<(Arc<ProgramCounters>, ProgramStats)>,
     /// Totals from the programs that were previously attributed to this port.
     previous_program_totals: ProgramStats,

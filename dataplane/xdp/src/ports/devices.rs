@@ -2,9 +2,9 @@
 //!
 //! A VLAN interface such as `eth1.100` is served through its parent, so that several VLANs and the parent
 //! itself can all be ports in native XDP mode. That requires VLAN tags to be visible on the parent. If the
-//! parent hides them (a generic bond, a bridge, or veth before Linux 6.8), the VLAN interface becomes a separate
-//! device in generic mode. The parent then cannot be a port, because it would mistake the VLAN's frames for
-//! its own.
+//! parent hides them (a generic bond, a bridge, or veth before Linux 6.8), the VLAN interface becomes a
+//! separate device in generic mode. The parent then cannot be a port, because it would mistake the VLAN's
+//! frames for its own.
 
 use super::health::PortHealthMonitor;
 use super::oversized::OversizedDropTracker;
