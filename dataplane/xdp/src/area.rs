@@ -4,6 +4,9 @@
 //! keeps state for every frame that a socket registers, so with one area for all workers, kernel memory would
 //! grow with the square of their number. Frames are numbered consecutively across all areas.
 //!
+//! Each worker also has a pool of jumbo frames, for packets that do not fit one buffer. No socket registers
+//! them, and their numbers follow those of all ordinary frames.
+//!
 //! `afxdp` does not tie a buffer to its area, and its rings consume buffers and keep only their addresses.
 //! Only this module and [`crate::socket`] handle its buffers. The rest of the crate moves [`PortFrame`]s,
 //! which cannot be created, copied or unwrapped outside the crate.
@@ -24,6 +27,9 @@ use tidegate_dataplane::route::PortId;
 /// Bytes reserved for the driver at the start of each frame (`XDP_PACKET_HEADROOM`).
 pub const HEADROOM: usize = 256;
 
+/// The maximum packet length of a jumbo frame, in bytes.
+pub const JUMBO_FRAME_CAPACITY: usize = 9472;
+
 /// Per-frame metadata in user space. The `afxdp` rings reset it, so [`WorkerArea::reclaim_buffer`] restores the
 /// frame number.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,6 +37,7 @@ pub(crate) struct FrameMetadata {
     /// The frame number in native byte order. The alignment of a `u32` would make every frame handle larger.
     number: [u8; 4],
     port: u8,
+    is_continued: bool,
     fragment_ports: Option<FragmentPorts>,
 }
 
@@ -59,6 +66,23 @@ impl PortFrame {
     /// Returns the maximum packet length in bytes.
     pub fn capacity(&self) -> usize {
         usize::from(self.0.get_capacity())
+    }
+
+    /// Returns true if the frame is from a jumbo pool. No socket can transmit such a frame.
+    #[inline]
+    pub(crate) fn is_jumbo(&self) -> bool {
+        self.0.get_data().len() == JUMBO_FRAME_CAPACITY
+    }
+
+    /// Returns true if the frame is a received part of a packet that continues in the next frame.
+    #[inline]
+    pub(crate) fn is_continued(&self) -> bool {
+        self.0.get_user().is_continued
+    }
+
+    #[inline]
+    pub(crate) fn set_continued(&mut self, is_continued: bool) {
+        self.0.get_user_mut().is_continued = is_continued;
     }
 
     /// Sets the packet length in bytes, clamped to the capacity.
@@ -128,10 +152,15 @@ pub struct UmemConfig {
 /// The packet memory of all workers.
 pub struct UmemArea {
     worker_areas: Vec<Arc<WorkerArea>>,
+    /// The jumbo frames of each worker, until the worker takes them.
+    jumbo_pools: Mutex<Vec<Vec<PortFrame>>>,
     config: UmemConfig,
 }
 
 impl UmemArea {
+    /// The size of each jumbo pool. A jumbo frame takes physical memory only once it has been written.
+    pub(crate) const JUMBO_FRAMES_PER_WORKER: u32 = 512;
+
     /// Maps the memory and creates all frames. Returns the area and one pool per worker, in worker order.
     pub fn new(config: UmemConfig) -> Result<(Arc<UmemArea>, Vec<Vec<PortFrame>>), UmemError> {
         if !matches!(config.frame_bytes, 2048 | 4096) {
@@ -144,15 +173,33 @@ impl UmemArea {
             .ok_or(UmemError::InvalidFrameCount)?;
         let mut worker_areas: Vec<Arc<WorkerArea>> = Vec::new();
         let mut pools: Vec<Vec<PortFrame>> = Vec::new();
+        let mut jumbo_pools: Vec<Vec<PortFrame>> = Vec::new();
+        let bytes: u64 = u64::from(total) * u64::from(config.frame_bytes);
         for worker in 0..u32::from(config.worker_count) {
             let (area, pool): (WorkerArea, Vec<PortFrame>) =
-                WorkerArea::new(worker * config.frames_per_worker, config).ok_or(UmemError::MapFailed {
-                    bytes: u64::from(total) * u64::from(config.frame_bytes),
-                })?;
+                WorkerArea::new(worker * config.frames_per_worker, config)
+                    .ok_or(UmemError::MapFailed { bytes })?;
             worker_areas.push(Arc::new(area));
             pools.push(pool);
+            let (_, jumbo_buffers): (Arc<RawUmemArea>, Vec<RawBuffer>) = map_buffers(
+                total + worker * Self::JUMBO_FRAMES_PER_WORKER,
+                Self::JUMBO_FRAMES_PER_WORKER as usize,
+                HEADROOM + JUMBO_FRAME_CAPACITY,
+            )
+            .ok_or(UmemError::MapFailed { bytes })?;
+            jumbo_pools.push(jumbo_buffers.into_iter().map(PortFrame).collect());
         }
-        Ok((Arc::new(UmemArea { worker_areas, config }), pools))
+        Ok((Arc::new(UmemArea { worker_areas, jumbo_pools: Mutex::new(jumbo_pools), config }), pools))
+    }
+
+    /// Removes and returns the jumbo frames of a worker. Later calls for that worker return no frames.
+    pub(crate) fn take_jumbo_pool(&self, worker: u16) -> Vec<PortFrame> {
+        self.jumbo_pools
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+            .get_mut(usize::from(worker))
+            .map(std::mem::take)
+            .unwrap_or_default()
     }
 
     /// Returns the area of each worker, in worker order.
@@ -164,6 +211,7 @@ impl UmemArea {
         self.config
     }
 
+    /// Returns the number of frames, without the jumbo frames.
     pub fn frames_total(&self) -> u32 {
         self.config.frames_per_worker * u32::from(self.config.worker_count)
     }
@@ -176,10 +224,14 @@ impl UmemArea {
     /// Returns the worker to whose pool the frame belongs.
     #[inline]
     pub(crate) fn owning_worker(&self, frame: &PortFrame) -> u16 {
-        (self.frame_number(frame) / self.config.frames_per_worker) as u16
+        let number: u32 = self.frame_number(frame);
+        if frame.is_jumbo() {
+            return ((number - self.frames_total()) / Self::JUMBO_FRAMES_PER_WORKER) as u16;
+        }
+        (number / self.config.frames_per_worker) as u16
     }
 
-    /// Returns the range of frame numbers in a worker's pool.
+    /// Returns the range of frame numbers in a worker's pool of ordinary frames.
     pub(crate) fn worker_frame_range(&self, worker: u16) -> std::ops::Range<u32> {
         let first = u32::from(worker) * self.config.frames_per_worker;
         first..first + self.config.frames_per_worker
@@ -190,6 +242,18 @@ impl UmemArea {
     pub(crate) fn frame_number(&self, frame: &PortFrame) -> u32 {
         raw_frame_number(&frame.0)
     }
+}
+
+/// Maps memory for `count` buffers, and numbers them from `first_number`. Returns `None` if the mapping fails.
+fn map_buffers(first_number: u32, count: usize, bytes: usize) -> Option<(Arc<RawUmemArea>, Vec<RawBuffer>)> {
+    let (raw_area, mut buffers): (Arc<RawUmemArea>, Vec<RawBuffer>) =
+        RawUmemArea::new(count, bytes, MmapAreaOptions::default()).ok()?;
+    // Leak a reference so that the area is never unmapped. See the module documentation.
+    std::mem::forget(Arc::clone(&raw_area));
+    for (number, buffer) in (first_number..).zip(&mut buffers) {
+        buffer.get_user_mut().number = number.to_ne_bytes();
+    }
+    Some((raw_area, buffers))
 }
 
 /// The packet memory of one worker. The rings of a socket identify a frame by its offset in this area, so they
@@ -211,13 +275,8 @@ impl WorkerArea {
     fn new(first_frame_number: u32, config: UmemConfig) -> Option<(WorkerArea, Vec<PortFrame>)> {
         let (frames, frame_bytes): (usize, usize) =
             (config.frames_per_worker as usize, config.frame_bytes as usize);
-        let (raw_area, mut buffers): (Arc<RawUmemArea>, Vec<RawBuffer>) =
-            RawUmemArea::new(frames, frame_bytes, MmapAreaOptions::default()).ok()?;
-        // Leak a reference so that the area is never unmapped. See the module documentation.
-        std::mem::forget(Arc::clone(&raw_area));
-        for (number, buffer) in (first_frame_number..).zip(&mut buffers) {
-            buffer.get_user_mut().number = number.to_ne_bytes();
-        }
+        let (raw_area, buffers): (Arc<RawUmemArea>, Vec<RawBuffer>) =
+            map_buffers(first_frame_number, frames, frame_bytes)?;
         let buffer_templates: Box<[MaybeUninit<RawBuffer>]> = buffers
             .iter()
             .map(|b| {
@@ -250,6 +309,17 @@ impl WorkerArea {
     /// Returns the number of frames that each socket of the worker registers.
     pub(crate) fn frame_count(&self) -> u32 {
         self.raw_area.get_buf_num() as u32
+    }
+
+    /// Returns the size of each frame, including the headroom.
+    pub(crate) fn frame_bytes(&self) -> usize {
+        self.frame_bytes
+    }
+
+    /// Returns the address by which the rings of a socket identify the packet in a frame of this area.
+    #[inline]
+    pub(crate) fn ring_address(&self, frame: &PortFrame) -> u64 {
+        self.packet_offset_in_area(&frame.0) as u64
     }
 
     /// Returns an empty ledger that can hold all frames of this area.
@@ -376,107 +446,4 @@ pub enum UmemError {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SMALL_CONFIG: UmemConfig = UmemConfig { worker_count: 2, frames_per_worker: 8, frame_bytes: 2048 };
-
-    // Fails if a pool gets another pool's frames, or if a frame number is computed incorrectly.
-    #[test]
-    fn frames_have_unique_number_and_owner() {
-        let (area, pools) = UmemArea::new(SMALL_CONFIG).unwrap();
-        let mut seen = FrameLedger::new(area.frames_total());
-        for (worker, pool) in pools.iter().enumerate() {
-            assert_eq!(pool.len(), 8);
-            for frame in pool {
-                assert_eq!(usize::from(area.owning_worker(frame)), worker);
-                assert!(seen.insert(area.frame_number(frame)));
-            }
-        }
-        assert_eq!(seen.len(), 16);
-    }
-
-    // Fails if `reclaim_buffer` takes a buffer that was never lent to the kernel, which would duplicate the
-    // frame.
-    #[test]
-    fn buffer_not_lent_is_rejected() {
-        let (area, mut pools) = UmemArea::new(SMALL_CONFIG).unwrap();
-        let mut lent = FrameLedger::new(area.frames_total());
-        let frame = pools[1].pop().unwrap();
-        let number = area.frame_number(&frame);
-        assert!(area.worker_areas[1].reclaim_buffer(&mut lent, frame.0).is_none());
-        lent.insert(number);
-        let recovered = area.worker_areas[1].recover_lent_frames(lent);
-        assert_eq!(recovered.len(), 1);
-        assert_eq!(area.frame_number(&recovered[0]), number);
-    }
-
-    // Fails if a packet that a driver placed at a nonstandard offset is not moved to the standard offset.
-    #[test]
-    fn packet_at_nonstandard_offset_is_realigned() {
-        let (area, mut pools) = UmemArea::new(SMALL_CONFIG).unwrap();
-        let mut lent = FrameLedger::new(area.frames_total());
-        let mut frame = pools[1].pop().unwrap();
-        let number = area.frame_number(&frame);
-        assert!(frame.write(&[9; 80]));
-        frame.0.get_data_mut()[..80].copy_from_slice(&std::array::from_fn::<u8, 80, _>(|i| i as u8));
-        lent.insert(number);
-        frame.set_len(64);
-        let moved = area.worker_areas[1].realign_packet(number, frame.0, HEADROOM + 16);
-        assert_eq!(moved.data().len(), 64);
-        assert_eq!(moved.data()[..4], [16, 17, 18, 19]);
-        assert_eq!(area.frame_number(&moved), number);
-    }
-
-    // Fails if a frame loses its number in a ring, which resets the metadata, or when its port is set.
-    #[test]
-    fn reclaimed_frame_keeps_its_number() {
-        let (area, mut pools) = UmemArea::new(SMALL_CONFIG).unwrap();
-        let mut lent = area.worker_areas[1].new_ledger();
-        let mut buffer = pools[1].pop().unwrap().0;
-        assert!(lent.insert(raw_frame_number(&buffer)));
-        *buffer.get_user_mut() = FrameMetadata::default();
-        let mut frame = area.worker_areas[1].reclaim_buffer(&mut lent, buffer).unwrap();
-        frame.set_port(PortId(3));
-        assert_eq!(area.frame_number(&frame), 15);
-    }
-
-    // Fails if a frame of another worker could reach a fill ring, where its offset would name the wrong frame.
-    #[test]
-    fn area_takes_only_its_own_frames() {
-        for worker in 0..2 {
-            let (area, pools) = UmemArea::new(SMALL_CONFIG).unwrap();
-            let mut mixed: Vec<PortFrame> = pools.into_iter().flatten().collect();
-            let taken: Vec<PortFrame> = area.worker_areas[worker].take_own_frames(&mut mixed, 16).collect();
-            assert_eq!((taken.len(), mixed.len()), (8, 8));
-            assert!(taken.iter().all(|frame| usize::from(area.owning_worker(frame)) == worker));
-        }
-    }
-
-    // Fails if a socket registers more than its worker's frames. Each worker has one socket here.
-    #[test]
-    fn registered_frames_grow_linearly_with_workers() {
-        let registered = [1, 8, 32].map(|worker_count| {
-            let (area, _) = UmemArea::new(UmemConfig { worker_count, ..SMALL_CONFIG }).unwrap();
-            area.worker_areas().iter().map(|area| area.raw_area().get_buf_num()).sum::<usize>()
-        });
-        assert_eq!(registered, [8, 64, 256]);
-    }
-
-    // Fails if an unsupported frame size or frame count is accepted.
-    #[test]
-    fn invalid_frame_layouts_are_rejected() {
-        assert!(matches!(
-            UmemArea::new(UmemConfig { frame_bytes: 1500, ..SMALL_CONFIG }),
-            Err(UmemError::InvalidFrameSize(1500))
-        ));
-        assert!(matches!(
-            UmemArea::new(UmemConfig { frames_per_worker: 0, ..SMALL_CONFIG }),
-            Err(UmemError::InvalidFrameCount)
-        ));
-        assert!(matches!(
-            UmemArea::new(UmemConfig { frames_per_worker: u32::MAX, ..SMALL_CONFIG }),
-            Err(UmemError::InvalidFrameCount)
-        ));
-    }
-}
+mod tests;

@@ -4,10 +4,11 @@
 //! The fake uses the real packet memory and behaves like a real queue (a fill list, a bounded transmit ring
 //! and deferred completions), so the worker loop runs on it unchanged.
 
-use crate::area::{PortFrame, WorkerArea, raw_frame_number};
-use crate::io::{FrameBatch, PacketIo};
+use crate::area::{HEADROOM, PortFrame, WorkerArea, raw_frame_number};
+use crate::io::{FrameBatch, PARTS_MAX, PacketIo};
 use crate::stats::QueueStats;
 use crate::sys::EventFd;
+use arrayvec::ArrayVec;
 use std::collections::VecDeque;
 use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -66,6 +67,7 @@ pub struct FakeQueue {
     wire: FakeWire,
     ring_frames: usize,
     frame_limit: usize,
+    is_multi_buffer: bool,
     fill_ring: Vec<PortFrame>,
     tx_ring: VecDeque<PortFrame>,
     completed: VecDeque<PortFrame>,
@@ -81,11 +83,17 @@ impl FakeQueue {
             wire,
             ring_frames,
             frame_limit: ring_frames,
+            is_multi_buffer: false,
             fill_ring: Vec::with_capacity(ring_frames),
             tx_ring: VecDeque::with_capacity(ring_frames),
             completed: VecDeque::with_capacity(ring_frames),
             stats: QueueStats::default(),
         }
+    }
+
+    /// Like [`FakeQueue::new`], but the queue carries packets that span several frames.
+    pub fn new_multi_buffer(area: &Arc<WorkerArea>, wire: FakeWire, ring_frames: usize) -> FakeQueue {
+        FakeQueue { is_multi_buffer: true, ..FakeQueue::new(area, wire, ring_frames) }
     }
 }
 
@@ -94,25 +102,36 @@ impl PacketIo for FakeQueue {
         self.wire.rx_event.clear();
         while !out.is_full() {
             let Some(packet) = self.wire.lock_state().to_node.pop_front() else { break };
-            let Some(mut frame) = self.fill_ring.pop() else {
+            let capacity: usize = self.area.frame_bytes() - HEADROOM;
+            let count: usize = packet.len().div_ceil(capacity).max(1);
+            let parts_max: usize = if self.is_multi_buffer { PARTS_MAX } else { 1 };
+            if count > parts_max {
+                self.stats.kernel_dropped += 1;
+                continue;
+            }
+            if count > out.remaining_capacity() {
+                self.wire.lock_state().to_node.push_front(packet);
+                break;
+            }
+            let Some(first) = self.fill_ring.len().checked_sub(count) else {
                 self.stats.fill_ring_empty += 1;
                 continue;
             };
-            if !frame.write(&packet) {
-                self.stats.kernel_dropped += 1;
-                self.fill_ring.push(frame);
-                continue;
+            let mut chunks: std::slice::Chunks<'_, u8> = packet.chunks(capacity);
+            for mut frame in self.fill_ring.drain(first..) {
+                frame.write(chunks.next().unwrap_or_default());
+                frame.set_continued(chunks.len() > 0);
+                out.push(frame);
             }
             self.stats.rx_packets += 1;
             self.stats.rx_bytes += packet.len() as u64;
-            out.push(frame);
         }
         if self.wire.pending_rx_count() > 0 {
             self.wire.rx_event.wake();
         }
     }
 
-    fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame> {
+    fn transmit(&mut self, mut frame: PortFrame) -> Result<(), PortFrame> {
         if !self.area.contains(&frame) {
             return Err(frame);
         }
@@ -122,8 +141,31 @@ impl PacketIo for FakeQueue {
         }
         self.stats.tx_packets += 1;
         self.stats.tx_bytes += frame.data().len() as u64;
+        frame.set_continued(false);
         self.tx_ring.push_back(frame);
         Ok(())
+    }
+
+    fn transmit_parts(&mut self, parts: &mut ArrayVec<PortFrame, PARTS_MAX>) -> bool {
+        let count: usize = parts.len();
+        if !self.is_multi_buffer || count == 0 || !parts.iter().all(|part| self.area.contains(part)) {
+            return false;
+        }
+        if self.tx_ring.len() + self.completed.len() + count > self.frame_limit {
+            self.stats.tx_ring_full += 1;
+            return false;
+        }
+        self.stats.tx_packets += 1;
+        for (index, mut part) in parts.drain(..).enumerate() {
+            self.stats.tx_bytes += part.data().len() as u64;
+            part.set_continued(index + 1 < count);
+            self.tx_ring.push_back(part);
+        }
+        true
+    }
+
+    fn is_multi_buffer(&self) -> bool {
+        self.is_multi_buffer
     }
 
     fn flush(&mut self) {
@@ -131,8 +173,13 @@ impl PacketIo for FakeQueue {
         if wire_state.stalled {
             return;
         }
-        for frame in self.tx_ring.drain(..) {
-            wire_state.from_node.push(frame.data().to_vec());
+        let mut packet: Vec<u8> = Vec::new();
+        for mut frame in self.tx_ring.drain(..) {
+            packet.extend_from_slice(frame.data());
+            if !frame.is_continued() {
+                wire_state.from_node.push(std::mem::take(&mut packet));
+            }
+            frame.set_continued(false);
             self.completed.push_back(frame);
         }
     }

@@ -39,7 +39,11 @@ impl FrameAuditor {
         self.barrier.wait();
     }
 
+    /// Counts a frame. Jumbo frames, whose numbers follow those of the ordinary frames, are not audited.
     pub(crate) fn record_frame(&self, frame: u32, location: FrameLocation) {
+        if frame >= self.total_frames {
+            return;
+        }
         let bit = 1u64 << (frame % 64);
         let before = self.seen_bitmap[frame as usize / 64].fetch_or(bit, Relaxed);
         if before & bit == 0 {

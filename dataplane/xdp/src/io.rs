@@ -9,17 +9,33 @@ use tidegate_dataplane::engine::BATCH_MAX;
 
 pub type FrameBatch = ArrayVec<PortFrame, BATCH_MAX>;
 
+/// The maximum number of frames over which a multi-buffer queue spreads one packet.
+pub const PARTS_MAX: usize = 8;
+
 /// Receive, transmit and buffer management for one queue of one interface. A single worker owns each queue.
 ///
 /// Every frame that the queue holds (lent to the kernel or staged for transmission) is eventually returned by
 /// [`PacketIo::receive`], [`PacketIo::reap_completions`] or [`PacketIo::close`].
 pub trait PacketIo: Send + Sized + 'static {
     /// Appends received frames to `out` until it is full or none is left. Never blocks.
+    ///
+    /// A multi-buffer queue appends all parts of a packet or none, and marks each but the last as continued.
     fn receive(&mut self, out: &mut FrameBatch);
 
     /// Stages a frame for [`PacketIo::flush`]. Returns the frame as the error if the transmit ring is full,
     /// or if the queue is a socket and the frame lies in another worker's area.
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame>;
+
+    /// Stages the frames in `parts` as one packet, and removes them. Returns false, with `parts` unchanged, if
+    /// the queue is not multi-buffer, or for the reasons that [`PacketIo::transmit`] fails.
+    fn transmit_parts(&mut self, _parts: &mut ArrayVec<PortFrame, PARTS_MAX>) -> bool {
+        false
+    }
+
+    /// Returns true if the queue receives and transmits packets that span several frames.
+    fn is_multi_buffer(&self) -> bool {
+        false
+    }
 
     /// Transmits the staged frames, and any frames that the kernel left in the transmit ring after an earlier
     /// flush.

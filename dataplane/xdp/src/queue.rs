@@ -1,16 +1,19 @@
 //! A queue type that covers both AF_XDP sockets and in-process ports.
 
 use crate::area::PortFrame;
-use crate::io::{FrameBatch, PacketIo};
+use crate::io::{FrameBatch, PARTS_MAX, PacketIo};
 use crate::process_port::InProcessQueue;
-use crate::socket::XskQueue;
+use crate::socket::{MultiBufferQueue, XskQueue};
 use crate::stats::{QueueStats, SocketRingState};
+use arrayvec::ArrayVec;
 use std::os::fd::RawFd;
 
 /// A queue on which a worker receives and transmits.
 pub enum PortQueue {
     /// An AF_XDP socket on a network interface.
     Socket(XskQueue),
+    /// An AF_XDP socket on a network interface whose packets may span several frames.
+    MultiBufferSocket(MultiBufferQueue),
     /// A queue of an in-process port.
     InProcess(InProcessQueue),
 }
@@ -19,6 +22,7 @@ macro_rules! delegate {
     ($queue:expr, $io:ident => $call:expr) => {
         match $queue {
             PortQueue::Socket($io) => $call,
+            PortQueue::MultiBufferSocket($io) => $call,
             PortQueue::InProcess($io) => $call,
         }
     };
@@ -32,6 +36,13 @@ impl PacketIo for PortQueue {
     #[inline]
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame> {
         delegate!(self, io => io.transmit(frame))
+    }
+    fn transmit_parts(&mut self, parts: &mut ArrayVec<PortFrame, PARTS_MAX>) -> bool {
+        delegate!(self, io => io.transmit_parts(parts))
+    }
+    #[inline]
+    fn is_multi_buffer(&self) -> bool {
+        delegate!(self, io => io.is_multi_buffer())
     }
     #[inline]
     fn flush(&mut self) {

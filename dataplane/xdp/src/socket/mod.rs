@@ -1,5 +1,7 @@
 //! An AF_XDP socket on one queue of one interface: a sound wrapper around the `afxdp` crate.
 //!
+//! Interfaces with a jumbo MTU use [`MultiBufferQueue`] instead.
+//!
 //! The wrapper works around these problems in `afxdp`:
 //!
 //! - Buffers do not track their owner. A [`FrameLedger`] records the frames that the rings hold, and every frame
@@ -16,12 +18,14 @@ mod batch_tx;
 mod fill;
 mod kernel_memory;
 mod mode;
+mod multi_buffer;
 mod panic_filter;
 mod rings;
 mod umem;
 
 pub(crate) use kernel_memory::estimate_kernel_memory_bytes;
 pub use mode::SocketMode;
+pub use multi_buffer::{MultiBufferQueue, kernel_supports_multi_buffer};
 pub use rings::RingSizes;
 
 use crate::area::{FrameMetadata, PortFrame, RawBuffer, WorkerArea, raw_frame_number};
