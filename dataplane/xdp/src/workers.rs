@@ -255,7 +255,7 @@ impl<P: PacketPipeline, Q: PacketIo> Workers<P, Q> {
             by_owner[usize::from(self.umem_area.owning_worker(&frame))].push(frame);
         }
         for (worker, frames) in by_owner.into_iter().enumerate().filter(|(_, f)| !f.is_empty()) {
-            self.run_on_worker(worker as u16, move |w, _| w.free_frames.extend(frames))?;
+            self.run_on_worker(worker as u16, move |w, _| frames.into_iter().for_each(|f| w.free_frame(f)))?;
         }
         Ok(())
     }
