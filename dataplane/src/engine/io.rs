@@ -9,9 +9,11 @@ use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
 use crate::fragment::{DatagramId, FragmentPorts};
 use crate::names::{AppId, RuleId, ZoneId};
+use crate::packet::build::FRAME_LEN_MAX;
 use crate::route::PortId;
 use crate::session::replica::NatEndpoints;
 use crate::time::Now;
+use std::ops::Range;
 
 /// Maximum number of frames per call to `process`.
 pub const BATCH_MAX: usize = 64;
@@ -156,10 +158,17 @@ pub struct RefusedFlow {
     pub ip_len: u16,
 }
 
-/// Size of an outbox buffer in bytes, and hence of the largest frame that the engine generates.
-pub const OUTBOX_BUFFER_BYTES: usize = 1792;
-/// Capacity of the outbox: the most packets that the engine can generate in one call to `process`.
-pub const OUTBOX_CAPACITY: usize = 64;
+/// Length of the largest frame in the outbox, in bytes. Only a jumbo frame that the engine releases from a
+/// queue is longer than [`FRAME_LEN_MAX`].
+pub const OUTBOX_BUFFER_BYTES: usize = 9472;
+/// Number of packets from which the outbox accepts only fragments.
+pub const OUTBOX_PACKET_SLOTS: usize = 64;
+/// Capacity of the outbox, including fragments. A packet of 9,216 bytes has seven fragments at an MTU of
+/// 1,500, so a full batch of such packets fits.
+pub const OUTBOX_CAPACITY: usize = OUTBOX_PACKET_SLOTS + 7 * BATCH_MAX;
+/// Size of the memory that holds the outbox's frames. It is touched only as needed.
+const OUTBOX_MEMORY_BYTES: usize =
+    OUTBOX_PACKET_SLOTS * OUTBOX_BUFFER_BYTES + (OUTBOX_CAPACITY - OUTBOX_PACKET_SLOTS) * FRAME_LEN_MAX;
 
 /// Maximum number of frame copies per call to `process`: enough to multicast a full batch to eight additional
 /// interfaces (J13).
@@ -201,22 +210,31 @@ pub enum OutboxDisposition {
 /// is allocated once, and the worker drains it after each batch. When it is full, further packets are
 /// discarded and counted.
 pub struct PacketOutbox {
-    buffers: Box<[[u8; OUTBOX_BUFFER_BYTES]]>,
-    dispositions_and_lengths: arrayvec::ArrayVec<(OutboxDisposition, u16), OUTBOX_CAPACITY>,
+    /// The frames, back to back in the first `used_bytes` bytes.
+    memory: Box<[u8]>,
+    used_bytes: usize,
+    entries: Vec<OutboxEntry>,
     extra_egress_copy_requests: Vec<FrameCopyRequest>,
     /// Bitmask by packet index: set if the packet has been reported to the taps (captures and drop monitors).
-    reported_to_taps_mask: u64,
+    reported_to_taps_mask: [u64; OUTBOX_CAPACITY.div_ceil(64)],
     /// Number of packets discarded because the outbox was full.
     pub overflow_drops: u64,
+}
+
+/// The action for one packet in the outbox, and the position of its frame.
+struct OutboxEntry {
+    disposition: OutboxDisposition,
+    bytes: Range<usize>,
 }
 
 impl Default for PacketOutbox {
     fn default() -> Self {
         PacketOutbox {
-            buffers: vec![[0; OUTBOX_BUFFER_BYTES]; OUTBOX_CAPACITY].into_boxed_slice(),
-            dispositions_and_lengths: arrayvec::ArrayVec::new(),
+            memory: vec![0; OUTBOX_MEMORY_BYTES].into_boxed_slice(),
+            used_bytes: 0,
+            entries: Vec::with_capacity(OUTBOX_CAPACITY),
             extra_egress_copy_requests: Vec::with_capacity(FRAME_COPIES_MAX),
-            reported_to_taps_mask: 0,
+            reported_to_taps_mask: Default::default(),
             overflow_drops: 0,
         }
     }
@@ -242,18 +260,36 @@ impl PacketOutbox {
         disposition: OutboxDisposition,
         write: impl FnOnce(&mut [u8]) -> Option<usize>,
     ) -> bool {
-        let i = self.dispositions_and_lengths.len();
-        if i == OUTBOX_CAPACITY {
+        self.append(disposition, OUTBOX_PACKET_SLOTS, OUTBOX_BUFFER_BYTES, write)
+    }
+
+    /// Like [`PacketOutbox::push`], for a fragment of at most [`FRAME_LEN_MAX`] bytes, which may use the whole
+    /// capacity of the outbox.
+    pub(super) fn push_fragment(
+        &mut self,
+        port: PortId,
+        write: impl FnOnce(&mut [u8]) -> Option<usize>,
+    ) -> bool {
+        self.append(OutboxDisposition::Transmit(port), OUTBOX_CAPACITY, FRAME_LEN_MAX, write)
+    }
+
+    /// Appends a frame of at most `len_max` bytes, unless the outbox already holds `packets_max` packets.
+    fn append(
+        &mut self,
+        disposition: OutboxDisposition,
+        packets_max: usize,
+        len_max: usize,
+        write: impl FnOnce(&mut [u8]) -> Option<usize>,
+    ) -> bool {
+        if self.entries.len() >= packets_max {
             self.overflow_drops += 1;
             return false;
         }
-        match write(&mut self.buffers[i]) {
-            Some(len) => {
-                self.dispositions_and_lengths.push((disposition, len as u16));
-                true
-            }
-            None => false,
-        }
+        let start: usize = self.used_bytes;
+        let Some(len) = self.memory.get_mut(start..start + len_max).and_then(write) else { return false };
+        self.used_bytes += len.min(len_max);
+        self.entries.push(OutboxEntry { disposition, bytes: start..self.used_bytes });
+        true
     }
 
     /// Requests a copy of a frame in this batch. Returns false if `FRAME_COPIES_MAX` is reached.
@@ -276,8 +312,14 @@ impl PacketOutbox {
         self.extra_egress_copy_requests.clear();
     }
 
+    /// Returns how many more packets [`PacketOutbox::push`] accepts.
     pub fn free_packet_slots(&self) -> usize {
-        OUTBOX_CAPACITY - self.dispositions_and_lengths.len()
+        OUTBOX_PACKET_SLOTS.saturating_sub(self.entries.len())
+    }
+
+    /// Returns how many more fragments `push_fragment` accepts.
+    pub(super) fn free_fragment_slots(&self) -> usize {
+        OUTBOX_CAPACITY - self.entries.len()
     }
 
     /// Returns the packets to transmit, each with its egress interface.
@@ -290,27 +332,26 @@ impl PacketOutbox {
 
     /// Returns all packets, including those returned to the worker, each with its action.
     pub fn packets_with_disposition(&self) -> impl Iterator<Item = (OutboxDisposition, &[u8])> {
-        self.dispositions_and_lengths
-            .iter()
-            .zip(&self.buffers)
-            .map(|((disposition, len), b)| (*disposition, &b[..usize::from(*len)]))
+        self.entries.iter().map(|entry| (entry.disposition, &self.memory[entry.bytes.clone()]))
     }
 
     /// Discards all packets and pending copy requests.
     pub fn clear(&mut self) {
         self.extra_egress_copy_requests.clear();
-        self.dispositions_and_lengths.clear();
-        self.reported_to_taps_mask = 0;
+        self.entries.clear();
+        self.used_bytes = 0;
+        self.reported_to_taps_mask.fill(0);
     }
 
     pub fn len(&self) -> usize {
-        self.dispositions_and_lengths.len()
+        self.entries.len()
     }
 
     /// Marks the packet at `index` as reported to the taps.
     pub(super) fn mark_reported_to_taps(&mut self, index: usize) {
-        const { assert!(OUTBOX_CAPACITY <= u64::BITS as usize) };
-        self.reported_to_taps_mask |= 1u64.checked_shl(index as u32).unwrap_or(0);
+        if let Some(word) = self.reported_to_taps_mask.get_mut(index / 64) {
+            *word |= 1 << (index % 64);
+        }
     }
 
     /// Returns the outgoing packets from index `from` onwards that have not been reported to the taps, and
@@ -320,13 +361,15 @@ impl PacketOutbox {
         (from..self.len()).for_each(|index| self.mark_reported_to_taps(index));
         self.packets_with_disposition().enumerate().skip(from).filter_map(
             move |(index, (disposition, data))| match disposition {
-                OutboxDisposition::Transmit(port) if tapped_mask >> index & 1 == 0 => Some((port, data)),
+                OutboxDisposition::Transmit(port) if tapped_mask[index / 64] >> (index % 64) & 1 == 0 => {
+                    Some((port, data))
+                }
                 _ => None,
             },
         )
     }
 
     pub fn is_empty(&self) -> bool {
-        self.dispositions_and_lengths.is_empty()
+        self.entries.is_empty()
     }
 }

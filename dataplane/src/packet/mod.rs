@@ -11,6 +11,7 @@
 //! | `upper_layer`, `payload`, `tcp`, `sctp`, `icmp`, `icmp_type`, `embedded`, `tunnel` | Upper-layer headers and single-pass checksum verification |
 //! | `inner_checksum` | Offloaded checksums inside tunnels |
 //! | `discovery` | ARP and neighbour discovery, which are never transit traffic |
+//! | `truncated` | Headers of packets that were too large to receive in full |
 //! | `peek` | Tuple extraction from possibly malformed packets, for diagnostics |
 //! | [`checksum`] | One's complement sums |
 //! | [`rewrite`] | In-place changes to forwarded packets |
@@ -39,12 +40,14 @@ mod sctp;
 mod tcp;
 #[cfg(test)]
 mod tests;
+mod truncated;
 mod tunnel;
 mod types;
 mod upper_layer;
 pub use discovery::{NeighbourRequester, OnLinkControlMessage};
 pub use network::is_routable_multicast;
 pub use peek::peek_tuple;
+pub use truncated::{TruncatedPacket, parse_truncated};
 pub use types::*;
 
 /// Parses a unicast Ethernet frame. Returns a packet whose lengths, flags and checksums are valid, or the

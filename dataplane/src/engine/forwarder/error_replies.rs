@@ -83,6 +83,9 @@ impl Forwarder {
             state.counters.error_replies_rate_limited += 1;
             return;
         }
+        // Reversing destination NAT has replaced the source of a server's reply with the public address.
+        let mut packet: Packet = *packet;
+        packet.tuple.src = packet::peek_tuple(data).map_or(packet.tuple.src, |received| received.src);
         let key: RouteKey = RouteKey { src: packet.tuple.dst, dst: packet.tuple.src, ingress_port: None };
         let gateway: Option<Addr> = state
             .routes
@@ -94,7 +97,7 @@ impl Forwarder {
             .unwrap_or(default_source);
         if self
             .outbox
-            .push(port, |out| build::icmp_error(out, data, packet, kind, own_mac, sender_mac, source))
+            .push(port, |out| build::icmp_error(out, data, &packet, kind, own_mac, sender_mac, source))
         {
             state.counters.icmp_errors_sent += 1;
         }

@@ -13,6 +13,7 @@
 //! | `multicast` | Multicast sessions (templates) and their egress interfaces (leaves) |
 //! | `fragments` | Steering fragments to their flow's worker |
 //! | `error_replies`, `resets`, `rate_limit` | Generated ICMP errors and TCP resets, and their rate limit |
+//! | `truncated` | Reporting the path MTU for packets that were too large to receive in full |
 //! | `recent_drops` | Recent drops, for diagnosing failing flows |
 //! | `tap` | Packet capture and drop notifications |
 //! | `reevaluate` | Re-evaluating sessions after a policy change |
@@ -47,6 +48,7 @@ mod setup_ack;
 mod sweep;
 mod syn_challenge;
 pub(super) mod tap;
+mod truncated;
 mod uplink_loss;
 mod virtual_addresses;
 

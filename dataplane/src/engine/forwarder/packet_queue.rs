@@ -7,6 +7,7 @@
 use crate::addr::SessionKey;
 use crate::engine::{FrameBuffer, OUTBOX_BUFFER_BYTES};
 use crate::fragment::FragmentPorts;
+use crate::packet::build::FRAME_LEN_MAX;
 use crate::route::PortId;
 use crate::time::Now;
 
@@ -19,13 +20,19 @@ const CHUNK_COUNT: usize = 16_384;
 const MAX_QUEUED_PACKETS: usize = 4_096;
 /// Per-flow packet limit: about three TCP initial windows (RFC 6928).
 pub(in crate::engine) const MAX_PACKETS_PER_FLOW: usize = 32;
-/// Per-source packet limit: a quarter of the queue, so that one source cannot displace all others.
+/// Per-source packet limit: a quarter of the queue, so that one source cannot displace all others. A jumbo
+/// frame counts as several packets.
 pub(in crate::engine) const MAX_PACKETS_PER_SOURCE: u16 = (MAX_QUEUED_PACKETS / 4) as u16;
 const FLOW_HASH_BUCKET_COUNT: usize = 2_048;
 const SOURCE_BUCKETS: usize = 4_096;
 
 /// The null index that terminates a linked list.
 const NULL_INDEX: u16 = u16::MAX;
+
+/// Returns how many packets a frame of `len` bytes counts as towards [`MAX_PACKETS_PER_SOURCE`].
+fn source_limit_weight(len: usize) -> u16 {
+    len.div_ceil(FRAME_LEN_MAX).max(1) as u16
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) struct PacketHandle(u16);
@@ -183,7 +190,8 @@ impl<T: Copy> PacketQueue<T> {
             previous => self.entries[usize::from(previous)].next_in_bucket = index,
         }
         self.flow_buckets[bucket].1 = index;
-        self.packet_counts_by_source_bucket[usize::from(source_hash_bucket)] += 1;
+        self.packet_counts_by_source_bucket[usize::from(source_hash_bucket)] +=
+            source_limit_weight(packet.data.len());
         self.len += 1;
         Ok(())
     }
@@ -301,7 +309,8 @@ impl<T: Copy> PacketQueue<T> {
         }
         self.next_chunk[usize::from(last)] = self.free_chunk_head;
         self.free_chunk_head = entry.first_chunk;
-        self.packet_counts_by_source_bucket[usize::from(entry.source_hash_bucket)] -= 1;
+        self.packet_counts_by_source_bucket[usize::from(entry.source_hash_bucket)] -=
+            source_limit_weight(entry.len.into());
         self.len -= 1;
         self.entries[usize::from(handle.0)].newer_index = self.free_entry_head;
         self.free_entry_head = handle.0;
@@ -398,5 +407,19 @@ mod tests {
             queue.push(incoming_packet(1, 7, &[1; OUTBOX_BUFFER_BYTES + 1], 0)),
             Err(ExceededQueueLimit::PacketLength)
         );
+    }
+
+    /// Fails if one source can use up the queue's memory with jumbo frames, or stays charged for removed ones.
+    #[test]
+    fn jumbo_frames_count_towards_source_limit() {
+        let mut queue = PacketQueue::new(0);
+        let refusal =
+            (0..).take(1000).find_map(|flow| queue.push(incoming_packet(flow, 5, &[1; 9014], 0)).err());
+        assert_eq!(refusal, Some(ExceededQueueLimit::PerSource));
+        assert_eq!(queue.push(incoming_packet(9999, 6, &[1; 9014], 0)), Ok(()));
+        while let Some(oldest) = queue.oldest() {
+            queue.remove(oldest);
+        }
+        assert!(queue.packet_counts_by_source_bucket.iter().all(|count| *count == 0));
     }
 }

@@ -12,7 +12,7 @@ use crate::engine::packet_context::PacketContext;
 use crate::engine::state::track::TrackResult;
 use crate::engine::uplinks::route_key;
 use crate::engine::{BATCH_MAX, Forwarder, Frame, ShardState, Verdict, hot_flag};
-use crate::packet::{self, L4, ParseOptions, tcp_flags};
+use crate::packet::{self, L4, Packet, ParseOptions, tcp_flags};
 use crate::route::{QUIC_GATEWAY_PORT, RouteKey, WIREGUARD_PORT};
 use crate::session::{Direction, EndReason, tcp};
 use crate::table::{HotLine, SlotId, shard_for_flow_hash};
@@ -145,7 +145,10 @@ impl Forwarder {
             return Err(self.forward_multicast(state, frame, batch_index, now));
         }
         let options = ParseOptions { accepts_partial_checksums: info.accepts_partial_checksums };
-        let mut packet = packet::parse(data, options).map_err(Verdict::Drop)?;
+        let mut packet: Packet = match packet::parse(data, options) {
+            Ok(packet) => packet,
+            Err(reason) => return Err(self.handle_unparsable_frame(state, data, ingress_port, reason, now)),
+        };
         if packet.has_vlan {
             return Err(Verdict::Drop(DropReason::VlanTransit));
         }

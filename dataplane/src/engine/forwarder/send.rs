@@ -65,10 +65,10 @@ impl Forwarder {
         let Some(mut fragments) = build::ipv4_fragments(data, packet, mtu) else {
             return Verdict::Drop(DropReason::TooBig);
         };
-        if fragments.remaining_fragment_count() > self.outbox.free_packet_slots() {
+        if fragments.remaining_fragment_count() > self.outbox.free_fragment_slots() {
             return Verdict::Drop(DropReason::TransmitFull);
         }
-        while self.outbox.push(egress.port, |out| fragments.write_next(out)) {}
+        while self.outbox.push_fragment(egress.port, |out| fragments.write_next(out)) {}
         Verdict::Consumed
     }
 
@@ -119,17 +119,21 @@ impl Forwarder {
 
 /// Returns the MSS clamp for a SYN on this path (J8), or `None` if there is none. If the path enters or
 /// leaves a VPN tunnel, the MSS is also clamped to fit the tunnel MTU, because the hosts of a site-to-site
-/// VPN are unaware of the tunnel.
+/// VPN are unaware of the tunnel. The same applies to an interface that forwards less than its link's MTU.
 fn mss_limit(tcp: &TcpPolicy, routes: &RouteSnapshot, ctx: &PacketContext, egress: &Egress) -> Option<u16> {
     let (from_tunnel, to_tunnel) = (ctx.ingress_port == TUNNEL_PORT, egress.port == TUNNEL_PORT);
+    let headers_len: u16 = if ctx.packet.is_v4 { 40 } else { 60 };
+    let interface_limits = [ctx.ingress_port, egress.port]
+        .into_iter()
+        .filter_map(|port| u16::try_from(routes.mtu_limit(port)?).ok())
+        .map(|mtu| mtu.saturating_sub(headers_len));
     if !from_tunnel && !to_tunnel {
-        return tcp.mss_max;
+        return interface_limits.chain(tcp.mss_max).min();
     }
     let ingress_tunnel_mtu =
         from_tunnel.then(|| routes.tunnel_to(ctx.packet.tuple.src)).flatten().map(|tunnel| tunnel.mtu);
     let egress_tunnel_mtu = u16::try_from(egress.mtu).ok().filter(|_| to_tunnel);
-    let headers_len = if ctx.packet.is_v4 { 40 } else { 60 };
     let tunnel_limits =
         ingress_tunnel_mtu.into_iter().chain(egress_tunnel_mtu).map(|mtu| mtu.saturating_sub(headers_len));
-    tunnel_limits.chain(tcp.mss_tunnel.or(tcp.mss_max)).min()
+    tunnel_limits.chain(interface_limits).chain(tcp.mss_tunnel.or(tcp.mss_max)).min()
 }

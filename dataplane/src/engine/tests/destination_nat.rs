@@ -323,3 +323,15 @@ fn ftp_data_uses_nat_of_control_connection() {
     lab.wait_ms(5_000);
     assert_eq!(session_by_port(&lab, 50_001).unwrap().ftp_control_session, control);
 }
+
+// Fails if an ICMP error about a published server's reply is addressed to the public address.
+#[test]
+fn too_big_error_reaches_real_server() {
+    let mut lab = lab_with_nat(MAIL_STATIC_NAT);
+    lab.set_routes(RoutingSetup { inside_mtu: 9000, ..RoutingSetup::default() });
+    let public = tuple(CLIENT, 5000, STATIC_PUBLIC, 53, proto::UDP);
+    assert_eq!(send_packet(&mut lab, OUT, &public, 0, (0, 0)).0, Verdict::Transmit(IN));
+    assert_eq!(drop_reason(lab.verdict(IN, udp(false, 5000, 53, 8000))), DropReason::TooBig);
+    let (port, error) = lab.engine.forwarder.outbox().packets_to_transmit().next().unwrap();
+    assert_eq!((port, parse_output(error).tuple.dst), (IN, ip(SERVER)));
+}

@@ -15,6 +15,7 @@ mod fragments;
 mod ftp;
 mod gateway;
 mod icmp;
+mod jumbo;
 mod multicast;
 mod nat;
 mod nat_linux_compat;
@@ -106,6 +107,9 @@ pub(super) struct EngineLab {
 pub(super) struct RoutingSetup {
     pub(super) has_neighbours: bool,
     pub(super) inside_mtu: u32,
+    pub(super) outside_mtu: u32,
+    /// The forwarding MTU to which `OUT` is limited, if any.
+    pub(super) outside_mtu_limit: Option<u32>,
     pub(super) server_mac: Mac,
     pub(super) server_port: PortId,
     /// Whether the interfaces `OUT` and `IN` are up, in that order.
@@ -118,6 +122,8 @@ impl Default for RoutingSetup {
         RoutingSetup {
             has_neighbours: true,
             inside_mtu: 1500,
+            outside_mtu: 1500,
+            outside_mtu_limit: None,
             server_mac: SERVER_MAC,
             server_port: IN,
             link_up: [true; 2],
@@ -172,7 +178,7 @@ impl EngineLab {
         self.route_generation += 1;
         let mut builder = SnapshotBuilder::new(self.route_generation);
         for (id, name, zone, v4, mtu) in [
-            (OUT, "outside", "outside", "10.1.0.1", 1500),
+            (OUT, "outside", "outside", "10.1.0.1", setup.outside_mtu),
             (IN, "inside", "inside", "10.2.0.1", setup.inside_mtu),
         ] {
             builder.port(PortInfo {
@@ -206,6 +212,9 @@ impl EngineLab {
         if setup.has_neighbours {
             builder.add_neighbour(OUT, ip(CLIENT), CLIENT_MAC);
             builder.add_neighbour(setup.server_port, ip(SERVER), setup.server_mac);
+        }
+        if let Some(limit) = setup.outside_mtu_limit {
+            builder.limit_port_mtu(OUT, limit);
         }
         builder.tunnel_relay_port(setup.tunnel_relay_port);
         self.engine.shard_state.set_routes(Arc::new(builder.build()));

@@ -246,7 +246,7 @@ fn full_outbox_delays_released_packets() {
     }
     c.replicate();
     let mut frames = drain_outbox(c.node(2));
-    assert_eq!(frames.len(), OUTBOX_CAPACITY);
+    assert_eq!(frames.len(), OUTBOX_PACKET_SLOTS);
     for _ in 0..4 {
         let now = c.node(2).now;
         c.node(2).engine.sweep_expired(now);

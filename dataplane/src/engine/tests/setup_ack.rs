@@ -201,7 +201,7 @@ fn full_outbox_delays_release_in_order() {
     }
     set_acked_below(&mut c, 1000, 1);
     let mut frames = drain_outbox(c.node(1));
-    assert_eq!(frames.len(), OUTBOX_CAPACITY);
+    assert_eq!(frames.len(), OUTBOX_PACKET_SLOTS);
     for _ in 0..5 {
         let now = c.node(1).now;
         c.node(1).engine.sweep_expired(now);

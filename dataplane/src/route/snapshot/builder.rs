@@ -30,6 +30,7 @@ impl SnapshotBuilder {
             generation,
             routing_digest: 0,
             ports: Vec::new(),
+            mtu_limited_ports: BTreeSet::new(),
             source_addresses_by_port: Vec::new(),
             tables: Vec::new(),
             rules_v4: main_table_rules(Ipv4Net::default().into()),
@@ -52,6 +53,17 @@ impl SnapshotBuilder {
         self.add_to_routing_digest((port.id, port.up, port.zone, port.icmp_source_v4));
         let index: usize = port.id.0.into();
         *element_or_default(&mut self.0.ports, index) = Some(port);
+        self
+    }
+
+    /// Lowers the MTU of an interface that was already added to `forwarding_mtu`, the largest packet that the
+    /// node can forward there. The engine then clamps the TCP MSS on that interface, and answers truncated
+    /// packets with the path MTU.
+    pub fn limit_port_mtu(&mut self, port: PortId, forwarding_mtu: u32) -> &mut Self {
+        if let Some(Some(info)) = self.0.ports.get_mut(usize::from(port.0)) {
+            info.mtu = info.mtu.min(forwarding_mtu);
+            self.0.mtu_limited_ports.insert(port);
+        }
         self
     }
 

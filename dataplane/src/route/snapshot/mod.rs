@@ -97,6 +97,8 @@ pub struct RouteSnapshot {
     generation: u32,
     routing_digest: u64,
     ports: Vec<Option<PortInfo>>,
+    /// The interfaces whose link has a larger MTU than the node can forward.
+    mtu_limited_ports: BTreeSet<PortId>,
     /// The addresses of each interface with their prefix lengths, in the kernel's order of preference.
     pub(super) source_addresses_by_port: Vec<Vec<IpNet>>,
     pub(super) tables: Vec<RouteTable>,
@@ -139,6 +141,12 @@ impl RouteSnapshot {
     #[inline]
     pub fn port(&self, id: PortId) -> Option<&PortInfo> {
         self.ports.get(usize::from(id.0)).and_then(Option::as_ref)
+    }
+
+    /// Returns the interface's forwarding MTU if it is lower than the MTU of the link, so that hosts there may
+    /// send packets that the node cannot receive in full.
+    pub fn mtu_limit(&self, id: PortId) -> Option<u32> {
+        self.port(id).filter(|_| self.mtu_limited_ports.contains(&id)).map(|port| port.mtu)
     }
 
     /// Returns the interface on which other nodes forward packets to the tunnels that terminate on this node.
