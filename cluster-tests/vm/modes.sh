@@ -10,7 +10,7 @@ large_buffers=$no_fast_path'[frames]\nsize_bytes = 4096'
 connect 0 1
 ip -n node link set $a mtu 3800
 start_node "$large_buffers"
-expect "the note quotes igb" status_says "$a uses the slower generic XDP mode.*RX buffer size is too small.*"
+expect "the note names igb" status_says "$a uses the slower generic XDP mode.*unsafe with the igb driver.*"
 expect "the note quotes virtio" status_says "$b uses the slower generic XDP mode.*GRO_HW/CSUM.*"
 expect "the interfaces are stable" is_stable
 

@@ -10,7 +10,7 @@
 #              virtio NIC called hubNb. A model is virtio, virtio:QUEUES (multi-queue, with all offloads), igb, e1000e or
 #              vmxnet3. Device options of QEMU may follow a comma. The links reach nothing outside the machine.
 #   VM_CPUS    The number of CPUs (default: 2).
-#   VM_FILE    One more file to copy into /payload.
+#   VM_FILE    One more file to copy into /payload, as `vm-file` and, unless that is taken, under its own name.
 #   VM_ACCEL   `kvm` or `tcg` (default: KVM if it works).
 #
 # Needs root and the packages that `make vm-test` installs. Downloads are kept in target/vm.
@@ -36,7 +36,11 @@ ip netns exec "$netns" sysctl -qw net.ipv6.conf.default.disable_ipv6=1
 
 # The payload disk holds the binaries and the scripts, and takes the exit code back.
 mkdir "$run/payload"
-cp "$root"/target/release/tidegate{,-lab} "$here"/*.{sh,py} ${VM_FILE:+"$VM_FILE"} "$run/payload/"
+cp "$root"/target/release/tidegate{,-lab} "$here"/*.{sh,py} "$run/payload/"
+if [ -n "${VM_FILE:-}" ]; then
+  cp "$VM_FILE" "$run/payload/vm-file"
+  [ -e "$run/payload/${VM_FILE##*/}" ] || ln "$run/payload/vm-file" "$run/payload/${VM_FILE##*/}"
+fi
 cp "$script" "$run/payload/"
 # The guest runs the same Debian release as this machine, so it can use this machine's WireGuard tools.
 cp /usr/bin/wg{,-quick} "$run/payload/"

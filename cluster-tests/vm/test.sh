@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
 # Runs all VM tests, or explains why they cannot run on this machine.
+# If VM_FILE is the binary of release 0.4.0, lacp.sh also tests the upgrade and the way back.
 set -uo pipefail
+[ -z "${VM_FILE:-}" ] || VM_FILE=$(readlink -f "$VM_FILE")
 cd "$(dirname "$0")"
 . /etc/os-release
 if [ "$(uname -m)" != x86_64 ] || [ "${VERSION_CODENAME:-}" != bookworm ]; then
@@ -13,7 +15,10 @@ run() {
   echo "=== $*${VM_NICS:+ ($VM_NICS)}"
   ./run.sh "$@" || failed=1
 }
-run stock bond.sh
+VM_NICS="virtio virtio virtio" run stock bond.sh
+VM_NICS="igb igb virtio" run stock lacp.sh
+VM_NICS="igb virtio" run stock jumbo.sh limited
+VM_NICS="igb virtio" run latest jumbo.sh full
 run stock express.sh
 run stock neighbours.sh
 run stock vlans.sh card

@@ -1,8 +1,9 @@
 """UDP traffic for the NIC tests.
 
 udp.py serve               echoes datagrams, with the sender's IPv4 address in the first four bytes
-udp.py echo FROM TO BYTES  sends a datagram on each of 32 flows, so that every queue gets some, and prints the address that
-                           the server saw. Fails unless every flow gets its datagram back unchanged
+udp.py echo FROM TO BYTES [FLOWS]
+                           sends a datagram on each flow (default: 32, so that every queue gets some), and prints the
+                           address that the server saw. Fails unless every flow gets its datagram back unchanged
 udp.py burst TO COUNT      sends that many small datagrams on 256 flows, without waiting for replies
 """
 import os
@@ -32,9 +33,9 @@ def exchange(flow: socket.socket, data: bytes) -> bytes:
     sys.exit(f"no reply to source port {flow.getsockname()[1]}")
 
 
-def echo(source: str, destination: str, size: int) -> None:
+def echo(source: str, destination: str, size: int, flows: int = FLOWS) -> None:
     seen: set[str] = set()
-    for _ in range(FLOWS):
+    for _ in range(flows):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as flow:
             flow.settimeout(3)
             flow.bind((source, 0))
@@ -58,4 +59,4 @@ if sys.argv[1] == "serve":
 elif sys.argv[1] == "burst":
     burst(sys.argv[2], int(sys.argv[3]))
 else:
-    echo(sys.argv[2], sys.argv[3], int(sys.argv[4]))
+    echo(sys.argv[2], sys.argv[3], *map(int, sys.argv[4:]))

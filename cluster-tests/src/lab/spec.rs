@@ -25,6 +25,8 @@ pub struct LabSpec {
     pub without_policy: bool,
     /// Number of receive and transmit queues per interface.
     pub queues: u32,
+    /// The MTU of every link.
+    pub mtu: u32,
     /// Makes the veth peers accept XDP-redirected frames, as a physical NIC does. The XDP fast path requires
     /// this.
     pub fastpath: bool,
@@ -107,6 +109,7 @@ impl LabSpec {
             policy: None,
             without_policy: false,
             queues: 1,
+            mtu: 1500,
             fastpath: true,
             keep_awake: false,
             workers: None,

@@ -130,6 +130,11 @@ fn host_name(plan: &LabPlan, link: &LabLink) -> &'static str {
     if link.host_netns == plan.client.netns { "client" } else { "server" }
 }
 
+/// Returns the options of `ip link add` for each end of a veth pair.
+fn veth_options(spec: &LabSpec) -> String {
+    format!("mtu {} numrxqueues {queues} numtxqueues {queues}", spec.mtu, queues = spec.queues)
+}
+
 /// Connects `netns` to a switch with a veth pair. The switch end is named `switch_port` and is brought up.
 fn connect_to_switch(
     switch: &Netns,
@@ -138,9 +143,9 @@ fn connect_to_switch(
     ifname: &str,
     spec: &LabSpec,
 ) -> Result<(), LabError> {
-    let queues = format!("numrxqueues {0} numtxqueues {0}", spec.queues);
+    let options: String = veth_options(spec);
     switch.ip(&format!(
-        "link add {switch_port} {queues} type veth peer name {ifname} {queues} netns {}",
+        "link add {switch_port} {options} type veth peer name {ifname} {options} netns {}",
         netns.name()
     ))?;
     switch.ip(&format!("link set {switch_port} master {BRIDGE_IFNAME} up"))?;
@@ -176,11 +181,11 @@ fn wait_link_ready(netns: &Netns, ifname: &str, stop: &StopFlag) -> Result<(), L
 /// Connects a host to the node of a single-node lab with a veth pair, and sets the addresses and the host's
 /// routes.
 pub(crate) fn make_link(node: &Netns, link: &LabLink, spec: &LabSpec) -> Result<(), LabError> {
-    let queues = format!("numrxqueues {0} numtxqueues {0}", spec.queues);
+    let options: String = veth_options(spec);
     let host = Netns::new(&link.host_netns);
     let (port, host_ifname) = (link.port, link.host_ifname);
     node.ip(&format!(
-        "link add {port} {queues} type veth peer name {host_ifname} {queues} netns {}",
+        "link add {port} {options} type veth peer name {host_ifname} {options} netns {}",
         link.host_netns
     ))?;
     add_addresses(node, port, &link.node_ipv4(1), &link.node_ipv6(1))?;

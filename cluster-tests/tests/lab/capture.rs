@@ -64,15 +64,15 @@ impl Drop for BackgroundCommand {
 }
 
 /// A frame read from a pcapng file.
-struct CapturedFrame {
+pub(crate) struct CapturedFrame {
     interface: String,
     comment: String,
-    original_len: u32,
-    data: Vec<u8>,
+    pub(crate) original_len: u32,
+    pub(crate) data: Vec<u8>,
 }
 
 /// Returns the frames written to the file so far.
-fn read_frames(path: &Path) -> Vec<CapturedFrame> {
+pub(crate) fn read_frames(path: &Path) -> Vec<CapturedFrame> {
     let Ok(mut reader) = PcapNgReader::new(File::open(path).unwrap()) else { return Vec::new() };
     let (mut interfaces, mut captured) = (Vec::new(), Vec::new());
     while let Some(Ok((block, _))) = reader.next_block() {

@@ -38,6 +38,7 @@ mod idle_timeouts;
 mod import_differential;
 mod import_nft_script;
 mod ipfix;
+mod jumbo;
 mod lab_chaos;
 mod lab_itself;
 mod lab_route_failover;

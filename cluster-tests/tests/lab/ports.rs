@@ -53,26 +53,25 @@ fn queues_added_at_runtime_are_served() {
     assert_all_answered(2, 21_000..21_100);
 }
 
-/// Fails if an interface that drops oversized packets is reported as healthy, if no fix is suggested, or if
-/// the drops are not counted.
+/// Fails if the node does not follow an MTU that grows beyond one packet buffer and shrinks again.
 #[lab_test]
-fn oversized_mtu_is_reported_until_fixed() {
+fn mtu_changes_are_followed() {
     let lab = start_lab("mtu", |_| ());
-    lab.node().ip("link set outside mtu 3000").unwrap();
-    lab.client().ip("link set eth0 mtu 3000").unwrap();
-    let server = &lab.plan().server.ipv4;
-    wait_until("large packets are counted", || {
-        let ping_arguments = ["-c", "1", "-W", "1", "-M", "do", "-s", "2500", server];
-        run_in(Some(&lab.client()), "ping", &ping_arguments).unwrap();
-        lab.drop_count("port_too_large").unwrap() > 0
-    });
-    wait_until("status names the cure", || {
-        degraded_reasons(&lab).iter().any(|reason| reason.contains("`frames.size_bytes = 4096`"))
-    });
-    assert_eq!(lab.tidegate(&["status"]).unwrap().code, Some(5));
-    lab.node().ip("link set outside mtu 1500").unwrap();
-    lab.client().ip("link set eth0 mtu 1500").unwrap();
-    wait_until("nothing is wrong any more", || degraded_reasons(&lab).is_empty());
+    for mtu in [3000, 1500] {
+        for (netns, interface) in
+            [(lab.client(), "eth0"), (lab.server(), "eth0"), (lab.node(), "outside"), (lab.node(), "inside")]
+        {
+            netns.ip(&format!("link set {interface} mtu {mtu}")).unwrap();
+        }
+        let size = (mtu - 28).to_string();
+        wait_until(&format!("a packet of {mtu} bytes passes"), || {
+            // The client may have learned a path MTU while only one interface had changed.
+            lab.client().ip("route flush cache").unwrap();
+            let arguments = ["-c", "1", "-W", "1", "-M", "do", "-s", &size, &lab.plan().server.ipv4];
+            run_in(Some(&lab.client()), "ping", &arguments).unwrap().success
+        });
+        wait_until("the node is healthy", || degraded_reasons(&lab).is_empty());
+    }
 }
 
 /// Fails if a detached XDP program is not reattached, or if the event is not counted.
