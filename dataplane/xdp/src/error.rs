@@ -63,21 +63,7 @@ pub enum PortError {
          2048"
     )]
     InvalidRingSizes { rx: u32, tx: u32, fill: u32 },
-    /// A packet of the interface's MTU does not fit in a packet buffer.
-    #[error(
-        "{name} has an MTU of {mtu}, but packets larger than {max_mtu} bytes are dropped because they do not \
-         fit in a packet buffer. Run `ip link set dev {name} mtu {max_mtu}`{advice}",
-        advice = frame_size_advice(*mtu, *frame_bytes, *max_mtu)
-    )]
-    MtuTooLarge {
-        name: String,
-        mtu: u32,
-        /// The configured size of a packet buffer.
-        frame_bytes: u32,
-        /// The largest MTU that fits.
-        max_mtu: u32,
-    },
-    /// The interface received packets larger than a packet buffer, although its MTU fits.
+    /// The interface received packets larger than its MTU that its sockets cannot hold.
     #[error(
         "interface {name} has dropped packets larger than its MTU ({count} so far). Lower the MTU on the \
          sending host with `ip link set dev DEVICE mtu {mtu}`. If that MTU is already {mtu}, disable \
@@ -190,16 +176,6 @@ pub enum WorkerError {
         total = .0.allocated_frames
     )]
     FrameLeak(crate::stats::FrameAudit),
-}
-
-/// Returns advice to use larger packet buffers, or an empty string if they would not support this MTU.
-fn frame_size_advice(mtu: u32, frame_bytes: u32, max_mtu: u32) -> String {
-    // `max_mtu` already allows for the headroom, the Ethernet header and a VLAN tag.
-    let largest_mtu = max_mtu + 4096_u32.saturating_sub(frame_bytes);
-    if frame_bytes >= 4096 || mtu > largest_mtu {
-        return String::new();
-    }
-    format!(", or set `frames.size_bytes = 4096` in node.toml to allow an MTU of up to {largest_mtu}")
 }
 
 /// Returns advice for a failure to remove an XDP program. In Linux 6.1, virtio_net applies its MTU limit for

@@ -14,6 +14,8 @@
 //! | [`process_port`], [`queue`] | In-process virtual interfaces, and a queue type that covers both kinds of interface |
 //! | [`program`] | The XDP program, which outlives the process: the second fail-closed guard |
 //! | [`fastpath`], `nic_quirks` | The shared maps and egress interfaces of the XDP fast path; known NIC driver behaviour |
+//! | `bond` | The mode and members of a bond |
+//! | `frame_limits` | The kind of program and sockets that an MTU needs |
 //! | `segmenter` | GSO segmentation for interfaces in generic XDP mode |
 //! | `batch_tx` | XDP batch transmit, a cheaper way to send batches of small frames |
 //! | [`keep_awake`] | Keeping CPUs that receive packets from going idle |
@@ -30,6 +32,7 @@
 #[allow(unsafe_code)]
 pub mod area;
 mod batch_tx;
+mod bond;
 pub mod error;
 #[allow(unsafe_code)]
 mod ethtool;
@@ -37,6 +40,7 @@ pub mod fake;
 #[allow(unsafe_code)]
 pub mod fastpath;
 mod frame_audit;
+mod frame_limits;
 pub mod io;
 pub mod keep_awake;
 mod ledger;

@@ -5,8 +5,6 @@ use crate::socket::SocketMode;
 /// The bytes of a frame beyond the MTU, as Intel's drivers count them: Ethernet header, two VLAN tags and
 /// FCS.
 const FRAME_OVERHEAD_BYTES: u32 = 26;
-/// The size of igb's own receive buffers at an MTU above 1500.
-const IGB_BUFFER_BYTES: u32 = 3072;
 
 /// Returns why a NIC cannot use the XDP fast path, with the fix, or `None` if nothing is known against it.
 pub(crate) fn fastpath_blocker(
@@ -38,13 +36,12 @@ pub(crate) fn supports_redirect_tx(driver: &str) -> bool {
     matches!(driver, "ena" | "i40e" | "ice" | "igb" | "ixgbe" | "mlx5_core" | "virtio_net")
 }
 
-/// Returns true if the driver accepts a native program at this MTU although it may then split a frame.
+/// Returns true if the driver may split a frame at this MTU, and run a native program on each part.
 ///
 /// Above the standard MTU, igb lets the NIC accept frames of up to 9,728 bytes, and runs the program on each
 /// receive buffer of such a frame. The sender would choose the headers of the second part, VLAN tag included.
-/// If the MTU itself does not fit into one buffer, the driver refuses the program.
 pub(crate) fn splits_oversized_frames(driver: &str, mtu: u32) -> bool {
-    driver == "igb" && mtu > 1500 && mtu + FRAME_OVERHEAD_BYTES <= IGB_BUFFER_BYTES
+    driver == "igb" && mtu > 1500
 }
 
 /// Returns the largest MTU at which a NIC receives every frame into one zero-copy buffer of `capacity` bytes.
@@ -85,8 +82,8 @@ mod tests {
 
     #[test]
     fn igb_splits_frames_above_the_standard_mtu() {
-        let splits = [1500, 1501, 3046, 3047].map(|mtu| splits_oversized_frames("igb", mtu));
-        assert_eq!(splits, [false, true, true, false]);
+        let splits = [1500, 1501, 3046, 9000].map(|mtu| splits_oversized_frames("igb", mtu));
+        assert_eq!(splits, [false, true, true, true]);
         assert!(!splits_oversized_frames("virtio_net", 2000));
     }
 }

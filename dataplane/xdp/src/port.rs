@@ -3,7 +3,6 @@
 //! A container's interfaces are not named in configuration order, so an interface can be selected by name, by
 //! one of its addresses, or by a prefix that contains one of its addresses.
 
-use crate::area::HEADROOM;
 use crate::error::PortError;
 use crate::ethtool;
 use crate::netlink::{self, KernelInterface, Vlan};
@@ -161,16 +160,6 @@ impl InterfaceInfo {
             InterfaceInfo::from_link,
         )
     }
-
-    /// Checks that an MTU-sized packet, with its Ethernet header and a VLAN tag of `vlan_tag_len` bytes, fits
-    /// in a packet buffer.
-    pub(crate) fn check_mtu(&self, frame_bytes: u32, vlan_tag_len: u32) -> Result<(), PortError> {
-        let max_mtu = frame_bytes - HEADROOM as u32 - 14 - vlan_tag_len;
-        if self.mtu <= max_mtu {
-            return Ok(());
-        }
-        Err(PortError::MtuTooLarge { name: self.name.clone(), mtu: self.mtu, frame_bytes, max_mtu })
-    }
 }
 
 /// Returns the number of transmit queues that the kernel's stack, and so a socket, can use on a NIC. Returns
@@ -227,19 +216,5 @@ mod tests {
         assert!(e.to_string().contains("loopback"), "{e}");
         let e = InterfaceInfo::find(&PortSelector::Prefix("203.0.113.0/24".parse().unwrap())).unwrap_err();
         assert!(e.to_string().contains("203.0.113.0/24"), "{e}");
-    }
-
-    // Fails if an MTU too large for a packet buffer is accepted. The kernel would silently drop such packets.
-    #[test]
-    fn mtu_exceeding_buffer_is_rejected() {
-        let info = InterfaceInfo { mtu: 1779, ..InterfaceInfo::test_fixture(None) };
-        let message = info.check_mtu(2048, 0).unwrap_err().to_string();
-        assert!(message.contains("mtu 1778`") && message.contains("`frames.size_bytes = 4096`"), "{message}");
-        let jumbo_message =
-            InterfaceInfo { mtu: 9000, ..info.clone() }.check_mtu(2048, 0).unwrap_err().to_string();
-        assert!(!jumbo_message.contains("size_bytes"), "of no use for that MTU: {jumbo_message}");
-        assert!(info.check_mtu(4096, 0).is_ok());
-        let at_limit = InterfaceInfo { mtu: 1778, ..info };
-        assert!(at_limit.check_mtu(2048, 0).is_ok() && at_limit.check_mtu(2048, 4).is_err());
     }
 }

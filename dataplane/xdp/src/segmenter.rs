@@ -8,8 +8,10 @@
 
 use crate::error::PortError;
 use crate::ethtool;
+use crate::frame_limits::FrameLimits;
 use crate::netlink;
 use crate::port::{InterfaceInfo, PortSelector};
+use crate::socket;
 use aya::maps::{Array, Map};
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType, tc};
 use aya::{Ebpf, EbpfError, EbpfLoader};
@@ -20,8 +22,11 @@ static BPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), 
 const SEGMENTER_PROGRAM_NAME: &str = "tidegate_cut";
 /// Name prefixes of the transmitting and the receiving end of each veth pair.
 const VETH_NAME_PREFIXES: [&str; 2] = ["tgcut", "tgrcv"];
-/// The largest MTU of a veth interface with an XDP program, rounded down.
+/// The largest MTU of a veth interface with a single-buffer XDP program, rounded down.
 const VETH_MTU_MAX: u32 = 3_498;
+/// An MTU that fits no packet buffer, so that the pair is opened with a multi-buffer program and sockets.
+const VETH_MTU_JUMBO: u32 = 9_216;
+const STANDARD_MTU: u32 = 1_500;
 
 /// The minimum MTU of the pair, because a sender may have a larger MTU than the interface. It fits in a
 /// packet buffer of any supported size.
@@ -42,21 +47,21 @@ pub(crate) struct GsoSegmenter {
 impl GsoSegmenter {
     /// Creates the segmenter for an interface, replacing any leftover one. Also returns the map that counts
     /// the packets that cannot be segmented.
-    pub(crate) fn new(device: &InterfaceInfo) -> Result<(GsoSegmenter, Map), PortError> {
+    pub(crate) fn new(device: &InterfaceInfo, limits: FrameLimits) -> Result<(GsoSegmenter, Map), PortError> {
         let setup_error = |source| PortError::KernelRequestFailed {
             context: format!("GSO segmentation setup failed on {}", device.name),
             source,
         };
-        if device.mtu > VETH_MTU_MAX {
+        let Some(veth_mtu) = choose_veth_mtu(device.mtu, limits, socket::kernel_supports_multi_buffer) else {
             let message = format!(
                 "the MTU is above {VETH_MTU_MAX}; lower the MTU, or disable GRO with `ethtool -K {} gro off`",
                 device.name
             );
             return Err(setup_error(io::Error::other(message)));
-        }
+        };
         remove_veth_pair(device.ifindex);
         let [tx_name, rx_name] = &veth_names(device.ifindex);
-        netlink::create_veth_pair([tx_name, rx_name], device.mtu.max(VETH_MTU_MIN)).map_err(setup_error)?;
+        netlink::create_veth_pair([tx_name, rx_name], veth_mtu).map_err(setup_error)?;
         for veth_name in [tx_name, rx_name] {
             // The pair needs no addresses, but still works with them if IPv6 cannot be disabled.
             let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{veth_name}/disable_ipv6"), "1");
@@ -66,7 +71,7 @@ impl GsoSegmenter {
                 return Err(setup_error(io::Error::other("the kernel refused a VLAN offload setting")));
             }
             let tx_ifindex = InterfaceInfo::find(&PortSelector::Name(tx_name.clone()))?.ifindex;
-            let loaded = attach_tc_program(device, tx_ifindex)
+            let loaded = attach_tc_program(device, tx_ifindex, veth_mtu)
                 .map_err(|error| setup_error(io::Error::other(error)))?;
             Ok((InterfaceInfo::find(&PortSelector::Name(rx_name.clone()))?, loaded))
         };
@@ -75,9 +80,12 @@ impl GsoSegmenter {
         Ok((GsoSegmenter { ifindex: device.ifindex, rx_veth, _program: program }, drop_counter))
     }
 
-    /// Returns the length of the longest untagged frame that is a single packet on this interface.
+    /// Returns the length of the longest untagged frame that is taken for a single packet on this interface.
+    ///
+    /// A jumbo MTU does not raise the limit, because a frame within that MTU may consist of several
+    /// standard-sized packets. The veth pair carries a single large packet unchanged.
     pub(crate) fn max_non_gso_frame_len(device: &InterfaceInfo) -> u16 {
-        frame_len_for_mtu(device.mtu)
+        frame_len_for_mtu(device.mtu.min(STANDARD_MTU))
     }
 
     /// Returns true if the veth pair still exists, and false if it is gone or the query fails.
@@ -103,6 +111,22 @@ pub(crate) fn is_segmenter_veth(name: &str) -> bool {
     number.is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
+/// Returns the MTU of the veth pair for an interface, or `None` if no pair can carry the interface's packets.
+///
+/// With a multi-buffer program, the pair gets the interface's MTU even if the sockets cannot hold such frames.
+/// The program on the pair then truncates them, so that their senders learn the path MTU.
+fn choose_veth_mtu(
+    device_mtu: u32,
+    limits: FrameLimits,
+    kernel_supports_multi_buffer: impl FnOnce() -> bool,
+) -> Option<u32> {
+    if limits.has_frags_program {
+        return Some(device_mtu);
+    }
+    let mtu: u32 = device_mtu.min(limits.forwarding_mtu()).max(VETH_MTU_MIN);
+    if mtu <= VETH_MTU_MAX { Some(mtu) } else { kernel_supports_multi_buffer().then_some(VETH_MTU_JUMBO) }
+}
+
 fn veth_names(ifindex: u32) -> [String; 2] {
     VETH_NAME_PREFIXES.map(|prefix| format!("{prefix}{ifindex}"))
 }
@@ -113,13 +137,16 @@ fn frame_len_for_mtu(mtu: u32) -> u16 {
 
 /// Attaches the program at the interface's tc ingress hook, which runs after XDP. Replaces a program left by
 /// an earlier process.
-fn attach_tc_program(device: &InterfaceInfo, tx_ifindex: u32) -> Result<(Ebpf, Map), EbpfError> {
+fn attach_tc_program(
+    device: &InterfaceInfo,
+    tx_ifindex: u32,
+    veth_mtu: u32,
+) -> Result<(Ebpf, Map), EbpfError> {
     let mut bpf = EbpfLoader::new().load(BPF_OBJECT)?;
     let mut config = [0; 12];
     config[..4].copy_from_slice(&tx_ifindex.to_ne_bytes());
     config[4..10].copy_from_slice(&device.mac);
-    config[10..]
-        .copy_from_slice(&frame_len_for_mtu(device.mtu.max(VETH_MTU_MIN) + VLAN_TAG_LEN).to_ne_bytes());
+    config[10..].copy_from_slice(&frame_len_for_mtu(veth_mtu + VLAN_TAG_LEN).to_ne_bytes());
     let map = bpf.map_mut("cutter").ok_or(ProgramError::NotLoaded)?;
     Array::<_, [u8; 12]>::try_from(map)?.set(0, config, 0)?;
     let drop_counter = bpf.take_map("lost").ok_or(ProgramError::NotLoaded)?;
@@ -136,6 +163,29 @@ fn attach_tc_program(device: &InterfaceInfo, tx_ifindex: u32) -> Result<(Ebpf, M
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn veth_mtu_follows_frame_limits() {
+        let limits = |has_frags_program, max_frame_len| FrameLimits {
+            has_frags_program,
+            uses_multi_buffer_sockets: false,
+            max_frame_len,
+        };
+        assert_eq!(choose_veth_mtu(1500, limits(false, 1792), || true), Some(1774));
+        assert_eq!(choose_veth_mtu(9000, limits(true, 1792), || false), Some(9000));
+        assert_eq!(choose_veth_mtu(9000, limits(false, 1792), || false), Some(1774));
+        assert_eq!(choose_veth_mtu(3800, limits(false, 3840), || true), Some(9216));
+        assert_eq!(choose_veth_mtu(3800, limits(false, 3840), || false), None);
+    }
+
+    // Two merged segments of a flow with a standard MSS fit a jumbo MTU, but must still be segmented.
+    #[test]
+    fn jumbo_mtu_keeps_standard_gso_threshold() {
+        let threshold = |mtu| {
+            GsoSegmenter::max_non_gso_frame_len(&InterfaceInfo { mtu, ..InterfaceInfo::test_fixture(None) })
+        };
+        assert_eq!([1400, 1500, 9000].map(threshold), [1414, 1514, 1514]);
+    }
 
     // Fails if an unrelated interface is mistaken for a segmenter's veth, or a name exceeds the kernel's
     // limit.

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::UdpSocket;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::sync::OnceLock;
 
 const SOL_XDP: libc::c_int = 283;
 const XDP_STATISTICS: libc::c_int = 7;
@@ -342,12 +343,28 @@ pub(crate) fn set_sched_idle() -> io::Result<()> {
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Returns true if the kernel accepts XDP programs for multi-buffer frames (Linux 5.18). Probes only once.
+pub(crate) fn kernel_supports_xdp_frags() -> bool {
+    const BPF_MOV64_IMM: u8 = 0xb7;
+    const BPF_EXIT: u8 = 0x95;
+    static IS_SUPPORTED: OnceLock<bool> = OnceLock::new();
+    *IS_SUPPORTED.get_or_init(|| {
+        // SAFETY: `bpf_insn` consists of integers, so all-zero bytes are a valid value.
+        let mut return_zero: [bpf_insn; 2] = unsafe { std::mem::zeroed() };
+        (return_zero[0].code, return_zero[1].code) = (BPF_MOV64_IMM, BPF_EXIT);
+        // An unknown flag causes `EINVAL`. Other errors, such as missing permissions, say nothing about it.
+        !load_xdp_program("tidegate_probe", &return_zero, None, true)
+            .is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
+    })
+}
+
 /// Loads an XDP program (`BPF_PROG_LOAD`) with the licence "GPL". If `ifindex` is given, the program is bound
-/// to that interface.
+/// to that interface. If `has_frags` is true, the program accepts multi-buffer frames.
 pub(crate) fn load_xdp_program(
     name: &str,
     instructions: &[bpf_insn],
     ifindex: Option<u32>,
+    has_frags: bool,
 ) -> io::Result<OwnedFd> {
     /// The fields of `union bpf_attr` for `BPF_PROG_LOAD`, up to the last one used.
     #[repr(C)]
@@ -368,13 +385,16 @@ pub(crate) fn load_xdp_program(
     }
     const BPF_PROG_LOAD: libc::c_long = 5;
     const BPF_PROG_TYPE_XDP: u32 = 6;
+    const BPF_F_XDP_HAS_FRAGS: u32 = 1 << 5;
     const BPF_F_XDP_DEV_BOUND_ONLY: u32 = 1 << 6;
+    let frags_flag: u32 = if has_frags { BPF_F_XDP_HAS_FRAGS } else { 0 };
+    let bound_flag: u32 = if ifindex.is_some() { BPF_F_XDP_DEV_BOUND_ONLY } else { 0 };
     let mut attr = ProgLoadAttr {
         prog_type: BPF_PROG_TYPE_XDP,
         instruction_count: u32::try_from(instructions.len()).map_err(io::Error::other)?,
         instructions: instructions.as_ptr() as u64,
         license: c"GPL".as_ptr() as u64,
-        flags: if ifindex.is_some() { BPF_F_XDP_DEV_BOUND_ONLY } else { 0 },
+        flags: frags_flag | bound_flag,
         ifindex: ifindex.unwrap_or_default(),
         ..ProgLoadAttr::default()
     };

@@ -3,6 +3,7 @@
 use super::PortManager;
 use crate::area::{PortFrame, UmemArea, WorkerArea};
 use crate::error::{PortError, WorkerError};
+use crate::frame_limits::FrameLimits;
 use crate::io::PacketIo;
 use crate::netlink::XdpMode;
 use crate::nic_quirks;
@@ -58,17 +59,18 @@ impl fmt::Display for CopyModeReason {
 impl<P: PacketPipeline> PortManager<P> {
     /// Binds a socket to each receive queue and gives the sockets to the workers. Falls back to copy mode if
     /// zero-copy is configured but not possible. Returns the mode that the kernel reports for the sockets,
-    /// and the reason for any fallback.
+    /// and the reason for any fallback. An MTU that needs multi-buffer sockets is above the zero-copy limit.
     pub(super) fn open_queues(
         &self,
         info: &InterfaceInfo,
         xdp_mode: XdpMode,
+        limits: FrameLimits,
     ) -> Result<(SocketMode, Option<CopyModeReason>), PortError> {
         let mut reason: Option<CopyModeReason> = None;
         if self.settings.socket_mode == SocketMode::ZeroCopy {
             reason = CopyModeReason::from_zero_copy_limits(xdp_mode, info.mtu, self.frame_capacity());
             if reason.is_none() {
-                match self.bind_queues(info, SocketMode::ZeroCopy) {
+                match self.bind_queues(info, SocketMode::ZeroCopy, limits) {
                     Err(PortError::BindFailed { source, .. })
                         if source.kind() != io::ErrorKind::ResourceBusy =>
                     {
@@ -78,19 +80,24 @@ impl<P: PacketPipeline> PortManager<P> {
                 }
             }
         }
-        Ok((self.bind_queues(info, SocketMode::Copy)?, reason))
+        Ok((self.bind_queues(info, SocketMode::Copy, limits)?, reason))
     }
 
     /// Binds a socket in `mode` to every receive queue and gives the sockets to the workers. If one bind
     /// fails, closes the sockets that were already bound. Returns the mode that the kernel reports.
-    fn bind_queues(&self, info: &InterfaceInfo, mode: SocketMode) -> Result<SocketMode, PortError> {
+    fn bind_queues(
+        &self,
+        info: &InterfaceInfo,
+        mode: SocketMode,
+        limits: FrameLimits,
+    ) -> Result<SocketMode, PortError> {
         let workers: u32 = u32::from(self.workers.worker_count());
         let per_worker: u32 = info.rx_queues.div_ceil(workers);
         let mut by_worker: Vec<Vec<DeviceQueue<PortQueue>>> = (0..workers).map(|_| Vec::new()).collect();
         let mut reported: SocketMode = mode;
         for queue in 0..info.rx_queues {
             let worker: u32 = queue % workers;
-            match self.bind_queue(info, queue, mode, worker as u16, per_worker) {
+            match self.bind_queue(info, queue, mode, limits, worker as u16, per_worker) {
                 Ok(socket) => {
                     reported = socket.mode();
                     let socket: PortQueue = PortQueue::Socket(socket);
@@ -118,6 +125,7 @@ impl<P: PacketPipeline> PortManager<P> {
         info: &InterfaceInfo,
         queue: u32,
         mode: SocketMode,
+        limits: FrameLimits,
         worker: u16,
         new_sockets: u32,
     ) -> Result<XskQueue, PortError> {
@@ -136,8 +144,12 @@ impl<P: PacketPipeline> PortManager<P> {
                 w.take_rx_buffers(count)
             })
             .map_err(|_| PortError::WorkerStopped)?;
-        XskQueue::open(area, info, queue, rings, mode, frames)
-            .or_else(|(error, frames)| self.return_frames_to_pools(frames).and(Err(error)))
+        let opened: Result<XskQueue, (PortError, Vec<PortFrame>)> = if limits.uses_multi_buffer_sockets {
+            XskQueue::open_multi_buffer(area, info, queue, rings, mode, frames)
+        } else {
+            XskQueue::open(area, info, queue, rings, mode, frames)
+        };
+        opened.or_else(|(error, frames)| self.return_frames_to_pools(frames).and(Err(error)))
     }
 
     /// Closes the sockets of an interface, and returns their buffers to the workers.

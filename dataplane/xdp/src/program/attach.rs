@@ -8,6 +8,7 @@ use super::vlan_tags::{self, VlanTagLocation};
 use super::{XdpProgram, find_loaded_program, find_own_program, to_load_error};
 use crate::error::PortError;
 use crate::fastpath::FastPathMaps;
+use crate::frame_limits::FrameLimits;
 use crate::netlink::{self, AttachedProgram, NetlinkError, XdpMode};
 use crate::port::InterfaceInfo;
 use std::collections::BTreeSet;
@@ -17,12 +18,12 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 impl XdpProgram {
     /// Attaches the program in place of any that an earlier run left. Uses generic mode if `generic_reason`
     /// gives a reason or if the driver refuses native mode, except for errors such as missing permissions
-    /// (see `mode::allows_generic_fallback`). The interface's sockets hold frames of up to `frame_capacity` bytes.
+    /// (see `mode::allows_generic_fallback`). `limits` describes the frames that the interface's sockets accept.
     pub(crate) fn attach(
         mut self,
         device: &InterfaceInfo,
         generic_reason: Option<GenericModeReason>,
-        frame_capacity: u32,
+        limits: FrameLimits,
         local_addresses: &BTreeSet<IpAddr>,
         fastpath_maps: Option<&FastPathMaps>,
     ) -> Result<XdpProgram, PortError> {
@@ -30,11 +31,19 @@ impl XdpProgram {
         self.set_local_addresses(local_addresses)?;
         self.config = ProgramConfig {
             ifindex: device.ifindex,
-            frame_capacity,
+            frame_capacity: limits.max_frame_len,
             mac: device.mac,
             ..ProgramConfig::default()
         };
         self.write_config()?;
+        self.set_truncates_oversized(device.mtu > limits.forwarding_mtu())?;
+        if limits.has_frags_program {
+            // This build takes the place of the basic one, in generic mode and as the last resort in native mode.
+            self.build_variant = BuildVariant { has_frags: true, ..BuildVariant::default() };
+            let fd: OwnedFd =
+                self.load_variant(self.build_variant, Some(device), None).map_err(|e| to_load_error(&e))?;
+            self.program_variant_fd = Some(fd);
+        }
         self.replaced_program = previous.and_then(|a| Some((find_loaded_program(a.id)?.fd().ok()?, a.mode?)));
         let tag_location: VlanTagLocation = vlan_tags::probe_vlan_tag_location(device);
         self.sees_vlan_tags = tag_location == VlanTagLocation::InFrame;
@@ -54,7 +63,7 @@ impl XdpProgram {
             },
         };
         if self.generic_mode_reason.is_some() {
-            attach_fd(device, self.basic_program_variant_fd()?, XdpMode::Generic)
+            attach_fd(device, self.selected_build_fd()?, XdpMode::Generic)
                 .map_err(|e| attach_error(device, e))?;
         }
         self.attached_program_id = attached_program_id(device);
@@ -72,9 +81,10 @@ impl XdpProgram {
         // the interface's own traffic.
         let reads_vlan_from_metadata: bool =
             tag_location == VlanTagLocation::InMetadata && variant::kernel_has_vlan_kfunc();
+        let has_frags: bool = self.build_variant.has_frags;
         let builds: [BuildVariant; 2] = [
-            BuildVariant { reads_vlan_from_metadata, has_fastpath: true },
-            BuildVariant { reads_vlan_from_metadata, has_fastpath: false },
+            BuildVariant { reads_vlan_from_metadata, has_fastpath: true, has_frags },
+            BuildVariant { reads_vlan_from_metadata, has_fastpath: false, has_frags },
         ];
         for build in builds
             .into_iter()
@@ -106,7 +116,7 @@ impl XdpProgram {
                 }
             }
         }
-        attach_fd(device, self.basic_program_variant_fd().map_err(std::io::Error::other)?, XdpMode::Driver)
+        attach_fd(device, self.selected_build_fd().map_err(std::io::Error::other)?, XdpMode::Driver)
     }
 
     /// Commits to this program by releasing the XDP program that it replaced. After this,

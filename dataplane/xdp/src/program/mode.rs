@@ -34,8 +34,10 @@ impl GenericModeReason {
 pub(crate) fn native_mode_blocker(device: &InterfaceInfo) -> Option<GenericModeReason> {
     match device.link_kind.as_deref() {
         // A native program would run on the bond's member interfaces, whose queues are not the ones that the
-        // sockets are bound to.
-        Some("bond") => Some(GenericModeReason::permanent("Tidegate does not use native XDP on bonds")),
+        // sockets are bound to. For native mode, each member is opened instead of the bond.
+        Some("bond") => Some(GenericModeReason::permanent(
+            "Tidegate uses native XDP only on active-backup and 802.3ad bonds whose members all support it",
+        )),
         Some(kind @ ("bridge" | "macvlan" | "vlan")) => {
             Some(GenericModeReason::permanent(format!("{kind} interfaces do not support native XDP")))
         }
@@ -113,9 +115,9 @@ mod tests {
         assert!(unsupported.is_permanent, "{unsupported:?}");
     }
 
-    // In native mode a bond would lose all transit traffic.
+    // With a native program on the bond itself, the bond would lose all transit traffic.
     #[test]
-    fn bonds_never_try_native_mode() {
+    fn bond_device_never_tries_native_mode() {
         let blocker = |kind| native_mode_blocker(&InterfaceInfo::test_fixture(kind));
         assert!(blocker(Some("bond")).unwrap().is_permanent);
         assert_eq!([blocker(None), blocker(Some("veth"))], [None, None]);

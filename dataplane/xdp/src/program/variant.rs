@@ -1,6 +1,7 @@
 //! Loads the builds of the XDP program that aya cannot load. One build reads the VLAN tag from frame
 //! metadata, where veth keeps it (`bpf_xdp_metadata_rx_vlan_tag`, Linux 6.8). Another contains the fast path
-//! (Linux 5.18), and a third does both.
+//! (Linux 5.18), and a third does both. Each of these can be loaded for multi-buffer frames (Linux 5.18), and
+//! a fourth build adds only that feature to the basic program.
 //!
 //! The metadata build is bound to its interface and calls a kfunc by BTF id. The fast-path build shares maps
 //! with the programs on other interfaces. aya supports none of this, so this module parses the objects with
@@ -20,6 +21,8 @@ static VLAN_METADATA_BPF_OBJECT: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate-vlan.bpf.o"));
 static FASTPATH_VLAN_METADATA_OBJECT: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate-fastpath-vlan.bpf.o"));
+static FRAGS_BPF_OBJECT: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate-frags.bpf.o"));
 const VLAN_TAG_KFUNC: &str = "bpf_xdp_metadata_rx_vlan_tag";
 /// The placeholder helper id that the program calls instead of the kfunc (`rx_vlan_tag` in the C source).
 const KFUNC_PLACEHOLDER_HELPER_ID: i32 = 0x7ead;
@@ -27,12 +30,14 @@ const BPF_CALL: u8 = 0x85;
 const BPF_PSEUDO_KFUNC_CALL: u8 = 2;
 
 /// The optional features of a build.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct BuildVariant {
     /// The build reads VLAN tags from frame metadata.
     pub(super) reads_vlan_from_metadata: bool,
     /// The build contains the XDP fast path.
     pub(super) has_fastpath: bool,
+    /// The build is loaded with `BPF_F_XDP_HAS_FRAGS`, so it accepts multi-buffer frames.
+    pub(super) has_frags: bool,
 }
 
 /// Returns the BTF id of the VLAN tag kfunc, or `None` if the kernel does not have it. The lookup is slow, so
@@ -56,9 +61,12 @@ pub(super) fn load_build_variant<'p>(
     ifindex: Option<u32>,
 ) -> io::Result<OwnedFd> {
     let object = match variant {
-        BuildVariant { reads_vlan_from_metadata: true, has_fastpath: true } => FASTPATH_VLAN_METADATA_OBJECT,
+        BuildVariant { reads_vlan_from_metadata: true, has_fastpath: true, .. } => {
+            FASTPATH_VLAN_METADATA_OBJECT
+        }
         BuildVariant { has_fastpath: true, .. } => FASTPATH_OBJECT,
         BuildVariant { reads_vlan_from_metadata: true, .. } => VLAN_METADATA_BPF_OBJECT,
+        BuildVariant { has_frags: true, .. } => FRAGS_BPF_OBJECT,
         _ => BPF_OBJECT,
     };
     let mut object = aya_obj::Object::parse(object).map_err(io::Error::other)?;
@@ -88,6 +96,7 @@ pub(super) fn load_build_variant<'p>(
         PROGRAM_NAME,
         &program.instructions,
         ifindex.filter(|_| variant.reads_vlan_from_metadata),
+        variant.has_frags,
     )
 }
 
