@@ -190,6 +190,8 @@ pub struct ProgramStats {
     /// Dropped: received on an interface other than the one to which the sockets are bound, such as a bond
     /// member.
     pub drop_wrong_ingress_device: u64,
+    /// Dropped: transit traffic on an inactive bond member. This is normal, because switches flood frames to it.
+    pub drop_inactive_member: u64,
 }
 
 impl ProgramStats {
@@ -222,6 +224,7 @@ impl ProgramStats {
             drop_no_socket,
             drop_too_large,
             drop_wrong_ingress_device,
+            drop_inactive_member,
         } = self;
         let pairs = [
             (pass_local, other.pass_local),
@@ -232,6 +235,7 @@ impl ProgramStats {
             (drop_no_socket, other.drop_no_socket),
             (drop_too_large, other.drop_too_large),
             (drop_wrong_ingress_device, other.drop_wrong_ingress_device),
+            (drop_inactive_member, other.drop_inactive_member),
         ];
         for (counter, other_value) in pairs {
             *counter = operation(*counter, other_value);

@@ -10,7 +10,7 @@ use crate::nic_quirks;
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
 use crate::queue::PortQueue;
-use crate::socket::{SocketMode, XskQueue, estimate_kernel_memory_bytes};
+use crate::socket::{MultiBufferQueue, SocketMode, XskQueue, estimate_kernel_memory_bytes};
 use crate::worker::DeviceQueue;
 use std::sync::Arc;
 use std::{fmt, io};
@@ -99,8 +99,10 @@ impl<P: PacketPipeline> PortManager<P> {
             let worker: u32 = queue % workers;
             match self.bind_queue(info, queue, mode, limits, worker as u16, per_worker) {
                 Ok(socket) => {
-                    reported = socket.mode();
-                    let socket: PortQueue = PortQueue::Socket(socket);
+                    reported = match &socket {
+                        PortQueue::Socket(socket) => socket.mode(),
+                        _ => SocketMode::Copy,
+                    };
                     by_worker[worker as usize].push(DeviceQueue::new(info.ifindex, queue, socket));
                 }
                 Err(error) => {
@@ -128,7 +130,7 @@ impl<P: PacketPipeline> PortManager<P> {
         limits: FrameLimits,
         worker: u16,
         new_sockets: u32,
-    ) -> Result<XskQueue, PortError> {
+    ) -> Result<PortQueue, PortError> {
         let (rings, planned) = (self.settings.rings, self.settings.sockets_per_worker);
         let area: &Arc<WorkerArea> = self
             .workers
@@ -144,10 +146,10 @@ impl<P: PacketPipeline> PortManager<P> {
                 w.take_rx_buffers(count)
             })
             .map_err(|_| PortError::WorkerStopped)?;
-        let opened: Result<XskQueue, (PortError, Vec<PortFrame>)> = if limits.uses_multi_buffer_sockets {
-            XskQueue::open_multi_buffer(area, info, queue, rings, mode, frames)
+        let opened: Result<PortQueue, (PortError, Vec<PortFrame>)> = if limits.uses_multi_buffer_sockets {
+            MultiBufferQueue::open(area, info, queue, rings, frames).map(PortQueue::MultiBufferSocket)
         } else {
-            XskQueue::open(area, info, queue, rings, mode, frames)
+            XskQueue::open(area, info, queue, rings, mode, frames).map(PortQueue::Socket)
         };
         opened.or_else(|(error, frames)| self.return_frames_to_pools(frames).and(Err(error)))
     }

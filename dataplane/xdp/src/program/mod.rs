@@ -14,12 +14,15 @@ mod addresses;
 mod attach;
 mod bypass;
 mod config;
+mod detach;
 pub(crate) mod fastpath;
 mod mode;
 mod variant;
 mod vlan_tags;
 
 pub use addresses::VlanAddress;
+pub use detach::detach;
+pub(crate) use detach::{detach_from_device, detach_from_vlan_interfaces};
 pub(crate) use mode::{GenericModeReason, native_mode_blocker};
 
 use crate::error::PortError;
@@ -326,33 +329,6 @@ pub fn interfaces_with_tidegate_program() -> Result<Vec<String>, PortError> {
         }
     }
     Ok(names)
-}
-
-/// Removes Tidegate's XDP program and GSO segmenter from an interface, so that an operator can use kernel
-/// forwarding again. Returns true if the program was attached. Another application's program is left in place
-/// and reported as an error.
-pub fn detach(device: &InterfaceInfo) -> Result<bool, PortError> {
-    segmenter::remove_veth_pair(device.ifindex);
-    match find_own_program(device)? {
-        Some(AttachedProgram { mode: Some(mode), .. }) => {
-            netlink::set_xdp_program(device.ifindex, None, mode).map(|()| true).map_err(|error| {
-                PortError::DetachFailed { name: device.name.clone(), mtu: device.mtu, source: error.into() }
-            })
-        }
-        _ => Ok(false),
-    }
-}
-
-/// Removes Tidegate's XDP programs from all VLAN interfaces of `device`.
-pub(crate) fn detach_from_vlan_interfaces(device: &InterfaceInfo) -> Result<(), PortError> {
-    let kernel_error =
-        |source| PortError::KernelRequestFailed { context: "cannot list interfaces".into(), source };
-    for link in netlink::list_links().map_err(kernel_error)? {
-        if link.xdp.is_some() && link.vlan.is_some_and(|vlan| vlan.parent_ifindex == device.ifindex) {
-            detach(&InterfaceInfo::from_ifindex(link.ifindex)?)?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns the attached program if it is Tidegate's, or `None` if there is no program. Fails if the program

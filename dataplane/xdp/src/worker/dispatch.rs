@@ -393,7 +393,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             }
         }
         outbox.clear();
-        for (disposition, frame) in written {
+        for (disposition, frame) in written.drain(..) {
             match disposition {
                 OutboxDisposition::Transmit(port) => self.transmit(port, frame),
                 OutboxDisposition::ReturnToWorker(returned) => {
