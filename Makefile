@@ -28,6 +28,10 @@ LAB_TESTS := --test lab --test alone --test corrupted_fields
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
 LAB_ITSELF_ALONE := bench_frames:: raw_endpoints::
+# Jumbo frames need Linux 6.6, which is newer than the kernel of Debian 12.
+KERNEL_IS_OLD := $(shell printf '6.6\n%s\n' "$$(uname -r)" | sort -CV || echo yes)
+SKIP_JUMBO_UNIT := $(if $(KERNEL_IS_OLD),-- --skip mtu_above_buffer_size_is_served)
+SKIP_JUMBO_LAB := $(if $(KERNEL_IS_OLD),--skip jumbo:: --skip mtu_changes_are_followed)
 
 # Build helper tools without optimisation, because they only run for a few seconds.
 QUICKLY_BUILT := CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off \
@@ -115,10 +119,11 @@ test-build: setup ## compile everything that `make test` runs
 	$(CHECK_SELECTION)
 
 test-unit: setup ## run the tests of the pure crates and the daemon
-	$(TEST) $(UNIT_TESTS)
+	$(TEST) $(UNIT_TESTS) $(SKIP_JUMBO_UNIT)
 
 test-lab: setup build ## run the lab tests, which send real traffic through network namespaces
-	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test lab -- --test-threads=5 $(addprefix --skip ,$(LAB_ITSELF))
+	$(if $(KERNEL_IS_OLD),@echo "skipping the jumbo frame tests: they need Linux 6.6 or later")
+	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test lab -- --test-threads=5 $(addprefix --skip ,$(LAB_ITSELF)) $(SKIP_JUMBO_LAB)
 	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test alone --test corrupted_fields -- --test-threads=1 $(addprefix --skip ,$(LAB_ITSELF_ALONE))
 
 test-planted: setup ## check that the simulations detect every injected bug
@@ -170,7 +175,7 @@ soak: test-all test-browser ## run all tests without reruns, then the long tests
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
 vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils
-vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (30 minutes)
+vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (40 minutes)
 	$(SUDO) cluster-tests/vm/test.sh
 	$(CHECK_SELECTION) $@
 	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO_TESTS) --test lab -- fastpath:: --skip takes_no_frames
