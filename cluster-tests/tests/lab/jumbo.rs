@@ -196,7 +196,7 @@ fn jumbo_packets_meet_standard_mtu() {
     wait_until("the IPv6 path MTU", || ping(&lab, &server.ipv6, 8_952, "do").contains("mtu=1500"));
 }
 
-/// Fails if an MTU above the supported maximum loses packets without telling the sender and the operator.
+/// Fails if an MTU above the supported maximum loses packets without notifying the sender and the operator.
 #[lab_test]
 fn mtu_above_maximum_is_limited() {
     let lab = start_jumbo_lab("jumbomax", |spec| spec.mtu = 12_000);

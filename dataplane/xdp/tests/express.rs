@@ -143,7 +143,7 @@ fn j4_j5_j6_j7_fastpath_matches_tcp_model() {
     println!("{} of {} segments went by the lane", fastpath.forwarded_packets, 1_500 * 40);
     assert!(
         fastpath.forwarded_packets > 1_500 * 10,
-        "the lane was hardly used: {}",
+        "the fast path was hardly used: {}",
         fastpath.forwarded_packets
     );
 }
@@ -541,16 +541,16 @@ fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64
         };
         accelerated.shard_state.poll_fastpath_tcp_changes(now);
         let expected = process_in_engine(&mut reference, port, frame, now);
-        assert_eq!(forwarded, expected, "seed {seed}, step {step}, by the lane: {took_fastpath}");
+        assert_eq!(forwarded, expected, "seed {seed}, step {step}, by the fast path: {took_fastpath}");
         assert_eq!(
             list_sessions(&accelerated, now),
             list_sessions(&reference, now),
-            "seed {seed}, step {step}, by the lane: {took_fastpath}"
+            "seed {seed}, step {step}, by the fast path: {took_fastpath}"
         );
     }
     let fastpath_counts = (fastpath_packets, fastpath_v4_packets);
     assert!(
         fastpath_counts.0 > 100 && fastpath_counts.1 > 40,
-        "seed {seed}: the lane was hardly used: {fastpath_counts:?}"
+        "seed {seed}: the fast path was hardly used: {fastpath_counts:?}"
     );
 }

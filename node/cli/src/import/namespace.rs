@@ -125,7 +125,7 @@ pub(super) fn is_interface_name(name: &str) -> bool {
 }
 
 /// Returns the input for `ip -batch` that creates the stand-ins. They are veth devices, because many kernels
-/// lack the dummy driver.
+/// have no dummy driver.
 fn format_ip_batch(stand_ins: &BTreeSet<String>) -> String {
     let format_command = |(index, name): (usize, &String)| {
         format!("link add name {name} index {index} type veth peer name tg-peer{index} index {}\n", index + 1)

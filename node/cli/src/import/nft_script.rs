@@ -192,7 +192,7 @@ mod tests {
 
     /// Fails if JSON or iptables rules are given to `nft`, whose syntax errors would hide the real cause.
     #[test]
-    fn scripts_are_told_from_other_formats() {
+    fn scripts_are_distinguished_from_other_formats() {
         assert!(is_script("#!/usr/sbin/nft -f\ninclude \"rules/*.nft\"\n"));
         assert!(is_script("table ip t {\n chain c {\n iifname \\\n {\"a\", \"b\"} drop\n }\n}\n"));
         for text in [

@@ -17,7 +17,7 @@ use tidegate_policy::RULES_MAX;
 pub(super) const HOST_ZONE: &str = "junos-host";
 pub(super) const HOST_TRAFFIC_SKIP_REASON: &str =
     "the statement is skipped: it applies only to traffic to or from the firewall itself (`junos-host`)";
-/// Predefined Junos applications that use an ALG which Tidegate lacks, by their imported names, each with the
+/// Predefined Junos applications that use an unsupported ALG, by their imported names, each with the
 /// name of its ALG under `security alg`.
 const MISSING_ALGS: [(&str, &str); 16] = [
     ("tftp", "tftp"),

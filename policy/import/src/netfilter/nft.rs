@@ -65,7 +65,7 @@ pub(super) fn parse(
             continue;
         }
         reject_unknown_objects(family, name, table_objects)?;
-        // Conntrack is enabled separately for each family, so the tables of one family tell nothing about the other.
+        // Conntrack is enabled separately for each family, so the tables of one family say nothing about the other.
         uses_conntrack |= *family == "inet" && has_conntrack_rule(table_objects);
         active_tables.push((*family, *name, table_objects));
     }
