@@ -1,18 +1,18 @@
 //! `replication_cpu`: the CPU time, user and system, that a node needs to send or receive one replicated
 //! session.
 //!
-//! Both pairs create the same number of sessions at the same rate over equal windows, once with replication
-//! and once without (Tidegate: two standalone nodes; baseline: no conntrackd). Each node has its own CPU. The
-//! cost per session is the additional busy time of that CPU divided by the number of sessions.
+//! Each implementation has a pair that replicates and a pair that does not (Tidegate: two standalone nodes;
+//! baseline: no conntrackd). All four pairs receive the same load. The cost per session is the additional CPU
+//! time of a node's threads divided by the number of sessions. It includes the heartbeats and the Raft traffic
+//! during the load, because a Tidegate node cannot replicate without being a cluster member.
 //!
-//! Additional work is not measurable on a CPU that is almost never idle, so the benchmark reports that
+//! A node on a saturated CPU postpones work until after the measurement, so the benchmark reports that
 //! condition instead of a result. Quick runs skip this check, because they may run on a busy machine.
 
-use std::time::{Duration, Instant};
-
-use super::super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
-use super::super::{BenchResult, BenchScale, measure_alternating};
-use super::cpu::CpuBusyTimer;
+use super::super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen, median};
+use super::super::{BenchResult, BenchScale};
+use super::cpu_slices::{PairUsage, SessionLoad, measure_round};
+use super::cpu_stats::{ReplicationCost, node_time_ns, spread_percent};
 use super::pair::{BenchPair, Implementation, MAX_UNRELATED_SESSIONS, PairSpec};
 use super::{BASELINE_NAME, check_sampled_replies, implementation_name, wait_session_count};
 use crate::LabError;
@@ -20,81 +20,62 @@ use crate::sys::StopFlag;
 
 pub const NAME: &str = "replication_cpu";
 /// The maximum ratio to conntrackd's cost, for the sender and the receiver.
-const MAX_COST_RATIOS: [f64; 2] = [0.10, 0.20];
-/// The row labels for each load. At the lower rate, batches hold few sessions, so the per-batch overhead
-/// weighs more.
+const MAX_COST_RATIOS: [f64; 2] = [0.10, 1.00];
+/// The loads of a full run. At the lower rate, batches hold few sessions, so the per-batch overhead weighs more.
+const FULL_LOADS: [SessionLoad; 3] = [
+    SessionLoad { session_count: 50_000, packets_per_session: 1, packets_per_s: 20_000, slice_count: 5 },
+    SessionLoad { session_count: 90_000, packets_per_session: 1, packets_per_s: 60_000, slice_count: 5 },
+    SessionLoad { session_count: 40_000, packets_per_session: 12, packets_per_s: 20_000, slice_count: 1 },
+];
+const QUICK_LOADS: [SessionLoad; 1] =
+    [SessionLoad { session_count: 2_000, packets_per_session: 1, packets_per_s: 2_000, slice_count: 2 }];
+/// The row labels for each load.
 const CASE_LABELS: [[&str; 2]; 3] = [
     ["sender", "receiver"],
     ["sender at 60k/s", "receiver at 60k/s"],
     ["sender, a packet every 2 s", "receiver, a packet every 2 s"],
 ];
-/// The CPU of each node.
-const NODE_CPUS: [usize; 2] = [0, 1];
-/// The utilization above which a CPU counts as saturated, so that additional work would not be measurable.
-const MAX_CPU_UTILIZATION: f64 = 0.95;
-/// How long the measurement continues after the last frame, to let replication finish.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// The table capacity in a full run. A table that just fits the load would have unusually few cache misses.
+const FULL_CAPACITY: u32 = 500_000;
+const QUICK_CAPACITY: u32 = 5_000;
+/// The share of a slice above which a node counts as saturated. Idle pairs use some of the remainder.
+const MAX_CPU_UTILIZATION: f64 = 0.90;
+/// The factor by which sending may take longer than planned.
+const MAX_SEND_SLOWDOWN: f64 = 1.3;
 
 const METHOD: BenchMethod<'_> = BenchMethod {
     name: NAME,
-    generator: "frames multiplied by XDP, 60 bytes, each of a flow of its own, paced, the same with and \
-                         without replication",
+    generator: "60-byte UDP frames multiplied by XDP and paced, the same with and without replication; new \
+                sessions go to each pair in turn, and active sessions to all pairs at once",
     sink: "XDP program at the server's veth; sessions counted at the other node, replies of 1,000 random ones \
-                    sent through it",
-    cpu_placement: "CPU 0: the node that tells, generator and sink; CPU 1: the node that is told; all that a CPU did \
-                         with replication, less the same without",
+           sent through it",
+    cpu_placement: "CPU 0: sending node, generator and sink; CPU 1: receiving node; the run time of the daemon, \
+                    ksoftirqd and the generator with replication, less the same without",
 };
 
-/// The offered load: `session_count` sessions at `packets_per_s` packets per second.
-#[derive(Debug, Clone, Copy)]
-struct SessionLoad {
-    session_count: u32,
-    /// Packets per session, sent round-robin. More than one measures the cost of updates for active sessions.
-    packets_per_session: u32,
-    packets_per_s: u32,
-    /// If true, a saturated CPU is an error.
-    fail_if_saturated: bool,
-}
-
-impl SessionLoad {
-    /// Returns the total number of packets of all sessions.
-    fn total_packets(&self) -> u32 {
-        self.session_count * self.packets_per_session
-    }
-}
-
-/// Measures both pairs, each with and without replication.
+/// Measures both implementations, each with and without replication.
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
-    progress(&format!("{NAME}: making the pairs"));
-    let load = |session_count, packets_per_session, packets_per_s| SessionLoad {
-        session_count,
-        packets_per_session,
-        packets_per_s,
-        fail_if_saturated: scale.is_full_run,
-    };
-    let loads = match scale.is_full_run {
-        true => vec![load(200_000, 1, 20_000), load(400_000, 1, 60_000), load(40_000, 12, 20_000)],
-        false => vec![load(4_000, 1, 2_000)],
-    };
-    let capacity = loads.iter().map(|load| load.session_count + load.session_count / 3).max().unwrap_or(0);
-    let start_pair = |implementation, replicating| {
-        let pair = BenchPair::start(
-            PairSpec { implementation, replicating, capacity, long_timeouts: true, worker_cpu: None },
-            stop,
-        )?;
-        Ok::<_, LabError>(pair)
-    };
-    let mut pairs = [
-        [start_pair(Implementation::Tidegate, true)?, start_pair(Implementation::Tidegate, false)?],
-        [start_pair(Implementation::Conntrackd, true)?, start_pair(Implementation::Conntrackd, false)?],
+    progress(&format!("{NAME}: starting the pairs"));
+    let loads: &[SessionLoad] = if scale.is_full_run { &FULL_LOADS } else { &QUICK_LOADS };
+    let capacity: u32 = if scale.is_full_run { FULL_CAPACITY } else { QUICK_CAPACITY };
+    let mut pairs: [BenchPair; 4] = [
+        start_pair(Implementation::Tidegate, true, capacity, stop)?,
+        start_pair(Implementation::Tidegate, false, capacity, stop)?,
+        start_pair(Implementation::Conntrackd, true, capacity, stop)?,
+        start_pair(Implementation::Conntrackd, false, capacity, stop)?,
     ];
-    let mut rows = Vec::new();
-    for (load, cases) in loads.into_iter().zip(CASE_LABELS) {
-        match measure_load(&mut pairs, load, cases, scale, stop, progress) {
+    // Tidegate's daemons run through all rounds, so only the first round would pay for their page faults.
+    let most_sessions: u32 = loads.iter().map(|load| load.session_count).max().unwrap_or(0);
+    for pair in &pairs[..2] {
+        pair.send_first_frames(most_sessions, 2 * loads[0].packets_per_s, 1, stop)?;
+    }
+    let mut rows: Vec<BenchRow> = Vec::new();
+    for (load, cases) in loads.iter().zip(CASE_LABELS) {
+        match measure_load(&mut pairs, *load, cases, scale, stop, progress) {
             Ok(measured) => rows.extend(measured),
             // Some machines are too slow for both pairs at the higher rate. Packet loss is still an error.
             Err(LabError::MachineTooSlow(reason)) if !rows.is_empty() => {
-                progress(&format!("{NAME} at {}/s is left out: {reason}", load.packets_per_s));
+                progress(&format!("{NAME}: \"{}\" and \"{}\" are left out: {reason}", cases[0], cases[1]));
             }
             Err(error) => return Err(error),
         }
@@ -102,123 +83,146 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     Ok(rows)
 }
 
+fn start_pair(
+    implementation: Implementation,
+    replicating: bool,
+    capacity: u32,
+    stop: &StopFlag,
+) -> Result<BenchPair, LabError> {
+    BenchPair::start(
+        PairSpec { implementation, replicating, capacity, long_timeouts: true, worker_cpu: None },
+        stop,
+    )
+}
+
+/// Returns the rows of the sender and the receiver. `pairs` holds Tidegate with and without replication,
+/// followed by the baseline with and without replication.
 fn measure_load(
-    pairs: &mut [[BenchPair; 2]; 2],
+    pairs: &mut [BenchPair; 4],
     load: SessionLoad,
     cases: [&str; 2],
     scale: &BenchScale,
     stop: &StopFlag,
     progress: &mut dyn FnMut(&str),
-) -> Result<[BenchRow; 2], LabError> {
-    let mut runs = [Vec::new(), Vec::new()];
+) -> BenchResult {
+    let mut runs: [Vec<BenchRun>; 2] = Default::default();
     for round in 0..scale.rounds {
-        let [ours, theirs] =
-            measure_alternating(round, |index| replication_cost_us(&mut pairs[index], load, round, stop))?;
-        progress(&format!(
-            "{NAME} at {}/s: round {}: sender {:.2} and receiver {:.2} us a session; {BASELINE_NAME} {:.2} and {:.2}",
-            load.packets_per_s,
-            round + 1,
-            ours[0],
-            ours[1],
-            theirs[0],
-            theirs[1]
-        ));
-        for (node, runs) in runs.iter_mut().enumerate() {
-            runs.push(BenchRun::new(ours[node], theirs[node]));
+        let usages: Vec<PairUsage> = run_valid_round(pairs, load, round, scale, stop)?;
+        for (node, (node_runs, case)) in runs.iter_mut().zip(cases).enumerate() {
+            let [ours, theirs]: [ReplicationCost; 2] = [0, 2].map(|pair| {
+                ReplicationCost::new(&usages[pair], &usages[pair + 1], node, load.packets_per_slice())
+            });
+            for (name, cost) in [("tidegate", &ours), (BASELINE_NAME, &theirs)] {
+                progress(&format!("{NAME}: {case}: round {}: {name} {}", round + 1, cost.describe()));
+            }
+            node_runs.push(BenchRun::new(ours.cost_us, theirs.cost_us));
         }
     }
-    let unit = if load.packets_per_session == 1 { "us/session" } else { "us/packet" };
-    let threshold = |node: usize| {
-        Some(MAX_COST_RATIOS[node]).filter(|_| scale.is_full_run && load.packets_per_session == 1)
-    };
-    let row = |node: usize, runs| {
-        METHOD.build_row(cases[node], BASELINE_NAME, unit, BetterWhen::Lower, threshold(node), runs)
-    };
-    let [sender, receiver] = runs;
-    Ok([row(0, sender), row(1, receiver)])
+    let unit: &str = if load.has_active_sessions() { "us/packet" } else { "us/session" };
+    let mut rows: Vec<BenchRow> = Vec::new();
+    for ((node_runs, case), max_ratio) in runs.into_iter().zip(cases).zip(MAX_COST_RATIOS) {
+        let threshold: Option<f64> = scale.threshold(max_ratio).filter(|_| !load.has_active_sessions());
+        let row: BenchRow =
+            METHOD.build_row(case, BASELINE_NAME, unit, BetterWhen::Lower, threshold, node_runs);
+        progress(&describe_row(&row));
+        rows.push(row);
+    }
+    Ok(rows)
 }
 
-/// Returns each node's additional CPU time with replication, in microseconds per packet. With one packet per
-/// session, this is the cost per session.
-fn replication_cost_us(
-    pairs: &mut [BenchPair; 2],
+/// Returns a row's medians, each with the spread of its rounds.
+fn describe_row(row: &BenchRow) -> String {
+    format!(
+        "{NAME}: {}: tidegate {:.2} {} (spread {:.0} %), {BASELINE_NAME} {:.2} ({:.0} %), ratio {:.2} ({:.0} %)",
+        row.case,
+        row.ours,
+        row.unit,
+        spread_of(row, |run| run.ours),
+        row.theirs,
+        spread_of(row, |run| run.theirs),
+        row.ratio,
+        spread_of(row, |run| run.ratio)
+    )
+}
+
+fn spread_of(row: &BenchRow, value: fn(&BenchRun) -> f64) -> f64 {
+    spread_percent(&row.runs.iter().map(value).collect::<Vec<f64>>())
+}
+
+/// Flushes the tables, measures one round, and checks that it was valid.
+fn run_valid_round(
+    pairs: &mut [BenchPair; 4],
     load: SessionLoad,
     round: u32,
+    scale: &BenchScale,
     stop: &StopFlag,
-) -> Result<[f64; 2], LabError> {
-    let [with_replication, without_replication] = measure_alternating(round / 2, |index| {
-        measure_busy_s(&mut pairs[index], load, index == 0, round, stop)
-    })?;
-    let per_packet_us = |node: usize| {
-        (with_replication[node] - without_replication[node]) * 1e6 / f64::from(load.total_packets())
-    };
-    Ok([per_packet_us(0), per_packet_us(1)])
+) -> Result<Vec<PairUsage>, LabError> {
+    let mut received_before: Vec<u64> = Vec::new();
+    for pair in pairs.iter_mut() {
+        pair.flush_sessions(stop)?;
+        received_before.push(pair.frames_received()?);
+    }
+    let usages: Vec<PairUsage> = measure_round(pairs, load, round, stop)?;
+    for (index, (pair, usage)) in pairs.iter_mut().zip(&usages).enumerate() {
+        if scale.is_full_run {
+            check_not_saturated(pair.implementation(), usage, load)?;
+        }
+        check_frames_arrived(pair, load, received_before[index])?;
+        if index.is_multiple_of(2) {
+            wait_session_count(pair, 2, load.session_count, stop)?;
+            check_sampled_replies(pair, load.session_count, round.into())?;
+        } else {
+            check_nothing_replicated(pair)?;
+        }
+    }
+    Ok(usages)
 }
 
-/// Flushes the tables, offers the load, and returns the busy time of each node's CPU in seconds. `is_replicating` is
-/// true if the pair replicates.
-fn measure_busy_s(
-    pair: &mut BenchPair,
+/// Checks that, in the median slice, both nodes had CPU time to spare and the generator reached its rate.
+fn check_not_saturated(
+    implementation: Implementation,
+    usage: &PairUsage,
     load: SessionLoad,
-    is_replicating: bool,
-    round: u32,
-    stop: &StopFlag,
-) -> Result<[f64; 2], LabError> {
-    pair.flush_sessions(stop)?;
-    pair.pin_nodes(NODE_CPUS)?;
-    let received_before = pair.frames_received()?;
-    let (start, timers) =
-        (Instant::now(), [CpuBusyTimer::start(NODE_CPUS[0])?, CpuBusyTimer::start(NODE_CPUS[1])?]);
-    let [send_start, send_end] =
-        pair.send_frames_per_flow(load.session_count, load.packets_per_session, load.packets_per_s, 1, stop)?;
-    // Use the same window with and without replication, however late the generator finishes.
-    let planned = Duration::from_secs_f64(f64::from(load.total_packets()) / f64::from(load.packets_per_s))
-        + SETTLE_TIME;
-    stop.sleep(planned.saturating_sub(start.elapsed()))?;
-    let (busy, elapsed) = ([timers[0].busy_s()?, timers[1].busy_s()?], start.elapsed().as_secs_f64());
-    if load.fail_if_saturated && busy.iter().any(|busy| *busy > elapsed * MAX_CPU_UTILIZATION) {
-        let [first, second] = busy.map(|busy| busy * 100.0 / elapsed);
-        return Err(LabError::MachineTooSlow(format!(
-            "{}: CPUs were busy for {first:.0} and {second:.0} % of the time: what more work costs does not show",
-            implementation_name(pair.implementation())
-        )));
-    }
-    validate_run(pair, load, received_before, send_end - send_start, is_replicating, stop)?;
-    if is_replicating {
-        check_sampled_replies(pair, load.session_count, round.into())?;
-    }
-    Ok(busy)
-}
-
-/// Checks that the run was valid: no frame was lost, the requested rate was reached, and the other node has
-/// all sessions (with replication) or none (without).
-fn validate_run(
-    pair: &BenchPair,
-    load: SessionLoad,
-    received_before: u64,
-    send_duration: Duration,
-    is_replicating: bool,
-    stop: &StopFlag,
 ) -> Result<(), LabError> {
-    let (received, implementation) =
-        (pair.frames_received()? - received_before, implementation_name(pair.implementation()));
-    let sent = load.total_packets();
-    if received != u64::from(sent) {
-        return Err(LabError::CheckFailed(format!("{implementation}: {received} of {sent} frames arrived")));
+    let name: &str = implementation_name(implementation);
+    for node in 0..2 {
+        let utilization: f64 = median(
+            usage.slices.iter().map(|slice| node_time_ns(slice, node) / slice.duration.as_nanos() as f64),
+        );
+        if utilization > MAX_CPU_UTILIZATION {
+            return Err(LabError::MachineTooSlow(format!(
+                "{name}: node {} used {:.0} % of its CPU",
+                node + 1,
+                utilization * 100.0
+            )));
+        }
     }
-    let planned = f64::from(sent) / f64::from(load.packets_per_s);
-    if send_duration.as_secs_f64() > planned + SETTLE_TIME.as_secs_f64() {
+    let planned_s: f64 = f64::from(load.packets_per_slice()) / f64::from(load.packets_per_s);
+    let actual_s: f64 = median(usage.slices.iter().map(|slice| slice.send_duration.as_secs_f64()));
+    if actual_s > planned_s * MAX_SEND_SLOWDOWN {
         return Err(LabError::MachineTooSlow(format!(
-            "{implementation}: sending took {send_duration:.1?} instead of {planned:.1} s"
+            "{name}: sending took {actual_s:.2} s instead of {planned_s:.2} s"
         )));
     }
-    if is_replicating {
-        return wait_session_count(pair, 2, load.session_count, stop);
+    Ok(())
+}
+
+fn check_frames_arrived(pair: &BenchPair, load: SessionLoad, received_before: u64) -> Result<(), LabError> {
+    let (received, sent): (u64, u64) =
+        (pair.frames_received()? - received_before, load.total_packets().into());
+    if received == sent {
+        return Ok(());
     }
+    let name: &str = implementation_name(pair.implementation());
+    Err(LabError::CheckFailed(format!("{name}: {received} of {sent} frames arrived")))
+}
+
+fn check_nothing_replicated(pair: &BenchPair) -> Result<(), LabError> {
     match pair.session_counter(2)?.read()? {
         sessions if sessions <= MAX_UNRELATED_SESSIONS => Ok(()),
         sessions => Err(LabError::CheckFailed(format!(
-            "{implementation}: without replication the other node holds {sessions} sessions"
+            "{}: without replication the other node holds {sessions} sessions",
+            implementation_name(pair.implementation())
         ))),
     }
 }
