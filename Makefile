@@ -11,7 +11,7 @@ RUN_TESTS := CARGO_TARGET_$(shell uname -m | tr a-z A-Z)_UNKNOWN_LINUX_GNU_RUNNE
 BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++ make protobuf-compiler
 LAB_PACKAGES := iproute2 iputils-ping nftables ethtool iperf3 tcpdump curl openssl procps mount e2fsprogs python3 python3-venv \
   wireguard-go wireguard-tools zbar-tools libfaketime iptables ipset
-BENCH_PACKAGES := etcd-server conntrack conntrackd keepalived openvpn
+BENCH_PACKAGES := etcd-server conntrack conntrackd keepalived openvpn openvswitch-switch
 PACKAGES := $(BUILD_PACKAGES) $(LAB_PACKAGES)
 
 # Always select the whole workspace and filter by target. A different package selection would enable different features

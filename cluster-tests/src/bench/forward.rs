@@ -25,7 +25,9 @@ pub const NAME: &str = "forward_established";
 /// The minimum ratio of the engine's rate to that of bare `afxdp`.
 const MIN_RATIO_TO_RAW_AFXDP: f64 = 0.85;
 /// The minimum ratio of the XDP fast path's rate to the kernel's.
-const MIN_RATIO_TO_KERNEL: f64 = 2.0;
+const MIN_RATIO_TO_KERNEL: f64 = 4.0;
+/// The minimum ratio of the XDP fast path's rate to that of Open vSwitch.
+const MIN_RATIO_TO_OVS: f64 = 2.0;
 /// The number of frames per flow for the counter check, in addition to the frame that established the flow.
 const CHECK_FRAMES_PER_FLOW: u32 = 2;
 
@@ -34,7 +36,8 @@ const METHOD: BenchMethod<'_> = BenchMethod {
     generator: "frames multiplied by XDP, 60 bytes, every header rewritten, checksums valid",
     sink: "XDP program at the server's veth: counts and drops",
     cpu_placement: "CPU 0: generator and receiving end of the port; CPU 1: forwarder and sink \
-                         (nf_conntrack: steered there by RPS; raw_afxdp: 32 frames a kick)",
+                         (nf_conntrack: steered there by RPS; openvswitch: one PMD thread; \
+                         raw_afxdp: 32 frames a kick)",
 };
 
 /// Measures each flow count against each baseline.
@@ -45,11 +48,14 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
         let flows = BenchFlows::through_lab(count);
         let ours = Testbed::with_established_flows(ForwarderKind::Tidegate, flows, stop)?;
         check_counters(&ours, &flows)?;
-        let [engine, raw, conntrack] =
-            [ForwarderKind::EngineOnly, ForwarderKind::RawAfXdp, ForwarderKind::Conntrack]
-                .map(|kind| Testbed::with_established_flows(kind, flows, stop));
-        let testbeds = [ours, conntrack?, engine?, raw?];
-        let mut runs = [Vec::new(), Vec::new()];
+        let testbeds: [Testbed; 5] = [
+            ours,
+            Testbed::with_established_flows(ForwarderKind::Conntrack, flows, stop)?,
+            Testbed::with_established_flows(ForwarderKind::OpenVSwitch, flows, stop)?,
+            Testbed::with_established_flows(ForwarderKind::EngineOnly, flows, stop)?,
+            Testbed::with_established_flows(ForwarderKind::RawAfXdp, flows, stop)?,
+        ];
+        let [mut kernel_runs, mut ovs_runs, mut engine_runs]: [Vec<BenchRun>; 3] = Default::default();
         for round in 0..scale.rounds {
             let offloaded_before = testbeds[0].offloaded_sessions()?.unwrap_or_default();
             let measured = measure_round(&testbeds, round, scale.window, stop)?;
@@ -59,22 +65,26 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
                 "{NAME} {case}: round {}: {rates}; offloaded flows: {offloaded_before}, then {offloaded_after}",
                 round + 1
             ));
-            for (pair, runs) in measured.as_chunks::<2>().0.iter().zip(&mut runs) {
-                runs.push(BenchRun::new(pair[0] / 1e3, pair[1] / 1e3));
-            }
+            let [fastpath, kernel, ovs, engine, raw]: [f64; 5] = measured.map(|rate| rate / 1e3);
+            kernel_runs.push(BenchRun::new(fastpath, kernel));
+            ovs_runs.push(BenchRun::new(fastpath, ovs));
+            engine_runs.push(BenchRun::new(engine, raw));
+        }
+        for testbed in testbeds.iter().filter(|testbed| testbed.kind() != ForwarderKind::RawAfXdp) {
+            check_flows_are_tracked(testbed, count)?;
         }
         let new_route_runs = (0..scale.rounds).map(|round| {
             measure_alternating(round, |index| testbeds[index].measure_after_new_route(stop))
                 .map(|[a, b]| BenchRun::new(a / 1e3, b / 1e3))
         });
         let new_route_runs = new_route_runs.collect::<Result<Vec<_>, _>>()?;
-        let [fastpath_runs, engine_runs] = runs;
         rows.push(report_row(
             case,
             ForwarderKind::Conntrack,
             scale.threshold(MIN_RATIO_TO_KERNEL),
-            fastpath_runs,
+            kernel_runs,
         ));
+        rows.push(report_row(case, ForwarderKind::OpenVSwitch, scale.threshold(MIN_RATIO_TO_OVS), ovs_runs));
         rows.push(report_row(
             &format!("{case}, a second after a new route"),
             ForwarderKind::Conntrack,
@@ -93,12 +103,12 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
 
 /// Returns the frames per second of each test bed. The order of measurement rotates with the round.
 fn measure_round(
-    testbeds: &[Testbed; 4],
+    testbeds: &[Testbed; 5],
     round: u32,
     window: Duration,
     stop: &StopFlag,
-) -> Result<[f64; 4], LabError> {
-    let mut measured = [0.0; 4];
+) -> Result<[f64; 5], LabError> {
+    let mut measured = [0.0; 5];
     for offset in 0..testbeds.len() {
         let index = (offset + round as usize) % testbeds.len();
         measured[index] = testbeds[index].measure_saturated(window, stop)?;
@@ -110,6 +120,16 @@ fn measure_round(
         }
     }
     Ok(measured)
+}
+
+/// Checks that the forwarder has a session for each of `count` flows. Allows for the 1% of flows that may be lost
+/// while they are established.
+fn check_flows_are_tracked(testbed: &Testbed, count: u32) -> Result<(), LabError> {
+    let sessions: u64 = testbed.forwarder().sessions_in_use()?;
+    if sessions >= u64::from(count - count / 100) {
+        return Ok(());
+    }
+    Err(LabError::CheckFailed(format!("{} has {sessions} sessions for {count} flows", testbed.kind().name())))
 }
 
 /// Sends a known number of frames per flow, and checks that the session counters of the sampled flows match
@@ -145,7 +165,7 @@ fn report_row(case: &str, baseline: ForwarderKind, threshold: Option<f64>, runs:
     METHOD.build_row(case, baseline.name(), "kpps", BetterWhen::Higher, threshold, runs)
 }
 
-fn describe_rates(testbeds: &[Testbed; 4], measured: &[f64; 4]) -> String {
+fn describe_rates(testbeds: &[Testbed; 5], measured: &[f64; 5]) -> String {
     let descriptions = testbeds
         .iter()
         .zip(measured)

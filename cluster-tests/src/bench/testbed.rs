@@ -1,52 +1,31 @@
 //! The test bed for the forwarding benchmarks: a lab with one kind of forwarder, the generator's flows
 //! established in both directions, and a sink on the client and on the server.
 
-use std::path::Path;
 use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::frames::{BenchFlows, FrameSink, XdpPassProgram, interface_mac};
+use super::forwarder_lab::ForwarderLab;
+pub(super) use super::forwarder_lab::{CLIENT_PREFIX, LONG_TIMEOUTS_TOML, format_mac};
+pub use super::forwarder_lab::{FORWARDER_CPU, ForwarderKind};
+use super::frames::{BenchFlows, FrameSink, interface_mac};
 use super::generator::{Direction, FrameGenerator};
-
+pub(super) use super::netfilter::{
+    CONNTRACK_BUCKETS_SYSCTL, CONNTRACK_MAX_SYSCTL, SysctlGuard, add_nft_rules, load_nft_rules,
+};
+use super::ovs::RunGuard;
 use crate::LabError;
-use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabSpec};
-use crate::sys::{Netns, ProcessId, StopFlag, find_binary, pin_to_cpu, read_file, run_in, write_file};
-
-/// A policy fragment that keeps idle sessions alive for longer than any benchmark.
-pub(super) const LONG_TIMEOUTS_TOML: &str = "\n[timeouts]\nudp = 3600\n";
+use crate::lab::{Forwarder, Lab, LabSpec};
+use crate::sys::{Netns, ProcessId, StopFlag, find_binary, pin_to_cpu};
 
 /// The CPU that runs the generator, and therefore also the receive path of the node's interface.
 pub const GENERATOR_CPU: usize = 0;
-/// The CPU that runs the forwarder.
-pub const FORWARDER_CPU: usize = 1;
 /// The number of frames that a saturating generator sends between checks for the end of the measurement.
 const FRAMES_PER_SEND: u32 = 400_000;
 /// The pause between bursts in lossless mode. It is longer than any forwarder needs to process a burst.
 const LOSSLESS_BURST_PAUSE: Duration = Duration::from_millis(10);
 /// The number of send calls per second of a paced generator. Each call has a few milliseconds of overhead.
 const SEND_CALLS_PER_S: u32 = 2;
-/// Client addresses of the generator's flows.
-pub(super) const CLIENT_PREFIX: &str = "10.82.0.0/15";
-/// The sysctl for the size of the nf_conntrack hash table. The benchmarks use one bucket per tuple, so that
-/// the kernel does not walk long chains.
-pub(super) const CONNTRACK_BUCKETS_SYSCTL: &str = "/proc/sys/net/netfilter/nf_conntrack_buckets";
-/// The sysctl for the maximum number of nf_conntrack entries.
-pub(super) const CONNTRACK_MAX_SYSCTL: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
-
-/// The nftables equivalent of the lab's default policy.
-const NFT_RULES: &str = r#"
-table inet firewall {
-  chain forward {
-    type filter hook forward priority filter; policy drop;
-    ct state invalid drop
-    ct state established,related accept
-    iifname "outside" oifname "inside" tcp dport 9 drop
-    iifname "outside" oifname "inside" udp dport 9 drop
-    iifname "outside" oifname "inside" ct state new accept
-  }
-}
-"#;
 
 /// A policy fragment for source NAT, with a pool that has enough ports for all flows.
 const SNAT_POLICY_TOML: &str = "\n[[nat_pool]]\nname = \"shared\"\naddresses = \"10.84.0.0/24\"\n\
@@ -55,41 +34,13 @@ const SNAT_POLICY_TOML: &str = "\n[[nat_pool]]\nname = \"shared\"\naddresses = \
 const NFT_SNAT_RULES: &str = "table ip nat {\n chain out {\n type nat hook postrouting priority srcnat;\n \
     oifname \"inside\" snat to 10.84.0.0-10.84.0.255\n }\n}\n";
 
-/// The forwarder under test.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ForwarderKind {
-    /// The daemon with its XDP fast path.
-    Tidegate,
-    /// The daemon with the XDP fast path disabled.
-    EngineOnly,
-    /// A bare forwarder that uses only `afxdp`.
-    RawAfXdp,
-    /// The kernel with nf_conntrack and equivalent rules.
-    Conntrack,
-}
-
-impl ForwarderKind {
-    /// Returns the name used in reports.
-    pub fn name(self) -> &'static str {
-        match self {
-            ForwarderKind::Tidegate => "tidegate",
-            ForwarderKind::EngineOnly => "engine",
-            ForwarderKind::RawAfXdp => "raw_afxdp",
-            ForwarderKind::Conntrack => "nf_conntrack",
-        }
-    }
-}
-
 /// A lab that is ready for measurements.
 pub struct Testbed {
-    kind: ForwarderKind,
     flows: BenchFlows,
     // Drop order: XDP programs must be detached before their interfaces are removed.
     server_sink: FrameSink,
     client_sink: FrameSink,
-    _pass_programs: Vec<XdpPassProgram>,
-    _sysctls: Vec<SysctlGuard>,
-    lab: Lab,
+    forwarder: ForwarderLab,
 }
 
 impl Testbed {
@@ -149,7 +100,7 @@ impl Testbed {
     ) -> Result<Testbed, LabError> {
         let testbed = Testbed::build(kind, flows, (capacity, SNAT_POLICY_TOML), stop)?;
         if kind == ForwarderKind::Conntrack {
-            add_nft_rules(&testbed.lab.node(), NFT_SNAT_RULES)?;
+            add_nft_rules(&testbed.lab().node(), NFT_SNAT_RULES)?;
         }
         Ok(testbed)
     }
@@ -160,39 +111,25 @@ impl Testbed {
         (capacity, extra_policy): (u32, &str),
         stop: &StopFlag,
     ) -> Result<Testbed, LabError> {
-        let lab = start_lab(kind, capacity, extra_policy, stop)?;
-        let node = lab.node();
-        let (mut pass_programs, mut sysctls) = (Vec::new(), Vec::new());
-        if kind != ForwarderKind::RawAfXdp {
-            node.ip(&format!("route add {CLIENT_PREFIX} via {} dev outside", lab.plan().client.ipv4))?;
-        }
-        if kind == ForwarderKind::Conntrack {
-            sysctls = prepare_conntrack(&node, capacity)?;
-            for port in ["outside", "inside"] {
-                pass_programs.push(XdpPassProgram::attach(&node, port)?);
-            }
-        }
-        let testbed = Testbed {
-            server_sink: FrameSink::attach(&lab.server(), "eth0", &flows)?,
-            client_sink: FrameSink::attach(&lab.client(), "eth0", &flows)?,
-            kind,
+        let forwarder: ForwarderLab = ForwarderLab::start_with_policy(kind, capacity, extra_policy, stop)?;
+        Ok(Testbed {
+            server_sink: FrameSink::attach(&forwarder.lab().server(), "eth0", &flows)?,
+            client_sink: FrameSink::attach(&forwarder.lab().client(), "eth0", &flows)?,
             flows,
-            _pass_programs: pass_programs,
-            _sysctls: sysctls,
-            lab,
-        };
-        if kind != ForwarderKind::RawAfXdp {
-            testbed.resolve_neighbours()?;
-        }
-        Ok(testbed)
+            forwarder,
+        })
     }
 
     pub fn kind(&self) -> ForwarderKind {
-        self.kind
+        self.forwarder.kind()
     }
 
     pub fn lab(&self) -> &Lab {
-        &self.lab
+        self.forwarder.lab()
+    }
+
+    pub(super) fn forwarder(&self) -> &ForwarderLab {
+        &self.forwarder
     }
 
     /// Makes the server's sink answer every frame of the generator's flows.
@@ -207,13 +144,13 @@ impl Testbed {
 
     /// Returns the process ID of the daemon under test.
     pub fn daemon_process(&mut self) -> Result<ProcessId, LabError> {
-        self.lab.daemon().map(|daemon| daemon.process())
+        self.forwarder.lab_mut().daemon().map(|daemon| daemon.process())
     }
 
     /// Offers more traffic than any forwarder can handle for `window`, and returns the frames per second that
     /// reached the server.
     pub fn measure_saturated(&self, window: Duration, stop: &StopFlag) -> Result<f64, LabError> {
-        let _raw_forwarder = match self.kind {
+        let _raw_forwarder = match self.kind() {
             ForwarderKind::RawAfXdp => Some(self.start_raw_forwarder()?),
             _ => None,
         };
@@ -227,8 +164,8 @@ impl Testbed {
     pub fn measure_after_new_route(&self, stop: &StopFlag) -> Result<f64, LabError> {
         self.while_sending(Duration::ZERO, FRAMES_PER_SEND, || {
             stop.sleep(Duration::from_millis(500))?;
-            let node = self.lab.node();
-            let route = format!("192.0.2.0/24 via {} dev outside", self.lab.plan().client.ipv4);
+            let node = self.lab().node();
+            let route = format!("192.0.2.0/24 via {} dev outside", self.lab().plan().client.ipv4);
             node.ip(&format!("route add {route}"))?;
             let measured = self.measure_rate(Duration::from_secs(1), stop);
             node.ip(&format!("route del {route}"))?;
@@ -239,8 +176,8 @@ impl Testbed {
     /// Returns the number of sessions offloaded to the XDP fast path, or `None` if the forwarder has no fast
     /// path.
     pub fn offloaded_sessions(&self) -> Result<Option<f64>, LabError> {
-        match self.kind {
-            ForwarderKind::Tidegate => Ok(self.lab.metrics()?.sum("tidegate_express_sessions", &[])),
+        match self.kind() {
+            ForwarderKind::Tidegate => Ok(self.lab().metrics()?.sum("tidegate_express_sessions", &[])),
             _ => Ok(None),
         }
     }
@@ -263,6 +200,7 @@ impl Testbed {
         frames: u32,
         work: impl FnOnce() -> Result<T, LabError>,
     ) -> Result<T, LabError> {
+        let _running: RunGuard<'_> = self.forwarder.resume()?;
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let generator_thread = scope.spawn(|| {
@@ -296,6 +234,7 @@ impl Testbed {
     /// Sends `frames_per_flow` frames per flow, slowly enough to avoid loss. Fails if more than 1% are lost. The
     /// tolerance allows for brief stalls of a virtual machine.
     pub fn send_losslessly(&self, direction: Direction, frames_per_flow: u32) -> Result<(), LabError> {
+        let _running: RunGuard<'_> = self.forwarder.resume()?;
         let sink = match direction {
             Direction::Forward => &self.server_sink,
             Direction::Reply => &self.client_sink,
@@ -319,7 +258,7 @@ impl Testbed {
         }
         Err(LabError::CheckFailed(format!(
             "{}: {received} of {frames} frames arrived ({direction:?}), though slowly sent{}",
-            self.kind.name(),
+            self.kind().name(),
             self.describe_drops()
         )))
     }
@@ -327,11 +266,13 @@ impl Testbed {
     /// Describes the daemon's drop counters for an error message. Returns an empty string for other
     /// forwarders.
     fn describe_drops(&self) -> String {
-        let drops = match self.kind {
+        let drops = match self.kind() {
             ForwarderKind::Tidegate | ForwarderKind::EngineOnly => {
-                self.lab.json(&["drops", "--nonzero"]).unwrap_or_default()
+                self.lab().json(&["drops", "--nonzero"]).unwrap_or_default()
             }
-            ForwarderKind::RawAfXdp | ForwarderKind::Conntrack => return String::new(),
+            ForwarderKind::RawAfXdp | ForwarderKind::Conntrack | ForwarderKind::OpenVSwitch => {
+                return String::new();
+            }
         };
         let reasons = drops["reasons"].as_array().into_iter().flatten();
         let describe = |drop: &serde_json::Value| format!("{} {}", drop["packets"], drop["reason"]);
@@ -347,22 +288,13 @@ impl Testbed {
     /// and pins it to [`GENERATOR_CPU`].
     fn create_generator(&self, direction: Direction, gap: Duration) -> Result<FrameGenerator, LabError> {
         let (host, port) = match direction {
-            Direction::Forward => (self.lab.client(), "outside"),
-            Direction::Reply => (self.lab.server(), "inside"),
+            Direction::Forward => (self.lab().client(), "outside"),
+            Direction::Reply => (self.lab().server(), "inside"),
         };
-        let gateway_mac = interface_mac(&self.lab.node(), port)?;
+        let gateway_mac = interface_mac(&self.lab().node(), port)?;
         host.enter()?;
         pin_to_cpu(GENERATOR_CPU)?;
         FrameGenerator::load(&self.flows, direction, gap, "eth0", gateway_mac)
-    }
-
-    fn resolve_neighbours(&self) -> Result<(), LabError> {
-        let server = &self.lab.plan().server.ipv4;
-        let ping = run_in(Some(&self.lab.client()), "ping", &["-c", "3", "-i", "0.1", "-W", "2", server])?;
-        if ping.success {
-            return Ok(());
-        }
-        Err(LabError::CheckFailed(format!("{}: ping does not pass: {}", self.kind.name(), ping.stdout)))
     }
 
     fn establish_flows(&self, stop: &StopFlag) -> Result<(), LabError> {
@@ -374,7 +306,7 @@ impl Testbed {
     }
 
     fn start_raw_forwarder(&self) -> Result<RawForwarder, LabError> {
-        let node = self.lab.node();
+        let node = self.lab().node();
         let program = find_binary("tidegate-lab", "TIDEGATE_LAB_BIN")?;
         let port_argument = |name: &str, host: &Netns| -> Result<String, LabError> {
             Ok(format!(
@@ -387,8 +319,8 @@ impl Testbed {
             .command(program)
             .args(["raw-forward", "--cpu", &FORWARDER_CPU.to_string()])
             .args([
-                port_argument("outside", &self.lab.client())?,
-                port_argument("inside", &self.lab.server())?,
+                port_argument("outside", &self.lab().client())?,
+                port_argument("inside", &self.lab().server())?,
             ])
             .stdin(Stdio::null())
             .spawn()
@@ -410,6 +342,9 @@ pub fn start_idle_lab(kind: ForwarderKind, keep_awake: bool, stop: &StopFlag) ->
     let (forwarder, name) = match kind {
         ForwarderKind::Tidegate | ForwarderKind::EngineOnly => (Forwarder::Tidegate, "rt"),
         ForwarderKind::RawAfXdp | ForwarderKind::Conntrack => (Forwarder::Kernel, "rk"),
+        ForwarderKind::OpenVSwitch => {
+            return Err(LabError::CheckFailed("Open vSwitch busy-polls, so its lab is never idle".into()));
+        }
     };
     let lab = Lab::up(
         LabSpec {
@@ -424,107 +359,6 @@ pub fn start_idle_lab(kind: ForwarderKind, keep_awake: bool, stop: &StopFlag) ->
         load_nft_rules(&lab.node())?;
     }
     Ok(lab)
-}
-
-fn start_lab(
-    kind: ForwarderKind,
-    capacity: u32,
-    extra_policy: &str,
-    stop: &StopFlag,
-) -> Result<Lab, LabError> {
-    let forwarder = match kind {
-        ForwarderKind::Tidegate | ForwarderKind::EngineOnly => Forwarder::Tidegate,
-        ForwarderKind::RawAfXdp => Forwarder::External,
-        ForwarderKind::Conntrack => Forwarder::Kernel,
-    };
-    let short_name = kind.name().split('_').next().unwrap_or_default();
-    let spec = LabSpec {
-        forwarder,
-        capacity,
-        cpus: Some(vec![FORWARDER_CPU as u32]),
-        policy: Some(format!("{DEFAULT_POLICY}{LONG_TIMEOUTS_TOML}{extra_policy}")),
-        extra_node_config: if kind == ForwarderKind::EngineOnly {
-            "[express]\nmode = \"off\"\n".into()
-        } else {
-            String::new()
-        },
-        ..LabSpec::new(format!("b{}-{short_name}", std::process::id()))
-    };
-    Lab::up(spec, stop, |_| ())
-}
-
-/// Loads the rules, sizes the conntrack table and enables RPS. As with Tidegate, one CPU then receives frames
-/// and the other forwards them.
-fn prepare_conntrack(node: &Netns, capacity: u32) -> Result<Vec<SysctlGuard>, LabError> {
-    load_nft_rules(node)?;
-    let tuples = u64::from(capacity) * 2;
-    let sysctls = vec![
-        SysctlGuard::raise_to(CONNTRACK_BUCKETS_SYSCTL, tuples)?,
-        SysctlGuard::raise_to(CONNTRACK_MAX_SYSCTL, tuples)?,
-    ];
-    let mask = format!("{:x}", 1 << FORWARDER_CPU);
-    // The default UDP timeout is 30 s, or 120 s after a reply. A million flows would expire before they are
-    // measured.
-    let rps = format!(
-        "echo {mask} > /sys/class/net/outside/queues/rx-0/rps_cpus && \
-         for timeout in udp_timeout udp_timeout_stream; do \
-         echo 3600 > /proc/sys/net/netfilter/nf_conntrack_$timeout; done"
-    );
-    let output = run_in(Some(node), "sh", &["-c", &rps])?;
-    match output.success {
-        true => Ok(sysctls),
-        false => Err(LabError::CheckFailed(format!("steer the receive queue: {}", output.stderr))),
-    }
-}
-
-/// Loads the nftables equivalent of the default policy.
-pub(super) fn load_nft_rules(node: &Netns) -> Result<(), LabError> {
-    add_nft_rules(node, NFT_RULES)
-}
-
-/// Adds the tables in `text` to the node's nftables ruleset.
-pub(super) fn add_nft_rules(node: &Netns, text: &str) -> Result<(), LabError> {
-    let rules = tempfile::NamedTempFile::new()
-        .map_err(|e| LabError::CheckFailed(format!("cannot create a file for the nftables rules: {e}")))?;
-    write_file(rules.path(), text)?;
-    let loaded = run_in(Some(node), "nft", &["-f", &rules.path().display().to_string()])?;
-    if !loaded.success {
-        return Err(LabError::CheckFailed(format!("nft: {}", loaded.stderr)));
-    }
-    Ok(())
-}
-
-/// A sysctl that all namespaces share. Dropping this guard restores the original value.
-pub(super) struct SysctlGuard {
-    path: &'static Path,
-    original: Option<String>,
-}
-
-impl SysctlGuard {
-    pub(super) fn raise_to(path: &'static str, value: u64) -> Result<SysctlGuard, LabError> {
-        let current = read_file(Path::new(path))?;
-        match current.trim().parse::<u64>().is_ok_and(|current| current >= value) {
-            true => Ok(SysctlGuard { path: Path::new(path), original: None }),
-            false => SysctlGuard::set(path, value),
-        }
-    }
-
-    pub(super) fn set(path: &'static str, value: u64) -> Result<SysctlGuard, LabError> {
-        let path = Path::new(path);
-        let original = read_file(path)?.trim().to_owned();
-        write_file(path, &value.to_string())?;
-        Ok(SysctlGuard { path, original: Some(original) })
-    }
-}
-
-impl Drop for SysctlGuard {
-    fn drop(&mut self) {
-        if let Some(original) = &self.original
-            && let Err(error) = write_file(self.path, original)
-        {
-            eprintln!("tidegate-lab: {error}");
-        }
-    }
 }
 
 /// A raw forwarder process. Dropping it kills the process and detaches the XDP programs that it left on the
@@ -544,8 +378,4 @@ impl Drop for RawForwarder {
             let _ = self.node.ip(&format!("link set {port} xdp off"));
         }
     }
-}
-
-pub(super) fn format_mac(mac: [u8; 6]) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
 }

@@ -1,0 +1,239 @@
+//! A lab with one kind of forwarder on its node, and uniform access to that forwarder's session table.
+
+use super::frames::{XdpPassProgram, interface_mac};
+use super::netfilter::{
+    SysctlGuard, conntrack_count, conntrack_failures, flush_conntrack, prepare_conntrack,
+};
+use super::ovs::{OpenVSwitch, RoutedPort, RunGuard};
+use crate::LabError;
+use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabHost, LabPlan, LabSpec};
+use crate::sys::{Netns, ProgramOutput, StopFlag, run_in};
+
+/// A policy fragment that keeps idle sessions alive for longer than any benchmark.
+pub(super) const LONG_TIMEOUTS_TOML: &str = "\n[timeouts]\nudp = 3600\n";
+/// The CPU that runs the forwarder.
+pub const FORWARDER_CPU: usize = 1;
+/// Client addresses of the generator's flows.
+pub(super) const CLIENT_PREFIX: &str = "10.82.0.0/15";
+/// The number of sessions that unrelated packets may create right after a flush.
+const MAX_STRAY_SESSIONS: u64 = 16;
+
+/// The forwarder under test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForwarderKind {
+    /// The daemon with its XDP fast path.
+    Tidegate,
+    /// The daemon with the XDP fast path disabled.
+    EngineOnly,
+    /// A bare forwarder that uses only `afxdp`.
+    RawAfXdp,
+    /// The kernel with nf_conntrack and equivalent rules.
+    Conntrack,
+    /// Open vSwitch with its userspace datapath, AF_XDP ports and equivalent rules.
+    OpenVSwitch,
+}
+
+impl ForwarderKind {
+    /// Returns the name used in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            ForwarderKind::Tidegate => "tidegate",
+            ForwarderKind::EngineOnly => "engine",
+            ForwarderKind::RawAfXdp => "raw_afxdp",
+            ForwarderKind::Conntrack => "nf_conntrack",
+            ForwarderKind::OpenVSwitch => "openvswitch",
+        }
+    }
+}
+
+/// A lab whose node forwards on [`FORWARDER_CPU`] and routes [`CLIENT_PREFIX`] to the client. Neighbours are
+/// resolved, and the hosts have no XDP programs.
+pub(super) struct ForwarderLab {
+    kind: ForwarderKind,
+    // Drop order: processes and XDP programs must be gone before their interfaces are removed.
+    ovs: Option<OpenVSwitch>,
+    _pass_programs: Vec<XdpPassProgram>,
+    _sysctls: Vec<SysctlGuard>,
+    lab: Lab,
+}
+
+impl ForwarderLab {
+    /// Creates the lab with a table for `capacity` sessions.
+    pub(super) fn start(
+        kind: ForwarderKind,
+        capacity: u32,
+        stop: &StopFlag,
+    ) -> Result<ForwarderLab, LabError> {
+        ForwarderLab::start_with_policy(kind, capacity, "", stop)
+    }
+
+    /// Creates the lab and appends `extra_policy` to Tidegate's policy. Other forwarders ignore it.
+    pub(super) fn start_with_policy(
+        kind: ForwarderKind,
+        capacity: u32,
+        extra_policy: &str,
+        stop: &StopFlag,
+    ) -> Result<ForwarderLab, LabError> {
+        let lab: Lab = start_lab(kind, capacity, extra_policy, stop)?;
+        let node: Netns = lab.node();
+        let mut forwarder: ForwarderLab =
+            ForwarderLab { kind, ovs: None, _pass_programs: Vec::new(), _sysctls: Vec::new(), lab };
+        match kind {
+            // The raw forwarder runs only during a measurement, and needs neither routes nor neighbours.
+            ForwarderKind::RawAfXdp => return Ok(forwarder),
+            ForwarderKind::Tidegate | ForwarderKind::EngineOnly => {}
+            ForwarderKind::Conntrack => {
+                forwarder._sysctls = prepare_conntrack(&node, capacity, FORWARDER_CPU)?;
+                for port in ["outside", "inside"] {
+                    forwarder._pass_programs.push(XdpPassProgram::attach(&node, port)?);
+                }
+            }
+            ForwarderKind::OpenVSwitch => forwarder.ovs = Some(start_ovs(&forwarder.lab, capacity, stop)?),
+        }
+        node.ip(&format!("route add {CLIENT_PREFIX} via {} dev outside", forwarder.lab.plan().client.ipv4))?;
+        forwarder.resolve_neighbours()?;
+        Ok(forwarder)
+    }
+
+    pub(super) fn kind(&self) -> ForwarderKind {
+        self.kind
+    }
+
+    pub(super) fn lab(&self) -> &Lab {
+        &self.lab
+    }
+
+    pub(super) fn lab_mut(&mut self) -> &mut Lab {
+        &mut self.lab
+    }
+
+    /// Lets Open vSwitch run until the guard is dropped. Guards can be nested. Other forwarders always run.
+    pub(super) fn resume(&self) -> Result<RunGuard<'_>, LabError> {
+        self.ovs.as_ref().map_or_else(|| Ok(RunGuard::default()), OpenVSwitch::resume)
+    }
+
+    /// Runs `ovs-appctl` and returns its output. Fails unless the forwarder is Open vSwitch.
+    pub(super) fn ovs_appctl(&self, args: &[&str]) -> Result<String, LabError> {
+        self.ovs()?.appctl(args)
+    }
+
+    /// Flushes the session table and checks that it is empty.
+    pub(super) fn flush_sessions(&self) -> Result<(), LabError> {
+        match self.kind {
+            ForwarderKind::Conntrack => self.lab.node().run(flush_conntrack)??,
+            ForwarderKind::OpenVSwitch => {
+                self.ovs_appctl(&["dpctl/flush-conntrack"])?;
+            }
+            _ => {
+                self.lab.json(&["--yes", "session", "clear", "--all"])?;
+            }
+        }
+        match self.sessions_in_use()? {
+            0..=MAX_STRAY_SESSIONS => Ok(()),
+            remaining => {
+                Err(LabError::CheckFailed(format!("{}: {remaining} sessions are left", self.kind.name())))
+            }
+        }
+    }
+
+    /// Returns the current number of sessions.
+    pub(super) fn sessions_in_use(&self) -> Result<u64, LabError> {
+        match self.kind {
+            ForwarderKind::Conntrack => self.lab.node().run(conntrack_count)?,
+            ForwarderKind::OpenVSwitch => self.ovs()?.connection_count(),
+            _ => self.read_metric("tidegate_table_in_use_sessions"),
+        }
+    }
+
+    /// Returns the number of sessions created so far. For the kernel and Open vSwitch this is the current
+    /// number of entries, so their tables must have been empty at the start.
+    pub(super) fn sessions_created(&self) -> Result<u64, LabError> {
+        match self.kind {
+            ForwarderKind::Conntrack | ForwarderKind::OpenVSwitch => self.sessions_in_use(),
+            _ => self.read_metric("tidegate_sessions_created_total"),
+        }
+    }
+
+    /// Returns the number of sessions so far that could not be created or were evicted.
+    pub(super) fn sessions_failed_or_evicted(&self) -> Result<u64, LabError> {
+        match self.kind {
+            ForwarderKind::Conntrack => conntrack_failures(&self.lab.node()),
+            ForwarderKind::OpenVSwitch => self.ovs()?.refused_connection_count(),
+            _ => self.read_metric("tidegate_sessions_failed_total"),
+        }
+    }
+
+    fn ovs(&self) -> Result<&OpenVSwitch, LabError> {
+        self.ovs
+            .as_ref()
+            .ok_or_else(|| LabError::CheckFailed(format!("{} is not Open vSwitch", self.kind.name())))
+    }
+
+    fn read_metric(&self, name: &str) -> Result<u64, LabError> {
+        let value: Option<f64> = self.lab.metrics()?.sum(name, &[]);
+        value
+            .map(|value| value as u64)
+            .ok_or_else(|| LabError::CheckFailed(format!("the node has no metric {name}")))
+    }
+
+    fn resolve_neighbours(&self) -> Result<(), LabError> {
+        let _running: RunGuard<'_> = self.resume()?;
+        let server: &str = &self.lab.plan().server.ipv4;
+        let ping: ProgramOutput =
+            run_in(Some(&self.lab.client()), "ping", &["-c", "3", "-i", "0.1", "-W", "2", server])?;
+        if ping.success {
+            return Ok(());
+        }
+        Err(LabError::CheckFailed(format!("{}: ping does not pass: {}", self.kind.name(), ping.stdout)))
+    }
+}
+
+fn start_lab(
+    kind: ForwarderKind,
+    capacity: u32,
+    extra_policy: &str,
+    stop: &StopFlag,
+) -> Result<Lab, LabError> {
+    let forwarder = match kind {
+        ForwarderKind::Tidegate | ForwarderKind::EngineOnly => Forwarder::Tidegate,
+        ForwarderKind::RawAfXdp | ForwarderKind::OpenVSwitch => Forwarder::External,
+        ForwarderKind::Conntrack => Forwarder::Kernel,
+    };
+    let short_name = kind.name().split('_').next().unwrap_or_default();
+    let spec = LabSpec {
+        forwarder,
+        capacity,
+        cpus: Some(vec![FORWARDER_CPU as u32]),
+        policy: Some(format!("{DEFAULT_POLICY}{LONG_TIMEOUTS_TOML}{extra_policy}")),
+        extra_node_config: if kind == ForwarderKind::EngineOnly {
+            "[express]\nmode = \"off\"\n".into()
+        } else {
+            String::new()
+        },
+        ..LabSpec::new(format!("b{}-{short_name}", std::process::id()))
+    };
+    Lab::up(spec, stop, |_| ())
+}
+
+/// Starts Open vSwitch on the node.
+fn start_ovs(lab: &Lab, capacity: u32, stop: &StopFlag) -> Result<OpenVSwitch, LabError> {
+    let plan: &LabPlan = lab.plan();
+    let mut outside: RoutedPort = connect_host(lab, "outside", &plan.client, &plan.gateways.outside.ipv4)?;
+    outside.destinations.push(CLIENT_PREFIX.to_owned());
+    let inside: RoutedPort = connect_host(lab, "inside", &plan.server, &plan.gateways.inside.ipv4)?;
+    OpenVSwitch::start(&plan.nodes[0], [&outside, &inside], FORWARDER_CPU, capacity, stop)
+}
+
+/// Returns the route to `host` through the node's interface `ifname`. Also gives the host a static neighbour
+/// entry for its gateway, because the OpenFlow rules do not answer ARP.
+fn connect_host(lab: &Lab, ifname: &str, host: &LabHost, gateway: &str) -> Result<RoutedPort, LabError> {
+    let netns: Netns = Netns::new(&host.netns);
+    let mac: String = format_mac(interface_mac(&lab.node(), ifname)?);
+    netns.ip(&format!("neigh replace {gateway} lladdr {mac} dev {} nud permanent", host.ifname))?;
+    let next_hop_mac: String = format_mac(interface_mac(&netns, &host.ifname)?);
+    Ok(RoutedPort { mac, next_hop_mac, destinations: vec![host.ipv4.clone()] })
+}
+
+pub(super) fn format_mac(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
