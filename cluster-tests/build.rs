@@ -1,4 +1,5 @@
-//! Compiles the BPF programs with clang: the benchmark generator and sink, and the VLAN tagger.
+//! Compiles the BPF programs with clang: the generators, sinks and baseline of the benchmarks, and the VLAN
+//! tagger.
 
 #[path = "../dataplane/xdp/bpf/compile.rs"]
 mod compile;
@@ -6,7 +7,8 @@ mod compile;
 fn main() {
     println!("cargo::rerun-if-env-changed=CLANG");
     println!("cargo::rerun-if-changed=../dataplane/xdp/bpf/compile.rs");
-    for name in ["bench", "vlan"] {
+    println!("cargo::rerun-if-changed=bpf/frames.h");
+    for name in ["bench", "connections", "redirect", "vlan"] {
         let source = format!("bpf/{name}.bpf.c");
         println!("cargo::rerun-if-changed={source}");
         compile::compile(&source, &[], &format!("{name}.bpf.o"));

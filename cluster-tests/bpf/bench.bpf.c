@@ -6,16 +6,13 @@
 // - `generate` runs for each slot and rewrites the clone into a frame of the next flow, unless `left_out`
 //   says to discard it. Flow numbers wrap around. Each flow is one UDP tuple, and its checksums are valid.
 // - `generate_syn` can take the place of `generate`. It makes TCP SYNs from random forged sources.
+// - `open_connection` can also take its place. It makes the SYN of the next flow for `connections.bpf.c`.
 // - `sink` counts frames that carry `MARK`, in total and for a sample of flows. It then drops them, or
 //   reflects them if `answers` is set. It also counts and drops replies to forged sources.
 // - `pass` lets the receiving end of a veth pair accept frames sent by XDP and hand them to the kernel.
-// - `redirect` is a minimal forwarder, used as a baseline.
-#include <linux/bpf.h>
-#include <linux/if_ether.h>
-#include <linux/ip.h>
+#include "frames.h"
+
 #include <linux/udp.h>
-#include <bpf/bpf_endian.h>
-#include <bpf/bpf_helpers.h>
 
 #define MARK 0x5467656e
 // The first four payload bytes of a probe. Must match `probe.rs`.
@@ -26,19 +23,11 @@
 #define COPIES 64
 // The EtherType of trigger frames: Local Experimental EtherType 1.
 #define TRIGGER 0x88b5
-// Flows that share a source address differ in their source port.
-#define PORT_BITS 14
-#define FIRST_PORT 1024
 // A paced generator that falls further behind than this skips the excess instead of catching up.
 #define LATE_MAX_NS 1000000
 // Forged sources are in 10.128.0.0/9. Must match `FORGED_SOURCE_PREFIX` in `frames.rs`.
 #define FORGED_NETWORK 0x0a800000
 #define FORGED_HOST_MASK 0x007fffff
-// The header fields of a forged SYN: a 24-byte header with the SYN flag, and an MSS option of 1460.
-#define SYN_HEADER_BYTES 24
-#define SYN_OFFSET_AND_FLAGS 0x6002
-#define SYN_WINDOW 64240
-#define SYN_MSS_OPTION 0x020405b4
 
 const volatile __u32 CLIENT_BASE = 0;
 const volatile __u32 SERVER = 0;
@@ -50,8 +39,6 @@ const volatile __u32 REVERSE = 0;
 const volatile __u64 GAP_NS = 0;
 const volatile __u64 DESTINATION_MAC = 0;
 const volatile __u64 SOURCE_MAC = 0;
-// The index of the egress interface for `redirect`.
-const volatile __u32 OUT = 0;
 
 struct frame {
 	struct ethhdr eth;
@@ -156,23 +143,6 @@ struct {
 	__type(value, __u64);
 } answers SEC(".maps");
 
-static __always_inline void set_mac(__u8 *to, __u64 mac)
-{
-	for (int i = 0; i < 6; i++)
-		to[i] = mac >> (8 * (5 - i));
-}
-
-static __always_inline __u32 sum_halves(__u32 word)
-{
-	return (word >> 16) + (word & 0xffff);
-}
-
-static __always_inline __u16 fold(__u32 sum)
-{
-	sum = sum_halves(sum);
-	return ~sum_halves(sum);
-}
-
 // Busy-waits until the next frame is due.
 static __always_inline void wait_due(__u64 *due)
 {
@@ -275,11 +245,31 @@ int generate(struct xdp_md *ctx)
 	return XDP_PASS;
 }
 
+// Writes a SYN to the server.
+static __always_inline void set_syn(struct syn_frame *syn, __u32 source, __u32 source_port, __u32 sequence)
+{
+	__u32 offset_and_flags = OFFSET_AND_FLAGS(SYN_HEADER_BYTES, TCP_SYN);
+	__u32 sum = sum_halves(source) + sum_halves(SERVER) + IPPROTO_TCP + SYN_HEADER_BYTES + source_port +
+		    SERVER_PORT + sum_halves(sequence) + offset_and_flags + TCP_WINDOW + sum_halves(SYN_MSS_OPTION);
+
+	set_headers((struct frame *)syn, IPPROTO_TCP, sizeof(struct iphdr) + SYN_HEADER_BYTES, source, SERVER);
+	syn->source_port = bpf_htons(source_port);
+	syn->destination_port = bpf_htons(SERVER_PORT);
+	syn->sequence = bpf_htonl(sequence);
+	syn->acknowledgement = 0;
+	syn->offset_and_flags = bpf_htons(offset_and_flags);
+	syn->window = bpf_htons(TCP_WINDOW);
+	syn->checksum = bpf_htons(fold(sum));
+	syn->urgent_pointer = 0;
+	syn->mss_option = bpf_htonl(SYN_MSS_OPTION);
+	syn->padding = 0;
+}
+
 SEC("xdp/devmap")
 int generate_syn(struct xdp_md *ctx)
 {
 	struct syn_frame *syn = (void *)(long)ctx->data;
-	__u32 source, source_port, sequence, sum;
+	__u32 source, sequence;
 	__u64 frame_number;
 
 	if ((void *)(syn + 1) > (void *)(long)ctx->data_end)
@@ -288,21 +278,24 @@ int generate_syn(struct xdp_md *ctx)
 		return XDP_DROP;
 	source = FORGED_NETWORK | (bpf_get_prandom_u32() & FORGED_HOST_MASK);
 	sequence = bpf_get_prandom_u32();
-	source_port = FIRST_PORT + (sequence & ((1 << PORT_BITS) - 1));
-	sum = sum_halves(source) + sum_halves(SERVER) + 6 + SYN_HEADER_BYTES + source_port + SERVER_PORT +
-	      sum_halves(sequence) + SYN_OFFSET_AND_FLAGS + SYN_WINDOW + sum_halves(SYN_MSS_OPTION);
+	set_syn(syn, source, FIRST_PORT + (sequence & ((1 << PORT_BITS) - 1)), sequence);
+	return XDP_PASS;
+}
 
-	set_headers((struct frame *)syn, 6, sizeof(struct iphdr) + SYN_HEADER_BYTES, source, SERVER);
-	syn->source_port = bpf_htons(source_port);
-	syn->destination_port = bpf_htons(SERVER_PORT);
-	syn->sequence = bpf_htonl(sequence);
-	syn->acknowledgement = 0;
-	syn->offset_and_flags = bpf_htons(SYN_OFFSET_AND_FLAGS);
-	syn->window = bpf_htons(SYN_WINDOW);
-	syn->checksum = bpf_htons(fold(sum));
-	syn->urgent_pointer = 0;
-	syn->mss_option = bpf_htonl(SYN_MSS_OPTION);
-	syn->padding = 0;
+SEC("xdp/devmap")
+int open_connection(struct xdp_md *ctx)
+{
+	struct syn_frame *syn = (void *)(long)ctx->data;
+	__u64 frame_number;
+	__u32 number;
+
+	if ((void *)(syn + 1) > (void *)(long)ctx->data_end)
+		return XDP_ABORTED;
+	if (!claim_frame(&frame_number))
+		return XDP_DROP;
+	number = frame_number;
+	set_syn(syn, CLIENT_BASE + (number >> PORT_BITS), FIRST_PORT + (number & ((1 << PORT_BITS) - 1)),
+		client_isn(number));
 	return XDP_PASS;
 }
 
@@ -386,18 +379,6 @@ SEC("xdp")
 int pass(struct xdp_md *ctx)
 {
 	return XDP_PASS;
-}
-
-SEC("xdp")
-int redirect(struct xdp_md *ctx)
-{
-	struct ethhdr *eth = (void *)(long)ctx->data;
-
-	if ((void *)(eth + 1) > (void *)(long)ctx->data_end || eth->h_proto != bpf_htons(ETH_P_IP))
-		return XDP_PASS;
-	set_mac(eth->h_dest, DESTINATION_MAC);
-	set_mac(eth->h_source, SOURCE_MAC);
-	return bpf_redirect(OUT, 0);
 }
 
 char _license[] SEC("license") = "Apache-2.0";

@@ -13,7 +13,7 @@ use crate::sys::Netns;
 pub(super) const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/bench.bpf.o"));
 /// The number of flows that the sink counts individually, spread evenly over all flows.
 const SAMPLED_FLOW_COUNT: u32 = 16;
-/// The number of flows per client address. Must match `PORT_BITS` in `bpf/bench.bpf.c`.
+/// The number of flows per client address. Must match `PORT_BITS` in `bpf/frames.h`.
 pub(super) const FLOWS_PER_ADDRESS: u32 = 1 << 14;
 const FIRST_CLIENT_PORT: u16 = 1024;
 /// The source addresses of forged SYNs. Must match `FORGED_NETWORK` in `bpf/bench.bpf.c`.

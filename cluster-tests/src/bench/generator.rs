@@ -19,7 +19,7 @@ use crate::sys::{StopFlag, run};
 use crate::traffic::PacketSocket;
 
 /// The number of frames per trigger. Must match the size of the `copies` map in `bpf/bench.bpf.c`.
-const FRAMES_PER_TRIGGER: u32 = 64;
+pub(super) const FRAMES_PER_TRIGGER: u32 = 64;
 /// The maximum burst when no frame may be lost: half of a socket's receive ring.
 const MAX_BURST_FRAMES: u32 = 1024;
 /// The number of frames of a burst that are sent back to back: half of a veth interface's queue. More than
@@ -87,6 +87,24 @@ impl FrameGenerator {
         destination_mac: [u8; 6],
     ) -> Result<FrameGenerator, LabError> {
         FrameGenerator::load_program("generate_syn", flows, Direction::Forward, gap, ifname, destination_mac)
+    }
+
+    /// Like [`FrameGenerator::load`], but each frame is the TCP SYN of the next flow, for the endpoints in
+    /// `bpf/connections.bpf.c`. Flow numbers do not wrap around.
+    pub(super) fn load_connection_syns(
+        flows: &BenchFlows,
+        ifname: &str,
+        destination_mac: [u8; 6],
+    ) -> Result<FrameGenerator, LabError> {
+        let gap: Duration = Duration::ZERO;
+        FrameGenerator::load_program(
+            "open_connection",
+            flows,
+            Direction::Forward,
+            gap,
+            ifname,
+            destination_mac,
+        )
     }
 
     fn load_program(

@@ -1,9 +1,12 @@
 //! The best-case baseline for round-trip time and connection rate: an XDP program that rewrites the MAC
 //! addresses and redirects, without inspecting packets or waking a thread.
 
+use aya::maps::MapData;
+use aya::maps::xdp::CpuMap;
+use aya::programs::{ProgramFd, Xdp};
 use aya::{Ebpf, EbpfLoader};
 
-use super::frames::{BPF_OBJECT, attach_xdp, bpf_error, interface_mac};
+use super::frames::{attach_xdp, bpf_error, interface_mac, missing_symbol_error, xdp_program};
 use super::generator::mac_to_u64;
 use crate::LabError;
 use crate::lab::{Forwarder, Lab, LabSpec};
@@ -11,6 +14,9 @@ use crate::sys::{Netns, StopFlag, run_in};
 
 /// The name of this baseline in reports.
 pub const BASELINE_NAME: &str = "bare_redirect";
+const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/redirect.bpf.o"));
+/// The length of the queue in which steered SYNs wait for their CPU.
+const STEERING_QUEUE_FRAMES: u32 = 512;
 
 /// A lab whose node redirects all IPv4 traffic from each interface to the other.
 pub struct BareRedirect {
@@ -22,6 +28,16 @@ pub struct BareRedirect {
 impl BareRedirect {
     /// Creates the lab, without CPU pinning.
     pub fn start(stop: &StopFlag) -> Result<BareRedirect, LabError> {
+        BareRedirect::build(None, stop)
+    }
+
+    /// Creates a lab that forwards the client's TCP SYNs on `cpu`, as the other forwarders do. On veth, the
+    /// rest of a generated connection stays on the CPU that forwarded its SYN.
+    pub(super) fn start_with_syns_on(cpu: u32, stop: &StopFlag) -> Result<BareRedirect, LabError> {
+        BareRedirect::build(Some(cpu), stop)
+    }
+
+    fn build(syn_cpu: Option<u32>, stop: &StopFlag) -> Result<BareRedirect, LabError> {
         let spec =
             LabSpec { forwarder: Forwarder::External, ..LabSpec::new(format!("b{}-rr", std::process::id())) };
         let lab = Lab::up(spec, stop, |_| ())?;
@@ -34,8 +50,8 @@ impl BareRedirect {
             }
         }
         let programs = [
-            attach_redirect(&node, "outside", "inside", &server)?,
-            attach_redirect(&node, "inside", "outside", &client)?,
+            attach_redirect(&node, "outside", "inside", &server, syn_cpu)?,
+            attach_redirect(&node, "inside", "outside", &client, None)?,
         ];
         Ok(BareRedirect { _programs: programs, lab })
     }
@@ -46,19 +62,44 @@ impl BareRedirect {
 }
 
 /// Attaches a program that redirects frames from the interface `ingress` to `host`, through the interface `egress`.
-fn attach_redirect(node: &Netns, ingress: &str, egress: &str, host: &Netns) -> Result<Ebpf, LabError> {
+/// If `syn_cpu` is set, the program forwards TCP SYNs on that CPU.
+fn attach_redirect(
+    node: &Netns,
+    ingress: &str,
+    egress: &str,
+    host: &Netns,
+    syn_cpu: Option<u32>,
+) -> Result<Ebpf, LabError> {
     let (destination_mac, source_mac) =
         (mac_to_u64(interface_mac(host, "eth0")?), mac_to_u64(interface_mac(node, egress)?));
     node.run(|| {
         let ifindex = nix::net::if_::if_nametoindex(egress)
             .map_err(|errno| LabError::system(format!("find {egress}"), errno))?;
+        let steering_cpu: u32 = syn_cpu.unwrap_or(0);
         let mut program = EbpfLoader::new()
             .override_global("OUT", &ifindex, true)
             .override_global("DESTINATION_MAC", &destination_mac, true)
             .override_global("SOURCE_MAC", &source_mac, true)
+            .override_global("SYN_CPU", &steering_cpu, true)
             .load(BPF_OBJECT)
             .map_err(bpf_error)?;
-        attach_xdp(&mut program, "redirect", ingress)?;
+        match syn_cpu {
+            Some(cpu) => {
+                enable_steering(&mut program, cpu)?;
+                attach_xdp(&mut program, "steer_syns", ingress)?;
+            }
+            None => attach_xdp(&mut program, "redirect", ingress)?,
+        }
         Ok(program)
     })?
+}
+
+/// Starts the kernel thread that forwards steered frames on `cpu`.
+fn enable_steering(program: &mut Ebpf, cpu: u32) -> Result<(), LabError> {
+    let steered: &mut Xdp = xdp_program(program, "redirect_steered")?;
+    steered.load().map_err(bpf_error)?;
+    let steered: ProgramFd = steered.fd().map_err(bpf_error)?.try_clone().map_err(bpf_error)?;
+    let mut cpus: CpuMap<&mut MapData> =
+        program.map_mut("cpus").ok_or_else(|| missing_symbol_error("cpus"))?.try_into().map_err(bpf_error)?;
+    cpus.set(cpu, STEERING_QUEUE_FRAMES, Some(&steered), 0).map_err(bpf_error)
 }

@@ -17,7 +17,7 @@ use super::probe::SessionProbe;
 use crate::LabError;
 use crate::bench::testbed::LONG_TIMEOUTS_TOML;
 use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabSpec, set_kernel_forwarding};
-use crate::sys::{Netns, StopFlag, pin_to_cpu, run, run_in};
+use crate::sys::{Netns, ProgramOutput, StopFlag, pin_to_cpu, run, run_in};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -54,8 +54,8 @@ pub(super) struct BenchPair {
     spec: PairSpec,
     conntrackd: Option<Conntrackd>,
     // Drop order: XDP programs must be detached before their interfaces are removed.
-    server_sink: FrameSink,
-    _client_sink: FrameSink,
+    server_sink: Option<FrameSink>,
+    client_sink: Option<FrameSink>,
     _pass_programs: Vec<XdpPassProgram>,
     _sysctls: Vec<SysctlGuard>,
     lab: Lab,
@@ -64,6 +64,15 @@ pub(super) struct BenchPair {
 impl BenchPair {
     /// Creates the pair and waits until both nodes are ready.
     pub(super) fn start(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {
+        let mut pair: BenchPair = BenchPair::start_without_sinks(spec, stop)?;
+        let sink_flows: BenchFlows = BenchFlows::through_lab(1);
+        pair.server_sink = Some(FrameSink::attach(&pair.lab.server(), "eth0", &sink_flows)?);
+        pair.client_sink = Some(FrameSink::attach(&pair.lab.client(), "eth0", &sink_flows)?);
+        Ok(pair)
+    }
+
+    /// Like [`BenchPair::start`], but leaves the hosts' interfaces free for other XDP programs.
+    pub(super) fn start_without_sinks(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {
         if spec.implementation == Implementation::Conntrackd {
             Conntrackd::require_installed()?;
         }
@@ -73,7 +82,7 @@ impl BenchPair {
             XdpPassProgram::attach(&segment_netns(&lab, segment)?, switch_port)
         });
         let [outside, inside] = pass_programs;
-        let (sink_flows, mut sysctls, mut conntrackd) = (BenchFlows::through_lab(1), Vec::new(), None);
+        let (mut sysctls, mut conntrackd): (Vec<SysctlGuard>, Option<Conntrackd>) = (Vec::new(), None);
         if spec.implementation == Implementation::Conntrackd {
             let tuples = u64::from(spec.capacity) * 2;
             sysctls = vec![
@@ -91,8 +100,8 @@ impl BenchPair {
         Ok(BenchPair {
             spec,
             conntrackd,
-            server_sink: FrameSink::attach(&lab.server(), "eth0", &sink_flows)?,
-            _client_sink: FrameSink::attach(&lab.client(), "eth0", &sink_flows)?,
+            server_sink: None,
+            client_sink: None,
             _pass_programs: vec![outside?, inside?],
             _sysctls: sysctls,
             lab,
@@ -208,7 +217,26 @@ impl BenchPair {
 
     /// Returns the number of frames that have reached the server so far.
     pub(super) fn frames_received(&self) -> Result<u64, LabError> {
-        self.server_sink.frame_count()
+        let sink: Option<&FrameSink> = self.server_sink.as_ref();
+        sink.ok_or_else(|| LabError::CheckFailed("this pair has no sinks".into()))?.frame_count()
+    }
+
+    /// Makes a node's kernel process the frames that arrive on `ifname` on `cpu`, with RPS.
+    pub(super) fn steer_receive_queue(&self, number: u32, ifname: &str, cpu: usize) -> Result<(), LabError> {
+        let command: String = format!("echo {:x} > /sys/class/net/{ifname}/queues/rx-0/rps_cpus", 1 << cpu);
+        let output: ProgramOutput = run_in(Some(&self.lab.member(number).netns()), "sh", &["-c", &command])?;
+        match output.success {
+            true => Ok(()),
+            false => Err(LabError::CheckFailed(format!("steer the receive queue: {}", output.stderr))),
+        }
+    }
+
+    /// Returns a node's external conntrackd cache, with one line per connection.
+    pub(super) fn dump_external_cache(&self, number: u32) -> Result<String, LabError> {
+        let daemons: Option<&Conntrackd> = self.conntrackd.as_ref();
+        daemons
+            .ok_or_else(|| LabError::CheckFailed("no conntrackd runs here".into()))?
+            .run_command(number, &["-e"])
     }
 
     /// Opens a probe around node `via` for the given flow numbers, out of the first `count` flows.
