@@ -27,7 +27,7 @@ UNIT_TESTS := $(ROOTLESS_TESTS) --test mirror --test program --test express --te
 LAB_TESTS := --test lab --test alone --test corrupted_fields
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
-LAB_ITSELF_ALONE := bench_frames:: raw_endpoints::
+LAB_ITSELF_ALONE := bench_connections:: bench_frames:: raw_endpoints::
 # Jumbo frames need Linux 6.6, which is newer than the kernel of Debian 12.
 KERNEL_IS_OLD := $(shell printf '6.6\n%s\n' "$$(uname -r)" | sort -CV || echo yes)
 SKIP_JUMBO_UNIT := $(if $(KERNEL_IS_OLD),-- --skip mtu_above_buffer_size_is_served)

@@ -1,16 +1,20 @@
 //! The benchmarks, their baselines and their shared report.
 
 pub mod connect_rate;
+pub mod connections;
 pub mod etcd;
 pub mod flood;
 pub mod forward;
+mod forwarder_lab;
 pub mod frames;
 pub mod generator;
 pub mod http;
 pub mod inproc;
 pub mod listing;
 pub mod nat;
+mod netfilter;
 pub mod new_flows;
+mod ovs;
 pub mod policy_apply;
 pub mod policy_commit;
 pub mod raw_afxdp;
@@ -39,11 +43,12 @@ pub type BenchResult = Result<Vec<BenchRow>, LabError>;
 type BenchFn = fn(&BenchScale, &StopFlag, &mut dyn FnMut(&str)) -> BenchResult;
 
 /// All benchmarks in execution order, with the names that `--only` accepts.
-pub const BENCHMARKS: [(&str, BenchFn); 21] = [
+pub const BENCHMARKS: [(&str, BenchFn); 23] = [
     (forward::NAME, forward::run),
     (new_flows::NAME, new_flows::run),
     (nat::NAME, nat::run),
     (connect_rate::NAME, connect_rate::run),
+    (connections::NAME, connections::run),
     (listing::NAME, listing::run),
     (scraping::NAME, scraping::run),
     (flood::NAME, flood::run),
@@ -56,6 +61,7 @@ pub const BENCHMARKS: [(&str, BenchFn); 21] = [
     (policy_commit::NAME, policy_commit::run),
     (policy_apply::NAME, policy_apply::run),
     (setup_rate::NAME, setup_rate::run),
+    (replication::connections::NAME, replication::connections::run),
     (cpu_cost::NAME, cpu_cost::run),
     (first_sync::NAME, first_sync::run),
     (takeover::NAME, takeover::run),

@@ -2,7 +2,7 @@
 //!
 //! | module | reason |
 //! |---|---|
-//! | `bench_frames`, `raw_endpoints` | every frame must arrive, and an endpoint that waits for a CPU loses frames |
+//! | `bench_connections`, `bench_frames`, `raw_endpoints` | every frame must arrive, and an endpoint that waits for a CPU loses frames |
 //! | `connections` | compares retransmissions with a separate run through the kernel |
 //! | `drills` | checks interruptions against the product's guarantees |
 //! | `first_sync`, `flood`, `wireguard_flood` | sessions and handshakes must start at a given rate |
@@ -16,6 +16,7 @@ extern crate tidegate_test_macros;
 #[path = "../common/mod.rs"]
 mod common;
 
+mod bench_connections;
 mod bench_frames;
 mod connections;
 mod drills;

@@ -8,7 +8,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::super::new_flows::flush_conntrack;
+use super::super::netfilter::flush_conntrack;
 use super::super::report::{BenchMethod, BenchRun, BetterWhen};
 use super::super::testbed::load_nft_rules;
 use super::super::{BenchResult, BenchScale, measure_alternating};

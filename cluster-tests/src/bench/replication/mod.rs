@@ -9,6 +9,8 @@ pub mod connections;
 mod conntrackd;
 mod cpu;
 pub mod cpu_cost;
+mod cpu_slices;
+mod cpu_stats;
 pub mod failover;
 pub mod first_sync;
 pub mod forwarding;

@@ -7,7 +7,7 @@
 use super::super::frames::{BenchFlows, FrameSink, XdpPassProgram, interface_mac};
 use super::super::generator::{Direction, FrameGenerator};
 use super::super::http::HttpConnection;
-use super::super::new_flows::{conntrack_count, flush_conntrack};
+use super::super::netfilter::{conntrack_count, flush_conntrack};
 use super::super::testbed::{
     CLIENT_PREFIX, CONNTRACK_BUCKETS_SYSCTL, CONNTRACK_MAX_SYSCTL, GENERATOR_CPU, SysctlGuard, load_nft_rules,
 };
@@ -121,20 +121,20 @@ impl BenchPair {
         self.conntrackd.as_mut().ok_or_else(|| LabError::CheckFailed("no conntrackd runs here".into()))
     }
 
-    /// Gives each node its own CPU, by pinning its daemon and steering its sync traffic there with RPS.
+    /// Returns the process ID of a node's daemon: Tidegate, conntrackd, or none for a kernel that does not
+    /// replicate.
+    pub(super) fn daemon_pid(&self, number: u32) -> Option<i32> {
+        match &self.conntrackd {
+            Some(conntrackd) => conntrackd.pid(number),
+            None => self.lab.member(number).pid(),
+        }
+    }
+
+    /// Pins each node's daemon to its own CPU.
     pub(super) fn pin_nodes(&self, cpus: [usize; 2]) -> Result<(), LabError> {
         for (member, cpu) in self.lab.members().zip(cpus) {
-            let daemon = match &self.conntrackd {
-                Some(conntrackd) => conntrackd.pid(member.number()),
-                None => member.pid(),
-            };
-            if let Some(pid) = daemon {
+            if let Some(pid) = self.daemon_pid(member.number()) {
                 pin_process(pid, cpu)?;
-            }
-            let rps_command = format!("echo {:x} > /sys/class/net/sync/queues/rx-0/rps_cpus", 1 << cpu);
-            let output = run_in(Some(&member.netns()), "sh", &["-c", &rps_command])?;
-            if !output.success {
-                return Err(LabError::CheckFailed(format!("steer the receive queue: {}", output.stderr)));
             }
         }
         Ok(())
@@ -149,20 +149,8 @@ impl BenchPair {
         via: u32,
         stop: &StopFlag,
     ) -> Result<[Instant; 2], LabError> {
-        self.send_frames_per_flow(count, 1, frames_per_s, via, stop)
-    }
-
-    /// Like `send_first_frames`, but sends `frames` frames per flow, round-robin.
-    pub(super) fn send_frames_per_flow(
-        &self,
-        count: u32,
-        frames: u32,
-        frames_per_s: u32,
-        via: u32,
-        stop: &StopFlag,
-    ) -> Result<[Instant; 2], LabError> {
         self.with_generator(count, Duration::ZERO, via, |generator| {
-            generator.send_paced(count * frames, frames_per_s, stop)
+            generator.send_paced(count, frames_per_s, stop)
         })
     }
 
@@ -194,7 +182,9 @@ impl BenchPair {
         })
     }
 
-    fn with_generator<T: Send>(
+    /// Runs `work` on the generator's CPU, with a generator that sends frames of `count` flows through node
+    /// `via`.
+    pub(super) fn with_generator<T: Send>(
         &self,
         count: u32,
         gap: Duration,

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use super::super::new_flows::flush_conntrack;
+use super::super::netfilter::flush_conntrack;
 use super::super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen, median};
 use super::super::testbed::FORWARDER_CPU;
 use super::super::{BenchResult, BenchScale, measure_alternating};
