@@ -1,5 +1,7 @@
 //! A lab with one kind of forwarder on its node, and uniform access to that forwarder's session table.
 
+use std::time::{Duration, Instant};
+
 use super::frames::{XdpPassProgram, interface_mac};
 use super::netfilter::{
     SysctlGuard, conntrack_count, conntrack_failures, flush_conntrack, prepare_conntrack,
@@ -17,6 +19,8 @@ pub const FORWARDER_CPU: usize = 1;
 pub(super) const CLIENT_PREFIX: &str = "10.82.0.0/15";
 /// The number of sessions that unrelated packets may create right after a flush.
 const MAX_STRAY_SESSIONS: u64 = 16;
+/// The timeout for a flushed table to become empty. Tidegate leaves sessions that have already expired to its sweep.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The forwarder under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,10 +132,15 @@ impl ForwarderLab {
                 self.lab.json(&["--yes", "session", "clear", "--all"])?;
             }
         }
-        match self.sessions_in_use()? {
-            0..=MAX_STRAY_SESSIONS => Ok(()),
-            remaining => {
-                Err(LabError::CheckFailed(format!("{}: {remaining} sessions are left", self.kind.name())))
+        let deadline: Instant = Instant::now() + FLUSH_TIMEOUT;
+        loop {
+            match self.sessions_in_use()? {
+                0..=MAX_STRAY_SESSIONS => return Ok(()),
+                _ if Instant::now() < deadline => std::thread::sleep(FLUSH_TIMEOUT / 50),
+                remaining => {
+                    let name: &str = self.kind.name();
+                    return Err(LabError::CheckFailed(format!("{name}: {remaining} sessions are left")));
+                }
             }
         }
     }
