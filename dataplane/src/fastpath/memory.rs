@@ -10,8 +10,9 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 const _: () = assert!(cfg!(target_endian = "little"));
 
 /// Number of 64-bit words per index bucket. Each one holds the upper half of a flow hash and the fast-path
-/// entry's number plus one, or 0 if free.
-pub const BUCKET_WORDS: usize = 8;
+/// entry's number plus one, or 0 if free. A bucket is filled from the front, because the XDP program reads its
+/// second cache line only if the first has no match.
+pub const BUCKET_WORDS: usize = 16;
 /// Size of a fast-path entry, in 64-bit words.
 pub const ENTRY_WORDS: usize = 16;
 /// Size of a shard's control block, in 64-bit words. The block holds the lease, the generation, the
@@ -80,7 +81,10 @@ impl FastPathMemory {
     pub(super) fn add_to_index(&self, flow: &FastPathFlow, entry_number: u32) -> bool {
         let inserted = flow.lookup_keys().all(|key| {
             let (bucket, index_word) = self.bucket_and_index_word(key, entry_number);
-            bucket.iter().any(|word| word.compare_exchange(0, index_word, Release, Relaxed).is_ok())
+            bucket
+                .iter()
+                .filter(|word| word.load(Relaxed) == 0)
+                .any(|word| word.compare_exchange(0, index_word, Release, Relaxed).is_ok())
         });
         if !inserted {
             self.remove_from_index(flow, entry_number);
@@ -407,7 +411,7 @@ impl FastPathMemory {
     pub(crate) fn for_test(entry_count: usize) -> FastPathMemory {
         let alloc_words =
             |n: usize| -> &'static [AtomicU64] { Box::leak((0..n).map(|_| AtomicU64::new(0)).collect()) };
-        let buckets = entry_count.div_ceil(4).next_power_of_two();
+        let buckets = entry_count.div_ceil(BUCKET_WORDS / 2).next_power_of_two();
         FastPathMemory {
             flow_hash_index: alloc_words(buckets * BUCKET_WORDS),
             entries: alloc_words(entry_count * ENTRY_WORDS),

@@ -34,12 +34,27 @@ static __always_inline __u64 hash_endpoint(const struct ip_address *address, __b
 	return (x ^ x >> 29 ^ port) * 0x9e3779b97f4a7c15ULL;
 }
 
+// Returns the entry number + 1 that one cache line of a bucket holds for `hash`, or 0.
+static __always_inline __u32 search_bucket_line(const __u64 *words, __u64 hash)
+{
+	__u32 number = 0;
+
+#pragma unroll
+	for (int i = 0; i < BUCKET_LINE_ENTRIES; i++) {
+		// Branchless: the mask is all ones if the upper 32 bits of the index word and the hash are equal.
+		__u64 word = words[i], other = (word >> 32) ^ (hash >> 32);
+
+		number |= word & (__s64)(other - 1) >> 63;
+	}
+	return number;
+}
+
 static __always_inline struct fastpath_entry *find_entry(struct parsed_packet *pkt, const struct port_config *config)
 {
 	__u64 hash = hash_endpoint(&pkt->src, pkt->src_port, config->hash_key) + hash_endpoint(&pkt->dst,
 		pkt->dst_port, config->hash_key) + pkt->protocol;
 	struct bucket *bucket;
-	__u32 bucket_index, number = 0;
+	__u32 bucket_index, number;
 
 	hash = (hash ^ hash >> 32) * 0xd6e8feb86659fd93ULL;
 	hash ^= hash >> 32;
@@ -47,13 +62,9 @@ static __always_inline struct fastpath_entry *find_entry(struct parsed_packet *p
 	bucket = bpf_map_lookup_elem(&express_index, &bucket_index);
 	if (!bucket)
 		return 0;
-#pragma unroll
-	for (int i = 0; i < BUCKET_ENTRIES; i++) {
-		// Branchless: the mask is all ones if the upper 32 bits of the index word and the hash are equal.
-		__u64 word = bucket->entries[i], other = (word >> 32) ^ (hash >> 32);
-
-		number |= word & (__s64)(other - 1) >> 63;
-	}
+	number = search_bucket_line(bucket->lines[0], hash);
+	if (!number)
+		number = search_bucket_line(bucket->lines[1], hash);
 	if (!number--)
 		return 0;
 	pkt->entry_index = number;

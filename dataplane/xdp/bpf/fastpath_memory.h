@@ -3,7 +3,8 @@
 // The memory that the XDP fast path shares with the engines. dataplane/src/fastpath/memory.rs and marks.rs
 // define the same layout in 64-bit words.
 
-#define BUCKET_ENTRIES 8
+// A bucket of the index has two cache lines with this many entries each.
+#define BUCKET_LINE_ENTRIES 8
 #define FASTPATH_PORTS 65
 // Slots per interface in `express_out`. It must match src/fastpath.rs and redirect_drops.bpf.c.
 #define EGRESS_DEVICES_MAX 16
@@ -95,7 +96,7 @@ struct dirty_marks {
 };
 
 struct bucket {
-	__u64 entries[BUCKET_ENTRIES];
+	__u64 lines[2][BUCKET_LINE_ENTRIES];
 };
 
 // An interface's MAC address, VLAN ID and number of egress devices.

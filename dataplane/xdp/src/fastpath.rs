@@ -22,7 +22,7 @@ pub(crate) static FASTPATH_OBJECT: &[u8] =
 const MAX_FASTPATH_ENTRIES: u32 = 1 << 20;
 /// Average number of fast-path entries per bucket of the index when all entries are in use: at most half of a
 /// bucket's capacity.
-const ENTRIES_PER_BUCKET: u32 = 4;
+const ENTRIES_PER_BUCKET: u32 = 8;
 const EGRESS_DEVMAP_NAME: &str = "express_out";
 /// The key of a copy of the egress devmap for programs that accept multi-buffer frames. The kernel does not let
 /// programs with and without `BPF_F_XDP_HAS_FRAGS` share a devmap.

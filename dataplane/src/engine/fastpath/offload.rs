@@ -29,15 +29,18 @@ impl OffloadInputs<'_> {
     /// Offloads the session if it qualifies, and otherwise removes it from the fast path. `gap_ms` is the
     /// time since the session's previous packet.
     pub(in crate::engine) fn offload_or_unoffload(&self, sessions: &mut Sessions, slot: SlotId, gap_ms: u32) {
-        let is_closing = State::from_u8(sessions.hot(slot).connection_state).is_closing();
-        if sessions.fastpath_shard().has_current_generation_entry(slot) && !is_closing {
+        let state: State = State::from_u8(sessions.hot(slot).connection_state);
+        if sessions.fastpath_shard().has_current_generation_entry(slot) && !state.is_closing() {
             let positions: [FastPathDirState; 2] =
                 Direction::BOTH.map(|direction| sessions.fastpath_dir_state(slot, direction));
             sessions.fastpath_shard().refresh_tcp_state_if_idle(slot, &positions);
             return;
         }
+        // Both hosts wait for the SYN-ACK to arrive, so no later segment can be queued for the engine yet.
+        let may_have_queued_packets: bool = state != State::SynReceived;
         match self.offload_params(sessions, slot) {
-            Some(_) if sessions.fastpath_shard().offload_could_reorder(gap_ms) => {}
+            Some(_) if may_have_queued_packets && sessions.fastpath_shard().offload_could_reorder(gap_ms) => {
+            }
             Some(params) => {
                 let positions = Direction::BOTH.map(|direction| sessions.fastpath_dir_state(slot, direction));
                 let original = sessions.original_tuple(slot);

@@ -238,6 +238,39 @@ fn only_syn_and_syn_ack_reach_engine() {
     );
 }
 
+/// Fails if a receive backlog keeps new connections in the engine, where they would prolong the backlog.
+#[root_test]
+fn handshakes_are_offloaded_during_backlog() {
+    let mut node = TestNode::new(engine_config(), "", true);
+    node.forward_segments(1_024, &SYN_AND_SYN_ACK[..1]);
+    node.advance_ms(1);
+    let ports = 1_024..1_024 + BATCH_MAX as u16;
+    for segment in SYN_AND_SYN_ACK {
+        let build = |port| FrameBuffer::new(PORTS[segment.0], segment.build_frame(port));
+        let mut full_batch: Vec<_> = ports.clone().map(build).collect();
+        node.engine.process_batch(&mut full_batch, &mut Default::default(), node.now);
+    }
+    for port in ports {
+        assert_eq!(node.forward_segments(port, &SEGMENTS_AFTER_SYN_ACK), SEGMENTS_AFTER_SYN_ACK.len());
+    }
+}
+
+/// Fails if full buckets of the index keep more than a few sessions of a full table in the engine. With one cache
+/// line per bucket, that happens to 0.8 % of them.
+#[root_test]
+fn full_table_fits_into_index() {
+    let config = EngineConfig { session_capacity: 8_192, ..engine_config() };
+    let mut node = TestNode::new(config, "[limits]\nfair_share = false\n", true);
+    for port in 1..=8_000 {
+        node.forward_segments(port, &SYN_AND_SYN_ACK);
+        node.forward_segments(port, &SEGMENTS_AFTER_SYN_ACK[..1]);
+        node.engine.shard_state.poll_fastpath_tcp_changes(node.now);
+    }
+    let offloaded: usize =
+        (1..=8_000).map(|port| node.forward_segments(port, &SEGMENTS_AFTER_SYN_ACK[1..2])).sum();
+    assert!(offloaded >= 8_000 - 20, "{offloaded}");
+}
+
 /// Fails if the fast path keeps the short handshake timeout for an established connection.
 #[root_test]
 fn fastpath_entry_outlives_handshake_timeout() {
