@@ -29,7 +29,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             self.reclaim_frames_freed_elsewhere();
         }
         self.rx_round_robin_index = (self.rx_round_robin_index + 1) % n;
-        let mut batch = std::mem::take(&mut self.batch);
+        let mut batch: FrameBatch = FrameBatch::new();
         for i in 0..n {
             self.queues[(self.rx_round_robin_index + i) % n].receive(
                 &mut batch,
@@ -42,7 +42,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         }
         let did_work = !batch.is_empty();
         self.process_batch(&mut batch, now);
-        self.batch = batch;
         did_work
     }
 
@@ -64,7 +63,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         };
         self.handover_round_robin_index = first;
         let mut did_work = false;
-        let mut batch = std::mem::take(&mut self.batch);
+        let mut batch: FrameBatch = FrameBatch::new();
         for i in 0..n {
             let from = (self.handover_round_robin_index + i) % n;
             // The loop needs a bound: frames passed for transmission do not fill the batch, and the other
@@ -89,7 +88,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         }
         did_work |= !batch.is_empty();
         self.process_batch(&mut batch, now);
-        self.batch = batch;
         did_work
     }
 
@@ -304,7 +302,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
     /// Frees the frames whose transmission has completed. Returns true if there were any.
     pub(super) fn reclaim_sent_frames(&mut self) -> bool {
         let mut did_work = false;
-        let mut batch = std::mem::take(&mut self.batch);
+        let mut batch: FrameBatch = FrameBatch::new();
         for i in 0..self.queues.len() {
             self.queues[i].packet_io.reap_completions(&mut batch);
             did_work |= !batch.is_empty();
@@ -312,7 +310,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
                 self.free_frame(frame);
             }
         }
-        self.batch = batch;
         did_work
     }
 
@@ -359,7 +356,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         }
         self.retry_held_frames_at = Now(now.0 + HELD_FRAME_RETRY_INTERVAL_MS);
         self.drop_expired_fragments(now);
-        let mut batch = std::mem::take(&mut self.batch);
+        let mut batch: FrameBatch = FrameBatch::new();
         self.neighbour_queue.take_expired(now, &mut batch);
         for frame in batch.drain(..) {
             self.pipeline.on_neighbour_resolution_failed(&frame, now);
@@ -374,7 +371,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             let verdict = self.verdicts.get(i).copied();
             self.apply_verdict(verdict, frame, queued_at[i]);
         }
-        self.batch = batch;
     }
 
     /// Drains the engine's outbox: transmits the packets that the engine generated, and applies the verdicts

@@ -102,7 +102,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             self.pipeline.pop_datagram_outcome()
         {
             loop {
-                let mut batch = std::mem::take(&mut self.batch);
+                let mut batch: FrameBatch = FrameBatch::new();
                 self.fragment_queue.take_matching(&mut batch, |held| held.datagram_id == datagram_id);
                 let is_last_batch = !batch.is_full();
                 match ports_or_drop_reason {
@@ -112,7 +112,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
                     }
                     Err(reason) => batch.drain(..).for_each(|frame| self.drop_frame(frame, reason)),
                 }
-                self.batch = batch;
                 if is_last_batch {
                     break;
                 }
@@ -122,9 +121,8 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
 
     /// Drops held fragments that have timed out, at most one batch per call.
     pub(super) fn drop_expired_fragments(&mut self, now: Now) {
-        let mut batch = std::mem::take(&mut self.batch);
+        let mut batch: FrameBatch = FrameBatch::new();
         self.fragment_queue.take_matching(&mut batch, |held| held.hold_deadline <= now);
         batch.drain(..).for_each(|frame| self.drop_frame(frame, DropReason::FragmentTimeout));
-        self.batch = batch;
     }
 }

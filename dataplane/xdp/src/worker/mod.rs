@@ -32,7 +32,7 @@ pub(crate) use mesh::{HANDOVER_RING_SIZE, WorkerRings, WorkerWaker};
 pub(crate) use segments::{DeviceAndVlan, DeviceQueue, VLAN_TAG_LEN};
 
 use crate::area::{PortFrame, UmemArea};
-use crate::io::{FrameBatch, PacketIo};
+use crate::io::PacketIo;
 use crate::pipeline::PacketPipeline;
 use crate::published::SnapshotCell;
 use crate::stats::{QueueStats, WorkerStats};
@@ -138,7 +138,6 @@ pub(crate) struct Worker<P: PacketPipeline, Q> {
     closed_queue_stats: BTreeMap<PortId, QueueStats>,
     snapshot_cell: SnapshotCell<P::Stats>,
     publish_stats_at: Now,
-    batch: FrameBatch,
     verdicts: ArrayVec<Verdict, BATCH_MAX>,
     /// Index of the queue that was read first in the latest pass.
     rx_round_robin_index: usize,
@@ -210,7 +209,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             closed_queue_stats: BTreeMap::new(),
             snapshot_cell,
             publish_stats_at: Now(0),
-            batch: FrameBatch::new(),
             verdicts: ArrayVec::new(),
             rx_round_robin_index: 0,
             handover_round_robin_index: 0,
@@ -388,7 +386,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
                 .packet_io
                 .for_each_held_frame(&mut |number| auditor.record_frame(number, FrameLocation::Lent));
         }
-        for frame in self.neighbour_queue.frames().chain(self.fragment_queue.frames()).chain(&self.batch) {
+        for frame in self.neighbour_queue.frames().chain(self.fragment_queue.frames()) {
             auditor.record_frame(self.umem_area.frame_number(frame), FrameLocation::Held);
         }
         // A ring can only be inspected by reading from it, so returned frames are moved to the pool as they

@@ -172,7 +172,8 @@ impl WorkerChannels {
         self.needs_ack_retry = false;
         for worker_link in self.peer_links.iter_mut().flatten() {
             let is_due = now.ms_since(worker_link.last_fully_acked_at) >= DELAYED_ACK_MS;
-            for stream in 0..u64::BITS as u16 {
+            let stream_count: u16 = (u64::BITS - worker_link.unacked_stream_mask.leading_zeros()) as u16;
+            for stream in 0..stream_count {
                 if worker_link.unacked_stream_mask >> stream & 1 == 0
                     || !is_due && !worker_link.stream_progress.has_unacked_urgent_batch(stream)
                 {
