@@ -100,6 +100,9 @@ pub(super) struct TombstoneRing {
     next_overwrite_index: usize,
     bucket_heads: Box<[u32]>,
     in_use_count: u32,
+    /// The highest `creation_time_and_serial` of any tombstone so far. A new session usually has a higher one, so
+    /// its lookups end without a cache miss.
+    newest_id: u64,
     /// Indexed by a hash of the session ID: the `reason_recorded_at_ms` of the latest final deletion whose tombstone was
     /// overwritten, or 0 if none.
     overwritten_final_deletion_times_ms: Box<[u64]>,
@@ -117,6 +120,7 @@ impl TombstoneRing {
             next_overwrite_index: 0,
             bucket_heads: vec![NO_INDEX; capacity.next_power_of_two()].into_boxed_slice(),
             in_use_count: 0,
+            newest_id: 0,
             overwritten_final_deletion_times_ms: vec![0; OVERWRITTEN_TOMBSTONE_HASH_SLOTS].into_boxed_slice(),
             overwritten_revoked_fingerprints: vec![0; OVERWRITTEN_TOMBSTONE_HASH_SLOTS].into_boxed_slice(),
         }
@@ -131,8 +135,9 @@ impl TombstoneRing {
     /// Returns true if the session was cleared or denied and its tombstone has been overwritten. False
     /// negatives are possible, because a later session can replace the fingerprint.
     pub(super) fn has_overwritten_revocation_tombstone(&self, id: SessionId) -> bool {
-        self.overwritten_revoked_fingerprints[overwritten_tombstone_hash_slot(id)]
-            == session_id_fingerprint(id)
+        id.creation_time_and_serial <= self.newest_id
+            && self.overwritten_revoked_fingerprints[overwritten_tombstone_hash_slot(id)]
+                == session_id_fingerprint(id)
     }
 
     pub(super) fn in_use_count(&self) -> u32 {
@@ -186,6 +191,9 @@ impl TombstoneRing {
     }
 
     pub(super) fn find_ring_index(&self, id: SessionId) -> Option<u32> {
+        if id.creation_time_and_serial > self.newest_id {
+            return None;
+        }
         let mut index = self.bucket_heads[self.bucket_index(id)];
         while let Some(tombstone) = self.ring.get(index as usize) {
             if tombstone.id == id {
@@ -199,6 +207,7 @@ impl TombstoneRing {
     /// Inserts a tombstone, whose session ID must not be present yet. Returns its index and the tombstone
     /// that it overwrote, if any.
     pub(super) fn push(&mut self, mut tombstone: Tombstone) -> (u32, Option<Tombstone>) {
+        self.newest_id = self.newest_id.max(tombstone.id.creation_time_and_serial);
         let bucket = self.bucket_index(tombstone.id);
         let (index, overwritten) = if self.ring.len() < self.capacity {
             self.ring.push(tombstone);

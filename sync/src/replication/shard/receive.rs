@@ -4,7 +4,8 @@ use super::peer::{IncomingResync, PeerReplication, PendingIdleQueryAnswer};
 use super::{ReceivedBatchItem, ResyncReason, ShardChannel, ShardEvent, ShardMessage, ShardReplicator};
 use crate::format::Format;
 use std::sync::Arc;
-use tidegate_dataplane::engine::{ApplyOutcome, PeerIndex, ShardState};
+use tidegate_dataplane::addr::Tuple;
+use tidegate_dataplane::engine::{ApplyOutcome, BATCH_MAX, PeerIndex, ShardState};
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_dataplane::time::Now;
 
@@ -79,9 +80,13 @@ impl ShardReplicator {
                 };
                 peer_state.received_counters.batches += 1;
                 let excess_delay_ms = peer_state.delay_baseline.measure_excess_delay_ms(sent_at, now);
-                for mut item in items {
-                    item.add_transit_delay(excess_delay_ms);
-                    self.apply_batch_item(peer, stream, item, state, now, channel);
+                let mut items: std::vec::IntoIter<ReceivedBatchItem> = items.into_iter();
+                while items.len() > 0 {
+                    state.prefetch_sessions(items.as_slice().iter().take(BATCH_MAX).filter_map(item_tuple));
+                    for mut item in items.by_ref().take(BATCH_MAX) {
+                        item.add_transit_delay(excess_delay_ms);
+                        self.apply_batch_item(peer, stream, item, state, now, channel);
+                    }
                 }
                 channel.emit_event(ShardEvent::BatchApplied { peer, link, stream, number });
             }
@@ -336,5 +341,14 @@ impl PeerReplication {
             number: resync.resync_number,
             view_digest,
         });
+    }
+}
+
+/// Returns the tuple of the session that the item updates or deletes.
+fn item_tuple(item: &ReceivedBatchItem) -> Option<&Tuple> {
+    match item {
+        ReceivedBatchItem::Session(record) => Some(&record.origin.tuple),
+        ReceivedBatchItem::Deletion(deletion) => Some(&deletion.tuple),
+        _ => None,
     }
 }

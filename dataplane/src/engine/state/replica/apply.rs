@@ -1,13 +1,13 @@
 //! Applies session records from peers. Each record is inserted as a replica, merged, refused, or answered
 //! with this node's own state.
 
-use crate::addr::{Tuple, proto};
+use crate::addr::{SessionKey, Tuple, proto};
 use crate::engine::replication::{
     ApplyOutcome, PeerIndex, PeerRecordRefusal, ReceivedRecord, TombstoneFlags, build_received_record,
     find_implausible_field, is_permanently_replaceable, remote_last_seen_ms, tcp_state_from_record,
 };
 use crate::engine::state::multicast::cold_flags_for_tuple;
-use crate::engine::{ShardState, hot_flag};
+use crate::engine::{BATCH_MAX, ShardState, hot_flag};
 use crate::names::TimeoutClassId;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::{ColdLines, DirectionState, SessionId};
@@ -16,6 +16,7 @@ use crate::session::tcp::{self, PeerTcpState, track_flag};
 use crate::session::{Direction, EndReason, State};
 use crate::table::{PolicyActivationStamp, SlotId};
 use crate::time::Now;
+use arrayvec::ArrayVec;
 use tidegate_rules::{Action, LimitIndex, PolicyDecision};
 
 /// Timeout class of a replica that arrived while no policy was loaded. The replica does not age until a
@@ -35,6 +36,18 @@ struct DirectionStateMergeResult {
 }
 
 impl ShardState {
+    /// Loads the table's data for up to [`BATCH_MAX`] tuples into the CPU cache, so that the cache misses of
+    /// records that are about to be applied overlap.
+    pub fn prefetch_sessions<'a>(&self, tuples: impl Iterator<Item = &'a Tuple>) {
+        let mut keys: ArrayVec<SessionKey, BATCH_MAX> = ArrayVec::new();
+        let mut hashes: ArrayVec<u64, BATCH_MAX> = ArrayVec::new();
+        keys.extend(tuples.take(BATCH_MAX).map(|tuple| tuple.key_and_forward_flag().0));
+        hashes.extend(keys.iter().map(|key| self.sessions.hash(key)));
+        let slots: &mut [Option<SlotId>] = &mut [None; BATCH_MAX][..keys.len()];
+        self.sessions.lookup_batch(&keys, &hashes, slots);
+        self.sessions.prefetch_cold(slots);
+    }
+
     /// Applies a session record from incarnation `sender` of `peer`, and counts the result. `generation` is
     /// the mark-and-sweep generation under which the record was received. It increases with each resync from
     /// the peer.
