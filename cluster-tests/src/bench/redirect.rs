@@ -50,8 +50,8 @@ impl BareRedirect {
             }
         }
         let programs = [
-            attach_redirect(&node, "outside", "inside", &server, syn_cpu)?,
-            attach_redirect(&node, "inside", "outside", &client, None)?,
+            attach_redirect(&node, ["outside", "inside"], [(&node, "inside"), (&server, "eth0")], syn_cpu)?,
+            attach_redirect(&node, ["inside", "outside"], [(&node, "outside"), (&client, "eth0")], None)?,
         ];
         Ok(BareRedirect { _programs: programs, lab })
     }
@@ -61,17 +61,17 @@ impl BareRedirect {
     }
 }
 
-/// Attaches a program that redirects frames from the interface `ingress` to `host`, through the interface `egress`.
-/// If `syn_cpu` is set, the program forwards TCP SYNs on that CPU.
-fn attach_redirect(
+/// Attaches a program that redirects the IPv4 frames of `node` from the interface `ingress` to `egress`, with the MAC
+/// addresses of the interfaces `source` and `destination`. If `syn_cpu` is set, the program forwards TCP SYNs on
+/// that CPU.
+pub(super) fn attach_redirect(
     node: &Netns,
-    ingress: &str,
-    egress: &str,
-    host: &Netns,
+    [ingress, egress]: [&str; 2],
+    [source, destination]: [(&Netns, &str); 2],
     syn_cpu: Option<u32>,
 ) -> Result<Ebpf, LabError> {
-    let (destination_mac, source_mac) =
-        (mac_to_u64(interface_mac(host, "eth0")?), mac_to_u64(interface_mac(node, egress)?));
+    let source_mac: u64 = mac_to_u64(interface_mac(source.0, source.1)?);
+    let destination_mac: u64 = mac_to_u64(interface_mac(destination.0, destination.1)?);
     node.run(|| {
         let ifindex = nix::net::if_::if_nametoindex(egress)
             .map_err(|errno| LabError::system(format!("find {egress}"), errno))?;

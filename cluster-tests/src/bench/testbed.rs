@@ -231,8 +231,9 @@ impl Testbed {
         self.server_sink.frame_count()
     }
 
-    /// Sends `frames_per_flow` frames per flow, slowly enough to avoid loss. Fails if more than 1% are lost. The
-    /// tolerance allows for brief stalls of a virtual machine.
+    /// Sends `frames_per_flow` frames per flow, slowly enough to avoid loss. Fails if more than 1% are lost,
+    /// which allows for brief stalls of a virtual machine. Open vSwitch may lose 5%, because it stalls while its
+    /// table grows.
     pub fn send_losslessly(&self, direction: Direction, frames_per_flow: u32) -> Result<(), LabError> {
         let _running: RunGuard<'_> = self.forwarder.resume()?;
         let sink = match direction {
@@ -253,7 +254,8 @@ impl Testbed {
         }
         let received = sink.frame_count()? - before;
         // The measurement that follows establishes any missing flows.
-        if received + u64::from(frames) / 100 >= u64::from(frames) {
+        let tolerated_percent: u64 = if self.kind() == ForwarderKind::OpenVSwitch { 5 } else { 1 };
+        if received + u64::from(frames) * tolerated_percent / 100 >= u64::from(frames) {
             return Ok(());
         }
         Err(LabError::CheckFailed(format!(

@@ -83,7 +83,7 @@ impl PairUnderLoad {
             long_timeouts: true,
             worker_cpu: None,
         };
-        let pair: BenchPair = BenchPair::start_without_sinks(spec, stop)?;
+        let pair: BenchPair = BenchPair::start_with_direct_links(spec, stop)?;
         for (number, cpu) in (1..).zip(NODE_CPUS) {
             pair.steer_receive_queue(number, "sync", cpu)?;
         }

@@ -9,6 +9,8 @@
 //! A node on a saturated CPU postpones work until after the measurement, so the benchmark reports that
 //! condition instead of a result. Quick runs skip this check, because they may run on a busy machine.
 
+use std::time::Duration;
+
 use super::super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen, median};
 use super::super::{BenchResult, BenchScale};
 use super::cpu_slices::{PairUsage, SessionLoad, measure_round};
@@ -23,8 +25,8 @@ pub const NAME: &str = "replication_cpu";
 const MAX_COST_RATIOS: [f64; 2] = [0.10, 1.00];
 /// The loads of a full run. At the lower rate, batches hold few sessions, so the per-batch overhead weighs more.
 const FULL_LOADS: [SessionLoad; 3] = [
-    SessionLoad { session_count: 50_000, packets_per_session: 1, packets_per_s: 20_000, slice_count: 5 },
-    SessionLoad { session_count: 90_000, packets_per_session: 1, packets_per_s: 60_000, slice_count: 5 },
+    SessionLoad { session_count: 110_000, packets_per_session: 1, packets_per_s: 20_000, slice_count: 11 },
+    SessionLoad { session_count: 198_000, packets_per_session: 1, packets_per_s: 60_000, slice_count: 11 },
     SessionLoad { session_count: 40_000, packets_per_session: 12, packets_per_s: 20_000, slice_count: 1 },
 ];
 const QUICK_LOADS: [SessionLoad; 1] =
@@ -42,6 +44,9 @@ const QUICK_CAPACITY: u32 = 5_000;
 const MAX_CPU_UTILIZATION: f64 = 0.90;
 /// The factor by which sending may take longer than planned.
 const MAX_SEND_SLOWDOWN: f64 = 1.3;
+/// How long a Tidegate node replicates every millisecond after its peer has forwarded a packet of one of its
+/// sessions (`NON_OWNER_TRAFFIC_HOLD_MS`).
+const LOW_LATENCY_HOLD_TIME: Duration = Duration::from_secs(10);
 
 const METHOD: BenchMethod<'_> = BenchMethod {
     name: NAME,
@@ -118,6 +123,13 @@ fn measure_load(
             node_runs.push(BenchRun::new(ours.cost_us, theirs.cost_us));
         }
     }
+    // Replies through node 2 make Tidegate send smaller batches for a while, so they must not precede a round.
+    for pair in pairs.iter_mut().step_by(2) {
+        check_sampled_replies(pair, load.session_count, 0)?;
+    }
+    if scale.is_full_run {
+        stop.sleep(LOW_LATENCY_HOLD_TIME)?;
+    }
     let unit: &str = if load.has_active_sessions() { "us/packet" } else { "us/session" };
     let mut rows: Vec<BenchRow> = Vec::new();
     for ((node_runs, case), max_ratio) in runs.into_iter().zip(cases).zip(MAX_COST_RATIOS) {
@@ -170,7 +182,6 @@ fn run_valid_round(
         check_frames_arrived(pair, load, received_before[index])?;
         if index.is_multiple_of(2) {
             wait_session_count(pair, 2, load.session_count, stop)?;
-            check_sampled_replies(pair, load.session_count, round.into())?;
         } else {
             check_nothing_replicated(pair)?;
         }

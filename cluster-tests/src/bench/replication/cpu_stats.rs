@@ -82,10 +82,10 @@ fn pause_ms_per_s(usage: &PairUsage, node: usize) -> Option<f64> {
         .then(|| usage.pause_cpu_ns[node] as f64 / 1e6 / usage.pause_duration.as_secs_f64())
 }
 
-/// Returns the mean without the lowest and the highest value, or the plain mean of fewer than three values.
+/// Returns the mean of the values without the lowest and the highest quarter.
 fn trimmed_mean(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
-    let kept: &[f64] = if values.len() < 3 { &values } else { &values[1..values.len() - 1] };
+    let kept: &[f64] = &values[values.len() / 4..values.len() - values.len() / 4];
     kept.iter().sum::<f64>() / kept.len() as f64
 }
 

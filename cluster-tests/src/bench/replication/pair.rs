@@ -4,10 +4,12 @@
 //! Frames are addressed to the MAC address of the chosen node, so no routing changes are needed. Bridge and
 //! neighbour entries are static, so no flooding or address resolution occurs during a measurement.
 
+use super::super::forwarder_lab::format_mac;
 use super::super::frames::{BenchFlows, FrameSink, XdpPassProgram, interface_mac};
 use super::super::generator::{Direction, FrameGenerator};
 use super::super::http::HttpConnection;
 use super::super::netfilter::{conntrack_count, flush_conntrack};
+use super::super::redirect::attach_redirect;
 use super::super::testbed::{
     CLIENT_PREFIX, CONNTRACK_BUCKETS_SYSCTL, CONNTRACK_MAX_SYSCTL, GENERATOR_CPU, SysctlGuard, load_nft_rules,
 };
@@ -18,11 +20,14 @@ use crate::LabError;
 use crate::bench::testbed::LONG_TIMEOUTS_TOML;
 use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabSpec, set_kernel_forwarding};
 use crate::sys::{Netns, ProgramOutput, StopFlag, pin_to_cpu, run, run_in};
+use aya::Ebpf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The number of sessions that unrelated traffic may create on a node.
 pub(super) const MAX_UNRELATED_SESSIONS: u64 = 16;
+/// The segments that carry traffic, each with the switch port of its host.
+const HOST_PORTS: [(&str, &str); 2] = [("outside", "client"), ("inside", "server")];
 /// The timeout for flushing both nodes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -56,7 +61,8 @@ pub(super) struct BenchPair {
     // Drop order: XDP programs must be detached before their interfaces are removed.
     server_sink: Option<FrameSink>,
     client_sink: Option<FrameSink>,
-    _pass_programs: Vec<XdpPassProgram>,
+    pass_programs: Vec<XdpPassProgram>,
+    bridge_bypass_programs: Vec<Ebpf>,
     _sysctls: Vec<SysctlGuard>,
     lab: Lab,
 }
@@ -64,24 +70,42 @@ pub(super) struct BenchPair {
 impl BenchPair {
     /// Creates the pair and waits until both nodes are ready.
     pub(super) fn start(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {
-        let mut pair: BenchPair = BenchPair::start_without_sinks(spec, stop)?;
+        let mut pair: BenchPair = BenchPair::start_nodes(spec, stop)?;
+        for (segment, switch_port) in HOST_PORTS {
+            pair.pass_programs
+                .push(XdpPassProgram::attach(&segment_netns(&pair.lab, segment)?, switch_port)?);
+        }
         let sink_flows: BenchFlows = BenchFlows::through_lab(1);
         pair.server_sink = Some(FrameSink::attach(&pair.lab.server(), "eth0", &sink_flows)?);
         pair.client_sink = Some(FrameSink::attach(&pair.lab.client(), "eth0", &sink_flows)?);
         Ok(pair)
     }
 
-    /// Like [`BenchPair::start`], but leaves the hosts' interfaces free for other XDP programs.
-    pub(super) fn start_without_sinks(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {
+    /// Like [`BenchPair::start`], but leaves the hosts' interfaces free for other XDP programs, and connects the
+    /// hosts to node 1 with XDP redirects. The bridges would take more time per packet than a firewall does.
+    pub(super) fn start_with_direct_links(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {
+        let mut pair: BenchPair = BenchPair::start_nodes(spec, stop)?;
+        let (node, node_port): (Netns, String) = (pair.lab.node(), pair.lab.member(1).plan().name.clone());
+        for ((segment, host_port), host) in HOST_PORTS.into_iter().zip([pair.lab.client(), pair.lab.server()])
+        {
+            if spec.implementation == Implementation::Conntrackd {
+                pair.pass_programs.push(XdpPassProgram::attach(&node, segment)?);
+            }
+            let switch: Netns = segment_netns(&pair.lab, segment)?;
+            pair.bridge_bypass_programs.extend([
+                attach_redirect(&switch, [host_port, &node_port], [(&host, "eth0"), (&node, segment)], None)?,
+                attach_redirect(&switch, [&node_port, host_port], [(&node, segment), (&host, "eth0")], None)?,
+            ]);
+        }
+        Ok(pair)
+    }
+
+    fn start_nodes(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {
         if spec.implementation == Implementation::Conntrackd {
             Conntrackd::require_installed()?;
         }
         let lab = Lab::up(lab_spec(&spec), stop, |_| ())?;
         install_static_entries(&lab)?;
-        let pass_programs = [("outside", "client"), ("inside", "server")].map(|(segment, switch_port)| {
-            XdpPassProgram::attach(&segment_netns(&lab, segment)?, switch_port)
-        });
-        let [outside, inside] = pass_programs;
         let (mut sysctls, mut conntrackd): (Vec<SysctlGuard>, Option<Conntrackd>) = (Vec::new(), None);
         if spec.implementation == Implementation::Conntrackd {
             let tuples = u64::from(spec.capacity) * 2;
@@ -102,7 +126,8 @@ impl BenchPair {
             conntrackd,
             server_sink: None,
             client_sink: None,
-            _pass_programs: vec![outside?, inside?],
+            pass_programs: Vec::new(),
+            bridge_bypass_programs: Vec::new(),
             _sysctls: sysctls,
             lab,
         })
@@ -372,8 +397,4 @@ fn segment_netns(lab: &Lab, name: &str) -> Result<Netns, LabError> {
     found
         .map(|segment| Netns::new(&segment.netns))
         .ok_or_else(|| LabError::CheckFailed(format!("no segment {name}")))
-}
-
-fn format_mac(mac: [u8; 6]) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
 }
