@@ -3,9 +3,10 @@
 use super::report::{BenchReport, BenchRow};
 
 /// The rows of the README's table: benchmark name, case and label.
-const README_ROWS: [(&str, &str, &str); 5] = [
+const README_ROWS: [(&str, &str, &str); 6] = [
     ("forward_established", "1M", "Packets forwarded per second, with 1 million sessions"),
     ("forward_new_flows", "each packet", "New UDP sessions per second, one per packet"),
+    ("generated_connections", "1 node", "Generated TCP connections per second"),
     ("replicated_setups", "UDP, 2 nodes", "New UDP sessions per second, replicated to a peer"),
     ("takeover", "1M", "Takeover of 1 million sessions, after failure detection"),
     ("ha_failover", "holder killed", "Interruption of a flow when the active node is killed"),
@@ -38,7 +39,7 @@ fn format_value(value: f64, unit: &str) -> String {
     match unit {
         "ms" if value >= 1_000.0 => format!("{:.1} s", value / 1e3),
         "ms" => format!("{value:.0} ms"),
-        // The remaining units are kpps and thousands of sessions per second.
+        // The remaining units are kpps and thousands of sessions or connections per second.
         _ if value >= 999.5 => {
             format!("{},{:03},000", value.round() as u64 / 1_000, value.round() as u64 % 1_000)
         }
