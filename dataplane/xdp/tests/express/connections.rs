@@ -241,7 +241,7 @@ fn only_syn_and_syn_ack_reach_engine() {
 /// Fails if a receive backlog keeps new connections in the engine, where they would prolong the backlog.
 #[root_test]
 fn handshakes_are_offloaded_during_backlog() {
-    let mut node = TestNode::new(engine_config(), "", true);
+    let mut node = TestNode::new(EngineConfig { session_capacity: 2_048, ..engine_config() }, "", true);
     node.forward_segments(1_024, &SYN_AND_SYN_ACK[..1]);
     node.advance_ms(1);
     let ports = 1_024..1_024 + BATCH_MAX as u16;
