@@ -1,7 +1,10 @@
 //! Runs cluster members in one process, each with its own runtime, directory and loopback sockets.
 #![allow(dead_code, unreachable_pub, clippy::disallowed_methods)]
 
+mod ports;
 pub mod replication;
+
+pub use ports::loopback_addresses;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -54,10 +57,6 @@ pub fn was_logged(fragments: &[&str]) -> bool {
 
 fn new_runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
-}
-
-pub fn loopback_addresses() -> Vec<std::net::SocketAddr> {
-    vec!["127.0.0.1:0".parse().unwrap()]
 }
 
 impl TestNode {
