@@ -2,7 +2,8 @@
 //! three-member etcd cluster in the same namespaces, and a plain fsync.
 //!
 //! `apply` is the delay that an operator sees: the policy is committed and enforced by all engines of all
-//! nodes. `commit` is consensus alone, measured by creating and revoking a join token.
+//! nodes. `commit` creates or revokes a join token, and includes the wait until all members have confirmed the
+//! change in their status reports.
 //!
 //! The first commits are measured with an empty history. Policies are then applied until the audit log, the
 //! revision history and the stored responses reach their maximum size, and all other results are measured in

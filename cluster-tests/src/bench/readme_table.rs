@@ -3,10 +3,11 @@
 use super::report::{BenchReport, BenchRow};
 
 /// The rows of the README's table: benchmark name, case and label.
-const README_ROWS: [(&str, &str, &str); 6] = [
+const README_ROWS: [(&str, &str, &str); 7] = [
     ("forward_established", "1M", "Packets forwarded per second, with 1 million sessions"),
     ("forward_new_flows", "each packet", "New UDP sessions per second, one per packet"),
     ("generated_connections", "1 node", "Generated TCP connections per second"),
+    ("connect_rate", "32 at a time", "TCP connections per second, with real hosts on the same CPUs"),
     ("replicated_setups", "UDP, 2 nodes", "New UDP sessions per second, replicated to a peer"),
     ("takeover", "1M", "Takeover of 1 million sessions, after failure detection"),
     ("ha_failover", "holder killed", "Interruption of a flow when the active node is killed"),
@@ -33,12 +34,13 @@ pub fn render(report: &BenchReport) -> String {
     text
 }
 
-/// Formats a value for the README. Rates in thousands are written out in full, and durations of one second or
-/// more are in seconds.
+/// Formats a value for the README. Rates are rounded to thousands and written out in full, and durations of
+/// one second or more are in seconds.
 fn format_value(value: f64, unit: &str) -> String {
     match unit {
         "ms" if value >= 1_000.0 => format!("{:.1} s", value / 1e3),
         "ms" => format!("{value:.0} ms"),
+        "connections/s" => format_value(value / 1e3, "k connections/s"),
         // The remaining units are kpps and thousands of sessions or connections per second.
         _ if value >= 999.5 => {
             format!("{},{:03},000", value.round() as u64 / 1_000, value.round() as u64 % 1_000)
@@ -81,10 +83,12 @@ mod tests {
                 row("takeover", "1M", "conntrackd", "ms", (6.2, 15_868.0), "6.1"),
                 row("forward_established", "1M", "nf_conntrack", "kpps", (1_041.2, 201.0), "6.18"),
                 row("forward_established", "1k", "nf_conntrack", "kpps", (1.0, 1.0), "6.18"),
+                row("connect_rate", "32 at a time", "nf_conntrack", "connections/s", (8_480.0, 1e4), "6.18"),
             ],
         };
         let expected = "| Linux 6.18 | Tidegate | Linux |\n|---|---:|---:|\n\
             | Packets forwarded per second, with 1 million sessions | 1,041,000 | 201,000 |\n\
+            | TCP connections per second, with real hosts on the same CPUs | 8,000 | 10,000 |\n\
             | Takeover of 1 million sessions, after failure detection (Linux 6.1) | 6 ms | 15.9 s (conntrackd) |\n";
         assert_eq!(render(&report), expected);
         assert_eq!(render(&BenchReport { rows: Vec::new() }), "");
