@@ -33,7 +33,9 @@ fn j6_connection_closes_on_surviving_node() {
             || lab.member(survivor).sessions(&["--protocol", "tcp", "--source-port", &port]).unwrap();
         // The session briefly has no owner.
         wait_until("it is listed", || !sessions().is_empty());
-        let bytes = sessions()[0]["forward"]["bytes"].as_u64().unwrap();
+        let replica = sessions().remove(0);
+        println!("the replica on node{survivor} before the close: {replica}");
+        let bytes = replica["forward"]["bytes"].as_u64().unwrap();
         assert!(is_killed || bytes > BYTES as u64, "{bytes} bytes are known of node{stopped}");
         server.shutdown(Shutdown::Write).unwrap();
         assert_eq!(client.read(&mut [0; 9]).unwrap(), 0, "the client hears the end");

@@ -102,10 +102,14 @@ fn mark_fin_if_acknowledged(other: &mut DirectionState, tcp: &TcpHeaderFields) {
 /// Returns true if the segment acknowledges the SYN of `other`, with or without data that the SYN carried
 /// (RFC 7413).
 fn acknowledges_syn_of(other: &DirectionState, tcp: &TcpHeaderFields) -> bool {
-    tcp.flags & tcp_flags::ACK != 0
-        && other.has_flags(track_flag::SYN)
-        && seq_le(other.isn.wrapping_add(1), tcp.ack)
-        && seq_le(tcp.ack, other.seq_max)
+    tcp.flags & tcp_flags::ACK != 0 && is_ack_number_for_syn_of(other, tcp.ack)
+}
+
+/// Returns true if `ack` covers the SYN of `sender`, and nothing beyond what `sender` is known to have sent.
+fn is_ack_number_for_syn_of(sender: &DirectionState, ack: u32) -> bool {
+    sender.has_flags(track_flag::SYN)
+        && seq_le(sender.isn.wrapping_add(1), ack)
+        && seq_le(ack, sender.seq_max)
 }
 
 /// Maximum number of data bytes that a SYN can carry and its SYN-ACK can acknowledge (RFC 7413).

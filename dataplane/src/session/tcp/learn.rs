@@ -13,7 +13,8 @@
 
 use super::window::{RELEARN_WINDOW_BOUNDS_AFTER_MS, allowed_seq_lag, seq_distance};
 use super::{
-    acknowledges_syn_of, mark_fin_if_acknowledged, mark_syn_if_acknowledged, seq_le, seq_max, track_flag,
+    acknowledges_syn_of, is_ack_number_for_syn_of, mark_fin_if_acknowledged, mark_syn_if_acknowledged,
+    seq_le, seq_max, track_flag,
 };
 use crate::packet::{TcpHeaderFields, tcp_flags};
 use crate::session::Direction;
@@ -67,7 +68,8 @@ impl UnverifiedSegments {
 
     /// Resets the sequence numbers of both directions from this segment and the unverified segment that it
     /// corroborates, then clears both unverified segments. Each direction's `seq_max` becomes the end of its
-    /// segment, or the opposite direction's acknowledgement number if that is higher.
+    /// segment, or the opposite direction's acknowledgement number if that is higher. A direction that was not
+    /// tracked yet is picked up midstream.
     fn adopt_corroborated_seq_numbers(
         &mut self,
         direction: Direction,
@@ -88,6 +90,9 @@ impl UnverifiedSegments {
         let window = u32::from(window) << other.window_scale(own);
         other.window_max = other.window_max.max(window).max(1);
         (other.ack_max, other.window_right_edge) = (ack, ack.wrapping_add(window.max(1)));
+        for state in [own, other].into_iter().filter(|state| state.has_no_tracked_segment()) {
+            state.tcp_tracking_flags |= track_flag::PICKED_UP_MIDSTREAM;
+        }
         *self = UnverifiedSegments::default();
     }
 }
@@ -130,14 +135,44 @@ pub(super) fn are_seq_and_ack_plausible(
 /// established (RFC 9293 section 3.10.7) or its client has a valid Fast Open cookie (RFC 7413). If the
 /// opposite direction has acknowledged anything, the sequence number must also be close to that
 /// acknowledgement.
-pub(super) fn is_syn_answered_via_peer(
-    own: &DirectionState,
-    other: &DirectionState,
+fn is_syn_answered_via_peer(other: &DirectionState, tcp: &TcpHeaderFields) -> bool {
+    acknowledges_syn_of(other, tcp)
+        && (other.ack_max == 0 || seq_distance(tcp.seq, other.ack_max) <= allowed_seq_lag(other.window_max))
+}
+
+/// Starts to track a direction midstream, because `tcp.syn_check` is off or its SYN-ACK passed through
+/// another node.
+pub(super) fn pick_up_midstream(own: &mut DirectionState, other: &DirectionState, tcp: &TcpHeaderFields) {
+    // The opposite direction's acknowledgement number is the only reference for validating a FIN.
+    let exact = !other.has_no_tracked_segment() && tcp.seq == other.ack_max;
+    let is_fin = exact && tcp.flags & tcp_flags::FIN != 0;
+    own.record_segment_end(tcp.seq.wrapping_add(tcp.sequence_space_len()), is_fin, true);
+    own.update_ack_and_window(other, tcp);
+    own.tcp_tracking_flags |= track_flag::PICKED_UP_MIDSTREAM;
+}
+
+/// Evaluates an ACK segment in an untracked direction of a connection whose SYN-ACK this node has not seen.
+/// Returns true if the direction is now tracked. Otherwise, records the segment in `unverified`.
+///
+/// If the node that forwarded the handshake crashed after replicating only the SYN, the segment may acknowledge
+/// data that this node knows nothing about. The two directions must then corroborate each other.
+pub(super) fn try_pick_up_after_syn(
+    unverified: &mut UnverifiedSegments,
+    direction: Direction,
+    own: &mut DirectionState,
+    other: &mut DirectionState,
     tcp: &TcpHeaderFields,
 ) -> bool {
-    own.has_no_tracked_segment()
-        && acknowledges_syn_of(other, tcp)
-        && (other.ack_max == 0 || seq_distance(tcp.seq, other.ack_max) <= allowed_seq_lag(other.window_max))
+    if is_syn_answered_via_peer(other, tcp) {
+        pick_up_midstream(own, other, tcp);
+    } else if unverified.is_corroborated_by(direction, own, other, tcp) {
+        unverified.adopt_corroborated_seq_numbers(direction, own, other, tcp);
+    } else {
+        unverified.record(direction, tcp);
+        return false;
+    }
+    apply_plausible_segment(own, other, tcp);
+    true
 }
 
 /// Updates the tracking state from a segment whose sequence and acknowledgement numbers are both plausible.
@@ -153,6 +188,10 @@ fn apply_plausible_segment(own: &mut DirectionState, other: &mut DirectionState,
     }
     own.update_ack_and_window(other, tcp);
     mark_syn_if_acknowledged(other, tcp);
+    // An earlier acknowledgement may have covered data that only this segment shows to have been sent.
+    if other.ack_max != 0 && is_ack_number_for_syn_of(own, other.ack_max) {
+        own.tcp_tracking_flags |= track_flag::SYN_ACKED;
+    }
     if tcp.ack == other.seq_max {
         mark_fin_if_acknowledged(other, tcp);
     }
@@ -176,15 +215,15 @@ pub(super) fn try_learn_from_segment(
         own.tcp_tracking_flags |= track_flag::FIN;
         own.seq_max = tcp.seq.wrapping_add(tcp.sequence_space_len());
     }
-    if are_seq_and_ack_plausible(own, other, tcp) {
-        apply_plausible_segment(own, other, tcp);
-        return true;
-    }
-    if unverified.is_corroborated_by(direction, own, other, tcp) {
+    let is_plausible: bool = are_seq_and_ack_plausible(own, other, tcp);
+    // An untracked direction needs the corroboration even if this segment is plausible by itself.
+    let needs_corroboration: bool = !is_plausible || other.has_no_tracked_segment();
+    if needs_corroboration && unverified.is_corroborated_by(direction, own, other, tcp) {
         unverified.adopt_corroborated_seq_numbers(direction, own, other, tcp);
-        apply_plausible_segment(own, other, tcp);
-        return true;
+    } else if !is_plausible {
+        unverified.record(direction, tcp);
+        return false;
     }
-    unverified.record(direction, tcp);
-    false
+    apply_plausible_segment(own, other, tcp);
+    true
 }

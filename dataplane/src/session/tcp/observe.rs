@@ -1,8 +1,8 @@
 //! Validates a TCP segment and applies it to the tracking state of its connection.
 
 use super::learn::{
-    UnverifiedSegments, are_seq_and_ack_plausible, is_either_direction_idle, is_syn_answered_via_peer,
-    try_learn_from_segment,
+    UnverifiedSegments, are_seq_and_ack_plausible, is_either_direction_idle, pick_up_midstream,
+    try_learn_from_segment, try_pick_up_after_syn,
 };
 use super::reset::is_rst_seq_not_stale;
 use super::window::{
@@ -156,16 +156,20 @@ impl ConnectionTracker<'_> {
     ) -> TrackingResult {
         let (own, other) = own_and_other_direction(self.directions, direction);
         if own.has_no_tracked_segment() {
-            // A non-SYN segment in response to a SYN proves nothing, unless the SYN-ACK may have passed
-            // through another node.
-            let is_answered = !other.has_flags(track_flag::SYN)
-                || (self.unverified_segments.is_some() && is_syn_answered_via_peer(own, other, tcp));
-            if !is_answered || tcp.flags & tcp_flags::ACK == 0 {
+            if tcp.flags & tcp_flags::ACK == 0 {
                 return TrackingResult::Ignored;
             }
-            pick_up_midstream(own, other, tcp);
-            mark_syn_if_acknowledged(other, tcp);
-            return TrackingResult::Learned;
+            if !other.has_flags(track_flag::SYN) {
+                pick_up_midstream(own, other, tcp);
+                return TrackingResult::Learned;
+            }
+            // A non-SYN segment in response to a SYN proves nothing, unless the SYN-ACK may have passed
+            // through another node.
+            let is_picked_up: bool = self
+                .unverified_segments
+                .as_deref_mut()
+                .is_some_and(|unverified| try_pick_up_after_syn(unverified, direction, own, other, tcp));
+            return if is_picked_up { TrackingResult::Learned } else { TrackingResult::Ignored };
         }
         if stale {
             if self.unverified_segments.is_some() {
@@ -237,17 +241,6 @@ fn own_and_other_direction(
 ) -> (&mut DirectionState, &mut DirectionState) {
     let [original, reply] = directions;
     if direction == Direction::Original { (original, reply) } else { (reply, original) }
-}
-
-/// Starts to track a direction midstream, because `tcp.syn_check` is off or its SYN-ACK passed through
-/// another node.
-fn pick_up_midstream(own: &mut DirectionState, other: &DirectionState, tcp: &TcpHeaderFields) {
-    // The opposite direction's acknowledgement number is the only reference for validating a FIN.
-    let exact = !other.has_no_tracked_segment() && tcp.seq == other.ack_max;
-    let is_fin = exact && tcp.flags & tcp_flags::FIN != 0;
-    own.record_segment_end(tcp.seq.wrapping_add(tcp.sequence_space_len()), is_fin, true);
-    own.update_ack_and_window(other, tcp);
-    own.tcp_tracking_flags |= track_flag::PICKED_UP_MIDSTREAM;
 }
 
 /// Applies a segment that is close to the last one in its direction while the bounds are not enforced. The

@@ -3,6 +3,7 @@
 mod path_changes;
 mod relearning;
 mod resets;
+mod takeover;
 mod transfer;
 mod windows;
 
