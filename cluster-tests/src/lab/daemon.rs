@@ -143,8 +143,8 @@ pub(super) fn log_tail(node: &NodePlan) -> String {
 }
 
 fn write_process_record(child: &Child, node: &NodePlan) -> Result<ProcessId, LabError> {
-    let process = ProcessId::from_pid(child.id() as i32)
-        .ok_or_else(|| LabError::CheckFailed(format!("the daemon of {} ended at once", node.name)))?;
+    let process: ProcessId = ProcessId::from_child(child)
+        .ok_or_else(|| LabError::CheckFailed(format!("the daemon of {} is not in /proc", node.name)))?;
     let text = serde_json::to_string(&process).map_err(|error| LabError::CheckFailed(error.to_string()))?;
     write_file(&node.process_record_path, &text)?;
     Ok(process)

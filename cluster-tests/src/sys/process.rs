@@ -1,6 +1,6 @@
 //! Process handles that guard against PID reuse.
 
-use std::path::PathBuf;
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CpuSet, sched_setaffinity};
@@ -21,9 +21,14 @@ pub struct ProcessId {
 impl ProcessId {
     /// Returns the process that currently has `pid`, or `None` if there is none or it is a zombie.
     pub fn from_pid(pid: i32) -> Option<ProcessId> {
-        let stat = std::fs::read_to_string(PathBuf::from(format!("/proc/{pid}/stat"))).ok()?;
-        let (state, start_ticks) = parse_stat(&stat)?;
+        let (state, start_ticks) = read_stat(pid)?;
         (state != 'Z').then_some(ProcessId { pid, start_ticks })
+    }
+
+    /// Returns the identity of a child that has not been reaped, even if it has already exited.
+    pub fn from_child(child: &Child) -> Option<ProcessId> {
+        let pid: i32 = child.id() as i32;
+        read_stat(pid).map(|(_, start_ticks)| ProcessId { pid, start_ticks })
     }
 
     /// Returns true if the process is still running and is not a zombie.
@@ -71,6 +76,10 @@ pub fn pin_to_cpu(cpu: usize) -> Result<(), LabError> {
     sched_setaffinity(Pid::from_raw(0), &set).map_err(fail)
 }
 
+fn read_stat(pid: i32) -> Option<(char, u64)> {
+    parse_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+}
+
 /// Parses the state and start time from /proc/PID/stat. The program name may contain spaces and parentheses.
 fn parse_stat(stat: &str) -> Option<(char, u64)> {
     let (_, rest) = stat.rsplit_once(')')?;
@@ -87,6 +96,18 @@ mod tests {
     fn parse_stat_handles_parentheses_in_name() {
         let stat = "77 (a) b (c) S 1 77 77 0 -1 4194560 100 0 0 0 1 2 0 0 20 0 1 0 4242 1000 10 18446744073709551615";
         assert_eq!(parse_stat(stat), Some(('S', 4242)));
+    }
+
+    /// Fails if starting a program that exits immediately is a race between that exit and the lookup.
+    #[test]
+    fn exited_child_has_an_identity() {
+        let mut child = std::process::Command::new("true").spawn().unwrap();
+        while ProcessId::from_pid(child.id() as i32).is_some() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let process = ProcessId::from_child(&child);
+        child.wait().unwrap();
+        assert!(!process.unwrap().is_alive());
     }
 
     /// Fails if a process is identified by PID alone, which could send a signal to a later process that
