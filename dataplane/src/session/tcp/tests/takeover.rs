@@ -56,15 +56,15 @@ fn j6_close_ends_outdated_replica() {
     );
 }
 
-/// Fails if segments that do not acknowledge each other complete a handshake.
+/// Fails if segments that do not acknowledge each other change the tracking state or complete a handshake.
 #[test]
 fn j4_unrelated_segments_do_not_establish_replica() {
     for first in Direction::BOTH {
         let mut conn = replica_after_segments(1);
         for _ in 0..3 {
-            conn.observe(first, &seg(ACK, 400_000_000, 800_000_000, 10));
+            conn.observe_unchanged(first, &seg(ACK, 400_000_000, 800_000_000, 10));
         }
-        conn.observe(first.opposite(), &seg(ACK, 2_400_000_000, 2_800_000_000, 10));
+        conn.observe_unchanged(first.opposite(), &seg(ACK, 1_200_000_000, 1_600_000_000, 10));
         assert_eq!(conn.state(), State::SynSent);
     }
 }
