@@ -67,6 +67,7 @@ pub(super) fn convert_ruleset(
         lists,
         use_address_lists,
         ipsets_filled_by_rules: &ruleset.ipsets_filled_by_rules,
+        listed_flows: &[],
         violated_guards: &BTreeSet::new(),
         path: FlowPath::Undetermined,
         packet_class: PacketClass::First,

@@ -9,17 +9,19 @@ use super::decisions::{
     DecisionSource, FlowDecision, Verdict, are_equivalent, compose_decision_lists_in_series,
     intersect_accepted_flows, push_decision, remove_redundant_decisions,
 };
+use super::dynamic_lists::{flows_added_by, retain_accepted};
 use super::encoding::{self, IpFamily};
 use super::flows::{FlowAxis, FlowSet, LimitExceeded};
 use super::matching::{
-    ConditionEvalContext, FlowPath, FlowsAndUncertaintyReason, PacketClass, subtract_returned_flows,
+    ConditionEvalContext, FlowPath, FlowsAndUncertaintyReason, ListedFlows, PacketClass,
+    subtract_returned_flows,
 };
 use super::reachability::reachable_rules;
 use super::ruleset::{
     BaseChainConfig, Chain, Hook, MatchCondition, PRIORITY_DSTNAT, PRIORITY_SRCNAT, PacketSide, Rule,
     Ruleset, Table, Target,
 };
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 /// Maximum number of flow sets remembered from log-only rules, so that later verdicts for those flows are
@@ -40,6 +42,8 @@ pub(super) struct ChainEvaluator<'w> {
     pub(super) flows_of_skipped_snat_rules: Vec<FlowSet>,
     /// The locations of rules to treat as widened denies even if they match with certainty, each with the reason.
     pub(super) widened_drops: BTreeMap<u32, Rc<str>>,
+    /// The flows that have added themselves to a list on their path so far.
+    listed_flows: Vec<ListedFlows>,
 }
 
 /// State for the evaluation of one base chain.
@@ -61,6 +65,7 @@ impl<'w> ChainEvaluator<'w> {
             lowest_mss: None,
             flows_of_skipped_snat_rules: Vec::new(),
             widened_drops: BTreeMap::new(),
+            listed_flows: Vec::new(),
         }
     }
 
@@ -72,6 +77,7 @@ impl<'w> ChainEvaluator<'w> {
     ) -> Result<Vec<FlowDecision>, LimitExceeded> {
         let mut decisions: Vec<FlowDecision> =
             vec![FlowDecision::without_source_rule(context.all_flows.clone(), Verdict::Accept)];
+        self.listed_flows = self.flows_listed_before(context, packet_class)?;
         for hook in context.path.hooks(packet_class) {
             let at_hook: Vec<FlowDecision> =
                 self.evaluate_hook(ConditionEvalContext { packet_class, hook: *hook, ..context }, false)?;
@@ -80,12 +86,42 @@ impl<'w> ChainEvaluator<'w> {
         Ok(decisions)
     }
 
+    /// Returns the flows that are in lists before the filter chains see this class of packets: those that
+    /// destination NAT chains add and, for later packets, those that an ordinary first packet adds.
+    fn flows_listed_before(
+        &self,
+        context: ConditionEvalContext<'_>,
+        packet_class: PacketClass,
+    ) -> Result<Vec<ListedFlows>, LimitExceeded> {
+        let chains = self.ruleset.tables.iter().flat_map(|table| table.chains.values());
+        if chains.flat_map(|chain| &chain.rules).all(|rule| rule.list_additions.is_empty()) {
+            return Ok(Vec::new());
+        }
+        let mut scratch_report = ImportReport::default();
+        let mut earlier = ChainEvaluator::new(self.ruleset, &mut scratch_report);
+        let context = ConditionEvalContext { violated_guards: &BTreeSet::new(), ..context };
+        if packet_class == PacketClass::First {
+            earlier.evaluate_hook(
+                ConditionEvalContext { packet_class, hook: Hook::Prerouting, ..context },
+                true,
+            )?;
+        } else {
+            let first_packets = earlier.evaluate_packet_class(context, PacketClass::First)?;
+            retain_accepted(&mut earlier.listed_flows, &first_packets, context.budget)?;
+        }
+        Ok(earlier.listed_flows)
+    }
+
     /// Returns the combined decisions of all NAT or all filter base chains at the hook of `context`.
     pub(super) fn evaluate_hook(
         &mut self,
         context: ConditionEvalContext<'_>,
         is_nat: bool,
     ) -> Result<Vec<FlowDecision>, LimitExceeded> {
+        if is_nat {
+            // Each NAT hook is evaluated by itself, and not in the order of a packet's path.
+            self.listed_flows.clear();
+        }
         let chains = self.ruleset.base_chains(context.hook, is_nat);
         let context: ConditionEvalContext<'_> = ConditionEvalContext { is_nat, ..context };
         let accept_all =
@@ -230,7 +266,10 @@ impl<'w> ChainEvaluator<'w> {
             context.budget.current_location_id.set(rule.location_id);
             context.budget.spend(WORK_STEPS_PER_RULE + remaining.len())?;
             self.report_multicast_permit(rule, context);
-            let mut matches = context.restrict_by_conditions(remaining.clone(), &rule.conditions)?;
+            let with_lists = ConditionEvalContext { listed_flows: &self.listed_flows, ..context };
+            self.listed_flows.extend(flows_added_by(rule, &remaining, &state.decisions, with_lists)?);
+            let with_lists = ConditionEvalContext { listed_flows: &self.listed_flows, ..context };
+            let mut matches = with_lists.restrict_by_conditions(remaining.clone(), &rule.conditions)?;
             if is_source_nat(context) {
                 match rule.target {
                     Target::Accept | Target::Snat(_) | Target::Masquerade => {

@@ -3,8 +3,8 @@
 
 use super::encoding::IpFamily;
 use super::iptables_options::{Extension, RuleOption, parse_options, require_no_octal_numbers, split_args};
-use super::ruleset::{ESSENTIAL_TCP_FLAG_COMBINATIONS, Guard, MatchCondition};
-use std::collections::BTreeMap;
+use super::ruleset::{DynamicList, ESSENTIAL_TCP_FLAG_COMBINATIONS, Guard, MatchCondition};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 /// The range of MSS values that ordinary hosts announce.
@@ -18,58 +18,43 @@ const CONNTRACK_WORDS: [&str; 5] = ["--ctstate", "--state", "MASQUERADE", "--to-
 pub(super) struct FileFacts {
     /// True if the ruleset uses conntrack, which reassembles fragments before any rule sees them.
     uses_conntrack: bool,
-    /// The `recent` lists that rules fill. For each list and chain, this holds the first line that adds an address
-    /// and lets the packet continue in the chain.
-    filled_recent_lists: BTreeMap<String, BTreeMap<String, u32>>,
+    /// The `recent` lists that rules fill.
+    filled_recent_lists: BTreeSet<String>,
 }
 
 impl FileFacts {
     /// Collects the facts. Invalid lines are skipped here, and rejected when their table is parsed.
     pub(super) fn scan(text: &str) -> FileFacts {
         let mut facts: FileFacts = FileFacts::default();
-        for (line_number, line) in
-            (1..).zip(text.lines()).filter(|(_, line)| !line.trim_start().starts_with('#'))
-        {
+        for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
             facts.uses_conntrack =
                 facts.uses_conntrack || line.split_whitespace().any(|word| CONNTRACK_WORDS.contains(&word));
             if line.contains("recent")
                 && let Some(words) = line.find('-').and_then(|start| split_args(&line[start..]))
                 && let Ok(options) = parse_options(&words)
             {
-                facts.add_recent_lists(&options, line_number);
+                facts.add_recent_lists(&options);
             }
         }
         facts
     }
 
-    /// Records the lists that a rule fills. The first option is the command, whose value is the chain.
-    fn add_recent_lists(&mut self, options: &[RuleOption<'_>], line_number: u32) {
-        let chain: &str =
-            options.first().and_then(|command| command.values.first().copied()).unwrap_or_default();
-        let is_final: bool = options.iter().any(|option| {
-            matches!(option.name, "-j" | "--jump")
-                && matches!(option.values[..], ["ACCEPT" | "DROP" | "REJECT" | "RETURN"])
-        });
+    /// Records the lists that a rule fills.
+    fn add_recent_lists(&mut self, options: &[RuleOption<'_>]) {
         for (index, option) in options.iter().enumerate().filter(|(_, option)| option.values == ["recent"]) {
             if let Ok(recent) = Extension::new(option, index, options)
                 && recent.has("--set")
             {
-                let lines_by_chain: &mut BTreeMap<String, u32> =
-                    self.filled_recent_lists.entry(recent_list_name(&recent).to_owned()).or_default();
-                if !is_final {
-                    lines_by_chain.entry(chain.to_owned()).or_insert(line_number);
-                }
+                self.filled_recent_lists.insert(recent_list_name(&recent).to_owned());
             }
         }
     }
 }
 
-/// The place of a rule in its file.
+/// What the meaning of a rule depends on, besides its own text.
 pub(super) struct RuleContext<'c> {
     pub(super) facts: &'c FileFacts,
     pub(super) family: IpFamily,
-    pub(super) chain: &'c str,
-    pub(super) line_number: u32,
 }
 
 /// Returns the condition for a match that is evaluated as a unit. An unknown match is unsupported.
@@ -200,17 +185,19 @@ fn parse_recent(recent: &Extension<'_>, context: &RuleContext<'_>) -> Result<Mat
             })
         }
         (Some(2..), _) => violates_other(&format!("the hit count of the `recent` list {list}")),
-        _ => match context.facts.filled_recent_lists.get(list).map(|lines| lines.get(context.chain)) {
-            None => MatchCondition::Unsupported(
-                format!("no rule fills the `recent` list {list}, so its contents are unknown").into(),
-            ),
-            Some(Some(line)) if *line <= context.line_number => MatchCondition::Unsupported(
-                format!("line {line} may add the packet's own address to the `recent` list {list}").into(),
-            ),
-            Some(_) => violates_other(&format!("the check against the `recent` list {list}")),
-        },
+        _ if context.facts.filled_recent_lists.contains(list) => MatchCondition::any([
+            violates_other(&format!("the check against the `recent` list {list}")),
+            MatchCondition::AddedItself(recent_list(recent)),
+        ]),
+        _ => MatchCondition::Unsupported(
+            format!("no rule fills the `recent` list {list}, so its contents are unknown").into(),
+        ),
     };
     Ok(in_list.negated_if(check.negated))
+}
+
+pub(super) fn recent_list(recent: &Extension<'_>) -> DynamicList {
+    DynamicList::new("the `recent` list", recent_list_name(recent), recent.has("--rdest"))
 }
 
 fn recent_list_name<'o>(recent: &Extension<'o>) -> &'o str {

@@ -5,7 +5,7 @@ use super::iptables_guards::{self, RuleContext};
 use super::iptables_match::{parse_condition, parse_ipset_match};
 use super::iptables_options::{Extension, RuleOption, parse_options};
 use super::iptables_target::parse_target;
-use super::ruleset::{MatchCondition, Rule, Table, Target};
+use super::ruleset::{DynamicList, MatchCondition, Rule, Table, Target};
 
 /// Match extensions whose name alone imposes no condition. Their options are parsed individually.
 const EXTENSIONS_WITHOUT_IMPLICIT_CONDITION: [&str; 15] = [
@@ -24,6 +24,22 @@ const EXTENSIONS_WITHOUT_IMPLICIT_CONDITION: [&str; 15] = [
     "comment",
     "addrtype",
     "pkttype",
+];
+
+/// The options that the kernel checks before all match extensions, wherever they stand in the rule.
+const HEADER_OPTIONS: [&str; 12] = [
+    "-s",
+    "--source",
+    "--src",
+    "-d",
+    "--destination",
+    "--dst",
+    "-i",
+    "--in-interface",
+    "-o",
+    "--out-interface",
+    "-p",
+    "--protocol",
 ];
 
 /// A rule, with the details that its table and its source location need.
@@ -46,6 +62,7 @@ pub(super) fn parse_rule(
     let options: Vec<RuleOption<'_>> = parse_options(args)?;
     let mut parsed: ParsedRule = ParsedRule::default();
     let mut has_target: bool = false;
+    let mut target_list: Option<DynamicList> = None;
     let is_address_type_per_interface: bool =
         options.iter().any(|option| option.name.starts_with("--limit-i"));
     for (index, option) in
@@ -59,6 +76,13 @@ pub(super) fn parse_rule(
                 let target: Extension<'_> = Extension::new(option, index, &options)?;
                 parsed.rule.log = matches!(target.name, "LOG" | "NFLOG" | "ULOG");
                 parsed.filled_ipset = target.value("--add-set").map(str::to_owned);
+                target_list = target.find("--add-set").and_then(|option| {
+                    Some(DynamicList::new(
+                        "ipset",
+                        option.values.first()?,
+                        option.values.get(1) == Some(&"dst"),
+                    ))
+                });
                 parsed.rule.target = if matches!(option.name, "-g" | "--goto") {
                     Target::Goto(target.name.to_owned())
                 } else if table.chains.contains_key(target.name) {
@@ -70,6 +94,10 @@ pub(super) fn parse_rule(
             }
             "-m" | "--match" => {
                 let extension: Extension<'_> = Extension::new(option, index, &options)?;
+                if extension.name == "recent" && extension.has("--set") {
+                    let list: DynamicList = iptables_guards::recent_list(&extension);
+                    parsed.rule.list_additions.push((list, parsed.rule.conditions.len()));
+                }
                 match extension.name {
                     name if EXTENSIONS_WITHOUT_IMPLICIT_CONDITION.contains(&name) => continue,
                     "set" => parse_ipset_match(&extension)?,
@@ -92,7 +120,15 @@ pub(super) fn parse_rule(
                 parse_condition(option, context.family)?.negated_if(option.negated)
             }
         };
-        parsed.rule.conditions.push(condition);
+        if HEADER_OPTIONS.contains(&option.name)
+            && let Some((_, first_count)) = parsed.rule.list_additions.first()
+        {
+            parsed.rule.conditions.insert(*first_count, condition);
+            parsed.rule.list_additions.iter_mut().for_each(|(_, count)| *count += 1);
+        } else {
+            parsed.rule.conditions.push(condition);
+        }
     }
+    parsed.rule.list_additions.extend(target_list.map(|list| (list, parsed.rule.conditions.len())));
     Ok(parsed)
 }

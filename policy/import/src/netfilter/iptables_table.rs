@@ -220,9 +220,8 @@ impl<'f> TableBuilder<'f> {
         }
     }
 
-    fn parse_rule(&self, chain: &str, args: &[String], line: &TableLine<'_>) -> Result<ParsedRule, String> {
-        let context: RuleContext<'_> =
-            RuleContext { facts: self.facts, family: line.family, chain, line_number: line.line_number };
+    fn parse_rule(&self, args: &[String], line: &TableLine<'_>) -> Result<ParsedRule, String> {
+        let context: RuleContext<'_> = RuleContext { facts: self.facts, family: line.family };
         parse_rule(args, &self.table, &context)
     }
 
@@ -234,7 +233,7 @@ impl<'f> TableBuilder<'f> {
         line: &TableLine<'_>,
         ruleset: &mut Ruleset,
     ) -> Result<Rule, String> {
-        let parsed: ParsedRule = self.parse_rule(name, args, line)?;
+        let parsed: ParsedRule = self.parse_rule(args, line)?;
         if parsed.has_several_addresses {
             self.chains_with_expanded_rules.insert(name.to_owned());
         }
@@ -279,7 +278,7 @@ impl<'f> TableBuilder<'f> {
         line: &TableLine<'_>,
         ruleset: &mut Ruleset,
     ) -> Result<usize, String> {
-        let wanted: Rule = self.parse_rule(name, args, line)?.rule;
+        let wanted: Rule = self.parse_rule(args, line)?.rule;
         let rule_count: usize = self.chain(name, line, ruleset)?.rules.len();
         self.spend(rule_count.saturating_mul(STEPS_PER_COMPARISON))?;
         let describe_conditions = |rule: &Rule| -> BTreeSet<String> {

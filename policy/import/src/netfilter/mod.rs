@@ -12,12 +12,14 @@
 //! | `ruleset`, `reachability`, `zones` | Model the ruleset, find its relevant chains, and assign interfaces to zones |
 //! | `ranges`, `encoding`, `flows`, `overlaps`, `decisions` | Implement number sets, flow sets and decision lists |
 //! | `matching`, `evaluator`, `convert` | Evaluate a condition, a chain and all hooks, respectively |
+//! | `dynamic_lists` | Tracks the flows that add themselves to a ban list |
 //! | `guards`, `limits` | Convert limits and reverse-path checks, or report them as missing |
 //! | `nat`, `rules`, `services`, `objects` | Write the policy tables |
 //! | `lists`, `list_rules`, `widening` | Number the ipsets, and rewrite decisions to forms that a rule can match |
 
 mod convert;
 mod decisions;
+mod dynamic_lists;
 mod encoding;
 mod evaluator;
 mod flows;

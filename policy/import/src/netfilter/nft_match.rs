@@ -9,7 +9,7 @@ use super::nft_json::{
     list_items, single_key_and_value, str_or_empty, unsupported_condition,
 };
 use super::ranges::RangeSet;
-use super::ruleset::{Guard, MatchCondition};
+use super::ruleset::{DynamicList, Guard, MatchCondition};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,6 +77,20 @@ impl<'j> NamedObjects<'j> {
         self.by_kind_and_name.get(&(kind, name)).copied()
     }
 
+    /// Returns the set to which a statement adds an element, if it does.
+    pub(super) fn list_filled_by(&self, statement: &Value) -> Option<DynamicList> {
+        let (_, set) = set_operation_and_name(statement).filter(|(operation, _)| *operation != "delete")?;
+        Some(self.dynamic_list(set, statement))
+    }
+
+    /// Identifies a set of this table. `key` is any expression that contains the set's key.
+    fn dynamic_list(&self, set: &str, key: &Value) -> DynamicList {
+        let table: &str = self.find("set", set).map_or("", |it| str_or_empty(&it["table"]));
+        let key: String = key.to_string();
+        let is_destination: bool = key.contains("\"daddr\"") && !key.contains("\"saddr\"");
+        DynamicList::new("set", &format!("{set} of table {table}"), is_destination)
+    }
+
     /// Converts a `match` statement to a condition. Appends a description to `not_imported` for each feature
     /// that is not imported, such as later changes to a dynamic set.
     pub(super) fn parse_match(
@@ -111,7 +125,8 @@ impl<'j> NamedObjects<'j> {
                     if self.filled_sets.contains(set) {
                         let guard: Guard =
                             Guard::Other(format!("the check against set {set}, which rules fill"));
-                        condition = MatchCondition::any([condition, MatchCondition::violates(guard)]);
+                        let added = MatchCondition::AddedItself(self.dynamic_list(set, left));
+                        condition = MatchCondition::any([condition, MatchCondition::violates(guard), added]);
                     }
                     self.condition_cache.insert(key.clone(), condition);
                 }

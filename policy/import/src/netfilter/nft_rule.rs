@@ -42,6 +42,8 @@ fn parse_statements<'j>(
     let mut rules: Vec<Rule> = Vec::new();
     for (index, statement) in statements.iter().enumerate() {
         let (name, body): (&str, &Value) = single_key_and_value(statement);
+        rule.list_additions
+            .extend(objects.list_filled_by(statement).map(|list| (list, rule.conditions.len())));
         if nft_effects::apply_statement(statements, index, objects, &mut rule)? {
             continue;
         }

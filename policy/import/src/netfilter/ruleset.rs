@@ -165,6 +165,24 @@ pub(super) struct Rule {
     pub(super) log: bool,
     /// Descriptions of the rule's effects that are not imported, such as setting a mark or assigning a helper.
     pub(super) unimported_features: Vec<String>,
+    /// The lists to which the rule adds a packet's address, each with the number of leading `conditions` that
+    /// the packet must satisfy for that.
+    pub(super) list_additions: Vec<(DynamicList, usize)>,
+}
+
+/// A `recent` list, ipset or nftables set that rules fill, and the address of a packet that is its key.
+#[derive(Clone, Debug)]
+pub(super) struct DynamicList {
+    /// The kind and the name, as messages show them.
+    pub(super) name: Rc<str>,
+    pub(super) side: PacketSide,
+}
+
+impl DynamicList {
+    pub(super) fn new(kind: &str, name: &str, is_keyed_by_destination: bool) -> DynamicList {
+        let side = if is_keyed_by_destination { PacketSide::Destination } else { PacketSide::Source };
+        DynamicList { name: format!("{kind} {name}").into(), side }
+    }
 }
 
 /// Selects the source or destination of a packet. For interfaces, this means ingress or egress.
@@ -213,6 +231,8 @@ pub(super) enum MatchCondition {
     Violates(Rc<Guard>),
     /// The address is a member of the ipset with this name.
     InIpset(PacketSide, Rc<str>),
+    /// The flow has itself passed a rule that adds it to the list.
+    AddedItself(DynamicList),
     /// A condition that the import cannot evaluate, with the reason.
     Unsupported(Rc<str>),
 }

@@ -165,6 +165,36 @@ fn filled_ipset_closes_and_opens_nothing() {
     );
 }
 
+/// Fails if a port whose callers are banned and then dropped is imported as open, or if the ban closes more.
+#[test]
+fn port_that_bans_its_callers_is_closed() {
+    for (add, check) in [
+        ("-m recent --set", "-m recent --rcheck"),
+        ("-j SET --add-set banned src", "-m set --match-set banned src"),
+    ] {
+        let drop = &format!("-A FORWARD {check} -j DROP");
+        let established = "-A FORWARD -m state --state ESTABLISHED -j ACCEPT";
+        let ban = &format!("-N BAN\n-A BAN {add}\n-A FORWARD -p tcp --dport 23 -j BAN");
+        let in_table = |table: &str| {
+            let exempt = "-A PREROUTING -p tcp --dport 22 -j ACCEPT";
+            format!("*{table}\n{exempt}\n-A PREROUTING -p tcp --dport 22:23 {add}\nCOMMIT\n")
+                + &filter(&[established, drop, PERMIT_ALL])
+        };
+        let without_state = format!("*filter\n:FORWARD ACCEPT\n{drop}\n{ban}\nCOMMIT\n");
+        for (text, expected) in [
+            (filter(&[established, ban, drop, PERMIT_ALL]), &[22, 80][..]),
+            (in_table("raw"), &[22, 80]),
+            (in_table("nat"), &[22, 80]),
+            // The SYN passes, but no later packet does.
+            (without_state, &[22, 80]),
+            // The first connection works.
+            (filter(&[established, drop, ban, PERMIT_ALL]), &[22, 23, 80]),
+        ] {
+            assert_eq!(reachable_ports(&import_v4(&text)), expected, "{text}");
+        }
+    }
+}
+
 #[test]
 fn mark_without_verdict_is_named() {
     let mangle = "*mangle\n:PREROUTING ACCEPT\n-A PREROUTING -j MARK --set-mark 2\nCOMMIT\n";

@@ -146,7 +146,9 @@ fn set_filled_by_rules_keeps_static_elements() {
             json!([{"accept": null}]),
         ],
     );
-    assert_open_and_named(&imported);
+    // A caller of port 23 bans itself. The set holds only IPv4 addresses.
+    assert_eq!(reachable_ports(&imported), [22, 80]);
+    assert_eq!(ipv6_ports(&imported), ALL_PORTS);
     assert!(permitted_ports(&imported, ("192.0.2.7", "10.0.2.1"), &ALL_PORTS).is_empty());
     assert!(summary_contains(&imported, "the update of set s"));
 }

@@ -8,7 +8,7 @@ use super::super::flows::{
 use super::super::ranges::RangeSet;
 use super::super::ruleset::{MatchCondition, PacketSide};
 use super::{
-    ConditionEvalContext, FlowPath, FlowsAndUncertaintyReason, GuardId, UNKNOWN_ROUTER_ADDRESSES_REASON,
+    ConditionEvalContext, FlowPath, FlowsAndUncertaintyReason, UNKNOWN_ROUTER_ADDRESSES_REASON,
     to_certain_matches,
 };
 
@@ -187,11 +187,8 @@ impl ConditionEvalContext<'_> {
     }
 
     /// Matches membership in an ipset. The match is certain only if a policy rule can name the set as an address
-    /// list, or if rules fill the set, which makes it a guard.
+    /// list.
     pub(super) fn match_ipset(&self, side: PacketSide, name: &str) -> Vec<FlowsAndUncertaintyReason> {
-        if self.ipsets_filled_by_rules.contains(name) {
-            return self.all_flows_if(self.violated_guards.contains(&GuardId::FilledIpset(name)));
-        }
         let explanation: &str = if self.is_nat {
             ", and NAT rules cannot use address lists"
         } else if self.path != FlowPath::Transit {

@@ -14,7 +14,8 @@ use super::flows::{
 use super::lists::ListRegistry;
 use super::ranges::RangeSet;
 use super::ruleset::{
-    Guard, Hook, MatchCondition, PRIORITY_CONNTRACK, PRIORITY_DSTNAT, PRIORITY_SRCNAT, PacketSide,
+    DynamicList, Guard, Hook, MatchCondition, PRIORITY_CONNTRACK, PRIORITY_DSTNAT, PRIORITY_SRCNAT,
+    PacketSide,
 };
 use super::zones::ZoneMap;
 use std::collections::BTreeSet;
@@ -30,6 +31,14 @@ pub(super) enum PacketClass {
     /// The client's packets after the first.
     Later,
     Replies,
+}
+
+/// Flows that have added one of their addresses to a [`DynamicList`].
+pub(super) struct ListedFlows {
+    pub(super) list: Rc<str>,
+    /// True for the server's address, and false for the client's.
+    pub(super) is_server: bool,
+    pub(super) flows: Vec<FlowSet>,
 }
 
 /// Distinguishes transit flows from flows to the router itself.
@@ -102,6 +111,7 @@ pub(super) struct ConditionEvalContext<'v> {
     /// True if ipsets become address lists.
     pub(super) use_address_lists: bool,
     pub(super) ipsets_filled_by_rules: &'v BTreeSet<String>,
+    pub(super) listed_flows: &'v [ListedFlows],
     /// The guards that the packets violate. Ordinary traffic violates none.
     pub(super) violated_guards: &'v BTreeSet<GuardId<'v>>,
     pub(super) path: FlowPath,
@@ -200,8 +210,32 @@ impl ConditionEvalContext<'_> {
                 Guard::SessionsPerSource { max: 0, .. } | Guard::SessionsPerDestination { max: 0 } => true,
                 _ => self.violated_guards.contains(&GuardId::of(guard)),
             }),
+            MatchCondition::InIpset(side, name) if self.ipsets_filled_by_rules.contains(&**name) => {
+                match self.violated_guards.contains(&GuardId::FilledIpset(name)) {
+                    true => self.all_flows_if(true),
+                    false => self.match_listed_flows(&DynamicList::new(
+                        "ipset",
+                        name,
+                        *side == PacketSide::Destination,
+                    ))?,
+                }
+            }
             MatchCondition::InIpset(side, name) => self.match_ipset(*side, name),
+            MatchCondition::AddedItself(list) => self.match_listed_flows(list)?,
         })
+    }
+
+    fn match_listed_flows(
+        &self,
+        list: &DynamicList,
+    ) -> Result<Vec<FlowsAndUncertaintyReason>, LimitExceeded> {
+        self.budget.spend(self.listed_flows.len())?;
+        let reason: Rc<str> =
+            format!("the flow adds its own address to {}, so it counts as a member", list.name).into();
+        let is_in_list =
+            |it: &&ListedFlows| it.list == list.name && it.is_server == self.is_server_side(list.side);
+        let members = self.listed_flows.iter().filter(is_in_list).flat_map(|it| &it.flows);
+        Ok(members.map(|flows| (flows.clone(), Some(reason.clone()))).collect())
     }
 
     /// Returns the complement of the flows that satisfy `condition`. An uncertain match stays uncertain.
@@ -306,7 +340,7 @@ impl ConditionEvalContext<'_> {
     }
 
     /// Returns true if this endpoint of the packet is the flow's server.
-    fn is_server_side(&self, side: PacketSide) -> bool {
+    pub(super) fn is_server_side(&self, side: PacketSide) -> bool {
         (side == PacketSide::Destination) != self.is_reply()
     }
 
