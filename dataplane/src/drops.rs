@@ -163,8 +163,9 @@ drop_reasons! {
     /// The destination is under a SYN flood (`syn_flood`), so the SYN was answered with a challenge. A real
     /// client answers the challenge and repeats its SYN.
     SynChallenged = "syn_challenged",
-    /// The route to the packet's source address does not lead into the zone from which the packet came
-    /// (`reverse_path`).
+    /// The route to the packet's source address does not lead into the zone from which the packet came.
+    /// Either the zone sets `reverse_path`, or a flow to a public NAT address has the source address of a
+    /// tunnel or of a connected inside network.
     ReversePath = "reverse_path",
     /// The packet was waiting for a peer to acknowledge its new session (`replication.setup_ack`). Either the
     /// wait timed out and the policy drops such packets, or the session ended first.
@@ -204,6 +205,9 @@ drop_reasons! {
     PolicyBehind = "policy_behind",
     /// The source or destination address is blocked; `tidegate block` lists the blocks.
     Blocked = "blocked",
+    /// An IPsec policy in the kernel (`ip xfrm policy`) forbids forwarding the packet in the clear, and
+    /// Tidegate does not apply IPsec.
+    IpsecRequired = "ipsec_required",
 }
 
 /// The number of drop reasons.

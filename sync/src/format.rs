@@ -98,4 +98,13 @@ mod tests {
         // A truncated header is treated as format 0 data.
         assert_eq!(Format::parse_header(&FORMAT_HEADER_MAGIC), Ok((Format::FIRST, &FORMAT_HEADER_MAGIC[..])));
     }
+
+    // Fails if a format is added without raising the version, so that an irreversible upgrade looks like a
+    // reinstallation. Once a version is published, only a new version may extend the range.
+    #[test]
+    fn version_identifies_newest_format() {
+        let (version, formats) = ("0.6.0", 7..=8);
+        assert_eq!(version, env!("CARGO_PKG_VERSION"));
+        assert!(formats.contains(&Format::NEWEST.0), "format {} needs a new version", Format::NEWEST);
+    }
 }

@@ -11,8 +11,8 @@ use crate::engine::sessions::Sessions;
 use crate::group::VirtualAddresses;
 use crate::names::ZoneId;
 use crate::route::{
-    NextHop, OfferedHops, PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT, flow_hash,
-    select_by_weight,
+    NextHop, OfferedHops, PacketTuples, PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot,
+    TUNNEL_PORT, flow_hash, select_by_weight,
 };
 use crate::session::Direction;
 use crate::session::uplink::{SessionUplink, UplinkEntry, UplinkTag};
@@ -80,12 +80,29 @@ impl SessionRouter<'_> {
             public_source: self.nat.public_source(sessions, slot, direction),
             entry: sessions.uplink_entry(slot),
         };
-        match (direction, flow.entry.uplink()) {
+        let route: SessionRoute = match (direction, flow.entry.uplink()) {
             (Direction::Original, _) => self.route_original(&flow),
             (Direction::Reply, SessionUplink::Inbound { interface, .. }) => {
                 self.route_reply_to(&flow, interface)
             }
             (Direction::Reply, _) => SessionRoute::unpinned(self.route_within_zone(&flow)),
+        };
+        if let Some(ipsec) = self.routes.ipsec_policies()
+            && let RouteResolution::Routed { port, .. } = route.resolution
+            && ipsec.forbids_cleartext(&self.packet_tuples(sessions, slot, direction), port)
+        {
+            return SessionRoute::unpinned(RouteResolution::Drop(DropReason::IpsecRequired));
+        }
+        route
+    }
+
+    /// Returns the tuples of the packets that a session receives in `direction`.
+    fn packet_tuples(&self, sessions: &Sessions, slot: SlotId, direction: Direction) -> PacketTuples {
+        let real: Tuple = self.nat.tuple_with_real_addresses(sessions, slot);
+        PacketTuples {
+            received: self.nat.sent_tuple(sessions, slot, direction.opposite()).reversed(),
+            real: if direction == Direction::Original { real } else { real.reversed() },
+            sent: self.nat.sent_tuple(sessions, slot, direction),
         }
     }
 

@@ -5,6 +5,7 @@
 //! cached egress.
 
 mod ecmp;
+mod ipsec;
 mod multicast;
 mod next_hops;
 mod rules;
@@ -16,6 +17,7 @@ mod tests;
 mod tunnels;
 
 pub use ecmp::{flow_hash, select_by_weight};
+pub use ipsec::{IpsecDirection, IpsecPolicies, IpsecPolicy, MaskedPort, PacketTuples};
 pub use multicast::{MulticastRoute, MulticastRoutes, PortSet};
 pub use next_hops::OfferedHops;
 pub use rules::{RouteKey, RoutingAction, RoutingRule};

@@ -2,7 +2,7 @@
 
 use super::ecmp::{flow_hash, select_by_weight};
 use super::table::{BackupHop, NextHop, Route, RouteMatch};
-use super::{PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, rules};
+use super::{PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT, rules};
 use crate::addr::{Addr, Tuple};
 use crate::drops::DropReason;
 
@@ -56,6 +56,7 @@ impl RouteSnapshot {
 
     /// Returns a next hop to `key.dst` on an interface for which `is_arrival_port` is true. Routes of any
     /// metric and prefix length count, in every table that the rules select for the public or the real source.
+    /// If the ordinary route leads into a tunnel or a connected inside network, only its own prefix counts.
     /// Returns `None` if there is no such next hop, or if the ordinary route refuses the packet.
     pub fn reply_hop(
         &self,
@@ -63,9 +64,44 @@ impl RouteSnapshot {
         public_source: Addr,
         is_arrival_port: impl Fn(&PortInfo) -> bool,
     ) -> Option<&NextHop> {
-        if self.route(key).is_some_and(|route| !matches!(route, Route::Via(_))) {
-            return None;
+        if let Some(matched) = self.match_route(key) {
+            let ordinary: OfferedHops<'_> = OfferedHops::of_route(matched)?;
+            if self.leads_inside(matched, key.dst) {
+                return ordinary.all().find(|hop| self.usable_port(hop).is_some_and(&is_arrival_port));
+            }
         }
+        self.hop_on_arrival_port(key, public_source, is_arrival_port)
+    }
+
+    /// Returns true if a flow that is translated on arrival at `port` must be refused: reply-to would answer
+    /// through that interface, but the client's address belongs to a tunnel or a connected inside network in
+    /// another zone. The arguments are those of [`RouteSnapshot::resolve_reply_via`].
+    pub fn is_reply_via_forbidden(&self, key: &RouteKey, public_source: Addr, port: PortId) -> bool {
+        let inside_route = self.match_route(key).filter(|matched| self.leads_inside(*matched, key.dst));
+        let Some(ordinary) = inside_route.and_then(OfferedHops::of_route) else { return false };
+        let zone_of = |port: PortId| self.host_zone_by_port_id(port, key.dst);
+        ordinary.all().all(|hop| hop.port.and_then(zone_of) != zone_of(port))
+            && self.hop_on_arrival_port(key, public_source, |candidate| candidate.id == port).is_some()
+    }
+
+    /// Returns true if the route to `dst` is a tunnel route, or a connected network on an interface without a
+    /// default route.
+    fn leads_inside(&self, matched: RouteMatch<'_>, dst: Addr) -> bool {
+        let Route::Via(hops) = matched.route else { return false };
+        let has_default_route = |hop: &NextHop| match hop.port {
+            Some(port) => self.default_route_ports.contains(&(port, dst.is_v4())),
+            None => matched.prefix().is_some_and(|prefix| prefix.prefix_len() == 0),
+        };
+        hops.iter()
+            .any(|hop| hop.port == Some(TUNNEL_PORT) || hop.gateway.is_none() && !has_default_route(hop))
+    }
+
+    fn hop_on_arrival_port(
+        &self,
+        key: &RouteKey,
+        public_source: Addr,
+        is_arrival_port: impl Fn(&PortInfo) -> bool,
+    ) -> Option<&NextHop> {
         let hash: u64 = flow_hash(&Tuple { src: key.dst, dst: public_source, ..Tuple::default() });
         let is_on_port = |hop: &NextHop| self.usable_port(hop).is_some_and(&is_arrival_port);
         // Two providers can share one interface. The public address then identifies the gateway.

@@ -3,6 +3,7 @@
 use super::kernel::KernelRule;
 use super::nexthop::{NexthopDumpConnection, NexthopEvents};
 use super::rules;
+use super::xfrm::XfrmConnection;
 use crate::error::MirrorError;
 use futures::TryStreamExt;
 use rtnetlink::packet_core::NetlinkMessage;
@@ -28,6 +29,7 @@ pub(super) struct PendingMirrorRefresh {
     pub(super) first_event_at: Option<Instant>,
     last_event_at: Option<Instant>,
     pub(super) needs_non_neighbour_tables_reread: bool,
+    pub(super) needs_ipsec_reread: bool,
     pub(super) needs_full_reread: bool,
 }
 
@@ -70,6 +72,7 @@ pub(super) struct NetlinkConnections {
     pub(super) nexthop_events: NexthopEvents,
     pub(super) dump_handle: Handle,
     pub(super) nexthop_dump_connection: NexthopDumpConnection,
+    pub(super) xfrm: Option<XfrmConnection>,
     _tasks: tokio::task::JoinSet<()>,
 }
 
@@ -96,7 +99,15 @@ pub(super) fn open_netlink_connections() -> Result<NetlinkConnections, MirrorErr
     let (connection, dump_handle, _) = rtnetlink::new_connection()?;
     tasks.spawn(connection);
     let (nexthop_dump_connection, nexthop_events) = NexthopDumpConnection::connect(&mut tasks)?;
-    Ok(NetlinkConnections { events, nexthop_events, dump_handle, nexthop_dump_connection, _tasks: tasks })
+    let xfrm = XfrmConnection::connect(&mut tasks)?;
+    Ok(NetlinkConnections {
+        events,
+        nexthop_events,
+        dump_handle,
+        nexthop_dump_connection,
+        xfrm,
+        _tasks: tasks,
+    })
 }
 
 /// Reads all routing rules in order, IPv4 first.

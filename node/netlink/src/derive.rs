@@ -11,7 +11,9 @@ use std::sync::Arc;
 use tidegate_config::{InterfaceSelector, PartialChecksumsConfig, PortConfig};
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::names::ZoneId;
-use tidegate_dataplane::route::{MulticastRoutes, PortId, PortInfo, RouteSnapshot, SnapshotBuilder, TableId};
+use tidegate_dataplane::route::{
+    IpsecPolicies, IpsecPolicy, MulticastRoutes, PortId, PortInfo, RouteSnapshot, SnapshotBuilder, TableId,
+};
 
 /// A configured port with its zone resolved to an id.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,6 +48,7 @@ pub struct ForwardingState {
     pub port_infos: Vec<PortInfo>,
     /// Routing tables and rules.
     pub routes: RoutingTables,
+    pub ipsec_policies: IpsecPolicies,
     /// The node's own addresses, including broadcast and anycast addresses but not loopback addresses.
     pub local_addresses: BTreeSet<Addr>,
     /// The candidate source addresses of each port for NAT and ICMP errors, most preferred first.
@@ -110,6 +113,7 @@ pub fn derive_forwarding_state(
         ports,
         port_infos,
         routes,
+        ipsec_policies: convert_ipsec_policies(kernel, &port_by_ifindex),
         local_addresses,
         source_addresses: collect_source_addresses(kernel, &port_by_ifindex),
         neighbour_macs,
@@ -160,7 +164,20 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
         builder.add_neighbour(*port, *addr, *mac);
     }
     builder.set_multicast_routes(state.multicast_routes.clone());
+    builder.set_ipsec_policies(state.ipsec_policies.clone());
     builder.build()
+}
+
+/// Maps the interfaces of the policies to ports, and omits the policies for other interfaces.
+fn convert_ipsec_policies(kernel: &KernelTables, port_by_ifindex: &BTreeMap<u32, PortId>) -> IpsecPolicies {
+    let policies = kernel.ipsec_policies.iter().filter_map(|entry| {
+        let egress_port: Option<PortId> = match entry.egress_ifindex {
+            Some(ifindex) => Some(*port_by_ifindex.get(&ifindex)?),
+            None => None,
+        };
+        Some(IpsecPolicy { egress_port, ..entry.policy })
+    });
+    IpsecPolicies::new(policies.collect())
 }
 
 fn select_interfaces(

@@ -4,6 +4,7 @@ use ipnet::{IpNet, Ipv6Net};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use tidegate_dataplane::addr::Mac;
+use tidegate_dataplane::route::IpsecPolicy;
 
 /// A snapshot of the links, addresses, routes and neighbours of one network namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -24,6 +25,15 @@ pub struct KernelTables {
     pub multicast_routes: Vec<KernelMulticastRoute>,
     /// Neighbours with a usable MAC address, by ifindex and IP address.
     pub neighbours: BTreeMap<(u32, IpAddr), Neighbour>,
+    /// The IPsec policies that can apply to transit traffic, oldest first.
+    pub ipsec_policies: Vec<KernelIpsecPolicy>,
+}
+
+/// An IPsec policy whose interface, if it names one, has not been mapped to a port yet.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KernelIpsecPolicy {
+    pub policy: IpsecPolicy,
+    pub egress_ifindex: Option<u32>,
 }
 
 /// A network interface.

@@ -28,11 +28,12 @@ mod routes;
 mod rules;
 mod tunnels;
 mod unreachable;
+mod xfrm;
 
 pub use derive::{ForwardingState, PortState, PortZoneBinding, build_snapshot, derive_forwarding_state};
 pub use kernel::{
-    KernelBondMember, KernelLink, KernelMulticastRoute, KernelNextHop, KernelRoute, KernelRule, KernelTables,
-    LinkAddress, Neighbour, NextHopObject, RouteKind, RuleAction,
+    KernelBondMember, KernelIpsecPolicy, KernelLink, KernelMulticastRoute, KernelNextHop, KernelRoute,
+    KernelRule, KernelTables, LinkAddress, Neighbour, NextHopObject, RouteKind, RuleAction,
 };
 pub use mirror::{KernelMirror, MirrorHandle, MirrorStatus, MirrorUpdate};
 pub use neighbour_timers::shorten_neighbour_timers;

@@ -13,13 +13,15 @@ use super::derive::{
 };
 use super::kernel::KernelTables;
 use super::tunnels::TunnelRoutes;
+use super::xfrm::XfrmConnection;
 use super::{multicast, parse};
 use crate::error::MirrorError;
+use futures::future::OptionFuture;
 use futures::{StreamExt, TryStreamExt};
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::link::LinkMessage;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkEvent, LinkMessage};
 use rtnetlink::packet_route::route::RouteMessage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -84,6 +86,7 @@ pub struct MirrorHandle {
     inputs: Arc<Mutex<MirrorInputs>>,
     status: Arc<Mutex<MirrorStatus>>,
     inputs_changed: Arc<Notify>,
+    offloads_changed: Arc<Notify>,
     updates: watch::Receiver<MirrorUpdate>,
 }
 
@@ -164,6 +167,12 @@ impl MirrorHandle {
         self.updates.clone()
     }
 
+    /// Waits until the kernel reports a change to the offloads (`ethtool -K`) of any interface. Only one task
+    /// may wait.
+    pub async fn wait_for_offload_change(&self) {
+        self.offloads_changed.notified().await;
+    }
+
     pub fn status(&self) -> MirrorStatus {
         lock(&self.status).clone()
     }
@@ -178,6 +187,7 @@ pub struct KernelMirror {
     inputs: Arc<Mutex<MirrorInputs>>,
     status: Arc<Mutex<MirrorStatus>>,
     inputs_changed: Arc<Notify>,
+    offloads_changed: Arc<Notify>,
     update_sender: watch::Sender<MirrorUpdate>,
 }
 
@@ -197,6 +207,7 @@ impl KernelMirror {
             inputs: inputs.clone(),
             status: status.clone(),
             inputs_changed: inputs_changed.clone(),
+            offloads_changed: Arc::default(),
             updates: receiver,
         };
         let (kernel_tables, static_multicast_routes) = (KernelTables::default(), Vec::new());
@@ -208,6 +219,7 @@ impl KernelMirror {
                 inputs,
                 status,
                 inputs_changed,
+                offloads_changed: handle.offloads_changed.clone(),
                 update_sender: sender,
             },
             handle,
@@ -251,6 +263,8 @@ impl KernelMirror {
         let mut not_before = Instant::now();
         loop {
             let due = pending.due_at().map(|d| d.max(not_before));
+            let ipsec_change =
+                OptionFuture::from(connections.xfrm.as_ref().map(XfrmConnection::wait_for_change));
             tokio::select! {
                 event = connections.events.next() => match event {
                     Some((message, _)) => self.handle_event(message, &mut pending),
@@ -260,6 +274,10 @@ impl KernelMirror {
                     Some(_) => pending.schedule_after_event(true),
                     None => return Err(MirrorError::Closed),
                 },
+                Some(()) = ipsec_change => {
+                    pending.needs_ipsec_reread = true;
+                    pending.schedule_after_event(false);
+                }
                 () = self.inputs_changed.notified() => pending.schedule_after_event(false),
                 _ = audit.tick() => {
                     let before = self.kernel_tables.clone();
@@ -271,6 +289,9 @@ impl KernelMirror {
                 () = sleep_until(due) => {
                     let started = Instant::now();
                     let work = std::mem::take(&mut pending);
+                    if work.needs_ipsec_reread {
+                        self.read_ipsec_policies(&connections).await?;
+                    }
                     if work.needs_full_reread {
                         self.read_all_tables(&connections).await?;
                     } else if work.needs_non_neighbour_tables_reread {
@@ -313,12 +334,18 @@ impl KernelMirror {
                     pending.schedule_after_event(false);
                 }
             }
+            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewLink(link)) => {
+                if link.attributes.contains(&LinkAttribute::Event(LinkEvent::Features)) {
+                    self.offloads_changed.notify_one();
+                }
+                pending.schedule_after_event(true);
+            }
             NetlinkPayload::InnerMessage(_) => pending.schedule_after_event(true),
             _ => {}
         }
     }
 
-    /// Dumps all tables except the neighbours.
+    /// Dumps all tables except the neighbours and the IPsec policies.
     async fn read_tables_except_neighbours(
         &mut self,
         connections: &NetlinkConnections,
@@ -367,7 +394,15 @@ impl KernelMirror {
         Ok(())
     }
 
+    async fn read_ipsec_policies(&mut self, connections: &NetlinkConnections) -> Result<(), MirrorError> {
+        if let Some(xfrm) = &connections.xfrm {
+            self.kernel_tables.ipsec_policies = xfrm.dump().await?;
+        }
+        Ok(())
+    }
+
     async fn read_all_tables(&mut self, connections: &NetlinkConnections) -> Result<(), MirrorError> {
+        self.read_ipsec_policies(connections).await?;
         self.read_tables_except_neighbours(connections).await?;
         let mut neighbours = connections.dump_handle.neighbours().get().execute();
         self.kernel_tables.neighbours.clear();
@@ -439,6 +474,7 @@ fn is_same_forwarding_state(a: &ForwardingState, b: &ForwardingState) -> bool {
     a.port_infos == b.port_infos
         && a.forwarding_mtus == b.forwarding_mtus
         && a.routes == b.routes
+        && a.ipsec_policies == b.ipsec_policies
         && a.local_addresses == b.local_addresses
         && a.source_addresses == b.source_addresses
         && a.neighbour_macs == b.neighbour_macs
@@ -451,45 +487,11 @@ fn is_equal_ignoring_neighbours(a: &KernelTables, b: &KernelTables) -> bool {
         && a.addresses == b.addresses
         && a.rules == b.rules
         && a.routes == b.routes
+        && a.ipsec_policies == b.ipsec_policies
         && a.nexthop_objects == b.nexthop_objects
         && a.multicast_routes == b.multicast_routes
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn source_address_order_changes_forwarding_state() {
-        // Fails if the snapshot is kept when the same addresses get another order of preference.
-        let state = |addresses: [&str; 2]| ForwardingState {
-            source_addresses: addresses.map(|text| (PortId(0), text.parse().unwrap())).to_vec(),
-            ..ForwardingState::default()
-        };
-        let before = state(["10.1.0.1/24", "10.2.0.1/24"]);
-        assert!(is_same_forwarding_state(&before, &before));
-        assert!(!is_same_forwarding_state(&before, &state(["10.2.0.1/24", "10.1.0.1/24"])));
-    }
-
-    #[test]
-    fn forwarding_mtu_replaces_the_snapshot() {
-        let (mut mirror, handle) = KernelMirror::new(Vec::new());
-        let generation_with = |mtu| {
-            handle.set_port_forwarding_mtu(PortId(0), mtu);
-            mirror.publish_forwarding_state();
-            mirror.route_snapshot_generation
-        };
-        assert_eq!([None, Some(1774), Some(1774), None].map(generation_with), [1, 2, 2, 3]);
-    }
-
-    #[test]
-    fn stable_connection_resets_reconnect_backoff() {
-        // Fails if old failures delay a later reconnect, or if repeated failures do not back off.
-        let mut backoff = Duration::ZERO;
-        for expected_ms in [50, 100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000] {
-            backoff = next_reconnect_backoff(backoff, Duration::from_millis(10));
-            assert_eq!(backoff, Duration::from_millis(expected_ms));
-        }
-        assert_eq!(next_reconnect_backoff(backoff, Duration::from_secs(60)), RECONNECT_BACKOFF_MIN);
-    }
-}
+#[path = "mirror_tests.rs"]
+mod tests;

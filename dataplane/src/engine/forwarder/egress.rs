@@ -148,7 +148,7 @@ impl Forwarder {
             // Likewise, send no error if there are virtual addresses, because another node is expected to
             // take over.
             (DropReason::PortDown, _) if self.has_virtual_addresses() => None,
-            (DropReason::RouteRefused, Some(Route::Blackhole)) => None,
+            (DropReason::RouteRefused, Some(Route::Blackhole)) | (DropReason::IpsecRequired, _) => None,
             (DropReason::RouteRefused, Some(Route::Prohibit)) => Some(IcmpErrorKind::AdminProhibited),
             (DropReason::RouteRefused, Some(Route::Unreachable)) if ctx.packet.is_v4 => {
                 Some(IcmpErrorKind::HostUnreachable)

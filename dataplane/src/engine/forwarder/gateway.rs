@@ -78,6 +78,9 @@ impl Forwarder {
         if !self.gateway_binding.is_some_and(may_send) {
             return Verdict::Drop(DropReason::VirtualAddress);
         }
+        if state.policy.as_ref().is_some_and(|policy| policy.is_blocked(dst)) {
+            return Verdict::Drop(DropReason::Blocked);
+        }
         let egress = match resolve_egress(&state.routes, &RouteKey { src, dst, ingress_port: None }, 0) {
             Ok((_, egress)) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {

@@ -1,6 +1,7 @@
 //! Forwards ICMP errors that relate to an existing session.
 
 use super::gateway::is_relayed_to_local_tunnel;
+use super::path_checks::requires_ipsec;
 use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::egress::EgressError;
@@ -67,6 +68,10 @@ impl Forwarder {
         };
         if egress.zone != Some(out_zone) {
             return Verdict::Drop(DropReason::ZoneMismatch);
+        }
+        // The error may come from a router, whose address is not one of the session's.
+        if requires_ipsec(state, ctx, egress.port) {
+            return Verdict::Drop(DropReason::IpsecRequired);
         }
         if ctx.packet.ttl <= 1 {
             return Verdict::Drop(DropReason::TtlExpired);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `process` | The batch pipeline and the path for established sessions |
 //! | `setup` | A flow's first packet: route lookup, policy evaluation and session creation |
+//! | `path_checks` | The route back to a flow's source, and the kernel's IPsec policies |
 //! | `syn_challenge` | Verifying the sources of SYNs during a flood |
 //! | `egress`, `send` | Egress selection, header rewriting and fragmentation |
 //! | `nat`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
@@ -35,6 +36,7 @@ mod nat;
 mod node_traffic;
 mod packet_queue;
 mod park;
+mod path_checks;
 mod port_order;
 mod prefix_nat;
 mod process;

@@ -9,7 +9,7 @@
 use super::setup::FirstPacketEgress;
 use crate::addr::{Mac, Tuple, proto};
 use crate::drops::DropReason;
-use crate::engine::forwarder::setup::fails_reverse_path_check;
+use crate::engine::forwarder::path_checks::{fails_reverse_path_check, requires_ipsec};
 use crate::engine::limits::NewFlow;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::state::multicast::{CachedLeaves, MulticastLeaves, cold_flags_for_tuple};
@@ -356,7 +356,9 @@ impl Forwarder {
                 state.count_drop(DropReason::PortDown);
                 continue;
             };
-            if self.exceeds_mtu(ctx, &egress) {
+            if requires_ipsec(state, ctx, port) {
+                state.count_drop(DropReason::IpsecRequired);
+            } else if self.exceeds_mtu(ctx, &egress) {
                 self.send_multicast_leaf_fragments(state, frame, ctx, &egress);
             } else if let Some(previous) = last_unfragmented.replace(egress) {
                 self.queue_multicast_copy(state, ctx, &previous);

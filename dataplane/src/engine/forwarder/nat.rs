@@ -23,6 +23,7 @@ const MAX_POOL_ADDRESSES_TRIED: usize = 4;
 /// Protocols whose ports the engine does not parse but whose checksum covers the IP addresses: DCCP (RFC
 /// 4340) and UDP-Lite (RFC 3828).
 const UNTRANSLATABLE_PROTOCOLS: [u8; 2] = [33, 136];
+const PORT_TRANSLATED_PROTOCOLS: [u8; 3] = [proto::TCP, proto::UDP, proto::ICMP];
 
 /// The source address of a new flow after NAT.
 enum PostNatSourceAddress {
@@ -138,21 +139,19 @@ impl Forwarder {
             let inherited = replaced
                 .filter(|(_, old_tuple)| *old_tuple == nat_tuple)
                 .and_then(|(old, _)| state.nat.inherit_nat_tuple(&state.sessions, old, nat_tuple));
-            if let Some(reservation) =
-                inherited.or_else(|| state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple))
-            {
-                return Ok(Some(reservation));
-            }
+            return inherited
+                .or_else(|| state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple))
+                .map_or_else(|| reserve_other_source_port(state, &ctx.tuple, nat_tuple), Ok)
+                .map(Some);
         }
         let addresses = match source {
             PostNatSourceAddress::Shared(addresses) => addresses,
-            // The flow is a hairpin, or its tuple collides with another flow. Translate the client to one of
-            // this node's addresses.
+            // The flow is a hairpin. Translate the client to one of this node's addresses.
             _ => {
                 [self.snat_address_on_interface(state, &ctx.route_key(), params, now)?].into_iter().collect()
             }
         };
-        if !matches!(ctx.tuple.protocol, proto::TCP | proto::UDP | proto::ICMP) {
+        if !PORT_TRANSLATED_PROTOCOLS.contains(&ctx.tuple.protocol) {
             // Without ports, only one host at a time can use a public address for a given protocol and
             // server. Skip interface addresses, because such traffic to them belongs to the kernel.
             let mut usable = addresses
@@ -468,6 +467,24 @@ impl Forwarder {
             || self.is_virtual_address_on(port, nat_tuple.src)
             || nat.uses_interface_addresses() && state.routes.has_interface_address(port, nat_tuple.src)
     }
+}
+
+/// Reserves another source port for a flow whose NAT tuple, `taken`, is in use. The source address stays,
+/// because the server may base its access control on it.
+#[cold]
+fn reserve_other_source_port(
+    state: &ShardState,
+    flow: &Tuple,
+    taken: Tuple,
+) -> Result<NatReservation, DropReason> {
+    if !PORT_TRANSLATED_PROTOCOLS.contains(&flow.protocol) {
+        return Err(DropReason::NatNoPorts);
+    }
+    // The client can reach the server through any node, so each node keeps to its own port blocks.
+    let ports = state.nat.available_nat_ports(state.cluster_view.as_deref(), false);
+    port_order::candidate_ports(flow, ports.ok_or(DropReason::NatNotReady)?, true)
+        .find_map(|src_port| state.nat.reserve_nat_tuple(&state.sessions, flow, Tuple { src_port, ..taken }))
+        .ok_or(DropReason::NatPortsExhausted)
 }
 
 /// Returns the tuple, after NAT, of the outgoing packet that `packet` replies to or quotes in an ICMP error.

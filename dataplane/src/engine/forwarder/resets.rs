@@ -2,14 +2,14 @@
 //! endpoints get a reset that they will accept. Resets share a rate limit with the ICMP errors that the
 //! engine generates.
 
-use crate::addr::{Addr, Tuple, proto};
+use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::build::TcpReset;
 use crate::packet::{Fragment, L4, tcp_flags};
-use crate::route::{Egress, RouteResolution};
+use crate::route::{Egress, PacketTuples, RouteResolution};
 use crate::session::record::cold_flag;
 use crate::session::tcp::rst_seq_and_ack;
 use crate::session::{Direction, EndReason, State};
@@ -147,6 +147,10 @@ impl Forwarder {
             tuple.src =
                 egress.zone.and_then(|zone| nat.prefix_nat_to_public(zone, tuple.src)).unwrap_or(tuple.src);
         }
+        let tuples = PacketTuples { received: ctx.packet.tuple, real: ctx.tuple, sent: tuple };
+        if state.routes.ipsec_policies().is_some_and(|ipsec| ipsec.forbids_cleartext(&tuples, egress.port)) {
+            return Ok(());
+        }
         let reset = TcpReset { tuple, seq: Some(segment.seq), ack: Some(segment.ack) };
         self.send_reset(state, &reset, &egress, now);
         // The sequence number of a keep-alive is one less than the receiver expects.
@@ -193,22 +197,16 @@ impl Forwarder {
         trigger: RevocationTrigger,
     ) -> Option<ArrayVec<(TcpReset, Egress), 2>> {
         state.sessions.unoffload(slot);
-        let (hot, cold, original) = (
-            *state.sessions.hot(slot),
-            *state.sessions.cold_lines(slot),
-            state.sessions.original_tuple(slot),
-        );
-        let nat_tuple = state.nat.nat_tuple(&state.sessions, slot).unwrap_or(original);
+        let (hot, cold) = (*state.sessions.hot(slot), *state.sessions.cold_lines(slot));
         // Route and translate each reset like a packet from the opposite endpoint.
-        let resets = [(Direction::Reply, original.reversed()), (Direction::Original, nat_tuple)].map(
-            |(direction, tuple)| {
-                let route: RouteResolution =
-                    state.session_router().current_route(&state.sessions, slot, direction).resolution;
-                let src: Addr =
-                    state.nat.public_source(&state.sessions, slot, direction).unwrap_or(tuple.src);
-                (Tuple { src, ..tuple }, self.generated_packet_egress(state, route))
-            },
-        );
+        let resets = [Direction::Reply, Direction::Original].map(|direction| {
+            let route: RouteResolution =
+                state.session_router().current_route(&state.sessions, slot, direction).resolution;
+            (
+                state.nat.sent_tuple(&state.sessions, slot, direction),
+                self.generated_packet_egress(state, route),
+            )
+        });
         if resets.iter().any(|(_, route)| matches!(route, Err(Some(_))))
             && cold.flags & cold_flag::REJECT_AWAITING_NEIGHBOUR == 0
         {

@@ -1,5 +1,6 @@
 //! Handles the first packet of a flow: route lookup, policy evaluation and session creation.
 
+use super::path_checks::{fails_reverse_path_check, is_reply_forbidden, new_flow_requires_ipsec};
 use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::alg::PinholeMatch;
@@ -148,6 +149,9 @@ impl Forwarder {
             replaced_session_slot.is_none(),
             now,
         )?;
+        if is_reply_forbidden(state, frame.data(), ctx, route_port) {
+            return Err(Verdict::Drop(DropReason::ReversePath));
+        }
         let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
         // The answer to a challenge is recognised only if its tuple has no session. An FTP data connection
         // needs no challenge, because its control connection has proved the address.
@@ -196,6 +200,11 @@ impl Forwarder {
                 return Err(Verdict::Drop(reason));
             }
         };
+        let nat_tuple = nat_reservation.as_ref().map(NatReservation::tuple);
+        if new_flow_requires_ipsec(state, frame.data(), ctx, (to_zone, route_port), nat_tuple) {
+            nat_reservation.iter().for_each(|reservation| state.nat.cancel_nat_reservation(reservation));
+            return Err(Verdict::Drop(DropReason::IpsecRequired));
+        }
         Ok(AdmittedFlow {
             to_zone,
             decision,
@@ -453,11 +462,4 @@ impl Forwarder {
             cold.tracking_by_direction[1].tcp_tracking_flags,
         )
     }
-}
-
-/// Returns true if the packet's zone sets `reverse_path`, and the route to its source leads elsewhere.
-#[inline]
-pub(super) fn fails_reverse_path_check(state: &ShardState, ctx: &PacketContext) -> bool {
-    state.policy.as_ref().is_some_and(|policy| policy.checks_reverse_path(ctx.zone))
-        && !state.routes.is_reverse_path_in_zone(ctx.tuple.src, ctx.tuple.dst, ctx.zone)
 }

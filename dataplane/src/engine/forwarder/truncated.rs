@@ -3,8 +3,8 @@
 //! An interface may forward less than its link's MTU. The XDP program then passes only the beginning of a
 //! larger packet to the engine. Such a packet is always dropped, and never creates or changes a session.
 
+use super::path_checks::fails_reverse_path_check;
 use super::prefix_nat::reverse_prefix_translation;
-use super::setup::fails_reverse_path_check;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, ShardState, Verdict};

@@ -76,6 +76,12 @@ pub(in crate::engine) struct NatReservation {
     index_entry: ReplyIndexPosition,
 }
 
+impl NatReservation {
+    pub(in crate::engine) fn tuple(&self) -> Tuple {
+        self.tuple
+    }
+}
+
 /// Returns the tie-breaker for two sessions with the same NAT tuple. On every node, the session with the
 /// greater value keeps the tuple.
 fn nat_conflict_tie_breaker(id: SessionId) -> u64 {

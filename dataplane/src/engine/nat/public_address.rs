@@ -31,6 +31,21 @@ impl NatState {
         (public != real).then_some(public)
     }
 
+    /// Returns the tuple with which the session's packets leave in `direction`.
+    pub(in crate::engine) fn sent_tuple(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        direction: Direction,
+    ) -> Tuple {
+        let original: Tuple = sessions.original_tuple(slot);
+        let tuple: Tuple = match direction {
+            Direction::Original => self.nat_tuple(sessions, slot).unwrap_or(original),
+            Direction::Reply => original.reversed(),
+        };
+        Tuple { src: self.public_source(sessions, slot, direction).unwrap_or(tuple.src), ..tuple }
+    }
+
     /// Returns the public address of `host` for a packet of the session that travels in `direction`, or `None`
     /// if no prefix translation applies.
     pub(in crate::engine) fn public_ipv6_address(

@@ -77,7 +77,12 @@ impl NatState {
         if (real.dst, real.dst_port) != (translated.dst, translated.dst_port) {
             return true;
         }
-        let Some(nat) = nat else { return translated.src != original.src };
+        let Some(nat) = nat else { return translated != original };
+        // Replies to a changed client port are only recognised while the server is published.
+        let has_other_port_only = translated.src == original.src && translated.src_port != original.src_port;
+        if has_other_port_only && dnat.is_none() && !nat.is_real_server_address(real.dst) {
+            return true;
+        }
         let is_local_address = nat.uses_interface_addresses() && routes.is_local_address(translated.src);
         if translated.src != original.src && !is_local_address && !nat.is_snat_address(translated.src) {
             return true;
@@ -89,11 +94,8 @@ impl NatState {
             return translated.src != static_address;
         }
         match nat.source_nat_address(from, to, &real) {
-            // The client may be source-translated without a rule if the server is reachable by two addresses,
-            // or from its own network (hairpin NAT).
-            SourceNatAddress::Keep => {
-                translated.src != original.src && dnat.is_none() && !nat.targets_published_server(&real)
-            }
+            // Hairpin NAT translates the client without a rule.
+            SourceNatAddress::Keep => translated.src != original.src && dnat.is_none(),
             SourceNatAddress::Interface => !is_local_address,
             SourceNatAddress::Pool(pool) => nat.pool(pool).is_none_or(|pool| !pool.contains(translated.src)),
             SourceNatAddress::Group => {

@@ -9,7 +9,7 @@ use tidegate_rules::{AddressListSnapshot, AddressRanges};
 
 impl EngineLab {
     /// Installs new address lists as the daemon does, and waits for the affected sessions to be re-evaluated.
-    fn set_address_lists(&mut self, lists: AddressListSnapshot) {
+    pub(super) fn set_address_lists(&mut self, lists: AddressListSnapshot) {
         let (lists, mut changed) = (Arc::new(lists), AddressRanges::default());
         lists.collect_changed_addresses(
             &self.engine.shard_state.set_address_lists(lists.clone()),

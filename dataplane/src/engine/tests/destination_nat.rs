@@ -181,13 +181,28 @@ fn direct_and_forwarded_flows_get_distinct_tuples() {
         assert_eq!(outputs[0], (Verdict::Transmit(IN), direct));
         assert_eq!(
             (outputs[1].0, outputs[1].1.src, outputs[1].1.dst),
-            (Verdict::Transmit(IN), ip(HAIRPIN_SOURCE), ip(SERVER))
+            (Verdict::Transmit(IN), ip(CLIENT), ip(SERVER))
         );
         for ((_, real), sent) in outputs.into_iter().zip(order) {
             let reply = send_packet(&mut lab, IN, &real.reversed(), SYN | ACK, (5000, 1001));
             assert_eq!(reply, (Verdict::Transmit(OUT), sent.reversed()));
         }
         lab.wait_ms(30_000);
+        assert_eq!(lab.sessions(), []);
+    }
+}
+
+// Fails if a direct connection keeps a changed port after the engine has stopped translating its replies.
+#[test]
+fn changed_port_ends_with_port_forward() {
+    for remaining_nat in ["", &WEB_PORT_FORWARD.replace(SERVER, "10.2.0.9")] {
+        let mut lab = lab_with_nat(WEB_PORT_FORWARD);
+        for (address, port) in [(PUBLIC_ADDRESS, 8443), (SERVER, 443)] {
+            send_packet(&mut lab, OUT, &tuple(CLIENT, 5000, address, port, proto::TCP), SYN, (1000, 0));
+        }
+        assert_eq!(lab.sessions().len(), 2);
+        lab.set_policy(&policy_with_nat(remaining_nat));
+        lab.wait_ms(2_000);
         assert_eq!(lab.sessions(), []);
     }
 }

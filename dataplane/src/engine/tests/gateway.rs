@@ -5,7 +5,7 @@ use super::*;
 use crate::group::{ActiveGroups, GroupId, VirtualAddress, VirtualAddresses};
 use crate::packet::checksum;
 use crate::route::{QUIC_GATEWAY_PORT, WIREGUARD_PORT};
-use tidegate_rules::{GatewaySettings, PublicKey, WireGuardSettings};
+use tidegate_rules::{AddressListSnapshot, AddressRanges, GatewaySettings, PublicKey, WireGuardSettings};
 
 const GROUP: GroupId = GroupId(1);
 const GATEWAY_ADDRESS: &str = "10.1.0.254";
@@ -78,6 +78,22 @@ fn gateway_sends_only_from_active_virtual_addresses() {
     );
     let wrong_source = datagram(SERVER, CLIENT, [443, 5000]);
     assert_eq!(lab.verdict(QUIC_GATEWAY_PORT, wrong_source), Verdict::Drop(DropReason::VirtualAddress));
+}
+
+#[test]
+fn gateway_sends_nothing_to_blocked_address() {
+    // Fails if a block stops only the packets that come from a VPN endpoint.
+    let (mut lab, active_groups) = gateway_lab();
+    active_groups.activate(GROUP, 1);
+    for (blocked, expected) in
+        [(CLIENT, Verdict::Drop(DropReason::Blocked)), (SERVER, Verdict::Transmit(OUT))]
+    {
+        let blocked_addresses = Arc::new(AddressRanges::from_prefixes(&[ip(blocked).to_ip().into()]));
+        lab.set_address_lists(AddressListSnapshot { blocked_addresses, ..AddressListSnapshot::default() });
+        for (port, udp_port) in [(WIREGUARD_PORT, 51_820), (QUIC_GATEWAY_PORT, 443)] {
+            assert_eq!(lab.verdict(port, datagram(GATEWAY_ADDRESS, CLIENT, [udp_port, 5000])), expected);
+        }
+    }
 }
 
 /// Rewrites the destination MAC address so that the frame appears to come from a tunnel.

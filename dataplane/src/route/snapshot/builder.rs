@@ -2,9 +2,11 @@
 
 use super::{ADJACENCIES_MAX, Adjacency, PortInfo, RouteSnapshot};
 use crate::addr::{Addr, Mac};
-use crate::route::table::{Route, RouteDetails, RouteTable};
+use crate::route::table::{NextHop, Route, RouteDetails, RouteTable};
 use crate::route::tunnels::{TunnelInfo, TunnelTable};
-use crate::route::{MulticastRoutes, PortId, RoutingAction, RoutingRule, TUNNEL_PORT, TableId};
+use crate::route::{
+    IpsecPolicies, MulticastRoutes, PortId, RoutingAction, RoutingRule, TUNNEL_PORT, TableId,
+};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
@@ -33,6 +35,8 @@ impl SnapshotBuilder {
             mtu_limited_ports: BTreeSet::new(),
             source_addresses_by_port: Vec::new(),
             tables: Vec::new(),
+            default_route_ports: BTreeSet::new(),
+            ipsec_policies: IpsecPolicies::default(),
             rules_v4: main_table_rules(Ipv4Net::default().into()),
             rules_v6: main_table_rules(Ipv6Net::default().into()),
             has_rules_matching_ingress_port: false,
@@ -88,7 +92,7 @@ impl SnapshotBuilder {
 
     /// Like [`SnapshotBuilder::add_route`], but adds the route to `table`.
     pub fn route_in_table(&mut self, table: TableId, prefix: IpNet, route: Route) -> &mut Self {
-        self.register_route_mtus(&route);
+        self.register_hops(prefix, &route);
         self.add_to_routing_digest((table, prefix, &route));
         self.table_mut(table).insert(prefix, route);
         self
@@ -96,11 +100,7 @@ impl SnapshotBuilder {
 
     /// Adds the preferred source address and the backup next hops of a prefix in `table`.
     pub fn add_route_details(&mut self, table: TableId, prefix: IpNet, details: RouteDetails) -> &mut Self {
-        details
-            .backups
-            .iter()
-            .filter_map(|backup| backup.hop.mtu)
-            .for_each(|mtu| self.register_route_mtu(mtu));
+        details.backups.iter().for_each(|backup| self.register_hop(prefix, &backup.hop));
         self.add_to_routing_digest((table, prefix, &details));
         self.table_mut(table).insert_details(prefix, details);
         self
@@ -123,15 +123,21 @@ impl SnapshotBuilder {
         self.0.routing_digest = self.0.routing_digest.wrapping_add(hash);
     }
 
-    fn register_route_mtus(&mut self, route: &Route) {
-        let hops = match route {
-            Route::Via(hops) => hops,
-            Route::BySource(routes) => {
-                return routes.iter().for_each(|(_, route)| self.register_route_mtus(route));
-            }
-            _ => return,
-        };
-        hops.iter().filter_map(|hop| hop.mtu).for_each(|mtu| self.register_route_mtu(mtu));
+    fn register_hops(&mut self, prefix: IpNet, route: &Route) {
+        match route {
+            Route::Via(hops) => hops.iter().for_each(|hop| self.register_hop(prefix, hop)),
+            Route::BySource(routes) => routes.iter().for_each(|(_, route)| self.register_hops(prefix, route)),
+            _ => {}
+        }
+    }
+
+    fn register_hop(&mut self, prefix: IpNet, hop: &NextHop) {
+        if let Some(mtu) = hop.mtu {
+            self.register_route_mtu(mtu);
+        }
+        if let Some(port) = hop.port.filter(|_| prefix.prefix_len() == 0) {
+            self.0.default_route_ports.insert((port, prefix.addr().is_ipv4()));
+        }
     }
 
     fn register_route_mtu(&mut self, mtu: u32) {
@@ -193,6 +199,12 @@ impl SnapshotBuilder {
     /// Replaces the multicast routes.
     pub fn set_multicast_routes(&mut self, routes: MulticastRoutes) -> &mut Self {
         self.0.multicast_routes = routes;
+        self
+    }
+
+    /// Replaces the kernel's IPsec policies.
+    pub fn set_ipsec_policies(&mut self, policies: IpsecPolicies) -> &mut Self {
+        self.0.ipsec_policies = policies;
         self
     }
 

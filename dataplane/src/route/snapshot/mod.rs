@@ -7,7 +7,7 @@ pub use builder::SnapshotBuilder;
 use super::ecmp::select_by_weight;
 use super::table::{NextHop, Route, RouteMatch, RouteTable};
 use super::tunnels::{TunnelInfo, TunnelTable};
-use super::{MulticastRoutes, PortId, RouteKey, RoutingRule, TUNNEL_PORT, rules};
+use super::{IpsecPolicies, MulticastRoutes, PortId, RouteKey, RoutingRule, TUNNEL_PORT, rules};
 use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
@@ -102,6 +102,10 @@ pub struct RouteSnapshot {
     /// The addresses of each interface with their prefix lengths, in the kernel's order of preference.
     pub(super) source_addresses_by_port: Vec<Vec<IpNet>>,
     pub(super) tables: Vec<RouteTable>,
+    /// The interfaces that have a default route of any metric in any table, each with true for IPv4 or false
+    /// for IPv6.
+    pub(super) default_route_ports: BTreeSet<(PortId, bool)>,
+    ipsec_policies: IpsecPolicies,
     rules_v4: Vec<RoutingRule>,
     rules_v6: Vec<RoutingRule>,
     has_rules_matching_ingress_port: bool,
@@ -234,6 +238,12 @@ impl RouteSnapshot {
             *zone_adjacency.unwrap_or(&adjacency),
             tunnel.filter(|_| terminates_here).map(|tunnel| tunnel.mtu.into()),
         )
+    }
+
+    /// Returns the kernel's IPsec policies, or `None` if they forbid no cleartext traffic.
+    #[inline]
+    pub fn ipsec_policies(&self) -> Option<&IpsecPolicies> {
+        (self.ipsec_policies.protecting_count() > 0).then_some(&self.ipsec_policies)
     }
 
     #[inline]

@@ -3,6 +3,7 @@
 #[macro_use]
 extern crate tidegate_test_macros;
 
+mod ipsec;
 mod route_lookup;
 mod uplinks;
 
@@ -547,5 +548,17 @@ fn netlink_overrun_triggers_full_reread() {
             mirror.status().full_resync_count >= 1,
             "the buffer did not overflow: the test proves nothing"
         );
+    });
+}
+
+#[root_test]
+fn offload_change_is_announced() {
+    // Fails if VLAN tag stripping could stay on until the next periodic check of the ports.
+    let lab = &MirrorLab::new();
+    lab.run_mirror(|mirror| async move {
+        wait_until(&mirror, "the first dump", |state| !state.ports.is_empty()).await;
+        assert!(tokio::time::timeout(Duration::ZERO, mirror.wait_for_offload_change()).await.is_err());
+        run_ip(&["netns", "exec", &lab.mirror_netns, "ethtool", "-K", "a0", "rxvlan", "off"]);
+        mirror.wait_for_offload_change().await;
     });
 }

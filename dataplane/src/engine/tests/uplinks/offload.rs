@@ -4,7 +4,7 @@ use super::*;
 use crate::fastpath::FastPathMemory;
 
 /// Creates a node with a fast path on all interfaces, which prefers provider A.
-fn site_with_fastpath(nat: &str) -> (Site, FastPathMemory) {
+pub(super) fn site_with_fastpath(nat: &str) -> (Site, FastPathMemory) {
     let (mut site, fastpath) = (Site::standalone(OneZone, nat), FastPathMemory::for_test(1000));
     let state = &mut site.active().engine.shard_state;
     state.attach_fastpath(fastpath);
@@ -13,7 +13,7 @@ fn site_with_fastpath(nat: &str) -> (Site, FastPathMemory) {
     (site, fastpath)
 }
 
-fn forwards(fastpath: &FastPathMemory, tuple: &Tuple) -> bool {
+pub(super) fn forwards(fastpath: &FastPathMemory, tuple: &Tuple) -> bool {
     fastpath.simulate_forward(tuple, 100, None)
 }
 

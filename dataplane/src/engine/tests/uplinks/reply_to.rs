@@ -143,3 +143,64 @@ fn resets_use_uplink_of_session() {
         }
     }
 }
+
+// Fails if a host at a provider can use a port forward with an address from the LAN.
+#[test]
+fn inside_source_on_uplink_is_refused() {
+    for (layout, nat, family) in PUBLISHED {
+        let mut site = Site::standalone(layout, nat);
+        site.set_routes(&[ProviderA], &[ProviderB]);
+        let src = ip(["10.2.0.77", network::OTHER_HOST_V6][family]);
+        let forged = Tuple { src, ..inbound(family, proto::TCP, PUBLIC_B, 4000) };
+        assert_eq!(site.try_start(ProviderB, forged), Err(DropReason::ReversePath));
+        site.assert_session_count(0);
+    }
+}
+
+// Fails if the network of one provider counts as inside, so that its hosts cannot connect through the other.
+#[test]
+fn provider_network_may_use_other_uplink() {
+    let mut site = Site::standalone(TwoZones, PORT_FORWARD);
+    site.set_routes(&[ProviderA], &[ProviderB]);
+    for (from, public, client) in [(ProviderA, PUBLIC_A, ProviderB), (ProviderB, PUBLIC_B, ProviderA)] {
+        let flow =
+            site.open(from, Tuple { src: client.address(V4), ..inbound(V4, proto::TCP, public, 4000) });
+        site.assert_forwards(&flow);
+    }
+}
+
+// The client's address moves behind a tunnel. Fails if packets for it still leave by the uplink.
+#[test]
+fn reply_never_overrides_tunnel_route() {
+    for (layout, nat, family) in PUBLISHED {
+        let mut site = Site::standalone(layout, nat);
+        site.set_routes(&[ProviderA], &[ProviderB]);
+        let flow = site.open(ProviderB, inbound(family, proto::UDP, PUBLIC_B, 4000));
+        let lan = site.active().engine.shard_state.routes.port(Lan.port()).unwrap().clone();
+        site.install_snapshot(1, |builder| {
+            network::add_default_routes(builder, &[ProviderA], &[ProviderB]);
+            let hop = NextHop { port: Some(TUNNEL_PORT), ..Lan.next_hop(family) };
+            builder.port(PortInfo { id: TUNNEL_PORT, ..lan });
+            builder.add_route(flow.sent.src.to_ip().into(), Route::Via(vec![hop]));
+        });
+        assert_eq!(site.reply(&flow), Err(DropReason::UplinkLost));
+        let new_flow = Tuple { src_port: 4001, ..flow.sent };
+        assert_eq!(site.try_start(ProviderB, new_flow), Err(DropReason::ReversePath));
+    }
+}
+
+// A client uses one source port for both providers. Fails if the server sees another address for the second
+// flow, or if the changed port is lost in a switchover.
+#[test]
+fn colliding_client_keeps_its_address() {
+    for protocol in [proto::TCP, proto::UDP] {
+        let mut site = Site::pair(TwoZones, &format!("{PORT_FORWARD}{INTERFACE_NAT}"));
+        site.set_routes(&[ProviderA], &[ProviderB]);
+        let flows = [(ProviderA, PUBLIC_A), (ProviderB, PUBLIC_B)]
+            .map(|(from, public)| site.open(from, inbound(V4, protocol, public, 4000)));
+        assert_eq!(flows.map(|flow| flow.received.src), [ip(REMOTE[V4]); 2]);
+        site.wait_ms(100);
+        site.switch_over_to(2);
+        flows.iter().for_each(|flow| site.assert_forwards(flow));
+    }
+}

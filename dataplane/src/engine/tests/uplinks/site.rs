@@ -169,10 +169,15 @@ impl Site {
         self.send(from, frames::transport(tuple, flags, seq_ack, "")).map(|(to, packet)| (to, packet.tuple))
     }
 
+    /// Sends a SYN or a datagram, which may be dropped.
+    pub(super) fn try_start(&mut self, from: Neighbour, sent: Tuple) -> Delivery {
+        self.send_empty(from, &sent, SYN, (1000, 0))
+    }
+
     /// Sends only the first packet of a flow.
     #[track_caller]
     pub(super) fn start(&mut self, from: Neighbour, sent: Tuple) -> Flow {
-        let (to, received) = self.send_empty(from, &sent, SYN, (1000, 0)).expect("first packet");
+        let (to, received) = self.try_start(from, sent).expect("first packet");
         Flow { from, sent, to, received }
     }
 

@@ -2,6 +2,7 @@
 //! and describes each step.
 
 mod ingress;
+mod path_checks;
 mod this_node;
 
 use super::address_lists;
@@ -199,6 +200,8 @@ impl FlowTracer<'_> {
             ingress,
             egress: Hop::towards(post_dnat.dst, port.id, next_hop),
         };
+        self.trace_forbidden_reply(&routed_flow, steps)?;
+        self.trace_ipsec(tuple, &routed_flow, steps)?;
         self.trace_uplink(&routed_flow, steps)?;
         match mac {
             Some(mac) => steps.add_step("neighbour", format!("{next_hop} is at {mac}")),

@@ -260,3 +260,11 @@ fn interface_address_follows_next_hop() {
     let explanation = Site::new(SecondProvider::Backup).explain(tcp("10.0.0.7", 1, REMOTE_HOST), None, None);
     assert!(step_text(&explanation, "leaves_as").contains("198.51.100.2,"), "{explanation:?}");
 }
+
+#[test]
+fn inside_source_on_uplink_is_dropped() {
+    // Fails if the trace calls a flow forwarded that the engine refuses because of its replies.
+    let explanation =
+        Site::new(SecondProvider::Backup).explain(tcp("10.0.0.7", 1, "198.18.0.5"), Some(WAN2), None);
+    assert_eq!(explanation.drop_reason.as_deref(), Some("reverse_path"));
+}

@@ -1,0 +1,124 @@
+//! Matches transit traffic against the kernel's IPsec policies (`ip xfrm policy`).
+//!
+//! The dataplane bypasses the kernel's IPsec processing, so it must drop what the kernel would not forward in
+//! the clear.
+
+use super::PortId;
+use crate::addr::{ICMP_QUERY_TYPES, Tuple, icmp_query_port, proto};
+use ipnet::IpNet;
+
+/// The directions of the policies that apply to transit traffic.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum IpsecDirection {
+    /// `dir fwd`: how a packet must have arrived.
+    Forward,
+    /// `dir out`: how a packet must leave.
+    Out,
+}
+
+/// A port selector. The default matches every port.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MaskedPort {
+    pub port: u16,
+    pub mask: u16,
+}
+
+/// An entry of the security policy database (RFC 4301 section 4.4.1).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct IpsecPolicy {
+    pub direction: IpsecDirection,
+    /// The matching policy with the lowest number decides.
+    pub priority: u32,
+    pub source: IpNet,
+    pub destination: IpNet,
+    pub protocol: Option<u8>,
+    /// The source and destination ports, or the ICMP type and code.
+    pub ports: [MaskedPort; 2],
+    pub egress_port: Option<PortId>,
+    /// False for a bypass policy, and for one whose transformations are all optional.
+    pub forbids_cleartext: bool,
+}
+
+/// The tuple of one packet at each stage of NAT.
+#[derive(Clone, Copy)]
+pub struct PacketTuples {
+    pub received: Tuple,
+    /// The tuple with the real addresses of both hosts.
+    pub real: Tuple,
+    pub sent: Tuple,
+}
+
+impl PacketTuples {
+    pub fn untranslated(tuple: Tuple) -> PacketTuples {
+        PacketTuples { received: tuple, real: tuple, sent: tuple }
+    }
+}
+
+/// The policies in order of precedence.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct IpsecPolicies {
+    policies: Vec<IpsecPolicy>,
+    protecting_count: usize,
+}
+
+impl IpsecPolicies {
+    /// Sorts the policies by priority. Among equal priorities, the first one takes precedence.
+    pub fn new(mut policies: Vec<IpsecPolicy>) -> IpsecPolicies {
+        policies.sort_by_key(|policy| policy.priority);
+        let protecting_count = policies.iter().filter(|policy| policy.forbids_cleartext).count();
+        IpsecPolicies { policies, protecting_count }
+    }
+
+    /// Returns the number of policies that forbid cleartext.
+    #[inline]
+    pub fn protecting_count(&self) -> usize {
+        self.protecting_count
+    }
+
+    /// Returns true if the packet must not be forwarded in the clear. The real addresses count as well as those
+    /// on the wire, so that NAT does not take a protected network's traffic out of its policy.
+    pub fn forbids_cleartext(&self, tuples: &PacketTuples, egress_port: PortId) -> bool {
+        let forbids = |direction: IpsecDirection, tuple: &Tuple| {
+            self.policies
+                .iter()
+                .find(|policy| policy.direction == direction && policy.matches(tuple, egress_port))
+                .is_some_and(|policy| policy.forbids_cleartext)
+        };
+        [(IpsecDirection::Forward, tuples.received), (IpsecDirection::Out, tuples.sent)].into_iter().any(
+            |(direction, on_wire)| {
+                forbids(direction, &tuples.real) || on_wire != tuples.real && forbids(direction, &on_wire)
+            },
+        )
+    }
+}
+
+impl IpsecPolicy {
+    fn matches(&self, tuple: &Tuple, egress_port: PortId) -> bool {
+        self.destination.contains(&tuple.dst.to_ip())
+            && self.source.contains(&tuple.src.to_ip())
+            && self.protocol.is_none_or(|protocol| protocol == tuple.protocol)
+            && self.egress_port.is_none_or(|port| port == egress_port)
+            && match selector_ports(tuple) {
+                Some(ports) => self.ports.iter().zip(ports).all(|(it, port)| (it.port ^ port) & it.mask == 0),
+                // A selector for a field that the tuple lacks, such as a GRE key, must not exempt the packet.
+                None => {
+                    self.ports.iter().all(|it| it.mask == 0)
+                        || self.forbids_cleartext && self.protocol.is_some()
+                }
+            }
+    }
+}
+
+/// Returns the values that the kernel compares with a policy's ports, if the tuple has them.
+fn selector_ports(tuple: &Tuple) -> Option<[u16; 2]> {
+    if matches!(tuple.protocol, proto::TCP | proto::UDP | proto::SCTP) {
+        return Some([tuple.src_port, tuple.dst_port]);
+    }
+    let queries = ICMP_QUERY_TYPES.iter().filter(|(protocol, ..)| *protocol == tuple.protocol);
+    let query_with = |port: u16| {
+        queries.clone().find(|(protocol, request, _)| icmp_query_port(*protocol, *request) == port)
+    };
+    let request = query_with(tuple.dst_port).map(|(_, request, _)| *request);
+    let icmp_type = request.or_else(|| query_with(tuple.src_port).map(|(_, _, reply)| *reply))?;
+    Some([icmp_type.into(), 0])
+}
