@@ -24,6 +24,7 @@ run stock neighbours.sh
 run stock vlans.sh card
 run stock vlans.sh veth
 run backports vlans.sh veth
+VM_NICS="igb virtio e1000e" run stock hidden-tags.sh
 
 # vmxnet3 has native XDP since Linux 6.6, and igb has zero-copy since 6.14.
 drivers="virtio:4 virtio:4 igb igb e1000e e1000e vmxnet3 vmxnet3"

@@ -5,13 +5,12 @@ use std::os::unix::net::UnixDatagram;
 
 const SIOCETHTOOL: libc::c_ulong = 0x8946;
 const ETHTOOL_GDRVINFO: u32 = 0x03;
-const ETHTOOL_GFLAGS: u32 = 0x25;
-const ETHTOOL_SFLAGS: u32 = 0x26;
+const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GFEATURES: u32 = 0x3a;
+const ETHTOOL_SFEATURES: u32 = 0x3b;
 const ETHTOOL_GCHANNELS: u32 = 0x3c;
-/// Hardware VLAN offloads: stripping tags on receive (`rxvlan`) and inserting them on transmit (`txvlan`).
-const ETH_FLAG_RXVLAN: u32 = 1 << 8;
-const ETH_FLAG_TXVLAN: u32 = 1 << 7;
+/// The string set that holds the names of the features.
+const ETH_SS_FEATURES: u32 = 4;
 
 /// `struct ethtool_channels` of <linux/ethtool.h>.
 #[repr(C)]
@@ -33,13 +32,6 @@ struct DriverInfo {
     unused_fields: [u8; 160],
 }
 
-/// `struct ethtool_value`.
-#[repr(C)]
-struct EthtoolValue {
-    command: u32,
-    data: u32,
-}
-
 /// The number of 32-bit words of features that are read. The kernel has two.
 const FEATURE_WORDS: usize = 4;
 
@@ -55,13 +47,32 @@ struct EthtoolGetFeatures {
     feature_blocks: [[u32; 4]; FEATURE_WORDS],
 }
 
+/// `struct ethtool_sfeatures`. Each block is: the features to change, and their requested values.
+#[repr(C)]
+struct EthtoolSetFeatures {
+    command: u32,
+    block_count: u32,
+    feature_blocks: [[u32; 2]; FEATURE_WORDS],
+}
+
+/// `struct ethtool_gstrings` with one name for each feature bit.
+#[repr(C)]
+struct FeatureNames {
+    command: u32,
+    string_set: u32,
+    count: u32,
+    names: [[u8; 32]; FEATURE_WORDS * 32],
+}
+
 /// A structure that starts with an ethtool command number. The command must access no memory outside the
 /// structure.
 trait EthtoolCommand {}
 impl EthtoolCommand for Channels {}
 impl EthtoolCommand for DriverInfo {}
 impl EthtoolCommand for EthtoolGetFeatures {}
-impl EthtoolCommand for EthtoolValue {}
+impl EthtoolCommand for EthtoolSetFeatures {}
+// The kernel writes all names, so `read_features` must first have shown that they fit.
+impl EthtoolCommand for FeatureNames {}
 
 /// Runs an ethtool command on the named interface. Returns true on success.
 fn ethtool_ioctl<C: EthtoolCommand>(name: &str, command: &mut C) -> bool {
@@ -95,13 +106,17 @@ pub(crate) fn rx_tx_queue_counts(name: &str) -> Option<(u32, u32)> {
 
 /// Returns the active features of an interface, or zeros if they cannot be read.
 pub(crate) fn active_features(name: &str) -> OffloadFeatures {
+    read_features(name).map_or_else(Default::default, |it| it.feature_blocks.map(|[_, _, active, _]| active))
+}
+
+/// Returns `None` if the features cannot be read, or if the kernel has more than `FEATURE_WORDS` words of them.
+fn read_features(name: &str) -> Option<EthtoolGetFeatures> {
     let mut features: EthtoolGetFeatures = EthtoolGetFeatures {
         command: ETHTOOL_GFEATURES,
         block_count: FEATURE_WORDS as u32,
         feature_blocks: Default::default(),
     };
-    ethtool_ioctl(name, &mut features);
-    features.feature_blocks.map(|[_, _, active, _]| active)
+    (ethtool_ioctl(name, &mut features) && features.block_count as usize <= FEATURE_WORDS).then_some(features)
 }
 
 /// Returns the name of the interface's driver, or an empty string if it cannot be read.
@@ -115,22 +130,48 @@ pub(crate) fn driver_name(name: &str) -> String {
 /// Disables VLAN tag stripping (`rxvlan`), so that received frames keep their tags. Returns true if stripping
 /// is off afterwards, or if the interface's offload flags cannot be read.
 pub(crate) fn disable_rx_vlan_offload(name: &str) -> bool {
-    disable_offload(name, ETH_FLAG_RXVLAN)
+    disable_vlan_offload(name, ["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"]).unwrap_or(true)
 }
 
 /// Disables VLAN tag insertion offload (`txvlan`), so that the kernel writes tags into outgoing frames.
 /// Returns true if the offload is off afterwards, or if the interface's offload flags cannot be read.
 pub(crate) fn disable_tx_vlan_offload(name: &str) -> bool {
-    disable_offload(name, ETH_FLAG_TXVLAN)
+    disable_vlan_offload(name, ["tx-vlan-hw-insert", "tx-vlan-stag-hw-insert"]).unwrap_or(true)
 }
 
-/// Clears an offload flag. Returns true if the flag is clear afterwards or the flags cannot be read.
-fn disable_offload(name: &str, flag: u32) -> bool {
-    let flags_if_enabled = || {
-        let mut flags = EthtoolValue { command: ETHTOOL_GFLAGS, data: 0 };
-        (ethtool_ioctl(name, &mut flags) && flags.data & flag != 0).then_some(flags.data)
+/// Disables the 802.1Q and 802.1ad variants of an offload, and returns true if the first is off afterwards.
+///
+/// Both must go in one request: while only one of them is requested, `bnxt_en` inverts both at every update of
+/// its features.
+fn disable_vlan_offload(name: &str, feature_names: [&str; 2]) -> Option<bool> {
+    let features: EthtoolGetFeatures = read_features(name)?;
+    // The bit numbers differ between kernels.
+    let mut known = FeatureNames {
+        command: ETHTOOL_GSTRINGS,
+        string_set: ETH_SS_FEATURES,
+        count: 0,
+        names: [[0; 32]; FEATURE_WORDS * 32],
     };
-    let Some(flags) = flags_if_enabled() else { return true };
-    let mut new_flags = EthtoolValue { command: ETHTOOL_SFLAGS, data: flags & !flag };
-    ethtool_ioctl(name, &mut new_flags) && flags_if_enabled().is_none()
+    ethtool_ioctl(name, &mut known);
+    let words_and_masks: [Option<(usize, u32)>; 2] = feature_names.map(|wanted| {
+        let bit = known
+            .names
+            .iter()
+            .position(|it| it.split(|byte| *byte == 0).next() == Some(wanted.as_bytes()))?;
+        Some((bit / 32, 1 << (bit % 32)))
+    });
+    let mut change = EthtoolSetFeatures {
+        command: ETHTOOL_SFEATURES,
+        block_count: features.block_count,
+        feature_blocks: Default::default(),
+    };
+    for (word, mask) in words_and_masks.into_iter().flatten() {
+        let [changeable, requested, active, _] = features.feature_blocks[word];
+        change.feature_blocks[word][0] |= mask & changeable & (requested | active);
+    }
+    if change.feature_blocks.iter().any(|[to_change, _]| *to_change != 0) {
+        ethtool_ioctl(name, &mut change);
+    }
+    let (word, mask) = words_and_masks[0]?;
+    Some(active_features(name)[word] & mask == 0)
 }

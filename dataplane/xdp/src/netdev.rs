@@ -16,6 +16,8 @@ const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
 /// `NETDEV_XDP_ACT_NDO_XMIT`: the interface can transmit XDP-redirected frames.
 const NETDEV_XDP_ACT_NDO_XMIT: u64 = 4;
+/// `NETDEV_XDP_ACT_RX_SG`: the driver passes a frame that spans several buffers to XDP as one frame.
+const NETDEV_XDP_ACT_RX_SG: u64 = 32;
 const NLMSG_HDRLEN: usize = 16;
 const GENL_HDRLEN: usize = 4;
 const NLA_HDRLEN: usize = 4;
@@ -23,6 +25,15 @@ const NLA_HDRLEN: usize = 4;
 /// Returns whether the interface can currently transmit XDP-redirected frames, or `None` if the kernel cannot
 /// report it.
 pub(crate) fn supports_redirect_tx(ifindex: u32) -> io::Result<Option<bool>> {
+    has_xdp_feature(ifindex, NETDEV_XDP_ACT_NDO_XMIT)
+}
+
+/// Returns true if the kernel reports that the interface's driver has multi-buffer XDP.
+pub(crate) fn has_multi_buffer_xdp(ifindex: u32) -> bool {
+    matches!(has_xdp_feature(ifindex, NETDEV_XDP_ACT_RX_SG), Ok(Some(true)))
+}
+
+fn has_xdp_feature(ifindex: u32, feature: u64) -> io::Result<Option<bool>> {
     let family = match query_attribute(
         GENL_ID_CTRL,
         CTRL_CMD_GETFAMILY,
@@ -40,7 +51,7 @@ pub(crate) fn supports_redirect_tx(ifindex: u32) -> io::Result<Option<bool>> {
         &ifindex.to_ne_bytes(),
         NETDEV_A_DEV_XDP_FEATURES,
     )?;
-    Ok(Some(features & NETDEV_XDP_ACT_NDO_XMIT != 0))
+    Ok(Some(features & feature != 0))
 }
 
 /// Sends a request with one attribute, and returns the integer attribute `reply_attr` from the reply.

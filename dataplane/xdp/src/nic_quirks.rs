@@ -40,8 +40,9 @@ pub(crate) fn supports_redirect_tx(driver: &str) -> bool {
 ///
 /// Above the standard MTU, igb lets the NIC accept frames of up to 9,728 bytes, and runs the program on each
 /// receive buffer of such a frame. The sender would choose the headers of the second part, VLAN tag included.
-pub(crate) fn splits_oversized_frames(driver: &str, mtu: u32) -> bool {
-    driver == "igb" && mtu > 1500
+/// i40e and ice do the same on kernels where they lack multi-buffer XDP.
+pub(crate) fn splits_oversized_frames(driver: &str, mtu: u32, has_multi_buffer_xdp: bool) -> bool {
+    mtu > 1500 && (driver == "igb" || matches!(driver, "i40e" | "ice") && !has_multi_buffer_xdp)
 }
 
 /// Returns the largest MTU at which a NIC receives every frame into one zero-copy buffer of `capacity` bytes.
@@ -81,9 +82,12 @@ mod tests {
     }
 
     #[test]
-    fn igb_splits_frames_above_the_standard_mtu() {
-        let splits = [1500, 1501, 3046, 9000].map(|mtu| splits_oversized_frames("igb", mtu));
-        assert_eq!(splits, [false, true, true, true]);
-        assert!(!splits_oversized_frames("virtio_net", 2000));
+    fn intel_drivers_split_frames_without_multi_buffer_xdp() {
+        for driver in ["igb", "i40e", "ice"] {
+            let splits = [1500, 1501, 3046, 9000].map(|mtu| splits_oversized_frames(driver, mtu, false));
+            assert_eq!(splits, [false, true, true, true], "{driver}");
+            assert_eq!(splits_oversized_frames(driver, 9000, true), driver == "igb");
+        }
+        assert!(!splits_oversized_frames("virtio_net", 2000, false));
     }
 }

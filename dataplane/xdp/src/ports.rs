@@ -22,6 +22,7 @@ mod counters;
 mod devices;
 mod fastpath;
 mod health;
+mod hidden_tags;
 mod in_process;
 mod oversized;
 mod queues;
@@ -77,6 +78,8 @@ struct OpenPort {
 
 struct PortTable {
     open_ports: BTreeMap<PortId, OpenPort>,
+    /// The last known interface of each port, whether or not the port is open.
+    configured_interfaces: BTreeMap<PortId, InterfaceInfo>,
     /// Keyed by ifindex. Each device serves at least one port.
     devices_by_ifindex: BTreeMap<u32, XdpInterface>,
     /// The bonds that are served through their members, keyed by the bond's ifindex.
@@ -128,6 +131,7 @@ impl<P: PacketPipeline> PortManager<P> {
         let redirect_drop_monitor = fastpath.as_ref().ok().and_then(attach_monitor).map(Mutex::new);
         let table = PortTable {
             open_ports: BTreeMap::new(),
+            configured_interfaces: BTreeMap::new(),
             devices_by_ifindex: BTreeMap::new(),
             native_bonds: BTreeMap::new(),
             generic_bonds: BTreeMap::new(),
@@ -170,6 +174,7 @@ impl<P: PacketPipeline> PortManager<P> {
             return Err(PortError::AlreadyOpen { name: other.interface_info.name.clone() });
         }
         self.settings.rings.validate()?;
+        table.configured_interfaces.insert(spec.id, info.clone());
         let ethernet_segment = self.resolve_or_open_device(&mut table, &info)?;
         self.connect_workers_to_port(&table, spec.id, ethernet_segment)?;
         // Failure is not fatal: the interface still forwards, and IPv4 hosts can still resolve their gateway.

@@ -147,6 +147,8 @@ impl PortReconciler {
                 changed = updates.changed() => if changed.is_err() { return },
                 Ok(()) = self.desired_policy.changed() => {}
                 () = wait_until(retry) => {}
+                // VLAN tag stripping may have returned.
+                () = self.netlink_mirror.wait_for_offload_change() => self.check_open_ports().await,
                 _ = health_check_timer.tick() => self.check_open_ports().await,
             }
         }
@@ -256,10 +258,9 @@ impl PortReconciler {
             self.last_seen_bond_members.clone_from(&update.forwarding_state.bond_members);
             self.check_open_ports().await;
         }
-        // Open VLAN interfaces first. If their parent interface hides VLAN tags from XDP, it is then the
-        // parent that is rejected as a port.
         let is_vlan = |state: &&PortState| state.link.as_ref().is_some_and(|link| link.is_vlan);
         let (vlans, others): (Vec<_>, Vec<_>) = update.forwarding_state.ports.iter().partition(is_vlan);
+        self.register_new_vlans(&vlans).await;
         self.preload_xdp_programs(&others).await;
         for state in vlans.into_iter().chain(others) {
             failed |= !self.reconcile_port(state).await;
@@ -274,6 +275,25 @@ impl PortReconciler {
         } else {
             self.retry_at = None;
             self.retry_backoff = RETRY_BACKOFF_RANGE.0;
+        }
+    }
+
+    /// Reports new VLAN interfaces to the dataplane, which stops a parent that hides their tags.
+    async fn register_new_vlans(&mut self, vlans: &[&PortState]) {
+        let new_vlans: Vec<(PortId, u32)> = vlans
+            .iter()
+            .filter_map(|state| Some((state.id, state.link.as_ref()?.ifindex)))
+            .filter(|(id, ifindex)| self.last_seen_links.get(id).is_none_or(|seen| seen.ifindex != *ifindex))
+            .collect();
+        if new_vlans.is_empty() {
+            return;
+        }
+        let register = move |ports: &dyn PortControl| {
+            new_vlans.into_iter().for_each(|(id, ifindex)| ports.register_interface(id, ifindex));
+            Ok(())
+        };
+        if self.run_blocking(register).await.is_ok() {
+            self.check_open_ports().await;
         }
     }
 

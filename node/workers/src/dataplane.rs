@@ -150,6 +150,9 @@ pub trait PortControl: Send + Sync + 'static {
         let _ = (port, enabled);
         Ok(())
     }
+    /// Records the interface of a port that need not be open, so that a VLAN's frames never count as its
+    /// parent's.
+    fn register_interface(&self, _port: PortId, _ifindex: u32) {}
     /// Replaces the node's own addresses, which the XDP programs pass to the kernel.
     fn set_local_addresses(&self, addresses: BTreeSet<IpAddr>) -> Result<(), String>;
     /// Sets whether NAT also translates to the node's own addresses. If so, packets to those addresses go to
@@ -293,6 +296,10 @@ impl PortControl for XdpPortControl {
 
     fn set_all_multicast(&self, port: PortId, enabled: bool) -> Result<(), String> {
         self.0.set_allmulti(port, enabled).map_err(|e| e.to_string())
+    }
+
+    fn register_interface(&self, port: PortId, ifindex: u32) {
+        self.0.register_interface(port, ifindex);
     }
 
     fn set_local_addresses(&self, addresses: BTreeSet<IpAddr>) -> Result<(), String> {

@@ -95,6 +95,10 @@ impl<P: PacketPipeline> PortManager<P> {
     ) -> Result<PortCheckResult, PortError> {
         let ifindex: u32 = current.ifindex;
         let mut result: PortCheckResult = PortCheckResult::default();
+        if let Some(device) = table.devices_by_ifindex.get_mut(&ifindex) {
+            device.program.restore_vlan_tags(&current);
+        }
+        self.close_if_vlans_are_hidden(table, ifindex)?;
         let reopen: Option<ReopenRequest> = match self.reattach_if_missing(table, port, &current) {
             Ok(repair_message) => {
                 result.repair_message = repair_message;
@@ -238,6 +242,9 @@ impl<P: PacketPipeline> PortManager<P> {
                 generic_mode_reason: generic_reason.filter(|it| it.is_permanent).cloned(),
             })
         };
+        if !device.program.sees_vlan_tags() && table.native_bond_of(current.ifindex).is_some() {
+            return reopen("the interface has started to hide VLAN tags".to_owned());
+        }
         let mtu_change = || format!("the MTU changed from {} to {}", before.mtu, current.mtu);
         if (current.rx_queues, current.tx_queues) != (before.rx_queues, before.tx_queues)
             && current.rx_queues <= MAX_RX_QUEUES

@@ -147,14 +147,23 @@ impl<P: PacketPipeline> PortManager<P> {
                 return Ok(DeviceAndVlan { ifindex: vlan.parent_ifindex, vlan: vlan.id });
             }
             self.ensure_no_vlan_parent_is_attached(table, &parent, info)?;
+            // A program that is left on the closed parent would drop the VLAN's frames.
+            match program::detach_from_device(&parent) {
+                Ok(_) | Err(PortError::ForeignProgram { .. }) => {}
+                Err(error) => return Err(error),
+            }
         }
         if let Some(vlan) = find_vlan_opened_as_device(table, info) {
             return Err(PortError::VlansHidden { name: info.name.clone(), vlan: vlan.name.clone() });
         }
         if !table.devices_by_ifindex.contains_key(&info.ifindex) && !self.try_open_native_bond(table, info)? {
+            if program::probe_vlan_tags_hidden(info) {
+                table.ensure_no_vlan_is_configured(info)?;
+            }
             let generic_reason: Option<GenericModeReason> =
                 table.generic_bonds.get(&lower).map(|bond| bond.reason.clone());
             self.open_device(table, info, generic_reason)?;
+            self.close_if_vlans_are_hidden(table, info.ifindex)?;
         }
         Ok(DeviceAndVlan { ifindex: info.ifindex, vlan: 0 })
     }
@@ -180,7 +189,6 @@ impl<P: PacketPipeline> PortManager<P> {
         let sees_tags = lookup_sees_tags(table).unwrap_or_default();
         if !sees_tags {
             self.close_device(table, parent.ifindex).map_err(|_| PortError::WorkerStopped)?;
-            program::detach(parent)?;
         }
         Ok(sees_tags)
     }
@@ -353,7 +361,8 @@ impl<P: PacketPipeline> PortManager<P> {
         }
         self.close_device(table, ifindex).map_err(|_| PortError::WorkerStopped)?;
         let opened = InterfaceInfo::from_ifindex(ifindex)
-            .and_then(|info| self.open_device(table, &info, generic_reason));
+            .and_then(|info| self.open_device(table, &info, generic_reason))
+            .and_then(|()| self.close_if_vlans_are_hidden(table, ifindex));
         let opened = opened.and_then(|()| table.sync_virtual_addresses(ifindex));
         if opened.is_err() {
             ports.iter().for_each(|(port, _)| drop(table.open_ports.remove(port)));

@@ -46,7 +46,6 @@ impl XdpProgram {
         }
         self.replaced_program = previous.and_then(|a| Some((find_loaded_program(a.id)?.fd().ok()?, a.mode?)));
         let tag_location: VlanTagLocation = vlan_tags::probe_vlan_tag_location(device);
-        self.sees_vlan_tags = tag_location == VlanTagLocation::InFrame;
         self.generic_mode_reason = match generic_reason {
             Some(reason) => Some(reason),
             None => match self.attach_native(device, tag_location, fastpath_maps) {
@@ -67,7 +66,15 @@ impl XdpProgram {
                 .map_err(|e| attach_error(device, e))?;
         }
         self.attached_program_id = attached_program_id(device);
+        // Attaching makes some drivers recompute their offloads.
+        self.restore_vlan_tags(device);
         Ok(self)
+    }
+
+    /// Switches VLAN tag stripping off if it has returned, and records whether the program sees the tags.
+    pub(crate) fn restore_vlan_tags(&mut self, device: &InterfaceInfo) {
+        self.sees_vlan_tags = self.build_variant.reads_vlan_from_metadata
+            || vlan_tags::probe_vlan_tag_location(device) == VlanTagLocation::InFrame;
     }
 
     /// Attaches, in native mode, the build with the most features that the kernel and the driver accept.
@@ -97,7 +104,6 @@ impl XdpProgram {
             match attached {
                 Ok(fd) => {
                     (self.build_variant, self.program_variant_fd) = (build, Some(fd));
-                    self.sees_vlan_tags |= reads_vlan_from_metadata;
                     return Ok(());
                 }
                 Err(error) => {

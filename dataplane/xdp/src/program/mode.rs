@@ -3,7 +3,7 @@
 
 use crate::netlink::NetlinkError;
 use crate::port::InterfaceInfo;
-use crate::{ethtool, nic_quirks};
+use crate::{ethtool, netdev, nic_quirks};
 use std::io;
 
 /// Part of the kernel's error message for a driver that has no XDP support.
@@ -43,7 +43,8 @@ pub(crate) fn native_mode_blocker(device: &InterfaceInfo) -> Option<GenericModeR
         }
         _ => {
             let driver: String = ethtool::driver_name(&device.name);
-            nic_quirks::splits_oversized_frames(&driver, device.mtu).then(|| {
+            let has_multi_buffer_xdp: bool = netdev::has_multi_buffer_xdp(device.ifindex);
+            nic_quirks::splits_oversized_frames(&driver, device.mtu, has_multi_buffer_xdp).then(|| {
                 GenericModeReason::temporary(format!(
                     "native XDP is unsafe with the {driver} driver when the MTU is above 1500. The driver \
                      would split an oversized frame, and the XDP program would treat each part as a \
