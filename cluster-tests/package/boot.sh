@@ -48,7 +48,8 @@ END
   await "the rules are not saved" test -e "$saved"
   policy "" ""
   tidegate --yes policy reload >/dev/null
-  await "a policy without services keeps the saved rules" test ! -e "$saved"
+  await "a policy without services keeps the saved rules" not grep "dport 22" "$saved"
+  grep -q "hook forward" "$saved" || fail "the forward chain is not saved"
   policy "$closed" "$ssh"
   tidegate --yes policy reload >/dev/null
   await "the rules are not saved again" grep "dport 22" "$saved"

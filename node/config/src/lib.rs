@@ -48,6 +48,8 @@ pub const CONTROL_SOCKET_DEFAULT: &str = "/run/tidegate/control.sock";
 pub const CLUSTER_DIRECTORY_DEFAULT: &str = "/var/lib/tidegate";
 /// The `services` rules that `tidegate-services.service` restores at boot.
 pub const SAVED_SERVICES_FILE: &str = "/var/lib/tidegate/services.nft";
+/// The nftables set of the interfaces to and from which the kernel must not forward.
+pub const NFT_INTERFACE_SET: &str = "firewall_interfaces";
 /// Default UDP port for traffic between members.
 pub const CLUSTER_PORT_DEFAULT: u16 = 7400;
 /// Maximum number of addresses per member.

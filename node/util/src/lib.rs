@@ -1,6 +1,8 @@
 //! Helpers that several crates share. The pure crates must not use this crate, because it reads the clock.
 #![forbid(unsafe_code)]
 
+pub mod files;
+
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 

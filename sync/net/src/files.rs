@@ -1,10 +1,11 @@
 //! File helpers for secrets. Writes are atomic, and a secret is read only if other users have no access to
 //! its file.
 
-use std::fs::{File, Metadata, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::fs::{File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use tidegate_util::files::{sync_parent, write_durably};
 
 /// An error from reading or writing a state file.
 #[derive(Debug, thiserror::Error)]
@@ -49,39 +50,12 @@ pub(crate) fn check_owner_only_permissions(path: &Path, metadata: &Metadata) -> 
     }
 }
 
-/// Returns the temporary path (`path` with `.new` appended) at which a file is written before it is renamed.
-pub(crate) fn temporary_path(path: &Path) -> PathBuf {
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    path.with_file_name(name)
-}
-
-/// Syncs the parent directory of `path`, which makes a rename or removal durable.
-pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
-    let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(parent)?.sync_all()
-}
-
-/// Replaces a file atomically: after a crash, either the old or the new contents are present in full. An
-/// error before the final directory sync leaves the old file unchanged.
+/// Replaces a file atomically and durably.
 pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
-    let temporary = temporary_path(path);
-    let result = (|| {
-        // Remove any temporary file left by an earlier attempt, so that its mode is not inherited.
-        match std::fs::remove_file(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, path)?;
-        sync_parent(path)
-    })();
-    result.map_err(|error| {
-        // Clean up on a best-effort basis, because the likely cause is a full disk.
-        let _ = std::fs::remove_file(&temporary);
-        FileError::Io { operation: "write", path: path.to_owned(), error }
+    write_durably(path, bytes, mode).map_err(|error| FileError::Io {
+        operation: "write",
+        path: path.to_owned(),
+        error,
     })
 }
 

@@ -310,6 +310,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(supervise::monitor_workers(node.clone()));
     tasks.spawn(supervise::monitor_worker_load(node.clone()));
     tasks.spawn(supervise::monitor_fail_closed_guards(node.clone()));
+    tasks.spawn(crate::report::ipsec::monitor_drops(core.clone(), node.problems.clone()));
     tasks.spawn(readiness::monitor_readiness(node.clone()));
     tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()));
     let reloading_node: Arc<Node> = node.clone();

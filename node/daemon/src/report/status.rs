@@ -302,6 +302,8 @@ impl Node {
             .chain(portless_zone_notes)
             .chain(open_zone_notes)
             .chain(self.zone_services_status.other_firewall_warning())
+            .chain(self.zone_services_status.forward_chain_note())
+            .chain(super::ipsec::policy_note(&self.core))
             .chain(commit_confirm_note)
             .chain(forward_conflict_notes)
             .chain(router_flag_notes)

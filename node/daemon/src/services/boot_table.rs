@@ -1,4 +1,5 @@
-//! Generates the script that restores the zones' `services` at boot, before any interface is configured.
+//! Generates the script that restores the zones' `services` and the forward chain at boot, before any interface
+//! is configured.
 //!
 //! The script contains no blocked addresses, because nothing would expire them. It refers to interfaces by
 //! name or by address, and never by index, so it loads while the interfaces do not exist.
@@ -22,8 +23,19 @@ pub(super) struct AddressSelectedPort {
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// Returns the script, or `None` if no zone on this node has `services`.
-pub(super) fn build_script(
+/// Returns the script. `host_chains` is the result of [`build_host_chains`].
+pub(super) fn build_script(inputs: &NftTableInputs, host_chains: Option<&str>) -> String {
+    let rules: String = table::build_forward_chain(inputs) + host_chains.unwrap_or_default();
+    // The script is one transaction. `create` makes it fail as a whole while a daemon owns its table.
+    format!(
+        "# Written by the Tidegate daemon, and loaded at boot by tidegate-services.service. Do not edit.\n\
+         create table inet {PROCESS_OWNED_TABLE}\ndelete table inet {PROCESS_OWNED_TABLE}\n{}",
+        table::persistent_nft_table_script(&rules)
+    )
+}
+
+/// Returns the chains for the node's own traffic, or `None` if no zone on this node has `services`.
+pub(super) fn build_host_chains(
     file: &PolicyFile,
     inputs: &NftTableInputs,
     address_selected_ports: &[AddressSelectedPort],
@@ -68,20 +80,14 @@ pub(super) fn build_script(
         input.push_str(&format!("  iifname \"{interface}\" {family} {TO_INGRESS_INTERFACE} accept\n"));
         input.push_str(&format!("  iifname \"{interface}\" {}\n", verdict(&port.zone)));
     }
-    let rules: String = format!("{}{}{input} }}\n", chains.text, table::INPUT_CHAIN_HEADER);
-    // The script is one transaction. `create` makes it fail as a whole while a daemon owns its table.
-    Some(format!(
-        "# Written by the Tidegate daemon, and loaded at boot by tidegate-services.service. Do not edit.\n\
-         create table inet {PROCESS_OWNED_TABLE}\ndelete table inet {PROCESS_OWNED_TABLE}\n{}",
-        table::persistent_nft_table_script(Some(&rules))
-    ))
+    Some(format!("{}{}{input} }}\n", chains.text, table::INPUT_CHAIN_HEADER))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn script(wan_services: &str, zone_of_eth0: &str, ports: &[AddressSelectedPort]) -> Option<String> {
+    fn script(wan_services: &str, zone_of_eth0: &str, ports: &[AddressSelectedPort]) -> String {
         let policy = format!("[[zone]]\nname = \"wan\"\n{wan_services}\n[[zone]]\nname = \"lan\"\n");
         let file = tidegate_config::policy::check_committed_policy("p", &policy).1.unwrap();
         let inputs = NftTableInputs {
@@ -91,7 +97,7 @@ mod tests {
             metrics_port: None,
             blocked_prefixes: vec!["192.0.2.7/32".parse().unwrap()],
         };
-        build_script(&file, &inputs, ports)
+        build_script(&inputs, build_host_chains(&file, &inputs, ports).as_deref())
     }
 
     fn wan_port(interface: Option<&str>, addresses: &[&str]) -> AddressSelectedPort {
@@ -107,7 +113,7 @@ mod tests {
     /// a running daemon.
     #[test]
     fn script_has_services_and_members_but_no_blocks() {
-        let text = script("services = [\"ssh\"]", "wan", &[]).unwrap();
+        let text = script("services = [\"ssh\"]", "wan", &[]);
         for expected in [
             "\ncreate table inet tidegate_running\n",
             "tcp dport 22 accept",
@@ -117,7 +123,14 @@ mod tests {
             assert!(text.contains(expected), "{expected}: {text}");
         }
         assert!(!text.contains("192.0.2.7") && !text.contains("iif "), "{text}");
-        assert_eq!(script("", "wan", &[]), None);
+    }
+
+    /// Fails if a node without `services` boots without the forward chain, or with connection tracking.
+    #[test]
+    fn forward_chain_needs_no_services() {
+        let text = script("", "wan", &[]);
+        assert!(text.contains("hook forward") && text.contains("elements = { \"eth0\""), "{text}");
+        assert!(!text.contains("ct state"), "{text}");
     }
 
     /// Fails if a port that is selected by address is matched by its name first, which locks the operator
@@ -125,7 +138,7 @@ mod tests {
     #[test]
     fn address_selected_port_is_matched_by_address_first() {
         let port = wan_port(Some("eth0"), &["203.0.113.9", "2001:db8::1", "fe80::1"]);
-        let text = script("services = []", "wan", &[port]).unwrap();
+        let text = script("services = []", "wan", &[port]);
         let input: Vec<&str> = text.split_once("\"lo\" accept\n").unwrap().1.lines().map(str::trim).collect();
         let expected = [
             "ip daddr { 203.0.113.0/24 } fib daddr . iif type local goto zone_0",
@@ -139,7 +152,7 @@ mod tests {
     /// Fails if a zone is left open because its port had no DHCP lease when the rules were saved.
     #[test]
     fn port_without_interface_keeps_its_rules() {
-        let text = script("services = []", "lan", &[wan_port(None, &[])]).unwrap();
+        let text = script("services = []", "lan", &[wan_port(None, &[])]);
         assert!(
             text.contains("ip daddr { 203.0.113.0/24 } fib daddr . iif type local goto zone_0"),
             "{text}"

@@ -1,5 +1,5 @@
 //! Enforces the policy's `services`, which restrict access from each zone to the node itself, with two
-//! nftables tables.
+//! nftables tables. The same tables keep the kernel from forwarding to or from a firewall interface.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -43,8 +43,8 @@ use tokio::time::Instant;
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for reading the tables' counters.
 const NFT_COUNTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before checking another program's change to the nftables table, so that two programs fighting over
-/// the table do not saturate a CPU.
+/// Minimum interval between checks of other programs' changes to the nftables table, so that two programs
+/// fighting over the table do not saturate a CPU.
 const NFT_TABLE_CHANGE_DEBOUNCE: Duration = Duration::from_millis(100);
 /// Maximum number of nftables change notifications drained at once. This exceeds what the netlink socket can
 /// buffer.
@@ -62,6 +62,8 @@ pub(crate) struct ZoneServicesStatus {
     /// Packets from VPN tunnels, which the gateway refuses before they reach the kernel.
     refused_tunnel_packets: AtomicU64,
     enforcement_error: Mutex<Option<String>>,
+    /// The reason that the forward chain is missing on a node that needs no other chain.
+    forward_chain_error: Mutex<Option<String>>,
     /// Tables of other firewalls.
     other_firewall_tables: Mutex<Vec<String>>,
 }
@@ -70,6 +72,16 @@ impl ZoneServicesStatus {
     /// Returns the reason that the policy's `services` are not enforced.
     pub(crate) fn enforcement_error(&self) -> Option<String> {
         lock(&self.enforcement_error).clone()
+    }
+
+    /// Returns a note if only the sysctls keep the kernel from forwarding.
+    pub(crate) fn forward_chain_note(&self) -> Option<String> {
+        lock(&self.forward_chain_error).as_ref().map(|reason| {
+            format!(
+                "the kernel can forward into a zone from another interface that has forwarding enabled, \
+                 because Tidegate's nftables forward chain is not loaded: {reason}"
+            )
+        })
     }
 
     /// Returns a warning if another firewall also filters traffic to the node.
@@ -116,8 +128,9 @@ impl ZoneServicesStatus {
 struct LoadedNftTables {
     policy: Option<Arc<ActivePolicy>>,
     inputs: NftTableInputs,
-    /// False if no tables were needed.
-    has_tables: bool,
+    rules: String,
+    /// False if the rules are only the forward chain.
+    has_host_chains: bool,
     /// The expected contents of the persistent table, as `nft` lists them.
     expected_persistent_table_lines: Option<Vec<String>>,
 }
@@ -126,6 +139,7 @@ struct NftTableManager {
     core: Arc<NodeCore>,
     zone_services_status: Arc<ZoneServicesStatus>,
     loaded_tables: Option<LoadedNftTables>,
+    has_table_from_previous_run: bool,
     process_owned_table: Option<ProcessOwnedNftTable>,
     /// Packets dropped by tables that have since been replaced.
     drops_in_replaced_tables: u64,
@@ -147,6 +161,7 @@ pub(crate) async fn enforce_zone_services(
         core,
         zone_services_status,
         loaded_tables: None,
+        has_table_from_previous_run: query_ruleset().await.map_or(true, |it| it.has_persistent_table),
         process_owned_table: None,
         drops_in_replaced_tables: 0,
         retry_at: None,
@@ -158,16 +173,18 @@ pub(crate) async fn enforce_zone_services(
         Some(changes) => changes.wait_for_table_change(table::PERSISTENT_NFT_TABLE_NAME).await,
         None => std::future::pending().await,
     };
+    let mut next_change_check: Instant = Instant::now();
     loop {
         policies.borrow_and_update();
         updates.borrow_and_update();
         manager.reconcile().await;
         tokio::select! {
             () = changed() => {
-                tokio::time::sleep(NFT_TABLE_CHANGE_DEBOUNCE).await;
+                tokio::time::sleep_until(next_change_check).await;
                 // Drain the pending notifications, since one comparison covers them all.
                 (0..NFT_NOTIFICATION_BATCH_MAX).find(|_| tokio::task::unconstrained(changed()).now_or_never().is_none());
                 manager.check_for_tampering().await;
+                next_change_check = Instant::now() + NFT_TABLE_CHANGE_DEBOUNCE;
             }
             Ok(()) = policies.changed() => {}
             Ok(()) = updates.changed() => {}
@@ -185,22 +202,20 @@ impl NftTableManager {
         else {
             return;
         };
-        if normalized_table_lines(table::PERSISTENT_NFT_TABLE_NAME).await != *expected {
+        if expected.is_none() || normalized_table_lines(table::PERSISTENT_NFT_TABLE_NAME).await != *expected {
             self.schedule_table_reload();
         }
     }
 
     fn schedule_table_reload(&mut self) {
-        tracing::warn!(
-            "another program removed or changed an nftables table that enforces the policy's `services`; \
-             reloading the table"
-        );
+        tracing::warn!("another program removed or changed one of Tidegate's nftables tables; reloading it");
         self.loaded_tables = None;
     }
 
     async fn reconcile(&mut self) {
         let policy = self.core.policy.active_policy();
         if self.loaded_tables.is_none()
+            && self.has_table_from_previous_run
             && policy.is_none()
             && self.core.clock.elapsed() < STARTUP_POLICY_WAIT_TIMEOUT
         {
@@ -211,8 +226,7 @@ impl NftTableManager {
             loaded.inputs == inputs
                 && loaded.policy.as_ref().map(Arc::as_ptr) == policy.as_ref().map(Arc::as_ptr)
         };
-        let has_tables = self.loaded_tables.as_ref().is_some_and(|loaded| loaded.has_tables);
-        if has_tables
+        if self.loaded_tables.is_some()
             && self.counters_read_at.is_none_or(|at| at.elapsed() >= NFT_COUNTER_POLL_INTERVAL)
             && !self.refresh_ruleset_status().await
         {
@@ -224,49 +238,49 @@ impl NftTableManager {
         if self.retry_at.is_some_and(|at| Instant::now() < at) {
             return;
         }
-        let rules = policy.as_ref().and_then(|policy| table::build_rules(&policy.policy_file, &inputs));
-        if has_tables && self.loaded_tables.is_some() {
+        let host_chains =
+            policy.as_ref().and_then(|policy| table::build_host_chains(&policy.policy_file, &inputs));
+        let has_host_chains: bool = host_chains.is_some();
+        let rules: String = table::build_forward_chain(&inputs) + &host_chains.unwrap_or_default();
+        if let Some(loaded) = self.loaded_tables.as_mut().filter(|loaded| loaded.rules == rules) {
+            (loaded.policy, loaded.inputs) = (policy, inputs);
+            return;
+        }
+        if self.has_host_chains() {
             // Read the counters first, because replacing the tables resets them.
             self.refresh_ruleset_status().await;
         }
-        match run_nft(&["-f", "-"], &table::persistent_nft_table_script(rules.as_deref())).await {
-            Ok(_) => self.zone_services_status.set_enforcement_error(None),
-            // No table is needed, and without `nft` there cannot be one to remove.
-            Err(_) if rules.is_none() && !has_tables => {}
-            Err(reason) => {
-                let reason = format!(
-                    "the policy's `services` are not enforced (they restrict access to this node itself): \
-                     {reason}"
-                );
-                self.zone_services_status.set_enforcement_error(Some(reason));
-                self.retry_at = Some(Instant::now() + NFT_COUNTER_POLL_INTERVAL);
-                return;
-            }
+        let error: Option<String> =
+            run_nft(&["-f", "-"], &table::persistent_nft_table_script(&rules)).await.err();
+        let affects_services: bool = has_host_chains || self.has_host_chains();
+        *lock(&self.zone_services_status.forward_chain_error) = error.clone().filter(|_| !affects_services);
+        self.zone_services_status.set_enforcement_error(error.as_ref().filter(|_| affects_services).map(|reason| {
+            format!("the policy's `services` are not enforced (they restrict access to this node itself): {reason}")
+        }));
+        self.retry_at = error.map(|_| Instant::now() + NFT_COUNTER_POLL_INTERVAL);
+        if self.retry_at.is_some() {
+            return;
         }
-        self.retry_at = None;
-        self.replace_process_owned_table(rules.as_deref()).await;
-        let (has_tables, mut expected_persistent_table_lines) = (rules.is_some(), None);
-        if has_tables {
-            // Read the expected contents from the owned table if there is one, because another program may
-            // already have changed the persistent table.
-            expected_persistent_table_lines =
-                kernel::normalized_table_lines(if self.process_owned_table.is_some() {
-                    table::PROCESS_OWNED_TABLE
-                } else {
-                    table::PERSISTENT_NFT_TABLE_NAME
-                })
-                .await;
-            let refused_packets = query_ruleset().await.unwrap_or_default().packets_dropped_by_own_tables;
-            self.drops_in_replaced_tables = self
-                .zone_services_status
-                .refused_packets
-                .load(Ordering::Relaxed)
-                .saturating_sub(refused_packets);
-        } else {
-            lock(&self.zone_services_status.other_firewall_tables).clear();
-        }
+        // The forward chain alone gets no owned table, because that makes the output of `nft list ruleset`
+        // unloadable.
+        self.replace_process_owned_table(has_host_chains.then_some(&rules)).await;
+        // Read the expected contents from the owned table if there is one, because another program may already
+        // have changed the persistent table.
+        let expected_persistent_table_lines = normalized_table_lines(match self.process_owned_table {
+            Some(_) => table::PROCESS_OWNED_TABLE,
+            None => table::PERSISTENT_NFT_TABLE_NAME,
+        })
+        .await;
+        let refused_packets = query_ruleset().await.unwrap_or_default().packets_dropped_by_own_tables;
+        self.drops_in_replaced_tables =
+            self.zone_services_status.refused_packets.load(Ordering::Relaxed).saturating_sub(refused_packets);
+        self.counters_read_at = None;
         self.loaded_tables =
-            Some(LoadedNftTables { policy, inputs, has_tables, expected_persistent_table_lines });
+            Some(LoadedNftTables { policy, inputs, rules, has_host_chains, expected_persistent_table_lines });
+    }
+
+    fn has_host_chains(&self) -> bool {
+        self.loaded_tables.as_ref().is_some_and(|loaded| loaded.has_host_chains)
     }
 
     /// Replaces the owned table if its rules differ. `None` removes it.
@@ -297,7 +311,8 @@ impl NftTableManager {
         self.zone_services_status
             .refused_packets
             .store(self.drops_in_replaced_tables + ruleset.packets_dropped_by_own_tables, Ordering::Relaxed);
-        *lock(&self.zone_services_status.other_firewall_tables) = ruleset.other_firewall_tables;
+        *lock(&self.zone_services_status.other_firewall_tables) =
+            if self.has_host_chains() { ruleset.other_firewall_tables } else { Vec::new() };
         let is_owned_missing = self.process_owned_table.is_some() && !ruleset.has_process_owned_table;
         if is_owned_missing {
             self.process_owned_table = None;

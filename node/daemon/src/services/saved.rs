@@ -1,4 +1,4 @@
-//! Keeps the file up to date from which `tidegate-services.service` restores the zones' `services` at boot.
+//! Keeps the file up to date from which `tidegate-services.service` restores the nftables rules at boot.
 //!
 //! The file holds the rules of the last confirmed policy, because nothing rolls back an unconfirmed policy
 //! while the daemon is down. Outdated rules could lock the operator out, so a file that cannot be replaced is
@@ -72,10 +72,21 @@ pub(crate) async fn save_rules_for_boot(
             continue;
         }
         let result: Result<(), String> = run_blocking(|| {
-            let script: Option<String> = policy.as_ref().and_then(|policy| {
-                boot_table::build_script(&policy.policy_file, &inputs.table, &inputs.address_selected_ports)
+            let host_chains: Option<String> = policy.as_ref().and_then(|policy| {
+                boot_table::build_host_chains(
+                    &policy.policy_file,
+                    &inputs.table,
+                    &inputs.address_selected_ports,
+                )
             });
-            update_file(file, script.as_deref())
+            match update_file(file, Some(&boot_table::build_script(&inputs.table, host_chains.as_deref()))) {
+                // A standalone node without `services` may run on a read-only file system.
+                Err(message) if host_chains.is_none() && !file.exists() => {
+                    tracing::warn!("{message}");
+                    Ok(())
+                }
+                result => result,
+            }
         });
         saved = result.is_ok().then_some(inputs);
         match result {
@@ -152,8 +163,8 @@ fn update_file(file: &Path, script: Option<&str>) -> Result<(), String> {
     let Err(error) = replace_atomically(file, script) else { return Ok(()) };
     delete()?;
     Err(format!(
-        "cannot save the policy's `services` in {}: {error}. After a reboot, access to this node is \
-         unrestricted until the daemon has started",
+        "cannot save the nftables rules in {}: {error}. After a reboot, they do not protect this node \
+         until the daemon has started",
         file.display()
     ))
 }
@@ -185,7 +196,7 @@ fn delete_durably(file: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Fails if a policy without `services` leaves the rules of an earlier policy behind.
+    /// Fails if the rules of an earlier policy are left behind.
     #[test]
     fn file_is_replaced_and_deleted() {
         let dir = tempfile::tempdir().unwrap();

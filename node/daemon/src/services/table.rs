@@ -1,11 +1,13 @@
-//! Generates the nftables tables that enforce the zones' `services`.
+//! Generates the nftables tables that enforce the zones' `services` and keep the kernel from forwarding.
 
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::IpAddr;
+use tidegate_config::NFT_INTERFACE_SET;
 use tidegate_rules::addr::{ICMP_ECHO_PSEUDO_PORT, proto};
 use tidegate_rules::{AllowedPorts, ApplicationTerm, PolicyFile, PortRange, ZoneService};
+use tidegate_tunnels::NODE_DEVICE_NAME;
 
 /// The persistent table, which remains while the daemon is stopped.
 pub(super) const PERSISTENT_NFT_TABLE_NAME: &str = "tidegate";
@@ -42,10 +44,10 @@ pub(super) struct NftTableInputs {
     pub(super) blocked_prefixes: Vec<IpNet>,
 }
 
-/// Returns a script that replaces [`PERSISTENT_NFT_TABLE_NAME`] with these rules, or deletes the table if `rules` is `None`.
-pub(super) fn persistent_nft_table_script(rules: Option<&str>) -> String {
-    let table = rules.map(|rules| format!("table inet {PERSISTENT_NFT_TABLE_NAME} {{\n{rules}}}\n"));
-    delete_table_script(PERSISTENT_NFT_TABLE_NAME) + &table.unwrap_or_default()
+/// Returns a script that replaces [`PERSISTENT_NFT_TABLE_NAME`] with these rules.
+pub(super) fn persistent_nft_table_script(rules: &str) -> String {
+    delete_table_script(PERSISTENT_NFT_TABLE_NAME)
+        + &format!("table inet {PERSISTENT_NFT_TABLE_NAME} {{\n{rules}}}\n")
 }
 
 /// Returns a script that replaces [`PROCESS_OWNED_TABLE`]. The process that runs the script owns the table.
@@ -118,8 +120,25 @@ pub(super) fn build_zone_chains(
     ZoneChains { text, chain_by_zone }
 }
 
-/// Returns the body of both tables, or `None` if no zone on this node has `services` and nothing is blocked.
-pub(super) fn build_rules(file: &PolicyFile, inputs: &NftTableInputs) -> Option<String> {
+/// Returns the chain that drops whatever the kernel would forward to or from a firewall interface or a tunnel.
+///
+/// With `br_netfilter`, bridged frames pass this hook too, with the bridge as their input and output interface.
+pub(super) fn build_forward_chain(inputs: &NftTableInputs) -> String {
+    let interfaces = inputs.zone_by_interface.keys().map(String::as_str).chain([NODE_DEVICE_NAME]);
+    let names: Vec<String> = interfaces.map(|name| format!("\"{name}\"")).collect();
+    format!(
+        " set {NFT_INTERFACE_SET} {{\n  type ifname\n  elements = {}\n }}\n \
+         chain forward {{\n  type filter hook forward priority filter; policy accept;\n  \
+         meta iifkind \"bridge\" iifname . oifname {} accept\n  \
+         iifname @{NFT_INTERFACE_SET} counter drop\n  oifname @{NFT_INTERFACE_SET} counter drop\n }}\n",
+        format_nft_set(&names),
+        format_nft_set(names.iter().map(|name| format!("{name} . {name}")))
+    )
+}
+
+/// Returns the chains for the node's own traffic, or `None` if no zone on this node has `services` and nothing
+/// is blocked. These chains make the kernel track connections.
+pub(super) fn build_host_chains(file: &PolicyFile, inputs: &NftTableInputs) -> Option<String> {
     let ZoneChains { mut text, chain_by_zone } =
         build_zone_chains(file, inputs, |zone| inputs.zone_by_interface.values().any(|name| name == zone));
     if chain_by_zone.is_empty() && inputs.blocked_prefixes.is_empty() {
@@ -247,7 +266,7 @@ mod tests {
             metrics_port: Some(9477),
             blocked_prefixes: Vec::new(),
         };
-        build_rules(&file, &inputs)
+        build_host_chains(&file, &inputs)
     }
 
     /// Fails if a service permits more or less than it specifies.

@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use tidegate_sync::cluster::StoreId;
 use tidegate_sync::raft::StoreError;
+use tidegate_util::files::{sync_parent, temporary_path};
 
 /// An error from creating, opening or locking a store file.
 #[derive(Debug, thiserror::Error)]
@@ -48,7 +49,7 @@ impl RaftStore {
         if path.try_exists().map_err(io_error)? {
             return Err(io_error(io::Error::from(io::ErrorKind::AlreadyExists)));
         }
-        let temporary_path = files::temporary_path(path);
+        let temporary_path = temporary_path(path);
         // Remove any temporary file left by an interrupted attempt.
         match std::fs::remove_file(&temporary_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(error)),
@@ -66,7 +67,7 @@ impl RaftStore {
         let storage = FileStorage { file };
         let store = RaftStore::create(storage, id)
             .map_err(|error| StoreOpenError::Store { path: path.to_owned(), error })?;
-        std::fs::rename(&temporary_path, path).and_then(|()| files::sync_parent(path)).map_err(io_error)?;
+        std::fs::rename(&temporary_path, path).and_then(|()| sync_parent(path)).map_err(io_error)?;
         Ok(store)
     }
 
