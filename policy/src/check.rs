@@ -126,7 +126,7 @@ fn collect_diagnostics(
         Ok(document) => {
             let mut r = DiagnosticCollector::new(text, file_name);
             (r.is_policy_committed, r.now_unix_s) = (is_committed, now_unix_s);
-            if origin::split_origin_header(text).1.trim().is_empty() {
+            if origin::without_origin_headers(text).trim().is_empty() {
                 let help = "add rules; if you intend to deny all traffic, add a comment line so that the \
                             file is not empty"
                     .to_string();

@@ -19,7 +19,8 @@
 //! | [`secrets`] | Redaction of passwords and keys |
 //! | `port_references` | Group interfaces and peer prefixes, which only the nodes can validate |
 //! | [`peer_tables`] | WireGuard peers that a new policy would remove, and carrying them over |
-//! | [`origin`] | The revision that a file was exported from |
+//! | [`origin`], [`lost_update`] | The revision that a file was exported from, and the later changes that it lacks |
+//! | [`restore`] | The order in which a policy and its address lists are restored |
 //!
 //! This crate must not perform I/O.
 #![forbid(unsafe_code)]
@@ -29,6 +30,7 @@ mod credentials;
 pub mod diagnostic;
 mod fields;
 pub mod location;
+pub mod lost_update;
 pub mod origin;
 mod parse;
 mod peer_range;
@@ -37,6 +39,7 @@ mod port_references;
 mod prefix_index;
 pub mod reader;
 pub mod report;
+pub mod restore;
 mod revocation;
 pub mod secrets;
 mod shadow;

@@ -4,6 +4,7 @@
 //! detect that the file is based on an older revision. The header is not part of the policy that the cluster
 //! commits.
 
+use std::borrow::Cow;
 use std::fmt;
 
 const REVISION_HEADER_PREFIX: &str = "# tidegate policy, revision ";
@@ -24,16 +25,33 @@ impl fmt::Display for ExportOrigin<'_> {
     }
 }
 
-/// Splits the origin header from the rest of the text. If the first line is not such a header, returns `None`
-/// and the unchanged text.
-pub fn split_origin_header(text: &str) -> (Option<ExportOrigin<'_>>, &str) {
-    let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
-    let fields = first
-        .strip_prefix(REVISION_HEADER_PREFIX)
-        .and_then(|fields| fields.trim_end().split_once(HEADER_CLUSTER_SEPARATOR));
-    let origin = fields
-        .and_then(|(revision, cluster)| Some(ExportOrigin { revision: revision.parse().ok()?, cluster }));
-    (origin, if origin.is_some() { rest } else { text })
+/// Returns the headers among the comments at the start of `text`.
+pub fn origin_headers(text: &str) -> impl Iterator<Item = ExportOrigin<'_>> {
+    leading_comments(text).filter_map(parse_header)
+}
+
+/// Returns `text` without the lines of [`origin_headers`].
+pub fn without_origin_headers(text: &str) -> Cow<'_, str> {
+    if origin_headers(text).next().is_none() {
+        return Cow::Borrowed(text);
+    }
+    let body: &str = &text[leading_comments(text).map(str::len).sum()..];
+    leading_comments(text).filter(|line| parse_header(line).is_none()).chain([body]).collect()
+}
+
+/// Returns the comments and blank lines before the first key or table, with their line endings.
+fn leading_comments(text: &str) -> impl Iterator<Item = &str> {
+    text.split_inclusive('\n').take_while(|line| trim(line).chars().next().is_none_or(|first| first == '#'))
+}
+
+fn parse_header(line: &str) -> Option<ExportOrigin<'_>> {
+    let (revision, cluster) =
+        trim(line).strip_prefix(REVISION_HEADER_PREFIX)?.split_once(HEADER_CLUSTER_SEPARATOR)?;
+    Some(ExportOrigin { revision: revision.parse().ok()?, cluster })
+}
+
+fn trim(line: &str) -> &str {
+    line.trim_start_matches('\u{feff}').trim()
 }
 
 #[cfg(test)]
@@ -41,15 +59,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn origin_header_round_trips() {
-        // Fails if the header does not round-trip, or if `split_origin_header` removes more than the header line.
+    fn header_is_found_among_leading_comments() {
+        // Fails if a comment or a byte order mark hides the header, or if more than the header is removed.
         let origin = ExportOrigin { revision: 41, cluster: "edge" };
-        for end in ["\n", "\r\n"] {
-            assert_eq!(split_origin_header(&format!("{origin}{end}# mine\n")), (Some(origin), "# mine\n"));
+        for (text, rest) in [
+            (format!("{origin}"), ""),
+            (format!("\u{feff}{origin}\r\n# mine\n"), "# mine\n"),
+            (format!("# Change 7\n\n  {origin}\na = 1\n"), "# Change 7\n\na = 1\n"),
+        ] {
+            assert_eq!(origin_headers(&text).collect::<Vec<_>>(), [origin]);
+            assert_eq!(without_origin_headers(&text), rest);
         }
-        assert_eq!(split_origin_header(&origin.to_string()), (Some(origin), ""));
-        let non_headers =
-            ["", "# revision 41\n", "# tidegate policy, revision x of cluster edge\na", "\n# tidegate"];
-        non_headers.into_iter().for_each(|text| assert_eq!(split_origin_header(text), (None, text)));
+        for text in ["", "# tidegate policy, revision x of cluster edge\na", &format!("a = 1\n{origin}\n")] {
+            assert_eq!((origin_headers(text).next(), &*without_origin_headers(text)), (None, text));
+        }
     }
 }

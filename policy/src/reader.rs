@@ -290,14 +290,7 @@ impl<'t> TomlSection<'t> {
     pub fn name(&self, r: &mut DiagnosticCollector<'_>) -> Option<(usize, Arc<str>)> {
         self.require("name", "add name = \"...\"", r)?;
         let (at, name) = self.string_with_offset("name", r)?;
-        let is_first_byte_valid = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric() || b == b'_');
-        let are_bytes_valid =
-            name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.'));
-        if !is_first_byte_valid || !are_bytes_valid || name.len() > NAME_BYTES_MAX {
-            let help = format!(
-                "use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `-` or `.`, starting with a letter, a \
-                 digit or `_`"
-            );
+        if let Err(help) = check_name_syntax(name) {
             r.error(at, format!("{} is not a valid name", quote_for_message(name)), help);
             return None;
         }
@@ -488,4 +481,16 @@ fn suggest_integer_fix(key: &str, value: SpannedValue<'_>) -> Option<String> {
         return Some(format!("write {number}, without quotes"));
     }
     convert_to_key_unit(key, text).map(|(number, unit)| format!("{unit}write {number}"))
+}
+
+/// Checks the name of a rule, list or other object. The error describes valid names.
+pub fn check_name_syntax(name: &str) -> Result<(), String> {
+    let is_first_byte_valid = name.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric() || b == b'_');
+    let are_bytes_valid = name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.'));
+    if is_first_byte_valid && are_bytes_valid && name.len() <= NAME_BYTES_MAX {
+        return Ok(());
+    }
+    Err(format!(
+        "use 1 to {NAME_BYTES_MAX} letters, digits, `_`, `-` or `.`, starting with a letter, a digit or `_`"
+    ))
 }

@@ -66,11 +66,11 @@ fn deploy_policy_and_lists(node: LabMember<'_>, changed: bool) {
     assert_eq!(diff["changed"], changed, "{diff}");
     // Without the flag, a difference does not affect the exit code.
     expect_changed(node, &format!("policy diff {policy}"), changed);
+    let list = write_file(node, "scanners.txt", "192.0.2.0/24\n2001:db8:bad::/48\n");
+    expect_changed(node, &format!("list replace scanners --undeclared --file {list}"), changed);
+    expect_changed(node, &format!("{BLOCK} --if-needed"), changed);
     assert_eq!(expect_json(node, &format!("policy apply {policy}"), 0)["unchanged"], !changed);
     assert_eq!(expect_code(node, "policy export --no-header", 0), policy_in_git());
-    let list = write_file(node, "scanners.txt", "192.0.2.0/24\n2001:db8:bad::/48\n");
-    expect_changed(node, &format!("list replace scanners --file {list}"), changed);
-    expect_changed(node, &format!("{BLOCK} --if-needed"), changed);
     expect_changed(node, &format!("{UNBLOCK} --if-needed"), changed);
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidegate_lab::lab::set_kernel_forwarding;
-use tidegate_lab::sys::{StopFlag, run_in};
+use tidegate_lab::sys::{Netns, StopFlag, run_in};
 use tidegate_lab::traffic::{ChurnSpec, NumberedFlow, TcpEcho, UdpEcho, check_echo, connect, run_churn};
 
 use crate::common::{
@@ -79,6 +79,7 @@ fn killed_daemon_fails_closed_until_restart() {
     };
     sleep(Duration::from_millis(500));
     assert_nothing_arrived("with kernel forwarding off");
+    remove_forward_chain(&node);
     set_kernel_forwarding(&node, true).unwrap();
     sleep(Duration::from_millis(500));
     assert_nothing_arrived("with kernel forwarding forced on");
@@ -112,6 +113,7 @@ fn kernel_forwards_nothing_without_daemon_or_xdp() {
     for port in ["outside", "inside"] {
         node.ip(&format!("link set dev {port} xdp off")).unwrap();
     }
+    remove_forward_chain(&node);
     let before = kernel_forwarded_packets(&node);
     let sequences_at_detach: Vec<u64> = flows.iter().map(NumberedFlow::next_sequence).collect();
     for (flow, number) in flows.iter().zip(sequences_at_detach) {
@@ -124,6 +126,84 @@ fn kernel_forwards_nothing_without_daemon_or_xdp() {
     for flow in &flows {
         assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "the test has lost its point");
     }
+}
+
+/// Fails if the kernel forwards to or from a firewall interface when only the forward chain is left, or if
+/// `port release` frees the wrong interfaces.
+#[lab_test]
+fn forward_chain_holds_until_release() {
+    let mut lab = start_lab("chain", |_| ());
+    let node = lab.node();
+    let has_chain = || run_in(Some(&node), "nft", &["list chain inet tidegate forward"]).unwrap().success;
+    wait_until("the chain is loaded", has_chain);
+    remove_forward_chain(&node);
+    wait_until("the daemon restores the chain", has_chain);
+    lab.daemon().unwrap().kill().unwrap();
+    let release = |argument| assert!(lab.member(1).tidegate(&["port", "release", argument]).unwrap().success);
+    release("--keep-rules");
+    release("outside");
+    set_kernel_forwarding(&node, true).unwrap();
+    let interval = Duration::from_millis(1);
+    let to_client = (parse_ip(&lab.plan().client.ipv4), 4001).into();
+    let flows = [
+        lab.start_numbered_flow(lab.server_v4(4000), interval),
+        lab.start_numbered_flow(lab.server_v6(4000), interval),
+        NumberedFlow::start(&lab.server(), &lab.client(), to_client, interval).unwrap(),
+    ];
+    for flow in &flows {
+        wait_until("the sender goes on", || flow.next_sequence() > 500);
+        assert_eq!(flow.received_count(), 0);
+    }
+    release("inside");
+    assert!(flows.iter().all(|flow| flow.wait_arrival(WAIT_TIMEOUT).is_some()));
+}
+
+/// With `br_netfilter`, bridged frames pass the forward hook. Fails if the chain drops them.
+#[lab_test]
+fn forward_chain_passes_bridged_frames() {
+    let lab = start_lab("bridged", |_| ());
+    let node = lab.node();
+    wait_until("the chain is loaded", || {
+        run_in(Some(&node), "nft", &["list chain inet tidegate forward"]).unwrap().success
+    });
+    node.ip("link delete inside").unwrap();
+    node.ip("link add inside up type bridge nf_call_iptables 1").unwrap();
+    for (number, host) in [(1, lab.client()), (2, lab.server())] {
+        node.ip(&format!(
+            "link add member{number} up master inside type veth peer name bridged netns {}",
+            host.name()
+        ))
+        .unwrap();
+        host.ip(&format!("address add 10.77.0.{number}/24 dev bridged")).unwrap();
+        host.ip("link set bridged up").unwrap();
+    }
+    wait_until("the hosts reach each other", || {
+        run_in(Some(&lab.client()), "ping", &["-c", "1", "-W", "1", "10.77.0.2"]).unwrap().success
+    });
+}
+
+/// Fails if a running flow continues in the clear after an IPsec policy appears, or if `status` hides the drops.
+#[lab_test]
+fn ipsec_policy_stops_cleartext() {
+    let lab = start_lab("ipsec", |_| ());
+    let flow = lab.start_numbered_flow(lab.server_v4(4000), Duration::from_millis(1));
+    assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
+    lab.node().ip(&format!("xfrm policy add dst {} dir out tmpl proto esp", lab.plan().server.ipv4)).unwrap();
+    wait_until("status reports the drops", || {
+        let status = lab.tidegate(&["status"]).unwrap();
+        status.code == Some(5) && status.stdout.contains("ipsec_required")
+    });
+    let first = flow.next_sequence();
+    wait_until("the drops are counted", || lab.member(1).drop_count("ipsec_required").unwrap() > 0);
+    wait_until("the sender goes on", || flow.next_sequence() > first + 200);
+    assert_eq!(flow.received_since(first), 0);
+    lab.node().ip("xfrm policy flush").unwrap();
+    assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
+    wait_until("the node is healthy", || lab.tidegate(&["status"]).unwrap().success);
+}
+
+fn remove_forward_chain(node: &Netns) {
+    assert!(run_in(Some(node), "nft", &["flush ruleset"]).unwrap().success);
 }
 
 /// Flushes both hosts' neighbour caches, and asserts that the node answers ARP, neighbour discovery and ping.

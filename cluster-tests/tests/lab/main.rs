@@ -70,6 +70,7 @@ mod repl_members;
 mod repl_park;
 mod repl_takeover;
 mod repl_timeouts;
+mod restore;
 mod routers;
 mod routes;
 mod services;

@@ -114,7 +114,10 @@ fn zones_reach_only_listed_services() {
     lab.json(&["policy", "reload"]).unwrap();
     wait_until("all answers again", || can_connect(&server, &ports.inside.ipv4, SSH_PORT, DENIED_TIMEOUT));
     let tables = run_in(Some(&node), "nft", &["list", "ruleset"]).unwrap();
-    assert!(!tables.stdout.contains("tidegate"), "{tables:?}");
+    assert!(
+        !tables.stdout.contains("hook input") && !tables.stdout.contains("tidegate_running"),
+        "{tables:?}"
+    );
 }
 
 /// Other nftables users usually flush the ruleset first, and may restore an old copy of Tidegate's table.

@@ -18,6 +18,9 @@ use tokio::net::UnixStream;
 const STREAMED_LINE_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a buffered response, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 20;
+/// The message of a request's failure if the daemon does not have the endpoint.
+pub const OLDER_DAEMON_MESSAGE: &str = "the daemon runs an older release that does not support this command\n  \
+    help: `tidegate status` shows the daemon's release; restart the daemon after an upgrade";
 
 /// A client for one daemon's control socket.
 #[derive(Clone, Debug)]
@@ -209,10 +212,9 @@ fn failure_from_json_error(e: serde_json::Error) -> CommandFailure {
 fn failure_from_response(status: StatusCode, body: &[u8]) -> CommandFailure {
     match serde_json::from_slice::<ErrorBody>(body) {
         // Every release returns this message for an unknown path.
-        Ok(ErrorBody { message, .. }) if message == "no such path" => CommandFailure::error(
-            "the daemon runs an older release that does not support this command\n  \
-             help: `tidegate status` shows the daemon's release; restart the daemon after an upgrade",
-        ),
+        Ok(ErrorBody { message, .. }) if message == "no such path" => {
+            CommandFailure::error(OLDER_DAEMON_MESSAGE)
+        }
         Ok(ErrorBody { exit_code: exit, message, diagnostics }) => {
             let mut text = tidegate_policy::diagnostic::render(&diagnostics, None);
             text.push_str(&message);

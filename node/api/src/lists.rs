@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use tidegate_sync::cluster::lists::{AddressLists, OperatorChangeIndices};
-pub use tidegate_sync::cluster::lists::{ListChange, ListEdit};
+pub use tidegate_sync::cluster::lists::{BLOCKED_PREFIXES_MAX, ListChange, ListEdit};
 use tidegate_sync::cluster::retired_addresses::RetiredAddresses;
 
 /// Request of `list add`, `list remove` and `list replace`.
@@ -17,6 +17,9 @@ pub struct ListEditRequest {
     pub edit: ListEdit,
     /// Each string must parse as an [`AddressListEntry`](crate::AddressListEntry).
     pub entries: Vec<String>,
+    /// Accept a list that the active policy does not declare. Releases before 0.6.0 ignore this field.
+    #[serde(default, rename = "undeclared")]
+    pub allow_undeclared: bool,
 }
 
 /// Response to a [`ListEditRequest`].
@@ -118,6 +121,28 @@ pub struct BlockRequest {
     /// timed block.
     #[serde(default)]
     pub if_needed: bool,
+}
+
+/// Maximum length of a block's reason, in characters.
+const MAX_BLOCK_REASON_CHARS: usize = 200;
+
+/// Checks the prefix and the reason of a block. The error is a message for the operator.
+pub fn validate_block(prefix: IpNet, reason: &str) -> Result<(), String> {
+    if prefix != prefix.trunc() {
+        return Err(format!(
+            "{prefix} has host bits set\n  \
+             help: write {} for the whole network, or {} for the single host",
+            prefix.trunc(),
+            prefix.addr()
+        ));
+    }
+    if reason.chars().count() > MAX_BLOCK_REASON_CHARS || reason.chars().any(char::is_control) {
+        return Err(format!(
+            "the reason (`--why`) for the block of {prefix} must be a single line of at most \
+             {MAX_BLOCK_REASON_CHARS} characters, without tabs"
+        ));
+    }
+    Ok(())
 }
 
 /// Request of `unblock`.

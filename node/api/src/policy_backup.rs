@@ -33,3 +33,13 @@ pub struct SavedBlock {
     #[serde(rename = "why")]
     pub reason: String,
 }
+
+/// Adds the blocks of a backup, for `policy restore`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreBlocksRequest {
+    pub blocks: Vec<SavedBlock>,
+    /// Add the blocks even if one would cut off a connection to a firewall node itself.
+    #[serde(default, rename = "yes")]
+    pub allow_lockout: bool,
+}

@@ -164,6 +164,7 @@ api_endpoints! {
     OperatorCaller: EditList LargeJsonBody "/v1/lists/edit", api::ListEditRequest => api::ListEditResponse;
     OperatorCaller: Blocks QueryString "/v1/blocks", NoParams => api::BlockList;
     OperatorCaller: Block JsonBody "/v1/blocks/begin", api::BlockRequest => api::BlockList;
+    OperatorCaller: RestoreBlocks LargeJsonBody "/v1/blocks/restore", api::RestoreBlocksRequest => api::BlockList;
     OperatorCaller: Unblock JsonBody "/v1/blocks/end", api::UnblockRequest => api::BlockList;
     MemberCaller: AwaitLists QueryString "/v1/lists/await", api::AwaitListsQuery => EmptyBody;
     MemberCaller: ListVersion QueryString "/v1/lists/version", NoParams => api::ListVersion;

@@ -58,6 +58,7 @@ mod peer_endpoint;
 mod policy;
 mod policy_backup;
 mod policy_peers;
+mod policy_restore;
 mod probe;
 mod prompt;
 mod reissue;
@@ -190,7 +191,9 @@ fn dispatch_command(cli: Cli, daemon: &DaemonEntryPoints) -> CommandResult {
             node_check::run(&config, daemon.find_startup_errors, output)
         }
         Command::Tunnel(command) => tunnel::run(command, output),
-        Command::Port(PortCommand::Release { interfaces }) => release::run(&control, interfaces, output),
+        Command::Port(PortCommand::Release { interfaces, keep_rules }) => {
+            release::run(&control, interfaces, keep_rules, output)
+        }
         command => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -343,7 +346,7 @@ async fn dispatch_policy(
             policy::run_export(client, output, revision, no_header).await
         }
         PolicyCommand::Backup { file } => policy_backup::run_backup(client, output, &file).await,
-        PolicyCommand::Restore { file } => policy_backup::run_restore(client, output, &file, yes).await,
+        PolicyCommand::Restore { file } => policy_restore::run_restore(client, output, &file, yes).await,
         PolicyCommand::Reload { confirm_within } => {
             policy::run_reload(client, output, confirm_within, yes).await
         }

@@ -21,7 +21,7 @@ pub(super) async fn run_address_list_command(
     yes: bool,
     command: ListCommand,
 ) -> CommandResult {
-    let (edit, ListEntries { name, entries, file }) = match command {
+    let (edit, ListEntries { name, entries, file, undeclared }) = match command {
         ListCommand::Show { name } => return run_show(client, output, name).await,
         ListCommand::Add(entries) => (ListEdit::Add, entries),
         ListCommand::Remove(entries) => (ListEdit::Remove, entries),
@@ -37,7 +37,8 @@ pub(super) async fn run_address_list_command(
             "no entries given\n  help: add the entries after the list name, or use `--file`",
         ));
     }
-    let edited = client.query(request::EditList, &ListEditRequest { list: name, edit, entries }).await?;
+    let change = ListEditRequest { list: name, edit, entries, allow_undeclared: undeclared };
+    let edited = client.query(request::EditList, &change).await?;
     print_as_json_or_text(output, &edited, format_edit)?;
     Ok(exit_code_of_edit(&edited))
 }

@@ -24,7 +24,7 @@ use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_config::policy::diff as diff_texts;
 use tidegate_policy::FILE_BYTES_MAX;
 use tidegate_policy::diagnostic::{Diagnostic, Severity, render};
-use tidegate_policy::origin::split_origin_header;
+use tidegate_policy::origin::without_origin_headers;
 use tidegate_policy::secrets::redact;
 use tidegate_policy::text::TextError;
 use tidegate_rules::PolicyFile;
@@ -334,7 +334,7 @@ pub(super) async fn run_diff(
             let (name, text) = read_valid_policy(Path::new(first), "is not a valid policy")?;
             // Strip the header comment that `policy export` adds, and redact secrets, as the daemon does for
             // its revisions, so that the diff shows only real changes.
-            let text = redact(split_origin_header(&text).1).into_owned();
+            let text = redact(&without_origin_headers(&text)).into_owned();
             DiffSide { label: name.clone(), revision: None, file_name: Some(name), text }
         }
     };

@@ -6,7 +6,7 @@ use tidegate_api::exit::{CommandFailure, Exit};
 use tidegate_api::{ApplyRequest, PolicyText, PolicyTextQuery, RollbackRequest, format_count, request};
 use tidegate_config::policy::{CheckedPolicy, check_at_current_time, check_committed_policy};
 use tidegate_policy::diagnostic::{Severity, render};
-use tidegate_policy::origin::split_origin_header;
+use tidegate_policy::origin::origin_headers;
 use tidegate_policy::peer_tables::{PeerTable, append_peers, append_reservations, missing_peers};
 
 /// Maximum number of peers that a message names.
@@ -30,7 +30,7 @@ pub(super) async fn review_apply(
             return Ok(());
         }
     }
-    if change.expected_active_revision.is_none() && split_origin_header(&change.text).0.is_some() {
+    if change.expected_active_revision.is_none() && origin_headers(&change.text).next().is_some() {
         // A base revision disables the daemon's check for an outdated export, so run that check first.
         client.query(request::ApplyPolicy, &ApplyRequest { dry_run: true, ..change.clone() }).await?;
     }
@@ -59,7 +59,7 @@ pub(super) async fn review_rollback(
 }
 
 /// Returns the number and the redacted text of the active revision, or 0 and an empty text if there is none.
-async fn fetch_active_policy(client: &ControlClient) -> Result<(u32, String), CommandFailure> {
+pub(super) async fn fetch_active_policy(client: &ControlClient) -> Result<(u32, String), CommandFailure> {
     match client.query(request::PolicyText, &PolicyTextQuery::default()).await {
         Ok(policy) => Ok((policy.revision, policy.text)),
         Err(failure) if failure.exit_code == Exit::Degraded => Ok((0, String::new())),

@@ -1,5 +1,5 @@
-//! Implements `port release`, which detaches the XDP program from interfaces. If no interface is named, it
-//! also removes the nftables table that enforces the zones' `services`, the copy of those rules that is
+//! Implements `port release`, which detaches the XDP program from interfaces and removes them from the nftables
+//! forward chain. If no interface is named, it removes the whole nftables table, the copy of its rules that is
 //! restored at boot, and the unreachable routes for tunnel prefixes. The command refuses to run if it can
 //! connect to the daemon's control socket.
 
@@ -10,8 +10,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
-use tidegate_config::{CONTROL_SOCKET_DEFAULT, SAVED_SERVICES_FILE};
+use tidegate_config::{CONTROL_SOCKET_DEFAULT, NFT_INTERFACE_SET, SAVED_SERVICES_FILE};
 use tidegate_netlink::UnreachableRoutes;
+use tidegate_util::files::write_durably;
 use tidegate_xdp::port::{InterfaceInfo, PortSelector};
 use tidegate_xdp::program;
 
@@ -27,8 +28,14 @@ struct ReleaseOutput {
 }
 
 /// Detaches the XDP program from `interfaces`. If the list is empty, detaches it from every interface that
-/// has it, and also removes Tidegate's nftables table, saved rules and unreachable routes.
-pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: OutputFormat) -> CommandResult {
+/// has it, and also removes Tidegate's nftables table, saved rules and unreachable routes. With `keep_rules`,
+/// the table and the saved rules stay as they are.
+pub(super) fn run(
+    control_socket: &Path,
+    interfaces: Vec<String>,
+    keep_rules: bool,
+    output: OutputFormat,
+) -> CommandResult {
     if UnixStream::connect(control_socket).is_ok() {
         return Err(CommandFailure::new(
             Exit::Refused,
@@ -39,13 +46,12 @@ pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: Output
             ),
         ));
     }
+    let saved_rules: Option<&Path> = (!is_lab_node(control_socket)).then_some(Path::new(SAVED_SERVICES_FILE));
     if interfaces.is_empty() {
-        if !is_lab_node(control_socket) {
-            delete_saved_rules(Path::new(SAVED_SERVICES_FILE))?;
+        if !keep_rules {
+            saved_rules.map_or(Ok(()), delete_saved_rules)?;
+            run_nft("delete table inet tidegate");
         }
-        // Ignore all errors. Usually `nft` or the table does not exist, and there is nothing to remove.
-        let delete_table_args = ["delete", "table", "inet", "tidegate"];
-        let _ = Command::new("nft").args(delete_table_args).stderr(Stdio::null()).status();
         remove_unreachable_routes().map_err(|error| {
             CommandFailure::error(format!(
                 "no interface was released. Tidegate must first delete its VPN routes from the kernel, and \
@@ -66,6 +72,11 @@ pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: Output
         ReleaseOutput { released_interfaces: Vec::new(), interfaces_without_program: Vec::new() };
     for port in ports {
         let was_attached = program::detach(&port).map_err(port_error)?;
+        if !keep_rules {
+            let commands: String = allow_forwarding_commands(&port.name);
+            saved_rules.map_or(Ok(()), |file| append_to_saved_rules(file, &commands))?;
+            run_nft(&commands);
+        }
         if was_attached { &mut result.released_interfaces } else { &mut result.interfaces_without_program }
             .push(port.name);
     }
@@ -92,6 +103,34 @@ pub(super) fn run(control_socket: &Path, interfaces: Vec<String>, output: Output
         }
     })?;
     Ok(Exit::Ok)
+}
+
+/// Runs `nft` and ignores errors. Usually `nft` or the table does not exist, and there is nothing to remove.
+fn run_nft(commands: &str) {
+    let _ = Command::new("nft").arg(commands).stderr(Stdio::null()).status();
+}
+
+/// Returns `nft` commands that take an interface out of the forward chain, whether or not it is in it.
+fn allow_forwarding_commands(interface: &str) -> String {
+    let element: String = format!("element inet tidegate {NFT_INTERFACE_SET} {{ \"{interface}\" }}");
+    format!("add {element}; delete {element}\n")
+}
+
+/// Appends `commands` to the saved rules, if those exist and have a forward chain.
+fn append_to_saved_rules(file: &Path, commands: &str) -> Result<(), CommandFailure> {
+    let result: std::io::Result<()> = match std::fs::read_to_string(file) {
+        Ok(rules) if rules.contains(NFT_INTERFACE_SET) && !rules.contains(commands) => {
+            write_durably(file, (rules + commands).as_bytes(), 0o600)
+        }
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    };
+    result.map_err(|error| {
+        CommandFailure::error(format!(
+            "cannot update the saved rules in {}: {error}\n  help: run the command again, as root",
+            file.display()
+        ))
+    })
 }
 
 /// Returns true if the command addresses a node that has its own control socket and network namespace. The
@@ -135,5 +174,19 @@ mod tests {
             assert!(!file.exists());
         }
         assert!(delete_saved_rules(dir.path()).is_err());
+    }
+
+    /// Fails if a reboot undoes a release, or if the rules of an older release get a command that they cannot load.
+    #[test]
+    fn release_is_saved_with_the_forward_chain() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, commands) = (dir.path().join("services.nft"), allow_forwarding_commands("eth1"));
+        append_to_saved_rules(&file, &commands).unwrap();
+        assert!(!file.exists());
+        for (rules, appended) in [("chain input", ""), (NFT_INTERFACE_SET, &commands)] {
+            std::fs::write(&file, rules).unwrap();
+            (0..2).for_each(|_| append_to_saved_rules(&file, &commands).unwrap());
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("{rules}{appended}"));
+        }
     }
 }

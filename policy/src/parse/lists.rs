@@ -9,7 +9,7 @@ use crate::report::DiagnosticCollector;
 use std::net::{IpAddr, SocketAddr};
 use tidegate_rules::AddressList;
 
-const ADDRESS_LISTS_MAX: usize = 256;
+pub(crate) const ADDRESS_LISTS_MAX: usize = 256;
 /// Maximum number of DNS servers per list, the same limit as in `resolv.conf`.
 const DNS_SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;

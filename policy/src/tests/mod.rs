@@ -14,6 +14,7 @@ mod oracle;
 mod precedence;
 mod ranges;
 mod replication;
+mod restore;
 mod rules;
 mod scale;
 mod secrets;

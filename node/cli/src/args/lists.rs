@@ -42,4 +42,7 @@ pub struct ListEntries {
     /// JSON, hosts files and ipset dumps first; the error message shows how.
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
+    /// Accept a list that the active policy does not declare, to fill it before a new policy uses it.
+    #[arg(long)]
+    pub undeclared: bool,
 }

@@ -334,6 +334,9 @@ pub enum PortCommand {
         /// Interfaces to release (default: all that have Tidegate's XDP program).
         #[arg(value_name = "INTERFACE")]
         interfaces: Vec<String>,
+        /// Keep Tidegate's nftables rules, so that the node stays closed during a downgrade.
+        #[arg(long)]
+        keep_rules: bool,
     },
 }
 

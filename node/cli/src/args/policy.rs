@@ -200,9 +200,9 @@ Examples:
     },
     /// Load a backup into the cluster.
     ///
-    /// Applies the policy as `policy apply` does, with the same checks and exit codes. Then replaces the
-    /// entries of each address list, and adds the blocks. If a step fails, fix the cause and run the command
-    /// again. On a new node, run `tidegate cluster init` first.
+    /// Checks the whole file, and the policy as `policy apply` does. Then adds the blocks, fills the address
+    /// lists, and activates the policy last. If the command is interrupted, run it again. On a new node, run
+    /// `tidegate cluster init` first.
     #[command(after_help = "Example:\n  tidegate policy restore /root/tidegate-backup.json")]
     Restore {
         /// File that `policy backup` wrote.

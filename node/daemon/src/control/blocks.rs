@@ -1,5 +1,6 @@
 //! Handlers for blocked prefixes (`block` and `unblock`).
 
+use super::cluster::{PROPOSAL_TIMEOUT, require_cluster};
 use super::http::error::{ApiError, ApiResult};
 use super::list_confirmation::{deliver_block_changes, nodes_carrying_traffic, wait_for_local_workers};
 use super::public_addresses::check_block_of_public_address;
@@ -10,19 +11,23 @@ use crate::member_client::{other_forwarding_nodes, request_from_members};
 use crate::node::Node;
 use crate::services::connections;
 use ipnet::IpNet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::request::{self, NoParams};
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
-use tidegate_api::{BlockInfo, BlockList, BlockRequest, EmptyBody, Operator, UnblockRequest};
+use tidegate_api::{
+    BlockInfo, BlockList, BlockRequest, EmptyBody, Operator, RestoreBlocksRequest, UnblockRequest,
+    validate_block,
+};
 use tidegate_sync::cluster::Command;
-use tidegate_sync::cluster::lists::{Block, ListChange};
+use tidegate_sync::cluster::lists::{BLOCKED_PREFIXES_MAX, Block, ListChange};
 use tidegate_sync::format::Format;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::unix_ms;
 
-/// Maximum length of `--why`, in characters.
-const MAX_BLOCK_REASON_CHARS: usize = 200;
+/// Number of restored blocks in one Raft log entry. Applying a much larger entry would stall the Raft task.
+const RESTORED_BLOCKS_PER_ENTRY: usize = 128;
 /// Timeout for other nodes to report their management connections. It is short, so that a block is not
 /// delayed.
 const MANAGEMENT_CONNECTIONS_QUERY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -58,19 +63,7 @@ pub(super) async fn add_block(
     request: BlockRequest,
 ) -> ApiResult<BlockList> {
     let BlockRequest { prefix, duration_s, reason, allow_lockout: yes, if_needed } = request;
-    if prefix != prefix.trunc() {
-        return Err(ApiError::usage(format!(
-            "{prefix} has host bits set\n  \
-             help: write {} for the whole network, or {} for the single host",
-            prefix.trunc(),
-            prefix.addr()
-        )));
-    }
-    if reason.chars().count() > MAX_BLOCK_REASON_CHARS || reason.chars().any(char::is_control) {
-        return Err(ApiError::usage(format!(
-            "`--why` must be a single line of at most {MAX_BLOCK_REASON_CHARS} characters"
-        )));
-    }
+    validate_block(prefix, &reason).map_err(ApiError::usage)?;
     if duration_s == Some(0) {
         return Err(ApiError::usage("`--for` must be at least one second"));
     }
@@ -80,7 +73,7 @@ pub(super) async fn add_block(
         return confirm_existing_block(&node, number, block).await;
     }
     if !yes {
-        check_operators_not_blocked(&node, prefix).await?;
+        check_operators_not_blocked(&node, &[prefix]).await?;
     }
     let (number, at_unix_ms) = (rand::random(), unix_ms());
     let until_unix_ms = duration_s.map(|s| at_unix_ms.saturating_add(s.saturating_mul(1_000)));
@@ -97,6 +90,69 @@ pub(super) async fn add_block(
     response.warnings.extend(nat_warnings);
     node.core.journal.record(JournalEvent::BlockChanged { prefix, is_blocked: true, cause });
     Ok(BlockList { blocks: block_infos(&node, [(&number, &block)].into_iter()), ..response })
+}
+
+/// Adds those blocks of a backup that are missing, after checking all of them. They were valid when they were
+/// made, so one that covers a member or a public NAT address only causes a warning.
+pub(super) async fn restore_blocks(
+    node: Arc<Node>,
+    Operator(by): Operator,
+    RestoreBlocksRequest { mut blocks, allow_lockout }: RestoreBlocksRequest,
+) -> ApiResult<BlockList> {
+    let cluster: LocalClusterMember = require_cluster(&node)?;
+    cluster.check_may_propose()?;
+    cluster.linearizable_read(PROPOSAL_TIMEOUT).await?;
+    blocks.iter().try_for_each(|it| validate_block(it.prefix, &it.reason)).map_err(ApiError::usage)?;
+    let active = node.core.address_lists.active_lists().blocked_prefixes;
+    let mut permanent: BTreeSet<IpNet> =
+        active.values().filter(|it| it.expires_unix_ms.is_none()).map(|it| it.prefix).collect();
+    blocks.retain(|saved| permanent.insert(saved.prefix));
+    if active.len() + blocks.len() > BLOCKED_PREFIXES_MAX {
+        return Err(ApiError::usage(format!(
+            "the backup would add {} blocks to the existing {}, but the limit is {BLOCKED_PREFIXES_MAX}; nothing \
+             was changed\n  help: remove blocks with `tidegate unblock`",
+            blocks.len(),
+            active.len()
+        )));
+    }
+    let prefixes: Vec<IpNet> = blocks.iter().map(|saved| saved.prefix).collect();
+    if !allow_lockout {
+        check_operators_not_blocked(&node, &prefixes).await?;
+    }
+    let mut response = BlockList { changed: Some(false), ..BlockList::default() };
+    for batch in blocks.chunks(RESTORED_BLOCKS_PER_ENTRY) {
+        let changes = batch.iter().map(|saved| {
+            let (prefix, reason, created_by) = (saved.prefix, saved.reason.clone(), by.clone());
+            let block =
+                Block { prefix, expires_unix_ms: None, reason, created_by, created_unix_ms: unix_ms() };
+            ListChange::Block(rand::random(), block)
+        });
+        response = apply_block_changes(&node, changes.collect(), &by).await?;
+        for saved in batch {
+            let cause: String = format!("{by}: restored from a backup");
+            node.core.journal.record(JournalEvent::BlockChanged {
+                prefix: saved.prefix,
+                is_blocked: true,
+                cause,
+            });
+        }
+        if let Some(reason) = response.uncommitted_reason {
+            return Err(ApiError::unreachable(format!("cannot commit the blocks: {reason}")));
+        }
+    }
+    for prefix in prefixes {
+        if check_members_not_blocked(&node, prefix).is_err() {
+            response
+                .warnings
+                .push(format!("the block of {prefix} covers a member, whose cluster traffic is exempt"));
+        }
+        if check_block_of_public_address(&node, prefix, false).is_err() {
+            response.warnings.push(format!(
+                "the block of {prefix} covers a public NAT address, but not the hosts behind it"
+            ));
+        }
+    }
+    Ok(response)
 }
 
 /// Returns an active block of exactly `prefix`. A timed block qualifies only if `may_expire` is true.
@@ -135,7 +191,7 @@ fn check_members_not_blocked(node: &Node, prefix: IpNet) -> Result<(), ApiError>
     }
 }
 
-async fn check_operators_not_blocked(node: &Node, prefix: IpNet) -> Result<(), ApiError> {
+async fn check_operators_not_blocked(node: &Node, prefixes: &[IpNet]) -> Result<(), ApiError> {
     let members = other_forwarding_nodes(&node.core, &node.replication);
     let responses = request_from_members(
         &node.core,
@@ -151,7 +207,10 @@ async fn check_operators_not_blocked(node: &Node, prefix: IpNet) -> Result<(), A
     let local = connections::inbound_tcp_sockets()
         .into_iter()
         .map(|it| (it.remote.ip(), it.local.port(), node.name()));
-    match local.chain(remote).find(|(source, ..)| prefix.contains(source) && !source.is_loopback()) {
+    match local
+        .chain(remote)
+        .find(|(source, ..)| prefixes.iter().any(|it| it.contains(source)) && !source.is_loopback())
+    {
         Some((source, port, name)) => Err(ApiError::refused(format!(
             "the block could lock you out: it covers {source}, and that address has a connection to TCP port \
              {port} on node {name}; nothing was changed\n  \

@@ -14,6 +14,7 @@ use tidegate_api::{
     AddressListEntry, AddressListInfo, AddressListsResponse, CommittedLists, ListEdit, ListEditRequest,
     ListEditResponse, ListQuery, ListVersion, ListedHost, UnansweredNode,
 };
+use tidegate_policy::reader::check_name_syntax;
 use tidegate_sync::cluster::lists::{ListChange, ListLimitError, TOTAL_LIST_PREFIXES_MAX};
 
 impl From<ListError> for ApiError {
@@ -40,7 +41,7 @@ fn unknown_list_error(name: &str) -> ApiError {
     ApiError::not_found(format!(
         "the policy has no address list {name:?}\n  \
          help: `tidegate list show` shows the existing lists; declare a new list with [[address_list]] in \
-         the policy"
+         the policy, or fill it in advance with `--undeclared`"
     ))
 }
 
@@ -86,12 +87,16 @@ pub(super) async fn show_address_lists(
 /// Validates an edit of an address list and applies it. Reports the nodes that have not confirmed the result.
 pub(super) async fn edit_address_list(
     node: Arc<Node>,
-    ListEditRequest { list, edit, entries }: ListEditRequest,
+    ListEditRequest { list, edit, entries, allow_undeclared }: ListEditRequest,
 ) -> ApiResult<ListEditResponse> {
     // A list left over from an earlier policy may still be emptied.
     let only_removes = edit == ListEdit::Remove || entries.is_empty();
     let is_leftover_list = only_removes && node.core.address_lists.active_lists().lists.contains_key(&list);
-    if !is_leftover_list && !declared_list_names(&node).contains(&list) {
+    if allow_undeclared {
+        check_name_syntax(&list).map_err(|help| {
+            ApiError::usage(format!("{list:.80} is not a valid list name\n  help: {help}"))
+        })?;
+    } else if !is_leftover_list && !declared_list_names(&node).contains(&list) {
         return Err(unknown_list_error(&list));
     }
     let (mut prefixes, mut hosts) = (BTreeSet::new(), BTreeSet::new());

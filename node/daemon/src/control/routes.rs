@@ -47,6 +47,7 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route_json(request::EditList, lists::edit_address_list)
         .route_json(request::Blocks, blocks::list_blocks)
         .route_json(request::Block, blocks::add_block)
+        .route_json(request::RestoreBlocks, blocks::restore_blocks)
         .route_json(request::Unblock, blocks::remove_block)
         .route_json(request::Gateway, gateway::show_status)
         .route_json(request::GatewaySessions, gateway::list_gateway_sessions)

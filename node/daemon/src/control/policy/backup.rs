@@ -9,7 +9,7 @@ use crate::policy::ActivePolicy;
 use std::borrow::Cow;
 use std::sync::Arc;
 use tidegate_api::{PolicyBackup, SavedBlock};
-use tidegate_policy::origin::split_origin_header;
+use tidegate_policy::origin::without_origin_headers;
 use tidegate_policy::secrets::unseal;
 use tidegate_sync::cluster::lists::AddressLists;
 
@@ -45,7 +45,7 @@ pub(in crate::control) async fn create_backup(node: Arc<Node>) -> ApiResult<Poli
     Ok(PolicyBackup {
         version: PolicyBackup::VERSION,
         revision,
-        policy: split_origin_header(&text).1.to_owned(),
+        policy: without_origin_headers(&text).into_owned(),
         lists: run_blocking(|| {
             active
                 .policy_file

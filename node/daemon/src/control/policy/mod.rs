@@ -32,7 +32,7 @@ use tidegate_api::{
 };
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_config::policy::check_committed_policy;
-use tidegate_policy::origin::{ExportOrigin, split_origin_header};
+use tidegate_policy::origin::{ExportOrigin, without_origin_headers};
 use tidegate_policy::secrets::redact;
 use tidegate_rules::{Action, PolicyFile, Rule, RuleLimit};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
@@ -210,7 +210,7 @@ fn build_export(revision: u32, source: String, text: &str, cluster: Option<&str>
     PolicyText {
         revision,
         loaded_from: source,
-        text: run_blocking(|| redact(split_origin_header(text).1).into_owned()),
+        text: run_blocking(|| redact(&without_origin_headers(text)).into_owned()),
         export_header: origin,
     }
 }

@@ -2,16 +2,17 @@
 
 use crate::cluster::secrets::encrypt_policy_secrets_if_supported;
 use crate::control::http::error::ApiError;
+use crate::core::blocking::run_blocking;
 use crate::core::display::member_name;
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_config::policy::{diff, fill_in_secret_placeholders};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
-use tidegate_policy::origin::{ExportOrigin, split_origin_header};
+use tidegate_policy::lost_update::{LaterRevision, reverts_later_change};
+use tidegate_policy::origin::{ExportOrigin, origin_headers, without_origin_headers};
 use tidegate_policy::secrets::redact;
-use tidegate_sync::cluster::{ClusterState, ConfirmTimeout, Revision};
+use tidegate_sync::cluster::{ClusterState, ConfirmTimeout, Revision, RevisionSource, RevisionState};
 use tidegate_sync_net::cluster::LocalClusterMember;
 
 /// Maximum size in bytes of the region from the first to the last difference for which a diff is computed
@@ -55,6 +56,7 @@ pub(super) fn prepare_policy_for_proposal(
     file: &str,
     text: Arc<str>,
     has_explicit_base: bool,
+    user: &str,
 ) -> Result<Arc<str>, ApiError> {
     let active = state.policy.active_revision();
     let active_text = active.and_then(|revision| revision.text.as_ref());
@@ -62,18 +64,21 @@ pub(super) fn prepare_policy_for_proposal(
         cluster,
         fill_in_secrets_from_active(active_text.map(|text| &**text), file, text)?,
     );
-    let (origin, without_origin) = split_origin_header(&full_text);
+    let without_origin = without_origin_headers(&full_text);
     // Members that run earlier releases keep the origin line in the policy.
-    if let Some(same) = active_text.filter(|text| split_origin_header(text).1 == without_origin) {
+    if let Some(same) = active_text.filter(|text| without_origin_headers(text) == without_origin) {
         return Ok(same.clone());
     }
-    let Some(origin) = origin else { return Ok(full_text) };
-    match active.filter(|active| {
-        !has_explicit_base && is_missing_changes_since_export(state, &origin, active, without_origin)
-    }) {
-        Some(active) => Err(ApiError::refused(describe_outdated_policy_export(state, file, &origin, active))),
-        None => Ok(without_origin.into()),
+    if !has_explicit_base
+        && let Some(active) = active
+        && let Some(origin) = origin_headers(&full_text).find(|origin| origin.cluster == state.name)
+        && run_blocking(|| {
+            is_missing_changes_since_export(state, origin.revision, active, &without_origin, user)
+        })
+    {
+        return Err(ApiError::refused(describe_outdated_policy_export(state, file, &origin, active)));
     }
+    Ok(without_origin.into())
 }
 
 /// Returns a warning if `text` replaces a revision that awaits confirmation. A file that was exported in the
@@ -102,39 +107,34 @@ pub(super) fn unconfirmed_revision_warning(
     (pending.text.as_deref() != Some(text)).then_some(warning)
 }
 
-/// Returns true if `text`, which was exported at `origin`, is missing changes that were committed since. Also
-/// returns true if the history no longer has enough information to tell. Returns false for an export from
-/// another cluster.
+/// Returns true if `text`, which was exported at revision `exported`, is missing changes that were committed
+/// since. Also returns true if the history no longer has enough information to tell.
 fn is_missing_changes_since_export(
     state: &ClusterState,
-    origin: &ExportOrigin<'_>,
+    exported: u32,
     active: &Revision,
     text: &str,
+    user: &str,
 ) -> bool {
-    if origin.cluster != state.name || origin.revision >= active.number {
+    if exported >= active.number {
         return false;
     }
-    let Some(exported) = state.policy.get(origin.revision) else { return true };
-    match (&exported.text, &active.text) {
-        _ if exported.sha256 == active.sha256 => false,
-        (Some(exported), Some(active)) => {
-            !text_includes_line_changes(split_origin_header(exported).1, split_origin_header(active).1, text)
-        }
-        _ => true,
-    }
-}
-
-/// Returns true if `text` contains all lines that the change from `before` to `after` added, and none that it
-/// removed. This lets an operator edit and apply the same file repeatedly without updating the revision
-/// number in its first line. A change that only reorders lines cannot be detected, and counts as missing.
-fn text_includes_line_changes(before: &str, after: &str, text: &str) -> bool {
-    let lines = |text| -> BTreeSet<&str> { str::lines(text).map(str::trim).collect() };
-    let (before, after, text) = (lines(before), lines(after), lines(text));
-    let mut added = after.difference(&before).peekable();
-    let mut removed = before.difference(&after).peekable();
-    (added.peek().is_some() || removed.peek().is_some())
-        && added.all(|line| text.contains(line))
-        && !removed.any(|line| text.contains(line))
+    let Some(exported) = state.policy.get(exported) else { return true };
+    let Some(exported_text) = &exported.text else { return exported.sha256 != active.sha256 };
+    let texts: Vec<(&Revision, Cow<'_, str>)> = (exported.number + 1..=active.number)
+        .filter_map(|number| state.policy.get(number))
+        .filter(|revision| revision.state != RevisionState::Expired)
+        .filter_map(|revision| Some((revision, without_origin_headers(revision.text.as_ref()?))))
+        .collect();
+    let later: Vec<LaterRevision<'_>> = texts
+        .iter()
+        .map(|(revision, text)| LaterRevision {
+            text,
+            is_by_same_user: revision.requested_by == user,
+            is_rollback: matches!(revision.source, RevisionSource::Rollback(_)),
+        })
+        .collect();
+    reverts_later_change(&without_origin_headers(exported_text), &later, text)
 }
 
 fn describe_outdated_policy_export(
@@ -151,7 +151,7 @@ fn describe_outdated_policy_export(
         "policy history".to_owned()
     };
     format!(
-        "{file} is based on revision {exported_number} (see its first line) and would undo later changes; nothing was \
+        "{file} is based on revision {exported_number} (see its header) and would undo later changes; nothing was \
          changed\n  \
          the active policy is revision {number}, applied by {} on {} at {}\n  \
          help: `tidegate {hint_command}` shows the later changes; merge them into the file, or pass \
@@ -169,7 +169,7 @@ pub(super) fn diff_if_small(
     after_name: &str,
     after: &str,
 ) -> Option<String> {
-    let texts = [before, after].map(|text| redact(split_origin_header(text).1));
+    let texts = [before, after].map(|text| redact(&without_origin_headers(text)).into_owned());
     let pairs = || texts[0].bytes().zip(texts[1].bytes());
     let common_prefix_len = pairs().take_while(|(a, b)| a == b).count();
     let reversed_pairs = texts[0].bytes().rev().zip(texts[1].bytes().rev());
@@ -201,8 +201,8 @@ mod tests {
 
     #[test]
     fn export_from_older_revision_is_outdated() {
-        // Fails if an outdated file is accepted, or if a file is rejected although it comes from another
-        // cluster or from a revision with the same text as the active one.
+        // Fails if an outdated file is accepted, or if a file is rejected although it comes from a
+        // revision with the same text as the active one.
         let mut state = new_cluster_state("one");
         for (index, text) in [(1, "two"), (2, "one")] {
             let command =
@@ -214,11 +214,9 @@ mod tests {
             );
         }
         let active = state.policy.active_revision().unwrap();
-        let is_outdated = |revision, cluster| {
-            is_missing_changes_since_export(&state, &ExportOrigin { revision, cluster }, active, "mine")
-        };
-        assert_eq!([1, 2, 3, 4].map(|revision| is_outdated(revision, "edge")), [false, true, false, false]);
-        assert!(!is_outdated(2, "lab"));
+        let is_outdated =
+            |revision| is_missing_changes_since_export(&state, revision, active, "mine", "root");
+        assert_eq!([1, 2, 3, 4].map(is_outdated), [false, true, false, false]);
         let message = describe_outdated_policy_export(
             &state,
             "p.toml",
@@ -229,18 +227,6 @@ mod tests {
             message.contains("policy diff 2 3") && message.contains("--base 3") && message.contains("root"),
             "{message}"
         );
-    }
-
-    #[test]
-    fn file_containing_later_changes_is_accepted() {
-        // Fails if an operator's second edit of the same file is rejected, or if a file is accepted that
-        // undoes a colleague's addition or removal of a rule.
-        let contains = |text| text_includes_line_changes("a\nb\n", "a\nc\n", text);
-        assert_eq!(
-            [contains("a\nc\nd"), contains("a\n d"), contains("a\nb\nc"), contains("c")],
-            [true, false, false, true]
-        );
-        assert!(!text_includes_line_changes("a\nb\n", "b\na\n", "b\na\nc"));
     }
 
     #[test]

@@ -33,7 +33,8 @@ use tidegate_api::{
 };
 use tidegate_config::policy::{check_at_current_time, diff};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
-use tidegate_policy::origin::split_origin_header;
+use tidegate_policy::origin::without_origin_headers;
+use tidegate_policy::restore::INTERIM_POLICY_HEADER;
 use tidegate_policy::secrets::redact;
 use tidegate_rules::{KeyRequiringClusterFormat, LocalConnection, PolicyFile};
 use tidegate_sync::cluster::{ClusterState, Command, ConfirmTimeout, Outcome, PolicyLog, ProposalRefusal};
@@ -210,7 +211,7 @@ pub(in crate::control) async fn apply(
     if dry_run {
         let (state, _) = read_state_with_freshness_flag(&cluster).await;
         resolve_base_revision(&state, expected_base)?;
-        let text = prepare_policy_for_proposal(&cluster, &state, &file, text, expected_base.is_some())?;
+        let text = prepare_policy_for_proposal(&cluster, &state, &file, text, expected_base.is_some(), &by)?;
         warnings
             .extend(unconfirmed_revision_warning(&state, &file, &text).filter(|_| confirm_timeout.is_none()));
         let active =
@@ -223,7 +224,7 @@ pub(in crate::control) async fn apply(
     }
     let state = cluster.linearizable_read(PROPOSAL_TIMEOUT).await?;
     let base = resolve_base_revision(&state, expected_base)?;
-    let text = prepare_policy_for_proposal(&cluster, &state, &file, text, expected_base.is_some())?;
+    let text = prepare_policy_for_proposal(&cluster, &state, &file, text, expected_base.is_some(), &by)?;
     warnings.extend(unconfirmed_revision_warning(&state, &file, &text).filter(|_| confirm_timeout.is_none()));
     let command = Command::ApplyPolicy { base_revision: base, text: text.clone(), confirm_timeout };
     let outcome = require_proposal_accepted(cluster.propose(command, &by, PROPOSAL_TIMEOUT).await?)?;
@@ -263,7 +264,7 @@ fn build_dry_run_response(
     warnings: Vec<Diagnostic>,
 ) -> PolicyChangeResponse {
     let (number, before) = active.unwrap_or_default();
-    let (before, after) = (split_origin_header(before).1, split_origin_header(text).1);
+    let (before, after) = (&*without_origin_headers(before), &*without_origin_headers(text));
     let diff =
         run_blocking(|| diff(&format!("revision {number} (active)"), &redact(before), file, &redact(after)));
     PolicyChangeResponse {
@@ -296,6 +297,12 @@ pub(in crate::control) async fn rollback(
     let text = state.policy.get(revision).and_then(|r| r.text.clone());
     let text =
         text.ok_or_else(|| ApiError::not_found(ProposalRefusal::NoSuchRevision(revision).to_string()))?;
+    if text.starts_with(INTERIM_POLICY_HEADER) {
+        return Err(ApiError::refused(format!(
+            "revision {revision} was an interim step of `policy restore`, and may depend on temporary address \
+             lists that are empty now; nothing was changed\n  help: roll back to an earlier revision"
+        )));
+    }
     // An old revision may be invalid in this release, so validate it again.
     let (name, decrypted) = (format!("revision {revision}"), decrypt_policy_secrets(&cluster, &text));
     let (mut warnings, new_policy) = validate_policy(&name, &decrypted)?;
