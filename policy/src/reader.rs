@@ -22,8 +22,8 @@ const DESCRIPTION_BYTES_MAX: usize = 255;
 /// The keys that a table accepts, and the invalid keys that get a specific error message.
 #[derive(Clone, Copy, Debug)]
 pub struct TableKeys {
-    /// The valid keys.
-    pub valid_keys: &'static [&'static str],
+    /// Each valid key, with the first cluster format in which every member understands it.
+    pub valid_keys: &'static [(&'static str, u16)],
     /// Keys that are recognized, but not supported by this version.
     pub unsupported_keys: &'static [&'static str],
     /// Keys that belong in a node's configuration file.
@@ -32,8 +32,8 @@ pub struct TableKeys {
 
 /// One TOML table of the file, with typed accessors.
 ///
-/// Create it with [`Section::open`], which checks for unknown keys. The accessors return `None` if a key is
-/// absent or its value is invalid, and report invalid values to the [`Reporter`]. Call [`Section::require`]
+/// Create it with [`TomlSection::open`], which checks for unknown keys. The accessors return `None` if a key is
+/// absent or its value is invalid, and report invalid values to the [`DiagnosticCollector`]. Call [`TomlSection::require`]
 /// to report a missing key as well.
 #[derive(Clone, Debug)]
 pub struct TomlSection<'t> {
@@ -55,13 +55,17 @@ pub fn start_offset<T>(value: &Spanned<T>) -> usize {
 }
 
 impl TableKeys {
-    pub const fn new(valid_keys: &'static [&'static str]) -> TableKeys {
+    pub const fn new(valid_keys: &'static [(&'static str, u16)]) -> TableKeys {
         TableKeys { valid_keys, unsupported_keys: &[], node_config_only_keys: &[] }
+    }
+
+    pub fn names(self) -> impl Iterator<Item = &'static str> + Clone {
+        self.valid_keys.iter().map(|(name, _)| *name)
     }
 }
 
 impl<'t> TomlSection<'t> {
-    /// Opens a table, and reports an error for every key that is not in `keys.known`.
+    /// Opens a table, reports an error for every invalid key, and records the cluster format of the others.
     pub fn open(
         table: &'t DeTable<'t>,
         header_offset: usize,
@@ -72,10 +76,10 @@ impl<'t> TomlSection<'t> {
         let mut keys_suggested_for_typos = Vec::new();
         for key in table.keys() {
             let name: &str = key.get_ref();
-            if keys.valid_keys.contains(&name) {
+            if keys.names().any(|valid| valid == name) {
                 continue;
             }
-            let valid_keys_help = format!("valid keys: {}", keys.valid_keys.join(", "));
+            let valid_keys_help = format!("valid keys: {}", keys.names().collect::<Vec<_>>().join(", "));
             if keys.unsupported_keys.contains(&name) {
                 let message = format!(
                     "{} in {diagnostic_label} is not supported by this version",
@@ -100,11 +104,7 @@ impl<'t> TomlSection<'t> {
                 r.misplaced_keys.push(name.to_owned());
                 continue;
             }
-            let guess = closest_name_with_budget(
-                name,
-                keys.valid_keys.iter().copied(),
-                &mut r.suggestion_comparisons_left,
-            );
+            let guess = closest_name_with_budget(name, keys.names(), &mut r.suggestion_comparisons_left);
             keys_suggested_for_typos.extend(guess);
             let help = guess.map_or(valid_keys_help, |g| format!("did you mean `{g}`?"));
             r.error(
@@ -113,7 +113,11 @@ impl<'t> TomlSection<'t> {
                 help,
             );
         }
-        TomlSection { table, header_offset, diagnostic_label, keys_suggested_for_typos }
+        let section = TomlSection { table, header_offset, diagnostic_label, keys_suggested_for_typos };
+        for (key, min_cluster_format) in keys.valid_keys.iter().filter(|(_, format)| *format > 0) {
+            section.record_required_cluster_format(*min_cluster_format, key, r);
+        }
+        section
     }
 
     /// Opens a table whose keys are user-defined names, without checking the keys.
@@ -135,8 +139,8 @@ impl<'t> TomlSection<'t> {
     }
 
     /// Records that the file needs at least this cluster format (the version of the data that all nodes must
-    /// understand) if `key` is present.
-    pub fn record_required_cluster_format(
+    /// understand) if `key` is present. A parser calls this for a value that is newer than its key.
+    pub(crate) fn record_required_cluster_format(
         &self,
         min_cluster_format: u16,
         key: &str,

@@ -18,7 +18,7 @@
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
-//! of a new policy key or value where it is parsed (`Section::record_required_cluster_format`).
+//! of a new policy key in the parser's `TableKeys`.
 //!
 //! [`ClusterState::to_bytes`]: crate::cluster::ClusterState::to_bytes
 //! [`Command::min_format`]: crate::cluster::Command::min_format

@@ -14,16 +14,15 @@ use tidegate_rules::{ApplicationRef, ConfiguredIdleTimeout, PolicyFile};
 use tidegate_rules::{PREDEFINED_APPLICATIONS, predefined};
 use toml::de::DeTable;
 
-const AGING_KEYS: TableKeys = TableKeys {
-    valid_keys: &["high_watermark", "low_watermark", "early_ageout", "dwell", "early"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
-const EARLY_AGEOUT_ENTRY_KEYS: TableKeys = TableKeys {
-    valid_keys: &["application", "protocol", "defaults", "cutoff"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const AGING_KEYS: TableKeys = TableKeys::new(&[
+    ("high_watermark", 1),
+    ("low_watermark", 1),
+    ("early_ageout", 1),
+    ("dwell", 1),
+    ("early", 1),
+]);
+const EARLY_AGEOUT_ENTRY_KEYS: TableKeys =
+    TableKeys::new(&[("application", 1), ("protocol", 1), ("defaults", 1), ("cutoff", 1)]);
 
 /// Maximum `early_ageout` and `cutoff`, in seconds (J20).
 const EARLY_AGEOUT_S_MAX: u32 = 65_535;
@@ -35,7 +34,6 @@ pub(crate) fn parse_aging(
     r: &mut DiagnosticCollector<'_>,
 ) -> AgingSettings {
     let mut settings = AgingSettings::default();
-    root.record_required_cluster_format(1, "aging", r);
     let Some((start, table)) = root.subtable_with_offset("aging", r) else { return settings };
     let section = TomlSection::open(table, start, "[aging]".into(), AGING_KEYS, r);
     for (key, range, value) in [

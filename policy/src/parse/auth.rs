@@ -36,30 +36,22 @@ const LOGIN_IDLE_TIMEOUT_S_MAX: u32 = 604_800;
 /// Maximum time between two full authentications, in minutes (30 days).
 const LOGIN_DURATION_MINUTES_MAX: u32 = 43_200;
 
-const AUTH_GROUP_KEYS: TableKeys = TableKeys {
-    valid_keys: &[
-        "name",
-        "ca",
-        "pool",
-        "targets",
-        "full_tunnel",
-        "dpd",
-        "inactivity",
-        "dormant_timeout",
-        "max_duration",
-        "reconnect_enable",
-        "crl",
-        "dns",
-        "search",
-    ],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
-const USER_KEYS: TableKeys = TableKeys {
-    valid_keys: &["name", "password", "group", "address"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const AUTH_GROUP_KEYS: TableKeys = TableKeys::new(&[
+    ("name", 1),
+    ("ca", 1),
+    ("pool", 1),
+    ("targets", 1),
+    ("full_tunnel", 1),
+    ("dpd", 1),
+    ("inactivity", 1),
+    ("dormant_timeout", 1),
+    ("max_duration", 1),
+    ("reconnect_enable", 1),
+    ("crl", 5),
+    ("dns", 5),
+    ("search", 5),
+]);
+const USER_KEYS: TableKeys = TableKeys::new(&[("name", 1), ("password", 1), ("group", 1), ("address", 5)]);
 
 /// Reserved prefixes that contain no valid host addresses (RFC 6890). The dataplane rejects the same ranges.
 pub(crate) const RESERVED_NON_HOST_PREFIXES: [IpNet; 7] = [
@@ -230,9 +222,6 @@ impl AuthGroupParser<'_, '_> {
             let help = "list the networks that they may reach, such as targets = [\"192.0.2.0/24\"]. Or \
                         set full_tunnel = true to allow every destination that the rules permit";
             r.report_missing_if_fully_parsed(section.header_offset, message, help.to_string());
-        }
-        for key in ["crl", "dns", "search"] {
-            section.record_required_cluster_format(5, key, r);
         }
         if let Some(crl) = section.get("crl").filter(|_| section.get("ca").is_none()) {
             let message = format!("`crl` in {} has no effect without `ca`", section.diagnostic_label);
@@ -416,7 +405,6 @@ fn parse_fixed_addresses(
     assigned: &mut BTreeMap<IpAddr, usize>,
     r: &mut DiagnosticCollector<'_>,
 ) -> Vec<(usize, IpAddr)> {
-    section.record_required_cluster_format(5, "address", r);
     let mut fixed_addresses: Vec<(usize, IpAddr)> = Vec::new();
     for (at, text) in section.strings("address", r).unwrap_or_default() {
         let Some(ip) = parse_address(text, at, r) else { continue };

@@ -22,17 +22,18 @@ use tidegate_rules::{
 };
 
 const DESTINATION_NAT_KEYS: TableKeys = TableKeys::new(&[
-    "name",
-    "description",
-    "from",
-    "source",
-    "destination",
-    "protocol",
-    "destination_port",
-    "address",
-    "port",
+    ("name", 3),
+    ("description", 3),
+    ("from", 3),
+    ("source", 6),
+    ("destination", 3),
+    ("protocol", 3),
+    ("destination_port", 3),
+    ("address", 3),
+    ("port", 3),
 ]);
-const STATIC_NAT_KEYS: TableKeys = TableKeys::new(&["name", "description", "zone", "outside", "inside"]);
+const STATIC_NAT_KEYS: TableKeys =
+    TableKeys::new(&[("name", 3), ("description", 3), ("zone", 3), ("outside", 3), ("inside", 3)]);
 /// Maximum number of entries in the `destination_port` or `protocol` list of one table.
 const PORT_OR_PROTOCOL_ENTRIES_MAX: usize = 64;
 
@@ -45,7 +46,6 @@ pub(crate) fn parse_static_nat(
     redundancy_groups: &[RedundancyGroup],
     r: &mut DiagnosticCollector<'_>,
 ) -> (Vec<StaticNat>, Vec<PrefixNat>) {
-    root.record_required_cluster_format(3, "static_nat", r);
     let mut builder = StaticNatBuilder {
         pools,
         redundancy_groups,
@@ -249,7 +249,6 @@ pub(crate) fn parse_destination_nat(
     gateway: Option<GatewayListenConfig>,
     r: &mut DiagnosticCollector<'_>,
 ) -> Vec<DestinationNat> {
-    root.record_required_cluster_format(3, "destination_nat", r);
     let sections = open_named_tables(
         root,
         "destination_nat",
@@ -261,7 +260,6 @@ pub(crate) fn parse_destination_nat(
     let mut found: Vec<(DestinationNat, DisjointPrefixMap<()>)> = Vec::new();
     for (section, name) in sections {
         section.description(r);
-        section.record_required_cluster_format(6, "source", r);
         let from = parse_zone_or_any(&section, "from", objects, r);
         let source = parse_addresses_or_any(&section, "source", objects, r);
         let (destination_addresses, matches_interface_addresses) = parse_destinations(&section, r);

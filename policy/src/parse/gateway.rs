@@ -13,11 +13,8 @@ use tidegate_rules::AddressSet;
 use tidegate_rules::RedundancyGroup;
 use tidegate_rules::{AuthGroup, GatewaySettings, TUNNEL_ZONE};
 
-const GATEWAY_KEYS: TableKeys = TableKeys {
-    valid_keys: &["group", "port", "inside", "certificate"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const GATEWAY_KEYS: TableKeys =
+    TableKeys::new(&[("group", 1), ("port", 1), ("inside", 1), ("certificate", 1)]);
 
 /// The gateway listens on the HTTPS port by default.
 const GATEWAY_PORT_DEFAULT: u16 = 443;
@@ -31,9 +28,6 @@ pub(crate) fn parse_gateway(
     address_sets: &[AddressSet],
     r: &mut DiagnosticCollector<'_>,
 ) -> (Option<GatewaySettings>, BTreeSet<u32>) {
-    for key in ["gateway", "auth_group", "user"] {
-        root.record_required_cluster_format(1, key, r);
-    }
     let addresses = groups.iter().flat_map(|group| &group.virtual_addresses);
     let mut parser = AuthGroupParser {
         objects,

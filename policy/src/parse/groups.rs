@@ -11,16 +11,16 @@ use tidegate_rules::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId};
 use tidegate_rules::{HealthMonitor, PRIORITY_DEFAULT, RedundancyGroup};
 use toml::de::{DeTable, DeValue};
 
-const GROUP_KEYS: TableKeys = TableKeys {
-    valid_keys: &["id", "addresses", "priority", "preempt", "hold_s", "monitors", "advertise"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
-const MONITOR_KEYS: TableKeys = TableKeys {
-    valid_keys: &["port", "neighbour", "route"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const GROUP_KEYS: TableKeys = TableKeys::new(&[
+    ("id", 1),
+    ("addresses", 1),
+    ("priority", 1),
+    ("preempt", 1),
+    ("hold_s", 1),
+    ("monitors", 1),
+    ("advertise", 1),
+]);
+const MONITOR_KEYS: TableKeys = TableKeys::new(&[("port", 1), ("neighbour", 1), ("route", 1)]);
 
 /// Maximum number of monitors in one redundancy group.
 const MONITORS_MAX: usize = 16;
@@ -36,7 +36,6 @@ struct SeenIdsAndAddresses {
 }
 
 pub(crate) fn parse_groups(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<RedundancyGroup> {
-    root.record_required_cluster_format(1, "group", r);
     let tables = root.array_of_tables("group", "group", r);
     if let Some((at, _)) = tables.get(GROUPS_MAX) {
         r.error(

@@ -11,18 +11,22 @@ use tidegate_rules::{
     Action, LimitId, LimitIndex, NAMED_LIMITS_MAX, NamedLimit, RuleLimit, SessionLimitSettings, SessionRate,
 };
 
-const LIMITS_KEYS: TableKeys =
-    TableKeys::new(&["reserve_percent", "sessions_per_source", "half_open_percent", "fair_share"]);
+const LIMITS_KEYS: TableKeys = TableKeys::new(&[
+    ("reserve_percent", 1),
+    ("sessions_per_source", 1),
+    ("half_open_percent", 1),
+    ("fair_share", 7),
+]);
 const NAMED_LIMIT_KEYS: TableKeys = TableKeys::new(&[
-    "name",
-    "description",
-    "sessions_per_source",
-    "sessions_per_destination",
-    "new_per_source",
-    "burst",
-    "ipv6_prefix",
-    "syn_flood",
-    "log_only",
+    ("name", 7),
+    ("description", 7),
+    ("sessions_per_source", 7),
+    ("sessions_per_destination", 7),
+    ("new_per_source", 7),
+    ("burst", 7),
+    ("ipv6_prefix", 7),
+    ("syn_flood", 7),
+    ("log_only", 7),
 ]);
 
 /// Maximum value of a session count, which is the size of the largest session table.
@@ -39,7 +43,6 @@ const LIMIT_OR_LIMITS_HELP: &str =
 
 /// Parses `[limits]`, the settings that preserve capacity in the session table.
 pub(crate) fn parse_limits(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> SessionLimitSettings {
-    root.record_required_cluster_format(1, "limits", r);
     if let Some(value) = root.get("limits").filter(|value| value.get_ref().as_array().is_some()) {
         r.error(start_offset(value), "`limits` is an array, not a table", LIMIT_OR_LIMITS_HELP.to_string());
         return SessionLimitSettings::default();
@@ -47,7 +50,6 @@ pub(crate) fn parse_limits(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'
     let Some(section) = root.open_subsection("limits", "limits", LIMITS_KEYS, r) else {
         return SessionLimitSettings::default();
     };
-    section.record_required_cluster_format(7, "fair_share", r);
     SessionLimitSettings {
         reserve_percent: section.integer("reserve_percent", 0..=50, r),
         sessions_per_source: parse_session_count(&section, "sessions_per_source", r),
@@ -62,7 +64,6 @@ pub(crate) fn parse_named_limits(
     index: &mut IndexByName,
     r: &mut DiagnosticCollector<'_>,
 ) -> Vec<NamedLimit> {
-    root.record_required_cluster_format(7, "limit", r);
     // A single `[limit]` table without a name is most likely a misspelt `[limits]`.
     if let Some(value) = root.get("limit")
         && value.get_ref().as_table().is_some_and(|table| table.get("name").is_none())
@@ -182,7 +183,6 @@ fn parse_limit_reference(
     limits: &IndexByName,
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<RuleLimit> {
-    section.record_required_cluster_format(7, "limit", r);
     let (at, name): (usize, &str) = section.string_with_offset("limit", r)?;
     if name == NO_LIMIT_KEYWORD {
         return Some(RuleLimit::Exempt);
@@ -209,7 +209,6 @@ pub(crate) fn parse_rule_critical_flag(
     action: Option<Action>,
     r: &mut DiagnosticCollector<'_>,
 ) -> bool {
-    section.record_required_cluster_format(1, "critical", r);
     let critical = section.boolean("critical", r).unwrap_or(false);
     if let (true, Some(Action::Deny | Action::Reject), Some(value)) =
         (critical, action, section.get("critical"))

@@ -14,7 +14,7 @@ pub(crate) const ADDRESS_LISTS_MAX: usize = 256;
 const DNS_SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
 
-const ADDRESS_LIST_KEYS: TableKeys = TableKeys::new(&["name", "description", "dns"]);
+const ADDRESS_LIST_KEYS: TableKeys = TableKeys::new(&[("name", 6), ("description", 6), ("dns", 6)]);
 
 pub(crate) fn parse_address_lists(
     root: &TomlSection<'_>,
@@ -22,7 +22,6 @@ pub(crate) fn parse_address_lists(
     sets: &IndexByName,
     r: &mut DiagnosticCollector<'_>,
 ) -> Vec<AddressList> {
-    root.record_required_cluster_format(6, "address_list", r);
     let mut lists = Vec::new();
     for (section, name) in
         open_named_tables(root, "address_list", ADDRESS_LIST_KEYS, ADDRESS_LISTS_MAX, index, r)

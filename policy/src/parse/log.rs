@@ -5,7 +5,7 @@ use crate::report::DiagnosticCollector;
 use tidegate_rules::LogSettings;
 
 const LOG_KEYS: TableKeys = TableKeys {
-    valid_keys: &["default_deny"],
+    valid_keys: &[("default_deny", 0)],
     unsupported_keys: &[],
     node_config_only_keys: &["level", "format", "syslog"],
 };

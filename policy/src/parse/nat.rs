@@ -16,12 +16,17 @@ use tidegate_rules::{
     SourceNat, SourceNatAddress, ZoneRef,
 };
 
-const NAT_POOL_KEYS: TableKeys = TableKeys::new(&["name", "description", "addresses", "full_cone"]);
-const SOURCE_NAT_KEYS: TableKeys = TableKeys {
-    valid_keys: &["name", "description", "from", "to", "source", "destination", "address"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const NAT_POOL_KEYS: TableKeys =
+    TableKeys::new(&[("name", 3), ("description", 3), ("addresses", 3), ("full_cone", 6)]);
+const SOURCE_NAT_KEYS: TableKeys = TableKeys::new(&[
+    ("name", 3),
+    ("description", 3),
+    ("from", 3),
+    ("to", 3),
+    ("source", 3),
+    ("destination", 3),
+    ("address", 3),
+]);
 
 /// Keywords that `address` accepts in addition to pool names.
 pub(crate) const KEYWORD_KEEP: &str = "keep";
@@ -36,7 +41,6 @@ pub(crate) fn parse_source_nat(
     client_prefixes: &[IpNet],
     r: &mut DiagnosticCollector<'_>,
 ) -> (Vec<NatPool>, Vec<SourceNat>, Vec<usize>) {
-    ["nat_pool", "source_nat"].into_iter().for_each(|key| root.record_required_cluster_format(3, key, r));
     let mut names = IndexByName::new();
     let pools = parse_pools(root, &mut names, client_prefixes, r);
     let sections = open_named_tables(
@@ -140,7 +144,6 @@ fn parse_pools(
         open_named_tables(root, "nat_pool", NAT_POOL_KEYS, NAT_RULES_PER_KIND_MAX, names, r)
     {
         section.description(r);
-        section.record_required_cluster_format(6, "full_cone", r);
         let full_cone = section.boolean("full_cone", r).unwrap_or(false);
         section.require(
             "addresses",

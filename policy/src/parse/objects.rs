@@ -24,37 +24,28 @@ pub const APPLICATIONS_MAX: usize = 16_384;
 /// Maximum number of terms in one application.
 const TERMS_PER_APPLICATION_MAX: usize = 1024;
 
-const ZONE_KEYS: TableKeys = TableKeys {
-    valid_keys: &["name", "description", "services", "limit", "reverse_path"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
-const ADDRESS_SET_KEYS: TableKeys = TableKeys {
-    valid_keys: &["name", "description", "prefixes"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
-const APPLICATION_KEYS: TableKeys = TableKeys {
-    valid_keys: &[
-        "name",
-        "description",
-        "protocol",
-        "source_port",
-        "destination_port",
-        "icmp_type",
-        "icmp_code",
-        "inactivity_timeout",
-        "alg",
-        "term",
-    ],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
-const TERM_KEYS: TableKeys = TableKeys {
-    valid_keys: &["protocol", "source_port", "destination_port", "icmp_type", "icmp_code"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const ZONE_KEYS: TableKeys =
+    TableKeys::new(&[("name", 0), ("description", 0), ("services", 4), ("limit", 7), ("reverse_path", 7)]);
+const ADDRESS_SET_KEYS: TableKeys = TableKeys::new(&[("name", 0), ("description", 0), ("prefixes", 0)]);
+const APPLICATION_KEYS: TableKeys = TableKeys::new(&[
+    ("name", 0),
+    ("description", 0),
+    ("protocol", 0),
+    ("source_port", 0),
+    ("destination_port", 0),
+    ("icmp_type", 2),
+    ("icmp_code", 2),
+    ("inactivity_timeout", 0),
+    ("alg", 1),
+    ("term", 0),
+]);
+const TERM_KEYS: TableKeys = TableKeys::new(&[
+    ("protocol", 0),
+    ("source_port", 0),
+    ("destination_port", 0),
+    ("icmp_type", 2),
+    ("icmp_code", 2),
+]);
 
 /// Maps the names of one kind of object to their indexes.
 pub(crate) type IndexByName = BTreeMap<Arc<str>, u32>;
@@ -143,7 +134,6 @@ pub(crate) fn parse_zones<'t>(
         .map(|(section, name)| {
             let (name, description, text_offset) =
                 (name_or_placeholder(name), section.description(r), section.header_offset);
-            section.record_required_cluster_format(7, "reverse_path", r);
             let checks_reverse_path: bool = section.boolean("reverse_path", r).unwrap_or(false);
             let zone: Zone = Zone {
                 name,
@@ -248,7 +238,6 @@ pub(crate) fn parse_applications(
 
 /// Parses `alg`, which selects the application-layer gateway for an application's flows (J12).
 fn parse_alg(section: &TomlSection<'_>, terms: &[ApplicationTerm], r: &mut DiagnosticCollector<'_>) -> Alg {
-    section.record_required_cluster_format(1, "alg", r);
     let Some((at, text)) = section.string_with_offset("alg", r) else { return Alg::default() };
     match text {
         "ignore" => Alg::Ignore,
@@ -278,7 +267,7 @@ fn parse_alg(section: &TomlSection<'_>, terms: &[ApplicationTerm], r: &mut Diagn
 /// `[[application.term]]`.
 fn parse_terms(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<ApplicationTerm> {
     let tables = section.array_of_tables("term", "application.term", r);
-    let inline_key = TERM_KEYS.valid_keys.iter().find(|key| section.get(key).is_some());
+    let inline_key = TERM_KEYS.names().find(|key| section.get(key).is_some());
     if section.get("term").is_none() {
         return parse_term(section, r).into_iter().collect();
     }
@@ -345,7 +334,6 @@ fn parse_icmp_query(
 ) -> Option<PortRange> {
     let mut has_icmp_key = false;
     for key in ["icmp_type", "icmp_code"] {
-        section.record_required_cluster_format(2, key, r);
         let Some(value) = section.get(key) else { continue };
         has_icmp_key = true;
         if let Some(protocol) = protocol.filter(|p| ![proto::ICMP, proto::ICMPV6].contains(p)) {

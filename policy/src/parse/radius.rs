@@ -12,11 +12,7 @@ const RADIUS_SERVERS_MAX: usize = 4;
 /// The default RADIUS authentication port (RFC 2865 section 3).
 const PORT_DEFAULT: u16 = 1812;
 
-const RADIUS_KEYS: TableKeys = TableKeys {
-    valid_keys: &["server", "group", "timeout", "tries"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const RADIUS_KEYS: TableKeys = TableKeys::new(&[("server", 5), ("group", 5), ("timeout", 5), ("tries", 5)]);
 
 /// Parses the `[[radius]]` tables in file order.
 pub(crate) fn parse_radius_servers(
@@ -24,7 +20,6 @@ pub(crate) fn parse_radius_servers(
     groups: &IndexByName,
     r: &mut DiagnosticCollector<'_>,
 ) -> Vec<RadiusServer> {
-    root.record_required_cluster_format(5, "radius", r);
     let tables = root.array_of_tables("radius", "radius", r);
     if let Some((at, _)) = tables.get(RADIUS_SERVERS_MAX) {
         r.error(

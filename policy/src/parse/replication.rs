@@ -14,20 +14,16 @@ use tidegate_rules::{
 };
 use toml::de::DeValue;
 
-const REPLICATION_KEYS: TableKeys = TableKeys {
-    valid_keys: &[
-        "heartbeat_interval_ms",
-        "heartbeat_misses",
-        "setup_ack",
-        "setup_ack_timeout_ms",
-        "setup_ack_on_timeout",
-        "park_ms",
-        "protocols",
-        "min_age_s",
-    ],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const REPLICATION_KEYS: TableKeys = TableKeys::new(&[
+    ("heartbeat_interval_ms", 0),
+    ("heartbeat_misses", 0),
+    ("setup_ack", 0),
+    ("setup_ack_timeout_ms", 0),
+    ("setup_ack_on_timeout", 0),
+    ("park_ms", 0),
+    ("protocols", 0),
+    ("min_age_s", 0),
+]);
 
 /// TCP's initial retransmission timeout (RFC 6298 section 2).
 const TCP_INITIAL_RTO_MS: u32 = 1000;

@@ -25,29 +25,25 @@ const TOTAL_APPLICATION_TERMS_MAX: usize = 2_000_000;
 /// these IDs are limited. See [`tidegate_rules::names::Names::has_capacity`].
 const DISTINCT_SESSION_TTLS_MAX: usize = 8_000;
 
-const RULE_KEYS: TableKeys = TableKeys {
-    valid_keys: &[
-        "name",
-        "description",
-        "from",
-        "to",
-        "source",
-        "destination",
-        "application",
-        "action",
-        "session_ttl",
-        "log",
-        "tcp_rst",
-        "sync",
-        "setup_ack",
-        "critical",
-        "limit",
-        "translated",
-        "enabled",
-    ],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const RULE_KEYS: TableKeys = TableKeys::new(&[
+    ("name", 0),
+    ("description", 0),
+    ("from", 0),
+    ("to", 0),
+    ("source", 0),
+    ("destination", 0),
+    ("application", 0),
+    ("action", 0),
+    ("session_ttl", 0),
+    ("log", 0),
+    ("tcp_rst", 0),
+    ("sync", 0),
+    ("setup_ack", 0),
+    ("critical", 1),
+    ("limit", 7),
+    ("translated", 6),
+    ("enabled", 0),
+]);
 
 /// The named objects that rules can refer to, and the policy's remaining prefix budget.
 #[derive(Debug)]
@@ -141,7 +137,6 @@ fn parse_rule<'t>(
     let (replicate_sessions, setup_ack) = replication::parse_rule_replication(&section, action, r);
     let may_use_session_reserve = limits::parse_rule_critical_flag(&section, action, r);
     let limit: RuleLimit = limits::parse_rule_limit(&section, action, objects.limit_index_by_name, r);
-    section.record_required_cluster_format(6, "translated", r);
     let matches_only_dnat_flows = section.boolean("translated", r).unwrap_or(false);
     let enabled = section.boolean("enabled", r).unwrap_or(true);
     let description = section.description(r);

@@ -7,8 +7,7 @@ use crate::report::DiagnosticCollector;
 use tidegate_rules::{AddressRef, NODE_SERVICES, PolicyFile, ServiceRef, ZoneService};
 use toml::de::DeValue;
 
-const SERVICE_KEYS: TableKeys =
-    TableKeys { valid_keys: &["service", "source"], unsupported_keys: &[], node_config_only_keys: &[] };
+const SERVICE_KEYS: TableKeys = TableKeys::new(&[("service", 4), ("source", 4)]);
 
 /// Maximum number of services in one zone.
 const SERVICES_PER_ZONE_MAX: usize = 256;
@@ -24,7 +23,6 @@ pub(crate) fn parse_services(
     objects: &mut PolicyObjects<'_>,
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<Vec<ZoneService>> {
-    zone.record_required_cluster_format(4, "services", r);
     let value = zone.get("services")?;
     let DeValue::Array(items) = value.get_ref() else {
         let message =

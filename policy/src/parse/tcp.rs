@@ -5,25 +5,21 @@ use crate::report::DiagnosticCollector;
 use tidegate_rules::{MssSettings, TcpSettings, TimeWaitSetting};
 use toml::de::DeValue;
 
-const TCP_KEYS: TableKeys = TableKeys {
-    valid_keys: &[
-        "initial_timeout",
-        "rst_invalidate",
-        "fin_invalidate",
-        "time_wait",
-        "half_close_time_wait",
-        "syn_check",
-        "strict_syn_check",
-        "sequence_check",
-        "rst_sequence_check",
-        "syn_check_in_tunnel",
-    ],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const TCP_KEYS: TableKeys = TableKeys::new(&[
+    ("initial_timeout", 0),
+    ("rst_invalidate", 0),
+    ("fin_invalidate", 0),
+    ("time_wait", 0),
+    ("half_close_time_wait", 0),
+    ("syn_check", 0),
+    ("strict_syn_check", 0),
+    ("sequence_check", 0),
+    ("rst_sequence_check", 0),
+    ("syn_check_in_tunnel", 1),
+]);
 
 const MSS_KEYS: TableKeys = TableKeys {
-    valid_keys: &["all_tcp", "tunnel"],
+    valid_keys: &[("all_tcp", 0), ("tunnel", 1)],
     unsupported_keys: &["gre_in", "gre_out"],
     node_config_only_keys: &[],
 };
@@ -33,7 +29,6 @@ pub(crate) fn parse_tcp(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>)
     let mut settings = TcpSettings::default();
     let Some((at, table)) = root.subtable_with_offset("tcp", r) else { return settings };
     let section = TomlSection::open(table, at, "[tcp]".into(), TCP_KEYS, r);
-    section.record_required_cluster_format(1, "syn_check_in_tunnel", r);
     if let Some(seconds) = section.integer("initial_timeout", 4..=300, r) {
         settings.initial_timeout_s = seconds;
     }
@@ -116,7 +111,6 @@ fn parse_time_wait(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -
 pub(crate) fn parse_mss(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> MssSettings {
     let Some((at, table)) = root.subtable_with_offset("mss", r) else { return MssSettings::default() };
     let section = TomlSection::open(table, at, "[mss]".into(), MSS_KEYS, r);
-    section.record_required_cluster_format(1, "tunnel", r);
     let mut bytes = |key| section.integer(key, 64..=65_535, r).map(|bytes| bytes as u16);
     MssSettings { all_tcp: bytes("all_tcp"), tunnel_mss: bytes("tunnel") }
 }

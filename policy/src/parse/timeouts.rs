@@ -12,20 +12,19 @@ use toml::de::DeTable;
 /// Maximum number of `[[session_ttl.port]]` entries in a policy.
 pub(crate) const PORT_TTL_ENTRIES_MAX: usize = 4096;
 
-const TIMEOUTS_KEYS: TableKeys = TableKeys {
-    valid_keys: &["tcp", "udp", "icmp", "icmp_reply", "sctp", "other"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const TIMEOUTS_KEYS: TableKeys =
+    TableKeys::new(&[("tcp", 0), ("udp", 0), ("icmp", 0), ("icmp_reply", 0), ("sctp", 0), ("other", 0)]);
 
-const SESSION_TTL_KEYS: TableKeys =
-    TableKeys { valid_keys: &["default", "port"], unsupported_keys: &[], node_config_only_keys: &[] };
+const SESSION_TTL_KEYS: TableKeys = TableKeys::new(&[("default", 0), ("port", 0)]);
 
-const PORT_ENTRY_KEYS: TableKeys = TableKeys {
-    valid_keys: &["id", "description", "protocol", "start_port", "end_port", "timeout"],
-    unsupported_keys: &[],
-    node_config_only_keys: &[],
-};
+const PORT_ENTRY_KEYS: TableKeys = TableKeys::new(&[
+    ("id", 0),
+    ("description", 1),
+    ("protocol", 0),
+    ("start_port", 0),
+    ("end_port", 0),
+    ("timeout", 0),
+]);
 
 /// Default timeout of a `[[session_ttl.port]]` entry, in seconds (F2).
 const PORT_ENTRY_DEFAULT_TIMEOUT_S: u32 = 300;
@@ -91,7 +90,6 @@ fn parse_port_ttl_entry(
         let message = format!("id {id} is already used by the [[session_ttl.port]] entry on line {line}");
         r.error(start_offset(value), message, "give each entry a unique `id`".to_string());
     }
-    section.record_required_cluster_format(1, "description", r);
     section.description(r);
     let protocol = match section.get("protocol") {
         None => Some(0),

@@ -24,27 +24,27 @@ use tidegate_rules::{
 };
 
 const WIREGUARD_KEYS: TableKeys = TableKeys::new(&[
-    "group",
-    "port",
-    "inside",
-    "public_key",
-    "pool",
-    "mtu",
-    "endpoint",
-    "routes",
-    "dns",
-    "peer",
+    ("group", 6),
+    ("port", 6),
+    ("inside", 6),
+    ("public_key", 6),
+    ("pool", 6),
+    ("mtu", 6),
+    ("endpoint", 6),
+    ("routes", 6),
+    ("dns", 6),
+    ("peer", 6),
 ]);
 const PEER_KEYS: TableKeys = TableKeys::new(&[
-    "name",
-    "description",
-    "public_key",
-    "preshared_key",
-    "allowed",
-    "endpoint",
-    "keepalive",
-    "zone",
-    "mtu",
+    ("name", 6),
+    ("description", 6),
+    ("public_key", 6),
+    ("preshared_key", 6),
+    ("allowed", 6),
+    ("endpoint", 6),
+    ("keepalive", 6),
+    ("zone", 6),
+    ("mtu", 6),
 ]);
 
 /// The conventional WireGuard port.
@@ -64,7 +64,6 @@ pub(crate) fn parse_wireguard(
     gateway: Option<&GatewaySettings>,
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<WireGuardSettings> {
-    root.record_required_cluster_format(6, "wireguard", r);
     let section = root.open_subsection("wireguard", "wireguard", WIREGUARD_KEYS, r)?;
     require_tunnel_zone(&section, policy_objects, r);
     let port = section.integer("port", 1..=65_535, r).map_or(PORT_DEFAULT, |port| port as u16);

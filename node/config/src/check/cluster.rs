@@ -6,7 +6,7 @@ use tidegate_policy::location::quote_for_message;
 use tidegate_policy::reader::{TableKeys, TomlSection, start_offset};
 use tidegate_policy::report::DiagnosticCollector;
 
-const CLUSTER_KEYS: TableKeys = TableKeys::new(&["directory", "listen"]);
+const CLUSTER_KEYS: TableKeys = node_keys!["directory", "listen"];
 
 /// Reports an error for every dataplane setting. A witness has no dataplane, and silently ignoring the
 /// settings would be worse than rejecting them.

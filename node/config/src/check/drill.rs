@@ -7,7 +7,7 @@ use tidegate_policy::report::DiagnosticCollector;
 /// The only drill action that is allowed if `drill.allow` is not set, because a switchover loses no packets.
 const DEFAULT_ALLOWED_DRILL_ACTION: &str = "switchover";
 
-const DRILL_KEYS: TableKeys = TableKeys::new(&["allow"]);
+const DRILL_KEYS: TableKeys = node_keys!["allow"];
 
 pub(crate) fn parse_drill(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<&'static str> {
     let section = root.open_subsection("drill", "drill", DRILL_KEYS, r);

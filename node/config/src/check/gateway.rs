@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tidegate_policy::reader::{TableKeys, TomlSection};
 use tidegate_policy::report::DiagnosticCollector;
 
-const GATEWAY_KEYS: TableKeys = TableKeys::new(&["key", "radius_secret", "wireguard_key"]);
+const GATEWAY_KEYS: TableKeys = node_keys!["key", "radius_secret", "wireguard_key"];
 
 pub(crate) fn parse_gateway(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> GatewaySecretFiles {
     const KEY_HELP: &str = "write the absolute path of the certificate's private key: \

@@ -14,7 +14,7 @@ const TEMPLATE_INTERVAL_S_DEFAULT: u32 = 30;
 const TEMPLATE_INTERVAL_S_MAX: u32 = 3_600;
 
 const IPFIX_KEYS: TableKeys =
-    TableKeys::new(&["collector", "sessions", "rate_per_s", "template_interval_s", "observation_domain"]);
+    node_keys!["collector", "sessions", "rate_per_s", "template_interval_s", "observation_domain"];
 const EXPORTED_SESSIONS_CHOICES: [(&str, ExportedSessionScope); 2] =
     [("all", ExportedSessionScope::All), ("logged", ExportedSessionScope::Logged)];
 

@@ -63,8 +63,8 @@ pub(crate) struct LogConfig {
     pub(crate) ipfix: Vec<IpfixConfig>,
 }
 
-const LOG_KEYS: TableKeys = TableKeys::new(&["level", "format", "rate_per_s", "syslog", "ipfix"]);
-const SYSLOG_KEYS: TableKeys = TableKeys::new(&[
+const LOG_KEYS: TableKeys = node_keys!["level", "format", "rate_per_s", "syslog", "ipfix"];
+const SYSLOG_KEYS: TableKeys = node_keys![
     "server",
     "transport",
     "facility",
@@ -74,7 +74,7 @@ const SYSLOG_KEYS: TableKeys = TableKeys::new(&[
     "ca",
     "certificate",
     "key",
-]);
+];
 
 pub(crate) fn parse_log(
     root: &TomlSection<'_>,

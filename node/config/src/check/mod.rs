@@ -1,6 +1,11 @@
 //! Converts the parsed `node.toml` into a `Config`: validates ranges, choices and duplicates, and applies
 //! defaults.
 
+/// Lists the keys of a table in `node.toml`. Members do not share this file, so no key needs a cluster format.
+macro_rules! node_keys {
+    ($($key:literal),+ $(,)?) => { TableKeys::new(&[$(($key, 0)),+]) };
+}
+
 pub(crate) mod auto_workers;
 pub(crate) mod cluster;
 pub(crate) mod drill;
@@ -42,7 +47,7 @@ const SOCKET_PATH_LEN_MAX: usize = 103;
 const SPIN_US_MAX: u32 = 1_000_000;
 const SPIN_US_DEFAULT: u32 = 50;
 
-const ROOT_KEYS: TableKeys = TableKeys::new(&[
+const ROOT_KEYS: TableKeys = node_keys![
     "policy",
     "node",
     "cluster",
@@ -60,15 +65,15 @@ const ROOT_KEYS: TableKeys = TableKeys::new(&[
     "log",
     "drill",
     "ready",
-]);
-const NODE_KEYS: TableKeys = TableKeys::new(&["name", "id", "role"]);
-const WORKERS_KEYS: TableKeys = TableKeys::new(&["count", "cpus", "spin_us", "keep_awake"]);
-const SESSION_TABLE_KEYS: TableKeys = TableKeys::new(&["capacity"]);
-const FRAMES_KEYS: TableKeys = TableKeys::new(&["per_worker", "size_bytes", "zero_copy"]);
-const FRAGMENTS_KEYS: TableKeys = TableKeys::new(&["datagrams", "timeout_ms"]);
-const FASTPATH_KEYS: TableKeys = TableKeys::new(&["mode"]);
-const CONTROL_KEYS: TableKeys = TableKeys::new(&["socket", "read_group"]);
-const METRICS_KEYS: TableKeys = TableKeys::new(&["listen", "show_names"]);
+];
+const NODE_KEYS: TableKeys = node_keys!["name", "id", "role"];
+const WORKERS_KEYS: TableKeys = node_keys!["count", "cpus", "spin_us", "keep_awake"];
+const SESSION_TABLE_KEYS: TableKeys = node_keys!["capacity"];
+const FRAMES_KEYS: TableKeys = node_keys!["per_worker", "size_bytes", "zero_copy"];
+const FRAGMENTS_KEYS: TableKeys = node_keys!["datagrams", "timeout_ms"];
+const FASTPATH_KEYS: TableKeys = node_keys!["mode"];
+const CONTROL_KEYS: TableKeys = node_keys!["socket", "read_group"];
+const METRICS_KEYS: TableKeys = node_keys!["listen", "show_names"];
 
 const ROLES: [(&str, Role); 2] = [("node", Role::Node), ("witness", Role::Witness)];
 const FASTPATH_MODES: [(&str, FastPathMode); 3] =
@@ -79,7 +84,7 @@ pub(super) fn is_top_level_key(key: &str, value: &DeValue<'_>) -> bool {
     match value {
         DeValue::String(_) => key == "policy",
         DeValue::Table(_) => {
-            ROOT_KEYS.valid_keys.contains(&key) && !["policy", "port", "multicast"].contains(&key)
+            ROOT_KEYS.names().any(|name| name == key) && !["policy", "port", "multicast"].contains(&key)
         }
         _ => false,
     }

@@ -13,7 +13,7 @@ use tidegate_policy::suggest::closest_name;
 const GROUP_HELP: &str = "use a group from 224.0.1.0 to 239.255.255.255, or an IPv6 group with a scope \
                           wider than link-local, such as ff05::1:3";
 
-const MULTICAST_KEYS: TableKeys = TableKeys::new(&["source", "group", "in", "out"]);
+const MULTICAST_KEYS: TableKeys = node_keys!["source", "group", "in", "out"];
 
 /// Validates and returns all multicast routes. Interface names are resolved against the raw `[[port]]`
 /// entries, so that an unrelated error in one of those does not cause another error here.

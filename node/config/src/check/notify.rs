@@ -11,8 +11,8 @@ const TIMEOUT_S_MAX: u32 = 600;
 /// Maximum number of entries in `command`, including the program.
 const COMMAND_ARGS_MAX: usize = 64;
 
-const GROUP_KEYS: TableKeys = TableKeys::new(&["notify"]);
-const NOTIFY_KEYS: TableKeys = TableKeys::new(&["command", "timeout_s"]);
+const GROUP_KEYS: TableKeys = node_keys!["notify"];
+const NOTIFY_KEYS: TableKeys = node_keys!["command", "timeout_s"];
 
 pub(crate) fn parse_notify(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Option<NotifyConfig> {
     const NOTIFY_COMMAND_HELP: &str = "list the program's absolute path first and then its arguments, such as command = \

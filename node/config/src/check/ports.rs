@@ -13,7 +13,7 @@ use toml::de::DeValue;
 const IFNAME_LEN_MAX: usize = 15;
 
 const PORT_KEYS: TableKeys =
-    TableKeys::new(&["name", "zone", "interface", "address", "prefix", "partial_checksums"]);
+    node_keys!["name", "zone", "interface", "address", "prefix", "partial_checksums"];
 
 /// Validates and returns the interfaces, in file order.
 pub(crate) fn parse_ports(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<PortConfig> {

@@ -10,7 +10,7 @@ use tidegate_policy::report::DiagnosticCollector;
 const LINGER_S_DEFAULT: u32 = 3;
 const LINGER_S_MAX: u32 = 60;
 
-const READY_KEYS: TableKeys = TableKeys::new(&["file", "linger_s"]);
+const READY_KEYS: TableKeys = node_keys!["file", "linger_s"];
 
 pub(crate) fn parse_ready_section(
     root: &TomlSection<'_>,
