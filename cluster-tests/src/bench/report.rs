@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use tidegate_util::files::{DEFAULT_MODE, write_durably};
 /// The path of the report, relative to the workspace root.
 pub const REPORT_PATH: &str = "target/bench/report.json";
 
@@ -202,9 +203,7 @@ impl BenchReport {
         }
         let text = serde_json::to_string_pretty(self)
             .map_err(|source| ReportError::Format { path: path.into(), source })?;
-        let temp_path = path.with_extension("json.new");
-        fs::write(&temp_path, text + "\n").map_err(io_error(&temp_path))?;
-        fs::rename(&temp_path, path).map_err(io_error(path))
+        write_durably(path, (text + "\n").as_bytes(), DEFAULT_MODE).map_err(io_error(path))
     }
 
     /// Reads the report at `path`, merges `rows` in and writes it back.

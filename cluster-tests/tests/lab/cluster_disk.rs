@@ -1,5 +1,5 @@
-//! Tests a full or failing disk under a member's Raft store. These tests create their own file systems and
-//! run in `make soak`.
+//! Tests power cuts, and a full or failing disk under a member's Raft store. These tests create their own file
+//! systems, and the slow ones run in `make soak`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use tidegate_lab::traffic::NumberedFlow;
 use crate::common::cluster::{
     apply_policy, apply_policy_with_retry, cluster_view, numbered_policy, wait_converged, wait_enforced,
 };
+use crate::common::lists::list_blocks;
 use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for};
 
 /// A small file system for a member's identity and Raft store. Mount it before starting the daemon, which has
@@ -70,6 +71,18 @@ impl TestDisk {
 
     fn filler_path(&self) -> PathBuf {
         self.backing_mount.as_ref().unwrap_or(&self.mount_point).join("filler")
+    }
+
+    /// Kills the daemon, and restarts it with only the data that had reached the disk.
+    fn cut_power(&self, member: LabMember<'_>) {
+        member.kill().unwrap();
+        let synced = std::fs::read(&self.image).unwrap();
+        run("umount", &[&path_string(&self.mount_point)]).unwrap();
+        // The mount namespaces of other labs can keep the old file system alive, so use a new file.
+        std::fs::remove_file(&self.image).unwrap();
+        std::fs::write(&self.image, synced).unwrap();
+        self.mount_image();
+        member.start(&StopFlag::default()).unwrap();
     }
 
     /// Repairs a failed file system by freeing space and remounting. The daemon must be stopped.
@@ -171,4 +184,25 @@ fn full_disk_is_reported_and_forwarding_continues() {
     member.start(&StopFlag::default()).unwrap();
     wait_converged(&lab);
     assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
+}
+
+/// Fails if a command returns before its state file and that file's directory are synced.
+#[lab_test]
+fn drain_and_block_survive_power_cut() {
+    let lab = start_lab("power", |_| ());
+    let node = lab.member(1);
+    node.terminate().unwrap();
+    let disk = TestDisk::mount(node);
+    node.start(&StopFlag::default()).unwrap();
+    for (command, is_drained, blocks) in [
+        (["block", "192.0.2.1"], false, 1),
+        (["node", "drain"], true, 1),
+        (["node", "undrain"], false, 1),
+        (["unblock", "192.0.2.1"], false, 0),
+    ] {
+        node.json(&command).unwrap();
+        disk.cut_power(node);
+        let state = (disk.mount_point.join("drained").exists(), list_blocks(node).len());
+        assert_eq!(state, (is_drained, blocks), "after {command:?}");
+    }
 }

@@ -3,14 +3,13 @@
 use super::OutputFormat;
 use super::output::print_as_json_or_text;
 use serde::Serialize;
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
-use tempfile::NamedTempFile;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::request::{self, NoParams};
 use tidegate_api::{PolicyBackup, format_count};
+use tidegate_util::files::write_durably;
 
 /// The output of `policy backup` and `policy restore`.
 #[derive(Serialize)]
@@ -50,12 +49,7 @@ pub(super) async fn run_backup(client: &ControlClient, output: OutputFormat, fil
 
 /// Replaces `file` atomically and durably. The new file has mode 0600 from its creation.
 fn write_private_file(file: &Path, backup: &PolicyBackup) -> io::Result<()> {
-    let directory: &Path = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut temporary: NamedTempFile = NamedTempFile::new_in(directory)?;
-    temporary.write_all((serde_json::to_string_pretty(backup)? + "\n").as_bytes())?;
-    temporary.as_file().sync_all()?;
-    temporary.persist(file)?;
-    File::open(directory)?.sync_all()
+    write_durably(file, (serde_json::to_string_pretty(backup)? + "\n").as_bytes(), 0o600)
 }
 
 #[cfg(test)]

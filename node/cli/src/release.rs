@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_config::{CONTROL_SOCKET_DEFAULT, NFT_INTERFACE_SET, SAVED_SERVICES_FILE};
 use tidegate_netlink::UnreachableRoutes;
-use tidegate_util::files::write_durably;
+use tidegate_util::files::{remove_durably, write_durably};
 use tidegate_xdp::port::{InterfaceInfo, PortSelector};
 use tidegate_xdp::program;
 
@@ -142,15 +142,13 @@ fn is_lab_node(control_socket: &Path) -> bool {
 }
 
 fn delete_saved_rules(file: &Path) -> Result<(), CommandFailure> {
-    match std::fs::remove_file(file) {
-        // On a read-only file system, even the deletion of a missing file fails.
-        Err(error) if !matches!(file.try_exists(), Ok(false)) => Err(CommandFailure::error(format!(
+    remove_durably(file).map_err(|error| {
+        CommandFailure::error(format!(
             "nothing was released: cannot delete the saved `services` rules in {}: {error}\n  help: run \
              `tidegate port release` again, as root",
             file.display()
-        ))),
-        _ => Ok(()),
-    }
+        ))
+    })
 }
 
 fn remove_unreachable_routes() -> std::io::Result<()> {

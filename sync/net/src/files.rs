@@ -5,7 +5,7 @@ use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use tidegate_util::files::{sync_parent, write_durably};
+use tidegate_util::files::{remove_durably, write_durably};
 
 /// An error from reading or writing a state file.
 #[derive(Debug, thiserror::Error)]
@@ -61,17 +61,7 @@ pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), F
 
 /// Removes a file and syncs its directory. A missing file is not an error.
 pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(FileError::Io { operation: "remove", path: path.to_owned(), error })
-        }
-        Err(_) => Ok(()),
-        Ok(()) => sync_parent(path).map_err(|error| FileError::Io {
-            operation: "sync",
-            path: path.to_owned(),
-            error,
-        }),
-    }
+    remove_durably(path).map_err(|error| FileError::Io { operation: "remove", path: path.to_owned(), error })
 }
 
 /// Reads a file, or returns `None` if it does not exist.

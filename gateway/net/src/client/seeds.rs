@@ -5,11 +5,11 @@ use super::config::{ClientConfig, ClientConfigError};
 use crate::tunnel::IssuedReconnectSeed;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use tidegate_gateway::token::{FederationId, Seed, TlsExporterValue, Token};
+use tidegate_util::files::write_durably;
 use tracing::warn;
 
 /// Maximum number of bytes read from the state file.
@@ -183,17 +183,7 @@ impl ReconnectSeedStore {
     /// Replaces the state file atomically, with mode 0600.
     fn write_state_file(&self) -> io::Result<()> {
         let Some(path) = &self.state_file_path else { return Ok(()) };
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        name.push(".new");
-        let temp_path = path.with_file_name(name);
-        // A temporary file left by a crash may have different permissions.
-        match fs::remove_file(&temp_path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-        file.write_all(&serde_json::to_vec(&self.state_file_content)?)?;
-        fs::rename(temp_path, path)
+        write_durably(path, &serde_json::to_vec(&self.state_file_content)?, 0o600)
     }
 }
 

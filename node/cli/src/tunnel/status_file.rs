@@ -7,6 +7,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
+use tidegate_util::files::write_without_sync;
 
 pub(super) const STATUS_DIR: &str = "/run/tidegate/tunnels";
 
@@ -84,9 +85,7 @@ impl TunnelStatus {
     /// Replaces the status file atomically, so that readers never see a partial file.
     pub(super) fn write_file(&self) -> io::Result<()> {
         fs::create_dir_all(STATUS_DIR)?;
-        let temp_path = self.file_path().with_extension("new");
-        fs::write(&temp_path, serde_json::to_vec(self)?)?;
-        fs::rename(temp_path, self.file_path())
+        write_without_sync(&self.file_path(), &serde_json::to_vec(self)?, None)
     }
 
     pub(super) fn remove_file(&self) {

@@ -4,7 +4,7 @@
 //! a quorum.
 
 use ipnet::IpNet;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use tidegate_api::ListVersion;
@@ -13,6 +13,7 @@ use tidegate_sync::cluster::NodeId;
 use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEdit, ListLimitError};
 use tidegate_sync::cluster::retired_addresses::RetiredAddresses;
 use tidegate_sync_net::cluster::LocalClusterMember;
+use tidegate_util::files::write_state_file;
 use tidegate_util::{lock, unix_ms};
 use tokio::sync::watch;
 
@@ -263,14 +264,7 @@ impl AddressListStore {
     }
 
     fn save(&self, lists: &AddressLists) -> Result<(), ListError> {
-        let temp_path = self.file.with_extension("new");
-        let write = || {
-            self.file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-            let mut file = std::fs::File::create(&temp_path)?;
-            file.write_all(&serde_json::to_vec(lists)?)?;
-            file.sync_all()?;
-            std::fs::rename(&temp_path, &self.file)
-        };
+        let write = || write_state_file(&self.file, &serde_json::to_vec(lists)?);
         write().map_err(|error| ListError::Refused(format!("cannot write {}: {error}", self.file.display())))
     }
 }
@@ -367,7 +361,7 @@ mod tests {
     fn unsaved_block_is_enforced_and_saved_later() {
         let directory = crate::fake::create_temp_dir("lists");
         let store = AddressListStore::open(directory.path()).unwrap();
-        let obstacle = directory.path().join("lists.new");
+        let obstacle = tidegate_util::files::temporary_path(&store.file);
         std::fs::create_dir(&obstacle).unwrap();
         store.store_block_changes(&[block_change(1, None)]).unwrap();
         assert_eq!(active_block_ids(&store), [1]);

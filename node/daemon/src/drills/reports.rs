@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 use tidegate_api::{DrillReport, DrillVerdict};
+use tidegate_util::files::write_state_file;
 use tidegate_util::lock;
 
 /// Maximum number of stored reports. The oldest are deleted first.
@@ -64,12 +65,8 @@ impl ReportStore {
     }
 
     fn write_report(&self, report: &DrillReport) -> io::Result<()> {
-        fs::create_dir_all(&*self.directory)?;
-        let text = serde_json::to_vec_pretty(report)?;
-        let (temp_file, file) =
-            (self.directory.join("new"), self.directory.join(format!("{}.json", report.id)));
-        fs::write(&temp_file, text)?;
-        fs::rename(&temp_file, file)?;
+        let file: PathBuf = self.directory.join(format!("{}.json", report.id));
+        write_state_file(&file, &serde_json::to_vec_pretty(report)?)?;
         for old in self.report_files()?.into_iter().skip(STORED_REPORTS_MAX) {
             fs::remove_file(old)?;
         }

@@ -5,14 +5,13 @@
 
 use crate::node::Node;
 use crate::readiness;
-use std::fs::Permissions;
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_config::ReadyFileConfig;
 use tidegate_sync_net::clock::time_since_system_boot;
+use tidegate_util::files::write_without_sync;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -128,11 +127,7 @@ fn write_or_remove_ready_file(file: &Path, uptime_s: Option<u64>) -> io::Result<
         (Err(error), None) if error.kind() == ErrorKind::NotFound => Ok(()),
         (_, None) => std::fs::remove_file(file),
         (_, Some(uptime_s)) => {
-            let mut temp_path = file.as_os_str().to_owned();
-            temp_path.push(".new");
-            std::fs::write(&temp_path, format!("{FILE_CONTENT_PREFIX}{uptime_s}\n"))?;
-            std::fs::set_permissions(&temp_path, Permissions::from_mode(0o644))?;
-            std::fs::rename(&temp_path, file)
+            write_without_sync(file, format!("{FILE_CONTENT_PREFIX}{uptime_s}\n").as_bytes(), Some(0o644))
         }
     }
 }

@@ -1,8 +1,10 @@
 //! Persists the differences between nodes that an operator has accepted.
 
+use crate::core::blocking::run_blocking;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use tidegate_util::files::write_state_file;
 use tidegate_util::lock;
 
 /// File in the cluster directory, with one name per line.
@@ -49,12 +51,8 @@ impl AcceptedReadinessDifferences {
                  `tidegate node accept --again NAME` (it then counts as a problem again)"
             )));
         }
-        if let Some(directory) = self.file.parent() {
-            std::fs::create_dir_all(directory)?;
-        }
-        let temp_path = self.file.with_extension("new");
-        std::fs::write(&temp_path, next.iter().map(|name| format!("{name}\n")).collect::<String>())?;
-        std::fs::rename(&temp_path, &self.file)?;
+        let text: String = next.iter().map(|name| format!("{name}\n")).collect();
+        run_blocking(|| write_state_file(&self.file, text.as_bytes()))?;
         *current = next;
         Ok(())
     }

@@ -1,6 +1,9 @@
 //! Tracks the drain state. A drained node hands over its redundancy groups and accepts no new ones.
 
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use tidegate_util::files::{remove_durably, write_state_file};
+use tidegate_util::lock;
 use tokio::sync::watch;
 
 /// Marker file in the cluster directory, which keeps a node drained across restarts.
@@ -8,7 +11,8 @@ const DRAINED_MARKER_FILE_NAME: &str = "drained";
 
 /// The node's drain state.
 pub(super) struct DrainState {
-    drained_marker_path: PathBuf,
+    /// The lock keeps concurrent commands from leaving the file and the state different.
+    drained_marker_path: Mutex<PathBuf>,
     yield_reasons: watch::Sender<GroupYieldReasons>,
 }
 
@@ -28,7 +32,10 @@ impl DrainState {
         let drained_marker_path = directory.join(DRAINED_MARKER_FILE_NAME);
         let reasons =
             GroupYieldReasons { is_drained: drained_marker_path.exists(), ..GroupYieldReasons::default() };
-        DrainState { drained_marker_path, yield_reasons: watch::Sender::new(reasons) }
+        DrainState {
+            drained_marker_path: Mutex::new(drained_marker_path),
+            yield_reasons: watch::Sender::new(reasons),
+        }
     }
 
     pub(super) fn watch_yield_reasons(&self) -> watch::Receiver<GroupYieldReasons> {
@@ -38,16 +45,8 @@ impl DrainState {
     /// Drains or undrains the node. Fails without changing anything if the marker file cannot be written or
     /// removed.
     pub(super) fn set_drained(&self, is_drained: bool) -> std::io::Result<()> {
-        if is_drained {
-            if let Some(directory) = self.drained_marker_path.parent() {
-                std::fs::create_dir_all(directory)?;
-            }
-            std::fs::write(&self.drained_marker_path, "")?;
-        } else if let Err(error) = std::fs::remove_file(&self.drained_marker_path)
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            return Err(error);
-        }
+        let marker = lock(&self.drained_marker_path);
+        if is_drained { write_state_file(&marker, b"") } else { remove_durably(&marker) }?;
         self.yield_reasons.send_modify(|reasons| reasons.is_drained = is_drained);
         Ok(())
     }

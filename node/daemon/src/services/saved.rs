@@ -13,13 +13,12 @@ use crate::core::problems::ProblemRegistry;
 use crate::policy::ActivePolicy;
 use ipnet::IpNet;
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_config::{CLUSTER_DIRECTORY_DEFAULT, Config, InterfaceSelector, SAVED_SERVICES_FILE};
+use tidegate_util::files::{remove_durably, write_state_file};
 
 /// Polling interval for confirmations and for changes to the interfaces and members.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -147,7 +146,7 @@ fn collect_address_selected_ports(core: &NodeCore) -> Vec<AddressSelectedPort> {
 /// operator.
 fn update_file(file: &Path, script: Option<&str>) -> Result<(), String> {
     let delete = || {
-        delete_durably(file).map_err(|error| {
+        remove_durably(file).map_err(|error| {
             format!(
                 "cannot delete the outdated `services` rules in {}: {error}. Delete the file, or a reboot \
                  restores them",
@@ -160,36 +159,13 @@ fn update_file(file: &Path, script: Option<&str>) -> Result<(), String> {
     if fs::read(file).is_ok_and(|saved| saved == script.as_bytes()) {
         return Ok(());
     }
-    let Err(error) = replace_atomically(file, script) else { return Ok(()) };
+    let Err(error) = write_state_file(file, script.as_bytes()) else { return Ok(()) };
     delete()?;
     Err(format!(
         "cannot save the nftables rules in {}: {error}. After a reboot, they do not protect this node \
          until the daemon has started",
         file.display()
     ))
-}
-
-fn replace_atomically(file: &Path, script: &str) -> io::Result<()> {
-    let directory: &Path = file.parent().unwrap_or(file);
-    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let temp_path: PathBuf = file.with_extension("nft.new");
-    let write = || {
-        let mut temp_file: File = File::create(&temp_path)?;
-        temp_file.write_all(script.as_bytes())?;
-        temp_file.sync_all()?;
-        fs::rename(&temp_path, file)
-    };
-    write().inspect_err(|_| drop(fs::remove_file(&temp_path)))?;
-    File::open(directory)?.sync_all()
-}
-
-fn delete_durably(file: &Path) -> io::Result<()> {
-    // On a read-only file system, even the deletion of a missing file fails.
-    if !file.exists() {
-        return Ok(());
-    }
-    fs::remove_file(file)?;
-    File::open(file.parent().unwrap_or(file))?.sync_all()
 }
 
 #[cfg(test)]
@@ -214,7 +190,7 @@ mod tests {
         let file = dir.path().join("services.nft");
         update_file(&file, Some("first")).unwrap();
         // A directory in place of the temporary file makes every write fail, even for root.
-        fs::create_dir(dir.path().join("services.nft.new")).unwrap();
+        fs::create_dir(dir.path().join("services.nft.tidegate-new")).unwrap();
         update_file(&file, Some("first")).unwrap();
         assert!(file.exists());
         assert!(update_file(&file, Some("second")).unwrap_err().starts_with("cannot save"));

@@ -1,11 +1,13 @@
 //! Tracks each rule's hit count and last hit on this node, and persists them across daemon restarts.
 
 use crate::core::NodeCore;
+use crate::core::blocking::run_blocking;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_api::RuleHitStats;
+use tidegate_util::files::{DEFAULT_MODE, write_durably};
 use tidegate_util::{lock, unix_ms};
 
 /// Interval between saves. There is no save at shutdown, so a restart or crash loses the hits since the last
@@ -81,9 +83,7 @@ impl RuleUsageStore {
     }
 
     fn save(&self, usage: &HitStatsByRule) -> std::io::Result<()> {
-        let temp_path = self.file_path.with_extension("new");
-        std::fs::write(&temp_path, serde_json::to_vec(usage)?)?;
-        std::fs::rename(&temp_path, &self.file_path)
+        run_blocking(|| write_durably(&self.file_path, &serde_json::to_vec(usage)?, DEFAULT_MODE))
     }
 }
 

@@ -5,11 +5,10 @@ use crate::files::{self, FileError};
 use crate::pki::{NodeCertificate, NodeKey, TlsCredentials};
 use crate::store::{RaftStore, StoreOpenError};
 use serde::{Deserialize, Serialize};
-use std::fs::DirBuilder;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use tidegate_sync::cluster::{StoreId, TokenId};
+use tidegate_util::files::create_directory_durably;
 
 /// The directory that stores a node's identity, keys and Raft store. See [`crate::identity`] for an overview.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,15 +42,7 @@ impl IdentityDirectory {
     pub fn create(path: &Path) -> Result<Self, IdentityError> {
         let io_error =
             |error| FileError::Io { operation: "create the directory", path: path.to_owned(), error };
-        match DirBuilder::new().mode(0o700).create(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let parent = path.parent().unwrap_or(path);
-                DirBuilder::new().recursive(true).mode(0o755).create(parent).map_err(io_error)?;
-                DirBuilder::new().mode(0o700).create(path).map_err(io_error)?;
-            }
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(io_error(error).into()),
-            _ => {}
-        }
+        create_directory_durably(path, 0o700).map_err(io_error)?;
         Self::open(path)?.ok_or_else(|| io_error(io::ErrorKind::NotFound.into()).into())
     }
 

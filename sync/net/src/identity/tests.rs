@@ -224,13 +224,13 @@ fn failed_write_keeps_old_file() {
     let path = dir.path().join("file");
     files::write_atomic(&path, b"old", 0o600).unwrap();
     // Block the temporary file's path with a directory, which cannot be unlinked.
-    std::fs::create_dir(dir.path().join("file.new")).unwrap();
+    std::fs::create_dir(dir.path().join("file.tidegate-new")).unwrap();
     let error = files::write_atomic(&path, b"new", 0o600).unwrap_err().to_string();
     assert!(error.contains("cannot write"), "{error}");
     assert_eq!(files::read(&path, true).unwrap().unwrap(), b"old");
-    std::fs::remove_dir(dir.path().join("file.new")).unwrap();
+    std::fs::remove_dir(dir.path().join("file.tidegate-new")).unwrap();
     // A leftover from an earlier attempt, with permissions that are too loose.
-    std::fs::write(dir.path().join("file.new"), b"half").unwrap();
+    std::fs::write(dir.path().join("file.tidegate-new"), b"half").unwrap();
     files::write_atomic(&path, b"new", 0o600).unwrap();
     assert_eq!((files::read(&path, true).unwrap().unwrap(), file_mode(&path)), (b"new".to_vec(), 0o600));
     std::fs::write(&path, vec![0; (1 << 20) + 1]).unwrap();

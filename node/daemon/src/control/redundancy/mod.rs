@@ -13,6 +13,7 @@ pub(super) mod readiness;
 use super::cluster::require_cluster;
 use super::http::error::{ApiError, ApiResult};
 use super::sessions::query::SessionFilterNames;
+use crate::core::blocking::run_blocking;
 use crate::core::journal::JournalEvent;
 use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, MemberRequestError};
 use crate::node::Node;
@@ -407,7 +408,7 @@ pub(super) async fn drain(
     request: DrainRequest,
 ) -> ApiResult<DrainReply> {
     let DrainRequest { drained } = request;
-    let save_result = node.redundancy.set_drained(drained);
+    let save_result = run_blocking(|| node.redundancy.set_drained(drained));
     save_result.map_err(|error| {
         let directory = node.core.config.cluster.state_directory.display();
         ApiError::conflict(format!(

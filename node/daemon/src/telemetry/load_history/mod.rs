@@ -14,6 +14,7 @@ use std::time::Duration;
 use tidegate_api::files::read_utf8;
 use tidegate_api::{LoadSpan, LoadStep};
 use tidegate_dataplane::drops::DropCounters;
+use tidegate_util::files::{DEFAULT_MODE, write_durably};
 use tidegate_util::{lock, unix_ms};
 
 const SAMPLE_INTERVAL_MS: u64 = LoadSpan::Hour.step_s() * 1_000;
@@ -69,9 +70,7 @@ impl LoadHistory {
                 series if series.is_empty() => return Ok(()),
                 series => serde_json::to_vec(series)?,
             };
-            let temp_path = file.with_extension("new");
-            std::fs::write(&temp_path, text)?;
-            std::fs::rename(&temp_path, &*file)
+            write_durably(&file, &text, DEFAULT_MODE)
         });
         written.await.map_err(io::Error::other)?
     }

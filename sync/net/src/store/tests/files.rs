@@ -54,7 +54,7 @@ fn interrupted_creation_can_be_retried() {
     // Fails if a leftover from an earlier attempt is treated as a store, or blocks the new attempt.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft.redb");
-    std::fs::write(dir.path().join("raft.redb.new"), vec![1; 50_000]).unwrap();
+    std::fs::write(dir.path().join("raft.redb.tidegate-new"), vec![1; 50_000]).unwrap();
     RaftStore::create_file(&path, STORE_ID).unwrap().close().unwrap();
     assert!(RaftStore::open_file(&path).unwrap().is_empty());
 }
