@@ -3,15 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::net::{TcpListener, TcpStream, UdpSocket};
-use std::time::Duration;
+use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
 
 use serde_json::Value;
 use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::traffic::UdpEcho;
 
 use crate::common::raw::{RawEndpoints, ipv4_addresses, open_raw_endpoints_without_sessions};
-use crate::common::{TestLab, WAIT_TIMEOUT, memory_kib, sleep, start_lab, wait_for, wait_until};
+use crate::common::{TestLab, WAIT_TIMEOUT, memory_kib, start_lab, wait_for, wait_until};
 
 /// The syslog server's address, in the node's own namespace.
 const SYSLOG_ADDRESS: &str = "127.0.0.1:5514";
@@ -234,11 +233,15 @@ fn tcp_syslog_reconnects_after_outage() {
     let messages: Vec<SyslogMessage> = messages.take(4).collect();
     assert_expected(&lab, &pair, &messages);
 
-    drop(stream);
-    drop(listener);
+    // Dropping the sockets is not enough. A process that another test has just forked keeps them open until its
+    // `exec`, and the kernel would then acknowledge the record.
+    socket2::SockRef::from(&listener).shutdown(Shutdown::Both).unwrap();
+    stream.shutdown(Shutdown::Both).unwrap();
+    let outages = || lab.member(1).log().unwrap().matches("cannot reach the syslog server").count();
+    let earlier_outages = outages();
     let (client, server) = ipv4_addresses(&pair);
     pair.client.send_udp((client, 4003), (server, 9), b"while it is away");
-    sleep(Duration::from_millis(300));
+    wait_until("the node notices the outage", || outages() > earlier_outages);
     let listener = listen();
     let mut stream = accept(&listener);
     let message = std::iter::repeat_with(|| read_framed_message(&mut stream))
