@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
+use std::io::ErrorKind;
 use std::marker::PhantomData;
 use std::path::PathBuf;
 use tokio::net::UnixStream;
@@ -115,11 +116,6 @@ impl ControlClient {
         body: Option<Vec<u8>>,
     ) -> Result<Response<Incoming>, CommandFailure> {
         let method = if body.is_some() { Method::POST } else { Method::GET };
-        let stream = UnixStream::connect(&self.socket).await.map_err(|e| self.connect_error(&e))?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|e| self.connection_lost_error(&e))?;
-        tokio::spawn(connection);
         let request = Request::builder()
             .method(method)
             .uri(path)
@@ -127,18 +123,27 @@ impl ControlClient {
             .header(hyper::header::CONTENT_TYPE, "application/json")
             .body(Full::new(Bytes::from(body.unwrap_or_default())))
             .map_err(|e| CommandFailure::usage_error(format!("invalid request: {e}")))?;
-        sender.send_request(request).await.map_err(|e| self.connection_lost_error(&e))
+        let mut result = exchange(self.connect().await?, request.clone()).await;
+        // The daemon closes a silent connection, and a busy machine can stall this process after it has connected.
+        if result.as_ref().is_err_and(is_request_unread) {
+            result = exchange(self.connect().await?, request).await;
+        }
+        result.map_err(|e| self.connection_lost_error(&e))
+    }
+
+    async fn connect(&self) -> Result<UnixStream, CommandFailure> {
+        UnixStream::connect(&self.socket).await.map_err(|e| self.connect_error(&e))
     }
 
     fn connect_error(&self, e: &std::io::Error) -> CommandFailure {
         let socket = self.socket.display();
         let reason = match e.kind() {
-            std::io::ErrorKind::NotFound => format!("no control socket at {socket}"),
-            std::io::ErrorKind::ConnectionRefused => format!("no daemon is listening on {socket}"),
-            std::io::ErrorKind::PermissionDenied => format!("permission denied for {socket}"),
+            ErrorKind::NotFound => format!("no control socket at {socket}"),
+            ErrorKind::ConnectionRefused => format!("no daemon is listening on {socket}"),
+            ErrorKind::PermissionDenied => format!("permission denied for {socket}"),
             _ => format!("cannot connect to {socket}: {e}"),
         };
-        let help = if e.kind() == std::io::ErrorKind::PermissionDenied {
+        let help = if e.kind() == ErrorKind::PermissionDenied {
             "run as root"
         } else {
             "check that the daemon is running; if it uses another socket (`control.socket` in node.toml), \
@@ -153,6 +158,20 @@ impl ControlClient {
             format!("lost the connection to {}: {e}\n  help: see the daemon's log", self.socket.display()),
         )
     }
+}
+
+async fn exchange(stream: UnixStream, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection);
+    sender.send_request(request).await
+}
+
+/// Returns true if the daemon closed the connection before it had read the whole request, so that repeating the
+/// request is safe. A Unix socket reports a reset only if the peer has left data unread.
+fn is_request_unread(error: &hyper::Error) -> bool {
+    let cause: Option<&std::io::Error> = std::error::Error::source(error).and_then(|it| it.downcast_ref());
+    error.is_canceled()
+        || cause.is_some_and(|it| matches!(it.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset))
 }
 
 /// A streamed response with one JSON value per line.
@@ -238,5 +257,30 @@ mod tests {
             ErrorBody { exit_code: Exit::Error, message: "no such path".into(), diagnostics: Vec::new() };
         let error = failure_from_response(StatusCode::NOT_FOUND, &serde_json::to_vec(&body).unwrap());
         assert!(error.message.contains("older release") && error.exit_code == Exit::Error, "{error}");
+    }
+
+    /// Fails if a command fails because it was slow to send its request, or if a request can run twice.
+    #[tokio::test]
+    async fn only_an_unread_request_is_repeated() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        for (bytes_to_read, expected) in [(0, Some("ok")), (1, Some("ok")), (4096, None)] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("control.sock");
+            let listener = tokio::net::UnixListener::bind(&path).unwrap();
+            tokio::spawn(async move {
+                let mut buffer = [0; 4096];
+                let mut first = listener.accept().await.unwrap().0;
+                assert!(bytes_to_read == 0 || first.read(&mut buffer[..bytes_to_read]).await.unwrap() > 0);
+                drop(first);
+                let mut second = listener.accept().await.unwrap().0;
+                assert!(second.read(&mut buffer).await.unwrap() > 0);
+                second.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await.unwrap();
+            });
+            assert_eq!(
+                ControlClient::new(path).get_text("/").await.ok().as_deref(),
+                expected,
+                "{bytes_to_read}"
+            );
+        }
     }
 }
