@@ -22,12 +22,12 @@ CARGO_TESTS := $(CARGO) tests --locked --features tidegate-cluster-tests/root
 TEST := $(RUN_TESTS) $(LINTS) $(CARGO_TESTS)
 # Fails if a test filter of the given make targets selects no test.
 CHECK_SELECTION := $(LINTS) .ci/test-selection.py
-ROOTLESS_TESTS := --lib --bins --test cli --test net --test tunnel --test strangers --test aioquic --test interface
-UNIT_TESTS := $(ROOTLESS_TESTS) --test mirror --test program --test express --test kinds --test veth --test virtual_addresses
-LAB_TESTS := --test lab --test alone --test corrupted_fields
+ROOTLESS_TESTS := --lib --bins --test cli --test net --test tunnel --test third_party_clients --test aioquic --test interface
+UNIT_TESTS := $(ROOTLESS_TESTS) --test mirror --test program --test fastpath --test interface_types --test veth --test virtual_addresses
+LAB_TESTS := --test lab --test serial --test corrupted_fields
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
-LAB_ITSELF_ALONE := bench_connections:: bench_frames:: raw_endpoints::
+LAB_ITSELF_SERIAL := bench_connections:: bench_frames:: raw_endpoints::
 # Jumbo frames need Linux 6.6, which is newer than the kernel of Debian 12.
 KERNEL_IS_OLD := $(shell printf '6.6\n%s\n' "$$(uname -r)" | sort -CV || echo yes)
 SKIP_JUMBO_UNIT := $(if $(KERNEL_IS_OLD),-- --skip mtu_above_buffer_size_is_served)
@@ -39,10 +39,10 @@ QUICKLY_BUILT := CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off
 
 PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 
-.PHONY: help setup setup-build check snapshots test-browser vm-test build deb test-deb advisories alerts demo test test-all test-build test-unit test-lab test-planted compose compose-down compose-test upgrade-test sim drill drill-controls soak bench lint lint-quick fuzz clean
+.PHONY: help setup setup-build check snapshots test-browser vm-test build deb test-deb advisories alerts demo test test-all test-build test-unit test-lab test-injected-bugs compose compose-down compose-test upgrade-test sim drill drill-controls soak bench lint lint-quick fuzz clean
 
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-12s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-20s %s\n", $$1, $$2}'
 
 setup: setup-build ## install everything that the build and `make test` need
 	@SUDO="$(SUDO)" cluster-tests/setup-tools.sh
@@ -97,7 +97,7 @@ demo: build ## demonstrate policy, failover and aggressive ageing on real traffi
 # Most of the slow tests wait for timers, so more threads than CPUs finish sooner.
 check: setup ## run the quick checks: formatting, Clippy and all tests that do not need root
 	$(CARGO) fmt --all --check
-	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test planted -- --test-threads=8
+	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test injected_bugs -- --test-threads=8
 
 snapshots: setup ## add new commands, keys, metrics and messages to the interface snapshots
 	TIDEGATE_RECORD=1 $(LINTS) $(CARGO_TESTS) --lib --test interface -- snapshot
@@ -106,7 +106,7 @@ snapshots: setup ## add new commands, keys, metrics and messages to the interfac
 FAILED_FIRST := $(CURDIR)/target/test-failed-first
 # cluster-tests/run-test.sh counts the test programs in this file to report progress.
 test: export TEST_PROGRESS := $(CURDIR)/target/test-progress
-test: test-build test-unit test-lab test-planted ## run all required tests
+test: test-build test-unit test-lab test-injected-bugs ## run all required tests
 	@[ ! -s "$(FAILED_FIRST)" ] || cat "$(FAILED_FIRST)"
 	@echo "all tests passed"
 
@@ -114,7 +114,7 @@ test-build: setup ## compile everything that `make test` runs
 	@echo "make test takes about 30 minutes on two cores, 12 of them to compile when nothing is compiled yet"
 	@mkdir -p target; rm -f $(FAILED_FIRST); began=$$(date +%s); set -o pipefail; \
 	$(BUILD) --release --bin tidegate --bin tidegate-lab && \
-	$(TEST) --no-run $(UNIT_TESTS) $(LAB_TESTS) --test planted 2>&1 | tee target/test-build.log && \
+	$(TEST) --no-run $(UNIT_TESTS) $(LAB_TESTS) --test injected_bugs 2>&1 | tee target/test-build.log && \
 	echo "$$began $$(grep -c '^ *Executable ' target/test-build.log)" >target/test-progress
 	$(CHECK_SELECTION)
 
@@ -124,13 +124,13 @@ test-unit: setup ## run the tests of the pure crates and the daemon
 test-lab: setup build ## run the lab tests, which send real traffic through network namespaces
 	$(if $(KERNEL_IS_OLD),@echo "skipping the jumbo frame tests: they need Linux 6.6 or later")
 	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test lab -- --test-threads=5 $(addprefix --skip ,$(LAB_ITSELF)) $(SKIP_JUMBO_LAB)
-	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test alone --test corrupted_fields -- --test-threads=1 $(addprefix --skip ,$(LAB_ITSELF_ALONE))
+	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test serial --test corrupted_fields -- --test-threads=1 $(addprefix --skip ,$(LAB_ITSELF_SERIAL))
 
-test-planted: setup ## check that the simulations detect every injected bug
-	$(TEST) --test planted
+test-injected-bugs: setup ## check that the simulations detect every injected bug
+	$(TEST) --test injected_bugs
 
 test-all: test ## run `make test` and the tests of the lab itself
-	$(TEST) --test lab --test alone -- --test-threads=1 $(LAB_ITSELF) $(LAB_ITSELF_ALONE)
+	$(TEST) --test lab --test serial -- --test-threads=1 $(LAB_ITSELF) $(LAB_ITSELF_SERIAL)
 
 test-browser: PACKAGES += chromium
 test-browser: setup-build ## test the HTML drill report in Chromium
@@ -168,9 +168,9 @@ soak: test-all test-browser ## run all tests without reruns, then the long tests
 	TIDEGATE_LONG=1 $(TEST) --lib -- store::
 	$(TEST) --lib -- --ignored random_faults_soak
 	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
-	TIDEGATE_LONG=1 $(TEST) --test lab --test alone -- --test-threads=1 cluster_ repl_ ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
+	TIDEGATE_LONG=1 $(TEST) --test lab --test serial -- --test-threads=1 cluster_ repl_ ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
 	TIDEGATE_IMPORT_SEEDS=200 $(TEST) --test lab -- import_differential::generated
-	$(SUDO) target/release/tidegate-lab luck
+	$(SUDO) target/release/tidegate-lab chaos
 
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
@@ -196,7 +196,7 @@ lint-quick: setup-build
 
 fuzz: setup-build ## run every fuzz target, then check that the fuzzers detect the injected bugs
 	cluster-tests/fuzz/run.sh 60
-	cluster-tests/fuzz/planted.sh
+	cluster-tests/fuzz/injected-bugs.sh
 
 clean: ## remove the build output
 	$(CARGO) clean

@@ -36,7 +36,7 @@ first_failures() {
         { grep -a -m 1 '^longest machine stall' "$log.one" || true; } | sed 's/^/    /'
     done
 }
-printf '\n== failed, and run three times more, alone: %s\n' "${failed[*]}"
+printf '\n== failed, and run three more times, serially: %s\n' "${failed[*]}"
 for _ in 1 2 3; do
     "${as_root[@]}" "$1" --exact --test-threads=1 "${failed[@]}"
 done

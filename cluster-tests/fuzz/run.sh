@@ -8,7 +8,7 @@ seconds=${1:-60}
 [ $# -eq 0 ] || shift
 wanted=" $* "
 # Each entry has the form NAME:PERCENT-OF-SECONDS:MAX-INPUT-BYTES.
-targets="packet_parse:100:1600 fragments:50:1400 tcp_track:100:1600 replication_inlet:50:1400"
+targets="packet_parse:100:1600 fragments:50:1400 tcp_track:100:1600 replication_receive:50:1400"
 here=$(cd "$(dirname "$0")" && pwd)
 bin=$("$here/build.sh")
 work=$here/../../target/fuzz

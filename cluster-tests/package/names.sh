@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the tunnel client with each of Debian's DNS resolvers. This script runs after beside.sh. This machine acts as a
+# Tests the tunnel client with each of Debian's DNS resolvers. This script runs after coexistence.sh. This machine acts as a
 # laptop, and the host `client` as its home DNS server. Two new namespaces are the gateway and the company's DNS server.
 set -euo pipefail
 unit=systemd-resolved.service

@@ -69,7 +69,7 @@ boot() {
   [ "$(cat "$machine/root/result" 2>/dev/null)" = 0 ] || { tail -n 20 "$work/boot.log" >&2; echo "the package's test failed" >&2; exit 1; }
 }
 
-create './inside.sh tidegate.deb && ./beside.sh tidegate.deb && ./names.sh'
+create './inside.sh tidegate.deb && ./coexistence.sh tidegate.deb && ./names.sh'
 boot
 create './tunnel.sh tidegate.deb'
 boot

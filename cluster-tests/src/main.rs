@@ -95,9 +95,10 @@ enum LabCommand {
     },
     /// Run a chaos test in a new lab with traffic: inject seeded faults, and check recovery after each.
     ///
-    /// Prints the seed, then one line per round. Evidence from a failed round is saved under target/luck.
+    /// Prints the seed, then one line per round. Evidence from a failed round is saved under target/chaos.
     /// Exits with 0 only if no round failed.
-    Luck(ChaosArgs),
+    #[command(alias = "luck")]
+    Chaos(ChaosArgs),
     /// Demonstrate the main features with real traffic, in under a minute. Exits with 0 only if all checks pass.
     Demo,
     /// Simulate clusters with virtual networks, clocks and disks. Each seed gives a different run.
@@ -263,7 +264,7 @@ fn main() -> ExitCode {
         }
         LabCommand::Drill { only, controls: negative_controls } => StopFlag::on_signals()
             .and_then(|stop| drills::run_all(&drills::DrillOptions { only, negative_controls }, &stop)),
-        LabCommand::Luck(args) => args.run(),
+        LabCommand::Chaos(args) => args.run(),
         LabCommand::Demo => StopFlag::on_signals().and_then(|stop| demo::run(&stop)),
         LabCommand::Sim(SimArgs { seeds: seed_count, first: first_seed, seed, sessions, groups, ageing }) => {
             let kind = match (sessions, groups) {
@@ -343,7 +344,7 @@ impl UpArgs {
 impl ChaosArgs {
     fn run(self) -> Result<(), LabError> {
         let options = chaos::ChaosOptions {
-            lab_name: format!("luck-{}", std::process::id()),
+            lab_name: format!("chaos-{}", std::process::id()),
             seed: self.seed.unwrap_or(std::process::id().into()),
             first_round: self.first,
             duration: Duration::from_secs(60 * self.minutes),

@@ -1,6 +1,6 @@
 //! Injected bugs that the simulations must detect. At most one is enabled per process.
 //!
-//! Without the `planted` feature, as in every release build, `is_injected` is false at compile time. The Raft
+//! Without the `injected-bugs` feature, as in every release build, `is_injected` is false at compile time. The Raft
 //! bugs are also defined here, because every crate can depend on this one.
 
 macro_rules! injected_bugs {
@@ -60,12 +60,12 @@ injected_bugs! {
     TakeoverWithoutProbe = "taken-unasked",
 }
 
-#[cfg(feature = "planted")]
+#[cfg(feature = "injected-bugs")]
 static ENABLED_BUG: std::sync::OnceLock<InjectedBug> = std::sync::OnceLock::new();
 
 /// Enables an injected bug for the lifetime of the process. If a bug is already enabled, fails with that
 /// bug's name.
-#[cfg(feature = "planted")]
+#[cfg(feature = "injected-bugs")]
 pub fn inject(bug: InjectedBug) -> Result<(), &'static str> {
     ENABLED_BUG.set(bug).map_err(|_| ENABLED_BUG.get().map_or("", |f| f.name()))
 }
@@ -73,9 +73,9 @@ pub fn inject(bug: InjectedBug) -> Result<(), &'static str> {
 /// Returns true if this injected bug is enabled.
 #[inline(always)]
 pub fn is_injected(bug: InjectedBug) -> bool {
-    #[cfg(feature = "planted")]
+    #[cfg(feature = "injected-bugs")]
     return ENABLED_BUG.get() == Some(&bug);
-    #[cfg(not(feature = "planted"))]
+    #[cfg(not(feature = "injected-bugs"))]
     {
         let _ = bug;
         false

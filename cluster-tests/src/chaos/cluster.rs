@@ -101,7 +101,7 @@ impl ChaosCluster {
         comment: &str,
     ) -> Result<Option<String>, LabError> {
         let text = policy_with_comment(comment);
-        let path = member.write_file("luck.toml", &text)?.display().to_string();
+        let path = member.write_file("chaos.toml", &text)?.display().to_string();
         let output = member.tidegate(&["policy", "apply", &path, "--yes"])?;
         // Exit code 5: committed, but not yet enforced by every member.
         let is_committed = matches!(output.code, Some(0 | 5));

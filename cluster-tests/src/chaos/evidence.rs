@@ -7,7 +7,7 @@ use crate::LabError;
 use crate::lab::LabMember;
 use crate::sys::write_file;
 
-const EVIDENCE_DIR: &str = "target/luck";
+const EVIDENCE_DIR: &str = "target/chaos";
 /// Commands run on each member. The output of the first `PRINTED_COMMAND_COUNT` commands is also printed.
 const DIAGNOSTIC_COMMANDS: [&[&str]; 12] = [
     &["status", "-o", "wide"],

@@ -1,4 +1,4 @@
-//! The chaos test, `tidegate-lab luck`. It injects a seeded sequence of faults into an HA pair with a witness
+//! The chaos test, `tidegate-lab chaos`. It injects a seeded sequence of faults into an HA pair with a witness
 //! while traffic flows, and checks after each round that the cluster has recovered.
 //!
 //! | module | contents |
@@ -89,7 +89,7 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
                 let evidence_dir =
                     evidence::save_diagnostics(&cluster, &format!("seed-{seed}-turn-{number}"))?;
                 println!("{} holds all logs and states", evidence_dir.display());
-                println!("again from there: tidegate-lab luck --seed {seed} --first {number}");
+                println!("again from there: tidegate-lab chaos --seed {seed} --first {number}");
                 violations.push(format!("turn {number}, {round}: {error}"));
             }
         }

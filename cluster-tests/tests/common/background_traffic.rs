@@ -85,5 +85,5 @@ pub fn wait_fastpath_traffic(lab: &TestLab, node: u32) {
     let fastpath_packets =
         || lab.member(node).metrics().unwrap().sum("tidegate_express_packets_total", &[]).unwrap_or(0.0);
     let before = fastpath_packets();
-    wait_until("packets go by the express lane", || fastpath_packets() > before + 100.0);
+    wait_until("packets take the fast path", || fastpath_packets() > before + 100.0);
 }

@@ -1,5 +1,5 @@
 //! Tests the XDP fast path with live flows (`docs/internals/fast-path.md`). Like the userspace engine, it
-//! must fail closed, apply policy and route changes, and count every packet. `dataplane/xdp/tests/express.rs`
+//! must fail closed, apply policy and route changes, and count every packet. `dataplane/xdp/tests/fastpath.rs`
 //! tests which packets it forwards.
 
 use std::net::UdpSocket;

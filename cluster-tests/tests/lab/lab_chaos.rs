@@ -1,4 +1,4 @@
-//! Tests how the chaos test, `tidegate-lab luck`, handles a violation.
+//! Tests how the chaos test, `tidegate-lab chaos`, handles a violation.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -20,7 +20,7 @@ const SEED: &str = "13";
 fn chaos_reports_unscheduled_daemon_exit() {
     let directory = tempfile::tempdir().unwrap();
     let mut chaos = Command::new(find_binary("tidegate-lab", "TIDEGATE_LAB_BIN").unwrap())
-        .args(["luck", "--seed", SEED])
+        .args(["chaos", "--seed", SEED])
         .current_dir(directory.path())
         .stdout(Stdio::piped())
         .spawn()
@@ -31,7 +31,7 @@ fn chaos_reports_unscheduled_daemon_exit() {
     assert_eq!(first_line, format!("seed {SEED}\n"));
     // Wait for the round number, which is printed when the first round starts.
     stdout.read_until(b':', &mut Vec::new()).unwrap();
-    let node = Netns::new(format!("tg-luck-{}-node2", chaos.id()));
+    let node = Netns::new(format!("tg-chaos-{}-node2", chaos.id()));
     for pid in node.pids() {
         // The namespace also contains the round's short-lived commands, which may have exited by now.
         let result = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -42,10 +42,10 @@ fn chaos_reports_unscheduled_daemon_exit() {
     assert!(violation.contains("turn 1,") && violation.contains("node2"), "{violation}");
     assert!(lines.any(|line| line.contains("--seed 13 --first 1")), "how to have it again");
     let saved_log =
-        std::fs::read_to_string(directory.path().join("target/luck/seed-13-turn-1/node2.log")).unwrap();
+        std::fs::read_to_string(directory.path().join("target/chaos/seed-13-turn-1/node2.log")).unwrap();
     assert!(saved_log.contains("started node=\"node2\""), "{saved_log}");
     let saved_state =
-        std::fs::read_to_string(directory.path().join("target/luck/seed-13-turn-1/node1.txt")).unwrap();
+        std::fs::read_to_string(directory.path().join("target/chaos/seed-13-turn-1/node1.txt")).unwrap();
     let blocks = saved_state.split("$ tidegate ").find(|output| output.starts_with("block\n")).unwrap();
     assert!(blocks.contains("10.81.1.20"), "the chaos test has blocked no probe address: {blocks}");
     send_sigint(&chaos);

@@ -1,6 +1,6 @@
 //! An injected panic that the fuzz target must find, to show that the fuzzer is able to find bugs.
 //!
-//! Compiled only with both the `planted-panic` feature and `--cfg fuzzing`, so it is never part of a release
+//! Compiled only with both the `injected-panic` feature and `--cfg fuzzing`, so it is never part of a release
 //! build.
 
 use super::TcpHeaderFields;
@@ -12,6 +12,6 @@ use std::hint::black_box;
 pub(super) fn panic_on_trigger_syn(tcp: &TcpHeaderFields) {
     if tcp.window_scale == Some(14) {
         let mss = black_box(tcp.mss);
-        assert!(mss.is_none_or(|mss| mss < 0x4000), "planted panic: the fuzz target found it");
+        assert!(mss.is_none_or(|mss| mss < 0x4000), "injected panic: the fuzz target found it");
     }
 }

@@ -27,7 +27,7 @@ mod embedded;
 mod ethernet;
 mod icmp;
 mod icmp_type;
-#[cfg(all(feature = "planted-panic", fuzzing))]
+#[cfg(all(feature = "injected-panic", fuzzing))]
 mod injected_bug;
 mod inner_checksum;
 mod ipv4;

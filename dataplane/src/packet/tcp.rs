@@ -80,7 +80,7 @@ fn parse_options(options: &[u8], offset: usize, tcp: &mut TcpHeaderFields) -> Re
             }
         };
     }
-    #[cfg(all(feature = "planted-panic", fuzzing))]
+    #[cfg(all(feature = "injected-panic", fuzzing))]
     super::injected_bug::panic_on_trigger_syn(tcp);
     Ok(())
 }

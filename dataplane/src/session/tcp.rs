@@ -91,7 +91,7 @@ fn mark_fin_if_acknowledged(other: &mut DirectionState, tcp: &TcpHeaderFields) {
     let fin_end = other.seq_max;
     // Injected bug that the fuzz target must find: acknowledging the byte before the FIN counts as
     // acknowledging the FIN.
-    #[cfg(all(feature = "planted-transition", fuzzing))]
+    #[cfg(all(feature = "injected-transition", fuzzing))]
     let fin_end = fin_end.wrapping_sub(1);
     if tcp.ack == fin_end || (fin_flags & track_flag::FIN != 0 && seq_le(fin_end, tcp.ack)) {
         other.tcp_tracking_flags =

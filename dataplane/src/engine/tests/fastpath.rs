@@ -1,5 +1,5 @@
 //! Tests for the engine's side of the XDP fast path. `FastPathMemory::simulate_forward` stands in for the XDP
-//! program, and `dataplane/xdp/tests/express.rs` checks that the real program behaves the same way.
+//! program, and `dataplane/xdp/tests/fastpath.rs` checks that the real program behaves the same way.
 
 use super::*;
 use crate::addr::Tuple;

@@ -17,5 +17,5 @@ mod releases;
 mod replication;
 mod stop;
 mod store;
-mod strangers;
 mod tokens;
+mod unauthenticated;

@@ -1,7 +1,7 @@
 //! Injects known bugs into the product one at a time, and fails unless the simulations detect each one within
 //! 200 seeds. This shows that the simulations can find real bugs.
 //!
-//! `cargo tests --test planted` tests all bugs. The following arguments can be passed after `--`:
+//! `cargo tests --test injected_bugs` tests all bugs. The following arguments can be passed after `--`:
 //!
 //! - `members|sessions|groups FIRST SEEDS FAULT` searches a range of seeds for one bug. If a seed fails, it
 //!   prints the seed and the violation and exits with status 0.
@@ -56,7 +56,7 @@ fn run_single_search(simulation: &str, numbers: &[u64], bug: Option<&str>) -> Ex
     if let Some(name) = bug
         && let Err(error) = inject_by_name(name)
     {
-        eprintln!("planted: {error}");
+        eprintln!("injected_bugs: {error}");
         return ExitCode::from(2);
     }
     std::panic::set_hook(Box::new(|_| {}));
@@ -71,7 +71,9 @@ fn run_single_search(simulation: &str, numbers: &[u64], bug: Option<&str>) -> Ex
             ExitCode::SUCCESS
         }
         _ => {
-            eprintln!("usage: planted members|sessions|groups FIRST SEEDS [FAULT], or story SEED [FAULT]");
+            eprintln!(
+                "usage: injected_bugs members|sessions|groups FIRST SEEDS [FAULT], or story SEED [FAULT]"
+            );
             ExitCode::from(2)
         }
     }
@@ -101,7 +103,7 @@ fn inject_by_name(name: &str) -> Result<(), String> {
     let bug = InjectedBug::ALL.iter().find(|bug| bug.name() == name);
     let names = || InjectedBug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
     let bug = bug.ok_or_else(|| format!("no fault {name:?}; there are {}", names()))?;
-    inject(*bug).map_err(|other| format!("{other} is planted already"))
+    inject(*bug).map_err(|other| format!("{other} is already injected"))
 }
 
 fn search_seeds<C: CoverageCounters>(

@@ -5,8 +5,8 @@
 set -eu
 seconds=${1:-60}
 here=$(cd "$(dirname "$0")" && pwd)
-bin=$("$here/build.sh" --features planted)
-work=$here/../../target/fuzz/planted
+bin=$("$here/build.sh" --features injected-bugs)
+work=$here/../../target/fuzz/injected-bugs
 rm -rf "$work"
 
 # find TARGET DESCRIPTION PATTERN: fuzzes the target, and expects a crash whose log matches PATTERN.
@@ -25,5 +25,5 @@ find() {
     fi
 }
 
-find packet_parse panic 'planted panic'
+find packet_parse panic 'injected panic'
 find tcp_track transition 'model: the '

@@ -40,7 +40,7 @@ struct MemberProcess {
 impl MemberProcess {
     fn start(temp_dir: &std::path::Path) -> MemberProcess {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "strangers::member_child_process", "--ignored", "--nocapture"])
+            .args(["--exact", "unauthenticated::member_child_process", "--ignored", "--nocapture"])
             .env(DIRECTORY_ENV_VAR, temp_dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

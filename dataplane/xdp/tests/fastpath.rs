@@ -6,14 +6,14 @@
 #[macro_use]
 extern crate tidegate_test_macros;
 
-#[path = "express/bonds.rs"]
+#[path = "fastpath/bonds.rs"]
 mod bonds;
-#[path = "express/connections.rs"]
+#[path = "fastpath/connections.rs"]
 mod connections;
 #[allow(dead_code)]
 #[path = "../../../cluster-tests/fuzz/src/tcp/mod.rs"]
 mod tcp;
-#[path = "express/vlans.rs"]
+#[path = "fastpath/vlans.rs"]
 mod vlans;
 
 use arrayvec::ArrayVec;

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests a node together with nftables, firewalld, the journal and rsyslog: beside.sh PACKAGE. This script runs after
+# Tests a node together with nftables, firewalld, the journal and rsyslog: coexistence.sh PACKAGE. This script runs after
 # inside.sh and reuses its two hosts.
 set -euo pipefail
 unit=tidegate.service

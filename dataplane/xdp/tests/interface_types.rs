@@ -4,9 +4,9 @@
 #[macro_use]
 extern crate tidegate_test_macros;
 
-#[path = "kinds/buffers.rs"]
+#[path = "interface_types/buffers.rs"]
 mod buffers;
-#[path = "kinds/modes.rs"]
+#[path = "interface_types/modes.rs"]
 mod modes;
 mod support;
 
