@@ -6,7 +6,7 @@
 use crate::core::NodeCore;
 use crate::replication::NodeReplicationState;
 use bytes::{Bytes, BytesMut};
-use futures::future::join_all;
+use futures::future::{BoxFuture, FutureExt, join_all};
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -27,6 +27,10 @@ const DOWN_MEMBER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Maximum size in bytes of one line of a streamed response.
 const MAX_STREAMED_LINE_BYTES: usize = 1 << 20;
+
+/// The path and the body of a request.
+type EncodedRequest = serde_json::Result<(String, Option<Vec<u8>>)>;
+type BodyResult = Result<Vec<u8>, MemberRequestError>;
 
 /// Another cluster member to which requests can be sent.
 #[derive(Clone, Debug)]
@@ -83,15 +87,23 @@ impl RemoteMember {
     where
         Q: CallableBy<MemberCaller> + ApiRequest<Response: DeserializeOwned>,
     {
-        let read = async {
-            let reply = self.send_without_decoding_response(core, endpoint, request, timeout).await?;
-            let bytes = reply.read_to_end(MAX_RESPONSE_BYTES).await.map_err(MemberRequestError::Failed)?;
-            serde_json::from_slice(&bytes)
-                .map_err(|e| MemberRequestError::Failed(format!("cannot parse the member's reply: {e}")))
+        parse_response(self.fetch_body(core, encode_request(endpoint, request), timeout).await)
+    }
+
+    /// The future is boxed, so that it is compiled once and not into each caller.
+    fn fetch_body<'a>(
+        &'a self,
+        core: &'a NodeCore,
+        request: EncodedRequest,
+        timeout: Duration,
+    ) -> BoxFuture<'a, BodyResult> {
+        let read = async move {
+            let reply = self.send_without_decoding_response(core, request, timeout).await?;
+            reply.read_to_end(MAX_RESPONSE_BYTES).await.map_err(MemberRequestError::Failed)
         };
         let timeout_error =
-            || MemberRequestError::Failed(format!("no answer within {} ms", timeout.as_millis()));
-        tokio::time::timeout(timeout, read).await.unwrap_or_else(|_| Err(timeout_error()))
+            move |_| MemberRequestError::Failed(format!("no answer within {} ms", timeout.as_millis()));
+        Box::pin(async move { tokio::time::timeout(timeout, read).await.map_err(timeout_error)? })
     }
 
     /// Sends a request and returns the response as a stream of lines. The response must start within `CHEAP_MEMBER_REQUEST_TIMEOUT`,
@@ -105,16 +117,20 @@ impl RemoteMember {
     where
         Q: CallableBy<MemberCaller> + ApiRequest<Response = JsonLines<T>>,
     {
-        self.send_without_decoding_response(core, endpoint, request, CHEAP_MEMBER_REQUEST_TIMEOUT)
-            .await
-            .map(ResponseLines::from_remote)
+        self.send_without_decoding_response(
+            core,
+            encode_request(endpoint, request),
+            CHEAP_MEMBER_REQUEST_TIMEOUT,
+        )
+        .boxed()
+        .await
+        .map(ResponseLines::from_remote)
     }
 
-    async fn send_without_decoding_response<Q: ApiRequest>(
+    async fn send_without_decoding_response(
         &self,
         core: &NodeCore,
-        endpoint: Q,
-        request: &Q::Request,
+        request: EncodedRequest,
         timeout: Duration,
     ) -> Result<IncomingResponse, MemberRequestError> {
         let Some(cluster) = core.membership.cluster() else {
@@ -123,8 +139,7 @@ impl RemoteMember {
                 core.name()
             )));
         };
-        let (path, body) =
-            encode_request(endpoint, request).map_err(|e| MemberRequestError::Failed(e.to_string()))?;
+        let (path, body) = request.map_err(|e| MemberRequestError::Failed(e.to_string()))?;
         let request = NodeRequest { path, body, requested_by: format!("an operator at {}", core.name()) };
         let timeout = if self.is_alive { timeout } else { DOWN_MEMBER_RESPONSE_TIMEOUT };
         let reply = cluster.send_request(NodeId(self.id.into()), &request, timeout).await;
@@ -140,6 +155,11 @@ impl RemoteMember {
         };
         Err(if status == 404 { MemberRequestError::NotFound } else { MemberRequestError::Failed(text) })
     }
+}
+
+fn parse_response<T: DeserializeOwned>(body: BodyResult) -> Result<T, MemberRequestError> {
+    serde_json::from_slice(&body?)
+        .map_err(|e| MemberRequestError::Failed(format!("cannot parse the member's reply: {e}")))
 }
 
 /// The members' responses to one request.
@@ -159,10 +179,13 @@ pub(crate) async fn request_from_members<'a, Q>(
 where
     Q: CallableBy<MemberCaller> + ApiRequest<Response: DeserializeOwned>,
 {
-    let requests = members.iter().map(|member| member.send_request(core, endpoint, request, timeout));
+    let requests: Vec<BoxFuture<'_, BodyResult>> = members
+        .iter()
+        .map(|member| member.fetch_body(core, encode_request(endpoint, request), timeout))
+        .collect();
     let mut collected = MemberResponses { responses: Vec::new(), unanswered_nodes: Vec::new() };
     for (member, response) in members.iter().zip(join_all(requests).await) {
-        match response {
+        match parse_response(response) {
             Ok(response) => collected.responses.push((member, response)),
             Err(error) => collected.unanswered_nodes.push(member.to_unanswered_node(error.into_message())),
         }

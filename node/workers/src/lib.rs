@@ -14,8 +14,10 @@ pub mod dataplane;
 pub mod metrics;
 pub mod replicated_engine;
 
+use futures::future::{BoxFuture, join_all};
 use metrics::WorkerMetrics;
 use replicated_engine::ReplicatedEngine;
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_dataplane::engine::Engine;
@@ -60,6 +62,29 @@ pub trait CommandSink: Send + Sync + 'static {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("worker {0} did not respond")]
 pub struct WorkerUnresponsive(pub u16);
+
+/// A closure for a worker. Its types are erased, so that the retries and the timeout are compiled once and not
+/// for each caller.
+trait Operation: Send {
+    fn duplicate(&self) -> Box<dyn Operation>;
+    fn run(self: Box<Self>, pipeline: &mut ReplicatedEngine, now: Now) -> Box<dyn Any + Send>;
+}
+
+impl<T: Send + 'static, F: FnOnce(&mut ReplicatedEngine, Now) -> T + Send + Clone + 'static> Operation for F {
+    fn duplicate(&self) -> Box<dyn Operation> {
+        Box::new(self.clone())
+    }
+
+    fn run(self: Box<Self>, pipeline: &mut ReplicatedEngine, now: Now) -> Box<dyn Any + Send> {
+        Box::new(self(pipeline, now))
+    }
+}
+
+type CallResult = Result<Box<dyn Any + Send>, WorkerUnresponsive>;
+
+fn downcast<T: 'static>(result: Box<dyn Any + Send>) -> T {
+    *result.downcast().expect("the result has the return type of its operation")
+}
 
 /// A handle to all workers of the node.
 #[derive(Clone)]
@@ -129,13 +154,22 @@ impl NodeWorkers {
         T: Send + 'static,
         F: FnOnce(&mut ReplicatedEngine, Now) -> T + Send + Clone + 'static,
     {
-        let round_trip = async {
+        self.call(timeout, worker, Box::new(operation)).await.map(downcast)
+    }
+
+    fn call(
+        &self,
+        timeout: Duration,
+        worker: u16,
+        operation: Box<dyn Operation>,
+    ) -> BoxFuture<'_, CallResult> {
+        let round_trip = async move {
             loop {
                 let (sender, receiver) = oneshot::channel();
-                let operation = operation.clone();
+                let operation: Box<dyn Operation> = operation.duplicate();
                 let command: WorkerCommand = Box::new(move |pipeline, now| {
                     // The receiver is gone if the caller was cancelled or timed out.
-                    let _ = sender.send(operation(pipeline, now));
+                    let _ = sender.send(operation.run(pipeline, now));
                 });
                 match self.command_sink.submit(worker, command) {
                     Ok(()) => return receiver.await.map_err(|_| WorkerUnresponsive(worker)),
@@ -144,7 +178,9 @@ impl NodeWorkers {
                 }
             }
         };
-        tokio::time::timeout(timeout, round_trip).await.unwrap_or(Err(WorkerUnresponsive(worker)))
+        Box::pin(async move {
+            tokio::time::timeout(timeout, round_trip).await.unwrap_or(Err(WorkerUnresponsive(worker)))
+        })
     }
 
     /// Scans a table of one worker in steps, with one call per step. `scan_step` starts at the given slot and
@@ -173,15 +209,15 @@ impl NodeWorkers {
         T: Send + 'static,
         F: FnOnce(&mut Engine, Now) -> T + Send + Clone + 'static,
     {
-        let requests = (0..self.worker_count()).map(|w| {
-            let operation = operation.clone();
-            async move { (w, self.run_on_worker(w, operation).await) }
-        });
+        let operation = move |pipeline: &mut ReplicatedEngine, now: Now| operation(&mut pipeline.engine, now);
+        let calls: Vec<BoxFuture<'_, CallResult>> = (0..self.worker_count())
+            .map(|worker| self.call(WORKER_CALL_TIMEOUT, worker, Box::new(operation.clone())))
+            .collect();
         let mut results = Vec::new();
         let mut unresponsive = Vec::new();
-        for (worker, result) in futures::future::join_all(requests).await {
+        for (worker, result) in (0..).zip(join_all(calls).await) {
             match result {
-                Ok(result) => results.push((worker, result)),
+                Ok(result) => results.push((worker, downcast(result))),
                 Err(WorkerUnresponsive(worker)) => unresponsive.push(worker),
             }
         }

@@ -4,6 +4,7 @@
 //! Each worker has one task per kind of update, which reads the desired state from a `watch` channel. A slow
 //! worker skips outdated values but always receives the latest.
 
+use futures::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_dataplane::engine::{SynCookieSecret, TablePressure};
@@ -68,35 +69,37 @@ impl UpdateDelivery {
         let (acked_policy_serial_by_worker, acked_routes_by_worker) = (0..workers.worker_count())
             .map(|worker| {
                 let (sender, acked_serial) = watch::channel(0);
-                tasks.spawn(deliver_policies(
-                    workers.clone(),
-                    worker,
-                    desired_policy.subscribe(),
-                    lists.clone(),
-                    sender,
-                ));
+                tasks.spawn(
+                    deliver_policies(
+                        workers.clone(),
+                        worker,
+                        desired_policy.subscribe(),
+                        lists.clone(),
+                        sender,
+                    )
+                    .boxed(),
+                );
                 let acked_list_request: watch::Sender<u64> = watch::Sender::default();
                 acked_list_request_by_worker.push(acked_list_request.subscribe());
-                tasks.spawn(deliver_address_lists(
-                    workers.clone(),
-                    worker,
-                    lists.clone(),
-                    list_ack_request.subscribe(),
-                    acked_list_request,
-                ));
-                tasks.spawn(deliver_table_pressure(workers.clone(), worker, pressure.subscribe()));
-                tasks.spawn(deliver_syn_cookie_secret(
-                    workers.clone(),
-                    worker,
-                    syn_cookie_secret.subscribe(),
-                ));
-                tasks.spawn(deliver_virtual_addresses(
-                    workers.clone(),
-                    worker,
-                    virtual_addresses.subscribe(),
-                ));
+                tasks.spawn(
+                    deliver_address_lists(
+                        workers.clone(),
+                        worker,
+                        lists.clone(),
+                        list_ack_request.subscribe(),
+                        acked_list_request,
+                    )
+                    .boxed(),
+                );
+                tasks.spawn(deliver_table_pressure(workers.clone(), worker, pressure.subscribe()).boxed());
+                tasks.spawn(
+                    deliver_syn_cookie_secret(workers.clone(), worker, syn_cookie_secret.subscribe()).boxed(),
+                );
+                tasks.spawn(
+                    deliver_virtual_addresses(workers.clone(), worker, virtual_addresses.subscribe()).boxed(),
+                );
                 let (sender, routes) = watch::channel(None);
-                tasks.spawn(deliver_routes(workers.clone(), worker, updates.clone(), sender));
+                tasks.spawn(deliver_routes(workers.clone(), worker, updates.clone(), sender).boxed());
                 (acked_serial, routes)
             })
             .unzip();

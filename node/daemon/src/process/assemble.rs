@@ -37,6 +37,7 @@ use crate::telemetry::load_history::LoadHistory;
 use crate::telemetry::rule_usage;
 use crate::telemetry::rule_usage::RuleUsageStore;
 use crate::telemetry::worker_events::WorkerEventHandler;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -285,14 +286,19 @@ fn record_startup_events(journal: &EventJournal, active_policy: Option<&ActivePo
 /// open the interfaces.
 fn spawn_dataplane_tasks(node: &Node, pending: DataplaneTaskInputs, tasks: &mut JoinSet<()>) {
     let core: &NodeCore = &node.core;
-    tasks.spawn(pending.event_receiver.run_drain_loop(
-        node.session_watchers.clone(),
-        node.flow_logs.clone(),
-        core.policy.clone(),
-        WallClockConverter { engine_clock: core.clock },
-    ));
-    tasks.spawn(pending.kernel_mirror.run());
-    tasks.spawn(pending.resolver_task);
+    tasks.spawn(
+        pending
+            .event_receiver
+            .run_drain_loop(
+                node.session_watchers.clone(),
+                node.flow_logs.clone(),
+                core.policy.clone(),
+                WallClockConverter { engine_clock: core.clock },
+            )
+            .boxed(),
+    );
+    tasks.spawn(pending.kernel_mirror.run().boxed());
+    tasks.spawn(pending.resolver_task.boxed());
     let port_reconciler: PortReconciler = PortReconciler::new(
         core.port_control.clone(),
         pending.reply_index,
@@ -301,52 +307,69 @@ fn spawn_dataplane_tasks(node: &Node, pending: DataplaneTaskInputs, tasks: &mut 
         core.update_delivery.subscribe_policy(),
         node.problems.clone(),
     );
-    tasks.spawn(port_reconciler.run());
+    tasks.spawn(port_reconciler.run().boxed());
 }
 
 /// Starts the health checks and the background tasks of a forwarding node's components.
 fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut JoinSet<()>) {
     let core: &Arc<NodeCore> = &node.core;
-    tasks.spawn(supervise::monitor_workers(node.clone()));
-    tasks.spawn(supervise::monitor_worker_load(node.clone()));
-    tasks.spawn(supervise::monitor_fail_closed_guards(node.clone()));
-    tasks.spawn(crate::report::ipsec::monitor_drops(core.clone(), node.problems.clone()));
-    tasks.spawn(readiness::monitor_readiness(node.clone()));
-    tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()));
+    tasks.spawn(supervise::monitor_workers(node.clone()).boxed());
+    tasks.spawn(supervise::monitor_worker_load(node.clone()).boxed());
+    tasks.spawn(supervise::monitor_fail_closed_guards(node.clone()).boxed());
+    tasks.spawn(crate::report::ipsec::monitor_drops(core.clone(), node.problems.clone()).boxed());
+    tasks.spawn(readiness::monitor_readiness(node.clone()).boxed());
+    tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()).boxed());
     let reloading_node: Arc<Node> = node.clone();
-    tasks.spawn(services::saved::save_rules_for_boot(core.clone(), node.problems.clone(), move || {
-        reloading_node.commit_confirm.awaiting_confirmation_notice().is_some()
-    }));
-    tasks.spawn(ageing::sample_occupancy(node.ageing.clone()));
-    tasks.spawn(ageing::run_ageing_controller(node.ageing.clone()));
-    tasks.spawn(syn_cookie::maintain_secret(core.clone()));
-    tasks.spawn(redundancy::run_groups(core.clone(), node.redundancy.clone(), node.port_runtimes.clone()));
-    tasks.spawn(load_history::record_load_samples(
-        core.clone(),
-        node.zone_services_status.clone(),
-        node.load_history.clone(),
-    ));
-    tasks.spawn(rule_usage::save_periodically(core.clone(), node.rule_usage.clone()));
-    tasks.spawn(neighbours::sync_neighbours_from_active_nodes(
-        core.clone(),
-        node.redundancy.clone(),
-        node.replication.clone(),
-    ));
-    tasks.spawn(lists::run_list_tasks(
-        core.clone(),
-        node.replication.clone(),
-        node.list_editor.clone(),
-        list_edits,
-        node.host_names.clone(),
-    ));
-    tasks.spawn(lists::retry_failed_saves(core.clone(), node.problems.clone()));
-    tasks.spawn(gateway::run_gateway(
-        core.clone(),
-        node.gateway.clone(),
-        node.redundancy.clone(),
-        node.replication.clone(),
-        node.zone_services_status.clone(),
-    ));
+    tasks.spawn(
+        services::saved::save_rules_for_boot(core.clone(), node.problems.clone(), move || {
+            reloading_node.commit_confirm.awaiting_confirmation_notice().is_some()
+        })
+        .boxed(),
+    );
+    tasks.spawn(ageing::sample_occupancy(node.ageing.clone()).boxed());
+    tasks.spawn(ageing::run_ageing_controller(node.ageing.clone()).boxed());
+    tasks.spawn(syn_cookie::maintain_secret(core.clone()).boxed());
+    tasks.spawn(
+        redundancy::run_groups(core.clone(), node.redundancy.clone(), node.port_runtimes.clone()).boxed(),
+    );
+    tasks.spawn(
+        load_history::record_load_samples(
+            core.clone(),
+            node.zone_services_status.clone(),
+            node.load_history.clone(),
+        )
+        .boxed(),
+    );
+    tasks.spawn(rule_usage::save_periodically(core.clone(), node.rule_usage.clone()).boxed());
+    tasks.spawn(
+        neighbours::sync_neighbours_from_active_nodes(
+            core.clone(),
+            node.redundancy.clone(),
+            node.replication.clone(),
+        )
+        .boxed(),
+    );
+    tasks.spawn(
+        lists::run_list_tasks(
+            core.clone(),
+            node.replication.clone(),
+            node.list_editor.clone(),
+            list_edits,
+            node.host_names.clone(),
+        )
+        .boxed(),
+    );
+    tasks.spawn(lists::retry_failed_saves(core.clone(), node.problems.clone()).boxed());
+    tasks.spawn(
+        gateway::run_gateway(
+            core.clone(),
+            node.gateway.clone(),
+            node.redundancy.clone(),
+            node.replication.clone(),
+            node.zone_services_status.clone(),
+        )
+        .boxed(),
+    );
 }
 
 /// Builds one engine per worker, each with its share of the session table.
@@ -433,7 +456,7 @@ fn start_workers(
     tasks: &mut JoinSet<()>,
 ) -> Result<Arc<XdpWorkers>, CommandFailure> {
     let (sender, receiver) = mpsc::channel::<EngineEvent>(EVENT_QUEUE_CAPACITY);
-    tasks.spawn(handle_worker_events(receiver, events.clone()));
+    tasks.spawn(handle_worker_events(receiver, events.clone()).boxed());
     let mut event_senders = event_senders.into_iter();
     dataplane::spawn_workers(settings, engines, &mut |_| {
         let (sender, mut event_sender) = (sender.clone(), event_senders.next());

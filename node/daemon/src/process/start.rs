@@ -17,6 +17,7 @@ use crate::replication;
 use crate::report::metrics::MetricsRenderer;
 use crate::services;
 use crate::telemetry::log_queue;
+use futures::FutureExt;
 use futures::future::OptionFuture;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -275,13 +276,18 @@ async fn run_daemon(
     let (node, xdp) = assemble_node(params, &mut tasks)?;
     node.core.membership.set_cluster(member_cluster);
     let request_handler = control::member_routes::member_request_handler(&node);
-    tasks.spawn(run_policy_activation(
-        node.core.clone(),
-        node.replication.clone(),
-        node.redundancy.clone(),
-        request_handler,
-    ));
-    tasks.spawn(journal::run_membership_recorder(node.core.membership.clone(), node.core.journal.clone()));
+    tasks.spawn(
+        run_policy_activation(
+            node.core.clone(),
+            node.replication.clone(),
+            node.redundancy.clone(),
+            request_handler,
+        )
+        .boxed(),
+    );
+    tasks.spawn(
+        journal::run_membership_recorder(node.core.membership.clone(), node.core.journal.clone()).boxed(),
+    );
     let (stop, stopping) = watch::channel(false);
     let mut servers: JoinSet<()> = start_servers(&node, &mut socket, stopping)?;
     let (withdraw_tx, withdraw_rx) = watch::channel(false);
@@ -291,7 +297,7 @@ async fn run_daemon(
     });
     log_startup(&node);
     let _awake = keep_cpus_awake(&node);
-    tasks.spawn(systemd::run_notifier(node.clone()));
+    tasks.spawn(systemd::run_notifier(node.clone()).boxed());
     // Replication starts on the main thread, which is not niced, because the heartbeat thread inherits its
     // priority.
     let stop_reason = tokio::select! {
@@ -347,14 +353,17 @@ fn start_servers(
         let listener = tokio::net::UnixListener::from_std(listener)
             .map_err(|e| CommandFailure::error(format!("cannot use the control socket: {e}")))?;
         let router = control_router(node.clone(), metrics.clone());
-        servers.spawn(serve(
-            ApiListener::Control(listener, find_read_only_group(&node.core.config)?),
-            router,
-            stopping.clone(),
-        ));
+        servers.spawn(
+            serve(
+                ApiListener::Control(listener, find_read_only_group(&node.core.config)?),
+                router,
+                stopping.clone(),
+            )
+            .boxed(),
+        );
     }
     if let Some(address) = node.core.config.metrics_listen {
-        servers.spawn(serve_metrics(node.clone(), address, metrics, stopping));
+        servers.spawn(serve_metrics(node.clone(), address, metrics, stopping).boxed());
     }
     Ok(servers)
 }

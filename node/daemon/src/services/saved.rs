@@ -14,7 +14,7 @@ use crate::policy::ActivePolicy;
 use ipnet::IpNet;
 use std::ffi::OsStr;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_config::{CLUSTER_DIRECTORY_DEFAULT, Config, InterfaceSelector, SAVED_SERVICES_FILE};

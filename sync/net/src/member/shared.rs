@@ -122,6 +122,10 @@ impl SharedMemberState {
 
     /// Spawns a task that is cancelled when the member stops.
     pub(crate) fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    fn spawn_boxed(self: &Arc<Self>, task: std::pin::Pin<Box<dyn Future<Output = ()> + Send>>) {
         let mut stop = self.stop_signal.subscribe();
         self.runtime.spawn(async move {
             tokio::select! {

@@ -3,10 +3,13 @@
 use super::error::{ApiError, ApiResult, StreamResult};
 use crate::node::Node;
 use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, FromRequest, Query, Request, State};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{DefaultBodyLimit, Query, State};
+use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodFilter, on};
-use axum::{Json, Router};
+use axum::routing::{MethodFilter, MethodRouter, on};
+use axum::{Extension, Json, Router};
+use futures::future::BoxFuture;
 use serde::Serialize;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -89,7 +92,7 @@ impl<Caller> RouterBuilder<Caller> {
     }
 
     /// Registers a handler that returns a single JSON response.
-    pub(in crate::control) fn route_json<Q, Args>(
+    pub(in crate::control) fn route_json<Q, Args: 'static>(
         self,
         endpoint: Q,
         handler: impl RequestHandler<Q, Args>,
@@ -111,7 +114,7 @@ impl<Caller> RouterBuilder<Caller> {
     ) -> Self
     where
         Q: CallableBy<Caller> + ApiRequest<Response = JsonLines<T>>,
-        R: Future<Output = StreamResult> + Send,
+        R: Future<Output = StreamResult> + Send + 'static,
     {
         self.route_stream_with_operator(endpoint, move |node, _, request| handler(node, request))
     }
@@ -124,7 +127,7 @@ impl<Caller> RouterBuilder<Caller> {
     ) -> Self
     where
         Q: CallableBy<Caller> + ApiRequest<Response = JsonLines<T>>,
-        R: Future<Output = StreamResult> + Send,
+        R: Future<Output = StreamResult> + Send + 'static,
     {
         self.add_route(endpoint, move |node, operator, request| {
             let response = handler(node, operator, request);
@@ -132,28 +135,19 @@ impl<Caller> RouterBuilder<Caller> {
         })
     }
 
-    fn add_route<Q: ApiRequest, R: Future<Output = Response> + Send>(
+    fn add_route<Q: ApiRequest, R: Future<Output = Response> + Send + 'static>(
         self,
         _: Q,
         respond: impl Fn(Arc<Node>, Operator, Q::Request) -> R + Clone + Send + Sync + 'static,
     ) -> Self {
-        let (method, max_body_bytes) = match Q::ENCODING {
-            RequestEncoding::QueryString => (MethodFilter::GET, BODY_BYTES_MAX),
-            RequestEncoding::JsonBody => (MethodFilter::POST, BODY_BYTES_MAX),
-            RequestEncoding::LargeJsonBody => (MethodFilter::POST, POLICY_BODY_BYTES_MAX),
-        };
-        let handler = async move |State(node): State<Arc<Node>>, request: Request| {
-            // Requests from members have no `Operator` extension. If the handler needs the operator's name,
-            // such as for a drill, the request itself carries it.
-            let operator = request.extensions().get::<Operator>().cloned();
-            let operator = operator.unwrap_or_else(|| Operator("another member".to_owned()));
-            match parse_request::<Q>(request).await {
-                Ok(request) => respond(node, operator, request).await,
-                Err(error_response) => error_response,
-            }
-        };
-        let route = on(method, handler).layer(DefaultBodyLimit::max(max_body_bytes));
-        RouterBuilder { router: self.router.route(Q::PATH, route), ..self }
+        let responder: Responder = Arc::new(move |node, operator, uri, body| {
+            let request: Q::Request = match Q::ENCODING {
+                RequestEncoding::QueryString => Query::try_from_uri(uri).map_err(ParseError::Query)?.0,
+                _ => serde_json::from_slice(body).map_err(ParseError::Body)?,
+            };
+            Ok(Box::pin(respond(node, operator, request)))
+        });
+        RouterBuilder { router: self.router.route(Q::PATH, method_router(Q::ENCODING, responder)), ..self }
     }
 
     pub(in crate::control) fn into_router(self) -> Router<Arc<Node>> {
@@ -161,14 +155,41 @@ impl<Caller> RouterBuilder<Caller> {
     }
 }
 
-async fn parse_request<Q: ApiRequest>(request: Request) -> Result<Q::Request, Response> {
-    if Q::ENCODING == RequestEncoding::QueryString {
-        let query = Query::<Q::Request>::try_from_uri(request.uri());
-        return query.map(|Query(request)| request).map_err(IntoResponse::into_response);
-    }
-    let body = Bytes::from_request(request, &()).await.map_err(IntoResponse::into_response)?;
-    // The body is optional if the request has no required parameters.
-    let text = if body.is_empty() || &body[..] == b"null" { b"{}" } else { &body[..] };
-    serde_json::from_slice(text)
-        .map_err(|e| ApiError::usage(format!("cannot parse the request: {e}")).into_response())
+/// Parses a request from its URI or its body, and starts the handler. The types are erased, so that axum's generic
+/// code is compiled once and not for each endpoint.
+type Responder = Arc<
+    dyn Fn(Arc<Node>, Operator, &Uri, &[u8]) -> Result<BoxFuture<'static, Response>, ParseError>
+        + Send
+        + Sync,
+>;
+
+enum ParseError {
+    Query(QueryRejection),
+    Body(serde_json::Error),
+}
+
+fn method_router(encoding: RequestEncoding, responder: Responder) -> MethodRouter<Arc<Node>> {
+    let (method, max_body_bytes) = match encoding {
+        RequestEncoding::QueryString => (MethodFilter::GET, BODY_BYTES_MAX),
+        RequestEncoding::JsonBody => (MethodFilter::POST, BODY_BYTES_MAX),
+        RequestEncoding::LargeJsonBody => (MethodFilter::POST, POLICY_BODY_BYTES_MAX),
+    };
+    let handler = async move |State(node): State<Arc<Node>>,
+                              operator: Option<Extension<Operator>>,
+                              uri: Uri,
+                              body: Bytes| {
+        // Requests from members have no `Operator` extension. If the handler needs the operator's name, such as
+        // for a drill, the request itself carries it.
+        let operator = operator.map_or_else(|| Operator("another member".to_owned()), |it| it.0);
+        // The body is optional if the request has no required parameters.
+        let text = if body.is_empty() || &body[..] == b"null" { b"{}" } else { &body[..] };
+        match responder(node, operator, &uri, text) {
+            Ok(response) => response.await,
+            Err(ParseError::Query(rejection)) => rejection.into_response(),
+            Err(ParseError::Body(e)) => {
+                ApiError::usage(format!("cannot parse the request: {e}")).into_response()
+            }
+        }
+    };
+    on(method, handler).layer(DefaultBodyLimit::max(max_body_bytes))
 }

@@ -3,6 +3,7 @@
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use futures::FutureExt;
 use std::convert::Infallible;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -19,7 +20,10 @@ pub(in crate::control) fn stream_lines<F: Future<Output = ()> + Send + 'static>(
     produce: impl FnOnce(ChunkSender) -> F,
 ) -> Response {
     let (sender, receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
-    let producer = tokio::spawn(produce(sender));
+    stream_chunks(receiver, tokio::spawn(produce(sender).boxed()))
+}
+
+fn stream_chunks(receiver: mpsc::Receiver<Result<Bytes, Infallible>>, producer: JoinHandle<()>) -> Response {
     let next_chunk = async |(mut receiver, producer): (
         mpsc::Receiver<Result<Bytes, Infallible>>,
         Option<JoinHandle<()>>,

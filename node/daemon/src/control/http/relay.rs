@@ -7,6 +7,7 @@ use super::json_lines::{ChunkSender, encode_line};
 use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, MemberRequestError, RemoteMember, ResponseLines};
 use crate::node::Node;
 use bytes::BytesMut;
+use futures::FutureExt;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +81,7 @@ pub(in crate::control) async fn merge_streams<Q: RelayedEndpoint>(
         let (node, request, sender) = (node.clone(), request.clone(), sender.clone());
         relay_tasks.spawn(async move {
             relay_with_reconnect(&node, &member, endpoint, &request, lines.ok(), &sender).await
-        });
+        }.boxed());
     }
     match local {
         Some(local) => local.producer.await,

@@ -8,6 +8,7 @@ use super::connection::SyslogConnection;
 use super::rate_limit::RateLimiter;
 use super::syslog::{RecordKind, SyslogEncoder};
 use super::tunnel::TunnelRecord;
+use futures::FutureExt;
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -57,10 +58,12 @@ impl SyslogTarget {
         let counters = Arc::new(LogCounters::default());
         let server = config.server;
         match &config.transport {
-            SyslogTransport::Udp => tasks.spawn(run_udp_sender(server, messages, counters.clone())),
-            SyslogTransport::Tcp => tasks.spawn(run_tcp_sender(server, None, messages, counters.clone())),
+            SyslogTransport::Udp => tasks.spawn(run_udp_sender(server, messages, counters.clone()).boxed()),
+            SyslogTransport::Tcp => {
+                tasks.spawn(run_tcp_sender(server, None, messages, counters.clone()).boxed())
+            }
             SyslogTransport::Tls(tls) => {
-                tasks.spawn(run_tcp_sender(server, Some(tls.clone()), messages, counters.clone()))
+                tasks.spawn(run_tcp_sender(server, Some(tls.clone()), messages, counters.clone()).boxed())
             }
         };
         let name = format!("{}:{server}", config.transport.name());
