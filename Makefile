@@ -39,7 +39,7 @@ QUICKLY_BUILT := CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off
 
 PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 
-.PHONY: help setup setup-build check snapshots test-browser vm-test build deb test-deb advisories alerts demo test test-all test-build test-unit test-lab test-injected-bugs compose compose-down compose-test upgrade-test sim drill drill-controls soak bench lint lint-quick fuzz clean
+.PHONY: help setup setup-build check snapshots test-browser vm-test build deb test-deb advisories alerts demo test test-all test-build test-unit test-lab test-injected-bugs compose compose-down compose-test upgrade-test sim drill drill-controls soak bench lint lint-quick rustdoc fuzz clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-20s %s\n", $$1, $$2}'
@@ -185,8 +185,11 @@ bench: PACKAGES += $(BENCH_PACKAGES)
 bench: build ## benchmark against comparable software, print a table and write target/bench/report.json
 	$(SUDO) target/release/tidegate-lab bench
 
-lint: lint-quick ## check formatting, documentation references, dependencies, module cycles and Clippy warnings
+lint: lint-quick rustdoc ## check formatting, documentation references, dependencies, module cycles and Clippy warnings
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+
+rustdoc: setup-build ## build the Rust documentation in target/doc, with private items and with warnings denied
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items --keep-going
 
 lint-quick: setup-build
 	$(CARGO) fmt --all --check

@@ -8,8 +8,8 @@
 //!
 //! Each worker owns one [`engine::Engine`]. Create it with [`new`](engine::Engine::new) and a
 //! [`route::RouteSnapshot`], and install a policy with [`set_policy`](engine::Engine::set_policy). Then call
-//! [`process`](engine::Engine::process) for each batch of frames, followed by
-//! [`sweep`](engine::Engine::sweep) to expire sessions.
+//! [`process_batch`](engine::Engine::process_batch) for each batch of frames, followed by
+//! [`sweep_expired`](engine::Engine::sweep_expired) to expire sessions.
 //!
 //! | Module | Contents |
 //! |---|---|

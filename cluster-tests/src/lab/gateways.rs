@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use tidegate_rules::RedundancyGroup;
 
-/// The pseudo node number that makes a [`HostRoute`] use the virtual addresses, and thus whichever node is
+/// The pseudo node number that makes a [`super::route::HostRoute`] use the virtual addresses, and thus whichever node is
 /// active.
 pub const VIRTUAL_HOP: u32 = 254;
 

@@ -64,7 +64,7 @@ pub enum ApplicationRef {
     Any,
     /// Index into [`crate::PREDEFINED_APPLICATIONS`].
     Predefined(u16),
-    /// Index into [`PolicyFile::applications`].
+    /// Index into [`crate::PolicyFile::applications`].
     Custom(u16),
 }
 
@@ -73,7 +73,7 @@ pub enum ApplicationRef {
 pub enum AddressRef {
     /// Matches every IPv4 and IPv6 address.
     Any,
-    /// Index into [`PolicyFile::address_sets`].
+    /// Index into [`crate::PolicyFile::address_sets`].
     Set(u32),
     /// A prefix written in the rule itself.
     Prefix(IpNet),
@@ -104,7 +104,7 @@ pub struct AddressListCondition {
 pub enum ZoneRef {
     /// Every zone that the policy declares.
     Any,
-    /// Index into [`PolicyFile::zones`].
+    /// Index into [`crate::PolicyFile::zones`].
     Zone(u16),
 }
 

@@ -137,7 +137,7 @@ pub enum EngineError {
 ///
 /// Create the engine with [`Engine::new`], install a policy with [`Engine::set_policy`] and, in a cluster,
 /// call [`Engine::enable_replication`] or [`Engine::enable_replication_with_memory`]. For each batch, call
-/// [`Engine::process_batch`], act on the verdicts, drain the [`Outbox`] and the events, and call [`Engine::sweep_expired`].
+/// [`Engine::process_batch`], act on the verdicts, drain the [`PacketOutbox`] and the events, and call [`Engine::sweep_expired`].
 pub struct Engine {
     /// The session table and all state that governs sessions.
     pub shard_state: ShardState,

@@ -246,7 +246,7 @@ pub(crate) struct FastPathDirState {
     pub(crate) window_right_edge: u32,
     /// Largest advertised TCP window.
     pub(crate) max_window: u32,
-    /// Bitmask of [`crate::session::tcp::tcp_phase`] flags.
+    /// Bitmask of [`crate::session::tcp::phase`] flags.
     pub(crate) tcp_phase: u8,
 }
 

@@ -1,7 +1,7 @@
 //! AF_XDP sockets, the XDP program and the worker threads: the parts of the dataplane that interact with the
 //! kernel or with memory that it shares. This is the only crate that uses `unsafe`.
 //!
-//! 1. Call [`sysctl::enforce`] to disable kernel forwarding, and repeat the call periodically.
+//! 1. Call [`sysctl::enforce_sysctls`] to disable kernel forwarding, and repeat the call periodically.
 //! 2. Start the workers with [`workers::Workers::spawn`], giving each a [`pipeline::PacketPipeline`].
 //! 3. Create a [`ports::PortManager`], with [`fastpath::FastPathMaps`] to enable the XDP fast path.
 //! 4. Open each interface with [`ports::PortManager::open`], and call [`ports::PortManager::check_and_repair`] about

@@ -8,7 +8,7 @@ use tidegate_dataplane::fragment::DatagramOutcome;
 use tidegate_dataplane::route::PortSet;
 use tidegate_dataplane::time::Now;
 
-/// The result of [`Pipeline::poll_replication`].
+/// The result of [`PacketPipeline::poll_replication`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationPollResult {
     /// True if there was any work to do.

@@ -63,7 +63,7 @@ pub struct PortSettings {
     /// The preferred mode. An interface that cannot use zero-copy falls back to copy mode.
     pub socket_mode: SocketMode,
     /// The number of sockets among which a worker divides its buffers, even before they are open: see
-    /// [`sockets_per_worker`].
+    /// [`max_sockets_per_worker`].
     pub sockets_per_worker: u32,
 }
 

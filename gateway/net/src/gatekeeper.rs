@@ -44,7 +44,7 @@ pub enum TunnelKind {
 }
 
 /// A request for a tunnel. The app, federation and device names have at most
-/// [`tidegate_gateway::token::NAME_BYTES_MAX`] bytes and no control characters.
+/// [`tidegate_gateway::token::CLIENT_SUPPLIED_NAME_BYTES_MAX`] bytes and no control characters.
 #[derive(Debug)]
 pub struct TunnelRequest {
     /// The client's address and port.

@@ -23,7 +23,7 @@ pub fn now_unix_s() -> i64 {
 }
 
 /// Checks a policy that has already been accepted: the cluster has committed it, or the node starts with it.
-/// Unlike [`check`], this skips the expiry checks, and only warns about errors that an earlier release
+/// Unlike [`check_at_current_time`], this skips the expiry checks, and only warns about errors that an earlier release
 /// accepted.
 pub fn check_committed_policy(name: &str, text: &str) -> CheckedPolicy {
     into_checked_policy(tidegate_policy::check_committed_policy(text, name))

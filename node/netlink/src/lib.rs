@@ -2,7 +2,7 @@
 //!
 //! Routes are configured and neighbours are resolved only in the kernel, and the engines forward using a
 //! mirror of that state. Create a [`KernelMirror`], spawn its `run` task, and subscribe through
-//! [`MirrorHandle::updates`]. The mirror publishes a new [`tidegate_dataplane::route::Snapshot`] after each
+//! [`MirrorHandle::subscribe_updates`]. The mirror publishes a new [`tidegate_dataplane::route::RouteSnapshot`] after each
 //! change that affects forwarding. Pass the same subscription to a [`NeighbourResolver`], which asks the
 //! kernel to resolve missing next hops and to confirm those in use.
 //!

@@ -4,8 +4,8 @@
 //! QUIC packets. [`wireguard`] handles both for WireGuard. Every client packet passes through this crate, so
 //! it is optimised for speed. The rest of the gateway is in the daemon.
 //!
-//! Create [`VpnTunnelRegistry`], attach the workers' port with [`Tunnels::attach_port`], and spawn
-//! [`Tunnels::deliver_worker_packets`] for each worker. Register each client with [`Tunnels::register_tunnel`], and pass its
+//! Create [`VpnTunnelRegistry`], attach the workers' port with [`VpnTunnelRegistry::attach_port`], and spawn
+//! [`VpnTunnelRegistry::deliver_worker_packets`] for each worker. Register each client with [`VpnTunnelRegistry::register_tunnel`], and pass its
 //! packets to [`ClientPacketSink`]. To connect the node's own programs to the tunnels, call
 //! [`VpnTunnelRegistry::set_node_access`] and spawn [`VpnTunnelRegistry::serve_node`].
 #![forbid(unsafe_code)]

@@ -1,6 +1,6 @@
 //! Runs the node's workers and gives the control plane access to their engines.
 //!
-//! Start the workers with [`dataplane::spawn`], and get a [`NodeWorkers`] handle from
+//! Start the workers with [`dataplane::spawn_workers`], and get a [`NodeWorkers`] handle from
 //! [`dataplane::worker_and_port_handles`]. [`NodeWorkers::run_on_worker`] runs a closure on a worker between two
 //! packet batches. Closures must be short, and every call either returns a result or times out.
 //! [`NodeWorkers::fresh_metrics`] reads the counters without interrupting the workers.

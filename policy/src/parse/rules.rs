@@ -22,7 +22,7 @@ const APPLICATIONS_PER_RULE_MAX: usize = 1024;
 /// Maximum number of application terms, summed over all rules.
 const TOTAL_APPLICATION_TERMS_MAX: usize = 2_000_000;
 /// Maximum number of distinct `session_ttl` values in all rules. Each value needs a timeout class ID, and
-/// these IDs are limited. See [`tidegate_rules::names::Names::has_capacity`].
+/// these IDs are limited. See [`tidegate_rules::names::NameRegistry`].
 const DISTINCT_SESSION_TTLS_MAX: usize = 8_000;
 
 const RULE_KEYS: TableKeys = TableKeys::new(&[

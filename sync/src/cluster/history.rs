@@ -71,7 +71,7 @@ impl<T> PagedQueue<T> {
 }
 
 impl<T: Clone> PagedQueue<T> {
-    /// Like [`History::get`], but mutable. Copies the entry's page first if it is shared with a clone.
+    /// Like [`Self::get`], but mutable. Copies the entry's page first if it is shared with a clone.
     pub(super) fn get_mut(&mut self, index: usize) -> Option<&mut T> {
         let at = index.checked_add(self.removed_entries_in_first_page)?;
         Arc::make_mut(self.pages.get_mut(at / ENTRIES_PER_PAGE)?).get_mut(at % ENTRIES_PER_PAGE)

@@ -25,7 +25,7 @@ pub enum Outcome {
 
 /// The reason why a proposal was refused.
 ///
-/// These texts are stored in the replicated audit log and must not change; see [`super::display_text`].
+/// These texts are stored in the replicated audit log and must not change; see `super::display_text`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ProposalRefusal {
     /// The token does not exist or was revoked.

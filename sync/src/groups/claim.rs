@@ -9,7 +9,7 @@ pub(crate) const ADVERT_BYTES: usize = 14;
 /// A numbered record of which node is active for a redundancy group.
 ///
 /// Each change of active node creates a claim with the next number. A node that knows of several claims
-/// follows the one that wins according to [`Claim::takes_precedence_over`].
+/// follows the one that wins according to [`ActiveNodeClaim::takes_precedence_over`].
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ActiveNodeClaim {
     /// Sequence number. 0 means that the group has never had an active node.
@@ -125,7 +125,7 @@ pub struct GroupAdvert {
     /// The advertising node's priority. A node with priority 0 is not eligible to become active.
     pub priority: u8,
     /// The advertising node's health penalty, where lower is better: 0 if healthy, the number of failed
-    /// monitors plus one, or a constant from [`health_penalty`].
+    /// monitors plus one, or a constant from [`penalty`].
     pub health_penalty: u8,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! [`GroupElection`] is a state machine without I/O. It runs alongside the
 //! [`Coordinator`](crate::replication::coordinator::ReplicationCoordinator) and uses the same heartbeats. In every
-//! heartbeat, each node advertises the winning [`Claim`] that it knows for each group. Unless an operator
+//! heartbeat, each node advertises the winning [`ActiveNodeClaim`] that it knows for each group. Unless an operator
 //! forces a takeover, only two nodes may issue a new claim: the active node, to hand the group over, and the
 //! best remaining candidate, when there is no reachable active node. A switchover is therefore a single new
 //! claim, and conflicts after a partition are resolved in favour of the higher claim number.

@@ -31,7 +31,7 @@ impl<S: RaftLogStore> BugInjectingStore<S> {
         BugInjectingStore { inner: store, delayed_batch: None }
     }
 
-    /// Calls [`Store::persist`]. If the bug is enabled, writes the previous batch instead and holds this
+    /// Calls [`RaftLogStore::persist`]. If the bug is enabled, writes the previous batch instead and holds this
     /// one back.
     pub(super) fn persist(&mut self, batch: &StoreBatch<'_>) -> Result<(), StoreError> {
         if !is_injected(InjectedBug::AckBeforeFsync) {
@@ -47,13 +47,13 @@ impl<S: RaftLogStore> BugInjectingStore<S> {
         Ok(())
     }
 
-    /// Writes any batch that is held back, then calls [`Store::compact`].
+    /// Writes any batch that is held back, then calls [`RaftLogStore::compact`].
     pub(super) fn compact(&mut self, snapshot: &Snapshot) -> Result<(), StoreError> {
         self.write_delayed_batch()?;
         self.inner.compact(snapshot)
     }
 
-    /// Writes any batch that is held back, then calls [`Store::flush`].
+    /// Writes any batch that is held back, then calls [`RaftLogStore::flush`].
     pub(super) fn flush(&mut self) -> Result<(), StoreError> {
         self.write_delayed_batch()?;
         self.inner.flush()

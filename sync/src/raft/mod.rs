@@ -2,7 +2,7 @@
 //!
 //! [`RaftMember`] is a state machine without I/O of its own. The caller supplies ticks and messages from
 //! peers, then calls [`RaftMember::drive`] and sends the resulting messages. All durable data goes through a
-//! [`Store`]. No message that depends on a write is emitted before that write has been synced.
+//! [`RaftLogStore`]. No message that depends on a write is emitted before that write has been synced.
 //!
 //! [`ClusterState`]: crate::cluster::ClusterState
 

@@ -14,7 +14,7 @@ pub const MAX_BODY_BYTES: usize = 64 * 1024;
 pub enum FrameKind {
     /// A batch of items, sent on a worker's stream.
     Batch = 1,
-    /// One [`Feedback`] message, sent on the acknowledgement stream.
+    /// One [`super::ReceiverFeedback`] message, sent on the acknowledgement stream.
     Feedback = 2,
 }
 

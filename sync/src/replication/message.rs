@@ -2,7 +2,7 @@
 //! integers and a size limit.
 //!
 //! A batch consists of its number, its send time, and items up to the end of the frame. Nearly all items are
-//! session records and deletions. These use fixed layouts ([`super::record`]), because bincode takes several
+//! session records and deletions. These use fixed layouts (`super::record`), because bincode takes several
 //! times as long for that many fields.
 //!
 //! An item with a tag of 128 or above has a length field, so that a receiver can skip it if the tag is
@@ -22,7 +22,7 @@ use zerocopy::IntoBytes;
 
 /// Maximum length of a name. A rule's name consists of three policy names and two slashes.
 pub const MAX_NAME_BYTES: usize = 255;
-/// Maximum number of idle queries in one [`WireBatchItem::IdleQueries`].
+/// Maximum number of idle queries in one `WireBatchItem::IdleQueries`.
 pub const MAX_IDLE_QUERIES_PER_REQUEST: usize = 256;
 
 /// The reason for a resync. Each variant states which side detects the need: the sender of the sessions, or
@@ -65,7 +65,7 @@ impl ResyncReason {
     ];
 
     /// Returns true if this node is missing records and must request the resync from the peer
-    /// ([`Feedback::ResyncRequest`]). Returns false if this node must send the resync.
+    /// ([`ReceiverFeedback::ResyncRequest`]). Returns false if this node must send the resync.
     pub fn requires_request_to_peer(self) -> bool {
         use ResyncReason::*;
         match self {

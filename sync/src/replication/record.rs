@@ -153,7 +153,7 @@ pub(super) struct WirePinhole {
 }
 
 /// Wire format of the idle timeout that a session retains from an earlier policy
-/// ([`tidegate_dataplane::session::replica::RetainedTimeout`]). IPv4 addresses are IPv4-mapped.
+/// ([`tidegate_dataplane::session::replica::RetainedIdleTimeout`]). IPv4 addresses are IPv4-mapped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
 #[repr(C)]
 pub(super) struct WireRetainedTimeout {

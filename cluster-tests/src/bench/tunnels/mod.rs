@@ -1,4 +1,4 @@
-//! `tunnels`: compares the [tunnel gateway](crate::lab::GatewayKit) with OpenVPN and `wireguard-go`, by the
+//! `tunnels`: compares the [tunnel gateway](crate::lab::GatewayCredentials) with OpenVPN and `wireguard-go`, by the
 //! cost of thousands of tunnels and the throughput of one.
 //!
 //! Each server runs on the node between a lab's client and server: Tidegate's inside the daemon, and the

@@ -165,7 +165,7 @@ impl RouteSnapshot {
         if port.id == TUNNEL_PORT { self.tunnels.zone(host).or(port.zone) } else { port.zone }
     }
 
-    /// Like [`Snapshot::host_zone`], but takes an interface ID.
+    /// Like [`RouteSnapshot::host_zone`], but takes an interface ID.
     pub fn host_zone_by_port_id(&self, port: PortId, host: Addr) -> Option<ZoneId> {
         self.host_zone(self.port(port)?, host)
     }

@@ -70,7 +70,7 @@ pub(super) fn allowed_seq_lag(window: u32) -> u32 {
 
 /// Returns how many bytes the XDP program's copy of a TCP endpoint's sequence number may lag behind the
 /// engine's. `receiver` is the tracking state of the other endpoint. The program accepts old numbers within
-/// half of [`allowed_seq_lag`], so within this lag it accepts none that the engine would drop.
+/// half of `allowed_seq_lag`, so within this lag it accepts none that the engine would drop.
 #[inline]
 pub fn max_fastpath_seq_lag(receiver: &DirectionState) -> u32 {
     allowed_seq_lag(receiver.window_max) / 2

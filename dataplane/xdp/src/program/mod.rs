@@ -3,12 +3,12 @@
 //! The program is attached through netlink, so the interface keeps the program, its maps and the last known
 //! local addresses after the process exits or crashes. ARP, neighbour discovery and traffic to the node's own
 //! addresses keep working, while transit traffic finds no socket and is dropped. An orderly shutdown also
-//! leaves the program attached, and [`detach`] removes it on request. At startup, a program left by an
+//! leaves the program attached, and [`detach()`] removes it on request. At startup, a program left by an
 //! earlier run is replaced atomically. Another application's program causes an error that explains how to
 //! remove it.
 //!
 //! The program must see each frame's VLAN tag, so that traffic from another VLAN is not treated as part of
-//! the interface's zone. See [`vlan_tags`].
+//! the interface's zone. See `vlan_tags`.
 
 mod addresses;
 mod attach;

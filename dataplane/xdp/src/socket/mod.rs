@@ -4,7 +4,7 @@
 //!
 //! The wrapper works around these problems in `afxdp`:
 //!
-//! - Buffers do not track their owner. A [`FrameLedger`] records the frames that the rings hold, and every frame
+//! - Buffers do not track their owner. A `FrameLedger` records the frames that the rings hold, and every frame
 //!   that a ring returns must be in it (see [`crate::area`]).
 //! - Rings must not be accessed after the socket is gone, and the socket's teardown reads the fill and
 //!   completion rings. One [`XskQueue`] owns all of them and drops its fields in the correct order.

@@ -5,12 +5,12 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`config`] | Client configuration |
-//! | [`connect`] | A single connection attempt |
+//! | `config` | Client configuration |
+//! | `connect` | A single connection attempt |
 //! | [`device`] | The tunnel's network device on the host |
-//! | [`seeds`] | Storage of the reconnect seed, in memory and in a file |
-//! | [`backoff`] | Backoff between connection attempts |
-//! | [`session`] | Handling of an established tunnel |
+//! | `seeds` | Storage of the reconnect seed, in memory and in a file |
+//! | `backoff` | Backoff between connection attempts |
+//! | `session` | Handling of an established tunnel |
 
 mod backoff;
 mod config;

@@ -3,13 +3,13 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `state` | Per-connection and server-wide shared state |
-//! | [`config`] | Server configuration and its conversion for quinn |
-//! | [`connection`] | Handling of one connection |
-//! | [`connection_ids`] | Connection IDs that every node of the cluster can validate |
+//! | `config` | Server configuration and its conversion for quinn |
+//! | `connection` | Handling of one connection |
+//! | `connection_ids` | Connection IDs that every node of the cluster can validate |
 //! | `handshakes` | Total and per-host limits on concurrent handshakes |
-//! | [`request`] | Request parsing and error responses |
-//! | [`dead_peer`] | Dead peer detection |
-//! | [`tunnel_task`] | Handling of an established tunnel |
+//! | `request` | Request parsing and error responses |
+//! | `dead_peer` | Dead peer detection |
+//! | `tunnel_task` | Handling of an established tunnel |
 
 mod config;
 mod connection;

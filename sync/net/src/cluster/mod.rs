@@ -50,12 +50,12 @@ use tokio::sync::watch;
 
 /// A running cluster member. Clones are cheap and refer to the same member.
 ///
-/// 1. Start it with [`Cluster::create`], [`Cluster::join`] or [`Cluster::open`].
-/// 2. Watch [`Cluster::subscribe_policy`], and report each activated revision with [`Cluster::report_policy_enforced`].
-/// 3. On a firewall node, start session replication and heartbeats with [`Cluster::start_replication`].
-/// 4. Change the cluster state with [`Cluster::propose`], and read it with [`Cluster::linearizable_read`] or
-///    [`Cluster::subscribe_state`].
-/// 5. Stop it with [`Cluster::shutdown`]. If the last clone is dropped instead, the member stops abruptly,
+/// 1. Start it with [`Self::create`], [`Self::join`] or [`Self::open`].
+/// 2. Watch [`Self::subscribe_policy`], and report each activated revision with [`Self::report_policy_enforced`].
+/// 3. On a firewall node, start session replication and heartbeats with [`Self::start_replication`].
+/// 4. Change the cluster state with [`Self::propose`], and read it with [`Self::linearizable_read`] or
+///    [`Self::subscribe_state`].
+/// 5. Stop it with [`Self::shutdown`]. If the last clone is dropped instead, the member stops abruptly,
 ///    like a killed process.
 #[derive(Clone)]
 pub struct LocalClusterMember {
@@ -254,7 +254,7 @@ impl LocalClusterMember {
         fan_out::collect_status_reports(&self.member_handle.shared, timeout).await
     }
 
-    /// Creates a join token and returns it once it is committed. Fails like [`Cluster::propose`], or with
+    /// Creates a join token and returns it once it is committed. Fails like [`Self::propose`], or with
     /// [`ProposeError::Invalid`] if the cluster refuses the token.
     pub async fn create_join_token(
         &self,
@@ -280,7 +280,7 @@ impl LocalClusterMember {
         Ok(join_token)
     }
 
-    /// Revokes a join token. Fails like [`Cluster::propose`].
+    /// Revokes a join token. Fails like [`Self::propose`].
     pub async fn revoke_join_token(
         &self,
         token: TokenId,
@@ -291,7 +291,7 @@ impl LocalClusterMember {
     }
 
     /// Permanently removes a member. Each node closes its connections to that member as soon as it applies
-    /// the removal. Fails like [`Cluster::propose`].
+    /// the removal. Fails like [`Self::propose`].
     pub async fn remove_member(
         &self,
         node: NodeId,

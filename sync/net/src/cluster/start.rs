@@ -35,7 +35,7 @@ const LOG_RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(30);
 /// Polling interval for the commit-confirm deadline while a revision awaits confirmation.
 const COMMIT_CONFIRM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The arguments of [`start()`].
+/// The arguments of [`start_member`].
 pub(crate) struct MemberStartParams<S> {
     pub(crate) identity_directory: IdentityDirectory,
     pub(crate) identity: MemberIdentity,

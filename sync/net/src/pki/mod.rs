@@ -1,7 +1,7 @@
 //! The cluster's PKI: one CA per cluster, one certificate per node, and peer authentication.
 //!
 //! rustls and webpki implement TLS, signatures and chain validation. This module adds certificate names that
-//! carry the cluster and node IDs, a check of those IDs against the [`Membership`] in every handshake between
+//! carry the cluster and node IDs, a check of those IDs against the [`TlsAllowedNodes`] in every handshake between
 //! members, and error messages for operators. TLS session resumption is disabled, because a resumed session
 //! would bypass these checks.
 

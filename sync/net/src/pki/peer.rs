@@ -163,7 +163,7 @@ pub(crate) fn format_utc(unix_s: u64) -> String {
     )
 }
 
-/// Runs [`verify`] with `ca` as the only trust anchor, at the given Unix time in seconds.
+/// Runs [`verify_node_certificate`] with `ca` as the only trust anchor, at the given Unix time in seconds.
 pub(super) fn verify_node_certificate_at(
     ca: &CaCertificate,
     end_entity: &CertificateDer<'_>,

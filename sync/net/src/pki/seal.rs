@@ -46,7 +46,7 @@ impl SecretSealer {
         Some(BASE64URL_NOPAD.encode(&[&nonce[..], &bytes].concat()))
     }
 
-    /// Decrypts the output of [`Sealer::seal`]. Returns `None` if the data was modified or was encrypted with
+    /// Decrypts the output of [`Self::seal`]. Returns `None` if the data was modified or was encrypted with
     /// another cluster's key.
     pub fn unseal(&self, sealed: &str) -> Option<String> {
         let bytes = BASE64URL_NOPAD.decode(sealed.as_bytes()).ok()?;

@@ -113,7 +113,7 @@ impl FrameSender {
 
 /// Produces and consumes heartbeats on the dedicated heartbeat thread, which is not niced.
 ///
-/// The [`Coordinator`](tidegate_sync::replication::coordinator::Coordinator) runs here, so that a heartbeat's
+/// The [coordinator](tidegate_sync::replication::coordinator::ReplicationCoordinator) runs here, so that a heartbeat's
 /// contents are current when it is sent, and a process stall is detected before the next heartbeat. All
 /// methods must return quickly: they must not do I/O or take locks that are held for long.
 pub trait HeartbeatHandler: Send + 'static {

@@ -135,7 +135,7 @@ pub enum BatchReadError {
     /// A name definition has an unknown kind or an out-of-range ID.
     #[error("the peer sent an invalid ID ({kind}/{number}) for a zone, rule or application")]
     InvalidNameId {
-        /// Wire value of the [`PolicyObjectKind`].
+        /// Wire value of the `PolicyObjectKind`.
         kind: u8,
         /// The sender's ID for the name.
         number: u32,

@@ -2,8 +2,8 @@
 //! sync, makes the shards relay the last updates of a dead peer, and schedules resyncs.
 //!
 //! [`ReplicationCoordinator`] is a state machine without I/O. The caller passes in events together with `now`, and after
-//! each batch of calls drains the resulting commands with [`Coordinator::poll_command`]. The caller must also
-//! call [`Coordinator::tick`] several times per heartbeat interval, because a long gap between calls is
+//! each batch of calls drains the resulting commands with [`ReplicationCoordinator::poll_command`]. The caller must also
+//! call [`ReplicationCoordinator::tick`] several times per heartbeat interval, because a long gap between calls is
 //! treated as a process stall.
 //!
 //! Each node decides for itself whether it is **in sync** and advertises the same state to all peers, so that

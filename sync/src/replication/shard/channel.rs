@@ -153,7 +153,7 @@ pub enum ShardMessage {
         /// Arrival time of the acknowledgement.
         received_at: Now,
     },
-    /// The peer sent [`crate::replication::Feedback::TableFull`] (`is_full` is true) or `CapacityRestored`
+    /// The peer sent [`crate::replication::ReceiverFeedback::TableFull`] (`is_full` is true) or `CapacityRestored`
     /// (false). While the peer's table is full, no change counts as acknowledged by the peer.
     PeerTableFull { peer: PeerIndex, link: u64, is_full: bool },
     /// An incarnation of the peer has died. The shard relays its most recent updates to the other peers.
@@ -196,7 +196,7 @@ pub enum ShardEvent {
         number: u64,
     },
     /// A resync is needed. If [`ResyncReason::requires_request_to_peer`] is true, the node must request it from
-    /// the peer ([`crate::replication::Feedback::ResyncRequest`]). Otherwise all local shards must send one.
+    /// the peer ([`crate::replication::ReceiverFeedback::ResyncRequest`]). Otherwise all local shards must send one.
     /// The event is repeated with exponential backoff until the resync happens.
     ResyncNeeded {
         peer: PeerIndex,
