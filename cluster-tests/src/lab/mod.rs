@@ -39,7 +39,7 @@ pub use route::{HostRoute, reroute};
 pub use spec::{Forwarder, LabSpec, MAX_NODES, MAX_QUEUES, Routing};
 pub use tunnels::{GatewayCredentials, VpnClientHost};
 pub use wireguard::{InProcessPeer, PeerKeys, WIREGUARD_ENDPOINT, WireGuardGo};
-pub use wiring::set_kernel_forwarding;
+pub use wiring::{accept_xdp_redirects, set_kernel_forwarding};
 
 use crate::LabError;
 use crate::sys::{Netns, StopFlag, find_binary, require_root, write_file};
@@ -119,6 +119,10 @@ impl Lab {
     /// Lets the lab outlive this process. Use `down` to remove it.
     pub fn detach(mut self) {
         self.detached = true;
+    }
+
+    pub fn spec(&self) -> &LabSpec {
+        &self.spec
     }
 
     pub fn plan(&self) -> &LabPlan {

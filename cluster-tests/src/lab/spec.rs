@@ -27,9 +27,8 @@ pub struct LabSpec {
     pub queues: u32,
     /// The MTU of every link.
     pub mtu: u32,
-    /// Makes the veth peers accept XDP-redirected frames, as a physical NIC does. The XDP fast path requires
-    /// this.
-    pub fastpath: bool,
+    /// The reason why this lab must not use the XDP fast path. Its veth peers then refuse redirected frames.
+    pub no_fastpath_reason: Option<&'static str>,
     /// Value of `workers.keep_awake` in the node configuration.
     pub keep_awake: bool,
     /// Worker threads per node. `None` means one per queue.
@@ -110,7 +109,7 @@ impl LabSpec {
             without_policy: false,
             queues: 1,
             mtu: 1500,
-            fastpath: true,
+            no_fastpath_reason: None,
             keep_awake: false,
             workers: None,
             cpus: None,

@@ -154,8 +154,8 @@ fn connect_to_switch(
 
 /// Enables GRO on a veth end, so that it accepts frames that XDP redirects to its peer. Does nothing unless
 /// the lab uses the XDP fast path.
-fn accept_xdp_redirects(netns: &Netns, ifname: &str, spec: &LabSpec) -> Result<(), LabError> {
-    if !spec.fastpath {
+pub fn accept_xdp_redirects(netns: &Netns, ifname: &str, spec: &LabSpec) -> Result<(), LabError> {
+    if spec.no_fastpath_reason.is_some() {
         return Ok(());
     }
     let output = run_in(Some(netns), "ethtool", &["-K", ifname, "gro", "on"])?;

@@ -80,6 +80,13 @@ pub fn wait_owned_by_others(lab: &TestLab, observer: u32, dead_node: u32, count:
     });
 }
 
+/// Like [`wait_fastpath_traffic`], but returns at once in a lab without the fast path.
+pub fn wait_offloaded_if_enabled(lab: &TestLab, node: u32) {
+    if lab.spec().no_fastpath_reason.is_none() {
+        wait_fastpath_traffic(lab, node);
+    }
+}
+
 /// Waits until the node's XDP fast path has forwarded more than 100 further packets.
 pub fn wait_fastpath_traffic(lab: &TestLab, node: u32) {
     let fastpath_packets =

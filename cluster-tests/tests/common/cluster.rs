@@ -27,7 +27,7 @@ pub fn start_cluster(
 
 /// Returns true if `TIDEGATE_LONG` is set to anything but 0, as in `make soak`.
 pub fn is_soak_run() -> bool {
-    std::env::var_os("TIDEGATE_LONG").is_some_and(|value| value != "0")
+    super::is_switch_set("TIDEGATE_LONG")
 }
 
 /// Returns `long` in `make soak`, and `short` otherwise.

@@ -61,9 +61,12 @@ pub fn start_lab(test_name: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab 
     static INSTALL_SIGNAL_HANDLER: Once = Once::new();
     INSTALL_SIGNAL_HANDLER.call_once(remove_labs_on_signals);
     let name = format!("{}{test_name}{}", lab_name_prefix(std::process::id()), unique_name_suffix(test_name));
-    // The XDP fast path is off by default, because most tests target the userspace engine.
-    let mut spec = LabSpec { fastpath: false, prioritize_daemons: true, ..LabSpec::new(name) };
+    let no_fastpath_reason = is_switch_set("TIDEGATE_NO_FASTPATH").then_some("TIDEGATE_NO_FASTPATH is set");
+    let mut spec = LabSpec { no_fastpath_reason, prioritize_daemons: true, ..LabSpec::new(name) };
     adjust(&mut spec);
+    if spec.no_fastpath_reason.is_none() && !kernel_reports_xdp_features() {
+        spec.extra_node_config += "\n[express]\nmode = \"on\"\n";
+    }
     match Lab::up(spec, &StopFlag::default(), |_| ()) {
         Ok(lab) => TestLab { lab: Some(lab), is_shared: false },
         Err(error) => {
@@ -71,6 +74,17 @@ pub fn start_lab(test_name: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab 
             panic!("cannot make the lab for {test_name}: {error}")
         }
     }
+}
+
+/// Returns true if the environment variable is set to anything but 0.
+pub fn is_switch_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| value != "0")
+}
+
+/// Returns false before Linux 6.3, where a node does not use the fast path on veth by default.
+fn kernel_reports_xdp_features() -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()).ge([6, 3])
 }
 
 /// Returns a suffix that makes a repeated lab name unique. It is empty for the first use.

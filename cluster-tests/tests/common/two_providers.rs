@@ -227,6 +227,7 @@ impl TwoProviders {
             let peer: String = format!("name {ifname} {queues} netns {}", host.name());
             switch.ip(&format!("link add {port} {queues} type veth peer {peer}")).unwrap();
             switch.ip(&format!("link set {port} master br0 up")).unwrap();
+            tidegate_lab::lab::accept_xdp_redirects(&switch, port, self.lab.spec()).unwrap();
             host.ip(&format!("address add 10.82.1.{number}/24 dev {ifname}")).unwrap();
             host.ip(&format!("address add fd82:1::{number}/64 dev {ifname} nodad")).unwrap();
             host.ip(&format!("link set {ifname} up")).unwrap();

@@ -20,7 +20,7 @@ use tidegate_lab::lab::{LabMember, Routing};
 use tidegate_lab::sys::run_in;
 use tidegate_lab::traffic::{UdpEcho, connect};
 
-use crate::common::background_traffic::wait_fastpath_traffic;
+use crate::common::background_traffic::wait_offloaded_if_enabled;
 use crate::common::cluster::start_cluster;
 use crate::common::replication::{start_synced_cluster, wait_in_sync};
 use crate::common::{WAIT_TIMEOUT, send_sigint, sleep, wait_for, wait_until};
@@ -126,10 +126,7 @@ impl Drop for SetOnDrop<'_> {
 /// if the capture ends or hangs when a node dies, or if the two nodes' packets are out of order.
 #[lab_test]
 fn capture_survives_death_of_forwarding_node() {
-    let lab = start_cluster("capture", 2, true, |spec| {
-        (spec.routing, spec.fastpath) = (Routing::Virtual, true);
-        spec.extra_node_config = "[express]\nmode = \"on\"\n".to_owned();
-    });
+    let lab = start_cluster("capture", 2, true, |spec| spec.routing = Routing::Virtual);
     wait_in_sync(&lab);
     let address = lab.server_v4(8080);
     let listener = lab.server().run(|| TcpListener::bind(address)).unwrap().unwrap();
@@ -155,7 +152,7 @@ fn capture_survives_death_of_forwarding_node() {
                 received.fetch_add(bytes as u64, Relaxed);
             }
         });
-        wait_fastpath_traffic(&lab, victim.number());
+        wait_offloaded_if_enabled(&lab, victim.number());
         let id = wait_for("the other node has the session", || {
             queried_node.sessions(&["--local", "--destination-port", "8080"]).unwrap().first()?["id"]
                 .as_str()
@@ -177,7 +174,7 @@ fn capture_survives_death_of_forwarding_node() {
         send_sigint(&capture.child);
         let result = capture.wait_for_exit();
         // After the capture, the session returns to the XDP fast path.
-        wait_fastpath_traffic(&lab, queried_node.number());
+        wait_offloaded_if_enabled(&lab, queried_node.number());
         result
     });
     assert_eq!((code, &report["ended_by"]), (Some(5), &json!("interrupted")), "{report}");

@@ -19,13 +19,10 @@ const LEASE_DURATION: Duration = Duration::from_millis(100);
 /// Longer than any packet takes to arrive.
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Builds a lab with the XDP fast path enabled on both interfaces.
+/// Builds a lab that uses the XDP fast path even if the rest of the suite does not.
 fn fastpath_lab(test: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
     start_lab(test, |spec| {
-        spec.fastpath = true;
-        // Force it on, because Debian 12's kernel does not report that the veth peers accept redirected
-        // frames.
-        spec.extra_node_config = "[express]\nmode = \"on\"\n".to_owned();
+        spec.no_fastpath_reason = None;
         adjust(spec);
     })
 }
@@ -140,10 +137,7 @@ fn every_fastpath_packet_is_counted() {
 #[lab_test]
 fn fastpath_close_is_replicated() {
     const CONNECTIONS: u64 = 200;
-    let lab = start_synced_cluster("short", 2, |spec| {
-        spec.fastpath = true;
-        spec.extra_node_config = "[express]\nmode = \"on\"\n".to_owned();
-    });
+    let lab = start_synced_cluster("short", 2, |spec| spec.no_fastpath_reason = None);
     lab.route_via(1).unwrap();
     drop(start_offloaded_flow(&lab));
     let slow_path_packets = || {
@@ -195,7 +189,7 @@ fn offloaded_flows_track_mac_and_mtu_changes() {
 /// fails if frames lost before the kernel reports that change are not counted.
 #[lab_test]
 fn peer_that_takes_no_frames_disables_fastpath() {
-    let lab = start_lab("deaf", |_| ());
+    let lab = start_lab("deaf", |spec| spec.no_fastpath_reason = Some("the test enables it step by step"));
     let ports = || lab.json(&["port", "list"]).unwrap()["ports"].take();
     let is_fastpath_enabled = |port: usize| ports()[port]["express"] == true;
     assert!(!is_fastpath_enabled(0) && !is_fastpath_enabled(1));

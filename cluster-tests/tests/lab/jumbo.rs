@@ -107,8 +107,8 @@ fn xdp_modes(lab: &TestLab) -> [serde_json::Value; 2] {
 /// while its data takes the slow path.
 #[lab_test]
 fn pings_and_downloads_pass() {
-    for fastpath in [false, true] {
-        let lab = start_jumbo_lab("jumbo", |spec| spec.fastpath = fastpath);
+    for reason in [Some("the workers must forward jumbo frames too"), None] {
+        let lab = start_jumbo_lab("jumbo", |spec| spec.no_fastpath_reason = reason);
         assert_eq!(xdp_modes(&lab), ["native"; 2]);
         wait_full_size_pings(&lab, JUMBO_MTU);
         assert_downloads_pass(&lab);

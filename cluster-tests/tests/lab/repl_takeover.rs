@@ -7,7 +7,7 @@ use tidegate_lab::sys::StopFlag;
 use std::time::Duration;
 
 use crate::common::background_traffic::{
-    BackgroundTraffic, STREAM_PORT, STREAM_SESSION_FILTER, rst_check_policy, wait_fastpath_traffic,
+    BackgroundTraffic, STREAM_PORT, STREAM_SESSION_FILTER, rst_check_policy, wait_offloaded_if_enabled,
     wait_owned_by_others,
 };
 use crate::common::cluster::short_or_soak;
@@ -27,7 +27,7 @@ use crate::multicast::{self, MulticastStream};
 #[lab_test]
 fn connections_survive_owner_death_and_return() {
     let lab = start_synced_cluster("takeover", 2, |spec| {
-        (spec.policy, spec.fastpath) = (Some(rst_check_policy()), true);
+        spec.policy = Some(rst_check_policy());
         spec.extra_node_config = multicast::multicast_config(&["inside"]);
     });
     assert_eq!(sequence_check_settings(lab.member(1)), [true, true]);
@@ -40,7 +40,7 @@ fn connections_survive_owner_death_and_return() {
         traffic.set_tracking_nodes(&[]);
         lab.route_via(dead).unwrap();
         traffic.assert_traffic_flows(&format!("round {round}: all through node{dead}"), &[dead]);
-        wait_fastpath_traffic(&lab, dead);
+        wait_offloaded_if_enabled(&lab, dead);
         let replica_count = lab.member(survivor).sessions(&STREAM_SESSION_FILTER).unwrap().len();
         assert_eq!(replica_count, traffic.connection_count(), "round {round}: what node{survivor} holds");
         traffic.set_tracking_nodes(&[]);
@@ -50,7 +50,7 @@ fn connections_survive_owner_death_and_return() {
         wait_owned_by_others(&lab, survivor, dead, traffic.connection_count());
         stream.assert_progress(&format!("round {round}: node{dead} is dead"));
         assert_eq!(multicast::template_session(lab.member(survivor))["owner"], lab.member(survivor).name());
-        wait_fastpath_traffic(&lab, survivor);
+        wait_offloaded_if_enabled(&lab, survivor);
         lab.member(dead).start(&StopFlag::default()).unwrap();
         wait_in_sync(&lab);
         traffic.assert_traffic_flows(&format!("round {round}: node{dead} is back"), &[survivor]);

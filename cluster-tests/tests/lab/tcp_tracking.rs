@@ -327,7 +327,7 @@ fn j8_mss_is_clamped() {
 #[lab_test]
 fn j7_lossy_connections_pass_window_checks() {
     const BYTES: u64 = 60_000_000;
-    let lab = start_lab("j7real", |spec| spec.fastpath = true);
+    let lab = start_lab("j7real", |_| ());
     reload_policy(&lab, DEFAULT_POLICY, "[tcp]\nrst_sequence_check = true");
     let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     let expected_hash = write_random_file(&file, BYTES, 9).unwrap();

@@ -12,7 +12,7 @@ const CONNECTIONS: u32 = 500;
 const DISCARD_PORT: u16 = 9;
 
 fn start_routed_lab(name: &str) -> TestLab {
-    let lab = start_lab(name, |spec| spec.fastpath = true);
+    let lab = start_lab(name, |_| ());
     lab.node().ip(&format!("route add 10.82.0.0/15 via {} dev outside", lab.plan().client.ipv4)).unwrap();
     // Resolve the neighbours first, because the endpoints do not retransmit.
     let ping = run_in(Some(&lab.client()), "ping", &["-c", "3", "-i", "0.1", &lab.plan().server.ipv4]);
