@@ -7,6 +7,8 @@ hosts="lan guest server"
 for move in hub0a:node hub1a:node hub2a:node hub0b:lan hub1b:server; do ip link set "${move%:*}" netns "${move#*:}"; done
 $node ip link add bond0 type bond mode active-backup miimon 100
 $node ip link set hub0a master bond0
+# igb loses its carrier briefly when XDP is detached, and the other member leads nowhere.
+$node ip link set bond0 type bond primary hub0a
 $node ip link add link bond0 name bond0.100 type vlan id 100
 ip -n lan link add link hub0b name tagged netns guest type vlan id 100
 join lan hub0b 1 bond0
@@ -35,6 +37,7 @@ check yes lan 2 "after stripping was switched on"
 $node ip link set hub2a master bond0
 soon_says "cannot both be" tidegate status
 guest_is_denied "generic mode"
+soon_says "^guest .* up " tidegate port list
 check yes server 3 "the VLAN works in generic mode"
 $node ip link set hub2a nomaster
 check yes lan 2 "the parent returns with native mode"
@@ -49,6 +52,7 @@ start 1 < <(ports)
 soon_says "cannot both be" tidegate status
 guest_is_denied "the VLAN is down"
 $node ip link set bond0.100 up
+soon_says "^guest .* up " tidegate port list
 check yes server 3 "the VLAN comes up after its parent"
 stop
 exit $failed
