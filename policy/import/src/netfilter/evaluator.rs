@@ -78,9 +78,15 @@ impl<'w> ChainEvaluator<'w> {
         let mut decisions: Vec<FlowDecision> =
             vec![FlowDecision::without_source_rule(context.all_flows.clone(), Verdict::Accept)];
         self.listed_flows = self.flows_listed_before(context, packet_class)?;
-        for hook in context.path.hooks(packet_class) {
+        let hooks: &[Hook] = context.path.hooks(packet_class);
+        let mut evaluate =
+            |hook: Hook| self.evaluate_hook(ConditionEvalContext { packet_class, hook, ..context }, false);
+        // Prerouting is combined later, but the other hooks must see the lists that it fills.
+        let mut prerouting: Option<Vec<FlowDecision>> =
+            hooks.contains(&Hook::Prerouting).then(|| evaluate(Hook::Prerouting)).transpose()?;
+        for &hook in hooks {
             let at_hook: Vec<FlowDecision> =
-                self.evaluate_hook(ConditionEvalContext { packet_class, hook: *hook, ..context }, false)?;
+                prerouting.take_if(|_| hook == Hook::Prerouting).map_or_else(|| evaluate(hook), Ok)?;
             decisions = intersect_accepted_flows(&decisions, &at_hook, context.budget)?;
         }
         Ok(decisions)
