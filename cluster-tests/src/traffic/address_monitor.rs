@@ -71,7 +71,6 @@ impl AddressMonitor {
         interval: Duration,
     ) -> Result<AddressMonitor, LabError> {
         let socket = PacketSocket::open(host, ifname)?;
-        socket.set_receive_buffer(8 << 20)?;
         let (source_v4, source_v6): (Ipv4Addr, Ipv6Addr) = probe_source;
         let probes = addresses.iter().map(|address| build_probe(source_v4, source_v6, *address));
         let probes: Vec<_> = probes

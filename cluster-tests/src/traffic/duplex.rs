@@ -8,15 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nix::sys::socket::{setsockopt, sockopt};
-
 use super::{Destination, TrafficThreads, wildcard_address};
 use crate::LabError;
 use crate::sys::Netns;
 
 /// Timeout for establishing the flow.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
-const RECEIVE_BUFFER_BYTES: usize = 8 << 20;
 /// Interval at which the threads check the stop flag.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -152,8 +149,7 @@ impl DuplexUdpFlow {
 fn bind_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(address)?;
     socket.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
-    // A large buffer prevents drops while the receiver waits for a CPU.
-    setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)?;
+    super::enlarge_receive_buffer(&socket)?;
     Ok(socket)
 }
 

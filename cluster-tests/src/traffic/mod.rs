@@ -147,3 +147,9 @@ impl Drop for TrafficThreads {
         }
     }
 }
+
+/// Lets a socket absorb bursts while its reader waits for a CPU. A frame that XDP has redirected counts as a whole
+/// page, so the default buffer holds only about 50 of them.
+pub fn enlarge_receive_buffer(socket: &impl std::os::fd::AsFd) -> nix::Result<()> {
+    nix::sys::socket::setsockopt(socket, nix::sys::socket::sockopt::RcvBufForce, &(16 << 20))
+}

@@ -116,6 +116,7 @@ fn bind_wildcard(address: SocketAddr) -> io::Result<UdpSocket> {
         socket.set_only_v6(true)?;
     }
     socket.bind(&address.into())?;
+    super::enlarge_receive_buffer(&socket)?;
     Ok(socket.into())
 }
 

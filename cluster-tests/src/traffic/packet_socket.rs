@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
     AddressFamily, LinkAddr, MsgFlags, MultiHeaders, SockFlag, SockProtocol, SockType, bind, recv, send,
-    sendmmsg, setsockopt, socket, sockopt,
+    sendmmsg, socket,
 };
 
 use crate::LabError;
@@ -83,12 +83,6 @@ impl PacketSocket {
         Ok(())
     }
 
-    /// Sets the receive buffer size, so that the socket can absorb bursts.
-    pub fn set_receive_buffer(&self, bytes: usize) -> Result<(), LabError> {
-        setsockopt(&self.socket, sockopt::RcvBufForce, &bytes)
-            .map_err(|errno| LabError::system("make room for frames", errno))
-    }
-
     /// Reads the next queued frame, in either direction, without blocking. Returns its length, truncated to
     /// fit `buffer`.
     pub fn try_receive_any_direction(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
@@ -140,6 +134,7 @@ fn open_in_current_netns(ifname: &str, protocol: Option<SockProtocol>) -> nix::R
     let address = packet_address(ifname)?;
     let mac = address.addr().unwrap_or_default();
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
+    super::enlarge_receive_buffer(&socket)?;
     // Binding with protocol 0 keeps the protocol that the socket was created with.
     bind(socket.as_raw_fd(), &address)?;
     Ok(PacketSocket { socket, mac })

@@ -9,6 +9,9 @@ use super::TrafficThreads;
 use crate::LabError;
 use crate::sys::Netns;
 
+/// Ends a connection whose path has broken, so that a failed test can stop the server.
+const ECHO_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// A TCP echo server that runs until dropped.
 #[derive(Debug)]
 pub struct TcpEcho {
@@ -33,6 +36,7 @@ pub fn connect(netns: &Netns, address: SocketAddr, timeout: Duration) -> io::Res
 /// Sends `message` to an echo server and verifies the reply.
 pub fn check_echo(stream: &mut TcpStream, message: &[u8], timeout: Duration) -> io::Result<()> {
     stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     stream.write_all(message)?;
     let mut reply = vec![0; message.len()];
     stream.read_exact(&mut reply)?;
@@ -43,6 +47,7 @@ fn echo(mut stream: TcpStream, stop: &std::sync::atomic::AtomicBool) {
     let mut buffer = [0; 65_536];
     let configured = stream
         .set_nonblocking(false)
+        .and_then(|()| stream.set_write_timeout(Some(ECHO_WRITE_TIMEOUT)))
         .and_then(|()| stream.set_read_timeout(Some(Duration::from_millis(100))));
     if configured.is_err() {
         return;

@@ -161,6 +161,7 @@ fn raise_open_file_limit(count: u64) -> Result<(), LabError> {
 
 fn bind_socket(same_family_as: IpAddr, port: u16) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(wildcard_address(same_family_as, port))?;
+    super::enlarge_receive_buffer(&socket)?;
     socket.set_nonblocking(true)?;
     Ok(socket)
 }

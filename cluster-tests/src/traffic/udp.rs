@@ -39,6 +39,7 @@ impl UdpEcho {
         let bind = move || {
             prepare()?;
             let socket = UdpSocket::bind(address)?;
+            super::enlarge_receive_buffer(&socket)?;
             socket.set_read_timeout(Some(Duration::from_millis(100)))?;
             Ok(socket)
         };

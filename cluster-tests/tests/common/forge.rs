@@ -125,7 +125,6 @@ impl Drop for SegmentForger {
 
 impl ForgerState {
     fn capture_loop(&self, host_name: &str, socket: &PacketSocket) {
-        socket.set_receive_buffer(8 << 20).unwrap();
         while !self.stop.load(Ordering::Relaxed) {
             let Ok(Some(frame)) = socket.receive(Duration::from_millis(100)) else { continue };
             let Ok(packet) = SlicedPacket::from_ethernet(&frame) else { continue };

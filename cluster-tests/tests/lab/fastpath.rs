@@ -224,7 +224,7 @@ fn small_frame_batches_arrive_intact_and_ordered() {
     let lab = fastpath_lab("small", |_| ());
     let (server_address, node) = (lab.server_v4(4000), lab.member(1));
     let server = lab.server().run(|| UdpSocket::bind(server_address).unwrap()).unwrap();
-    nix::sys::socket::setsockopt(&server, nix::sys::socket::sockopt::RcvBufForce, &(16 << 20)).unwrap();
+    tidegate_lab::traffic::enlarge_receive_buffer(&server).unwrap();
     server.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let client = lab.client().run(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
     let mut buffer = [0; 1_500];

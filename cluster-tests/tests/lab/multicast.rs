@@ -62,6 +62,7 @@ impl MulticastSocket {
 fn join_group(interface: &str, group: IpAddr) -> std::io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address((group, 0).into()), Type::DGRAM, Some(Protocol::UDP))?;
     let index = nix::net::if_::if_nametoindex(interface)?;
+    tidegate_lab::traffic::enlarge_receive_buffer(&socket)?;
     socket.set_reuse_address(true)?;
     socket.bind_device(Some(interface.as_bytes()))?;
     socket.set_read_timeout(Some(NO_PACKET_TIMEOUT))?;

@@ -106,8 +106,7 @@ pub fn run_relay(name: &str, stop: &StopFlag) -> Result<(), LabError> {
     let segment = sync_segment(&plan).ok_or_else(|| LabError::CheckFailed("no sync segment".to_owned()))?;
     let names: Vec<_> = sync_members(&plan).into_iter().map(|member| member.name.clone()).collect();
     let ports = names.iter().map(|port| PacketSocket::open(&segment, port)).collect::<Result<Vec<_>, _>>()?;
-    for (name, port) in names.iter().zip(&ports) {
-        port.set_receive_buffer(8 << 20)?;
+    for name in &names {
         segment.ip(&format!("link set {name} nomaster"))?;
     }
     let path = socket_path(&plan);

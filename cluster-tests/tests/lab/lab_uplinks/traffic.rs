@@ -75,6 +75,7 @@ impl UdpFlows {
     pub(super) fn start(client: &Netns, server: &Netns, to: Destination, count: usize) -> UdpFlows {
         let bind = |netns: &Netns, address: SocketAddr| {
             let socket = netns.run(|| UdpSocket::bind(address)).unwrap().unwrap();
+            tidegate_lab::traffic::enlarge_receive_buffer(&socket).unwrap();
             socket.set_nonblocking(true).unwrap();
             socket
         };
