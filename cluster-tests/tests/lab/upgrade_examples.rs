@@ -17,6 +17,10 @@ const RELEASE_FORMATS: [(&str, u16); 5] = [("0.1.", 0), ("0.2.", 1), ("0.3.", 5)
 fn newest_format_of(binary: &Path) -> u16 {
     let output = String::from_utf8(Command::new(binary).arg("--version").output().unwrap().stdout).unwrap();
     let version = output.split_whitespace().nth(1).unwrap_or_default();
+    // Release 0.5.0 reports itself as 0.4.0, but only the former has this command.
+    let can_restore =
+        Command::new(binary).args(["policy", "restore", "--help"]).output().unwrap().status.success();
+    let version = if version == "0.4.0" && can_restore { "0.5.0" } else { version };
     let release = RELEASE_FORMATS.iter().find(|(series, _)| version.starts_with(series));
     release.unwrap_or_else(|| panic!("add this release to RELEASE_FORMATS: {output}")).1
 }
