@@ -23,7 +23,7 @@ TEST := $(RUN_TESTS) $(LINTS) $(CARGO_TESTS)
 # Fails if a test filter of the given make targets selects no test.
 CHECK_SELECTION := $(LINTS) .ci/test-selection.py
 ROOTLESS_TESTS := --lib --bins --test cli --test net --test tunnel --test third_party_clients --test aioquic --test interface
-UNIT_TESTS := $(ROOTLESS_TESTS) --test mirror --test program --test fastpath --test interface_types --test veth --test virtual_addresses
+KERNEL_TESTS := --test mirror --test program --test fastpath --test interface_types --test veth --test virtual_addresses
 LAB_TESTS := --test lab --test serial --test corrupted_fields
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
@@ -95,9 +95,10 @@ demo: build ## demonstrate policy, failover and aggressive ageing on real traffi
 	$(SUDO) target/release/tidegate-lab demo
 
 # Most of the slow tests wait for timers, so more threads than CPUs finish sooner.
+WAITING_TEST_THREADS := 8
 check: setup ## run the quick checks: formatting, Clippy and all tests that do not need root
 	$(CARGO) fmt --all --check
-	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test injected_bugs -- --test-threads=8
+	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test injected_bugs -- --test-threads=$(WAITING_TEST_THREADS)
 
 snapshots: setup ## add new commands, keys, metrics and messages to the interface snapshots
 	TIDEGATE_RECORD=1 $(LINTS) $(CARGO_TESTS) --lib --test interface -- snapshot
@@ -114,12 +115,13 @@ test-build: setup ## compile everything that `make test` runs
 	@echo "make test takes about 30 minutes on two cores, 12 of them to compile when nothing is compiled yet"
 	@mkdir -p target; rm -f $(FAILED_FIRST); began=$$(date +%s); set -o pipefail; \
 	$(BUILD) --release --bin tidegate --bin tidegate-lab && \
-	$(TEST) --no-run $(UNIT_TESTS) $(LAB_TESTS) --test injected_bugs 2>&1 | tee target/test-build.log && \
+	$(TEST) --no-run $(ROOTLESS_TESTS) $(KERNEL_TESTS) $(LAB_TESTS) --test injected_bugs 2>&1 | tee target/test-build.log && \
 	echo "$$began $$(grep -c '^ *Executable ' target/test-build.log)" >target/test-progress
 	$(CHECK_SELECTION)
 
 test-unit: setup ## run the tests of the pure crates and the daemon
-	$(TEST) $(UNIT_TESTS) $(SKIP_JUMBO_UNIT)
+	$(TEST) $(ROOTLESS_TESTS) -- --test-threads=$(WAITING_TEST_THREADS)
+	$(TEST) $(KERNEL_TESTS) $(SKIP_JUMBO_UNIT)
 
 test-lab: setup build ## run the lab tests, which send real traffic through network namespaces
 	$(if $(KERNEL_IS_OLD),@echo "skipping the jumbo frame tests: they need Linux 6.6 or later")
