@@ -330,7 +330,8 @@ pub fn set_server_link_mtu(lab: &TestLab, mtu: u32) {
     });
 }
 
-/// Returns the memory field `field` of `/proc/PID/status`, in KiB.
+/// Returns the memory field `field` of `/proc/PID/status`, in KiB. To detect a growing heap, use `RssAnon`.
+/// `VmRSS` also grows when the daemon first touches a page of its code or of the fixed-size fast-path maps.
 pub fn memory_kib(pid: impl Display, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;

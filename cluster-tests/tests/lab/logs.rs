@@ -289,9 +289,9 @@ fn unreachable_syslog_server_only_loses_records() {
         |first_port: u16, count: u16| lab.count_answered_flows(server, first_port..first_port + count);
     assert_eq!(open_flows(10_000, 2_000), 2_000);
     let pid = lab.member(1).pid().unwrap();
-    let before_kib = memory_kib(pid, "VmRSS").unwrap();
+    let before_kib = memory_kib(pid, "RssAnon").unwrap();
     assert_eq!(open_flows(20_000, FLOWS), usize::from(FLOWS));
-    let grown_kib = memory_kib(pid, "VmRSS").unwrap().saturating_sub(before_kib);
+    let grown_kib = memory_kib(pid, "RssAnon").unwrap().saturating_sub(before_kib);
     assert!(grown_kib < 2_048, "the daemon grew by {grown_kib} KiB");
     let count = |result| {
         let labels = [("target", "tcp:127.0.0.1:5514"), ("result", result)];

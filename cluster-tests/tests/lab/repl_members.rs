@@ -41,7 +41,7 @@ fn paused_node_blocks_nobody_and_catches_up() {
     };
     let run_series = || (0..short_or_soak(2, 5)).map(|_| run()).collect::<Vec<_>>();
     let before = run_series();
-    let memory_mib = |node| memory_kib(lab.member(node).pid().unwrap(), "VmRSS").unwrap() / 1024;
+    let memory_mib = |node| memory_kib(lab.member(node).pid().unwrap(), "RssAnon").unwrap() / 1024;
     let memory = [1, 2].map(memory_mib);
     lab.member(3).freeze().unwrap();
     let during = run_series();

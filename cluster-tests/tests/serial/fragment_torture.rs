@@ -286,7 +286,7 @@ fn fragment_storm_keeps_memory_bounded() {
     for n in 0..1_000_000u32 {
         if n % 50_000 == 0 {
             if n == 100_000 {
-                resident_kib = memory_kib(pid, "VmRSS").unwrap();
+                resident_kib = memory_kib(pid, "RssAnon").unwrap();
             }
             passed += u32::from(check_echo(&socket, 20_000).is_ok());
         }
@@ -299,7 +299,7 @@ fn fragment_storm_keeps_memory_bounded() {
         // Drops from a full device queue are acceptable.
         let _ = tester.endpoints.client.socket.send(&frame);
     }
-    let growth_kib = memory_kib(pid, "VmRSS").unwrap().saturating_sub(resident_kib);
+    let growth_kib = memory_kib(pid, "RssAnon").unwrap().saturating_sub(resident_kib);
     assert!(growth_kib < 4_096, "the daemon grew by {growth_kib} KiB");
     assert!(passed >= 15, "only {passed} of 20 sound datagrams came back during the flood");
     let capacity = tester.lab.metric_sum("tidegate_fragments_capacity_datagrams", &[]);

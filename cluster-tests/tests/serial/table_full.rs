@@ -37,9 +37,9 @@ fn j14_full_table_refuses_flows_until_sessions_expire() {
         "the table holds 1,000"
     );
     let pid = lab.member(1).pid().unwrap();
-    let memory_before_kib = memory_kib(pid, "VmRSS").unwrap();
+    let memory_before_kib = memory_kib(pid, "RssAnon").unwrap();
     assert_eq!(answered_ports(21_000..25_000, 1, 100), BTreeSet::new(), "admitted into a full table");
-    let memory_after_kib = memory_kib(pid, "VmRSS").unwrap();
+    let memory_after_kib = memory_kib(pid, "RssAnon").unwrap();
     assert_eq!(
         answered_ports(20_000..21_000, MAX_ATTEMPTS, 2_000),
         port_set(20_000..21_000),
