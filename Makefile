@@ -112,7 +112,7 @@ test: test-build test-unit test-lab test-injected-bugs ## run all required tests
 	@echo "all tests passed"
 
 test-build: setup ## compile everything that `make test` runs
-	@echo "make test takes about 30 minutes on two cores, 12 of them to compile when nothing is compiled yet"
+	@echo "make test takes about 40 minutes on two cores, 16 of them to compile when nothing is compiled yet"
 	@mkdir -p target; rm -f $(FAILED_FIRST); began=$$(date +%s); set -o pipefail; \
 	$(BUILD) --release --bin tidegate --bin tidegate-lab && \
 	$(TEST) --no-run $(ROOTLESS_TESTS) $(KERNEL_TESTS) $(LAB_TESTS) --test injected_bugs 2>&1 | tee target/test-build.log && \
