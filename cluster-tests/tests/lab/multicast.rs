@@ -204,9 +204,9 @@ impl MulticastStream {
     pub(crate) fn assert_progress(&mut self, context: &str) {
         let goal = self.sent.load(Ordering::Relaxed) + 200;
         wait_for(&format!("the multicast stream goes on: {context}"), || {
-            let number = self.receiver.receive()?;
-            *self.arrival_counts.entry(number).or_default() += 1;
-            (number > goal).then_some(())
+            std::iter::from_fn(|| self.receiver.receive())
+                .inspect(|number| *self.arrival_counts.entry(*number).or_default() += 1)
+                .find(|number| *number > goal)
         });
         let duplicates: Vec<_> = self.arrival_counts.iter().filter(|(_, count)| **count > 1).collect();
         assert!(duplicates.is_empty(), "{context}: came more than once: {duplicates:?}");
