@@ -93,6 +93,7 @@ pub struct Forwarder {
     syn_cookie_secret: SynCookieSecret,
     pub(in crate::engine) fragment_cache: FragmentCache,
     pub(in crate::engine) streams_awaiting_template: StreamsAwaitingTemplate,
+    multicast_first_sync: multicast::FirstSyncWait,
     pub(in crate::engine) outbox: PacketOutbox,
 }
 
@@ -116,6 +117,7 @@ impl Forwarder {
             syn_cookie_secret: SynCookieSecret { key: config.hash_key, time_slot: 0 },
             fragment_cache,
             streams_awaiting_template: StreamsAwaitingTemplate::default(),
+            multicast_first_sync: multicast::FirstSyncWait::default(),
             outbox: PacketOutbox::default(),
         })
     }

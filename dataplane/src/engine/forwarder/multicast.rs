@@ -29,6 +29,26 @@ const PEER_MULTICAST_TEMPLATE_WAIT_MS: u64 = 1_000;
 /// the later stream takes the entry and the other stream's wait restarts.
 const MAX_STREAMS_AWAITING_TEMPLATE: usize = 64;
 
+/// Maximum time for which a node that has just started leaves all streams to its peers.
+const FIRST_SYNC_WAIT_MS: u64 = 5_000;
+
+/// Keeps a node that has just started from duplicating the streams of a peer that it has not heard from yet.
+#[derive(Default)]
+pub(in crate::engine) struct FirstSyncWait {
+    first_packet_at: Option<Now>,
+    is_over: bool,
+}
+
+impl FirstSyncWait {
+    /// Returns true once the node has been in sync, or has waited long enough.
+    fn poll_over(&mut self, state: &ShardState, now: Now) -> bool {
+        self.is_over = self.is_over
+            || state.is_in_sync()
+            || now.ms_since(*self.first_packet_at.get_or_insert(now)) >= FIRST_SYNC_WAIT_MS;
+        self.is_over
+    }
+}
+
 /// Streams whose template another node is expected to create. Each entry has the flow hash and the time of
 /// the first packet.
 pub(in crate::engine) struct StreamsAwaitingTemplate([(u64, Now); MAX_STREAMS_AWAITING_TEMPLATE]);
@@ -166,6 +186,9 @@ impl Forwarder {
         route: &MulticastRoute,
         now: Now,
     ) -> Result<PortSet, DropReason> {
+        if !self.multicast_first_sync.poll_over(state, now) {
+            return Err(DropReason::MulticastOtherNode);
+        }
         if let Some(slot) = state.sessions.find(&ctx.key, ctx.session_key_hash) {
             if state.sessions.is_expired(slot, now) {
                 state.expire_session(slot);

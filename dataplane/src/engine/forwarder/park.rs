@@ -113,7 +113,7 @@ impl Forwarder {
     /// Returns true if this node may answer a packet that has no session with a reset or an ICMP error. A
     /// node that is not in sync with its peers must not, because it may be missing sessions.
     pub(in crate::engine) fn may_reject_sessionless(&self, state: &ShardState) -> bool {
-        state.cluster_view.as_ref().is_none_or(|v| v.in_sync_nodes().contains(&v.local_node))
+        state.is_in_sync()
     }
 
     /// Parks a packet that is about to be dropped for `reason`, if it may be an early packet. Returns true if

@@ -380,3 +380,25 @@ fn j13_unreplicated_stream_has_single_forwarder() {
     c.set_view(other, &[other]);
     assert_eq!(forwarding_nodes(&mut c, &[other], 5000), [other], "after a death the other one begins it");
 }
+
+#[test]
+fn j13_starting_node_waits_for_first_sync() {
+    // Fails if a restarted node duplicates its peer's stream, or if a node that is out of sync never forwards.
+    let set_out_of_sync = |c: &mut EngineCluster| {
+        let view = crate::session::owner::ClusterLivenessView::new(incarnation_of(1), [], [], 300);
+        c.node(1).engine.shard_state.set_cluster_view(Arc::new(view));
+    };
+    for gets_in_sync in [true, false] {
+        let mut c = multicast_cluster(2);
+        set_out_of_sync(&mut c);
+        assert!(forwarding_nodes(&mut c, &[1], 5000).is_empty());
+        if gets_in_sync {
+            c.set_view(1, &[1]);
+        } else {
+            c.wait_ms(5_100);
+        }
+        assert_eq!(forwarding_nodes(&mut c, &[1], 5000), [1]);
+        set_out_of_sync(&mut c);
+        assert_eq!(forwarding_nodes(&mut c, &[1], 5000), [1], "the node waits only once");
+    }
+}

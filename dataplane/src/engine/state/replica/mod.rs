@@ -66,6 +66,11 @@ impl ShardState {
         self.replication.peers_support_format_1()
     }
 
+    /// Returns true if this node is standalone, or in sync with its peers.
+    pub(in crate::engine) fn is_in_sync(&self) -> bool {
+        self.cluster_view.as_ref().is_none_or(|v| v.in_sync_nodes().contains(&v.local_node))
+    }
+
     /// Installs a new view of which nodes are alive. Ownership is computed from the view, so a takeover
     /// modifies no session.
     pub fn set_cluster_view(&mut self, view: Arc<ClusterLivenessView>) {
