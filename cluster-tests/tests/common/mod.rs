@@ -113,6 +113,10 @@ pub fn shared_lab(policy: &str) -> TestLab {
     lab.is_shared = true;
     tcp::reload_policy(&lab, policy, "");
     lab.json(&["--yes", "session", "clear", "--all"]).unwrap();
+    // The command leaves sessions that have already expired to the sweep.
+    wait_until("expired sessions are removed", || {
+        lab.json(&["session", "summary"]).unwrap()["invalidated"] == 0
+    });
     lab
 }
 
