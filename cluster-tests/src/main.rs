@@ -119,7 +119,7 @@ struct ChaosArgs {
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     minutes: u64,
     /// The round to start with.
-    #[arg(long, value_name = "TURN", default_value_t = 1)]
+    #[arg(long, value_name = "ROUND", default_value_t = 1)]
     first: usize,
 }
 

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -110,7 +111,14 @@ impl Daemon {
     /// Kills the daemon with SIGKILL and reaps it, so it is guaranteed to have stopped on return.
     pub fn kill(&mut self) -> Result<(), LabError> {
         self.child.kill().map_err(|source| LabError::system("kill the daemon", source))?;
-        self.child.wait().map(drop).map_err(|source| LabError::system("wait for the daemon", source))
+        self.child.wait().map_err(|source| LabError::system("wait for the daemon", source))?;
+        // A child that the daemon has just forked keeps the daemon's sockets open until its `exec`.
+        let killed_at: Instant = Instant::now();
+        while UnixStream::connect(&self.node.control_socket).is_ok() && killed_at.elapsed() < SHUTDOWN_TIMEOUT
+        {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        Ok(())
     }
 
     /// Stops the daemon gracefully. Returns its exit code, or `None` if it had to be killed.
