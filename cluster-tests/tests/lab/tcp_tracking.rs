@@ -334,8 +334,12 @@ fn j7_lossy_connections_pass_window_checks() {
     for host in [lab.client(), lab.server()] {
         for (hook, percent) in [("input", 2), ("output", 1)] {
             host.run(|| {
-                let chain =
-                    format!("type filter hook {hook} priority 0; numgen random mod 100 < {percent} drop;");
+                // A closed socket answers an overtaken ACK with a bare RST at the old sequence number, which J7
+                // requires the firewall to drop.
+                let chain = format!(
+                    "type filter hook {hook} priority 0; tcp flags == rst drop; \
+                     numgen random mod 100 < {percent} drop;"
+                );
                 let rules = format!("table inet loss_{hook} {{ chain {hook} {{ {chain} }}; }}");
                 let status = std::process::Command::new("nft").arg(rules).status().unwrap();
                 assert!(status.success());
@@ -351,6 +355,9 @@ fn j7_lossy_connections_pass_window_checks() {
         let download = fetch(&lab.client(), address, &StopFlag::default(), |_| ());
         drop(server);
         assert_eq!(download.unwrap(), (BYTES, expected_hash.clone()));
+        let closed_port = std::net::SocketAddr::new(address.ip(), 8081);
+        let refused = lab.client().run(|| std::net::TcpStream::connect_timeout(&closed_port, WAIT_TIMEOUT));
+        assert_eq!(refused.unwrap().unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     }
     for reason in ["tcp_out_of_window", "tcp_rst_out_of_window"] {
         assert_eq!(lab.drop_count(reason).unwrap(), 0, "{reason}");
