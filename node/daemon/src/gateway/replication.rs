@@ -90,8 +90,12 @@ async fn receive_federations(core: &NodeCore, gateway: &Gateway, member: &Remote
 /// because records of peers that were unknown until then were ignored.
 async fn receive_wireguard_updates(core: &NodeCore, gateway: &Gateway, member: &RemoteMember) {
     let mut settings = gateway.wireguard_settings.subscribe();
+    // Returns true if the stream worked until it ended.
     let receive_updates = async || {
-        let Ok(mut lines) = member.request_stream(core, PeerRecords, &NoParams {}).await else { return };
+        let mut has_received: bool = false;
+        let Ok(mut lines) = member.request_stream(core, PeerRecords, &NoParams {}).await else {
+            return false;
+        };
         while let Ok(Some(line)) = lines.next_line().await {
             match serde_json::from_slice::<PeerUpdate>(&line) {
                 Ok(update) => gateway
@@ -99,20 +103,26 @@ async fn receive_wireguard_updates(core: &NodeCore, gateway: &Gateway, member: &
                     .wireguard()
                     .with_device_mut(|device, now| device.merge_update(update, now)),
                 Err(error) => {
-                    return tracing::warn!(
-                        node = member.name,
-                        %error,
-                        "cannot parse a WireGuard peer update from another node; requesting that node's \
-                         updates again. Until that succeeds, WireGuard tunnels may recover more slowly \
-                         after a failover"
+                    tracing::warn!(
+                                            node = member.name,
+                                            %error,
+                                            "cannot parse a WireGuard peer update from another node; requesting that node's \
+                                             updates again. Until that succeeds, WireGuard tunnels may recover more slowly \
+                                             after a failover"
                     );
+                    return false;
                 }
             };
+            has_received = true;
         }
+        has_received
     };
     while settings.wait_for(Option::is_some).await.is_ok() {
         tokio::select! {
-            () = receive_updates() => tokio::time::sleep(PEER_RESUBSCRIBE_DELAY).await,
+            // The member ends the stream at each policy change. A handshake in the gap would not survive its crash.
+            has_worked = receive_updates() => {
+                tokio::time::sleep(if has_worked { CHANGE_BATCH_DELAY } else { PEER_RESUBSCRIBE_DELAY }).await
+            }
             _ = settings.changed() => {}
         }
     }
