@@ -1,5 +1,6 @@
 //! Merges a peer's TCP tracking state with the state that this node observed itself.
 
+use super::window::allowed_seq_lag;
 use super::{merge_directions, track_flag};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::Direction;
@@ -31,6 +32,7 @@ pub fn merge_peer_state(
 ) {
     let mut received = *report.direction_states;
     let before = *directions;
+    let window: u32 = before[0].window_max.max(before[1].window_max);
     for direction in Direction::BOTH {
         let (own, received, seen_ms) =
             (&mut directions[direction], &mut received[direction], &mut seen_ms[direction]);
@@ -38,8 +40,17 @@ pub fn merge_peer_state(
         let peer_is_newer = *seen_ms == 0 || report.last_packet_ms.wrapping_sub(*seen_ms) as i32 >= 0;
         if report.directions_seen_by_peer[direction] && peer_is_newer {
             *seen_ms = 0;
-            own.seq_max = received.seq_max;
-            if received.ack_max != 0 {
+            // The peer's last packet may have been one of the opposite direction, so numbers that are slightly
+            // behind are not adopted. After a FIN, this applies however far behind they are, because no
+            // further segment may arrive to correct them.
+            let has_fin: bool = own.tcp_tracking_flags & (track_flag::FIN | track_flag::FIN_UNVERIFIED) != 0;
+            let max_lag: u32 = allowed_seq_lag(if has_fin { u32::MAX } else { window });
+            let is_behind =
+                |number: u32, known: u32| known != 0 && (1..=max_lag).contains(&known.wrapping_sub(number));
+            if !is_behind(received.seq_max, own.seq_max) {
+                own.seq_max = received.seq_max;
+            }
+            if received.ack_max != 0 && !is_behind(received.ack_max, own.ack_max) {
                 (own.ack_max, own.window_right_edge) = (received.ack_max, received.window_right_edge);
             }
         } else if *seen_ms != 0 {
@@ -52,19 +63,21 @@ pub fn merge_peer_state(
     }
     merge_directions(directions, &received);
     for direction in Direction::BOTH {
-        let (merged, ack) = (directions[direction], directions[direction.opposite()].ack_max);
+        let merged: DirectionState = directions[direction];
+        let acks: [u32; 2] =
+            [&*directions, report.direction_states].map(|it| it[direction.opposite()].ack_max);
         if merged.seq_max != before[direction].seq_max {
             // An unverified FIN was tied to the old `seq_max`.
             directions[direction].tcp_tracking_flags &= !track_flag::FIN_UNVERIFIED;
         }
         // One node may have seen a FIN and another node its acknowledgement. That acknowledgement also
-        // confirms an unverified FIN.
+        // confirms an unverified FIN, even if this node keeps its own numbers for that direction.
         let fin_flags = track_flag::FIN | track_flag::FIN_UNVERIFIED;
         let has_fin_at_seq_max = |state: &DirectionState| {
             state.tcp_tracking_flags & fin_flags != 0 && state.seq_max == merged.seq_max
         };
-        if ack != 0
-            && ack == merged.seq_max
+        if merged.seq_max != 0
+            && acks.contains(&merged.seq_max)
             && (has_fin_at_seq_max(&before[direction])
                 || has_fin_at_seq_max(&report.direction_states[direction]))
         {
@@ -134,6 +147,23 @@ mod tests {
         }
     }
 
+    // Fails if a peer's outdated sequence number discards the FIN, or if the peer's acknowledgement counts only
+    // while the peer sees that direction.
+    #[test]
+    fn any_report_of_ack_confirms_fin() {
+        for is_seen_by_peer in [true, false] {
+            let mut directions = [state_at(5_000_000), state_at(7)];
+            directions[0].tcp_tracking_flags |= track_flag::FIN_UNVERIFIED;
+            let report = PeerTcpState {
+                direction_states: &[state_at(50), state_at(5_000_000)],
+                directions_seen_by_peer: [is_seen_by_peer; 2],
+                last_packet_ms: 1_000,
+            };
+            merge_peer_state(&mut directions, &mut [900; 2], &report);
+            assert!(directions[0].has_flags(track_flag::FIN | track_flag::FIN_ACKED));
+        }
+    }
+
     #[test]
     fn locally_seen_direction_keeps_sequence_numbers() {
         // Fails if the merge takes the maximum instead: in sequence space, an old number appears newer than
@@ -159,7 +189,8 @@ mod tests {
         // Fails if a node keeps enforcing the sequence numbers that it saw, although the connection has
         // advanced through another node.
         for own in [5u32, 0x7fff_fff0, 0x8000_0000, 0xffff_fff0] {
-            for received in [own.wrapping_sub(9), own.wrapping_add(9), own ^ 0x4000_0000] {
+            assert_eq!(merge_report(900, true, 900, own, own.wrapping_sub(9)), (own, 0));
+            for received in [own.wrapping_sub(900_000), own.wrapping_add(9), own ^ 0x4000_0000] {
                 assert_eq!(
                     merge_report(900, true, 900, own, received),
                     (received, 0),
@@ -173,6 +204,6 @@ mod tests {
             }
         }
         // The millisecond clock has wrapped between the two timestamps.
-        assert_eq!(merge_report(u32::MAX - 5, true, 7, 100, 50), (50, 0));
+        assert_eq!(merge_report(u32::MAX - 5, true, 7, 100, 150), (150, 0));
     }
 }
