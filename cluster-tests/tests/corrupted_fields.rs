@@ -1,5 +1,5 @@
 //! Corrupts single session fields in one node's memory, and checks that `session verify` names them and that
-//! they can be repaired.
+//! they can be repaired. Also removes replicas, which the background comparison must restore.
 //!
 //! This binary is both the test and the daemon under test: it acts as the daemon when started with `run`. It
 //! is built with the `corrupt` feature, which production builds never enable.
@@ -20,10 +20,11 @@ use tidegate_lab::lab::{DEFAULT_POLICY, LabMember};
 use tidegate_lab::sys::{StallMonitor, StopFlag};
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
+use common::fill::create_udp_sessions;
+use common::raw::open_raw_endpoints_without_sessions;
 use common::replication::{start_synced_cluster, wait_in_sync, wait_sessions_verified};
-use common::{TestLab, WAIT_TIMEOUT, sleep, wait_until};
+use common::{NO_FAIR_SHARE_TOML, TestLab, WAIT_TIMEOUT, now, sleep, wait_until};
 
-const TEST_NAME: &str = "each_falsified_field_is_named_and_can_be_healed";
 const TCP_PORT: u16 = 7000;
 /// The TCP session fields that can differ on a single node. A corrupt `id` makes the replica a different
 /// session.
@@ -45,16 +46,74 @@ fn main() -> ExitCode {
     if std::env::args().nth(1).is_some_and(|first| first == "run") && std::env::args().len() > 2 {
         return tidegate_cli::main(&DaemonEntryPoints { run_daemon: run, find_startup_errors, pause_parent });
     }
-    let test = Trial::test(TEST_NAME, || {
-        let _stall_monitor = StallMonitor::report_on_panic();
-        corrupted_fields_are_reported_and_repairable();
-        Ok(())
-    });
-    let test = match cfg!(feature = "root") {
-        true => test,
-        false => test.with_ignored_flag(true).with_kind("needs root: run `make test`"),
+    let trial = |name: &str, run_test: fn()| {
+        let test = Trial::test(name, move || {
+            let _stall_monitor = StallMonitor::report_on_panic();
+            run_test();
+            Ok(())
+        });
+        match cfg!(feature = "root") {
+            true => test,
+            false => test.with_ignored_flag(true).with_kind("needs root: run `make test`"),
+        }
     };
-    libtest_mimic::run(&Arguments::from_args(), vec![test]).exit_code()
+    let tests = vec![
+        trial("corrupted_fields_are_reported_and_repairable", corrupted_fields_are_reported_and_repairable),
+        trial("lost_replicas_return_among_a_million", lost_replicas_return_among_a_million),
+    ];
+    libtest_mimic::run(&Arguments::from_args(), tests).exit_code()
+}
+
+/// Replaces the daemon of node 2 with this binary.
+fn run_test_daemon(lab: &TestLab) {
+    lab.member(2).terminate().unwrap();
+    lab.member(2).spawn_binary(std::env::current_exe().unwrap()).unwrap();
+    lab.member(2).wait_ready(&StopFlag::default()).unwrap();
+    wait_in_sync(lab);
+}
+
+/// Fails if churn causes repairs or keeps the tables from agreeing, or if it hides lost replicas.
+fn lost_replicas_return_among_a_million() {
+    let lab = start_synced_cluster("repair", 2, |spec| {
+        spec.capacity = 1_300_000;
+        spec.policy = Some(format!(
+            "{DEFAULT_POLICY}{NO_FAIR_SHARE_TOML}[timeouts]\nudp = 3600\n\
+             [[session_ttl.port]]\nid = 1\nprotocol = \"udp\"\nstart_port = 30000\nend_port = 39999\ntimeout = 6\n"
+        ));
+    });
+    run_test_daemon(&lab);
+    let endpoints = open_raw_endpoints_without_sessions(&lab);
+    create_udp_sessions(&endpoints, 20_000..20_020);
+    let peer = |node: u32| lab.member(node).json(&["sync", "status"]).unwrap()["peers"][0].clone();
+    let replicas = || lab.member(2).sessions(&["--local", "--destination-port", "20007"]).unwrap().len();
+    let mut churn_port = 30_000;
+    // Each step creates 50,000 short sessions.
+    let mut churn_until = |description: &str, is_done: &dyn Fn(Duration) -> bool| {
+        let start = now();
+        wait_until(description, || {
+            create_udp_sessions(&endpoints, churn_port..churn_port + 1);
+            churn_port += 1;
+            sleep(Duration::from_secs(2));
+            is_done(start.elapsed())
+        });
+        start.elapsed()
+    };
+    churn_until("the tables agree under churn", &|elapsed| {
+        [1, 2].into_iter().all(|node| {
+            peer(node)["tables_agreed_age_ms"]
+                .as_u64()
+                .is_some_and(|ms| Duration::from_millis(ms + 4_000) < elapsed)
+        })
+    });
+    assert_eq!(peer(1)["repaired_sessions"], 0);
+    let before = replicas();
+    let removed: u64 = post(lab.member(2), "forget?port=20007&count=1000").1.parse().unwrap();
+    assert!(removed >= 1_000, "{removed}");
+    let took = churn_until("the repair", &|_| peer(1)["repaired_sessions"].as_u64() >= Some(removed));
+    wait_until("the replicas are back", || replicas() == before);
+    eprintln!("{removed} replicas were repaired within {took:?}");
+    assert!(took < Duration::from_secs(30), "{took:?}");
+    assert_eq!(peer(2)["repaired_sessions"], removed);
 }
 
 /// Fails if `session verify` misses a corrupt field or names an intact one, or if corruption survives `sync
@@ -62,10 +121,7 @@ fn main() -> ExitCode {
 fn corrupted_fields_are_reported_and_repairable() {
     let policy = format!("{DEFAULT_POLICY}\n[timeouts]\ntcp = 600\n");
     let lab = start_synced_cluster("falsified", 2, |spec| spec.policy = Some(policy));
-    lab.member(2).terminate().unwrap();
-    lab.member(2).spawn_binary(std::env::current_exe().unwrap()).unwrap();
-    lab.member(2).wait_ready(&StopFlag::default()).unwrap();
-    wait_in_sync(&lab);
+    run_test_daemon(&lab);
     let address = lab.server_v4(TCP_PORT);
     let _echo = TcpEcho::start(&lab.server(), address).unwrap();
     let open = |_: &&str| {
@@ -147,10 +203,13 @@ fn run_session_verify(member: LabMember<'_>) -> (Option<i32>, Value) {
 
 /// Asks a daemon to corrupt one field of a session. Returns the HTTP status and response body.
 fn corrupt_field(member: LabMember<'_>, id: &str, field: &str) -> (u16, String) {
+    post(member, &format!("corrupt?id={id}&field={}", field.replace(' ', "%20")))
+}
+
+fn post(member: LabMember<'_>, test_route: &str) -> (u16, String) {
     let mut stream = UnixStream::connect(&member.plan().control_socket).unwrap();
-    let field = field.replace(' ', "%20");
     let request = format!(
-        "POST /v1/test/corrupt?id={id}&field={field} HTTP/1.1\r\nHost: lab\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+        "POST /v1/test/{test_route} HTTP/1.1\r\nHost: lab\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = String::new();

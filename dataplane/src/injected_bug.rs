@@ -48,6 +48,8 @@ injected_bugs! {
     PeerCloseIgnored = "closed-unseen",
     /// Sessions: a node ignores the uplink in a peer's record.
     UplinkNotReplicated = "uplink-not-replicated",
+    /// Sessions: a node takes no part in the background comparison of the session tables.
+    RepairSkipped = "repair-skipped",
     /// NAT: a node allocates ports from blocks that are not assigned to it.
     ForeignPortsAllocated = "foreign-ports-drawn",
     /// NAT: a node that has just started allocates ports before it is in sync and knows which ports are in

@@ -16,7 +16,7 @@ use tidegate_sim::{CoverageCounters, FailedSeed, SeedRun, groups, run, run_seed_
 /// The number of seeds within which each bug must be detected.
 const SEED_COUNT: &str = "200";
 /// Each injected bug, with the simulation that must detect it.
-const INJECTED_BUGS: [(&str, InjectedBug); 14] = [
+const INJECTED_BUGS: [(&str, InjectedBug); 15] = [
     ("members", InjectedBug::AckBeforeFsync),
     ("members", InjectedBug::VoteForgotten),
     ("members", InjectedBug::MembershipAtAppend),
@@ -30,6 +30,7 @@ const INJECTED_BUGS: [(&str, InjectedBug); 14] = [
     ("sessions", InjectedBug::PortsAllocatedBeforeSync),
     ("sessions", InjectedBug::PortQuarantineSkipped),
     ("sessions", InjectedBug::UplinkNotReplicated),
+    ("sessions", InjectedBug::RepairSkipped),
     ("groups", InjectedBug::TakeoverWithoutProbe),
 ];
 

@@ -9,6 +9,7 @@ pub mod client_ca;
 pub mod cluster;
 pub mod disk;
 pub mod dns;
+pub mod fill;
 pub mod forge;
 pub mod fragments;
 pub mod gateway;

@@ -29,7 +29,10 @@ use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for, wait_until};
 /// and a join token. The keys belong only to that test cluster.
 const FORMAT_0_ARCHIVE: &[u8] = include_bytes!("../data/format-0.tar.gz");
 
-/// Returns a policy that needs the newest cluster format. Its limit is too high to refuse any test traffic.
+/// The newest format that added policy keys.
+pub(crate) const NEWEST_POLICY_FORMAT: Format = Format(7);
+
+/// Returns a policy that needs `NEWEST_POLICY_FORMAT`. Its limit is too high to refuse any test traffic.
 fn newest_format_policy() -> String {
     let zone = "name = \"outside\"\n";
     let policy = DEFAULT_POLICY.replacen(zone, &format!("{zone}limit = \"clients\"\n"), 1);
@@ -39,7 +42,7 @@ fn newest_format_policy() -> String {
 /// Asserts that `member` refuses policies with keys of the newest format, and that it names `older_member`
 /// as the cause. A key is refused even with its default value, because the older release does not know it.
 fn assert_newest_keys_are_refused(member: LabMember<'_>, older_member: &str) {
-    let needed_format = format!("needs cluster format version {}", Format::NEWEST);
+    let needed_format = format!("needs cluster format version {NEWEST_POLICY_FORMAT}");
     for policy in [newest_format_policy(), format!("{DEFAULT_POLICY}\n[limits]\nfair_share = true\n")] {
         let refused = apply_policy(member, &policy, &[]).unwrap_err();
         assert_eq!(refused.code, Some(4), "{refused:?}");
@@ -270,7 +273,7 @@ fn members_of_two_releases_keep_cluster_running() {
                 wait_enforced(lab.member(node), &numbered_policy(number));
             }
         }
-        let is_format_outdated = initial_format < Some(Format::NEWEST.0.into());
+        let is_format_outdated = initial_format < Some(NEWEST_POLICY_FORMAT.0.into());
         if is_format_outdated {
             assert_newest_keys_are_refused(lab.member(first), &format!("node{second}"));
         }

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tidegate_policy::check;
-use tidegate_sync::format::Format;
 
-use crate::upgrade::release_binaries;
+use crate::upgrade::{NEWEST_POLICY_FORMAT, release_binaries};
 
 /// The newest cluster format of each release series.
 const RELEASE_FORMATS: [(&str, u16); 5] = [("0.1.", 0), ("0.2.", 1), ("0.3.", 5), ("0.4.", 6), ("0.5.", 7)];
@@ -99,5 +98,5 @@ fn members_of_two_releases_agree_on_policy_examples() {
     }
     assert!(gaps.is_empty(), "{}", gaps.join("\n"));
     assert!(accepted + rejected >= 30, "only {accepted} + {rejected} examples are complete policies");
-    assert!(rejected > 0 || older_format == Format::NEWEST.0, "no example uses a newer format");
+    assert!(rejected > 0 || older_format >= NEWEST_POLICY_FORMAT.0, "no example uses a newer format");
 }

@@ -3,16 +3,13 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use std::time::Duration;
 
-use crate::common::raw::{RawEndpoints, ipv4_addresses, open_raw_endpoints_without_sessions};
+use crate::common::fill::create_udp_sessions;
+use crate::common::raw::open_raw_endpoints_without_sessions;
 use crate::common::{NO_FAIR_SHARE_TOML, TestLab, memory_kib, start_lab};
 use tidegate_lab::lab::DEFAULT_POLICY;
 
 const SESSION_COUNT: u64 = 1_000_000;
-const SOURCE_PORT_COUNT: u16 = 50_000;
-/// Packets sent before waiting for delivery. A burst fits in the receiver's socket buffer.
-const BURST_PACKETS: u16 = 200;
 
 /// Fails if the daemon or the CLI buffers the sessions (a million take hundreds of MiB), if a session is
 /// skipped between batches or listed twice, or if a sorted listing keeps more entries than its limit.
@@ -22,16 +19,7 @@ fn j11_million_sessions_list_in_bounded_memory() {
         spec.capacity = 1_100_000;
         spec.policy = Some(format!("{DEFAULT_POLICY}{NO_FAIR_SHARE_TOML}[timeouts]\nudp = 3600\n"));
     });
-    let endpoints = open_raw_endpoints_without_sessions(&lab);
-    let mut frame = template_frame(&endpoints);
-    for round in 0..(SESSION_COUNT / u64::from(SOURCE_PORT_COUNT)) as u16 {
-        for start in (0..SOURCE_PORT_COUNT).step_by(usize::from(BURST_PACKETS)) {
-            for port in start..start + BURST_PACKETS {
-                send_with_ports(&endpoints, &mut frame, 10_000 + port, 20_000 + round);
-            }
-            flush_with_marker(&endpoints, &mut frame);
-        }
-    }
+    create_udp_sessions(&open_raw_endpoints_without_sessions(&lab), 20_000..20_020);
     let created = lab.json(&["session", "summary"]).unwrap()["in_use"].as_u64().unwrap();
     assert!(created >= SESSION_COUNT * 95 / 100, "too many packets were lost: {created} sessions");
 
@@ -49,40 +37,6 @@ fn j11_million_sessions_list_in_bounded_memory() {
     );
     assert!(growth_kib < 32 * 1024, "the daemon grew by {growth_kib} KiB");
     assert!(command_kib.max(sorted_kib) < 64 * 1024, "the command line had {command_kib} KiB");
-}
-
-/// Builds a UDP frame from client to server without a checksum, which IPv4 allows (RFC 768).
-fn template_frame(endpoints: &RawEndpoints) -> Vec<u8> {
-    let (client, server) = ipv4_addresses(endpoints);
-    let builder = endpoints.client.packet_builder(client, server).udp(1, 1);
-    let mut frame = Vec::new();
-    builder.write(&mut frame, b"").unwrap();
-    frame[UDP_CHECKSUM_OFFSET..UDP_CHECKSUM_OFFSET + 2].fill(0);
-    frame
-}
-
-/// Offset of the UDP ports, after the Ethernet and IPv4 headers.
-const UDP_PORTS_OFFSET: usize = 34;
-const UDP_CHECKSUM_OFFSET: usize = UDP_PORTS_OFFSET + 6;
-const MARKER_PORT: u16 = 19_999;
-
-fn send_with_ports(endpoints: &RawEndpoints, frame: &mut [u8], source: u16, destination: u16) {
-    frame[UDP_PORTS_OFFSET..UDP_PORTS_OFFSET + 2].copy_from_slice(&source.to_be_bytes());
-    frame[UDP_PORTS_OFFSET + 2..UDP_PORTS_OFFSET + 4].copy_from_slice(&destination.to_be_bytes());
-    endpoints.client.socket.send(frame).unwrap();
-}
-
-/// Sends a marker packet and waits for it, which shows that the preceding burst has been processed.
-fn flush_with_marker(endpoints: &RawEndpoints, frame: &mut [u8]) {
-    for _ in 0..100 {
-        send_with_ports(endpoints, frame, MARKER_PORT, MARKER_PORT);
-        while let Some(received) = endpoints.server.socket.receive(Duration::from_millis(100)).unwrap() {
-            if received.get(UDP_PORTS_OFFSET + 2..UDP_PORTS_OFFSET + 4) == Some(&MARKER_PORT.to_be_bytes()) {
-                return;
-            }
-        }
-    }
-    panic!("nothing comes through");
 }
 
 /// Runs a CLI command and returns its number of output lines and its peak memory use in KiB.

@@ -64,6 +64,9 @@ pub struct AddressListSnapshot {
     pub retired_addresses: BTreeMap<String, Arc<AddressRanges>>,
     /// Addresses that are denied before any rule is evaluated.
     pub blocked_addresses: Arc<AddressRanges>,
+    /// The Raft index that the node had applied when these contents took effect, or 0 on a standalone node. Of
+    /// two nodes with different contents, the one with the higher index has the newer ones.
+    pub raft_index: u64,
 }
 
 impl AddressListSnapshot {

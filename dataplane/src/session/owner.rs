@@ -144,12 +144,7 @@ impl ClusterLivenessView {
 /// Returns the rendezvous weight of a node for a session. This hash must be the same on every node and in
 /// every release.
 fn rendezvous_weight(id: SessionId, node: u16) -> u64 {
-    splitmix::next_output(
-        splitmix::next_output(
-            splitmix::next_output(u64::from(id.origin_node) << 32 | u64::from(id.incarnation))
-                ^ id.creation_time_and_serial,
-        ) ^ u64::from(node),
-    )
+    splitmix::next_output(id.stable_hash() ^ u64::from(node))
 }
 
 #[cfg(test)]

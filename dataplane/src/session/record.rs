@@ -1,6 +1,7 @@
 //! The session ID, and the two cold cache lines of a session: per-direction tracking state, ID and counters.
 
 use crate::names::{AppId, RuleId, TimeoutClassId};
+use crate::splitmix;
 use crate::time::Now;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -73,6 +74,14 @@ impl SessionId {
     #[inline]
     pub fn serial_number(self) -> u64 {
         self.creation_time_and_serial & ((1 << SESSION_SERIAL_BITS) - 1)
+    }
+
+    /// Returns a hash of the ID that is the same on every node and in every release.
+    #[inline]
+    pub fn stable_hash(self) -> u64 {
+        let origin: u64 =
+            splitmix::next_output(u64::from(self.origin_node) << 32 | u64::from(self.incarnation));
+        splitmix::next_output(origin ^ self.creation_time_and_serial)
     }
 
     /// Returns the creation time in Unix seconds, by the creating node's clock. It is comparable to

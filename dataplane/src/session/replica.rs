@@ -148,14 +148,57 @@ pub struct DeletionRecord {
     pub tuple: Tuple,
     /// A peer may reject [`EndReason::Aged`] if it knows of more recent activity, and
     /// [`EndReason::Superseded`] if its TCP flags show that the connection is still live. All other reasons
-    /// are final, regardless of the cluster view.
+    /// are final, regardless of the cluster view, unless the deletion has a `claim`.
     pub reason: EndReason,
+    /// The sender's grounds, if a peer may know better. It is sent from cluster format 8.
+    pub claim: Option<DeletionClaim>,
     /// Milliseconds between the last packet known to the sending node and the sending of this record. Peers
     /// use this to validate an idle expiry.
     pub idle_ms: u32,
     /// The sending node's tracking flags for both directions. A peer that missed the FIN or RST learns from
     /// these that the session was closing.
     pub tcp_tracking_flags: [u8; 2],
+}
+
+/// The grounds on which a node dropped its copy of a session without knowing that the connection has ended. A
+/// peer checks them against its own state before it deletes the session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DeletionClaim {
+    /// The session expired while a peer that has it was absent. That peer may apply a longer timeout.
+    UnconfirmedExpiry,
+    /// The node lost the session's uplink while it could reach no peer.
+    UplinkLoss,
+    /// This version of the policy denies the session.
+    PolicyDenial(PolicyVersion),
+}
+
+impl DeletionClaim {
+    /// Returns the reason that operators see.
+    pub fn reason(self) -> EndReason {
+        match self {
+            DeletionClaim::UnconfirmedExpiry => EndReason::Aged,
+            DeletionClaim::UplinkLoss | DeletionClaim::PolicyDenial(_) => EndReason::Denied,
+        }
+    }
+}
+
+/// The versions of the rules and the address lists that a node enforces. The revision orders them first,
+/// because nodes with the same lists can have different indexes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct PolicyVersion {
+    pub revision: u32,
+    /// See [`tidegate_rules::AddressListSnapshot::raft_index`].
+    pub lists_raft_index: u64,
+}
+
+/// The part of a session that the background comparison of two tables covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SessionSummary {
+    pub id: SessionId,
+    /// Tuple of the original direction.
+    pub tuple: Tuple,
+    /// The flags of each direction from which the connection state is derived.
+    pub state_flags: [u8; 2],
 }
 
 impl EndReason {

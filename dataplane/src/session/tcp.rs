@@ -226,6 +226,12 @@ pub fn derive_state_ignoring_rst(original: u8, reply: u8) -> State {
     derive_state(original & !track_flag::RST, reply & !track_flag::RST)
 }
 
+/// Returns true if the tracking flags show a FIN in both directions. Unlike a RST, this cannot be forged
+/// from one side.
+pub fn have_both_sent_fin(flags: [u8; 2]) -> bool {
+    flags[0] & flags[1] & track_flag::FIN != 0
+}
+
 /// Returns true if the connection began with a SYN and has not completed its handshake (J7
 /// `strict_syn_check`).
 #[inline]

@@ -189,6 +189,12 @@ pub struct SyncPeer {
     /// True while a resync from the peer is being received.
     #[serde(rename = "resync_coming")]
     pub is_receiving_resync: bool,
+    /// Sessions that the background comparison with the peer has repaired, on either node.
+    #[serde(default)]
+    pub repaired_sessions: u64,
+    /// Time since the two session tables were last found equal, in milliseconds; null if they never were.
+    #[serde(default)]
+    pub tables_agreed_age_ms: Option<u64>,
     /// The address at which the peer was reached.
     #[serde(default)]
     pub address: Option<String>,

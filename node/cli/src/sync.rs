@@ -37,8 +37,19 @@ pub(super) async fn run_status(client: &ControlClient, output: OutputFormat) -> 
         return Ok(exit.max(warn_unanswered_workers(&status.unanswered_workers)));
     }
     super::output::print("\n")?;
-    let mut header =
-        vec!["PEER", "CONNECTED", "ALIVE", "IN SYNC", "LAG", "PENDING", "SENT", "RECEIVED", "HEARTBEAT"];
+    let mut header = vec![
+        "PEER",
+        "CONNECTED",
+        "ALIVE",
+        "IN SYNC",
+        "LAG",
+        "PENDING",
+        "SENT",
+        "RECEIVED",
+        "HEARTBEAT",
+        "AGREED",
+        "REPAIRED",
+    ];
     if output == OutputFormat::Wide {
         header.extend(["BOOT", "RTT", "RECORDS SENT", "RECORDS RECEIVED", "RESYNCS", "REFUSED", "PROBLEM"]);
     }
@@ -97,6 +108,8 @@ fn peer_row(peer: &SyncPeer, output: OutputFormat) -> Vec<String> {
         format_bytes(peer.bytes_sent),
         format_bytes(peer.bytes_received),
         heartbeat,
+        or_dash(peer.tables_agreed_age_ms.map(|ms| format!("{} s ago", ms / 1000))),
+        peer.repaired_sessions.to_string(),
     ];
     if output == OutputFormat::Wide {
         row.extend([

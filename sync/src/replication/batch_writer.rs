@@ -1,11 +1,12 @@
 //! The sending end of a worker's replication stream: encodes items into batches, and defines each name's ID
 //! before its first use.
 
+use super::comparison_message::ComparisonMessage;
 use super::frame::{FRAME_HEADER_BYTES, FrameKind, MAX_BODY_BYTES, encode_header};
 use super::message::{MAX_NAME_BYTES, PolicyObjectKind, WireBatchItem};
 use super::record::{
     WireDeletion, WireIdleQuery, WireNatEndpoints, WirePinhole, WireRetainedTimeout, WireSession,
-    WireSessionHeader, WireTuple,
+    WireSessionHeader, WireSummary, WireTuple,
 };
 use crate::format::Format;
 use tidegate_dataplane::addr::{Addr, Tuple};
@@ -29,7 +30,7 @@ pub struct BatchWriter {
     sent_name_bitmaps: [Vec<u64>; PolicyObjectKind::ALL.len()],
     /// The generation of the name table ([`NameRegistry::id_reuse_generation`]) for which `sent_name_bitmaps` is valid.
     name_id_reuse_generation: u32,
-    /// The cluster format, which determines whether session records carry their uplink.
+    /// The cluster format, which determines whether records carry uplinks and claims.
     format: Format,
 }
 
@@ -132,8 +133,27 @@ impl BatchWriter {
         self.add_item(&WireBatchItem::RetainedTimeout(record));
     }
 
-    /// Appends a session deletion.
+    /// Appends a message of the background comparison.
+    pub fn add_comparison(&mut self, message: ComparisonMessage) {
+        self.add_item(&match message {
+            ComparisonMessage::Round(number, step) => WireBatchItem::ComparisonRound(number, step),
+            ComparisonMessage::Sessions(step, sessions) => {
+                let sessions = sessions.iter().map(|it| WireSummary {
+                    id: it.id.into(),
+                    tuple: wire_tuple_v6(&it.tuple),
+                    state_flags: it.state_flags,
+                });
+                WireBatchItem::ComparedSessions(step, sessions.collect())
+            }
+        });
+    }
+
+    /// Appends a session deletion. Omits its claim if the cluster format does not include claims.
     pub fn add_deletion(&mut self, deletion: &DeletionRecord) {
+        if let Some(claim) = deletion.claim.filter(|_| self.format >= Format::FIRST_WITH_REPAIR) {
+            let record = wire_deletion(deletion, wire_tuple_v6(&deletion.tuple));
+            return self.add_item(&WireBatchItem::ClaimedDeletion(record, claim.into()));
+        }
         self.add_item(&match wire_tuple_v4(&deletion.tuple) {
             Some(tuple) => WireBatchItem::DeletionV4(wire_deletion(deletion, tuple)),
             None => WireBatchItem::DeletionV6(wire_deletion(deletion, wire_tuple_v6(&deletion.tuple))),

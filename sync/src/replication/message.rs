@@ -13,16 +13,18 @@
 //! Each name is sent once per stream, before its first use, and is then referred to by number. This module
 //! checks only the syntax. [`super::BatchReader`] validates the contents.
 
+use super::comparison_message::{RepairStep, RoundStep};
 use super::frame::{FrameError, FrameKind, MAX_BODY_BYTES, encode_header};
 use super::record::{
-    WireDeletion, WireIdleQuery, WirePinhole, WireRetainedTimeout, WireSession, read_record,
+    WireClaim, WireDeletion, WireIdleQuery, WirePinhole, WireRetainedTimeout, WireSession, WireSummary,
+    read_record,
 };
 use bincode::{Decode, Encode};
 use zerocopy::IntoBytes;
 
 /// Maximum length of a name. A rule's name consists of three policy names and two slashes.
 pub const MAX_NAME_BYTES: usize = 255;
-/// Maximum number of idle queries in one `WireBatchItem::IdleQueries`.
+/// Maximum number of sessions in one `WireBatchItem::IdleQueries` or `WireBatchItem::ComparedSessions`.
 pub const MAX_IDLE_QUERIES_PER_REQUEST: usize = 256;
 
 /// The reason for a resync. Each variant states which side detects the need: the sender of the sessions, or
@@ -180,6 +182,12 @@ pub(super) enum WireBatchItem<'a> {
     /// Marks the batch as urgent: the receiver should apply and acknowledge it immediately. Since format 1.
     /// In format 0, every batch is treated this way.
     Urgent,
+    /// A deletion with a claim. IPv4 addresses are IPv4-mapped. Since format 8.
+    ClaimedDeletion(WireDeletion<[u8; 16]>, WireClaim),
+    /// A step of the comparison round with this number. Since format 8.
+    ComparisonRound(u64, RoundStep),
+    /// Sessions that are being compared. Since format 8.
+    ComparedSessions(RepairStep, Vec<WireSummary>),
     /// An unknown item from a later release, which is skipped.
     Unknown,
 }
@@ -201,6 +209,9 @@ mod tag {
     pub(super) const PINHOLE: u8 = 129;
     pub(super) const RETAINED_TIMEOUT: u8 = 130;
     pub(super) const URGENT: u8 = 131;
+    pub(super) const CLAIMED_DELETION: u8 = 132;
+    pub(super) const COMPARISON_ROUND: u8 = 133;
+    pub(super) const COMPARED_SESSIONS: u8 = 134;
     /// Items with this tag or a higher one have a 16-bit length before their content.
     pub(super) const FIRST_LENGTH_PREFIXED_TAG: u8 = 128;
 }
@@ -236,17 +247,40 @@ impl WireBatchItem<'_> {
                 write_value(buffer, &(tag::QUERIES_ANSWERED, *shard, *number, *count))
             }
             WireBatchItem::Pinhole(pinhole) => {
-                write_value(buffer, &(tag::PINHOLE, size_of::<WirePinhole>() as u16));
-                buffer.extend_from_slice(pinhole.as_bytes());
+                write_with_length(buffer, tag::PINHOLE, &(), &[pinhole.as_bytes()])
             }
             WireBatchItem::RetainedTimeout(retained) => {
-                write_value(buffer, &(tag::RETAINED_TIMEOUT, size_of::<WireRetainedTimeout>() as u16));
-                buffer.extend_from_slice(retained.as_bytes());
+                write_with_length(buffer, tag::RETAINED_TIMEOUT, &(), &[retained.as_bytes()])
             }
+            WireBatchItem::ClaimedDeletion(deletion, claim) => write_with_length(
+                buffer,
+                tag::CLAIMED_DELETION,
+                &(),
+                &[deletion.as_bytes(), claim.as_bytes()],
+            ),
+            WireBatchItem::ComparisonRound(number, step) => {
+                write_with_length(buffer, tag::COMPARISON_ROUND, &(number, step), &[])
+            }
+            WireBatchItem::ComparedSessions(step, sessions) => write_with_length(
+                buffer,
+                tag::COMPARED_SESSIONS,
+                &(step, sessions.len() as u16),
+                &[sessions.as_bytes()],
+            ),
             WireBatchItem::Urgent => write_value(buffer, &(tag::URGENT, 0_u16)),
             WireBatchItem::Unknown => write_value(buffer, &(tag::FIRST_LENGTH_PREFIXED_TAG, 0_u16)),
         }
     }
+}
+
+/// Appends a length-prefixed item that consists of a bincode value and fixed-layout records.
+fn write_with_length<T: Encode>(buffer: &mut Vec<u8>, tag: u8, value: &T, records: &[&[u8]]) {
+    buffer.extend_from_slice(&[tag, 0, 0]);
+    let start: usize = buffer.len();
+    write_value(buffer, value);
+    records.iter().for_each(|record| buffer.extend_from_slice(record));
+    let length = (buffer.len() - start) as u16;
+    buffer[start - 2..start].copy_from_slice(&length.to_le_bytes());
 }
 
 fn write_value<T: Encode>(buffer: &mut Vec<u8>, value: &T) {
@@ -298,6 +332,17 @@ pub(super) fn read_item<'a>(bytes: &mut &'a [u8]) -> Result<WireBatchItem<'a>, F
                 tag::PINHOLE => WireBatchItem::Pinhole(read_record(&mut content)?),
                 tag::RETAINED_TIMEOUT => WireBatchItem::RetainedTimeout(read_record(&mut content)?),
                 tag::URGENT => WireBatchItem::Urgent,
+                tag::CLAIMED_DELETION => {
+                    WireBatchItem::ClaimedDeletion(read_record(&mut content)?, read_record(&mut content)?)
+                }
+                tag::COMPARISON_ROUND => {
+                    WireBatchItem::ComparisonRound(read_value(&mut content)?, read_value(&mut content)?)
+                }
+                tag::COMPARED_SESSIONS => {
+                    let (step, count): (RepairStep, u16) = read_value(&mut content)?;
+                    let sessions = (0..count).map(|_| read_record(&mut content)).collect::<Result<_, _>>()?;
+                    WireBatchItem::ComparedSessions(step, sessions)
+                }
                 _ => WireBatchItem::Unknown,
             }
         }

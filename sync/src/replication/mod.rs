@@ -3,7 +3,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `frame`, `message`, `record` | wire format of streams: frame header, items, acknowledgements |
+//! | `frame`, `message`, `comparison_message`, `record` | wire format of streams: frame header, items, acknowledgements |
 //! | `batch_writer` | sending end of a worker's stream: batches and the name dictionary |
 //! | `batch_reader` | receiving end: validates all records from a peer, once |
 //! | `shard` | per-worker state for each peer: log cursors, resyncs, idle queries |
@@ -23,6 +23,7 @@
 
 pub mod batch_reader;
 pub mod batch_writer;
+pub mod comparison_message;
 pub mod coordinator;
 pub mod failure_detector;
 pub mod frame;

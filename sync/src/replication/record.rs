@@ -8,7 +8,7 @@
 
 use super::frame::FrameError;
 use tidegate_dataplane::session::record::{DirectionState, SessionId};
-use tidegate_dataplane::session::replica::ParentSession;
+use tidegate_dataplane::session::replica::{DeletionClaim, ParentSession, PolicyVersion};
 use tidegate_dataplane::session::uplink::SessionUplink;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -180,6 +180,49 @@ pub(super) struct WireIdleQuery {
     pub(super) id: WireSessionId,
     pub(super) tuple: WireTuple<[u8; 16]>,
     pub(super) idle_ms: U32,
+}
+
+/// Wire format of a [`tidegate_dataplane::session::replica::SessionSummary`]. IPv4 addresses are IPv4-mapped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
+#[repr(C)]
+pub(super) struct WireSummary {
+    pub(super) id: WireSessionId,
+    pub(super) tuple: WireTuple<[u8; 16]>,
+    pub(super) state_flags: [u8; 2],
+}
+
+/// Wire format of a [`DeletionClaim`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, Unaligned, Immutable, KnownLayout)]
+#[repr(C)]
+pub(super) struct WireClaim {
+    kind: u8,
+    revision: U32,
+    lists_raft_index: U64,
+}
+
+impl From<DeletionClaim> for WireClaim {
+    fn from(claim: DeletionClaim) -> Self {
+        let (kind, revision, lists_raft_index): (u8, u32, u64) = match claim {
+            DeletionClaim::UnconfirmedExpiry => (1, 0, 0),
+            DeletionClaim::UplinkLoss => (2, 0, 0),
+            DeletionClaim::PolicyDenial(version) => (3, version.revision, version.lists_raft_index),
+        };
+        WireClaim { kind, revision: revision.into(), lists_raft_index: lists_raft_index.into() }
+    }
+}
+
+impl WireClaim {
+    /// Returns `None` if the kind is unknown.
+    pub(super) fn decode(self) -> Option<DeletionClaim> {
+        let version =
+            PolicyVersion { revision: self.revision.get(), lists_raft_index: self.lists_raft_index.get() };
+        match self.kind {
+            1 => Some(DeletionClaim::UnconfirmedExpiry),
+            2 => Some(DeletionClaim::UplinkLoss),
+            3 => Some(DeletionClaim::PolicyDenial(version)),
+            _ => None,
+        }
+    }
 }
 
 /// Reads a fixed-layout record from the front of `bytes` and advances the slice past it.

@@ -3,6 +3,7 @@
 //! Within a sample, no two fields have the same value, so that swapping two fields changes the bytes.
 
 use super::batch_writer::BatchWriter;
+use super::comparison_message::{ComparisonMessage, RepairStep, RoundStep};
 use super::heartbeat::{Heartbeat, HeartbeatHeader, HeartbeatTimers, MAX_SENT_HEARTBEAT_BYTES, SeenPeer};
 use super::{ReceiverFeedback, ResyncReason};
 use crate::format::Format;
@@ -15,8 +16,8 @@ use tidegate_dataplane::session::EndReason;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::record::{DirectionState, SessionId};
 use tidegate_dataplane::session::replica::{
-    DeletionRecord, NatEndpoints, ParentSession, PinholeRecord, RetainedIdleTimeout, SessionOrigin,
-    SessionRecord,
+    DeletionClaim, DeletionRecord, NatEndpoints, ParentSession, PinholeRecord, PolicyVersion,
+    RetainedIdleTimeout, SessionOrigin, SessionRecord, SessionSummary,
 };
 use tidegate_dataplane::session::tcp::track_flag;
 use tidegate_dataplane::session::uplink::{SessionUplink, UplinkTag};
@@ -115,6 +116,7 @@ fn add_batches(snapshot: &mut Snapshot) {
         id: SESSION_ID,
         tuple,
         reason: EndReason::Closed,
+        claim: None,
         idle_ms: 41,
         tcp_tracking_flags: [track_flag::FIN, track_flag::RST],
     };
@@ -122,6 +124,36 @@ fn add_batches(snapshot: &mut Snapshot) {
     add_batch(snapshot, "IPv6 deletion", |writer| {
         writer.add_deletion(&DeletionRecord { tuple: ipv6, ..deletion })
     });
+    for (name, claim) in [
+        ("expiry", DeletionClaim::UnconfirmedExpiry),
+        ("uplink", DeletionClaim::UplinkLoss),
+        ("policy", DeletionClaim::PolicyDenial(PolicyVersion { revision: 42, lists_raft_index: 43 })),
+    ] {
+        let deletion = DeletionRecord { reason: claim.reason(), claim: Some(claim), ..deletion };
+        add_batch(snapshot, &format!("deletion with {name} claim"), |writer| writer.add_deletion(&deletion));
+    }
+    add_batch(snapshot, "comparison round", |writer| {
+        for step in [
+            RoundStep::Start { bucket_bits: 6 },
+            RoundStep::Digests { first_bucket: 45, digests: vec![46] },
+            RoundStep::List { differing_buckets: vec![47] },
+            RoundStep::Listed,
+        ] {
+            writer.add_comparison(ComparisonMessage::Round(44, step));
+        }
+    });
+    for step in [
+        RepairStep::Present,
+        RepairStep::Missing,
+        RepairStep::StillPresent,
+        RepairStep::Requested,
+        RepairStep::Declined,
+    ] {
+        let sessions = vec![SessionSummary { id: SESSION_ID, tuple, state_flags: [48, 49] }];
+        add_batch(snapshot, &format!("compared sessions {step:?}"), |writer| {
+            writer.add_comparison(ComparisonMessage::Sessions(step, sessions))
+        });
+    }
     let pinhole = PinholeRecord {
         control_session_id: SESSION_ID,
         tuple,

@@ -318,8 +318,14 @@ fn check_forged_records_rejected(
     let mut conflicting = existing;
     conflicting.origin.ingress_zones.swap(0, 1);
     let SessionOrigin { id, tuple, .. } = existing.origin;
-    let expiry_record =
-        DeletionRecord { id, tuple, reason: EndReason::Aged, idle_ms: 0, tcp_tracking_flags: [0; 2] };
+    let expiry_record = DeletionRecord {
+        id,
+        tuple,
+        reason: EndReason::Aged,
+        claim: None,
+        idle_ms: 0,
+        tcp_tracking_flags: [0; 2],
+    };
     expected.extend([("absurd", 1), ("not_owner", 1)]);
     forger.send_batch_and_wait(node, |writer| {
         unauthorized.iter().chain([&conflicting]).for_each(|record| writer.add_session(record, names));

@@ -7,6 +7,7 @@
 //! policy allows to create a session is not parked, unless it may be a reply to a flow that another node
 //! translated. A packet that the policy denies in both directions is parked if it may be such a reply, or may
 //! belong to a data connection announced to an ALG (J12), because the pinhole may also be in flight.
+//! Data that `strict_syn_check` would drop is parked until a peer reports the end of the handshake.
 //!
 //! The queue ([`crate::engine::forwarder::packet_queue`]) is bounded. When it is full, the oldest packet is
 //! evicted and counted under its original drop reason.
@@ -147,7 +148,11 @@ impl Forwarder {
         let request_tuple = translated_request_tuple(&ctx.packet);
         let may_be_nat_reply =
             !ctx.is_nat_undone && state.nat.may_match_nat_session(&state.routes, &request_tuple);
-        let is_early = |policy| may_be_nat_reply || self.may_await_replicated_session(state, policy, ctx);
+        let is_early = |policy| {
+            reason == DropReason::TcpEarlyData
+                || may_be_nat_reply
+                || self.may_await_replicated_session(state, policy, ctx)
+        };
         if !may_be_ftp_data && !state.policy.as_ref().is_some_and(|policy| is_early(policy)) {
             return false;
         }

@@ -322,6 +322,12 @@ impl Forwarder {
             TrackResult::NewConnection => {
                 return self.process_first_packet(state, frame, ctx, Some(slot), now);
             }
+            // The rest of the handshake may have passed through a peer, whose record is in flight.
+            TrackResult::Refused(reason @ DropReason::TcpEarlyData)
+                if !state.sessions.is_local_only(slot) && self.try_park(state, frame, ctx, reason, now) =>
+            {
+                return Verdict::Consumed;
+            }
             TrackResult::Refused(reason) => return Verdict::Drop(reason),
         }
         state.report_state_change(slot, previous_state);

@@ -173,7 +173,7 @@ impl Forwarder {
         trigger: RevocationTrigger,
     ) {
         // Peers may be at another policy revision, so only the owner ends a session.
-        if state.replication.is_enabled() && !state.is_local_owner(slot) {
+        if !state.may_revoke(slot) {
             return;
         }
         let hot = state.sessions.hot(slot);
@@ -184,7 +184,7 @@ impl Forwarder {
             let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return };
             resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
         }
-        state.end_session(slot, EndReason::Denied);
+        state.end_session_with_claim(slot, EndReason::Denied, state.denial_claim(slot));
     }
 
     /// Returns the resets for those endpoints of a live connection that have a route. Returns `None` if a next

@@ -85,6 +85,7 @@ impl Forwarder {
         state.sessions.mark_next_hops_used(scanned, &state.routes, now_ms);
         if step.next_slot == 0 {
             state.counters.ageing_sweep_passes += 1;
+            state.sessions.expiry_mut().finish_sweep_pass();
         }
     }
 }

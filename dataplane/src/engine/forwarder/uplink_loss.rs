@@ -141,7 +141,7 @@ impl Forwarder {
             // These resets bypass the rate limit: a host that misses its reset would hang.
             resets.iter().for_each(|(reset, egress)| self.queue_reset(state, reset, egress));
         }
-        state.end_session(slot, EndReason::Denied);
+        state.end_session_with_claim(slot, EndReason::Denied, state.uplink_loss_claim(slot));
         true
     }
 

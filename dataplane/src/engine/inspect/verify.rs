@@ -131,9 +131,7 @@ impl ReplicaComparisonFields {
 }
 
 fn bucket_index(id: SessionId) -> usize {
-    let identity = splitmix::next_output(u64::from(id.origin_node) << 32 | u64::from(id.incarnation))
-        ^ id.creation_time_and_serial;
-    (splitmix::next_output(identity) % VERIFY_BUCKETS as u64) as usize
+    (id.stable_hash() % VERIFY_BUCKETS as u64) as usize
 }
 
 fn flag_names(flags: u8) -> String {

@@ -278,9 +278,7 @@ impl ShardState {
         let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
         let mut cleared = 0;
         for slot in (cursor..end).map(SlotId) {
-            if self.is_live_and_matches_filter(slot, filter, now)
-                && (!self.replication.is_enabled() || self.is_local_owner(slot))
-            {
+            if self.is_live_and_matches_filter(slot, filter, now) && self.may_revoke(slot) {
                 if filter.child_session_filter != ChildSessionFilter::Excluded {
                     self.alg.mark_parent_cleared(&self.sessions, slot);
                 }

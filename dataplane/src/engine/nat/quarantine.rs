@@ -19,8 +19,8 @@ use std::collections::VecDeque;
 /// Normal quarantine period, which covers packets still in flight.
 const QUARANTINE_MS: u64 = 1_000;
 /// Quarantine period after all unreachable members have returned, long enough for them to receive the session
-/// deletions.
-const QUARANTINE_AFTER_PARTITION_MS: u64 = 10_000;
+/// deletions, and for a repair to restore the sessions whose deletion they refuse.
+const QUARANTINE_AFTER_PARTITION_MS: u64 = 30_000;
 /// Idle time after which a reset or closed connection releases its NAT tuple.
 const CLOSED_SESSION_NAT_RELEASE_MS: u32 = 10_000;
 /// Limit on quarantined tuples, and separately on finished connections waiting to release theirs. Beyond the

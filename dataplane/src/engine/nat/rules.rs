@@ -117,5 +117,7 @@ impl NatState {
         cold.flags & cold_flag::HAS_NAT != 0
             && cold.id_incarnation == self.incarnation
             && (cold.created_ms as i64) < self.invalid_before.0 as i64
+// A session that has returned from a peer can look older than it is.
+&& !sessions.is_shared_with_peer(slot)
     }
 }

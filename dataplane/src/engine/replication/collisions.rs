@@ -91,7 +91,14 @@ pub(in crate::engine) fn collision_loser_deletion(
         proto::TCP => [directions[0].tcp_tracking_flags | track_flag::RST, directions[1].tcp_tracking_flags],
         _ => directions.map(|f| f.tcp_tracking_flags),
     };
-    DeletionRecord { id, tuple, reason: EndReason::Superseded, idle_ms, tcp_tracking_flags: flags }
+    DeletionRecord {
+        id,
+        tuple,
+        reason: EndReason::Superseded,
+        claim: None,
+        idle_ms,
+        tcp_tracking_flags: flags,
+    }
 }
 
 /// Returns true if both records describe the same connection, with matching zones, and `winner` has the lower

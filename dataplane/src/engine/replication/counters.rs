@@ -37,9 +37,9 @@ pub struct ReplicationCounters {
     pub refused_misdirected: u64,
     /// Records whose tuple was already used by a different session.
     pub collisions: u64,
-    /// Sessions revived because a record with a more recent packet overrode a deletion by ageing.
+    /// Sessions revived because a record overrode a deletion that was not final.
     pub revived: u64,
-    /// Deletions by ageing refused because this node knew of a more recent packet.
+    /// Deletions refused because this node knew of a more recent packet, or their claim did not hold here.
     pub expiries_refused: u64,
     /// Idle queries, with which the owner of a replicated session checks that it is idle on all nodes.
     pub idle_queries: u64,

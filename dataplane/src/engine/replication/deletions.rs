@@ -2,42 +2,69 @@
 
 use super::collisions::flags_allow_tuple_reuse;
 use super::counters::ReplicationCounters;
+use super::meta::meta_flag;
 use super::tombstones::Tombstone;
-use super::{ApplyOutcome, PeerIndex, Replication};
+use super::{ApplyOutcome, EnabledReplication, PeerIndex, Replication};
+use crate::engine::sessions::Sessions;
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::EndReason;
 use crate::session::record::SessionId;
 use crate::session::replica::{DeletionRecord, SessionRecord};
+use crate::table::SlotId;
 use crate::time::Now;
 
+impl EnabledReplication {
+    /// Keeps the ID from an overwritten tombstone if the session has ended for good and was revoked, or may still
+    /// exist on an absent peer. The table's capacity bounds the number of sessions that such a peer has.
+    fn remember_end(&mut self, overwritten: &Tombstone) {
+        let is_needed: bool = matches!(overwritten.reason, EndReason::Cleared | EndReason::Denied)
+            || overwritten.is_awaited_by_absent_peer
+            || self.absent_peer_last_linked_at.is_some_and(|at| overwritten.reason_recorded_at_ms <= at.0);
+        if is_needed && overwritten.proves_end() {
+            self.ended_ids.insert(overwritten.id);
+        }
+    }
+}
+
 impl Replication {
-    /// Returns true if a missing session created by this node can only have aged out, because no tombstone of
-    /// a final deletion (one for any other reason) that could be its own has been overwritten since its
-    /// creation.
-    ///
-    /// Recent traffic proves nothing here: a session that an operator cleared stays in use on nodes that have
-    /// not yet received the deletion. A forgotten expiry, in contrast, does not apply to a node that has seen
-    /// later packets.
-    pub(in crate::engine) fn is_ageout_only_explanation(&self, id: SessionId) -> bool {
-        let Some(r) = &self.active else { return false };
-        let overwritten_ms = r
-            .change_log
-            .tombstones
-            .last_overwritten_final_deletion_ms(id)
-            .max(r.received_tombstones.last_overwritten_final_deletion_ms(id));
-        let created_ms = id.created_unix_s().saturating_sub(u64::from(id.incarnation)) * 1000;
-        created_ms > overwritten_ms || overwritten_ms == 0
+    pub(in crate::engine) fn set_absent_peer_last_linked_at(&mut self, at: Option<Now>) {
+        if let Some(r) = &mut self.active {
+            r.absent_peer_last_linked_at = at;
+        }
     }
 
-    /// Returns true if the session is known to have been cleared or denied although its tombstone has been
-    /// overwritten. Such a session must not be accepted from a peer that missed the deletion.
-    pub(in crate::engine) fn is_revoked_without_tombstone(&self, id: SessionId) -> bool {
-        self.active.as_ref().is_some_and(|r| {
-            r.change_log.tombstones.has_overwritten_revocation_tombstone(id)
-                || r.received_tombstones.has_overwritten_revocation_tombstone(id)
-        })
+    /// Returns true if a peer that is missing this node's deletions may have the session.
+    pub(in crate::engine) fn is_known_to_absent_peer(&self, sessions: &Sessions, slot: SlotId) -> bool {
+        let last_linked_at: Option<Now> = self.active.as_ref().and_then(|r| r.absent_peer_last_linked_at);
+        last_linked_at.is_some_and(|at| sessions.cold_lines(slot).created_ms as i64 <= at.0 as i64)
     }
 
+    pub(super) fn mark_tombstone_awaited(&mut self, id: SessionId) {
+        let Some(r) = &mut self.active else { return };
+        for ring in [&mut r.change_log.tombstones, &mut r.received_tombstones] {
+            if let Some(tombstone) = ring.find_ring_index(id).and_then(|at| ring.get_mut(at)) {
+                tombstone.is_awaited_by_absent_peer = true;
+            }
+        }
+    }
+
+    /// Returns true if the session is known to have ended for good although its tombstone has been overwritten.
+    pub(in crate::engine) fn has_ended_without_tombstone(&self, id: SessionId) -> bool {
+        self.active.as_ref().is_some_and(|r| r.ended_ids.contains(id))
+    }
+
+    /// Returns true if this node has refused a claim against the session, and the owner has not sent it since.
+    pub(in crate::engine) fn has_refused_claim(&self, slot: SlotId) -> bool {
+        self.active.as_ref().is_some_and(|r| r.session_meta.get(slot).has_flag(meta_flag::CLAIM_REFUSED))
+    }
+
+    pub(in crate::engine) fn set_claim_refused(&mut self, slot: SlotId, is_refused: bool) {
+        if let Some(r) = &mut self.active {
+            r.session_meta.get_mut(slot).set_flag(meta_flag::CLAIM_REFUSED, is_refused);
+        }
+    }
+
+    /// Answers a record with a final deletion.
     pub(in crate::engine) fn reply_with_deletion(
         &mut self,
         counters: &mut ReplicationCounters,
@@ -48,6 +75,7 @@ impl Replication {
             id: record.origin.id,
             tuple: record.origin.tuple,
             reason: EndReason::Closed,
+            claim: None,
             idle_ms: record.idle_ms,
             tcp_tracking_flags: record.direction_states.map(|f| f.tcp_tracking_flags),
         };
@@ -71,10 +99,10 @@ impl Replication {
             }
             None => {
                 let (at, overwritten) = r.change_log.tombstones.push(Tombstone::new(deletion, None, now));
-                if let Some(overwritten) = overwritten
-                    && r.change_log.note_overwritten_tombstone(overwritten.change_log_seq)
-                {
-                    counters.tombstones_lost += 1;
+                if let Some(overwritten) = overwritten {
+                    counters.tombstones_lost +=
+                        u64::from(r.change_log.note_overwritten_tombstone(overwritten.change_log_seq));
+                    r.remember_end(&overwritten);
                 }
                 at
             }
@@ -98,7 +126,10 @@ impl Replication {
         match r.received_tombstones.find_ring_index(deletion.id) {
             Some(at) => r.received_tombstones.merge_deletion(at, deletion, now),
             None => {
-                r.received_tombstones.push(Tombstone::new(deletion, from.map(|p| p.0), now));
+                let tombstone = Tombstone::new(deletion, from.map(|p| p.0), now);
+                if let (_, Some(overwritten)) = r.received_tombstones.push(tombstone) {
+                    r.remember_end(&overwritten);
+                }
             }
         }
     }
@@ -112,16 +143,9 @@ impl Replication {
         })
     }
 
-    /// Returns the idle time and TCP flags from the session's tombstone, if there is one. The idle time is
-    /// `Some` for a deletion by ageing, which a more recent packet can refute, and `None` for a final
-    /// deletion.
-    pub(in crate::engine) fn tombstone_idle_and_flags(
-        &self,
-        id: SessionId,
-        now: Now,
-    ) -> Option<(Option<u32>, [u8; 2])> {
-        self.find_tombstone(id)
-            .map(|t| ((!t.reason.overrides_newer_activity()).then(|| t.idle_ms(now)), t.tcp_tracking_flags))
+    /// Returns the deletion that the session's tombstone stores, if there is one.
+    pub(in crate::engine) fn stored_deletion(&self, id: SessionId, now: Now) -> Option<DeletionRecord> {
+        self.find_tombstone(id).map(|tombstone| tombstone.to_deletion(now))
     }
 
     pub(in crate::engine) fn remove_tombstone(&mut self, id: SessionId) {
@@ -182,11 +206,6 @@ impl Replication {
         };
         self.add_and_log_tombstone(counters, &deletion, now);
         Some(ApplyOutcome::Corrected)
-    }
-
-    /// Returns true if this node has a tombstone for a deletion that it decided or relayed.
-    pub(in crate::engine) fn has_local_tombstone(&self, id: SessionId) -> bool {
-        self.active.as_ref().is_some_and(|r| r.change_log.tombstones.find_ring_index(id).is_some())
     }
 
     pub(in crate::engine) fn has_tombstone(&self, id: SessionId) -> bool {

@@ -27,6 +27,8 @@ pub(super) mod meta_flag {
     pub(in crate::engine::replication) const SHORTER_TIMEOUT_PENDING: u8 = 1 << 4;
     /// Not replicated yet, because the session is younger than `min_age_s`.
     pub(in crate::engine::replication) const BELOW_MIN_AGE: u8 = 1 << 5;
+    /// A peer dropped its copy on grounds that do not hold on this node, and the owner may lack the session.
+    pub(in crate::engine::replication) const CLAIM_REFUSED: u8 = 1 << 6;
 }
 
 /// Replication metadata of one session.

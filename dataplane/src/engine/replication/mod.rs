@@ -10,6 +10,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `log`, `tombstones` | The change log and the tombstones, both bounded rings |
+//! | `ended_ids` | The IDs of ended sessions whose tombstones have been overwritten |
 //! | `meta` | Per-session replication metadata, stored outside the session table |
 //! | `sending` | Logging local changes and reading them back for transmission |
 //! | `received` | Validating records from peers, and noting what each peer has reported |
@@ -26,6 +27,7 @@ mod collisions;
 mod counters;
 mod deferred;
 mod deletions;
+mod ended_ids;
 mod idle;
 mod log;
 mod meta;
@@ -57,14 +59,17 @@ use crate::session::record::SessionId;
 use crate::session::replica::DeletionRecord;
 use crate::session::tcp::UnverifiedSegments;
 use crate::table::{SlotId, TableError};
+use crate::time::Now;
 use deferred::DeferredRecords;
+use ended_ids::EndedIds;
 use idle::QUEUED_IDLE_QUERIES_MAX;
 use log::ChangeLog;
 use meta::SessionMetaTable;
 use resync::DeadPeerRecordRelayScan;
 use tombstones::TombstoneRing;
 
-/// Process-local index of a peer, in `0..PEERS_MAX`. The node assigns it, and it stays bound to one node ID.
+/// Process-local index of a peer, in `0..PEERS_MAX`. The node assigns it, and reuses the index of a
+/// former member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PeerIndex(pub u8);
 
@@ -88,7 +93,7 @@ pub struct ReplicationConfig {
     /// Capacity of the change log, in entries of 4 bytes. A peer that falls further behind gets a resync.
     pub change_log_capacity: u32,
     /// Capacity of each of the two tombstone rings (local and received deletions). A tombstone takes about
-    /// 112 bytes.
+    /// 128 bytes.
     pub tombstone_capacity: u32,
     /// Idle time after which a session's latest state is sent to peers, since no further packet may follow.
     pub send_update_after_idle_ms: u32,
@@ -219,6 +224,9 @@ struct EnabledReplication {
     change_log: ChangeLog,
     /// Tombstones for deletions received from peers, so that a delayed update cannot resurrect a session.
     received_tombstones: TombstoneRing,
+    ended_ids: EndedIds,
+    /// While any peer is missing this node's deletions, the last time at which such a peer received sessions.
+    absent_peer_last_linked_at: Option<Now>,
     session_meta: SessionMetaTable,
     idle_queries: Vec<(SlotId, SessionId)>,
     dead_peer_relay_scan: Option<DeadPeerRecordRelayScan>,
@@ -279,6 +287,9 @@ impl Replication {
     #[inline]
     pub(in crate::engine) fn clear_replication_meta(&mut self, sessions: &Sessions, slot: SlotId) {
         self.schedule_deferred_retry(sessions, slot);
+        if self.is_known_to_absent_peer(sessions, slot) {
+            self.mark_tombstone_awaited(sessions.cold_lines(slot).id());
+        }
         if let Some(r) = &mut self.active {
             r.session_meta.clear(slot);
         }
@@ -309,6 +320,8 @@ impl Replication {
             session_meta,
             idle_queries: Vec::with_capacity(QUEUED_IDLE_QUERIES_MAX),
             dead_peer_relay_scan: None,
+            ended_ids: EndedIds::new(sessions.capacity()),
+            absent_peer_last_linked_at: None,
             deferred_records: DeferredRecords::new(),
             alive_peers: 0,
             min_session_age_ms: 0,

@@ -273,11 +273,17 @@ impl Replication {
             return ResyncAction::Keep;
         }
         // Remove the session only if the owner itself reported the latest packet. The owner then knew
-        // everything that this node knows.
+        // everything that this node knows. A node that has forwarded the session cannot be sure of that,
+        // because the owner's report may be an echo of its own packet.
         let meta = r.session_meta.get(slot);
         let is_peer_reported = meta.has_flag(meta_flag::PEER_REPORTED_PACKET)
             && meta.peer_last_seen_ms == sessions.hot(slot).last_seen_ms;
-        if generation.is_some() && is_peer_reported && meta.last_seen_by_peer_index == peer.0 {
+        if generation.is_some()
+            && is_peer_reported
+            && meta.last_seen_by_peer_index == peer.0
+            && meta.has_flag(meta_flag::NO_LOCAL_PACKET)
+            && !meta.has_flag(meta_flag::CLAIM_REFUSED)
+        {
             ResyncAction::Remove
         } else {
             ResyncAction::SendToOwner

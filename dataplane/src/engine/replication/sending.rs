@@ -8,7 +8,7 @@ use super::{ChangeLogOverrun, LoggedChange, Replication};
 use crate::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
 use crate::engine::sessions::Sessions;
 use crate::session::record::{ColdLines, DirectionState, SessionId};
-use crate::session::replica::DeletionRecord;
+use crate::session::replica::{DeletionClaim, DeletionRecord};
 use crate::session::tcp::track_flag;
 use crate::session::{Direction, EndReason};
 use crate::table::{HotLine, SlotId};
@@ -255,6 +255,7 @@ impl Replication {
         counters: &mut ReplicationCounters,
         slot: SlotId,
         reason: EndReason,
+        claim: Option<DeletionClaim>,
         now: Now,
     ) {
         let Some(r) = &self.active else { return };
@@ -266,7 +267,7 @@ impl Replication {
         {
             return;
         }
-        let deletion = deletion_record(sessions, slot, reason, now);
+        let deletion = DeletionRecord { claim, ..deletion_record(sessions, slot, reason, now) };
         self.add_and_log_tombstone(counters, &deletion, now);
     }
 
@@ -308,6 +309,7 @@ pub(in crate::engine) fn deletion_record(
         id: sessions.cold_lines(slot).id(),
         tuple: sessions.original_tuple(slot),
         reason,
+        claim: None,
         idle_ms: sessions.hot(slot).idle_ms(now.wrapping_ms_u32()),
         tcp_tracking_flags: replicated_directions(sessions, slot).map(|f| f.tcp_tracking_flags),
     }

@@ -3,14 +3,11 @@
 
 use crate::addr::{Tuple, proto};
 use crate::session::record::SessionId;
-use crate::session::replica::DeletionRecord;
+use crate::session::replica::{DeletionClaim, DeletionRecord};
 use crate::session::{EndReason, State, tcp};
 use crate::time::Now;
 
 const NO_INDEX: u32 = u32::MAX;
-/// Size of the hash tables that summarize overwritten tombstones of final deletions (those for any reason but
-/// ageing). Large enough that most session IDs do not collide.
-const OVERWRITTEN_TOMBSTONE_HASH_SLOTS: usize = 1 << 16;
 
 /// The per-direction state flags from a session's tombstone, if it has one. A peer that revives the session
 /// may not know all of them.
@@ -29,6 +26,9 @@ pub(super) struct Tombstone {
     pub id: SessionId,
     pub tuple: Tuple,
     pub reason: EndReason,
+    pub claim: Option<DeletionClaim>,
+    /// True if a peer that has the session was absent when the session was removed.
+    pub is_awaited_by_absent_peer: bool,
     pub tcp_tracking_flags: [u8; 2],
     /// Time of the last packet known to the node that deleted the session. Negative if it precedes the start
     /// of this process.
@@ -49,6 +49,8 @@ impl Tombstone {
             id: deletion.id,
             tuple: deletion.tuple,
             reason: deletion.reason,
+            claim: deletion.claim,
+            is_awaited_by_absent_peer: false,
             tcp_tracking_flags: deletion.tcp_tracking_flags,
             last_seen_ms: last_seen_ms(deletion, now),
             reason_recorded_at_ms: now.0,
@@ -56,6 +58,18 @@ impl Tombstone {
             sender_peer_index,
             next_in_bucket: NO_INDEX,
             is_in_use: true,
+        }
+    }
+
+    fn is_final(&self) -> bool {
+        self.reason.overrides_newer_activity() && self.claim.is_none()
+    }
+
+    /// Returns true if the session has ended for good, whatever a peer may report about it.
+    pub(super) fn proves_end(&self) -> bool {
+        match self.reason {
+            EndReason::Superseded => is_permanently_replaceable(self.tuple.protocol, self.tcp_tracking_flags),
+            _ => self.is_final() || tcp::have_both_sent_fin(self.tcp_tracking_flags),
         }
     }
 
@@ -68,6 +82,7 @@ impl Tombstone {
             id: self.id,
             tuple: self.tuple,
             reason: self.reason,
+            claim: self.claim,
             idle_ms: self.idle_ms(now),
             tcp_tracking_flags: self.tcp_tracking_flags,
         }
@@ -83,15 +98,6 @@ fn id_hash(id: SessionId) -> u64 {
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-fn overwritten_tombstone_hash_slot(id: SessionId) -> usize {
-    (id_hash(id) >> 20) as usize % OVERWRITTEN_TOMBSTONE_HASH_SLOTS
-}
-
-/// Returns a non-zero fingerprint that distinguishes session IDs in the same hash slot.
-fn session_id_fingerprint(id: SessionId) -> u32 {
-    (id_hash(id) >> 32) as u32 | 1
-}
-
 /// A bounded ring of tombstones with a hash index by session ID.
 pub(super) struct TombstoneRing {
     ring: Vec<Tombstone>,
@@ -103,12 +109,6 @@ pub(super) struct TombstoneRing {
     /// The highest `creation_time_and_serial` of any tombstone so far. A new session usually has a higher one, so
     /// its lookups end without a cache miss.
     newest_id: u64,
-    /// Indexed by a hash of the session ID: the `reason_recorded_at_ms` of the latest final deletion whose tombstone was
-    /// overwritten, or 0 if none.
-    overwritten_final_deletion_times_ms: Box<[u64]>,
-    /// Indexed by the same hash: the fingerprint of the latest cleared or denied session whose tombstone was
-    /// overwritten, or 0 if none.
-    overwritten_revoked_fingerprints: Box<[u32]>,
 }
 
 impl TombstoneRing {
@@ -121,23 +121,7 @@ impl TombstoneRing {
             bucket_heads: vec![NO_INDEX; capacity.next_power_of_two()].into_boxed_slice(),
             in_use_count: 0,
             newest_id: 0,
-            overwritten_final_deletion_times_ms: vec![0; OVERWRITTEN_TOMBSTONE_HASH_SLOTS].into_boxed_slice(),
-            overwritten_revoked_fingerprints: vec![0; OVERWRITTEN_TOMBSTONE_HASH_SLOTS].into_boxed_slice(),
         }
-    }
-
-    /// Returns the time of the latest overwritten final deletion in the hash slot of `id`, or 0. A final
-    /// deletion of `id` recorded after that time still has its tombstone.
-    pub(super) fn last_overwritten_final_deletion_ms(&self, id: SessionId) -> u64 {
-        self.overwritten_final_deletion_times_ms[overwritten_tombstone_hash_slot(id)]
-    }
-
-    /// Returns true if the session was cleared or denied and its tombstone has been overwritten. False
-    /// negatives are possible, because a later session can replace the fingerprint.
-    pub(super) fn has_overwritten_revocation_tombstone(&self, id: SessionId) -> bool {
-        id.creation_time_and_serial <= self.newest_id
-            && self.overwritten_revoked_fingerprints[overwritten_tombstone_hash_slot(id)]
-                == session_id_fingerprint(id)
     }
 
     pub(super) fn in_use_count(&self) -> u32 {
@@ -167,11 +151,14 @@ impl TombstoneRing {
         }
     }
 
-    /// Merges another deletion record into a tombstone. A final reason (any but ageing) is never replaced,
-    /// the later last-seen time wins, and the state flags are combined.
+    /// Merges another deletion record into a tombstone. A final deletion is never replaced, and an expiry
+    /// replaces only another expiry. The later last-seen time wins, and the state flags are combined.
     pub(super) fn merge_deletion(&mut self, index: u32, deletion: &DeletionRecord, now: Now) {
         let Some(tombstone) = self.get_mut(index) else { return };
-        if !tombstone.reason.overrides_newer_activity() {
+        if !tombstone.is_final()
+            && (deletion.reason != EndReason::Aged || tombstone.reason == EndReason::Aged)
+        {
+            tombstone.claim = deletion.claim;
             (tombstone.reason, tombstone.reason_recorded_at_ms) = (deletion.reason, now.0);
         }
         tombstone.last_seen_ms = tombstone.last_seen_ms.max(last_seen_ms(deletion, now));
@@ -218,15 +205,6 @@ impl TombstoneRing {
             let old = self.ring[index];
             if old.is_in_use {
                 self.unlink(index as u32);
-                if old.reason.overrides_newer_activity() {
-                    let overwritten_ms = &mut self.overwritten_final_deletion_times_ms
-                        [overwritten_tombstone_hash_slot(old.id)];
-                    *overwritten_ms = old.reason_recorded_at_ms.max(*overwritten_ms);
-                }
-                if matches!(old.reason, EndReason::Cleared | EndReason::Denied) {
-                    self.overwritten_revoked_fingerprints[overwritten_tombstone_hash_slot(old.id)] =
-                        session_id_fingerprint(old.id);
-                }
             }
             (index, old.is_in_use.then_some(old))
         };

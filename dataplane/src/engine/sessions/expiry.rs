@@ -3,8 +3,8 @@
 //! There is no expiry queue. Lookups and the sweep compare a session's idle time with the effective timeout
 //! of its class. That timeout shrinks during aggressive ageing (J21).
 //!
-//! The timeout grows back no faster than time passes. An expired session therefore stays expired even if the
-//! sweep has not removed it yet, while all other sessions get the longer timeout.
+//! Until the sweep has removed the expired sessions, the timeout grows back no faster than time passes. An
+//! expired session therefore stays expired, while all other sessions get the longer timeout.
 
 use super::counters::EarlyExpiryCounters;
 use crate::injected_bug::{InjectedBug, is_injected};
@@ -24,10 +24,9 @@ const REPLICA_REFRESH_INTERVAL_MAX_MS: u32 = 30_000;
 /// Allowance for the sweep to find that a refresh is due and for the refresh to reach the peer.
 const REFRESH_DELAY_ALLOWANCE_MS: u32 = 1_500;
 
-/// When effective timeouts have been growing back for this long, they jump to their target, because the sweep
-/// has removed all expired sessions by then. A timeout of `never` would otherwise never be reached.
-const TIMEOUT_RAMP_UP_DEADLINE_MS: u64 = 600_000;
-
+/// Effective timeouts that are growing back jump to their target once this many passes of the sweep have ended
+/// without finding a session that the jump would revive. The first of these passes is a partial one.
+const RAMP_UP_QUIET_PASSES: u8 = 3;
 /// The longest time for which the XDP fast path waits for a TCP handshake to complete.
 const FASTPATH_HANDSHAKE_TIMEOUT_MAX_MS: u32 = 256;
 
@@ -75,8 +74,8 @@ impl TimeoutClassDurations {
 /// Tracks effective timeouts while they grow back to their target values.
 #[derive(Clone, Copy, Default)]
 struct TimeoutRampUp {
-    /// Total increase so far.
-    total_increase_ms: u64,
+    /// See `RAMP_UP_QUIET_PASSES`.
+    quiet_passes: u8,
     /// True if the timeouts are growing because aggressive ageing has ended.
     after_aggressive_ageing: bool,
 }
@@ -125,8 +124,8 @@ impl ExpiryTimes {
         let after_aggressive_ageing = self.is_aggressive && !is_aggressive;
         self.is_aggressive = is_aggressive;
         self.recompute_effective_timeouts();
-        if let Some(ramp_up) = &mut self.ramp_up {
-            ramp_up.after_aggressive_ageing |= after_aggressive_ageing;
+        if after_aggressive_ageing && let Some(ramp_up) = &mut self.ramp_up {
+            *ramp_up = TimeoutRampUp { quiet_passes: 0, after_aggressive_ageing };
         }
     }
 
@@ -156,15 +155,32 @@ impl ExpiryTimes {
         }
     }
 
+    /// Records that the sweep has found an expired session that it may not be able to remove at once.
+    pub(in crate::engine) fn note_expired_session(&mut self, class: TimeoutClassId, idle_ms: u32) {
+        if idle_ms <= self.configured_timeout_ms(class)
+            && let Some(ramp_up) = &mut self.ramp_up
+        {
+            ramp_up.quiet_passes = 0;
+        }
+    }
+
+    /// Records the end of a pass of the sweep, which may restore the full timeouts.
+    pub(in crate::engine) fn finish_sweep_pass(&mut self) {
+        let Some(ramp_up) = self.ramp_up.as_mut().filter(|_| !self.is_suspended) else { return };
+        ramp_up.quiet_passes += 1;
+        if ramp_up.quiet_passes == RAMP_UP_QUIET_PASSES {
+            self.ramp_up_timeouts_by(u64::MAX);
+        }
+    }
+
+    /// Returns true while aggressive ageing shortens the timeouts, or they are still growing back.
+    pub(in crate::engine) fn are_timeouts_reduced(&self) -> bool {
+        self.is_aggressive || self.ramp_up.is_some_and(|ramp_up| ramp_up.after_aggressive_ageing)
+    }
+
     #[cold]
     fn ramp_up_timeouts_by(&mut self, step_ms: u64) {
-        let Some(ramp_up) = &mut self.ramp_up else { return };
-        ramp_up.total_increase_ms += step_ms;
-        let step_ms = if ramp_up.total_increase_ms < TIMEOUT_RAMP_UP_DEADLINE_MS {
-            u32::try_from(step_ms).unwrap_or(u32::MAX)
-        } else {
-            u32::MAX
-        };
+        let step_ms: u32 = u32::try_from(step_ms).unwrap_or(u32::MAX);
         self.effective_timeout_ms_by_class.iter_mut().for_each(|ms| *ms = ms.saturating_add(step_ms));
         self.recompute_effective_timeouts();
     }
@@ -307,12 +323,10 @@ impl ExpiryTimes {
         idle_ms: u32,
         reaped: &mut EarlyExpiryCounters,
     ) {
-        let by_aggressive_ageing =
-            self.is_aggressive || self.ramp_up.is_some_and(|ramp_up| ramp_up.after_aggressive_ageing);
         match self.class_timeouts(class) {
             None => {}
             Some(timeouts) if idle_ms > timeouts.timeout_ms => {}
-            Some(timeouts) if !by_aggressive_ageing || idle_ms <= timeouts.aggressive_timeout_ms => {
+            Some(timeouts) if !self.are_timeouts_reduced() || idle_ms <= timeouts.aggressive_timeout_ms => {
                 reaped.half_open += 1
             }
             Some(timeouts) if timeouts.has_early_cutoff => reaped.early_cutoff += 1,

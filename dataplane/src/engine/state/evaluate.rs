@@ -89,14 +89,21 @@ impl ShardState {
         Some(self.reject_if_nat_invalid(slot, self.policy_input(slot).evaluate(self.policy.as_ref()?)))
     }
 
-    /// Returns true if a session that the active policy no longer permits must be kept, because the policy is
-    /// awaiting confirmation and may be rolled back. Multicast sessions are never kept. Neither is a non-TCP
-    /// session that has lost only its NAT address, because its next packet creates a new session.
+    /// Returns true if a session that the active policy does not permit must be kept, because that policy may
+    /// not last: it is awaiting confirmation, or a newer revision has permitted the session. Blocked and
+    /// multicast sessions are never kept. Neither is a non-TCP session that has lost only its NAT address,
+    /// because its next packet creates a new session.
     pub(in crate::engine) fn is_kept_until_policy_confirmed(&self, slot: SlotId) -> bool {
-        let Some(policy) = self.policy.as_ref().filter(|_| self.is_policy_unconfirmed) else { return false };
+        let Some(policy) = &self.policy else { return false };
+        let is_policy_outdated: bool = self.replication.is_enabled()
+            && self.sessions.cold_lines(slot).policy_revision > policy.revision()
+            && (self.sessions.is_shared_with_peer(slot) || !self.may_have_standalone_policy_revision(slot));
         let hot = self.sessions.hot(slot);
-        let is_denied = || self.policy_input(slot).evaluate(policy).action != Action::Permit;
-        !is_multicast_session(hot) && (hot.protocol == proto::TCP || is_denied())
+        if !is_policy_outdated && !self.is_policy_unconfirmed || is_multicast_session(hot) {
+            return false;
+        }
+        let decision: PolicyDecision = self.policy_input(slot).evaluate(policy);
+        !decision.is_address_blocked && (hot.protocol == proto::TCP || decision.action != Action::Permit)
     }
 
     /// Records the matching rule, the application and the active policy revision in the session.
@@ -108,11 +115,13 @@ impl ShardState {
         cold.policy_revision = revision;
     }
 
-    /// Returns true if the session was created before this node joined the cluster and is due for
+    /// Returns true if this node created the session before it joined the cluster and is due for
     /// re-evaluation. Its revision number may then refer to a standalone policy, not to a cluster revision.
     pub(super) fn may_have_standalone_policy_revision(&self, slot: SlotId) -> bool {
-        let created_ms = self.sessions.cold_lines(slot).created_ms as i64;
-        created_ms < self.joined_cluster_at.0 as i64 && self.needs_reevaluation(slot)
+        let cold = self.sessions.cold_lines(slot);
+        cold.id_incarnation == self.config.incarnation
+            && (cold.created_ms as i64) < self.joined_cluster_at.0 as i64
+            && self.needs_reevaluation(slot)
     }
 
     /// Restarts the idle timer if the session has already exceeded its new, shorter timeout. The new timeout

@@ -51,6 +51,7 @@ use crate::group::VirtualAddresses;
 use crate::route::RouteSnapshot;
 use crate::session::EndReason;
 use crate::session::owner::ClusterLivenessView;
+use crate::session::replica::DeletionClaim;
 use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError};
 use crate::time::Now;
 use admission::HitEventThrottle;
@@ -112,6 +113,8 @@ pub struct ShardState {
     pub(in crate::engine) policy: Option<Arc<Policy>>,
     /// Current contents of the address lists. They persist across policy changes.
     address_lists: Arc<AddressListSnapshot>,
+    /// Time at which a committed change of the address lists last took effect.
+    lists_changed_at: Now,
     /// Number of times a policy has been activated or withdrawn. `policy_stamp` is derived from it.
     policy_generation: u32,
     pub(in crate::engine) policy_stamp: PolicyActivationStamp,
@@ -163,6 +166,7 @@ impl ShardState {
             config,
             policy: None,
             address_lists: Arc::default(),
+            lists_changed_at: Now(0),
             policy_generation: 0,
             policy_stamp: PolicyActivationStamp::from(0),
             is_policy_unconfirmed: false,
@@ -208,6 +212,9 @@ impl ShardState {
     /// previous lists, so that the caller can free them outside the worker.
     pub fn set_address_lists(&mut self, address_lists: Arc<AddressListSnapshot>) -> Arc<AddressListSnapshot> {
         self.policy = self.policy.as_ref().map(|policy| Arc::new(policy.with_address_lists(&address_lists)));
+        if address_lists.raft_index != self.address_lists.raft_index {
+            self.lists_changed_at = self.clock;
+        }
         std::mem::replace(&mut self.address_lists, address_lists)
     }
 
@@ -240,7 +247,8 @@ impl ShardState {
         self.is_policy_stale
     }
 
-    /// Records that a replica was inserted, so that the forwarder can release packets parked for it.
+    /// Records that a peer has sent a session or completed its handshake, so that the forwarder can release
+    /// the packets parked for it.
     fn note_new_replica(&mut self, key: SessionKey, hash: u64) {
         if self.queued_packet_waits.awaits_sessions
             && self.replication_progress.new_replicas.len() < MAX_NEW_REPLICA_NOTIFICATIONS
@@ -339,6 +347,18 @@ impl ShardState {
     /// Ends a session: counts the removal, reports it to peers, watchers and the log, and frees the slot
     /// immediately.
     pub(in crate::engine) fn end_session(&mut self, slot: SlotId, reason: EndReason) {
+        let claim: Option<DeletionClaim> =
+            if reason == EndReason::Aged { self.expiry_claim(slot) } else { None };
+        self.end_session_with_claim(slot, reason, claim);
+    }
+
+    /// Like `end_session`, but peers keep the session if `claim` does not hold for them.
+    pub(in crate::engine) fn end_session_with_claim(
+        &mut self,
+        slot: SlotId,
+        reason: EndReason,
+        claim: Option<DeletionClaim>,
+    ) {
         self.sessions.unoffload(slot);
         if self.sessions.cold_lines(slot).needs_tcp_state_recompute != 0 {
             self.apply_fastpath_tcp_flags(slot);
@@ -355,6 +375,7 @@ impl ShardState {
             &mut self.counters.replication,
             slot,
             reason,
+            claim,
             self.clock,
         );
         self.report_session_end(slot, reason);

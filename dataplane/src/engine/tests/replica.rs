@@ -7,6 +7,7 @@ use crate::session::owner::{ClusterLivenessView, NodeIncarnation};
 mod admission;
 mod ageing;
 mod basic;
+mod claims;
 mod collisions;
 mod converge;
 #[cfg(feature = "corrupt")]
@@ -16,6 +17,7 @@ mod nat;
 mod partitions;
 mod resyncs;
 mod simulation_regressions;
+mod split_directions;
 mod tcp_windows;
 
 pub(super) fn incarnation_of(node: u16) -> NodeIncarnation {
@@ -61,6 +63,24 @@ impl EngineCluster {
         let lab = self.node(node);
         lab.engine.shard_state.set_cluster_view(Arc::new(view));
         lab.engine.release_queued_packets(lab.now);
+    }
+
+    /// Gives every node a view in which it is alone.
+    pub(super) fn partition(&mut self) {
+        for node in 1..=self.nodes.len() as u16 {
+            self.set_view(node, &[node]);
+            let lab = self.node(node);
+            lab.engine.shard_state.set_absent_peer_last_linked_at(Some(lab.now));
+        }
+    }
+
+    /// Ends a partition in the views of all nodes, without exchanging records.
+    pub(super) fn heal(&mut self) {
+        let all: Vec<u16> = (1..=self.nodes.len() as u16).collect();
+        for node in &all {
+            self.set_view(*node, &all);
+            self.node(*node).engine.shard_state.set_absent_peer_last_linked_at(None);
+        }
     }
 
     pub(super) fn node(&mut self, node: u16) -> &mut EngineLab {

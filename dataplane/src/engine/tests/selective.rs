@@ -75,6 +75,7 @@ fn peer_records_for_excluded_sessions_are_refused() {
         id: local.id,
         tuple: local.directions[0].tuple,
         reason: EndReason::Cleared,
+        claim: None,
         idle_ms: 0,
         tcp_tracking_flags: [0; 2],
     };

@@ -38,10 +38,72 @@ pub struct UnverifiedSegments {
 
 impl UnverifiedSegments {
     fn record(&mut self, direction: Direction, tcp: &TcpHeaderFields) {
-        self.end_seq[direction] = tcp.seq.wrapping_add(tcp.sequence_space_len());
+        let end: u32 = tcp.seq.wrapping_add(tcp.sequence_space_len());
+        // A FIN stays recorded while its sender acknowledges or retransmits.
+        if !self.has_fin(direction) || self.end_seq[direction].wrapping_sub(end) > allowed_seq_lag(0) {
+            self.end_seq[direction] = end;
+            self.tcp_flags_by_direction[direction] = tcp.flags.into();
+        }
         self.ack[direction] = tcp.ack;
         self.unscaled_window[direction] = tcp.window.max(1);
-        self.tcp_flags_by_direction[direction] = tcp.flags.into();
+    }
+
+    fn has_fin(&self, direction: Direction) -> bool {
+        self.tcp_flags_by_direction[direction] & u16::from(tcp_flags::FIN) != 0
+    }
+
+    /// Accepts each FIN whose exact end the opposite direction has acknowledged, where either the FIN or the
+    /// acknowledgement is an unverified segment. The other half usually comes from a peer. Also accepts an
+    /// unverified FIN that has turned out to be at exactly the expected sequence number.
+    pub fn confirm_fins(&self, directions: &mut [DirectionState; 2]) {
+        for direction in Direction::BOTH {
+            let opposite: Direction = direction.opposite();
+            let ack: u32 = directions[opposite].ack_max;
+            let own: &mut DirectionState = &mut directions[direction];
+            if self.has_fin(direction)
+                && !own.has_flags(track_flag::FIN)
+                && self.end_seq[direction] == own.seq_max.wrapping_add(1)
+            {
+                own.record_segment_end(self.end_seq[direction], true, true);
+            }
+            // The verified half gives the FIN's end, and the unverified half must match it.
+            let (fin_end, is_matched): (u32, bool) = match own.has_flags(track_flag::FIN) {
+                true => {
+                    (own.seq_max, self.segment_end(opposite).is_some() && self.ack[opposite] == own.seq_max)
+                }
+                false => (ack, self.has_fin(direction) && ack != 0 && self.end_seq[direction] == ack),
+            };
+            if is_matched {
+                own.seq_max = fin_end;
+                own.tcp_tracking_flags &= !track_flag::FIN_UNVERIFIED;
+                own.tcp_tracking_flags |= track_flag::FIN | track_flag::FIN_ACKED;
+            }
+        }
+    }
+
+    /// Records a RST whose sequence number cannot be verified yet. It corroborates no other segment.
+    pub(super) fn record_rst(&mut self, direction: Direction, tcp: &TcpHeaderFields) {
+        if !self.has_fin(direction) {
+            (self.end_seq[direction], self.unscaled_window[direction]) = (tcp.seq, 0);
+            self.tcp_flags_by_direction[direction] = tcp_flags::RST.into();
+        }
+    }
+
+    /// Accepts each recorded RST that a peer's report has shown to be at exactly the expected sequence number.
+    /// Do not call this for every segment, which would give a forged RST many chances to match.
+    pub fn confirm_rsts(&self, directions: &mut [DirectionState; 2]) {
+        for direction in Direction::BOTH {
+            let (seq, expected) = (
+                self.end_seq[direction],
+                [directions[direction].seq_max, directions[direction.opposite()].ack_max],
+            );
+            if self.tcp_flags_by_direction[direction] == u16::from(tcp_flags::RST)
+                && seq != 0
+                && expected.contains(&seq)
+            {
+                directions[direction].tcp_tracking_flags |= track_flag::RST;
+            }
+        }
     }
 
     /// Returns the end sequence number of the unverified segment in direction `direction`, if there is one.
@@ -84,8 +146,7 @@ impl UnverifiedSegments {
         );
         own.record_segment_end(seq_max(tcp.seq.wrapping_add(tcp.sequence_space_len()), ack), false, false);
         (own.ack_max, own.window_right_edge) = (tcp.ack, tcp.ack);
-        let is_fin = self.tcp_flags_by_direction[direction.opposite()] & u16::from(tcp_flags::FIN) != 0
-            && seq_le(tcp.ack, end);
+        let is_fin = self.has_fin(direction.opposite()) && seq_le(tcp.ack, end);
         other.record_segment_end(seq_max(end, tcp.ack), is_fin, false);
         let window = u32::from(window) << other.window_scale(own);
         other.window_max = other.window_max.max(window).max(1);
@@ -211,7 +272,11 @@ pub(super) fn try_learn_from_segment(
         return false;
     }
     if tcp.flags & tcp_flags::FIN != 0 && tcp.seq == own.seq_max {
-        // A FIN at exactly the expected sequence number is always accepted.
+        // A FIN at exactly the expected sequence number is always accepted. So is its acknowledgement
+        // number, which may be the only evidence of how far the opposite direction has advanced.
+        if !are_seq_and_ack_plausible(own, other, tcp) {
+            (own.ack_max, own.window_right_edge) = (tcp.ack, tcp.ack);
+        }
         own.tcp_tracking_flags |= track_flag::FIN;
         own.seq_max = tcp.seq.wrapping_add(tcp.sequence_space_len());
     }

@@ -116,7 +116,15 @@ impl ConnectionTracker<'_> {
                 || (self.unverified_segments.is_some()
                     && is_either_direction_idle(self.last_seen_locally_ms, now));
             let (own, other) = own_and_other_direction(self.directions, direction);
-            observe_rst(own, other, tcp, stale, bounds_uncertain)
+            let result: TrackingResult = observe_rst(own, other, tcp, stale, bounds_uncertain);
+            if result == TrackingResult::Ignored
+                && bounds_uncertain
+                && tcp.seq != other.ack_max
+                && let Some(unverified) = &mut self.unverified_segments
+            {
+                unverified.record_rst(direction, tcp);
+            }
+            result
         } else {
             let state =
                 derive_state(self.directions[0].tcp_tracking_flags, self.directions[1].tcp_tracking_flags);
@@ -227,6 +235,7 @@ impl ConnectionTracker<'_> {
         if let Some(unverified) = self.unverified_segments.as_deref_mut()
             && try_learn_from_segment(unverified, direction, own, other, tcp)
         {
+            unverified.confirm_fins(self.directions);
             self.resumed_local_seq_tracking |= self.last_seen_locally_ms[direction] == 0;
             self.last_seen_locally_ms[direction] = now;
         }

@@ -66,8 +66,9 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .into_router()
         .route_layer(from_fn_with_state(node.clone(), reject_on_witness));
     #[cfg(feature = "corrupt")]
-    let dataplane_routes =
-        dataplane_routes.route("/v1/test/corrupt", axum::routing::post(verify::corrupt_session_for_test));
+    let dataplane_routes = dataplane_routes
+        .route("/v1/test/corrupt", axum::routing::post(verify::corrupt_session_for_test))
+        .route("/v1/test/forget", axum::routing::post(verify::forget_sessions_for_test));
     let general_routes = RouterBuilder::<OperatorCaller>::new()
         .route_json(request::Version, async |_: Arc<Node>| Ok(Version::current()))
         .route_json(request::Status, async |node: Arc<Node>| Ok(node.status().await))

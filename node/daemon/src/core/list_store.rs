@@ -39,6 +39,8 @@ struct AddressListState {
     /// The cluster's committed state, or `None` on a standalone node. It is newer than this node's Raft state
     /// after [`AddressListStore::adopt_committed_lists`].
     committed_lists: Option<AddressLists>,
+    /// The Raft index up to which this node has applied the cluster state.
+    applied_index: u64,
     active_lists: AddressLists,
     /// The reason why the file does not match `local_lists`.
     save_error: Option<String>,
@@ -115,7 +117,9 @@ impl AddressListStore {
     pub(crate) fn reconcile_with_cluster(&self, cluster: Option<&LocalClusterMember>) {
         let mut state = lock(&self.state);
         if let Some(cluster) = cluster {
-            let committed: AddressLists = cluster.subscribe_state().borrow().address_lists.clone();
+            let cluster_state = cluster.subscribe_state().borrow().clone();
+            state.applied_index = cluster_state.applied_index;
+            let committed: AddressLists = cluster_state.address_lists.clone();
             self.set_committed_lists(&mut state, committed, cluster.local_node_id() == FOUNDER_NODE_ID);
         }
         self.publish_active_lists(&mut state);
@@ -241,6 +245,7 @@ impl AddressListStore {
             lists: lists.collect(),
             retired_addresses: retired_addresses.collect(),
             blocked_addresses,
+            raft_index: addresses.raft_index,
         };
         for (number, block) in
             next.blocked_prefixes.iter().filter(|(number, _)| !before.blocked_prefixes.contains_key(number))
@@ -259,7 +264,10 @@ impl AddressListStore {
         }
         state.active_lists = next;
         if snapshot != *addresses {
-            self.address_snapshot.send_replace(Arc::new(snapshot));
+            // Adopted lists are newer than the applied state.
+            let last_change: u64 = state.committed_lists.as_ref().map_or(0, |it| it.change_indices.newest());
+            let raft_index: u64 = state.applied_index.max(last_change);
+            self.address_snapshot.send_replace(Arc::new(AddressListSnapshot { raft_index, ..snapshot }));
         }
     }
 

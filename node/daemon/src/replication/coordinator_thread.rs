@@ -106,6 +106,7 @@ impl CoordinatorThread {
             CoordinatorMessage::SetMembers(nodes, witnesses) => {
                 c.set_members(&nodes, now);
                 c.set_witnesses(&witnesses, now);
+                lock(&self.replication.peer_slots).set_members(nodes);
             }
             CoordinatorMessage::GroupRequest(request) => {
                 c.with_election_view(|view| self.group_manager.handle_operator_request(request, view, now))
@@ -189,12 +190,12 @@ impl CoordinatorThread {
                     replication.broadcast_to_shards(|| ShardMessage::SetView(view.clone()));
                 }
                 CoordinatorCommand::PeerDied { incarnation } => {
-                    if let Some(peer) = replication.allocate_peer_index(incarnation.node) {
+                    if let Some(peer) = replication.peer_index(incarnation.node) {
                         replication.broadcast_to_shards(|| ShardMessage::PeerDied { peer, incarnation });
                     }
                 }
                 CoordinatorCommand::StartResync { node, number } => {
-                    if let Some(peer) = replication.allocate_peer_index(node) {
+                    if let Some(peer) = replication.peer_index(node) {
                         replication.broadcast_to_shards(|| ShardMessage::StartResync { peer, number });
                     }
                 }

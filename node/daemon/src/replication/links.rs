@@ -35,7 +35,6 @@ impl LinkObserver for LinkHandler {
             ack_sender: feedback,
         } = link;
         let replication = &self.0;
-        let peer = replication.allocate_peer_index(incarnation.node)?;
         let workers = replication.workers.worker_count();
         if record_senders.len() != usize::from(workers) {
             tracing::error!(
@@ -48,6 +47,7 @@ impl LinkObserver for LinkHandler {
             );
             return None;
         }
+        let peer: PeerIndex = lock(&replication.peer_slots).link_up(incarnation.node)?;
         let progress = IncomingStreamProgress::new(stream_count, workers);
         for (inbox, batch_sender) in replication.shard_inboxes().iter().zip(record_senders) {
             let (progress, feedback) = (progress.clone(), feedback.clone());
@@ -110,7 +110,7 @@ impl LinkObserver for LinkHandler {
                 links.remove(&node);
             }
         }
-        if let Some(peer) = replication.allocate_peer_index(node) {
+        if let Some(peer) = lock(&replication.peer_slots).link_down(node) {
             replication.broadcast_to_shards(|| ShardMessage::LinkDown { peer, link });
         }
         replication.send_to_coordinator(CoordinatorMessage::LinkDown(node, link));

@@ -8,6 +8,7 @@
 //! | `witness` | The heartbeat thread of a witness, which reports the nodes that it can reach |
 //! | `lifecycle` | Starts and stops replication with the membership, and passes on members, policy and names |
 //! | `membership` | The members that take part in replication and heartbeats |
+//! | `peer_slots` | The peer index of each node |
 //! | `nat_ports` | The ports that this node may allocate for NAT |
 //! | `id_reclaim` | Frees name and timeout ids for the next policy |
 //! | `report` | Status reporting |
@@ -25,6 +26,7 @@ mod links;
 mod membership;
 mod nat_ports;
 mod occupancy;
+mod peer_slots;
 pub(crate) mod report;
 mod session_sync;
 mod witness;
@@ -43,7 +45,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, OnceLock};
 use tidegate_dataplane::addr::Tuple;
-use tidegate_dataplane::engine::{PEERS_MAX, PeerIndex, shard_for_flow_hash};
+use tidegate_dataplane::engine::{PeerIndex, shard_for_flow_hash};
 use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_dataplane::table::TupleHasher;
 use tidegate_dataplane::time::{Now, UptimeClock};
@@ -83,8 +85,7 @@ pub(crate) struct NodeReplicationState {
     tuple_hasher: TupleHasher,
     /// One inbox per worker, created when the node first becomes a member.
     shard_inboxes: OnceLock<Vec<ShardInbox>>,
-    /// Node ids by peer index. A node keeps its index for the life of the process.
-    node_by_peer_index: Mutex<Vec<u16>>,
+    peer_slots: Mutex<peer_slots::PeerSlots>,
     links_by_node: Mutex<BTreeMap<u16, links::EstablishedPeerLink>>,
     peer_counters_by_node: Mutex<BTreeMap<u16, PeerCounters>>,
     /// Read-locked while a batch from a peer is decoded and queued for the shards. The write lock pauses all
@@ -124,7 +125,7 @@ impl NodeReplicationState {
             journal,
             tuple_hasher: TupleHasher::new(engine_params.hash_key),
             shard_inboxes: OnceLock::new(),
-            node_by_peer_index: Mutex::default(),
+            peer_slots: Mutex::default(),
             links_by_node: Mutex::default(),
             peer_counters_by_node: Mutex::default(),
             incoming_batch_pause_lock: tokio::sync::RwLock::default(),
@@ -172,22 +173,14 @@ impl NodeReplicationState {
         self.should_run_coordinator.load(Ordering::Relaxed)
     }
 
-    /// Returns the node's peer index, allocating one if needed. Returns `None` if all indexes are taken.
-    fn allocate_peer_index(&self, node: u16) -> Option<PeerIndex> {
-        let mut node_by_peer_index = lock(&self.node_by_peer_index);
-        let index = node_by_peer_index.iter().position(|n| *n == node).unwrap_or(node_by_peer_index.len());
-        if index >= PEERS_MAX {
-            return None;
-        }
-        if index == node_by_peer_index.len() {
-            node_by_peer_index.push(node);
-        }
-        Some(PeerIndex(index as u8))
+    /// Returns the node's peer index, or `None` if it has never had a link.
+    fn peer_index(&self, node: u16) -> Option<PeerIndex> {
+        lock(&self.peer_slots).index_of(node)
     }
 
     /// Returns the node id for a peer index.
     fn node_for_peer(&self, peer: PeerIndex) -> Option<u16> {
-        lock(&self.node_by_peer_index).get(usize::from(peer.0)).copied()
+        lock(&self.peer_slots).node_of(peer)
     }
 
     fn shard_inboxes(&self) -> &[ShardInbox] {

@@ -115,11 +115,12 @@ impl NodeReplicationState {
             all_sessions_received: report.resync_complete,
             ..SyncPeer::default()
         };
-        let peer_index = lock(&self.node_by_peer_index).iter().position(|n| *n == report.node);
-        let parts = shards.iter().flat_map(|s| &s.peers);
-        parts
-            .filter(|p| Some(usize::from(p.peer.0)) == peer_index)
-            .for_each(|part| add_shard_status(&mut peer, part));
+        let peer_index = self.peer_index(report.node);
+        let parts = shards.iter().flat_map(|s| &s.peers).filter(|p| Some(p.peer) == peer_index);
+        parts.clone().for_each(|part| add_shard_status(&mut peer, part));
+        // A shard that has never agreed has `None`, which sorts first.
+        let agreed_at = parts.map(|part| part.tables_agreed_at).min().flatten();
+        peer.tables_agreed_age_ms = agreed_at.map(|at| self.now().ms_since(at));
         let transport_health = lock(&self.transport).as_ref().map(|e| e.stats());
         if let Some(link_health) =
             transport_health.and_then(|e| e.peers.into_iter().find(|p| p.node == report.node))
@@ -142,6 +143,7 @@ impl NodeReplicationState {
 fn add_shard_status(sum: &mut SyncPeer, part: &PeerReplicationStatus) {
     sum.unsent_session_updates += part.unsent_change_log_entries;
     sum.pending_bytes += part.pending_bytes;
+    sum.repaired_sessions += part.repaired_sessions;
     sum.pending_batches += part.batches_unacked;
     let (s, r) = (&part.sent, &part.received);
     let sent = [

@@ -65,6 +65,8 @@ pub(crate) const METRIC_DEFINITIONS: &[MetricDefinition] = &[
     ("sync_peer_in_sync", Gauge, "1 if the peer has all of this node's sessions"),
     ("sync_peer_lag_changes", Gauge, "Session changes not yet sent to the peer"),
     ("sync_peer_pending_bytes", Gauge, "Bytes not yet acknowledged by the peer"),
+    ("sync_peer_repaired_sessions_total", Counter, "Sessions that the comparison with the peer has repaired"),
+    ("sync_peer_tables_agreed_age_seconds", Gauge, "Time since the two session tables were last found equal"),
     ("sync_peer_sent_bytes_total", Counter, "Bytes of replication records sent to the peer"),
     ("sync_peer_received_bytes_total", Counter, "Bytes of replication records received from the peer"),
     ("sync_peer_records_sent_total", Counter, "Replication records sent to the peer, by kind"),

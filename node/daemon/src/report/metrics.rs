@@ -317,8 +317,12 @@ fn set_sync_metrics(status: &tidegate_api::SyncStatus) {
             ("sync_peer_pending_bytes", peer_status.pending_bytes as f64),
             ("sync_peer_sent_bytes_total", peer_status.bytes_sent as f64),
             ("sync_peer_received_bytes_total", peer_status.bytes_received as f64),
+            ("sync_peer_repaired_sessions_total", peer_status.repaired_sessions as f64),
         ] {
             set_metric(name, &[peer], value);
+        }
+        if let Some(age_ms) = peer_status.tables_agreed_age_ms {
+            set_metric("sync_peer_tables_agreed_age_seconds", &[peer], age_ms as f64 / 1000.0);
         }
         for (name, label, counts) in [
             ("sync_peer_records_sent_total", "kind", &peer_status.records_sent),

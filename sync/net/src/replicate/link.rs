@@ -132,8 +132,8 @@ impl LinkDownReason {
             LinkDownReason::Replaced(_) => (CloseCode::Replaced, "replaced by a newer connection".to_owned()),
             LinkDownReason::Rejected => (
                 CloseCode::Refused,
-                "one of the two daemons has run out of slots for peers. Restart the daemon that has been \
-                 running longer"
+                "one of the two daemons has no free slot for another peer. Check `tidegate cluster members` \
+                 on both nodes"
                     .to_owned(),
             ),
             LinkDownReason::PeerRemoved => (

@@ -12,13 +12,15 @@ mod validator;
 
 pub use dictionary::{MAX_LEARNED_NAMES_PER_PEER, NameTable, PeerNameTable};
 
+use super::comparison_message::{ComparisonMessage, RoundStep};
 use super::frame::FrameError;
 use super::message::{MAX_IDLE_QUERIES_PER_REQUEST, PolicyObjectKind, WireBatchItem, read_item, read_value};
-use super::record::WireIdleQuery;
+use super::record::{WireIdleQuery, WireSummary};
 use super::shard::ReceivedBatchItem;
 use dictionary::NameDictionary;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::session::owner::NodeIncarnation;
+use tidegate_dataplane::session::replica::SessionSummary;
 use tidegate_dataplane::time::Now;
 use validator::RecordValidator;
 
@@ -129,7 +131,7 @@ pub enum BatchReadError {
     /// A reply to an idle query names a shard that this node does not have.
     #[error("received a reply for session table shard {0}, which does not exist on this node")]
     UnknownShard(u16),
-    /// A request contains too many idle queries.
+    /// A request names too many sessions.
     #[error("the peer asked about {0} sessions in one request; the limit is {MAX_IDLE_QUERIES_PER_REQUEST}")]
     TooManyQueries(usize),
     /// A name definition has an unknown kind or an out-of-range ID.
@@ -288,6 +290,28 @@ impl BatchReader {
                 return Ok(());
             }
             WireBatchItem::Unknown => return Ok(()),
+            WireBatchItem::ComparisonRound(number, step) => {
+                let is_for_first_shard: bool = matches!(step, RoundStep::Digests { .. });
+                let item = ReceivedBatchItem::Comparison(ComparisonMessage::Round(number, step));
+                if is_for_first_shard {
+                    push_to_shard(decoded, 0, item)
+                } else {
+                    push_to_all_shards(decoded, &item)
+                }
+                return Ok(());
+            }
+            WireBatchItem::ComparedSessions(step, sessions) => {
+                let validate = |_: &RecordValidator, wire: &WireSummary| {
+                    let tuple: Tuple = validator::validate_dual_stack_tuple(&wire.tuple)?;
+                    Ok((
+                        shard_of(&tuple),
+                        SessionSummary { id: wire.id.into(), tuple, state_flags: wire.state_flags },
+                    ))
+                };
+                return self.split_by_shard(&sessions, decoded, validate, |sessions| {
+                    ReceivedBatchItem::Comparison(ComparisonMessage::Sessions(step, sessions))
+                });
+            }
             WireBatchItem::Pinhole(pinhole) => {
                 let zones =
                     pinhole.zone_dictionary_indices.map(|zone| (PolicyObjectKind::Zone, zone.get().into()));
@@ -299,7 +323,13 @@ impl BatchReader {
                 .charge_record_to_rate_limit()
                 .and_then(|()| self.validator.validate_retained_timeout(&retained)),
             WireBatchItem::IdleQueries { number, queries } => {
-                return self.route_idle_queries_to_shards(number, &queries, decoded, shard_of);
+                decoded.record_counts.idle_queries += queries.len() as u64;
+                let validate = |validator: &RecordValidator, wire: &WireIdleQuery| {
+                    validator.validate_idle_query(wire).map(|query| (shard_of(&query.tuple), query))
+                };
+                return self.split_by_shard(&queries, decoded, validate, |queries| {
+                    ReceivedBatchItem::IdleQueries { number, queries }
+                });
             }
             WireBatchItem::SessionV4(session) => {
                 decoded.record_counts.sessions += 1;
@@ -332,15 +362,28 @@ impl BatchReader {
             WireBatchItem::DeletionV4(deletion) => {
                 decoded.record_counts.deletions += 1;
                 self.charge_record_to_rate_limit().and_then(|()| {
-                    self.validator
-                        .validate_deletion(validator::validate_ipv4_tuple(&deletion.tuple)?, &deletion)
+                    self.validator.validate_deletion(
+                        validator::validate_ipv4_tuple(&deletion.tuple)?,
+                        &deletion,
+                        None,
+                    )
+                })
+            }
+            WireBatchItem::ClaimedDeletion(deletion, claim) => {
+                decoded.record_counts.deletions += 1;
+                self.charge_record_to_rate_limit().and_then(|()| {
+                    let tuple: Tuple = validator::validate_dual_stack_tuple(&deletion.tuple)?;
+                    self.validator.validate_deletion(tuple, &deletion, Some(claim))
                 })
             }
             WireBatchItem::DeletionV6(deletion) => {
                 decoded.record_counts.deletions += 1;
                 self.charge_record_to_rate_limit().and_then(|()| {
-                    self.validator
-                        .validate_deletion(validator::validate_ipv6_tuple(&deletion.tuple)?, &deletion)
+                    self.validator.validate_deletion(
+                        validator::validate_ipv6_tuple(&deletion.tuple)?,
+                        &deletion,
+                        None,
+                    )
                 })
             }
         };
@@ -358,33 +401,31 @@ impl BatchReader {
         Ok(())
     }
 
-    fn route_idle_queries_to_shards(
+    /// Splits a request about several sessions into one item for each shard concerned. `validate` returns the
+    /// shard and the decoded form of one record.
+    fn split_by_shard<W, T: Clone>(
         &mut self,
-        number: u64,
-        queries: &[WireIdleQuery],
+        records: &[W],
         decoded: &mut DecodedBatch,
-        shard_of: &dyn Fn(&Tuple) -> u16,
+        validate: impl Fn(&RecordValidator, &W) -> Result<(u16, T), RejectReason>,
+        to_item: impl Fn(Vec<T>) -> ReceivedBatchItem,
     ) -> Result<(), BatchReadError> {
-        if queries.len() > MAX_IDLE_QUERIES_PER_REQUEST {
-            return Err(BatchReadError::TooManyQueries(queries.len()));
+        if records.len() > MAX_IDLE_QUERIES_PER_REQUEST {
+            return Err(BatchReadError::TooManyQueries(records.len()));
         }
-        decoded.record_counts.idle_queries += queries.len() as u64;
-        let mut by_shard = vec![Vec::new(); decoded.items_by_shard.len()];
-        for query in queries {
-            match self.charge_record_to_rate_limit().and_then(|()| self.validator.validate_idle_query(query))
-            {
-                Ok(query) => {
-                    if let Some(shard_items) = by_shard.get_mut(usize::from(shard_of(&query.tuple))) {
-                        shard_items.push(query);
+        let mut by_shard: Vec<Vec<T>> = vec![Vec::new(); decoded.items_by_shard.len()];
+        for record in records {
+            match self.charge_record_to_rate_limit().and_then(|()| validate(&self.validator, record)) {
+                Ok((shard, record)) => {
+                    if let Some(shard_records) = by_shard.get_mut(usize::from(shard)) {
+                        shard_records.push(record);
                     }
                 }
                 Err(reason) => decoded.rejected_by_reason[reason as usize] += 1,
             }
         }
-        for (shard, queries) in by_shard.into_iter().enumerate() {
-            if !queries.is_empty() {
-                push_to_shard(decoded, shard as u16, ReceivedBatchItem::IdleQueries { number, queries });
-            }
+        for (shard, records) in (0..).zip(by_shard).filter(|(_, records)| !records.is_empty()) {
+            push_to_shard(decoded, shard, to_item(records));
         }
         Ok(())
     }

@@ -106,6 +106,7 @@ fn deletion_of(replica: &SessionRecord) -> DeletionRecord {
         id: replica.origin.id,
         tuple: replica.origin.tuple,
         reason: EndReason::Closed,
+        claim: None,
         idle_ms: 3,
         tcp_tracking_flags: [track_flag::FIN | track_flag::FIN_ACKED, track_flag::FIN],
     }

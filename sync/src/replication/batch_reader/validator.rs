@@ -2,7 +2,8 @@
 
 use super::{BatchReaderConfig, RejectReason, dictionary::NameDictionary};
 use crate::replication::record::{
-    WireDeletion, WireIdleQuery, WireNatEndpoints, WirePinhole, WireRetainedTimeout, WireSession, WireTuple,
+    WireClaim, WireDeletion, WireIdleQuery, WireNatEndpoints, WirePinhole, WireRetainedTimeout, WireSession,
+    WireTuple,
 };
 use crate::replication::shard::ReceivedBatchItem;
 use tidegate_dataplane::addr::{Addr, Tuple, is_icmp_query_port, proto};
@@ -130,9 +131,14 @@ impl RecordValidator {
         &self,
         tuple: Tuple,
         record: &WireDeletion<A>,
+        claim: Option<WireClaim>,
     ) -> Result<(Tuple, ReceivedBatchItem), RejectReason> {
         let reason =
             *EndReason::ALL.get(usize::from(record.reason)).ok_or(RejectReason::UnknownDeletionReason)?;
+        let decode_claim = |claim: WireClaim| {
+            claim.decode().filter(|claim| claim.reason() == reason).ok_or(RejectReason::UnknownDeletionReason)
+        };
+        let claim = claim.map(decode_claim).transpose()?;
         if !record
             .tcp_state_flags
             .iter()
@@ -144,7 +150,14 @@ impl RecordValidator {
             (record.id.into(), record.idle_ms.get(), record.tcp_state_flags);
         Ok((
             tuple,
-            ReceivedBatchItem::Deletion(DeletionRecord { id, tuple, reason, idle_ms, tcp_tracking_flags }),
+            ReceivedBatchItem::Deletion(DeletionRecord {
+                id,
+                tuple,
+                reason,
+                claim,
+                idle_ms,
+                tcp_tracking_flags,
+            }),
         ))
     }
 
@@ -253,7 +266,7 @@ fn is_multicast_flow<A>(wire: &WireTuple<A>, dst: Addr) -> bool {
 }
 
 /// Validates a tuple of either address family, with IPv4 encoded as IPv4-mapped IPv6 addresses.
-fn validate_dual_stack_tuple(wire: &WireTuple<[u8; 16]>) -> Result<Tuple, RejectReason> {
+pub(super) fn validate_dual_stack_tuple(wire: &WireTuple<[u8; 16]>) -> Result<Tuple, RejectReason> {
     let WireTuple { src_port, dst_port, protocol, .. } = *wire;
     match (Addr::from_v6(wire.src).to_v4(), Addr::from_v6(wire.dst).to_v4()) {
         (Some(src), Some(dst)) => validate_ipv4_tuple(&WireTuple { src, dst, src_port, dst_port, protocol }),

@@ -2,6 +2,7 @@
 
 use crate::format::Format;
 use crate::replication::ResyncReason;
+use crate::replication::comparison_message::ComparisonMessage;
 use std::sync::Arc;
 use tidegate_dataplane::engine::{IdleQuery, PeerIndex};
 use tidegate_dataplane::names::NameRegistry;
@@ -40,6 +41,8 @@ pub enum ReceivedBatchItem {
     Pinhole(PinholeRecord),
     /// The idle timeout that the preceding session keeps from an earlier policy.
     RetainedTimeout(RetainedIdleTimeout),
+    /// A message of the background comparison.
+    Comparison(ComparisonMessage),
     /// Begins a resync: the sessions that the peer owns follow, up to the `ResyncEnd` with the same number.
     /// Delivered to every shard.
     ResyncBegin {
@@ -90,6 +93,7 @@ impl ReceivedBatchItem {
                 queries.iter_mut().for_each(|q| add_delay(&mut q.idle_ms))
             }
             ReceivedBatchItem::RetainedTimeout(_)
+            | ReceivedBatchItem::Comparison(_)
             | ReceivedBatchItem::ResyncBegin { .. }
             | ReceivedBatchItem::ResyncEnd { .. }
             | ReceivedBatchItem::QueriesAnswered { .. } => {}

@@ -15,17 +15,20 @@
 //! | `send` | batches from the change log and resyncs, back-pressure, acknowledgements |
 //! | `receive` | applying messages and items, incoming resyncs, sweeping stale sessions |
 //! | `idle_query` | idle queries before a shared session expires |
+//! | `comparison`, `repair` | background comparison of the tables, and repair of the differences |
 //! | `rtt` | round-trip time estimate |
 //! | `delay_baseline` | excess transit delay of a received batch, which is added to its ages |
 //! | `log_head_history` | log position from which local observations may not have reached all nodes |
 //! | `status` | status reporting |
 
 mod channel;
+mod comparison;
 mod delay_baseline;
 mod idle_query;
 mod log_head_history;
 mod peer;
 mod receive;
+mod repair;
 mod rtt;
 mod send;
 mod status;
@@ -42,6 +45,7 @@ use log_head_history::ChangeLogHeadHistory;
 use peer::PeerReplication;
 use std::sync::Arc;
 use tidegate_dataplane::engine::{PEERS_MAX, PeerIndex, ShardState};
+use tidegate_dataplane::injected_bug::{InjectedBug, is_injected};
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
@@ -81,6 +85,8 @@ pub struct ShardReplicatorConfig {
     /// How long tombstones are kept for a peer whose link is down. A peer that reconnects within this time
     /// resumes where it left off.
     pub tombstone_retention_ms: u64,
+    /// Interval between two background comparisons with a peer.
+    pub comparison_interval_ms: u64,
 }
 
 impl Default for ShardReplicatorConfig {
@@ -96,6 +102,7 @@ impl Default for ShardReplicatorConfig {
             idle_query_timeout_ms: 200,
             stall_threshold_ms: None,
             tombstone_retention_ms: 30_000,
+            comparison_interval_ms: 10_000,
         }
     }
 }
@@ -191,7 +198,9 @@ impl ShardReplicator {
         self.change_log_head_history.record_head_if_due(now, state.change_log_head());
         self.process_queued_messages(state, now, channel);
         self.sweep_stale_replicas(state, now, channel);
+        self.report_absent_peers(state, now);
         self.advance_idle_query_rounds(state, now);
+        self.advance_comparisons(state, now);
         self.send_due_records(state, now, channel);
         self.emit_resync_requests(state, now, channel);
         self.update_ack_state(state, now);
@@ -257,6 +266,30 @@ impl ShardReplicator {
     /// Returns the peer's state if `link` is its current link.
     fn peer_on_link_mut(&mut self, peer: PeerIndex, link: u64) -> Option<&mut PeerReplication> {
         self.peer_mut(peer).filter(|peer_state| peer_state.link_number == Some(link))
+    }
+
+    /// Tells the engine which sessions may exist on a peer that is missing this node's deletions.
+    fn report_absent_peers(&self, state: &mut ShardState, now: Now) {
+        let Some(view) = state.cluster_view() else { return };
+        let last_linked_at = self.peers.iter().flatten().filter_map(|peer| match peer.link_number {
+            None => Some(peer.link_down_at),
+            Some(_) => (peer.needs_resync || !view.is_alive(peer.incarnation)).then_some(now),
+        });
+        // A member that has never been linked may have the sessions that are older than this process.
+        let latest: Option<Now> = last_linked_at.max().or(view.has_unreachable_members.then_some(Now(0)));
+        state.set_absent_peer_last_linked_at(latest);
+    }
+
+    fn advance_comparisons(&mut self, state: &ShardState, now: Now) {
+        if is_injected(InjectedBug::RepairSkipped) {
+            return;
+        }
+        for peer in self.peers.iter_mut().flatten().filter(|peer| peer.link_number.is_some()) {
+            if self.cluster_format >= Format::FIRST_WITH_REPAIR && !peer.is_resyncing() {
+                peer.comparison.start_round_if_due(state, self.config.comparison_interval_ms, now);
+            }
+            peer.comparison.advance(state, peer.incarnation, now);
+        }
     }
 
     /// Emits the resync requests that are due, unless a resync in that direction is already running. A

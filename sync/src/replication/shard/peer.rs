@@ -1,5 +1,6 @@
 //! A shard's replication state for one peer.
 
+use super::comparison::Comparison;
 use super::delay_baseline::DelayBaseline;
 use super::rtt::RttEstimator;
 use super::status::{PeerReplicationStatus, ReceivedCounters, SentCounters};
@@ -147,6 +148,7 @@ pub(super) struct PeerReplication {
     pub(super) incarnation: NodeIncarnation,
     pub(super) link_number: Option<u64>,
     pub(super) link_down_at: Now,
+    pub(super) comparison: Comparison,
 
     // Send state.
     pub(super) batch_writer: BatchWriter,
@@ -222,6 +224,7 @@ impl PeerReplication {
             incarnation,
             link_number: None,
             link_down_at: Now(0),
+            comparison: Comparison::default(),
             batch_writer: BatchWriter::new(config.flush_threshold_bytes),
             batch_started_at: Now(0),
             last_batch_finished_at: Now(0),
@@ -262,6 +265,7 @@ impl PeerReplication {
     /// mark-and-sweep generation distinguishes its sessions from those that its previous incarnation sent.
     pub(super) fn reset_for_incarnation(&mut self, incarnation: NodeIncarnation, log_head: u64, now: Now) {
         self.incarnation = incarnation;
+        self.comparison.agreed_at = None;
         self.latest_resync_sweep_generation += 1;
         self.incarnation_first_sweep_generation = self.latest_resync_sweep_generation;
         self.is_peer_table_full = false;
@@ -316,6 +320,11 @@ impl PeerReplication {
         self.pending_idle_query_answers.clear();
         self.resync_counts_by_reason[reason as usize] += 1;
         self.outgoing_resync_request = Some(PendingResyncRequest::new(reason, now));
+    }
+
+    /// Returns true while a resync in either direction explains differences between the tables.
+    pub(super) fn is_resyncing(&self) -> bool {
+        self.needs_resync || self.incoming_resync.is_some()
     }
 
     /// Schedules a request for a resync from the peer, after a backoff.
@@ -414,6 +423,7 @@ impl PeerReplication {
         if self.batch_awaiting_ring_space.is_some()
             || self.outgoing_resync.is_some()
             || self.incoming_resync.is_some()
+            || self.comparison.has_pending_work()
         {
             return Some(PENDING_WORK_POLL_INTERVAL_MS);
         }
@@ -493,6 +503,8 @@ impl PeerReplication {
                 .or(self.pending_resync_request.as_ref())
                 .map(|request| request.reason),
             is_table_full: self.table_full_reported,
+            repaired_sessions: self.comparison.repairs.repaired_sessions,
+            tables_agreed_at: self.comparison.agreed_at,
             sent: self.sent_counters,
             received: self.received_counters,
             rejected_records_by_reason: self

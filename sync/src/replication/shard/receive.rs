@@ -3,6 +3,7 @@
 use super::peer::{IncomingResync, PeerReplication, PendingIdleQueryAnswer};
 use super::{ReceivedBatchItem, ResyncReason, ShardChannel, ShardEvent, ShardMessage, ShardReplicator};
 use crate::format::Format;
+use crate::replication::comparison_message::ComparisonMessage;
 use std::sync::Arc;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::engine::{ApplyOutcome, BATCH_MAX, PeerIndex, ShardState};
@@ -38,7 +39,7 @@ impl ShardReplicator {
                 return;
             };
             if let ShardMessage::Items { items, .. } = &message {
-                budget = budget.saturating_sub(items.len());
+                budget = budget.saturating_sub(items.iter().map(record_count).sum());
             }
             self.handle_message(message, state, now, channel);
         }
@@ -132,6 +133,13 @@ impl ShardReplicator {
             slot.as_ref().is_some_and(|peer_state| peer_state.incarnation == incarnation);
         let peer_state =
             slot.get_or_insert_with(|| Box::new(PeerReplication::new(peer, incarnation, &config)));
+        if peer_state.incarnation.node != incarnation.node {
+            // The index of a former member has been reused. The engine still has marks of its generations.
+            **peer_state = PeerReplication {
+                latest_resync_sweep_generation: peer_state.latest_resync_sweep_generation,
+                ..PeerReplication::new(peer, incarnation, &config)
+            };
+        }
         if !is_known_incarnation {
             peer_state.reset_for_incarnation(incarnation, state.change_log_head(), now);
         } else if peer_state.acked_below_seq < released_below && !peer_state.needs_resync {
@@ -139,6 +147,7 @@ impl ShardReplicator {
             peer_state.mark_out_of_sync(ResyncReason::Joined, state.change_log_head(), now);
         }
         peer_state.begin_link(link, streams, &config, now);
+        peer_state.comparison.begin_link(state, incarnation, streams, now);
     }
 
     fn apply_batch_item(
@@ -175,6 +184,15 @@ impl ShardReplicator {
             ReceivedBatchItem::Deletion(deletion) => {
                 let outcome = state.apply_deletion(peer, peer_state.incarnation, &deletion, now);
                 peer_state.count_apply_outcome(outcome, true, now, channel);
+            }
+            ReceivedBatchItem::Comparison(ComparisonMessage::Round(number, step)) => {
+                peer_state.comparison.receive(number, step, now)
+            }
+            ReceivedBatchItem::Comparison(_) if peer_state.is_resyncing() => {
+                peer_state.comparison.repairs.may_differ = true
+            }
+            ReceivedBatchItem::Comparison(ComparisonMessage::Sessions(step, sessions)) => {
+                peer_state.comparison.repairs.receive(step, sessions, state, now)
             }
             ReceivedBatchItem::Pinhole(pinhole) => state.apply_peer_pinhole(&pinhole, now),
             ReceivedBatchItem::RetainedTimeout(retained) => state.apply_retained_timeout(&retained),
@@ -350,5 +368,13 @@ fn item_tuple(item: &ReceivedBatchItem) -> Option<&Tuple> {
         ReceivedBatchItem::Session(record) => Some(&record.origin.tuple),
         ReceivedBatchItem::Deletion(deletion) => Some(&deletion.tuple),
         _ => None,
+    }
+}
+
+/// Returns how much of an exchange's budget the item uses.
+fn record_count(item: &ReceivedBatchItem) -> usize {
+    match item {
+        ReceivedBatchItem::Comparison(ComparisonMessage::Sessions(_, sessions)) => sessions.len(),
+        _ => 1,
     }
 }

@@ -101,6 +101,7 @@ impl PeerReplication {
             let (before, was_empty) = (budget, self.batch_writer.is_empty());
             self.send_changes(state, names, config, now, &mut budget);
             self.send_idle_query_answers();
+            self.send_comparison_message(state, config, &mut budget);
             self.advance_outgoing_resync(state, names, config, now, &mut budget);
             if was_empty {
                 self.batch_started_at = now;
@@ -221,6 +222,22 @@ impl PeerReplication {
                 answer.request_number,
                 answer.answered_query_count,
             );
+        }
+    }
+
+    /// Adds one message of the background comparison, unless it would overtake a change.
+    fn send_comparison_message(
+        &mut self,
+        state: &ShardState,
+        config: &ShardReplicatorConfig,
+        budget: &mut usize,
+    ) {
+        if self.change_log_cursor >= state.change_log_head()
+            && self.batch_writer.len() < config.flush_threshold_bytes
+            && let Some(message) = self.comparison.repairs.outbox.pop_front()
+        {
+            self.batch_writer.add_comparison(message);
+            *budget = budget.saturating_sub(1);
         }
     }
 

@@ -3,6 +3,7 @@
 use super::ResyncReason;
 use tidegate_dataplane::engine::PeerIndex;
 use tidegate_dataplane::session::owner::NodeIncarnation;
+use tidegate_dataplane::time::Now;
 
 /// Counters of the records sent to a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -59,7 +60,7 @@ pub struct PeerReplicationStatus {
     /// The peer has acknowledged all changes below this log sequence number. Does not advance while the peer
     /// needs a resync.
     pub acked_below_seq: u64,
-    /// The outgoing resync, if any: its number, its start time (ms of [`tidegate_dataplane::time::Now`]) and
+    /// The outgoing resync, if any: its number, its start time (ms of [`Now`]) and
     /// the number of sessions sent so far.
     pub outgoing_resync_progress: Option<(u64, u64, u64)>,
     /// The incoming resync, if any: its number, its start time and whether its sweep has begun.
@@ -68,6 +69,10 @@ pub struct PeerReplicationStatus {
     pub pending_resync_reason: Option<ResyncReason>,
     /// Whether some of the peer's sessions did not fit into the local table.
     pub is_table_full: bool,
+    /// Number of sessions that the background comparison has repaired, on either node.
+    pub repaired_sessions: u64,
+    /// The start of the last comparison with this incarnation that found no difference.
+    pub tables_agreed_at: Option<Now>,
     /// Totals over all links to this peer.
     pub sent: SentCounters,
     /// Totals over all links from this peer.

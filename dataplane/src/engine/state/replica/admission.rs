@@ -1,12 +1,10 @@
 //! Decides whether to accept an unknown session from the peer that sent it
 //! (`docs/internals/replication.md#who-decides` and `docs/internals/replication.md#ends`).
 
-use crate::addr::proto;
 use crate::engine::ShardState;
-use crate::engine::replication::{
-    ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerRecordRefusal, ReceivedRecord, TombstoneFlags,
-};
+use crate::engine::replication::{ApplyOutcome, PeerRecordRefusal, ReceivedRecord, TombstoneFlags};
 use crate::session::owner::NodeIncarnation;
+use crate::session::replica::DeletionRecord;
 use crate::session::tcp;
 
 impl ShardState {
@@ -27,55 +25,18 @@ impl ShardState {
             return Err(ApplyOutcome::Refused(PeerRecordRefusal::NeverCreated));
         }
         let owner = self.cluster_view.as_ref().map(|v| v.owner(id));
-        let mut is_still_live = false;
-        let tombstone = self.replication.tombstone_idle_and_flags(id, self.clock);
-        let tombstone_flags: TombstoneFlags = tombstone.map(|(_, flags)| flags);
-        if let Some((aged_idle_ms, flags_at_deletion)) = tombstone {
-            is_still_live = !self.replication.merge_flags_and_check_finished(id, record);
-            // Network delay makes a reported packet look newer than it is. Allow for that unless the sending
-            // peer or this node owns the session.
-            let me = self.cluster_view.as_ref().map(|v| v.local_node);
-            let margin_ms = if owner == me || owner == Some(sender) { 0 } else { NETWORK_DELAY_MARGIN_MS };
-            // A handshake that was displaced here may have completed on the peer at the same moment.
-            let has_completed: bool = record.origin.tuple.protocol == proto::TCP
-                && tcp::is_established_since(
-                    flags_at_deletion,
-                    record.direction_states.map(|it| it.tcp_tracking_flags),
-                );
-            if aged_idle_ms
-                .is_some_and(|idle_ms| has_completed || record.idle_ms.saturating_add(margin_ms) < idle_ms)
-            {
+        let tombstone: Option<DeletionRecord> = self.replication.stored_deletion(id, self.clock);
+        let tombstone_flags: TombstoneFlags = tombstone.map(|deletion| deletion.tcp_tracking_flags);
+        if let Some(deletion) = tombstone {
+            if self.overrides_tombstone(received, &deletion) {
                 self.replication.remove_tombstone(id);
                 self.counters.replication.revived += 1;
                 return Ok(tombstone_flags);
             }
-            if !is_still_live {
-                // Only the node that aged the session out may send that deletion. Any node may send a
-                // deletion for another reason, which is final.
-                let may_send_deletion = aged_idle_ms.is_none() || self.replication.has_local_tombstone(id);
-                return match may_send_deletion
-                    .then(|| self.replication.resend_deletion(&mut self.counters.replication, id, self.clock))
-                {
-                    Some(None) => Ok(tombstone_flags),
-                    Some(Some(outcome)) => Err(outcome),
-                    None => Err(ApplyOutcome::Unchanged),
-                };
+            if self.replication.merge_flags_and_check_finished(id, record) {
+                return Err(self.answer_from_tombstone(received));
             }
-        }
-        if is_created_here
-            && !is_still_live
-            && owner.is_none_or(|o| o == origin)
-            && !self.replication.is_ageout_only_explanation(id)
-        {
-            // A session that this node created and owns, but no longer has, has ended, even if its tombstone
-            // has been overwritten.
-            return Err(self.replication.reply_with_deletion(
-                &mut self.counters.replication,
-                record,
-                self.clock,
-            ));
-        }
-        if self.replication.is_revoked_without_tombstone(id) {
+        } else if self.replication.has_ended_without_tombstone(id) {
             return Err(self.replication.reply_with_deletion(
                 &mut self.counters.replication,
                 record,
@@ -92,5 +53,26 @@ impl ShardState {
         self.replication.note_refused_origin(peer, origin);
         self.replication.defer_record(received, self.clock);
         Err(ApplyOutcome::Refused(PeerRecordRefusal::NotFromOrigin))
+    }
+
+    /// Answers a record with the session's stored deletion. Another node's expiry is relayed only if this node now
+    /// owns the session, or if it shows a close that the sender of the record has missed.
+    fn answer_from_tombstone(&mut self, received: &ReceivedRecord<'_>) -> ApplyOutcome {
+        let id = received.record.origin.id;
+        let Some(deletion) = self.replication.stored_deletion(id, self.clock) else {
+            return ApplyOutcome::Unchanged;
+        };
+        let has_missed_close: bool = tcp::have_both_sent_fin(deletion.tcp_tracking_flags)
+            && !tcp::have_both_sent_fin(received.record.direction_states.map(|it| it.tcp_tracking_flags));
+        if !has_missed_close && self.is_postponing_return(&deletion) {
+            return ApplyOutcome::Unchanged;
+        }
+        if has_missed_close || self.owns_id(id) {
+            self.replication.add_and_log_tombstone(&mut self.counters.replication, &deletion, self.clock);
+            return ApplyOutcome::Corrected;
+        }
+        self.replication
+            .resend_deletion(&mut self.counters.replication, id, self.clock)
+            .unwrap_or(ApplyOutcome::Unchanged)
     }
 }

@@ -8,12 +8,13 @@
 use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::{
-    IdleQuery, SessionUpdateReason, deletion_record, is_permanently_replaceable,
+    IdleQuery, ReceivedRecord, SessionUpdateReason, deletion_record, is_permanently_replaceable,
 };
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::EndReason;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::SessionId;
+use crate::session::replica::DeletionClaim;
 use crate::table::{HotLine, SlotId};
 use crate::time::Now;
 
@@ -117,6 +118,7 @@ impl ShardState {
             }
             return;
         }
+        self.sessions.expiry_mut().note_expired_session(hot.timeout_class, idle_ms);
         if !self.sessions.is_shared_with_peer(slot) {
             // The expired session no longer matches packets, so freeing its slot can wait for the next pass.
             if self.sweep_cursor.take_deletion_token() {
@@ -157,10 +159,34 @@ impl ShardState {
             && is_permanently_replaceable(proto::TCP, deletion.tcp_tracking_flags)
         {
             self.replication.add_and_log_tombstone(&mut self.counters.replication, &deletion, self.clock);
-        } else {
-            self.add_revivable_tombstone(slot);
         }
         self.remove_local(slot);
+    }
+
+    /// Removes a newly inserted session again if this node owns it and it is past its timeout, so that a late
+    /// record does not give an expired session a new grace period. Returns true if the session was removed.
+    ///
+    /// Spares another node's session from another policy revision, because its retained timeout may follow.
+    pub(super) fn delete_if_expired_on_arrival(&mut self, received: &ReceivedRecord<'_>) -> bool {
+        let origin = &received.record.origin;
+        if !self.owns_id(origin.id)
+            || !self.is_created_here(origin.id) && origin.policy_revision != self.policy_revision()
+        {
+            return false;
+        }
+        let found: Option<SlotId> = self.sessions.find_by_id(origin.id, &origin.tuple);
+        let Some(slot) = found.filter(|slot| self.is_past_timeout(*slot)) else { return false };
+        let claim = Some(DeletionClaim::UnconfirmedExpiry);
+        self.replication.log_deletion(
+            &self.sessions,
+            &mut self.counters.replication,
+            slot,
+            EndReason::Aged,
+            claim,
+            self.clock,
+        );
+        self.remove_local(slot);
+        true
     }
 
     /// Takes up to `max` queued idle queries and appends to `out` those whose session is still past its

@@ -128,6 +128,9 @@ impl ShardState {
             Ok(tombstone_flags) => {
                 let outcome = self.insert_replica(received);
                 self.restore_tcp_flags_from_tombstone(received, tombstone_flags);
+                if outcome == ApplyOutcome::New && self.delete_if_expired_on_arrival(received) {
+                    return ApplyOutcome::Corrected;
+                }
                 outcome
             }
         }
@@ -189,6 +192,9 @@ impl ShardState {
             return ApplyOutcome::Corrected;
         }
         self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
+        if self.replication.has_refused_claim(slot) && self.is_sent_by_owner(received) {
+            self.replication.set_claim_refused(slot, false);
+        }
         let has_new_uplink: bool = self.merge_uplink(slot, record.uplink, has_newer_packet);
         // Peers may have discarded their replicas by now, and accept the session again only from its owner.
         let is_revived = was_past_timeout && has_newer_packet && self.is_local_owner(slot);
@@ -274,6 +280,10 @@ impl ShardState {
             &mut cold.tcp_last_seen_locally_ms,
             peer_state,
         );
+        if let Some(unverified) = self.replication.unverified_segments(slot) {
+            unverified.confirm_fins(&mut cold.tracking_by_direction);
+            unverified.confirm_rsts(&mut cold.tracking_by_direction);
+        }
         let union_flags = [
             before[0].tcp_tracking_flags | reported[0].tcp_tracking_flags,
             before[1].tcp_tracking_flags | reported[1].tcp_tracking_flags,
@@ -286,6 +296,12 @@ impl ShardState {
             self.update_limit_counts(slot);
             self.nat.schedule_nat_release(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
             self.replication.schedule_deferred_retry(&self.sessions, slot);
+            if self.queued_packet_waits.awaits_sessions
+                && tcp::is_established_since(before.map(|f| f.tcp_tracking_flags), flags)
+            {
+                let key: SessionKey = self.sessions.hot(slot).key();
+                self.note_new_replica(key, self.sessions.hash(&key));
+            }
         }
         DirectionStateMergeResult { has_local_state_changed, has_inferred_tcp_flags: flags != union_flags }
     }
@@ -379,8 +395,10 @@ impl ShardState {
         let flow = self.policy_input(slot);
         let cold = self.sessions.cold_lines(slot);
         // If the session was already evaluated under the active policy revision, reuse its rule instead of
-        // searching.
-        let is_same_revision = cold.policy_revision == policy.revision() && !flow.tuple.dst.is_multicast();
+        // searching. The owner does search, because it must end a session that a list or block has denied since.
+        let is_same_revision = cold.policy_revision == policy.revision()
+            && !self.is_local_owner(slot)
+            && !flow.tuple.dst.is_multicast();
         let cached_decision = is_same_revision
             .then(|| policy.evaluate_already_matched_rule(cold.rule, flow.zones[0], &flow.tuple))
             .flatten();

@@ -9,7 +9,7 @@ use crate::engine::replication::{
 };
 use crate::session::EndReason;
 use crate::session::record::{DirectionState, SessionId};
-use crate::session::replica::{DeletionRecord, SessionRecord};
+use crate::session::replica::SessionRecord;
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -287,23 +287,8 @@ impl ShardState {
             };
             self.replication.add_and_log_tombstone(&mut self.counters.replication, &deletion, self.clock);
             self.report_session_end(slot, reason);
-        } else {
-            self.add_revivable_tombstone(slot);
         }
         self.counters.sessions_ended_by_reason[reason as usize] += u64::from(is_local_owner);
         self.remove_local(slot);
-    }
-
-    /// Writes a local tombstone with the maximum idle time if this incarnation created the session and is
-    /// discarding it without ending it. Any later record from a peer then revives the session instead of
-    /// being treated as a record of an ended session.
-    pub(super) fn add_revivable_tombstone(&mut self, slot: SlotId) {
-        if self.is_created_here(self.sessions.cold_lines(slot).id()) {
-            let deletion = DeletionRecord {
-                idle_ms: u32::MAX,
-                ..deletion_record(&self.sessions, slot, EndReason::Aged, self.clock)
-            };
-            self.replication.add_tombstone(&deletion, None, self.clock);
-        }
     }
 }

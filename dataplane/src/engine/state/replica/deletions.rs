@@ -15,10 +15,10 @@ use crate::table::SlotId;
 use crate::time::Now;
 
 impl ShardState {
-    /// Applies a deletion from incarnation `sender` of `peer`, and counts the result. A deletion by ageing is
-    /// only a claim, which this node refuses if it knows of a more recent packet or, normally, if the peer
-    /// does not own the session. Any other deletion is final and is valid regardless of the cluster view, but
-    /// a `Superseded` deletion (another session has taken the tuple) is refused if the session is still live.
+    /// Applies a deletion from incarnation `sender` of `peer`, and counts the result. This node refuses an
+    /// expiry if it knows of a more recent packet or, normally, if the peer does not own the session. It refuses
+    /// a `Superseded` deletion if the session is still live, and any deletion whose claim does not hold here.
+    /// All other deletions are valid regardless of the cluster view.
     pub fn apply_deletion(
         &mut self,
         peer: PeerIndex,
@@ -81,7 +81,9 @@ impl ShardState {
                 self.save_collision_loser(slot, peer, sender);
                 self.accept_deletion_of_superseded_session(peer, slot, deletion)
             }
-            _ => self.accept_deletion(peer, slot, deletion),
+            _ => self
+                .refuse_unfounded_claim(peer, slot, deletion)
+                .unwrap_or_else(|| self.accept_deletion(peer, slot, deletion)),
         }
     }
 
@@ -145,6 +147,9 @@ impl ShardState {
         // connection here too.
         if !is_injected(InjectedBug::PeerCloseIgnored) {
             self.merge_deletion_flags(slot, deletion);
+        }
+        if let Some(outcome) = self.refuse_unfounded_claim(peer, slot, deletion) {
+            return outcome;
         }
         // The owner may have displaced a handshake just before it would have learned that it had completed.
         let local_flags: [u8; 2] =

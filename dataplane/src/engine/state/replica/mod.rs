@@ -6,6 +6,8 @@
 //! | `sending` | Building session records, and deciding which sessions are replicated |
 //! | `apply`, `collisions`, `deletions` | Applying received sessions, tuple collisions and deletions |
 //! | `admission` | Deciding whether a peer may introduce an unknown session |
+//! | `claims` | Deletions that a peer may refuse, and tombstones that yield |
+//! | `comparison` | The sessions that the background comparison covers, and their repair |
 //! | `deferred` | Retrying records that could not be applied when they arrived |
 //! | `retained_timeouts` | Timeouts that sessions retain from an earlier policy |
 //! | `ageing` | Expiry of replicated sessions, and the idle query that precedes it |
@@ -14,7 +16,9 @@
 mod admission;
 mod ageing;
 mod apply;
+mod claims;
 mod collisions;
+mod comparison;
 mod deferred;
 mod deletions;
 mod resync;
@@ -22,8 +26,9 @@ mod retained_timeouts;
 mod sending;
 
 use crate::engine::ShardState;
-use crate::engine::replication::{ReplicationConfig, ReplicationMemory};
+use crate::engine::replication::{ReceivedRecord, ReplicationConfig, ReplicationMemory};
 use crate::session::owner::ClusterLivenessView;
+use crate::session::record::SessionId;
 use crate::table::SlotId;
 use std::sync::Arc;
 
@@ -96,7 +101,17 @@ impl ShardState {
 
     /// Returns true if this node owns the session according to the cluster view, or if there is no view.
     pub(in crate::engine) fn is_local_owner(&self, slot: SlotId) -> bool {
-        self.cluster_view.as_ref().is_none_or(|v| v.is_owned_locally(self.sessions.cold_lines(slot).id()))
+        self.owns_id(self.sessions.cold_lines(slot).id())
+    }
+
+    fn owns_id(&self, id: SessionId) -> bool {
+        self.cluster_view.as_ref().is_none_or(|view| view.is_owned_locally(id))
+    }
+
+    fn is_sent_by_owner(&self, received: &ReceivedRecord<'_>) -> bool {
+        self.cluster_view
+            .as_ref()
+            .is_some_and(|view| view.owner(received.record.origin.id) == received.sender)
     }
 
     /// Returns the number of live tombstones for (local, received) deletions.

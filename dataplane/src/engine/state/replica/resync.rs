@@ -116,8 +116,8 @@ impl ShardState {
     ///
     /// - A session that the peer sent in its current incarnation, but not since this resync began, no longer
     ///   exists there. It is removed without a tombstone.
-    /// - If the latest packet of such a session was not reported by that peer, the session is instead sent to
-    ///   the peer, which replies with its own state.
+    /// - If this node has forwarded such a session, has refused its deletion, or knows its latest packet from
+    ///   another node, the session is instead sent to the peer, which replies with its own state.
     /// - A session that the peer's current incarnation never sent is also sent to the peer.
     /// - A session that this node logged since the resync began is left alone.
     #[expect(clippy::too_many_arguments)]

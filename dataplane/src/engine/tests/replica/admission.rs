@@ -108,7 +108,8 @@ fn final_deletion_overrides_late_updates() {
         }
         let s = c.node(1).only_session();
         let (id, tuple) = (s.id, s.directions[0].tuple);
-        let deletion = DeletionRecord { id, tuple, reason, idle_ms: 0, tcp_tracking_flags: [63, 63] };
+        let deletion =
+            DeletionRecord { id, tuple, reason, claim: None, idle_ms: 0, tcp_tracking_flags: [63, 63] };
         c.apply(1, 2, &ReplicationRecord::Deletion(deletion));
         assert_eq!(c.node(2).sessions().len(), 0, "{reason:?}");
         for record in &records {

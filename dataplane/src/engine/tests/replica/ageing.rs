@@ -208,6 +208,7 @@ fn expiry_from_non_owner_has_no_effect() {
         id: s.id,
         tuple: s.directions[0].tuple,
         reason: EndReason::Aged,
+        claim: None,
         idle_ms: 5,
         tcp_tracking_flags: [0; 2],
     };

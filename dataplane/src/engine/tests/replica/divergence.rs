@@ -96,6 +96,7 @@ fn rejected_deletion_is_answered_with_session() {
         id,
         tuple,
         reason: EndReason::Superseded,
+        claim: None,
         idle_ms: 0,
         tcp_tracking_flags: [track_flag::SYN, 0],
     };
@@ -128,6 +129,7 @@ fn superseded_outcome_is_independent_of_order() {
                 id,
                 tuple,
                 reason: EndReason::Superseded,
+                claim: None,
                 idle_ms: 0,
                 tcp_tracking_flags: flags,
             };
@@ -168,6 +170,7 @@ fn several_records_per_tuple_can_be_deferred() {
             id,
             tuple,
             reason: EndReason::Cleared,
+            claim: None,
             idle_ms: 0,
             tcp_tracking_flags: [track_flag::SYN, 0],
         };
@@ -290,8 +293,14 @@ fn rejected_deletion_still_merges_tcp_flags() {
     let before = s.directions.map(|w| w.tcp_state);
     let (id, tuple) = (s.id, s.directions[0].tuple);
     let flags = [track_flag::FIN, 0];
-    let deletion =
-        DeletionRecord { id, tuple, reason: EndReason::Superseded, idle_ms: 0, tcp_tracking_flags: flags };
+    let deletion = DeletionRecord {
+        id,
+        tuple,
+        reason: EndReason::Superseded,
+        claim: None,
+        idle_ms: 0,
+        tcp_tracking_flags: flags,
+    };
     assert_eq!(c.apply(2, 1, &ReplicationRecord::Deletion(deletion)), ApplyOutcome::Corrected);
     let after = c.node(1).only_session().directions.map(|w| w.tcp_state);
     assert_eq!(
@@ -345,6 +354,7 @@ fn deletion_accepted_on_local_evidence_is_relayed() {
         id,
         tuple,
         reason: EndReason::Superseded,
+        claim: None,
         idle_ms: 0,
         tcp_tracking_flags: [track_flag::SYN, 0],
     };
@@ -396,6 +406,7 @@ fn deletion_is_relayed_to_owner() {
         id,
         tuple,
         reason: EndReason::Superseded,
+        claim: None,
         idle_ms: 0,
         tcp_tracking_flags: [CLOSED_FLAGS; 2],
     };

@@ -172,6 +172,6 @@ fn ports_stay_quarantined_while_member_is_unreachable() {
     };
     assert!(count_allocatable(lab) <= 56, "only what was never drawn");
     lab.engine.shard_state.set_cluster_view(view(false));
-    lab.wait_ms(11_000);
+    lab.wait_ms(31_000);
     assert!(count_allocatable(lab) > 150);
 }

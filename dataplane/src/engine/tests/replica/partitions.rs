@@ -3,7 +3,7 @@
 use super::*;
 
 /// Closes the test connection through one node, which owns the session only in its own view.
-fn close_through_node(c: &mut EngineCluster, node: u16) {
+pub(super) fn close_through_node(c: &mut EngineCluster, node: u16) {
     for (from_client, flags, seq, ack) in
         [(true, FIN | ACK, 1001, 5001), (false, FIN | ACK, 5001, 1002), (true, ACK, 1002, 5002)]
     {

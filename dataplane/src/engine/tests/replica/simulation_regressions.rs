@@ -29,6 +29,7 @@ fn expiry_record(session: &SessionRecord, idle_ms: u32) -> DeletionRecord {
         id: origin.id,
         tuple: origin.tuple,
         reason: EndReason::Aged,
+        claim: None,
         idle_ms,
         tcp_tracking_flags: direction_states.map(|f| f.tcp_tracking_flags),
     }
@@ -166,6 +167,8 @@ fn expiry_age_is_not_capped_by_uptime() {
     assert_eq!(c.apply(1, 2, &ReplicationRecord::Session(newer)), ApplyOutcome::New);
     let mut c = EngineCluster::new(2);
     c.apply(1, 2, &ReplicationRecord::Deletion(expiry_record(&session, 3 * uptime_ms)));
+    // A record from the owner would override the expiry regardless of its age.
+    c.set_view(2, &[3]);
     let older = SessionRecord { idle_ms: 4 * uptime_ms, ..session };
     assert_eq!(c.apply(1, 2, &ReplicationRecord::Session(older)), ApplyOutcome::Unchanged);
 }

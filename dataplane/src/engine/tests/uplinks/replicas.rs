@@ -166,3 +166,20 @@ fn new_active_node_ends_idle_replica() {
     let resets = site.take_resets();
     assert!(resets.contains(&(Lan, flow.sent.reversed(), 5001)), "{resets:?}");
 }
+
+// Node 2 is isolated, and considers itself active. Fails if it ends node 1's connection when it returns.
+#[test]
+fn uplink_loss_on_isolated_node_ends_nothing() {
+    let (mut site, flow) = pair_with_connection((OneZone, GROUP_NAT, V4));
+    site.switch_over_to(2);
+    site.cluster.partition();
+    site.set_routes_on(2, &[ProviderB], &[]);
+    site.cluster.nodes.iter_mut().for_each(|lab| lab.wait_ms(AFTER_GRACE_MS));
+    assert_eq!(site.cluster.session_counts(), [1, 0]);
+    site.set_routes_on(2, &[ProviderA], &[ProviderB]);
+    site.cluster.heal();
+    site.switch_over_to(1);
+    site.wait_ms(100);
+    site.assert_session_count(1);
+    site.assert_forwards(&flow);
+}

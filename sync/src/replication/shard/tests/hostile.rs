@@ -159,6 +159,7 @@ fn floods_and_non_owner_deletions_are_ignored() {
         id,
         tuple: flow_tuple(7),
         reason: EndReason::Aged,
+        claim: None,
         idle_ms: 90_000,
         tcp_tracking_flags: [32, 0],
     });

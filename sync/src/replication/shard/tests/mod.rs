@@ -6,5 +6,6 @@ mod flow;
 mod harness;
 mod held_packets;
 mod hostile;
+mod repair;
 mod resync;
 mod uplinks;

@@ -1,0 +1,162 @@
+//! Deletions that only say "this node dropped its copy" (`docs/internals/replication.md#claims`): when a node
+//! makes such a claim, when a peer refuses it, and when its tombstone yields to the peer's record.
+
+use crate::addr::proto;
+use crate::engine::ShardState;
+use crate::engine::replication::{ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerIndex, ReceivedRecord};
+use crate::session::replica::{DeletionClaim, DeletionRecord, PolicyVersion};
+use crate::session::{EndReason, State, tcp};
+use crate::table::SlotId;
+use crate::time::Now;
+use std::cmp::Ordering;
+
+impl ShardState {
+    /// Sets the last time at which a peer that is now missing this node's deletions received sessions, or
+    /// `None` if no peer is missing any.
+    pub fn set_absent_peer_last_linked_at(&mut self, at: Option<Now>) {
+        // Aggressive ageing that began during the absence may still be limited to this node.
+        if at.is_some() || !self.sessions.expiry_times().are_timeouts_reduced() {
+            self.replication.set_absent_peer_last_linked_at(at);
+        }
+    }
+
+    fn policy_version(&self) -> PolicyVersion {
+        PolicyVersion { revision: self.policy_revision(), lists_raft_index: self.address_lists.raft_index }
+    }
+
+    /// Returns true if it falls to this node to end the session when it is cleared or denied: this node owns the
+    /// session, or the owner may have dropped its copy.
+    pub(in crate::engine) fn may_revoke(&self, slot: SlotId) -> bool {
+        !self.replication.is_enabled()
+            || self.is_local_owner(slot)
+            || self.replication.has_refused_claim(slot)
+    }
+
+    /// Returns the claim for a session that the policy denies, if a newer policy may have permitted it. A change
+    /// of the rules or lists that was committed during the session's life is final, and so is a block.
+    pub(in crate::engine) fn denial_claim(&self, slot: SlotId) -> Option<DeletionClaim> {
+        let cold = self.sessions.cold_lines(slot);
+        let may_be_outdated: bool = match cold.policy_revision.cmp(&self.policy_revision()) {
+            Ordering::Less => false,
+            Ordering::Equal => cold.created_ms as i64 > self.lists_changed_at.0 as i64,
+            Ordering::Greater => true,
+        };
+        (may_be_outdated && !self.policy_decision(slot)?.is_address_blocked)
+            .then(|| DeletionClaim::PolicyDenial(self.policy_version()))
+    }
+
+    /// Returns the claim for a session that has lost its uplink. Only an isolated node can be wrong about
+    /// carrying the session.
+    pub(in crate::engine) fn uplink_loss_claim(&self, slot: SlotId) -> Option<DeletionClaim> {
+        let is_isolated: bool = self.cluster_view.as_ref()?.alive_nodes().len() == 1;
+        (is_isolated && self.replication.is_known_to_absent_peer(&self.sessions, slot))
+            .then_some(DeletionClaim::UplinkLoss)
+    }
+
+    /// Returns the claim for an expired session. There is none for a non-TCP flow that this node forwarded
+    /// last, because its next packet creates a new session, which the old one must not displace.
+    pub(in crate::engine) fn expiry_claim(&self, slot: SlotId) -> Option<DeletionClaim> {
+        let may_continue_elsewhere = || match State::from_u8(self.sessions.hot(slot).connection_state) {
+            State::OneWay | State::Replied => !self.replication.was_last_packet_local(&self.sessions, slot),
+            state => is_open_connection(state),
+        };
+        (self.replication.is_known_to_absent_peer(&self.sessions, slot) && may_continue_elsewhere())
+            .then_some(DeletionClaim::UnconfirmedExpiry)
+    }
+
+    /// Refuses a deletion whose claim does not hold on this node. Returns `None` if it holds or there is none.
+    ///
+    /// Only the first refusal is answered with the session. The peer may be unable to take it back yet, and
+    /// would then repeat its deletion without end. The background comparison tries again later.
+    pub(super) fn refuse_unfounded_claim(
+        &mut self,
+        peer: PeerIndex,
+        slot: SlotId,
+        deletion: &DeletionRecord,
+    ) -> Option<ApplyOutcome> {
+        let is_unfounded: bool = match deletion.claim? {
+            DeletionClaim::UnconfirmedExpiry => {
+                deletion.idle_ms
+                    <= self
+                        .sessions
+                        .expiry_times()
+                        .effective_timeout_ms(self.sessions.hot(slot).timeout_class)
+            }
+            DeletionClaim::UplinkLoss => {
+                self.update_uplink_loss(slot).is_none()
+                    && (deletion.tuple.protocol == proto::TCP
+                        || self.replication.was_last_packet_local(&self.sessions, slot)
+                        || self.replication.knows_newer_packet(
+                            &self.sessions,
+                            slot,
+                            Some(peer),
+                            deletion.idle_ms,
+                            self.clock,
+                        ))
+            }
+            DeletionClaim::PolicyDenial(version) => {
+                self.policy_version() > version
+                    && (self.decision_if_permitted(slot).is_some()
+                        || self.is_kept_until_policy_confirmed(slot))
+            }
+        };
+        if !is_unfounded {
+            return None;
+        }
+        if self.replication.has_refused_claim(slot) {
+            return Some(ApplyOutcome::Unchanged);
+        }
+        self.replication.set_claim_refused(slot, true);
+        self.counters.replication.expiries_refused += 1;
+        self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+        Some(ApplyOutcome::Corrected)
+    }
+
+    /// Returns true if a peer's record overrides the deletion that this node has stored for the session.
+    pub(super) fn overrides_tombstone(
+        &self,
+        received: &ReceivedRecord<'_>,
+        deletion: &DeletionRecord,
+    ) -> bool {
+        match deletion.claim {
+            Some(DeletionClaim::UplinkLoss) => true,
+            // If the newer policy denies the session too, the replica forwards nothing and its owner ends it.
+            Some(DeletionClaim::PolicyDenial(version)) => self.policy_version() > version,
+            Some(DeletionClaim::UnconfirmedExpiry) | None => {
+                deletion.reason == EndReason::Aged && self.overrides_expiry(received, deletion)
+            }
+        }
+    }
+
+    /// Returns true if this node will take the expired session back, but is too short of slots for now.
+    pub(super) fn is_postponing_return(&self, deletion: &DeletionRecord) -> bool {
+        deletion.claim == Some(DeletionClaim::UnconfirmedExpiry) && !self.accepts_repairs()
+    }
+
+    fn overrides_expiry(&self, received: &ReceivedRecord<'_>, deletion: &DeletionRecord) -> bool {
+        let (record, flags) = (received.record, deletion.tcp_tracking_flags);
+        let is_from_owner: bool = self.is_sent_by_owner(received);
+        // Network delay makes a reported packet look newer than it is. Allow for that unless the sending peer
+        // or this node owns the session, and this node would not just expire it again.
+        let margin_ms: u32 =
+            if (is_from_owner || self.owns_id(deletion.id)) && !self.is_postponing_return(deletion) {
+                0
+            } else {
+                NETWORK_DELAY_MARGIN_MS
+            };
+        if record.idle_ms.saturating_add(margin_ms) < deletion.idle_ms {
+            return true;
+        }
+        if deletion.tuple.protocol == proto::TCP
+            && !is_open_connection(tcp::derive_state_ignoring_rst(flags[0], flags[1]))
+        {
+            // A handshake that was displaced here may have completed on the peer at the same moment.
+            return tcp::is_established_since(flags, record.direction_states.map(|it| it.tcp_tracking_flags));
+        }
+        (is_from_owner || deletion.claim.is_some()) && self.accepts_repairs()
+    }
+}
+
+fn is_open_connection(state: State) -> bool {
+    matches!(state, State::Established | State::HalfClosed)
+}
