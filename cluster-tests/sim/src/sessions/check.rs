@@ -13,7 +13,7 @@ use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::session::{EndReason, State};
 
-/// With fewer tombstones than this, nodes are not required to remember that a session ended.
+/// With fewer tombstones than this, a resync may not carry all deletions.
 const MIN_TOMBSTONES: u32 = 1_024;
 /// The time after which a flow that started in the calm phase must be known on all nodes, in microseconds.
 const REPLICATION_DEADLINE_US: u64 = 500_000;
@@ -80,14 +80,18 @@ impl SessionWorld {
         reason: EndReason,
     ) -> Result<(), SessionViolation> {
         let now = self.time.now;
-        // The policy denies only `UdpSometimesDenied` flows, so any other denial is a lost uplink or a NAT
-        // tuple collision.
+        // A denial that the node's policy revision does not explain is a lost uplink or a NAT tuple collision.
+        let revision: u32 = self.machines[node_index].node.as_ref().map_or(0, |node| node.revision);
         let is_displaced: bool = reason == EndReason::Denied
-            && self.flows[flow].kind != FlowKind::UdpSometimesDenied
+            && !(self.flows[flow].kind == FlowKind::UdpSometimesDenied
+                && self.revision_denies[revision as usize])
             && !self.check_end_for_lost_uplink(node_index, flow, event)?;
         // During a partition, each side may have had its own active node for the NAT address.
         let may_follow_partition = self.plan.has_virtual_nat_address && !self.is_calm();
-        if is_displaced && !self.oracle.allocated_ports_unsynced && !may_follow_partition {
+        // A long fault or aggressive ageing can free the tuple of a finished flow on only some of the nodes.
+        let is_leftover: bool = (self.flows[flow].is_finished || self.oracle.closed_flows.contains(&flow))
+            && (self.is_in_long_fault || self.counts.aggressive_ageing_periods > 0);
+        if is_displaced && !is_leftover && !self.oracle.allocated_ports_unsynced && !may_follow_partition {
             let message = format!(
                 "node {} ended {}: a later session leaves with the same ends",
                 node_index + 1,
@@ -152,6 +156,13 @@ impl SessionWorld {
         self.counts.packets_dropped += 1;
         if reason == DropReason::UplinkLost {
             self.check_uplink_lost_drop(node_index, flow)?;
+        }
+        if self.oracle.protected_sessions.contains_key(&flow) {
+            let message: String = format!(
+                "node {} dropped a packet of a connection that must survive: {reason:?}",
+                node_index + 1
+            );
+            return Err(SessionViolation { message, flow: Some(flow) });
         }
         let denied = self.flows[flow].kind == FlowKind::UdpSometimesDenied
             && self.revision_denies[self.revision as usize];
@@ -246,7 +257,7 @@ impl SessionWorld {
     }
 
     /// Returns, for each of the node's sessions, a description of the fields that must be equal on all nodes.
-    fn describe_sessions(&self, node_index: usize) -> BTreeMap<SessionId, String> {
+    pub(super) fn describe_sessions(&self, node_index: usize) -> BTreeMap<SessionId, String> {
         let Some(node) = self.machines[node_index].node.as_ref() else { return BTreeMap::new() };
         let describe = |s: &SessionSnapshot| {
             let zones = s.directions.map(|direction| node.names.zone_name(direction.zone).to_owned());
@@ -303,7 +314,7 @@ impl SessionWorld {
     /// Checks that a connection closed by both hosts is not established on any node once the nodes have been
     /// connected for a while, regardless of which node forwarded the last packets.
     pub(super) fn check_closed_connections(&mut self) -> Result<(), SessionViolation> {
-        // With few tombstones, nodes soon forget how a connection ended.
+        // With few tombstones, only a repair may bring the close to all nodes (`check_no_stale_sessions`).
         if self.plan.tombstone_capacity < MIN_TOMBSTONES {
             return Ok(());
         }
@@ -315,6 +326,7 @@ impl SessionWorld {
                 // Skip flows that were reopened with the same ports. Nodes that missed the reopening mistake
                 // them for the earlier connection.
                 let flow = flow.filter(|flow| self.flows[*flow].connection_number == 1);
+                let flow = flow.filter(|flow| !self.oracle.closes_lost_in_crash.contains(flow));
                 let closed_at = flow.and_then(|flow| self.oracle.closed_at.get(&flow));
                 if closed_at.is_none_or(|at| at + REPLICATION_DEADLINE_US > self.time.now) {
                     continue;

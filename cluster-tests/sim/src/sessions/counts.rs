@@ -55,7 +55,7 @@ counts! {
     /// Movable sessions that were checked again after their uplink had been withdrawn.
     sessions_followed_after_withdrawal: 1_000,
     /// Packets that were dropped, and sessions that ended, because of a lost uplink.
-    uplink_loss_drops: 5_000,
+    uplink_loss_drops: 2_500,
     uplink_loss_ends: 400,
     /// TCP resets that the nodes generated.
     resets_generated: 150,
@@ -81,4 +81,9 @@ counts! {
     orphaned_sessions: 35_000,
     /// Sessions that were compared between nodes.
     sessions_compared: 25_000,
+/// Long faults, and the connections that had to survive them.
+long_faults: 40,
+connections_protected: 400,
+/// Sessions that the background comparison repaired, counted on both nodes.
+sessions_repaired: 50,
 }

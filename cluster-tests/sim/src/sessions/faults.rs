@@ -51,6 +51,10 @@ impl SessionWorld {
         self.counts.crashes += 1;
         self.log(None, || format!("node {} crashes", node_index + 1));
         self.oracle.record_crash(node_index, node.local);
+        let is_closing = |flow: &usize| {
+            self.flows[*flow].has_begun_closing() && !self.oracle.replicated_closes.contains(flow)
+        };
+        self.oracle.closes_lost_in_crash.extend((0..self.flows.len()).filter(is_closing));
         let others = self.running_nodes().into_iter().flat_map(|p| self.node_sessions(p));
         let surviving: BTreeSet<SessionId> = others.map(|s| s.id).collect();
         // Sessions that only this node stored are lost, whichever node created them. Their flows may continue
@@ -114,7 +118,7 @@ impl SessionWorld {
         self.schedule_poll(node_index, self.time.now + poll_delay);
     }
 
-    fn cut_paths(&mut self, paths: BTreeSet<(usize, usize)>) {
+    pub(super) fn cut_paths(&mut self, paths: BTreeSet<(usize, usize)>) {
         self.log(None, || {
             format!("cut: {:?}", paths.iter().map(|(a, b)| (a + 1, b + 1)).collect::<Vec<_>>())
         });
@@ -136,13 +140,18 @@ impl SessionWorld {
         self.cut_paths(paths);
     }
 
-    /// Routes all traffic through one node and closes about 70% of the `TcpShort` connections, so that nodes
-    /// across the partition miss the close. Extends the partition beyond the timeout of a closed session.
+    /// Routes all traffic through one node and closes about 70% of the short and long-timeout connections,
+    /// so that nodes across the partition miss the close. Extends the partition beyond the timeout of a closed
+    /// session.
     pub(super) fn close_connections_via(&mut self, node_index: usize) {
         self.counts.reroutes_in_partitions += 1;
         self.routing = SimRouting::Single(node_index);
         self.log(None, || format!("packets take node {} alone", node_index + 1));
-        for flow in self.flows.iter_mut().filter(|flow| flow.kind == FlowKind::TcpShort) {
+        for flow in self
+            .flows
+            .iter_mut()
+            .filter(|flow| flow.kind == FlowKind::TcpShort || flow.kind.has_long_timeout())
+        {
             if self.rng.chance_per_mille(700) {
                 flow.stop();
             }
@@ -283,12 +292,20 @@ impl SessionWorld {
         }
     }
 
-    /// Simulates an operator who clears the sessions that match a random filter. Each node that is not paused
-    /// clears the sessions that it owns.
+    /// Simulates an operator who clears the sessions that match a random filter.
     fn clear_random_sessions(&mut self) -> Result<(), SessionViolation> {
         let kind = *self.rng.pick(&FlowKind::ALL).unwrap_or(&FlowKind::TcpShort);
         let port = self.rng.range(1_024, 65_000) as u16;
         let source_port = Some(PortFilter { first_port: port.saturating_sub(8_000), last_port: port });
+        self.clear_sessions(kind, source_port)
+    }
+
+    /// Lets each node that is not paused clear the matching sessions that it owns.
+    pub(super) fn clear_sessions(
+        &mut self,
+        kind: FlowKind,
+        source_port: Option<PortFilter>,
+    ) -> Result<(), SessionViolation> {
         let destination_port =
             Some(PortFilter { first_port: kind.server_port(), last_port: kind.server_port() });
         let filter = SessionFilter { source_port, destination_port, ..SessionFilter::default() };

@@ -6,7 +6,11 @@ use super::tcp_endpoint::{EndpointEvent, TcpEndpoint};
 use super::uplinks::{DESTINATION_NAT_NETWORKS, UplinkLayout};
 use crate::rng::Rng;
 
-/// The longest idle timeout of any flow kind, in microseconds.
+/// An idle timeout that no run reaches, so that expiry cannot pass for convergence. In microseconds.
+const LONG_TIMEOUT_US: u64 = 1_800_000_000;
+/// The payload of a `TcpBulk` segment. Seventeen of them outrun the window bounds of a replica.
+const BULK_SEGMENT_BYTES: u16 = 8_000;
+/// The longest idle timeout of the other flow kinds, in microseconds.
 pub(super) const MAX_IDLE_TIMEOUT_US: u64 = 12_000_000;
 
 /// The traffic pattern of a flow. Each kind has its own server port, which the policies match on.
@@ -16,6 +20,12 @@ pub(super) enum FlowKind {
     TcpShort,
     /// TCP: sends one segment every 0.8 idle timeouts.
     TcpTrickle,
+    /// TCP: sends many segments per idle timeout.
+    TcpBusy,
+    /// TCP with the long timeout: connects, and then stays idle until it is stopped.
+    TcpIdle,
+    /// TCP with the long timeout: a download that continues until it is stopped.
+    TcpBulk,
     /// TCP simultaneous open.
     TcpSimultaneousOpen,
     /// UDP: a few datagrams in both directions.
@@ -27,7 +37,10 @@ pub(super) enum FlowKind {
 }
 
 impl FlowKind {
-    pub(super) const ALL: [FlowKind; 6] = [
+    pub(super) const ALL: [FlowKind; 9] = [
+        FlowKind::TcpBusy,
+        FlowKind::TcpIdle,
+        FlowKind::TcpBulk,
         FlowKind::TcpShort,
         FlowKind::TcpTrickle,
         FlowKind::TcpSimultaneousOpen,
@@ -40,6 +53,9 @@ impl FlowKind {
         match self {
             FlowKind::TcpShort => 6004,
             FlowKind::TcpTrickle => 6002,
+            FlowKind::TcpBusy => 6005,
+            FlowKind::TcpIdle => 6006,
+            FlowKind::TcpBulk => 6007,
             FlowKind::TcpSimultaneousOpen => 7004,
             FlowKind::UdpShort => 5002,
             FlowKind::UdpTrickle => 5003,
@@ -49,8 +65,8 @@ impl FlowKind {
 
     fn protocol(self) -> u8 {
         match self {
-            FlowKind::TcpShort | FlowKind::TcpTrickle | FlowKind::TcpSimultaneousOpen => TCP,
             FlowKind::UdpShort | FlowKind::UdpTrickle | FlowKind::UdpSometimesDenied => UDP,
+            _ => TCP,
         }
     }
 
@@ -60,7 +76,8 @@ impl FlowKind {
             // Much longer than the timeout of a closed session, so that a session that misses the close is
             // detected.
             FlowKind::TcpShort => MAX_IDLE_TIMEOUT_US,
-            FlowKind::TcpSimultaneousOpen => 4_000_000,
+            FlowKind::TcpIdle | FlowKind::TcpBulk => LONG_TIMEOUT_US,
+            FlowKind::TcpBusy | FlowKind::TcpSimultaneousOpen => 4_000_000,
             FlowKind::TcpTrickle => 2_000_000,
             FlowKind::UdpShort => 5_000_000,
             FlowKind::UdpTrickle | FlowKind::UdpSometimesDenied => 3_000_000,
@@ -81,7 +98,11 @@ impl FlowKind {
 
     /// Returns true if flows of this kind continue until they are stopped.
     pub(super) fn is_long_lived(self) -> bool {
-        matches!(self, FlowKind::TcpTrickle | FlowKind::UdpTrickle | FlowKind::UdpSometimesDenied)
+        !matches!(self, FlowKind::TcpShort | FlowKind::TcpSimultaneousOpen | FlowKind::UdpShort)
+    }
+
+    pub(super) fn has_long_timeout(self) -> bool {
+        self.policy_timeout_us() == LONG_TIMEOUT_US
     }
 }
 
@@ -112,6 +133,8 @@ pub(super) struct SimFlow {
     is_silent: bool,
     /// Per host: true if a retransmission timer is pending.
     pub(super) retransmit_timer_armed: [bool; 2],
+    /// The node that receives all packets of the flow, regardless of the routing.
+    pub(super) fixed_node: Option<usize>,
     /// True if the nodes apply NAT to the flow.
     uses_nat: bool,
     /// The server's address and port after destination NAT.
@@ -158,6 +181,7 @@ impl SimFlow {
             failed_at: None,
             is_silent: false,
             retransmit_timer_armed: [false; 2],
+            fixed_node: None,
             uses_nat,
             real_server: (server, kind.server_port()),
             client_seen_by_server: None,
@@ -173,7 +197,7 @@ impl SimFlow {
         self.steps_taken = 0;
         self.is_finished = false;
         self.is_silent = false;
-        let isn = self.connection_number.wrapping_mul(0x1000_0000).wrapping_add(rng.range(0, 1 << 20) as u32);
+        let isn = self.connection_number.wrapping_mul(0x1000_0000).wrapping_add(rng.range(0, 1 << 27) as u32);
         self.hosts = [TcpEndpoint::new(isn), TcpEndpoint::new(isn.wrapping_add(0x0777_7777))];
     }
 
@@ -248,20 +272,33 @@ impl SimFlow {
                 .map(|(h, from_client)| SentPacket { from_client, segment: h.send(SYN, 0) })
                 .collect(),
             0 => vec![SentPacket { from_client: true, segment: self.hosts[0].send(SYN, 0) }],
+            _ if step < self.total_steps && self.kind == FlowKind::TcpBulk => {
+                vec![SentPacket { from_client: false, segment: self.hosts[1].send(0, BULK_SEGMENT_BYTES) }]
+            }
             _ if step < self.total_steps => {
                 let from_client = rng.chance_per_mille(500);
                 let segment: SimSegment =
                     self.hosts[usize::from(!from_client)].send(0, rng.range(1, 600) as u16);
                 vec![SentPacket { from_client, segment }]
             }
-            _ if step == self.total_steps.max(1) => {
-                vec![SentPacket { from_client: true, segment: self.hosts[0].send(FIN, 0) }]
-            }
             _ => {
-                self.is_finished = true;
-                vec![SentPacket { from_client: false, segment: self.hosts[1].send(FIN, 0) }]
+                self.is_finished = step > self.total_steps.max(1);
+                let server_closes_first: bool =
+                    self.kind.has_long_timeout() && self.tuple.client.1.is_multiple_of(2);
+                let from_client: bool = self.is_finished == server_closes_first;
+                vec![SentPacket { from_client, segment: self.hosts[usize::from(!from_client)].send(FIN, 0) }]
             }
         }
+    }
+
+    /// Returns true while a `TcpIdle` connection is waiting to be stopped.
+    pub(super) fn is_idling(&self) -> bool {
+        self.kind == FlowKind::TcpIdle && self.steps_taken > 2 && self.is_connected()
+    }
+
+    /// Returns true once a host has sent a FIN.
+    pub(super) fn has_begun_closing(&self) -> bool {
+        self.steps_taken > self.total_steps
     }
 
     /// Returns the delay before the next step, in microseconds.
@@ -271,7 +308,10 @@ impl SimFlow {
                 self.kind.guaranteed_timeout_us() * 8 / 10
             }
             FlowKind::UdpShort => rng.range(1_000, 300_000),
-            FlowKind::TcpShort | FlowKind::TcpSimultaneousOpen => rng.range(1_000, 400_000),
+            FlowKind::TcpBulk => rng.range(10_000, 80_000),
+            FlowKind::TcpBusy | FlowKind::TcpIdle | FlowKind::TcpShort | FlowKind::TcpSimultaneousOpen => {
+                rng.range(1_000, 400_000)
+            }
         }
     }
 

@@ -9,6 +9,7 @@ mod counts;
 mod faults;
 mod flows;
 mod frame;
+mod long_faults;
 mod messaging;
 mod net;
 mod node;
@@ -17,6 +18,7 @@ mod peer_links;
 mod periodic_checks;
 mod plan;
 mod policies;
+mod repair_checks;
 mod route_faults;
 mod routing;
 mod tcp_endpoint;
@@ -34,7 +36,7 @@ use oracle::SessionViolation;
 use world::{SessionSimEvent, SessionWorld};
 
 /// The virtual time within which the nodes must converge after all faults are repaired, in microseconds.
-const RECOVERY_TIMEOUT_US: u64 = 20_000_000;
+const RECOVERY_TIMEOUT_US: u64 = 30_000_000;
 /// The length of the calm (fault-free) phase that follows convergence, in microseconds.
 const CALM_PHASE_US: u64 = 5_000_000;
 /// How long the hosts stop sending before the tables are compared, in microseconds. Less than a fifth of the
@@ -76,6 +78,9 @@ impl SessionWorld {
         let plan = self.plan;
         self.log(None, || format!("{plan:?}"));
         self.form_cluster()?;
+        if let Some(fault) = self.plan.long_fault {
+            self.run_long_fault(fault)?;
+        }
         for round in 0..self.plan.fault_rounds {
             self.log(None, || format!("faults, round {}", round + 1));
             self.in_fault_phase = true;
@@ -96,6 +101,7 @@ impl SessionWorld {
             self.run_route_outage_phase(uplinks.layout)?;
         }
         self.expire_all_sessions()?;
+        self.counts.sessions_repaired = self.repaired_sessions();
         self.counts.virtual_seconds = self.time.now / 1_000_000;
         Ok(())
     }
@@ -166,7 +172,10 @@ impl SessionWorld {
                     node_index + 1,
                     self.describe_nodes()
                 ))),
-                None => self.check_tables_match(),
+                None => self
+                    .check_tables_match()
+                    .and_then(|()| self.check_no_stale_sessions())
+                    .and_then(|()| self.check_normal_ageing()),
             };
             match result {
                 Ok(()) => return Ok(()),
@@ -187,15 +196,17 @@ impl SessionWorld {
         self.record_replicated_flows();
         self.choose_routing();
         self.calm_since = Some(self.time.now);
+        let repaired_before: Option<u64> = self.has_nothing_to_repair().then(|| self.repaired_sessions());
         self.run_until(self.time.now + CALM_PHASE_US)?;
         self.traffic_paused_until = self.time.now + TRAFFIC_PAUSE_US;
         self.run_until(self.traffic_paused_until - 1)?;
-        let result = self.check_tables_match();
+        let result =
+            self.check_tables_match().and_then(|()| self.check_nothing_was_repaired(repaired_before));
         self.calm_since = None;
         result.map_err(|f| SessionViolation { message: format!("after a calm: {}", f.message), ..f })
     }
 
-    /// Stops all traffic and checks that every session expires on every node.
+    /// Stops all traffic and checks that every session expires on every node, or can be cleared.
     fn expire_all_sessions(&mut self) -> Result<(), SessionViolation> {
         self.log(None, || "all hosts fall silent".to_owned());
         self.is_starting_flows = false;
@@ -203,6 +214,11 @@ impl SessionWorld {
             flow.abandon();
         }
         self.run_until(self.time.now + flows::MAX_IDLE_TIMEOUT_US + self.max_expiry_delay_us() + 2_000_000)?;
+        self.check_no_stale_sessions()?;
+        for kind in flows::FlowKind::ALL.into_iter().filter(|kind| kind.has_long_timeout()) {
+            self.clear_sessions(kind, None)?;
+        }
+        self.run_until(self.time.now + 500_000)?;
         for node_index in 0..self.machines.len() {
             if let Some(session) = self.node_sessions(node_index).first() {
                 let flow = frame::flow_tuple(&session.directions[0].tuple);

@@ -154,10 +154,11 @@ impl SessionSimNode {
             node.workers.push(SimWorker { engine, rx_ring: VecDeque::new() });
             let shard = ShardReplicator::new(ShardReplicatorConfig {
                 max_unacked_batches: plan.max_unacked_batches,
+                comparison_interval_ms: plan.comparison_interval_ms,
                 ..ShardReplicatorConfig::default()
             });
             let mut inbox: VecDeque<ShardMessage> = VecDeque::new();
-            if plan.uplinks.is_some() {
+            if plan.has_repair {
                 inbox.push_back(ShardMessage::SetFormat(Format::NEWEST));
             }
             node.shard_queues.push(ShardQueues { shard, inbox, outbox: VecDeque::new(), events: Vec::new() });
@@ -298,6 +299,15 @@ impl SessionSimNode {
                 .collect::<Vec<_>>()
         };
         self.workers.iter().zip(&self.shard_queues).flat_map(describe).collect()
+    }
+
+    /// Returns the number of sessions that the background comparison has repaired.
+    pub(super) fn repaired_sessions(&self) -> u64 {
+        let shards = self.workers.iter().zip(&self.shard_queues);
+        shards
+            .flat_map(|(worker, queues)| queues.shard.status(&worker.engine.shard_state).peers)
+            .map(|peer| peer.repaired_sessions)
+            .sum()
     }
 
     /// Returns true if any worker has queued frames, messages or outgoing batches.

@@ -35,6 +35,19 @@ pub(super) struct SessionHistory {
     pub(super) ended_by: BTreeMap<NodeIncarnation, (EndReason, u64)>,
 }
 
+/// Returns false if other nodes may undo the end: an expired or superseded session can return if they find it in
+/// use, and a denied one if they have a newer policy or a working uplink. `check_no_stale_sessions` covers
+/// committed denials.
+fn is_final(reason: EndReason) -> bool {
+    !matches!(reason, EndReason::Aged | EndReason::Superseded | EndReason::Denied)
+}
+
+impl SessionHistory {
+    pub(super) fn has_refutable_end(&self) -> bool {
+        self.ended_by.values().any(|(reason, _)| !is_final(*reason))
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) sessions: BTreeMap<SessionId, SessionHistory>,
@@ -65,6 +78,14 @@ pub(super) struct Oracle {
     pub(super) closed_at: BTreeMap<usize, u64>,
     /// Sessions of closed connections that were still established at the last check.
     pub(super) still_established: BTreeSet<SessionId>,
+    /// Flows that both hosts have closed, and for which no session with the long timeout may remain.
+    pub(super) closed_flows: BTreeSet<usize>,
+    /// Flows whose close may have been known only to a node that crashed.
+    pub(super) closes_lost_in_crash: BTreeSet<usize>,
+    /// Flows whose close all nodes knew when they last converged.
+    pub(super) replicated_closes: BTreeSet<usize>,
+    /// By flow: the session that must survive the current long fault and its repair.
+    pub(super) protected_sessions: BTreeMap<usize, SessionId>,
 }
 
 impl Oracle {
@@ -133,22 +154,10 @@ impl Oracle {
         self.owned_sessions.remove(&(node_index, incarnation));
     }
 
-    /// Returns the sessions that some node has ended for a reason that other nodes may refute.
-    pub(super) fn refutably_ended(&self) -> BTreeSet<SessionId> {
-        let is_refutable =
-            |reason: EndReason| !reason.overrides_newer_activity() || reason == EndReason::Superseded;
-        let has_refutable_end =
-            |history: &SessionHistory| history.ended_by.values().any(|(reason, _)| is_refutable(*reason));
-        self.sessions.iter().filter(|(_, history)| has_refutable_end(history)).map(|(id, _)| *id).collect()
-    }
-
     /// Returns a running incarnation that has ended the session for a final reason, and that reason. Since
     /// the incarnation is still running, it must have replicated the deletion.
     pub(super) fn final_end(&self, id: SessionId) -> Option<(NodeIncarnation, EndReason)> {
         let ended_by = &self.sessions.get(&id)?.ended_by;
-        // A superseded session can return if other nodes find it still in use.
-        let is_final =
-            |reason: EndReason| reason.overrides_newer_activity() && reason != EndReason::Superseded;
         ended_by
             .iter()
             .find(|(_, (reason, _))| is_final(*reason))

@@ -46,6 +46,7 @@ impl SessionWorld {
     ///   both sessions are known, the later one keeps the tuple.
     /// - If both sides of a partition were active for the NAT address, a closed connection may share its
     ///   tuple with a live connection of the other side, because the closed one no longer needs it.
+    /// - A closed connection releases its tuple after 10 s. During a long fault, a node may not know of the close.
     fn check_nat_tuples_unique(
         &mut self,
         tables: &BTreeMap<usize, Vec<SessionSnapshot>>,
@@ -53,8 +54,14 @@ impl SessionWorld {
         let mut flows_by_nat_tuple: BTreeMap<FlowTuple, BTreeSet<FlowTuple>> = BTreeMap::new();
         let uses_nat = |s: &&SessionSnapshot| s.directions[1].tuple != s.directions[0].tuple.reversed();
         let needs_nat_tuple = |s: &&SessionSnapshot| {
-            s.remaining_ms != Some(0)
-                && !(self.plan.has_virtual_nat_address && matches!(s.state, State::Closed | State::Reset))
+            let is_released: bool = matches!(s.state, State::Closed | State::Reset)
+                && (self.plan.has_virtual_nat_address || s.idle_ms > 9_000);
+            let has_closed = || {
+                let flow =
+                    flow_tuple(&s.directions[0].tuple).and_then(|tuple| self.flows_by_tuple.get(&tuple));
+                flow.is_some_and(|flow| self.oracle.closed_flows.contains(flow))
+            };
+            s.remaining_ms != Some(0) && !is_released && !(self.is_in_long_fault && has_closed())
         };
         for session in tables.values().flatten().filter(uses_nat).filter(needs_nat_tuple) {
             let [original, reply] = session.directions.map(|direction| flow_tuple(&direction.tuple));
@@ -115,6 +122,9 @@ impl SessionWorld {
             |s: &SessionSnapshot| self.flows_by_tuple.get(&flow_tuple(&s.directions[0].tuple)?).copied();
         let stored: BTreeSet<usize> = sessions.iter().filter_map(flow_of).collect();
         for ((flow, forwarder), at) in &self.oracle.last_forwarded {
+            if at + self.flows[*flow].kind.guaranteed_timeout_us() < self.time.now {
+                continue;
+            }
             let applies = *forwarder == node_index || (self.is_calm() && self.must_be_replicated(*flow));
             let idle = self.time.now - at;
             // A message from another node may have ended the session since, and the connection then continues
@@ -150,18 +160,19 @@ impl SessionWorld {
         sessions: &[SessionSnapshot],
     ) -> Result<(), SessionViolation> {
         let Some(node) = self.machines[node_index].node.as_ref() else { return Ok(()) };
-        let (local, now) = (node.local, self.time.now);
+        // The offset keeps the times of packets from before the start of the node positive.
+        let (local, now) = (node.local, node.clock(self.time.now).0 + u64::from(u32::MAX));
         // After a pause or partition, a node suspends ageing until it has caught up, because other nodes made
         // the decisions in the meantime.
         let is_ageing_suspended =
             node.workers.iter().any(|worker| worker.engine.shard_state.is_ageing_suspended())
                 || !self.is_ready(node_index);
-        let last_packet_at = |s: &SessionSnapshot| now.saturating_sub(s.idle_ms * 1_000);
+        let last_packet_at = |s: &SessionSnapshot| now.saturating_sub(s.idle_ms);
         let owned = sessions.iter().filter(|s| s.owner == Some(local));
         let owned: BTreeMap<SessionId, u64> = owned.map(|s| (s.id, last_packet_at(s))).collect();
         let before =
             self.oracle.owned_sessions.insert((node_index, local), owned.clone()).unwrap_or_default();
-        let refutable = self.oracle.refutably_ended();
+
         let removed = self.oracle.removed_sessions.entry((node_index, local)).or_default();
         if is_ageing_suspended {
             removed.clear();
@@ -170,15 +181,25 @@ impl SessionWorld {
         let stored: BTreeSet<SessionId> = sessions.iter().map(|s| s.id).collect();
         removed.extend(before.into_iter().filter(|(id, _)| !stored.contains(id)));
         // An idle expiry is only a claim, which a node with a replica may refute.
-        removed.retain(|id, _| !refutable.contains(id));
-        // Allow 10 ms, because idle times are in whole milliseconds and node clocks drift.
+        removed
+            .retain(|id, _| !self.oracle.sessions.get(id).is_some_and(|history| history.has_refutable_end()));
+        // A packet that a peer reports back looks a little newer. That may only save a session that is then within
+        // its timeout.
+        let was_past_timeout = |s: &SessionSnapshot| {
+            s.idle_timeout
+                .and_then(|class| class.timeout_ms)
+                .is_some_and(|ms| s.idle_ms > ms + CHECK_INTERVAL_US / 1_000)
+        };
+        let margin_ms =
+            |id: SessionId| if sessions.iter().any(|s| s.id == id && was_past_timeout(s)) { 10 } else { 0 };
         let reappeared = owned.iter().find(|(id, last_packet_at)| {
-            removed.get(id).is_some_and(|previous| **last_packet_at <= previous + 10_000)
+            removed.get(id).is_some_and(|previous| **last_packet_at <= previous + margin_ms(**id))
         });
+        removed.retain(|id, _| !owned.contains_key(id));
         let Some((id, last_packet_at)) = reappeared else { return Ok(()) };
         let flow = sessions.iter().find(|s| s.id == *id).and_then(|s| flow_tuple(&s.directions[0].tuple));
         let flow = flow.and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
-        let (node_id, idle_ms) = (node_index + 1, (now - last_packet_at) / 1_000);
+        let (node_id, idle_ms) = (node_index + 1, now - last_packet_at);
         let message = format!(
             "node {node_id} had ended {id}, and holds it again, with its last packet {idle_ms} ms ago"
         );
@@ -201,8 +222,8 @@ impl SessionWorld {
         // sessions that the owner has ended: a partition can delay the deletion, and the table comparison
         // after recovery covers that case.
         let is_ended = |s: &SessionSnapshot| s.owner.is_some_and(|owner| self.oracle.has_ended(owner, s.id));
-        // A replica that arrives after its owner has ended the session stays until its timeout
-        // (`docs/reference/limits.md#known-weak-points`).
+        // A replica that arrives after its owner has ended the session stays until the next
+        // background comparison, which a fault can delay at will. `check_tables_match` covers it after recovery.
         let is_long_idle = |s: &SessionSnapshot| s.idle_ms > ORPHAN_EXEMPT_IDLE_MS;
         let is_orphaned = |s: &&SessionSnapshot| {
             !owned.contains(&s.id) && s.remaining_ms != Some(0) && !is_ended(s) && !is_long_idle(s)

@@ -40,8 +40,27 @@ pub(super) struct SessionSimPlan {
     /// Follows the first fault phase with a partition during which connections close. A node that missed a
     /// close is only detectable right after such a partition.
     pub(super) closes_during_partition: bool,
-    /// Gives the nodes two uplinks and the newest cluster format. With `None`, they have one uplink and format 0.
+    /// Gives the nodes two uplinks instead of one.
     pub(super) uplinks: Option<UplinkPlan>,
+    /// Selects the newest cluster format instead of format 0. Only then do flows have long timeouts.
+    pub(super) has_repair: bool,
+    pub(super) comparison_interval_ms: u64,
+    pub(super) long_fault: Option<LongFault>,
+}
+
+/// A single fault that lasts until the nodes have drawn different conclusions about the same sessions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum LongFault {
+    /// An isolated node enforces an earlier policy revision, which denies the sessions.
+    OutdatedPolicy,
+    /// Only an isolated node ages aggressively.
+    AgeingOnOneNode,
+    /// A partition outlasts the timeouts and the tombstones, while connections close.
+    ForgottenTombstones,
+    /// One link fails for longer than the timeouts, while a third node reaches both of its ends.
+    SingleLink,
+    /// One direction of a download moves to another node, and then the connection closes.
+    ReroutedDownload,
 }
 
 impl SessionSimPlan {
@@ -78,12 +97,29 @@ impl SessionSimPlan {
             has_virtual_nat_address: false,
             closes_during_partition: false,
             uplinks: None,
+            has_repair: true,
+            comparison_interval_ms: 0,
+            long_fault: None,
         };
         // Use a separate generator, so that these choices do not affect the rest of the seed's run.
         let mut side_rng = Rng::new(rng.clone().next());
         plan.has_virtual_nat_address = side_rng.chance_per_mille(400) && plan.uses_nat;
         plan.closes_during_partition = side_rng.chance_per_mille(200);
         plan.uplinks = UplinkPlan::random(plan.uses_nat, plan.has_virtual_nat_address, &mut side_rng);
+        plan.has_repair = plan.uplinks.is_some() || side_rng.chance_per_mille(850);
+        plan.comparison_interval_ms = [2_000, 10_000][side_rng.range(0, 2) as usize];
+        plan.long_fault = match side_rng.range(0, 14) {
+            _ if !plan.has_repair => None,
+            0..2 => Some(LongFault::OutdatedPolicy),
+            2 => Some(LongFault::AgeingOnOneNode),
+            3 => Some(LongFault::ForgottenTombstones),
+            4..6 if nodes > 2 => Some(LongFault::SingleLink),
+            6 => Some(LongFault::ReroutedDownload),
+            _ => None,
+        };
+        if plan.long_fault == Some(LongFault::ForgottenTombstones) {
+            plan.tombstone_capacity = 256;
+        }
         plan
     }
 

@@ -38,7 +38,7 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
     let has_second_zone: bool = plan.uplink_layout() == Some(UplinkLayout::ZonePerUplink);
     let server_zone: &str = if has_second_zone { "any" } else { "inside" };
     let mut out = format!(
-        "[tcp]\ninitial_timeout = {}\ntime_wait = 2\n[aging]\nearly_ageout = 8\n[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n",
+        "[tcp]\ninitial_timeout = {}\ntime_wait = 2\n[aging]\nearly_ageout = 1795\n[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n",
         TCP_INITIAL_TIMEOUT_US / 1_000_000
     );
     let kinds = FlowKind::ALL;
@@ -163,7 +163,7 @@ fn add_interface(
         id,
         name: name.into(),
         mac: Mac(port_mac(id)),
-        mtu: 1500,
+        mtu: 9000,
         up: true,
         zone,
         icmp_source_v4: Some(address),

@@ -24,10 +24,16 @@ impl SessionWorld {
         if !self.is_starting_flows {
             return;
         }
-        let delay = self.rng.range(1_000, self.plan.max_flow_interval_us);
+        // Fewer flows start during a long fault, which would otherwise take most of the run time.
+        let slowdown: u64 = if self.is_in_long_fault { 10 } else { 1 };
+        let delay = self.rng.range(1_000, slowdown * self.plan.max_flow_interval_us);
         self.time.schedule(self.time.now + delay, SessionSimEvent::StartFlow);
         let long_lived = self.flows.iter().filter(|f| f.kind.is_long_lived() && !f.is_finished).count();
+        let running = |kind: FlowKind| self.flows.iter().filter(|f| f.kind == kind && !f.is_finished).count();
         let kind = match self.rng.range(0, 100) {
+            0..2 if self.plan.has_repair && running(FlowKind::TcpIdle) < 10 => FlowKind::TcpIdle,
+            2 if self.plan.has_repair && running(FlowKind::TcpBulk) < 2 => FlowKind::TcpBulk,
+            3 if running(FlowKind::TcpBusy) < 3 => FlowKind::TcpBusy,
             0..35 => FlowKind::TcpShort,
             35..70 => FlowKind::UdpShort,
             // A server cannot open a connection to a client behind source NAT.
@@ -56,6 +62,9 @@ impl SessionWorld {
         else {
             return;
         };
+        if flow.is_idling() {
+            return self.schedule_flow_step(flow_index);
+        }
         let sent = flow.next_packets(&mut self.rng);
         let (is_tcp, is_finished) = (flow.kind.is_tcp(), flow.is_finished);
         for packet in sent {
@@ -119,7 +128,8 @@ impl SessionWorld {
         let SentPacket { from_client, segment } = packet;
         let flow = &self.flows[flow_index];
         let Some(tuple) = flow.packet_tuple(from_client) else { return };
-        let node_index = self.routing.select_node(flow, from_client, &mut self.rng);
+        let node_index =
+            flow.fixed_node.unwrap_or_else(|| self.routing.select_node(flow, from_client, &mut self.rng));
         let port: PortId = uplinks::ingress_port(self.plan.uplinks, flow_index, &tuple, from_client);
         let frame: FrameBuffer =
             FrameBuffer::new(port, frame::build(port, flow_index, &tuple, from_client, &segment));
@@ -268,6 +278,7 @@ impl SessionWorld {
         }
         if can_advance && is_finished {
             self.oracle.closed_at.insert(flow_index, now);
+            self.oracle.closed_flows.insert(flow_index);
         }
         if can_advance && !is_finished {
             self.schedule_flow_step(flow_index);
@@ -336,7 +347,7 @@ impl SessionWorld {
         let delay = self.rng.range(100_000, 2_000_000);
         self.time.schedule(self.time.now + delay, SessionSimEvent::Reroute);
         let nodes = self.routable_nodes();
-        if !nodes.is_empty() {
+        if !nodes.is_empty() && !self.is_in_long_fault {
             self.choose_routing();
             self.counts.reroutes += 1;
             let routing = self.routing.clone();
