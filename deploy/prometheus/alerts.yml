@@ -36,6 +36,14 @@ groups:
           summary: "{{ $value }} nodes are active for redundancy group {{ $labels.group }}"
           description: "Split brain. The nodes are not receiving each other's heartbeats. See docs/operating/alerts.md#tidegateaddressansweredtwice"
 
+      - alert: TidegateCriticalCondition
+        expr: tidegate_condition{severity="critical"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports {{ $labels.code }}"
+          description: "`tidegate status` on the node names the cause and the fix. See docs/operating/alerts.md#tidegatecriticalcondition"
+
       - alert: TidegateSessionsRefused
         expr: sum by (job, instance) (increase(tidegate_sessions_failed_total[5m])) > 0
         for: 2m

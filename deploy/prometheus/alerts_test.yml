@@ -18,6 +18,21 @@ tests:
               summary: fw-1 is unreachable
               description: Prometheus cannot scrape this member. A node forwards no traffic while its daemon is down. See docs/operating/alerts.md#tidegatedown
 
+  - name: a lasting critical condition, a brief one, and a limit that an outsider trips
+    interval: 15s
+    input_series:
+      - {series: 'tidegate_condition{instance="fw-1", code="undefined_zone", severity="critical"}', values: '1x20'}
+      - {series: 'tidegate_condition{instance="fw-2", code="no_active_node", severity="critical"}', values: '1 stale'}
+      - {series: 'tidegate_condition{instance="fw-2", code="limit_refuses_flows", severity="warning"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TidegateCriticalCondition
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: fw-1, code: undefined_zone}
+            exp_annotations:
+              summary: fw-1 reports undefined_zone
+              description: "`tidegate status` on the node names the cause and the fix. See docs/operating/alerts.md#tidegatecriticalcondition"
+
   - name: either fail-closed protection is missing; a witness has neither
     interval: 15s
     input_series:

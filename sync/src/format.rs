@@ -15,7 +15,7 @@
 //! | 5 | CA rotation; sealed password hashes in the policy; gateway settings for RADIUS, certificate revocation lists, DNS and fixed user addresses. |
 //! | 6 | Address lists and blocked prefixes in the state; `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists, `destination = "any"` and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]`. |
 //! | 7 | `[[limit]]`; `fair_share` in `[limits]`; `limit` and `reverse_path` in `[[zone]]`; `limit` in `[[rule]]`. Fair share is off in earlier formats, because a policy could not disable it. State: the Raft index of the last operator change to lists and blocks; retired DNS addresses. Replication: the uplink in session records; resets of a WireGuard peer's handshake timestamp. |
-//! | 8 | Replication: claims in deletions; the background comparison of session tables. |
+//! | 8 | Replication: claims in deletions; the background comparison of session tables. Heartbeats: forwarding advertisements. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -57,6 +57,8 @@ impl Format {
     pub const FIRST_WITH_WIREGUARD_TIMESTAMP_RESET: Format = Format(7);
     /// The format from which deletions carry claims, and nodes compare their session tables in the background.
     pub const FIRST_WITH_REPAIR: Format = Format(8);
+    /// The format from which heartbeats carry forwarding advertisements.
+    pub const FIRST_WITH_FORWARDING_ADVERTS: Format = Format(8);
 
     /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn prepend_header(self, body: Vec<u8>) -> Vec<u8> {

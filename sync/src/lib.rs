@@ -16,6 +16,7 @@ pub mod ageing;
 pub mod cluster;
 pub mod codec;
 pub mod format;
+pub mod forwarding_advert;
 pub mod groups;
 pub mod live_peer;
 pub mod raft;

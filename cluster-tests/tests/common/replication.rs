@@ -43,6 +43,7 @@ fn sync_problem(member: LabMember<'_>, running: &[LabMember<'_>]) -> Option<Stri
         view.filter(|peer| peer["node"] == name).any(|peer| peer[flag] == true)
     };
     let all_in_sync = sync["in_sync"] == true
+        && sync["peers"].as_array().into_iter().flatten().all(|peer| peer["replication_failed"] != true)
         && running
             .iter()
             .all(|peer| peer_has_flag(peer.name(), "alive") && peer_has_flag(peer.name(), "in_sync"));

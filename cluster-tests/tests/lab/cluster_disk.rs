@@ -171,8 +171,7 @@ fn leader_with_failed_disk_steps_down_and_forwards() {
 /// Fails if a node with a full disk exits, stops forwarding, reports nothing or does not rejoin once space is
 /// free, or if the other members cannot continue.
 #[lab_test]
-#[ignore = "slow, and needs loop devices: run `make soak`"]
-fn full_disk_is_reported_and_forwarding_continues() {
+fn node_forwards_with_full_disk_and_then_rejoins() {
     let lab = start_lab("full", |spec| (spec.nodes, spec.clustered, spec.capacity) = (3, false, 10_000));
     let member = lab.member(3);
     let (disk, flow) = form_cluster_on_disk(&lab, member, TestDisk::mount);
@@ -180,8 +179,10 @@ fn full_disk_is_reported_and_forwarding_continues() {
     assert!(message.contains("full") || message.contains("space"), "{message}");
     assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "a full disk ends forwarding");
     disk.remove_filler();
-    member.terminate().unwrap();
-    member.start(&StopFlag::default()).unwrap();
+    let policy = numbered_policy(9_000);
+    apply_policy_with_retry(lab.member(2), &policy);
+    wait_enforced(member, &policy);
+    disk.cut_power(member);
     wait_converged(&lab);
     assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
 }

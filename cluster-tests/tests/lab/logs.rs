@@ -242,6 +242,8 @@ fn tcp_syslog_reconnects_after_outage() {
     let (client, server) = ipv4_addresses(&pair);
     pair.client.send_udp((client, 4003), (server, 9), b"while it is away");
     wait_until("the node notices the outage", || outages() > earlier_outages);
+    let status = lab.json(&["status"]).unwrap();
+    assert!(status["notes"].to_string().contains("is unreachable"), "{status}");
     let listener = listen();
     let mut stream = accept(&listener);
     let message = std::iter::repeat_with(|| read_framed_message(&mut stream))

@@ -31,6 +31,7 @@ mod fragments;
 mod ftp;
 mod ha_commands;
 mod ha_pair;
+mod health;
 mod host_names;
 mod icmp;
 mod icmp_errors;

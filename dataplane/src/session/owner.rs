@@ -119,16 +119,21 @@ impl ClusterLivenessView {
         self.owner(id) == self.local_node
     }
 
-    /// Returns the node that creates the session for a multicast stream, which all nodes receive (J13). This
-    /// is the node in [`ClusterLivenessView::owner_candidates`] with the highest rendezvous weight for the source and
-    /// group.
-    pub fn multicast_session_creator(&self, source: Addr, group: Addr) -> NodeIncarnation {
+    /// Selects one node for a multicast stream, which all nodes receive (J13). This is the node in
+    /// [`ClusterLivenessView::owner_candidates`] with the highest rendezvous weight for the source and group,
+    /// among those that `is_able` accepts.
+    pub fn multicast_forwarder(
+        &self,
+        source: Addr,
+        group: Addr,
+        is_able: impl Fn(u16) -> bool,
+    ) -> Option<NodeIncarnation> {
         let words = [source.0 >> 64, source.0, group.0 >> 64, group.0].map(|word| word as u64);
         let stream = words.iter().fold(0x6d63_6173, |sum, word| splitmix::next_output(sum ^ word));
         let rank = |candidate: &NodeIncarnation| {
             (splitmix::next_output(stream ^ u64::from(candidate.node)), *candidate)
         };
-        self.owner_candidates().iter().copied().max_by_key(rank).unwrap_or(self.local_node)
+        self.owner_candidates().iter().copied().filter(|it| is_able(it.node)).max_by_key(rank)
     }
 
     /// Returns a hash of the set of possible owners. Two nodes have the same digest if they agree on session
@@ -227,7 +232,7 @@ mod tests {
         );
         let group = Addr::from_v4([239, 1, 1, 1]);
         let creator = |view: &ClusterLivenessView, n: u8| {
-            view.multicast_session_creator(Addr::from_v4([10, 0, 0, n]), group)
+            view.multicast_forwarder(Addr::from_v4([10, 0, 0, n]), group, |_| true).unwrap()
         };
         assert!((0..200).all(|n| creator(&view_a, n) == creator(&view_b, n)));
         for node in [NODE_A, NODE_B, NODE_C] {

@@ -1,8 +1,8 @@
 //! The HTTP/JSON client for the control socket, used by the CLI commands.
 
-use crate::ErrorBody;
 use crate::exit::{CommandFailure, Exit};
 use crate::request::{ApiRequest, JsonLines, NoParams, encode_request};
+use crate::{ErrorBody, HealthProbe};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -57,6 +57,13 @@ impl ControlClient {
         let response = self.send_get_or_post(path, None).await?;
         let bytes = self.read_success_body(response).await?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Returns the result of `/readyz`.
+    pub async fn readiness_probe(&self) -> Result<HealthProbe, CommandFailure> {
+        let response = self.send_get_or_post("/readyz", None).await?;
+        let (status, body) = (response.status(), self.read_body(response).await?);
+        serde_json::from_slice(&body).map_err(|_| failure_from_response(status, &body))
     }
 
     /// Calls a streaming API endpoint and returns a reader for the response lines.

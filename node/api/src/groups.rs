@@ -61,6 +61,9 @@ pub struct GroupNode {
     /// The same readiness issues in structured form.
     #[serde(rename = "lacks", default, skip_serializing_if = "Vec::is_empty")]
     pub readiness_issues: Vec<super::ReadinessIssue>,
+    /// The node's place in the election. It is known only within the daemon.
+    #[serde(skip)]
+    pub forwarding_loss: Option<tidegate_sync::groups::ForwardingLoss>,
 }
 
 /// The request body of `cluster switchover` and `cluster failover`.

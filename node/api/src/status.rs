@@ -2,6 +2,7 @@
 
 use crate::string_enums::{MemberRole, PortState, SocketMode, XdpMode};
 use serde::{Deserialize, Serialize};
+use tidegate_health::condition::Description;
 
 /// Response of `tidegate status`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -64,6 +65,29 @@ pub struct Status {
     /// Notices for the operator that do not make the node degraded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The entries of `degraded` and `notes` with their codes, most severe first.
+    #[serde(default)]
+    pub conditions: Vec<ConditionInfo>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ConditionInfo {
+    pub code: String,
+    /// `critical`, `warning` or `note`.
+    pub severity: String,
+    pub message: String,
+    pub remedy: String,
+}
+
+impl From<Description> for ConditionInfo {
+    fn from(it: Description) -> ConditionInfo {
+        ConditionInfo {
+            code: it.code.to_owned(),
+            severity: it.severity.name().to_owned(),
+            message: it.message,
+            remedy: it.remedy.to_owned(),
+        }
+    }
 }
 
 /// The roles in one redundancy group.

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use tidegate_health::condition::Condition;
 
 /// Response of `sync status`, and part of `status`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -63,36 +64,8 @@ pub struct SyncStatus {
 impl SyncStatus {
     /// Returns a message for each replication problem.
     pub fn problems(&self) -> Vec<String> {
-        let mut problems: Vec<String> = self.out_of_sync_reason().into_iter().collect();
-        for p in &self.peers {
-            if !p.alive {
-                problems.push(match p.last_heartbeat_age_ms {
-                    Some(_) => {
-                        format!("node {} is down: the remaining nodes have taken over its sessions", p.node)
-                    }
-                    None => format!(
-                        "node {} has been unreachable since this node started. This node has received no \
-                         firewall sessions from it",
-                        p.node
-                    ),
-                });
-            } else if !p.connected {
-                problems.push(format!(
-                    "node {} is sending heartbeats, but the connection that replicates sessions to that \
-                     node is down",
-                    p.node
-                ));
-            } else if p.is_table_full {
-                problems.push(format!(
-                    "node {} cannot store all the sessions that this node replicates to it: its session \
-                     table has too few free slots (see `table.capacity` on that node)",
-                    p.node
-                ));
-            } else if !p.in_sync {
-                problems.push(format!("node {} is not in sync yet", p.node));
-            }
-        }
-        problems
+        let peer_problems = self.peers.iter().filter_map(SyncPeer::condition).map(|it| it.describe().message);
+        self.out_of_sync_reason().into_iter().chain(peer_problems).collect()
     }
 
     /// Returns a message that explains why this node is not in sync, or `None` if it is.
@@ -195,6 +168,12 @@ pub struct SyncPeer {
     /// Time since the two session tables were last found equal, in milliseconds; null if they never were.
     #[serde(default)]
     pub tables_agreed_age_ms: Option<u64>,
+    /// True if the peer is alive, but replication with it makes no progress in at least one direction.
+    #[serde(default)]
+    pub replication_failed: bool,
+    /// True if the background comparison keeps finding sessions to repair.
+    #[serde(default)]
+    pub tables_diverge: bool,
     /// The address at which the peer was reached.
     #[serde(default)]
     pub address: Option<String>,
@@ -204,6 +183,36 @@ pub struct SyncPeer {
     /// Round-trip time in microseconds.
     #[serde(default)]
     pub rtt_us: Option<u64>,
+}
+
+impl SyncPeer {
+    /// Returns the most serious problem with this peer.
+    pub fn condition(&self) -> Option<Condition> {
+        let peer: String = self.node.clone();
+        let text: String = match self {
+            SyncPeer { alive: false, last_heartbeat_age_ms: Some(_), .. } => {
+                format!("node {peer} is down: the remaining nodes have taken over its sessions")
+            }
+            SyncPeer { alive: false, .. } => format!(
+                "node {peer} has been unreachable since this node started. This node has received no \
+                 firewall sessions from it"
+            ),
+            SyncPeer { replication_failed: true, .. } => return Some(Condition::ReplicationFailed { peer }),
+            SyncPeer { connected: false, .. } => format!(
+                "node {peer} is sending heartbeats, but the connection that replicates sessions to that \
+                 node is down"
+            ),
+            SyncPeer { is_table_full: true, .. } => format!(
+                "node {peer} cannot store all the sessions that this node replicates to it: its session \
+                 table has too few free slots (see `table.capacity` on that node)"
+            ),
+            SyncPeer { in_sync: false, .. } => format!("node {peer} is not in sync yet"),
+            SyncPeer { tables_diverge, .. } => {
+                return tables_diverge.then_some(Condition::TablesDiverge { peer });
+            }
+        };
+        Some(Condition::PeerOutOfSync(text))
+    }
 }
 
 /// Request of `sync resync`.

@@ -87,6 +87,7 @@ pub use args::group::{GroupCommand, NodeCommand};
 pub use args::lists::*;
 pub use args::policy::{ImportVendor, PolicyCommand};
 pub use args::probe::{ProbeClientArgs, ProbeCommand, ReportAddress};
+pub use args::status::{Requirement, StatusArgs};
 pub use args::top::{TopArgs, TopOrder};
 pub use args::tunnel::{TunnelCommand, TunnelConnectArgs};
 pub use args::{Cli, Command, FlowEndpoint, OutputFormat, PortCommand, SessionCommand, SyncCommand};
@@ -211,7 +212,7 @@ async fn dispatch_async(
     yes: bool,
 ) -> CommandResult {
     match command {
-        Command::Status => status::run_status(&client, output).await,
+        Command::Status(arguments) => status::run_status(&client, output, &arguments).await,
         Command::Top(arguments) => top::run(&client, output, *arguments).await,
         Command::Events { follow, since } => {
             let query = EventQuery { since };

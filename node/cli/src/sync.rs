@@ -57,9 +57,23 @@ pub(super) async fn run_status(client: &ControlClient, output: OutputFormat) -> 
     Ok(exit.max(warn_unanswered_workers(&status.unanswered_workers)))
 }
 
+pub(super) fn describe_replication(status: &SyncStatus) -> String {
+    let failing: Vec<&str> = status
+        .peers
+        .iter()
+        .filter(|it| it.replication_failed || it.alive && it.tables_diverge)
+        .map(|it| &*it.node)
+        .collect();
+    match (failing.is_empty(), status.in_sync) {
+        (false, _) => format!("FAILING with {}", failing.join(", ")),
+        (true, true) => "in sync".to_owned(),
+        (true, false) => "not in sync".to_owned(),
+    }
+}
+
 /// Returns the replication summary, which `tidegate status -o wide` also shows.
 pub(super) fn status_fields(status: &SyncStatus) -> Vec<(&'static str, String)> {
-    let state = if status.in_sync { "in sync" } else { "not in sync" };
+    let state: String = describe_replication(status);
     let node = |n: &ViewNode| if n.in_sync { n.node.clone() } else { format!("{} (not in sync)", n.node) };
     let alive: Vec<String> = status.membership_view.iter().filter(|n| n.alive).map(node).collect();
     vec![
@@ -97,7 +111,11 @@ fn peer_row(peer: &SyncPeer, output: OutputFormat) -> Vec<String> {
         Some(age) => format!("{}, {age} ms ago", peer.heartbeat_state),
         None => "never".to_owned(),
     };
-    let in_sync = if peer.is_table_full { "table full".to_owned() } else { yes_no(peer.in_sync) };
+    let in_sync = if peer.is_table_full {
+        "table full".to_owned()
+    } else {
+        yes_no(peer.in_sync && !peer.replication_failed)
+    };
     let mut row = vec![
         peer.node.clone(),
         yes_no(peer.connected),

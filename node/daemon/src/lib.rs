@@ -22,6 +22,7 @@
 //! | `redundancy` | Redundancy groups: health, election of the active node, and draining |
 //! | `neighbours` | Shares ARP and NDP entries between nodes |
 //! | `readiness` | Checks whether this node could take over from another |
+//! | `health` | Collects the node's conditions, and advertises them to its peers |
 //! | `ageing` | Session table occupancy and aggressive ageing |
 //! | `syn_cookie` | The secret for the cookies of SYN challenges |
 //! | `lists` | Distributes changes to address lists and blocked addresses |
@@ -47,6 +48,7 @@ mod drills;
 #[cfg(test)]
 mod fake;
 mod gateway;
+mod health;
 mod lists;
 mod member_client;
 mod neighbours;

@@ -24,16 +24,15 @@ use crate::telemetry::flowlog::{FlowLogs, WatcherRegistry};
 use crate::telemetry::load_history::LoadHistory;
 use crate::telemetry::rule_usage::RuleUsageStore;
 use crate::telemetry::worker_events::WorkerEventHandler;
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_api as api;
+use tidegate_health::condition::Condition;
 use tidegate_rules::PolicyFile;
 use tidegate_sync::cluster::NodeId;
 use tidegate_workers::WORKER_CALL_TIMEOUT;
-
-/// Key in `ProblemRegistry` for the warning that an unconfirmed policy was rolled back.
-const ROLLBACK_PROBLEM_KEY: &str = "trial";
 
 /// All components of a node. No component depends on this type. Each one references only the core and the
 /// other components that it needs.
@@ -78,6 +77,12 @@ pub(crate) struct Node {
     pub(crate) accepted_peer_differences: AcceptedReadinessDifferences,
     /// Current problems to report to the operator.
     pub(crate) problems: Arc<ProblemRegistry>,
+    /// The live peers with which this node has found replication to fail.
+    pub(crate) unreplicated_peers: Mutex<BTreeSet<u16>>,
+    /// True once the daemon has withdrawn its routes in order to stop.
+    pub(crate) is_stopping: AtomicBool,
+    /// The content of `node.toml` when the daemon started, if that is a regular file.
+    pub(crate) config_file_at_start: Option<Vec<u8>>,
     /// Commit-confirm state of a standalone node's policy.
     pub(crate) commit_confirm: CommitConfirm,
     /// Enforcement state of the rules that restrict access from each zone to the node itself.
@@ -150,7 +155,7 @@ impl Node {
             previous,
             confirm_timeout,
         );
-        self.problems.mark_resolved(ROLLBACK_PROBLEM_KEY);
+        self.problems.mark_resolved(Condition::PolicyRolledBack);
         let unresponsive = self.distribute_policy(&active_policy, is_unconfirmed).await;
         Ok((active_policy, unresponsive))
     }
@@ -171,7 +176,7 @@ impl Node {
                      policy file was not restored. Revert the file, or the next `tidegate policy reload` \
                      or daemon restart may activate the unconfirmed policy again"
                 );
-                self.problems.report(ROLLBACK_PROBLEM_KEY, message);
+                self.problems.report(Condition::PolicyRolledBack, message);
             }
             Err(error) => tracing::error!(
                 "policy revision {revision} was not confirmed, but remains active because the rollback \

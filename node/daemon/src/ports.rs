@@ -17,6 +17,7 @@ use tidegate_api::PortDownCause;
 use tidegate_config::local_sockets::listening_udp_ports;
 use tidegate_dataplane::nat::ReplyIndex;
 use tidegate_dataplane::route::PortId;
+use tidegate_health::condition::Condition;
 use tidegate_netlink::{
     ForwardingState, KernelBondMember, KernelLink, MirrorHandle, MirrorUpdate, PortState,
 };
@@ -31,9 +32,6 @@ const RETRY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(50), Du
 
 /// Interval between health checks of the open interfaces.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Key in [`ProblemRegistry`] for the problem of too many local addresses.
-const ADDRESS_LIMIT_PROBLEM_KEY: &str = "addresses";
 
 /// Runtime state of one port: whether its interface is open, and any problem.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -327,9 +325,9 @@ impl PortReconciler {
         let desired =
             limit_addresses_per_family(&all, installed.unwrap_or(&BTreeSet::new()), LOCAL_ADDRESSES_MAX);
         match all.len() - desired.len() {
-            0 => self.problems.mark_resolved(ADDRESS_LIMIT_PROBLEM_KEY),
+            0 => self.problems.mark_resolved(Condition::TooManyAddresses),
             excess => self.problems.report(
-                ADDRESS_LIMIT_PROBLEM_KEY,
+                Condition::TooManyAddresses,
                 format!(
                     "this machine has too many local IP addresses: the limit is {LOCAL_ADDRESSES_MAX} per \
                      address family. Packets to the excess addresses ({excess} in total) are dropped"

@@ -12,16 +12,19 @@
 //! | `claim` | Claims and their encoding in heartbeats |
 //! | `quorum` | The decision whether this side of a partition may have active nodes |
 //! | `probe` | ARP and neighbour discovery probes, for when heartbeats are inconclusive |
+//! | `rank` | The order of the candidates by what they can forward |
 //! | `state_machine` | The per-group state machine: takeover, handover and preemption |
 
 mod claim;
 mod probe;
 mod quorum;
+mod rank;
 mod state_machine;
 
 pub(crate) use claim::ADVERT_BYTES;
 pub use claim::{ActiveNodeClaim, ClaimReason, GroupAdvert, penalty};
 pub use quorum::QuorumDecision;
+pub use rank::{CandidateRank, ForwardingLoss};
 
 use arrayvec::ArrayVec;
 use quorum::QuorumBaseline;
@@ -100,6 +103,8 @@ pub struct ElectionClusterView<'a> {
     /// Pairs of group and node where the node, by its own report, would serve the group worse than this node.
     /// A drain or preemption avoids these nodes unless their health penalty is lower than this node's.
     pub candidates_worse_than_local: &'a [(GroupId, u16)],
+    /// The ranks of the nodes, including this one. Empty if the health penalties alone decide.
+    pub candidate_ranks: &'a [CandidateRank],
     /// True if this node is in sync.
     pub in_sync: bool,
     /// Time at which this process last detected that it had resumed from a pause.

@@ -2,6 +2,7 @@
 
 use super::claim::{ActiveNodeClaim, ClaimReason, penalty};
 use super::probe::{FAST_ADDRESS_PROBE_SCHEDULE, ProbeSchedule, ProbeState, SLOW_PROBE_SCHEDULE};
+use super::rank::{CandidateRank, ForwardingLoss};
 use super::{ElectionClusterView, ElectionInputs, QuorumDecision};
 use std::cmp::Reverse;
 use tidegate_dataplane::group::GroupId;
@@ -60,6 +61,9 @@ struct ElectionCandidate {
     in_sync: bool,
     priority: u8,
     health_penalty: u8,
+    /// What the node cannot forward, regardless of a local drain.
+    loss: ForwardingLoss,
+    has_role_fault: bool,
 }
 
 impl ElectionCandidate {
@@ -68,8 +72,8 @@ impl ElectionCandidate {
     }
 
     /// Returns the election sort key. The lowest key is the best candidate.
-    fn election_sort_key(&self) -> (u8, Reverse<u8>, u16) {
-        (self.health_penalty, Reverse(self.priority), self.id.node)
+    fn election_sort_key(&self) -> (ForwardingLoss, u8, Reverse<u8>, u16) {
+        (self.loss, self.health_penalty, Reverse(self.priority), self.id.node)
     }
 }
 
@@ -134,7 +138,18 @@ impl GroupStateMachine {
         self.merge_adverts(local_id, inputs.group, view, now);
         self.may_be_active = self.evaluate_may_be_active(local_id, inputs.group, quorum, view, now);
         let ElectionInputs { priority, health_penalty, .. } = *inputs;
-        let local = ElectionCandidate { id: local_id, in_sync: view.in_sync, priority, health_penalty };
+        let rank: Option<&CandidateRank> =
+            CandidateRank::find(view.candidate_ranks, inputs.group, local_id.node);
+        let undrained_penalty: u8 =
+            if health_penalty == penalty::DRAINED { inputs.penalty_without_drain } else { health_penalty };
+        let local = ElectionCandidate {
+            id: local_id,
+            in_sync: view.in_sync,
+            priority,
+            health_penalty,
+            loss: ForwardingLoss::new(undrained_penalty, rank),
+            has_role_fault: rank.is_some_and(|rank| rank.has_role_fault),
+        };
         let may_act = self.may_be_active && !view.has_just_resumed_from_stall(now);
         if self.is_handing_over {
             self.complete_or_abort_handover(local_id, inputs.group, view, now);
@@ -326,34 +341,42 @@ impl GroupStateMachine {
         let undrained_penalty = inputs.penalty_without_drain;
         let is_as_good = |c: &ElectionCandidate| {
             let is_worse = view.candidates_worse_than_local.contains(&(inputs.group, c.id.node));
-            c.health_penalty < undrained_penalty
-                || c.health_penalty <= undrained_penalty.max(penalty::MINOR_ISSUE) && !is_worse
+            let has_no_more_issues: bool = c.health_penalty < undrained_penalty
+                || c.health_penalty <= undrained_penalty.max(penalty::MINOR_ISSUE) && !is_worse;
+            c.loss.essential_failures < local.loss.essential_failures
+                || c.loss <= local.loss && has_no_more_issues
         };
-        let is_planned = local.health_penalty == penalty::DRAINED && !inputs.is_shutting_down;
-        let best = eligible_peers()
-            .filter(|c| !is_planned || is_as_good(c))
-            .min_by_key(ElectionCandidate::election_sort_key);
-        let is_hold_down_over =
-            self.claim_adopted_at.is_none_or(|at| now.ms_since(at) >= HANDOVER_HOLD_DOWN_MS);
+        // A missing route alone is no reason here. It moves the group after a delay (`hand_over_for_missing_route`).
+        let is_forced: bool = self.winning_claim.reason == ClaimReason::Forced;
+        let has_fewer_failures = |c: &ElectionCandidate| {
+            c.health_penalty < local.health_penalty && c.loss <= local.loss
+                || c.loss.essential_failures < local.loss.essential_failures && !is_forced
+        };
         let reason = match local.health_penalty {
             penalty::UNABLE_TO_SERVE => Some(ClaimReason::UnableToServe),
             penalty::DRAINED => Some(ClaimReason::Drained),
             _ if local.priority == 0 => Some(ClaimReason::Priority),
-            local_penalty
-                if local_penalty > penalty::MINOR_ISSUE
-                    && best.is_some_and(|b| b.health_penalty < local_penalty) =>
-            {
-                Some(ClaimReason::MonitorsFailed)
-            }
-            _ => None,
+            0..=penalty::MINOR_ISSUE => None,
+            _ => Some(ClaimReason::MonitorsFailed),
         };
+        let would_fail_too = |c: &ElectionCandidate| local.has_role_fault && c.has_role_fault;
+        let is_target = |c: &ElectionCandidate| match reason {
+            Some(ClaimReason::Drained) => inputs.is_shutting_down || is_as_good(c),
+            Some(ClaimReason::MonitorsFailed) => has_fewer_failures(c) && !would_fail_too(c),
+            Some(ClaimReason::UnableToServe) => !would_fail_too(c),
+            _ => true,
+        };
+        let best = eligible_peers().filter(is_target).min_by_key(ElectionCandidate::election_sort_key);
+        let reason = reason.filter(|reason| *reason != ClaimReason::MonitorsFailed || best.is_some());
+        let is_hold_down_over =
+            self.claim_adopted_at.is_none_or(|at| now.ms_since(at) >= HANDOVER_HOLD_DOWN_MS);
         match (reason, best) {
             (Some(reason), Some(best)) if is_hold_down_over => {
                 return self.start_handover(best.id.node, reason, view, now);
             }
             // This node cannot serve the addresses, and no target is eligible. Release the group, so that any
             // node that later becomes eligible can take over.
-            (Some(ClaimReason::UnableToServe), None) => {
+            (Some(ClaimReason::UnableToServe), None) if eligible_peers().next().is_none() => {
                 return self.adopt_claim(self.winning_claim.next(None, ClaimReason::UnableToServe), now);
             }
             _ => {}
@@ -362,6 +385,7 @@ impl GroupStateMachine {
         let is_better = |c: &ElectionCandidate| {
             may_preempt
                 && c.priority > local.priority
+                && !c.has_role_fault
                 && c.health_penalty <= local.health_penalty
                 && is_as_good(c)
         };
@@ -435,6 +459,14 @@ fn peer_candidates<'a>(
     firewall_peers.filter_map(move |peer| {
         let advert = view.advert(peer.id.node, group)?;
         let (priority, health_penalty) = (advert.priority, advert.health_penalty);
-        Some(ElectionCandidate { id: peer.id, in_sync: peer.in_sync, priority, health_penalty })
+        let rank: Option<&CandidateRank> = CandidateRank::find(view.candidate_ranks, group, peer.id.node);
+        Some(ElectionCandidate {
+            id: peer.id,
+            in_sync: peer.in_sync,
+            priority,
+            health_penalty,
+            loss: ForwardingLoss::new(health_penalty, rank),
+            has_role_fault: rank.is_some_and(|rank| rank.has_role_fault),
+        })
     })
 }

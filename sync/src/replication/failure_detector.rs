@@ -21,6 +21,7 @@
 //! | Silent | Alive | OneWay | Hung | Silent | Unknown |
 
 use super::heartbeat::{Heartbeat, HeartbeatTimers, SeenPeer};
+use crate::forwarding_advert::ForwardingAdvert;
 use crate::groups::GroupAdvert;
 use crate::live_peer::LivePeer;
 use arrayvec::ArrayVec;
@@ -129,6 +130,7 @@ struct MonitoredPeer {
     seen_peers: ArrayVec<SeenPeer, NODES_MAX>,
     group_adverts: ArrayVec<GroupAdvert, GROUPS_MAX>,
     advertised_timers: Option<HeartbeatTimers>,
+    forwarding_adverts: ArrayVec<(u16, ForwardingAdvert), NODES_MAX>,
 }
 
 /// Tracks the liveness of all peers.
@@ -201,6 +203,7 @@ impl FailureDetector {
             seen_peers: ArrayVec::new(),
             group_adverts: ArrayVec::new(),
             advertised_timers: None,
+            forwarding_adverts: ArrayVec::new(),
         };
         let peer = self.peers.entry(incarnation.node).or_insert_with(|| unknown.clone());
         if peer.incarnation != incarnation.incarnation {
@@ -253,6 +256,7 @@ impl FailureDetector {
         peer.seen_peers.clone_from(&heartbeat.seen_peers);
         peer.group_adverts.clone_from(&heartbeat.group_adverts);
         peer.advertised_timers = heartbeat.timers;
+        peer.forwarding_adverts.clone_from(&heartbeat.forwarding_adverts);
     }
 
     /// Marks peers as silent if no heartbeat has arrived from them for the detection time.
@@ -301,6 +305,33 @@ impl FailureDetector {
     pub fn group_adverts(&self) -> impl Iterator<Item = (u16, &[GroupAdvert])> {
         let alive = self.peers.iter().filter(|(_, p)| p.state == PeerHeartbeatState::Alive);
         alive.map(|(node, peer)| (*node, peer.group_adverts.as_slice()))
+    }
+
+    /// Returns the forwarding advertisements for an outgoing heartbeat: `own`, and those of the mutually reachable
+    /// peers.
+    pub fn outgoing_forwarding_adverts(
+        &self,
+        own: Option<ForwardingAdvert>,
+    ) -> ArrayVec<(u16, ForwardingAdvert), NODES_MAX> {
+        let alive = self.peers.iter().filter(|(_, p)| p.state == PeerHeartbeatState::Alive);
+        let relayed = alive.filter_map(|(node, _)| Some((*node, self.forwarding_advert(*node)?)));
+        own.map(|advert| (self.local_incarnation.node, advert))
+            .into_iter()
+            .chain(relayed)
+            .take(NODES_MAX)
+            .collect()
+    }
+
+    /// Returns a peer's forwarding advertisement. A third member's copy counts only if the peer itself is unreachable.
+    pub fn forwarding_advert(&self, node: u16) -> Option<ForwardingAdvert> {
+        let is_alive = |peer: &&MonitoredPeer| peer.state == PeerHeartbeatState::Alive;
+        let find = |sender: &MonitoredPeer| {
+            sender.forwarding_adverts.iter().find(|(id, _)| *id == node).map(|(_, advert)| *advert)
+        };
+        match self.peers.get(&node).filter(is_alive) {
+            Some(peer) => find(peer),
+            None => self.peers.values().filter(is_alive).find_map(find),
+        }
     }
 
     /// Returns the newest committed policy revision advertised by an `Alive` or `OneWay` peer, or 0 if there

@@ -23,12 +23,15 @@
 //! | 14 each | since format 1: group, claim number, active node (number, incarnation), reason and manual flag, priority, health penalty |
 //! | 8 | added later in format 1: heartbeat interval and detection time of the sender's policy, in ms |
 //! | 4 | since release 0.4.0: newest policy revision known to be committed |
+//! | 1 | since format 8: number of forwarding advertisements |
+//! | 17 each | since format 8: node number, and the fields of [`ForwardingAdvert`] |
 //! | 16 | authentication tag |
 //!
 //! The code that holds the keys computes and verifies the tag. This module only encodes and decodes, and does
 //! not allocate.
 
 use crate::format::Format;
+use crate::forwarding_advert::{FORWARDING_ADVERT_BYTES, ForwardingAdvert};
 use crate::groups::{ADVERT_BYTES, GroupAdvert};
 use arrayvec::ArrayVec;
 use tidegate_dataplane::group::GROUPS_MAX;
@@ -45,8 +48,8 @@ const HEADER_BYTES: usize = 46;
 const PEER_ENTRY_BYTES: usize = 9;
 /// Length of the fields between the peer list and the group list, in bytes.
 const PRE_GROUP_LIST_FIELDS_BYTES: usize = 9;
-/// Length of the fields between the group list and the authentication tag, in bytes.
-const FIELDS_AFTER_GROUPS_BYTES: usize = 12;
+/// Length of the fields between the group list and the forwarding advertisements, in bytes.
+const FIELDS_AFTER_GROUPS_BYTES: usize = 13;
 /// Length of the authentication tag (a truncated HMAC).
 pub const AUTH_TAG_BYTES: usize = 16;
 /// Maximum length of a received heartbeat.
@@ -57,6 +60,7 @@ pub const MAX_SENT_HEARTBEAT_BYTES: usize = HEADER_BYTES
     + PRE_GROUP_LIST_FIELDS_BYTES
     + GROUPS_MAX * ADVERT_BYTES
     + FIELDS_AFTER_GROUPS_BYTES
+    + NODES_MAX * FORWARDING_ADVERT_BYTES
     + AUTH_TAG_BYTES;
 /// Maximum number of heartbeat paths (address pairs) between two nodes.
 pub const MAX_HEARTBEAT_PATHS: usize = 64;
@@ -109,6 +113,8 @@ pub struct Heartbeat {
     /// Newest policy revision that the sender knows to be committed. 0 if there is none or it is not
     /// advertised.
     pub policy_revision: u32,
+    /// The advertisements of the sender and of the nodes that it reaches directly, by node number.
+    pub forwarding_adverts: ArrayVec<(u16, ForwardingAdvert), NODES_MAX>,
 }
 
 /// The heartbeat timers of a node's policy.
@@ -162,6 +168,7 @@ impl Heartbeat {
             group_adverts: ArrayVec::new(),
             timers: None,
             policy_revision: 0,
+            forwarding_adverts: ArrayVec::new(),
         }
     }
 
@@ -212,6 +219,10 @@ impl Heartbeat {
             put(&interval_ms.to_le_bytes());
             put(&detection_ms.to_le_bytes());
             put(&self.policy_revision.to_le_bytes());
+        }
+        if format >= Format::FIRST_WITH_FORWARDING_ADVERTS {
+            put(&[self.forwarding_adverts.len() as u8]);
+            self.forwarding_adverts.iter().for_each(|(node, advert)| put(&advert.to_bytes(*node)));
         }
         at + AUTH_TAG_BYTES
     }
@@ -283,7 +294,12 @@ impl Heartbeat {
         let timers = HeartbeatTimers { interval_ms: reader.read_u32(), detection_ms: reader.read_u32() };
         let timers = Some(timers).filter(|timers| timers.interval_ms > 0 && timers.detection_ms > 0);
         let policy_revision = reader.read_u32();
+        let forwarding_adverts = (0..reader.read_u8())
+            .take(NODES_MAX)
+            .map(|_| ForwardingAdvert::from_bytes(reader.read_array()))
+            .collect();
         Ok(Heartbeat {
+            forwarding_adverts,
             sender,
             in_sync,
             workers_ok,
@@ -414,6 +430,7 @@ mod tests {
             group_adverts: (1..=GROUPS_MAX as u8).map(advert).collect(),
             timers: Some(HeartbeatTimers { interval_ms: 20, detection_ms: 100 }),
             policy_revision: 70_000,
+            forwarding_adverts: ArrayVec::new(),
         }
     }
 
@@ -451,6 +468,26 @@ mod tests {
                     })
                 );
             }
+        }
+    }
+
+    #[test]
+    fn forwarding_adverts_need_format_8() {
+        let advert = ForwardingAdvert {
+            fitness: 1,
+            essential_ports_down: 2,
+            default_routes: 3,
+            failed_replication_links: 4,
+            is_active_for_a_group: true,
+            unreplicated_peers: 0x0506,
+            ports_down: 1 << 63 | 7,
+        };
+        let forwarding_adverts = (300..).take(NODES_MAX).map(|node| (node, advert)).collect();
+        let sent = Heartbeat { forwarding_adverts, ..full_heartbeat() };
+        for (format, received) in [(Format(7), full_heartbeat()), (Format(8), sent.clone())] {
+            let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
+            let length = sent.encode(HEADER, format, &mut bytes);
+            assert_eq!(Heartbeat::decode(&bytes[..length]), Ok(received));
         }
     }
 

@@ -210,6 +210,11 @@ fn add_heartbeats(snapshot: &mut Snapshot) {
         .collect(),
         timers: Some(HeartbeatTimers { interval_ms: 11, detection_ms: 12 }),
         policy_revision: 13,
+        forwarding_adverts: [crate::forwarding_advert::ForwardingAdvert::from_bytes(std::array::from_fn(
+            |at| 31 + at as u8,
+        ))]
+        .into_iter()
+        .collect(),
     };
     for format in [Format(0), Format(1), Format(6)] {
         let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];

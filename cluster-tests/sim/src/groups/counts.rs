@@ -26,4 +26,15 @@ counts! {
     switchovers: 60,
     /// Changes of the heartbeat interval, applied to one node at a time.
     interval_changes: 60,
+    carrier_losses: 100,
+    route_losses: 100,
+    /// Periods in which routes disappear briefly.
+    route_churns: 30,
+    replication_failures: 80,
+    /// Periods in which a monitor fails on whichever node is active.
+    role_faults: 20,
+    /// Checks in which only some nodes could forward everything.
+    contested_settlements: 100,
+    /// Clusters in which one node ranks only by health penalty, as release 0.5.0 does.
+    mixed_clusters: 20,
 }

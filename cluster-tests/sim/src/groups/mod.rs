@@ -2,8 +2,10 @@
 //! millisecond of virtual time, it counts the nodes that answer for the virtual addresses.
 
 mod counts;
+mod node_health;
 #[cfg(test)]
 mod partitions;
+mod site;
 #[cfg(test)]
 mod tests;
 
@@ -15,9 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
+use tidegate_health::route_failover::RouteHandover;
+use tidegate_sync::forwarding_advert::ForwardingAdvert;
 use tidegate_sync::groups::{
-    ElectionClusterView, ElectionInputs, GroupAdvert, GroupElection, GroupEvent, OperatorRequest,
-    ProbeObservations, witness_adverts,
+    CandidateRank, ElectionClusterView, ElectionInputs, GroupAdvert, GroupElection, GroupEvent,
+    OperatorRequest, ProbeObservations, witness_adverts,
 };
 use tidegate_sync::replication::failure_detector::{DetectorConfig, FailureDetector};
 use tidegate_sync::replication::heartbeat::Heartbeat;
@@ -50,6 +54,9 @@ struct GroupSimNode {
     is_dead: bool,
     /// The nodes that would serve the group worse than this node.
     worse_candidates: Vec<(GroupId, u16)>,
+    ranks: Vec<CandidateRank>,
+    route_handovers: Vec<RouteHandover>,
+    forwarding_advert: Option<ForwardingAdvert>,
     /// `probes` holds the node's observations on the segment of the virtual addresses. `probe_verified_at` is the last
     /// time that a probe was answered there. `last_sent_seqs` holds the last probe and announcement numbers that the
     /// node has sent.
@@ -91,6 +98,9 @@ impl GroupSimNode {
             is_paused: false,
             is_dead: false,
             worse_candidates: Vec::new(),
+            ranks: Vec::new(),
+            route_handovers: Vec::new(),
+            forwarding_advert: None,
             probes: ProbeObservations::empty(GROUP),
             probe_verified_at: None,
             last_sent_seqs: (0, 0),
@@ -221,6 +231,7 @@ impl GroupWorld {
                 ..node.probes
             }],
             candidates_worse_than_local: &node.worse_candidates,
+            candidate_ranks: &node.ranks,
             in_sync: node.in_sync,
             resumed_from_stall_at: node.resumed_at,
             failure_detection_ms: node.detection_ms(),
@@ -230,6 +241,9 @@ impl GroupWorld {
             node.election.execute_operator_request(request, &view, now);
         }
         node.election.evaluate(&[node.inputs], &view, now);
+        for &RouteHandover { group, claim, target } in &node.route_handovers {
+            node.election.hand_over_for_missing_route(group, claim, target, &view, now);
+        }
         takeovers.extend(node.election.take_events().into_iter().filter(|event| event.is_active));
         let (from, last_sent_seqs) = (node.local.node, node.last_sent_seqs);
         let (probe_seq, announce_seq) = node
@@ -292,6 +306,7 @@ impl GroupWorld {
         let mut heartbeat =
             Heartbeat { in_sync: node.in_sync, workers_ok: true, ..Heartbeat::new(node.local) };
         heartbeat.seen_peers = node.detector.seen_peers(self.now);
+        heartbeat.forwarding_adverts = node.detector.outgoing_forwarding_adverts(node.forwarding_advert);
         heartbeat.timers = Some(node.detector.config().timers());
         heartbeat.group_adverts = match self.witnesses.contains(&node.local.node) {
             true => witness_adverts(node.detector.group_adverts().flat_map(|(_, adverts)| adverts)),
@@ -448,7 +463,7 @@ impl GroupWorld {
 }
 
 /// Runs one seed. Checks that no partition, loss, pause or crash causes a lasting split brain, and that
-/// exactly one node is active after each repair.
+/// exactly one node is active after each repair. Then simulates the forwarding faults of a site with two uplinks.
 ///
 /// # Errors
 /// Returns the violated invariant, or the message of a panic in production code.
@@ -482,5 +497,6 @@ fn simulate(seed: u64) -> Result<SeedRun<GroupCounts>, String> {
     }
     counts.group_moves = world.takeovers.len() as u64;
     counts.virtual_seconds = world.now.0 / 1_000;
-    Ok(SeedRun { counts, trace_hash: world.messages_sent })
+    let trace_hash: u64 = world.messages_sent + site::simulate(seed, &mut counts)?;
+    Ok(SeedRun { counts, trace_hash })
 }

@@ -452,6 +452,7 @@ fn standalone_node_does_not_claim_used_addresses() {
             adverts: &[],
             probe_observations: &[probes],
             candidates_worse_than_local: &[],
+            candidate_ranks: &[],
             in_sync: true,
             resumed_from_stall_at: None,
             failure_detection_ms: 100,

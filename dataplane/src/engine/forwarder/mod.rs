@@ -32,6 +32,7 @@ mod fragments;
 pub(super) mod gateway;
 mod icmp_errors;
 mod multicast;
+mod multicast_peers;
 mod nat;
 mod node_traffic;
 mod packet_queue;
@@ -94,10 +95,17 @@ pub struct Forwarder {
     pub(in crate::engine) fragment_cache: FragmentCache,
     pub(in crate::engine) streams_awaiting_template: StreamsAwaitingTemplate,
     multicast_first_sync: multicast::FirstSyncWait,
+    peer_ports: multicast_peers::PeerPorts,
     pub(in crate::engine) outbox: PacketOutbox,
 }
 
 impl Forwarder {
+    /// Sets the interfaces that are down on each peer, by node ID. This node forwards the multicast streams that
+    /// a peer cannot forward without them.
+    pub fn set_ports_down_on_peers(&mut self, down_by_node: Vec<(u16, crate::route::PortSet)>) {
+        self.peer_ports.down_by_node = down_by_node;
+    }
+
     pub(in crate::engine) fn new(config: &EngineConfig) -> Result<Forwarder, EngineError> {
         let fragment_cache = FragmentCache::try_new(config.fragment_config).map_err(|source| {
             EngineError::Fragments { datagrams: config.fragment_config.max_datagrams, source }
@@ -118,6 +126,7 @@ impl Forwarder {
             fragment_cache,
             streams_awaiting_template: StreamsAwaitingTemplate::default(),
             multicast_first_sync: multicast::FirstSyncWait::default(),
+            peer_ports: multicast_peers::PeerPorts::default(),
             outbox: PacketOutbox::default(),
         })
     }

@@ -192,11 +192,13 @@ impl Forwarder {
         if let Some(slot) = state.sessions.find(&ctx.key, ctx.session_key_hash) {
             if state.sessions.is_expired(slot, now) {
                 state.expire_session(slot);
-            } else if !self.should_forward_multicast_stream(state, slot, &ctx.tuple) {
-                self.streams_awaiting_template.stop_waiting_for_stream(ctx.session_key_hash);
-                return Err(DropReason::MulticastOtherNode);
             } else if state.sessions.hot(slot).ingress_zones[Direction::Original] != ctx.zone {
                 return Err(DropReason::ZoneMismatch);
+            } else if !self.should_forward_multicast_stream(state, slot, &ctx.tuple, route) {
+                self.streams_awaiting_template.stop_waiting_for_stream(ctx.session_key_hash);
+                let leaves: PortSet =
+                    self.peer_ports.leaves_in_place_of_owner(state, slot, &ctx.tuple, route);
+                return if leaves.is_empty() { Err(DropReason::MulticastOtherNode) } else { Ok(leaves) };
             } else if let Some(leaves) = self.refresh_multicast_leaves(state, slot, ctx, route) {
                 state.track_packet(slot, Direction::Original, ctx, now);
                 return Ok(leaves);
@@ -207,19 +209,18 @@ impl Forwarder {
 
     /// Returns true if this node forwards the template's packets. Normally the owner does. An unreplicated
     /// template has an owner on every node, so the stream's designated node forwards instead.
-    fn should_forward_multicast_stream(&self, state: &ShardState, slot: SlotId, tuple: &Tuple) -> bool {
+    fn should_forward_multicast_stream(
+        &self,
+        state: &ShardState,
+        slot: SlotId,
+        tuple: &Tuple,
+        route: &MulticastRoute,
+    ) -> bool {
         if state.sessions.is_local_only(slot) {
-            self.is_multicast_session_creator(state, tuple)
+            self.peer_ports.is_designated_node(state, tuple, route)
         } else {
             state.is_local_owner(slot)
         }
-    }
-
-    fn is_multicast_session_creator(&self, state: &ShardState, tuple: &Tuple) -> bool {
-        state
-            .cluster_view
-            .as_ref()
-            .is_none_or(|view| view.multicast_session_creator(tuple.src, tuple.dst) == view.local_node)
     }
 
     /// Returns the template's leaves, recomputing them after a policy or route change. Returns `None` if the
@@ -283,7 +284,7 @@ impl Forwarder {
         if fails_reverse_path_check(state, ctx) {
             return Err(DropReason::ReversePath);
         }
-        let is_designated = self.is_multicast_session_creator(state, &ctx.tuple);
+        let is_designated = self.peer_ports.is_designated_node(state, &ctx.tuple, route);
         if !is_designated && !self.poll_should_take_over_template(state, ctx.session_key_hash, now) {
             return Err(DropReason::MulticastOtherNode);
         }

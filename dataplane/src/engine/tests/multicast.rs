@@ -402,3 +402,29 @@ fn j13_starting_node_waits_for_first_sync() {
         assert_eq!(forwarding_nodes(&mut c, &[1], 5000), [1], "the node waits only once");
     }
 }
+
+#[test]
+fn j13_one_peer_serves_what_the_owner_cannot() {
+    // Fails if a leaf gets no packets, or gets them twice, while an interface of the owner is down.
+    let mut c = multicast_cluster(3);
+    let owner = forwarding_nodes(&mut c, &[1, 2, 3], 5000)[0];
+    c.replicate();
+    let (existing_stream, new_stream) = (5000, 5001);
+    for (down, dport, expected) in [
+        (vec![DMZ], existing_stream, vec![DMZ]),
+        (vec![OUT], existing_stream, vec![IN, DMZ]),
+        (vec![], existing_stream, vec![]),
+        (vec![OUT], new_stream, vec![IN, DMZ]),
+    ] {
+        let mut served = Vec::new();
+        for peer in (1..=3).filter(|node| *node != owner) {
+            c.node(peer)
+                .engine
+                .forwarder
+                .set_ports_down_on_peers(vec![(owner, down.iter().copied().collect())]);
+            served.extend(egress_ports_for(c.node(peer), OUT, group_datagram(dport, 1)));
+        }
+        served.sort();
+        assert_eq!(served, expected, "{down:?} down, port {dport}");
+    }
+}

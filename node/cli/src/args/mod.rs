@@ -10,6 +10,7 @@ pub(crate) mod group;
 pub(crate) mod lists;
 pub(crate) mod policy;
 pub(crate) mod probe;
+pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod tunnel;
 
@@ -24,6 +25,7 @@ use group::{GroupCommand, NodeCommand};
 use lists::ListCommand;
 use policy::PolicyCommand;
 use probe::ProbeCommand;
+use status::StatusArgs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -137,8 +139,9 @@ pub enum Command {
     },
     /// Show the health of this node and any problems.
     ///
-    /// Exits with code 5 if there is a problem.
-    Status,
+    /// Exits with code 5 if there is a problem. With `--require`, only that requirement decides the exit code.
+    #[command(after_help = "Examples:\n  tidegate status\n  tidegate status --require redundant --wait 5m")]
+    Status(StatusArgs),
     /// Show a live view of nodes, top sessions and recent events.
     ///
     /// Shows the top sessions, the latest events, and how full each node's session table is compared with the

@@ -1,27 +1,40 @@
 //! Implements `status`, `port list` and the counters of `drops`.
 
+mod require;
 mod summary;
 
-use super::OutputFormat;
 use super::output::{
     format_bytes, format_table, or_dash, print_as_json_or_text, print_fields, print_json, print_table,
     warn_unanswered_workers,
 };
+use super::{OutputFormat, StatusArgs};
 use tidegate_api::client::ControlClient;
-use tidegate_api::exit::{CommandResult, Exit};
+use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::request;
 use tidegate_api::{DropsResponse, PortDetails, PortList, Status};
 
-/// Runs `status`. The exit code is 5 if the node is degraded.
-pub(super) async fn run_status(client: &ControlClient, output: OutputFormat) -> CommandResult {
-    let status: Status = client.get(request::Status).await?;
-    let exit = if status.degraded_reasons.is_empty() { Exit::Ok } else { Exit::Degraded };
+/// Runs `status`. The exit code is 5 if the requirement is not met or, without one, if the node is degraded.
+pub(super) async fn run_status(
+    client: &ControlClient,
+    output: OutputFormat,
+    arguments: &StatusArgs,
+) -> CommandResult {
+    let (status, shortfall): (Status, Option<String>) = match arguments.require {
+        Some(requirement) => {
+            require::wait_for(client, requirement, arguments.wait.unwrap_or_default()).await?
+        }
+        None => (client.get(request::Status).await?, None),
+    };
     match output {
         OutputFormat::Json => print_json(&status)?,
         OutputFormat::Table => print_fields(&summary::status_lines(&status, false))?,
         OutputFormat::Wide => print_fields(&summary::status_lines(&status, true))?,
     }
-    Ok(exit)
+    match shortfall {
+        Some(message) => Err(CommandFailure::new(Exit::Degraded, message)),
+        None if arguments.require.is_some() || status.degraded_reasons.is_empty() => Ok(Exit::Ok),
+        None => Ok(Exit::Degraded),
+    }
 }
 
 pub(super) async fn run_port_list(client: &ControlClient, output: OutputFormat) -> CommandResult {

@@ -15,10 +15,7 @@ pub(super) fn status_lines(status: &Status, is_wide: bool) -> Vec<LabelledLine> 
     } else {
         lines.extend(status.cluster.iter().flat_map(cluster_lines));
         lines.extend(
-            status
-                .sync
-                .iter()
-                .map(|s| labelled_line("replication", if s.in_sync { "in sync" } else { "not in sync" })),
+            status.sync.iter().map(|s| labelled_line("replication", crate::sync::describe_replication(s))),
         );
     }
     if status.role == MemberRole::Node {
@@ -215,6 +212,7 @@ mod tests {
             routes: Default::default(),
             degraded_reasons: vec![],
             notes: vec![],
+            conditions: vec![],
         }
     }
 

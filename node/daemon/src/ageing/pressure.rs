@@ -2,10 +2,11 @@
 
 use super::AgeingManager;
 use crate::core::NodeCore;
-use crate::redundancy::{ElectionSnapshot, ReadinessComparison};
+use crate::redundancy::ElectionSnapshot;
 use std::sync::Arc;
 use tidegate_api::ForwardingFitness;
 use tidegate_dataplane::engine::TablePressure;
+use tidegate_health::report::ReadinessComparison;
 use tidegate_rules::SessionLimitSettings;
 use tidegate_sync::ageing::occupancy::TableUsage;
 use tidegate_sync::cluster::{ClusterState, Role};

@@ -8,6 +8,7 @@ use tidegate_api::MemberRole;
 use tidegate_api::MembershipStatus;
 use tidegate_api::timestamp::{rfc3339_from_unix_ms, rfc3339_from_unix_s};
 use tidegate_api::{ClusterPolicyStatus, ClusterStatus, MemberStatus, PendingPolicy};
+use tidegate_health::condition::Condition;
 use tidegate_sync::cluster::{ClusterState, ConfirmTimeout, Member, NodeId, Role};
 use tidegate_sync::format::Format;
 use tidegate_sync_net::clock::time_since_system_boot;
@@ -232,32 +233,36 @@ fn member_status(
     }
 }
 
-/// Returns a message for each cluster problem that degrades this node's status.
-pub(crate) fn degraded_reasons(s: &ClusterStatus) -> Vec<String> {
-    let mut reasons = Vec::new();
+/// Returns the conditions of the membership, the other members and the certificate.
+pub(crate) fn conditions(s: &ClusterStatus) -> Vec<Condition> {
+    let mut conditions = Vec::new();
     match &s.membership_note {
-        Some(note) => reasons.push(note.clone()),
-        None => reasons.extend(s.change_refusal_reason.iter().map(|reason| {
+        Some(note) => conditions.push(Condition::OutOfRaft(note.clone())),
+        None => conditions.extend(s.change_refusal_reason.iter().map(|reason| {
             format!(
                 "{reason}. Forwarding continues with the last agreed policy, but policy and membership \
                  changes are refused"
             )
-        })),
+        }).map(Condition::NoQuorum)),
     }
     let unreachable = s.members.iter().filter(|m| !m.connected);
-    reasons.extend(unreachable.map(|m| {
-        format!(
-            "{} {} is not connected: {}",
-            m.role,
-            m.node,
-            m.disconnected_reason.as_deref().unwrap_or("unknown")
-        )
-    }));
-    reasons.extend(policy_not_enforced_reason(s));
-    reasons.extend(describe_policy_mismatches(s));
+    conditions.extend(
+        unreachable
+            .map(|m| {
+                format!(
+                    "{} {} is not connected: {}",
+                    m.role,
+                    m.node,
+                    m.disconnected_reason.as_deref().unwrap_or("unknown")
+                )
+            })
+            .map(Condition::MemberDisconnected),
+    );
+
+    conditions.extend(describe_policy_mismatches(s).map(Condition::PolicyDiffers));
     if s.certificate_remaining_s < CERTIFICATE_EXPIRY_WARNING_S {
         let has_expired = s.certificate_remaining_s < 0;
-        reasons.push(format!(
+        conditions.push(Condition::Certificate(format!(
             "this node's certificate {} at {}{}; {}",
             if has_expired { "expired" } else { "expires" },
             s.certificate_expires_at,
@@ -270,11 +275,12 @@ pub(crate) fn degraded_reasons(s: &ClusterStatus) -> Vec<String> {
                     "a witness cannot reissue its own certificate. On a forwarding node, remove this \
                      witness with `tidegate cluster remove`, then join the witness to the cluster again",
             },
-        ));
+        )));
     } else if let Some(error) = &s.certificate_renewal_error {
-        reasons.push(format!("this node's certificate could not be renewed: {error}"));
+        conditions
+            .push(Condition::Certificate(format!("this node's certificate could not be renewed: {error}")));
     }
-    reasons
+    conditions
 }
 
 /// Returns a message for each other member that reports enforcing a policy other than the committed one.

@@ -2,31 +2,33 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use tidegate_health::condition::Condition;
 use tidegate_util::lock;
 
-/// Descriptions of the current problems, by topic.
+/// A variant of [`Condition`] that takes a description.
+type ProblemKind = fn(String) -> Condition;
+
+/// The current problems, by code.
 #[derive(Debug, Default)]
-pub(crate) struct ProblemRegistry(Mutex<BTreeMap<&'static str, String>>);
+pub(crate) struct ProblemRegistry(Mutex<BTreeMap<&'static str, Condition>>);
 
 impl ProblemRegistry {
     /// Records a problem, and logs it if it is new or has changed.
-    pub(crate) fn report(&self, topic: &'static str, description: String) {
-        let mut problems = lock(&self.0);
-        if problems.get(topic) != Some(&description) {
+    pub(crate) fn report(&self, kind: ProblemKind, description: String) {
+        let condition: Condition = kind(description.clone());
+        if lock(&self.0).insert(condition.describe().code, condition.clone()) != Some(condition) {
             tracing::warn!("{description}");
-            problems.insert(topic, description);
         }
     }
 
     /// Clears a problem and logs the recovery.
-    pub(crate) fn mark_resolved(&self, topic: &'static str) {
-        if let Some(description) = lock(&self.0).remove(topic) {
-            tracing::info!("problem resolved (was: {description})");
+    pub(crate) fn mark_resolved(&self, kind: ProblemKind) {
+        if let Some(condition) = lock(&self.0).remove(kind(String::new()).describe().code) {
+            tracing::info!("problem resolved (was: {})", condition.describe().message);
         }
     }
 
-    /// Returns the descriptions of all current problems.
-    pub(crate) fn descriptions(&self) -> Vec<String> {
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
         lock(&self.0).values().cloned().collect()
     }
 }

@@ -32,6 +32,15 @@ impl ClusterSnapshot {
             .max_by_key(|it| it.active_groups.len())
     }
 
+    /// Returns the name of a group's active node.
+    pub(crate) fn active_node_of(&self, group: u8) -> Option<&str> {
+        self.members.iter().find(|it| it.active_groups.contains(&group)).map(|it| &*it.status.node)
+    }
+
+    pub(crate) fn is_manually_moved(&self, group: u8) -> bool {
+        self.members.iter().any(|it| it.manually_moved_groups.contains(&group))
+    }
+
     /// Returns the Raft leader if it answered and all members that answered agree on it.
     pub(crate) fn agreed_raft_leader(&self) -> Option<&DrillNodeState> {
         let reported_leader = |it: &DrillNodeState| it.status.cluster.as_ref()?.leader.clone();
@@ -138,6 +147,7 @@ pub(super) mod tests {
             routes: api::RouteStatus::default(),
             degraded_reasons: Vec::new(),
             notes: Vec::new(),
+            conditions: Vec::new(),
         };
         DrillNodeState {
             status,

@@ -10,6 +10,7 @@ use tidegate_api::{
     DrillCheck, DrillFlow, DrillReport, DrillSessions, DrillStep, DrillVerdict, EventInfo, GapDistribution,
     ProbeFlow, ProbeReport,
 };
+use tidegate_sync::groups::ClaimReason;
 
 /// Time within which the cluster must be healthy again after the last fault.
 pub(crate) const RECOVERY_TIMEOUT_S: u64 = 10;
@@ -227,13 +228,22 @@ fn check_active_node(
     expectations: &DrillExpectations,
     measurements: &DrillMeasurements,
 ) -> Option<DrillCheck> {
-    let former_active = &measurements.snapshot_before.active_node()?.status.node;
+    let before: &ClusterSnapshot = &measurements.snapshot_before;
+    before.active_node()?;
     let takeovers: Vec<&EventInfo> = measurements
         .events
         .iter()
         .filter(|event| event.kind == EventKind::Group && event.event_type == "taken")
         .collect();
-    let takeover_by_other = takeovers.iter().find(|event| event.node != *former_active);
+    let takeover_by_other = takeovers.iter().find(|event| {
+        event.redundancy_group.and_then(|group| before.active_node_of(group)) != Some(&event.node)
+    });
+    // A preemption that was pending changes which nodes the drill's fault affects.
+    let follows_preemption = |event: &&EventInfo| {
+        let first = takeovers.iter().find(|it| it.redundancy_group == event.redundancy_group);
+        first.is_some_and(|it| it.cause.as_deref() == Some(ClaimReason::Priority.name()))
+    };
+    let is_only_preemption: bool = takeovers.iter().all(follows_preemption);
     let has_no_active_node =
         measurements.snapshot_after.members.iter().all(|node| node.active_groups.is_empty());
     if has_no_active_node {
@@ -246,6 +256,7 @@ fn check_active_node(
     };
     let found = match takeovers.last() {
         None => "no takeover".to_owned(),
+        Some(_) if is_only_preemption => "a group returning to its preferred node".to_owned(),
         Some(last) => {
             let event = takeover_by_other.unwrap_or(last);
             let vacancy_text =
@@ -256,7 +267,7 @@ fn check_active_node(
     let has_passed = if expectations.takeover == TakeoverExpectation::Required {
         takeover_by_other.is_some()
     } else {
-        takeovers.is_empty()
+        is_only_preemption
     };
     Some(new_drill_check("virtual addresses", has_passed, expected, found))
 }
@@ -516,6 +527,7 @@ mod tests {
             kind: EventKind::Group,
             event_type: "taken".into(),
             took_ms: Some(120),
+            redundancy_group: Some(1),
             ..EventInfo::default()
         }
     }
@@ -589,6 +601,28 @@ mod tests {
         assert_eq!(evaluated_report(&no_takeover, &passing_measurements()).verdict, DrillVerdict::Failed);
         let with_ageing = DrillExpectations { requires_aggressive_ageing: true, ..TAKEOVER_EXPECTATIONS };
         assert_eq!(evaluated_report(&with_ageing, &passing_measurements()).verdict, DrillVerdict::Failed);
+    }
+
+    #[test]
+    fn takeovers_are_judged_for_each_group() {
+        // Fails if a preemption fails a drill, or if the busiest node of an active/active pair cannot take over.
+        use TakeoverExpectation::{Forbidden, Required};
+        let mut measurements = passing_measurements();
+        measurements.snapshot_before.members[1].active_groups = vec![3];
+        for (takeover, group, cause, verdict) in [
+            (Required, 3, "holder_down", DrillVerdict::Passed),
+            (Required, 1, "resumed", DrillVerdict::Failed),
+            (Forbidden, 3, "priority", DrillVerdict::Passed),
+            (Forbidden, 3, "monitors", DrillVerdict::Failed),
+        ] {
+            measurements.events = vec![EventInfo {
+                redundancy_group: Some(group),
+                cause: Some(cause.into()),
+                ..takeover_event("a")
+            }];
+            let expectations = DrillExpectations { takeover, ..TAKEOVER_EXPECTATIONS };
+            assert_eq!(evaluated_report(&expectations, &measurements).verdict, verdict, "{cause}");
+        }
     }
 
     #[test]

@@ -24,12 +24,11 @@ pub(crate) enum DrillAction {
         fault: NodeFault,
         duration_ms: u64,
     },
-    /// Moves the virtual addresses to the given node.
+    /// Moves redundancy groups to the given node.
     Switchover {
+        groups: Vec<u8>,
         to: String,
     },
-    /// Restores selection of the active node by priority, where that applied before the drill.
-    ClearManualMove,
     Sleep {
         ms: u64,
     },
@@ -128,10 +127,7 @@ fn max_duration_s(action: &DrillAction) -> u64 {
         | DrillAction::WaitForLowWatermark { .. }
         | DrillAction::WaitForAgeingEnd => RESTART_AND_RESYNC_TIMEOUT_S,
         DrillAction::ApplyAndRollBackPolicy => 20,
-        DrillAction::InjectFault { .. }
-        | DrillAction::Switchover { .. }
-        | DrillAction::ClearManualMove
-        | DrillAction::EndFaults => 5,
+        DrillAction::InjectFault { .. } | DrillAction::Switchover { .. } | DrillAction::EndFaults => 5,
     }
 }
 
@@ -329,13 +325,13 @@ fn build_actions(
             .ok_or_else(|| "the cluster has no other forwarding node".to_owned())
     };
     let all_peers = Vec::new;
+    let groups: Vec<u8> = targets.first().map(|it| it.active_groups.clone()).unwrap_or_default();
     Ok(match drill.name {
         "switchover" => vec![
-            DrillAction::Switchover { to: other_node()? },
+            DrillAction::Switchover { groups: groups.clone(), to: other_node()? },
             DrillAction::Sleep { ms: 2_000 },
-            DrillAction::Switchover { to: node },
+            DrillAction::Switchover { groups, to: node },
             DrillAction::Sleep { ms: 1_000 },
-            DrillAction::ClearManualMove,
         ],
         "kill-active" | "leader-kill" => kill_and_wait(&node).into(),
         "freeze-active" => {

@@ -32,6 +32,7 @@ use crate::replication::NodeReplicationState;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::request;
+use tidegate_health::condition::Condition;
 use tidegate_sync::cluster::lists::ListChange;
 use tidegate_sync_net::cluster::LocalClusterMember;
 
@@ -41,8 +42,6 @@ const BLOCK_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) const BLOCK_DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts to save blocks after a write error.
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Key in [`ProblemRegistry`] for blocks that could not be saved.
-const UNSAVED_BLOCKS_PROBLEM_KEY: &str = "blocks";
 
 /// Runs the background tasks that keep lists and blocks up to date. Never returns.
 pub(crate) async fn run_list_tasks(
@@ -67,8 +66,8 @@ pub(crate) async fn retry_failed_saves(core: Arc<NodeCore>, problems: Arc<Proble
     loop {
         tokio::time::sleep(SAVE_RETRY_INTERVAL).await;
         match run_blocking(|| core.address_lists.retry_failed_save()) {
-            Some(error) => problems.report(UNSAVED_BLOCKS_PROBLEM_KEY, describe_save_error(&error)),
-            None => problems.mark_resolved(UNSAVED_BLOCKS_PROBLEM_KEY),
+            Some(error) => problems.report(Condition::BlocksNotSaved, describe_save_error(&error)),
+            None => problems.mark_resolved(Condition::BlocksNotSaved),
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::drills::faults::FaultInjector;
 use crate::drills::running::DrillCoordinatorState;
 use crate::gateway;
 use crate::gateway::Gateway;
+use crate::health;
 use crate::lists;
 use crate::lists::{EditQueue, ListEditor};
 use crate::neighbours;
@@ -189,6 +190,9 @@ pub(crate) fn assemble_node(
         load_history: LoadHistory::open(&core.config.cluster.state_directory),
         accepted_peer_differences: AcceptedReadinessDifferences::load(&core.config.cluster.state_directory),
         problems: Arc::default(),
+        unreplicated_peers: Mutex::default(),
+        is_stopping: AtomicBool::default(),
+        config_file_at_start: health::read_config_file(&core.config),
         commit_confirm: CommitConfirm::default(),
         zone_services_status: Arc::default(),
         list_editor,
@@ -316,8 +320,9 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(supervise::monitor_workers(node.clone()).boxed());
     tasks.spawn(supervise::monitor_worker_load(node.clone()).boxed());
     tasks.spawn(supervise::monitor_fail_closed_guards(node.clone()).boxed());
-    tasks.spawn(crate::report::ipsec::monitor_drops(core.clone(), node.problems.clone()).boxed());
+    tasks.spawn(health::ipsec::monitor_drops(core.clone(), node.problems.clone()).boxed());
     tasks.spawn(readiness::monitor_readiness(node.clone()).boxed());
+    tasks.spawn(health::advertise_health(node.clone()).boxed());
     tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()).boxed());
     let reloading_node: Arc<Node> = node.clone();
     tasks.spawn(

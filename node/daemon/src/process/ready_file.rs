@@ -3,13 +3,16 @@
 //! A daemon that is killed or stalled cannot remove the file. Its content therefore changes every second, and
 //! readers must treat a file that stops changing as absent.
 
+use crate::health;
 use crate::node::Node;
-use crate::readiness;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tidegate_config::ReadyFileConfig;
+use tidegate_health::condition::Condition;
+use tidegate_health::verdict::route_withdrawal_reason;
 use tidegate_sync_net::clock::time_since_system_boot;
 use tidegate_util::files::write_without_sync;
 use tokio::sync::watch;
@@ -22,8 +25,6 @@ const READINESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const NOT_READY_DEBOUNCE: Duration = Duration::from_secs(1);
 /// The start of the file's content, which is followed by the system uptime in seconds.
 const FILE_CONTENT_PREFIX: &str = "ready ";
-/// The key under which a failure to update the file is reported.
-const UPDATE_FAILURE_PROBLEM_KEY: &str = "ready";
 
 /// Keeps the file up to date until the daemon stops, and then removes it. If the node was ready and the
 /// removal succeeded, waits `linger_s` for routers to react.
@@ -36,7 +37,10 @@ pub(crate) async fn maintain_ready_file(
     // The file's current state. It starts as unknown, because a killed daemon leaves the file behind.
     let mut written = None;
     loop {
-        signal.record_readiness(readiness::route_withdrawal_reason(&node), Instant::now());
+        signal.record_readiness(
+            route_withdrawal_reason(&health::collect(&node, None).conditions),
+            Instant::now(),
+        );
         let desired = signal.is_ready.then(|| time_since_system_boot().as_secs());
         if written != Some(desired) {
             written = update_ready_file(&node, &config.file, desired).await.then_some(desired);
@@ -48,6 +52,8 @@ pub(crate) async fn maintain_ready_file(
             break;
         }
     }
+    // A peer that has left the traffic to this node must announce its routes again.
+    node.is_stopping.store(true, Ordering::Relaxed);
     if update_ready_file(&node, &config.file, None).await && signal.is_ready {
         tracing::info!(
             linger_s = config.linger_s,
@@ -97,13 +103,13 @@ async fn update_ready_file(node: &Node, file: &Path, uptime_s: Option<u64>) -> b
         .map_err(io::Error::other)
         .and_then(|it| it);
     match &result {
-        Ok(()) => node.problems.mark_resolved(UPDATE_FAILURE_PROBLEM_KEY),
+        Ok(()) => node.problems.mark_resolved(Condition::ReadyFileFailed),
         Err(error) => {
             let message = format!(
                 "cannot update {} (`ready.file`), the file that signals readiness to routers: {error}",
                 file.display()
             );
-            node.problems.report(UPDATE_FAILURE_PROBLEM_KEY, message);
+            node.problems.report(Condition::ReadyFileFailed, message);
         }
     }
     result.is_ok()

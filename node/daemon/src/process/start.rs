@@ -27,6 +27,7 @@ use tidegate_api::exit::{CommandFailure, Exit};
 use tidegate_api::serve::{ApiListener, serve};
 use tidegate_api::{GuardStatus, ReadOnlyUnixGroup};
 use tidegate_config::{Config, Role};
+use tidegate_health::condition::Condition;
 use tidegate_policy::secrets::redact_lines;
 use tidegate_sync_net::cluster::{LocalClusterMember, MemberOptions};
 use tidegate_sync_net::identity::IdentityDirectory;
@@ -382,7 +383,7 @@ async fn serve_metrics(
                 let message = format!(
                     "metrics are unavailable: cannot listen on {address} (`metrics.listen`): {error}"
                 );
-                node.problems.report("metrics", message);
+                node.problems.report(Condition::MetricsUnavailable, message);
             }
         }
         if tokio::time::timeout(METRICS_BIND_RETRY_DELAY, stopping.wait_for(|is_stopping| *is_stopping))
@@ -392,7 +393,7 @@ async fn serve_metrics(
             return;
         }
     };
-    node.problems.mark_resolved("metrics");
+    node.problems.mark_resolved(Condition::MetricsUnavailable);
     serve(ApiListener::Metrics(listener), metrics_router(node, metrics), stopping).await;
 }
 

@@ -1,8 +1,10 @@
 use super::*;
 use std::net::IpAddr;
+use tidegate_api::ReadinessIssue;
 use tidegate_config::{InterfaceSelector, PartialChecksumsConfig};
 use tidegate_dataplane::addr::Mac;
 use tidegate_dataplane::route::{BackupHop, PortId, PortInfo};
+use tidegate_health::routes::{SpecificRouteHistory, missing_default_routes};
 
 const DEFAULT: &str = "0.0.0.0/0";
 /// The names and zones of the interfaces, in the order of their IDs.
@@ -51,7 +53,7 @@ fn report(change: impl FnOnce(&mut ForwardingState)) -> NodeReadiness {
 }
 
 /// Returns the report of a node with a default route through each interface. The first route is the best.
-pub(in crate::readiness) fn with_uplinks(ports: &[&str]) -> NodeReadiness {
+fn with_uplinks(ports: &[&str]) -> NodeReadiness {
     let hops: Vec<NextHop> = ports.iter().map(|port| hop(port, 1)).collect();
     report(|forwarding| {
         if let Some((best, backups)) = hops.split_first() {

@@ -1,5 +1,5 @@
 //! Detects address conflicts on active virtual addresses, caused by a second active node or by a host with
-//! the same address.
+//! the same address. Also records which machines answer for the addresses while this node is not active.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,6 +12,8 @@ use tidegate_dataplane::route::PortId;
 const CONFLICT_MIN_DURATION: Duration = Duration::from_secs(2);
 /// Time for which a conflict is reported after its last claim.
 const CONFLICT_RETENTION: Duration = Duration::from_secs(120);
+/// Time for which a claim shows that an address is in use. A node that waits for the address probes every second.
+const ADDRESS_IN_USE_RETENTION: Duration = Duration::from_secs(3);
 /// Maximum number of tracked conflicts.
 const TRACKED_CONFLICTS_MAX: usize = 64;
 
@@ -44,7 +46,7 @@ impl ConflictTracker {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a claim on an address while this node was active with activation number `group_activation_number`.
+    /// Records a claim on an address. `group_activation_number` is 0 unless this node is active for the group.
     pub(super) fn record_conflicting_address_claim(
         &self,
         conflict: AddressConflict,
@@ -77,16 +79,33 @@ impl ConflictTracker {
         let mut entries = self.lock_entries();
         entries.retain(|entry| {
             entry.group_activation_number == current_activation(entry.conflict.group)
-                && now.duration_since(entry.last_seen) < CONFLICT_RETENTION
+                && now.duration_since(entry.last_seen)
+                    < if entry.group_activation_number == 0 {
+                        ADDRESS_IN_USE_RETENTION
+                    } else {
+                        CONFLICT_RETENTION
+                    }
         });
         let is_new = |entry: &&mut TrackedConflict| {
-            !entry.is_reported && entry.last_seen.duration_since(entry.first_seen) >= CONFLICT_MIN_DURATION
+            entry.group_activation_number != 0
+                && !entry.is_reported
+                && entry.last_seen.duration_since(entry.first_seen) >= CONFLICT_MIN_DURATION
         };
         let mark_reported = |entry: &mut TrackedConflict| {
             entry.is_reported = true;
             entry.conflict
         };
         entries.iter_mut().filter(is_new).map(mark_reported).collect()
+    }
+
+    /// Returns the recent claims on the addresses of a group for which this node is not active.
+    pub(super) fn addresses_in_use(&self, group: GroupId) -> Vec<AddressConflict> {
+        let entries = self.lock_entries();
+        entries
+            .iter()
+            .filter(|it| it.group_activation_number == 0 && it.conflict.group == group)
+            .map(|it| it.conflict)
+            .collect()
     }
 
     /// Returns the current conflicts that have been reported.

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use tidegate_health::group::GroupYieldReasons;
 use tidegate_util::files::{remove_durably, write_state_file};
 use tidegate_util::lock;
 use tokio::sync::watch;
@@ -14,17 +15,6 @@ pub(super) struct DrainState {
     /// The lock keeps concurrent commands from leaving the file and the state different.
     drained_marker_path: Mutex<PathBuf>,
     yield_reasons: watch::Sender<GroupYieldReasons>,
-}
-
-/// The reasons why a node yields its groups to any other node that can take them.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct GroupYieldReasons {
-    /// An operator has drained the node.
-    pub(super) is_drained: bool,
-    /// The daemon is shutting down.
-    pub(super) is_shutting_down: bool,
-    /// The active policy is not the one that the cluster committed.
-    pub(super) is_policy_outdated: bool,
 }
 
 impl DrainState {

@@ -1,7 +1,5 @@
-//! Computes this node's priority and health for each redundancy group from the policy, interfaces, neighbours
-//! and routes.
+//! Evaluates each redundancy group's monitors against this node's interfaces, neighbours and routes.
 
-use super::drain::GroupYieldReasons;
 use crate::ports::{PortRuntimeMap, down_cause};
 use ipnet::{IpNet, Ipv6Net};
 use std::collections::BTreeMap;
@@ -14,9 +12,11 @@ use tidegate_dataplane::group::{GroupId, RouterAdvertConfig, VirtualAddress, Vir
 use tidegate_dataplane::packet::build::DEPRECATED_PREFIX_LIFETIME_S;
 use tidegate_dataplane::route::{PortId, Route};
 use tidegate_dataplane::time::Now;
+use tidegate_health::group::{GroupHealth, GroupHealthTracker, GroupObservations, GroupYieldReasons};
+use tidegate_health::report::ReadinessComparison;
 use tidegate_netlink::ForwardingState;
 use tidegate_rules::{HealthMonitor, RedundancyGroup};
-use tidegate_sync::groups::{ElectionInputs, penalty};
+use tidegate_sync::groups::{CandidateRank, ElectionInputs};
 
 /// Prefix length for stateless address autoconfiguration (RFC 4862 section 5.5.3).
 const SLAAC_PREFIX_LEN: u8 = 64;
@@ -27,28 +27,33 @@ const NEIGHBOUR_FIRST_REPLY_GRACE_MS: u64 = 3_000;
 /// This node's priority, health and virtual addresses for all groups.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct LocalGroupState {
+    pub(super) groups: BTreeMap<GroupId, GroupHealth>,
+    // These three fields repeat parts of `groups` in the form that the election takes.
     pub(super) election_inputs: Vec<ElectionInputs>,
-    /// Readiness issues by group that this node finds by itself: failed monitors, virtual addresses that are
-    /// also local addresses, the drain state and an outdated policy.
-    pub(super) self_detected_issues: BTreeMap<GroupId, Vec<ReadinessIssue>>,
-    /// All readiness issues by group, including those found by comparison with other nodes.
-    pub(super) all_readiness_issues_by_group: BTreeMap<GroupId, Vec<ReadinessIssue>>,
-    /// The (group, node) pairs for which that node is less ready than this one.
+    pub(super) candidate_ranks: Vec<CandidateRank>,
     pub(super) less_ready_group_peer_pairs: Vec<(GroupId, u16)>,
     /// The virtual addresses on interfaces that this node has.
     pub(super) virtual_addresses: Arc<VirtualAddresses>,
 }
 
+impl LocalGroupState {
+    pub(super) fn issues(&self, group: GroupId) -> &[ReadinessIssue] {
+        self.groups.get(&group).map_or(&[], |health| &health.issues)
+    }
+}
+
 /// The inputs from which `LocalGroupState` is computed.
 pub(super) struct HealthInputs<'a> {
+    pub(super) node_id: u16,
     pub(super) node_name: &'a str,
     pub(super) port_configs: &'a [PortConfig],
     pub(super) forwarding: &'a ForwardingState,
     pub(super) port_runtimes: &'a PortRuntimeMap,
     /// The reasons why this node yields its groups to other nodes.
     pub(super) yield_reasons: GroupYieldReasons,
-    /// Readiness issues that are not specific to a group.
-    pub(super) node_wide_issues: &'a [ReadinessIssue],
+    pub(super) comparison: &'a ReadinessComparison,
+    /// The groups for which this node is active.
+    pub(super) active_groups: &'a [GroupId],
     pub(super) now: Now,
 }
 
@@ -113,8 +118,7 @@ impl HealthInputs<'_> {
 /// The history of monitor failures and advertised IPv6 prefixes, which is kept between evaluations.
 #[derive(Default)]
 pub(super) struct MonitorAndPrefixHistory {
-    /// The time of each group's last monitor failure.
-    last_failure_at: BTreeMap<GroupId, Now>,
+    trackers: BTreeMap<GroupId, GroupHealthTracker>,
     /// For each monitored neighbour, the time since which its first reply has been awaited, or `None` once it
     /// has answered.
     neighbour_first_reply_awaited_since: BTreeMap<IpAddr, Option<Now>>,
@@ -130,53 +134,37 @@ impl MonitorAndPrefixHistory {
         groups: &[RedundancyGroup],
         inputs: &HealthInputs<'_>,
     ) -> LocalGroupState {
-        self.last_failure_at.retain(|id, _| groups.iter().any(|group| group.id == *id));
+        self.trackers.retain(|id, _| groups.iter().any(|group| group.id == *id));
         self.track_first_neighbour_replies(groups, inputs);
         let mut local = LocalGroupState::default();
         let mut addresses = VirtualAddresses::default();
+        let ports = (0..).map(PortId).zip(inputs.port_configs);
+        let working_ports: Vec<&str> =
+            ports.filter(|(id, _)| inputs.can_carry_traffic(*id)).map(|(_, port)| &*port.name).collect();
+        let is_servable = |(port, address): &(Arc<str>, IpAddr)| {
+            inputs.port_id(port).is_some()
+                && !inputs.forwarding.local_addresses.contains(&Addr::from(*address))
+        };
         for group in groups {
-            let mut issues = self.collect_issues(group, inputs);
-            let applies = |issue: &&ReadinessIssue| {
-                affects_group(group, issue) && !issues.iter().any(|existing| existing.is_same_issue(issue))
+            let observed = GroupObservations {
+                node_id: inputs.node_id,
+                node_name: inputs.node_name,
+                is_active: inputs.active_groups.contains(&group.id),
+                can_serve: group.virtual_addresses.iter().any(is_servable),
+                failures: self.find_failures(group, inputs),
+                working_ports: &working_ports,
+                yield_reasons: inputs.yield_reasons,
             };
-            let common_issues: Vec<ReadinessIssue> =
-                inputs.node_wide_issues.iter().filter(applies).cloned().collect();
-            let undrained_penalty = self.health_penalty(group, inputs, &issues, &common_issues);
-            let health_penalty = match undrained_penalty {
-                penalty::UNABLE_TO_SERVE => undrained_penalty,
-                _ if inputs.yield_reasons.is_drained || inputs.yield_reasons.is_shutting_down => {
-                    issues.push(ReadinessIssue::Drained);
-                    penalty::DRAINED
-                }
-                _ if inputs.yield_reasons.is_policy_outdated => {
-                    issues.push(ReadinessIssue::OldPolicy);
-                    penalty::POLICY_OUTDATED
-                }
-                _ => undrained_penalty,
-            };
-            local.election_inputs.push(ElectionInputs {
-                group: group.id,
-                priority: group.priority_of(inputs.node_name),
-                preempt: group.preempt,
-                preempt_delay_ms: u64::from(group.hold_s) * 1_000,
-                health_penalty,
-                penalty_without_drain: if inputs.yield_reasons.is_policy_outdated {
-                    penalty::POLICY_OUTDATED
-                } else {
-                    undrained_penalty
-                },
-                is_shutting_down: inputs.yield_reasons.is_shutting_down,
-            });
-            let hold_down_issue = (undrained_penalty == penalty::MINOR_ISSUE && common_issues.is_empty())
-                .then_some(ReadinessIssue::MonitorHoldDown);
-            let all_issues: Vec<ReadinessIssue> =
-                issues.iter().cloned().chain(common_issues).chain(hold_down_issue).collect();
-            if !all_issues.is_empty() {
-                local.all_readiness_issues_by_group.insert(group.id, all_issues);
-            }
-            if !issues.is_empty() {
-                local.self_detected_issues.insert(group.id, issues);
-            }
+            let health: GroupHealth = self.trackers.entry(group.id).or_default().evaluate(
+                group,
+                &observed,
+                inputs.comparison,
+                inputs.now,
+            );
+            local.election_inputs.push(health.inputs);
+            local.candidate_ranks.extend(&health.ranks);
+            local.less_ready_group_peer_pairs.extend(&health.less_ready_peers);
+            local.groups.insert(group.id, health);
             let to_virtual_address = |(port, address): &(Arc<str>, IpAddr)| {
                 let (group, address) = (group.id, Addr::from(*address));
                 inputs.port_id(port).map(|port| VirtualAddress { group, port, address })
@@ -274,8 +262,8 @@ impl MonitorAndPrefixHistory {
         since.is_some_and(|since| now.ms_since(since) < NEIGHBOUR_FIRST_REPLY_GRACE_MS)
     }
 
-    /// Returns the group's current readiness issues, and records the time if a monitor fails.
-    fn collect_issues(&mut self, group: &RedundancyGroup, inputs: &HealthInputs<'_>) -> Vec<ReadinessIssue> {
+    /// Returns the group's failed monitors, and its addresses that are also local addresses.
+    fn find_failures(&self, group: &RedundancyGroup, inputs: &HealthInputs<'_>) -> Vec<ReadinessIssue> {
         let implicit_monitors = group_port_names(group).into_iter().cloned().map(HealthMonitor::Port);
         let explicit_monitors =
             group.monitors.iter().filter(|monitor| !is_implicit_monitor(group, monitor)).cloned();
@@ -284,9 +272,6 @@ impl MonitorAndPrefixHistory {
             .filter(|monitor| !self.is_monitor_in_initial_grace(monitor, inputs.now));
         let mut issues: Vec<ReadinessIssue> =
             due_monitors.filter_map(|monitor| inputs.evaluate_monitor(&monitor)).collect();
-        if !issues.is_empty() {
-            self.last_failure_at.insert(group.id, inputs.now);
-        }
         let locally_assigned = group
             .virtual_addresses
             .iter()
@@ -296,36 +281,6 @@ impl MonitorAndPrefixHistory {
                 .map(|(_, address)| ReadinessIssue::AddressAssignedLocally { address: address.to_string() }),
         );
         issues
-    }
-
-    /// Converts the readiness issues to a health penalty, where 0 is healthy and higher is worse. Returns
-    /// `UNABLE_TO_SERVE` only if the node can serve none of the group's addresses, so a node that is missing
-    /// one of the interfaces can still serve the others.
-    fn health_penalty(
-        &self,
-        group: &RedundancyGroup,
-        inputs: &HealthInputs<'_>,
-        issues: &[ReadinessIssue],
-        common_issues: &[ReadinessIssue],
-    ) -> u8 {
-        let is_servable = |(port, address): &(Arc<str>, IpAddr)| {
-            inputs.port_id(port).is_some()
-                && !inputs.forwarding.local_addresses.contains(&Addr::from(*address))
-        };
-        if !group.virtual_addresses.iter().any(is_servable) {
-            return penalty::UNABLE_TO_SERVE;
-        }
-        let hold_ms = u64::from(group.hold_s) * 1_000;
-        let failed_recently =
-            self.last_failure_at.get(&group.id).is_some_and(|at| inputs.now.ms_since(*at) < hold_ms);
-        let severe_common_issues = common_issues
-            .iter()
-            .filter(|issue| matches!(issue, ReadinessIssue::ZoneMismatch { .. } | ReadinessIssue::OldLists));
-        match issues.iter().filter(|issue| issue.affects_traffic()).chain(severe_common_issues).count() {
-            0 if failed_recently || !common_issues.is_empty() => penalty::MINOR_ISSUE,
-            0 => 0,
-            count => (count + 1).min(usize::from(penalty::POLICY_OUTDATED) - 1) as u8,
-        }
     }
 }
 
@@ -338,19 +293,6 @@ fn group_port_names(group: &RedundancyGroup) -> Vec<&Arc<str>> {
         }
     }
     ports
-}
-
-/// Returns true if the issue affects the group. `ZoneMismatch`, `SmallerMtu` and `NoPacketsReceived` affect only
-/// groups with an address on the interface concerned.
-fn affects_group(group: &RedundancyGroup, issue: &ReadinessIssue) -> bool {
-    match issue {
-        ReadinessIssue::ZoneMismatch { port, .. }
-        | ReadinessIssue::SmallerMtu { port, .. }
-        | ReadinessIssue::NoPacketsReceived { port } => {
-            group.virtual_addresses.iter().any(|(name, _)| **name == **port)
-        }
-        _ => true,
-    }
 }
 
 /// Returns true if the monitor names an interface with an address of the group. Such interfaces are monitored

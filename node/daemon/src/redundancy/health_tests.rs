@@ -6,6 +6,7 @@ use tidegate_dataplane::addr::Mac;
 use tidegate_dataplane::route::{NextHop, PortInfo};
 use tidegate_netlink::{KernelLink, PortState};
 use tidegate_policy::check;
+use tidegate_sync::groups::penalty;
 
 const POLICY: &str = r#"
 [[group]]
@@ -80,7 +81,12 @@ fn evaluate_with_issues(
         forwarding,
         port_runtimes: &runtimes,
         yield_reasons,
-        node_wide_issues,
+        node_id: 1,
+        active_groups: &[],
+        comparison: &ReadinessComparison {
+            node_wide_issues: node_wide_issues.to_vec(),
+            ..Default::default()
+        },
         now: Now(now),
     };
     history.evaluate_groups(&policy_groups(), &inputs)
@@ -99,7 +105,7 @@ fn healthy_node_has_no_penalty() {
         ),
         (200, 0, 10_000, false)
     );
-    assert!(local.all_readiness_issues_by_group.is_empty(), "{local:?}");
+    assert!(local.issues(GroupId(1)).is_empty(), "{local:?}");
     let addresses = local.virtual_addresses.addresses.iter().map(|it| (it.port.0, it.address.to_string()));
     let addresses: Vec<_> = addresses.collect();
     assert_eq!(addresses, [(1, "10.0.2.1".into()), (1, "fe80::1".into()), (0, "10.0.1.1".into())]);
@@ -145,7 +151,7 @@ fn penalty_persists_during_hold_time() {
     broken.port_infos[0].up = false;
     let all_failed = evaluate(&mut history, &broken, false, 1_000);
     assert_eq!(
-        (penalty(&all_failed), all_failed.self_detected_issues[&GroupId(1)].len()),
+        (penalty(&all_failed), all_failed.groups[&GroupId(1)].self_detected_issues.len()),
         (5, 4),
         "{all_failed:?}"
     );
@@ -187,13 +193,17 @@ fn down_port_reports_actual_cause() {
             forwarding: &forwarding,
             port_runtimes: &runtimes,
             yield_reasons: GroupYieldReasons::default(),
-            node_wide_issues: &common_issues,
+            node_id: 1,
+            active_groups: &[],
+            comparison: &ReadinessComparison {
+                node_wide_issues: common_issues.to_vec(),
+                ..Default::default()
+            },
             now: Now(0),
         };
         let local: LocalGroupState =
             MonitorAndPrefixHistory::default().evaluate_groups(&policy_groups(), &inputs);
-        let reported: Vec<String> =
-            local.all_readiness_issues_by_group[&GroupId(1)].iter().map(ToString::to_string).collect();
+        let reported: Vec<String> = local.issues(GroupId(1)).iter().map(ToString::to_string).collect();
         assert_eq!(reported, [expected]);
         assert_eq!(local.election_inputs[0].health_penalty, 2, "{expected}");
     }
@@ -209,7 +219,10 @@ fn non_forwarding_interface_counts_as_lost_carrier() {
             [unplugged, faulty].map(|it| evaluate(&mut MonitorAndPrefixHistory::default(), &it, false, 0));
         assert_eq!(faulty.election_inputs, unplugged.election_inputs);
         assert!(
-            matches!(faulty.self_detected_issues[&GroupId(1)][0], ReadinessIssue::NotForwarding { .. }),
+            matches!(
+                faulty.groups[&GroupId(1)].self_detected_issues[0],
+                ReadinessIssue::NotForwarding { .. }
+            ),
             "{faulty:?}"
         );
     }
@@ -258,7 +271,9 @@ fn unable_drained_and_outdated_nodes_get_penalties() {
         forwarding: &forwarding,
         port_runtimes: &runtimes,
         yield_reasons: no_reasons,
-        node_wide_issues: &[],
+        node_id: 1,
+        active_groups: &[],
+        comparison: &ReadinessComparison::default(),
         now: Now(0),
     };
     let local = MonitorAndPrefixHistory::default().evaluate_groups(&policy_groups(), &inputs);
@@ -268,7 +283,7 @@ fn unable_drained_and_outdated_nodes_get_penalties() {
         "it serves the port that it has"
     );
     assert_eq!(
-        local.self_detected_issues[&GroupId(1)],
+        local.groups[&GroupId(1)].self_detected_issues,
         [ReadinessIssue::NoPort { port: "inside".to_owned() }]
     );
     let unrelated_port = [port_config("third")];
@@ -310,10 +325,10 @@ fn peer_differences_are_minor_except_zone_mismatch() {
         false,
     );
     assert_eq!(
-        (local.election_inputs[0].health_penalty, local.all_readiness_issues_by_group[&GroupId(1)].len()),
+        (local.election_inputs[0].health_penalty, local.issues(GroupId(1)).len()),
         (penalty::MINOR_ISSUE, 2)
     );
-    assert!(local.self_detected_issues.is_empty(), "{local:?}");
+    assert!(local.groups[&GroupId(1)].self_detected_issues.is_empty(), "{local:?}");
     assert_eq!(evaluate_issues(&[zone("inside"), zone("guest")], false).election_inputs[0].health_penalty, 2);
     let drained = evaluate_issues(&[route], true).election_inputs[0];
     assert_eq!(

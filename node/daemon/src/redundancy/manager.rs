@@ -2,10 +2,10 @@
 //! the engines answer for virtual addresses accordingly.
 
 use super::health::LocalGroupState;
+use super::notify::NotifiedRoles;
 use super::{ElectionSnapshot, RedundancyState, RouteHandover};
 use crate::core::journal::{EventJournal, JournalEvent};
 use arrayvec::ArrayVec;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_api::{ReadinessIssue, describe_cause};
 use tidegate_dataplane::group::{ActiveGroups, AddressOwnershipEvidence, GROUPS_MAX, GroupId};
@@ -16,6 +16,7 @@ use tidegate_sync::groups::{
     ProbeObservations, QuorumDecision,
 };
 use tidegate_sync::replication::coordinator::ReplicationCoordinator;
+use tidegate_sync::replication::failure_detector::FailureDetector;
 use tidegate_sync::replication::heartbeat::Heartbeat;
 use tidegate_workers::NodeWorkers;
 
@@ -34,8 +35,7 @@ pub(crate) struct GroupManager {
     workers: NodeWorkers,
     local_incarnation: NodeIncarnation,
     election: GroupElection,
-    /// The last activation number (`address_announcement_seq`) of each group that was passed to `group.notify`.
-    last_notified_announcement_seqs: BTreeMap<GroupId, u32>,
+    notified_roles: NotifiedRoles,
 }
 
 impl GroupManager {
@@ -51,7 +51,7 @@ impl GroupManager {
             workers,
             local_incarnation,
             election: GroupElection::new(local_incarnation),
-            last_notified_announcement_seqs: BTreeMap::new(),
+            notified_roles: NotifiedRoles::default(),
         }
     }
 
@@ -63,13 +63,16 @@ impl GroupManager {
         force_publish: bool,
         now: Now,
     ) {
-        let events = coordinator.with_election_view(|view| self.step_election(view, force_publish, now));
+        let events = coordinator.with_election_view(|view| {
+            self.step_election(view, coordinator.failure_detector(), force_publish, now)
+        });
         events.into_iter().for_each(|event| self.record_event(&event, coordinator));
     }
 
     fn step_election(
         &mut self,
         view: &ElectionClusterView<'_>,
+        detector: &FailureDetector,
         force_publish: bool,
         now: Now,
     ) -> Vec<GroupEvent> {
@@ -87,6 +90,7 @@ impl GroupManager {
             &ElectionClusterView {
                 probe_observations: &segments,
                 candidates_worse_than_local: &local.less_ready_group_peer_pairs,
+                candidate_ranks: &local.candidate_ranks,
                 ..*view
             },
             now,
@@ -110,20 +114,13 @@ impl GroupManager {
                 (0, _) => active_groups.deactivate(group.group),
                 (activation, _) => active_groups.activate(group.group, activation),
             }
-            // Notify on a re-announcement too, because another node may have been active briefly.
-            if self
-                .last_notified_announcement_seqs
-                .insert(group.group, group.address_announcement_seq)
-                .unwrap_or_default()
-                != group.address_announcement_seq
-            {
-                self.redundancy.group_change_notifier.queue_change(
-                    group.group,
-                    group.address_announcement_seq != 0,
-                    group.active_node_claim.reason,
-                );
-            }
         }
+        self.notified_roles.update(
+            &self.election,
+            self.local_incarnation.node,
+            &self.redundancy.group_change_notifier,
+            now,
+        );
         events
             .iter()
             .filter(|event| !event.is_active)
@@ -133,17 +130,28 @@ impl GroupManager {
             self.workers.wake(0);
         }
         if force_publish || !events.is_empty() {
-            self.publish_snapshot(view, &segments, now);
+            self.publish_snapshot(view, detector, &segments, now);
         }
         events
     }
 
-    fn publish_snapshot(&self, view: &ElectionClusterView<'_>, segments: &[ProbeObservations], now: Now) {
+    fn publish_snapshot(
+        &self,
+        view: &ElectionClusterView<'_>,
+        detector: &FailureDetector,
+        segments: &[ProbeObservations],
+        now: Now,
+    ) {
         let snapshot = ElectionSnapshot {
             quorum_decision: self.election.quorum_decision(),
             unreachable_quorum_nodes: self.election.unreachable_last_quorum_nodes(view),
             groups: self.election.status().collect(),
             adverts_by_node: view.adverts.iter().map(|(node, adverts)| (*node, adverts.to_vec())).collect(),
+            forwarding_adverts: view
+                .live_peers
+                .iter()
+                .filter_map(|peer| Some((peer.id.node, detector.forwarding_advert(peer.id.node)?)))
+                .collect(),
             reachable_nodes: view.live_peers.iter().map(|peer| peer.id.node).collect(),
             groups_claimed_by_others: segments
                 .iter()
@@ -244,9 +252,8 @@ impl LocalGroupState {
         group: GroupId,
         now: Now,
     ) -> ProbeObservations {
-        let issues = self.all_readiness_issues_by_group.get(&group).into_iter().flatten();
         let has_silent_port =
-            issues.into_iter().any(|issue| matches!(issue, ReadinessIssue::NoPacketsReceived { .. }));
+            self.issues(group).iter().any(|issue| matches!(issue, ReadinessIssue::NoPacketsReceived { .. }));
         let observations = probe_observations(active_groups, group, now);
         ProbeObservations {
             are_probes_known_to_work: observations.are_probes_known_to_work && !has_silent_port,

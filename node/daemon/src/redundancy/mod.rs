@@ -3,7 +3,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `health` | Computes this node's priority and health for each group from the policy, interfaces and neighbours |
+//! | `health` | Evaluates each group's monitors against the interfaces, neighbours and routes |
 //! | `reconcile` | Keeps those inputs current, and sends the virtual addresses to the engines and interfaces |
 //! | `standalone` | Activates groups on a standalone node |
 //! | `manager` | Runs the election on the heartbeat thread |
@@ -37,11 +37,19 @@ use health::LocalGroupState;
 use notify::GroupChangeNotifier;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tidegate_api::{NodeReadiness, ReadinessIssue};
 use tidegate_config::Config;
 use tidegate_dataplane::group::{ActiveGroups, GroupId};
-use tidegate_sync::groups::{ActiveNodeClaim, ElectionInputs, GroupAdvert, GroupStatus, QuorumDecision};
+use tidegate_dataplane::time::Now;
+use tidegate_health::group::GroupHealth;
+use tidegate_health::report::ReadinessComparison;
+use tidegate_health::route_failover::RouteHandover;
+use tidegate_sync::forwarding_advert::ForwardingAdvert;
+use tidegate_sync::groups::{ElectionInputs, GroupAdvert, GroupStatus, QuorumDecision};
 use tokio::sync::watch;
+
+/// Time after which heartbeats omit a forwarding advertisement that has not been renewed. The ready file of a
+/// stalled daemon expires at the same time, and peers must not leave the traffic to it.
+const FORWARDING_ADVERT_LIFETIME_MS: u64 = 3_000;
 
 /// A recent snapshot of the election results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,6 +61,8 @@ pub(crate) struct ElectionSnapshot {
     pub(crate) groups: Vec<GroupStatus>,
     /// The group advertisements of the other nodes, by node number.
     pub(crate) adverts_by_node: Vec<(u16, Vec<GroupAdvert>)>,
+    /// The forwarding advertisements of the reachable nodes, by node number.
+    pub(crate) forwarding_adverts: BTreeMap<u16, ForwardingAdvert>,
     /// Nodes that are reachable, directly or through other members.
     reachable_nodes: Vec<u16>,
     /// Groups whose addresses another node has recently claimed on the network.
@@ -111,28 +121,6 @@ impl ElectionSnapshot {
     }
 }
 
-/// The result of comparing this node with its peers in [`crate::readiness`].
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct ReadinessComparison {
-    /// This node's readiness issues that are not specific to a group.
-    pub(crate) node_wide_issues: Vec<ReadinessIssue>,
-    /// Differences between this node and its peers that an operator has accepted.
-    pub(crate) accepted_differences: Vec<ReadinessIssue>,
-    /// The readiness that other nodes last reported, including nodes that have since failed.
-    pub(crate) readiness_by_node: BTreeMap<u16, NodeReadiness>,
-    /// True once the first comparison with the reachable peers has finished.
-    pub(crate) is_first_peer_comparison_done: bool,
-}
-
-/// A request to hand a group to a node that has a route which this node is missing.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct RouteHandover {
-    pub(crate) group: GroupId,
-    /// The claim under which this node is active. The request lapses when the claim changes.
-    pub(crate) claim: ActiveNodeClaim,
-    pub(crate) target: u16,
-}
-
 /// This node's redundancy group state, shared by the async tasks, the heartbeat thread and the engines.
 pub(crate) struct RedundancyState {
     /// The groups for which this node is active, and the time until which the engines may answer for them.
@@ -143,6 +131,7 @@ pub(crate) struct RedundancyState {
     readiness_comparison: watch::Sender<Arc<ReadinessComparison>>,
     election_snapshot: watch::Sender<Arc<ElectionSnapshot>>,
     route_handovers: watch::Sender<Vec<RouteHandover>>,
+    forwarding_advert: watch::Sender<(Option<ForwardingAdvert>, Now)>,
     drain_state: DrainState,
     address_conflicts: ConflictTracker,
     group_change_notifier: GroupChangeNotifier,
@@ -157,6 +146,7 @@ impl RedundancyState {
             readiness_comparison: watch::Sender::default(),
             election_snapshot: watch::Sender::default(),
             route_handovers: watch::Sender::default(),
+            forwarding_advert: watch::Sender::default(),
             drain_state: DrainState::load(&config.cluster.state_directory),
             address_conflicts: ConflictTracker::default(),
             group_change_notifier: GroupChangeNotifier::new(config),
@@ -198,9 +188,17 @@ impl RedundancyState {
         self.route_handovers.send_replace(handovers);
     }
 
-    /// Returns all of this node's readiness issues, by group.
-    pub(crate) fn readiness_issues(&self) -> BTreeMap<GroupId, Vec<ReadinessIssue>> {
-        self.local_state.borrow().all_readiness_issues_by_group.clone()
+    pub(crate) fn publish_forwarding_advert(&self, advert: Option<ForwardingAdvert>, now: Now) {
+        self.forwarding_advert.send_replace((advert, now));
+    }
+
+    pub(crate) fn forwarding_advert(&self, now: Now) -> Option<ForwardingAdvert> {
+        let (advert, published_at) = *self.forwarding_advert.borrow();
+        advert.filter(|_| now.ms_since(published_at) < FORWARDING_ADVERT_LIFETIME_MS)
+    }
+
+    pub(crate) fn group_health(&self) -> BTreeMap<GroupId, GroupHealth> {
+        self.local_state.borrow().groups.clone()
     }
 
     /// Returns this node's priority and health for a group.

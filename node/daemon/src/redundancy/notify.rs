@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_config::{Config, NotifyConfig};
 use tidegate_dataplane::group::GroupId;
-use tidegate_sync::groups::ClaimReason;
+use tidegate_dataplane::time::Now;
+use tidegate_sync::groups::{ClaimReason, GroupElection};
 use tidegate_util::lock;
 use tokio::io::AsyncReadExt;
 use tokio::process::{ChildStderr, Command};
@@ -23,6 +24,56 @@ const RETRY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Durat
 const STDERR_BYTES_MAX: usize = 1_000;
 /// Maximum wait for stderr after the command exits, because a background child may keep it open.
 const STDERR_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// Time after which a node counts as a standby of a group that still has no known active node.
+const INITIAL_ROLE_TIMEOUT_MS: u64 = 10_000;
+
+#[derive(Clone, Copy)]
+enum NotifiedRole {
+    UnknownSince(Now),
+    /// The group's `address_announcement_seq`, which is 0 on a standby.
+    Activation(u32),
+}
+
+/// The role in each group that was last passed to the command.
+#[derive(Default)]
+pub(super) struct NotifiedRoles(BTreeMap<GroupId, NotifiedRole>);
+
+impl NotifiedRoles {
+    /// Queues a notification for each role that has become known or has changed. A re-announcement counts as a
+    /// change, because another node may have been active briefly.
+    pub(super) fn update(
+        &mut self,
+        election: &GroupElection,
+        local_node: u16,
+        notifier: &GroupChangeNotifier,
+        now: Now,
+    ) {
+        self.0.retain(|group, role| {
+            let is_in_policy: bool = election.status().any(|status| status.group == *group);
+            if !is_in_policy && matches!(role, NotifiedRole::Activation(1..)) {
+                notifier.queue_change(*group, false, ClaimReason::Vacant);
+            }
+            is_in_policy
+        });
+        for status in election.status() {
+            let (activation, claim) = (status.address_announcement_seq, status.active_node_claim);
+            let role: &mut NotifiedRole =
+                self.0.entry(status.group).or_insert(NotifiedRole::UnknownSince(now));
+            let is_news: bool = match *role {
+                NotifiedRole::Activation(notified) => notified != activation,
+                NotifiedRole::UnknownSince(since) => {
+                    activation != 0
+                        || claim.active_node.is_some_and(|it| it.node != local_node)
+                        || now.ms_since(since) >= INITIAL_ROLE_TIMEOUT_MS
+                }
+            };
+            if is_news {
+                *role = NotifiedRole::Activation(activation);
+                notifier.queue_change(status.group, activation != 0, claim.reason);
+            }
+        }
+    }
+}
 
 /// A change of this node's role in a group.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +109,7 @@ impl GroupChangeNotifier {
     }
 
     /// Records that this node has activated, released or re-announced a group. Never waits for the command.
-    pub(super) fn queue_change(&self, group: GroupId, is_active: bool, reason: ClaimReason) {
+    fn queue_change(&self, group: GroupId, is_active: bool, reason: ClaimReason) {
         if self.notify_command_config.is_some() {
             self.latest_changes.send_modify(|latest_changes| {
                 let change_seq =

@@ -1,21 +1,21 @@
 //! Keeps this node's priority and health for each redundancy group up to date, and sends the virtual
 //! addresses to the engines and interfaces.
 
+use super::RedundancyState;
 use super::address_conflicts::AddressConflict;
-use super::drain::GroupYieldReasons;
 use super::health::{HealthInputs, LocalGroupState, MonitorAndPrefixHistory};
 use super::standalone::StandaloneElection;
-use super::{ReadinessComparison, RedundancyState};
 use crate::core::NodeCore;
 use crate::core::journal::JournalEvent;
 use crate::ports::PortRuntimeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidegate_api::{ReadinessIssue, new_issues_after_switchover};
+use tidegate_api::ReadinessIssue;
 use tidegate_config::PortConfig;
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::group::{GroupId, VirtualAddresses};
 use tidegate_dataplane::route::PortId;
+use tidegate_health::group::GroupYieldReasons;
 use tidegate_netlink::MirrorUpdate;
 use tidegate_rules::{HealthMonitor, Policy, RedundancyGroup};
 use tokio::time::MissedTickBehavior;
@@ -76,17 +76,20 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
         let is_standalone = memberships.borrow_and_update().is_none();
         let groups = policy.as_deref().map_or(&[][..], Policy::groups);
         let comparison = comparisons.borrow_and_update().clone();
+        let active_groups: Vec<GroupId> =
+            groups.iter().map(|group| group.id).filter(|id| redundancy.activation_number(*id) != 0).collect();
         let inputs = HealthInputs {
+            node_id: core.id(),
             node_name: &core.name(),
             port_configs: &core.config.ports,
             forwarding: &update.forwarding_state,
             port_runtimes,
             yield_reasons,
-            node_wide_issues: &comparison.node_wide_issues,
+            comparison: &comparison,
+            active_groups: &active_groups,
             now: core.clock.now(),
         };
-        let mut local = history.evaluate_groups(groups, &inputs);
-        local.less_ready_group_peer_pairs = less_ready_peers(&local, &comparison);
+        let local = history.evaluate_groups(groups, &inputs);
         if installed_addresses.as_ref() != Some(&local.virtual_addresses)
             && install_virtual_addresses(core, &local.virtual_addresses).await
         {
@@ -150,23 +153,6 @@ fn probe_monitored_neighbours(core: &NodeCore, groups: &[RedundancyGroup], input
     }
 }
 
-/// Returns the (group, node) pairs for which that node reports a readiness issue that this node does not
-/// have. Ignores `Drained` and `MonitorHoldDown`.
-fn less_ready_peers(local: &LocalGroupState, comparison: &ReadinessComparison) -> Vec<(GroupId, u16)> {
-    let mut candidates = Vec::new();
-    for inputs in &local.election_inputs {
-        let local_issues =
-            local.all_readiness_issues_by_group.get(&inputs.group).map_or(&[][..], Vec::as_slice);
-        for (node, readiness) in &comparison.readiness_by_node {
-            let peer_issues = readiness.issues_by_group.get(&inputs.group.0).map_or(&[][..], Vec::as_slice);
-            if !new_issues_after_switchover(peer_issues, local_issues).is_empty() {
-                candidates.push((inputs.group, *node));
-            }
-        }
-    }
-    candidates
-}
-
 /// Returns the reasons why this node is not ready for a group. A daemon that is stopping advertises itself
 /// to its peers as drained, but no operator has drained it.
 fn not_ready_reasons(issues: &[ReadinessIssue], yield_reasons: GroupYieldReasons) -> String {
@@ -186,22 +172,25 @@ fn report_readiness_changes(
     current: &LocalGroupState,
     yield_reasons: GroupYieldReasons,
 ) {
-    for (id, issues) in &current.self_detected_issues {
-        if before.self_detected_issues.get(id) != Some(issues) {
-            let (group, cause) = (id.0, not_ready_reasons(issues, yield_reasons));
+    for (id, health) in &current.groups {
+        let (group, issues) = (id.0, &health.self_detected_issues[..]);
+        if before.groups.get(id).map_or(&[][..], |it| &it.self_detected_issues) == issues {
+            continue;
+        }
+        if issues.is_empty() {
+            tracing::info!(
+                group,
+                "this node has recovered and is ready to be the active node of the redundancy group"
+            );
+            core.journal.record(JournalEvent::MonitorRecovered { group });
+        } else {
+            let cause: String = not_ready_reasons(issues, yield_reasons);
             tracing::warn!(
                 group,
                 "this node is not ready to be the active node of the redundancy group: {cause}"
             );
             core.journal.record(JournalEvent::MonitorFailed { group, cause });
         }
-    }
-    for id in before.self_detected_issues.keys().filter(|id| !current.self_detected_issues.contains_key(id)) {
-        tracing::info!(
-            group = id.0,
-            "this node has recovered and is ready to be the active node of the redundancy group"
-        );
-        core.journal.record(JournalEvent::MonitorRecovered { group: id.0 });
     }
 }
 
@@ -228,7 +217,7 @@ impl RedundancyState {
         }
     }
 
-    /// Records that another machine claimed a virtual address for which this node is active.
+    /// Records that another machine claimed a virtual address.
     pub(crate) fn record_foreign_address_claim(&self, port: PortId, address: Addr, mac: Mac) {
         let local = self.local_state();
         let virtual_address =

@@ -1,15 +1,17 @@
 //! Builds the status output for redundancy groups.
 
+use super::address_conflicts::AddressConflict;
 use super::health::LocalGroupState;
 use super::preferred_node::preferred_node_note;
 use super::{ElectionSnapshot, ReadinessComparison, RedundancyState};
 use crate::core::NodeCore;
 use tidegate_api::GroupRole;
 use tidegate_api::{self as api, ReadinessIssue};
-use tidegate_dataplane::group::GroupId;
+use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::owner::ClusterLivenessView;
+use tidegate_health::condition::Condition;
 use tidegate_rules::RedundancyGroup;
-use tidegate_sync::groups::{QuorumDecision, penalty};
+use tidegate_sync::groups::{CandidateRank, ForwardingLoss, QuorumDecision, penalty};
 
 /// Returns this node's data for `group list`. `view` lists the live nodes, and is `None` on a standalone
 /// node.
@@ -68,10 +70,7 @@ fn report_group_nodes(
         let (penalty, issues) = match id == core.id() {
             true => {
                 let inputs = local.election_inputs.iter().find(|inputs| inputs.group == group.id);
-                (
-                    inputs.map(|inputs| inputs.health_penalty),
-                    local.all_readiness_issues_by_group.get(&group.id).cloned().unwrap_or_default(),
-                )
+                (inputs.map(|inputs| inputs.health_penalty), local.issues(group.id).to_vec())
             }
             false => {
                 let penalty = election.advert(id, group.id).map(|advert| advert.health_penalty);
@@ -94,7 +93,17 @@ fn report_group_nodes(
         };
         let in_sync = penalty.is_some() && in_sync(id);
         let problems = issues.iter().map(ToString::to_string).collect();
-        api::GroupNode { node: name, priority, role, in_sync, problems, readiness_issues: issues }
+        let forwarding_loss: Option<ForwardingLoss> = penalty
+            .map(|it| ForwardingLoss::new(it, CandidateRank::find(&local.candidate_ranks, group.id, id)));
+        api::GroupNode {
+            node: name,
+            forwarding_loss,
+            priority,
+            role,
+            in_sync,
+            problems,
+            readiness_issues: issues,
+        }
     };
     core.forwarding_nodes().into_iter().map(to_group_node).collect()
 }
@@ -115,77 +124,86 @@ fn peer_readiness_issues(penalty: u8, reported: &[ReadinessIssue]) -> Vec<Readin
     }
 }
 
-/// Returns a warning if this node has only one cluster address, so that a single switch failure could isolate
-/// it. Returns `None` if there are no other members or no redundancy groups.
-pub(crate) fn single_cluster_address_warning(
+/// Returns the conditions of the redundancy groups, and the notes about redundancy.
+pub(crate) fn conditions(
     core: &NodeCore,
     redundancy: &RedundancyState,
-) -> Option<String> {
-    let cluster = core.membership.cluster()?;
-    let state = cluster.subscribe_state().borrow().clone();
-    let address_count = state.members.get(&cluster.local_node_id())?.addresses.len();
-    (address_count == 1 && state.members.len() > 1 && !redundancy.local_state().election_inputs.is_empty()).then(|| {
-        "other members reach this node at only one address, so a single switch failure could partition the \
-         cluster; add the address of a forwarding interface to `cluster.listen`"
-            .to_owned()
-    })
-}
-
-/// Returns a note for each group that is not active on its preferred node.
-pub(crate) fn preferred_node_notes(redundancy: &RedundancyState, list: &api::GroupList) -> Vec<String> {
-    let note = |group: &api::GroupDetails| {
-        preferred_node_note(group, redundancy.election_inputs(GroupId(group.id))?.preempt)
-    };
-    list.groups.iter().filter_map(note).collect()
-}
-
-/// Returns a message for each redundancy group problem that degrades this node's status.
-pub(crate) fn health_problems(core: &NodeCore, redundancy: &RedundancyState) -> Vec<String> {
+    list: &api::GroupList,
+) -> Vec<Condition> {
     let (local, election) = (redundancy.local_state(), redundancy.election_snapshot.borrow().clone());
-    if local.election_inputs.is_empty() {
-        return Vec::new();
+    let port_name =
+        |id: PortId| core.config.ports.get(usize::from(id.0)).map_or("?", |port| &port.name).to_owned();
+    let mut conditions: Vec<Condition> = Vec::new();
+    if !local.groups.is_empty() {
+        conditions.extend(describe_partition(core, &election).map(Condition::Partitioned));
     }
-    let names = core.node_names();
-    let mut problems = Vec::new();
-    let missing: Vec<String> = election
-        .unreachable_quorum_nodes
-        .iter()
-        .map(|id| names.get(id).cloned().unwrap_or_else(|| id.to_string()))
-        .collect();
-    match election.quorum_decision {
-        QuorumDecision::PossibleSplitBrain => problems.push(format!(
-            "possible split brain: no heartbeats from {}, and no witness to break the tie; the virtual \
-             addresses may be active on both sides",
-            missing.join(", ")
-        )),
-        QuorumDecision::NoQuorum if election.is_active_without_quorum() => problems.push(format!(
-            "this node receives no heartbeats from {} and cannot reach a majority of the members. This \
-             node keeps its virtual addresses unless it detects another node using them",
-            missing.join(", ")
-        )),
-        QuorumDecision::NoQuorum if !missing.is_empty() => problems.push(format!(
-            "this node serves no virtual addresses: it receives no heartbeats from {} and cannot reach a \
-             majority of the members",
-            missing.join(", ")
-        )),
-        _ => {}
+    if (!local.groups.is_empty() || core.config.ready_file.is_some()) && has_single_cluster_address(core) {
+        conditions.push(Condition::SingleClusterAddress);
     }
-    let has_active_node = |id: &GroupId| election.has_active_node(*id, core.id());
-    for inputs in local.election_inputs.iter().filter(|inputs| !has_active_node(&inputs.group)) {
-        problems.push(format!("redundancy group {} has no active node", inputs.group.0));
-    }
-    for (group, issues) in &local.self_detected_issues {
-        problems.extend(
-            issues.iter().map(|issue| format!("this node is not ready to serve group {}: {issue}", group.0)),
+    for (&id, health) in &local.groups {
+        let group: u8 = id.0;
+        let in_use: Vec<AddressConflict> = redundancy.address_conflicts.addresses_in_use(id);
+        if in_use.is_empty() && !election.has_active_node(id, core.id()) {
+            conditions.push(Condition::NoActiveNode { group });
+        }
+        if election.active_node(id, core.id()).is_none() {
+            conditions.extend(in_use.into_iter().map(|it| Condition::AddressInUse {
+                port: port_name(it.port),
+                address: it.address,
+                mac: it.mac,
+            }));
+        }
+        conditions.extend(
+            health.self_detected_issues.iter().cloned().map(|issue| Condition::GroupIssue { group, issue }),
+        );
+        conditions.extend(health.ranking.has_role_fault.then_some(Condition::FaultFollowsRole { group }));
+        let details: Option<&api::GroupDetails> = list.groups.iter().find(|it| it.id == group);
+        conditions.extend(
+            details
+                .and_then(|it| preferred_node_note(it, health.inputs.preempt))
+                .map(Condition::NotOnPreferredNode),
         );
     }
-    for conflict in redundancy.address_conflicts.reported_conflicts() {
-        let port = core.config.ports.get(usize::from(conflict.port.0)).map_or("?", |port| &port.name);
-        problems.push(format!(
-            "address conflict on interface {port}: virtual address {} is also used by {}; either a second \
-             node is active, or a host is configured with the same address",
-            conflict.address, conflict.mac
-        ));
+    for AddressConflict { port, address, mac, .. } in redundancy.address_conflicts.reported_conflicts() {
+        conditions.push(Condition::AddressConflict { port: port_name(port), address, mac });
     }
-    problems
+    conditions.extend(
+        redundancy
+            .readiness_comparison()
+            .accepted_differences
+            .iter()
+            .cloned()
+            .map(Condition::AcceptedDifference),
+    );
+    conditions
+}
+
+/// Returns true if there are other members, and they reach this node at only one address.
+fn has_single_cluster_address(core: &NodeCore) -> bool {
+    let Some(cluster) = core.membership.cluster() else { return false };
+    let state = cluster.subscribe_state().borrow().clone();
+    state.members.len() > 1
+        && state.members.get(&cluster.local_node_id()).is_some_and(|it| it.addresses.len() == 1)
+}
+
+fn describe_partition(core: &NodeCore, election: &ElectionSnapshot) -> Option<String> {
+    let names = core.node_names();
+    let name = |id: &u16| names.get(id).cloned().unwrap_or_else(|| id.to_string());
+    let missing: String =
+        election.unreachable_quorum_nodes.iter().map(name).collect::<Vec<String>>().join(", ");
+    match election.quorum_decision {
+        QuorumDecision::PossibleSplitBrain => Some(format!(
+            "possible split brain: no heartbeats from {missing}, and no witness to break the tie; the virtual \
+             addresses may be active on both sides"
+        )),
+        QuorumDecision::NoQuorum if election.is_active_without_quorum() => Some(format!(
+            "this node receives no heartbeats from {missing} and cannot reach a majority of the members. This \
+             node keeps its virtual addresses unless it detects another node using them"
+        )),
+        QuorumDecision::NoQuorum if !missing.is_empty() => Some(format!(
+            "this node serves no virtual addresses: it receives no heartbeats from {missing} and cannot reach a \
+             majority of the members"
+        )),
+        _ => None,
+    }
 }

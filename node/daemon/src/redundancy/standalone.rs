@@ -3,6 +3,7 @@
 //! same addresses.
 
 use super::manager::probe_observations;
+use super::notify::NotifiedRoles;
 use super::{ElectionSnapshot, RedundancyState};
 use crate::core::NodeCore;
 use crate::core::journal::JournalEvent;
@@ -24,6 +25,7 @@ pub(super) struct StandaloneElection {
     redundancy: Arc<RedundancyState>,
     local_id: NodeIncarnation,
     election: GroupElection,
+    notified_roles: NotifiedRoles,
     /// True if this node could serve a group but is not active for it.
     is_waiting_to_activate: bool,
 }
@@ -35,6 +37,7 @@ impl StandaloneElection {
             redundancy: redundancy.clone(),
             local_id,
             election: GroupElection::new(local_id),
+            notified_roles: NotifiedRoles::default(),
             is_waiting_to_activate: true,
         }
     }
@@ -67,6 +70,7 @@ impl StandaloneElection {
             adverts: &[],
             probe_observations: &segments,
             candidates_worse_than_local: &[],
+            candidate_ranks: &[],
             in_sync: true,
             resumed_from_stall_at: None,
             failure_detection_ms: STANDALONE_ELECTION_TIMEOUT_MS,
@@ -100,6 +104,12 @@ impl StandaloneElection {
             self.record_event(core, &event);
             core.workers.wake(0);
         }
+        self.notified_roles.update(
+            &self.election,
+            self.local_id.node,
+            &self.redundancy.group_change_notifier,
+            now,
+        );
         let groups = self.election.status().collect();
         self.redundancy.publish_election(ElectionSnapshot {
             quorum_decision: QuorumDecision::HasQuorum,
@@ -130,11 +140,6 @@ impl StandaloneElection {
                 JournalEvent::GroupReleased { group, from: local_node, to: None, cause, vacant_ms: None }
             }
         });
-        self.redundancy.group_change_notifier.queue_change(
-            event.group,
-            event.is_active,
-            event.active_node_claim.reason,
-        );
     }
 }
 

@@ -280,6 +280,10 @@ impl HeartbeatHandler for CoordinatorThread {
     fn fill_heartbeat(&mut self, heartbeat: &mut Heartbeat, now: Now) {
         self.coordinator.fill_heartbeat(heartbeat, now);
         self.group_manager.fill_heartbeat(heartbeat);
+        heartbeat.forwarding_adverts = self
+            .coordinator
+            .failure_detector()
+            .outgoing_forwarding_adverts(self.replication.redundancy.forwarding_advert(now));
     }
 
     fn interval_ms(&self) -> u32 {

@@ -3,10 +3,11 @@
 use super::witness::GroupRoles;
 use super::{NodeReplicationState, lock};
 use crate::core::NodeCore;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidegate_api::{GroupSummary, SyncPeer, SyncStatus, ViewNode};
 use tidegate_dataplane::session::owner::ClusterLivenessView;
+use tidegate_health::replication::{DIVERGENCE_ROUNDS, LinkProgress};
 use tidegate_sync::replication::coordinator::{CoordinatorPeerStatus, CoordinatorStatus};
 use tidegate_sync::replication::failure_detector::PeerHeartbeatState;
 use tidegate_sync::replication::{PeerReplicationStatus, RejectReason, ResyncReason, ShardStatus};
@@ -37,7 +38,12 @@ fn nodes_in_cluster_view(view: &Arc<ClusterLivenessView>, names: &BTreeMap<u16, 
 
 impl NodeReplicationState {
     /// Returns the data for `sync status`, or `None` if the node is not in a cluster or has only just joined.
-    pub(crate) fn sync_status(&self, core: &NodeCore, metrics: &MetricsSnapshot) -> Option<SyncStatus> {
+    pub(crate) fn sync_status(
+        &self,
+        core: &NodeCore,
+        metrics: &MetricsSnapshot,
+        failed_links: &BTreeSet<(u16, u16)>,
+    ) -> Option<SyncStatus> {
         let coordinator = self.coordinator_status.load_full()?;
         let view = self.cluster_view()?;
         let engines = || metrics.engine_metrics_by_worker().map(|(_, engine)| engine);
@@ -69,10 +75,32 @@ impl NodeReplicationState {
             ),
             failure_detection_ms: view.failure_detection_ms,
             membership_view: nodes_in_cluster_view(&view, &names),
-            peers: coordinator.peers.iter().map(|p| self.peer_status(p, &shards, &names)).collect(),
+            peers: coordinator
+                .peers
+                .iter()
+                .map(|p| SyncPeer {
+                    replication_failed: failed_links.contains(&(core.id(), p.node)),
+                    ..self.peer_status(p, &shards, &names)
+                })
+                .collect(),
             counters: sum_by_name(engines().flat_map(|e| e.counters.replication.fields())),
             unanswered_workers: metrics.stalled_workers.clone(),
         })
+    }
+
+    /// Returns the state of the link to a peer, from the workers' last published metrics.
+    pub(crate) fn link_progress(&self, node: u16) -> LinkProgress {
+        let (workers, peer_index) = (self.workers.published_metrics(), self.peer_index(node));
+        let shards = workers.iter().flat_map(|worker| &worker.pipeline_stats.replication_status);
+        let mut parts = shards.flat_map(|shard| &shard.peers).filter(|part| Some(part.peer) == peer_index);
+        LinkProgress {
+            node,
+            is_connected: lock(&self.links_by_node).contains_key(&node),
+            awaiting_ack_since: parts.clone().filter_map(|part| part.awaiting_ack_since).min(),
+            is_resyncing: parts.any(|part| {
+                part.outgoing_resync_progress.is_some() || part.incoming_resync_progress.is_some()
+            }),
+        }
     }
 
     /// Returns the reason that the node is not in sync, or `None` if it is in sync or standalone. Does not
@@ -144,6 +172,7 @@ fn add_shard_status(sum: &mut SyncPeer, part: &PeerReplicationStatus) {
     sum.unsent_session_updates += part.unsent_change_log_entries;
     sum.pending_bytes += part.pending_bytes;
     sum.repaired_sessions += part.repaired_sessions;
+    sum.tables_diverge |= part.rounds_with_repairs >= DIVERGENCE_ROUNDS;
     sum.pending_batches += part.batches_unacked;
     let (s, r) = (&part.sent, &part.received);
     let sent = [

@@ -200,6 +200,7 @@ impl HeartbeatHandler for WitnessHeartbeatHandler {
     fn fill_heartbeat(&mut self, heartbeat: &mut Heartbeat, now: Now) {
         (heartbeat.in_sync, heartbeat.workers_ok) = (false, true);
         heartbeat.seen_peers = self.failure_detector.seen_peers(now);
+        heartbeat.forwarding_adverts = self.failure_detector.outgoing_forwarding_adverts(None);
         heartbeat.group_adverts =
             witness_adverts(self.failure_detector.group_adverts().flat_map(|(_, adverts)| adverts));
         heartbeat.latest_journal_event_unix_ms = self.journal.latest_timestamp_ms();

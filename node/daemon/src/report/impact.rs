@@ -1,7 +1,7 @@
 //! Predicts the impact of losing a member. Uses only local knowledge, without querying other members.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidegate_api::GroupRole;
 use tidegate_api::MemberRole;
 use tidegate_api::{
@@ -16,6 +16,8 @@ pub(crate) struct ClusterReadiness {
     pub(crate) in_sync_node_ids: Vec<u64>,
     /// Readiness issues that are not specific to a redundancy group, by node id.
     pub(crate) issues_by_node: BTreeMap<u64, Vec<ReadinessIssue>>,
+    /// The pairs of live nodes that cannot replicate, in both orders.
+    pub(crate) failed_links: BTreeSet<(u16, u16)>,
 }
 
 impl ClusterReadiness {
@@ -92,6 +94,11 @@ fn member_loss_impact(
             }
         }
     }
+    let is_cut_off =
+        |it: &&MemberStatus| nodes.failed_links.contains(&(lost_member.node_id as u16, it.node_id as u16));
+    problems.extend(others().filter(is_cut_off).map(|it| {
+        format!("connections could be lost because its sessions are not being replicated to {}", it.node)
+    }));
     let moves = targets.iter().map(|(group, target)| AddressMove {
         group: group.id,
         addresses: group.addresses.iter().map(|it| it.address.clone()).collect(),
@@ -123,7 +130,13 @@ fn failover_target(group: &GroupDetails) -> Option<&GroupNode> {
     let traffic_issue_count =
         |it: &GroupNode| it.readiness_issues.iter().filter(|issue| issue.affects_traffic()).count();
     standbys.min_by_key(|it| {
-        (!it.in_sync, traffic_issue_count(it), !it.readiness_issues.is_empty(), Reverse(it.priority))
+        (
+            !it.in_sync,
+            it.forwarding_loss,
+            traffic_issue_count(it),
+            !it.readiness_issues.is_empty(),
+            Reverse(it.priority),
+        )
     })
 }
 
@@ -219,6 +232,7 @@ mod tests {
             in_sync,
             problems: Vec::new(),
             readiness_issues: Vec::new(),
+            forwarding_loss: None,
         };
         let address = GroupAddress { interface: "inside".to_owned(), address: "10.0.2.1".to_owned() };
         let group = GroupDetails {
@@ -232,7 +246,11 @@ mod tests {
     }
 
     fn cluster_readiness(in_sync: &[u64]) -> ClusterReadiness {
-        ClusterReadiness { in_sync_node_ids: in_sync.to_vec(), issues_by_node: BTreeMap::new() }
+        ClusterReadiness {
+            in_sync_node_ids: in_sync.to_vec(),
+            issues_by_node: BTreeMap::new(),
+            failed_links: BTreeSet::new(),
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub(crate) type MetricDefinition = (&'static str, MetricKind, &'static str);
 pub(crate) const METRIC_DEFINITIONS: &[MetricDefinition] = &[
     ("info", Gauge, "Always 1; the labels give the version and node name"),
     ("uptime_seconds", Gauge, "Time since the daemon started"),
+    ("condition", Gauge, "1 for each kind of problem or note on this node, by code and severity"),
     ("degraded", Gauge, "Number of problems on this node (see `tidegate status`)"),
     (
         "failover_ready",

@@ -96,6 +96,9 @@ fn set_node_metrics(node: &Node, status: &tidegate_api::Status) {
     set_metric("info", &[("version", status.version.as_str()), ("node", status.node.as_str())], 1.0);
     set_metric("uptime_seconds", &[], status.uptime_s);
     set_metric("degraded", &[], status.degraded_reasons.len() as f64);
+    for condition in &status.conditions {
+        set_metric("condition", &[("code", &condition.code), ("severity", &condition.severity)], 1.0);
+    }
     if let Some(failover) = &status.redundancy {
         set_metric("failover_ready", &[], f64::from(u8::from(failover.is_redundant)));
     }

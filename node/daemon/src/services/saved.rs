@@ -18,13 +18,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_config::{CLUSTER_DIRECTORY_DEFAULT, Config, InterfaceSelector, SAVED_SERVICES_FILE};
+use tidegate_health::condition::Condition;
 use tidegate_util::files::{remove_durably, write_state_file};
 
 /// Polling interval for confirmations and for changes to the interfaces and members.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before retrying a failed save.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-const PROBLEM_KEY: &str = "saved-services";
 
 /// The inputs from which the file is generated.
 #[derive(PartialEq)]
@@ -89,9 +89,9 @@ pub(crate) async fn save_rules_for_boot(
         });
         saved = result.is_ok().then_some(inputs);
         match result {
-            Ok(()) => problems.mark_resolved(PROBLEM_KEY),
+            Ok(()) => problems.mark_resolved(Condition::ServicesNotSaved),
             Err(message) => {
-                problems.report(PROBLEM_KEY, message);
+                problems.report(Condition::ServicesNotSaved, message);
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }

@@ -35,11 +35,11 @@ impl WorkerEventHandler {
             EngineEvent::LimitReached { hit, flows } => {
                 self.limit_reporter.report(hit, flows, Instant::now())
             }
-            EngineEvent::AddressConflict { port, address, mac, is_contested: true } => {
+            EngineEvent::AddressConflict { port, address, mac, is_contested } => {
                 self.redundancy_state.record_foreign_address_claim(port, address, mac);
-            }
-            EngineEvent::AddressConflict { port, address, mac, .. } => {
-                self.netlink_mirror.set_virtual_address_mac(port, address, mac)
+                if !is_contested {
+                    self.netlink_mirror.set_virtual_address_mac(port, address, mac);
+                }
             }
             EngineEvent::Session(_) | EngineEvent::Refused(_) | EngineEvent::EventsDropped(_) => {}
         }

@@ -1,19 +1,20 @@
 //! The Raft thread, which owns the Raft member and its store. Once the member has started, no other thread
 //! blocks on the store's disk I/O.
 
-use super::MembershipState;
+use super::{MemberOptions, MembershipState};
 use crate::clock::time_since_system_boot;
 use crate::member::counters::increment;
 use crate::member::input::RaftInput;
 use crate::member::shared::SharedMemberState;
+use crate::store::RaftStore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tidegate_sync::cluster::{ClusterState, Command, NodeId, Proposal, RequestId};
 use tidegate_sync::raft::{
-    DriveOutput, RaftLogStore, RaftMember, RaftRole, RaftStatus, ReadId, StepError, StoreError,
+    DriveOutput, RaftConfig, RaftMember, RaftOpenError, RaftRole, RaftStatus, ReadId, StepError, StoreError,
 };
 use tidegate_util::unix_ms;
 use tokio::sync::oneshot;
@@ -25,6 +26,24 @@ const MAX_INPUTS_PER_LOOP_ITERATION: usize = 256;
 /// Maximum number of linearizable reads awaiting the leader's confirmation. Further reads are dropped, and
 /// their callers retry.
 const MAX_PENDING_LINEARIZABLE_READS: usize = 1_024;
+/// Interval between attempts to reopen the store while its disk is full.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) fn open_raft_member(
+    node: NodeId,
+    store: RaftStore,
+    options: &MemberOptions,
+) -> Result<RaftMember<RaftStore>, RaftOpenError> {
+    let config = RaftConfig {
+        election_ticks: options.election_ticks,
+        heartbeat_ticks: options.heartbeat_ticks,
+        ..RaftConfig::new(node, rand::random())
+    };
+    let mut member = RaftMember::open(config, store)?;
+    // Apply the entries known to be committed, so that the first published policy is the last committed one.
+    member.drive()?;
+    Ok(member)
+}
 
 /// Drop guard that clears the published leader and quorum when the Raft thread exits. If the thread panicked,
 /// the guard also reports the failure, so that the member does not stop responding silently.
@@ -43,8 +62,8 @@ impl Drop for ThreadExitGuard {
 }
 
 /// State owned by the Raft thread.
-pub(crate) struct RaftThread<S: RaftLogStore> {
-    raft_member: RaftMember<S>,
+pub(crate) struct RaftThread {
+    raft_member: RaftMember<RaftStore>,
     shared: Arc<SharedMemberState>,
     input_receiver: Receiver<RaftInput>,
     pending_reads: BTreeMap<ReadId, oneshot::Sender<Arc<ClusterState>>>,
@@ -58,10 +77,10 @@ pub(crate) struct RaftThread<S: RaftLogStore> {
     next_tick: Instant,
 }
 
-impl<S: RaftLogStore + Send + 'static> RaftThread<S> {
+impl RaftThread {
     /// Spawns the thread, which runs until the member stops. The store is released when the thread exits.
     pub(crate) fn spawn(
-        raft_member: RaftMember<S>,
+        raft_member: RaftMember<RaftStore>,
         shared: Arc<SharedMemberState>,
         input_receiver: Receiver<RaftInput>,
     ) -> std::io::Result<std::thread::JoinHandle<()>> {
@@ -91,8 +110,20 @@ impl<S: RaftLogStore + Send + 'static> RaftThread<S> {
             let result =
                 self.lost_log_entries_error.take().map_or_else(|| self.process_pending_raft_work(), Err);
             if let Err(error) = result {
-                self.report_store_failure(&error);
-                break;
+                report_store_failure(&self.shared, &error);
+                if !matches!(error, StoreError::Full(_)) {
+                    break;
+                }
+                self.shared.clear_raft_status();
+                self.pending_reads.clear();
+                // As in a restart, nothing in memory survives the failed write.
+                drop(self.raft_member);
+                let Some(reopened) = reopen_when_space_returns(&self.shared, &self.input_receiver) else {
+                    break;
+                };
+                self.raft_member = reopened;
+                self.publish_cluster_state();
+                self.shared.mark_store_recovered();
             }
         }
         // Pending reads and proposals fail when their reply channels are dropped.
@@ -228,14 +259,9 @@ impl<S: RaftLogStore + Send + 'static> RaftThread<S> {
         for (to, message) in outgoing_messages {
             send(to, message);
         }
-        if state_changed && let Some(state) = self.raft_member.applied_cluster_state() {
-            // Update the membership used by TLS handshakes first. Publish the state before answering reads,
-            // so that a reader never sees an older state than its read returned.
-            self.shared.update_tls_membership(state);
-            self.shared.cluster_state.send_replace(state.clone());
-            if state.removed_members.contains_key(&self.shared.id) {
-                self.shared.mark_removed_or_fenced(MembershipState::Removed { reported_by: None });
-            }
+        // Publish the state before answering reads, so that a reader never sees an older state than its read returned.
+        if state_changed {
+            self.publish_cluster_state();
         }
         for (id, _index) in ready_reads_with_indices {
             if let (Some(reply), Some(state)) =
@@ -252,6 +278,22 @@ impl<S: RaftLogStore + Send + 'static> RaftThread<S> {
         }
         self.publish_status();
         Ok(())
+    }
+
+    fn publish_cluster_state(&self) {
+        // A reopened store may not have recorded the latest commit index.
+        let published_index: u64 = self.shared.cluster_state.borrow().applied_index;
+        let Some(state) =
+            self.raft_member.applied_cluster_state().filter(|it| it.applied_index >= published_index)
+        else {
+            return;
+        };
+        // Update the membership used by TLS handshakes first.
+        self.shared.update_tls_membership(state);
+        self.shared.cluster_state.send_replace(state.clone());
+        if state.removed_members.contains_key(&self.shared.id) {
+            self.shared.mark_removed_or_fenced(MembershipState::Removed { reported_by: None });
+        }
     }
 
     fn publish_status(&mut self) {
@@ -284,15 +326,53 @@ impl<S: RaftLogStore + Send + 'static> RaftThread<S> {
             None => {}
         }
     }
+}
 
-    /// Reports a store failure. No message that depended on the failed write has been sent. The node keeps
-    /// forwarding, but no longer takes part in Raft.
-    fn report_store_failure(&mut self, error: &StoreError) {
-        let fix = crate::store::suggested_fix(error);
-        let message = format!(
-            "{error}. This node keeps forwarding with the last agreed policy, but cannot vote or accept \
-             changes. To fix this, {fix}"
-        );
-        self.shared.mark_store_failed(message);
-    }
+/// Reports a store failure. No message that depended on the failed write has been sent.
+fn report_store_failure(shared: &SharedMemberState, error: &StoreError) {
+    let fix: &str = match error {
+        StoreError::Full(_) => "free up disk space; the node then recovers by itself",
+        _ => crate::store::suggested_fix(error),
+    };
+    shared.mark_store_failed(format!(
+        "{error}. This node keeps forwarding with the last agreed policy, but cannot vote or accept \
+         changes. To fix this, {fix}"
+    ));
+}
+
+/// Discards all input until the store can be reopened. Returns `None` if the member stops, or if the store has
+/// another fault than a full disk.
+fn reopen_when_space_returns(
+    shared: &SharedMemberState,
+    input: &Receiver<RaftInput>,
+) -> Option<RaftMember<RaftStore>> {
+    let mut locked_file = RaftStore::lock_file(&shared.identity_directory.raft_store_path());
+    let mut last_attempt_at: Instant = Instant::now();
+    let error: StoreError = loop {
+        if shared.stop_raft.load(Ordering::Acquire) {
+            return None;
+        }
+        drop(input.recv_timeout(shared.options.tick_interval));
+        if last_attempt_at.elapsed() < REOPEN_INTERVAL {
+            continue;
+        }
+        // A child process can hold the old lock until it executes its program.
+        locked_file =
+            locked_file.or_else(|_| RaftStore::lock_file(&shared.identity_directory.raft_store_path()));
+        let store: Result<RaftStore, StoreError> = match &locked_file {
+            Ok(file) => RaftStore::reopen_after_full_disk(file),
+            Err(error) => break StoreError::Io(error.to_string()),
+        };
+        match store
+            .map_err(RaftOpenError::Store)
+            .and_then(|it| open_raft_member(shared.id, it, &shared.options))
+        {
+            Ok(member) => return Some(member),
+            Err(RaftOpenError::Store(StoreError::Full(_))) => last_attempt_at = Instant::now(),
+            Err(RaftOpenError::Store(error)) => break error,
+            Err(error) => break StoreError::Corrupt(error.to_string()),
+        }
+    };
+    report_store_failure(shared, &error);
+    None
 }

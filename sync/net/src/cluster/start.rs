@@ -2,7 +2,7 @@
 
 use super::commit_confirm::CommitConfirmTracker;
 use super::handle::MemberHandle;
-use super::raft_thread::{INPUT_QUEUE_CAPACITY, RaftThread};
+use super::raft_thread::{INPUT_QUEUE_CAPACITY, RaftThread, open_raft_member};
 use super::{
     LocalClusterMember, MemberOpenError, MemberOptions, MembershipState, addresses, ca_rotation, inbound,
     renew,
@@ -18,14 +18,15 @@ use crate::member::pending_handshakes::PendingHandshakes;
 use crate::member::shared::SharedMemberState;
 use crate::member::tls::{self, TlsConfigs};
 use crate::quic::endpoint::{self, QuicEndpoints};
+use crate::store::RaftStore;
 use arc_swap::ArcSwap;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant};
-use tidegate_sync::cluster::{ClusterState, NodeId};
-use tidegate_sync::raft::{RaftConfig, RaftLogStore, RaftMember, RaftStatus};
+use tidegate_sync::cluster::ClusterState;
+use tidegate_sync::raft::RaftStatus;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -36,10 +37,10 @@ const LOG_RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(30);
 const COMMIT_CONFIRM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The arguments of [`start_member`].
-pub(crate) struct MemberStartParams<S> {
+pub(crate) struct MemberStartParams {
     pub(crate) identity_directory: IdentityDirectory,
     pub(crate) identity: MemberIdentity,
-    pub(crate) store: S,
+    pub(crate) store: RaftStore,
     /// The initial state of a new cluster, or a placeholder with the member list that the node received when
     /// it joined. It is used until the Raft log provides a state.
     pub(crate) initial_state: Arc<ClusterState>,
@@ -76,11 +77,10 @@ pub(crate) fn bind_sockets(
 }
 
 /// Starts the member's tasks and Raft thread. Must be called within a tokio runtime.
-pub(crate) fn start_member<S: RaftLogStore + Send + 'static>(
-    params: MemberStartParams<S>,
-) -> Result<LocalClusterMember, MemberOpenError> {
+pub(crate) fn start_member(params: MemberStartParams) -> Result<LocalClusterMember, MemberOpenError> {
     let MemberStartParams { identity_directory, identity, store, initial_state, sockets, options } = params;
-    let member = open_raft_member(identity.node_id, store, &options)?;
+    let member = open_raft_member(identity.node_id, store, &options)
+        .map_err(|e| MemberOpenError::Store(e.to_string()))?;
     let state = member.applied_cluster_state().cloned().unwrap_or(initial_state);
     let (raft_input, input) = mpsc::sync_channel(INPUT_QUEUE_CAPACITY);
     let shared = Arc::new(build_shared_state(
@@ -103,22 +103,6 @@ pub(crate) fn start_member<S: RaftLogStore + Send + 'static>(
         .map_err(|e| MemberOpenError::Store(format!("cannot start the Raft thread: {e}")))?;
     let handle = MemberHandle { shared, raft_thread: Mutex::new(Some(thread)) };
     Ok(LocalClusterMember { member_handle: Arc::new(handle) })
-}
-
-fn open_raft_member<S: RaftLogStore>(
-    node: NodeId,
-    store: S,
-    options: &MemberOptions,
-) -> Result<RaftMember<S>, MemberOpenError> {
-    let config = RaftConfig {
-        election_ticks: options.election_ticks,
-        heartbeat_ticks: options.heartbeat_ticks,
-        ..RaftConfig::new(node, rand::random())
-    };
-    let mut member = RaftMember::open(config, store).map_err(|e| MemberOpenError::Store(e.to_string()))?;
-    // Apply the entries known to be committed, so that the first published policy is the last committed one.
-    member.drive().map_err(|e| MemberOpenError::Store(e.to_string()))?;
-    Ok(member)
 }
 
 fn build_shared_state(

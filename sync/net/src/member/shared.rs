@@ -296,20 +296,28 @@ impl SharedMemberState {
         }
     }
 
-    /// Logs and records a fatal failure of the Raft thread. The node takes no part in Raft until it is
-    /// restarted.
+    /// Logs and records a failure that keeps the node out of Raft.
     pub(crate) fn mark_store_failed(&self, message: String) {
         tracing::error!("{message}");
+        self.set_state_unless_excluded(MembershipState::StoreFailed { message });
+    }
+
+    pub(crate) fn mark_store_recovered(&self) {
+        tracing::info!("the disk has space again: this node has reopened its Raft store and rejoins Raft");
+        self.set_state_unless_excluded(MembershipState::Member);
+    }
+
+    fn set_state_unless_excluded(&self, state: MembershipState) {
         self.membership_state.send_if_modified(|current| {
-            let was_member = *current == MembershipState::Member;
-            if was_member {
-                *current = MembershipState::StoreFailed { message };
+            let is_member: bool = current.is_member();
+            if is_member {
+                *current = state;
             }
-            was_member
+            is_member
         });
     }
 
-    /// Clears the leader, quorum and peers in the published Raft status. Called when the Raft thread exits.
+    /// Clears the leader, quorum and peers in the published Raft status. Called when Raft stops on this node.
     pub(crate) fn clear_raft_status(&self) {
         self.raft_status.send_modify(|status| {
             (status.leader, status.has_quorum) = (None, false);

@@ -1,6 +1,7 @@
 //! The file backend of the Raft store.
 
 use super::RaftStore;
+use super::storage::classify_io_error;
 use crate::files;
 use redb::StorageBackend;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -10,6 +11,9 @@ use std::path::{Path, PathBuf};
 use tidegate_sync::cluster::StoreId;
 use tidegate_sync::raft::StoreError;
 use tidegate_util::files::{sync_parent, temporary_path};
+
+const MIN_FREE_BYTES_TO_REOPEN: u64 = 1 << 20;
+const REWRITE_CHUNK_BYTES: usize = 1 << 20;
 
 /// An error from creating, opening or locking a store file.
 #[derive(Debug, thiserror::Error)]
@@ -78,6 +82,21 @@ impl RaftStore {
             .map_err(|error| StoreOpenError::Store { path: path.to_owned(), error })
     }
 
+    /// Reopens a store after its disk was full. `file` comes from [`RaftStore::lock_file`], and keeps the lock.
+    ///
+    /// After a failed sync, the page cache can hold data that the disk does not, and that no later sync writes.
+    /// The whole file is therefore written and synced again before any of it is used.
+    pub fn reopen_after_full_disk(file: &File) -> Result<RaftStore, StoreError> {
+        let io_error = |error: io::Error| classify_io_error("rewrite the Raft store", &error);
+        let disk = rustix::fs::fstatvfs(file).map_err(|error| io_error(error.into()))?;
+        if disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_BYTES_TO_REOPEN {
+            return Err(io_error(io::ErrorKind::StorageFull.into()));
+        }
+        let storage = FileStorage { file: file.try_clone().map_err(io_error)? };
+        rewrite_in_place(&storage).map_err(io_error)?;
+        RaftStore::open(storage)
+    }
+
     /// Locks a store file without reading it. No daemon can use the store while the returned file is open.
     pub fn lock_file(path: &Path) -> Result<File, StoreOpenError> {
         let io_error = |error| StoreOpenError::File { path: path.to_owned(), error };
@@ -86,6 +105,16 @@ impl RaftStore {
         try_lock_exclusive(&file, path)?;
         Ok(file)
     }
+}
+
+fn rewrite_in_place(storage: &FileStorage) -> io::Result<()> {
+    let (length, mut buffer) = (storage.len()?, vec![0; REWRITE_CHUNK_BYTES]);
+    for offset in (0..length).step_by(REWRITE_CHUNK_BYTES) {
+        let chunk: &mut [u8] = &mut buffer[..REWRITE_CHUNK_BYTES.min((length - offset) as usize)];
+        storage.read(offset, chunk)?;
+        storage.write(offset, chunk)?;
+    }
+    storage.sync_data()
 }
 
 fn try_lock_exclusive(file: &File, path: &Path) -> Result<(), StoreOpenError> {

@@ -427,11 +427,16 @@ impl ReplicationCoordinator {
             adverts: &adverts,
             probe_observations: &[],
             candidates_worse_than_local: &[],
+            candidate_ranks: &[],
             in_sync: self.is_in_sync(),
             resumed_from_stall_at: self.stall_ended_at,
             failure_detection_ms: u64::from(self.failure_detector.timers().detection_ms),
             missing_member_timeout_ms: self.missing_member_timeout_ms(),
         })
+    }
+
+    pub fn failure_detector(&self) -> &FailureDetector {
+        &self.failure_detector
     }
 
     pub fn cluster_view(&self) -> &Arc<ClusterLivenessView> {

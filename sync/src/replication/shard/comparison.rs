@@ -85,6 +85,9 @@ pub(super) struct Comparison {
     pub(super) repairs: Repairs,
     /// The start of the last round that found no difference.
     pub(super) agreed_at: Option<Now>,
+    /// Number of consecutive rounds, up to the latest, that have had to repair sessions.
+    pub(super) rounds_with_repairs: u32,
+    repaired_before_round: u64,
 }
 
 /// Returns a session's bucket among `bucket_count`, a power of two. The round number changes the assignment, so
@@ -115,6 +118,7 @@ impl Comparison {
         (self.round, self.peer_digests, self.peer_streams) = (None, None, streams);
         self.next_round_at = Now(now.0 + FIRST_ROUND_DELAY_MS);
         self.repairs.abort();
+        self.rounds_with_repairs = 0;
     }
 
     /// Returns true if the worker must run again within a millisecond.
@@ -162,6 +166,7 @@ impl Comparison {
                     checked_by: now,
                 });
                 self.repairs.may_differ = false;
+                self.repaired_before_round = self.repairs.repaired_sessions;
                 if self.role == Role::Reflector {
                     self.request_digests(number, bucket_bits);
                 }
@@ -181,6 +186,7 @@ impl Comparison {
                     round.phase = Phase::Listing(0, differing_buckets);
                 } else {
                     self.agreed_at = self.round.take().map(|round| round.started_at);
+                    self.rounds_with_repairs = 0;
                 }
             }
             (RoundStep::Listed, Some(round)) => {
@@ -268,6 +274,8 @@ impl Comparison {
                 if !self.repairs.may_differ {
                     self.agreed_at = Some(as_of);
                 }
+                let has_repaired: bool = self.repairs.repaired_sessions > self.repaired_before_round;
+                self.rounds_with_repairs = if has_repaired { self.rounds_with_repairs + 1 } else { 0 };
                 self.round = None;
             }
             Phase::AwaitingDifferences | Phase::Listing(..) | Phase::Checking => {}

@@ -180,6 +180,7 @@ pub(super) struct PeerReplication {
     pub(super) is_peer_table_full: bool,
     pub(super) unacked_batches: VecDeque<UnackedBatch>,
     pub(super) unacked_bytes: usize,
+    pub(super) last_ack_at: Now,
     pub(super) rtt: RttEstimator,
     /// Start time and acknowledgement time of the newest round-trip sample that `rtt` has not yet consumed.
     pub(super) unconsumed_rtt_sample_times: Option<(Now, Now)>,
@@ -239,6 +240,7 @@ impl PeerReplication {
             is_peer_table_full: false,
             unacked_batches: VecDeque::new(),
             unacked_bytes: 0,
+            last_ack_at: Now(0),
             rtt: RttEstimator::default(),
             unconsumed_rtt_sample_times: None,
             outgoing_resync: None,
@@ -456,6 +458,7 @@ impl PeerReplication {
         let mut completed_resync = None;
         while let Some(batch) = self.unacked_batches.pop_front_if(|b| b.batch_number <= number) {
             self.unacked_bytes -= batch.size_bytes;
+            self.last_ack_at = at;
             if batch.is_urgent {
                 self.unconsumed_rtt_sample_times = Some((batch.first_item_added_at, at));
             }
@@ -488,6 +491,10 @@ impl PeerReplication {
             },
             pending_bytes: (self.unacked_bytes + blocked_bytes + self.batch_writer.len()) as u64,
             batches_unacked: self.unacked_batches.len() as u64,
+            awaiting_ack_since: self
+                .unacked_batches
+                .front()
+                .map(|it| it.first_item_added_at.max(self.last_ack_at)),
             acked_below_seq: self.replicated_below_seq,
             outgoing_resync_progress: self
                 .outgoing_resync
@@ -505,6 +512,7 @@ impl PeerReplication {
             is_table_full: self.table_full_reported,
             repaired_sessions: self.comparison.repairs.repaired_sessions,
             tables_agreed_at: self.comparison.agreed_at,
+            rounds_with_repairs: self.comparison.rounds_with_repairs,
             sent: self.sent_counters,
             received: self.received_counters,
             rejected_records_by_reason: self

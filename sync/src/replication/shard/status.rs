@@ -57,6 +57,8 @@ pub struct PeerReplicationStatus {
     pub pending_bytes: u64,
     /// Batches sent but not yet acknowledged.
     pub batches_unacked: u64,
+    /// Time since which the peer has acknowledged nothing, although batches are outstanding.
+    pub awaiting_ack_since: Option<Now>,
     /// The peer has acknowledged all changes below this log sequence number. Does not advance while the peer
     /// needs a resync.
     pub acked_below_seq: u64,
@@ -73,6 +75,8 @@ pub struct PeerReplicationStatus {
     pub repaired_sessions: u64,
     /// The start of the last comparison with this incarnation that found no difference.
     pub tables_agreed_at: Option<Now>,
+    /// Number of consecutive comparisons, up to the latest, that have had to repair sessions.
+    pub rounds_with_repairs: u32,
     /// Totals over all links to this peer.
     pub sent: SentCounters,
     /// Totals over all links from this peer.

@@ -9,7 +9,7 @@ use tidegate_api::{ResyncRequest, ResyncResponse, SyncStatus};
 
 pub(in crate::control) async fn status(node: Arc<Node>) -> ApiResult<SyncStatus> {
     require_cluster(&node)?;
-    let status = node.replication.sync_status(&node.core, &node.core.workers.fresh_metrics().await);
+    let status = node.sync_status(&node.core.workers.fresh_metrics().await);
     status.ok_or_else(|| ApiError::degraded("session replication is still starting; try again in a moment"))
 }
 
@@ -27,7 +27,7 @@ pub(in crate::control) async fn resync(node: Arc<Node>, request: ResyncRequest) 
              help: name another node, or omit `--peer` to resync with all peers",
         ));
     }
-    let status = node.replication.sync_status(&node.core, &node.core.workers.fresh_metrics().await);
+    let status = node.sync_status(&node.core.workers.fresh_metrics().await);
     let status = status
         .ok_or_else(|| ApiError::degraded("session replication is still starting; try again in a moment"))?;
     let mut response = ResyncResponse::default();

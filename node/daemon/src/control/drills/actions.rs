@@ -20,10 +20,6 @@ const POLICY_COMMIT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The changes that a drill's steps have made, recorded so that they can be undone.
 pub(super) struct DrillUndoState {
-    /// The node that was active before the drill moved the virtual addresses.
-    pub(super) previous_active_node: Option<String>,
-    /// Groups that were already under manual override, with priorities ignored, before the drill.
-    pub(super) previously_overridden_groups: Vec<u8>,
     /// The revision that was active before the drill changed the policy.
     pub(super) revision_before_drill: Option<u32>,
     /// The number and SHA-256 of the revision that rolled back the drill's policy change.
@@ -36,8 +32,6 @@ pub(super) struct DrillUndoState {
 impl DrillUndoState {
     pub(super) fn new(before: &ClusterSnapshot) -> DrillUndoState {
         DrillUndoState {
-            previous_active_node: None,
-            previously_overridden_groups: Vec::new(),
             revision_before_drill: None,
             rollback_revision_and_sha256: None,
             injected_at: Instant::now(),
@@ -71,18 +65,12 @@ pub(super) async fn execute_action(
             sleep(Duration::from_millis(*ms)).await;
             Ok(None)
         }
-        DrillAction::Switchover { to } => {
-            let snapshot = member_poll::cluster_snapshot(node).await;
-            let from = snapshot.active_node().map(|it| it.status.node.clone());
-            if undo_state.previous_active_node.is_none() {
-                undo_state.previous_active_node = from;
-                undo_state.previously_overridden_groups =
-                    snapshot.members.iter().flat_map(|it| it.manually_moved_groups.clone()).collect();
+        DrillAction::Switchover { groups, to } => {
+            for group in groups {
+                switch_over(node, *group, to, author).await?;
             }
-            switch_over_to(node, to, author).await?;
             Ok(Some(format!("moved the virtual addresses to {to}")))
         }
-        DrillAction::ClearManualMove => clear_manual_overrides(node, undo_state).await.map(|()| None),
         DrillAction::WaitForRestart { node: name } => {
             wait_for_restart(node, name, undo_state.injected_at).await.map(Some)
         }
@@ -171,25 +159,12 @@ pub(super) async fn end_faults(node: &Arc<Node>, names: &[String]) {
     }
 }
 
-async fn switch_over_to(node: &Arc<Node>, to: &str, author: &DrillAuthor) -> Result<(), String> {
+async fn switch_over(node: &Arc<Node>, group: u8, to: &str, author: &DrillAuthor) -> Result<(), String> {
     let operator = Operator(format!("drill {}, requested by {}", author.drill_id, author.operator));
     let request =
-        MoveRequest { group: None, target_node: Some(to.to_owned()), forced: false, if_needed: false };
+        MoveRequest { group: Some(group), target_node: Some(to.to_owned()), forced: false, if_needed: true };
     let result = redundancy::move_groups(node.clone(), operator, request).await;
     result.map(drop).map_err(|e| e.to_string())
-}
-
-/// Clears the manual override of the groups that the drill moved, except for groups that already had one
-/// before the drill.
-async fn clear_manual_overrides(node: &Arc<Node>, undo_state: &mut DrillUndoState) -> Result<(), String> {
-    let manual_groups =
-        member_poll::cluster_snapshot(node).await.members.into_iter().flat_map(|it| it.manually_moved_groups);
-    for group in manual_groups.filter(|group| !undo_state.previously_overridden_groups.contains(group)) {
-        let result = redundancy::clear_manual_override(node.clone(), ResetRequest { group }).await;
-        result.map(drop).map_err(|e| e.to_string())?;
-    }
-    undo_state.previous_active_node = None;
-    Ok(())
 }
 
 /// Waits until the daemon that was killed at `killed_at` has restarted.
@@ -308,17 +283,38 @@ pub(super) async fn roll_back_policy(
     Ok(())
 }
 
-/// Undoes the drill's switchover, if there was one. Moves the virtual addresses back to the previously active
-/// node if that node responds and is not active for any group. Then clears the manual overrides that the
-/// drill set.
-pub(super) async fn undo_switchover(
+/// Returns each group to the node where it was before the drill, and clears the manual overrides that the drill
+/// set. Returns a line for the timeline for each move, and an error for each failure.
+pub(super) async fn restore_groups(
     node: &Arc<Node>,
     author: &DrillAuthor,
-    undo_state: &mut DrillUndoState,
-) -> Result<(), String> {
-    let Some(from) = undo_state.previous_active_node.clone() else { return Ok(()) };
-    if member_poll::member_state(node, &from).await.is_some_and(|it| it.active_groups.is_empty()) {
-        switch_over_to(node, &from, author).await?;
+    before: &ClusterSnapshot,
+) -> Vec<Result<String, String>> {
+    let after: ClusterSnapshot = member_poll::cluster_snapshot(node).await;
+    let Some(active_policy) = node.core.policy.active_policy() else { return Vec::new() };
+    let mut results: Vec<Result<String, String>> = Vec::new();
+    for group in active_policy.policy.groups() {
+        let id: u8 = group.id.0;
+        let (Some(original), Some(current)) = (before.active_node_of(id), after.active_node_of(id)) else {
+            continue;
+        };
+        let was_manual: bool = before.is_manually_moved(id);
+        let was_due_to_move: bool =
+            group.preempt && !was_manual && group.priority_of(current) > group.priority_of(original);
+        let must_return: bool = current != original && !was_due_to_move;
+        if must_return {
+            results.push(match switch_over(node, id, original, author).await {
+                Ok(()) => Ok(format!("returned group {id} to {original}")),
+                Err(reason) => Err(format!("group {id} could not return to {original}: {reason}")),
+            });
+        }
+        if !was_manual
+            && (must_return || after.is_manually_moved(id))
+            && let Err(error) =
+                redundancy::clear_manual_override(node.clone(), ResetRequest { group: id }).await
+        {
+            results.push(Err(error.to_string()));
+        }
     }
-    clear_manual_overrides(node, undo_state).await
+    results
 }

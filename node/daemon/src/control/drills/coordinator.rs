@@ -79,6 +79,20 @@ pub(super) async fn run_drill(
     let event_query =
         LocalEventQuery { since_unix_ms: Some(clock.timeline_start_unix_ms), ..LocalEventQuery::default() };
     let events = events::collect_all_events(&node, &event_query).await.events;
+    // Only an active/active cluster loses capacity if a failover stands. The events are complete by now, so these
+    // moves do not count as takeovers.
+    let restores_groups: bool =
+        snapshot_before.members.iter().filter(|it| !it.active_groups.is_empty()).count() > 1
+            || plan.actions.iter().any(|action| matches!(action, DrillAction::Switchover { .. }));
+    let restorations = match restores_groups {
+        true => actions::restore_groups(&node, &author, &snapshot_before).await,
+        false => Vec::new(),
+    };
+    for result in restorations {
+        step_errors.extend(result.clone().err().filter(|_| recovery_ms.is_some()));
+        let (Ok(text) | Err(text)) = result;
+        add_timeline_step(&running, &clock, "restore", None, text);
+    }
     let current_ids = sessions.list_current_session_ids(&node).await.into_iter().collect();
     let probe_reports_before_and_after = match probe {
         Some(probe) => {
@@ -201,7 +215,7 @@ async fn run_actions(
     None
 }
 
-/// Undoes everything that the drill did: injected faults, switchovers and the policy change.
+/// Undoes the drill's injected faults and its policy change.
 async fn undo_changes(
     node: &Arc<Node>,
     running: &RunningDrill,
@@ -211,21 +225,11 @@ async fn undo_changes(
 ) {
     let targets = running.lock_report().target_nodes.clone();
     actions::end_faults(node, &targets).await;
-    let switchover_result = actions::undo_switchover(node, author, undo_state).await;
-    let rollback_result = actions::roll_back_policy(node, author, undo_state).await;
-    let switchover_result = switchover_result.map_err(|reason| {
-        format!(
-            "the drill could not undo its switchover. Check `tidegate group list` to see which node is \
-             active. Cause: {reason}"
-        )
-    });
-    let rollback_result = rollback_result.map_err(|reason| {
-        format!(
+    if let Err(reason) = actions::roll_back_policy(node, author, undo_state).await {
+        let text: String = format!(
             "the drill could not undo its policy change, which only adds a comment (see `tidegate policy \
              history`). Cause: {reason}"
-        )
-    });
-    for text in [switchover_result, rollback_result].into_iter().filter_map(Result::err) {
+        );
         add_timeline_step(running, clock, "restore", None, text);
     }
 }

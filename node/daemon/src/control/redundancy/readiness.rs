@@ -2,14 +2,17 @@
 //! accepts differences between nodes.
 
 use crate::control::http::error::{ApiError, ApiResult};
+use crate::health;
 use crate::node::Node;
 use crate::readiness::{current_node_wide_issues, local_readiness};
 use std::sync::Arc;
-use tidegate_api::{AcceptReply, AcceptRequest, NodeReadiness};
+use tidegate_api::{AcceptReply, AcceptRequest, ForwardingFitness, NodeReadiness};
+use tidegate_health::verdict;
 
 /// Returns this node's readiness report to another member.
 pub(in crate::control) async fn report_for_member(node: Arc<Node>) -> ApiResult<NodeReadiness> {
-    Ok(local_readiness(&node))
+    let fitness: ForwardingFitness = verdict::fitness(&health::collect(&node, None).conditions);
+    Ok(NodeReadiness { fitness, ..local_readiness(&node) })
 }
 
 /// Accepts the named differences between nodes as intended, or withdraws that acceptance if `undo` is set.

@@ -237,6 +237,7 @@ mod tests {
             role,
             in_sync: true,
             problems: Vec::new(),
+            forwarding_loss: None,
             readiness_issues: Vec::new(),
         };
         let nodes = vec![entry(active, GroupRole::Active), entry(standby, GroupRole::Standby)];

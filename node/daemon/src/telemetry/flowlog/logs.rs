@@ -14,6 +14,7 @@ use std::time::Instant;
 use tidegate_api::FlowRecord;
 use tidegate_config::Config;
 use tidegate_dataplane::engine::{EngineEvent, SessionEventKind};
+use tidegate_health::condition::Condition;
 use tidegate_netlink::MirrorHandle;
 use tidegate_rules::Action;
 use tokio::task::JoinSet;
@@ -60,6 +61,10 @@ impl FlowLogs {
             .chain(servers)
             .chain(self.ipfix_collectors.iter().map(IpfixTarget::stats))
             .collect()
+    }
+
+    pub(crate) fn conditions(&self) -> impl Iterator<Item = Condition> {
+        self.syslog_servers.iter().filter_map(SyslogTarget::condition)
     }
 
     /// Logs that a tunnel came up or went down, with its user and addresses.

@@ -12,11 +12,13 @@ use futures::FutureExt;
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tidegate_api::FlowRecord;
 use tidegate_config::{SyslogConfig, SyslogTls, SyslogTransport};
+use tidegate_health::condition::Condition;
+use tidegate_util::lock;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -27,6 +29,10 @@ const QUEUE_CAPACITY: usize = 1_024;
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which to check whether the server has acknowledged the sent messages.
 const SERVER_ACK_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a TCP sender without messages checks that it can reach its server.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Time without an error after which a UDP server counts as reachable again. Hosts limit the rate of ICMP errors.
+const UDP_ERROR_WAIT: Duration = Duration::from_secs(5);
 /// Initial and maximum backoff between connection attempts.
 const RECONNECT_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
@@ -36,6 +42,8 @@ pub(super) struct LogCounters {
     sent_records: AtomicU64,
     dropped_records: AtomicU64,
     failed_records: AtomicU64,
+    /// The reason why the server is currently unreachable.
+    error: Mutex<Option<String>>,
 }
 
 /// The queue, rate limit and counters for one syslog server.
@@ -72,6 +80,12 @@ impl SyslogTarget {
 
     pub(super) fn stats(&self) -> LogStats {
         self.counters.stats(&self.name)
+    }
+
+    pub(super) fn condition(&self) -> Option<Condition> {
+        lock(&self.counters.error)
+            .clone()
+            .map(|error| Condition::SyslogUnreachable { server: self.name.clone(), error })
     }
 
     /// Counts records that were dropped before they reached the queue.
@@ -127,8 +141,25 @@ async fn run_udp_sender(
     counters: Arc<LogCounters>,
 ) {
     let mut sender = UdpSender::new(server);
-    while let Some(message) = messages.recv().await {
-        counters.count_send_result(sender.send(message.as_bytes()).await, 1);
+    // The time of the first datagram after the last error.
+    let mut unrefused_since: Option<Instant> = None;
+    loop {
+        let mut was_sent: bool = true;
+        match tokio::time::timeout(SERVER_ACK_POLL_INTERVAL, messages.recv()).await {
+            Ok(Some(message)) => {
+                was_sent = sender.send(message.as_bytes()).await;
+                counters.count_send_result(was_sent, 1);
+                unrefused_since.get_or_insert_with(Instant::now);
+            }
+            Ok(None) => return,
+            Err(_) => {}
+        }
+        if sender.take_send_failure() || !was_sent {
+            unrefused_since = None;
+            *lock(&counters.error) = Some("its host refuses the records, or there is no route".to_owned());
+        } else if unrefused_since.is_some_and(|since| since.elapsed() >= UDP_ERROR_WAIT) {
+            *lock(&counters.error) = None;
+        }
     }
 }
 
@@ -188,15 +219,20 @@ async fn run_tcp_sender(
         server,
         tls,
         connection: None,
+        counters: counters.clone(),
         unacked_messages_with_end_offsets: VecDeque::new(),
         first_unwritten_message_index: 0,
     };
     loop {
-        let next = match sender.unacked_messages_with_end_offsets.is_empty() {
-            true => Some(messages.recv().await),
-            // Wake up periodically to check for acknowledgements even if no new message arrives.
-            false => tokio::time::timeout(SERVER_ACK_POLL_INTERVAL, messages.recv()).await.ok(),
-        };
+        let is_idle: bool = sender.unacked_messages_with_end_offsets.is_empty();
+        let check_interval: Duration = if is_idle { IDLE_CHECK_INTERVAL } else { SERVER_ACK_POLL_INTERVAL };
+        let next = tokio::time::timeout(check_interval, messages.recv()).await.ok();
+        if is_idle
+            && next.is_none()
+            && sender.connection.as_mut().is_none_or(|it| it.check_not_closed_by_server().is_err())
+        {
+            sender.connection = sender.connect().await.ok();
+        }
         let has_new_message = match next {
             Some(Some(message)) => {
                 sender
@@ -224,6 +260,7 @@ struct SyslogTcpSender {
     server: SocketAddr,
     tls: Option<SyslogTls>,
     connection: Option<SyslogConnection>,
+    counters: Arc<LogCounters>,
     /// Unacknowledged messages. Once a message is written, its entry has the stream offset of its end.
     unacked_messages_with_end_offsets: VecDeque<(u64, String)>,
     /// Index of the first message that has not been written to the current connection.
@@ -276,13 +313,20 @@ impl SyslogTcpSender {
         }
     }
 
+    /// Makes one attempt to connect, and records the result for `status`.
+    async fn connect(&self) -> io::Result<SyslogConnection> {
+        let result = with_io_timeout(SyslogConnection::open(self.server, self.tls.as_ref())).await;
+        *lock(&self.counters.error) = result.as_ref().err().map(ToString::to_string);
+        result
+    }
+
     /// Retries with exponential backoff until a connection is established. Logs a warning whenever the kind
     /// of error changes.
     async fn connect_with_backoff(&self) -> SyslogConnection {
         let (server, (mut backoff, max_backoff), mut logged_error_kind) =
             (self.server, RECONNECT_BACKOFF_RANGE, None);
         loop {
-            match with_io_timeout(SyslogConnection::open(server, self.tls.as_ref())).await {
+            match self.connect().await {
                 Ok(connection) => {
                     tracing::info!(%server, "connected to the syslog server");
                     return connection;

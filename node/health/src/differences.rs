@@ -1,16 +1,17 @@
 //! Compares this node's interfaces and routes with those of its peers. A working link or a route
 //! counts as missing only if another node has it.
 
-use super::routes::{SpecificRouteHistory, missing_default_routes};
+use crate::issue::ReadinessIssue;
+use crate::report::{NodeReadiness, PortReadiness};
+use crate::routes::{SpecificRouteHistory, missing_default_routes};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
-use tidegate_api::{NodeReadiness, PortReadiness, ReadinessIssue, new_issues_after_failover};
+use tidegate_dataplane::time::Now;
 
 /// A difference must persist this long to count, because routes and policies do not reach all nodes at the
 /// same moment.
-const READINESS_DIFFERENCE_DEBOUNCE_PERIOD: Duration = Duration::from_secs(3);
+const DEBOUNCE_MS: u64 = 3_000;
 /// Period after the first comparison in which issues count immediately, because the node has no history yet.
-const STARTUP_NO_DEBOUNCE_PERIOD: Duration = Duration::from_secs(10);
+const STARTUP_WITHOUT_DEBOUNCE_MS: u64 = 10_000;
 
 /// Returns this node's readiness issues: ports that are down, have a smaller MTU or are in a different zone
 /// compared with any other node, and routes that only another node has.
@@ -61,58 +62,54 @@ fn port_mismatch_issues(local_port: &PortReadiness, peer_port: &PortReadiness) -
     issues
 }
 
-pub(super) fn is_accepted(issue: &ReadinessIssue, accepted_names: &[String]) -> bool {
-    issue.accept_command_argument().is_some_and(|name| accepted_names.contains(&name))
+/// Corrects `issues` for zones that the policy does not define. Only the node with such a zone is at fault.
+pub(super) fn attribute_undefined_zones(
+    issues: &mut Vec<ReadinessIssue>,
+    local: &NodeReadiness,
+    peers: &BTreeMap<u16, NodeReadiness>,
+    policy_zones: &[String],
+) {
+    issues.retain(|issue| match issue {
+        ReadinessIssue::ZoneMismatch { peer_zone: zone, .. } | ReadinessIssue::NoRoute { zone, .. } => {
+            policy_zones.contains(zone)
+        }
+        _ => true,
+    });
+    // The nodes may use different names for the interfaces of a zone.
+    let is_missing_here = |peer_port: &&PortReadiness| {
+        policy_zones.contains(&peer_port.zone)
+            && local.ports.iter().all(|own| own.zone != peer_port.zone && own.port != peer_port.port)
+    };
+    if let Some(own) = local.ports.iter().find(|own| !policy_zones.contains(&own.zone))
+        && let Some(peer_port) = peers.values().flat_map(|peer| &peer.ports).find(is_missing_here)
+    {
+        issues.push(ReadinessIssue::ZoneMismatch {
+            port: own.port.clone(),
+            zone: own.zone.clone(),
+            peer_zone: peer_port.zone.clone(),
+        });
+    }
 }
 
-/// The properties by which two nodes are ranked.
-#[derive(Clone, Copy)]
-pub(super) struct NodeHealthRank<'a> {
-    pub(super) issues: &'a [ReadinessIssue],
-    /// True if the node is active for a redundancy group.
-    pub(super) is_active: bool,
-}
-
-/// Returns true if the peer is in better condition, which normally means that it has fewer readiness issues.
-///
-/// If the nodes have equally many issues but different ones, the active node wins. If neither is active, neither
-/// wins, since otherwise no node would be ready.
-pub(super) fn is_peer_healthier(peer: NodeHealthRank<'_>, local: NodeHealthRank<'_>) -> bool {
-    peer.issues.len() < local.issues.len()
-        || peer.issues.len() == local.issues.len()
-            && peer.is_active
-            && !local.is_active
-            && !new_issues_after_failover(local.issues, peer.issues).is_empty()
-}
-
-/// Debounces readiness issues by tracking when each first appeared.
 #[derive(Default)]
 pub(super) struct ReadinessIssueDebouncer {
-    started_at: Option<Instant>,
-    issues_with_first_seen_time: Vec<(ReadinessIssue, Instant)>,
+    started_at: Option<Now>,
+    /// The current issues, each with the time from which it counts.
+    issues: Vec<(ReadinessIssue, Now)>,
 }
 
 impl ReadinessIssueDebouncer {
-    /// Records the current issues, and returns those that have persisted for `READINESS_DIFFERENCE_DEBOUNCE_PERIOD` or that appeared within
-    /// `STARTUP_NO_DEBOUNCE_PERIOD` of the first call.
-    pub(super) fn debounce(&mut self, issues: Vec<ReadinessIssue>, now: Instant) -> Vec<ReadinessIssue> {
-        let is_starting =
-            now.duration_since(*self.started_at.get_or_insert(now)) < STARTUP_NO_DEBOUNCE_PERIOD;
-        let before = std::mem::take(&mut self.issues_with_first_seen_time);
-        let first_seen_at = |issue: &ReadinessIssue| {
-            let known = before.iter().find(|(other, _)| is_continuation(other, issue));
-            known.map_or(
-                if is_starting { now.checked_sub(READINESS_DIFFERENCE_DEBOUNCE_PERIOD) } else { None }
-                    .unwrap_or(now),
-                |(_, at)| *at,
-            )
+    /// Records the current issues, and returns those that have persisted or that appeared at startup.
+    pub(super) fn debounce(&mut self, issues: Vec<ReadinessIssue>, now: Now) -> Vec<ReadinessIssue> {
+        let is_starting: bool =
+            now.ms_since(*self.started_at.get_or_insert(now)) < STARTUP_WITHOUT_DEBOUNCE_MS;
+        let new_issues_count_at: Now = if is_starting { now } else { Now(now.0 + DEBOUNCE_MS) };
+        let with_time = |issue: ReadinessIssue| {
+            let known = self.issues.iter().find(|(earlier, _)| is_continuation(earlier, &issue));
+            (issue, known.map_or(new_issues_count_at, |(_, at)| *at))
         };
-        self.issues_with_first_seen_time =
-            issues.iter().map(|issue| (issue.clone(), first_seen_at(issue))).collect();
-        let if_persistent = |(issue, at): &(ReadinessIssue, Instant)| {
-            (now.duration_since(*at) >= READINESS_DIFFERENCE_DEBOUNCE_PERIOD).then(|| issue.clone())
-        };
-        self.issues_with_first_seen_time.iter().filter_map(if_persistent).collect()
+        self.issues = issues.into_iter().map(with_time).collect();
+        self.issues.iter().filter(|(_, at)| *at <= now).map(|(issue, _)| issue.clone()).collect()
     }
 }
 
@@ -131,7 +128,8 @@ fn is_continuation(earlier: &ReadinessIssue, current: &ReadinessIssue) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_api::{PortDownCause, ZoneRoute};
+    use crate::issue::{PortDownCause, describe_issues};
+    use crate::report::ZoneRoute;
 
     fn node_readiness(ports: &[(&str, &str, bool)], routes: &[(&str, &str)]) -> NodeReadiness {
         let port = |(port, zone, up): &(&str, &str, bool)| PortReadiness {
@@ -193,36 +191,41 @@ mod tests {
             &SpecificRouteHistory::default(),
             &BTreeMap::from([(2, peer)]),
         );
-        assert_eq!(tidegate_api::describe_issues(&issues), "port lan is still being initialised");
+        assert_eq!(describe_issues(&issues), "port lan is still being initialised");
     }
 
     #[test]
-    fn differing_nodes_are_not_all_unready() {
-        // Fails if different uplinks without a redundancy group make both nodes not ready, or if a standby
-        // with swapped zones is ready.
-        // Also fails if an issue that both nodes share makes the standby not ready.
-        let active = |issues| NodeHealthRank { issues, is_active: true };
-        let standby = |issues| NodeHealthRank { issues, is_active: false };
-        let (a, b) = (&[ReadinessIssue::NoNatPorts][..], &[ReadinessIssue::VpnGatewayNotRunning][..]);
-        assert!(is_peer_healthier(standby(&[]), active(a)) && is_peer_healthier(active(a), standby(b)));
-        assert!(!is_peer_healthier(standby(a), standby(b)) && !is_peer_healthier(standby(a), active(b)));
-        assert!(!is_peer_healthier(active(&[]), standby(&[])) && !is_peer_healthier(active(b), standby(b)));
+    fn only_the_node_with_an_undefined_zone_has_issues() {
+        let count = |local: &NodeReadiness, other: &NodeReadiness| {
+            let peers = BTreeMap::from([(2, other.clone())]);
+            let mut issues = issues_relative_to_peers(local, &SpecificRouteHistory::default(), &peers);
+            attribute_undefined_zones(&mut issues, local, &peers, &["wan".to_owned()]);
+            issues.len()
+        };
+        let correct = node_readiness(&[("eth1", "wan", true)], &[("::/0", "wan")]);
+        for port in ["eth1", "another-name"] {
+            let mistyped = node_readiness(&[(port, "wna", true)], &[("::/0", "wna")]);
+            assert_eq!(
+                [count(&mistyped, &correct), count(&correct, &mistyped), count(&mistyped, &mistyped)],
+                [2, 0, 0]
+            );
+        }
     }
 
     #[test]
     fn second_lost_uplink_leaves_no_gap() {
-        let (start, mut debouncer) = (Instant::now(), ReadinessIssueDebouncer::default());
+        let (start, mut debouncer) = (Now(0), ReadinessIssueDebouncer::default());
         let issue = |port: Option<String>| {
             vec![ReadinessIssue::NoRoute { prefix: "::/0".to_owned(), zone: "wan".to_owned(), port }]
         };
         debouncer.debounce(issue(Some("wan1".to_owned())), start);
-        assert_eq!(debouncer.debounce(issue(None), start + STARTUP_NO_DEBOUNCE_PERIOD), issue(None));
+        assert_eq!(debouncer.debounce(issue(None), Now(STARTUP_WITHOUT_DEBOUNCE_MS)), issue(None));
     }
 
     #[test]
     fn brief_difference_counts_only_at_startup() {
-        let (start, mut debouncer) = (Instant::now(), ReadinessIssueDebouncer::default());
-        let at = |s| start + Duration::from_secs(s);
+        let (start, mut debouncer) = (Now(0), ReadinessIssueDebouncer::default());
+        let at = |s: u64| Now(s * 1_000);
         let issue =
             || vec![ReadinessIssue::NoCarrier { port: "lan".to_owned(), cause: PortDownCause::NoCarrier }];
         assert_eq!(debouncer.debounce(issue(), start), issue());

@@ -1,8 +1,21 @@
 use super::*;
-use crate::readiness::routes::tests::with_uplinks;
+use crate::report::{PortReadiness, UplinkRoute};
 use tidegate_dataplane::session::owner::NodeIncarnation;
 
 const GROUP: GroupId = GroupId(1);
+
+/// Returns the report of a node with a default route through each of the given interfaces.
+fn with_uplinks(ports: &[&str]) -> NodeReadiness {
+    let port =
+        |name: &str| PortReadiness { port: name.into(), zone: "wan".into(), ..PortReadiness::default() };
+    let uplink =
+        |port: &&str| UplinkRoute { prefix: "0.0.0.0/0".into(), port: (*port).into(), gateway_count: 1 };
+    NodeReadiness {
+        ports: vec![port("wan1"), port("wan2")],
+        uplinks: ports.iter().map(uplink).collect(),
+        ..NodeReadiness::default()
+    }
+}
 
 /// A cluster as seen by node 1.
 struct Cluster {
@@ -11,7 +24,7 @@ struct Cluster {
     accepted: Vec<String>,
     group: GroupState,
     failover: RouteFailover,
-    now: Instant,
+    now: Now,
 }
 
 fn claim_of(node: u16, reason: ClaimReason) -> ActiveNodeClaim {
@@ -31,10 +44,11 @@ impl Cluster {
                 is_active_here: true,
                 local_penalty: 0,
                 local_issues: Vec::new(),
+                ranks: Vec::new(),
                 adverts: BTreeMap::new(),
             },
             failover: RouteFailover::default(),
-            now: Instant::now(),
+            now: Now(0),
         };
         cluster.set_peer(2, 100, standby);
         cluster
@@ -48,8 +62,8 @@ impl Cluster {
     }
 
     /// Advances the time. Returns whether a failover is pending, and the target if the handover is due.
-    fn after(&mut self, time: Duration) -> (bool, Option<u16>) {
-        self.now += time;
+    fn after(&mut self, ms: u64) -> (bool, Option<u16>) {
+        self.now.0 += ms;
         let routes = RouteComparison {
             local: &self.local,
             history: &SpecificRouteHistory::default(),
@@ -62,27 +76,27 @@ impl Cluster {
 
     /// Returns the decision after the current state has lasted for the whole delay.
     fn settle(&mut self) -> (bool, Option<u16>) {
-        self.after(Duration::ZERO);
-        self.after(ROUTE_FAILOVER_DELAY)
+        self.after(0);
+        self.after(ROUTE_FAILOVER_DELAY_MS)
     }
 }
 
 #[test]
 fn failover_is_pending_before_it_is_due() {
     let mut cluster = Cluster::pair(&["wan2"], &["wan1", "wan2"]);
-    assert_eq!(cluster.after(Duration::ZERO), (true, None));
-    assert_eq!(cluster.after(ROUTE_FAILOVER_DELAY / 2), (true, None));
-    assert_eq!(cluster.after(ROUTE_FAILOVER_DELAY / 2), (true, Some(2)));
+    assert_eq!(cluster.after(0), (true, None));
+    assert_eq!(cluster.after(ROUTE_FAILOVER_DELAY_MS / 2), (true, None));
+    assert_eq!(cluster.after(ROUTE_FAILOVER_DELAY_MS / 2), (true, Some(2)));
 }
 
 #[test]
 fn returning_route_restarts_the_delay() {
     let mut cluster = Cluster::pair(&[], &["wan1"]);
-    cluster.after(Duration::ZERO);
+    cluster.after(0);
     cluster.local = with_uplinks(&["wan1"]);
-    assert_eq!(cluster.after(ROUTE_FAILOVER_DELAY / 2), (false, None));
+    assert_eq!(cluster.after(ROUTE_FAILOVER_DELAY_MS / 2), (false, None));
     cluster.local = with_uplinks(&[]);
-    assert_eq!(cluster.after(ROUTE_FAILOVER_DELAY), (true, None));
+    assert_eq!(cluster.after(ROUTE_FAILOVER_DELAY_MS), (true, None));
 }
 
 #[test]
@@ -140,5 +154,33 @@ fn sessions_stay_protected_after_the_handover() {
     (cluster.group.claim, cluster.group.is_active_here) = (claim_of(2, ClaimReason::MonitorsFailed), false);
     assert_eq!(cluster.settle(), (true, None));
     cluster.set_peer(2, 100, &["wan2"]);
-    assert_eq!(cluster.after(Duration::ZERO), (false, None));
+    assert_eq!(cluster.after(0), (false, None));
+}
+
+#[test]
+fn each_route_has_its_own_delay() {
+    // Fails if a series of short differences adds up to a failover.
+    let mut cluster = Cluster::pair(&[], &["wan1", "wan2"]);
+    for kept in ["wan1", "wan2"].repeat(10) {
+        cluster.local = with_uplinks(&[kept]);
+        assert_eq!(cluster.after(1_000), (true, None));
+    }
+}
+
+#[test]
+fn last_default_route_outweighs_only_spare_uplinks() {
+    for (local, spare_uplinks_down, target) in [(&[][..], 1, Some(2)), (&[], 0, None), (&["wan2"], 1, None)] {
+        let mut cluster = Cluster::pair(local, &["wan1"]);
+        cluster.group.adverts.get_mut(&2).unwrap().health_penalty = 2;
+        let rank = CandidateRank {
+            group: GROUP,
+            node: 2,
+            health_penalty: 2,
+            spare_uplinks_down,
+            missing_default_routes: 0,
+            has_role_fault: false,
+        };
+        cluster.group.ranks = vec![CandidateRank { node: 1, ..rank }, rank];
+        assert_eq!(cluster.settle().1, target, "{local:?} {spare_uplinks_down}");
+    }
 }

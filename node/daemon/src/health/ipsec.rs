@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_api::format_count;
 use tidegate_dataplane::drops::DropReason;
+use tidegate_health::condition::Condition;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after the last drop for which the node stays degraded.
 const DEGRADED_DURATION: Duration = Duration::from_secs(30);
-const PROBLEM_KEY: &str = "ipsec";
 
 fn protecting_policy_count(core: &NodeCore) -> usize {
     core.kernel_mirror.subscribe_updates().borrow().forwarding_state.ipsec_policies.protecting_count()
@@ -44,12 +44,12 @@ pub(crate) async fn monitor_drops(core: Arc<NodeCore>, problems: Arc<ProblemRegi
             last_drop_at.filter(|at| at.elapsed() < DEGRADED_DURATION && protecting_policy_count(&core) > 0);
         match last_drop_at {
             Some(_) => problems.report(
-                PROBLEM_KEY,
+                Condition::IpsecDrops,
                 "transit traffic is being dropped, because a kernel IPsec policy covers it and Tidegate does not \
                  apply IPsec; terminate the tunnel on another host"
                     .to_owned(),
             ),
-            None => problems.mark_resolved(PROBLEM_KEY),
+            None => problems.mark_resolved(Condition::IpsecDrops),
         }
     }
 }

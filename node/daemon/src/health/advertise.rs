@@ -1,0 +1,65 @@
+//! Monitors replication, keeps the summary in this node's heartbeats current, and tells the engines which
+//! interfaces are down on the peers.
+
+use super::{NodeHealth, collect};
+use crate::node::Node;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tidegate_dataplane::engine::Engine;
+use tidegate_dataplane::route::PortSet;
+use tidegate_dataplane::time::Now;
+use tidegate_health::replication::{LinkProgress, ReplicationMonitor};
+use tidegate_netlink::MirrorUpdate;
+use tidegate_sync::forwarding_advert::ForwardingAdvert;
+use tidegate_util::lock;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Never returns.
+pub(crate) async fn advertise_health(node: Arc<Node>) {
+    let (mut elections, mut kernel_updates) =
+        (node.redundancy.watch_election(), node.core.kernel_mirror.subscribe_updates());
+    let mut monitor = ReplicationMonitor::default();
+    let mut previous_fitness: u8 = u8::MAX;
+    let mut known_to_workers: Option<Vec<(u16, PortSet)>> = Some(Vec::new());
+    loop {
+        let (election, ports) = (elections.borrow_and_update().clone(), ports_up(&kernel_updates.borrow()));
+        let now: Now = node.core.clock.now();
+        let links: Vec<LinkProgress> =
+            election.forwarding_adverts.keys().map(|peer| node.replication.link_progress(*peer)).collect();
+        record_unreplicated_peers(&node, monitor.failed_peers(&links, now));
+
+        let NodeHealth { advert, ports_down_on_peers, .. } = collect(&node, None);
+        // A momentary problem, such as the activation of a policy, must not make a drained peer announce routes.
+        let advert: Option<ForwardingAdvert> = advert.map(|it| ForwardingAdvert {
+            fitness: std::mem::replace(&mut previous_fitness, it.fitness).min(it.fitness),
+            ..it
+        });
+        node.redundancy.publish_forwarding_advert(advert, now);
+        if known_to_workers.as_ref() != Some(&ports_down_on_peers) {
+            let down: Vec<(u16, PortSet)> = ports_down_on_peers.clone();
+            let update =
+                move |engine: &mut Engine, _: Now| engine.forwarder.set_ports_down_on_peers(down.clone());
+            let unresponsive_workers: Vec<u16> = node.core.workers.run_on_all(update).await.1;
+            known_to_workers = unresponsive_workers.is_empty().then_some(ports_down_on_peers);
+        }
+        tokio::select! {
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            Ok(()) = elections.changed() => {}
+            Ok(_) = kernel_updates.wait_for(|update| ports_up(update) != ports) => {}
+        }
+    }
+}
+
+fn ports_up(update: &MirrorUpdate) -> PortSet {
+    update.forwarding_state.port_infos.iter().filter(|info| info.up).map(|info| info.id).collect()
+}
+
+fn record_unreplicated_peers(node: &Node, peers: BTreeSet<u16>) {
+    let mut known = lock(&node.unreplicated_peers);
+    for peer in peers.difference(&known) {
+        tracing::error!("node {peer} is running, but sessions are not being replicated to it");
+    }
+    *known = peers;
+}

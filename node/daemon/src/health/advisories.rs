@@ -1,0 +1,105 @@
+//! Finds the conditions that have no effect on where traffic goes.
+
+use crate::node::Node;
+use crate::redundancy::report as group_report;
+use crate::telemetry::log_queue;
+use tidegate_api as api;
+use tidegate_config::Config;
+use tidegate_config::local_sockets::port_forward_conflict_warnings;
+use tidegate_health::condition::Condition;
+use tidegate_util::lock;
+use tidegate_workers::metrics::MetricsSnapshot;
+
+/// The parts of `status` from which conditions follow.
+pub(crate) struct StatusDetails<'a> {
+    pub(crate) metrics: &'a MetricsSnapshot,
+    pub(crate) cluster: Option<&'a api::ClusterStatus>,
+    pub(crate) sync: Option<&'a api::SyncStatus>,
+    pub(crate) ports: &'a api::PortList,
+    pub(crate) guards: &'a api::GuardStatus,
+    pub(crate) routes: &'a api::RouteStatus,
+    pub(crate) groups: &'a api::GroupList,
+    pub(crate) limit_episodes: &'a [api::LimitEpisode],
+}
+
+/// Returns the current content of `node.toml`, unless it is unreadable or is not a regular file.
+pub(crate) fn read_config_file(config: &Config) -> Option<Vec<u8>> {
+    config.config_file_path.is_file().then(|| std::fs::read(&config.config_file_path).ok()).flatten()
+}
+
+pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, conditions: &mut Vec<Condition>) {
+    if !node.is_witness() {
+        add_dataplane_conditions(node, details, conditions);
+        conditions.extend(group_report::conditions(&node.core, &node.redundancy, details.groups));
+    }
+    conditions.extend(node.problems.conditions());
+    if let Some(cluster) = node.core.membership.cluster() {
+        conditions
+            .extend(cluster.non_local_listen_addresses().into_iter().map(Condition::ClusterAddressAbsent));
+    }
+    for condition in details.sync.iter().flat_map(|it| &it.peers).filter_map(api::SyncPeer::condition) {
+        if !conditions.contains(&condition) {
+            conditions.push(condition);
+        }
+    }
+    conditions.extend(node.gateway.health_problems().into_iter().map(Condition::VpnGateway));
+    conditions.extend(node.host_names.status_notes().into_iter().map(Condition::StaleHostNames));
+    conditions.extend(log_queue::output_failure_message().map(Condition::LogOutputFailed));
+    conditions.extend(node.flow_logs.conditions());
+    conditions.extend(configuration_notices(node, details).into_iter().map(Condition::ConfigurationNotice));
+    if node.config_file_at_start.is_some() && node.config_file_at_start != read_config_file(&node.core.config)
+    {
+        conditions
+            .push(Condition::ConfigEdited { file: node.core.config.config_file_path.display().to_string() });
+    }
+}
+
+fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions: &mut Vec<Condition>) {
+    let StatusDetails { metrics, guards, routes, limit_episodes, .. } = details;
+    conditions.extend((!guards.kernel_forwarding_off).then_some(Condition::KernelForwardingOn));
+    conditions.extend((!guards.xdp_program_attached).then_some(Condition::XdpProgramMissing));
+    conditions.extend(
+        guards.wrong_settings.iter().cloned().map(|setting| Condition::WrongKernelSetting { setting }),
+    );
+    conditions.extend(routes.error.clone().map(|error| Condition::RoutesNotTracked { error }));
+    conditions.extend(node.zone_services_status.enforcement_error().map(Condition::ServicesNotEnforced));
+    if metrics.engine_metrics_by_worker().any(|(_, engine)| engine.table_summary.is_unreserved_capacity_full)
+    {
+        conditions.push(Condition::TableFull);
+    }
+    conditions.extend(limit_episodes.iter().map(|episode| match episode.action {
+        api::LimitAction::Refused => Condition::LimitRefusesFlows(episode.message.clone()),
+        _ => Condition::LimitReached(episode.message.clone()),
+    }));
+    conditions.extend(lock(&node.worker_saturation_note).clone().map(Condition::WorkerSaturated));
+    let forwarding = node.core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
+    let failed_members = forwarding.bond_members.values().filter(|it| !(it.is_mii_up && it.link.oper_up));
+    conditions.extend(failed_members.map(|it| Condition::BondMemberDown { interface: it.link.name.clone() }));
+}
+
+/// Returns notices about the interfaces, routes, policy and kernel settings.
+fn configuration_notices(node: &Node, details: &StatusDetails<'_>) -> Vec<String> {
+    let ports = details.ports.ports.iter();
+    let mut notices: Vec<String> =
+        ports.filter_map(|port| Some(format!("port {}: {}", port.name, port.note.as_ref()?))).collect();
+    notices.extend(details.routes.unsupported_route_notes.iter().cloned());
+    if let Some(policy) = node.core.policy.active_policy() {
+        notices.extend(policy.describe_zones_without_port(&node.core.config.ports));
+        notices.extend(policy.describe_zones_without_service_restriction(&node.core.config.ports));
+        notices.extend(
+            port_forward_conflict_warnings("policy", &policy.policy_file).into_iter().map(|it| it.message),
+        );
+    }
+    notices.extend(node.zone_services_status.other_firewall_warning());
+    notices.extend(node.zone_services_status.forward_chain_note());
+    notices.extend(super::ipsec::policy_note(&node.core));
+    // A member's cluster status already includes the commit-confirm state.
+    notices.extend(node.commit_confirm.awaiting_confirmation_notice().filter(|_| details.cluster.is_none()));
+    notices.extend(details.guards.unset_router_settings.iter().map(|setting| {
+        format!(
+            "IPv6 hosts may stop using this node as their default router, because its neighbour \
+             advertisements lack the Router flag; run `sysctl -w {setting}=1` to set the flag"
+        )
+    }));
+    notices
+}

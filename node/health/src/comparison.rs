@@ -1,0 +1,130 @@
+//! Keeps the peers' readiness reports, and compares this node with them.
+
+use crate::differences::{ReadinessIssueDebouncer, attribute_undefined_zones, issues_relative_to_peers};
+use crate::issue::ReadinessIssue;
+use crate::report::{NodeReadiness, ReadinessComparison};
+use crate::route_failover::{
+    GroupState, ROUTE_FAILOVER_DELAY_MS, RouteComparison, RouteFailover, RouteFailoverDecision,
+};
+use crate::routes::{SpecificRouteHistory, compared_default_prefixes, has_default_route};
+use std::collections::{BTreeMap, BTreeSet};
+use tidegate_dataplane::time::Now;
+
+/// Age beyond which a peer's report no longer justifies a handover.
+const MAX_REPORT_AGE_MS: u64 = 4_000;
+
+/// The state that is kept between comparisons.
+#[derive(Default)]
+pub struct PeerComparator {
+    reports: BTreeMap<u16, NodeReadiness>,
+    report_received_at: BTreeMap<u16, Now>,
+    route_history: SpecificRouteHistory,
+    route_failover: RouteFailover,
+    debouncer: ReadinessIssueDebouncer,
+    uplink_ports: BTreeSet<String>,
+    /// When this node last had a default route, by prefix. A brief gap does not change its rank.
+    default_route_seen_at: BTreeMap<String, Now>,
+}
+
+impl PeerComparator {
+    /// Forgets the nodes for which `is_member` returns false.
+    pub fn retain_members(&mut self, is_member: impl Fn(u16) -> bool) {
+        self.reports.retain(|id, _| is_member(*id));
+        self.report_received_at.retain(|id, _| is_member(*id));
+    }
+
+    pub fn record_report(&mut self, node: u16, report: NodeReadiness, now: Now) {
+        self.reports.insert(node, report);
+        self.report_received_at.insert(node, now);
+    }
+
+    /// Compares this node with the peers' last reports. `other_differences` are those that the caller has found.
+    pub fn compare(
+        &mut self,
+        local: &NodeReadiness,
+        policy_zones: &[String],
+        other_differences: Vec<ReadinessIssue>,
+        now: Now,
+    ) -> ReadinessComparison {
+        self.route_history.record(local);
+        self.record_uplink_ports(local);
+        let mut issues: Vec<ReadinessIssue> =
+            issues_relative_to_peers(local, &self.route_history, &self.reports);
+        attribute_undefined_zones(&mut issues, local, &self.reports, policy_zones);
+        issues.extend(other_differences);
+        let accepted: Vec<String> = self.accepted_names(local);
+        let (accepted_differences, node_wide_issues) =
+            self.debouncer.debounce(issues, now).into_iter().partition(|issue| issue.is_accepted(&accepted));
+        ReadinessComparison {
+            node_wide_issues,
+            accepted_differences,
+            readiness_by_node: self.reports.clone(),
+            nodes_with_recent_report: self.nodes_with_recent_report(now),
+            missing_default_routes_by_node: self.compare_default_routes(local, &accepted, now),
+            uplink_ports: self.uplink_ports.clone(),
+            is_first_peer_comparison_done: true,
+        }
+    }
+
+    /// Decides which groups must move because this node is missing a route.
+    pub fn check_routes(
+        &mut self,
+        local: &NodeReadiness,
+        is_in_sync: impl Fn(u16) -> bool,
+        groups: &[GroupState],
+        now: Now,
+    ) -> RouteFailoverDecision {
+        self.route_history.record(local);
+        let recent: BTreeSet<u16> = self.nodes_with_recent_report(now);
+        let usable_reports = self.reports.iter().filter(|(id, _)| recent.contains(id) && is_in_sync(**id));
+        let routes = RouteComparison {
+            local,
+            history: &self.route_history,
+            peers: usable_reports.map(|(id, report)| (*id, report)).collect(),
+            accepted: &self.accepted_names(local),
+        };
+        self.route_failover.evaluate(&routes, groups, now)
+    }
+
+    fn nodes_with_recent_report(&self, now: Now) -> BTreeSet<u16> {
+        self.report_received_at
+            .iter()
+            .filter(|(_, at)| now.ms_since(**at) < MAX_REPORT_AGE_MS)
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// Returns the names that an operator has passed to `tidegate node accept` on any node.
+    fn accepted_names(&self, local: &NodeReadiness) -> Vec<String> {
+        self.reports.values().chain([local]).flat_map(|it| it.accepted_differences.iter().cloned()).collect()
+    }
+
+    fn record_uplink_ports(&mut self, local: &NodeReadiness) {
+        for report in self.reports.values().chain([local]) {
+            let remembered = report.ranking.iter().flat_map(|ranking| &ranking.uplink_ports);
+            let names = report.uplinks.iter().map(|uplink| &uplink.port).chain(remembered);
+            self.uplink_ports
+                .extend(names.filter(|name| local.ports.iter().any(|it| it.port == **name)).cloned());
+        }
+    }
+
+    fn compare_default_routes(
+        &mut self,
+        local: &NodeReadiness,
+        accepted: &[String],
+        now: Now,
+    ) -> BTreeMap<u16, i8> {
+        let seen_at: &mut BTreeMap<String, Now> = &mut self.default_route_seen_at;
+        seen_at.retain(|_, at| now.ms_since(*at) <= ROUTE_FAILOVER_DELAY_MS);
+        seen_at.extend(compared_default_prefixes(local, accepted).into_iter().map(|prefix| (prefix, now)));
+        let balance = |peer: &NodeReadiness| {
+            let only_here: usize = seen_at.keys().filter(|prefix| !has_default_route(peer, prefix)).count();
+            let is_missing_here =
+                |prefix: &&String| !seen_at.contains_key(*prefix) && !has_default_route(local, prefix);
+            let only_there: usize =
+                compared_default_prefixes(peer, accepted).iter().filter(is_missing_here).count();
+            (only_here as i8).saturating_sub(only_there as i8)
+        };
+        self.reports.iter().map(|(id, peer)| (*id, balance(peer))).collect()
+    }
+}

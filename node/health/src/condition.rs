@@ -1,0 +1,479 @@
+//! Everything that can be wrong with a node, and what each condition means.
+
+use crate::issue::{IssueProperties, ReadinessIssue};
+use crate::severity::Severity;
+use std::net::SocketAddr;
+use tidegate_dataplane::addr::{Addr, Mac};
+
+/// A fact about a node's health. An unnamed string is the description by the component that found the condition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Condition {
+    WorkerDead(usize),
+    WorkerNotReady(u16),
+    WorkerSaturated(String),
+    Stopping,
+    PortDown(String),
+    PortFault(String),
+    NoPortUp,
+    BondMemberDown {
+        interface: String,
+    },
+    UndefinedZone {
+        port: String,
+        zone: String,
+    },
+    TooManyAddresses(String),
+    RoutesNotRead,
+    RoutesNotTracked {
+        error: String,
+    },
+    KernelForwardingOn,
+    WrongKernelSetting {
+        setting: String,
+    },
+    XdpProgramMissing,
+    ServicesNotEnforced(String),
+    ServicesNotSaved(String),
+    IpsecDrops(String),
+    NoPolicy(String),
+    PolicyNotEnforced(String),
+    PolicyDiffers(String),
+    PolicyRolledBack(String),
+    BlocksNotSaved(String),
+    StaleHostNames(String),
+    TableFull,
+    LimitRefusesFlows(String),
+    LimitReached(String),
+    WitnessWithoutCluster,
+    OutOfRaft(String),
+    NoQuorum(String),
+    MemberDisconnected(String),
+    ClusterAddressAbsent(SocketAddr),
+    SingleClusterAddress,
+    Certificate(String),
+    OutOfSync(String),
+    PeerOutOfSync(String),
+    ReplicationFailed {
+        peer: String,
+    },
+    TablesDiverge {
+        peer: String,
+    },
+    YieldsToPeer {
+        peer: String,
+    },
+    Partitioned(String),
+    NoActiveNode {
+        group: u8,
+    },
+    AddressInUse {
+        port: String,
+        address: Addr,
+        mac: Mac,
+    },
+    AddressConflict {
+        port: String,
+        address: Addr,
+        mac: Mac,
+    },
+    FaultFollowsRole {
+        group: u8,
+    },
+    NotOnPreferredNode(String),
+    Drained,
+    VpnGateway(String),
+    LogOutputFailed(String),
+    SyslogUnreachable {
+        server: String,
+        error: String,
+    },
+    MetricsUnavailable(String),
+    ReadyFileFailed(String),
+    ConfigEdited {
+        file: String,
+    },
+    ConfigurationNotice(String),
+    FirstComparisonPending,
+
+    /// A readiness issue that is not specific to a group.
+    Issue(ReadinessIssue),
+    GroupIssue {
+        group: u8,
+        issue: ReadinessIssue,
+    },
+    AcceptedDifference(ReadinessIssue),
+    /// The node is not in a cluster.
+    Standalone,
+    /// No other forwarding node is known to be alive.
+    Alone,
+    /// A live peer has less serious readiness issues.
+    Outranked,
+    /// A live peer is fitter to forward, all things considered.
+    FitterPeer,
+}
+
+/// What a condition means for the traffic that routers and load balancers send to the node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Effect {
+    Nothing,
+    /// `/readyz` fails.
+    NotReady,
+    /// `/readyz` passes, and the node withdraws its routes in favour of a fitter peer.
+    Drained,
+    /// `/readyz` fails, and the node withdraws its routes in favour of a fitter peer.
+    Stale,
+    /// Worse than `Stale`, but counts only if the node is outranked.
+    Lacking,
+    /// `/readyz` fails, and the node withdraws its routes although it could forward.
+    Withdrawn,
+    /// `/readyz` fails, and the node withdraws its routes.
+    CannotForward,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Description {
+    /// The stable name in JSON and metrics.
+    pub code: &'static str,
+    pub severity: Severity,
+    pub(crate) effect: Effect,
+    /// The line for the operator, which includes the next step unless that is obvious.
+    pub message: String,
+    pub remedy: &'static str,
+}
+
+fn own(
+    code: &'static str,
+    severity: Severity,
+    effect: Effect,
+    cause: &str,
+    remedy: &'static str,
+) -> Description {
+    let message: String = if remedy.is_empty() { cause.to_owned() } else { format!("{cause}; {remedy}") };
+    Description { code, severity, effect, message, remedy }
+}
+
+/// Describes a condition in the words of its component, which has more specific advice than `remedy`.
+fn reported(
+    code: &'static str,
+    severity: Severity,
+    effect: Effect,
+    message: &str,
+    remedy: &'static str,
+) -> Description {
+    Description { code, severity, effect, message: message.to_owned(), remedy }
+}
+
+impl Condition {
+    pub fn describe(&self) -> Description {
+        use Effect::{CannotForward, Drained, Lacking, NotReady, Nothing, Stale, Withdrawn};
+        use Severity::{Critical, Hidden, Note, Warning};
+        match self {
+            Self::WorkerDead(worker) => own(
+                "worker_dead",
+                Critical,
+                CannotForward,
+                &format!("worker {worker} is not responding"),
+                "see the daemon's log",
+            ),
+            Self::WorkerNotReady(worker) => own(
+                "worker_not_ready",
+                Warning,
+                NotReady,
+                &format!(
+                    "worker thread {worker} is not ready yet: it cannot send packets on some interfaces"
+                ),
+                "wait a moment",
+            ),
+            Self::WorkerSaturated(text) => reported("worker_saturated", Note, Nothing, text, "add workers"),
+            Self::Stopping => own("stopping", Hidden, CannotForward, "the daemon is stopping", ""),
+            Self::PortDown(text) => {
+                reported("port_down", Warning, NotReady, text, "run `tidegate port list`")
+            }
+            Self::PortFault(text) => {
+                reported("port_fault", Critical, Nothing, text, "run `tidegate port list`")
+            }
+            Self::NoPortUp => {
+                own("no_port_up", Critical, CannotForward, "no port is up", "run `tidegate port list`")
+            }
+            Self::BondMemberDown { interface } => own(
+                "bond_member_down",
+                Note,
+                Nothing,
+                &format!("bond member {interface} is down"),
+                "check its cable and switch port",
+            ),
+            Self::UndefinedZone { port, zone } => own(
+                "undefined_zone",
+                Critical,
+                Nothing,
+                &format!(
+                    "port {port} is configured in zone \"{zone}\", but the policy has no zone of that \
+                     name; traffic received on this port is dropped"
+                ),
+                "correct `zone` in node.toml",
+            ),
+            Self::TooManyAddresses(text) => {
+                reported("too_many_addresses", Warning, Nothing, text, "remove local addresses")
+            }
+            Self::RoutesNotRead => own(
+                "routes_not_read",
+                Note,
+                CannotForward,
+                "the kernel's current routes have not been read yet",
+                "wait a moment",
+            ),
+            Self::RoutesNotTracked { error } => own(
+                "routes_not_tracked",
+                Warning,
+                Nothing,
+                &format!("cannot track changes to the kernel's routing table ({error})"),
+                "Tidegate forwards with the last known routes and keeps retrying",
+            ),
+            Self::KernelForwardingOn => own(
+                "kernel_forwarding_on",
+                Critical,
+                Nothing,
+                "KERNEL FORWARDING IS ON and cannot be switched off: transit traffic may bypass the policy",
+                "make /proc/sys/net writable",
+            ),
+            Self::WrongKernelSetting { setting } => own(
+                "wrong_kernel_setting",
+                Warning,
+                Nothing,
+                &format!("fail-closed protection is not guaranteed: {setting}"),
+                "correct the setting with `sysctl`",
+            ),
+            Self::XdpProgramMissing => own(
+                "xdp_program_missing",
+                Critical,
+                Nothing,
+                "the XDP program is missing on one of Tidegate's interfaces: transit traffic on that \
+                 interface may reach the kernel without being checked against the policy",
+                "run `tidegate port list`",
+            ),
+            Self::ServicesNotEnforced(text) => {
+                reported("services_not_enforced", Critical, Nothing, text, "check that `nft` works")
+            }
+            Self::ServicesNotSaved(text) => {
+                reported("services_not_saved", Warning, Nothing, text, "check the disk")
+            }
+            Self::IpsecDrops(text) => reported("ipsec_drops", Warning, Nothing, text, "run `ip xfrm policy`"),
+            Self::NoPolicy(text) => {
+                reported("no_policy", Critical, CannotForward, text, "load or apply a policy")
+            }
+            Self::PolicyNotEnforced(text) => {
+                reported("policy_not_enforced", Warning, Stale, text, "run `tidegate cluster status`")
+            }
+            Self::PolicyDiffers(text) => {
+                reported("policy_differs", Warning, Nothing, text, "run `tidegate cluster members`")
+            }
+            Self::PolicyRolledBack(text) => {
+                reported("policy_rolled_back", Warning, Nothing, text, "revert the policy file")
+            }
+            Self::BlocksNotSaved(text) => {
+                reported("blocks_not_saved", Warning, Nothing, text, "check the disk")
+            }
+            Self::StaleHostNames(text) => {
+                reported("stale_host_names", Note, Nothing, text, "check the DNS servers")
+            }
+            Self::TableFull => own(
+                "table_full",
+                Critical,
+                Nothing,
+                "the session table is full, so this node refuses new sessions unless they match a rule with \
+                 `critical = true`",
+                "see `table.capacity`",
+            ),
+            Self::LimitRefusesFlows(text) => {
+                reported("limit_refuses_flows", Warning, Nothing, text, "check the host, or raise the limit")
+            }
+            Self::LimitReached(text) => {
+                reported("limit_reached", Note, Nothing, text, "check the host, or raise the limit")
+            }
+            Self::WitnessWithoutCluster => own(
+                "witness_without_cluster",
+                Warning,
+                Nothing,
+                "this witness is not in a cluster",
+                "run `tidegate cluster join TOKEN`",
+            ),
+            Self::OutOfRaft(text) => {
+                reported("out_of_raft", Warning, Stale, text, "run `tidegate cluster status`")
+            }
+            Self::NoQuorum(text) => {
+                reported("no_quorum", Warning, Nothing, text, "restore the missing voters")
+            }
+            Self::MemberDisconnected(text) => {
+                reported("member_disconnected", Warning, Nothing, text, "check the member and its network")
+            }
+            Self::ClusterAddressAbsent(address) => own(
+                "cluster_address_absent",
+                Warning,
+                Nothing,
+                &format!(
+                    "other members connect to this member at {address}, but that address is not assigned to \
+                     this machine"
+                ),
+                "if the address has changed, update `cluster.listen` and restart the daemon",
+            ),
+            Self::SingleClusterAddress => own(
+                "single_cluster_address",
+                Note,
+                Nothing,
+                "other members reach this node at only one address, so a single switch failure could \
+                 partition the cluster",
+                "add the address of a forwarding interface to `cluster.listen`",
+            ),
+            Self::Certificate(text) => {
+                reported("certificate", Warning, Nothing, text, "renew the certificate")
+            }
+            Self::OutOfSync(text) => {
+                reported("out_of_sync", Warning, Stale, text, "run `tidegate sync status`")
+            }
+            Self::PeerOutOfSync(text) => {
+                reported("peer_out_of_sync", Warning, Nothing, text, "run `tidegate sync status`")
+            }
+            Self::ReplicationFailed { peer } => own(
+                "replication_failed",
+                Critical,
+                Nothing,
+                &format!(
+                    "node {peer} is running, but sessions are not being replicated with it, so new \
+                     connections that use both nodes fail"
+                ),
+                "check the network between the nodes, including its MTU",
+            ),
+            Self::TablesDiverge { peer } => own(
+                "tables_diverge",
+                Warning,
+                Nothing,
+                &format!("the session table keeps differing from that of node {peer}, despite repairs"),
+                "run `tidegate session verify`",
+            ),
+            Self::YieldsToPeer { peer } => own(
+                "yields_to_peer",
+                Note,
+                Withdrawn,
+                &format!("this node leaves routed traffic to {peer}, because the two cannot replicate"),
+                "it returns once they can",
+            ),
+            Self::Partitioned(text) => {
+                reported("partitioned", Warning, Nothing, text, "check the network between the nodes")
+            }
+            Self::NoActiveNode { group } => own(
+                "no_active_node",
+                Critical,
+                Nothing,
+                &format!("redundancy group {group} has no active node"),
+                "run `tidegate group list`",
+            ),
+            Self::AddressInUse { port, address, mac } => own(
+                "address_in_use",
+                Warning,
+                Nothing,
+                &format!(
+                    "virtual address {address} on interface {port} is in use by {mac}, which is not a \
+                     reachable member"
+                ),
+                "this node takes over once that machine releases the address",
+            ),
+            Self::AddressConflict { port, address, mac } => own(
+                "address_conflict",
+                Critical,
+                Nothing,
+                &format!(
+                    "address conflict on interface {port}: virtual address {address} is also used by {mac}"
+                ),
+                "check for a second active node, or a host with the same address",
+            ),
+            Self::FaultFollowsRole { group } => own(
+                "fault_follows_role",
+                Note,
+                Nothing,
+                &format!(
+                    "a fault appears whenever this node is active for group {group}, so moves are damped"
+                ),
+                "check the notify command, and see `tidegate events`",
+            ),
+            Self::NotOnPreferredNode(text) => {
+                reported("not_on_preferred_node", Note, Nothing, text, "run `tidegate group list`")
+            }
+            Self::Drained => own(
+                "node_drained",
+                Note,
+                Drained,
+                "the node is drained",
+                "`tidegate node undrain` returns it to service",
+            ),
+            Self::VpnGateway(text) => {
+                reported("vpn_gateway", Warning, Nothing, text, "run `tidegate gateway show`")
+            }
+            Self::LogOutputFailed(text) => {
+                reported("log_output_failed", Warning, Nothing, text, "check the program that reads the log")
+            }
+            Self::SyslogUnreachable { server, error } => own(
+                "syslog_unreachable",
+                Note,
+                Nothing,
+                &format!("syslog server {server} is unreachable ({error})"),
+                "check the server and the route to it",
+            ),
+            Self::MetricsUnavailable(text) => {
+                reported("metrics_unavailable", Warning, Nothing, text, "correct `metrics.listen`")
+            }
+            Self::ReadyFileFailed(text) => {
+                reported("ready_file_failed", Warning, Nothing, text, "correct `ready.file`")
+            }
+            Self::ConfigEdited { file } => own(
+                "config_edited",
+                Note,
+                Nothing,
+                &format!("{file} has changed since the daemon started"),
+                "run `tidegate node check`, then restart the daemon to apply it",
+            ),
+            Self::ConfigurationNotice(text) => {
+                reported("configuration_notice", Note, Nothing, text, "check that this is intended")
+            }
+            Self::FirstComparisonPending => own(
+                "first_comparison_pending",
+                Hidden,
+                CannotForward,
+                "the node is still comparing its interfaces and routes with those of its peers",
+                "wait for the comparison to finish",
+            ),
+
+            Self::Issue(issue) => {
+                let IssueProperties { code, severity, remedy, .. } = issue.properties();
+                // `PortDown` and `OutOfRaft` have the details of these issues.
+                let is_duplicate: bool =
+                    issue.failed_port().is_some() || *issue == ReadinessIssue::RaftStoreFailed;
+                let message: String = match issue.accept_command_argument() {
+                    Some(name) => format!("{issue} (if this is intended, run `tidegate node accept {name}`)"),
+                    None => issue.to_string(),
+                };
+                reported(code, if is_duplicate { Hidden } else { severity }, Lacking, &message, remedy)
+            }
+            Self::GroupIssue { group, issue } => {
+                let IssueProperties { code, severity, remedy, .. } = issue.properties();
+                reported(
+                    code,
+                    severity,
+                    Nothing,
+                    &format!("this node is not ready to serve group {group}: {issue}"),
+                    remedy,
+                )
+            }
+            Self::AcceptedDifference(issue) => reported(
+                "accepted_difference",
+                Note,
+                Nothing,
+                &format!("{issue} (accepted)"),
+                "`tidegate node accept --again` makes it count again",
+            ),
+            Self::Standalone => own("standalone", Hidden, Nothing, "the node is not in a cluster", ""),
+            Self::Alone => own("alone", Hidden, Nothing, "no other node is alive", ""),
+            Self::Outranked => own("outranked", Hidden, Nothing, "another node can forward more", ""),
+            Self::FitterPeer => own("fitter_peer", Hidden, Nothing, "another node is healthier", ""),
+        }
+    }
+}

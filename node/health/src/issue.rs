@@ -1,0 +1,435 @@
+//! Readiness issues, which keep a node from fully taking over for another node. Each issue has a code for
+//! JSON and a sentence for display.
+
+use crate::severity::Severity;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// A readiness issue of a node.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(tag = "code", rename_all = "snake_case")]
+pub enum ReadinessIssue {
+    /// The redundancy group requires a `[[port]]` that the node's configuration does not have.
+    NoPort { port: String },
+    /// An interface is down. The code is `no_carrier` whatever the cause, because release 0.4.0 knows no
+    /// other.
+    NoCarrier {
+        port: String,
+        /// Release 0.4.0 does not send this.
+        #[serde(default)]
+        cause: PortDownCause,
+    },
+    /// An interface has carrier but does not forward.
+    NotForwarding { port: String },
+    /// An interface has received no packet since link-up. The switch may not be forwarding yet.
+    #[serde(rename = "nothing_heard")]
+    NoPacketsReceived { port: String },
+    /// An interface is in a different zone than on another node.
+    #[serde(rename = "other_zone")]
+    ZoneMismatch {
+        port: String,
+        /// The zone on the affected node.
+        zone: String,
+        /// The zone on the other node.
+        #[serde(rename = "elsewhere")]
+        peer_zone: String,
+    },
+    /// An interface has a smaller MTU than on another node.
+    #[serde(rename = "shorter_packets")]
+    SmallerMtu {
+        port: String,
+        /// The MTU on the affected node, in bytes.
+        mtu: u32,
+        /// The MTU on the other node, in bytes.
+        #[serde(rename = "elsewhere")]
+        peer_mtu: u32,
+    },
+    /// A virtual address is also assigned to a local interface.
+    #[serde(rename = "own_address")]
+    AddressAssignedLocally { address: String },
+    /// A monitored neighbour is unreachable.
+    #[serde(rename = "no_neighbour")]
+    MonitoredNeighbourUnreachable { address: String },
+    /// A monitored route is missing or has no usable next hop.
+    NoMonitoredRoute { prefix: String },
+    /// Another node has a route through a zone, and this node does not.
+    NoRoute {
+        prefix: String,
+        zone: String,
+        /// The interface of the missing route, if the node has another route through the same zone.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        port: Option<String>,
+    },
+    /// The node has no route to the hosts of some replicated sessions.
+    #[serde(rename = "no_way")]
+    NoRouteToHosts {
+        /// The zone of the unreachable hosts.
+        zone: String,
+        /// Number of affected sessions.
+        #[serde(rename = "sessions")]
+        affected_sessions: u64,
+        /// An example of an unreachable host.
+        #[serde(rename = "host")]
+        example_host: String,
+    },
+    /// The node has no source port range for new NAT connections yet.
+    NoNatPorts,
+    /// The VPN gateway that the policy configures, or a part of it, is not running.
+    #[serde(rename = "no_gateway")]
+    VpnGatewayNotRunning,
+    /// The node lacks the sessions of another node, because that node is unreachable but still serves a
+    /// redundancy group.
+    #[serde(rename = "no_sessions")]
+    PeerSessionsMissing,
+    /// The cluster's current policy is not active on the node.
+    OldPolicy,
+    /// The node has missed an operator's change to a block or an address list.
+    OldLists,
+    /// The Raft store has failed, so the node receives no further updates.
+    #[serde(rename = "no_store")]
+    RaftStoreFailed,
+    /// A monitor has recovered from a recent failure, but the hold-down time (`hold_s`) has not expired.
+    #[serde(rename = "failed_lately")]
+    MonitorHoldDown,
+    /// Monitors are failing on a peer. Its heartbeats report only how many.
+    #[serde(rename = "monitors")]
+    MonitorsFailing { count: u8 },
+    /// An operator has drained the node.
+    Drained,
+    /// The node cannot serve any of the group's virtual addresses.
+    #[serde(rename = "unable")]
+    CannotServeVirtualAddresses,
+    /// An issue that only a newer release knows.
+    #[serde(other)]
+    Other,
+}
+
+/// The reason why an interface carries no traffic.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PortDownCause {
+    /// No usable interface matches the port's configuration.
+    NoInterface,
+    /// The interface is administratively down.
+    AdminDown,
+    /// The daemon's last attempt to open the interface failed.
+    OpenFailed,
+    /// The interface has no carrier.
+    NoCarrier,
+    /// The link is up, and the daemon has not opened the interface yet.
+    NotOpenedYet,
+    /// Reported by a release that gives no cause, or a cause that this release does not know.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl PortDownCause {
+    /// Returns the predicate of a sentence whose subject is the port.
+    fn describe(self) -> &'static str {
+        match self {
+            PortDownCause::NoInterface => "has no usable interface",
+            PortDownCause::AdminDown => "is administratively down",
+            PortDownCause::OpenFailed => "could not be set up for forwarding",
+            PortDownCause::NoCarrier => "has no carrier",
+            PortDownCause::NotOpenedYet => "is still being initialised",
+            PortDownCause::Unknown => "is down",
+        }
+    }
+}
+
+/// The effect of an issue on a redundancy group that it concerns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Weight {
+    /// The group's traffic is affected, so the group moves at once.
+    Failure,
+    /// The issue only prevents planned moves to the node.
+    Minor,
+    /// Like `Minor`, but the issue normally clears by itself.
+    Transient,
+}
+
+pub(crate) struct IssueProperties {
+    pub(crate) code: &'static str,
+    pub(crate) severity: Severity,
+    weight: Weight,
+    pub(crate) remedy: &'static str,
+}
+
+impl ReadinessIssue {
+    pub(crate) fn properties(&self) -> IssueProperties {
+        use Severity::{Critical, Hidden, Warning};
+        use Weight::{Failure, Minor, Transient};
+        let (code, severity, weight, remedy) = match self {
+            Self::NoPort { .. } => {
+                ("no_port", Warning, Failure, "add the `[[port]]` to node.toml, or correct its name")
+            }
+            Self::NoCarrier { .. } => ("no_carrier", Warning, Failure, "check the cable and the switch port"),
+            Self::NotForwarding { .. } => {
+                ("not_forwarding", Critical, Failure, "check `dmesg` for NIC driver errors")
+            }
+            Self::NoPacketsReceived { .. } => {
+                ("nothing_heard", Hidden, Transient, "wait for the switch port to start forwarding")
+            }
+            Self::ZoneMismatch { .. } => ("other_zone", Critical, Failure, "correct `zone` in node.toml"),
+            Self::SmallerMtu { .. } => ("shorter_packets", Warning, Minor, "set the same MTU on all nodes"),
+            Self::AddressAssignedLocally { .. } => {
+                ("own_address", Warning, Failure, "remove the address with `ip address del`")
+            }
+            Self::MonitoredNeighbourUnreachable { .. } => {
+                ("no_neighbour", Warning, Failure, "check the neighbour and the link to it")
+            }
+            Self::NoMonitoredRoute { .. } => ("no_monitored_route", Warning, Failure, "restore the route"),
+            Self::NoRoute { .. } => ("no_route", Warning, Minor, "compare `ip route` on the nodes"),
+            Self::NoRouteToHosts { .. } => ("no_way", Warning, Minor, "compare `ip route` on the nodes"),
+            Self::NoNatPorts => ("no_nat_ports", Warning, Transient, "wait for a minute"),
+            Self::VpnGatewayNotRunning => ("no_gateway", Warning, Minor, "run `tidegate gateway show`"),
+            Self::PeerSessionsMissing => {
+                ("no_sessions", Warning, Transient, "check the network between the nodes")
+            }
+            Self::OldPolicy => ("old_policy", Warning, Failure, "run `tidegate cluster status`"),
+            Self::OldLists => {
+                ("old_lists", Warning, Failure, "check the disk and the links to the other members")
+            }
+            Self::RaftStoreFailed => ("no_store", Warning, Minor, "check the disk"),
+            Self::MonitorHoldDown => ("failed_lately", Hidden, Transient, "wait for `hold_s`"),
+            Self::MonitorsFailing { .. } => {
+                ("monitors", Warning, Failure, "run `tidegate status` on the node")
+            }
+            Self::Drained => ("drained", Warning, Failure, "run `tidegate node undrain`"),
+            Self::CannotServeVirtualAddresses => {
+                ("unable", Warning, Failure, "run `tidegate status` on the node")
+            }
+            Self::Other => ("other", Warning, Minor, "run `tidegate status` on the node"),
+        };
+        IssueProperties { code, severity, weight, remedy }
+    }
+
+    /// Returns true if the issue affects a redundancy group's traffic immediately, like a failing monitor.
+    pub fn affects_traffic(&self) -> bool {
+        self.properties().weight == Weight::Failure
+    }
+
+    /// Returns true if the issue normally clears by itself, so that it is worth waiting for.
+    pub fn is_transient(&self) -> bool {
+        self.properties().weight == Weight::Transient
+    }
+
+    /// Returns the name of the interface, if the issue is that an interface carries no traffic.
+    pub(crate) fn failed_port(&self) -> Option<&str> {
+        match self {
+            Self::NoCarrier { port, .. } | Self::NotForwarding { port } => Some(port),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_accepted(&self, accepted_names: &[String]) -> bool {
+        self.accept_command_argument().is_some_and(|name| accepted_names.contains(&name))
+    }
+
+    /// Returns the name with which an operator can accept the issue as an intended difference between nodes
+    /// (`node accept`), or `None` if the issue cannot be accepted.
+    pub fn accept_command_argument(&self) -> Option<String> {
+        Some(match self {
+            ReadinessIssue::ZoneMismatch { port, .. } => format!("zone:{port}"),
+            ReadinessIssue::SmallerMtu { port, .. } => format!("mtu:{port}"),
+            ReadinessIssue::NoRoute { zone, .. } | ReadinessIssue::NoRouteToHosts { zone, .. } => {
+                format!("way:{zone}")
+            }
+            _ => return None,
+        })
+    }
+
+    /// Returns true if `other` is the same issue, ignoring details such as counts and causes. For failing
+    /// monitors, `other` must have at least as many.
+    pub fn is_same_issue(&self, other: &ReadinessIssue) -> bool {
+        match (self, other) {
+            (
+                ReadinessIssue::NoRouteToHosts { zone, .. },
+                ReadinessIssue::NoRouteToHosts { zone: theirs, .. },
+            ) => zone == theirs,
+            (ReadinessIssue::SmallerMtu { port, .. }, ReadinessIssue::SmallerMtu { port: theirs, .. }) => {
+                port == theirs
+            }
+            (ReadinessIssue::NoCarrier { port, .. }, ReadinessIssue::NoCarrier { port: theirs, .. }) => {
+                port == theirs
+            }
+            (
+                ReadinessIssue::MonitorsFailing { count },
+                ReadinessIssue::MonitorsFailing { count: theirs },
+            ) => count <= theirs,
+            _ => self == other,
+        }
+    }
+}
+
+/// Formats the issue as a clause that can follow "not ready for group 1: ". Peers print it too, so it never
+/// says "this node".
+impl fmt::Display for ReadinessIssue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ReadinessIssue::NoPort { port } => {
+                write!(f, "the group requires port {port}, but node.toml has no `[[port]]` with that name")
+            }
+            ReadinessIssue::NoCarrier { port, cause } => write!(f, "port {port} {}", cause.describe()),
+            ReadinessIssue::NotForwarding { port } => write!(f, "port {port} is not forwarding"),
+            ReadinessIssue::NoPacketsReceived { port } => {
+                write!(
+                    f,
+                    "port {port} has received no packets since link-up (the connected switch may not be \
+                     forwarding yet)"
+                )
+            }
+            ReadinessIssue::ZoneMismatch { port, zone, peer_zone } => {
+                write!(f, "port {port} is in zone {zone}, but another node has that port in zone {peer_zone}")
+            }
+            ReadinessIssue::SmallerMtu { port, mtu, peer_mtu } => {
+                write!(f, "port {port} has MTU {mtu}, but another node has MTU {peer_mtu} on that port")
+            }
+            ReadinessIssue::AddressAssignedLocally { address } => write!(
+                f,
+                "virtual address {address} is also assigned to a local interface. The kernel answers for \
+                 this address even when the node is a standby. Remove the address with `ip address del`"
+            ),
+            ReadinessIssue::MonitoredNeighbourUnreachable { address } => {
+                write!(f, "monitored neighbour {address} is unreachable")
+            }
+            ReadinessIssue::NoMonitoredRoute { prefix } => {
+                write!(f, "monitored route {prefix} is missing or has no usable next hop")
+            }
+            ReadinessIssue::NoRoute { prefix, zone, port: Some(port) } => write!(
+                f,
+                "the node is missing a route to {prefix} via port {port} (zone {zone}) that another node has"
+            ),
+            ReadinessIssue::NoRoute { prefix, zone, port: None } => {
+                write!(
+                    f,
+                    "the node has no usable route to {prefix} via zone {zone}, but another node has \
+                     such a route"
+                )
+            }
+            ReadinessIssue::NoRouteToHosts { zone, affected_sessions: sessions, example_host: host } => {
+                write!(
+                    f,
+                    "the node has no route to some hosts in zone {zone}, such as {host}. A takeover would \
+                     break {sessions} of the replicated firewall sessions"
+                )
+            }
+            ReadinessIssue::NoNatPorts => f.write_str(
+                "the node cannot create new source NAT connections yet. Each node needs its own range of \
+                 source ports, and normally gets one within a minute",
+            ),
+            ReadinessIssue::VpnGatewayNotRunning => f.write_str(
+                "the VPN gateway is not running (`tidegate status` on the affected node shows why)",
+            ),
+            ReadinessIssue::PeerSessionsMissing => {
+                f.write_str("firewall sessions from other nodes have not been replicated to the node yet")
+            }
+            ReadinessIssue::OldPolicy => {
+                f.write_str("the cluster's current policy is not active on the node")
+            }
+            ReadinessIssue::OldLists => {
+                f.write_str("the node has missed a change to the blocks or address lists")
+            }
+            ReadinessIssue::RaftStoreFailed => f.write_str(
+                "the node cannot save cluster data to disk, so it receives no policy updates. Check whether \
+                 its disk is full or faulty",
+            ),
+            ReadinessIssue::MonitorHoldDown => f.write_str(
+                "a monitor failed recently and has recovered, but the hold-down time (`hold_s`) has not \
+                 expired yet",
+            ),
+            ReadinessIssue::MonitorsFailing { count: 1 } => f.write_str("a monitor is failing"),
+            ReadinessIssue::MonitorsFailing { count } => write!(f, "{count} monitors are failing"),
+            ReadinessIssue::Drained => f.write_str("the node is drained"),
+            ReadinessIssue::CannotServeVirtualAddresses => f.write_str(
+                "the node cannot serve any of the group's virtual addresses. Check that its node.toml \
+                 lists the group's interfaces, and that the addresses are not also configured in Linux \
+                 (`ip address`)",
+            ),
+            ReadinessIssue::Other => f.write_str(
+                "the node reports a problem that this release does not recognise \
+                 (run `tidegate status` on that node)",
+            ),
+        }
+    }
+}
+
+/// Returns the readiness issues of the failover target that the active node does not have. Issues that both
+/// nodes share do not make a failover worse.
+pub fn new_issues_after_failover(
+    target: &[ReadinessIssue],
+    active: &[ReadinessIssue],
+) -> Vec<ReadinessIssue> {
+    target.iter().filter(|issue| !active.iter().any(|other| issue.is_same_issue(other))).cloned().collect()
+}
+
+/// Like `new_issues_after_failover`, but for a planned switchover. Ignores `Drained`, because a drained node does not
+/// become active anyway, and `MonitorHoldDown`, because the monitor has recovered.
+pub fn new_issues_after_switchover(
+    target: &[ReadinessIssue],
+    active: &[ReadinessIssue],
+) -> Vec<ReadinessIssue> {
+    let mut issues = new_issues_after_failover(target, active);
+    issues.retain(|issue| !matches!(issue, ReadinessIssue::Drained | ReadinessIssue::MonitorHoldDown));
+    issues
+}
+
+/// Joins the issues with semicolons, to form the end of a sentence.
+pub fn describe_issues(issues: &[ReadinessIssue]) -> String {
+    issues.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shared_issues_are_ignored_and_unknown_codes_parse() {
+        let port_down =
+            |port: &str| ReadinessIssue::NoCarrier { port: port.to_owned(), cause: PortDownCause::Unknown };
+        let no_route = |sessions| ReadinessIssue::NoRouteToHosts {
+            zone: "wan".to_owned(),
+            affected_sessions: sessions,
+            example_host: "h".to_owned(),
+        };
+        assert_eq!(
+            new_issues_after_failover(
+                &[port_down("a"), port_down("b"), no_route(3)],
+                &[port_down("b"), no_route(9)]
+            ),
+            [port_down("a")]
+        );
+        assert_eq!(
+            new_issues_after_failover(
+                &[ReadinessIssue::MonitorsFailing { count: 2 }],
+                &[ReadinessIssue::MonitorsFailing { count: 1 }]
+            )
+            .len(),
+            1
+        );
+        let parsed: Vec<ReadinessIssue> =
+            serde_json::from_str(r#"[{"code":"no_carrier","port":"a"},{"code":"later","x":1}]"#).unwrap();
+        assert_eq!(parsed, [port_down("a"), ReadinessIssue::Other]);
+    }
+
+    #[test]
+    fn port_down_cause_is_compatible_across_releases() {
+        #[derive(PartialEq, Debug, Deserialize)]
+        #[serde(tag = "code", rename_all = "snake_case")]
+        enum ReleasedIssue {
+            NoCarrier { port: String },
+        }
+        let starting = ReadinessIssue::NoCarrier { port: "a".to_owned(), cause: PortDownCause::NotOpenedYet };
+        assert_eq!(starting.to_string(), "port a is still being initialised");
+        let sent: String = serde_json::to_string(&starting).unwrap();
+        assert_eq!(
+            serde_json::from_str::<ReleasedIssue>(&sent).unwrap(),
+            ReleasedIssue::NoCarrier { port: "a".to_owned() }
+        );
+        let newer: ReadinessIssue =
+            serde_json::from_str(r#"{"code":"no_carrier","port":"a","cause":"later"}"#).unwrap();
+        assert_eq!(newer.to_string(), "port a is down");
+        assert!(newer.is_same_issue(&starting));
+    }
+}

@@ -1,0 +1,146 @@
+//! The readiness report that nodes exchange about once per second, and the result of comparing the reports.
+
+use crate::issue::{PortDownCause, ReadinessIssue};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The readiness report that members exchange to compare their configuration and state.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct NodeReadiness {
+    pub ports: Vec<PortReadiness>,
+    /// The node's best default routes.
+    #[serde(rename = "routes")]
+    pub default_routes: Vec<ZoneRoute>,
+    /// The node's default routes of any metric, by interface. Release 0.4.0 does not send this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uplinks: Vec<UplinkRoute>,
+    /// The node's other routes through gateways. Release 0.4.0 does not send this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub specific_routes: Vec<ZoneRoute>,
+    /// True if `specific_routes` is empty because the routing table is too large to compare.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub omits_specific_routes: bool,
+    /// The active policy revision.
+    pub policy_revision: Option<u32>,
+    /// Issues that apply to every redundancy group.
+    #[serde(rename = "lacks")]
+    pub issues: Vec<ReadinessIssue>,
+    /// All issues for each redundancy group, by group ID.
+    #[serde(rename = "groups")]
+    pub issues_by_group: BTreeMap<u8, Vec<ReadinessIssue>>,
+    /// Names of the differences between nodes that an operator has accepted on the reporting node with `node
+    /// accept`.
+    #[serde(rename = "accepted")]
+    pub accepted_differences: Vec<String>,
+    /// The node's ability to forward. Older releases do not send this.
+    #[serde(default)]
+    pub fitness: ForwardingFitness,
+    /// Releases up to 0.5.0 do not send this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ranking: Option<Ranking>,
+}
+
+/// A node's ability to forward the traffic that routers send to it, ordered from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ForwardingFitness {
+    /// No issues.
+    #[default]
+    Fit,
+    /// An operator has drained the node.
+    Drained,
+    /// The node is not in sync, or does not have the current policy.
+    #[serde(rename = "behind")]
+    SessionsOrPolicyStale,
+    /// The node has a readiness issue that another node does not have.
+    #[serde(rename = "lacking")]
+    NotReady,
+    /// The node cannot forward at all. Unknown values from a newer release also map to this.
+    #[serde(rename = "unable", other)]
+    CannotForward,
+}
+
+/// The state of one interface in a readiness report.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PortReadiness {
+    pub port: String,
+    pub zone: String,
+    /// True if the interface carries traffic.
+    #[serde(rename = "up")]
+    pub carries_traffic: bool,
+    /// True if `up` is false although the link is up. Release 0.4.0 does not send this.
+    #[serde(rename = "not_forwarding", default)]
+    pub is_up_but_not_forwarding: bool,
+    /// The reason why the interface is down, unless `up` or `not_forwarding` is true. Release 0.4.0 does not
+    /// send this.
+    #[serde(default)]
+    pub down_cause: PortDownCause,
+    pub mtu: Option<u32>,
+}
+
+/// A route and its egress zone.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub struct ZoneRoute {
+    pub prefix: String,
+    pub zone: String,
+}
+
+/// The default routes of one address family through one interface.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct UplinkRoute {
+    pub prefix: String,
+    pub port: String,
+    pub gateway_count: usize,
+}
+
+/// The details by which nodes are ranked beyond their health penalties.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Ranking {
+    /// The interfaces through which some node has had a default route.
+    pub uplink_ports: BTreeSet<String>,
+    /// By group ID.
+    pub groups: BTreeMap<u8, GroupRanking>,
+}
+
+/// A node's own part of its [`CandidateRank`](tidegate_sync::groups::CandidateRank).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct GroupRanking {
+    pub health_penalty: u8,
+    pub spare_uplinks_down: u8,
+    pub has_role_fault: bool,
+}
+
+/// The result of comparing this node with its peers.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct ReadinessComparison {
+    /// This node's readiness issues that are not specific to a group.
+    pub node_wide_issues: Vec<ReadinessIssue>,
+    /// Differences between this node and its peers that an operator has accepted.
+    pub accepted_differences: Vec<ReadinessIssue>,
+    /// The readiness that other nodes last reported, including nodes that have since failed.
+    pub readiness_by_node: BTreeMap<u16, NodeReadiness>,
+    pub nodes_with_recent_report: BTreeSet<u16>,
+    /// Each peer's value of [`tidegate_sync::groups::CandidateRank::missing_default_routes`].
+    pub missing_default_routes_by_node: BTreeMap<u16, i8>,
+    /// This node's interfaces through which some node has had a default route. A failed uplink has no routes, so
+    /// only the history tells it from an inside interface.
+    pub uplink_ports: BTreeSet<String>,
+    /// True once the first comparison with the reachable peers has finished.
+    pub is_first_peer_comparison_done: bool,
+}
+
+/// Returns true if `port`, which has failed, is an uplink, and another uplink works.
+pub(crate) fn is_spare_uplink(
+    port: &str,
+    uplink_ports: &BTreeSet<String>,
+    carries_traffic: impl Fn(&str) -> bool,
+) -> bool {
+    uplink_ports.contains(port) && uplink_ports.iter().any(|other| other != port && carries_traffic(other))
+}
+
+impl NodeReadiness {
+    pub(crate) fn is_spare_uplink(&self, port: &str) -> bool {
+        let carries_traffic = |name: &str| self.ports.iter().any(|it| it.port == name && it.carries_traffic);
+        self.ranking.as_ref().is_some_and(|it| is_spare_uplink(port, &it.uplink_ports, carries_traffic))
+    }
+}
