@@ -10,7 +10,7 @@ use crate::common::cluster::{apply_policy_with_retry, start_cluster};
 use crate::common::ha_pair::{active_node, make_active};
 use crate::common::replication::{start_synced_cluster, wait_in_sync};
 use crate::common::two_providers::{DefaultRoutes, TwoProviders, ZoneLayout};
-use crate::common::{sleep, start_lab, wait_for, wait_until};
+use crate::common::{sleep, wait_for, wait_until};
 use crate::multicast::{MulticastStream, multicast_config, template_session};
 
 fn edit_config(node: LabMember<'_>, edit: impl FnOnce(String) -> String) {
@@ -36,7 +36,7 @@ fn wait_condition(node: LabMember<'_>, code: &str) -> String {
 }
 
 /// Fails if both nodes announce routes although they cannot replicate, if neither does after the remaining node is
-/// drained, or if a node with a mistyped zone attracts traffic.
+/// drained or stopped, or if a node with a failed interface or a mistyped zone attracts traffic.
 #[lab_test]
 fn ecmp_routes_lead_only_to_working_paths() {
     let lab = start_cluster("withdraw", 2, true, |spec| spec.routing = Routing::Ecmp);
@@ -64,6 +64,14 @@ fn ecmp_routes_lead_only_to_working_paths() {
     assert_eq!(nodes[0].metrics().unwrap().sum("tidegate_condition", &labels), Some(1.0));
     exit_code(nodes[0], "node drain");
     wait_announcing([false, true]);
+    nodes[1].terminate().unwrap();
+    assert!(ready_file(nodes[0]).exists(), "node2 stopped before node1 announced its routes");
+    nodes[1].spawn().unwrap();
+    wait_condition(nodes[1], "replication_failed");
+    wait_condition(nodes[0], "replication_failed");
+    lab.unplug(nodes[0], "inside").unwrap();
+    wait_announcing([false, true]);
+    lab.plug(nodes[0], "inside").unwrap();
     lab.heal_links().unwrap();
     assert_eq!(exit_code(nodes[0], "status --require ready --wait 1m"), 0, "a drained node is ready");
     exit_code(nodes[0], "node undrain");
@@ -94,7 +102,8 @@ fn default_route_outranks_backup_line() {
 /// Fails if `status` does not name the machine that occupies a virtual address, or misses an edited configuration.
 #[lab_test]
 fn status_names_occupied_address_and_edited_config() {
-    let lab = start_lab("occupied", |spec| spec.routing = Routing::Virtual);
+    let lab = start_cluster("occupied", 2, false, |spec| spec.routing = Routing::Virtual);
+    lab.member(2).kill().unwrap();
     let (node, address) = (lab.member(1), &lab.plan().gateways.inside.ipv4);
     lab.server().ip(&format!("address add {address}/32 dev eth0")).unwrap();
     restart_with_config(node, |text| text);
@@ -106,6 +115,7 @@ fn status_names_occupied_address_and_edited_config() {
     );
 
     lab.server().ip(&format!("address del {address}/32 dev eth0")).unwrap();
+    lab.member(2).spawn().unwrap();
     edit_config(node, |text| text + "\n[fragments]\n");
     wait_condition(node, "config_edited");
     wait_until("the node is healthy", || exit_code(node, "status") == 0);

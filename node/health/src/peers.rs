@@ -46,13 +46,18 @@ impl PeerView<'_> {
         {
             conditions.push(Condition::Outranked);
         }
-        let own: ForwardingAdvert = self.advert(fitness(conditions));
+        let mut own: ForwardingAdvert = self.advert(fitness(conditions));
+        // No reports cross a failed link, so the summaries must show who can forward more.
+        let loss = |it: ForwardingAdvert| (it.essential_ports_down, it.default_routes == 0);
+        if self.unreplicated().filter_map(|peer| peer.advert).any(|advert| loss(advert) < loss(own)) {
+            own.fitness = own.fitness.max(ForwardingFitness::NotReady as u8);
+        }
         let fitness_of =
             |peer: &Peer<'_>| peer.advert.map(|it| it.fitness).or(peer.report.map(|it| it.fitness as u8));
         if self.live_peers.iter().filter_map(fitness_of).any(|fitness| fitness < own.fitness) {
             conditions.push(Condition::FitterPeer);
         }
-        for peer in self.live_peers.iter().filter(|peer| self.has_link_failed(self.local_id, peer.id)) {
+        for peer in self.unreplicated() {
             conditions.push(Condition::ReplicationFailed { peer: peer.name.clone() });
             if peer
                 .advert
@@ -62,6 +67,12 @@ impl PeerView<'_> {
             }
         }
         own
+    }
+
+    /// Returns true if a peer may have withdrawn its routes in favour of this node.
+    pub fn is_covering_for_peer(&self) -> bool {
+        let mut adverts = self.live_peers.iter().filter_map(|peer| peer.advert);
+        adverts.any(|it| it.failed_replication_links > 0 || it.fitness != ForwardingFitness::Fit as u8)
     }
 
     /// Returns the pairs of live nodes that cannot replicate, in both orders.
@@ -88,6 +99,10 @@ impl PeerView<'_> {
         self.live_peers.iter().filter_map(ports_down).collect()
     }
 
+    fn unreplicated(&self) -> impl Iterator<Item = &Peer<'_>> {
+        self.live_peers.iter().filter(|peer| self.has_link_failed(self.local_id, peer.id))
+    }
+
     /// A link has failed if either side says so, because only the sender notices missing acknowledgements.
     fn has_link_failed(&self, a: u16, b: u16) -> bool {
         let reports_failure = |from: u16, to: u16| match self.live_peers.iter().find(|peer| peer.id == from) {
@@ -112,11 +127,7 @@ impl PeerView<'_> {
                 .filter(|(_, it)| !self.local.is_spare_uplink(&it.port))
                 .count() as u8,
             default_routes: self.local.uplinks.len() as u8,
-            failed_replication_links: self
-                .live_peers
-                .iter()
-                .filter(|peer| self.has_link_failed(self.local_id, peer.id))
-                .count() as u8,
+            failed_replication_links: self.unreplicated().count() as u8,
             is_active_for_a_group: self.is_active,
             unreplicated_peers: self.unreplicated_peers.iter().fold(0, |bits, node| bits | self.bit(*node)),
             ports_down: ports_down.bits(),

@@ -357,6 +357,8 @@ impl GroupElection {
             }
             OperatorRequest::ClearManual(_) if group.winning_claim.active_node == Some(local_id) => {
                 group.adopt_claim(group.winning_claim.next(Some(local_id), ClaimReason::ManualCleared), now);
+                // The role does not change, so this claim must not count as the cause of the next event.
+                group.last_own_claim = group.last_own_claim.and(Some(group.winning_claim));
             }
             OperatorRequest::ForceTakeover(_) => {
                 let claim = ActiveNodeClaim {

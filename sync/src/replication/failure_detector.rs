@@ -322,6 +322,14 @@ impl FailureDetector {
             .collect()
     }
 
+    /// Returns the forwarding advertisements of all running peers. These include a peer that has restarted behind a
+    /// failed link, which [`Self::alive_peers`] omits although that peer counts this node as alive.
+    pub fn forwarding_adverts(&self) -> BTreeMap<u16, ForwardingAdvert> {
+        let named = self.peers.values().flat_map(|peer| &peer.forwarding_adverts).map(|(node, _)| *node);
+        let others = named.filter(|node| *node != self.local_incarnation.node);
+        others.filter_map(|node| Some((node, self.forwarding_advert(node)?))).collect()
+    }
+
     /// Returns a peer's forwarding advertisement. A third member's copy counts only if the peer itself is unreachable.
     pub fn forwarding_advert(&self, node: u16) -> Option<ForwardingAdvert> {
         let is_alive = |peer: &&MonitoredPeer| peer.state == PeerHeartbeatState::Alive;

@@ -34,6 +34,8 @@ pub(crate) struct NodeHealth {
     pub(crate) conditions: Vec<Condition>,
     /// The pairs of live nodes that cannot replicate, in both orders.
     pub(crate) failed_links: BTreeSet<(u16, u16)>,
+    /// True if a peer may have withdrawn its routes in favour of this node.
+    pub(crate) is_covering_for_peer: bool,
     /// `None` on a witness and on a standalone node.
     advert: Option<ForwardingAdvert>,
     ports_down_on_peers: Vec<(u16, PortSet)>,
@@ -123,7 +125,9 @@ fn compare_with_peers(node: &Node, health: &mut NodeHealth) {
     let (local_id, others) = (node.id(), node.other_forwarding_nodes());
     let is_active =
         |id: u16| election.groups.iter().any(|it| election.active_node(it.group, local_id) == Some(id));
-    let live_peers = others.iter().filter(|other| other.is_alive()).map(|other| Peer {
+    let running =
+        others.iter().filter(|it| it.is_alive() || election.forwarding_adverts.contains_key(&it.id));
+    let live_peers = running.map(|other| Peer {
         id: other.id,
         name: other.name.clone(),
         is_active: is_active(other.id),
@@ -142,6 +146,7 @@ fn compare_with_peers(node: &Node, health: &mut NodeHealth) {
     if !comparison.is_first_peer_comparison_done && !view.live_peers.is_empty() {
         health.conditions.push(Condition::FirstComparisonPending);
     }
+    health.is_covering_for_peer = view.is_covering_for_peer();
     health.advert = Some(view.add_conditions(&mut health.conditions));
     (health.failed_links, health.ports_down_on_peers) = (view.failed_links(), view.ports_down_on_peers());
 }

@@ -23,6 +23,8 @@ const READINESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A problem must persist this long before a ready node signals that it is not ready, because a new policy
 /// does not reach all nodes at the same moment.
 const NOT_READY_DEBOUNCE: Duration = Duration::from_secs(1);
+/// Time in which a peer learns that this node is stopping, and writes its own file.
+const PEER_ANNOUNCEMENT_TIME: Duration = Duration::from_millis(1_250);
 /// The start of the file's content, which is followed by the system uptime in seconds.
 const FILE_CONTENT_PREFIX: &str = "ready ";
 
@@ -52,8 +54,11 @@ pub(crate) async fn maintain_ready_file(
             break;
         }
     }
-    // A peer that has left the traffic to this node must announce its routes again.
+    // A peer that has left the traffic to this node must announce its routes first.
     node.is_stopping.store(true, Ordering::Relaxed);
+    if signal.is_ready && health::collect(&node, None).is_covering_for_peer {
+        tokio::time::sleep(PEER_ANNOUNCEMENT_TIME).await;
+    }
     if update_ready_file(&node, &config.file, None).await && signal.is_ready {
         tracing::info!(
             linger_s = config.linger_s,

@@ -147,11 +147,7 @@ impl GroupManager {
             unreachable_quorum_nodes: self.election.unreachable_last_quorum_nodes(view),
             groups: self.election.status().collect(),
             adverts_by_node: view.adverts.iter().map(|(node, adverts)| (*node, adverts.to_vec())).collect(),
-            forwarding_adverts: view
-                .live_peers
-                .iter()
-                .filter_map(|peer| Some((peer.id.node, detector.forwarding_advert(peer.id.node)?)))
-                .collect(),
+            forwarding_adverts: detector.forwarding_adverts(),
             reachable_nodes: view.live_peers.iter().map(|peer| peer.id.node).collect(),
             groups_claimed_by_others: segments
                 .iter()
