@@ -157,6 +157,7 @@ sim: build ## run the cluster, session and redundancy group simulations with SEE
 	target/release/tidegate-lab sim --seeds $(SEEDS)
 	target/release/tidegate-lab sim --sessions --seeds $(SEEDS)
 	target/release/tidegate-lab sim --groups --seeds $(SEEDS)
+	TIDEGATE_SITE_SEEDS=2000 $(CARGO_TESTS) --lib -- generated_sites
 
 drill: build ## run every drill in a lab with traffic, and write target/drill/summary.json
 	$(SUDO) target/release/tidegate-lab drill

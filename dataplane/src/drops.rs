@@ -168,7 +168,8 @@ drop_reasons! {
     /// tunnel or of a connected inside network.
     ReversePath = "reverse_path",
     /// The packet was waiting for a peer to acknowledge its new session (`replication.setup_ack`). Either the
-    /// wait timed out and the policy drops such packets, or the session ended first.
+    /// wait timed out and the policy drops such packets or they are for a tunnel on another node, or the
+    /// session ended first.
     SetupUnacknowledged = "setup_unacknowledged",
     /// Too many packets are already waiting for peers to acknowledge new sessions (`replication.setup_ack`).
     SetupQueueFull = "setup_queue_full",

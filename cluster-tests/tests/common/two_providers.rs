@@ -286,6 +286,10 @@ impl TwoProviders {
         for node in [2, 1].map(|number| self.lab.member(number)) {
             let config: String = std::fs::read_to_string(&node.plan().config_path).unwrap();
             std::fs::write(&node.plan().config_path, format!("{config}{port}")).unwrap();
+            // The flows between the only two hosts must use both providers.
+            for family in ["ipv4", "ipv6"] {
+                node.netns().set_sysctl(&format!("net/{family}/fib_multipath_hash_policy"), "1").unwrap();
+            }
             node.terminate().unwrap();
             node.start(&StopFlag::default()).unwrap();
         }

@@ -2,7 +2,7 @@
 
 use crate::drops::DropReason;
 use crate::engine::Verdict;
-use crate::route::{Egress, EgressId, RouteKey, RouteResolution, RouteSnapshot};
+use crate::route::{Egress, EgressId, RouteResolution, RouteSnapshot};
 
 /// The reason why a packet cannot be forwarded now.
 pub(in crate::engine) enum EgressError {
@@ -10,15 +10,6 @@ pub(in crate::engine) enum EgressError {
     AwaitNeighbour(Verdict),
     /// There is no usable route.
     Drop(DropReason),
-}
-
-/// Looks up the egress for `key` and marks its next hop as in use.
-pub(in crate::engine) fn resolve_egress(
-    routes: &RouteSnapshot,
-    key: &RouteKey,
-    hash: u64,
-) -> Result<(EgressId, Egress), EgressError> {
-    egress_for_route(routes, routes.resolve_route(key, hash))
 }
 
 /// Returns the egress of a resolved route and marks its next hop as in use.

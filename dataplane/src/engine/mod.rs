@@ -44,6 +44,7 @@ pub use crate::table::shard_for_flow_hash;
 pub use ageing::UnansweredFlow;
 pub use alg::{AlgCounters, AlgRefusal, SharedAlgState};
 pub use forwarder::Forwarder;
+pub use forwarder::gateway::gateway_yields_address;
 pub use forwarder::rate_limit::RateLimit;
 pub use forwarder::recent_drops::RecentDrop;
 pub use forwarder::tap::{

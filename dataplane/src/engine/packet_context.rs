@@ -3,7 +3,7 @@
 use crate::addr::{SessionKey, Tuple};
 use crate::names::ZoneId;
 use crate::packet::{L4, Packet, tcp_flags};
-use crate::route::{PortId, RouteKey, flow_hash};
+use crate::route::{PortId, RouteKey, RouteResolution, RouteSnapshot};
 use tidegate_rules::FlowPrefixPositions;
 
 /// A parsed packet with its session key and ingress metadata.
@@ -38,10 +38,10 @@ impl PacketContext {
         RouteKey { src, dst, ingress_port: Some(self.ingress_port) }
     }
 
-    /// Returns the hash that selects the next hop, if the packet is the first of its flow.
+    /// Returns the route that the packet takes if it is the first of its flow.
     #[inline]
-    pub(super) fn flow_hash(&self) -> u64 {
-        flow_hash(&self.tuple)
+    pub(super) fn best_route(&self, routes: &RouteSnapshot) -> RouteResolution {
+        routes.resolve_route(&self.route_key(), routes.flow_hash(&self.tuple))
     }
 
     /// Returns a copy with `tuple`, the result of destination NAT, for the first packet of a flow.

@@ -12,7 +12,7 @@ use crate::group::VirtualAddresses;
 use crate::names::ZoneId;
 use crate::route::{
     NextHop, OfferedHops, PacketTuples, PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot,
-    TUNNEL_PORT, flow_hash, select_by_weight,
+    TUNNEL_PORT, select_by_weight,
 };
 use crate::session::Direction;
 use crate::session::uplink::{SessionUplink, UplinkEntry, UplinkTag};
@@ -75,7 +75,7 @@ impl SessionRouter<'_> {
         let real: Tuple = self.nat.tuple_with_real_addresses(sessions, slot);
         let flow: Flow = Flow {
             key: route_key(&real, direction, ingress_port),
-            hash: flow_hash(&real),
+            hash: self.routes.flow_hash(&real),
             egress_zone: sessions.hot(slot).ingress_zones[direction.opposite()],
             public_source: self.nat.public_source(sessions, slot, direction),
             entry: sessions.uplink_entry(slot),
@@ -153,6 +153,17 @@ impl SessionRouter<'_> {
         Some(self.routes.resolve_hop(hop, key.dst))
     }
 
+    /// Routes a packet of the VPN gateway through the provider of its source address.
+    pub(in crate::engine) fn route_gateway_packet(&self, key: &RouteKey) -> RouteResolution {
+        let ordinary: RouteResolution = self.routes.resolve_route(key, 0);
+        if matches!(ordinary, RouteResolution::Routed { port, next_hop, .. } if self.routes.shares_subnet(port, key.src, next_hop))
+        {
+            return ordinary;
+        }
+        let hop = self.routes.provider_hop(key, key.src, |port| self.is_address_on_port(port.id, key.src));
+        hop.map_or(ordinary, |hop| self.routes.resolve_hop(hop, key.dst))
+    }
+
     fn route_original(&self, flow: &Flow) -> SessionRoute {
         let hops: OfferedHops<'_> = match self.routes.offered_hops(&flow.key) {
             Ok(hops) => hops,
@@ -184,7 +195,13 @@ impl SessionRouter<'_> {
                 hops.select(flow.hash, |hop| has_tag(hop) && fits(hop))
             })
         });
-        let Some(hop) = similar.or_else(|| hops.select(flow.hash, fits)) else {
+        let at_same_provider = || {
+            let [interface, _] = pinned_tags?;
+            self.routes
+                .provider_hop(&flow.key, flow.public_source?, |port| port_tag(port) == interface)
+                .filter(|hop| fits(hop))
+        };
+        let Some(hop) = similar.or_else(|| hops.select(flow.hash, fits)).or_else(at_same_provider) else {
             let is_lost: bool = flow.public_source.is_some_and(|source| {
                 // If the address has disappeared and the uplink has not, waiting for a route is pointless.
                 let is_other_interface: bool =
@@ -194,6 +211,7 @@ impl SessionRouter<'_> {
             return SessionRoute::unpinned(if is_lost { UPLINK_LOST } else { ordinary() });
         };
         let pin: PinStatus = match pinned_tags.and(self.hop_tags(hop)) {
+            tags @ Some(_) if tags == pinned_tags => PinStatus::Followed,
             Some([interface, gateway]) => PinStatus::Moved(SessionUplink::Outbound {
                 interface,
                 gateway,

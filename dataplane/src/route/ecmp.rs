@@ -4,15 +4,25 @@ use super::table::NextHop;
 use crate::addr::{Addr, Tuple};
 use crate::splitmix;
 
-/// Returns the hash that selects a flow's next hop. It has no secret key, so that every node makes the same
-/// choice. `tuple` is the flow's first packet after destination NAT.
+/// The address families whose flows are hashed with their protocol and ports, and not only with their addresses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct PortHashing {
+    pub ipv4: bool,
+    pub ipv6: bool,
+}
+
+impl PortHashing {
+    pub const BOTH: PortHashing = PortHashing { ipv4: true, ipv6: true };
+}
+
 #[inline]
-pub fn flow_hash(tuple: &Tuple) -> u64 {
+pub(super) fn flow_hash(tuple: &Tuple, port_hashing: PortHashing) -> u64 {
+    let includes_ports: bool = if tuple.dst.is_v4() { port_hashing.ipv4 } else { port_hashing.ipv6 };
     let fold =
         |address: Addr| ((address.0 >> 64) as u64).wrapping_mul(splitmix::GOLDEN_GAMMA) ^ address.0 as u64;
     let ports: u64 =
         u64::from(tuple.protocol) << 32 | u64::from(tuple.src_port) << 16 | u64::from(tuple.dst_port);
-    [fold(tuple.src), fold(tuple.dst), ports]
+    [fold(tuple.src), fold(tuple.dst), if includes_ports { ports } else { 0 }]
         .into_iter()
         .fold(0, |hash, word| splitmix::next_output(hash ^ word))
 }

@@ -16,7 +16,7 @@ mod table;
 mod tests;
 mod tunnels;
 
-pub use ecmp::{flow_hash, select_by_weight};
+pub use ecmp::{PortHashing, select_by_weight};
 pub use ipsec::{IpsecDirection, IpsecPolicies, IpsecPolicy, MaskedPort, PacketTuples};
 pub use multicast::{MulticastRoute, MulticastRoutes, PortSet};
 pub use next_hops::OfferedHops;

@@ -1,10 +1,11 @@
 //! Chooses among the next hops that the routing tables offer for a destination.
 
-use super::ecmp::{flow_hash, select_by_weight};
+use super::ecmp::select_by_weight;
 use super::table::{BackupHop, NextHop, Route, RouteMatch};
 use super::{PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT, rules};
 use crate::addr::{Addr, Tuple};
 use crate::drops::DropReason;
+use crate::names::ZoneId;
 
 /// The next hops of all routes for one prefix.
 #[derive(Clone, Copy)]
@@ -73,6 +74,36 @@ impl RouteSnapshot {
         self.hop_on_arrival_port(key, public_source, is_arrival_port)
     }
 
+    /// Returns the next hop through the provider of `public_source`. This is like [`RouteSnapshot::reply_hop`], but
+    /// it only chooses between uplinks, and so never overrides the route through an inside router.
+    pub fn provider_hop(
+        &self,
+        key: &RouteKey,
+        public_source: Addr,
+        is_provider_port: impl Fn(&PortInfo) -> bool,
+    ) -> Option<&NextHop> {
+        if let Some(matched) = self.match_route(key)
+            && !OfferedHops::of_route(matched)?.best.iter().all(|hop| self.is_uplink(matched, hop, key.dst))
+        {
+            return None;
+        }
+        self.hop_on_arrival_port(key, public_source, is_provider_port)
+    }
+
+    /// Returns true if replies to a flow can lead into `zone`. Any next hop of the route back counts, whatever its
+    /// metric, and whether or not its interface is up. If the client addressed `server` as another address,
+    /// `addressed`, the route through that provider counts too.
+    pub fn is_reverse_path_in_zone(&self, client: Addr, server: Addr, addressed: Addr, zone: ZoneId) -> bool {
+        let key = RouteKey { src: server, dst: client, ingress_port: None };
+        let is_in_zone = |port: PortId| self.host_zone_by_port_id(port, client) == Some(zone);
+        !self.is_local_address(client)
+            && (self
+                .offered_hops(&key)
+                .is_ok_and(|hops| hops.all().filter_map(|hop| hop.port).any(is_in_zone))
+                || addressed != server
+                    && self.provider_hop(&key, addressed, |port| is_in_zone(port.id)).is_some())
+    }
+
     /// Returns true if a flow that is translated on arrival at `port` must be refused: reply-to would answer
     /// through that interface, but the client's address belongs to a tunnel or a connected inside network in
     /// another zone. The arguments are those of [`RouteSnapshot::resolve_reply_via`].
@@ -88,12 +119,17 @@ impl RouteSnapshot {
     /// default route.
     fn leads_inside(&self, matched: RouteMatch<'_>, dst: Addr) -> bool {
         let Route::Via(hops) = matched.route else { return false };
-        let has_default_route = |hop: &NextHop| match hop.port {
-            Some(port) => self.default_route_ports.contains(&(port, dst.is_v4())),
+        hops.iter().any(|hop| {
+            hop.port == Some(TUNNEL_PORT) || hop.gateway.is_none() && !self.is_uplink(matched, hop, dst)
+        })
+    }
+
+    /// Returns true if the interface of `hop`, which belongs to the route `matched`, has a default route.
+    fn is_uplink(&self, matched: RouteMatch<'_>, hop: &NextHop, dst: Addr) -> bool {
+        match hop.port {
+            Some(port) => port != TUNNEL_PORT && self.default_route_ports.contains(&(port, dst.is_v4())),
             None => matched.prefix().is_some_and(|prefix| prefix.prefix_len() == 0),
-        };
-        hops.iter()
-            .any(|hop| hop.port == Some(TUNNEL_PORT) || hop.gateway.is_none() && !has_default_route(hop))
+        }
     }
 
     fn hop_on_arrival_port(
@@ -102,7 +138,7 @@ impl RouteSnapshot {
         public_source: Addr,
         is_arrival_port: impl Fn(&PortInfo) -> bool,
     ) -> Option<&NextHop> {
-        let hash: u64 = flow_hash(&Tuple { src: key.dst, dst: public_source, ..Tuple::default() });
+        let hash: u64 = self.flow_hash(&Tuple { src: key.dst, dst: public_source, ..Tuple::default() });
         let is_on_port = |hop: &NextHop| self.usable_port(hop).is_some_and(&is_arrival_port);
         // Two providers can share one interface. The public address then identifies the gateway.
         let is_in_public_subnet = |hop: &NextHop| {

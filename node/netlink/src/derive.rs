@@ -12,7 +12,8 @@ use tidegate_config::{InterfaceSelector, PartialChecksumsConfig, PortConfig};
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::route::{
-    IpsecPolicies, IpsecPolicy, MulticastRoutes, PortId, PortInfo, RouteSnapshot, SnapshotBuilder, TableId,
+    IpsecPolicies, IpsecPolicy, MulticastRoutes, PortHashing, PortId, PortInfo, RouteSnapshot,
+    SnapshotBuilder, TableId,
 };
 
 /// A configured port with its zone resolved to an id.
@@ -49,6 +50,7 @@ pub struct ForwardingState {
     /// Routing tables and rules.
     pub routes: RoutingTables,
     pub ipsec_policies: IpsecPolicies,
+    pub port_hashing: PortHashing,
     /// The node's own addresses, including broadcast and anycast addresses but not loopback addresses.
     pub local_addresses: BTreeSet<Addr>,
     /// The candidate source addresses of each port for NAT and ICMP errors, most preferred first.
@@ -114,6 +116,7 @@ pub fn derive_forwarding_state(
         port_infos,
         routes,
         ipsec_policies: convert_ipsec_policies(kernel, &port_by_ifindex),
+        port_hashing: kernel.port_hashing,
         local_addresses,
         source_addresses: collect_source_addresses(kernel, &port_by_ifindex),
         neighbour_macs,
@@ -164,7 +167,7 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
         builder.add_neighbour(*port, *addr, *mac);
     }
     builder.set_multicast_routes(state.multicast_routes.clone());
-    builder.set_ipsec_policies(state.ipsec_policies.clone());
+    builder.set_ipsec_policies(state.ipsec_policies.clone()).set_port_hashing(state.port_hashing);
     builder.build()
 }
 

@@ -4,7 +4,7 @@ use ipnet::{IpNet, Ipv6Net};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use tidegate_dataplane::addr::Mac;
-use tidegate_dataplane::route::IpsecPolicy;
+use tidegate_dataplane::route::{IpsecPolicy, PortHashing};
 
 /// A snapshot of the links, addresses, routes and neighbours of one network namespace.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -27,6 +27,7 @@ pub struct KernelTables {
     pub neighbours: BTreeMap<(u32, IpAddr), Neighbour>,
     /// The IPsec policies that can apply to transit traffic, oldest first.
     pub ipsec_policies: Vec<KernelIpsecPolicy>,
+    pub port_hashing: PortHashing,
 }
 
 /// An IPsec policy whose interface, if it names one, has not been mapped to a port yet.

@@ -16,6 +16,7 @@
 mod connections;
 mod derive;
 mod error;
+mod hash_policy;
 mod kernel;
 mod mirror;
 mod multicast;

@@ -369,6 +369,7 @@ impl KernelMirror {
             .try_collect()
             .await?;
         self.kernel_tables.rules = read_rules(dump_handle).await?;
+        self.kernel_tables.port_hashing = super::hash_policy::read_port_hashing("/proc/sys/net".as_ref());
         let tables = parse::referenced_tables(&self.kernel_tables.rules);
         self.kernel_tables.routes.clear();
         for request in
@@ -473,6 +474,7 @@ fn next_reconnect_backoff(previous: Duration, uptime: Duration) -> Duration {
 fn is_same_forwarding_state(a: &ForwardingState, b: &ForwardingState) -> bool {
     a.port_infos == b.port_infos
         && a.forwarding_mtus == b.forwarding_mtus
+        && a.port_hashing == b.port_hashing
         && a.routes == b.routes
         && a.ipsec_policies == b.ipsec_policies
         && a.local_addresses == b.local_addresses

@@ -122,6 +122,7 @@ pub(super) fn build_routes(
     generation: u32,
 ) -> Result<Arc<RouteSnapshot>, String> {
     let mut builder: SnapshotBuilder = SnapshotBuilder::new(generation);
+    builder.set_port_hashing(tidegate_dataplane::route::PortHashing::BOTH);
     for (id, name, net) in [(CLIENT_SIDE, "outside", 1), (SERVER_SIDE, "inside", 2)] {
         let mut hops: Vec<NextHop> = vec![add_interface(&mut builder, id, name, names.find_zone(name), net)];
         let mut backups: Vec<BackupHop> = Vec::new();

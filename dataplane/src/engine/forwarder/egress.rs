@@ -70,7 +70,7 @@ impl Forwarder {
         {
             return route;
         }
-        state.routes.resolve_route(&key, ctx.flow_hash())
+        ctx.best_route(&state.routes)
     }
 
     /// Returns the uplink for a new session whose first packet, `data`, leaves on `out_port` through

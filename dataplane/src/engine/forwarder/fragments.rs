@@ -10,7 +10,7 @@
 
 use crate::addr::{SessionKey, Tuple};
 use crate::drops::DropReason;
-use crate::engine::egress::{EgressError, resolve_egress};
+use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict, shard_for_flow_hash};
 use crate::fragment::{DatagramKey, DatagramOutcome, FragmentCache, FragmentPorts, FragmentVerdict};
@@ -94,7 +94,7 @@ impl Forwarder {
         }
         let untracked = Verdict::Drop(DropReason::FragmentUntracked);
         let Err(EgressError::AwaitNeighbour(verdict)) =
-            resolve_egress(&state.routes, &ctx.route_key(), ctx.flow_hash())
+            egress_for_route(&state.routes, ctx.best_route(&state.routes))
         else {
             return untracked;
         };

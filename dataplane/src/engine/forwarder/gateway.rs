@@ -4,26 +4,60 @@
 
 use crate::addr::{Addr, proto};
 use crate::drops::DropReason;
-use crate::engine::egress::{EgressError, resolve_egress};
+use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
-use crate::names::ZoneId;
 use crate::packet::build::{self, IcmpErrorKind};
 use crate::packet::{self, Fragment, L4, Packet, ParseOptions};
-use crate::route::{Egress, QUIC_GATEWAY_PORT, RouteKey, TUNNEL_PORT, WIREGUARD_PORT};
+use crate::route::{Egress, QUIC_GATEWAY_PORT, RouteKey, RouteResolution, TUNNEL_PORT, WIREGUARD_PORT};
+use crate::session::Direction;
+use crate::table::SlotId;
 use crate::time::Now;
 use std::net::IpAddr;
-use tidegate_rules::GatewayListenConfig;
+use tidegate_rules::{GatewayListenConfig, Policy, WireGuardEndpoint};
 
 const ETHERNET_HEADER_LEN: usize = 14;
 const ICMPV6_PACKET_TOO_BIG: u8 = 2;
 
+/// Returns true if the VPN gateway does not listen on a virtual address of its group, because static NAT gives
+/// the address to a host. The gateway keeps its `endpoint`, and the first IPv4 address of each interface.
+pub fn gateway_yields_address(policy: &Policy, address: Addr) -> bool {
+    if !policy.nat_rules().is_some_and(|nat| nat.is_static_public_address(address)) {
+        return false;
+    }
+    let ip: IpAddr = address.to_ip();
+    let endpoint = policy.wireguard().and_then(|settings| settings.endpoint.as_ref());
+    !matches!(endpoint, Some(WireGuardEndpoint::Address(it)) if it.ip() == ip)
+        && policy.groups().iter().map(|group| &group.virtual_addresses).any(|all| {
+            let at: Option<usize> = all.iter().position(|(_, it)| *it == ip);
+            at.is_some_and(|at| all[..at].iter().any(|(port, it)| *port == all[at].0 && it.is_ipv4()))
+        })
+}
+
 /// Returns true if another node handed this packet over for a tunnel that terminates here. That node has
 /// already checked the source zone. Here the packet arrives on the interface between the nodes.
 #[cold]
-pub(super) fn is_relayed_to_local_tunnel(state: &ShardState, ctx: &PacketContext, out_zone: ZoneId) -> bool {
-    let tunnel_zone = || state.routes.host_zone_by_port_id(TUNNEL_PORT, ctx.packet.tuple.dst);
-    state.routes.tunnel_relay_port() == Some(ctx.ingress_port) && tunnel_zone() == Some(out_zone)
+pub(super) fn is_relayed_to_local_tunnel(
+    state: &ShardState,
+    ctx: &PacketContext,
+    slot: SlotId,
+    direction: Direction,
+) -> bool {
+    state.routes.tunnel_relay_port() == Some(ctx.ingress_port)
+        && matches!(
+            state.session_router().current_route(&state.sessions, slot, direction).resolution,
+            RouteResolution::Routed { port: TUNNEL_PORT, .. }
+        )
+}
+
+/// Returns true if this node relays the session's requests through an interface outside the session's source zone.
+/// Without the session, the gateway's node would apply the wrong rules to them.
+pub(super) fn is_relayed_from_other_zone(state: &ShardState, slot: SlotId) -> bool {
+    let route = state.session_router().current_route(&state.sessions, slot, Direction::Original);
+    let zone = state.sessions.hot(slot).ingress_zones[Direction::Original];
+    egress_for_route(&state.routes, route.resolution).is_ok_and(|(_, egress)| {
+        egress.is_relay && state.routes.port(egress.port).is_some_and(|port| port.zone != Some(zone))
+    })
 }
 
 /// Returns true if the packet is an ICMPv6 "packet too big" error about a datagram from the WireGuard port.
@@ -41,11 +75,17 @@ impl Forwarder {
     /// Returns the verdict for a UDP packet addressed to a gateway, or for a "packet too big" error addressed
     /// to WireGuard. Returns `None` for any other packet. A fragment must have the ports of its datagram.
     #[inline]
-    pub(in crate::engine) fn gateway_ingress_verdict(&self, packet: &Packet, now: Now) -> Option<Verdict> {
+    pub(in crate::engine) fn gateway_ingress_verdict(
+        &self,
+        state: &ShardState,
+        packet: &Packet,
+        now: Now,
+    ) -> Option<Verdict> {
         let (binding, tuple) = (self.gateway_binding?, &packet.tuple);
         let is_gateway_port = binding.has_port(tuple.dst_port) && tuple.protocol == proto::UDP;
         if !(is_gateway_port || is_too_big_for_wireguard(packet, binding))
             || !self.is_group_address(binding.group, tuple.dst)
+            || state.policy.as_ref().is_some_and(|policy| gateway_yields_address(policy, tuple.dst))
         {
             return None;
         }
@@ -81,7 +121,8 @@ impl Forwarder {
         if state.policy.as_ref().is_some_and(|policy| policy.is_blocked(dst)) {
             return Verdict::Drop(DropReason::Blocked);
         }
-        let egress = match resolve_egress(&state.routes, &RouteKey { src, dst, ingress_port: None }, 0) {
+        let route = state.session_router().route_gateway_packet(&RouteKey { src, dst, ingress_port: None });
+        let egress = match egress_for_route(&state.routes, route) {
             Ok((_, egress)) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {
                 self.request_neighbour_resolution(state, verdict);

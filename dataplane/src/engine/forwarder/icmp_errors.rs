@@ -41,8 +41,8 @@ impl Forwarder {
             Direction::from_is_reply(hot.is_original_low_to_high() != ctx.is_low_to_high);
         let error_dir: Direction = quoted_dir.opposite();
         let out_zone = hot.ingress_zones[quoted_dir];
-        let is_wrong_zone =
-            hot.ingress_zones[error_dir] != ctx.zone && !is_relayed_to_local_tunnel(state, ctx, out_zone);
+        let is_wrong_zone = hot.ingress_zones[error_dir] != ctx.zone
+            && !is_relayed_to_local_tunnel(state, ctx, slot, error_dir);
         if is_wrong_zone || ctx.packet.tuple.dst != error.quoted_tuple.src {
             return unmatched;
         }

@@ -281,7 +281,7 @@ impl Forwarder {
         if let Some(drop_reason) = self.first_packet_drop_reason(state, ctx) {
             return Err(drop_reason);
         }
-        if fails_reverse_path_check(state, ctx) {
+        if fails_reverse_path_check(state, frame.data(), ctx) {
             return Err(DropReason::ReversePath);
         }
         let is_designated = self.peer_ports.is_designated_node(state, &ctx.tuple, route);
@@ -396,7 +396,7 @@ impl Forwarder {
 
     fn multicast_egress(&self, state: &ShardState, port: PortId, dst_mac: Mac) -> Option<Egress> {
         let info = state.routes.port(port).filter(|info| info.up)?;
-        Some(Egress { port, dst_mac, src_mac: info.mac, mtu: info.mtu, zone: info.zone })
+        Some(Egress { port, dst_mac, src_mac: info.mac, mtu: info.mtu, zone: info.zone, is_relay: false })
     }
 
     fn queue_multicast_copy(&mut self, state: &mut ShardState, ctx: &PacketContext, egress: &Egress) {

@@ -12,7 +12,7 @@ use crate::names::ZoneId;
 use crate::nat::SessionLocation;
 use crate::packet::{L4, Packet};
 use crate::port_blocks::PortBlocks;
-use crate::route::{Egress, PortId, RouteKey, RouteResolution, flow_hash};
+use crate::route::{Egress, PortId, RouteKey, RouteResolution, TUNNEL_PORT};
 use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
@@ -56,7 +56,7 @@ impl NatFlowParams {
         to_zone: ZoneId,
         out_port: PortId,
     ) -> NatFlowParams {
-        let next_hop: Addr = match state.routes.resolve_route(key, flow_hash(tuple)) {
+        let next_hop: Addr = match state.routes.resolve_route(key, state.routes.flow_hash(tuple)) {
             RouteResolution::Routed { next_hop, .. } => next_hop,
             RouteResolution::Drop(_) => key.dst,
         };
@@ -117,8 +117,9 @@ impl Forwarder {
         let Some(nat) = state.nat.nat_rules().filter(|_| ctx.packet.is_v4) else { return Ok(None) };
         let source = self.select_nat_source(state, nat, ctx, params, now)?;
         // Hairpin NAT also needs source NAT, or the server would reply directly to the client on the same
-        // link.
-        let is_hairpin = ctx.has_dnat_tuple() && params.out_port == ctx.ingress_port;
+        // link. Tunnels share an interface, but no link.
+        let is_hairpin =
+            ctx.has_dnat_tuple() && params.out_port == ctx.ingress_port && params.out_port != TUNNEL_PORT;
         let preferred = match &source {
             PostNatSourceAddress::Unchanged
                 if !ctx.has_dnat_tuple() && !nat.targets_published_server(&ctx.tuple) =>

@@ -151,6 +151,7 @@ impl Forwarder {
         let is_early = |policy| {
             reason == DropReason::TcpEarlyData
                 || may_be_nat_reply
+                || self.may_be_unreplicated_prefix_reply(state, ctx)
                 || self.may_await_replicated_session(state, policy, ctx)
         };
         if !may_be_ftp_data && !state.policy.as_ref().is_some_and(|policy| is_early(policy)) {
@@ -210,9 +211,7 @@ impl Forwarder {
         if state.routes.is_local_address(ctx.packet.tuple.dst) {
             return false;
         }
-        let RouteResolution::Routed { port, .. } =
-            state.routes.resolve_route(&ctx.route_key(), ctx.flow_hash())
-        else {
+        let RouteResolution::Routed { port, .. } = ctx.best_route(&state.routes) else {
             return false;
         };
         let Some(to_zone) = state.routes.host_zone_by_port_id(port, ctx.route_key().dst) else {

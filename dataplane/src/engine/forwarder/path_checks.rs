@@ -10,9 +10,14 @@ use crate::route::{PacketTuples, PortId, RouteKey};
 
 /// Returns true if the packet's zone sets `reverse_path`, and the route to its source leads elsewhere.
 #[inline]
-pub(super) fn fails_reverse_path_check(state: &ShardState, ctx: &PacketContext) -> bool {
+pub(super) fn fails_reverse_path_check(state: &ShardState, data: &[u8], ctx: &PacketContext) -> bool {
     state.policy.as_ref().is_some_and(|policy| policy.checks_reverse_path(ctx.zone))
-        && !state.routes.is_reverse_path_in_zone(ctx.tuple.src, ctx.tuple.dst, ctx.zone)
+        && !state.routes.is_reverse_path_in_zone(
+            ctx.tuple.src,
+            ctx.tuple.dst,
+            received_tuple(data, ctx).dst,
+            ctx.zone,
+        )
 }
 
 /// Returns true if a new flow is translated on arrival, and reply-to must not answer it. Its session would

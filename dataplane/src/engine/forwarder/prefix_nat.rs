@@ -1,12 +1,16 @@
 //! Applies IPv6 prefix translation to received and forwarded packets.
 
-use crate::addr::Addr;
+use crate::addr::{Addr, proto};
+use crate::engine::egress::egress_for_route;
 use crate::engine::packet_context::PacketContext;
-use crate::engine::{Frame, ShardState};
+use crate::engine::{Forwarder, Frame, ShardState};
+use crate::names::ZoneId;
 use crate::packet::rewrite::{self, PrefixRewrite};
 use crate::packet::{L4, Packet};
+use crate::route::{PortId, RouteResolution};
 use crate::session::Direction;
 use crate::table::SlotId;
+use tidegate_rules::Action;
 
 /// Reverses IPv6 prefix translation in the parsed headers of a packet to a host's public address. Returns
 /// true if the destination was translated.
@@ -56,5 +60,43 @@ pub(in crate::engine) fn apply_prefix_translation<F: Frame>(
             quoted_packet_addresses,
         };
         rewrite::apply_prefix_translation(frame.data_mut(), &ctx.packet, &prefixes);
+    }
+}
+
+impl Forwarder {
+    /// Returns true if a UDP packet without a session may answer a flow that another node has accepted at a public
+    /// address, and a session of its own would give it another source address or uplink.
+    #[inline]
+    pub(super) fn may_be_unreplicated_prefix_reply(&self, state: &ShardState, ctx: &PacketContext) -> bool {
+        if ctx.packet.is_v4 || ctx.tuple.protocol != proto::UDP || !state.replication.is_enabled() {
+            return false;
+        }
+        let nat =
+            state.nat.nat_rules().filter(|nat| nat.prefix_nat_to_public_zoneless(ctx.tuple.src).is_some());
+        let (Some(nat), Some(policy)) = (nat, &state.policy) else { return false };
+        let permits_request_from = |zone: ZoneId| {
+            let decision = policy.evaluate_with_dnat_flag(zone, ctx.zone, &ctx.tuple.reversed(), true);
+            decision.action == Action::Permit && decision.is_replicated
+        };
+        let route: RouteResolution = ctx.best_route(&state.routes);
+        if let Ok((_, egress)) = egress_for_route(&state.routes, route)
+            && egress.is_relay
+        {
+            return egress.zone.is_some_and(permits_request_from);
+        }
+        state.routes.ports().any(|arrival| {
+            let Some(zone) = arrival.zone else { return false };
+            let Some(public) = nat.prefix_nat_to_public(zone, ctx.tuple.src) else { return false };
+            !matches!(route, RouteResolution::Routed { port, .. } if port == arrival.id)
+                && !self.receives_all_traffic_on(state, arrival.id)
+                && permits_request_from(zone)
+                && state.routes.provider_hop(&ctx.route_key(), public, |port| port.id == arrival.id).is_some()
+        })
+    }
+
+    /// Returns true if the interface has virtual addresses, and this node is active for all of them.
+    fn receives_all_traffic_on(&self, state: &ShardState, port: PortId) -> bool {
+        let mut addresses = state.virtual_addresses.addresses.iter().filter(|it| it.port == port).peekable();
+        addresses.peek().is_some() && addresses.all(|it| self.is_active_for_group(it.group, state.clock))
     }
 }

@@ -158,7 +158,7 @@ impl Forwarder {
         if let Some(fragment) = packet.fragmentation.info() {
             packet.tuple = self.resolve_fragment_tuple(state, frame, &packet, &fragment, zone, now)?;
         }
-        if let Some(verdict) = self.gateway_ingress_verdict(&packet, now) {
+        if let Some(verdict) = self.gateway_ingress_verdict(state, &packet, now) {
             let is_blocked = state.policy.as_ref().is_some_and(|policy| policy.is_blocked(packet.tuple.src));
             return Err(if is_blocked { Verdict::Drop(DropReason::Blocked) } else { verdict });
         }
@@ -252,7 +252,7 @@ impl Forwarder {
         let direction: Direction =
             Direction::from_is_reply(hot.is_original_low_to_high() != ctx.is_low_to_high);
         if hot.ingress_zones[direction] != ctx.zone
-            && !is_relayed_to_local_tunnel(state, ctx, hot.ingress_zones[direction.opposite()])
+            && !is_relayed_to_local_tunnel(state, ctx, slot, direction)
         {
             return Verdict::Drop(DropReason::ZoneMismatch);
         }
@@ -336,6 +336,7 @@ impl Forwarder {
             self.forward_packet(state, frame, ctx, (slot, direction), &egress, nat_rewrite.as_ref());
         if track_result == TrackResult::NeedsAlg
             && direction == Direction::Reply
+            && !egress.is_relay
             && verdict == Verdict::Transmit(egress.port)
         {
             rewrite_ftp_server_address(&state.sessions, &state.nat, frame.data_mut(), ctx, slot);

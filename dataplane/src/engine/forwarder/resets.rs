@@ -103,9 +103,7 @@ impl Forwarder {
         if !is_resettable || state.routes.is_local_address(ctx.tuple.dst) {
             return false;
         }
-        let RouteResolution::Routed { port, .. } =
-            state.routes.resolve_route(&ctx.route_key(), ctx.flow_hash())
-        else {
+        let RouteResolution::Routed { port, .. } = ctx.best_route(&state.routes) else {
             return false;
         };
         let Some(to_zone) = state.routes.host_zone_by_port_id(port, ctx.route_key().dst) else {
@@ -140,7 +138,7 @@ impl Forwarder {
         if segment.flags & (tcp_flags::SYN | tcp_flags::ACK) != tcp_flags::ACK {
             return Ok(());
         }
-        let route: RouteResolution = state.routes.resolve_route(&ctx.route_key(), ctx.flow_hash());
+        let route: RouteResolution = ctx.best_route(&state.routes);
         let egress: Egress = self.generated_packet_egress(state, route)?;
         let Some(mut tuple) = self.predict_nat_tuple(state, ctx, &egress, now) else { return Ok(()) };
         if let Some(nat) = state.nat.nat_rules().filter(|_| !ctx.packet.is_v4) {

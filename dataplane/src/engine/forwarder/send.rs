@@ -36,10 +36,13 @@ impl Forwarder {
             // The session shows the value that the receiver saw.
             state.sessions.cold_mut(slot).tracking_by_direction[direction].mss = max_mss;
         }
-        if let Some(nat_rewrite) = nat_rewrite {
-            packet::rewrite::apply_nat(frame.data_mut(), &ctx.packet, nat_rewrite);
+        // The gateway's node finds the session by the original headers, and translates them itself.
+        if !egress.is_relay {
+            if let Some(nat_rewrite) = nat_rewrite {
+                packet::rewrite::apply_nat(frame.data_mut(), &ctx.packet, nat_rewrite);
+            }
+            apply_prefix_translation(state, frame, ctx, slot, direction);
         }
-        apply_prefix_translation(state, frame, ctx, slot, direction);
         if self.exceeds_mtu(ctx, egress) {
             let verdict = self.send_fragments(state, frame.data(), &ctx.packet, egress);
             if verdict != Verdict::Consumed {

@@ -61,7 +61,8 @@ impl Forwarder {
             return Verdict::Consumed;
         }
         let dnat_destination = state.new_flow_dnat_destination(ctx, now);
-        if state.nat.may_be_unreplicated_nat_reply(&state.routes, ctx, dnat_destination.as_ref())
+        if (state.nat.may_be_unreplicated_nat_reply(&state.routes, ctx, dnat_destination.as_ref())
+            || self.may_be_unreplicated_prefix_reply(state, ctx))
             && self.try_park(state, frame, ctx, DropReason::NatMismatch, now)
         {
             // The packet may be a reply to a flow that another node translated.
@@ -112,7 +113,7 @@ impl Forwarder {
         if state.routes.is_local_address(ctx.tuple.dst) {
             return Some(Verdict::Drop(DropReason::ForThisNode));
         }
-        fails_reverse_path_check(state, ctx).then_some(Verdict::Drop(DropReason::ReversePath))
+        fails_reverse_path_check(state, frame.data(), ctx).then_some(Verdict::Drop(DropReason::ReversePath))
     }
 
     /// Routes a new flow, checks it against the policy, the TTL, the MTU and the session limits, and reserves
@@ -177,7 +178,7 @@ impl Forwarder {
         let alg_source = pinhole_match.as_ref().and_then(|pinhole_match| pinhole_match.active_ftp_source());
         let nat_params = NatFlowParams {
             to_zone,
-            out_port: egress.port,
+            out_port: route_port,
             next_hop,
             alg_source,
             replaced_slot: replaced_session_slot,
@@ -268,8 +269,10 @@ impl Forwarder {
             replaced_id,
             state.clock,
         );
-        if decision.setup_ack != SetupAck::None
-            && let Some(verdict) = self.hold_first_packet(state, frame, ctx, slot, decision.setup_ack, now)
+        // The gateway's node can tell a relayed packet's zone only from its session.
+        let required_ack: SetupAck = if egress.is_relay { SetupAck::All } else { decision.setup_ack };
+        if required_ack != SetupAck::None
+            && let Some(verdict) = self.hold_first_packet(state, frame, ctx, slot, required_ack, now)
         {
             return verdict;
         }

@@ -8,6 +8,7 @@
 //! Nothing is held while no peer is connected. Flows that do not use `setup_ack` pay no extra cost, because a
 //! held session is identified by one flag in the cache line that every packet reads.
 
+use super::gateway::is_relayed_from_other_zone;
 use crate::addr::SessionKey;
 use crate::drops::DropReason;
 use crate::engine::forwarder::packet_queue::{ExceededQueueLimit, IncomingPacket, PacketHandle, PacketQueue};
@@ -118,13 +119,10 @@ impl Forwarder {
             return Some(Verdict::Consumed);
         }
         state.counters.queued_packets.setup_not_held += 1;
-        match settings.setup_ack_on_timeout {
-            SetupAckTimeoutAction::Release => None,
-            SetupAckTimeoutAction::Drop => {
-                state.end_session(slot, EndReason::UnacknowledgedByPeer);
-                Some(Verdict::Drop(DropReason::SetupUnacknowledged))
-            }
-        }
+        self.should_end_unacknowledged_session(state, slot, session_id).then(|| {
+            state.end_session(slot, EndReason::UnacknowledgedByPeer);
+            Verdict::Drop(DropReason::SetupUnacknowledged)
+        })
     }
 
     /// Queues a packet behind the held first packet of its flow, or drops it if it does not fit into the
@@ -243,12 +241,13 @@ impl Forwarder {
     }
 
     /// Returns true if a session that peers did not acknowledge in time must be ended: `setup_ack_on_timeout`
-    /// says to drop, the slot still holds session `id`, and no other node has reported the session.
+    /// says to drop or the VPN gateway needs the session, the slot still holds session `id`,
+    /// and no other node has reported the session.
     fn should_end_unacknowledged_session(&self, state: &ShardState, slot: SlotId, id: SessionId) -> bool {
         let drops_on_timeout = |policy: &std::sync::Arc<tidegate_rules::Policy>| {
             policy.replication().setup_ack_on_timeout == SetupAckTimeoutAction::Drop
         };
-        state.policy.as_ref().is_some_and(drops_on_timeout)
+        (state.policy.as_ref().is_some_and(drops_on_timeout) || is_relayed_from_other_zone(state, slot))
             && state.sessions.cold_lines(slot).id() == id
             && !state.sessions.is_shared_with_peer(slot)
     }

@@ -48,7 +48,7 @@ impl Forwarder {
             Ok(ctx) => ctx,
             Err(verdict) => return verdict,
         };
-        if has_session(state, &ctx, now) || is_new_flow_permitted(state, &ctx, now) {
+        if has_session(state, &ctx, now) || is_new_flow_permitted(state, data, &ctx, now) {
             let kind: IcmpErrorKind =
                 IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(mtu).unwrap_or(u16::MAX) };
             self.send_icmp_error(state, data, &packet, port, kind, now);
@@ -103,18 +103,17 @@ fn has_session(state: &ShardState, ctx: &PacketContext, now: Now) -> bool {
 }
 
 /// Returns true if the packet's flow has a route, and the policy permits it as a new flow.
-fn is_new_flow_permitted(state: &ShardState, ctx: &PacketContext, now: Now) -> bool {
+fn is_new_flow_permitted(state: &ShardState, data: &[u8], ctx: &PacketContext, now: Now) -> bool {
     let dnat_ctx: Option<PacketContext> =
         state.new_flow_dnat_destination(ctx, now).map(|destination| ctx.with_dnat_tuple(destination.tuple));
     let ctx: &PacketContext = dnat_ctx.as_ref().unwrap_or(ctx);
     if ctx.is_nat_undone
         || state.nat.is_snat_address(&state.routes, ctx.tuple.dst)
-        || fails_reverse_path_check(state, ctx)
+        || fails_reverse_path_check(state, data, ctx)
     {
         return false;
     }
-    let RouteResolution::Routed { port, .. } = state.routes.resolve_route(&ctx.route_key(), ctx.flow_hash())
-    else {
+    let RouteResolution::Routed { port, .. } = ctx.best_route(&state.routes) else {
         return false;
     };
     let (Some(policy), Some(to_zone)) =

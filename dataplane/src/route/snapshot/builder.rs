@@ -5,7 +5,7 @@ use crate::addr::{Addr, Mac};
 use crate::route::table::{NextHop, Route, RouteDetails, RouteTable};
 use crate::route::tunnels::{TunnelInfo, TunnelTable};
 use crate::route::{
-    IpsecPolicies, MulticastRoutes, PortId, RoutingAction, RoutingRule, TUNNEL_PORT, TableId,
+    IpsecPolicies, MulticastRoutes, PortHashing, PortId, RoutingAction, RoutingRule, TUNNEL_PORT, TableId,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +37,7 @@ impl SnapshotBuilder {
             tables: Vec::new(),
             default_route_ports: BTreeSet::new(),
             ipsec_policies: IpsecPolicies::default(),
+            port_hashing: PortHashing::default(),
             rules_v4: main_table_rules(Ipv4Net::default().into()),
             rules_v6: main_table_rules(Ipv6Net::default().into()),
             has_rules_matching_ingress_port: false,
@@ -161,7 +162,7 @@ impl SnapshotBuilder {
     /// Adds or replaces a resolved neighbour. Neighbours beyond the limit of 2^24 - 1 are ignored and remain
     /// unresolved.
     pub fn add_neighbour(&mut self, port: PortId, addr: Addr, mac: Mac) -> &mut Self {
-        self.insert_adjacency((port, addr), Adjacency { port, mac, zone: None })
+        self.insert_adjacency((port, addr), Adjacency { port, mac, zone: None, is_relay: false })
     }
 
     /// Adds a neighbour of the virtual interface `port` that is physically reached through the interface
@@ -174,7 +175,7 @@ impl SnapshotBuilder {
         mac: Mac,
     ) -> &mut Self {
         let zone = self.0.port(port).and_then(|port| port.zone);
-        self.insert_adjacency((port, addr), Adjacency { port: physical_port, mac, zone })
+        self.insert_adjacency((port, addr), Adjacency { port: physical_port, mac, zone, is_relay: true })
     }
 
     fn insert_adjacency(&mut self, neighbour: (PortId, Addr), adjacency: Adjacency) -> &mut Self {
@@ -193,6 +194,11 @@ impl SnapshotBuilder {
     /// Adds one of the node's own addresses.
     pub fn local_address(&mut self, addr: Addr) -> &mut Self {
         self.0.local_addresses.insert(addr);
+        self
+    }
+
+    pub fn set_port_hashing(&mut self, port_hashing: PortHashing) -> &mut Self {
+        self.0.port_hashing = port_hashing;
         self
     }
 

@@ -4,11 +4,11 @@ mod builder;
 
 pub use builder::SnapshotBuilder;
 
-use super::ecmp::select_by_weight;
+use super::ecmp::{PortHashing, flow_hash, select_by_weight};
 use super::table::{NextHop, Route, RouteMatch, RouteTable};
 use super::tunnels::{TunnelInfo, TunnelTable};
 use super::{IpsecPolicies, MulticastRoutes, PortId, RouteKey, RoutingRule, TUNNEL_PORT, rules};
-use crate::addr::{Addr, Mac};
+use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
 use ipnet::IpNet;
@@ -45,6 +45,8 @@ pub struct Adjacency {
     /// Egress interface.
     pub port: PortId,
     pub mac: Mac,
+    /// True if the neighbour is the node that terminates the destination's tunnel.
+    pub is_relay: bool,
     /// If set, overrides the interface's zone for destinations reached through this neighbour.
     pub zone: Option<ZoneId>,
 }
@@ -71,6 +73,8 @@ pub struct Egress {
     /// Largest IP packet that can be sent, in bytes: the lower of the interface MTU and the route or tunnel
     /// MTU.
     pub mtu: u32,
+    /// True if the packet goes to the node that terminates the destination's tunnel.
+    pub is_relay: bool,
     /// Destination zone. This is the interface's zone unless the adjacency overrides it.
     pub zone: Option<ZoneId>,
 }
@@ -106,6 +110,7 @@ pub struct RouteSnapshot {
     /// for IPv6.
     pub(super) default_route_ports: BTreeSet<(PortId, bool)>,
     ipsec_policies: IpsecPolicies,
+    port_hashing: PortHashing,
     rules_v4: Vec<RoutingRule>,
     rules_v6: Vec<RoutingRule>,
     has_rules_matching_ingress_port: bool,
@@ -183,6 +188,13 @@ impl RouteSnapshot {
     /// addresses, unless NAT also uses the address and translates the packet.
     pub fn is_local_address(&self, addr: Addr) -> bool {
         self.local_addresses.contains(&addr)
+    }
+
+    /// Returns the hash that selects a flow's next hop. It has no secret key, so that every node makes the same
+    /// choice. `tuple` is the flow's first packet after destination NAT.
+    #[inline]
+    pub fn flow_hash(&self, tuple: &Tuple) -> u64 {
+        flow_hash(tuple, self.port_hashing)
     }
 
     /// Looks up the route and the next hop for a packet.
@@ -267,18 +279,6 @@ impl RouteSnapshot {
         if key.dst.is_v4() { &self.rules_v4 } else { &self.rules_v6 }
     }
 
-    /// Returns true if any next hop of the route from `destination` back to `source` is in `zone`, whatever
-    /// its metric, and whether or not its interface is up.
-    pub fn is_reverse_path_in_zone(&self, source: Addr, destination: Addr, zone: ZoneId) -> bool {
-        let reply_key: RouteKey = RouteKey { src: destination, dst: source, ingress_port: None };
-        let Ok(hops) = self.offered_hops(&reply_key) else { return false };
-        !self.is_local_address(source)
-            && hops
-                .all()
-                .filter_map(|hop| hop.port)
-                .any(|port| self.host_zone_by_port_id(port, source) == Some(zone))
-    }
-
     /// Returns true if a routing rule matches on the ingress interface, so that packets of one flow may take
     /// different routes.
     #[inline]
@@ -297,7 +297,14 @@ impl RouteSnapshot {
             mtu_index => port.mtu.min(*self.route_mtus.get(mtu_index as usize - 1)?),
         };
         let zone = adjacency.zone.or(port.zone);
-        Some(Egress { port: adjacency.port, dst_mac: adjacency.mac, src_mac: port.mac, mtu, zone })
+        Some(Egress {
+            port: adjacency.port,
+            dst_mac: adjacency.mac,
+            src_mac: port.mac,
+            mtu,
+            zone,
+            is_relay: adjacency.is_relay,
+        })
     }
 
     /// Returns the neighbour's MAC address, if it is resolved.

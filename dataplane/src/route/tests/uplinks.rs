@@ -48,7 +48,7 @@ fn flow_hash_spreads_similar_flows() {
             |base, n| Tuple { dst: Addr(base.dst.0 + u128::from(n)), ..base },
         ];
         for (index, vary) in variations.into_iter().enumerate() {
-            let hashes = (0..1000).map(|n| flow_hash(&vary(base, 2 * n)));
+            let hashes = (0..1000).map(|n| ecmp::flow_hash(&vary(base, 2 * n), PortHashing::BOTH));
             let on_first = hashes.filter(|hash| port_for_hash(&snapshot, *hash) == PortId(0)).count();
             assert!((400..600).contains(&on_first), "{src}, variation {index}: {on_first}");
         }
@@ -195,7 +195,7 @@ fn reverse_path_accepts_backup_route() {
     let (mut builder, zone) = (three_port_builder(), crate::names::ZoneId(7));
     builder.port(PortInfo { zone: Some(zone), ..port_info(1, true) });
     let accepts = |builder: &SnapshotBuilder| {
-        builder.clone().build().is_reverse_path_in_zone(addr(CLIENT), addr(SERVER), zone)
+        builder.clone().build().is_reverse_path_in_zone(addr(CLIENT), addr(SERVER), addr(SERVER), zone)
     };
     assert!(!accepts(&builder));
     builder.add_route_details(

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tidegate_dataplane::engine::gateway_yields_address;
 use tidegate_dataplane::route::{RouteKey, RouteResolution, RouteSnapshot};
 use tidegate_gateway::wireguard::UdpEndpoints;
 use tidegate_rules::{Policy, PublicKey, WireGuardEndpoint};
@@ -127,7 +128,8 @@ fn select_wireguard_udp_endpoints(
     let local_addresses = group
         .virtual_addresses
         .iter()
-        .filter(|(_, ip)| ip.is_ipv6() == remote.is_ipv6() && is_not_link_local(ip));
+        .filter(|(_, ip)| ip.is_ipv6() == remote.is_ipv6() && is_not_link_local(ip))
+        .filter(|(_, ip)| !gateway_yields_address(policy, (*ip).into()));
     let (_, ip) = local_addresses.min_by_key(|(port_name, ip)| {
         (rank_local_address(&routes, port_name, *ip, remote.ip()), *port_name == settings.inside_interface)
     })?;

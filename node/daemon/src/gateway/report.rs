@@ -11,6 +11,7 @@ use tidegate_api::{
     GatewaySessions, GatewayStatus, ReasonCount, RevocationStatus, TunnelAppInfo, UsageCounts,
 };
 use tidegate_config::policy::now_unix_s;
+use tidegate_dataplane::engine::gateway_yields_address;
 use tidegate_dataplane::time::Now;
 use tidegate_gateway::federation::{Federation, FederationApp};
 use tidegate_gateway::gauge::PeakGauge;
@@ -125,8 +126,12 @@ impl Gateway {
     pub(crate) fn status(&self, core: &NodeCore, redundancy: &RedundancyState) -> Option<GatewayStatus> {
         let policy = core.policy.active_policy()?.policy.clone();
         let (binding, settings) = (policy.gateway_binding()?, policy.gateway());
-        let addresses =
-            policy.groups().iter().filter(|it| it.id == binding.group).flat_map(|it| &it.virtual_addresses);
+        let addresses = policy
+            .groups()
+            .iter()
+            .filter(|it| it.id == binding.group)
+            .flat_map(|it| &it.virtual_addresses)
+            .filter(|(_, ip)| !gateway_yields_address(&policy, (*ip).into()));
         let addresses_with_port =
             |port: u16| addresses.clone().map(|(_, ip)| SocketAddr::new(*ip, port).to_string()).collect();
         let count = |(reason, count): (&str, u64)| ReasonCount { reason: reason.to_owned(), count };

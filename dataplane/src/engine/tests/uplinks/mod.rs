@@ -5,6 +5,7 @@
 
 mod frames;
 mod ftp_data;
+mod generated;
 mod ipsec;
 mod loss;
 mod network;

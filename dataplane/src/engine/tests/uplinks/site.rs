@@ -6,6 +6,7 @@ use crate::engine::tests::park::drain_outbox;
 use crate::engine::tests::replica::EngineCluster;
 use crate::group::{ActiveGroups, GroupId, VirtualAddress, VirtualAddresses};
 use crate::packet::{L4, Packet};
+use crate::route::PortHashing;
 
 const GROUP: GroupId = GroupId(1);
 
@@ -30,7 +31,7 @@ pub(super) struct Site {
     /// The interface that has no carrier in the snapshots that are installed from now on.
     pub(super) down_port: Option<PortId>,
     layout: ZoneLayout,
-    active_groups: Vec<Arc<ActiveGroups>>,
+    pub(super) active_groups: Vec<Arc<ActiveGroups>>,
     /// The node that is active for the redundancy group, and receives all packets.
     active_node: u16,
     /// The resets and ICMP errors that the nodes have generated.
@@ -101,7 +102,9 @@ impl Site {
     }
 
     pub(super) fn set_routes_on(&mut self, node: u16, best: &[Neighbour], backups: &[Neighbour]) {
-        self.install_snapshot(node, |builder| network::add_default_routes(builder, best, backups));
+        self.install_snapshot(node, |builder| {
+            network::add_default_routes(builder.set_port_hashing(PortHashing::BOTH), best, backups)
+        });
     }
 
     /// Installs a snapshot that has the connected routes, and the routes that `add_routes` adds.

@@ -5,9 +5,7 @@ use tidegate_api::UplinkDetails;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::{Engine, SessionDirectionSnapshot, SessionSnapshot};
 use tidegate_dataplane::names::ZoneId;
-use tidegate_dataplane::route::{
-    PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT, flow_hash,
-};
+use tidegate_dataplane::route::{PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT};
 use tidegate_dataplane::session::Direction;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{NatRules, Policy};
@@ -116,7 +114,8 @@ fn describe_reply_hop(routes: &RouteSnapshot, flow: &RoutedFlow) -> Option<(Hop,
         let remark: &str = "replies leave by the interface on which the connection arrives";
         return Some((Hop::from_resolution(client, resolution)?, remark.to_owned()));
     }
-    let hop: Hop = Hop::from_resolution(client, routes.resolve_route(&key, flow_hash(&flow.post_dnat)))?;
+    let hop: Hop =
+        Hop::from_resolution(client, routes.resolve_route(&key, routes.flow_hash(&flow.post_dnat)))?;
     let is_same_zone: bool =
         routes.host_zone_by_port_id(hop.port, client) == routes.host_zone_by_port_id(flow.ingress, client);
     let consequence: &str =

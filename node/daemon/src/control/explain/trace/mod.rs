@@ -17,7 +17,7 @@ use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{LimitHit, NewFlow};
 use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{
-    PortId, PortInfo, Route, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT, flow_hash,
+    PortId, PortInfo, Route, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT,
 };
 use tidegate_gateway::drops::TunnelDropReason;
 use tidegate_netlink::OwnPacketPath;
@@ -174,10 +174,10 @@ impl FlowTracer<'_> {
             steps.add_step("route", description);
             return Err(steps.end_with_outcome("direct"));
         }
-        self.trace_reverse_path(&post_dnat, from, steps)?;
+        self.trace_reverse_path(&post_dnat, tuple.dst, from, steps)?;
         let key: RouteKey = RouteKey { src: post_dnat.src, dst: post_dnat.dst, ingress_port: Some(ingress) };
         let EgressHop { port, next_hop, zone, mac } =
-            self.trace_egress(&key, flow_hash(&post_dnat), steps)?;
+            self.trace_egress(&key, self.routes.flow_hash(&post_dnat), steps)?;
         let Some(to) = zone.and_then(|zone| self.to_policy_zone_id(zone)) else {
             let description =
                 format!("egress interface {} is not in any zone, so the packet is dropped", port.name);
@@ -243,6 +243,7 @@ impl FlowTracer<'_> {
     fn trace_reverse_path(
         &self,
         post_dnat: &Tuple,
+        addressed: Addr,
         from: ZoneId,
         steps: &mut FlowTrace,
     ) -> Result<(), TraceEndedEarly> {
@@ -252,7 +253,9 @@ impl FlowTracer<'_> {
         let (source, zone_name): (Addr, &str) = (post_dnat.src, self.policy_zone_name(from));
         // The routes use the daemon's zone IDs, which differ from those of a past policy.
         let zone: Option<ZoneId> = self.names.find_zone(zone_name);
-        if zone.is_some_and(|zone| self.routes.is_reverse_path_in_zone(source, post_dnat.dst, zone)) {
+        if zone
+            .is_some_and(|zone| self.routes.is_reverse_path_in_zone(source, post_dnat.dst, addressed, zone))
+        {
             steps.add_step("reverse_path", format!("the route back to {source} leads into zone {zone_name}"));
             return Ok(());
         }
@@ -289,7 +292,7 @@ impl FlowTracer<'_> {
         from: ZoneId,
         steps: &mut FlowTrace,
     ) -> Result<Tuple, TraceEndedEarly> {
-        let nat = self.policy.nat_rules().filter(|_| tuple.dst.is_v4());
+        let nat = self.policy.nat_rules().filter(|_| tuple.dst.is_v4() && !self.is_for_gateway(tuple));
         let is_interface_address =
             nat.is_some_and(|nat| nat.uses_interface_addresses()) && self.routes.is_local_address(tuple.dst);
         let post_dnat = nat
@@ -317,8 +320,8 @@ impl FlowTracer<'_> {
             );
         }
         let post_dnat = post_dnat.or(prefix_translated).unwrap_or(*tuple);
-        if let Some(group) = self.group_with_address(post_dnat.dst) {
-            return Err(self.trace_virtual_address(group, &post_dnat, from, steps));
+        if self.group_with_address(post_dnat.dst).is_some() {
+            return Err(self.trace_virtual_address(&post_dnat, from, steps));
         }
         if nat.is_some_and(|nat| nat.is_snat_address(post_dnat.dst)) {
             let description = format!(
@@ -378,10 +381,9 @@ impl FlowTracer<'_> {
         };
         let via_text = if next_hop == key.dst { String::new() } else { format!(", next hop {next_hop}") };
         let ecmp_text = match self.routes.route(key) {
-            Some(Route::Via(hops)) if hops.len() > 1 => format!(
-                "; the route has {} ECMP next hops, so a flow from another source port may use another one",
-                hops.len()
-            ),
+            Some(Route::Via(hops)) if hops.len() > 1 => {
+                format!("; the route has {} ECMP next hops, so other flows may use another one", hops.len())
+            }
             _ => String::new(),
         };
         let hairpin_text = if Some(port) == key.ingress_port && port != TUNNEL_PORT {

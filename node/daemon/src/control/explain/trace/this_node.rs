@@ -4,6 +4,7 @@ use super::{FlowTrace, FlowTracer, OWN_PACKETS_REFUSED, TraceEndedEarly};
 use crate::control::explain::local_delivery::ServiceVerdict;
 use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
+use tidegate_dataplane::engine::gateway_yields_address;
 use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::route::{PortId, RouteKey, RouteResolution, TUNNEL_PORT};
 use tidegate_gateway::drops::TunnelDropReason;
@@ -148,21 +149,25 @@ impl FlowTracer<'_> {
         self.policy.groups().iter().find(has_address)
     }
 
+    /// Returns true if the VPN gateway takes the packet, which it does before NAT.
+    pub(super) fn is_for_gateway(&self, tuple: &Tuple) -> bool {
+        let listener = self.policy.gateway_binding().zip(self.group_with_address(tuple.dst));
+        listener.is_some_and(|(binding, group)| binding.group == group.id && binding.has_port(tuple.dst_port))
+            && tuple.protocol == proto::UDP
+            && !gateway_yields_address(self.policy, tuple.dst)
+    }
+
     /// Traces a flow that is addressed to a virtual address.
     pub(super) fn trace_virtual_address(
         &self,
-        group: &RedundancyGroup,
         tuple: &Tuple,
         from: ZoneId,
         steps: &mut FlowTrace,
     ) -> TraceEndedEarly {
         let Tuple { src, dst, dst_port, protocol, .. } = *tuple;
-        let is_tunnel = self.policy.gateway_binding().is_some_and(|binding| {
-            binding.group == group.id && binding.has_port(dst_port) && protocol == proto::UDP
-        });
         let is_ping = matches!(protocol, proto::ICMP | proto::ICMPV6) && dst_port == ICMP_ECHO_PSEUDO_PORT;
         let describe = |detail: &str| format!("{dst} is a virtual address, and {detail}");
-        if is_tunnel {
+        if self.is_for_gateway(tuple) {
             return steps
                 .finish_as_local_delivery(describe("the packet goes to the VPN gateway on the active node"));
         }

@@ -175,11 +175,11 @@ fn ecmp_uplink_follows_flow_hash() {
     // Fails if the trace selects the next hop with a different hash than the engine.
     let site = Site::new(SecondProvider::LoadSharing);
     let mut counts = [0; 2];
-    for source_port in 50_000..50_064 {
-        let tuple = tcp("10.0.0.7", source_port, REMOTE_HOST);
+    for host in 10..74 {
+        let tuple = tcp(&format!("10.0.0.{host}"), 50_000, REMOTE_HOST);
         let key = RouteKey { src: tuple.src, dst: tuple.dst, ingress_port: Some(LAN) };
         let RouteResolution::Routed { port, next_hop, .. } =
-            site.routes.resolve_route(&key, flow_hash(&tuple))
+            site.routes.resolve_route(&key, site.routes.flow_hash(&tuple))
         else {
             panic!("no route");
         };

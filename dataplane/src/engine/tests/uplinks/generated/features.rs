@@ -1,0 +1,151 @@
+//! The features that a generated site combines, and the policy and routes that follow from them.
+
+use super::*;
+use crate::route::{RoutingAction, RoutingRule, TableId};
+use crate::splitmix;
+use ipnet::IpNet;
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum Routing {
+    BackupLine,
+    LoadSharing,
+    /// A routing rule sends `HOST` through provider A.
+    RuleForHost,
+    /// A longer prefix leads to `REMOTE` through provider A.
+    RouteForService,
+    /// Provider B has a route only in a table that its addresses select.
+    TableForProvider,
+    OnlyB,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum Event {
+    Nothing,
+    Switchover,
+    ProviderAFails,
+    ProviderAReturns,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Features {
+    pub(super) scenario: Scenario,
+    pub(super) routing: Routing,
+    pub(super) protocol: u8,
+    pub(super) checks_reverse_path: bool,
+    pub(super) is_active_active: bool,
+    /// True if every packet outruns the record of its session.
+    pub(super) is_replication_slow: bool,
+    pub(super) event: Event,
+    /// Decides whose session wins if both nodes create one for a flow.
+    pub(super) gateway_node: u16,
+}
+
+/// Draws the values of the features from a seed.
+pub(super) struct Choices {
+    state: u64,
+    /// The index of each chosen value, and the number of alternatives.
+    pub(super) made: Vec<(usize, usize)>,
+}
+
+impl Choices {
+    pub(super) fn new(seed: u64) -> Choices {
+        Choices { state: seed, made: Vec::new() }
+    }
+
+    fn pick<T: Copy>(&mut self, values: &[T]) -> T {
+        self.state = splitmix::next_output(self.state);
+        let index = self.state as usize % values.len();
+        self.made.push((index, values.len()));
+        values[index]
+    }
+
+    pub(super) fn features(&mut self) -> Features {
+        use {Event::*, Routing::*};
+        Features {
+            scenario: self.pick(&[
+                (OneZone, GROUP_NAT_TO_PROVIDERS, V4),
+                (TwoZones, GROUP_NAT_TO_PROVIDERS, V4),
+                (TwoZones, POOL_NAT, V4),
+                (TwoZones, PREFIX_NAT, V6),
+            ]),
+            routing: self.pick(&[BackupLine, LoadSharing, RuleForHost, RouteForService, TableForProvider]),
+            protocol: self.pick(&[proto::TCP, proto::UDP]),
+            checks_reverse_path: self.pick(&[false, true]),
+            is_active_active: self.pick(&[false, true]),
+            is_replication_slow: self.pick(&[false, true]),
+            event: self.pick(&[Nothing, Switchover, ProviderAFails, ProviderAReturns]),
+            gateway_node: self.pick(&[1, 2]),
+        }
+    }
+}
+
+const GROUP_NAT_TO_PROVIDERS: &str = r#"
+[[source_nat]]
+name = "a"
+to = "outside"
+address = "group"
+[[source_nat]]
+name = "b"
+to = "backup"
+address = "group"
+"#;
+
+const MORE_POLICY: &str = r#"
+[[zone]]
+name = "dmz"
+[[zone]]
+name = "tunnel"
+[[group]]
+id = 2
+addresses = { wan1 = "192.0.2.101", wan2 = "198.51.100.101" }
+[[destination_nat]]
+name = "branch"
+destination = "198.51.100.101"
+protocol = ["tcp", "udp"]
+destination_port = 443
+address = "10.20.0.5"
+"#;
+
+impl Features {
+    pub(super) fn policy(&self) -> String {
+        format!("{BASE_POLICY}{MORE_POLICY}{PORT_FORWARD}{}", self.scenario.1)
+            .replace("[[zone]]", &format!("[[zone]]\nreverse_path = {}", self.checks_reverse_path))
+    }
+}
+
+/// Returns the source addresses that a provider accepts.
+pub(super) fn provider_networks(provider: Neighbour) -> [IpNet; 4] {
+    let networks = match provider {
+        ProviderA => ["192.0.2.0/24", "198.18.1.0/24", "2001:db8:1::/48", "2001:db8:a::/64"],
+        _ => ["198.51.100.0/24", "198.18.2.0/24", "2001:db8:2::/48", "2001:db8:b::/64"],
+    };
+    networks.map(|it| it.parse().unwrap())
+}
+
+impl Routing {
+    pub(super) fn add_routes(self, builder: &mut SnapshotBuilder, family: usize) {
+        match self {
+            Routing::LoadSharing => network::add_default_routes(builder, &[ProviderA, ProviderB], &[]),
+            Routing::TableForProvider => network::add_default_routes(builder, &[ProviderA], &[]),
+            Routing::OnlyB => network::add_default_routes(builder, &[ProviderB], &[]),
+            _ => network::add_default_routes(builder, &[ProviderA], &[ProviderB]),
+        }
+        let via = |provider: Neighbour| Route::Via(vec![provider.next_hop(family)]);
+        if self == Routing::RouteForService {
+            builder.add_route(ip(REMOTE[family]).to_ip().into(), via(ProviderA));
+        }
+        let (sources, provider) = match self {
+            Routing::RuleForHost => (vec![ip(HOST[family]).to_ip().into()], ProviderA),
+            Routing::TableForProvider => (provider_networks(ProviderB).to_vec(), ProviderB),
+            _ => return,
+        };
+        let default = ["0.0.0.0/0", "::/0"][family].parse().unwrap();
+        let lookup = |table, suppress_prefix_len| {
+            RoutingRule::match_all(default, RoutingAction::Lookup { table, suppress_prefix_len })
+        };
+        let by_source = sources.into_iter().map(|from| RoutingRule { from, ..lookup(TableId(1), None) });
+        let rules = [lookup(TableId::MAIN, Some(0))].into_iter().chain(by_source);
+        builder.route_in_table(TableId(1), default, via(provider));
+        builder.set_routing_rules(rules.chain([lookup(TableId::MAIN, None)]));
+    }
+}
