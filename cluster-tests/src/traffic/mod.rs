@@ -70,7 +70,14 @@ pub fn wildcard_address(same_family_as: IpAddr, port: u16) -> SocketAddr {
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
-    socket.bind(&address.into())?;
+    // A child that another thread has forked holds a closed listener open until it executes its program.
+    let started_at = std::time::Instant::now();
+    while let Err(error) = socket.bind(&address.into()) {
+        if error.kind() != io::ErrorKind::AddrInUse || started_at.elapsed().as_secs() >= 2 {
+            return Err(error);
+        }
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
     socket.listen(4096)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())

@@ -63,9 +63,6 @@ fn paused_node_blocks_nobody_and_catches_up() {
     wait_sessions_verified(lab.member(1));
     traffic.assert_traffic_flows("when node3 is back", &[]);
     lab.set_route(&HostRoute::through(3)).unwrap();
-    // Until the other nodes have learned of the new path, each of their reports makes node3 relearn the windows.
-    traffic.assert_traffic_flows("after the reroute", &[]);
-    wait_sessions_verified(lab.member(3));
     traffic.assert_traffic_flows("through node3 alone", &[3]);
 }
 

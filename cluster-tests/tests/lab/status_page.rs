@@ -16,7 +16,7 @@ fn fetch_page(member: LabMember<'_>) -> String {
 /// Returns true if the page shows nonzero traffic for node 1.
 fn shows_traffic(page: &str) -> bool {
     let value = page.split_once("</i>node1 <b>").and_then(|(_, rest)| rest.split_once('<'));
-    value.is_some_and(|(value, _)| !["0", "–"].contains(&value))
+    value.is_some_and(|(value, _)| !value.starts_with("0 ") && !value.starts_with('–'))
 }
 
 /// Fails if a node's page omits another node's graphs or events, if it names an operator without
