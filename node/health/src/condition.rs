@@ -123,7 +123,7 @@ pub(crate) enum Effect {
     /// `/readyz` fails, and the node withdraws its routes in favour of a fitter peer.
     Stale,
     /// Worse than `Stale`, but counts only if the node is outranked.
-    Lacking,
+    WorseThanPeer,
     /// `/readyz` fails, and the node withdraws its routes although it could forward.
     Withdrawn,
     /// `/readyz` fails, and the node withdraws its routes.
@@ -165,7 +165,7 @@ fn reported(
 
 impl Condition {
     pub fn describe(&self) -> Description {
-        use Effect::{CannotForward, Drained, Lacking, NotReady, Nothing, Stale, Withdrawn};
+        use Effect::{CannotForward, Drained, NotReady, Nothing, Stale, Withdrawn, WorseThanPeer};
         use Severity::{Critical, Hidden, Note, Warning};
         match self {
             Self::WorkerDead(worker) => own(
@@ -451,7 +451,7 @@ impl Condition {
                     Some(name) => format!("{issue} (if this is intended, run `tidegate node accept {name}`)"),
                     None => issue.to_string(),
                 };
-                reported(code, if is_duplicate { Hidden } else { severity }, Lacking, &message, remedy)
+                reported(code, if is_duplicate { Hidden } else { severity }, WorseThanPeer, &message, remedy)
             }
             Self::GroupIssue { group, issue } => {
                 let IssueProperties { code, severity, remedy, .. } = issue.properties();

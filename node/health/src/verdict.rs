@@ -15,14 +15,17 @@ pub fn status(conditions: &[Condition]) -> Vec<Description> {
 /// Describes the conditions, apart from the readiness issues of a node that no peer outranks.
 fn in_effect(conditions: &[Condition]) -> impl Iterator<Item = Description> {
     let is_outranked: bool = conditions.contains(&Condition::Outranked);
-    conditions.iter().map(Condition::describe).filter(move |it| it.effect != Effect::Lacking || is_outranked)
+    conditions
+        .iter()
+        .map(Condition::describe)
+        .filter(move |it| it.effect != Effect::WorseThanPeer || is_outranked)
 }
 
 /// Returns the reasons why `/readyz` fails.
 pub fn readiness_problems(conditions: &[Condition]) -> Vec<String> {
     let fails = |it: &Description| match it.effect {
         Effect::Nothing | Effect::Drained => false,
-        Effect::Lacking => it.severity != Severity::Hidden,
+        Effect::WorseThanPeer => it.severity != Severity::Hidden,
         Effect::NotReady | Effect::Stale | Effect::Withdrawn | Effect::CannotForward => true,
     };
     in_effect(conditions).filter(fails).map(|it| it.message).collect()
@@ -34,7 +37,7 @@ pub fn fitness(conditions: &[Condition]) -> ForwardingFitness {
         Effect::Nothing | Effect::NotReady | Effect::Withdrawn => ForwardingFitness::Fit,
         Effect::Drained => ForwardingFitness::Drained,
         Effect::Stale => ForwardingFitness::SessionsOrPolicyStale,
-        Effect::Lacking => ForwardingFitness::NotReady,
+        Effect::WorseThanPeer => ForwardingFitness::NotReady,
         Effect::CannotForward => ForwardingFitness::CannotForward,
     };
     in_effect(conditions).map(level).max().unwrap_or_default()
@@ -53,7 +56,7 @@ pub fn route_withdrawal_reason(conditions: &[Condition]) -> Option<String> {
         Effect::NotReady => is_standalone,
         Effect::Drained => is_standalone || has_fitter_peer,
         Effect::Stale => has_fitter_peer || is_alone && is_out_of_sync,
-        Effect::Lacking => has_fitter_peer || is_alone,
+        Effect::WorseThanPeer => has_fitter_peer || is_alone,
         Effect::Withdrawn | Effect::CannotForward => true,
     };
     let reasons: Vec<String> = in_effect(conditions).filter(withdraws).map(|it| it.message).collect();

@@ -604,7 +604,7 @@ mod tests {
     }
 
     #[test]
-    fn takeovers_are_judged_for_each_group() {
+    fn takeovers_are_evaluated_for_each_group() {
         // Fails if a preemption fails a drill, or if the busiest node of an active/active pair cannot take over.
         use TakeoverExpectation::{Forbidden, Required};
         let mut measurements = passing_measurements();

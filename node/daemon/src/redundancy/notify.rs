@@ -59,7 +59,7 @@ impl NotifiedRoles {
             let (activation, claim) = (status.address_announcement_seq, status.active_node_claim);
             let role: &mut NotifiedRole =
                 self.0.entry(status.group).or_insert(NotifiedRole::UnknownSince(now));
-            let is_news: bool = match *role {
+            let has_changed: bool = match *role {
                 NotifiedRole::Activation(notified) => notified != activation,
                 NotifiedRole::UnknownSince(since) => {
                     activation != 0
@@ -67,7 +67,7 @@ impl NotifiedRoles {
                         || now.ms_since(since) >= INITIAL_ROLE_TIMEOUT_MS
                 }
             };
-            if is_news {
+            if has_changed {
                 *role = NotifiedRole::Activation(activation);
                 notifier.queue_change(status.group, activation != 0, claim.reason);
             }
