@@ -102,7 +102,7 @@ drop_reasons! {
     GatewayFragment = "gateway_fragment",
     /// The ingress interface has no zone, or its zone is not declared in the policy.
     NoZone = "no_zone",
-    /// The packet matches a session, but arrived from a different zone than the session expects.
+    /// The packet matches a session, but comes from or is routed into another zone.
     ZoneMismatch = "zone_mismatch",
     /// There is no route to the destination.
     NoRoute = "no_route",

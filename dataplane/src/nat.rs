@@ -14,6 +14,7 @@
 
 use crate::addr::{Addr, Tuple};
 use crate::full_cone::FullConeTable;
+use crate::provider_activity::ProviderActivity;
 use crate::table::SlotId;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -69,6 +70,7 @@ pub struct ReplyIndex {
     displaced_session_count: AtomicU32,
     /// Full-cone NAT mappings.
     pub(crate) full_cone_mappings: FullConeTable,
+    pub(crate) provider_activity: ProviderActivity,
     /// Bitmap of the UDP ports on which local programs are listening.
     local_udp_port_bitmap: Box<[AtomicU64]>,
 }
@@ -95,6 +97,7 @@ impl ReplyIndex {
             displaced_sessions: Mutex::default(),
             displaced_session_count: AtomicU32::new(0),
             full_cone_mappings: FullConeTable::default(),
+            provider_activity: ProviderActivity::default(),
             local_udp_port_bitmap: (0..1 << 10).map(|_| AtomicU64::new(0)).collect(),
         }
     }
@@ -185,6 +188,16 @@ impl ReplyIndex {
             return None;
         }
         Some(position)
+    }
+
+    /// Prevents reservations of the tuple with this `hash`, without directing replies to the session. Does
+    /// nothing if the buckets are half full, because the index is sized for one entry per session.
+    pub(crate) fn occupy_if_space(&self, hash: u64, location: SessionLocation) {
+        let Some(memory) = self.storage.get() else { return };
+        let buckets: [usize; 2] = memory.candidate_buckets(hash);
+        if memory.entries(buckets).filter(|entry| entry.load(Relaxed) != 0).count() < BUCKET_ENTRIES {
+            memory.insert_entry(buckets, encode_entry(hash, location));
+        }
     }
 
     /// Binds the reserved tuple `nat_tuple` to the session at `location`, so that replies find the session.

@@ -9,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::owner::NodeIncarnation;
-use tidegate_dataplane::session::uplink::SessionUplink;
+use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::frame::parse_frame;
 use tidegate_sync::replication::{
@@ -69,7 +69,7 @@ fn fuzz_batch(items: &[u8]) {
                         .all(|(packets, bytes)| (*packets == 0) == (bytes == 0))
                 );
                 // A node may relay the record, so its own peers must accept the uplink too.
-                assert_eq!(SessionUplink::from_bytes(replica.uplink.to_bytes()), Some(replica.uplink));
+                assert_eq!(SessionPath::from_bytes(replica.path.to_bytes()), Some(replica.path));
                 vec![replica.origin.tuple]
             }
             ReceivedBatchItem::Deletion(deletion) => vec![deletion.tuple],

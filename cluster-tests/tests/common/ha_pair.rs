@@ -37,6 +37,16 @@ pub fn make_active(lab: &TestLab, node: u32) {
     });
 }
 
+/// Like `make_active`, but moves only one of several groups.
+pub fn make_active_for_group(lab: &TestLab, group: u32, node: u32) {
+    let (target, id) = (lab.member(node), group.to_string());
+    wait_until(&format!("node{node} is active for group {group}"), || {
+        target.json(&["cluster", "switchover", "--if-needed", "--group", &id, "--to", target.name()]).is_ok()
+            && (1..=2)
+                .all(|it| lab.member(it).group_view(group).is_ok_and(|view| view.active_node == Some(node)))
+    });
+}
+
 /// The HA pair and its background traffic.
 pub struct HaPair {
     pub streams: [EchoStreams; 2],

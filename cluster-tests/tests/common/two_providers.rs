@@ -134,6 +134,13 @@ impl TwoProviders {
         policy_with_group(self.layout, &format!(", wan2 = [\"{ipv4}\", \"{ipv6}\"]"))
     }
 
+    /// Returns the initial policy with the second provider's addresses in a group of their own.
+    pub fn policy_with_two_groups(&self) -> String {
+        let Provider { public_addresses: [ipv4, _], prefix_next_hop: ipv6, .. } = SECOND_PROVIDER;
+        policy_with_group(self.layout, "")
+            + &format!("[[group]]\nid = 2\naddresses.wan2 = [\"{ipv4}\", \"{ipv6}\"]\n")
+    }
+
     /// Applies a policy, and waits until both nodes enforce it.
     pub fn apply_policy(&self, policy: &str) {
         apply_policy_with_retry(self.lab.member(1), policy);

@@ -18,9 +18,10 @@
 //! | `replication` | The change log, tombstones and per-session replication metadata |
 //! | `ageing` | The pace of the sweep, and flows that expired without a reply |
 //! | `fastpath` | The decision to offload a session to the XDP fast path |
-//! | `uplinks` | The route of a live session, which keeps the session on its uplink |
+//! | `path` | The path of each flow: next hop, uplink and zone |
 //! | `egress` | Route lookup for forwarded packets |
 //! | `io` | Inputs and outputs: frames, verdicts and the outbox |
+//! | `flow_steps` | The decisions about a packet, as `explain` receives them |
 //! | `packet_context` | The state of a packet during batch processing |
 //!
 //! Replication never calls the forwarder. It leaves notifications in the shard state, which the forwarder
@@ -30,19 +31,21 @@ mod ageing;
 mod alg;
 mod egress;
 mod fastpath;
+mod flow_steps;
 mod forwarder;
 mod inspect;
 mod io;
 mod limits;
 mod nat;
+mod path;
 mod replication;
 mod sessions;
 mod state;
-mod uplinks;
 
 pub use crate::table::shard_for_flow_hash;
 pub use ageing::UnansweredFlow;
 pub use alg::{AlgCounters, AlgRefusal, SharedAlgState};
+pub use flow_steps::{FlowOutcome, FlowPrediction, FlowQuery, FlowStep, UplinkRole};
 pub use forwarder::Forwarder;
 pub use forwarder::gateway::gateway_yields_address;
 pub use forwarder::rate_limit::RateLimit;
@@ -70,8 +73,8 @@ pub use sessions::{
 pub use state::ShardState;
 pub use state::counters::{EngineCounters, QueuedPacketCounters};
 pub use state::dummy_sessions::dummy_early_ageout_range_ms;
+pub use state::paths::UPLINK_LOSS_GRACE_MS;
 pub use state::session_events::{SessionEvent, SessionEventKind};
-pub use state::uplinks::UPLINK_LOSS_GRACE_MS;
 
 use crate::fragment::FragmentConfig;
 use crate::route::RouteSnapshot;

@@ -1,10 +1,12 @@
 //! Per-packet state that the stages of batch processing share.
 
-use crate::addr::{SessionKey, Tuple};
+use crate::addr::{Addr, SessionKey, Tuple};
 use crate::names::ZoneId;
 use crate::packet::{L4, Packet, tcp_flags};
 use crate::route::{PortId, RouteKey, RouteResolution, RouteSnapshot};
 use tidegate_rules::FlowPrefixPositions;
+
+const IPV6_DESTINATION_OFFSET: usize = 24;
 
 /// A parsed packet with its session key and ingress metadata.
 pub(super) struct PacketContext {
@@ -42,6 +44,21 @@ impl PacketContext {
     #[inline]
     pub(super) fn best_route(&self, routes: &RouteSnapshot) -> RouteResolution {
         routes.resolve_route(&self.route_key(), routes.flow_hash(&self.tuple))
+    }
+
+    /// Returns the zone into which `best_route` leads.
+    pub(super) fn best_egress_zone(&self, routes: &RouteSnapshot) -> Option<ZoneId> {
+        let RouteResolution::Routed { port, .. } = self.best_route(routes) else { return None };
+        routes.host_zone_by_port_id(port, self.route_key().dst)
+    }
+
+    /// Returns the destination of a request before prefix translation and destination NAT.
+    #[inline]
+    pub(super) fn addressed(&self, frame: &[u8]) -> Addr {
+        let on_wire = || {
+            frame.get(usize::from(self.packet.l3_offset) + IPV6_DESTINATION_OFFSET..)?.first_chunk().copied()
+        };
+        self.is_prefix_translated.then(on_wire).flatten().map_or(self.packet.tuple.dst, Addr::from_v6)
     }
 
     /// Returns a copy with `tuple`, the result of destination NAT, for the first packet of a flow.

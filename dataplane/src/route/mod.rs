@@ -19,7 +19,7 @@ mod tunnels;
 pub use ecmp::{PortHashing, select_by_weight};
 pub use ipsec::{IpsecDirection, IpsecPolicies, IpsecPolicy, MaskedPort, PacketTuples};
 pub use multicast::{MulticastRoute, MulticastRoutes, PortSet};
-pub use next_hops::OfferedHops;
+pub use next_hops::{OfferedHops, RouteScope};
 pub use rules::{RouteKey, RoutingAction, RoutingRule};
 pub use snapshot::{Adjacency, Egress, EgressId, PortInfo, RouteResolution, RouteSnapshot, SnapshotBuilder};
 pub use table::{BackupHop, NextHop, Route, RouteDetails};

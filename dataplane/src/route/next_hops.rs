@@ -7,19 +7,55 @@ use crate::addr::{Addr, Tuple};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
 
+/// Prefixes up to this length serve as default routes, as `128.0.0.0/1` and `2000::/3` do.
+const DEFAULT_PREFIX_LEN_MAX: u8 = 3;
+
+/// How widely a route exposes its packets, from the narrowest scope to the widest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum RouteScope {
+    /// No route is known to have led into the host's zone.
+    #[default]
+    Unknown = 0,
+    Tunnel = 1,
+    Specific = 2,
+    Default = 3,
+}
+
+impl RouteScope {
+    /// All scopes, indexed by discriminant.
+    pub const ALL: [RouteScope; 4] = [Self::Unknown, Self::Tunnel, Self::Specific, Self::Default];
+}
+
 /// The next hops of all routes for one prefix.
 #[derive(Clone, Copy)]
 pub struct OfferedHops<'a> {
     /// The next hops of the route with the lowest metric.
     pub best: &'a [NextHop],
     backups: &'a [BackupHop],
+    is_default: bool,
 }
 
 impl<'a> OfferedHops<'a> {
     /// Returns `None` if the best route does not forward.
     fn of_route(matched: RouteMatch<'a>) -> Option<OfferedHops<'a>> {
         let Route::Via(best) = matched.route else { return None };
-        Some(OfferedHops { best, backups: matched.details().map_or(&[], |details| &details.backups) })
+        Some(OfferedHops {
+            best,
+            backups: matched.details().map_or(&[], |details| &details.backups),
+            is_default: matched.prefix().is_some_and(|prefix| prefix.prefix_len() <= DEFAULT_PREFIX_LEN_MAX),
+        })
+    }
+
+    pub fn without_backups(self) -> OfferedHops<'a> {
+        OfferedHops { backups: &[], ..self }
+    }
+
+    pub fn scope_of(self, hop: &NextHop) -> RouteScope {
+        match hop.port {
+            Some(TUNNEL_PORT) => RouteScope::Tunnel,
+            _ if self.is_default => RouteScope::Default,
+            _ => RouteScope::Specific,
+        }
     }
 
     /// Returns the next hops of all routes, lowest metric first.
@@ -113,6 +149,11 @@ impl RouteSnapshot {
         let zone_of = |port: PortId| self.host_zone_by_port_id(port, key.dst);
         ordinary.all().all(|hop| hop.port.and_then(zone_of) != zone_of(port))
             && self.hop_on_arrival_port(key, public_source, |candidate| candidate.id == port).is_some()
+    }
+
+    /// Returns true if the packet's best route leads into a tunnel or a connected inside network.
+    pub fn is_routed_inside(&self, key: &RouteKey) -> bool {
+        self.match_route(key).is_some_and(|matched| self.leads_inside(matched, key.dst))
     }
 
     /// Returns true if the route to `dst` is a tunnel route, or a connected network on an interface without a

@@ -11,6 +11,8 @@ pub mod cold_flag {
     pub const ALG_CHILD: u8 = 1;
     /// The session is a multicast session, whose packets are copied to a set of egress interfaces (J13).
     pub const MULTICAST: u8 = 1 << 1;
+    /// The session's original tuple is in the reply index, so that no other flow is translated to it.
+    pub const OCCUPIES_ORIGINAL_TUPLE: u8 = 1 << 2;
     /// The session is an FTP control connection, which the ALG inspects (J12).
     pub const ALG_CONTROL: u8 = 1 << 3;
     /// The policy rejects the session or its uplink has failed, and its deletion waits for neighbour

@@ -6,7 +6,7 @@
 
 use super::EndReason;
 use super::record::{DirectionState, SessionId};
-use super::uplink::SessionUplink;
+use super::uplink::SessionPath;
 use crate::addr::{Addr, Tuple};
 use crate::names::{AppId, RuleId, ZoneId};
 
@@ -124,8 +124,8 @@ pub struct SessionRecord {
     pub forwarded_packets: [u64; 2],
     /// Bytes (IP length) that the sending node itself forwarded, per direction.
     pub forwarded_bytes: [u64; 2],
-    /// The session's uplink. It is [`SessionUplink::Unpinned`] in all records below cluster format 7.
-    pub uplink: SessionUplink,
+    /// The session's path. It is [`SessionPath::UNKNOWN`] in all records below cluster format 7.
+    pub path: SessionPath,
 }
 
 /// An idle timeout that a session keeps until its next packet, although the active policy has a shorter one

@@ -1,9 +1,11 @@
-//! The uplink that a session is pinned to (`docs/internals/sessions.md#uplinks`).
+//! The path of a session: the uplink that it is pinned to, and the kinds of its routes
+//! (`docs/internals/sessions.md#uplinks`).
 //!
 //! Interface IDs differ between nodes, and a gateway address takes 16 bytes. A session therefore stores short
 //! hashes of both, which only have to distinguish the few next hops that one route offers.
 
 use crate::addr::Addr;
+use crate::route::RouteScope;
 use crate::splitmix;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -38,12 +40,7 @@ pub enum SessionUplink {
     #[default]
     Unpinned,
     /// The original direction leaves by this next hop.
-    Outbound {
-        interface: UplinkTag,
-        gateway: UplinkTag,
-        /// How often the session has changed its next hop. Between nodes, the higher count wins.
-        moves: u8,
-    },
+    Outbound { interface: UplinkTag, gateway: UplinkTag },
     /// The destination was translated on arrival, so replies leave by the arrival interface.
     Inbound {
         interface: UplinkTag,
@@ -52,65 +49,86 @@ pub enum SessionUplink {
     },
 }
 
-impl SessionUplink {
-    pub const ENCODED_LEN: usize = 6;
+/// The replicated part of a session's routing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SessionPath {
+    pub uplink: SessionUplink,
+    /// The scopes of the routes to the initiator and to the responder.
+    pub scopes: [RouteScope; 2],
+    /// How often the path or the zones have changed. Between nodes, the higher count wins.
+    pub moves: u8,
+}
 
-    /// Encodes the uplink for the session table and for replication: the kind, the number of moves, and two
-    /// little-endian tags.
+impl SessionPath {
+    pub const ENCODED_LEN: usize = 6;
+    /// The path in a record that has none.
+    pub const UNKNOWN: SessionPath = SessionPath::with_uplink(SessionUplink::Unpinned, 0);
+
+    pub const fn with_uplink(uplink: SessionUplink, moves: u8) -> SessionPath {
+        SessionPath { uplink, scopes: [RouteScope::Unknown; 2], moves }
+    }
+
+    /// Returns the part of the path that cluster format 7 can express.
+    pub fn in_format_7(self) -> SessionPath {
+        let counts_moves: bool = matches!(self.uplink, SessionUplink::Outbound { .. });
+        SessionPath::with_uplink(self.uplink, if counts_moves { self.moves } else { 0 })
+    }
+
+    /// Encodes the path for the session table and for replication: two bits each for the kind of uplink and
+    /// the scopes, then the number of moves, and two little-endian tags.
     #[inline]
     pub fn to_bytes(self) -> [u8; Self::ENCODED_LEN] {
-        let (kind, moves, tags): (u8, u8, [UplinkTag; 2]) = match self {
-            SessionUplink::Unpinned => (0, 0, [UplinkTag::NONE; 2]),
-            SessionUplink::Outbound { interface, gateway, moves } => (1, moves, [interface, gateway]),
-            SessionUplink::Inbound { interface, public_prefix } => (2, 0, [interface, public_prefix]),
+        let (kind, tags): (u8, [UplinkTag; 2]) = match self.uplink {
+            SessionUplink::Unpinned => (0, [UplinkTag::NONE; 2]),
+            SessionUplink::Outbound { interface, gateway } => (1, [interface, gateway]),
+            SessionUplink::Inbound { interface, public_prefix } => (2, [interface, public_prefix]),
         };
         let [[a, b], [c, d]]: [[u8; 2]; 2] = tags.map(|tag| tag.0.to_le_bytes());
-        [kind, moves, a, b, c, d]
+        [kind | (self.scopes[0] as u8) << 2 | (self.scopes[1] as u8) << 4, self.moves, a, b, c, d]
     }
 
-    /// Returns `None` for bytes that [`SessionUplink::to_bytes`] never produces.
+    /// Returns `None` for bytes that [`SessionPath::to_bytes`] never produces.
     #[inline]
-    pub fn from_bytes(bytes: [u8; Self::ENCODED_LEN]) -> Option<SessionUplink> {
+    pub fn from_bytes(bytes: [u8; Self::ENCODED_LEN]) -> Option<SessionPath> {
         let tag = |at: usize| UplinkTag(u16::from_le_bytes([bytes[at], bytes[at + 1]]));
-        match bytes {
-            [0, 0, 0, 0, 0, 0] => Some(SessionUplink::Unpinned),
-            [1, moves, ..] => Some(SessionUplink::Outbound { interface: tag(2), gateway: tag(4), moves }),
-            [2, 0, ..] => Some(SessionUplink::Inbound { interface: tag(2), public_prefix: tag(4) }),
-            _ => None,
-        }
+        let uplink: SessionUplink = match bytes[0] & !SCOPE_BITS {
+            0 if bytes[2..] == [0; 4] => SessionUplink::Unpinned,
+            1 => SessionUplink::Outbound { interface: tag(2), gateway: tag(4) },
+            2 => SessionUplink::Inbound { interface: tag(2), public_prefix: tag(4) },
+            _ => return None,
+        };
+        let scopes = [2, 4].map(|shift: u8| RouteScope::ALL[usize::from(bytes[0] >> shift & 3)]);
+        Some(SessionPath { uplink, scopes, moves: bytes[1] })
     }
 
-    /// Returns true if `reported`, from a peer's record, replaces this uplink. If two nodes have moved a
+    /// Returns true if `reported`, from a peer's record, replaces this path. If two nodes have moved a
     /// session equally often, the node that saw the later packet wins.
-    pub fn yields_to(self, reported: SessionUplink, peer_has_later_packet: bool) -> bool {
-        match (self, reported) {
-            _ if self == reported => false,
-            (SessionUplink::Unpinned, _) => true,
-            (SessionUplink::Outbound { moves: own, .. }, SessionUplink::Outbound { moves, .. }) => {
-                moves > own || moves == own && peer_has_later_packet
-            }
-            _ => false,
+    pub fn yields_to(self, reported: SessionPath, peer_has_later_packet: bool) -> bool {
+        match (self.moves, reported.moves) {
+            (0, 0) => self.uplink == SessionUplink::Unpinned && reported.uplink != SessionUplink::Unpinned,
+            (own, moves) => moves > own || moves == own && peer_has_later_packet,
         }
     }
 }
 
-/// A session's uplink as the session table stores it, together with what this node knows about its routes.
+/// A session's path as the session table stores it, together with what this node knows about its routes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct UplinkEntry {
-    /// The encoded [`SessionUplink`]. The first byte also holds `WAS_OFFERED` and `IS_LOST`.
-    encoded: [u8; SessionUplink::ENCODED_LEN],
+    /// The encoded [`SessionPath`]. The first byte also holds `WAS_OFFERED` and `IS_LOST`.
+    encoded: [u8; SessionPath::ENCODED_LEN],
     /// The low bits of the time in milliseconds at which the uplink was lost. Valid only with `IS_LOST`.
     lost_at_ms: u16,
 }
 
+const SCOPE_BITS: u8 = 0b11_1100;
 const WAS_OFFERED: u8 = 1 << 6;
 const IS_LOST: u8 = 1 << 7;
 
 impl UplinkEntry {
     #[inline]
-    pub fn new(uplink: SessionUplink, was_offered: bool) -> UplinkEntry {
-        let mut entry: UplinkEntry = UplinkEntry { encoded: uplink.to_bytes(), lost_at_ms: 0 };
+    pub fn new(path: SessionPath, was_offered: bool) -> UplinkEntry {
+        let mut entry: UplinkEntry = UplinkEntry { encoded: path.to_bytes(), lost_at_ms: 0 };
         if was_offered {
             entry.mark_offered();
         }
@@ -118,9 +136,14 @@ impl UplinkEntry {
     }
 
     #[inline]
-    pub fn uplink(mut self) -> SessionUplink {
+    pub fn path(mut self) -> SessionPath {
         self.encoded[0] &= !(WAS_OFFERED | IS_LOST);
-        SessionUplink::from_bytes(self.encoded).unwrap_or_default()
+        SessionPath::from_bytes(self.encoded).unwrap_or_default()
+    }
+
+    #[inline]
+    pub fn uplink(self) -> SessionUplink {
+        self.path().uplink
     }
 
     /// Returns true if this node has had a route over the uplink for this session.
@@ -157,8 +180,9 @@ impl UplinkEntry {
 mod tests {
     use super::*;
 
-    fn outbound(gateway: u16, moves: u8) -> SessionUplink {
-        SessionUplink::Outbound { interface: UplinkTag(0x0102), gateway: UplinkTag(gateway), moves }
+    fn outbound(gateway: u16, moves: u8) -> SessionPath {
+        let uplink = SessionUplink::Outbound { interface: UplinkTag(0x0102), gateway: UplinkTag(gateway) };
+        SessionPath { uplink, scopes: [RouteScope::Tunnel, RouteScope::Default], moves }
     }
 
     // Nodes of different releases compare tags, so a changed hash would unpin every session in an upgrade.
@@ -173,7 +197,7 @@ mod tests {
         let mut entry = UplinkEntry::new(outbound(7, 255), true);
         assert_eq!(entry.mark_lost(65_000, 100), 100);
         assert_eq!(entry.mark_lost(67_000, 0), 2_100);
-        assert_eq!(entry.uplink(), outbound(7, 255));
+        assert_eq!(entry.path(), outbound(7, 255));
     }
 
     #[test]
@@ -182,6 +206,6 @@ mod tests {
         assert!(!outbound(1, 1).yields_to(outbound(2, 0), true));
         assert!(outbound(1, 1).yields_to(outbound(2, 1), true));
         assert!(!outbound(1, 1).yields_to(outbound(2, 1), false));
-        assert!(!outbound(1, 0).yields_to(SessionUplink::Unpinned, true));
+        assert!(!outbound(1, 0).yields_to(SessionPath::UNKNOWN, true));
     }
 }

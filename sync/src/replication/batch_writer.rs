@@ -15,7 +15,7 @@ use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::replica::{
     DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionRecord,
 };
-use tidegate_dataplane::session::uplink::SessionUplink;
+use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_dataplane::time::Now;
 
 /// Builds the numbered batches of one stream, and tracks the names that the receiver already knows. Each
@@ -266,7 +266,7 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>, format: Format)
         age_ms,
         forwarded_packets,
         forwarded_bytes,
-        uplink,
+        path,
     } = *replica;
     let header = WireSessionHeader {
         id: origin.id.into(),
@@ -283,8 +283,8 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>, format: Format)
         [forwarded_packets[0], forwarded_packets[1], forwarded_bytes[0], forwarded_bytes[1]];
     let (superseded_session, parent_session) = (origin.superseded_session, origin.alg_parent);
     let nat_endpoints = origin.nat_endpoints.map(wire_nat_endpoints);
-    let sends_uplink: bool =
-        format >= Format::FIRST_WITH_SESSION_UPLINKS && uplink != SessionUplink::Unpinned;
+    let path: SessionPath = if format < Format::FIRST_WITH_ZONE_CHANGES { path.in_format_7() } else { path };
+    let sends_uplink: bool = format >= Format::FIRST_WITH_SESSION_UPLINKS && path != SessionPath::UNKNOWN;
     WireSession {
         header,
         tuple,
@@ -294,7 +294,7 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>, format: Format)
         parent_session,
         nat_endpoints,
         packet_and_byte_counts,
-        uplink: sends_uplink.then(|| uplink.to_bytes()),
+        uplink: sends_uplink.then(|| path.to_bytes()),
     }
 }
 

@@ -9,7 +9,7 @@
 use super::frame::FrameError;
 use tidegate_dataplane::session::record::{DirectionState, SessionId};
 use tidegate_dataplane::session::replica::{DeletionClaim, ParentSession, PolicyVersion};
-use tidegate_dataplane::session::uplink::SessionUplink;
+use tidegate_dataplane::session::uplink::SessionPath;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -114,8 +114,8 @@ pub(super) struct WireSession<A> {
     pub(super) nat_endpoints: Option<WireNatEndpoints>,
     /// Packet counts of both directions, then byte counts of both directions.
     pub(super) packet_and_byte_counts: [u64; 4],
-    /// The encoded [`SessionUplink`] of a pinned session. Since format 7.
-    pub(super) uplink: Option<[u8; SessionUplink::ENCODED_LEN]>,
+    /// The encoded [`SessionPath`], if it is known. Since format 7.
+    pub(super) uplink: Option<[u8; SessionPath::ENCODED_LEN]>,
 }
 
 /// Addresses and ports of the original direction after NAT.
@@ -336,7 +336,7 @@ impl<A: FromBytes + IntoBytes + Unaligned + Immutable> WireSession<A> {
         } else {
             read_record::<[U32; 4]>(bytes)?.map(|n| u64::from(n.get()))
         };
-        let uplink: Option<[u8; SessionUplink::ENCODED_LEN]> =
+        let uplink: Option<[u8; SessionPath::ENCODED_LEN]> =
             if is_pinned { Some(read_record(bytes)?) } else { None };
         let seen_directly_by_direction = [has_flag(flag::SEEN_ORIGINAL), has_flag(flag::SEEN_REPLY)];
         Ok(WireSession {

@@ -20,7 +20,7 @@ use tidegate_dataplane::session::replica::{
     RetainedIdleTimeout, SessionOrigin, SessionRecord, SessionSummary,
 };
 use tidegate_dataplane::session::tcp::track_flag;
-use tidegate_dataplane::session::uplink::{SessionUplink, UplinkTag};
+use tidegate_dataplane::session::uplink::{SessionPath, SessionUplink, UplinkTag};
 use tidegate_dataplane::time::Now;
 use tidegate_snapshots::Snapshot;
 
@@ -75,7 +75,7 @@ fn add_batches(snapshot: &mut Snapshot) {
         age_ms: 22,
         forwarded_packets: [23, 24],
         forwarded_bytes: [25, 26],
-        uplink: SessionUplink::Unpinned,
+        path: SessionPath::UNKNOWN,
     };
     let full = SessionRecord {
         origin: SessionOrigin {
@@ -104,13 +104,19 @@ fn add_batches(snapshot: &mut Snapshot) {
             .add_session(&SessionRecord { origin: SessionOrigin { tuple: ipv6, ..origin }, ..plain }, &names)
     });
     add_batch(snapshot, "session with outbound uplink", |writer| {
-        let uplink = SessionUplink::Outbound { interface: UplinkTag(91), gateway: UplinkTag(92), moves: 93 };
-        writer.add_session(&SessionRecord { uplink, ..full }, &names)
+        let path = SessionPath::with_uplink(
+            SessionUplink::Outbound { interface: UplinkTag(91), gateway: UplinkTag(92) },
+            93,
+        );
+        writer.add_session(&SessionRecord { path, ..full }, &names)
     });
     add_batch(snapshot, "IPv6 session with inbound uplink", |writer| {
-        let uplink = SessionUplink::Inbound { interface: UplinkTag(91), public_prefix: UplinkTag(92) };
+        let path = SessionPath::with_uplink(
+            SessionUplink::Inbound { interface: UplinkTag(91), public_prefix: UplinkTag(92) },
+            0,
+        );
         let origin = SessionOrigin { tuple: ipv6, ..origin };
-        writer.add_session(&SessionRecord { origin, uplink, ..plain }, &names)
+        writer.add_session(&SessionRecord { origin, path, ..plain }, &names)
     });
     let deletion = DeletionRecord {
         id: SESSION_ID,

@@ -38,6 +38,7 @@ impl SessionWorld {
             return violation("which has no route".to_owned());
         }
         let required: Option<usize> = match uplinks.layout {
+            UplinkLayout::SharedZone if uplinks.is_second_backup => Some(usize::from(withdrawn == Some(0))),
             UplinkLayout::SharedZone => self.observe_movable_session(flow, used),
             UplinkLayout::ZonePerUplink => uplinks.uplink_owning(&tuple),
             // Replies may follow the best route while the arrival interface has no route to the client.

@@ -13,7 +13,7 @@ use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::sys::{StopFlag, run_in};
 use tidegate_lab::traffic::{Destination, TcpEcho, check_echo, connect};
 
-use crate::common::ha_pair::{active_node, make_active};
+use crate::common::ha_pair::{active_node, make_active, make_active_for_group};
 use crate::common::replication::wait_in_sync;
 use crate::common::two_providers::{
     DefaultRoutes, FIRST_PROVIDER, FORWARDED_PORT, PROVIDERS, Provider, REMOTE_ADDRESSES, SECOND_PROVIDER,
@@ -85,12 +85,22 @@ fn withdraw_routes(site: &TwoProviders, remaining: DefaultRoutes) {
 }
 
 /// Runs 200 TCP connections and 50 UDP flows, half of them over IPv6, through ten switchovers and ten kills
-/// of the active node.
-fn check_sessions_keep_uplinks(test_name: &str, layout: ZoneLayout) {
+/// of the active node. In active/active, the other node has the second provider's addresses.
+fn check_sessions_keep_uplinks(test_name: &str, layout: ZoneLayout, is_active_active: bool) {
     // The test has 450 sockets, and shares the process with other tests.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
     let site = TwoProviders::start(test_name, layout, DefaultRoutes::LoadSharing);
+    if is_active_active {
+        site.apply_policy(&site.policy_with_two_groups());
+    }
+    let arrange = |node: u32| match is_active_active {
+        true => [(1, node), (2, 3 - node)]
+            .into_iter()
+            .for_each(|(group, node)| make_active_for_group(&site.lab, group, node)),
+        false => make_active(&site.lab, node),
+    };
+    arrange(1);
     record_flows_at_providers(&site);
     let traffic = start_outbound_traffic(&site, 100, 25);
     let initial_flows = flows_at_providers(&site);
@@ -105,7 +115,7 @@ fn check_sessions_keep_uplinks(test_name: &str, layout: ZoneLayout) {
     };
 
     for (round, target) in (1..=10).zip([2, 1].into_iter().cycle()) {
-        make_active(&site.lab, target);
+        arrange(target);
         assert_unchanged(&format!("switchover {round}"));
     }
     // From the second kill on, the node that takes over has restarted and has learned every session by resync.
@@ -117,7 +127,7 @@ fn check_sessions_keep_uplinks(test_name: &str, layout: ZoneLayout) {
         assert_unchanged(&format!("kill {round}"));
         killed.start(&StopFlag::default()).unwrap();
         wait_in_sync(&site.lab);
-        make_active(&site.lab, survivor.number());
+        arrange(survivor.number());
     }
     assert_unchanged("at the end");
 }
@@ -126,13 +136,19 @@ fn check_sessions_keep_uplinks(test_name: &str, layout: ZoneLayout) {
 /// records reveal such a change for IPv6.
 #[lab_test]
 fn sessions_keep_uplinks_in_one_zone() {
-    check_sessions_keep_uplinks("upkeep1", ZoneLayout::OneZone);
+    check_sessions_keep_uplinks("upkeep1", ZoneLayout::OneZone, false);
 }
 
 /// Fails if the node that takes over chooses a session's next hop anew, and thereby another zone.
 #[lab_test]
 fn sessions_keep_uplinks_in_two_zones() {
-    check_sessions_keep_uplinks("upkeep2", ZoneLayout::TwoZones);
+    check_sessions_keep_uplinks("upkeep2", ZoneLayout::TwoZones, false);
+}
+
+/// Fails if a session whose two directions cross different nodes loses its uplink.
+#[lab_test]
+fn sessions_keep_uplinks_in_active_active() {
+    check_sessions_keep_uplinks("upkeep3", ZoneLayout::TwoZones, true);
 }
 
 /// Connects from the remote host to the public addresses of the backup provider, and then to those of each
@@ -251,16 +267,16 @@ fn check_withdrawal_moves_traffic(test_name: &str, layout: ZoneLayout) {
     for node in [1, 2] {
         make_active(&site.lab, node);
         assert_udp_used(&PROVIDERS, &format!("after the return, through node{node}"));
-        for stream in &mut streams {
+        for (family, stream) in streams.iter_mut().enumerate() {
             check_echo(stream, b"still here", WAIT_TIMEOUT).unwrap();
-            assert_shown_uplink(&site, stream, SECOND_PROVIDER);
+            assert_shown_uplink(&site, stream, PROVIDERS[usize::from(changes_address(family))]);
         }
     }
     assert_eq!(site.foreign_source_drops(), 0);
 }
 
 /// Fails if the IPv4 sessions of a failed provider hang instead of ending, if an IPv6 session ends although
-/// the other provider accepts its prefix, or if sessions move back when the provider returns.
+/// the other provider accepts its prefix, or if IPv4 sessions move back when the provider returns.
 #[lab_test]
 fn withdrawal_moves_traffic_in_one_zone() {
     check_withdrawal_moves_traffic("upgone1", ZoneLayout::OneZone);

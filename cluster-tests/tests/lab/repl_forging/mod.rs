@@ -14,7 +14,7 @@ use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::record::{DirectionState, SessionId};
 use tidegate_dataplane::session::replica::{DeletionRecord, SessionOrigin, SessionRecord};
 use tidegate_dataplane::session::tcp::track_flag;
-use tidegate_dataplane::session::uplink::SessionUplink;
+use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember};
 use tidegate_lab::sys::StopFlag;
 use tidegate_lab::traffic::{EchoStreams, UdpEcho};
@@ -164,7 +164,7 @@ fn plausible_record(
         age_ms: 1_000,
         forwarded_packets: [1, 0],
         forwarded_bytes: [60, 0],
-        uplink: SessionUplink::Unpinned,
+        path: SessionPath::UNKNOWN,
     }
 }
 

@@ -4,8 +4,8 @@
 use crate::addr::proto;
 use crate::engine::egress::egress_for_route;
 use crate::engine::hot_flag;
+use crate::engine::path::{PathSelector, SessionRoute};
 use crate::engine::sessions::Sessions;
-use crate::engine::uplinks::{PinStatus, SessionRoute, SessionRouter};
 use crate::fastpath::{FastPathDirState, OffloadParams};
 use crate::route::{Egress, EgressId};
 use crate::session::record::cold_flag;
@@ -17,7 +17,7 @@ use tidegate_rules::Policy;
 
 /// The shard state on which the offload decision depends, apart from the session itself.
 pub(in crate::engine) struct OffloadInputs<'a> {
-    pub(in crate::engine) router: SessionRouter<'a>,
+    pub(in crate::engine) paths: PathSelector<'a>,
     pub(in crate::engine) policy: Option<&'a Policy>,
     pub(in crate::engine) policy_stamp: PolicyActivationStamp,
     /// True if new handshakes are likely to be displaced, so that offloading them would be wasted work.
@@ -44,7 +44,7 @@ impl OffloadInputs<'_> {
             Some(params) => {
                 let positions = Direction::BOTH.map(|direction| sessions.fastpath_dir_state(slot, direction));
                 let original = sessions.original_tuple(slot);
-                let translated = self.router.nat.nat_tuple(sessions, slot).unwrap_or(original);
+                let translated = self.paths.nat.nat_tuple(sessions, slot).unwrap_or(original);
                 sessions.fastpath_mut().offload_session(slot, [&original, &translated], positions, &params);
             }
             None => sessions.unoffload(slot),
@@ -56,15 +56,16 @@ impl OffloadInputs<'_> {
     fn current_egress(&self, sessions: &Sessions, slot: SlotId, direction: Direction) -> Option<Egress> {
         let hot = sessions.hot(slot);
         let cached = EgressId(hot.egress_ids[direction]);
-        if hot.egress_route_generation == self.router.routes.generation() && cached != EgressId::UNRESOLVED {
-            return self.router.routes.resolve_egress(cached);
+        if hot.egress_route_generation == self.paths.routes.generation() && cached != EgressId::UNRESOLVED {
+            return self.paths.routes.resolve_egress(cached);
         }
-        let route: SessionRoute = self.router.current_route(sessions, slot, direction);
-        if matches!(route.pin, PinStatus::Moved(_)) {
+        let route: SessionRoute =
+            self.paths.route(sessions, slot, direction, sessions.ingress_ports(slot)[direction]);
+        if route.new_zone.is_some() || route.path != sessions.uplink_entry(slot).path() {
             // Only a packet in the engine moves the session.
             return None;
         }
-        egress_for_route(self.router.routes, route.resolution).ok().map(|(_, egress)| egress)
+        egress_for_route(self.paths.routes, route.resolution).ok().map(|(_, egress)| egress)
     }
 
     /// Returns the parameters for offloading the session, or `None` if its next packet may need the engine.
@@ -107,10 +108,10 @@ impl OffloadInputs<'_> {
             && hot.flags & (hot_flag::NEEDS_REEVALUATION | hot_flag::AWAITING_PEER_ACK) == 0;
         // Only the engine performs IPv6 prefix translation.
         let no_prefix_translation =
-            || hot.low_addr.is_v4() || self.router.nat.nat_rules().is_none_or(|nat| !nat.has_prefix_nat());
+            || hot.low_addr.is_v4() || self.paths.nat.nat_rules().is_none_or(|nat| !nat.has_prefix_nat());
         if needs_engine
             || !is_evaluated
-            || self.router.routes.routing_depends_on_ingress()
+            || self.paths.routes.routing_depends_on_ingress()
             || !no_prefix_translation()
         {
             return None;
@@ -136,7 +137,7 @@ impl OffloadInputs<'_> {
             next_hop_macs: egresses.map(|egress| egress.dst_mac),
             mtu: egresses[0].mtu.min(egresses[1].mtu),
             partial_checksums_allowed: ingress_ports
-                .map(|port| self.router.routes.port(port).is_some_and(|port| port.accepts_partial_checksums)),
+                .map(|port| self.paths.routes.port(port).is_some_and(|port| port.accepts_partial_checksums)),
             idle_timeout_ms,
             window_scales,
             passes_fins_to_engine,

@@ -1,16 +1,14 @@
 //! Egress lookup, and handling of packets that have no route or an unresolved next hop.
 
-use super::error_replies::parse_without_undoing_nat;
-use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::packet_context::PacketContext;
-use crate::engine::uplinks::port_tag;
+use crate::engine::path::SessionRoute;
 use crate::engine::{EngineEvent, Forwarder, ShardState, Verdict};
 use crate::packet::build::IcmpErrorKind;
-use crate::route::{Egress, EgressId, PortId, Route, RouteKey, RouteResolution, TUNNEL_PORT};
+use crate::route::{Egress, EgressId, PortId, Route, RouteKey, RouteResolution};
 use crate::session::Direction;
-use crate::session::uplink::{SessionUplink, UplinkTag};
+
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -44,8 +42,11 @@ impl Forwarder {
         direction: Direction,
         ingress_port: PortId,
     ) -> Result<Egress, EgressError> {
-        let route: RouteResolution = state.route_session_packet(slot, direction, ingress_port);
-        let (id, egress): (EgressId, Egress) = egress_for_route(&state.routes, route)?;
+        let route: SessionRoute = state.route_session_packet(slot, direction, ingress_port);
+        if state.needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
+            return Err(EgressError::Drop(DropReason::PolicyRevoked));
+        }
+        let (id, egress): (EgressId, Egress) = egress_for_route(&state.routes, route.resolution)?;
         let generation: u32 = state.routes.generation();
         let hot = state.sessions.hot_mut(slot);
         if hot.egress_route_generation != generation {
@@ -54,54 +55,6 @@ impl Forwarder {
         }
         hot.egress_ids[direction] = id.0;
         Ok(egress)
-    }
-
-    /// Routes the first packet of a flow. An FTP data connection takes the uplink of its control connection.
-    #[inline]
-    pub(in crate::engine) fn route_first_packet(
-        state: &ShardState,
-        ctx: &PacketContext,
-        now: Now,
-    ) -> RouteResolution {
-        let key: RouteKey = ctx.route_key();
-        if state.alg.has_pinholes()
-            && let Some((uplink, public_source)) = state.alg.announced_uplink(&state.sessions, ctx, now)
-            && let Some(route) = state.session_router().route_like_parent(&key, uplink, public_source)
-        {
-            return route;
-        }
-        ctx.best_route(&state.routes)
-    }
-
-    /// Returns the uplink for a new session whose first packet, `data`, leaves on `out_port` through
-    /// `next_hop`.
-    #[inline]
-    pub(in crate::engine) fn uplink_for_new_session(
-        state: &ShardState,
-        data: &[u8],
-        ctx: &PacketContext,
-        out_port: PortId,
-        next_hop: Addr,
-    ) -> SessionUplink {
-        let tag_of = |port: PortId| state.routes.port(port).map_or(UplinkTag::NONE, port_tag);
-        if ctx.is_dnat_or_prefix_translated() {
-            let addressed_prefix = || {
-                state
-                    .nat
-                    .public_prefix_tag(parse_without_undoing_nat(state, data, ctx.ingress_port)?.tuple.dst)
-            };
-            let public_prefix: UplinkTag =
-                ctx.is_prefix_translated.then(addressed_prefix).flatten().unwrap_or_default();
-            return SessionUplink::Inbound { interface: tag_of(ctx.ingress_port), public_prefix };
-        }
-        if next_hop == ctx.tuple.dst || out_port == TUNNEL_PORT {
-            return SessionUplink::Unpinned;
-        }
-        SessionUplink::Outbound {
-            interface: tag_of(out_port),
-            gateway: UplinkTag::of_address(next_hop),
-            moves: 0,
-        }
     }
 
     /// Returns the egress for a locally generated packet that takes `route`. If the next hop is unresolved,

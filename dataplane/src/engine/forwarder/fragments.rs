@@ -17,7 +17,6 @@ use crate::fragment::{DatagramKey, DatagramOutcome, FragmentCache, FragmentPorts
 use crate::names::ZoneId;
 use crate::packet::{FragmentInfo, L4, Packet};
 use crate::time::Now;
-use tidegate_rules::Action;
 
 impl Forwarder {
     /// Returns the tuple of the fragment's datagram, or the verdict if the fragment must be handed over,
@@ -98,16 +97,9 @@ impl Forwarder {
         else {
             return untracked;
         };
-        let Verdict::AwaitNeighbour { port, .. } = verdict else { return untracked };
-        let (Some(policy), Some(to_zone)) =
-            (&state.policy, state.routes.host_zone_by_port_id(port, ctx.route_key().dst))
-        else {
-            return untracked;
-        };
-        let permitted = policy
-            .evaluate_with_dnat_flag(ctx.zone, to_zone, &ctx.tuple, ctx.is_dnat_or_prefix_translated())
-            .action
-            == Action::Permit;
+        let permitted: bool = state.policy().is_some_and(|policy| {
+            self.route_and_evaluate(state, policy, ctx, ctx.addressed(frame.data()), now, |_| {}).is_ok()
+        });
         if permitted { verdict } else { untracked }
     }
 

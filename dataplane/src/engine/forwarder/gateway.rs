@@ -5,11 +5,11 @@
 use crate::addr::{Addr, proto};
 use crate::drops::DropReason;
 use crate::engine::egress::{EgressError, egress_for_route};
-use crate::engine::packet_context::PacketContext;
+
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::build::{self, IcmpErrorKind};
 use crate::packet::{self, Fragment, L4, Packet, ParseOptions};
-use crate::route::{Egress, QUIC_GATEWAY_PORT, RouteKey, RouteResolution, TUNNEL_PORT, WIREGUARD_PORT};
+use crate::route::{Egress, QUIC_GATEWAY_PORT, RouteKey, TUNNEL_PORT, WIREGUARD_PORT};
 use crate::session::Direction;
 use crate::table::SlotId;
 use crate::time::Now;
@@ -34,26 +34,10 @@ pub fn gateway_yields_address(policy: &Policy, address: Addr) -> bool {
         })
 }
 
-/// Returns true if another node handed this packet over for a tunnel that terminates here. That node has
-/// already checked the source zone. Here the packet arrives on the interface between the nodes.
-#[cold]
-pub(super) fn is_relayed_to_local_tunnel(
-    state: &ShardState,
-    ctx: &PacketContext,
-    slot: SlotId,
-    direction: Direction,
-) -> bool {
-    state.routes.tunnel_relay_port() == Some(ctx.ingress_port)
-        && matches!(
-            state.session_router().current_route(&state.sessions, slot, direction).resolution,
-            RouteResolution::Routed { port: TUNNEL_PORT, .. }
-        )
-}
-
 /// Returns true if this node relays the session's requests through an interface outside the session's source zone.
 /// Without the session, the gateway's node would apply the wrong rules to them.
 pub(super) fn is_relayed_from_other_zone(state: &ShardState, slot: SlotId) -> bool {
-    let route = state.session_router().current_route(&state.sessions, slot, Direction::Original);
+    let route = state.current_route(slot, Direction::Original);
     let zone = state.sessions.hot(slot).ingress_zones[Direction::Original];
     egress_for_route(&state.routes, route.resolution).is_ok_and(|(_, egress)| {
         egress.is_relay && state.routes.port(egress.port).is_some_and(|port| port.zone != Some(zone))
@@ -90,6 +74,9 @@ impl Forwarder {
             return None;
         }
         Some(match self.is_active_for_group(binding.group, now) {
+            _ if state.policy.as_ref().is_some_and(|policy| policy.is_blocked(tuple.src)) => {
+                Verdict::Drop(DropReason::Blocked)
+            }
             true if !is_gateway_port || binding.wireguard_port == Some(tuple.dst_port) => {
                 Verdict::Transmit(WIREGUARD_PORT)
             }
@@ -121,7 +108,7 @@ impl Forwarder {
         if state.policy.as_ref().is_some_and(|policy| policy.is_blocked(dst)) {
             return Verdict::Drop(DropReason::Blocked);
         }
-        let route = state.session_router().route_gateway_packet(&RouteKey { src, dst, ingress_port: None });
+        let route = state.paths().route_gateway_packet(&RouteKey { src, dst, ingress_port: None });
         let egress = match egress_for_route(&state.routes, route) {
             Ok((_, egress)) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {

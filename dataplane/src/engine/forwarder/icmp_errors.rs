@@ -1,7 +1,6 @@
 //! Forwards ICMP errors that relate to an existing session.
 
-use super::gateway::is_relayed_to_local_tunnel;
-use super::path_checks::requires_ipsec;
+use super::ipsec::requires_ipsec;
 use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::egress::EgressError;
@@ -40,9 +39,9 @@ impl Forwarder {
         let quoted_dir: Direction =
             Direction::from_is_reply(hot.is_original_low_to_high() != ctx.is_low_to_high);
         let error_dir: Direction = quoted_dir.opposite();
-        let out_zone = hot.ingress_zones[quoted_dir];
+
         let is_wrong_zone = hot.ingress_zones[error_dir] != ctx.zone
-            && !is_relayed_to_local_tunnel(state, ctx, slot, error_dir);
+            && !state.is_relayed_to_local_tunnel(slot, error_dir, ctx);
         if is_wrong_zone || ctx.packet.tuple.dst != error.quoted_tuple.src {
             return unmatched;
         }
@@ -66,7 +65,7 @@ impl Forwarder {
             }
             Err(EgressError::Drop(reason)) => return Verdict::Drop(reason),
         };
-        if egress.zone != Some(out_zone) {
+        if egress.zone != Some(state.sessions.hot(slot).ingress_zones[quoted_dir]) {
             return Verdict::Drop(DropReason::ZoneMismatch);
         }
         // The error may come from a router, whose address is not one of the session's.

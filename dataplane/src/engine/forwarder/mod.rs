@@ -3,13 +3,15 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `process` | The batch pipeline and the path for established sessions |
-//! | `setup` | A flow's first packet: route lookup, policy evaluation and session creation |
-//! | `path_checks` | The route back to a flow's source, and the kernel's IPsec policies |
+//! | `new_flow` | The decision for a flow's first packet, which changes no state |
+//! | `setup` | Acting on that decision: refusals, limits and session creation |
+//! | `predict` | Reporting that decision to `explain` |
+//! | `ipsec` | The kernel's IPsec policies |
 //! | `syn_challenge` | Verifying the sources of SYNs during a flood |
 //! | `egress`, `send` | Egress selection, header rewriting and fragmentation |
 //! | `nat`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
 //! | `prefix_nat` | IPv6 prefix translation |
-//! | `uplink_loss` | Ending the sessions of an uplink that has failed |
+//! | `uplink_loss`, `silent_providers` | Ending the sessions that have lost their path |
 //! | `icmp_errors` | ICMP errors related to a session |
 //! | `multicast` | Multicast sessions (templates) and their egress interfaces (leaves) |
 //! | `fragments` | Steering fragments to their flow's worker |
@@ -31,14 +33,16 @@ mod error_replies;
 mod fragments;
 pub(super) mod gateway;
 mod icmp_errors;
+mod ipsec;
 mod multicast;
 mod multicast_peers;
 mod nat;
+mod new_flow;
 mod node_traffic;
 mod packet_queue;
 mod park;
-mod path_checks;
 mod port_order;
+mod predict;
 mod prefix_nat;
 mod process;
 pub(super) mod rate_limit;
@@ -48,6 +52,7 @@ mod resets;
 mod send;
 mod setup;
 mod setup_ack;
+mod silent_providers;
 mod sweep;
 mod syn_challenge;
 pub(super) mod tap;
@@ -78,6 +83,7 @@ pub struct Forwarder {
     pub(in crate::engine) gateway_binding: Option<tidegate_rules::GatewayListenConfig>,
     address_list_scan: Option<address_lists::AddressListScan>,
     uplink_loss_scan: uplink_loss::UplinkLossScan,
+    silence_scan: silent_providers::SilenceScan,
     /// Packets that arrived before their session was replicated here. `None` if replication is disabled, and
     /// temporarily while a parked packet is processed.
     pub(in crate::engine) park_queue: Option<Box<ParkQueue>>,
@@ -115,6 +121,7 @@ impl Forwarder {
             gateway_binding: None,
             address_list_scan: None,
             uplink_loss_scan: uplink_loss::UplinkLossScan::default(),
+            silence_scan: silent_providers::SilenceScan::default(),
             park_queue: None,
             setup_ack_queue: None,
             virtual_addresses: VirtualAddressState::default(),

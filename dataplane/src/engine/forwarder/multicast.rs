@@ -6,10 +6,10 @@
 //! the template. Every node of a cluster receives the packets, but only the template's owner forwards them
 //! (`docs/internals/multicast.md`).
 
-use super::setup::FirstPacketEgress;
+use super::new_flow::FirstPacketEgress;
 use crate::addr::{Mac, Tuple, proto};
 use crate::drops::DropReason;
-use crate::engine::forwarder::path_checks::{fails_reverse_path_check, requires_ipsec};
+use crate::engine::forwarder::ipsec::requires_ipsec;
 use crate::engine::limits::NewFlow;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::state::multicast::{CachedLeaves, MulticastLeaves, cold_flags_for_tuple};
@@ -281,7 +281,10 @@ impl Forwarder {
         if let Some(drop_reason) = self.first_packet_drop_reason(state, ctx) {
             return Err(drop_reason);
         }
-        if fails_reverse_path_check(state, frame.data(), ctx) {
+        if state
+            .policy()
+            .is_some_and(|policy| state.paths().fails_reverse_path_check(policy, ctx, ctx.tuple.dst))
+        {
             return Err(DropReason::ReversePath);
         }
         let is_designated = self.peer_ports.is_designated_node(state, &ctx.tuple, route);
@@ -347,17 +350,13 @@ impl Forwarder {
         let mut drop_reason = DropReason::PortDown;
         for out_port in route.egress_ports.iter() {
             let Some(to_zone) = state.leaf_zone(out_port) else { continue };
-            match self.evaluate_first_packet(
-                state,
-                frame,
-                ctx,
-                FirstPacketEgress { to_zone, out_port },
-                false,
-                now,
-            ) {
-                Ok((decision, _)) => self.count_rule_hit(&decision, now),
-                Err(Verdict::Drop(reason)) => drop_reason = reason,
-                Err(_) => {}
+            let Some(policy) = state.policy() else { return DropReason::NoPolicy };
+            match self.evaluate_rules(policy, ctx, FirstPacketEgress { to_zone, out_port }) {
+                Ok(decision) => self.count_rule_hit(&decision, now),
+                Err(refusal) => {
+                    self.refuse_first_packet(state, frame, ctx, refusal, false, now);
+                    drop_reason = refusal.drop_reason();
+                }
             }
         }
         drop_reason

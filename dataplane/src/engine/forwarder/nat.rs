@@ -1,12 +1,14 @@
 //! NAT in the forwarder: chooses the translated tuple for a new flow, and reverses the translation on
 //! replies.
 
+use super::new_flow::PermittedFlow;
 use super::port_order;
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::path::FirstHop;
 use crate::engine::{Forwarder, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::nat::SessionLocation;
@@ -48,6 +50,12 @@ pub(in crate::engine) struct NatFlowParams {
 }
 
 impl NatFlowParams {
+    pub(super) fn new(flow: &PermittedFlow, replaced_slot: Option<SlotId>) -> NatFlowParams {
+        let FirstHop { port: out_port, next_hop, zone: to_zone } = flow.hop;
+        let alg_source = flow.pinhole_match.as_ref().and_then(|pinhole| pinhole.active_ftp_source());
+        NatFlowParams { to_zone, out_port, next_hop, alg_source, replaced_slot }
+    }
+
     /// Returns the parameters that a flow with `tuple` would have if it started now.
     fn predicted(
         state: &ShardState,
@@ -104,6 +112,44 @@ impl Forwarder {
         Ok(true)
     }
 
+    /// Chooses the source addresses that a new flow may get. A flow that keeps its address but needs a NAT tuple
+    /// is mapped to itself.
+    #[inline]
+    fn plan_nat(
+        &self,
+        state: &ShardState,
+        ctx: &PacketContext,
+        params: &NatFlowParams,
+        now: Now,
+    ) -> Result<PostNatSourceAddress, DropReason> {
+        use PostNatSourceAddress::{OneToOne, Shared, Unchanged};
+        let Some(nat) = state.nat.nat_rules().filter(|_| ctx.packet.is_v4) else { return Ok(Unchanged) };
+        // Hairpin NAT also needs source NAT, or the server would reply directly to the client on the same
+        // link. Tunnels share an interface, but no link.
+        let is_hairpin =
+            ctx.has_dnat_tuple() && params.out_port == ctx.ingress_port && params.out_port != TUNNEL_PORT;
+        let mut source = match self.select_nat_source(state, nat, ctx, params, now)? {
+            Unchanged if is_hairpin => Shared(
+                [self.snat_address_on_interface(state, &ctx.route_key(), params, now)?].into_iter().collect(),
+            ),
+            Unchanged if ctx.has_dnat_tuple() || nat.targets_published_server(&ctx.tuple) => {
+                OneToOne(ctx.tuple.src)
+            }
+            source => source,
+        };
+        let is_translatable: bool = !UNTRANSLATABLE_PROTOCOLS.contains(&ctx.tuple.protocol);
+        let is_possible: bool = match &mut source {
+            OneToOne(src) => is_translatable || Tuple { src: *src, ..ctx.tuple } == ctx.packet.tuple,
+            Shared(addresses) if !PORT_TRANSLATED_PROTOCOLS.contains(&ctx.tuple.protocol) => {
+                // Traffic without ports to an interface address belongs to the kernel.
+                addresses.retain(|address| !state.nat.is_local_snat_address(&state.routes, *address));
+                is_translatable && !addresses.is_empty()
+            }
+            Shared(_) | Unchanged => true,
+        };
+        if is_possible { Ok(source) } else { Err(DropReason::NatNoPorts) }
+    }
+
     /// Chooses and reserves the translated tuple for a new flow. Returns `None` if the flow is not translated
     /// and no translated flow can collide with it.
     pub(in crate::engine) fn allocate_nat_tuple(
@@ -114,51 +160,27 @@ impl Forwarder {
         params: &NatFlowParams,
         now: Now,
     ) -> Result<Option<NatReservation>, DropReason> {
-        let Some(nat) = state.nat.nat_rules().filter(|_| ctx.packet.is_v4) else { return Ok(None) };
-        let source = self.select_nat_source(state, nat, ctx, params, now)?;
-        // Hairpin NAT also needs source NAT, or the server would reply directly to the client on the same
-        // link. Tunnels share an interface, but no link.
-        let is_hairpin =
-            ctx.has_dnat_tuple() && params.out_port == ctx.ingress_port && params.out_port != TUNNEL_PORT;
-        let preferred = match &source {
-            PostNatSourceAddress::Unchanged
-                if !ctx.has_dnat_tuple() && !nat.targets_published_server(&ctx.tuple) =>
-            {
-                return Ok(None);
-            }
-            PostNatSourceAddress::Unchanged if !is_hairpin => Some(ctx.tuple),
-            PostNatSourceAddress::OneToOne(src) => Some(Tuple { src: *src, ..ctx.tuple }),
-            PostNatSourceAddress::Unchanged | PostNatSourceAddress::Shared(_) => None,
-        };
-        if preferred != Some(ctx.packet.tuple) && UNTRANSLATABLE_PROTOCOLS.contains(&ctx.tuple.protocol) {
-            return Err(DropReason::NatNoPorts);
-        }
         let replaced = params
             .replaced_slot
             .and_then(|replaced| Some((replaced, state.nat.nat_tuple(&state.sessions, replaced)?)));
-        if let Some(nat_tuple) = preferred {
-            let inherited = replaced
-                .filter(|(_, old_tuple)| *old_tuple == nat_tuple)
-                .and_then(|(old, _)| state.nat.inherit_nat_tuple(&state.sessions, old, nat_tuple));
-            return inherited
-                .or_else(|| state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple))
-                .map_or_else(|| reserve_other_source_port(state, &ctx.tuple, nat_tuple), Ok)
-                .map(Some);
-        }
-        let addresses = match source {
+        let addresses = match self.plan_nat(state, ctx, params, now)? {
+            PostNatSourceAddress::Unchanged => return Ok(None),
             PostNatSourceAddress::Shared(addresses) => addresses,
-            // The flow is a hairpin. Translate the client to one of this node's addresses.
-            _ => {
-                [self.snat_address_on_interface(state, &ctx.route_key(), params, now)?].into_iter().collect()
+            PostNatSourceAddress::OneToOne(src) => {
+                let nat_tuple = Tuple { src, ..ctx.tuple };
+                let inherited = replaced
+                    .filter(|(_, old_tuple)| *old_tuple == nat_tuple)
+                    .and_then(|(old, _)| state.nat.inherit_nat_tuple(&state.sessions, old, nat_tuple));
+                return inherited
+                    .or_else(|| state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple))
+                    .map_or_else(|| reserve_other_source_port(state, &ctx.tuple, nat_tuple), Ok)
+                    .map(Some);
             }
         };
         if !PORT_TRANSLATED_PROTOCOLS.contains(&ctx.tuple.protocol) {
             // Without ports, only one host at a time can use a public address for a given protocol and
-            // server. Skip interface addresses, because such traffic to them belongs to the kernel.
-            let mut usable = addresses
-                .into_iter()
-                .filter(|address| !state.nat.is_local_snat_address(&state.routes, *address));
-            let reserved = usable.find_map(|src| {
+            // server.
+            let reserved = addresses.into_iter().find_map(|src| {
                 state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, Tuple { src, ..ctx.tuple })
             });
             return reserved.map(Some).ok_or(DropReason::NatNoPorts);
@@ -207,54 +229,34 @@ impl Forwarder {
         Err(share_hit.map_or(drop_reason, |hit| state.report_limit_hit(hit)))
     }
 
-    /// Returns the limit that a new flow towards `to_zone` and the interface `out_port` would reach now, if
-    /// any. A limit that refuses the flow takes precedence over one that challenges or only logs it. Changes
-    /// nothing.
-    pub fn predict_limit_hit(
+    /// Returns the source address that `allocate_nat_tuple` would give the flow, and a hit if none of its public
+    /// addresses has a port for it. Reserves nothing.
+    pub(super) fn predict_nat_source(
         &self,
         state: &ShardState,
+        ctx: &PacketContext,
         flow: &NewFlow,
-        to_zone: ZoneId,
-        out_port: PortId,
+        params: &NatFlowParams,
         now: Now,
-    ) -> Option<LimitHit> {
-        let hits: [Option<LimitHit>; 2] = [
-            state.predict_session_limit_hit(flow, now),
-            self.predict_nat_port_hit(state, flow, to_zone, out_port, now),
-        ];
-        hits.into_iter().flatten().min_by_key(|hit| (hit.is_log_only, hit.kind == LimitKind::SynFlood))
-    }
-
-    /// Returns a hit if the flow needs a NAT port, and none of its public addresses has one for its source.
-    fn predict_nat_port_hit(
-        &self,
-        state: &ShardState,
-        flow: &NewFlow,
-        to_zone: ZoneId,
-        out_port: PortId,
-        now: Now,
-    ) -> Option<LimitHit> {
-        let source: Addr = flow.tuple.src;
-        let nat = state
-            .nat
-            .nat_rules()
-            .filter(|nat| source.is_v4() && nat.static_public_address(to_zone, source).is_none())?;
-        let rule_address: SourceNatAddress = nat.source_nat_address(flow.from_zone, to_zone, &flow.tuple);
-        let key: RouteKey = RouteKey { src: source, dst: flow.tuple.dst, ingress_port: None };
-        let params: NatFlowParams = NatFlowParams::predicted(state, &key, &flow.tuple, to_zone, out_port);
-        let Ok(PostNatSourceAddress::Shared(addresses)) =
-            self.resolve_nat_source(state, nat, rule_address, &key, &params, now)
-        else {
-            return None;
+    ) -> Result<(Option<Addr>, Option<LimitHit>), DropReason> {
+        let addresses = match self.plan_nat(state, ctx, params, now)? {
+            PostNatSourceAddress::Unchanged => return Ok((None, None)),
+            PostNatSourceAddress::OneToOne(address) => return Ok((Some(address), None)),
+            PostNatSourceAddress::Shared(addresses) => addresses,
         };
         let mut hit: Option<LimitHit> = None;
         for address in addresses {
-            let is_exclusive: bool = self.is_active_for_address(address, now);
-            let ports: PortBlocks =
-                state.nat.available_nat_ports(state.cluster_view.as_deref(), is_exclusive)?;
-            hit = Some(state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, ports)?);
+            let ports = state
+                .nat
+                .available_nat_ports(state.cluster_view.as_deref(), self.is_active_for_address(address, now));
+            hit = ports.and_then(|ports| {
+                state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, ports)
+            });
+            if hit.is_none() {
+                return Ok((Some(address), None));
+            }
         }
-        hit
+        Ok((None, hit))
     }
 
     /// Returns the tuple that NAT would give a packet without a session, which is how the receiver knows the

@@ -21,7 +21,7 @@ use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
 use crate::engine::{Forwarder, Frame, FrameBuffer, PacketReturnedToWorker, ShardState, Verdict};
 use crate::packet::L4;
-use crate::route::RouteResolution;
+
 use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::{Action, Policy};
@@ -211,12 +211,7 @@ impl Forwarder {
         if state.routes.is_local_address(ctx.packet.tuple.dst) {
             return false;
         }
-        let RouteResolution::Routed { port, .. } = ctx.best_route(&state.routes) else {
-            return false;
-        };
-        let Some(to_zone) = state.routes.host_zone_by_port_id(port, ctx.route_key().dst) else {
-            return false;
-        };
+        let Some(to_zone) = ctx.best_egress_zone(&state.routes) else { return false };
         // An ICMP error travels in the opposite direction to the packet that it quotes.
         let flow =
             if matches!(ctx.packet.l4_info, L4::IcmpError(_)) { ctx.tuple.reversed() } else { ctx.tuple };

@@ -1,6 +1,6 @@
 //! Applies IPv6 prefix translation to received and forwarded packets.
 
-use crate::addr::{Addr, proto};
+use crate::addr::{Addr, Tuple, proto};
 use crate::engine::egress::egress_for_route;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState};
@@ -61,6 +61,15 @@ pub(in crate::engine) fn apply_prefix_translation<F: Frame>(
         };
         rewrite::apply_prefix_translation(frame.data_mut(), &ctx.packet, &prefixes);
     }
+}
+
+/// Returns the tuple with which the first packet of a flow leaves into `to_zone`, apart from IPv4 source NAT.
+pub(super) fn first_packet_tuple(state: &ShardState, ctx: &PacketContext, to_zone: ZoneId) -> Tuple {
+    let public_source = state.nat.nat_rules().and_then(|nat| match ctx.is_prefix_translated {
+        true => nat.prefix_nat_to_public_zoneless(ctx.tuple.src),
+        false => nat.prefix_nat_to_public(to_zone, ctx.tuple.src),
+    });
+    Tuple { src: public_source.unwrap_or(ctx.tuple.src), ..ctx.tuple }
 }
 
 impl Forwarder {

@@ -1,7 +1,6 @@
 //! The batch pipeline: parses and hashes all packets, prefetches their sessions, then processes the packets
 //! one by one.
 
-use super::gateway::is_relayed_to_local_tunnel;
 use super::node_traffic::tunnel_to_node_verdict;
 use super::prefix_nat::reverse_prefix_translation;
 use crate::addr::{SessionKey, Tuple};
@@ -9,11 +8,13 @@ use crate::drops::DropReason;
 use crate::engine::alg::rewrite_ftp_server_address;
 use crate::engine::egress::EgressError;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::path::route_key;
+use crate::engine::state::paths::Arrival;
 use crate::engine::state::track::TrackResult;
-use crate::engine::uplinks::route_key;
 use crate::engine::{BATCH_MAX, Forwarder, Frame, ShardState, Verdict, hot_flag};
+use crate::names::ZoneId;
 use crate::packet::{self, L4, Packet, ParseOptions, tcp_flags};
-use crate::route::{QUIC_GATEWAY_PORT, RouteKey, WIREGUARD_PORT};
+use crate::route::{PortId, QUIC_GATEWAY_PORT, RouteKey, WIREGUARD_PORT};
 use crate::session::{Direction, EndReason, tcp};
 use crate::table::{HotLine, SlotId, shard_for_flow_hash};
 use crate::time::Now;
@@ -159,9 +160,22 @@ impl Forwarder {
             packet.tuple = self.resolve_fragment_tuple(state, frame, &packet, &fragment, zone, now)?;
         }
         if let Some(verdict) = self.gateway_ingress_verdict(state, &packet, now) {
-            let is_blocked = state.policy.as_ref().is_some_and(|policy| policy.is_blocked(packet.tuple.src));
-            return Err(if is_blocked { Verdict::Drop(DropReason::Blocked) } else { verdict });
+            return Err(verdict);
         }
+        self.packet_context(state, packet, ingress_port, zone, batch_index)
+    }
+
+    /// Reverses NAT and computes the session key. Returns `Err` with the verdict if the packet belongs to
+    /// another shard, or cannot have a session.
+    #[inline(always)]
+    pub(super) fn packet_context(
+        &self,
+        state: &ShardState,
+        mut packet: Packet,
+        ingress_port: PortId,
+        zone: ZoneId,
+        batch_index: u8,
+    ) -> Result<PacketContext, Verdict> {
         let is_prefix_translated = reverse_prefix_translation(state, &mut packet);
         let is_nat_undone = self.undo_nat_for_lookup(state, &mut packet)?;
         let tuple = match &packet.l4_info {
@@ -251,13 +265,24 @@ impl Forwarder {
         let hot = state.sessions.hot(slot);
         let direction: Direction =
             Direction::from_is_reply(hot.is_original_low_to_high() != ctx.is_low_to_high);
-        if hot.ingress_zones[direction] != ctx.zone
-            && !is_relayed_to_local_tunnel(state, ctx, slot, direction)
-        {
-            return Verdict::Drop(DropReason::ZoneMismatch);
+        if hot.ingress_zones[direction] != ctx.zone || ctx.is_prefix_translated {
+            match state.check_arrival(slot, direction, ctx, ctx.addressed(frame.data())) {
+                Arrival::Expected => {}
+                Arrival::Moves(path) => state.move_session(slot, path, direction, Some(ctx.zone)),
+                Arrival::PathLost => {
+                    return self.process_packet_without_path(
+                        state,
+                        frame,
+                        ctx,
+                        (slot, direction),
+                        DropReason::ZoneMismatch,
+                        now,
+                    );
+                }
+                Arrival::WrongZone => return Verdict::Drop(DropReason::ZoneMismatch),
+            }
         }
-        let out_zone = hot.ingress_zones[direction.opposite()];
-        if hot.flags & hot_flag::AWAITING_PEER_ACK != 0
+        if state.sessions.hot(slot).flags & hot_flag::AWAITING_PEER_ACK != 0
             && let Some(verdict) = self.queue_behind_held_packet(state, frame, ctx)
         {
             return verdict;
@@ -270,9 +295,10 @@ impl Forwarder {
         }
         let egress = match self.session_egress(state, slot, direction, ctx) {
             Ok(egress) => egress,
-            Err(EgressError::Drop(DropReason::UplinkLost)) => {
-                return self.process_packet_without_uplink(state, frame, ctx, slot, direction, now);
+            Err(EgressError::Drop(reason @ (DropReason::UplinkLost | DropReason::ZoneMismatch))) => {
+                return self.process_packet_without_path(state, frame, ctx, (slot, direction), reason, now);
             }
+            Err(EgressError::Drop(reason @ DropReason::PolicyRevoked)) => return Verdict::Drop(reason),
             Err(error) => {
                 let real: Tuple = state.nat.tuple_with_real_addresses(&state.sessions, slot);
                 let key: RouteKey = route_key(&real, direction, Some(ctx.ingress_port));
@@ -293,7 +319,7 @@ impl Forwarder {
             state.end_session(slot, EndReason::Denied);
             return self.process_first_packet(state, frame, ctx, None, now);
         }
-        if egress.zone != Some(out_zone) {
+        if egress.zone != Some(state.sessions.hot(slot).ingress_zones[direction.opposite()]) {
             return Verdict::Drop(DropReason::ZoneMismatch);
         }
         if let Some(verdict) = self.reject_if_ttl_expired(state, frame.data(), ctx, now) {

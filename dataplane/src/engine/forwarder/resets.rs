@@ -6,6 +6,7 @@ use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
+use crate::engine::path::SessionRoute;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::build::TcpReset;
 use crate::packet::{Fragment, L4, tcp_flags};
@@ -103,12 +104,7 @@ impl Forwarder {
         if !is_resettable || state.routes.is_local_address(ctx.tuple.dst) {
             return false;
         }
-        let RouteResolution::Routed { port, .. } = ctx.best_route(&state.routes) else {
-            return false;
-        };
-        let Some(to_zone) = state.routes.host_zone_by_port_id(port, ctx.route_key().dst) else {
-            return false;
-        };
+        let Some(to_zone) = ctx.best_egress_zone(&state.routes) else { return false };
         // It is no longer known whether the reverse direction used destination NAT, so assume that it did.
         let forward_decision =
             policy.evaluate_with_dnat_flag(ctx.zone, to_zone, &ctx.tuple, ctx.is_dnat_or_prefix_translated());
@@ -195,11 +191,11 @@ impl Forwarder {
         trigger: RevocationTrigger,
     ) -> Option<ArrayVec<(TcpReset, Egress), 2>> {
         state.sessions.unoffload(slot);
-        let (hot, cold) = (*state.sessions.hot(slot), *state.sessions.cold_lines(slot));
+        let (mut zones, cold) = (state.sessions.hot(slot).ingress_zones, *state.sessions.cold_lines(slot));
         // Route and translate each reset like a packet from the opposite endpoint.
         let resets = [Direction::Reply, Direction::Original].map(|direction| {
-            let route: RouteResolution =
-                state.session_router().current_route(&state.sessions, slot, direction).resolution;
+            let SessionRoute { resolution: route, new_zone, .. } = state.current_route(slot, direction);
+            zones[direction.opposite()] = new_zone.unwrap_or(zones[direction.opposite()]);
             (
                 state.nat.sent_tuple(&state.sessions, slot, direction),
                 self.generated_packet_egress(state, route),
@@ -215,8 +211,7 @@ impl Forwarder {
         }
         let routed = Direction::BOTH.into_iter().zip(resets).filter_map(|(direction, (tuple, route))| {
             let (seq, ack) = rst_seq_and_ack(&cold.tracking_by_direction, direction);
-            let egress: Egress =
-                route.ok().filter(|egress| egress.zone == Some(hot.ingress_zones[direction]))?;
+            let egress: Egress = route.ok().filter(|egress| egress.zone == Some(zones[direction]))?;
             Some((TcpReset { tuple, seq, ack }, egress))
         });
         Some(routed.collect())

@@ -1,6 +1,7 @@
-//! Handles the first packet of a flow: route lookup, policy evaluation and session creation.
+//! Handles the first packet of a flow: acts on the decision of `new_flow`, and creates the session.
 
-use super::path_checks::{fails_reverse_path_check, is_reply_forbidden, new_flow_requires_ipsec};
+use super::ipsec::new_flow_requires_ipsec;
+use super::new_flow::{FirstPacketEgress, PermittedFlow, Refusal};
 use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::alg::PinholeMatch;
@@ -12,12 +13,12 @@ use crate::engine::packet_context::{PacketContext, is_opening_packet};
 use crate::engine::{EngineEvent, Forwarder, Frame, RefusedFlow, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::build::IcmpErrorKind;
-use crate::packet::{Fragment, L4, TcpHeaderFields, tcp_flags};
-use crate::route::{Egress, EgressId, PortId, RouteResolution, TUNNEL_PORT};
+use crate::packet::{L4, TcpHeaderFields};
+use crate::route::{Egress, EgressId};
 use crate::session::record::{ColdLines, SessionId};
 use crate::session::replica::NatEndpoints;
 use crate::session::tcp::{self, ConnectionTracker, TrackingResult};
-use crate::session::uplink::SessionUplink;
+use crate::session::uplink::{SessionPath, SessionUplink};
 use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -31,18 +32,11 @@ struct AdmittedFlow {
     pinhole_match: Option<Box<PinholeMatch>>,
     egress_id: EgressId,
     egress: Egress,
-    uplink: SessionUplink,
+    path: SessionPath,
     /// The flow's NAT tuple, which must be either assigned to the session or cancelled.
     nat_reservation: Option<NatReservation>,
     /// The closed session whose tuple the flow reuses.
     replaced_session_slot: Option<SlotId>,
-}
-
-/// The zone and interface through which a first packet would leave.
-#[derive(Clone, Copy)]
-pub(in crate::engine) struct FirstPacketEgress {
-    pub(in crate::engine) to_zone: ZoneId,
-    pub(in crate::engine) out_port: PortId,
 }
 
 impl Forwarder {
@@ -70,8 +64,8 @@ impl Forwarder {
         }
         let dnat_ctx = dnat_destination.map(|dnat_destination| ctx.with_dnat_tuple(dnat_destination.tuple));
         let ctx = dnat_ctx.as_ref().unwrap_or(ctx);
-        if let Some(verdict) = self.pre_policy_verdict(state, frame, ctx, now) {
-            return verdict;
+        if ctx.packet.l4_info == L4::LaterFragment {
+            return self.handle_sessionless_fragment(state, frame, ctx, now);
         }
         match self.admit_flow(state, frame, ctx, replaced_slot, now) {
             Ok(flow) => self.create_session_and_forward(state, frame, ctx, flow, now),
@@ -79,41 +73,37 @@ impl Forwarder {
         }
     }
 
-    /// Handles the packets without a session that never reach the policy: later fragments, packets for the
-    /// node's own, virtual or NAT addresses, packets that cannot open a flow, and packets that fail the
-    /// reverse-path check. Returns `None` for any other.
-    #[inline]
-    fn pre_policy_verdict<F: Frame>(
+    /// Drops a packet that starts no session, and answers or parks it as `refusal` requires. A denied packet is
+    /// parked only if `may_park` is true.
+    pub(super) fn refuse_first_packet<F: Frame>(
         &mut self,
         state: &mut ShardState,
-        frame: &mut F,
+        frame: &F,
         ctx: &PacketContext,
+        refusal: Refusal,
+        may_park: bool,
         now: Now,
-    ) -> Option<Verdict> {
-        if ctx.packet.l4_info == L4::LaterFragment {
-            return Some(self.handle_sessionless_fragment(state, frame, ctx, now));
+    ) -> Verdict {
+        let reason: DropReason = refusal.drop_reason();
+        match refusal {
+            Refusal::NatAddress => self.drop_unmatched_nat_packet(state, frame.data(), ctx, now),
+            Refusal::CannotOpen(_) => self.handle_sessionless_packet(state, frame, ctx, reason, now),
+            Refusal::Unroutable(_) => self.handle_egress_error(
+                state,
+                frame.data(),
+                ctx,
+                &ctx.route_key(),
+                EgressError::Drop(reason),
+                now,
+            ),
+            Refusal::Denied(..) if may_park && self.try_park(state, frame, ctx, reason, now) => {
+                Verdict::Consumed
+            }
+            Refusal::Denied(decision, target) => {
+                self.report_denial(state, frame.data(), ctx, decision, target, now)
+            }
+            Refusal::VirtualAddress | Refusal::Silent(_) => Verdict::Drop(reason),
         }
-        let virtual_address_verdict = self.handle_virtual_address_flow(state, frame, ctx, now);
-        if ctx.is_nat_undone || state.nat.is_snat_address(&state.routes, ctx.tuple.dst) {
-            // The packet is for a public NAT address but has no session: it is a ping of that address, a late
-            // reply, or unsolicited. There is no inside host to route it to.
-            let is_reply = |verdict: &Verdict| matches!(verdict, Verdict::Transmit(_));
-            return Some(
-                virtual_address_verdict
-                    .filter(is_reply)
-                    .unwrap_or_else(|| self.drop_unmatched_nat_packet(state, frame.data(), ctx, now)),
-            );
-        }
-        if let Some(verdict) = virtual_address_verdict {
-            return Some(verdict);
-        }
-        if let Some(reason) = self.first_packet_drop_reason(state, ctx) {
-            return Some(self.handle_sessionless_packet(state, frame, ctx, reason, now));
-        }
-        if state.routes.is_local_address(ctx.tuple.dst) {
-            return Some(Verdict::Drop(DropReason::ForThisNode));
-        }
-        fails_reverse_path_check(state, frame.data(), ctx).then_some(Verdict::Drop(DropReason::ReversePath))
     }
 
     /// Routes a new flow, checks it against the policy, the TTL, the MTU and the session limits, and reserves
@@ -127,32 +117,17 @@ impl Forwarder {
         replaced_session_slot: Option<SlotId>,
         now: Now,
     ) -> Result<AdmittedFlow, Verdict> {
-        let route: RouteResolution = Self::route_first_packet(state, ctx, now);
-        let (route_port, next_hop): (PortId, Addr) = match route {
-            RouteResolution::Routed { port, next_hop, .. } => (port, next_hop),
-            RouteResolution::Drop(reason) => {
-                let error: EgressError = EgressError::Drop(reason);
-                return Err(self.handle_egress_error(state, frame.data(), ctx, &ctx.route_key(), error, now));
+        let addressed: Addr = ctx.addressed(frame.data());
+        let permitted: PermittedFlow = match self.decide_new_flow(state, ctx, addressed, now, |_| {}) {
+            Ok(permitted) => permitted,
+            Err(refusal) => {
+                return Err(self.answer_virtual_address_ping(state, frame, ctx, now).unwrap_or_else(|| {
+                    self.refuse_first_packet(state, frame, ctx, refusal, replaced_session_slot.is_none(), now)
+                }));
             }
         };
-        // Resolve a missing neighbour only after the policy has permitted the flow.
-        let egress_result: Result<(EgressId, Egress), EgressError> = egress_for_route(&state.routes, route);
-        let (to_zone, out_port): (Option<ZoneId>, PortId) = match &egress_result {
-            Ok((_, egress)) => (egress.zone, egress.port),
-            Err(_) => (state.routes.host_zone_by_port_id(route_port, ctx.tuple.dst), route_port),
-        };
-        let Some(to_zone) = to_zone else { return Err(Verdict::Drop(DropReason::NoZone)) };
-        let (decision, pinhole_match) = self.evaluate_first_packet(
-            state,
-            frame,
-            ctx,
-            FirstPacketEgress { to_zone, out_port },
-            replaced_session_slot.is_none(),
-            now,
-        )?;
-        if is_reply_forbidden(state, frame.data(), ctx, route_port) {
-            return Err(Verdict::Drop(DropReason::ReversePath));
-        }
+        let nat_params: NatFlowParams = NatFlowParams::new(&permitted, replaced_session_slot);
+        let PermittedFlow { route, hop, decision, pinhole_match } = permitted;
         let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
         // The answer to a challenge is recognised only if its tuple has no session. An FTP data connection
         // needs no challenge, because its control connection has proved the address.
@@ -162,7 +137,7 @@ impl Forwarder {
         {
             return Err(Verdict::Drop(reason));
         }
-        let (egress_id, egress) = match egress_result {
+        let (egress_id, egress) = match egress_for_route(&state.routes, route) {
             Ok(resolved) => resolved,
             Err(error) => {
                 return Err(self.handle_egress_error(state, frame.data(), ctx, &ctx.route_key(), error, now));
@@ -175,14 +150,6 @@ impl Forwarder {
             return Err(self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now));
         }
         state.admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
-        let alg_source = pinhole_match.as_ref().and_then(|pinhole_match| pinhole_match.active_ftp_source());
-        let nat_params = NatFlowParams {
-            to_zone,
-            out_port: route_port,
-            next_hop,
-            alg_source,
-            replaced_slot: replaced_session_slot,
-        };
         let nat_reservation = match self.allocate_nat_tuple(state, ctx, &flow, &nat_params, now) {
             Ok(reservation) => reservation,
             Err(reason) => {
@@ -202,17 +169,17 @@ impl Forwarder {
             }
         };
         let nat_tuple = nat_reservation.as_ref().map(NatReservation::tuple);
-        if new_flow_requires_ipsec(state, frame.data(), ctx, (to_zone, route_port), nat_tuple) {
+        if new_flow_requires_ipsec(state, ctx, addressed, &hop, nat_tuple) {
             nat_reservation.iter().for_each(|reservation| state.nat.cancel_nat_reservation(reservation));
             return Err(Verdict::Drop(DropReason::IpsecRequired));
         }
         Ok(AdmittedFlow {
-            to_zone,
+            to_zone: hop.zone,
             decision,
             pinhole_match,
             egress_id,
             egress,
-            uplink: Self::uplink_for_new_session(state, frame.data(), ctx, route_port, next_hop),
+            path: state.paths().initial_path(ctx, addressed, &hop),
             nat_reservation,
             replaced_session_slot,
         })
@@ -235,7 +202,7 @@ impl Forwarder {
             pinhole_match,
             egress_id,
             egress,
-            uplink,
+            path,
             nat_reservation,
             replaced_session_slot,
         } = flow;
@@ -254,9 +221,8 @@ impl Forwarder {
         if let Some(reservation) = nat_reservation {
             state.nat.assign_nat_tuple(&mut state.sessions, slot, &reservation);
         }
-        if uplink != SessionUplink::Unpinned {
-            state.pin_session(slot, uplink, matches!(uplink, SessionUplink::Outbound { .. }));
-        }
+        state.nat.protect_original_tuple(&mut state.sessions, slot);
+        state.store_path(slot, path, matches!(path.uplink, SessionUplink::Outbound { .. }));
         state.assign_limit(slot, decision.limit);
         if pinhole_match.is_some_and(|pinhole_match| !state.consume_pinhole(slot, &pinhole_match)) {
             return Verdict::Drop(DropReason::PolicyDefault);
@@ -285,86 +251,21 @@ impl Forwarder {
         self.forward_packet(state, frame, ctx, (slot, Direction::Original), &egress, nat_rewrite.as_ref())
     }
 
-    /// Returns the drop reason if the packet cannot create a session, whatever the rules permit.
-    pub(in crate::engine) fn first_packet_drop_reason(
-        &self,
-        state: &ShardState,
-        ctx: &PacketContext,
-    ) -> Option<DropReason> {
-        let Some(policy) = &state.policy else { return Some(DropReason::NoPolicy) };
-        match &ctx.packet.l4_info {
-            // The checksum of a fragmented segment cannot be verified here, so it must not create a session.
-            L4::Tcp(_) if ctx.packet.fragmentation != Fragment::Unfragmented => {
-                Some(DropReason::TcpNoSession)
-            }
-            L4::Tcp(segment) => {
-                let syn =
-                    segment.flags & (tcp_flags::SYN | tcp_flags::ACK | tcp_flags::RST) == tcp_flags::SYN;
-                let reset = segment.flags & tcp_flags::RST != 0;
-                let tcp = policy.tcp();
-                let syn_check =
-                    if ctx.ingress_port == TUNNEL_PORT { tcp.syn_check_in_tunnel } else { tcp.syn_check };
-                let mid_stream = !syn_check && segment.flags & tcp_flags::ACK != 0 && !reset;
-                if !syn && !mid_stream {
-                    return Some(DropReason::TcpNoSession);
-                }
-                let has_early_data = policy.tcp().strict_syn_check && segment.payload_len > 0;
-                has_early_data.then_some(DropReason::TcpEarlyData)
-            }
-            L4::IcmpQuery { is_reply: true } => Some(DropReason::IcmpReplyUnmatched),
-            _ => None,
-        }
-    }
-
-    /// Evaluates the policy for a first packet. If an ALG pinhole matches, returns the parent session's
-    /// decision and the pinhole instead (J12). On refusal, counts the rule hit, logs and answers the packet
-    /// as configured, and returns `Err` with the verdict. If `may_park` is true, a possible early packet is
-    /// parked instead of refused.
-    pub(in crate::engine) fn evaluate_first_packet<F: Frame>(
+    /// Counts the rule hit for a denied packet, and logs and answers the packet as configured.
+    fn report_denial(
         &mut self,
         state: &mut ShardState,
-        frame: &F,
+        data: &[u8],
         ctx: &PacketContext,
+        decision: PolicyDecision,
         target: FirstPacketEgress,
-        may_park: bool,
         now: Now,
-    ) -> Result<(PolicyDecision, Option<Box<PinholeMatch>>), Verdict> {
-        let FirstPacketEgress { to_zone, out_port }: FirstPacketEgress = target;
-        if let Some(pinhole_match) = state.find_pinhole(ctx, to_zone, now) {
-            return Ok((pinhole_match.decision, Some(pinhole_match)));
-        }
-        let Some(policy) = &state.policy else { return Err(Verdict::Drop(DropReason::NoPolicy)) };
-        if self.is_policy_behind {
-            return Err(Verdict::Drop(DropReason::PolicyBehind));
-        }
-        let decision = match ctx.policy_prefix_position {
-            Some(position) => policy.evaluate_with_prefix_position(
-                ctx.zone,
-                to_zone,
-                &ctx.tuple,
-                ctx.is_dnat_or_prefix_translated(),
-                position,
-            ),
-            None => policy.evaluate_with_dnat_flag(
-                ctx.zone,
-                to_zone,
-                &ctx.tuple,
-                ctx.is_dnat_or_prefix_translated(),
-            ),
-        };
-        let reason = match decision.action {
-            Action::Permit => return Ok((decision, None)),
-            _ if decision.is_address_blocked => DropReason::Blocked,
-            Action::Deny if decision.rule.is_none() => DropReason::PolicyDefault,
-            Action::Deny => DropReason::PolicyDeny,
-            Action::Reject => DropReason::PolicyReject,
-        };
-        if may_park && self.try_park(state, frame, ctx, reason, now) {
-            return Err(Verdict::Consumed);
-        }
+    ) -> Verdict {
+        let (FirstPacketEgress { to_zone, out_port }, reason) =
+            (target, Refusal::Denied(decision, target).drop_reason());
         if decision.action == Action::Reject && (is_opening_packet(ctx) || self.may_reject_sessionless(state))
         {
-            self.reject_first_packet(state, frame.data(), ctx, now);
+            self.reject_first_packet(state, data, ctx, now);
         }
         self.count_rule_hit(&decision, now);
         self.recent_drops.set_pending_policy_denial(ctx, to_zone, out_port, &decision, reason);
@@ -381,7 +282,7 @@ impl Forwarder {
                 ip_len: ctx.packet.ip_len(),
             }));
         }
-        Err(Verdict::Drop(reason))
+        Verdict::Drop(reason)
     }
 
     /// Creates a session, or returns `None` if the table is full. The caller must assign its NAT tuple, if it

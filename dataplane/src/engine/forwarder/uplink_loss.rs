@@ -1,8 +1,8 @@
-//! Ends the translated sessions of an uplink that has failed, so that their hosts reconnect over another one
+//! Ends the sessions that cannot continue on their new path, so that their hosts reconnect
 //! (`docs/internals/sessions.md#uplinks`).
 //!
-//! A session with traffic is found by its next packet. The others are found by a table scan, which runs after
-//! each routing change and is repeated while any session is waiting for its uplink.
+//! A session with traffic is found by its next packet. Idle translated sessions are found by a table scan,
+//! which runs after each routing change and is repeated while any session is waiting for its path.
 
 use super::resets::RevocationTrigger;
 use crate::addr::{Addr, proto};
@@ -21,7 +21,7 @@ const PASS_DURATION_MS: u64 = 1_000;
 const SLOTS_PER_STEP_RANGE: std::ops::RangeInclusive<u64> = 256..=4_096;
 /// Pause between two passes over the waiting sessions. A next hop for a reset can be resolved in this time.
 const REPEAT_DELAY_MS: u64 = 100;
-const RESETS_PER_SESSION: usize = 2;
+pub(super) const RESETS_PER_SESSION: usize = 2;
 
 /// The state of the scan for sessions that have lost their uplink.
 #[derive(Default)]
@@ -46,27 +46,28 @@ impl Forwarder {
         self.uplink_loss_scan.is_route_failover_pending = is_pending;
     }
 
-    /// Handles a packet of a session that has lost its uplink. The packet is dropped, unless the session ends
+    /// Handles a packet of a session that cannot take its path. The packet is dropped, unless the session ends
     /// now and the packet can start a new one.
     #[cold]
-    pub(super) fn process_packet_without_uplink<F: Frame>(
+    pub(super) fn process_packet_without_path<F: Frame>(
         &mut self,
         state: &mut ShardState,
         frame: &mut F,
         ctx: &PacketContext,
-        slot: SlotId,
-        direction: Direction,
+        (slot, direction): (SlotId, Direction),
+        reason: DropReason,
         now: Now,
     ) -> Verdict {
         // Routing rules may depend on the ingress interface, which only a forwarded packet would record.
         state.sessions.cold_mut(slot).ingress_ports_plus_1[direction] = ctx.ingress_port.0 + 1;
-        self.uplink_loss_scan.has_waiting_sessions = true;
+
         let can_start_session: bool =
             direction == Direction::Original && (ctx.tuple.protocol != proto::TCP || is_opening_packet(ctx));
-        if self.end_if_uplink_failed(state, slot, RevocationTrigger::Packet) && can_start_session {
+        if self.end_if_path_lost(state, slot, RevocationTrigger::Packet) && can_start_session {
             return self.process_first_packet(state, frame, ctx, None, now);
         }
-        Verdict::Drop(DropReason::UplinkLost)
+        self.uplink_loss_scan.has_waiting_sessions |= state.sessions.uplink_entry(slot).is_marked_lost();
+        Verdict::Drop(reason)
     }
 
     /// Advances the scan in proportion to `elapsed_ms`.
@@ -84,10 +85,6 @@ impl Forwarder {
     }
 
     fn uplink_loss_scan_step(&mut self, state: &mut ShardState, elapsed_ms: u64) {
-        let slots_used: u32 = state.sessions.slot_high_water_mark();
-        let slot_count: u64 = (elapsed_ms * u64::from(slots_used))
-            .div_ceil(PASS_DURATION_MS)
-            .clamp(*SLOTS_PER_STEP_RANGE.start(), *SLOTS_PER_STEP_RANGE.end());
         let first_slot: u32 = self.uplink_loss_scan.next_slot;
         if first_slot == 0 {
             if self.outbox.free_packet_slots() < RESETS_PER_SESSION {
@@ -97,7 +94,7 @@ impl Forwarder {
             self.uplink_loss_scan.has_waiting_sessions = false;
         }
         let (end, next): (u32, Option<u32>) =
-            state.sessions.scan_end_and_next_cursor(first_slot, slot_count as u32);
+            state.sessions.scan_end_and_next_cursor(first_slot, slots_per_scan_step(state, elapsed_ms));
         let checks_all: bool = self.uplink_loss_scan.is_full_pass || self.uplink_loss_scan.needs_full_pass;
         for slot in (first_slot..end).map(SlotId) {
             if self.outbox.free_packet_slots() < RESETS_PER_SESSION {
@@ -106,7 +103,7 @@ impl Forwarder {
             }
             if (checks_all || state.sessions.uplink_entry(slot).is_marked_lost())
                 && state.sessions.hot(slot).in_use()
-                && !self.end_if_uplink_failed(state, slot, RevocationTrigger::Sweep)
+                && !self.end_if_path_lost(state, slot, RevocationTrigger::Sweep)
             {
                 self.uplink_loss_scan.has_waiting_sessions |=
                     state.sessions.uplink_entry(slot).is_marked_lost();
@@ -116,20 +113,25 @@ impl Forwarder {
         self.uplink_loss_scan.repeat_at = Now(state.clock.0 + REPEAT_DELAY_MS);
     }
 
-    /// Ends the session if its uplink has been absent for the grace period and this node carries it. Resets
-    /// the endpoints of a TCP connection that can still be reached. Returns true if the session has ended.
-    fn end_if_uplink_failed(
+    /// Ends the session if its path has been lost for the grace period. Returns true if the session has ended.
+    fn end_if_path_lost(&mut self, state: &mut ShardState, slot: SlotId, trigger: RevocationTrigger) -> bool {
+        let is_suspected: bool =
+            trigger == RevocationTrigger::Packet || state.sessions.uplink_entry(slot).is_marked_lost();
+        state
+            .update_path_loss(slot, is_suspected && !self.is_policy_behind)
+            .is_some_and(|lost_ms| lost_ms >= UPLINK_LOSS_GRACE_MS)
+            && self.end_if_carried(state, slot, trigger)
+    }
+
+    /// Ends the session if this node carries it and no standby is about to take over. Resets the endpoints of a
+    /// TCP connection that can still be reached. Returns true if the session has ended.
+    pub(super) fn end_if_carried(
         &mut self,
         state: &mut ShardState,
         slot: SlotId,
         trigger: RevocationTrigger,
     ) -> bool {
-        let has_failed: bool =
-            state.update_uplink_loss(slot).is_some_and(|absent_ms| absent_ms >= UPLINK_LOSS_GRACE_MS);
-        if !has_failed
-            || self.uplink_loss_scan.is_route_failover_pending
-            || !self.carries(state, slot, trigger)
-        {
+        if self.uplink_loss_scan.is_route_failover_pending || !self.carries(state, slot, trigger) {
             return false;
         }
         // A client that is still connecting needs no reset, because its next SYN takes the other uplink.
@@ -172,4 +174,11 @@ impl Forwarder {
             }
         }
     }
+}
+
+/// Returns the number of slots that a scan visits after `elapsed_ms`.
+pub(super) fn slots_per_scan_step(state: &ShardState, elapsed_ms: u64) -> u32 {
+    (elapsed_ms * u64::from(state.sessions.slot_high_water_mark()))
+        .div_ceil(PASS_DURATION_MS)
+        .clamp(*SLOTS_PER_STEP_RANGE.start(), *SLOTS_PER_STEP_RANGE.end()) as u32
 }

@@ -1,5 +1,6 @@
 //! Dry run of a candidate policy against the live sessions.
 
+use crate::addr::Addr;
 use crate::engine::ShardState;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::names::RuleId;
@@ -59,10 +60,32 @@ impl ShardState {
             *result.permitted_sessions_by_rule.entry(rule).or_default() += 1;
             if self.policy_input(slot).evaluate(candidate).action != Action::Permit
                 || self.would_invalidate_nat(slot, candidate)
+                || self.would_move_into_denied_zone(slot, candidate)
             {
                 *result.sessions_to_end_by_rule.entry(rule).or_default() += 1;
             }
         }
         next
+    }
+
+    /// Returns true if `candidate` puts a WireGuard peer into a zone in which its session cannot continue.
+    fn would_move_into_denied_zone(&self, slot: SlotId, candidate: &Policy) -> bool {
+        let Some(wireguard) = candidate.wireguard() else { return false };
+        let new_zone = |host: Addr| {
+            self.routes.tunnel_to(host)?;
+            let prefixes =
+                wireguard.peers.iter().flat_map(|peer| peer.allowed_ips.iter().map(move |net| (net, peer)));
+            let (_, peer) = prefixes
+                .filter(|(net, _)| net.contains(&host.to_ip()))
+                .max_by_key(|(net, _)| net.prefix_len())?;
+            candidate.zones().iter().find(|zone| zone.name == peer.zone).map(|zone| zone.id)
+        };
+        let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+        let [from, to] = self.sessions.hot(slot).ingress_zones;
+        let [new_from, new_to] = [new_zone(real.src).unwrap_or(from), new_zone(real.dst).unwrap_or(to)];
+        // The two hosts move one after the other, in either order.
+        [[new_from, to], [from, new_to], [new_from, new_to]].into_iter().any(|zones| {
+            zones != [from, to] && !(self.may_change_zones() && self.permits_zones(candidate, slot, zones))
+        })
     }
 }

@@ -3,6 +3,7 @@
 use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::ShardState;
+use crate::engine::path::{SessionRoute, route_key};
 use crate::names::ZoneId;
 use crate::route::RouteResolution;
 use crate::session::Direction;
@@ -62,13 +63,23 @@ impl ShardState {
         if !self.routes.ports().any(|port| port.zone == Some(zone)) {
             return false;
         }
-        match self.session_router().current_route(&self.sessions, slot, direction).resolution {
+        let route: SessionRoute = self.current_route(slot, direction);
+        match route.resolution {
+            // A better route has replaced the session's own, and the next packet ends the session.
+            RouteResolution::Drop(DropReason::ZoneMismatch) if route.new_zone.is_some() => {
+                let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+                let is_in_zone = |port| self.routes.host_zone_by_port_id(port, dst) == Some(zone);
+                !self
+                    .routes
+                    .offered_hops(&route_key(&real, direction, None))
+                    .is_ok_and(|hops| hops.all().filter_map(|hop| hop.port).any(is_in_zone))
+            }
             RouteResolution::Routed { port, egress, .. } => {
                 let port_zone = self.routes.host_zone_by_port_id(port, dst);
                 let egress_zone = egress
                     .and_then(|id| self.routes.resolve_egress(id))
                     .map_or(port_zone, |egress| egress.zone);
-                egress_zone != Some(zone)
+                egress_zone != route.new_zone.or(Some(zone))
             }
             RouteResolution::Drop(reason) => reason != DropReason::PortDown,
         }

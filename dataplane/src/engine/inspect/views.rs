@@ -4,8 +4,8 @@
 use super::filter::{ChildSessionFilter, SessionFilter};
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::ShardState;
+use crate::engine::path::UPLINK_LOST;
 use crate::engine::state::multicast::is_multicast_session;
-use crate::engine::uplinks::UPLINK_LOST;
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::{EgressId, PortId, PortSet, RouteResolution, TUNNEL_PORT};
 use crate::session::owner::NodeIncarnation;
@@ -289,15 +289,6 @@ impl ShardState {
         (next, cleared)
     }
 
-    /// Returns the live session whose original direction has `tuple`, after IPv6 prefix translation and before
-    /// destination NAT.
-    pub fn find_session_view(&self, tuple: &Tuple, now: Now) -> Option<SessionSnapshot> {
-        let (key, _) = tuple.key_and_forward_flag();
-        let slot: SlotId = self.sessions.find(&key, self.sessions.hash(&key))?;
-        (self.sessions.original_tuple(slot) == *tuple && !self.sessions.is_expired(slot, now))
-            .then(|| self.session_view(slot, now))
-    }
-
     fn is_live_and_matches_filter(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
         self.sessions.hot(slot).in_use()
             && !self.sessions.is_expired(slot, now)
@@ -314,8 +305,8 @@ impl ShardState {
             self.nat.nat_tuple(&self.sessions, slot),
             self.nat.tuple_with_real_addresses(&self.sessions, slot),
         );
-        let routes: [RouteResolution; 2] = Direction::BOTH
-            .map(|dir| self.session_router().current_route(&self.sessions, slot, dir).resolution);
+        let routes: [RouteResolution; 2] =
+            Direction::BOTH.map(|dir| self.current_route(slot, dir).resolution);
         let lost_direction: Option<Direction> =
             Direction::BOTH.into_iter().find(|dir| routes[*dir] == UPLINK_LOST);
         let pinned_direction: Option<Direction> = match self.sessions.uplink_entry(slot).uplink() {
@@ -392,7 +383,7 @@ impl ShardState {
         {
             return Some(egress.port);
         }
-        match self.session_router().current_route(&self.sessions, slot, direction).resolution {
+        match self.current_route(slot, direction).resolution {
             RouteResolution::Routed { port, .. } => Some(port),
             RouteResolution::Drop(_) => None,
         }

@@ -55,8 +55,33 @@ impl NatState {
         direction: Direction,
         host: Addr,
     ) -> Option<Addr> {
+        self.public_ipv6_address_in_zones(sessions, slot, direction, host, sessions.hot(slot).ingress_zones)
+    }
+
+    /// Returns true if prefix translation gives both hosts of the session the same addresses between `zones`.
+    pub(in crate::engine) fn keeps_public_prefixes(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        zones: [ZoneId; 2],
+    ) -> bool {
+        let Tuple { src, dst, .. } = sessions.original_tuple(slot);
+        src.is_v4()
+            || Direction::BOTH.into_iter().zip([src, dst]).all(|(direction, host)| {
+                self.public_ipv6_address(sessions, slot, direction, host)
+                    == self.public_ipv6_address_in_zones(sessions, slot, direction, host, zones)
+            })
+    }
+
+    fn public_ipv6_address_in_zones(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        direction: Direction,
+        host: Addr,
+        zones: [ZoneId; 2],
+    ) -> Option<Addr> {
         let nat: &NatRules = self.nat_rules().filter(|nat| nat.has_prefix_nat())?;
-        let zones: [ZoneId; 2] = sessions.hot(slot).ingress_zones;
         let for_egress_zone = || nat.prefix_nat_to_public(zones[direction.opposite()], host);
         match (sessions.uplink_entry(slot).uplink(), direction) {
             (SessionUplink::Inbound { public_prefix, .. }, Direction::Reply) => nat

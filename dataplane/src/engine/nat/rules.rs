@@ -53,7 +53,8 @@ impl NatState {
     /// Returns true if `nat` would send the session to a different server, or no longer uses its public
     /// address. A TCP connection survives any other change. A connectionless unicast flow, which its next
     /// packet recreates, also counts as changed if it would get a different source address. `parent` is
-    /// the control session if the session is an FTP data connection.
+    /// the control session if the session is an FTP data connection. With `new_zones`, any session
+    /// is compared with a new flow between those zones.
     pub(in crate::engine) fn is_nat_mapping_changed(
         &self,
         sessions: &Sessions,
@@ -61,14 +62,17 @@ impl NatState {
         slot: SlotId,
         parent: Option<ParentSession>,
         nat: Option<&NatRules>,
+        new_zones: Option<[ZoneId; 2]>,
     ) -> bool {
         let (hot, original, nat_tuple) =
             (sessions.hot(slot), sessions.original_tuple(slot), self.nat_tuple(sessions, slot));
-        let is_recreatable = hot.protocol != proto::TCP && !original.dst.is_multicast();
-        if nat_tuple.is_none() && (nat.is_none() || !is_recreatable || !original.src.is_v4()) {
+        let must_match_new_flow =
+            new_zones.is_some() || hot.protocol != proto::TCP && !original.dst.is_multicast();
+        if nat_tuple.is_none() && (nat.is_none() || !must_match_new_flow || !original.src.is_v4()) {
             return false;
         }
-        let ([from, to], translated) = (hot.ingress_zones, nat_tuple.unwrap_or(original));
+        let ([from, to], translated) =
+            (new_zones.unwrap_or(hot.ingress_zones), nat_tuple.unwrap_or(original));
         let dnat = nat.and_then(|nat| match parent {
             Some(parent) => self.child_dnat_destination(routes, nat, &parent, from, &original),
             None => self.dnat_destination_with_rules(routes, nat, from, &original),
@@ -87,7 +91,7 @@ impl NatState {
         if translated.src != original.src && !is_local_address && !nat.is_snat_address(translated.src) {
             return true;
         }
-        if !is_recreatable {
+        if !must_match_new_flow {
             return false;
         }
         if let Some(static_address) = nat.static_public_address(to, original.src) {

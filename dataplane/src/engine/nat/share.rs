@@ -69,6 +69,20 @@ impl NatState {
         }
     }
 
+    /// Changes the session's zones, and moves its port to the count of its new source zone.
+    pub(in crate::engine) fn set_zones_and_recount(
+        &self,
+        sessions: &mut Sessions,
+        slot: SlotId,
+        zones: [ZoneId; 2],
+    ) {
+        let is_counted: bool = sessions.cold_lines(slot).counted_in & count_flag::NAT_PORT != 0;
+        let counted: Option<Tuple> = self.nat_tuple(sessions, slot).filter(|_| is_counted);
+        counted.iter().for_each(|nat_tuple| self.uncount_port(sessions, slot, nat_tuple));
+        sessions.hot_mut(slot).ingress_zones = zones;
+        counted.iter().for_each(|nat_tuple| self.count_port(sessions, slot, nat_tuple));
+    }
+
     fn change_port_counts(&self, sessions: &Sessions, slot: SlotId, nat_tuple: &Tuple, change: CountChange) {
         let (zone, host): (ZoneId, Addr) =
             (sessions.hot(slot).ingress_zones[0], sessions.original_tuple(slot).src);

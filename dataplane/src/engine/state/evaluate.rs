@@ -36,8 +36,13 @@ impl ShardState {
     /// data connection is evaluated as its control session.
     #[inline]
     pub(in crate::engine) fn policy_input(&self, slot: SlotId) -> PolicyInput {
-        let (zones, tuple) =
-            (self.sessions.hot(slot).ingress_zones, self.nat.tuple_with_real_addresses(&self.sessions, slot));
+        self.policy_input_in_zones(slot, self.sessions.hot(slot).ingress_zones)
+    }
+
+    /// Like `policy_input`, but for the session's flow between `zones`.
+    #[inline]
+    pub(in crate::engine) fn policy_input_in_zones(&self, slot: SlotId, zones: [ZoneId; 2]) -> PolicyInput {
+        let tuple: Tuple = self.nat.tuple_with_real_addresses(&self.sessions, slot);
         match self.alg.parent_of(slot) {
             None => PolicyInput {
                 zones,

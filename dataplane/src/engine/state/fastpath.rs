@@ -6,7 +6,7 @@
 use crate::engine::ShardState;
 use crate::engine::fastpath::{OffloadInputs, publish_time_and_generation};
 use crate::engine::packet_context::PacketContext;
-use crate::engine::uplinks::SessionRouter;
+use crate::engine::path::PathSelector;
 use crate::fastpath::{FastPathMemory, FastPathShard, PortTraffic};
 use crate::route::{Egress, PortId, PortSet};
 use crate::session::{State, tcp};
@@ -69,10 +69,11 @@ impl ShardState {
     ) {
         if self.sessions.fastpath_shard().is_enabled_on_both_ports(ctx.ingress_port, egress.port) {
             let inputs: OffloadInputs<'_> = OffloadInputs {
-                router: SessionRouter {
+                paths: PathSelector {
                     routes: &self.routes,
                     nat: &self.nat,
                     virtual_addresses: &self.virtual_addresses,
+                    may_change_zones: self.may_change_zones(),
                 },
                 policy: self.policy.as_deref(),
                 policy_stamp: self.policy_stamp,

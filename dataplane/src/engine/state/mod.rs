@@ -1,6 +1,6 @@
 //! Per-shard state: the components of a shard, and the operations that span several of them.
 //!
-//! The components (`sessions`, `limits`, `nat`, `alg`, `replication`, `ageing`, `uplinks` and `fastpath`) never
+//! The components (`sessions`, `limits`, `nat`, `alg`, `replication`, `ageing`, `path` and `fastpath`) never
 //! import this module. [`ShardState`] owns them and passes each what it needs.
 //!
 //! The [`Forwarder`](super::Forwarder) updates this state for packets, and replication ([`replica`]) updates
@@ -14,7 +14,7 @@
 //! | `admission`, `displacement` | Session limits for new flows, and ending old handshakes to free slots |
 //! | `track` | Per-packet updates of session state and timeout |
 //! | `nat` | Sessions whose NAT mapping is no longer valid |
-//! | `uplinks` | Pinning sessions to uplinks, and the time at which an uplink was lost |
+//! | `paths` | Moving sessions to other uplinks and zones, and the time at which a path was lost |
 //! | `alg` | Admitting, replicating and ending FTP data connections |
 //! | `fastpath` | Offloading, and TCP connections that open and close in the XDP fast path |
 //! | `replica` | Records sent to and received from peers |
@@ -32,10 +32,10 @@ pub(super) mod events;
 mod fastpath;
 pub(super) mod multicast;
 mod nat;
+pub(super) mod paths;
 mod replica;
 pub(super) mod session_events;
 pub(super) mod track;
-pub(super) mod uplinks;
 
 use crate::addr::SessionKey;
 use crate::drops::DropReason;
@@ -44,6 +44,7 @@ use crate::engine::alg::AlgState;
 use crate::engine::fastpath::FastPathPoller;
 use crate::engine::limits::{LimitKind, Limits};
 use crate::engine::nat::NatState;
+use crate::engine::path::silence::SilenceWatch;
 use crate::engine::replication::Replication;
 use crate::engine::sessions::{Sessions, TablePressure};
 use crate::engine::{EngineConfig, hot_flag};
@@ -57,9 +58,10 @@ use crate::time::Now;
 use admission::HitEventThrottle;
 use counters::EngineCounters;
 use events::EventQueue;
+use paths::RoutingChange;
 use std::sync::Arc;
 use tidegate_rules::{AddressListSnapshot, Policy};
-use uplinks::RoutingChange;
+use zerocopy::FromZeros;
 
 /// Maximum number of newly arrived replicas recorded so that the forwarder can release the packets parked for
 /// them. If the list is full, the affected packets stay parked until their timeout.
@@ -130,6 +132,9 @@ pub struct ShardState {
     pub(in crate::engine) cluster_view: Option<Arc<ClusterLivenessView>>,
     pub(in crate::engine) routes: Arc<RouteSnapshot>,
     pub(in crate::engine) routing_change: RoutingChange,
+    peers_support_zone_changes: bool,
+    /// One entry per slot once a policy uses NAT. The memory becomes resident only when it is used.
+    pub(in crate::engine) silence_watches: Vec<SilenceWatch>,
     /// The virtual addresses of the active policy. They tie a NAT session to an uplink.
     pub(in crate::engine) virtual_addresses: Arc<VirtualAddresses>,
     pub(in crate::engine) counters: EngineCounters,
@@ -176,6 +181,8 @@ impl ShardState {
             cluster_view: None,
             routes,
             routing_change: RoutingChange::default(),
+            peers_support_zone_changes: false,
+            silence_watches: Vec::new(),
             virtual_addresses: Arc::default(),
             counters: EngineCounters::default(),
             session_ids_allocated: 0,
@@ -201,6 +208,10 @@ impl ShardState {
         self.sessions.set_policy(&policy);
         self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);
+        if policy.nat_rules().is_some() && self.silence_watches.is_empty() {
+            self.silence_watches =
+                SilenceWatch::new_vec_zeroed(self.sessions.capacity() as usize).unwrap_or_default();
+        }
         self.advance_policy_stamp();
         let previous = self.policy.replace(Arc::new(policy.with_address_lists(&self.address_lists)));
         self.reload_min_replication_age();
@@ -391,6 +402,7 @@ impl ShardState {
         self.uncount_session(slot);
         self.alg.release_alg_state(&mut self.sessions, &self.nat, &self.routes, &mut self.counters.alg, slot);
         self.nat.release_nat_mapping(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
+        self.nat.release_original_tuple(&self.sessions, slot);
         self.replication.clear_replication_meta(&self.sessions, slot);
         self.sessions.free(slot);
     }

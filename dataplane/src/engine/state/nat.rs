@@ -71,6 +71,7 @@ impl ShardState {
                     slot,
                     self.alg.parent_of(slot),
                     self.nat.nat_rules().map(|nat| &**nat),
+                    None,
                 )
         };
         match decision.action {
@@ -87,6 +88,7 @@ impl ShardState {
             slot,
             self.alg.parent_of(slot),
             candidate.nat_rules().map(|nat| &**nat),
+            None,
         )
     }
 }

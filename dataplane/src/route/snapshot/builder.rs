@@ -81,6 +81,7 @@ impl SnapshotBuilder {
     /// Records that `prefix` is reached through a tunnel with the given zone and MTU.
     pub fn add_tunnel(&mut self, prefix: IpNet, tunnel: TunnelInfo) -> &mut Self {
         self.register_route_mtu(tunnel.mtu.into());
+        self.add_to_routing_digest((prefix, tunnel.zone));
         self.0.tunnels.insert(prefix, tunnel);
         self
     }

@@ -18,7 +18,7 @@ use tidegate_dataplane::session::replica::{
     DeletionRecord, NatEndpoints, RetainedIdleTimeout, SessionOrigin, SessionRecord,
 };
 use tidegate_dataplane::session::tcp::track_flag;
-use tidegate_dataplane::session::uplink::SessionUplink;
+use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 
 const SENDER: NodeIncarnation = NodeIncarnation { node: 2, incarnation: 200 };
@@ -97,7 +97,7 @@ pub(in crate::replication) fn sample_session(
         age_ms: 1000,
         forwarded_packets: [3, 4],
         forwarded_bytes: [180, 6000],
-        uplink: SessionUplink::Unpinned,
+        path: SessionPath::UNKNOWN,
     }
 }
 
@@ -462,7 +462,7 @@ fn mutated_batches_never_panic() {
         if n % 2 == 1 {
             session.origin.tuple = Tuple { src: ipv6_addr(n), dst: ipv6_addr(99), ..session.origin.tuple };
         }
-        session.uplink = [SessionUplink::Unpinned, uplinks::OUTBOUND, uplinks::INBOUND][n as usize % 3];
+        session.path = [SessionPath::UNKNOWN, uplinks::OUTBOUND, uplinks::INBOUND][n as usize % 3];
         writer.add_session(&session, &sender_names);
         writer.add_deletion(&deletion_of(&session));
     }

@@ -16,7 +16,7 @@ use tidegate_dataplane::session::replica::{
     DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionOrigin, SessionRecord,
 };
 use tidegate_dataplane::session::tcp::track_flag;
-use tidegate_dataplane::session::uplink::SessionUplink;
+use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 
@@ -96,9 +96,9 @@ impl RecordValidator {
             return Err(RejectReason::InvalidTcpState);
         }
         let (forwarded_packets, forwarded_bytes) = validate_counters(packet_and_byte_counts, age_ms)?;
-        let uplink: SessionUplink = match record.uplink {
-            Some(bytes) => SessionUplink::from_bytes(bytes).ok_or(RejectReason::InvalidUplink)?,
-            None => SessionUplink::Unpinned,
+        let path: SessionPath = match record.uplink {
+            Some(bytes) => SessionPath::from_bytes(bytes).ok_or(RejectReason::InvalidUplink)?,
+            None => SessionPath::UNKNOWN,
         };
         let [from, to] = header.zone_name_indices;
         let origin = SessionOrigin {
@@ -122,7 +122,7 @@ impl RecordValidator {
                 age_ms,
                 forwarded_packets,
                 forwarded_bytes,
-                uplink,
+                path,
             }),
         ))
     }

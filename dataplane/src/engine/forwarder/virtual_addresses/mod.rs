@@ -133,29 +133,27 @@ impl Forwarder {
         self.virtual_addresses.active_groups.activation_number(group, now).is_some()
     }
 
-    /// Handles the first packet of a flow to a virtual address: answers a permitted ping if this node is
-    /// active for the address, and drops anything else. Returns `None` for other destinations. The address
-    /// may be on any interface, but the reply always leaves on the ingress interface.
+    /// Returns true if the packet is a ping that the active node of a virtual address answers.
+    pub(in crate::engine) fn is_virtual_address_ping(&self, state: &ShardState, ctx: &PacketContext) -> bool {
+        ctx.packet.l4_info == L4::IcmpQuery { is_reply: false }
+            && ctx.packet.fragmentation == Fragment::Unfragmented
+            && self.is_virtual_address(ctx.tuple.dst)
+            && is_ping_allowed_from(state, Some(ctx.zone), ctx.tuple.src)
+    }
+
+    /// Answers a permitted ping of a virtual address for which this node is active. Returns `None` for any other
+    /// packet. The address may be on any interface, but the reply always leaves on the ingress interface.
     #[inline]
-    pub(in crate::engine) fn handle_virtual_address_flow<F: Frame>(
+    pub(in crate::engine) fn answer_virtual_address_ping<F: Frame>(
         &mut self,
         state: &mut ShardState,
         frame: &mut F,
         ctx: &PacketContext,
         now: Now,
     ) -> Option<Verdict> {
-        let (_, entry) = self.virtual_addresses.entries_for_address(ctx.tuple.dst).next()?;
-        let is_unfragmented = ctx.packet.fragmentation == Fragment::Unfragmented;
-        Some(match ctx.packet.l4_info {
-            L4::IcmpQuery { is_reply: false }
-                if is_unfragmented
-                    && self.virtual_addresses.is_active(&entry, now)
-                    && is_ping_allowed_from(state, Some(ctx.zone), ctx.tuple.src) =>
-            {
-                self.answer_ping(state, frame, usize::from(ctx.packet.l4_offset))
-            }
-            _ => DROP_WITHOUT_REPLY,
-        })
+        (self.is_virtual_address_ping(state, ctx) && self.is_active_for_address(ctx.tuple.dst, now))
+            .then(|| self.answer_ping(state, frame, usize::from(ctx.packet.l4_offset)))
+            .filter(|verdict| *verdict != DROP_WITHOUT_REPLY)
     }
 
     /// Checks whether a frame that was refused as transit traffic concerns a virtual address on its ingress

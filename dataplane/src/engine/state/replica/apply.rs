@@ -171,6 +171,8 @@ impl ShardState {
         let (record, now) = (received.record, self.clock);
         if self.sessions.original_tuple(slot) != record.origin.tuple
             || self.sessions.hot(slot).ingress_zones != record.origin.ingress_zones
+                && record.path.moves == 0
+                && self.sessions.uplink_entry(slot).path().moves == 0
         {
             return ApplyOutcome::Refused(PeerRecordRefusal::Implausible("birth"));
         }
@@ -195,7 +197,7 @@ impl ShardState {
         if self.replication.has_refused_claim(slot) && self.is_sent_by_owner(received) {
             self.replication.set_claim_refused(slot, false);
         }
-        let has_new_uplink: bool = self.merge_uplink(slot, record.uplink, has_newer_packet);
+        let has_new_path: bool = self.merge_path(slot, record, has_newer_packet);
         // Peers may have discarded their replicas by now, and accept the session again only from its owner.
         let is_revived = was_past_timeout && has_newer_packet && self.is_local_owner(slot);
         if merged.has_inferred_tcp_flags || is_revived {
@@ -204,7 +206,7 @@ impl ShardState {
         if merged.has_local_state_changed && self.is_local_owner(slot) {
             self.end_if_closed(slot);
         }
-        if merged.has_local_state_changed || has_newer_packet || has_new_uplink {
+        if merged.has_local_state_changed || has_newer_packet || has_new_path {
             ApplyOutcome::Merged
         } else {
             ApplyOutcome::Unchanged
@@ -343,7 +345,8 @@ impl ShardState {
                 &nat_tuple.tuple(origin.tuple.protocol),
             );
         }
-        self.merge_uplink(slot, record.uplink, true);
+        self.nat.protect_original_tuple(&mut self.sessions, slot);
+        self.merge_path(slot, record, true);
         if let Some(parent) = origin.alg_parent {
             self.alg.register_child_replica(&mut self.sessions, &self.nat, slot, parent);
         }

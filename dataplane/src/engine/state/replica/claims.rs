@@ -83,7 +83,7 @@ impl ShardState {
                         .effective_timeout_ms(self.sessions.hot(slot).timeout_class)
             }
             DeletionClaim::UplinkLoss => {
-                self.update_uplink_loss(slot).is_none()
+                self.update_path_loss(slot, true).is_none()
                     && (deletion.tuple.protocol == proto::TCP
                         || self.replication.was_last_packet_local(&self.sessions, slot)
                         || self.replication.knows_newer_packet(

@@ -8,7 +8,7 @@ use crate::engine::replication::{
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;
 use crate::session::replica::{DeletionRecord, SessionOrigin, SessionRecord};
-use crate::session::uplink::SessionUplink;
+use crate::session::uplink::SessionPath;
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -60,7 +60,7 @@ impl ShardState {
             origin,
             direction_states,
             idle_ms: deletion.idle_ms,
-            uplink: SessionUplink::Unpinned,
+            path: SessionPath::UNKNOWN,
             ..loser
         };
         self.insert_replica(&build_received_record(&self.sessions, peer, sender, 0, &winner))

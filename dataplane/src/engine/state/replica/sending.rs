@@ -60,7 +60,7 @@ impl ShardState {
             age_ms: cold.age_ms(now),
             forwarded_packets: cold.packets_by_direction,
             forwarded_bytes: cold.bytes_by_direction,
-            uplink: self.sessions.uplink_entry(slot).uplink(),
+            path: self.sessions.uplink_entry(slot).path(),
         })
     }
 

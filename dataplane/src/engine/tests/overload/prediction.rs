@@ -1,14 +1,11 @@
-//! Tests that `Forwarder::predict_limit_hit`, on which `explain` relies, agrees with packet processing.
+//! Tests that `Forwarder::predict_flow`, on which `explain` relies, agrees with packet processing.
 
 use super::*;
 
 fn predict(lab: &EngineLab, tuple: Tuple) -> Option<LimitHit> {
-    let state = &lab.engine.shard_state;
-    let zone_of = |host: Addr| state.routes.host_zone_by_port_id(interface_of(host), host).unwrap();
-    let (from_zone, to_zone) = (zone_of(tuple.src), zone_of(tuple.dst));
-    let decision = state.policy().unwrap().evaluate(from_zone, to_zone, &tuple);
-    let flow = NewFlow { from_zone, tuple, decision };
-    lab.engine.forwarder.predict_limit_hit(state, &flow, to_zone, interface_of(tuple.dst), lab.now)
+    let query = FlowQuery { tuple, ingress: interface_of(tuple.src), is_source_port_assumed: false };
+    let steps = lab.engine.forwarder.predict_flow(&lab.engine.shard_state, &query, lab.now).unwrap().steps;
+    steps.into_iter().find_map(|step| if let FlowStep::Limit(hit) = step { hit } else { None })
 }
 
 /// Starts up to 400 flows in a table of 300 slots, and asserts that each has the predicted verdict and event.

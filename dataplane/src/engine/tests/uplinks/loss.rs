@@ -163,14 +163,3 @@ fn pending_failover_postpones_end() {
 }
 
 // Fails if a session without NAT is ended, or is forwarded into a zone for which no rule was evaluated.
-#[test]
-fn untranslated_session_survives_loss_of_zone() {
-    // The last policy translates prefixes, but not this session.
-    for scenario in [(TwoZones, NO_NAT, V4), (TwoZones, NO_NAT, V6), (TwoZones, PREFIX_NAT, V4)] {
-        let (mut site, flow) = open_and_withdraw(scenario, proto::TCP);
-        site.wait_ms(AFTER_GRACE_MS);
-        assert_eq!(site.request(&flow), Err(DropReason::ZoneMismatch));
-        site.set_routes(&[ProviderA], &[ProviderB]);
-        site.assert_forwards(&flow);
-    }
-}

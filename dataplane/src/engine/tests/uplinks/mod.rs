@@ -13,9 +13,12 @@ mod offload;
 mod pinning;
 mod replicas;
 mod reply_to;
+mod same_ports;
+mod silence;
 mod site;
 mod source_address;
 mod views;
+mod zones;
 
 use super::*;
 use crate::addr::Tuple;

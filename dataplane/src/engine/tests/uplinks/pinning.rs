@@ -1,4 +1,4 @@
-//! Tests that an outbound session keeps its next hop, and moves only when the routes no longer offer it.
+//! Tests that an outbound session keeps its next hop within the best route, or else its provider.
 
 use super::*;
 use crate::route::{BackupHop, RouteDetails, TableId};
@@ -21,7 +21,7 @@ fn sessions_stay_when_other_hops_change() {
 // Fails if a session leaves the backup line when the main line returns, or if new sessions stay on it.
 #[test]
 fn session_stays_on_route_with_higher_metric() {
-    for (layout, nat, family) in TIED_TO_PROVIDER.into_iter().chain(FREE_TO_MOVE) {
+    for (layout, nat, family) in TIED_TO_PROVIDER {
         let mut site = Site::standalone(layout, nat);
         site.set_routes(&[ProviderB], &[]);
         let flow = site.open(Lan, outbound(family, proto::TCP, 4000));
@@ -32,10 +32,9 @@ fn session_stays_on_route_with_higher_metric() {
     }
 }
 
-// Fails if a session that could use the other provider is interrupted, or moves back when its first uplink
-// returns.
+// Fails if a session that could use the other provider is interrupted, or stays on the backup line.
 #[test]
-fn session_moves_once_within_its_zone() {
+fn session_follows_best_route_within_its_zone() {
     for (layout, nat, family) in FREE_TO_MOVE {
         let mut site = Site::standalone(layout, nat);
         site.set_routes(&[ProviderA], &[ProviderB]);
@@ -44,7 +43,7 @@ fn session_moves_once_within_its_zone() {
         site.assert_forwards(&moved);
         site.wait_ms(AFTER_GRACE_MS);
         site.set_routes(&[ProviderA], &[ProviderB]);
-        site.assert_forwards(&moved);
+        site.assert_forwards(&Flow { to: ProviderA, ..moved });
     }
 }
 

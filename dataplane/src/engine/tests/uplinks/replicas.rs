@@ -3,7 +3,7 @@
 use super::*;
 use crate::engine::tests::replica::ReplicationRecord;
 use crate::session::replica::SessionRecord;
-use crate::session::uplink::SessionUplink;
+use crate::session::uplink::SessionPath;
 use crate::table::SlotId;
 
 /// Returns the scenarios of `TIED_TO_PROVIDER` that a cluster accepts.
@@ -79,7 +79,10 @@ fn latest_move_wins_on_standby() {
         site.assert_forwards(&moved);
         site.switch_over_to(2);
         site.cluster.apply(1, 2, &ReplicationRecord::Session(before_move));
-        site.assert_forwards(&moved);
+        for best in [[ProviderA, ProviderB], [ProviderB, ProviderA]] {
+            site.set_routes(&best, &[]);
+            site.assert_forwards(&moved);
+        }
     }
 }
 
@@ -87,11 +90,13 @@ fn latest_move_wins_on_standby() {
 #[test]
 fn unpinned_record_keeps_pin() {
     let (mut site, flow) = pair_with_connection((OneZone, NO_NAT, V4));
-    let record = SessionRecord { uplink: SessionUplink::Unpinned, idle_ms: 0, ..first_record(&mut site) };
+    let record = SessionRecord { path: SessionPath::UNKNOWN, idle_ms: 0, ..first_record(&mut site) };
     site.switch_over_to(2);
     site.cluster.apply(1, 2, &ReplicationRecord::Session(record));
-    site.set_routes(&[ProviderB], &[ProviderA]);
-    site.assert_forwards(&flow);
+    for best in [[ProviderA, ProviderB], [ProviderB, ProviderA]] {
+        site.set_routes(&best, &[]);
+        site.assert_forwards(&flow);
+    }
 }
 
 // Fails if a replica that an older release created is dropped or ended because it has no uplink.
@@ -101,7 +106,7 @@ fn unpinned_replica_follows_best_route() {
         let mut site = Site::pair(layout, nat);
         site.set_routes(&[ProviderA], &[ProviderB]);
         let flow = site.open(Lan, outbound(family, proto::TCP, 4000));
-        let record = SessionRecord { uplink: SessionUplink::Unpinned, ..first_record(&mut site) };
+        let record = SessionRecord { path: SessionPath::UNKNOWN, ..first_record(&mut site) };
         // Discard the records that have the uplink.
         site.cluster.read_records(1, 2);
         site.cluster.apply(1, 2, &ReplicationRecord::Session(record));

@@ -19,7 +19,7 @@ fn both_nodes_show_pinned_uplink() {
             (Lan, outbound(family, proto::TCP, 4000), Direction::Original),
             (ProviderB, inbound(family, proto::TCP, PUBLIC_B, 4000), Direction::Reply),
         ] {
-            let mut site = Site::pair(layout, nat);
+            let mut site = Site::pair(layout, &format!("{nat}{GROUP_NAT}"));
             site.set_routes(&[ProviderB], &[]);
             site.open(from, tuple);
             site.set_routes(&[ProviderA], &[ProviderB]);

@@ -3,11 +3,11 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `trace` | Tracing the engines' decisions for the flow's first packet |
+//! | `trace` | The steps of a packet, in words |
+//! | `prediction` | Asking an engine for its decisions |
 //! | `past_policy` | Tracing under an earlier policy revision |
 //! | `local_delivery` | Traffic to the node itself |
-//! | `uplink` | The uplink of the flow or of its existing session |
-//! | `source_nat` | The flow's public source address |
+//! | `uplink` | The uplink through which a flow most likely arrives |
 //! | `limits` | The limit that the flow would reach |
 //! | `address_lists` | Blocks and address lists |
 //! | `recent_failures` | The workers' records of recently failed flows |
@@ -20,8 +20,8 @@ mod invalid_addresses;
 mod limits;
 mod local_delivery;
 mod past_policy;
+mod prediction;
 mod recent_failures;
-mod source_nat;
 mod trace;
 mod uplink;
 
@@ -35,19 +35,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::request::ExplainLocally;
 use tidegate_api::{ExplainQuery, ExplainResponse, ExplainStep, Explanation, SessionQuery};
-use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
-use tidegate_dataplane::engine::{Engine, LimitHit};
+use tidegate_dataplane::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
+use tidegate_dataplane::engine::{Engine, FlowOutcome};
 use tidegate_dataplane::route::{PortId, TUNNEL_PORT};
-use tidegate_rules::Policy;
-use tokio::time::timeout;
+
+use tidegate_dataplane::drops::DropReason;
+use tokio::time::{Instant, sleep};
 use trace::{FlowTrace, FlowTracer, format_endpoint};
-use uplink::SessionPin;
 
 /// The source port that `explain` assumes if none is given: the first port of the dynamic range (RFC 6335
 /// section 6).
 const DEFAULT_SOURCE_PORT: u16 = 49_152;
 /// Time to wait for an ARP or NDP reply.
 const NEIGHBOUR_RESOLUTION_TIMEOUT: Duration = Duration::from_secs(1);
+const NEIGHBOUR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of the flow's sessions to show.
 const MAX_SHOWN_SESSIONS: usize = 3;
 
@@ -103,17 +104,6 @@ impl FlowToExplain {
         let is_source_port_assumed: bool = tuple.src_port != 0 && query.source_port != Some(tuple.src_port);
         Ok(FlowToExplain { tuple, is_source_port_assumed, ingress })
     }
-
-    /// Returns the tuple that identifies the flow's session, or `None` if the source port is unknown.
-    fn session_tuple(&self, policy: &Policy) -> Option<Tuple> {
-        // The engines select the shard and look up the session after prefix translation and before
-        // destination NAT.
-        let dst: Addr = policy
-            .nat_rules()
-            .and_then(|nat| nat.prefix_nat_to_private(self.tuple.dst))
-            .unwrap_or(self.tuple.dst);
-        (!self.is_source_port_assumed).then_some(Tuple { dst, ..self.tuple })
-    }
 }
 
 /// Explains a flow on all forwarding nodes and lists its newest sessions. With `--at`, traces the flow on
@@ -130,7 +120,7 @@ pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> ApiResult<E
     let (local, responses, sessions) =
         tokio::join!(explain_local(&node, &flow), requests, newest_matching_sessions(&node, &query));
     let remote = responses.responses.into_iter().map(|(_, explanation)| explanation);
-    let nodes = std::iter::once(local).chain(remote).collect();
+    let nodes = std::iter::once(local?).chain(remote).collect();
     let mut response =
         ExplainResponse { nodes, sessions: sessions?, unanswered_nodes: responses.unanswered_nodes };
     if query.ingress_interface.is_none() {
@@ -166,7 +156,7 @@ pub(super) async fn explain_on_behalf_of_member(
     query: ExplainQuery,
 ) -> ApiResult<Explanation> {
     let flow = FlowToExplain::from_query(&node, &query)?;
-    Ok(explain_local(&node, &flow).await)
+    explain_local(&node, &flow).await
 }
 
 async fn newest_matching_sessions(
@@ -193,14 +183,16 @@ async fn newest_matching_sessions(
 
 /// Explains the flow on this node. If the next hop is unresolved, starts neighbour resolution and waits
 /// briefly for the result.
-async fn explain_local(node: &Node, flow: &FlowToExplain) -> Explanation {
-    let FlowTrace { mut explanation, missing_neighbour, .. }: FlowTrace = trace_flow(node, flow).await;
-    if let Some((port, next_hop)) = missing_neighbour {
-        let mut updates = node.core.kernel_mirror.subscribe_updates().clone();
+async fn explain_local(node: &Node, flow: &FlowToExplain) -> ApiResult<Explanation> {
+    let FlowTrace { mut explanation, next_hop, .. }: FlowTrace = trace_flow(node, flow).await?;
+    let is_unresolved =
+        |it: &Explanation| it.drop_reason.as_deref() == Some(DropReason::NeighbourUnresolved.name());
+    if let Some((port, next_hop)) = next_hop.filter(|_| is_unresolved(&explanation)) {
         node.core.neighbour_resolver.request_resolution(port, next_hop);
-        let resolved = updates.wait_for(|update| update.snapshot.has_neighbour(port, next_hop));
-        if timeout(NEIGHBOUR_RESOLUTION_TIMEOUT, resolved).await.is_ok() {
-            explanation = trace_flow(node, flow).await.explanation;
+        let deadline: Instant = Instant::now() + NEIGHBOUR_RESOLUTION_TIMEOUT;
+        while is_unresolved(&explanation) && Instant::now() < deadline {
+            sleep(NEIGHBOUR_POLL_INTERVAL).await;
+            explanation = trace_flow(node, flow).await?.explanation;
         }
     }
     (explanation.node, explanation.node_id) = (node.name(), node.id());
@@ -211,57 +203,40 @@ async fn explain_local(node: &Node, flow: &FlowToExplain) -> Explanation {
     let unanswered_flows = move |engine: &Engine| Vec::from_iter(engine.shard_state.find_unanswered(&tuple));
     explanation.last_unanswered_flow =
         recent_failures::unanswered_flows(node, unanswered_flows).await.into_iter().next();
-    explanation
+    Ok(explanation)
 }
 
-/// Traces the flow under the active policy. The workers can predict a limit only from the zones and the rule
-/// that a trace finds, so the flow is traced a second time if it reaches a limit.
-async fn trace_flow(node: &Node, flow: &FlowToExplain) -> FlowTrace {
+/// Traces the flow under the active policy.
+async fn trace_flow(node: &Node, flow: &FlowToExplain) -> ApiResult<FlowTrace> {
     let Some(active_policy) = node.core.policy.active_policy() else {
-        let reason = tidegate_dataplane::drops::DropReason::NoPolicy;
-        let no_policy = Explanation {
-            outcome: "dropped".to_owned(),
-            drop_reason: Some(reason.name().to_owned()),
-            ..Explanation::default()
-        };
-        return FlowTrace { explanation: no_policy, ..FlowTrace::default() };
+        return Ok(FlowTrace::without_policy());
     };
     let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
-    let (is_behind_by_worker, _): (Vec<(u16, bool)>, Vec<u16>) =
-        node.core.workers.run_on_all(|engine, _| engine.forwarder.is_policy_behind()).await;
-    let session_tuple: Option<Tuple> = flow.session_tuple(&active_policy.policy);
-    let own_shard: Option<u16> = session_tuple.map(|tuple| node.replication.shard_of(&tuple));
-    let session_pin: Option<SessionPin> = match own_shard.zip(session_tuple) {
-        Some((shard, tuple)) => uplink::find_session_pin(&node.core.workers, shard, tuple).await,
-        None => None,
+    let tracer: FlowTracer<'_> = FlowTracer {
+        routes: &routes,
+        names: &node.core.policy.name_registry(),
+        policy: &node.core.policy_with_current_address_lists(&active_policy.policy),
+        address_lists: &node.core.address_lists.active_lists(),
+        policy_file: &active_policy.policy_file,
+        local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
     };
-    let trace_with_hit = |predicted_limit_hit: Option<LimitHit>| {
-        let tracer: FlowTracer<'_> = FlowTracer {
-            routes: &routes,
-            names: &node.core.policy.name_registry(),
-            policy: &node.core.policy_with_current_address_lists(&active_policy.policy),
-            address_lists: &node.core.address_lists.active_lists(),
-            policy_file: &active_policy.policy_file,
-            local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
-            is_behind_committed_policy: is_behind_by_worker.iter().any(|(_, is_behind)| *is_behind),
-            predicted_limit_hit,
-            session_pin,
-            is_past_revision: false,
-        };
-        tracer.trace(&flow.tuple, flow.ingress)
+    let (mut trace, query) = tracer.trace_to_engine(flow);
+    let Some(query) = query else { return Ok(trace) };
+    let prediction = match prediction::predict_on_workers(&node.core.workers, query).await {
+        Some(prediction) => prediction,
+        None => {
+            trace.add_step("table", "the worker did not respond, so this trace ignores sessions and limits");
+            let lists = node.core.address_lists.subscribe_addresses().borrow().clone();
+            prediction::predict_under_policy(&active_policy.policy, lists, &routes, &query)?
+        }
     };
-    let mut first_trace: FlowTrace = trace_with_hit(None);
-    let Some(permitted_flow) = first_trace.permitted_flow else { return first_trace };
-    if permitted_flow.out_port == TUNNEL_PORT
+    tracer.describe_prediction(flow, &query, &prediction, &mut trace);
+    if prediction.outcome == FlowOutcome::Forwarded
+        && let Some((TUNNEL_PORT, _)) = trace.next_hop
         && let Some(settings) = active_policy.policy.wireguard()
-        && let Some(reason) =
-            node.gateway.missing_tunnel_reason(settings, permitted_flow.flow.tuple.dst.to_ip())
+        && let Some(reason) = node.gateway.missing_tunnel_reason(settings, trace.real.dst.to_ip())
     {
-        first_trace.drop_without_tunnel(reason);
-        return first_trace;
+        trace.drop_without_tunnel(reason);
     }
-    match limits::predict_limit_hit(&node.core.workers, permitted_flow, own_shard).await {
-        Some(hit) => trace_with_hit(Some(hit)),
-        None => first_trace,
-    }
+    Ok(trace)
 }

@@ -3,6 +3,7 @@
 
 use super::FlowToExplain;
 use super::local_delivery::LocalDeliveryState;
+use super::prediction::predict_under_policy;
 use super::trace::FlowTracer;
 use crate::control::cluster::{read_state_with_freshness_flag, require_cluster};
 use crate::control::events::parse_time_ms;
@@ -10,11 +11,14 @@ use crate::control::http::error::ApiError;
 use crate::core::blocking::run_blocking;
 use crate::core::display::member_name;
 use crate::node::Node;
+use std::sync::Arc;
 use std::time::SystemTime;
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_api::{ExplainStep, Explanation};
 use tidegate_config::policy::check_committed_policy;
+use tidegate_dataplane::engine::{FlowOutcome, FlowStep};
 use tidegate_dataplane::names::NameRegistry;
+use tidegate_rules::Action;
 use tidegate_sync::cluster::{ClusterState, Command, Revision, RevisionState};
 
 /// Traces the flow under the policy that was active at the time `at`.
@@ -57,24 +61,32 @@ pub(super) async fn explain_under_past_policy(
     };
     let checked = run_blocking(|| check_committed_policy(&format!("revision {}", revision.number), text));
     let file = checked.1.ok_or_else(invalid_policy_error)?;
-    // Use a separate name table. The daemon's table is for the sessions and the active policy.
-    let mut names = NameRegistry::default();
+    // Use a copy of the name table, so that the zones have the IDs that the routes use.
+    let mut names = NameRegistry::clone(&node.core.policy.name_registry());
     let policy = run_blocking(|| tidegate_rules::compile(&file, revision.number, &mut names));
-    let policy = policy.map_err(|_| invalid_policy_error())?;
+    let policy = Arc::new(policy.map_err(|_| invalid_policy_error())?);
     let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
     let tracer = FlowTracer {
         routes: &routes,
-        names: &node.core.policy.name_registry(),
+        names: &names,
         policy: &node.core.policy_with_current_address_lists(&policy),
         address_lists: &node.core.address_lists.active_lists(),
         policy_file: &file,
         local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
-        is_behind_committed_policy: false,
-        predicted_limit_hit: None,
-        session_pin: None,
-        is_past_revision: true,
     };
-    let mut explanation: Explanation = tracer.trace(&flow.tuple, flow.ingress).explanation;
+    let (mut trace, query) = tracer.trace_to_engine(flow);
+    if let Some(query) = query {
+        let lists = node.core.address_lists.subscribe_addresses().borrow().clone();
+        let mut prediction = predict_under_policy(&policy, lists, &routes, &query)?;
+        // The steps after the rule concern the present: the uplink, the neighbour, the limits and source NAT.
+        let is_permit = |step: &FlowStep| matches!(step, FlowStep::Rule(it) if it.action == Action::Permit);
+        if let Some(index) = prediction.steps.iter().position(is_permit) {
+            prediction.steps.truncate(index + 1);
+            prediction.outcome = FlowOutcome::Forwarded;
+        }
+        tracer.describe_prediction(flow, &query, &prediction, &mut trace);
+    }
+    let mut explanation: Explanation = trace.explanation;
     let description = describe_revision(&state, revision);
     explanation.steps.insert(0, ExplainStep { kind: "policy".to_owned(), description, fails: false });
     (explanation.node, explanation.node_id) = (node.name(), node.id());

@@ -1,19 +1,24 @@
 //! Tests for the uplink in session records.
 
 use super::*;
-use tidegate_dataplane::session::uplink::UplinkTag;
+use tidegate_dataplane::route::RouteScope;
+use tidegate_dataplane::session::uplink::{SessionUplink, UplinkTag};
 
-pub(super) const OUTBOUND: SessionUplink =
-    SessionUplink::Outbound { interface: UplinkTag(0x1234), gateway: UplinkTag(0x5678), moves: 3 };
-pub(super) const INBOUND: SessionUplink =
-    SessionUplink::Inbound { interface: UplinkTag(0x9abc), public_prefix: UplinkTag(0xdef0) };
+pub(super) const OUTBOUND: SessionPath = SessionPath::with_uplink(
+    SessionUplink::Outbound { interface: UplinkTag(0x1234), gateway: UplinkTag(0x5678) },
+    3,
+);
+pub(super) const INBOUND: SessionPath = SessionPath::with_uplink(
+    SessionUplink::Inbound { interface: UplinkTag(0x9abc), public_prefix: UplinkTag(0xdef0) },
+    0,
+);
 
 /// Returns the body of a batch that has an IPv4 and then an IPv6 session for each uplink, all for shard 0.
-fn batch_with_uplinks(format: Format, uplinks: &[SessionUplink]) -> Vec<u8> {
+fn batch_with_uplinks(format: Format, uplinks: &[SessionPath]) -> Vec<u8> {
     let (mut names, mut writer) = (sample_names(), BatchWriter::new(4096));
     writer.set_format(format);
     for &uplink in uplinks {
-        let mut session = SessionRecord { uplink, ..sample_session(&mut names, 2) };
+        let mut session = SessionRecord { path: uplink, ..sample_session(&mut names, 2) };
         writer.add_session(&session, &names);
         session.origin.tuple = Tuple { src: ipv6_addr(1), dst: ipv6_addr(2), ..session.origin.tuple };
         writer.add_session(&session, &names);
@@ -21,9 +26,9 @@ fn batch_with_uplinks(format: Format, uplinks: &[SessionUplink]) -> Vec<u8> {
     finish_batch_body(&mut writer)
 }
 
-fn accepted_uplinks(decoded: &DecodedBatch) -> Vec<SessionUplink> {
+fn accepted_uplinks(decoded: &DecodedBatch) -> Vec<SessionPath> {
     let uplink_of = |item: &ReceivedBatchItem| match item {
-        ReceivedBatchItem::Session(session) => session.uplink,
+        ReceivedBatchItem::Session(session) => session.path,
         other => panic!("{other:?}"),
     };
     decoded.items_by_shard[0].iter().map(uplink_of).collect()
@@ -32,7 +37,7 @@ fn accepted_uplinks(decoded: &DecodedBatch) -> Vec<SessionUplink> {
 /// Fails if an uplink is lost in transit, or carries over to the next record.
 #[test]
 fn uplinks_survive_replication() {
-    let uplinks = [OUTBOUND, SessionUplink::Unpinned, INBOUND];
+    let uplinks = [OUTBOUND, SessionPath::UNKNOWN, INBOUND];
     let batch = batch_with_uplinks(Format::FIRST_WITH_SESSION_UPLINKS, &uplinks);
     let decoded = TestReader::new().read(&batch).unwrap();
     assert_eq!(accepted_uplinks(&decoded), uplinks.map(|uplink| [uplink; 2]).concat());
@@ -41,7 +46,7 @@ fn uplinks_survive_replication() {
 /// Fails if a member that runs an older release would receive a tag that makes it close the link.
 #[test]
 fn older_formats_omit_the_uplink() {
-    let unpinned = batch_with_uplinks(Format::FIRST, &[SessionUplink::Unpinned; 2]);
+    let unpinned = batch_with_uplinks(Format::FIRST, &[SessionPath::UNKNOWN; 2]);
     for format in (0..Format::FIRST_WITH_SESSION_UPLINKS.0).map(Format) {
         assert_eq!(batch_with_uplinks(format, &[OUTBOUND, INBOUND]), unpinned, "format {format}");
     }
@@ -49,8 +54,8 @@ fn older_formats_omit_the_uplink() {
 
 #[test]
 fn only_pinned_records_grow() {
-    let old = batch_with_uplinks(Format::FIRST, &[SessionUplink::Unpinned]);
-    assert_eq!(batch_with_uplinks(Format::NEWEST, &[SessionUplink::Unpinned]), old);
+    let old = batch_with_uplinks(Format::FIRST, &[SessionPath::UNKNOWN]);
+    assert_eq!(batch_with_uplinks(Format::NEWEST, &[SessionPath::UNKNOWN]), old);
     assert_eq!(batch_with_uplinks(Format::NEWEST, &[OUTBOUND]).len(), old.len() + 2 * 6);
 }
 
@@ -58,7 +63,7 @@ fn only_pinned_records_grow() {
 #[test]
 fn invalid_uplink_rejects_only_its_record() {
     let mut batch = batch_with_uplinks(Format::NEWEST, &[OUTBOUND]);
-    let last_uplink_at = batch.len() - SessionUplink::ENCODED_LEN;
+    let last_uplink_at = batch.len() - SessionPath::ENCODED_LEN;
     batch[last_uplink_at..].fill(0xff);
     let decoded = TestReader::new().read(&batch).unwrap();
     assert_eq!(decoded.rejected_by_reason[RejectReason::InvalidUplink as usize], 1);
@@ -68,8 +73,20 @@ fn invalid_uplink_rejects_only_its_record() {
 #[test]
 fn truncated_uplink_is_malformed() {
     let batch = batch_with_uplinks(Format::NEWEST, &[INBOUND]);
-    for missing_bytes in 1..=SessionUplink::ENCODED_LEN {
+    for missing_bytes in 1..=SessionPath::ENCODED_LEN {
         let result = TestReader::new().read(&batch[..batch.len() - missing_bytes]);
         assert!(matches!(result, Err(BatchReadError::Frame(FrameError::Truncated))), "{result:?}");
+    }
+}
+
+/// Fails if release 0.5.0 would receive bytes for which it rejects the record.
+#[test]
+fn scopes_and_zone_changes_need_format_8() {
+    let old = [OUTBOUND, INBOUND, SessionPath::UNKNOWN];
+    let new =
+        old.map(|path| SessionPath { scopes: [RouteScope::Tunnel, RouteScope::Default], moves: 3, ..path });
+    for (format, expected) in [(Format(7), old), (Format(8), new)] {
+        let decoded = TestReader::new().read(&batch_with_uplinks(format, &new)).unwrap();
+        assert_eq!(accepted_uplinks(&decoded), expected.map(|path| [path; 2]).concat());
     }
 }

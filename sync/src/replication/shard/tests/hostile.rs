@@ -9,7 +9,7 @@ use tidegate_dataplane::session::EndReason;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::record::{DirectionState, SessionId};
 use tidegate_dataplane::session::replica::{DeletionRecord, SessionOrigin, SessionRecord};
-use tidegate_dataplane::session::uplink::SessionUplink;
+use tidegate_dataplane::session::uplink::SessionPath;
 
 struct BatchForger {
     writer: BatchWriter,
@@ -63,7 +63,7 @@ impl BatchForger {
             age_ms: 5,
             forwarded_packets: [1, 0],
             forwarded_bytes: [32, 0],
-            uplink: SessionUplink::Unpinned,
+            path: SessionPath::UNKNOWN,
         }
     }
 

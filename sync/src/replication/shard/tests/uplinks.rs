@@ -18,7 +18,7 @@ fn next_received_uplink(cluster: &mut TestCluster, n: u16) -> SessionUplink {
                 if let ReceivedBatchItem::Session(record) = item
                     && record.origin.tuple == flow_tuple(n)
                 {
-                    return record.uplink;
+                    return record.path.uplink;
                 }
             }
         }

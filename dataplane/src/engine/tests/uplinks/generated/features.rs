@@ -15,6 +15,7 @@ pub(super) enum Routing {
     RouteForService,
     /// Provider B has a route only in a table that its addresses select.
     TableForProvider,
+    PreferB,
     OnlyB,
 }
 
@@ -22,6 +23,9 @@ pub(super) enum Routing {
 pub(super) enum Event {
     Nothing,
     Switchover,
+
+    /// Provider A stops answering, and its route gets a worse metric.
+    ProviderAFallsSilent,
     ProviderAFails,
     ProviderAReturns,
 }
@@ -73,7 +77,7 @@ impl Choices {
             checks_reverse_path: self.pick(&[false, true]),
             is_active_active: self.pick(&[false, true]),
             is_replication_slow: self.pick(&[false, true]),
-            event: self.pick(&[Nothing, Switchover, ProviderAFails, ProviderAReturns]),
+            event: self.pick(&[Nothing, Switchover, ProviderAFails, ProviderAFallsSilent, ProviderAReturns]),
             gateway_node: self.pick(&[1, 2]),
         }
     }
@@ -127,6 +131,7 @@ impl Routing {
         match self {
             Routing::LoadSharing => network::add_default_routes(builder, &[ProviderA, ProviderB], &[]),
             Routing::TableForProvider => network::add_default_routes(builder, &[ProviderA], &[]),
+            Routing::PreferB => network::add_default_routes(builder, &[ProviderB], &[ProviderA]),
             Routing::OnlyB => network::add_default_routes(builder, &[ProviderB], &[]),
             _ => network::add_default_routes(builder, &[ProviderA], &[ProviderB]),
         }

@@ -131,18 +131,36 @@ impl Office {
         let sent = parse_output(&frame).tuple;
         if let At(provider @ (ProviderA | ProviderB)) = place {
             assert!(REMOTE.map(ip).contains(&sent.dst), "{sent:?} has leaked to {provider:?}");
-            let is_valid =
-                features::provider_networks(provider).iter().any(|it| it.contains(&sent.src.to_ip()));
+            let is_valid = sent.src == ip(DMZ_HOST[V6])
+                || features::provider_networks(provider).iter().any(|it| it.contains(&sent.src.to_ip()));
             assert!(is_valid, "{provider:?} does not accept the source of {sent:?}");
         }
         Ok((place, sent))
     }
 
-    /// Passes a frame through one node, and lets time pass while the node holds it.
+    /// Passes a frame through one node, and compares the result with what `explain` has predicted.
     fn forward(&mut self, node: u16, port: PortId, frame: Vec<u8>) -> Result<(PortId, Vec<u8>), DropReason> {
         if !self.features.is_replication_slow {
             self.replicate();
         }
+        let (packet, lab) = (parse_output(&frame), self.site.cluster.node(node));
+        let query = FlowQuery { tuple: packet.tuple, ingress: port, is_source_port_assumed: false };
+        let prediction = lab.engine.forwarder.predict_flow(&lab.engine.shard_state, &query, lab.now).unwrap();
+        let parked =
+            |lab: &EngineLab| lab.engine.shard_state.counters().queued_packets.parked_awaiting_session;
+        let parked_before = parked(lab);
+        let result = self.process(node, port, frame);
+        // `explain` cannot be asked about the gateway's packets or TCP replies, and does not wait for a replica.
+        let is_reply = ![443, 51_820].contains(&query.tuple.dst_port);
+        let is_early = parked(self.site.cluster.node(node)) != parked_before;
+        if !(is_reply && (port == WIREGUARD_PORT || query.tuple.protocol == proto::TCP || is_early)) {
+            assert_predicted(&query, &prediction, &result);
+        }
+        result
+    }
+
+    /// Lets time pass while the node holds the frame.
+    fn process(&mut self, node: u16, port: PortId, frame: Vec<u8>) -> Result<(PortId, Vec<u8>), DropReason> {
         match self.site.cluster.node(node).process(port, frame) {
             (Verdict::Transmit(port), frame) => return Ok((port, frame)),
             (Verdict::Consumed, _) => {}
@@ -158,4 +176,30 @@ impl Office {
         }
         panic!("node {node} has held a packet, and then dropped it");
     }
+}
+
+fn assert_predicted(
+    query: &FlowQuery,
+    prediction: &FlowPrediction,
+    result: &Result<(PortId, Vec<u8>), DropReason>,
+) {
+    let outcome = match result {
+        Ok((WIREGUARD_PORT, _)) => FlowOutcome::VpnGateway,
+        Ok(_) => FlowOutcome::Forwarded,
+        Err(reason) => FlowOutcome::Dropped(*reason),
+    };
+    assert_eq!(prediction.outcome, outcome, "{query:?}: {prediction:?}");
+    let (FlowOutcome::Forwarded, Ok((port, frame))) = (outcome, result) else { return };
+    let (mut expected, sent) = (query.tuple, parse_output(frame).tuple);
+    for step in &prediction.steps {
+        match *step {
+            FlowStep::Translation(real) => expected = real,
+            FlowStep::PublicSource(address) => expected.src = address,
+            _ => {}
+        }
+    }
+    let next_hop = Mac(*frame.first_chunk().unwrap());
+    assert!(prediction.steps.contains(&FlowStep::Neighbour(next_hop)), "{query:?}: {prediction:?}");
+    let is_relayed = next_hop == port_mac(*port);
+    assert!(is_relayed || sent == Tuple { src_port: sent.src_port, ..expected }, "{sent:?}: {prediction:?}");
 }

@@ -1,7 +1,7 @@
 //! Determines the interface and the zone from which a traced packet arrives.
 
 use super::{FlowTrace, FlowTracer, TraceEndedEarly};
-use crate::control::explain::uplink::{self, Hop};
+use crate::control::explain::uplink;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::names::ZoneId;
@@ -37,12 +37,11 @@ impl FlowTracer<'_> {
         let port = match ingress
             .map_or_else(|| self.routes.resolve_route(&reverse_key, 0), Self::route_for_given_ingress)
         {
-            RouteResolution::Routed { port, .. } if ingress.is_some() => port,
-            RouteResolution::Routed { port, next_hop, .. } => {
-                let route_back: Hop = Hop::towards(tuple.src, port, next_hop);
-                uplink::assume_ingress(self.routes, self.policy, tuple, route_back, |info| {
-                    self.to_policy_zone_id(info.zone?)
-                })
+            RouteResolution::Routed { port, next_hop, .. } if ingress.is_some() || next_hop == tuple.src => {
+                port
+            }
+            RouteResolution::Routed { port, .. } => {
+                uplink::assume_ingress(self.routes, self.policy, tuple, port)
             }
             RouteResolution::Drop(reason) => return Err(Self::fail_no_reverse_route(tuple, reason, steps)),
         };
@@ -60,11 +59,11 @@ impl FlowTracer<'_> {
                 DropReason::PortDown,
             ));
         }
-        match self.routes.host_zone(info, tuple.src).and_then(|zone| self.to_policy_zone_id(zone)) {
+        match self.routes.host_zone(info, tuple.src).filter(|zone| self.is_policy_zone(*zone)) {
             Some(zone) => {
                 steps.add_step(
                     "comes_in",
-                    format!("interface {}, zone {}", info.name, self.policy_zone_name(zone)),
+                    format!("interface {}, zone {}", info.name, self.names.zone_name(zone)),
                 );
                 Ok((port, zone))
             }

@@ -1,10 +1,12 @@
 use super::*;
+use crate::control::explain::prediction::predict_under_policy;
 use crate::fake::limit_hit;
 use ipnet::IpNet;
 use std::net::IpAddr;
-use tidegate_dataplane::addr::proto;
-use tidegate_dataplane::engine::LimitKind;
-use tidegate_dataplane::route::{NextHop, SnapshotBuilder};
+use std::sync::Arc;
+use tidegate_dataplane::addr::{Mac, proto};
+use tidegate_dataplane::engine::{LimitHit, LimitKind};
+use tidegate_dataplane::route::{NextHop, PortInfo, Route, SnapshotBuilder};
 use tidegate_rules::LimitId;
 
 const TEST_POLICY: &str = r#"
@@ -41,6 +43,29 @@ addresses = { lan = "10.0.0.254" }
 [limits]
 sessions_per_source = 100
 "#;
+
+impl FlowTracer<'_> {
+    /// Traces a flow through an engine without sessions. `adjust` stands in for the engine's live state.
+    pub(super) fn trace(
+        &self,
+        tuple: Tuple,
+        ingress: Option<PortId>,
+        adjust: impl FnOnce(&mut FlowPrediction),
+    ) -> FlowTrace {
+        let flow = FlowToExplain { tuple, ingress, is_source_port_assumed: false };
+        let (mut trace, query) = self.trace_to_engine(&flow);
+        if let Some(query) = query {
+            let (policy, routes) = (
+                Arc::new(self.policy.with_address_lists(&Default::default())),
+                Arc::new(self.routes.clone()),
+            );
+            let mut prediction = predict_under_policy(&policy, Arc::default(), &routes, &query).ok().unwrap();
+            adjust(&mut prediction);
+            self.describe_prediction(&flow, &query, &prediction, &mut trace);
+        }
+        trace
+    }
+}
 
 fn ip(text: &str) -> Addr {
     text.parse::<IpAddr>().unwrap().into()
@@ -113,12 +138,14 @@ fn trace(
             has_listener: [22, 80].contains(&port),
             ..LocalDeliveryState::default()
         },
-        is_behind_committed_policy: false,
-        predicted_limit_hit,
-        session_pin: None,
-        is_past_revision: false,
     }
-    .trace(&tuple, ingress)
+    .trace(tuple, ingress, |prediction| {
+        let Some(hit) = predicted_limit_hit else { return };
+        *prediction.steps.last_mut().unwrap() = FlowStep::Limit(Some(hit));
+        if !hit.is_log_only && hit.kind != LimitKind::SynFlood {
+            prediction.outcome = FlowOutcome::Dropped(hit.kind.drop_reason());
+        }
+    })
 }
 
 #[test]
@@ -210,14 +237,6 @@ fn named_limit_fails_only_if_it_refuses() {
         );
         assert!(last.description.contains("limit office") && last.description.contains(text), "{last:?}");
     }
-}
-
-#[test]
-fn limits_are_predicted_for_destination_after_nat() {
-    let policy = TEST_POLICY.replace("application = \"https\"", "application = \"any\"");
-    let permitted = trace(&policy, |_| (), "203.0.113.1", 25, None).permitted_flow.unwrap();
-    assert_eq!((permitted.flow.tuple.dst, permitted.out_port), (ip("192.0.2.25"), PortId(1)));
-    assert!(trace(TEST_POLICY, |_| (), "203.0.113.1", 25, None).permitted_flow.is_none());
 }
 
 #[test]

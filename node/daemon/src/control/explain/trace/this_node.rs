@@ -1,32 +1,22 @@
-//! Traces packets that are addressed to this node or to a virtual address, or that this node sends itself.
+//! Traces packets that are addressed to this node, which the kernel handles.
 
 use super::{FlowTrace, FlowTracer, OWN_PACKETS_REFUSED, TraceEndedEarly};
 use crate::control::explain::local_delivery::ServiceVerdict;
-use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
+use tidegate_dataplane::addr::{Addr, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
-use tidegate_dataplane::engine::gateway_yields_address;
-use tidegate_dataplane::names::ZoneId;
+
 use tidegate_dataplane::route::{PortId, RouteKey, RouteResolution, TUNNEL_PORT};
 use tidegate_gateway::drops::TunnelDropReason;
 use tidegate_netlink::OwnPacketPath;
-use tidegate_rules::RedundancyGroup;
 
 impl FlowTracer<'_> {
     /// Returns true if the first packet is addressed to this node and goes to the kernel instead of the
     /// engines. If NAT uses the interface addresses, IPv4 TCP and UDP go to the kernel only for DHCP replies
     /// and for ports on which a program is listening.
-    /// A packet from a tunnel goes to the kernel unless destination NAT translates it.
+    /// Packets from a tunnel always reach the engines first.
     pub(super) fn is_delivered_to_kernel(&self, tuple: &Tuple, ingress: Option<PortId>) -> bool {
         if ingress.map_or_else(|| self.routes.tunnel_to(tuple.src).is_some(), |port| port == TUNNEL_PORT) {
-            let zone: Option<ZoneId> = self
-                .routes
-                .host_zone_by_port_id(TUNNEL_PORT, tuple.src)
-                .and_then(|it| self.to_policy_zone_id(it));
-            let is_translated: bool = tuple.dst.is_v4()
-                && self.policy.nat_rules().zip(zone).is_some_and(|(nat, zone)| {
-                    nat.translate_destination(zone, tuple, nat.uses_interface_addresses()).is_some()
-                });
-            return self.routes.is_local_address(tuple.dst) && !is_translated;
+            return false;
         }
         let is_dhcp_reply = tuple.protocol == proto::UDP && tuple.dst_port == 68;
         let is_shared_with_nat = tuple.dst.is_v4()
@@ -54,8 +44,8 @@ impl FlowTracer<'_> {
         };
         let zone = port
             .and_then(|port| self.routes.host_zone(port, tuple.src))
-            .and_then(|zone| self.to_policy_zone_id(zone));
-        let zone = zone.map(|zone| self.policy_zone_name(zone));
+            .filter(|zone| self.is_policy_zone(*zone));
+        let zone = zone.map(|zone| self.names.zone_name(zone));
         match (port, zone) {
             (Some(port), Some(zone)) => {
                 steps.add_step("comes_in", format!("interface {}, zone {zone}", port.name))
@@ -141,53 +131,11 @@ impl FlowTracer<'_> {
         port != TUNNEL_PORT && is_on_link(tuple.src, tuple.dst) && is_on_link(tuple.dst, tuple.src)
     }
 
-    /// Returns the redundancy group that has `address` as a virtual address.
-    pub(super) fn group_with_address(&self, address: Addr) -> Option<&RedundancyGroup> {
-        let has_address = |group: &&RedundancyGroup| {
-            group.virtual_addresses.iter().any(|(_, virtual_address)| Addr::from(*virtual_address) == address)
-        };
-        self.policy.groups().iter().find(has_address)
-    }
-
-    /// Returns true if the VPN gateway takes the packet, which it does before NAT.
-    pub(super) fn is_for_gateway(&self, tuple: &Tuple) -> bool {
-        let listener = self.policy.gateway_binding().zip(self.group_with_address(tuple.dst));
-        listener.is_some_and(|(binding, group)| binding.group == group.id && binding.has_port(tuple.dst_port))
-            && tuple.protocol == proto::UDP
-            && !gateway_yields_address(self.policy, tuple.dst)
-    }
-
-    /// Traces a flow that is addressed to a virtual address.
-    pub(super) fn trace_virtual_address(
-        &self,
-        tuple: &Tuple,
-        from: ZoneId,
-        steps: &mut FlowTrace,
-    ) -> TraceEndedEarly {
-        let Tuple { src, dst, dst_port, protocol, .. } = *tuple;
-        let is_ping = matches!(protocol, proto::ICMP | proto::ICMPV6) && dst_port == ICMP_ECHO_PSEUDO_PORT;
-        let describe = |detail: &str| format!("{dst} is a virtual address, and {detail}");
-        if self.is_for_gateway(tuple) {
-            return steps
-                .finish_as_local_delivery(describe("the packet goes to the VPN gateway on the active node"));
-        }
-        if is_ping && self.policy.answers_ping(from, src) {
-            return steps.finish_as_local_delivery(describe("the active node answers pings to it"));
-        }
-        if !is_ping && self.policy.nat_rules().is_some_and(|nat| nat.is_snat_address(dst)) {
-            let description = describe(
-                "no port forwarding rule matches the packet. The packet is dropped unless it belongs to an \
-                 existing session",
-            );
-            return steps.drop_at_step("translation", description, DropReason::NatMismatch);
-        }
-        let description = match is_ping {
-            true => describe(&format!(
-                "the `services` list of zone {} does not allow ping from {src}",
-                self.policy_zone_name(from)
-            )),
-            false => describe("only ping and VPN traffic are accepted on virtual addresses"),
-        };
-        steps.drop_at_step("route", description, DropReason::VirtualAddress)
+    pub(super) fn is_virtual_address(&self, address: Addr) -> bool {
+        self.policy
+            .groups()
+            .iter()
+            .flat_map(|group| &group.virtual_addresses)
+            .any(|(_, it)| Addr::from(*it) == address)
     }
 }

@@ -1,8 +1,10 @@
 use super::*;
 use ipnet::IpNet;
 use std::net::IpAddr;
-use tidegate_dataplane::addr::proto;
-use tidegate_dataplane::route::{BackupHop, NextHop, RouteDetails, SnapshotBuilder, TableId};
+use tidegate_dataplane::addr::{Mac, proto};
+use tidegate_dataplane::route::{
+    BackupHop, NextHop, PortInfo, Route, RouteDetails, RouteKey, RouteResolution, SnapshotBuilder, TableId,
+};
 
 const POLICY: &str = r#"
 [[zone]]
@@ -122,7 +124,7 @@ impl Site {
         routes.add_route(net("fd00:1::/48"), Route::Via(vec![via(LAN, Some("fe80::9"))]));
         routes.add_route(net("10.1.0.0/16"), Route::Via(vec![via(LAN, Some("10.0.0.9"))]));
         routes.add_source_address(WAN1, net("192.168.100.2/24"));
-        routes.add_source_address(WAN1, net("198.51.100.2/24"));
+        routes.add_source_address(WAN1, net("198.51.100.2/24")).local_address(ip("198.51.100.2"));
         for (prefix, gateway1, gateway2) in
             [("0.0.0.0/0", GATEWAY1, GATEWAY2), ("::/0", "fe80::1", "fe80::2")]
         {
@@ -144,7 +146,12 @@ impl Site {
         Site { names, file, policy, routes: routes.build() }
     }
 
-    fn explain(&self, tuple: Tuple, ingress: Option<PortId>, session_pin: Option<SessionPin>) -> Explanation {
+    fn explain(
+        &self,
+        tuple: Tuple,
+        ingress: Option<PortId>,
+        live_prediction: Option<FlowPrediction>,
+    ) -> Explanation {
         let tracer = FlowTracer {
             routes: &self.routes,
             names: &self.names,
@@ -152,12 +159,14 @@ impl Site {
             address_lists: &Default::default(),
             policy_file: &self.file,
             local_delivery_state: &LocalDeliveryState::default(),
-            is_behind_committed_policy: false,
-            predicted_limit_hit: None,
-            session_pin,
-            is_past_revision: false,
         };
-        tracer.trace(&tuple, ingress).explanation
+        tracer
+            .trace(tuple, ingress, |prediction| {
+                if let Some(live) = live_prediction {
+                    *prediction = live;
+                }
+            })
+            .explanation
     }
 }
 
@@ -196,21 +205,13 @@ fn connected_destination_has_no_uplink() {
 }
 
 #[test]
-fn existing_session_overrides_best_route() {
-    // The session started while the first provider was down. Fails if the zone, rule or neighbour is that
-    // of a new flow.
-    let pin = SessionPin::Outbound(Hop { port: WAN2, gateway: Some(ip(GATEWAY2)) });
-    let explanation =
-        Site::new(SecondProvider::Backup).explain(tcp("10.0.0.7", 1, REMOTE_HOST), None, Some(pin));
-    assert_eq!(uplink_of(&explanation), "wan2 via 203.0.113.1");
-    assert_eq!((&*explanation.outcome, explanation.rule.as_deref()), ("forwarded", Some("lan/wan2/out2")));
-    assert!(step_text(&explanation, "neighbour").starts_with(GATEWAY2), "{explanation:?}");
-}
-
-#[test]
 fn lost_uplink_drops_the_flow() {
     let site = Site::new(SecondProvider::Unrouted);
-    let explanation = site.explain(tcp("10.0.0.7", 1, REMOTE_HOST), None, Some(SessionPin::Lost));
+    let lost = FlowPrediction {
+        steps: vec![FlowStep::ExistingSession],
+        outcome: FlowOutcome::Dropped(DropReason::UplinkLost),
+    };
+    let explanation = site.explain(tcp("10.0.0.7", 1, REMOTE_HOST), None, Some(lost));
     let last = explanation.steps.last().unwrap();
     assert_eq!((&*last.kind, last.fails), ("uplink", true));
     assert_eq!(explanation.drop_reason.as_deref(), Some("uplink_lost"));

@@ -1,0 +1,70 @@
+//! The question and the answer of [`Forwarder::predict_flow`](super::Forwarder::predict_flow).
+
+use crate::addr::{Addr, Mac, Tuple};
+use crate::drops::DropReason;
+use crate::engine::limits::LimitHit;
+use crate::names::ZoneId;
+use crate::route::PortId;
+use tidegate_rules::PolicyDecision;
+
+/// A SYN, an ICMP request or a datagram whose fate is to be predicted.
+#[derive(Clone, Copy, Debug)]
+pub struct FlowQuery {
+    pub tuple: Tuple,
+    pub ingress: PortId,
+    /// True if the source port is only an example, so that the packet matches no session and has no shard.
+    pub is_source_port_assumed: bool,
+}
+
+/// One decision about a packet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FlowStep {
+    ExistingSession,
+    /// The tuple after the translation of the destination.
+    Translation(Tuple),
+    /// The source has passed the reverse-path check, or its zone has none.
+    SourceAccepted,
+    Route {
+        port: PortId,
+        next_hop: Addr,
+    },
+    Zones([ZoneId; 2]),
+    Rule(PolicyDecision),
+    Uplink {
+        port: PortId,
+        next_hop: Addr,
+        role: UplinkRole,
+    },
+    Neighbour(Mac),
+    /// The limit that the flow reaches, if any.
+    Limit(Option<LimitHit>),
+    PublicSource(Addr),
+}
+
+/// The packets that leave by a flow's uplink.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UplinkRole {
+    Requests,
+    RepliesByArrival,
+    RepliesByBestRoute,
+    /// The best route leads into another zone, so the replies are dropped.
+    DroppedReplies,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FlowOutcome {
+    Forwarded,
+    /// The VPN gateway on the active node takes the packet.
+    VpnGateway,
+    /// The active node answers the ping.
+    AnsweredPing,
+    /// The packet comes from a tunnel, and is for the node itself.
+    ThisNode,
+    Dropped(DropReason),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FlowPrediction {
+    pub steps: Vec<FlowStep>,
+    pub outcome: FlowOutcome,
+}

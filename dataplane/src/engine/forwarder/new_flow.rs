@@ -1,0 +1,191 @@
+//! Decides what happens to the first packet of a flow, up to the session limits. Nothing here changes any state,
+//! so forwarding and `explain` run the same code. Each step is reported to an observer, which forwarding leaves
+//! empty.
+
+use crate::addr::Addr;
+use crate::drops::DropReason;
+use crate::engine::alg::PinholeMatch;
+use crate::engine::flow_steps::FlowStep;
+use crate::engine::packet_context::PacketContext;
+use crate::engine::path::FirstHop;
+use crate::engine::{Forwarder, ShardState};
+use crate::names::ZoneId;
+use crate::packet::{Fragment, L4, tcp_flags};
+use crate::route::{PortId, RouteResolution, TUNNEL_PORT};
+use crate::time::Now;
+use tidegate_rules::{Action, Policy, PolicyDecision};
+
+/// A flow that has a route and that the policy permits.
+pub(super) struct PermittedFlow {
+    pub(super) route: RouteResolution,
+    pub(super) hop: FirstHop,
+    pub(super) decision: PolicyDecision,
+    /// The ALG pinhole that admits the flow, if any.
+    pub(super) pinhole_match: Option<Box<PinholeMatch>>,
+}
+
+/// The zone and interface through which a first packet would leave.
+#[derive(Clone, Copy)]
+pub(super) struct FirstPacketEgress {
+    pub(super) to_zone: ZoneId,
+    pub(super) out_port: PortId,
+}
+
+/// The reason why a packet starts no session. It also determines how the sender is answered.
+#[derive(Clone, Copy)]
+pub(super) enum Refusal {
+    /// The packet is for a public NAT address: it is a ping of that address, a late reply, or unsolicited.
+    NatAddress,
+    VirtualAddress,
+    /// This kind of packet can only continue a flow.
+    CannotOpen(DropReason),
+    Unroutable(DropReason),
+    Denied(PolicyDecision, FirstPacketEgress),
+    Silent(DropReason),
+}
+
+impl Refusal {
+    pub(super) fn drop_reason(self) -> DropReason {
+        match self {
+            Refusal::NatAddress => DropReason::NatMismatch,
+            Refusal::VirtualAddress => DropReason::VirtualAddress,
+            Refusal::CannotOpen(reason) | Refusal::Unroutable(reason) | Refusal::Silent(reason) => reason,
+            Refusal::Denied(decision, _) if decision.is_address_blocked => DropReason::Blocked,
+            Refusal::Denied(decision, _) if decision.action == Action::Reject => DropReason::PolicyReject,
+            Refusal::Denied(decision, _) if decision.rule.is_none() => DropReason::PolicyDefault,
+            Refusal::Denied(..) => DropReason::PolicyDeny,
+        }
+    }
+}
+
+impl Forwarder {
+    /// Decides on a packet without a session. `ctx` has the tuple after destination NAT, and `addressed` is the
+    /// destination before any translation.
+    #[inline]
+    pub(super) fn decide_new_flow(
+        &self,
+        state: &ShardState,
+        ctx: &PacketContext,
+        addressed: Addr,
+        now: Now,
+        observe: impl FnMut(FlowStep),
+    ) -> Result<PermittedFlow, Refusal> {
+        if ctx.is_nat_undone || state.nat.is_snat_address(&state.routes, ctx.tuple.dst) {
+            return Err(Refusal::NatAddress);
+        }
+        if self.is_virtual_address(ctx.tuple.dst) {
+            return Err(Refusal::VirtualAddress);
+        }
+        if let Some(reason) = self.first_packet_drop_reason(state, ctx) {
+            return Err(Refusal::CannotOpen(reason));
+        }
+        if state.routes.is_local_address(ctx.tuple.dst) {
+            return Err(Refusal::Silent(DropReason::ForThisNode));
+        }
+        let policy: &Policy = state.policy.as_ref().ok_or(Refusal::Silent(DropReason::NoPolicy))?;
+        self.route_and_evaluate(state, policy, ctx, addressed, now, observe)
+    }
+
+    /// Checks the path of a transit flow in both directions, and evaluates `policy` for it.
+    #[inline]
+    pub(super) fn route_and_evaluate(
+        &self,
+        state: &ShardState,
+        policy: &Policy,
+        ctx: &PacketContext,
+        addressed: Addr,
+        now: Now,
+        mut observe: impl FnMut(FlowStep),
+    ) -> Result<PermittedFlow, Refusal> {
+        if state.paths().fails_reverse_path_check(policy, ctx, addressed) {
+            return Err(Refusal::Silent(DropReason::ReversePath));
+        }
+        observe(FlowStep::SourceAccepted);
+        let route: RouteResolution = route_first_packet(state, ctx, now);
+        let (port, next_hop, egress) = match route {
+            RouteResolution::Routed { port, next_hop, egress } => (port, next_hop, egress),
+            RouteResolution::Drop(reason) => return Err(Refusal::Unroutable(reason)),
+        };
+        observe(FlowStep::Route { port, next_hop });
+        let (zone, out_port): (Option<ZoneId>, PortId) =
+            match egress.and_then(|id| state.routes.resolve_egress(id)) {
+                Some(egress) => (egress.zone, egress.port),
+                None => (state.routes.host_zone_by_port_id(port, ctx.tuple.dst), port),
+            };
+        let hop: FirstHop =
+            FirstHop { port, next_hop, zone: zone.ok_or(Refusal::Silent(DropReason::NoZone))? };
+        observe(FlowStep::Zones([ctx.zone, hop.zone]));
+        // An announced data connection has the decision of its control connection (J12).
+        let pinhole_match: Option<Box<PinholeMatch>> = state.find_pinhole(ctx, hop.zone, now);
+        let decision: PolicyDecision = match &pinhole_match {
+            Some(pinhole_match) => pinhole_match.decision,
+            None => self.evaluate_rules(policy, ctx, FirstPacketEgress { to_zone: hop.zone, out_port })?,
+        };
+        observe(FlowStep::Rule(decision));
+        if state.paths().is_reply_forbidden(ctx, addressed, &hop) {
+            return Err(Refusal::Silent(DropReason::ReversePath));
+        }
+        Ok(PermittedFlow { route, hop, decision, pinhole_match })
+    }
+
+    #[inline]
+    pub(super) fn evaluate_rules(
+        &self,
+        policy: &Policy,
+        ctx: &PacketContext,
+        target: FirstPacketEgress,
+    ) -> Result<PolicyDecision, Refusal> {
+        if self.is_policy_behind {
+            return Err(Refusal::Silent(DropReason::PolicyBehind));
+        }
+        let (from, to, is_dnat) = (ctx.zone, target.to_zone, ctx.is_dnat_or_prefix_translated());
+        let decision: PolicyDecision = match ctx.policy_prefix_position {
+            Some(position) => policy.evaluate_with_prefix_position(from, to, &ctx.tuple, is_dnat, position),
+            None => policy.evaluate_with_dnat_flag(from, to, &ctx.tuple, is_dnat),
+        };
+        if decision.action == Action::Permit { Ok(decision) } else { Err(Refusal::Denied(decision, target)) }
+    }
+
+    /// Returns the drop reason if the packet cannot create a session, whatever the rules permit.
+    pub(in crate::engine) fn first_packet_drop_reason(
+        &self,
+        state: &ShardState,
+        ctx: &PacketContext,
+    ) -> Option<DropReason> {
+        let Some(policy) = &state.policy else { return Some(DropReason::NoPolicy) };
+        match &ctx.packet.l4_info {
+            // The checksum of a fragmented segment cannot be verified here, so it must not create a session.
+            L4::Tcp(_) if ctx.packet.fragmentation != Fragment::Unfragmented => {
+                Some(DropReason::TcpNoSession)
+            }
+            L4::Tcp(segment) => {
+                let syn =
+                    segment.flags & (tcp_flags::SYN | tcp_flags::ACK | tcp_flags::RST) == tcp_flags::SYN;
+                let reset = segment.flags & tcp_flags::RST != 0;
+                let tcp = policy.tcp();
+                let syn_check =
+                    if ctx.ingress_port == TUNNEL_PORT { tcp.syn_check_in_tunnel } else { tcp.syn_check };
+                let mid_stream = !syn_check && segment.flags & tcp_flags::ACK != 0 && !reset;
+                if !syn && !mid_stream {
+                    return Some(DropReason::TcpNoSession);
+                }
+                let has_early_data = policy.tcp().strict_syn_check && segment.payload_len > 0;
+                has_early_data.then_some(DropReason::TcpEarlyData)
+            }
+            L4::IcmpQuery { is_reply: true } => Some(DropReason::IcmpReplyUnmatched),
+            _ => None,
+        }
+    }
+}
+
+/// Routes the first packet of a flow. An FTP data connection takes the uplink of its control connection.
+#[inline]
+fn route_first_packet(state: &ShardState, ctx: &PacketContext, now: Now) -> RouteResolution {
+    if state.alg.has_pinholes()
+        && let Some((uplink, public_source)) = state.alg.announced_uplink(&state.sessions, ctx, now)
+        && let Some(route) = state.paths().route_like_parent(&ctx.route_key(), uplink, public_source)
+    {
+        return route;
+    }
+    ctx.best_route(&state.routes)
+}

@@ -1,0 +1,152 @@
+//! The paths of packets that have no session: the first packet of a flow, and the VPN gateway's own packets.
+
+use super::established::Flow;
+use super::{PathSelector, SessionRoute, port_tag, route_key};
+use crate::addr::Addr;
+use crate::engine::packet_context::PacketContext;
+use crate::names::ZoneId;
+use crate::route::{NextHop, PortId, RouteKey, RouteResolution, RouteScope, TUNNEL_PORT};
+use crate::session::Direction;
+use crate::session::uplink::{SessionPath, SessionUplink, UplinkTag};
+use tidegate_rules::Policy;
+
+/// Where the first packet of a flow leaves.
+#[derive(Clone, Copy)]
+pub(in crate::engine) struct FirstHop {
+    pub(in crate::engine) port: PortId,
+    /// The gateway, or the destination if it is directly connected.
+    pub(in crate::engine) next_hop: Addr,
+    pub(in crate::engine) zone: ZoneId,
+}
+
+// In these methods, `addressed` is the packet's destination before any translation.
+impl PathSelector<'_> {
+    /// Returns true if the packet's zone sets `reverse_path`, and the route to its source leads elsewhere.
+    #[inline]
+    pub(in crate::engine) fn fails_reverse_path_check(
+        &self,
+        policy: &Policy,
+        ctx: &PacketContext,
+        addressed: Addr,
+    ) -> bool {
+        policy.checks_reverse_path(ctx.zone)
+            && !self.routes.is_reverse_path_in_zone(ctx.tuple.src, ctx.tuple.dst, addressed, ctx.zone)
+    }
+
+    /// Returns true if a new flow is translated on arrival, and reply-to must not answer it. Its session would
+    /// capture the server's packets for the real owner of the source address.
+    #[inline]
+    pub(in crate::engine) fn is_reply_forbidden(
+        &self,
+        ctx: &PacketContext,
+        addressed: Addr,
+        hop: &FirstHop,
+    ) -> bool {
+        ctx.is_dnat_or_prefix_translated()
+            && self.routes.is_reply_via_forbidden(&reply_key(ctx, hop), addressed, ctx.ingress_port)
+    }
+
+    /// Returns the path with which the flow's session starts.
+    #[inline]
+    pub(in crate::engine) fn initial_path(
+        &self,
+        ctx: &PacketContext,
+        addressed: Addr,
+        hop: &FirstHop,
+    ) -> SessionPath {
+        let uplink: SessionUplink = if ctx.is_dnat_or_prefix_translated() {
+            self.arrival_uplink(ctx, addressed)
+        } else if hop.next_hop == ctx.tuple.dst || hop.port == TUNNEL_PORT {
+            SessionUplink::Unpinned
+        } else {
+            SessionUplink::Outbound {
+                interface: self.tag_of(hop.port),
+                gateway: UplinkTag::of_address(hop.next_hop),
+            }
+        };
+        // A forged source has no scope, so the replies never follow it into its real zone.
+        let scopes = [
+            self.scope_in_zone(&reply_key(ctx, hop), ctx.zone),
+            self.scope_in_zone(&ctx.route_key(), hop.zone),
+        ];
+        SessionPath { uplink, scopes, moves: 0 }
+    }
+
+    /// Returns the route that the replies to a flow that is translated on arrival will take.
+    pub(in crate::engine) fn route_first_reply(
+        &self,
+        ctx: &PacketContext,
+        addressed: Addr,
+        hop: &FirstHop,
+    ) -> SessionRoute {
+        self.route_flow(&Flow {
+            direction: Direction::Reply,
+            key: reply_key(ctx, hop),
+            hash: self.routes.flow_hash(&ctx.tuple),
+            egress_zone: ctx.zone,
+            public_source: Some(addressed),
+            path: self.initial_path(ctx, addressed, hop),
+            was_offered: false,
+        })
+    }
+
+    pub(super) fn arrival_uplink(&self, ctx: &PacketContext, addressed: Addr) -> SessionUplink {
+        let prefix: Option<UplinkTag> =
+            ctx.is_prefix_translated.then(|| self.nat.public_prefix_tag(addressed)).flatten();
+        SessionUplink::Inbound {
+            interface: self.tag_of(ctx.ingress_port),
+            public_prefix: prefix.unwrap_or_default(),
+        }
+    }
+
+    fn tag_of(&self, port: PortId) -> UplinkTag {
+        self.routes.port(port).map_or(UplinkTag::NONE, port_tag)
+    }
+
+    /// Returns the scope of the best route, if that route leads into `zone`.
+    fn scope_in_zone(&self, key: &RouteKey, zone: ZoneId) -> RouteScope {
+        let Ok(hops) = self.routes.offered_hops(key) else { return RouteScope::Unknown };
+        hops.best
+            .iter()
+            .find(|hop| self.zone_behind(hop, key.dst) == Some(zone))
+            .map_or(RouteScope::Unknown, |hop| hops.scope_of(hop))
+    }
+
+    /// Routes the first packet of an FTP data connection over the uplink of its control connection, because
+    /// the other host expects both from one address. Returns `None` if that uplink has no route.
+    pub(in crate::engine) fn route_like_parent(
+        &self,
+        key: &RouteKey,
+        parent_uplink: SessionUplink,
+        public_source: Addr,
+    ) -> Option<RouteResolution> {
+        let hop: &NextHop = match parent_uplink {
+            SessionUplink::Unpinned => return None,
+            SessionUplink::Outbound { interface, gateway } => self
+                .routes
+                .offered_hops(key)
+                .ok()?
+                .all()
+                .find(|hop| self.hop_tags(hop) == Some([interface, gateway]))?,
+            SessionUplink::Inbound { interface, .. } => {
+                self.routes.reply_hop(key, public_source, |port| port_tag(port) == interface)?
+            }
+        };
+        Some(self.routes.resolve_hop(hop, key.dst))
+    }
+
+    /// Routes a packet of the VPN gateway through the provider of its source address.
+    pub(in crate::engine) fn route_gateway_packet(&self, key: &RouteKey) -> RouteResolution {
+        let ordinary: RouteResolution = self.routes.resolve_route(key, 0);
+        if matches!(ordinary, RouteResolution::Routed { port, next_hop, .. } if self.routes.shares_subnet(port, key.src, next_hop))
+        {
+            return ordinary;
+        }
+        let hop = self.routes.provider_hop(key, key.src, |port| self.is_address_on_port(port.id, key.src));
+        hop.map_or(ordinary, |hop| self.routes.resolve_hop(hop, key.dst))
+    }
+}
+
+fn reply_key(ctx: &PacketContext, hop: &FirstHop) -> RouteKey {
+    route_key(&ctx.tuple, Direction::Reply, Some(hop.port))
+}

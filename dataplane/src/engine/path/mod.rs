@@ -1,0 +1,99 @@
+//! Decides the path of every unicast flow (`docs/internals/sessions.md#uplinks`).
+//!
+//! The packet path, the XDP fast path, generated resets, the session views and `explain` all use
+//! [`PathSelector`], so they agree on a flow's next hop.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `first_packet` | New flows, the reverse-path check and the VPN gateway's own packets |
+//! | `established` | Both directions of a live session |
+//! | `addresses` | The next hops on which a public address is valid |
+//! | `silence` | Providers that are no longer preferred and have stopped answering |
+
+mod addresses;
+mod established;
+mod first_packet;
+pub(in crate::engine) mod silence;
+
+pub(in crate::engine) use first_packet::FirstHop;
+
+use crate::addr::{Addr, Tuple};
+use crate::drops::DropReason;
+use crate::engine::nat::NatState;
+use crate::group::VirtualAddresses;
+use crate::names::ZoneId;
+use crate::route::{NextHop, PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT};
+use crate::session::Direction;
+use crate::session::uplink::{SessionPath, UplinkTag};
+
+/// The result for a translated session whose packets would now leave by an uplink that they cannot use.
+pub(in crate::engine) const UPLINK_LOST: RouteResolution = RouteResolution::Drop(DropReason::UplinkLost);
+
+/// The route of one direction of a session.
+#[derive(Clone, Copy)]
+pub(in crate::engine) struct SessionRoute {
+    pub(in crate::engine) resolution: RouteResolution,
+    pub(in crate::engine) status: PathStatus,
+    /// The path that a node must store when it forwards a packet over this route.
+    pub(in crate::engine) path: SessionPath,
+    /// The zone into which the route now leads, if the session may follow with the policy's permission.
+    pub(in crate::engine) new_zone: Option<ZoneId>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::engine) enum PathStatus {
+    /// The route does not use the session's uplink, or there is no route for now.
+    Ordinary,
+    /// The route uses the session's uplink.
+    Pinned,
+    /// The session stays with the provider of its public address, although the best route leads elsewhere.
+    Demoted,
+    /// The session cannot continue on its new path, and ends after the grace period.
+    Lost,
+}
+
+impl SessionRoute {
+    pub(in crate::engine) fn lost(self, reason: DropReason) -> SessionRoute {
+        SessionRoute { resolution: RouteResolution::Drop(reason), status: PathStatus::Lost, ..self }
+    }
+}
+
+/// The shard state on which a flow's path depends, apart from its session.
+#[derive(Clone, Copy)]
+pub(in crate::engine) struct PathSelector<'a> {
+    pub(in crate::engine) routes: &'a RouteSnapshot,
+    pub(in crate::engine) nat: &'a NatState,
+    pub(in crate::engine) virtual_addresses: &'a VirtualAddresses,
+    /// False while a peer would refuse the record of a session that has changed its zone.
+    pub(in crate::engine) may_change_zones: bool,
+}
+
+impl PathSelector<'_> {
+    /// Returns the tags of the interface and the gateway, or `None` if no session can be pinned to `hop` now.
+    fn hop_tags(&self, hop: &NextHop) -> Option<[UplinkTag; 2]> {
+        let port: &PortInfo = self.routes.usable_port(hop).filter(|port| port.id != TUNNEL_PORT)?;
+        Some([port_tag(port), UplinkTag::of_address(hop.gateway?)])
+    }
+
+    /// Returns the zone of `host` behind `hop`, or `None` if the hop is unusable or has no zone.
+    fn zone_behind(&self, hop: &NextHop, host: Addr) -> Option<ZoneId> {
+        self.routes.host_zone(self.routes.usable_port(hop)?, host)
+    }
+}
+
+/// Returns the route lookup key for one direction of a session whose hosts have the addresses in `real`.
+#[inline]
+pub(in crate::engine) fn route_key(
+    real: &Tuple,
+    direction: Direction,
+    ingress_port: Option<PortId>,
+) -> RouteKey {
+    let Tuple { src, dst, .. } = if direction == Direction::Original { *real } else { real.reversed() };
+    RouteKey { src, dst, ingress_port }
+}
+
+/// Returns the tag of an interface. The tunnel interface is no uplink, so it has none.
+#[inline]
+fn port_tag(port: &PortInfo) -> UplinkTag {
+    if port.id == TUNNEL_PORT { UplinkTag::NONE } else { UplinkTag::of_name(&port.name) }
+}

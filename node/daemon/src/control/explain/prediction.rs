@@ -1,0 +1,82 @@
+//! Obtains an engine's decisions for a flow.
+
+use crate::control::http::error::ApiError;
+use std::sync::Arc;
+use tidegate_dataplane::engine::{Engine, EngineConfig, FlowPrediction, FlowQuery, FlowStep, LimitKind};
+use tidegate_dataplane::fragment::FragmentConfig;
+use tidegate_dataplane::group::{VirtualAddress, VirtualAddresses};
+use tidegate_dataplane::route::{PortId, RouteSnapshot};
+use tidegate_dataplane::time::Now;
+use tidegate_rules::{AddressListSnapshot, Policy};
+use tidegate_workers::NodeWorkers;
+
+/// Asks the workers. Returns `None` if the one that would handle the flow does not respond.
+pub(super) async fn predict_on_workers(workers: &NodeWorkers, query: FlowQuery) -> Option<FlowPrediction> {
+    let predict =
+        move |engine: &mut Engine, now: Now| engine.forwarder.predict_flow(&engine.shard_state, &query, now);
+    let (by_worker, _) = workers.run_on_all(predict).await;
+    most_severe(by_worker.into_iter().filter_map(|(_, prediction)| prediction))
+}
+
+/// Without a source port, every worker answers. Their limits can differ, because each has its own part of the
+/// session table.
+fn most_severe(predictions: impl Iterator<Item = FlowPrediction>) -> Option<FlowPrediction> {
+    let severity = |step: &FlowStep| match step {
+        FlowStep::Limit(Some(hit)) => Some((!hit.is_log_only, hit.kind != LimitKind::SynFlood)),
+        _ => None,
+    };
+    predictions.max_by_key(|prediction| prediction.steps.iter().find_map(severity))
+}
+
+/// Asks a temporary engine, which enforces `policy` and has no sessions.
+pub(super) fn predict_under_policy(
+    policy: &Arc<Policy>,
+    lists: Arc<AddressListSnapshot>,
+    routes: &Arc<RouteSnapshot>,
+    query: &FlowQuery,
+) -> Result<FlowPrediction, ApiError> {
+    let config = EngineConfig {
+        shard_index: 0,
+        shard_count: 1,
+        session_capacity: 1_024,
+        hash_key: [1, 2],
+        node_id: 0,
+        incarnation: 0,
+        icmp_errors_per_s: 1,
+        fragment_config: FragmentConfig { max_datagrams: 1, ..FragmentConfig::default() },
+    };
+    let mut engine: Engine =
+        Engine::new(config, routes.clone()).map_err(|error| ApiError::degraded(error.to_string()))?;
+    engine.shard_state.set_address_lists(lists);
+    engine.set_policy(policy.clone());
+    let mut addresses = VirtualAddresses::default();
+    for group in policy.groups() {
+        addresses.addresses.extend(group.virtual_addresses.iter().filter_map(|(name, address)| {
+            let port: PortId = routes.ports().find(|port| port.name == *name)?.id;
+            Some(VirtualAddress { group: group.id, port, address: (*address).into() })
+        }));
+    }
+    engine.forwarder.set_virtual_addresses(&mut engine.shard_state, Arc::new(addresses));
+    engine
+        .forwarder
+        .predict_flow(&engine.shard_state, query, Now(0))
+        .ok_or_else(|| ApiError::degraded("the flow belongs to no worker"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake::limit_hit;
+    use tidegate_dataplane::engine::{FlowOutcome, LimitHit};
+
+    #[test]
+    fn refusal_outranks_challenge_and_logging() {
+        let hit = |kind| limit_hit(kind, "10.0.0.7");
+        let log_only = LimitHit { is_log_only: true, ..hit(LimitKind::SessionsPerSource) };
+        let ranked = [Some(hit(LimitKind::TableFull)), Some(hit(LimitKind::SynFlood)), Some(log_only), None]
+            .map(|hit| FlowPrediction { steps: vec![FlowStep::Limit(hit)], outcome: FlowOutcome::Forwarded });
+        for (rank, expected) in ranked.iter().enumerate() {
+            assert_eq!(most_severe(ranked[rank..].iter().cloned()).as_ref(), Some(expected));
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Describes each decision that the engine has reported.
+
+use super::{FlowTrace, FlowTracer, format_endpoint};
+use crate::control::explain::{address_lists, limits};
+use tidegate_api::UplinkDetails;
+use tidegate_dataplane::addr::{Addr, Tuple};
+use tidegate_dataplane::engine::{FlowQuery, FlowStep, LimitHit, UplinkRole};
+use tidegate_dataplane::route::{PortId, Route, RouteKey, TUNNEL_PORT};
+use tidegate_rules::{Action, PolicyDecision};
+
+impl FlowTracer<'_> {
+    pub(super) fn describe_step(&self, query: &FlowQuery, step: FlowStep, trace: &mut FlowTrace) {
+        match step {
+            FlowStep::ExistingSession => trace.has_session = true,
+            FlowStep::Translation(real) => {
+                trace.real = real;
+                trace.add_step("translation", describe_translation(&query.tuple, &real));
+            }
+            FlowStep::SourceAccepted if self.policy.checks_reverse_path(trace.zones[0]) => {
+                let (source, zone) = (query.tuple.src, self.names.zone_name(trace.zones[0]));
+                trace.add_step("reverse_path", format!("the route back to {source} leads into zone {zone}"));
+            }
+            FlowStep::SourceAccepted => {}
+            FlowStep::Route { port, next_hop } => self.describe_route(query, port, next_hop, trace),
+            FlowStep::Zones(zones) => {
+                trace.zones = zones;
+                trace.add_step("zones", zones.map(|zone| self.names.zone_name(zone)).join(" -> "));
+            }
+            FlowStep::Rule(decision) if decision.is_address_blocked => {}
+            FlowStep::Rule(decision) => self.describe_rule(query, decision, trace),
+            FlowStep::Uplink { port, next_hop, role } => {
+                self.describe_uplink(query, port, next_hop, role, trace)
+            }
+            FlowStep::Neighbour(mac) => {
+                let (_, next_hop) = trace.next_hop.unwrap_or_default();
+                trace.add_step("neighbour", format!("{next_hop} is at {mac}"));
+            }
+            FlowStep::Limit(hit) => self.describe_limit(hit, trace),
+            FlowStep::PublicSource(address) => {
+                let kind: &str = if self.is_virtual_address(address) {
+                    ", a virtual address"
+                } else if self.routes.is_local_address(address) {
+                    ", an address of the egress interface"
+                } else {
+                    ""
+                };
+                trace.add_step("leaves_as", format!("source address translated to {address}{kind}"));
+            }
+        }
+    }
+
+    fn describe_route(&self, query: &FlowQuery, port: PortId, next_hop: Addr, trace: &mut FlowTrace) {
+        let key = RouteKey { src: trace.real.src, dst: trace.real.dst, ingress_port: Some(query.ingress) };
+        let via: String = if next_hop == key.dst { String::new() } else { format!(", next hop {next_hop}") };
+        let choice: String = match self.routes.route(&key) {
+            _ if trace.has_session => ", as for the existing session".to_owned(),
+            Some(Route::Via(hops)) if hops.len() > 1 => {
+                format!("; the route has {} ECMP next hops, so other flows may use another one", hops.len())
+            }
+            _ => String::new(),
+        };
+        let hairpin: &str = if port == query.ingress && port != TUNNEL_PORT {
+            "; the packet leaves by its ingress interface (hairpin routing, which is supported)"
+        } else {
+            ""
+        };
+        trace.next_hop = Some((port, next_hop));
+        trace.add_step("route", format!("interface {}{via}{choice}{hairpin}", self.port_name(port)));
+    }
+
+    fn describe_rule(&self, query: &FlowQuery, decision: PolicyDecision, trace: &mut FlowTrace) {
+        trace.decision = Some(decision);
+        let (real, revision) = (trace.real, self.policy.revision());
+        let retired: &str =
+            address_lists::describe_retired_match(self.policy, trace.zones, &real, real != query.tuple);
+        let Some(rule) = self.policy.rules().iter().find(|rule| Some(rule.id) == decision.rule) else {
+            let [from, to] = trace.zones.map(|zone| self.names.zone_name(zone));
+            return trace.add_failed_step(
+                "rule",
+                format!(
+                    "no rule from zone {from} to zone {to} matches (policy revision {revision}): denied \
+                     by default{retired}"
+                ),
+            );
+        };
+        let name = format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name);
+        let action = match decision.action {
+            Action::Permit => "permit",
+            Action::Deny => "deny",
+            Action::Reject => "reject",
+        };
+        let list_matches =
+            address_lists::describe_matching_entries(self.policy_file, self.address_lists, rule, &real);
+        let description =
+            format!("{name}, line {} of revision {revision}: {action}{list_matches}{retired}", rule.line);
+        (trace.explanation.rule, trace.explanation.rule_line_number) = (Some(name), Some(rule.line));
+        match decision.action {
+            Action::Permit => trace.add_step("rule", description),
+            Action::Deny | Action::Reject => trace.add_failed_step("rule", description),
+        }
+    }
+
+    fn describe_uplink(
+        &self,
+        query: &FlowQuery,
+        port: PortId,
+        next_hop: Addr,
+        role: UplinkRole,
+        trace: &mut FlowTrace,
+    ) {
+        let by_best_route = |consequence: &str| {
+            format!(
+                "no route to {} uses interface {}, so replies follow the best route{consequence}",
+                query.tuple.src,
+                self.port_name(query.ingress)
+            )
+        };
+        let remark: String = match (role, trace.has_session) {
+            (UplinkRole::DroppedReplies, _) => {
+                by_best_route(" into another zone, and are dropped as `zone_mismatch`")
+            }
+            (UplinkRole::Requests, true) => "the existing session uses this uplink".to_owned(),
+            (UplinkRole::Requests, false) => "a new session starts on this uplink".to_owned(),
+            (_, true) => "the existing session's replies use this uplink".to_owned(),
+            (UplinkRole::RepliesByBestRoute, false) if port != query.ingress => by_best_route(""),
+            (_, false) => "replies leave by the interface on which the connection arrives".to_owned(),
+        };
+        let is_gateway: bool = ![trace.real.src, trace.real.dst].contains(&next_hop);
+        let uplink = UplinkDetails {
+            port: Some(self.port_name(port).to_owned()),
+            gateway: is_gateway.then(|| next_hop.to_string()),
+            is_lost: false,
+        };
+        trace.add_step("uplink", format!("{uplink}; {remark}"));
+        trace.explanation.uplink = Some(uplink);
+    }
+
+    /// Reports the limit that the flow would reach, or otherwise the named limit that applies to it.
+    fn describe_limit(&self, hit: Option<LimitHit>, trace: &mut FlowTrace) {
+        if let Some(hit) = hit {
+            let kind: &str = if limits::is_table_limit(&hit) { "table" } else { "limit" };
+            match limits::describe_reached_limit(hit, self.policy) {
+                (description, true) => trace.add_failed_step(kind, description),
+                (description, false) => trace.add_step(kind, description),
+            }
+        } else if let Some(limit) = trace.decision.and_then(|it| self.policy.named_limit(it.limit?)) {
+            trace.add_step("limit", limits::describe_unreached_limit(limit));
+        }
+    }
+}
+
+fn describe_translation(received: &Tuple, real: &Tuple) -> String {
+    if !received.dst.is_v4() {
+        return format!("prefix translation maps {} to the internal address {}", received.dst, real.dst);
+    }
+    let [public, server] = [received, real].map(|tuple| format_endpoint(tuple.dst, tuple.dst_port));
+    format!("destination NAT translates {public} to {server}")
+}
