@@ -2,7 +2,10 @@
 
 use crate::control::http::error::ApiError;
 use std::sync::Arc;
-use tidegate_dataplane::engine::{Engine, EngineConfig, FlowPrediction, FlowQuery, FlowStep, LimitKind};
+use tidegate_dataplane::drops::DropReason;
+use tidegate_dataplane::engine::{
+    Engine, EngineConfig, FlowOutcome, FlowPrediction, FlowQuery, FlowStep, LimitKind,
+};
 use tidegate_dataplane::fragment::FragmentConfig;
 use tidegate_dataplane::group::{VirtualAddress, VirtualAddresses};
 use tidegate_dataplane::route::{PortId, RouteSnapshot};
@@ -12,6 +15,26 @@ use tidegate_workers::NodeWorkers;
 
 /// Asks the workers. Returns `None` if the one that would handle the flow does not respond.
 pub(super) async fn predict_on_workers(workers: &NodeWorkers, query: FlowQuery) -> Option<FlowPrediction> {
+    let prediction: FlowPrediction = ask_workers(workers, query).await?;
+    if prediction.outcome != FlowOutcome::Dropped(DropReason::ZoneMismatch) {
+        return Some(prediction);
+    }
+    ask_workers(workers, FlowQuery { is_source_port_assumed: true, ..query }).await.map(as_refused_move)
+}
+
+/// Explains a session that may not change zone with the route, zones and rule that a new flow would have.
+fn as_refused_move(new_flow: FlowPrediction) -> FlowPrediction {
+    let mut steps: Vec<FlowStep> = new_flow.steps;
+    steps.retain(|step| {
+        matches!(
+            step,
+            FlowStep::Translation(_) | FlowStep::Route { .. } | FlowStep::Zones(_) | FlowStep::Rule(_)
+        )
+    });
+    FlowPrediction { steps, outcome: FlowOutcome::Dropped(DropReason::ZoneMismatch) }
+}
+
+async fn ask_workers(workers: &NodeWorkers, query: FlowQuery) -> Option<FlowPrediction> {
     let predict =
         move |engine: &mut Engine, now: Now| engine.forwarder.predict_flow(&engine.shard_state, &query, now);
     let (by_worker, _) = workers.run_on_all(predict).await;
@@ -67,7 +90,20 @@ pub(super) fn predict_under_policy(
 mod tests {
     use super::*;
     use crate::fake::limit_hit;
-    use tidegate_dataplane::engine::{FlowOutcome, LimitHit};
+    use tidegate_dataplane::engine::LimitHit;
+
+    #[test]
+    fn refused_move_shows_new_zones_but_no_admission() {
+        let zones = FlowStep::Zones(Default::default());
+        let refused = as_refused_move(FlowPrediction {
+            steps: vec![zones, FlowStep::Limit(None)],
+            outcome: FlowOutcome::Forwarded,
+        });
+        assert_eq!(
+            (refused.steps, refused.outcome),
+            (vec![zones], FlowOutcome::Dropped(DropReason::ZoneMismatch))
+        );
+    }
 
     #[test]
     fn refusal_outranks_challenge_and_logging() {
