@@ -6,24 +6,29 @@ use super::uplink_loss::{RESETS_PER_SESSION, slots_per_scan_step};
 use crate::engine::path::PathStatus;
 use crate::engine::{Forwarder, ShardState};
 use crate::session::Direction;
-use crate::session::uplink::SessionUplink;
+use crate::session::uplink::{SessionUplink, UplinkTag};
 use crate::table::SlotId;
 use crate::time::Now;
+use arrayvec::ArrayVec;
 
 /// Minimum time between the starts of two passes.
 const PASS_INTERVAL_MS: u64 = 500;
+
+/// The providers whose replies this pass has reported to the peers. For any further one, every session reports.
+type ReportedProviders = ArrayVec<[UplinkTag; 2], 16>;
 
 #[derive(Default)]
 pub(super) struct SilenceScan {
     next_slot: u32,
     next_pass_at: Now,
+    reported: ReportedProviders,
 }
 
 impl Forwarder {
     /// Advances the scan in proportion to `elapsed_ms`.
     #[inline]
     pub(super) fn advance_silence_scan(&mut self, state: &mut ShardState, elapsed_ms: u64) {
-        let SilenceScan { next_slot, next_pass_at } = self.silence_scan;
+        let SilenceScan { next_slot, next_pass_at, .. } = self.silence_scan;
         let is_pass_due =
             || state.clock >= next_pass_at && state.nat.provider_activity().is_watched(state.clock);
         if elapsed_ms > 0 && (next_slot != 0 || is_pass_due()) {
@@ -34,6 +39,7 @@ impl Forwarder {
     fn silence_scan_step(&mut self, state: &mut ShardState, elapsed_ms: u64) {
         let first_slot: u32 = self.silence_scan.next_slot;
         if first_slot == 0 {
+            self.silence_scan.reported.clear();
             self.silence_scan.next_pass_at = Now(state.clock.0 + PASS_INTERVAL_MS);
         }
         let (end, next) =
@@ -43,7 +49,9 @@ impl Forwarder {
                 self.silence_scan.next_slot = slot.0;
                 return;
             }
-            if state.sessions.hot(slot).in_use() && poll_is_provider_silent(state, slot) {
+            if state.sessions.hot(slot).in_use()
+                && poll_is_provider_silent(state, slot, &mut self.silence_scan.reported)
+            {
                 self.end_if_carried(state, slot, RevocationTrigger::Sweep);
             }
         }
@@ -52,7 +60,7 @@ impl Forwarder {
 }
 
 /// Records the session's replies for its provider. Returns true if the session must end.
-fn poll_is_provider_silent(state: &mut ShardState, slot: SlotId) -> bool {
+fn poll_is_provider_silent(state: &mut ShardState, slot: SlotId, reported: &mut ReportedProviders) -> bool {
     let SessionUplink::Outbound { interface, gateway } = state.sessions.uplink_entry(slot).uplink() else {
         return false;
     };
@@ -70,8 +78,9 @@ fn poll_is_provider_silent(state: &mut ShardState, slot: SlotId) -> bool {
     );
     if watch.is_active() {
         activity.keep_watching(now);
-        if has_reply && !has_sent {
-            // The requests may pass through a peer, to which the provider would seem silent.
+        if has_reply && !state.sessions.is_local_only(slot) && !reported.contains(&[interface, gateway]) {
+            // The provider would seem silent to a peer that receives no replies itself.
+            reported.try_push([interface, gateway]).ok();
             state.replication.log_urgent_change(&state.sessions, &mut state.counters.replication, slot, now);
         }
     }

@@ -80,3 +80,19 @@ fn replies_through_peer_count() {
     };
     assert_eq!(keep_sending(&mut site, &flow, 3 * SILENCE_MS, reply), ProviderA);
 }
+
+#[test]
+fn replies_to_session_of_peer_count() {
+    let mut site = Site::pair(TwoZones, POOL_NAT);
+    site.set_routes(&[ProviderA], &[ProviderB]);
+    site.switch_over_to(2);
+    let other = site.open(Lan, outbound(V4, proto::UDP, 4001));
+    site.switch_over_to(1);
+    let flow = open_and_demote(&mut site, V4);
+    let exchange = |site: &mut Site| {
+        site.switch_over_to(2);
+        site.assert_forwards(&other);
+        site.switch_over_to(1);
+    };
+    assert_eq!(keep_sending(&mut site, &flow, 3 * SILENCE_MS, exchange), ProviderA);
+}
