@@ -86,6 +86,4 @@ long_faults: 40,
 connections_protected: 400,
 /// Sessions that the background comparison repaired, counted on both nodes.
 sessions_repaired: 50,
-    /// Finished sessions that new flows displaced.
-    sessions_displaced: 1_000,
 }

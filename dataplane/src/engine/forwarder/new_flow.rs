@@ -77,35 +77,13 @@ impl Forwarder {
             return Err(Refusal::VirtualAddress);
         }
         if let Some(reason) = self.first_packet_drop_reason(state, ctx) {
-            return self
-                .permit_without_tcp_checks(state, ctx, addressed, now)
-                .ok_or(Refusal::CannotOpen(reason));
+            return Err(Refusal::CannotOpen(reason));
         }
         if state.routes.is_local_address(ctx.tuple.dst) {
             return Err(Refusal::Silent(DropReason::ForThisNode));
         }
         let policy: &Policy = state.policy.as_ref().ok_or(Refusal::Silent(DropReason::NoPolicy))?;
         self.route_and_evaluate(state, policy, ctx, addressed, now, observe)
-    }
-
-    /// Returns the flow of a TCP segment that is no plain SYN, if its rule has `tcp_checks = false`.
-    #[cold]
-    fn permit_without_tcp_checks(
-        &self,
-        state: &ShardState,
-        ctx: &PacketContext,
-        addressed: Addr,
-        now: Now,
-    ) -> Option<PermittedFlow> {
-        let policy = state.policy().filter(|policy| policy.tcp().has_unchecked_rules)?;
-        let is_segment: bool =
-            matches!(ctx.packet.l4_info, L4::Tcp(_)) && ctx.packet.fragmentation == Fragment::Unfragmented;
-        if !is_segment || state.routes.is_local_address(ctx.tuple.dst) {
-            return None;
-        }
-        self.route_and_evaluate(state, policy, ctx, addressed, now, |_| {})
-            .ok()
-            .filter(|flow| flow.decision.skips_tcp_checks)
     }
 
     /// Checks the path of a transit flow in both directions, and evaluates `policy` for it.

@@ -9,7 +9,6 @@ use crate::engine::packet_context::PacketContext;
 use crate::engine::path::PathSelector;
 use crate::fastpath::{FastPathMemory, FastPathShard, PortTraffic};
 use crate::route::{Egress, PortId, PortSet};
-use crate::session::record::local_flag;
 use crate::session::{State, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -104,7 +103,7 @@ impl ShardState {
     #[inline]
     pub(in crate::engine) fn merge_fastpath_state(&mut self, slot: SlotId) {
         self.sessions.merge_if_offloaded(slot);
-        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
+        if self.sessions.cold_lines(slot).needs_tcp_state_recompute != 0 {
             self.apply_fastpath_tcp_flags(slot);
             self.end_if_closed(slot);
         }
@@ -115,7 +114,7 @@ impl ShardState {
     #[cold]
     pub(super) fn apply_fastpath_tcp_flags(&mut self, slot: SlotId) {
         let cold = self.sessions.cold_mut_keep_offloaded(slot);
-        cold.set_local_flag(local_flag::TCP_STATE_STALE, false);
+        cold.needs_tcp_state_recompute = 0;
         let [original, reply] = cold.tracking_by_direction.map(|direction| direction.tcp_tracking_flags);
         let (state, base) =
             (tcp::derive_state(original, reply), tcp::derive_state_ignoring_rst(original, reply));

@@ -189,7 +189,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             owned_frame_numbers,
             jumbo_pool: JumboPool::new(&umem_area, worker_index),
             fragment_queue: FragmentQueue::new(umem_area.config()),
-            neighbour_queue: NeighbourQueue::new(umem_area.config()),
             umem_area,
             pipeline,
             free_frames,
@@ -201,7 +200,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             bond_egress_by_port: std::array::from_fn(|_| None),
             inter_worker_rings,
             workers_to_wake_mask: 0,
-
+            neighbour_queue: NeighbourQueue::default(),
             retry_held_frames_at: Now(0),
             commands,
             next_command: None,

@@ -2,7 +2,6 @@
 
 mod child_sessions;
 mod names;
-mod saved_sessions;
 mod uplinks;
 
 use super::*;
