@@ -158,7 +158,8 @@ pub fn wait_non_member_state(member: LabMember<'_>, state: &str) {
 pub fn probe_forwarding(lab: &TestLab, node: u32) -> bool {
     lab.route_via(node).unwrap();
     let address = lab.server_v4(7);
-    let _echo = UdpEcho::start(&lab.server(), address).unwrap();
+    // A process that another test has forked holds the previous probe's socket until it calls `exec`.
+    let _echo = wait_for("the echo port is free", || UdpEcho::start(&lab.server(), address).ok());
     let ports = 21_000..21_005;
     !probe_udp_flows(&lab.client(), address, ports, 3, Duration::from_millis(300)).unwrap().is_empty()
 }
