@@ -7,7 +7,7 @@ use crate::names::ZoneId;
 use crate::route::PortId;
 use tidegate_rules::PolicyDecision;
 
-/// A SYN, an ICMP request or a datagram whose fate is to be predicted.
+/// A SYN, an ICMP request or a datagram that `explain` asks about.
 #[derive(Clone, Copy, Debug)]
 pub struct FlowQuery {
     pub tuple: Tuple,
