@@ -56,6 +56,19 @@ pub struct VirtualAddresses {
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
 
 impl VirtualAddresses {
+    /// Returns the addresses of `groups` on the interfaces that `port_named` finds, without router advertisements.
+    pub fn of_groups(
+        groups: &[tidegate_rules::RedundancyGroup],
+        port_named: impl Fn(&str) -> Option<PortId>,
+    ) -> VirtualAddresses {
+        let entries =
+            groups.iter().flat_map(|group| group.virtual_addresses.iter().map(|entry| (group.id, entry)));
+        let addresses = entries.filter_map(|(group, (name, address))| {
+            Some(VirtualAddress { group, port: port_named(name)?, address: (*address).into() })
+        });
+        VirtualAddresses { addresses: addresses.collect(), router_adverts: Vec::new() }
+    }
+
     /// Returns, per interface, the destination addresses whose packets must reach the workers: the virtual
     /// addresses, and `ff02::2` if the interface sends router advertisements.
     pub fn redirected_destinations_by_port(&self) -> BTreeMap<PortId, BTreeSet<IpAddr>> {

@@ -35,6 +35,8 @@ const ENTRY_SHARD_MASK: u64 = (1 << (HASH_TAG_SHIFT - ENTRY_SHARD_SHIFT)) - 1;
 /// Marks a quarantined tuple, which has no session but is kept for the internal host that last used it. No
 /// session table has enough slots to use this bit. The other bits below the tag identify that host.
 const QUARANTINED_FLAG: u64 = 1 << 31;
+/// Marks a tuple whose quarantine continues only for the sake of an unreachable member.
+const HELD_FLAG: u64 = 1 << 30;
 
 /// A hash bucket, one cache line in size.
 #[derive(FromZeros)]
@@ -177,7 +179,12 @@ impl ReplyIndex {
         let (buckets, reserved) = (memory.candidate_buckets(hash), hash_tag(hash) << HASH_TAG_SHIFT);
         match memory.count_tag_matches(buckets, hash) {
             0 => {}
-            1 => return memory.replace_entry(buckets, encode_quarantined_entry(hash, host_hash), reserved),
+            1 => {
+                let own: u64 = encode_quarantined_entry(hash, host_hash);
+                return [own, own | HELD_FLAG]
+                    .into_iter()
+                    .find_map(|it| memory.replace_entry(buckets, it, reserved));
+            }
             _ => return None,
         }
         let position = memory.insert_entry(buckets, reserved)?;
@@ -334,6 +341,28 @@ impl ReplyIndex {
             .map(|reply_index_position| QuarantinedTuple { reply_index_position, reply_index_entry })
     }
 
+    /// Marks a quarantined tuple as held. Returns `None` if its host has reserved it again.
+    pub(crate) fn hold_tuple(&self, handle: QuarantinedTuple) -> Option<QuarantinedTuple> {
+        let held = QuarantinedTuple { reply_index_entry: handle.reply_index_entry | HELD_FLAG, ..handle };
+        let entry: &AtomicU64 = self.storage.get()?.entry_at(handle.reply_index_position)?;
+        entry
+            .compare_exchange(handle.reply_index_entry, held.reply_index_entry, Release, Relaxed)
+            .ok()
+            .map(|_| held)
+    }
+
+    /// Frees the tuple with this `hash` if it is held, whichever worker holds it. Returns true if it was.
+    pub(crate) fn release_if_held(&self, hash: u64) -> bool {
+        let flags: u64 = QUARANTINED_FLAG | HELD_FLAG;
+        let free_if_held =
+            |entry: u64| (entry >> HASH_TAG_SHIFT == hash_tag(hash) && entry & flags == flags).then_some(0);
+        self.storage.get().is_some_and(|memory| {
+            memory
+                .entries(memory.candidate_buckets(hash))
+                .any(|it| it.fetch_update(SeqCst, SeqCst, free_if_held).is_ok())
+        })
+    }
+
     /// Ends a quarantine and frees the tuple, unless its host has reserved it again.
     pub(crate) fn release_quarantine(&self, handle: QuarantinedTuple) {
         if let Some(entry) =
@@ -436,7 +465,9 @@ fn encode_entry(hash: u64, location: SessionLocation) -> u64 {
 
 /// Encodes the entry for a tuple that is quarantined for `host_hash`.
 fn encode_quarantined_entry(hash: u64, host_hash: u64) -> u64 {
-    hash_tag(hash) << HASH_TAG_SHIFT | host_hash >> (u64::BITS - HASH_TAG_SHIFT) | QUARANTINED_FLAG
+    hash_tag(hash) << HASH_TAG_SHIFT
+        | host_hash >> (u64::BITS - HASH_TAG_SHIFT) & !HELD_FLAG
+        | QUARANTINED_FLAG
 }
 
 /// Decodes the session location from an entry. Returns `None` if the tag does not match `hash`, or if the

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tidegate_lab::sys::{StopFlag, find_binary, run_in};
-use tidegate_lab::traffic::{TcpEcho, connect};
+use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
 use crate::common::{WAIT_TIMEOUT, sleep, start_lab};
 
@@ -27,6 +27,24 @@ fn sigterm_stops_daemon_cleanly() {
         lab.restart_daemon(&StopFlag::default()).unwrap();
     }
     assert!(connect(&lab.client(), address, WAIT_TIMEOUT).is_ok());
+}
+
+/// Fails if a clean restart loses a connection, or if a start after a crash loads the saved sessions again.
+#[lab_test]
+fn clean_restart_keeps_sessions_once() {
+    let lab = start_lab("saved", |_| ());
+    let _echo = TcpEcho::start(&lab.server(), lab.server_v4(7000)).unwrap();
+    let mut stream = connect(&lab.client(), lab.server_v4(7000), WAIT_TIMEOUT).unwrap();
+    for _ in 0..2 {
+        check_echo(&mut stream, b"before", WAIT_TIMEOUT).unwrap();
+        lab.member(1).terminate().unwrap();
+        lab.member(1).start(&StopFlag::default()).unwrap();
+        check_echo(&mut stream, b"after", WAIT_TIMEOUT).unwrap();
+    }
+    lab.member(1).kill().unwrap();
+    lab.member(1).start(&StopFlag::default()).unwrap();
+    assert!(connect(&lab.client(), lab.server_v4(7000), WAIT_TIMEOUT).is_ok());
+    assert!(check_echo(&mut stream, b"after a crash", Duration::from_secs(1)).is_err());
 }
 
 /// Fails if, during startup, an open interface returns unreachable errors for traffic to an interface that is

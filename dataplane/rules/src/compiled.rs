@@ -2,7 +2,7 @@
 //! commit atomically.
 
 use crate::Action;
-use crate::addr::{Addr, Tuple};
+use crate::addr::{Addr, Tuple, proto};
 use crate::aging::{AgingSettings, SessionLimitSettings};
 use crate::applications::{Applications, MatchedApplicationProperties};
 use crate::decision::{PolicyDecision, RuleInfo, ZoneInfo};
@@ -12,7 +12,7 @@ use crate::idle_timeout::{SessionTtlTable, TimeoutOverrides, timeout_class};
 use crate::limits::{LimitId, LimitIndex, NamedLimit, RuleLimit};
 use crate::lists::{AddressListConditionsByRule, AddressListSnapshot, AddressRanges, ListContents};
 use crate::matcher::{FlowPrefixPositions, FlowToMatch, Matcher};
-use crate::model::PolicyFile;
+use crate::model::{PolicyFile, Timeouts};
 use crate::names::{AppId, IdsExhausted, NameRegistry, RuleId, TimeoutClassId, ZoneId};
 use crate::objects::{ApplicationRef, ConfiguredIdleTimeout};
 use crate::replication::{ReplicationSettings, SetupAck};
@@ -35,6 +35,7 @@ struct RuleVerdict {
     action: Action,
     logs_sessions: bool,
     tcp_rst: bool,
+    skips_tcp_checks: bool,
     replicates_sessions: Option<bool>,
     setup_ack: SetupAck,
     may_use_session_reserve: bool,
@@ -334,6 +335,7 @@ impl Policy {
             rule: Some(verdict.id),
             should_log: verdict.logs_sessions,
             tcp_rst: verdict.tcp_rst,
+            skips_tcp_checks: verdict.skips_tcp_checks,
             is_replicated,
             setup_ack: if is_replicated { verdict.setup_ack } else { SetupAck::None },
             may_use_session_reserve: verdict.may_use_session_reserve,
@@ -358,6 +360,16 @@ impl Policy {
     #[inline]
     pub fn revision(&self) -> u32 {
         self.revision
+    }
+
+    /// Returns true if a setting gives UDP sessions of this class more than the usual timeout.
+    pub fn is_udp_timeout_lengthened(&self, class: &TimeoutClass) -> bool {
+        let configured: &TimeoutClass =
+            &self.timeout_classes[usize::from(self.protocol_timeout_class(proto::UDP).0)];
+        let usual_ms: u64 =
+            configured.timeout_ms.unwrap_or(u64::MAX).min(u64::from(Timeouts::default().udp_s) * 1000);
+        class.source != TimeoutSource::PredefinedApplication
+            && class.timeout_ms.is_none_or(|ms| ms > usual_ms)
     }
 
     /// Returns the default timeout class of a protocol (J2), ignoring more specific settings.
@@ -539,6 +551,7 @@ impl Policy {
             rule: None,
             should_log: self.log_default_deny,
             tcp_rst: false,
+            skips_tcp_checks: false,
             is_replicated: false,
             setup_ack: SetupAck::None,
             may_use_session_reserve: false,
@@ -584,6 +597,7 @@ fn compile_verdicts(
                 action: rule.action,
                 logs_sessions: rule.is_logging_enabled,
                 tcp_rst: rule.tcp_rst,
+                skips_tcp_checks: rule.skips_tcp_checks,
                 replicates_sessions: rule.replicate_sessions,
                 setup_ack: rule.setup_ack.unwrap_or(file.replication.setup_ack),
                 may_use_session_reserve: rule.may_use_session_reserve,

@@ -16,6 +16,8 @@ pub struct PolicyDecision {
     pub should_log: bool,
     /// True if a non-SYN TCP packet without a session is answered with a RST (J7).
     pub tcp_rst: bool,
+    /// True if the rule has `tcp_checks = false`.
+    pub skips_tcp_checks: bool,
     /// True if the session is replicated to peers.
     pub is_replicated: bool,
     /// The peer acknowledgements of the new session that the first packet waits for. Always `SetupAck::None`

@@ -165,6 +165,8 @@ pub struct Rule {
     pub is_logging_enabled: bool,
     /// Reply with a RST to a first TCP packet that is not a SYN (J7).
     pub tcp_rst: bool,
+    /// True if the rule has `tcp_checks = false`.
+    pub skips_tcp_checks: bool,
     /// True if the rule's sessions are replicated. `None` defers to `replication.protocols`.
     pub replicate_sessions: Option<bool>,
     /// The peer acknowledgements that first packets wait for. `None` defers to `replication.setup_ack`.

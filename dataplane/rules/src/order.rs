@@ -310,6 +310,7 @@ mod tests {
             session_ttl: None,
             is_logging_enabled: false,
             tcp_rst: false,
+            skips_tcp_checks: false,
             replicate_sessions: None,
             setup_ack: None,
             may_use_session_reserve: false,

@@ -8,7 +8,7 @@ use super::memory::{
 use crate::addr::{Mac, Tuple, proto};
 use crate::route::{PORTS_MAX, PortId, PortSet};
 use crate::session::Direction;
-use crate::session::record::{ColdLines, SessionId};
+use crate::session::record::{ColdLines, SessionId, local_flag};
 use crate::session::tcp::{RELEARN_WINDOW_BOUNDS_AFTER_MS, apply_fastpath_phase, phase, seq_max};
 use crate::table::{HotLine, SlotId};
 use std::sync::atomic::Ordering::Release;
@@ -67,7 +67,7 @@ impl FastPathSessionUpdate {
         })
     }
 
-    /// Merges the update into the session. Sets [`ColdLines::needs_tcp_state_recompute`] if the TCP handshake or
+    /// Merges the update into the session. Sets [`local_flag::TCP_STATE_STALE`] if the TCP handshake or
     /// close has progressed.
     pub(crate) fn merge_into(&self, hot: &mut HotLine, cold: &mut ColdLines) {
         let comparable = self.byte_deltas_by_direction[0] + self.byte_deltas_by_direction[1]
@@ -81,12 +81,13 @@ impl FastPathSessionUpdate {
             cold.bytes_by_direction[direction] += self.byte_deltas_by_direction[direction];
             hot.last_seen_ms = seq_max(hot.last_seen_ms, state.last_seen_ms);
             if hot.protocol == proto::TCP {
-                cold.needs_tcp_state_recompute |= u8::from(apply_fastpath_phase(
-                    &mut cold.tracking_by_direction,
-                    direction,
-                    state.tcp_phase,
-                    state.highest_ack,
-                ));
+                cold.local_flags |= local_flag::TCP_STATE_STALE
+                    * u8::from(apply_fastpath_phase(
+                        &mut cold.tracking_by_direction,
+                        direction,
+                        state.tcp_phase,
+                        state.highest_ack,
+                    ));
                 let tracked = &mut cold.tracking_by_direction[direction];
                 tracked.seq_max = later(tracked.seq_max, state.next_seq);
                 tracked.ack_max = later(tracked.ack_max, state.highest_ack);

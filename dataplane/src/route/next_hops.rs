@@ -7,9 +7,6 @@ use crate::addr::{Addr, Tuple};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
 
-/// Prefixes up to this length serve as default routes, as `128.0.0.0/1` and `2000::/3` do.
-const DEFAULT_PREFIX_LEN_MAX: u8 = 3;
-
 /// How widely a route exposes its packets, from the narrowest scope to the widest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum RouteScope {
@@ -24,6 +21,16 @@ pub enum RouteScope {
 impl RouteScope {
     /// All scopes, indexed by discriminant.
     pub const ALL: [RouteScope; 4] = [Self::Unknown, Self::Tunnel, Self::Specific, Self::Default];
+
+    /// Returns the scope of a route that leaves by the interface `port`.
+    #[inline]
+    pub(super) fn of_route(is_default: bool, port: Option<PortId>) -> RouteScope {
+        match port {
+            Some(TUNNEL_PORT) => RouteScope::Tunnel,
+            _ if is_default => RouteScope::Default,
+            _ => RouteScope::Specific,
+        }
+    }
 }
 
 /// The next hops of all routes for one prefix.
@@ -42,7 +49,7 @@ impl<'a> OfferedHops<'a> {
         Some(OfferedHops {
             best,
             backups: matched.details().map_or(&[], |details| &details.backups),
-            is_default: matched.prefix().is_some_and(|prefix| prefix.prefix_len() <= DEFAULT_PREFIX_LEN_MAX),
+            is_default: matched.is_default(),
         })
     }
 
@@ -51,11 +58,7 @@ impl<'a> OfferedHops<'a> {
     }
 
     pub fn scope_of(self, hop: &NextHop) -> RouteScope {
-        match hop.port {
-            Some(TUNNEL_PORT) => RouteScope::Tunnel,
-            _ if self.is_default => RouteScope::Default,
-            _ => RouteScope::Specific,
-        }
+        RouteScope::of_route(self.is_default, hop.port)
     }
 
     /// Returns the next hops of all routes, lowest metric first.
@@ -72,6 +75,23 @@ impl<'a> OfferedHops<'a> {
 }
 
 impl RouteSnapshot {
+    /// Returns the scope of the best route, if that route leads into `zone`.
+    #[inline]
+    pub fn scope_in_zone(&self, key: &RouteKey, zone: ZoneId) -> RouteScope {
+        let Some(matched @ RouteMatch { route: Route::Via(hops), .. }) = self.match_route(key) else {
+            return RouteScope::Unknown;
+        };
+        hops.iter()
+            .find(|hop| self.zone_behind(hop, key.dst) == Some(zone))
+            .map_or(RouteScope::Unknown, |hop| RouteScope::of_route(matched.is_default(), hop.port))
+    }
+
+    /// Returns the zone of `host` behind `hop`, or `None` if the hop is unusable or has no zone.
+    #[inline]
+    pub fn zone_behind(&self, hop: &NextHop, host: Addr) -> Option<ZoneId> {
+        self.host_zone(self.usable_port(hop)?, host)
+    }
+
     /// Returns the next hops of the longest prefix that matches the packet, or the reason to drop it.
     pub fn offered_hops(&self, key: &RouteKey) -> Result<OfferedHops<'_>, DropReason> {
         OfferedHops::of_route(self.match_route(key).ok_or(DropReason::NoRoute)?)

@@ -7,6 +7,9 @@ use prefix_trie::PrefixMap;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+/// Prefixes up to this length serve as default routes, as `128.0.0.0/1` and `2000::/3` do.
+const DEFAULT_PREFIX_LEN_MAX: u8 = 3;
+
 /// The action of a route.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Route {
@@ -78,6 +81,11 @@ impl<'a> RouteMatch<'a> {
 
     pub(super) fn prefix(&self) -> Option<IpNet> {
         self.location.map(|(_, (prefix, _))| prefix)
+    }
+
+    #[inline]
+    pub(super) fn is_default(&self) -> bool {
+        self.prefix().is_some_and(|prefix| prefix.prefix_len() <= DEFAULT_PREFIX_LEN_MAX)
     }
 
     pub(super) fn details(&self) -> Option<&'a RouteDetails> {

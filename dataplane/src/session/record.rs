@@ -27,6 +27,18 @@ pub mod cold_flag {
     pub const FULL_CONE: u8 = 1 << 7;
 }
 
+/// What only this node knows about a session, stored in [`ColdLines::local_flags`].
+pub mod local_flag {
+    /// The XDP fast path changed the tracking flags, and the state and timeout have not been recomputed yet.
+    pub const TCP_STATE_STALE: u8 = 1;
+    /// The connection has carried segments since its last RST, which may therefore have been forged.
+    pub const ACTIVE_AFTER_RESET: u8 = 1 << 1;
+    /// The session's rule has `tcp_checks = false`.
+    pub const TCP_UNCHECKED: u8 = 1 << 2;
+    /// An earlier run of this standalone node saved the session.
+    pub const RESTORED: u8 = 1 << 3;
+}
+
 /// The counts that include a session, stored in [`ColdLines::counted_in`].
 pub mod count_flag {
     /// The fair share counts of the session's source and destination.
@@ -186,15 +198,29 @@ pub struct ColdLines {
     pub ingress_ports_plus_1: [u8; 2],
     /// Flags defined in [`cold_flag`].
     pub flags: u8,
-    /// 1 if the XDP fast path changed the tracking flags and the state and timeout have not been recomputed
-    /// yet.
-    pub needs_tcp_state_recompute: u8,
+    /// Flags defined in [`local_flag`].
+    pub local_flags: u8,
 }
 
 const _: () =
     assert!(size_of::<ColdLines>() == 128 && std::mem::offset_of!(ColdLines, packets_by_direction) == 64);
 
 impl ColdLines {
+    #[inline]
+    pub fn has_local_flag(&self, flag: u8) -> bool {
+        self.local_flags & flag != 0
+    }
+
+    #[inline]
+    pub fn set_local_flag(&mut self, flag: u8, is_set: bool) {
+        self.local_flags = self.local_flags & !flag | if is_set { flag } else { 0 };
+    }
+
+    /// Returns true if this node created the session in the run `incarnation`, or restored it.
+    pub fn is_from_this_run(&self, incarnation: u32) -> bool {
+        self.id_incarnation == incarnation || self.has_local_flag(local_flag::RESTORED)
+    }
+
     /// Returns the milliseconds since the session was created, or 0 if the creation time is in the future.
     pub fn age_ms(&self, now: Now) -> u64 {
         u64::try_from(now.0.wrapping_sub(self.created_ms) as i64).unwrap_or(0)

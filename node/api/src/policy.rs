@@ -68,6 +68,9 @@ pub struct RuleDetails {
     /// `syn_check` drops the connection's next packet.
     #[serde(rename = "tcp_rst")]
     pub reset_on_lost_session: bool,
+    /// False if the SYN and sequence checks are off for the rule's connections; null: `[tcp]` decides.
+    #[serde(default)]
+    pub tcp_checks: Option<bool>,
     /// True if the rule's sessions are replicated; null: `replication.protocols` decides.
     #[serde(rename = "sync")]
     pub replicate_sessions: Option<bool>,

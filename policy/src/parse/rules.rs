@@ -37,6 +37,7 @@ const RULE_KEYS: TableKeys = TableKeys::new(&[
     ("session_ttl", 0),
     ("log", 0),
     ("tcp_rst", 0),
+    ("tcp_checks", 8),
     ("sync", 0),
     ("setup_ack", 0),
     ("critical", 1),
@@ -134,6 +135,7 @@ fn parse_rule<'t>(
     let session_ttl = section.ttl("session_ttl", 1, r);
     let is_logging_enabled = section.boolean("log", r).unwrap_or(false);
     let tcp_rst = parse_tcp_rst(&section, action, r);
+    let skips_tcp_checks = !parse_tcp_checks(&section, action, r);
     let (replicate_sessions, setup_ack) = replication::parse_rule_replication(&section, action, r);
     let may_use_session_reserve = limits::parse_rule_critical_flag(&section, action, r);
     let limit: RuleLimit = limits::parse_rule_limit(&section, action, objects.limit_index_by_name, r);
@@ -154,6 +156,7 @@ fn parse_rule<'t>(
         session_ttl,
         is_logging_enabled,
         tcp_rst,
+        skips_tcp_checks,
         replicate_sessions,
         setup_ack,
         may_use_session_reserve,
@@ -182,6 +185,23 @@ fn parse_tcp_rst(section: &TomlSection<'_>, action: Option<Action>, r: &mut Diag
              \"deny\" never replies"
                 .to_string(),
         );
+    }
+    enabled
+}
+
+/// Parses `tcp_checks`, which only a permit rule can turn off.
+fn parse_tcp_checks(
+    section: &TomlSection<'_>,
+    action: Option<Action>,
+    r: &mut DiagnosticCollector<'_>,
+) -> bool {
+    let enabled: bool = section.boolean("tcp_checks", r).unwrap_or(true);
+    if let (false, Some(Action::Deny | Action::Reject), Some(value)) =
+        (enabled, action, section.get("tcp_checks"))
+    {
+        let message =
+            format!("`tcp_checks` in {} is only valid with action = \"permit\"", section.diagnostic_label);
+        r.error(start_offset(value), message, "remove `tcp_checks`".to_string());
     }
     enabled
 }

@@ -130,6 +130,9 @@ fn j7_tcp_rst_requires_permit() {
             ["11:11 `tcp_rst` in rule `r` is only valid with action = \"permit\""]
         );
     }
+    let unchecked = |action| errors(&rule_toml(action).replace("tcp_rst = true", "tcp_checks = false"));
+    assert_eq!(unchecked("permit"), [""; 0]);
+    assert_eq!(unchecked("deny"), ["11:14 `tcp_checks` in rule `r` is only valid with action = \"permit\""]);
 }
 
 /// Fails if a key that is reserved for a later version is silently accepted, or reported as a typo.

@@ -30,6 +30,7 @@ pub mod frame;
 pub mod heartbeat;
 pub mod message;
 mod record;
+pub mod saved_sessions;
 pub mod shard;
 #[cfg(test)]
 mod snapshots;

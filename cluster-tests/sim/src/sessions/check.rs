@@ -65,6 +65,7 @@ impl SessionWorld {
                 let history = self.oracle.sessions.entry(event.id).or_default();
                 history.ended_by.insert(incarnation, (reason, now));
                 if let Some(flow) = flow {
+                    self.check_displacement(flow, event, reason)?;
                     return self.on_session_ended(node_index, flow, event, reason);
                 }
             }

@@ -81,9 +81,11 @@ counts! {
     orphaned_sessions: 35_000,
     /// Sessions that were compared between nodes.
     sessions_compared: 25_000,
-/// Long faults, and the connections that had to survive them.
-long_faults: 40,
-connections_protected: 400,
-/// Sessions that the background comparison repaired, counted on both nodes.
-sessions_repaired: 50,
+    /// Long faults, and the connections that had to survive them.
+    long_faults: 40,
+    connections_protected: 400,
+    /// Sessions that the background comparison repaired, counted on both nodes.
+    sessions_repaired: 50,
+    /// Finished sessions that new flows displaced.
+    sessions_displaced: 1_000,
 }

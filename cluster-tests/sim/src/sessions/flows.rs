@@ -206,6 +206,14 @@ impl SimFlow {
         self.open_connection(rng);
     }
 
+    /// Makes a new UDP flow send `datagrams` to the first server through `node`.
+    pub(super) fn become_query(&mut self, datagrams: u32, node: usize) {
+        self.real_server.0 = [10, 2, 0, 1];
+        self.tuple.server = self.real_server;
+        self.total_steps = datagrams;
+        self.fixed_node = Some(node);
+    }
+
     /// Stops sending new data. A TCP connection then closes normally.
     pub(super) fn stop(&mut self) {
         self.total_steps = self.total_steps.min(self.steps_taken);

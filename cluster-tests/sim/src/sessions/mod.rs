@@ -18,6 +18,7 @@ mod peer_links;
 mod periodic_checks;
 mod plan;
 mod policies;
+mod pressure;
 mod repair_checks;
 mod route_faults;
 mod routing;
@@ -99,6 +100,9 @@ impl SessionWorld {
         }
         if let Some(uplinks) = self.plan.uplinks {
             self.run_route_outage_phase(uplinks.layout)?;
+        }
+        if self.plan.has_pressure_phase {
+            self.run_pressure_phase()?;
         }
         self.expire_all_sessions()?;
         self.counts.sessions_repaired = self.repaired_sessions();

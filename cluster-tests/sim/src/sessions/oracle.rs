@@ -84,6 +84,8 @@ pub(super) struct Oracle {
     pub(super) closes_lost_in_crash: BTreeSet<usize>,
     /// Flows whose close all nodes knew when they last converged.
     pub(super) replicated_closes: BTreeSet<usize>,
+    /// The first flow of the pressure phase, or `None` outside that phase.
+    pub(super) pressure_first_flow: Option<usize>,
     /// By flow: the session that must survive the current long fault and its repair.
     pub(super) protected_sessions: BTreeMap<usize, SessionId>,
 }

@@ -46,6 +46,8 @@ pub(super) struct SessionSimPlan {
     pub(super) has_repair: bool,
     pub(super) comparison_interval_ms: u64,
     pub(super) long_fault: Option<LongFault>,
+    /// Ends the run with a flood of finished flows.
+    pub(super) has_pressure_phase: bool,
 }
 
 /// A single fault that lasts until the nodes have drawn different conclusions about the same sessions.
@@ -100,6 +102,7 @@ impl SessionSimPlan {
             has_repair: true,
             comparison_interval_ms: 0,
             long_fault: None,
+            has_pressure_phase: false,
         };
         // Use a separate generator, so that these choices do not affect the rest of the seed's run.
         let mut side_rng = Rng::new(rng.clone().next());
@@ -117,6 +120,8 @@ impl SessionSimPlan {
             6 => Some(LongFault::ReroutedDownload),
             _ => None,
         };
+        plan.has_pressure_phase =
+            (plan.uses_nat || has_small_table) && plan.has_repair && side_rng.chance_per_mille(400);
         if plan.long_fault == Some(LongFault::ForgottenTombstones) {
             plan.tombstone_capacity = 256;
         }

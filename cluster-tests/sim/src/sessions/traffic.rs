@@ -47,8 +47,12 @@ impl SessionWorld {
     }
 
     pub(super) fn start_flow(&mut self, kind: FlowKind) {
-        let flow_index = self.flows.len();
-        let flow = SimFlow::new(flow_index as u32, kind, &self.plan, &mut self.rng);
+        let flow = SimFlow::new(self.flows.len() as u32, kind, &self.plan, &mut self.rng);
+        self.add_flow(flow);
+    }
+
+    pub(super) fn add_flow(&mut self, flow: SimFlow) {
+        let (flow_index, kind) = (self.flows.len(), flow.kind);
         self.flows_by_tuple.insert(flow.tuple, flow_index);
         self.log(Some(flow_index), || format!("flow {flow_index}: {kind:?} begins, {:?}", flow.tuple));
         self.flows.push(flow);

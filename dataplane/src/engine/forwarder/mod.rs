@@ -9,9 +9,10 @@
 //! | `ipsec` | The kernel's IPsec policies |
 //! | `syn_challenge` | Verifying the sources of SYNs during a flood |
 //! | `egress`, `send` | Egress selection, header rewriting and fragmentation |
-//! | `nat`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
+//! | `nat`, `nat_ports`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
 //! | `prefix_nat` | IPv6 prefix translation |
 //! | `uplink_loss`, `silent_providers` | Ending the sessions that have lost their path |
+//! | `reconnect` | A new connection with the ports of one that both endpoints have lost |
 //! | `icmp_errors` | ICMP errors related to a session |
 //! | `multicast` | Multicast sessions (templates) and their egress interfaces (leaves) |
 //! | `fragments` | Steering fragments to their flow's worker |
@@ -37,16 +38,18 @@ mod ipsec;
 mod multicast;
 mod multicast_peers;
 mod nat;
+mod nat_ports;
 mod new_flow;
 mod node_traffic;
 mod packet_queue;
 mod park;
-mod port_order;
+pub(super) mod port_order;
 mod predict;
 mod prefix_nat;
 mod process;
 pub(super) mod rate_limit;
 pub(super) mod recent_drops;
+mod reconnect;
 mod reevaluate;
 mod resets;
 mod send;
@@ -84,6 +87,7 @@ pub struct Forwarder {
     address_list_scan: Option<address_lists::AddressListScan>,
     uplink_loss_scan: uplink_loss::UplinkLossScan,
     silence_scan: silent_providers::SilenceScan,
+    reconnecting_syns: reconnect::ReconnectingSyns,
     /// Packets that arrived before their session was replicated here. `None` if replication is disabled, and
     /// temporarily while a parked packet is processed.
     pub(in crate::engine) park_queue: Option<Box<ParkQueue>>,
@@ -122,6 +126,7 @@ impl Forwarder {
             address_list_scan: None,
             uplink_loss_scan: uplink_loss::UplinkLossScan::default(),
             silence_scan: silent_providers::SilenceScan::default(),
+            reconnecting_syns: reconnect::ReconnectingSyns::default(),
             park_queue: None,
             setup_ack_queue: None,
             virtual_addresses: VirtualAddressState::default(),

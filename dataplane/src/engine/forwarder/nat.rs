@@ -5,7 +5,7 @@ use super::new_flow::PermittedFlow;
 use super::port_order;
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
-use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
+use crate::engine::limits::{LimitHit, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
@@ -13,7 +13,6 @@ use crate::engine::{Forwarder, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::nat::SessionLocation;
 use crate::packet::{L4, Packet};
-use crate::port_blocks::PortBlocks;
 use crate::route::{Egress, PortId, RouteKey, RouteResolution, TUNNEL_PORT};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -51,7 +50,7 @@ pub(in crate::engine) struct NatFlowParams {
 
 impl NatFlowParams {
     pub(super) fn new(flow: &PermittedFlow, replaced_slot: Option<SlotId>) -> NatFlowParams {
-        let FirstHop { port: out_port, next_hop, zone: to_zone } = flow.hop;
+        let FirstHop { port: out_port, next_hop, zone: to_zone, .. } = flow.hop;
         let alg_source = flow.pinhole_match.as_ref().and_then(|pinhole| pinhole.active_ftp_source());
         NatFlowParams { to_zone, out_port, next_hop, alg_source, replaced_slot }
     }
@@ -204,29 +203,7 @@ impl Forwarder {
         {
             return Ok(Some(reservation));
         }
-        let (mut drop_reason, mut share_hit): (DropReason, Option<LimitHit>) =
-            (DropReason::NatNotReady, None);
-        for address in addresses {
-            let Some(ports) = state
-                .nat
-                .available_nat_ports(state.cluster_view.as_deref(), self.is_active_for_address(address, now))
-            else {
-                continue;
-            };
-            // The counts are estimates and omit privileged ports, so only the search below can show that no
-            // port is left.
-            let hit: Option<LimitHit> =
-                state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, ports);
-            if let Some(hit) = hit.filter(|hit| hit.kind == LimitKind::NatPortShare) {
-                share_hit = Some(hit);
-                continue;
-            }
-            drop_reason = DropReason::NatPortsExhausted;
-            if let Some(reservation) = self.allocate_nat_port(state, ports, ctx, address) {
-                return Ok(Some(reservation));
-            }
-        }
-        Err(share_hit.map_or(drop_reason, |hit| state.report_limit_hit(hit)))
+        self.allocate_nat_port(state, ctx, flow, &addresses, now).map(Some)
     }
 
     /// Returns the source address that `allocate_nat_tuple` would give the flow, and a hit if none of its public
@@ -246,12 +223,7 @@ impl Forwarder {
         };
         let mut hit: Option<LimitHit> = None;
         for address in addresses {
-            let ports = state
-                .nat
-                .available_nat_ports(state.cluster_view.as_deref(), self.is_active_for_address(address, now));
-            hit = ports.and_then(|ports| {
-                state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, ports)
-            });
+            hit = self.predict_port_hit(state, ctx, flow, address, now);
             if hit.is_none() {
                 return Ok((Some(address), None));
             }
@@ -379,74 +351,6 @@ impl Forwarder {
         .or_else(|| self.virtual_snat_address(out_port, may_share, now))
         .or_else(local_address)
         .ok_or(DropReason::NatNoAddress)
-    }
-
-    fn allocate_nat_port(
-        &self,
-        state: &mut ShardState,
-        ports: PortBlocks,
-        ctx: &PacketContext,
-        address: Addr,
-    ) -> Option<NatReservation> {
-        let mut tries = 0;
-        let found = self.candidate_nat_ports(state, ports, ctx, address).find_map(|src_port| {
-            tries += 1;
-            state.nat.reserve_nat_tuple(
-                &state.sessions,
-                &ctx.tuple,
-                Tuple { src: address, src_port, ..ctx.tuple },
-            )
-        });
-        state.counters.nat_port_searches += 1;
-        state.counters.nat_ports_tried += tries;
-        found
-    }
-
-    /// Returns the ports of the public `address` that the flow may use, in order of preference.
-    fn candidate_nat_ports(
-        &self,
-        state: &ShardState,
-        ports: PortBlocks,
-        ctx: &PacketContext,
-        address: Addr,
-    ) -> impl Iterator<Item = u16> {
-        let (nat, is_local_address) =
-            (state.nat.nat_rules(), state.nat.is_local_snat_address(&state.routes, address));
-        // A node without the full port range may only use its own port blocks (its share of the ports). Low
-        // ICMP identifiers are avoided on interface addresses, because the kernel numbers its own queries
-        // from 1.
-        let allow_privileged =
-            ports == PortBlocks::ALL && !(is_local_address && ctx.tuple.protocol == proto::ICMP);
-        let ports = if is_local_address { ports.usable_on_local_address(ctx.tuple.protocol) } else { ports };
-        let is_local_udp_port = move |port: u16| {
-            is_local_address && ctx.tuple.protocol == proto::UDP && state.nat.has_local_udp_listener(port)
-        };
-        // A server's own flows prefer the public port that is forwarded to their source port. A rule that
-        // forwards all ports matches any port, so skip those whose replies would go to the kernel.
-        let forwarded_port =
-            nat.and_then(|nat| nat.public_port_for_server(address, is_local_address, &ctx.tuple));
-        let forwarded_port =
-            forwarded_port.filter(|port| ctx.tuple.protocol != proto::ICMP && !is_local_udp_port(*port));
-        let is_full_cone = nat.is_some_and(|nat| nat.is_full_cone(address));
-        let is_free = move |port: &u16| {
-            let is_port_forwarded = nat.is_some_and(|nat| {
-                nat.is_forwarded_port(address, *port, ctx.tuple.protocol, is_local_address)
-            });
-            let nat_tuple = Tuple { src: address, src_port: *port, ..ctx.tuple };
-            let is_mapped_to_other_host = is_full_cone && state.nat.has_full_cone_mapping(&nat_tuple);
-            !(is_port_forwarded
-                || is_local_udp_port(*port)
-                || is_mapped_to_other_host
-                || self.is_vpn_gateway_port(ctx, *port))
-        };
-        forwarded_port
-            .into_iter()
-            .chain(port_order::candidate_ports(&ctx.tuple, ports, allow_privileged).filter(is_free))
-    }
-
-    /// Returns true if the flow is UDP and the VPN gateway uses `port` on its redundancy group's addresses.
-    fn is_vpn_gateway_port(&self, ctx: &PacketContext, port: u16) -> bool {
-        ctx.tuple.protocol == proto::UDP && self.gateway_binding.is_some_and(|gateway| gateway.has_port(port))
     }
 
     /// Returns true if the session's public source address is still valid on `port`, the egress interface: it

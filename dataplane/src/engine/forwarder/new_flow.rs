@@ -11,7 +11,7 @@ use crate::engine::path::FirstHop;
 use crate::engine::{Forwarder, ShardState};
 use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, tcp_flags};
-use crate::route::{PortId, RouteResolution, TUNNEL_PORT};
+use crate::route::{PortId, RouteResolution, RouteScope, TUNNEL_PORT};
 use crate::time::Now;
 use tidegate_rules::{Action, Policy, PolicyDecision};
 
@@ -77,13 +77,35 @@ impl Forwarder {
             return Err(Refusal::VirtualAddress);
         }
         if let Some(reason) = self.first_packet_drop_reason(state, ctx) {
-            return Err(Refusal::CannotOpen(reason));
+            return self
+                .permit_without_tcp_checks(state, ctx, addressed, now)
+                .ok_or(Refusal::CannotOpen(reason));
         }
         if state.routes.is_local_address(ctx.tuple.dst) {
             return Err(Refusal::Silent(DropReason::ForThisNode));
         }
         let policy: &Policy = state.policy.as_ref().ok_or(Refusal::Silent(DropReason::NoPolicy))?;
         self.route_and_evaluate(state, policy, ctx, addressed, now, observe)
+    }
+
+    /// Returns the flow of a TCP segment that is no plain SYN, if its rule has `tcp_checks = false`.
+    #[cold]
+    fn permit_without_tcp_checks(
+        &self,
+        state: &ShardState,
+        ctx: &PacketContext,
+        addressed: Addr,
+        now: Now,
+    ) -> Option<PermittedFlow> {
+        let policy = state.policy().filter(|policy| policy.tcp().has_unchecked_rules)?;
+        let is_segment: bool =
+            matches!(ctx.packet.l4_info, L4::Tcp(_)) && ctx.packet.fragmentation == Fragment::Unfragmented;
+        if !is_segment || state.routes.is_local_address(ctx.tuple.dst) {
+            return None;
+        }
+        self.route_and_evaluate(state, policy, ctx, addressed, now, |_| {})
+            .ok()
+            .filter(|flow| flow.decision.skips_tcp_checks)
     }
 
     /// Checks the path of a transit flow in both directions, and evaluates `policy` for it.
@@ -101,7 +123,7 @@ impl Forwarder {
             return Err(Refusal::Silent(DropReason::ReversePath));
         }
         observe(FlowStep::SourceAccepted);
-        let route: RouteResolution = route_first_packet(state, ctx, now);
+        let (route, scope): (RouteResolution, RouteScope) = route_first_packet(state, ctx, now);
         let (port, next_hop, egress) = match route {
             RouteResolution::Routed { port, next_hop, egress } => (port, next_hop, egress),
             RouteResolution::Drop(reason) => return Err(Refusal::Unroutable(reason)),
@@ -113,7 +135,7 @@ impl Forwarder {
                 None => (state.routes.host_zone_by_port_id(port, ctx.tuple.dst), port),
             };
         let hop: FirstHop =
-            FirstHop { port, next_hop, zone: zone.ok_or(Refusal::Silent(DropReason::NoZone))? };
+            FirstHop { port, next_hop, scope, zone: zone.ok_or(Refusal::Silent(DropReason::NoZone))? };
         observe(FlowStep::Zones([ctx.zone, hop.zone]));
         // An announced data connection has the decision of its control connection (J12).
         let pinhole_match: Option<Box<PinholeMatch>> = state.find_pinhole(ctx, hop.zone, now);
@@ -180,12 +202,17 @@ impl Forwarder {
 
 /// Routes the first packet of a flow. An FTP data connection takes the uplink of its control connection.
 #[inline]
-fn route_first_packet(state: &ShardState, ctx: &PacketContext, now: Now) -> RouteResolution {
+fn route_first_packet(state: &ShardState, ctx: &PacketContext, now: Now) -> (RouteResolution, RouteScope) {
     if state.alg.has_pinholes()
         && let Some((uplink, public_source)) = state.alg.announced_uplink(&state.sessions, ctx, now)
-        && let Some(route) = state.paths().route_like_parent(&ctx.route_key(), uplink, public_source)
+        && let Some(route @ RouteResolution::Routed { port, .. }) =
+            state.paths().route_like_parent(&ctx.route_key(), uplink, public_source)
     {
-        return route;
+        let zone: Option<ZoneId> = state.routes.host_zone_by_port_id(port, ctx.tuple.dst);
+        return (
+            route,
+            zone.map_or(RouteScope::Unknown, |zone| state.routes.scope_in_zone(&ctx.route_key(), zone)),
+        );
     }
-    ctx.best_route(&state.routes)
+    state.routes.resolve_route_with_scope(&ctx.route_key(), state.routes.flow_hash(&ctx.tuple))
 }

@@ -16,7 +16,7 @@ const FIRST_PRIVILEGED_NAT_PORT: u16 = 512;
 
 /// Returns the candidate ports for `flow`, the tuple before translation. If `allow_privileged` is true, ports
 /// below 1024 may be allocated in addition to `ports`.
-pub(super) fn candidate_ports(
+pub(in crate::engine) fn candidate_ports(
     flow: &Tuple,
     ports: PortBlocks,
     allow_privileged: bool,

@@ -259,7 +259,7 @@ impl Forwarder {
         state: &mut ShardState,
         frame: &mut F,
         ctx: &PacketContext,
-        slot: SlotId,
+        mut slot: SlotId,
         now: Now,
     ) -> Verdict {
         let hot = state.sessions.hot(slot);
@@ -327,6 +327,15 @@ impl Forwarder {
         }
         if self.exceeds_mtu(ctx, &egress) && ctx.packet.dont_fragment {
             return self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now);
+        }
+        if let L4::Tcp(segment) = &ctx.packet.l4_info
+            && segment.flags & tcp_flags::SYN != 0
+            && let Some(syn) = self.reconnecting_syns.observe(state, slot, direction, ctx)
+        {
+            let Some(new_slot) = self.replace_lost_connection(state, slot, syn, ctx, now) else {
+                return Verdict::Drop(DropReason::TcpNoSession);
+            };
+            slot = new_slot;
         }
         if let L4::Tcp(segment) = &ctx.packet.l4_info
             && segment.flags & tcp_flags::SYN != 0

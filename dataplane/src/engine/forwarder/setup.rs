@@ -15,7 +15,7 @@ use crate::names::ZoneId;
 use crate::packet::build::IcmpErrorKind;
 use crate::packet::{L4, TcpHeaderFields};
 use crate::route::{Egress, EgressId};
-use crate::session::record::{ColdLines, SessionId};
+use crate::session::record::{ColdLines, SessionId, local_flag};
 use crate::session::replica::NatEndpoints;
 use crate::session::tcp::{self, ConnectionTracker, TrackingResult};
 use crate::session::uplink::{SessionPath, SessionUplink};
@@ -206,7 +206,8 @@ impl Forwarder {
             nat_reservation,
             replaced_session_slot,
         } = flow;
-        let replaced_id = replaced_session_slot.map(|old| {
+        // The search for a NAT port may have displaced the closed session.
+        let replaced_id = replaced_session_slot.filter(|old| state.sessions.hot(*old).in_use()).map(|old| {
             let id = state.sessions.cold_lines(old).id();
             state.end_session(old, EndReason::Superseded);
             id
@@ -311,6 +312,7 @@ impl Forwarder {
             created_ms: now.0,
             ..ColdLines::default()
         };
+        cold.set_local_flag(local_flag::TCP_UNCHECKED, decision.skips_tcp_checks);
         let session_state = match &ctx.packet.l4_info {
             L4::Tcp(segment) => self.init_tcp_tracking(state, &mut cold, segment, now),
             _ => State::OneWay,
@@ -338,9 +340,8 @@ impl Forwarder {
         Some(slot)
     }
 
-    /// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN
-    /// or, if the SYN check is off, any ACK without RST. The check is `tcp.syn_check_in_tunnel` for packets
-    /// from a tunnel, and `tcp.syn_check` otherwise.
+    /// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN,
+    /// unless the SYN check is off.
     fn init_tcp_tracking(
         &mut self,
         state: &mut ShardState,

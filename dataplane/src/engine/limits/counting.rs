@@ -142,6 +142,13 @@ impl Limits {
         }
     }
 
+    /// Returns true if the session counts towards the session limits of `limit`.
+    pub(in crate::engine) fn is_counted_for(&self, cold: &ColdLines, limit: LimitIndex) -> bool {
+        cold.counted_in & count_flag::NAMED_LIMIT_SESSIONS != 0
+            && self.counted_limits.entry_plus_1_by_limit.get(usize::from(limit.0))
+                == Some(&cold.counted_limit_plus_1)
+    }
+
     fn set_limit_entry(&mut self, sessions: &mut Sessions, slot: SlotId, entry_plus_1: u8) {
         let cold: &mut ColdLines = sessions.cold_mut_keep_offloaded(slot);
         let previous: u8 = std::mem::replace(&mut cold.counted_limit_plus_1, entry_plus_1);

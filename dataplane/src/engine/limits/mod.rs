@@ -12,9 +12,11 @@
 //! | `configured` | Session counts and rates that the policy limits |
 //! | `syn_flood` | Cookies and verified sources for the SYN challenge |
 //! | `handshakes` | The queue of unfinished TCP handshakes |
+//! | `candidates` | The search for finished sessions to displace |
 //! | `hit` | The description of a limit that was reached |
 //! | `shared`, `sketch`, `deadlines` | The tables that all shards of a node share |
 
+mod candidates;
 mod configured;
 mod counting;
 mod deadlines;
@@ -25,6 +27,7 @@ mod shared;
 mod sketch;
 mod syn_flood;
 
+pub(in crate::engine) use candidates::{CandidateSearches, PortRange, Shortage};
 pub use hit::{LimitHit, LimitKind, NewFlow};
 pub(in crate::engine) use shared::KeyKind;
 pub use shared::SharedLimitState;

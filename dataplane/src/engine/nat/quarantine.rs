@@ -3,8 +3,11 @@
 //! When a session ends, its packets may still be in flight, and an unreachable member may still be forwarding
 //! it. Its NAT tuple is therefore quarantined, and only the same host may reuse it during that time. A reset
 //! or closed connection stays in the table until its timeout (J5), but releases its NAT tuple much earlier.
+//!
+//! A tuple that an unreachable member may know is *held* after its quarantine. The active node of a virtual
+//! address may take such a tuple.
 
-use super::{NatState, source_endpoint_hash};
+use super::{NatReservation, NatState, source_endpoint_hash};
 use crate::addr::Tuple;
 use crate::engine::sessions::Sessions;
 use crate::injected_bug::{InjectedBug, is_injected};
@@ -30,11 +33,13 @@ const QUARANTINED_TUPLES_MAX: usize = 65_536;
 /// NAT tuples of finished sessions that cannot be reused yet.
 #[derive(Default)]
 pub(super) struct NatTupleQuarantine {
-    /// Quarantined tuples with their release times.
-    tuples_with_release_time: VecDeque<(Now, QuarantinedTuple)>,
+    /// Quarantined tuples with their release times, each with true if it must be held afterwards.
+    tuples_with_release_time: VecDeque<(Now, QuarantinedTuple, bool)>,
     /// Tuples of sessions that an unreachable member may still be forwarding. They wait until all members are
     /// back.
     tuples_held_for_unreachable_members: VecDeque<QuarantinedTuple>,
+    /// Time at which the held tuples are released, or `None` while a member is unreachable.
+    held_until: Option<Now>,
     /// Time at which a member last became unreachable. Unreachable members do not know sessions created
     /// later.
     member_last_unreachable_at: Now,
@@ -57,14 +62,13 @@ impl NatTupleQuarantine {
             self.member_last_unreachable_at = now;
             // The member may have become unreachable slightly earlier, and missed the deletions of the
             // sessions whose tuples are now in quarantine.
-            self.tuples_held_for_unreachable_members
-                .extend(self.tuples_with_release_time.drain(..).map(|(_, entry)| entry));
+            self.tuples_with_release_time.iter_mut().for_each(|(_, _, must_hold)| *must_hold = true);
         }
-        if !has_unreachable_members {
-            let release_at = Now(now.0 + QUARANTINE_AFTER_PARTITION_MS);
-            self.tuples_with_release_time
-                .extend(self.tuples_held_for_unreachable_members.drain(..).map(|entry| (release_at, entry)));
-        }
+        self.held_until = self
+            .held_until
+            .filter(|_| !member_lost)
+            .or(Some(Now(now.0 + QUARANTINE_AFTER_PARTITION_MS)))
+            .filter(|_| !has_unreachable_members);
     }
 }
 
@@ -102,8 +106,7 @@ impl NatState {
         );
         let was_allocated = nat_tuple.src != original.src
             && !self.nat_rules().is_some_and(|nat| nat.is_static_public_address(nat_tuple.src));
-        let created_ms = sessions.cold_lines(slot).created_ms as i64;
-        let has_unreachable_members = cluster_view.is_some_and(|view| view.has_unreachable_members);
+        let must_hold: bool = self.must_hold_nat_tuple(sessions, cluster_view, slot);
         let reply_index = &self.reply_index;
         let Some(quarantined) = reply_index.quarantine_tuple(hash, location, host_hash) else { return };
         if !was_allocated || is_injected(InjectedBug::PortQuarantineSkipped) {
@@ -116,14 +119,35 @@ impl NatState {
             && let Some(oldest) = quarantine
                 .tuples_held_for_unreachable_members
                 .pop_front()
-                .or_else(|| quarantine.tuples_with_release_time.pop_front().map(|(_, entry)| entry))
+                .or_else(|| quarantine.tuples_with_release_time.pop_front().map(|(_, entry, _)| entry))
         {
             reply_index.release_quarantine(oldest);
         }
-        match has_unreachable_members && created_ms <= quarantine.member_last_unreachable_at.0 as i64 {
-            true => quarantine.tuples_held_for_unreachable_members.push_back(quarantined),
-            false => quarantine.tuples_with_release_time.push_back((Now(now.0 + QUARANTINE_MS), quarantined)),
-        }
+        quarantine.tuples_with_release_time.push_back((Now(now.0 + QUARANTINE_MS), quarantined, must_hold));
+    }
+
+    /// Returns true if an unreachable member may know the session, and so may still use its NAT tuple.
+    pub(in crate::engine) fn must_hold_nat_tuple(
+        &self,
+        sessions: &Sessions,
+        cluster_view: Option<&ClusterLivenessView>,
+        slot: SlotId,
+    ) -> bool {
+        cluster_view.is_some_and(|view| view.has_unreachable_members)
+            && sessions.cold_lines(slot).created_ms as i64
+                <= self.quarantine.member_last_unreachable_at.0 as i64
+    }
+
+    /// Like `reserve_nat_tuple`, but succeeds only for a tuple that is held for an unreachable member.
+    pub(in crate::engine) fn reserve_held_nat_tuple(
+        &self,
+        sessions: &Sessions,
+        flow: &Tuple,
+        nat_tuple: Tuple,
+    ) -> Option<NatReservation> {
+        let was_held: bool =
+            self.reply_index.release_if_held(sessions.hash(&nat_tuple.key_and_forward_flag().0));
+        was_held.then(|| self.reserve_nat_tuple(sessions, flow, nat_tuple))?
     }
 
     /// Schedules the release of the NAT tuple if the connection is now reset or closed. Call this after a
@@ -206,11 +230,20 @@ impl NatState {
         cluster_view: Option<&ClusterLivenessView>,
         now: Now,
     ) {
-        while let Some((release_at, entry)) = self.quarantine.tuples_with_release_time.front()
-            && *release_at <= now
+        let (quarantine, index) = (&mut self.quarantine, &self.reply_index);
+        while let Some((release_at, entry, must_hold)) = quarantine.tuples_with_release_time.front().copied()
+            && release_at <= now
         {
-            self.reply_index.release_quarantine(*entry);
-            self.quarantine.tuples_with_release_time.pop_front();
+            quarantine.tuples_with_release_time.pop_front();
+            match must_hold {
+                true => quarantine.tuples_held_for_unreachable_members.extend(index.hold_tuple(entry)),
+                false => index.release_quarantine(entry),
+            }
+        }
+        while quarantine.held_until.is_some_and(|until| until <= now)
+            && let Some(entry) = quarantine.tuples_held_for_unreachable_members.pop_front()
+        {
+            index.release_quarantine(entry);
         }
         while let Some((check_at, slot)) = self.quarantine.closed_session_idle_checks.front().copied()
             && check_at <= now

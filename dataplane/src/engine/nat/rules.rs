@@ -119,9 +119,9 @@ impl NatState {
     ) -> bool {
         let cold = sessions.cold_lines(slot);
         cold.flags & cold_flag::HAS_NAT != 0
-            && cold.id_incarnation == self.incarnation
+            && cold.is_from_this_run(self.incarnation)
             && (cold.created_ms as i64) < self.invalid_before.0 as i64
-// A session that has returned from a peer can look older than it is.
-&& !sessions.is_shared_with_peer(slot)
+            // A session that has returned from a peer can look older than it is.
+            && !sessions.is_shared_with_peer(slot)
     }
 }

@@ -146,7 +146,7 @@ impl PathSelector<'_> {
         let source: Option<Addr> = flow.provider_address();
         let may_follow: bool = self.may_change_zones
             && hops.scope_of(best) <= flow.scope()
-            && self.zone_behind(best, flow.key.dst).is_some()
+            && self.routes.zone_behind(best, flow.key.dst).is_some()
             && self.is_source_valid_on_hop(&flow.key, source, best);
         if (source.is_some() || !may_follow)
             && let Some(hop) = self.fallback_hop(flow, hops)
@@ -197,7 +197,7 @@ impl PathSelector<'_> {
     fn route_via(&self, flow: &Flow, hop: &NextHop, scope: RouteScope) -> SessionRoute {
         let mut route: SessionRoute = flow.unchanged(self.routes.resolve_hop(hop, flow.key.dst));
         route.path.scopes[flow.direction.opposite()] = scope;
-        route.new_zone = self.zone_behind(hop, flow.key.dst).filter(|zone| *zone != flow.egress_zone);
+        route.new_zone = self.routes.zone_behind(hop, flow.key.dst).filter(|zone| *zone != flow.egress_zone);
         match (flow.direction, &mut route.path.uplink, route.new_zone) {
             (Direction::Original, uplink @ SessionUplink::Outbound { .. }, _)
             | (Direction::Original, uplink @ SessionUplink::Unpinned, Some(_)) => {
@@ -255,7 +255,7 @@ impl PathSelector<'_> {
 
     /// Returns true if `hop` leads into the session's zone, and does not take the session out of a tunnel.
     fn stays_in_zone(&self, flow: &Flow, hop: &NextHop) -> bool {
-        self.zone_behind(hop, flow.key.dst) == Some(flow.egress_zone)
+        self.routes.zone_behind(hop, flow.key.dst) == Some(flow.egress_zone)
             && (flow.scope() != RouteScope::Tunnel || hop.port == Some(TUNNEL_PORT))
     }
 }

@@ -17,6 +17,7 @@ pub(in crate::engine) struct FirstHop {
     /// The gateway, or the destination if it is directly connected.
     pub(in crate::engine) next_hop: Addr,
     pub(in crate::engine) zone: ZoneId,
+    pub(in crate::engine) scope: RouteScope,
 }
 
 // In these methods, `addressed` is the packet's destination before any translation.
@@ -65,10 +66,7 @@ impl PathSelector<'_> {
             }
         };
         // A forged source has no scope, so the replies never follow it into its real zone.
-        let scopes = [
-            self.scope_in_zone(&reply_key(ctx, hop), ctx.zone),
-            self.scope_in_zone(&ctx.route_key(), hop.zone),
-        ];
+        let scopes = [self.routes.scope_in_zone(&reply_key(ctx, hop), ctx.zone), hop.scope];
         SessionPath { uplink, scopes, moves: 0 }
     }
 
@@ -101,15 +99,6 @@ impl PathSelector<'_> {
 
     fn tag_of(&self, port: PortId) -> UplinkTag {
         self.routes.port(port).map_or(UplinkTag::NONE, port_tag)
-    }
-
-    /// Returns the scope of the best route, if that route leads into `zone`.
-    fn scope_in_zone(&self, key: &RouteKey, zone: ZoneId) -> RouteScope {
-        let Ok(hops) = self.routes.offered_hops(key) else { return RouteScope::Unknown };
-        hops.best
-            .iter()
-            .find(|hop| self.zone_behind(hop, key.dst) == Some(zone))
-            .map_or(RouteScope::Unknown, |hop| hops.scope_of(hop))
     }
 
     /// Routes the first packet of an FTP data connection over the uplink of its control connection, because

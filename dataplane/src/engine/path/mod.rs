@@ -17,7 +17,7 @@ pub(in crate::engine) mod silence;
 
 pub(in crate::engine) use first_packet::FirstHop;
 
-use crate::addr::{Addr, Tuple};
+use crate::addr::Tuple;
 use crate::drops::DropReason;
 use crate::engine::nat::NatState;
 use crate::group::VirtualAddresses;
@@ -73,11 +73,6 @@ impl PathSelector<'_> {
     fn hop_tags(&self, hop: &NextHop) -> Option<[UplinkTag; 2]> {
         let port: &PortInfo = self.routes.usable_port(hop).filter(|port| port.id != TUNNEL_PORT)?;
         Some([port_tag(port), UplinkTag::of_address(hop.gateway?)])
-    }
-
-    /// Returns the zone of `host` behind `hop`, or `None` if the hop is unusable or has no zone.
-    fn zone_behind(&self, hop: &NextHop, host: Addr) -> Option<ZoneId> {
-        self.routes.host_zone(self.routes.usable_port(hop)?, host)
     }
 }
 

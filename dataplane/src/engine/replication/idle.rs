@@ -142,6 +142,12 @@ impl Replication {
         }
     }
 
+    pub(in crate::engine) fn is_reported_by_live_peer(&self, slot: SlotId) -> bool {
+        self.active
+            .as_ref()
+            .is_some_and(|r| r.session_meta.get(slot).reporting_peers_mask & r.alive_peers != 0)
+    }
+
     /// Returns true if every peer that has sent the session is alive.
     pub(in crate::engine) fn are_reporting_peers_alive(&self, slot: SlotId) -> bool {
         self.active

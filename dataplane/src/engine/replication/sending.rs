@@ -17,8 +17,7 @@ use crate::time::Now;
 /// Maximum number of log entries that one call of `ShardState::next_change` examines.
 const CHANGE_LOG_SCAN_ENTRIES_MAX: u32 = 512;
 
-/// Minimum interval between replication updates triggered by repeated ICMP queries of one session.
-const ICMP_REPLICATION_INTERVAL_MS: u32 = 1_000;
+const ACTIVITY_REPORT_INTERVAL_MS: u32 = 1_000;
 
 /// Subtracted from a session's last-sent time to make a refresh overdue in every timeout class.
 pub(super) const FORCE_REFRESH_BACKDATE_MS: u32 = 1 << 30;
@@ -162,9 +161,8 @@ impl Replication {
         }
     }
 
-    /// Logs a repeated ICMP query, at most once per `ICMP_REPLICATION_INTERVAL_MS`. The replies may pass through
-    /// another node, which expires the session soon after each reply.
-    pub(in crate::engine) fn log_icmp_query(
+    /// Logs a packet of the session, unless peers know of one within `ACTIVITY_REPORT_INTERVAL_MS`.
+    pub(in crate::engine) fn log_once_per_second(
         &mut self,
         sessions: &mut Sessions,
         counters: &mut ReplicationCounters,
@@ -173,7 +171,7 @@ impl Replication {
     ) {
         let sent_ms =
             self.active.as_ref().map_or(0, |r| r.session_meta.synced_last_seen_ms()[slot.0 as usize]);
-        if now.wrapping_ms_u32().wrapping_sub(sent_ms) >= ICMP_REPLICATION_INTERVAL_MS {
+        if now.wrapping_ms_u32().wrapping_sub(sent_ms) >= ACTIVITY_REPORT_INTERVAL_MS {
             sessions.hot_mut(slot).last_seen_ms = now.wrapping_ms_u32();
             self.log_session(sessions, counters, slot, now);
         }

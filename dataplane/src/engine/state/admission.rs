@@ -3,7 +3,7 @@
 
 use crate::addr::{Addr, proto};
 use crate::drops::DropReason;
-use crate::engine::limits::{LimitHit, LimitKind, NewFlow, SharedLimitState};
+use crate::engine::limits::{LimitHit, LimitKind, NewFlow, SharedLimitState, Shortage};
 use crate::engine::nat::NatState;
 use crate::engine::sessions::Sessions;
 use crate::engine::{EngineEvent, ShardState};
@@ -33,7 +33,7 @@ impl ShardState {
         self.policy.as_ref()?.named_limit(flow.decision.limit?)
     }
 
-    /// Checks a new flow against all session limits, and displaces handshakes if it needs their slots. If the
+    /// Checks a new flow against all session limits, and displaces sessions if it needs their slots. If the
     /// flow is refused, reports the limit and returns the drop reason. `replaced_slot` is a closed session
     /// whose slot the flow takes over.
     #[inline]
@@ -48,7 +48,13 @@ impl ShardState {
         if let Some(hit) = self.limits.global_source_limit_hit(flow).filter(|_| adds_to_counts) {
             return Err(self.report_limit_hit(hit));
         }
-        let named_limit_hit: Option<LimitHit> = self.named_limit_hit(flow, adds_to_counts, self.clock);
+        let named_limit_hit: Option<LimitHit> =
+            self.named_limit_hit(flow, adds_to_counts, self.clock).filter(|hit| {
+                !(self.may_displace_for_limit(flow, hit, self.clock)
+                    && self.displace_handshake(|state| {
+                        state.oldest_handshake_in_limit(flow).filter(|it| Some(*it) != replaced_slot)
+                    }))
+            });
         if let Some(hit) = named_limit_hit {
             let reason: DropReason = self.report_limit_hit(hit);
             if !hit.is_log_only {
@@ -74,16 +80,33 @@ impl ShardState {
             self.named_limit(flow).filter(|_| flow.tuple.protocol == proto::TCP);
         let is_destination_refused =
             || !flow.decision.may_use_session_reserve && self.oldest_handshake_to(flow.tuple.dst).is_none();
-        let hits: [Option<LimitHit>; 6] = [
+        let table_hit = self
+            .full_table_hit(flow)
+            .or_else(|| {
+                self.limits
+                    .source_share_hit(&self.sessions, flow)
+                    .filter(|_| self.stalled_handshake_of_source(flow).is_none())
+            })
+            .or_else(|| {
+                self.limits.destination_share_hit(&self.sessions, flow).filter(|_| is_destination_refused())
+            });
+        let hits: [Option<LimitHit>; 4] = [
             self.limits.global_source_limit_hit(flow),
-            self.named_limit_hit(flow, true, now),
-            self.full_table_hit(flow),
-            self.limits.source_share_hit(&self.sessions, flow),
-            self.limits.destination_share_hit(&self.sessions, flow).filter(|_| is_destination_refused()),
+            self.named_limit_hit(flow, true, now).filter(|hit| {
+                !self.may_displace_for_limit(flow, hit, now) || self.oldest_handshake_in_limit(flow).is_none()
+            }),
+            table_hit.filter(|_| !self.has_finished_session(Shortage::Slots)),
             // A real client answers the challenge, so any other limit matters more.
             tcp_limit.and_then(|limit| self.limits.syn_flood_hit(limit, flow, now)),
         ];
         hits.into_iter().flatten().min_by_key(|hit| hit.is_log_only)
+    }
+
+    /// Returns true if only an enforced `sessions_per_destination` stands in the flow's way.
+    fn may_displace_for_limit(&self, flow: &NewFlow, hit: &LimitHit, now: Now) -> bool {
+        hit.kind == LimitKind::SessionsPerDestination
+            && !hit.is_log_only
+            && self.named_limit_hit(flow, false, now).is_none()
     }
 
     #[inline]
@@ -121,21 +144,32 @@ impl ShardState {
         )
     }
 
-    /// Applies fair share, and displaces handshakes until the flow has a slot.
+    /// Applies fair share, and displaces sessions until the flow has a slot. A flow that displaces a session is
+    /// admitted whatever its share, because it leaves the other hosts as many free slots as before.
     #[inline]
     fn ensure_free_slot(&mut self, flow: &NewFlow) -> Result<(), LimitHit> {
-        if let Some(hit) =
-            self.full_table_hit(flow).or_else(|| self.limits.source_share_hit(&self.sessions, flow))
-        {
-            return Err(hit);
-        }
         let (is_critical, sessions_before): (bool, u32) =
             (flow.decision.may_use_session_reserve, self.sessions.len());
         // A critical flow uses the reserve instead of displacing a handshake, unless handshakes flood the table.
         let may_displace: bool = !is_critical || self.is_flooded_with_handshakes();
-        if let Some(hit) = self.limits.destination_share_hit(&self.sessions, flow).filter(|_| may_displace) {
+        if let Some(hit) =
+            self.full_table_hit(flow).or_else(|| self.limits.source_share_hit(&self.sessions, flow))
+        {
+            let is_still_hit =
+                |state: &ShardState| state.limits.source_share_hit(&state.sessions, flow).is_some();
+            let has_room: bool = self.displace_for_share(is_still_hit)
+                || hit.kind == LimitKind::SourceShare
+                    && self.displace_handshake(|it| it.stalled_handshake_of_source(flow));
+            if !has_room {
+                return Err(hit);
+            }
+        } else if let Some(hit) =
+            self.limits.destination_share_hit(&self.sessions, flow).filter(|_| may_displace)
+            && !self.displace_for_share(|state| {
+                state.limits.destination_share_hit(&state.sessions, flow).is_some()
+            })
+        {
             if self.displace_oldest_handshake(Some(flow.tuple.dst)) {
-                // The share shrinks as other hosts open sessions, so the destination must shrink too.
                 self.displace_oldest_handshake(Some(flow.tuple.dst));
             } else if !is_critical {
                 return Err(hit);
@@ -144,11 +178,22 @@ impl ShardState {
         let is_at_handshake_limit: bool = flow.tuple.protocol == proto::TCP
             && self.limits.handshakes().len() >= self.sessions.handshakes_max();
         let should_spare_reserve: bool = self.sessions.is_full() && self.is_flooded_with_handshakes();
-        if is_at_handshake_limit || should_spare_reserve || self.sessions.len() >= self.usable_slots(flow) {
+        let lacks_slot: bool = should_spare_reserve || self.sessions.len() >= self.usable_slots(flow);
+        if is_at_handshake_limit || lacks_slot && !self.displace_finished_session(Shortage::Slots) {
             self.displace_oldest_handshake(None);
         }
         let has_slot: bool = self.sessions.len() < self.usable_slots(flow).max(sessions_before);
         if has_slot { Ok(()) } else { Err(self.table_hit(flow)) }
+    }
+
+    /// Displaces a finished session, and a second one if the host is still over its share. The share shrinks as
+    /// other hosts open sessions, so the host must shrink too. The same holds for a destination's handshakes.
+    fn displace_for_share(&mut self, is_over_share: impl Fn(&ShardState) -> bool) -> bool {
+        let has_displaced: bool = self.displace_finished_session(Shortage::Slots);
+        if has_displaced && is_over_share(self) {
+            self.displace_finished_session(Shortage::Slots);
+        }
+        has_displaced
     }
 
     /// Counts a limit hit and reports it to the control plane. Returns the drop reason for the flow.

@@ -51,6 +51,8 @@ pub struct EngineCounters {
     /// Times that a session got the maximum timeout instead of `never`, because the cap on the number of such
     /// sessions was reached (F6).
     pub never_timeouts_capped: u64,
+    /// Finished sessions that ended early to make room for a new flow.
+    pub sessions_displaced: u64,
     /// Events for the control plane that were dropped because the event queue was full.
     pub events_dropped: u64,
     /// Packets passed to another worker.
@@ -95,6 +97,7 @@ impl EngineCounters {
             virtual_address_announcements,
             packets_fragmented,
             never_expiring_sessions,
+            sessions_displaced,
             never_timeouts_capped,
             events_dropped,
             packets_passed_between_workers,
@@ -128,6 +131,7 @@ impl EngineCounters {
         self.packets_fragmented += packets_fragmented;
         self.never_expiring_sessions += never_expiring_sessions;
         self.never_timeouts_capped += never_timeouts_capped;
+        self.sessions_displaced += sessions_displaced;
         self.events_dropped += events_dropped;
         self.packets_passed_between_workers += packets_passed_between_workers;
         self.ageing_sweep_passes += ageing_sweep_passes;

@@ -1,14 +1,17 @@
-//! Ends the oldest unfinished TCP handshakes to free their slots. No other session is ever ended for that
-//! purpose (J14).
+//! Ends the oldest unfinished TCP handshakes to free their slots.
 
 use crate::addr::Addr;
 use crate::engine::ShardState;
+use crate::engine::limits::NewFlow;
 use crate::session::record::count_flag;
 use crate::table::SlotId;
 use crate::time::Now;
 
 /// Maximum number of handshakes to other destinations that a search for one destination's handshake skips.
 const OTHER_DESTINATIONS_SKIPPED_MAX: usize = 16;
+/// Maximum number of handshakes that are examined for `sessions_per_destination`.
+const LIMIT_CANDIDATES_MAX: usize = 128;
+const STALLED_HANDSHAKE_MS: u32 = 3_000;
 /// Maximum number of candidates per displacement that turn out to have completed in the XDP fast path.
 const COMPLETED_CANDIDATES_MAX: usize = 32;
 /// Maximum number of excess handshakes that one call of the sweep ends.
@@ -24,16 +27,21 @@ impl ShardState {
     /// after all, its owner replicates it again.
     #[cold]
     pub(super) fn displace_oldest_handshake(&mut self, destination: Option<Addr>) -> bool {
+        self.displace_handshake(|state| match destination {
+            Some(destination) => state.oldest_handshake_to(destination),
+            None => state.oldest_handshake(),
+        })
+    }
+
+    /// Like `displace_oldest_handshake`, for the handshake that `select` returns.
+    #[cold]
+    pub(super) fn displace_handshake(&mut self, select: impl Fn(&ShardState) -> Option<SlotId>) -> bool {
         // A node that was paused does not know yet which handshakes have completed.
         if self.is_ageing_suspended() {
             return false;
         }
         for _ in 0..COMPLETED_CANDIDATES_MAX {
-            let oldest: Option<SlotId> = match destination {
-                Some(destination) => self.oldest_handshake_to(destination),
-                None => self.oldest_handshake(),
-            };
-            let Some(slot) = oldest else { return false };
+            let Some(slot) = select(self) else { return false };
             self.sessions.unoffload(slot);
             self.merge_fastpath_state(slot);
             if !self.sessions.hot(slot).in_use() {
@@ -53,6 +61,25 @@ impl ShardState {
             return true;
         }
         false
+    }
+
+    /// Returns the oldest handshake that counts towards the flow's `sessions_per_destination`.
+    pub(super) fn oldest_handshake_in_limit(&self, flow: &NewFlow) -> Option<SlotId> {
+        let limit = flow.decision.limit?;
+        self.limits.handshakes().list_for(flow.tuple.dst).take(LIMIT_CANDIDATES_MAX).find(|slot| {
+            self.limits.is_counted_for(self.sessions.cold_lines(*slot), limit)
+                && self.nat.tuple_with_real_addresses(&self.sessions, *slot).dst == flow.tuple.dst
+        })
+    }
+
+    /// Returns a handshake of the flow's source that has had ample time to complete.
+    pub(super) fn stalled_handshake_of_source(&self, flow: &NewFlow) -> Option<SlotId> {
+        self.limits.handshakes().list_heads().find(|slot| {
+            let hot = self.sessions.hot(*slot);
+            hot.idle_ms(self.clock.wrapping_ms_u32()) >= STALLED_HANDSHAKE_MS
+                && hot.ingress_zones[0] == flow.from_zone
+                && self.sessions.original_tuple(*slot).src == flow.tuple.src
+        })
     }
 
     fn oldest_handshake(&self) -> Option<SlotId> {

@@ -5,7 +5,7 @@
 //! `dummy_session_filter`.
 
 use crate::addr::{Addr, Tuple, proto};
-use crate::engine::{ShardState, shard_for_flow_hash};
+use crate::engine::ShardState;
 use crate::names::ZoneId;
 use crate::session::State;
 use crate::session::record::{ColdLines, SessionId};
@@ -94,10 +94,7 @@ impl ShardState {
     /// Returns a tuple that is unique to `number` and hashes to this shard.
     fn dummy_tuple_for_shard(&self, number: u64) -> Tuple {
         let tuple_with_port = |src_port: u16| dummy_tuple(number, src_port);
-        let is_on_this_shard = |tuple: &Tuple| {
-            shard_for_flow_hash(self.sessions.hash(&tuple.key_and_forward_flag().0), self.config.shard_count)
-                == self.config.shard_index
-        };
+        let is_on_this_shard = |tuple: &Tuple| self.shard_of(tuple) == self.config.shard_index;
         // With N shards, about one source port in N hashes to this shard.
         (1..=u16::MAX).map(tuple_with_port).find(is_on_this_shard).unwrap_or_else(|| tuple_with_port(0))
     }

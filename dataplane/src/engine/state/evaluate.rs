@@ -6,6 +6,7 @@ use crate::engine::alg::control_tuple;
 use crate::engine::{ShardState, hot_flag};
 use crate::names::ZoneId;
 use crate::session::Direction;
+use crate::session::record::local_flag;
 use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::timeouts::TimeoutClass;
@@ -118,13 +119,14 @@ impl ShardState {
         cold.rule = decision.rule.unwrap_or_default();
         cold.application = decision.application;
         cold.policy_revision = revision;
+        cold.set_local_flag(local_flag::TCP_UNCHECKED, decision.skips_tcp_checks);
     }
 
     /// Returns true if this node created the session before it joined the cluster and is due for
     /// re-evaluation. Its revision number may then refer to a standalone policy, not to a cluster revision.
     pub(super) fn may_have_standalone_policy_revision(&self, slot: SlotId) -> bool {
         let cold = self.sessions.cold_lines(slot);
-        cold.id_incarnation == self.config.incarnation
+        cold.is_from_this_run(self.config.incarnation)
             && (cold.created_ms as i64) < self.joined_cluster_at.0 as i64
             && self.needs_reevaluation(slot)
     }

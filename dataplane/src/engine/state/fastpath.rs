@@ -9,6 +9,7 @@ use crate::engine::packet_context::PacketContext;
 use crate::engine::path::PathSelector;
 use crate::fastpath::{FastPathMemory, FastPathShard, PortTraffic};
 use crate::route::{Egress, PortId, PortSet};
+use crate::session::record::local_flag;
 use crate::session::{State, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -103,7 +104,7 @@ impl ShardState {
     #[inline]
     pub(in crate::engine) fn merge_fastpath_state(&mut self, slot: SlotId) {
         self.sessions.merge_if_offloaded(slot);
-        if self.sessions.cold_lines(slot).needs_tcp_state_recompute != 0 {
+        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
             self.apply_fastpath_tcp_flags(slot);
             self.end_if_closed(slot);
         }
@@ -114,7 +115,7 @@ impl ShardState {
     #[cold]
     pub(super) fn apply_fastpath_tcp_flags(&mut self, slot: SlotId) {
         let cold = self.sessions.cold_mut_keep_offloaded(slot);
-        cold.needs_tcp_state_recompute = 0;
+        cold.set_local_flag(local_flag::TCP_STATE_STALE, false);
         let [original, reply] = cold.tracking_by_direction.map(|direction| direction.tcp_tracking_flags);
         let (state, base) =
             (tcp::derive_state(original, reply), tcp::derive_state_ignoring_rst(original, reply));

@@ -11,7 +11,8 @@
 //! |---|---|
 //! | This module | Activating policies and routes, and ending or removing a session |
 //! | `evaluate`, `multicast` | Policy evaluation for live sessions and multicast egress interfaces |
-//! | `admission`, `displacement` | Session limits for new flows, and ending old handshakes to free slots |
+//! | `admission` | Session limits for new flows |
+//! | `displacement`, `finished` | Ending old handshakes and finished sessions to make room |
 //! | `track` | Per-packet updates of session state and timeout |
 //! | `nat` | Sessions whose NAT mapping is no longer valid |
 //! | `paths` | Moving sessions to other uplinks and zones, and the time at which a path was lost |
@@ -30,6 +31,7 @@ pub(super) mod dummy_sessions;
 pub(super) mod evaluate;
 pub(super) mod events;
 mod fastpath;
+mod finished;
 pub(super) mod multicast;
 mod nat;
 pub(super) mod paths;
@@ -37,12 +39,12 @@ mod replica;
 pub(super) mod session_events;
 pub(super) mod track;
 
-use crate::addr::SessionKey;
+use crate::addr::{SessionKey, proto};
 use crate::drops::DropReason;
 use crate::engine::ageing::{SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
 use crate::engine::fastpath::FastPathPoller;
-use crate::engine::limits::{LimitKind, Limits};
+use crate::engine::limits::{CandidateSearches, LimitKind, Limits};
 use crate::engine::nat::NatState;
 use crate::engine::path::silence::SilenceWatch;
 use crate::engine::replication::Replication;
@@ -52,6 +54,7 @@ use crate::group::VirtualAddresses;
 use crate::route::RouteSnapshot;
 use crate::session::EndReason;
 use crate::session::owner::ClusterLivenessView;
+use crate::session::record::local_flag;
 use crate::session::replica::DeletionClaim;
 use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError};
 use crate::time::Now;
@@ -112,6 +115,7 @@ pub struct ShardState {
     hit_event_throttles: [[HitEventThrottle; 2]; LimitKind::COUNT],
     /// Time at which a handshake was last displaced to free its slot.
     last_displacement_at: Option<Now>,
+    candidate_searches: CandidateSearches,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
     /// Current contents of the address lists. They persist across policy changes.
     address_lists: Arc<AddressListSnapshot>,
@@ -168,6 +172,7 @@ impl ShardState {
             limits,
             hit_event_throttles: Default::default(),
             last_displacement_at: None,
+            candidate_searches: CandidateSearches::new(config.session_capacity),
             config,
             policy: None,
             address_lists: Arc::default(),
@@ -371,13 +376,20 @@ impl ShardState {
         claim: Option<DeletionClaim>,
     ) {
         self.sessions.unoffload(slot);
-        if self.sessions.cold_lines(slot).needs_tcp_state_recompute != 0 {
+        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
             self.apply_fastpath_tcp_flags(slot);
         }
         if reason == EndReason::Aged {
             let hot = self.sessions.hot(slot);
             let (class, idle_ms) = (hot.timeout_class, hot.idle_ms(self.clock.wrapping_ms_u32()));
-            self.sessions.expiry_times().count_early_expiry(class, idle_ms, &mut self.counters.reaped_early);
+            // A displaced UDP session has a counter of its own.
+            if hot.protocol != proto::UDP || self.is_past_timeout(slot) {
+                self.sessions.expiry_times().count_early_expiry(
+                    class,
+                    idle_ms,
+                    &mut self.counters.reaped_early,
+                );
+            }
             let ([_, peer_replies], _) = self.replication.peer_packets_and_bytes(slot);
             self.unanswered_flows.record_if_unanswered(&self.sessions, slot, peer_replies, self.clock);
         }

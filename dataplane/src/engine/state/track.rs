@@ -6,7 +6,7 @@ use crate::engine::packet_context::PacketContext;
 use crate::engine::{ShardState, hot_flag};
 use crate::names::TimeoutClassId;
 use crate::packet::{Fragment, L4, TcpHeaderFields, tcp_flags};
-use crate::session::record::{ColdLines, cold_flag};
+use crate::session::record::{ColdLines, cold_flag, local_flag};
 use crate::session::tcp::{
     self, ConnectionTracker, TcpTimeoutKind, TrackingResult, UnverifiedSegments, track_flag,
 };
@@ -80,7 +80,9 @@ impl ShardState {
             cold.tracking_by_direction.map(|f| f.tcp_tracking_flags),
             cold.tracking_by_direction[direction].seq_max,
         );
-        if checks.strict_syn_check
+        let is_checked: bool = !cold.has_local_flag(local_flag::TCP_UNCHECKED);
+        if is_checked
+            && checks.strict_syn_check
             && is_data_during_handshake(cold, unverified_segments.as_deref(), direction, segment, now)
         {
             return TrackResult::Refused(DropReason::TcpEarlyData);
@@ -115,10 +117,10 @@ impl ShardState {
         }
         let restarts_timer = match observation {
             TrackingResult::NewConnection => return TrackResult::NewConnection,
-            TrackingResult::OutOfWindow if checks.sequence_check => {
+            TrackingResult::OutOfWindow if checks.sequence_check && is_checked => {
                 return TrackResult::Refused(DropReason::TcpOutOfWindow);
             }
-            TrackingResult::RstOutOfWindow if checks.rst_sequence_check => {
+            TrackingResult::RstOutOfWindow if checks.rst_sequence_check && is_checked => {
                 return TrackResult::Refused(DropReason::TcpRstOutOfWindow);
             }
             TrackingResult::Accepted => true,
@@ -141,6 +143,9 @@ impl ShardState {
             }
         };
         let base = tcp::derive_state_ignoring_rst(flags[0], flags[1]);
+        if (flags[0] | flags[1]) & track_flag::RST != 0 && restarts_timer && base < State::TimeWait {
+            self.track_segment_since_reset(slot, segment, now);
+        }
         let sender_closed = flags[direction] & track_flag::FIN != 0;
         let mut state_changed = false;
         if flags != before {
@@ -179,6 +184,22 @@ impl ShardState {
         TrackResult::Accepted
     }
 
+    /// Records whether a connection continues despite a RST. Any node may displace it if it does not, so peers
+    /// must learn of its activity.
+    #[cold]
+    fn track_segment_since_reset(&mut self, slot: SlotId, segment: &TcpHeaderFields, now: Now) {
+        let is_active: bool = segment.flags & tcp_flags::RST == 0;
+        self.sessions.cold_mut(slot).set_local_flag(local_flag::ACTIVE_AFTER_RESET, is_active);
+        if is_active && self.replication.is_enabled() {
+            self.replication.log_once_per_second(
+                &mut self.sessions,
+                &mut self.counters.replication,
+                slot,
+                now,
+            );
+        }
+    }
+
     /// Tracks a non-first TCP fragment. It changes no TCP state, and restarts the idle timer only if data
     /// would do so in the current state.
     fn track_tcp_fragment(&mut self, slot: SlotId, direction: Direction, now: Now) {
@@ -195,7 +216,13 @@ impl ShardState {
     /// next query with the same identifier restores the full timeout (J2).
     fn track_icmp_query(&mut self, slot: SlotId, direction: Direction, now: Now) {
         if direction == Direction::Original && self.sessions.is_shared_with_peer(slot) {
-            self.replication.log_icmp_query(&mut self.sessions, &mut self.counters.replication, slot, now);
+            // The replies may pass through another node, which expires the session soon after each reply.
+            self.replication.log_once_per_second(
+                &mut self.sessions,
+                &mut self.counters.replication,
+                slot,
+                now,
+            );
         }
         let hot = self.sessions.hot_mut(slot);
         hot.last_seen_ms = now.wrapping_ms_u32();

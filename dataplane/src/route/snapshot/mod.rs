@@ -7,7 +7,7 @@ pub use builder::SnapshotBuilder;
 use super::ecmp::{PortHashing, flow_hash, select_by_weight};
 use super::table::{NextHop, Route, RouteMatch, RouteTable};
 use super::tunnels::{TunnelInfo, TunnelTable};
-use super::{IpsecPolicies, MulticastRoutes, PortId, RouteKey, RoutingRule, TUNNEL_PORT, rules};
+use super::{IpsecPolicies, MulticastRoutes, PortId, RouteKey, RouteScope, RoutingRule, TUNNEL_PORT, rules};
 use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
@@ -202,10 +202,20 @@ impl RouteSnapshot {
     /// `flow_hash` selects among ECMP next hops, so that a flow stays on one path. Next hops whose interface
     /// is down are skipped. If no usable next hop remains, the result is a drop.
     pub fn resolve_route(&self, key: &RouteKey, flow_hash: u64) -> RouteResolution {
-        match self.route(key) {
-            None => RouteResolution::Drop(DropReason::NoRoute),
-            Some(Route::Via(hops)) => self.resolve_best_hop(hops, key.dst, flow_hash),
-            Some(_) => RouteResolution::Drop(DropReason::RouteRefused),
+        self.resolve_route_with_scope(key, flow_hash).0
+    }
+
+    /// Like [`RouteSnapshot::resolve_route`], but also returns the scope of the route.
+    #[inline]
+    pub fn resolve_route_with_scope(&self, key: &RouteKey, flow_hash: u64) -> (RouteResolution, RouteScope) {
+        let dropped = |reason: DropReason| (RouteResolution::Drop(reason), RouteScope::Unknown);
+        let Some(matched) = self.match_route(key) else { return dropped(DropReason::NoRoute) };
+        let Route::Via(hops) = matched.route else { return dropped(DropReason::RouteRefused) };
+        match self.resolve_best_hop(hops, key.dst, flow_hash) {
+            route @ RouteResolution::Routed { port, .. } => {
+                (route, RouteScope::of_route(matched.is_default(), Some(port)))
+            }
+            RouteResolution::Drop(reason) => dropped(reason),
         }
     }
 

@@ -137,7 +137,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
                         >= self.jumbo_pool.held_frame_limit
                 {
                     self.drop_frame(frame, DropReason::NeighbourQueueFull);
-                } else if let Err(frame) = self.neighbour_queue.push(frame, (port, next_hop), queued_at) {
+                } else if let Some(frame) = self.neighbour_queue.push(frame, (port, next_hop), queued_at) {
                     self.drop_frame(frame, DropReason::NeighbourQueueFull);
                 }
             }
@@ -356,20 +356,21 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         }
         self.retry_held_frames_at = Now(now.0 + HELD_FRAME_RETRY_INTERVAL_MS);
         self.drop_expired_fragments(now);
-        let mut batch: FrameBatch = FrameBatch::new();
-        self.neighbour_queue.take_expired(now, &mut batch);
-        for frame in batch.drain(..) {
+        while let Some(frame) = self.neighbour_queue.pop_expired(now) {
             self.pipeline.on_neighbour_resolution_failed(&frame, now);
             self.free_frame(frame);
+            self.drain_engine_outbox(now);
         }
-        let mut queued_at: ArrayVec<Now, BATCH_MAX> = ArrayVec::new();
-        self.neighbour_queue.take_all(&mut batch, &mut queued_at);
-        if !batch.is_empty() {
+        // Frames that must wait longer return to the end of the queue, so one full round keeps their order.
+        let (mut batch, held): (FrameBatch, usize) = (FrameBatch::new(), self.neighbour_queue.len());
+        for retried in (0..held).step_by(BATCH_MAX) {
+            let queued_at = self.neighbour_queue.take_batch((held - retried).min(BATCH_MAX), &mut batch);
             self.pipeline.process(&mut batch, &mut self.verdicts, now);
-        }
-        for (i, frame) in batch.drain(..).enumerate() {
-            let verdict = self.verdicts.get(i).copied();
-            self.apply_verdict(verdict, frame, queued_at[i]);
+            for (i, frame) in batch.drain(..).enumerate() {
+                let verdict = self.verdicts.get(i).copied();
+                self.apply_verdict(verdict, frame, queued_at[i]);
+            }
+            self.drain_engine_outbox(now);
         }
     }
 

@@ -1,20 +1,20 @@
 //! Holds frames until the MAC address of their next hop is resolved.
 
-use crate::area::PortFrame;
+use crate::area::{PortFrame, UmemConfig};
 use crate::io::FrameBatch;
 use arrayvec::ArrayVec;
+use std::collections::VecDeque;
 use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::engine::BATCH_MAX;
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::time::Now;
 
-/// Maximum number of frames that one worker holds, chosen so that a single batch can retry them all. Further
-/// frames are dropped as `neighbour_queue_full`, and their senders must retransmit.
-pub(super) const MAX_HELD_FRAMES: usize = BATCH_MAX;
+/// Maximum number of frames that one worker holds, which is enough for a sweep of a /24.
+const MAX_HELD_FRAMES: usize = 256;
 /// Maximum number of held frames per next hop, so that one dead host cannot fill the queue. It is large
 /// enough for a burst of new connections to an unresolved server, where each drop would delay a client by a
 /// second.
-pub(super) const MAX_HELD_PER_NEXT_HOP: usize = MAX_HELD_FRAMES / 2;
+pub(super) const MAX_HELD_PER_NEXT_HOP: usize = 32;
 /// After this time a held frame is dropped as `neighbour_unresolved`, and its sender gets an ICMP host
 /// unreachable error. The kernel sends three probes, one second apart, and a lost probe or reply must not be
 /// mistaken for a dead host.
@@ -32,46 +32,51 @@ struct HeldFrame {
 }
 
 /// A bounded queue of frames that are waiting for neighbour resolution.
-#[derive(Default)]
 pub(super) struct NeighbourQueue {
-    held_frames: ArrayVec<HeldFrame, MAX_HELD_FRAMES>,
+    held_frames: VecDeque<HeldFrame>,
+    capacity: usize,
 }
 
 impl NeighbourQueue {
-    /// Adds a frame. Returns it as the error if the queue is full or the limit for its next hop is reached.
+    /// Creates a queue for an eighth of one worker's frames, divided by the number of workers, because all workers
+    /// may hold frames of the same receiving worker.
+    pub(super) fn new(area: UmemConfig) -> NeighbourQueue {
+        let share: usize = area.frames_per_worker as usize / 8 / usize::from(area.worker_count.max(1));
+        let capacity: usize = share.clamp(BATCH_MAX, MAX_HELD_FRAMES);
+        NeighbourQueue { held_frames: VecDeque::with_capacity(capacity), capacity }
+    }
+
+    /// Adds a frame, and returns the frame to drop if a limit is reached. A full queue gives up its oldest frame,
+    /// because a live host would most likely have answered by now.
     pub(super) fn push(
         &mut self,
         frame: PortFrame,
         next_hop: NextHopKey,
         queued_at: Now,
-    ) -> Result<(), PortFrame> {
-        let held_for_hop = self.held_frames.iter().filter(|h| h.next_hop == next_hop).count();
-        if self.held_frames.is_full() || held_for_hop >= MAX_HELD_PER_NEXT_HOP {
-            return Err(frame);
+    ) -> Option<PortFrame> {
+        if self.held_frames.iter().filter(|held| held.next_hop == next_hop).count() >= MAX_HELD_PER_NEXT_HOP {
+            return Some(frame);
         }
-        self.held_frames.push(HeldFrame { frame, next_hop, queued_at });
-        Ok(())
+        let oldest = if self.held_frames.len() < self.capacity { None } else { self.held_frames.pop_front() };
+        self.held_frames.push_back(HeldFrame { frame, next_hop, queued_at });
+        oldest.map(|held| held.frame)
     }
 
-    /// Moves all frames to `frames` in arrival order, and the time at which each was first queued to
-    /// `queued_at`.
-    pub(super) fn take_all(&mut self, frames: &mut FrameBatch, queued_at: &mut ArrayVec<Now, BATCH_MAX>) {
-        for held in self.held_frames.drain(..) {
+    /// Moves the first `count` frames to `frames`, and returns the time at which each was first queued.
+    pub(super) fn take_batch(&mut self, count: usize, frames: &mut FrameBatch) -> ArrayVec<Now, BATCH_MAX> {
+        let mut queued_at: ArrayVec<Now, BATCH_MAX> = ArrayVec::new();
+        for held in self.held_frames.drain(..count.min(self.held_frames.len())) {
             frames.push(held.frame);
             queued_at.push(held.queued_at);
         }
+        queued_at
     }
 
-    /// Moves all frames that have waited for `RESOLUTION_TIMEOUT_MS` or longer to `out`.
-    pub(super) fn take_expired(&mut self, now: Now, out: &mut FrameBatch) {
-        let mut i = 0;
-        while i < self.held_frames.len() {
-            if now.ms_since(self.held_frames[i].queued_at) >= RESOLUTION_TIMEOUT_MS {
-                out.push(self.held_frames.remove(i).frame);
-            } else {
-                i += 1;
-            }
-        }
+    /// Removes a frame that has waited for `RESOLUTION_TIMEOUT_MS` or longer.
+    pub(super) fn pop_expired(&mut self, now: Now) -> Option<PortFrame> {
+        let index: usize =
+            self.held_frames.iter().position(|held| now.ms_since(held.queued_at) >= RESOLUTION_TIMEOUT_MS)?;
+        self.held_frames.remove(index).map(|held| held.frame)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -86,28 +91,19 @@ impl NeighbourQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::area::{UmemArea, UmemConfig};
+    use crate::area::UmemArea;
 
-    // Fails if the per-hop limit or the total limit is missing.
+    // Fails if a limit is missing, or if the frames for two dead hosts keep those of a sweep out.
     #[test]
-    fn per_hop_and_total_limits_apply() {
-        let (_area, mut pools) =
-            UmemArea::new(UmemConfig { worker_count: 1, frames_per_worker: 128, frame_bytes: 2048 }).unwrap();
-        let mut queue = NeighbourQueue::default();
-        let hop = |n: u8| (PortId(0), Addr::from(std::net::IpAddr::from([10, 0, 0, n])));
-        for n in 0..MAX_HELD_PER_NEXT_HOP {
-            let frame = pools[0].pop().unwrap();
-            assert!(queue.push(frame, hop(1), Now(n as u64)).is_ok());
-        }
-        assert!(queue.push(pools[0].pop().unwrap(), hop(1), Now(9)).is_err());
-        for n in MAX_HELD_PER_NEXT_HOP..MAX_HELD_FRAMES {
-            let frame = pools[0].pop().unwrap();
-            assert!(queue.push(frame, hop((2 + n / MAX_HELD_PER_NEXT_HOP) as u8), Now(n as u64)).is_ok());
-        }
-        assert!(queue.push(pools[0].pop().unwrap(), hop(200), Now(99)).is_err());
-        let mut expired = FrameBatch::new();
-        queue.take_expired(Now(RESOLUTION_TIMEOUT_MS + 3), &mut expired);
-        assert_eq!(expired.len(), 4, "those of 0 to 3 ms");
-        assert_eq!(queue.len(), MAX_HELD_FRAMES - 4);
+    fn full_queue_gives_up_oldest_frames() {
+        let config = UmemConfig { worker_count: 1, frames_per_worker: 2048, frame_bytes: 2048 };
+        let ((_area, mut pools), mut queue) = (UmemArea::new(config).unwrap(), NeighbourQueue::new(config));
+        let mut drops = |host: [u8; 4], at| {
+            queue.push(pools[0].pop().unwrap(), (PortId(0), Addr::from_v4(host)), Now(at)).is_some()
+        };
+        assert_eq!((0..70).filter(|n| drops([10, 0, 0, n % 2], 0)).count(), 70 - 2 * MAX_HELD_PER_NEXT_HOP);
+        assert_eq!((1..=254).filter(|n| drops([10, 0, 1, *n], 1)).count(), 62);
+        assert_eq!(std::iter::from_fn(|| queue.pop_expired(Now(RESOLUTION_TIMEOUT_MS))).count(), 2);
+        assert_eq!(queue.len(), 254);
     }
 }

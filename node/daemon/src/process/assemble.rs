@@ -20,6 +20,7 @@ use crate::policy::commit_confirm::CommitConfirm;
 use crate::policy::{ActivePolicy, PolicyStore};
 use crate::ports::{PortReconciler, PortRuntimeMap};
 use crate::process::fastpath::FastPathSetup;
+use crate::process::saved_sessions;
 use crate::process::supervise;
 use crate::readiness;
 use crate::redundancy;
@@ -56,6 +57,7 @@ use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::time::UptimeClock;
 use tidegate_netlink::{KernelMirror, MirrorHandle, NeighbourResolver};
 use tidegate_rules::AddressListSnapshot;
+use tidegate_sync::replication::saved_sessions::SavedSessions;
 use tidegate_sync_net::clock::time_since_system_boot;
 use tidegate_workers::NodeWorkers;
 use tidegate_workers::dataplane::{self, PortControl, XdpWorkers, worker_and_port_handles};
@@ -87,6 +89,7 @@ pub(crate) struct NodeAssemblyInputs {
     pub fail_closed_guard_status: GuardStatus,
     pub member_starter: MemberStarter,
     pub fault_injector: FaultInjector,
+    pub saved_sessions: Option<SavedSessions>,
     /// The runtime for VPN encryption.
     pub gateway_runtime: Handle,
 }
@@ -124,8 +127,13 @@ pub(crate) fn assemble_node(
     let active_policy: Option<&ActivePolicy> = params.active_policy.as_deref();
     let journal: Arc<EventJournal> = EventJournal::open(&config.cluster.state_directory);
     let limit_reporter: LimitReporter = LimitReporter::new(params.policy_store.clone(), journal.clone());
+    let restore_sessions = |engines: &mut [ReplicatedEngine]| {
+        if let Some(saved) = params.saved_sessions {
+            saved_sessions::restore(saved, &params.policy_store.name_registry(), &config, engines);
+        }
+    };
     let dataplane: Dataplane =
-        start_dataplane(&config, params.incarnation, active_policy, limit_reporter, tasks)?;
+        start_dataplane(&config, params.incarnation, active_policy, restore_sessions, limit_reporter, tasks)?;
     let session_watchers: Arc<WatcherRegistry> =
         WatcherRegistry::new(dataplane.workers.clone(), config.exports_all_sessions());
     let flow_logs: Arc<FlowLogs> = Arc::new(FlowLogs::start(&config, &dataplane.mirror_handle, tasks));
@@ -211,6 +219,7 @@ fn start_dataplane(
     config: &Config,
     incarnation: u32,
     active_policy: Option<&ActivePolicy>,
+    restore_sessions: impl FnOnce(&mut [ReplicatedEngine]),
     limit_reporter: LimitReporter,
     tasks: &mut JoinSet<()>,
 ) -> Result<Dataplane, CommandFailure> {
@@ -241,7 +250,7 @@ fn start_dataplane(
     let port_settings: PortSettings = build_port_settings(config);
     let xdp_workers: Option<Arc<XdpWorkers>> = if is_forwarding_node {
         let address_lists: Arc<AddressListSnapshot> = list_store.subscribe_addresses().borrow().clone();
-        let engines: Vec<ReplicatedEngine> = build_engines(
+        let mut engines: Vec<ReplicatedEngine> = build_engines(
             config,
             active_policy,
             address_lists,
@@ -250,6 +259,7 @@ fn start_dataplane(
             &reply_index,
             &fastpath,
         )?;
+        restore_sessions(&mut engines);
         let threads: WorkerThreadsConfig = worker_threads_config(config, &port_settings, clock, &fastpath);
         Some(start_workers(&threads, engines, &worker_events, event_senders, tasks)?)
     } else {

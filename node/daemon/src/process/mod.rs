@@ -6,6 +6,7 @@ pub(crate) mod fastpath;
 pub(crate) mod logging;
 pub(crate) mod ready_file;
 mod saturation;
+mod saved_sessions;
 pub(crate) mod start;
 pub(crate) mod supervise;
 pub(crate) mod systemd;

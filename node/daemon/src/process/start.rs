@@ -11,6 +11,7 @@ use crate::process::assemble::{NodeAssemblyInputs, assemble_node};
 use crate::process::caps;
 use crate::process::logging;
 use crate::process::ready_file;
+use crate::process::saved_sessions;
 use crate::process::supervise;
 use crate::process::systemd;
 use crate::replication;
@@ -263,6 +264,9 @@ async fn run_daemon(
     let (member_cluster, active_policy) =
         open_cluster_or_load_policy(&mut config, &member_starter, &policy_store).await?;
     let incarnation = next_incarnation(&config, member_cluster.is_some()).await?;
+    let saved_sessions = saved_sessions::take(&config).filter(|_| active_policy.is_some());
+    let incarnation: u32 =
+        saved_sessions.as_ref().map_or(incarnation, |it| incarnation.max(it.incarnation.saturating_add(1)));
     let faults = FaultInjector::new(config.allowed_drill_actions.clone(), impairments);
     let params: NodeAssemblyInputs = NodeAssemblyInputs {
         config,
@@ -272,6 +276,7 @@ async fn run_daemon(
         fail_closed_guard_status,
         member_starter: member_starter.with_incarnation(incarnation),
         fault_injector: faults,
+        saved_sessions,
         gateway_runtime,
     };
     let (node, xdp) = assemble_node(params, &mut tasks)?;
@@ -330,6 +335,9 @@ async fn run_daemon(
         tracing::warn!("timed out closing the cluster connections; the daemon is stopping anyway");
     }
     tasks.shutdown().await;
+    if node.core.membership.cluster().is_none() && stop_reason != TASK_EXITED_REASON {
+        saved_sessions::save(&node.core, incarnation).await;
+    }
     node.load_history.save_at_shutdown().await;
     node.core.journal.flush();
     // Dropping the last references closes the sockets and stops the threads. The XDP programs stay attached.

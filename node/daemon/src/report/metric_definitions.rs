@@ -195,6 +195,7 @@ pub(crate) const METRIC_DEFINITIONS: &[MetricDefinition] = &[
         "Sessions that got a 32-day timeout instead of `never`. Only 10 % of the session table may hold \
          sessions that never expire",
     ),
+    ("sessions_displaced_total", Counter, "Finished sessions that ended early to make room for a new flow"),
     ("forwarded_packets_total", Counter, "Packets forwarded"),
     ("forwarded_bytes_total", Counter, "IP bytes forwarded"),
     ("express_sessions", Gauge, "Sessions offloaded to the XDP fast path"),

@@ -366,6 +366,7 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
             ("sessions_failed_total", counters.creation_failures),
             ("log_only_limit_hits_total", counters.log_only_limit_hits),
             ("syn_challenges_answered_total", counters.syn_challenges_answered),
+            ("sessions_displaced_total", counters.sessions_displaced),
             ("sessions_never_capped_total", counters.never_timeouts_capped),
             ("forwarded_packets_total", counters.forwarded_packets),
             ("forwarded_bytes_total", counters.forwarded_bytes),

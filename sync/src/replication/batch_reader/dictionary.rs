@@ -26,8 +26,8 @@ pub trait NameTable {
 /// could exhaust the IDs that are needed to load a policy.
 pub const MAX_LEARNED_NAMES_PER_PEER: u32 = 16_384;
 
-/// A [`NameTable`] that adds a peer's names directly to `names`, up to [`MAX_LEARNED_NAMES_PER_PEER`]. Tests use it;
-/// the daemon has its own implementation.
+/// A [`NameTable`] that adds a peer's names directly to `names`, up to [`MAX_LEARNED_NAMES_PER_PEER`]. The
+/// daemon's links have their own implementation.
 #[derive(Debug)]
 pub struct PeerNameTable<'a> {
     pub names: &'a mut NameRegistry,

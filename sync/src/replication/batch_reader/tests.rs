@@ -2,6 +2,7 @@
 
 mod child_sessions;
 mod names;
+mod saved_sessions;
 mod uplinks;
 
 use super::*;

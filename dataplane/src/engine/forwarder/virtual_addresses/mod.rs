@@ -114,6 +114,11 @@ impl Forwarder {
         entries.any(|(_, entry)| self.virtual_addresses.is_active(&entry, now))
     }
 
+    /// Returns true if no other node can be active for this node's groups.
+    pub(in crate::engine) fn is_exclusively_active(&self) -> bool {
+        self.virtual_addresses.active_groups.is_exclusively_active()
+    }
+
     pub(in crate::engine) fn is_virtual_address(&self, address: Addr) -> bool {
         self.virtual_addresses.entries_for_address(address).next().is_some()
     }

@@ -3,14 +3,15 @@
 
 use crate::addr::{SessionKey, Tuple, proto};
 use crate::engine::replication::{
-    ApplyOutcome, PeerIndex, PeerRecordRefusal, ReceivedRecord, TombstoneFlags, build_received_record,
-    find_implausible_field, is_permanently_replaceable, remote_last_seen_ms, tcp_state_from_record,
+    ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerIndex, PeerRecordRefusal, ReceivedRecord, TombstoneFlags,
+    build_received_record, find_implausible_field, is_permanently_replaceable, remote_last_seen_ms,
+    tcp_state_from_record,
 };
 use crate::engine::state::multicast::cold_flags_for_tuple;
 use crate::engine::{BATCH_MAX, ShardState, hot_flag};
 use crate::names::TimeoutClassId;
 use crate::session::owner::NodeIncarnation;
-use crate::session::record::{ColdLines, DirectionState, SessionId};
+use crate::session::record::{ColdLines, DirectionState, SessionId, local_flag};
 use crate::session::replica::SessionRecord;
 use crate::session::tcp::{self, PeerTcpState, track_flag};
 use crate::session::{Direction, EndReason, State};
@@ -185,6 +186,12 @@ impl ShardState {
                 > state.sessions.expiry_times().local_and_shared_expiry_ms(hot.timeout_class)[0]
         };
         let (was_past_timeout, was_expired) = (is_past_timeout(self), self.sessions.is_expired(slot, now));
+        let hot = self.sessions.hot(slot);
+        if hot.connection_state == State::Reset as u8
+            && record.idle_ms.saturating_add(NETWORK_DELAY_MARGIN_MS) < hot.idle_ms(now.wrapping_ms_u32())
+        {
+            self.sessions.cold_mut(slot).set_local_flag(local_flag::ACTIVE_AFTER_RESET, true);
+        }
         let merged = self.merge_directions(slot, &tcp_state_from_record(record, now));
         let has_newer_packet = self.advance_last_seen(slot, received.peer, record.idle_ms, now);
         if was_expired && self.is_local_owner(slot) && is_past_timeout(self) {
@@ -320,36 +327,7 @@ impl ShardState {
         let Ok(slot) = self.sessions.insert(&received.key, received.hash) else {
             return ApplyOutcome::NoCapacity;
         };
-        let cold = ColdLines {
-            policy_revision: origin.policy_revision,
-            rule: origin.rule,
-            application: origin.application,
-            id_origin_node: origin.id.origin_node,
-            id_incarnation: origin.id.incarnation,
-            id_counter: origin.id.creation_time_and_serial,
-            created_ms: now.0,
-            flags: cold_flags_for_tuple(&origin.tuple),
-            ..ColdLines::default()
-        };
-        let last_seen_ms = remote_last_seen_ms(record.idle_ms, now);
-        let state = if origin.tuple.protocol == proto::TCP { tcp::derive_state(0, 0) } else { State::OneWay };
-        let hot = self.sessions.init_slot(slot, received.is_key_forward, cold);
-        hot.connection_state = state as u8;
-        hot.ingress_zones = origin.ingress_zones;
-        hot.last_seen_ms = last_seen_ms;
-        hot.egress_ids = [crate::route::EgressId::UNRESOLVED.0; 2];
-        if let Some(nat_tuple) = &origin.nat_endpoints {
-            self.nat.assign_replica_nat_tuple(
-                &mut self.sessions,
-                slot,
-                &nat_tuple.tuple(origin.tuple.protocol),
-            );
-        }
-        self.nat.protect_original_tuple(&mut self.sessions, slot);
-        self.merge_path(slot, record, true);
-        if let Some(parent) = origin.alg_parent {
-            self.alg.register_child_replica(&mut self.sessions, &self.nat, slot, parent);
-        }
+        let last_seen_ms: u32 = self.init_slot_from_record(slot, record, received.is_key_forward);
         self.replication.init_replica_meta(self.cluster_view.as_deref(), slot, received, last_seen_ms);
         self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
         let limit: Option<LimitIndex> = self.apply_policy_to_replica(slot, false);
@@ -377,6 +355,47 @@ impl ShardState {
         }
         self.apply_deferred_for_session(slot);
         ApplyOutcome::New
+    }
+
+    /// Fills a new slot with the attributes, NAT tuple and path of a record. Returns the last-seen time.
+    pub(super) fn init_slot_from_record(
+        &mut self,
+        slot: SlotId,
+        record: &SessionRecord,
+        is_key_forward: bool,
+    ) -> u32 {
+        let (origin, now) = (&record.origin, self.clock);
+        let cold = ColdLines {
+            policy_revision: origin.policy_revision,
+            rule: origin.rule,
+            application: origin.application,
+            id_origin_node: origin.id.origin_node,
+            id_incarnation: origin.id.incarnation,
+            id_counter: origin.id.creation_time_and_serial,
+            created_ms: now.0,
+            flags: cold_flags_for_tuple(&origin.tuple),
+            ..ColdLines::default()
+        };
+        let last_seen_ms = remote_last_seen_ms(record.idle_ms, now);
+        let state = if origin.tuple.protocol == proto::TCP { tcp::derive_state(0, 0) } else { State::OneWay };
+        let hot = self.sessions.init_slot(slot, is_key_forward, cold);
+        hot.connection_state = state as u8;
+        hot.ingress_zones = origin.ingress_zones;
+        hot.last_seen_ms = last_seen_ms;
+        hot.egress_ids = [crate::route::EgressId::UNRESOLVED.0; 2];
+        if let Some(nat_tuple) = &origin.nat_endpoints {
+            self.nat.assign_replica_nat_tuple(
+                &mut self.sessions,
+                slot,
+                &nat_tuple.tuple(origin.tuple.protocol),
+            );
+        }
+        self.nat.protect_original_tuple(&mut self.sessions, slot);
+        self.merge_path(slot, record, true);
+        if let Some(parent) = origin.alg_parent {
+            self.alg.register_child_replica(&mut self.sessions, &self.nat, slot, parent);
+        }
+        last_seen_ms
     }
 
     /// Sets a replica's timeout and its logging, replication and ALG flags from the active policy. The next

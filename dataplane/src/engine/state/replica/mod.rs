@@ -11,6 +11,7 @@
 //! | `deferred` | Retrying records that could not be applied when they arrived |
 //! | `retained_timeouts` | Timeouts that sessions retain from an earlier policy |
 //! | `ageing` | Expiry of replicated sessions, and the idle query that precedes it |
+//! | `restore` | The sessions that a standalone node keeps across a restart |
 //! | `resync` | Table scans for resync, and the loss of a peer |
 
 mod admission;
@@ -21,6 +22,7 @@ mod collisions;
 mod comparison;
 mod deferred;
 mod deletions;
+mod restore;
 mod resync;
 mod retained_timeouts;
 mod sending;

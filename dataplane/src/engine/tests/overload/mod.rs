@@ -3,6 +3,8 @@
 mod counts;
 mod displacement;
 mod fair_share;
+mod finished;
+mod lost_state;
 mod named_limits;
 mod nat_port_share;
 mod network;

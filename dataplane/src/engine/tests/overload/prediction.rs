@@ -48,7 +48,6 @@ fn prediction_matches_named_limits() {
     for (keys, kind) in [
         ("sessions_per_source = 3", LimitKind::SessionsPerSource),
         ("sessions_per_source = 3\nlog_only = true", LimitKind::SessionsPerSource),
-        ("sessions_per_destination = 3", LimitKind::SessionsPerDestination),
         ("new_per_source = \"3/m\"", LimitKind::NewSessionRate),
         ("syn_flood = 3", LimitKind::SynFlood),
     ] {
@@ -60,6 +59,13 @@ fn prediction_matches_named_limits() {
 #[test]
 fn prediction_allows_for_displacement() {
     // Fails if a refusal is predicted for a flow that displaces a handshake instead.
+    let policy = policy_limiting_outside("sessions_per_destination = 3");
+    for (protocol, kind) in [(proto::TCP, None), (proto::UDP, Some(LimitKind::SessionsPerDestination))] {
+        assert_eq!(
+            first_predicted_limit(&policy, |n| Tuple { protocol, ..http_flow(VISITOR, WEB_SERVER, n) }),
+            kind
+        );
+    }
     for tables in ["", FAIR_SHARE_OFF] {
         assert_eq!(first_predicted_limit(&policy_with(tables), |n| flood_flow(WEB_SERVER, n)), None);
     }

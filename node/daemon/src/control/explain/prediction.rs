@@ -7,8 +7,8 @@ use tidegate_dataplane::engine::{
     Engine, EngineConfig, FlowOutcome, FlowPrediction, FlowQuery, FlowStep, LimitKind,
 };
 use tidegate_dataplane::fragment::FragmentConfig;
-use tidegate_dataplane::group::{VirtualAddress, VirtualAddresses};
-use tidegate_dataplane::route::{PortId, RouteSnapshot};
+use tidegate_dataplane::group::VirtualAddresses;
+use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{AddressListSnapshot, Policy};
 use tidegate_workers::NodeWorkers;
@@ -72,13 +72,9 @@ pub(super) fn predict_under_policy(
         Engine::new(config, routes.clone()).map_err(|error| ApiError::degraded(error.to_string()))?;
     engine.shard_state.set_address_lists(lists);
     engine.set_policy(policy.clone());
-    let mut addresses = VirtualAddresses::default();
-    for group in policy.groups() {
-        addresses.addresses.extend(group.virtual_addresses.iter().filter_map(|(name, address)| {
-            let port: PortId = routes.ports().find(|port| port.name == *name)?.id;
-            Some(VirtualAddress { group: group.id, port, address: (*address).into() })
-        }));
-    }
+    let addresses = VirtualAddresses::of_groups(policy.groups(), |name| {
+        Some(routes.ports().find(|port| *port.name == *name)?.id)
+    });
     engine.forwarder.set_virtual_addresses(&mut engine.shard_state, Arc::new(addresses));
     engine
         .forwarder

@@ -115,6 +115,7 @@ fn rule_details(file: &PolicyFile, rule: &Rule, hits: Option<u64>) -> RuleDetail
         session_ttl: rule.session_ttl.map(|t| t.to_string()),
         log: rule.is_logging_enabled,
         reset_on_lost_session: rule.tcp_rst,
+        tcp_checks: rule.skips_tcp_checks.then_some(false),
         replicate_sessions: rule.replicate_sessions,
         required_peer_acks: rule.setup_ack.map(|ack| ack.name().to_owned()),
         may_use_reserved_slots: rule.may_use_session_reserve,

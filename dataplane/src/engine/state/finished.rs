@@ -1,0 +1,165 @@
+//! Decides which sessions are finished, and displaces them when a new flow would otherwise be refused
+//! (`docs/internals/overload.md#finished-sessions`).
+
+use super::dummy_sessions::is_dummy;
+use crate::addr::{Tuple, proto};
+use crate::engine::ShardState;
+use crate::engine::limits::{NewFlow, PortRange, Shortage};
+use crate::engine::nat::NatReservation;
+use crate::session::record::{ColdLines, cold_flag, count_flag, local_flag};
+use crate::session::{Direction, EndReason, State, tcp};
+use crate::table::{HotLine, SlotId};
+
+/// Maximum number of slots that a prediction examines.
+const PREDICTION_SLOTS_MAX: u32 = 65_536;
+
+impl ShardState {
+    /// Ends the oldest finished session that eases the shortage. Returns false if none was found.
+    #[cold]
+    pub(in crate::engine) fn displace_finished_session(&mut self, shortage: Shortage) -> bool {
+        self.claim_finished_session(shortage).map(|slot| self.end_finished_session(slot)).is_some()
+    }
+
+    /// Ends the oldest finished session in an exhausted range, and reserves its port. The session has been idle
+    /// for as long as a quarantine lasts.
+    #[cold]
+    pub(in crate::engine) fn take_port_of_finished_session(
+        &mut self,
+        range: PortRange,
+    ) -> Option<NatReservation> {
+        let slot: SlotId = self.claim_finished_session(Shortage::Ports(range))?;
+        let reservation =
+            self.nat.inherit_nat_tuple(&self.sessions, slot, self.nat.nat_tuple(&self.sessions, slot)?);
+        self.end_finished_session(slot);
+        reservation
+    }
+
+    /// Returns true if a session could be displaced. Changes nothing.
+    pub(in crate::engine) fn has_finished_session(&self, shortage: Shortage) -> bool {
+        let slots: u32 = self.sessions.slot_high_water_mark();
+        (0..slots)
+            .step_by(slots.div_ceil(PREDICTION_SLOTS_MAX).max(1) as usize)
+            .any(|slot| self.is_displaceable(SlotId(slot), &shortage))
+    }
+
+    fn claim_finished_session(&mut self, shortage: Shortage) -> Option<SlotId> {
+        // A node that was paused does not know yet which sessions have continued elsewhere.
+        if self.is_ageing_suspended() {
+            return None;
+        }
+        let mut searches = std::mem::take(&mut self.candidate_searches);
+        let found =
+            searches.find(shortage, &self.sessions, self.clock, |slot| self.is_displaceable(slot, &shortage));
+        self.candidate_searches = searches;
+        found.filter(|_| !self.replication.is_enabled() || self.sweep_cursor.take_deletion_token())
+    }
+
+    fn end_finished_session(&mut self, slot: SlotId) {
+        // A peer that has seen a later packet refuses an expiry. The other reasons are final.
+        let reason: EndReason = match State::from_u8(self.sessions.hot(slot).connection_state) {
+            State::Reset => EndReason::Reset,
+            State::TimeWait | State::Closed => EndReason::Closed,
+            _ => EndReason::Aged,
+        };
+        self.counters.sessions_displaced += 1;
+        self.end_session_with_claim(slot, reason, None);
+    }
+
+    fn is_displaceable(&self, slot: SlotId, shortage: &Shortage) -> bool {
+        if !shortage.may_be_eased_by(self.sessions.hot(slot), self.clock) {
+            return false;
+        }
+        let (hot, cold) = self.sessions.snapshot_including_fastpath(slot);
+        if !shortage.may_be_eased_by(&hot, self.clock) || !self.is_finished(slot, &hot, &cold) {
+            return false;
+        }
+        let Some(flow) = self.flow_of_session(slot).filter(|it| !it.decision.may_use_session_reserve) else {
+            return false;
+        };
+        let is_tcp: bool = hot.protocol == proto::TCP;
+        match shortage {
+            Shortage::Slots => {
+                is_tcp
+                    || self.limits.source_share_hit(&self.sessions, &flow).is_some()
+                    || self.limits.destination_share_hit(&self.sessions, &flow).is_some()
+            }
+            Shortage::PortShare(range) => {
+                self.has_reusable_port(slot, range)
+                    && (is_tcp
+                        || self
+                            .nat
+                            .port_share_hit(
+                                &self.sessions,
+                                &self.routes,
+                                &flow,
+                                range.nat_tuple.src,
+                                range.ports,
+                            )
+                            .is_some())
+            }
+            Shortage::Ports(range) => self.has_reusable_port(slot, range),
+        }
+    }
+
+    /// Returns true if an idle session is unlikely to carry another packet, and this node may decide that.
+    fn is_finished(&self, slot: SlotId, hot: &HotLine, cold: &ColdLines) -> bool {
+        if cold.flags & (cold_flag::FULL_CONE | cold_flag::MULTICAST) != 0 || is_dummy(hot) {
+            return false;
+        }
+        let flags: [u8; 2] = cold.tracking_by_direction.map(|it| it.tcp_tracking_flags);
+        match State::from_u8(hot.connection_state) {
+            State::Established | State::HalfClosed => false,
+            State::TimeWait | State::Closed => true,
+            State::Reset => {
+                !cold.has_local_flag(local_flag::ACTIVE_AFTER_RESET) || tcp::have_both_sent_fin(flags)
+            }
+            State::SynSent | State::SynReceived => {
+                tcp::is_in_tcp_handshake(flags[0], flags[1]) && self.is_local_owner(slot)
+            }
+            State::OneWay | State::Replied => {
+                let (peer_packets, _) = self.replication.peer_packets_and_bytes(slot);
+                let has_usual_timeout = || {
+                    self.policy
+                        .as_ref()
+                        .zip(self.timeout_class(slot))
+                        .is_some_and(|(policy, class)| !policy.is_udp_timeout_lengthened(&class))
+                };
+                let packets: [u64; 2] =
+                    Direction::BOTH.map(|it| cold.packets_by_direction[it].saturating_add(peer_packets[it]));
+                // A replica from a third node has no packet counts, and may belong to a long flow.
+                packets[0].max(packets[1]) == 1
+                    && (peer_packets == [0; 2] || !self.replication.is_reported_by_live_peer(slot))
+                    && self.is_local_owner(slot)
+                    && has_usual_timeout()
+            }
+        }
+    }
+
+    fn flow_of_session(&self, slot: SlotId) -> Option<NewFlow> {
+        let (policy, input, cold) =
+            (self.policy.as_ref()?, self.policy_input(slot), self.sessions.cold_lines(slot));
+        let matched = policy
+            .evaluate_already_matched_rule(cold.rule, input.zones[0], &input.tuple)
+            .filter(|_| cold.policy_revision == policy.revision());
+        Some(NewFlow {
+            from_zone: input.zones[0],
+            tuple: input.tuple,
+            decision: matched.unwrap_or_else(|| input.evaluate(policy)),
+        })
+    }
+
+    /// Returns true if the session has a port in the range that any other host could get.
+    fn has_reusable_port(&self, slot: SlotId, range: &PortRange) -> bool {
+        let (Some(tuple), Some(nat)) = (self.nat.nat_tuple(&self.sessions, slot), self.nat.nat_rules())
+        else {
+            return false;
+        };
+        let is_local: bool = self.nat.is_local_snat_address(&self.routes, tuple.src);
+        self.sessions.cold_lines(slot).counted_in & count_flag::NAT_PORT != 0
+            && Tuple { src_port: 0, ..tuple } == range.nat_tuple
+            && range.ports.contains_port(tuple.src_port)
+            && !nat.is_forwarded_port(tuple.src, tuple.src_port, tuple.protocol, is_local)
+            && (range.is_active_address
+                || !self.nat.must_hold_nat_tuple(&self.sessions, self.cluster_view.as_deref(), slot))
+    }
+}
