@@ -68,7 +68,7 @@ pub(in crate::engine) struct NatState {
     was_in_sync: bool,
     /// Mappings that this node created before this time are invalid, because their ports now belong to other
     /// nodes.
-    invalid_before: Now,
+    invalid_before: Option<Now>,
 }
 
 /// A NAT tuple reserved for a new flow.
@@ -103,7 +103,7 @@ impl NatState {
             quarantine: NatTupleQuarantine::default(),
             allocatable_ports: PortBlocks::ALL,
             was_in_sync: false,
-            invalid_before: Now(0),
+            invalid_before: None,
         }
     }
 
@@ -128,7 +128,7 @@ impl NatState {
 
     pub(in crate::engine) fn set_allocatable_ports(&mut self, ports: PortBlocks, now: Now) {
         if ports.is_empty() {
-            self.invalid_before = now;
+            self.invalid_before = Some(now);
         }
         self.allocatable_ports = ports;
     }

@@ -120,7 +120,7 @@ impl NatState {
         let cold = sessions.cold_lines(slot);
         cold.flags & cold_flag::HAS_NAT != 0
             && cold.is_from_this_run(self.incarnation)
-            && (cold.created_ms as i64) < self.invalid_before.0 as i64
+            && self.invalid_before.is_some_and(|at| (cold.created_ms as i64) < at.0 as i64)
             // A session that has returned from a peer can look older than it is.
             && !sessions.is_shared_with_peer(slot)
     }

@@ -57,6 +57,8 @@ fn restored_sessions_follow_current_policy() {
     flows.iter().for_each(|flow| before.open_flow(flow).unwrap());
     let (mut records, _) = before.engine.shard_state.export_sessions(0, 100, before.now);
     records.iter_mut().for_each(|record| record.idle_ms += 61_000);
+    // The sessions were created before the new clock started.
+    records.iter_mut().for_each(|record| record.age_ms += before.now.0 + 61_000);
     let mut after = overload_lab(&policy.replacen("permit", "deny", 1), 100);
     let restored: Vec<bool> =
         records.iter().map(|it| after.engine.shard_state.restore_session(it, after.now)).collect();
