@@ -1,7 +1,8 @@
 //! Layout of the memory that the engines share with the XDP program. `dataplane/xdp/bpf/fastpath_memory.h`
 //! declares the same layout in C.
 
-use crate::addr::{Addr, Mac, Tuple};
+use crate::addr::{Addr, Tuple};
+use crate::route::{Egress, PortId};
 use crate::session::Direction;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -211,25 +212,24 @@ fn pack_address(addr: Addr) -> [u64; 2] {
 }
 
 /// The parameters with which the XDP program forwards a session's packets.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct FastPathForwardingParams {
-    pub(super) shard: u16,
-    /// Ingress interface number plus one, per direction. Each direction leaves on the other's ingress
-    /// interface.
-    pub(super) ingress_ports: [u8; 2],
-    pub(super) shard_generation: u32,
-    pub(super) idle_timeout_ms: u32,
-    /// Maximum IP packet size, for both directions.
-    pub(super) mtu: u16,
-    /// Next-hop MAC address, per direction.
-    pub(super) next_hop_macs: [Mac; 2],
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OffloadParams {
+    /// `None` for a direction that stays in the engine.
+    pub(crate) paths: [Option<OffloadedPath>; 2],
+    /// Idle timeout, after which the XDP program passes packets to the engine.
+    pub(crate) idle_timeout_ms: u32,
     /// The TCP window scale shift for the windows that each direction advertises.
-    pub(super) window_scales: [u8; 2],
-    /// Bitmask by direction: set if the ingress interface allows partial checksums, which the sender left for
-    /// offload.
-    pub(super) partial_checksums_allowed_mask: u8,
-    /// True if TCP FINs must go to the engine.
-    pub(super) fins_take_slow_path: bool,
+    pub(crate) window_scales: [u8; 2],
+    pub(crate) passes_fins_to_engine: bool,
+    /// True if this node sees only one direction of a TCP connection.
+    pub(crate) is_one_sided_tcp: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OffloadedPath {
+    pub(crate) ingress_port: PortId,
+    pub(crate) accepts_partial_checksums: bool,
+    pub(crate) egress: Egress,
 }
 
 /// The per-direction state that the XDP program maintains, apart from the traffic counters.
@@ -258,16 +258,22 @@ pub(super) struct FastPathEntry(&'static [AtomicU64; ENTRY_WORDS]);
 /// time. It is written last, because an entry is invalid without the shard's current generation.
 const GENERATION_OFFSET: usize = 5;
 
-/// Flag in the entry's `u64` at index 7: the session uses NAT.
-const NAT_FLAG: u64 = 1 << 58;
-/// Flag in the entry's `u64` at index 7: FINs must go to the engine.
-const FINS_TO_ENGINE_FLAG: u64 = 1 << 59;
+/// Index of the `u64` with the original direction's next hop, which the reply's follows. Above the MAC address, it
+/// holds the egress interface number plus one, the window scale and the flags.
+const NEXT_HOP_OFFSET: usize = 6;
+const PARTIAL_CHECKSUM_FLAG: u64 = 1 << 60;
+// These flags apply to the whole entry, and are stored with the original direction's next hop.
+const NAT_FLAG: u64 = 1 << 61;
+const FINS_TO_ENGINE_FLAG: u64 = 1 << 62;
+const ONE_SIDED_FLAG: u64 = 1 << 63;
+/// Bit offset of the MTU in the last `u64` of a direction's state.
+const MTU_SHIFT: u32 = 48;
 
 impl FastPathEntry {
     pub(super) fn flow(self) -> FastPathFlow {
         let word = |offset: usize| self.0[offset].load(Relaxed);
         let words = [word(0), word(1), word(2), word(3), word(4) & PORTS_AND_PROTOCOL_MASK];
-        FastPathFlow::unpack(words, word(7) & NAT_FLAG != 0)
+        FastPathFlow::unpack(words, word(NEXT_HOP_OFFSET) & NAT_FLAG != 0)
     }
 
     /// Invalidates the entry by zeroing its generation, and records `now_ms` as the closing time.
@@ -280,33 +286,59 @@ impl FastPathEntry {
         (self.0[GENERATION_OFFSET].load(Relaxed) >> 32) as u32
     }
 
-    pub(super) fn open_for_flow(self, flow: &FastPathFlow, params: &FastPathForwardingParams) {
+    pub(super) fn open_for_flow(
+        self,
+        flow: &FastPathFlow,
+        params: &OffloadParams,
+        shard: u16,
+        generation: u32,
+    ) {
         self.0[GENERATION_OFFSET].store(0, Release);
-        let words = flow.pack();
-        for (word, value) in self.0.iter().zip(words) {
-            word.store(value, Relaxed);
+        let flag = |is_set: bool, flag: u64| if is_set { flag } else { 0 };
+        let mut words: [u64; 5] = flow.pack();
+        words[4] |= u64::from(shard) << 40;
+        let mut next_hops: [u64; 2] = [
+            flag(flow.has_nat(), NAT_FLAG)
+                | flag(params.passes_fins_to_engine, FINS_TO_ENGINE_FLAG)
+                | flag(params.is_one_sided_tcp, ONE_SIDED_FLAG),
+            0,
+        ];
+        for direction in Direction::BOTH {
+            let Some(path) = params.paths[direction] else { continue };
+            words[4] |= u64::from(path.ingress_port.0 + 1) << (48 + 8 * direction.index());
+            let [a, b, c, d, e, f] = path.egress.dst_mac.0;
+            next_hops[direction] |= u64::from_le_bytes([
+                a,
+                b,
+                c,
+                d,
+                e,
+                f,
+                path.egress.port.0 + 1,
+                params.window_scales[direction] & 0xf,
+            ]) | flag(path.accepts_partial_checksums, PARTIAL_CHECKSUM_FLAG);
+            let word: &AtomicU64 = self.mtu_word(direction);
+            word.store(
+                word.load(Relaxed) & ((1 << MTU_SHIFT) - 1)
+                    | u64::from(path.egress.mtu.min(0xffff)) << MTU_SHIFT,
+                Relaxed,
+            );
         }
-        let shard_and_ports = u64::from(params.shard) << 40
-            | u64::from(params.ingress_ports[0]) << 48
-            | u64::from(params.ingress_ports[1]) << 56;
-        self.0[4].store(words[4] | shard_and_ports, Relaxed);
-        let pack_next_hop = |mac: Mac, extra: u16| {
-            let [a, b, c, d, e, f] = mac.0;
-            u64::from_le_bytes([a, b, c, d, e, f, 0, 0]) | u64::from(extra) << 48
-        };
-        let window_scales = params.window_scales[0] & 0xf | params.window_scales[1] << 4;
-        self.0[6].store(pack_next_hop(params.next_hop_macs[0], params.mtu), Relaxed);
-        let nat_flag = if flow.has_nat() { NAT_FLAG } else { 0 };
-        let reply_word = pack_next_hop(
-            params.next_hop_macs[1],
-            u16::from_le_bytes([window_scales, params.partial_checksums_allowed_mask]),
-        );
-        self.0[7].store(
-            reply_word | nat_flag | if params.fins_take_slow_path { FINS_TO_ENGINE_FLAG } else { 0 },
-            Relaxed,
-        );
+        self.0
+            .iter()
+            .zip(words)
+            .chain(self.0[NEXT_HOP_OFFSET..].iter().zip(next_hops))
+            .for_each(|(word, value)| word.store(value, Relaxed));
         self.0[GENERATION_OFFSET]
-            .store(u64::from(params.shard_generation) | u64::from(params.idle_timeout_ms) << 32, Release);
+            .store(u64::from(generation) | u64::from(params.idle_timeout_ms) << 32, Release);
+    }
+
+    fn mtu_word(self, direction: Direction) -> &'static AtomicU64 {
+        &self.0[DIRECTION_STATE_WORD_OFFSET + (direction.index() + 1) * DIRECTION_STATE_WORDS - 1]
+    }
+
+    pub(super) fn is_one_sided_tcp(self) -> bool {
+        self.0[NEXT_HOP_OFFSET].load(Relaxed) & ONE_SIDED_FLAG != 0
     }
 
     /// Returns the session's idle timeout. Valid only for an open entry.
@@ -322,17 +354,19 @@ impl FastPathEntry {
 
     /// Makes the XDP program pass FINs to the engine until the entry is reopened.
     pub(super) fn pass_fins_to_engine(self) {
-        let word = self.0[7].load(Relaxed);
+        let word = self.0[NEXT_HOP_OFFSET].load(Relaxed);
         // Avoid a needless write, because every packet reads this cache line.
         if word & FINS_TO_ENGINE_FLAG == 0 {
-            self.0[7].store(word | FINS_TO_ENGINE_FLAG, Release);
+            self.0[NEXT_HOP_OFFSET].store(word | FINS_TO_ENGINE_FLAG, Release);
         }
     }
 
-    /// Returns the ingress interfaces, encoded as in [`FastPathForwardingParams`].
-    pub(super) fn ingress_ports(self) -> [u8; 2] {
-        let shard_and_ports = self.0[4].load(Relaxed);
-        [(shard_and_ports >> 48) as u8, (shard_and_ports >> 56) as u8]
+    /// Returns the ingress and the egress interface, or `None` if the direction is not offloaded.
+    pub(super) fn ports(self, direction: Direction) -> Option<[PortId; 2]> {
+        let port = |word: usize, shift: usize| {
+            ((self.0[word].load(Relaxed) >> shift) as u8).checked_sub(1).map(PortId)
+        };
+        Some([port(4, 48 + 8 * direction.index())?, port(NEXT_HOP_OFFSET + direction.index(), 48)?])
     }
 
     pub(super) fn generation(self) -> u32 {
@@ -386,7 +420,9 @@ impl FastPathEntry {
         let words = [
             u64::from(last_seen_ms) | u64::from(next_seq) << 32,
             u64::from(highest_ack) | u64::from(window_right_edge) << 32,
-            u64::from(max_window) | u64::from(tcp_phase) << 32,
+            u64::from(max_window)
+                | u64::from(tcp_phase) << 32
+                | self.mtu_word(direction).load(Relaxed) >> MTU_SHIFT << MTU_SHIFT,
         ];
         let first = DIRECTION_STATE_WORD_OFFSET + direction.index() * DIRECTION_STATE_WORDS + 1;
         self.0[first..].iter().zip(words).for_each(|(word, value)| word.store(value, Relaxed));
@@ -447,7 +483,9 @@ impl FastPathMemory {
         let direction: Direction = Direction::from_is_reply(entry_flow.pre_nat != flow);
         let control_word = self.generation_and_now_ms(0).unwrap().load(Acquire);
         let (generation, now_ms) = (control_word as u32, (control_word >> 32) as u32);
-        if (direction == Direction::Reply && entry_flow.post_nat != reply) || entry.generation() != generation
+        if (direction == Direction::Reply && entry_flow.post_nat != reply)
+            || entry.generation() != generation
+            || entry.ports(direction).is_none()
         {
             return false;
         }

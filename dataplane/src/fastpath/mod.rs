@@ -1,4 +1,4 @@
-//! The XDP fast path, in which the XDP program itself forwards the packets of sessions that have seen a reply
+//! The XDP fast path, in which the XDP program itself forwards the packets of established sessions
 //! (`docs/internals/fast-path.md`).
 //!
 //! The engines share memory with the XDP program. Each of the first slots of a shard's session table has a
@@ -17,9 +17,9 @@ mod memory;
 mod shard;
 
 pub use marks::{DIRTY_MARK_PAGE_WORDS, mark_page_count};
-pub(crate) use memory::FastPathDirState;
 pub use memory::{BUCKET_WORDS, CONTROL_BLOCK_WORDS, ENTRY_WORDS, FastPathMemory};
-pub(crate) use shard::{FastPathSessionUpdate, FastPathShard, OffloadParams};
+pub(crate) use memory::{FastPathDirState, OffloadParams, OffloadedPath};
+pub(crate) use shard::{FastPathSessionUpdate, FastPathShard};
 
 /// Packet and byte counters of one interface. Bytes are counted as IP length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,9 +3,9 @@
 use super::PortTraffic;
 use super::marks::{DIRTY_MARK_PAGE_WORDS, DirtyMarks, ENTRIES_PER_MARK_PAGE, mark_page_count};
 use super::memory::{
-    FastPathDirState, FastPathEntry, FastPathFlow, FastPathForwardingParams, FastPathMemory, TrafficCount,
+    FastPathDirState, FastPathEntry, FastPathFlow, FastPathMemory, OffloadParams, TrafficCount,
 };
-use crate::addr::{Mac, Tuple, proto};
+use crate::addr::{Tuple, proto};
 use crate::route::{PORTS_MAX, PortId, PortSet};
 use crate::session::Direction;
 use crate::session::record::{ColdLines, SessionId, local_flag};
@@ -21,29 +21,11 @@ const ENTRY_REUSE_GRACE_MS: u32 = 1_000;
 const MAX_RECENTLY_CLOSED_ENTRIES: usize = 1_024;
 /// Sequence numbers are comparable only if fewer than this many bytes were sent between them.
 const SEQ_COMPARISON_DISTANCE_LIMIT: u64 = 1 << 30;
+const BYTES_PER_ACK_MAX: u64 = 1 << 20;
 /// At most this many incomplete handshakes are offloaded, and at most one per `MIN_ENTRIES_PER_OFFLOADED_HANDSHAKE`
 /// entries. The engine completes other handshakes itself, and offloads those sessions afterwards.
 const MAX_OFFLOADED_HANDSHAKES: u32 = 1_024;
 const MIN_ENTRIES_PER_OFFLOADED_HANDSHAKE: u32 = 16;
-
-/// The parameters for offloading a session.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct OffloadParams {
-    /// Ingress interface, per direction. Each direction leaves on the other's ingress interface.
-    pub(crate) ingress_ports: [PortId; 2],
-    /// Next-hop MAC address, per direction.
-    pub(crate) next_hop_macs: [Mac; 2],
-    /// Maximum IP packet size, for both directions.
-    pub(crate) mtu: u32,
-    /// True if the direction's ingress interface allows partial checksums.
-    pub(crate) partial_checksums_allowed: [bool; 2],
-    /// Idle timeout, after which the XDP program passes packets to the engine.
-    pub(crate) idle_timeout_ms: u32,
-    /// The TCP window scale shift for the windows that each direction advertises.
-    pub(crate) window_scales: [u8; 2],
-    /// True if TCP FINs must go to the engine.
-    pub(crate) passes_fins_to_engine: bool,
-}
 
 /// The counter deltas and current TCP state of an offloaded session, read from its fast-path entry.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,6 +33,8 @@ pub(crate) struct FastPathSessionUpdate {
     packet_deltas_by_direction: [u64; 2],
     byte_deltas_by_direction: [u64; 2],
     directions: [FastPathDirState; 2],
+    /// These may acknowledge much data that another node has forwarded.
+    one_sided_segments: u64,
 }
 
 impl FastPathSessionUpdate {
@@ -63,6 +47,7 @@ impl FastPathSessionUpdate {
         (original.packets + reply.packets > 0).then(|| FastPathSessionUpdate {
             packet_deltas_by_direction: [original.packets, reply.packets],
             byte_deltas_by_direction: [original.bytes, reply.bytes],
+            one_sided_segments: u64::from(entry.is_one_sided_tcp()) * (original.packets + reply.packets),
             directions: [entry.direction_state(Direction::Original), entry.direction_state(Direction::Reply)],
         })
     }
@@ -70,7 +55,9 @@ impl FastPathSessionUpdate {
     /// Merges the update into the session. Sets [`local_flag::TCP_STATE_STALE`] if the TCP handshake or
     /// close has progressed.
     pub(crate) fn merge_into(&self, hot: &mut HotLine, cold: &mut ColdLines) {
-        let comparable = self.byte_deltas_by_direction[0] + self.byte_deltas_by_direction[1]
+        let comparable = self.byte_deltas_by_direction[0]
+            + self.byte_deltas_by_direction[1]
+            + self.one_sided_segments * BYTES_PER_ACK_MAX
             < SEQ_COMPARISON_DISTANCE_LIMIT;
         let later = |known: u32, reported: u32| if comparable { seq_max(known, reported) } else { reported };
         for direction in
@@ -129,6 +116,7 @@ pub(crate) struct FastPathShard {
     forwarded_packets_since_take: u64,
     forwarded_bytes_since_take: u64,
     traffic_by_port: Vec<PortTraffic>,
+    pub(crate) one_sided_segments: u64,
 }
 
 /// After the engine has had a receive backlog for this long, sessions are offloaded even if some of their
@@ -231,6 +219,20 @@ impl FastPathShard {
                 .is_some_and(|entry| entry.generation() == self.valid_entry_generation)
     }
 
+    /// Returns true if a current entry forwards the session's packets that arrive in `direction` on the interface `port`.
+    pub(crate) fn forwards_from(&self, slot: SlotId, direction: Direction, port: PortId) -> bool {
+        self.has_current_generation_entry(slot)
+            && self
+                .entry_for_slot(slot)
+                .and_then(|entry| entry.ports(direction))
+                .is_some_and(|[ingress, _]| ingress == port)
+    }
+
+    /// Returns true if the entry of an offloaded connection assumes that the other direction passes elsewhere.
+    pub(crate) fn is_one_sided_tcp(&self, slot: SlotId) -> bool {
+        self.entry_for_slot(slot).is_some_and(FastPathEntry::is_one_sided_tcp)
+    }
+
     /// Returns the number of offloaded sessions.
     pub(crate) fn offloaded_count(&self) -> u32 {
         self.offloaded_count
@@ -331,23 +333,10 @@ impl FastPathShard {
             }
             self.flush_counters(entry);
         }
-        let port = |direction: Direction| params.ingress_ports[direction].0 + 1;
-        let forwarding = FastPathForwardingParams {
-            shard: self.shard_index,
-            ingress_ports: [port(Direction::Original), port(Direction::Reply)],
-            shard_generation: self.valid_entry_generation,
-            idle_timeout_ms: params.idle_timeout_ms,
-            mtu: u16::try_from(params.mtu).unwrap_or(u16::MAX),
-            next_hop_macs: params.next_hop_macs,
-            window_scales: params.window_scales,
-            partial_checksums_allowed_mask: u8::from(params.partial_checksums_allowed[0])
-                | u8::from(params.partial_checksums_allowed[1]) << 1,
-            fins_take_slow_path: params.passes_fins_to_engine,
-        };
         Direction::BOTH
             .into_iter()
             .for_each(|direction| entry.set_direction_state(direction, &directions[direction]));
-        entry.open_for_flow(&flow, &forwarding);
+        entry.open_for_flow(&flow, params, self.shard_index, self.valid_entry_generation);
         if !was_offloaded {
             if !memory.add_to_index(&flow, self.first_entry_number + slot.0) {
                 entry.close(0);
@@ -390,7 +379,7 @@ impl FastPathShard {
             self.now_ms.wrapping_sub(entry.direction_state(direction).last_seen_ms) as i32
                 > RELEARN_WINDOW_BOUNDS_AFTER_MS
         };
-        if is_idle(Direction::Original) || is_idle(Direction::Reply) {
+        if !entry.is_one_sided_tcp() && (is_idle(Direction::Original) || is_idle(Direction::Reply)) {
             Direction::BOTH
                 .into_iter()
                 .for_each(|direction| entry.set_direction_state(direction, &directions[direction]));
@@ -453,21 +442,18 @@ impl FastPathShard {
     }
 
     fn add_to_traffic_totals(&mut self, entry: FastPathEntry, update: &FastPathSessionUpdate) {
-        let ingress_ports = entry.ingress_ports();
+        self.one_sided_segments += update.one_sided_segments;
         for direction in Direction::BOTH {
             let (packets, bytes) =
                 (update.packet_deltas_by_direction[direction], update.byte_deltas_by_direction[direction]);
             self.forwarded_packets_since_take += packets;
             self.forwarded_bytes_since_take += bytes;
-            if let Some(port) =
-                self.traffic_by_port.get_mut(usize::from(ingress_ports[direction]).wrapping_sub(1))
-            {
+            let Some([ingress, egress]) = entry.ports(direction) else { continue };
+            if let Some(port) = self.traffic_by_port.get_mut(usize::from(ingress.0)) {
                 port.rx_packets += packets;
                 port.rx_bytes += bytes;
             }
-            if let Some(port) =
-                self.traffic_by_port.get_mut(usize::from(ingress_ports[direction.opposite()]).wrapping_sub(1))
-            {
+            if let Some(port) = self.traffic_by_port.get_mut(usize::from(egress.0)) {
                 port.tx_packets += packets;
                 port.tx_bytes += bytes;
             }

@@ -1,13 +1,14 @@
 //! The forwarding snapshot: interfaces, routes and neighbours, mirrored from the kernel.
 //!
 //! The node builds the snapshot from netlink. It is immutable and shared by all engines, and an update
-//! replaces it entirely. Each snapshot has a new generation number, so one comparison validates a session's
-//! cached egress.
+//! replaces it. Successive snapshots share the routes and neighbours that have not changed.
 
 mod ecmp;
 mod ipsec;
 mod multicast;
+mod neighbours;
 mod next_hops;
+mod prefix_index;
 mod rules;
 mod snapshot;
 mod source_address;
@@ -15,15 +16,19 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod tunnels;
+mod usage;
 
 pub use ecmp::{PortHashing, select_by_weight};
 pub use ipsec::{IpsecDirection, IpsecPolicies, IpsecPolicy, MaskedPort, PacketTuples};
 pub use multicast::{MulticastRoute, MulticastRoutes, PortSet};
-pub use next_hops::{OfferedHops, RouteScope};
+pub use neighbours::{EgressId, NeighbourTable};
+pub use next_hops::OfferedHops;
+pub use prefix_index::PrefixIndex;
 pub use rules::{RouteKey, RoutingAction, RoutingRule};
-pub use snapshot::{Adjacency, Egress, EgressId, PortInfo, RouteResolution, RouteSnapshot, SnapshotBuilder};
-pub use table::{BackupHop, NextHop, Route, RouteDetails};
+pub use snapshot::{Egress, PortInfo, RouteResolution, RouteSnapshot, SnapshotBuilder, SnapshotChanges};
+pub use table::{BackupHop, NextHop, Route, RouteDetails, RouteEntry, RouteScope, RouteTable};
 pub use tunnels::TunnelInfo;
+pub use usage::RouteUsage;
 
 /// The index of a network interface in the node's configuration. Stable for the lifetime of the process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -1,37 +1,11 @@
 //! Chooses among the next hops that the routing tables offer for a destination.
 
 use super::ecmp::select_by_weight;
-use super::table::{BackupHop, NextHop, Route, RouteMatch};
+use super::table::{BackupHop, NextHop, Route, RouteMatch, RouteScope};
 use super::{PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT, rules};
 use crate::addr::{Addr, Tuple};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
-
-/// How widely a route exposes its packets, from the narrowest scope to the widest.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub enum RouteScope {
-    /// No route is known to have led into the host's zone.
-    #[default]
-    Unknown = 0,
-    Tunnel = 1,
-    Specific = 2,
-    Default = 3,
-}
-
-impl RouteScope {
-    /// All scopes, indexed by discriminant.
-    pub const ALL: [RouteScope; 4] = [Self::Unknown, Self::Tunnel, Self::Specific, Self::Default];
-
-    /// Returns the scope of a route that leaves by the interface `port`.
-    #[inline]
-    pub(super) fn of_route(is_default: bool, port: Option<PortId>) -> RouteScope {
-        match port {
-            Some(TUNNEL_PORT) => RouteScope::Tunnel,
-            _ if is_default => RouteScope::Default,
-            _ => RouteScope::Specific,
-        }
-    }
-}
 
 /// The next hops of all routes for one prefix.
 #[derive(Clone, Copy)]
@@ -48,7 +22,7 @@ impl<'a> OfferedHops<'a> {
         let Route::Via(best) = matched.route else { return None };
         Some(OfferedHops {
             best,
-            backups: matched.details().map_or(&[], |details| &details.backups),
+            backups: matched.details.map_or(&[], |details| &details.backups),
             is_default: matched.is_default(),
         })
     }
@@ -189,7 +163,7 @@ impl RouteSnapshot {
     fn is_uplink(&self, matched: RouteMatch<'_>, hop: &NextHop, dst: Addr) -> bool {
         match hop.port {
             Some(port) => port != TUNNEL_PORT && self.default_route_ports.contains(&(port, dst.is_v4())),
-            None => matched.prefix().is_some_and(|prefix| prefix.prefix_len() == 0),
+            None => matched.prefix_len == 0,
         }
     }
 
@@ -209,9 +183,9 @@ impl RouteSnapshot {
         [public_source, key.src].into_iter().find_map(|src| {
             let key: RouteKey = RouteKey { src, ..*key };
             rules::selected_tables(self.rules_for(&key), &self.tables, key).find_map(|table| {
-                table.covering_routes(src.to_ip(), key.dst.to_ip()).map_while(OfferedHops::of_route).find_map(
-                    |hops| hops.select(hash, is_in_public_subnet).or_else(|| hops.select(hash, is_on_port)),
-                )
+                table.covering_routes(src, key.dst).map_while(OfferedHops::of_route).find_map(|hops| {
+                    hops.select(hash, is_in_public_subnet).or_else(|| hops.select(hash, is_on_port))
+                })
             })
         })
     }

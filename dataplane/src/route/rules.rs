@@ -4,7 +4,6 @@ use super::table::{Route, RouteMatch, RouteTable};
 use super::{PortId, TableId};
 use crate::addr::Addr;
 use ipnet::IpNet;
-use std::net::IpAddr;
 
 /// The packet fields that a route lookup depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,9 +69,11 @@ impl RoutingRule {
         }
     }
 
-    fn match_packet(&self, src: IpAddr, dst: IpAddr, input: Option<PortId>) -> RuleMatch {
-        let known_selectors_match = self.from.contains(&src)
-            && self.to.contains(&dst)
+    #[inline]
+    fn match_packet(&self, src: Addr, dst: Addr, input: Option<PortId>) -> RuleMatch {
+        let contains = |net: &IpNet, host: Addr| net.prefix_len() == 0 || net.contains(&host.to_ip());
+        let known_selectors_match = contains(&self.from, src)
+            && contains(&self.to, dst)
             && (self.ingress_port.is_none() || self.ingress_port == input);
         match (known_selectors_match, self.unsupported_selector_id) {
             (true, Some(_)) => RuleMatch::Unknown,
@@ -83,11 +84,12 @@ impl RoutingRule {
 
     /// Applies the rule's action. Returns `None` if the search continues with the next rule, and `Some(None)`
     /// if it ends without a route.
+    #[inline(always)]
     fn apply_action<'a>(
         &'a self,
         tables: &'a [RouteTable],
-        src: IpAddr,
-        dst: IpAddr,
+        src: Addr,
+        dst: Addr,
     ) -> Option<Option<RouteMatch<'a>>> {
         let (table, suppress_prefix_len) = match &self.action {
             RoutingAction::Lookup { table, suppress_prefix_len } => (table, *suppress_prefix_len),
@@ -95,7 +97,7 @@ impl RoutingRule {
             RoutingAction::NoRoute => return Some(None),
         };
         let matched: RouteMatch<'a> = tables.get(usize::from(table.0))?.longest_prefix_match(src, dst)?;
-        let is_suppressed = |limit: u8| matched.prefix().is_some_and(|prefix| prefix.prefix_len() <= limit);
+        let is_suppressed = |limit: u8| matched.prefix_len <= limit;
         match matched.route {
             Route::Throw => None,
             Route::Via(_) if suppress_prefix_len.is_some_and(is_suppressed) => None,
@@ -104,10 +106,31 @@ impl RoutingRule {
     }
 }
 
-/// Returns the route that the rules select for a packet, or `None` if there is no route. If the result
-/// depends on a selector that the dataplane cannot evaluate, all possible outcomes must agree. Otherwise,
-/// returns `Route::Unsupported`.
+/// Returns the route that the rules select for a packet, or `None` if there is no route.
+#[inline(always)]
 pub(super) fn find_route<'a>(
+    rules: &'a [RoutingRule],
+    tables: &'a [RouteTable],
+    key: &RouteKey,
+) -> Option<RouteMatch<'a>> {
+    for (index, rule) in rules.iter().enumerate() {
+        match rule.match_packet(key.src, key.dst, key.ingress_port) {
+            RuleMatch::No => {}
+            RuleMatch::Yes => {
+                if let Some(outcome) = rule.apply_action(tables, key.src, key.dst) {
+                    return outcome;
+                }
+            }
+            RuleMatch::Unknown => return find_route_for_all_outcomes(&rules[index..], tables, key),
+        }
+    }
+    None
+}
+
+/// Like `find_route`, for rules with selectors that the dataplane cannot evaluate. Returns `Route::Unsupported`
+/// unless all possible outcomes agree.
+#[cold]
+fn find_route_for_all_outcomes<'a>(
     rules: &'a [RoutingRule],
     tables: &'a [RouteTable],
     key: &RouteKey,
@@ -115,7 +138,7 @@ pub(super) fn find_route<'a>(
     static UNSUPPORTED_ROUTE: Route = Route::Unsupported;
     let unsupported = || Some(RouteMatch::outside_tables(&UNSUPPORTED_ROUTE));
     let route_of = |outcome: Option<RouteMatch<'a>>| outcome.map(|matched| matched.route);
-    let (src, dst) = (key.src.to_ip(), key.dst.to_ip());
+    let (src, dst) = (key.src, key.dst);
     let (mut found, mut possible_outcome, mut decided_selectors) = (None, None, 0u64);
     for rule in rules {
         let rule_match = rule.match_packet(src, dst, key.ingress_port);
@@ -153,9 +176,7 @@ pub(super) fn selected_tables<'a>(
 ) -> impl Iterator<Item = &'a RouteTable> {
     rules
         .iter()
-        .filter(move |rule| {
-            rule.match_packet(key.src.to_ip(), key.dst.to_ip(), key.ingress_port) == RuleMatch::Yes
-        })
+        .filter(move |rule| rule.match_packet(key.src, key.dst, key.ingress_port) == RuleMatch::Yes)
         .map_while(|rule| match rule.action {
             RoutingAction::Lookup { table, .. } => Some(table),
             RoutingAction::Reject(_) | RoutingAction::NoRoute => None,

@@ -50,6 +50,10 @@ impl RouteSnapshot {
             .any(|subnet| subnet.contains(&first.to_ip()) && subnet.contains(&second.to_ip()))
     }
 
+    pub fn has_ipv4_address(&self, port: PortId) -> bool {
+        self.subnets(port).iter().any(|subnet| subnet.addr().is_ipv4())
+    }
+
     fn subnets(&self, port: PortId) -> &[IpNet] {
         self.source_addresses_by_port.get(usize::from(port.0)).map_or(&[], Vec::as_slice)
     }
@@ -57,7 +61,7 @@ impl RouteSnapshot {
     /// Returns the `src` of the route that leads to `key.dst` through the given next hop.
     fn preferred_source(&self, key: &RouteKey, port: PortId, next_hop: Addr) -> Option<Addr> {
         let matched: RouteMatch<'_> = self.match_route(key)?;
-        let details: &RouteDetails = matched.details()?;
+        let details: &RouteDetails = matched.details?;
         let is_taken = |hop: &NextHop| hop.port == Some(port) && hop.gateway.unwrap_or(key.dst) == next_hop;
         match matched.route {
             Route::Via(hops) if hops.iter().any(is_taken) => details.preferred_source,

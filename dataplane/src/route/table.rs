@@ -1,11 +1,10 @@
 //! Routes and longest-prefix-match lookup in a single routing table.
 
-use super::PortId;
+use super::{PortId, PrefixIndex, TUNNEL_PORT};
 use crate::addr::Addr;
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use prefix_trie::PrefixMap;
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use ipnet::{IpNet, Ipv6Net};
+use std::net::Ipv6Addr;
+use std::sync::Arc;
 
 /// Prefixes up to this length serve as default routes, as `128.0.0.0/1` and `2000::/3` do.
 const DEFAULT_PREFIX_LEN_MAX: u8 = 3;
@@ -63,100 +62,217 @@ pub struct BackupHop {
     pub preferred_source: Option<Addr>,
 }
 
-/// A destination prefix, and the source prefix if the route is source-specific.
-type RoutePrefixes = (IpNet, Option<Ipv6Net>);
+/// Everything that a table has for a prefix. Prefixes with the same routes share one entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RouteEntry {
+    pub route: Route,
+    /// Has several items only if the route is source-specific.
+    pub details: Vec<RouteDetails>,
+}
+
+impl RouteEntry {
+    /// Stands for routes that a lookup skips, for example because their next hops are dead.
+    pub const SKIPPED: RouteEntry = RouteEntry { route: Route::BySource(Vec::new()), details: Vec::new() };
+
+    /// Calls `visit` for the next hops of all metrics and source prefixes.
+    pub(super) fn for_each_hop(&self, mut visit: impl FnMut(&NextHop)) {
+        let mut visit_route = |route: &Route| {
+            if let Route::Via(hops) = route {
+                hops.iter().for_each(&mut visit)
+            }
+        };
+        match &self.route {
+            Route::BySource(routes) => routes.iter().for_each(|(_, route)| visit_route(route)),
+            route => visit_route(route),
+        }
+        self.details.iter().flat_map(|it| &it.backups).for_each(|backup| visit(&backup.hop));
+    }
+}
+
+/// How widely a route exposes its packets, from the narrowest scope to the widest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum RouteScope {
+    /// No route is known to have led into the host's zone.
+    #[default]
+    Unknown = 0,
+    Tunnel = 1,
+    Specific = 2,
+    Default = 3,
+}
+
+impl RouteScope {
+    /// All scopes, indexed by discriminant.
+    pub const ALL: [RouteScope; 4] = [Self::Unknown, Self::Tunnel, Self::Specific, Self::Default];
+
+    /// Returns the scope of a route that leaves by the interface `port`.
+    #[inline]
+    pub(super) fn of_route(is_default: bool, port: Option<PortId>) -> RouteScope {
+        match port {
+            Some(TUNNEL_PORT) => RouteScope::Tunnel,
+            _ if is_default => RouteScope::Default,
+            _ => RouteScope::Specific,
+        }
+    }
+}
 
 /// The result of a route lookup.
 #[derive(Clone, Copy)]
 pub(super) struct RouteMatch<'a> {
     pub(super) route: &'a Route,
-    /// Where the route is stored, or `None` if a routing rule supplied it.
-    location: Option<(&'a RouteTable, RoutePrefixes)>,
+    pub(super) details: Option<&'a RouteDetails>,
+    /// `u8::MAX` if a routing rule supplied the route.
+    pub(super) prefix_len: u8,
 }
 
 impl<'a> RouteMatch<'a> {
     pub(super) fn outside_tables(route: &'a Route) -> RouteMatch<'a> {
-        RouteMatch { route, location: None }
-    }
-
-    pub(super) fn prefix(&self) -> Option<IpNet> {
-        self.location.map(|(_, (prefix, _))| prefix)
+        RouteMatch { route, details: None, prefix_len: u8::MAX }
     }
 
     #[inline]
     pub(super) fn is_default(&self) -> bool {
-        self.prefix().is_some_and(|prefix| prefix.prefix_len() <= DEFAULT_PREFIX_LEN_MAX)
-    }
-
-    pub(super) fn details(&self) -> Option<&'a RouteDetails> {
-        let (table, prefixes): (&RouteTable, RoutePrefixes) = self.location?;
-        table.details.get(&prefixes)
+        self.prefix_len <= DEFAULT_PREFIX_LEN_MAX
     }
 }
 
-/// A routing table for IPv4 and IPv6.
+/// A routing table for IPv4 and IPv6. Clones share their memory.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RouteTable {
-    v4: PrefixMap<Ipv4Net, Route>,
-    v6: PrefixMap<Ipv6Net, Route>,
-    details: BTreeMap<RoutePrefixes, RouteDetails>,
+pub struct RouteTable {
+    /// Maps each prefix to a position in `entries`. Unused positions hold `None`.
+    prefixes: PrefixIndex,
+    entries: Arc<Vec<Option<RouteEntry>>>,
+    len: usize,
 }
 
 impl RouteTable {
-    pub(super) fn insert(&mut self, prefix: IpNet, route: Route) {
-        match prefix {
-            IpNet::V4(p) => drop(self.v4.insert(p.trunc(), route)),
-            IpNet::V6(p) => drop(self.v6.insert(p.trunc(), route)),
+    /// `len` is the number of prefixes whose entry is not [`RouteEntry::SKIPPED`].
+    pub fn new(prefixes: PrefixIndex, entries: Vec<Option<RouteEntry>>, len: usize) -> RouteTable {
+        RouteTable { prefixes, entries: Arc::new(entries), len }
+    }
+
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub fn get(&self, prefix: &IpNet) -> Option<&Route> {
+        self.entry(prefix).map(|entry| &entry.route)
+    }
+
+    pub fn contains_key(&self, prefix: &IpNet) -> bool {
+        self.entry(prefix).is_some()
+    }
+
+    pub fn details(&self, prefix: &IpNet) -> &[RouteDetails] {
+        self.entry(prefix).map_or(&[], |entry| &entry.details)
+    }
+
+    pub fn prefixes(&self) -> Vec<IpNet> {
+        let mut prefixes: Vec<IpNet> = Vec::new();
+        self.prefixes.any_unshared(None, |prefix, position| {
+            prefixes.extend(self.entry_at(position).map(|_| prefix));
+            prefixes.len() == self.len
+        });
+        prefixes
+    }
+
+    /// Sets the best route of a prefix.
+    pub fn insert(&mut self, prefix: IpNet, route: Route) {
+        self.set_entry(prefix, RouteEntry { route, details: self.details(&prefix).to_vec() });
+    }
+
+    /// Sets the details of a route that is in the table.
+    pub fn insert_details(&mut self, prefix: IpNet, details: RouteDetails) {
+        let Some(mut entry) = self.entry(&prefix).cloned() else { return };
+        entry.details.retain(|other| other.source_prefix != details.source_prefix);
+        entry.details.push(details);
+        self.set_entry(prefix, entry);
+    }
+
+    fn set_entry(&mut self, prefix: IpNet, entry: RouteEntry) {
+        self.len += usize::from(!self.contains_key(&prefix));
+        if self.entries.last().is_none_or(|last| last.as_ref() != Some(&entry)) {
+            Arc::make_mut(&mut self.entries).push(Some(entry));
         }
+        self.prefixes.set(&prefix, Some(self.entries.len() as u32 - 1));
     }
 
-    pub(super) fn insert_details(&mut self, prefix: IpNet, details: RouteDetails) {
-        self.details.insert((prefix.trunc(), details.source_prefix.and_then(specific_source)), details);
+    pub(super) fn entry(&self, prefix: &IpNet) -> Option<&RouteEntry> {
+        self.entry_at(self.prefixes.get(prefix)?)
     }
 
-    /// Returns the route of the longest prefix that matches `dst` and has a route for `src`.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &RouteEntry> {
+        self.entries.iter().flatten()
+    }
+
     #[inline]
-    pub(super) fn longest_prefix_match(&self, src: IpAddr, dst: IpAddr) -> Option<RouteMatch<'_>> {
-        self.longest_prefix_containing(src, dst.into())
+    fn entry_at(&self, position: u32) -> Option<&RouteEntry> {
+        self.entries
+            .get(position as usize)?
+            .as_ref()
+            .filter(|it| !matches!(&it.route, Route::BySource(routes) if routes.is_empty()))
     }
 
-    /// Returns the routes of all prefixes that match `dst` and have a route for `src`, longest prefix first.
-    pub(super) fn covering_routes(&self, src: IpAddr, dst: IpAddr) -> impl Iterator<Item = RouteMatch<'_>> {
-        let mut previous: Option<IpNet> = None;
-        std::iter::from_fn(move || {
-            let search_prefix: IpNet = previous.map_or(Some(dst.into()), |prefix| prefix.supernet())?;
-            let matched: RouteMatch<'_> = self.longest_prefix_containing(src, search_prefix)?;
-            previous = matched.prefix();
-            Some(matched)
+    /// Returns true if `matters` is true for a prefix whose routes differ between the tables, or if more than
+    /// `budget` prefixes would have to be compared.
+    pub(super) fn differs_where(
+        &self,
+        other: &RouteTable,
+        mut budget: usize,
+        mut matters: impl FnMut(IpNet) -> bool,
+    ) -> bool {
+        let have_same_positions: bool = Arc::ptr_eq(&self.entries, &other.entries)
+            || self.entries.iter().zip(&*other.entries).all(|(a, b)| a.is_none() || b.is_none() || a == b);
+        [(self, other), (other, self)].into_iter().any(|(a, b)| {
+            a.prefixes.any_unshared(have_same_positions.then_some(&b.prefixes), |prefix, position| {
+                budget -= 1;
+                budget == 0 || a.entry_at(position) != b.entry(&prefix) && matters(prefix)
+            })
         })
     }
 
-    #[inline]
-    fn longest_prefix_containing(&self, src: IpAddr, search_prefix: IpNet) -> Option<RouteMatch<'_>> {
-        let found = |prefixes: RoutePrefixes, route| RouteMatch { route, location: Some((self, prefixes)) };
-        let mut search_prefix: Ipv6Net = match search_prefix {
-            IpNet::V4(net) => {
-                return self
-                    .v4
-                    .get_lpm(&net)
-                    .map(|(prefix, route)| found((IpNet::V4(prefix.trunc()), None), route));
-            }
-            IpNet::V6(net) => net,
-        };
+    /// Returns the route of the longest prefix that matches `dst` and has a route for `src`.
+    #[inline(always)]
+    pub(super) fn longest_prefix_match(&self, src: Addr, dst: Addr) -> Option<RouteMatch<'_>> {
+        self.longest_match_up_to(src, dst, u8::MAX)
+    }
+
+    /// Returns the routes of all prefixes that match `dst` and have a route for `src`, longest prefix first.
+    pub(super) fn covering_routes(&self, src: Addr, dst: Addr) -> impl Iterator<Item = RouteMatch<'_>> {
+        let mut previous_len: u8 = u8::MAX;
+        std::iter::from_fn(move || {
+            self.longest_match_up_to(src, dst, previous_len.checked_sub(1)?)
+                .inspect(|it| previous_len = it.prefix_len)
+        })
+    }
+
+    #[inline(always)]
+    fn longest_match_up_to(&self, src: Addr, dst: Addr, mut len_max: u8) -> Option<RouteMatch<'_>> {
         loop {
-            let (prefix, route) = self.v6.get_lpm(&search_prefix)?;
-            let destination: IpNet = IpNet::V6(prefix.trunc());
-            let Route::BySource(routes) = route else { return Some(found((destination, None), route)) };
-            let matches_source = |net: &Ipv6Net| matches!(src, IpAddr::V6(src) if net.contains(&src));
-            if let Some((source, route)) = routes.iter().find(|(net, _)| matches_source(net)) {
-                return Some(found((destination, specific_source(*source)), route));
+            let (prefix_len, position): (u8, u32) = self.prefixes.longest_match(dst, len_max)?;
+            if let Some(RouteEntry { route, details }) = self.entry_at(position) {
+                let Route::BySource(routes) = route else {
+                    return Some(RouteMatch { route, details: details.first(), prefix_len });
+                };
+                let matches_source =
+                    |net: &Ipv6Net| !src.is_v4() && net.contains(&Ipv6Addr::from_bits(src.0));
+                if let Some((source, route)) = routes.iter().find(|(net, _)| matches_source(net)) {
+                    let details = details.iter().find(|it| it.source_prefix.unwrap_or_default() == *source);
+                    return Some(RouteMatch { route, details, prefix_len });
+                }
             }
-            search_prefix = prefix.supernet()?;
+            len_max = prefix_len.checked_sub(1)?;
         }
     }
 }
 
-/// Returns `None` for the source prefix that matches every address.
-fn specific_source(source: Ipv6Net) -> Option<Ipv6Net> {
-    (source.prefix_len() > 0).then(|| source.trunc())
+impl PartialEq for RouteTable {
+    fn eq(&self, other: &RouteTable) -> bool {
+        self.len == other.len && !self.differs_where(other, usize::MAX, |_| true)
+    }
 }
+
+impl Eq for RouteTable {}

@@ -23,7 +23,7 @@ pub use learn::UnverifiedSegments;
 pub use observe::{ConnectionTracker, TrackingResult};
 pub use peer_state::{PeerTcpState, merge_peer_state};
 pub use reset::rst_seq_and_ack;
-pub use window::{RELEARN_WINDOW_BOUNDS_AFTER_MS, max_fastpath_seq_lag};
+pub use window::{RELEARN_WINDOW_BOUNDS_AFTER_MS, are_window_bounds_stale, max_fastpath_seq_lag};
 
 use super::record::DirectionState;
 use super::{Direction, State};
@@ -77,6 +77,14 @@ fn seq_max_ignoring_zero(a: u32, b: u32) -> u32 {
 fn mark_syn_if_acknowledged(other: &mut DirectionState, tcp: &TcpHeaderFields) {
     if !other.has_flags(track_flag::SYN_ACKED) && acknowledges_syn_of(other, tcp) {
         other.tcp_tracking_flags |= track_flag::SYN_ACKED;
+    }
+}
+
+/// Call this when the initiator has sent an ACK. If the replies bypass the firewall, the connection then continues as
+/// if it had been picked up midstream, and no longer counts as an unfinished handshake.
+pub fn end_one_sided_handshake([original, reply]: &mut [DirectionState; 2]) {
+    if reply.has_no_tracked_segment() {
+        original.tcp_tracking_flags |= track_flag::PICKED_UP_MIDSTREAM;
     }
 }
 

@@ -56,7 +56,7 @@ pub struct HotLine {
     pub last_seen_ms: u32,
     /// Cached egress handle of each direction. Opaque to the table.
     pub egress_ids: [u32; 2],
-    /// Generation of the route snapshot for which `egress_ids` is valid. Opaque to the table.
+    /// The engine's egress generation for which `egress_ids` is valid. Opaque to the table.
     pub egress_route_generation: u32,
     /// The policy that last permitted the session. Opaque to the table.
     pub policy_stamp: PolicyActivationStamp,

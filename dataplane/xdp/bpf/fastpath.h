@@ -5,15 +5,17 @@
 // slow path to the engine.
 #include "fastpath_memory.h"
 #include "fastpath_tcp.h"
+#include "fastpath_tunnel.h"
 #include "fastpath_vlan.h"
 
 // The parsed headers of a packet that may be eligible for the fast path.
 struct parsed_packet {
 	struct ip_address src, dst;
-	// Lengths in bytes of the IP packet and of its TCP or UDP part.
+	// Lengths in bytes of the IP packet and of its payload.
 	__u32 length, l4_length;
 	// Checksum of the pseudo-header.
 	__u32 pseudo_sum;
+	// The destination port is 0 only for ESP and GRE.
 	__be16 src_port, dst_port;
 	__u8 protocol;
 	// The addresses and ports after NAT, in header byte order. Zero if the session has no NAT.
@@ -133,10 +135,12 @@ static __always_inline __s32 verify_checksum(struct xdp_md *ctx, void *l4, void 
 {
 	__s64 sum;
 
-	// No checksum (RFC 768), which tunnels also use over IPv6 (RFC 6935). The inner packet's checksum may still
-	// be partial, which only the engine checks.
-	if (!found && pkt->protocol == IPPROTO_UDP)
-		return partial ? -1 : 0;
+	// UDP may have no checksum (RFC 768), which tunnels also use over IPv6 (RFC 6935).
+	if (!pkt->dst_port || (!found && pkt->protocol == IPPROTO_UDP)) {
+		__u32 offset = sizeof(struct ethhdr) + pkt->tag_len + pkt->length - pkt->l4_length;
+
+		return is_ordinary_tunnel_packet(ctx, pkt->protocol, offset, pkt->l4_length, partial) ? 0 : -1;
+	}
 	sum = sum_l4(ctx, l4, end, pkt);
 	if (sum < 0)
 		return -1;
@@ -155,7 +159,7 @@ static __always_inline int match_direction(const struct fastpath_entry *entry, s
 	__u64 nat_addresses = entry->src.high;
 	__u32 ports = entry->dst.high;
 
-	if (!entry_has_nat(entry)) {
+	if (!(entry_flags(entry) & NAT_FLAG)) {
 		if (!tuple_differs(entry, &pkt->src, &pkt->dst, pkt->src_port, pkt->dst_port))
 			return 0;
 		return tuple_differs(entry, &pkt->dst, &pkt->src, pkt->dst_port, pkt->src_port) ? -1 : 1;
@@ -224,6 +228,7 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	__s32 full_checksum;
 	int direction;
 	struct direction_state *own, *other;
+	const struct next_hop *hop;
 	struct shard_control *shard;
 	__be16 *checksum;
 	const union port_link *link;
@@ -239,9 +244,10 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	shard = bpf_map_lookup_elem(&express_shards, &number);
 	if (!shard || entry->generation != shard->generation || shard->lease_ns < bpf_ktime_get_coarse_ns())
 		return 0;
-	out = entry->ingress_ports[!dir];
+	hop = dir ? &entry->next_hops[1] : &entry->next_hops[0];
+	out = hop->port;
 	link = bpf_map_lookup_elem(&express_macs, &out);
-	if (entry->ingress_ports[dir] != pkt->ingress_port || !link || pkt->length > entry_mtu(entry))
+	if (entry->ingress_ports[dir] != pkt->ingress_port || !link)
 		return 0;
 	// Read the word once, so that a packet does not leave untagged if the daemon clears the word meanwhile.
 	egress.word = *(volatile __u64 *)&link->word;
@@ -251,29 +257,29 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	own = dir ? &entry->directions[1] : &entry->directions[0];
 	other = dir ? &entry->directions[0] : &entry->directions[1];
 	idle = now_ms - serial_max(own->last_seen_ms, other->last_seen_ms);
-	if ((__s32)idle > 0 && idle > entry->idle_timeout_ms)
+	if (((__s32)idle > 0 && idle > entry->idle_timeout_ms) || pkt->length > own->mtu)
 		return 0;
 
 	checksum = l4 + (pkt->protocol == IPPROTO_TCP ? 16 : 6);
 	if (!in_bounds(checksum, sizeof(*checksum), end))
 		return 0;
-	full_checksum = verify_checksum(ctx, l4, end, pkt, *checksum, entry_allows_partial_checksum(entry, dir));
+	full_checksum = verify_checksum(ctx, l4, end, pkt, *checksum, hop->packed & PARTIAL_CHECKSUM_FLAG);
 	if (full_checksum < 0)
 		return 0;
 	if (pkt->protocol == IPPROTO_TCP)
-		tracked = track_tcp(l4, end, pkt->l4_length, own, other, entry_window_scale(entry, dir),
-				    entry_passes_fins_to_engine(entry), now_ms);
+		tracked = track_tcp(l4, end, pkt->l4_length, own, other, hop->packed & WINDOW_SCALE_MASK,
+				    entry_flags(entry), now_ms);
 	if (tracked == SLOW_PATH)
 		return 0;
 	if (full_checksum)
 		*checksum = full_checksum;
-	if (pkt->nat_src)
+	if (pkt->nat_ports)
 		update_l4_checksum(checksum, pkt);
 	own->last_seen_ms = now_ms;
 	__sync_fetch_and_add(&own->traffic, (1ULL << PACKET_COUNT_SHIFT) + pkt->length);
 	if (tracked == PHASE_CHANGED)
 		mark_entry_dirty(pkt->entry_index + shard->marks_offset);
-	__builtin_memcpy(eth->h_dest, dir ? entry->next_hops[1].mac : entry->next_hops[0].mac, ETH_ALEN);
+	__builtin_memcpy(eth->h_dest, hop->mac, ETH_ALEN);
 	__builtin_memcpy(eth->h_source, egress.mac, ETH_ALEN);
 	pkt->egress_vlan = link_vlan(&egress);
 	slot = out * EGRESS_DEVICES_MAX;
@@ -330,7 +336,8 @@ static __always_inline void rewrite_ipv4(struct iphdr *ip, struct udphdr *ports,
 		ip->check = ~fold((__u16)~ip->check + nat_address_delta(pkt));
 		ip->saddr = pkt->nat_src;
 		ip->daddr = pkt->nat_dst;
-		*(__be32 *)ports = pkt->nat_ports;
+		if (pkt->nat_ports)
+			*(__be32 *)ports = pkt->nat_ports;
 	}
 }
 
@@ -366,8 +373,7 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	if (v4 ? !parse_ipv4(ip, end, &pkt) : *ethertype != bpf_htons(ETH_P_IPV6) ||
 	    !parse_ipv6((void *)ip, end, &pkt))
 		return 0;
-	if ((pkt.protocol != IPPROTO_TCP && pkt.protocol != IPPROTO_UDP) ||
-	    sizeof(*eth) + pkt.tag_len + pkt.length > frame || pkt.l4_length < sizeof(*ports))
+	if (sizeof(*eth) + pkt.tag_len + pkt.length > frame || pkt.l4_length < sizeof(*ports))
 		return 0;
 	// Multi-buffer frames take the slow path. The check above has caught those whose packet continues in another
 	// buffer, but not those that only have more padding there.
@@ -378,8 +384,14 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	ports = (void *)ip + (pkt.length - pkt.l4_length & 0x3f);
 	if (!in_bounds(ports, sizeof(*ports), end))
 		return 0;
-	pkt.src_port = ports->source;
-	pkt.dst_port = ports->dest;
+	if (pkt.protocol == IPPROTO_TCP || pkt.protocol == IPPROTO_UDP) {
+		pkt.src_port = ports->source;
+		pkt.dst_port = ports->dest;
+		if (!pkt.dst_port)
+			return 0;
+	} else if (pkt.protocol != IPPROTO_ESP && pkt.protocol != IPPROTO_GRE) {
+		return 0;
+	}
 	if (pkt.protocol == IPPROTO_UDP && bpf_ntohs(ports->len) != pkt.l4_length)
 		return 0;
 	pkt.pseudo_sum = fold((__u64)pkt.pseudo_sum + bpf_htons(pkt.protocol) + bpf_htons(pkt.l4_length));

@@ -10,9 +10,13 @@
 #define EGRESS_DEVICES_MAX 16
 // Layout of `direction_state.traffic`: the packet count starts at this bit, and the byte count is below it.
 #define PACKET_COUNT_SHIFT 38
-// Flags in `next_hops[1].packed` of an entry.
-#define NAT_FLAG 0x0400
-#define FINS_TO_ENGINE_FLAG 0x0800
+// Bits of `next_hop.packed`.
+#define WINDOW_SCALE_MASK 0x0f
+#define PARTIAL_CHECKSUM_FLAG 0x10
+// These apply to the whole entry, and are stored with the original direction's next hop.
+#define NAT_FLAG 0x20
+#define FINS_TO_ENGINE_FLAG 0x40
+#define ONE_SIDED_FLAG 0x80
 // Bits of `direction_state.phase`. They must match `phase` in dataplane/src/session/tcp/fastpath.rs.
 #define HANDSHAKE_ACK_PENDING 1
 #define SENT_FIN 2
@@ -29,7 +33,15 @@ struct direction_state {
 	__u32 last_seen_ms;
 	__u32 next_seq, ack, window_edge, max_window;
 	// Progress of this direction in opening or closing the connection, or 0 while it is established.
-	__u32 phase;
+	__u16 phase;
+	__u16 mtu;
+};
+
+struct next_hop {
+	__u8 mac[ETH_ALEN];
+	// The egress interface's port id + 1.
+	__u8 port;
+	__u8 packed;
 };
 
 // The fast-path entry of one session. An IPv4 address uses only `low`. For a NAT session, `src.high` holds
@@ -38,45 +50,18 @@ struct fastpath_entry {
 	struct ip_address src, dst;
 	__be16 src_port, dst_port;
 	__u8 protocol, shard;
+	// The port id + 1 on which each direction arrives, or 0 if the direction is not offloaded.
 	__u8 ingress_ports[2];
 	__u32 generation, idle_timeout_ms;
-	struct {
-		__u8 mac[ETH_ALEN];
-		// Packed to keep the entry within two cache lines. Read it through the accessors below.
-		// - next_hops[0]: the MTU for both directions.
-		// - next_hops[1]: bits 0-3 and 4-7: TCP window scale, original and reply; bits 8-9: partial checksums
-		//   allowed, per direction; bit 10: NAT_FLAG; bit 11: FINS_TO_ENGINE_FLAG.
-		__u16 packed;
-	} next_hops[2];
+	struct next_hop next_hops[2];
 	struct direction_state directions[2];
 };
 
 _Static_assert(sizeof(struct fastpath_entry) == 128, "two cache lines");
 
-static __always_inline __u32 entry_mtu(const struct fastpath_entry *entry)
+static __always_inline __u32 entry_flags(const struct fastpath_entry *entry)
 {
 	return entry->next_hops[0].packed;
-}
-
-static __always_inline __u32 entry_window_scale(const struct fastpath_entry *entry, __u32 direction)
-{
-	return entry->next_hops[1].packed >> 4 * direction & 15;
-}
-
-static __always_inline __u32 entry_allows_partial_checksum(const struct fastpath_entry *entry, __u32 direction)
-{
-	return entry->next_hops[1].packed >> (8 + direction) & 1;
-}
-
-static __always_inline __u32 entry_has_nat(const struct fastpath_entry *entry)
-{
-	return entry->next_hops[1].packed & NAT_FLAG;
-}
-
-// Returns nonzero if FINs must take the slow path.
-static __always_inline __u32 entry_passes_fins_to_engine(const struct fastpath_entry *entry)
-{
-	return entry->next_hops[1].packed & FINS_TO_ENGINE_FLAG;
 }
 
 struct shard_control {

@@ -11,6 +11,8 @@
 #define MAX_SEQ_LAG (1 << 30)
 // NOP, NOP, timestamps: the option layout of ordinary segments (RFC 7323 appendix A).
 #define TIMESTAMP_OPTIONS bpf_htonl(0x0101080a)
+// NOP, NOP and the kind of the SACK option, without its length.
+#define SACK_OPTIONS 0x01010500
 #define FLAG_FIN 0x01
 #define FLAG_PSH 0x08
 #define FLAG_ACK 0x10
@@ -62,47 +64,65 @@ static __always_inline int next_phase(const struct direction_state *own, const s
 	return phase;
 }
 
+// Returns true if the options are timestamps, SACK blocks, both in that order, or absent.
+static __always_inline int has_ordinary_options(const struct tcphdr *tcp, void *end)
+{
+	__be32 *option = (void *)(tcp + 1);
+	__s32 left = tcp->doff * 4 - sizeof(*tcp);
+
+	if (left >= 12 && in_bounds(option, 4, end) && *option == TIMESTAMP_OPTIONS) {
+		option += 3;
+		left -= 12;
+	}
+	if (!left)
+		return 1;
+	return left >= 12 && (left & 7) == 4 && in_bounds(option, 4, end) && *option == bpf_htonl(SACK_OPTIONS + left - 2);
+}
+
+static __always_inline int is_near(__u32 number, __u32 known, __u32 window)
+{
+	__u32 lag = max_seq_lag(window);
+
+	return number - known + lag <= 2 * lag;
+}
+
 // The result of `track_tcp`. PHASE_CHANGED means that the segment was accepted and changed the sender's phase.
 enum track_result { SLOW_PATH, ACCEPTED, PHASE_CHANGED };
 
 // Updates the sender's TCP state (`own`) for a segment of `length` bytes. Returns SLOW_PATH, with nothing
-// changed, if the segment is unusual or outside the window bounds of either direction, or if either direction
-// has been idle for more than RELEARN_AFTER_MS. See `is_in_window` in dataplane/src/session/tcp.
+// changed, if the segment is unusual or outside the bounds. See `is_in_window` in dataplane/src/session/tcp, and
+// `are_seq_and_ack_plausible` for a one-sided entry, whose other direction passes through another node.
 static __always_inline enum track_result track_tcp(struct tcphdr *tcp, void *end, __u32 length,
 						   struct direction_state *own,
 					    const struct direction_state *other, __u32 window_scale,
-					    __u32 fins_to_engine, __u32 now_ms)
+					    __u32 entry_flags, __u32 now_ms)
 {
-	__u32 header_len = sizeof(*tcp), flags, fin, seq, ack, end_seq, window;
+	__u32 header_len, flags, fin, seq, ack, end_seq, window;
 	int phase = 0;
 
 	if (!in_bounds(tcp, sizeof(*tcp), end))
 		return SLOW_PATH;
 	flags = ((__u8 *)tcp)[13];
-	if ((flags & ~(FLAG_PSH | FLAG_FIN)) != FLAG_ACK || now_ms - own->last_seen_ms > RELEARN_AFTER_MS ||
-	    now_ms - other->last_seen_ms > RELEARN_AFTER_MS)
-		return SLOW_PATH;
-	if (tcp->doff == 8) {
-		if (!in_bounds(tcp + 1, 4, end) || *(__be32 *)(tcp + 1) != TIMESTAMP_OPTIONS)
-			return SLOW_PATH;
-		header_len += 12;
-	} else if (tcp->doff != 5) {
-		return SLOW_PATH;
-	}
-	if (length < header_len)
+	header_len = tcp->doff * 4;
+	if ((flags & ~(FLAG_PSH | FLAG_FIN)) != FLAG_ACK || length < header_len || !has_ordinary_options(tcp, end))
 		return SLOW_PATH;
 	fin = flags & FLAG_FIN;
 	seq = bpf_ntohl(tcp->seq);
 	ack = bpf_ntohl(tcp->ack_seq);
 	end_seq = seq + length - header_len + fin;
-	if ((__s32)(other->window_edge - seq) < 0 ||
-	    (__s32)(own->next_seq - end_seq) > max_seq_lag(other->max_window) ||
-	    (__s32)(serial_max(other->next_seq, own->ack) - ack) < 0 ||
-	    (__s32)(other->next_seq - ack) > max_seq_lag(own->max_window))
+	if (entry_flags & ONE_SIDED_FLAG) {
+		if (!is_near(seq, own->next_seq, other->max_window) || !is_near(ack, own->ack, own->max_window))
+			return SLOW_PATH;
+	} else if (now_ms - own->last_seen_ms > RELEARN_AFTER_MS || now_ms - other->last_seen_ms > RELEARN_AFTER_MS ||
+		   (__s32)(other->window_edge - seq) < 0 ||
+		   (__s32)(own->next_seq - end_seq) > max_seq_lag(other->max_window) ||
+		   (__s32)(serial_max(other->next_seq, own->ack) - ack) < 0 ||
+		   (__s32)(other->next_seq - ack) > max_seq_lag(own->max_window)) {
 		return SLOW_PATH;
+	}
 	if (own->phase | other->phase | fin) {
-		phase = fin && fins_to_engine ? -1 : next_phase(own, other, end_seq, ack, fin);
-		if (phase < 0)
+		phase = fin && entry_flags & FINS_TO_ENGINE_FLAG ? -1 : next_phase(own, other, end_seq, ack, fin);
+		if (phase < 0 || (entry_flags & ONE_SIDED_FLAG && phase != own->phase))
 			return SLOW_PATH;
 	}
 	window = (__u32)bpf_ntohs(tcp->window) << window_scale;

@@ -6,10 +6,14 @@
 #[macro_use]
 extern crate tidegate_test_macros;
 
+#[path = "fastpath/asymmetric.rs"]
+mod asymmetric;
 #[path = "fastpath/bonds.rs"]
 mod bonds;
 #[path = "fastpath/connections.rs"]
 mod connections;
+#[path = "fastpath/eligibility.rs"]
+mod eligibility;
 #[allow(dead_code)]
 #[path = "../../../cluster-tests/fuzz/src/tcp/mod.rs"]
 mod tcp;
@@ -25,7 +29,7 @@ use tidegate_dataplane::engine::{
     BATCH_MAX, Engine, EngineConfig, FrameBuffer, SessionFilter, SessionSnapshot, Verdict,
 };
 use tidegate_dataplane::fragment::FragmentConfig;
-use tidegate_dataplane::names::NameRegistry;
+use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route, RouteSnapshot, SnapshotBuilder};
 use tidegate_dataplane::time::Now;
 use tidegate_xdp::fastpath::FastPathMaps;
@@ -265,11 +269,17 @@ fn build_engine_with_config(config: EngineConfig, extra_policy: &str) -> Engine 
     let policy = tidegate_rules::compile(&file, 1, &mut names).unwrap();
     let mut engine = Engine::new(config, Arc::new(RouteSnapshot::empty())).unwrap();
     engine.set_policy(Arc::new(policy));
+    engine
+        .shard_state
+        .set_routes(Arc::new(two_port_routes(["a", "b"].map(|zone| names.find_zone(zone))).build()));
+    engine
+}
+
+fn two_port_routes(zones: [Option<ZoneId>; 2]) -> SnapshotBuilder {
     let mut routes = SnapshotBuilder::new(1);
     for (port, zone, v4_prefix, v6_prefix, accepts_partial_checksums) in
-        [(PORTS[0], "a", "10.1.0", "fd01:", true), (PORTS[1], "b", "10.2.0", "fd02:", false)]
+        [(PORTS[0], zones[0], "10.1.0", "fd01:", true), (PORTS[1], zones[1], "10.2.0", "fd02:", false)]
     {
-        let zone = names.find_zone(zone);
         let (mac, name) = (port_mac(port), "x".into());
         routes.port(PortInfo {
             id: port,
@@ -298,8 +308,7 @@ fn build_engine_with_config(config: EngineConfig, extra_policy: &str) -> Engine 
             );
         }
     }
-    engine.shard_state.set_routes(Arc::new(routes.build()));
-    engine
+    routes
 }
 
 fn parse_address(text: &str) -> Addr {
@@ -337,7 +346,9 @@ struct PacketOptions {
     partial_checksum: bool,
     checksum_override: Option<u16>,
     has_timestamps: bool,
-    has_sack_option: bool,
+    extra_tcp_options: Vec<u8>,
+    /// Replaces the protocol and everything after the IP header.
+    raw_payload: Option<(u8, Vec<u8>)>,
     zero_checksum: bool,
     padding_len: usize,
     is_fragment: bool,
@@ -363,11 +374,9 @@ impl TestFlow {
             let flags = packet_options.tcp_flags.unwrap_or(0x10);
             transport.extend(self.next_seq[sender].to_be_bytes());
             transport.extend(if flags & 0x10 == 0 { 0 } else { self.next_seq[1 - sender] }.to_be_bytes());
-            let tcp_options: &[u8] = match (packet_options.has_timestamps, packet_options.has_sack_option) {
-                (true, _) => &[1, 1, 8, 10, 1, 2, 3, 4, 5, 6, 7, 8],
-                (_, true) => &[1, 1, 5, 10, 1, 2, 3, 4, 5, 6, 7, 8],
-                _ => &[],
-            };
+            let timestamps: &[u8] =
+                if packet_options.has_timestamps { &[1, 1, 8, 10, 1, 2, 3, 4, 5, 6, 7, 8] } else { &[] };
+            let tcp_options = [timestamps, &packet_options.extra_tcp_options].concat();
             transport.extend([(5 + tcp_options.len() as u8 / 4) << 4, flags, 0xf0, 0, 0, 0, 0, 0]);
             transport.extend(tcp_options);
             let seq_len =
@@ -404,6 +413,7 @@ impl TestFlow {
         if !packet_options.zero_checksum {
             transport[checksum_offset..checksum_offset + 2].copy_from_slice(&checksum.to_be_bytes());
         }
+        let (protocol, transport) = packet_options.raw_payload.clone().unwrap_or((protocol, transport));
         let ttl = packet_options.ttl.unwrap_or(64);
         let port = PORTS[sender];
         let mut frame =
@@ -430,6 +440,10 @@ impl TestFlow {
     }
 }
 
+fn sack_option(blocks: u8) -> Vec<u8> {
+    [1, 1, 5, 2 + 8 * blocks].into_iter().chain(2..2 + 8 * blocks).collect()
+}
+
 fn random_packet_options(random: &mut Random) -> PacketOptions {
     let mut packet_options = PacketOptions {
         payload_len: [0, 1, 18, 100, 511, 512, 513, 1400][random.below(8) as usize],
@@ -443,7 +457,7 @@ fn random_packet_options(random: &mut Random) -> PacketOptions {
         1 => packet_options.tcp_flags = Some(0x18),
         2 => packet_options.ttl = Some(random.below(3) as u8),
         3 => packet_options.checksum_override = Some(random.next() as u16),
-        4 => (packet_options.has_timestamps, packet_options.has_sack_option) = (false, true),
+        4 => packet_options.extra_tcp_options = sack_option(1 + random.below(3) as u8),
         5 => packet_options.zero_checksum = true,
         6 => packet_options.is_fragment = true,
         7 => packet_options.foreign_dst_mac = true,

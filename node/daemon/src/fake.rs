@@ -297,7 +297,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
     let initial_update = MirrorUpdate {
         forwarding_state: Arc::default(),
         snapshot: Arc::new(route_snapshot()),
-        stale_neighbours: Arc::default(),
+        stale_neighbours: Default::default(),
     };
     let (update_sender, update_receiver) = watch::channel(initial_update);
     let address_lists = AddressListStore::open(&config.cluster.state_directory).unwrap();

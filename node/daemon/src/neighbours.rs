@@ -114,10 +114,10 @@ impl<'a> NeighbourSharingScope<'a> {
     fn neighbour_entries_to_share(&self, update: &MirrorUpdate) -> Vec<SharedNeighbour> {
         let names: BTreeMap<PortId, &str> =
             self.port_ids_by_name.iter().map(|(name, id)| (*id, *name)).collect();
-        let stale: BTreeSet<&(PortId, Addr)> = update.stale_neighbours.iter().collect();
+
         let to_shared_entry = |(key, mac): (&(PortId, Addr), &Mac)| {
             let (port, address) = ((*names.get(&key.0)?).to_owned(), key.1.to_ip());
-            let is_fresh = !stale.contains(key);
+            let is_fresh = !update.stale_neighbours.contains_key(key);
             (!self.unshared_addresses.contains(&key.1)).then_some(SharedNeighbour {
                 interface: port,
                 address,
@@ -127,7 +127,7 @@ impl<'a> NeighbourSharingScope<'a> {
         };
         let mut entries: Vec<SharedNeighbour> =
             update.forwarding_state.neighbour_macs.iter().filter_map(to_shared_entry).collect();
-        entries.sort_by_key(|it| !it.is_fresh);
+        entries.sort_by_key(|it| (!it.is_fresh, it.address));
         entries.truncate(MAX_NEIGHBOURS_PER_RESPONSE);
         entries
     }
@@ -153,7 +153,7 @@ impl<'a> NeighbourSharingScope<'a> {
                 Some(known) => {
                     *known != mac
                         && (it.is_fresh || !is_active)
-                        && update.stale_neighbours.contains(&(port, address))
+                        && update.stale_neighbours.contains_key(&(port, address))
                 }
             };
             let is_unicast_mac = mac != Mac::default() && mac.0[0] & 1 == 0;
@@ -184,15 +184,20 @@ monitors = [{ neighbour = "10.1.0.9" }]
 
     /// Builds a kernel state with these neighbours, of which the last is stale.
     fn kernel_state_with(hosts: &[(u8, &str, u8)], local_address: &str) -> MirrorUpdate {
-        let neighbour_key = |(port, address, _): &(u8, &str, u8)| (PortId(*port), ip(address));
-        let neighbour_macs =
-            hosts.iter().map(|host| (neighbour_key(host), Mac([2, 0, 0, 0, 0, host.2]))).collect();
+        let table_of = |hosts: &[(u8, &str, u8)]| {
+            let mut table = tidegate_dataplane::route::NeighbourTable::default();
+            hosts.iter().for_each(|(port, address, mac)| {
+                table.set((PortId(*port), ip(address)), Some(Mac([2, 0, 0, 0, 0, *mac])))
+            });
+            table
+        };
+        let neighbour_macs = table_of(hosts);
         let forwarding = ForwardingState {
             neighbour_macs,
             local_addresses: [ip(local_address)].into(),
             ..ForwardingState::default()
         };
-        let stale_neighbours = Arc::new(hosts.last().map(neighbour_key).into_iter().collect());
+        let stale_neighbours = table_of(&hosts[hosts.len().saturating_sub(1)..]);
         MirrorUpdate {
             forwarding_state: Arc::new(forwarding),
             snapshot: Arc::new(RouteSnapshot::empty()),

@@ -24,6 +24,7 @@ pub enum Condition {
     },
     TooManyAddresses(String),
     RoutesNotRead,
+    RoutesBehind,
     RoutesNotTracked {
         error: String,
     },
@@ -221,6 +222,13 @@ impl Condition {
                 CannotForward,
                 "the kernel's current routes have not been read yet",
                 "wait a moment",
+            ),
+            Self::RoutesBehind => own(
+                "routes_behind",
+                Warning,
+                Nothing,
+                "Tidegate is still reading the kernel's routes, and some packets may take outdated routes",
+                "if this lasts for a minute, look for a flapping interface or BGP session",
             ),
             Self::RoutesNotTracked { error } => own(
                 "routes_not_tracked",

@@ -1,16 +1,14 @@
 //! The mirror's netlink connections and event debouncing.
 
-use super::kernel::KernelRule;
-use super::nexthop::{NexthopDumpConnection, NexthopEvents};
-use super::rules;
+use super::kernel::KernelTables;
 use super::xfrm::XfrmConnection;
+use super::{multicast, parse, sysctl};
 use crate::error::MirrorError;
 use futures::TryStreamExt;
 use rtnetlink::packet_core::NetlinkMessage;
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::rule::RuleMessage;
-use rtnetlink::sys::AsyncSocket;
-use rtnetlink::{Handle, IpVersion, MulticastGroup};
+use rtnetlink::sys::{AsyncSocket, SocketAddr, TokioSocket, protocols::NETLINK_ROUTE};
+use rtnetlink::{Handle, MulticastGroup};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,16 +19,15 @@ const DEBOUNCE_QUIET_PERIOD: Duration = Duration::from_millis(2);
 /// Receive buffer of the event socket. An overflow triggers a full reread.
 const EVENT_BUFFER_BYTES: usize = 4 << 20;
 
-const EAFNOSUPPORT: i32 = 97;
-
 /// The mirror's pending work: rereading the kernel's tables, or only publishing an update.
 #[derive(Default)]
 pub(super) struct PendingMirrorRefresh {
     pub(super) first_event_at: Option<Instant>,
     last_event_at: Option<Instant>,
-    pub(super) needs_non_neighbour_tables_reread: bool,
+    pub(super) needs_interfaces_reread: bool,
     pub(super) needs_ipsec_reread: bool,
     pub(super) needs_full_reread: bool,
+    pub(super) needs_route_dump: bool,
 }
 
 impl PendingMirrorRefresh {
@@ -38,14 +35,14 @@ impl PendingMirrorRefresh {
         let now = Instant::now();
         self.first_event_at.get_or_insert(now);
         self.last_event_at = Some(now);
-        self.needs_non_neighbour_tables_reread |= reread_tables;
+        self.needs_interfaces_reread |= reread_tables;
     }
 
     /// Returns when the pending work is due, or `None` if there is none. A table reread waits for the burst
     /// of events to end. Without one, changes are due immediately, because packets may be waiting for a
     /// neighbour.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        if !self.needs_non_neighbour_tables_reread {
+        if !self.needs_interfaces_reread {
             return self.first_event_at;
         }
         Some((self.first_event_at? + DEBOUNCE_MAX_DELAY).min(self.last_event_at? + DEBOUNCE_QUIET_PERIOD))
@@ -54,24 +51,24 @@ impl PendingMirrorRefresh {
 
 pub(super) async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
+        // The timer would round up to the next millisecond.
+        Some(deadline) if deadline <= Instant::now() => {}
         Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
-pub(super) type NetlinkEvents = futures::channel::mpsc::UnboundedReceiver<(
-    NetlinkMessage<RouteNetlinkMessage>,
-    rtnetlink::sys::SocketAddr,
-)>;
+pub(super) type NetlinkEvents =
+    futures::channel::mpsc::UnboundedReceiver<(NetlinkMessage<RouteNetlinkMessage>, SocketAddr)>;
 
 /// The mirror's netlink connections.
 pub(super) struct NetlinkConnections {
-    /// Change notifications for links, addresses, routes, rules and neighbours.
+    /// Change notifications for links, addresses, multicast routes and neighbours.
     pub(super) events: NetlinkEvents,
-    /// Change notifications for nexthop objects and interface settings.
-    pub(super) nexthop_events: NexthopEvents,
+    /// Change notifications for interface settings, which decide whether a next hop without carrier is used.
+    pub(super) setting_events: TokioSocket,
     pub(super) dump_handle: Handle,
-    pub(super) nexthop_dump_connection: NexthopDumpConnection,
+
     pub(super) xfrm: Option<XfrmConnection>,
     _tasks: tokio::task::JoinSet<()>,
 }
@@ -80,17 +77,13 @@ pub(super) struct NetlinkConnections {
 /// is mistaken for a reply. Events queue in memory during the few milliseconds of a dump, and are otherwise
 /// bounded by the socket buffer.
 pub(super) fn open_netlink_connections() -> Result<NetlinkConnections, MirrorError> {
-    const MULTICAST_GROUPS: [MulticastGroup; 10] = [
+    const MULTICAST_GROUPS: [MulticastGroup; 6] = [
         MulticastGroup::Link,
         MulticastGroup::Neigh,
         MulticastGroup::Ipv4Ifaddr,
         MulticastGroup::Ipv6Ifaddr,
-        MulticastGroup::Ipv4Route,
-        MulticastGroup::Ipv6Route,
         MulticastGroup::Ipv4Mroute,
         MulticastGroup::Ipv6Mroute,
-        MulticastGroup::Ipv4Rule,
-        MulticastGroup::Ipv6Rule,
     ];
     let mut tasks = tokio::task::JoinSet::new();
     let (mut connection, _, events) = rtnetlink::new_multicast_connection(&MULTICAST_GROUPS)?;
@@ -98,32 +91,52 @@ pub(super) fn open_netlink_connections() -> Result<NetlinkConnections, MirrorErr
     tasks.spawn(connection);
     let (connection, dump_handle, _) = rtnetlink::new_connection()?;
     tasks.spawn(connection);
-    let (nexthop_dump_connection, nexthop_events) = NexthopDumpConnection::connect(&mut tasks)?;
+    let mut setting_events: TokioSocket = TokioSocket::new(NETLINK_ROUTE)?;
+    setting_events.socket_mut().bind_auto()?;
+    for group in [MulticastGroup::Ipv4Netconf, MulticastGroup::Ipv6Netconf] {
+        setting_events.socket_mut().add_membership(group as u32)?;
+    }
     let xfrm = XfrmConnection::connect(&mut tasks)?;
-    Ok(NetlinkConnections {
-        events,
-        nexthop_events,
-        dump_handle,
-        nexthop_dump_connection,
-        xfrm,
-        _tasks: tasks,
-    })
+    Ok(NetlinkConnections { events, setting_events, dump_handle, xfrm, _tasks: tasks })
 }
 
-/// Reads all routing rules in order, IPv4 first.
-pub(super) async fn read_rules(dump_handle: &Handle) -> Result<Vec<KernelRule>, MirrorError> {
-    let mut kernel_rules = Vec::new();
-    for version in [IpVersion::V4, IpVersion::V6] {
-        let request = dump_handle.rule().get(version.clone());
-        let result: Result<Vec<RuleMessage>, _> = request.execute().try_collect().await;
-        match result {
-            Ok(messages) => kernel_rules.extend(messages.iter().filter_map(rules::parse_rule)),
-            // A kernel without policy routing for this family has a single table.
-            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -EAFNOSUPPORT => {
-                kernel_rules.push(rules::main_table_rule(&version));
-            }
-            Err(error) => return Err(error.into()),
-        }
+impl NetlinkConnections {
+    /// Dumps the links, addresses and multicast routes.
+    pub(super) async fn read_interfaces(&self, kernel: &mut KernelTables) -> Result<(), MirrorError> {
+        let links: Vec<_> = self.dump_handle.link().get().execute().try_collect().await?;
+        kernel.links_by_ifindex = links.iter().map(|it| (it.header.index, parse::parse_link(it))).collect();
+        kernel.bond_members =
+            links.iter().filter_map(|it| Some((it.header.index, parse::parse_bond_member(it)?))).collect();
+        kernel.dead_links = kernel
+            .links_by_ifindex
+            .values()
+            .flat_map(|link| [(link, true), (link, false)])
+            .filter(|(link, is_v4)| sysctl::are_next_hops_dead(link, *is_v4))
+            .map(|(link, is_v4)| (link.ifindex, is_v4))
+            .collect();
+        let addresses: Vec<_> = self.dump_handle.address().get().execute().try_collect().await?;
+        kernel.addresses = addresses.iter().filter_map(parse::parse_address).collect();
+
+        kernel.multicast_routes = multicast::read_routes(&self.dump_handle).await?;
+        Ok(())
     }
-    Ok(kernel_rules)
+
+    pub(super) async fn read_ipsec_policies(&self, kernel: &mut KernelTables) -> Result<(), MirrorError> {
+        if let Some(xfrm) = &self.xfrm {
+            kernel.ipsec_policies = xfrm.dump().await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn read_neighbours(&self, kernel: &mut KernelTables) -> Result<(), MirrorError> {
+        let messages: Vec<_> = self.dump_handle.neighbours().get().execute().try_collect().await?;
+        kernel.neighbours.replace_all(
+            messages
+                .iter()
+                .filter_map(parse::parse_neighbour)
+                .filter_map(|(key, it)| Some((key, it?)))
+                .collect(),
+        );
+        Ok(())
+    }
 }

@@ -1,7 +1,8 @@
 //! Derives the forwarding state from the kernel's tables. These functions are pure.
 
-use super::kernel::{KernelBondMember, KernelLink, KernelTables, LinkAddress, RouteKind};
-use super::routes::{RT_TABLE_LOCAL, RoutingTables, convert_routes};
+use super::kernel::{KernelBondMember, KernelLink, KernelTables, LinkAddress};
+use super::kernel_route::{RT_TABLE_LOCAL, RouteKind};
+use super::routes::{RoutingTables, convert_routes};
 use super::tunnels::TunnelRoutes;
 use super::unreachable::UnreachableRoutes;
 use ipnet::IpNet;
@@ -9,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use tidegate_config::{InterfaceSelector, PartialChecksumsConfig, PortConfig};
-use tidegate_dataplane::addr::{Addr, Mac};
+use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::route::{
-    IpsecPolicies, IpsecPolicy, MulticastRoutes, PortHashing, PortId, PortInfo, RouteSnapshot,
-    SnapshotBuilder, TableId,
+    IpsecPolicies, IpsecPolicy, MulticastRoutes, NeighbourTable, PortHashing, PortId, PortInfo,
+    RouteSnapshot, SnapshotBuilder, TableId,
 };
 
 /// A configured port with its zone resolved to an id.
@@ -55,8 +56,8 @@ pub struct ForwardingState {
     pub local_addresses: BTreeSet<Addr>,
     /// The candidate source addresses of each port for NAT and ICMP errors, most preferred first.
     pub source_addresses: Vec<(PortId, IpNet)>,
-    /// MAC addresses of the neighbours on each port.
-    pub neighbour_macs: BTreeMap<(PortId, Addr), Mac>,
+    /// MAC addresses of the neighbours on each port. The mirror fills this in.
+    pub neighbour_macs: NeighbourTable,
     /// Multicast routes. The mirror fills this in, because it has the configured routes.
     pub multicast_routes: MulticastRoutes,
     /// Routes to VPN clients. The mirror fills this in from its inputs.
@@ -82,7 +83,7 @@ pub(super) fn port_ids_by_ifindex(ports: &[PortState]) -> BTreeMap<u32, PortId> 
 
 /// Derives the forwarding state. `is_open` reports whether the dataplane has opened a port on the given
 /// ifindex. A port that is not open counts as down, whatever its link state.
-pub fn derive_forwarding_state(
+pub(super) fn derive_forwarding_state(
     kernel: &KernelTables,
     bindings: &[PortZoneBinding],
     is_open: &dyn Fn(PortId, u32) -> bool,
@@ -103,11 +104,7 @@ pub fn derive_forwarding_state(
             ))
         })
         .collect();
-    let neighbour_macs = kernel
-        .neighbours
-        .iter()
-        .filter_map(|((link, ip), n)| Some(((*port_by_ifindex.get(link)?, Addr::from(*ip)), n.mac)))
-        .collect();
+
     let (routes, local_addresses) =
         (convert_routes(kernel, &port_by_ifindex), collect_local_addresses(kernel));
     let (multicast_routes, tunnel_routes) = (MulticastRoutes::default(), TunnelRoutes::default());
@@ -119,7 +116,7 @@ pub fn derive_forwarding_state(
         port_hashing: kernel.port_hashing,
         local_addresses,
         source_addresses: collect_source_addresses(kernel, &port_by_ifindex),
-        neighbour_macs,
+        neighbour_macs: NeighbourTable::default(),
         multicast_routes,
         tunnel_routes,
         ports_not_forwarding: BTreeSet::new(),
@@ -143,17 +140,8 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
     for (port, mtu) in &state.forwarding_mtus {
         builder.limit_port_mtu(*port, *mtu);
     }
-    for (id, table) in (0..).zip(std::iter::once(&state.routes.main_table).chain(&state.routes.other_tables))
-    {
-        for (prefix, route) in table {
-            builder.route_in_table(TableId(id), *prefix, route.clone());
-        }
-    }
-    for ((table, prefix), entries) in &state.routes.details {
-        for details in entries {
-            builder.add_route_details(*table, *prefix, details.clone());
-        }
-    }
+    let tables = std::iter::once(&state.routes.main_table).chain(&state.routes.other_tables);
+    builder.set_tables(tables.cloned().collect(), state.neighbour_macs.clone());
     let tunnel_table = TableId(1 + state.routes.other_tables.len() as u16);
     let tunnel_rules = state.tunnel_routes.add_to_snapshot(&mut builder, tunnel_table);
     builder.set_routing_rules(tunnel_rules.into_iter().chain(state.routes.rules.iter().cloned()));
@@ -163,9 +151,7 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
     for (port, address) in &state.source_addresses {
         builder.add_source_address(*port, *address);
     }
-    for ((port, addr), mac) in &state.neighbour_macs {
-        builder.add_neighbour(*port, *addr, *mac);
-    }
+
     builder.set_multicast_routes(state.multicast_routes.clone());
     builder.set_ipsec_policies(state.ipsec_policies.clone()).set_port_hashing(state.port_hashing);
     builder.build()
@@ -337,7 +323,7 @@ fn collect_local_addresses(kernel: &KernelTables) -> BTreeSet<Addr> {
     let interface_addresses = kernel.addresses.iter().map(|a| a.address_with_prefix_len.addr());
     let local_table_addresses = kernel
         .routes
-        .iter()
+        .distinct()
         .filter(|r| r.table == RT_TABLE_LOCAL && r.kind == RouteKind::Local && is_host_prefix(&r.prefix))
         .map(|r| r.prefix.addr());
     interface_addresses

@@ -1,5 +1,6 @@
 use super::*;
-use crate::kernel::{KernelRoute, Neighbour};
+use crate::kernel_route::KernelRoute;
+use tidegate_dataplane::addr::Mac;
 
 fn net(s: &str) -> IpNet {
     s.parse().unwrap()
@@ -183,20 +184,6 @@ fn local_table_yields_addresses_not_routes() {
     let local: Vec<String> = state.local_addresses.iter().map(ToString::to_string).collect();
     assert!(local.contains(&"10.1.0.255".to_owned()) && local.contains(&"10.1.0.1".to_owned()));
     assert_eq!(state.routes.route_count(), 0);
-}
-
-#[test]
-fn neighbour_staleness_leaves_forwarding_state_unchanged() {
-    // Fails if `ForwardingState` includes `stale`, which would bump the generation on every transition from
-    // REACHABLE to STALE.
-    let mut kernel = sample_kernel_tables();
-    let key = (1, "10.1.0.9".parse().unwrap());
-    kernel.neighbours.insert(key, Neighbour { mac: Mac([2; 6]), stale: false });
-    let before = derive_with_two_ports(&kernel);
-    kernel.neighbours.insert(key, Neighbour { mac: Mac([2; 6]), stale: true });
-    assert_eq!(derive_with_two_ports(&kernel), before);
-    kernel.neighbours.insert(key, Neighbour { mac: Mac([4; 6]), stale: true });
-    assert_ne!(derive_with_two_ports(&kernel), before);
 }
 
 #[test]

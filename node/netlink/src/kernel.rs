@@ -1,30 +1,30 @@
 //! Plain data types for the kernel's network tables, as cached by the mirror.
 
-use ipnet::{IpNet, Ipv6Net};
-use std::collections::BTreeMap;
+use super::neighbours::KernelNeighbours;
+use super::route_store::KernelRoutes;
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use tidegate_dataplane::addr::Mac;
 use tidegate_dataplane::route::{IpsecPolicy, PortHashing};
 
 /// A snapshot of the links, addresses, routes and neighbours of one network namespace.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct KernelTables {
+#[derive(Clone, Debug, Default)]
+pub(super) struct KernelTables {
     /// Links by ifindex.
     pub links_by_ifindex: BTreeMap<u32, KernelLink>,
     /// The members of all bonds, by the member's ifindex.
     pub bond_members: BTreeMap<u32, KernelBondMember>,
     pub addresses: Vec<LinkAddress>,
-    /// Routes from the local and main tables, from Tidegate's table of unreachable tunnel prefixes, and from
-    /// every table that a rule refers to.
-    pub routes: Vec<KernelRoute>,
-    /// Nexthop objects by id. Empty unless some route refers to one without listing its own next hops.
-    pub nexthop_objects: BTreeMap<u32, NextHopObject>,
+    pub routes: KernelRoutes,
+    /// The links whose next hops the kernel skips, each with true for IPv4 or false for IPv6. This takes effect
+    /// before a dump shows the routes that the kernel has silently changed.
+    pub dead_links: BTreeSet<(u32, bool)>,
     /// Routing rules in order, IPv4 first.
     pub rules: Vec<KernelRule>,
     /// Multicast routes installed by a multicast routing daemon.
     pub multicast_routes: Vec<KernelMulticastRoute>,
-    /// Neighbours with a usable MAC address, by ifindex and IP address.
-    pub neighbours: BTreeMap<(u32, IpAddr), Neighbour>,
+    pub neighbours: KernelNeighbours,
     /// The IPsec policies that can apply to transit traffic, oldest first.
     pub ipsec_policies: Vec<KernelIpsecPolicy>,
     pub port_hashing: PortHashing,
@@ -32,7 +32,7 @@ pub struct KernelTables {
 
 /// An IPsec policy whose interface, if it names one, has not been mapped to a port yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KernelIpsecPolicy {
+pub(super) struct KernelIpsecPolicy {
     pub policy: IpsecPolicy,
     pub egress_ifindex: Option<u32>,
 }
@@ -67,7 +67,7 @@ pub struct KernelBondMember {
 
 /// An IP address on an interface.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LinkAddress {
+pub(super) struct LinkAddress {
     pub ifindex: u32,
     /// The address and its prefix length.
     pub address_with_prefix_len: IpNet,
@@ -80,50 +80,9 @@ pub struct LinkAddress {
     pub has_global_scope: bool,
 }
 
-/// The route's type.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RouteKind {
-    /// Forwards to next hops.
-    Unicast,
-    /// Delivers locally: a local, broadcast or anycast address.
-    Local,
-    /// Drops silently.
-    Blackhole,
-    /// Drops with ICMP host unreachable.
-    Unreachable,
-    /// Drops with ICMP administratively prohibited.
-    Prohibit,
-    /// Ends the lookup in this table and continues with the next rule.
-    Throw,
-    /// A route that the dataplane does not support, with the reason.
-    Unsupported(&'static str),
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KernelRoute {
-    /// The routing table id.
-    pub table: u32,
-    /// The destination prefix.
-    pub prefix: IpNet,
-    /// The source prefix of a source-specific route.
-    pub source_prefix: Option<Ipv6Net>,
-    /// Among routes for the same prefix, the lowest metric wins.
-    pub metric: u32,
-    pub kind: RouteKind,
-    /// Next hops. Empty for a route that does not forward, or that gives only the id of a nexthop object.
-    pub next_hops: Vec<KernelNextHop>,
-    /// The id of the route's nexthop object, used if `next_hops` is empty.
-    pub nexthop_id: Option<u32>,
-    pub mtu: Option<u32>,
-    /// The preferred source address (`src` in `ip route`).
-    pub preferred_source: Option<IpAddr>,
-    /// True if the kernel created the route for an interface address.
-    pub is_connected_route: bool,
-}
-
 /// A multicast route.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KernelMulticastRoute {
+pub(super) struct KernelMulticastRoute {
     /// `None` matches any source.
     pub source: Option<IpAddr>,
     pub group_address: IpAddr,
@@ -133,35 +92,9 @@ pub struct KernelMulticastRoute {
     pub output_ifindexes: Vec<u32>,
 }
 
-/// One next hop of a route.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KernelNextHop {
-    /// The ifindex of the outgoing interface.
-    pub ifindex: u32,
-    pub gateway: Option<IpAddr>,
-    /// The ECMP weight, at least 1.
-    pub weight: u16,
-    /// True if the kernel does not use this hop. Loss of carrier sets this only with
-    /// `ignore_routes_with_linkdown`.
-    pub dead: bool,
-    /// True if the hop encapsulates (tunnel, MPLS), which the dataplane does not support.
-    pub encapsulated: bool,
-}
-
-/// A nexthop object.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NextHopObject {
-    /// A single next hop.
-    Single(KernelNextHop),
-    /// A group of nexthop objects: the id and ECMP weight of each member.
-    Group(Vec<(u32, u16)>),
-    /// An object that the dataplane does not support.
-    Unsupported,
-}
-
 /// A policy routing rule (`ip rule`).
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct KernelRule {
+pub(super) struct KernelRule {
     pub priority: u32,
     /// The source prefix, which also determines the address family.
     pub from: IpNet,
@@ -184,7 +117,7 @@ pub struct KernelRule {
 
 /// The action of a routing rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RuleAction {
+pub(super) enum RuleAction {
     /// Looks up the table with this id.
     Lookup(u32),
     /// Continues with the next rule.
@@ -197,12 +130,4 @@ pub enum RuleAction {
     Prohibit,
     /// An action that the dataplane does not support.
     Unsupported,
-}
-
-/// A neighbour entry with a usable MAC address.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Neighbour {
-    pub mac: Mac,
-    /// True if the entry is stale. The resolver must ask the kernel to confirm it when it is used.
-    pub stale: bool,
 }

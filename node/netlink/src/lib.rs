@@ -16,26 +16,29 @@
 mod connections;
 mod derive;
 mod error;
-mod hash_policy;
 mod kernel;
+mod kernel_route;
 mod mirror;
 mod multicast;
 mod neighbour_timers;
+mod neighbours;
 mod nexthop;
 mod nftables;
 mod parse;
 mod resolver;
+mod route_changes;
+mod route_socket;
+mod route_store;
+mod route_tracker;
 mod routes;
 mod rules;
+mod sysctl;
 mod tunnels;
 mod unreachable;
 mod xfrm;
 
-pub use derive::{ForwardingState, PortState, PortZoneBinding, build_snapshot, derive_forwarding_state};
-pub use kernel::{
-    KernelBondMember, KernelIpsecPolicy, KernelLink, KernelMulticastRoute, KernelNextHop, KernelRoute,
-    KernelRule, KernelTables, LinkAddress, Neighbour, NextHopObject, RouteKind, RuleAction,
-};
+pub use derive::{ForwardingState, PortState, PortZoneBinding, build_snapshot};
+pub use kernel::{KernelBondMember, KernelLink};
 pub use mirror::{KernelMirror, MirrorHandle, MirrorStatus, MirrorUpdate};
 pub use neighbour_timers::shorten_neighbour_timers;
 pub use nftables::NftablesMonitor;

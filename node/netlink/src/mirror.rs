@@ -1,44 +1,44 @@
 //! The mirror task, which subscribes to netlink events, dumps the kernel's tables and keeps them current.
 //!
-//! Link, address, route and rule events only trigger a new dump, a few milliseconds after a burst begins.
-//! Events alone are not reliable: the kernel silently removes IPv4 routes with their link, and reports only
-//! one hop of an IPv6 multipath route. Neighbours change often and are updated incrementally. Everything is
-//! dumped again after lost events, and once a minute.
+//! Routes and neighbours are updated one event at a time. Link, address and rule events trigger a dump of those small
+//! tables, a few milliseconds after a burst begins. Routes are dumped only after lost events, and after the changes of
+//! links and addresses that make the kernel change routes silently.
 
-use super::connections::{
-    NetlinkConnections, PendingMirrorRefresh, open_netlink_connections, read_rules, sleep_until,
-};
+use super::connections::{NetlinkConnections, PendingMirrorRefresh, open_netlink_connections, sleep_until};
 use super::derive::{
     ForwardingState, PortZoneBinding, build_snapshot, derive_forwarding_state, port_ids_by_ifindex,
 };
 use super::kernel::KernelTables;
+use super::route_tracker::RouteTracker;
+use super::rules::read_rules;
 use super::tunnels::TunnelRoutes;
 use super::xfrm::XfrmConnection;
-use super::{multicast, parse};
+use super::{multicast, parse, sysctl};
 use crate::error::MirrorError;
+use futures::StreamExt;
 use futures::future::OptionFuture;
-use futures::{StreamExt, TryStreamExt};
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
-use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::link::{LinkAttribute, LinkEvent, LinkMessage};
-use rtnetlink::packet_route::route::RouteMessage;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkEvent};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::sys::AsyncSocketExt;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_config::MulticastConfig;
 use tidegate_dataplane::addr::{Addr, Mac};
-use tidegate_dataplane::route::{PortId, RouteSnapshot};
+use tidegate_dataplane::route::{NeighbourTable, PortId, RouteSnapshot};
 use tidegate_util::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-/// After handling a change, the mirror defers the next one for this multiple of the time that rereading and
-/// publishing took, so large tables are read less often.
-const BACKOFF_MULTIPLE_OF_REREAD_TIME: u32 = 5;
-/// Interval between unconditional full dumps.
-const FULL_DUMP_INTERVAL: Duration = Duration::from_secs(60);
+/// After publishing, the mirror waits for this multiple of the time that it took, and within this range.
+const PAUSE_MULTIPLE: u32 = 5;
+const PAUSE_RANGE: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(50)];
+/// A dump of up to this many prefixes is quick, so a change of a link and its effect on the routes are published together.
+const SMALL_TABLE_PREFIXES_MAX: usize = 1_000;
+const SMALL_TABLE_DUMP_WAIT_MAX: Duration = Duration::from_millis(50);
+/// The kernel does not announce changes of the multipath hash policy.
+const SYSCTL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum delay before reconnecting.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum delay before reconnecting. A connection that lasts this long resets the backoff.
@@ -51,7 +51,7 @@ pub struct MirrorUpdate {
     /// The snapshot built from `forwarding_state`.
     pub snapshot: Arc<RouteSnapshot>,
     /// Stale neighbours on the ports, which must be confirmed if they are used.
-    pub stale_neighbours: Arc<Vec<(PortId, Addr)>>,
+    pub stale_neighbours: NeighbourTable,
 }
 
 /// The mirror's health and counters.
@@ -63,9 +63,10 @@ pub struct MirrorStatus {
     pub error: Option<String>,
     /// Number of full rereads after lost events or a broken connection.
     pub full_resync_count: u64,
-    /// Number of times that the periodic full dump found a change, other than to a neighbour, for which there
-    /// was no netlink event.
+    /// Number of changes that only polling has found.
     pub changes_without_netlink_event: u64,
+    /// The time since which the routes may have differed from the kernel's.
+    pub behind_since: Option<Instant>,
 }
 
 /// Inputs from the rest of the daemon.
@@ -200,7 +201,7 @@ impl KernelMirror {
         let initial = MirrorUpdate {
             forwarding_state: Arc::default(),
             snapshot: Arc::new(RouteSnapshot::empty()),
-            stale_neighbours: Arc::default(),
+            stale_neighbours: NeighbourTable::default(),
         };
         let (sender, receiver) = watch::channel(initial);
         let handle = MirrorHandle {
@@ -257,48 +258,44 @@ impl KernelMirror {
 
     async fn track_kernel(&mut self) -> Result<std::convert::Infallible, MirrorError> {
         let mut connections = open_netlink_connections()?;
-        self.read_all_tables(&connections).await?;
-        let mut audit = tokio::time::interval_at(Instant::now() + FULL_DUMP_INTERVAL, FULL_DUMP_INTERVAL);
+        let mut routes: RouteTracker = RouteTracker::start(&mut self.kernel_tables.routes).await?;
         let mut pending = PendingMirrorRefresh::default();
-        let mut not_before = Instant::now();
+        pending.needs_full_reread = true;
+        pending.schedule_after_event(false);
+        let mut poll = tokio::time::interval_at(Instant::now() + SYSCTL_POLL_INTERVAL, SYSCTL_POLL_INTERVAL);
+        let mut not_before: Instant = Instant::now();
         loop {
             let due = pending.due_at().map(|d| d.max(not_before));
             let ipsec_change =
                 OptionFuture::from(connections.xfrm.as_ref().map(XfrmConnection::wait_for_change));
             tokio::select! {
-                event = connections.events.next() => match event {
-                    Some((message, _)) => self.handle_event(message, &mut pending),
-                    None => return Err(MirrorError::Closed),
-                },
-                change = connections.nexthop_events.next() => match change {
-                    Some(_) => pending.schedule_after_event(true),
-                    None => return Err(MirrorError::Closed),
-                },
+                event = connections.events.next() => self.handle_event(event.ok_or(MirrorError::Closed)?.0, &mut pending),
+                result = routes.advance(&mut self.kernel_tables.routes) => {
+                    result?;
+                    pending.first_event_at.get_or_insert_with(Instant::now);
+                    tokio::task::yield_now().await;
+                }
+                _ = connections.setting_events.recv_from_full() => {
+                    pending.needs_route_dump = true;
+                    pending.schedule_after_event(true);
+                }
                 Some(()) = ipsec_change => {
                     pending.needs_ipsec_reread = true;
                     pending.schedule_after_event(false);
                 }
                 () = self.inputs_changed.notified() => pending.schedule_after_event(false),
-                _ = audit.tick() => {
-                    let before = self.kernel_tables.clone();
-                    self.read_all_tables(&connections).await?;
-                    if pending.first_event_at.is_none() && !is_equal_ignoring_neighbours(&before, &self.kernel_tables) {
-                        lock(&self.status).changes_without_netlink_event += 1;
-                    }
-                }
+                _ = poll.tick() => if sysctl::read_port_hashing() != self.kernel_tables.port_hashing {
+                    lock(&self.status).changes_without_netlink_event += 1;
+                    pending.schedule_after_event(false);
+                },
                 () = sleep_until(due) => {
-                    let started = Instant::now();
-                    let work = std::mem::take(&mut pending);
-                    if work.needs_ipsec_reread {
-                        self.read_ipsec_policies(&connections).await?;
-                    }
-                    if work.needs_full_reread {
-                        self.read_all_tables(&connections).await?;
-                    } else if work.needs_non_neighbour_tables_reread {
-                        self.read_tables_except_neighbours(&connections).await?;
-                    }
+                    self.reread(std::mem::take(&mut pending), &connections, &mut routes).await?;
+                    let started: Instant = Instant::now();
                     self.publish_forwarding_state();
-                    not_before = Instant::now() + started.elapsed() * BACKOFF_MULTIPLE_OF_REREAD_TIME;
+                    let mut status = lock(&self.status);
+                    status.full_resync_count += std::mem::take(&mut routes.overruns);
+                    status.behind_since = status.behind_since.or(Some(started)).filter(|_| routes.is_behind());
+                    not_before = Instant::now() + (started.elapsed() * PAUSE_MULTIPLE).clamp(PAUSE_RANGE[0], PAUSE_RANGE[1]);
                 }
             }
         }
@@ -316,103 +313,73 @@ impl KernelMirror {
                      the kernel"
                 );
                 lock(&self.status).full_resync_count += 1;
+                pending.needs_route_dump = true;
                 pending.needs_full_reread = true;
                 pending.schedule_after_event(true);
             }
             NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(m)) => {
                 if let Some((key, found)) = parse::parse_neighbour(&m) {
-                    match found {
-                        Some(neighbour) => drop(self.kernel_tables.neighbours.insert(key, neighbour)),
-                        None => drop(self.kernel_tables.neighbours.remove(&key)),
-                    }
+                    self.kernel_tables.neighbours.set(key, found);
                     pending.schedule_after_event(false);
                 }
             }
             NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelNeighbour(m)) => {
                 if let Some((key, _)) = parse::parse_neighbour(&m) {
-                    self.kernel_tables.neighbours.remove(&key);
+                    self.kernel_tables.neighbours.set(key, None);
                     pending.schedule_after_event(false);
                 }
             }
             NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewLink(link)) => {
                 if link.attributes.contains(&LinkAttribute::Event(LinkEvent::Features)) {
                     self.offloads_changed.notify_one();
+                } else {
+                    pending.needs_route_dump = true;
                 }
                 pending.schedule_after_event(true);
             }
-            NetlinkPayload::InnerMessage(_) => pending.schedule_after_event(true),
+            NetlinkPayload::InnerMessage(message) => {
+                pending.needs_route_dump |= match message {
+                    RouteNetlinkMessage::DelLink(_) | RouteNetlinkMessage::DelAddress(_) => true,
+                    // The first IPv4 address revives the link's next hops.
+                    RouteNetlinkMessage::NewAddress(address) => address.header.family == AddressFamily::Inet,
+                    _ => false,
+                };
+                pending.schedule_after_event(true);
+            }
             _ => {}
         }
     }
 
-    /// Dumps all tables except the neighbours and the IPsec policies.
-    async fn read_tables_except_neighbours(
+    async fn reread(
         &mut self,
+        work: PendingMirrorRefresh,
         connections: &NetlinkConnections,
+        routes: &mut RouteTracker,
     ) -> Result<(), MirrorError> {
-        let dump_handle = &connections.dump_handle;
-        let mut links = dump_handle.link().get().execute();
-        self.kernel_tables.links_by_ifindex.clear();
-        self.kernel_tables.bond_members.clear();
-        while let Some(message) = links.try_next().await? {
-            let message: LinkMessage = message;
-            self.kernel_tables.links_by_ifindex.insert(message.header.index, parse::parse_link(&message));
-            if let Some(member) = parse::parse_bond_member(&message) {
-                self.kernel_tables.bond_members.insert(message.header.index, member);
-            }
+        let kernel: &mut KernelTables = &mut self.kernel_tables;
+        kernel.port_hashing = sysctl::read_port_hashing();
+        if work.needs_ipsec_reread || work.needs_full_reread {
+            connections.read_ipsec_policies(kernel).await?;
         }
-        self.kernel_tables.addresses = dump_handle
-            .address()
-            .get()
-            .execute()
-            .try_filter_map(async |m| Ok(parse::parse_address(&m)))
-            .try_collect()
-            .await?;
-        self.kernel_tables.rules = read_rules(dump_handle).await?;
-        self.kernel_tables.port_hashing = super::hash_policy::read_port_hashing("/proc/sys/net".as_ref());
-        let tables = parse::referenced_tables(&self.kernel_tables.rules);
-        self.kernel_tables.routes.clear();
-        for request in
-            [RouteMessageBuilder::<Ipv4Addr>::new().build(), RouteMessageBuilder::<Ipv6Addr>::new().build()]
+        if work.needs_interfaces_reread || work.needs_full_reread {
+            connections.read_interfaces(kernel).await?;
+        }
+        if work.needs_full_reread {
+            connections.read_neighbours(kernel).await?;
+        }
+        if work.needs_route_dump {
+            routes.request_dump();
+        }
+        let deadline: Instant = Instant::now() + SMALL_TABLE_DUMP_WAIT_MAX;
+        while routes.is_behind()
+            && kernel.routes.prefix_count() <= SMALL_TABLE_PREFIXES_MAX
+            && Instant::now() < deadline
         {
-            let mut routes = dump_handle.route().get(request).execute();
-            while let Some(message) = routes.try_next().await? {
-                let message: RouteMessage = message;
-                self.kernel_tables.routes.extend(parse::parse_route(&message, &tables));
-            }
+            tokio::time::timeout_at(deadline, routes.advance(&mut kernel.routes)).await.unwrap_or(Ok(()))?;
         }
-        let uses_nexthop_objects = self
-            .kernel_tables
-            .routes
-            .iter()
-            .any(|route| route.nexthop_id.is_some() && route.next_hops.is_empty());
-        self.kernel_tables.nexthop_objects = if uses_nexthop_objects {
-            connections.nexthop_dump_connection.dump().await?
-        } else {
-            BTreeMap::new()
-        };
-        self.kernel_tables.multicast_routes = multicast::read_routes(dump_handle).await?;
-        Ok(())
-    }
-
-    async fn read_ipsec_policies(&mut self, connections: &NetlinkConnections) -> Result<(), MirrorError> {
-        if let Some(xfrm) = &connections.xfrm {
-            self.kernel_tables.ipsec_policies = xfrm.dump().await?;
+        if std::mem::take(&mut routes.have_rules_changed) {
+            kernel.rules = read_rules(&connections.dump_handle).await?;
         }
-        Ok(())
-    }
-
-    async fn read_all_tables(&mut self, connections: &NetlinkConnections) -> Result<(), MirrorError> {
-        self.read_ipsec_policies(connections).await?;
-        self.read_tables_except_neighbours(connections).await?;
-        let mut neighbours = connections.dump_handle.neighbours().get().execute();
-        self.kernel_tables.neighbours.clear();
-        while let Some(message) = neighbours.try_next().await? {
-            if let Some((key, Some(neighbour))) = parse::parse_neighbour(&message) {
-                self.kernel_tables.neighbours.insert(key, neighbour);
-            }
-        }
-        self.publish_forwarding_state();
         Ok(())
     }
 
@@ -437,25 +404,22 @@ impl KernelMirror {
             &self.kernel_tables.multicast_routes,
             &forwarding.ports,
         );
-        let port_by_ifindex = port_ids_by_ifindex(&forwarding.ports);
-        let stale_neighbours = self.kernel_tables.neighbours.iter().filter(|(_, neighbour)| neighbour.stale);
-        let stale_neighbours: Vec<_> = stale_neighbours
-            .filter_map(|((ifindex, ip), _)| Some((*port_by_ifindex.get(ifindex)?, Addr::from(*ip))))
-            .collect();
-        self.update_sender.send_if_modified(|update| {
-            let is_first = self.route_snapshot_generation == 0;
-            let forwarding_changed =
-                is_first || !is_same_forwarding_state(&update.forwarding_state, &forwarding);
-            let changed = forwarding_changed || *update.forwarding_state != forwarding;
-            if forwarding_changed {
-                self.route_snapshot_generation = self.route_snapshot_generation.wrapping_add(1).max(1);
-                update.snapshot = Arc::new(build_snapshot(&forwarding, self.route_snapshot_generation));
-            }
-            if changed {
-                update.forwarding_state = Arc::new(forwarding);
-            }
-            update.stale_neighbours = Arc::new(stale_neighbours);
-            changed
+        self.kernel_tables.neighbours.set_ports(port_ids_by_ifindex(&forwarding.ports));
+        forwarding.neighbour_macs = self.kernel_tables.neighbours.on_ports.clone();
+        // Compare outside the channel's lock, which many readers take.
+        let mut update: MirrorUpdate = self.update_sender.borrow().clone();
+        let needs_snapshot: bool = self.route_snapshot_generation == 0
+            || !is_same_forwarding_state(&update.forwarding_state, &forwarding);
+        let has_changed: bool = needs_snapshot || *update.forwarding_state != forwarding;
+        if needs_snapshot {
+            self.route_snapshot_generation = self.route_snapshot_generation.wrapping_add(1).max(1);
+            update.snapshot = Arc::new(build_snapshot(&forwarding, self.route_snapshot_generation));
+        }
+        update.forwarding_state = Arc::new(forwarding);
+        update.stale_neighbours = self.kernel_tables.neighbours.stale_on_ports.clone();
+        self.update_sender.send_if_modified(|published| {
+            std::mem::swap(published, &mut update);
+            has_changed
         });
         let mut status = lock(&self.status);
         status.in_sync = true;
@@ -482,16 +446,6 @@ fn is_same_forwarding_state(a: &ForwardingState, b: &ForwardingState) -> bool {
         && a.neighbour_macs == b.neighbour_macs
         && a.multicast_routes == b.multicast_routes
         && a.tunnel_routes == b.tunnel_routes
-}
-
-fn is_equal_ignoring_neighbours(a: &KernelTables, b: &KernelTables) -> bool {
-    a.links_by_ifindex == b.links_by_ifindex
-        && a.addresses == b.addresses
-        && a.rules == b.rules
-        && a.routes == b.routes
-        && a.ipsec_policies == b.ipsec_policies
-        && a.nexthop_objects == b.nexthop_objects
-        && a.multicast_routes == b.multicast_routes
 }
 
 #[cfg(test)]

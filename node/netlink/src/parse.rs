@@ -1,10 +1,8 @@
 //! Parses netlink messages into plain values. Incomplete or irrelevant messages yield `None`.
 
-use super::kernel::{
-    KernelBondMember, KernelLink, KernelNextHop, KernelRoute, KernelRule, LinkAddress, Neighbour, RouteKind,
-    RuleAction,
-};
-use super::routes::{RT_TABLE_LOCAL, RT_TABLE_MAIN, UNREACHABLE_TABLE};
+use super::kernel::{KernelBondMember, KernelLink, LinkAddress};
+use super::kernel_route::{KernelNextHop, KernelRoute, RouteKind};
+use super::neighbours::Neighbour;
 use ipnet::{IpNet, Ipv6Net};
 use rtnetlink::packet_core::Nla;
 use rtnetlink::packet_route::AddressFamily;
@@ -20,7 +18,6 @@ use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteNextHop,
     RouteNextHopFlags, RouteProtocol, RouteType, RouteVia,
 };
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use tidegate_dataplane::addr::Mac;
 
@@ -106,11 +103,10 @@ pub(super) fn route_table_id(message: &RouteMessage) -> u32 {
     table_attribute.unwrap_or(u32::from(message.header.table))
 }
 
-/// Parses a route. Returns `None` if it is not in one of `tables`, is a cached (cloned) or multicast route,
-/// or is neither IPv4 nor IPv6.
-pub(super) fn parse_route(message: &RouteMessage, tables: &BTreeSet<u32>) -> Option<KernelRoute> {
+/// Parses a route. Returns `None` if it is a cached (cloned) or multicast route, or is neither IPv4 nor IPv6.
+pub(super) fn parse_route(message: &RouteMessage) -> Option<KernelRoute> {
     let (header, table) = (&message.header, route_table_id(message));
-    if header.flags.contains(RouteFlags::Cloned) || !tables.contains(&table) {
+    if header.flags.contains(RouteFlags::Cloned) {
         return None;
     }
     let mut route = KernelRoute {
@@ -182,15 +178,6 @@ fn route_kind(header: &RouteHeader) -> Option<RouteKind> {
         RouteType::Multicast => return None,
         _ => RouteKind::Unsupported("the route type is unknown"),
     })
-}
-
-/// Returns the ids of the tables that the rules refer to, plus those that the mirror always reads.
-pub(super) fn referenced_tables(rules: &[KernelRule]) -> BTreeSet<u32> {
-    let referenced = rules.iter().filter_map(|rule| match rule.action {
-        RuleAction::Lookup(table) => Some(table),
-        _ => None,
-    });
-    referenced.chain([RT_TABLE_MAIN, RT_TABLE_LOCAL, UNREACHABLE_TABLE]).collect()
 }
 
 /// Returns the family's default prefix, which a route without a destination attribute implies.

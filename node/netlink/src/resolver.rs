@@ -187,7 +187,12 @@ fn probes_for_stale_neighbours(
     probe_budget: usize,
 ) -> Vec<NeighbourRequest> {
     let stale = &update.stale_neighbours;
-    let rotated = stale.iter().cycle().skip(start_offset % stale.len().max(1)).take(stale.len());
+    let rotated = stale
+        .iter()
+        .map(|(key, _)| key)
+        .cycle()
+        .skip(start_offset % stale.count().max(1))
+        .take(stale.count());
     rotated
         .filter(|(port, address)| update.snapshot.take_neighbour_used_flag(*port, *address))
         .filter_map(|(port, address)| build_request(update, *port, *address, NeighbourOperation::Probe))

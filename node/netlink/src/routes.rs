@@ -3,36 +3,26 @@
 //! A packet must never take a path that the kernel would not choose. Omitting an unsupported route would let
 //! a less specific route carry its packets, so such a route drops them instead and is reported in a note.
 
-use super::kernel::{
-    KernelNextHop, KernelRoute, KernelRule, KernelTables, NextHopObject, RouteKind, RuleAction,
+use super::kernel::{KernelRule, KernelTables, RuleAction};
+use super::kernel_route::{
+    KernelNextHop, KernelRoute, NextHopObject, RT_TABLE_LOCAL, RT_TABLE_MAIN, RouteKind, UNREACHABLE_TABLE,
 };
+use super::route_store::{MAX_UNUSABLE_ROUTES_LISTED, RouteList, StoredTable, default_prefix_of_same_family};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::route::{
-    BackupHop, NextHop, PortId, Route, RouteDetails, RoutingAction, RoutingRule, TableId,
+    BackupHop, NextHop, PortId, Route, RouteDetails, RouteEntry, RouteTable, RoutingAction, RoutingRule,
+    TableId,
 };
-
-/// The id of the main table (RT_TABLE_MAIN).
-pub(super) const RT_TABLE_MAIN: u32 = 254;
-/// The id of the table of local addresses (RT_TABLE_LOCAL).
-pub(super) const RT_TABLE_LOCAL: u32 = 255;
-/// Number of the table that makes tunnel prefixes unreachable for local packets. Forwarding ignores it.
-pub(super) const UNREACHABLE_TABLE: u32 = 7400;
-/// Maximum number of unusable routes that get their own message in `RoutingTables::unusable_route_and_rule_notes`. The rest are only
-/// counted.
-const MAX_UNUSABLE_ROUTES_LISTED: usize = 8;
 
 /// The routing tables and rules, converted for the dataplane.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RoutingTables {
-    pub main_table: BTreeMap<IpNet, Route>,
+    pub main_table: RouteTable,
     /// The other tables that rules refer to, starting at [`TableId`] 1.
-    pub other_tables: Vec<BTreeMap<IpNet, Route>>,
-    /// The preferred source address and the backup next hops of each prefix that has either. A prefix has
-    /// several entries only if it has source-specific routes.
-    pub details: BTreeMap<(TableId, IpNet), Vec<RouteDetails>>,
+    pub other_tables: Vec<RouteTable>,
     /// The rules that select a table for each packet.
     pub rules: Vec<RoutingRule>,
     /// Messages about routes and rules that the dataplane cannot use.
@@ -42,136 +32,113 @@ pub struct RoutingTables {
 impl RoutingTables {
     /// Returns the number of routes in all tables.
     pub fn route_count(&self) -> usize {
-        self.main_table.len() + self.other_tables.iter().map(BTreeMap::len).sum::<usize>()
+        self.main_table.len() + self.other_tables.iter().map(RouteTable::len).sum::<usize>()
     }
 }
 
+/// The notes about unusable routes.
+#[derive(Default)]
+struct RouteNotes {
+    listed: Vec<String>,
+    total: usize,
+}
+
+/// The cost depends on the number of distinct lists of routes, and not on the number of prefixes.
 pub(super) fn convert_routes(
     kernel: &KernelTables,
     port_by_ifindex: &BTreeMap<u32, PortId>,
 ) -> RoutingTables {
-    let mut unusable_route_and_rule_notes = Vec::new();
-    let mut tables: BTreeMap<u32, RankedRoutes<'_>> = BTreeMap::new();
-    for route in
-        kernel.routes.iter().filter(|route| route.table != UNREACHABLE_TABLE && is_forwarding_route(route))
-    {
-        tables.entry(route.table).or_default().add(route);
-    }
-    let table_ids: Vec<u32> = std::iter::once(RT_TABLE_MAIN)
-        .chain(tables.keys().copied().filter(|id| *id != RT_TABLE_MAIN))
-        .collect();
-    let mut details: BTreeMap<(TableId, IpNet), Vec<RouteDetails>> = BTreeMap::new();
-    for (index, kernel_id) in (0..).zip(&table_ids) {
-        for (prefix, routes) in tables.get(kernel_id).into_iter().flat_map(RankedRoutes::lists) {
-            if let Some(entry) = route_details(kernel, routes, port_by_ifindex) {
-                details.entry((TableId(index), prefix)).or_default().push(entry);
+    let (mut converted, mut notes) = (RoutingTables::default(), RouteNotes::default());
+    let mut table_ids: Vec<u32> = vec![RT_TABLE_MAIN];
+    for (id, stored) in &kernel.routes.tables {
+        if *id == RT_TABLE_MAIN {
+            converted.main_table = convert_table(kernel, stored, port_by_ifindex, &mut notes);
+        } else if *id != UNREACHABLE_TABLE
+            && kernel.rules.iter().any(|rule| rule.action == RuleAction::Lookup(*id))
+        {
+            let table: RouteTable = convert_table(kernel, stored, port_by_ifindex, &mut notes);
+            if !table.is_empty() {
+                table_ids.push(*id);
+                converted.other_tables.push(table);
             }
         }
     }
-    let mut tables: BTreeMap<u32, BTreeMap<IpNet, Route>> = tables
-        .into_iter()
-        .map(|(table_id, table)| {
-            (
-                table_id,
-                table.into_forwarding_table(kernel, port_by_ifindex, &mut unusable_route_and_rule_notes),
-            )
-        })
-        .collect();
-    if unusable_route_and_rule_notes.len() > MAX_UNUSABLE_ROUTES_LISTED {
-        let omitted_count = unusable_route_and_rule_notes.len() - MAX_UNUSABLE_ROUTES_LISTED;
-        unusable_route_and_rule_notes.truncate(MAX_UNUSABLE_ROUTES_LISTED);
-        unusable_route_and_rule_notes.push(format!(
+    if let omitted_count @ 1.. = notes.total - notes.listed.len() {
+        notes.listed.push(format!(
             "Tidegate cannot use {omitted_count} more of the kernel's routes (not listed here). Packets that match \
              those routes are dropped"
         ));
     }
-    let main_table = tables.remove(&RT_TABLE_MAIN).unwrap_or_default();
-    let rules = convert_rules(kernel, port_by_ifindex, &table_ids, &mut unusable_route_and_rule_notes);
-    RoutingTables {
-        main_table,
-        other_tables: tables.into_values().collect(),
-        details,
-        rules,
-        unusable_route_and_rule_notes,
-    }
+    converted.rules = convert_rules(kernel, port_by_ifindex, &table_ids, &mut notes.listed);
+    RoutingTables { unusable_route_and_rule_notes: notes.listed, ..converted }
+}
+
+fn convert_table(
+    kernel: &KernelTables,
+    stored: &StoredTable,
+    port_by_ifindex: &BTreeMap<u32, PortId>,
+    notes: &mut RouteNotes,
+) -> RouteTable {
+    let mut len: usize = 0;
+    let convert = |list: &RouteList| {
+        let entry: RouteEntry = convert_list(kernel, list, port_by_ifindex, notes);
+        len += if entry == RouteEntry::SKIPPED { 0 } else { list.prefix_count };
+        (list.prefix_count > 0).then_some(entry)
+    };
+    let entries: Vec<Option<RouteEntry>> = stored.lists.iter().map(convert).collect();
+    RouteTable::new(stored.prefixes.clone(), entries, len)
 }
 
 /// Returns true if the route belongs in the forwarding tables.
 ///
 /// Local host addresses are tracked separately, and loopback addresses are never forwarded. As in the kernel,
 /// a route whose next hops are all dead is skipped in favour of the next best metric or a shorter prefix.
-fn is_forwarding_route(route: &KernelRoute) -> bool {
+fn is_forwarding_route(kernel: &KernelTables, route: &KernelRoute) -> bool {
     let is_host_route = route.prefix.prefix_len() == route.prefix.max_prefix_len();
     match route.kind {
         RouteKind::Local => {
             !(route.prefix.addr().is_loopback() || route.table == RT_TABLE_LOCAL && is_host_route)
         }
-        RouteKind::Unicast => route.next_hops.is_empty() || route.next_hops.iter().any(|hop| !hop.dead),
+        RouteKind::Unicast => resolve_next_hops(kernel, route)
+            .is_none_or(|hops| hops.is_empty() || hops.iter().any(|hop| is_live(kernel, route, hop))),
         _ => true,
     }
 }
 
-/// The routes of one table for each destination prefix, and for each pair of destination and source prefix.
-/// Each list starts with the best route and is never empty.
-#[derive(Default)]
-struct RankedRoutes<'a> {
-    routes_without_source_prefix: BTreeMap<IpNet, Vec<&'a KernelRoute>>,
-    source_specific: BTreeMap<IpNet, BTreeMap<Ipv6Net, Vec<&'a KernelRoute>>>,
+fn is_live(kernel: &KernelTables, route: &KernelRoute, hop: &KernelNextHop) -> bool {
+    !hop.dead && !kernel.dead_links.contains(&(hop.ifindex, route.prefix.addr().is_ipv4()))
 }
 
-impl<'a> RankedRoutes<'a> {
-    /// Inserts the route in order of its metric. On a tie the first wins, because the kernel dumps routes in
-    /// lookup order.
-    fn add(&mut self, route: &'a KernelRoute) {
-        let prefix = route.prefix.trunc();
-        let routes: &mut Vec<&'a KernelRoute> = match route.source_prefix {
-            None => self.routes_without_source_prefix.entry(prefix).or_default(),
-            Some(source) => {
-                self.source_specific.entry(prefix).or_default().entry(source.trunc()).or_default()
-            }
+fn convert_list(
+    kernel: &KernelTables,
+    list: &RouteList,
+    port_by_ifindex: &BTreeMap<u32, PortId>,
+    notes: &mut RouteNotes,
+) -> RouteEntry {
+    let source_of = |route: &KernelRoute| route.source_prefix.unwrap_or_default().trunc();
+    let mut routes: Vec<&KernelRoute> =
+        list.routes.iter().filter(|route| is_forwarding_route(kernel, route)).collect();
+    routes.sort_by_key(|route| (std::cmp::Reverse(source_of(route).prefix_len()), source_of(route)));
+    let (mut by_source, mut details): (Vec<(Ipv6Net, Route)>, Vec<RouteDetails>) = (Vec::new(), Vec::new());
+    for ranked in routes.chunk_by(|a, b| source_of(a) == source_of(b)) {
+        let converted: Result<Route, &str> = convert_route(kernel, ranked[0], port_by_ifindex);
+        let note = |prefix: &IpNet| match &converted {
+            Ok(route) => unconfigured_egress_interface_note(kernel, prefix, ranked[0], route),
+            Err(reason) => Some(unusable_route_note(prefix, ranked[0], reason)),
         };
-        let rank: usize = routes.partition_point(|other| other.metric <= route.metric);
-        routes.insert(rank, route);
-    }
-
-    /// Returns each list of competing routes with its destination prefix.
-    fn lists(&self) -> impl Iterator<Item = (IpNet, &[&'a KernelRoute])> {
-        self.source_specific
-            .iter()
-            .flat_map(|(prefix, sources)| sources.values().map(move |routes| (prefix, routes)))
-            .chain(&self.routes_without_source_prefix)
-            .map(|(prefix, routes)| (*prefix, routes.as_slice()))
-    }
-
-    fn into_forwarding_table(
-        self,
-        kernel: &KernelTables,
-        port_by_ifindex: &BTreeMap<u32, PortId>,
-        notes: &mut Vec<String>,
-    ) -> BTreeMap<IpNet, Route> {
-        let mut convert = |route| match convert_route(kernel, route, port_by_ifindex) {
-            Ok(converted) => {
-                notes.extend(unconfigured_egress_interface_note(kernel, route, &converted));
-                converted
-            }
-            Err(reason) => {
-                notes.push(unusable_route_note(route, reason));
-                Route::Unsupported
-            }
-        };
-        let mut table: BTreeMap<_, _> = self
-            .routes_without_source_prefix
-            .into_iter()
-            .map(|(prefix, r)| (prefix, convert(r[0])))
-            .collect();
-        for (prefix, sources) in self.source_specific {
-            let mut routes: Vec<_> =
-                sources.into_iter().map(|(source, ranked)| (source, convert(ranked[0]))).collect();
-            routes.extend(table.remove(&prefix).map(|route| (Ipv6Net::default(), route)));
-            routes.sort_by_key(|(source, _)| std::cmp::Reverse(source.prefix_len()));
-            table.insert(prefix, Route::BySource(routes));
+        if note(&ranked[0].prefix).is_some() {
+            notes.total += list.prefix_count;
+            notes.listed.extend(
+                list.examples.iter().filter_map(note).take(MAX_UNUSABLE_ROUTES_LISTED - notes.listed.len()),
+            );
         }
-        table
+        by_source.push((source_of(ranked[0]), converted.unwrap_or(Route::Unsupported)));
+        details.extend(route_details(kernel, ranked, port_by_ifindex));
+    }
+    let is_ordinary: bool = matches!(by_source[..], [(source, _)] if source.prefix_len() == 0);
+    RouteEntry {
+        route: if is_ordinary { by_source.remove(0).1 } else { Route::BySource(by_source) },
+        details,
     }
 }
 
@@ -192,7 +159,7 @@ fn route_details(
         let hops: Cow<'_, [KernelNextHop]> = resolve_next_hops(kernel, route).unwrap_or_default();
         backups.extend(
             hops.iter()
-                .filter(|hop| !hop.dead)
+                .filter(|hop| is_live(kernel, route, hop))
                 .filter(|hop| kernel.links_by_ifindex.get(&hop.ifindex).is_some_and(|link| link.oper_up))
                 .map(|hop| convert_next_hop(hop, route.mtu, port_by_ifindex))
                 .filter(|hop| hop.port.is_some())
@@ -206,14 +173,11 @@ fn route_details(
     })
 }
 
-fn unusable_route_note(route: &KernelRoute, reason: &str) -> String {
+fn unusable_route_note(prefix: &IpNet, route: &KernelRoute, reason: &str) -> String {
     let from = route.source_prefix.map_or(String::new(), |source| format!(" from {source}"));
     let table =
         if route.table == RT_TABLE_MAIN { String::new() } else { format!(" in table {}", route.table) };
-    format!(
-        "the dataplane cannot use route {}{from}{table} ({reason}); matching packets are dropped",
-        route.prefix
-    )
+    format!("the dataplane cannot use route {prefix}{from}{table} ({reason}); matching packets are dropped")
 }
 
 /// Returns a note if no next hop of the route is on a configured port, so that its packets are dropped.
@@ -221,6 +185,7 @@ fn unusable_route_note(route: &KernelRoute, reason: &str) -> String {
 /// a nexthop object.
 fn unconfigured_egress_interface_note(
     kernel: &KernelTables,
+    prefix: &IpNet,
     route: &KernelRoute,
     converted: &Route,
 ) -> Option<String> {
@@ -231,7 +196,7 @@ fn unconfigured_egress_interface_note(
     let link = kernel.links_by_ifindex.get(&route.next_hops.first()?.ifindex)?;
     Some(format!(
         "route {} uses interface {}, which is not a configured [[port]]; matching packets are dropped",
-        route.prefix, link.name
+        prefix, link.name
     ))
 }
 
@@ -254,7 +219,7 @@ fn convert_route(
         RouteKind::Unicast => {
             let hops: Cow<'_, [KernelNextHop]> =
                 resolve_next_hops(kernel, route).ok_or("the nexthop object is unknown")?;
-            let live_hops: Vec<_> = hops.iter().filter(|hop| !hop.dead).collect();
+            let live_hops: Vec<_> = hops.iter().filter(|hop| is_live(kernel, route, hop)).collect();
             match live_hops.iter().all(|hop| hop.encapsulated) {
                 true if live_hops.is_empty() => Err("the route has no next hop"),
                 true => Err("encapsulation is not supported"),
@@ -279,11 +244,11 @@ fn resolve_next_hops<'a>(kernel: &KernelTables, route: &'a KernelRoute) -> Optio
 
 /// Returns the next hops of a nexthop object. Groups cannot be nested.
 fn resolve_nexthop_object(kernel: &KernelTables, id: u32) -> Option<Vec<KernelNextHop>> {
-    let single_hop = |id: &u32| match kernel.nexthop_objects.get(id)? {
+    let single_hop = |id: &u32| match kernel.routes.nexthop_objects.get(id)? {
         NextHopObject::Single(hop) => Some(hop.clone()),
         _ => None,
     };
-    match kernel.nexthop_objects.get(&id)? {
+    match kernel.routes.nexthop_objects.get(&id)? {
         NextHopObject::Group(members) => members
             .iter()
             .map(|(id, weight)| Some(KernelNextHop { weight: *weight, ..single_hop(id)? }))
@@ -359,13 +324,6 @@ fn convert_rules(
         });
     }
     rules
-}
-
-fn default_prefix_of_same_family(prefix: IpNet) -> IpNet {
-    match prefix {
-        IpNet::V4(_) => Ipv4Net::default().into(),
-        IpNet::V6(_) => Ipv6Net::default().into(),
-    }
 }
 
 /// Converts a rule's action, or returns `None` if the rule has no effect: it is a `nop`, or its table is not

@@ -99,11 +99,10 @@ fn convert_and_build_snapshot(kernel: &KernelTables) -> (RoutingTables, RouteSna
             accepts_partial_checksums,
         });
     }
-    for (id, table) in (0..).zip(std::iter::once(&converted.main_table).chain(&converted.other_tables)) {
-        for (prefix, route) in table {
-            builder.route_in_table(TableId(id), *prefix, route.clone());
-        }
-    }
+    builder.set_tables(
+        [vec![converted.main_table.clone()], converted.other_tables.clone()].concat(),
+        Default::default(),
+    );
     builder.set_routing_rules(converted.rules.iter().cloned());
     (converted, builder.build())
 }
@@ -131,7 +130,12 @@ fn lowest_metric_with_live_hop_wins() {
     kernel.routes.push(KernelRoute { metric: 200, ..route_via("10.1.0.0/16", 2) });
     kernel.routes.push(KernelRoute { metric: 100, ..route_via("10.1.0.0/16", 3) });
     assert_eq!(egress_link_to(&kernel, "10.1.0.1"), Ok(3));
-    kernel.routes.last_mut().unwrap().next_hops[0].dead = true;
+    kernel.dead_links.insert((3, true));
+    assert_eq!(egress_link_to(&kernel, "10.1.0.1"), Ok(2));
+    kernel.dead_links.insert((2, true));
+    assert_eq!(egress_link_to(&kernel, "10.1.0.1"), Ok(1));
+    kernel.dead_links.clear();
+    kernel.routes.edit(route_via("10.1.0.0/16", 3), |routes, _| routes[0].next_hops[0].dead = true);
     assert_eq!(egress_link_to(&kernel, "10.1.0.1"), Ok(2));
 }
 
@@ -146,8 +150,8 @@ fn reject_routes_and_unconfigured_interfaces_are_distinguished() {
     kernel.routes.push(route_via("10.6.0.0/16", 9));
     kernel.routes.push(KernelRoute { is_connected_route: true, ..route_via("10.5.0.0/16", 9) });
     let (converted, _) = convert_and_build_snapshot(&kernel);
-    assert_eq!(converted.main_table[&net("10.9.0.0/16")], Route::Blackhole);
-    assert_eq!(converted.main_table[&net("10.8.0.0/16")], Route::Prohibit);
+    assert_eq!(converted.main_table.get(&net("10.9.0.0/16")).cloned().unwrap(), Route::Blackhole);
+    assert_eq!(converted.main_table.get(&net("10.8.0.0/16")).cloned().unwrap(), Route::Prohibit);
     assert_eq!(egress_link_to(&kernel, "10.7.0.1"), Err(DropReason::NoRoute));
     assert_eq!(egress_link_to(&kernel, "10.6.0.1"), Err(DropReason::NoRoute));
     assert_eq!(
@@ -162,7 +166,7 @@ fn unsupported_routes_drop_and_are_reported() {
     // Fails if an unsupported route is skipped, so that its packets take the default route.
     let mut kernel = default_kernel_tables();
     kernel.routes.push(route_via("10.1.0.0/16", 2));
-    kernel.routes.last_mut().unwrap().next_hops[0].encapsulated = true;
+    kernel.routes.edit(route_via("10.1.0.0/16", 2), |routes, _| routes[0].next_hops[0].encapsulated = true);
     kernel
         .routes
         .push(KernelRoute { table: RT_TABLE_LOCAL, ..kernel_route("10.2.0.0/16", RouteKind::Local, &[]) });
@@ -191,7 +195,7 @@ fn unsupported_routes_drop_and_are_reported() {
     // If one next hop of a multipath route uses encapsulation, the others remain usable.
     let mut multipath = kernel_route("10.1.0.0/16", RouteKind::Unicast, &[2, 3]);
     multipath.next_hops[0].encapsulated = true;
-    kernel.routes = vec![multipath];
+    kernel.routes.edit(multipath, |routes, route| *routes = vec![route]);
     assert_eq!(egress_link_to(&kernel, "10.1.0.1"), Ok(3));
 }
 
@@ -201,9 +205,9 @@ fn nexthop_objects_resolve_to_weighted_hops() {
     let mut kernel = default_kernel_tables();
     let hop_on =
         |ifindex| KernelNextHop { ifindex, gateway: None, weight: 1, dead: false, encapsulated: false };
-    kernel.nexthop_objects.insert(7, NextHopObject::Single(hop_on(2)));
-    kernel.nexthop_objects.insert(8, NextHopObject::Single(hop_on(3)));
-    kernel.nexthop_objects.insert(9, NextHopObject::Group(vec![(7, 1), (8, 5)]));
+    kernel.routes.nexthop_objects.insert(7, NextHopObject::Single(hop_on(2)));
+    kernel.routes.nexthop_objects.insert(8, NextHopObject::Single(hop_on(3)));
+    kernel.routes.nexthop_objects.insert(9, NextHopObject::Group(vec![(7, 1), (8, 5)]));
     kernel
         .routes
         .push(KernelRoute { nexthop_id: Some(7), ..kernel_route("10.1.0.0/16", RouteKind::Unicast, &[]) });
@@ -211,7 +215,9 @@ fn nexthop_objects_resolve_to_weighted_hops() {
         .routes
         .push(KernelRoute { nexthop_id: Some(9), ..kernel_route("10.2.0.0/16", RouteKind::Unicast, &[]) });
     assert_eq!(egress_link_to(&kernel, "10.1.0.1"), Ok(2));
-    let Route::Via(hops) = &convert_and_build_snapshot(&kernel).0.main_table[&net("10.2.0.0/16")] else {
+    let Route::Via(hops) =
+        &convert_and_build_snapshot(&kernel).0.main_table.get(&net("10.2.0.0/16")).cloned().unwrap()
+    else {
         panic!()
     };
     let ports_and_weights: Vec<_> = hops.iter().map(|hop| (hop.port, hop.weight)).collect();
@@ -290,7 +296,7 @@ fn ip(text: &str) -> IpAddr {
 /// Returns the egress links of the backup next hops for a prefix of the main table.
 fn backup_links(kernel: &KernelTables, prefix: &str) -> Vec<u8> {
     let (converted, _) = convert_and_build_snapshot(kernel);
-    let entries = converted.details.get(&(TableId::MAIN, net(prefix))).into_iter().flatten();
+    let entries = converted.main_table.details(&net(prefix)).iter();
     entries.flat_map(|entry| &entry.backups).map(|backup| backup.hop.port.unwrap().0 + 1).collect()
 }
 
@@ -299,8 +305,11 @@ fn backups_are_ordered_by_metric() {
     // Fails if the best route is listed as a backup, if a tie does not keep the kernel's order, or if a
     // multipath route or a nexthop object contributes no next hops.
     let mut kernel = default_kernel_tables();
-    assert!(convert_and_build_snapshot(&kernel).0.details.is_empty());
-    kernel.nexthop_objects.insert(7, NextHopObject::Single(route_via("0.0.0.0/0", 2).next_hops[0].clone()));
+    assert!(convert_and_build_snapshot(&kernel).0.main_table.details(&net("0.0.0.0/0")).is_empty());
+    kernel
+        .routes
+        .nexthop_objects
+        .insert(7, NextHopObject::Single(route_via("0.0.0.0/0", 2).next_hops[0].clone()));
     kernel.routes.extend([
         KernelRoute { metric: 200, ..kernel_route("0.0.0.0/0", RouteKind::Unicast, &[3, 1]) },
         KernelRoute { metric: 100, ..route_via("0.0.0.0/0", 3) },
@@ -335,7 +344,9 @@ fn unusable_next_hops_are_not_backups() {
 fn backup_keeps_own_source_and_mtu() {
     // Fails if a backup inherits the preferred source address or the MTU of the best route.
     let mut kernel = default_kernel_tables();
-    kernel.routes[0].preferred_source = Some(ip("10.1.0.1"));
+    kernel
+        .routes
+        .edit(route_via("0.0.0.0/0", 1), |routes, _| routes[0].preferred_source = Some(ip("10.1.0.1")));
     kernel.routes.push(KernelRoute {
         metric: 100,
         mtu: Some(1400),
@@ -348,7 +359,7 @@ fn backup_keeps_own_source_and_mtu() {
         preferred_source: Some(ip("10.1.0.1").into()),
         backups: vec![BackupHop { hop, preferred_source: Some(ip("10.2.0.1").into()) }],
     };
-    assert_eq!(convert_and_build_snapshot(&kernel).0.details[&(TableId::MAIN, net("0.0.0.0/0"))], [expected]);
+    assert_eq!(convert_and_build_snapshot(&kernel).0.main_table.details(&net("0.0.0.0/0")), [expected]);
 }
 
 #[test]
@@ -363,9 +374,11 @@ fn details_stay_with_table_and_source_prefix() {
         KernelRoute { table: 100, metric: 20, ..route_via("::/0", 1) },
         KernelRoute { table: 100, metric: 30, ..route_via("::/0", 3) },
     ]);
-    let details = convert_and_build_snapshot(&kernel).0.details;
-    assert_eq!(details.len(), 1);
-    let entries: Vec<(Option<Ipv6Net>, Vec<Option<PortId>>)> = details[&(TableId(1), net("::/0"))]
+    kernel.rules.push(kernel_rule(9, "::/0", RuleAction::Lookup(100)));
+    let converted = convert_and_build_snapshot(&kernel).0;
+    assert!(converted.main_table.details(&net("::/0")).is_empty());
+    let entries: Vec<(Option<Ipv6Net>, Vec<Option<PortId>>)> = converted.other_tables[0]
+        .details(&net("::/0"))
         .iter()
         .map(|entry| (entry.source_prefix, entry.backups.iter().map(|backup| backup.hop.port).collect()))
         .collect();

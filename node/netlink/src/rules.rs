@@ -1,11 +1,14 @@
 //! Parses policy routing rules (`ip rule`), which select the table for a route lookup.
 
 use super::kernel::{KernelRule, RuleAction};
-use super::routes::RT_TABLE_MAIN;
+use super::kernel_route::RT_TABLE_MAIN;
+use crate::error::MirrorError;
+use futures::TryStreamExt;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use rtnetlink::IpVersion;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::rule::{RuleAction as Action, RuleAttribute, RuleFlags, RuleMessage};
+use rustix::io::Errno;
 use std::fmt::Write as _;
 
 /// Returns a rule that matches every packet of one family. `default_prefix` is that family's default prefix.
@@ -25,7 +28,7 @@ fn match_all_rule(default_prefix: IpNet, action: RuleAction) -> KernelRule {
 }
 
 /// Returns the implicit rule of a kernel without policy routing.
-pub(super) fn main_table_rule(version: &IpVersion) -> KernelRule {
+fn main_table_rule(version: &IpVersion) -> KernelRule {
     let default_prefix = match version {
         IpVersion::V4 => IpNet::from(Ipv4Net::default()),
         IpVersion::V6 => IpNet::from(Ipv6Net::default()),
@@ -34,7 +37,7 @@ pub(super) fn main_table_rule(version: &IpVersion) -> KernelRule {
 }
 
 /// Parses an IPv4 or IPv6 rule. Returns `None` for other families.
-pub(super) fn parse_rule(message: &RuleMessage) -> Option<KernelRule> {
+fn parse_rule(message: &RuleMessage) -> Option<KernelRule> {
     let header = &message.header;
     let default_prefix = match header.family {
         AddressFamily::Inet => IpNet::from(Ipv4Net::default()),
@@ -99,4 +102,24 @@ pub(super) fn parse_rule(message: &RuleMessage) -> Option<KernelRule> {
         _ => RuleAction::Unsupported,
     };
     Some(rule)
+}
+
+/// Reads all routing rules in order, IPv4 first.
+pub(super) async fn read_rules(dump_handle: &rtnetlink::Handle) -> Result<Vec<KernelRule>, MirrorError> {
+    let mut kernel_rules = Vec::new();
+    for version in [IpVersion::V4, IpVersion::V6] {
+        let request = dump_handle.rule().get(version.clone());
+        let result: Result<Vec<RuleMessage>, _> = request.execute().try_collect().await;
+        match result {
+            Ok(messages) => kernel_rules.extend(messages.iter().filter_map(parse_rule)),
+            // A kernel without policy routing for this family has a single table.
+            Err(rtnetlink::Error::NetlinkError(error))
+                if error.raw_code() == -Errno::AFNOSUPPORT.raw_os_error() =>
+            {
+                kernel_rules.push(main_table_rule(&version));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(kernel_rules)
 }

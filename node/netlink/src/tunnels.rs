@@ -181,7 +181,7 @@ mod tests {
         // A conflicting kernel route for the clients' prefix.
         let hop = NextHop { port: Some(INSIDE_PORT), gateway: Some(addr("10.0.2.9")), weight: 1, mtu: None };
         state.routes.main_table.insert("10.99.0.0/24".parse().unwrap(), Route::Via(vec![hop]));
-        state.neighbour_macs.insert((INSIDE_PORT, addr("10.0.2.9")), Mac([3; 6]));
+        state.neighbour_macs.set((INSIDE_PORT, addr("10.0.2.9")), Some(Mac([3; 6])));
         state
     }
 

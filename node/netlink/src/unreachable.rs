@@ -5,21 +5,20 @@
 //! table of `unreachable` routes first. The rule and the table stay while the daemon is stopped. On the active
 //! node, the same table has preferred routes to a TUN device, which disappear together with the device.
 
-use super::kernel::{KernelRoute, KernelRule, KernelTables, RouteKind, RuleAction};
-use super::routes::UNREACHABLE_TABLE as TABLE;
-use super::{connections, parse};
+use super::kernel::{KernelRule, KernelTables, RuleAction};
+use super::kernel_route::{KernelRoute, RouteKind, UNREACHABLE_TABLE as TABLE};
+use super::{route_socket, rules};
 use crate::error::MirrorError;
-use futures::TryStreamExt;
 use ipnet::IpNet;
+use rtnetlink::Handle;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction as Action, RuleAttribute, RuleMessage};
-use rtnetlink::{Handle, RouteMessageBuilder};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use tokio::task::JoinSet;
 
 /// The priority of the rule. It comes after the `local` table, and before the usual priorities of an
@@ -121,7 +120,7 @@ impl UnreachableRoutes {
 
     /// Returns the routes and rules of this module that are currently installed in the kernel.
     pub(super) fn from_kernel(kernel: &KernelTables) -> UnreachableRoutes {
-        let routes = kernel.routes.iter().filter(|route| route.table == TABLE);
+        let routes = kernel.routes.distinct().filter(|route| route.table == TABLE);
         let is_ours = |rule: &&KernelRule| {
             (rule.action, rule.priority, rule.input_interface.as_deref())
                 == (RuleAction::Lookup(TABLE), ROUTING_RULE_PRIORITY, Some(LOCAL_INPUT_INTERFACE))
@@ -233,17 +232,10 @@ fn route_address(address: IpAddr) -> RouteAddress {
 }
 
 async fn read_installed_unreachable_routes(handle: &Handle) -> Result<UnreachableRoutes, MirrorError> {
-    let mut kernel: KernelTables =
-        KernelTables { rules: connections::read_rules(handle).await?, ..KernelTables::default() };
-    let tables: BTreeSet<u32> = BTreeSet::from([TABLE]);
-    for request in
-        [RouteMessageBuilder::<Ipv4Addr>::new().build(), RouteMessageBuilder::<Ipv6Addr>::new().build()]
-    {
-        let mut messages = handle.route().get(request).execute();
-        while let Some(message) = messages.try_next().await? {
-            kernel.routes.extend(parse::parse_route(&message, &tables));
-        }
-    }
+    let routes = tokio::task::spawn_blocking(|| route_socket::dump(Some(TABLE)))
+        .await
+        .map_err(std::io::Error::from)??;
+    let kernel = KernelTables { rules: rules::read_rules(handle).await?, routes, ..KernelTables::default() };
     Ok(UnreachableRoutes::from_kernel(&kernel))
 }
 

@@ -199,6 +199,8 @@ struct EngineUnderTest {
     ended_baseline: [u64; EndReason::ALL.len()],
     ignored_baseline: u64,
     relearned_baseline: u64,
+    /// The segments that the model has relearned from, in the engine and in the fast path.
+    relearned_by_path: [u64; 2],
 }
 
 impl EngineUnderTest {
@@ -229,6 +231,7 @@ impl EngineUnderTest {
             ended_baseline: Default::default(),
             ignored_baseline: 0,
             relearned_baseline: 0,
+            relearned_by_path: [0; 2],
         }
     }
 
@@ -245,6 +248,7 @@ impl EngineUnderTest {
         });
         self.engine.set_policy(policy.clone());
         let counters = self.engine.shard_state.counters();
+        self.relearned_by_path = [0; 2];
         self.ended_baseline = counters.sessions_ended_by_reason;
         (self.ignored_baseline, self.relearned_baseline) =
             (counters.tcp_ignored_segments, counters.tcp_window_bounds_relearned);
@@ -273,6 +277,8 @@ impl EngineUnderTest {
             if used_fastpath { SegmentVerdict::Forwarded } else { self.process_frame(port, bytes, now) };
         assert_eq!(actual, expected, "model: the verdicts differ");
         self.has_unpolled_traffic = used_fastpath;
+        self.relearned_by_path[usize::from(used_fastpath)] =
+            model.relearned - self.relearned_by_path[usize::from(!used_fastpath)];
         if !used_fastpath {
             self.compare_session(model);
         } else if !may_stay_idle {
@@ -309,7 +315,7 @@ impl EngineUnderTest {
         );
         assert_eq!(
             counter_deltas,
-            (model.ignored, model.relearned),
+            (model.ignored, self.relearned_by_path[0]),
             "model: counters differ (ignored, learned)"
         );
     }

@@ -95,6 +95,8 @@ pub struct ModelSession {
     /// The initiator and the responder.
     pub directions: [ModelDirection; 2],
     last_packet_ms: u64,
+    /// The initiator's latest SYN for another connection.
+    reconnecting_syn: Option<ModelSegment>,
 }
 
 /// The classification of a segment against the session's state and windows.
@@ -133,6 +135,15 @@ fn end_seq(segment: &ModelSegment) -> u32 {
 }
 
 impl ModelSession {
+    fn new(is_client_initiated: bool, now: u64) -> ModelSession {
+        ModelSession {
+            is_client_initiated,
+            directions: Default::default(),
+            last_packet_ms: now,
+            reconnecting_syn: None,
+        }
+    }
+
     pub fn is_client_initiated(&self) -> bool {
         self.is_client_initiated
     }
@@ -410,6 +421,7 @@ impl TcpModel {
         if self.session.is_some() && self.listed_session(now).is_none() {
             self.end_session("aged");
         }
+        self.track_reconnection(segment, now);
         let Some(before) = self.session else { return self.create_session(segment, now) };
         let dir = usize::from(before.is_client_initiated != segment.from_client);
         let mut after = before;
@@ -461,6 +473,28 @@ impl TcpModel {
         SegmentVerdict::Forwarded
     }
 
+    /// Replaces an open connection's session if the responder accepts a new SYN of the initiator.
+    fn track_reconnection(&mut self, segment: &ModelSegment, now: u64) {
+        let Some(session) =
+            self.session.as_mut().filter(|it| matches!(it.state(), "established" | "half_closed"))
+        else {
+            return;
+        };
+        let flags: u8 = segment.flags & (SYN | ACK | RST);
+        if segment.from_client == session.is_client_initiated {
+            if flags == SYN && segment.seq != session.directions[0].isn.unwrap_or(0) {
+                session.reconnecting_syn = Some(*segment);
+            }
+        } else if let Some(syn) = session.reconnecting_syn.filter(|_| flags == SYN | ACK) {
+            let mut replacement = ModelSession::new(syn.from_client, now);
+            replacement.track(0, &syn, now);
+            if ModelSession::acks_syn_of(&replacement.directions[0], segment) {
+                self.end_session("superseded");
+                self.session = Some(replacement);
+            }
+        }
+    }
+
     /// Processes a segment that has no session, or that starts a new session in place of the old one.
     fn create_session(&mut self, segment: &ModelSegment, now: u64) -> SegmentVerdict {
         let pure_syn = segment.flags & (SYN | ACK | RST) == SYN;
@@ -477,9 +511,7 @@ impl TcpModel {
         if self.session.is_some() {
             self.end_session("superseded");
         }
-        let directions = [ModelDirection::default(); 2];
-        let mut session =
-            ModelSession { is_client_initiated: segment.from_client, directions, last_packet_ms: now };
+        let mut session = ModelSession::new(segment.from_client, now);
         if session.track(0, segment, now) == SegmentClass::Relearned {
             self.relearned += 1;
         }

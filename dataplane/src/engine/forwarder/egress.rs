@@ -13,8 +13,8 @@ use crate::table::SlotId;
 use crate::time::Now;
 
 impl Forwarder {
-    /// Returns the egress for one direction of a session. The result is cached in the session until the route
-    /// snapshot changes. The cache is bypassed if any route depends on the ingress interface.
+    /// Returns the egress for one direction of a session. The result is cached in the session until a related
+    /// route changes. The cache is bypassed if any route depends on the ingress interface.
     #[inline]
     pub(in crate::engine) fn session_egress(
         &mut self,
@@ -23,11 +23,8 @@ impl Forwarder {
         direction: Direction,
         ctx: &PacketContext,
     ) -> Result<Egress, EgressError> {
-        let generation = state.routes.generation();
-        let hot = state.sessions.hot(slot);
-        if hot.egress_route_generation == generation
-            && !state.routes.routing_depends_on_ingress()
-            && let Some(egress) = state.routes.resolve_egress(EgressId(hot.egress_ids[direction]))
+        if !state.routes.routing_depends_on_ingress()
+            && let Some(egress) = state.cached_egress(slot, direction)
         {
             return Ok(egress);
         }
@@ -47,7 +44,8 @@ impl Forwarder {
             return Err(EgressError::Drop(DropReason::PolicyRevoked));
         }
         let (id, egress): (EgressId, Egress) = egress_for_route(&state.routes, route.resolution)?;
-        let generation: u32 = state.routes.generation();
+        state.route_usage.add_egress(id);
+        let generation: u32 = state.egress_generation;
         let hot = state.sessions.hot_mut(slot);
         if hot.egress_route_generation != generation {
             hot.egress_ids = [EgressId::UNRESOLVED.0; 2];

@@ -201,7 +201,7 @@ impl Forwarder {
 }
 
 /// Routes the first packet of a flow. An FTP data connection takes the uplink of its control connection.
-#[inline]
+#[inline(always)]
 fn route_first_packet(state: &ShardState, ctx: &PacketContext, now: Now) -> (RouteResolution, RouteScope) {
     if state.alg.has_pinholes()
         && let Some((uplink, public_source)) = state.alg.announced_uplink(&state.sessions, ctx, now)

@@ -376,8 +376,15 @@ impl Forwarder {
         {
             rewrite_ftp_server_address(&state.sessions, &state.nat, frame.data_mut(), ctx, slot);
         }
-        if verdict == Verdict::Transmit(egress.port) {
-            state.try_offload(slot, ctx, &egress, now.wrapping_ms_u32().wrapping_sub(last_seen_ms));
+        if verdict == Verdict::Transmit(egress.port)
+            && state.sessions.fastpath_shard().is_enabled_on_both_ports(ctx.ingress_port, egress.port)
+        {
+            state.try_offload(
+                slot,
+                direction,
+                ctx.ingress_port,
+                now.wrapping_ms_u32().wrapping_sub(last_seen_ms),
+            );
         }
         state.end_if_closed(slot);
         verdict

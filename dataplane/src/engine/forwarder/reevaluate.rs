@@ -85,6 +85,7 @@ impl Forwarder {
     pub(in crate::engine) fn reevaluate_on_packet(&mut self, state: &mut ShardState, slot: SlotId) -> bool {
         let decision = match state.policy_decision(slot) {
             Some(decision) if decision.action == Action::Permit => decision,
+            _ if state.awaits_interface_address(slot) => return false,
             _ if state.is_kept_until_policy_confirmed(slot) => {
                 // Keep the session from ageing out: both endpoints are alive and will retry.
                 state.sessions.restart_idle_timer(slot, state.clock.wrapping_ms_u32());

@@ -317,7 +317,10 @@ impl Forwarder {
             L4::Tcp(segment) => self.init_tcp_tracking(state, &mut cold, segment, now),
             _ => State::OneWay,
         };
-        let (stamp, generation) = (state.policy_stamp, state.routes.generation());
+        let (stamp, generation) = (state.policy_stamp, state.egress_generation);
+        state.route_usage.add_host(ctx.tuple.src);
+        state.route_usage.add_host(ctx.tuple.dst);
+        state.route_usage.add_egress(egress_id);
         let hot = state.sessions.init_slot(slot, ctx.is_low_to_high, cold);
         hot.connection_state = session_state as u8;
         hot.ingress_zones = [ctx.zone, to_zone];

@@ -83,7 +83,7 @@ impl Forwarder {
             }
         }
         stale.chunks(BATCH_MAX).for_each(|slots| self.reevaluate_sessions(state, slots));
-        state.sessions.mark_next_hops_used(scanned, &state.routes, now_ms);
+        state.sessions.mark_next_hops_used(scanned, &state.routes, state.egress_generation, now_ms);
         if step.next_slot == 0 {
             state.counters.ageing_sweep_passes += 1;
             state.sessions.expiry_mut().finish_sweep_pass();

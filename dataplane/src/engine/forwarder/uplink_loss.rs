@@ -2,7 +2,7 @@
 //! (`docs/internals/sessions.md#uplinks`).
 //!
 //! A session with traffic is found by its next packet. Idle translated sessions are found by a table scan,
-//! which runs after each routing change and is repeated while any session is waiting for its path.
+//! which runs after each related routing change and is repeated while any session is waiting for its path.
 
 use super::resets::RevocationTrigger;
 use crate::addr::{Addr, proto};
@@ -74,8 +74,8 @@ impl Forwarder {
     #[inline]
     pub(super) fn advance_uplink_loss_scan(&mut self, state: &mut ShardState, elapsed_ms: u64) {
         let scan: &mut UplinkLossScan = &mut self.uplink_loss_scan;
+        state.routing_change.age_ms(state.clock);
         if !std::mem::replace(&mut state.routing_change.is_scan_scheduled, true) {
-            state.routing_change.age_ms(state.clock);
             scan.needs_full_pass = state.nat.nat_rules().is_some();
         }
         let is_repeat_due: bool = scan.has_waiting_sessions && state.clock >= scan.repeat_at;

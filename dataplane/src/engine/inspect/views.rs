@@ -7,7 +7,7 @@ use crate::engine::ShardState;
 use crate::engine::path::UPLINK_LOST;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::names::{AppId, RuleId, ZoneId};
-use crate::route::{EgressId, PortId, PortSet, RouteResolution, TUNNEL_PORT};
+use crate::route::{PortId, PortSet, RouteResolution, TUNNEL_PORT};
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::{DirectionState, SessionId};
 use crate::session::uplink::{SessionUplink, UplinkTag};
@@ -374,13 +374,10 @@ impl ShardState {
     }
 
     fn egress_port(&self, slot: SlotId, direction: Direction, tuple: Tuple) -> Option<PortId> {
-        let hot = self.sessions.hot(slot);
         if tuple.dst.is_multicast() {
             return self.current_leaf_ports(slot).and_then(|ports| ports.iter().next());
         }
-        if hot.egress_route_generation == self.routes.generation()
-            && let Some(egress) = self.routes.resolve_egress(EgressId(hot.egress_ids[direction]))
-        {
+        if let Some(egress) = self.cached_egress(slot, direction) {
             return Some(egress.port);
         }
         match self.current_route(slot, direction).resolution {

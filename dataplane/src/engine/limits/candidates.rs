@@ -52,17 +52,8 @@ impl Shortage {
     /// Returns true if, as far as its hot line shows, the session is finished and its end would help.
     #[inline]
     pub(in crate::engine) fn may_be_eased_by(&self, hot: &HotLine, now: Now) -> bool {
-        let idle_ms_min: u32 = match (hot.protocol, State::from_u8(hot.connection_state)) {
-            (proto::TCP, state) if state.is_closing() && hot.flags & hot_flag::SHARED_WITH_PEER == 0 => {
-                CLOSED_IDLE_MS_MIN
-            }
-            (proto::TCP, State::TimeWait | State::Closed | State::Reset) | (proto::UDP, _) => IDLE_MS_MIN,
-            // For slots, handshakes have a queue of their own.
-            (proto::TCP, State::SynSent | State::SynReceived) if *self != Shortage::Slots => IDLE_MS_MIN,
-            _ => return false,
-        };
-        hot.in_use()
-            && hot.idle_ms(now.wrapping_ms_u32()) >= idle_ms_min
+        // For slots, handshakes have a queue of their own.
+        is_idle_candidate(hot, *self != Shortage::Slots, now)
             && match self {
                 Shortage::Slots => true,
                 Shortage::PortShare(range) | Shortage::Ports(range) => {
@@ -72,6 +63,20 @@ impl Shortage {
                 }
             }
     }
+}
+
+/// Returns true if the state and the idle time of a session allow its displacement.
+#[inline]
+pub(in crate::engine) fn is_idle_candidate(hot: &HotLine, includes_handshakes: bool, now: Now) -> bool {
+    let idle_ms_min: u32 = match (hot.protocol, State::from_u8(hot.connection_state)) {
+        (proto::TCP, state) if state.is_closing() && hot.flags & hot_flag::SHARED_WITH_PEER == 0 => {
+            CLOSED_IDLE_MS_MIN
+        }
+        (proto::TCP, State::TimeWait | State::Closed | State::Reset) | (proto::UDP, _) => IDLE_MS_MIN,
+        (proto::TCP, State::SynSent | State::SynReceived) if includes_handshakes => IDLE_MS_MIN,
+        _ => return false,
+    };
+    hot.in_use() && hot.idle_ms(now.wrapping_ms_u32()) >= idle_ms_min
 }
 
 #[derive(Default)]

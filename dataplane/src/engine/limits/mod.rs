@@ -27,7 +27,7 @@ mod shared;
 mod sketch;
 mod syn_flood;
 
-pub(in crate::engine) use candidates::{CandidateSearches, PortRange, Shortage};
+pub(in crate::engine) use candidates::{CandidateSearches, PortRange, Shortage, is_idle_candidate};
 pub use hit::{LimitHit, LimitKind, NewFlow};
 pub(in crate::engine) use shared::KeyKind;
 pub use shared::SharedLimitState;

@@ -111,8 +111,10 @@ impl Replication {
         now: Now,
     ) {
         let record = received.record;
-        sessions.hot_mut(slot).flags |= hot_flag::SHARED_WITH_PEER;
-        let cold = sessions.cold_mut(slot);
+        if !sessions.is_shared_with_peer(slot) {
+            sessions.hot_mut(slot).flags |= hot_flag::SHARED_WITH_PEER;
+        }
+        let cold = sessions.cold_mut_keep_offloaded(slot);
         if record.age_ms > cold.age_ms(now) {
             cold.created_ms = now.0.wrapping_sub(record.age_ms);
         }

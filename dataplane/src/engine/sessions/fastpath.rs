@@ -7,7 +7,7 @@ use super::Sessions;
 use crate::fastpath::{FastPathDirState, FastPathSessionUpdate};
 use crate::names::TimeoutClassId;
 use crate::session::record::{ColdLines, DirectionState};
-use crate::session::tcp::{fastpath_phase, max_fastpath_seq_lag, phase};
+use crate::session::tcp::{PeerTcpState, fastpath_phase, max_fastpath_seq_lag, merge_peer_state, phase};
 use crate::session::{Direction, State};
 use crate::table::{HotLine, SlotId};
 
@@ -43,6 +43,27 @@ impl Sessions {
         if self.fastpath_shard.is_offloaded(slot) {
             self.fastpath_shard.unoffload(slot, self.table.cold_lines(slot).id());
             self.merge_fastpath_update(slot);
+        }
+    }
+
+    /// Removes a connection from the fast path, unless a peer's report only advances a direction that passes elsewhere.
+    pub(in crate::engine) fn unoffload_if_outdated_by(&mut self, slot: SlotId, report: &PeerTcpState<'_>) {
+        if !self.fastpath_shard.is_offloaded(slot) {
+            return;
+        }
+        let (before, mut after): (&ColdLines, ColdLines) =
+            (self.table.cold_lines(slot), *self.table.cold_lines(slot));
+        merge_peer_state(&mut after.tracking_by_direction, &mut after.tcp_last_seen_locally_ms, report);
+        let relevant = |cold: &ColdLines| {
+            (
+                cold.tcp_last_seen_locally_ms,
+                cold.tracking_by_direction.map(|it| (it.tcp_tracking_flags, it.window_scale_plus_1)),
+            )
+        };
+        if relevant(before) != relevant(&after)
+            || self.table.hot(slot).connection_state != State::Established as u8
+        {
+            self.unoffload(slot);
         }
     }
 

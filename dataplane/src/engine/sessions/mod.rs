@@ -209,9 +209,9 @@ impl Sessions {
         &self,
         slots: Range<u32>,
         routes: &RouteSnapshot,
+        generation: u32,
         now_ms32: u32,
     ) {
-        let generation = routes.generation();
         occupied_hot_lines(&self.table, slots)
             .filter(|hot| {
                 (hot.idle_ms(now_ms32) <= NEXT_HOP_ACTIVITY_WINDOW_MS)

@@ -26,6 +26,8 @@ pub struct EngineCounters {
     pub fastpath_packets: u64,
     /// The subset of `forwarded_bytes` that took the XDP fast path.
     pub fastpath_bytes: u64,
+    /// The fast path's counterpart of `tcp_window_bounds_relearned`.
+    pub fastpath_one_sided_segments: u64,
     /// TCP segments that were forwarded without updating the session: out-of-window segments while the
     /// sequence check is off, and any SYN, RST or ACK that is inconsistent with its connection.
     pub tcp_ignored_segments: u64,
@@ -88,6 +90,7 @@ impl EngineCounters {
             forwarded_bytes,
             fastpath_packets,
             fastpath_bytes,
+            fastpath_one_sided_segments,
             tcp_ignored_segments,
             tcp_window_bounds_relearned,
             icmp_errors_sent,
@@ -121,6 +124,7 @@ impl EngineCounters {
         self.forwarded_bytes += forwarded_bytes;
         self.fastpath_packets += fastpath_packets;
         self.fastpath_bytes += fastpath_bytes;
+        self.fastpath_one_sided_segments += fastpath_one_sided_segments;
         self.tcp_ignored_segments += tcp_ignored_segments;
         self.tcp_window_bounds_relearned += tcp_window_bounds_relearned;
         self.icmp_errors_sent += icmp_errors_sent;

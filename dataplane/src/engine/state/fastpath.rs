@@ -4,11 +4,9 @@
 //! module does for a segment.
 
 use crate::engine::ShardState;
-use crate::engine::fastpath::{OffloadInputs, publish_time_and_generation};
-use crate::engine::packet_context::PacketContext;
-use crate::engine::path::PathSelector;
+use crate::engine::fastpath::publish_time_and_generation;
 use crate::fastpath::{FastPathMemory, FastPathShard, PortTraffic};
-use crate::route::{Egress, PortId, PortSet};
+use crate::route::{PortId, PortSet};
 use crate::session::record::local_flag;
 use crate::session::{State, tcp};
 use crate::table::SlotId;
@@ -56,33 +54,7 @@ impl ShardState {
         self.counters.forwarded_bytes += bytes;
         self.counters.fastpath_packets += packets;
         self.counters.fastpath_bytes += bytes;
-    }
-
-    /// Tries to offload the session after one of its packets was forwarded without being fragmented. `gap_ms`
-    /// is the time since the session's previous packet.
-    #[inline]
-    pub(in crate::engine) fn try_offload(
-        &mut self,
-        slot: SlotId,
-        ctx: &PacketContext,
-        egress: &Egress,
-        gap_ms: u32,
-    ) {
-        if self.sessions.fastpath_shard().is_enabled_on_both_ports(ctx.ingress_port, egress.port) {
-            let inputs: OffloadInputs<'_> = OffloadInputs {
-                paths: PathSelector {
-                    routes: &self.routes,
-                    nat: &self.nat,
-                    virtual_addresses: &self.virtual_addresses,
-                    may_change_zones: self.may_change_zones(),
-                },
-                policy: self.policy.as_deref(),
-                policy_stamp: self.policy_stamp,
-                is_displacing_handshakes: self.is_displacing_handshakes(),
-                now: self.clock,
-            };
-            inputs.offload_or_unoffload(&mut self.sessions, slot, gap_ms);
-        }
+        self.counters.fastpath_one_sided_segments = self.sessions.fastpath_shard().one_sided_segments;
     }
 
     /// Applies the TCP state changes of all sessions in which the fast path has recorded new handshake or FIN

@@ -4,7 +4,7 @@
 use super::dummy_sessions::is_dummy;
 use crate::addr::{Tuple, proto};
 use crate::engine::ShardState;
-use crate::engine::limits::{NewFlow, PortRange, Shortage};
+use crate::engine::limits::{NewFlow, PortRange, Shortage, is_idle_candidate};
 use crate::engine::nat::NatReservation;
 use crate::session::record::{ColdLines, cold_flag, count_flag, local_flag};
 use crate::session::{Direction, EndReason, State, tcp};
@@ -40,6 +40,15 @@ impl ShardState {
         (0..slots)
             .step_by(slots.div_ceil(PREDICTION_SLOTS_MAX).max(1) as usize)
             .any(|slot| self.is_displaceable(SlotId(slot), &shortage))
+    }
+
+    /// Returns true if the session has timed out, or if a peer may have displaced it. The record of its port's next
+    /// session can reach another worker before the deletion reaches this one.
+    pub(super) fn is_about_to_end(&self, slot: SlotId) -> bool {
+        let (hot, _) = self.sessions.snapshot_including_fastpath(slot);
+        self.is_past_timeout(slot)
+            || is_idle_candidate(&hot, true, self.clock)
+                && (hot.protocol == proto::TCP || !self.is_local_owner(slot))
     }
 
     fn claim_finished_session(&mut self, shortage: Shortage) -> Option<SlotId> {

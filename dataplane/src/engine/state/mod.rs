@@ -13,6 +13,7 @@
 //! | `evaluate`, `multicast` | Policy evaluation for live sessions and multicast egress interfaces |
 //! | `admission` | Session limits for new flows |
 //! | `displacement`, `finished` | Ending old handshakes and finished sessions to make room |
+//! | `offload` | Deciding which sessions take the XDP fast path |
 //! | `track` | Per-packet updates of session state and timeout |
 //! | `nat` | Sessions whose NAT mapping is no longer valid |
 //! | `paths` | Moving sessions to other uplinks and zones, and the time at which a path was lost |
@@ -34,6 +35,7 @@ mod fastpath;
 mod finished;
 pub(super) mod multicast;
 mod nat;
+mod offload;
 pub(super) mod paths;
 mod replica;
 pub(super) mod session_events;
@@ -51,7 +53,7 @@ use crate::engine::replication::Replication;
 use crate::engine::sessions::{Sessions, TablePressure};
 use crate::engine::{EngineConfig, hot_flag};
 use crate::group::VirtualAddresses;
-use crate::route::RouteSnapshot;
+use crate::route::{RouteSnapshot, RouteUsage, SnapshotChanges};
 use crate::session::EndReason;
 use crate::session::owner::ClusterLivenessView;
 use crate::session::record::local_flag;
@@ -116,6 +118,9 @@ pub struct ShardState {
     /// Time at which a handshake was last displaced to free its slot.
     last_displacement_at: Option<Now>,
     candidate_searches: CandidateSearches,
+    pub(in crate::engine) route_usage: RouteUsage,
+    /// A session's cached egresses are valid only if it has the same number.
+    pub(in crate::engine) egress_generation: u32,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
     /// Current contents of the address lists. They persist across policy changes.
     address_lists: Arc<AddressListSnapshot>,
@@ -172,6 +177,8 @@ impl ShardState {
             limits,
             hit_event_throttles: Default::default(),
             last_displacement_at: None,
+            route_usage: RouteUsage::new(config.session_capacity),
+            egress_generation: 1,
             candidate_searches: CandidateSearches::new(config.session_capacity),
             config,
             policy: None,
@@ -331,14 +338,23 @@ impl ShardState {
         self.policy.as_ref().map_or(0, |p| p.revision())
     }
 
-    /// Activates a route snapshot and invalidates the fast path entries. The snapshot's generation must
-    /// differ from the previous one.
+    /// Activates a route snapshot, whose generation must differ from the previous one. Cached egresses and fast-path
+    /// entries stay valid unless a session may depend on what has changed.
     pub fn set_routes(&mut self, routes: Arc<RouteSnapshot>) {
-        if routes.routing_digest() != self.routes.routing_digest() {
-            self.routing_change = RoutingChange::default();
-        }
+        let changes: SnapshotChanges = routes.changes_since(&self.routes, &self.route_usage);
         self.routes = routes;
-        self.sessions.fastpath_mut().invalidate_all();
+        if changes.has_routing_changed {
+            self.routing_change.record(changes.affects_paths);
+        }
+        if changes.affects_paths {
+            // The sessions add their hosts again with their next packets, or in the scan for lost uplinks.
+            self.route_usage.clear_hosts();
+        }
+        if changes.affects_egresses {
+            self.route_usage.clear_neighbours();
+            self.egress_generation = self.egress_generation.wrapping_add(1);
+            self.sessions.fastpath_mut().invalidate_all();
+        }
     }
 
     /// Counts a packet that the worker dropped outside the engine, for example because of a full ring or an

@@ -38,7 +38,7 @@ impl ShardState {
     }
 
     /// Ends sessions that lost their NAT tuple to a newer session from another node. This happens when two
-    /// nodes allocate the same tuple while they cannot reach each other. A reset or closed connection is only
+    /// nodes allocate the same tuple while they cannot reach each other. A finished session is only
     /// marked as having released its tuple.
     #[inline]
     pub(in crate::engine) fn end_displaced_nat_sessions(&mut self) {
@@ -46,7 +46,7 @@ impl ShardState {
             if !self.nat.has_lost_nat_tuple_conflict(&self.sessions, slot) {
                 continue;
             }
-            if is_closed_or_reset(&self.sessions, slot) {
+            if is_closed_or_reset(&self.sessions, slot) || self.is_about_to_end(slot) {
                 self.sessions.cold_mut(slot).flags |= cold_flag::NAT_RELEASED;
             } else {
                 self.end_session(slot, EndReason::Denied);

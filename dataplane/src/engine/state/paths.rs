@@ -8,7 +8,7 @@ use crate::engine::path::{PathSelector, PathStatus, SessionRoute};
 use crate::engine::{ShardState, hot_flag};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::ZoneId;
-use crate::route::{EgressId, PortId, RouteResolution, RouteScope, TUNNEL_PORT};
+use crate::route::{Egress, EgressId, PortId, RouteResolution, RouteScope, TUNNEL_PORT};
 use crate::session::Direction;
 use crate::session::record::cold_flag;
 use crate::session::replica::SessionRecord;
@@ -31,6 +31,11 @@ pub(in crate::engine) struct RoutingChange {
 }
 
 impl RoutingChange {
+    pub(super) fn record(&mut self, needs_scan: bool) {
+        self.at = None;
+        self.is_scan_scheduled &= !needs_scan;
+    }
+
     /// Returns the time since the change.
     pub(in crate::engine) fn age_ms(&mut self, now: Now) -> u64 {
         now.ms_since(*self.at.get_or_insert(now))
@@ -156,6 +161,22 @@ impl ShardState {
             )
     }
 
+    /// Makes later changes of the routes to the session's hosts count as related.
+    #[inline]
+    pub(in crate::engine) fn watch_routes_of(&mut self, slot: SlotId) {
+        let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+        self.route_usage.add_host(real.src);
+        self.route_usage.add_host(real.dst);
+    }
+
+    /// Returns the egress that the latest packet in `direction` took, unless the routes may have changed it.
+    #[inline]
+    pub(in crate::engine) fn cached_egress(&self, slot: SlotId, direction: Direction) -> Option<Egress> {
+        let hot = self.sessions.hot(slot);
+        (hot.egress_route_generation == self.egress_generation)
+            .then(|| self.routes.resolve_egress(EgressId(hot.egress_ids[direction])))?
+    }
+
     /// Routes a packet of a session, and moves the session if the route requires that.
     pub(in crate::engine) fn route_session_packet(
         &mut self,
@@ -163,6 +184,7 @@ impl ShardState {
         direction: Direction,
         ingress_port: PortId,
     ) -> SessionRoute {
+        self.watch_routes_of(slot);
         let route: SessionRoute = self.session_route(slot, direction, Some(ingress_port));
         if route.status == PathStatus::Lost {
             return route;
@@ -301,6 +323,7 @@ impl ShardState {
             if !is_routable || !may_end {
                 continue;
             }
+            self.watch_routes_of(slot);
             let route: SessionRoute = self.current_route(slot, direction);
             self.watch_if_demoted(slot, &route);
             if route.status == PathStatus::Lost {

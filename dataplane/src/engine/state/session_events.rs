@@ -8,7 +8,7 @@
 use crate::addr::Tuple;
 use crate::engine::{EngineEvent, ShardState, hot_flag};
 use crate::names::{AppId, RuleId, ZoneId};
-use crate::route::{EgressId, PortId};
+use crate::route::PortId;
 use crate::session::record::{SessionId, cold_flag};
 use crate::session::replica::NatEndpoints;
 use crate::session::{Direction, EndReason, State};
@@ -141,10 +141,7 @@ impl ShardState {
         let (hot, cold, now) = (self.sessions.hot(slot), self.sessions.cold_lines(slot), self.clock);
         let [_, reply_ingress] = self.sessions.ingress_ports(slot);
         // Use only the cached egress. An event never triggers a route lookup.
-        let egress = match hot.egress_route_generation == self.routes.generation() {
-            true => self.routes.resolve_egress(EgressId(hot.egress_ids[Direction::Original])).map(|e| e.port),
-            false => None,
-        };
+        let egress = self.cached_egress(slot, Direction::Original).map(|egress| egress.port);
         let (packets, bytes) = self.replication.peer_packets_and_bytes(slot);
         let event = SessionEvent {
             kind,

@@ -97,6 +97,9 @@ impl ShardState {
         };
         let observation = connection.observe_segment(direction, segment, now.wrapping_ms_u32(), fragmented);
         let resumed_tracking = connection.resumed_local_seq_tracking;
+        if !is_checked && observation == TrackingResult::Learned {
+            tcp::end_one_sided_handshake(&mut cold.tracking_by_direction);
+        }
         let flags = cold.tracking_by_direction.map(|f| f.tcp_tracking_flags);
         let seq_advanced = cold.tracking_by_direction[direction].seq_max != previous_seq_max;
         if self.sessions.fastpath_shard().is_offloaded(slot) {
@@ -108,6 +111,7 @@ impl ShardState {
                 || seq_advanced && before[direction] & track_flag::FIN != 0;
             if observation != TrackingResult::Accepted
                 || syn_or_fin_moved
+                || self.sessions.fastpath_shard().is_one_sided_tcp(slot)
                 || seq_advanced && self.sessions.is_fastpath_tcp_seq_stale(slot, direction)
             {
                 self.sessions.unoffload(slot);

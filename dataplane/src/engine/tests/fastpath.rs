@@ -136,14 +136,18 @@ fn state_changes_unoffload_sessions() {
 }
 
 #[test]
-fn session_is_offloaded_again_after_route_change() {
-    // Fails if a route change removes the session from the fast path permanently.
+fn each_direction_returns_after_related_change() {
     let mut fixture = FastPathLab::new();
     let tuple = fixture.open_udp_flow(4000);
+    let offloaded =
+        |fixture: &FastPathLab| [tuple, tuple.reversed()].map(|it| fixture.forward_on_fastpath(&it));
     fixture.lab.set_routes(RoutingSetup::default());
+    assert_eq!(offloaded(&fixture), [true; 2]);
+    fixture.lab.set_routes(RoutingSetup { inside_mtu: 1400, ..RoutingSetup::default() });
     assert_eq!(fixture.lab.verdict(OUT, udp(true, 4000, 53, 10)), Verdict::Transmit(IN));
-    assert!(fixture.forward_on_fastpath(&tuple), "no answer may ever come again");
-    assert!(fixture.forward_on_fastpath(&tuple.reversed()));
+    assert_eq!(offloaded(&fixture), [true, false]);
+    assert_eq!(fixture.lab.verdict(IN, udp(false, 4000, 53, 10)), Verdict::Transmit(OUT));
+    assert_eq!(offloaded(&fixture), [true; 2]);
 }
 
 #[test]

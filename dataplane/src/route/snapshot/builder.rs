@@ -1,17 +1,16 @@
 //! Assembles a [`RouteSnapshot`].
 
-use super::{ADJACENCIES_MAX, Adjacency, PortInfo, RouteSnapshot};
+use super::{PortInfo, RouteSnapshot};
 use crate::addr::{Addr, Mac};
-use crate::route::table::{NextHop, Route, RouteDetails, RouteTable};
+use crate::route::neighbours::{Adjacency, NeighbourTable};
+use crate::route::table::{Route, RouteDetails, RouteTable};
 use crate::route::tunnels::{TunnelInfo, TunnelTable};
 use crate::route::{
-    IpsecPolicies, MulticastRoutes, PortHashing, PortId, RoutingAction, RoutingRule, TUNNEL_PORT, TableId,
+    IpsecPolicies, MulticastRoutes, PortHashing, PortId, RoutingAction, RoutingRule, TableId,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 const DISTINCT_ROUTE_MTUS_MAX: usize = 254;
 
@@ -42,14 +41,11 @@ impl SnapshotBuilder {
             rules_v6: main_table_rules(Ipv6Net::default().into()),
             has_rules_matching_ingress_port: false,
             local_addresses: BTreeSet::new(),
-            adjacency_index_by_neighbour: BTreeMap::new(),
-            adjacencies: Vec::new(),
-            adjacency_used_flags: Arc::default(),
+            neighbours: NeighbourTable::default(),
             route_mtus: Vec::new(),
             multicast_routes: MulticastRoutes::default(),
             tunnel_relay_port: None,
             tunnels: TunnelTable::default(),
-            adjacency_by_index_and_zone: BTreeMap::new(),
         })
     }
 
@@ -81,7 +77,7 @@ impl SnapshotBuilder {
     /// Records that `prefix` is reached through a tunnel with the given zone and MTU.
     pub fn add_tunnel(&mut self, prefix: IpNet, tunnel: TunnelInfo) -> &mut Self {
         self.register_route_mtu(tunnel.mtu.into());
-        self.add_to_routing_digest((prefix, tunnel.zone));
+        self.add_to_routing_digest((prefix, tunnel.zone, tunnel.mtu));
         self.0.tunnels.insert(prefix, tunnel);
         self
     }
@@ -94,16 +90,12 @@ impl SnapshotBuilder {
 
     /// Like [`SnapshotBuilder::add_route`], but adds the route to `table`.
     pub fn route_in_table(&mut self, table: TableId, prefix: IpNet, route: Route) -> &mut Self {
-        self.register_hops(prefix, &route);
-        self.add_to_routing_digest((table, prefix, &route));
         self.table_mut(table).insert(prefix, route);
         self
     }
 
     /// Adds the preferred source address and the backup next hops of a prefix in `table`.
     pub fn add_route_details(&mut self, table: TableId, prefix: IpNet, details: RouteDetails) -> &mut Self {
-        details.backups.iter().for_each(|backup| self.register_hop(prefix, &backup.hop));
-        self.add_to_routing_digest((table, prefix, &details));
         self.table_mut(table).insert_details(prefix, details);
         self
     }
@@ -125,20 +117,22 @@ impl SnapshotBuilder {
         self.0.routing_digest = self.0.routing_digest.wrapping_add(hash);
     }
 
-    fn register_hops(&mut self, prefix: IpNet, route: &Route) {
-        match route {
-            Route::Via(hops) => hops.iter().for_each(|hop| self.register_hop(prefix, hop)),
-            Route::BySource(routes) => routes.iter().for_each(|(_, route)| self.register_hops(prefix, route)),
-            _ => {}
-        }
+    /// Replaces all routing tables, which are given in [`TableId`] order, and all neighbours.
+    pub fn set_tables(&mut self, tables: Vec<RouteTable>, neighbours: NeighbourTable) -> &mut Self {
+        (self.0.tables, self.0.neighbours) = (tables, neighbours);
+        self
     }
 
-    fn register_hop(&mut self, prefix: IpNet, hop: &NextHop) {
-        if let Some(mtu) = hop.mtu {
-            self.register_route_mtu(mtu);
+    fn register_hops(&mut self, table: &RouteTable) {
+        for entry in table.entries() {
+            entry.for_each_hop(|hop| hop.mtu.into_iter().for_each(|mtu| self.register_route_mtu(mtu)));
         }
-        if let Some(port) = hop.port.filter(|_| prefix.prefix_len() == 0) {
-            self.0.default_route_ports.insert((port, prefix.addr().is_ipv4()));
+        for (default, is_v4) in [(Ipv4Net::default().into(), true), (Ipv6Net::default().into(), false)] {
+            if let Some(entry) = table.entry(&default) {
+                entry.for_each_hop(|hop| {
+                    self.0.default_route_ports.extend(hop.port.map(|port| (port, is_v4)))
+                });
+            }
         }
     }
 
@@ -160,10 +154,10 @@ impl SnapshotBuilder {
         self
     }
 
-    /// Adds or replaces a resolved neighbour. Neighbours beyond the limit of 2^24 - 1 are ignored and remain
-    /// unresolved.
+    /// Adds or replaces a resolved neighbour.
     pub fn add_neighbour(&mut self, port: PortId, addr: Addr, mac: Mac) -> &mut Self {
-        self.insert_adjacency((port, addr), Adjacency { port, mac, zone: None, is_relay: false })
+        self.0.neighbours.set((port, addr), Some(mac));
+        self
     }
 
     /// Adds a neighbour of the virtual interface `port` that is physically reached through the interface
@@ -176,19 +170,8 @@ impl SnapshotBuilder {
         mac: Mac,
     ) -> &mut Self {
         let zone = self.0.port(port).and_then(|port| port.zone);
-        self.insert_adjacency((port, addr), Adjacency { port: physical_port, mac, zone, is_relay: true })
-    }
-
-    fn insert_adjacency(&mut self, neighbour: (PortId, Addr), adjacency: Adjacency) -> &mut Self {
-        let snapshot = &mut self.0;
-        match snapshot.adjacency_index_by_neighbour.get(&neighbour) {
-            Some(i) => snapshot.adjacencies[*i as usize] = adjacency,
-            None if snapshot.adjacencies.len() < ADJACENCIES_MAX - 1 => {
-                snapshot.adjacency_index_by_neighbour.insert(neighbour, snapshot.adjacencies.len() as u32);
-                snapshot.adjacencies.push(adjacency);
-            }
-            None => {}
-        }
+        let adjacency = Adjacency { port: physical_port, mac, zone, is_relay: true };
+        self.0.neighbours.set_adjacency(((port, addr), None), Some(adjacency));
         self
     }
 
@@ -217,23 +200,13 @@ impl SnapshotBuilder {
 
     /// Finishes the snapshot, adding a duplicate of each tunnel adjacency for every tunnel zone.
     pub fn build(mut self) -> RouteSnapshot {
-        let RouteSnapshot {
-            adjacency_index_by_neighbour,
-            adjacencies,
-            tunnels,
-            adjacency_by_index_and_zone,
-            ..
-        } = &mut self.0;
-        for (_, adjacency_idx) in
-            adjacency_index_by_neighbour.iter().filter(|((port, _), _)| *port == TUNNEL_PORT)
-        {
-            for zone in tunnels.zones.iter().take((ADJACENCIES_MAX - 1).saturating_sub(adjacencies.len())) {
-                adjacency_by_index_and_zone.insert((*adjacency_idx, *zone), adjacencies.len() as u32);
-                adjacencies.push(Adjacency { zone: Some(*zone), ..adjacencies[*adjacency_idx as usize] });
+        self.0.tables.clone().iter().for_each(|table| self.register_hops(table));
+        for (neighbour, adjacency) in self.0.neighbours.tunnel_adjacencies() {
+            for zone in self.0.tunnels.zones.iter().copied().map(Some) {
+                self.0.neighbours.set_adjacency((neighbour, zone), Some(Adjacency { zone, ..adjacency }));
             }
         }
-        let adjacency_used_flags = self.0.adjacencies.iter().map(|_| AtomicBool::default()).collect();
-        RouteSnapshot { adjacency_used_flags, ..self.0 }
+        self.0
     }
 }
 

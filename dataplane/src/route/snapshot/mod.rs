@@ -1,10 +1,13 @@
 //! An immutable snapshot of the interfaces, the routing tables and the neighbour table.
 
 mod builder;
+mod changes;
 
 pub use builder::SnapshotBuilder;
+pub use changes::SnapshotChanges;
 
 use super::ecmp::{PortHashing, flow_hash, select_by_weight};
+use super::neighbours::{ADJACENCY_INDEX_BITS, EgressId, NeighbourTable};
 use super::table::{NextHop, Route, RouteMatch, RouteTable};
 use super::tunnels::{TunnelInfo, TunnelTable};
 use super::{IpsecPolicies, MulticastRoutes, PortId, RouteKey, RouteScope, RoutingRule, TUNNEL_PORT, rules};
@@ -12,9 +15,9 @@ use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
 use ipnet::IpNet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 /// The properties of a network interface that the engine needs for forwarding.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,30 +41,6 @@ pub struct PortInfo {
     /// True if frames may carry partial checksums (see [`crate::packet::ParseOptions`]).
     pub accepts_partial_checksums: bool,
 }
-
-/// A resolved neighbour: its MAC address and the interface that reaches it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Adjacency {
-    /// Egress interface.
-    pub port: PortId,
-    pub mac: Mac,
-    /// True if the neighbour is the node that terminates the destination's tunnel.
-    pub is_relay: bool,
-    /// If set, overrides the interface's zone for destinations reached through this neighbour.
-    pub zone: Option<ZoneId>,
-}
-
-/// A handle to a resolved [`Egress`], cached in a session. It is valid for one snapshot generation only.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EgressId(pub u32);
-
-impl EgressId {
-    /// Marks an egress that has not been resolved.
-    pub const UNRESOLVED: EgressId = EgressId(u32::MAX);
-}
-
-const ADJACENCY_INDEX_BITS: u32 = 24;
-const ADJACENCIES_MAX: usize = 1 << ADJACENCY_INDEX_BITS;
 
 /// The result of route and neighbour lookup: everything needed to rewrite and transmit a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,6 +78,7 @@ pub enum RouteResolution {
 #[derive(Clone, Debug)]
 pub struct RouteSnapshot {
     generation: u32,
+    /// A hash of the routing rules, the tunnels, the interfaces and their addresses.
     routing_digest: u64,
     ports: Vec<Option<PortInfo>>,
     /// The interfaces whose link has a larger MTU than the node can forward.
@@ -115,18 +95,11 @@ pub struct RouteSnapshot {
     rules_v6: Vec<RoutingRule>,
     has_rules_matching_ingress_port: bool,
     local_addresses: BTreeSet<Addr>,
-    adjacency_index_by_neighbour: BTreeMap<(PortId, Addr), u32>,
-    adjacencies: Vec<Adjacency>,
-    /// One flag per adjacency, set if packets were sent to it since the last `take_neighbour_used_flag`. Clones
-    /// share the flags.
-    adjacency_used_flags: Arc<[AtomicBool]>,
+    neighbours: NeighbourTable,
     route_mtus: Vec<u32>,
     multicast_routes: MulticastRoutes,
     tunnel_relay_port: Option<PortId>,
     tunnels: TunnelTable,
-    /// Maps a tunnel adjacency's index and a zone to the index of a duplicate adjacency that has that zone.
-    /// Tunnels in different zones can share a next hop, but an egress handle must determine the zone.
-    adjacency_by_index_and_zone: BTreeMap<(u32, ZoneId), u32>,
 }
 
 impl RouteSnapshot {
@@ -138,12 +111,6 @@ impl RouteSnapshot {
     /// Returns the generation number, which changes each time the snapshot is replaced.
     pub fn generation(&self) -> u32 {
         self.generation
-    }
-
-    /// Returns a hash of the routes, the routing rules, the interfaces and their addresses. Snapshots that
-    /// differ only in their neighbours have the same digest.
-    pub fn routing_digest(&self) -> u64 {
-        self.routing_digest
     }
 
     /// Returns the interface with the given ID.
@@ -206,7 +173,7 @@ impl RouteSnapshot {
     }
 
     /// Like [`RouteSnapshot::resolve_route`], but also returns the scope of the route.
-    #[inline]
+    #[inline(always)]
     pub fn resolve_route_with_scope(&self, key: &RouteKey, flow_hash: u64) -> (RouteResolution, RouteScope) {
         let dropped = |reason: DropReason| (RouteResolution::Drop(reason), RouteScope::Unknown);
         let Some(matched) = self.match_route(key) else { return dropped(DropReason::NoRoute) };
@@ -234,32 +201,31 @@ impl RouteSnapshot {
     }
 
     /// Looks up the neighbour to which `hop` sends packets for `dst`.
+    #[inline]
     pub fn resolve_hop(&self, hop: &NextHop, dst: Addr) -> RouteResolution {
         let Some(port) = hop.port else { return RouteResolution::Drop(DropReason::NoRoute) };
         if !self.port(port).is_some_and(|p| p.up) {
             return RouteResolution::Drop(DropReason::PortDown);
         }
         let next_hop = hop.gateway.unwrap_or(dst);
-        let egress =
-            self.adjacency_index_by_neighbour.get(&(port, next_hop)).map(|adjacency_idx| match port {
-                TUNNEL_PORT => self.tunnel_egress(*adjacency_idx, dst),
-                _ => self.egress_id(*adjacency_idx, hop.mtu),
-            });
+        let egress = match port {
+            TUNNEL_PORT => self.tunnel_egress(next_hop, dst),
+            _ => self
+                .neighbours
+                .index_of(&((port, next_hop), None))
+                .map(|index| self.egress_id(index, hop.mtu)),
+        };
         RouteResolution::Routed { port, next_hop, egress }
     }
 
     /// Returns the egress handle for a host behind a tunnel. The tunnel MTU applies only on the node that
     /// terminates the tunnel.
-    fn tunnel_egress(&self, adjacency: u32, host: Addr) -> EgressId {
+    fn tunnel_egress(&self, next_hop: Addr, host: Addr) -> Option<EgressId> {
         let tunnel = self.tunnels.find(host);
-        let zone_adjacency =
-            tunnel.and_then(|tunnel| self.adjacency_by_index_and_zone.get(&(adjacency, tunnel.zone?)));
-        let terminates_here =
-            self.adjacencies.get(adjacency as usize).is_some_and(|it| it.port == TUNNEL_PORT);
-        self.egress_id(
-            *zone_adjacency.unwrap_or(&adjacency),
-            tunnel.filter(|_| terminates_here).map(|tunnel| tunnel.mtu.into()),
-        )
+        let index: u32 =
+            self.neighbours.index_of(&((TUNNEL_PORT, next_hop), tunnel.and_then(|it| it.zone)))?;
+        let terminates_here: bool = self.neighbours.adjacency(index)?.port == TUNNEL_PORT;
+        Some(self.egress_id(index, tunnel.filter(|_| terminates_here).map(|tunnel| tunnel.mtu.into())))
     }
 
     /// Returns the kernel's IPsec policies, or `None` if they forbid no cleartext traffic.
@@ -279,7 +245,7 @@ impl RouteSnapshot {
         self.match_route(key).map(|matched| matched.route)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn match_route(&self, key: &RouteKey) -> Option<RouteMatch<'_>> {
         rules::find_route(self.rules_for(key), &self.tables, key)
     }
@@ -296,11 +262,10 @@ impl RouteSnapshot {
         self.has_rules_matching_ingress_port
     }
 
-    /// Resolves a handle of this snapshot generation. Returns `None` if the handle does not exist in this
-    /// snapshot.
+    /// Resolves a handle. Returns `None` if the handle does not exist in this snapshot.
     #[inline]
     pub fn resolve_egress(&self, id: EgressId) -> Option<Egress> {
-        let adjacency = self.adjacencies.get(adjacency_index(id))?;
+        let adjacency = self.neighbours.adjacency(id.adjacency_index())?;
         let port = self.port(adjacency.port)?;
         let mtu = match id.0 >> ADJACENCY_INDEX_BITS {
             0 => port.mtu,
@@ -319,20 +284,19 @@ impl RouteSnapshot {
 
     /// Returns the neighbour's MAC address, if it is resolved.
     pub fn neighbour_mac(&self, port: PortId, neighbour: Addr) -> Option<Mac> {
-        let index: u32 = *self.adjacency_index_by_neighbour.get(&(port, neighbour))?;
-        self.adjacencies.get(index as usize).map(|adjacency| adjacency.mac)
+        self.neighbours.get(&(port, neighbour)).copied()
     }
 
     /// Returns true if the neighbour's MAC address is resolved.
     pub fn has_neighbour(&self, port: PortId, neighbour: Addr) -> bool {
-        self.adjacency_index_by_neighbour.contains_key(&(port, neighbour))
+        self.neighbours.contains_key(&(port, neighbour))
     }
 
     /// Marks the neighbour of this egress as in use.
     #[inline]
     pub fn mark_neighbour_used(&self, id: EgressId) {
         // Write only if the flag is clear, because the other workers read the same cache line.
-        if let Some(used) = self.adjacency_used_flags.get(adjacency_index(id))
+        if let Some(used) = self.neighbours.entry(id.adjacency_index()).map(|entry| &entry.is_used)
             && !used.load(Ordering::Relaxed)
         {
             used.store(true, Ordering::Relaxed);
@@ -341,11 +305,11 @@ impl RouteSnapshot {
 
     /// Returns true if packets were sent to the neighbour since the previous call, and clears the flag.
     pub fn take_neighbour_used_flag(&self, port: PortId, neighbour: Addr) -> bool {
-        let used = self
-            .adjacency_index_by_neighbour
-            .get(&(port, neighbour))
-            .and_then(|i| self.adjacency_used_flags.get(*i as usize));
-        used.is_some_and(|used| used.swap(false, Ordering::Relaxed))
+        let entry = self
+            .neighbours
+            .index_of(&((port, neighbour), None))
+            .and_then(|index| self.neighbours.entry(index));
+        entry.is_some_and(|entry| entry.is_used.swap(false, Ordering::Relaxed))
     }
 
     fn egress_id(&self, adjacency: u32, mtu: Option<u32>) -> EgressId {
@@ -353,10 +317,4 @@ impl RouteSnapshot {
             mtu.and_then(|m| self.route_mtus.iter().position(|r| *r == m)).map_or(0, |i| i as u32 + 1);
         EgressId(adjacency | mtu_index << ADJACENCY_INDEX_BITS)
     }
-}
-
-/// Extracts the adjacency index from an egress handle.
-#[inline]
-fn adjacency_index(id: EgressId) -> usize {
-    (id.0 & (ADJACENCIES_MAX as u32 - 1)) as usize
 }

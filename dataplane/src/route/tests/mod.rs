@@ -1,5 +1,6 @@
 //! Tests for route lookups in a routing snapshot.
 
+mod changes;
 mod property;
 mod uplinks;
 

@@ -205,15 +205,3 @@ fn reverse_path_accepts_backup_route() {
     );
     assert!(accepts(&builder));
 }
-
-// Fails if every new neighbour starts a scan of the session table, or if a changed route starts none.
-#[test]
-fn routing_digest_ignores_neighbours() {
-    let mut builder = three_port_builder();
-    let digest = |builder: &SnapshotBuilder| builder.clone().build().routing_digest();
-    let before = digest(&builder);
-    builder.add_neighbour(PortId(0), addr("192.0.2.77"), Mac([2; 6]));
-    assert_eq!(digest(&builder), before);
-    builder.add_route("0.0.0.0/0".parse().unwrap(), route_via_gateway(0, "192.0.2.254"));
-    assert_ne!(digest(&builder), before);
-}

@@ -48,6 +48,10 @@ impl UnverifiedSegments {
         self.unscaled_window[direction] = tcp.window.max(1);
     }
 
+    pub fn has_any_fin(&self) -> bool {
+        Direction::BOTH.into_iter().any(|direction| self.has_fin(direction))
+    }
+
     fn has_fin(&self, direction: Direction) -> bool {
         self.tcp_flags_by_direction[direction] & u16::from(tcp_flags::FIN) != 0
     }

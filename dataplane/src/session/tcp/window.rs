@@ -134,7 +134,7 @@ pub(super) fn seq_distance(a: u32, b: u32) -> u32 {
 /// `seen_ms` holds the time at which each direction was last seen, or 0 for never. The bounds do not become
 /// stale while both directions are idle, because they cannot have moved.
 #[inline]
-pub(super) fn are_window_bounds_stale(seen_ms: &[u32; 2], direction: Direction) -> bool {
+pub fn are_window_bounds_stale(seen_ms: &[u32; 2], direction: Direction) -> bool {
     let one_sided_ms = seen_ms[direction].wrapping_sub(seen_ms[direction.opposite()]) as i32;
     seen_ms[0] == 0 || seen_ms[1] == 0 || one_sided_ms > RELEARN_WINDOW_BOUNDS_AFTER_MS
 }

@@ -57,14 +57,14 @@ impl Segment {
 }
 
 /// An engine, with or without the XDP fast path.
-struct TestNode {
-    engine: Engine,
+pub(super) struct TestNode {
+    pub(super) engine: Engine,
     fastpath: Option<KernelFastPath>,
-    now: Now,
+    pub(super) now: Now,
 }
 
 impl TestNode {
-    fn new(config: EngineConfig, extra_policy: &str, has_fastpath: bool) -> TestNode {
+    pub(super) fn new(config: EngineConfig, extra_policy: &str, has_fastpath: bool) -> TestNode {
         let mut engine = build_engine_with_config(config, extra_policy);
         let mut fastpath = has_fastpath.then(|| {
             KernelFastPath::with_shards(
@@ -77,7 +77,7 @@ impl TestNode {
     }
 
     /// Processes a frame. Returns the transmitted frame, if any, and whether the fast path forwarded it.
-    fn process_frame(&mut self, sender: usize, frame: &[u8]) -> (Option<Vec<u8>>, bool) {
+    pub(super) fn process_frame(&mut self, sender: usize, frame: &[u8]) -> (Option<Vec<u8>>, bool) {
         let mut frame = frame.to_vec();
         match self.fastpath.as_mut().is_some_and(|fastpath| fastpath.forward(PORTS[sender], &mut frame)) {
             true => (Some(frame), true),
@@ -97,7 +97,7 @@ impl TestNode {
     }
 
     /// Advances time, with a worker pass at least every 10 ms.
-    fn advance_ms(&mut self, ms: u64) {
+    pub(super) fn advance_ms(&mut self, ms: u64) {
         let end = self.now.0 + ms;
         while self.now.0 < end {
             self.now = Now(end.min(self.now.0 + 10));
@@ -105,7 +105,7 @@ impl TestNode {
         }
     }
 
-    fn sessions(&self) -> Vec<SessionSnapshot> {
+    pub(super) fn sessions(&self) -> Vec<SessionSnapshot> {
         list_sessions(&self.engine, self.now)
     }
 
@@ -360,22 +360,22 @@ fn j4_half_open_limit_applies_to_fastpath() {
     assert_eq!(node.forward_segments(4000, &SYN_AND_SYN_ACK) + node.forward_segments(4000, final_ack), 1);
 }
 
-/// Two nodes, of which the first forwards the traffic.
-struct NodePair {
-    nodes: [TestNode; 2],
-    change_cursor: u64,
+/// Two nodes that replicate to each other.
+pub(super) struct NodePair {
+    pub(super) nodes: [TestNode; 2],
+    change_cursors: [u64; 2],
 }
 
 impl NodePair {
     const INCARNATIONS: [NodeIncarnation; 2] =
         [NodeIncarnation { node: 1, incarnation: 1 }, NodeIncarnation { node: 2, incarnation: 1 }];
 
-    fn new(extra_policy: &str, has_fastpath: bool) -> NodePair {
+    pub(super) fn new(extra_policy: &str, has_fastpath: bool) -> NodePair {
         let nodes = NodePair::INCARNATIONS.map(|incarnation| {
             let mut node = TestNode::new(
                 EngineConfig { node_id: incarnation.node, ..engine_config() },
                 extra_policy,
-                has_fastpath && incarnation.node == 1,
+                has_fastpath,
             );
             node.engine.enable_replication(ReplicationConfig::default()).unwrap();
             node.engine.shard_state.set_cluster_view(Arc::new(ClusterLivenessView::new(
@@ -386,30 +386,35 @@ impl NodePair {
             )));
             node
         });
-        NodePair { nodes, change_cursor: 1 }
+        NodePair { nodes, change_cursors: [1; 2] }
     }
 
     /// Advances time by `ms`, replicates all changes, and returns the second node's sessions.
-    fn replicas_after(&mut self, ms: u64) -> Vec<SessionSnapshot> {
+    pub(super) fn replicas_after(&mut self, ms: u64) -> Vec<SessionSnapshot> {
         self.nodes.iter_mut().for_each(|node| node.advance_ms(ms));
-        let [TestNode { engine: first, now, .. }, second] = &mut self.nodes;
-        let (peer, incarnation, replica_state) =
-            (PeerIndex(0), NodePair::INCARNATIONS[0], &mut second.engine.shard_state);
-        while let Some(change) = first.shard_state.next_change(&mut self.change_cursor, *now).unwrap() {
-            match change {
-                LoggedChange::Session(slot) => replica_state.apply_session_record(
-                    peer,
-                    incarnation,
-                    1,
-                    &first.shard_state.session_record(slot, *now).unwrap(),
-                    *now,
-                ),
-                LoggedChange::Deletion(deletion) => {
-                    replica_state.apply_deletion(peer, incarnation, &deletion, *now)
-                }
-            };
+        for from in 0..2 {
+            let [TestNode { engine: first, now, .. }, second] =
+                self.nodes.get_disjoint_mut([from, 1 - from]).unwrap();
+            let (peer, incarnation, replica_state) =
+                (PeerIndex(0), NodePair::INCARNATIONS[from], &mut second.engine.shard_state);
+            while let Some(change) =
+                first.shard_state.next_change(&mut self.change_cursors[from], *now).unwrap()
+            {
+                match change {
+                    LoggedChange::Session(slot) => replica_state.apply_session_record(
+                        peer,
+                        incarnation,
+                        1,
+                        &first.shard_state.session_record(slot, *now).unwrap(),
+                        *now,
+                    ),
+                    LoggedChange::Deletion(deletion) => {
+                        replica_state.apply_deletion(peer, incarnation, &deletion, *now)
+                    }
+                };
+            }
         }
-        second.sessions()
+        self.nodes[1].sessions()
     }
 }
 

@@ -62,6 +62,9 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
         guards.wrong_settings.iter().cloned().map(|setting| Condition::WrongKernelSetting { setting }),
     );
     conditions.extend(routes.error.clone().map(|error| Condition::RoutesNotTracked { error }));
+    let behind_s: Option<u64> =
+        node.core.kernel_mirror.status().behind_since.map(|since| since.elapsed().as_secs());
+    conditions.extend(behind_s.filter(|seconds| *seconds > 0).map(|_| Condition::RoutesBehind));
     conditions.extend(node.zone_services_status.enforcement_error().map(Condition::ServicesNotEnforced));
     if metrics.engine_metrics_by_worker().any(|(_, engine)| engine.table_summary.is_unreserved_capacity_full)
     {

@@ -9,6 +9,7 @@ use tidegate_config::Config;
 use tidegate_dataplane::group::VirtualAddresses;
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::route::PortId;
+use tidegate_dataplane::session::State;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::saved_sessions::{SavedSessions, SessionFileWriter};
 use tidegate_util::files::{create_directory_durably, remove_durably, write_without_sync};
@@ -34,11 +35,18 @@ async fn try_save(core: &NodeCore, incarnation: u32) -> Result<usize, Box<dyn Er
     core.workers.run_on_all(|engine, _| engine.shard_state.set_policy_stale(true)).await;
     let (mut writer, names, mut count) =
         (SessionFileWriter::new(incarnation, now_unix_ms()), core.policy.name_registry(), 0);
-    for worker in 0..core.workers.worker_count() {
+    // Established connections come first, because the table may be smaller after the restart.
+    for (is_established, worker) in [true, false]
+        .into_iter()
+        .flat_map(|it| (0..core.workers.worker_count()).map(move |worker| (it, worker)))
+    {
+        let selects = move |state: State| (state == State::Established) == is_established;
         core.workers
             .scan_table_in_steps(
                 worker,
-                |engine, now, cursor| engine.shard_state.export_sessions(cursor, SLOTS_PER_STEP, now),
+                move |engine, now, cursor| {
+                    engine.shard_state.export_sessions(cursor, SLOTS_PER_STEP, selects, now)
+                },
                 |records| {
                     count += records.len();
                     records.iter().for_each(|record| writer.add(record, &names));

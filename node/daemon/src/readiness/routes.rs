@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidegate_api::{NodeReadiness, PortReadiness, UplinkRoute, ZoneRoute};
 use tidegate_config::PortConfig;
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::route::{NextHop, Route, RouteDetails, TableId};
+use tidegate_dataplane::route::{NextHop, Route, RouteDetails};
 use tidegate_health::routes::MAX_COMPARED_ROUTES;
 use tidegate_netlink::ForwardingState;
 
@@ -33,7 +33,8 @@ pub(super) fn route_report(forwarding: &ForwardingState, ports: &[PortConfig]) -
     let omits_specific_routes: bool = forwarding.routes.main_table.len() > MAX_COMPARED_ROUTES;
     let mut specific_routes: BTreeSet<ZoneRoute> = BTreeSet::new();
     if !omits_specific_routes {
-        for prefix in forwarding.routes.main_table.keys().filter(|prefix| prefix.prefix_len() > 0) {
+        for prefix in forwarding.routes.main_table.prefixes().iter().filter(|prefix| prefix.prefix_len() > 0)
+        {
             let hops: Vec<NextHop> = offered_next_hops(forwarding, *prefix);
             specific_routes.extend(
                 hops.iter().filter(|hop| hop.gateway.is_some()).filter_map(|hop| zone_route(prefix, hop)),
@@ -72,8 +73,7 @@ fn offered_next_hops(forwarding: &ForwardingState, prefix: IpNet) -> Vec<NextHop
         Some(route) => vec![(Ipv6Net::default(), route)],
         None => Vec::new(),
     };
-    let details: &[RouteDetails] =
-        forwarding.routes.details.get(&(TableId::MAIN, prefix)).map_or(&[], Vec::as_slice);
+    let details: &[RouteDetails] = forwarding.routes.main_table.details(&prefix);
     let mut hops: Vec<NextHop> = Vec::new();
     for (source, route) in best_routes {
         let Route::Via(best_hops) = route else { continue };

@@ -22,7 +22,7 @@ fn add_route(forwarding: &mut ForwardingState, prefix: &str, best: Route, backup
     let backups = backups.iter().map(|hop| BackupHop { hop: *hop, preferred_source: None }).collect();
     forwarding.routes.main_table.insert(prefix, best);
     let details = RouteDetails { backups, ..RouteDetails::default() };
-    forwarding.routes.details.insert((TableId::MAIN, prefix), vec![details]);
+    forwarding.routes.main_table.insert_details(prefix, details);
 }
 
 /// Returns the report of a node whose interfaces are up, after `change` has added its routes.

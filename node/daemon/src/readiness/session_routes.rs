@@ -33,7 +33,14 @@ struct WorkerMissingRouteScan {
 impl MissingRouteScanner {
     pub(super) async fn find_missing_routes(&mut self, node: &Node) -> Vec<ReadinessIssue> {
         let route_generation = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.generation();
-        if self.route_generation != route_generation || self.worker_scans.is_empty() {
+        // Only findings can be outdated. Otherwise the scan continues, or it would never finish while routes keep changing.
+        let has_findings: bool = self
+            .worker_scans
+            .iter()
+            .any(|it| it.missing_routes_this_pass.len() + it.missing_routes_in_previous_pass.len() > 0);
+        if std::mem::replace(&mut self.route_generation, route_generation) != route_generation && has_findings
+            || self.worker_scans.is_empty()
+        {
             let worker_scans =
                 vec![WorkerMissingRouteScan::default(); usize::from(node.core.workers.worker_count())];
             *self = MissingRouteScanner { worker_scans, route_generation };

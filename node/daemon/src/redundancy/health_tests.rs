@@ -50,7 +50,7 @@ fn healthy_network() -> ForwardingState {
         });
     }
     let neighbour = Addr::from("10.0.1.9".parse::<IpAddr>().unwrap());
-    forwarding.neighbour_macs.insert((PortId(0), neighbour), Mac::default());
+    forwarding.neighbour_macs.set((PortId(0), neighbour), Some(Mac::default()));
     let hop = NextHop { port: Some(PortId(0)), gateway: Some(neighbour), weight: 1, mtu: None };
     forwarding.routes.main_table.insert("0.0.0.0/0".parse().unwrap(), Route::Via(vec![hop]));
     forwarding
@@ -147,7 +147,7 @@ fn penalty_persists_during_hold_time() {
     let mut broken = healthy_network();
     broken.port_infos[1].up = false;
     assert_eq!(penalty(&evaluate(&mut history, &broken, false, 0)), 2);
-    broken.neighbour_macs.clear();
+    broken.neighbour_macs = Default::default();
     broken.port_infos[0].up = false;
     let all_failed = evaluate(&mut history, &broken, false, 1_000);
     assert_eq!(
@@ -234,7 +234,7 @@ fn new_neighbour_monitor_has_grace_period() {
     // flap.
     let mut history = MonitorAndPrefixHistory::default();
     let mut no_neighbours = healthy_network();
-    no_neighbours.neighbour_macs.clear();
+    no_neighbours.neighbour_macs = Default::default();
     // The route monitor needs only an egress interface, not a resolved neighbour.
     let penalty = |local: &LocalGroupState| local.election_inputs[0].health_penalty;
     assert_eq!(penalty(&evaluate(&mut history, &no_neighbours, false, 100)), 0);

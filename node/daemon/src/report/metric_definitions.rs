@@ -354,7 +354,7 @@ pub(crate) const METRIC_DEFINITIONS: &[MetricDefinition] = &[
     (
         "route_audit_finds_total",
         Counter,
-        "Times a periodic reread of the kernel's routes found a change that netlink had not reported",
+        "Changes of routing settings that netlink does not report, and that polling found",
     ),
     ("neighbour_requests_total", Counter, "Neighbour resolution requests, by result"),
 ];

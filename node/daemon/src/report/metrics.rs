@@ -373,7 +373,10 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
             ("express_packets_total", counters.fastpath_packets),
             ("express_bytes_total", counters.fastpath_bytes),
             ("tcp_ignored_segments_total", counters.tcp_ignored_segments),
-            ("tcp_relearned_segments_total", counters.tcp_window_bounds_relearned),
+            (
+                "tcp_relearned_segments_total",
+                counters.tcp_window_bounds_relearned + counters.fastpath_one_sided_segments,
+            ),
             ("icmp_errors_sent_total", counters.icmp_errors_sent),
             ("icmp_errors_limited_total", counters.error_replies_rate_limited),
             ("tcp_resets_sent_total", counters.resets_sent),

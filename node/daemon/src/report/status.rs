@@ -266,7 +266,7 @@ impl Node {
         api::RouteStatus {
             generation: update.snapshot.generation(),
             routes: update.forwarding_state.routes.route_count() as u64,
-            neighbours: update.forwarding_state.neighbour_macs.len() as u64,
+            neighbours: update.forwarding_state.neighbour_macs.count() as u64,
             resyncs: status.full_resync_count,
             unsupported_route_notes: update.forwarding_state.routes.unusable_route_and_rule_notes.clone(),
             error: status.error,

@@ -3,6 +3,7 @@
 #[macro_use]
 extern crate tidegate_test_macros;
 
+mod incremental;
 mod ipsec;
 mod route_lookup;
 mod uplinks;
@@ -257,7 +258,7 @@ fn only_forwarding_changes_bump_generation() {
         .await;
         // Poll, because changes that do not affect forwarding send no notification.
         let stale = async |count: usize| {
-            while mirror.subscribe_updates().borrow().stale_neighbours.len() != count {
+            while mirror.subscribe_updates().borrow().stale_neighbours.count() != count {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             mirror.subscribe_updates().borrow().snapshot.generation()
@@ -388,12 +389,12 @@ fn only_neighbours_in_use_are_confirmed() {
         let mut was_stale = false;
         loop {
             let update = mirror.subscribe_updates().borrow().clone();
-            let is_stale = update.stale_neighbours.contains(&used);
+            let is_stale = update.stale_neighbours.contains_key(&used);
             if was_stale && !is_stale {
-                assert!(update.stale_neighbours.contains(&idle), "{:?}", update.stale_neighbours);
+                assert!(update.stale_neighbours.contains_key(&idle), "{:?}", update.stale_neighbours);
                 break;
             }
-            was_stale = is_stale && update.stale_neighbours.contains(&idle);
+            was_stale = is_stale && update.stale_neighbours.contains_key(&idle);
             mark_neighbour_used(&mirror, "10.9.0.8");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -473,7 +474,7 @@ fn peer_mac_fills_only_stale_or_missing_entries() {
         let neighbour_mac = |state: &ForwardingState, host: &str| {
             state.neighbour_macs.get(&(PortId(0), addr(host))).map(|mac| mac.0[5])
         };
-        wait_until(&mirror, "all three", |state| state.neighbour_macs.len() == 3).await;
+        wait_until(&mirror, "all three", |state| state.neighbour_macs.count() == 3).await;
         let (resolver, task) = NeighbourResolver::new(mirror.subscribe_updates());
         tokio::spawn(task);
         for host in ["10.9.0.5", "10.9.0.6", "10.9.0.7", "10.9.0.8"] {
@@ -529,7 +530,7 @@ fn permanent_neighbour_stays_permanent() {
 
 #[root_test]
 fn netlink_overrun_triggers_full_reread() {
-    // Fails if a netlink overrun is ignored. The routes whose events were lost would be missing for a minute.
+    // Fails if a netlink overrun is ignored. The routes whose events were lost would stay missing.
     let lab = &MirrorLab::new();
     lab.run_mirror(|mirror| async move {
         wait_until(&mirror, "the connected route", |state| {

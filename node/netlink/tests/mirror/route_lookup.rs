@@ -10,23 +10,23 @@ use tidegate_netlink::MirrorHandle;
 /// The egress interface and gateway of a packet, or `None` if the packet is dropped.
 type LookupResult = Option<(String, Option<String>)>;
 
-struct LcgRng(u64);
+pub(super) struct LcgRng(pub(super) u64);
 
 impl LcgRng {
     /// Returns a pseudorandom number in `0..upper_bound`.
-    fn next_below(&mut self, upper_bound: u64) -> u64 {
+    pub(super) fn next_below(&mut self, upper_bound: u64) -> u64 {
         // An LCG with PCG's multiplier and increment. Only the high bits are random enough to use.
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % upper_bound
     }
 
-    fn choose<'a>(&mut self, options: &[&'a str]) -> &'a str {
+    pub(super) fn choose<'a>(&mut self, options: &[&'a str]) -> &'a str {
         options[self.next_below(options.len() as u64) as usize]
     }
 }
 
 /// Sets up the namespace as a kernel router with three interfaces and their addresses.
-fn set_up_router(lab: &MirrorLab) {
+pub(super) fn set_up_router(lab: &MirrorLab) {
     for n in 1..3 {
         let (a, b) = (format!("a{n}"), format!("b{n}"));
         run_ip(&[
@@ -71,7 +71,7 @@ fn set_up_router(lab: &MirrorLab) {
 }
 
 /// Runs a command in the mirror's namespace. Returns its stdout, or `None` if it fails.
-fn run_in_namespace(lab: &MirrorLab, program: &str, arguments: &[&str]) -> Option<String> {
+pub(super) fn run_in_namespace(lab: &MirrorLab, program: &str, arguments: &[&str]) -> Option<String> {
     let output = Command::new("ip")
         .args(["netns", "exec", &lab.mirror_netns, program])
         .args(arguments)

@@ -2,7 +2,7 @@
 
 use super::{MirrorLab, addr, net, wait_until};
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::route::{PortId, RouteKey, TableId};
+use tidegate_dataplane::route::{PortId, RouteKey};
 use tidegate_netlink::{ForwardingState, MirrorHandle};
 
 fn run_ip_line(lab: &MirrorLab, line: &str) {
@@ -41,7 +41,7 @@ fn backup_route_change_publishes_snapshot() {
     let lab = &MirrorLab::new();
     run_ip_line(lab, "route add default via 10.9.0.2");
     let backup_gateways = |state: &ForwardingState| -> Vec<Addr> {
-        let entries = state.routes.details.get(&(TableId::MAIN, net("0.0.0.0/0"))).into_iter().flatten();
+        let entries = state.routes.main_table.details(&net("0.0.0.0/0")).iter();
         entries.flat_map(|entry| &entry.backups).filter_map(|backup| backup.hop.gateway).collect()
     };
     lab.run_mirror(|mirror| async move {

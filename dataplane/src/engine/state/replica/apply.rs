@@ -234,11 +234,11 @@ impl ShardState {
     /// packet is more recent.
     fn advance_last_seen(&mut self, slot: SlotId, peer: PeerIndex, idle_ms: u32, now: Now) -> bool {
         let reported_ms = remote_last_seen_ms(idle_ms, now);
-        let hot = self.sessions.hot_mut(slot);
-        if reported_ms.wrapping_sub(hot.last_seen_ms) as i32 <= 0 {
+        let seen_ms: u32 = self.sessions.hot(slot).last_seen_ms;
+        if reported_ms.wrapping_sub(seen_ms) as i32 <= 0 {
             return false;
         }
-        let seen_ms = std::mem::replace(&mut hot.last_seen_ms, reported_ms);
+        self.sessions.restart_idle_timer(slot, reported_ms);
 
         self.replication.note_reported_packet(&self.sessions, slot, peer, seen_ms, reported_ms);
         if self.replication.is_shorter_timeout_pending(slot) {
@@ -271,7 +271,10 @@ impl ShardState {
     fn merge_directions(&mut self, slot: SlotId, peer_state: &PeerTcpState<'_>) -> DirectionStateMergeResult {
         let is_tcp = self.sessions.hot(slot).protocol == proto::TCP;
         let reported = peer_state.direction_states;
-        let cold = self.sessions.cold_mut(slot);
+        if is_tcp {
+            self.sessions.unoffload_if_outdated_by(slot, peer_state);
+        }
+        let cold = self.sessions.cold_mut_keep_offloaded(slot);
         let before = cold.tracking_by_direction;
         if !is_tcp {
             let replied = reported[Direction::Reply].tcp_tracking_flags & track_flag::PICKED_UP_MIDSTREAM;
@@ -391,6 +394,7 @@ impl ShardState {
             );
         }
         self.nat.protect_original_tuple(&mut self.sessions, slot);
+        self.watch_routes_of(slot);
         self.merge_path(slot, record, true);
         if let Some(parent) = origin.alg_parent {
             self.alg.register_child_replica(&mut self.sessions, &self.nat, slot, parent);

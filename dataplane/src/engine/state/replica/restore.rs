@@ -4,19 +4,41 @@ use crate::addr::Tuple;
 use crate::engine::state::dummy_sessions::is_dummy;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::engine::{ShardState, shard_for_flow_hash};
+use crate::route::TUNNEL_PORT;
+use crate::session::State;
 use crate::session::record::local_flag;
 use crate::session::replica::SessionRecord;
 use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::Action;
 
+const ADDRESS_WAIT_MS: u64 = 60_000;
+
 impl ShardState {
+    /// Returns true if a restored session may need an interface address that DHCP has yet to assign.
+    pub(in crate::engine) fn awaits_interface_address(&self, slot: SlotId) -> bool {
+        let zones = self.sessions.hot(slot).ingress_zones.map(Some);
+        self.sessions.cold_lines(slot).has_local_flag(local_flag::RESTORED)
+            && self.clock.0 < ADDRESS_WAIT_MS
+            && self.nat.nat_rules().is_some_and(|nat| nat.uses_interface_addresses())
+            && self.routes.ports().any(|port| {
+                port.id != TUNNEL_PORT && zones.contains(&port.zone) && !self.routes.has_ipv4_address(port.id)
+            })
+    }
+
     /// Returns the live unicast sessions in up to `scan_max` slots from `cursor`, and the next cursor.
-    pub fn export_sessions(&self, cursor: u32, scan_max: u32, now: Now) -> (Vec<SessionRecord>, Option<u32>) {
+    pub fn export_sessions(
+        &self,
+        cursor: u32,
+        scan_max: u32,
+        selects: impl Fn(State) -> bool,
+        now: Now,
+    ) -> (Vec<SessionRecord>, Option<u32>) {
         let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
         let is_kept = |slot: &SlotId| {
             let hot = self.sessions.hot(*slot);
             hot.in_use()
+                && selects(State::from_u8(hot.connection_state))
                 && !is_dummy(hot)
                 && !is_multicast_session(hot)
                 && !self.sessions.is_expired(*slot, now)

@@ -55,7 +55,7 @@ fn restored_sessions_follow_current_policy() {
         dns_flow(OFFICE_HOST, RESOLVER, 0),
     ];
     flows.iter().for_each(|flow| before.open_flow(flow).unwrap());
-    let (mut records, _) = before.engine.shard_state.export_sessions(0, 100, before.now);
+    let (mut records, _) = before.engine.shard_state.export_sessions(0, 100, |_| true, before.now);
     records.iter_mut().for_each(|record| record.idle_ms += 61_000);
     // The sessions were created before the new clock started.
     records.iter_mut().for_each(|record| record.age_ms += before.now.0 + 61_000);
@@ -66,4 +66,32 @@ fn restored_sessions_follow_current_policy() {
     let reply = before.sessions()[0].directions[1].tuple;
     assert!(!after.forwards(&reply, ACK, 1 << 30, 1001), "the window is still enforced");
     assert_eq!(after.send(&reply, ACK, 5001, 1001), (Verdict::Transmit(IN), flows[0].reversed()));
+}
+
+#[test]
+fn restored_session_waits_for_interface_address() {
+    let policy = policy_with("[[source_nat]]\nname = \"all\"\naddress = \"interface\"\n");
+    let (mut before, mut after, flow) =
+        (EngineLab::new(&policy, 100), EngineLab::new(&policy, 100), http_flow(SERVER, CLIENT, 0));
+    before.open_flow(&flow).unwrap();
+    let (routes, mut without_addresses) = (after.engine.shard_state.routes.clone(), SnapshotBuilder::new(99));
+    routes.ports().for_each(|port| _ = without_addresses.port(port.clone()));
+    after.engine.shard_state.set_routes(Arc::new(without_addresses.build()));
+    after.now = Now(1);
+    let (records, _) = before.engine.shard_state.export_sessions(0, 100, |_| true, before.now);
+    assert!(
+        after.engine.shard_state.restore_session(&records[0], after.now)
+            && !after.forwards(&flow, ACK, 1001, 5001)
+    );
+    after.engine.shard_state.set_routes(routes);
+    assert!(after.forwards(&flow, ACK, 1001, 5001));
+}
+
+#[test]
+fn bypassed_connections_are_no_syn_flood() {
+    let mut lab =
+        overload_lab(&add_keys(&policy_limiting_outside("syn_flood = 3"), "web", "tcp_checks = false"), 100);
+    for flow in (0..10).map(|n| http_flow(VISITOR, WEB_SERVER, n)) {
+        assert!(lab.start_flow(&flow).is_ok() && lab.forwards(&flow, ACK, 1001, 5001));
+    }
 }

@@ -17,8 +17,7 @@ pub(super) fn forwards(fastpath: &FastPathMemory, tuple: &Tuple) -> bool {
     fastpath.simulate_forward(tuple, 100, None)
 }
 
-// After a route change, only the direction towards the LAN has a packet. Fails if the offload takes the other
-// direction's egress from the best route: the path would seem asymmetric, and the session stay in the engine.
+// Fails if the offload requires the best route, so that these sessions stay in the engine.
 #[test]
 fn sessions_on_backup_uplink_are_offloaded() {
     let (mut site, fastpath) = site_with_fastpath(&format!("{PORT_FORWARD}{GROUP_NAT}"));
@@ -26,8 +25,8 @@ fn sessions_on_backup_uplink_are_offloaded() {
     let outgoing = site.open(Lan, outbound(V4, proto::UDP, 4000));
     let incoming = site.open(ProviderB, inbound(V4, proto::UDP, PUBLIC_B, 4001));
     site.set_routes(&[ProviderA], &[ProviderB]);
-    site.reply(&outgoing).unwrap();
-    site.request(&incoming).unwrap();
+    site.request(&outgoing).unwrap();
+    site.reply(&incoming).unwrap();
     assert!(forwards(&fastpath, &outgoing.sent));
     assert!(forwards(&fastpath, &incoming.received.reversed()));
 }

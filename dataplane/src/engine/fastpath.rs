@@ -1,17 +1,5 @@
-//! The engine's side of the XDP fast path (`docs/internals/fast-path.md`).
-//!
-//! After forwarding a packet, call [`OffloadInputs::offload_or_unoffload`]. Each call of the sweep runs
-//! [`publish_time_and_generation`] and, if [`FastPathPoller::is_due`], [`FastPathPoller::begin_poll`] before it applies the
-//! TCP state changes that the fast path has recorded.
-//!
-//! | Module | Responsibility |
-//! |---|---|
-//! | This module | Publishing the time to the fast path, and pacing the polls for TCP state changes |
-//! | `offload` | Deciding whether a session is offloaded, and with which parameters |
-
-mod offload;
-
-pub(in crate::engine) use offload::OffloadInputs;
+//! Publishes the time to the XDP fast path, and paces the polls for its TCP state changes
+//! (`docs/internals/fast-path.md`).
 
 use crate::engine::sessions::Sessions;
 use crate::time::Now;

@@ -1,0 +1,159 @@
+//! Decides which directions of a session are offloaded to the XDP fast path (`docs/internals/fast-path.md`). A
+//! direction qualifies only if the engine is certain to forward its next ordinary packet, and knows how.
+
+use crate::addr::{Addr, Tuple, proto};
+use crate::engine::{ShardState, hot_flag};
+use crate::fastpath::{FastPathDirState, OffloadParams, OffloadedPath};
+use crate::route::{Egress, EgressId, PortId, PortInfo, RouteResolution};
+use crate::session::record::cold_flag;
+use crate::session::tcp::{RELEARN_WINDOW_BOUNDS_AFTER_MS, are_window_bounds_stale, fastpath_window_scales};
+use crate::session::{Direction, State};
+use crate::table::SlotId;
+
+/// An unanswered flow must reach both values, so that queries and floods write no entries.
+const ONE_WAY_PACKETS_MIN: u64 = 4;
+const ONE_WAY_AGE_MS_MIN: u64 = 1_000;
+
+impl ShardState {
+    /// Offloads the session if it qualifies, and otherwise removes it from the fast path. Call this after forwarding
+    /// a packet in `direction`. `gap_ms` is the time since the session's previous packet.
+    pub(in crate::engine) fn try_offload(
+        &mut self,
+        slot: SlotId,
+        direction: Direction,
+        ingress_port: PortId,
+        gap_ms: u32,
+    ) {
+        let state: State = State::from_u8(self.sessions.hot(slot).connection_state);
+        if self.sessions.fastpath_shard().forwards_from(slot, direction, ingress_port) && !state.is_closing()
+        {
+            return self
+                .sessions
+                .fastpath_shard()
+                .refresh_tcp_state_if_idle(slot, &self.fastpath_positions(slot));
+        }
+        let Some(params) = self.offload_params(slot, direction) else { return self.sessions.unoffload(slot) };
+        // Both hosts wait for the SYN-ACK to arrive, so no later segment can be queued for the engine yet.
+        let could_reorder: bool =
+            state != State::SynReceived && self.sessions.fastpath_shard().offload_could_reorder(gap_ms);
+        if could_reorder || params.paths[direction].is_none() {
+            return;
+        }
+        if self.sessions.fastpath_shard().has_current_generation_entry(slot) {
+            // The XDP program may be writing the state of the other direction.
+            self.sessions.unoffload(slot);
+        }
+        let (original, positions) = (self.sessions.original_tuple(slot), self.fastpath_positions(slot));
+        let translated: Tuple = self.nat.nat_tuple(&self.sessions, slot).unwrap_or(original);
+        self.sessions.fastpath_mut().offload_session(slot, [&original, &translated], positions, &params);
+    }
+
+    fn fastpath_positions(&self, slot: SlotId) -> [FastPathDirState; 2] {
+        Direction::BOTH.map(|direction| self.sessions.fastpath_dir_state(slot, direction))
+    }
+
+    /// Returns `None` if the session's next packet may need the engine, whatever its path.
+    fn offload_params(&self, slot: SlotId, direction: Direction) -> Option<OffloadParams> {
+        let (hot, cold) = (self.sessions.hot(slot), self.sessions.cold_lines(slot));
+        // With `half_close_time_wait`, segments from a closed direction must not restart the idle timer (J6),
+        // but every fast path packet restarts it.
+        let passes_fins_to_engine: bool = self.policy.as_ref()?.tcp().half_close_time_wait;
+        let (expiry, state) = (self.sessions.expiry_times(), State::from_u8(hot.connection_state));
+        let is_one_sided_tcp: bool =
+            hot.protocol == proto::TCP && are_window_bounds_stale(&cold.tcp_last_seen_locally_ms, direction);
+        let is_eligible: bool = match (hot.protocol, state) {
+            (proto::UDP | proto::ESP | proto::GRE, State::Replied) | (proto::TCP, State::Established) => true,
+            (proto::UDP | proto::ESP | proto::GRE, State::OneWay) => {
+                cold.packets_by_direction[direction] >= ONE_WAY_PACKETS_MIN
+                    && cold.age_ms(self.clock) >= ONE_WAY_AGE_MS_MIN
+            }
+            (proto::TCP, State::HalfClosed) => !passes_fins_to_engine,
+            (proto::TCP, State::SynReceived) => {
+                !is_one_sided_tcp
+                    && self.sessions.fastpath_shard().can_offload_handshake()
+                    && !self.is_displacing_handshakes()
+            }
+            _ => false,
+        };
+        let needs_engine: bool = cold.flags
+            & (cold_flag::ALG_CONTROL | cold_flag::MULTICAST | cold_flag::REJECT_AWAITING_NEIGHBOUR)
+            != 0
+            || hot.flags & (hot_flag::NEEDS_REEVALUATION | hot_flag::AWAITING_PEER_ACK) != 0
+            || hot.policy_stamp != self.policy_stamp;
+        if !is_eligible || needs_engine || !hot.low_addr.is_v4() && self.has_prefix_translation(slot) {
+            return None;
+        }
+        // The first packet of the other direction changes how the engine tracks such a session.
+        let is_opposite_excluded: bool = is_one_sided_tcp || state == State::OneWay;
+        Some(OffloadParams {
+            window_scales: if hot.protocol == proto::TCP {
+                self.offloaded_window_scales(slot, direction, is_one_sided_tcp)?
+            } else {
+                [0; 2]
+            },
+            paths: Direction::BOTH.map(|it| {
+                (it == direction || !is_opposite_excluded).then(|| self.offloaded_path(slot, it))?
+            }),
+            idle_timeout_ms: match state {
+                State::SynReceived => expiry.fastpath_handshake_timeout_ms(hot.timeout_class),
+                _ => expiry.local_and_shared_expiry_ms(hot.timeout_class)[0],
+            },
+            passes_fins_to_engine: passes_fins_to_engine || is_one_sided_tcp,
+            is_one_sided_tcp,
+        })
+    }
+
+    /// Returns `None` if the XDP program cannot continue the tracking of the connection.
+    fn offloaded_window_scales(
+        &self,
+        slot: SlotId,
+        direction: Direction,
+        is_one_sided: bool,
+    ) -> Option<[u8; 2]> {
+        let (cold, now_ms) = (self.sessions.cold_lines(slot), self.clock.wrapping_ms_u32());
+        let is_tracked: bool = if is_one_sided {
+            // Any later segment could confirm an unverified FIN.
+            cold.tcp_last_seen_locally_ms[direction] == now_ms.max(1)
+                && self.replication.unverified_segments(slot).is_none_or(|it| !it.has_any_fin())
+        } else {
+            cold.tcp_last_seen_locally_ms
+                .into_iter()
+                .all(|seen_ms| now_ms.wrapping_sub(seen_ms) as i32 <= RELEARN_WINDOW_BOUNDS_AFTER_MS)
+        };
+        // The fast path measures idle time from when each direction was last seen, which must not be later
+        // than the last restart of the idle timer.
+        fastpath_window_scales(&cold.tracking_by_direction)
+            .filter(|_| is_tracked && self.sessions.hot(slot).last_seen_ms == now_ms)
+    }
+
+    /// Returns true if the packets of an IPv6 session need the prefix translation that only the engine performs.
+    fn has_prefix_translation(&self, slot: SlotId) -> bool {
+        let Some(nat) = self.nat.nat_rules().filter(|nat| nat.has_prefix_nat()) else { return false };
+        let (hot, is_public) =
+            (self.sessions.hot(slot), |host: Addr| nat.prefix_nat_to_private(host).is_some());
+        is_public(hot.low_addr)
+            || is_public(hot.high_addr)
+            || Direction::BOTH
+                .into_iter()
+                .any(|it| self.nat.public_source(&self.sessions, slot, it).is_some())
+    }
+
+    /// Returns the path that the engine gave the latest packet in `direction`, if the XDP program can take it.
+    fn offloaded_path(&self, slot: SlotId, direction: Direction) -> Option<OffloadedPath> {
+        let (hot, egress): (_, Egress) = (self.sessions.hot(slot), self.cached_egress(slot, direction)?);
+        let ingress: &PortInfo = self.routes.port(self.sessions.ingress_ports(slot)[direction]?)?;
+        // The egress may have been cached for a dropped packet from another interface.
+        let is_egress_current: bool = !self.routes.routing_depends_on_ingress()
+            || matches!(self.current_route(slot, direction).resolution, RouteResolution::Routed { egress: Some(EgressId(id)), .. } if id == hot.egress_ids[direction]);
+        let is_usable: bool = is_egress_current
+            && !egress.is_relay
+            && ingress.zone == Some(hot.ingress_zones[direction])
+            && egress.zone == Some(hot.ingress_zones[direction.opposite()])
+            && self.sessions.fastpath_shard().is_enabled_on_both_ports(ingress.id, egress.port);
+        is_usable.then_some(OffloadedPath {
+            ingress_port: ingress.id,
+            accepts_partial_checksums: ingress.accepts_partial_checksums,
+            egress,
+        })
+    }
+}

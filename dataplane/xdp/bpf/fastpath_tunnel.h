@@ -1,0 +1,74 @@
+// SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
+//
+// Validates the packets that have no checksum of their own: ESP, GRE, and UDP with the checksum 0. See tunnel.rs and
+// inner_checksum.rs in dataplane/src/packet.
+
+#define GRE_KEY_FLAG 0x2000
+#define GRE_SEQUENCE_FLAG 0x1000
+#define VXLAN_FIRST_WORD 0x08000000
+// The length of a VXLAN header, and of a Geneve header without options.
+#define OVERLAY_HEADER_LEN 8
+
+// Returns false if the frame certainly has no IP packet at `offset` whose checksum was left for the NIC.
+static __always_inline int may_have_partial_checksum(struct xdp_md *ctx, __u32 offset)
+{
+	union {
+		struct iphdr v4;
+		struct ipv6hdr v6;
+		__u32 words[10];
+	} ip = {};
+	__u32 header_len = sizeof(ip.v6), protocol;
+	__be16 checksum = 0;
+	__u64 sum = 0;
+
+	if (bpf_xdp_load_bytes(ctx, offset, &ip, sizeof(ip.v4)))
+		return 0;
+	if (ip.v4.version == 4) {
+		header_len = ip.v4.ihl * 4;
+		protocol = ip.v4.protocol;
+		sum = (__u64)ip.v4.saddr + ip.v4.daddr + bpf_htons(bpf_ntohs(ip.v4.tot_len) - header_len);
+	} else {
+		if (ip.v4.version != 6 || bpf_xdp_load_bytes(ctx, offset, &ip, sizeof(ip.v6)))
+			return 0;
+		protocol = ip.v6.nexthdr;
+#pragma unroll
+		for (int i = 2; i < 10; i++)
+			sum += ip.words[i];
+		sum += ip.v6.payload_len;
+	}
+	if (protocol != IPPROTO_TCP && protocol != IPPROTO_UDP)
+		return 0;
+	offset += header_len + (protocol == IPPROTO_TCP ? 16 : 6);
+	return !bpf_xdp_load_bytes(ctx, offset, &checksum, sizeof(checksum)) && checksum == fold(sum + bpf_htons(protocol));
+}
+
+// Returns true if the engine would accept the `length` bytes at `offset` and leave them unchanged. `partial` is set
+// if a local stack may have left the checksum of an encapsulated packet for the NIC to complete.
+static __always_inline int is_ordinary_tunnel_packet(struct xdp_md *ctx, __u32 protocol, __u32 offset, __u32 length,
+						     __u32 partial)
+{
+	__u32 word = 0, header_len = 0;
+
+	if (protocol == IPPROTO_UDP) {
+		if (!partial || length < sizeof(struct udphdr) + sizeof(struct iphdr))
+			return 1;
+		offset += sizeof(struct udphdr);
+	}
+	if (bpf_xdp_load_bytes(ctx, offset, &word, sizeof(word)))
+		return 0;
+	word = bpf_ntohl(word);
+	if (protocol == IPPROTO_ESP)
+		return word != 0;
+	if (protocol == IPPROTO_GRE) {
+		header_len = 4 + (word >> 16 & GRE_KEY_FLAG ? 4 : 0) + (word >> 16 & GRE_SEQUENCE_FLAG ? 4 : 0);
+		if (word >> 16 & ~(GRE_KEY_FLAG | GRE_SEQUENCE_FLAG) || length < header_len)
+			return 0;
+		if ((__u16)word == ETH_P_TEB)
+			header_len += ETH_HLEN;
+	} else if (word == VXLAN_FIRST_WORD) {
+		header_len = OVERLAY_HEADER_LEN + ETH_HLEN;
+	} else if (word >> 30 == 0 && (__u16)word == ETH_P_TEB) {
+		header_len = OVERLAY_HEADER_LEN + (word >> 24) * 4 + ETH_HLEN;
+	}
+	return !partial || !may_have_partial_checksum(ctx, offset + header_len);
+}

@@ -1,0 +1,35 @@
+//! Reads the kernel settings that affect the choice of a next hop.
+
+use super::kernel::KernelLink;
+use tidegate_dataplane::route::PortHashing;
+
+const POLICY_LAYER_4: u32 = 1;
+const POLICY_CUSTOM: u32 = 3;
+/// The bits of the source and destination ports in `fib_multipath_hash_fields`.
+const PORT_FIELDS: u32 = 0x30;
+
+/// A kernel without `fib_multipath_hash_policy` hashes only addresses.
+pub(super) fn read_port_hashing() -> PortHashing {
+    let [ipv4, ipv6] = ["ipv4", "ipv6"].map(|family| {
+        let read = |name: &str| read_setting(&format!("{family}/{name}"));
+        match read("fib_multipath_hash_policy") {
+            Some(POLICY_LAYER_4) => true,
+            Some(POLICY_CUSTOM) => read("fib_multipath_hash_fields").is_some_and(|it| it & PORT_FIELDS != 0),
+            _ => false,
+        }
+    });
+    PortHashing { ipv4, ipv6 }
+}
+
+/// Returns true if the kernel skips the link's next hops in routes of this address family.
+pub(super) fn are_next_hops_dead(link: &KernelLink, is_v4: bool) -> bool {
+    let family: &str = if is_v4 { "ipv4" } else { "ipv6" };
+    let ignores_routes = |name: &str| {
+        read_setting(&format!("{family}/conf/{name}/ignore_routes_with_linkdown")).is_some_and(|it| it != 0)
+    };
+    !link.admin_up || !link.oper_up && (ignores_routes(&link.name) || is_v4 && ignores_routes("all"))
+}
+
+fn read_setting(name: &str) -> Option<u32> {
+    std::fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?.trim().parse().ok()
+}
