@@ -167,13 +167,14 @@ drill-controls: build ## run the drills with faults that exceed their guarantees
 
 soak: FAILED_FIRST :=
 soak: PACKAGES += chromium
-soak: test-all test-browser ## run all tests without reruns, then the long tests: bit corruption, repeated policy changes and crashes, disk faults, an hour of tunnel traffic and ten minutes of chaos testing
+soak: test-all test-browser ## run all tests without reruns, then the long tests: bit corruption, repeated policy changes and crashes, disk faults, an hour of tunnel traffic and twenty minutes of chaos testing
 	TIDEGATE_LONG=1 $(TEST) --lib -- store::
 	$(TEST) --lib -- --ignored random_faults_soak
 	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
 	TIDEGATE_LONG=1 $(TEST) --test lab --test serial -- --test-threads=1 cluster_ repl_ ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
 	TIDEGATE_IMPORT_SEEDS=200 $(TEST) --test lab -- import_differential::generated
 	$(SUDO) target/release/tidegate-lab chaos
+	$(SUDO) target/release/tidegate-lab chaos --asymmetric
 
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.

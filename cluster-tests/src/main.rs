@@ -121,6 +121,9 @@ struct ChaosArgs {
     /// The round to start with.
     #[arg(long, value_name = "ROUND", default_value_t = 1)]
     first: usize,
+    /// Start each round with the server's packets passing through the standby
+    #[arg(long)]
+    asymmetric: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -347,6 +350,7 @@ impl ChaosArgs {
             lab_name: format!("chaos-{}", std::process::id()),
             seed: self.seed.unwrap_or(std::process::id().into()),
             first_round: self.first,
+            is_asymmetric: self.asymmetric,
             duration: Duration::from_secs(60 * self.minutes),
         };
         chaos::run(&options, &StopFlag::on_signals()?)

@@ -27,11 +27,11 @@ const MIN_RATIO_TO_RAW_AFXDP: f64 = 0.85;
 /// The minimum ratio of the XDP fast path's rate to the kernel's.
 const MIN_RATIO_TO_KERNEL: f64 = 4.0;
 /// The minimum ratio of the XDP fast path's rate to that of Open vSwitch.
-const MIN_RATIO_TO_OVS: f64 = 2.0;
+const MIN_RATIO_TO_OVS: f64 = 3.0;
 /// The number of frames per flow for the counter check, in addition to the frame that established the flow.
 const CHECK_FRAMES_PER_FLOW: u32 = 2;
 
-const METHOD: BenchMethod<'_> = BenchMethod {
+pub(super) const METHOD: BenchMethod<'_> = BenchMethod {
     name: NAME,
     generator: "frames multiplied by XDP, 60 bytes, every header rewritten, checksums valid",
     sink: "XDP program at the server's veth: counts and drops",

@@ -1,5 +1,6 @@
 //! The benchmarks, their baselines and their shared report.
 
+pub mod bulk_tcp;
 pub mod connect_rate;
 pub mod connections;
 pub mod etcd;
@@ -22,6 +23,7 @@ pub mod readme_table;
 pub mod redirect;
 pub mod replication;
 pub mod report;
+pub mod route_churn;
 pub mod rtt;
 pub mod rule_match;
 pub mod scraping;
@@ -33,7 +35,7 @@ use std::time::Duration;
 
 use crate::LabError;
 use crate::sys::{StopFlag, require_root};
-use replication::{cpu_cost, failover, first_sync, forwarding, setup_rate, takeover};
+use replication::{asymmetric, cpu_cost, failover, first_sync, forwarding, setup_rate, takeover};
 use report::{BenchReport, BenchRow, REPORT_PATH};
 
 /// The report rows of a benchmark, or an error if its setup or a sanity check failed.
@@ -43,10 +45,13 @@ pub type BenchResult = Result<Vec<BenchRow>, LabError>;
 type BenchFn = fn(&BenchScale, &StopFlag, &mut dyn FnMut(&str)) -> BenchResult;
 
 /// All benchmarks in execution order, with the names that `--only` accepts.
-pub const BENCHMARKS: [(&str, BenchFn); 23] = [
+pub const BENCHMARKS: [(&str, BenchFn); 26] = [
     (forward::NAME, forward::run),
     (new_flows::NAME, new_flows::run),
     (nat::NAME, nat::run),
+    (asymmetric::NAME, asymmetric::run),
+    (route_churn::NAME, route_churn::run),
+    (bulk_tcp::NAME, bulk_tcp::run),
     (connect_rate::NAME, connect_rate::run),
     (connections::NAME, connections::run),
     (listing::NAME, listing::run),

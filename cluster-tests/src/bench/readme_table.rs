@@ -3,8 +3,11 @@
 use super::report::{BenchReport, BenchRow};
 
 /// The rows of the README's table: benchmark name, case and label.
-const README_ROWS: [(&str, &str, &str); 7] = [
+const README_ROWS: [(&str, &str, &str); 10] = [
     ("forward_established", "1M", "Packets forwarded per second, with 1 million sessions"),
+    ("forward_asymmetric", "100k", "Packets per second through an active/active pair (Linux: one node)"),
+    ("iperf3", "default offloads", "iperf3, with default offloads"),
+    ("iperf3", "wire-sized frames", "iperf3, with wire-sized frames"),
     ("forward_new_flows", "each packet", "New UDP sessions per second, one per packet"),
     ("generated_connections", "1 node", "Generated TCP connections per second"),
     ("connect_rate", "32 at a time", "TCP connections per second, with real hosts on the same CPUs"),
@@ -40,6 +43,7 @@ fn format_value(value: f64, unit: &str) -> String {
     match unit {
         "ms" if value >= 1_000.0 => format!("{:.1} s", value / 1e3),
         "ms" => format!("{value:.0} ms"),
+        "Gbit/s" => format!("{value:.1} Gbit/s"),
         "connections/s" => format_value(value / 1e3, "k connections/s"),
         // The remaining units are kpps and thousands of sessions or connections per second.
         _ if value >= 999.5 => {

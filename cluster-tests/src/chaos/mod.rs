@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `schedule` | the fault schedule, a pure function of the seed |
 //! | `events` | fault injection |
+//! | `asymmetry` | the routes that send each direction through its own node |
 //! | `cluster` | the lab and its health checks |
 //! | `traffic` | background traffic and its checks |
 //! | `lists` | changes to blocks and address lists, and their checks |
@@ -12,6 +13,7 @@
 //! | `leaks` | the cases in which a node may not have applied such a change |
 //! | `evidence` | diagnostics saved after a violation |
 
+mod asymmetry;
 mod cluster;
 mod deadline;
 mod events;
@@ -49,6 +51,8 @@ pub struct ChaosOptions {
     pub first_round: usize,
     /// No new round starts after this time has elapsed.
     pub duration: Duration,
+    /// True if each round starts with the two directions on different nodes.
+    pub is_asymmetric: bool,
 }
 
 /// Runs the rounds of a seed, and returns an error if any had a violation. After a violation, the run
@@ -75,7 +79,7 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
         // The line is completed when the round ends. A closed terminal is not an error.
         let _ = std::io::stdout().flush();
         round_count += 1;
-        match run_round(&cluster, &round, &mut lists, list_rng, stop) {
+        match run_round(&cluster, &round, &mut lists, list_rng, options.is_asymmetric, stop) {
             Ok(outcome) => {
                 println!(": {outcome}");
                 reusable_cluster = Some((cluster, lists));
@@ -89,7 +93,8 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
                 let evidence_dir =
                     evidence::save_diagnostics(&cluster, &format!("seed-{seed}-turn-{number}"))?;
                 println!("{} holds all logs and states", evidence_dir.display());
-                println!("again from there: tidegate-lab chaos --seed {seed} --first {number}");
+                let flag: &str = if options.is_asymmetric { " --asymmetric" } else { "" };
+                println!("again from there: tidegate-lab chaos --seed {seed} --first {number}{flag}");
                 violations.push(format!("turn {number}, {round}: {error}"));
             }
         }
@@ -107,16 +112,26 @@ fn run_round(
     round: &Round,
     lists: &mut ListChecks,
     list_rng: SeededRng,
+    is_asymmetric: bool,
     stop: &StopFlag,
 ) -> Result<String, LabError> {
     cluster.traffic.reset_stats();
+    if is_asymmetric {
+        asymmetry::split_directions(cluster, stop)?;
+    }
+    let disruption_ms: Option<u32> = asymmetry::disruption_ms(round).filter(|_| is_asymmetric);
     cluster.restarted_nodes().clear();
     std::thread::scope(|scope| {
         let faults: ScopedJoinHandle<'_, Result<(), LabError>> =
             scope.spawn(|| events::run_round_events(cluster, round, stop));
+        let router = scope
+            .spawn(|| disruption_ms.map_or(Ok(()), |ms| asymmetry::rejoin_directions(cluster, ms, stop)));
         let list_result: Result<(), LabError> =
             lists.run_during_faults(cluster, list_rng, || faults.is_finished(), stop);
-        faults.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(list_result)
+        [faults, router]
+            .into_iter()
+            .try_for_each(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .and(list_result)
     })?;
     let faults_ended_at = Instant::now();
     cluster.wait_recovered(stop)?;
@@ -130,7 +145,9 @@ fn run_round(
                 format!("{flow} stood still for {gap:.1?}, and this machine for {machine_stall:.1?} at most");
             return Err(check_failed(message));
         }
-        if let Some(failures) = failures.as_ref().filter(|_| !event.fault.may_break_new_connections()) {
+        if let Some(failures) =
+            failures.as_ref().filter(|_| !event.fault.may_break_new_connections(is_asymmetric))
+        {
             return Err(check_failed(format!("new connections failed: {failures}")));
         }
     }

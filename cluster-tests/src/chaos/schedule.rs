@@ -136,11 +136,16 @@ impl Fault {
         }
     }
 
-    /// Returns true if connections opened at the moment of the fault may break, because the active node
-    /// cannot replicate them to the standby in time.
-    pub(super) fn may_break_new_connections(self) -> bool {
-        let active = Role::Active;
-        [Fault::Kill(active), Fault::Freeze(active), Fault::Unplug(active, Segment::Sync)].contains(&self)
+    /// Returns true if connections opened at the moment of the fault may break, because a node that carries them
+    /// cannot replicate them in time.
+    pub(super) fn may_break_new_connections(self, is_asymmetric: bool) -> bool {
+        match self {
+            Fault::Kill(role) | Fault::Freeze(role) | Fault::Unplug(role, Segment::Sync) => {
+                role == Role::Active || is_asymmetric && role == Role::Standby
+            }
+            Fault::SyncLoss(..) => is_asymmetric,
+            _ => false,
+        }
     }
 
     /// Returns true if the fault acts on a daemon, as opposed to the network.

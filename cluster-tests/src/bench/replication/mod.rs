@@ -5,6 +5,7 @@
 //! Every result is validated: all frames must arrive, the other node must have all sessions, and replies of
 //! randomly chosen sessions must pass through it.
 
+pub mod asymmetric;
 pub mod connections;
 mod conntrackd;
 mod cpu;

@@ -85,19 +85,38 @@ impl BenchPair {
     /// hosts to node 1 with XDP redirects. The bridges would take more time per packet than a firewall does.
     pub(super) fn start_with_direct_links(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {
         let mut pair: BenchPair = BenchPair::start_nodes(spec, stop)?;
-        let (node, node_port): (Netns, String) = (pair.lab.node(), pair.lab.member(1).plan().name.clone());
-        for ((segment, host_port), host) in HOST_PORTS.into_iter().zip([pair.lab.client(), pair.lab.server()])
-        {
-            if spec.implementation == Implementation::Conntrackd {
-                pair.pass_programs.push(XdpPassProgram::attach(&node, segment)?);
+        if spec.implementation == Implementation::Conntrackd {
+            for (segment, _) in HOST_PORTS {
+                pair.pass_programs.push(XdpPassProgram::attach(&pair.lab.node(), segment)?);
             }
-            let switch: Netns = segment_netns(&pair.lab, segment)?;
-            pair.bridge_bypass_programs.extend([
-                attach_redirect(&switch, [host_port, &node_port], [(&host, "eth0"), (&node, segment)], None)?,
-                attach_redirect(&switch, [&node_port, host_port], [(&node, segment), (&host, "eth0")], None)?,
+        }
+        pair.link_directly(1)?;
+        Ok(pair)
+    }
+
+    /// Redirects the client's frames through node 1, and the server's through `reply_node`.
+    pub(super) fn link_directly(&mut self, reply_node: u32) -> Result<(), LabError> {
+        self.bridge_bypass_programs.clear();
+        let hosts = [(self.lab.client(), [1, reply_node]), (self.lab.server(), [reply_node, 1])];
+        for ((segment, host_port), (host, nodes)) in HOST_PORTS.into_iter().zip(hosts) {
+            let (switch, [to, from]) =
+                (segment_netns(&self.lab, segment)?, nodes.map(|number| self.lab.member(number)));
+            self.bridge_bypass_programs.extend([
+                attach_redirect(
+                    &switch,
+                    [host_port, to.name()],
+                    [(&host, "eth0"), (&to.netns(), segment)],
+                    None,
+                )?,
+                attach_redirect(
+                    &switch,
+                    [from.name(), host_port],
+                    [(&from.netns(), segment), (&host, "eth0")],
+                    None,
+                )?,
             ]);
         }
-        Ok(pair)
+        Ok(())
     }
 
     fn start_nodes(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {

@@ -12,7 +12,7 @@ mod many_tunnels;
 mod openvpn;
 mod server_cpu;
 mod takeover_diagnostics;
-mod testbed;
+pub(super) mod testbed;
 mod throughput;
 pub mod wireguard;
 pub mod wireguard_failover;

@@ -32,11 +32,11 @@ pub(super) struct TunnelTestbed {
 }
 
 /// A child process that is stopped on drop.
-pub(super) struct ChildGuard(Child);
+pub(in crate::bench) struct ChildGuard(Child);
 
 impl ChildGuard {
     /// Starts the program with its standard input and output set to `/dev/null`.
-    pub(super) fn start(mut command: Command) -> Result<ChildGuard, LabError> {
+    pub(in crate::bench) fn start(mut command: Command) -> Result<ChildGuard, LabError> {
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
         child.map(ChildGuard).map_err(|source| LabError::system(format!("start {command:?}"), source))
     }
@@ -59,7 +59,7 @@ impl Drop for ChildGuard {
 }
 
 /// Polls until `condition` returns true, and fails after `WAIT_TIMEOUT`.
-pub(super) fn wait_until(
+pub(in crate::bench) fn wait_until(
     description: &str,
     stop: &StopFlag,
     mut condition: impl FnMut() -> Result<bool, LabError>,

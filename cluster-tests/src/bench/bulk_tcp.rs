@@ -1,0 +1,84 @@
+//! `iperf3`: four TCP streams between real hosts, which share the CPUs with the forwarder.
+
+use std::process::Stdio;
+
+use super::redirect::{BASELINE_NAME, BareRedirect};
+use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
+use super::testbed::{ForwarderKind, start_idle_lab};
+use super::tunnels::testbed::{ChildGuard, wait_until};
+use super::{BenchResult, BenchScale, measure_alternating};
+use crate::LabError;
+use crate::lab::Lab;
+use crate::sys::{Netns, StopFlag, run_in};
+
+pub const NAME: &str = "iperf3";
+const METHOD: BenchMethod<'_> = BenchMethod {
+    name: NAME,
+    generator: "iperf3, four streams",
+    sink: "iperf3",
+    cpu_placement: "chosen by the kernel",
+};
+
+pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    let (ours, kernel) = (
+        start_idle_lab(ForwarderKind::Tidegate, false, stop)?,
+        start_idle_lab(ForwarderKind::Conntrack, false, stop)?,
+    );
+    let redirect: BareRedirect = BareRedirect::start(stop)?;
+    let mut compare = |case: &str, baseline: &str, theirs: &Lab| -> Result<BenchRow, LabError> {
+        let runs = (0..scale.rounds).map(|round| {
+            let [a, b] =
+                measure_alternating(round, |index| measure_gbit_per_s([&ours, theirs][index], scale, stop))?;
+            progress(&format!("{NAME} {case}: tidegate {a:.2}, {baseline} {b:.2} Gbit/s"));
+            Ok(BenchRun::new(a, b))
+        });
+        Ok(METHOD.build_row(
+            case,
+            baseline,
+            "Gbit/s",
+            BetterWhen::Higher,
+            None,
+            runs.collect::<Result<_, LabError>>()?,
+        ))
+    };
+    let mut rows: Vec<BenchRow> = vec![compare("default offloads", "nf_conntrack", &kernel)?];
+    for host in [ours.client(), ours.server(), kernel.client(), kernel.server()] {
+        set_offloads(&host, "eth0 tso off gro on")?;
+    }
+    for settings in ["outside tso off gro on", "inside tso off gro on"] {
+        set_offloads(&kernel.node(), settings)?;
+    }
+    rows.push(compare("wire-sized frames", "nf_conntrack", &kernel)?);
+    for host in [ours.client(), ours.server()] {
+        set_offloads(&host, "eth0 tx off")?;
+    }
+    rows.push(compare("no checksum offload", BASELINE_NAME, redirect.lab())?);
+    Ok(rows)
+}
+
+fn set_offloads(netns: &Netns, settings: &str) -> Result<(), LabError> {
+    let output = run_in(
+        Some(netns),
+        "ethtool",
+        &["-K"].into_iter().chain(settings.split(' ')).collect::<Vec<&str>>(),
+    )?;
+    output.success.then_some(()).ok_or_else(|| LabError::CheckFailed(format!("ethtool: {}", output.stderr)))
+}
+
+fn measure_gbit_per_s(lab: &Lab, scale: &BenchScale, stop: &StopFlag) -> Result<f64, LabError> {
+    let mut server = lab.server().command("iperf3");
+    server.arg("--server").stderr(Stdio::null());
+    let _server: ChildGuard = ChildGuard::start(server)?;
+    let (seconds, mut bit_per_s): (String, f64) = (scale.window.as_secs().to_string(), 0.0);
+    wait_until("iperf3 connects", stop, || {
+        let output = run_in(
+            Some(&lab.client()),
+            "iperf3",
+            &["--json", "--parallel", "4", "--time", &seconds, "--client", &lab.plan().server.ipv4],
+        )?;
+        let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        bit_per_s = report["end"]["sum_received"]["bits_per_second"].as_f64().unwrap_or(0.0);
+        Ok(bit_per_s > 0.0)
+    })?;
+    Ok(bit_per_s / 1e9)
+}
