@@ -36,8 +36,8 @@ impl RouteChange {
     }
 }
 
-/// Returns the positions of the routes that the kernel does not tell from `route` by their key.
-fn rivals(routes: &[KernelRoute], route: &KernelRoute) -> Vec<usize> {
+/// Returns the positions of the routes that have the same key in the kernel as `route`.
+fn positions_with_key_of(routes: &[KernelRoute], route: &KernelRoute) -> Vec<usize> {
     let key = |it: &KernelRoute| (it.metric, it.source_prefix, is_unsupported(it));
     (0..routes.len()).filter(|index| key(&routes[*index]) == key(route)).collect()
 }
@@ -48,9 +48,9 @@ fn is_unsupported(route: &KernelRoute) -> bool {
 }
 
 fn add(routes: &mut Vec<KernelRoute>, mut route: KernelRoute, flags: u16) -> bool {
-    let rivals: Vec<usize> = rivals(routes, &route);
-    let is_certain: bool = rivals.len() <= 1 && !is_unsupported(&route);
-    match rivals.first().map(|index| &mut routes[*index]) {
+    let same_key: Vec<usize> = positions_with_key_of(routes, &route);
+    let is_certain: bool = same_key.len() <= 1 && !is_unsupported(&route);
+    match same_key.first().map(|index| &mut routes[*index]) {
         Some(old) if flags & (NLM_F_REPLACE | NLM_F_EXCL) != 0 && !extends_multipath(old, &route, flags) => {
             *old = route
         }
@@ -66,7 +66,7 @@ fn add(routes: &mut Vec<KernelRoute>, mut route: KernelRoute, flags: u16) -> boo
             let position: usize = routes
                 .partition_point(|it| it.metric < route.metric || is_appended && it.metric == route.metric);
             routes.insert(position, route);
-            return is_certain && rivals.is_empty();
+            return is_certain && same_key.is_empty();
         }
     }
     is_certain
@@ -96,12 +96,12 @@ fn has_hops_of(route: &KernelRoute, other: &KernelRoute) -> bool {
 }
 
 fn delete(routes: &mut Vec<KernelRoute>, route: KernelRoute) -> bool {
-    let rivals: Vec<usize> = rivals(routes, &route);
+    let same_key: Vec<usize> = positions_with_key_of(routes, &route);
     let is_meant = |old: &KernelRoute| {
         (old.kind, old.nexthop_id) == (route.kind, route.nexthop_id) && has_hops_of(old, &route)
     };
-    let Some(index) = rivals.iter().copied().find(|index| is_meant(&routes[*index])) else {
-        return rivals.is_empty();
+    let Some(index) = same_key.iter().copied().find(|index| is_meant(&routes[*index])) else {
+        return same_key.is_empty();
     };
     let old: &mut KernelRoute = &mut routes[index];
     if has_separate_hops(old) && old.next_hops.len() > route.next_hops.len() {
@@ -112,5 +112,5 @@ fn delete(routes: &mut Vec<KernelRoute>, route: KernelRoute) -> bool {
     } else {
         routes.remove(index);
     }
-    rivals.len() == 1 && !is_unsupported(&route)
+    same_key.len() == 1 && !is_unsupported(&route)
 }

@@ -39,7 +39,7 @@ pub(in crate::engine) struct PortRange {
     pub(in crate::engine) is_active_address: bool,
 }
 
-/// What a new flow lacks.
+/// The resource that a new flow needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::engine) enum Shortage {
     /// A slot, or a share of the table.

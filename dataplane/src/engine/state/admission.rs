@@ -178,8 +178,8 @@ impl ShardState {
         let is_at_handshake_limit: bool = flow.tuple.protocol == proto::TCP
             && self.limits.handshakes().len() >= self.sessions.handshakes_max();
         let should_spare_reserve: bool = self.sessions.is_full() && self.is_flooded_with_handshakes();
-        let lacks_slot: bool = should_spare_reserve || self.sessions.len() >= self.usable_slots(flow);
-        if is_at_handshake_limit || lacks_slot && !self.displace_finished_session(Shortage::Slots) {
+        let needs_slot: bool = should_spare_reserve || self.sessions.len() >= self.usable_slots(flow);
+        if is_at_handshake_limit || needs_slot && !self.displace_finished_session(Shortage::Slots) {
             self.displace_oldest_handshake(None);
         }
         let has_slot: bool = self.sessions.len() < self.usable_slots(flow).max(sessions_before);
