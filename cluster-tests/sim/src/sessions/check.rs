@@ -6,6 +6,7 @@ use super::frame::{SimSegment, flow_tuple};
 use super::oracle::{SessionViolation, TIMING_TOLERANCE_US};
 use super::world::SessionWorld;
 use std::collections::{BTreeMap, BTreeSet};
+use tidegate_dataplane::addr::proto;
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{SessionEvent, SessionEventKind, SessionFilter, SessionSnapshot};
 use tidegate_dataplane::route::PortId;
@@ -36,6 +37,17 @@ impl SessionWorld {
                 if (event.id.origin_node, event.id.incarnation)
                     == (incarnation.node, incarnation.incarnation) =>
             {
+                let has_public_source: bool = event
+                    .nat_endpoints
+                    .is_some_and(|it| it.tuple(event.tuple.protocol).src != event.tuple.src);
+                // A reopened TCP connection inherits its port, and allocates none.
+                if has_public_source
+                    && event.tuple.protocol == proto::UDP
+                    && self.machines[node_index].node.as_ref().is_some_and(|it| !it.peer_links.was_in_sync)
+                {
+                    let message = format!("{} got a NAT port before its node was in sync", event.id);
+                    return Err(SessionViolation { message, flow });
+                }
                 self.counts.sessions_created += 1;
                 self.log(flow, || format!("node {}: {} begins", node_index + 1, event.id));
                 let partitioned =

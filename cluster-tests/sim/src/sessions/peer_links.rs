@@ -94,6 +94,7 @@ pub(super) struct PeerLinks {
     log_lines: Vec<String>,
     /// Set when ageing resumes after a pause. The reader clears it.
     pub(super) ageing_resumed: bool,
+    pub(super) was_in_sync: bool,
     /// True if the node became in sync without reaching all members. It may then allocate NAT ports that its
     /// previous incarnation used.
     pub(super) synced_without_all_members: bool,
@@ -136,6 +137,7 @@ impl PeerLinks {
             pending_feedback: Vec::new(),
             log_lines: Vec::new(),
             ageing_resumed: false,
+            was_in_sync: false,
             synced_without_all_members: false,
             rejected_records: BTreeMap::new(),
             heartbeats_rejected: 0,
@@ -440,6 +442,7 @@ impl PeerLinks {
                 }
                 CoordinatorCommand::LogEvent(event) => {
                     let is_in_sync = event == CoordinatorEvent::InSync;
+                    self.was_in_sync |= is_in_sync;
                     self.synced_without_all_members |=
                         is_in_sync && self.coordinator.cluster_view().has_unreachable_members;
                     log_lines.push(event.to_string());
