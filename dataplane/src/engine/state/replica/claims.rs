@@ -136,7 +136,7 @@ impl ShardState {
     fn overrides_expiry(&self, received: &ReceivedRecord<'_>, deletion: &DeletionRecord) -> bool {
         let (record, flags) = (received.record, deletion.tcp_tracking_flags);
         let is_from_owner: bool = self.is_sent_by_owner(received);
-        // A peer that has forwarded nothing only repeats what it was told about a displaced UDP session.
+        // A peer that has forwarded nothing only repeats this node's record of a displaced UDP session.
         let is_echo: bool = deletion.tuple.protocol == proto::UDP && record.forwarded_packets == [0; 2];
         // Network delay makes a reported packet look newer than it is. Allow for that unless the sending peer
         // or this node owns the session, and this node would not just expire it again.
