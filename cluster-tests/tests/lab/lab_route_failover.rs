@@ -84,9 +84,9 @@ fn lost_provider_moves_the_group_once() {
 fn active_active_recipe_returns_after_failure() {
     let page = include_str!("../../../docs/operating/active-active.md");
     let start = page.find("[[group]]\nid = 1").unwrap();
-    let groups = page[start..]
+    let (tables, _) = page[start..].split_once("\n```").unwrap();
+    let groups = tables
         .split("\n\n")
-        .take_while(|table| table.starts_with("[[group]]"))
         .map(|table| format!("\n{table}\nhold_s = 1\n"))
         .collect::<String>()
         .replace("fw-", "node")

@@ -15,7 +15,7 @@ use crate::common::replication::wait_in_sync;
 use crate::common::unpacked::UnpackedPackages;
 use crate::common::{TestLab, wait_until};
 
-const MANUAL_PAGE: &str = include_str!("../../../docs/operating/routers.md");
+const MANUAL_PAGE: &str = include_str!("../../../docs/operating/active-active.md");
 const FOLLOW_READY_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/routers/follow-ready");
 const ROUTER_BIRD_CONFIG: &str = "router id 10.81.1.10; protocol device {}\n\
     protocol bgp node { local as 65000; neighbor 10.81.1.1 as 65001; connect delay time 1; connect retry time 1;\n\
@@ -40,7 +40,7 @@ impl RoutedLab {
         let lab = start_cluster(test, 2, false, |_| ());
         let mut fixture = RoutedLab { processes: Vec::new(), programs, lab };
         let node = fixture.lab.member(1);
-        let readiness_config = code_blocks_after("## Set it up")
+        let readiness_config = code_blocks_after("## BGP routers")
             .next()
             .unwrap()
             .replace("/run/tidegate/ready", &fixture.path("ready"));
