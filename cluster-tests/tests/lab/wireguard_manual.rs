@@ -9,14 +9,15 @@ use tidegate_lab::sys::Netns;
 use crate::common::wireguard::{SERVER_IP, WireGuardLab, ping_once};
 use crate::common::{ATTEMPT_TIMEOUT, wait_for, wait_until};
 
-const FULL_TUNNEL_PAGE: &str = include_str!("../../../docs/operating/wireguard-full-tunnel.md");
-const SITES_PAGE: &str = include_str!("../../../docs/operating/wireguard-sites.md");
-/// The IPv6 prefix that the full-tunnel page expects the provider to route to the cluster.
+const MANUAL_PAGE: &str = include_str!("../../../docs/operating/wireguard.md");
+const FULL_TUNNEL_HEADING: &str = "## Send all traffic through WireGuard";
+const SITES_HEADING: &str = "## Site-to-site tunnels";
+/// The IPv6 prefix that the full-tunnel recipe expects the provider to route to the cluster.
 const PUBLIC_PREFIX: &str = "2001:db8:1:98::/64";
 
 /// Returns the code block with the given index after `heading`.
-fn code_block<'a>(page: &'a str, heading: &str, index: usize) -> &'a str {
-    let block: &str = page.split_once(heading).unwrap().1.split("```").nth(2 * index + 1).unwrap();
+fn code_block(heading: &str, index: usize) -> &'static str {
+    let block: &str = MANUAL_PAGE.split_once(heading).unwrap().1.split("```").nth(2 * index + 1).unwrap();
     block.split_once('\n').unwrap().1
 }
 
@@ -52,14 +53,13 @@ fn full_tunnel_recipe_reaches_the_internet() {
         node.ip("route replace default via 10.81.1.10").unwrap();
         node.ip("-6 route replace default via fd81:1::10").unwrap();
     }
-    let recipe: String =
-        ["## Permit and translate", "## IPv6"].map(|it| code_block(FULL_TUNNEL_PAGE, it, 0)).concat();
+    let recipe: String = [0, 2].map(|index| code_block(FULL_TUNNEL_HEADING, index)).concat();
     // The lab's policy ends in `[wireguard]`. As in the manual's setup, `routes` names only the inside network.
     fixture.edit_policy(|policy| format!("{policy}routes = \"10.81.2.0/24\"\n{recipe}")).unwrap();
 
     // The peer's endpoint is on its own segment, so the default routes into the tunnel cause no loop.
     let host = fixture.lab.add_vpn_client_host("ann", 21).unwrap();
-    let _peer = start_peer(&fixture, code_block(FULL_TUNNEL_PAGE, "## Add a peer", 0), host.netns());
+    let _peer = start_peer(&fixture, code_block(FULL_TUNNEL_HEADING, 1), host.netns());
     assert_eq!(observed_source(host.netns(), &internet, "198.51.100.1:80").to_string(), "10.81.1.254");
     let source: IpAddr = observed_source(host.netns(), &internet, "[2001:db8:ffff::1]:80");
     assert!(PUBLIC_PREFIX.parse::<IpNet>().unwrap().contains(&source), "{source}");
@@ -69,11 +69,11 @@ fn full_tunnel_recipe_reaches_the_internet() {
 #[lab_test]
 fn site_recipe_connects_both_directions() {
     let fixture = WireGuardLab::start("wgbranch", "");
-    let recipe: &str = code_block(SITES_PAGE, "## Add a site", 0);
+    let recipe: &str = code_block(SITES_HEADING, 0);
     fixture.edit_policy(|policy| format!("{policy}routes = \"10.81.2.0/24\"\n{recipe}")).unwrap();
     let router = fixture.lab.add_vpn_client_host("site", 21).unwrap();
     let desk = router.add_host_behind("desk", "10.20.0").unwrap();
-    let _peer = start_peer(&fixture, code_block(SITES_PAGE, "## Add a site", 1), router.netns());
+    let _peer = start_peer(&fixture, code_block(SITES_HEADING, 1), router.netns());
     wait_until("the site reaches the server", || ping_once(desk.netns(), &[SERVER_IP]));
     wait_until("the server reaches the site", || ping_once(&fixture.lab.server(), &["10.20.0.2"]));
 }
