@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Checks the references in code and documents. `make lint-quick` runs this script.
 
-- Every cited row (J7, F5) has its own heading or table row in docs/reference/session-behaviour.md.
+- Every cited row (J7, F5) has a hidden anchor, such as `<a id="j7"></a>`, in docs/reference/session-behaviour.md.
 - Every relative link in a page, and every mention of a page under docs/, points to an existing file. An anchor
-  must match a heading in that file.
+  must match a heading or a hidden anchor in that file.
 - A page that the Debian package ships links only to files that the package ships in the same relative location.
 
 Prints `file:line: problem; fix` for each problem, and exits with code 1 if there are any.
@@ -25,7 +25,8 @@ CODE = {".rs", ".c", ".h", ".toml", ".sh", ".py", ".service", ".timer", ".yml"}
 ROW = re.compile(r"\b[JF][1-9]\d?\b")
 # Tests have addresses named B4 and B6, so in code a B row only counts as cited inside a comment.
 ROW_IN_TEXT = re.compile(r"\b[JFB][1-9]\d?\b")
-ROW_DEFINED = re.compile(r"^(?:#+ |\| *)([JFB][1-9]\d?)\b", re.M)
+HIDDEN_ANCHOR = re.compile(r'<a id="([^"\s]+)"></a>')
+CODE_SPAN = re.compile(r"`[^`]*`")
 LINK = re.compile(r"\]\(([^()\s]+)\)|^\[[^\]]+\]: *(\S+)|\b(?:src|href)=\"([^\"]+)\"")
 PAGE_NAMED = re.compile(rf"(?:(?<![\w./-])|(?<={PACKAGE_DOCS}/))docs/[\w./-]+\.md(?:#[\w-]+)?")
 HAS_SCHEME = re.compile(r"[a-z][a-z+.-]*:")
@@ -49,21 +50,27 @@ def without_code_blocks(text):
         inside ^= fence
 
 
+def hidden_anchors(page):
+    """Returns the IDs of a page's hidden anchors, except those that are only quoted as code."""
+    lines = without_code_blocks(page.read_text())
+    return {anchor for line in lines for anchor in HIDDEN_ANCHOR.findall(CODE_SPAN.sub("", line))}
+
+
 @cache
 def anchors(page):
-    """Returns the anchors that GitHub generates for the headings of a page."""
+    """Returns a page's hidden anchors, and the anchors that GitHub generates for its headings."""
     found = set()
     for line in without_code_blocks(page.read_text()):
         heading = re.match(r"#{1,6} +(.*?)[ #]*$", line)
         if heading:
-            text = re.sub(r"\]\([^)]*\)", "", heading[1]).lower()
+            text = re.sub(r"\]\([^)]*\)", "", HIDDEN_ANCHOR.sub("", heading[1])).lower()
             anchor = first = re.sub(r"[^\w\- ]", "", text).replace(" ", "-")
             suffix = 0
             while anchor in found:
                 suffix += 1
                 anchor = f"{first}-{suffix}"
             found.add(anchor)
-    return found
+    return found | hidden_anchors(page)
 
 
 def link_problem(folder, target):
@@ -73,7 +80,7 @@ def link_problem(folder, target):
     if not page.exists():
         return f"`{target}` does not exist; correct the path or create the file"
     if anchor and page.suffix == ".md" and anchor not in anchors(page):
-        return f"`{target}` does not match a heading; use an anchor from {page.resolve().relative_to(ROOT)}"
+        return f"`{target}` matches no heading or anchor; use an anchor from {page.resolve().relative_to(ROOT)}"
     return None
 
 
@@ -103,7 +110,7 @@ def packaging_problem(folder: Path, link: str, packaged: set[Path]) -> str | Non
 
 
 def main():
-    rows = set(ROW_DEFINED.findall(ROWS_PAGE.read_text())) if ROWS_PAGE.exists() else set()
+    rows = hidden_anchors(ROWS_PAGE) if ROWS_PAGE.exists() else set()
     packaged = packaged_files()
     cited = linked = 0
     problems = []
@@ -119,12 +126,12 @@ def main():
                 comment = line if is_page else line.partition("//")[2]
                 for row in sorted({*ROW.findall(line), *ROW_IN_TEXT.findall(comment)}):
                     cited += 1
-                    if row not in rows:
+                    if row.lower() not in rows:
                         where = ROWS_PAGE.relative_to(ROOT)
-                        found.append(f"row {row} is not in {where}; cite an existing row or add this one")
+                        found.append(f"row {row} has no anchor in {where}; cite an existing row or add the anchor")
             targets = [(ROOT, page) for page in PAGE_NAMED.findall(line)]
             if is_page:
-                links = ("".join(groups) for groups in LINK.findall(re.sub(r"`[^`]*`", "", prose_line)))
+                links = ("".join(groups) for groups in LINK.findall(CODE_SPAN.sub("", prose_line)))
                 for link in links:
                     if not HAS_SCHEME.match(link):
                         targets.append((path if link.startswith("#") else path.parent, link))
