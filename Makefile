@@ -67,6 +67,8 @@ deb: build ## build a Debian package in target/debian
 	@$(CARGO) deb --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deb
 	@mkdir -p target/completions
 	@for s in bash fish zsh; do target/release/tidegate completions $$s >target/completions/tidegate.$$s || exit; done
+	@mkdir -p target/schemas && target/release/tidegate schema api >target/schemas/openapi.json
+	@for s in policy node; do target/release/tidegate schema $$s >target/schemas/$$s.schema.json || exit; done
 	@rm -rf target/man && target/release/tidegate man-pages target/man && gzip -9n target/man/*.1
 	$(CARGO) deb --locked --no-build --strip --compress-system --quiet --package tidegate
 
@@ -100,7 +102,7 @@ check: setup ## run the quick checks: formatting, Clippy and all tests that do n
 	$(CARGO) fmt --all --check
 	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test injected_bugs -- --test-threads=$(WAITING_TEST_THREADS)
 
-snapshots: setup ## add new commands, keys, metrics and messages to the interface snapshots
+snapshots: setup ## regenerate the reference pages, and add new commands, keys, metrics and messages to the interface snapshots
 	TIDEGATE_RECORD=1 $(LINTS) $(CARGO_TESTS) --lib --test interface -- snapshot
 
 # Failed lab tests are rerun, and their first failure is recorded in this file. An empty value disables reruns.

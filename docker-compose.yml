@@ -21,7 +21,7 @@ x-member: &member
 x-node: &node
   <<: *member
   cap_add: [NET_ADMIN, NET_RAW, IPC_LOCK, SYS_ADMIN]
-  # Fail-closed kernel settings (docs/operating/fail-closed.md). The daemon cannot set them itself, because /proc/sys is
+  # Fail-closed kernel settings (docs/operating/security.md). The daemon cannot set them itself, because /proc/sys is
   # read-only in a container. With Docker Engine 27 or later, interfaces inherit the `default` values. For older
   # versions, deploy/compose/before-27.yml configures each interface.
   sysctls:

@@ -28,10 +28,10 @@ unpack nfdump nfdump
 unpack routers bird2 libssh-gcrypt-4 frr libyang2 libc-ares2 libjson-c5
 unpack radius freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3
 
-requirements=cluster-tests/aioquic/requirements.txt
-if ! cmp -s $requirements "$tools/aioquic/requirements.txt"; then
-    echo "installing: aioquic"
-    python3 -m venv --clear "$tools/aioquic"
-    "$tools/aioquic/bin/python3" -m pip install --quiet --requirement $requirements
-    cp $requirements "$tools/aioquic"
+requirements=cluster-tests/requirements.txt
+if ! cmp -s $requirements "$tools/python/requirements.txt"; then
+    echo "installing: Python packages"
+    python3 -m venv --clear "$tools/python"
+    "$tools/python/bin/python3" -m pip install --quiet --requirement $requirements
+    cp $requirements "$tools/python"
 fi

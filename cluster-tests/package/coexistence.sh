@@ -72,7 +72,7 @@ wait "$trying"
 if grep -q in /tmp/tries; then fail "$(grep -c in /tmp/tries) connections got in while nftables restarted"; fi
 ok "300 restarts of nftables: none of $(wc -l </tmp/tries) SSH attempts got through"
 
-# Save the ruleset as described in docs/operating/services.md.
+# Save the ruleset as described in docs/operating/security.md.
 { echo "flush ruleset"; nft list ruleset | sed '/^table inet tidegate/,/^}/d'; } >/etc/nftables.conf
 systemctl restart nftables || fail "the saved ruleset does not load"
 services() { policy "$1" && tidegate --yes policy reload >/dev/null; }

@@ -1,7 +1,7 @@
 //! Drop reasons and their counters, as printed by `tidegate drops`.
 
 macro_rules! drop_reasons {
-    ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)+) => {
+    ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal $(=> $remedy:literal)?,)+) => {
         /// The reason for a drop. Each dropped packet is counted once, under one reason.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         #[repr(u8)]
@@ -14,6 +14,11 @@ macro_rules! drop_reasons {
             /// The stable name that the CLI, JSON and metrics print.
             pub fn name(self) -> &'static str {
                 match self { $(DropReason::$variant => $name,)+ }
+            }
+
+            /// Returns the advice in the manual, as Markdown. It is empty if the operator has nothing to do.
+            pub fn remedy(self) -> &'static str {
+                match self { $(DropReason::$variant => concat!($($remedy)?),)+ }
             }
 
             /// Returns the description for operators.
@@ -29,13 +34,16 @@ drop_reasons! {
     EthernetTruncated = "ethernet_truncated",
     /// The destination MAC address is not this node's. The frame is for another host, for the broadcast
     /// address, or for a multicast group that has no forwarding entry.
-    NotForUs = "not_for_us",
+    NotForUs = "not_for_us"
+        => "These drops are usually harmless. To forward a multicast group, add a \
+            [`[[multicast]]`](configuration.md#multicast) entry.",
     /// The EtherType is not IPv4, IPv6 or a VLAN tag.
     UnknownEtherType = "unknown_ethertype",
     /// A VLAN tag is truncated, or the frame has more than two tags.
     VlanMalformed = "vlan_malformed",
     /// The frame's VLAN is not configured as a `[[port]]`, or the frame has two VLAN tags.
-    VlanTransit = "vlan_transit",
+    VlanTransit = "vlan_transit"
+        => "To forward the VLAN, [configure it as a port](../operating/interfaces.md#vlans).",
     /// The IPv4 header is truncated, has inconsistent lengths or has the wrong version.
     Ipv4Malformed = "ipv4_malformed",
     /// The IPv4 header checksum is invalid.
@@ -75,7 +83,8 @@ drop_reasons! {
     /// fragments were dropped.
     FragmentEvicted = "fragment_evicted",
     /// The fragment belongs to a datagram whose first fragment was not forwarded.
-    FragmentUntracked = "fragment_untracked",
+    FragmentUntracked = "fragment_untracked"
+        => "Look for the reason why the first fragment was dropped.",
     /// The TCP header is truncated or has an invalid data offset.
     TcpMalformed = "tcp_malformed",
     /// The combination of TCP flags is invalid. SYN is set with FIN or RST, FIN is set with RST, or the
@@ -90,125 +99,192 @@ drop_reasons! {
     /// The GRE or ESP header is truncated or has an unknown version.
     TunnelMalformed = "tunnel_malformed",
     /// The TCP, UDP, SCTP or ICMP checksum is invalid.
-    L4Checksum = "l4_checksum",
+    L4Checksum = "l4_checksum"
+        => "If many of these packets come from senders on the same machine, check whether \
+            [`partial_checksums`](configuration.md#port) is `false` on the ingress interface.",
     /// The source address and port are the same as the destination address and port (LAND attack).
     Land = "land",
     /// The packet is for one of this node's own addresses, but reached the dataplane instead of the kernel.
-    ForThisNode = "for_this_node",
+    ForThisNode = "for_this_node"
+        => "These drops are expected briefly after an address is added to the node.",
     /// The packet is for a virtual address, but either the address is active on another node or the packet is
     /// not a ping. These drops are usually harmless.
-    VirtualAddress = "virtual_address",
+    VirtualAddress = "virtual_address"
+        => "To reach a service on a node, use the node's own address.",
     /// The packet is a fragment for the QUIC tunnel gateway, which does not accept fragments.
-    GatewayFragment = "gateway_fragment",
+    GatewayFragment = "gateway_fragment"
+        => "Check whether a device on the path ignores the \"don't fragment\" bit.",
     /// The ingress interface has no zone, or its zone is not declared in the policy.
-    NoZone = "no_zone",
+    NoZone = "no_zone"
+        => "Compare `zone` in `node.toml` with the `[[zone]]` entries in the policy.",
     /// The packet matches a session, but comes from or is routed into another zone.
-    ZoneMismatch = "zone_mismatch",
+    ZoneMismatch = "zone_mismatch"
+        => "Check whether a route has changed. If none has, the source address is spoofed.",
     /// There is no route to the destination.
-    NoRoute = "no_route",
+    NoRoute = "no_route"
+        => "Check the route with `ip route get DESTINATION from SOURCE iif INTERFACE`. Its interface must \
+            be a `[[port]]`.",
     /// The route is of type `blackhole`, `unreachable` or `prohibit`, or the dataplane does not support the
     /// route.
-    RouteRefused = "route_refused",
+    RouteRefused = "route_refused"
+        => "Check `ip route`, and the `note` lines of `tidegate status`.",
     /// The egress interface is down.
-    PortDown = "port_down",
+    PortDown = "port_down"
+        => "Check `tidegate port list`. See [Routes](limits.md#routes) for how to let another route take \
+            over.",
     /// The multicast packet arrived on the wrong interface. The `in` key of the `[[multicast]]` entry
     /// specifies the expected interface.
-    MulticastWrongPort = "multicast_wrong_port",
+    MulticastWrongPort = "multicast_wrong_port"
+        => "In a cluster, this is usually harmless: a node sees the copies that another node forwards onto \
+            a shared network. If the stream is not being forwarded, check `in` in the \
+            [`[[multicast]]`](configuration.md#multicast) entry.",
     /// Another node in the cluster forwards this multicast stream.
-    MulticastOtherNode = "multicast_other_node",
+    MulticastOtherNode = "multicast_other_node"
+        => "No action is needed.",
     /// One egress interface did not get its copy of a multicast packet. Either too many copies were needed at
     /// once, or no packet buffer was free.
-    MulticastCopyLost = "multicast_copy_lost",
+    MulticastCopyLost = "multicast_copy_lost"
+        => "Raise [`frames.per_worker`](configuration.md#frames).",
     /// The next hop did not reply to ARP or neighbour discovery in time.
-    NeighbourUnresolved = "neighbour_unresolved",
+    NeighbourUnresolved = "neighbour_unresolved"
+        => "The node waits for 2.5 s. Check the next hop with `ip neigh`.",
     /// Too many packets are already waiting for ARP or neighbour discovery.
-    NeighbourQueueFull = "neighbour_queue_full",
+    NeighbourQueueFull = "neighbour_queue_full"
+        => "Look for an address scan, or a next hop that is down.",
     /// The TTL or hop limit expired.
-    TtlExpired = "ttl_expired",
+    TtlExpired = "ttl_expired"
+        => "These drops are normal during a traceroute. Otherwise, look for a routing loop.",
     /// The packet exceeds the MTU of the egress interface and must not be fragmented.
-    TooBig = "too_big",
+    TooBig = "too_big"
+        => "The sender is notified if its flow is permitted. This also counts packets that are larger than \
+            the ingress interface can forward. Check the path MTU, or clamp the TCP MSS with \
+            [`mss.all_tcp`](policy.md#mss).",
     /// Denied by a rule.
-    PolicyDeny = "policy_deny",
+    PolicyDeny = "policy_deny"
+        => "Check the hit count of each rule with `tidegate policy show`.",
     /// Rejected by a rule; the sender was notified.
-    PolicyReject = "policy_reject",
+    PolicyReject = "policy_reject"
+        => "Check the hit count of each rule with `tidegate policy show`.",
     /// No rule matched; the default is deny.
-    PolicyDefault = "policy_default",
+    PolicyDefault = "policy_default"
+        => "Add a rule if the flow should pass. To [log](../operating/logs.md#session-logs) such flows, \
+            set `default_deny = true` in `[log]`.",
     /// The session was permitted earlier, but the active policy denies it.
-    PolicyRevoked = "policy_revoked",
+    PolicyRevoked = "policy_revoked"
+        => "These drops are expected after a policy change.",
     /// The TCP packet matches no session and cannot start one (`tcp.syn_check`).
-    TcpNoSession = "tcp_no_session",
+    TcpNoSession = "tcp_no_session"
+        => "Check whether the session timed out or was cleared, or whether the SYN took another path.",
     /// The TCP segment is outside the connection's window (`tcp.sequence_check`).
-    TcpOutOfWindow = "tcp_out_of_window",
+    TcpOutOfWindow = "tcp_out_of_window"
+        => "These segments are typically forged or very late. Leave the check enabled, because Tidegate \
+            otherwise forwards forged segments.",
     /// The TCP RST is outside the connection's window (`tcp.rst_sequence_check`).
     TcpRstOutOfWindow = "tcp_rst_out_of_window",
     /// The TCP segment carries data before the handshake has completed (`tcp.strict_syn_check`).
     TcpEarlyData = "tcp_early_data",
     /// The ICMP error matches no session, or is inconsistent with the session that it refers to.
-    IcmpErrorUnmatched = "icmp_error_unmatched",
+    IcmpErrorUnmatched = "icmp_error_unmatched"
+        => "These drops are usually harmless.",
     /// The ICMP reply matches no request.
-    IcmpReplyUnmatched = "icmp_reply_unmatched",
+    IcmpReplyUnmatched = "icmp_reply_unmatched"
+        => "Check whether the reply came too late. If ICMP sessions are [not \
+            replicated](policy.md#replication), also check whether the request and the reply passed \
+            through different nodes.",
     /// The session table is full.
-    TableFull = "table_full",
+    TableFull = "table_full"
+        => "Raise [`table.capacity`](configuration.md#table), or shorten the session timeouts.",
     /// The session table is full except for its reserved slots (`limits.reserve_percent`).
-    TableReserved = "table_reserved",
+    TableReserved = "table_reserved"
+        => "See [What to do when a table is \
+            full](../operating/full-tables.md#what-to-do-when-a-table-is-full).",
     /// Session slots or NAT ports are running out, and the flow's source or destination already has more than
     /// its fair share of them (`limits.fair_share`).
-    FairShare = "fair_share",
+    FairShare = "fair_share"
+        => "Run `tidegate status` to find the host. Block a source that misbehaves, or add capacity if the \
+            load is legitimate.",
     /// The source address has reached its session limit (`sessions_per_source`).
-    SourceLimit = "source_limit",
+    SourceLimit = "source_limit"
+        => "Check the host, or raise the limit.",
     /// The destination address has reached its session limit (`sessions_per_destination`).
-    DestinationLimit = "destination_limit",
+    DestinationLimit = "destination_limit"
+        => "Check the server's clients with `tidegate top --by source`, or raise the limit.",
     /// The source address opens new sessions faster than its limit allows (`new_per_source`).
-    RateLimit = "rate_limit",
+    RateLimit = "rate_limit"
+        => "Check the host, or raise `new_per_source` or `burst`.",
     /// The destination is under a SYN flood (`syn_flood`), so the SYN was answered with a challenge. A real
     /// client answers the challenge and repeats its SYN.
-    SynChallenged = "syn_challenged",
+    SynChallenged = "syn_challenged"
+        => "These drops are expected during a SYN flood. If there is no flood, raise `syn_flood`.",
     /// The route to the packet's source address does not lead into the zone from which the packet came.
     /// Either the zone sets `reverse_path`, or a flow to a public NAT address has the source address of a
     /// tunnel or of a connected inside network.
-    ReversePath = "reverse_path",
+    ReversePath = "reverse_path"
+        => "Check the route with `ip route get SOURCE`. If the route is correct, the source address is \
+            spoofed.",
     /// The packet was waiting for a peer to acknowledge its new session (`replication.setup_ack`). Either the
     /// wait timed out and the policy drops such packets or they are for a tunnel on another node, or the
     /// session ended first.
-    SetupUnacknowledged = "setup_unacknowledged",
+    SetupUnacknowledged = "setup_unacknowledged"
+        => "Check `tidegate sync status` and the [`setup_ack` settings](../operating/failover.md#session-replication).",
     /// Too many packets are already waiting for peers to acknowledge new sessions (`replication.setup_ack`).
-    SetupQueueFull = "setup_queue_full",
+    SetupQueueFull = "setup_queue_full"
+        => "Check `tidegate sync status` and the [`setup_ack` settings](../operating/failover.md#session-replication).",
     /// The packet had to be passed to the worker thread that handles its flow, but that worker's queue was
     /// full.
-    HandoverFull = "handover_full",
+    HandoverFull = "handover_full"
+        => "Add [workers](configuration.md#workers), or give the workers dedicated CPUs.",
     /// The transmit ring of the egress interface is full, the interface has no transmit queue, or no packet
     /// buffer was free for transmission.
-    TransmitFull = "transmit_full",
+    TransmitFull = "transmit_full"
+        => "Check whether the egress link is saturated. If `tidegate_worker_pool_empty_total` also grows, \
+            raise [`frames.per_worker`](configuration.md#frames).",
     /// No NAT port is free on the flow's public addresses (`[[source_nat]]`): add addresses to the pool, or
     /// shorten session timeouts.
-    NatPortsExhausted = "nat_ports_used",
+    NatPortsExhausted = "nat_ports_used"
+        => "The sender receives an ICMP \"administratively prohibited\" error.",
     /// This node cannot allocate NAT ports yet: it has just started or joined the cluster, and is not in
     /// sync.
-    NatNotReady = "nat_not_ready",
+    NatNotReady = "nat_not_ready"
+        => "Wait until the node is in sync. `tidegate status` shows what the node is waiting for.",
     /// The flow needs source NAT, but the egress interface has no virtual address or interface address that
     /// NAT can use.
-    NatNoAddress = "nat_no_address",
+    NatNoAddress = "nat_no_address"
+        => "Add a virtual IPv4 address on the egress interface. This address must not belong to a NAT pool \
+            or a `[[static_nat]]` entry.",
     /// The flow needs NAT, but its protocol has no ports and cannot share a public address.
-    NatNoPorts = "nat_no_ports",
+    NatNoPorts = "nat_no_ports"
+        => "Give the host its own public address with `[[static_nat]]`. If the remote side has a route \
+            back to the host, you can instead exempt the traffic from NAT with `address = \"keep\"`.",
     /// The packet is for a public NAT address but matches no session, or the packet belongs to a session but
     /// does not match that session's NAT mapping.
-    NatMismatch = "nat_mismatch",
+    NatMismatch = "nat_mismatch"
+        => "No action is usually needed. Most of these packets are scans of your public addresses, or late \
+            replies.",
     /// The session is translated, and the uplink on which its public address is valid no longer has a route.
     /// The session ends unless the route returns within 3 seconds or another node takes over.
-    UplinkLost = "uplink_lost",
+    UplinkLost = "uplink_lost"
+        => "These drops are expected briefly after a provider fails. Check `ip route` and the provider's \
+            link.",
     /// No policy is loaded.
-    NoPolicy = "no_policy",
+    NoPolicy = "no_policy"
+        => "Run `tidegate status` to see why no policy is loaded.",
     /// This node stalled and may have missed a policy change. The node has not yet confirmed that its policy
     /// is up to date.
-    PolicyStale = "policy_doubtful",
+    PolicyStale = "policy_doubtful"
+        => "These drops are expected for a fraction of a second after a stall, and affect existing \
+            sessions too.",
     /// This node drops new flows because its policy is out of date and another node already enforces the
     /// cluster's latest policy.
-    PolicyBehind = "policy_behind",
+    PolicyBehind = "policy_behind"
+        => "Run `tidegate status` to see why the node is behind.",
     /// The source or destination address is blocked; `tidegate block` lists the blocks.
-    Blocked = "blocked",
+    Blocked = "blocked"
+        => "The list shows who blocked the address, and why.",
     /// An IPsec policy in the kernel (`ip xfrm policy`) forbids forwarding the packet in the clear, and
     /// Tidegate does not apply IPsec.
-    IpsecRequired = "ipsec_required",
+    IpsecRequired = "ipsec_required"
+        => "Check `ip xfrm policy`. Terminate the tunnel on another host, or add a bypass policy.",
 }
 
 /// The number of drop reasons.

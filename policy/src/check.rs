@@ -1,13 +1,14 @@
 //! Validates a policy file and reports all of its problems in one pass.
 
 use crate::diagnostic::Diagnostic;
+use crate::parse::keys::POLICY_KEYS;
 use crate::parse::objects::{IndexByName, PREFIXES_PER_POLICY_MAX};
 use crate::parse::rules::PolicyObjects;
 use crate::parse::{
     aging, destination_nat, gateway, groups, limits, lists, log, nat, objects, replication, rules, services,
     tcp, timeouts, wireguard,
 };
-use crate::reader::{TableKeys, TomlSection};
+use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
 use crate::{origin, secrets, toml_repair, warnings};
 use serde::Serialize;
@@ -43,37 +44,6 @@ const ARRAY_OF_TABLES_KEYS: [&str; 18] = [
     "application.term",
     "rule",
 ];
-
-const ROOT_KEYS: TableKeys = TableKeys {
-    valid_keys: &[
-        ("timeouts", 0),
-        ("tcp", 0),
-        ("mss", 0),
-        ("session_ttl", 0),
-        ("log", 0),
-        ("replication", 0),
-        ("aging", 1),
-        ("limits", 1),
-        ("limit", 7),
-        ("group", 1),
-        ("nat_pool", 3),
-        ("source_nat", 3),
-        ("destination_nat", 3),
-        ("static_nat", 3),
-        ("gateway", 1),
-        ("auth_group", 1),
-        ("user", 1),
-        ("radius", 5),
-        ("wireguard", 6),
-        ("zone", 0),
-        ("address_set", 0),
-        ("address_list", 6),
-        ("application", 0),
-        ("rule", 0),
-    ],
-    unsupported_keys: &[],
-    node_config_only_keys: &["table", "port"],
-};
 
 /// The result of a check. The file can be compiled if and only if there are no errors.
 #[derive(Clone, Debug, Serialize)]
@@ -193,7 +163,7 @@ fn build_report(mut r: DiagnosticCollector<'_>, file: Option<PolicyFile>) -> Che
 }
 
 fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollector<'_>) -> PolicyFile {
-    let root = TomlSection::open(document, 0, "the policy file".into(), ROOT_KEYS, r);
+    let root = TomlSection::open(document, 0, "the policy file".into(), POLICY_KEYS, r);
     let (mut zones, mut sets, mut apps) = (IndexByName::new(), IndexByName::new(), IndexByName::new());
     let mut remaining_prefix_budget = PREFIXES_PER_POLICY_MAX + 1;
     let timeouts = timeouts::parse_timeouts(&root, r);

@@ -2,6 +2,7 @@
 
 use crate::location::LineStarts;
 use crate::text::TextError;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Write as _};
 use std::ops::Range;
@@ -9,7 +10,7 @@ use std::ops::Range;
 /// Maximum number of diagnostics printed. The rest are only counted.
 const PRINTED_DIAGNOSTICS_MAX: usize = 50;
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
     /// The file cannot be used.
@@ -19,7 +20,7 @@ pub enum Severity {
 }
 
 /// An error or warning about a configuration or policy file.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Diagnostic {
     pub severity: Severity,
     /// The file name, as given by the operator.

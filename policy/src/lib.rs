@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`text`], [`location`], [`toml_repair`] | Text decoding, source positions, TOML syntax errors |
 //! | `check` | Runs all parsers and checks, and builds the report |
+//! | [`keys`] | Types, defaults and descriptions of keys, and JSON Schemas |
 //! | [`reader`], `fields`, [`units`] | Tables and keys; protocols, ports and prefixes; values with units |
 //! | [`diagnostic`], [`report`], [`suggest`] | Diagnostic format, diagnostic collection, spelling suggestions |
 //! | `credentials`, `revocation` | Certificates and password hashes, certificate revocation lists |
@@ -29,6 +30,7 @@ mod check;
 mod credentials;
 pub mod diagnostic;
 mod fields;
+pub mod keys;
 pub mod location;
 pub mod lost_update;
 pub mod origin;
@@ -55,6 +57,7 @@ pub use check::{CheckReport, FILE_BYTES_MAX, check, check_at_time, check_committ
 pub use credentials::certificate_expiry_unix_s;
 pub use diagnostic::{Diagnostic, Severity};
 pub use fields::looks_like_address;
+pub use parse::keys::POLICY_KEYS;
 pub use parse::objects::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_PER_POLICY_MAX, ZONES_MAX};
 pub use parse::rules::RULES_MAX;
 pub use peer_range::wireguard_peer_range;

@@ -4,6 +4,7 @@
 //! see all errors at once. This module therefore walks the spanned document itself, with the same rules: an
 //! unknown key, a wrong type or an out-of-range value is always an error.
 
+use crate::keys::{TableKeys, ValueType};
 use crate::location::quote_for_message;
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
@@ -12,23 +13,11 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use tidegate_rules::ConfiguredIdleTimeout;
 use tidegate_rules::KeyRequiringClusterFormat;
-use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 pub const NAME_BYTES_MAX: usize = 63;
 const DESCRIPTION_BYTES_MAX: usize = 255;
-
-/// The keys that a table accepts, and the invalid keys that get a specific error message.
-#[derive(Clone, Copy, Debug)]
-pub struct TableKeys {
-    /// Each valid key, with the first cluster format in which every member understands it.
-    pub valid_keys: &'static [(&'static str, u16)],
-    /// Keys that are recognized, but not supported by this version.
-    pub unsupported_keys: &'static [&'static str],
-    /// Keys that belong in a node's configuration file.
-    pub node_config_only_keys: &'static [&'static str],
-}
 
 /// One TOML table of the file, with typed accessors.
 ///
@@ -38,6 +27,7 @@ pub struct TableKeys {
 #[derive(Clone, Debug)]
 pub struct TomlSection<'t> {
     table: &'t DeTable<'t>,
+    keys: TableKeys,
     /// Byte offset of the table header.
     pub header_offset: usize,
     /// The name of the table in diagnostics.
@@ -52,16 +42,6 @@ pub type SpannedValue<'t> = &'t Spanned<DeValue<'t>>;
 /// Returns the byte offset at which a value starts.
 pub fn start_offset<T>(value: &Spanned<T>) -> usize {
     value.span().start
-}
-
-impl TableKeys {
-    pub const fn new(valid_keys: &'static [(&'static str, u16)]) -> TableKeys {
-        TableKeys { valid_keys, unsupported_keys: &[], node_config_only_keys: &[] }
-    }
-
-    pub fn names(self) -> impl Iterator<Item = &'static str> + Clone {
-        self.valid_keys.iter().map(|(name, _)| *name)
-    }
 }
 
 impl<'t> TomlSection<'t> {
@@ -113,9 +93,9 @@ impl<'t> TomlSection<'t> {
                 help,
             );
         }
-        let section = TomlSection { table, header_offset, diagnostic_label, keys_suggested_for_typos };
-        for (key, min_cluster_format) in keys.valid_keys.iter().filter(|(_, format)| *format > 0) {
-            section.record_required_cluster_format(*min_cluster_format, key, r);
+        let section = TomlSection { table, keys, header_offset, diagnostic_label, keys_suggested_for_typos };
+        for key in keys.valid_keys.iter().filter(|key| key.min_cluster_format > 0) {
+            section.record_required_cluster_format(key.min_cluster_format, key.name, r);
         }
         section
     }
@@ -126,7 +106,13 @@ impl<'t> TomlSection<'t> {
         header_offset: usize,
         diagnostic_label: String,
     ) -> Self {
-        TomlSection { table, header_offset, diagnostic_label, keys_suggested_for_typos: Vec::new() }
+        TomlSection {
+            table,
+            header_offset,
+            diagnostic_label,
+            keys: TableKeys::EMPTY,
+            keys_suggested_for_typos: Vec::new(),
+        }
     }
 
     /// Iterates over the table's keys, each with its byte offset.
@@ -184,8 +170,20 @@ impl<'t> TomlSection<'t> {
             || r.misplaced_keys.iter().any(|misplaced| misplaced == key)
     }
 
-    /// Reads an integer that must lie within `range`.
-    pub fn integer(
+    /// Reads an integer that must lie within the range in the key table.
+    pub fn integer(&self, key: &str, r: &mut DiagnosticCollector<'_>) -> Option<u32> {
+        self.integer_within(key, self.declared_range(key), r)
+    }
+
+    fn declared_range(&self, key: &str) -> RangeInclusive<u32> {
+        self.keys
+            .value_type(key)
+            .and_then(ValueType::integer_range)
+            .expect("the key is declared as an integer")
+    }
+
+    /// Reads an integer whose range the key table cannot express.
+    pub fn integer_within(
         &self,
         key: &str,
         range: RangeInclusive<u32>,
@@ -194,8 +192,8 @@ impl<'t> TomlSection<'t> {
         self.integer_value(self.get(key)?, key, range, "", r)
     }
 
-    /// Reads a timeout: `min` to 2764800 seconds, or `never` (F6), which produces a warning.
-    pub fn ttl(&self, key: &str, min: u32, r: &mut DiagnosticCollector<'_>) -> Option<ConfiguredIdleTimeout> {
+    /// Reads a timeout: a number of seconds, or `never` (F6), which produces a warning.
+    pub fn ttl(&self, key: &str, r: &mut DiagnosticCollector<'_>) -> Option<ConfiguredIdleTimeout> {
         let value = self.get(key)?;
         if let DeValue::String(text) = value.get_ref() {
             if text == "never" {
@@ -218,7 +216,7 @@ impl<'t> TomlSection<'t> {
                 return None;
             }
         }
-        self.integer_value(value, key, min..=TIMEOUT_S_MAX, " or \"never\"", r)
+        self.integer_value(value, key, self.declared_range(key), " or \"never\"", r)
             .map(ConfiguredIdleTimeout::Seconds)
     }
 
@@ -374,6 +372,10 @@ impl<'t> TomlSection<'t> {
         known: &[(&str, T)],
         r: &mut DiagnosticCollector<'_>,
     ) -> Option<T> {
+        debug_assert_eq!(
+            self.keys.value_type(key).map(ValueType::keywords),
+            Some(known.iter().map(|(keyword, _)| *keyword).collect())
+        );
         let found = known.iter().find(|(keyword, _)| *keyword == text).map(|(_, value)| *value);
         if found.is_none() {
             let keywords = known.iter().map(|(keyword, _)| *keyword);

@@ -4,6 +4,8 @@
 //! `released/NAME.txt`, one subject per line: `subject: word word ...`. The files contain no prose and no Rust names.
 #![forbid(unsafe_code)]
 
+pub mod manual;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};

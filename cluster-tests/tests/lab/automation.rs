@@ -1,4 +1,4 @@
-//! Runs the steps of `docs/operating/automation.md`, which deploys a pair and a witness from files.
+//! Runs the steps of `docs/operating/policy-changes.md`, which deploys a pair and a witness from files.
 
 use serde_json::Value;
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, Routing, VIRTUAL_GROUP_TOML};

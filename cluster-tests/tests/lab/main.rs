@@ -57,6 +57,7 @@ mod nat;
 mod next_hops;
 mod not_forwarding;
 mod occupancy;
+mod openapi;
 mod overload;
 mod policy;
 mod ports;

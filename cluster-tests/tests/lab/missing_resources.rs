@@ -1,5 +1,5 @@
 //! Tests that the daemon keeps forwarding, and reports the problem, when a resource that it depends on is
-//! missing at startup or later. `docs/operating/fail-closed.md` lists the cases, and `flaps` covers
+//! missing at startup or later. `docs/operating/security.md` lists the cases, and `flaps` covers
 //! interfaces.
 
 use std::fs::File;

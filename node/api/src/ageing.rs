@@ -1,9 +1,10 @@
 //! API types for session table occupancy and cluster-wide aggressive ageing.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The response of `cluster occupancy`.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterOccupancy {
     /// One entry for each live firewall node. A standalone node lists only itself.
     pub nodes: Vec<NodeOccupancy>,
@@ -28,7 +29,7 @@ pub struct ClusterOccupancy {
 }
 
 /// The occupancy of one node's session table.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct NodeOccupancy {
     pub node: String,
     pub node_id: u16,
@@ -47,7 +48,7 @@ pub struct NodeOccupancy {
 }
 
 /// The session table occupancy of the cluster.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct TotalOccupancy {
     /// Number of distinct sessions in the cluster.
     pub sessions: u64,
@@ -60,7 +61,7 @@ pub struct TotalOccupancy {
 }
 
 /// The current ageing mode and the reason for it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AgeingStatus {
     /// Incremented each time aggressive ageing starts or stops. 0 if it has never started.
     pub epoch: u64,
@@ -77,7 +78,7 @@ pub struct AgeingStatus {
 }
 
 /// A node's transition to or from aggressive ageing.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AgeingTransition {
     /// The time of the transition (RFC 3339, UTC).
     pub time: String,
@@ -90,7 +91,7 @@ pub struct AgeingTransition {
 }
 
 /// Counts of sessions that ended before their normal timeout, by cause.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ReapedCounts {
     /// Sessions ended by `aging.early_ageout`.
     #[serde(rename = "early_ageout")]

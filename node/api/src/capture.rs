@@ -1,6 +1,7 @@
 //! API types for `session capture`, which captures packets on all nodes.
 
 use super::{SessionQuery, UnansweredNode};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Maximum duration of a capture, in milliseconds.
@@ -9,13 +10,13 @@ pub const CAPTURE_DURATION_MS_MAX: u64 = 3_600_000;
 pub const CAPTURE_UNOFFLOADED_SESSIONS_MAX: usize = 1_000;
 
 /// The parameters of a capture.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CaptureRequest {
     /// A filter that selects sessions, and also packets that have no session.
     #[serde(default)]
     pub query: SessionQuery,
-    /// The duration of the capture.
+    /// The duration of the capture, in milliseconds (at most one hour).
     #[serde(rename = "lasts_ms")]
     pub duration_ms: u64,
     /// Maximum number of bytes captured per frame. Null captures entire frames.
@@ -23,8 +24,8 @@ pub struct CaptureRequest {
     pub snap_bytes: Option<u16>,
 }
 
-/// One line of a capture stream. The first three variants match those of [`super::WatchLine`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// One line of a capture stream. A stream without an `end` line is incomplete.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum CaptureLine {
     /// The first line, which signals that capturing has started.
@@ -55,7 +56,7 @@ impl CaptureLine {
 }
 
 /// A node's clock relative to that of the node that received the request (the reference clock).
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct NodeClock {
     pub node: String,
     /// The offset to add to this node's timestamps to convert them to the reference clock.
@@ -70,7 +71,7 @@ pub struct NodeClock {
 }
 
 /// A batch of packets from one node. The packets of each worker are in processing order.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CapturedPackets {
     pub node: String,
     /// A lower bound for the timestamps in all later batches, on the node's clock.
@@ -88,14 +89,14 @@ pub struct CapturedPackets {
     /// worker saw them.
     #[serde(rename = "dropped_unseen")]
     pub dropped_before_worker: u64,
-    /// True if [`CAPTURE_UNOFFLOADED_SESSIONS_MAX`] was reached, so that some matching sessions remain on the XDP fast
-    /// path and are not captured.
+    /// True if the filter matched more than 1000 sessions on the node's XDP fast path. The others remain on
+    /// the fast path, where packets cannot be captured.
     #[serde(rename = "is_lane_limit_reached")]
     pub is_fastpath_limit_reached: bool,
 }
 
 /// A frame captured on an interface.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CapturedPacket {
     /// The timestamp, on the node's clock.
     #[serde(rename = "at_us")]

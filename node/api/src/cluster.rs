@@ -2,10 +2,11 @@
 
 use crate::UnansweredNode;
 use crate::string_enums::{MemberRole, MembershipStatus};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// This node's view of the cluster: the response of `cluster status`, and the cluster section of `status`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterStatus {
     /// The cluster's name.
     pub cluster: String,
@@ -23,7 +24,7 @@ pub struct ClusterStatus {
     /// This node's membership state: `member`, `removed`, `fenced` or `store_failed`.
     #[serde(rename = "standing")]
     pub membership: MembershipStatus,
-    /// An explanation of `membership` and how to fix it. Null if `membership` is `member`.
+    /// An explanation of `standing` and how to fix it. Null if `standing` is `member`.
     #[serde(rename = "standing_note")]
     pub membership_note: Option<String>,
     /// `leader`, `follower`, `candidate` or `learner`.
@@ -61,10 +62,10 @@ pub struct ClusterStatus {
 }
 
 /// The state of the cluster's policy on one node.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterPolicyStatus {
-    /// The revision that this node should enforce. Null if none has been committed, or if it was withdrawn on
-    /// this node.
+    /// The revision that a majority has committed through Raft, which this node should enforce. Null if none
+    /// has been committed, or if it was withdrawn on this node.
     pub agreed_revision: Option<u32>,
     /// SHA-256 of the text of `agreed_revision`, in hexadecimal.
     pub agreed_sha256: Option<String>,
@@ -83,7 +84,7 @@ pub struct ClusterPolicyStatus {
 }
 
 /// A policy revision that is awaiting confirmation (commit-confirm).
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PendingPolicy {
     pub revision: u32,
     /// Seconds until the confirmation deadline, by this node's clock.
@@ -95,7 +96,7 @@ pub struct PendingPolicy {
 }
 
 /// The status of one member, as seen by this node.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct MemberStatus {
     pub node_id: u64,
     pub node: String,
@@ -141,7 +142,7 @@ pub struct MemberStatus {
 }
 
 /// The response of `cluster members`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct MemberList {
     /// The cluster's name.
     pub cluster: String,
@@ -160,22 +161,23 @@ pub struct MemberList {
 }
 
 /// A member that was, or would be, removed from the cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct FormerMember {
     pub node_id: u64,
     pub node: String,
 }
 
 /// The request body of `cluster init`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
-    /// The cluster's name.
+    /// The cluster's name (letters, digits, `-` and `_`).
     #[serde(rename = "name")]
     pub cluster_name: String,
     /// This node's name. Null uses the configured name.
     pub node: Option<String>,
-    /// The addresses at which peers reach this node.
+    /// The addresses at which peers reach this node, as `IP` or `IP:PORT` (default port: UDP 7400). Give one
+    /// for each of up to 8 heartbeat paths, with the preferred path first.
     pub addresses: Vec<String>,
     /// Succeed without a change if this node is already a member of a cluster with this name.
     /// Omitted when false, because older daemons do not know the field.
@@ -184,13 +186,15 @@ pub struct InitRequest {
 }
 
 /// The request body of `cluster join`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
+    /// The complete join token, as returned by `POST /v1/cluster/tokens`.
     pub token: String,
     /// This node's name. Null uses the configured name.
     pub node: Option<String>,
-    /// The addresses at which peers reach this node.
+    /// The addresses at which peers reach this node, as `IP` or `IP:PORT` (default port: UDP 7400). Give one
+    /// for each of up to 8 heartbeat paths, with the preferred path first.
     pub addresses: Vec<String>,
     /// Succeed without a change if this node is already a member of the token's cluster.
     /// Omitted when false, because older daemons do not know the field.
@@ -199,7 +203,7 @@ pub struct JoinRequest {
 }
 
 /// The response of `cluster init` and `cluster join`, which describes this node's new membership.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct JoinResponse {
     /// The cluster's name.
     pub cluster: String,
@@ -227,17 +231,17 @@ pub(crate) fn changed_by_default() -> bool {
 }
 
 /// The request body of `cluster token create`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
-    /// The token's lifetime, in milliseconds.
+    /// The token's lifetime in milliseconds, from one second to seven days.
     pub ttl_ms: u64,
     /// The role that the token admits: `node` or `witness`.
     pub role: MemberRole,
 }
 
 /// The response of `cluster token create`. This is the only time that the token's secret is shown.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreatedToken {
     /// The token's public ID, for `cluster token revoke`.
     pub id: String,
@@ -253,7 +257,7 @@ pub struct CreatedToken {
 }
 
 /// The response of `cluster token list`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct TokenList {
     /// True if the list is known to be up to date. Without quorum, it is this node's last known state.
     #[serde(rename = "current")]
@@ -263,7 +267,7 @@ pub struct TokenList {
 }
 
 /// One join token, without its secret.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct TokenInfo {
     /// The token's public ID.
     pub id: String,
@@ -280,7 +284,7 @@ pub struct TokenInfo {
 }
 
 /// The request body of `cluster token revoke`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeRequest {
     /// The token's public ID, or the complete token.
@@ -289,7 +293,7 @@ pub struct RevokeRequest {
 }
 
 /// The response of `cluster token revoke`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RevokeResponse {
     /// Members that have not confirmed the revocation. Omitted when empty, because older clients expect an empty
     /// object.
@@ -298,7 +302,7 @@ pub struct RevokeResponse {
 }
 
 /// The request body of `cluster remove`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveRequest {
     /// The node's name or ID.
@@ -309,7 +313,7 @@ pub struct RemoveRequest {
 }
 
 /// The response of `cluster remove`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RemoveResponse {
     pub member: MemberStatus,
     /// Number of voting members before the removal.
@@ -321,7 +325,7 @@ pub struct RemoveResponse {
 }
 
 /// The request body of `cluster remove --stolen`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveStolenRequest {
     /// The node's name or ID. The node may already have been removed.
@@ -336,7 +340,7 @@ pub struct RemoveStolenRequest {
 }
 
 /// The response of `cluster remove --stolen`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RemoveStolenResponse {
     /// The stolen node.
     pub node: FormerMember,
@@ -359,19 +363,19 @@ pub struct RemoveStolenResponse {
 }
 
 /// The empty request body of commands that have no options.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EmptyBody {}
 
 /// The response of `cluster rotate`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RotateResponse {
     /// One result per member.
     pub nodes: Vec<NodeRotationResult>,
 }
 
 /// The result of renewing one member's certificate.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct NodeRotationResult {
     pub node_id: u64,
     pub node: String,
@@ -382,7 +386,7 @@ pub struct NodeRotationResult {
 }
 
 /// The request body of `cluster recover`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RecoverRequest {
     /// Report what would be lost, without changing anything.
@@ -390,7 +394,7 @@ pub struct RecoverRequest {
 }
 
 /// The response of `cluster recover`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RecoverResponse {
     /// The cluster's generation after the recovery, or the current generation in a preview.
     #[serde(rename = "generation")]
@@ -404,7 +408,7 @@ pub struct RecoverResponse {
 }
 
 /// The response of `cluster history`: the committed changes and who requested them.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterHistory {
     /// True if the history is known to be up to date. Without quorum, it is this node's last known state.
     #[serde(rename = "current")]
@@ -417,7 +421,7 @@ pub struct ClusterHistory {
 }
 
 /// One ageing epoch: the period between two changes of the ageing mode.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AgeingEpoch {
     pub epoch: u64,
     /// The start time, by the clock of the proposing node (RFC 3339, UTC).
@@ -433,7 +437,7 @@ pub struct AgeingEpoch {
 }
 
 /// One committed change.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct HistoryEntry {
     /// The Raft log index.
     #[serde(rename = "index")]
@@ -464,7 +468,7 @@ pub struct ReissueResponse {
 }
 
 /// Query parameters for `cluster history`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct HistoryQuery {
     /// Return only this many of the newest entries.
     #[serde(rename = "last")]

@@ -1,16 +1,17 @@
 //! API types for drills: failover tests that inject a fault, then measure and check the result.
 
 use crate::string_enums::MemberRole;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The response of `drill list`.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillList {
     pub drills: Vec<DrillInfo>,
 }
 
 /// The description of an available drill.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillInfo {
     /// The name to pass to `drill run`.
     pub name: String,
@@ -29,14 +30,14 @@ pub struct DrillInfo {
 }
 
 /// The request body of `POST /v1/drills/plan` and `POST /v1/drills/run`.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillRequest {
-    /// The name of the drill.
+    /// The name of the drill, as listed by `GET /v1/drills`.
     pub name: String,
     /// The node to inject the fault into. If omitted, the drill chooses one, such as the active node.
     #[serde(rename = "node", default)]
     pub target_node: Option<String>,
-    /// The URL at which `tidegate probe client` serves its results.
+    /// The URL at which `tidegate probe client` serves its results, such as `http://192.0.2.1:9478`.
     #[serde(rename = "probe", default)]
     pub probe_results_url: Option<String>,
     /// The original requester, set when a member forwards the request.
@@ -45,7 +46,7 @@ pub struct DrillRequest {
 }
 
 /// A description of a drill that is about to run.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillPlan {
     /// The name of the drill.
     pub name: String,
@@ -70,7 +71,7 @@ pub struct DrillPlan {
 }
 
 /// The status or result of a drill.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DrillVerdict {
     #[default]
@@ -87,7 +88,7 @@ pub enum DrillVerdict {
 
 /// The record of one drill, returned by `drill report`. Tables, HTML pages and JUnit files are rendered from
 /// it.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillReport {
     /// The ID to pass to `drill report`.
     pub id: String,
@@ -136,12 +137,12 @@ pub struct DrillReport {
 }
 
 /// The effect of aggressive ageing in a flood drill, measured before the drill removed any session.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillAgeing {
     /// The number of the aggressive epoch.
     pub epoch: u64,
     /// Sessions that aggressive ageing ended before their normal timeout, on all nodes together. Null if a
-    /// node runs 0.4.0 or older.
+    /// node does not report this count.
     #[serde(rename = "aged_out")]
     pub sessions_aged_out_early: Option<u64>,
     /// The time from the start of the flood until the flooded table was below the low watermark.
@@ -150,7 +151,7 @@ pub struct DrillAgeing {
 }
 
 /// A member at the start of a drill.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillNode {
     pub node: String,
     /// `node` or `witness`.
@@ -160,7 +161,7 @@ pub struct DrillNode {
 }
 
 /// One event in a drill's timeline.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillStep {
     /// Time since the first fault, in milliseconds. Negative for earlier events.
     #[serde(rename = "at_ms")]
@@ -177,7 +178,7 @@ pub struct DrillStep {
 }
 
 /// The distribution of the longest traffic gap per flow, in milliseconds.
-#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct GapDistribution {
     /// The median.
     pub p50: f64,
@@ -187,7 +188,7 @@ pub struct GapDistribution {
 }
 
 /// Measurements for one probe flow during a drill.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillFlow {
     /// The probe's name for the flow: its protocol and both endpoints.
     pub flow: String,
@@ -204,7 +205,7 @@ pub struct DrillFlow {
 }
 
 /// A comparison of the sessions before and after a drill.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillSessions {
     /// Number of sessions sampled before the drill.
     #[serde(rename = "before")]
@@ -217,7 +218,7 @@ pub struct DrillSessions {
 }
 
 /// The number of sessions that ended for one reason.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct LostSessions {
     /// The reason as it appears in session logs, or `unknown` if none was reported.
     pub cause: String,
@@ -225,7 +226,7 @@ pub struct LostSessions {
 }
 
 /// The result of one check in a drill.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillCheck {
     /// A short, stable name for the check.
     pub name: String,
@@ -253,7 +254,7 @@ impl DrillCheck {
 }
 
 /// The response of `drill report` without an ID: the stored reports.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillReports {
     /// Newest first.
     pub reports: Vec<DrillReport>,
@@ -293,7 +294,7 @@ pub struct DrillNodeState {
 }
 
 /// The request body of `POST /v1/drills/end`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct EndDrillRequest {
     /// The ID of the drill's report.
     pub id: String,
@@ -303,7 +304,7 @@ pub struct EndDrillRequest {
 }
 
 /// Query parameters for `GET /v1/drills/report`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DrillReportQuery {
     /// The ID of one report. If omitted, the newest reports of all members are returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]

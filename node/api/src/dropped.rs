@@ -1,10 +1,11 @@
 //! API types for `drops --follow`, which streams dropped flows from all nodes.
 
 use super::UnansweredNode;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// One line of `drops --follow -o json`. The first four variants match those of [`super::WatchLine`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// One line of `GET /v1/drops/watch` and of `drops --follow -o json`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum DropLine {
     /// The first line, which signals that drops are now being reported.
@@ -39,7 +40,7 @@ pub enum DropLine {
 
 /// Packets of one flow that were dropped for the same reason. Addresses and ports are as received, before
 /// NAT.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DroppedFlow {
     /// Arrival time of the latest packet (RFC 3339, UTC).
     pub time: String,

@@ -1,10 +1,11 @@
 //! API types for the event log, which merges the events of all members into one timeline.
 
 use crate::string_enums::EventKind;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// One event. Fields that do not apply to its kind are omitted.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct EventInfo {
     /// The time of the event (RFC 3339, UTC).
     pub time: String,
@@ -22,18 +23,52 @@ pub struct EventInfo {
     /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, `block`, `gateway`, `session`, `limit`, or
     /// `journal` for events about the event log itself.
     pub kind: EventKind,
-    /// A keyword for the event type, such as `taken`, `let_go`, `aggressive`, `normal`, `joined` or `down`.
+    /// The event type. Its values depend on `kind`.
+    ///
+    /// `group`: The node became active for a redundancy group (`taken`) or released it (`let_go`). An
+    /// operator requested a switchover (`switchover_asked`) or a forced failover (`failover_asked`). The node
+    /// stopped being ready for a group (`monitor_failed`) or became ready again (`monitor_well`).
+    ///
+    /// `node`: The daemon started (`started`), is stopping (`ending`) or stalled for one second or longer
+    /// (`paused`). A peer came up (`alive`) or went down (`down`). The node has its peers' sessions
+    /// (`in_sync`), or fell out of sync on the minority side of a partition (`cut_off`). An operator
+    /// `drained` or `undrained` the node.
+    ///
+    /// `member`: The cluster was created (`founded`) or rebuilt with `cluster recover` (`recovered`). A
+    /// member `joined`, was `removed` or changed its addresses (`moved`). The set of Raft voters changed
+    /// (`voters`).
+    ///
+    /// `policy`: A revision became active (`in_force`). The policy was rolled back by an operator
+    /// (`rolled_back`), or because it was not confirmed in time (`fell_back`). The node cannot enforce a
+    /// revision (`refused`), or no longer has a policy and denies all traffic (`withdrawn`).
+    ///
+    /// `ageing`: Aggressive ageing started (`aggressive`) or stopped (`normal`).
+    ///
+    /// `session`: An operator `cleared` sessions.
+    ///
+    /// `limit`: New flows started to reach a limit. They are `refused`, their SYNs are `challenged`, or they
+    /// are only `logged` because of `log_only`.
+    ///
+    /// `block`: An address or prefix was `blocked` or `unblocked`.
+    ///
+    /// `gateway`: The VPN gateway became active on the node (`serves`) or could not run there (`failed`). An
+    /// operator disconnected VPN clients (`cleared`).
+    ///
+    /// `drill`: A drill injected a `fault` on the node.
+    ///
+    /// `journal`: The log has a gap, because events occurred faster than they could be recorded (`left_out`).
     #[serde(rename = "what")]
     pub event_type: String,
-    /// A short description.
+    /// A short description for people. Scripts should match on `kind` and `what` instead.
     pub text: String,
-    /// The cause of the event, or its requester.
+    /// The cause of the event, or its requester. In `taken` and `let_go` events, the values are those of a
+    /// redundancy group's `cause` in `GET /v1/groups`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The duration of the operation.
+    /// How long the event lasted, such as a takeover or a stall, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<u64>,
-    /// Number of sessions that moved with the event.
+    /// Number of sessions that were taken over or cleared.
     #[serde(rename = "sessions", default, skip_serializing_if = "Option::is_none")]
     pub moved_sessions: Option<u64>,
     /// Redundancy group.
@@ -75,7 +110,7 @@ pub struct EventInfo {
 }
 
 /// The response of `events`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct EventList {
     /// Oldest first.
     pub events: Vec<EventInfo>,
@@ -84,8 +119,8 @@ pub struct EventList {
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
-/// One line of `GET /v1/events/watch`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// One line of `GET /v1/events/watch` and of `events --follow -o json`: an object with a single key.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EventLine {
     /// A past or new event.
@@ -100,7 +135,7 @@ pub enum EventLine {
 }
 
 /// Query parameters for `events`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct EventQuery {
     /// The start time: a duration before now, such as `10m`, or an RFC 3339 time. If omitted, the newest
     /// events are returned.

@@ -1,24 +1,28 @@
 //! The exit codes of all commands, and the error type that carries them.
 
+use schemars::JsonSchema;
 use std::process::ExitCode;
 
 /// The outcome of a command. The exit codes are a stable part of the command-line interface.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum Exit {
-    /// The command succeeded.
+    /// The command succeeded. The exit code is 0.
     Ok,
-    /// The command failed.
+    /// The command failed. The exit code is 1.
     Error,
-    /// The command line, a configuration file or a policy file is invalid.
+    /// The command line, a configuration file or a policy file is invalid. The exit code is 2.
     Usage,
     /// No daemon responds on the control socket, the cluster has no quorum, or the outcome of a change is
-    /// unknown.
+    /// unknown. The exit code is 3.
     Unreachable,
     /// A safety check refused the command, for example because a required confirmation was not given or the
-    /// target of a switchover is not ready.
+    /// target of a switchover is not ready. The exit code is 4.
     Refused,
-    /// The command completed, but something is unhealthy, the response is incomplete or a drill failed.
+    /// The command completed, but something is unhealthy, the response is incomplete or a drill failed. The
+    /// exit code is 5.
     Degraded,
 }
 

@@ -1,25 +1,27 @@
 //! API types for `explain`, which shows why a flow is forwarded or dropped.
 
 use super::{SessionDetails, UnansweredNode, UplinkDetails};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
 /// The flow to explain, as specified by the operator.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ExplainQuery {
     /// The protocol name or number.
     pub protocol: String,
     /// The address that initiates the flow.
     pub source: IpAddr,
-    /// The source port. Null means a typical client port.
+    /// The source port. If omitted, a new flow from port 49152 is traced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_port: Option<u16>,
+    /// The address to which the first packet is sent.
     pub destination: IpAddr,
-    /// The destination port. Null if the protocol has no ports.
+    /// The destination port. Omit it if the protocol has no ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_port: Option<u16>,
-    /// The ingress interface, by its `[[port]]` name or its Linux name. Null selects the interface on the
+    /// The ingress interface, by its `[[port]]` name or its Linux name. The default is the interface on the
     /// route back to the source.
     #[serde(rename = "interface", default, skip_serializing_if = "Option::is_none")]
     pub ingress_interface: Option<String>,
@@ -29,7 +31,7 @@ pub struct ExplainQuery {
 }
 
 /// The response of `explain` for a flow.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ExplainResponse {
     /// Each node's verdict on the flow's first packet, starting with the queried node.
     pub nodes: Vec<Explanation>,
@@ -41,7 +43,7 @@ pub struct ExplainResponse {
 }
 
 /// One node's verdict on a flow.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Explanation {
     pub node: String,
     pub node_id: u16,
@@ -73,7 +75,7 @@ pub struct Explanation {
 }
 
 /// One step in the processing of a packet.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ExplainStep {
     /// The type of step: `addresses`, `block`, `comes_in`, `translation`, `route`, `sender`, `services`,
     /// `program`, `neighbour`, `reverse_path`, `zones`, `rule`, `uplink`, `table`, `limit`, `leaves_as` or
@@ -88,7 +90,7 @@ pub struct ExplainStep {
 }
 
 /// A flow that received no reply.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct UnansweredFlowInfo {
     /// The source address and port.
     pub source: String,
@@ -102,7 +104,7 @@ pub struct UnansweredFlowInfo {
 }
 
 /// Recently dropped packets of one flow.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RecentDropInfo {
     /// The drop reason, as named by `drops`.
     pub reason: String,
@@ -128,14 +130,15 @@ pub struct RecentDropInfo {
 }
 
 /// The host address to explain.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HostQuery {
+    /// The host's IPv4 or IPv6 address.
     pub address: IpAddr,
 }
 
 /// The response of `explain` for a single address.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ExplainHostResponse {
     pub address: IpAddr,
     /// Each node's information about the address, starting with the queried node.
@@ -155,7 +158,7 @@ pub struct ExplainHostResponse {
 }
 
 /// One node's information about an address.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct HostExplanation {
     pub node: String,
     pub node_id: u16,

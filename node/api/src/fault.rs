@@ -1,9 +1,10 @@
 //! API types for the faults that a node injects into itself during a drill.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A fault to inject.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum NodeFault {
     /// The daemon exits abruptly, as if killed with `kill -9`. Its supervisor restarts it.
@@ -33,6 +34,7 @@ pub enum NodeFault {
         /// The names of the affected peers. An empty list means all peers.
         #[serde(default)]
         peers: Vec<String>,
+        /// The added delay, in milliseconds.
         delay_ms: u32,
     },
     /// This node gives up the Raft leadership.
@@ -62,9 +64,10 @@ impl NodeFault {
 }
 
 /// The direction in which a partition blocks packets.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PartitionDirection {
+    /// Packets in both directions.
     #[default]
     Both,
     /// Packets from peers to this node.
@@ -74,10 +77,12 @@ pub enum PartitionDirection {
 }
 
 /// The request body of `POST /v1/faults`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct FaultRequest {
+    /// The fault to inject, such as `{"kind": "freeze"}`. The node's `drill.allow` must list it.
     pub fault: NodeFault,
-    /// The duration, after which the node ends the fault automatically. Ignored for `Exit` and `StepDown`.
+    /// The duration in milliseconds, after which the node ends the fault automatically. Ignored for `exit`
+    /// and `step-down`.
     #[serde(rename = "lasts_ms", default)]
     pub duration_ms: u64,
     /// The drill that the fault belongs to.
@@ -89,7 +94,7 @@ pub struct FaultRequest {
 }
 
 /// The response of `GET /v1/faults` and `POST /v1/faults`.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct FaultStatus {
     pub node: String,
     /// The faults that this node allows (`drill.allow`).
@@ -100,7 +105,8 @@ pub struct FaultStatus {
     pub active: Option<ActiveFault>,
 }
 
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+/// A fault that is currently injected.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ActiveFault {
     pub fault: NodeFault,
     /// The time until the fault ends automatically.

@@ -1,10 +1,11 @@
 //! API types for the VPN gateways: the tunnel gateway and WireGuard.
 
 use crate::UnansweredNode;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The current, peak and cumulative values of a count.
-#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, JsonSchema)]
 pub struct UsageCounts {
     pub current: u64,
     pub peak: u64,
@@ -13,7 +14,7 @@ pub struct UsageCounts {
 }
 
 /// The response of `gateway sessions`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct GatewaySessions {
     /// The node that runs the gateway and produced this response.
     pub node: String,
@@ -33,7 +34,7 @@ pub struct GatewaySessions {
 }
 
 /// The status of a `[wireguard]` peer.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct WireGuardPeerStatus {
     pub name: String,
     pub public_key: String,
@@ -57,7 +58,7 @@ pub struct WireGuardPeerStatus {
 }
 
 /// The `[wireguard]` section of `gateway show`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct WireGuardStatus {
     /// The UDP addresses at which peers reach the gateway.
     #[serde(rename = "addresses")]
@@ -87,7 +88,7 @@ pub struct WireGuardStatus {
 }
 
 /// A federation: the apps on one user's device that share a login, and that log in and out together.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct FederationInfo {
     pub id: String,
     /// `short-lived`, `cached` or `dormant`.
@@ -104,7 +105,7 @@ pub struct FederationInfo {
     pub apps: Vec<TunnelAppInfo>,
     /// Seconds since the last packet.
     pub idle_s: f64,
-    /// Seconds until the login expires, regardless of activity. Null if it never expires.
+    /// Seconds until the client must authenticate again, regardless of activity. Null if it never expires.
     #[serde(rename = "ends_in_s")]
     pub expires_in_s: Option<f64>,
     /// Seconds until the federation's login is discarded unless a client returns. Null if the federation is
@@ -114,7 +115,7 @@ pub struct FederationInfo {
 }
 
 /// An app in a federation.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct TunnelAppInfo {
     /// The app's name. Empty if it has none.
     pub name: String,
@@ -133,7 +134,7 @@ pub struct TunnelAppInfo {
 }
 
 /// The response of `gateway show`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct GatewayStatus {
     /// The node that produced this response. This is the node that runs the gateway, if any does.
     pub node: String,
@@ -169,11 +170,11 @@ pub struct GatewayStatus {
 }
 
 /// The revocation lists of one `[[auth_group]]`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct RevocationStatus {
     #[serde(rename = "group")]
     pub auth_group: String,
-    /// The earliest expiry of the lists, as Unix time in seconds. `None` if a list is missing.
+    /// The earliest expiry of the lists, as Unix time in seconds. Null if a list is missing.
     #[serde(rename = "until_unix_s")]
     pub earliest_crl_expiry_unix_s: Option<i64>,
     /// A warning, with its fix, for each list that is missing, expired or issued by another CA.
@@ -181,7 +182,7 @@ pub struct RevocationStatus {
 }
 
 /// The usage of a client address pool.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct ClientPoolUsage {
     /// The `[[auth_group]]`.
     #[serde(rename = "group")]
@@ -196,7 +197,7 @@ pub struct ClientPoolUsage {
 }
 
 /// The number of authentication attempts with one method and result.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct AuthenticationCount {
     /// The authentication method: `password`, `certificate` or `token`.
     #[serde(rename = "means")]
@@ -207,7 +208,7 @@ pub struct AuthenticationCount {
 }
 
 /// The number of events with one reason.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct ReasonCount {
     pub reason: String,
     pub count: u64,
@@ -215,7 +216,7 @@ pub struct ReasonCount {
 
 /// The request body of `gateway clear`. Exactly one of `id`, `user`, `peer` and `all` must be set, except
 /// that `id` and `user` may be combined, in which case a login must match both.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GatewayClearRequest {
     /// Clear the federation (a login shared by the apps of one device) with this ID.
@@ -236,7 +237,7 @@ pub struct GatewayClearRequest {
 }
 
 /// The response of `gateway clear`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct GatewayClearResponse {
     /// Number of federations (logins) ended.
     #[serde(rename = "federations")]

@@ -2,17 +2,18 @@
 
 use crate::UnansweredNode;
 use crate::string_enums::GroupRole;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The response of `group list`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct GroupList {
     /// All redundancy groups in the policy.
     pub groups: Vec<GroupDetails>,
 }
 
 /// The status of one redundancy group.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct GroupDetails {
     pub id: u8,
     /// The group's virtual addresses.
@@ -23,7 +24,21 @@ pub struct GroupDetails {
     /// A counter that increases each time the active node changes.
     #[serde(rename = "claim")]
     pub active_node_generation: u32,
-    /// The reason that the active node took the group.
+    /// The reason for the last change of the active node. Tables show the wording in parentheses.
+    ///
+    /// - `vacant` (first to be ready): The group had no active node, for example at startup.
+    /// - `holder_down` (active node unreachable): Heartbeats from the active node stopped.
+    /// - `monitors` (monitor failed or route lost): Only the old node failed a monitor or lacked a route.
+    /// - `priority` (higher priority): A node with a higher priority preempted the active node.
+    /// - `operator` (manual switchover): An operator ran `cluster switchover`.
+    /// - `forced` (forced failover): An operator ran `cluster failover`.
+    /// - `drained` (drained or stopped): The active node was drained, or its daemon shut down cleanly.
+    /// - `unable` (node could not stay active): The node could no longer serve any virtual address.
+    /// - `returned` (handover failed, group taken back): The target of a handover did not become active.
+    /// - `reset` (manual override cleared): An operator ran `group reset`, so priorities apply again.
+    /// - `paused` (daemon stalled): The daemon on the active node stalled.
+    /// - `unheard` (too few members reachable): The active node stepped down for lack of heartbeats.
+    /// - `resumed` (resumed after a stall or partition): The same node became active again.
     #[serde(rename = "cause")]
     pub takeover_cause: Option<String>,
     /// True if an operator moved the group, in which case priorities do not move it.
@@ -38,7 +53,7 @@ pub struct GroupDetails {
 }
 
 /// A virtual address.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct GroupAddress {
     /// The interface on which hosts use the address.
     #[serde(rename = "port")]
@@ -47,18 +62,19 @@ pub struct GroupAddress {
 }
 
 /// A node's status within a redundancy group.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct GroupNode {
     pub node: String,
     /// The node with the highest priority is preferred. A node with priority 0 never becomes active.
     pub priority: u8,
-    /// `holder` (active), `standby`, `unfit` (cannot or must not become active) or `unheard` (unreachable).
+    /// `holder` (active), `standby`, `unfit` or `unheard` (down or partitioned). An `unfit` node cannot
+    /// become active, because it is drained, has priority 0 or can serve none of the virtual addresses.
     pub role: GroupRole,
     /// True if the node has all sessions that it needs for a takeover.
     pub in_sync: bool,
-    /// The node's readiness issues, as text.
+    /// The reasons why the node is not ready to serve the group, as text.
     pub problems: Vec<String>,
-    /// The same readiness issues in structured form.
+    /// The entries of `problems` in structured form, each with a stable `code`.
     #[serde(rename = "lacks", default, skip_serializing_if = "Vec::is_empty")]
     pub readiness_issues: Vec<super::ReadinessIssue>,
     /// The node's place in the election. It is known only within the daemon.
@@ -67,7 +83,7 @@ pub struct GroupNode {
 }
 
 /// The request body of `cluster switchover` and `cluster failover`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct MoveRequest {
     /// The group to move. If omitted, all groups that are not already on the target node are moved.
     pub group: Option<u8>,
@@ -85,7 +101,7 @@ pub struct MoveRequest {
 }
 
 /// The response of `cluster switchover` and `cluster failover`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct MoveResponse {
     /// One entry per moved group.
     pub moves: Vec<GroupMove>,
@@ -98,7 +114,7 @@ pub struct MoveResponse {
 }
 
 /// The result of moving one redundancy group.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct GroupMove {
     pub group: u8,
     /// The name of the previously active node, if there was one.
@@ -112,20 +128,21 @@ pub struct GroupMove {
 }
 
 /// The request body of `group reset`.
-#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, JsonSchema)]
 pub struct ResetRequest {
+    /// The ID of the redundancy group whose manual override is cleared.
     pub group: u8,
 }
 
 /// The request body of `node drain` and `node undrain`.
-#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default, JsonSchema)]
 pub struct DrainRequest {
     /// True to drain the node, false to return it to service.
     pub drained: bool,
 }
 
 /// The response of `node drain` and `node undrain`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct DrainReply {
     /// This node's name.
     pub node: String,
@@ -135,7 +152,7 @@ pub struct DrainReply {
     /// because the handover did not finish in time.
     #[serde(rename = "still_held")]
     pub still_active_groups: Vec<u8>,
-    /// The reasons that the groups in `still_active_groups` did not move.
+    /// The reasons that the groups in `still_held` did not move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
     /// Nodes whose heartbeats have not confirmed the change. Omitted when empty, like `problems`.

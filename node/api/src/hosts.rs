@@ -3,12 +3,13 @@
 
 use super::{SessionQuery, UnansweredNode};
 use clap::ValueEnum;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The key by which sessions and connection attempts are aggregated.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum GroupBy {
     /// Source address.
@@ -23,7 +24,7 @@ pub enum GroupBy {
 }
 
 /// The quantity by which hosts are ranked, highest first.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ValueEnum, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SortMeasure {
     /// Live sessions.
@@ -37,19 +38,21 @@ pub enum SortMeasure {
     Refused,
 }
 
-/// Query parameters for `top --by`. In a query string, the fields of `filter` appear as top-level parameters.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// Query parameters for `top --by`, which include the session filters.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "BTreeMap<String, String>")]
+#[schemars(!try_from, extend("required" = []))]
 pub struct HostsQuery {
-    /// The key to group by.
+    /// The key to group by. The default is `source`.
     #[serde(rename = "by")]
     pub group_by: GroupBy,
-    /// The measure to sort by, in descending order.
+    /// The measure to sort by, in descending order. The default is `sessions`.
     #[serde(rename = "most")]
     pub sort_by: SortMeasure,
-    /// Maximum number of rows.
+    /// Maximum number of rows. The default is 20.
     pub limit: u16,
-    /// The sampling period for refused attempts, in milliseconds. The response is delayed by this time.
+    /// The sampling period for refused attempts, in milliseconds. The response is delayed by this time. The
+    /// default is 2000, and the maximum is one hour.
     #[serde(rename = "over_ms")]
     pub sample_period_ms: u64,
     /// A filter that selects the sessions and attempts to count.
@@ -87,7 +90,7 @@ impl TryFrom<BTreeMap<String, String>> for HostsQuery {
 }
 
 /// The response of `top --by`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct TopHosts {
     /// The key that the rows are grouped by.
     #[serde(rename = "by")]
@@ -111,7 +114,7 @@ pub struct TopHosts {
 }
 
 /// The figures for one host, rule or port.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct HostRow {
     /// An address, a rule as `from/to/name`, or a protocol and port such as `tcp/443`. When grouping by rule,
     /// attempts that matched no rule appear as `default` if the default deny refused them, and as `-`
@@ -122,7 +125,7 @@ pub struct HostRow {
 }
 
 /// Session and traffic counts for one row, or for the total.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct HostCounters {
     /// Live sessions.
     pub sessions: u64,

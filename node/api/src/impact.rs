@@ -1,19 +1,20 @@
 //! API types for `cluster impact`, which predicts the effect of losing a member.
 
 use super::UnansweredNode;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Selects the member whose loss is evaluated.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImpactQuery {
-    /// Member name or number; null: each member in turn.
+    /// The member's name or number. If omitted, each member is evaluated in turn.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
 /// Response of `cluster impact`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Impact {
     /// One entry for each selected member.
     pub members: Vec<MemberImpact>,
@@ -23,7 +24,7 @@ pub struct Impact {
 }
 
 /// The predicted effect if one member failed now.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct MemberImpact {
     pub node: String,
     pub node_id: u64,
@@ -40,7 +41,7 @@ pub struct MemberImpact {
 }
 
 /// The predicted failover of one redundancy group's virtual addresses.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AddressMove {
     /// Redundancy group ID.
     pub group: u8,
@@ -51,7 +52,7 @@ pub struct AddressMove {
 }
 
 /// Counts of the sessions that a node owns, by whether they would survive its loss.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SessionsAtRisk {
     /// Sessions that are replicated and would survive.
     #[serde(rename = "go_on")]
@@ -65,7 +66,7 @@ pub struct SessionsAtRisk {
 }
 
 /// Reports whether the cluster is redundant, that is, survives the loss of any one member.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RedundancyStatus {
     /// True if traffic would continue whichever member failed.
     #[serde(rename = "ok")]

@@ -11,6 +11,7 @@
 //! |---|---|
 //! | [`request`] | API endpoints: path, request type, response type and permitted callers |
 //! | [`client`], [`serve`] | HTTP client and server, for the control socket or the metrics address |
+//! | [`openapi`] | The OpenAPI description of the operator endpoints |
 //! | [`exit`] | Exit codes |
 //! | [`files`] | Reading text files |
 //! | [`timestamp`], [`markup`] | Timestamp formatting, and escaping of text for HTML and XML |
@@ -40,6 +41,7 @@ mod lists;
 mod load;
 pub mod markup;
 mod neighbours;
+pub mod openapi;
 mod operator;
 mod plural;
 mod policy;
@@ -89,11 +91,12 @@ pub use sync::*;
 pub use watch::*;
 
 use crate::exit::Exit;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tidegate_policy::diagnostic::Diagnostic;
 
 /// Response body of a failed request.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ErrorBody {
     /// Exit code for the CLI.
     #[serde(rename = "exit")]
@@ -106,7 +109,7 @@ pub struct ErrorBody {
 }
 
 /// Response of `tidegate version`, and part of the status.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Version {
     pub version: String,
 }

@@ -2,6 +2,7 @@
 
 use crate::UnansweredNode;
 use ipnet::IpNet;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,20 +11,21 @@ pub use tidegate_sync::cluster::lists::{BLOCKED_PREFIXES_MAX, ListChange, ListEd
 use tidegate_sync::cluster::retired_addresses::RetiredAddresses;
 
 /// Request of `list add`, `list remove` and `list replace`.
-#[derive(Serialize, Deserialize, Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct ListEditRequest {
     /// Name of the `[[address_list]]`.
     pub list: String,
+    /// `add` or `remove` the entries, or `replace` the whole list with them.
     pub edit: ListEdit,
-    /// Each string must parse as an [`AddressListEntry`](crate::AddressListEntry).
+    /// IP addresses, prefixes or fully qualified host names. Write an address range as prefixes.
     pub entries: Vec<String>,
-    /// Accept a list that the active policy does not declare. Releases before 0.6.0 ignore this field.
+    /// Accept a list that the active policy does not declare. Older daemons ignore this field.
     #[serde(default, rename = "undeclared")]
     pub allow_undeclared: bool,
 }
 
-/// Response to a [`ListEditRequest`].
-#[derive(Serialize, Deserialize, Clone, Debug)]
+/// Response of `list add`, `list remove` and `list replace`.
+#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct ListEditResponse {
     pub list: String,
     /// True if the edit changed the list's contents.
@@ -40,21 +42,21 @@ pub struct ListEditResponse {
 }
 
 /// Request of `list show`.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct ListQuery {
-    /// The list to return with its entries. `None` returns all lists, without entries.
+    /// The list to return with its entries. If omitted, all lists are returned without their entries.
     pub list: Option<String>,
 }
 
 /// The address lists that are active on the queried node.
-#[derive(Serialize, Deserialize, Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct AddressListsResponse {
     /// Sorted by name.
     pub lists: Vec<AddressListInfo>,
 }
 
 /// One address list.
-#[derive(Serialize, Deserialize, Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct AddressListInfo {
     pub name: String,
     /// True if the active policy declares the list. An undeclared list keeps its entries, in case a policy
@@ -69,13 +71,14 @@ pub struct AddressListInfo {
     #[serde(default)]
     pub stale: Vec<StaleHostName>,
     /// Filled only if the list was requested by name.
+    #[schemars(with = "Vec<String>")]
     pub prefixes: Vec<IpNet>,
     /// Filled only if the list was requested by name.
     pub hosts: Vec<ListedHost>,
 }
 
 /// A host name in an address list.
-#[derive(Serialize, Deserialize, Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct ListedHost {
     pub name: String,
     /// Addresses that the name resolves to, or resolved to recently.
@@ -83,7 +86,7 @@ pub struct ListedHost {
 }
 
 /// A host name whose addresses may be out of date.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug, JsonSchema)]
 pub struct StaleHostName {
     pub name: String,
     /// Seconds since the responding node found the name to be stale.
@@ -105,17 +108,20 @@ pub struct HostNameReport {
 }
 
 /// Request of `block ADDRESS`.
-#[derive(Serialize, Deserialize, Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct BlockRequest {
+    /// The prefix to block, without host bits. Write a single address as `192.0.2.7/32`.
+    #[schemars(with = "String")]
     pub prefix: IpNet,
-    /// Duration of the block; `None`: until it is removed.
+    /// Duration of the block in seconds. If null or omitted, the block lasts until it is removed.
     #[serde(rename = "for_s")]
     pub duration_s: Option<u64>,
-    /// Free-text reason, shown to other operators.
-    #[serde(rename = "why")]
+    /// Free-text reason, shown to other operators. It must be a single line of at most 200 characters, and
+    /// may be empty.
+    #[serde(rename = "why", default)]
     pub reason: String,
     /// Block even if that would cut off a connection to a firewall node itself, such as an SSH session.
-    #[serde(rename = "yes")]
+    #[serde(rename = "yes", default)]
     pub allow_lockout: bool,
     /// Add no block if exactly this prefix is already blocked. A timed block satisfies only a request for a
     /// timed block.
@@ -146,26 +152,27 @@ pub fn validate_block(prefix: IpNet, reason: &str) -> Result<(), String> {
 }
 
 /// Request of `unblock`.
-#[derive(Serialize, Deserialize, Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UnblockRequest {
     /// Removes all blocks of exactly this prefix.
-    Prefix(IpNet),
-    /// Removes the block with this ID (`BlockInfo::number`).
+    Prefix(#[schemars(with = "String")] IpNet),
+    /// Removes the block that has this `number` in `GET /v1/blocks`.
     #[serde(rename = "number")]
     BlockId(String),
 }
 
 /// One blocked prefix.
-#[derive(Serialize, Deserialize, Clone, Debug)]
+#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct BlockInfo {
     /// Block ID: 16 hexadecimal digits.
     #[serde(rename = "number")]
     pub id: String,
+    #[schemars(with = "String")]
     pub prefix: IpNet,
     /// Start time (RFC 3339).
     pub since: String,
-    /// Seconds until the block expires; `None`: it does not expire.
+    /// Seconds until the block expires. Null if it does not expire.
     #[serde(rename = "left_s")]
     pub remaining_s: Option<f64>,
     /// The operator who created the block.
@@ -181,7 +188,7 @@ pub struct BlockInfo {
 }
 
 /// A list of blocks: either all of them, or those that a request created or removed.
-#[derive(Serialize, Deserialize, Clone, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct BlockList {
     /// Oldest first.
     pub blocks: Vec<BlockInfo>,

@@ -1,5 +1,6 @@
 //! API types for the `policy` commands: checking, showing and changing the policy.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tidegate_policy::diagnostic::Diagnostic;
 use tidegate_rules::PublicKey;
@@ -18,7 +19,7 @@ pub struct PolicyCheck {
 }
 
 /// Response of `policy show [REV]`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyDetails {
     pub revision: u32,
     /// SHA-256 of the policy text, in hexadecimal.
@@ -43,7 +44,7 @@ pub struct PolicyDetails {
 }
 
 /// One rule in `policy show`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RuleDetails {
     /// Ingress zone.
     #[serde(rename = "from")]
@@ -98,7 +99,7 @@ pub struct RuleDetails {
 }
 
 /// Usage of a rule across all nodes. The counts survive daemon restarts.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterRuleUsage {
     /// First packets that the rule matched.
     pub hits: u64,
@@ -117,7 +118,7 @@ pub struct ClusterRuleUsage {
 }
 
 /// One flow setting.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Setting {
     /// Key, as in the policy file.
     pub key: String,
@@ -129,7 +130,7 @@ pub struct Setting {
 }
 
 /// The text of a policy, for `policy export` and `policy diff`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyText {
     pub revision: u32,
     /// Origin of the policy: a file, or the cluster.
@@ -162,7 +163,7 @@ pub struct PolicyDiff {
 }
 
 /// Response of `policy reload`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyReload {
     /// The revision that is now active.
     pub revision: u32,
@@ -178,11 +179,12 @@ pub struct PolicyReload {
 }
 
 /// Request body of `policy apply`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ApplyRequest {
     /// The file name as the operator gave it, for diagnostics.
     pub file: String,
+    /// The complete policy, in TOML.
     pub text: String,
     /// Apply only if this revision is active; null: no precondition.
     #[serde(rename = "base", default)]
@@ -190,17 +192,19 @@ pub struct ApplyRequest {
     /// Only check the policy and report what would change.
     #[serde(default)]
     pub dry_run: bool,
-    /// Roll back unless the change is confirmed within this many milliseconds.
+    /// Roll back unless the change is confirmed within this many milliseconds. The range is one second to 24
+    /// hours.
     #[serde(default)]
     pub confirm_within_ms: Option<u64>,
     /// Proceed even if the new policy would lock out clients that are now connected to the nodes themselves,
-    /// as with SSH.
+    /// as with SSH. Also accepts a WireGuard `public_key`, or a redundancy group's `[[port]]`, that no node
+    /// has.
     #[serde(rename = "yes", default, skip_serializing_if = "is_false")]
     pub allow_lockout: bool,
 }
 
 /// Request body of `policy rollback`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RollbackRequest {
     /// The revision whose text is restored.
@@ -212,17 +216,18 @@ pub struct RollbackRequest {
     #[serde(default)]
     pub confirm_within_ms: Option<u64>,
     /// Proceed even if the restored policy would lock out clients that are now connected to the nodes
-    /// themselves, as with SSH.
+    /// themselves, as with SSH. Also accepts a WireGuard `public_key`, or a redundancy group's `[[port]]`,
+    /// that no node has.
     #[serde(rename = "yes", default, skip_serializing_if = "is_false")]
     pub allow_lockout: bool,
 }
 
 /// Request body of `policy reload`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReloadRequest {
     /// Proceed even if the new policy would lock out clients that are now connected to the node itself, as
-    /// with SSH.
+    /// with SSH. Also accepts a WireGuard `public_key` that the node does not have.
     #[serde(rename = "yes", default, skip_serializing_if = "is_false")]
     pub allow_lockout: bool,
     /// Roll back unless the change is confirmed within this many milliseconds.
@@ -252,7 +257,7 @@ fn is_false(flag: &bool) -> bool {
 }
 
 /// Request body of `policy confirm`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ConfirmRequest {
     /// The revision to confirm; null: the one awaiting confirmation.
@@ -262,7 +267,7 @@ pub struct ConfirmRequest {
 
 /// Response of `policy apply`, `policy rollback` and `policy confirm`: the active revision, and the nodes
 /// that enforce it.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyChangeResponse {
     /// The active revision. With `dry_run`, this is the revision before the change.
     pub revision: u32,
@@ -296,14 +301,14 @@ pub struct PolicyChangeResponse {
 }
 
 /// The effect that a candidate policy (one that is not applied yet) would have on existing sessions.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyEffect {
     /// Sessions on the queried node, including replicas.
     pub sessions: u64,
     /// Sessions that would be closed.
     #[serde(rename = "ends")]
     pub closed_sessions: u64,
-    /// `closed_sessions` broken down by the rule that permitted the session, as `from/to/name`.
+    /// `ends` broken down by the rule that permitted the session, as `from/to/name`.
     #[serde(rename = "by_rule")]
     pub closed_sessions_by_rule: std::collections::BTreeMap<String, u64>,
     /// Number of rules that can never match, for example because an earlier rule shadows them.
@@ -315,7 +320,7 @@ pub struct PolicyEffect {
 }
 
 /// Request body of `POST /v1/policy/watch`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CandidateRequest {
     /// The file name, for diagnostics.
     pub file: String,
@@ -324,7 +329,7 @@ pub struct CandidateRequest {
 }
 
 /// One line of the response stream of `POST /v1/policy/watch`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum CandidateLine {
     /// The first line. From now on, new flows are also evaluated against the candidate policy.
@@ -359,7 +364,7 @@ pub enum CandidateLine {
 }
 
 /// Counts of the new flows that were evaluated against a candidate policy.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct WatchedFlows {
     /// Flows evaluated.
     #[serde(rename = "flows")]
@@ -389,7 +394,7 @@ impl WatchedFlows {
 }
 
 /// Reports whether one member enforces a revision.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct NodeEnforcement {
     pub node_id: u64,
     pub node: String,
@@ -403,7 +408,7 @@ pub struct NodeEnforcement {
 }
 
 /// Response of `policy history`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyHistory {
     /// True if the history is up to date. Without quorum, this is false and the history is the node's last
     /// known state.
@@ -414,7 +419,7 @@ pub struct PolicyHistory {
 }
 
 /// One policy revision.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RevisionInfo {
     pub revision: u32,
     /// True for the active revision.
@@ -448,7 +453,7 @@ pub struct RevisionInfo {
 }
 
 /// Request of `policy show`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyQuery {
     /// Include the effective value of every setting.
@@ -463,7 +468,7 @@ pub struct PolicyQuery {
 }
 
 /// Request for the text of a policy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyTextQuery {
     /// Return this revision instead of the active one.

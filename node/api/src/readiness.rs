@@ -1,14 +1,16 @@
 //! API types for readiness reports and `node accept`.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use tidegate_health::issue::*;
 pub use tidegate_health::report::*;
 
 /// Request of `node accept`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AcceptRequest {
-    /// Names of the differences between nodes to accept, such as `way:wan`. If empty, the differences are
-    /// only listed.
+    /// Names of the differences between nodes to accept, each as `way:ZONE` (the routes to a zone),
+    /// `zone:PORT` or `mtu:PORT` (the zone or MTU of a `[[port]]`). If empty, the differences are only
+    /// listed.
     #[serde(rename = "names", default)]
     pub difference_names: Vec<String>,
     /// Undo the acceptance, so that the differences count as problems again.
@@ -17,7 +19,7 @@ pub struct AcceptRequest {
 }
 
 /// Response of `node accept`: the state after the change.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AcceptReply {
     /// Name of the responding node.
     pub node: String,

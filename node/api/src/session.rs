@@ -1,11 +1,12 @@
 //! API types for sessions, and the filters that `list`, `summary`, `clear` and `watch` share.
 
 use clap::Args;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// One session, with both directions (J11).
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+/// One session, with both directions.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SessionDetails {
     /// Unique ID in the form `origin-incarnation-counter`. IDs are never reused.
     pub id: String,
@@ -28,7 +29,7 @@ pub struct SessionDetails {
     pub application: Option<String>,
     /// Effective idle timeout in seconds; null means `never`.
     pub timeout_s: Option<f64>,
-    /// The setting that determined the timeout (F5, J4, J6).
+    /// The setting that determined the timeout.
     pub timeout_source: String,
     /// Seconds until the session expires if it stays idle; null if the timeout is `never`.
     pub remaining_s: Option<f64>,
@@ -57,10 +58,11 @@ pub struct SessionDetails {
     /// inferred from the node being in sync and the session being subject to replication.
     #[serde(rename = "replicas", default)]
     pub replica_nodes: Vec<String>,
-    /// The egress interfaces to which packets are copied. Present only for a multicast template (J13).
+    /// The egress interfaces to which packets are copied. Present only for a multicast session.
     #[serde(rename = "leaves", default, skip_serializing_if = "Option::is_none")]
     pub multicast_leaves: Option<Vec<MulticastLeaf>>,
-    /// True if an ALG opened the session, as for an FTP data connection (J12).
+    /// True if an application helper (ALG) opened the session, as for an FTP data connection. The name is the
+    /// Junos term.
     #[serde(rename = "resource_manager", default)]
     pub is_opened_by_alg: bool,
     /// ID of the control session that announced this one; null unless an ALG opened the session.
@@ -69,14 +71,15 @@ pub struct SessionDetails {
 }
 
 /// The next hop by which an outbound flow leaves, or by which the replies leave if the flow was translated on
-/// arrival.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// arrival, as for a port forward. Other flows to a directly connected host or into a tunnel have no uplink.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct UplinkDetails {
     /// Name of the egress `[[port]]`; null if the uplink is lost or there is no route.
     pub port: Option<String>,
     /// The gateway's address; null if `port` is null or the remote host is directly connected.
     pub gateway: Option<String>,
-    /// True if the uplink has failed and the session cannot move to another one. Omitted if false.
+    /// True if the uplink has failed and the session cannot move to another one, so that its packets are
+    /// dropped as `uplink_lost`. Omitted if false.
     #[serde(rename = "lost", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lost: bool,
 }
@@ -94,7 +97,7 @@ impl fmt::Display for UplinkDetails {
 
 /// One egress interface (leaf) of a multicast template, which is the session of a multicast flow. The leaf
 /// has the same lifetime as the template.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct MulticastLeaf {
     /// Name of the egress `[[port]]`.
     #[serde(rename = "port")]
@@ -111,7 +114,7 @@ pub struct MulticastLeaf {
 }
 
 /// One direction of a session.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DirectionDetails {
     pub source: String,
     /// Source port, or the identifier of an ICMP query; null if the protocol has neither.
@@ -137,7 +140,7 @@ pub struct DirectionDetails {
 }
 
 /// TCP tracking state of one direction. The values never decrease.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DirectionTcpState {
     /// Highest end sequence number of any segment sent.
     pub sequence_max: u32,
@@ -153,8 +156,8 @@ pub struct DirectionTcpState {
 
 /// Session filters for the command line and the API. A session must match all given filters.
 ///
-/// A field's doc comment is its help text.
-#[derive(Args, Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+/// Address and port filters apply to the original direction, and match either before or after NAT.
+#[derive(Args, Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[command(next_help_heading = "Filters (a session must match all of them; see docs/reference/cli.md)")]
 #[serde(default, deny_unknown_fields)]
 pub struct SessionQuery {
@@ -167,6 +170,9 @@ pub struct SessionQuery {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     /// Source prefix or address, in the original direction.
+    ///
+    /// All address and port filters match either before or after NAT. Host bits in a prefix are ignored, with
+    /// a warning on the command line.
     #[arg(long, value_name = "PREFIX")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_prefix: Option<String>,
@@ -256,6 +262,8 @@ pub struct SessionQuery {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<String>,
     /// Only sessions that pass through a VPN tunnel.
+    ///
+    /// Cannot be combined with the interface filter.
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tunnel: bool,
@@ -263,11 +271,14 @@ pub struct SessionQuery {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub resource_manager: bool,
-    /// Maximum number of sessions to return. Applies only to listings.
+    /// Maximum number of sessions to return. Applies only to listings. With `sort`, the default is 1000 and
+    /// the maximum is 100000.
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
-    /// Sort order, as `FIELD` or `FIELD:desc`. Applies only to listings.
+    /// Sort order, as `FIELD` or `FIELD:desc`. Applies only to listings. The fields are `duration`, `idle`,
+    /// `remaining`, `timeout`, `packets`, `bytes`, `protocol`, `state`, `source`, `destination`,
+    /// `source-port` and `destination-port`.
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sort: Option<String>,
@@ -288,10 +299,12 @@ impl SessionQuery {
 }
 
 /// One line of a session listing. The last line is always `end`; a listing without it was truncated.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SessionListLine {
+    /// One matching session.
     Session(Box<SessionDetails>),
+    /// The last line.
     End(SessionListEnd),
 }
 
@@ -322,7 +335,7 @@ impl RawSessionListLine {
 }
 
 /// The trailer of a session listing.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SessionListEnd {
     /// Number of sessions listed.
     #[serde(rename = "listed")]
@@ -342,11 +355,11 @@ pub struct SessionListEnd {
 /// Every session counts as exactly one of `valid`, `pending`, `invalidated` and `in_drop`. Filters apply to
 /// these four, to `unicast` and `multicast`, and to the breakdowns. The other fields always describe the
 /// entire tables.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SessionSummary {
     #[serde(default)]
     pub unicast: u64,
-    /// Multicast sessions, called templates (J13).
+    /// Multicast sessions, called templates.
     #[serde(default)]
     pub multicast: u64,
     /// Sessions that are forwarding traffic.
@@ -362,23 +375,23 @@ pub struct SessionSummary {
     /// second.
     #[serde(rename = "in_drop", default)]
     pub denied_by_policy: u64,
-    /// Live sessions without a timeout (F6).
+    /// Live sessions without a timeout.
     #[serde(rename = "never", default)]
     pub without_timeout: u64,
     /// Sessions since startup that got a timeout of 2764800 s (32 days) instead of `never`, because the limit
-    /// on sessions without a timeout was reached (F6).
+    /// on sessions without a timeout was reached.
     #[serde(rename = "never_capped", default)]
     pub infinite_timeouts_capped: u64,
     /// Per-node counts.
     #[serde(default)]
     pub nodes: Vec<NodeSummary>,
-    /// Capacity of the session table (J14). In a cluster, every node stores every session, so this is the
-    /// capacity of the smallest table.
+    /// Capacity of the session table. In a cluster, every node stores every session, so this is the capacity
+    /// of the smallest table.
     #[serde(rename = "maximum")]
     pub table_capacity: u64,
     /// Sessions in the table. In a cluster, each session is counted once.
     pub in_use: u64,
-    /// Replicas, summed over all nodes.
+    /// Sessions that were replicated from another node, summed over all nodes.
     #[serde(rename = "copies", default)]
     pub replicas: u64,
     /// Sessions that match the filters, if any were given. `by_protocol` and `by_state` then count only
@@ -391,7 +404,7 @@ pub struct SessionSummary {
     pub by_state: std::collections::BTreeMap<String, u64>,
     /// Sessions created since startup.
     pub created: u64,
-    /// New sessions refused because the table was full (J14).
+    /// New sessions refused because the table was full.
     #[serde(rename = "failed")]
     pub refused_table_full: u64,
     /// Sessions ended since startup, by cause.
@@ -404,8 +417,8 @@ pub struct SessionSummary {
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
-/// One node's part of `session summary`. Fields have the same meaning as in [`SessionSummary`].
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+/// One node's part of `session summary`. Fields have the same meaning as in the totals.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct NodeSummary {
     pub node: String,
     pub node_id: u16,
@@ -436,9 +449,10 @@ pub struct NodeSummary {
 }
 
 /// Request of `session clear`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClearRequest {
+    /// The filters that select the sessions to clear.
     #[serde(default)]
     pub query: SessionQuery,
     /// Confirms that all sessions are to be cleared. Required if there is no filter.
@@ -454,7 +468,7 @@ pub struct ClearRequest {
 }
 
 /// Response of `session clear`.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ClearReply {
     /// Sessions cleared or, with `preview`, sessions that would be cleared.
     pub cleared: u64,
@@ -472,7 +486,7 @@ pub struct ClearReply {
 }
 
 /// Sessions cleared on one node.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct NodeClearCount {
     pub node: String,
     pub node_id: u16,

@@ -1,11 +1,12 @@
 //! API types for a node's status, interfaces, drop counters and health probes.
 
 use crate::string_enums::{MemberRole, PortState, SocketMode, XdpMode};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tidegate_health::condition::Description;
 
 /// Response of `tidegate status`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
     pub version: String,
     pub node: String,
@@ -52,6 +53,7 @@ pub struct Status {
     #[serde(default)]
     pub limit_episodes: Vec<super::LimitEpisode>,
     pub fragments: FragmentCacheUsage,
+    /// Usage of the XDP fast path.
     #[serde(rename = "express", default)]
     pub fastpath: FastPathUsage,
     /// State of the fail-closed guards, which keep transit traffic from bypassing the dataplane.
@@ -70,12 +72,16 @@ pub struct Status {
     pub conditions: Vec<ConditionInfo>,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// A health condition that currently applies to the node.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ConditionInfo {
+    /// The stable name of the condition, for scripts.
     pub code: String,
     /// `critical`, `warning` or `note`.
     pub severity: String,
+    /// The condition's line in `degraded` or `notes`.
     pub message: String,
+    /// What the operator should do.
     pub remedy: String,
 }
 
@@ -91,7 +97,7 @@ impl From<Description> for ConditionInfo {
 }
 
 /// The roles in one redundancy group.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct GroupSummary {
     pub id: u8,
     /// Name of the active node; null: the group has none, or this member does not know which node it is.
@@ -103,14 +109,14 @@ pub struct GroupSummary {
 }
 
 /// Session table usage, in sessions.
-#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SessionTableUsage {
     pub capacity: u64,
     pub in_use: u64,
     pub occupancy_percent: f64,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct FastPathUsage {
     /// Sessions offloaded to the fast path.
     pub sessions: u64,
@@ -123,7 +129,7 @@ pub struct FastPathUsage {
     pub excluded_ports: std::collections::BTreeMap<String, String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct FragmentCacheUsage {
     /// Maximum number of incomplete datagrams (`fragments.datagrams`).
     pub capacity: u64,
@@ -134,7 +140,7 @@ pub struct FragmentCacheUsage {
 }
 
 /// State of the two fail-closed guards: the kernel settings and the XDP program.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct GuardStatus {
     /// True if kernel forwarding is off wherever it must be. Wrong ICMP redirect and router advertisement
     /// settings do not affect this value, and appear only in `wrong_settings`.
@@ -154,7 +160,7 @@ pub struct GuardStatus {
 }
 
 /// State of the netlink mirror, the daemon's copy of the kernel's routing and neighbour tables.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RouteStatus {
     /// Generation of the active snapshot of the routing and neighbour tables.
     pub generation: u32,
@@ -173,7 +179,7 @@ pub struct RouteStatus {
 }
 
 /// One `[[port]]` in `port list`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PortDetails {
     /// Name of the `[[port]]`.
     pub name: String,
@@ -234,11 +240,16 @@ pub struct PortDetails {
     pub tx_packets: u64,
     pub tx_bytes: u64,
     /// Counters from the kernel and the XDP program, by cause.
+    ///
+    /// `express_lost` counts packets that the egress interface did not accept from XDP, on the fast path or
+    /// in a batch. `multiplied` counts frames sent in batches through XDP, and does not indicate loss.
+    /// `pass_to_cut` counts packets that were too large for one buffer and went to the kernel for
+    /// segmentation (GSO).
     pub kernel_counters: std::collections::BTreeMap<String, u64>,
 }
 
 /// One member of a bond in `port list`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct BondMember {
     /// Name of the Linux interface.
     pub interface: String,
@@ -255,14 +266,14 @@ impl PortDetails {
 }
 
 /// Response of `port list`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct PortList {
     /// In configuration order.
     pub ports: Vec<PortDetails>,
 }
 
 /// Response of `tidegate drops`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DropsResponse {
     /// Sum over all reasons.
     pub total: u64,
@@ -273,7 +284,7 @@ pub struct DropsResponse {
 }
 
 /// The counter for one drop reason.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct DropReasonCount {
     /// Stable name of the reason.
     pub reason: String,
@@ -284,7 +295,7 @@ pub struct DropReasonCount {
 }
 
 /// Response of `/livez` and `/readyz`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct HealthProbe {
     pub ok: bool,
     /// The reasons why `ok` is false.

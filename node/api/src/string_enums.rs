@@ -1,15 +1,17 @@
 //! String enums for API responses. An unknown value from a newer release is preserved, so that the rest of
 //! the response still parses.
 
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::borrow::Cow;
 use std::fmt;
 
 macro_rules! string_enums {
-    ($($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $value:literal,)* })*) => {$(
-        $(#[$doc])*
+    ($($(#[doc = $doc:literal])* $name:ident { $($(#[doc = $variant_doc:literal])* $variant:ident = $value:literal,)* })*) => {$(
+        $(#[doc = $doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum $name {
-            $($(#[$variant_doc])* $variant,)*
+            $($(#[doc = $variant_doc])* $variant,)*
             /// A value that this release does not know.
             Other(String),
         }
@@ -43,6 +45,19 @@ macro_rules! string_enums {
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.pad(self.as_str())
+            }
+        }
+
+        /// The schema lists the known values as examples, because a newer release may add others.
+        impl JsonSchema for $name {
+            fn schema_name() -> Cow<'static, str> {
+                stringify!($name).into()
+            }
+
+            fn json_schema(_: &mut SchemaGenerator) -> Schema {
+                let description: &str =
+                    concat!($($doc,)* "\n", $("\n- `", $value, "`", $($variant_doc,)*)*).trim();
+                json_schema!({ "type": "string", "description": description, "examples": [$($value),*] })
             }
         }
 

@@ -1,11 +1,12 @@
 //! API types for session replication: peer liveness, replication lag, and differences between replicas.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_health::condition::Condition;
 
 /// Response of `sync status`, and part of `status`.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SyncStatus {
     pub node: String,
     pub node_id: u16,
@@ -53,7 +54,11 @@ pub struct SyncStatus {
     pub membership_view: Vec<ViewNode>,
     /// All other members except witnesses.
     pub peers: Vec<SyncPeer>,
-    /// The engines' replication counters, by name.
+    /// The engines' replication counters, named as in `tidegate_sync_engine_total`.
+    ///
+    /// `asked` counts idle queries. `rebirths` counts sessions that this node dropped and then restored,
+    /// because a peer showed that they were still valid. `refused_birth_of_another` counts records that were
+    /// rejected as `birth_of_another` (see a peer's `refused_by_reason`).
     #[serde(default)]
     pub counters: BTreeMap<String, u64>,
     /// Stalled workers. Their counts date from before the stall, or are missing.
@@ -99,7 +104,7 @@ impl SyncStatus {
 }
 
 /// The state of one node, as seen by the responding node.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ViewNode {
     pub node_id: u16,
     pub node: String,
@@ -112,7 +117,7 @@ pub struct ViewNode {
 }
 
 /// Replication status of one peer, summed over all workers.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SyncPeer {
     pub node_id: u16,
     pub node: String,
@@ -152,9 +157,13 @@ pub struct SyncPeer {
     pub records_sent: BTreeMap<String, u64>,
     /// Records received, by outcome.
     pub records_received: BTreeMap<String, u64>,
-    /// Number of resyncs, by reason.
+    /// Number of resyncs, by reason. `cut_off` follows a partition. `room_returned` means that a table that
+    /// was too full for the sessions has free slots again.
     pub resyncs_by_reason: BTreeMap<String, u64>,
     /// Records from the peer that were rejected, by reason.
+    ///
+    /// `facts` means an invalid TCP state for one direction. `birth_of_another` means that the peer sent a
+    /// session of a third node, which is running and will send the session itself.
     #[serde(rename = "refused_by_reason")]
     pub rejected_records_by_reason: BTreeMap<String, u64>,
     /// Sessions sent in the current outgoing resync; null if none is in progress.
@@ -216,7 +225,7 @@ impl SyncPeer {
 }
 
 /// Request of `sync resync`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ResyncRequest {
     /// Name or number of one peer; null: all peers.
@@ -225,7 +234,7 @@ pub struct ResyncRequest {
 }
 
 /// Response of `sync resync`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ResyncResponse {
     /// Peers with which a resync has started.
     pub peers: Vec<String>,
@@ -235,7 +244,7 @@ pub struct ResyncResponse {
 }
 
 /// Response of `session verify`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct VerifyResponse {
     /// True if all responding nodes have the same sessions.
     #[serde(rename = "agree")]
@@ -253,7 +262,7 @@ pub struct VerifyResponse {
 }
 
 /// One node's session count in `session verify`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct VerifiedNode {
     pub node: String,
     pub node_id: u16,
@@ -262,7 +271,7 @@ pub struct VerifiedNode {
 }
 
 /// A session that differs between nodes.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct DifferingSession {
     pub id: String,
     /// Nodes that do not have the session.
@@ -272,12 +281,13 @@ pub struct DifferingSession {
     pub values_by_field_and_node: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-/// A node that did not respond to a request.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+/// A node that did not respond to a request. Its data is missing from the response or out of date. After a
+/// change, this is a member that has not confirmed the change.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct UnansweredNode {
     pub node: String,
     pub node_id: u16,
-    /// The reason for the failure.
+    /// The reason why the node did not respond.
     #[serde(rename = "why")]
     pub reason: String,
 }

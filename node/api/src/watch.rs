@@ -1,9 +1,10 @@
 //! Session and flow events, for `session watch` and the session log.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// One line of `session watch -o json`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+/// One line of `GET /v1/sessions/watch` and of `session watch -o json`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum WatchLine {
     /// The first line. Every event from now on is reported.
@@ -40,8 +41,8 @@ pub enum WatchLine {
     EventsOmitted { count: u64 },
 }
 
-/// The participants of a cluster-wide stream, as reported in [`WatchLine::Watching`].
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+/// The participants of a cluster-wide stream, as reported in its `watching` line.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct WatchParticipants {
     /// The queried node.
     #[serde(rename = "node")]
@@ -56,7 +57,7 @@ pub struct WatchParticipants {
 }
 
 /// One event of a session or a denied flow. Addresses and ports are those of the original direction.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct FlowRecord {
     /// Time of the event (RFC 3339, UTC).
     pub time: String,

@@ -15,8 +15,9 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, args: Drop
         DropsArgs { follow: true, local, filter, .. } => {
             follow_drops(client, output, SessionQuery { local_table_only: local, ..filter }).await
         }
-        DropsArgs { nonzero, filter, .. } if filter.is_unfiltered() => {
-            status::run_drop_counters(client, output, nonzero).await
+        DropsArgs { all, nonzero, filter, .. } if filter.is_unfiltered() => {
+            let hides_zeros = if output == OutputFormat::Json { nonzero } else { !all };
+            status::run_drop_counters(client, output, hides_zeros).await
         }
         _ => Err(CommandFailure::usage_error(
             "a filter requires `--follow`; without it, this command shows only the total drop counters\n  \

@@ -11,7 +11,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
     ("Policy", &["policy", "list", "block", "unblock"]),
     ("Cluster and failover", &["cluster", "group", "node", "sync", "drill"]),
     ("VPN", &["gateway", "tunnel"]),
-    ("Other", &["completions", "version", "help"]),
+    ("Other", &["completions", "schema", "version", "help"]),
 ];
 
 /// The summary of `help`, which is not part of the definition: clap adds that command while parsing.

@@ -64,6 +64,7 @@ mod prompt;
 mod reissue;
 mod release;
 mod remove_peer;
+mod schema;
 mod session;
 mod session_list;
 mod signals;
@@ -87,6 +88,7 @@ pub use args::group::{GroupCommand, NodeCommand};
 pub use args::lists::*;
 pub use args::policy::{ImportVendor, PolicyCommand};
 pub use args::probe::{ProbeClientArgs, ProbeCommand, ReportAddress};
+pub use args::schema::SchemaSubject;
 pub use args::status::{Requirement, StatusArgs};
 pub use args::top::{TopArgs, TopOrder};
 pub use args::tunnel::{TunnelCommand, TunnelConnectArgs};
@@ -156,6 +158,7 @@ fn dispatch_command(cli: Cli, daemon: &DaemonEntryPoints) -> CommandResult {
             Ok(Exit::Ok)
         }
         Command::ManPages { directory } => man::write_pages(Cli::command(), &directory).map(|()| Exit::Ok),
+        Command::Schema { subject } => schema::run(subject),
         Command::Version => {
             let version = Version::current();
             output::print_as_json_or_text(output, &version, |version| {
@@ -293,6 +296,7 @@ async fn dispatch_async(
         Command::Run { .. }
         | Command::Completions { .. }
         | Command::ManPages { .. }
+        | Command::Schema { .. }
         | Command::Version
         | Command::HoldParent { .. }
         | Command::Gateway(GatewayCommand::HashPassword | GatewayCommand::MakeKey { .. })

@@ -1,7 +1,7 @@
-//! Snapshot test of the command-line interface and its exit codes.
+//! Snapshot tests of the command-line interface, its exit codes and its reference page.
 
 use crate::Cli;
-use clap::{Command, CommandFactory};
+use clap::{Arg, Args, Command, CommandFactory};
 use tidegate_api::exit::Exit;
 use tidegate_snapshots::Snapshot;
 
@@ -42,4 +42,46 @@ fn snapshot_of_command_line() {
         snapshot.add("exit codes", format!("{}={}", serde_json::json!(exit), exit.code()));
     }
     snapshot.check();
+}
+
+fn is_session_filter(argument: &Arg) -> bool {
+    argument.get_help_heading().is_some_and(|heading| heading.starts_with("Filters"))
+}
+
+/// Removes the examples, and the session filters that many commands share.
+fn for_reference_page(command: Command) -> Command {
+    let has_filters = command.get_arguments().any(is_session_filter);
+    command
+        .after_long_help(None)
+        .after_help(has_filters.then_some("Accepts the [session filters](#session-filters)."))
+        .mut_args(|argument| if is_session_filter(&argument) { argument.hide(true) } else { argument })
+        .mut_subcommands(for_reference_page)
+}
+
+/// Returns clap-markdown's text from the first command on, without its subheadings and lists of subcommands.
+fn markdown(command: &Command) -> String {
+    let options = clap_markdown::MarkdownOptions::new().show_footer(false).show_table_of_contents(false);
+    let text = clap_markdown::help_markdown_command_custom(command, &options).replace("` — ", "`: ");
+    let mut paragraphs =
+        text.split("\n\n").map(|it| it.trim_matches('\n')).skip_while(|it| !it.starts_with("## "));
+    let mut kept = Vec::new();
+    while let Some(paragraph) = paragraphs.next() {
+        if paragraph.contains("**Subcommands:**") {
+            paragraphs.next();
+        } else if !paragraph.is_empty() && !paragraph.starts_with("######") {
+            kept.push(paragraph);
+        }
+    }
+    kept.join("\n\n")
+}
+
+#[test]
+fn snapshot_of_command_page() {
+    let filters = markdown(&tidegate_api::SessionQuery::augment_args(Command::new("filters")));
+    let filters = filters[filters.find("\n* ").unwrap()..].to_owned();
+    let commands = markdown(&for_reference_page(Cli::command()));
+    tidegate_snapshots::manual::check_page(
+        "reference/cli.md",
+        [("filters", filters), ("commands", commands)],
+    );
 }

@@ -10,15 +10,19 @@
 #![forbid(unsafe_code)]
 
 mod check;
+mod keys;
 pub mod local_sockets;
 mod name;
 pub mod policy;
+#[cfg(test)]
+mod schema_tests;
 #[cfg(test)]
 mod snapshots;
 
 pub use check::auto_workers::usable_cpu_count;
 pub use check::host_name;
 pub use check::ipfix::{ExportedSessionScope, IpfixConfig};
+pub use keys::CONFIG_KEYS;
 
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
@@ -40,8 +44,8 @@ const CONFIG_FILE_BYTES_MAX: usize = 4 << 20;
 
 /// Default capacity of the session table (J14).
 pub const SESSION_CAPACITY_DEFAULT: u32 = 262_144;
-/// Valid range of `table.capacity` (J14).
-pub const SESSION_CAPACITY_RANGE: std::ops::RangeInclusive<u32> = 1_000..=50_000_000;
+const SESSION_CAPACITY_MIN: u32 = 1_000;
+const FRAGMENT_CACHE_DATAGRAMS_MIN: u32 = 64;
 /// Default path of the control socket.
 pub const CONTROL_SOCKET_DEFAULT: &str = "/run/tidegate/control.sock";
 /// Default directory for a member's identity, keys and Raft store.
@@ -60,10 +64,6 @@ pub const WORKERS_MAX: u16 = 64;
 pub const FRAMES_PER_WORKER_RANGE: std::ops::RangeInclusive<u32> = 4_096..=4_194_304;
 /// Maximum number of frames across all workers.
 pub const FRAMES_TOTAL_MAX: u32 = 4_194_304;
-/// Valid range for the capacity of the fragment cache, in datagrams per node.
-pub const FRAGMENT_CACHE_DATAGRAMS_RANGE: std::ops::RangeInclusive<u32> = 64..=262_144;
-/// Valid range for the fragment reassembly timeout.
-pub const FRAGMENT_TIMEOUT_MS_RANGE: std::ops::RangeInclusive<u32> = 100..=60_000;
 /// Upper limit for the automatically chosen number of frames per worker, which is used if `frames.per_worker`
 /// is not set and otherwise grows with the number of AF_XDP sockets.
 pub const AUTO_FRAMES_PER_WORKER_MAX: u32 = 65_536;

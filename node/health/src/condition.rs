@@ -2,97 +2,154 @@
 
 use crate::issue::{IssueProperties, ReadinessIssue};
 use crate::severity::Severity;
-use std::net::SocketAddr;
+
 use tidegate_dataplane::addr::{Addr, Mac};
 
 /// A fact about a node's health. An unnamed string is the description by the component that found the condition.
+/// The comments on the variants appear in the manual.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::EnumIter, strum::EnumMessage))]
 pub enum Condition {
+    /// A worker thread is not responding.
     WorkerDead(usize),
+    /// A worker cannot send on some interfaces yet.
     WorkerNotReady(u16),
+    /// A worker has almost no idle time.
     WorkerSaturated(String),
     Stopping,
+    /// An interface is down or missing.
     PortDown(String),
+    /// An interface is losing packets.
     PortFault(String),
+    /// No interface is up.
     NoPortUp,
+    /// A member of a bond is down.
     BondMemberDown {
         interface: String,
     },
+    /// The policy lacks a port's zone, so the port's traffic is dropped.
     UndefinedZone {
         port: String,
         zone: String,
     },
+    /// The node has more addresses than the XDP program can hold.
     TooManyAddresses(String),
+    /// The kernel's routes have not been read yet.
     RoutesNotRead,
+    /// Some packets may take outdated routes.
     RoutesBehind,
+    /// The daemon cannot follow changes to the kernel's routes.
     RoutesNotTracked {
         error: String,
     },
+    /// Kernel forwarding cannot be switched off, so traffic may bypass the policy.
     KernelForwardingOn,
+    /// A sysctl that fail-closed protection needs has a wrong value.
     WrongKernelSetting {
         setting: String,
     },
+    /// An interface lacks the XDP program.
     XdpProgramMissing,
+    /// The zones' `services` are not enforced.
     ServicesNotEnforced(String),
+    /// The rules for `services` could not be saved for the next boot.
     ServicesNotSaved(String),
+    /// Packets are dropped because a kernel IPsec policy covers them.
     IpsecDrops(String),
+    /// No policy is loaded, so all traffic is denied.
     NoPolicy(String),
+    /// The node does not enforce the cluster's current policy.
     PolicyNotEnforced(String),
+    /// The nodes enforce different revisions.
     PolicyDiffers(String),
+    /// The policy file still contains a policy that was rolled back.
     PolicyRolledBack(String),
+    /// Blocks could not be written to disk.
     BlocksNotSaved(String),
+    /// Host names in an address list cannot be refreshed.
     StaleHostNames(String),
+    /// The session table is full.
     TableFull,
+    /// A limit is refusing new flows.
     LimitRefusesFlows(String),
+    /// New flows have reached a limit that only logs or challenges them.
     LimitReached(String),
+    /// This witness is not in a cluster.
     WitnessWithoutCluster,
+    /// The member was removed or fenced, or its store has failed.
     OutOfRaft(String),
+    /// The member cannot reach a majority of the voters.
     NoQuorum(String),
+    /// Another member is unreachable.
     MemberDisconnected(String),
-    ClusterAddressAbsent(SocketAddr),
+    /// A cluster address of this member is not assigned to the machine.
+    ClusterAddressAbsent {
+        address: String,
+    },
+    /// Other members reach this node at only one address.
     SingleClusterAddress,
+    /// A certificate expires soon, or has expired.
     Certificate(String),
+    /// This node lacks sessions of its peers.
     OutOfSync(String),
+    /// A peer lacks sessions of this node.
     PeerOutOfSync(String),
+    /// A peer is running, but sessions are not being replicated with it.
     ReplicationFailed {
         peer: String,
     },
+    /// The session table keeps differing from a peer's, despite repairs.
     TablesDiverge {
         peer: String,
     },
+    /// The node leaves routed traffic to a peer with which it cannot replicate.
     YieldsToPeer {
         peer: String,
     },
+    /// The network between the nodes is partitioned.
     Partitioned(String),
+    /// A redundancy group has no active node.
     NoActiveNode {
         group: u8,
     },
+    /// A machine that is not a reachable member holds a virtual address.
     AddressInUse {
         port: String,
         address: Addr,
         mac: Mac,
     },
+    /// Another machine also answers for an active virtual address.
     AddressConflict {
         port: String,
         address: Addr,
         mac: Mac,
     },
+    /// A fault appears whenever this node is active, so moves are damped.
     FaultFollowsRole {
         group: u8,
     },
+    /// A redundancy group is not on its preferred node.
     NotOnPreferredNode(String),
+    /// The node is drained.
     Drained,
+    /// The VPN gateway has a problem.
     VpnGateway(String),
+    /// The daemon cannot write its log.
     LogOutputFailed(String),
+    /// A syslog server is unreachable.
     SyslogUnreachable {
         server: String,
         error: String,
     },
+    /// The metrics listener could not be started.
     MetricsUnavailable(String),
+    /// The ready file cannot be written.
     ReadyFileFailed(String),
+    /// The node configuration has changed since the daemon started.
     ConfigEdited {
         file: String,
     },
+    /// A setting or route may not have the intended effect.
     ConfigurationNotice(String),
     FirstComparisonPending,
 
@@ -102,6 +159,7 @@ pub enum Condition {
         group: u8,
         issue: ReadinessIssue,
     },
+    /// An operator has accepted a difference between the nodes.
     AcceptedDifference(ReadinessIssue),
     /// The node is not in a cluster.
     Standalone,
@@ -314,7 +372,7 @@ impl Condition {
             Self::MemberDisconnected(text) => {
                 reported("member_disconnected", Warning, Nothing, text, "check the member and its network")
             }
-            Self::ClusterAddressAbsent(address) => own(
+            Self::ClusterAddressAbsent { address } => own(
                 "cluster_address_absent",
                 Warning,
                 Nothing,

@@ -2,26 +2,29 @@
 //! JSON and a sentence for display.
 
 use crate::severity::Severity;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// A readiness issue of a node.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "code", rename_all = "snake_case")]
+#[cfg_attr(test, derive(Default, strum::EnumIter, strum::EnumMessage))]
 pub enum ReadinessIssue {
     /// The redundancy group requires a `[[port]]` that the node's configuration does not have.
     NoPort { port: String },
-    /// An interface is down. The code is `no_carrier` whatever the cause, because release 0.4.0 knows no
-    /// other.
+    /// An interface is missing, administratively down, without carrier, or not set up for forwarding.
+    /// `tidegate port list` shows which.
     NoCarrier {
         port: String,
-        /// Release 0.4.0 does not send this.
+
         #[serde(default)]
         cause: PortDownCause,
     },
     /// An interface has carrier but does not forward.
     NotForwarding { port: String },
-    /// An interface has received no packet since link-up. The switch may not be forwarding yet.
+    /// An interface has received no packet since link-up. The switch may not be forwarding yet, for example
+    /// because of spanning tree. The issue clears within a minute.
     #[serde(rename = "nothing_heard")]
     NoPacketsReceived { port: String },
     /// An interface is in a different zone than on another node.
@@ -52,7 +55,7 @@ pub enum ReadinessIssue {
     MonitoredNeighbourUnreachable { address: String },
     /// A monitored route is missing or has no usable next hop.
     NoMonitoredRoute { prefix: String },
-    /// Another node has a route through a zone, and this node does not.
+    /// Another node has a route through a zone, and this node does not. Backup default routes count too.
     NoRoute {
         prefix: String,
         zone: String,
@@ -85,10 +88,12 @@ pub enum ReadinessIssue {
     OldPolicy,
     /// The node has missed an operator's change to a block or an address list.
     OldLists,
-    /// The Raft store has failed, so the node receives no further updates.
+    /// The Raft store has failed, so the node receives no further updates. It recovers within seconds once a
+    /// full disk has free space. Any other disk fault needs a restart of the daemon.
     #[serde(rename = "no_store")]
     RaftStoreFailed,
     /// A monitor has recovered from a recent failure, but the hold-down time (`hold_s`) has not expired.
+    /// A switchover is still possible.
     #[serde(rename = "failed_lately")]
     MonitorHoldDown,
     /// Monitors are failing on a peer. Its heartbeats report only how many.
@@ -96,16 +101,18 @@ pub enum ReadinessIssue {
     MonitorsFailing { count: u8 },
     /// An operator has drained the node.
     Drained,
-    /// The node cannot serve any of the group's virtual addresses.
+    /// The node cannot serve any of the group's virtual addresses. Each has no `[[port]]`, or is also
+    /// assigned to a local interface.
     #[serde(rename = "unable")]
     CannotServeVirtualAddresses,
     /// An issue that only a newer release knows.
+    #[cfg_attr(test, default)]
     #[serde(other)]
     Other,
 }
 
 /// The reason why an interface carries no traffic.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PortDownCause {
     /// No usable interface matches the port's configuration.

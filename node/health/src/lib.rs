@@ -26,4 +26,6 @@ mod role_fault;
 pub mod route_failover;
 pub mod routes;
 pub mod severity;
+#[cfg(test)]
+mod snapshots;
 pub mod verdict;

@@ -78,33 +78,42 @@ pub struct PortHealth {
 /// Packet drops that occur in the kernel or the XDP program, outside the workers' engines. Each entry has the
 /// name shown by `tidegate drops`, the key in [`PortCounters::kernel_counters`], and a description.
 pub const KERNEL_DROP_REASONS: [(&str, &str, &str); 6] = [
-    ("port_no_socket", "drop_no_socket", "The packet arrived on a receive queue that had no AF_XDP socket."),
+    (
+        "port_no_socket",
+        "drop_no_socket",
+        "The packet arrived on a receive queue that had no AF_XDP socket. These drops are expected briefly \
+         when the daemon starts using an interface, or when the number of queues changes.",
+    ),
     (
         "port_too_large",
         "drop_too_large",
-        "The packet was too large to receive, because the sender's MTU is larger than this interface \
-         supports.",
+        "The packet was too large to receive, because the sender's MTU is larger than the interface \
+         supports. Run `tidegate status`, which names the interface and the fix.",
     ),
     (
         "port_other_device",
         "drop_other_device",
-        "The packet arrived through another device, such as a bond member, that Tidegate cannot receive \
-         from. This should stop once the daemon switches the interface to generic XDP.",
+        "The packet arrived on a lower-level Linux device, such as a member of the configured bond. \
+         Tidegate has no AF_XDP sockets on the queues of that device, so it cannot receive the packet. \
+         These drops are expected briefly, until the daemon switches the interface to generic XDP mode.",
     ),
     (
         "port_transmit_full",
         "express_lost",
-        "The XDP fast path forwarded packets faster than the egress interface could transmit them.",
+        "The XDP fast path forwarded packets faster than the egress interface could accept them. On a veth \
+         interface, the other end of the pair can also be the bottleneck. These packets are also counted \
+         as forwarded, because the drop happens after that count. Check whether the egress link is \
+         saturated.",
     ),
     (
         "port_receive_full",
         "rx_ring_full",
-        "The AF_XDP receive ring was full because the worker could not keep up.",
+        "The AF_XDP receive ring was full because the worker could not keep up. Add workers.",
     ),
     (
         "port_no_buffer",
         "kernel_dropped",
-        "No packet buffer was free to receive the packet (see `frames.per_worker`).",
+        "No packet buffer was free to receive the packet. Raise `frames.per_worker`.",
     ),
 ];
 
@@ -250,7 +259,7 @@ impl CommandSink for XdpCommandSink {
 }
 
 const VLAN_TAGS_HIDDEN_NOTICE: &str = "VLAN tags are not visible on this interface, so Tidegate treats frames from \
-    every VLAN as untagged traffic (see docs/operating/vlans.md)";
+    every VLAN as untagged traffic (see docs/operating/interfaces.md)";
 
 /// The largest MTU that Tidegate forwards on any kernel.
 const JUMBO_MTU_MAX: u32 = 9216;

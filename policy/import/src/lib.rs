@@ -1,4 +1,4 @@
-//! Converts the configuration of another firewall to a policy file (`docs/reference/cli.md#policy-import`),
+//! Converts the configuration of another firewall to a policy file (`docs/reference/cli.md#tidegate-policy-import`),
 //! so that operators can migrate their existing rules and timeouts.
 //!
 //! Every construct is converted, is known not to affect a verdict, or is reported. If a reported construct can

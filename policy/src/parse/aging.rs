@@ -2,8 +2,9 @@
 
 use crate::fields;
 use crate::location::quote_for_message;
+use crate::parse::keys::{AGING_KEYS, EARLY_AGEOUT_ENTRY_KEYS};
 use crate::parse::objects::IndexByName;
-use crate::reader::{TableKeys, TomlSection, start_offset};
+use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
 use tidegate_rules::timeouts::AgeoutCutoff;
@@ -13,16 +14,6 @@ use tidegate_rules::{
 use tidegate_rules::{ApplicationRef, ConfiguredIdleTimeout, PolicyFile};
 use tidegate_rules::{PREDEFINED_APPLICATIONS, predefined};
 use toml::de::DeTable;
-
-const AGING_KEYS: TableKeys = TableKeys::new(&[
-    ("high_watermark", 1),
-    ("low_watermark", 1),
-    ("early_ageout", 1),
-    ("dwell", 1),
-    ("early", 1),
-]);
-const EARLY_AGEOUT_ENTRY_KEYS: TableKeys =
-    TableKeys::new(&[("application", 1), ("protocol", 1), ("defaults", 1), ("cutoff", 1)]);
 
 /// Maximum `early_ageout` and `cutoff`, in seconds (J20).
 const EARLY_AGEOUT_S_MAX: u32 = 65_535;
@@ -36,13 +27,13 @@ pub(crate) fn parse_aging(
     let mut settings = AgingSettings::default();
     let Some((start, table)) = root.subtable_with_offset("aging", r) else { return settings };
     let section = TomlSection::open(table, start, "[aging]".into(), AGING_KEYS, r);
-    for (key, range, value) in [
-        ("high_watermark", 0..=100, &mut settings.high_watermark),
-        ("low_watermark", 0..=100, &mut settings.low_watermark),
-        ("early_ageout", 1..=EARLY_AGEOUT_S_MAX, &mut settings.early_ageout_s),
-        ("dwell", 0..=60, &mut settings.dwell_s),
+    for (key, value) in [
+        ("high_watermark", &mut settings.high_watermark),
+        ("low_watermark", &mut settings.low_watermark),
+        ("early_ageout", &mut settings.early_ageout_s),
+        ("dwell", &mut settings.dwell_s),
     ] {
-        if let Some(n) = section.integer(key, range, r) {
+        if let Some(n) = section.integer(key, r) {
             *value = n;
         }
     }

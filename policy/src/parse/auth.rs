@@ -4,12 +4,13 @@
 use crate::credentials;
 use crate::fields::parse_prefix;
 use crate::location::quote_for_message;
+use crate::parse::keys::{AUTH_GROUP_KEYS, USER_KEYS};
 use crate::parse::objects::{
     IndexByName, name_or_placeholder, open_named_tables, resolve_auth_group, table_label,
 };
 use crate::parse::radius;
 use crate::parse::rules::PolicyObjects;
-use crate::reader::{NAME_BYTES_MAX, TableKeys, TomlSection, start_offset};
+use crate::reader::{NAME_BYTES_MAX, TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,28 +31,6 @@ const SEARCH_DOMAINS_MAX: usize = 6;
 /// Maximum number of prefixes in an auth group's `targets`, after expanding address sets. The VPN client gets
 /// a route for each.
 const TUNNEL_TARGET_PREFIXES_MAX: usize = 1024;
-/// Maximum `inactivity` and `dormant_timeout`, in seconds. These set how long a federation (a client's shared
-/// login) may be idle before it becomes dormant, and how long it is then kept (B6).
-const LOGIN_IDLE_TIMEOUT_S_MAX: u32 = 604_800;
-/// Maximum time between two full authentications, in minutes (30 days).
-const LOGIN_DURATION_MINUTES_MAX: u32 = 43_200;
-
-const AUTH_GROUP_KEYS: TableKeys = TableKeys::new(&[
-    ("name", 1),
-    ("ca", 1),
-    ("pool", 1),
-    ("targets", 1),
-    ("full_tunnel", 1),
-    ("dpd", 1),
-    ("inactivity", 1),
-    ("dormant_timeout", 1),
-    ("max_duration", 1),
-    ("reconnect_enable", 1),
-    ("crl", 5),
-    ("dns", 5),
-    ("search", 5),
-]);
-const USER_KEYS: TableKeys = TableKeys::new(&[("name", 1), ("password", 1), ("group", 1), ("address", 5)]);
 
 /// Reserved prefixes that contain no valid host addresses (RFC 6890). The dataplane rejects the same ranges.
 pub(crate) const RESERVED_NON_HOST_PREFIXES: [IpNet; 7] = [
@@ -232,11 +211,11 @@ impl AuthGroupParser<'_, '_> {
                     .to_string(),
             );
         }
-        let mut number = |key, range, default| section.integer(key, range, r).unwrap_or(default);
-        let dpd_s = number("dpd", 10..=3600, 60);
-        let inactivity_timeout_s = number("inactivity", 0..=LOGIN_IDLE_TIMEOUT_S_MAX, 300);
-        let dormant_timeout_s = number("dormant_timeout", 60..=LOGIN_IDLE_TIMEOUT_S_MAX, 3600);
-        let max_duration_minutes = number("max_duration", 0..=LOGIN_DURATION_MINUTES_MAX, 720);
+        let mut number = |key, default| section.integer(key, r).unwrap_or(default);
+        let dpd_s = number("dpd", 60);
+        let inactivity_timeout_s = number("inactivity", 300);
+        let dormant_timeout_s = number("dormant_timeout", 3600);
+        let max_duration_minutes = number("max_duration", 720);
         let client_ca_pem = credentials::parse_certificates(section, "ca", r);
         let (revoked, issuers) = crate::revocation::parse_crl(section, client_ca_pem.as_deref(), r);
         AuthGroup {

@@ -3,6 +3,7 @@
 
 use crate::fields::{array_elements_or_single_value, parse_port_range, parse_prefix, parse_protocol};
 use crate::location::quote_for_message;
+use crate::parse::keys::{DESTINATION_NAT_KEYS, STATIC_NAT_KEYS};
 use crate::parse::nat::{
     KEYWORD_INTERFACE, KEYWORD_KEEP, parse_addresses_or_any, parse_zone_or_any,
     warn_non_virtual_public_addresses,
@@ -10,7 +11,7 @@ use crate::parse::nat::{
 use crate::parse::objects::{IndexByName, open_named_tables};
 use crate::parse::rules::PolicyObjects;
 use crate::prefix_index::DisjointPrefixMap;
-use crate::reader::{TableKeys, TomlSection, start_offset};
+use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::Ipv4Addr;
@@ -21,19 +22,6 @@ use tidegate_rules::{
     NatPrefixMapping, PortRange, PrefixNat, RedundancyGroup, StaticNat, ZoneRef,
 };
 
-const DESTINATION_NAT_KEYS: TableKeys = TableKeys::new(&[
-    ("name", 3),
-    ("description", 3),
-    ("from", 3),
-    ("source", 6),
-    ("destination", 3),
-    ("protocol", 3),
-    ("destination_port", 3),
-    ("address", 3),
-    ("port", 3),
-]);
-const STATIC_NAT_KEYS: TableKeys =
-    TableKeys::new(&[("name", 3), ("description", 3), ("zone", 3), ("outside", 3), ("inside", 3)]);
 /// Maximum number of entries in the `destination_port` or `protocol` list of one table.
 const PORT_OR_PROTOCOL_ENTRIES_MAX: usize = 64;
 
@@ -414,7 +402,7 @@ fn parse_protocols_and_port_mapping(
         );
         r.error(start_offset(value), message, "add protocol = \"tcp\" or \"udp\"".to_string());
     }
-    let port = section.integer("port", 1..=65_535, r).and_then(|port| u16::try_from(port).ok());
+    let port = section.integer("port", r).and_then(|port| u16::try_from(port).ok());
     let Some(value) = section.get("port") else { return (protocols, ports, None) };
     match (port_values.is_empty(), ports.as_slice(), port) {
         (true, ..) => {

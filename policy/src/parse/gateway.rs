@@ -3,8 +3,9 @@
 use crate::credentials;
 use crate::location::quote_for_message;
 use crate::parse::auth::{AuthGroupParser, parse_auth_tables};
+use crate::parse::keys::GATEWAY_KEYS;
 use crate::parse::rules::PolicyObjects;
-use crate::reader::{TableKeys, TomlSection, start_offset};
+use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,9 +13,6 @@ use std::sync::Arc;
 use tidegate_rules::AddressSet;
 use tidegate_rules::RedundancyGroup;
 use tidegate_rules::{AuthGroup, GatewaySettings, TUNNEL_ZONE};
-
-const GATEWAY_KEYS: TableKeys =
-    TableKeys::new(&[("group", 1), ("port", 1), ("inside", 1), ("certificate", 1)]);
 
 /// The gateway listens on the HTTPS port by default.
 const GATEWAY_PORT_DEFAULT: u16 = 443;
@@ -57,7 +55,7 @@ pub(crate) fn parse_gateway(
             help.to_string(),
         );
     }
-    let port = section.integer("port", 1..=65_535, r).map_or(GATEWAY_PORT_DEFAULT, |port| port as u16);
+    let port = section.integer("port", r).map_or(GATEWAY_PORT_DEFAULT, |port| port as u16);
     section.require("certificate", "add certificate = \"\"\"...\"\"\", in PEM format", r);
     let certificate = credentials::parse_certificates(&section, "certificate", r);
     let expiry_unix_s = certificate.as_deref().and_then(credentials::certificate_expiry_unix_s);
@@ -114,7 +112,7 @@ pub(crate) fn resolve_redundancy_group<'g>(
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<&'g RedundancyGroup> {
     let value = section.require("group", "add group = 1, the `id` of a [[group]]", r)?;
-    let id = section.integer("group", 1..=255, r)?;
+    let id = section.integer("group", r)?;
     let found = groups.iter().find(|group| u32::from(group.id.0) == id);
     if found.is_none() {
         let known: Vec<_> = groups.iter().map(|group| group.id.0.to_string()).collect();

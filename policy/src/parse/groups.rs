@@ -2,7 +2,8 @@
 
 use crate::fields;
 use crate::location::quote_for_message;
-use crate::reader::{NAME_BYTES_MAX, TableKeys, TomlSection, describe_type, start_offset};
+use crate::parse::keys::{GROUP_KEYS, MONITOR_KEYS};
+use crate::reader::{NAME_BYTES_MAX, TomlSection, describe_type, start_offset};
 use crate::report::DiagnosticCollector;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,17 +11,6 @@ use std::sync::Arc;
 use tidegate_rules::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId};
 use tidegate_rules::{HealthMonitor, PRIORITY_DEFAULT, RedundancyGroup};
 use toml::de::{DeTable, DeValue};
-
-const GROUP_KEYS: TableKeys = TableKeys::new(&[
-    ("id", 1),
-    ("addresses", 1),
-    ("priority", 1),
-    ("preempt", 1),
-    ("hold_s", 1),
-    ("monitors", 1),
-    ("advertise", 1),
-]);
-const MONITOR_KEYS: TableKeys = TableKeys::new(&[("port", 1), ("neighbour", 1), ("route", 1)]);
 
 /// Maximum number of monitors in one redundancy group.
 const MONITORS_MAX: usize = 16;
@@ -81,7 +71,7 @@ fn parse_group(
         id: GroupId(0),
         priorities_by_node_name: parse_priorities(&section, r),
         preempt: section.boolean("preempt", r).unwrap_or(false),
-        hold_s: section.integer("hold_s", 0..=3600, r).unwrap_or(HOLD_DOWN_S_DEFAULT),
+        hold_s: section.integer("hold_s", r).unwrap_or(HOLD_DOWN_S_DEFAULT),
         monitors: parse_monitors(&section, &virtual_addresses, r),
         sends_router_adverts: section.boolean("advertise", r).unwrap_or(false),
         virtual_addresses,
@@ -98,7 +88,7 @@ fn parse_group_id(
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<GroupId> {
     let value = section.require("id", "add id = 1", r)?;
-    let id = section.integer("id", 1..=255, r)?;
+    let id = section.integer("id", r)?;
     if let Some(first_offset) = seen.text_offsets_by_group_id.get(&id) {
         let (line, _) = r.line_starts.line_and_column(*first_offset);
         let message = format!("group {id} is already defined on line {line}");
@@ -187,7 +177,7 @@ fn parse_priorities(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) 
     let mut found = Vec::new();
     for (offset, node) in nodes.keys_with_offsets() {
         if validate_name(node, offset, "node", r)
-            && let Some(priority) = nodes.integer(node, 0..=255, r).and_then(|p| u8::try_from(p).ok())
+            && let Some(priority) = nodes.integer_within(node, 0..=255, r).and_then(|p| u8::try_from(p).ok())
         {
             found.push((node.into(), priority));
         }

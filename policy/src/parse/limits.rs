@@ -2,8 +2,9 @@
 //! rules, and the `critical` key of rules.
 
 use crate::location::quote_for_message;
+use crate::parse::keys::{LIMITS_KEYS, NAMED_LIMIT_KEYS};
 use crate::parse::objects::{IndexByName, name_or_placeholder, open_named_tables};
-use crate::reader::{TableKeys, TomlSection, describe_type, start_offset};
+use crate::reader::{TomlSection, describe_type, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
 use std::sync::Arc;
@@ -11,29 +12,8 @@ use tidegate_rules::{
     Action, LimitId, LimitIndex, NAMED_LIMITS_MAX, NamedLimit, RuleLimit, SessionLimitSettings, SessionRate,
 };
 
-const LIMITS_KEYS: TableKeys = TableKeys::new(&[
-    ("reserve_percent", 1),
-    ("sessions_per_source", 1),
-    ("half_open_percent", 1),
-    ("fair_share", 7),
-]);
-const NAMED_LIMIT_KEYS: TableKeys = TableKeys::new(&[
-    ("name", 7),
-    ("description", 7),
-    ("sessions_per_source", 7),
-    ("sessions_per_destination", 7),
-    ("new_per_source", 7),
-    ("burst", 7),
-    ("ipv6_prefix", 7),
-    ("syn_flood", 7),
-    ("log_only", 7),
-]);
-
-/// Maximum value of a session count, which is the size of the largest session table.
-const SESSION_COUNT_MAX: u32 = 50_000_000;
 /// Maximum number of sessions per period in `new_per_source`.
 const RATE_SESSIONS_MAX: u32 = 100_000;
-const BURST_MAX: u32 = 1_000_000;
 
 /// The value of `limit` that selects no limit.
 const NO_LIMIT_KEYWORD: &str = "none";
@@ -51,9 +31,9 @@ pub(crate) fn parse_limits(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'
         return SessionLimitSettings::default();
     };
     SessionLimitSettings {
-        reserve_percent: section.integer("reserve_percent", 0..=50, r),
+        reserve_percent: section.integer("reserve_percent", r),
         sessions_per_source: parse_session_count(&section, "sessions_per_source", r),
-        half_open_percent: section.integer("half_open_percent", 0..=100, r).unwrap_or(0),
+        half_open_percent: section.integer("half_open_percent", r).unwrap_or(0),
         is_fair_share_disabled: section.boolean("fair_share", r) == Some(false),
     }
 }
@@ -97,7 +77,7 @@ fn parse_named_limit(
         sessions_per_source: parse_session_count(section, "sessions_per_source", r),
         sessions_per_destination: parse_session_count(section, "sessions_per_destination", r),
         new_per_source: parse_session_rate(section, r),
-        ipv6_prefix_len: section.integer("ipv6_prefix", 32..=128, r).unwrap_or(128) as u8,
+        ipv6_prefix_len: section.integer("ipv6_prefix", r).unwrap_or(128) as u8,
         syn_flood_handshakes: parse_session_count(section, "syn_flood", r),
         is_log_only: section.boolean("log_only", r).unwrap_or(false),
         text_offset: section.header_offset,
@@ -106,12 +86,12 @@ fn parse_named_limit(
 
 /// Parses a maximum number of sessions. Returns 0, which means no limit, if the key is absent.
 fn parse_session_count(section: &TomlSection<'_>, key: &str, r: &mut DiagnosticCollector<'_>) -> u32 {
-    section.integer(key, 0..=SESSION_COUNT_MAX, r).unwrap_or(0)
+    section.integer(key, r).unwrap_or(0)
 }
 
 /// Parses `new_per_source` and `burst`.
 fn parse_session_rate(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Option<SessionRate> {
-    let burst: Option<u32> = section.integer("burst", 1..=BURST_MAX, r);
+    let burst: Option<u32> = section.integer("burst", r);
     let Some(value) = section.get("new_per_source") else {
         if let Some(burst_value) = section.get("burst")
             && !section.is_misspelt_or_misplaced("new_per_source", r)

@@ -3,8 +3,9 @@
 
 use crate::fields::looks_like_address;
 use crate::location::quote_for_message;
+use crate::parse::keys::ADDRESS_LIST_KEYS;
 use crate::parse::objects::{IndexByName, name_or_placeholder, open_named_tables};
-use crate::reader::{TableKeys, TomlSection};
+use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
 use std::net::{IpAddr, SocketAddr};
 use tidegate_rules::AddressList;
@@ -13,8 +14,6 @@ pub(crate) const ADDRESS_LISTS_MAX: usize = 256;
 /// Maximum number of DNS servers per list, the same limit as in `resolv.conf`.
 const DNS_SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
-
-const ADDRESS_LIST_KEYS: TableKeys = TableKeys::new(&[("name", 6), ("description", 6), ("dns", 6)]);
 
 pub(crate) fn parse_address_lists(
     root: &TomlSection<'_>,

@@ -1,14 +1,9 @@
 //! Parses `[log]`, which controls logging beyond the `log` key of individual rules.
 
-use crate::reader::{TableKeys, TomlSection};
+use crate::parse::keys::LOG_KEYS;
+use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
 use tidegate_rules::LogSettings;
-
-const LOG_KEYS: TableKeys = TableKeys {
-    valid_keys: &[("default_deny", 0)],
-    unsupported_keys: &[],
-    node_config_only_keys: &["level", "format", "syslog"],
-};
 
 pub(crate) fn parse_log(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> LogSettings {
     let mut log = LogSettings::default();

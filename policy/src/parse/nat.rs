@@ -2,10 +2,11 @@
 
 use crate::fields::parse_prefix;
 use crate::location::quote_for_message;
+use crate::parse::keys::{NAT_POOL_KEYS, SOURCE_NAT_KEYS};
 use crate::parse::objects::{IndexByName, name_or_placeholder, open_named_tables};
 use crate::parse::rules::PolicyObjects;
 use crate::prefix_index::DisjointPrefixMap;
-use crate::reader::{TableKeys, TomlSection, start_offset};
+use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
 use ipnet::{IpNet, Ipv4Net};
@@ -15,18 +16,6 @@ use tidegate_rules::{
     AddressRef, NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX, NatPool, PolicyFile, RedundancyGroup,
     SourceNat, SourceNatAddress, ZoneRef,
 };
-
-const NAT_POOL_KEYS: TableKeys =
-    TableKeys::new(&[("name", 3), ("description", 3), ("addresses", 3), ("full_cone", 6)]);
-const SOURCE_NAT_KEYS: TableKeys = TableKeys::new(&[
-    ("name", 3),
-    ("description", 3),
-    ("from", 3),
-    ("to", 3),
-    ("source", 3),
-    ("destination", 3),
-    ("address", 3),
-]);
 
 /// Keywords that `address` accepts in addition to pool names.
 pub(crate) const KEYWORD_KEEP: &str = "keep";

@@ -1,8 +1,10 @@
 //! Parses `[[zone]]`, `[[address_set]]` and `[[application]]`, and registers their names.
 
 use crate::fields::{self, looks_like_address, parse_port_range, parse_prefix, parse_protocol};
+use crate::keys::TableKeys;
 use crate::location::quote_for_message;
-use crate::reader::{TableKeys, TomlSection};
+use crate::parse::keys::{ADDRESS_SET_KEYS, APPLICATION_KEYS, TERM_KEYS, ZONE_KEYS};
+use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
 use std::collections::BTreeMap;
@@ -23,29 +25,6 @@ pub const PREFIXES_PER_POLICY_MAX: usize = 1_000_000;
 pub const APPLICATIONS_MAX: usize = 16_384;
 /// Maximum number of terms in one application.
 const TERMS_PER_APPLICATION_MAX: usize = 1024;
-
-const ZONE_KEYS: TableKeys =
-    TableKeys::new(&[("name", 0), ("description", 0), ("services", 4), ("limit", 7), ("reverse_path", 7)]);
-const ADDRESS_SET_KEYS: TableKeys = TableKeys::new(&[("name", 0), ("description", 0), ("prefixes", 0)]);
-const APPLICATION_KEYS: TableKeys = TableKeys::new(&[
-    ("name", 0),
-    ("description", 0),
-    ("protocol", 0),
-    ("source_port", 0),
-    ("destination_port", 0),
-    ("icmp_type", 2),
-    ("icmp_code", 2),
-    ("inactivity_timeout", 0),
-    ("alg", 1),
-    ("term", 0),
-]);
-const TERM_KEYS: TableKeys = TableKeys::new(&[
-    ("protocol", 0),
-    ("source_port", 0),
-    ("destination_port", 0),
-    ("icmp_type", 2),
-    ("icmp_code", 2),
-]);
 
 /// Maps the names of one kind of object to their indexes.
 pub(crate) type IndexByName = BTreeMap<Arc<str>, u32>;
@@ -227,7 +206,7 @@ pub(crate) fn parse_applications(
             let message = format!("`{name}` is a predefined application and cannot be redefined");
             r.error(section.header_offset, message, format!("choose another name, such as `my-{name}`"));
         }
-        let inactivity_timeout = section.ttl("inactivity_timeout", 1, r);
+        let inactivity_timeout = section.ttl("inactivity_timeout", r);
         let terms = parse_terms(&section, r);
         let alg = parse_alg(&section, &terms, r);
         let (name, text_offset) = (name_or_placeholder(name), section.header_offset);
@@ -350,7 +329,7 @@ fn parse_icmp_query(
     if !has_icmp_key {
         return None;
     }
-    if let Some(code) = section.integer("icmp_code", 0..=255, r).filter(|code| *code != 0) {
+    if let Some(code) = section.integer_within("icmp_code", 0..=255, r).filter(|code| *code != 0) {
         let at = section.get("icmp_code").map_or(section.header_offset, crate::reader::start_offset);
         let message = format!(
             "`icmp_code` in {} is {code} and can never match: ICMP queries (such as echo requests) \

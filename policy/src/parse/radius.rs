@@ -1,8 +1,9 @@
 //! Parses `[[radius]]`: servers that authenticate users who are not defined in the policy (B2).
 
 use crate::location::quote_for_message;
+use crate::parse::keys::RADIUS_KEYS;
 use crate::parse::objects::{IndexByName, resolve_auth_group};
-use crate::reader::{TableKeys, TomlSection};
+use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
 use std::net::{IpAddr, SocketAddr};
 use tidegate_rules::RadiusServer;
@@ -11,8 +12,6 @@ use tidegate_rules::RadiusServer;
 const RADIUS_SERVERS_MAX: usize = 4;
 /// The default RADIUS authentication port (RFC 2865 section 3).
 const PORT_DEFAULT: u16 = 1812;
-
-const RADIUS_KEYS: TableKeys = TableKeys::new(&[("server", 5), ("group", 5), ("timeout", 5), ("tries", 5)]);
 
 /// Parses the `[[radius]]` tables in file order.
 pub(crate) fn parse_radius_servers(
@@ -58,8 +57,8 @@ pub(crate) fn parse_radius_servers(
             .get("group")
             .and_then(|_| resolve_auth_group(&section, groups, r))
             .map(|group| group as u16);
-        let timeout_s = section.integer("timeout", 1..=10, r).unwrap_or(3);
-        let tries = section.integer("tries", 1..=3, r).unwrap_or(2);
+        let timeout_s = section.integer("timeout", r).unwrap_or(3);
+        let tries = section.integer("tries", r).unwrap_or(2);
         servers.extend(address.map(|address| RadiusServer {
             address,
             default_auth_group_index,

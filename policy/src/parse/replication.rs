@@ -3,7 +3,8 @@
 
 use crate::fields;
 use crate::location::quote_for_message;
-use crate::reader::{SpannedValue, TableKeys, TomlSection, describe_type, start_offset};
+use crate::parse::keys::REPLICATION_KEYS;
+use crate::reader::{SpannedValue, TomlSection, describe_type, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
 use tidegate_rules::PolicyFile;
@@ -13,17 +14,6 @@ use tidegate_rules::{
     URGENT_BATCH_DELAY_MS,
 };
 use toml::de::DeValue;
-
-const REPLICATION_KEYS: TableKeys = TableKeys::new(&[
-    ("heartbeat_interval_ms", 0),
-    ("heartbeat_misses", 0),
-    ("setup_ack", 0),
-    ("setup_ack_timeout_ms", 0),
-    ("setup_ack_on_timeout", 0),
-    ("park_ms", 0),
-    ("protocols", 0),
-    ("min_age_s", 0),
-]);
 
 /// TCP's initial retransmission timeout (RFC 6298 section 2).
 const TCP_INITIAL_RTO_MS: u32 = 1000;
@@ -35,13 +25,13 @@ pub(crate) fn parse_replication(
     let mut settings = ReplicationSettings::default();
     let Some((at, table)) = root.subtable_with_offset("replication", r) else { return settings };
     let section = TomlSection::open(table, at, "[replication]".into(), REPLICATION_KEYS, r);
-    for (key, range, value) in [
-        ("heartbeat_interval_ms", 5..=1000, &mut settings.heartbeat_interval_ms),
-        ("heartbeat_misses", 2..=100, &mut settings.heartbeat_misses),
-        ("setup_ack_timeout_ms", URGENT_BATCH_DELAY_MS + 1..=5000, &mut settings.setup_ack_timeout_ms),
-        ("min_age_s", 0..=3600, &mut settings.min_age_s),
+    for (key, value) in [
+        ("heartbeat_interval_ms", &mut settings.heartbeat_interval_ms),
+        ("heartbeat_misses", &mut settings.heartbeat_misses),
+        ("setup_ack_timeout_ms", &mut settings.setup_ack_timeout_ms),
+        ("min_age_s", &mut settings.min_age_s),
     ] {
-        if let Some(n) = section.integer(key, range, r) {
+        if let Some(n) = section.integer(key, r) {
             *value = n;
         }
     }
@@ -49,7 +39,7 @@ pub(crate) fn parse_replication(
     let choices = [("release", SetupAckTimeoutAction::Release), ("drop", SetupAckTimeoutAction::Drop)];
     settings.setup_ack_on_timeout =
         parse_choice(&section, "setup_ack_on_timeout", &choices, r).unwrap_or_default();
-    settings.park_ms = section.integer("park_ms", 0..=1000, r);
+    settings.park_ms = section.integer("park_ms", r);
     if let Some(value) = section.get("protocols")
         && let Some(protocols) = parse_protocols(value, r)
     {

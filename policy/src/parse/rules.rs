@@ -2,10 +2,11 @@
 
 use crate::fields::{looks_like_address, parse_prefix};
 use crate::location::quote_for_message;
+use crate::parse::keys::RULE_KEYS;
 use crate::parse::limits;
 use crate::parse::objects::{IndexByName, consume_prefix_budget, table_label};
 use crate::parse::replication;
-use crate::reader::{TableKeys, TomlSection, start_offset};
+use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
 use crate::toml_repair::suggest_address_fix;
@@ -24,27 +25,6 @@ const TOTAL_APPLICATION_TERMS_MAX: usize = 2_000_000;
 /// Maximum number of distinct `session_ttl` values in all rules. Each value needs a timeout class ID, and
 /// these IDs are limited. See [`tidegate_rules::names::NameRegistry`].
 const DISTINCT_SESSION_TTLS_MAX: usize = 8_000;
-
-const RULE_KEYS: TableKeys = TableKeys::new(&[
-    ("name", 0),
-    ("description", 0),
-    ("from", 0),
-    ("to", 0),
-    ("source", 0),
-    ("destination", 0),
-    ("application", 0),
-    ("action", 0),
-    ("session_ttl", 0),
-    ("log", 0),
-    ("tcp_rst", 0),
-    ("tcp_checks", 8),
-    ("sync", 0),
-    ("setup_ack", 0),
-    ("critical", 1),
-    ("limit", 7),
-    ("translated", 6),
-    ("enabled", 0),
-]);
 
 /// The named objects that rules can refer to, and the policy's remaining prefix budget.
 #[derive(Debug)]
@@ -132,7 +112,7 @@ fn parse_rule<'t>(
     let destination = objects.parse_source_or_destination(&section, "destination", r);
     let application = objects.parse_applications(&section, r);
     let action = parse_action(&section, r);
-    let session_ttl = section.ttl("session_ttl", 1, r);
+    let session_ttl = section.ttl("session_ttl", r);
     let is_logging_enabled = section.boolean("log", r).unwrap_or(false);
     let tcp_rst = parse_tcp_rst(&section, action, r);
     let skips_tcp_checks = !parse_tcp_checks(&section, action, r);

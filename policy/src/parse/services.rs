@@ -1,13 +1,12 @@
 //! Parses the `services` key of `[[zone]]`, which lists the node's own services that hosts in the zone may
 //! reach.
 
+use crate::parse::keys::SERVICE_KEYS;
 use crate::parse::rules::PolicyObjects;
-use crate::reader::{TableKeys, TomlSection, describe_type, start_offset};
+use crate::reader::{TomlSection, describe_type, start_offset};
 use crate::report::DiagnosticCollector;
 use tidegate_rules::{AddressRef, NODE_SERVICES, PolicyFile, ServiceRef, ZoneService};
 use toml::de::DeValue;
-
-const SERVICE_KEYS: TableKeys = TableKeys::new(&[("service", 4), ("source", 4)]);
 
 /// Maximum number of services in one zone.
 const SERVICES_PER_ZONE_MAX: usize = 256;

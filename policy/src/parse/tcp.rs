@@ -1,35 +1,17 @@
 //! Parses `[tcp]` (J4 to J7) and `[mss]` (J8).
 
-use crate::reader::{TableKeys, TomlSection, describe_type, start_offset};
+use crate::parse::keys::{MSS_KEYS, TCP_KEYS};
+use crate::reader::{TomlSection, describe_type, start_offset};
 use crate::report::DiagnosticCollector;
 use tidegate_rules::{MssSettings, TcpSettings, TimeWaitSetting};
 use toml::de::DeValue;
-
-const TCP_KEYS: TableKeys = TableKeys::new(&[
-    ("initial_timeout", 0),
-    ("rst_invalidate", 0),
-    ("fin_invalidate", 0),
-    ("time_wait", 0),
-    ("half_close_time_wait", 0),
-    ("syn_check", 0),
-    ("strict_syn_check", 0),
-    ("sequence_check", 0),
-    ("rst_sequence_check", 0),
-    ("syn_check_in_tunnel", 1),
-]);
-
-const MSS_KEYS: TableKeys = TableKeys {
-    valid_keys: &[("all_tcp", 0), ("tunnel", 1)],
-    unsupported_keys: &["gre_in", "gre_out"],
-    node_config_only_keys: &[],
-};
 
 /// Parses `[tcp]` (J4 to J7).
 pub(crate) fn parse_tcp(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> TcpSettings {
     let mut settings = TcpSettings::default();
     let Some((at, table)) = root.subtable_with_offset("tcp", r) else { return settings };
     let section = TomlSection::open(table, at, "[tcp]".into(), TCP_KEYS, r);
-    if let Some(seconds) = section.integer("initial_timeout", 4..=300, r) {
+    if let Some(seconds) = section.integer("initial_timeout", r) {
         settings.initial_timeout_s = seconds;
     }
     for (key, value) in [
@@ -94,7 +76,7 @@ fn parse_time_wait(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -
     let value = section.get("time_wait")?;
     match value.get_ref() {
         DeValue::String(text) if text == "ageout" => Some(TimeWaitSetting::Ageout),
-        DeValue::Integer(_) => section.integer("time_wait", 2..=600, r).map(TimeWaitSetting::Seconds),
+        DeValue::Integer(_) => section.integer("time_wait", r).map(TimeWaitSetting::Seconds),
         _ => {
             let message = format!(
                 "`time_wait` in [tcp] is {}, not an integer from 2 to 600 or \"ageout\"",
@@ -111,6 +93,6 @@ fn parse_time_wait(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -
 pub(crate) fn parse_mss(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> MssSettings {
     let Some((at, table)) = root.subtable_with_offset("mss", r) else { return MssSettings::default() };
     let section = TomlSection::open(table, at, "[mss]".into(), MSS_KEYS, r);
-    let mut bytes = |key| section.integer(key, 64..=65_535, r).map(|bytes| bytes as u16);
+    let mut bytes = |key| section.integer(key, r).map(|bytes| bytes as u16);
     MssSettings { all_tcp: bytes("all_tcp"), tunnel_mss: bytes("tunnel") }
 }

@@ -1,30 +1,16 @@
 //! Parses `[timeouts]` (J2) and `[session_ttl]` (F1, F2).
 
 use crate::fields::parse_protocol;
-use crate::reader::{TableKeys, TomlSection, start_offset};
+use crate::parse::keys::{PORT_ENTRY_KEYS, SESSION_TTL_KEYS, TIMEOUTS_KEYS};
+use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use std::collections::BTreeMap;
 use tidegate_rules::PROTOCOLS_WITH_PORTS;
-use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 use tidegate_rules::{ConfiguredIdleTimeout, PortRange, SessionTtl, SessionTtlPortEntry, Timeouts};
 use toml::de::DeTable;
 
 /// Maximum number of `[[session_ttl.port]]` entries in a policy.
 pub(crate) const PORT_TTL_ENTRIES_MAX: usize = 4096;
-
-const TIMEOUTS_KEYS: TableKeys =
-    TableKeys::new(&[("tcp", 0), ("udp", 0), ("icmp", 0), ("icmp_reply", 0), ("sctp", 0), ("other", 0)]);
-
-const SESSION_TTL_KEYS: TableKeys = TableKeys::new(&[("default", 0), ("port", 0)]);
-
-const PORT_ENTRY_KEYS: TableKeys = TableKeys::new(&[
-    ("id", 0),
-    ("description", 1),
-    ("protocol", 0),
-    ("start_port", 0),
-    ("end_port", 0),
-    ("timeout", 0),
-]);
 
 /// Default timeout of a `[[session_ttl.port]]` entry, in seconds (F2).
 const PORT_ENTRY_DEFAULT_TIMEOUT_S: u32 = 300;
@@ -42,7 +28,7 @@ pub(crate) fn parse_timeouts(root: &TomlSection<'_>, r: &mut DiagnosticCollector
         ("sctp", &mut timeouts.sctp_s),
         ("other", &mut timeouts.other_s),
     ] {
-        if let Some(seconds) = section.integer(key, 1..=TIMEOUT_S_MAX, r) {
+        if let Some(seconds) = section.integer(key, r) {
             *value = seconds;
         }
     }
@@ -54,7 +40,7 @@ pub(crate) fn parse_session_ttl(root: &TomlSection<'_>, r: &mut DiagnosticCollec
     let mut ttl = SessionTtl::default();
     let Some((at, table)) = root.subtable_with_offset("session_ttl", r) else { return ttl };
     let section = TomlSection::open(table, at, "[session_ttl]".into(), SESSION_TTL_KEYS, r);
-    ttl.default = section.ttl("default", 300, r);
+    ttl.default = section.ttl("default", r);
     let entries = section.array_of_tables("port", "session_ttl.port", r);
     if let Some((at, _)) = entries.get(PORT_TTL_ENTRIES_MAX) {
         let help = "merge adjacent ports into ranges, or set `session_ttl` in rules";
@@ -82,7 +68,7 @@ fn parse_port_ttl_entry(
 ) -> Option<SessionTtlPortEntry> {
     let section = TomlSection::open(table, start, "[[session_ttl.port]]".into(), PORT_ENTRY_KEYS, r);
     section.require("id", "give each entry a unique `id` from 0 to 65535", r);
-    let id = section.integer("id", 0..=65_535, r).map(|id| id as u16);
+    let id = section.integer("id", r).map(|id| id as u16);
     if let (Some(id), Some(value)) = (id, section.get("id"))
         && let Some(first_offset) = id_offsets.insert(id, start_offset(value))
     {
@@ -98,7 +84,7 @@ fn parse_port_ttl_entry(
     let ports = parse_start_and_end_port(&section, protocol, r);
     let timeout = match section.get("timeout") {
         None => Some(ConfiguredIdleTimeout::Seconds(PORT_ENTRY_DEFAULT_TIMEOUT_S)),
-        Some(_) => section.ttl("timeout", 1, r),
+        Some(_) => section.ttl("timeout", r),
     };
     Some(SessionTtlPortEntry {
         id: id?,
@@ -117,8 +103,8 @@ fn parse_start_and_end_port(
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<Option<PortRange>> {
     let (start, end) = (section.get("start_port"), section.get("end_port"));
-    let first = section.integer("start_port", 0..=65_535, r);
-    let last = section.integer("end_port", 0..=65_535, r);
+    let first = section.integer("start_port", r);
+    let last = section.integer("end_port", r);
     let offset = match (start, end) {
         (None, None) => return Some(None),
         (Some(value), Some(_)) => start_offset(value),

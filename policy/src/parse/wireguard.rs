@@ -9,9 +9,10 @@ use crate::parse::gateway::{
     check_inside_virtual_address_families, require_tunnel_zone, resolve_inside_interface,
     resolve_redundancy_group,
 };
+use crate::parse::keys::{PEER_KEYS, WIREGUARD_KEYS};
 use crate::parse::objects::{IndexByName, open_named_tables};
 use crate::parse::rules::PolicyObjects;
-use crate::reader::{TableKeys, TomlSection, start_offset};
+use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::secrets;
 use ipnet::IpNet;
@@ -19,33 +20,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tidegate_rules::{
-    GatewaySettings, InvalidKey, PEER_MTU_MAX, PresharedKey, PublicKey, RedundancyGroup, TUNNEL_MTU,
-    TUNNEL_ZONE, WireGuardEndpoint, WireGuardPeer, WireGuardSettings, ZoneRef,
+    GatewaySettings, InvalidKey, PresharedKey, PublicKey, RedundancyGroup, TUNNEL_MTU, TUNNEL_ZONE,
+    WireGuardEndpoint, WireGuardPeer, WireGuardSettings, ZoneRef,
 };
-
-const WIREGUARD_KEYS: TableKeys = TableKeys::new(&[
-    ("group", 6),
-    ("port", 6),
-    ("inside", 6),
-    ("public_key", 6),
-    ("pool", 6),
-    ("mtu", 6),
-    ("endpoint", 6),
-    ("routes", 6),
-    ("dns", 6),
-    ("peer", 6),
-]);
-const PEER_KEYS: TableKeys = TableKeys::new(&[
-    ("name", 6),
-    ("description", 6),
-    ("public_key", 6),
-    ("preshared_key", 6),
-    ("allowed", 6),
-    ("endpoint", 6),
-    ("keepalive", 6),
-    ("zone", 6),
-    ("mtu", 6),
-]);
 
 /// The conventional WireGuard port.
 const PORT_DEFAULT: u16 = 51_820;
@@ -66,7 +43,7 @@ pub(crate) fn parse_wireguard(
 ) -> Option<WireGuardSettings> {
     let section = root.open_subsection("wireguard", "wireguard", WIREGUARD_KEYS, r)?;
     require_tunnel_zone(&section, policy_objects, r);
-    let port = section.integer("port", 1..=65_535, r).map_or(PORT_DEFAULT, |port| port as u16);
+    let port = section.integer("port", r).map_or(PORT_DEFAULT, |port| port as u16);
     let public_key =
         parse_public_key(&section, "use the public key that `tidegate gateway make-key` prints", r);
     let default_mtu = parse_mtu(&section, TUNNEL_MTU, r);
@@ -175,7 +152,7 @@ fn check_gateway_compatibility(
 }
 
 fn parse_mtu(section: &TomlSection<'_>, default: u16, r: &mut DiagnosticCollector<'_>) -> u16 {
-    section.integer("mtu", TUNNEL_MTU.into()..=PEER_MTU_MAX.into(), r).map_or(default, |mtu| mtu as u16)
+    section.integer("mtu", r).map_or(default, |mtu| mtu as u16)
 }
 
 /// Parses `public_key`. Diagnostics never include the value, which may be a private key entered by mistake.
@@ -283,10 +260,8 @@ impl PeerParser<'_, '_> {
             self.endpoints_with_offsets.push((address.ip(), *at));
         }
         let (preshared_key, zone) = (self.parse_preshared_key(section, r), self.parse_zone(section, r));
-        let (keepalive_s, mtu) = (
-            section.integer("keepalive", 0..=65_535, r).unwrap_or(0),
-            parse_mtu(section, self.default_mtu, r),
-        );
+        let (keepalive_s, mtu) =
+            (section.integer("keepalive", r).unwrap_or(0), parse_mtu(section, self.default_mtu, r));
         let (name, public_key, endpoint) = (name?, public_key?, endpoint.map(|(_, endpoint)| endpoint));
         Some(Arc::new(WireGuardPeer {
             name,

@@ -3,6 +3,7 @@
 
 use super::retired_addresses::RetiredAddresses;
 use ipnet::IpNet;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -52,7 +53,7 @@ pub struct Block {
 }
 
 /// The operation that an edit performs on an address list.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ListEdit {
     /// Adds the given entries.

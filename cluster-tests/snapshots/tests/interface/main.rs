@@ -28,12 +28,21 @@ fn snapshot_of_http_routes() {
 #[test]
 fn snapshot_of_alerts() {
     let mut snapshot = Snapshot::new("alerts");
+    let mut page = String::new();
     for rule in source::read("deploy/prometheus/alerts.yml").split("- alert: ").skip(1) {
         let severity =
             rule.split_once("severity: ").unwrap().1.split(|c: char| !c.is_alphabetic()).next().unwrap();
-        snapshot.add(rule.lines().next().unwrap(), severity);
+        let name = rule.lines().next().unwrap();
+        snapshot.add(name, severity);
+        let delay = source::between(rule, " for: ", "\n")
+            .next()
+            .map_or("at once".to_owned(), |it| format!("after {it}"));
+        let description = source::between(rule, "description: \"", " See docs/").next().unwrap();
+        let advice: Vec<_> = source::between(rule, "## ", "\n").collect();
+        page += &format!("## {name}\n\n`{severity}`, {delay}. {description}\n{}\n\n", advice.join("\n"));
     }
     snapshot.check();
+    tidegate_snapshots::manual::check_page("operating/alerts.md", [("alerts", page)]);
 }
 
 /// A daemon looks up the maps and programs of the previous release by name.

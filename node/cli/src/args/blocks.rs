@@ -17,6 +17,8 @@ pub struct BlockArgs {
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration, requires = "prefix")]
     pub duration: Option<Duration>,
     /// Reason for the block, which is shown in the list of blocks.
+    ///
+    /// The limit is 200 characters.
     #[arg(long, value_name = "TEXT", requires = "prefix")]
     pub why: Option<String>,
     /// Add no second block if exactly this address or prefix is already blocked.

@@ -15,7 +15,7 @@ pub struct CaptureArgs {
     pub session: Option<String>,
     /// Output file, or - for stdout.
     ///
-    /// The file is readable only by its owner. Overwriting an existing file requires --yes.
+    /// The file gets mode 0600. If it already exists, the command exits with code 4 unless you give --yes.
     #[arg(short, long, value_name = "FILE")]
     pub write: PathBuf,
     /// Stop after this time, such as 30s or 5m (at most 1h; a plain number means seconds).

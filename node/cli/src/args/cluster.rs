@@ -30,7 +30,8 @@ Examples:
         node: Option<String>,
         /// Address at which other members reach this node (default port: UDP 7400).
         ///
-        /// Repeat this option for each heartbeat path, with the preferred path first.
+        /// Repeat this option for each heartbeat path, with the preferred path first. A node can have up to 8
+        /// paths.
         #[arg(long = "address", value_name = "IP[:PORT]", required = true, num_args = 1..)]
         addresses: Vec<String>,
         /// Succeed without a change if this node is already a member of a cluster with this name.
@@ -59,7 +60,8 @@ Examples:
         node: Option<String>,
         /// Address at which other members reach this node (default port: UDP 7400).
         ///
-        /// Repeat this option for each heartbeat path, with the preferred path first.
+        /// Repeat this option for each heartbeat path, with the preferred path first. A node can have up to 8
+        /// paths.
         #[arg(long = "address", value_name = "IP[:PORT]", required = true, num_args = 1..)]
         addresses: Vec<String>,
         /// Succeed without a change if this node is already a member of the token's cluster.
@@ -72,6 +74,10 @@ Examples:
     #[command(subcommand)]
     Token(TokenCommand),
     /// Show the Raft leader, quorum, policy, certificate and members, as seen by this node.
+    ///
+    /// Exits with code 5 if the cluster cannot accept changes, for example without a quorum. The exit code is
+    /// also 5 if this node was removed, was fenced by `cluster recover`, has a failed Raft store or cannot
+    /// enforce the cluster's policy.
     Status,
     /// List the members with their role, addresses, connection state and active policy revision.
     Members,
@@ -103,9 +109,9 @@ Examples:
     },
     /// Gracefully move redundancy groups to another node, without packet loss.
     ///
-    /// Waits until the target node has all sessions, then makes that node the active node for the virtual
-    /// addresses. If the target is not ready to take over, the command gives the reason and exits with code
-    /// 4.
+    /// Waits up to 60 seconds until the target node has all sessions, then makes that node the active node
+    /// for the virtual addresses. If the target has a health problem that the active node does not have, the
+    /// command names the problem, moves nothing and exits with code 4.
     ///
     /// The group then stays on the target node, regardless of node priorities, until the group is moved again
     /// or you run `group reset`.
@@ -167,7 +173,8 @@ Examples:
     },
     /// Rotate the keys and certificates of all members.
     ///
-    /// No connection is lost. Certificates are also renewed automatically.
+    /// No connection is lost. Certificates are also renewed automatically. Exits with code 5 if the rotation
+    /// fails on a member.
     Rotate,
     /// Recover the cluster from this node alone, after quorum is permanently lost.
     ///
@@ -207,6 +214,8 @@ Examples:
   tidegate cluster token create --role witness --ttl 1h")]
     Create {
         /// How long the token is valid.
+        ///
+        /// The range is 1s to 7d.
         #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
         ttl: Duration,
         /// Role of the member that joins with this token.

@@ -18,6 +18,7 @@ pub enum DrillCommand {
     /// waits for the cluster to recover.
     ///
     /// Exits with code 5 if the drill failed. Exits with code 1 if the drill was aborted or inconclusive.
+    /// Exits with code 4 if it cannot run on this cluster now.
     #[command(after_help = "\
 Examples:
   tidegate drill run switchover

@@ -6,7 +6,10 @@ use tidegate_api::SessionQuery;
 /// Arguments of `drops`.
 #[derive(Args, Debug)]
 pub struct DropsArgs {
-    /// Hide drop reasons whose counter is zero.
+    /// Also show the drop reasons whose counter is zero, as JSON output does by default.
+    #[arg(long, conflicts_with_all = ["follow", "nonzero"])]
+    pub all: bool,
+    /// Hide drop reasons whose counter is zero in JSON output too.
     #[arg(long, conflicts_with = "follow")]
     pub nonzero: bool,
     /// Print flows as they are dropped on any node, with the reason and the rule, until Ctrl-C. Use the

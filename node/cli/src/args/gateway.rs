@@ -20,6 +20,8 @@ pub enum GatewayCommand {
     ///
     /// Includes the gateway's addresses, address pool usage, and counters for authentications and dropped
     /// packets. Exits with code 5 if the gateway is not serving clients.
+    ///
+    /// Also names certificate revocation lists that are missing or expired.
     #[command(after_help = "Example:\n  tidegate gateway show")]
     Show,
     /// Disconnect VPN clients immediately, forcing them to authenticate again.
@@ -71,6 +73,9 @@ Examples:
     ///
     /// The policy must already have a `[wireguard]` section with the server's public key. The server's private
     /// key is only compared with that key, and is never printed or sent to the cluster.
+    ///
+    /// If the file has an error or another key, nothing is imported and the exit code is 2. The printed
+    /// tables include preshared keys.
     #[command(after_help = "\
 Examples:
   tidegate gateway import wg0.conf
@@ -84,6 +89,8 @@ pub struct AddPeerArgs {
     /// Peer name, as used in the policy, reports and logs.
     pub name: String,
     /// Add the peer to the cluster's policy immediately.
+    ///
+    /// Exits with code 4 while a policy change awaits confirmation.
     #[arg(long)]
     pub apply: bool,
     /// Public key of a peer that has its own key pair.
@@ -111,6 +118,8 @@ pub struct RemovePeerArgs {
     /// Peer name, as `gateway sessions` shows it.
     pub name: String,
     /// Remove the peer from the policy immediately.
+    ///
+    /// Exits with code 4 while a policy change awaits confirmation.
     #[arg(long)]
     pub apply: bool,
 }
@@ -121,6 +130,8 @@ pub struct ImportPeersArgs {
     /// The server's configuration file, such as wg0.conf.
     pub file: PathBuf,
     /// Add the peers to the cluster's policy immediately.
+    ///
+    /// Exits with code 4 while a policy change awaits confirmation.
     #[arg(long)]
     pub apply: bool,
     /// Zone of the peers (default: tunnel).
@@ -142,6 +153,8 @@ pub struct GatewayClearArgs {
     /// Disconnect this WireGuard peer.
     ///
     /// The peer reconnects automatically. To lock it out, use `gateway remove-peer`.
+    ///
+    /// Also resets the peer's handshake timestamp, which readmits a peer whose clock was set back.
     #[arg(long, value_name = "NAME")]
     peer: Option<String>,
     /// Disconnect all clients and peers.

@@ -7,9 +7,15 @@ use std::path::PathBuf;
 #[derive(Subcommand, Debug)]
 pub enum GroupCommand {
     /// List the redundancy groups with their virtual addresses, active node and standbys.
+    ///
+    /// Exits with code 5 if a group has no active node or a split brain is possible.
     #[command(after_help = "Examples:\n  tidegate group list\n  tidegate group list -o json")]
     List,
     /// Show each node's role in a redundancy group, and the reason for any node that is not ready.
+    ///
+    /// A node is `active`, `standby`, `unreachable` or `ineligible`. An ineligible node has priority 0, is
+    /// drained, has none of the group's interfaces, or has a virtual address assigned in Linux. The exit
+    /// codes are those of `group list`.
     #[command(after_help = "Example:\n  tidegate group show 1")]
     Show {
         /// Redundancy group number.
@@ -35,7 +41,11 @@ pub enum NodeCommand {
     /// file. On a cluster member, it checks that the configured role is the member's role. The exit code is 2
     /// if there are errors.
     ///
-    /// Does not need the daemon, and changes nothing.
+    /// Does not need the daemon, and changes nothing. Does not check interfaces, CPUs or memory. Run the
+    /// command as root, so that it can read `cluster.directory`.
+    ///
+    /// With -o json, prints `file`, `ok`, `errors` (a count), `diagnostics` (errors in the file) and
+    /// `startup_errors` (the other errors).
     #[command(after_help = "Example:\n  tidegate node check && systemctl restart tidegate")]
     Check {
         /// Node configuration file (node.toml).
@@ -62,9 +72,9 @@ Example:
     Undrain,
     /// Accept an intended difference between nodes, such as a different uplink.
     ///
-    /// An accepted difference is still shown, but no longer counts as a problem. You only need to run this
-    /// command on one node, because it applies to the whole cluster. `tidegate status` names the differences
-    /// that count as problems.
+    /// An accepted difference is still shown, but no longer counts as a problem. `tidegate status` names the
+    /// differences that count as problems. All nodes honour the acceptance, but only this node stores it, so
+    /// list or undo it on this node. A node can accept at most 64 differences.
     ///
     /// If you give no arguments, the command lists the differences and shows which of them are accepted.
     #[command(after_help = "\

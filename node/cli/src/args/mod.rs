@@ -10,6 +10,7 @@ pub(crate) mod group;
 pub(crate) mod lists;
 pub(crate) mod policy;
 pub(crate) mod probe;
+pub(crate) mod schema;
 pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod tunnel;
@@ -131,6 +132,8 @@ pub enum Command {
     ///
     /// Requires CAP_NET_ADMIN, CAP_NET_RAW and CAP_SYS_ADMIN. If the amount of locked memory is limited, the
     /// daemon also requires CAP_IPC_LOCK.
+    ///
+    /// On a standalone node, SIGHUP reloads the policy file, as `policy reload` does.
     #[command(after_help = "Example:\n  tidegate run --config /etc/tidegate/node.toml")]
     Run {
         /// Node configuration file (node.toml).
@@ -140,6 +143,9 @@ pub enum Command {
     /// Show the health of this node and any problems.
     ///
     /// Exits with code 5 if there is a problem. With `--require`, only that requirement decides the exit code.
+    ///
+    /// `-o wide` adds details about Raft, the cluster format, the certificate, replication, workers, fragment
+    /// reassembly, routes and the fail-closed protections.
     #[command(after_help = "Examples:\n  tidegate status\n  tidegate status --require redundant --wait 5m")]
     Status(StatusArgs),
     /// Show a live view of nodes, top sessions and recent events.
@@ -150,6 +156,9 @@ pub enum Command {
     ///
     /// Only the changed parts of the screen are redrawn. On a slow connection, use a longer --interval. Set
     /// NO_COLOR to disable colours.
+    ///
+    /// Exits with code 0 after q, Ctrl-C or SIGTERM. Without a terminal, the exit code is 2 unless you give
+    /// --batch or -o json. JSON output requires --by.
     #[command(after_help = "\
 Examples:
   tidegate top
@@ -167,6 +176,9 @@ Examples:
     /// A cluster-wide event is shown once, with the time at which the first node recorded it. `-o wide` lists
     /// all nodes that recorded it. If a node does not respond, the output names that node and the exit code
     /// is 5.
+    ///
+    /// The log survives a restart, even after `kill -9`, but a power failure can lose the latest events. A
+    /// terminal narrower than 110 columns shows sentences instead of a table, unless you give `-o wide`.
     #[command(after_help = "\
 Examples:
   tidegate events
@@ -176,6 +188,9 @@ Examples:
   tidegate events --follow")]
     Events {
         /// Keep printing new events until Ctrl-C (with -o json, one object per line).
+        ///
+        /// Polls all nodes twice a second. The events of an unreachable node appear later, with their
+        /// original timestamps.
         #[arg(short, long)]
         follow: bool,
         /// Show all events since this time. Give a UTC time, or a duration such as 2h for two hours ago.
@@ -188,6 +203,8 @@ Examples:
     /// List, watch, capture and clear sessions.
     ///
     /// Every permitted flow has one session, which covers both directions and includes any NAT mapping.
+    ///
+    /// A filter with an unknown name or keyword is an error, and the message suggests the closest valid one.
     #[command(subcommand)]
     Session(Box<SessionCommand>),
     /// Check, apply, roll back and import firewall and NAT policy.
@@ -216,12 +233,17 @@ Examples:
     /// Blocking also works without a quorum, in which case the exit code is 5. A block can cut off a
     /// connection to a firewall node, such as your SSH session. In that case, the command shows the
     /// connection and requires --yes.
+    ///
+    /// A public NAT address is refused with exit code 4.
     #[command(after_help = "\
 Examples:
   tidegate block 198.51.100.7 --for 1h --why \"port scan\"
   tidegate block")]
     Block(BlockArgs),
     /// Remove the block on an address or prefix.
+    ///
+    /// Names any overlapping blocks that remain. Also works without a quorum, in which case the exit code is
+    /// 5.
     #[command(after_help = "Example:\n  tidegate unblock 198.51.100.7")]
     Unblock {
         /// Address or prefix to unblock, exactly as it was blocked. You can also give the block number that
@@ -250,6 +272,9 @@ Examples:
     ///
     /// If you give only one address, the command shows how each node reaches that host. It also shows the
     /// host's sessions, and any of the host's recent flows that were dropped or got no reply.
+    ///
+    /// The dataplane itself makes these decisions, with its current NAT mappings and limits. The exit code is
+    /// 0 whether the flow is permitted or denied, and 5 if a node does not respond.
     #[command(after_help = "\
 Examples:
   tidegate explain tcp 10.0.4.7 192.0.2.10:443
@@ -263,12 +288,18 @@ Examples:
         #[arg(value_name = "PROTOCOL|ADDRESS")]
         protocol: String,
         /// Source address, optionally with a port.
+        ///
+        /// The default is a new flow from port 49152. Give the port of an existing connection to see its
+        /// session's path, which can differ from that of a new flow.
         #[arg(requires = "destination")]
         source: Option<FlowEndpoint>,
         /// Destination address, with a port if the protocol has ports.
         destination: Option<FlowEndpoint>,
         /// Interface or `[[port]]` on which the packet arrives (default: the interface that leads to the
         /// source address).
+        ///
+        /// If an Internet client addresses the public address of another uplink that has a route to the
+        /// client, the default is that uplink.
         #[arg(long, value_name = "INTERFACE", requires = "source")]
         interface: Option<String>,
         /// Use the policy that was active at this time. Give a UTC time, or a duration such as 2h for two
@@ -281,6 +312,8 @@ Examples:
     /// Show drop counters by reason, or follow dropped flows live.
     ///
     /// The counters are for this node only. With --follow, the command shows drops on all nodes.
+    ///
+    /// If a worker is stalled, its counts are out of date and the exit code is 5.
     #[command(after_help = "\
 Examples:
   tidegate drops --nonzero
@@ -304,7 +337,17 @@ Examples:
         /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
+    /// Print the JSON Schema of a file, or the OpenAPI description.
+    ///
+    /// With a schema, an editor completes and checks the keys. Does not need the daemon.
+    #[command(after_help = "Example:\n  tidegate schema policy > policy.schema.json")]
+    Schema {
+        /// What to describe.
+        subject: schema::SchemaSubject,
+    },
     /// Print the version.
+    ///
+    /// This is the installed program's version. `status` shows that of the running daemon.
     Version,
     /// Write the man pages of all commands (used to build packages).
     #[command(hide = true)]
@@ -325,16 +368,18 @@ Examples:
 pub enum PortCommand {
     /// List the configured interfaces with their state, addresses and packet counters.
     ///
-    /// `-o wide` adds the MAC address, MTU, bond members and drops.
+    /// `-o wide` adds the MAC address, MTU, bond members, drops and use of the XDP fast path.
     List,
     /// Return interfaces to the kernel after you have stopped the daemon permanently.
     ///
     /// When the daemon stops, Tidegate's XDP program stays attached and drops transit traffic. This command
     /// detaches that program. The kernel does not forward traffic until you also enable IP forwarding.
-    /// Requires root, and the daemon must be stopped.
+    /// Requires root, and the daemon must be stopped. While it runs, the exit code is 4.
     #[command(after_help = "Examples:\n  tidegate port release\n  tidegate port release eth1 eth2")]
     Release {
         /// Interfaces to release (default: all that have Tidegate's XDP program).
+        ///
+        /// Without interface names, the command also deletes the saved `services` rules.
         #[arg(value_name = "INTERFACE")]
         interfaces: Vec<String>,
         /// Keep Tidegate's nftables rules, so that the node stays closed during a downgrade.
@@ -355,7 +400,8 @@ pub enum SyncCommand {
     Status,
     /// Resynchronise all sessions with the peers.
     ///
-    /// Traffic is not interrupted. A resync is only needed if `session verify` finds differences.
+    /// Traffic is not interrupted. A resync is only needed if `session verify` finds differences. Exits with
+    /// code 5 if a peer is not connected.
     #[command(after_help = "Examples:\n  tidegate sync resync\n  tidegate sync resync --peer fw-2")]
     Resync {
         /// Resync only with this peer (name or number).
@@ -372,6 +418,8 @@ pub enum SessionCommand {
     /// The output is streamed, so piping it to `head` is fast even with many sessions. In a cluster, the list
     /// covers all nodes, and each node reports the sessions that it owns. If a node does not respond, the
     /// output names that node and the exit code is 5.
+    ///
+    /// A multicast session has an extra `leaf` row for each egress interface.
     #[command(after_help = "\
 Examples:
   tidegate session list --protocol udp --destination-port 53
@@ -429,6 +477,15 @@ Examples:
     /// A forwarded packet is recorded twice: as it was received and as it was sent. A packet comment gives
     /// the firewall's verdict. Dropped packets are included. Exits with code 5 if the capture is incomplete,
     /// for example because a node failed.
+    ///
+    /// Ctrl-C and SIGTERM end a capture normally. The exit code is 1 if no session has the given ID, and 3 if
+    /// the local daemon stops.
+    ///
+    /// With -o json, a final report gives `file`, `frames`, `size_bytes` and `ended_by` (`time`, `size`,
+    /// `interrupted` or `daemon`). Each entry of `nodes` has `frames` and the maximum timestamp error,
+    /// `clock_error_us`. Four keys explain missing packets: `left_out` (rate limit or full queue),
+    /// `dropped_unseen` (packets of any flow that XDP or the kernel dropped), `is_lane_limit_reached` (some
+    /// sessions stayed on the XDP fast path) and `unheard` (why the node was unreachable).
     #[command(after_help = "\
 Examples:
   tidegate session capture 1-6b01a2c3-42 -w session.pcapng
@@ -439,6 +496,10 @@ Examples:
     /// Show session counts by protocol and state, and table occupancy.
     ///
     /// Shows the totals for the cluster, followed by each node. Each node counts the sessions that it owns.
+    ///
+    /// A session is either valid (forwarding), pending (in its TCP handshake), invalidated (expired, but its
+    /// slot is not free yet) or now denied (IN DROP: the active policy denies it, and it is removed within a
+    /// second).
     #[command(after_help = "\
 Examples:
   tidegate session summary
@@ -473,6 +534,9 @@ Examples:
   tidegate session clear --all --yes")]
     Clear {
         /// Clear all sessions (cannot be combined with filters).
+        ///
+        /// Does not select sessions that an application helper (ALG) opened. Select those with
+        /// --resource-manager or --id, or clear their parent session.
         #[arg(long, conflicts_with = "SessionQuery")]
         all: bool,
         /// Which sessions.

@@ -23,10 +23,10 @@ Examples:
     /// Apply a policy to every node of the cluster.
     ///
     /// Run this command on any node. The command checks the file and commits it through Raft as the next
-    /// revision. It then waits until each node enforces the new policy, and prints what changed. Every packet
-    /// is evaluated against either the old or the new policy, never a mix. Each existing session is checked
-    /// against the new policy before its next packet is forwarded. The output names any unreachable node.
-    /// That node loads the new policy automatically when it reconnects.
+    /// revision. It then waits until each node enforces the new policy, and prints the first 100 lines of the
+    /// diff. Every packet is evaluated against either the old or the new policy, never a mix. Each existing
+    /// session is checked against the new policy before its next packet is forwarded. The output names any
+    /// unreachable node. That node loads the new policy automatically when it reconnects.
     ///
     /// With --confirm-within (commit-confirm), you must run `policy confirm` in time. Otherwise every node
     /// rolls back to the last confirmed policy by itself, even if it can no longer reach the other members.
@@ -39,7 +39,8 @@ Examples:
     /// command shows the connection and exits with code 4. Add --yes to apply the policy anyway.
     ///
     /// The command also exits with code 4 if the file replaces a working WireGuard `public_key` with a key
-    /// that no node has. Add --yes to apply the policy anyway.
+    /// that no node has, or if a redundancy group names a `[[port]]` that no node has. Add --yes to apply the
+    /// policy anyway. If a member's release is too old for a policy key, upgrade that member first.
     ///
     /// If the file would remove WireGuard peers, the command names them. On a terminal, it also asks for
     /// confirmation, unless you give --yes.
@@ -49,7 +50,8 @@ Examples:
     ///
     /// Exit code 3 has two possible causes: there was no quorum and nothing changed, or the outcome is
     /// unknown. The error message gives the cause. Exit code 5 means that the cluster accepted the policy,
-    /// but a connected node does not enforce it yet.
+    /// but a connected node still does not enforce it after 10 seconds. Disconnected nodes do not affect the
+    /// exit code.
     #[command(after_help = "\
 Examples:
   tidegate policy apply policy.toml --dry-run
@@ -65,6 +67,9 @@ Examples:
         /// Policy file, or - for stdin.
         file: PathBuf,
         /// Check the policy and show what would change, without applying it.
+        ///
+        /// Makes the same checks as a real apply, and counts the sessions that would be closed. Also works on
+        /// a standalone node.
         #[arg(long)]
         dry_run: bool,
         /// With --dry-run, watch live traffic for this long, such as 1h, and report flows that the new policy
@@ -72,16 +77,21 @@ Examples:
         ///
         /// Every node checks its new flows against the new policy as well as the active one. Traffic is not
         /// affected. The command looks for flows that are permitted now but would be denied, and shows the
-        /// first such flow for each active rule. Totals are printed at the end, or after Ctrl-C.
+        /// first such flow for each active rule. Totals are printed at the end, or after Ctrl-C. With -o
+        /// json, one object is printed at the end, with the totals under `watched`.
         #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "dry_run")]
         watch: Option<Duration>,
         /// Roll back to the last confirmed policy unless `policy confirm` is run within this time, such as
         /// 30s or 5m.
+        ///
+        /// The range is 1s to 24h. Until you confirm, sessions that the new policy denies forward no packets
+        /// but keep their state, so they can resume after a rollback.
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         confirm_within: Option<Duration>,
         /// Apply only if this revision is active, to guard against concurrent changes.
         ///
-        /// Overrides the revision recorded in the first line of an exported file.
+        /// Overrides the revision recorded in the first line of an exported file. If another revision is
+        /// active, nothing changes and the exit code is 1.
         #[arg(long, value_name = "REV")]
         base: Option<u32>,
         /// Keep the WireGuard peers that the file omits.
@@ -171,7 +181,7 @@ Examples:
     /// Print the active policy as it was written, including comments.
     ///
     /// In a cluster, the first line records the revision. `policy apply` uses this line to refuse an outdated
-    /// export.
+    /// export. Password hashes and preshared keys are omitted.
     #[command(after_help = "\
 Examples:
   tidegate policy export > policy.toml
@@ -183,6 +193,8 @@ Examples:
         revision: Option<u32>,
         /// Omit the line that records the revision, so that `policy apply` accepts the file even if it
         /// reverts later changes.
+        ///
+        /// In JSON, omits `origin`.
         #[arg(long)]
         no_header: bool,
     },
@@ -215,7 +227,8 @@ Examples:
     /// policy to stdout, and a summary of these differences to stderr. Does not need the daemon.
     ///
     /// The exit code is 0 if the conversion is exact, and 5 if the policy differs from the original. The exit
-    /// code is 1 if the resulting policy cannot be applied, and 2 if nothing was imported.
+    /// code is 1 if the resulting policy cannot be applied, and 2 if nothing was imported. A flag that does
+    /// not apply to the chosen format is rejected.
     #[command(after_help = "\
 Examples:
   # The active nftables ruleset; run as root on the router.
@@ -271,7 +284,8 @@ Examples:
     /// member refuses to reload; use `policy apply` instead.
     ///
     /// A new policy can cut off a connection to the firewall node, such as your SSH session. In that case,
-    /// the command shows the connection and exits with code 4. Add --yes to reload the policy anyway.
+    /// the command shows the connection and exits with code 4. It also refuses to replace a working WireGuard
+    /// `public_key` with a key that the node does not have. Add --yes to reload the policy anyway.
     ///
     /// With --confirm-within, the node rolls back to the previous policy unless you run `policy confirm` in
     /// time. Restarting the daemon cancels the pending rollback and loads the policy file.

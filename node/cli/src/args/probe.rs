@@ -11,6 +11,8 @@ use tidegate_probe::{DEFAULT_PORT, MAX_FLOW_CHUNKS_PER_S, MAX_FLOWS_PER_PROTOCOL
 #[derive(Subcommand, Debug)]
 pub enum ProbeCommand {
     /// Reply to probe clients over TCP and UDP until you press Ctrl-C.
+    ///
+    /// With -o json, prints the counters as one object per line.
     #[command(after_help = "\
 Examples:
   tidegate probe server
@@ -36,7 +38,11 @@ Examples:
     ///
     /// Exits with code 0 if there was no failure, and with code 3 if the server never responded. Exits with
     /// code 5 after any of these failures: a lost datagram, a broken connection, corrupted data, a stalled
-    /// flow, or traffic that reached a denied port.
+    /// flow, or traffic that reached a denied port. The exit code is also 5 if the server was not given one
+    /// of the --denied ports.
+    ///
+    /// `-o wide` shows all flows and columns. In JSON, `doubled` counts duplicated datagrams and `overtaken`
+    /// counts reordered ones.
     #[command(after_help = "\
 Examples:
   tidegate probe client 10.1.0.10
@@ -51,25 +57,37 @@ Examples:
 #[derive(Args, Debug)]
 pub struct ProbeClientArgs {
     /// Host name or address of the server (default port: 7600).
+    ///
+    /// To give a port with an IPv6 address, put the address in square brackets.
     #[arg(value_name = "SERVER[:PORT]", value_parser = parse_server)]
     pub server: ServerAddress,
     /// Number of TCP connections.
+    ///
+    /// The maximum is 1000.
     #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u16).range(..=i64::from(MAX_FLOWS_PER_PROTOCOL)))]
     pub tcp: u16,
     /// Number of UDP flows.
+    ///
+    /// The maximum is 1000.
     #[arg(long, value_name = "COUNT", default_value_t = 10, value_parser = clap::value_parser!(u16).range(..=i64::from(MAX_FLOWS_PER_PROTOCOL)))]
     pub udp: u16,
     /// Messages per second on each flow. A higher rate measures gaps in the traffic more precisely.
+    ///
+    /// The maximum is 1000.
     #[arg(long, value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_FLOW_CHUNKS_PER_S)))]
     pub rate: u16,
     /// Port that the policy should deny (repeatable). Give the server the same option.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub denied: Vec<u16>,
     /// Serve the report over HTTP at this address, without authentication. Use `none` to turn this off.
+    ///
+    /// `GET /v1/probe` returns the report, and `GET /livez` is a health check.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9478", value_parser = parse_report_address)]
     pub report: ReportAddress,
     /// Stop after this time, such as 30s or 5m. A plain number means seconds. By default, the client runs
     /// until Ctrl-C.
+    ///
+    /// Time spent waiting for the server counts.
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     pub duration: Option<Duration>,
 }

@@ -18,19 +18,26 @@ pub struct TopArgs {
     pub sort: TopOrder,
     /// Group the sessions by this field, and show the top talkers.
     ///
-    /// With -o json, prints one sample as JSON.
+    /// With -o json, prints one sample as JSON, or as many as --batch specifies.
     #[arg(long, value_name = "FIELD", value_enum, conflicts_with = "sort")]
     pub by: Option<GroupBy>,
     /// With --by, rank by this counter (default: sessions).
     #[arg(long, value_name = "COUNTER", value_enum, requires = "by", conflicts_with = "sort")]
     pub most: Option<SortMeasure>,
     /// Refresh interval, such as 500ms or 10s; a plain number means seconds.
+    ///
+    /// The range is 200ms to 1h.
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_interval)]
     pub interval: Duration,
     /// Print the display this many times as plain text, then exit. Does not need a terminal.
+    ///
+    /// The width is that of COLUMNS or the terminal, or else 120. Exits with code 5 if another node does not
+    /// respond, and with code 3 if the local daemon does not.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub batch: Option<u32>,
     /// Maximum number of rows (default: as many as fit the terminal, or 20 with --batch).
+    ///
+    /// The maximum is 1000.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub limit: Option<u16>,
     /// Use only this node's session table, including replicas of other nodes' sessions.

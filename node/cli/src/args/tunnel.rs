@@ -19,7 +19,11 @@ pub enum TunnelCommand {
     /// if the tunnel carries only one of the two.
     ///
     /// The password is read from --password-file, from TIDEGATE_PASSWORD or from a prompt. The client prints
-    /// one line each time the tunnel's state changes (with -o json, one JSON object).
+    /// one line each time the tunnel's state changes (with -o json, one JSON object). Its `event` is `up`,
+    /// `lost` or `waiting` (an attempt failed), and `tunnel` has the format of `tunnel status`.
+    ///
+    /// If the gateway's address lies in a tunnelled network, the client adds a separate route to the gateway.
+    /// It removes that route on exit or, after a crash, at its next start.
     #[command(after_help = "\
 Examples:
   tidegate tunnel connect https://vpn.example --app backup --user ann
@@ -30,6 +34,8 @@ Examples:
       --ca ca.pem --cert ann.pem --key ann.key")]
     Connect(Box<TunnelConnectArgs>),
     /// List the tunnels on this machine.
+    ///
+    /// In JSON, `comebacks` counts the reconnections.
     #[command(after_help = "Examples:\n  tidegate tunnel status\n  tidegate tunnel status -o json")]
     Status,
 }
@@ -48,6 +54,8 @@ pub struct TunnelConnectArgs {
     #[arg(long, value_name = "NAME")]
     pub federation: Option<String>,
     /// Name of this device (default: the host name). Each of a user's machines needs a different name.
+    ///
+    /// With the same name, the second machine takes over the first one's tunnel.
     #[arg(long, value_name = "NAME")]
     pub device: Option<String>,
     /// Route all traffic through the tunnel. By default, only the networks listed in `targets` for the user's

@@ -1,6 +1,6 @@
 //! Chooses the number of workers for `workers.count = "auto"`.
 
-use crate::{Config, FRAGMENT_CACHE_DATAGRAMS_RANGE, FRAMES_TOTAL_MAX, SESSION_CAPACITY_RANGE, WORKERS_MAX};
+use crate::{Config, FRAGMENT_CACHE_DATAGRAMS_MIN, FRAMES_TOTAL_MAX, SESSION_CAPACITY_MIN, WORKERS_MAX};
 
 /// Returns the number of CPUs that this process may use, according to its affinity and its cgroup's CPU quota.
 pub fn usable_cpu_count() -> u32 {
@@ -13,8 +13,8 @@ pub fn usable_cpu_count() -> u32 {
 /// plane. No worker's share of the session table or the fragment cache is smaller than the minimum for a node.
 pub(super) fn auto_worker_count(config: &Config, cpu_count: u32) -> u16 {
     let count: u32 = (cpu_count - cpu_count.div_ceil(4))
-        .min(config.session_table_capacity / *SESSION_CAPACITY_RANGE.start())
-        .min(config.fragments.max_datagrams / *FRAGMENT_CACHE_DATAGRAMS_RANGE.start())
+        .min(config.session_table_capacity / SESSION_CAPACITY_MIN)
+        .min(config.fragments.max_datagrams / FRAGMENT_CACHE_DATAGRAMS_MIN)
         .min(config.frames.per_worker.map_or(u32::MAX, |frames| FRAMES_TOTAL_MAX / frames.max(1)));
     count.clamp(1, u32::from(WORKERS_MAX)) as u16
 }

@@ -1,12 +1,11 @@
 //! Validates `[cluster]` and the restrictions that apply to a witness.
 
+use crate::keys::CLUSTER_KEYS;
 use crate::{ADDRESSES_PER_MEMBER_MAX, CLUSTER_DIRECTORY_DEFAULT, ClusterConfig, parse_socket_address};
 use std::path::PathBuf;
 use tidegate_policy::location::quote_for_message;
-use tidegate_policy::reader::{TableKeys, TomlSection, start_offset};
+use tidegate_policy::reader::{TomlSection, start_offset};
 use tidegate_policy::report::DiagnosticCollector;
-
-const CLUSTER_KEYS: TableKeys = node_keys!["directory", "listen"];
 
 /// Reports an error for every dataplane setting. A witness has no dataplane, and silently ignoring the
 /// settings would be worse than rejecting them.

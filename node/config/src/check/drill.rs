@@ -1,13 +1,12 @@
 //! Validates `[drill]`.
 
 use crate::DRILL_ACTIONS;
-use tidegate_policy::reader::{TableKeys, TomlSection};
+use crate::keys::DRILL_KEYS;
+use tidegate_policy::reader::TomlSection;
 use tidegate_policy::report::DiagnosticCollector;
 
 /// The only drill action that is allowed if `drill.allow` is not set, because a switchover loses no packets.
 const DEFAULT_ALLOWED_DRILL_ACTION: &str = "switchover";
-
-const DRILL_KEYS: TableKeys = node_keys!["allow"];
 
 pub(crate) fn parse_drill(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<&'static str> {
     let section = root.open_subsection("drill", "drill", DRILL_KEYS, r);

@@ -1,11 +1,10 @@
 //! Validates `[gateway]`.
 
 use crate::GatewaySecretFiles;
+use crate::keys::GATEWAY_KEYS;
 use std::path::{Path, PathBuf};
-use tidegate_policy::reader::{TableKeys, TomlSection};
+use tidegate_policy::reader::TomlSection;
 use tidegate_policy::report::DiagnosticCollector;
-
-const GATEWAY_KEYS: TableKeys = node_keys!["key", "radius_secret", "wireguard_key"];
 
 pub(crate) fn parse_gateway(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> GatewaySecretFiles {
     const KEY_HELP: &str = "write the absolute path of the certificate's private key: \

@@ -1,20 +1,17 @@
 //! Validates `[[log.ipfix]]`.
 
+use crate::keys::IPFIX_KEYS;
 use std::net::SocketAddr;
 use tidegate_policy::location::quote_for_message;
-use tidegate_policy::reader::{TableKeys, TomlSection};
+use tidegate_policy::reader::TomlSection;
 use tidegate_policy::report::DiagnosticCollector;
 
 const COLLECTORS_MAX: usize = 4;
 /// Default export rate, in flow records per second.
 const RECORDS_PER_S_DEFAULT: u32 = 20_000;
-const RECORDS_PER_S_MAX: u32 = 300_000;
 /// Default interval between template retransmissions.
 const TEMPLATE_INTERVAL_S_DEFAULT: u32 = 30;
-const TEMPLATE_INTERVAL_S_MAX: u32 = 3_600;
 
-const IPFIX_KEYS: TableKeys =
-    node_keys!["collector", "sessions", "rate_per_s", "template_interval_s", "observation_domain"];
 const EXPORTED_SESSIONS_CHOICES: [(&str, ExportedSessionScope); 2] =
     [("all", ExportedSessionScope::All), ("logged", ExportedSessionScope::Logged)];
 
@@ -76,10 +73,10 @@ fn parse_collector(
 ) -> Option<IpfixConfig> {
     let sessions =
         section.read_keyword("sessions", &EXPORTED_SESSIONS_CHOICES, r).unwrap_or(ExportedSessionScope::All);
-    let rate_per_s = section.integer("rate_per_s", 1..=RECORDS_PER_S_MAX, r).unwrap_or(RECORDS_PER_S_DEFAULT);
-    let interval_s = section.integer("template_interval_s", 1..=TEMPLATE_INTERVAL_S_MAX, r);
+    let rate_per_s = section.integer("rate_per_s", r).unwrap_or(RECORDS_PER_S_DEFAULT);
+    let interval_s = section.integer("template_interval_s", r);
     let template_interval_s = interval_s.unwrap_or(TEMPLATE_INTERVAL_S_DEFAULT);
-    let observation_domain = section.integer("observation_domain", 0..=u32::MAX, r).unwrap_or(1);
+    let observation_domain = section.integer("observation_domain", r).unwrap_or(1);
     section.require("collector", "add collector = \"192.0.2.9:4739\"", r)?;
     let (at, text) = section.string_with_offset("collector", r)?;
     let is_reachable = |it: &SocketAddr| it.port() != 0 && !it.ip().is_unspecified();

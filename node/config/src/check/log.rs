@@ -1,19 +1,19 @@
 //! Validates `[log]` and `[[log.syslog]]`.
 
 use super::ipfix::{IpfixConfig, parse_collectors};
+use crate::keys::{LOG_KEYS, SYSLOG_KEYS};
 use crate::{LogFormat, LogLevel, SyslogConfig, SyslogTls, SyslogTransport};
 use rustls_pki_types::ServerName;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tidegate_policy::location::quote_for_message;
-use tidegate_policy::reader::{TableKeys, TomlSection, start_offset};
+use tidegate_policy::reader::{TomlSection, start_offset};
 use tidegate_policy::report::DiagnosticCollector;
 
 /// Default rate limit for flow records on stderr, in records per second.
 const STDERR_RECORDS_PER_S_DEFAULT: u32 = 200;
 /// Default rate limit for each syslog server, in records per second.
 const SYSLOG_RECORDS_PER_S_DEFAULT: u32 = 1_000;
-const RECORDS_PER_S_MAX: u32 = 100_000;
 const SYSLOG_SERVERS_MAX: usize = 8;
 /// The private enterprise number that RFC 5612 reserves for documentation. Tidegate has no number of its own.
 const ENTERPRISE_NUMBER_DEFAULT: u32 = 32_473;
@@ -63,19 +63,6 @@ pub(crate) struct LogConfig {
     pub(crate) ipfix: Vec<IpfixConfig>,
 }
 
-const LOG_KEYS: TableKeys = node_keys!["level", "format", "rate_per_s", "syslog", "ipfix"];
-const SYSLOG_KEYS: TableKeys = node_keys![
-    "server",
-    "transport",
-    "facility",
-    "rate_per_s",
-    "enterprise_number",
-    "server_name",
-    "ca",
-    "certificate",
-    "key",
-];
-
 pub(crate) fn parse_log(
     root: &TomlSection<'_>,
     forwards_traffic: bool,
@@ -91,7 +78,7 @@ pub(crate) fn parse_log(
     let Some(section) = root.open_subsection("log", "log", LOG_KEYS, r) else { return log };
     log.level = section.read_keyword("level", &LOG_LEVEL_KEYWORDS, r).unwrap_or(log.level);
     log.format = section.read_keyword("format", &LOG_FORMATS, r).unwrap_or(log.format);
-    log.rate_per_s = section.integer("rate_per_s", 0..=RECORDS_PER_S_MAX, r).unwrap_or(log.rate_per_s);
+    log.rate_per_s = section.integer("rate_per_s", r).unwrap_or(log.rate_per_s);
     let servers = section.array_of_tables("syslog", "log.syslog", r);
     if let Some((at, _)) = servers.get(SYSLOG_SERVERS_MAX) {
         r.error(
@@ -116,8 +103,8 @@ fn parse_syslog(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> O
     let server = parse_server(section, r);
     let transport = parse_transport(section, server, r);
     let facility = section.read_keyword("facility", &FACILITIES, r).unwrap_or(FACILITY_LOCAL0);
-    let rate_per_s = section.integer("rate_per_s", 1..=RECORDS_PER_S_MAX, r);
-    let enterprise = section.integer("enterprise_number", 1..=u32::MAX, r);
+    let rate_per_s = section.integer("rate_per_s", r);
+    let enterprise = section.integer("enterprise_number", r);
     Some(SyslogConfig {
         server: server?,
         transport: transport?,

@@ -1,11 +1,6 @@
 //! Converts the parsed `node.toml` into a `Config`: validates ranges, choices and duplicates, and applies
 //! defaults.
 
-/// Lists the keys of a table in `node.toml`. Members do not share this file, so no key needs a cluster format.
-macro_rules! node_keys {
-    ($($key:literal),+ $(,)?) => { TableKeys::new(&[$(($key, 0)),+]) };
-}
-
 pub(crate) mod auto_workers;
 pub(crate) mod cluster;
 pub(crate) mod drill;
@@ -19,9 +14,12 @@ pub(crate) mod ready;
 
 use super::name::parse_name;
 use super::{
-    CONTROL_SOCKET_DEFAULT, Config, FRAGMENT_CACHE_DATAGRAMS_RANGE, FRAGMENT_TIMEOUT_MS_RANGE,
-    FRAMES_PER_WORKER_RANGE, FRAMES_TOTAL_MAX, FastPathMode, FramesConfig, GatewaySecretFiles, Role,
-    SESSION_CAPACITY_DEFAULT, SESSION_CAPACITY_RANGE, WORKERS_MAX, WorkersConfig,
+    CONTROL_SOCKET_DEFAULT, Config, FRAMES_PER_WORKER_RANGE, FRAMES_TOTAL_MAX, FastPathMode, FramesConfig,
+    GatewaySecretFiles, Role, SESSION_CAPACITY_DEFAULT, WORKERS_MAX, WorkersConfig,
+};
+use crate::keys::{
+    CONFIG_KEYS, CONTROL_KEYS, FASTPATH_KEYS, FRAGMENTS_KEYS, FRAMES_KEYS, METRICS_KEYS, NODE_KEYS,
+    SESSION_TABLE_KEYS, WORKERS_KEYS,
 };
 use auto_workers::{auto_worker_count, usable_cpu_count};
 use cluster::{parse_cluster, reject_dataplane_settings};
@@ -36,44 +34,14 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tidegate_dataplane::fragment::FragmentConfig;
 use tidegate_policy::location::quote_for_message;
-use tidegate_policy::reader::{SpannedValue, TableKeys, TomlSection, describe_type, start_offset};
+use tidegate_policy::reader::{SpannedValue, TomlSection, describe_type, start_offset};
 use tidegate_policy::report::DiagnosticCollector;
 use toml::de::{DeTable, DeValue};
 
 /// Maximum length of the socket path in bytes: the size of `sun_path`, minus the terminating NUL and the
 /// `.new` suffix that is used while the socket is created.
 const SOCKET_PATH_LEN_MAX: usize = 103;
-/// Maximum time for which an idle worker busy-polls before it sleeps.
-const SPIN_US_MAX: u32 = 1_000_000;
 const SPIN_US_DEFAULT: u32 = 50;
-
-const ROOT_KEYS: TableKeys = node_keys![
-    "policy",
-    "node",
-    "cluster",
-    "group",
-    "gateway",
-    "port",
-    "multicast",
-    "workers",
-    "table",
-    "frames",
-    "fragments",
-    "express",
-    "control",
-    "metrics",
-    "log",
-    "drill",
-    "ready",
-];
-const NODE_KEYS: TableKeys = node_keys!["name", "id", "role"];
-const WORKERS_KEYS: TableKeys = node_keys!["count", "cpus", "spin_us", "keep_awake"];
-const SESSION_TABLE_KEYS: TableKeys = node_keys!["capacity"];
-const FRAMES_KEYS: TableKeys = node_keys!["per_worker", "size_bytes", "zero_copy"];
-const FRAGMENTS_KEYS: TableKeys = node_keys!["datagrams", "timeout_ms"];
-const FASTPATH_KEYS: TableKeys = node_keys!["mode"];
-const CONTROL_KEYS: TableKeys = node_keys!["socket", "read_group"];
-const METRICS_KEYS: TableKeys = node_keys!["listen", "show_names"];
 
 const ROLES: [(&str, Role); 2] = [("node", Role::Node), ("witness", Role::Witness)];
 const FASTPATH_MODES: [(&str, FastPathMode); 3] =
@@ -84,7 +52,7 @@ pub(super) fn is_top_level_key(key: &str, value: &DeValue<'_>) -> bool {
     match value {
         DeValue::String(_) => key == "policy",
         DeValue::Table(_) => {
-            ROOT_KEYS.names().any(|name| name == key) && !["policy", "port", "multicast"].contains(&key)
+            CONFIG_KEYS.names().any(|name| name == key) && !["policy", "port", "multicast"].contains(&key)
         }
         _ => false,
     }
@@ -97,13 +65,13 @@ pub(super) fn build_config(
     document: &DeTable<'_>,
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<Config> {
-    let root = TomlSection::open(document, 0, "the configuration".to_owned(), ROOT_KEYS, r);
+    let root = TomlSection::open(document, 0, "the configuration".to_owned(), CONFIG_KEYS, r);
     let node = root.open_subsection("node", "node", NODE_KEYS, r);
     let name = match node.as_ref().filter(|node| node.get("name").is_some()) {
         Some(node) => parse_name(node, "name", "-_", r),
         None => Some(host_name()),
     };
-    let node_id = node.as_ref().and_then(|node| node.integer("id", 1..=u16::MAX.into(), r));
+    let node_id = node.as_ref().and_then(|node| node.integer("id", r));
     let role = node.as_ref().and_then(|node| node.read_keyword("role", &ROLES, r)).unwrap_or(Role::Node);
     let forwards_traffic = role == Role::Node;
     if !forwards_traffic {
@@ -138,7 +106,7 @@ pub(super) fn build_config(
         ),
         workers,
         session_table_capacity: table
-            .and_then(|it| it.integer("capacity", SESSION_CAPACITY_RANGE, r))
+            .and_then(|it| it.integer("capacity", r))
             .unwrap_or(SESSION_CAPACITY_DEFAULT),
         fragments: parse_fragments(root.open_subsection("fragments", "fragments", FRAGMENTS_KEYS, r), r),
         fastpath_mode: fastpath
@@ -175,7 +143,7 @@ fn parse_workers(section: Option<TomlSection<'_>>, r: &mut DiagnosticCollector<'
         WorkersConfig { worker_count: 1, cpus: None, spin_us: SPIN_US_DEFAULT, keep_awake: false };
     let Some(section) = section else { return (workers, false) };
     let count: Option<u16> = parse_worker_count(&section, r);
-    workers.spin_us = section.integer("spin_us", 0..=SPIN_US_MAX, r).unwrap_or(workers.spin_us);
+    workers.spin_us = section.integer("spin_us", r).unwrap_or(workers.spin_us);
     workers.keep_awake = section.boolean("keep_awake", r).unwrap_or_default();
     workers.cpus = section.get("cpus").and_then(|value| parse_cpus(value, count, r));
     let fixed_count: Option<u16> = count.or(workers.cpus.as_ref().map(|cpus| cpus.len() as u16));
@@ -198,7 +166,7 @@ fn parse_worker_count(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>
         }
         return None;
     }
-    Some(section.integer("count", 1..=WORKERS_MAX.into(), r).map_or(1, |count| count as u16))
+    Some(section.integer("count", r).map_or(1, |count| count as u16))
 }
 
 /// Parses `workers.cpus`. `count` is the number of workers, or `None` if the list decides that number.
@@ -263,7 +231,7 @@ fn parse_frames(
     };
     let zero_copy: bool = section.boolean("zero_copy", r).unwrap_or_default();
     let size_bytes =
-        section.integer("size_bytes", 0..=u32::MAX, r).unwrap_or(if zero_copy { 4096 } else { 2048 });
+        section.integer_within("size_bytes", 0..=u32::MAX, r).unwrap_or(if zero_copy { 4096 } else { 2048 });
     if let (true, 2048, Some(value)) = (zero_copy, size_bytes, section.get("size_bytes")) {
         let message = "`size_bytes` in [frames] is 2048, but must be 4096 when `zero_copy` is true";
         r.error(start_offset(value), message, "remove `size_bytes`, or write 4096".to_owned());
@@ -277,15 +245,16 @@ fn parse_frames(
         );
     }
     let per_worker_max = FRAMES_TOTAL_MAX / u32::from(worker_count);
-    let per_worker = section.integer("per_worker", *FRAMES_PER_WORKER_RANGE.start()..=per_worker_max, r);
+    let per_worker =
+        section.integer_within("per_worker", *FRAMES_PER_WORKER_RANGE.start()..=per_worker_max, r);
     FramesConfig { per_worker, size_bytes, zero_copy }
 }
 
 fn parse_fragments(section: Option<TomlSection<'_>>, r: &mut DiagnosticCollector<'_>) -> FragmentConfig {
     let default = FragmentConfig::default();
     let Some(section) = section else { return default };
-    let datagrams = section.integer("datagrams", FRAGMENT_CACHE_DATAGRAMS_RANGE, r);
-    let timeout_ms = section.integer("timeout_ms", FRAGMENT_TIMEOUT_MS_RANGE, r);
+    let datagrams = section.integer("datagrams", r);
+    let timeout_ms = section.integer("timeout_ms", r);
     FragmentConfig {
         max_datagrams: datagrams.unwrap_or(default.max_datagrams),
         timeout_ms: timeout_ms.unwrap_or(default.timeout_ms),

@@ -1,19 +1,18 @@
 //! Validates `[[multicast]]`: static multicast routes with their incoming and outgoing interfaces (J13).
 
 use crate::MulticastConfig;
+use crate::keys::MULTICAST_KEYS;
 use std::net::{IpAddr, Ipv6Addr};
 use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::packet::is_routable_multicast;
 use tidegate_dataplane::route::{MulticastRoute, PortId, PortSet};
 use tidegate_policy::location::quote_for_message;
-use tidegate_policy::reader::{SpannedValue, TableKeys, TomlSection};
+use tidegate_policy::reader::{SpannedValue, TomlSection};
 use tidegate_policy::report::DiagnosticCollector;
 use tidegate_policy::suggest::closest_name;
 
 const GROUP_HELP: &str = "use a group from 224.0.1.0 to 239.255.255.255, or an IPv6 group with a scope \
                           wider than link-local, such as ff05::1:3";
-
-const MULTICAST_KEYS: TableKeys = node_keys!["source", "group", "in", "out"];
 
 /// Validates and returns all multicast routes. Interface names are resolved against the raw `[[port]]`
 /// entries, so that an unrelated error in one of those does not cause another error here.

@@ -1,18 +1,15 @@
 //! Validates `[group.notify]`.
 
 use crate::NotifyConfig;
+use crate::keys::{GROUP_KEYS, NOTIFY_KEYS};
 use std::path::Path;
-use tidegate_policy::reader::{TableKeys, TomlSection, start_offset};
+use tidegate_policy::reader::{TomlSection, start_offset};
 use tidegate_policy::report::DiagnosticCollector;
 
 /// Default time limit for one run of the notify command.
 const NOTIFY_TIMEOUT_S_DEFAULT: u32 = 30;
-const TIMEOUT_S_MAX: u32 = 600;
 /// Maximum number of entries in `command`, including the program.
 const COMMAND_ARGS_MAX: usize = 64;
-
-const GROUP_KEYS: TableKeys = node_keys!["notify"];
-const NOTIFY_KEYS: TableKeys = node_keys!["command", "timeout_s"];
 
 pub(crate) fn parse_notify(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Option<NotifyConfig> {
     const NOTIFY_COMMAND_HELP: &str = "list the program's absolute path first and then its arguments, such as command = \
@@ -25,7 +22,7 @@ pub(crate) fn parse_notify(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'
         r,
     )?;
     let notify = group.open_subsection("notify", "group.notify", NOTIFY_KEYS, r)?;
-    let timeout_s = notify.integer("timeout_s", 1..=TIMEOUT_S_MAX, r).unwrap_or(NOTIFY_TIMEOUT_S_DEFAULT);
+    let timeout_s = notify.integer("timeout_s", r).unwrap_or(NOTIFY_TIMEOUT_S_DEFAULT);
     let value = notify.require("command", NOTIFY_COMMAND_HELP, r)?;
     let (_, args) = notify.strings_allow_empty("command", r)?;
     let program = args.first().map(|(_, program)| Path::new(program));

@@ -1,19 +1,17 @@
 //! Validates `[[port]]`.
 
+use crate::keys::PORT_KEYS;
 use crate::name::parse_name;
 use crate::{InterfaceSelector, PartialChecksumsConfig, PortConfig};
 use tidegate_dataplane::route::PORTS_MAX;
 use tidegate_policy::location::quote_for_message;
-use tidegate_policy::reader::{TableKeys, TomlSection, describe_type, start_offset};
+use tidegate_policy::reader::{TomlSection, describe_type, start_offset};
 use tidegate_policy::report::DiagnosticCollector;
 use tidegate_policy::toml_repair::{has_leading_zeros, suggest_address_fix};
 use toml::de::DeValue;
 
 /// Maximum length of an interface name: IFNAMSIZ minus the terminating NUL.
 const IFNAME_LEN_MAX: usize = 15;
-
-const PORT_KEYS: TableKeys =
-    node_keys!["name", "zone", "interface", "address", "prefix", "partial_checksums"];
 
 /// Validates and returns the interfaces, in file order.
 pub(crate) fn parse_ports(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<PortConfig> {

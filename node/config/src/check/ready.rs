@@ -1,23 +1,21 @@
 //! Validates `[ready]`.
 
 use crate::ReadyFileConfig;
+use crate::keys::READY_KEYS;
 use std::path::PathBuf;
 use tidegate_policy::location::quote_for_message;
-use tidegate_policy::reader::{TableKeys, TomlSection};
+use tidegate_policy::reader::TomlSection;
 use tidegate_policy::report::DiagnosticCollector;
 
 /// Default time for which a node keeps forwarding at shutdown after it has removed the ready file.
 const LINGER_S_DEFAULT: u32 = 3;
-const LINGER_S_MAX: u32 = 60;
-
-const READY_KEYS: TableKeys = node_keys!["file", "linger_s"];
 
 pub(crate) fn parse_ready_section(
     root: &TomlSection<'_>,
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<ReadyFileConfig> {
     let ready = root.open_subsection("ready", "ready", READY_KEYS, r)?;
-    let linger_s = ready.integer("linger_s", 0..=LINGER_S_MAX, r).unwrap_or(LINGER_S_DEFAULT);
+    let linger_s = ready.integer("linger_s", r).unwrap_or(LINGER_S_DEFAULT);
     ready.require("file", "add file = \"/run/tidegate/ready\", or remove [ready]", r)?;
     let (at, text) = ready.string_with_offset("file", r)?;
     let file = PathBuf::from(text);

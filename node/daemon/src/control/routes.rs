@@ -71,6 +71,7 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route("/v1/test/forget", axum::routing::post(verify::forget_sessions_for_test));
     let general_routes = RouterBuilder::<OperatorCaller>::new()
         .route_json(request::Version, async |_: Arc<Node>| Ok(Version::current()))
+        .route_json(request::OpenApi, async |_: Arc<Node>| Ok(tidegate_api::openapi::document()))
         .route_json(request::Status, async |node: Arc<Node>| Ok(node.status().await))
         .route_json(request::Faults, faults::show)
         .route_json(request::BeginFault, faults::inject)
@@ -102,6 +103,10 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .with_state(node.clone())
         .merge(metrics_router(node, metrics))
         .fallback(async || ApiError::not_found("no such path"))
+        .method_not_allowed_fallback(async || {
+            ApiError::usage("this path does not support the method; see `GET /v1/openapi.json`")
+                .with_status(StatusCode::METHOD_NOT_ALLOWED)
+        })
 }
 
 /// Rejects dataplane requests on a witness. An empty response would look like an idle firewall.

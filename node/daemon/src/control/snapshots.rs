@@ -1,10 +1,12 @@
-//! Snapshot tests of the metric names and drop reasons.
+//! Snapshot tests of the metric names, drop reasons and drills.
 
 use super::tests::ControlFixture;
-use crate::report::metric_definitions::{METRIC_DEFINITIONS, MetricKind};
+use crate::report::metric_definitions::metric_definitions;
 use tidegate_api::{DropsResponse, request};
+use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::ReplicationCounters;
 use tidegate_snapshots::Snapshot;
+use tidegate_snapshots::manual::{check_page, table};
 
 /// Labels whose values depend on the installation.
 const INSTANCE_LABELS: [&str; 4] = ["node", "version", "worker", "port"];
@@ -12,10 +14,10 @@ const INSTANCE_LABELS: [&str; 4] = ["node", "version", "worker", "port"];
 #[tokio::test]
 async fn snapshot_of_metrics() {
     let mut snapshot = Snapshot::new("metrics");
-    for (name, kind, _) in METRIC_DEFINITIONS {
+    for definition in metric_definitions() {
         snapshot.add(
-            format!("tidegate_{name}"),
-            if *kind == MetricKind::Counter { "<counter>" } else { "<gauge>" },
+            format!("tidegate_{}", definition.name),
+            if definition.is_counter() { "<counter>" } else { "<gauge>" },
         );
     }
     let fixture = ControlFixture::new("snapshot-metrics", 2, 1_000, 0, &[]).await;
@@ -41,4 +43,26 @@ async fn snapshot_of_drop_reasons() {
     let mut snapshot = Snapshot::new("drop-reasons");
     drops.reasons.iter().for_each(|it| snapshot.add("reasons", &it.reason));
     snapshot.check();
+
+    let row = |it: &tidegate_api::DropReasonCount| {
+        let remedy =
+            DropReason::ALL.iter().find(|reason| reason.name() == it.reason).map_or("", |it| it.remedy());
+        [format!("`{}`", it.reason), format!("{} {remedy}", it.description)]
+    };
+    let rows: std::collections::BTreeSet<_> = drops.reasons.iter().map(row).collect();
+    check_page("reference/drop-reasons.md", [("reasons", table(["Reason", "Cause and remedy"], rows))]);
+}
+
+#[test]
+fn snapshot_of_drill_list() {
+    let rows = crate::drills::catalogue::DRILLS.map(|drill| {
+        [
+            format!("`{}`", drill.name),
+            drill.fault_description.replace("{node}", drill.default_targets.describe()),
+            drill.expected_result.to_owned(),
+            format!("`{}`", drill.required_drill_allow_entries.join("`, `")),
+        ]
+    });
+    let drills = table(["Drill", "What it does", "Expected result", "Needs in `drill.allow`"], rows);
+    check_page("operating/drills.md", [("drills", drills)]);
 }

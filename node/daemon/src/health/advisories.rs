@@ -34,8 +34,12 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
     }
     conditions.extend(node.problems.conditions());
     if let Some(cluster) = node.core.membership.cluster() {
-        conditions
-            .extend(cluster.non_local_listen_addresses().into_iter().map(Condition::ClusterAddressAbsent));
+        conditions.extend(
+            cluster
+                .non_local_listen_addresses()
+                .into_iter()
+                .map(|it| Condition::ClusterAddressAbsent { address: it.to_string() }),
+        );
     }
     for condition in details.sync.iter().flat_map(|it| &it.peers).filter_map(api::SyncPeer::condition) {
         if !conditions.contains(&condition) {

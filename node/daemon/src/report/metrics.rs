@@ -5,8 +5,7 @@
 //! arrive close together share one response.
 
 use crate::node::Node;
-use crate::report::metric_definitions::METRIC_DEFINITIONS;
-use crate::report::metric_definitions::MetricKind::{Counter, Gauge};
+use crate::report::metric_definitions::metric_definitions;
 use metrics::{Label, with_local_recorder};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use std::collections::BTreeMap;
@@ -69,11 +68,11 @@ impl MetricsRenderer {
 }
 
 fn register_metric_descriptions() {
-    for (name, kind, text) in METRIC_DEFINITIONS {
-        let name = format!("tidegate_{name}");
-        match kind {
-            Counter => metrics::describe_counter!(name, *text),
-            Gauge => metrics::describe_gauge!(name, *text),
+    for definition in metric_definitions() {
+        let name = format!("tidegate_{}", definition.name);
+        match definition.is_counter() {
+            true => metrics::describe_counter!(name, definition.help),
+            false => metrics::describe_gauge!(name, definition.help),
         }
     }
 }
@@ -81,14 +80,15 @@ fn register_metric_descriptions() {
 /// Sets a declared metric.
 fn set_metric(name: &'static str, labels: &[(&'static str, &str)], value: f64) {
     let labels: Vec<Label> = labels.iter().map(|(k, v)| Label::new(*k, (*v).to_owned())).collect();
-    let Some((_, kind, ..)) = METRIC_DEFINITIONS.iter().find(|(n, ..)| *n == name) else {
+    let Some(definition) = metric_definitions().find(|it| it.name == name) else {
         debug_assert!(false, "metric {name} is not declared");
         return;
     };
+    debug_assert!(labels.iter().all(|it| definition.labels.contains(&it.key())), "{name}: {labels:?}");
     let full_name = format!("tidegate_{name}");
-    match kind {
-        Counter => metrics::counter!(full_name, labels).absolute(value as u64),
-        Gauge => metrics::gauge!(full_name, labels).set(value),
+    match definition.is_counter() {
+        true => metrics::counter!(full_name, labels).absolute(value as u64),
+        false => metrics::gauge!(full_name, labels).set(value),
     }
 }
 
@@ -476,22 +476,5 @@ fn set_dataplane_metrics(dataplane_metrics: &DataplaneMetrics) {
     }
     for (location, count) in &dataplane_metrics.frames_by_location {
         set_metric("frames", &[("place", location)], *count as f64);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_are_unique_and_counters_end_in_total() {
-        // A counter without `_total`, or a name declared twice, breaks every dashboard.
-        let mut names: Vec<_> = METRIC_DEFINITIONS.iter().map(|(n, ..)| n).collect();
-        names.sort_unstable();
-        names.dedup();
-        assert_eq!(names.len(), METRIC_DEFINITIONS.len());
-        for (name, kind, ..) in METRIC_DEFINITIONS {
-            assert_eq!(name.ends_with("_total"), *kind == Counter, "{name}");
-        }
     }
 }

@@ -3,7 +3,7 @@
 use super::error::{ApiError, ApiResult, StreamResult};
 use crate::node::Node;
 use axum::body::Bytes;
-use axum::extract::rejection::QueryRejection;
+use axum::extract::rejection::{BytesRejection, QueryRejection};
 use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
@@ -177,7 +177,14 @@ fn method_router(encoding: RequestEncoding, responder: Responder) -> MethodRoute
     let handler = async move |State(node): State<Arc<Node>>,
                               operator: Option<Extension<Operator>>,
                               uri: Uri,
-                              body: Bytes| {
+                              body: Result<Bytes, BytesRejection>| {
+        let body = match body {
+            Ok(body) => body,
+            Err(e) => {
+                let message = format!("cannot read the request (the limit is {max_body_bytes} bytes): {e}");
+                return ApiError::usage(message).with_status(e.status()).into_response();
+            }
+        };
         // Requests from members have no `Operator` extension. If the handler needs the operator's name, such as
         // for a drill, the request itself carries it.
         let operator = operator.map_or_else(|| Operator("another member".to_owned()), |it| it.0);
@@ -185,7 +192,7 @@ fn method_router(encoding: RequestEncoding, responder: Responder) -> MethodRoute
         let text = if body.is_empty() || &body[..] == b"null" { b"{}" } else { &body[..] };
         match responder(node, operator, &uri, text) {
             Ok(response) => response.await,
-            Err(ParseError::Query(rejection)) => rejection.into_response(),
+            Err(ParseError::Query(rejection)) => ApiError::usage(rejection.body_text()).into_response(),
             Err(ParseError::Body(e)) => {
                 ApiError::usage(format!("cannot parse the request: {e}")).into_response()
             }

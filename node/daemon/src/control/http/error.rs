@@ -62,6 +62,11 @@ impl ApiError {
         ApiError::new(StatusCode::CONFLICT, Exit::Refused, message)
     }
 
+    #[must_use]
+    pub(in crate::control) fn with_status(self, status: StatusCode) -> Self {
+        ApiError { status, ..self }
+    }
+
     /// Attaches diagnostics about a file to the error.
     #[must_use]
     pub(in crate::control) fn with_diagnostics(mut self, diagnostics: Vec<Diagnostic>) -> Self {

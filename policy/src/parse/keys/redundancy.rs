@@ -1,0 +1,50 @@
+//! The policy keys for redundancy groups.
+
+use crate::keys::ValueType::*;
+
+crate::table_keys! {
+    /// A redundancy group is a set of [virtual addresses](../operating/failover.md) that fail over
+    /// together.
+    ///
+    /// A policy can have up to 32 redundancy groups, with up to 256 virtual addresses in total.
+    ///
+    /// Only `tidegate policy apply`, also with `--dry-run`, can verify the port names, because it asks the
+    /// nodes. If all nodes respond and none has a port, it rejects the policy; use `--yes` if you plan to add
+    /// the port later. It warns if only some nodes have the port, if a node does not respond, and if a
+    /// virtual address is outside the port's subnets or is a node's own address.
+    pub(crate) const GROUP_KEYS {
+        /// Unique number of the redundancy group.
+        "id": Integer(1, 255), Required, format 1;
+        /// Virtual addresses for each port (firewall interface). Write them without a prefix length. The same
+        /// IPv6 link-local address may be used on several ports. Any other address may appear only once in
+        /// the policy.
+        "addresses": Map("port name", &Texts("addresses")), Required, format 1;
+        /// The node with the highest priority is preferred as the active node. A node with priority 0 never
+        /// becomes active for this group.
+        "priority": Map("node name", &Integer(0, 255)), Implied("100 for each node"), format 1;
+        /// If `true`, a node with a higher priority takes the group back from the current active node.
+        "preempt": Boolean, Literal("false"), format 1;
+        /// Hold-down time in seconds. A higher-priority node waits this long before it preempts the active
+        /// node. A failed monitor (health check) must also pass for this long before it counts as recovered.
+        "hold_s": Integer(0, 3600), Literal("10"), format 1;
+        /// Up to 16 additional health checks that can [trigger a
+        /// failover](../operating/failover.md#failover-triggers). The interfaces named in
+        /// `addresses` are always monitored.
+        "monitors": List(&Table(&MONITOR_KEYS)), Optional, format 1;
+        /// If `true`, the active node sends IPv6 router advertisements. Hosts then use a link-local address
+        /// as their default gateway, so add a link-local virtual address to every port that has an IPv6
+        /// virtual address.
+        "advertise": Boolean, Literal("false"), format 1;
+    }
+
+    /// Each monitor has one of these keys, as in `monitors = [{ port = "uplink" }]`.
+    pub(crate) const MONITOR_KEYS {
+        /// The port's interface must have carrier and [be
+        /// forwarding](drivers.md#an-interface-that-does-not-forward).
+        "port": Text("port name"), Optional, format 1;
+        /// This directly connected host must answer ARP or neighbour discovery.
+        "neighbour": Text("address"), Optional, format 1;
+        /// A route for exactly this prefix must exist, and its egress interface must have carrier.
+        "route": Text("prefix"), Optional, format 1;
+    }
+}
