@@ -23,7 +23,6 @@ unpack() {
     )
 }
 
-unpack monit monit
 unpack nfdump nfdump
 unpack routers bird2 libssh-gcrypt-4 frr libyang2 libc-ares2 libjson-c5
 unpack radius freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3

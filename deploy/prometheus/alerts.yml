@@ -91,6 +91,16 @@ groups:
           summary: "{{ $labels.instance }}: SYN flood against {{ or $labels.address \"several addresses\" }}"
           description: "The node challenges SYNs, so clients that answer can still connect. See docs/operating/alerts.md#tidegatesynflood"
 
+      - alert: TidegateUplinkDown
+        ## `tidegate status` gives the reason. If the provider works, check that the node's own address can
+        ## ping the [targets](two-uplinks.md#health-checks).
+        expr: tidegate_uplink_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: uplink {{ $labels.uplink }} ({{ $labels.family }}) is down"
+          description: "The node cannot reach the Internet through this provider. See docs/operating/alerts.md#tidegateuplinkdown"
+
       - alert: TidegateNotInSync
         ## See [A node is not in sync](troubleshooting.md#a-node-is-not-in-sync).
         expr: tidegate_sync_in_sync == 0

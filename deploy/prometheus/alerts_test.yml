@@ -302,3 +302,18 @@ tests:
             exp_annotations:
               summary: "tidegate: no redundancy"
               description: "The loss of one node could interrupt traffic. `tidegate cluster impact` shows which node, and why. See docs/operating/alerts.md#tidegatenofailover"
+
+  - name: a dead backup line
+    interval: 1m
+    input_series:
+      - {series: 'tidegate_uplink_up{instance="fw-1", uplink="fibre", family="IPv4"}', values: '1x5'}
+      - {series: 'tidegate_uplink_up{instance="fw-1", uplink="cable", family="IPv4"}', values: '0x5'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TidegateUplinkDown}
+      - eval_time: 4m
+        alertname: TidegateUplinkDown
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: fw-1, uplink: cable, family: IPv4}
+            exp_annotations:
+              summary: "fw-1: uplink cable (IPv4) is down"
+              description: The node cannot reach the Internet through this provider. See docs/operating/alerts.md#tidegateuplinkdown

@@ -6,7 +6,7 @@ use crate::parse::objects::{IndexByName, PREFIXES_PER_POLICY_MAX};
 use crate::parse::rules::PolicyObjects;
 use crate::parse::{
     aging, destination_nat, gateway, groups, limits, lists, log, nat, objects, replication, rules, services,
-    tcp, timeouts, wireguard,
+    tcp, timeouts, uplinks, wireguard,
 };
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
@@ -24,7 +24,8 @@ use toml::de::DeTable;
 pub const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Arrays of tables, which are written `[[name]]`.
-const ARRAY_OF_TABLES_KEYS: [&str; 18] = [
+const ARRAY_OF_TABLES_KEYS: [&str; 19] = [
+    "uplink",
     "session_ttl.port",
     "limit",
     "group",
@@ -222,6 +223,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         limits,
         named_limits,
         groups,
+        uplinks: uplinks::parse_uplinks(&root, r),
         nat_pools,
         source_nat,
         destination_nat,

@@ -16,7 +16,7 @@ use toml::de::{DeTable, DeValue};
 pub struct InterfaceReference {
     /// The interface name.
     pub interface_name: String,
-    /// The virtual address on the interface, or `None` if the reference comes from a monitor.
+    /// The virtual address on the interface, or `None` if the reference comes from a monitor or an uplink.
     pub virtual_address: Option<IpAddr>,
     /// The 1-based line and column. The column counts characters.
     pub line_and_column: (u32, u32),
@@ -35,6 +35,8 @@ pub fn interface_references(text: &str) -> Vec<InterfaceReference> {
     });
     let monitors = tables().filter_map(|table| table.get("monitors")?.get_ref().as_array());
     let ports = monitors.flat_map(|all| all.iter()).filter_map(|it| it.get_ref().as_table()?.get("port"));
+    let uplinks = document.get_ref().get("uplink").into_iter().flat_map(array_elements_or_single_value);
+    let ports = ports.chain(uplinks.filter_map(|it| it.get_ref().as_table()?.get("interface")));
     let monitored = ports.flat_map(strings_with_offsets).map(|(at, name)| (at, name, None));
     let mut found: Vec<_> = with_address.chain(monitored).collect();
     found.sort_by_key(|(at, ..)| *at);

@@ -41,6 +41,7 @@ mod services;
 mod source_nat;
 mod tcp;
 pub mod timeouts;
+mod uplink;
 pub mod used_ids;
 mod wireguard;
 
@@ -82,6 +83,7 @@ pub use replication::{
 pub use services::{AllowedPorts, LocalConnection, NODE_SERVICES, NodeService, NodeServicePorts};
 pub use source_nat::{NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX, NatPool, SourceNat, SourceNatAddress};
 pub use tcp::{TcpPolicy, TimeWait};
+pub use uplink::{UPLINKS_MAX, Uplink};
 pub use wireguard::{
     InvalidKey, OLD_SERVER_ADDRESS_SET, PEER_MTU_MAX, PresharedKey, PublicKey, SecretKey, TUNNEL_MTU,
     WireGuardEndpoint, WireGuardPeer, WireGuardSettings,

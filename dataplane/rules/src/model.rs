@@ -211,6 +211,7 @@ pub struct PolicyFile {
     pub named_limits: Vec<crate::NamedLimit>,
     /// `[[group]]`, in file order.
     pub groups: Vec<crate::RedundancyGroup>,
+    pub uplinks: Vec<crate::Uplink>,
     /// `[[nat_pool]]`, in file order.
     pub nat_pools: Vec<crate::NatPool>,
     /// `[[source_nat]]`, in file order: the order in which they are matched.

@@ -54,6 +54,9 @@ pub struct EventInfo {
     /// `gateway`: The VPN gateway became active on the node (`serves`) or could not run there (`failed`). An
     /// operator disconnected VPN clients (`cleared`).
     ///
+    /// `uplink`: An uplink became `up`, `down` or `unknown`. Without `[[uplink]]`, a default route disappeared
+    /// (`route_lost`) or returned (`route_restored`).
+    ///
     /// `drill`: A drill injected a `fault` on the node.
     ///
     /// `journal`: The log has a gap, because events occurred faster than they could be recorded (`left_out`).

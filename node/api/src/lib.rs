@@ -57,6 +57,7 @@ mod status;
 mod string_enums;
 mod sync;
 pub mod timestamp;
+mod uplinks;
 mod watch;
 
 pub use ageing::*;
@@ -88,6 +89,7 @@ pub use session::*;
 pub use status::*;
 pub use string_enums::*;
 pub use sync::*;
+pub use uplinks::*;
 pub use watch::*;
 
 use crate::exit::Exit;

@@ -52,6 +52,8 @@ pub struct Status {
     /// The limits that new flows are currently reaching on this node.
     #[serde(default)]
     pub limit_episodes: Vec<super::LimitEpisode>,
+    #[serde(default)]
+    pub uplinks: Vec<super::UplinkStatus>,
     pub fragments: FragmentCacheUsage,
     /// Usage of the XDP fast path.
     #[serde(rename = "express", default)]

@@ -163,6 +163,16 @@ string_enums! {
         Node = "node",
         Policy = "policy",
         Session = "session",
+        /// An uplink, or a default route.
+        Uplink = "uplink",
+    }
+
+    /// The result of probing an uplink.
+    UplinkState {
+        Up = "up",
+        Down = "down",
+        /// The node cannot probe the uplink, or has only just started to. It assumes that the uplink works.
+        Unknown = "unknown",
     }
 }
 

@@ -20,6 +20,7 @@
 //! | `member_client` | Requests to the daemons of other cluster members |
 //! | `replication` | Session replication and heartbeats |
 //! | `redundancy` | Redundancy groups: health, election of the active node, and draining |
+//! | `uplinks` | Probes the uplinks and maintains their default routes |
 //! | `neighbours` | Shares ARP and NDP entries between nodes |
 //! | `readiness` | Checks whether this node could take over from another |
 //! | `health` | Collects the node's conditions, and advertises them to its peers |
@@ -63,6 +64,7 @@ mod report;
 mod services;
 mod syn_cookie;
 mod telemetry;
+mod uplinks;
 
 pub use drills::faults::pause_parent;
 pub use process::start::{find_startup_errors, run};

@@ -42,6 +42,14 @@ pub enum Condition {
     RoutesNotTracked {
         error: String,
     },
+    /// An uplink is down, and another one works.
+    UplinkDown(String),
+    /// All uplinks of an address family are down.
+    AllUplinksDown(String),
+    /// A default route that Tidegate does not own overrides the uplinks, or the kernel refuses their routes.
+    UplinkRoutes(String),
+    /// An interface without an `[[uplink]]` has lost a default route since the daemon started.
+    DefaultRouteLost(String),
     /// Kernel forwarding cannot be switched off, so traffic may bypass the policy.
     KernelForwardingOn,
     /// A sysctl that fail-closed protection needs has a wrong value.
@@ -294,6 +302,18 @@ impl Condition {
                 Nothing,
                 &format!("cannot track changes to the kernel's routing table ({error})"),
                 "Tidegate forwards with the last known routes and keeps retrying",
+            ),
+            Self::UplinkDown(text) => own("uplink_down", Warning, Nothing, text, "check the provider"),
+            Self::AllUplinksDown(text) => {
+                own("all_uplinks_down", Critical, Nothing, text, "check the providers and the probe targets")
+            }
+            Self::UplinkRoutes(text) => reported("uplink_routes", Warning, Nothing, text, "check `ip route`"),
+            Self::DefaultRouteLost(text) => own(
+                "default_route_lost",
+                Note,
+                Nothing,
+                text,
+                "check the provider, or restart the daemon if this is intended",
             ),
             Self::KernelForwardingOn => own(
                 "kernel_forwarding_on",

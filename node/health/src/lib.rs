@@ -11,6 +11,7 @@
 //! | [`comparison`], [`routes`] | What this node is missing compared with its peers |
 //! | [`peers`] | The conditions that depend on which node is healthier |
 //! | [`replication`] | Whether replication with each peer makes progress |
+//! | [`uplink`] | When an uplink is up, and which uplinks carry new flows |
 //! | [`route_failover`] | When a group moves because of a missing route |
 #![forbid(unsafe_code)]
 
@@ -28,4 +29,5 @@ pub mod routes;
 pub mod severity;
 #[cfg(test)]
 mod snapshots;
+pub mod uplink;
 pub mod verdict;

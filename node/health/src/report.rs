@@ -90,7 +90,17 @@ pub struct ZoneRoute {
 pub struct UplinkRoute {
     pub prefix: String,
     pub port: String,
+    /// The gateways, apart from those of uplinks that are down.
     pub gateway_count: usize,
+    /// How many of them belong to uplinks that the node cannot probe. Other nodes may lack these.
+    #[serde(default)]
+    pub unprobed_count: usize,
+}
+
+impl UplinkRoute {
+    pub(crate) fn required_count(&self) -> usize {
+        self.gateway_count.saturating_sub(self.unprobed_count)
+    }
 }
 
 /// The details by which nodes are ranked beyond their health penalties.

@@ -8,8 +8,12 @@ const GROUP: GroupId = GroupId(1);
 fn with_uplinks(ports: &[&str]) -> NodeReadiness {
     let port =
         |name: &str| PortReadiness { port: name.into(), zone: "wan".into(), ..PortReadiness::default() };
-    let uplink =
-        |port: &&str| UplinkRoute { prefix: "0.0.0.0/0".into(), port: (*port).into(), gateway_count: 1 };
+    let uplink = |port: &&str| UplinkRoute {
+        prefix: "0.0.0.0/0".into(),
+        port: (*port).into(),
+        gateway_count: 1,
+        unprobed_count: 0,
+    };
     NodeReadiness {
         ports: vec![port("wan1"), port("wan2")],
         uplinks: ports.iter().map(uplink).collect(),

@@ -1,7 +1,7 @@
 //! Finds the routes that only a peer has.
 
 use crate::issue::ReadinessIssue;
-use crate::report::{NodeReadiness, ZoneRoute};
+use crate::report::{NodeReadiness, UplinkRoute, ZoneRoute};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
@@ -19,7 +19,11 @@ pub(crate) fn has_default_route(node: &NodeReadiness, prefix: &str) -> bool {
 
 /// Returns the prefixes of the node's default routes, apart from routes that other nodes are allowed to lack.
 pub(crate) fn compared_default_prefixes(node: &NodeReadiness, accepted: &[String]) -> BTreeSet<String> {
+    let is_required = |prefix: &str| {
+        node.uplinks.iter().filter(|it| it.prefix == prefix).map(UplinkRoute::required_count).max() != Some(0)
+    };
     default_route_zones(node)
+        .filter(|(prefix, _)| is_required(prefix))
         .map(|(prefix, zone)| ZoneRoute { prefix: prefix.to_owned(), zone: zone.to_owned() })
         .filter(|route| !no_route_issue(route).is_accepted(accepted))
         .map(|route| route.prefix)
@@ -41,12 +45,12 @@ pub fn missing_default_routes(node: &NodeReadiness, other: &NodeReadiness) -> Ve
         .collect();
     // Release 0.4.0 reports only its best routes, so its uplinks are unknown.
     let are_uplinks_known: bool = !node.uplinks.is_empty() || node.default_routes.is_empty();
-    for uplink in other.uplinks.iter().filter(|_| are_uplinks_known) {
+    for uplink in other.uplinks.iter().filter(|it| are_uplinks_known && it.required_count() > 0) {
         let Some(zone) = zone_of(node, &uplink.port) else { continue };
         let is_matched: bool = node.uplinks.iter().any(|own| {
             own.prefix == uplink.prefix
                 && own.port == uplink.port
-                && own.gateway_count >= uplink.gateway_count
+                && own.gateway_count >= uplink.required_count()
         });
         // An interface that is in another zone on the other node is a readiness issue of its own.
         if !is_matched && zone_of(other, &uplink.port) == Some(zone) {

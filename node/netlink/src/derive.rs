@@ -5,6 +5,7 @@ use super::kernel_route::{RT_TABLE_LOCAL, RouteKind};
 use super::routes::{RoutingTables, convert_routes};
 use super::tunnels::TunnelRoutes;
 use super::unreachable::UnreachableRoutes;
+use super::uplink_routes::UplinkRoutes;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -75,6 +76,8 @@ pub struct ForwardingState {
     /// The installed kernel routes and rules that make tunnel prefixes unreachable for locally generated
     /// packets.
     pub unreachable_routes: UnreachableRoutes,
+    /// The installed routes and rules for `[[uplink]]`.
+    pub uplink_routes: UplinkRoutes,
 }
 
 pub(super) fn port_ids_by_ifindex(ports: &[PortState]) -> BTreeMap<u32, PortId> {
@@ -128,6 +131,7 @@ pub(super) fn derive_forwarding_state(
             .map(|address| address.address_with_prefix_len.trunc())
             .collect(),
         unreachable_routes: UnreachableRoutes::from_kernel(kernel),
+        uplink_routes: UplinkRoutes::from_kernel(kernel),
     }
 }
 

@@ -177,7 +177,7 @@ fn local_table_yields_addresses_not_routes() {
             nexthop_id,
             mtu,
             preferred_source: None,
-            is_connected_route: false,
+            origin: crate::kernel_route::RouteOrigin::Other,
         });
     }
     let state = derive_with_two_ports(&kernel);

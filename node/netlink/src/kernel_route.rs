@@ -10,6 +10,18 @@ pub(super) const RT_TABLE_LOCAL: u32 = 255;
 /// Number of the table that makes tunnel prefixes unreachable for local packets. Forwarding ignores it.
 pub(super) const UNREACHABLE_TABLE: u32 = 7400;
 
+/// The protocol number of the routes for `[[uplink]]`.
+pub(super) const UPLINK_PROTOCOL: u8 = 74;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum RouteOrigin {
+    /// The kernel created the route for an interface address.
+    Connected,
+    /// The daemon created the route for an `[[uplink]]`.
+    Uplink,
+    Other,
+}
+
 /// The route's type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum RouteKind {
@@ -47,8 +59,7 @@ pub(super) struct KernelRoute {
     pub mtu: Option<u32>,
     /// The preferred source address (`src` in `ip route`).
     pub preferred_source: Option<IpAddr>,
-    /// True if the kernel created the route for an interface address.
-    pub is_connected_route: bool,
+    pub origin: RouteOrigin,
 }
 
 /// One next hop of a route.

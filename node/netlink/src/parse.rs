@@ -1,7 +1,7 @@
 //! Parses netlink messages into plain values. Incomplete or irrelevant messages yield `None`.
 
 use super::kernel::{KernelBondMember, KernelLink, LinkAddress};
-use super::kernel_route::{KernelNextHop, KernelRoute, RouteKind};
+use super::kernel_route::{KernelNextHop, KernelRoute, RouteKind, RouteOrigin, UPLINK_PROTOCOL};
 use super::neighbours::Neighbour;
 use ipnet::{IpNet, Ipv6Net};
 use rtnetlink::packet_core::Nla;
@@ -119,7 +119,11 @@ pub(super) fn parse_route(message: &RouteMessage) -> Option<KernelRoute> {
         nexthop_id: None,
         mtu: None,
         preferred_source: None,
-        is_connected_route: header.protocol == RouteProtocol::Kernel,
+        origin: match header.protocol {
+            RouteProtocol::Kernel => RouteOrigin::Connected,
+            RouteProtocol::Other(UPLINK_PROTOCOL) => RouteOrigin::Uplink,
+            _ => RouteOrigin::Other,
+        },
     };
     let mut single_hop = RouteNextHop::default();
     for attribute in &message.attributes {

@@ -5,7 +5,8 @@
 
 use super::kernel::{KernelRule, KernelTables, RuleAction};
 use super::kernel_route::{
-    KernelNextHop, KernelRoute, NextHopObject, RT_TABLE_LOCAL, RT_TABLE_MAIN, RouteKind, UNREACHABLE_TABLE,
+    KernelNextHop, KernelRoute, NextHopObject, RT_TABLE_LOCAL, RT_TABLE_MAIN, RouteKind, RouteOrigin,
+    UNREACHABLE_TABLE,
 };
 use super::route_store::{MAX_UNUSABLE_ROUTES_LISTED, RouteList, StoredTable, default_prefix_of_same_family};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -30,6 +31,26 @@ pub struct RoutingTables {
 }
 
 impl RoutingTables {
+    /// Returns the next hops of the main table's routes for exactly this prefix, at any metric. A best route that
+    /// rejects packets hides the routes behind it.
+    pub fn offered_next_hops(&self, prefix: IpNet) -> Vec<NextHop> {
+        let best_routes: Vec<(Ipv6Net, &Route)> = match self.main_table.get(&prefix) {
+            Some(Route::BySource(routes)) => routes.iter().map(|(source, route)| (*source, route)).collect(),
+            Some(route) => vec![(Ipv6Net::default(), route)],
+            None => Vec::new(),
+        };
+        let details: &[RouteDetails] = self.main_table.details(&prefix);
+        let mut hops: Vec<NextHop> = Vec::new();
+        for (source, route) in best_routes {
+            let Route::Via(best_hops) = route else { continue };
+            hops.extend(best_hops);
+            for entry in details.iter().filter(|entry| entry.source_prefix.unwrap_or_default() == source) {
+                hops.extend(entry.backups.iter().map(|backup| backup.hop));
+            }
+        }
+        hops
+    }
+
     /// Returns the number of routes in all tables.
     pub fn route_count(&self) -> usize {
         self.main_table.len() + self.other_tables.iter().map(RouteTable::len).sum::<usize>()
@@ -190,7 +211,7 @@ fn unconfigured_egress_interface_note(
     converted: &Route,
 ) -> Option<String> {
     let Route::Via(hops) = converted else { return None };
-    if route.is_connected_route || hops.iter().any(|hop| hop.port.is_some()) {
+    if route.origin == RouteOrigin::Connected || hops.iter().any(|hop| hop.port.is_some()) {
         return None;
     }
     let link = kernel.links_by_ifindex.get(&route.next_hops.first()?.ifindex)?;

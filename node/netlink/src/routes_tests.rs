@@ -28,7 +28,7 @@ fn kernel_route(prefix: &str, kind: RouteKind, links: &[u32]) -> KernelRoute {
         nexthop_id: None,
         mtu: None,
         preferred_source: None,
-        is_connected_route: false,
+        origin: RouteOrigin::Other,
     }
 }
 
@@ -148,7 +148,7 @@ fn reject_routes_and_unconfigured_interfaces_are_distinguished() {
     kernel.routes.push(kernel_route("10.8.0.0/16", RouteKind::Prohibit, &[]));
     kernel.routes.push(kernel_route("10.7.0.0/16", RouteKind::Throw, &[]));
     kernel.routes.push(route_via("10.6.0.0/16", 9));
-    kernel.routes.push(KernelRoute { is_connected_route: true, ..route_via("10.5.0.0/16", 9) });
+    kernel.routes.push(KernelRoute { origin: RouteOrigin::Connected, ..route_via("10.5.0.0/16", 9) });
     let (converted, _) = convert_and_build_snapshot(&kernel);
     assert_eq!(converted.main_table.get(&net("10.9.0.0/16")).cloned().unwrap(), Route::Blackhole);
     assert_eq!(converted.main_table.get(&net("10.8.0.0/16")).cloned().unwrap(), Route::Prohibit);

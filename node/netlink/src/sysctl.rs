@@ -1,4 +1,4 @@
-//! Reads the kernel settings that affect the choice of a next hop.
+//! The kernel settings that affect the choice of a next hop.
 
 use super::kernel::KernelLink;
 use tidegate_dataplane::route::PortHashing;
@@ -28,6 +28,16 @@ pub(super) fn are_next_hops_dead(link: &KernelLink, is_v4: bool) -> bool {
         read_setting(&format!("{family}/conf/{name}/ignore_routes_with_linkdown")).is_some_and(|it| it != 0)
     };
     !link.admin_up || !link.oper_up && (ignores_routes(&link.name) || is_v4 && ignores_routes("all"))
+}
+
+/// Changes strict reverse-path filtering to loose on an interface. The kernel would otherwise drop the node's own
+/// traffic on every uplink but the preferred one.
+pub fn loosen_reverse_path_filter(interface: &str) -> std::io::Result<()> {
+    let [all, own] = ["all", interface].map(|name| format!("ipv4/conf/{name}/rp_filter"));
+    match read_setting(&all).max(read_setting(&own)) {
+        Some(1) => std::fs::write(format!("/proc/sys/net/{own}"), "2"),
+        _ => Ok(()),
+    }
 }
 
 fn read_setting(name: &str) -> Option<u32> {

@@ -9,12 +9,11 @@ use super::kernel::{KernelRule, KernelTables, RuleAction};
 use super::kernel_route::{KernelRoute, RouteKind, UNREACHABLE_TABLE as TABLE};
 use super::{route_socket, rules};
 use crate::error::MirrorError;
+use crate::requests::{LOCAL_INPUT_INTERFACE, connect, route_address, to_io_error};
 use ipnet::IpNet;
 use rtnetlink::Handle;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
-};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction as Action, RuleAttribute, RuleMessage};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,8 +23,7 @@ use tokio::task::JoinSet;
 /// The priority of the rule. It comes after the `local` table, and before the usual priorities of an
 /// operator's rules.
 const ROUTING_RULE_PRIORITY: u32 = 50;
-/// Locally generated packets match this input interface.
-const LOCAL_INPUT_INTERFACE: &str = "lo";
+
 /// The metric of the routes to the TUN device.
 const DEVICE_METRIC: u32 = 100;
 /// The metric of the `unreachable` routes and their exemptions.
@@ -206,28 +204,6 @@ impl UnreachableRoutes {
                 .await?;
         }
         Ok(())
-    }
-}
-
-/// Opens a netlink connection, which ends when the returned set is dropped.
-fn connect() -> std::io::Result<(Handle, JoinSet<()>)> {
-    let (connection, handle, _) = rtnetlink::new_connection()?;
-    let mut tasks: JoinSet<()> = JoinSet::new();
-    tasks.spawn(connection);
-    Ok((handle, tasks))
-}
-
-fn to_io_error(error: MirrorError) -> std::io::Error {
-    match error {
-        MirrorError::Read(rtnetlink::Error::NetlinkError(error)) => error.to_io(),
-        other => std::io::Error::other(other.to_string()),
-    }
-}
-
-fn route_address(address: IpAddr) -> RouteAddress {
-    match address {
-        IpAddr::V4(address) => RouteAddress::Inet(address),
-        IpAddr::V6(address) => RouteAddress::Inet6(address),
     }
 }
 

@@ -19,4 +19,5 @@ pub(crate) mod rules;
 pub(crate) mod services;
 pub(crate) mod tcp;
 pub(crate) mod timeouts;
+pub(crate) mod uplinks;
 pub(crate) mod wireguard;

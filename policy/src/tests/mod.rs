@@ -19,6 +19,7 @@ mod rules;
 mod scale;
 mod secrets;
 mod services;
+mod uplinks;
 mod wireguard;
 
 use crate::{CheckReport, check};

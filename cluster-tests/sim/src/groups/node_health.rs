@@ -70,6 +70,7 @@ impl NodeHealth {
             prefix: prefix.into(),
             port: port.into(),
             gateway_count: 1,
+            unprobed_count: 0,
         };
         NodeReadiness {
             ports: PORTS.map(port).into(),

@@ -411,6 +411,26 @@ impl Device {
             .collect()
     }
 
+    /// Lets `select` choose another local address for each peer that has a configured `endpoint`, and announces
+    /// a change with a handshake. Other peers may be behind NAT, which would drop packets from a new address.
+    pub fn move_local_endpoints(
+        &mut self,
+        now: Now,
+        mut select: impl FnMut(PublicKey, UdpEndpoints) -> SocketAddr,
+    ) {
+        let peer_count = if self.is_active { self.peers.len() } else { 0 };
+        for id in 0..peer_count {
+            let Some(peer) = self.peer_mut(id).filter(|peer| peer.settings.endpoint.is_some()) else {
+                continue;
+            };
+            let Some(endpoints) = &mut peer.endpoints else { continue };
+            let local = select(peer.settings.public_key, *endpoints);
+            if std::mem::replace(&mut endpoints.local, local) != local {
+                self.request_takeover_handshake(id, now);
+            }
+        }
+    }
+
     /// Sets the addresses to which a peer's configured `endpoint` resolves. If an address is new, a pending
     /// handshake tries it immediately.
     pub fn set_resolved_endpoints(&mut self, key: &PublicKey, resolved: Vec<UdpEndpoints>, now: Now) {

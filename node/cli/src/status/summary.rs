@@ -58,6 +58,12 @@ fn health_lines(status: &Status) -> Vec<LabelledLine> {
         }
         None => {}
     }
+    lines.extend(
+        status
+            .uplinks
+            .iter()
+            .map(|it| labelled_line("uplink", format!("{} ({}): {}", it.name, it.family, it.summary()))),
+    );
     lines.extend(status.degraded_reasons.iter().map(|problem| labelled_line("degraded", problem)));
     lines.extend(status.notes.iter().map(|note| labelled_line("note", note)));
     lines
@@ -206,6 +212,7 @@ mod tests {
             table: Default::default(),
             ageing: Default::default(),
             limit_episodes: vec![],
+            uplinks: vec![],
             fragments: Default::default(),
             fastpath: Default::default(),
             guards: Default::default(),

@@ -58,6 +58,8 @@ pub(crate) struct NodeCore {
     /// while the node becomes a cluster member.
     pub policy_reload_lock: tokio::sync::Mutex<()>,
     pub(crate) journal: Arc<EventJournal>,
+    /// The latest probe results of the policy's uplinks.
+    pub(crate) uplinks: arc_swap::ArcSwap<Vec<tidegate_api::UplinkStatus>>,
 }
 
 impl NodeCore {

@@ -28,6 +28,14 @@ impl ProblemRegistry {
         }
     }
 
+    /// Records the problems of one kind as one condition, or clears it if there are none.
+    pub(crate) fn replace(&self, kind: ProblemKind, descriptions: &[String]) {
+        match descriptions {
+            [] => self.mark_resolved(kind),
+            _ => self.report(kind, descriptions.join("; ")),
+        }
+    }
+
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         lock(&self.0).values().cloned().collect()
     }

@@ -141,6 +141,7 @@ pub(super) mod tests {
             table: api::SessionTableUsage { capacity: 10_000, ..api::SessionTableUsage::default() },
             ageing: api::AgeingStatus::default(),
             limit_episodes: Vec::new(),
+            uplinks: Vec::new(),
             fastpath: api::FastPathUsage::default(),
             fragments: api::FragmentCacheUsage::default(),
             guards: api::GuardStatus::default(),

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tidegate_api::UplinkState;
 use tidegate_dataplane::engine::gateway_yields_address;
-use tidegate_dataplane::route::{RouteKey, RouteResolution, RouteSnapshot};
+use tidegate_dataplane::route::{PortId, RouteKey, RouteResolution, RouteSnapshot};
 use tidegate_gateway::wireguard::UdpEndpoints;
 use tidegate_rules::{Policy, PublicKey, WireGuardEndpoint};
 use tokio::task::JoinSet;
@@ -37,9 +38,13 @@ pub(super) async fn run_peer_endpoint_resolver(core: &NodeCore, gateway: &Gatewa
     let wireguard = gateway.tunnels.wireguard();
     let mut names: BTreeMap<(Arc<str>, u16), HostResolutionState> = BTreeMap::new();
     let mut lookups = JoinSet::new();
+    let mut original_addresses = BTreeMap::new();
     loop {
         let unresolved = wireguard.with_device(|device, _| device.endpoints_to_resolve()).unwrap_or_default();
         let policy = core.policy.active_policy().map(|it| it.policy.clone());
+        if let Some(policy) = &policy {
+            avoid_failed_uplinks(core, gateway, policy, &mut original_addresses);
+        }
         let mut previous_names = std::mem::take(&mut names);
         let mut resolved: Vec<(PublicKey, Vec<UdpEndpoints>)> = Vec::new();
         for (key, endpoint) in unresolved {
@@ -78,6 +83,56 @@ pub(super) async fn run_peer_endpoint_resolver(core: &NodeCore, gateway: &Gatewa
             }
         }
     }
+}
+
+/// Moves tunnels away from the addresses of failed uplinks, and back once those work. `original_addresses` has
+/// the local address that each moved tunnel has left.
+fn avoid_failed_uplinks(
+    core: &NodeCore,
+    gateway: &Gateway,
+    policy: &Policy,
+    original_addresses: &mut BTreeMap<PublicKey, SocketAddr>,
+) {
+    let (uplinks, routes) =
+        (core.uplinks.load(), core.kernel_mirror.subscribe_updates().borrow().snapshot.clone());
+    let has_failed = |(port, address): &&(Arc<str>, IpAddr)| {
+        let Some(index) = core.config.ports.iter().position(|it| *it.name == **port) else { return false };
+        let on_port =
+            uplinks.iter().filter(|it| *it.port == **port && it.gateway.is_ipv6() == address.is_ipv6());
+        // If providers share the interface, the address belongs to those in its subnet.
+        let best = on_port.map(|it| {
+            (
+                routes.shares_subnet(PortId(index as u8), (*address).into(), it.gateway.into()),
+                it.in_use || it.state != UplinkState::Down,
+            )
+        });
+        best.max().is_some_and(|(_, is_usable)| !is_usable)
+    };
+    let addresses = policy.groups().iter().flat_map(|group| &group.virtual_addresses);
+    let failed: Vec<_> = addresses.clone().filter(has_failed).map(|(_, address)| *address).collect();
+    let moved = std::mem::take(original_addresses);
+    if failed.is_empty() && moved.is_empty() {
+        return;
+    }
+    let select = |key, current: UdpEndpoints| {
+        let original = moved
+            .get(&key)
+            .copied()
+            .filter(|it| {
+                it.is_ipv6() == current.local.is_ipv6()
+                    && addresses.clone().any(|(_, address)| *address == it.ip())
+            })
+            .unwrap_or(current.local);
+        if !failed.contains(&original.ip()) {
+            return original;
+        }
+        original_addresses.insert(key, original);
+        match failed.contains(&current.local.ip()) {
+            true => select_wireguard_udp_endpoints(core, policy, current.remote).unwrap_or(current).local,
+            false => current.local,
+        }
+    };
+    gateway.tunnels.wireguard().with_device_mut(|device, now| device.move_local_endpoints(now, select));
 }
 
 /// Resolves a name through the system resolver, so `/etc/hosts` applies.

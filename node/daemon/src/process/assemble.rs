@@ -159,6 +159,7 @@ pub(crate) fn assemble_node(
         neighbour_resolver: dataplane.neighbour_resolver,
         port_control: dataplane.port_control,
         membership: Arc::default(),
+        uplinks: arc_swap::ArcSwap::default(),
         policy_reload_lock: tokio::sync::Mutex::default(),
         journal,
     });
@@ -331,6 +332,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(supervise::monitor_worker_load(node.clone()).boxed());
     tasks.spawn(supervise::monitor_fail_closed_guards(node.clone()).boxed());
     tasks.spawn(health::ipsec::monitor_drops(core.clone(), node.problems.clone()).boxed());
+    tasks.spawn(crate::uplinks::maintain_uplinks(core.clone(), node.problems.clone()).boxed());
     tasks.spawn(readiness::monitor_readiness(node.clone()).boxed());
     tasks.spawn(health::advertise_health(node.clone()).boxed());
     tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()).boxed());

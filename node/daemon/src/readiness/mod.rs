@@ -211,7 +211,7 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
             uplink_ports: node.redundancy.readiness_comparison().uplink_ports.clone(),
             groups: groups.iter().map(|(id, it)| (id.0, it.ranking)).collect(),
         }),
-        ..routes::route_report(&update.forwarding_state, &node.core.config.ports)
+        ..routes::route_report(&update.forwarding_state, &node.core.config.ports, &node.core.uplinks.load())
     }
 }
 

@@ -2,15 +2,24 @@
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
-use tidegate_api::{NodeReadiness, PortReadiness, UplinkRoute, ZoneRoute};
+use tidegate_api::{NodeReadiness, PortReadiness, UplinkRoute, UplinkState, UplinkStatus, ZoneRoute};
 use tidegate_config::PortConfig;
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::route::{NextHop, Route, RouteDetails};
+use tidegate_dataplane::route::{NextHop, Route};
 use tidegate_health::routes::MAX_COMPARED_ROUTES;
 use tidegate_netlink::ForwardingState;
 
-/// Returns a report that contains only the routes and the names and zones of the interfaces.
-pub(super) fn route_report(forwarding: &ForwardingState, ports: &[PortConfig]) -> NodeReadiness {
+/// Returns a report that contains only the routes and the names and zones of the interfaces. The
+/// default route of an uplink that is down counts as missing.
+pub(super) fn route_report(
+    forwarding: &ForwardingState,
+    ports: &[PortConfig],
+    uplinks: &[UplinkStatus],
+) -> NodeReadiness {
+    let state_of = |port: &str, gateway: Option<Addr>| {
+        let uplink = uplinks.iter().find(|it| it.port == port && gateway == Some(it.gateway.into()));
+        uplink.map_or(UplinkState::Up, |it| it.state.clone())
+    };
     let usable_port = |hop: &NextHop| {
         let is_up: bool = forwarding.port_infos.iter().any(|info| Some(info.id) == hop.port && info.up);
         ports.get(usize::from(hop.port?.0)).filter(|_| is_up)
@@ -22,10 +31,15 @@ pub(super) fn route_report(forwarding: &ForwardingState, ports: &[PortConfig]) -
     let mut gateways: BTreeMap<(IpNet, &str), BTreeSet<Option<Addr>>> = BTreeMap::new();
     for prefix in [IpNet::from(Ipv4Net::default()), IpNet::from(Ipv6Net::default())] {
         if let Some(Route::Via(hops)) = forwarding.routes.main_table.get(&prefix) {
-            default_routes.extend(hops.iter().filter_map(|hop| zone_route(&prefix, hop)));
+            let is_up = |hop: &&NextHop| {
+                usable_port(hop).is_some_and(|it| state_of(&it.name, hop.gateway) == UplinkState::Up)
+            };
+            default_routes.extend(hops.iter().filter(is_up).filter_map(|hop| zone_route(&prefix, hop)));
         }
-        for hop in offered_next_hops(forwarding, prefix) {
-            if let Some(port) = usable_port(&hop) {
+        for hop in forwarding.routes.offered_next_hops(prefix) {
+            if let Some(port) =
+                usable_port(&hop).filter(|it| state_of(&it.name, hop.gateway) != UplinkState::Down)
+            {
                 gateways.entry((prefix, port.name.as_str())).or_default().insert(hop.gateway);
             }
         }
@@ -35,7 +49,7 @@ pub(super) fn route_report(forwarding: &ForwardingState, ports: &[PortConfig]) -
     if !omits_specific_routes {
         for prefix in forwarding.routes.main_table.prefixes().iter().filter(|prefix| prefix.prefix_len() > 0)
         {
-            let hops: Vec<NextHop> = offered_next_hops(forwarding, *prefix);
+            let hops: Vec<NextHop> = forwarding.routes.offered_next_hops(*prefix);
             specific_routes.extend(
                 hops.iter().filter(|hop| hop.gateway.is_some()).filter_map(|hop| zone_route(prefix, hop)),
             );
@@ -57,32 +71,16 @@ pub(super) fn route_report(forwarding: &ForwardingState, ports: &[PortConfig]) -
                 prefix: prefix.to_string(),
                 port: port.to_owned(),
                 gateway_count: gateways.len(),
+                unprobed_count: gateways
+                    .iter()
+                    .filter(|it| state_of(port, **it) == UplinkState::Unknown)
+                    .count(),
             })
             .collect(),
         specific_routes: specific_routes.into_iter().collect(),
         omits_specific_routes,
         ..NodeReadiness::default()
     }
-}
-
-/// Returns the next hops of the main table's routes for exactly this prefix, at any metric. A best route that
-/// rejects packets hides the routes behind it.
-fn offered_next_hops(forwarding: &ForwardingState, prefix: IpNet) -> Vec<NextHop> {
-    let best_routes: Vec<(Ipv6Net, &Route)> = match forwarding.routes.main_table.get(&prefix) {
-        Some(Route::BySource(routes)) => routes.iter().map(|(source, route)| (*source, route)).collect(),
-        Some(route) => vec![(Ipv6Net::default(), route)],
-        None => Vec::new(),
-    };
-    let details: &[RouteDetails] = forwarding.routes.main_table.details(&prefix);
-    let mut hops: Vec<NextHop> = Vec::new();
-    for (source, route) in best_routes {
-        let Route::Via(best_hops) = route else { continue };
-        hops.extend(best_hops);
-        for entry in details.iter().filter(|entry| entry.source_prefix.unwrap_or_default() == source) {
-            hops.extend(entry.backups.iter().map(|backup| backup.hop));
-        }
-    }
-    hops
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@ use std::net::IpAddr;
 use tidegate_api::ReadinessIssue;
 use tidegate_config::{InterfaceSelector, PartialChecksumsConfig};
 use tidegate_dataplane::addr::Mac;
+use tidegate_dataplane::route::RouteDetails;
 use tidegate_dataplane::route::{BackupHop, PortId, PortInfo};
 use tidegate_health::routes::{SpecificRouteHistory, missing_default_routes};
 
@@ -49,7 +50,7 @@ fn report(change: impl FnOnce(&mut ForwardingState)) -> NodeReadiness {
         });
     }
     change(&mut forwarding);
-    route_report(&forwarding, &ports)
+    route_report(&forwarding, &ports, &[])
 }
 
 /// Returns the report of a node with a default route through each interface. The first route is the best.

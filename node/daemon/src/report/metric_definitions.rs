@@ -199,6 +199,12 @@ metrics_by_topic! {
         wireguard_handshakes_total(kind);
     }
     "interfaces" {
+        /// 1 if the uplink is up, and 0 if it is down. There is no series while its state is unknown.
+        uplink_up(uplink, family);
+        /// Median round-trip time of the uplink's probes.
+        uplink_latency_seconds(uplink, family);
+        /// Share of the uplink's probes that were lost.
+        uplink_loss_ratio(uplink, family);
         /// 1 if the interface is up and able to carry traffic.
         port_up(port);
         /// Times the daemon started or restarted packet processing on the interface.

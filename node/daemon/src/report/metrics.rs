@@ -99,6 +99,16 @@ fn set_node_metrics(node: &Node, status: &tidegate_api::Status) {
     for condition in &status.conditions {
         set_metric("condition", &[("code", &condition.code), ("severity", &condition.severity)], 1.0);
     }
+    for uplink in status.uplinks.iter().filter(|it| it.state != tidegate_api::UplinkState::Unknown) {
+        let labels = [("uplink", &*uplink.name), ("family", &uplink.family)];
+        set_metric("uplink_up", &labels, f64::from(uplink.state == tidegate_api::UplinkState::Up));
+        if let Some(ms) = uplink.latency_ms {
+            set_metric("uplink_latency_seconds", &labels, ms / 1_000.0);
+        }
+        if let Some(percent) = uplink.loss_percent {
+            set_metric("uplink_loss_ratio", &labels, f64::from(percent) / 100.0);
+        }
+    }
     if let Some(failover) = &status.redundancy {
         set_metric("failover_ready", &[], f64::from(u8::from(failover.is_redundant)));
     }

@@ -198,6 +198,7 @@ impl Node {
             table: session_table_usage(metrics),
             ageing: self.ageing.status(),
             limit_episodes,
+            uplinks: self.core.uplinks.load().to_vec(),
             fragments: fragment_cache_usage(metrics),
             fastpath: fastpath_usage(metrics, &ports),
             degraded_reasons: messages(false),

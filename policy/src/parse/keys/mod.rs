@@ -30,6 +30,7 @@ crate::table_keys! {
         "limits": Table(&LIMITS_KEYS), Optional, format 1;
         "limit": List(&Table(&NAMED_LIMIT_KEYS)), Optional, format 7;
         "group": List(&Table(&GROUP_KEYS)), Optional, format 1;
+        "uplink": List(&Table(&UPLINK_KEYS)), Optional, format 8;
         "nat_pool": List(&Table(&NAT_POOL_KEYS)), Optional, format 3;
         "source_nat": List(&Table(&SOURCE_NAT_KEYS)), Optional, format 3;
         "destination_nat": List(&Table(&DESTINATION_NAT_KEYS)), Optional, format 3;

@@ -1,4 +1,4 @@
-//! The policy keys for redundancy groups.
+//! The policy keys for redundancy groups and uplinks.
 
 use crate::keys::ValueType::*;
 
@@ -46,5 +46,27 @@ crate::table_keys! {
         "neighbour": Text("address"), Optional, format 1;
         /// A route for exactly this prefix must exist, and its egress interface must have carrier.
         "route": Text("prefix"), Optional, format 1;
+    }
+
+    /// An uplink is a provider that every node [probes and routes through](../operating/two-uplinks.md). A
+    /// policy can have up to 16 uplinks.
+    pub(crate) const UPLINK_KEYS {
+        /// Name of the uplink.
+        "name": Text("name"), Required, format 8;
+        /// The `[[port]]` that leads to the provider.
+        "interface": Text("port name"), Required, format 8;
+        /// The provider's router.
+        "gateway": Texts("up to one IPv4 and one IPv6 address"), Required, format 8;
+        /// Hosts to ping through the uplink. In an address family without targets, the gateway only has to
+        /// answer ARP or neighbour discovery.
+        "targets": Texts("up to 8 addresses"), Optional, format 8;
+        /// The working uplinks with the lowest number carry new flows.
+        "priority": Integer(0, 255), Literal("1"), format 8;
+        /// Share of the new flows among uplinks with the same priority.
+        "weight": Integer(1, 255), Literal("1"), format 8;
+        /// Time for which a failed uplink must work again before it returns.
+        "hold_s": Integer(0, 3600), Literal("10"), format 8;
+        /// Comment on the uplink.
+        "description": Text("text"), Optional, format 8;
     }
 }

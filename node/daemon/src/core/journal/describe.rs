@@ -86,6 +86,9 @@ impl From<JournalEvent> for EventInfo {
             JournalEvent::NodeDown { node } => {
                 EventInfo { peer_id: Some(node), ..new_event(EventKind::Node, "down", "{peer} is down") }
             }
+            JournalEvent::UplinkChanged { event_type, text, cause } => {
+                with_cause(cause, new_event(EventKind::Uplink, &event_type, text))
+            }
             JournalEvent::InSync => new_event(EventKind::Node, "in_sync", "is in sync"),
             JournalEvent::Partitioned => with_cause(
                 "the node was on the minority side of a partition",

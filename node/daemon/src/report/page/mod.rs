@@ -5,10 +5,12 @@
 //! |---|---|
 //! | `diagram` | The diagram of redundancy groups and members |
 //! | `load_charts`, `chart` | Chart selection and drawing |
+//! | `links` | Uplinks and interfaces |
 //! | `privacy` | Redaction of names and addresses |
 
 mod chart;
 mod diagram;
+mod links;
 mod load_charts;
 mod privacy;
 
@@ -36,6 +38,7 @@ const EVENTS_SHOWN: usize = 15;
 struct ReportPageData<'a> {
     status: Status,
     groups: GroupList,
+    ports: tidegate_api::PortList,
     occupancy: ClusterOccupancy,
     /// The last successful drill that this node coordinated.
     last_passed_drill: Option<PassedDrill>,
@@ -73,6 +76,7 @@ async fn collect_page_data<'a>(
             &node.redundancy,
             node.replication.cluster_view().as_deref(),
         ),
+        ports: node.port_list(&tidegate_workers::dataplane::DataplaneMetrics::default()),
         occupancy: node.ageing.occupancy_report(),
         last_passed_drill: node.drills.report_store.last_passed(),
         node_loads,
@@ -115,13 +119,14 @@ fn render_page_html(data: &ReportPageData<'_>) -> String {
          <meta http-equiv=\"refresh\" content=\"10\">\n\
          <title>{name}</title>\n<style>{PAGE_CSS}</style>\n</head>\n<body>\n\
          <header><h1>{name}</h1><p class=\"muted small\">reported by {}, {}</p></header>\n{}\
-         <div class=\"halves\"><section>\n{}</section><section>\n{}{}</section></div>\n{}{}</body>\n</html>\n",
+         <div class=\"halves\"><section>\n{}</section><section>\n{}{}</section></div>\n{}{}{}</body>\n</html>\n",
         escape_for_html(&status.node),
         render_time(&rfc3339_from_unix_s(data.window.now_unix_s)),
         render_health_banner(status),
         diagram::render_diagram(status, &data.groups.groups, &data.occupancy),
         render_policy(status),
         render_failover_history(data),
+        links::render_links(status, &data.ports.ports),
         load_charts::render_load_charts(data.node_loads, &data.window),
         render_events(&data.events),
     )

@@ -8,11 +8,12 @@ use tidegate_api::{EventInfo, EventKind};
 
 /// Removes user names and host addresses from an event.
 pub(super) fn redact_event(event: EventInfo) -> EventInfo {
-    use EventKind::{Ageing, Drill, Gateway, Group, Journal, Member, Node, Policy, Session};
+    use EventKind::{Ageing, Drill, Gateway, Group, Journal, Member, Node, Policy, Session, Uplink};
     let (text, cause) = match (&event.kind, event.event_type.as_str()) {
         (Group, "taken" | "let_go")
         | (Node, "started" | "ending" | "cut_off")
         | (Ageing, "aggressive" | "normal")
+        | (Uplink, "up" | "down" | "unknown" | "route_lost" | "route_restored")
         | (Journal, "left_out") => (event.text, event.cause),
         (Group, "monitor_failed" | "monitor_well" | "failover_asked" | "switchover_asked")
         | (Node, "alive" | "down" | "in_sync" | "paused" | "drained" | "undrained")

@@ -36,7 +36,7 @@ impl NodePorts {
 }
 
 /// Checks the interfaces and addresses of the policy's redundancy groups against all nodes, and returns
-/// warnings. Checks nothing if no group uses an interface.
+/// warnings. Checks nothing if no group or uplink uses an interface.
 ///
 /// # Errors
 /// Fails if all nodes respond and a group uses an interface that none of them has, unless `is_forced` is set
@@ -68,7 +68,7 @@ pub(super) async fn check_node_interfaces(
     match diagnostics.iter().any(|it| it.severity == Severity::Error) {
         false => Ok(diagnostics),
         true => Err(ApiError::refused(format!(
-            "{file}: a redundancy group uses an interface that is not configured as a [[port]] on any node; \
+            "{file}: the policy uses an interface that is not configured as a [[port]] on any node; \
              nothing was changed\n  \
              help: correct the name, or pass `--yes` if you will add the [[port]] later"
         ))
@@ -138,8 +138,7 @@ fn check_port_references(
             .iter()
             .filter_map(|it| Some(format!("{} ({})", it.node, it.port_names_and_addresses.as_ref().err()?)));
         let names = reasons.collect::<Vec<_>>().join(", ");
-        let message =
-            format!("cannot check that the redundancy groups' interfaces exist on these nodes: {names}");
+        let message = format!("cannot check that the policy's interfaces exist on these nodes: {names}");
         diagnostics.push(warning_at(file, first.line_and_column, message));
     }
     let mut reported: Vec<&str> = Vec::new();
@@ -279,7 +278,7 @@ mod tests {
         assert_eq!(
             rendered_diagnostics(&typo, &unanswered),
             [
-                "p:4:10: warning: cannot check that the redundancy groups' interfaces exist on these nodes: \
+                "p:4:10: warning: cannot check that the policy's interfaces exist on these nodes: \
                  b (no answer)",
                 "p:4:10: warning: there is no [[port]] named `outsde` on a; did you mean `outside`?"
             ]

@@ -1,0 +1,141 @@
+//! Probes the policy's uplinks, maintains their default routes, and reports their state
+//! (`docs/internals/health.md#uplinks`).
+
+mod echo;
+mod lost_routes;
+mod probe;
+
+use crate::core::NodeCore;
+use crate::core::journal::JournalEvent;
+use crate::core::problems::ProblemRegistry;
+use futures::future::join_all;
+use lost_routes::LostRouteDetector;
+use probe::UplinkProbe;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tidegate_api::{UplinkState, UplinkStatus};
+use tidegate_health::condition::Condition;
+use tidegate_health::uplink::{TICK_MS, is_selected};
+use tidegate_netlink::ForwardingState;
+use tidegate_rules::Uplink;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+fn family_name(is_v6: bool) -> &'static str {
+    if is_v6 { "IPv6" } else { "IPv4" }
+}
+
+/// Never returns.
+pub(crate) async fn maintain_uplinks(core: Arc<NodeCore>, problems: Arc<ProblemRegistry>) {
+    let (mut uplinks, mut lost_routes) = (Uplinks::default(), LostRouteDetector::default());
+    loop {
+        let next_tick = Instant::now() + Duration::from_millis(TICK_MS);
+        // Until the node has a policy, the routes of the previous run stay.
+        if let Some(active) = core.policy.active_policy().filter(|_| core.kernel_mirror.status().in_sync) {
+            let kernel = core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
+            uplinks.follow_policy(&active.policy_file.uplinks, &core, &kernel);
+            uplinks.probes.iter_mut().for_each(|probe| probe.tick(&core, &kernel));
+            problems.replace(Condition::UplinkRoutes, &uplinks.update_routes(&core, &kernel).await);
+            uplinks.publish(&core, &problems);
+            problems.replace(Condition::DefaultRouteLost, &lost_routes.tick(&core, &kernel));
+        }
+        drop(
+            timeout_at(next_tick, join_all(uplinks.probes.iter_mut().map(UplinkProbe::receive_replies)))
+                .await,
+        );
+        sleep_until(next_tick).await;
+    }
+}
+
+#[derive(Default)]
+struct Uplinks {
+    /// In the order of the policy.
+    probes: Vec<UplinkProbe>,
+    /// The state in each uplink's last event, by its label.
+    announced_states: BTreeMap<String, UplinkState>,
+}
+
+impl Uplinks {
+    /// An uplink keeps its history for as long as its next hop stays the same.
+    fn follow_policy(&mut self, declared: &[Uplink], core: &NodeCore, kernel: &ForwardingState) {
+        let mut earlier = std::mem::take(&mut self.probes);
+        for uplink in declared {
+            let is_same = |it: &mut UplinkProbe| {
+                it.settings.port == uplink.port && it.settings.gateway == uplink.gateway
+            };
+            let mut probe = earlier
+                .extract_if(.., is_same)
+                .next()
+                .unwrap_or_else(|| UplinkProbe::new(uplink.clone(), core, kernel));
+            probe.settings.clone_from(uplink);
+            self.probes.push(probe);
+        }
+    }
+
+    fn family(&self, is_v6: bool) -> impl Iterator<Item = &UplinkProbe> {
+        self.probes.iter().filter(move |it| it.settings.gateway.is_ipv6() == is_v6)
+    }
+
+    fn is_selected(&self, probe: &UplinkProbe) -> bool {
+        let family = self.family(probe.settings.gateway.is_ipv6());
+        is_selected(probe.health_and_priority(), family.map(UplinkProbe::health_and_priority))
+    }
+
+    /// Returns the problems that do not concern a single uplink.
+    async fn update_routes(&mut self, core: &NodeCore, kernel: &ForwardingState) -> Vec<String> {
+        let route = |probe: &UplinkProbe| {
+            let index =
+                self.family(probe.settings.gateway.is_ipv6()).position(|it| it.settings == probe.settings)?;
+            probe.route(index as u32, self.is_selected(probe), core, kernel)
+        };
+        let routes: Vec<_> = self.probes.iter().map(route).collect();
+        let installable: Vec<_> = routes.iter().flatten().copied().collect();
+        let errors = kernel.uplink_routes.update_to(&installable).await;
+        let error_of =
+            |hop| errors.iter().find(|(failed, _)| *failed == hop).map(|(_, error)| error.to_string());
+        for (probe, route) in self.probes.iter_mut().zip(routes) {
+            probe.route_error = route.and_then(|it| error_of(Some(it.hop)));
+        }
+        let overrides = [(false, "ip"), (true, "ip -6")].into_iter().filter_map(|(is_v6, command)| {
+            let metric = self.family(is_v6).next().and(kernel.uplink_routes.overriding_metric(is_v6))?;
+            Some(format!(
+                "another {} default route overrides the policy's uplinks; run `{command} route del default \
+                 metric {metric}`, and remove the route from the network configuration",
+                family_name(is_v6)
+            ))
+        });
+        overrides
+            .chain(error_of(None).map(|error| format!("cannot update the uplinks' routes: {error}")))
+            .collect()
+    }
+
+    /// Updates the status and the conditions, and records an event for each change.
+    fn publish(&mut self, core: &NodeCore, problems: &ProblemRegistry) {
+        let statuses: Vec<_> = self.probes.iter().map(|it| it.status(self.is_selected(it))).collect();
+        let label = |it: &UplinkStatus| format!("uplink {} ({})", it.name, it.family);
+        self.announced_states.retain(|known, _| statuses.iter().any(|it| label(it) == *known));
+        let (mut with_backup, mut without_backup) = (Vec::new(), Vec::new());
+        for (_, status) in self.probes.iter().zip(&statuses).filter(|(probe, _)| probe.has_result()) {
+            let text = format!("{} is {}", label(status), status.state);
+            let cause = status.reason.clone().unwrap_or_default();
+            if status.state == UplinkState::Down {
+                let has_backup =
+                    statuses.iter().any(|it| it.family == status.family && it.state != UplinkState::Down);
+                if has_backup { &mut with_backup } else { &mut without_backup }
+                    .push(format!("{text}: {cause}"));
+            }
+            if self.announced_states.insert(label(status), status.state.clone()).as_ref()
+                != Some(&status.state)
+            {
+                core.journal.record(JournalEvent::UplinkChanged {
+                    event_type: status.state.to_string(),
+                    text,
+                    cause,
+                });
+            }
+        }
+        problems.replace(Condition::UplinkDown, &with_backup);
+        problems.replace(Condition::AllUplinksDown, &without_backup);
+        core.uplinks.store(Arc::new(statuses));
+    }
+}

@@ -1,0 +1,200 @@
+//! Decides from probe results whether an uplink works, and selects the uplinks for new flows.
+//!
+//! Time is counted in ticks that the daemon has run, so that a stalled node does not blame its providers.
+
+use std::collections::VecDeque;
+
+pub const TICK_MS: u64 = 250;
+const TICKS_PER_S: u32 = 4;
+/// An uplink is down after this many ticks without an answer. Ten rounds of probes fit into this time.
+const SILENT_TICKS_MAX: u32 = 14;
+/// Latency and loss cover this many rounds.
+const ROUNDS_KEPT: usize = 60;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UplinkHealth {
+    Up,
+    /// The node cannot probe, or has no result yet. The uplink is used as if it were up.
+    Unknown,
+    /// The uplink has failed, and answers again. It returns after its hold time.
+    Recovering,
+    Silent,
+    /// The interface is down, or the kernel has refused the route.
+    Unusable,
+}
+
+impl UplinkHealth {
+    pub fn is_down(self) -> bool {
+        self.rank() > 0
+    }
+
+    fn rank(self) -> u8 {
+        match self {
+            Self::Up | Self::Unknown => 0,
+            Self::Recovering => 1,
+            Self::Silent => 2,
+            Self::Unusable => 3,
+        }
+    }
+}
+
+/// Returns true if `uplink` should carry new flows. `all` has the health and priority of each uplink in its address
+/// family. If all are silent, the priorities decide, because the targets may be at fault.
+pub fn is_selected(uplink: (UplinkHealth, u8), mut all: impl Iterator<Item = (UplinkHealth, u8)>) -> bool {
+    let order = |(health, priority): (UplinkHealth, u8)| (health.rank(), priority);
+    uplink.0 != UplinkHealth::Unusable && all.all(|other| order(uplink) <= order(other))
+}
+
+/// One probe to each target.
+struct Round {
+    sequence: u16,
+    sent_at_us: u64,
+    /// One bit for each target.
+    answered_targets: u8,
+    first_rtt_us: Option<u64>,
+}
+
+/// The probe history of one uplink in one address family.
+pub struct UplinkMonitor {
+    health: UplinkHealth,
+    silent_ticks: u32,
+    recovering_ticks: u32,
+    ticks_since_round: u32,
+    rounds: VecDeque<Round>,
+}
+
+impl UplinkMonitor {
+    pub fn new(health: UplinkHealth) -> UplinkMonitor {
+        UplinkMonitor {
+            health,
+            silent_ticks: 0,
+            recovering_ticks: 0,
+            ticks_since_round: TICKS_PER_S,
+            rounds: VecDeque::new(),
+        }
+    }
+
+    pub fn health(&self) -> UplinkHealth {
+        self.health
+    }
+
+    /// Advances by one tick in which the uplink can be probed. Returns a sequence number if a round is due: once
+    /// per second, and at every tick while an answer is overdue.
+    pub fn tick(&mut self, now_us: u64) -> Option<u16> {
+        self.silent_ticks = self.silent_ticks.saturating_add(1);
+        self.ticks_since_round += 1;
+        if self.silent_ticks >= SILENT_TICKS_MAX || self.health == UplinkHealth::Unusable {
+            self.health = UplinkHealth::Silent;
+        }
+        self.recovering_ticks =
+            if self.health == UplinkHealth::Recovering { self.recovering_ticks + 1 } else { 0 };
+        if self.ticks_since_round < TICKS_PER_S
+            && !(TICKS_PER_S..SILENT_TICKS_MAX).contains(&self.silent_ticks)
+        {
+            return None;
+        }
+        self.ticks_since_round = 0;
+        let sequence = self.rounds.front().map_or(0, |round| round.sequence.wrapping_add(1));
+        self.rounds.push_front(Round {
+            sequence,
+            sent_at_us: now_us,
+            answered_targets: 0,
+            first_rtt_us: None,
+        });
+        self.rounds.truncate(ROUNDS_KEPT);
+        Some(sequence)
+    }
+
+    /// Records an echo reply. A late reply counts too, because a congested uplink still works.
+    pub fn record_reply(&mut self, sequence: u16, target: usize, hold_s: u32, now_us: u64) {
+        let Some(round) = self.rounds.iter_mut().find(|round| round.sequence == sequence) else { return };
+        round.answered_targets |= 1 << target;
+        round.first_rtt_us.get_or_insert(now_us.saturating_sub(round.sent_at_us));
+        self.record_answer(hold_s);
+    }
+
+    /// Records that the uplink works at this moment.
+    pub fn record_answer(&mut self, hold_s: u32) {
+        self.silent_ticks = 0;
+        let must_wait = self.health.is_down() && self.recovering_ticks < hold_s * TICKS_PER_S;
+        self.health = if must_wait { UplinkHealth::Recovering } else { UplinkHealth::Up };
+    }
+
+    /// Returns the median round-trip time, unless the uplink is silent.
+    pub fn latency_us(&self) -> Option<u64> {
+        let mut times: Vec<_> = self.rounds.iter().filter_map(|round| round.first_rtt_us).collect();
+        times.sort_unstable();
+        times.get(times.len() / 2).copied().filter(|_| self.health != UplinkHealth::Silent)
+    }
+
+    /// Returns the loss of the most reliable target, apart from rounds that may still be answered.
+    pub fn loss_percent(&self, now_us: u64) -> Option<u8> {
+        let finished =
+            self.rounds.iter().filter(|it| it.first_rtt_us.is_some() || now_us > it.sent_at_us + 2_000_000);
+        let lost = |target| finished.clone().filter(|it| it.answered_targets >> target & 1 == 0).count();
+        let fewest_lost = (0..u8::BITS).map(lost).min()?;
+        (100 * fewest_lost).checked_div(finished.count()).map(|percent| percent as u8)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::UplinkHealth::*;
+    use super::*;
+
+    /// Runs the monitor, and returns its health after each tick. Only the second target ever answers.
+    fn run(
+        monitor: &mut UplinkMonitor,
+        seconds: u32,
+        mut answers: impl FnMut() -> bool,
+    ) -> Vec<UplinkHealth> {
+        let step = |_| {
+            if let Some(sequence) = monitor.tick(0).filter(|_| answers()) {
+                monitor.record_reply(sequence, 1, 10, 700);
+            }
+            monitor.health()
+        };
+        (0..seconds * TICKS_PER_S).map(step).collect()
+    }
+
+    #[test]
+    fn fails_quickly_and_returns_after_the_hold_time() {
+        let mut monitor = UplinkMonitor::new(Unknown);
+        run(&mut monitor, 5, || true);
+        assert_eq!(
+            (monitor.health(), monitor.latency_us(), monitor.loss_percent(u64::MAX)),
+            (Up, Some(700), Some(0))
+        );
+        for _ in 0..2 {
+            assert_eq!(run(&mut monitor, 4, || false).pop(), Some(Silent));
+            assert_eq!(run(&mut monitor, 9, || true).pop(), Some(Recovering));
+        }
+        assert_eq!(run(&mut monitor, 3, || true).pop(), Some(Up));
+    }
+
+    #[test]
+    fn a_day_with_ten_percent_loss_each_way_changes_nothing() {
+        let (mut monitor, mut random) = (UplinkMonitor::new(Up), 95_u64);
+        let states = run(&mut monitor, 86_400, || {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (random >> 33) % 100 >= 19
+        });
+        assert!(states.iter().all(|it| *it == Up));
+        assert!((5..40).contains(&monitor.loss_percent(u64::MAX).unwrap()));
+    }
+
+    #[test]
+    fn health_comes_before_priority() {
+        for (uplinks, expected) in [
+            ([(Up, 1), (Up, 1)], [true, true]),
+            ([(Unknown, 1), (Up, 2)], [true, false]),
+            ([(Recovering, 1), (Up, 2)], [false, true]),
+            ([(Silent, 1), (Recovering, 2)], [false, true]),
+            ([(Silent, 1), (Silent, 2)], [true, false]),
+            ([(Unusable, 1), (Silent, 2)], [false, true]),
+            ([(Unusable, 1), (Unusable, 2)], [false, false]),
+        ] {
+            assert_eq!(uplinks.map(|it| is_selected(it, uplinks.into_iter())), expected, "{uplinks:?}");
+        }
+    }
+}

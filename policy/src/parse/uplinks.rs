@@ -1,0 +1,97 @@
+//! Parses `[[uplink]]`.
+
+use crate::location::quote_for_message;
+use crate::parse::keys::UPLINK_KEYS;
+use crate::parse::objects::{IndexByName, open_named_tables};
+use crate::reader::TomlSection;
+use crate::report::DiagnosticCollector;
+use std::net::IpAddr;
+use tidegate_rules::{UPLINKS_MAX, Uplink};
+
+const TARGETS_MAX: usize = 8;
+
+/// Returns one uplink for each gateway, in file order.
+pub(crate) fn parse_uplinks(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<Uplink> {
+    let mut uplinks: Vec<Uplink> = Vec::new();
+    for (section, name) in
+        open_named_tables(root, "uplink", UPLINK_KEYS, UPLINKS_MAX, &mut IndexByName::new(), r)
+    {
+        section.description(r);
+        section.require("interface", "add interface = \"...\", the name of a [[port]]", r);
+        section.require("gateway", "add gateway = \"192.0.2.254\", the provider's router", r);
+        let port = section.string_with_offset("interface", r).map_or("", |(_, port)| port);
+        let gateways = parse_hosts(&section, "gateway", r);
+        let targets = parse_targets(&section, &gateways, r);
+        let priority = section.integer("priority", r).unwrap_or(1) as u8;
+        let weight = section.integer("weight", r).unwrap_or(1) as u8;
+        let hold_s = section.integer("hold_s", r).unwrap_or(10);
+        for (index, &(at, gateway)) in gateways.iter().enumerate() {
+            let is_same_family = |address: &IpAddr| address.is_ipv6() == gateway.is_ipv6();
+            if gateways[..index].iter().any(|(_, earlier)| is_same_family(earlier)) {
+                let message = format!("{} has two gateways in one address family", section.diagnostic_label);
+                r.error(at, message, format!("give {gateway} an [[uplink]] of its own"));
+                break;
+            }
+            if let Some(other) = uplinks.iter().find(|it| (&*it.port, it.gateway) == (port, gateway)) {
+                let message =
+                    format!("uplink `{}` already uses the gateway {gateway} on this interface", other.name);
+                r.error(at, message, "correct `interface` or `gateway`".to_owned());
+            }
+            uplinks.push(Uplink {
+                name: name.clone().unwrap_or_default(),
+                port: port.into(),
+                gateway,
+                targets: targets.iter().copied().filter(is_same_family).collect(),
+                priority,
+                weight,
+                hold_s,
+            });
+        }
+    }
+    uplinks
+}
+
+fn parse_targets(
+    section: &TomlSection<'_>,
+    gateways: &[(usize, IpAddr)],
+    r: &mut DiagnosticCollector<'_>,
+) -> Vec<IpAddr> {
+    let (targets, label) = (parse_hosts(section, "targets", r), &section.diagnostic_label);
+    if let Some((at, _)) = targets.get(TARGETS_MAX) {
+        r.error(
+            *at,
+            format!("{label} has more than {TARGETS_MAX} targets"),
+            "remove some targets".to_owned(),
+        );
+    }
+    for (at, target) in targets.iter().take(TARGETS_MAX).filter(|_| !gateways.is_empty()) {
+        if gateways.iter().all(|(_, gateway)| gateway.is_ipv6() != target.is_ipv6()) {
+            let message = format!("{label} has no gateway in the address family of the target {target}");
+            r.error(*at, message, "add such an address to `gateway`, or remove the target".to_owned());
+        }
+    }
+    targets.into_iter().map(|(_, target)| target).collect()
+}
+
+/// Reads unicast addresses, each with its byte offset.
+fn parse_hosts(
+    section: &TomlSection<'_>,
+    key: &str,
+    r: &mut DiagnosticCollector<'_>,
+) -> Vec<(usize, IpAddr)> {
+    let is_host = |it: &IpAddr| {
+        !(it.is_unspecified() || it.is_loopback() || it.is_multicast() || *it == IpAddr::from([255; 4]))
+    };
+    let mut hosts = Vec::new();
+    for (at, text) in section.strings(key, r).unwrap_or_default() {
+        match text.parse().ok().map(|it: IpAddr| it.to_canonical()).filter(is_host) {
+            Some(address) => hosts.push((at, address)),
+            None => r.error(
+                at,
+                format!("{} in `{key}` is not the IP address of a host", quote_for_message(text)),
+                "write an address without a prefix length, such as \"192.0.2.254\" or \"fe80::1\"".to_owned(),
+            ),
+        }
+    }
+    hosts
+}

@@ -1,0 +1,33 @@
+//! Tests for `[[uplink]]`.
+
+use super::gateway::errors;
+use crate::check;
+
+const UPLINK: &str = r#"[[uplink]]
+name = "fibre"
+interface = "wan1"
+gateway = ["192.0.2.254", "fe80::1"]
+targets = ["2001:db8::1", "198.51.100.1"]
+"#;
+
+#[test]
+fn each_family_gets_its_targets_at_format_8() {
+    let file = check(UPLINK, "p").parsed_policy.unwrap();
+    let uplinks: Vec<_> = file.uplinks.iter().map(|it| format!("{} {:?}", it.gateway, it.targets)).collect();
+    assert_eq!(uplinks, ["192.0.2.254 [198.51.100.1]", "fe80::1 [2001:db8::1]"]);
+    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 8);
+    assert_eq!(crate::interface_references(UPLINK)[0].interface_name, "wan1");
+}
+
+#[test]
+fn unusable_uplinks_are_refused() {
+    for (text, expected) in [
+        (UPLINK.replace("fe80::1", "192.0.2.253"), "two gateways"),
+        (UPLINK.replace(", \"fe80::1\"", ""), "no gateway in the address family"),
+        (UPLINK.replace("198.51.100.1", "example.net"), "not the IP address"),
+        (UPLINK.replace("192.0.2.254", "0.0.0.0"), "not the IP address"),
+        (UPLINK.replace("fibre", "cable") + UPLINK, "`cable` already uses"),
+    ] {
+        assert!(errors(&text).concat().contains(expected), "{text}");
+    }
+}
