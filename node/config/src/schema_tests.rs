@@ -29,7 +29,7 @@ gateway = { group = 1, certificate = "-----BEGIN CERTIFICATE-----\nMIIB\n-----EN
 auth_group = [{ name = "a", pool = "100.64.0.0/16", targets = "any", dns = "10.0.0.53" }]
 user = [{ name = "a", group = "a", password = "hidden:1a2b3c4d" }]
 radius = [{ server = "10.0.0.5" }]
-zone = [{ name = "a", services = [{ service = "ssh" }] }, { name = "tunnel" }]
+zone = [{ name = "a", services = [{ service = "ssh", source = "any" }] }, { name = "tunnel" }]
 address_set = [{ name = "a", prefixes = "10.0.0.0/8" }]
 address_list = [{ name = "b" }]
 application = [{ name = "a", term = [{ protocol = "tcp" }] }, { name = "b", protocol = "icmp" }]

@@ -33,7 +33,7 @@ crate::table_keys! {
         /// or the IP protocol `ospf`, `pim` or `vrrp`.
         "service": Text("service name"), Required, format 4;
         /// Clients that may use the service.
-        "source": Texts(r#"address sets, prefixes, addresses or `"any"`"#), Literal(r#""any""#), format 4;
+        "source": Texts(r#"address sets, prefixes, addresses or `"any"`"#), Required, format 4;
     }
 
     /// An address set is a named list of prefixes. A policy can have up to 65535 address sets. The whole
