@@ -10,7 +10,7 @@ RUN_TESTS := CARGO_TARGET_$(shell uname -m | tr a-z A-Z)_UNKNOWN_LINUX_GNU_RUNNE
 
 BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++ make protobuf-compiler
 LAB_PACKAGES := iproute2 iputils-ping nftables ethtool iperf3 tcpdump curl openssl procps mount e2fsprogs python3 python3-venv \
-  wireguard-go wireguard-tools zbar-tools libfaketime iptables ipset
+  wireguard-go wireguard-tools zbar-tools libfaketime iptables ipset busybox dnsmasq-base
 BENCH_PACKAGES := etcd-server conntrack conntrackd keepalived openvpn openvswitch-switch
 PACKAGES := $(BUILD_PACKAGES) $(LAB_PACKAGES)
 
@@ -180,8 +180,8 @@ soak: test-all test-browser ## run all tests without reruns, then the long tests
 
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
-vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils
-vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (40 minutes)
+vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils openvpn
+vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (40 minutes)
 	$(SUDO) cluster-tests/vm/test.sh
 	$(CHECK_SELECTION) $@
 	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO_TESTS) --test lab -- fastpath:: --skip takes_no_frames

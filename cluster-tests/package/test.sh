@@ -9,7 +9,7 @@ work=${TIDEGATE_PACKAGE_TEST:-$here/../../target/package-test}
 name=tg-package-$$
 # Install the package's dependencies, the traffic tools, and the programs that a node must coexist with.
 packages=systemd,iproute2,iputils-ping,netcat-openbsd,libelf1,zlib1g,nftables
-packages+=,dbus,libpam-systemd,openssl,rsyslog-gnutls,firewalld,netbase,dnsmasq-base,systemd-resolved
+packages+=,dbus,libpam-systemd,openssl,rsyslog-gnutls,firewalld,netbase,dnsmasq-base,systemd-resolved,procps,busybox
 
 mkdir -p "$work"
 machine=$work/$name
@@ -45,7 +45,7 @@ create() { # COMMAND
   rm -rf "$machine"
   cp -a --reflink=auto "$base" "$machine"
   cp "$package" "$machine/root/tidegate.deb"
-  cp "$here"/{common,inside,beside,names,tunnel,boot}.sh "$machine/root/"
+  cp "$here"/*.sh "$machine/root/"
   : >"$machine/etc/machine-id"
   cat >"$machine/etc/systemd/system/package-test.service" <<END
 [Service]
@@ -72,6 +72,8 @@ boot() {
 create './inside.sh tidegate.deb && ./coexistence.sh tidegate.deb && ./names.sh'
 boot
 create './tunnel.sh tidegate.deb'
+boot
+create './namespace.sh tidegate.deb'
 boot
 create './boot.sh tidegate.deb'
 for _ in 1 2 3; do boot; done

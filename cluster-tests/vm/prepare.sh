@@ -30,16 +30,19 @@ prepare_qemu() {
 
 # Builds the root file system, $cache/root.img.
 prepare_root() {
-  [ ! -e "$cache/root.img" ] || return 0
+  local packages=iproute2,iputils-ping,ethtool,iperf3,tcpdump,procps,kmod,libelf1,python3
+  packages+=,nftables,ppp,pppoe,charon-systemd,strongswan-swanctl,libstrongswan-standard-plugins
+  [ "$(cat "$cache/root.packages" 2>/dev/null)" != $packages ] || return 0
   say "building the Debian root file system"
   use_suites bookworm
   rm -rf "$cache/root"
-  debootstrap --variant=minbase --include=iproute2,iputils-ping,ethtool,iperf3,tcpdump,procps,kmod,libelf1,python3 \
+  debootstrap --variant=minbase --include=$packages \
     bookworm "$cache/root" "$mirror" >"$cache/debootstrap.log" 2>&1 || { tail -5 "$cache/debootstrap.log" >&2; exit 1; }
   mkdir -p "$cache/root/payload" "$cache/root/lib/modules"
   rm -rf "$cache"/root/var/{cache/apt,lib/apt/lists}/*
   mkfs.ext4 -q -F -d "$cache/root" "$cache/root.img.new" 1G >/dev/null
   mv "$cache/root.img.new" "$cache/root.img"
+  echo $packages >"$cache/root.packages"
   rm -rf "$cache/root"
 }
 

@@ -42,6 +42,7 @@ if [ -n "${VM_FILE:-}" ]; then
   [ -e "$run/payload/${VM_FILE##*/}" ] || ln "$run/payload/vm-file" "$run/payload/${VM_FILE##*/}"
 fi
 cp "$script" "$run/payload/"
+(cd "$root" && cp -r --parents {cluster-tests,deploy}/namespaces "$run/payload/")
 # The guest runs the same Debian release as this machine, so it can use this machine's WireGuard tools.
 cp /usr/bin/wg{,-quick} "$run/payload/"
 install -m 755 "$here/first.sh" "$run/init"

@@ -35,5 +35,12 @@ VM_NICS="igb igb virtio:2,disable-legacy=on,iommu_platform=on e1000e" run latest
 VM_NICS="igb virtio:4,ctrl_guest_offloads=off virtio:4" run stock modes.sh
 VM_NICS="virtio:2 virtio:2 virtio:2 virtio:2" run stock pair.sh
 run stock wireguard.sh
+run stock namespace.sh ipsec
+run stock namespace.sh pppoe
+# These examples need nothing from the kernel that a container host lacks, and emulation would distort the shaper's latency.
+for example in dhcp openvpn; do
+  echo "=== $example"
+  PATH=$PWD/../../target/release:$PATH ../namespaces/test.sh $example || failed=1
+done
 [ $failed = 0 ] && echo "all tests passed" || echo "a test failed" >&2
 exit $failed

@@ -284,7 +284,8 @@ drop_reasons! {
     /// An IPsec policy in the kernel (`ip xfrm policy`) forbids forwarding the packet in the clear, and
     /// Tidegate does not apply IPsec.
     IpsecRequired = "ipsec_required"
-        => "Check `ip xfrm policy`. Terminate the tunnel on another host, or add a bypass policy.",
+        => "Check `ip xfrm policy`. Use a [service namespace](../operating/namespaces.md), or add a bypass \
+            policy.",
 }
 
 /// The number of drop reasons.

@@ -176,7 +176,7 @@ pub fn looks_like_address(text: &str) -> bool {
 
 /// Parses an IPv4 or IPv6 address or prefix. Reports an error for host bits, leading zeros or an IPv4-mapped
 /// IPv6 address, and a warning for the unspecified address.
-pub(super) fn parse_prefix(text: &str, at: usize, r: &mut DiagnosticCollector<'_>) -> Option<IpNet> {
+pub fn parse_prefix(text: &str, at: usize, r: &mut DiagnosticCollector<'_>) -> Option<IpNet> {
     let parsed = match text.parse::<IpAddr>() {
         Ok(address) => Some(IpNet::from(address)),
         Err(_) => text.parse::<IpNet>().ok(),

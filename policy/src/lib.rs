@@ -56,7 +56,7 @@ mod warnings;
 pub use check::{CheckReport, FILE_BYTES_MAX, check, check_at_time, check_committed_policy};
 pub use credentials::certificate_expiry_unix_s;
 pub use diagnostic::{Diagnostic, Severity};
-pub use fields::looks_like_address;
+pub use fields::{looks_like_address, parse_prefix};
 pub use parse::keys::POLICY_KEYS;
 pub use parse::objects::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_PER_POLICY_MAX, ZONES_MAX};
 pub use parse::rules::RULES_MAX;

@@ -53,6 +53,7 @@ mod metrics;
 mod missed_changes;
 mod missing_resources;
 mod multicast;
+mod namespaces;
 mod nat;
 mod next_hops;
 mod not_forwarding;

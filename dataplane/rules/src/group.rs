@@ -45,9 +45,18 @@ pub enum HealthMonitor {
     Neighbour(IpAddr),
     /// A route to exactly this prefix exists, and its egress interface has carrier.
     Route(IpNet),
+    /// The service in the namespace with this name works, or could start.
+    Service(Arc<str>),
 }
 
 impl RedundancyGroup {
+    /// Returns the names of the services that run on the group's active node.
+    pub fn services(&self) -> impl Iterator<Item = &str> {
+        self.monitors
+            .iter()
+            .filter_map(|it| if let HealthMonitor::Service(name) = it { Some(&**name) } else { None })
+    }
+
     /// Returns the priority of the named node.
     pub fn priority_of(&self, node: &str) -> u8 {
         self.priorities_by_node_name

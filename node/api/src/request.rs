@@ -258,6 +258,8 @@ api_endpoints! {
     OperatorCaller: Drain JsonBody "/v1/drain", api::DrainRequest => api::DrainReply;
     /// Marks differences between nodes as intended (`node accept`).
     OperatorCaller: AcceptDifferences JsonBody "/v1/accept", api::AcceptRequest => api::AcceptReply;
+    /// Reports the state of a service, and asks whether it should run (`namespace run`).
+    OperatorCaller: ReportService JsonBody "/v1/groups/service", api::ServiceReport => api::ServiceRole;
 
     /// Returns address lists (`list show`).
     OperatorCaller: Lists QueryString "/v1/lists", api::ListQuery => api::AddressListsResponse;

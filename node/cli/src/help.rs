@@ -5,7 +5,7 @@ use clap::builder::styling::Style;
 
 /// The headings in display order, each with the names of its commands.
 const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
-    ("Run", &["run", "port"]),
+    ("Run", &["run", "port", "namespace"]),
     ("Monitor", &["status", "top", "events", "session"]),
     ("Troubleshoot", &["explain", "drops", "probe"]),
     ("Policy", &["policy", "list", "block", "unblock"]),

@@ -15,6 +15,7 @@
 //! | `import` | `policy import`: reads files, the active ruleset and nftables scripts |
 //! | `import_peers` | `gateway import`: converts a WireGuard server's configuration to policy tables |
 //! | `lists` | `list`: reads entries from the command line and from published list files |
+//! | `namespace` | `namespace`: creates service namespaces, and runs their programs on the active node |
 //! | `probe` | `probe`: runs the test traffic client or server and prints its reports |
 //! | `status` | `status`, `port list` and the drop counters |
 //! | `top` | `top`: the live view of nodes, sessions and events |
@@ -49,6 +50,7 @@ mod lists;
 mod make_key;
 mod man;
 mod missed_change;
+mod namespace;
 mod node_check;
 mod occupancy;
 mod output;
@@ -86,6 +88,7 @@ pub use args::drops::DropsArgs;
 pub use args::gateway::{AddPeerArgs, GatewayCommand, ImportPeersArgs, RemovePeerArgs};
 pub use args::group::{GroupCommand, NodeCommand};
 pub use args::lists::*;
+pub use args::namespace::{NamespaceAction, NamespaceArgs};
 pub use args::policy::{ImportVendor, PolicyCommand};
 pub use args::probe::{ProbeClientArgs, ProbeCommand, ReportAddress};
 pub use args::schema::SchemaSubject;
@@ -216,6 +219,7 @@ async fn dispatch_async(
 ) -> CommandResult {
     match command {
         Command::Status(arguments) => status::run_status(&client, output, &arguments).await,
+        Command::Namespace(arguments) => namespace::run(&client, output, arguments).await,
         Command::Top(arguments) => top::run(&client, output, *arguments).await,
         Command::Events { follow, since } => {
             let query = EventQuery { since };

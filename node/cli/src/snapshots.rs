@@ -58,7 +58,8 @@ fn for_reference_page(command: Command) -> Command {
         .mut_subcommands(for_reference_page)
 }
 
-/// Returns clap-markdown's text from the first command on, without its subheadings and lists of subcommands.
+/// Returns clap-markdown's text from the first command on, without its subheadings, its lists of subcommands,
+/// and usage lines that only repeat the heading.
 fn markdown(command: &Command) -> String {
     let options = clap_markdown::MarkdownOptions::new().show_footer(false).show_table_of_contents(false);
     let text = clap_markdown::help_markdown_command_custom(command, &options).replace("` — ", "`: ");
@@ -68,6 +69,14 @@ fn markdown(command: &Command) -> String {
     while let Some(paragraph) = paragraphs.next() {
         if paragraph.contains("**Subcommands:**") {
             paragraphs.next();
+        } else if paragraph.starts_with("**Usage:**") {
+            kept.extend(
+                paragraph
+                    .replace("[OPTIONS]", "")
+                    .replace("<COMMAND>", "")
+                    .contains(['<', '['])
+                    .then_some(paragraph),
+            );
         } else if !paragraph.is_empty() && !paragraph.starts_with("######") {
             kept.push(paragraph);
         }

@@ -13,6 +13,7 @@ mod check;
 mod keys;
 pub mod local_sockets;
 mod name;
+pub mod namespace;
 pub mod policy;
 #[cfg(test)]
 mod schema_tests;
@@ -378,24 +379,37 @@ fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
 
 /// Reads and validates a configuration file.
 pub fn load(file: &Path) -> Result<Config, ConfigError> {
-    let text = read_utf8(file, CONFIG_FILE_BYTES_MAX).map_err(|error| match error {
+    parse(file, read_file(file)?)
+}
+
+fn read_file(file: &Path) -> Result<String, ConfigError> {
+    read_utf8(file, CONFIG_FILE_BYTES_MAX).map_err(|error| match error {
         TextError::Read(source) => ConfigError::Read { file: file.to_owned(), source },
         error => {
             let diagnostics = vec![Diagnostic::from_text_error(&file.display().to_string(), &error)];
             ConfigError::Invalid { diagnostics, text: String::new() }
         }
-    })?;
-    parse(file, text)
+    })
 }
 
 /// Validates the text of a configuration file. `file` is used in error messages and to resolve the policy
 /// path.
 pub fn parse(file: &Path, text: String) -> Result<Config, ConfigError> {
+    parse_with(file, text, |document, r| {
+        r.is_valid_at_top_level = check::is_top_level_key;
+        check::build_config(file, document, r)
+    })
+}
+
+fn parse_with<T>(
+    file: &Path,
+    text: String,
+    build: impl Fn(&DeTable<'_>, &mut DiagnosticCollector<'_>) -> Option<T>,
+) -> Result<T, ConfigError> {
     let name = file.display().to_string();
     let validate = |text: &str, mut r: DiagnosticCollector<'_>| {
-        r.is_valid_at_top_level = check::is_top_level_key;
         let document = DeTable::parse(text).ok();
-        let config = document.and_then(|document| check::build_config(file, document.get_ref(), &mut r));
+        let config = document.and_then(|document| build(document.get_ref(), &mut r));
         (config, r.into_errors_and_warnings().0)
     };
     let (config, diagnostics) = match DeTable::parse(&text) {

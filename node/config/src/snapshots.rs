@@ -118,3 +118,9 @@ fn snapshot_of_policy_keys() {
     let applications = ("applications".to_owned(), table(["Name", "Matches"], applications));
     check_page("reference/policy.md", page_parts(POLICY_KEYS).into_iter().chain([applications]));
 }
+
+#[test]
+fn snapshot_of_namespace_keys() {
+    key_snapshot("namespace", crate::namespace::NAMESPACE_KEYS).check();
+    check_page("operating/namespaces.md", page_parts(crate::namespace::NAMESPACE_KEYS));
+}

@@ -55,6 +55,8 @@ pub enum ReadinessIssue {
     MonitoredNeighbourUnreachable { address: String },
     /// A monitored route is missing or has no usable next hop.
     NoMonitoredRoute { prefix: String },
+    /// The service in a namespace has failed, or could not start.
+    ServiceFailed { service: String, reason: String },
     /// Another node has a route through a zone, and this node does not. Backup default routes count too.
     NoRoute {
         prefix: String,
@@ -187,6 +189,9 @@ impl ReadinessIssue {
                 ("no_neighbour", Warning, Failure, "check the neighbour and the link to it")
             }
             Self::NoMonitoredRoute { .. } => ("no_monitored_route", Warning, Failure, "restore the route"),
+            Self::ServiceFailed { .. } => {
+                ("service_failed", Warning, Failure, "run `journalctl -u tidegate-service@NAME`")
+            }
             Self::NoRoute { .. } => ("no_route", Warning, Minor, "compare `ip route` on the nodes"),
             Self::NoRouteToHosts { .. } => ("no_way", Warning, Minor, "compare `ip route` on the nodes"),
             Self::NoNatPorts => ("no_nat_ports", Warning, Transient, "wait for a minute"),
@@ -265,6 +270,9 @@ impl ReadinessIssue {
                 ReadinessIssue::MonitorsFailing { count },
                 ReadinessIssue::MonitorsFailing { count: theirs },
             ) => count <= theirs,
+            (Self::ServiceFailed { service, .. }, Self::ServiceFailed { service: theirs, .. }) => {
+                service == theirs
+            }
             _ => self == other,
         }
     }
@@ -321,6 +329,9 @@ impl fmt::Display for ReadinessIssue {
                     "the node has no route to some hosts in zone {zone}, such as {host}. A takeover would \
                      break {sessions} of the replicated firewall sessions"
                 )
+            }
+            ReadinessIssue::ServiceFailed { service, reason } => {
+                write!(f, "service {service} has failed: {reason}")
             }
             ReadinessIssue::NoNatPorts => f.write_str(
                 "the node cannot create new source NAT connections yet. Each node needs its own range of \

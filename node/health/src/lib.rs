@@ -11,6 +11,7 @@
 //! | [`comparison`], [`routes`] | What this node is missing compared with its peers |
 //! | [`peers`] | The conditions that depend on which node is healthier |
 //! | [`replication`] | Whether replication with each peer makes progress |
+//! | [`service`] | For how long the failure of a service counts against a node |
 //! | [`uplink`] | When an uplink is up, and which uplinks carry new flows |
 //! | [`route_failover`] | When a group moves because of a missing route |
 #![forbid(unsafe_code)]
@@ -26,6 +27,7 @@ pub mod report;
 mod role_fault;
 pub mod route_failover;
 pub mod routes;
+pub mod service;
 pub mod severity;
 #[cfg(test)]
 mod snapshots;

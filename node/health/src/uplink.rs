@@ -19,13 +19,15 @@ pub enum UplinkHealth {
     /// The uplink has failed, and answers again. It returns after its hold time.
     Recovering,
     Silent,
+    /// The uplink belongs to a service that is not running on this node. This is not a failure.
+    Stopped,
     /// The interface is down, or the kernel has refused the route.
     Unusable,
 }
 
 impl UplinkHealth {
     pub fn is_down(self) -> bool {
-        self.rank() > 0
+        matches!(self, Self::Recovering | Self::Silent | Self::Unusable)
     }
 
     fn rank(self) -> u8 {
@@ -33,7 +35,8 @@ impl UplinkHealth {
             Self::Up | Self::Unknown => 0,
             Self::Recovering => 1,
             Self::Silent => 2,
-            Self::Unusable => 3,
+            Self::Stopped => 3,
+            Self::Unusable => 4,
         }
     }
 }
@@ -83,6 +86,9 @@ impl UplinkMonitor {
     pub fn tick(&mut self, now_us: u64) -> Option<u16> {
         self.silent_ticks = self.silent_ticks.saturating_add(1);
         self.ticks_since_round += 1;
+        if self.health == UplinkHealth::Stopped {
+            self.health = UplinkHealth::Unknown;
+        }
         if self.silent_ticks >= SILENT_TICKS_MAX || self.health == UplinkHealth::Unusable {
             self.health = UplinkHealth::Silent;
         }
@@ -191,6 +197,7 @@ mod tests {
             ([(Recovering, 1), (Up, 2)], [false, true]),
             ([(Silent, 1), (Recovering, 2)], [false, true]),
             ([(Silent, 1), (Silent, 2)], [true, false]),
+            ([(Stopped, 1), (Up, 2)], [false, true]),
             ([(Unusable, 1), (Silent, 2)], [false, true]),
             ([(Unusable, 1), (Unusable, 2)], [false, false]),
         ] {

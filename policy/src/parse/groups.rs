@@ -19,6 +19,7 @@ const HOLD_DOWN_S_DEFAULT: u32 = 10;
 /// The group IDs and virtual addresses seen so far, each with its byte offset.
 #[derive(Default)]
 struct SeenIdsAndAddresses {
+    services: std::collections::BTreeSet<String>,
     text_offsets_by_group_id: BTreeMap<u32, usize>,
     /// The virtual addresses. Link-local ones are also keyed by interface, because the same address can be
     /// used on each link.
@@ -72,7 +73,7 @@ fn parse_group(
         priorities_by_node_name: parse_priorities(&section, r),
         preempt: section.boolean("preempt", r).unwrap_or(false),
         hold_s: section.integer("hold_s", r).unwrap_or(HOLD_DOWN_S_DEFAULT),
-        monitors: parse_monitors(&section, &virtual_addresses, r),
+        monitors: parse_monitors(&section, seen, &virtual_addresses, r),
         sends_router_adverts: section.boolean("advertise", r).unwrap_or(false),
         virtual_addresses,
     };
@@ -187,6 +188,7 @@ fn parse_priorities(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) 
 
 fn parse_monitors(
     section: &TomlSection<'_>,
+    seen: &mut SeenIdsAndAddresses,
     virtual_addresses: &[(Arc<str>, IpAddr)],
     r: &mut DiagnosticCollector<'_>,
 ) -> Vec<HealthMonitor> {
@@ -201,7 +203,8 @@ fn parse_monitors(
         let section = TomlSection::open(table, start, label.clone(), MONITOR_KEYS, r);
         if table.len() != 1 {
             let message = format!(
-                "an entry of {label} must have exactly one of the keys `port`, `neighbour` and `route`"
+                "an entry of {label} must have exactly one of the keys `port`, `neighbour`, `route` and \
+                 `service`"
             );
             r.error(start, message, "write { port = \"uplink\" }".to_string());
             continue;
@@ -222,6 +225,19 @@ fn parse_monitors(
             section.get("route").and_then(|_| section.string_with_offset("route", r))
         {
             found.extend(fields::parse_prefix(text, offset, r).map(HealthMonitor::Route));
+        }
+        if let Some((offset, name)) = section.string_with_offset("service", r) {
+            if !seen.services.insert(name.to_owned()) {
+                let message = format!("service {} is monitored twice", quote_for_message(name));
+                r.error(
+                    offset,
+                    message,
+                    "keep the monitor only in the group that the service follows".to_owned(),
+                );
+            }
+            found.extend(
+                validate_name(name, offset, "service", r).then(|| HealthMonitor::Service(name.into())),
+            );
         }
     }
     found

@@ -8,6 +8,7 @@ pub(crate) mod drops;
 pub(crate) mod gateway;
 pub(crate) mod group;
 pub(crate) mod lists;
+pub(crate) mod namespace;
 pub(crate) mod policy;
 pub(crate) mod probe;
 pub(crate) mod schema;
@@ -331,6 +332,11 @@ Examples:
     /// Uses CONNECT-IP over HTTP/3. Does not need the daemon.
     #[command(subcommand)]
     Tunnel(TunnelCommand),
+    /// Run a VPN or an uplink client in a namespace.
+    ///
+    /// The units tidegate-namespace@NAME and tidegate-service@NAME call this command.
+    #[command(after_help = "Example:\n  tidegate namespace check /etc/tidegate/namespaces/ipsec")]
+    Namespace(namespace::NamespaceArgs),
     /// Print a shell completion script.
     #[command(after_help = "Example:\n  tidegate completions bash > /etc/bash_completion.d/tidegate")]
     Completions {

@@ -22,6 +22,7 @@ mod cluster;
 pub(crate) mod drills;
 mod events;
 mod explain;
+mod followers;
 mod gateway;
 pub(crate) mod http;
 mod list_confirmation;

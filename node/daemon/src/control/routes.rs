@@ -41,6 +41,7 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route_json(request::Groups, redundancy::list_groups)
         .route_json(request::MoveGroups, redundancy::move_groups)
         .route_json(request::ResetGroup, redundancy::clear_manual_override)
+        .route_json(request::ReportService, super::followers::report_service)
         .route_json(request::Drain, redundancy::drain)
         .route_json(request::AcceptDifferences, readiness::accept_node_differences)
         .route_json(request::Lists, lists::show_address_lists)

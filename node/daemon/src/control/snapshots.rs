@@ -59,7 +59,7 @@ fn snapshot_of_drill_list() {
         [
             format!("`{}`", drill.name),
             drill.fault_description.replace("{node}", drill.default_targets.describe()),
-            drill.expected_result.to_owned(),
+            drill.expected_result.replace("{node}", "that node"),
             format!("`{}`", drill.required_drill_allow_entries.join("`, `")),
         ]
     });

@@ -7,6 +7,7 @@
 //! | `list_store` | The active address lists and blocked addresses |
 //! | `membership` | The cluster handle, and the committed and enforced policy revisions |
 //! | `journal` | The persistent event journal behind `tidegate events` |
+//! | `followers` | The state of the services that follow redundancy groups |
 //! | `problems` | Non-fatal problems that `tidegate status` shows |
 //! | `display` | Converts IDs and sessions to the names and units that operators see |
 //! | `blocking` | Runs slow work without stalling other async tasks |
@@ -14,6 +15,7 @@
 pub(crate) mod blocking;
 pub(crate) mod delivery;
 pub(crate) mod display;
+pub(crate) mod followers;
 pub(crate) mod journal;
 pub(crate) mod list_store;
 pub(crate) mod membership;
@@ -58,6 +60,7 @@ pub(crate) struct NodeCore {
     /// while the node becomes a cluster member.
     pub policy_reload_lock: tokio::sync::Mutex<()>,
     pub(crate) journal: Arc<EventJournal>,
+    pub(crate) followers: followers::FollowingServices,
     /// The latest probe results of the policy's uplinks.
     pub(crate) uplinks: arc_swap::ArcSwap<Vec<tidegate_api::UplinkStatus>>,
 }

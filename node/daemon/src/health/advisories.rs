@@ -7,6 +7,7 @@ use tidegate_api as api;
 use tidegate_config::Config;
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_health::condition::Condition;
+use tidegate_rules::RedundancyGroup;
 use tidegate_util::lock;
 use tidegate_workers::metrics::MetricsSnapshot;
 
@@ -91,6 +92,13 @@ fn configuration_notices(node: &Node, details: &StatusDetails<'_>) -> Vec<String
         ports.filter_map(|port| Some(format!("port {}: {}", port.name, port.note.as_ref()?))).collect();
     notices.extend(details.routes.unsupported_route_notes.iter().cloned());
     if let Some(policy) = node.core.policy.active_policy() {
+        let is_standby = |group: &&RedundancyGroup| {
+            node.redundancy.activation_number(group.id) == 0 && node.redundancy.is_active_for_any_group()
+        };
+        for group in policy.policy.groups().iter().filter(is_standby) {
+            notices.extend(group.services().map(|name| format!(
+"service {name} follows group {}, so hosts that use this node as their gateway cannot reach it", group.id.0)));
+        }
         notices.extend(policy.describe_zones_without_port(&node.core.config.ports));
         notices.extend(policy.describe_zones_without_service_restriction(&node.core.config.ports));
         notices.extend(

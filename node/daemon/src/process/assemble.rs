@@ -160,6 +160,7 @@ pub(crate) fn assemble_node(
         port_control: dataplane.port_control,
         membership: Arc::default(),
         uplinks: arc_swap::ArcSwap::default(),
+        followers: Default::default(),
         policy_reload_lock: tokio::sync::Mutex::default(),
         journal,
     });

@@ -54,6 +54,8 @@ pub(super) struct HealthInputs<'a> {
     pub(super) comparison: &'a ReadinessComparison,
     /// The groups for which this node is active.
     pub(super) active_groups: &'a [GroupId],
+    /// The problem of each failed service, by its name.
+    pub(super) service_problems: &'a BTreeMap<String, String>,
     pub(super) now: Now,
 }
 
@@ -102,6 +104,9 @@ impl HealthInputs<'_> {
             },
             HealthMonitor::Neighbour(address) => (!self.is_neighbour_resolved(*address))
                 .then(|| ReadinessIssue::MonitoredNeighbourUnreachable { address: address.to_string() }),
+            HealthMonitor::Service(name) => self.service_problems.get(&**name).map(|reason| {
+                ReadinessIssue::ServiceFailed { service: name.to_string(), reason: reason.clone() }
+            }),
             HealthMonitor::Route(prefix) => {
                 let is_usable = |route: &Route| {
                     matches!(route, Route::Via(hops) if hops.iter().any(|hop| {

@@ -76,6 +76,7 @@ fn evaluate_with_issues(
     let yield_reasons = GroupYieldReasons { is_drained, ..GroupYieldReasons::default() };
     let runtimes = PortRuntimeMap::default();
     let inputs = HealthInputs {
+        service_problems: &BTreeMap::new(),
         node_name: "fw-1",
         port_configs: &ports,
         forwarding,
@@ -188,6 +189,7 @@ fn down_port_reports_actual_cause() {
         (forwarding.ports[1].link, forwarding.port_infos[1].up) = (link, false);
         runtimes.insert(PortId(1), PortRuntimeState { has_open_failed, ..PortRuntimeState::default() });
         let inputs = HealthInputs {
+            service_problems: &BTreeMap::new(),
             node_name: "fw-1",
             port_configs: &[port_config("outside"), port_config("inside")],
             forwarding: &forwarding,
@@ -266,6 +268,7 @@ fn unable_drained_and_outdated_nodes_get_penalties() {
     let no_reasons = GroupYieldReasons::default();
     let runtimes = PortRuntimeMap::default();
     let inputs = HealthInputs {
+        service_problems: &BTreeMap::new(),
         node_name: "fw-2",
         port_configs: &ports,
         forwarding: &forwarding,

@@ -87,6 +87,7 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             yield_reasons,
             comparison: &comparison,
             active_groups: &active_groups,
+            service_problems: &core.followers.evaluate(groups, core.clock.now()),
             now: core.clock.now(),
         };
         let local = history.evaluate_groups(groups, &inputs);
@@ -119,6 +120,7 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             _ = policies.changed() => {}
             _ = drain_updates.changed() => {}
             _ = comparisons.changed() => {}
+            () = core.followers.state_changed.notified() => {}
             _ = memberships.changed() => {}
         }
     }
@@ -231,7 +233,8 @@ impl RedundancyState {
         }
     }
 
-    fn activation_number(&self, group: GroupId) -> u32 {
+    /// Returns 0 unless this node is active for the group.
+    pub(crate) fn activation_number(&self, group: GroupId) -> u32 {
         self.election_snapshot.borrow().group(group).map_or(0, |group| group.address_announcement_seq)
     }
 

@@ -5,7 +5,7 @@ use super::family_name;
 use crate::core::NodeCore;
 use std::net::IpAddr;
 use std::time::Instant;
-use tidegate_api::{UplinkState, UplinkStatus};
+use tidegate_api::{ServiceState, UplinkState, UplinkStatus};
 use tidegate_health::uplink::{UplinkHealth, UplinkMonitor};
 use tidegate_netlink::{ForwardingState, PortState, UplinkHop, UplinkRouteSpec, loosen_reverse_path_filter};
 use tidegate_rules::Uplink;
@@ -77,6 +77,15 @@ impl UplinkProbe {
         if let Some(error) = &self.route_error {
             return Err((UplinkHealth::Unusable, format!("the kernel refuses the gateway: {error}")));
         }
+        match core.followers.state_behind(&link.name) {
+            None | Some(ServiceState::Running) => {}
+            Some(ServiceState::Starting) => {
+                return Err((UplinkHealth::Unknown, "its service is starting".to_owned()));
+            }
+            Some(_) => {
+                return Err((UplinkHealth::Stopped, "its service is not running on this node".to_owned()));
+            }
+        }
         let source = source_address(port, hop.gateway, kernel).ok_or_else(|| {
             (UplinkHealth::Unknown, format!("this node has no address on port {name} to probe from"))
         })?;
@@ -137,7 +146,7 @@ impl UplinkProbe {
         let Uplink { name, port, gateway, targets, .. } = &self.settings;
         let (state, reason) = match self.monitor.health() {
             UplinkHealth::Up => (UplinkState::Up, None),
-            UplinkHealth::Unknown => (UplinkState::Unknown, Some("no answer yet")),
+            UplinkHealth::Stopped | UplinkHealth::Unknown => (UplinkState::Unknown, Some("no answer yet")),
             UplinkHealth::Recovering => {
                 (UplinkState::Down, Some("it answers again, and returns after its hold time"))
             }
@@ -152,7 +161,7 @@ impl UplinkProbe {
             gateway: *gateway,
             state,
             reason: self.obstacle.as_deref().or(reason).map(str::to_owned),
-            in_use,
+            in_use: in_use && self.monitor.health() != UplinkHealth::Stopped,
             latency_ms,
             loss_percent: self
                 .monitor

@@ -46,6 +46,9 @@ crate::table_keys! {
         "neighbour": Text("address"), Optional, format 1;
         /// A route for exactly this prefix must exist, and its egress interface must have carrier.
         "route": Text("prefix"), Optional, format 1;
+        /// The service in this [namespace](../operating/namespaces.md) runs on the group's active node, and
+        /// must work.
+        "service": Text("name of a namespace"), Optional, format 8;
     }
 
     /// An uplink is a provider that every node [probes and routes through](../operating/two-uplinks.md). A

@@ -1,0 +1,22 @@
+//! The exchange between `namespace run` and the daemon.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+pub use tidegate_health::service::ServiceState;
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ServiceReport {
+    /// The name of the namespace.
+    pub service: String,
+    pub state: ServiceState,
+    /// Why the service has failed or is unavailable.
+    #[serde(default)]
+    pub reason: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ServiceRole {
+    /// True if this node is active for the group that monitors the service.
+    pub active: bool,
+}

@@ -1,0 +1,53 @@
+//! The state of the services that follow redundancy groups, as `namespace run` reports it.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use tidegate_api::{ServiceReport, ServiceState};
+use tidegate_config::namespace::{INNER_LINK, node_interface};
+use tidegate_dataplane::time::Now;
+use tidegate_health::service::ServiceTracker;
+use tidegate_rules::RedundancyGroup;
+use tidegate_util::lock;
+use tokio::sync::Notify;
+
+/// Keeps readiness reports small.
+const REASON_CHARS_MAX: usize = 200;
+
+#[derive(Default)]
+pub(crate) struct FollowingServices {
+    /// Has one entry for each service that the policy monitors.
+    trackers: Mutex<BTreeMap<String, ServiceTracker>>,
+    pub(crate) state_changed: Notify,
+}
+
+impl FollowingServices {
+    pub(crate) fn record(&self, report: &ServiceReport, now: Now) {
+        if let Some(tracker) = lock(&self.trackers).get_mut(&report.service) {
+            if tracker.state() != report.state {
+                self.state_changed.notify_one();
+            }
+            tracker.record(report.state, report.reason.chars().take(REASON_CHARS_MAX).collect(), now);
+        }
+    }
+
+    /// Starts to track exactly the services of `groups`, and returns the problem of each that has one.
+    pub(crate) fn evaluate(&self, groups: &[RedundancyGroup], now: Now) -> BTreeMap<String, String> {
+        let (mut trackers, names) =
+            (lock(&self.trackers), || groups.iter().flat_map(RedundancyGroup::services));
+        trackers.retain(|known, _| names().any(|name| name == known));
+        let problem = |name: &str| {
+            let tracker = trackers.entry(name.to_owned()).or_insert_with(|| ServiceTracker::new(now));
+            Some((name.to_owned(), tracker.problem(now)?.to_owned()))
+        };
+        names().filter_map(problem).collect()
+    }
+
+    /// Returns the state of the service that an interface leads to.
+    pub(crate) fn state_behind(&self, interface: &str) -> Option<ServiceState> {
+        let trackers = lock(&self.trackers);
+        trackers
+            .iter()
+            .find(|(name, _)| node_interface(name, INNER_LINK) == interface)
+            .map(|(_, it)| it.state())
+    }
+}
