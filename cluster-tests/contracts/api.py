@@ -69,3 +69,12 @@ assert check("post", "/v1/policy/apply", 400, json={"file": "policy.toml", "text
 check("get", "/v1/sessions", 400, params={"limit": "many"})
 check("post", "/v1/drain", 413, content=" " * 70_000)
 assert http.get("/v1/drain").json()["exit"] == "usage"
+
+# Fields are never ignored silently.
+check("post", "/v1/drain", 400, json={"drained": True, "node": "node2"})
+check("post", "/v1/blocks/begin", 400, json={"prefix": "198.51.100.8/32", "for": "1h"})
+check("post", "/v1/sessions/clear", 400, params={"dry_run": True}, json={"all": True})
+check("get", "/v1/status", 400, params={"node": "node2"})
+assert check("get", "/v1/blocks")["blocks"] == []
+assert "colour" in check("post", "/v1/drain", json={"drained": False, "colour": 1})["warning"]
+assert "warning" not in check("get", "/v1/cluster/impact", params={"node": "node2"})

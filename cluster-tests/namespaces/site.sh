@@ -19,7 +19,7 @@ clean() {
   done
   rm -rf "$dir"
 }
-trap clean EXIT
+trap "clean 2>/dev/null" EXIT
 trap 'exit 130' INT TERM
 
 # `ip netns exec` would hide the mount of a namespace that the command creates.

@@ -5,8 +5,8 @@ use crate::parse::keys::POLICY_KEYS;
 use crate::parse::objects::{IndexByName, PREFIXES_PER_POLICY_MAX};
 use crate::parse::rules::PolicyObjects;
 use crate::parse::{
-    aging, destination_nat, gateway, groups, limits, lists, log, nat, objects, replication, rules, services,
-    tcp, timeouts, uplinks, wireguard,
+    aging, destination_nat, gateway, groups, inline_applications, limits, lists, log, nat, objects,
+    replication, rules, services, tcp, timeouts, uplinks, wireguard,
 };
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
@@ -181,7 +181,8 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     let address_sets = objects::parse_address_sets(&root, &mut sets, &mut remaining_prefix_budget, r);
     let mut lists = IndexByName::new();
     let address_lists = lists::parse_address_lists(&root, &mut lists, &sets, r);
-    let applications = objects::parse_applications(&root, &mut apps, r);
+    let mut applications = objects::parse_applications(&root, &mut apps, r);
+    inline_applications::declare(&root, &mut applications, &mut apps, r);
     let aging = aging::parse_aging(&root, &apps, r);
     let term_counts: Vec<usize> = applications.iter().map(|a| a.terms.len()).collect();
     let mut objects = PolicyObjects {

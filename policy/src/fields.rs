@@ -1,7 +1,7 @@
 //! Parses the protocols, ports and prefixes in a policy file.
 
 use crate::location::quote_for_message;
-use crate::reader::{SpannedValue, describe_type, start_offset};
+use crate::reader::{SpannedValue, TomlSection, describe_type, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
 use crate::toml_repair::{has_leading_zeros, suggest_address_fix};
@@ -84,6 +84,37 @@ pub(super) fn parse_protocol(
 /// Returns the elements of an array, or any other value as a single element.
 pub(super) fn array_elements_or_single_value<'t>(value: SpannedValue<'t>) -> &'t [Spanned<DeValue<'t>>] {
     value.get_ref().as_array().map_or(std::slice::from_ref(value), |list| &list[..])
+}
+
+/// Maximum number of entries in the `destination_port` or `protocol` list of one table.
+const PORT_OR_PROTOCOL_ENTRIES_MAX: usize = 64;
+
+/// Returns the key's single value, or the elements of its list. A list needs the cluster format `list_format`.
+pub(super) fn port_or_protocol_list<'t>(
+    section: &TomlSection<'t>,
+    key: &str,
+    list_format: u16,
+    r: &mut DiagnosticCollector<'_>,
+) -> &'t [Spanned<DeValue<'t>>] {
+    let Some(value) = section.get(key) else { return &[] };
+    let elements = array_elements_or_single_value(value);
+    if value.get_ref().as_array().is_some() {
+        section.record_required_cluster_format(list_format, key, r);
+    }
+    if elements.is_empty() || elements.len() > PORT_OR_PROTOCOL_ENTRIES_MAX {
+        let message = format!(
+            "`{key}` in {} has {} entries, but must have 1 to {PORT_OR_PROTOCOL_ENTRIES_MAX}",
+            section.diagnostic_label,
+            elements.len()
+        );
+        r.error(
+            start_offset(value),
+            message,
+            "omit the key to match everything, or merge adjacent ports into ranges".to_string(),
+        );
+        return &[];
+    }
+    elements
 }
 
 /// Names of ICMP queries, with their ICMP and ICMPv6 type numbers.

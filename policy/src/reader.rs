@@ -12,7 +12,7 @@ use crate::units::convert_to_key_unit;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use tidegate_rules::ConfiguredIdleTimeout;
-use tidegate_rules::KeyRequiringClusterFormat;
+
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -133,17 +133,9 @@ impl<'t> TomlSection<'t> {
         r: &mut DiagnosticCollector<'_>,
     ) {
         let Some(value) = self.get(key) else { return };
-        if r.key_requiring_newest_format
-            .as_ref()
-            .is_none_or(|newest| newest.min_cluster_format < min_cluster_format)
-        {
-            let line = r.line_starts.line_and_column(start_offset(value)).0;
-            r.key_requiring_newest_format = Some(KeyRequiringClusterFormat {
-                min_cluster_format,
-                name: format!("`{key}` in {}", self.diagnostic_label),
-                line,
-            });
-        }
+        r.require_cluster_format(min_cluster_format, start_offset(value), || {
+            format!("`{key}` in {}", self.diagnostic_label)
+        });
     }
 
     /// Returns the value of a required key, and reports an error if the key is missing.

@@ -126,6 +126,24 @@ impl<'a> DiagnosticCollector<'a> {
         is_full
     }
 
+    /// Records that the key or value at byte offset `at` needs at least this cluster format.
+    pub(crate) fn require_cluster_format(
+        &mut self,
+        min_cluster_format: u16,
+        at: usize,
+        name: impl FnOnce() -> String,
+    ) {
+        if self
+            .key_requiring_newest_format
+            .as_ref()
+            .is_none_or(|newest| newest.min_cluster_format < min_cluster_format)
+        {
+            let line = self.line_starts.line_and_column(at).0;
+            self.key_requiring_newest_format =
+                Some(KeyRequiringClusterFormat { min_cluster_format, name: name(), line });
+        }
+    }
+
     pub(super) fn has_errors(&self) -> bool {
         !self.errors.kept_diagnostics.is_empty()
     }

@@ -61,6 +61,9 @@ impl Format {
     pub const FIRST_WITH_FORWARDING_ADVERTS: Format = Format(8);
     /// The format from which sessions change their zones, and records carry the scopes of their routes.
     pub const FIRST_WITH_ZONE_CHANGES: Format = Format(8);
+    pub const FIRST_WITH_REVISION_COMMENTS: Format = Format(8);
+    /// The format from which a member can be asked for its applied index alone.
+    pub const FIRST_WITH_APPLIED_INDEX_QUERY: Format = Format(8);
 
     /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn prepend_header(self, body: Vec<u8>) -> Vec<u8> {

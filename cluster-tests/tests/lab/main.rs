@@ -59,6 +59,7 @@ mod next_hops;
 mod not_forwarding;
 mod occupancy;
 mod openapi;
+mod operation;
 mod overload;
 mod policy;
 mod ports;

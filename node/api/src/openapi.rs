@@ -1,6 +1,6 @@
 //! Builds the OpenAPI description of the operator API from the endpoint table and the types' schemas.
 
-use crate::request::{OPERATIONS, Operation, RequestEncoding};
+use crate::request::{ApiRequest, OPERATIONS, Operation, RequestEncoding, Session};
 use crate::{ErrorBody, HealthProbe, Version};
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
@@ -26,7 +26,8 @@ pub fn document() -> Value {
             "title": "Tidegate",
             "version": Version::current().version,
             "description": "The operator API. Later releases add fields and values, so clients must ignore \
-                            those that they do not know.",
+                            those that they do not know. If a request has unknown fields and is not refused, \
+                            the response names them under `warning`.",
         },
         "servers": [{
             "url": "http://localhost",
@@ -38,7 +39,9 @@ pub fn document() -> Value {
 }
 
 fn describe_operation(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
-    let schema = (operation.response_schema)(generator);
+    let mut schema = (operation.response_schema)(generator);
+    // Some client generators reject the schema `true`.
+    schema.ensure_object();
     let success = match operation.is_stream {
         true => response("A stream. The schema describes each line.", "application/x-ndjson", &schema),
         false => response("The request succeeded.", JSON, &schema),
@@ -51,7 +54,12 @@ fn describe_operation(operation: &Operation, generator: &mut SchemaGenerator) ->
     });
     let request = (operation.request_schema)(generator);
     if operation.encoding == RequestEncoding::QueryString {
-        described["parameters"] = query_parameters(definition_of(&request, generator)).into();
+        let mut fields = definition_of(&request, generator).clone();
+        // This endpoint shares its request type with the listings.
+        if operation.path == Session::PATH {
+            fields["required"] = json!(["id"]);
+        }
+        described["parameters"] = query_parameters(&fields).into();
     } else {
         described["requestBody"] = json!({ "required": true, "content": { JSON: { "schema": request } } });
     }
@@ -66,6 +74,16 @@ fn response(description: &str, media_type: &str, schema: &Schema) -> Value {
 fn definition_of<'a>(schema: &'a Schema, generator: &'a SchemaGenerator) -> &'a Value {
     let name = schema.get("$ref").and_then(Value::as_str).and_then(|path| path.rsplit('/').next());
     name.and_then(|name| generator.definitions().get(name)).unwrap_or(schema.as_value())
+}
+
+/// Returns the top-level fields of an operator request, or `None` if its parser rejects all others.
+pub fn fields_if_lenient(path: &str, encoding: RequestEncoding) -> Option<Vec<String>> {
+    let operation = OPERATIONS.iter().flatten().find(|it| it.path == path && it.encoding == encoding)?;
+    let mut generator = SchemaGenerator::default();
+    let schema = (operation.request_schema)(&mut generator);
+    let request = definition_of(&schema, &generator);
+    let is_lenient = request["type"] == "object" && request["additionalProperties"] != false;
+    is_lenient.then(|| request["properties"].as_object().into_iter().flat_map(Map::keys).cloned().collect())
 }
 
 /// Returns one query parameter for each field of a struct.
@@ -134,8 +152,8 @@ mod tests {
         names.sort_unstable();
         let filters = schemars::schema_for!(crate::SessionQuery);
         let filters = filters.as_value()["properties"].as_object().unwrap();
-        let has_filters = filters.keys().all(|filter| names.contains(&(true, filter)));
-        names.retain(|(_, name)| !has_filters || !filters.contains_key(*name));
+        let has_filters = filters.keys().all(|filter| names.iter().any(|(_, name)| name == filter));
+        names.retain(|(is_optional, name)| !is_optional || !has_filters || !filters.contains_key(*name));
         let names =
             names.iter().map(
                 |(is_optional, name)| {

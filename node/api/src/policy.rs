@@ -113,6 +113,9 @@ pub struct ClusterRuleUsage {
     /// Seconds since `counted_since`.
     #[serde(rename = "counted_s")]
     pub counting_duration_s: u64,
+    /// True if counting began again when a member was removed, because its hit counts left with it.
+    #[serde(default)]
+    pub counted_since_removal: bool,
     /// Live sessions that the rule permitted.
     pub sessions: u64,
 }
@@ -201,6 +204,9 @@ pub struct ApplyRequest {
     /// has.
     #[serde(rename = "yes", default, skip_serializing_if = "is_false")]
     pub allow_lockout: bool,
+    /// One line of up to 200 characters for the history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comment: Option<String>,
 }
 
 /// Request body of `policy rollback`.
@@ -434,6 +440,8 @@ pub struct RevisionInfo {
     pub change_kind: String,
     /// For a rollback, the revision whose text was restored.
     pub rollback_to: Option<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comment: Option<String>,
     /// Time of the change, by the clock of the node that received the request (RFC 3339, UTC).
     #[serde(rename = "at")]
     pub changed_at: String,

@@ -267,7 +267,7 @@ api_endpoints! {
     OperatorCaller: EditList LargeJsonBody "/v1/lists/edit", api::ListEditRequest => api::ListEditResponse;
     /// Lists the blocks (`block`).
     OperatorCaller: Blocks QueryString "/v1/blocks", NoParams => api::BlockList;
-    /// Blocks an address or prefix (`block ADDRESS`).
+    /// Blocks a prefix, such as `192.0.2.7/32` (`block ADDRESS`).
     OperatorCaller: Block JsonBody "/v1/blocks/begin", api::BlockRequest => api::BlockList;
     /// Restores the blocks of a backup file (`policy restore`).
     OperatorCaller: RestoreBlocks LargeJsonBody "/v1/blocks/restore", api::RestoreBlocksRequest => api::BlockList;

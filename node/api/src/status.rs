@@ -54,6 +54,9 @@ pub struct Status {
     pub limit_episodes: Vec<super::LimitEpisode>,
     #[serde(default)]
     pub uplinks: Vec<super::UplinkStatus>,
+    /// The absolute path of the node configuration.
+    #[serde(default)]
+    pub config_file: Option<String>,
     pub fragments: FragmentCacheUsage,
     /// Usage of the XDP fast path.
     #[serde(rename = "express", default)]

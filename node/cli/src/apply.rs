@@ -10,7 +10,7 @@ use crate::args::policy::saturating_millis;
 use std::path::Path;
 use std::time::Duration;
 use tidegate_api::client::ControlClient;
-use tidegate_api::exit::{CommandResult, Exit};
+use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::request;
 use tidegate_api::{
     ApplyRequest, CandidateRequest, ConfirmRequest, PolicyChangeResponse, PolicyEffect, PolicyHistory,
@@ -29,7 +29,23 @@ pub(super) struct ApplyArgs<'a> {
     pub(super) confirm_within: Option<Duration>,
     pub(super) base_revision: Option<u32>,
     pub(super) keep_peers: bool,
+    pub(super) comment: Option<String>,
     pub(super) yes: bool,
+}
+
+impl ApplyArgs<'_> {
+    fn to_request(&self) -> Result<ApplyRequest, CommandFailure> {
+        let (file, text) = read_valid_policy(self.file, "is not a valid policy; nothing was changed")?;
+        Ok(ApplyRequest {
+            file,
+            text,
+            expected_active_revision: self.base_revision,
+            dry_run: self.dry_run,
+            confirm_within_ms: to_millis(self.confirm_within),
+            allow_lockout: self.yes,
+            comment: self.comment.clone(),
+        })
+    }
 }
 
 fn to_millis(duration: Option<Duration>) -> Option<u64> {
@@ -43,21 +59,11 @@ pub(super) async fn run_apply(
     output: OutputFormat,
     args: ApplyArgs<'_>,
 ) -> CommandResult {
-    let ApplyArgs { file, dry_run, watch_duration, confirm_within, base_revision, keep_peers, yes } = args;
-    let (file, text) = read_valid_policy(file, "is not a valid policy; nothing was changed")?;
-    let confirm_within_ms = to_millis(confirm_within);
-    let mut request: ApplyRequest = ApplyRequest {
-        file,
-        text,
-        expected_active_revision: base_revision,
-        dry_run,
-        confirm_within_ms,
-        allow_lockout: yes,
-    };
-    review_apply(client, &mut request, keep_peers).await?;
+    let mut request = args.to_request()?;
+    review_apply(client, &mut request, args.keep_peers).await?;
     let mut applied: PolicyChangeResponse = client.query(request::ApplyPolicy, &request).await?;
     print_warnings(&applied.warnings, Some(&request.text));
-    let Some(watch_duration) = watch_duration else {
+    let Some(watch_duration) = args.watch_duration else {
         return print_policy_change_outcome(output, &applied, "applied");
     };
     if output != OutputFormat::Json {
@@ -73,6 +79,16 @@ pub(super) async fn run_apply(
         _ => eprint!("{}", candidate::describe_candidate_denials(&watched)),
     }
     result
+}
+
+/// Shows the diff and the effect of a change on stderr. The daemon runs all of its checks.
+pub(super) async fn preview(client: &ControlClient, args: &ApplyArgs<'_>) -> Result<(), CommandFailure> {
+    let request = ApplyRequest { dry_run: true, ..args.to_request()? };
+    let result = client.query(request::ApplyPolicy, &request).await?;
+    print_warnings(&result.warnings, Some(&request.text));
+    let effect = result.effect_on_sessions.as_ref().map(describe_effect_on_sessions);
+    eprint!("{}{}", result.diff.unwrap_or_default(), effect.unwrap_or_default());
+    Ok(())
 }
 
 pub(super) async fn run_rollback(
@@ -217,6 +233,8 @@ pub(super) async fn run_history(client: &ControlClient, output: OutputFormat) ->
     if wide {
         header.extend(["BYTES", "TEXT", "SHA-256"]);
     }
+    let has_comments = history.revisions.iter().any(|it| it.comment.is_some());
+    header.extend(has_comments.then_some("COMMENT"));
     print_table(
         &header,
         history.revisions.iter().map(|r| {
@@ -241,6 +259,7 @@ pub(super) async fn run_history(client: &ControlClient, output: OutputFormat) ->
                 let text_state = if r.text_kept { "stored" } else { "pruned" };
                 row.extend([r.text_size_bytes.to_string(), text_state.to_owned(), r.sha256.clone()]);
             }
+            row.extend(has_comments.then(|| r.comment.clone().unwrap_or_default()));
             row
         }),
     )?;

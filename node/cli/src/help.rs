@@ -7,7 +7,7 @@ use clap::builder::styling::Style;
 const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
     ("Run", &["run", "port", "namespace"]),
     ("Monitor", &["status", "top", "events", "session"]),
-    ("Troubleshoot", &["explain", "drops", "probe"]),
+    ("Troubleshoot", &["explain", "drops", "probe", "support-bundle"]),
     ("Policy", &["policy", "list", "block", "unblock"]),
     ("Cluster and failover", &["cluster", "group", "node", "sync", "drill"]),
     ("VPN", &["gateway", "tunnel"]),

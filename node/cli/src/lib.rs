@@ -59,6 +59,7 @@ mod peer_change;
 mod peer_endpoint;
 mod policy;
 mod policy_backup;
+mod policy_edit;
 mod policy_peers;
 mod policy_restore;
 mod probe;
@@ -74,6 +75,7 @@ mod signals;
 mod snapshots;
 mod status;
 mod stream;
+mod support_bundle;
 mod sync;
 mod top;
 mod tunnel;
@@ -220,6 +222,7 @@ async fn dispatch_async(
     match command {
         Command::Status(arguments) => status::run_status(&client, output, &arguments).await,
         Command::Namespace(arguments) => namespace::run(&client, output, arguments).await,
+        Command::SupportBundle { file } => support_bundle::run(&client, output, file).await,
         Command::Top(arguments) => top::run(&client, output, *arguments).await,
         Command::Events { follow, since } => {
             let query = EventQuery { since };
@@ -325,6 +328,7 @@ async fn dispatch_policy(
             confirm_within,
             base: base_revision,
             keep_peers,
+            comment,
         } => {
             let apply_args = apply::ApplyArgs {
                 file: &file,
@@ -333,6 +337,7 @@ async fn dispatch_policy(
                 confirm_within,
                 base_revision,
                 keep_peers,
+                comment,
                 yes,
             };
             apply::run_apply(client, output, apply_args).await
@@ -340,6 +345,9 @@ async fn dispatch_policy(
         PolicyCommand::Confirm { revision } => apply::run_confirm(client, output, revision).await,
         PolicyCommand::Rollback { revision, confirm_within, base } => {
             apply::run_rollback(client, output, revision, confirm_within, base, yes).await
+        }
+        PolicyCommand::Edit { confirm_within, comment } => {
+            policy_edit::run(client, output, confirm_within, comment, yes).await
         }
         PolicyCommand::History => apply::run_history(client, output).await,
         PolicyCommand::Show { unused: Some(since), .. } => {

@@ -77,6 +77,7 @@ pub(super) async fn apply_edited_policy(
         return Err(CommandFailure::new(Exit::Refused, message));
     }
     let request: ApplyRequest = ApplyRequest {
+        comment: None,
         file: command,
         text,
         expected_active_revision: Some(base),

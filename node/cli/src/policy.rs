@@ -132,6 +132,14 @@ pub(super) async fn run_show_unused_rules(
         |rule: &&RuleDetails| rule.cluster_usage.as_ref().is_none_or(|it| it.counting_duration_s < period_s);
     let short_history_count =
         policy.rules.iter().filter(|rule| rule.enabled).filter(has_short_history).count();
+    let mut short_histories =
+        policy.rules.iter().filter(has_short_history).filter_map(|rule| rule.cluster_usage.as_ref());
+    if let Some(usage) = short_histories.find(|it| it.counted_since_removal) {
+        eprintln!(
+            "no rules are listed: a member was removed at {}, and its hit counts left with it",
+            usage.counted_since
+        );
+    }
     let is_unused = |it: &ClusterRuleUsage| {
         it.sessions == 0
             && it.counting_duration_s >= period_s

@@ -54,6 +54,7 @@ pub(super) async fn run_restore(
     let is_older_daemon: bool = check_cluster_and_detect_older_daemon(client).await?;
     let (revision, policy): (u32, String) = fetch_active_policy(client).await?;
     let mut change: ApplyRequest = ApplyRequest {
+        comment: None,
         file: format!("policy in {name}"),
         text: backup.policy.clone(),
         expected_active_revision: Some(revision),

@@ -1,7 +1,7 @@
 //! Parses `[[destination_nat]]` and `[[static_nat]]`, which make internal servers reachable at public
 //! addresses.
 
-use crate::fields::{array_elements_or_single_value, parse_port_range, parse_prefix, parse_protocol};
+use crate::fields::{parse_port_range, parse_prefix, parse_protocol, port_or_protocol_list};
 use crate::location::quote_for_message;
 use crate::parse::keys::{DESTINATION_NAT_KEYS, STATIC_NAT_KEYS};
 use crate::parse::nat::{
@@ -21,9 +21,6 @@ use tidegate_rules::{
     AddressRef, DestinationNat, GatewayListenConfig, NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX, NatPool,
     NatPrefixMapping, PortRange, PrefixNat, RedundancyGroup, StaticNat, ZoneRef,
 };
-
-/// Maximum number of entries in the `destination_port` or `protocol` list of one table.
-const PORT_OR_PROTOCOL_ENTRIES_MAX: usize = 64;
 
 /// Parses `[[static_nat]]`, which gives hosts their own public addresses. Returns the IPv4 and the IPv6
 /// mappings.
@@ -281,9 +278,14 @@ pub(crate) fn parse_destination_nat(
             text_offset: section.header_offset,
         };
         // Only host addresses need ARP replies. A shorter prefix redirects traffic that is already routed
-        // through the firewall.
-        let hosts: Vec<_> =
-            nat.destination_addresses.iter().copied().filter(|prefix| prefix.prefix_len() == 32).collect();
+        // through the firewall, and tunnels do not use ARP.
+        let is_from_tunnel = section.get("from").and_then(|it| it.get_ref().as_str()) == Some("tunnel");
+        let hosts: Vec<_> = nat
+            .destination_addresses
+            .iter()
+            .copied()
+            .filter(|prefix| prefix.prefix_len() == 32 && !is_from_tunnel)
+            .collect();
         if nat.address.is_some() {
             warn_non_virtual_public_addresses(
                 section.header_offset,
@@ -364,27 +366,7 @@ fn parse_protocols_and_port_mapping(
     section: &TomlSection<'_>,
     r: &mut DiagnosticCollector<'_>,
 ) -> (Vec<u8>, Vec<PortRange>, Option<u16>) {
-    let mut list = |key: &str| {
-        let Some(value) = section.get(key) else { return &[][..] };
-        let elements = array_elements_or_single_value(value);
-        if value.get_ref().as_array().is_some() {
-            section.record_required_cluster_format(6, key, r);
-        }
-        if elements.is_empty() || elements.len() > PORT_OR_PROTOCOL_ENTRIES_MAX {
-            let message = format!(
-                "`{key}` in {} has {} entries, but must have 1 to {PORT_OR_PROTOCOL_ENTRIES_MAX}",
-                section.diagnostic_label,
-                elements.len()
-            );
-            r.error(
-                start_offset(value),
-                message,
-                "omit the key to match everything, or merge adjacent ports into ranges".to_string(),
-            );
-            return &[];
-        }
-        elements
-    };
+    let mut list = |key| port_or_protocol_list(section, key, 6, r);
     let (protocols, port_values) = (list("protocol"), list("destination_port"));
     let protocols: Vec<u8> =
         protocols.iter().filter_map(|value| parse_protocol(value, 1, &section.diagnostic_label, r)).collect();

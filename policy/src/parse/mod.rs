@@ -7,6 +7,7 @@ pub(crate) mod auth;
 pub(crate) mod destination_nat;
 pub(crate) mod gateway;
 pub(crate) mod groups;
+pub(crate) mod inline_applications;
 pub(crate) mod keys;
 pub(crate) mod limits;
 pub(crate) mod lists;

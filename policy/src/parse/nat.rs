@@ -62,13 +62,10 @@ pub(crate) fn parse_source_nat(
         r.warn(*offset, format!("no [[source_nat]] uses the pool `{}`", pool.name), None);
     }
     for (offset, pool) in &pools {
-        warn_non_virtual_public_addresses(
-            *offset,
-            &format!("the pool `{}`", pool.name),
-            &pool.addresses,
-            groups,
-            r,
-        );
+        // A site without groups has its prefixes routed to it.
+        let hosts: Vec<_> =
+            pool.addresses.iter().copied().filter(|it| it.prefix_len() == 32 || !groups.is_empty()).collect();
+        warn_non_virtual_public_addresses(*offset, &format!("the pool `{}`", pool.name), &hosts, groups, r);
     }
     (pools.into_iter().map(|(_, pool)| pool).collect(), entries, offsets)
 }

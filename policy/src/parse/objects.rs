@@ -248,7 +248,7 @@ fn parse_terms(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Ve
     let tables = section.array_of_tables("term", "application.term", r);
     let inline_key = TERM_KEYS.names().find(|key| section.get(key).is_some());
     if section.get("term").is_none() {
-        return parse_term(section, r).into_iter().collect();
+        return parse_term(section, r);
     }
     if let Some(key) = inline_key {
         let message =
@@ -275,33 +275,51 @@ fn parse_terms(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Ve
         let label = format!("a term of {}", section.diagnostic_label);
         terms.extend(parse_term(&TomlSection::open(table, at, label, TERM_KEYS, r), r));
     }
+    if terms.len() > TERMS_PER_APPLICATION_MAX {
+        let message =
+            format!("{} has more than {TERMS_PER_APPLICATION_MAX} port ranges", section.diagnostic_label);
+        r.error(section.header_offset, message, "merge adjacent ports, or split the application".to_owned());
+    }
     terms
 }
 
-fn parse_term(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Option<ApplicationTerm> {
-    let value =
-        section.require("protocol", "add a protocol name or number, such as protocol = \"tcp\"", r)?;
+/// Returns one term for each combination of a source and a destination port range.
+fn parse_term(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<ApplicationTerm> {
+    let help = "add a protocol name or number, such as protocol = \"tcp\"";
+    let Some(value) = section.require("protocol", help, r) else { return Vec::new() };
     let protocol = parse_protocol(value, 1, &section.diagnostic_label, r);
-    let mut range = |key| match section.get(key) {
-        None => Some(PortRange::ALL),
-        Some(value) => {
-            if let Some(protocol) = protocol.filter(|p| !PROTOCOLS_WITH_PORTS.contains(p)) {
-                let message =
-                    format!("{} has `{key}`, but protocol {protocol} has no ports", section.diagnostic_label);
-                let help = "remove the key: only tcp, udp and sctp have ports";
-                r.error(crate::reader::start_offset(value), message, help.to_string());
-                return None;
-            }
-            parse_port_range(value, key, &section.diagnostic_label, r)
+    let mut ranges = |key| {
+        let Some(value) = section.get(key) else { return vec![PortRange::ALL] };
+        if let Some(protocol) = protocol.filter(|p| !PROTOCOLS_WITH_PORTS.contains(p)) {
+            let message =
+                format!("{} has `{key}`, but protocol {protocol} has no ports", section.diagnostic_label);
+            let help = "remove the key: only tcp, udp and sctp have ports";
+            r.error(crate::reader::start_offset(value), message, help.to_string());
+            return Vec::new();
         }
+        let values = fields::port_or_protocol_list(section, key, 8, r);
+        values.iter().filter_map(|value| parse_port_range(value, key, &section.diagnostic_label, r)).collect()
     };
-    let (source, destination) = (range("source_port"), range("destination_port"));
-    let query = parse_icmp_query(section, protocol, r);
-    Some(ApplicationTerm {
-        protocol: protocol?,
-        source_ports: source?,
-        destination_ports: query.or(destination)?,
-    })
+    let (sources, destinations) = (ranges("source_port"), ranges("destination_port"));
+    let destinations = parse_icmp_query(section, protocol, r).map_or(destinations, |query| vec![query]);
+    let Some(protocol) = protocol else { return Vec::new() };
+    if sources.len() > 1 && destinations.len() > 1 {
+        let message = format!("{} has lists of both source and destination ports", section.diagnostic_label);
+        r.error(
+            section.header_offset,
+            message,
+            "write one [[application.term]] for each source port".to_owned(),
+        );
+        return Vec::new();
+    }
+    let terms_from = |source_ports| {
+        destinations.iter().map(move |&destination_ports| ApplicationTerm {
+            protocol,
+            source_ports,
+            destination_ports,
+        })
+    };
+    sources.into_iter().flat_map(terms_from).collect()
 }
 
 /// Parses `icmp_type` and `icmp_code`, and returns the pseudo destination port that represents this ICMP

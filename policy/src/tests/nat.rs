@@ -366,3 +366,12 @@ fn translated_rule_matches_only_dnat_flows() {
     };
     assert_ne!(matched_rule(true), matched_rule(false));
 }
+
+#[test]
+fn a_routed_pool_needs_no_arp() {
+    let pool = "nat_pool = [{ name = 'p', addresses = '192.0.2.8/30' }]\n";
+    let warns = |text: &str| crate::check(text, "p").warnings.iter().any(|it| it.message.contains("ARP"));
+    assert!(!warns(pool));
+    assert!(warns(&pool.replace("/30", "")));
+    assert!(warns(&format!("{pool}group = [{{ id = 1, addresses.outside = '192.0.2.1' }}]")));
+}

@@ -73,6 +73,13 @@ impl ClusterState {
             Command::ApplyPolicy { base_revision: base, text, confirm_timeout } => {
                 return self.policy.apply_new_policy(*base, text, *confirm_timeout, &requester);
             }
+            Command::ApplyCommentedPolicy { base_revision: base, text, confirm_timeout, comment } => {
+                let outcome = self.policy.apply_new_policy(*base, text, *confirm_timeout, &requester);
+                if let Outcome::ActiveRevision { number, unchanged: false } = outcome {
+                    self.policy.set_comment(number, comment);
+                }
+                return outcome;
+            }
             Command::ConfirmPolicy { revision } => return self.policy.confirm(*revision),
             Command::RollbackPolicy { base_revision: base, target_revision: to, confirm_timeout } => {
                 return self.policy.rollback(*base, *to, *confirm_timeout, &requester);
@@ -322,8 +329,10 @@ impl ClusterState {
             Command::SetVoters { voters } => format!("let nodes {} vote", format_node_ids(voters)),
             Command::SetMemberAddresses { node, .. } => format!("new addresses of {}", node_label(node)),
             Command::RecordCertificate { node, .. } => format!("new certificate of {}", node_label(node)),
-            Command::ApplyPolicy { confirm_timeout: None, .. } => "apply policy".to_owned(),
-            Command::ApplyPolicy { confirm_timeout: Some(confirm_timeout), .. } => {
+            Command::ApplyPolicy { confirm_timeout: None, .. }
+            | Command::ApplyCommentedPolicy { confirm_timeout: None, .. } => "apply policy".to_owned(),
+            Command::ApplyPolicy { confirm_timeout: Some(confirm_timeout), .. }
+            | Command::ApplyCommentedPolicy { confirm_timeout: Some(confirm_timeout), .. } => {
                 format!("apply policy, to be confirmed within {} s", confirm_timeout.remaining_ms / 1_000)
             }
             Command::ConfirmPolicy { revision } => format!("confirm policy revision {revision}"),

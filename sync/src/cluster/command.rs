@@ -137,6 +137,13 @@ pub enum Command {
         /// The changes, applied in order.
         changes: Vec<ListChange>,
     },
+    /// Like `ApplyPolicy`, with the operator's comment for the history. Since format 8.
+    ApplyCommentedPolicy {
+        base_revision: u32,
+        text: Arc<str>,
+        confirm_timeout: Option<ConfirmTimeout>,
+        comment: String,
+    },
 }
 
 impl Command {
@@ -160,6 +167,7 @@ impl Command {
             Command::RaiseFormat { format, .. } => *format,
             Command::RecordConfirmTimeLeft { .. } => Format(1),
             Command::ReleasePortBlocks { .. } => Format(3),
+            Command::ApplyCommentedPolicy { .. } => Format::FIRST_WITH_REVISION_COMMENTS,
             Command::ChangeCa { .. } | Command::MarkCaRotationDone { .. } => Format(5),
             Command::ChangeLists { changes } => {
                 match changes.iter().any(|it| matches!(it, ListChange::ForgetRetiredAddresses(_))) {

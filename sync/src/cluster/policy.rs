@@ -52,6 +52,9 @@ pub struct Revision {
     pub source: RevisionSource,
     /// Commit-confirm state.
     pub state: RevisionState,
+    /// Serialized after the rest of the cluster state, since format 8.
+    #[serde(skip)]
+    pub comment: Option<String>,
 }
 
 /// The retained policy revisions, oldest first.
@@ -70,6 +73,7 @@ pub(super) struct RevisionAuditInfo<'a> {
 }
 
 impl PolicyLog {
+    pub const COMMENT_CHARS_MAX: usize = 200;
     /// Maximum length of a policy, in bytes.
     pub const POLICY_BYTES_MAX: usize = tidegate_rules::CLUSTER_POLICY_BYTES_MAX;
     /// Number of revisions to retain. The last confirmed revision and its successors are never pruned.
@@ -133,6 +137,17 @@ impl PolicyLog {
             None,
             &RevisionAuditInfo { user, via_node: NodeId(1), at_unix_ms },
         );
+    }
+
+    pub(super) fn set_comment(&mut self, revision: u32, comment: &str) {
+        if let Some(revision) = self.get_mut(revision) {
+            revision.comment = Some(comment.chars().take(Self::COMMENT_CHARS_MAX).collect());
+        }
+    }
+
+    /// Returns each comment with the number of its revision.
+    pub(super) fn comments(&self) -> Vec<(u32, &str)> {
+        self.revisions.iter().filter_map(|it| Some((it.number, it.comment.as_deref()?))).collect()
     }
 
     pub(super) fn apply_new_policy(
@@ -245,6 +260,7 @@ impl PolicyLog {
         self.revisions.push_back(Revision {
             number: self.newest_revision_number,
             sha256: text_sha256(&text),
+            comment: None,
             text_size_bytes: text.len() as u64,
             text: Some(text),
             requested_by: requester.user.to_owned(),

@@ -251,6 +251,17 @@ impl ClusterState {
         self.members.iter().filter(|(_, m)| m.role == Role::Node).map(|(id, _)| *id).collect()
     }
 
+    /// Returns the latest time at which a member may have been removed, as Unix time in milliseconds.
+    pub fn last_removal_unix_ms(&self) -> Option<u64> {
+        let is_removal = |entry: &&AuditEntry| {
+            entry.outcome == "done"
+                && ["remove ", "recover "].iter().any(|it| entry.description.starts_with(it))
+        };
+        // A removal that the history no longer has is older than its first entry.
+        let entry = self.audit.iter().rfind(is_removal).or(self.audit.front())?;
+        (!self.removed_members.is_empty()).then_some(entry.at_unix_ms)
+    }
+
     /// Returns the members that currently vote in Raft.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         self.members.iter().filter(|(_, m)| m.voter).map(|(id, _)| *id).collect()
@@ -302,6 +313,9 @@ impl ClusterState {
             let lists: &AddressLists = &self.address_lists;
             body.extend(codec::encode(&(&lists.retired_addresses, lists.change_indices)));
         }
+        if self.format >= Format::FIRST_WITH_REVISION_COMMENTS {
+            body.extend(codec::encode(&self.policy.comments()));
+        }
         self.format.prepend_header(body)
     }
 
@@ -314,7 +328,7 @@ impl ClusterState {
         if format == Format::FIRST {
             return Ok(codec::decode::<ClusterState, LIMIT>(body)?);
         }
-        let (state, rest) = codec::decode_with_remainder::<ClusterState, LIMIT>(body)?;
+        let (mut state, rest) = codec::decode_with_remainder::<ClusterState, LIMIT>(body)?;
         let (ageing_history, rest) =
             codec::decode_with_remainder::<PagedQueue<AgeingHistoryEntry>, LIMIT>(rest)?;
         let (nat_ports, rest) = match format >= Format(3) {
@@ -333,6 +347,11 @@ impl ClusterState {
             true => codec::decode_with_remainder::<(RetiredAddresses, OperatorChangeIndices), LIMIT>(rest)?,
             false => (Default::default(), rest),
         };
+        let (comments, rest) = match format >= Format::FIRST_WITH_REVISION_COMMENTS {
+            true => codec::decode_with_remainder::<Vec<(u32, String)>, LIMIT>(rest)?,
+            false => (Vec::new(), rest),
+        };
+        comments.iter().for_each(|(revision, comment)| state.policy.set_comment(*revision, comment));
         match rest.is_empty() {
             true => Ok(ClusterState {
                 format,

@@ -470,3 +470,18 @@ fn pruned_revision_frees_its_text() {
     log.apply_policy(log.state.policy.active_revision().unwrap().number, "next", None);
     assert!(text.upgrade().is_none());
 }
+
+#[test]
+fn a_comment_stays_with_its_revision() {
+    let mut log = CommandLog::new();
+    for comment in ["first", "unchanged"] {
+        log.apply(Command::ApplyCommentedPolicy {
+            base_revision: 0,
+            text: "x".into(),
+            confirm_timeout: None,
+            comment: comment.into(),
+        });
+    }
+    let restored = ClusterState::from_bytes::<{ 1 << 20 }>(&log.state.to_bytes()).unwrap();
+    assert_eq!(restored.policy.comments(), [(1, "first")]);
+}

@@ -327,6 +327,15 @@ Examples:
     /// connection. Does not need the daemon.
     #[command(subcommand)]
     Probe(ProbeCommand),
+    /// Collect this member's state into one archive.
+    ///
+    /// The archive has the status, events, drops, metrics, configuration, policy and cluster views. It contains
+    /// names and addresses, but no key, token, password hash or comment from a file.
+    #[command(after_help = "Example:\n  tidegate support-bundle fw-1.tar")]
+    SupportBundle {
+        /// New tar file (default: tidegate-NODE-TIME.tar).
+        file: Option<PathBuf>,
+    },
     /// Connect this machine to a VPN gateway as a client.
     ///
     /// Uses CONNECT-IP over HTTP/3. Does not need the daemon.

@@ -100,6 +100,22 @@ Examples:
         /// preshared key. If the policy changes meanwhile, nothing is applied and the exit code is 1.
         #[arg(long)]
         keep_peers: bool,
+        /// One line of up to 200 characters for `policy history`.
+        #[arg(long, short = 'm', value_name = "TEXT")]
+        comment: Option<String>,
+    },
+    /// Edit the active policy in $EDITOR, and apply it.
+    ///
+    /// Shows the effect and, on a terminal, asks before it applies the change. It has the guards of `apply`,
+    /// and fails if another revision has become active meanwhile. A failure keeps the edited file.
+    #[command(after_help = "Example:\n  tidegate policy edit --comment 'open port 8080' --confirm-within 5m")]
+    Edit {
+        /// Roll back unless `policy confirm` is run within this time.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        confirm_within: Option<Duration>,
+        /// One line of up to 200 characters for `policy history`.
+        #[arg(long, short = 'm', value_name = "TEXT")]
+        comment: Option<String>,
     },
     /// Confirm a policy applied with --confirm-within, so that it is not rolled back.
     Confirm {

@@ -1,6 +1,6 @@
 //! Derives peer names from the comments that administrators and setup scripts put next to `[Peer]`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use tidegate_policy::reader::NAME_BYTES_MAX;
 
 /// Words that introduce a name, as in `# Name = ann`, `### Client ann` or `# BEGIN_PEER ann`.
@@ -52,13 +52,23 @@ pub(super) fn sanitize(text: &str) -> Option<String> {
     (!name.is_empty() && name != "any").then_some(name)
 }
 
-/// Returns `name`, with a numeric suffix if `taken` contains it, and adds the result to `taken`.
-pub(super) fn claim_unique(name: &str, taken: &mut BTreeSet<String>) -> String {
-    let mut candidate: String = name.to_owned();
-    let mut number: usize = 1;
-    while !taken.insert(candidate.clone()) {
-        number += 1;
-        candidate = format!("{name}-{number}");
+/// The names that are taken, each with the highest suffix that has been tried for it.
+pub(super) struct TakenNames(BTreeMap<String, usize>);
+
+impl TakenNames {
+    pub(super) fn new<'a>(names: impl Iterator<Item = &'a str>) -> TakenNames {
+        TakenNames(names.map(|name| (name.to_owned(), 1)).collect())
     }
-    candidate
+
+    /// Takes `name`, with a numeric suffix if it is already taken.
+    pub(super) fn claim(&mut self, name: &str) -> String {
+        let mut candidate = name.to_owned();
+        while self.0.contains_key(&candidate) {
+            let suffix = self.0.entry(name.to_owned()).or_default();
+            *suffix += 1;
+            candidate = format!("{name}-{suffix}");
+        }
+        self.0.insert(candidate.clone(), 1);
+        candidate
+    }
 }

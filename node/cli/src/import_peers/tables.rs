@@ -1,11 +1,11 @@
 //! Converts a WireGuard server's configuration to policy tables, and validates the resulting policy.
 
-use super::names::{claim_unique, sanitize};
+use super::names::{TakenNames, sanitize};
 use super::server_config::{Located, PeerSection, Problem, ServerConfig};
 use crate::peer_change::{append_tables, quote};
 use ipnet::IpNet;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tidegate_config::policy::check_committed_policy;
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_rules::{OLD_SERVER_ADDRESS_SET, PolicyFile, PublicKey, WireGuardPeer, WireGuardSettings};
@@ -45,7 +45,7 @@ pub(super) fn convert(
     }
     // Each line of the new tables is paired with the line of the server's file that it came from.
     let mut lines: Vec<Located<String>> = reservation_table(config, file);
-    let mut names: BTreeSet<String> = settings.peers.iter().map(|peer| peer.name.to_string()).collect();
+    let mut names = TakenNames::new(settings.peers.iter().map(|peer| &*peer.name));
     let existing: BTreeMap<PublicKey, &WireGuardPeer> =
         settings.peers.iter().map(|peer| (peer.public_key, &**peer)).collect();
     for peer in &config.peers {
@@ -75,7 +75,7 @@ pub(super) fn convert(
         }
         let name: Option<String> =
             peer.name.clone().or_else(|| sanitize(&format!("peer-{}", first_prefix.addr())));
-        let name: String = claim_unique(&name.unwrap_or_default(), &mut names);
+        let name: String = names.claim(&name.unwrap_or_default());
         lines.extend(peer_table(peer, &name, key, &allowed, zone));
         conversion.new_peers.push(name);
     }
@@ -136,11 +136,11 @@ fn reservation_table(config: &ServerConfig, file: &PolicyFile) -> Vec<Located<St
         .filter(|(_, prefix)| !reserved.contains(prefix))
         .collect();
     let Some(&(line, _)) = addresses.first() else { return Vec::new() };
-    let mut names: BTreeSet<String> = file.address_sets.iter().map(|set| set.name.to_string()).collect();
+    let mut names = TakenNames::new(file.address_sets.iter().map(|set| &*set.name));
     let mut lines: Vec<Located<String>> = vec![
         (line, String::new()),
         (line, "[[address_set]]".to_owned()),
-        (line, format!("name = \"{}\"", claim_unique(OLD_SERVER_ADDRESS_SET, &mut names))),
+        (line, format!("name = \"{}\"", names.claim(OLD_SERVER_ADDRESS_SET))),
         (line, "description = \"Reserved, so that add-peer does not assign these addresses\"".to_owned()),
     ];
     lines.extend(prefix_list("prefixes", line, &addresses));

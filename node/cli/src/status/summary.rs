@@ -213,6 +213,7 @@ mod tests {
             ageing: Default::default(),
             limit_episodes: vec![],
             uplinks: vec![],
+            config_file: None,
             fragments: Default::default(),
             fastpath: Default::default(),
             guards: Default::default(),

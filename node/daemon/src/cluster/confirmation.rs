@@ -30,10 +30,10 @@ pub(crate) async fn members_behind(cluster: &LocalClusterMember) -> Vec<Unanswer
     let mut confirmed: BTreeSet<NodeId> = BTreeSet::from([cluster.local_node_id()]);
     loop {
         let mut behind: Vec<UnansweredNode> = Vec::new();
-        for (id, name, report) in cluster.collect_status_reports(POLL_TIMEOUT).await {
-            let reason: String = match report {
+        for (id, name, applied) in cluster.collect_applied_indices(POLL_TIMEOUT).await {
+            let reason: String = match applied {
                 _ if confirmed.contains(&id) => continue,
-                Ok(report) if report.applied_index >= required_index => {
+                Ok(index) if index >= required_index => {
                     confirmed.insert(id);
                     continue;
                 }

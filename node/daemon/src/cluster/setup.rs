@@ -35,6 +35,13 @@ pub(crate) const INTERFACE_ADDRESS_NAT_ERROR: &str = "the policy uses an interfa
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterSetupError {
     #[error(
+        "this node is a member of cluster {0}, and the token belongs to another cluster, even if that has \
+         the same name, or is older than the current CA\n  help: if the machine that made the token was \
+         reinstalled, stop its daemon, rename its `cluster.directory`, and follow \"Replace a node\" in \
+         docs/operating/cluster.md. To move this node instead, see \"Rejoin a member\" there"
+    )]
+    TokenOfOtherCluster(String),
+    #[error(
         "this node is already a member of cluster {cluster}, as node {node}\n  help: to leave the cluster, \
          run `tidegate cluster remove {node}`, stop the daemon, and rename the directory {directory}"
     )]
@@ -134,6 +141,11 @@ impl MemberStarter {
         params: CreateOrJoinParams,
     ) -> Result<LocalClusterMember, ClusterSetupError> {
         let _reload_guard = core.policy_reload_lock.lock().await;
+        if let (Some(cluster), Ok(token)) = (core.membership.cluster(), JoinToken::parse(token))
+            && token.ca_sha256 != cluster.ca_sha256()
+        {
+            return Err(ClusterSetupError::TokenOfOtherCluster(cluster.cluster_id_and_name().1.to_owned()));
+        }
         Self::ensure_standalone(core)?;
         let token = JoinToken::parse(token)?;
         let configured_role = core.config.role;

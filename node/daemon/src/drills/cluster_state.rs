@@ -142,6 +142,7 @@ pub(super) mod tests {
             ageing: api::AgeingStatus::default(),
             limit_episodes: Vec::new(),
             uplinks: Vec::new(),
+            config_file: None,
             fastpath: api::FastPathUsage::default(),
             fragments: api::FragmentCacheUsage::default(),
             guards: api::GuardStatus::default(),

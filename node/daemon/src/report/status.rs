@@ -199,6 +199,9 @@ impl Node {
             ageing: self.ageing.status(),
             limit_episodes,
             uplinks: self.core.uplinks.load().to_vec(),
+            config_file: std::path::absolute(&self.core.config.config_file_path)
+                .ok()
+                .map(|it| it.display().to_string()),
             fragments: fragment_cache_usage(metrics),
             fastpath: fastpath_usage(metrics, &ports),
             degraded_reasons: messages(false),

@@ -70,10 +70,10 @@ crate::table_keys! {
         "description": Text("text"), Optional;
         /// IP protocol to match.
         "protocol": AnyOf(&[Text("protocol name"), Integer(1, 255)]), Implied("required without terms");
-        /// Ports to match. Valid only for TCP, UDP and SCTP.
-        "source_port": PORT_RANGE, Implied("all ports");
-        /// Ports to match. Valid only for TCP, UDP and SCTP.
-        "destination_port": PORT_RANGE, Implied("all ports");
+        /// Ports to match. Valid only for TCP, UDP and SCTP. One of the two keys may list up to 64.
+        "source_port": OneOrList(&PORT_RANGE), Implied("all ports");
+        /// Ports to match. Valid only for TCP, UDP and SCTP. One of the two keys may list up to 64.
+        "destination_port": OneOrList(&PORT_RANGE), Implied("all ports");
         /// ICMP query type to match. Valid only for `icmp` and `icmpv6`.
         "icmp_type": AnyOf(&[Text("[type name](#icmp-types)"), Integer(0, 255)]),
             Implied("all query types"), format 2;
@@ -95,9 +95,9 @@ crate::table_keys! {
         /// IP protocol to match.
         "protocol": AnyOf(&[Text("protocol name"), Integer(1, 255)]), Required;
         /// Ports to match.
-        "source_port": PORT_RANGE, Implied("all ports");
+        "source_port": OneOrList(&PORT_RANGE), Implied("all ports");
         /// Ports to match.
-        "destination_port": PORT_RANGE, Implied("all ports");
+        "destination_port": OneOrList(&PORT_RANGE), Implied("all ports");
         /// ICMP query type to match.
         "icmp_type": AnyOf(&[Text("[type name](#icmp-types)"), Integer(0, 255)]),
             Implied("all query types"), format 2;
@@ -131,7 +131,8 @@ crate::table_keys! {
         /// Addresses to match. `"any"` matches all IPv4 and IPv6 addresses, whereas `0.0.0.0/0` and `::/0`
         /// each match one address family.
         "destination": Texts(r#"address sets, address lists, prefixes, addresses or `"any"`"#), Required;
-        /// [Applications](#application) to match.
+        /// [Applications](#application) to match, or destination ports such as `"tcp/8080"` and
+        /// `"udp/5000-5010"`.
         "application": Texts(r#"list of up to 1024 applications, or `"any"`"#), Required;
         /// `"permit"` forwards the flow. `"deny"` drops packets silently. `"reject"` drops packets and
         /// returns a TCP RST or an ICMP error. If the rejected TCP connection is already established, both

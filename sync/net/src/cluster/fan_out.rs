@@ -8,6 +8,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId, Role};
+use tidegate_sync::format::Format;
 
 /// Allowance for network delay, added to the timeout that a request gives the peer.
 const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(500);
@@ -116,6 +117,30 @@ pub(crate) async fn collect_status_reports(
         },
     )
     .await
+}
+
+/// Collects the index of each member's last applied log entry. A status report has it too, but must hash the
+/// whole cluster state.
+pub(crate) async fn collect_applied_indices(
+    shared: &Arc<SharedMemberState>,
+    time_limit: Duration,
+) -> Vec<(NodeId, String, Result<u64, String>)> {
+    let query = |id| async move {
+        let state = shared.cluster_state();
+        if id == shared.id {
+            return Ok(state.applied_index);
+        }
+        let request = match state.format >= Format::FIRST_WITH_APPLIED_INDEX_QUERY {
+            true => RpcRequest::GetAppliedIndex,
+            false => RpcRequest::GetStatusReport,
+        };
+        match call_peer(shared, id, request, time_limit).await? {
+            RpcResponse::AppliedIndex(index) => Ok(index),
+            RpcResponse::Report(report) => Ok(report.applied_index),
+            other => unexpected_response_error(other),
+        }
+    };
+    query_members(shared, |_| true, query).await
 }
 
 /// Makes every member renew its key and certificate.

@@ -30,7 +30,7 @@ use tokio::time::timeout;
 /// Raft and requests, and one for session replication.
 const MAX_CONNECTIONS_PER_LISTENER: usize = 1_024;
 /// Maximum number of concurrent requests from one peer. Further requests wait in their streams.
-const MAX_CONCURRENT_REQUESTS_PER_PEER: usize = 32;
+const MAX_CONCURRENT_REQUESTS_PER_PEER: usize = 80;
 
 /// Accepts connections on one listen address until the member stops.
 pub(crate) async fn accept_connections(
@@ -173,7 +173,7 @@ async fn serve_requests(
     connection: &Connection,
 ) -> MessageError {
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS_PER_PEER));
-    let relay_permits = Arc::new(Semaphore::new(relay::MAX_CONCURRENT_REQUESTS_PER_PEER));
+    let relay_permits = Arc::new(relay::RequestPermits::new());
     loop {
         let Ok(permit) = permits.clone().acquire_owned().await else { return MessageError::Truncated };
         let (mut send, mut receive) = match connection.accept_bi().await {

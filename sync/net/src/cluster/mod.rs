@@ -254,6 +254,14 @@ impl LocalClusterMember {
         fan_out::collect_status_reports(&self.member_handle.shared, timeout).await
     }
 
+    /// Returns the index of each member's last applied log entry, sorted by node ID.
+    pub async fn collect_applied_indices(
+        &self,
+        timeout: Duration,
+    ) -> Vec<(NodeId, String, Result<u64, String>)> {
+        fan_out::collect_applied_indices(&self.member_handle.shared, timeout).await
+    }
+
     /// Creates a join token and returns it once it is committed. Fails like [`Self::propose`], or with
     /// [`ProposeError::Invalid`] if the cluster refuses the token.
     pub async fn create_join_token(

@@ -116,7 +116,9 @@ pub(crate) async fn propose(
 /// Returns the extra time allowed for transferring a large policy, assuming a slow sync network of 256 KiB/s.
 fn extra_policy_transfer_time(command: &Command) -> Duration {
     match command {
-        Command::ApplyPolicy { text, .. } => Duration::from_secs(text.len() as u64 >> 18),
+        Command::ApplyPolicy { text, .. } | Command::ApplyCommentedPolicy { text, .. } => {
+            Duration::from_secs(text.len() as u64 >> 18)
+        }
         _ => Duration::ZERO,
     }
 }

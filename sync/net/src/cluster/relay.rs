@@ -25,7 +25,10 @@ use tokio::time::timeout;
 /// Maximum number of concurrent daemon-to-daemon requests from one peer. Further requests get status 503.
 /// Each stalled reader can use up a stream's flow control window, and this limit keeps the total below the
 /// connection's window.
-pub(super) const MAX_CONCURRENT_REQUESTS_PER_PEER: usize = 8;
+const MAX_CONCURRENT_REQUESTS_PER_PEER: usize = 8;
+/// The separate limit for paths that end in `/watch`. Such requests never finish, so they would block all others.
+/// Their readers never stall.
+const MAX_CONCURRENT_WATCHES_PER_PEER: usize = 48;
 /// Maximum request size in bytes.
 const MAX_REQUEST_BYTES: usize = 128 << 10;
 /// Maximum number of response bytes per read.
@@ -38,6 +41,21 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_CONTINUE: u16 = 100;
 /// The stream reset code for a response that the sender aborted.
 const ABORTED_RESPONSE_RESET_CODE: VarInt = VarInt::from_u32(1);
+
+/// The requests that one peer may still start.
+pub(super) struct RequestPermits {
+    requests: Semaphore,
+    watches: Semaphore,
+}
+
+impl RequestPermits {
+    pub(super) fn new() -> RequestPermits {
+        RequestPermits {
+            requests: Semaphore::new(MAX_CONCURRENT_REQUESTS_PER_PEER),
+            watches: Semaphore::new(MAX_CONCURRENT_WATCHES_PER_PEER),
+        }
+    }
+}
 
 /// An incoming response. Dropping it early makes the peer stop producing the body.
 pub struct IncomingResponse {
@@ -128,14 +146,15 @@ pub(super) async fn serve_request(
     length: usize,
     send_stream: &mut SendStream,
     receive: &mut RecvStream,
-    permits: &Arc<Semaphore>,
+    permits: &RequestPermits,
 ) -> Result<(), MessageError> {
     let Ok(body) = timeout(REQUEST_TIMEOUT, frame::read_body(receive, length)).await else { return Ok(()) };
     let mut request = codec::decode::<NodeRequest, MAX_REQUEST_BYTES>(&body?)?;
     request.requested_by = format!("{} (via node {from})", sanitize_for_log(&request.requested_by, 200));
     let _ = send_stream.set_priority(RELAY_STREAM_PRIORITY);
     let handler = shared.request_handler.get().cloned();
-    let permit = permits.clone().try_acquire_owned();
+    let is_watch = request.path.split('?').next().is_some_and(|path| path.ends_with("/watch"));
+    let permit = if is_watch { &permits.watches } else { &permits.requests }.try_acquire();
     let is_firewall_node =
         shared.cluster_state.borrow().members.get(&from).is_some_and(|m| m.role == Role::Node);
     let response = match (handler, &permit) {

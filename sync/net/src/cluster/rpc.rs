@@ -36,6 +36,8 @@ pub(crate) enum RpcRequest {
     },
     /// Store this CA until the Raft log activates it. Requires cluster format 5.
     StageCa(CaOffer),
+    /// Return the index of the last applied log entry. Since format 8.
+    GetAppliedIndex,
 }
 
 /// A new CA that will replace the cluster's current CA.
@@ -77,6 +79,7 @@ pub(crate) enum RpcResponse {
     CertificateSigned(Result<Vec<u8>, String>),
     /// `Ok` if the CA was stored.
     CaStaged(Result<(), String>),
+    AppliedIndex(u64),
 }
 
 /// The reason why a call got no response.

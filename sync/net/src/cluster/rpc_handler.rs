@@ -42,6 +42,7 @@ pub(crate) async fn handle_request(
             let time_limit = Duration::from_millis(timeout_ms).min(MAX_REQUEST_TIMEOUT);
             RpcResponse::PolicyEnforced(wait_revision_enforced(shared, revision, sha256, time_limit).await)
         }
+        RpcRequest::GetAppliedIndex => RpcResponse::AppliedIndex(shared.cluster_state().applied_index),
         RpcRequest::GetStatusReport => RpcResponse::Report(shared.build_node_report().await),
         RpcRequest::RotateCertificate { requested_by: requester, timeout_ms } => {
             let requester = format!("{} (via node {from})", sanitize_for_log(&requester, 200));
@@ -62,7 +63,10 @@ pub(crate) async fn handle_request(
 fn is_allowed_for_witness(request: &RpcRequest) -> bool {
     matches!(
         request,
-        RpcRequest::Propose(_) | RpcRequest::GetStatusReport | RpcRequest::SignCertificate { .. }
+        RpcRequest::Propose(_)
+            | RpcRequest::GetStatusReport
+            | RpcRequest::GetAppliedIndex
+            | RpcRequest::SignCertificate { .. }
     )
 }
 
@@ -258,6 +262,12 @@ mod tests {
             Command::ChangeCa { ca_sha256: [0; 32], members_with_ca: std::collections::BTreeSet::new() },
             Command::MarkCaRotationDone { nodes: [node].into() },
             Command::ChangeLists { changes: Vec::new() },
+            Command::ApplyCommentedPolicy {
+                base_revision: 0,
+                text: "".into(),
+                confirm_timeout: None,
+                comment: String::new(),
+            },
         ];
         for command in &all {
             match command {
@@ -269,6 +279,7 @@ mod tests {
                 | Command::SetMemberAddresses { .. }
                 | Command::RecordCertificate { .. }
                 | Command::ApplyPolicy { .. }
+                | Command::ApplyCommentedPolicy { .. }
                 | Command::ConfirmPolicy { .. }
                 | Command::RollbackPolicy { .. }
                 | Command::ExpirePolicy { .. }
@@ -317,6 +328,7 @@ mod tests {
             (propose, true),
             (RpcRequest::WaitEnforced { revision: 1, policy_sha256: [0; 32], timeout_ms: 0 }, false),
             (RpcRequest::GetStatusReport, true),
+            (RpcRequest::GetAppliedIndex, true),
             (RpcRequest::RotateCertificate { requested_by: String::new(), timeout_ms: 0 }, false),
             (RpcRequest::SignCertificate { csr: vec![] }, true),
             (RpcRequest::StageCa(offer), false),
@@ -327,6 +339,7 @@ mod tests {
                 RpcRequest::Propose(_)
                 | RpcRequest::WaitEnforced { .. }
                 | RpcRequest::GetStatusReport
+                | RpcRequest::GetAppliedIndex
                 | RpcRequest::RotateCertificate { .. }
                 | RpcRequest::SignCertificate { .. }
                 | RpcRequest::StageCa(_) => {

@@ -100,7 +100,7 @@ pub(crate) fn server_config(tls: rustls::ServerConfig) -> Result<quinn::ServerCo
 
 /// Raises the stream limits and the receive window for an authenticated member.
 pub(crate) fn raise_flow_control_limits(connection: &quinn::Connection) {
-    connection.set_max_concurrent_bi_streams(VarInt::from_u32(64));
+    connection.set_max_concurrent_bi_streams(VarInt::from_u32(128));
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(4));
     connection.set_receive_window(VarInt::from_u32(MEMBER_RECEIVE_WINDOW_BYTES));
 }

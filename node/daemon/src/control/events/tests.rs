@@ -91,6 +91,7 @@ async fn list_shows_cluster_events_and_unresponsive_nodes() {
         assert_eq!(cluster.propose(command, by, TEST_WAIT_TIMEOUT).await, Ok(Outcome::Done));
     }
     let apply = ApplyRequest {
+        comment: None,
         file: "p.toml".into(),
         text: "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n".into(),
         expected_active_revision: None,

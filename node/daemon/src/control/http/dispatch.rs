@@ -1,6 +1,7 @@
 //! Routes API requests to typed handler functions, which do not need to know about paths or HTTP.
 
 use super::error::{ApiError, ApiResult, StreamResult};
+use super::unknown_fields::{FieldCheck, add_warning};
 use crate::node::Node;
 use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, QueryRejection};
@@ -174,6 +175,7 @@ fn method_router(encoding: RequestEncoding, responder: Responder) -> MethodRoute
         RequestEncoding::JsonBody => (MethodFilter::POST, BODY_BYTES_MAX),
         RequestEncoding::LargeJsonBody => (MethodFilter::POST, POLICY_BODY_BYTES_MAX),
     };
+    let fields = Arc::new(FieldCheck::default());
     let handler = async move |State(node): State<Arc<Node>>,
                               operator: Option<Extension<Operator>>,
                               uri: Uri,
@@ -185,13 +187,20 @@ fn method_router(encoding: RequestEncoding, responder: Responder) -> MethodRoute
                 return ApiError::usage(message).with_status(e.status()).into_response();
             }
         };
+        let warning = match operator.as_ref().map_or(Ok(None), |_| fields.check(encoding, &uri, &body)) {
+            Ok(warning) => warning,
+            Err(error) => return error.into_response(),
+        };
         // Requests from members have no `Operator` extension. If the handler needs the operator's name, such as
         // for a drill, the request itself carries it.
         let operator = operator.map_or_else(|| Operator("another member".to_owned()), |it| it.0);
         // The body is optional if the request has no required parameters.
         let text = if body.is_empty() || &body[..] == b"null" { b"{}" } else { &body[..] };
         match responder(node, operator, &uri, text) {
-            Ok(response) => response.await,
+            Ok(response) => match warning {
+                Some(warning) => add_warning(response.await, warning).await,
+                None => response.await,
+            },
             Err(ParseError::Query(rejection)) => ApiError::usage(rejection.body_text()).into_response(),
             Err(ParseError::Body(e)) => {
                 ApiError::usage(format!("cannot parse the request: {e}")).into_response()

@@ -13,3 +13,4 @@ pub(super) mod error;
 pub(super) mod json_lines;
 pub(super) mod relay;
 pub(super) mod socket;
+mod unknown_fields;

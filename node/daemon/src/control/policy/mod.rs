@@ -273,6 +273,7 @@ fn revision_info(state: &ClusterState, revision: &Revision, active_revision: Opt
         rollback_to,
         changed_at: rfc3339_from_unix_ms(revision.at_unix_ms),
         changed_by: revision.requested_by.clone(),
+        comment: revision.comment.clone(),
         via_node: member_name(state, revision.via_node),
         sha256: to_hex(&revision.sha256),
         text_size_bytes: revision.text_size_bytes,

@@ -81,14 +81,18 @@ pub(in crate::control) async fn add_cluster_usage(
     details.unanswered_workers.sort_unstable();
     details.unanswered_workers.dedup();
     let now_s = unix_ms() / 1_000;
+    let removed_at =
+        node.core.membership.cluster().and_then(|it| it.subscribe_state().borrow().last_removal_unix_ms());
+    let removed_at_s = removed_at.map_or(0, |ms| ms.div_ceil(1_000));
     for (rule, info) in details.rules.iter_mut().zip(active_policy.policy.rules()) {
         let rule_usage = usage.get(&format!("{}/{}/{}", info.from_zone, info.to_zone, info.name));
         rule.cluster_usage = rule_usage.map(|NodeRuleUsage { hit_stats, sessions }| ClusterRuleUsage {
             hits: hit_stats.hits,
             last_hit_at: hit_stats.last_hit_unix_s.map(rfc3339_from_unix_s),
             last_hit_age_s: hit_stats.last_hit_unix_s.map(|last| now_s.saturating_sub(last)),
-            counted_since: rfc3339_from_unix_s(hit_stats.since_unix_s),
-            counting_duration_s: now_s.saturating_sub(hit_stats.since_unix_s),
+            counted_since: rfc3339_from_unix_s(hit_stats.since_unix_s.max(removed_at_s)),
+            counting_duration_s: now_s.saturating_sub(hit_stats.since_unix_s.max(removed_at_s)),
+            counted_since_removal: removed_at_s > hit_stats.since_unix_s,
             sessions: *sessions,
         });
     }

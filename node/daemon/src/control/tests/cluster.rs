@@ -26,6 +26,7 @@ async fn single_node_cluster(name: &str) -> ControlFixture {
 
 fn apply_request(text: &str) -> ApplyRequest {
     ApplyRequest {
+        comment: None,
         file: "p.toml".into(),
         text: text.into(),
         expected_active_revision: None,

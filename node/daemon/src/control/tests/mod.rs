@@ -420,6 +420,7 @@ async fn standalone_dry_run_validates_base_and_timeout() {
     let fixture = new_fixture("dry-alone", 1, 1_000, 0, &[]).await;
     let active_revision = fixture.node.core.policy.active_policy().unwrap().policy.revision();
     let dry_run_request = |base, confirm_within_ms| ApplyRequest {
+        comment: None,
         file: "p.toml".into(),
         text: fake::PERMIT_POLICY.into(),
         expected_active_revision: Some(base),

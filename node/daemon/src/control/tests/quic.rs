@@ -78,6 +78,7 @@ async fn policy_applied_on_one_node_reaches_both() {
     assert_eq!(joined.policy_revision, Some(1));
     b.wait_for_status("the policy comes", |s| s.policy.enforced_revision == Some(1)).await;
     let apply = ApplyRequest {
+        comment: None,
         file: "p.toml".into(),
         text: DENY_ALL_POLICY.into(),
         expected_active_revision: None,

@@ -198,8 +198,10 @@ pub(in crate::control) async fn apply(
         dry_run,
         confirm_within_ms,
         allow_lockout: yes,
+        comment,
     } = request;
     let cluster = require_cluster(&node)?;
+    comment.iter().try_for_each(|comment| validate_comment(&cluster, comment))?;
     if !dry_run {
         cluster.check_may_propose()?;
     }
@@ -226,9 +228,32 @@ pub(in crate::control) async fn apply(
     let base = resolve_base_revision(&state, expected_base)?;
     let text = prepare_policy_for_proposal(&cluster, &state, &file, text, expected_base.is_some(), &by)?;
     warnings.extend(unconfirmed_revision_warning(&state, &file, &text).filter(|_| confirm_timeout.is_none()));
-    let command = Command::ApplyPolicy { base_revision: base, text: text.clone(), confirm_timeout };
+    let command = match comment {
+        None => Command::ApplyPolicy { base_revision: base, text: text.clone(), confirm_timeout },
+        Some(comment) => Command::ApplyCommentedPolicy {
+            base_revision: base,
+            text: text.clone(),
+            confirm_timeout,
+            comment,
+        },
+    };
     let outcome = require_proposal_accepted(cluster.propose(command, &by, PROPOSAL_TIMEOUT).await?)?;
     respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text).await
+}
+
+fn validate_comment(cluster: &LocalClusterMember, comment: &str) -> Result<(), ApiError> {
+    if comment.chars().count() > PolicyLog::COMMENT_CHARS_MAX || comment.contains(char::is_control) {
+        return Err(ApiError::usage(format!(
+            "the comment must be one line of at most {} characters; nothing was changed",
+            PolicyLog::COMMENT_CHARS_MAX
+        )));
+    }
+    if cluster.subscribe_state().borrow().format < Format::FIRST_WITH_REVISION_COMMENTS {
+        return Err(ApiError::refused(
+            "a comment needs cluster format 8; nothing was changed\n  help: omit it, or upgrade all members",
+        ));
+    }
+    Ok(())
 }
 
 /// Performs a dry run on a standalone node: reports what a reload would do if the policy file had this text.
@@ -238,6 +263,7 @@ async fn dry_run_standalone(node: &Arc<Node>, request: ApplyRequest) -> ApiResul
         text,
         expected_active_revision: expected_base,
         dry_run: _,
+        comment: _,
         confirm_within_ms,
         allow_lockout: yes,
     } = request;
