@@ -90,6 +90,7 @@ fn reject_flags_of_other_vendors(
     let misplaced = [
         (is_linux && options.logical_system_or_vdom.is_some(), "--context", "junos and fortios"),
         (vendor != Vendor::FortiOs && options.permit_without_inspection, "--without-inspection", "fortios"),
+        (vendor != Vendor::Junos && !options.harmless_statements.is_empty(), "--harmless", "junos"),
         (!is_linux && !options.interfaces_by_zone.is_empty(), "--zone", linux_vendors),
         (!is_linux && !options.addresses_by_interface.is_empty(), "--address", linux_vendors),
         (!is_linux && files.len() > 1, "a second file", linux_vendors),

@@ -179,13 +179,17 @@ fn dispatch_command(cli: Cli, daemon: &DaemonEntryPoints) -> CommandResult {
             addresses,
             without_inspection: permit_without_inspection,
             address_lists: use_address_lists,
+            harmless,
             verbose,
             files,
         }) => {
+            let file_name = files.first().map(|file| file.display().to_string()).unwrap_or_default();
             let options = tidegate_import::ImportOptions {
                 logical_system_or_vdom: context.as_deref(),
                 permit_without_inspection,
                 use_address_lists,
+                harmless_statements: &harmless,
+                file_name: &file_name,
                 interfaces_by_zone: &zones,
                 addresses_by_interface: &addresses,
                 extra_file_texts: &[],

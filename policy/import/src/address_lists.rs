@@ -28,6 +28,10 @@ impl From<&DraftAddressList> for ListToFill {
                 ),
                 format!("tidegate list replace {name} --file {name}.txt"),
             ],
+            ListContents::InternetServices(settings) => vec![
+                format!("# Save the addresses of {} in {name}.txt", shell_word(&settings.join("; "))),
+                format!("tidegate list replace {name} --file {name}.txt"),
+            ],
             ListContents::HostNames(hosts) => {
                 let hosts: Vec<String> = hosts.iter().map(|host| shell_word(host)).collect();
                 vec![format!("tidegate list add {name} {}", hosts.join(" "))]
@@ -54,7 +58,7 @@ pub(crate) fn parse_host_name(text: &str) -> Option<String> {
 }
 
 /// Quotes text from the source configuration, so that a shell reads it as one word and runs nothing.
-fn shell_word(text: &str) -> String {
+pub(crate) fn shell_word(text: &str) -> String {
     match text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c)) && !text.is_empty() {
         true => text.to_owned(),
         false => format!("'{}'", text.replace(char::is_control, " ").replace('\'', "'\\''")),

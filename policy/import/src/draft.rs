@@ -133,12 +133,14 @@ pub(crate) struct DraftAddressList {
 }
 
 /// The origin of an address list's entries.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum ListContents {
     /// The members of the ipset with this name.
     Ipset(String),
     /// These host names, each of which is a valid entry of an address list.
     HostNames(Vec<String>),
+    /// The addresses of the FortiOS Internet services that these settings select.
+    InternetServices(Vec<String>),
 }
 
 /// An entry of a zone's `services` list.

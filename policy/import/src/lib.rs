@@ -57,8 +57,12 @@ pub struct ImportOptions<'a> {
     pub logical_system_or_vdom: Option<&'a str>,
     /// FortiOS: if true, policies that permit traffic with inspection become plain permits instead of denies.
     pub permit_without_inspection: bool,
-    /// If true, ipsets and host name objects become address lists, which the operator must fill.
+    /// If true, ipsets, host names and denied Internet services become address lists for the operator to fill.
     pub use_address_lists: bool,
+    /// Junos: the paths of unknown statements that deny nothing, according to the operator.
+    pub harmless_statements: &'a [String],
+    /// Junos: the name of the imported file, for [`ImportResult::reimport_command`].
+    pub file_name: &'a str,
     /// nftables and iptables: zone names, each with its interfaces.
     pub interfaces_by_zone: &'a [(String, Vec<String>)],
     /// nftables and iptables: interface names, each with its addresses. A non-empty list must contain all
@@ -110,6 +114,9 @@ pub struct ImportResult {
     pub zones_without_traffic: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub address_lists: Vec<ListToFill>,
+    /// The shell command that repeats a Junos import with all unknown statements declared harmless.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reimport_command: Option<String>,
 }
 
 /// An error that prevents the import. Displays as one line.

@@ -68,6 +68,7 @@ pub(crate) struct ImportReport {
     pub(crate) remarks: Vec<String>,
     /// Maps each reason and effect to its first line number and the affected rules.
     findings_by_reason_and_effect: BTreeMap<(String, TrafficEffect), (u32, Vec<String>)>,
+    pub(crate) reimport_command: Option<String>,
     pub(crate) lines_imported: u32,
     pub(crate) not_imported_lines_with_reasons: Vec<(u32, String)>,
     pub(crate) notes_with_line_numbers: Vec<(u32, String)>,
@@ -121,6 +122,7 @@ impl ImportReport {
             findings,
             zones_without_traffic: zones_without_traffic(&shadowed_rules, draft),
             address_lists: draft.address_list.iter().map(ListToFill::from).collect(),
+            reimport_command: self.reimport_command,
         }
     }
 }
@@ -212,6 +214,7 @@ impl fmt::Display for ImportSummary<'_> {
             notes,
             zones_without_traffic,
             address_lists,
+            reimport_command,
             ..
         } = self.import_result;
         if !zones_without_traffic.is_empty() {
@@ -235,6 +238,13 @@ impl fmt::Display for ImportSummary<'_> {
             "These features were not imported, or work differently in Tidegate:",
             &missing,
         )?;
+        if let Some(command) = reimport_command {
+            writeln!(
+                f,
+                "If you have checked that these unknown statements deny nothing, import again with:"
+            )?;
+            writeln!(f, "  {command}")?;
+        }
         address_lists::write_instructions(f, address_lists)?;
         write!(
             f,

@@ -278,12 +278,18 @@ Examples:
         /// policies become deny rules.
         #[arg(long)]
         without_inspection: bool,
-        /// Convert ipsets and FQDN objects to address lists that you fill.
+        /// Convert ipsets, FQDN objects and denied Internet services to address lists that you fill.
         ///
         /// The summary shows the commands that fill the lists. Without this option, a deny rule that uses
         /// such an object is made to match more traffic.
         #[arg(long)]
         address_lists: bool,
+        /// For Junos, ignore an unknown statement that denies no traffic.
+        ///
+        /// Copy the statement from the summary, and repeat the option for each statement. If the statement does
+        /// deny traffic, the imported policy permits more than the original.
+        #[arg(long, value_name = "STATEMENT")]
+        harmless: Vec<String>,
         /// Explain every input line that the import skipped or changed.
         #[arg(long)]
         verbose: bool,

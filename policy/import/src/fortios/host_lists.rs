@@ -1,18 +1,19 @@
-//! Groups the host names of FQDN addresses into address lists, within the limits for lists.
+//! Groups FQDN addresses and Internet services into address lists, within the limits for lists.
 
 use super::UnsupportedConstruct;
 use super::addresses::{AddressFamily, PrefixSet, ResolvedAddress};
 use crate::address_lists::{MAX_ADDRESS_LISTS, MAX_HOST_NAMES};
+use crate::draft::ListContents;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// A set of host names, which becomes one address list.
+/// A set of host names or Internet services, which becomes one address list.
 #[derive(Debug)]
 pub(super) struct HostList {
-    /// The name of the first FortiOS object that contributed host names.
+    /// The name of the first FortiOS object in the list.
     pub(super) object_name: String,
-    pub(super) host_names: BTreeSet<String>,
+    pub(super) contents: ListContents,
     /// The name of the list in the policy file, cached on first use.
     pub(super) cached_list_name: OnceCell<String>,
 }
@@ -42,10 +43,10 @@ impl RuleAddresses {
     }
 }
 
-/// The lists that policies use. Policies with the same host names share one list.
+/// The lists that policies use. Policies with the same contents share one list.
 #[derive(Debug, Default)]
 pub(super) struct HostListTable {
-    lists_by_host_names: BTreeMap<BTreeSet<String>, Rc<HostList>>,
+    lists_by_contents: BTreeMap<ListContents, Rc<HostList>>,
     host_name_count: usize,
 }
 
@@ -67,25 +68,34 @@ impl HostListTable {
                 break;
             }
         }
-        if let Some(list) = self.lists_by_host_names.get(&host_names) {
-            return Ok(Some(list.clone()));
-        }
-        if self.lists_by_host_names.len() == MAX_ADDRESS_LISTS
-            || self.host_name_count + host_names.len() > MAX_HOST_NAMES
-        {
+        let list =
+            self.get_or_add_contents(first.name(), ListContents::HostNames(Vec::from_iter(host_names)));
+        list.map(Some).ok_or_else(|| {
             let reason: String = format!(
                 "addresses of type fqdn beyond the limit of {MAX_ADDRESS_LISTS} address lists or \
                  {MAX_HOST_NAMES} host names are not imported"
             );
-            return Err(UnsupportedConstruct::new(line, reason));
+            UnsupportedConstruct::new(line, reason)
+        })
+    }
+
+    /// Returns the list with these contents, or `None` if a new list would exceed a limit.
+    pub(super) fn get_or_add_contents(&mut self, name: &str, contents: ListContents) -> Option<Rc<HostList>> {
+        if let Some(list) = self.lists_by_contents.get(&contents) {
+            return Some(list.clone());
         }
-        self.host_name_count += host_names.len();
-        let list: Rc<HostList> = Rc::new(HostList {
-            object_name: first.name().to_owned(),
-            host_names: host_names.clone(),
+        let added = if let ListContents::HostNames(names) = &contents { names.len() } else { 0 };
+        if self.lists_by_contents.len() == MAX_ADDRESS_LISTS || self.host_name_count + added > MAX_HOST_NAMES
+        {
+            return None;
+        }
+        self.host_name_count += added;
+        let list = Rc::new(HostList {
+            object_name: name.to_owned(),
+            contents: contents.clone(),
             cached_list_name: OnceCell::new(),
         });
-        self.lists_by_host_names.insert(host_names, list.clone());
-        Ok(Some(list))
+        self.lists_by_contents.insert(contents, list.clone());
+        Some(list)
     }
 }

@@ -3,7 +3,7 @@
 
 use super::super::draft::{
     DraftAddressList, DraftAddressSet, DraftApplication, DraftPolicy, DraftRule, DraftTerm, DraftTimeout,
-    ListContents, NameAllocator,
+    NameAllocator,
 };
 use super::super::report::{ImportReport, TrafficEffect};
 use super::UnsupportedConstruct;
@@ -108,7 +108,7 @@ impl<'r> ImportOutput<'r> {
         let name: &String = list.cached_list_name.get_or_init(|| {
             let name: String =
                 self.address_set_name_allocator.allocate(&list.object_name, |name| !looks_like_address(name));
-            let contents: ListContents = ListContents::HostNames(list.host_names.iter().cloned().collect());
+            let contents = list.contents.clone();
             self.draft.address_list.push(DraftAddressList { name: name.clone(), contents });
             name
         });

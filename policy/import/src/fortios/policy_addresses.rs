@@ -1,14 +1,21 @@
 //! Resolves the source and destination of a policy to prefixes, address lists and VIPs.
 
 use super::super::ImportError;
+use super::super::draft::ListContents;
 use super::addresses::{AddressFamily, AddressResolver, PrefixSet, ResolvedAddress};
-use super::host_lists::{HostListMatch, HostListTable};
+use super::host_lists::{HostList, HostListMatch, HostListTable};
 use super::policy_problems::PolicyImportProblems;
 use super::tables::{ConfigEntry, Vdom};
 use super::vips::VipTable;
 use super::{MatchBound, UnsupportedConstruct};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+
+/// The policy settings that enable Internet services as a destination or source.
+const INTERNET_SERVICE_KEYS: [&str; 4] =
+    ["internet-service", "internet-service-src", "internet-service6", "internet-service6-src"];
+/// The suffixes of the settings that select the services.
+const INTERNET_SERVICE_SELECTORS: [&str; 5] = ["-name", "-id", "-group", "-custom", "-custom-group"];
 
 /// The source or the destination of a policy, apart from VIPs.
 #[derive(Debug)]
@@ -23,6 +30,7 @@ pub(super) struct PolicyAddressResolver<'t, 'o> {
     vips: &'o VipTable<'t>,
     address_resolver: AddressResolver<'t>,
     host_list_table: HostListTable,
+    use_address_lists: bool,
 }
 
 impl<'t, 'o> PolicyAddressResolver<'t, 'o> {
@@ -31,6 +39,7 @@ impl<'t, 'o> PolicyAddressResolver<'t, 'o> {
             vips,
             address_resolver: AddressResolver::new(vdom, use_address_lists),
             host_list_table: HostListTable::default(),
+            use_address_lists,
         }
     }
 
@@ -57,9 +66,17 @@ impl<'t, 'o> PolicyAddressResolver<'t, 'o> {
             };
             // A FortiOS Internet Service (`set internet-service`) replaces the address list, and has already
             // been recorded as an unsupported condition.
-            if entry.is_enabled(&format!("internet-service{v6_suffix}{suffix}")) {
+            let service_key = format!("internet-service{v6_suffix}{suffix}");
+            if entry.is_enabled(&service_key) {
                 is_configured = true;
-                resolved.push(unknown(None));
+                if names.is_empty()
+                    && !entry.is_enabled(&negate_key)
+                    && let Some(list) = self.convert_internet_services(entry, &service_key, problems)
+                {
+                    host_lists.push(HostListMatch { family, list });
+                } else {
+                    resolved.push(unknown(None));
+                }
                 continue;
             }
             is_configured |= !names.is_empty();
@@ -121,5 +138,42 @@ impl<'t, 'o> PolicyAddressResolver<'t, 'o> {
             .filter(|set| !set.nets.is_empty())
             .collect();
         Ok(PolicyAddresses { prefix_sets, host_lists })
+    }
+
+    /// Returns a list for the Internet services that `key` enables in a deny policy, and updates `problems`.
+    /// Returns `None` if the deny must cover all addresses instead.
+    fn convert_internet_services(
+        &mut self,
+        entry: &ConfigEntry,
+        key: &str,
+        problems: &mut PolicyImportProblems,
+    ) -> Option<Rc<HostList>> {
+        let selectors = |key: &str| INTERNET_SERVICE_SELECTORS.map(|suffix| format!("{key}{suffix}"));
+        let belongs_to = |key: &str, line| {
+            entry.line_of(key) == line || selectors(key).iter().any(|it| entry.line_of(it) == line)
+        };
+        // An unknown setting may select further addresses, which the list would lack.
+        let has_unknown_setting = problems
+            .unsupported_conditions
+            .iter()
+            .any(|cause| !INTERNET_SERVICE_KEYS.iter().any(|key| belongs_to(key, cause.line)));
+        let is_negated = INTERNET_SERVICE_KEYS.iter().any(|key| entry.is_enabled(&format!("{key}-negate")));
+        let is_deny = entry.value("action").is_none_or(|action| action == "deny");
+        if !self.use_address_lists || !is_deny || is_negated || has_unknown_setting {
+            return None;
+        }
+        let used = Vec::from_iter(selectors(key).into_iter().filter(|it| entry.value(it).is_some()));
+        let settings = used.iter().map(|it| format!("{it} {}", entry.values(it).join(", "))).collect();
+        let list = self
+            .host_list_table
+            .get_or_add_contents(entry.value(used.first()?)?, ListContents::InternetServices(settings))?;
+        problems
+            .unsupported_conditions
+            .retain(|cause| cause.line == entry.line || !belongs_to(key, cause.line));
+        problems.unsupported_list_members.push(UnsupportedConstruct::new(
+            entry.line_of(key),
+            "Internet services became an address list that you must fill, and that ignores their ports",
+        ));
+        Some(list)
     }
 }

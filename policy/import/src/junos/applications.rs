@@ -15,7 +15,7 @@ use tidegate_rules::predefined::FTP_CONTROL_PORT;
 /// Maximum nesting depth of application sets.
 const MAX_SET_DEPTH: u32 = 32;
 /// Maximum number of terms in a Tidegate application.
-const MAX_TERMS_PER_APPLICATION: usize = 1024;
+pub(super) const MAX_TERMS_PER_APPLICATION: usize = 1024;
 /// Maximum number of applications in a Tidegate rule.
 const MAX_APPLICATIONS_PER_RULE: usize = 1024;
 const TCP: u32 = proto::TCP as u32;

@@ -142,10 +142,10 @@ static SECURITY_DISPOSITIONS: DispositionTable = &[
         "forwarding-options",
         Block(&[
             ("family", Named(&[("mode", HandledElsewhere)])),
-            ("mirror-filter", NO_EFFECT_ON_PERMITTED_TRAFFIC),
+            ("mirror-filter resource-manager", NO_EFFECT_ON_PERMITTED_TRAFFIC),
         ]),
     ),
-    ("screen", USED_BY_REFERENCE),
+    ("screen l3vpn", USED_BY_REFERENCE),
     ("ike ipsec group-vpn dynamic-vpn remote-access tcp-encap", USED_BY_REFERENCE),
     ("idp utm application-firewall dynamic-application dynamic-address gprs", USED_BY_REFERENCE),
     ("user-identification firewall-authentication advance-policy-based-routing", USED_BY_REFERENCE),
@@ -153,7 +153,10 @@ static SECURITY_DISPOSITIONS: DispositionTable = &[
         "log alarms traceoptions datapath-debug application-tracking resource-manager forwarding-process",
         NO_EFFECT_ON_PERMITTED_TRAFFIC,
     ),
-    ("pki certificates ssh-known-hosts authentication-key-chains", NO_EFFECT_ON_PERMITTED_TRAFFIC),
+    (
+        "pki certificates ssh-known-hosts authentication-key-chains distribution-profile",
+        NO_EFFECT_ON_PERMITTED_TRAFFIC,
+    ),
 ];
 static POLICIES: DispositionTable = &[
     ("from-zone", Named(&[("to-zone", HandledElsewhere)])),
@@ -183,7 +186,8 @@ static FLOW: DispositionTable = &[
         "traceoptions packet-log syn-flood-protection-mode route-change-timeout pending-sess-queue-length \
          sync-icmp-session force-ip-reassembly preserve-incoming-fragment-size allow-reverse-ecmp \
          no-local-favor-ecmp load-distribution enhanced-routing-mode power-mode power-mode-disable \
-         power-mode-ipsec ipsec-performance-acceleration gre-performance-acceleration mcast-buffer-enhance",
+         power-mode-ipsec ipsec-performance-acceleration gre-performance-acceleration mcast-buffer-enhance \
+         drop-flow",
         NO_EFFECT_ON_PERMITTED_TRAFFIC,
     ),
     (

@@ -1,7 +1,10 @@
-//! Recognises stateless firewall filters that accept all traffic. The match conditions of terms are not
-//! evaluated, so any other filter may discard any packet.
+//! Recognises stateless firewall filters that accept all traffic.
 
 use super::tree::{ConfigTree, StatementId};
+
+/// The known statements of a filter's definition.
+pub(super) const FILTER_STATEMENTS: [&str; 4] =
+    ["term", "interface-specific", "physical-interface-filter", "accounting-profile"];
 
 /// The effect of the filters that one statement applies.
 pub(super) enum FilterEffect<'a> {
@@ -55,7 +58,7 @@ pub(super) fn classify<'a>(
 }
 
 /// Returns the definition of a filter in the family of the statement that applies it.
-fn find_definition(
+pub(super) fn find_definition(
     tree: &ConfigTree<'_>,
     root: StatementId,
     direction: StatementId,
@@ -69,10 +72,7 @@ fn find_definition(
 
 /// Returns `None` if the filter has a term that discards packets, or a statement that is not known.
 fn read_filter<'a>(tree: &'a ConfigTree<'_>, id: StatementId) -> Option<NonDiscardingFilter<'a>> {
-    let has_only = |id: StatementId, words: &[&str]| {
-        tree.statements_at(id, &[]).all(|statement| words.contains(&tree.word(statement)))
-    };
-    if !has_only(id, &["term", "interface-specific", "physical-interface-filter", "accounting-profile"]) {
+    if !has_only(tree, id, &FILTER_STATEMENTS) {
         return None;
     }
     let mut filter: NonDiscardingFilter<'a> =
@@ -80,15 +80,15 @@ fn read_filter<'a>(tree: &'a ConfigTree<'_>, id: StatementId) -> Option<NonDisca
     for term in tree.statements_at(id, &["term"]) {
         let conditions: Option<StatementId> = tree.find_active_path(term, &["from"]);
         // In `from protocol tcp then discard` on one line, the action is nested under the condition.
-        if !has_only(term, &["from", "then"])
+        if !has_only(tree, term, &["from", "then"])
             || conditions.is_some_and(|id| tree.contains_any_word(id, &["then"]))
         {
             return None;
         }
         for action in tree.statements_at(term, &["then"]) {
             match tree.word(action) {
-                "accept" | "log" | "syslog" | "sample" | "port-mirror" if has_only(action, &[]) => {}
-                "next" if has_only(action, &["term"]) && has_only_values(tree, action) => {}
+                "accept" | "log" | "syslog" | "sample" | "port-mirror" if has_only(tree, action, &[]) => {}
+                "next" if has_only(tree, action, &["term"]) && has_only_values(tree, action) => {}
                 "count" if has_only_values(tree, action) => {}
                 word @ ("policer" | "forwarding-class" | "loss-priority" | "dscp" | "traffic-class"
                 | "routing-instance" | "packet-mode")
@@ -106,7 +106,12 @@ fn read_filter<'a>(tree: &'a ConfigTree<'_>, id: StatementId) -> Option<NonDisca
     Some(filter)
 }
 
+/// Returns true if every statement directly under `id` is one of `words`.
+pub(super) fn has_only(tree: &ConfigTree<'_>, id: StatementId, words: &[&str]) -> bool {
+    tree.statements_at(id, &[]).all(|statement| words.contains(&tree.word(statement)))
+}
+
 /// Returns true if no further statement is nested under the values of a statement.
-fn has_only_values(tree: &ConfigTree<'_>, id: StatementId) -> bool {
+pub(super) fn has_only_values(tree: &ConfigTree<'_>, id: StatementId) -> bool {
     tree.statements_at(id, &[]).all(|value| tree.value_at(value, &[]).is_none())
 }

@@ -9,6 +9,7 @@
 //! | `settings` | Converts flow, ALG and IPv6 settings |
 //! | `dispositions`, `statements` | Classify each statement, and report those that affect traffic but are not imported |
 //! | `filters` | Recognises firewall filters that accept all traffic |
+//! | `discard_filters` | Converts filters that only discard some traffic to deny rules |
 //! | `restrictions` | Denies the traffic that unconverted statements may deny |
 //! | `screens` | Converts screens and `rpf-check` to limits and reverse-path checks |
 //! | `interfaces` | Reads the zones and addresses of interfaces |
@@ -23,6 +24,7 @@ mod addresses;
 mod applications;
 mod braces;
 mod commands;
+mod discard_filters;
 mod dispositions;
 mod filters;
 mod grammar;
@@ -43,6 +45,7 @@ mod system_services;
 mod terms;
 mod tree;
 
+use super::address_lists::shell_word;
 use super::draft::DraftPolicy;
 use super::report::{ImportReport, TrafficEffect};
 use super::{ImportError, ImportOptions};
@@ -169,10 +172,22 @@ pub(crate) fn import(
     nat::write_nat(&mut writer, root, &units)?;
     screens::write_screens(&mut writer, root);
     let rpf_checks: BTreeSet<StatementId> = screens::write_rpf_checks(&mut writer, root, &units);
-    let statements::StatementAudit { skipped_statements: mut statuses, restrictions: audited } =
-        statements::audit_statements(&tree, root, &units, &rpf_checks, writer.report);
+    let statements::StatementAudit {
+        skipped_statements: mut statuses,
+        restrictions: audited,
+        discard_filters,
+        unknown_statements,
+    } = statements::audit_statements(
+        &tree,
+        root,
+        &units,
+        &rpf_checks,
+        options.harmless_statements,
+        writer.report,
+    );
+    report_unknown_statements(&unknown_statements, options, writer.report)?;
     restrictions.extend(audited);
-    restrictions::write_deny_rules(&mut writer, &restrictions)?;
+    restrictions::write_deny_rules(&mut writer, &restrictions, &discard_filters)?;
     let policies::RuleWriter { zone_names_by_junos_name, pending_import_statuses: rule_statuses, .. } =
         writer;
     check_object_counts(&draft)?;
@@ -198,6 +213,32 @@ pub(crate) fn import(
     expansion.applied_groups.iter().for_each(|group| tree.set_import_status(*group, ""));
     report_line_import_statuses(&tree, &parsed_lines, report);
     Ok(draft)
+}
+
+/// Reports the unknown statements that were declared harmless, and the command that declares the others too.
+/// Fails if a declaration names no unknown statement.
+fn report_unknown_statements(
+    unknown: &BTreeSet<String>,
+    options: &ImportOptions<'_>,
+    report: &mut ImportReport,
+) -> Result<(), ImportError> {
+    for path in options.harmless_statements {
+        if !unknown.contains(path) {
+            let message =
+                format!("`--harmless` names `{path}`, which is not an unknown statement in this file");
+            return Err(ImportError::new(0, message)
+                .with_help("import without `--harmless`, and copy the statement from the summary"));
+        }
+        report.remarks.push(format!("`{path}` was declared harmless, and is ignored"));
+    }
+    if unknown.iter().any(|path| !options.harmless_statements.contains(path)) {
+        let mut words = vec!["tidegate", "policy", "import", "--from", "junos", options.file_name];
+        words.extend(options.logical_system_or_vdom.into_iter().flat_map(|name| ["--context", name]));
+        words.extend(options.use_address_lists.then_some("--address-lists"));
+        words.extend(unknown.iter().flat_map(|path| ["--harmless", path]));
+        report.reimport_command = Some(Vec::from_iter(words.into_iter().map(shell_word)).join(" "));
+    }
+    Ok(())
 }
 
 /// Fails if the policy has more objects of one kind than a policy file may contain.

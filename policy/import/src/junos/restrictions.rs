@@ -3,6 +3,7 @@
 use super::super::ImportError;
 use super::super::draft::{DraftPolicy, DraftRule};
 use super::super::report::TrafficEffect;
+use super::discard_filters::DiscardFilter;
 use super::policies::RuleWriter;
 use std::collections::BTreeSet;
 
@@ -34,11 +35,12 @@ impl Restriction {
     }
 }
 
-/// Writes and reports deny rules for the restrictions on transit traffic, ahead of all other rules. A stateless
-/// filter can drop replies too, so the rules cover the flows both from and to a zone.
+/// Writes and reports deny rules for the restrictions on transit traffic and for `filters`, ahead of all other
+/// rules. A stateless filter can drop replies too, so the rules cover the flows both from and to a zone.
 pub(super) fn write_deny_rules(
     writer: &mut RuleWriter<'_, '_, '_>,
     restrictions: &[Restriction],
+    filters: &[DiscardFilter],
 ) -> Result<(), ImportError> {
     let rule_count: usize = writer.draft_policy.rule.len();
     if writer.address_books.ipv4_only && has_permit_between_lists(writer.draft_policy) {
@@ -68,6 +70,7 @@ pub(super) fn write_deny_rules(
             writer.report.add_finding(restriction.line, &reason, TrafficEffect::DeniesMore, Some(&label));
         }
     }
+    filters.iter().try_for_each(|filter| filter.write_rules(writer))?;
     writer.draft_policy.rule.rotate_left(rule_count);
     Ok(())
 }

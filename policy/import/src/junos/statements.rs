@@ -3,6 +3,7 @@
 //! A statement that is not listed there becomes a [`Restriction`], so that none is silently ignored.
 
 use super::super::report::{ImportReport, TrafficEffect};
+use super::discard_filters::DiscardFilter;
 use super::dispositions::StatementDisposition::{
     self, Block, Definitions, Filter, HandledElsewhere, Harmless, Interfaces, MayDeny, Named, NotImported,
     Units, Zones,
@@ -35,6 +36,9 @@ pub(super) struct StatementAudit {
     /// The statements that are not imported, each with the reason.
     pub(super) skipped_statements: Vec<(StatementId, String)>,
     pub(super) restrictions: Vec<Restriction>,
+    pub(super) discard_filters: Vec<DiscardFilter>,
+    /// The paths of the unknown statements that may deny traffic, including those declared harmless.
+    pub(super) unknown_statements: BTreeSet<String>,
 }
 
 /// Walks the configuration and collects the statements that are not imported.
@@ -43,6 +47,7 @@ struct StatementAuditor<'a, 't, 'r> {
     root: StatementId,
     units: &'a LogicalInterfaces<'a>,
     converted_statements: &'a BTreeSet<StatementId>,
+    harmless_statements: &'a [String],
     report: &'r mut ImportReport,
     audit: StatementAudit,
 }
@@ -54,6 +59,7 @@ pub(super) fn audit_statements(
     root: StatementId,
     units: &LogicalInterfaces<'_>,
     converted_statements: &BTreeSet<StatementId>,
+    harmless_statements: &[String],
     report: &mut ImportReport,
 ) -> StatementAudit {
     let mut auditor: StatementAuditor<'_, '_, '_> = StatementAuditor {
@@ -61,6 +67,7 @@ pub(super) fn audit_statements(
         root,
         units,
         converted_statements,
+        harmless_statements,
         report,
         audit: StatementAudit::default(),
     };
@@ -84,15 +91,27 @@ impl StatementAuditor<'_, '_, '_> {
                 .find(|(keywords, _)| *keywords == "*" || keywords.split(' ').any(|keyword| keyword == word))
             {
                 Some((_, disposition)) => self.audit_statement(id, *disposition, scope),
-                None => {
-                    let description: String = match tree.word(block) {
-                        "" => format!("the unknown statement `{word}`"),
-                        parent => format!("the unknown statement `{word}` under `{parent}`"),
-                    };
-                    self.restrict(id, &format!("unknown-{word}"), &description, None, scope);
-                }
+                None => self.audit_unknown_statement(block, id, scope),
             }
         }
+    }
+
+    fn audit_unknown_statement(&mut self, block: StatementId, id: StatementId, scope: &Scope<'_>) {
+        let tree = self.tree;
+        if !matches!(scope, Scope::Zones(zones) if zones.is_empty()) {
+            let path = tree.path(id);
+            let is_harmless = self.harmless_statements.contains(&path);
+            self.audit.unknown_statements.insert(path);
+            if is_harmless {
+                return self.skip(id, "the statement was declared harmless with `--harmless`");
+            }
+        }
+        let word = tree.word(id);
+        let description = match tree.word(block) {
+            "" => format!("the unknown statement `{word}`"),
+            parent => format!("the unknown statement `{word}` under `{parent}`"),
+        };
+        self.restrict(id, &format!("unknown-{word}"), &description, None, scope);
     }
 
     fn audit_statement(&mut self, id: StatementId, disposition: StatementDisposition, scope: &Scope<'_>) {
@@ -148,6 +167,26 @@ impl StatementAuditor<'_, '_, '_> {
                 let name: &str = tree.word(tree.value_at(direction, &[]).unwrap_or(direction));
                 let family: Option<&'static str> = filters::address_family(tree, direction);
                 let description: String = format!("the firewall filter `{name}`");
+                if let Scope::Zones(zones) = scope
+                    && let [zone] = Vec::from_iter(zones)[..]
+                    && let Some(filter) = DiscardFilter::read(tree, self.root, direction, zone)
+                {
+                    if !self.audit.discard_filters.contains(&filter) {
+                        self.audit.restrictions.extend(filter.affected_services().map(|service| {
+                            Restriction {
+                                zone: Some((*zone).to_owned()),
+                                family,
+                                service: Some(service),
+                                ..Restriction::on_services(
+                                    tree.line(direction),
+                                    format!("part of {description}"),
+                                )
+                            }
+                        }));
+                        self.audit.discard_filters.push(filter);
+                    }
+                    return self.skip(direction, "");
+                }
                 self.restrict(direction, &format!("filter-{name}"), &description, family, scope);
             }
         }

@@ -9,7 +9,7 @@ use tidegate_rules::addr::{ICMP_QUERY_TYPES, proto};
 
 const ICMP: u32 = proto::ICMP as u32;
 const ICMPV6: u32 = proto::ICMPV6 as u32;
-const PROTOCOLS_WITH_PORTS: [u32; 3] = [proto::TCP as u32, proto::UDP as u32, proto::SCTP as u32];
+pub(super) const PROTOCOLS_WITH_PORTS: [u32; 3] = [proto::TCP as u32, proto::UDP as u32, proto::SCTP as u32];
 
 /// The supported values of `alg` and `application-protocol`. Tidegate has only an FTP ALG.
 pub(super) const SUPPORTED_ALGS: [&str; 2] = ["ftp", "ignore"];
@@ -40,7 +40,7 @@ pub(super) fn parse_term(tree: &ConfigTree<'_>, id: StatementId) -> ParsedTerm {
                 Some(protocol) => term.protocol = protocol,
                 None => unsupported_reason = Some(format!("unknown protocol {value}")),
             },
-            "destination-port" | "source-port" => match parse_ports(value) {
+            "destination-port" | "source-port" => match parse_port_range(value).map(format_port_range) {
                 Some(ports) if tree.word(field) == "source-port" => term.source_port = Some(ports),
                 Some(ports) => term.destination_port = Some(ports),
                 None => unsupported_reason = Some(format!("unknown port {value}")),
@@ -152,21 +152,22 @@ pub(super) fn parse_timeout(text: &str) -> Option<DraftTimeout> {
     }
 }
 
-/// Parses a port or port range given by number or name, and returns it in numeric form.
-fn parse_ports(text: &str) -> Option<String> {
+/// Parses a port or port range given by number or name.
+pub(super) fn parse_port_range(text: &str) -> Option<(u16, u16)> {
     let parse_port = |text: &str| {
         let named = PORT_NAMES.iter().find(|(name, _)| *name == text);
         named.map(|(_, port)| *port).or_else(|| text.parse::<u16>().ok())
     };
     if let Some(port) = parse_port(text) {
-        return Some(port.to_string());
+        return Some((port, port));
     }
     let (first, last) = text.split_once('-')?;
-    match (parse_port(first)?, parse_port(last)?) {
-        (first, last) if first == last => Some(first.to_string()),
-        (first, last) if first < last => Some(format!("{first}-{last}")),
-        _ => None,
-    }
+    Some((parse_port(first)?, parse_port(last)?)).filter(|(first, last)| first <= last)
+}
+
+/// Formats a port range in policy file syntax.
+pub(super) fn format_port_range((first, last): (u16, u16)) -> String {
+    if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

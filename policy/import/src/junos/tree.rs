@@ -77,6 +77,14 @@ impl<'t> ConfigTree<'t> {
         Some(StatementId(self.node(id).parent)).filter(|parent| parent.0 != NO_NODE)
     }
 
+    /// Returns the words from the top level down to a node, as in a `set` command.
+    pub(super) fn path(&self, id: StatementId) -> String {
+        match self.parent(id) {
+            None | Some(ROOT) => self.word(id).to_owned(),
+            Some(parent) => format!("{} {}", self.path(parent), self.word(id)),
+        }
+    }
+
     pub(super) fn is_inactive(&self, id: StatementId) -> bool {
         self.node(id).inactive
     }

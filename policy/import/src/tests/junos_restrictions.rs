@@ -89,6 +89,116 @@ fn only_accepting_filters_close_nothing() {
     }
 }
 
+const TELNET: &str = "protocol tcp; destination-port telnet";
+
+/// Imports a filter on zone `a` (port 0) or `b` (port 1) that discards `conditions` and accepts the rest.
+fn import_filter(port: u8, direction: &str, conditions: &str, others: &[&str]) -> ImportResult {
+    let mut lines = vec![format!("interfaces ge-0/0/{port} unit 0 family inet filter {direction} f")];
+    lines.extend(conditions.split("; ").map(|it| format!("firewall filter f term 1 from {it}")));
+    lines.extend(["1 then discard", "2 then accept"].map(|it| format!("firewall filter f term {it}")));
+    import_with(&Vec::from_iter(lines.iter().map(String::as_str).chain(others.iter().copied())))
+}
+
+/// Fails if the permit for everything passes a flow whose requests or replies the filter discards.
+#[test]
+fn discarded_ports_stay_denied() {
+    for (port, direction, conditions, expected) in [
+        (0, "input", TELNET, &[22, 80][..]),
+        (1, "output", TELNET, &[22, 80]),
+        (1, "input", TELNET, &[22, 23, 80]),
+        (1, "input", "protocol tcp; source-port 23", &[22, 80]),
+        (0, "input", "protocol [ udp tcp ]; port 20-23", &[80]),
+        (0, "output", "protocol tcp; port [ 22 80 ]", &[23]),
+        (0, "input", "protocol tcp; port 23; address 10.0.0.0/8", &[22, 80]),
+        (0, "input", "source-address 10.0.0.9/32", &[]),
+        (0, "input", "destination-address 10.0.0.9/32", &[22, 23, 80]),
+        (0, "input", "protocol gre", &[22, 23, 80]),
+    ] {
+        let imported = import_filter(port, direction, conditions, &[]);
+        assert_eq!(permitted_ports(&imported, IPV4, &[22, 23, 80]), expected, "{direction} {conditions}");
+        assert_eq!(permitted_ports(&imported, IPV6, &[23]), [23]);
+        assert_eq!(imported.policy.matches("\"permit\"").count(), 1);
+    }
+}
+
+#[test]
+fn ipv6_filter_converts_without_extension_headers() {
+    for (header, expected) in [("udp", [true, true]), ("tcp", [true, false]), ("44", [true, false])] {
+        let imported = import_with(&[
+            "interfaces ge-0/0/0 unit 0 family inet6 filter input f",
+            &format!("firewall family inet6 filter f term 1 from next-header {header}"),
+            "firewall family inet6 filter f term 1 then reject",
+            "firewall family inet6 filter f term 2 then accept",
+        ]);
+        assert_eq!(passes(&imported), expected, "{header}");
+    }
+}
+
+#[test]
+fn filter_removes_only_matching_services() {
+    let imported = import_filter(0, "input", "protocol [ tcp udp ]; destination-port [ 22 33500 ]", &[]);
+    assert_eq!(zone_services(&imported, "a"), ["https", "snmp", "ssh ::/0", "traceroute ::/0"]);
+}
+
+#[test]
+fn other_discarding_filters_close_the_zone() {
+    for conditions in ["port 23", "protocol icmp", "source-address 10.9.0.0/16 except", "prefix-list p"] {
+        assert!(!passes(&import_filter(0, "input", conditions, &[]))[0], "{conditions}");
+    }
+    for term in ["2 from protocol udp", "2 then discard", "2 then log discard", "2 then next term"] {
+        let term = format!("firewall filter f term {term}");
+        assert!(!passes(&import_filter(0, "input", TELNET, &[&term]))[0], "{term}");
+    }
+}
+
+/// Fails if a deny rule replaces a term that sees a different address or port than the rule does.
+#[test]
+fn filter_affected_by_nat_closes_the_zone() {
+    for (nat, conditions, is_open) in [
+        ("destination rule-set s from zone a", TELNET, false),
+        ("destination rule-set s from interface ge-0/0/0.0", TELNET, false),
+        ("destination rule-set s from zone b", TELNET, true),
+        ("static rule-set s from zone a", "destination-address 203.0.113.1/32", false),
+        ("static rule-set s from zone a", "source-address 203.0.113.1/32", true),
+        ("source rule-set s to zone a", TELNET, true),
+        ("source rule-set s to zone a", "protocol tcp; destination-port 3389", false),
+        ("source rule-set s to zone a", "destination-address 203.0.113.1/32", false),
+        ("source rule-set s to zone b", "destination-address 203.0.113.1/32", true),
+    ] {
+        let imported = import_filter(0, "input", conditions, &[&format!("security nat {nat}")]);
+        assert_eq!(passes(&imported)[0], is_open, "{nat}: {conditions}");
+    }
+}
+
+#[test]
+fn tuning_statements_close_nothing() {
+    let imported = import_with(&[
+        "security forwarding-options resource-manager cpu re 1",
+        "security distribution-profile fat-core",
+        "security flow drop-flow timeout 10",
+        "security l3vpn vrf-group spare vrf one",
+    ]);
+    assert_eq!(imported.policy, import_with(&[]).policy);
+}
+
+#[test]
+fn operator_declares_unknown_statements_harmless() {
+    let text = format!("{BASE}set security novelty 1\nset security flow novelty\n")
+        + &junos_policies(&[["rest", "any", "any", "any", "permit"]]);
+    let declare = |paths: &[&str]| {
+        let paths = Vec::from_iter(paths.iter().map(|path| (*path).to_owned()));
+        let options =
+            ImportOptions { harmless_statements: &paths, file_name: "fw.set", ..ImportOptions::default() };
+        import(Vendor::Junos, &text, &options)
+    };
+    let one = declare(&["security novelty"]).unwrap();
+    assert_eq!(passes(&one), [false, false]);
+    assert_in_summary(&one, "junos fw.set --harmless 'security flow novelty' --harmless 'security novelty'");
+    let both = declare(&["security novelty", "security flow novelty"]).unwrap();
+    assert_eq!((both.policy, both.reimport_command), (import_with(&[]).policy, None));
+    assert!(declare(&["security policies"]).is_err());
+}
+
 #[test]
 fn daemon_restrictions_close_services() {
     let cases: [(&[&str], &[&str]); 7] = [

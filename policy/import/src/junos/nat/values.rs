@@ -1,6 +1,7 @@
 //! Parses addresses, ports and ranges. A range `a to b` may be on one line, on two lines or in nested blocks,
 //! and always flattens to the same sequence of words.
 
+pub(super) use super::super::terms::format_port_range;
 use super::super::tree::{ConfigTree, StatementId};
 use crate::prefixes::{parse_prefix, range_to_prefixes};
 use ipnet::IpNet;
@@ -74,9 +75,4 @@ pub(super) fn prefixes_overlap(mut left: &[IpNet], mut right: &[IpNet]) -> bool 
 /// Formats a prefix, omitting the length for a single host.
 pub(super) fn format_prefix(prefix: IpNet) -> String {
     if address_count(prefix) == 1 { prefix.addr().to_string() } else { prefix.to_string() }
-}
-
-/// Formats a port range in policy file syntax.
-pub(super) fn format_port_range((first, last): PortRange) -> String {
-    if first == last { first.to_string() } else { format!("{first}-{last}") }
 }

@@ -1,4 +1,4 @@
-//! FortiOS: FQDN addresses as address lists.
+//! FortiOS: FQDN addresses and Internet services as address lists.
 
 use super::device::{policy_table, *};
 use super::*;
@@ -37,6 +37,29 @@ fn denied_host_name_becomes_a_list() {
     let widened = ImportedFirewall::from_tables(&tables);
     widened.assert_flows(&[], &["lan wan host client 80"]);
     widened.assert_finding(TrafficEffect::DeniesMore, "; `--address-lists` converts it to an address list");
+}
+
+const DENY_TOR: &str = "lan wan all - -; internet-service enable; internet-service-name Tor";
+
+#[test]
+fn denied_internet_service_becomes_a_list() {
+    let inbound = "wan lan - all ALL; internet-service-src enable; internet-service-src-group Bad";
+    let tables = [policy_table(&[DENY_TOR, inbound, PERMIT_ALL])];
+    let firewall = import_with_lists(&tables);
+    assert_eq!(rules(&firewall), ["deny 0.0.0.0/0 Tor", "deny Bad 0.0.0.0/0", "permit 0.0.0.0/0 0.0.0.0/0"]);
+    firewall.assert_flows(&["lan wan host client 80"], &[]);
+    assert_in_summary(&firewall.imported, "tidegate list replace Tor --file Tor.txt");
+    ImportedFirewall::from_tables(&tables).assert_flows(&[], &["lan wan host client 80"]);
+}
+
+#[test]
+fn other_internet_services_stay_closed() {
+    for setting in ["internet-service-negate enable", "network-service-dynamic more", "accept; av-profile a"]
+    {
+        let firewall = import_with_lists(&[policy_table(&[&format!("{DENY_TOR}; {setting}"), PERMIT_ALL])]);
+        firewall.assert_flows(&[], &["lan wan host client 80"]);
+    }
+    assert_eq!(rules(&import_with_lists(&[policy_table(&[&format!("{DENY_TOR}; accept")])])), [""; 0]);
 }
 
 #[test]
