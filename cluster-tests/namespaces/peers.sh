@@ -21,8 +21,9 @@ start_pppoe_peer() {
 old=\$(cat $dir/session); echo \$PPPD_PID >$dir/session; kill -9 \$old
 END
   chmod +x "$dir/new-session"
-  printf 'noauth\n192.0.2.1:192.0.2.100\nip-up-script %s\n' "$dir/new-session" >"$dir/options"
-  spawn net peer pppoe-server -F -k -I eth0 -D -O "$dir/options"
+  printf 'noauth\nip-up-script %s\n' "$dir/new-session" >"$dir/options"
+  for _ in {1..32}; do echo 192.0.2.100; done >"$dir/pool"
+  spawn net peer pppoe-server -F -I eth0 -L 192.0.2.1 -p "$dir/pool" -O "$dir/options"
 }
 
 start_openvpn_peer() {

@@ -32,7 +32,7 @@ spawn() {
 tg() { tidegate --control "$dir/$1/socket" "${@:2}"; }
 namespace() { on "$1" tidegate --control "$dir/$1/socket" namespace "$2" "$dir/$1/$example" --netns "$lab-service-$1"; }
 await() { # WHAT COMMAND...
-  local end=$((SECONDS + 90))
+  local end=$((SECONDS + ${AWAIT_S:-90}))
   until "${@:2}" >"$dir/await.log" 2>&1; do
     [ $SECONDS -lt $end ] || fail "timed out: $1"
     sleep 0.2

@@ -20,7 +20,11 @@ has_more_leases() { [ "$(grep -c DHCPACK "$dir/peer.log")" -gt "$1" ]; }
 renew_lease() {
   local before
   before=$(grep -c DHCPACK "$dir/peer.log")
+  # udhcpc misses an answer that arrives before it has closed its sending socket, which only a veth is fast enough for.
+  kill -STOP "$dhcp_server"
   pkill -USR1 --ns "$(service_pids "$1" | head -n 1)" --nslist net -x busybox
+  sleep 0.5
+  kill -CONT "$dhcp_server"
   await "the lease is renewed" has_more_leases "$before"
 }
 has_renewed() { [ "$(grep -c 'lease of .* obtained' "$dir/service-fw1.log")" -ge "$1" ]; }

@@ -1,3 +1,3 @@
 #!/bin/bash
 # Runs an example from deploy/namespaces that needs a distribution kernel: namespace.sh EXAMPLE
-HEARTBEAT_MS=400 exec /payload/cluster-tests/namespaces/test.sh "$1"
+AWAIT_S=240 HEARTBEAT_MS=400 exec /payload/cluster-tests/namespaces/test.sh "$1"

@@ -23,6 +23,7 @@ fn code_block(heading: &str, index: usize) -> &'static str {
 
 /// Runs an `add-peer` command line of the manual, and starts a peer in `netns` with the file that it prints.
 fn start_peer(fixture: &WireGuardLab, command: &str, netns: &Netns) -> WireGuardGo {
+    let command = command.lines().find(|line| line.starts_with("tidegate ")).unwrap();
     let arguments: Vec<&str> = command.split_whitespace().skip(1).take_while(|word| *word != ">").collect();
     let added = fixture.lab.member(1).tidegate(&arguments).unwrap();
     assert!(added.success, "{added:?}");
