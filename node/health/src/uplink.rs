@@ -19,7 +19,7 @@ pub enum UplinkHealth {
     /// The uplink has failed, and answers again. It returns after its hold time.
     Recovering,
     Silent,
-    /// The uplink belongs to a service that is not running on this node. This is not a failure.
+    /// The uplink has no address yet, or its service is not running on this node. This is not a failure.
     Stopped,
     /// The interface is down, or the kernel has refused the route.
     Unusable,
@@ -126,6 +126,14 @@ impl UplinkMonitor {
         self.health = if must_wait { UplinkHealth::Recovering } else { UplinkHealth::Up };
     }
 
+    /// Lets a recovering uplink return at once, because it carries the traffic. Otherwise, the uplinks that recover
+    /// from a common outage would displace each other as their hold times end.
+    pub fn end_hold(&mut self) {
+        if self.health == UplinkHealth::Recovering {
+            self.health = UplinkHealth::Up;
+        }
+    }
+
     /// Returns the median round-trip time, unless the uplink is silent.
     pub fn latency_us(&self) -> Option<u64> {
         let mut times: Vec<_> = self.rounds.iter().filter_map(|round| round.first_rtt_us).collect();
@@ -176,6 +184,15 @@ mod tests {
             assert_eq!(run(&mut monitor, 9, || true).pop(), Some(Recovering));
         }
         assert_eq!(run(&mut monitor, 3, || true).pop(), Some(Up));
+    }
+
+    #[test]
+    fn only_an_answering_uplink_can_skip_its_hold_time() {
+        let mut monitor = UplinkMonitor::new(Silent);
+        monitor.end_hold();
+        assert_eq!(run(&mut monitor, 1, || true).pop(), Some(Recovering));
+        monitor.end_hold();
+        assert_eq!(run(&mut monitor, 1, || true).pop(), Some(Up));
     }
 
     #[test]

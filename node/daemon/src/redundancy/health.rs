@@ -23,6 +23,8 @@ const SLAAC_PREFIX_LEN: u8 = 64;
 
 /// Grace period for the first reply from a newly monitored neighbour.
 const NEIGHBOUR_FIRST_REPLY_GRACE_MS: u64 = 3_000;
+/// Time in which all nodes notice a change of an uplink's carrier. The kernel can delay its report by a second.
+const CARRIER_SETTLING_MS: u64 = 1_500;
 
 /// This node's priority, health and virtual addresses for all groups.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -56,6 +58,8 @@ pub(super) struct HealthInputs<'a> {
     pub(super) active_groups: &'a [GroupId],
     /// The problem of each failed service, by its name.
     pub(super) service_problems: &'a BTreeMap<String, String>,
+    /// The ports of the policy's `[[uplink]]` entries.
+    pub(super) uplink_ports: &'a [String],
     pub(super) now: Now,
 }
 
@@ -130,6 +134,8 @@ pub(super) struct MonitorAndPrefixHistory {
     /// Prefixes advertised on each interface, with the time at which the interface lost the prefix, if it
     /// has.
     advertised_prefix_lost_at: BTreeMap<(PortId, Ipv6Net), Option<Now>>,
+    /// Whether each uplink port has carrier, and when that changed if it is still settling.
+    uplink_carriers: BTreeMap<String, (bool, Option<Now>)>,
 }
 
 impl MonitorAndPrefixHistory {
@@ -141,6 +147,7 @@ impl MonitorAndPrefixHistory {
     ) -> LocalGroupState {
         self.trackers.retain(|id, _| groups.iter().any(|group| group.id == *id));
         self.track_first_neighbour_replies(groups, inputs);
+        self.track_uplink_carriers(inputs);
         let mut local = LocalGroupState::default();
         let mut addresses = VirtualAddresses::default();
         let ports = (0..).map(PortId).zip(inputs.port_configs);
@@ -260,6 +267,40 @@ impl MonitorAndPrefixHistory {
         }
     }
 
+    pub(super) fn is_carrier_settling(&self) -> bool {
+        self.uplink_carriers.values().any(|(_, since)| since.is_some())
+    }
+
+    fn track_uplink_carriers(&mut self, inputs: &HealthInputs<'_>) {
+        let before = std::mem::take(&mut self.uplink_carriers);
+        for port in inputs.uplink_ports {
+            let has_carrier = inputs.port_id(port).is_some_and(|id| inputs.has_carrier(id));
+            let changed_at = before.get(port).and_then(|(had_carrier, changed_at)| {
+                changed_at.or((*had_carrier != has_carrier).then_some(inputs.now))
+            });
+            let settling_since = changed_at.filter(|at| inputs.now.ms_since(*at) < CARRIER_SETTLING_MS);
+            self.uplink_carriers.insert(port.clone(), (has_carrier, settling_since));
+        }
+    }
+
+    /// While an uplink's carrier settles, it counts as up on the active node and as down on a standby. A modem that
+    /// restarts therefore moves no group, whichever node notices first.
+    fn evaluate_settled(
+        &self,
+        monitor: &HealthMonitor,
+        group: GroupId,
+        inputs: &HealthInputs<'_>,
+    ) -> Option<ReadinessIssue> {
+        let issue = inputs.evaluate_monitor(monitor);
+        match monitor {
+            HealthMonitor::Port(port) if matches!(self.uplink_carriers.get(&**port), Some((_, Some(_)))) => {
+                (!inputs.active_groups.contains(&group))
+                    .then(|| issue.unwrap_or(ReadinessIssue::NotForwarding { port: port.to_string() }))
+            }
+            _ => issue,
+        }
+    }
+
     /// Returns true if a neighbour monitor is still in its initial grace period.
     fn is_monitor_in_initial_grace(&self, monitor: &HealthMonitor, now: Now) -> bool {
         let HealthMonitor::Neighbour(address) = monitor else { return false };
@@ -276,7 +317,7 @@ impl MonitorAndPrefixHistory {
             .chain(explicit_monitors)
             .filter(|monitor| !self.is_monitor_in_initial_grace(monitor, inputs.now));
         let mut issues: Vec<ReadinessIssue> =
-            due_monitors.filter_map(|monitor| inputs.evaluate_monitor(&monitor)).collect();
+            due_monitors.filter_map(|monitor| self.evaluate_settled(&monitor, group.id, inputs)).collect();
         let locally_assigned = group
             .virtual_addresses
             .iter()

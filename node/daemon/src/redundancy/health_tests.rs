@@ -76,6 +76,7 @@ fn evaluate_with_issues(
     let yield_reasons = GroupYieldReasons { is_drained, ..GroupYieldReasons::default() };
     let runtimes = PortRuntimeMap::default();
     let inputs = HealthInputs {
+        uplink_ports: &[],
         service_problems: &BTreeMap::new(),
         node_name: "fw-1",
         port_configs: &ports,
@@ -189,6 +190,7 @@ fn down_port_reports_actual_cause() {
         (forwarding.ports[1].link, forwarding.port_infos[1].up) = (link, false);
         runtimes.insert(PortId(1), PortRuntimeState { has_open_failed, ..PortRuntimeState::default() });
         let inputs = HealthInputs {
+            uplink_ports: &[],
             service_problems: &BTreeMap::new(),
             node_name: "fw-1",
             port_configs: &[port_config("outside"), port_config("inside")],
@@ -268,6 +270,7 @@ fn unable_drained_and_outdated_nodes_get_penalties() {
     let no_reasons = GroupYieldReasons::default();
     let runtimes = PortRuntimeMap::default();
     let inputs = HealthInputs {
+        uplink_ports: &[],
         service_problems: &BTreeMap::new(),
         node_name: "fw-2",
         port_configs: &ports,
@@ -338,4 +341,33 @@ fn peer_differences_are_minor_except_zone_mismatch() {
         (drained.health_penalty, drained.penalty_without_drain),
         (penalty::DRAINED, penalty::MINOR_ISSUE)
     );
+}
+
+#[test]
+fn settling_uplink_carrier_favours_the_active_node() {
+    let steps = [(0, true), (100, false), (2_000, false), (3_000, true), (5_000, true)];
+    for (active_groups, expected) in
+        [(&[GroupId(1)][..], [false, false, true, false, false]), (&[], [false, true, true, true, false])]
+    {
+        let (mut history, mut forwarding) = (MonitorAndPrefixHistory::default(), healthy_network());
+        let failures = steps.map(|(now, is_up)| {
+            forwarding.port_infos[0].up = is_up;
+            let inputs = HealthInputs {
+                uplink_ports: &["outside".to_owned()],
+                service_problems: &BTreeMap::new(),
+                node_name: "fw-1",
+                port_configs: &[port_config("outside"), port_config("inside")],
+                forwarding: &forwarding,
+                port_runtimes: &PortRuntimeMap::default(),
+                yield_reasons: GroupYieldReasons::default(),
+                node_id: 1,
+                active_groups,
+                comparison: &ReadinessComparison::default(),
+                now: Now(now),
+            };
+            let local = history.evaluate_groups(&policy_groups(), &inputs);
+            local.issues(GroupId(1)).iter().any(|it| it.failed_port().is_some())
+        });
+        assert_eq!(failures, expected);
+    }
 }

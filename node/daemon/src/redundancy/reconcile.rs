@@ -29,9 +29,8 @@ const SHUTDOWN_HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time to keep forwarding after a handover, so that hosts can learn the new active node. It covers two
 /// announcements.
 const FORWARDING_TIME_AFTER_HANDOVER: Duration = Duration::from_millis(250);
-/// Interval at which a standalone node checks whether another node answers for a group that it is waiting to
-/// activate.
-const STANDALONE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Evaluation interval while a standalone node waits to become active, or an uplink's carrier settles.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks the policy, interfaces and neighbours, and runs the `group.notify` command. Never returns.
 pub(crate) async fn run_groups(
@@ -87,6 +86,7 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             yield_reasons,
             comparison: &comparison,
             active_groups: &active_groups,
+            uplink_ports: &core.uplinks.load().iter().map(|it| it.port.clone()).collect::<Vec<_>>(),
             service_problems: &core.followers.evaluate(groups, core.clock.now()),
             now: core.clock.now(),
         };
@@ -108,14 +108,14 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
         } else {
             standalone = None;
         }
-        let needs_standalone_poll =
-            standalone.as_ref().is_some_and(StandaloneElection::is_waiting_to_activate);
+        let needs_fast_poll = standalone.as_ref().is_some_and(StandaloneElection::is_waiting_to_activate)
+            || history.is_carrier_settling();
         tokio::select! {
             _ = tick.tick() => {
                 probe_monitored_neighbours(core, groups, &inputs);
                 redundancy.log_address_conflicts(core);
             }
-            () = tokio::time::sleep(STANDALONE_POLL_INTERVAL), if needs_standalone_poll => {}
+            () = tokio::time::sleep(FAST_POLL_INTERVAL), if needs_fast_poll => {}
             changed = updates.changed() => if changed.is_err() { return std::future::pending().await },
             _ = policies.changed() => {}
             _ = drain_updates.changed() => {}

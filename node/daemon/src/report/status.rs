@@ -226,11 +226,16 @@ impl Node {
         groups: &api::GroupList,
     ) -> Option<api::RedundancyStatus> {
         let cluster: &api::ClusterStatus = cluster.filter(|it| it.members.len() > 1 && !self.is_witness())?;
-        Some(impact::redundancy_status(&impact::member_loss_impacts(
+        let mut status = impact::redundancy_status(&impact::member_loss_impacts(
             cluster,
             groups,
             &self.cluster_readiness(),
-        )))
+        ));
+        for group in groups.groups.iter().filter(|it| it.active_node.is_none()) {
+            status.is_redundant = false;
+            status.problems.push(format!("group {} has no active node", group.id));
+        }
+        Some(status)
     }
 
     /// Runs the liveness probe, which passes if all workers respond.

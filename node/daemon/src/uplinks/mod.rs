@@ -35,6 +35,7 @@ pub(crate) async fn maintain_uplinks(core: Arc<NodeCore>, problems: Arc<ProblemR
             let kernel = core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
             uplinks.follow_policy(&active.policy_file.uplinks, &core, &kernel);
             uplinks.probes.iter_mut().for_each(|probe| probe.tick(&core, &kernel));
+            uplinks.end_hold_of_selected();
             problems.replace(Condition::UplinkRoutes, &uplinks.update_routes(&core, &kernel).await);
             uplinks.publish(&core, &problems);
             problems.replace(Condition::DefaultRouteLost, &lost_routes.tick(&core, &kernel));
@@ -79,6 +80,15 @@ impl Uplinks {
     fn is_selected(&self, probe: &UplinkProbe) -> bool {
         let family = self.family(probe.settings.gateway.is_ipv6());
         is_selected(probe.health_and_priority(), family.map(UplinkProbe::health_and_priority))
+    }
+
+    fn end_hold_of_selected(&mut self) {
+        let selected: Vec<_> = self.probes.iter().map(|it| self.is_selected(it)).collect();
+        self.probes
+            .iter_mut()
+            .zip(selected)
+            .filter(|(_, is_selected)| *is_selected)
+            .for_each(|(it, _)| it.end_hold());
     }
 
     /// Returns the problems that do not concern a single uplink.

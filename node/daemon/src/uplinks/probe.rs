@@ -46,6 +46,10 @@ impl UplinkProbe {
         self.obstacle.is_some() || self.monitor.health() != UplinkHealth::Unknown
     }
 
+    pub(super) fn end_hold(&mut self) {
+        self.monitor.end_hold();
+    }
+
     fn now_us(&self) -> u64 {
         self.started_at.elapsed().as_micros() as u64
     }
@@ -80,14 +84,17 @@ impl UplinkProbe {
         match core.followers.state_behind(&link.name) {
             None | Some(ServiceState::Running) => {}
             Some(ServiceState::Starting) => {
-                return Err((UplinkHealth::Unknown, "its service is starting".to_owned()));
+                return Err((UplinkHealth::Stopped, "its service is starting".to_owned()));
             }
             Some(_) => {
                 return Err((UplinkHealth::Stopped, "its service is not running on this node".to_owned()));
             }
         }
         let source = source_address(port, hop.gateway, kernel).ok_or_else(|| {
-            (UplinkHealth::Unknown, format!("this node has no address on port {name} to probe from"))
+            // IPv6 can be routed with only a link-local address.
+            let can_forward = hop.gateway.is_ipv6() || has_virtual_address(core, name);
+            let health = if can_forward { UplinkHealth::Unknown } else { UplinkHealth::Stopped };
+            (health, format!("this node has no address on port {name} to probe from"))
         })?;
         let cannot = |action, error| (UplinkHealth::Unknown, format!("cannot {action}: {error}"));
         if source.is_ipv4() {
@@ -180,6 +187,13 @@ fn find_hop<'k>(
     let port = kernel.ports.get(core.config.ports.iter().position(|port| *port.name == *uplink.port)?)?;
     let link = port.link.as_ref().filter(|link| link.admin_up)?;
     Some((port, UplinkHop { ifindex: link.ifindex, gateway: uplink.gateway }))
+}
+
+fn has_virtual_address(core: &NodeCore, port: &str) -> bool {
+    core.policy.active_policy().is_some_and(|active| {
+        let mut addresses = active.policy.groups().iter().flat_map(|group| &group.virtual_addresses);
+        addresses.any(|(name, address)| **name == *port && address.is_ipv4())
+    })
 }
 
 /// Returns one of the node's addresses on the port, preferably in the gateway's subnet.
