@@ -81,7 +81,9 @@ fn j3_application_ranges_are_enforced() {
     let span = parse_policy(&app("destination_port = \"8000-8010\"".into())).unwrap();
     assert_eq!(span.applications[0].terms[0].destination_ports, PortRange { first: 8000, last: 8010 });
     assert_eq!(span.applications[0].terms[0].source_ports, PortRange::ALL);
-    for bad in ["\"8010-8000\"", "\"a\"", "\"1-\"", "\"-1\"", "\"1-2-3\"", "\"0-65536\"", "1.5", "[80]"] {
+    for bad in
+        ["\"8010-8000\"", "\"a\"", "\"1-\"", "\"-1\"", "\"1-2-3\"", "\"0-65536\"", "1.5", "[80, 65536]"]
+    {
         assert_eq!(check(&app(format!("destination_port = {bad}")), "p").errors.len(), 1, "{bad}");
     }
 }

@@ -366,7 +366,9 @@ fn settling_uplink_carrier_favours_the_active_node() {
                 now: Now(now),
             };
             let local = history.evaluate_groups(&policy_groups(), &inputs);
-            local.issues(GroupId(1)).iter().any(|it| it.failed_port().is_some())
+            local.issues(GroupId(1)).iter().any(|it| {
+                matches!(it, ReadinessIssue::NoCarrier { .. } | ReadinessIssue::NotForwarding { .. })
+            })
         });
         assert_eq!(failures, expected);
     }
