@@ -141,8 +141,8 @@ fn inconsistent_group_settings_are_rejected() {
         ),
         (
             format!("{valid_addresses}monitors = [{{ port = \"a\", route = \"::/0\" }}]"),
-            "2 an entry of `monitors` of group `1` must have exactly one of the keys `port`, `neighbour` \
-             and `route`: write { port = \"uplink\" }"
+            "2 an entry of `monitors` of group `1` must have exactly one of the keys `port`, `neighbour`, \
+             `route` and `service`: write { port = \"uplink\" }"
                 .into(),
         ),
         (
