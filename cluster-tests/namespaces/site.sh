@@ -21,6 +21,8 @@ clean() {
 }
 trap "clean 2>/dev/null" EXIT
 trap 'exit 130' INT TERM
+set -E
+trap '[ $BASHPID != $$ ] || fail "$BASH_COMMAND"' ERR
 
 # `ip netns exec` would hide the mount of a namespace that the command creates.
 on() { nsenter --net="/run/netns/$lab-$1" "${@:2}"; }
@@ -83,7 +85,7 @@ END
     fi
   done
   # A busy or emulated machine needs slower failure detection.
-  printf '[replication]\nheartbeat_interval_ms = %s\n' "${HEARTBEAT_MS:-100}" | cat "$examples/$example/policy.toml" - >"$dir/policy.toml"
+  printf '[replication]\nheartbeat_interval_ms = %s\n' "${HEARTBEAT_MS:-200}" | cat "$examples/$example/policy.toml" - >"$dir/policy.toml"
 }
 
 start_daemon() {

@@ -44,6 +44,8 @@ fn edits_are_applied_or_kept(node: LabMember<'_>) {
         let mut command = node.command(&["policy", "edit", "--comment", "ticket 42"]).unwrap();
         let output = command.env("EDITOR", editor).env("TMPDIR", &node.plan().dir).output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
+        let repeats_options = stderr.contains(" --base ") && stderr.contains(" --comment='ticket 42'`");
+        assert!(output.status.success() || repeats_options, "{stderr}");
         (
             output.status.code(),
             std::fs::read_to_string(&stderr.lines().next().unwrap()["editing ".len()..]).ok(),

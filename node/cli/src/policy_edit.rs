@@ -39,11 +39,11 @@ pub(super) async fn run(
         yes,
     };
     let is_unchanged = || std::fs::read(&file).is_ok_and(|text| text == original.as_bytes());
+    let retry = retry_command(&args);
     let result = edit_and_apply(client, output, args, is_unchanged).await;
     match result {
-        Err(failure) if !is_unchanged() => {
-            let hint =
-                format!("your edit is kept; to try again, run `tidegate policy apply {}`", file.display());
+        Err(failure) if file.exists() && !is_unchanged() => {
+            let hint = format!("your edit is kept; to try again, run `{retry}`");
             Err(CommandFailure::new(failure.exit_code, format!("{}\n{hint}", failure.message.trim_end())))
         }
         _ => {
@@ -51,6 +51,20 @@ pub(super) async fn run(
             result
         }
     }
+}
+
+/// Returns the `policy apply` command that has the same guards as the edit.
+fn retry_command(args: &ApplyArgs<'_>) -> String {
+    let options = [
+        args.base_revision.map(|revision| format!(" --base {revision}")),
+        args.confirm_within.map(|time| format!(" --confirm-within '{}'", humantime::format_duration(time))),
+        args.comment.as_ref().map(|text| format!(" --comment='{}'", text.replace('\'', r"'\''"))),
+    ];
+    format!(
+        "tidegate policy apply {}{}",
+        args.file.display(),
+        String::from_iter(options.into_iter().flatten())
+    )
 }
 
 /// Creates a private file that outlives the process.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use tidegate_api::{ServiceReport, ServiceState};
-use tidegate_config::namespace::{INNER_LINK, node_interface};
+use tidegate_config::namespace::{INNER_LINK, OUTER_LINK, node_interface};
 use tidegate_dataplane::time::Now;
 use tidegate_health::service::ServiceTracker;
 use tidegate_rules::RedundancyGroup;
@@ -47,7 +47,9 @@ impl FollowingServices {
         let trackers = lock(&self.trackers);
         trackers
             .iter()
-            .find(|(name, _)| node_interface(name, INNER_LINK) == interface)
+            .find(|(name, _)| {
+                [INNER_LINK, OUTER_LINK].iter().any(|link| node_interface(name, link) == interface)
+            })
             .map(|(_, it)| it.state())
     }
 }

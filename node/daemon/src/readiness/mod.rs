@@ -154,8 +154,14 @@ impl ReadinessChecker {
         let metrics = node.core.workers.fresh_metrics().await;
         let dataplane_metrics = node.core.port_control.metrics(&metrics.metrics_by_worker);
         let now = Instant::now();
+        let kernel = node.core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
         let mut issues = Vec::new();
         for (index, port) in local.ports.iter().enumerate() {
+            // A stopped service sends nothing, and no switch delays its links.
+            let link = kernel.ports.get(index).and_then(|it| it.link.as_ref());
+            if link.is_some_and(|link| node.core.followers.state_behind(&link.name).is_some()) {
+                continue;
+            }
             let rx_packets = dataplane_metrics.ports.get(&PortId(index as u8)).map_or(0, |it| it.rx_packets);
             if self.quiet_port_detector.update_and_check_quiet(
                 &port.port,

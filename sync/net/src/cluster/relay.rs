@@ -26,8 +26,8 @@ use tokio::time::timeout;
 /// Each stalled reader can use up a stream's flow control window, and this limit keeps the total below the
 /// connection's window.
 const MAX_CONCURRENT_REQUESTS_PER_PEER: usize = 8;
-/// The separate limit for paths that end in `/watch`. Such requests never finish, so they would block all others.
-/// Their readers never stall.
+/// The separate limit for paths that end in `/watch` or `/top`. Such requests last long, so they would block all
+/// others. Their readers never stall.
 const MAX_CONCURRENT_WATCHES_PER_PEER: usize = 48;
 /// Maximum request size in bytes.
 const MAX_REQUEST_BYTES: usize = 128 << 10;
@@ -153,7 +153,8 @@ pub(super) async fn serve_request(
     request.requested_by = format!("{} (via node {from})", sanitize_for_log(&request.requested_by, 200));
     let _ = send_stream.set_priority(RELAY_STREAM_PRIORITY);
     let handler = shared.request_handler.get().cloned();
-    let is_watch = request.path.split('?').next().is_some_and(|path| path.ends_with("/watch"));
+    let is_watch =
+        request.path.split('?').next().is_some_and(|path| path.ends_with("/watch") || path.ends_with("/top"));
     let permit = if is_watch { &permits.watches } else { &permits.requests }.try_acquire();
     let is_firewall_node =
         shared.cluster_state.borrow().members.get(&from).is_some_and(|m| m.role == Role::Node);

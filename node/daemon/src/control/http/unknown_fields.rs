@@ -13,7 +13,7 @@ use tidegate_api::openapi::fields_if_lenient;
 use tidegate_api::request::RequestEncoding;
 
 /// Ignoring one of these fields would do the opposite of what the request says.
-const REFUSED_FIELDS: [&str; 4] = ["dry_run", "node", "for", "duration"];
+const REFUSED_FIELDS: [&str; 5] = ["dry_run", "preview", "node", "for", "duration"];
 const NAMES_IN_WARNING_MAX: usize = 16;
 
 /// The check for one endpoint.
