@@ -295,7 +295,7 @@ impl MonitorAndPrefixHistory {
         match monitor {
             HealthMonitor::Port(port) if matches!(self.uplink_carriers.get(&**port), Some((_, Some(_)))) => {
                 (!inputs.active_groups.contains(&group))
-                    .then(|| issue.unwrap_or(ReadinessIssue::NotForwarding { port: port.to_string() }))
+                    .then(|| issue.unwrap_or(ReadinessIssue::MonitorHoldDown))
             }
             _ => issue,
         }

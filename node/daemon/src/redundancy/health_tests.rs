@@ -366,9 +366,10 @@ fn settling_uplink_carrier_favours_the_active_node() {
                 now: Now(now),
             };
             let local = history.evaluate_groups(&policy_groups(), &inputs);
-            local.issues(GroupId(1)).iter().any(|it| {
-                matches!(it, ReadinessIssue::NoCarrier { .. } | ReadinessIssue::NotForwarding { .. })
-            })
+            local.groups[&GroupId(1)]
+                .self_detected_issues
+                .iter()
+                .any(|it| matches!(it, ReadinessIssue::NoCarrier { .. } | ReadinessIssue::MonitorHoldDown))
         });
         assert_eq!(failures, expected);
     }
