@@ -35,7 +35,10 @@ fn files_under(path: PathBuf) -> Vec<PathBuf> {
 fn toml_examples() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut examples = Vec::new();
-    for path in ["README.md", "docs", "deploy/examples"].iter().flat_map(|it| files_under(root.join(it))) {
+    for path in ["README.md", "docs", "deploy/examples", "deploy/namespaces"]
+        .iter()
+        .flat_map(|it| files_under(root.join(it)))
+    {
         let name = path.strip_prefix(&root).unwrap().display().to_string();
         match path.extension().and_then(|extension| extension.to_str()) {
             Some("toml") => examples.push((name, fs::read_to_string(&path).unwrap())),
