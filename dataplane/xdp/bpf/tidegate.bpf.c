@@ -32,7 +32,7 @@
 #include <bpf/bpf_helpers.h>
 #include "segment.h"
 
-#define QUEUES_MAX 64
+#define QUEUES_MAX 256
 #define LOCAL_MAX 65536
 #define VIRTUAL_MAX 512
 // ICMP queries that are translated to an address of this node use identifiers from this value up. The kernel

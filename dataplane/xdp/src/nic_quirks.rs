@@ -1,5 +1,6 @@
 //! Properties of NIC drivers that the kernel does not report, taken from their sources in Linux 6.1 and 7.3.
 
+use crate::program::MAX_RX_QUEUES;
 use crate::socket::SocketMode;
 
 /// The bytes of a frame beyond the MTU, as Intel's drivers count them: Ethernet header, two VLAN tags and
@@ -22,6 +23,10 @@ pub(crate) fn fastpath_blocker(
              path, remove `frames.zero_copy` from node.toml"
         )),
         // Each CPU sends on the queue with its own number, and drops the frame if there is no such queue.
+        "i40e" | "mlx5_core" if tx_queues < cpu_count && cpu_count > MAX_RX_QUEUES => Some(format!(
+            "the {driver} driver needs one queue per CPU for the XDP fast path, but this node has {cpu_count} \
+             CPUs, and Tidegate supports at most {MAX_RX_QUEUES} queues"
+        )),
         "i40e" | "mlx5_core" if tx_queues < cpu_count => Some(format!(
             "{name} has fewer transmit queues than this node has CPUs. The {driver} driver needs one queue \
              per CPU for the XDP fast path; run `ethtool -L {name} combined {cpu_count}`"
@@ -73,6 +78,12 @@ mod tests {
             [false, true, true]
         );
         assert_eq!(["veth", "virtio_net", "ena"].map(|driver| is_excluded(driver, Copy, 1)), [false; 3]);
+    }
+
+    #[test]
+    fn queue_advice_respects_the_limit() {
+        let advises = |cpus| fastpath_blocker("eth0", "i40e", Copy, 8, cpus).unwrap().contains("ethtool -L");
+        assert_eq!([96, 256, 257].map(advises), [true, true, false]);
     }
 
     // A 2,048-byte buffer holds 1,792 bytes, of which the NIC uses 1,024.

@@ -49,7 +49,19 @@ fn all_queues_get_equal_shares() {
     assert!(udp_echo_succeeds(&lab, "10.77.2.2", 200));
 }
 
-// The same interfaces appear after the start, so the first ones have taken more than their share.
+#[root_test]
+fn interfaces_with_256_queues_forward() {
+    let lab = VethLab::new(256);
+    start_servers(&lab);
+    let settings = PortSettings { rings: RING_SIZES, sockets_per_worker: 512, ..PortSettings::default() };
+    let ports =
+        lab.start_with_setup(NodeSetup { settings, frames_per_worker: 32_768, ..NodeSetup::default() });
+    [OUTSIDE_PORT, INSIDE_PORT].into_iter().for_each(|port| lab.open(&ports, port));
+    assert_eq!(wait_for_fresh_stats(&ports)[0].sockets_by_ifindex_and_queue.len(), 512);
+    assert!((0..20).all(|_| udp_echo_succeeds(&lab, "10.77.2.2", 200)));
+}
+
+// Interfaces appear after the start, so the first ones have taken more than their share.
 #[root_test]
 fn idle_queues_give_surplus_buffers_back() {
     let lab = VethLab::new(16);
