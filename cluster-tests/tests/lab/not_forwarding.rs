@@ -7,7 +7,7 @@ use tidegate_lab::sys::{Netns, run_in};
 
 use crate::common::ha_pair::HaPair;
 use crate::common::replication::wait_in_sync;
-use crate::common::{wait_for, wait_until};
+use crate::common::{start_lab, wait_for, wait_until};
 
 fn run_shell_commands(netns: &Netns, commands: &[&str]) {
     for command in commands {
@@ -99,4 +99,18 @@ fn stalled_transmit_queue_causes_failover() {
         );
     };
     assert_failover_on_fault("txstall", "is stuck", fault, "ip link del stall");
+}
+
+#[lab_test]
+fn traffic_between_macvlans_raises_no_alarm() {
+    let lab = start_lab("macvlans", |_| ());
+    for (number, host) in [(1, lab.client()), (2, lab.server())] {
+        let add = format!("link add link outside name local0 netns {} type macvlan mode bridge", host.name());
+        lab.member(1).netns().ip(&add).unwrap();
+        host.ip(&format!("address add 10.99.0.{number}/24 dev local0")).unwrap();
+        host.ip("link set local0 up").unwrap();
+    }
+    run_shell_commands(&lab.client(), &["ping -q -c 140 -i 0.05 10.99.0.2"]);
+    let reasons = degraded_reasons(lab.member(1));
+    assert!(!reasons.contains("not forwarding"), "{reasons}");
 }

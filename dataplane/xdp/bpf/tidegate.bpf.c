@@ -24,6 +24,7 @@
 // forwarding, that is, packets to an address of this node or with link-local scope.
 #include <linux/bpf.h>
 #include <linux/if_ether.h>
+#include <linux/if_packet.h>
 #include <linux/in.h>
 #include <linux/ip.h>
 #include <linux/ipv6.h>
@@ -645,12 +646,21 @@ int tidegate_xdp(struct xdp_md *ctx)
 	return XDP_PASS;
 }
 
-// The filter of a packet socket on the same interface (src/program/bypass.rs). Counts the frames that reach the kernel's stack,
-// and queues none. Oversized frames are left out, because some drivers skip XDP for a frame that spans several buffers.
+// The filter of a packet socket on the same interface (src/program/bypass.rs). Counts the frames that should have
+// passed through the XDP program on their way to the kernel's stack, and queues none.
 SEC("socket")
 int tidegate_stack(struct __sk_buff *skb)
 {
-	if (skb->len <= ETH_FRAME_LEN + sizeof(struct vlan_tag))
+	__u16 macs[2][ETH_ALEN / sizeof(__u16)];
+
+	// Some drivers skip XDP for a frame that spans several buffers.
+	if (skb->len > ETH_FRAME_LEN + sizeof(struct vlan_tag))
+		return 0;
+	// macvlan and ipvlan feed local frames into their parent's receive path. The former are for another MAC
+	// address, and the latter have equal source and destination addresses.
+	if (skb->pkt_type == PACKET_OTHERHOST || bpf_skb_load_bytes_relative(skb, 0, macs, sizeof(macs), BPF_HDR_START_MAC))
+		return 0;
+	if (macs[0][0] != macs[1][0] || macs[0][1] != macs[1][1] || macs[0][2] != macs[1][2])
 		count(REACHED_STACK);
 	return 0;
 }
