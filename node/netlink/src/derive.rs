@@ -156,6 +156,8 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
         builder.add_source_address(*port, *address);
     }
 
+    let active_members = state.bond_members.values().filter(|it| it.is_active && it.is_mii_up);
+    builder.set_active_bond_members(active_members.map(|it| it.link.ifindex).collect());
     builder.set_multicast_routes(state.multicast_routes.clone());
     builder.set_ipsec_policies(state.ipsec_policies.clone()).set_port_hashing(state.port_hashing);
     builder.build()

@@ -114,6 +114,8 @@ pub(super) struct RoutingSetup {
     pub(super) server_port: PortId,
     /// Whether the interfaces `OUT` and `IN` are up, in that order.
     pub(super) link_up: [bool; 2],
+    pub(super) inside_mac: Mac,
+    pub(super) active_bond_member: u32,
     pub(super) tunnel_relay_port: Option<PortId>,
 }
 
@@ -127,6 +129,8 @@ impl Default for RoutingSetup {
             server_mac: SERVER_MAC,
             server_port: IN,
             link_up: [true; 2],
+            inside_mac: port_mac(IN),
+            active_bond_member: 1,
             tunnel_relay_port: None,
         }
     }
@@ -177,6 +181,7 @@ impl EngineLab {
     pub(super) fn set_routes(&mut self, setup: RoutingSetup) {
         self.route_generation += 1;
         let mut builder = SnapshotBuilder::new(self.route_generation);
+        builder.set_active_bond_members(vec![setup.active_bond_member]);
         for (id, name, zone, v4, mtu) in [
             (OUT, "outside", "outside", "10.1.0.1", setup.outside_mtu),
             (IN, "inside", "inside", "10.2.0.1", setup.inside_mtu),
@@ -184,7 +189,7 @@ impl EngineLab {
             builder.port(PortInfo {
                 id,
                 name: name.into(),
-                mac: port_mac(id),
+                mac: if id == IN { setup.inside_mac } else { port_mac(id) },
                 mtu,
                 up: setup.link_up[usize::from(id == IN)],
                 zone: self.names.find_zone(zone),

@@ -421,6 +421,22 @@ fn announcements_repeat_on_carrier_and_every_minute() {
     assert!(node.collect_announcements(60_000).iter().any(is_arp));
 }
 
+#[test]
+fn announcements_repeat_on_new_mac_or_bond_member() {
+    for (setup, is_announced) in [
+        (RoutingSetup { inside_mac: Mac([2, 9, 9, 9, 9, 9]), ..RoutingSetup::default() }, true),
+        (RoutingSetup { active_bond_member: 2, ..RoutingSetup::default() }, true),
+        (RoutingSetup { inside_mtu: 1400, ..RoutingSetup::default() }, false),
+    ] {
+        let (mut node, mac) = (VirtualAddressLab::new(), setup.inside_mac);
+        node.active_groups.activate(GROUP, 1);
+        node.collect_announcements(10_000);
+        node.lab.set_routes(setup);
+        let sent = node.collect_announcements(50);
+        assert_eq!(sent.iter().any(|(_, port, frame)| *port == IN && frame[6..12] == mac.0), is_announced);
+    }
+}
+
 /// Fails if a large group is announced only in part, or if the announcements leave no capacity for replies to
 /// hosts' requests.
 #[test]

@@ -37,6 +37,7 @@ impl SnapshotBuilder {
             default_route_ports: BTreeSet::new(),
             ipsec_policies: IpsecPolicies::default(),
             port_hashing: PortHashing::default(),
+            active_bond_members: Vec::new(),
             rules_v4: main_table_rules(Ipv4Net::default().into()),
             rules_v6: main_table_rules(Ipv6Net::default().into()),
             has_rules_matching_ingress_port: false,
@@ -178,6 +179,11 @@ impl SnapshotBuilder {
     /// Adds one of the node's own addresses.
     pub fn local_address(&mut self, addr: Addr) -> &mut Self {
         self.0.local_addresses.insert(addr);
+        self
+    }
+
+    pub fn set_active_bond_members(&mut self, ifindexes: Vec<u32>) -> &mut Self {
+        self.0.active_bond_members = ifindexes;
         self
     }
 

@@ -91,6 +91,8 @@ pub struct RouteSnapshot {
     pub(super) default_route_ports: BTreeSet<(PortId, bool)>,
     ipsec_policies: IpsecPolicies,
     port_hashing: PortHashing,
+    /// The ifindexes of the members that carry traffic, in all bonds.
+    pub(crate) active_bond_members: Vec<u32>,
     rules_v4: Vec<RoutingRule>,
     rules_v6: Vec<RoutingRule>,
     has_rules_matching_ingress_port: bool,

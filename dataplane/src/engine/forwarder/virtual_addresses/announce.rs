@@ -2,6 +2,7 @@
 //! node takes over a redundancy group, and periodic router advertisements. Only the first worker sends them.
 
 use super::{ROUTER_LIFETIME_S, VirtualAddressState, write_router_advert};
+use crate::addr::Mac;
 use crate::engine::{Forwarder, ShardState};
 use crate::group::{GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses};
 use crate::packet::build::{self, GratuitousArpKind};
@@ -38,7 +39,8 @@ pub(super) struct AnnouncementProgress {
     /// [`ActiveGroups::request_address_probe`](crate::group::ActiveGroups::request_address_probe).
     last_sent_probe_number: u32,
     /// The group's interfaces that were up in route generation `route_generation`.
-    up_ports: Vec<PortId>,
+    up_ports: Vec<(PortId, Mac)>,
+    active_bond_members: Vec<u32>,
     route_generation: u32,
 }
 
@@ -53,6 +55,7 @@ impl AnnouncementProgress {
             next_router_advert_at: now,
             last_sent_probe_number: 0,
             up_ports: Vec::new(),
+            active_bond_members: Vec::new(),
             route_generation: 0,
         }
     }
@@ -137,11 +140,11 @@ impl Forwarder {
             };
         }
         let is_exclusive = active_groups.is_exclusively_active();
-        let gained_carrier = self.poll_carrier_gain(state, progress, configured);
-        if gained_carrier || now.ms_since(progress.started_at) >= REANNOUNCE_INTERVAL_MS && is_exclusive {
+        let has_link_changed = self.poll_link_change(state, progress, configured);
+        if has_link_changed || now.ms_since(progress.started_at) >= REANNOUNCE_INTERVAL_MS && is_exclusive {
             (progress.started_at, progress.next_round, progress.next_address_index) = (now, 0, 0);
         }
-        if gained_carrier {
+        if has_link_changed {
             progress.next_router_advert_at = now;
         }
         if ANNOUNCE_ROUND_OFFSETS_MS
@@ -168,9 +171,10 @@ impl Forwarder {
         }
     }
 
-    /// Returns true if one of the group's interfaces has gained carrier since the last call. Updates the link
-    /// state saved in `progress`.
-    fn poll_carrier_gain(
+    /// Returns true if hosts or switches may have to relearn the way to this node: one of the group's interfaces
+    /// has gained carrier or a new MAC address, or a bond has changed its active members. Any bond counts, because
+    /// VLANs and bridges can lie between a bond and an interface. Updates the link state saved in `progress`.
+    fn poll_link_change(
         &self,
         state: &ShardState,
         progress: &mut AnnouncementProgress,
@@ -180,13 +184,15 @@ impl Forwarder {
             return false;
         }
         progress.route_generation = state.routes.generation();
-        let is_up = |port: &PortId| state.routes.port(*port).is_some_and(|info| info.up);
+        let mac_if_up = |port: PortId| state.routes.port(port).filter(|it| it.up).map(|it| (port, it.mac));
         let ports =
             configured.addresses.iter().filter(|entry| entry.group == progress.group).map(|entry| entry.port);
-        let up_ports: Vec<PortId> = ports.filter(is_up).collect();
-        let gained_carrier = up_ports.iter().any(|port| !progress.up_ports.contains(port));
+        let up_ports: Vec<(PortId, Mac)> = ports.filter_map(mac_if_up).collect();
+        let has_link_changed = up_ports.iter().any(|port| !progress.up_ports.contains(port))
+            || progress.active_bond_members != state.routes.active_bond_members;
+        progress.active_bond_members.clone_from(&state.routes.active_bond_members);
         progress.up_ports = up_ports;
-        gained_carrier
+        has_link_changed
     }
 
     /// Sends ARP or neighbour discovery probes to detect another active node. Probes only the group's first
