@@ -268,6 +268,8 @@ const FINS_TO_ENGINE_FLAG: u64 = 1 << 62;
 const ONE_SIDED_FLAG: u64 = 1 << 63;
 /// Bit offset of the MTU in the last `u64` of a direction's state.
 const MTU_SHIFT: u32 = 48;
+/// The XDP program writes this MTU to keep a direction with multi-buffer frames off the fast path.
+const MTU_AFTER_MULTI_BUFFER: u64 = 1;
 
 impl FastPathEntry {
     pub(super) fn flow(self) -> FastPathFlow {
@@ -304,6 +306,12 @@ impl FastPathEntry {
             0,
         ];
         for direction in Direction::BOTH {
+            let word: u64 = self.mtu_word(direction).load(Relaxed);
+            if word >> MTU_SHIFT != MTU_AFTER_MULTI_BUFFER || self.flow() != *flow {
+                let mtu: u32 = params.paths[direction].map_or(0, |path| path.egress.mtu.min(0xffff));
+                self.mtu_word(direction)
+                    .store(word & ((1 << MTU_SHIFT) - 1) | u64::from(mtu) << MTU_SHIFT, Relaxed);
+            }
             let Some(path) = params.paths[direction] else { continue };
             words[4] |= u64::from(path.ingress_port.0 + 1) << (48 + 8 * direction.index());
             let [a, b, c, d, e, f] = path.egress.dst_mac.0;
@@ -317,12 +325,6 @@ impl FastPathEntry {
                 path.egress.port.0 + 1,
                 params.window_scales[direction] & 0xf,
             ]) | flag(path.accepts_partial_checksums, PARTIAL_CHECKSUM_FLAG);
-            let word: &AtomicU64 = self.mtu_word(direction);
-            word.store(
-                word.load(Relaxed) & ((1 << MTU_SHIFT) - 1)
-                    | u64::from(path.egress.mtu.min(0xffff)) << MTU_SHIFT,
-                Relaxed,
-            );
         }
         self.0
             .iter()

@@ -24,6 +24,8 @@ struct parsed_packet {
 	__u32 entry_index;
 	// The ingress interface's port id + 1, and the length of the VLAN tag in the received frame.
 	__u32 ingress_port, tag_len;
+	// The number of bytes beyond the frame's first buffer.
+	__u32 fragments_len;
 	// The egress interface's VLAN ID, or 0 if the interface is untagged.
 	__be16 egress_vlan;
 };
@@ -240,6 +242,12 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	if (direction < 0)
 		return 0;
 	dir = direction;
+	own = dir ? &entry->directions[1] : &entry->directions[0];
+	// Only the engine forwards multi-buffer frames, and the direction's later packets must not overtake them.
+	if (pkt->fragments_len) {
+		own->mtu = MTU_AFTER_MULTI_BUFFER;
+		return 0;
+	}
 	number = entry->shard;
 	shard = bpf_map_lookup_elem(&express_shards, &number);
 	if (!shard || entry->generation != shard->generation || shard->lease_ns < bpf_ktime_get_coarse_ns())
@@ -254,7 +262,6 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	if (!egress.word)
 		return 0;
 	now_ms = shard->now_ms;
-	own = dir ? &entry->directions[1] : &entry->directions[0];
 	other = dir ? &entry->directions[0] : &entry->directions[1];
 	idle = now_ms - serial_max(own->last_seen_ms, other->last_seen_ms);
 	if (((__s32)idle > 0 && idle > entry->idle_timeout_ms) || pkt->length > own->mtu)
@@ -349,7 +356,7 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	void *end = (void *)(long)ctx->data_end;
 	struct ethhdr *eth = (void *)(long)ctx->data;
 	struct parsed_packet pkt = {};
-	__u32 zero = 0, frame = ctx->data_end - ctx->data;
+	__u32 zero = 0, frame;
 	struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
 	struct udphdr *ports;
 	struct iphdr *ip;
@@ -373,12 +380,10 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	if (v4 ? !parse_ipv4(ip, end, &pkt) : *ethertype != bpf_htons(ETH_P_IPV6) ||
 	    !parse_ipv6((void *)ip, end, &pkt))
 		return 0;
+	frame = frame_len(ctx);
 	if (sizeof(*eth) + pkt.tag_len + pkt.length > frame || pkt.l4_length < sizeof(*ports))
 		return 0;
-	// Multi-buffer frames take the slow path. The check above has caught those whose packet continues in another
-	// buffer, but not those that only have more padding there.
-	if (frame_len(ctx) != frame)
-		return 0;
+	pkt.fragments_len = frame - (ctx->data_end - ctx->data);
 	// Skip the IPv4 or IPv6 header with an offset that the verifier cannot predict, so that it verifies the
 	// following code once instead of once per address family.
 	ports = (void *)ip + (pkt.length - pkt.l4_length & 0x3f);

@@ -21,6 +21,8 @@
 #define HANDSHAKE_ACK_PENDING 1
 #define SENT_FIN 2
 #define ACKED_FIN 4
+// The `direction_state.mtu` of a direction that has carried a multi-buffer frame. No packet fits it.
+#define MTU_AFTER_MULTI_BUFFER 1
 // Number of fast-path entries per group of dirty marks (see `struct dirty_marks`), and of groups per page.
 #define MARKS_PER_GROUP 64
 
