@@ -19,6 +19,7 @@ VM_NICS="virtio virtio virtio" run stock bond.sh
 VM_NICS="igb igb virtio" run stock lacp.sh
 VM_NICS="igb virtio" run stock jumbo.sh limited
 VM_NICS="igb virtio" run latest jumbo.sh full
+run stock bound-sockets.sh
 run stock fast-path.sh
 run stock neighbours.sh
 run stock vlans.sh card

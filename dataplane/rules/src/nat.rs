@@ -251,6 +251,21 @@ impl NatRules {
         self.uses_interface_addresses
     }
 
+    /// Returns true if NAT may need packets that arrive from `zone` for one of the node's own addresses: replies to
+    /// source NAT, and flows that are translated on arrival, whose hairpin replies arrive there too. An unknown
+    /// zone may turn out to be any zone.
+    pub fn shares_local_addresses_in(&self, zone: Option<ZoneId>) -> bool {
+        let matches = |other: Option<ZoneId>| zone.is_none() || other.is_none() || other == zone;
+        self.uses_interface_addresses
+            && (self
+                .source_rules
+                .iter()
+                .any(|nat| nat.address != SourceNatAddress::Keep && matches(nat.from_and_to_zones[1]))
+                || self.destination_rules.iter().any(|nat| matches(nat.zone))
+                || !self.static_rules.is_empty()
+                || self.pools.iter().any(|pool| pool.full_cone))
+    }
+
     /// Translates the destination of a new IPv4 flow from zone `from`. Static NAT applies first, whatever the
     /// zone, and then the first matching destination NAT rule. Returns `None` if no rule matches or the rule
     /// exempts the flow. `is_interface_address` is true if the destination is an interface address.

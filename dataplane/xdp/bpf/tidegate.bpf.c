@@ -164,13 +164,13 @@ struct port_config {
 	__u32 fastpath_port;
 	__u32 index_mask;
 	__u64 hash_key[2];
-	// Nonzero if NAT also translates to this node's own addresses.
-	__u8 nat_uses_local_addresses;
 	// Nonzero on a bond member that must not receive transit traffic.
 	__u8 drops_transit;
 	// Nonzero if oversized unicast IP frames go to the socket truncated, so that the engine can report the MTU.
 	__u8 truncates_oversized;
-	__u8 padding[5];
+	__u8 padding[6];
+	// A bitmap of the VLANs in which NAT also uses this node's own addresses. VLAN 0 means untagged.
+	__u8 nat_vlans[(VLAN_ID_MASK + 1) / 8];
 };
 
 struct {
@@ -426,7 +426,101 @@ static __always_inline int is_virtual_address_ndp(struct ipv6hdr *ip, void *end,
 	return (void *)(message + 1) <= end && is_virtual6(message->target, vlan);
 }
 
-static __always_inline __u32 classify_ipv4(struct iphdr *ip, void *end)
+// Returns true if a local socket would receive a packet with this tuple. `is_syn` is set for an initial SYN.
+// No other segment matches a listening socket, because a NAT session with another host may use the same port.
+// The lookup uses the receiving device, so it misses sockets that are bound to a bond or a VLAN above it.
+static __always_inline int has_socket(struct xdp_md *ctx, struct bpf_sock_tuple *tuple, __u8 protocol, int is_syn)
+{
+	struct bpf_sock *socket;
+	int matches;
+
+	if (protocol == IPPROTO_UDP) {
+		socket = bpf_sk_lookup_udp(ctx, tuple, sizeof(tuple->ipv4), BPF_F_CURRENT_NETNS, 0);
+		if (!socket)
+			return 0;
+		bpf_sk_release(socket);
+		return 1;
+	}
+	socket = bpf_skc_lookup_tcp(ctx, tuple, sizeof(tuple->ipv4), BPF_F_CURRENT_NETNS, 0);
+	if (!socket)
+		return 0;
+	matches = is_syn || socket->state != BPF_TCP_LISTEN;
+	bpf_sk_release(socket);
+	return matches;
+}
+
+// The TCP or UDP ports, and the TCP flags.
+struct l4_header {
+	__be16 src_port, dst_port;
+	__u8 unused[9], flags;
+};
+
+struct icmp {
+	__u8 type, code;
+	__be16 checksum, id, sequence;
+	// The packet quoted in an ICMP error.
+	struct iphdr quoted;
+	// Ports of a quoted TCP or UDP packet, and the identifier of a quoted ICMP query.
+	__be16 src_port, dst_port, quoted_id, unused;
+};
+
+// Returns true if a packet to a local IPv4 address may belong to a NAT session, because no local socket
+// expects it. ICMP queries are recognized by their identifier. Fragments cannot be classified, so they count
+// as translated. Always returns false if NAT does not use this node's addresses in the VLAN, or if the packet has
+// IP options. The caller has checked the bounds of `ip`.
+static __always_inline int may_belong_to_nat(struct xdp_md *ctx, struct iphdr *ip, void *end, __u32 vlan)
+{
+	struct bpf_sock_tuple tuple = {};
+	struct l4_header *l4;
+	struct icmp *icmp;
+	__u32 zero = 0;
+	const struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
+
+	// The barrier keeps the mask, which the verifier needs.
+	asm volatile("" : "+r"(vlan));
+	if (!config || !(config->nat_vlans[(vlan & VLAN_ID_MASK) / 8] >> vlan % 8 & 1) || *(__u8 *)ip != 0x45)
+		return 0;
+	if (ip->frag_off & bpf_htons(0x3fff))
+		return 1;
+	tuple.ipv4.saddr = ip->saddr;
+	tuple.ipv4.daddr = ip->daddr;
+	l4 = (void *)(ip + 1);
+	if (ip->protocol == IPPROTO_UDP) {
+		// A DHCP client uses a kind of socket that the lookup does not find.
+		if ((void *)(&l4->dst_port + 1) > end || l4->dst_port == bpf_htons(DHCP_CLIENT))
+			return 0;
+		tuple.ipv4.sport = l4->src_port;
+		tuple.ipv4.dport = l4->dst_port;
+		return !has_socket(ctx, &tuple, IPPROTO_UDP, 0);
+	}
+	if (ip->protocol == IPPROTO_TCP) {
+		if ((void *)(l4 + 1) > end)
+			return 0;
+		tuple.ipv4.sport = l4->src_port;
+		tuple.ipv4.dport = l4->dst_port;
+		return !has_socket(ctx, &tuple, IPPROTO_TCP, (l4->flags & 0x16) == 0x02);
+	}
+	icmp = (void *)(ip + 1);
+	if (ip->protocol != IPPROTO_ICMP || (void *)(&icmp->sequence + 1) > end)
+		return 0;
+	if (icmp->type == 0 || icmp->type == 14)
+		return bpf_ntohs(icmp->id) >= FIRST_NAT_ICMP_ID;
+	if ((icmp->type != 3 && icmp->type != 11 && icmp->type != 12) || (void *)(icmp + 1) > end ||
+	    *(__u8 *)&icmp->quoted != 0x45)
+		return 0;
+	if (icmp->quoted.protocol == IPPROTO_ICMP)
+		return bpf_ntohs(icmp->quoted_id) >= FIRST_NAT_ICMP_ID;
+	if (icmp->quoted.protocol != IPPROTO_TCP && icmp->quoted.protocol != IPPROTO_UDP)
+		return 0;
+	// Look up the tuple of a reply to the quoted packet.
+	tuple.ipv4.saddr = icmp->quoted.daddr;
+	tuple.ipv4.daddr = icmp->quoted.saddr;
+	tuple.ipv4.sport = icmp->dst_port;
+	tuple.ipv4.dport = icmp->src_port;
+	return !has_socket(ctx, &tuple, icmp->quoted.protocol, 0);
+}
+
+static __always_inline __u32 classify_ipv4(struct xdp_md *ctx, struct iphdr *ip, void *end, __u32 vlan)
 {
 	__u32 destination;
 
@@ -434,7 +528,7 @@ static __always_inline __u32 classify_ipv4(struct iphdr *ip, void *end)
 		return TO_SOCKET;
 	destination = ip->daddr;
 	if (bpf_map_lookup_elem(&local_v4, &destination))
-		return PASS_LOCAL;
+		return may_belong_to_nat(ctx, ip, end, vlan) ? TO_SOCKET : PASS_LOCAL;
 	if ((destination & bpf_htonl(0xf0000000)) == bpf_htonl(0xe0000000)) {
 		// 224.0.0.0/24 is for local network control and is never forwarded (RFC 5771 section 4). Older hosts send
 		// IGMP membership reports to the group address itself, with a TTL of 1, so these are not forwarded either.
@@ -482,108 +576,8 @@ static __always_inline __u32 classify_ipv6(struct ipv6hdr *ip, void *end, __u32 
 	return TO_SOCKET;
 }
 
-// Returns true if a local socket would receive a packet with this tuple. `is_syn` is set for an initial SYN.
-// No other segment matches a listening socket, because a NAT session with another host may use the same port.
-static __always_inline int has_socket(struct xdp_md *ctx, struct bpf_sock_tuple *tuple, __u8 protocol, int is_syn)
-{
-	struct bpf_sock *socket;
-	int matches;
-
-	if (protocol == IPPROTO_UDP) {
-		socket = bpf_sk_lookup_udp(ctx, tuple, sizeof(tuple->ipv4), BPF_F_CURRENT_NETNS, 0);
-		if (!socket)
-			return 0;
-		bpf_sk_release(socket);
-		return 1;
-	}
-	socket = bpf_skc_lookup_tcp(ctx, tuple, sizeof(tuple->ipv4), BPF_F_CURRENT_NETNS, 0);
-	if (!socket)
-		return 0;
-	matches = is_syn || socket->state != BPF_TCP_LISTEN;
-	bpf_sk_release(socket);
-	return matches;
-}
-
-// The TCP or UDP ports, and the TCP flags.
-struct l4_header {
-	__be16 src_port, dst_port;
-	__u8 unused[9], flags;
-};
-
-struct icmp {
-	__u8 type, code;
-	__be16 checksum, id, sequence;
-	// The packet quoted in an ICMP error.
-	struct iphdr quoted;
-	// Ports of a quoted TCP or UDP packet, and the identifier of a quoted ICMP query.
-	__be16 src_port, dst_port, quoted_id, unused;
-};
-
-// Returns true if a packet to a local IPv4 address may belong to a NAT session, because no local socket
-// expects it. ICMP queries are recognized by their identifier. Fragments cannot be classified, so they count
-// as translated. Always returns false if NAT does not use this node's addresses, or if the packet has IP
-// options.
-static __always_inline int may_belong_to_nat(struct xdp_md *ctx)
-{
-	struct ethhdr *eth = (void *)(long)ctx->data;
-	void *end = (void *)(long)ctx->data_end;
-	struct bpf_sock_tuple tuple = {};
-	struct iphdr *ip = (void *)(eth + 1);
-	struct l4_header *l4;
-	struct icmp *icmp;
-	__u32 zero = 0;
-	const struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
-
-	if (!config || !config->nat_uses_local_addresses || (void *)(eth + 1) > end)
-		return 0;
-	if (eth->h_proto == bpf_htons(ETH_P_8021Q))
-		ip = (void *)ip + sizeof(struct vlan_tag);
-	else if (eth->h_proto != bpf_htons(ETH_P_IP))
-		return 0;
-	if ((void *)(ip + 1) > end || *(__u8 *)ip != 0x45)
-		return 0;
-	if (ip->frag_off & bpf_htons(0x3fff))
-		return 1;
-	tuple.ipv4.saddr = ip->saddr;
-	tuple.ipv4.daddr = ip->daddr;
-	l4 = (void *)(ip + 1);
-	if (ip->protocol == IPPROTO_UDP) {
-		// A DHCP client uses a kind of socket that the lookup does not find.
-		if ((void *)(&l4->dst_port + 1) > end || l4->dst_port == bpf_htons(DHCP_CLIENT))
-			return 0;
-		tuple.ipv4.sport = l4->src_port;
-		tuple.ipv4.dport = l4->dst_port;
-		return !has_socket(ctx, &tuple, IPPROTO_UDP, 0);
-	}
-	if (ip->protocol == IPPROTO_TCP) {
-		if ((void *)(l4 + 1) > end)
-			return 0;
-		tuple.ipv4.sport = l4->src_port;
-		tuple.ipv4.dport = l4->dst_port;
-		return !has_socket(ctx, &tuple, IPPROTO_TCP, (l4->flags & 0x16) == 0x02);
-	}
-	icmp = (void *)(ip + 1);
-	if (ip->protocol != IPPROTO_ICMP || (void *)(&icmp->sequence + 1) > end)
-		return 0;
-	if (icmp->type == 0 || icmp->type == 14)
-		return bpf_ntohs(icmp->id) >= FIRST_NAT_ICMP_ID;
-	if ((icmp->type != 3 && icmp->type != 11 && icmp->type != 12) || (void *)(icmp + 1) > end ||
-	    *(__u8 *)&icmp->quoted != 0x45)
-		return 0;
-	if (icmp->quoted.protocol == IPPROTO_ICMP)
-		return bpf_ntohs(icmp->quoted_id) >= FIRST_NAT_ICMP_ID;
-	if (icmp->quoted.protocol != IPPROTO_TCP && icmp->quoted.protocol != IPPROTO_UDP)
-		return 0;
-	// Look up the tuple of a reply to the quoted packet.
-	tuple.ipv4.saddr = icmp->quoted.daddr;
-	tuple.ipv4.daddr = icmp->quoted.saddr;
-	tuple.ipv4.sport = icmp->dst_port;
-	tuple.ipv4.dport = icmp->src_port;
-	return !has_socket(ctx, &tuple, icmp->quoted.protocol, 0);
-}
-
 // Classifies a frame. Returns the PASS_* counter for a frame that goes to the kernel, or `TO_SOCKET`.
-static __always_inline __u32 classify(struct ethhdr *eth, void *end, struct vlan_tag stripped)
+static __always_inline __u32 classify(struct xdp_md *ctx, struct ethhdr *eth, void *end, struct vlan_tag stripped)
 {
 	struct vlan_tag *tag = (void *)(eth + 1) - sizeof(__be16);
 	void *packet = eth + 1;
@@ -614,7 +608,7 @@ static __always_inline __u32 classify(struct ethhdr *eth, void *end, struct vlan
 	case bpf_htons(ETH_P_ARP):
 		return classify_arp(packet, end, vlan);
 	case bpf_htons(ETH_P_IP):
-		return classify_ipv4(packet, end);
+		return classify_ipv4(ctx, packet, end, vlan);
 	case bpf_htons(ETH_P_IPV6):
 		return classify_ipv6(packet, end, vlan);
 	default:
@@ -639,8 +633,8 @@ int tidegate_xdp(struct xdp_md *ctx)
 	eth = (void *)(long)ctx->data;
 	end = (void *)(long)ctx->data_end;
 	if ((void *)(eth + 1) <= end)
-		class = classify(eth, end, stripped);
-	if (class == TO_SOCKET || (class == PASS_LOCAL && may_belong_to_nat(ctx)))
+		class = classify(ctx, eth, end, stripped);
+	if (class == TO_SOCKET)
 		return redirect_to_socket(ctx, stripped);
 	count(class);
 	return XDP_PASS;

@@ -53,7 +53,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tidegate_dataplane::route::PortId;
+use tidegate_dataplane::route::{PortId, PortSet};
 
 /// The settings that apply to the sockets of all interfaces.
 #[derive(Clone, Copy, Debug, Default)]
@@ -90,7 +90,7 @@ struct PortTable {
     repair_history_by_ifindex: BTreeMap<u32, RepairHistory>,
     local_addresses: BTreeSet<IpAddr>,
     /// True if NAT also translates to the addresses in `local_addresses`.
-    nat_uses_local_addresses: bool,
+    local_nat_ports: PortSet,
     /// The virtual addresses of each port, including ports that are not open.
     virtual_addresses: BTreeMap<PortId, BTreeSet<IpAddr>>,
     fastpath_ports: FastPathPorts,
@@ -137,7 +137,7 @@ impl<P: PacketPipeline> PortManager<P> {
             generic_bonds: BTreeMap::new(),
             repair_history_by_ifindex: BTreeMap::new(),
             local_addresses: BTreeSet::new(),
-            nat_uses_local_addresses: false,
+            local_nat_ports: PortSet::default(),
             virtual_addresses: BTreeMap::new(),
             fastpath_ports: FastPathPorts::new(fastpath),
         };
@@ -198,7 +198,7 @@ impl<P: PacketPipeline> PortManager<P> {
                 solicited_node_socket,
             },
         );
-        if let Err(error) = table.sync_virtual_addresses(ethernet_segment.ifindex) {
+        if let Err(error) = table.sync_port_addresses(ethernet_segment.ifindex) {
             drop(table);
             self.close(spec.id).map_err(|_| PortError::WorkerStopped)?;
             return Err(error);
@@ -313,15 +313,12 @@ impl<P: PacketPipeline> PortManager<P> {
         Ok(())
     }
 
-    /// Sets whether NAT also translates to the node's own addresses. If so, packets for these addresses go to
+    /// Sets the ports on which NAT also uses the node's own addresses. There, packets for these addresses go to
     /// the workers unless a local socket expects them.
-    pub fn set_nat_uses_local_addresses(&self, enabled: bool) -> Result<(), PortError> {
+    pub fn set_local_nat_ports(&self, ports: PortSet) -> Result<(), PortError> {
         let mut table = self.lock_table();
-        table.nat_uses_local_addresses = enabled;
-        table
-            .devices_by_ifindex
-            .values_mut()
-            .try_for_each(|device| device.program.set_nat_uses_local_addresses(enabled))
+        table.local_nat_ports = ports;
+        table.sync_all_port_addresses()
     }
 
     /// Replaces the virtual addresses of all ports, including ports that are opened later. ARP and neighbour
@@ -335,12 +332,7 @@ impl<P: PacketPipeline> PortManager<P> {
     ) -> Result<(), PortError> {
         let mut table = self.lock_table();
         table.virtual_addresses = addresses;
-        let mut result = Ok(());
-        let devices: BTreeSet<u32> =
-            table.open_ports.values().map(|open| open.ethernet_segment.ifindex).collect();
-        for device in devices {
-            result = result.and(table.sync_virtual_addresses(device));
-        }
+        let mut result = table.sync_all_port_addresses();
         let PortTable { open_ports, virtual_addresses, .. } = &mut *table;
         for (id, open) in open_ports {
             match join_solicited_node_groups(

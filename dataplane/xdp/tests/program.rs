@@ -351,7 +351,7 @@ fn unclaimed_packets_to_nat_address_reach_workers() {
         ("a fragment", fragment),
     ];
     for is_shared_with_nat in [false, true] {
-        program.set_nat_uses_local_addresses(is_shared_with_nat).unwrap();
+        program.set_nat_vlans(if is_shared_with_nat { &[0, 5] } else { &[] }).unwrap();
         for (description, frame) in &kernel_frames {
             assert!(
                 program.would_pass_to_stack(frame).unwrap(),
@@ -369,6 +369,11 @@ fn unclaimed_packets_to_nat_address_reach_workers() {
                 "{description}, shared: {is_shared_with_nat}"
             );
         }
+    }
+    for vlan in [5, 4094, 0] {
+        program.set_nat_vlans(&[vlan]).unwrap();
+        let frames = [nat_frames[0].1.clone(), with_vlan_tag(&nat_frames[0].1)];
+        assert_eq!(frames.map(|it| program.would_pass_to_stack(&it).unwrap()), [vlan != 0, vlan != 5]);
     }
     // Segments of an established local connection go to the kernel.
     let client = std::net::TcpStream::connect(("127.0.0.1", tcp_port)).unwrap();

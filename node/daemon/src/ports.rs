@@ -16,7 +16,7 @@ use std::time::Duration;
 use tidegate_api::PortDownCause;
 use tidegate_config::local_sockets::listening_udp_ports;
 use tidegate_dataplane::nat::ReplyIndex;
-use tidegate_dataplane::route::PortId;
+use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_health::condition::Condition;
 use tidegate_netlink::{
     ForwardingState, KernelBondMember, KernelLink, MirrorHandle, MirrorUpdate, PortState,
@@ -92,8 +92,8 @@ pub(crate) struct PortReconciler {
     retry_backoff: Duration,
     local_addresses: Option<BTreeSet<IpAddr>>,
     desired_policy: watch::Receiver<DesiredPolicy>,
-    /// True if the XDP programs are configured for NAT to the node's own addresses.
-    nat_uses_local_addresses: bool,
+    /// The ports whose XDP programs are configured for NAT to the node's own addresses.
+    local_nat_ports: PortSet,
     /// Open ports, with their ifindex, that receive all multicast groups.
     ports_in_allmulti_mode: BTreeSet<(PortId, u32)>,
     /// Newly opened ports, with their ifindex, that have not been reported to the kernel mirror yet.
@@ -123,7 +123,7 @@ impl PortReconciler {
             retry_backoff: RETRY_BACKOFF_RANGE.0,
             local_addresses: None,
             desired_policy,
-            nat_uses_local_addresses: false,
+            local_nat_ports: PortSet::default(),
             ports_in_allmulti_mode: BTreeSet::new(),
             opened_ports_awaiting_kernel_mirror: Vec::new(),
             last_seen_links: BTreeMap::new(),
@@ -153,7 +153,7 @@ impl PortReconciler {
     }
 
     async fn check_open_ports(&mut self) {
-        if self.nat_uses_local_addresses {
+        if !self.local_nat_ports.is_empty() {
             self.reply_index.set_local_udp_ports(listening_udp_ports());
         }
         let open_ports: Vec<PortId> = self
@@ -250,7 +250,7 @@ impl PortReconciler {
 
     async fn reconcile(&mut self, update: &MirrorUpdate) {
         let mut failed =
-            !self.reconcile_local_addresses(update).await | !self.reconcile_interface_nat().await;
+            !self.reconcile_local_addresses(update).await | !self.reconcile_interface_nat(update).await;
         // Flows must leave a failed bond member without waiting for the next periodic health check.
         if self.last_seen_bond_members != update.forwarding_state.bond_members {
             self.last_seen_bond_members.clone_from(&update.forwarding_state.bond_members);
@@ -356,17 +356,22 @@ impl PortReconciler {
 
     /// Updates the XDP programs when the policy starts or stops translating to interface addresses. With such
     /// NAT, not every packet to a local address belongs to the kernel. Returns false on failure.
-    async fn reconcile_interface_nat(&mut self) -> bool {
+    async fn reconcile_interface_nat(&mut self, update: &MirrorUpdate) -> bool {
         let policy = self.desired_policy.borrow_and_update().policy.clone();
-        let uses_local_addresses = policy
-            .and_then(|policy| policy.nat_rules().map(|nat| nat.uses_interface_addresses()))
-            .unwrap_or(false);
-        if uses_local_addresses == self.nat_uses_local_addresses {
+        let nat = policy.as_ref().and_then(|policy| policy.nat_rules());
+        let desired: PortSet = update
+            .forwarding_state
+            .port_infos
+            .iter()
+            .filter(|port| nat.is_some_and(|nat| nat.shares_local_addresses_in(port.zone)))
+            .map(|port| port.id)
+            .collect();
+        if desired == self.local_nat_ports {
             return true;
         }
-        match self.run_blocking(move |ports| ports.set_nat_uses_local_addresses(uses_local_addresses)).await {
+        match self.run_blocking(move |ports| ports.set_local_nat_ports(desired)).await {
             Ok(()) => {
-                self.nat_uses_local_addresses = uses_local_addresses;
+                self.local_nat_ports = desired;
                 self.reply_index.set_local_udp_ports(listening_udp_ports());
             }
             Err(error) => {
@@ -377,7 +382,7 @@ impl PortReconciler {
                 );
             }
         }
-        uses_local_addresses == self.nat_uses_local_addresses
+        desired == self.local_nat_ports
     }
 
     /// Enables reception of all multicast groups on exactly the ports that are multicast inputs (J13). By

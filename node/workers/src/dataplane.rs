@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_dataplane::fastpath::PortTraffic;
-use tidegate_dataplane::route::PortId;
+use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_xdp::error::WorkerError;
 use tidegate_xdp::fastpath::FastPathMaps;
 use tidegate_xdp::port::{PortSelector, PortSpec};
@@ -164,10 +164,9 @@ pub trait PortControl: Send + Sync + 'static {
     fn register_interface(&self, _port: PortId, _ifindex: u32) {}
     /// Replaces the node's own addresses, which the XDP programs pass to the kernel.
     fn set_local_addresses(&self, addresses: BTreeSet<IpAddr>) -> Result<(), String>;
-    /// Sets whether NAT also translates to the node's own addresses. If so, packets to those addresses go to
+    /// Sets the ports on which NAT also uses the node's own addresses. There, packets to those addresses go to
     /// the workers unless a local socket expects them.
-    fn set_nat_uses_local_addresses(&self, shared: bool) -> Result<(), String> {
-        let _ = shared;
+    fn set_local_nat_ports(&self, _ports: PortSet) -> Result<(), String> {
         Ok(())
     }
     /// Replaces the virtual (redundancy group) addresses of each port. ARP and neighbour discovery for these
@@ -315,8 +314,8 @@ impl PortControl for XdpPortControl {
         self.0.set_local_addresses(addresses).map_err(|e| e.to_string())
     }
 
-    fn set_nat_uses_local_addresses(&self, shared: bool) -> Result<(), String> {
-        self.0.set_nat_uses_local_addresses(shared).map_err(|e| e.to_string())
+    fn set_local_nat_ports(&self, ports: PortSet) -> Result<(), String> {
+        self.0.set_local_nat_ports(ports).map_err(|e| e.to_string())
     }
 
     fn set_virtual_addresses(&self, addresses: BTreeMap<PortId, BTreeSet<IpAddr>>) -> Result<(), String> {

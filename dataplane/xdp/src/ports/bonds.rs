@@ -302,7 +302,7 @@ impl<P: PacketPipeline> PortManager<P> {
         let Some(bond) = table.native_bonds.get_mut(&info.ifindex) else { return Ok(()) };
         if before != wanted || bond.active != active {
             bond.active = active;
-            table.sync_virtual_addresses(info.ifindex)?;
+            table.sync_port_addresses(info.ifindex)?;
             self.publish_members(table, info.ifindex)?;
         }
         Ok(())
@@ -402,7 +402,7 @@ impl<P: PacketPipeline> PortManager<P> {
             table.open_ports.insert(port, OpenPort { ethernet_segment, ..open });
             self.lock_counters().entry(port).or_default().is_tagged = ethernet_segment.vlan != 0;
             self.connect_workers_to_port(table, port, ethernet_segment)?;
-            if let Err(error) = table.sync_virtual_addresses(ethernet_segment.ifindex) {
+            if let Err(error) = table.sync_port_addresses(ethernet_segment.ifindex) {
                 tracing::error!(port = port.0, %error, "cannot restore virtual addresses");
             }
         }

@@ -110,19 +110,29 @@ impl PortTable {
 
     /// Writes the virtual addresses of all ports on a device or native bond, each with its VLAN id, to the
     /// XDP programs that serve those ports.
-    pub(super) fn sync_virtual_addresses(&mut self, ifindex: u32) -> Result<(), PortError> {
+    pub(super) fn sync_port_addresses(&mut self, ifindex: u32) -> Result<(), PortError> {
+        let mut nat_vlans: Vec<u16> = Vec::new();
         let mut addresses: BTreeSet<VlanAddress> = BTreeSet::new();
         for (port, open) in
             self.open_ports.iter().filter(|(_, open)| open.ethernet_segment.ifindex == ifindex)
         {
+            nat_vlans.extend(self.local_nat_ports.contains(*port).then_some(open.ethernet_segment.vlan));
             let port_addresses = self.virtual_addresses.get(port).into_iter().flatten();
             addresses.extend(port_addresses.map(|address| (open.ethernet_segment.vlan, *address)));
         }
         self.device_ifindexes(ifindex).iter().try_for_each(|device| {
-            self.devices_by_ifindex
-                .get_mut(device)
-                .map_or(Ok(()), |device| device.program.set_virtual_addresses(&addresses))
+            self.devices_by_ifindex.get_mut(device).map_or(Ok(()), |device| {
+                device.program.set_nat_vlans(&nat_vlans)?;
+                device.program.set_virtual_addresses(&addresses)
+            })
         })
+    }
+
+    /// Updates the programs of all open ports, even after a failure, and returns the first error.
+    pub(super) fn sync_all_port_addresses(&mut self) -> Result<(), PortError> {
+        let devices: BTreeSet<u32> =
+            self.open_ports.values().map(|open| open.ethernet_segment.ifindex).collect();
+        devices.into_iter().map(|device| self.sync_port_addresses(device)).fold(Ok(()), Result::and)
     }
 }
 
@@ -242,9 +252,6 @@ impl<P: PacketPipeline> PortManager<P> {
             &table.local_addresses,
             table.fastpath_ports.maps.as_ref().ok(),
         )?;
-        if table.nat_uses_local_addresses {
-            program.set_nat_uses_local_addresses(true)?;
-        }
         let audit_guard = self.workers.frame_audit_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let (socket_mode, copy_mode_reason) = match self.open_queues(info, program.mode(), limits) {
             Ok(opened) => opened,
@@ -363,7 +370,7 @@ impl<P: PacketPipeline> PortManager<P> {
         let opened = InterfaceInfo::from_ifindex(ifindex)
             .and_then(|info| self.open_device(table, &info, generic_reason))
             .and_then(|()| self.close_if_vlans_are_hidden(table, ifindex));
-        let opened = opened.and_then(|()| table.sync_virtual_addresses(ifindex));
+        let opened = opened.and_then(|()| table.sync_port_addresses(ifindex));
         if opened.is_err() {
             ports.iter().for_each(|(port, _)| drop(table.open_ports.remove(port)));
         }

@@ -239,14 +239,6 @@ impl XdpProgram {
         self.virtual_addresses.replace_addresses(&mut self.bpf, addresses)
     }
 
-    /// Sets whether NAT also translates to the node's own addresses. If so, IPv4 packets for these addresses
-    /// that may belong to a NAT session go to the AF_XDP sockets: TCP and UDP packets that no local socket
-    /// expects, ICMP replies and errors for translated flows, and all fragments.
-    pub fn set_nat_uses_local_addresses(&mut self, enabled: bool) -> Result<(), PortError> {
-        self.config.nat_uses_local_addresses = enabled;
-        self.write_config()
-    }
-
     /// Writes `self.config` to the program's `sockets` map (`struct port_config` in the C source).
     fn write_config(&mut self) -> Result<(), PortError> {
         let map = self.bpf.map_mut(SOCKETS_MAP_NAME).ok_or_else(|| missing_map_error(SOCKETS_MAP_NAME))?;

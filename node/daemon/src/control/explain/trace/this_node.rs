@@ -11,7 +11,7 @@ use tidegate_netlink::OwnPacketPath;
 
 impl FlowTracer<'_> {
     /// Returns true if the first packet is addressed to this node and goes to the kernel instead of the
-    /// engines. If NAT uses the interface addresses, IPv4 TCP and UDP go to the kernel only for DHCP replies
+    /// engines. Where NAT uses the interface addresses, IPv4 TCP and UDP go to the kernel only for DHCP replies
     /// and for ports on which a program is listening.
     /// Packets from a tunnel always reach the engines first.
     pub(super) fn is_delivered_to_kernel(&self, tuple: &Tuple, ingress: Option<PortId>) -> bool {
@@ -19,9 +19,18 @@ impl FlowTracer<'_> {
             return false;
         }
         let is_dhcp_reply = tuple.protocol == proto::UDP && tuple.dst_port == 68;
+        let reverse_key = RouteKey { src: tuple.dst, dst: tuple.src, ingress_port: None };
+        let port = ingress.or_else(|| match self.routes.resolve_route(&reverse_key, 0) {
+            RouteResolution::Routed { port, .. } => Some(port),
+            RouteResolution::Drop(_) => None,
+        });
         let is_shared_with_nat = tuple.dst.is_v4()
             && matches!(tuple.protocol, proto::TCP | proto::UDP)
-            && self.policy.nat_rules().is_some_and(|nat| nat.uses_interface_addresses());
+            && self
+                .policy
+                .nat_rules()
+                .zip(port.and_then(|port| self.routes.port(port)))
+                .is_some_and(|(nat, port)| nat.shares_local_addresses_in(port.zone));
         self.routes.is_local_address(tuple.dst)
             && (!is_shared_with_nat || is_dhcp_reply || self.local_delivery_state.has_listener)
     }
