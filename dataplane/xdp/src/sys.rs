@@ -210,8 +210,12 @@ pub(crate) fn set_cloexec(fd: RawFd) -> io::Result<()> {
 }
 
 /// Runs an XDP program on a frame (`BPF_PROG_TEST_RUN`) and returns the XDP action. `frame` is replaced with
-/// the program's output.
-pub(crate) fn test_run_xdp(program: BorrowedFd<'_>, frame: &mut Vec<u8>) -> io::Result<u32> {
+/// the program's output. `first_buffer_len` requires Linux 6.18.
+pub(crate) fn test_run_xdp(
+    program: BorrowedFd<'_>,
+    frame: &mut Vec<u8>,
+    first_buffer_len: Option<u32>,
+) -> io::Result<u32> {
     /// The `test` member of `union bpf_attr`.
     #[repr(C)]
     #[derive(Default)]
@@ -236,7 +240,11 @@ pub(crate) fn test_run_xdp(program: BorrowedFd<'_>, frame: &mut Vec<u8>) -> io::
     const BPF_PROG_TEST_RUN: libc::c_long = 10;
     // Leave space for the program to insert a VLAN tag.
     let mut out = vec![0; frame.len() + 64];
+    // A `struct xdp_md` with only `data_end` set.
+    let context: Option<[u32; 6]> = first_buffer_len.map(|length| [0, length, 0, 0, 0, 0]);
     let mut run = TestRunAttr {
+        context_in: context.as_ref().map_or(0, |it| it.as_ptr() as u64),
+        context_size_in: context.as_ref().map_or(0, size_of_val) as u32,
         prog_fd: program.as_raw_fd() as u32,
         size_in: u32::try_from(frame.len()).map_err(io::Error::other)?,
         size_out: u32::try_from(out.len()).map_err(io::Error::other)?,
@@ -245,8 +253,8 @@ pub(crate) fn test_run_xdp(program: BorrowedFd<'_>, frame: &mut Vec<u8>) -> io::
         ..TestRunAttr::default()
     };
     // SAFETY: `run` has the layout that the kernel expects, and its unused fields are zero. The kernel reads
-    // `size_in` bytes at `data_in`, which is `frame`. It writes to `run`, and up to `size_out` bytes at
-    // `data_out`, which is `out`.
+    // `size_in` bytes at `data_in`, which is `frame`, and all of `context`. It writes to `run`, and up to
+    // `size_out` bytes at `data_out`, which is `out`.
     let ret = unsafe {
         libc::syscall(
             libc::SYS_bpf,

@@ -7,7 +7,8 @@ extern crate tidegate_test_macros;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use tidegate_xdp::program::{LOCAL_ADDRESSES_MAX, XdpProgram};
+use tidegate_xdp::fastpath::FastPathMaps;
+use tidegate_xdp::program::{LOCAL_ADDRESSES_MAX, TestRunVerdict, XdpProgram};
 
 const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const LOCAL_ADDRESSES: &[&str] = &["10.0.0.1", "192.0.2.7", "fd00::1"];
@@ -142,6 +143,26 @@ fn only_local_traffic_passes_to_kernel() {
     let s = program.stats();
     assert_eq!((s.pass_arp, s.pass_local, s.pass_link_local, s.pass_link_control), (2, 6, 7, 8));
     assert_eq!(s.drop_no_socket, transit_frames.len() as u64);
+
+    assert_split_frames_are_classified(local_frames, TestRunVerdict::Passed);
+    assert_split_frames_are_classified(transit_frames, TestRunVerdict::Dropped);
+}
+
+/// Tries every length of the first buffer, if the kernel can split a test frame.
+fn assert_split_frames_are_classified(frames: &[(&str, Vec<u8>)], expected: TestRunVerdict) {
+    let maps = FastPathMaps::create(64, 1, [5, 6]).unwrap();
+    let mut program = XdpProgram::load_with_fastpath(None, LOCAL_MAC, &maps).unwrap();
+    program.set_local_addresses(&parse_addresses(LOCAL_ADDRESSES)).unwrap();
+    for (description, frame) in frames {
+        for length in 14..frame.len() as u32 {
+            match program.test_run_split(&mut frame.clone(), Some(length)) {
+                Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
+                    return eprintln!("skipping split frames: they need Linux 6.18");
+                }
+                verdict => assert_eq!(verdict.unwrap(), expected, "{description}, split at {length}"),
+            }
+        }
+    }
 }
 
 // Fails if a multicast routing daemon cannot receive the membership reports of older hosts, or if a packet

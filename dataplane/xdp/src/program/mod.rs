@@ -204,7 +204,18 @@ impl XdpProgram {
     /// Runs the program on a test frame and returns the verdict. `frame` is replaced with the program's
     /// output.
     pub fn test_run(&self, frame: &mut Vec<u8>) -> io::Result<TestRunVerdict> {
-        match sys::test_run_xdp(self.selected_build_fd().map_err(io::Error::other)?, frame)? {
+        self.test_run_split(frame, None)
+    }
+
+    /// Like [`XdpProgram::test_run`], with a length for the frame's first buffer. Kernels before Linux 6.18 refuse
+    /// such a length as invalid input.
+    pub fn test_run_split(
+        &self,
+        frame: &mut Vec<u8>,
+        first_buffer_len: Option<u32>,
+    ) -> io::Result<TestRunVerdict> {
+        match sys::test_run_xdp(self.selected_build_fd().map_err(io::Error::other)?, frame, first_buffer_len)?
+        {
             XDP_PASS => Ok(TestRunVerdict::Passed),
             XDP_DROP => Ok(TestRunVerdict::Dropped),
             XDP_REDIRECT => Ok(TestRunVerdict::Redirected),
