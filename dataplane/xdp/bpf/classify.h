@@ -124,7 +124,8 @@ static __always_inline int may_belong_to_nat(struct xdp_md *ctx, struct iphdr *i
 
 	// The barrier keeps the mask, which the verifier needs.
 	asm volatile("" : "+r"(vlan));
-	if (!config || !(config->nat_vlans[(vlan & VLAN_ID_MASK) / 8] >> vlan % 8 & 1) || *(__u8 *)ip != 0x45)
+	if (!config || !config->nat_uses_local_addresses || *(__u8 *)ip != 0x45 ||
+	    config->vlans_without_nat[(vlan & VLAN_ID_MASK) / 8] >> vlan % 8 & 1)
 		return 0;
 	if (ip->frag_off & bpf_htons(0x3fff))
 		return 1;

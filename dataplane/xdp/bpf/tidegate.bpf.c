@@ -140,13 +140,15 @@ struct port_config {
 	__u32 fastpath_port;
 	__u32 index_mask;
 	__u64 hash_key[2];
+	// Nonzero if NAT also translates to this node's own addresses.
+	__u8 nat_uses_local_addresses;
 	// Nonzero on a bond member that must not receive transit traffic.
 	__u8 drops_transit;
 	// Nonzero if oversized unicast IP frames go to the socket truncated, so that the engine can report the MTU.
 	__u8 truncates_oversized;
-	__u8 padding[6];
-	// A bitmap of the VLANs in which NAT also uses this node's own addresses. VLAN 0 means untagged.
-	__u8 nat_vlans[(VLAN_ID_MASK + 1) / 8];
+	__u8 padding[5];
+	// A bitmap of the VLANs that are exempt from `nat_uses_local_addresses`. VLAN 0 means untagged.
+	__u8 vlans_without_nat[(VLAN_ID_MASK + 1) / 8];
 };
 
 struct {

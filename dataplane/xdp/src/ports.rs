@@ -89,7 +89,7 @@ struct PortTable {
     /// The repair history of each interface, keyed by ifindex. It is kept when reopening the interface fails.
     repair_history_by_ifindex: BTreeMap<u32, RepairHistory>,
     local_addresses: BTreeSet<IpAddr>,
-    /// True if NAT also translates to the addresses in `local_addresses`.
+    /// The ports on which NAT also uses the addresses in `local_addresses`.
     local_nat_ports: PortSet,
     /// The virtual addresses of each port, including ports that are not open.
     virtual_addresses: BTreeMap<PortId, BTreeSet<IpAddr>>,
@@ -318,7 +318,11 @@ impl<P: PacketPipeline> PortManager<P> {
     pub fn set_local_nat_ports(&self, ports: PortSet) -> Result<(), PortError> {
         let mut table = self.lock_table();
         table.local_nat_ports = ports;
-        table.sync_all_port_addresses()
+        table.sync_all_port_addresses()?;
+        table
+            .devices_by_ifindex
+            .values_mut()
+            .try_for_each(|device| device.program.set_nat_uses_local_addresses(!ports.is_empty()))
     }
 
     /// Replaces the virtual addresses of all ports, including ports that are opened later. ARP and neighbour

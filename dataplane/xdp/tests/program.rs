@@ -372,7 +372,7 @@ fn unclaimed_packets_to_nat_address_reach_workers() {
         ("a fragment", fragment),
     ];
     for is_shared_with_nat in [false, true] {
-        program.set_nat_vlans(if is_shared_with_nat { &[0, 5] } else { &[] }).unwrap();
+        program.set_nat_uses_local_addresses(is_shared_with_nat).unwrap();
         for (description, frame) in &kernel_frames {
             assert!(
                 program.would_pass_to_stack(frame).unwrap(),
@@ -391,10 +391,10 @@ fn unclaimed_packets_to_nat_address_reach_workers() {
             );
         }
     }
-    for vlan in [5, 4094, 0] {
-        program.set_nat_vlans(&[vlan]).unwrap();
+    for vlan in [0, 5, 4094] {
+        program.set_vlans_without_nat(&[vlan]).unwrap();
         let frames = [nat_frames[0].1.clone(), with_vlan_tag(&nat_frames[0].1)];
-        assert_eq!(frames.map(|it| program.would_pass_to_stack(&it).unwrap()), [vlan != 0, vlan != 5]);
+        assert_eq!(frames.map(|it| program.would_pass_to_stack(&it).unwrap()), [vlan == 0, vlan == 5]);
     }
     // Segments of an established local connection go to the kernel.
     let client = std::net::TcpStream::connect(("127.0.0.1", tcp_port)).unwrap();

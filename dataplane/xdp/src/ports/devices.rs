@@ -108,21 +108,22 @@ impl PortTable {
         })
     }
 
-    /// Writes the virtual addresses of all ports on a device or native bond, each with its VLAN id, to the
+    /// Writes the virtual addresses and NAT exemptions of all ports on a device or native bond to the
     /// XDP programs that serve those ports.
     pub(super) fn sync_port_addresses(&mut self, ifindex: u32) -> Result<(), PortError> {
-        let mut nat_vlans: Vec<u16> = Vec::new();
+        let mut vlans_without_nat: Vec<u16> = Vec::new();
         let mut addresses: BTreeSet<VlanAddress> = BTreeSet::new();
         for (port, open) in
             self.open_ports.iter().filter(|(_, open)| open.ethernet_segment.ifindex == ifindex)
         {
-            nat_vlans.extend(self.local_nat_ports.contains(*port).then_some(open.ethernet_segment.vlan));
+            vlans_without_nat
+                .extend((!self.local_nat_ports.contains(*port)).then_some(open.ethernet_segment.vlan));
             let port_addresses = self.virtual_addresses.get(port).into_iter().flatten();
             addresses.extend(port_addresses.map(|address| (open.ethernet_segment.vlan, *address)));
         }
         self.device_ifindexes(ifindex).iter().try_for_each(|device| {
             self.devices_by_ifindex.get_mut(device).map_or(Ok(()), |device| {
-                device.program.set_nat_vlans(&nat_vlans)?;
+                device.program.set_vlans_without_nat(&vlans_without_nat)?;
                 device.program.set_virtual_addresses(&addresses)
             })
         })
@@ -240,10 +241,11 @@ impl<P: PacketPipeline> PortManager<P> {
         program::detach_from_vlan_interfaces(info)?;
         let generic_reason: Option<GenericModeReason> =
             generic_reason.or_else(|| table.reserve_native_xdp_attempt(info));
-        let program = self
+        let mut program = self
             .lock_preloaded_programs()
             .pop()
             .map_or_else(|| XdpProgram::load(&table.local_addresses), Ok)?;
+        program.set_nat_uses_local_addresses(!table.local_nat_ports.is_empty())?;
         let limits: FrameLimits = FrameLimits::choose(info.mtu, self.frame_capacity());
         let mut program = program.attach(
             info,

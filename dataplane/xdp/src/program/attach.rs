@@ -33,7 +33,7 @@ impl XdpProgram {
             ifindex: device.ifindex,
             frame_capacity: limits.max_frame_len,
             mac: device.mac,
-            ..ProgramConfig::default()
+            ..self.config
         };
         self.write_config()?;
         self.set_truncates_oversized(device.mtu > limits.forwarding_mtu())?;

@@ -17,9 +17,10 @@ pub(super) struct ProgramConfig {
     pub(super) fastpath_port: u32,
     pub(super) fastpath_index_mask: u32,
     pub(super) hash_key: [u64; 2],
+    pub(super) nat_uses_local_addresses: bool,
     pub(super) drops_transit: bool,
     pub(super) truncates_oversized: bool,
-    pub(super) nat_vlans: [u128; 32],
+    pub(super) vlans_without_nat: [u128; 32],
 }
 
 impl ProgramConfig {
@@ -33,9 +34,10 @@ impl ProgramConfig {
         out[20..24].copy_from_slice(&self.fastpath_index_mask.to_ne_bytes());
         out[24..32].copy_from_slice(&self.hash_key[0].to_ne_bytes());
         out[32..40].copy_from_slice(&self.hash_key[1].to_ne_bytes());
-        out[40] = u8::from(self.drops_transit);
-        out[41] = u8::from(self.truncates_oversized);
-        out[48..].copy_from_slice(self.nat_vlans.map(u128::to_le_bytes).as_flattened());
+        out[40] = u8::from(self.nat_uses_local_addresses);
+        out[41] = u8::from(self.drops_transit);
+        out[42] = u8::from(self.truncates_oversized);
+        out[48..].copy_from_slice(self.vlans_without_nat.map(u128::to_le_bytes).as_flattened());
         out
     }
 }
@@ -47,15 +49,21 @@ impl XdpProgram {
         self.update_config(ProgramConfig { drops_transit: !receives_transit, ..self.config })
     }
 
-    /// Sets the VLANs in which NAT also uses the node's own addresses, with 0 for untagged frames. There, IPv4
-    /// packets for these addresses that may belong to a NAT session go to the AF_XDP sockets: TCP and UDP packets
-    /// that no local socket expects, ICMP replies and errors for translated flows, and all fragments.
-    pub fn set_nat_vlans(&mut self, vlans: &[u16]) -> Result<(), PortError> {
-        let mut nat_vlans: [u128; 32] = [0; 32];
+    /// Sets whether NAT also translates to the node's own addresses. If so, IPv4 packets for these addresses
+    /// that may belong to a NAT session go to the AF_XDP sockets: TCP and UDP packets that no local socket
+    /// expects, ICMP replies and errors for translated flows, and all fragments.
+    pub fn set_nat_uses_local_addresses(&mut self, nat_uses_local_addresses: bool) -> Result<(), PortError> {
+        self.update_config(ProgramConfig { nat_uses_local_addresses, ..self.config })
+    }
+
+    /// Exempts VLANs from [`XdpProgram::set_nat_uses_local_addresses`], with 0 for untagged frames. A VLAN whose
+    /// port is not open yet must not be exempt, or the kernel would reset its translated connections.
+    pub fn set_vlans_without_nat(&mut self, vlans: &[u16]) -> Result<(), PortError> {
+        let mut vlans_without_nat: [u128; 32] = [0; 32];
         for vlan in vlans {
-            nat_vlans[usize::from(vlan / 128)] |= 1 << (vlan % 128);
+            vlans_without_nat[usize::from(vlan / 128)] |= 1 << (vlan % 128);
         }
-        self.update_config(ProgramConfig { nat_vlans, ..self.config })
+        self.update_config(ProgramConfig { vlans_without_nat, ..self.config })
     }
 
     /// Sets the destination MAC address of the untagged frames that may take the fast path, and of the frames
