@@ -1,4 +1,4 @@
-//! Tests for bonds and multi-buffer frames on the XDP fast path.
+//! Tests for bonds on the XDP fast path.
 
 use super::tcp::drive::FastPathDriver;
 use super::*;
@@ -117,17 +117,6 @@ fn bond_without_active_members_takes_slow_path() {
         fastpath.maps.enable_vlan_egress(egress, &[], port_mac(egress).0, 0).unwrap();
         assert_not_forwarded(fastpath, port, frame);
         fastpath.maps.enable_vlan_egress(egress, &[LOOPBACK_IFINDEX], port_mac(egress).0, 0).unwrap();
-    });
-    compare_with_engine(&mut driver, 1);
-}
-
-/// The whole packet is in the first buffer, so only the frame's total length reveals the other buffers.
-#[root_test]
-fn multi_buffer_frames_take_slow_path() {
-    let mut driver = WithProbe(KernelFastPath::new(64), |fastpath, port, frame| {
-        let mut padded = frame.to_vec();
-        padded.resize(9_000, 0);
-        assert_not_forwarded(fastpath, port, &padded);
     });
     compare_with_engine(&mut driver, 1);
 }

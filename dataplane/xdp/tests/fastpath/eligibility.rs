@@ -38,6 +38,25 @@ fn one_way_flow_is_offloaded_until_its_first_reply() {
 }
 
 #[root_test]
+fn direction_with_multi_buffer_frames_stays_in_the_engine() {
+    let (mut twins, mut flow, plain) = (Twins::new(""), new_flow(true, false), PacketOptions::default());
+    twins.exchange(&mut flow, &plain);
+    twins.exchange(&mut flow, &plain);
+    assert_eq!(twins.exchange(&mut flow, &plain), [true; 2]);
+    let mut padded = flow.build_frame(0, &plain);
+    padded.resize(9_000, 0);
+    assert!(twins.0.iter_mut().all(|node| !node.process_frame(0, &padded).1));
+    assert_eq!(twins.exchange(&mut flow, &plain), [false, true]);
+
+    // A change of interfaces makes the engine offload the session again.
+    for ports in [&PORTS[..1], &PORTS[..]] {
+        twins.0[0].engine.shard_state.set_fastpath_ports(ports.iter().copied().collect());
+    }
+    twins.exchange(&mut flow, &plain);
+    assert_eq!(twins.exchange(&mut flow, &plain), [false, true]);
+}
+
+#[root_test]
 fn only_well_formed_sack_options_are_offloaded() {
     let (mut twins, mut flow) = (Twins::new(""), new_flow(true, true));
     for (sender, flags) in [(0, 0x02), (1, 0x12), (0, 0x18 | 0x20)] {
