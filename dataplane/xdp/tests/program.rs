@@ -70,7 +70,7 @@ fn with_vlan_tag(frame: &[u8]) -> Vec<u8> {
     f
 }
 
-// Each case fails if its rule in bpf/tidegate.bpf.c is removed or matches too much. The second list contains
+// Each case fails if its rule in bpf/classify.h is removed or matches too much. The second list contains
 // frames that the kernel would forward if IP forwarding were enabled.
 #[root_test]
 fn only_local_traffic_passes_to_kernel() {
