@@ -287,7 +287,10 @@ static __always_inline __u32 classify(struct xdp_md *ctx, struct vlan_tag stripp
 			asm volatile("" : "+r"(length));
 			if (length < ETH_HLEN || bpf_xdp_load_bytes(ctx, 0, copy.bytes, length))
 				return TO_SOCKET;
-			return classify_ethernet(ctx, (void *)copy.bytes, copy.bytes + HEADERS_LEN, stripped);
+			// If the compiler knew the alignment, it would add offsets with OR, which the verifier forbids.
+			eth = (void *)copy.bytes;
+			asm volatile("" : "+r"(eth));
+			return classify_ethernet(ctx, eth, (void *)eth + HEADERS_LEN, stripped);
 		}
 	}
 #endif
