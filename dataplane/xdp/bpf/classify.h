@@ -274,7 +274,7 @@ static __always_inline __u32 classify(struct xdp_md *ctx, struct vlan_tag stripp
 	if ((void *)eth + HEADERS_LEN > end) {
 		__u64 length = frame_len(ctx);
 
-		if (length > ctx->data_end - ctx->data) {
+		if (length > first_buffer_len(ctx)) {
 			// The verifier demands aligned reads from the stack. A shorter frame is padded with zeros.
 			struct {
 				__u16 ip_alignment;

@@ -383,7 +383,7 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	frame = frame_len(ctx);
 	if (sizeof(*eth) + pkt.tag_len + pkt.length > frame || pkt.l4_length < sizeof(*ports))
 		return 0;
-	pkt.fragments_len = frame - (ctx->data_end - ctx->data);
+	pkt.fragments_len = frame - first_buffer_len(ctx);
 	// Skip the IPv4 or IPv6 header with an offset that the verifier cannot predict, so that it verifies the
 	// following code once instead of once per address family.
 	ports = (void *)ip + (pkt.length - pkt.l4_length & 0x3f);

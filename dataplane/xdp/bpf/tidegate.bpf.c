@@ -191,13 +191,22 @@ static __always_inline void count(__u32 counter)
 		*value += 1;
 }
 
+static __always_inline __u32 first_buffer_len(struct xdp_md *ctx)
+{
+	__u32 length = ctx->data_end - ctx->data;
+
+	// The barrier stops the compiler from adding other terms to one of the pointers, which the verifier forbids.
+	asm volatile("" : "+r"(length));
+	return length;
+}
+
 // Returns the length of the frame, including the parts in further buffers.
 static __always_inline __u32 frame_len(struct xdp_md *ctx)
 {
 #ifdef MULTI_BUFFER
 	return bpf_xdp_get_buff_len(ctx);
 #else
-	return ctx->data_end - ctx->data;
+	return first_buffer_len(ctx);
 #endif
 }
 
