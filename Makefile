@@ -184,7 +184,7 @@ vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils openvpn
 vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (40 minutes)
 	$(SUDO) cluster-tests/vm/test.sh
 	$(CHECK_SELECTION) $@
-	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO_TESTS) --test lab -- fastpath:: --skip takes_no_frames
+	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(LINTS) $(CARGO_TESTS) --test lab -- fastpath:: --skip takes_no_frames
 
 # The benchmarks also need the programs that Tidegate is compared with.
 bench: PACKAGES += $(BENCH_PACKAGES)

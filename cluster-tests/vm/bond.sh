@@ -13,6 +13,7 @@ $node ip link add br0 type bridge
 $node ip link set hub1a up master br0
 join green hub1b 2 br0
 permit "red green"
+printf '[[group]]\nid = 1\naddresses = { red = "10.0.1.254" }\n' >>/run/policy.toml
 ip netns exec green iperf3 -s -D
 bond_mac=02:00:00:00:01:01
 
@@ -56,9 +57,12 @@ before=$(echo_requests_at_green)
 ip netns exec spare ping -q -c 3 -W 1 10.0.2.10 >/dev/null
 is_true $(($(echo_requests_at_green) == before)) "transit traffic on the backup member is dropped"
 says "state: *ok" tidegate status
+ip netns exec spare sysctl -qw net.ipv4.conf.hub2b.arp_accept=1
 $node ip link set hub0a down
 ip netns exec spare ping -q -c 1 -w 30 10.0.2.10 >/dev/null
 is_true $(($? == 0)) "the backup member takes over"
+for _ in $(seq 30); do ip -n spare neighbour | grep -q 10.0.1.254 && break; sleep 0.1; done
+says "10.0.1.254 .*$bond_mac" ip -n spare neighbour
 stop_without_carrier hub2a
 
 # The members keep their programs, which the node must remove before it can use generic mode.
