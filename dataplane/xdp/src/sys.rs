@@ -4,6 +4,7 @@ use aya_obj::generated::bpf_insn;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::UdpSocket;
@@ -296,21 +297,19 @@ pub(crate) fn xdp_socket_fds() -> io::Result<BTreeSet<RawFd>> {
     Ok(found)
 }
 
-/// Raises the locked-memory limit as far as this process is allowed to. Failure is ignored, because newer
-/// kernels account for packet memory elsewhere and CAP_IPC_LOCK lifts the limit.
-pub(crate) fn raise_memlock_limit() {
-    let unlimited = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
-    let mut limit = unlimited;
-    // SAFETY: each call gets a pointer to a valid `rlimit` on this stack frame.
-    unsafe {
-        if libc::setrlimit(libc::RLIMIT_MEMLOCK, &unlimited) == 0 {
-            return;
-        }
-        if libc::getrlimit(libc::RLIMIT_MEMLOCK, &mut limit) == 0 {
-            limit.rlim_cur = limit.rlim_max;
-            libc::setrlimit(libc::RLIMIT_MEMLOCK, &limit);
-        }
+/// Raises the limits that AF_XDP sockets exhaust, as far as the process may: locked memory, and open files, of
+/// which each queue needs several. If a limit stays too low, opening a socket fails later.
+pub(crate) fn raise_resource_limits() {
+    const OPEN_FILES: u64 = 65_536;
+    let raise_soft_limit = |resource: Resource, wanted: u64| {
+        let limit: Rlimit = getrlimit(resource);
+        let allowed: u64 = limit.maximum.map_or(wanted, |maximum| maximum.min(wanted));
+        let _ = setrlimit(resource, Rlimit { current: limit.current.map(|it| it.max(allowed)), ..limit });
+    };
+    if setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None }).is_err() {
+        raise_soft_limit(Resource::Memlock, u64::MAX);
     }
+    raise_soft_limit(Resource::Nofile, OPEN_FILES);
 }
 
 /// Returns the number of online CPUs.

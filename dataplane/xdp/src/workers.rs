@@ -73,7 +73,7 @@ impl<P: PacketPipeline, Q: PacketIo> Workers<P, Q> {
         if pipelines.len() != usize::from(workers) {
             return Err(WorkerError::PipelineCountMismatch { pipelines: pipelines.len(), workers });
         }
-        sys::raise_memlock_limit();
+        sys::raise_resource_limits();
         let (umem_area, pools) = UmemArea::new(config.umem)?;
         let start_error = |worker| move |source| WorkerError::SpawnFailed { worker, source };
         let wakers: Arc<[WorkerWaker]> = (0..workers)
