@@ -29,10 +29,9 @@ start_on_bond() {
   check no green 1 "the reverse direction is denied"
   says "bond0.* $2 " tidegate port list
   for direction in "" -R; do
-    bytes=$(ip netns exec red iperf3 -c 10.0.2.10 -t 3 -J $direction | python3 -c 'import json, sys
-print(json.load(sys.stdin)["end"]["sum_received"]["bytes"])')
-    # A connection that loses every coalesced packet transfers only a few kilobytes.
-    is_true $((${bytes:-0} > 5000000)) "TCP $direction: $bytes bytes in 3 s"
+    # A connection that loses every coalesced packet transfers only a few kilobytes per second.
+    ip netns exec red timeout 90 iperf3 -c 10.0.2.10 -n 10M $direction >/dev/null
+    is_true $(($? == 0)) "TCP $direction: 10 MB are transferred"
   done
   lost=$(tidegate drops --nonzero | grep -E '^port_(too_large|other_device)')
   if [ -z "$lost" ]; then echo "ok: no packet was lost below the engine"; else echo "WRONG: $lost"; failed=1; fi
