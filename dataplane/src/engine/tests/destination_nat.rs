@@ -350,3 +350,20 @@ fn too_big_error_reaches_real_server() {
     let (port, error) = lab.engine.forwarder.outbox().packets_to_transmit().next().unwrap();
     assert_eq!((port, parse_output(error).tuple.dst), (IN, ip(SERVER)));
 }
+
+#[test]
+fn local_addresses_are_shared_only_in_zones_that_nat_uses() {
+    let masquerade = "[[source_nat]]\nname = \"out\"\nto = \"outside\"\naddress = \"interface\"\n";
+    for (tables, expected) in [
+        (WEB_PORT_FORWARD.to_owned(), [false, false]),
+        (masquerade.to_owned(), [true, false]),
+        (format!("{masquerade}{WEB_PORT_FORWARD}from = \"outside\""), [true, false]),
+        (format!("{masquerade}{WEB_PORT_FORWARD}"), [true, true]),
+        (format!("{masquerade}{MAIL_STATIC_NAT}"), [true, true]),
+    ] {
+        let lab = lab_with_nat(&tables);
+        let nat = lab.engine.shard_state.nat.nat_rules().unwrap();
+        let zones = ["outside", "inside"].map(|name| lab.names.find_zone(name));
+        assert_eq!(zones.map(|zone| nat.shares_local_addresses_in(zone)), expected, "{tables}");
+    }
+}
