@@ -31,7 +31,7 @@ VM_NICS="igb virtio e1000e" run stock hidden-tags.sh
 drivers="virtio:4 virtio:4 igb igb e1000e e1000e vmxnet3 vmxnet3"
 VM_CPUS=4 VM_NICS=$drivers run stock drivers.sh native native generic generic
 VM_CPUS=4 VM_NICS=$drivers run latest drivers.sh native native generic native
-# virtio has zero-copy only if it uses the DMA API.
+# virtio offers zero-copy only if it uses the DMA API.
 VM_NICS="igb igb virtio:2,disable-legacy=on,iommu_platform=on e1000e" run latest zero-copy.sh
 VM_NICS="igb virtio:4,ctrl_guest_offloads=off virtio:4" run stock modes.sh
 VM_NICS="virtio:2 virtio:2 virtio:2 virtio:2" run stock pair.sh

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# `frames.zero_copy` on igb (links 0 and 1) and on multi-queue virtio (link 2), and every fallback to copy mode. Link 3 is an
-# e1000e, which has neither native XDP nor zero-copy.
+# `frames.zero_copy` on igb (links 0 and 1), and the fallbacks to copy mode. Link 2 is a virtio NIC, whose zero-copy is faulty.
+# Link 3 is an e1000e, which has neither native XDP nor zero-copy.
 set -u
 hosts="left right"
 . "$(dirname "$0")/node.sh"
@@ -36,6 +36,7 @@ ip -n node link set $a mtu 1500
 expect "zero-copy returns with the MTU" soon has_modes $a native zero-copy
 expect "forwarding" soon pings
 expect "UDP in both directions" udp_echo 10.0.1.10 10.0.1.10
+expect "no packet buffer was lost" has_no 'packet memory|packet buffers are unaccounted for|has not released' cat /run/node.log
 check_logs
 stop
 
@@ -49,21 +50,16 @@ check_logs
 stop
 disconnect
 
-echo "== the MTU is raised under zero-copy sockets"
+echo "== drivers without working zero-copy"
 connect 2 3
+# The bug in virtio_net shows only once the machine's free memory has been used.
+python3 -c 'b"\xff" * (1600 << 20)'
 start_node "$no_fast_path$zero_copy"
-expect "virtio uses zero-copy" has_modes $a native zero-copy
-expect "e1000e does not" has_modes $b generic copy
+expect "virtio uses copy mode" has_modes $a native copy
+expect "status says why" status_says "$a uses AF_XDP copy mode because its driver can lose"
+expect "e1000e uses copy mode" has_modes $b generic copy
 check_traffic
-ip -n node link set $a mtu 3200
-expect "virtio falls back to copy mode" soon has_modes $a native copy
-expect "status says why" status_says "$a uses AF_XDP copy mode because the MTU is above the zero-copy limit of .* might split a frame.*"
-expect "UDP in both directions" udp_echo 10.0.1.10 10.0.1.10
-ip -n node link set $a mtu 1500
-expect "zero-copy returns with the MTU" soon has_modes $a native zero-copy
-expect "UDP in both directions" udp_echo 10.0.1.10 10.0.1.10
 expect "the interfaces are stable" soon is_stable
 check_logs
-expect "no packet buffer was lost" has_no 'packet memory|packet buffers are unaccounted for|has not released' cat /run/node.log
 stop
 exit $failed

@@ -50,6 +50,14 @@ pub(crate) fn splits_oversized_frames(driver: &str, mtu: u32, has_multi_buffer_x
     mtu > 1500 && (driver == "igb" || matches!(driver, "i40e" | "ice") && !has_multi_buffer_xdp)
 }
 
+/// Returns true if the driver can silently lose the frames of a zero-copy socket.
+///
+/// virtio_net maps a static header for DMA, which yields the address of unrelated memory if the driver is a
+/// module. Once that memory is in use, the hypervisor discards every frame, but still completes it.
+pub(crate) fn loses_zero_copy_frames(driver: &str) -> bool {
+    driver == "virtio_net"
+}
+
 /// Returns the largest MTU at which a NIC receives every frame into one zero-copy buffer of `capacity` bytes.
 /// Several Intel NICs round the buffer size down to whole KiB, so that is assumed for all drivers.
 pub(crate) fn zero_copy_mtu_max(capacity: u32) -> u32 {

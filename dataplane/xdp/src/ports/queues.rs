@@ -3,6 +3,7 @@
 use super::PortManager;
 use crate::area::{PortFrame, UmemArea, WorkerArea};
 use crate::error::{PortError, WorkerError};
+use crate::ethtool;
 use crate::frame_limits::FrameLimits;
 use crate::io::PacketIo;
 use crate::netlink::XdpMode;
@@ -22,6 +23,8 @@ pub(super) enum CopyModeReason {
     GenericXdp,
     /// The NIC would split large frames, and the second part would be parsed as a frame of its own.
     MtuAbove(u32),
+    /// The driver accepts zero-copy sockets, but loses their frames.
+    DriverBug,
     /// Binding a zero-copy socket failed with this error.
     BindFailed(String),
 }
@@ -51,6 +54,9 @@ impl fmt::Display for CopyModeReason {
                 "the MTU is above the zero-copy limit of {mtu} (with a larger MTU, the NIC might split a \
                  frame across several buffers)"
             ),
+            CopyModeReason::DriverBug => {
+                f.write_str("its driver can lose all transmitted frames in zero-copy mode")
+            }
             CopyModeReason::BindFailed(error) => write!(f, "its driver rejected zero-copy mode: {error}"),
         }
     }
@@ -68,7 +74,11 @@ impl<P: PacketPipeline> PortManager<P> {
     ) -> Result<(SocketMode, Option<CopyModeReason>), PortError> {
         let mut reason: Option<CopyModeReason> = None;
         if self.settings.socket_mode == SocketMode::ZeroCopy {
-            reason = CopyModeReason::from_zero_copy_limits(xdp_mode, info.mtu, self.frame_capacity());
+            reason = if nic_quirks::loses_zero_copy_frames(&ethtool::driver_name(&info.name)) {
+                Some(CopyModeReason::DriverBug)
+            } else {
+                CopyModeReason::from_zero_copy_limits(xdp_mode, info.mtu, self.frame_capacity())
+            };
             if reason.is_none() {
                 match self.bind_queues(info, SocketMode::ZeroCopy, limits) {
                     Err(PortError::BindFailed { source, .. })
