@@ -73,6 +73,7 @@ node.name = "fw$n"
 cluster.directory = "$dir/fw$n/state"
 control.socket = "$dir/fw$n/socket"
 table.capacity = 10000
+${NODE_SETTINGS:-}
 [[port]]
 name = "inside"
 zone = "inside"
@@ -109,6 +110,8 @@ start_pair() {
   tg fw1 cluster init --name edge --address 10.90.0.1 >/dev/null 2>&1
   start_daemon fw2
   tg fw1 cluster token create 2>/dev/null | tg fw2 cluster join - --address 10.90.0.2 >/dev/null
+  # The node that opens its ports first takes the group.
+  for node in fw1 fw2; do await "$node is ready" tg $node status --require ready; done
   await "fw1 becomes active" tg fw1 cluster switchover --if-needed --to fw1
 }
 
