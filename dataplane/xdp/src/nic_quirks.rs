@@ -1,6 +1,6 @@
 //! Properties of NIC drivers that the kernel does not report, taken from their sources in Linux 6.1 and 7.3.
 
-use crate::program::MAX_RX_QUEUES;
+use crate::port::MAX_RX_QUEUES;
 use crate::socket::SocketMode;
 
 /// The bytes of a frame beyond the MTU, as Intel's drivers count them: Ethernet header, two VLAN tags and

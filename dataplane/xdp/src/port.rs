@@ -12,6 +12,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use tidegate_dataplane::route::PortId;
 
+/// Maximum number of receive queues: the size of the XDP program's socket map (`QUEUES_MAX` in the C source).
+pub(crate) const MAX_RX_QUEUES: u32 = 256;
+
 /// The way in which the configuration identifies an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PortSelector {

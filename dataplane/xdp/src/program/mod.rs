@@ -50,8 +50,6 @@ static BPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), 
 const PROGRAM_NAME: &str = "tidegate_xdp";
 const COUNTERS_MAP_NAME: &str = "counters";
 const SOCKETS_MAP_NAME: &str = "sockets";
-/// Maximum number of receive queues: the size of the program's socket map (`QUEUES_MAX` in the C source).
-pub const MAX_RX_QUEUES: u32 = 256;
 /// Maximum number of local addresses per address family (`LOCAL_MAX` in the C source).
 pub const LOCAL_ADDRESSES_MAX: usize = 65_536;
 /// Maximum number of virtual addresses per interface and address family (`VIRTUAL_MAX` in the C source). A
