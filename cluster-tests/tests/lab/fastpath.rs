@@ -28,8 +28,9 @@ fn fastpath_lab(test: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab {
 }
 
 fn start_offloaded_flow(lab: &TestLab) -> DuplexUdpFlow {
-    let udp_flow =
-        DuplexUdpFlow::start(&lab.client(), &lab.server(), lab.server_v4(4000), SEND_INTERVAL).unwrap();
+    // A faster flow saturates the emulated CPUs of `make vm-test`, and starves a daemon that is starting.
+    let interval = 20 * SEND_INTERVAL;
+    let udp_flow = DuplexUdpFlow::start(&lab.client(), &lab.server(), lab.server_v4(4000), interval).unwrap();
     wait_fastpath_traffic(lab, 1);
     udp_flow
 }
