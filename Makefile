@@ -181,7 +181,7 @@ soak: test-all test-browser ## run all tests without reruns, then the long tests
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
 vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils openvpn
-vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (40 minutes)
+vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (about an hour)
 	$(SUDO) cluster-tests/vm/test.sh
 	$(CHECK_SELECTION) $@
 	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(LINTS) $(CARGO_TESTS) --test lab -- fastpath:: --skip takes_no_frames

@@ -15,6 +15,7 @@ for card in /sys/class/net/eth*; do
   read -r _ _ _ _ wire end < <(tr : ' ' <"$card/address")
   ip link set "$(basename "$card")" name "hub${wire#0}$([ "$end" = 01 ] && echo a || echo b)"
 done
+echo booted >/dev/ttyS1
 bash /payload/command </dev/null
 echo $? >/payload/exit-code
 sync

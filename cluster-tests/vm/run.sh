@@ -76,25 +76,36 @@ if [ "${VM_ACCEL:-$(cat "$cache/accelerator")}" = kvm ]; then
 else
   accelerator=(-accel tcg,thread=multi -cpu Nehalem)
 fi
+# Ends a machine that does not reach the script in two minutes. init.sh reports that point on the second serial port.
+watch_boot() {
+  for _ in $(seq 120); do
+    [ -e "$run/booted" ] && [ ! -s "$run/booted" ] || return 0
+    sleep 1
+  done
+  kill -KILL "$(cat "$run/pid")"
+}
 boot() {
   mkfs.ext4 -q -F -d "$run/payload" "$run/payload.img" 512M >/dev/null
+  : >"$run/booted"
+  watch_boot &
   ip netns exec "$netns" timeout --foreground -k 10 "${VM_LIMIT_S:-900}" qemu-system-x86_64 -machine q35 "${accelerator[@]}" \
-    -smp "${VM_CPUS:-2}" -m 2048 -nodefaults -display none -no-reboot -serial stdio "${nics[@]}" \
-    -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
+    -smp "${VM_CPUS:-2}" -m 2048 -nodefaults -display none -no-reboot -serial stdio -serial "file:$run/booted" "${nics[@]}" \
+    -pidfile "$run/pid" -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
     -append "console=ttyS0 panic=-1 quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests" \
     -drive "file=$cache/root.img,if=virtio,format=raw,snapshot=on" \
     -drive "file=$kernel/modules.img,if=virtio,format=raw,snapshot=on" \
     -drive "file=$run/payload.img,if=virtio,format=raw,cache=unsafe" </dev/null 2> >(grep -v 'not connected to host network' >&2) |
-    stdbuf -oL tr -d '\r' | tee "$run/console"
+    stdbuf -oL tr -d '\r'
 }
-status=0
-boot || status=$?
-# QEMU occasionally aborts on an assertion in its MSI-X code while the guest probes its NICs. No test has run by then.
-if [ $status = $((128 + $(kill -l ABRT))) ] && [ ! -s "$run/console" ]; then
-  say "QEMU aborted before the script printed anything; booting once more"
+# Under emulation, a boot occasionally hangs, or QEMU aborts while the guest probes its NICs. A script never runs twice.
+for attempt in 1 2 3; do
   status=0
   boot || status=$?
-fi
+  [ ! -s "$run/booted" ] || break
+  say "boot $attempt of 3 did not reach the script"
+  rm "$run/booted"
+  wait
+done
 [ $status = 0 ] || say "the machine did not power off by itself"
 e2fsck -fy "$run/payload.img" >/dev/null 2>&1 || true
 code=$(debugfs -R "cat /exit-code" "$run/payload.img" 2>/dev/null)
