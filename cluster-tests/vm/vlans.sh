@@ -47,19 +47,14 @@ uses_fast_path() { # FROM TO-NUMBER DESCRIPTION
   measure_fast_path "$1" "$2"
   is_true $((offloaded > 1000)) "$3: the packets use the fast path"
 }
-megabits() { # HOST: prints the TCP throughput from HOST to green.
+throughput() { # HOST: prints the TCP throughput from HOST to green, in bit/s.
   ip netns exec "$1" iperf3 -c 10.0.2.10 -t 2 -J | python3 -c 'import json, sys
-print(int(json.load(sys.stdin)["end"]["sum_received"]["bits_per_second"] / 1e6))'
+print(int(json.load(sys.stdin)["end"]["sum_received"]["bits_per_second"]))'
 }
-# Alternates untagged and tagged transfers and keeps the best result of each, because the machine may be busy.
-speeds() {
-  plain=0 tagged=0
-  for _ in 1 2 3 4 5; do
-    now=$(megabits grey)
-    [ "$now" -gt "$plain" ] && plain=$now
-    now=$(megabits red)
-    [ "$now" -gt "$tagged" ] && tagged=$now
-  done
+# Prints the tagged throughput as a percentage of the untagged one. The speed of a busy machine varies, so this is the
+# median over pairs of consecutive transfers.
+tagged_percent() {
+  for _ in $(seq 9); do echo $((100 * $(throughput red) / $(throughput grey))); done | sort -n | sed -n 5p
 }
 
 echo "== two VLANs, and not the trunk itself"
@@ -82,9 +77,9 @@ if [ $seen = yes ]; then
   peer_gro off
   start 4 < <(printf '[express]\nmode = "off"\n'; port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
   for host in grey red; do check yes $host 2 "without the fast path"; done
-  speeds
-  echo "TCP: $plain Mbit/s without a tag, $tagged Mbit/s with one"
-  [ "$tagged" -ge $((plain * 2 / 3)) ] || { echo "WRONG: a VLAN costs more than a third"; failed=1; }
+  percent=$(tagged_percent)
+  echo "TCP with a tag reaches $percent % of the throughput without one"
+  [ "$percent" -ge 67 ] || { echo "WRONG: a VLAN costs more than a third"; failed=1; }
   stop
   peer_gro on
   start 4 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
