@@ -312,6 +312,16 @@ pub(crate) fn raise_resource_limits() {
     raise_soft_limit(Resource::Nofile, OPEN_FILES);
 }
 
+/// Returns the allocator's free pages to the kernel. Otherwise, glibc keeps every free page that lies below a
+/// live allocation.
+pub fn release_free_memory() {
+    // SAFETY: the call takes no pointers, is thread-safe, and leaves live allocations alone.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 /// Returns the number of online CPUs.
 pub(crate) fn online_cpu_count() -> u32 {
     // SAFETY: the call takes no pointers.
@@ -448,6 +458,29 @@ mod tests {
         assert_eq!(poll(&mut fds, 1000), 1);
         e.clear();
         assert_eq!(poll(&mut fds, 0), 0);
+    }
+
+    // Fails if pages that were freed between live allocations stay resident.
+    #[test]
+    fn free_pages_between_allocations_are_released() {
+        use std::os::unix::fs::FileExt;
+        const BLOCK_BYTES: usize = 64 << 10;
+        // SAFETY: the call takes no pointers.
+        let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64;
+        let pagemap = std::fs::File::open("/proc/self/pagemap").unwrap();
+        let is_resident = |address: &&u64| {
+            let mut entry = [0; 8];
+            pagemap.read_exact_at(&mut entry, *address / page_bytes * 8).unwrap();
+            u64::from_ne_bytes(entry) >> 63 == 1
+        };
+        let blocks: Vec<_> = (0..256).map(|_| std::hint::black_box(vec![1_u8; BLOCK_BYTES])).collect();
+        let addresses: Vec<_> = blocks.iter().map(|it| it[BLOCK_BYTES / 2..].as_ptr() as u64).collect();
+        let kept: Vec<_> = blocks.into_iter().step_by(16).collect();
+
+        release_free_memory();
+
+        let resident = addresses.iter().filter(is_resident).count();
+        assert!((kept.len()..addresses.len() / 2).contains(&resident), "{resident} blocks are resident");
     }
 
     // Fails if another kind of socket is mistaken for an AF_XDP socket, which would cause kicks on the wrong

@@ -10,6 +10,7 @@ use crate::policy::{ActivePolicy, PolicyLoadError, PolicyStore};
 use crate::process::assemble::{NodeAssemblyInputs, assemble_node};
 use crate::process::caps;
 use crate::process::logging;
+use crate::process::memory;
 use crate::process::ready_file;
 use crate::process::saved_sessions;
 use crate::process::supervise;
@@ -304,6 +305,7 @@ async fn run_daemon(
     log_startup(&node);
     let _awake = keep_cpus_awake(&node);
     tasks.spawn(systemd::run_notifier(node.clone()).boxed());
+    tasks.spawn(memory::release_periodically().boxed());
     // Replication starts on the main thread, which is not niced, because the heartbeat thread inherits its
     // priority.
     let stop_reason = tokio::select! {
