@@ -8,11 +8,18 @@ use std::time::Duration;
 /// Interval between releases. It is long, because a release briefly blocks threads that allocate.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Releases the allocator's free pages periodically. Never returns.
-pub(super) async fn release_periodically() {
-    loop {
-        tokio::time::sleep(RELEASE_INTERVAL).await;
-        // The task fails only if the runtime is shutting down.
-        let _ = tokio::task::spawn_blocking(tidegate_xdp::release_free_memory).await;
+/// Starts a thread that releases the allocator's free pages periodically, until the process exits.
+///
+/// Call this from a thread that is not niced. The new thread inherits its priority, and holds allocator locks
+/// that the heartbeat thread may need.
+pub(super) fn start_periodic_release() {
+    let thread = std::thread::Builder::new().name("release-memory".to_owned()).spawn(|| {
+        loop {
+            std::thread::sleep(RELEASE_INTERVAL);
+            tidegate_xdp::release_free_memory();
+        }
+    });
+    if let Err(error) = thread {
+        tracing::warn!(%error, "cannot start the thread that releases free memory; memory use may be higher");
     }
 }

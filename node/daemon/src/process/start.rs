@@ -305,7 +305,7 @@ async fn run_daemon(
     log_startup(&node);
     let _awake = keep_cpus_awake(&node);
     tasks.spawn(systemd::run_notifier(node.clone()).boxed());
-    tasks.spawn(memory::release_periodically().boxed());
+    memory::start_periodic_release();
     // Replication starts on the main thread, which is not niced, because the heartbeat thread inherits its
     // priority.
     let stop_reason = tokio::select! {
