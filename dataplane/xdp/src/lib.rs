@@ -66,5 +66,5 @@ mod worker;
 pub mod workers;
 
 pub use netlink::XdpMode;
-pub use sys::{release_free_memory, unacknowledged_bytes};
+pub use sys::{map_large_allocations_separately, unacknowledged_bytes};
 pub use worker::{EventSink, IdleConfig};

@@ -312,13 +312,17 @@ pub(crate) fn raise_resource_limits() {
     raise_soft_limit(Resource::Nofile, OPEN_FILES);
 }
 
-/// Returns the allocator's free pages to the kernel. Otherwise, glibc keeps every free page that lies below a
-/// live allocation.
-pub fn release_free_memory() {
-    // SAFETY: the call takes no pointers, is thread-safe, and leaves live allocations alone.
+/// Makes the allocator map large buffers separately, so that freeing one returns it to the kernel.
+///
+/// By default, glibc raises its threshold for this after the first large buffer is freed. Later ones, which
+/// every resynchronisation needs, then leave more and more of the heap resident.
+pub fn map_large_allocations_separately() {
     #[cfg(target_env = "gnu")]
-    unsafe {
-        libc::malloc_trim(0);
+    {
+        /// The threshold that glibc starts with. Setting it explicitly stops the adjustment.
+        const THRESHOLD_BYTES: libc::c_int = 128 << 10;
+        // SAFETY: the call takes no pointers, and affects only where later allocations are placed.
+        unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, THRESHOLD_BYTES) };
     }
 }
 
@@ -460,27 +464,27 @@ mod tests {
         assert_eq!(poll(&mut fds, 0), 0);
     }
 
-    // Fails if pages that were freed between live allocations stay resident.
+    // Fails if only the first large buffer is returned to the kernel.
     #[test]
-    fn free_pages_between_allocations_are_released() {
+    fn freed_large_buffers_do_not_stay_resident() {
         use std::os::unix::fs::FileExt;
-        const BLOCK_BYTES: usize = 64 << 10;
         // SAFETY: the call takes no pointers.
         let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64;
         let pagemap = std::fs::File::open("/proc/self/pagemap").unwrap();
-        let is_resident = |address: &&u64| {
+        let stays_resident = || {
+            let buffer = std::hint::black_box(vec![1_u8; 30 << 20]);
+            let last_page = (buffer.as_ptr_range().end as u64 - 1) / page_bytes;
+            drop(buffer);
             let mut entry = [0; 8];
-            pagemap.read_exact_at(&mut entry, *address / page_bytes * 8).unwrap();
+            pagemap.read_exact_at(&mut entry, last_page * 8).unwrap();
             u64::from_ne_bytes(entry) >> 63 == 1
         };
-        let blocks: Vec<_> = (0..256).map(|_| std::hint::black_box(vec![1_u8; BLOCK_BYTES])).collect();
-        let addresses: Vec<_> = blocks.iter().map(|it| it[BLOCK_BYTES / 2..].as_ptr() as u64).collect();
-        let kept: Vec<_> = blocks.into_iter().step_by(16).collect();
 
-        release_free_memory();
+        map_large_allocations_separately();
 
-        let resident = addresses.iter().filter(is_resident).count();
-        assert!((kept.len()..addresses.len() / 2).contains(&resident), "{resident} blocks are resident");
+        // Another test may reuse a freed address at once, so the majority decides.
+        let resident = (0..9).filter(|_| stays_resident()).count();
+        assert!(resident < 5, "{resident} of 9 freed buffers stayed resident");
     }
 
     // Fails if another kind of socket is mistaken for an AF_XDP socket, which would cause kicks on the wrong

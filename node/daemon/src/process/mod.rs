@@ -4,7 +4,6 @@ pub(crate) mod assemble;
 pub(crate) mod caps;
 pub(crate) mod fastpath;
 pub(crate) mod logging;
-mod memory;
 pub(crate) mod ready_file;
 mod saturation;
 mod saved_sessions;

@@ -10,7 +10,6 @@ use crate::policy::{ActivePolicy, PolicyLoadError, PolicyStore};
 use crate::process::assemble::{NodeAssemblyInputs, assemble_node};
 use crate::process::caps;
 use crate::process::logging;
-use crate::process::memory;
 use crate::process::ready_file;
 use crate::process::saved_sessions;
 use crate::process::supervise;
@@ -68,6 +67,7 @@ const METRICS_BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Runs the node until SIGTERM or SIGINT. Returns an error if startup fails, an internal task exits, or the
 /// workers do not stop in time.
 pub fn run(config_path: &Path) -> Result<(), CommandFailure> {
+    tidegate_xdp::map_large_allocations_separately();
     let result = run_node(config_path);
     log_queue::flush();
     result
@@ -305,7 +305,6 @@ async fn run_daemon(
     log_startup(&node);
     let _awake = keep_cpus_awake(&node);
     tasks.spawn(systemd::run_notifier(node.clone()).boxed());
-    memory::start_periodic_release();
     // Replication starts on the main thread, which is not niced, because the heartbeat thread inherits its
     // priority.
     let stop_reason = tokio::select! {
