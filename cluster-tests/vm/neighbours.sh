@@ -12,6 +12,8 @@ ip link add g0 netns green type veth peer name p2 netns node
 join red r0 1 p1
 join green g0 2 p2
 permit "red green"
+# The kernel never evicts a reachable neighbour, and by default a neighbour stays reachable for up to 45 s.
+$node sysctl -qw net.ipv{4,6}.neigh.p1.{base_reachable_time_ms=2000,delay_first_probe_time=1}
 $node ip address add 10.1.0.1/20 dev p1
 for host in $(seq 2000); do
   echo "address add 10.1.$((1 + host / 200)).$((1 + host % 200))/20 dev r0"
@@ -56,7 +58,7 @@ def is_answered(family, own, to):
     return False
 unanswered = []
 for host in range(1, 2001):
-    # The kernel can evict a neighbour after 5 s. Pace the hosts so that those of any 5 s fit into the table.
+    # The kernel can evict a neighbour that has been stale for 5 s. The hosts of any 10 s must fit into the table.
     due = time.monotonic() + 0.02
     own = (f"10.1.{1 + host // 200}.{1 + host % 200}", f"fd00:1::1:{host}")
     if not is_answered(socket.AF_INET, own[0], "10.0.2.10") or not is_answered(socket.AF_INET6, own[1], "fd00:2::10"):
