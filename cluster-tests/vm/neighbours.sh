@@ -12,7 +12,7 @@ ip link add g0 netns green type veth peer name p2 netns node
 join red r0 1 p1
 join green g0 2 p2
 permit "red green"
-# The kernel never evicts a reachable neighbour, and by default a neighbour stays reachable for up to 45 s.
+# The kernel never evicts a reachable neighbour, and with the daemon's timers, one stays reachable for up to 15 s.
 $node sysctl -qw net.ipv{4,6}.neigh.p1.{base_reachable_time_ms=2000,delay_first_probe_time=1}
 $node ip address add 10.1.0.1/20 dev p1
 for host in $(seq 2000); do
