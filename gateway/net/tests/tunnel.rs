@@ -14,6 +14,13 @@ use tidegate_gateway_net::packets::TunnelSendError;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
+/// Sends a packet that a new server answers with a stateless reset. An acknowledgement that was still in flight may
+/// have caused the reset already.
+fn provoke_reset(client: &tidegate_gateway_net::client::GatewayClient) {
+    let sent = client.sender().send(&[1; 100]);
+    assert!(matches!(sent, Ok(()) | Err(TunnelSendError::Closed)), "{sent:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn tunnel_carries_both_directions_until_client_closes() {
     let (gatekeeper, mut admissions) = TestGatekeeper::new(MINUTE, TunnelRefusal::Unauthorized);
@@ -88,7 +95,7 @@ async fn client_reconnects_with_token_after_takeover() {
     .await;
 
     relay.target_tx.send_replace(Some(second.local_addr().unwrap()));
-    client.sender().send(&[1; 100]).unwrap();
+    provoke_reset(&client);
     let lost = wait_for_event(&mut client, "lost", |_| true).await;
     let ClientEvent::Lost { reason } = &lost else { panic!("{lost:?}") };
     assert_eq!(reason, "the gateway no longer recognises the connection (QUIC stateless reset)");
@@ -216,7 +223,7 @@ async fn client_survives_temporarily_wrong_certificate() {
     let (mut client, _packets) = start_client(identity.client_config(relay.address));
     wait_for_event(&mut client, "up", |event| matches!(event, ClientEvent::Up { .. })).await;
     relay.target_tx.send_replace(Some(wrong.local_addr().unwrap()));
-    client.sender().send(&[1; 100]).unwrap();
+    provoke_reset(&client);
     wait_for_event(&mut client, "it waits", |event| matches!(event, ClientEvent::Retrying { .. })).await;
     relay.target_tx.send_replace(Some(restored.local_addr().unwrap()));
     wait_for_event(&mut client, "back", |event| matches!(event, ClientEvent::Up { .. })).await;
