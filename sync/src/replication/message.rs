@@ -41,7 +41,8 @@ pub enum ResyncReason {
     /// Receiver: the two nodes disagreed on which nodes are in sync, so stale sessions could not be removed.
     InSyncViewsDiffered,
     /// Receiver: new sessions that this peer relayed were rejected, because the node that created them was
-    /// alive and should have sent them itself. That node has since died.
+    /// alive and should have sent them itself. That node has since died. Also used if a node failed before
+    /// it had completed its resync, and this peer has inherited some of its sessions.
     SessionOriginNodeDied,
     /// Receiver: the table had no capacity for some of the peer's sessions, and now has capacity again.
     CapacityRestored,

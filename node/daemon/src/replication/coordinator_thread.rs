@@ -203,6 +203,7 @@ impl CoordinatorThread {
                     let reason = match reason {
                         ResyncRequestReason::Stalled => ResyncReason::Stalled,
                         ResyncRequestReason::Partitioned => ResyncReason::Partitioned,
+                        ResyncRequestReason::SenderLost => ResyncReason::SessionOriginNodeDied,
                     };
                     self.unsent_receiver_feedback.push((node, ReceiverFeedback::ResyncRequest { reason }));
                 }

@@ -40,6 +40,8 @@ pub enum ResyncRequestReason {
     Stalled,
     /// This node was on the minority side of a partition.
     Partitioned,
+    /// Another peer failed before it had sent its sessions, which now have new owners.
+    SenderLost,
 }
 
 /// An event for the operator's log.

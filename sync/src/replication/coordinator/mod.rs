@@ -131,6 +131,8 @@ pub struct ReplicationCoordinator {
     member_nodes: BTreeSet<u16>,
     is_cluster_member: bool,
     sync_state: SessionSyncState,
+    /// True if a peer has failed during the current wait to become in sync, before it had sent its sessions.
+    has_lost_resync_sender: bool,
     all_workers_running: bool,
     /// Usage of the local session table, as advertised in heartbeats.
     owned_sessions: u32,
@@ -176,6 +178,7 @@ impl ReplicationCoordinator {
             used_session_slots: 0,
             session_capacity: 0,
             last_input_at: now,
+            has_lost_resync_sender: false,
             stall_count: 0,
             stall_ended_at: None,
             alive_peers_and_witnesses: ArrayVec::new(),
@@ -475,6 +478,7 @@ impl ReplicationCoordinator {
         let mut alive = self.alive_peers_and_witnesses.clone();
         alive.retain(|peer| self.member_state_by_peer.contains_key(&peer.id.node));
         let before = std::mem::replace(&mut self.alive_peers, alive);
+        self.detect_lost_resync_sender(&before);
         self.detect_partition_end(&before, now);
         self.update_sync_state(now);
         self.confirm_policy_if_current(now);

@@ -88,6 +88,24 @@ impl ReplicationCoordinator {
         }
     }
 
+    /// Invalidates the completed resyncs if this node was waiting for a peer in `before` that has since died or
+    /// fallen out of sync. The other peers have inherited its sessions, which their resyncs did not include.
+    pub(super) fn detect_lost_resync_sender(&mut self, before: &[LivePeer]) {
+        let is_lost = |sender: &LivePeer| {
+            self.is_yet_to_resync(sender)
+                && !self.alive_peers.iter().any(|peer| peer.id == sender.id && peer.in_sync)
+        };
+        if self.sync_state == SessionSyncState::InSync {
+            return;
+        }
+        let Some(lost_node) = before.iter().find(|peer| is_lost(peer)).map(|peer| peer.id.node) else {
+            return;
+        };
+        for (_, member) in self.member_state_by_peer.iter_mut().filter(|(node, _)| **node != lost_node) {
+            self.has_lost_resync_sender |= member.resync_completed_by_incarnation.take().is_some();
+        }
+    }
+
     /// Detects the end of a partition, when in-sync peers that are not in `before` become alive. If they
     /// outnumber the in-sync nodes on this side, this node goes out of sync, unless its links to them stayed
     /// up throughout.
@@ -124,7 +142,7 @@ impl ReplicationCoordinator {
     }
 
     /// Moves this node to the in-sync state if the conditions in the coordinator's module documentation are
-    /// met. Otherwise, after a stall or partition, requests the missing resyncs.
+    /// met. Otherwise requests the missing resyncs that peers do not send by themselves.
     pub(super) fn update_sync_state(&mut self, now: Now) {
         let SessionSyncState::Waiting { since, reason } = self.sync_state else { return };
         if !self.is_cluster_member {
@@ -146,24 +164,25 @@ impl ReplicationCoordinator {
             }
         };
         if ready {
-            self.sync_state = SessionSyncState::InSync;
+            (self.sync_state, self.has_lost_resync_sender) = (SessionSyncState::InSync, false);
             self.queue_command(CoordinatorCommand::LogEvent(CoordinatorEvent::InSync));
             self.queue_command(CoordinatorCommand::ResumeAgeing);
-        } else if let Some(reason) = resync_request_reason(reason) {
+        } else if let Some(reason) = self.resync_request_reason(reason) {
             self.request_resyncs(&missing, reason, now);
         }
     }
 
     /// Returns the live in-sync peers that have not yet completed a resync to this node.
     pub(super) fn peers_yet_to_resync(&self) -> Vec<u16> {
-        let is_missing = |peer: &&LivePeer| {
-            peer.in_sync
-                && self
-                    .member_state_by_peer
-                    .get(&peer.id.node)
-                    .is_none_or(|m| m.resync_completed_by_incarnation != Some(peer.id.incarnation))
-        };
-        self.alive_peers.iter().filter(is_missing).map(|peer| peer.id.node).collect()
+        self.alive_peers.iter().filter(|peer| self.is_yet_to_resync(peer)).map(|peer| peer.id.node).collect()
+    }
+
+    fn is_yet_to_resync(&self, peer: &LivePeer) -> bool {
+        peer.in_sync
+            && self
+                .member_state_by_peer
+                .get(&peer.id.node)
+                .is_none_or(|m| m.resync_completed_by_incarnation != Some(peer.id.incarnation))
     }
 
     fn failure_detection_ms(&self) -> u64 {
@@ -183,14 +202,14 @@ impl ReplicationCoordinator {
             }
         }
     }
-}
 
-/// Returns the reason to put in a resync request. No request is needed after startup, because peers send a
-/// resync to every new incarnation.
-fn resync_request_reason(reason: SyncWaitReason) -> Option<ResyncRequestReason> {
-    match reason {
-        SyncWaitReason::Startup => None,
-        SyncWaitReason::Stalled => Some(ResyncRequestReason::Stalled),
-        SyncWaitReason::Partitioned => Some(ResyncRequestReason::Partitioned),
+    /// Returns the reason to put in a resync request. The first resync after startup needs no request, because
+    /// peers send one to every new incarnation.
+    fn resync_request_reason(&self, reason: SyncWaitReason) -> Option<ResyncRequestReason> {
+        match reason {
+            SyncWaitReason::Startup => self.has_lost_resync_sender.then_some(ResyncRequestReason::SenderLost),
+            SyncWaitReason::Stalled => Some(ResyncRequestReason::Stalled),
+            SyncWaitReason::Partitioned => Some(ResyncRequestReason::Partitioned),
+        }
     }
 }

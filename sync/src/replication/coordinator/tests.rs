@@ -123,6 +123,25 @@ fn new_node_awaits_all_peers_and_shards() {
     assert_eq!(alive_and_in_sync(&coordinator).1, [1, 2, 3]);
 }
 
+// C dies or falls out of sync before it has sent its sessions, and B inherits them. Fails if B's earlier resync,
+// which lacked these sessions, still counts.
+#[test]
+fn lost_sender_needs_another_resync() {
+    let from_b = heartbeat(PEER_B, true, &[LOCAL]);
+    for later in [vec![from_b.clone()], vec![from_b.clone(), heartbeat(PEER_C, false, &[LOCAL])]] {
+        let mut coordinator = coordinator_with_members(&[1, 2, 3]);
+        coordinator.on_link_up(PEER_B, 1, Now(0));
+        run_with_heartbeats(&mut coordinator, 0, 100, &[from_b.clone(), heartbeat(PEER_C, true, &[LOCAL])]);
+        apply_resync(&mut coordinator, 2, 1, 1, 100);
+        run_with_heartbeats(&mut coordinator, 100, 500, &later);
+        assert_eq!(alive_and_in_sync(&coordinator).1, [2]);
+        let request = CoordinatorCommand::RequestResync { node: 2, reason: ResyncRequestReason::SenderLost };
+        assert!(drain_commands(&mut coordinator).contains(&request));
+        apply_resync(&mut coordinator, 2, 1, 2, 500);
+        assert!(coordinator.is_in_sync());
+    }
+}
+
 #[test]
 fn peer_death_changes_view_but_link_loss_does_not() {
     let mut coordinator = synced_coordinator();
