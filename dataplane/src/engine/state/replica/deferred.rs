@@ -80,7 +80,15 @@ impl ShardState {
                 Some(entry) if entry.lost_collision => {
                     self.merge_deferred_collision_loser(slot, &entry.record)
                 }
-                Some(entry) => drop(self.apply_deferred_record(&entry)),
+                Some(entry) => {
+                    // A replica that lost its tuple was deferred in the owner's name, with this node's own
+                    // observations. The owner may never have received those.
+                    let is_in_owners_name: bool =
+                        self.cluster_view.as_ref().is_some_and(|view| view.owner(id) == entry.sender);
+                    if self.apply_deferred_record(&entry) == ApplyOutcome::Merged && is_in_owners_name {
+                        self.replicate_for_owner_confirmation(&entry.record);
+                    }
+                }
                 None => (),
             }
         }
@@ -118,8 +126,8 @@ impl ShardState {
         outcome
     }
 
-    /// Replicates a replica that was inserted from a deferred record, so that its owner can answer with a
-    /// deletion if the session has ended.
+    /// Replicates a replica that a deferred record has inserted or changed. Its owner learns the change, or
+    /// answers with a deletion if the session has ended.
     fn replicate_for_owner_confirmation(&mut self, record: &SessionRecord) {
         if let Some(slot) = self.sessions.find_by_id(record.origin.id, &record.origin.tuple)
             && !self.is_local_owner(slot)

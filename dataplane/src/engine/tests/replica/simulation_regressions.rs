@@ -460,3 +460,27 @@ fn session_records(records: &[ReplicationRecord]) -> Vec<SessionRecord> {
         )
         .collect()
 }
+
+// A closing replica loses its tuple to a deferred record of an older connection before its FINs are replicated.
+// Fails if the node keeps the FINs to itself when the session returns, so that the owner never sees the close.
+#[test]
+fn displaced_replica_reports_its_close_on_return() {
+    let mut c = EngineCluster::new(3);
+    c.node(1).verdict(OUT, tcp(true, 4000, 80, SYN, 900_000, 0, 0));
+    c.node(1).verdict(IN, tcp(false, 4000, 80, RST | ACK, 0, 900_001, 0));
+    let older = ReplicationRecord::Session(read_session_records(&mut c, 1, 3)[0]);
+    c.node(2).connect(4000, 80);
+    let exchange = |c: &mut EngineCluster, from, to| {
+        c.read_records(from, to).iter().for_each(|record| _ = c.apply(from, to, record));
+    };
+    exchange(&mut c, 2, 3);
+    c.apply(1, 3, &older);
+    c.node(3).verdict(OUT, tcp(true, 4000, 80, FIN | ACK, 1001, 5001, 0));
+    c.node(3).verdict(IN, tcp(false, 4000, 80, FIN | ACK, 5001, 1002, 0));
+    c.node(3).wait_ms(10);
+    assert_eq!(c.node(3).only_session().id.origin_node, 1, "the older connection has the lower ID");
+    for (from, to) in [(3, 2), (2, 3), (3, 2)] {
+        exchange(&mut c, from, to);
+    }
+    assert_eq!(c.node(2).only_session().state, State::TimeWait);
+}
