@@ -56,20 +56,14 @@ impl BackgroundTraffic {
             streams.wait_for_progress(WAIT_TIMEOUT).unwrap_or_else(|error| panic!("{context}: {error}"));
         }
         assert!(self.udp_flow.wait_arrival(WAIT_TIMEOUT).is_some(), "UDP {context}");
-        assert_eq!(self.forger.unexpected_arrivals(), Vec::<String>::new(), "{context}");
         self.set_tracking_nodes(tracking_nodes);
-        // A node may leave the report of its second direction to the sweep. Until then, a record from the former node
-        // makes it relearn that connection's window.
-        wait_until(&format!("{context}: the windows are enforced"), || {
-            let sent_before = self.forger.sent_count();
-            wait_until("segments are forged", || self.forger.sent_count() > sent_before + 100);
-            for streams in [&self.streams, &self.streams_v6] {
-                streams
-                    .wait_for_progress(WAIT_TIMEOUT)
-                    .unwrap_or_else(|error| panic!("{context}, and on: {error}"));
-            }
-            self.forger.take_out_of_window_arrivals() == 0
-        });
+        let sent_before = self.forger.sent_count();
+        wait_until("segments are forged", || self.forger.sent_count() > sent_before + 100);
+        for streams in [&self.streams, &self.streams_v6] {
+            streams
+                .wait_for_progress(WAIT_TIMEOUT)
+                .unwrap_or_else(|error| panic!("{context}, and on: {error}"));
+        }
         assert_eq!(self.forger.unexpected_arrivals(), Vec::<String>::new(), "{context}");
     }
 

@@ -108,11 +108,6 @@ impl SegmentForger {
         self.shared.passed_probe_count.load(Ordering::SeqCst)
     }
 
-    /// Removes the out-of-window segments from the unexpected arrivals, and returns their number.
-    pub fn take_out_of_window_arrivals(&self) -> usize {
-        lock(&self.shared.unexpected_arrivals).extract_if(.., |it| it.contains("outside the window")).count()
-    }
-
     /// Describes the packets that arrived but should not have.
     pub fn unexpected_arrivals(&self) -> Vec<String> {
         lock(&self.shared.unexpected_arrivals).clone()

@@ -52,32 +52,44 @@ pub(super) struct SessionMeta {
     pub last_seen_by_peer_index: u8,
     /// Bits of [`meta_flag`].
     pub flags: u8,
-    /// Time at which this node last reported to peers that it sees a TCP direction again after a gap, in
-    /// units of [`TCP_RESUME_REPORT_TICK_MS`].
-    last_tcp_resume_report_tick: u16,
+    pub tcp_resume_throttle: TcpResumeThrottle,
 }
 
 const _: () = assert!(size_of::<SessionMeta>() == 64);
 
-/// Resolution of `last_tcp_resume_report_tick`.
-const TCP_RESUME_REPORT_TICK_MS: u32 = 128;
-/// Minimum interval between reports that this node sees a TCP direction again, in units of
-/// `TCP_RESUME_REPORT_TICK_MS`. Without it, two nodes that alternately see one direction would send a report for
-/// every packet.
-const TCP_RESUME_REPORT_INTERVAL_TICKS: u16 = 8;
+/// Rate-limits the reports to peers that this node sees a TCP direction again after a gap. Without it, two nodes
+/// that alternately see one direction would send a report for every packet.
+///
+/// Each direction has its own allowance. A connection that moves here needs both reports at once: until the
+/// former node has both, each of its records claims a direction and makes this node relearn the window.
+///
+/// The low two bits mark the directions that were reported in the current interval. The other bits hold the
+/// start of that interval, in ticks.
+#[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
+#[repr(transparent)]
+pub(super) struct TcpResumeThrottle(u16);
+
+impl TcpResumeThrottle {
+    const TICK_MS: u32 = 128;
+    const INTERVAL_TICKS: u16 = 8;
+    const DIRECTION_BITS: u32 = 2;
+
+    /// Returns true if `direction` has not been reported in the current interval of about a second, and marks
+    /// it as reported.
+    pub(super) fn try_acquire(&mut self, direction: Direction, now_ms32: u32) -> bool {
+        let now = (now_ms32 / Self::TICK_MS) as u16;
+        let elapsed = now.wrapping_sub(self.0 >> Self::DIRECTION_BITS) & (u16::MAX >> Self::DIRECTION_BITS);
+        if elapsed >= Self::INTERVAL_TICKS {
+            self.0 = now << Self::DIRECTION_BITS;
+        }
+        let bit: u16 = 1 << direction as u16;
+        let is_due = self.0 & bit == 0;
+        self.0 |= bit;
+        is_due
+    }
+}
 
 impl SessionMeta {
-    /// Rate-limits reports to peers that this node sees a TCP direction again after a gap. Returns true at
-    /// most about once per second, and restarts the interval when it does.
-    pub(super) fn try_report_tcp_direction_resumed(&mut self, now_ms32: u32) -> bool {
-        let now = (now_ms32 / TCP_RESUME_REPORT_TICK_MS) as u16;
-        let due = now.wrapping_sub(self.last_tcp_resume_report_tick) >= TCP_RESUME_REPORT_INTERVAL_TICKS;
-        if due {
-            self.last_tcp_resume_report_tick = now;
-        }
-        due
-    }
-
     pub(super) fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }

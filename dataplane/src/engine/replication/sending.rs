@@ -179,18 +179,19 @@ impl Replication {
 
     /// Reports to peers that this node sees a TCP direction again after a gap, so that nodes that saw it
     /// earlier stop enforcing their stale window. The report is logged immediately, or by the sweep if
-    /// another was sent within about a second.
+    /// this direction was reported within about a second.
     #[cold]
     pub(in crate::engine) fn log_resumed_tcp_tracking(
         &mut self,
         sessions: &Sessions,
         counters: &mut ReplicationCounters,
         slot: SlotId,
+        direction: Direction,
         now: Now,
     ) {
         let seen_ms = sessions.hot(slot).last_seen_ms;
         let Some(r) = &mut self.active else { return };
-        if r.session_meta.get_mut(slot).try_report_tcp_direction_resumed(now.wrapping_ms_u32()) {
+        if r.session_meta.get_mut(slot).tcp_resume_throttle.try_acquire(direction, now.wrapping_ms_u32()) {
             self.log_session(sessions, counters, slot, now);
         } else {
             r.session_meta.set_synced_last_seen_ms(slot, seen_ms.wrapping_sub(FORCE_REFRESH_BACKDATE_MS));

@@ -182,6 +182,7 @@ impl ShardState {
                 &self.sessions,
                 &mut self.counters.replication,
                 slot,
+                direction,
                 self.clock,
             );
         }

@@ -57,3 +57,63 @@ fn forged_segments_via_peer_open_no_window() {
         assert_eq!(drop_reason(c.node(1).verdict(OUT, forged())), DropReason::TcpOutOfWindow);
     }
 }
+
+fn forged_segment() -> Vec<u8> {
+    tcp(true, 4000, 80, ACK, 600_000_000, 5001, 10)
+}
+
+/// Advances the clock on all nodes without running the sweep, which would send deferred reports.
+fn advance_clocks(c: &mut EngineCluster, ms: u64) {
+    c.nodes.iter_mut().for_each(|lab| lab.now.0 += ms);
+}
+
+// Fails if a node defers the report of its second direction. The former node then still claims that direction
+// in its next record, and the new node relearns the window and passes forged segments.
+#[test]
+fn former_nodes_record_opens_no_window_after_reroute() {
+    for (former_client_node, former_server_node) in [(1, 1), (1, 2), (2, 1)] {
+        let mut c = EngineCluster::new(3);
+        c.node(1).connect(4000, 80);
+        c.wait_ms(2_000);
+        for (client_node, server_node, offset) in [(former_client_node, former_server_node, 0), (3, 3, 10)] {
+            c.node(client_node).verdict(OUT, tcp(true, 4000, 80, ACK, 1001 + offset, 5001, 10));
+            c.replicate();
+            advance_clocks(&mut c, 5);
+            c.node(server_node).verdict(IN, tcp(false, 4000, 80, ACK, 5001, 1011 + offset, 0));
+            c.replicate();
+            advance_clocks(&mut c, 5);
+        }
+        for former_node in [1, 2] {
+            // The former node passes the segment, because it no longer knows the window. Its next record
+            // therefore reports a packet that is newer than any on node 3.
+            let lab = c.node(former_node);
+            lab.verdict(OUT, forged_segment());
+            let record = lab.engine.shard_state.session_record(crate::table::SlotId(0), lab.now).unwrap();
+            c.apply(former_node, 3, &ReplicationRecord::Session(record));
+            let verdict = c.node(3).verdict(OUT, forged_segment());
+            assert_eq!(
+                verdict,
+                Verdict::Drop(DropReason::TcpOutOfWindow),
+                "after node {former_node}'s record"
+            );
+        }
+    }
+}
+
+// Fails if the reports are not rate-limited, or if a valid segment is dropped while its node is not yet notified.
+#[test]
+fn per_packet_routing_sends_few_records() {
+    const SECONDS: u32 = 5;
+    let mut c = EngineCluster::new(2);
+    c.node(1).connect(4000, 80);
+    c.replicate();
+    let logged = |c: &mut EngineCluster| c.node(2).engine.shard_state.counters().replication.logged;
+    let logged_before = logged(&mut c);
+    for step in 0..SECONDS * 100 {
+        assert!(all_forwarded(exchange_segments(&mut c, 1 + step as u16 % 2, step * 10)), "step {step}");
+        c.wait_ms(10);
+    }
+    // Each second allows one report per direction, and one from the sweep.
+    let records = logged(&mut c) - logged_before;
+    assert!((1..=3 * u64::from(SECONDS + 1)).contains(&records), "{records} records");
+}
