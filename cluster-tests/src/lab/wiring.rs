@@ -28,7 +28,7 @@ const BRIDGE_FILTER_SYSCTLS: [&str; 3] = [
     "net/bridge/bridge-nf-call-ip6tables",
 ];
 /// Name of the bridge in a segment's namespace.
-const BRIDGE_IFNAME: &str = "br0";
+pub(super) const BRIDGE_IFNAME: &str = "br0";
 
 /// Creates and configures all namespaces, and waits until their links are ready.
 pub(crate) fn build_network(plan: &LabPlan, spec: &LabSpec, stop: &StopFlag) -> Result<(), LabError> {

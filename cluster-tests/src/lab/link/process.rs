@@ -2,6 +2,7 @@
 //! the lab.
 
 use super::super::plan::{LabPlan, NodePlan};
+use super::super::wiring::BRIDGE_IFNAME;
 use super::switch::ImpairmentSwitch;
 use super::{LinkRequest, RelayRequest, RelayResponse, relay};
 use crate::LabError;
@@ -99,16 +100,19 @@ fn start_relay(plan: &LabPlan) -> Result<(), LabError> {
     write_file(&process_record_path(plan), &text)
 }
 
-/// Implements `tidegate-lab relay`: detaches the sync segment's ports from their bridge and forwards their
-/// frames. Runs in the segment's namespace until `stop` is set.
+/// Implements `tidegate-lab relay`: forwards the frames of the sync segment in place of its
+/// bridge. Runs in the segment's namespace until `stop` is set.
 pub fn run_relay(name: &str, stop: &StopFlag) -> Result<(), LabError> {
+    // The relay carries the heartbeats, so it needs the daemons' scheduling weight. Kernels without autogrouping
+    // do not have the file.
+    let _ = std::fs::write("/proc/self/autogroup", "-19");
     let plan = directory::existing_lab_plan(name)?;
     let segment = sync_segment(&plan).ok_or_else(|| LabError::CheckFailed("no sync segment".to_owned()))?;
     let names: Vec<_> = sync_members(&plan).into_iter().map(|member| member.name.clone()).collect();
     let ports = names.iter().map(|port| PacketSocket::open(&segment, port)).collect::<Result<Vec<_>, _>>()?;
-    for name in &names {
-        segment.ip(&format!("link set {name} nomaster"))?;
-    }
+    // Stop the bridge in one step. Members are cut off from then until the relay runs, and must not miss enough
+    // heartbeats to fail over.
+    segment.ip(&format!("link set {BRIDGE_IFNAME} down"))?;
     let path = socket_path(&plan);
     let listener = UnixListener::bind(&path).map_err(|source| LabError::File {
         action: "listen on",

@@ -23,8 +23,8 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The read and write timeout for a control client.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Forwards frames between the ports until `stop` is set. The ports must be open and must not belong to a
-/// bridge.
+/// Forwards frames between the ports until `stop` is set. The ports must be open, and their bridge must be
+/// down.
 pub(super) fn run(
     ports: &[PacketSocket],
     mut switch: ImpairmentSwitch,
