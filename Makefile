@@ -3,28 +3,42 @@
 # but never to compile.
 
 SHELL := /bin/bash
+# Prerequisites run in their listed order. Cargo and the tests use all CPUs by themselves.
+.NOTPARALLEL:
 CARGO ?= cargo
 SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 # Test programs need root; compiling them does not.
 RUN_TESTS := CARGO_TARGET_$(shell uname -m | tr a-z A-Z)_UNKNOWN_LINUX_GNU_RUNNER=cluster-tests/run-test.sh
 
 BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++ make protobuf-compiler
-LAB_PACKAGES := iproute2 iputils-ping nftables ethtool iperf3 tcpdump curl openssl procps mount e2fsprogs python3 python3-venv \
-  wireguard-go wireguard-tools zbar-tools libfaketime iptables ipset busybox dnsmasq-base
+DEMO_PACKAGES := iproute2 iputils-ping nftables ethtool procps mount
+PYTHON_PACKAGES := python3 python3-venv
+LAB_PACKAGES := $(DEMO_PACKAGES) $(PYTHON_PACKAGES) iperf3 tcpdump curl openssl e2fsprogs wireguard-go wireguard-tools \
+  zbar-tools libfaketime iptables ipset busybox dnsmasq-base
 BENCH_PACKAGES := etcd-server conntrack conntrackd keepalived openvpn openvswitch-switch
-PACKAGES := $(BUILD_PACKAGES) $(LAB_PACKAGES)
+PACKAGES := $(LAB_PACKAGES)
+INSTALL := cluster-tests/setup-packages.sh
 
 # Always select the whole workspace and filter by target. A different package selection would enable different features
 # of the dependencies and recompile them.
-BUILD := $(CARGO) build --locked --workspace
+WORKSPACE := --locked --workspace --target-dir target
+BUILD := $(CARGO) build $(WORKSPACE) --bin tidegate --bin tidegate-lab
 CLIPPY_AS_COMPILER := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
-CARGO_TESTS := $(CARGO) tests --locked --features tidegate-cluster-tests/root
+ROOTLESS_TEST := $(CARGO) test $(WORKSPACE) --features tidegate-test-macros/tools
+CARGO_TESTS := $(CARGO) test $(WORKSPACE) --features tidegate-test-macros/root
 TEST := $(RUN_TESTS) $(LINTS) $(CARGO_TESTS)
 # Fails if a test filter of the given make targets selects no test.
 CHECK_SELECTION := $(LINTS) .ci/test-selection.py
 ROOTLESS_TESTS := --lib --bins --test cli --test net --test tunnel --test third_party_clients --test aioquic --test interface
 KERNEL_TESTS := --test mirror --test program --test fastpath --test interface_types --test veth --test virtual_addresses
-LAB_TESTS := --test lab --test serial --test corrupted_fields
+# `make test` runs the lab tests that match these filters: real traffic for each feature in the README, and the
+# simulations. `make test-rest` skips exactly the same filters.
+FEATURES := cluster_formation::three_members cluster_policy::policy_commands cluster_commit_confirm:: \
+  cluster_quorum::witnessed_pair policy::j1_ session_ttl::f5_ tcp_tracking::j7_sequence_check fail_closed::killed_daemon \
+  repl_takeover::multipath ha_pair::connections_survive nat::nat_connections_survive overload::busy_host \
+  overload::syn_challenge fastpath::new_policy ftp::j12_transfer_survives wireguard::site_to_site \
+  tunnel_gateway::download_survives jumbo::downloads_survive namespaces:: import_differential::ufw_style status_page::page
+FEATURES_SERIAL := simulation:: flood::j23_flood
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
 LAB_ITSELF_SERIAL := bench_connections:: bench_frames:: raw_endpoints::
@@ -32,6 +46,7 @@ LAB_ITSELF_SERIAL := bench_connections:: bench_frames:: raw_endpoints::
 KERNEL_IS_OLD := $(shell printf '6.6\n%s\n' "$$(uname -r)" | sort -CV || echo yes)
 SKIP_JUMBO_UNIT := $(if $(KERNEL_IS_OLD),-- --skip mtu_above_buffer_size_is_served)
 SKIP_JUMBO_LAB := $(if $(KERNEL_IS_OLD),--skip jumbo:: --skip mtu_changes_are_followed)
+skip = $(addprefix --skip ,$(1))
 
 # Build helper tools without optimisation, because they only run for a few seconds.
 QUICKLY_BUILT := CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off \
@@ -39,29 +54,42 @@ QUICKLY_BUILT := CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off
 
 PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 
-.PHONY: help setup setup-build check snapshots test-browser vm-test build deb test-deb advisories alerts demo test test-all test-build test-unit test-lab test-injected-bugs compose compose-down compose-test upgrade-test sim drill drill-controls soak bench lint lint-quick rustdoc fuzz clean
+.PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
+  test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
+  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls soak vm-test bench lint rustdoc \
+  lint-quick fuzz clean check-machine-demo check-machine-test
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-20s %s\n", $$1, $$2}'
 
-setup: setup-build ## install everything that the build and `make test` need
+setup: setup-build setup-python ## install everything that the build and the tests need
 	@SUDO="$(SUDO)" cluster-tests/setup-tools.sh
 
-setup-build:
+setup-rust:
 	@command -v $(CARGO) >/dev/null || { echo "Rust is missing: install it from rustup.rs, then run make again" >&2; exit 1; }
-	@missing=""; for p in $(PACKAGES); do \
-	  [ "$$(dpkg-query -W -f='$${Status}' $$p 2>/dev/null)" = "install ok installed" ] || missing="$$missing $$p"; done; \
-	if [ -n "$$missing" ]; then \
-	  echo "installing:$$missing"; \
-	  if [ -n "$(SUDO)" ] && ! command -v sudo >/dev/null; then \
-	    echo "not root and no sudo: as root, run: apt-get install$$missing" >&2; exit 1; fi; \
-	  $(SUDO) apt-get update -qq && \
-	  $(SUDO) env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$missing >/dev/null; \
-	fi
+	@$(INSTALL) $(BUILD_PACKAGES)
 	@$(CARGO) fetch --locked --quiet
 
+setup-build: setup-rust
+	@$(INSTALL) $(PACKAGES)
+
+# $(call install_python,DIRECTORY,REQUIREMENTS) creates a virtual environment, unless it has these requirements already.
+install_python = $(INSTALL) $(PYTHON_PACKAGES) && { cmp -s $(2) $(1)/requirements.txt || { echo "installing: $(2)" && \
+  python3 -m venv --clear $(1) && $(1)/bin/python3 -m pip install --quiet --requirement $(2) && cp $(2) $(1)/requirements.txt; }; }
+setup-python:
+	@$(call install_python,target/tools/python,cluster-tests/requirements.txt)
+
+# The argument is the size of the build output in megabytes, with a margin.
+check-machine-demo:
+	@cluster-tests/check-machine.sh 3000
+check-machine-test:
+	@cluster-tests/check-machine.sh 8000
+
+quick-build: setup-rust ## build both binaries in target/debug, for the demo and the tests
+	$(LINTS) $(BUILD)
+
 build: setup-build ## build both binaries in target/release
-	$(BUILD) --release --bin tidegate --bin tidegate-lab
+	$(BUILD) --release
 
 deb: build ## build a Debian package in target/debian
 	@$(CARGO) deb --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deb
@@ -93,54 +121,75 @@ target/promtool:
 	@dpkg-deb --fsys-tarfile target/prometheus/prometheus_*.deb | tar -xO ./usr/bin/promtool >target/prometheus/promtool
 	@chmod 755 target/prometheus/promtool && mv target/prometheus/promtool $@ && rm -r target/prometheus
 
-demo: build ## demonstrate policy, failover and aggressive ageing on real traffic, in under a minute
-	$(SUDO) target/release/tidegate-lab demo
+demo: check-machine-demo quick-build ## demonstrate policy, failover and aggressive ageing on real traffic
+	@$(INSTALL) $(DEMO_PACKAGES)
+	$(SUDO) target/debug/tidegate-lab demo
 
 # Most of the slow tests wait for timers, so more threads than CPUs finish sooner.
 WAITING_TEST_THREADS := 8
-check: setup ## run the quick checks: formatting, Clippy and all tests that do not need root
+check: setup-rust setup-python ## run the quick checks: formatting, Clippy and all tests that do not need root
 	$(CARGO) fmt --all --check
-	$(CLIPPY_AS_COMPILER) $(CARGO) tests --locked --quiet $(ROOTLESS_TESTS) --test injected_bugs -- --test-threads=$(WAITING_TEST_THREADS)
+	$(CLIPPY_AS_COMPILER) $(ROOTLESS_TEST) --quiet $(ROOTLESS_TESTS) --test injected_bugs -- --test-threads=$(WAITING_TEST_THREADS)
 
 snapshots: setup ## regenerate the reference pages, and add new commands, keys, metrics and messages to the interface snapshots
 	TIDEGATE_RECORD=1 $(LINTS) $(CARGO_TESTS) --lib --test interface -- snapshot
 
 # Failed lab tests are rerun, and their first failure is recorded in this file. An empty value disables reruns.
 FAILED_FIRST := $(CURDIR)/target/test-failed-first
+# An idle cluster of the quick build uses up to half a CPU, and its daemons have priority over the tests.
+PARALLEL_LAB_TEST = TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test lab -- --test-threads=4 $(SKIP_JUMBO_LAB)
+SERIAL_LAB_TEST = TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test serial $(1) -- --test-threads=1
+REPORT_RERUNS = [ ! -s "$(FAILED_FIRST)" ] || cat "$(FAILED_FIRST)"
+
 # cluster-tests/run-test.sh counts the test programs in this file to report progress.
-test: export TEST_PROGRESS := $(CURDIR)/target/test-progress
-test: test-build test-unit test-lab test-injected-bugs ## run all required tests
-	@[ ! -s "$(FAILED_FIRST)" ] || cat "$(FAILED_FIRST)"
-	@echo "all tests passed"
+test-unit test-features: export TEST_PROGRESS = $(if $(filter test,$(MAKECMDGOALS)),$(CURDIR)/target/test-progress)
+test: check-machine-test test-build test-unit test-features ## run the unit tests, the simulations, and real traffic for each feature
+	@$(REPORT_RERUNS)
+	@echo "all tests passed; \`make test-rest\` runs the longer tests"
 
-test-build: setup ## compile everything that `make test` runs
-	@echo "make test takes about 40 minutes on two cores, 16 of them to compile when nothing is compiled yet"
+test-build: setup-build setup-python ## compile everything that `make test` runs
 	@mkdir -p target; rm -f $(FAILED_FIRST); began=$$(date +%s); set -o pipefail; \
-	$(BUILD) --release --bin tidegate --bin tidegate-lab && \
-	$(TEST) --no-run $(ROOTLESS_TESTS) $(KERNEL_TESTS) $(LAB_TESTS) --test injected_bugs 2>&1 | tee target/test-build.log && \
+	$(LINTS) $(BUILD) && \
+	$(TEST) --no-run $(ROOTLESS_TESTS) $(KERNEL_TESTS) --test lab --test serial 2>&1 | tee target/test-build.log && \
 	echo "$$began $$(grep -c '^ *Executable ' target/test-build.log)" >target/test-progress
-	$(CHECK_SELECTION)
+	$(CHECK_SELECTION) test
 
-test-unit: setup ## run the tests of the pure crates and the daemon
+test-unit: setup-build setup-python ## run the tests of the pure crates and the daemon
 	$(TEST) $(ROOTLESS_TESTS) -- --test-threads=$(WAITING_TEST_THREADS)
 	$(TEST) $(KERNEL_TESTS) $(SKIP_JUMBO_UNIT)
 
-test-lab: setup build ## run the lab tests, which send real traffic through network namespaces
+test-features: setup-build quick-build
 	$(if $(KERNEL_IS_OLD),@echo "skipping the jumbo frame tests: they need Linux 6.6 or later")
-	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test lab -- --test-threads=5 $(addprefix --skip ,$(LAB_ITSELF)) $(SKIP_JUMBO_LAB)
-	TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test serial --test corrupted_fields -- --test-threads=1 $(addprefix --skip ,$(LAB_ITSELF_SERIAL))
+	$(PARALLEL_LAB_TEST) $(FEATURES)
+	$(SERIAL_LAB_TEST) $(FEATURES_SERIAL)
 
-test-injected-bugs: setup ## check that the simulations detect every injected bug
+test-rest: check-machine-test test-lab-rest test-injected-bugs ## run the required tests that `make test` omits
+	$(CHECK_SELECTION)
+	@$(REPORT_RERUNS)
+	@echo "all remaining tests passed"
+
+test-lab-rest: setup quick-build
+	$(PARALLEL_LAB_TEST) $(call skip,$(FEATURES) $(LAB_ITSELF))
+	$(call SERIAL_LAB_TEST,--test corrupted_fields) $(call skip,$(FEATURES_SERIAL) $(LAB_ITSELF_SERIAL))
+
+test-lab: test-features test-lab-rest ## run all lab tests, which send real traffic through network namespaces
+
+test-injected-bugs: setup-build ## check that the simulations detect every injected bug
 	$(TEST) --test injected_bugs
 
-test-all: test ## run `make test` and the tests of the lab itself
+# The test programs stay in the quick build, with its assertions, and start these binaries.
+test-release soak: export TIDEGATE_BIN := $(CURDIR)/target/release/tidegate
+test-release soak: export TIDEGATE_LAB_BIN := $(CURDIR)/target/release/tidegate-lab
+test-release: check-machine-test build test test-rest ## run `make test` and `make test-rest` on the release build
+
+test-all: test test-rest ## run `make test`, `make test-rest` and the tests of the lab itself
 	$(TEST) --test lab --test serial -- --test-threads=1 $(LAB_ITSELF) $(LAB_ITSELF_SERIAL)
 
 test-browser: PACKAGES += chromium
 test-browser: setup-build ## test the HTML drill report in Chromium
 	$(TEST) --test report_in_a_browser -- --ignored report_fits_phone
 
-upgrade-test: build ## test a mixed-version cluster; set TIDEGATE_PREVIOUS to a binary of the previous release
+upgrade-test: setup-build quick-build ## test a mixed-version cluster; set TIDEGATE_PREVIOUS to a binary of the previous release
 	@[ -x "$(TIDEGATE_PREVIOUS)" ] || { echo "nothing was tested: set TIDEGATE_PREVIOUS to a tidegate binary of the release before" >&2; exit 1; }
 	$(CHECK_SELECTION) $@
 	TIDEGATE_PREVIOUS="$(abspath $(TIDEGATE_PREVIOUS))" $(TEST) --test lab -- --ignored members_of_two_releases
@@ -151,15 +200,15 @@ compose: ## start a cluster with test traffic in containers (needs Docker with C
 compose-down: ## remove the Compose cluster and its volumes
 	deploy/compose/down.sh
 
-compose-test: build ## test that a download through the Compose cluster survives a node failure, and run the flood drills
+compose-test: quick-build ## test that a download through the Compose cluster survives a node failure, and run the flood drills
 	deploy/compose/test.sh
 
 SEEDS ?= 200
-sim: build ## run the cluster, session and redundancy group simulations with SEEDS=n seeds each
-	target/release/tidegate-lab sim --seeds $(SEEDS)
-	target/release/tidegate-lab sim --sessions --seeds $(SEEDS)
-	target/release/tidegate-lab sim --groups --seeds $(SEEDS)
-	TIDEGATE_SITE_SEEDS=2000 $(CARGO_TESTS) --lib -- generated_sites
+sim: quick-build ## run the cluster, session and redundancy group simulations with SEEDS=n seeds each
+	target/debug/tidegate-lab sim --seeds $(SEEDS)
+	target/debug/tidegate-lab sim --sessions --seeds $(SEEDS)
+	target/debug/tidegate-lab sim --groups --seeds $(SEEDS)
+	TIDEGATE_SITE_SEEDS=2000 $(CARGO) test $(WORKSPACE) --lib -- generated_sites
 
 drill: build ## run every drill in a lab with traffic, and write target/drill/summary.json
 	$(SUDO) target/release/tidegate-lab drill
@@ -169,7 +218,7 @@ drill-controls: build ## run the drills with faults that exceed their guarantees
 
 soak: FAILED_FIRST :=
 soak: PACKAGES += chromium
-soak: test-all test-browser ## run all tests without reruns, then the long tests: bit corruption, repeated policy changes and crashes, disk faults, an hour of tunnel traffic and twenty minutes of chaos testing
+soak: build test-all test-browser ## run all tests on the release build without reruns, then the long tests: bit corruption, repeated policy changes and crashes, disk faults, an hour of tunnel traffic and twenty minutes of chaos testing
 	TIDEGATE_LONG=1 $(TEST) --lib -- store::
 	$(TEST) --lib -- --ignored random_faults_soak
 	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
@@ -191,19 +240,25 @@ bench: PACKAGES += $(BENCH_PACKAGES)
 bench: build ## benchmark against comparable software, print a table and write target/bench/report.json
 	$(SUDO) target/release/tidegate-lab bench
 
-lint: lint-quick rustdoc ## check formatting, documentation references, dependencies, module cycles and Clippy warnings
+lint: lint-quick rustdoc ## check formatting, documentation references, dependencies, scripts, module cycles and Clippy warnings
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 
-rustdoc: setup-build ## build the Rust documentation in target/doc, with private items and with warnings denied
+rustdoc: setup-rust ## build the Rust documentation in target/doc, with private items and with warnings denied
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items --keep-going
 
-lint-quick: setup-build
+lint-quick: setup-rust
+	@$(INSTALL) shellcheck
+	@$(call install_python,target/tools/lint,.ci/requirements.txt)
 	$(CARGO) fmt --all --check
 	docs/check.py
 	.ci/dependencies.py
 	.ci/modules.py
+	target/tools/lint/bin/python3 .ci/scripts.py
+	@find . -name target -prune -o -name Cargo.lock -print | while read -r lock; do \
+	  $(CARGO) metadata --locked --format-version 1 --manifest-path "$${lock%lock}toml" >/dev/null || \
+	  { echo "$$lock does not resolve; update it with: cargo update --workspace --manifest-path $${lock%lock}toml" >&2; exit 1; }; done
 
-fuzz: setup-build ## run every fuzz target, then check that the fuzzers detect the injected bugs
+fuzz: setup-rust ## run every fuzz target, then check that the fuzzers detect the injected bugs
 	cluster-tests/fuzz/run.sh 60
 	cluster-tests/fuzz/injected-bugs.sh
 

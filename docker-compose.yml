@@ -60,6 +60,8 @@ services:
       dockerfile: deploy/Dockerfile
       # Set TIDEGATE_BUILD=binary to use target/release/tidegate instead of compiling in the image.
       target: ${TIDEGATE_BUILD:-source}
+      args:
+        BINARY_DIRECTORY: ${TIDEGATE_BINARY_DIRECTORY:-target/release}
     hostname: fw-a
     entrypoint: [/etc/tidegate/member.sh, node, 198.18.0.11]
     networks:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that the Makefile selects the tests that it claims to run. `make test` runs it.
+"""Checks that the Makefile selects the tests that it claims to run. `make test` and `make test-rest` run it.
 
 For the given make targets, every test filter and every `--skip` must match a test. Without arguments it checks all targets, and
 also that some target runs every test program and every ignored test. Fixtures and measurements are exempt: their `#[ignore]` reason
@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-TARGETS = ["test", "soak", "upgrade-test", "vm-test", "snapshots"]
+TARGETS = ["test", "test-rest", "soak", "upgrade-test", "vm-test", "snapshots"]
 IGNORED = re.compile(r'#\[ignore(?: = "([^"]*)")?\]\s*(?:#\[.*\]\s*)*(?:async )?fn (\w+)')
 
 
@@ -26,7 +26,7 @@ def invocations(targets: list[str]) -> list[tuple[tuple[str, ...], list[str]]]:
     """Returns the cargo command and the harness arguments of each recipe line that runs tests."""
     found: list[tuple[tuple[str, ...], list[str]]] = []
     for line in output("make", "--dry-run", *targets).splitlines():
-        command = re.search(r"\S*cargo tests .*", line)
+        command = re.search(r"\S*cargo test .*", line)
         if command and "--no-run" not in line:
             cargo, _, harness = command[0].partition(" -- ")
             found.append((tuple(shlex.split(cargo)), shlex.split(harness)))

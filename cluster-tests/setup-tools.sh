@@ -4,6 +4,10 @@
 set -eu
 cd "$(dirname "$0")/.."
 tools=$PWD/target/tools
+if ! command -v apt-get >/dev/null; then
+    echo "this system has no apt, so the tests that need Debian's nfdump, BIRD, FRR or FreeRADIUS will fail"
+    exit 0
+fi
 
 unpack() {
     directory=$tools/$1
@@ -26,11 +30,3 @@ unpack() {
 unpack nfdump nfdump
 unpack routers bird2 libssh-gcrypt-4 frr libyang2 libc-ares2 libjson-c5
 unpack radius freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3
-
-requirements=cluster-tests/requirements.txt
-if ! cmp -s $requirements "$tools/python/requirements.txt"; then
-    echo "installing: Python packages"
-    python3 -m venv --clear "$tools/python"
-    "$tools/python/bin/python3" -m pip install --quiet --requirement $requirements
-    cp $requirements "$tools/python"
-fi

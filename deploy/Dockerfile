@@ -19,8 +19,10 @@ ENTRYPOINT ["tidegate"]
 CMD ["run", "--config", "/etc/tidegate/node.toml"]
 
 FROM base AS binary
+# `make compose-test` selects the quick build instead.
+ARG BINARY_DIRECTORY=target/release
 # The wildcard lets this step succeed without a binary, which happens when a later stage builds from source.
-COPY LICENSE target/release/tidegat[e] /opt/tidegate/
+COPY LICENSE ${BINARY_DIRECTORY}/tidegat[e] /opt/tidegate/
 
 FROM rust:1-slim-bookworm AS build
 WORKDIR /src

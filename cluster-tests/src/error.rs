@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+/// The command that builds both binaries in this program's profile.
+const BUILD_COMMAND: &str = if cfg!(debug_assertions) { "cargo build" } else { "make build" };
+
 /// An error from a lab operation.
 #[derive(Debug, thiserror::Error)]
 pub enum LabError {
@@ -45,15 +48,18 @@ pub enum LabError {
     #[error("cannot run `{program}`: {source}; install it with: make setup")]
     ProgramMissing { program: String, source: std::io::Error },
     /// A Tidegate binary was not found.
-    #[error("no `{name}` binary (looked at {searched_paths}); build it with: make build")]
-    BinaryNotFound {
-        name: &'static str,
-        /// The paths that were searched.
-        searched_paths: String,
-    },
-    /// A binary under test is older than this source file.
-    #[error("the binaries in target/release are older than {}; rebuild them with: make build", .0.display())]
-    StaleBinary(std::path::PathBuf),
+    #[error("there is no `{name}` binary at {}; build it with: {BUILD_COMMAND}", path.display())]
+    BinaryNotFound { name: &'static str, path: PathBuf },
+    /// A binary under test is older than one of its sources.
+    #[error(
+        "the binaries in {} are older than {}; rebuild them with: {BUILD_COMMAND}",
+        directory.display(),
+        newer_source.display()
+    )]
+    StaleBinary { directory: PathBuf, newer_source: PathBuf },
+    /// A benchmark was started with a binary that is not fully optimised.
+    #[error("benchmarks need release builds of `tidegate` and `tidegate-lab`; run: make bench")]
+    NotReleaseBuild,
     /// A file or directory could not be read or written.
     #[error("{action} {}: {source}", path.display())]
     File {
@@ -102,7 +108,10 @@ impl LabError {
     /// otherwise 1.
     pub fn exit_code(&self) -> u8 {
         match self {
-            LabError::BadName { .. } | LabError::BadOption { .. } | LabError::NotRoot { .. } => 2,
+            LabError::BadName { .. }
+            | LabError::BadOption { .. }
+            | LabError::NotRoot { .. }
+            | LabError::NotReleaseBuild => 2,
             LabError::Interrupted => 130,
             _ => 1,
         }

@@ -60,7 +60,7 @@ fn run_seeds_with<C: CoverageCounters>(
             eprintln!("sim: {done} of {seed_count} seeds");
         }
     };
-    let (counts, failures) = run_seed_range(run, first_seed, seed_count, threads, false, &progress);
+    let (counts, failures) = run_seed_range(run, first_seed, seed_count, threads, &|_| false, &progress);
     let _ = std::panic::take_hook();
     print_report(&counts, &failures, options, start.elapsed())
 }

@@ -1,8 +1,8 @@
 //! Corrupts single session fields in one node's memory, and checks that `session verify` names them and that
 //! they can be repaired. Also removes replicas, which the background comparison must restore.
 //!
-//! This binary is both the test and the daemon under test: it acts as the daemon when started with `run`. It
-//! is built with the `corrupt` feature, which production builds never enable.
+//! This binary is both the test and the daemon under test: it acts as the daemon when started with `run`,
+//! and then serves routes that the `tidegate` binary does not have.
 
 mod common;
 
@@ -15,7 +15,8 @@ use std::time::Duration;
 use libtest_mimic::{Arguments, Trial};
 use serde_json::Value;
 use tidegate_cli::DaemonEntryPoints;
-use tidegate_daemon::{find_startup_errors, pause_parent, run};
+use tidegate_daemon::{find_startup_errors, pause_parent, run_with_test_routes};
+use tidegate_dataplane::injected_bug::CAN_INJECT;
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember};
 use tidegate_lab::sys::{StallMonitor, StopFlag};
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
@@ -44,7 +45,11 @@ const CORRUPTIBLE_FIELDS: [&str; 10] = [
 fn main() -> ExitCode {
     // The daemon's `run` is followed by more arguments. A lone `run` is a test name filter.
     if std::env::args().nth(1).is_some_and(|first| first == "run") && std::env::args().len() > 2 {
-        return tidegate_cli::main(&DaemonEntryPoints { run_daemon: run, find_startup_errors, pause_parent });
+        return tidegate_cli::main(&DaemonEntryPoints {
+            run_daemon: run_with_test_routes,
+            find_startup_errors,
+            pause_parent,
+        });
     }
     let trial = |name: &str, run_test: fn()| {
         let test = Trial::test(name, move || {
@@ -52,9 +57,11 @@ fn main() -> ExitCode {
             run_test();
             Ok(())
         });
-        match cfg!(feature = "root") {
+        match tidegate_test_macros::runs_root_tests!() && CAN_INJECT {
             true => test,
-            false => test.with_ignored_flag(true).with_kind("needs root: run `make test`"),
+            false => {
+                test.with_ignored_flag(true).with_kind("needs root and the dev profile: run `make test-rest`")
+            }
         }
     };
     let tests = vec![
@@ -84,7 +91,7 @@ fn lost_replicas_return_among_a_million() {
     run_test_daemon(&lab);
     let endpoints = open_raw_endpoints_without_sessions(&lab);
     create_udp_sessions(&endpoints, 20_000..20_020);
-    let peer = |node: u32| lab.member(node).json(&["sync", "status"]).unwrap()["peers"][0].clone();
+    let peer = |node: u32| lab.member(node).get("/v1/sync").unwrap()["peers"][0].clone();
     let replicas = || lab.member(2).sessions(&["--local", "--destination-port", "20007"]).unwrap().len();
     let mut churn_port = 30_000;
     // Each step creates 50,000 short sessions.

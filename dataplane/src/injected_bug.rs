@@ -1,7 +1,8 @@
 //! Injected bugs that the simulations must detect. At most one is enabled per process.
 //!
-//! Without the `injected-bugs` feature, as in every release build, `is_injected` is false at compile time. The Raft
-//! bugs are also defined here, because every crate can depend on this one.
+//! Only test programs call [`inject`], so no binary of the product can enable a bug. In the release profile,
+//! [`is_injected`] is also false at compile time. The Raft bugs are defined here too, because every crate can
+//! depend on this one.
 
 macro_rules! injected_bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
@@ -62,12 +63,13 @@ injected_bugs! {
     TakeoverWithoutProbe = "taken-unasked",
 }
 
-#[cfg(feature = "injected-bugs")]
+/// True if this build contains the code of the bugs.
+pub const CAN_INJECT: bool = cfg!(debug_assertions);
+
 static ENABLED_BUG: std::sync::OnceLock<InjectedBug> = std::sync::OnceLock::new();
 
 /// Enables an injected bug for the lifetime of the process. If a bug is already enabled, fails with that
 /// bug's name.
-#[cfg(feature = "injected-bugs")]
 pub fn inject(bug: InjectedBug) -> Result<(), &'static str> {
     ENABLED_BUG.set(bug).map_err(|_| ENABLED_BUG.get().map_or("", |f| f.name()))
 }
@@ -75,11 +77,5 @@ pub fn inject(bug: InjectedBug) -> Result<(), &'static str> {
 /// Returns true if this injected bug is enabled.
 #[inline(always)]
 pub fn is_injected(bug: InjectedBug) -> bool {
-    #[cfg(feature = "injected-bugs")]
-    return ENABLED_BUG.get() == Some(&bug);
-    #[cfg(not(feature = "injected-bugs"))]
-    {
-        let _ = bug;
-        false
-    }
+    CAN_INJECT && ENABLED_BUG.get() == Some(&bug)
 }

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests that the Compose cluster forms and forwards traffic, and that a download survives the loss of the active node.
-# It uses target/release/tidegate, which `make compose-test` builds first.
+# It uses target/debug/tidegate, which `make compose-test` builds first.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . deploy/compose/engine.sh
@@ -9,9 +9,9 @@ if ! docker version >/dev/null 2>&1; then
     echo "compose test skipped: cannot connect to Docker"
     exit 0
 fi
-[ -x target/release/tidegate ] || fail "target/release/tidegate is missing: run \`make build\` first"
+[ -x target/debug/tidegate ] || fail "target/debug/tidegate is missing: run \`make compose-test\`"
 
-export COMPOSE_PROJECT_NAME=tg-compose-test TIDEGATE_IMAGE=tg-compose-test TIDEGATE_BUILD=binary
+export COMPOSE_PROJECT_NAME=tg-compose-test TIDEGATE_IMAGE=tg-compose-test TIDEGATE_BUILD=binary TIDEGATE_BINARY_DIRECTORY=target/debug
 need_engine
 work=$(mktemp -d /tmp/tg-compose-test.XXXXXX)
 

@@ -20,8 +20,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use tempfile::TempDir;
 
+/// Returns the binary under test. `make test-release` selects the release build.
+fn tidegate_binary() -> String {
+    std::env::var("TIDEGATE_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_tidegate").into())
+}
+
 fn run_tidegate(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_tidegate"))
+    Command::new(tidegate_binary())
         .args(arguments)
         .env_remove("TIDEGATE_CONTROL")
         .stdin(Stdio::null())
@@ -197,7 +202,7 @@ fn run_lists_missing_capabilities() {
     // `cp`: if this process wrote the file, a child forked by another test could inherit the writable
     // descriptor and prevent execution.
     let binary = config.with_file_name("tidegate");
-    let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_tidegate")).arg(&binary).status().unwrap();
+    let copied = Command::new("cp").arg(tidegate_binary()).arg(&binary).status().unwrap();
     assert!(copied.success());
     let output =
         Command::new(&binary).arg("run").arg("--config").arg(&config).uid(65534).gid(65534).output().unwrap();
@@ -209,7 +214,7 @@ fn run_lists_missing_capabilities() {
 #[test]
 fn broken_pipe_is_not_an_error() {
     // Fails if a broken pipe causes an error or a panic.
-    let mut child = Command::new(env!("CARGO_BIN_EXE_tidegate"))
+    let mut child = Command::new(tidegate_binary())
         .args(["completions", "bash"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -272,7 +277,7 @@ fn create_witness_dir() -> TempDir {
 
 /// Starts the daemon configured in `dir` and waits until it responds.
 fn start_daemon(dir: &Path) -> TestProcess {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    let mut command = Command::new(tidegate_binary());
     command.arg("run").arg("--config").arg(dir.join("node.toml")).stderr(Stdio::null());
     let daemon = TestProcess(command.spawn().unwrap());
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);

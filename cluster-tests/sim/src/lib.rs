@@ -39,12 +39,22 @@ use world::{RaftSimEvent, RaftWorld};
 /// The virtual time within which a repaired cluster must converge, in microseconds.
 const RECOVERY_TIMEOUT_US: u64 = 60_000_000;
 
+/// Precedes the message of a panic in the description of a violation.
+const PANIC_LABEL: &str = "panic: ";
+
 /// A seed whose run violated an invariant.
 #[derive(Clone, Debug)]
 pub struct FailedSeed {
     pub seed: u64,
     /// The description of the violation.
     pub violation: String,
+}
+
+impl FailedSeed {
+    /// Returns true if the run ended in a panic, and not in a check of the simulation.
+    pub fn is_panic(&self) -> bool {
+        self.violation.contains(PANIC_LABEL)
+    }
 }
 
 /// The result of a successful run of one seed.
@@ -69,21 +79,21 @@ fn catch_panic<T, E: From<String>>(simulate: impl FnOnce() -> Result<T, E>) -> R
     catch_unwind(AssertUnwindSafe(simulate)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
-        Err(format!("panic: {}", text.unwrap_or_default()).into())
+        Err(format!("{PANIC_LABEL}{}", text.unwrap_or_default()).into())
     })
 }
 
 /// Runs `seed_count` seeds, starting at `first_seed`, on `threads` threads. Returns the summed counters and the
 /// failures, sorted by seed.
 ///
-/// Calls `progress` with the number of completed seeds after each one. Stops after the first failure if
-/// `stop_on_failure` is set.
+/// Calls `progress` with the number of completed seeds after each one. Stops after a failure for which
+/// `ends_search` returns true.
 pub fn run_seed_range<C: CoverageCounters>(
     run: fn(u64) -> Result<SeedRun<C>, FailedSeed>,
     first_seed: u64,
     seed_count: u64,
     threads: usize,
-    stop_on_failure: bool,
+    ends_search: &(dyn Fn(&FailedSeed) -> bool + Sync),
     progress: &(dyn Fn(u64) + Sync),
 ) -> (C, Vec<FailedSeed>) {
     let (next_seed, done) = (AtomicU64::new(first_seed), AtomicU64::new(0));
@@ -102,7 +112,7 @@ pub fn run_seed_range<C: CoverageCounters>(
                         Ok(run) => results.0.add(&run.counts),
                         Err(failure) => results.1.push(failure),
                     }
-                    if stop_on_failure && !results.1.is_empty() {
+                    if results.1.iter().any(ends_search) {
                         break;
                     }
                     drop(results);

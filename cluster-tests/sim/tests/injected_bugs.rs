@@ -1,70 +1,61 @@
-//! Injects known bugs into the product one at a time, and fails unless the simulations detect each one within
-//! 200 seeds. This shows that the simulations can find real bugs.
+//! Injects known bugs into the product one at a time, and fails unless the intended check of a simulation detects
+//! each one within 200 seeds. This shows that the simulations can find real bugs.
 //!
-//! `cargo tests --test injected_bugs` tests all bugs. The following arguments can be passed after `--`:
+//! `cargo test --test injected_bugs` tests all bugs. The following arguments can be passed after `--`:
 //!
-//! - `members|sessions|groups FIRST SEEDS FAULT` searches a range of seeds for one bug. If a seed fails, it
-//!   prints the seed and the violation and exits with status 0.
-//! - `story SEED [FAULT]` prints the event log of the session simulation for one seed.
+//! - `members|sessions|groups FIRST SEEDS [BUG [VIOLATION]]` runs a range of seeds, and prints each one that fails.
+//!   With `VIOLATION`, it prints only the first seed whose violation contains that text. It exits with status 0 if
+//!   it has printed a seed.
+//! - `story SEED [BUG]` prints the event log of the session simulation for one seed.
 #![forbid(unsafe_code)]
 
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::{Arguments, Failed, Trial};
 use std::process::{Command, ExitCode};
-use tidegate_dataplane::injected_bug::{InjectedBug, inject};
+use tidegate_dataplane::injected_bug::{CAN_INJECT, InjectedBug, inject};
 use tidegate_sim::{CoverageCounters, FailedSeed, SeedRun, groups, run, run_seed_range, sessions};
 
 /// The number of seeds within which each bug must be detected.
 const SEED_COUNT: &str = "200";
-/// Each injected bug, with the simulation that must detect it.
-const INJECTED_BUGS: [(&str, InjectedBug); 15] = [
-    ("members", InjectedBug::AckBeforeFsync),
-    ("members", InjectedBug::VoteForgotten),
-    ("members", InjectedBug::MembershipAtAppend),
-    ("sessions", InjectedBug::TcpStateOverwritten),
-    ("sessions", InjectedBug::TombstonesIgnored),
-    ("sessions", InjectedBug::AgedByReplicas),
-    ("sessions", InjectedBug::ExpiredSessionRevived),
-    ("sessions", InjectedBug::StaleExpiryAccepted),
-    ("sessions", InjectedBug::PeerCloseIgnored),
-    ("sessions", InjectedBug::ForeignPortsAllocated),
-    ("sessions", InjectedBug::PortsAllocatedBeforeSync),
-    ("sessions", InjectedBug::PortQuarantineSkipped),
-    ("sessions", InjectedBug::UplinkNotReplicated),
-    ("sessions", InjectedBug::RepairSkipped),
-    ("groups", InjectedBug::TakeoverWithoutProbe),
+/// Each injected bug, with the simulation that must detect it and a part of the violation that it must report.
+const INJECTED_BUGS: [(&str, InjectedBug, &str); 15] = [
+    ("members", InjectedBug::AckBeforeFsync, "but the node had acknowledged entries"),
+    ("members", InjectedBug::VoteForgotten, "both lead in term"),
+    ("members", InjectedBug::MembershipAtAppend, "but Raft's are"),
+    ("sessions", InjectedBug::TcpStateOverwritten, "nodes disagree on the state"),
+    ("sessions", InjectedBug::TombstonesIgnored, "has ended: Cleared"),
+    ("sessions", InjectedBug::AgedByReplicas, "ms after a packet of it was forwarded"),
+    ("sessions", InjectedBug::ExpiredSessionRevived, "and holds it again"),
+    ("sessions", InjectedBug::StaleExpiryAccepted, "holds no session for it"),
+    ("sessions", InjectedBug::PeerCloseIgnored, "which both hosts have closed"),
+    ("sessions", InjectedBug::ForeignPortsAllocated, "a later session leaves with the same ends"),
+    ("sessions", InjectedBug::PortsAllocatedBeforeSync, "got a NAT port before its node was in sync"),
+    ("sessions", InjectedBug::PortQuarantineSkipped, "a later session leaves with the same ends"),
+    ("sessions", InjectedBug::UplinkNotReplicated, "nodes disagree on the uplink"),
+    ("sessions", InjectedBug::RepairSkipped, "nodes disagree on the existence"),
+    ("groups", InjectedBug::TakeoverWithoutProbe, "nobody hears anybody"),
 ];
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    match parse_search_args(&arguments) {
-        Some((simulation, numbers, bug)) => run_single_search(simulation, &numbers, bug),
-        None => test_all_bugs(),
-    }
-}
-
-/// Parses the arguments of a single search: the simulation, the first seed and seed count, and the bug.
-/// Returns `None` for anything else, such as the arguments that `cargo test` passes to every test binary.
-fn parse_search_args(arguments: &[String]) -> Option<(&str, Vec<u64>, Option<&str>)> {
-    let (simulation, rest) = arguments.split_first()?;
+    let (command, rest) = arguments.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));
     let numbers: Vec<u64> = rest.iter().map_while(|number| number.parse().ok()).collect();
-    let bug = rest.get(numbers.len()).map(String::as_str);
-    let has_no_extra_args = rest.len() <= numbers.len() + 1;
-    (has_no_extra_args && numbers.len() == if simulation == "story" { 1 } else { 2 })
-        .then_some((simulation, numbers, bug))
-}
-
-fn run_single_search(simulation: &str, numbers: &[u64], bug: Option<&str>) -> ExitCode {
-    if let Some(name) = bug
+    // Anything without a seed is an argument of the test harness.
+    if numbers.is_empty() || !["members", "sessions", "groups", "story"].contains(&command) {
+        return test_all_bugs();
+    }
+    if let Some(name) = rest.get(numbers.len())
         && let Err(error) = inject_by_name(name)
     {
         eprintln!("injected_bugs: {error}");
         return ExitCode::from(2);
     }
+    // The simulations report a panic as a failure of its seed.
     std::panic::set_hook(Box::new(|_| {}));
-    match (simulation, numbers) {
-        ("members", [first, seeds]) => search_seeds(run, *first, *seeds),
-        ("sessions", [first, seeds]) => search_seeds(sessions::run, *first, *seeds),
-        ("groups", [first, seeds]) => search_seeds(groups::run, *first, *seeds),
+    let expected = rest.get(numbers.len() + 1).map(String::as_str);
+    match (command, &numbers[..]) {
+        ("members", [first, seeds]) => search_seeds(run, *first, *seeds, expected),
+        ("sessions", [first, seeds]) => search_seeds(sessions::run, *first, *seeds, expected),
+        ("groups", [first, seeds]) => search_seeds(groups::run, *first, *seeds, expected),
         ("story", [seed]) => {
             let (result, event_log) = sessions::run_with_log(*seed, true);
             event_log.iter().for_each(|line| println!("{line}"));
@@ -73,37 +64,51 @@ fn run_single_search(simulation: &str, numbers: &[u64], bug: Option<&str>) -> Ex
         }
         _ => {
             eprintln!(
-                "usage: injected_bugs members|sessions|groups FIRST SEEDS [FAULT], or story SEED [FAULT]"
+                "usage: injected_bugs members|sessions|groups FIRST SEEDS [BUG [VIOLATION]], or story SEED [BUG]"
             );
             ExitCode::from(2)
         }
     }
 }
 
-/// Runs one test per bug, each in a child process, because a process can have only one injected bug.
 fn test_all_bugs() -> ExitCode {
-    assert_eq!(INJECTED_BUGS.len(), InjectedBug::ALL.len(), "a fault that nobody looks for");
-    let current_exe = std::env::current_exe().expect("the path of this program");
-    let test = |(simulation, bug): (&'static str, InjectedBug)| {
-        let mut command = Command::new(&current_exe);
-        command.args([simulation, "1", SEED_COUNT, bug.name()]);
-        Trial::test(format!("{simulation}::{}", bug.name()), move || {
-            let output = command.output()?;
-            match output.status.success() {
-                true => Ok(()),
-                false => Err(String::from_utf8_lossy(&output.stdout).into_owned().into()),
-            }
-        })
+    let is_listed = |bug: &InjectedBug| INJECTED_BUGS.iter().any(|(_, listed, _)| listed == bug);
+    assert!(InjectedBug::ALL.iter().all(is_listed), "add every bug to INJECTED_BUGS");
+    let test = |(simulation, bug, violation): (&'static str, InjectedBug, &'static str)| {
+        Trial::test(format!("{simulation}::{}", bug.name()), move || test_bug(simulation, bug, violation))
+            .with_ignored_flag(!CAN_INJECT)
     };
     // Each test already uses all CPUs.
     let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
     libtest_mimic::run(&arguments, INJECTED_BUGS.map(test).into()).exit_code()
 }
 
+/// Fails unless a seed reports `violation` with the bug, and passes without it. The search runs in a child
+/// process, because a process can never disable its bug.
+fn test_bug(simulation: &str, bug: InjectedBug, violation: &str) -> Result<(), Failed> {
+    let mut search = Command::new(std::env::current_exe()?);
+    let output = search.args([simulation, "1", SEED_COUNT, bug.name(), violation]).output()?;
+    let report = String::from_utf8_lossy(&output.stdout);
+    let seed = report.strip_prefix("seed ").and_then(|rest| rest.split(':').next()?.parse().ok());
+    let Some(seed) = seed.filter(|_| output.status.success()) else {
+        return Err(format!("{report}{}", String::from_utf8_lossy(&output.stderr)).into());
+    };
+    let without_bug = match simulation {
+        "members" => run(seed).map(drop),
+        "sessions" => sessions::run(seed).map(drop),
+        _ => groups::run(seed).map(drop),
+    };
+    without_bug
+        .map_err(|failure| format!("seed {seed} also fails without the bug: {}", failure.violation).into())
+}
+
 fn inject_by_name(name: &str) -> Result<(), String> {
+    if !CAN_INJECT {
+        return Err("the release profile contains no bugs to inject".into());
+    }
     let bug = InjectedBug::ALL.iter().find(|bug| bug.name() == name);
     let names = || InjectedBug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
-    let bug = bug.ok_or_else(|| format!("no fault {name:?}; there are {}", names()))?;
+    let bug = bug.ok_or_else(|| format!("no bug {name:?}; there are {}", names()))?;
     inject(*bug).map_err(|other| format!("{other} is already injected"))
 }
 
@@ -111,17 +116,26 @@ fn search_seeds<C: CoverageCounters>(
     run: fn(u64) -> Result<SeedRun<C>, FailedSeed>,
     first: u64,
     seeds: u64,
+    expected: Option<&str>,
 ) -> ExitCode {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let stop_on_failure = std::env::args().len() > 4;
-    let (counts, failures) = run_seed_range(run, first, seeds, threads, stop_on_failure, &|_| {});
-    for failure in &failures {
-        println!("seed {}: {}", failure.seed, failure.violation);
-    }
-    if failures.is_empty() {
-        print!("{counts}");
-        println!("nothing was found in {seeds} seeds");
-        return ExitCode::FAILURE;
+    let is_expected = |failure: &FailedSeed| {
+        !failure.is_panic() && expected.is_some_and(|text| failure.violation.contains(text))
+    };
+    let (counts, failures) = run_seed_range(run, first, seeds, threads, &is_expected, &|_| {});
+    let print = |failure: &FailedSeed| println!("seed {}: {}", failure.seed, failure.violation);
+    match (expected, failures.iter().find(|failure| is_expected(failure))) {
+        (_, Some(found)) => print(found),
+        (None, _) if !failures.is_empty() => failures.iter().for_each(print),
+        (None, _) => {
+            println!("{counts}nothing was found in {seeds} seeds");
+            return ExitCode::FAILURE;
+        }
+        (Some(text), None) => {
+            println!("none of {seeds} seeds reported {text:?}; {} failed otherwise", failures.len());
+            failures.iter().take(5).for_each(print);
+            return ExitCode::FAILURE;
+        }
     }
     ExitCode::SUCCESS
 }

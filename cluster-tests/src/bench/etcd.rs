@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::http::HttpConnection;
 use crate::LabError;
 use crate::lab::{Lab, NodePlan};
-use crate::sys::{Netns, StopFlag};
+use crate::sys::{HttpConnection, Netns, StopFlag};
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;

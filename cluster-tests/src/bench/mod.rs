@@ -9,7 +9,6 @@ pub mod forward;
 mod forwarder_lab;
 pub mod frames;
 pub mod generator;
-pub mod http;
 pub mod inproc;
 pub mod listing;
 pub mod nat;
@@ -34,7 +33,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::LabError;
-use crate::sys::{StopFlag, require_root};
+use crate::sys::{StopFlag, require_release_builds, require_root};
 use replication::{asymmetric, cpu_cost, failover, first_sync, forwarding, setup_rate, takeover};
 use report::{BenchReport, BenchRow, REPORT_PATH};
 
@@ -128,6 +127,7 @@ impl BenchScale {
 /// Runs all benchmarks, or the one named by `only`, then updates the report and prints its table. A missed
 /// threshold is reported, but is not an error.
 pub fn run(quick: bool, only: Option<&str>, stop: &StopFlag) -> Result<(), LabError> {
+    require_release_builds()?;
     require_root()?;
     let scale = BenchScale::new(quick);
     let mut log = |text: &str| eprintln!("bench: {text}");

@@ -16,12 +16,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::etcd::{self, EtcdCluster};
-use super::http::HttpConnection;
 use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen, median};
 use super::{BenchResult, BenchScale, measure_alternating};
 use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Lab, LabSpec, NodePlan};
-use crate::sys::StopFlag;
+use crate::sys::{HttpConnection, StopFlag};
 
 pub const NAME: &str = "policy_commit";
 /// The number of concurrent clients in the throughput measurement.
@@ -90,7 +89,7 @@ pub(super) fn start_cluster(name: &str, engines: u32, stop: &StopFlag) -> Result
 
 /// Connects to the control socket of the Raft leader.
 pub(super) fn connect_to_leader(lab: &Lab) -> Result<HttpConnection, LabError> {
-    let status = lab.member(1).json(&["status"])?;
+    let status = lab.member(1).status()?;
     let is_leader = |node: &&NodePlan| status["cluster"]["leader"] == node.name.as_str();
     let leader = lab.plan().nodes.iter().find(is_leader);
     let leader =

@@ -166,7 +166,7 @@ impl ChaosCluster {
         };
         let survivor = self.lab.member(survivor);
         Deadline::for_fault_report(stop).poll_until_ok(survivor.name(), || {
-            let status = survivor.json(&["status"])?;
+            let status = survivor.status()?;
             let claims_redundancy = status["failover"]["ok"] != false;
             Ok(claims_redundancy
                 .then(|| format!("says that any one node may fail, while {name} serves nobody")))
@@ -176,8 +176,7 @@ impl ChaosCluster {
     /// Returns a description of the mismatch if the nodes enforce different policies, or not the last
     /// acknowledged one.
     fn policy_mismatch(&self) -> Result<Option<String>, LabError> {
-        let enforced =
-            |node| Ok::<_, LabError>(self.lab.member(node).json(&["status"])?["policy_sha256"].take());
+        let enforced = |node| Ok::<_, LabError>(self.lab.member(node).status()?["policy_sha256"].take());
         let [first, second] = [enforced(1)?, enforced(2)?];
         let expected = self.expected_policy_sha256().clone().map_or(first.clone(), Value::from);
         let differs = first != expected || second != expected;

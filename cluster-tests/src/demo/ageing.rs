@@ -56,7 +56,7 @@ pub(super) fn flood_one_node(
 /// Waits until both nodes follow the cluster's `epoch`. Returns the occupancy of their tables, as text.
 fn wait_for_epoch(lab: &Lab, epoch: u64, stop: &StopFlag, output: &DemoOutput) -> Result<String, LabError> {
     wait_for(&format!("both nodes are in ageing epoch {epoch}"), stop, || {
-        let nodes: [Value; 2] = [lab.member(1).json(&["status"])?, lab.member(2).json(&["status"])?];
+        let nodes: [Value; 2] = [lab.member(1).status()?, lab.member(2).status()?];
         let [first, second]: [f64; 2] =
             nodes.each_ref().map(|node| node["table"]["occupancy_percent"].as_f64().unwrap_or(0.0));
         let occupancy: String = format!("node1 {first:.0} %, node2 {second:.0} %");

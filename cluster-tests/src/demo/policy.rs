@@ -46,7 +46,7 @@ pub(super) fn change_policy(lab: &Lab, stop: &StopFlag, output: &DemoOutput) -> 
     let applied: Value = lab.member(2).json(&["policy", "apply", &file.display().to_string()])?;
     for node in [1, 2] {
         if !applied["revision"].is_u64()
-            || lab.member(node).json(&["status"])?["policy_revision"] != applied["revision"]
+            || lab.member(node).status()?["policy_revision"] != applied["revision"]
         {
             return Err(LabError::CheckFailed(format!(
                 "node{node} does not enforce the new policy: {applied}"

@@ -74,7 +74,7 @@ pub(super) fn run_takeover(lab: &Lab, stop: &StopFlag, output: &DemoOutput) -> R
 
     lab.member(1).start(stop)?;
     wait_for("node1 is in sync", stop, || {
-        Ok((lab.member(1).json(&["status"])?["sync"]["in_sync"] == true).then_some(()))
+        Ok((lab.member(1).status()?["sync"]["in_sync"] == true).then_some(()))
     })?;
     activate_node1(lab, stop)?;
     stream.wait_for_progress(TIMEOUT)?;

@@ -157,7 +157,7 @@ pub fn run_drill(member: LabMember<'_>, name: &str, probe_url: Option<&str>) -> 
 fn outrun_ageing(lab: &Lab, stop: &StopFlag) -> Result<Flood, LabError> {
     let flood: Flood = start_syn_flood(lab, &lab.member(1).netns(), 0)?;
     let start: Instant = Instant::now();
-    while lab.member(1).json(&["status"])?["ageing"]["aggressive"] != true {
+    while lab.member(1).status()?["ageing"]["aggressive"] != true {
         if start.elapsed() > AGEING_CHANGE_TIMEOUT {
             return Err(LabError::CheckFailed("the drill did not start aggressive ageing".to_owned()));
         }
@@ -171,7 +171,7 @@ fn outrun_ageing(lab: &Lab, stop: &StopFlag) -> Result<Flood, LabError> {
 fn wait_for_normal_ageing(lab: &Lab, stop: &StopFlag) -> Result<(), LabError> {
     let start: Instant = Instant::now();
     for member in lab.members() {
-        while member.json(&["status"])?["ageing"]["aggressive"] == true {
+        while member.status()?["ageing"]["aggressive"] == true {
             if start.elapsed() > AGEING_CHANGE_TIMEOUT {
                 return Err(LabError::CheckFailed(format!(
                     "{} did not stop aggressive ageing",

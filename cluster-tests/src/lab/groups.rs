@@ -21,9 +21,9 @@ pub struct MemberGroupView {
 }
 
 impl LabMember<'_> {
-    /// Returns the state of a redundancy group, as reported by `group list` on this member.
+    /// Returns the state of a redundancy group, as this member reports it.
     pub fn group_view(&self, id: u32) -> Result<MemberGroupView, LabError> {
-        let list = self.json(&["group", "list"])?;
+        let list = self.get("/v1/groups")?;
         let groups = list["groups"].as_array().into_iter().flatten();
         let found = groups.filter(|group| group["id"] == id).find_map(|group| {
             let active_node =

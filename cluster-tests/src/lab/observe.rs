@@ -1,4 +1,4 @@
-//! Reads a member's state from the CLI's JSON output and from its metrics.
+//! Reads a member's state from its control socket, from the CLI's JSON output and from its metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Lab, LabMember, http_get};
 use crate::LabError;
-use crate::sys::{Netns, ProgramOutput};
+use crate::sys::{HttpConnection, Netns, ProgramOutput};
 
 /// Slightly longer than the time for which a node caches its metrics response.
 const METRICS_CACHE_EXPIRY: Duration = Duration::from_millis(110);
@@ -59,7 +59,7 @@ impl ScrapedMetrics {
 
 impl LabMember<'_> {
     /// Runs a `tidegate` command with `-o json` and parses the output. Accepts exit code 5 (degraded), which
-    /// still produces output.
+    /// still produces output. To poll, use [`get`](Self::get), which starts no process.
     pub fn json(&self, command: &[&str]) -> Result<Value, LabError> {
         let mut arguments = command.to_vec();
         arguments.extend(["-o", "json"]);
@@ -72,19 +72,30 @@ impl LabMember<'_> {
         })
     }
 
-    /// Returns the sessions that match the given `session list` filters.
+    /// Returns the response of the control socket to a GET request, such as `/v1/ports`.
+    pub fn get(&self, path: &str) -> Result<Value, LabError> {
+        HttpConnection::connect_unix(&self.plan().control_socket)?.get(path)
+    }
+
+    /// Returns what `status -o json` prints.
+    pub fn status(&self) -> Result<Value, LabError> {
+        self.get("/v1/status")
+    }
+
+    /// Returns the sessions that match the given `session list` filters, from the control socket.
     pub fn sessions(&self, filters: &[&str]) -> Result<Vec<Value>, LabError> {
-        let mut command = vec!["session", "list"];
-        command.extend(filters);
-        match self.json(&command)? {
-            Value::Array(sessions) => Ok(sessions),
-            other => Err(LabError::CheckFailed(format!("session list printed {other}"))),
+        let path: String = format!("/v1/sessions?{}", query_string(filters));
+        let mut lines: Vec<Value> =
+            HttpConnection::connect_unix(&self.plan().control_socket)?.get_lines(&path)?;
+        if lines.pop().is_none_or(|line| line["end"].is_null()) {
+            return Err(LabError::CheckFailed(format!("the session list of {} is truncated", self.name())));
         }
+        Ok(lines.iter_mut().map(|line| line["session"].take()).collect())
     }
 
     /// Returns the number of packets that the member has dropped for `reason`.
     pub fn drop_count(&self, reason: &str) -> Result<u64, LabError> {
-        let drops = self.json(&["drops"])?;
+        let drops = self.get("/v1/drops")?;
         let reasons = drops["reasons"].as_array().into_iter().flatten();
         let found = reasons.filter(|drop| drop["reason"] == reason).find_map(|drop| drop["packets"].as_u64());
         found.ok_or_else(|| LabError::CheckFailed(format!("no reason {reason} in `tidegate drops`")))
@@ -110,6 +121,16 @@ impl Lab {
         self.member(1).json(command)
     }
 
+    /// See [`LabMember::get`].
+    pub fn get(&self, path: &str) -> Result<Value, LabError> {
+        self.member(1).get(path)
+    }
+
+    /// See [`LabMember::status`].
+    pub fn status(&self) -> Result<Value, LabError> {
+        self.member(1).status()
+    }
+
     /// See [`LabMember::sessions`].
     pub fn sessions(&self, filters: &[&str]) -> Result<Vec<Value>, LabError> {
         self.member(1).sessions(filters)
@@ -130,6 +151,17 @@ impl Lab {
 pub(super) fn describe_failure(arguments: &[&str], output: &ProgramOutput) -> String {
     let code = output.code.map_or("a signal".into(), |code| format!("exit code {code}"));
     format!("tidegate {} ended with {code}: {}", arguments.join(" "), output.stderr.trim_end())
+}
+
+/// Converts flags such as `--source-port 53 --local` to the API's `source_port=53&local=true`.
+fn query_string(flags: &[&str]) -> String {
+    let mut words = flags.iter().peekable();
+    let mut parameters: Vec<String> = Vec::new();
+    while let Some(flag) = words.next() {
+        let value: &str = words.next_if(|word| !word.starts_with("--")).unwrap_or(&"true");
+        parameters.push(format!("{}={value}", flag.trim_start_matches('-').replace('-', "_")));
+    }
+    parameters.join("&")
 }
 
 fn parse_sample(line: &str) -> Option<MetricSample> {

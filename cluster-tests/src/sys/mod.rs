@@ -1,12 +1,16 @@
-//! The lab's thin wrappers around external programs, network namespaces, processes and signals.
+//! The lab's thin wrappers around external programs, HTTP, network namespaces, processes and signals.
 
+mod binaries;
 mod command;
+mod http;
 mod netns;
 mod process;
 mod stalls;
 mod stop;
 
-pub use command::{ProgramOutput, find_binary, require_root, run};
+pub use binaries::{find_binary, require_release_builds};
+pub use command::{ProgramOutput, require_root, run};
+pub use http::HttpConnection;
 pub use netns::{Netns, run_in};
 pub use process::{ProcessId, pin_to_cpu};
 pub use stalls::StallMonitor;

@@ -1,4 +1,4 @@
-//! Test helpers that observe and control a cluster through the members' CLI.
+//! Test helpers that observe and control a cluster through the members' control sockets and CLI.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ pub fn sha256(text: &str) -> String {
 /// Returns the `cluster` section of a member's `status`. Fails if the member does not respond or is not in a
 /// cluster.
 pub fn cluster_view(member: LabMember<'_>) -> Result<Value, String> {
-    let mut status = member.json(&["status"]).map_err(|error| error.to_string())?;
+    let mut status = member.status().map_err(|error| error.to_string())?;
     match status["cluster"].take() {
         Value::Null => Err(format!("{} is in no cluster", member.name())),
         cluster => Ok(cluster),
@@ -219,9 +219,9 @@ pub struct PolicyHistoryEntry {
     pub status: String,
 }
 
-/// Returns the output of `policy history`, oldest first. Fails if the member's history is not up to date.
+/// Returns the policy history, oldest first. Fails if the member's history is not up to date.
 pub fn policy_history(member: LabMember<'_>) -> Result<Vec<PolicyHistoryEntry>, String> {
-    let history = member.json(&["policy", "history"]).map_err(|error| error.to_string())?;
+    let history = member.get("/v1/policy/history").map_err(|error| error.to_string())?;
     if history["current"] != true {
         return Err(format!("{} does not know the newest history", member.name()));
     }

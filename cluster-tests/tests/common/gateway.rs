@@ -75,7 +75,7 @@ impl GatewayLab {
     }
 
     pub fn gateway_status(&self) -> Value {
-        self.lab.member(2).json(&["gateway", "show"]).unwrap_or_default()
+        self.lab.member(2).get("/v1/gateway").unwrap_or_default()
     }
 
     /// Returns the active gateway's count of authentications with the method `method` and the given result.
@@ -101,7 +101,7 @@ impl GatewayLab {
 
     /// Returns the first federation in `gateway sessions`, if any. The tests create at most one.
     pub fn first_federation(&self) -> Option<Value> {
-        let sessions = self.lab.member(1).json(&["gateway", "sessions"]).ok()?;
+        let sessions = self.lab.member(1).get("/v1/gateway/sessions").ok()?;
         sessions["federations"].as_array()?.first().cloned()
     }
 

@@ -17,12 +17,12 @@ pub fn policy_with_list() -> String {
 
 /// Returns the member's blocks, or none if the member does not respond.
 pub fn list_blocks(member: LabMember<'_>) -> Vec<Value> {
-    member.json(&["block"]).map_or(Vec::new(), |it| it["blocks"].as_array().unwrap().clone())
+    member.get("/v1/blocks").map_or(Vec::new(), |it| it["blocks"].as_array().unwrap().clone())
 }
 
 /// Returns the addresses that the member has for the first host name in `list`.
 pub fn resolved_addresses(member: LabMember<'_>, list: &str) -> Vec<String> {
-    let shown = member.json(&["list", "show", list]).unwrap();
+    let shown = member.get(&format!("/v1/lists?list={list}")).unwrap();
     let addresses = shown["lists"][0]["hosts"][0]["addresses"].as_array().into_iter().flatten();
     addresses.map(|address| address.as_str().unwrap().to_owned()).collect()
 }

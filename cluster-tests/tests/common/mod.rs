@@ -116,7 +116,7 @@ pub fn shared_lab(policy: &str) -> TestLab {
     lab.json(&["--yes", "session", "clear", "--all"]).unwrap();
     // The command leaves sessions that have already expired to the sweep.
     wait_until("expired sessions are removed", || {
-        lab.json(&["session", "summary"]).unwrap()["invalidated"] == 0
+        lab.get("/v1/sessions/summary").unwrap()["invalidated"] == 0
     });
     lab
 }
@@ -330,7 +330,7 @@ pub fn set_server_link_mtu(lab: &TestLab, mtu: u32) {
     lab.node().ip(&format!("link set inside mtu {mtu}")).unwrap();
     lab.server().ip(&format!("link set eth0 mtu {mtu}")).unwrap();
     wait_until("the node has the new MTU", || {
-        let ports = lab.json(&["port", "list"]).unwrap();
+        let ports = lab.get("/v1/ports").unwrap();
         ports["ports"].as_array().unwrap().iter().any(|port| port["mtu"] == mtu)
     });
 }

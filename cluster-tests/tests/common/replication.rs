@@ -1,5 +1,4 @@
-//! Test helpers that observe session replication through `status`, `sync status`, `session list` and `session
-//! verify`.
+//! Test helpers that observe session replication through the control socket and `session verify`.
 
 use std::time::Duration;
 
@@ -34,7 +33,7 @@ pub fn wait_in_sync(lab: &TestLab) {
 }
 
 fn sync_problem(member: LabMember<'_>, running: &[LabMember<'_>]) -> Option<String> {
-    let sync = match member.json(&["status"]) {
+    let sync = match member.status() {
         Ok(mut status) => status["sync"].take(),
         Err(error) => return Some(error.to_string()),
     };

@@ -63,7 +63,7 @@ impl WireGuardLab {
 
     /// Returns the output of `gateway show` on `node`.
     pub fn gateway_status(&self, node: u32) -> Value {
-        self.lab.member(node).json(&["gateway", "show"]).unwrap_or_default()
+        self.lab.member(node).get("/v1/gateway").unwrap_or_default()
     }
 
     /// Returns the counter `name` from the `wireguard` section of `gateway show`.
@@ -78,7 +78,7 @@ impl WireGuardLab {
 
     /// Returns the peer's entry in `gateway sessions`, or null if there is none.
     pub fn peer_session(&self, node: u32, name: &str) -> Value {
-        let sessions = self.lab.member(node).json(&["gateway", "sessions"]).unwrap_or_default();
+        let sessions = self.lab.member(node).get("/v1/gateway/sessions").unwrap_or_default();
         sessions["peers"]
             .as_array()
             .and_then(|peers| peers.iter().find(|peer| peer["name"] == name))

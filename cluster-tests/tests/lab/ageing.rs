@@ -60,7 +60,7 @@ fn j21_j22_sessions_age_out_by_cutoff() {
     let mut watch = WatchProcess::start(&lab, &["--protocol", "sctp"]);
     open_flows(7003, 20_000..20_020);
     wait_until("ageing is aggressive", || {
-        let ageing = lab.json(&["status"]).unwrap()["ageing"].take();
+        let ageing = lab.status().unwrap()["ageing"].take();
         ageing["aggressive"] == true && ageing["cause"].is_string()
     });
     let start_event = watch.next_event();

@@ -87,7 +87,7 @@ fn explain_dry_run_and_impact_work_everywhere() {
             rules.iter().any(|rule| rule["action"] == "deny" && rule["cluster"]["hits"].as_u64() > Some(0))
         });
 
-        let is_redundant = || node.json(&["status"]).unwrap()["failover"]["ok"] == true;
+        let is_redundant = || node.status().unwrap()["failover"]["ok"] == true;
         wait_until("any one node may fail", is_redundant);
         let impact = node.json(&["cluster", "impact"]).unwrap();
         let members = impact["members"].as_array().unwrap();
@@ -99,7 +99,7 @@ fn explain_dry_run_and_impact_work_everywhere() {
     let drained = lab.member(2);
     drained.json(&["node", "drain"]).unwrap();
     wait_until("a pair with one drained node may not lose the other one", || {
-        lab.member(1).json(&["status"]).unwrap()["failover"]["ok"] == false
+        lab.member(1).status().unwrap()["failover"]["ok"] == false
     });
     assert_eq!(lab.member(1).tidegate(&["cluster", "impact", "node1"]).unwrap().code, Some(5));
 }

@@ -219,6 +219,6 @@ fn assert_node_answers_pings(lab: &TestLab) {
 }
 
 fn total_rx_packets(lab: &TestLab) -> u64 {
-    let list = lab.json(&["port", "list"]).unwrap();
+    let list = lab.get("/v1/ports").unwrap();
     list["ports"].as_array().unwrap().iter().map(|port| port["rx_packets"].as_u64().unwrap()).sum()
 }

@@ -100,7 +100,7 @@ fn every_fastpath_packet_is_counted() {
     let lab = fastpath_lab("exact", |_| ());
     let server = lab.server_v4(4000);
     let _echo = UdpEcho::start(&lab.server(), server).unwrap();
-    let ports = || lab.json(&["port", "list"]).unwrap()["ports"].take();
+    let ports = || lab.get("/v1/ports").unwrap()["ports"].take();
     let before = ports();
     let exchanged = lab.client().run(|| {
         let socket = UdpSocket::bind("0.0.0.0:0")?;
@@ -191,7 +191,7 @@ fn offloaded_flows_track_mac_and_mtu_changes() {
 #[lab_test]
 fn peer_that_takes_no_frames_disables_fastpath() {
     let lab = start_lab("deaf", |spec| spec.no_fastpath_reason = Some("the test enables it step by step"));
-    let ports = || lab.json(&["port", "list"]).unwrap()["ports"].take();
+    let ports = || lab.get("/v1/ports").unwrap()["ports"].take();
     let is_fastpath_enabled = |port: usize| ports()[port]["express"] == true;
     assert!(!is_fastpath_enabled(0) && !is_fastpath_enabled(1));
     assert!(ports()[0]["no_express"].as_str().unwrap().contains("gro on"), "it says what helps");
@@ -212,7 +212,7 @@ fn peer_that_takes_no_frames_disables_fastpath() {
     wait_until("the port leaves", || !is_fastpath_enabled(1));
     udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
     let [lost, _] = udp_flow.missing_counts();
-    let drops = lab.json(&["drops"]).unwrap()["reasons"].take();
+    let drops = lab.get("/v1/drops").unwrap()["reasons"].take();
     let counted = drops.as_array().unwrap().iter().find(|it| it["reason"] == "port_transmit_full");
     assert_eq!(counted.unwrap()["packets"], lost);
 }
@@ -249,7 +249,7 @@ fn small_frame_batches_arrive_intact_and_ordered() {
         assert_eq!(&buffer[..length], sent, "datagram {n}");
     }
     let batch_tx_count = || {
-        let ports = lab.json(&["port", "list"]).unwrap();
+        let ports = lab.get("/v1/ports").unwrap();
         ports["ports"]
             .as_array()
             .unwrap()

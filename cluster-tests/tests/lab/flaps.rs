@@ -49,7 +49,7 @@ fn flap_repeatedly(lab: &TestLab, flap: impl Fn(&str)) {
     // The fail-closed protections are checked every few seconds, and the last check may have coincided with a
     // flap.
     wait_until("nothing is degraded", || {
-        let status = lab.json(&["status"]).unwrap();
+        let status = lab.status().unwrap();
         status["degraded"].as_array().map(Vec::len) == Some(0)
     });
 }

@@ -279,8 +279,8 @@ fn j12_transfer_survives_node_failure() {
         let mut client = FtpClient::start(&lab, &server, mode, 2, 10_000_000);
         assert_eq!(client.read_line(), "half", "{mode}");
         let replica = wait_for("node2 holds the transfer", || {
-            let replicas = lab.member(2).json(&["session", "list", "--local", "--resource-manager"]).ok()?;
-            replicas.as_array()?.first().cloned()
+            let replicas = lab.member(2).sessions(&["--local", "--resource-manager"]).ok()?;
+            replicas.first().cloned()
         });
         assert!(replica["parent"].is_string() && replica["owner"] == "node1", "{replica}");
         lab.member(1).kill().unwrap();

@@ -181,7 +181,7 @@ fn sync_switch_failure_causes_no_failover() {
         }
         sleep(Duration::from_secs(short_or_soak(5, 120) as u64));
         for node in [active, standby] {
-            let status = lab.member(node).json(&["status"]).unwrap();
+            let status = lab.member(node).status().unwrap();
             assert!(status["degraded"].to_string().contains("is not connected"), "{status}");
         }
     });

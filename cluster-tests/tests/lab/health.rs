@@ -30,7 +30,7 @@ fn exit_code(node: LabMember<'_>, line: &str) -> i32 {
 /// Waits until `status` lists a condition, and returns its message.
 fn wait_condition(node: LabMember<'_>, code: &str) -> String {
     wait_for(&format!("{} reports {code}", node.name()), || {
-        let status = node.json(&["status"]).ok()?;
+        let status = node.status().ok()?;
         Some(status["conditions"].as_array()?.iter().find(|it| it["code"] == code)?["message"].to_string())
     })
 }
@@ -172,7 +172,7 @@ fn drills_return_each_group_to_its_node() {
     });
     assert_eq!(exit_code(node, "group reset 2"), 0);
     let placement = || {
-        let list = node.json(&["group", "list"]).unwrap();
+        let list = node.get("/v1/groups").unwrap();
         [0, 1].map(|group| ["holder", "manual"].map(|key| list["groups"][group].get(key).unwrap().clone()))
     };
     let before = placement();

@@ -51,7 +51,7 @@ fn assert_connection_lasts(stream: &mut TcpStream, context: &str) {
 }
 
 fn stale_names(node: LabMember<'_>) -> Vec<Value> {
-    node.json(&["list", "show"]).unwrap()["lists"][0]["stale"].as_array().unwrap().clone()
+    node.get("/v1/lists").unwrap()["lists"][0]["stale"].as_array().unwrap().clone()
 }
 
 /// The limit of addresses per name pushes the server's address out of the list. Fails if that ends an

@@ -99,7 +99,7 @@ fn assert_downloads_pass(lab: &TestLab) {
 }
 
 fn xdp_modes(lab: &TestLab) -> [serde_json::Value; 2] {
-    let ports = lab.json(&["port", "list"]).unwrap();
+    let ports = lab.get("/v1/ports").unwrap();
     [0, 1].map(|index| ports["ports"][index]["xdp_mode"].clone())
 }
 

@@ -29,7 +29,7 @@ fn assert_group_stays(lab: &TestLab, context: &str, change: impl FnOnce()) {
 }
 
 fn status_notes(lab: &TestLab) -> String {
-    lab.member(1).json(&["status"]).unwrap()["notes"].to_string()
+    lab.member(1).status().unwrap()["notes"].to_string()
 }
 
 /// The group has no monitors. Fails if it stays on a node that has lost the default route or a static route, or

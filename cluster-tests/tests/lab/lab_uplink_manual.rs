@@ -77,8 +77,7 @@ fn wait_states(site: &TwoProviders, node: u32, expected: [&str; 4]) {
 }
 
 fn status(site: &TwoProviders, node: u32) -> serde_json::Value {
-    serde_json::from_str(&site.lab.member(node).tidegate(&["status", "-o", "json"]).unwrap().stdout)
-        .unwrap_or_default()
+    site.lab.member(node).status().unwrap_or_default()
 }
 
 fn wait_condition(site: &TwoProviders, code: &str) {

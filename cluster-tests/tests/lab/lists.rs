@@ -82,7 +82,7 @@ fn lists_follow_dns_and_concurrent_changes() {
     let lab = start_cluster("lists", 2, true, |spec| spec.policy = Some(policy_with_list()));
     wait_in_sync(&lab);
     let ([node1, node2], server) = ([1, 2].map(|n| lab.member(n)), lab.server());
-    let show_list = |member: LabMember<'_>| member.json(&["list", "show", "bad"]).unwrap_or_default();
+    let show_list = |member: LabMember<'_>| member.get("/v1/lists?list=bad").unwrap_or_default();
     assert_eq!(node1.tidegate(&["list", "add", "bda", "192.0.2.1"]).unwrap().code, Some(1));
 
     let _echo = TcpEcho::start(&server, lab.server_v4(7100)).unwrap();

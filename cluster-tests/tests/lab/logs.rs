@@ -127,7 +127,7 @@ fn send_test_flows(pair: &RawEndpoints) {
 
 /// Asserts that `messages` are the four expected records, in any order.
 fn assert_expected(lab: &TestLab, pair: &RawEndpoints, messages: &[SyslogMessage]) {
-    let status = lab.json(&["status"]).unwrap();
+    let status = lab.status().unwrap();
     let (client, server) = ipv4_addresses(pair);
     let mut expected = expected_records();
     for message in messages {
@@ -242,7 +242,7 @@ fn tcp_syslog_reconnects_after_outage() {
     let (client, server) = ipv4_addresses(&pair);
     pair.client.send_udp((client, 4003), (server, 9), b"while it is away");
     wait_until("the node notices the outage", || outages() > earlier_outages);
-    let status = lab.json(&["status"]).unwrap();
+    let status = lab.status().unwrap();
     assert!(status["notes"].to_string().contains("is unreachable"), "{status}");
     let listener = listen();
     let mut stream = accept(&listener);

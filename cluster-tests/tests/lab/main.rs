@@ -25,6 +25,7 @@ mod demo;
 mod diagnostics;
 mod fail_closed;
 mod fastpath;
+mod first_run;
 mod flaps;
 mod forged_segments;
 mod fragments;

@@ -26,7 +26,7 @@ const FLOWS_PER_ROUND: u16 = 600;
 
 /// Returns true if the member reports a degraded reason that contains `text`.
 fn has_degraded_reason(member: LabMember<'_>, text: &str) -> bool {
-    let status = member.json(&["status"]).ok();
+    let status = member.status().ok();
     let degraded = status.as_ref().and_then(|status| status["degraded"].as_array());
     degraded.into_iter().flatten().any(|reason| reason.as_str().is_some_and(|reason| reason.contains(text)))
 }

@@ -128,7 +128,7 @@ fn j13_both_leaves_get_every_packet_once() {
         let shown: Vec<_> = leaves.iter().map(|leaf| (&leaf["port"], &leaf["timeout_s"])).collect();
         assert_eq!(shown, [(&"inside".into(), &(-1).into()), (&"inside2".into(), &(-1).into())]);
         assert_eq!(session["forward"]["packets"], DATAGRAM_COUNT, "{session}");
-        let summary = lab.json(&["session", "summary"]).unwrap();
+        let summary = lab.get("/v1/sessions/summary").unwrap();
         assert_eq!((&summary["multicast"], &summary["unicast"]), (&1.into(), &0.into()), "{summary}");
         let id = session["id"].as_str().unwrap();
         let text = lab.tidegate(&["session", "show", id]).unwrap().stdout;

@@ -25,7 +25,7 @@ fn tc_redirect_command(interface: &str, direction: &str, action: &str) -> String
 }
 
 fn degraded_reasons(member: LabMember<'_>) -> String {
-    member.json(&["status"]).unwrap()["degraded"].to_string()
+    member.status().unwrap()["degraded"].to_string()
 }
 
 /// Breaks the outside interface of the active node, and checks the alarm, the failover and the recovery.
@@ -46,7 +46,7 @@ fn assert_failover_on_fault(
     assert!(message.contains("port outside: outside is not forwarding"), "{message}");
     assert_eq!(faulty.tidegate(&["status"]).unwrap().code, Some(5));
     assert_eq!(http_get(&faulty.netns(), "/readyz").unwrap().0, 503);
-    let port = faulty.json(&["port", "list"]).unwrap()["ports"][0].take();
+    let port = faulty.get("/v1/ports").unwrap()["ports"][0].take();
     assert!(port["state"] == "up" && port["not_forwarding"] == true, "{port}");
     assert!(port["xdp_mode"] == "native" && port["socket_mode"] == "copy", "{port}");
     assert!(!degraded_reasons(pair.lab.member(standby)).contains("outside is not forwarding"));

@@ -80,8 +80,7 @@ fn assert_only_client_is_refused(lab: &TestLab, node: LabMember<'_>, user: &Netn
     }
 
     wait_until("`status` names the busy host", || {
-        exceed_fair_share(lab, node)
-            && node.json(&["status"]).unwrap()["degraded"].to_string().contains(busy_address)
+        exceed_fair_share(lab, node) && node.status().unwrap()["degraded"].to_string().contains(busy_address)
     });
     wait_until("a metric names the busy host", || {
         let labels = [("action", "refused"), ("address", busy_address.as_str())];
@@ -103,7 +102,9 @@ fn assert_only_client_is_refused(lab: &TestLab, node: LabMember<'_>, user: &Netn
 /// operator cannot see which host is refused.
 #[lab_test]
 fn busy_host_locks_nobody_out_across_failover() {
-    let lab = start_pair("busy", &format!("{DEFAULT_POLICY}{WATERMARKS_TOML}"));
+    // With the default timeout, a busy host's sessions end 3 s after their only reply. On a slow machine, the host
+    // would then keep falling below its share.
+    let lab = start_pair("busy", &format!("{DEFAULT_POLICY}{WATERMARKS_TOML}[timeouts]\nudp = 600\n"));
     let server = lab.server_v4(ECHO_PORT);
     let _echoes =
         (TcpEcho::start(&lab.server(), server).unwrap(), UdpEcho::start(&lab.server(), server).unwrap());
@@ -131,7 +132,7 @@ fn full_standby_stops_nobody() {
     std::fs::write(&standby.plan().config_path, config).unwrap();
     standby.spawn().unwrap();
     wait_until("the active node knows that the standby is full", || {
-        let occupancy = active.json(&["cluster", "occupancy"]).unwrap();
+        let occupancy = active.get("/v1/cluster/occupancy").unwrap();
         occupancy["nodes"][1]["occupancy_percent"].as_f64() >= Some(98.0)
     });
     // The workers learn of the standby's occupancy a little later, so open flows for a while.

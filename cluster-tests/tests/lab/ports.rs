@@ -18,12 +18,12 @@ fn run_checked(netns: &Netns, command: &str) -> String {
 
 /// Returns the reasons for which `status` reports the node as degraded.
 fn degraded_reasons(lab: &TestLab) -> Vec<String> {
-    let status = lab.json(&["status"]).unwrap();
+    let status = lab.status().unwrap();
     status["degraded"].as_array().unwrap().iter().map(|reason| reason.as_str().unwrap().to_owned()).collect()
 }
 
 fn outside_queue_count(lab: &TestLab) -> u64 {
-    lab.json(&["port", "list"]).unwrap()["ports"][0]["queues"].as_u64().unwrap()
+    lab.get("/v1/ports").unwrap()["ports"][0]["queues"].as_u64().unwrap()
 }
 
 /// Restarts the daemon with a single receive queue on the outside interface.

@@ -72,7 +72,7 @@ fn restart_with_zones(lab: &TestLab, renames: &[(&str, &str)]) {
     }
     std::fs::write(&node.plan().config_path, config).unwrap();
     node.spawn().unwrap();
-    wait_until("the daemon answers", || node.json(&["status"]).is_ok());
+    wait_until("the daemon answers", || node.status().is_ok());
 }
 
 fn exit_code(node: LabMember<'_>, arguments: &[&str]) -> Option<i32> {
@@ -80,7 +80,7 @@ fn exit_code(node: LabMember<'_>, arguments: &[&str]) -> Option<i32> {
 }
 
 fn is_redundant(node: LabMember<'_>) -> bool {
-    node.json(&["status"]).unwrap()["failover"]["ok"] == true
+    node.status().unwrap()["failover"]["ok"] == true
 }
 
 fn is_ready(node: LabMember<'_>) -> bool {
@@ -88,7 +88,7 @@ fn is_ready(node: LabMember<'_>) -> bool {
 }
 
 fn active_node(node: LabMember<'_>) -> String {
-    node.json(&["group", "list"]).unwrap()["groups"][0]["holder"].as_str().unwrap_or_default().to_owned()
+    node.get("/v1/groups").unwrap()["groups"][0]["holder"].as_str().unwrap_or_default().to_owned()
 }
 
 /// Fails if `status`, `/readyz`, `impact`, a switchover, a drain or a drill treats the standby as ready.
@@ -148,7 +148,7 @@ fn unready_standby_blocks_switchover_and_drain() {
     wait_until("the holder must not fail", || !is_redundant(first));
     assert_eq!(exit_code(first, &["node", "accept", "way:outside"]), Some(0));
     wait_until("nobody minds", is_healthy);
-    let notes = second.json(&["status"]).unwrap()["notes"].to_string();
+    let notes = second.status().unwrap()["notes"].to_string();
     assert!(notes.contains("no usable route to 0.0.0.0/0 via zone outside"), "{notes}");
     assert_eq!(exit_code(first, &["cluster", "switchover", "--to", "node2"]), Some(0));
 }

@@ -71,7 +71,7 @@ fn send_once(lab: &TestLab, to: SocketAddr, phase: u16, timeout: Duration) -> (u
 }
 
 fn sync_status(member: LabMember<'_>) -> Value {
-    member.json(&["sync", "status"]).unwrap()
+    member.get("/v1/sync").unwrap()
 }
 
 fn expect_u64(value: &Value) -> u64 {

@@ -38,7 +38,7 @@ fn icmp_error_for_route(lab: &TestLab, route_type: &str, is_v6: bool) -> Option<
     let (prefix, address) = if is_v6 { ("fd82::/64", "fd82::1") } else { ("10.82.0.0/16", "10.82.0.1") };
     let family = if is_v6 { "-6" } else { "-4" };
     // This is `None` in a kernel lab, which has no daemon to query.
-    let generation = || lab.json(&["status"]).ok()?["routes"]["generation"].as_u64();
+    let generation = || lab.status().ok()?["routes"]["generation"].as_u64();
     let before = generation();
     lab.node().ip(&format!("{family} route add {route_type} {prefix}")).unwrap();
     wait_until("the node hears of the route", || before.is_none() || generation() > before);
@@ -96,7 +96,7 @@ fn nexthop_objects_rules_and_ipv6_gateways_forward() {
     // An unsupported route must drop its traffic and be reported.
     node.ip("route add 10.81.9.9/32 encap ip id 5 dst 10.81.2.10 dev inside").unwrap();
     wait_until("a note", || {
-        let status = lab.json(&["status"]).unwrap();
+        let status = lab.status().unwrap();
         let notes = status["routes"]["notes"].as_array().cloned().unwrap_or_default();
         notes.iter().any(|note| note.as_str().unwrap().contains("10.81.9.9/32"))
     });

@@ -208,7 +208,7 @@ fn f6_never_expiring_sessions_persist_and_are_capped() {
     let text = lab.tidegate(&["session", "show", &id]).unwrap().stdout;
     assert!(text.contains("never, set by session_ttl.port 1"), "{text}");
     assert!(text.lines().any(|l| l.starts_with("remaining:") && l.ends_with("never")), "{text}");
-    let count = |key: &str| lab.json(&["session", "summary"]).unwrap()[key].as_u64().unwrap();
+    let count = |key: &str| lab.get("/v1/sessions/summary").unwrap()[key].as_u64().unwrap();
     // Wait for the slot too. An expired session counts as in use until the sweep collects it.
     wait_until("the other one leaves", || count("in_use") == 1);
 

@@ -36,8 +36,13 @@ fn policy_with_applications() -> String {
     format!("{head}{APPLICATIONS_TOML}\n[[rule]]{tail}")
 }
 
+/// Runs `session list`, because the tests in this file cover its flags.
+fn list_with_cli(lab: &TestLab, flags: &[&str]) -> Vec<Value> {
+    serde_json::from_value(lab.json(&[&["session", "list"], flags].concat()).unwrap()).unwrap()
+}
+
 fn single_session(lab: &TestLab, filters: &[&str]) -> Value {
-    let mut found = lab.sessions(filters).unwrap();
+    let mut found = list_with_cli(lab, filters);
     assert_eq!(found.len(), 1, "{filters:?}: {found:?}");
     found.remove(0)
 }
@@ -137,7 +142,7 @@ fn session_labels(lab: &TestLab, filters: &[&str]) -> BTreeSet<String> {
         Some("udp") => s["forward"]["source_port"].to_string(),
         other => other.unwrap_or_default().to_owned(),
     };
-    lab.sessions(filters).unwrap().iter().map(label).collect()
+    list_with_cli(lab, filters).iter().map(label).collect()
 }
 
 /// Fails if `session clear` ignores or misinterprets a filter, or prints the wrong count.
@@ -248,7 +253,7 @@ fn j11_list_show_and_summary_report_sessions() {
     assert_eq!(session_labels(&lab, &["--max-duration", "1h"]).len(), 6);
     assert_eq!(session_labels(&lab, &["--state", "replied"]).len(), 5);
 
-    let sorted = lab.sessions(&["--protocol", "udp", "--sort", "source-port:desc", "--limit", "3"]).unwrap();
+    let sorted = list_with_cli(&lab, &["--protocol", "udp", "--sort", "source-port:desc", "--limit", "3"]);
     let ports: Vec<_> = sorted.iter().map(|s| s["forward"]["source_port"].as_u64().unwrap()).collect();
     assert_eq!(ports, [4010, 4003, 4002]);
     let first = lab.tidegate(&["session", "list", "--sort", "bytes:desc", "--limit", "1"]).unwrap();

@@ -264,6 +264,8 @@ fn members_of_two_releases_keep_cluster_running() {
         lab.form_cluster(&StopFlag::default(), |_| ()).unwrap();
         wait_converged(&lab);
         let initial_format = cluster_format(lab.member(first));
+        // Between installing the package and restarting the daemon, the new CLI talks to the old daemon.
+        assert_eq!(lab.member(first).json(&["status"]).unwrap()["cluster"]["quorum"], true);
 
         upgrade_member(&lab, first, &newer);
         let before = peer_down_count(&lab);

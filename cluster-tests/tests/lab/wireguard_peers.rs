@@ -105,7 +105,7 @@ fn port_list_marks_the_default_route() {
     for (gateway, expected) in [("10.81.1.10", "outside"), (SERVER_IP, "inside")] {
         node.netns().ip(&format!("route replace default via {gateway}")).unwrap();
         wait_until("only the uplink is marked", || {
-            let list = node.json(&["port", "list"]).unwrap();
+            let list = node.get("/v1/ports").unwrap();
             let ports = list["ports"].as_array().unwrap();
             ports.iter().all(|port| (port["has_default_route"] == true) == (port["name"] == expected))
         });

@@ -107,7 +107,7 @@ fn start_partition_drill(lab: &Lab) -> Child {
 
 /// Returns the newest drill report known to the member, if any.
 fn latest_drill_report(member: LabMember<'_>) -> Option<Value> {
-    member.json(&["drill", "report"]).ok()?["reports"].get(0).cloned()
+    member.get("/v1/drills/report").ok()?["reports"].get(0).cloned()
 }
 
 /// Fails if Ctrl-C leaves a node isolated, or if killing the CLI process ends the drill.

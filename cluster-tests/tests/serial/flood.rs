@@ -29,7 +29,7 @@ fn start_flood_lab(test_name: &str) -> TestLab {
 }
 
 fn ageing_status(member: LabMember<'_>) -> Value {
-    member.json(&["status"]).unwrap()["ageing"].take()
+    member.status().unwrap()["ageing"].take()
 }
 
 /// Waits until all `nodes` follow the same cluster decision and their ageing mode equals `aggressive`.
@@ -71,7 +71,7 @@ fn logged_epochs(member: LabMember<'_>) -> Vec<(u64, bool)> {
 
 /// Returns the highest table occupancy in the cluster, in percent, as seen by node `observer`.
 fn max_occupancy_percent(lab: &TestLab, observer: u32) -> f64 {
-    let occupancy = lab.member(observer).json(&["cluster", "occupancy"]).unwrap();
+    let occupancy = lab.member(observer).get("/v1/cluster/occupancy").unwrap();
     let nodes = occupancy["nodes"].as_array().into_iter().flatten();
     nodes.filter_map(|node| node["occupancy_percent"].as_f64()).fold(0.0, f64::max)
 }

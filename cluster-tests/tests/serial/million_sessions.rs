@@ -20,7 +20,7 @@ fn j11_million_sessions_list_in_bounded_memory() {
         spec.policy = Some(format!("{DEFAULT_POLICY}{NO_FAIR_SHARE_TOML}[timeouts]\nudp = 3600\n"));
     });
     create_udp_sessions(&open_raw_endpoints_without_sessions(&lab), 20_000..20_020);
-    let created = lab.json(&["session", "summary"]).unwrap()["in_use"].as_u64().unwrap();
+    let created = lab.get("/v1/sessions/summary").unwrap()["in_use"].as_u64().unwrap();
     assert!(created >= SESSION_COUNT * 95 / 100, "too many packets were lost: {created} sessions");
 
     let pid = lab.member(1).pid().unwrap();

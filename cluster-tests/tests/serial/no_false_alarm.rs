@@ -32,7 +32,7 @@ fn flood_and_malformed_frames_raise_no_alarm() {
         // An overloaded veth refuses some of them.
         frames.iter().for_each(|frame| drop(client.socket.send(frame)));
     }
-    let port = lab.json(&["port", "list"]).unwrap()["ports"][0].take();
+    let port = lab.get("/v1/ports").unwrap()["ports"][0].take();
     assert!(port["kernel_counters"]["pass_link_control"].as_u64() > Some(1_000), "{port}");
     assert!(port["rx_packets"].as_u64() > Some(100_000), "{port}");
     let log = lab.member(1).log().unwrap();

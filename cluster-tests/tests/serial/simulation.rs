@@ -2,12 +2,11 @@
 
 use std::process::Command;
 
-/// The release binary built by `make test-lab`. A debug build takes ten times as long.
-const LAB_BINARY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/release/tidegate-lab");
+use tidegate_lab::sys::find_binary;
 
 fn assert_simulation_passes(arguments: &[&str], expected_text: &str) {
-    let output =
-        Command::new(LAB_BINARY).arg("sim").args(arguments).output().expect("run `make build` first");
+    let lab_binary = find_binary("tidegate-lab", "TIDEGATE_LAB_BIN").unwrap();
+    let output = Command::new(lab_binary).arg("sim").args(arguments).output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && stdout.contains(expected_text), "{stdout}{stderr}");

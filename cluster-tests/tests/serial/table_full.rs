@@ -46,11 +46,11 @@ fn j14_full_table_refuses_flows_until_sessions_expire() {
         "a live session was thrown out"
     );
 
-    let summary = lab.json(&["session", "summary"]).unwrap();
+    let summary = lab.get("/v1/sessions/summary").unwrap();
     assert_eq!(summary["in_use"].as_u64(), Some(SESSION_CAPACITY), "{summary}");
     assert_eq!(summary["failed"].as_u64(), Some(4000), "{summary}");
     assert_eq!(lab.drop_count("table_full").unwrap(), 4000);
-    let status = lab.member(1).json(&["status"]).unwrap();
+    let status = lab.member(1).status().unwrap();
     assert!(status["degraded"].to_string().contains("the session table is full"), "{status}");
     assert!(
         memory_after_kib <= memory_before_kib + 1024,
@@ -65,7 +65,7 @@ fn j14_full_table_refuses_flows_until_sessions_expire() {
         "under the other timeout"
     );
     wait_until("all sessions age out", || {
-        let summary = lab.json(&["session", "summary"]).unwrap();
+        let summary = lab.get("/v1/sessions/summary").unwrap();
         summary["in_use"].as_u64() == Some(0)
     });
     reload_policy(&lab, &base_policy, LONG_TIMEOUT_TOML);

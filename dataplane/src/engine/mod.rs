@@ -60,9 +60,7 @@ pub use inspect::filter::{
     SessionFilter, dummy_session_filter,
 };
 pub use inspect::missing_routes::MissingRoute;
-#[cfg(feature = "corrupt")]
-pub use inspect::verify::CorruptibleField;
-pub use inspect::verify::{BucketDigests, ReplicaComparisonFields, VERIFY_BUCKETS};
+pub use inspect::verify::{BucketDigests, CorruptibleField, ReplicaComparisonFields, VERIFY_BUCKETS};
 pub use inspect::views::{SessionCounts, SessionDirectionSnapshot, SessionSnapshot, TableSummary};
 pub use io::*;
 pub use limits::{LimitHit, LimitKind, NewFlow, SharedLimitState, SynCookieSecret};

@@ -29,6 +29,7 @@ fn echo_reply(request: &[u8]) -> Vec<u8> {
     reply
 }
 
+#[tidegate_test_macros::needs_tools]
 #[tokio::test(flavor = "multi_thread")]
 async fn independent_client_gets_tunnel() {
     let help_output = client_command().arg("--help").output().await.unwrap();

@@ -150,6 +150,7 @@ fn with_value(document: &Value, table: &str, key: &str, value: &Value) -> Value 
 }
 
 /// Fails if a key table declares too narrow a type, or calls an optional key required.
+#[tidegate_test_macros::needs_tools]
 #[test]
 fn schemas_accept_what_the_parsers_accept() {
     let scalars =
@@ -188,6 +189,7 @@ fn writing_a_default_changes_nothing() {
     }
 }
 
+#[tidegate_test_macros::needs_tools]
 #[test]
 fn schemas_accept_examples_and_reject_typos() {
     let mut texts = Vec::new();

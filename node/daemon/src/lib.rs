@@ -67,4 +67,4 @@ mod telemetry;
 mod uplinks;
 
 pub use drills::faults::pause_parent;
-pub use process::start::{find_startup_errors, run};
+pub use process::start::{find_startup_errors, run, run_with_test_routes};

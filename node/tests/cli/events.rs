@@ -45,7 +45,7 @@ fn follow_streams_events_until_ctrl_c() {
     // Hangs if the output is buffered, and fails if Ctrl-C is treated as an error.
     let dir = create_witness_dir();
     let _daemon = start_daemon(dir.path());
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    let mut command = Command::new(crate::tidegate_binary());
     command.arg("--control").arg(dir.path().join("control.sock")).args(["events", "--follow"]);
     let mut follower = super::TestProcess(command.stdout(Stdio::piped()).spawn().unwrap());
     let mut line = String::new();

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::process::{ChildStdout, Command, Stdio};
 
 fn spawn_probe(arguments: &[&str]) -> (TestProcess, BufReader<ChildStdout>) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    let mut command = Command::new(crate::tidegate_binary());
     command.arg("probe").args(arguments).stdin(Stdio::null());
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let stdout = BufReader::new(child.stdout.take().unwrap());

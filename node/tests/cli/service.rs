@@ -26,7 +26,7 @@ fn running_daemon_notifies_systemd_and_refuses_port_release() {
     let socket = UnixDatagram::bind(dir.path().join("notify")).unwrap();
     // The timeout only guards against hangs.
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tidegate"));
+    let mut command = Command::new(crate::tidegate_binary());
     command.arg("run").arg("--config").arg(dir.path().join("node.toml")).stderr(Stdio::null());
     let mut daemon = TestProcess(command.env("NOTIFY_SOCKET", dir.path().join("notify")).spawn().unwrap());
     wait_for_notification(&socket, "READY=1");

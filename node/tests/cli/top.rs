@@ -79,7 +79,7 @@ struct TopTerminal {
 impl TopTerminal {
     fn start(daemon: &FakeDaemon, environment: &[(&str, &str)]) -> TopTerminal {
         let dir = tempfile::tempdir().unwrap();
-        let program = env!("CARGO_BIN_EXE_tidegate");
+        let program = crate::tidegate_binary();
         let top = format!("{program} --control {} top --interval 200ms", daemon.socket.display());
         let command = format!(
             "stty cols 120 rows 30; stty -g >before; sh -c 'echo $$ >pid; exec {top}' 2>said; echo $? >code; stty -g >after; echo >ended"

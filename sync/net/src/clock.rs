@@ -52,7 +52,8 @@ mod tests {
     const SUSPENDED_S: u64 = 100_000_000;
     const CHILD_ENV_VAR: &str = "TIDEGATE_TEST_SUSPENDED";
 
-    #[test]
+    // Containers and some distributions deny namespaces to other users than root.
+    #[tidegate_test_macros::root_test]
     fn since_boot_includes_suspended_time() {
         // Fails if `time_since_system_boot` uses `CLOCK_MONOTONIC`.
         if std::env::var_os(CHILD_ENV_VAR).is_some() {

@@ -269,8 +269,11 @@ impl SessionWorld {
         sessions.filter(is_expiring).map(|s| s.id).collect()
     }
 
-    /// Returns, for each of the node's sessions, a description of the fields that must be equal on all nodes.
-    pub(super) fn describe_sessions(&self, node_index: usize) -> BTreeMap<SessionId, String> {
+    /// Returns, for each of the node's sessions, the names and values of what must be equal on all nodes.
+    pub(super) fn describe_sessions(
+        &self,
+        node_index: usize,
+    ) -> BTreeMap<SessionId, [(&'static str, String); 3]> {
         let Some(node) = self.machines[node_index].node.as_ref() else { return BTreeMap::new() };
         let describe = |s: &SessionSnapshot| {
             let zones = s.directions.map(|direction| node.names.zone_name(direction.zone).to_owned());
@@ -280,10 +283,11 @@ impl SessionWorld {
                 .uplinks
                 .and(s.uplink_direction)
                 .and_then(|direction| s.directions[direction].egress);
-            format!(
-                "{:?} zones {zones:?} {:?} facts {flags:?} uplink {uplink:?}",
-                s.directions[0].tuple, s.state
-            )
+            [
+                ("flow", format!("{:?} zones {zones:?}", s.directions[0].tuple)),
+                ("state", format!("{:?} {flags:?}", s.state)),
+                ("uplink", format!("{uplink:?}")),
+            ]
         };
         self.node_sessions(node_index).iter().map(|s| (s.id, describe(s))).collect()
     }
@@ -311,10 +315,13 @@ impl SessionWorld {
                 let mismatch =
                     table.iter().find(|(id, description)| other_table.get(id) != Some(description));
                 if let Some((id, description)) = mismatch {
+                    let other_description = other_table.get(id);
+                    let difference =
+                        other_description.into_iter().flatten().find(|field| !description.contains(field));
                     let message = format!(
-                        "node {node_id} holds {id}: {description}; node {} {}",
+                        "nodes disagree on the {} of {id}: node {node_id} has {description:?}, node {} has {other_description:?}",
+                        difference.map_or("existence", |(name, _)| name),
                         other + 1,
-                        other_table.get(id).map_or("has none".to_owned(), |t| format!("has {t}"))
                     );
                     return Err(SessionViolation { message, flow: flow_of(self, id) });
                 }

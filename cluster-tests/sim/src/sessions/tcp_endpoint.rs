@@ -107,7 +107,7 @@ impl TcpEndpoint {
             && segment.ack == self.snd_nxt
         {
             // In a simultaneous open, the peer's SYN-ACK acknowledges the SYN.
-            debug_assert!(unacked.seq_len() > 0);
+            assert!(unacked.seq_len() > 0);
             self.unacked = None;
             event = EndpointEvent::Acknowledged;
         }

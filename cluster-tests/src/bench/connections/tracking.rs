@@ -7,9 +7,8 @@ use serde::Deserialize;
 
 use super::conntrack_dump::TcpEntries;
 use crate::LabError;
-use crate::bench::http::HttpConnection;
 use crate::lab::LabMember;
-use crate::sys::{Netns, StopFlag};
+use crate::sys::{HttpConnection, Netns, StopFlag};
 
 /// The number of sessions that unrelated traffic may create during a trial.
 const MAX_UNRELATED_SESSIONS: u64 = 16;

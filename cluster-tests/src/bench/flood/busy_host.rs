@@ -105,7 +105,7 @@ fn measure_success_percent(testbed: &Testbed, scale: &BenchScale, stop: &StopFla
 
 /// Returns the occupancy of Tidegate's table in percent. Fails if the busy host has not filled the table.
 fn check_table_is_filled(lab: &Lab) -> Result<f64, LabError> {
-    let percent: f64 = lab.json(&["status"])?["table"]["occupancy_percent"].as_f64().unwrap_or(0.0);
+    let percent: f64 = lab.status()?["table"]["occupancy_percent"].as_f64().unwrap_or(0.0);
     match percent > MIN_OCCUPANCY_PERCENT {
         true => Ok(percent),
         false => Err(LabError::CheckFailed(format!("the busy host filled only {percent:.0} % of the table"))),

@@ -170,7 +170,7 @@ fn measure_established_flows(scale: &BenchScale, stop: &StopFlag) -> Result<Vec<
 /// Returns the time from the flooded node crossing the high watermark until all three nodes age aggressively.
 fn measure_ageing_start_ms(stop: &StopFlag) -> Result<f64, LabError> {
     let lab = Lab::up(LabSpec { nodes: 3, ..lab_spec("flood3") }, stop, |_| ())?;
-    let status = |member: LabMember<'_>| member.json(&["status"]);
+    let status = |member: LabMember<'_>| member.status();
     let flood: Flood = start_syn_flood(&lab, &lab.member(1).netns(), PREFILL_SYNS_PER_S)?;
     stop.sleep(PREFILL_TIME)?;
     flood.set_rate(FLOOD_SYNS_PER_S);

@@ -14,12 +14,11 @@ use crate::bench::connections::{
     ConnectionEndpoints, ConnectionLoad, FLUSH_SETTLE_TIME, HTTP_PORT, METHOD, SESSION_CAPACITY,
     SessionSummary, TrackedConnections, TrafficOutcome, Trial, UNIT, evaluate, search_lossless_rate,
 };
-use crate::bench::http::HttpConnection;
 use crate::bench::report::{BenchMethod, BenchRun, BetterWhen};
 use crate::bench::testbed::{FORWARDER_CPU, GENERATOR_CPU};
 use crate::bench::{BenchResult, BenchScale, measure_alternating};
 use crate::lab::LabMember;
-use crate::sys::StopFlag;
+use crate::sys::{HttpConnection, StopFlag};
 
 pub const NAME: &str = "replicated_connections";
 /// The CPUs of node 1 and node 2.

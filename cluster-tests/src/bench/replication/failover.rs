@@ -137,7 +137,7 @@ impl FailoverTestbed {
         }
         member.start(stop)?;
         wait_for(&format!("{} is in sync", member.name()), stop, || {
-            Ok((member.json(&["status"])?["sync"]["in_sync"] == true).then_some(()))
+            Ok((member.status()?["sync"]["in_sync"] == true).then_some(()))
         })
     }
 }

@@ -7,7 +7,6 @@
 use super::super::forwarder_lab::format_mac;
 use super::super::frames::{BenchFlows, FrameSink, XdpPassProgram, interface_mac};
 use super::super::generator::{Direction, FrameGenerator};
-use super::super::http::HttpConnection;
 use super::super::netfilter::{conntrack_count, flush_conntrack};
 use super::super::redirect::attach_redirect;
 use super::super::testbed::{
@@ -19,7 +18,7 @@ use super::probe::SessionProbe;
 use crate::LabError;
 use crate::bench::testbed::LONG_TIMEOUTS_TOML;
 use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabSpec, set_kernel_forwarding};
-use crate::sys::{Netns, ProgramOutput, StopFlag, pin_to_cpu, run, run_in};
+use crate::sys::{HttpConnection, Netns, ProgramOutput, StopFlag, pin_to_cpu, run, run_in};
 use aya::Ebpf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -41,9 +41,7 @@ impl TunnelTestbed {
             ..LabSpec::new(name)
         };
         let mut lab = Lab::up(spec, stop, |_| ())?;
-        wait_until("the gateway serves clients", stop, || {
-            Ok(lab.json(&["gateway", "show"])?["serves"] == true)
-        })?;
+        wait_until("the gateway serves clients", stop, || Ok(lab.get("/v1/gateway")?["serves"] == true))?;
         let server_process = lab.daemon()?.process();
         Ok(TunnelTestbed { programs: Vec::new(), wireguard_go: Vec::new(), credentials, server_process, lab })
     }

@@ -41,7 +41,7 @@ impl TakeoverCounters {
         for cause in PORT_LOSS_CAUSES {
             counts.insert(format!("port {cause}"), sum("tidegate_port_kernel_events_total", "cause", cause));
         }
-        let drops: Value = lab.member(node).json(&["drops"])?;
+        let drops: Value = lab.member(node).get("/v1/drops")?;
         counts.extend(drops["reasons"].as_array().into_iter().flatten().filter_map(|entry| {
             Some((format!("engine drop {}", entry["reason"].as_str()?), entry["packets"].as_u64()?))
         }));

@@ -45,7 +45,7 @@ fn start_tidegate_gateway(client: &PeerKeys, stop: &StopFlag) -> Result<TunnelTe
         ..LabSpec::new(name)
     };
     let mut lab = Lab::up(spec, stop, |_| ())?;
-    wait_until("the gateway serves peers", stop, || Ok(lab.json(&["gateway", "show"])?["serves"] == true))?;
+    wait_until("the gateway serves peers", stop, || Ok(lab.get("/v1/gateway")?["serves"] == true))?;
     let (server_process, wireguard_go) =
         (lab.daemon()?.process(), vec![start_client(&lab, &credentials, client, WIREGUARD_ENDPOINT)?]);
     Ok(TunnelTestbed { programs: Vec::new(), wireguard_go, credentials, server_process, lab })

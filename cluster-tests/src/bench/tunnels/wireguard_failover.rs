@@ -88,8 +88,7 @@ fn measure_round(stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> Result<[f64
         stop,
         |_| (),
     )?;
-    let is_ready =
-        || Ok(lab.tidegate(&["status"])?.success && lab.json(&["gateway", "show"])?["serves"] == true);
+    let is_ready = || Ok(lab.tidegate(&["status"])?.success && lab.get("/v1/gateway")?["serves"] == true);
     wait_until("the pair serves peers", stop, is_ready)?;
     // Build the runtime inside the namespace, so that its thread stays there.
     let runtime = lab.client().run(|| Builder::new_multi_thread().worker_threads(1).enable_all().build())?;

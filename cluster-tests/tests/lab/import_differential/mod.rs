@@ -18,7 +18,7 @@ use imported::{ImportFlags, ImportedPolicy};
 use kernel::Router;
 use network::{Flow, generate_flows};
 
-/// The number of seeds in `make test`. Shorter runs are too small for the coverage check.
+/// The default number of seeds. Shorter runs are too small for the coverage check.
 const DEFAULT_SEED_COUNT: u64 = 12;
 
 struct Verdicts {

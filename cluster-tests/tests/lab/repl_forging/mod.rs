@@ -220,7 +220,7 @@ impl<'a> RejectBaseline<'a> {
 }
 
 fn read_reject_counters(member: LabMember<'_>) -> (BTreeMap<String, u64>, u64) {
-    let status = member.json(&["sync", "status"]).unwrap();
+    let status = member.get("/v1/sync").unwrap();
     let name = format!("node{FORGER_NODE}");
     let peers = status["peers"].as_array().unwrap();
     let peer = peers.iter().find(|peer| peer["node"] == name.as_str()).expect("the liar is a member");
@@ -252,7 +252,7 @@ fn sum_by_reason(counts: &[(&str, u64)]) -> BTreeMap<String, u64> {
 fn wait_forger_in_sync(lab: &TestLab, identity: NodeIncarnation) {
     wait_until("the others take it for one that is in sync", || {
         HONEST_NODES.into_iter().all(|node| {
-            let status = lab.member(node).json(&["sync", "status"]).unwrap();
+            let status = lab.member(node).get("/v1/sync").unwrap();
             let is_forger = |entry: &Value| {
                 entry["node_id"] == u64::from(identity.node) && entry["boot"] == identity.incarnation
             };
@@ -264,7 +264,7 @@ fn wait_forger_in_sync(lab: &TestLab, identity: NodeIncarnation) {
         })
     });
     wait_until("node1 has been up for a while", || {
-        lab.member(1).json(&["status"]).unwrap()["uptime_s"].as_f64().unwrap() > 15.0
+        lab.member(1).status().unwrap()["uptime_s"].as_f64().unwrap() > 15.0
     });
 }
 
@@ -279,7 +279,7 @@ fn check_forged_records_rejected(
     let (lab, identity) = (legitimate.lab, forger.identity());
     let baseline = RejectBaseline::capture(lab.member(node));
     let incarnation_of = |node: u32| {
-        let status = lab.member(node).json(&["sync", "status"]).unwrap();
+        let status = lab.member(node).get("/v1/sync").unwrap();
         u32::try_from(status["boot"].as_u64().unwrap()).unwrap()
     };
     let mut expected: Vec<(&str, u64)> = Vec::new();

@@ -242,8 +242,7 @@ impl ShardState {
     }
 }
 
-/// A session field that a test can corrupt (feature `corrupt`).
-#[cfg(feature = "corrupt")]
+/// A session field that a test can corrupt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CorruptibleField {
     /// The counter in the session ID.
@@ -260,7 +259,6 @@ pub enum CorruptibleField {
     Supersedes,
 }
 
-#[cfg(feature = "corrupt")]
 impl CorruptibleField {
     /// Parses a field name as returned by [`ReplicaComparisonFields::field_names_and_values`].
     pub fn from_name(name: &str) -> Option<CorruptibleField> {
@@ -280,7 +278,6 @@ impl CorruptibleField {
     }
 }
 
-#[cfg(feature = "corrupt")]
 impl ShardState {
     /// Corrupts one field of a session in this node's memory. Returns false if the session is not found.
     pub fn corrupt_session(&mut self, id: SessionId, field: CorruptibleField) -> bool {

@@ -142,11 +142,11 @@ impl NatState {
         is_exclusive: bool,
     ) -> Option<PortBlocks> {
         let NatState { allocatable_ports, was_in_sync, .. } = *self;
-        if is_injected(InjectedBug::ForeignPortsAllocated) {
-            return Some([5, 6, 7, 8].into_iter().collect());
-        }
         let is_ready =
             cluster_view.is_none() || was_in_sync || is_injected(InjectedBug::PortsAllocatedBeforeSync);
+        if is_injected(InjectedBug::ForeignPortsAllocated) {
+            return is_ready.then(|| [5, 6, 7, 8].into_iter().collect());
+        }
         let ports = if is_exclusive { PortBlocks::ALL } else { allocatable_ports };
         (is_ready && !ports.is_empty()).then_some(ports)
     }

@@ -22,7 +22,6 @@ impl Replication {
 
     /// Clears the ID of the superseded session, or sets it to `id` if there is none. Returns false if
     /// replication is disabled.
-    #[cfg(feature = "corrupt")]
     pub(in crate::engine) fn corrupt_superseded_id(&mut self, slot: SlotId, id: SessionId) -> bool {
         let Some(r) = &mut self.active else { return false };
         let meta = r.session_meta.get_mut(slot);

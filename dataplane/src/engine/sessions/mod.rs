@@ -174,7 +174,6 @@ impl Sessions {
         self.table.uplink_entry_mut(slot)
     }
 
-    #[cfg(feature = "corrupt")]
     pub(in crate::engine) fn hot_and_cold_mut(&mut self, slot: SlotId) -> (&mut HotLine, &mut ColdLines) {
         self.table.hot_and_cold_mut(slot)
     }

@@ -10,7 +10,6 @@ mod basic;
 mod claims;
 mod collisions;
 mod converge;
-#[cfg(feature = "corrupt")]
 mod corrupted;
 mod divergence;
 mod nat;

@@ -16,6 +16,7 @@
 //! | `gateway` | The VPN gateway's status and sessions |
 //! | `events` | The merged event journals of all members |
 //! | `status_page` | Fetching the data for the HTML status page, and caching the page |
+//! | `test_routes` | Damaging the session table, for tests only |
 
 mod blocks;
 mod cluster;
@@ -37,9 +38,11 @@ pub(crate) mod sessions;
 #[cfg(test)]
 mod snapshots;
 mod status_page;
+mod test_routes;
 
 pub(crate) use http::socket::ControlSocket;
 pub(crate) use routes::{control_router, metrics_router};
+pub(crate) use test_routes::test_router;
 
 #[cfg(test)]
 mod tests;

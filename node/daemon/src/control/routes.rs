@@ -66,10 +66,6 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route_json(request::EndDrill, drills::stop)
         .into_router()
         .route_layer(from_fn_with_state(node.clone(), reject_on_witness));
-    #[cfg(feature = "corrupt")]
-    let dataplane_routes = dataplane_routes
-        .route("/v1/test/corrupt", axum::routing::post(verify::corrupt_session_for_test))
-        .route("/v1/test/forget", axum::routing::post(verify::forget_sessions_for_test));
     let general_routes = RouterBuilder::<OperatorCaller>::new()
         .route_json(request::Version, async |_: Arc<Node>| Ok(Version::current()))
         .route_json(request::OpenApi, async |_: Arc<Node>| Ok(tidegate_api::openapi::document()))

@@ -18,6 +18,7 @@ use crate::replication;
 use crate::report::metrics::MetricsRenderer;
 use crate::services;
 use crate::telemetry::log_queue;
+use axum::Router;
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use std::net::SocketAddr;
@@ -64,16 +65,30 @@ const INCARNATION_CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before retrying to bind the metrics address.
 const METRICS_BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
 
+/// Builds the router of the control socket.
+type ControlRouterFn = fn(Arc<Node>, Arc<MetricsRenderer>) -> Router;
+
 /// Runs the node until SIGTERM or SIGINT. Returns an error if startup fails, an internal task exits, or the
 /// workers do not stop in time.
 pub fn run(config_path: &Path) -> Result<(), CommandFailure> {
+    run_and_flush_logs(config_path, control_router)
+}
+
+/// Like [`run`], but also serves routes that damage the session table. Only test programs may call this.
+pub fn run_with_test_routes(config_path: &Path) -> Result<(), CommandFailure> {
+    run_and_flush_logs(config_path, |node, metrics| {
+        control_router(node.clone(), metrics).merge(control::test_router(node))
+    })
+}
+
+fn run_and_flush_logs(config_path: &Path, build_router: ControlRouterFn) -> Result<(), CommandFailure> {
     tidegate_xdp::map_large_allocations_separately();
-    let result = run_node(config_path);
+    let result = run_node(config_path, build_router);
     log_queue::flush();
     result
 }
 
-fn run_node(config_path: &Path) -> Result<(), CommandFailure> {
+fn run_node(config_path: &Path, build_router: ControlRouterFn) -> Result<(), CommandFailure> {
     let mut config =
         tidegate_config::load(config_path).map_err(|e| CommandFailure::usage_error(e.to_string()))?;
     // Under systemd, a witness's directory is a symlink. Messages that ask the operator to move the directory
@@ -106,6 +121,7 @@ fn run_node(config_path: &Path) -> Result<(), CommandFailure> {
         config,
         guards,
         socket,
+        build_router,
         network.handle().clone(),
         gateway.handle().clone(),
     ));
@@ -250,6 +266,7 @@ async fn run_daemon(
     mut config: Config,
     fail_closed_guard_status: GuardStatus,
     mut socket: ControlSocket,
+    build_router: ControlRouterFn,
     network_runtime: Handle,
     gateway_runtime: Handle,
 ) -> Result<(), CommandFailure> {
@@ -296,7 +313,7 @@ async fn run_daemon(
         journal::run_membership_recorder(node.core.membership.clone(), node.core.journal.clone()).boxed(),
     );
     let (stop, stopping) = watch::channel(false);
-    let mut servers: JoinSet<()> = start_servers(&node, &mut socket, stopping)?;
+    let mut servers: JoinSet<()> = start_servers(&node, &mut socket, build_router, stopping)?;
     let (withdraw_tx, withdraw_rx) = watch::channel(false);
     let ready_config = node.core.config.ready_file.clone();
     let ready_file_task = ready_config.map(|ready_config| {
@@ -355,6 +372,7 @@ async fn run_daemon(
 fn start_servers(
     node: &Arc<Node>,
     socket: &mut ControlSocket,
+    build_router: ControlRouterFn,
     stopping: watch::Receiver<bool>,
 ) -> Result<JoinSet<()>, CommandFailure> {
     let mut servers: JoinSet<()> = JoinSet::new();
@@ -362,7 +380,7 @@ fn start_servers(
     if let Some(listener) = socket.take_listener() {
         let listener = tokio::net::UnixListener::from_std(listener)
             .map_err(|e| CommandFailure::error(format!("cannot use the control socket: {e}")))?;
-        let router = control_router(node.clone(), metrics.clone());
+        let router = build_router(node.clone(), metrics.clone());
         servers.spawn(
             serve(
                 ApiListener::Control(listener, find_read_only_group(&node.core.config)?),

@@ -96,7 +96,6 @@ impl ShardState {
 
     /// Removes up to `count` sessions to `port` without a trace, as a bug in replication might. Returns the
     /// number removed.
-    #[cfg(feature = "corrupt")]
     pub fn forget_sessions(&mut self, port: u16, count: usize) -> usize {
         let is_target = |slot: &SlotId| {
             self.sessions.hot(*slot).in_use() && self.sessions.original_tuple(*slot).dst_port == port

@@ -262,40 +262,6 @@ fn compare_bucket(
     ids.iter().filter_map(find_difference).collect()
 }
 
-/// Handles `POST /v1/test/corrupt?id=&field=`, which corrupts one field of one session in this node's memory.
-#[cfg(feature = "corrupt")]
-pub(in crate::control) async fn corrupt_session_for_test(
-    axum::extract::State(node): axum::extract::State<Arc<Node>>,
-    axum::extract::Query(query): axum::extract::Query<BTreeMap<String, String>>,
-) -> Result<axum::Json<bool>, ApiError> {
-    use tidegate_dataplane::engine::CorruptibleField;
-    use tidegate_dataplane::injected_bug::{InjectedBug, inject};
-    // The difference must last until the test has seen it.
-    let _ = inject(InjectedBug::RepairSkipped);
-    let id = query.get("id").and_then(|id| id.parse().ok()).ok_or_else(|| ApiError::usage("no id"))?;
-    let field = query.get("field").and_then(|f| CorruptibleField::from_name(f));
-    let field = field.ok_or_else(|| ApiError::usage("no such field"))?;
-    let (responses, _) =
-        node.core.workers.run_on_all(move |engine, _| engine.shard_state.corrupt_session(id, field)).await;
-    Ok(axum::Json(responses.into_iter().any(|(_, found)| found)))
-}
-
-/// Handles `POST /v1/test/forget?port=&count=`, which silently removes sessions from each worker's table.
-#[cfg(feature = "corrupt")]
-pub(in crate::control) async fn forget_sessions_for_test(
-    axum::extract::State(node): axum::extract::State<Arc<Node>>,
-    axum::extract::Query(query): axum::extract::Query<BTreeMap<String, u16>>,
-) -> Result<axum::Json<usize>, ApiError> {
-    let (&port, &count) =
-        query.get("port").zip(query.get("count")).ok_or_else(|| ApiError::usage("no port or count"))?;
-    let (responses, _) = node
-        .core
-        .workers
-        .run_on_all(move |engine, _| engine.shard_state.forget_sessions(port, count.into()))
-        .await;
-    Ok(axum::Json(responses.into_iter().map(|(_, removed)| removed).sum()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,4 +1,5 @@
-//! A minimal keep-alive HTTP client, so that benchmarks measure response time without connection setup.
+//! A minimal keep-alive HTTP client. Benchmarks use it to measure response time without connection setup, and
+//! labs use it to poll a daemon without starting the CLI.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,8 +9,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::Netns;
 use crate::LabError;
-use crate::sys::Netns;
 
 /// The read timeout. It only guards against hangs.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,7 +60,23 @@ impl HttpConnection {
         self.request("GET", path, "")
     }
 
+    /// Sends a GET request and returns the JSON value on each line of the response. Fails unless the status is 2xx.
+    pub fn get_lines(&mut self, path: &str) -> Result<Vec<Value>, LabError> {
+        let response: String = self.request_text("GET", path, "")?;
+        response.lines().filter(|line| !line.is_empty()).map(|line| self.parse(path, line)).collect()
+    }
+
     fn request(&mut self, method: &str, path: &str, body: &str) -> Result<Value, LabError> {
+        let response: String = self.request_text(method, path, body)?;
+        self.parse(path, &response)
+    }
+
+    fn parse(&self, path: &str, json: &str) -> Result<Value, LabError> {
+        serde_json::from_str(json)
+            .map_err(|error| LabError::CheckFailed(format!("{path} at {}: {error}: {json}", self.peer)))
+    }
+
+    fn request_text(&mut self, method: &str, path: &str, body: &str) -> Result<String, LabError> {
         let method_and_path = format!("{method} {path}");
         let (status, response) = self
             .send_and_receive(&method_and_path, body)
@@ -71,9 +88,7 @@ impl HttpConnection {
                 self.peer
             )));
         }
-        serde_json::from_str(&response).map_err(|error| {
-            LabError::CheckFailed(format!("{method_and_path} to {}: {error}: {response}", self.peer))
-        })
+        Ok(response)
     }
 
     fn send_and_receive(&mut self, method_and_path: &str, body: &str) -> std::io::Result<(u16, String)> {
