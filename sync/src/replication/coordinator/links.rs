@@ -22,7 +22,7 @@ impl ReplicationCoordinator {
             member.is_table_full,
         ) = (None, None, None, false);
         if member.resync_completed_by_incarnation != Some(peer.incarnation) {
-            (member.resync_completed_by_incarnation, member.resync_requested_at) = (None, None);
+            (member.resync_completed_by_incarnation, member.last_resync_request) = (None, None);
             member.local_shards_without_capacity.clear();
         }
         if self.member_state_by_peer.contains_key(&peer.node) {

@@ -79,8 +79,8 @@ struct MemberReplicationState {
     /// Number of the replication link that carried the resync recorded in `resync_completed_by_incarnation`.
     completed_resync_link_number: u64,
     partially_applied_resync: Option<PartiallyAppliedResync>,
-    /// When this node last requested a resync from the peer.
-    resync_requested_at: Option<Now>,
+    /// When this node last requested a resync from the peer, and how many milliseconds it then waits.
+    last_resync_request: Option<(Now, u64)>,
     /// When the last resync to the peer started. `resync_pending_since` is the time since which another one
     /// has been pending.
     resync_started_at: Option<Now>,
@@ -295,7 +295,7 @@ impl ReplicationCoordinator {
             if resync.shards_done_applying.len() == shards {
                 (member.resync_completed_by_incarnation, member.completed_resync_link_number) =
                     (Some(incarnation), link_number);
-                (member.partially_applied_resync, member.resync_requested_at) = (None, None);
+                (member.partially_applied_resync, member.last_resync_request) = (None, None);
             }
         }
         self.reevaluate_cluster_view(now);

@@ -6,6 +6,9 @@ use crate::replication::heartbeat::Heartbeat;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 
+/// The longest wait before a node that is out of sync repeats its request for a resync.
+const RESYNC_REQUEST_WAIT_MAX_MS: u64 = 120_000;
+
 /// Whether this node has the sessions of its peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SessionSyncState {
@@ -190,14 +193,15 @@ impl ReplicationCoordinator {
     }
 
     fn request_resyncs(&mut self, nodes: &[u16], reason: ResyncRequestReason, now: Now) {
-        // Retry slowly, because the resync of a large table takes a while.
-        let retry_interval_ms = self.missing_member_timeout_ms();
+        // A repeated request restarts the resync, so the wait doubles until that of a large table can finish.
+        let first_wait_ms = self.missing_member_timeout_ms();
         for node in nodes {
             let Some(member) = self.member_state_by_peer.get_mut(node) else { continue };
-            let due = member.resync_requested_at.is_none_or(|at| now.ms_since(at) >= retry_interval_ms)
+            let due = member.last_resync_request.is_none_or(|(at, wait_ms)| now.ms_since(at) >= wait_ms)
                 && member.partially_applied_resync.is_none();
             if due && member.incarnation_and_link_number.is_some() {
-                member.resync_requested_at = Some(now);
+                let wait_ms = member.last_resync_request.map_or(first_wait_ms, |(_, wait_ms)| 2 * wait_ms);
+                member.last_resync_request = Some((now, wait_ms.min(RESYNC_REQUEST_WAIT_MAX_MS)));
                 self.queue_command(CoordinatorCommand::RequestResync { node: *node, reason });
             }
         }

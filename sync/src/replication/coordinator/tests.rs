@@ -142,6 +142,22 @@ fn lost_sender_needs_another_resync() {
     }
 }
 
+// Fails if requests repeat at a fixed interval, so that a resync that takes longer never finishes.
+#[test]
+fn resync_requests_back_off() {
+    let mut coordinator = synced_coordinator();
+    coordinator.tick(Now(2_000));
+    coordinator.on_heartbeat(&heartbeat(PEER_B, true, &[]), Now(2_000));
+    let has_request = |second: &u64| {
+        let heartbeats = [heartbeat(PEER_B, true, &[LOCAL])];
+        run_with_heartbeats(&mut coordinator, second * 1_000, (second + 1) * 1_000, &heartbeats);
+        drain_commands(&mut coordinator)
+            .iter()
+            .any(|it| matches!(it, CoordinatorCommand::RequestResync { .. }))
+    };
+    assert_eq!((2..30).filter(has_request).collect::<Vec<_>>(), [2, 5, 11, 23]);
+}
+
 #[test]
 fn peer_death_changes_view_but_link_loss_does_not() {
     let mut coordinator = synced_coordinator();
