@@ -38,7 +38,7 @@ FEATURES := cluster_formation::three_members cluster_policy::policy_commands clu
   repl_takeover::multipath ha_pair::connections_survive nat::nat_connections_survive overload::busy_host \
   overload::syn_challenge fastpath::new_policy ftp::j12_transfer_survives wireguard::site_to_site \
   tunnel_gateway::download_survives jumbo::downloads_survive namespaces:: import_differential::ufw_style status_page::page
-FEATURES_SERIAL := simulation:: flood::j23_flood
+FEATURES_SERIAL := simulation::ageing_ simulation::first_seeds flood::j23_flood
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
 LAB_ITSELF_SERIAL := bench_connections:: bench_frames:: raw_endpoints::
@@ -57,7 +57,7 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
   test-browser upgrade-test compose compose-down compose-test sim drill drill-controls soak vm-test bench lint rustdoc \
-  lint-quick fuzz clean check-machine-demo check-machine-test
+  lint-quick fuzz clean test-crates test-kernel check-machine-demo check-machine-test
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-20s %s\n", $$1, $$2}'
@@ -142,20 +142,24 @@ SERIAL_LAB_TEST = TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test serial $(1) -- --tes
 REPORT_RERUNS = [ ! -s "$(FAILED_FIRST)" ] || cat "$(FAILED_FIRST)"
 
 # cluster-tests/run-test.sh counts the test programs in this file to report progress.
-test-unit test-features: export TEST_PROGRESS = $(if $(filter test,$(MAKECMDGOALS)),$(CURDIR)/target/test-progress)
-test: check-machine-test test-build test-unit test-features ## run the unit tests, the simulations, and real traffic for each feature
+test-crates test-features: export TEST_PROGRESS = $(if $(filter test,$(MAKECMDGOALS)),$(CURDIR)/target/test-progress)
+test: check-machine-test test-build test-crates test-features ## run the unit tests, the simulations, and real traffic for each feature
 	@$(REPORT_RERUNS)
 	@echo "all tests passed; \`make test-rest\` runs the longer tests"
 
 test-build: setup-build setup-python ## compile everything that `make test` runs
 	@mkdir -p target; rm -f $(FAILED_FIRST); began=$$(date +%s); set -o pipefail; \
 	$(LINTS) $(BUILD) && \
-	$(TEST) --no-run $(ROOTLESS_TESTS) $(KERNEL_TESTS) --test lab --test serial 2>&1 | tee target/test-build.log && \
+	$(TEST) --no-run $(ROOTLESS_TESTS) --test lab --test serial 2>&1 | tee target/test-build.log && \
 	echo "$$began $$(grep -c '^ *Executable ' target/test-build.log)" >target/test-progress
 	$(CHECK_SELECTION) test
 
-test-unit: setup-build setup-python ## run the tests of the pure crates and the daemon
+test-unit: test-crates test-kernel ## run the tests of the pure crates and the daemon
+
+test-crates: setup-build setup-python
 	$(TEST) $(ROOTLESS_TESTS) -- --test-threads=$(WAITING_TEST_THREADS)
+
+test-kernel: setup-build
 	$(TEST) $(KERNEL_TESTS) $(SKIP_JUMBO_UNIT)
 
 test-features: setup-build quick-build
@@ -163,7 +167,7 @@ test-features: setup-build quick-build
 	$(PARALLEL_LAB_TEST) $(FEATURES)
 	$(SERIAL_LAB_TEST) $(FEATURES_SERIAL)
 
-test-rest: check-machine-test test-lab-rest test-injected-bugs ## run the required tests that `make test` omits
+test-rest: check-machine-test test-kernel test-lab-rest test-injected-bugs ## run the required tests that `make test` omits
 	$(CHECK_SELECTION)
 	@$(REPORT_RERUNS)
 	@echo "all remaining tests passed"

@@ -20,7 +20,7 @@ pub fn needs_tools(_: TokenStream, function: TokenStream) -> TokenStream {
 /// Marks a test that needs root.
 #[proc_macro_attribute]
 pub fn root_test(_: TokenStream, function: TokenStream) -> TokenStream {
-    add_test_attributes("needs root: run `make test`", function.into_iter().collect())
+    add_test_attributes("needs root: run `make test test-rest`", function.into_iter().collect())
 }
 
 /// Marks a test that needs root and both binaries. If the test fails, it prints the longest machine stall.

@@ -34,6 +34,8 @@ const INJECTED_BUGS: [(&str, InjectedBug, &str); 15] = [
     ("sessions", InjectedBug::RepairSkipped, "nodes disagree on the existence"),
     ("groups", InjectedBug::TakeoverWithoutProbe, "nobody hears anybody"),
 ];
+/// Seeds that are tried first for bugs that few seeds detect. An outdated seed only makes the test slower.
+const LIKELY_SEEDS: [(InjectedBug, &str); 1] = [(InjectedBug::PortQuarantineSkipped, "120")];
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -86,8 +88,14 @@ fn test_all_bugs() -> ExitCode {
 /// Fails unless a seed reports `violation` with the bug, and passes without it. The search runs in a child
 /// process, because a process can never disable its bug.
 fn test_bug(simulation: &str, bug: InjectedBug, violation: &str) -> Result<(), Failed> {
-    let mut search = Command::new(std::env::current_exe()?);
-    let output = search.args([simulation, "1", SEED_COUNT, bug.name(), violation]).output()?;
+    let program = std::env::current_exe()?;
+    let search = |first, count| {
+        Command::new(&program).args([simulation, first, count, bug.name(), violation]).output()
+    };
+    let output = match LIKELY_SEEDS.iter().find(|(it, _)| *it == bug).map(|(_, seed)| search(*seed, "1")) {
+        Some(Ok(output)) if output.status.success() => output,
+        _ => search("1", SEED_COUNT)?,
+    };
     let report = String::from_utf8_lossy(&output.stdout);
     let seed = report.strip_prefix("seed ").and_then(|rest| rest.split(':').next()?.parse().ok());
     let Some(seed) = seed.filter(|_| output.status.success()) else {

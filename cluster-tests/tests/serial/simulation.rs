@@ -18,6 +18,14 @@ fn ageing_simulation_handles_every_flood_in_time() {
     assert_simulation_passes(&["--ageing"], "every flood was answered in time");
 }
 
+/// The short run for `make test`. Fails if one of these seeds violates an invariant.
+#[lab_test]
+fn first_seeds_pass_every_simulation() {
+    for simulation in [&[][..], &["--groups"], &["--sessions"]] {
+        assert_simulation_passes(&[&["--seeds", "20"], simulation].concat(), "nothing was found");
+    }
+}
+
 /// Fails if any seed violates an invariant, or if the generator no longer produces some kind of fault.
 #[lab_test]
 fn consensus_simulation_passes_200_seeds() {

@@ -55,7 +55,7 @@ impl KernelFastPath {
 
     fn with_shards(session_capacity: u32, shards: u16) -> KernelFastPath {
         let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/proc/self").unwrap());
-        assert_eq!(uid, 0, "this test loads an XDP program: run `make test`, which uses sudo");
+        assert_eq!(uid, 0, "this test loads an XDP program: run `make test-unit`, which uses sudo");
         let mut maps = FastPathMaps::create(session_capacity, shards, [5, 6]).unwrap();
         for port in PORTS {
             // Nothing is transmitted. The kernel only requires that the interface exists.

@@ -15,7 +15,7 @@ const LOCAL_ADDRESSES: &[&str] = &["10.0.0.1", "192.0.2.7", "fd00::1"];
 
 fn load_program() -> XdpProgram {
     let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/proc/self").unwrap());
-    assert_eq!(uid, 0, "this test loads an XDP program: run `make test`, which uses sudo");
+    assert_eq!(uid, 0, "this test loads an XDP program: run `make test-unit`, which uses sudo");
     XdpProgram::load(&parse_addresses(LOCAL_ADDRESSES)).unwrap()
 }
 

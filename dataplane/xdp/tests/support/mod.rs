@@ -127,7 +127,7 @@ impl VethLab {
         assert_eq!(
             uid.ok(),
             Some(0),
-            "this test makes network namespaces and XDP sockets: run `make test`, which uses sudo"
+            "this test makes network namespaces and XDP sockets: run `make test-unit`, which uses sudo"
         );
         let name_prefix =
             format!("tg-xdp-{}-{}", std::process::id(), NEXT_LAB_ID.fetch_add(1, Ordering::Relaxed));
