@@ -34,9 +34,12 @@ fn everyday_commands_work() {
     bundle_has_no_secrets(&site);
     watches_do_not_block_queries(node);
 
+    let unused_notes = || node.tidegate(&["policy", "show", "--unused", "1h"]).unwrap().stderr;
+    // The first query starts the counting period, and only a removal within that period is reported.
+    assert!(!unused_notes().contains("a member was removed"));
     node.run_checked(&["cluster", "remove", "node2", "--yes"]).unwrap();
-    let unused = node.tidegate(&["policy", "show", "--unused", "1h"]).unwrap();
-    assert!(unused.stderr.contains("a member was removed"), "{unused:?}");
+    let notes = unused_notes();
+    assert!(notes.contains("a member was removed"), "{notes}");
 }
 
 fn edits_are_applied_or_kept(node: LabMember<'_>) {
