@@ -11,6 +11,7 @@ use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_dataplane::time::Now;
+use tidegate_sync::replication::comparison_message::ComparisonMessage;
 use tidegate_sync::replication::frame::parse_frame;
 use tidegate_sync::replication::{
     BatchReader, BatchReaderConfig, PeerNameTable, ReceivedBatchItem, ReceiverFeedback,
@@ -76,6 +77,13 @@ fn fuzz_batch(items: &[u8]) {
             ReceivedBatchItem::IdleQueries { queries, .. } => {
                 queries.iter().map(|query| query.tuple).collect()
             }
+            ReceivedBatchItem::Comparison(ComparisonMessage::Sessions(_, sessions)) => {
+                sessions.iter().map(|session| session.tuple).collect()
+            }
+            ReceivedBatchItem::Pinhole(_) | ReceivedBatchItem::RetainedTimeout(_) => {
+                accepted += 1;
+                Vec::new()
+            }
             _ => Vec::new(),
         };
         accepted += tuples.len() as u64;
@@ -86,6 +94,6 @@ fn fuzz_batch(items: &[u8]) {
     }
     assert_eq!(
         accepted + decoded.rejected_total(),
-        records.sessions + records.deletions + records.idle_queries
+        records.sessions + records.deletions + records.idle_queries + records.others
     );
 }

@@ -144,8 +144,7 @@ pub enum BatchReadError {
     },
 }
 
-/// Record counts for one batch by type, including rejected records. ALG pinholes and retained timeouts are
-/// not counted.
+/// Record counts for one batch by type, including rejected records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RecordCounts {
     pub sessions: u64,
@@ -154,6 +153,8 @@ pub struct RecordCounts {
     pub idle_queries: u64,
     /// Name definitions.
     pub names: u64,
+    /// ALG pinholes, retained timeouts and the sessions of a background comparison.
+    pub others: u64,
 }
 
 /// A decoded and validated batch.
@@ -301,6 +302,7 @@ impl BatchReader {
                 return Ok(());
             }
             WireBatchItem::ComparedSessions(step, sessions) => {
+                decoded.record_counts.others += sessions.len() as u64;
                 let validate = |_: &RecordValidator, wire: &WireSummary| {
                     let tuple: Tuple = validator::validate_dual_stack_tuple(&wire.tuple)?;
                     Ok((
@@ -313,15 +315,18 @@ impl BatchReader {
                 });
             }
             WireBatchItem::Pinhole(pinhole) => {
+                decoded.record_counts.others += 1;
                 let zones =
                     pinhole.zone_dictionary_indices.map(|zone| (PolicyObjectKind::Zone, zone.get().into()));
                 decoded.has_new_names |= self.dictionary.refresh_stale_mappings(&zones, names);
                 self.charge_record_to_rate_limit()
                     .and_then(|()| self.validator.validate_pinhole(&pinhole, &self.dictionary))
             }
-            WireBatchItem::RetainedTimeout(retained) => self
-                .charge_record_to_rate_limit()
-                .and_then(|()| self.validator.validate_retained_timeout(&retained)),
+            WireBatchItem::RetainedTimeout(retained) => {
+                decoded.record_counts.others += 1;
+                self.charge_record_to_rate_limit()
+                    .and_then(|()| self.validator.validate_retained_timeout(&retained))
+            }
             WireBatchItem::IdleQueries { number, queries } => {
                 decoded.record_counts.idle_queries += queries.len() as u64;
                 let validate = |validator: &RecordValidator, wire: &WireIdleQuery| {

@@ -173,7 +173,10 @@ fn items_reach_their_shard_with_local_ids() {
     writer.add_resync_end(5, 55);
     let decoded = receiver.read(&finish_batch_body(&mut writer)).unwrap();
     assert_eq!((decoded.batch_number, decoded.rejected_total(), decoded.has_new_names), (1, 0, true));
-    assert_eq!(decoded.record_counts, RecordCounts { sessions: 2, deletions: 1, idle_queries: 0, names: 4 });
+    assert_eq!(
+        decoded.record_counts,
+        RecordCounts { sessions: 2, deletions: 1, idle_queries: 0, names: 4, others: 0 }
+    );
 
     let begin = ReceivedBatchItem::ResyncBegin { number: 5, view_digest: 55 };
     let end_marker = ReceivedBatchItem::ResyncEnd { number: 5, view_digest: 55 };
