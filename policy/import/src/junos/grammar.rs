@@ -263,12 +263,40 @@ fn find_or_create_child<'t>(
     exclusion_group: u8,
     mode: MissingNodeAction,
 ) -> Result<Option<StatementId>, ImportError> {
+    if let Some(words) = expand_abbreviated_unit(tree, parent, word) {
+        return words.iter().try_fold(Some(parent), |node, word| {
+            node.map_or(Ok(None), |node| find_or_create_child(tree, node, word, 0, mode))
+        });
+    }
     match mode {
         MissingNodeAction::Find => Ok(tree.find_child(parent, word)),
         MissingNodeAction::Create(line) => {
             tree.add_child(parent, word.clone(), line, exclusion_group).map(Some)
         }
     }
+}
+
+/// Expands `lo0.0` to `lo0 unit 0` where an interface is configured. References to a unit keep their dots.
+fn expand_abbreviated_unit<'t>(
+    tree: &ConfigTree<'_>,
+    parent: StatementId,
+    word: &str,
+) -> Option<[ConfigWord<'t>; 3]> {
+    if tree.word(parent) != "interfaces" || !is_configuration_root(tree, tree.parent(parent)?) {
+        return None;
+    }
+    let (name, unit) = word.split_once('.')?;
+    // A group's wildcard may span both parts, as in `<ge-*.0>`.
+    let is_one_pattern: bool = name.starts_with('<') && !name.ends_with('>');
+    let (close, open) = if is_one_pattern { (">", "<") } else { ("", "") };
+    Some([format!("{name}{close}").into(), "unit".into(), format!("{open}{unit}").into()])
+}
+
+/// Returns true for the top level, and for a group, a logical system or a tenant.
+fn is_configuration_root(tree: &ConfigTree<'_>, node: StatementId) -> bool {
+    tree.parent(node).is_none_or(|container| {
+        TOP_LEVEL.iter().any(|it| matches!(it.syntax, Configuration) && it.keyword == tree.word(container))
+    })
 }
 
 impl<'t> JunosToken<'t> {

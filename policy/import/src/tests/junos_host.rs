@@ -79,3 +79,25 @@ fn filters_and_host_policies_close_services() {
         }
     }
 }
+
+/// Fails if `NAME.UNIT` is read differently from `NAME unit UNIT`, or if a zone's reference loses its dot.
+#[test]
+fn abbreviated_units_keep_their_filters() {
+    for (lines, expected) in [
+        ("interfaces lo0.0 FILTER", "ssh ::/0"),
+        ("interfaces ge-0/0/0.7 FILTER", "ssh ::/0"),
+        ("interfaces fxp0.0 FILTER", "ssh"),
+        ("groups g interfaces lo0.0 FILTER\nset apply-groups g", "ssh ::/0"),
+        (
+            "groups g interfaces <lo*.0> FILTER\nset apply-groups g\nset interfaces lo0.0 family inet",
+            "ssh ::/0",
+        ),
+        ("version 1\nedit interfaces lo0.0\nset FILTER\ntop", "ssh ::/0"),
+        ("interfaces lo0 unit 0 FILTER\ndelete interfaces lo0.0", "ssh"),
+        ("interfaces lo0 unit 0 FILTER\ndeactivate interfaces lo0.0", "ssh"),
+    ] {
+        let lines = lines.replace("FILTER", "family inet filter input f");
+        let statements = [ENABLE_IPV6, ALLOW_SSH, "ZONE a interfaces ge-0/0/0.7", &lines];
+        assert_eq!(services_of_zone_a(&statements), [expected], "{lines}");
+    }
+}
