@@ -2,12 +2,12 @@
 //! endpoints get a reset that they will accept. Resets share a rate limit with the ICMP errors that the
 //! engine generates.
 
-use crate::addr::proto;
+use crate::addr::{Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
 use crate::engine::path::SessionRoute;
-use crate::engine::{Forwarder, Frame, ShardState, Verdict};
+use crate::engine::{Forwarder, Frame, SessionFilter, ShardState, Verdict};
 use crate::packet::build::TcpReset;
 use crate::packet::{Fragment, L4, tcp_flags};
 use crate::route::{Egress, PacketTuples, RouteResolution};
@@ -157,8 +157,8 @@ impl Forwarder {
 
     /// Ends a live session that the policy no longer permits. Does nothing if a peer owns the session.
     ///
-    /// If `action` is reject, resets both endpoints of a TCP connection that is not already closing. If that
-    /// needs neighbour resolution, the session remains for one more sweep pass but forwards nothing.
+    /// Resets both endpoints of a TCP connection if `action` is reject, or if the connection would otherwise
+    /// continue in reverse. While the resets wait for a neighbour or the outbox, the session forwards nothing.
     pub(in crate::engine) fn revoke_session(
         &mut self,
         state: &mut ShardState,
@@ -170,21 +170,52 @@ impl Forwarder {
         if !state.may_revoke(slot) {
             return;
         }
-        let hot = state.sessions.hot(slot);
-        let should_reset = action == Action::Reject
-            && hot.protocol == proto::TCP
-            && !State::from_u8(hot.connection_state).is_closing();
-        if should_reset {
+        if would_be_readmitted_in_reverse(state, slot) {
+            if !self.reset_both_endpoints(state, slot, trigger) {
+                return;
+            }
+        } else if action == Action::Reject && is_open_connection(state, slot) {
             let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return };
             resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
         }
         state.end_session_with_claim(slot, EndReason::Denied, state.denial_claim(slot));
     }
 
+    /// Like [`ShardState::clear_sessions`], but resets the connections that would otherwise continue in reverse.
+    /// Stops early if the outbox is full.
+    pub fn clear_sessions(
+        &mut self,
+        state: &mut ShardState,
+        cursor: u32,
+        scan_max: u32,
+        filter: &SessionFilter,
+        now: Now,
+    ) -> (Option<u32>, u32) {
+        state.clear_sessions_after(cursor, scan_max, filter, now, &mut |state, slot| {
+            !would_be_readmitted_in_reverse(state, slot)
+                || self.reset_both_endpoints(state, slot, RevocationTrigger::Sweep)
+        })
+    }
+
+    /// Resets a live connection regardless of the rate limit. Returns false if the caller must retry later.
+    pub(super) fn reset_both_endpoints(
+        &mut self,
+        state: &mut ShardState,
+        slot: SlotId,
+        trigger: RevocationTrigger,
+    ) -> bool {
+        if self.outbox.free_packet_slots() < Direction::BOTH.len() {
+            return false;
+        }
+        let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return false };
+        resets.iter().for_each(|(reset, egress)| self.queue_reset(state, reset, egress));
+        true
+    }
+
     /// Returns the resets for those endpoints of a live connection that have a route. Returns `None` if a next
     /// hop is being resolved and the caller should retry later. Once the sweep has deferred the resets, the
     /// next call skips any endpoint that is still unresolved.
-    pub(super) fn resets_for_both_endpoints(
+    fn resets_for_both_endpoints(
         &mut self,
         state: &mut ShardState,
         slot: SlotId,
@@ -226,9 +257,33 @@ impl Forwarder {
     }
 
     /// Queues a reset for transmission without checking the rate limit.
-    pub(super) fn queue_reset(&mut self, state: &mut ShardState, reset: &TcpReset, egress: &Egress) {
+    fn queue_reset(&mut self, state: &mut ShardState, reset: &TcpReset, egress: &Egress) {
         if self.outbox.push(egress.port, |out| reset.write(out, egress.src_mac, egress.dst_mac)) {
             state.counters.resets_sent += 1;
         }
     }
+}
+
+fn is_open_connection(state: &ShardState, slot: SlotId) -> bool {
+    let hot = state.sessions.hot(slot);
+    hot.protocol == proto::TCP && !State::from_u8(hot.connection_state).is_closing()
+}
+
+/// Returns true if, without this session, the server's next segment would start another under a rule with
+/// `tcp_checks = false`. The client's segments would then pass as replies.
+fn would_be_readmitted_in_reverse(state: &ShardState, slot: SlotId) -> bool {
+    let Some(policy) =
+        state.policy().filter(|it| it.tcp().has_unchecked_rules && is_open_connection(state, slot))
+    else {
+        return false;
+    };
+    let [client_zone, server_zone] = state.sessions.hot(slot).ingress_zones;
+    let real: Tuple = state.nat.tuple_with_real_addresses(&state.sessions, slot).reversed();
+    let received: Tuple = state.nat.sent_tuple(&state.sessions, slot, Direction::Original).reversed();
+    // Static NAT and prefix translation need no session, but source NAT does.
+    let reaches_client: bool =
+        !real.dst.is_v4() || state.nat.tuple_after_dnat(&state.routes, server_zone, received) == real;
+    let decision: PolicyDecision =
+        policy.evaluate_with_dnat_flag(server_zone, client_zone, &real, received != real);
+    reaches_client && decision.action == Action::Permit && decision.skips_tcp_checks
 }

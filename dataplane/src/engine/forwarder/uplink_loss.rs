@@ -138,10 +138,8 @@ impl Forwarder {
         let connection_state: State = State::from_u8(state.sessions.hot(slot).connection_state);
         let needs_reset: bool =
             matches!(connection_state, State::SynReceived | State::Established | State::HalfClosed);
-        if needs_reset {
-            let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return false };
-            // These resets bypass the rate limit: a host that misses its reset would hang.
-            resets.iter().for_each(|(reset, egress)| self.queue_reset(state, reset, egress));
+        if needs_reset && !self.reset_both_endpoints(state, slot, trigger) {
+            return false;
         }
         state.end_session_with_claim(slot, EndReason::Denied, state.uplink_loss_claim(slot));
         true

@@ -274,11 +274,26 @@ impl ShardState {
         filter: &SessionFilter,
         now: Now,
     ) -> (Option<u32>, u32) {
+        self.clear_sessions_after(cursor, scan_max, filter, now, &mut |_, _| true)
+    }
+
+    /// Calls `prepare` before it clears each session. If that returns false, the next cursor is the session's slot.
+    pub(in crate::engine) fn clear_sessions_after(
+        &mut self,
+        cursor: u32,
+        scan_max: u32,
+        filter: &SessionFilter,
+        now: Now,
+        prepare: &mut dyn FnMut(&mut ShardState, SlotId) -> bool,
+    ) -> (Option<u32>, u32) {
         self.clock = now;
         let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
         let mut cleared = 0;
         for slot in (cursor..end).map(SlotId) {
             if self.is_live_and_matches_filter(slot, filter, now) && self.may_revoke(slot) {
+                if !prepare(self, slot) {
+                    return (Some(slot.0), cleared);
+                }
                 if filter.child_session_filter != ChildSessionFilter::Excluded {
                     self.alg.mark_parent_cleared(&self.sessions, slot);
                 }

@@ -149,7 +149,10 @@ crate::table_keys! {
         /// connection's next packet.
         "tcp_rst": Boolean, Literal("false");
         /// If `false`, any TCP segment may start a session of this rule, and sequence numbers are not
-        /// checked. Use it where one direction bypasses the firewall.
+        /// checked. Use it where one direction bypasses the firewall. A denied or cleared connection that this
+        /// rule would readmit in reverse is reset. It can still continue if both hosts miss or ignore the resets, or
+        /// if its session was lost in another way, such as a timeout. Keep the rule narrow, and use
+        /// `tidegate block` to cut off a host.
         "tcp_checks": Boolean, Literal("true"), format 8;
         /// If `true`, the rule's sessions are replicated to the other nodes. If `false`, they are not.
         "sync": Boolean, Implied("follows `replication.protocols`");

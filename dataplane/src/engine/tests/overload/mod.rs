@@ -9,6 +9,7 @@ mod named_limits;
 mod nat_port_share;
 mod network;
 mod prediction;
+mod readmission;
 mod reverse_path;
 mod syn_challenge;
 mod syn_floods;

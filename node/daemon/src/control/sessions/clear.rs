@@ -56,8 +56,13 @@ async fn clear_matching(node: &Node, request: &ClearRequest, filter: SessionFilt
     for worker in 0..node.core.workers.worker_count() {
         let filter = filter.clone();
         let slice = move |engine: &mut Engine, now, cursor| {
-            let (next, cleared) =
-                engine.shard_state.clear_sessions(cursor, SLOTS_PER_CLEAR_COMMAND, &filter, now);
+            let (next, cleared) = engine.forwarder.clear_sessions(
+                &mut engine.shard_state,
+                cursor,
+                SLOTS_PER_CLEAR_COMMAND,
+                &filter,
+                now,
+            );
             (cleared, next)
         };
         let scan_result = node
