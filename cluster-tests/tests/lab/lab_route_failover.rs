@@ -54,6 +54,14 @@ fn group_follows_the_route() {
     ip(1, &add_default);
     ip(2, "route del 192.0.2.0/24");
     wait_active(&lab, 1, "after node2 has lost a static route");
+
+    ip(2, &format!("route add 192.0.2.0/24 via {}", lab.plan().server.ipv4));
+    ip(1, "route add default dev lo table 100");
+    ip(1, "rule add pref 100 lookup main suppress_prefixlength 0");
+    ip(1, "rule add pref 101 fwmark 2 lookup 100");
+    wait_active(&lab, 2, "after a rule has hidden the default route of node1");
+    let status = lab.member(1).status().unwrap().to_string();
+    assert!(status.contains("because of routing rule `101: from all fwmark 0x2 lookup 100`"), "{status}");
 }
 
 /// Fails if the loss of one provider goes unnoticed because the other is in the same zone, or if the group

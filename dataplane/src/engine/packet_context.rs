@@ -31,13 +31,13 @@ pub(super) struct PacketContext {
 
 impl PacketContext {
     /// Returns the key for the route lookup. An ICMP error follows the route of the session that it refers
-    /// to, so it is routed with the source address of that session's packets.
+    /// to, so it is routed with the source address, protocol and ports of that session's packets.
     pub(super) fn route_key(&self) -> RouteKey {
-        let (src, dst) = match &self.packet.l4_info {
-            L4::IcmpError(error) => (error.quoted_tuple.dst, self.packet.tuple.dst),
-            _ => (self.tuple.src, self.tuple.dst),
+        let tuple: Tuple = match &self.packet.l4_info {
+            L4::IcmpError(error) => Tuple { dst: self.packet.tuple.dst, ..error.quoted_tuple.reversed() },
+            _ => self.tuple,
         };
-        RouteKey { src, dst, ingress_port: Some(self.ingress_port) }
+        RouteKey::new(&tuple, Some(self.ingress_port))
     }
 
     /// Returns the route that the packet takes if it is the first of its flow.

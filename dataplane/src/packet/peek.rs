@@ -1,4 +1,4 @@
-//! Extracts the tuple from a possibly malformed packet. For diagnostics only, never for forwarding decisions.
+//! Extracts the tuple from a possibly malformed packet. For diagnostics and the node's own packets only.
 
 use super::icmp_type::{IcmpClass, classify_icmp_type, query_pseudo_ports};
 use crate::addr::{Addr, Tuple, proto};

@@ -7,6 +7,9 @@ use super::PortId;
 use crate::addr::{ICMP_QUERY_TYPES, Tuple, icmp_query_port, proto};
 use ipnet::IpNet;
 
+/// The kernel's chains for policies with wide or narrow sources and destinations, and for pairs of hosts.
+const CHAIN_COUNT: usize = 5;
+
 /// The directions of the policies that apply to transit traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IpsecDirection {
@@ -29,6 +32,8 @@ pub struct IpsecPolicy {
     pub direction: IpsecDirection,
     /// The matching policy with the lowest number decides.
     pub priority: u32,
+    /// Among equal priorities in different chains, the lowest number decides.
+    pub rank_across_chains: u32,
     pub source: IpNet,
     pub destination: IpNet,
     pub protocol: Option<u8>,
@@ -58,18 +63,21 @@ impl PacketTuples {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct IpsecPolicies {
     policies: Vec<IpsecPolicy>,
+    blocked_by_default: Vec<IpsecDirection>,
     protecting_count: usize,
 }
 
 impl IpsecPolicies {
-    /// Sorts the policies by priority. Among equal priorities, the first one takes precedence.
-    pub fn new(mut policies: Vec<IpsecPolicy>) -> IpsecPolicies {
+    /// Among equal priorities in one chain, the first policy takes precedence. In the directions
+    /// `blocked_by_default`, a packet needs a bypass policy.
+    pub fn new(mut policies: Vec<IpsecPolicy>, blocked_by_default: Vec<IpsecDirection>) -> IpsecPolicies {
         policies.sort_by_key(|policy| policy.priority);
-        let protecting_count = policies.iter().filter(|policy| policy.forbids_cleartext).count();
-        IpsecPolicies { policies, protecting_count }
+        let protecting_count =
+            policies.iter().filter(|policy| policy.forbids_cleartext).count() + blocked_by_default.len();
+        IpsecPolicies { policies, blocked_by_default, protecting_count }
     }
 
-    /// Returns the number of policies that forbid cleartext.
+    /// Returns the number of policies and defaults that forbid cleartext.
     #[inline]
     pub fn protecting_count(&self) -> usize {
         self.protecting_count
@@ -78,21 +86,55 @@ impl IpsecPolicies {
     /// Returns true if the packet must not be forwarded in the clear. The real addresses count as well as those
     /// on the wire, so that NAT does not take a protected network's traffic out of its policy.
     pub fn forbids_cleartext(&self, tuples: &PacketTuples, egress_port: PortId) -> bool {
+        let PacketTuples { received, real, sent } = tuples;
         let forbids = |direction: IpsecDirection, tuple: &Tuple| {
-            self.policies
-                .iter()
-                .find(|policy| policy.direction == direction && policy.matches(tuple, egress_port))
-                .is_some_and(|policy| policy.forbids_cleartext)
+            self.deciding_policy(direction, tuple, egress_port).map(|policy| policy.forbids_cleartext)
         };
-        [(IpsecDirection::Forward, tuples.received), (IpsecDirection::Out, tuples.sent)].into_iter().any(
+        [(IpsecDirection::Forward, received), (IpsecDirection::Out, sent)].into_iter().any(
             |(direction, on_wire)| {
-                forbids(direction, &tuples.real) || on_wire != tuples.real && forbids(direction, &on_wire)
+                let is_blocked: bool = self.blocked_by_default.contains(&direction);
+                // Linux needs no `fwd` bypass for the addresses after destination NAT.
+                forbids(direction, on_wire).unwrap_or(is_blocked)
+                    || on_wire != real
+                        && forbids(direction, real).unwrap_or(is_blocked && direction == IpsecDirection::Out)
             },
         )
+    }
+
+    /// Like the kernel, finds the first match in each chain, and then compares those.
+    fn deciding_policy(
+        &self,
+        direction: IpsecDirection,
+        tuple: &Tuple,
+        egress_port: PortId,
+    ) -> Option<&IpsecPolicy> {
+        let matches =
+            |policy: &IpsecPolicy| policy.direction == direction && policy.matches(tuple, egress_port);
+        let rest: &[IpsecPolicy] = &self.policies[self.policies.iter().position(matches)?..];
+        let mut first_by_chain: [Option<&IpsecPolicy>; CHAIN_COUNT] = [None; CHAIN_COUNT];
+        for policy in rest.iter().take_while(|it| it.priority == rest[0].priority).filter(|it| matches(it)) {
+            first_by_chain[policy.chain()].get_or_insert(policy);
+        }
+        first_by_chain.into_iter().flatten().min_by_key(|policy| policy.rank_across_chains)
     }
 }
 
 impl IpsecPolicy {
+    pub fn is_between_two_hosts(&self) -> bool {
+        [self.source, self.destination].iter().all(|net| net.prefix_len() == net.max_prefix_len())
+    }
+
+    /// Overlapping policies with the same number share a chain in the kernel (`xfrm_policy_inexact_alloc_chain`).
+    fn chain(&self) -> usize {
+        let is_wide = |net: IpNet| {
+            net.addr().is_unspecified() || net.prefix_len() < if net.addr().is_ipv4() { 16 } else { 48 }
+        };
+        match self.is_between_two_hosts() {
+            true => CHAIN_COUNT - 1,
+            false => 2 * usize::from(is_wide(self.source)) + usize::from(is_wide(self.destination)),
+        }
+    }
+
     fn matches(&self, tuple: &Tuple, egress_port: PortId) -> bool {
         self.destination.contains(&tuple.dst.to_ip())
             && self.source.contains(&tuple.src.to_ip())

@@ -3,8 +3,10 @@
 //! The node builds the snapshot from netlink. It is immutable and shared by all engines, and an update
 //! replaces it. Successive snapshots share the routes and neighbours that have not changed.
 
+mod blocking_rules;
 mod ecmp;
 mod ipsec;
+mod key;
 mod multicast;
 mod neighbours;
 mod next_hops;
@@ -18,13 +20,15 @@ mod tests;
 mod tunnels;
 mod usage;
 
+pub use blocking_rules::BlockingRule;
 pub use ecmp::{PortHashing, select_by_weight};
 pub use ipsec::{IpsecDirection, IpsecPolicies, IpsecPolicy, MaskedPort, PacketTuples};
+pub use key::{PortSelector, RouteKey, TransportSelector};
 pub use multicast::{MulticastRoute, MulticastRoutes, PortSet};
 pub use neighbours::{EgressId, NeighbourTable};
 pub use next_hops::OfferedHops;
 pub use prefix_index::PrefixIndex;
-pub use rules::{RouteKey, RoutingAction, RoutingRule};
+pub use rules::{RoutingAction, RoutingRule};
 pub use snapshot::{Egress, PortInfo, RouteResolution, RouteSnapshot, SnapshotBuilder, SnapshotChanges};
 pub use table::{BackupHop, NextHop, Route, RouteDetails, RouteEntry, RouteScope, RouteTable};
 pub use tunnels::TunnelInfo;

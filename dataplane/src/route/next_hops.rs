@@ -121,10 +121,10 @@ impl RouteSnapshot {
     }
 
     /// Returns true if replies to a flow can lead into `zone`. Any next hop of the route back counts, whatever its
-    /// metric, and whether or not its interface is up. If the client addressed `server` as another address,
+    /// metric, and whether or not its interface is up. If the client addressed the server as another address,
     /// `addressed`, the route through that provider counts too.
-    pub fn is_reverse_path_in_zone(&self, client: Addr, server: Addr, addressed: Addr, zone: ZoneId) -> bool {
-        let key = RouteKey { src: server, dst: client, ingress_port: None };
+    pub fn is_reverse_path_in_zone(&self, flow: &Tuple, addressed: Addr, zone: ZoneId) -> bool {
+        let (client, server, key) = (flow.src, flow.dst, RouteKey::new(&flow.reversed(), None));
         let is_in_zone = |port: PortId| self.host_zone_by_port_id(port, client) == Some(zone);
         !self.is_local_address(client)
             && (self

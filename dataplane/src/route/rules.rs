@@ -1,18 +1,10 @@
 //! Policy routing rules (`ip rule`), which select the routing tables to search for a packet, and their order.
 
 use super::table::{Route, RouteMatch, RouteTable};
-use super::{PortId, TableId};
+use super::{PortId, RouteKey, TableId, TransportSelector};
 use crate::addr::Addr;
 use ipnet::IpNet;
-
-/// The packet fields that a route lookup depends on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RouteKey {
-    pub src: Addr,
-    pub dst: Addr,
-    /// The ingress interface, if known.
-    pub ingress_port: Option<PortId>,
-}
+use std::sync::Arc;
 
 /// A policy routing rule. It applies to the address family of its prefixes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -23,12 +15,17 @@ pub struct RoutingRule {
     pub to: IpNet,
     /// The ingress interface to match. `None` matches any interface.
     pub ingress_port: Option<PortId>,
+    pub transport: Option<TransportSelector>,
     /// Inverts the match.
     pub inverted: bool,
-    /// Set if the rule also has a selector that the dataplane cannot evaluate, such as a firewall mark. Rules
+    /// Set if the rule also selects by something that a [`RouteKey`] lacks, such as a mark or a TOS. Rules
     /// with the same number have the same selector, so it matches a given packet in all of them or in none.
     pub unsupported_selector_id: Option<u8>,
+    /// Whether that selector, after inversion, matches a packet without a mark. `None` if this is unknown.
+    pub matches_unmarked: Option<bool>,
     pub action: RoutingAction,
+    /// The rule as `ip rule` prints it.
+    pub text: Arc<str>,
 }
 
 /// The action of a routing rule.
@@ -49,7 +46,7 @@ pub enum RoutingAction {
 /// The result of matching a packet against a rule. `Unknown` means that it depends on a selector that the
 /// dataplane cannot evaluate.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RuleMatch {
+pub(super) enum RuleMatch {
     No,
     Yes,
     Unknown,
@@ -65,16 +62,20 @@ impl RoutingRule {
             ingress_port: None,
             inverted: false,
             unsupported_selector_id: None,
+            matches_unmarked: None,
+            transport: None,
+            text: Arc::default(),
             action,
         }
     }
 
     #[inline]
-    fn match_packet(&self, src: Addr, dst: Addr, input: Option<PortId>) -> RuleMatch {
+    pub(super) fn match_packet(&self, key: &RouteKey) -> RuleMatch {
         let contains = |net: &IpNet, host: Addr| net.prefix_len() == 0 || net.contains(&host.to_ip());
-        let known_selectors_match = contains(&self.from, src)
-            && contains(&self.to, dst)
-            && (self.ingress_port.is_none() || self.ingress_port == input);
+        let known_selectors_match = contains(&self.from, key.src)
+            && contains(&self.to, key.dst)
+            && (self.ingress_port.is_none() || self.ingress_port == key.ingress_port)
+            && self.transport.as_ref().is_none_or(|transport| transport.matches(key));
         match (known_selectors_match, self.unsupported_selector_id) {
             (true, Some(_)) => RuleMatch::Unknown,
             (known_selectors_match, _) if known_selectors_match != self.inverted => RuleMatch::Yes,
@@ -82,10 +83,19 @@ impl RoutingRule {
         }
     }
 
+    /// Returns whether the rule applies to a packet without a mark, if that is known.
+    fn applies_if_unmarked(&self, rule_match: RuleMatch) -> Option<bool> {
+        if rule_match == RuleMatch::Unknown {
+            self.matches_unmarked
+        } else {
+            Some(rule_match == RuleMatch::Yes)
+        }
+    }
+
     /// Applies the rule's action. Returns `None` if the search continues with the next rule, and `Some(None)`
     /// if it ends without a route.
     #[inline(always)]
-    fn apply_action<'a>(
+    pub(super) fn apply_action<'a>(
         &'a self,
         tables: &'a [RouteTable],
         src: Addr,
@@ -114,34 +124,58 @@ pub(super) fn find_route<'a>(
     key: &RouteKey,
 ) -> Option<RouteMatch<'a>> {
     for (index, rule) in rules.iter().enumerate() {
-        match rule.match_packet(key.src, key.dst, key.ingress_port) {
+        match rule.match_packet(key) {
             RuleMatch::No => {}
-            RuleMatch::Yes => {
+            RuleMatch::Yes if rule.transport.is_none() => {
                 if let Some(outcome) = rule.apply_action(tables, key.src, key.dst) {
                     return outcome;
                 }
             }
-            RuleMatch::Unknown => return find_route_for_all_outcomes(&rules[index..], tables, key),
+            _ => return decide(&rules[index..], tables, key)?.outcome,
         }
     }
     None
 }
 
-/// Like `find_route`, for rules with selectors that the dataplane cannot evaluate. Returns `Route::Unsupported`
-/// unless all possible outcomes agree.
+/// A rule that ends a lookup, and its route.
+#[derive(Clone, Copy)]
+pub(super) struct Decision<'a> {
+    pub(super) rule: &'a RoutingRule,
+    pub(super) outcome: Option<RouteMatch<'a>>,
+}
+
+impl<'a> Decision<'a> {
+    pub(super) fn route(self) -> Option<&'a Route> {
+        self.outcome.map(|matched| matched.route)
+    }
+
+    /// Returns true if Linux would send the packet where the dataplane cannot, which may be into a tunnel.
+    pub(super) fn leaves_the_ports(self) -> bool {
+        match self.route() {
+            Some(Route::Via(hops)) => hops.iter().any(|hop| hop.port.is_none()),
+            route => route == Some(&Route::Unsupported),
+        }
+    }
+
+    fn refused(self) -> Decision<'a> {
+        static UNSUPPORTED_ROUTE: Route = Route::Unsupported;
+        Decision { outcome: Some(RouteMatch::outside_tables(&UNSUPPORTED_ROUTE)), ..self }
+    }
+}
+
+/// Like `find_route`, for rules with any selectors. The packet takes the route of unmarked packets. It is refused
+/// if that route depends on an unknown selector, or if a mark, a protocol or a port could lead it into a tunnel.
 #[cold]
-fn find_route_for_all_outcomes<'a>(
+pub(super) fn decide<'a>(
     rules: &'a [RoutingRule],
     tables: &'a [RouteTable],
     key: &RouteKey,
-) -> Option<RouteMatch<'a>> {
-    static UNSUPPORTED_ROUTE: Route = Route::Unsupported;
-    let unsupported = || Some(RouteMatch::outside_tables(&UNSUPPORTED_ROUTE));
-    let route_of = |outcome: Option<RouteMatch<'a>>| outcome.map(|matched| matched.route);
-    let (src, dst) = (key.src, key.dst);
-    let (mut found, mut possible_outcome, mut decided_selectors) = (None, None, 0u64);
+) -> Option<Decision<'a>> {
+    let (mut found, mut rival, mut decided_selectors): (Option<Decision<'a>>, Option<Decision<'a>>, u64) =
+        (None, None, 0);
+    let mut depends_on_mark: bool = false;
     for rule in rules {
-        let rule_match = rule.match_packet(src, dst, key.ingress_port);
+        let rule_match = rule.match_packet(key);
         // Only 64 distinct unknown selectors are tracked. Rules with further ones are treated as independent,
         // which can only reject more packets.
         let selector_bit = rule.unsupported_selector_id.and_then(|n| 1u64.checked_shl(n.into())).unwrap_or(0);
@@ -150,21 +184,29 @@ fn find_route_for_all_outcomes<'a>(
         {
             continue;
         }
-        let Some(outcome) = rule.apply_action(tables, src, dst) else { continue };
+        let Some(outcome) = rule.apply_action(tables, key.src, key.dst) else { continue };
+        let decision = Decision { rule, outcome };
+        // Only marked packets get past the rule that was found.
+        match if found.is_some() { Some(false) } else { rule.applies_if_unmarked(rule_match) } {
+            Some(true) => found = Some(decision),
+            Some(false) if !decision.leaves_the_ports() => depends_on_mark = true,
+            _ if rival.get_or_insert(decision).route() != decision.route() => {
+                return rival.map(Decision::refused);
+            }
+            _ => {}
+        }
         if rule_match == RuleMatch::Yes {
-            found = outcome;
             break;
         }
-        if possible_outcome.is_some_and(|other| route_of(other) != route_of(outcome)) {
-            return unsupported();
-        }
-        (possible_outcome, decided_selectors) = (Some(outcome), decided_selectors | selector_bit);
+        decided_selectors |= selector_bit;
     }
-    if possible_outcome.is_some_and(|other| route_of(other) != route_of(found)) {
-        unsupported()
-    } else {
-        found
-    }
+    // Without a refusal, the replies of a port forward would bypass the tunnel through their arrival interface.
+    let selects_tunnel = |it: &Decision<'_>| {
+        it.leaves_the_ports()
+            && (depends_on_mark || it.rule.transport.is_some() || it.rule.unsupported_selector_id.is_some())
+    };
+    let rival = rival.filter(|it| it.route() != found.and_then(Decision::route));
+    found.filter(selects_tunnel).or(rival).map(Decision::refused).or(found)
 }
 
 /// Returns the tables of all rules that certainly match a packet, in order, up to the first such rule that
@@ -176,7 +218,7 @@ pub(super) fn selected_tables<'a>(
 ) -> impl Iterator<Item = &'a RouteTable> {
     rules
         .iter()
-        .filter(move |rule| rule.match_packet(key.src, key.dst, key.ingress_port) == RuleMatch::Yes)
+        .filter(move |rule| rule.applies_if_unmarked(rule.match_packet(&key)) == Some(true))
         .map_while(|rule| match rule.action {
             RoutingAction::Lookup { table, .. } => Some(table),
             RoutingAction::Reject(_) | RoutingAction::NoRoute => None,

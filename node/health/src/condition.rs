@@ -42,6 +42,8 @@ pub enum Condition {
     RoutesNotTracked {
         error: String,
     },
+    /// A [routing rule](limits.md#routing-rules) makes the default route unusable for transit traffic.
+    RoutingRuleDrops(String),
     /// An uplink is down, and another one works.
     UplinkDown(String),
     /// All uplinks of an address family are down.
@@ -342,6 +344,9 @@ impl Condition {
             }
             Self::ServicesNotSaved(text) => {
                 reported("services_not_saved", Warning, Nothing, text, "check the disk")
+            }
+            Self::RoutingRuleDrops(text) => {
+                reported("routing_rule_drops", Warning, Nothing, text, "remove or narrow the rule")
             }
             Self::IpsecDrops(text) => reported("ipsec_drops", Warning, Nothing, text, "run `ip xfrm policy`"),
             Self::NoPolicy(text) => {

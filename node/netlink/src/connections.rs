@@ -4,11 +4,12 @@ use super::kernel::KernelTables;
 use super::xfrm::XfrmConnection;
 use super::{multicast, parse, sysctl};
 use crate::error::MirrorError;
-use futures::TryStreamExt;
-use rtnetlink::packet_core::NetlinkMessage;
+use futures::{StreamExt, TryStreamExt};
+use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::sys::{AsyncSocket, SocketAddr, TokioSocket, protocols::NETLINK_ROUTE};
 use rtnetlink::{Handle, MulticastGroup};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -18,6 +19,7 @@ const DEBOUNCE_MAX_DELAY: Duration = Duration::from_millis(10);
 const DEBOUNCE_QUIET_PERIOD: Duration = Duration::from_millis(2);
 /// Receive buffer of the event socket. An overflow triggers a full reread.
 const EVENT_BUFFER_BYTES: usize = 4 << 20;
+const NEIGHBOUR_DUMPS_MAX: usize = 4;
 
 /// The mirror's pending work: rereading the kernel's tables, or only publishing an update.
 #[derive(Default)]
@@ -58,12 +60,35 @@ pub(super) async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
-pub(super) type NetlinkEvents =
-    futures::channel::mpsc::UnboundedReceiver<(NetlinkMessage<RouteNetlinkMessage>, SocketAddr)>;
+/// Change notifications for links, addresses, multicast routes and neighbours.
+pub(super) struct NetlinkEvents {
+    messages: futures::channel::mpsc::UnboundedReceiver<(NetlinkMessage<RouteNetlinkMessage>, SocketAddr)>,
+    _task: tokio::task::JoinSet<()>,
+}
+
+impl NetlinkEvents {
+    fn subscribe() -> std::io::Result<NetlinkEvents> {
+        use MulticastGroup::{Ipv4Ifaddr, Ipv4Mroute, Ipv6Ifaddr, Ipv6Mroute, Link, Neigh};
+        let (mut connection, _, messages) = rtnetlink::new_multicast_connection(&[
+            Link, Neigh, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Mroute, Ipv6Mroute,
+        ])?;
+        connection.socket_mut().socket_mut().set_rx_buf_sz(EVENT_BUFFER_BYTES)?;
+        Ok(NetlinkEvents { messages, _task: [connection].into_iter().collect() })
+    }
+
+    /// Returns the next notification. The kernel reports an overflow before the messages that preceded it. Those
+    /// would undo the dump that follows, so they are discarded with their socket.
+    pub(super) async fn next(&mut self) -> Result<NetlinkMessage<RouteNetlinkMessage>, MirrorError> {
+        let (message, _) = self.messages.next().await.ok_or(MirrorError::Closed)?;
+        if matches!(message.payload, NetlinkPayload::Overrun(_)) {
+            *self = NetlinkEvents::subscribe()?;
+        }
+        Ok(message)
+    }
+}
 
 /// The mirror's netlink connections.
 pub(super) struct NetlinkConnections {
-    /// Change notifications for links, addresses, multicast routes and neighbours.
     pub(super) events: NetlinkEvents,
     /// Change notifications for interface settings, which decide whether a next hop without carrier is used.
     pub(super) setting_events: TokioSocket,
@@ -77,18 +102,7 @@ pub(super) struct NetlinkConnections {
 /// is mistaken for a reply. Events queue in memory during the few milliseconds of a dump, and are otherwise
 /// bounded by the socket buffer.
 pub(super) fn open_netlink_connections() -> Result<NetlinkConnections, MirrorError> {
-    const MULTICAST_GROUPS: [MulticastGroup; 6] = [
-        MulticastGroup::Link,
-        MulticastGroup::Neigh,
-        MulticastGroup::Ipv4Ifaddr,
-        MulticastGroup::Ipv6Ifaddr,
-        MulticastGroup::Ipv4Mroute,
-        MulticastGroup::Ipv6Mroute,
-    ];
-    let mut tasks = tokio::task::JoinSet::new();
-    let (mut connection, _, events) = rtnetlink::new_multicast_connection(&MULTICAST_GROUPS)?;
-    connection.socket_mut().socket_mut().set_rx_buf_sz(EVENT_BUFFER_BYTES)?;
-    tasks.spawn(connection);
+    let (events, mut tasks) = (NetlinkEvents::subscribe()?, tokio::task::JoinSet::new());
     let (connection, dump_handle, _) = rtnetlink::new_connection()?;
     tasks.spawn(connection);
     let mut setting_events: TokioSocket = TokioSocket::new(NETLINK_ROUTE)?;
@@ -123,20 +137,27 @@ impl NetlinkConnections {
 
     pub(super) async fn read_ipsec_policies(&self, kernel: &mut KernelTables) -> Result<(), MirrorError> {
         if let Some(xfrm) = &self.xfrm {
-            kernel.ipsec_policies = xfrm.dump().await?;
+            kernel.ipsec_policies = xfrm.read_policies(&kernel.ipsec_policies).await?;
+            kernel.ipsec_blocked_by_default = xfrm.read_blocked_directions().await?;
         }
         Ok(())
     }
 
+    /// Merges dumps until one adds nothing, because a deletion during a dump can hide another neighbour. The queued
+    /// notifications then remove the entries that were deleted meanwhile.
     pub(super) async fn read_neighbours(&self, kernel: &mut KernelTables) -> Result<(), MirrorError> {
-        let messages: Vec<_> = self.dump_handle.neighbours().get().execute().try_collect().await?;
-        kernel.neighbours.replace_all(
-            messages
-                .iter()
-                .filter_map(parse::parse_neighbour)
-                .filter_map(|(key, it)| Some((key, it?)))
-                .collect(),
-        );
+        let mut found = BTreeMap::new();
+        for _ in 0..NEIGHBOUR_DUMPS_MAX {
+            let known_count: usize = found.len();
+            let messages: Vec<_> = self.dump_handle.neighbours().get().execute().try_collect().await?;
+            found.extend(
+                messages.iter().filter_map(parse::parse_neighbour).filter_map(|(key, it)| Some((key, it?))),
+            );
+            if found.len() == known_count {
+                break;
+            }
+        }
+        kernel.neighbours.replace_all(found);
         Ok(())
     }
 }

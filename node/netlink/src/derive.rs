@@ -14,7 +14,7 @@ use tidegate_config::{InterfaceSelector, PartialChecksumsConfig, PortConfig};
 use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::route::{
-    IpsecPolicies, IpsecPolicy, MulticastRoutes, NeighbourTable, PortHashing, PortId, PortInfo,
+    BlockingRule, IpsecPolicies, IpsecPolicy, MulticastRoutes, NeighbourTable, PortHashing, PortId, PortInfo,
     RouteSnapshot, SnapshotBuilder, TableId,
 };
 
@@ -51,6 +51,8 @@ pub struct ForwardingState {
     pub port_infos: Vec<PortInfo>,
     /// Routing tables and rules.
     pub routes: RoutingTables,
+    /// The rules that make a default route unusable. The mirror fills this in from the snapshot.
+    pub blocking_rules: Vec<BlockingRule>,
     pub ipsec_policies: IpsecPolicies,
     pub port_hashing: PortHashing,
     /// The node's own addresses, including broadcast and anycast addresses but not loopback addresses.
@@ -78,6 +80,17 @@ pub struct ForwardingState {
     pub unreachable_routes: UnreachableRoutes,
     /// The installed routes and rules for `[[uplink]]`.
     pub uplink_routes: UplinkRoutes,
+}
+
+impl ForwardingState {
+    /// Returns true if `prefix` is that of a default route which a routing rule hides from a whole network.
+    pub fn is_hidden_by_rule(&self, prefix: &IpNet) -> bool {
+        prefix.prefix_len() == 0
+            && self
+                .blocking_rules
+                .iter()
+                .any(|it| it.affects_whole_network && it.is_v6 == prefix.addr().is_ipv6())
+    }
 }
 
 pub(super) fn port_ids_by_ifindex(ports: &[PortState]) -> BTreeMap<u32, PortId> {
@@ -115,6 +128,7 @@ pub(super) fn derive_forwarding_state(
         ports,
         port_infos,
         routes,
+        blocking_rules: Vec::new(),
         ipsec_policies: convert_ipsec_policies(kernel, &port_by_ifindex),
         port_hashing: kernel.port_hashing,
         local_addresses,
@@ -172,7 +186,7 @@ fn convert_ipsec_policies(kernel: &KernelTables, port_by_ifindex: &BTreeMap<u32,
         };
         Some(IpsecPolicy { egress_port, ..entry.policy })
     });
-    IpsecPolicies::new(policies.collect())
+    IpsecPolicies::new(policies.collect(), kernel.ipsec_blocked_by_default.clone())
 }
 
 fn select_interfaces(

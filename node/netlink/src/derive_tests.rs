@@ -172,6 +172,8 @@ fn local_table_yields_addresses_not_routes() {
             prefix,
             source_prefix,
             metric,
+            preference: 0,
+            is_expired: false,
             kind,
             next_hops,
             nexthop_id,

@@ -5,8 +5,9 @@ use super::route_store::KernelRoutes;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use tidegate_dataplane::addr::Mac;
-use tidegate_dataplane::route::{IpsecPolicy, PortHashing};
+use tidegate_dataplane::route::{IpsecDirection, IpsecPolicy, PortHashing, TransportSelector};
 
 /// A snapshot of the links, addresses, routes and neighbours of one network namespace.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +28,7 @@ pub(super) struct KernelTables {
     pub neighbours: KernelNeighbours,
     /// The IPsec policies that can apply to transit traffic, oldest first.
     pub ipsec_policies: Vec<KernelIpsecPolicy>,
+    pub ipsec_blocked_by_default: Vec<IpsecDirection>,
     pub port_hashing: PortHashing,
 }
 
@@ -34,6 +36,8 @@ pub(super) struct KernelTables {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct KernelIpsecPolicy {
     pub policy: IpsecPolicy,
+    /// The kernel assigns ascending indexes, and an update keeps the index.
+    pub index: u32,
     pub egress_ifindex: Option<u32>,
 }
 
@@ -102,6 +106,9 @@ pub(super) struct KernelRule {
     pub to: IpNet,
     /// The name of the incoming interface to match.
     pub input_interface: Option<String>,
+    pub transport: Option<TransportSelector>,
+    /// The value and the mask of `fwmark`.
+    pub mark: Option<(u32, u32)>,
     /// True if the match is inverted.
     pub inverted: bool,
     /// True if the selector never matches a forwarded packet.
@@ -113,6 +120,8 @@ pub(super) struct KernelRule {
     /// Ignores routes with a prefix of at most this length (`suppress_prefixlength`).
     pub suppress_prefix_len: Option<u8>,
     pub action: RuleAction,
+    /// The rule as `ip rule` prints it.
+    pub text: Arc<str>,
 }
 
 /// The action of a routing rule.

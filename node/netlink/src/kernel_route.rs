@@ -51,6 +51,10 @@ pub(super) struct KernelRoute {
     pub source_prefix: Option<Ipv6Net>,
     /// Among routes for the same prefix, the lowest metric wins.
     pub metric: u32,
+    /// The IPv6 router preference, from -1 to 1 (RFC 4191). Among equal metrics, the highest wins.
+    pub preference: i8,
+    /// True if the lifetime has ended. The kernel keeps such a route until its next garbage collection.
+    pub is_expired: bool,
     pub kind: RouteKind,
     /// Next hops. Empty for a route that does not forward, or that gives only the id of a nexthop object.
     pub next_hops: Vec<KernelNextHop>,

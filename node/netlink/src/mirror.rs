@@ -15,7 +15,6 @@ use super::tunnels::TunnelRoutes;
 use super::xfrm::XfrmConnection;
 use super::{multicast, parse, sysctl};
 use crate::error::MirrorError;
-use futures::StreamExt;
 use futures::future::OptionFuture;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkEvent};
@@ -269,7 +268,7 @@ impl KernelMirror {
             let ipsec_change =
                 OptionFuture::from(connections.xfrm.as_ref().map(XfrmConnection::wait_for_change));
             tokio::select! {
-                event = connections.events.next() => self.handle_event(event.ok_or(MirrorError::Closed)?.0, &mut pending),
+                event = connections.events.next() => self.handle_event(event?, &mut pending),
                 result = routes.advance(&mut self.kernel_tables.routes) => {
                     result?;
                     pending.first_event_at.get_or_insert_with(Instant::now);
@@ -313,6 +312,7 @@ impl KernelMirror {
                      the kernel"
                 );
                 lock(&self.status).full_resync_count += 1;
+                self.offloads_changed.notify_one();
                 pending.needs_route_dump = true;
                 pending.needs_full_reread = true;
                 pending.schedule_after_event(true);
@@ -410,10 +410,12 @@ impl KernelMirror {
         let mut update: MirrorUpdate = self.update_sender.borrow().clone();
         let needs_snapshot: bool = self.route_snapshot_generation == 0
             || !is_same_forwarding_state(&update.forwarding_state, &forwarding);
+        forwarding.blocking_rules.clone_from(&update.forwarding_state.blocking_rules);
         let has_changed: bool = needs_snapshot || *update.forwarding_state != forwarding;
         if needs_snapshot {
             self.route_snapshot_generation = self.route_snapshot_generation.wrapping_add(1).max(1);
             update.snapshot = Arc::new(build_snapshot(&forwarding, self.route_snapshot_generation));
+            forwarding.blocking_rules = update.snapshot.blocking_rules();
         }
         update.forwarding_state = Arc::new(forwarding);
         update.stale_neighbours = self.kernel_tables.neighbours.stale_on_ports.clone();

@@ -43,11 +43,11 @@ fn parse_group_member(bytes: &[u8]) -> (u32, u16) {
     (id, u16::from_le_bytes([bytes[4], bytes[5]]).saturating_add(1))
 }
 
-fn parse_u32(value: &[u8]) -> Option<u32> {
+pub(super) fn parse_u32(value: &[u8]) -> Option<u32> {
     value.try_into().ok().map(u32::from_ne_bytes)
 }
 
-fn parse_address(value: &[u8]) -> Option<IpAddr> {
+pub(super) fn parse_address(value: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(value).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(value).map(IpAddr::from)).ok()
 }

@@ -6,11 +6,12 @@
 use super::kernel_route::{KernelNextHop, KernelRoute, NextHopObject, RouteKind};
 use super::route_store::KernelRoutes;
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use std::time::Duration;
 
 #[derive(Clone, Debug)]
 pub(super) enum RouteChange {
-    /// A route and the flags of its netlink header.
-    New(KernelRoute, u16),
+    /// A route, the flags of its netlink header, and its remaining lifetime.
+    New(KernelRoute, u16, Option<Duration>),
     Deleted(KernelRoute),
     /// A nexthop object by its id, or `None` if it was deleted.
     Nexthop(u32, Option<NextHopObject>),
@@ -19,12 +20,17 @@ pub(super) enum RouteChange {
 }
 
 impl RouteChange {
-    /// Returns true if the result is certain. A dump may already contain the change.
-    pub(super) fn apply(self, stored: &mut KernelRoutes) -> bool {
+    /// Returns true if the result is certain. `is_replay` says that `stored` comes from a dump, which may already
+    /// contain this change and later ones.
+    pub(super) fn apply(self, stored: &mut KernelRoutes, is_replay: bool) -> bool {
         match self {
-            RouteChange::New(route, flags) => stored.edit(route, |routes, route| add(routes, route, flags)),
+            RouteChange::New(route, flags, _) => {
+                stored.edit(route, |routes, route| add(routes, route, flags))
+            }
             RouteChange::Rules => true,
-            RouteChange::Deleted(route) => stored.edit(route, delete),
+            RouteChange::Deleted(route) => {
+                stored.edit(route, |routes, route| delete(routes, route, is_replay))
+            }
             RouteChange::Nexthop(id, object) => {
                 let old: Option<NextHopObject> = stored.nexthop_objects.remove(&id);
                 let is_same: bool = old == object;
@@ -95,13 +101,13 @@ fn has_hops_of(route: &KernelRoute, other: &KernelRoute) -> bool {
     other.next_hops.iter().all(|hop| position_of(hop, route).is_some())
 }
 
-fn delete(routes: &mut Vec<KernelRoute>, route: KernelRoute) -> bool {
+fn delete(routes: &mut Vec<KernelRoute>, route: KernelRoute, is_replay: bool) -> bool {
     let same_key: Vec<usize> = positions_with_key_of(routes, &route);
     let is_meant = |old: &KernelRoute| {
         (old.kind, old.nexthop_id) == (route.kind, route.nexthop_id) && has_hops_of(old, &route)
     };
     let Some(index) = same_key.iter().copied().find(|index| is_meant(&routes[*index])) else {
-        return same_key.is_empty();
+        return same_key.is_empty() || is_replay;
     };
     let old: &mut KernelRoute = &mut routes[index];
     if has_separate_hops(old) && old.next_hops.len() > route.next_hops.len() {

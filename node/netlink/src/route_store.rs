@@ -1,9 +1,10 @@
 //! Stores the kernel's routes compactly. A full BGP table has few distinct next hops, so each prefix only refers to a
 //! shared list of routes. The snapshots share the prefixes, and need only the lists to be converted.
 
+use super::dump_gaps::{Gaps, Position};
 use super::kernel_route::{KernelRoute, NextHopObject, RouteKind, UNREACHABLE_TABLE};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidegate_dataplane::route::PrefixIndex;
 
 /// Maximum number of unusable routes that get a note of their own. The rest are only counted.
@@ -63,15 +64,21 @@ impl KernelRoutes {
         result
     }
 
-    /// Returns the contents of `dumped`, but keeps sharing the unchanged prefixes with the snapshots.
-    pub(super) fn updated_to(mut self, mut dumped: KernelRoutes) -> KernelRoutes {
-        for (id, new) in &mut dumped.tables {
-            if let Some(mut table) = self.tables.remove(id) {
-                table.update_to(new);
-                *new = table;
-            }
+    /// Takes on the contents of `dumped`, but keeps sharing the unchanged prefixes with the snapshots. Known prefixes
+    /// in `gaps` stay as they are. Returns the gaps in which the dump disagrees.
+    pub(super) fn update_to(&mut self, mut dumped: KernelRoutes, gaps: &Gaps) -> Gaps {
+        let mut disputed: BTreeSet<[Position; 2]> = BTreeSet::new();
+        for (id, table) in &mut self.tables {
+            table.update_to(&dumped.tables.remove(id).unwrap_or_default(), |prefix| {
+                gaps.find(Position::new(*id, prefix)).map(|gap| disputed.insert(gap)).is_none()
+            });
         }
-        dumped
+        self.tables.retain(|_, table| !table.positions.is_empty());
+        self.tables.extend(dumped.tables);
+        self.nexthop_objects = dumped.nexthop_objects;
+        let mut result = Gaps::default();
+        result.add(disputed);
+        result
     }
 
     /// Returns the routes of all tables. Those that differ only in their prefix usually appear once.
@@ -95,17 +102,19 @@ impl Extend<KernelRoute> for KernelRoutes {
 }
 
 impl StoredTable {
-    fn update_to(&mut self, other: &StoredTable) {
+    fn update_to(&mut self, other: &StoredTable, mut may_change: impl FnMut(IpNet) -> bool) {
         other.prefixes.any_unshared(None, |prefix, position| {
             let (old, routes) = (self.prefixes.get(&prefix), &other.lists[position as usize].routes);
-            if old.is_none_or(|old| self.lists[old as usize].routes != *routes) {
+            if old.is_none_or(|old| self.lists[old as usize].routes != *routes)
+                && (may_change(prefix) || old.is_none())
+            {
                 let new: u32 = self.position_for(routes.clone());
                 self.move_prefix(prefix, old, Some(new));
             }
             false
         });
         self.prefixes.clone().any_unshared(None, |prefix, position| {
-            if other.prefixes.get(&prefix).is_none() {
+            if other.prefixes.get(&prefix).is_none() && may_change(prefix) {
                 self.move_prefix(prefix, Some(position), None);
             }
             false

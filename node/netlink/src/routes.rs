@@ -3,26 +3,27 @@
 //! A packet must never take a path that the kernel would not choose. Omitting an unsupported route would let
 //! a less specific route carry its packets, so such a route drops them instead and is reported in a note.
 
-use super::kernel::{KernelRule, KernelTables, RuleAction};
+use super::kernel::{KernelTables, RuleAction};
 use super::kernel_route::{
     KernelNextHop, KernelRoute, NextHopObject, RT_TABLE_LOCAL, RT_TABLE_MAIN, RouteKind, RouteOrigin,
     UNREACHABLE_TABLE,
 };
-use super::route_store::{MAX_UNUSABLE_ROUTES_LISTED, RouteList, StoredTable, default_prefix_of_same_family};
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use super::route_store::{MAX_UNUSABLE_ROUTES_LISTED, RouteList, StoredTable};
+use super::rule_conversion::convert_rules;
+use ipnet::{IpNet, Ipv6Net};
 use std::borrow::Cow;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::route::{
-    BackupHop, NextHop, PortId, Route, RouteDetails, RouteEntry, RouteTable, RoutingAction, RoutingRule,
-    TableId,
+    BackupHop, NextHop, PortId, Route, RouteDetails, RouteEntry, RouteTable, RoutingRule,
 };
 
 /// The routing tables and rules, converted for the dataplane.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RoutingTables {
     pub main_table: RouteTable,
-    /// The other tables that rules refer to, starting at [`TableId`] 1.
+    /// The other tables that rules refer to, starting at `TableId` 1.
     pub other_tables: Vec<RouteTable>,
     /// The rules that select a table for each packet.
     pub rules: Vec<RoutingRule>,
@@ -113,10 +114,12 @@ fn convert_table(
 /// Returns true if the route belongs in the forwarding tables.
 ///
 /// Local host addresses are tracked separately, and loopback addresses are never forwarded. As in the kernel,
-/// a route whose next hops are all dead is skipped in favour of the next best metric or a shorter prefix.
+/// a route that has expired or whose next hops are all dead is skipped
+/// in favour of the next best metric or a shorter prefix.
 fn is_forwarding_route(kernel: &KernelTables, route: &KernelRoute) -> bool {
     let is_host_route = route.prefix.prefix_len() == route.prefix.max_prefix_len();
     match route.kind {
+        _ if route.is_expired => false,
         RouteKind::Local => {
             !(route.prefix.addr().is_loopback() || route.table == RT_TABLE_LOCAL && is_host_route)
         }
@@ -139,7 +142,9 @@ fn convert_list(
     let source_of = |route: &KernelRoute| route.source_prefix.unwrap_or_default().trunc();
     let mut routes: Vec<&KernelRoute> =
         list.routes.iter().filter(|route| is_forwarding_route(kernel, route)).collect();
-    routes.sort_by_key(|route| (std::cmp::Reverse(source_of(route).prefix_len()), source_of(route)));
+    routes.sort_by_key(|route| {
+        (Reverse(source_of(route).prefix_len()), source_of(route), route.metric, Reverse(route.preference))
+    });
     let (mut by_source, mut details): (Vec<(Ipv6Net, Route)>, Vec<RouteDetails>) = (Vec::new(), Vec::new());
     for ranked in routes.chunk_by(|a, b| source_of(a) == source_of(b)) {
         let converted: Result<Route, &str> = convert_route(kernel, ranked[0], port_by_ifindex);
@@ -289,108 +294,6 @@ fn convert_next_hop(
         weight: hop.weight.max(1),
         mtu,
     }
-}
-
-/// Converts the rules that can match packets received on a port. `tables` lists the kernel ids of the main
-/// table and of the other non-empty tables, in [`TableId`] order.
-fn convert_rules(
-    kernel: &KernelTables,
-    port_by_ifindex: &BTreeMap<u32, PortId>,
-    tables: &[u32],
-    notes: &mut Vec<String>,
-) -> Vec<RoutingRule> {
-    let mut rules = vrf_drop_rules(kernel, port_by_ifindex, notes);
-    let mut unknown_selectors: Vec<(&str, bool)> = Vec::new();
-    for rule in &kernel.rules {
-        let Some(action) = convert_rule_action(rule, tables) else { continue };
-        let port_by_name = |name: &String| {
-            let link = kernel.links_by_ifindex.values().find(|link| link.name == *name)?;
-            port_by_ifindex.get(&link.ifindex).copied()
-        };
-        let input = rule.input_interface.as_ref().map(port_by_name);
-        let any_prefix = default_prefix_of_same_family(rule.from);
-        if rule.never_matches || input == Some(None) {
-            rules.extend(rule.inverted.then(|| RoutingRule::match_all(any_prefix, action)));
-            continue;
-        }
-        if rule.action == RuleAction::Unsupported {
-            notes.push(format!(
-                "routing rule {} (see `ip rule`) has an action that the dataplane does not support; \
-                 matching packets are dropped",
-                rule.priority
-            ));
-        }
-        let unsupported_selector_id = (!rule.unsupported_selectors.is_empty()).then(|| {
-            notes.push(format!(
-                "routing rule {} (see `ip rule`) matches on {}, which the dataplane cannot evaluate; \
-                 packets whose route depends on this rule are dropped",
-                rule.priority, rule.unsupported_selectors
-            ));
-            let selector = (rule.unsupported_selectors.as_str(), rule.inverted);
-            let existing_index = unknown_selectors.iter().position(|other| *other == selector);
-            let selector_index = existing_index.unwrap_or_else(|| {
-                unknown_selectors.push(selector);
-                unknown_selectors.len() - 1
-            });
-            u8::try_from(selector_index).unwrap_or(u8::MAX)
-        });
-        let (from, to, ingress_port) = (rule.from, rule.to, input.flatten());
-        rules.push(RoutingRule {
-            from,
-            to,
-            ingress_port,
-            inverted: rule.inverted,
-            unsupported_selector_id,
-            action,
-        });
-    }
-    rules
-}
-
-/// Converts a rule's action, or returns `None` if the rule has no effect: it is a `nop`, or its table is not
-/// in `tables`.
-fn convert_rule_action(rule: &KernelRule, tables: &[u32]) -> Option<RoutingAction> {
-    match rule.action {
-        RuleAction::Nop => None,
-        RuleAction::Blackhole => Some(RoutingAction::Reject(Route::Blackhole)),
-        RuleAction::Unreachable => Some(RoutingAction::NoRoute),
-        RuleAction::Prohibit => Some(RoutingAction::Reject(Route::Prohibit)),
-        RuleAction::Unsupported => Some(RoutingAction::Reject(Route::Unsupported)),
-        RuleAction::Lookup(table_id) => {
-            let table = tables.iter().position(|other| *other == table_id)?;
-            Some(RoutingAction::Lookup {
-                table: TableId(u16::try_from(table).ok()?),
-                suppress_prefix_len: rule.suppress_prefix_len,
-            })
-        }
-    }
-}
-
-/// Returns rules that drop packets received on a port in a VRF, because the dataplane does not support VRF
-/// tables.
-fn vrf_drop_rules(
-    kernel: &KernelTables,
-    port_by_ifindex: &BTreeMap<u32, PortId>,
-    notes: &mut Vec<String>,
-) -> Vec<RoutingRule> {
-    if !kernel.rules.iter().any(|rule| rule.is_l3mdev) {
-        return Vec::new();
-    }
-    let port_links =
-        port_by_ifindex.iter().filter_map(|(index, port)| Some((kernel.links_by_ifindex.get(index)?, port)));
-    let mut rules = Vec::new();
-    for (link, port) in port_links.filter(|(link, _)| link.in_vrf) {
-        notes.push(format!(
-            "interface {} belongs to a VRF, which the dataplane does not support; packets received on this \
-             interface are dropped",
-            link.name
-        ));
-        rules.extend([Ipv4Net::default().into(), Ipv6Net::default().into()].map(|any_prefix| RoutingRule {
-            ingress_port: Some(*port),
-            ..RoutingRule::match_all(any_prefix, RoutingAction::Reject(Route::Unsupported))
-        }));
-    }
-    rules
 }
 
 #[cfg(test)]

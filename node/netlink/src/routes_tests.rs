@@ -1,5 +1,6 @@
 use super::*;
-use crate::kernel::KernelLink;
+use crate::kernel::{KernelLink, KernelRule};
+use crate::route_store::default_prefix_of_same_family;
 use std::net::IpAddr;
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::route::{PortInfo, RouteKey, RouteResolution, RouteSnapshot, SnapshotBuilder};
@@ -23,6 +24,8 @@ fn kernel_route(prefix: &str, kind: RouteKind, links: &[u32]) -> KernelRoute {
         prefix,
         source_prefix,
         metric,
+        preference: 0,
+        is_expired: false,
         kind,
         next_hops,
         nexthop_id: None,
@@ -38,18 +41,7 @@ fn route_via(prefix: &str, link: u32) -> KernelRoute {
 
 fn kernel_rule(priority: u32, from: &str, action: RuleAction) -> KernelRule {
     let from = net(from);
-    KernelRule {
-        priority,
-        from,
-        to: default_prefix_of_same_family(from),
-        input_interface: None,
-        inverted: false,
-        never_matches: false,
-        is_l3mdev: false,
-        unsupported_selectors: String::new(),
-        suppress_prefix_len: None,
-        action,
-    }
+    KernelRule { priority, from, ..crate::rules::match_all_rule(default_prefix_of_same_family(from), action) }
 }
 
 /// Returns a kernel state with the default routing rules and default routes via link 1. Links 1 to 3 are
@@ -110,7 +102,7 @@ fn convert_and_build_snapshot(kernel: &KernelTables) -> (RoutingTables, RouteSna
 /// Returns the egress link for a packet that arrived on link 3.
 fn egress_link(kernel: &KernelTables, src: &str, dst: &str) -> Result<u8, DropReason> {
     let addr = |text: &str| text.parse::<IpAddr>().unwrap().into();
-    let key = RouteKey { src: addr(src), dst: addr(dst), ingress_port: Some(PortId(2)) };
+    let key = RouteKey::between(addr(src), addr(dst), Some(PortId(2)));
     match convert_and_build_snapshot(kernel).1.resolve_route(&key, 0) {
         RouteResolution::Routed { port, .. } => Ok(port.0 + 1),
         RouteResolution::Drop(reason) => Err(reason),
@@ -237,7 +229,7 @@ fn source_specific_route_matches_only_its_sources() {
 
 #[test]
 fn rules_apply_unless_selector_is_unsupported() {
-    // Fails if a rule's table is not read, a rule for locally generated packets is applied, or an fwmark
+    // Fails if a rule's table is not read, a rule for locally generated packets is applied, or a TOS
     // selector is ignored.
     let mut kernel = default_kernel_tables();
     kernel.routes.push(KernelRoute { table: 100, ..route_via("0.0.0.0/0", 2) });
@@ -258,14 +250,14 @@ fn rules_apply_unless_selector_is_unsupported() {
     assert_eq!(egress_link(&kernel, "10.2.0.5", "10.7.0.1"), Ok(1));
     assert_eq!(egress_link(&kernel, "10.3.0.5", "10.7.0.1"), ROUTE_REFUSED);
     assert_eq!(convert_and_build_snapshot(&kernel).0.unusable_route_and_rule_notes, [""; 0]);
-    let marked = KernelRule {
-        unsupported_selectors: "fwmark 0x1".into(),
+    let by_tos = KernelRule {
+        unsupported_selectors: "tos 0x10".into(),
         ..kernel_rule(15, any_prefix, RuleAction::Lookup(100))
     };
-    kernel.rules.insert(1, marked);
+    kernel.rules.insert(1, by_tos);
     assert_eq!(egress_link(&kernel, "10.2.0.5", "10.7.0.1"), ROUTE_REFUSED);
     let notes = convert_and_build_snapshot(&kernel).0.unusable_route_and_rule_notes;
-    assert!(notes[0].starts_with("routing rule 15 (see `ip rule`) matches on fwmark 0x1"), "{notes:?}");
+    assert!(notes[0].contains("matches on tos 0x10"), "{notes:?}");
 }
 
 #[test]

@@ -40,6 +40,12 @@ pub fn loosen_reverse_path_filter(interface: &str) -> std::io::Result<()> {
     }
 }
 
+/// Returns the major and the minor version, or zeros if they are unknown.
+pub(super) fn kernel_version() -> [u32; 2] {
+    let release: String = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    [0, 1].map(|n| release.split(['.', '-']).nth(n).and_then(|it| it.parse().ok()).unwrap_or(0))
+}
+
 fn read_setting(name: &str) -> Option<u32> {
     std::fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?.trim().parse().ok()
 }

@@ -190,7 +190,7 @@ mod tests {
     }
 
     fn egress_to(snapshot: &RouteSnapshot, host: &str) -> Option<Egress> {
-        let key = RouteKey { src: addr("10.0.2.5"), dst: addr(host), ingress_port: Some(INSIDE_PORT) };
+        let key = RouteKey::between(addr("10.0.2.5"), addr(host), Some(INSIDE_PORT));
         match snapshot.resolve_route(&key, 0) {
             RouteResolution::Routed { egress: Some(id), .. } => snapshot.resolve_egress(id),
             _ => None,

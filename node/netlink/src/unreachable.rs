@@ -7,7 +7,7 @@
 
 use super::kernel::{KernelRule, KernelTables, RuleAction};
 use super::kernel_route::{KernelRoute, RouteKind, UNREACHABLE_TABLE as TABLE};
-use super::{route_socket, rules};
+use super::{route_dump, rules};
 use crate::error::MirrorError;
 use crate::requests::{LOCAL_INPUT_INTERFACE, connect, route_address, to_io_error};
 use ipnet::IpNet;
@@ -208,7 +208,7 @@ impl UnreachableRoutes {
 }
 
 async fn read_installed_unreachable_routes(handle: &Handle) -> Result<UnreachableRoutes, MirrorError> {
-    let routes = tokio::task::spawn_blocking(|| route_socket::dump(Some(TABLE)))
+    let routes = tokio::task::spawn_blocking(|| route_dump::dump(Some(TABLE), 0).map(|dump| dump.routes))
         .await
         .map_err(std::io::Error::from)??;
     let kernel = KernelTables { rules: rules::read_rules(handle).await?, routes, ..KernelTables::default() };

@@ -86,7 +86,7 @@ impl Forwarder {
         // Reversing destination NAT has replaced the source of a server's reply with the public address.
         let mut packet: Packet = *packet;
         packet.tuple.src = packet::peek_tuple(data).map_or(packet.tuple.src, |received| received.src);
-        let key: RouteKey = RouteKey { src: packet.tuple.dst, dst: packet.tuple.src, ingress_port: None };
+        let key: RouteKey = RouteKey::new(&packet.tuple.reversed(), None);
         let gateway: Option<Addr> = state
             .routes
             .reply_hop(&key, key.src, |candidate| candidate.id == port)

@@ -2,9 +2,10 @@
 //! addresses of its redundancy group, on the active node. These packets have no session and bypass the rules,
 //! because the gateway does its own access control.
 
-use crate::addr::{Addr, proto};
+use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::egress::{EgressError, egress_for_route};
+use std::net::IpAddr;
 
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::build::{self, IcmpErrorKind};
@@ -13,7 +14,6 @@ use crate::route::{Egress, QUIC_GATEWAY_PORT, RouteKey, TUNNEL_PORT, WIREGUARD_P
 use crate::session::Direction;
 use crate::table::SlotId;
 use crate::time::Now;
-use std::net::IpAddr;
 use tidegate_rules::{GatewayListenConfig, Policy, WireGuardEndpoint};
 
 const ETHERNET_HEADER_LEN: usize = 14;
@@ -96,7 +96,7 @@ impl Forwarder {
         frame: &mut F,
         now: Now,
     ) -> Verdict {
-        let Some((src, dst)) = src_and_dst_addresses(frame.data()) else {
+        let Some(tuple @ Tuple { src, dst, .. }) = packet::peek_tuple(frame.data()) else {
             return Verdict::Drop(DropReason::Ipv4Malformed);
         };
         let may_send = |binding: GatewayListenConfig| {
@@ -108,7 +108,7 @@ impl Forwarder {
         if state.policy.as_ref().is_some_and(|policy| policy.is_blocked(dst)) {
             return Verdict::Drop(DropReason::Blocked);
         }
-        let route = state.paths().route_gateway_packet(&RouteKey { src, dst, ingress_port: None });
+        let route = state.paths().route_gateway_packet(&RouteKey::new(&tuple, None));
         let egress = match egress_for_route(&state.routes, route) {
             Ok((_, egress)) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {
@@ -159,16 +159,4 @@ impl Forwarder {
         });
         Verdict::Drop(DropReason::TooBig)
     }
-}
-
-/// Returns the source and destination IP addresses of an Ethernet frame.
-fn src_and_dst_addresses(frame: &[u8]) -> Option<(Addr, Addr)> {
-    let packet = frame.get(ETHERNET_HEADER_LEN..)?;
-    if packet.first()? >> 4 == 4 {
-        let read_v4 =
-            |at| packet.get(at..)?.first_chunk::<4>().map(|octets| Addr::from(IpAddr::from(*octets)));
-        return Some((read_v4(12)?, read_v4(16)?));
-    }
-    let read_v6 = |at| packet.get(at..)?.first_chunk::<16>().map(|octets| Addr::from(IpAddr::from(*octets)));
-    Some((read_v6(8)?, read_v6(24)?))
 }

@@ -31,7 +31,7 @@ impl PathSelector<'_> {
         addressed: Addr,
     ) -> bool {
         policy.checks_reverse_path(ctx.zone)
-            && !self.routes.is_reverse_path_in_zone(ctx.tuple.src, ctx.tuple.dst, addressed, ctx.zone)
+            && !self.routes.is_reverse_path_in_zone(&ctx.tuple, addressed, ctx.zone)
     }
 
     /// Returns true if a new flow is translated on arrival, and reply-to must not answer it. Its session would

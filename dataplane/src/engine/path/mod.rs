@@ -83,8 +83,7 @@ pub(in crate::engine) fn route_key(
     direction: Direction,
     ingress_port: Option<PortId>,
 ) -> RouteKey {
-    let Tuple { src, dst, .. } = if direction == Direction::Original { *real } else { real.reversed() };
-    RouteKey { src, dst, ingress_port }
+    RouteKey::new(&if direction == Direction::Original { *real } else { real.reversed() }, ingress_port)
 }
 
 /// Returns the tag of an interface. The tunnel interface is no uplink, so it has none.

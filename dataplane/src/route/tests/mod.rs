@@ -19,7 +19,7 @@ fn key_to(dst: &str) -> RouteKey {
 }
 
 fn key_from_to(src: &str, dst: &str) -> RouteKey {
-    RouteKey { src: addr(src), dst: addr(dst), ingress_port: Some(PortId(0)) }
+    RouteKey::between(addr(src), addr(dst), Some(PortId(0)))
 }
 
 fn port_info(id: u8, up: bool) -> PortInfo {
@@ -198,9 +198,9 @@ fn rules_select_tables_by_address_and_port() {
 }
 
 #[test]
-fn fwmark_rule_drops_only_ambiguous_packets() {
-    // Fails if a rule that matches on a firewall mark is skipped or blocks all packets, or if two rules with
-    // the same mark are treated as independent.
+fn unknown_selector_drops_only_ambiguous_packets() {
+    // Fails if a rule that matches on a TOS is skipped or blocks all packets, or if two rules with
+    // the same TOS are treated as independent.
     let mut builder = three_port_builder();
     builder.route_in_table(TableId(1), "10.7.0.0/16".parse().unwrap(), route_via(1));
     let marked =

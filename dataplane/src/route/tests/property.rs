@@ -62,7 +62,7 @@ fn arb_rule() -> impl Strategy<Value = RoutingRule> {
                 ingress_port,
                 inverted,
                 unsupported_selector_id,
-                action,
+                ..RoutingRule::match_all(from.into(), action)
             }
         },
     )
@@ -133,7 +133,7 @@ proptest! {
         builder.set_routing_rules(rules.iter().cloned());
         let snapshot = builder.build();
         for (src, dst, input) in packets {
-            let key = RouteKey { src: ip(src), dst: ip(dst), ingress_port: Some(PortId(input)) };
+            let key = RouteKey::between(ip(src), ip(dst), Some(PortId(input)));
             let outcomes: Vec<_> = (0..1 << UNKNOWN_SELECTOR_COUNT).map(|matching_selectors| reference_lookup(&tables, &rules, &key, matching_selectors)).collect();
             let found = snapshot.route(&key);
             if found == Some(&Route::Unsupported) {

@@ -195,7 +195,11 @@ fn reverse_path_accepts_backup_route() {
     let (mut builder, zone) = (three_port_builder(), crate::names::ZoneId(7));
     builder.port(PortInfo { zone: Some(zone), ..port_info(1, true) });
     let accepts = |builder: &SnapshotBuilder| {
-        builder.clone().build().is_reverse_path_in_zone(addr(CLIENT), addr(SERVER), addr(SERVER), zone)
+        builder.clone().build().is_reverse_path_in_zone(
+            &crate::addr::Tuple { src: addr(CLIENT), dst: addr(SERVER), ..Default::default() },
+            addr(SERVER),
+            zone,
+        )
     };
     assert!(!accepts(&builder));
     builder.add_route_details(

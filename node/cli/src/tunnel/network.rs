@@ -299,15 +299,9 @@ impl TunnelNetwork {
 
     /// Returns the main table's routes for the address family of `family`.
     async fn read_routes(&self, family: IpAddr) -> Result<Vec<RouteMessage>, Error> {
-        let mut request = RouteMessage::default();
-        request.header.address_family =
-            if family.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-        let kernel_routes: Vec<RouteMessage> =
-            self.netlink.route().get(request).execute().try_collect().await?;
-        Ok(kernel_routes
-            .into_iter()
-            .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN)
-            .collect())
+        let family = if family.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        let routes = tokio::task::spawn_blocking(move || tidegate_netlink::read_main_routes(family)).await;
+        routes.ok().and_then(Result::ok).ok_or(Error::RequestFailed)
     }
 
     async fn interface_exists(&self, ifindex: u32) -> bool {

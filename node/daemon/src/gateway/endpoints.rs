@@ -205,7 +205,10 @@ fn rank_local_address(
     local: IpAddr,
     remote: IpAddr,
 ) -> LocalAddressRank {
-    let key: RouteKey = RouteKey { src: local.into(), dst: remote.into(), ingress_port: None };
+    let key: RouteKey = RouteKey {
+        protocol: tidegate_dataplane::addr::proto::UDP,
+        ..RouteKey::between(local.into(), remote.into(), None)
+    };
     let RouteResolution::Routed { port, next_hop, .. } = routes.resolve_route(&key, 0) else {
         return LocalAddressRank::OtherInterface;
     };

@@ -81,6 +81,14 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
     }));
     conditions.extend(lock(&node.worker_saturation_note).clone().map(Condition::WorkerSaturated));
     let forwarding = node.core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
+    conditions.extend(forwarding.blocking_rules.iter().map(|rule| {
+        Condition::RoutingRuleDrops(format!(
+            "{} to the default route is dropped because of routing rule `{}`; remove or narrow the rule (`{} rule`)",
+            if rule.affects_whole_network { "traffic" } else { "some traffic" },
+            rule.text,
+            if rule.is_v6 { "ip -6" } else { "ip" }
+        ))
+    }));
     let failed_members = forwarding.bond_members.values().filter(|it| !(it.is_mii_up && it.link.oper_up));
     conditions.extend(failed_members.map(|it| Condition::BondMemberDown { interface: it.link.name.clone() }));
 }

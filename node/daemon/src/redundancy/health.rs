@@ -117,8 +117,9 @@ impl HealthInputs<'_> {
                         hop.port.is_some_and(|port| self.can_carry_traffic(port))
                     }))
                 };
-                (!self.forwarding.routes.main_table.get(prefix).is_some_and(is_usable))
-                    .then(|| ReadinessIssue::NoMonitoredRoute { prefix: prefix.to_string() })
+                (!self.forwarding.routes.main_table.get(prefix).is_some_and(is_usable)
+                    || self.forwarding.is_hidden_by_rule(prefix))
+                .then(|| ReadinessIssue::NoMonitoredRoute { prefix: prefix.to_string() })
             }
         }
     }

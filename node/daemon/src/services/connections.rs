@@ -28,8 +28,11 @@ pub(crate) fn connections_via_firewall_interfaces(core: &NodeCore) -> Vec<LocalC
     let snapshot = core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
     // Returns the zone of the client, and true if the client is behind a tunnel.
     let ingress_zone = |socket: &ProcNetSocket| {
-        let key =
-            RouteKey { src: socket.local.ip().into(), dst: socket.remote.ip().into(), ingress_port: None };
+        let key = RouteKey {
+            protocol: tidegate_dataplane::addr::proto::TCP,
+            ports: [socket.local.port(), socket.remote.port()],
+            ..RouteKey::between(socket.local.ip().into(), socket.remote.ip().into(), None)
+        };
         let RouteResolution::Routed { port, .. } = snapshot.resolve_route(&key, 0) else { return None };
         if port == TUNNEL_PORT {
             let zone: ZoneId = snapshot.host_zone_by_port_id(port, key.dst)?;

@@ -43,7 +43,7 @@ fn random_command(rng: &mut LcgRng) -> String {
 }
 
 /// Lists the routes and neighbours, in an order that does not depend on the history of the mirror.
-fn contents(mirror: &MirrorHandle) -> Vec<String> {
+pub(super) fn contents(mirror: &MirrorHandle) -> Vec<String> {
     let state = mirror.subscribe_updates().borrow().forwarding_state.clone();
     let mut lines: Vec<String> = state.neighbour_macs.iter().map(|it| format!("{it:?}")).collect();
     for table in [&state.routes.main_table].into_iter().chain(&state.routes.other_tables) {

@@ -3,9 +3,12 @@
 #[macro_use]
 extern crate tidegate_test_macros;
 
+mod churn;
 mod incremental;
 mod ipsec;
+mod route_forms;
 mod route_lookup;
+mod rules;
 mod uplinks;
 
 use ipnet::IpNet;
@@ -66,6 +69,13 @@ impl MirrorLab {
         let mut all = vec!["-n", self.mirror_netns.as_str()];
         all.extend(arguments);
         run_ip(&all);
+    }
+
+    /// Runs `ip` commands in the mirror's namespace. This blocks a mirror that runs on the same thread.
+    fn ip_batch(&self, commands: impl IntoIterator<Item = impl std::fmt::Display>) {
+        let batch = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        std::fs::write(&batch, commands.into_iter().map(|it| format!("{it}\n")).collect::<String>()).unwrap();
+        self.ip_in_mirror_netns(&["-batch", batch.to_str().unwrap()]);
     }
 
     /// Runs a mirror in the `mirror_netns` namespace, concurrently with `test`.
@@ -405,7 +415,7 @@ fn only_neighbours_in_use_are_confirmed() {
 /// Marks the neighbour as used, as forwarding a packet to it would.
 fn mark_neighbour_used(mirror: &MirrorHandle, address: &str) {
     let update = mirror.subscribe_updates().borrow().clone();
-    let key = RouteKey { src: addr("10.9.0.99"), dst: addr(address), ingress_port: None };
+    let key = RouteKey::between(addr("10.9.0.99"), addr(address), None);
     if let RouteResolution::Routed { egress: Some(egress), .. } = update.snapshot.resolve_route(&key, 0) {
         update.snapshot.mark_neighbour_used(egress);
     }

@@ -1,9 +1,13 @@
 //! Compares the mirror's route lookups with `ip route get`, for random routes and rules.
 
 use super::{MirrorLab, addr, port_binding, run_ip};
+use rtnetlink::packet_core::DefaultNla;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RulePortRange};
 use std::fmt::Write as _;
 use std::process::Command;
 use std::time::Duration;
+use tidegate_dataplane::addr::proto;
 use tidegate_dataplane::route::{PortId, Route, RouteKey, RouteSnapshot};
 use tidegate_netlink::MirrorHandle;
 
@@ -92,6 +96,7 @@ fn random_routes_and_rules(rng: &mut LcgRng, v6: bool) -> String {
             false => format!("10.{}.0.0/{}", 128 + 16 * bits, 9 + length),
         }
     };
+    let mut has_source_by_prefix = std::collections::BTreeMap::new();
     for _ in 0..16 {
         let (table, metric) = (rng.choose(&["main", "100", "101"]), 1 + rng.next_below(3));
         let (to, n) = (net(rng), rng.next_below(3));
@@ -109,54 +114,83 @@ fn random_routes_and_rules(rng: &mut LcgRng, v6: bool) -> String {
             2 => format!("via inet6 fd09:{n}::9 dev a{n}"),
             _ => format!("via {} dev a{n}", gateway(n)),
         };
+        // Linux ignores the ordinary route of a prefix that also has a source-specific one, and Tidegate does not.
+        let has_source = next_hop_args.starts_with("from");
+        if *has_source_by_prefix.entry((table, to.clone())).or_insert(has_source) != has_source {
+            continue;
+        }
         let _ = writeln!(batch, "route add {kind} {to} table {table} metric {metric} {next_hop_args}");
     }
-    for priority in 100..100 + rng.next_below(5) {
+    for priority in 100..102 + rng.next_below(4) {
         let mut rule = format!("rule add priority {priority} ");
         rule += rng.choose(&["", "", "not "]);
-        let _ = match rng.next_below(4) {
+        let _ = match rng.next_below(6) {
             0 => write!(rule, "from {}", net(rng)),
             1 => write!(rule, "to {}", net(rng)),
             2 => write!(rule, "iif a{}", rng.next_below(3)),
-            // Never negate an fwmark rule. The mirror does not detect that a rule and its negation cover all
-            // marks, and drops more than the kernel does.
-            _ => {
-                rule = format!("rule add priority {priority} from {} fwmark 1", net(rng));
-                Ok(())
-            }
+            _ => write!(rule, "from all"),
         };
+        rule += rng.choose(&["", "", " ipproto tcp", " ipproto udp"]);
+        rule += rng.choose(&["", "", " dport 25", " dport 25-26", " sport 26", " sport 24-26 dport 26-27"]);
+        rule += rng.choose(&["", "", "", " fwmark 1", " fwmark 0/0xff", " fwmark 0x10/0xf0", " fwmark 1/2"]);
         rule += rng.choose(&[" lookup 100", " lookup 101", " lookup 101", " prohibit"]);
         let _ = writeln!(batch, "{rule}");
     }
     batch
 }
 
-fn kernel_lookup(lab: &MirrorLab, src: &str, dst: &str, port: u8, mark: &str) -> LookupResult {
-    let port = format!("a{port}");
-    let text = run_in_namespace(lab, "ip", &["route", "get", dst, "from", src, "iif", &port, "mark", mark])?;
+/// Adds a rule for the ports 25 and 27, because the `ip` of Debian 12 has no port masks. Linux before 6.15 ignores
+/// the mask.
+async fn add_rule_with_port_mask(family: AddressFamily, is_source: bool) {
+    let (connection, handle, _) = rtnetlink::new_connection().unwrap();
+    tokio::spawn(connection);
+    let mut request = handle.rule().add().priority(99).table_id(100).action(RuleAction::ToTable);
+    let range = RulePortRange { start: 25, end: 25 };
+    request.message_mut().header.family = family;
+    request.message_mut().attributes.extend([
+        if is_source {
+            RuleAttribute::SourcePortRange(range)
+        } else {
+            RuleAttribute::DestinationPortRange(range)
+        },
+        RuleAttribute::Other(DefaultNla::new(
+            if is_source { 28 } else { 29 },
+            0xfffd_u16.to_ne_bytes().to_vec(),
+        )),
+    ]);
+    request.execute().await.unwrap();
+}
+
+fn kernel_lookup(lab: &MirrorLab, key: &RouteKey) -> LookupResult {
+    let RouteKey { src, dst, protocol, ports: [sport, dport], ingress_port } = *key;
+    let mut command = format!("route get {dst} from {src} iif a{}", ingress_port.unwrap().0);
+    match protocol {
+        0 => {}
+        proto::TCP | proto::UDP => command += &format!(" ipproto {protocol} sport {sport} dport {dport}"),
+        _ => command += &format!(" ipproto {protocol}"),
+    }
+    let text = run_in_namespace(lab, "ip", &command.split(' ').collect::<Vec<_>>())?;
     let tokens: Vec<&str> = text.split_whitespace().collect();
     let value_after = |keyword| tokens.iter().position(|w| *w == keyword).map(|at| tokens[at + 1].to_owned());
     // A gateway of the other address family is printed as `via inet6 ADDRESS`.
     Some((value_after("dev").unwrap(), value_after("inet6").or_else(|| value_after("via"))))
 }
 
-/// Returns all next hops that the mirror may choose (`None` for a drop), and whether the route is
-/// unsupported.
-fn mirror_lookup(snapshot: &RouteSnapshot, src: &str, dst: &str, port: u8) -> (Vec<LookupResult>, bool) {
-    let key = RouteKey { src: addr(src), dst: addr(dst), ingress_port: Some(PortId(port)) };
-    match snapshot.route(&key) {
+/// Returns all next hops that the mirror may choose (`None` for a drop).
+fn mirror_lookup(snapshot: &RouteSnapshot, key: &RouteKey) -> Vec<LookupResult> {
+    match snapshot.route(key) {
         Some(Route::Via(hops)) => {
             let to_result = |hop: &tidegate_dataplane::route::NextHop| {
                 Some((format!("a{}", hop.port.unwrap().0), hop.gateway.map(|gateway| gateway.to_string())))
             };
-            (hops.iter().map(to_result).collect(), false)
+            hops.iter().map(to_result).collect()
         }
-        other => (vec![None], other == Some(&Route::Unsupported)),
+        _ => vec![None],
     }
 }
 
 /// Waits until the mirror is up to date, by adding a marker route and waiting for it to appear.
-async fn wait_for_marker_route(lab: &MirrorLab, mirror: &MirrorHandle, round: u64) {
+pub(super) async fn wait_for_marker_route(lab: &MirrorLab, mirror: &MirrorHandle, round: u64) {
     let marker = format!("10.9.200.{round}/32");
     lab.ip_in_mirror_netns(&["route", "add", "blackhole", &marker]);
     super::wait_until(mirror, "the last route", |d| d.routes.main_table.contains_key(&super::net(&marker)))
@@ -171,7 +205,7 @@ fn mirror_lookups_match_kernel_lookups() {
     set_up_router(lab);
     lab.run_mirror_with_ports((0..3).map(port_binding).collect(), |mirror| async move {
         let mut rng = LcgRng(21);
-        for round in 0..6 {
+        for round in 0..12 {
             let compat = format!("net.ipv4.nexthop_compat_mode={}", round % 2);
             run_in_namespace(lab, "sysctl", &["-qw", &compat]).unwrap();
             for n in 0..3 {
@@ -188,18 +222,21 @@ fn mirror_lookups_match_kernel_lookups() {
                 // Some commands fail because the route already exists.
                 run_in_namespace(lab, "ip", &[family, "-force", "-batch", path.to_str().unwrap()]);
             }
+            for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+                add_rule_with_port_mask(family, round % 2 == 0).await;
+            }
             wait_for_marker_route(lab, &mirror, round).await;
             compare_lookups(lab, &mirror, &mut rng);
             for family in ["-4", "-6"] {
                 for table in ["100", "101"] {
                     run_in_namespace(lab, "ip", &[family, "route", "flush", "table", table]);
                 }
-                for priority in 100..105 {
+                for priority in 99..105 {
                     run_in_namespace(lab, "ip", &[family, "rule", "del", "priority", &priority.to_string()]);
                 }
             }
-            for covering_prefix in ["10.128.0.0/9", "fd40::/10"] {
-                run_in_namespace(lab, "ip", &["route", "flush", "root", covering_prefix]);
+            for (family, covering_prefix) in [("-4", "10.128.0.0/9"), ("-6", "fd40::/10")] {
+                run_in_namespace(lab, "ip", &[family, "route", "flush", "root", covering_prefix]);
             }
         }
     });
@@ -219,14 +256,16 @@ fn compare_lookups(lab: &MirrorLab, mirror: &MirrorHandle, rng: &mut LcgRng) {
             _ => format!("fd{:02x}::7", 0x40 + 8 * rng.next_below(8)),
         };
         let (src, dst) = (random_address(), random_address());
-        let port = rng.next_below(3) as u8;
-        let (mirror_results, is_unsupported) = mirror_lookup(&snapshot, &src, &dst, port);
-        let kernel_results = ["0", "1"].map(|mark| kernel_lookup(lab, &src, &dst, port, mark));
-        let same = kernel_results.iter().all(|result| mirror_results.contains(result));
-        // The mirror may drop the packet only if the kernel's choice depends on the fwmark.
+        let key = RouteKey {
+            protocol: [proto::TCP, proto::UDP, [proto::ICMP, proto::ICMPV6][n % 2]]
+                [rng.next_below(3) as usize],
+            ports: [(); 2].map(|()| 24 + rng.next_below(5) as u16),
+            ..RouteKey::between(addr(&src), addr(&dst), Some(PortId(rng.next_below(3) as u8)))
+        };
+        let (mirror_results, kernel_result) = (mirror_lookup(&snapshot, &key), kernel_lookup(lab, &key));
         assert!(
-            same || (is_unsupported && kernel_results[0] != kernel_results[1]),
-            "{src} -> {dst} by a{port}: {mirror_results:?}, the kernel {kernel_results:?}\n{}{}",
+            mirror_results.contains(&kernel_result),
+            "{key:?}: {mirror_results:?}, the kernel {kernel_result:?}\n{}{}",
             dump_rules(),
             dump_routes()
         );
@@ -241,9 +280,9 @@ fn carrier_loss_reroutes_only_with_linkdown_sysctl() {
     set_up_router(lab);
     lab.run_mirror_with_ports((0..3).map(port_binding).collect(), |mirror| async move {
         lab.ip_in_mirror_netns(&["route", "add", "default", "via", "10.9.0.9"]);
+        let key = RouteKey::between(addr("10.9.2.7"), addr("10.9.1.7"), Some(PortId(2)));
         let current_egress = |mirror: &MirrorHandle| {
-            mirror_lookup(&mirror.subscribe_updates().borrow().snapshot, "10.9.2.7", "10.9.1.7", 2).0[0]
-                .clone()
+            mirror_lookup(&mirror.subscribe_updates().borrow().snapshot, &key)[0].clone()
         };
         let wait = async |description: &str, condition: &dyn Fn() -> bool| {
             let found = tokio::time::timeout(Duration::from_secs(20), async {
@@ -262,11 +301,11 @@ fn carrier_loss_reroutes_only_with_linkdown_sysctl() {
         wait("the pulled cable", &|| !has_carrier(&mirror.subscribe_updates().borrow().forwarding_state))
             .await;
         assert_eq!(current_egress(&mirror), inside_port);
-        assert_eq!(kernel_lookup(lab, "10.9.2.7", "10.9.1.7", 2, "0"), inside_port);
+        assert_eq!(kernel_lookup(lab, &key), inside_port);
         let ignore = |on| format!("net.ipv4.conf.a1.ignore_routes_with_linkdown={on}");
         run_in_namespace(lab, "sysctl", &["-qw", &ignore(1)]).unwrap();
         wait("the default route", &|| current_egress(&mirror) == default).await;
-        assert_eq!(kernel_lookup(lab, "10.9.2.7", "10.9.1.7", 2, "0"), default);
+        assert_eq!(kernel_lookup(lab, &key), default);
         run_in_namespace(lab, "sysctl", &["-qw", &ignore(0)]).unwrap();
         wait("the port's route again", &|| current_egress(&mirror) == inside_port).await;
         run_ip(&["-n", &lab.neighbour_netns, "link", "set", "b1", "up"]);

@@ -11,7 +11,7 @@ fn run_ip_line(lab: &MirrorLab, line: &str) {
 
 /// Waits until the snapshot selects `expected` as the source for a remote host behind `gateway`.
 async fn wait_for_source(mirror: &MirrorHandle, gateway: &str, expected: &str) {
-    let key = RouteKey { src: addr("10.1.0.7"), dst: addr("203.0.113.7"), ingress_port: None };
+    let key = RouteKey::between(addr("10.1.0.7"), addr("203.0.113.7"), None);
     wait_until(mirror, expected, |state| {
         let snapshot = tidegate_netlink::build_snapshot(state, 1);
         snapshot.interface_address_towards(&key, PortId(0), addr(gateway)) == Some(addr(expected))

@@ -11,6 +11,7 @@ fn protect(direction: IpsecDirection, source: &str, destination: &str) -> IpsecP
     IpsecPolicy {
         direction,
         priority: 10,
+        rank_across_chains: 0,
         source: ip(source).to_ip().into(),
         destination: ip(destination).to_ip().into(),
         protocol: None,
@@ -23,7 +24,7 @@ fn protect(direction: IpsecDirection, source: &str, destination: &str) -> IpsecP
 fn set_policies(site: &mut Site, policies: &[IpsecPolicy]) {
     site.install_snapshot(1, |builder| {
         network::add_default_routes(builder, &[ProviderA], &[ProviderB]);
-        builder.set_ipsec_policies(IpsecPolicies::new(policies.to_vec()));
+        builder.set_ipsec_policies(IpsecPolicies::new(policies.to_vec(), Vec::new()));
     });
 }
 

@@ -118,15 +118,14 @@ fn describe_host_route(node: &Node, host: Addr) -> Vec<ExplainStep> {
             false,
         )];
     }
-    let (port, next_hop, egress) =
-        match routes.resolve_route(&RouteKey { src: host, dst: host, ingress_port: None }, 0) {
-            RouteResolution::Routed { port, next_hop, egress } => {
-                (port, next_hop, egress.and_then(|id| routes.resolve_egress(id)))
-            }
-            RouteResolution::Drop(reason) => {
-                return vec![step("route", reason.describe().trim().to_owned(), true)];
-            }
-        };
+    let (port, next_hop, egress) = match routes.resolve_route(&RouteKey::between(host, host, None), 0) {
+        RouteResolution::Routed { port, next_hop, egress } => {
+            (port, next_hop, egress.and_then(|id| routes.resolve_egress(id)))
+        }
+        RouteResolution::Drop(reason) => {
+            return vec![step("route", reason.describe().trim().to_owned(), true)];
+        }
+    };
     let Some(info) = routes.port(port).filter(|info| info.up) else {
         return vec![step(
             "route",

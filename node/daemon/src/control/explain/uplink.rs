@@ -16,7 +16,7 @@ pub(super) fn assume_ingress(
     port_back: PortId,
 ) -> PortId {
     let has_route_via = |destination: Addr, port: PortId| {
-        let key: RouteKey = RouteKey { src: tuple.dst, dst: destination, ingress_port: None };
+        let key: RouteKey = RouteKey::new(&Tuple { dst: destination, ..tuple.reversed() }, None);
         routes.resolve_reply_via(&key, tuple.dst, port).is_some()
     };
     let unspecified: Addr = if tuple.src.is_v4() { Addr::from_v4([0; 4]) } else { Addr::from_v6([0; 16]) };
@@ -33,7 +33,7 @@ pub(super) fn assume_ingress(
 /// Returns true if the flow's destination is in a subnet of `port`, is one of its virtual addresses, or is a
 /// static NAT address of its zone.
 fn is_destination_on(routes: &RouteSnapshot, policy: &Policy, tuple: &Tuple, port: &PortInfo) -> bool {
-    let key: RouteKey = RouteKey { src: tuple.src, dst: tuple.dst, ingress_port: None };
+    let key: RouteKey = RouteKey::between(tuple.src, tuple.dst, None);
     let is_on_link: bool = matches!(routes.resolve_route(&key, 0), RouteResolution::Routed { port: id, next_hop, .. } if id == port.id && next_hop == tuple.dst);
     let is_virtual: bool = policy
         .groups()

@@ -33,7 +33,7 @@ impl FlowTracer<'_> {
         ingress: Option<PortId>,
         steps: &mut FlowTrace,
     ) -> Result<(PortId, ZoneId), TraceEndedEarly> {
-        let reverse_key = RouteKey { src: tuple.dst, dst: tuple.src, ingress_port: None };
+        let reverse_key = RouteKey::new(&tuple.reversed(), None);
         let port = match ingress
             .map_or_else(|| self.routes.resolve_route(&reverse_key, 0), Self::route_for_given_ingress)
         {

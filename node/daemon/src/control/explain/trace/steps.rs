@@ -50,7 +50,7 @@ impl FlowTracer<'_> {
     }
 
     fn describe_route(&self, query: &FlowQuery, port: PortId, next_hop: Addr, trace: &mut FlowTrace) {
-        let key = RouteKey { src: trace.real.src, dst: trace.real.dst, ingress_port: Some(query.ingress) };
+        let key = RouteKey::new(&trace.real, Some(query.ingress));
         let via: String = if next_hop == key.dst { String::new() } else { format!(", next hop {next_hop}") };
         let choice: String = match self.routes.route(&key) {
             _ if trace.has_session => ", as for the existing session".to_owned(),

@@ -125,9 +125,8 @@ fn trace(
     let tuple =
         Tuple { src: ip("10.0.0.7"), dst: ip(to), src_port: 49_152, dst_port: port, protocol: proto::TCP };
     let routes = routes.build();
-    let ingress =
-        (!routes.is_reverse_path_in_zone(tuple.src, tuple.dst, tuple.dst, names.find_zone("lan").unwrap()))
-            .then_some(PortId(0));
+    let ingress = (!routes.is_reverse_path_in_zone(&tuple, tuple.dst, names.find_zone("lan").unwrap()))
+        .then_some(PortId(0));
     FlowTracer {
         routes: &routes,
         names: &names,

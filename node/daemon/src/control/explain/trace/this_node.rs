@@ -19,7 +19,7 @@ impl FlowTracer<'_> {
             return false;
         }
         let is_dhcp_reply = tuple.protocol == proto::UDP && tuple.dst_port == 68;
-        let reverse_key = RouteKey { src: tuple.dst, dst: tuple.src, ingress_port: None };
+        let reverse_key = RouteKey::new(&tuple.reversed(), None);
         let port = ingress.or_else(|| match self.routes.resolve_route(&reverse_key, 0) {
             RouteResolution::Routed { port, .. } => Some(port),
             RouteResolution::Drop(_) => None,
@@ -42,7 +42,7 @@ impl FlowTracer<'_> {
         ingress: Option<PortId>,
         steps: &mut FlowTrace,
     ) -> TraceEndedEarly {
-        let reverse_key = RouteKey { src: tuple.dst, dst: tuple.src, ingress_port: None };
+        let reverse_key = RouteKey::new(&tuple.reversed(), None);
         let port = match ingress
             .map_or_else(|| self.routes.resolve_route(&reverse_key, 0), Self::route_for_given_ingress)
         {
@@ -134,7 +134,7 @@ impl FlowTracer<'_> {
     /// gateway. Tunnel clients always go through this node.
     pub(super) fn are_both_endpoints_on_link(&self, tuple: &Tuple, port: PortId) -> bool {
         let is_on_link = |src, dst| {
-            let resolution = self.routes.resolve_route(&RouteKey { src, dst, ingress_port: None }, 0);
+            let resolution = self.routes.resolve_route(&RouteKey::between(src, dst, None), 0);
             matches!(resolution, RouteResolution::Routed { port: egress_port, next_hop, .. } if egress_port == port && next_hop == dst)
         };
         port != TUNNEL_PORT && is_on_link(tuple.src, tuple.dst) && is_on_link(tuple.dst, tuple.src)

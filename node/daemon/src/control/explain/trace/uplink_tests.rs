@@ -186,7 +186,7 @@ fn ecmp_uplink_follows_flow_hash() {
     let mut counts = [0; 2];
     for host in 10..74 {
         let tuple = tcp(&format!("10.0.0.{host}"), 50_000, REMOTE_HOST);
-        let key = RouteKey { src: tuple.src, dst: tuple.dst, ingress_port: Some(LAN) };
+        let key = RouteKey::new(&tuple, Some(LAN));
         let RouteResolution::Routed { port, next_hop, .. } =
             site.routes.resolve_route(&key, site.routes.flow_hash(&tuple))
         else {
