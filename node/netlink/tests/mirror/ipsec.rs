@@ -85,13 +85,13 @@ fn defaults_and_equal_priorities_match_the_kernel() {
     ];
     lab.run_mirror(|mirror| async move {
         let (mut rng, mut history) = (LcgRng(5), String::new());
-        for step in 0..200 {
+        for step in 0..400 {
             let command = match step % 10 {
                 0 => "flush".to_owned(),
                 1 => format!("setdefault out {}", rng.choose(&["block", "accept"])),
                 _ => format!(
                     "update {} dir out priority {} action {}",
-                    rng.choose(&selectors),
+                    rng.choose(&selectors[..2 + step / 10 % 5]),
                     rng.choose(&["5", "5", "5", "6"]),
                     rng.choose(&["allow", "block"])
                 ),
