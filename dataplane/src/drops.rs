@@ -125,9 +125,9 @@ drop_reasons! {
         => "Check the route with `ip route get DESTINATION from SOURCE iif INTERFACE`. Its interface must \
             be a `[[port]]`.",
     /// The route is of type `blackhole`, `unreachable` or `prohibit`, or the dataplane does not support the
-    /// route.
+    /// route or its routing rule.
     RouteRefused = "route_refused"
-        => "Check `ip route`, and the `note` lines of `tidegate status`.",
+        => "Check `ip route`, `ip rule` and `tidegate status`.",
     /// The egress interface is down.
     PortDown = "port_down"
         => "Check `tidegate port list`. See [Routes](limits.md#routes) for how to let another route take \

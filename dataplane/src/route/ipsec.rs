@@ -83,6 +83,13 @@ impl IpsecPolicies {
         self.protecting_count
     }
 
+    /// Returns true if a direction blocks by default, and has no bypass policy.
+    pub fn blocks_everything(&self) -> bool {
+        self.blocked_by_default.iter().any(|direction| {
+            self.policies.iter().all(|it| it.direction != *direction || it.forbids_cleartext)
+        })
+    }
+
     /// Returns true if the packet must not be forwarded in the clear. The real addresses count as well as those
     /// on the wire, so that NAT does not take a protected network's traffic out of its policy.
     pub fn forbids_cleartext(&self, tuples: &PacketTuples, egress_port: PortId) -> bool {

@@ -83,13 +83,13 @@ pub struct ForwardingState {
 }
 
 impl ForwardingState {
-    /// Returns true if `prefix` is that of a default route which a routing rule hides from a whole network.
-    pub fn is_hidden_by_rule(&self, prefix: &IpNet) -> bool {
+    /// Returns true if `prefix` is that of a default route which a whole network cannot use, because of a routing
+    /// rule or a blocking IPsec default.
+    pub fn is_blocked_default_route(&self, prefix: &IpNet) -> bool {
+        let blocks =
+            |rule: &BlockingRule| rule.affects_whole_network && rule.is_v6 == prefix.addr().is_ipv6();
         prefix.prefix_len() == 0
-            && self
-                .blocking_rules
-                .iter()
-                .any(|it| it.affects_whole_network && it.is_v6 == prefix.addr().is_ipv6())
+            && (self.blocking_rules.iter().any(blocks) || self.ipsec_policies.blocks_everything())
     }
 }
 

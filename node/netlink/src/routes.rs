@@ -199,11 +199,18 @@ fn route_details(
     })
 }
 
-fn unusable_route_note(prefix: &IpNet, route: &KernelRoute, reason: &str) -> String {
+fn describe_route(prefix: &IpNet, route: &KernelRoute) -> String {
     let from = route.source_prefix.map_or(String::new(), |source| format!(" from {source}"));
     let table =
         if route.table == RT_TABLE_MAIN { String::new() } else { format!(" in table {}", route.table) };
-    format!("the dataplane cannot use route {prefix}{from}{table} ({reason}); matching packets are dropped")
+    format!("{prefix}{from}{table}")
+}
+
+fn unusable_route_note(prefix: &IpNet, route: &KernelRoute, reason: &str) -> String {
+    format!(
+        "the dataplane cannot use route {} ({reason}); matching packets are dropped",
+        describe_route(prefix, route)
+    )
 }
 
 /// Returns a note if no next hop of the route is on a configured port, so that its packets are dropped.
@@ -222,7 +229,8 @@ fn unconfigured_egress_interface_note(
     let link = kernel.links_by_ifindex.get(&route.next_hops.first()?.ifindex)?;
     Some(format!(
         "route {} uses interface {}, which is not a configured [[port]]; matching packets are dropped",
-        prefix, link.name
+        describe_route(prefix, route),
+        link.name
     ))
 }
 

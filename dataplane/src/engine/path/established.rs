@@ -138,7 +138,9 @@ impl PathSelector<'_> {
         }
         let Some(best) = select_by_weight(hops.best, flow.hash, |hop| self.routes.usable_port(hop).is_some())
         else {
-            return match self.pinned_hop(flow, hops) {
+            // An interface that is not a port may be a tunnel, which the session must not bypass.
+            let uses_port: bool = hops.best.iter().any(|hop| hop.port.is_some());
+            return match self.pinned_hop(flow, hops).filter(|_| uses_port) {
                 Some(hop) => self.route_via(flow, hop, flow.scope()),
                 None => flow.unchanged(self.routes.resolve_best_hop(hops.best, flow.key.dst, flow.hash)),
             };

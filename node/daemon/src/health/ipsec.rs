@@ -22,8 +22,8 @@ pub(super) fn policy_note(core: &NodeCore) -> Option<String> {
     let count: usize = protecting_policy_count(core);
     (count > 0 && !core.config.ports.is_empty()).then(|| {
         format!(
-            "the kernel requires IPsec for {} (`ip xfrm policy`); Tidegate drops matching transit traffic as \
-             `ipsec_required`",
+            "the kernel requires IPsec for {} (`ip xfrm policy`, `ip xfrm policy getdefault`); Tidegate drops \
+             matching transit traffic as `ipsec_required`",
             format_count(count as u64, "traffic selector")
         )
     })
@@ -46,7 +46,7 @@ pub(crate) async fn monitor_drops(core: Arc<NodeCore>, problems: Arc<ProblemRegi
             Some(_) => problems.report(
                 Condition::IpsecDrops,
                 "transit traffic is being dropped, because a kernel IPsec policy covers it and Tidegate does not \
-                 apply IPsec; terminate the tunnel on another host"
+                 apply IPsec; terminate the tunnel on another host, or check `ip xfrm policy getdefault`"
                     .to_owned(),
             ),
             None => problems.mark_resolved(Condition::IpsecDrops),

@@ -10,7 +10,7 @@ use tidegate_health::routes::MAX_COMPARED_ROUTES;
 use tidegate_netlink::ForwardingState;
 
 /// Returns a report that contains only the routes and the names and zones of the interfaces. The
-/// default route of an uplink that is down counts as missing, and so does one that a routing rule hides.
+/// default route of an uplink that is down counts as missing, and so does a blocked one.
 pub(super) fn route_report(
     forwarding: &ForwardingState,
     ports: &[PortConfig],
@@ -30,7 +30,7 @@ pub(super) fn route_report(
     let mut default_routes: BTreeSet<ZoneRoute> = BTreeSet::new();
     let mut gateways: BTreeMap<(IpNet, &str), BTreeSet<Option<Addr>>> = BTreeMap::new();
     for prefix in [IpNet::from(Ipv4Net::default()), IpNet::from(Ipv6Net::default())] {
-        if forwarding.is_hidden_by_rule(&prefix) {
+        if forwarding.is_blocked_default_route(&prefix) {
             continue;
         }
         if let Some(Route::Via(hops)) = forwarding.routes.main_table.get(&prefix) {

@@ -165,3 +165,13 @@ fn large_table_loses_no_routes() {
     assert!(large.specific_routes.is_empty());
     assert_eq!(history.lost_routes(&large, &peer), []);
 }
+
+#[test]
+fn blocking_ipsec_default_counts_as_missing_route() {
+    use tidegate_dataplane::route::{IpsecDirection, IpsecPolicies};
+    let blocked = report(|forwarding| {
+        add_route(forwarding, DEFAULT, Route::Via(vec![hop("wan1", 1)]), &[]);
+        forwarding.ipsec_policies = IpsecPolicies::new(Vec::new(), vec![IpsecDirection::Forward]);
+    });
+    assert_eq!(missing_default_routes(&blocked, &with_uplinks(&["wan1"])).len(), 1);
+}

@@ -118,7 +118,7 @@ impl HealthInputs<'_> {
                     }))
                 };
                 (!self.forwarding.routes.main_table.get(prefix).is_some_and(is_usable)
-                    || self.forwarding.is_hidden_by_rule(prefix))
+                    || self.forwarding.is_blocked_default_route(prefix))
                 .then(|| ReadinessIssue::NoMonitoredRoute { prefix: prefix.to_string() })
             }
         }

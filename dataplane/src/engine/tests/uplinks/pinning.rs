@@ -97,3 +97,19 @@ fn blackhole_overrides_pin() {
     });
     assert_eq!(site.request(&flow), Err(DropReason::RouteRefused));
 }
+
+// Fails if a session keeps using its provider in the clear after a kernel tunnel has taken the default route.
+#[test]
+fn session_does_not_bypass_foreign_interface() {
+    let mut site = Site::standalone(OneZone, GROUP_NAT);
+    site.set_routes(&[ProviderA], &[]);
+    let flow = site.open(Lan, outbound(V4, proto::TCP, 4000));
+    site.install_snapshot(1, |builder| {
+        network::add_default_routes(builder, &[ProviderB], &[ProviderA]);
+        builder.add_route(
+            "0.0.0.0/0".parse().unwrap(),
+            Route::Via(vec![NextHop { port: None, gateway: None, weight: 1, mtu: None }]),
+        );
+    });
+    assert_eq!(site.request(&flow), Err(DropReason::NoRoute));
+}
