@@ -5,7 +5,7 @@ use crate::drops::DropReason;
 use crate::engine::ShardState;
 use crate::engine::path::{SessionRoute, route_key};
 use crate::names::ZoneId;
-use crate::route::RouteResolution;
+use crate::route::{RouteResolution, RouteScope};
 use crate::session::Direction;
 use crate::table::SlotId;
 use crate::time::Now;
@@ -61,6 +61,11 @@ impl ShardState {
     /// interfaces, which may be a tunnel zone.
     fn is_route_missing(&self, slot: SlotId, direction: Direction, zone: ZoneId, dst: Addr) -> bool {
         if !self.routes.ports().any(|port| port.zone == Some(zone)) {
+            return false;
+        }
+        // The node that created the session had no route either, as for a stray packet.
+        let scope: RouteScope = self.sessions.uplink_entry(slot).path().scopes[direction.opposite()];
+        if scope == RouteScope::Unknown && self.may_change_zones() {
             return false;
         }
         let route: SessionRoute = self.current_route(slot, direction);

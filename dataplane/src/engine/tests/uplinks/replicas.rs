@@ -188,3 +188,38 @@ fn uplink_loss_on_isolated_node_ends_nothing() {
     site.assert_session_count(1);
     site.assert_forwards(&flow);
 }
+
+// Fails if a source address that no node can route counts against the standby, or if a forgotten route does not.
+#[test]
+fn missing_route_counts_only_if_owner_has_it() {
+    let mut site = Site::pair(TwoZones, NO_NAT);
+    site.set_routes(&[ProviderA], &[]);
+    let stray = Tuple { src: ip("192.168.77.5"), ..outbound(V4, proto::UDP, 4000) };
+    site.start(Lan, stray);
+    site.wait_ms(100);
+    site.assert_session_count(1);
+    let missing_on_standby = |site: &mut Site| {
+        let lab = site.cluster.node(2);
+        lab.engine
+            .shard_state
+            .scan_missing_routes(0, 100, lab.now)
+            .0
+            .iter()
+            .map(|it| it.example_host)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(missing_on_standby(&mut site), []);
+    site.set_routes_on(2, &[], &[]);
+    assert_eq!(missing_on_standby(&mut site), [stray.dst]);
+}
+
+// Fails if a pair with one active node waits for its standby.
+#[test]
+fn only_active_node_forwards_first_packet_at_once() {
+    let mut site = Site::pair(OneZone, GROUP_NAT);
+    site.set_routes(&[ProviderA], &[]);
+    let lab = site.active();
+    lab.engine.shard_state.set_peer_ack_watermarks(1, 1);
+    lab.engine.release_queued_packets(lab.now);
+    assert_eq!(site.start(Lan, outbound(V6, proto::UDP, 4000)).to, ProviderA);
+}
