@@ -2,7 +2,7 @@
 //! endpoints get a reset that they will accept. Resets share a rate limit with the ICMP errors that the
 //! engine generates.
 
-use crate::addr::{Tuple, proto};
+use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
@@ -272,18 +272,7 @@ fn is_open_connection(state: &ShardState, slot: SlotId) -> bool {
 /// Returns true if, without this session, the server's next segment would start another under a rule with
 /// `tcp_checks = false`. The client's segments would then pass as replies.
 fn would_be_readmitted_in_reverse(state: &ShardState, slot: SlotId) -> bool {
-    let Some(policy) =
-        state.policy().filter(|it| it.tcp().has_unchecked_rules && is_open_connection(state, slot))
-    else {
-        return false;
-    };
-    let [client_zone, server_zone] = state.sessions.hot(slot).ingress_zones;
-    let real: Tuple = state.nat.tuple_with_real_addresses(&state.sessions, slot).reversed();
-    let received: Tuple = state.nat.sent_tuple(&state.sessions, slot, Direction::Original).reversed();
-    // Static NAT and prefix translation need no session, but source NAT does.
-    let reaches_client: bool =
-        !real.dst.is_v4() || state.nat.tuple_after_dnat(&state.routes, server_zone, received) == real;
-    let decision: PolicyDecision =
-        policy.evaluate_with_dnat_flag(server_zone, client_zone, &real, received != real);
-    reaches_client && decision.action == Action::Permit && decision.skips_tcp_checks
+    state.policy().is_some_and(|policy| policy.tcp().has_unchecked_rules)
+        && is_open_connection(state, slot)
+        && state.permission_for_reply_as_new_flow(slot).is_some_and(|decision| decision.skips_tcp_checks)
 }

@@ -238,7 +238,7 @@ impl Forwarder {
         );
         // The gateway's node can tell a relayed packet's zone only from its session.
         let required_ack: SetupAck = if egress.is_relay { SetupAck::All } else { decision.setup_ack };
-        if required_ack != SetupAck::None
+        if (required_ack != SetupAck::None || self.could_reply_open_session_on_peer(state, slot, now))
             && let Some(verdict) = self.hold_first_packet(state, frame, ctx, slot, required_ack, now)
         {
             return verdict;

@@ -5,11 +5,14 @@
 //! behind it. On timeout, the policy decides: either the packets are forwarded, or they are dropped and the
 //! session is deleted on all nodes, so that no partly replicated session remains.
 //!
-//! Nothing is held while no peer is connected. Flows that do not use `setup_ack` pay no extra cost, because a
+//! Without `setup_ack`, a flow still waits for all peers if its reply could open a session on one of them. Such a
+//! flow is never dropped because of a timeout or a full queue.
+//!
+//! Nothing is held while no peer is connected. Established flows pay no extra cost, because a
 //! held session is identified by one flag in the cache line that every packet reads.
 
 use super::gateway::is_relayed_from_other_zone;
-use crate::addr::SessionKey;
+use crate::addr::{SessionKey, proto};
 use crate::drops::DropReason;
 use crate::engine::forwarder::packet_queue::{ExceededQueueLimit, IncomingPacket, PacketHandle, PacketQueue};
 use crate::engine::packet_context::PacketContext;
@@ -27,6 +30,7 @@ pub(in crate::engine) struct HeldPacketMetadata {
     is_flow_head: bool,
     /// Set if the flow's release has begun but stopped at this packet because the outbox was full.
     release_started: bool,
+    /// `SetupAck::None` if the flow waits only so that it keeps its direction.
     required_ack: SetupAck,
     /// The log sequence number that peers must acknowledge.
     log_seq: u64,
@@ -58,9 +62,8 @@ impl SetupAckQueue {
 
     fn has_required_acks(&self, required_ack: SetupAck, log_seq: u64) -> bool {
         match required_ack {
-            SetupAck::None => true,
             SetupAck::One => log_seq < self.acked_below.0,
-            SetupAck::All => log_seq < self.acked_below.1,
+            SetupAck::None | SetupAck::All => log_seq < self.acked_below.1,
         }
     }
 }
@@ -75,6 +78,34 @@ impl Forwarder {
             queue.release_pending = queue.packets.len() > 0;
             self.release_held_packets(state, now);
         }
+    }
+
+    /// Returns true if the first reply could overtake the record of this new session, and open a session in the
+    /// opposite direction on a peer.
+    #[inline]
+    pub(super) fn could_reply_open_session_on_peer(
+        &self,
+        state: &ShardState,
+        slot: SlotId,
+        now: Now,
+    ) -> bool {
+        // The position is 0 while a peer cannot confirm anything, for example because its table is full.
+        let has_peer: bool =
+            self.setup_ack_queue.as_ref().is_some_and(|queue| (1..u64::MAX).contains(&queue.acked_below.1));
+        let Some(policy) = state.policy().filter(|it| has_peer && it.replication().min_age_s == 0) else {
+            return false;
+        };
+        let needs_unchecked_rule: bool = match state.sessions.hot(slot).protocol {
+            proto::ICMP | proto::ICMPV6 => return false,
+            proto::TCP if policy.tcp().syn_check && !policy.tcp().has_unchecked_rules => return false,
+            protocol => protocol == proto::TCP && policy.tcp().syn_check,
+        };
+        let is_only_active_node: bool = !policy.groups().is_empty()
+            && policy.groups().iter().all(|it| self.is_active_for_group(it.id, now));
+        !is_only_active_node
+            && state
+                .permission_for_reply_as_new_flow(slot)
+                .is_some_and(|it| it.skips_tcp_checks || !needs_unchecked_rule)
     }
 
     /// Holds the first packet of a new session until peers acknowledge the session as `required_ack`
@@ -119,14 +150,14 @@ impl Forwarder {
             return Some(Verdict::Consumed);
         }
         state.counters.queued_packets.setup_not_held += 1;
-        self.should_end_unacknowledged_session(state, slot, session_id).then(|| {
+        self.should_end_unacknowledged_session(state, slot, &tag).then(|| {
             state.end_session(slot, EndReason::UnacknowledgedByPeer);
             Verdict::Drop(DropReason::SetupUnacknowledged)
         })
     }
 
-    /// Queues a packet behind the held first packet of its flow, or drops it if it does not fit into the
-    /// queue. Returns `None` if the flow has no held packet, or if held packets are currently being released.
+    /// Queues a packet behind the held first packet of its flow, or drops it if it does not fit and the flow
+    /// has `setup_ack`. Returns `None` if the packet should be forwarded now.
     #[cold]
     pub(in crate::engine) fn queue_behind_held_packet<F: Frame>(
         &mut self,
@@ -143,6 +174,10 @@ impl Forwarder {
         );
         match queue.packets.push(build_incoming_packet(frame, ctx, source_hash, deadline, tag)) {
             Ok(()) => Some(Verdict::Consumed),
+            Err(_) if tag.required_ack == SetupAck::None => {
+                (queue.packets.tag_mut(first).release_started, queue.release_pending) = (true, true);
+                None
+            }
             Err(
                 ExceededQueueLimit::Capacity
                 | ExceededQueueLimit::PerFlow
@@ -209,7 +244,7 @@ impl Forwarder {
         state.counters.queued_packets.setup_timeouts += u64::from(timed_out);
         if let Some(slot) = session_slot
             && timed_out
-            && self.should_end_unacknowledged_session(state, slot, held.session_id)
+            && self.should_end_unacknowledged_session(state, slot, &held)
         {
             state.end_session(slot, EndReason::UnacknowledgedByPeer);
             session_slot = None;
@@ -241,14 +276,20 @@ impl Forwarder {
     }
 
     /// Returns true if a session that peers did not acknowledge in time must be ended: `setup_ack_on_timeout`
-    /// says to drop or the VPN gateway needs the session, the slot still holds session `id`,
+    /// says to drop or the VPN gateway needs the session, the slot still holds that session,
     /// and no other node has reported the session.
-    fn should_end_unacknowledged_session(&self, state: &ShardState, slot: SlotId, id: SessionId) -> bool {
+    fn should_end_unacknowledged_session(
+        &self,
+        state: &ShardState,
+        slot: SlotId,
+        held: &HeldPacketMetadata,
+    ) -> bool {
         let drops_on_timeout = |policy: &std::sync::Arc<tidegate_rules::Policy>| {
             policy.replication().setup_ack_on_timeout == SetupAckTimeoutAction::Drop
         };
         (state.policy.as_ref().is_some_and(drops_on_timeout) || is_relayed_from_other_zone(state, slot))
-            && state.sessions.cold_lines(slot).id() == id
+            && state.sessions.cold_lines(slot).id() == held.session_id
+            && held.required_ack != SetupAck::None
             && !state.sessions.is_shared_with_peer(slot)
     }
 }

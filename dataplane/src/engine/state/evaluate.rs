@@ -89,6 +89,19 @@ impl ShardState {
         self.policy_decision(slot).filter(|decision| decision.action == Action::Permit)
     }
 
+    /// Returns the decision that would permit a reply of this session on a node that does not have the session.
+    pub(in crate::engine) fn permission_for_reply_as_new_flow(&self, slot: SlotId) -> Option<PolicyDecision> {
+        let [client_zone, server_zone] = self.sessions.hot(slot).ingress_zones;
+        let real: Tuple = self.nat.tuple_with_real_addresses(&self.sessions, slot).reversed();
+        let received: Tuple = self.nat.sent_tuple(&self.sessions, slot, Direction::Original).reversed();
+        // Static NAT and prefix translation need no session, but source NAT does.
+        if real.dst.is_v4() && self.nat.tuple_after_dnat(&self.routes, server_zone, received) != real {
+            return None;
+        }
+        Some(self.policy()?.evaluate_with_dnat_flag(server_zone, client_zone, &real, received != real))
+            .filter(|decision| decision.action == Action::Permit)
+    }
+
     /// Returns the active policy's decision for the session, whatever the action. A permit becomes a reject
     /// if the session's NAT mapping is no longer valid. Returns `None` if no policy is loaded.
     pub(in crate::engine) fn policy_decision(&self, slot: SlotId) -> Option<PolicyDecision> {

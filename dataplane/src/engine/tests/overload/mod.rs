@@ -1,6 +1,7 @@
 //! Tests for overload protection (`docs/internals/overload.md`).
 
 mod counts;
+mod direction;
 mod displacement;
 mod fair_share;
 mod finished;

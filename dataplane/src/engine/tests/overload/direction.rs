@@ -1,0 +1,41 @@
+//! Tests that a first packet waits for the peers if its reply could open a session there.
+
+use super::*;
+use crate::engine::tests::park::drain_outbox;
+
+fn node_with_silent_peer(policy: &str) -> EngineLab {
+    let mut lab = overload_pair(policy).nodes.remove(0);
+    lab.engine.shard_state.set_peer_ack_watermarks(1, 1);
+    lab.engine.release_queued_packets(lab.now);
+    lab
+}
+
+#[test]
+fn flow_waits_only_if_its_reply_could_open_a_session() {
+    let (udp, tcp) = (dns_flow(OFFICE_HOST, RESOLVER, 0), http_flow(OFFICE_HOST, REMOTE_SERVER, 0));
+    let open = policy_with("");
+    for (policy, flow, waits) in [
+        (open.clone(), udp, true),
+        (open.clone(), tcp, false),
+        (add_keys(&open, "other", "tcp_checks = false"), tcp, true),
+        (add_keys(&open, "other", "sync = false"), udp, false),
+        (open.replace("from = \"any\"", "from = \"inside\""), udp, false),
+        (policy_with(SOURCE_NAT), udp, false),
+        (policy_with("[replication]\nmin_age_s = 5"), udp, false),
+    ] {
+        let expected = if waits { Verdict::Consumed } else { Verdict::Transmit(OUT) };
+        assert_eq!(node_with_silent_peer(&policy).send(&flow, SYN, 1000, 0).0, expected, "{policy}");
+    }
+}
+
+#[test]
+fn timeout_and_overflow_lose_no_packet() {
+    for count in [1, 200] {
+        let mut lab = node_with_silent_peer(&policy_with("[replication]\nsetup_ack_on_timeout = 'drop'"));
+        let at_once =
+            (0..count).filter(|_| lab.forwards(&dns_flow(OFFICE_HOST, RESOLVER, 0), 0, 0, 0)).count();
+        lab.wait_ms(200);
+        assert!(at_once < count);
+        assert_eq!(at_once + drain_outbox(&mut lab).len(), count);
+    }
+}
