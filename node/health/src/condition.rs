@@ -98,6 +98,11 @@ pub enum Condition {
     },
     /// Other members reach this node at only one address.
     SingleClusterAddress,
+    /// A peer's heartbeats arrive at only some of this node's cluster addresses.
+    ClusterNetworkLost {
+        address: String,
+        peers: String,
+    },
     /// A certificate expires soon, or has expired.
     Certificate(String),
     /// This node lacks sessions of its peers.
@@ -142,6 +147,8 @@ pub enum Condition {
     NotOnPreferredNode(String),
     /// The node is drained.
     Drained,
+    /// An operator ran `node drain --yes` while no other node was reachable.
+    DrainedWithoutPeer,
     /// The VPN gateway has a problem.
     VpnGateway(String),
     /// The daemon cannot write its log.
@@ -407,6 +414,13 @@ impl Condition {
                 ),
                 "if the address has changed, update `cluster.listen` and restart the daemon",
             ),
+            Self::ClusterNetworkLost { address, peers } => own(
+                "cluster_network_lost",
+                Warning,
+                Nothing,
+                &format!("no heartbeats from {peers} arrive at cluster address {address}"),
+                "check the cables, switches and packet filters of that network",
+            ),
             Self::SingleClusterAddress => own(
                 "single_cluster_address",
                 Note,
@@ -495,6 +509,13 @@ impl Condition {
                 Drained,
                 "the node is drained",
                 "`tidegate node undrain` returns it to service",
+            ),
+            Self::DrainedWithoutPeer => own(
+                "drained_without_peer",
+                Warning,
+                Withdrawn,
+                "the node was drained while it reached no other node, and is not ready until one returns",
+                "if it is the only survivor, run `tidegate node undrain`",
             ),
             Self::VpnGateway(text) => {
                 reported("vpn_gateway", Warning, Nothing, text, "run `tidegate gateway show`")

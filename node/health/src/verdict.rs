@@ -83,6 +83,7 @@ mod tests {
             (vec![PortDown(text())], [false, false, true]),
             (vec![PortDown(text()), Standalone], [false, false, false]),
             (vec![Drained, Alone], [true, true, true]),
+            (vec![Drained, DrainedWithoutPeer, Alone], [false, false, false]),
             (vec![Drained, FitterPeer], [true, true, false]),
             (vec![Drained, Standalone], [true, true, false]),
             (vec![OutOfSync(text())], [false, false, true]),

@@ -47,6 +47,7 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
             conditions.push(condition);
         }
     }
+    conditions.extend(node.replication.lost_network_conditions(&node.core.node_names()));
     conditions.extend(node.gateway.health_problems().into_iter().map(Condition::VpnGateway));
     conditions.extend(node.host_names.status_notes().into_iter().map(Condition::StaleHostNames));
     conditions.extend(log_queue::output_failure_message().map(Condition::LogOutputFailed));

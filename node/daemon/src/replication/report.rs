@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidegate_api::{GroupSummary, SyncPeer, SyncStatus, ViewNode};
 use tidegate_dataplane::session::owner::ClusterLivenessView;
+use tidegate_health::condition::Condition;
 use tidegate_health::replication::{DIVERGENCE_ROUNDS, LinkProgress};
 use tidegate_sync::replication::coordinator::{CoordinatorPeerStatus, CoordinatorStatus};
 use tidegate_sync::replication::failure_detector::PeerHeartbeatState;
@@ -101,6 +102,26 @@ impl NodeReplicationState {
                 part.outgoing_resync_progress.is_some() || part.incoming_resync_progress.is_some()
             }),
         }
+    }
+
+    /// Returns false on a standalone node.
+    pub(crate) fn is_in_sync(&self) -> bool {
+        self.coordinator_status.load().as_ref().is_some_and(|it| it.in_sync)
+    }
+
+    /// Returns a condition for each cluster address at which the heartbeats of connected peers do not arrive.
+    pub(crate) fn lost_network_conditions(&self, names: &BTreeMap<u16, String>) -> Vec<Condition> {
+        let peers = lock(&self.transport).as_ref().map(|it| it.stats().peers).unwrap_or_default();
+        let mut peers_by_address: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for peer in peers.iter().filter(|peer| peer.link_number.is_some()) {
+            for address in &peer.silent_local_addresses {
+                peers_by_address.entry(address.to_string()).or_default().push(node_name(names, peer.node));
+            }
+        }
+        peers_by_address
+            .into_iter()
+            .map(|(address, peers)| Condition::ClusterNetworkLost { address, peers: peers.join(", ") })
+            .collect()
     }
 
     /// Returns the reason that the node is not in sync, or `None` if it is in sync or standalone. Does not

@@ -1,4 +1,4 @@
-//! Outbound connections: tries a member's addresses in turn until the expected member answers.
+//! Outbound connections: tries a member's addresses, in order of preference, until the expected member answers.
 
 use super::peer::{LastDialResult, PeerDialState};
 use super::shared::SharedMemberState;
@@ -7,6 +7,8 @@ use crate::pki;
 use crate::quic::endpoint::{CONNECT_TIMEOUT, CloseCode};
 use crate::quic::frame::{self, MessageError, MessageKind};
 use crate::quic::hello::{Hello, HelloRefusal, HelloRefusalCode, HelloResponse};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,6 +21,8 @@ use tokio::time::timeout;
 /// Timeout for the hello exchange. It allows for the time that the peer may spend checking whether an older
 /// process of this node is still alive.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(6);
+/// The handshakes with a peer's addresses start this far apart, and the first to finish is used (as in RFC 8305).
+const ADDRESS_HEAD_START: Duration = Duration::from_millis(200);
 
 /// Dial settings for one kind of connection (control or session replication).
 pub(crate) struct DialSettings {
@@ -58,8 +62,13 @@ pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
         // announce the new one to the cluster only after it has been reached.
         candidates.extend(shared.peers.new_address_from_inbound_connection(peer.id, &candidates));
         let mut errors = Vec::new();
-        for address in candidates {
-            match dial_address(shared, peer.id, settings, address, &set_up).await {
+        let handshake = |(address, position): (SocketAddr, u32)| async move {
+            tokio::time::sleep(ADDRESS_HEAD_START * position).await;
+            (address, connect_to_member(shared, peer.id, settings, address).await)
+        };
+        let mut handshakes: FuturesUnordered<_> = candidates.into_iter().zip(0..).map(handshake).collect();
+        while let Some((address, connected)) = handshakes.next().await {
+            match async { set_up_connection(connected?, &set_up).await }.await {
                 Ok(established) => {
                     *peer.last_dial() = LastDialResult { address: Some(address), error: None };
                     return established;
@@ -98,19 +107,24 @@ pub(crate) async fn sleep_with_jitter(backoff: Duration) {
     tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
 }
 
-async fn dial_address<T, F: Future<Output = Result<T, DialError>>>(
-    shared: &Arc<SharedMemberState>,
+async fn connect_to_member(
+    shared: &SharedMemberState,
     peer: NodeId,
     settings: &DialSettings,
     address: SocketAddr,
-    set_up: impl Fn(Connection) -> F,
-) -> Result<T, DialError> {
+) -> Result<Connection, DialError> {
     let endpoints =
         shared.endpoints.get().ok_or_else(|| DialError::Failed("this node is still starting".to_owned()))?;
     let endpoint = endpoints.outbound_for(address).map_err(DialError::Failed)?;
     let config = (settings.select_client_config)(&shared.tls.load()).clone();
     let name = pki::node_dns_name(shared.cluster_id, peer);
-    let connection = connect(endpoint, address, config, &name).await.map_err(DialError::Failed)?;
+    connect(endpoint, address, config, &name).await.map_err(DialError::Failed)
+}
+
+async fn set_up_connection<T, F: Future<Output = Result<T, DialError>>>(
+    connection: Connection,
+    set_up: impl Fn(Connection) -> F,
+) -> Result<T, DialError> {
     let result =
         timeout(HELLO_TIMEOUT, set_up(connection.clone())).await.unwrap_or(Err(DialError::HelloTimeout));
     if let Err(error) = &result {

@@ -1,7 +1,8 @@
 //! Counters and status types for session replication and heartbeats.
 
+use super::silence::SilenceDetector;
 use crate::member::counters::increment;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::heartbeat::MAX_HEARTBEAT_PATHS;
@@ -26,6 +27,7 @@ pub(crate) struct PeerCounters {
     pub(crate) heartbeats_forged: AtomicU64,
     /// Indexed by the path number that the peer assigns.
     pub(crate) heartbeat_paths: PathCounterTable,
+    pub(crate) silence: SilenceDetector,
 }
 
 /// Receive counters for each heartbeat path.
@@ -127,6 +129,9 @@ pub struct PeerTransportStats {
     pub heartbeats_forged: u64,
     /// The paths on which heartbeats have been received.
     pub heartbeat_paths: Vec<HeartbeatPathStats>,
+    /// This node's addresses at which the peer's heartbeats do not arrive. Empty if the peer has fewer addresses,
+    /// and so may not be on all networks.
+    pub silent_local_addresses: Vec<IpAddr>,
 }
 
 /// Receive statistics for one heartbeat path, which is a pair of addresses.

@@ -55,6 +55,7 @@ pub(super) struct HeartbeatThread {
     keys: Arc<HeartbeatKeys>,
     replay_windows_by_key_id: BTreeMap<u64, ReplayWindow>,
     last_sent_sequence: u64,
+    poll_number: u64,
     outgoing_heartbeat: Heartbeat,
     /// Heartbeats delayed by a drill.
     delay_queue: HeartbeatDelayQueue,
@@ -80,6 +81,7 @@ impl HeartbeatThread {
             keys,
             replay_windows_by_key_id,
             last_sent_sequence: 0,
+            poll_number: 0,
             outgoing_heartbeat,
             delay_queue,
         }
@@ -115,6 +117,7 @@ impl HeartbeatThread {
             // processes any heartbeats.
             self.handler.tick(self.transport.now());
             self.refresh_keys();
+            self.poll_number += 1;
             for socket in &sockets {
                 self.drain_socket(socket);
             }
@@ -235,7 +238,11 @@ impl HeartbeatThread {
             window.highest_sequence = header.sequence;
             increment(&counters.heartbeats_received);
             self.handler.on_heartbeat(&heartbeat, now);
+            counters.silence.expect_at_all_addresses(self.poll_number);
         }
+        counters.silence.record_arrival(
+            usize::from(header.path_index) % self.transport.advertised_heartbeat_addresses.len().max(1),
+        );
     }
 }
 

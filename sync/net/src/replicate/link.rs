@@ -281,6 +281,7 @@ async fn run_link(
         end = outbound.closed() => LinkDownReason::Closed(describe_connection_error(&end)),
         end = inbound.closed() => LinkDownReason::Closed(describe_connection_error(&end)),
         Some(side) = inbound_rx.recv() => LinkDownReason::Replaced(side),
+        end = wait_for_network_loss(transport, peer, inbound_side) => end,
         Some(end) = tasks.join_next() => match end {
             Ok(Ok(())) => LinkDownReason::Closed("a replication stream was closed".to_owned()),
             Ok(Err(end)) => end.into(),
@@ -292,4 +293,22 @@ async fn run_link(
     tasks.shutdown().await;
     drop(link_guard);
     end
+}
+
+/// Waits until the peer's heartbeats stop at the address that it has connected to, but continue at another. QUIC
+/// would take seconds to notice. The peer watches the other connection.
+async fn wait_for_network_loss(
+    transport: &SharedTransportState,
+    peer: &ReplicationPeer,
+    inbound_side: &PeerConnection,
+) -> LinkDownReason {
+    let local_ip = inbound_side.connection.local_ip().map(|ip| ip.to_canonical());
+    let index: Option<usize> =
+        transport.advertised_heartbeat_addresses.iter().position(|it| Some(it.ip()) == local_ip);
+    loop {
+        peer.counters.silence.fell_silent.notified().await;
+        if index.is_some_and(|index| peer.counters.silence.is_silent(index)) {
+            return LinkDownReason::Closed("heartbeats have stopped on its network".to_owned());
+        }
+    }
 }

@@ -23,6 +23,7 @@ mod link;
 mod membership;
 mod setup;
 mod shared;
+mod silence;
 #[cfg(test)]
 mod snapshots;
 mod stream;

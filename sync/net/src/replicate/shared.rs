@@ -94,6 +94,15 @@ impl ReplicationPeer {
             heartbeats_received: get(&counters.heartbeats_received),
             heartbeats_stale: get(&counters.heartbeats_stale),
             heartbeats_forged: get(&counters.heartbeats_forged),
+            silent_local_addresses: local_addresses
+                .iter()
+                .enumerate()
+                .filter(|(index, _)| {
+                    counters.silence.is_silent(*index)
+                        && status.heartbeat_addresses.len() >= local_addresses.len()
+                })
+                .map(|(_, address)| address.ip())
+                .collect(),
             heartbeat_paths: counters.heartbeat_path_stats(&status.heartbeat_addresses, local_addresses, now),
         }
     }
