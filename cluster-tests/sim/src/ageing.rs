@@ -32,6 +32,10 @@ const RUN_DURATION_MS: u64 = 600_000;
 const MAX_REMOVALS_PER_MS: u64 = 8 * 150;
 /// The time after a watermark is crossed within which every node must have entered the new epoch.
 const MAX_REACTION_MS: u64 = 1_000;
+/// This node keeps restarting. It has quorum at once, but gets its policy and its peers' heartbeats late.
+const RESTARTING_NODE: u16 = 2;
+const RESTART_INTERVAL_MS: u64 = 17_000;
+const STARTUP_DELAY_MAX_MS: u64 = 4_000;
 
 /// A flood of unanswered SYNs. `syn_rate` maps the time in milliseconds to SYNs per second.
 struct SynFlood {
@@ -63,6 +67,8 @@ struct FloodOutcome {
     peak_removals_per_s: u64,
     /// The number of SYNs that were refused because the table was full.
     refused_syns: u64,
+    /// True if a node proposed to end aggressive ageing above the low watermark.
+    has_ended_early: bool,
 }
 
 /// Runs all floods and prints the results. Returns true if aggressive ageing started in time for each flood,
@@ -92,6 +98,7 @@ pub fn run() -> bool {
             outcome.refused_syns
         );
         passed &= ageing_stopped
+            && !outcome.has_ended_early
             && outcome.transitions >= 2
             && outcome.max_reaction_ms <= MAX_REACTION_MS
             && outcome.min_dwell_ms >= WATERMARKS.aggressive_dwell_ms;
@@ -151,6 +158,7 @@ fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
         (CommittedAgeingMode::default(), vec![CommittedAgeingMode::default(); usize::from(NODE_COUNT)]);
     let mut pending_change: Option<(u64, AgeingModeSwitch)> = None;
     let (mut crossed_at, mut last_transition, mut recent_removals) = (None, None, VecDeque::new());
+    let mut startup_delays_ms: [u64; 2] = [0; 2];
     for now in (0..RUN_DURATION_MS).step_by(STEP_MS as usize) {
         let new_syns = (flood.syn_rate)(now) * STEP_MS / 1_000;
         let free_slots = TABLE_CAPACITY - BUSY_SESSIONS - half_open.count;
@@ -168,8 +176,30 @@ fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
                 if rng.chance_per_mille(800) {
                     *view = committed;
                 }
-                let inputs = AgeingInputs { local_node, table_usage: &tables, committed_mode: Some(*view) };
-                let decision = nodes[usize::from(local_node) - 1].evaluate(&inputs, &WATERMARKS, Now(now));
+                let uptime_ms: u64 =
+                    if local_node == RESTARTING_NODE { now % RESTART_INTERVAL_MS } else { u64::MAX };
+                let controller = &mut nodes[usize::from(local_node) - 1];
+                if uptime_ms == 0 {
+                    *controller = AgeingController::default();
+                    startup_delays_ms = [(); 2].map(|()| rng.range(0, STARTUP_DELAY_MAX_MS));
+                }
+                let [has_policy, has_heartbeats] = startup_delays_ms.map(|delay_ms| uptime_ms >= delay_ms);
+                let empty_table =
+                    [TableUsage { owned_sessions: 0, used_slots: 0, ..table_usage(local_node, 0) }];
+                let inputs = AgeingInputs {
+                    local_node,
+                    table_usage: if has_heartbeats { &tables } else { &empty_table },
+                    committed_mode: Some(*view),
+                    is_up_to_date: has_policy && has_heartbeats,
+                };
+                let watermarks = if has_policy {
+                    WATERMARKS
+                } else {
+                    AgeingWatermarks { high_percent: 100, ..WATERMARKS }
+                };
+                let decision = controller.evaluate(&inputs, &watermarks, Now(now));
+                outcome.has_ended_early |= tables[0].percent() >= f64::from(WATERMARKS.low_percent)
+                    && decision.switch_to_propose.as_ref().is_some_and(|it| !it.switches_to_aggressive);
                 if let Some(change) = decision.switch_to_propose.filter(|c| c.epoch == committed.epoch + 1) {
                     pending_change.get_or_insert((now + rng.range(5, 60), change));
                 }

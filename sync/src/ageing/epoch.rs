@@ -49,6 +49,9 @@ pub struct AgeingInputs<'a> {
     pub table_usage: &'a [TableUsage],
     /// The committed mode, or `None` if the node is standalone or has no quorum.
     pub committed_mode: Option<CommittedAgeingMode>,
+    /// True if the node is in sync and enforces the current policy. Only such a node proposes the end of aggressive
+    /// ageing, because a starting node may lack the watermarks or its peers' occupancy.
+    pub is_up_to_date: bool,
 }
 
 /// The source of the current ageing decision.
@@ -143,7 +146,9 @@ impl AgeingController {
             self.set_aggressive(committed.is_aggressive, now);
         }
         let reason = self.evaluate_mode_switch(committed.is_aggressive, inputs.table_usage, watermarks, now);
-        let proposal = reason.filter(|_| self.poll_proposal_timer(inputs, now));
+        let proposal = reason.filter(|_| {
+            (inputs.is_up_to_date || !committed.is_aggressive) && self.poll_proposal_timer(inputs, now)
+        });
         let switch_to_propose = proposal.map(|switch_reason| AgeingModeSwitch {
             epoch: committed.epoch + 1,
             switches_to_aggressive: !committed.is_aggressive,
@@ -312,6 +317,7 @@ mod tests {
             let mut decisions = Vec::new();
             for local_node in live_nodes {
                 let inputs = AgeingInputs {
+                    is_up_to_date: true,
                     local_node: *local_node,
                     table_usage: &tables,
                     committed_mode: Some(self.committed_mode),
@@ -376,6 +382,7 @@ mod tests {
         let all = tables([900; 3]);
         let mut evaluate = |local_node: u16, ms: u64| {
             let inputs = AgeingInputs {
+                is_up_to_date: true,
                 local_node,
                 table_usage: &all,
                 committed_mode: Some(CommittedAgeingMode::default()),
@@ -416,7 +423,7 @@ mod tests {
         let mut evaluate = |table_usage, watermarks, ms| {
             controller
                 .evaluate(
-                    &AgeingInputs { local_node: 1, table_usage, committed_mode: None },
+                    &AgeingInputs { is_up_to_date: true, local_node: 1, table_usage, committed_mode: None },
                     &watermarks,
                     Now(ms),
                 )
@@ -439,7 +446,7 @@ mod tests {
         let all = tables([900; 3]);
         let mut evaluate = |table_usage, committed_mode, ms| {
             controller.evaluate(
-                &AgeingInputs { local_node: 3, table_usage, committed_mode },
+                &AgeingInputs { is_up_to_date: true, local_node: 3, table_usage, committed_mode },
                 &WATERMARKS,
                 Now(ms),
             )
@@ -479,7 +486,8 @@ mod tests {
         // disabled it.
         let mut controller = AgeingController::default();
         let all = tables([900; 3]);
-        let inputs = AgeingInputs { local_node: 1, table_usage: &all, committed_mode: None };
+        let inputs =
+            AgeingInputs { is_up_to_date: true, local_node: 1, table_usage: &all, committed_mode: None };
         assert!(controller.evaluate(&inputs, &WATERMARKS, Now(1_000)).aggressive);
         let disabled = AgeingWatermarks { high_percent: 100, low_percent: 100, ..WATERMARKS };
         assert!(!controller.evaluate(&inputs, &disabled, Now(1_001)).aggressive);

@@ -72,11 +72,17 @@ fn reevaluate_ageing_mode(
     proposal_task: &mut Option<JoinHandle<()>>,
 ) {
     let core = &ageing.core;
+    // Read this first, so that the occupancy and the watermarks are at least as recent.
+    let enforcement = core.membership.policy_enforcement();
+    let is_up_to_date: bool = enforcement.enforced_revision.is_some()
+        && !enforcement.is_policy_outdated()
+        && ageing.replication.is_in_sync();
     let tables = ageing.table_usages();
     let committed = committed_ageing_mode_and_cause(core);
     let inputs = AgeingInputs {
         local_node: core.id(),
         table_usage: &tables,
+        is_up_to_date,
         committed_mode: committed.as_ref().map(|(committed, _)| *committed),
     };
     let decision = controller.evaluate(&inputs, &active_watermarks(core), core.clock.now());
