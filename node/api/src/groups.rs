@@ -139,6 +139,9 @@ pub struct ResetRequest {
 pub struct DrainRequest {
     /// True to drain the node, false to return it to service.
     pub drained: bool,
+    /// If true and no other node is reachable, the node withdraws its routes and fails `/readyz` until one returns.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub withdraw_if_alone: bool,
 }
 
 /// The response of `node drain` and `node undrain`.
@@ -152,6 +155,9 @@ pub struct DrainReply {
     /// because the handover did not finish in time.
     #[serde(rename = "still_held")]
     pub still_active_groups: Vec<u8>,
+    /// The reason why the node still signals to routers that it is ready. Omitted if it does not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub still_announcing: Option<String>,
     /// The reasons that the groups in `still_held` did not move.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,

@@ -218,12 +218,15 @@ async fn move_groups(client: &ControlClient, output: OutputFormat, request: Move
 pub(super) async fn run_node_command(
     client: &ControlClient,
     output: OutputFormat,
+    yes: bool,
     command: NodeCommand,
 ) -> CommandResult {
     match command {
         NodeCommand::Check { .. } => unreachable!("handled without a daemon"),
-        NodeCommand::Drain => set_drained(client, output, true).await,
-        NodeCommand::Undrain => set_drained(client, output, false).await,
+        NodeCommand::Drain => {
+            set_drained(client, output, DrainRequest { drained: true, withdraw_if_alone: yes }).await
+        }
+        NodeCommand::Undrain => set_drained(client, output, DrainRequest::default()).await,
         NodeCommand::Accept { names, again: undo } => {
             run_accept_node_differences(client, output, AcceptRequest { difference_names: names, undo }).await
         }
@@ -256,11 +259,14 @@ async fn run_accept_node_differences(
     Ok(Exit::Ok)
 }
 
-async fn set_drained(client: &ControlClient, output: OutputFormat, drained: bool) -> CommandResult {
-    let request = DrainRequest { drained };
+async fn set_drained(client: &ControlClient, output: OutputFormat, request: DrainRequest) -> CommandResult {
     let reply: DrainReply = client.query(request::Drain, &request).await?;
     warn_missed_change(&reply.unanswered_nodes, UNTIL_HEARTBEATS_RESUME);
-    let exit = if reply.still_active_groups.is_empty() { Exit::Ok } else { Exit::Degraded };
+    let exit = if reply.still_active_groups.is_empty() && reply.still_announcing.is_none() {
+        Exit::Ok
+    } else {
+        Exit::Degraded
+    };
     if output == OutputFormat::Json {
         print_json(&reply)?;
         return Ok(exit);
@@ -285,6 +291,17 @@ async fn set_drained(client: &ControlClient, output: OutputFormat, drained: bool
              `tidegate cluster failover --to NODE`\n",
             reply.node,
             active_groups.join(", ")
+        );
+    }
+    if let Some(reason) = &reply.still_announcing {
+        if reply.still_active_groups.is_empty() {
+            text.clear();
+        }
+        text += &format!(
+            "node {} is marked as drained, but still announces its routes, because {reason}\n  \
+             help: it withdraws them once another node can take over. If it is cut off from working nodes, run \
+             `tidegate node drain --yes`\n",
+            reply.node
         );
     }
     print(&text)?;

@@ -300,7 +300,7 @@ async fn dispatch_async(
         Command::Block(arguments) => blocks::run_block(&client, output, yes, arguments).await,
         Command::Unblock { which, if_needed } => blocks::run_unblock(&client, output, which, if_needed).await,
         Command::Group(command) => groups::run_group_command(&client, output, command).await,
-        Command::Node(command) => groups::run_node_command(&client, output, command).await,
+        Command::Node(command) => groups::run_node_command(&client, output, yes, command).await,
         Command::Drill(command) => drill::run(&client, output, yes, command).await,
         Command::Probe(command) => probe::run(output, command).await,
         Command::Policy(command) => dispatch_policy(command, &client, output, yes).await,

@@ -66,6 +66,9 @@ pub(super) fn describe_replication(status: &SyncStatus) -> String {
         .collect();
     match (failing.is_empty(), status.in_sync) {
         (false, _) => format!("FAILING with {}", failing.join(", ")),
+        (true, true) if !status.peers.is_empty() && status.peers.iter().all(|it| !it.alive) => {
+            "no live peer".to_owned()
+        }
         (true, true) => "in sync".to_owned(),
         (true, false) => "not in sync".to_owned(),
     }

@@ -59,7 +59,10 @@ pub enum NodeCommand {
     /// routes.
     ///
     /// A group does not move while all other nodes are less healthy than this node. In that case, this node
-    /// stays active for the group, and the exit code is 5.
+    /// stays active for the group, and the exit code is 5. The same holds for the routes of a node with a ready file.
+    ///
+    /// With --yes, a node that reaches no other node withdraws its routes and fails /readyz until one returns. The
+    /// command never prompts.
     #[command(after_help = "\
 Example:
   # Restart a node without interrupting traffic.

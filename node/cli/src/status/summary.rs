@@ -13,7 +13,7 @@ pub(super) fn status_lines(status: &Status, is_wide: bool) -> Vec<LabelledLine> 
         let replication = status.sync.iter().flat_map(crate::sync::status_fields);
         lines.extend(cluster.chain(replication).map(|(label, value)| labelled_line(label, value)));
     } else {
-        lines.extend(status.cluster.iter().flat_map(cluster_lines));
+        lines.extend(status.cluster.iter().flat_map(|cluster| cluster_lines(cluster, status)));
         lines.extend(
             status.sync.iter().map(|s| labelled_line("replication", crate::sync::describe_replication(s))),
         );
@@ -80,8 +80,12 @@ fn describe_roles(group: &GroupSummary, this_node: &str) -> String {
     format!("{active}, {standby}")
 }
 
-fn cluster_lines(cluster: &ClusterStatus) -> Vec<LabelledLine> {
-    let connected = cluster.members.iter().filter(|member| member.connected).count();
+fn cluster_lines(cluster: &ClusterStatus, status: &Status) -> Vec<LabelledLine> {
+    // The connection to a dead node takes seconds to time out.
+    let is_dead =
+        |name: &str| status.sync.iter().flat_map(|it| &it.peers).any(|it| it.node == name && !it.alive);
+    let connected =
+        cluster.members.iter().filter(|member| member.connected && !is_dead(&member.node)).count();
     let quorum = match (&cluster.leader, cluster.has_quorum) {
         (Some(leader), true) => format!("yes (Raft leader: {leader})"),
         (None, true) => "yes".to_owned(),

@@ -2,6 +2,7 @@
 //! interfaces are down on the peers.
 
 use super::{NodeHealth, collect};
+use crate::core::blocking::run_blocking;
 use crate::node::Node;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use tidegate_dataplane::engine::Engine;
 use tidegate_dataplane::route::PortSet;
 use tidegate_dataplane::time::Now;
+use tidegate_health::condition::Condition;
 use tidegate_health::replication::{LinkProgress, ReplicationMonitor};
 use tidegate_netlink::MirrorUpdate;
 use tidegate_sync::forwarding_advert::ForwardingAdvert;
@@ -30,7 +32,12 @@ pub(crate) async fn advertise_health(node: Arc<Node>) {
             election.forwarding_adverts.keys().map(|peer| node.replication.link_progress(*peer)).collect();
         record_unreplicated_peers(&node, monitor.failed_peers(&links, now));
 
-        let NodeHealth { advert, ports_down_on_peers, .. } = collect(&node, None);
+        // A starting node does not know yet whether its peers are alive.
+        let awaits_peer: bool = node.redundancy.is_drained_without_peer() && node.replication.is_in_sync();
+        let NodeHealth { advert, ports_down_on_peers, conditions, .. } = collect(&node, None);
+        if awaits_peer && !conditions.contains(&Condition::Alone) {
+            run_blocking(|| node.redundancy.record_return_of_peer());
+        }
         // A momentary problem, such as the activation of a policy, must not make a drained peer announce routes.
         let advert: Option<ForwardingAdvert> = advert.map(|it| ForwardingAdvert {
             fitness: std::mem::replace(&mut previous_fitness, it.fitness).min(it.fitness),

@@ -101,6 +101,7 @@ fn add_forwarding_conditions(node: &Node, cluster: Option<&ClusterStatus>, condi
     conditions.extend((!node.core.kernel_mirror.status().in_sync).then_some(Condition::RoutesNotRead));
     conditions.extend(node.replication.out_of_sync_reason(&node.core.node_names()).map(Condition::OutOfSync));
     conditions.extend(node.redundancy.is_drained().then_some(Condition::Drained));
+    conditions.extend(node.redundancy.is_drained_without_peer().then_some(Condition::DrainedWithoutPeer));
     conditions.extend(node.is_stopping.load(Ordering::Relaxed).then_some(Condition::Stopping));
 }
 

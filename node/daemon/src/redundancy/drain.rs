@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tidegate_health::group::GroupYieldReasons;
 use tidegate_util::files::{remove_durably, write_state_file};
 use tidegate_util::lock;
@@ -9,11 +10,14 @@ use tokio::sync::watch;
 
 /// Marker file in the cluster directory, which keeps a node drained across restarts.
 const DRAINED_MARKER_FILE_NAME: &str = "drained";
+/// The content of that file while the node stays withdrawn although it reaches no peer.
+const WITHOUT_PEER_MARKER: &[u8] = b"without peer\n";
 
 /// The node's drain state.
 pub(super) struct DrainState {
     /// The lock keeps concurrent commands from leaving the file and the state different.
     drained_marker_path: Mutex<PathBuf>,
+    is_drained_without_peer: AtomicBool,
     yield_reasons: watch::Sender<GroupYieldReasons>,
 }
 
@@ -23,6 +27,9 @@ impl DrainState {
         let reasons =
             GroupYieldReasons { is_drained: drained_marker_path.exists(), ..GroupYieldReasons::default() };
         DrainState {
+            is_drained_without_peer: std::fs::read(&drained_marker_path)
+                .is_ok_and(|it| it == WITHOUT_PEER_MARKER)
+                .into(),
             drained_marker_path: Mutex::new(drained_marker_path),
             yield_reasons: watch::Sender::new(reasons),
         }
@@ -34,11 +41,28 @@ impl DrainState {
 
     /// Drains or undrains the node. Fails without changing anything if the marker file cannot be written or
     /// removed.
-    pub(super) fn set_drained(&self, is_drained: bool) -> std::io::Result<()> {
+    pub(super) fn set_drained(&self, is_drained: bool, is_without_peer: bool) -> std::io::Result<()> {
         let marker = lock(&self.drained_marker_path);
-        if is_drained { write_state_file(&marker, b"") } else { remove_durably(&marker) }?;
+        let is_without_peer: bool = is_drained && (is_without_peer || self.is_drained_without_peer());
+        let content: &[u8] = if is_without_peer { WITHOUT_PEER_MARKER } else { b"" };
+        if is_drained { write_state_file(&marker, content) } else { remove_durably(&marker) }?;
+        self.is_drained_without_peer.store(is_without_peer, Relaxed);
         self.yield_reasons.send_modify(|reasons| reasons.is_drained = is_drained);
         Ok(())
+    }
+
+    pub(super) fn is_drained_without_peer(&self) -> bool {
+        self.is_drained_without_peer.load(Relaxed)
+    }
+
+    /// Turns a drain without a peer into an ordinary one, even if that cannot be saved.
+    pub(super) fn record_return_of_peer(&self) {
+        let marker = lock(&self.drained_marker_path);
+        if self.is_drained_without_peer.swap(false, Relaxed)
+            && let Err(error) = write_state_file(&marker, b"")
+        {
+            tracing::warn!(%error, "cannot save the drain state in {}", marker.display());
+        }
     }
 
     /// Marks the daemon as shutting down, so that other nodes take over while this one still answers for the
@@ -63,13 +87,13 @@ mod tests {
         let directory = temp_dir.path().join("not/there/yet");
         let state = DrainState::load(&directory);
         assert!(!state.watch_yield_reasons().borrow().is_drained);
-        state.set_drained(true).unwrap();
+        state.set_drained(true, false).unwrap();
         assert!(
             state.watch_yield_reasons().borrow().is_drained
                 && DrainState::load(&directory).watch_yield_reasons().borrow().is_drained
         );
-        state.set_drained(false).unwrap();
-        state.set_drained(false).unwrap();
+        state.set_drained(false, false).unwrap();
+        state.set_drained(false, false).unwrap();
         assert!(
             !state.watch_yield_reasons().borrow().is_drained
                 && !DrainState::load(&directory).watch_yield_reasons().borrow().is_drained

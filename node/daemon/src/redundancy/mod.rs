@@ -207,8 +207,17 @@ impl RedundancyState {
     }
 
     /// Drains or undrains this node. Fails without changing anything if the state cannot be saved.
-    pub(crate) fn set_drained(&self, is_drained: bool) -> std::io::Result<()> {
-        self.drain_state.set_drained(is_drained)
+    pub(crate) fn set_drained(&self, is_drained: bool, is_without_peer: bool) -> std::io::Result<()> {
+        self.drain_state.set_drained(is_drained, is_without_peer)
+    }
+
+    /// Returns true if an operator has confirmed a drain while no peer was reachable, and none has returned.
+    pub(crate) fn is_drained_without_peer(&self) -> bool {
+        self.drain_state.is_drained_without_peer()
+    }
+
+    pub(crate) fn record_return_of_peer(&self) {
+        self.drain_state.record_return_of_peer();
     }
 
     /// Returns true if an operator has drained this node.

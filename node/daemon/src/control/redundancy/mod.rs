@@ -29,6 +29,7 @@ use tidegate_api::{
     new_issues_after_switchover,
 };
 use tidegate_dataplane::group::GroupId;
+use tidegate_health::condition::Condition;
 use tidegate_sync::groups::{ElectionInputs, OperatorRequest, penalty};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -401,14 +402,16 @@ pub(super) async fn clear_manual_override(node: Arc<Node>, request: ResetRequest
 }
 
 /// Drains or undrains this node. A drain waits up to `TAKEOVER_TIMEOUT` for other nodes to take over, and reports the
-/// groups for which this node is still active.
+/// groups and routes that this node still has.
 pub(super) async fn drain(
     node: Arc<Node>,
     Operator(by): Operator,
     request: DrainRequest,
 ) -> ApiResult<DrainReply> {
-    let DrainRequest { drained } = request;
-    let save_result = run_blocking(|| node.redundancy.set_drained(drained));
+    let DrainRequest { drained, withdraw_if_alone } = request;
+    let is_alone = || crate::health::collect(&node, None).conditions.contains(&Condition::Alone);
+    let is_without_peer: bool = withdraw_if_alone && is_alone();
+    let save_result = run_blocking(|| node.redundancy.set_drained(drained, is_without_peer));
     save_result.map_err(|error| {
         let directory = node.core.config.cluster.state_directory.display();
         ApiError::conflict(format!(
@@ -422,7 +425,9 @@ pub(super) async fn drain(
             drain_progress(&node);
         let is_done = still_active_groups.is_empty()
             || has_no_ready_failover_target && started_at.elapsed() >= READINESS_PROPAGATION_TIMEOUT;
-        if !drained || is_done || started_at.elapsed() >= TAKEOVER_TIMEOUT {
+        let is_announcing: bool =
+            drained && node.core.config.ready_file.as_ref().is_some_and(|it| it.file.exists());
+        if !drained || is_done && !is_announcing || started_at.elapsed() >= TAKEOVER_TIMEOUT {
             let still_active_groups = if drained { still_active_groups } else { Vec::new() };
             let problems =
                 if still_active_groups.is_empty() { Vec::new() } else { target_readiness_problems };
@@ -431,6 +436,9 @@ pub(super) async fn drain(
                 node: node.name(),
                 drained,
                 still_active_groups,
+                still_announcing: is_announcing.then(|| {
+                    if is_alone() { "it reaches no other node" } else { "no other node is fitter" }.to_owned()
+                }),
                 problems,
                 unanswered_nodes,
             });

@@ -67,11 +67,17 @@ async fn standalone_node_activates_eligible_groups() {
 async fn drain_reports_groups_still_active() {
     let fixture = fixture_with_groups("groups-drain").await;
     wait_for_active_group(&fixture).await;
-    let drained: DrainReply =
-        fixture.client.query(request::Drain, &DrainRequest { drained: true }).await.unwrap();
+    let drained: DrainReply = fixture
+        .client
+        .query(request::Drain, &DrainRequest { drained: true, withdraw_if_alone: false })
+        .await
+        .unwrap();
     assert_eq!((drained.drained, drained.still_active_groups), (true, vec![1]));
-    let drained: DrainReply =
-        fixture.client.query(request::Drain, &DrainRequest { drained: false }).await.unwrap();
+    let drained: DrainReply = fixture
+        .client
+        .query(request::Drain, &DrainRequest { drained: false, withdraw_if_alone: false })
+        .await
+        .unwrap();
     assert_eq!((drained.drained, drained.still_active_groups), (false, vec![]));
 }
 
