@@ -21,7 +21,7 @@ use tokio::time::timeout;
 /// Timeout for the hello exchange. It allows for the time that the peer may spend checking whether an older
 /// process of this node is still alive.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(6);
-/// The handshakes with a peer's addresses start this far apart, and the first to finish is used (as in RFC 8305).
+/// The next address is tried after a failure, or in parallel after this time without an answer (as in RFC 8305).
 const ADDRESS_HEAD_START: Duration = Duration::from_millis(200);
 
 /// Dial settings for one kind of connection (control or session replication).
@@ -62,12 +62,14 @@ pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
         // announce the new one to the cluster only after it has been reached.
         candidates.extend(shared.peers.new_address_from_inbound_connection(peer.id, &candidates));
         let mut errors = Vec::new();
-        let handshake = |(address, position): (SocketAddr, u32)| async move {
-            tokio::time::sleep(ADDRESS_HEAD_START * position).await;
+        let handshake = |address: SocketAddr| async move {
             (address, connect_to_member(shared, peer.id, settings, address).await)
         };
-        let mut handshakes: FuturesUnordered<_> = candidates.into_iter().zip(0..).map(handshake).collect();
-        while let Some((address, connected)) = handshakes.next().await {
+        let (mut untried, mut handshakes) = (candidates.into_iter(), FuturesUnordered::new());
+        loop {
+            handshakes.extend(untried.next().map(handshake));
+            let Ok(finished) = timeout(ADDRESS_HEAD_START, handshakes.next()).await else { continue };
+            let Some((address, connected)) = finished else { break };
             match async { set_up_connection(connected?, &set_up).await }.await {
                 Ok(established) => {
                     *peer.last_dial() = LastDialResult { address: Some(address), error: None };
