@@ -226,7 +226,7 @@ soak: build test-all test-browser ## run all tests on the release build without 
 	TIDEGATE_LONG=1 $(TEST) --lib -- store::
 	$(TEST) --lib -- --ignored random_faults_soak
 	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
-	TIDEGATE_LONG=1 $(TEST) --test lab --test serial -- --test-threads=1 cluster_ repl_ ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
+	TIDEGATE_LONG=1 $(TEST) --test lab --test serial -- --test-threads=1 cluster_ repl_ ecmp:: ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
 	TIDEGATE_IMPORT_SEEDS=200 $(TEST) --test lab -- import_differential::generated
 	$(SUDO) target/release/tidegate-lab chaos
 	$(SUDO) target/release/tidegate-lab chaos --asymmetric

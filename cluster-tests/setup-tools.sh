@@ -12,7 +12,7 @@ fi
 unpack() {
     directory=$tools/$1
     shift
-    [ ! -d "$directory/root" ] || return 0
+    [ "$(cat "$directory/packages" 2>/dev/null)" != "$*" ] || return 0
     echo "unpacking: $*"
     rm -rf "$directory"
     mkdir -p "$directory"
@@ -24,9 +24,10 @@ unpack() {
         for package in *.deb; do dpkg-deb -x "$package" new; done
         rm ./*.deb
         mv new root
+        echo "$*" >packages
     )
 }
 
 unpack nfdump nfdump
-unpack routers bird2 libssh-gcrypt-4 frr libyang2 libc-ares2 libjson-c5
+unpack routers bird2 libssh-gcrypt-4 frr frr-pythontools libyang2 libc-ares2 libjson-c5
 unpack radius freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3

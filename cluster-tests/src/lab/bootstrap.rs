@@ -26,9 +26,7 @@ impl Lab {
 impl LabMember<'_> {
     /// Runs `cluster init`.
     pub fn init_cluster(&self, name: &str) -> Result<(), LabError> {
-        let address = self.cluster_address()?;
-        self.run_checked(&["cluster", "init", "--name", name, "--node", self.name(), "--address", &address])
-            .map(drop)
+        self.run_with_addresses(&["cluster", "init", "--name", name, "--node", self.name()])
     }
 
     /// Runs `cluster token create` and returns a join token for `member`.
@@ -42,7 +40,7 @@ impl LabMember<'_> {
 
     /// Runs `cluster join`.
     pub fn join_cluster(&self, token: &str) -> Result<(), LabError> {
-        self.run_checked(&["cluster", "join", token, "--address", &self.cluster_address()?]).map(drop)
+        self.run_with_addresses(&["cluster", "join", token])
     }
 
     /// Runs a `tidegate` command and returns its standard output. Fails if the command does.
@@ -55,8 +53,13 @@ impl LabMember<'_> {
         }
     }
 
-    fn cluster_address(&self) -> Result<String, LabError> {
+    fn run_with_addresses(&self, command: &[&str]) -> Result<(), LabError> {
         let no_address = || LabError::CheckFailed(format!("{} has no address for a cluster", self.name()));
-        self.plan().cluster_address().ok_or_else(no_address)
+        let first: String = self.plan().cluster_address().ok_or_else(no_address)?;
+        let mut arguments: Vec<&str> = [command, &["--address", &first]].concat();
+        if let Some(ports) = self.plan().ports.as_ref().filter(|_| self.spec.second_cluster_address) {
+            arguments.extend(["--address", &ports.inside.ipv4]);
+        }
+        self.run_checked(&arguments).map(drop)
     }
 }

@@ -45,6 +45,10 @@ pub(super) fn node_config(node: &NodePlan, ports: &[&str], spec: &LabSpec) -> St
     text += &format!("[cluster]\ndirectory = {}\n\n", toml_string(&node.cluster_dir.display().to_string()));
     text += &format!("[control]\nsocket = {}\n\n", toml_string(&node.control_socket.display().to_string()));
     text += &format!("[metrics]\nlisten = {}\n", toml_string(METRICS_LISTEN));
+    if is_node && spec.ready_file {
+        text +=
+            &format!("\n[ready]\nfile = {}\n", toml_string(&node.dir.join("ready").display().to_string()));
+    }
     if spec.allow_drills {
         text += ALLOW_DRILLS_TOML;
     }

@@ -17,8 +17,7 @@ use crate::sys::{Netns, ProcessId, ProgramOutput, StopFlag, find_binary, read_fi
 pub struct LabMember<'a> {
     plan: &'a NodePlan,
     daemon_slot: &'a DaemonSlot,
-    /// See [`LabSpec::prioritize_daemons`](super::LabSpec).
-    high_priority: bool,
+    pub(super) spec: &'a super::LabSpec,
 }
 
 /// Holds a member's daemon while it runs.
@@ -47,11 +46,11 @@ impl Lab {
 
     /// Returns all members: the nodes, then the witness.
     pub fn members(&self) -> impl Iterator<Item = LabMember<'_>> {
-        let high_priority = self.spec.prioritize_daemons;
+        let spec = &self.spec;
         self.plan().members().zip(self.daemon_slots()).map(move |(plan, daemon_slot)| LabMember {
             plan,
             daemon_slot,
-            high_priority,
+            spec,
         })
     }
 }
@@ -97,7 +96,7 @@ impl<'a> LabMember<'a> {
 
     /// Like [`spawn`](Self::spawn), but runs the given binary.
     pub fn spawn_binary(&self, binary: PathBuf) -> Result<(), LabError> {
-        *self.daemon_slot.lock() = Some(Daemon::start(self.plan, binary, self.high_priority)?);
+        *self.daemon_slot.lock() = Some(Daemon::start(self.plan, binary, self.spec.prioritize_daemons)?);
         Ok(())
     }
 

@@ -18,6 +18,10 @@ pub struct LabSpec {
     pub witness: bool,
     /// If true, multiple members are joined into a cluster with the same commands that an operator would use.
     pub clustered: bool,
+    /// Makes each node's `inside` address its second cluster address.
+    pub second_cluster_address: bool,
+    /// Makes each node keep the file `ready` in its directory while routers should use it.
+    pub ready_file: bool,
     /// Policy text for every node. `None` selects the lab's default policy, plus a redundancy group if the
     /// routing is virtual. A cluster starts with the policy of node 1.
     pub policy: Option<String>,
@@ -105,6 +109,8 @@ impl LabSpec {
             nodes: 1,
             witness: false,
             clustered: true,
+            second_cluster_address: false,
+            ready_file: false,
             policy: None,
             without_policy: false,
             queues: 1,

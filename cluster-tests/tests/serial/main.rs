@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `bench_connections`, `bench_frames`, `raw_endpoints` | every frame must arrive, and an endpoint that waits for a CPU loses frames |
 //! | `connections` | compares retransmissions with a separate run through the kernel |
-//! | `drills` | checks interruptions against the product's guarantees |
+//! | `drills`, `ecmp` | checks interruptions against the product's guarantees |
 //! | `first_sync`, `flood`, `wireguard_flood` | sessions and handshakes must start at a given rate |
 //! | `fragment_torture`, `table_full` | counts packets that are sent in bursts |
 //! | `switchover` | a worker that waits for a CPU loses datagrams that the switchover itself would not |
@@ -20,6 +20,7 @@ mod bench_connections;
 mod bench_frames;
 mod connections;
 mod drills;
+mod ecmp;
 mod first_sync;
 mod flood;
 mod fragment_torture;
