@@ -11,6 +11,8 @@ use super::unpacked::UnpackedPackages;
 use super::wait_until;
 
 const FOLLOW_READY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/routers/follow-ready");
+/// Runs a program in its own session, with the priority of the lab's daemons. It ends with the test.
+const WITH_PRIORITY: &str = r#"setpriv --pdeathsig KILL setsid sh -c '{ echo -19 >/proc/self/autogroup; } 2>/dev/null; exec "$0" "$@"'"#;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suite {
@@ -73,7 +75,10 @@ impl RoutingDaemon {
         let (root, dir) = (self.programs.root.display(), &self.dir);
         self.run(&match self.suite {
             Suite::Bird => "birdc configure".to_owned(),
-            Suite::Frr => format!("python3 {root}/usr/lib/frr/frr-reload.py --reload --stdout --bindir {dir} --confdir {dir} --rundir {dir} {dir}/frr.conf"),
+            Suite::Frr => format!(
+                "python3 {root}/usr/lib/frr/frr-reload.py --reload --stdout --bindir {dir} \
+                 --confdir {dir} --rundir {dir} {dir}/frr.conf"
+            ),
         });
     }
 
@@ -87,7 +92,9 @@ impl RoutingDaemon {
         // The nodes have priority on the shared CPUs, and a starting one would otherwise delay BFD until it times out.
         self.processes.insert(
             0,
-            ChildGuard(self.command(&format!("nice -n -20 {line}")).stdout(Stdio::null()).spawn().unwrap()),
+            ChildGuard(
+                self.command(&format!("{WITH_PRIORITY} {line}")).stdout(Stdio::null()).spawn().unwrap(),
+            ),
         );
     }
 
