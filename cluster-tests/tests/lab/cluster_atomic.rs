@@ -24,6 +24,8 @@ fn policy(lab: &TestLab, is_first: bool, number: usize) -> String {
     let (client, server) = (&lab.plan().client.ipv4, &lab.plan().server.ipv4);
     let mut text =
         format!("# number {number}\n[[zone]]\nname = \"outside\"\n\n[[zone]]\nname = \"inside\"\n");
+    // Keep the interval of the lab's default policy. A node drops packets after a stall of five intervals.
+    text += "\n[replication]\nheartbeat_interval_ms = 100\n";
     policies::append_application(&mut text, "iperf", "tcp", IPERF_PORT);
     policies::append_rule(&mut text, "iperf", ["any", "any", "iperf"], "permit");
     text + &objects_toml(is_first, client) + &rules_toml(is_first, client, server)
