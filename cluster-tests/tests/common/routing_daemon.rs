@@ -93,7 +93,10 @@ impl RoutingDaemon {
         self.processes.insert(
             0,
             ChildGuard(
-                self.command(&format!("{WITH_PRIORITY} {line}")).stdout(Stdio::null()).spawn().unwrap(),
+                self.command(&format!("{WITH_PRIORITY} {line} 2>>{}/routing.log", self.dir))
+                    .stdout(Stdio::null())
+                    .spawn()
+                    .unwrap(),
             ),
         );
     }
