@@ -16,6 +16,7 @@
 //! | 6 | Address lists and blocked prefixes in the state; `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists, `destination = "any"` and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]`. |
 //! | 7 | `[[limit]]`; `fair_share` in `[limits]`; `limit` and `reverse_path` in `[[zone]]`; `limit` in `[[rule]]`. Fair share is off in earlier formats, because a policy could not disable it. State: the Raft index of the last operator change to lists and blocks; retired DNS addresses. Replication: the uplink in session records; resets of a WireGuard peer's handshake timestamp. |
 //! | 8 | Replication: claims in deletions; the background comparison of session tables. Heartbeats: forwarding advertisements. |
+//! | 9 | Replication: the displacement claim; reconnecting SYNs; inherited counters. Heartbeats: minor failures and missing default routes in forwarding advertisements. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -48,7 +49,7 @@ impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(0);
     /// The newest format that this release supports. It can also read all earlier formats.
-    pub const NEWEST: Format = Format(8);
+    pub const NEWEST: Format = Format(9);
     /// The format from which a cluster applies fair share.
     pub const FIRST_WITH_FAIR_SHARE: Format = Format(7);
     /// The format from which session records carry the session's uplink.
@@ -64,6 +65,10 @@ impl Format {
     pub const FIRST_WITH_REVISION_COMMENTS: Format = Format(8);
     /// The format from which a member can be asked for its applied index alone.
     pub const FIRST_WITH_APPLIED_INDEX_QUERY: Format = Format(8);
+    /// The format from which any node may displace a UDP session, and session records have supplements.
+    pub const FIRST_WITH_SESSION_SUPPLEMENTS: Format = Format(9);
+    /// The format from which forwarding advertisements suffice to rank their senders.
+    pub const FIRST_WITH_RANKS_IN_ADVERTS: Format = Format(9);
 
     /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn prepend_header(self, body: Vec<u8>) -> Vec<u8> {

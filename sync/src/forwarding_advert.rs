@@ -12,6 +12,10 @@ pub struct ForwardingAdvert {
     pub essential_ports_down: u8,
     /// Number of usable default routes, counted by interface and address family.
     pub default_routes: u8,
+    /// Number of address families for which only other nodes have a default route. It is 0 below format 9.
+    pub missing_default_routes: u8,
+    /// Number of failed monitors that concern a spare uplink or are only remembered. It is 0 below format 9.
+    pub minor_failures: u8,
     /// Number of peers with which replication fails, whichever side has detected it.
     pub failed_replication_links: u8,
     pub is_active_for_a_group: bool,
@@ -31,7 +35,9 @@ impl ForwardingAdvert {
             self.essential_ports_down,
             self.default_routes,
             self.failed_replication_links,
-            self.is_active_for_a_group.into(),
+            u8::from(self.is_active_for_a_group)
+                | self.missing_default_routes.min(3) << 1
+                | self.minor_failures.min(31) << 3,
         ]);
         bytes[7..9].copy_from_slice(&self.unreplicated_peers.to_le_bytes());
         bytes[9..].copy_from_slice(&self.ports_down.to_le_bytes());
@@ -57,6 +63,8 @@ impl ForwardingAdvert {
             default_routes,
             failed_replication_links,
             is_active_for_a_group: flags & 1 != 0,
+            missing_default_routes: flags >> 1 & 3,
+            minor_failures: flags >> 3,
             unreplicated_peers: u16::from_le_bytes([p0, p1]),
             ports_down: u64::from_le_bytes(ports),
         };

@@ -74,6 +74,7 @@ fn fuzz_batch(items: &[u8]) {
                 vec![replica.origin.tuple]
             }
             ReceivedBatchItem::Deletion(deletion) => vec![deletion.tuple],
+            ReceivedBatchItem::Supplement { tuple, .. } => vec![*tuple],
             ReceivedBatchItem::IdleQueries { queries, .. } => {
                 queries.iter().map(|query| query.tuple).collect()
             }

@@ -1,14 +1,15 @@
 //! Tests asymmetric routing, in which replies pass through a different node from requests.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
-use tidegate_lab::lab::Routing;
-use tidegate_lab::sys::Netns;
-use tidegate_lab::traffic::{TcpEcho, check_echo, connect, snmp_value};
+use tidegate_lab::lab::{DEFAULT_POLICY, Routing};
+use tidegate_lab::sys::{Netns, StopFlag};
+use tidegate_lab::traffic::{TcpEcho, UdpEcho, check_echo, connect, snmp_value};
 
-use crate::common::replication::start_synced_cluster;
-use crate::common::{TestLab, WAIT_TIMEOUT, parse_ip, wait_for};
+use crate::common::replication::{local_sessions, start_synced_cluster, wait_in_sync};
+use crate::common::{TestLab, WAIT_TIMEOUT, parse_ip, sleep, wait_for, wait_until};
 
 /// A host behind the server, on a link with an MTU of 1,300.
 struct SmallMtuHost(Netns);
@@ -109,4 +110,62 @@ fn pings_are_answered() {
         let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(stdout.contains(" 5 received"), "{stdout}");
     }
+}
+
+/// Fails if a listing lacks the packets of the node that does not own the session, or if a restarted node loses or
+/// repeats counts.
+#[lab_test]
+fn totals_are_current_and_survive_a_rolling_restart() {
+    let lab = start_synced_cluster("totals", 3, |spec| {
+        spec.routing = Routing::Asymmetric;
+        spec.policy = Some(DEFAULT_POLICY.replace("[replication]\n", "[replication]\npark_ms = 900\n"));
+    });
+    let _echo = UdpEcho::start(&lab.server(), lab.server_v4(7000)).unwrap();
+    let socket = lab.client().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    for round in 1..=4 {
+        for _ in 0..20 {
+            sleep(Duration::from_millis(20));
+            socket.send_to(b"query", lab.server_v4(7000)).unwrap();
+            socket.recv(&mut [0; 8]).unwrap();
+        }
+        let id = local_sessions(lab.member(3), &[])[0]["id"].as_str().unwrap().to_owned();
+        let session = lab.member(3).json(&["session", "show", &id]).unwrap();
+        assert_eq!(
+            ["forward", "reply"].map(|it| session[it]["packets"].as_u64()),
+            [Some(20 * u64::from(round)); 2]
+        );
+        if round <= 3 {
+            lab.member(round).terminate().unwrap();
+            lab.member(round).start(&StopFlag::default()).unwrap();
+            wait_in_sync(&lab);
+        }
+    }
+}
+
+#[lab_test]
+fn status_names_min_age_when_it_breaks_replies() {
+    let lab = start_synced_cluster("min-age", 2, |spec| {
+        spec.routing = Routing::Asymmetric;
+        spec.policy = Some(DEFAULT_POLICY.replace("[replication]\n", "[replication]\nmin_age_s = 10\n"));
+    });
+    let _echo = TcpEcho::start(&lab.server(), lab.server_v4(7000)).unwrap();
+    wait_until("status names the setting", || {
+        assert!(connect(&lab.client(), lab.server_v4(7000), Duration::from_millis(200)).is_err());
+        lab.member(1).status().unwrap()["degraded"].to_string().contains("min_age_s")
+    });
+    assert_eq!(tidegate_lab::lab::http_get(&lab.member(1).netns(), "/readyz").unwrap().0, 200);
+}
+
+/// The client reaches the inside address of node 2 through node 1, and node 2 replies directly.
+#[lab_test]
+fn connection_to_another_node_becomes_established() {
+    let lab = start_synced_cluster("to-peer", 2, |_| ());
+    let address = SocketAddr::new(parse_ip("10.81.2.2"), 7000);
+    let _echo = TcpEcho::start(&lab.member(2).netns(), address).unwrap();
+    wait_until("node 1 knows the address", || {
+        let mut stream = connect(&lab.client(), address, WAIT_TIMEOUT).unwrap();
+        check_echo(&mut stream, b"login", WAIT_TIMEOUT).unwrap();
+        local_sessions(lab.member(1), &[]).iter().any(|it| it["state"] == "established")
+    });
 }

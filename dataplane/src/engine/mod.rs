@@ -48,7 +48,6 @@ pub use alg::{AlgCounters, AlgRefusal, SharedAlgState};
 pub use flow_steps::{FlowOutcome, FlowPrediction, FlowQuery, FlowStep, UplinkRole};
 pub use forwarder::Forwarder;
 pub use forwarder::gateway::gateway_yields_address;
-pub use forwarder::rate_limit::RateLimit;
 pub use forwarder::recent_drops::RecentDrop;
 pub use forwarder::tap::{
     PacketDisposition, PacketTap, PacketTapKind, TAPS_MAX, TapBuffer, TapOwner, TappedPacket,
@@ -63,7 +62,7 @@ pub use inspect::missing_routes::MissingRoute;
 pub use inspect::verify::{BucketDigests, CorruptibleField, ReplicaComparisonFields, VERIFY_BUCKETS};
 pub use inspect::views::{SessionCounts, SessionDirectionSnapshot, SessionSnapshot, TableSummary};
 pub use io::*;
-pub use limits::{LimitHit, LimitKind, NewFlow, SharedLimitState, SynCookieSecret};
+pub use limits::{LimitHit, LimitKind, NewFlow, RateLimit, SharedLimitState, SynCookieSecret};
 pub use replication::*;
 pub use sessions::{
     EarlyExpiryCounters, TablePressure, replica_grace_period_ms, replica_refresh_interval_ms,

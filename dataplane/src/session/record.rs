@@ -37,6 +37,12 @@ pub mod local_flag {
     pub const TCP_UNCHECKED: u8 = 1 << 2;
     /// An earlier run of this standalone node saved the session.
     pub const RESTORED: u8 = 1 << 3;
+    /// This node has sent its peers a SYN that may replace the connection.
+    pub const RECONNECTING: u8 = 1 << 4;
+    /// The totals include inherited counts that a peer's first report may repeat.
+    pub const HAS_PROVISIONAL_COUNTS: u8 = 1 << 5;
+    /// The connection's server is another node, which answers its clients directly.
+    pub const SERVER_IS_PEER: u8 = 1 << 6;
 }
 
 /// The counts that include a session, stored in [`ColdLines::counted_in`].

@@ -9,6 +9,7 @@ use super::record::{DirectionState, SessionId};
 use super::uplink::SessionPath;
 use crate::addr::{Addr, Tuple};
 use crate::names::{AppId, RuleId, ZoneId};
+use crate::packet::TcpHeaderFields;
 
 /// The attributes that a session receives at creation. A peer's record is refused if its tuple or zones
 /// differ from those of the local session with the same ID. `rule`, `application` and `revision` change when
@@ -139,6 +140,25 @@ pub struct RetainedIdleTimeout {
     pub timeout_ms: u32,
 }
 
+/// The packets of both directions, and then the bytes of both directions.
+pub type TrafficCounts = [u64; 4];
+
+/// The traffic of a session that neither the sender of its record nor the receiver has forwarded in its current run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct InheritedCounts {
+    pub total: TrafficCounts,
+    /// The part of `total` that third nodes may yet report to the receiver themselves.
+    pub provisional: TrafficCounts,
+}
+
+/// Data that only some sessions have. It follows the session's record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SessionSupplement {
+    /// The sender has forwarded this SYN, although the connection is open.
+    ReconnectingSyn(TcpHeaderFields),
+    InheritedCounts(InheritedCounts),
+}
+
 /// A tombstone: the record with which a node reports the deletion of a session to its peers. The ID
 /// identifies the session, and the tuple serves to look it up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -170,13 +190,15 @@ pub enum DeletionClaim {
     UplinkLoss,
     /// This version of the policy denies the session.
     PolicyDenial(PolicyVersion),
+    /// The node displaced a UDP flow of which it knew at most one packet in each direction.
+    Displacement,
 }
 
 impl DeletionClaim {
     /// Returns the reason that operators see.
     pub fn reason(self) -> EndReason {
         match self {
-            DeletionClaim::UnconfirmedExpiry => EndReason::Aged,
+            DeletionClaim::UnconfirmedExpiry | DeletionClaim::Displacement => EndReason::Aged,
             DeletionClaim::UplinkLoss | DeletionClaim::PolicyDenial(_) => EndReason::Denied,
         }
     }

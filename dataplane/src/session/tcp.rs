@@ -80,6 +80,19 @@ fn mark_syn_if_acknowledged(other: &mut DirectionState, tcp: &TcpHeaderFields) {
     }
 }
 
+/// Call this after a segment of the initiator if the replies are known to bypass the firewall. The responder is taken to
+/// open and close its direction together with the initiator.
+pub fn assume_unseen_responder([original, reply]: &mut [DirectionState; 2]) {
+    if reply.has_no_tracked_segment() {
+        (reply.seq_max, reply.ack_max, reply.window_right_edge) =
+            (original.ack_max, original.seq_max, original.seq_max);
+    }
+    if !reply.has_flags(track_flag::SYN) {
+        reply.tcp_tracking_flags |=
+            original.tcp_tracking_flags & (track_flag::PICKED_UP_MIDSTREAM | track_flag::FIN);
+    }
+}
+
 /// Call this when the initiator has sent an ACK. If the replies bypass the firewall, the connection then continues as
 /// if it had been picked up midstream, and no longer counts as an unfinished handshake.
 pub fn end_one_sided_handshake([original, reply]: &mut [DirectionState; 2]) {

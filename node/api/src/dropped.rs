@@ -70,3 +70,11 @@ pub struct DroppedFlow {
     /// Packets dropped since the previous line for this flow.
     pub packets: u64,
 }
+
+/// The protocol number and endpoints of a dropped packet, as one member reports them to another.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DroppedTuple {
+    pub protocol: u8,
+    pub source: std::net::SocketAddr,
+    pub destination: std::net::SocketAddr,
+}

@@ -79,7 +79,7 @@ pub struct GroupNode {
     pub readiness_issues: Vec<super::ReadinessIssue>,
     /// The node's place in the election. It is known only within the daemon.
     #[serde(skip)]
-    pub forwarding_loss: Option<tidegate_sync::groups::ForwardingLoss>,
+    pub election_place: Option<tidegate_sync::groups::ElectionPlace>,
 }
 
 /// The request body of `cluster switchover` and `cluster failover`.

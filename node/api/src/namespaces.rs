@@ -2,7 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-pub use tidegate_health::service::ServiceState;
+pub use tidegate_health::service::{NO_ROUTE_FROM_PROVIDER, ServiceState};
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -164,6 +164,8 @@ api_endpoints! {
     OperatorCaller and MemberCaller: ClearSessions JsonBody "/v1/sessions/clear", api::ClearRequest => api::ClearReply;
     /// Compares the nodes' session tables (`session verify`).
     OperatorCaller: VerifySessions QueryString "/v1/sessions/verify", NoParams => api::VerifyResponse;
+    MemberCaller: RecentDrops QueryString "/v1/drops/recent", NoParams => Vec<api::DroppedTuple>;
+    MemberCaller: ReportActivity QueryString "/v1/sessions/activity", api::SessionQuery => EmptyBody;
     MemberCaller: SessionDigests QueryString "/v1/verify/digests", NoParams => api::NodeDigests;
     MemberCaller: DigestBucket QueryString "/v1/verify/bucket", api::BucketQuery => api::BucketSessions;
 

@@ -299,9 +299,13 @@ async fn set_drained(client: &ControlClient, output: OutputFormat, request: Drai
         }
         text += &format!(
             "node {} is marked as drained, but still announces its routes, because {reason}\n  \
-             help: it withdraws them once another node can take over. If it is cut off from working nodes, run \
-             `tidegate node drain --yes`\n",
-            reply.node
+             help: it withdraws them once another node can take over{}\n",
+            reply.node,
+            if request.withdraw_if_alone {
+                ""
+            } else {
+                ". If it is cut off from working nodes, run `tidegate node drain --yes`"
+            }
         );
     }
     print(&text)?;

@@ -10,6 +10,7 @@ use futures::future::{BoxFuture, FutureExt, join_all};
 use serde::de::DeserializeOwned;
 use std::convert::Infallible;
 use std::time::Duration;
+use tidegate_api::exit::Exit;
 use tidegate_api::request::{ApiRequest, CallableBy, JsonLines, MemberCaller, encode_request};
 use tidegate_api::{ErrorBody, UnansweredNode};
 use tidegate_sync::cluster::{NodeId, Role};
@@ -44,6 +45,8 @@ pub(crate) struct RemoteMember {
 pub(crate) enum MemberRequestError {
     /// The member returned status 404.
     NotFound,
+    /// A safety check of the member refused the request.
+    Refused(String),
     /// The member did not respond, or returned an error or an invalid response.
     Failed(String),
 }
@@ -52,7 +55,7 @@ impl MemberRequestError {
     /// Returns the error message, for a request that every member is expected to support.
     pub(crate) fn into_message(self) -> String {
         match self {
-            MemberRequestError::Failed(message) => message,
+            MemberRequestError::Failed(message) | MemberRequestError::Refused(message) => message,
             MemberRequestError::NotFound => {
                 "that node does not support this request, and may be running a different release".to_owned()
             }
@@ -150,6 +153,9 @@ impl RemoteMember {
         let status = reply.status;
         let text = reply.read_to_end(MAX_STREAMED_LINE_BYTES).await.map_err(MemberRequestError::Failed)?;
         let text = match serde_json::from_slice::<ErrorBody>(&text) {
+            Ok(error) if error.exit_code == Exit::Refused => {
+                return Err(MemberRequestError::Refused(error.message));
+            }
             Ok(error) => error.message,
             Err(_) => String::from_utf8_lossy(&text).into_owned(),
         };

@@ -10,7 +10,7 @@ use crate::routes::{SpecificRouteHistory, compared_default_prefixes, has_default
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::time::Now;
 
-/// Age beyond which a peer's report no longer justifies a handover.
+/// Age beyond which a peer's report no longer justifies a handover. A starting node waits this long for one.
 const MAX_REPORT_AGE_MS: u64 = 4_000;
 
 /// The state that is kept between comparisons.
@@ -22,15 +22,19 @@ pub struct PeerComparator {
     route_failover: RouteFailover,
     debouncer: ReadinessIssueDebouncer,
     uplink_ports: BTreeSet<String>,
+    first_compared_at: Option<Now>,
+    /// Such a node keeps forwarding while another joins.
+    has_been_only_node: bool,
     /// When this node last had a default route, by prefix. A brief gap does not change its rank.
     default_route_seen_at: BTreeMap<String, Now>,
 }
 
 impl PeerComparator {
-    /// Forgets the nodes for which `is_member` returns false.
-    pub fn retain_members(&mut self, is_member: impl Fn(u16) -> bool) {
-        self.reports.retain(|id, _| is_member(*id));
-        self.report_received_at.retain(|id, _| is_member(*id));
+    /// Sets the other forwarding nodes, and forgets any further ones.
+    pub fn set_peers(&mut self, peers: &[u16]) {
+        self.has_been_only_node |= peers.is_empty();
+        self.reports.retain(|id, _| peers.contains(id));
+        self.report_received_at.retain(|id, _| peers.contains(id));
     }
 
     pub fn record_report(&mut self, node: u16, report: NodeReadiness, now: Now) {
@@ -38,12 +42,13 @@ impl PeerComparator {
         self.report_received_at.insert(node, now);
     }
 
-    /// Compares this node with the peers' last reports. `other_differences` are those that the caller has found.
+    /// Compares this node with the peers' last reports. `unroutable_hosts` has a `NoRouteToHosts` issue for each
+    /// zone with such a host, even if only this node's own sessions are affected.
     pub fn compare(
         &mut self,
         local: &NodeReadiness,
         policy_zones: &[String],
-        other_differences: Vec<ReadinessIssue>,
+        unroutable_hosts: Vec<ReadinessIssue>,
         now: Now,
     ) -> ReadinessComparison {
         self.route_history.record(local);
@@ -51,7 +56,17 @@ impl PeerComparator {
         let mut issues: Vec<ReadinessIssue> =
             issues_relative_to_peers(local, &self.route_history, &self.reports);
         attribute_undefined_zones(&mut issues, local, &self.reports, policy_zones);
-        issues.extend(other_differences);
+        let recent: BTreeSet<u16> = self.nodes_with_recent_report(now);
+        let mut zones_with_unroutable_hosts: BTreeSet<String> = BTreeSet::new();
+        for issue in unroutable_hosts {
+            let ReadinessIssue::NoRouteToHosts { zone, affected_sessions, .. } = &issue else { continue };
+            zones_with_unroutable_hosts.insert(zone.clone());
+            let mut peers = recent.iter().filter_map(|node| self.reports.get(node));
+            if *affected_sessions > 0 && peers.any(|peer| !peer.zones_with_unroutable_hosts.contains(zone)) {
+                issues.push(issue);
+            }
+        }
+        let waited_ms: u64 = now.ms_since(*self.first_compared_at.get_or_insert(now));
         let accepted: Vec<String> = self.accepted_names(local);
         let (accepted_differences, node_wide_issues) =
             self.debouncer.debounce(issues, now).into_iter().partition(|issue| issue.is_accepted(&accepted));
@@ -59,10 +74,13 @@ impl PeerComparator {
             node_wide_issues,
             accepted_differences,
             readiness_by_node: self.reports.clone(),
-            nodes_with_recent_report: self.nodes_with_recent_report(now),
+            nodes_with_recent_report: recent,
+            zones_with_unroutable_hosts,
             missing_default_routes_by_node: self.compare_default_routes(local, &accepted, now),
             uplink_ports: self.uplink_ports.clone(),
-            is_first_peer_comparison_done: true,
+            is_first_peer_comparison_done: self.has_been_only_node
+                || !self.reports.is_empty()
+                || waited_ms >= MAX_REPORT_AGE_MS,
         }
     }
 
@@ -126,5 +144,41 @@ impl PeerComparator {
             (only_here as i8).saturating_sub(only_there as i8)
         };
         self.reports.iter().map(|(id, peer)| (*id, balance(peer))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unroutable_host_counts_only_if_a_peer_can_route_it() {
+        let local = NodeReadiness::default();
+        let lacking = NodeReadiness { zones_with_unroutable_hosts: ["lan".into()].into(), ..local.clone() };
+        for (third, affected_sessions, issues) in [(&lacking, 1, 0), (&local, 1, 1), (&local, 0, 0)] {
+            let mut comparator = PeerComparator::default();
+            comparator.record_report(2, lacking.clone(), Now(0));
+            comparator.record_report(3, third.clone(), Now(0));
+            let found = ReadinessIssue::NoRouteToHosts {
+                zone: "lan".into(),
+                affected_sessions,
+                example_host: String::new(),
+            };
+            let result = comparator.compare(&local, &[], vec![found], Now(0));
+            assert_eq!(result.node_wide_issues.len(), issues);
+            assert_eq!(result.zones_with_unroutable_hosts, lacking.zones_with_unroutable_hosts);
+        }
+    }
+
+    #[test]
+    fn starting_node_waits_briefly_for_a_report() {
+        let is_done = |it: &mut PeerComparator, ms| {
+            it.compare(&NodeReadiness::default(), &[], Vec::new(), Now(ms)).is_first_peer_comparison_done
+        };
+        let [mut waiting, mut answered, mut founder] = <[PeerComparator; 3]>::default();
+        answered.record_report(2, NodeReadiness::default(), Now(0));
+        founder.set_peers(&[]);
+        assert_eq!([&mut waiting, &mut answered, &mut founder].map(|it| is_done(it, 0)), [false, true, true]);
+        assert!(is_done(&mut waiting, MAX_REPORT_AGE_MS));
     }
 }

@@ -121,6 +121,8 @@ pub enum Condition {
     YieldsToPeer {
         peer: String,
     },
+    /// Peers drop the replies of sessions that `min_age_s` withholds from them.
+    MinAgeBreaksReplies(String),
     /// The network between the nodes is partitioned.
     Partitioned(String),
     /// A redundancy group has no active node.
@@ -142,6 +144,10 @@ pub enum Condition {
     /// A fault appears whenever this node is active, so moves are damped.
     FaultFollowsRole {
         group: u8,
+    },
+    /// A service got no default route on this node, but has since got one on a peer.
+    ProviderWasSilent {
+        service: String,
     },
     /// A redundancy group is not on its preferred node.
     NotOnPreferredNode(String),
@@ -461,6 +467,16 @@ impl Condition {
                 Withdrawn,
                 &format!("this node leaves routed traffic to {peer}, because the two cannot replicate"),
                 "it returns once they can",
+            ),
+            Self::MinAgeBreaksReplies(text) => {
+                own("min_age_breaks_replies", Warning, Nothing, text, "remove `min_age_s` from the policy")
+            }
+            Self::ProviderWasSilent { service } => own(
+                "provider_was_silent",
+                Note,
+                Nothing,
+                &format!("service {service} got no default route on this node, but later did on another"),
+                "unless the provider was down, check this node's link to it",
             ),
             Self::Partitioned(text) => {
                 reported("partitioned", Warning, Nothing, text, "check the network between the nodes")

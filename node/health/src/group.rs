@@ -3,6 +3,8 @@
 use crate::issue::{ReadinessIssue, new_issues_after_failover, new_issues_after_switchover};
 use crate::report::{GroupRanking, NodeReadiness, ReadinessComparison, is_spare_uplink};
 use crate::role_fault::RoleFaultDetector;
+use crate::service::{ServiceHealth, ServiceStanding};
+use std::collections::BTreeMap;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{HealthMonitor, RedundancyGroup};
@@ -30,7 +32,17 @@ pub struct GroupObservations<'a> {
     pub failures: Vec<ReadinessIssue>,
     /// The names of the interfaces that carry traffic.
     pub working_ports: &'a [&'a str],
+    pub services: &'a BTreeMap<String, ServiceHealth>,
     pub yield_reasons: GroupYieldReasons,
+}
+
+impl GroupObservations<'_> {
+    fn services_with<'g>(&self, group: &'g RedundancyGroup, standing: ServiceStanding) -> Vec<&'g str> {
+        group
+            .services()
+            .filter(|name| self.services.get(*name).is_some_and(|it| it.standing == standing))
+            .collect()
+    }
 }
 
 /// A node's health for one group.
@@ -71,7 +83,9 @@ impl GroupHealthTracker {
         differences.retain(|issue| concerns_group(issue, group));
         if !observed.failures.is_empty() {
             self.last_failure_at = Some(now);
-        } else if differences.is_empty() && self.last_failure_at.is_some_and(|at| now.ms_since(at) < hold_ms)
+        } else if differences.is_empty()
+            && (self.last_failure_at.is_some_and(|at| now.ms_since(at) < hold_ms)
+                || !observed.services_with(group, ServiceStanding::Excused).is_empty())
         {
             differences.push(ReadinessIssue::MonitorHoldDown);
         }
@@ -92,6 +106,7 @@ impl GroupHealthTracker {
         let ranking = GroupRanking {
             health_penalty: undrained_penalty,
             spare_uplinks_down: spare_uplinks_down(group, observed, comparison),
+            remembered_failures: observed.services_with(group, ServiceStanding::FailedEarlier).len() as u8,
             has_role_fault: self.role_faults.update(observed.is_active, &faults, now)
                 && observed.yield_reasons == GroupYieldReasons::default(),
         };
@@ -116,7 +131,7 @@ impl GroupHealthTracker {
                 },
                 is_shutting_down,
             },
-            ranks: rank_nodes(group.id, observed.node_id, ranking, comparison).unwrap_or_default(),
+            ranks: rank_nodes(group, observed, ranking, comparison).unwrap_or_default(),
             less_ready_peers: less_ready.map(|(node, _)| (group.id, *node)).collect(),
             self_detected_issues,
             issues,
@@ -164,34 +179,44 @@ fn spare_uplinks_down(
     observed.failures.iter().filter_map(ReadinessIssue::failed_port).filter(is_spare).count() as u8
 }
 
+/// A remembered failure counts fully only if the same service is failing here, so it prevents no other move.
 fn rank_nodes(
-    group: GroupId,
-    local_node: u16,
+    group: &RedundancyGroup,
+    observed: &GroupObservations<'_>,
     local: GroupRanking,
     comparison: &ReadinessComparison,
 ) -> Option<Vec<CandidateRank>> {
-    let rank =
-        |node: u16, GroupRanking { health_penalty, spare_uplinks_down, has_role_fault }: GroupRanking| {
-            let missing_default_routes: i8 =
-                comparison.missing_default_routes_by_node.get(&node).copied().unwrap_or(0);
-            CandidateRank {
-                group,
-                node,
-                health_penalty,
-                spare_uplinks_down,
-                missing_default_routes,
-                has_role_fault,
-            }
+    let failing_here: Vec<&str> = observed.services_with(group, ServiceStanding::Failing);
+    let has_older_release: bool = comparison.readiness_by_node.values().any(|it| it.services().is_none());
+    let rank = |node: u16, ranking: GroupRanking, shared_failures: usize| {
+        let only_remembered: u8 = if has_older_release {
+            0
+        } else {
+            ranking.remembered_failures.saturating_sub(shared_failures as u8)
         };
-    let peers = comparison.readiness_by_node.iter().map(|(node, report)| {
-        let ranking: Option<&GroupRanking> = report.ranking.as_ref()?.groups.get(&group.0);
-        Some(rank(
-            *node,
-            ranking
-                .filter(|_| comparison.nodes_with_recent_report.contains(node))
+        CandidateRank {
+            group: group.id,
+            node,
+            health_penalty: ranking.health_penalty,
+            minor_failures: ranking.spare_uplinks_down.saturating_add(only_remembered),
+            missing_default_routes: comparison
+                .missing_default_routes_by_node
+                .get(&node)
                 .copied()
-                .unwrap_or_default(),
-        ))
+                .unwrap_or(0),
+            has_role_fault: ranking.has_role_fault,
+        }
+    };
+    let peers = comparison.readiness_by_node.iter().map(|(node, report)| {
+        let ranking: Option<&GroupRanking> = report
+            .ranking
+            .as_ref()?
+            .groups
+            .get(&group.id.0)
+            .filter(|_| comparison.nodes_with_recent_report.contains(node));
+        let standings = failing_here.iter().filter_map(|name| report.services()?.get(*name));
+        let shared_failures: usize = standings.filter(|it| **it == ServiceStanding::FailedEarlier).count();
+        Some(rank(*node, ranking.copied().unwrap_or_default(), shared_failures))
     });
-    peers.chain([Some(rank(local_node, local))]).collect()
+    peers.chain([Some(rank(observed.node_id, local, 0))]).collect()
 }

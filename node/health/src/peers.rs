@@ -8,7 +8,9 @@ use crate::verdict::fitness;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use tidegate_dataplane::route::{PortId, PortSet};
+use tidegate_sync::format::Format;
 use tidegate_sync::forwarding_advert::ForwardingAdvert;
+use tidegate_sync::groups::ForwardingLoss;
 
 /// What this node knows of a live peer.
 pub struct Peer<'a> {
@@ -24,6 +26,7 @@ pub struct Peer<'a> {
 
 /// This node among its peers.
 pub struct PeerView<'a> {
+    pub format: Format,
     pub local_id: u16,
     pub local: &'a NodeReadiness,
     /// True if this node is active for a redundancy group.
@@ -48,8 +51,9 @@ impl PeerView<'_> {
         }
         let mut own: ForwardingAdvert = self.advert(fitness(conditions));
         // No reports cross a failed link, so the summaries must show who can forward more.
-        let loss = |it: ForwardingAdvert| (it.essential_ports_down, it.default_routes == 0);
-        if self.unreplicated().filter_map(|peer| peer.advert).any(|advert| loss(advert) < loss(own)) {
+        let mut losses =
+            self.unreplicated().filter_map(|peer| peer.advert.as_ref()).map(ForwardingLoss::advertised);
+        if losses.any(|loss| loss < ForwardingLoss::advertised(&own)) {
             own.fitness = own.fitness.max(ForwardingFitness::NotReady as u8);
         }
         let fitness_of =
@@ -121,7 +125,16 @@ impl PeerView<'_> {
             || (0..).map(PortId).zip(&self.local.ports).filter(|(_, port)| !port.carries_traffic);
         let ports_down: PortSet =
             failed_ports().filter(|(_, port)| !port.is_up_but_not_forwarding).map(|(id, _)| id).collect();
+        let ranking =
+            self.local.ranking.as_ref().filter(|_| self.format >= Format::FIRST_WITH_RANKS_IN_ADVERTS);
+        let groups = ranking.iter().flat_map(|it| it.groups.values());
         ForwardingAdvert {
+            missing_default_routes: ranking
+                .map_or(0, |_| forwarding_loss(self.local).missing_default_routes as u8),
+            minor_failures: groups
+                .map(|it| it.spare_uplinks_down.saturating_add(it.remembered_failures))
+                .max()
+                .unwrap_or(0),
             fitness: fitness as u8,
             essential_ports_down: failed_ports()
                 .filter(|(_, it)| !self.local.is_spare_uplink(&it.port))
@@ -150,8 +163,8 @@ impl PeerView<'_> {
     }
 }
 
-/// Returns the number of essential failures, and of address families without a default route.
-fn forwarding_loss(node: &NodeReadiness) -> (usize, usize) {
+/// Returns the loss as a readiness report shows it.
+fn forwarding_loss(node: &NodeReadiness) -> ForwardingLoss {
     let is_essential = |issue: &&ReadinessIssue| {
         issue.affects_traffic() && !issue.failed_port().is_some_and(|port| node.is_spare_uplink(port))
     };
@@ -159,15 +172,18 @@ fn forwarding_loss(node: &NodeReadiness) -> (usize, usize) {
         ReadinessIssue::NoRoute { prefix, .. } if is_last_default_route(issue, node) => Some(prefix),
         _ => None,
     });
-    (node.issues.iter().filter(is_essential).count(), families.collect::<BTreeSet<&String>>().len())
+    ForwardingLoss {
+        essential_failures: node.issues.iter().filter(is_essential).count() as u8,
+        missing_default_routes: families.collect::<BTreeSet<&String>>().len() as i8,
+    }
 }
 
 /// Of two nodes that cannot replicate, the one with the lower value keeps its routes. The order is total, so the
 /// best node never yields.
-fn precedence(advert: &ForwardingAdvert, node: u16) -> (u8, u8, Reverse<u8>, u8, bool, u16) {
+fn precedence(advert: &ForwardingAdvert, node: u16) -> (u8, ForwardingLoss, Reverse<u8>, u8, bool, u16) {
     (
         advert.fitness,
-        advert.essential_ports_down,
+        ForwardingLoss::advertised(advert),
         Reverse(advert.default_routes),
         advert.failed_replication_links,
         !advert.is_active_for_a_group,

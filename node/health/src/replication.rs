@@ -49,9 +49,40 @@ impl ReplicationMonitor {
     }
 }
 
+/// Decides whether peers keep dropping replies because of `min_age_s`. A switchover does that too, but only to the
+/// requests of one moment.
+#[derive(Default)]
+pub struct WithheldReplies {
+    first_and_last_request: Option<(Now, Now)>,
+}
+
+impl WithheldReplies {
+    const SPREAD_MIN_MS: u64 = 500;
+    const RETENTION_MS: u64 = 30_000;
+
+    /// Records the time of a request whose reply was dropped. Returns true while the problem should be reported.
+    pub fn update(&mut self, request_at: Option<Now>, now: Now) -> bool {
+        let span: &mut Option<(Now, Now)> = &mut self.first_and_last_request;
+        if let Some(at) = request_at {
+            *span = Some(span.map_or((at, at), |(first, last)| (first, last.max(at))));
+        }
+        span.take_if(|(_, last)| now.ms_since(*last) >= Self::RETENTION_MS);
+        span.is_some_and(|(first, last)| last.ms_since(first) >= Self::SPREAD_MIN_MS)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_repeated_drops_of_replies_are_reported() {
+        let mut evidence = WithheldReplies::default();
+        let reports =
+            [(Some(0), 100), (Some(10), 3_000), (Some(4_000), 4_100), (None, 33_000), (None, 34_000)]
+                .map(|(request_ms, now_ms)| evidence.update(request_ms.map(Now), Now(now_ms)));
+        assert_eq!(reports, [false, false, true, true, false]);
+    }
 
     #[test]
     fn link_fails_without_progress_and_recovers_after_its_resync() {

@@ -1,8 +1,10 @@
 //! The readiness report that nodes exchange about once per second, and the result of comparing the reports.
 
 use crate::issue::{PortDownCause, ReadinessIssue};
+use crate::service::ServiceStanding;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 /// The readiness report that members exchange to compare their configuration and state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -38,6 +40,12 @@ pub struct NodeReadiness {
     /// Releases up to 0.5.0 do not send this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ranking: Option<Ranking>,
+    /// The node's own addresses. Releases up to 0.6.0 do not send this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+    /// The zones with a session's host to which the node has no route. Releases up to 0.6.0 do not send this.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub zones_with_unroutable_hosts: BTreeSet<String>,
 }
 
 /// A node's ability to forward the traffic that routers send to it, ordered from best to worst.
@@ -110,6 +118,9 @@ pub struct Ranking {
     pub uplink_ports: BTreeSet<String>,
     /// By group ID.
     pub groups: BTreeMap<u8, GroupRanking>,
+    /// Releases up to 0.6.0 do not send this, and count a remembered failure like a current one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub services: Option<BTreeMap<String, ServiceStanding>>,
 }
 
 /// A node's own part of its [`CandidateRank`](tidegate_sync::groups::CandidateRank).
@@ -117,6 +128,9 @@ pub struct Ranking {
 pub struct GroupRanking {
     pub health_penalty: u8,
     pub spare_uplinks_down: u8,
+    /// Number of the group's services that failed when the node was last active.
+    #[serde(default)]
+    pub remembered_failures: u8,
     pub has_role_fault: bool,
 }
 
@@ -135,7 +149,8 @@ pub struct ReadinessComparison {
     /// This node's interfaces through which some node has had a default route. A failed uplink has no routes, so
     /// only the history tells it from an inside interface.
     pub uplink_ports: BTreeSet<String>,
-    /// True once the first comparison with the reachable peers has finished.
+    pub zones_with_unroutable_hosts: BTreeSet<String>,
+    /// True once this node has compared itself with a peer, or has stopped waiting for one.
     pub is_first_peer_comparison_done: bool,
 }
 
@@ -148,7 +163,20 @@ pub(crate) fn is_spare_uplink(
     uplink_ports.contains(port) && uplink_ports.iter().any(|other| other != port && carries_traffic(other))
 }
 
+impl ReadinessComparison {
+    /// Returns the standing of a service on each peer with a recent report.
+    pub fn service_on_peers(&self, name: &str) -> impl Iterator<Item = ServiceStanding> {
+        self.nodes_with_recent_report
+            .iter()
+            .filter_map(move |node| self.readiness_by_node.get(node)?.services()?.get(name).copied())
+    }
+}
+
 impl NodeReadiness {
+    pub(crate) fn services(&self) -> Option<&BTreeMap<String, ServiceStanding>> {
+        self.ranking.as_ref()?.services.as_ref()
+    }
+
     pub(crate) fn is_spare_uplink(&self, port: &str) -> bool {
         let carries_traffic = |name: &str| self.ports.iter().any(|it| it.port == name && it.carries_traffic);
         self.ranking.as_ref().is_some_and(|it| is_spare_uplink(port, &it.uplink_ports, carries_traffic))

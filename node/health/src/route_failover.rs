@@ -9,12 +9,12 @@ use crate::group::GroupHealth;
 use crate::issue::{ReadinessIssue, new_issues_after_failover, new_issues_after_switchover};
 use crate::report::NodeReadiness;
 use crate::routes::{SpecificRouteHistory, is_last_default_route, missing_default_routes};
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::groups::{
-    ActiveNodeClaim, CandidateRank, ClaimReason, ForwardingLoss, GroupAdvert, GroupStatus, penalty,
+    ActiveNodeClaim, CandidateRank, ClaimReason, ElectionPlace, ForwardingLoss, GroupAdvert, GroupStatus,
+    penalty,
 };
 
 /// Time for which a standby must have a missing route before the group moves. A routing daemon can reconverge in this
@@ -206,14 +206,11 @@ impl RouteFailover {
                     .iter()
                     .any(|it| it.standby == id && now.ms_since(it.since) >= ROUTE_FAILOVER_DELAY_MS)
             };
-            let target = group.adverts.iter().filter(|(id, _)| is_due(**id)).min_by_key(|(id, advert)| {
-                (
-                    ForwardingLoss::new(advert.health_penalty, group.rank(**id)),
-                    advert.health_penalty,
-                    Reverse(advert.priority),
-                    **id,
-                )
-            });
+            let target = group
+                .adverts
+                .iter()
+                .filter(|(id, _)| is_due(**id))
+                .min_by_key(|(id, advert)| ElectionPlace::of_peer(**id, advert, group.rank(**id)));
             decision.due_handovers.extend(target.map(|(&target, _)| RouteHandover {
                 group: group.group,
                 claim,

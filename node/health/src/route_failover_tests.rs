@@ -173,18 +173,18 @@ fn each_route_has_its_own_delay() {
 
 #[test]
 fn last_default_route_outweighs_only_spare_uplinks() {
-    for (local, spare_uplinks_down, target) in [(&[][..], 1, Some(2)), (&[], 0, None), (&["wan2"], 1, None)] {
+    for (local, minor_failures, target) in [(&[][..], 1, Some(2)), (&[], 0, None), (&["wan2"], 1, None)] {
         let mut cluster = Cluster::pair(local, &["wan1"]);
         cluster.group.adverts.get_mut(&2).unwrap().health_penalty = 2;
         let rank = CandidateRank {
             group: GROUP,
             node: 2,
             health_penalty: 2,
-            spare_uplinks_down,
+            minor_failures,
             missing_default_routes: 0,
             has_role_fault: false,
         };
         cluster.group.ranks = vec![CandidateRank { node: 1, ..rank }, rank];
-        assert_eq!(cluster.settle().1, target, "{local:?} {spare_uplinks_down}");
+        assert_eq!(cluster.settle().1, target, "{local:?} {minor_failures}");
     }
 }

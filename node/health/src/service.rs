@@ -31,14 +31,46 @@ pub enum ServiceState {
     Stopped,
 }
 
+/// The reason for a failure that the provider may have caused.
+pub const NO_ROUTE_FROM_PROVIDER: &str = "it gets no default route from the provider";
+
+/// What a service's history on one node means for the node's rank.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ServiceStanding {
+    Working,
+    /// The service has failed since the node became active.
+    Failing,
+    /// The service failed when the node was last active.
+    FailedEarlier,
+    /// The provider did not answer this node, but has since answered a peer. This only prevents preemption.
+    Excused,
+    /// The service is idle, or has a fault that needs no history.
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Clone, Debug)]
+pub struct ServiceHealth {
+    pub standing: ServiceStanding,
+    /// The reason why the node is not ready for the service's group.
+    pub problem: Option<String>,
+}
+
+#[derive(Debug)]
+struct Failure {
+    reason: String,
+    counts_until: Now,
+    standing: ServiceStanding,
+}
+
 #[derive(Debug)]
 pub struct ServiceTracker {
     state: ServiceState,
     reason: String,
     state_since: Now,
     reported_at: Now,
-    /// The reason for the latest failure, and when it stops counting.
-    failure: Option<(String, Now)>,
+    failure: Option<Failure>,
     failure_count: usize,
 }
 
@@ -57,7 +89,7 @@ impl ServiceTracker {
     pub fn record(&mut self, state: ServiceState, reason: String, now: Now) {
         let running_ms = if self.state == ServiceState::Running { now.ms_since(self.state_since) } else { 0 };
         let (has_started, is_reset) = (running_ms >= STARTED_AFTER_MS, state == ServiceState::Stopped);
-        self.failure.take_if(|(_, until)| has_started || is_reset || now >= *until);
+        self.failure.take_if(|it| has_started || is_reset || now >= it.counts_until);
         if is_reset || running_ms >= STABLE_AFTER_MS {
             self.failure_count = 0;
         }
@@ -67,7 +99,9 @@ impl ServiceTracker {
                 self.failure_count = (self.failure_count + 1)
                     .clamp(if has_started { 1 } else { 2 }, FAILURE_RETENTION_MS.len());
             }
-            self.failure = Some((reason.clone(), Now(now.0 + FAILURE_RETENTION_MS[self.failure_count - 1])));
+            let counts_until = Now(now.0 + FAILURE_RETENTION_MS[self.failure_count - 1]);
+            self.failure =
+                Some(Failure { reason: reason.clone(), counts_until, standing: ServiceStanding::Failing });
         }
         if self.state != state {
             self.state_since = now;
@@ -79,13 +113,27 @@ impl ServiceTracker {
         self.state
     }
 
-    /// Returns the reason why the node is not ready for the service's group.
-    pub fn problem(&self, now: Now) -> Option<&str> {
-        match self.state {
-            _ if now.ms_since(self.reported_at) > REPORT_TIMEOUT_MS => Some("its unit is not running"),
-            ServiceState::Unavailable => Some(&self.reason),
-            _ => self.failure.as_ref().map(|(reason, _)| reason.as_str()),
+    /// Call this while another node is active for the service's group.
+    pub fn record_standby_role(&mut self, works_on_peer: bool) {
+        if let Some(failure) = self.failure.as_mut().filter(|it| it.standing != ServiceStanding::Excused) {
+            failure.standing = match works_on_peer && failure.reason == NO_ROUTE_FROM_PROVIDER {
+                true => ServiceStanding::Excused,
+                false => ServiceStanding::FailedEarlier,
+            };
         }
+    }
+
+    pub fn health(&self, now: Now) -> ServiceHealth {
+        let (standing, problem): (ServiceStanding, Option<&str>) = match (self.state, &self.failure) {
+            _ if now.ms_since(self.reported_at) > REPORT_TIMEOUT_MS => {
+                (ServiceStanding::Other, Some("its unit is not running"))
+            }
+            (ServiceState::Unavailable, _) => (ServiceStanding::Other, Some(&self.reason)),
+            (_, Some(it)) => (it.standing, (it.standing != ServiceStanding::Excused).then_some(&it.reason)),
+            (ServiceState::Running, None) => (ServiceStanding::Working, None),
+            (_, None) => (ServiceStanding::Other, None),
+        };
+        ServiceHealth { standing, problem: problem.map(str::to_owned) }
     }
 }
 
@@ -124,8 +172,23 @@ mod tests {
                 now.0 += 1_000;
                 tracker.record(state, "exit code 1".to_owned(), now);
             }
-            assert_eq!(tracker.problem(now).is_some(), has_problem, "step {step}");
+            assert_eq!(tracker.health(now).problem.is_some(), has_problem, "step {step}");
         }
-        assert_eq!(tracker.problem(Now(now.0 + 6_000)), Some("its unit is not running"));
+        assert_eq!(tracker.health(Now(now.0 + 6_000)).problem.unwrap(), "its unit is not running");
+    }
+
+    #[test]
+    fn peer_excuses_only_a_silent_provider() {
+        for (reason, is_excused) in [(NO_ROUTE_FROM_PROVIDER, true), ("exit code 1", false)] {
+            let mut tracker = ServiceTracker::new(Now(0));
+            tracker.record(Failed, reason.to_owned(), Now(0));
+            let is_ready = [false, true, false].map(|works_on_peer| {
+                tracker.record_standby_role(works_on_peer);
+                tracker.health(Now(0)).problem.is_none()
+            });
+            assert_eq!(is_ready, [false, is_excused, is_excused]);
+            tracker.record(Failed, reason.to_owned(), Now(1));
+            assert_eq!(tracker.health(Now(1)).standing, ServiceStanding::Failing);
+        }
     }
 }

@@ -24,7 +24,7 @@ mod state_machine;
 pub(crate) use claim::ADVERT_BYTES;
 pub use claim::{ActiveNodeClaim, ClaimReason, GroupAdvert, penalty};
 pub use quorum::QuorumDecision;
-pub use rank::{CandidateRank, ForwardingLoss};
+pub use rank::{CandidateRank, ElectionPlace, ForwardingLoss};
 
 use arrayvec::ArrayVec;
 use quorum::QuorumBaseline;

@@ -2,9 +2,8 @@
 
 use super::claim::{ActiveNodeClaim, ClaimReason, penalty};
 use super::probe::{FAST_ADDRESS_PROBE_SCHEDULE, ProbeSchedule, ProbeState, SLOW_PROBE_SCHEDULE};
-use super::rank::{CandidateRank, ForwardingLoss};
+use super::rank::{CandidateRank, ElectionPlace, ForwardingLoss};
 use super::{ElectionClusterView, ElectionInputs, QuorumDecision};
-use std::cmp::Reverse;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
@@ -71,9 +70,8 @@ impl ElectionCandidate {
         self.priority > 0 && self.health_penalty < penalty::DRAINED
     }
 
-    /// Returns the election sort key. The lowest key is the best candidate.
-    fn election_sort_key(&self) -> (ForwardingLoss, u8, Reverse<u8>, u16) {
-        (self.loss, self.health_penalty, Reverse(self.priority), self.id.node)
+    fn place(&self) -> ElectionPlace {
+        ElectionPlace::new(self.loss, self.health_penalty, self.priority, self.id.node)
     }
 }
 
@@ -366,7 +364,7 @@ impl GroupStateMachine {
             Some(ClaimReason::UnableToServe) => !would_fail_too(c),
             _ => true,
         };
-        let best = eligible_peers().filter(is_target).min_by_key(ElectionCandidate::election_sort_key);
+        let best = eligible_peers().filter(is_target).min_by_key(ElectionCandidate::place);
         let reason = reason.filter(|reason| *reason != ClaimReason::MonitorsFailed || best.is_some());
         let is_hold_down_over =
             self.claim_adopted_at.is_none_or(|at| now.ms_since(at) >= HANDOVER_HOLD_DOWN_MS);
@@ -390,7 +388,7 @@ impl GroupStateMachine {
                 && is_as_good(c)
         };
         self.preempt_candidate_and_since =
-            eligible_peers().filter(is_better).min_by_key(ElectionCandidate::election_sort_key).map(|c| {
+            eligible_peers().filter(is_better).min_by_key(ElectionCandidate::place).map(|c| {
                 let known = self.preempt_candidate_and_since.filter(|(node, _)| *node == c.id.node);
                 known.unwrap_or((c.id.node, now))
             });
@@ -413,8 +411,7 @@ impl GroupStateMachine {
         now: Now,
     ) {
         let better_candidates = || {
-            peer_candidates(group, local.id, view)
-                .filter(|c| c.is_eligible() && c.election_sort_key() < local.election_sort_key())
+            peer_candidates(group, local.id, view).filter(|c| c.is_eligible() && c.place() < local.place())
         };
         let others_in_sync = peer_candidates(group, local.id, view).any(|c| c.is_eligible() && c.in_sync);
         let has_advertised = |node: u16| node == local.id.node || view.advert(node, group).is_some();

@@ -13,7 +13,7 @@ use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::IdleQuery;
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::replica::{
-    DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionRecord,
+    DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionRecord, SessionSupplement,
 };
 use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_dataplane::time::Now;
@@ -131,6 +131,11 @@ impl BatchWriter {
             timeout_ms: timeout_ms.into(),
         };
         self.add_item(&WireBatchItem::RetainedTimeout(record));
+    }
+
+    /// Appends a supplement. It must follow its session's record.
+    pub fn add_supplement(&mut self, supplement: SessionSupplement) {
+        self.add_item(&WireBatchItem::Supplement(supplement.into()));
     }
 
     /// Appends a message of the background comparison.

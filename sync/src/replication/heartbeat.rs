@@ -474,6 +474,8 @@ mod tests {
     #[test]
     fn forwarding_adverts_need_format_8() {
         let advert = ForwardingAdvert {
+            missing_default_routes: 2,
+            minor_failures: 5,
             fitness: 1,
             essential_ports_down: 2,
             default_routes: 3,

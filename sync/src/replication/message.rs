@@ -19,6 +19,7 @@ use super::record::{
     WireClaim, WireDeletion, WireIdleQuery, WirePinhole, WireRetainedTimeout, WireSession, WireSummary,
     read_record,
 };
+use super::supplement::WireSupplement;
 use bincode::{Decode, Encode};
 use zerocopy::IntoBytes;
 
@@ -189,6 +190,8 @@ pub(super) enum WireBatchItem<'a> {
     ComparisonRound(u64, RoundStep),
     /// Sessions that are being compared. Since format 8.
     ComparedSessions(RepairStep, Vec<WireSummary>),
+    /// Since format 9.
+    Supplement(WireSupplement),
     /// An unknown item from a later release, which is skipped.
     Unknown,
 }
@@ -213,6 +216,7 @@ mod tag {
     pub(super) const CLAIMED_DELETION: u8 = 132;
     pub(super) const COMPARISON_ROUND: u8 = 133;
     pub(super) const COMPARED_SESSIONS: u8 = 134;
+    pub(super) const SUPPLEMENT: u8 = 135;
     /// Items with this tag or a higher one have a 16-bit length before their content.
     pub(super) const FIRST_LENGTH_PREFIXED_TAG: u8 = 128;
 }
@@ -268,6 +272,9 @@ impl WireBatchItem<'_> {
                 &(step, sessions.len() as u16),
                 &[sessions.as_bytes()],
             ),
+            WireBatchItem::Supplement(supplement) => {
+                write_with_length(buffer, tag::SUPPLEMENT, supplement, &[])
+            }
             WireBatchItem::Urgent => write_value(buffer, &(tag::URGENT, 0_u16)),
             WireBatchItem::Unknown => write_value(buffer, &(tag::FIRST_LENGTH_PREFIXED_TAG, 0_u16)),
         }
@@ -332,6 +339,7 @@ pub(super) fn read_item<'a>(bytes: &mut &'a [u8]) -> Result<WireBatchItem<'a>, F
                 // Ignore trailing bytes, because a later release may append fields.
                 tag::PINHOLE => WireBatchItem::Pinhole(read_record(&mut content)?),
                 tag::RETAINED_TIMEOUT => WireBatchItem::RetainedTimeout(read_record(&mut content)?),
+                tag::SUPPLEMENT => WireBatchItem::Supplement(read_value(&mut content)?),
                 tag::URGENT => WireBatchItem::Urgent,
                 tag::CLAIMED_DELETION => {
                     WireBatchItem::ClaimedDeletion(read_record(&mut content)?, read_record(&mut content)?)

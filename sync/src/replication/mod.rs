@@ -34,6 +34,7 @@ pub mod saved_sessions;
 pub mod shard;
 #[cfg(test)]
 mod snapshots;
+mod supplement;
 
 pub use batch_reader::{
     BatchReadError, BatchReader, BatchReaderConfig, DecodedBatch, MAX_LEARNED_NAMES_PER_PEER, NameTable,

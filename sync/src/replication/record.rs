@@ -206,6 +206,7 @@ impl From<DeletionClaim> for WireClaim {
             DeletionClaim::UnconfirmedExpiry => (1, 0, 0),
             DeletionClaim::UplinkLoss => (2, 0, 0),
             DeletionClaim::PolicyDenial(version) => (3, version.revision, version.lists_raft_index),
+            DeletionClaim::Displacement => (4, 0, 0),
         };
         WireClaim { kind, revision: revision.into(), lists_raft_index: lists_raft_index.into() }
     }
@@ -220,6 +221,7 @@ impl WireClaim {
             1 => Some(DeletionClaim::UnconfirmedExpiry),
             2 => Some(DeletionClaim::UplinkLoss),
             3 => Some(DeletionClaim::PolicyDenial(version)),
+            4 => Some(DeletionClaim::Displacement),
             _ => None,
         }
     }

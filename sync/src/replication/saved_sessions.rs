@@ -43,16 +43,19 @@ pub struct SessionFileWriter {
     batch: BatchWriter,
 }
 
+/// The oldest format that holds all saved data, so that sessions also survive a downgrade to that format.
+const WRITTEN_FORMAT: Format = Format::FIRST_WITH_ZONE_CHANGES;
+
 impl SessionFileWriter {
     pub fn new(incarnation: u32, now_unix_ms: u64) -> SessionFileWriter {
         let header = Header {
             magic: MAGIC,
-            format: Format::NEWEST.0.into(),
+            format: WRITTEN_FORMAT.0.into(),
             incarnation: incarnation.into(),
             saved_at_unix_ms: now_unix_ms.into(),
         };
         let mut batch: BatchWriter = BatchWriter::new(FULL_BATCH_BYTES);
-        batch.set_format(Format::NEWEST);
+        batch.set_format(WRITTEN_FORMAT);
         SessionFileWriter { bytes: header.as_bytes().to_vec(), batch }
     }
 

@@ -5,6 +5,7 @@
 use super::batch_writer::BatchWriter;
 use super::comparison_message::{ComparisonMessage, RepairStep, RoundStep};
 use super::heartbeat::{Heartbeat, HeartbeatHeader, HeartbeatTimers, MAX_SENT_HEARTBEAT_BYTES, SeenPeer};
+use super::supplement::WireSupplement;
 use super::{ReceiverFeedback, ResyncReason};
 use crate::format::Format;
 use crate::groups::{ActiveNodeClaim, ClaimReason, GroupAdvert};
@@ -132,6 +133,7 @@ fn add_batches(snapshot: &mut Snapshot) {
     });
     for (name, claim) in [
         ("expiry", DeletionClaim::UnconfirmedExpiry),
+        ("displacement", DeletionClaim::Displacement),
         ("uplink", DeletionClaim::UplinkLoss),
         ("policy", DeletionClaim::PolicyDenial(PolicyVersion { revision: 42, lists_raft_index: 43 })),
     ] {
@@ -173,6 +175,24 @@ fn add_batches(snapshot: &mut Snapshot) {
     add_batch(snapshot, "kept timeout", |writer| {
         writer.add_retained_idle_timeout(&RetainedIdleTimeout { id: SESSION_ID, tuple, timeout_ms: 61 })
     });
+    for (name, wire) in [
+        (
+            "reconnecting SYN",
+            WireSupplement::ReconnectingSyn {
+                seq: 62,
+                window: 63,
+                payload_len: 64,
+                mss: Some(65),
+                window_scale: Some(7),
+            },
+        ),
+        (
+            "inherited counts",
+            WireSupplement::InheritedCounts { total: [66, 67, 68, 69], provisional: Some([1, 2, 3, 4]) },
+        ),
+    ] {
+        add_batch(snapshot, name, |writer| writer.add_supplement(wire.validate(&tuple).unwrap()));
+    }
     add_batch(snapshot, "resync begin", |writer| writer.add_resync_begin(71, 72));
     add_batch(snapshot, "resync end", |writer| writer.add_resync_end(71, 72));
     add_batch(snapshot, "idle query", |writer| {

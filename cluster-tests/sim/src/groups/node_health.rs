@@ -13,9 +13,12 @@ use tidegate_health::report::{
     ForwardingFitness, NodeReadiness, PortReadiness, Ranking, ReadinessComparison, UplinkRoute,
 };
 use tidegate_health::route_failover::GroupState;
+use tidegate_health::service::{ServiceHealth, ServiceStanding};
 use tidegate_health::verdict;
 use tidegate_rules::RedundancyGroup;
+use tidegate_sync::format::Format;
 
+pub(super) const SERVICE: &str = "dhcp";
 /// Each interface is in a zone of the same name.
 pub(super) const PORTS: [&str; 3] = ["inside", "wan1", "wan2"];
 /// The default routes, by interface and prefix.
@@ -28,6 +31,8 @@ pub(super) struct Faults {
     pub(super) lost_routes: BTreeSet<(&'static str, &'static str)>,
     /// The peers that acknowledge none of this node's batches.
     pub(super) stalled_links: BTreeSet<u16>,
+    /// The standing of a service that has failed.
+    pub(super) service: Option<ServiceStanding>,
     pub(super) is_drained: bool,
     pub(super) monitor_fails_while_active: bool,
 }
@@ -79,6 +84,7 @@ impl NodeHealth {
             issues_by_group: self.group_health.iter().map(|it| (GROUP.0, it.issues.clone())).collect(),
             fitness: self.fitness,
             ranking: (!self.is_older_release).then(|| Ranking {
+                services: Some(self.faults.service.map(|it| (SERVICE.into(), it)).into_iter().collect()),
                 uplink_ports: self.comparison.uplink_ports.clone(),
                 groups: self.group_health.iter().map(|it| (GROUP.0, it.ranking)).collect(),
             }),
@@ -107,6 +113,14 @@ impl NodeHealth {
         if is_active && self.faults.monitor_fails_while_active {
             failures.push(ReadinessIssue::MonitoredNeighbourUnreachable { address: "192.0.2.254".into() });
         }
+        if let Some(standing) = &mut self.faults.service {
+            failures.push(ReadinessIssue::ServiceFailed { service: SERVICE.into(), reason: String::new() });
+            if !is_active {
+                *standing = ServiceStanding::FailedEarlier;
+            }
+        }
+        let service =
+            self.faults.service.map(|standing| (SERVICE.into(), ServiceHealth { standing, problem: None }));
         let working_ports: Vec<&str> =
             PORTS.into_iter().filter(|it| !self.faults.unplugged.contains(it)).collect();
         let observed = GroupObservations {
@@ -116,6 +130,7 @@ impl NodeHealth {
             can_serve: true,
             failures,
             working_ports: &working_ports,
+            services: &service.into_iter().collect(),
             yield_reasons: GroupYieldReasons {
                 is_drained: self.faults.is_drained,
                 ..GroupYieldReasons::default()
@@ -152,6 +167,7 @@ impl NodeHealth {
             advert: node.detector.forwarding_advert(id),
         });
         let view = PeerView {
+            format: Format::NEWEST,
             local_id: node.local.node,
             local: &self.report(),
             is_active: node.is_active(now),

@@ -1,9 +1,11 @@
 //! Simulates a site with two uplinks whose nodes lose carrier, routes and replication links. Checks that the group
 //! and the ECMP routes settle on nodes that can forward everything, and then stay there.
 
-use super::node_health::{Faults, NodeHealth, PORTS, ROUTES};
+use super::node_health::{Faults, NodeHealth, PORTS, ROUTES, SERVICE};
 use super::{GROUP, GroupCounts, GroupWorld};
+use tidegate_health::service::ServiceStanding;
 use tidegate_rules::RedundancyGroup;
+use tidegate_sync::groups::{CandidateRank, ElectionPlace, ForwardingLoss, GroupAdvert};
 use tidegate_sync::replication::failure_detector::DetectorConfig;
 
 /// Interval of the daemon's health checks. Nodes exchange reports at every fourth.
@@ -35,6 +37,7 @@ pub(super) fn simulate(seed: u64, counts: &mut GroupCounts) -> Result<u64, Strin
         }
         site.advance(SETTLE_MS);
         site.check_placement(counts)?;
+        site.check_decisions_agree()?;
         site.check_nothing_moves()?;
         site.repair_links();
     }
@@ -50,8 +53,10 @@ pub(super) fn simulate(seed: u64, counts: &mut GroupCounts) -> Result<u64, Strin
             site.advance(SETTLE_MS);
             site.check_nothing_moves()?;
         }
+        2 if !site.is_mixed => site.check_remembered_failure()?,
         _ => {}
     }
+    site.check_shared_fault(counts)?;
     Ok(site.world.messages_sent)
 }
 
@@ -64,6 +69,7 @@ impl Site {
         }
         let policy: String = format!(
             "[[group]]\nid = {}\npriority = {{ node1 = 200 }}\npreempt = {}\nhold_s = 2\n\
+             monitors = [{{ service = \"{SERVICE}\" }}]\n\
              addresses = {{ inside = \"10.1.0.1\", wan1 = \"192.0.2.1\", wan2 = \"203.0.113.1\" }}\n",
             GROUP.0,
             world.rng.range(0, 2) == 0
@@ -173,6 +179,60 @@ impl Site {
             active.iter().all(can_forward) || !self.world.heartbeat_cuts.is_empty(),
             "the group is on a node that cannot forward",
         )
+    }
+
+    /// All nodes and the witness must put the candidates in one order, and routers must use the best ones.
+    fn check_decisions_agree(&self) -> Result<(), String> {
+        // Without a direct link, reports are outdated.
+        if self.is_mixed || !self.world.heartbeat_cuts.is_empty() {
+            return Ok(());
+        }
+        let node = |id: u16| &self.world.nodes[usize::from(id) - 1];
+        let advert = |id: u16| GroupAdvert {
+            group_id: GROUP,
+            winning_claim: Default::default(),
+            priority: node(id).inputs.priority,
+            health_penalty: node(id).inputs.penalty_without_drain,
+        };
+        let mut order: Vec<u16> = self.world.members.iter().copied().collect();
+        order.sort_by_key(|id| ElectionPlace::from_heartbeat(*id, &advert(*id), node(*id).forwarding_advert));
+        for observer in &order {
+            let rank = |id: u16| CandidateRank::find(&node(*observer).ranks, GROUP, id);
+            self.require(
+                order.is_sorted_by_key(|id| ElectionPlace::of_peer(*id, &advert(*id), rank(*id))),
+                "a node and the witness rank the candidates differently",
+            )?;
+            let loss = |id: u16| ForwardingLoss::new(advert(id).health_penalty, rank(id));
+            self.require(
+                self.announcing_nodes().into_iter().all(|id| loss(id) == loss(order[0])),
+                "routers use a node that the election ranks lower",
+            )?;
+        }
+        Ok(())
+    }
+
+    fn check_shared_fault(&mut self, counts: &mut GroupCounts) -> Result<(), String> {
+        (0..6).for_each(|_| self.inject_fault(counts));
+        self.repair_links();
+        let shared: Faults = self.nodes[0].faults.clone();
+        self.nodes.iter_mut().for_each(|node| node.faults = shared.clone());
+        self.advance(OBSERVATION_MS);
+        self.require(self.announcing_nodes().len() == self.nodes.len(), "a shared fault withdraws a node")
+    }
+
+    /// The standbys remember a failed service. That must prevent a move for the same failure, but for no other.
+    fn check_remembered_failure(&mut self) -> Result<(), String> {
+        self.advance(SETTLE_MS);
+        let before: Vec<u16> = self.world.active_nodes();
+        let active: usize = before.first().map_or(0, |id| usize::from(*id) - 1);
+        self.nodes.iter_mut().for_each(|node| node.faults.service = Some(ServiceStanding::FailedEarlier));
+        self.nodes[active].faults.service = None;
+        self.advance(2_000);
+        self.nodes[active].faults.service = Some(ServiceStanding::Failing);
+        self.check_nothing_moves()?;
+        self.nodes[active].faults = Faults { unplugged: ["inside"].into(), ..Faults::default() };
+        self.advance(2_000);
+        self.require(self.world.active_nodes() != before, "a remembered failure outweighs a current fault")
     }
 
     fn check_nothing_moves(&mut self) -> Result<(), String> {

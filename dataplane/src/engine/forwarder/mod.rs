@@ -16,7 +16,7 @@
 //! | `icmp_errors` | ICMP errors related to a session |
 //! | `multicast` | Multicast sessions (templates) and their egress interfaces (leaves) |
 //! | `fragments` | Steering fragments to their flow's worker |
-//! | `error_replies`, `resets`, `rate_limit` | Generated ICMP errors and TCP resets, and their rate limit |
+//! | `error_replies`, `resets` | Generated ICMP errors and TCP resets |
 //! | `truncated` | Reporting the path MTU for packets that were too large to receive in full |
 //! | `recent_drops` | Recent drops, for diagnosing failing flows |
 //! | `tap` | Packet capture and drop notifications |
@@ -47,7 +47,6 @@ pub(super) mod port_order;
 mod predict;
 mod prefix_nat;
 mod process;
-pub(super) mod rate_limit;
 pub(super) mod recent_drops;
 mod reconnect;
 mod reevaluate;
@@ -65,12 +64,12 @@ mod virtual_addresses;
 
 use crate::engine::forwarder::multicast::StreamsAwaitingTemplate;
 use crate::engine::forwarder::park::ParkQueue;
-use crate::engine::forwarder::rate_limit::RateLimit;
 use crate::engine::forwarder::recent_drops::RecentDrops;
 use crate::engine::forwarder::reevaluate::RuleHits;
 use crate::engine::forwarder::setup_ack::SetupAckQueue;
 use crate::engine::forwarder::tap::Taps;
 use crate::engine::forwarder::virtual_addresses::VirtualAddressState;
+use crate::engine::limits::RateLimit;
 use crate::engine::{EngineConfig, EngineError, PacketOutbox, SynCookieSecret};
 use crate::fragment::FragmentCache;
 
@@ -87,7 +86,6 @@ pub struct Forwarder {
     address_list_scan: Option<address_lists::AddressListScan>,
     uplink_loss_scan: uplink_loss::UplinkLossScan,
     silence_scan: silent_providers::SilenceScan,
-    reconnecting_syns: reconnect::ReconnectingSyns,
     /// Packets that arrived before their session was replicated here. `None` if replication is disabled, and
     /// temporarily while a parked packet is processed.
     pub(in crate::engine) park_queue: Option<Box<ParkQueue>>,
@@ -126,7 +124,6 @@ impl Forwarder {
             address_list_scan: None,
             uplink_loss_scan: uplink_loss::UplinkLossScan::default(),
             silence_scan: silent_providers::SilenceScan::default(),
-            reconnecting_syns: reconnect::ReconnectingSyns::default(),
             park_queue: None,
             setup_ack_queue: None,
             virtual_addresses: VirtualAddressState::default(),

@@ -330,7 +330,7 @@ impl Forwarder {
         }
         if let L4::Tcp(segment) = &ctx.packet.l4_info
             && segment.flags & tcp_flags::SYN != 0
-            && let Some(syn) = self.reconnecting_syns.observe(state, slot, direction, ctx)
+            && let Some(syn) = state.observe_reconnection(slot, direction, ctx)
         {
             let Some(new_slot) = self.replace_lost_connection(state, slot, syn, ctx, now) else {
                 return Verdict::Drop(DropReason::TcpNoSession);
@@ -348,6 +348,17 @@ impl Forwarder {
         {
             // The segment answers a newer connection, whose session a peer has yet to replicate.
             return Verdict::Consumed;
+        }
+        if let L4::Tcp(segment) = &ctx.packet.l4_info
+            && state.is_ahead_of_replacement(slot, direction, segment)
+        {
+            // If the old session forwarded this segment, the new one would never complete its handshake.
+            let reason = DropReason::TcpOutOfWindow;
+            return if self.try_park(state, frame, ctx, reason, now) {
+                Verdict::Consumed
+            } else {
+                Verdict::Drop(reason)
+            };
         }
         let HotLine { connection_state: previous_state, last_seen_ms, .. } = *state.sessions.hot(slot);
         let track_result = state.track_packet(slot, direction, ctx, now);

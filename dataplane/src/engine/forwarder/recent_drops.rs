@@ -126,6 +126,12 @@ impl Forwarder {
             .collect()
     }
 
+    /// Returns the cached flows with a drop at or after `since`.
+    pub fn flows_dropped_since(&self, since: Now) -> Vec<Tuple> {
+        let drops = self.recent_drops.last_drop_per_flow.iter().flatten();
+        drops.filter(|it| it.last_dropped_at >= since).map(|it| it.tuple).collect()
+    }
+
     /// Returns the cached drops from or to `host`.
     pub fn recent_drops_for_host(&self, host: Addr) -> Vec<RecentDrop> {
         let involves_host = |it: &&RecentDrop| it.tuple.src == host || it.tuple.dst == host;

@@ -313,6 +313,7 @@ impl Forwarder {
             ..ColdLines::default()
         };
         cold.set_local_flag(local_flag::TCP_UNCHECKED, decision.skips_tcp_checks);
+        cold.set_local_flag(local_flag::SERVER_IS_PEER, state.is_connection_to_peer(&ctx.tuple));
         let session_state = match &ctx.packet.l4_info {
             L4::Tcp(segment) => self.init_tcp_tracking(state, &mut cold, segment, now),
             _ => State::OneWay,

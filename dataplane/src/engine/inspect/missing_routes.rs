@@ -10,18 +10,18 @@ use crate::session::Direction;
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// A zone into which this node cannot route some sessions that other nodes own.
+/// A zone into which this node cannot route some sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MissingRoute {
     pub zone: ZoneId,
-    /// Number of affected sessions.
+    /// Number of affected sessions that other nodes own.
     pub affected_sessions: u64,
     /// An example of an unreachable host in the zone.
     pub example_host: Addr,
 }
 
 impl ShardState {
-    /// Checks the routes for the replicas in up to `scan_max` slots from `cursor`. Returns the zones with
+    /// Checks the routes for the sessions in up to `scan_max` slots from `cursor`. Returns the zones with
     /// missing routes and the next cursor, which is `None` at the end of the table. Checks nothing if routing
     /// depends on the ingress interface.
     pub fn scan_missing_routes(
@@ -37,17 +37,18 @@ impl ShardState {
         let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
         for slot in (cursor..end).map(SlotId) {
             let hot = self.sessions.hot(slot);
-            if !hot.in_use() || self.is_local_owner(slot) || self.sessions.is_expired(slot, now) {
+            if !hot.in_use() || self.sessions.is_expired(slot, now) {
                 continue;
             }
             let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
             for (direction, tuple) in [(Direction::Original, real), (Direction::Reply, real.reversed())] {
                 let zone: ZoneId = hot.ingress_zones[direction.opposite()];
                 if !tuple.dst.is_multicast() && self.is_route_missing(slot, direction, zone, tuple.dst) {
+                    let affected_sessions = u64::from(!self.is_local_owner(slot));
                     match missing.iter_mut().find(|entry| entry.zone == zone) {
-                        Some(entry) => entry.affected_sessions += 1,
+                        Some(entry) => entry.affected_sessions += affected_sessions,
                         None => {
-                            missing.push(MissingRoute { zone, affected_sessions: 1, example_host: tuple.dst })
+                            missing.push(MissingRoute { zone, affected_sessions, example_host: tuple.dst })
                         }
                     }
                 }

@@ -304,6 +304,16 @@ impl ShardState {
         (next, cleared)
     }
 
+    /// Returns true if the session matches, and another node would list it.
+    pub fn is_matching_replica(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
+        !self.is_local_owner(slot) && self.is_live_and_matches_filter(slot, filter, now)
+    }
+
+    /// Returns why a session has ended on any node, as long as this shard has its tombstone.
+    pub fn end_reason_of(&self, id: SessionId, now: Now) -> Option<EndReason> {
+        self.replication.stored_deletion(id, now).map(|deletion| deletion.reason)
+    }
+
     fn is_live_and_matches_filter(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
         self.sessions.hot(slot).in_use()
             && !self.sessions.is_expired(slot, now)

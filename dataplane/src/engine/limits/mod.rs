@@ -13,6 +13,7 @@
 //! | `syn_flood` | Cookies and verified sources for the SYN challenge |
 //! | `handshakes` | The queue of unfinished TCP handshakes |
 //! | `candidates` | The search for finished sessions to displace |
+//! | `rate_limit` | The token bucket for what the engine itself sends |
 //! | `hit` | The description of a limit that was reached |
 //! | `shared`, `sketch`, `deadlines` | The tables that all shards of a node share |
 
@@ -23,12 +24,14 @@ mod deadlines;
 mod fair_share;
 mod handshakes;
 mod hit;
+mod rate_limit;
 mod shared;
 mod sketch;
 mod syn_flood;
 
 pub(in crate::engine) use candidates::{CandidateSearches, PortRange, Shortage, is_idle_candidate};
 pub use hit::{LimitHit, LimitKind, NewFlow};
+pub use rate_limit::RateLimit;
 pub(in crate::engine) use shared::KeyKind;
 pub use shared::SharedLimitState;
 pub(in crate::engine) use sketch::{CountChange, KeyHash};

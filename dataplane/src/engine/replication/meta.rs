@@ -8,6 +8,7 @@ use super::{PEERS_MAX, PeerIndex};
 use crate::session::Direction;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::SessionId;
+use crate::session::replica::TrafficCounts;
 use crate::session::tcp::UnverifiedSegments;
 use crate::table::{SlotId, TableError, ZeroedArray};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -29,6 +30,8 @@ pub(super) mod meta_flag {
     pub(in crate::engine::replication) const BELOW_MIN_AGE: u8 = 1 << 5;
     /// A peer dropped its copy on grounds that do not hold on this node, and the owner may lack the session.
     pub(in crate::engine::replication) const CLAIM_REFUSED: u8 = 1 << 6;
+    /// Peers lack counts of this node, although they know of a later packet than its last.
+    pub(in crate::engine::replication) const HAS_UNSENT_COUNTS: u8 = 1 << 7;
 }
 
 /// Replication metadata of one session.
@@ -98,6 +101,15 @@ impl SessionMeta {
         self.flags = if on { self.flags | flag } else { self.flags & !flag };
     }
 
+    pub(super) fn peer_counts(&self) -> TrafficCounts {
+        let ([p0, p1], [b0, b1]) = (self.packets_forwarded_by_peers, self.peer_bytes);
+        [p0, p1, b0, b1]
+    }
+
+    pub(super) fn set_peer_counts(&mut self, [p0, p1, b0, b1]: TrafficCounts) {
+        (self.packets_forwarded_by_peers, self.peer_bytes) = ([p0, p1], [b0, b1]);
+    }
+
     pub(super) fn superseded_id(&self) -> Option<SessionId> {
         self.has_flag(meta_flag::HAS_SUPERSEDED_ID).then_some(SessionId {
             origin_node: self.superseded_id_origin_node,
@@ -131,6 +143,20 @@ pub(super) struct PeerSessionReport {
 }
 
 const _: () = assert!(size_of::<PeerSessionReport>() == 28);
+
+impl PeerSessionReport {
+    /// The largest counts that a report stores without wrapping.
+    pub(super) const COUNTS_MAX: TrafficCounts = [(1 << 32) - 1, (1 << 32) - 1, (1 << 48) - 1, (1 << 48) - 1];
+
+    fn bytes(&self, direction: Direction) -> u64 {
+        u64::from(self.byte_count_high_bits[direction]) << 32 | u64::from(self.byte_count_low_bits[direction])
+    }
+
+    pub(super) fn counts(&self) -> TrafficCounts {
+        let [p0, p1] = self.packet_count_low_bits.map(u64::from);
+        [p0, p1, self.bytes(Direction::Original), self.bytes(Direction::Reply)]
+    }
+}
 
 /// Returns the increase from `previous` to `current`, comparing only the low `bits` bits. Returns 0 if
 /// `current` is older, because reports can be reordered.
@@ -303,13 +329,11 @@ impl SessionMetaTable {
         // A new incarnation restarts its counters at 0.
         let counters_restarted = is_first || report.resync_generation < first_generation;
         for dir in Direction::BOTH {
-            let previous_bytes = u64::from(report.byte_count_high_bits[dir]) << 32
-                | u64::from(report.byte_count_low_bits[dir]);
             let [added_packets, added_bytes] = match counters_restarted {
                 true => [packets[dir], bytes[dir]],
                 false => [
                     counter_increase(packets[dir], report.packet_count_low_bits[dir].into(), 32),
-                    counter_increase(bytes[dir], previous_bytes, 48),
+                    counter_increase(bytes[dir], report.bytes(dir), 48),
                 ],
             };
             meta.packets_forwarded_by_peers[dir] =

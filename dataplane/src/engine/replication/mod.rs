@@ -18,6 +18,7 @@
 //! | `collisions` | Comparing two sessions that have the same tuple |
 //! | `deferred` | Buffering records that cannot be applied yet |
 //! | `idle` | Updates for idle sessions, and idle queries |
+//! | `inherited` | Passing a session's totals on to a node that has started since |
 //! | `resync` | Mark-and-sweep bookkeeping, and relaying the last records of a dead peer |
 //! | `counters` | Statistics |
 //!
@@ -29,6 +30,7 @@ mod deferred;
 mod deletions;
 mod ended_ids;
 mod idle;
+mod inherited;
 mod log;
 mod meta;
 mod received;
@@ -56,9 +58,9 @@ use crate::engine::EngineConfig;
 use crate::engine::sessions::Sessions;
 use crate::session::owner::{ClusterLivenessView, NodeIncarnation};
 use crate::session::record::SessionId;
-use crate::session::replica::DeletionRecord;
+use crate::session::replica::{DeletionRecord, TrafficCounts};
 use crate::session::tcp::UnverifiedSegments;
-use crate::table::{SlotId, TableError};
+use crate::table::{SlotId, TableError, ZeroedArray};
 use crate::time::Now;
 use deferred::DeferredRecords;
 use ended_ids::EndedIds;
@@ -217,6 +219,8 @@ pub(in crate::engine) struct Replication {
     /// True if some node treats every ICMP query as an echo request. Sessions for other ICMP queries are then
     /// not replicated.
     has_echo_only_peer: bool,
+    /// True if all nodes understand session supplements and the displacement claim.
+    pub(in crate::engine) peers_support_supplements: bool,
 }
 
 /// The part of [`Replication`] that exists only while replication is enabled.
@@ -228,6 +232,8 @@ struct EnabledReplication {
     /// While any peer is missing this node's deletions, the last time at which such a peer received sessions.
     absent_peer_last_linked_at: Option<Now>,
     session_meta: SessionMetaTable,
+    /// Allocated on first use. An entry is valid only if its session has `HAS_PROVISIONAL_COUNTS`.
+    provisional_counts: Option<ZeroedArray<TrafficCounts>>,
     idle_queries: Vec<(SlotId, SessionId)>,
     dead_peer_relay_scan: Option<DeadPeerRecordRelayScan>,
     deferred_records: DeferredRecords,
@@ -259,6 +265,7 @@ impl Replication {
             shards: config.shard_count,
             peers_support_format_1: false,
             has_echo_only_peer: false,
+            peers_support_supplements: false,
         }
     }
 
@@ -318,6 +325,7 @@ impl Replication {
             change_log: ChangeLog::new(config.change_log_capacity, config.tombstone_capacity),
             received_tombstones: TombstoneRing::new(config.tombstone_capacity),
             session_meta,
+            provisional_counts: None,
             idle_queries: Vec::with_capacity(QUEUED_IDLE_QUERIES_MAX),
             dead_peer_relay_scan: None,
             ended_ids: EndedIds::new(sessions.capacity()),

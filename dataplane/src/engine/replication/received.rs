@@ -7,6 +7,7 @@ use crate::addr::SessionKey;
 use crate::engine::hot_flag;
 use crate::engine::sessions::Sessions;
 use crate::session::owner::{ClusterLivenessView, NodeIncarnation};
+use crate::session::record::local_flag;
 use crate::session::replica::SessionRecord;
 use crate::session::tcp::{PeerTcpState, track_flag};
 use crate::table::SlotId;
@@ -119,6 +120,9 @@ impl Replication {
             cold.created_ms = now.0.wrapping_sub(record.age_ms);
         }
         if let Some(r) = &mut self.active {
+            if cold.has_local_flag(local_flag::HAS_PROVISIONAL_COUNTS) {
+                r.settle_provisional_counts(slot, received);
+            }
             r.session_meta.record_peer_traffic_report(
                 slot,
                 received.peer,
@@ -189,6 +193,9 @@ impl Replication {
             r.session_meta.set_synced_last_seen_ms(slot, reported_ms);
         }
         let meta = r.session_meta.get_mut(slot);
+        if has_unsent_activity {
+            meta.set_flag(meta_flag::HAS_UNSENT_COUNTS, true);
+        }
         meta.peer_last_seen_ms = reported_ms;
         meta.last_seen_by_peer_index = peer.0;
         meta.set_flag(meta_flag::PEER_REPORTED_PACKET, true);

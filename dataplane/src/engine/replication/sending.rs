@@ -218,32 +218,20 @@ impl Replication {
             }
             r.session_meta.get_mut(slot).set_flag(meta_flag::BELOW_MIN_AGE, false);
         }
-        r.session_meta.get_mut(slot).newest_change_log_seq = r.change_log.push_slot(slot);
+        let meta = r.session_meta.get_mut(slot);
+        meta.newest_change_log_seq = r.change_log.push_slot(slot);
+        meta.set_flag(meta_flag::HAS_UNSENT_COUNTS, false);
         r.session_meta.set_synced_last_seen_ms(slot, seen_ms);
         counters.logged += 1;
         true
     }
 
-    /// Logs every session with unreported packets, in up to `scan_max` slots from index `cursor`.
-    pub(in crate::engine) fn log_unsent_activity(
-        &mut self,
-        sessions: &mut Sessions,
-        counters: &mut ReplicationCounters,
-        cursor: u32,
-        scan_max: u32,
-        now: Now,
-    ) -> Option<u32> {
-        let end = cursor.saturating_add(scan_max).min(sessions.slot_high_water_mark());
-        sessions.merge_offloaded_range(cursor..end);
-        for slot in (cursor..end).map(SlotId) {
-            let (hot, r) = (sessions.hot(slot), self.active.as_ref()?);
-            let unsent_ms =
-                hot.last_seen_ms.wrapping_sub(r.session_meta.synced_last_seen_ms()[slot.0 as usize]) as i32;
-            if hot.in_use() && unsent_ms > 0 {
-                self.log_session(sessions, counters, slot, now);
-            }
-        }
-        (end < sessions.slot_high_water_mark()).then_some(end)
+    /// Returns true if this node has forwarded packets of the session since it last logged it.
+    pub(in crate::engine) fn has_unsent_activity(&self, sessions: &Sessions, slot: SlotId) -> bool {
+        let (hot, Some(r)) = (sessions.hot(slot), &self.active) else { return false };
+        let unsent_ms =
+            hot.last_seen_ms.wrapping_sub(r.session_meta.synced_last_seen_ms()[slot.0 as usize]) as i32;
+        hot.in_use() && (unsent_ms > 0 || r.session_meta.get(slot).has_flag(meta_flag::HAS_UNSENT_COUNTS))
     }
 
     /// Writes and logs a tombstone for a session that this node is about to end. Does nothing if the session

@@ -128,11 +128,19 @@ impl ShardState {
     /// Records the matching rule, the application and the active policy revision in the session.
     pub(in crate::engine) fn record_policy_decision(&mut self, slot: SlotId, decision: &PolicyDecision) {
         let revision = self.policy_revision();
+        let is_to_peer: bool =
+            self.is_connection_to_peer(&self.nat.tuple_with_real_addresses(&self.sessions, slot));
         let cold = self.sessions.cold_mut(slot);
         cold.rule = decision.rule.unwrap_or_default();
         cold.application = decision.application;
         cold.policy_revision = revision;
         cold.set_local_flag(local_flag::TCP_UNCHECKED, decision.skips_tcp_checks);
+        cold.set_local_flag(local_flag::SERVER_IS_PEER, is_to_peer);
+    }
+
+    #[inline]
+    pub(in crate::engine) fn is_connection_to_peer(&self, real: &Tuple) -> bool {
+        real.protocol == proto::TCP && self.peer_addresses.contains(&real.dst)
     }
 
     /// Returns true if this node created the session before it joined the cluster and is due for

@@ -7,6 +7,7 @@ use crate::engine::ShardState;
 use crate::engine::limits::{NewFlow, PortRange, Shortage, is_idle_candidate};
 use crate::engine::nat::NatReservation;
 use crate::session::record::{ColdLines, cold_flag, count_flag, local_flag};
+use crate::session::replica::DeletionClaim;
 use crate::session::{Direction, EndReason, State, tcp};
 use crate::table::{HotLine, SlotId};
 
@@ -48,7 +49,9 @@ impl ShardState {
         let (hot, _) = self.sessions.snapshot_including_fastpath(slot);
         self.is_past_timeout(slot)
             || is_idle_candidate(&hot, true, self.clock)
-                && (hot.protocol == proto::TCP || !self.is_local_owner(slot))
+                && (hot.protocol == proto::TCP
+                    || !self.is_local_owner(slot)
+                    || self.may_be_displaced_by_peers(slot))
     }
 
     fn claim_finished_session(&mut self, shortage: Shortage) -> Option<SlotId> {
@@ -70,8 +73,42 @@ impl ShardState {
             State::TimeWait | State::Closed => EndReason::Closed,
             _ => EndReason::Aged,
         };
+        let needs_claim: bool =
+            self.sessions.hot(slot).protocol == proto::UDP && !self.is_sole_forwarder(slot);
         self.counters.sessions_displaced += 1;
-        self.end_session_with_claim(slot, reason, None);
+        self.end_session_with_claim(slot, reason, needs_claim.then_some(DeletionClaim::Displacement));
+    }
+
+    /// Returns true if this node owns the session, and no live peer has forwarded it.
+    fn is_sole_forwarder(&self, slot: SlotId) -> bool {
+        self.is_local_owner(slot)
+            && (self.replication.peer_packets_and_bytes(slot).0 == [0; 2]
+                || !self.replication.is_reported_by_live_peer(slot))
+    }
+
+    fn packets_on_all_nodes(&self, slot: SlotId, cold: &ColdLines) -> [u64; 2] {
+        let (peer_packets, _) = self.replication.peer_packets_and_bytes(slot);
+        Direction::BOTH.map(|it| cold.packets_by_direction[it].saturating_add(peer_packets[it]))
+    }
+
+    /// Returns true for a UDP flow with at most one packet in each direction.
+    pub(super) fn is_single_exchange(&self, slot: SlotId) -> bool {
+        self.sessions.hot(slot).protocol == proto::UDP
+            && self.packets_on_all_nodes(slot, self.sessions.cold_lines(slot)).iter().all(|count| *count <= 1)
+    }
+
+    /// Returns true if peers may displace the session until they learn of its next packet.
+    pub(super) fn may_be_displaced_by_peers(&self, slot: SlotId) -> bool {
+        self.replication.peers_support_supplements && self.is_single_exchange(slot)
+    }
+
+    /// Replicates the packet with which a UDP flow becomes more than a single exchange. Call this after counting it.
+    #[cold]
+    pub(super) fn replicate_second_packet(&mut self, slot: SlotId, direction: Direction) {
+        let packets: [u64; 2] = self.packets_on_all_nodes(slot, self.sessions.cold_lines(slot));
+        if packets[direction] == 2 && packets[direction.opposite()] < 2 {
+            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+        }
     }
 
     fn is_displaceable(&self, slot: SlotId, shortage: &Shortage) -> bool {
@@ -126,19 +163,16 @@ impl ShardState {
                 tcp::is_in_tcp_handshake(flags[0], flags[1]) && self.is_local_owner(slot)
             }
             State::OneWay | State::Replied => {
-                let (peer_packets, _) = self.replication.peer_packets_and_bytes(slot);
                 let has_usual_timeout = || {
                     self.policy
                         .as_ref()
                         .zip(self.timeout_class(slot))
                         .is_some_and(|(policy, class)| !policy.is_udp_timeout_lengthened(&class))
                 };
-                let packets: [u64; 2] =
-                    Direction::BOTH.map(|it| cold.packets_by_direction[it].saturating_add(peer_packets[it]));
-                // A replica from a third node has no packet counts, and may belong to a long flow.
-                packets[0].max(packets[1]) == 1
-                    && (peer_packets == [0; 2] || !self.replication.is_reported_by_live_peer(slot))
-                    && self.is_local_owner(slot)
+                // A replica without packet counts may belong to a long flow.
+                self.packets_on_all_nodes(slot, cold).into_iter().max() == Some(1)
+                    && (self.is_sole_forwarder(slot)
+                        || self.replication.peers_support_supplements && self.is_in_sync())
                     && has_usual_timeout()
             }
         }

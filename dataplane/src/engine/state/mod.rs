@@ -15,6 +15,7 @@
 //! | `displacement`, `finished` | Ending old handshakes and finished sessions to make room |
 //! | `offload` | Deciding which sessions take the XDP fast path |
 //! | `track` | Per-packet updates of session state and timeout |
+//! | `reconnect` | SYNs that arrive on open connections |
 //! | `nat` | Sessions whose NAT mapping is no longer valid |
 //! | `paths` | Moving sessions to other uplinks and zones, and the time at which a path was lost |
 //! | `alg` | Admitting, replicating and ending FTP data connections |
@@ -37,11 +38,12 @@ pub(super) mod multicast;
 mod nat;
 mod offload;
 pub(super) mod paths;
+pub(super) mod reconnect;
 mod replica;
 pub(super) mod session_events;
 pub(super) mod track;
 
-use crate::addr::{SessionKey, proto};
+use crate::addr::{Addr, SessionKey, proto};
 use crate::drops::DropReason;
 use crate::engine::ageing::{SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
@@ -64,6 +66,7 @@ use admission::HitEventThrottle;
 use counters::EngineCounters;
 use events::EventQueue;
 use paths::RoutingChange;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_rules::{AddressListSnapshot, Policy};
 use zerocopy::FromZeros;
@@ -118,6 +121,9 @@ pub struct ShardState {
     /// Time at which a handshake was last displaced to free its slot.
     last_displacement_at: Option<Now>,
     candidate_searches: CandidateSearches,
+    reconnecting_syns: reconnect::ReconnectingSyns,
+    /// The other nodes' own addresses.
+    peer_addresses: BTreeSet<Addr>,
     pub(in crate::engine) route_usage: RouteUsage,
     /// A session's cached egresses are valid only if it has the same number.
     pub(in crate::engine) egress_generation: u32,
@@ -180,6 +186,8 @@ impl ShardState {
             route_usage: RouteUsage::new(config.session_capacity),
             egress_generation: 1,
             candidate_searches: CandidateSearches::new(config.session_capacity),
+            reconnecting_syns: Default::default(),
+            peer_addresses: BTreeSet::new(),
             config,
             policy: None,
             address_lists: Arc::default(),
@@ -326,6 +334,11 @@ impl ShardState {
     pub fn set_node_id(&mut self, node_id: u16) {
         self.config.node_id = node_id;
         self.joined_cluster_at = self.clock;
+    }
+
+    /// Sets the other nodes' own addresses.
+    pub fn set_peer_addresses(&mut self, addresses: BTreeSet<Addr>) {
+        self.peer_addresses = addresses;
     }
 
     /// Returns the active policy.

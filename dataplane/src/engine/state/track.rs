@@ -58,7 +58,16 @@ impl ShardState {
         cold.packets_by_direction[direction] += 1;
         cold.bytes_by_direction[direction] += u64::from(ctx.packet.ip_len());
         cold.ingress_ports_plus_1[direction] = ctx.ingress_port.0 + 1;
-        if cold.flags & cold_flag::ALG_CONTROL == 0 { TrackResult::Accepted } else { TrackResult::NeedsAlg }
+        if cold.flags & cold_flag::ALG_CONTROL != 0 {
+            return TrackResult::NeedsAlg;
+        }
+        if cold.packets_by_direction[direction] <= 2
+            && ctx.tuple.protocol == proto::UDP
+            && self.replication.peers_support_supplements
+        {
+            self.replicate_second_packet(slot, direction);
+        }
+        TrackResult::Accepted
     }
 
     fn track_tcp(
@@ -80,7 +89,7 @@ impl ShardState {
             cold.tracking_by_direction.map(|f| f.tcp_tracking_flags),
             cold.tracking_by_direction[direction].seq_max,
         );
-        let is_checked: bool = !cold.has_local_flag(local_flag::TCP_UNCHECKED);
+        let is_checked: bool = !cold.has_local_flag(local_flag::TCP_UNCHECKED | local_flag::SERVER_IS_PEER);
         if is_checked
             && checks.strict_syn_check
             && is_data_during_handshake(cold, unverified_segments.as_deref(), direction, segment, now)
@@ -99,6 +108,9 @@ impl ShardState {
         let resumed_tracking = connection.resumed_local_seq_tracking;
         if !is_checked && observation == TrackingResult::Learned {
             tcp::end_one_sided_handshake(&mut cold.tracking_by_direction);
+            if cold.has_local_flag(local_flag::SERVER_IS_PEER) {
+                tcp::assume_unseen_responder(&mut cold.tracking_by_direction);
+            }
         }
         let flags = cold.tracking_by_direction.map(|f| f.tcp_tracking_flags);
         let seq_advanced = cold.tracking_by_direction[direction].seq_max != previous_seq_max;

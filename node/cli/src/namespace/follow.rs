@@ -166,7 +166,7 @@ impl Follower<'_> {
                 connected_at = Instant::now();
                 self.set_state(ServiceState::Running, String::new());
             } else if connected_at.elapsed() >= CONNECT_TIMEOUT {
-                return (ServiceState::Failed, "it gets no default route from the provider".to_owned());
+                return (ServiceState::Failed, tidegate_api::NO_ROUTE_FROM_PROVIDER.to_owned());
             }
             sleep(LINK_CHECK_INTERVAL).await;
         }

@@ -6,10 +6,11 @@ use super::http::dispatch::RouterBuilder;
 use super::http::error::ApiError;
 use super::policy::{apply, rule_usage};
 use super::redundancy::readiness;
-use super::sessions::{capture, drop_watch, hosts};
+use super::sessions::{activity, capture, drop_watch, hosts};
 use super::sessions::{clear, local, verify, watch};
 use super::{blocks, list_confirmation, lists};
 use super::{drills, events, explain, gateway, redundancy};
+use crate::health::min_age;
 use crate::neighbours;
 use crate::node::Node;
 use axum::Router;
@@ -61,6 +62,8 @@ fn member_router(node: Arc<Node>) -> Router {
         .route_json(request::Clock, capture::uptime_us_for_member)
         .route_stream(request::LocalTopHosts, hosts::top_talkers_on_member_request)
         .route_json(request::ExplainHostLocally, explain::host::explain_local)
+        .route_json(request::RecentDrops, async |node: Arc<Node>| Ok(min_age::recent_drops(&node).await))
+        .route_json(request::ReportActivity, activity::report_to_owners)
         .route_json(request::SessionDigests, verify::digests_on_member_request)
         .route_json(request::DigestBucket, verify::bucket_sessions_on_member_request)
         .route_json(request::LocalEvents, events::serve_local_events_to_member)

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use tidegate_api::{ServiceReport, ServiceState};
+use tidegate_api::{ReadinessComparison, ServiceReport, ServiceState};
 use tidegate_config::namespace::{INNER_LINK, OUTER_LINK, node_interface};
+use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::time::Now;
-use tidegate_health::service::ServiceTracker;
+use tidegate_health::service::{ServiceHealth, ServiceStanding, ServiceTracker};
 use tidegate_rules::RedundancyGroup;
 use tidegate_util::lock;
 use tokio::sync::Notify;
@@ -30,16 +31,35 @@ impl FollowingServices {
         }
     }
 
-    /// Starts to track exactly the services of `groups`, and returns the problem of each that has one.
-    pub(crate) fn evaluate(&self, groups: &[RedundancyGroup], now: Now) -> BTreeMap<String, String> {
-        let (mut trackers, names) =
-            (lock(&self.trackers), || groups.iter().flat_map(RedundancyGroup::services));
-        trackers.retain(|known, _| names().any(|name| name == known));
-        let problem = |name: &str| {
-            let tracker = trackers.entry(name.to_owned()).or_insert_with(|| ServiceTracker::new(now));
-            Some((name.to_owned(), tracker.problem(now)?.to_owned()))
-        };
-        names().filter_map(problem).collect()
+    /// Starts to track exactly the services of `groups`, and returns their health.
+    pub(crate) fn evaluate(
+        &self,
+        groups: &[RedundancyGroup],
+        active_groups: &[GroupId],
+        comparison: &ReadinessComparison,
+        now: Now,
+    ) -> BTreeMap<String, ServiceHealth> {
+        let mut trackers = lock(&self.trackers);
+        trackers
+            .retain(|known, _| groups.iter().flat_map(RedundancyGroup::services).any(|name| name == known));
+        for group in groups {
+            for name in group.services() {
+                let tracker = trackers.entry(name.to_owned()).or_insert_with(|| ServiceTracker::new(now));
+                if !active_groups.contains(&group.id) {
+                    tracker.record_standby_role(
+                        comparison.service_on_peers(name).any(|it| it == ServiceStanding::Working),
+                    );
+                }
+            }
+        }
+        trackers.iter().map(|(name, tracker)| (name.clone(), tracker.health(now))).collect()
+    }
+
+    pub(crate) fn standings(&self, now: Now) -> BTreeMap<String, ServiceStanding> {
+        lock(&self.trackers)
+            .iter()
+            .map(|(name, tracker)| (name.clone(), tracker.health(now).standing))
+            .collect()
     }
 
     /// Returns the state of the service that an interface leads to.

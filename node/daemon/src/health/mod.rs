@@ -5,10 +5,12 @@
 //! | `advertise` | Monitors replication, and keeps the summary in this node's heartbeats current |
 //! | `advisories` | The conditions that only `status` and the metrics need |
 //! | `ipsec` | Packets that are dropped because they require IPsec |
+//! | `min_age` | Replies that peers drop because of `min_age_s` |
 
 mod advertise;
 mod advisories;
 pub(crate) mod ipsec;
+pub(crate) mod min_age;
 
 pub(crate) use advertise::advertise_health;
 pub(crate) use advisories::{StatusDetails, read_config_file};
@@ -137,6 +139,12 @@ fn compare_with_peers(node: &Node, health: &mut NodeHealth) {
     });
     let local: NodeReadiness = local_readiness(node);
     let view = PeerView {
+        format: node
+            .core
+            .membership
+            .cluster()
+            .map(|it| it.subscribe_state().borrow().format)
+            .unwrap_or_default(),
         local_id,
         local: &local,
         is_active: is_active(local_id),

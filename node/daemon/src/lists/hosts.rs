@@ -68,7 +68,9 @@ async fn request_report(core: &NodeCore, member: &RemoteMember) -> PeerReport {
         match member.send_request(core, request::HostNames, &NoParams {}, SURVEY_TIMEOUT).await {
             Ok(report) => Some(report),
             Err(MemberRequestError::NotFound) => None,
-            Err(MemberRequestError::Failed(_)) => Some(HostNameReport::default()),
+            Err(MemberRequestError::Failed(_) | MemberRequestError::Refused(_)) => {
+                Some(HostNameReport::default())
+            }
         };
     PeerReport { id: member.id, name: member.name.clone(), report }
 }

@@ -335,6 +335,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(health::ipsec::monitor_drops(core.clone(), node.problems.clone()).boxed());
     tasks.spawn(crate::uplinks::maintain_uplinks(core.clone(), node.problems.clone()).boxed());
     tasks.spawn(readiness::monitor_readiness(node.clone()).boxed());
+    tasks.spawn(health::min_age::monitor_replies(node.clone()).boxed());
     tasks.spawn(health::advertise_health(node.clone()).boxed());
     tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()).boxed());
     let reloading_node: Arc<Node> = node.clone();

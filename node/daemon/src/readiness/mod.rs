@@ -18,13 +18,14 @@ use crate::redundancy::ElectionSnapshot;
 use futures::future::join_all;
 use quiet_ports::QuietPortDetector;
 use session_routes::MissingRouteScanner;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_api::request::{self, NoParams};
 use tidegate_api::{
     NodeReadiness, PortDownCause, PortReadiness, PortState, Ranking, ReadinessComparison, ReadinessIssue,
 };
+use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::engine::Engine;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::route::PortId;
@@ -44,6 +45,8 @@ const MEMBER_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Target number of queries per second. In a larger cluster, each member is queried less often.
 const TARGET_MEMBER_QUERIES_PER_S: usize = 8;
+/// Maximum number of its own addresses that a node reports.
+const REPORTED_ADDRESSES_MAX: usize = 512;
 
 /// Keeps this node's readiness issues up to date. Never returns.
 pub(crate) async fn monitor_readiness(node: Arc<Node>) {
@@ -63,6 +66,7 @@ pub(crate) async fn monitor_readiness(node: Arc<Node>) {
             }
         }
         checker.apply_route_failover(&node, RouteFailoverDecision::default()).await;
+        checker.apply_peer_addresses(&node, BTreeSet::new()).await;
         node.redundancy.publish_readiness_comparison(ReadinessComparison::default());
         node.core.membership.update_policy_enforcement(|enforcement| enforcement.newest_peer_revision = None);
     }
@@ -74,6 +78,7 @@ struct ReadinessChecker {
     comparator: PeerComparator,
     /// The value of `RouteFailoverDecision::is_pending` that all workers have confirmed, if any.
     is_failover_pending_on_workers: Option<bool>,
+    peer_addresses_on_workers: Option<BTreeSet<Addr>>,
     quiet_port_detector: QuietPortDetector,
     route_scanner: MissingRouteScanner,
 }
@@ -83,7 +88,7 @@ impl ReadinessChecker {
     /// check.
     async fn compare_and_publish_issues(&mut self, node: &Arc<Node>) -> Duration {
         let others = node.other_forwarding_nodes();
-        self.comparator.retain_members(|id| others.iter().any(|other| other.id == id));
+        self.comparator.set_peers(&others.iter().map(|other| other.id).collect::<Vec<u16>>());
         let responses = join_all(others.iter().map(|other| query_readiness(node, other))).await;
         let mut all_responded = true;
         let mut newest_peer_revision = None;
@@ -96,7 +101,7 @@ impl ReadinessChecker {
                 // An older release does not have this endpoint. The member's state is unknown, which is not a
                 // readiness issue.
                 Err(MemberRequestError::NotFound) => {}
-                Err(MemberRequestError::Failed(_)) => all_responded = false,
+                Err(MemberRequestError::Failed(_) | MemberRequestError::Refused(_)) => all_responded = false,
             }
         }
         if node.core.membership.policy_enforcement().newest_peer_revision != newest_peer_revision {
@@ -114,11 +119,26 @@ impl ReadinessChecker {
             self.comparator.compare(&local, &zones, missing_routes, node.core.clock.now());
         comparison.node_wide_issues.extend(self.quiet_port_issues(node, &local).await);
         comparison.node_wide_issues.extend(self_detected_issues(node));
+        let reported = comparison
+            .readiness_by_node
+            .values()
+            .flat_map(|it| it.addresses.iter().take(REPORTED_ADDRESSES_MAX));
+        let peer_addresses: BTreeSet<Addr> = reported.copied().map(Addr::from).collect();
         node.redundancy.publish_readiness_comparison(comparison);
+        self.apply_peer_addresses(node, peer_addresses).await;
         if all_responded {
             MEMBER_QUERY_INTERVAL * others.len().div_ceil(TARGET_MEMBER_QUERIES_PER_S).max(1) as u32
         } else {
             MEMBER_QUERY_INTERVAL / 2
+        }
+    }
+
+    async fn apply_peer_addresses(&mut self, node: &Node, addresses: BTreeSet<Addr>) {
+        if self.peer_addresses_on_workers.as_ref() != Some(&addresses) {
+            let copy: BTreeSet<Addr> = addresses.clone();
+            let update = move |engine: &mut Engine, _: Now| engine.shard_state.set_peer_addresses(copy);
+            let unresponsive_workers: Vec<u16> = node.core.workers.run_on_all(update).await.1;
+            self.peer_addresses_on_workers = unresponsive_workers.is_empty().then_some(addresses);
         }
     }
 
@@ -213,7 +233,20 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
         issues: current_node_wide_issues(node),
         issues_by_group: groups.iter().map(|(id, it)| (id.0, it.issues.clone())).collect(),
         accepted_differences: node.accepted_peer_differences.names(),
+        addresses: update
+            .forwarding_state
+            .local_addresses
+            .iter()
+            .take(REPORTED_ADDRESSES_MAX)
+            .map(|it| it.to_ip())
+            .collect(),
+        zones_with_unroutable_hosts: node
+            .redundancy
+            .readiness_comparison()
+            .zones_with_unroutable_hosts
+            .clone(),
         ranking: Some(Ranking {
+            services: Some(node.core.followers.standings(node.core.clock.now())),
             uplink_ports: node.redundancy.readiness_comparison().uplink_ports.clone(),
             groups: groups.iter().map(|(id, it)| (id.0, it.ranking)).collect(),
         }),

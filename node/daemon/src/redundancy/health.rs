@@ -14,6 +14,7 @@ use tidegate_dataplane::route::{PortId, Route};
 use tidegate_dataplane::time::Now;
 use tidegate_health::group::{GroupHealth, GroupHealthTracker, GroupObservations, GroupYieldReasons};
 use tidegate_health::report::ReadinessComparison;
+use tidegate_health::service::ServiceHealth;
 use tidegate_netlink::ForwardingState;
 use tidegate_rules::{HealthMonitor, RedundancyGroup};
 use tidegate_sync::groups::{CandidateRank, ElectionInputs};
@@ -56,8 +57,7 @@ pub(super) struct HealthInputs<'a> {
     pub(super) comparison: &'a ReadinessComparison,
     /// The groups for which this node is active.
     pub(super) active_groups: &'a [GroupId],
-    /// The problem of each failed service, by its name.
-    pub(super) service_problems: &'a BTreeMap<String, String>,
+    pub(super) services: &'a BTreeMap<String, ServiceHealth>,
     /// The ports of the policy's `[[uplink]]` entries.
     pub(super) uplink_ports: &'a [String],
     pub(super) now: Now,
@@ -108,7 +108,7 @@ impl HealthInputs<'_> {
             },
             HealthMonitor::Neighbour(address) => (!self.is_neighbour_resolved(*address))
                 .then(|| ReadinessIssue::MonitoredNeighbourUnreachable { address: address.to_string() }),
-            HealthMonitor::Service(name) => self.service_problems.get(&**name).map(|reason| {
+            HealthMonitor::Service(name) => self.services.get(&**name)?.problem.as_ref().map(|reason| {
                 ReadinessIssue::ServiceFailed { service: name.to_string(), reason: reason.clone() }
             }),
             HealthMonitor::Route(prefix) => {
@@ -166,6 +166,7 @@ impl MonitorAndPrefixHistory {
                 can_serve: group.virtual_addresses.iter().any(is_servable),
                 failures: self.find_failures(group, inputs),
                 working_ports: &working_ports,
+                services: inputs.services,
                 yield_reasons: inputs.yield_reasons,
             };
             let health: GroupHealth = self.trackers.entry(group.id).or_default().evaluate(

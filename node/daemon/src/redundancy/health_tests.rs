@@ -77,7 +77,7 @@ fn evaluate_with_issues(
     let runtimes = PortRuntimeMap::default();
     let inputs = HealthInputs {
         uplink_ports: &[],
-        service_problems: &BTreeMap::new(),
+        services: &BTreeMap::new(),
         node_name: "fw-1",
         port_configs: &ports,
         forwarding,
@@ -191,7 +191,7 @@ fn down_port_reports_actual_cause() {
         runtimes.insert(PortId(1), PortRuntimeState { has_open_failed, ..PortRuntimeState::default() });
         let inputs = HealthInputs {
             uplink_ports: &[],
-            service_problems: &BTreeMap::new(),
+            services: &BTreeMap::new(),
             node_name: "fw-1",
             port_configs: &[port_config("outside"), port_config("inside")],
             forwarding: &forwarding,
@@ -271,7 +271,7 @@ fn unable_drained_and_outdated_nodes_get_penalties() {
     let runtimes = PortRuntimeMap::default();
     let inputs = HealthInputs {
         uplink_ports: &[],
-        service_problems: &BTreeMap::new(),
+        services: &BTreeMap::new(),
         node_name: "fw-2",
         port_configs: &ports,
         forwarding: &forwarding,
@@ -354,7 +354,7 @@ fn settling_uplink_carrier_favours_the_active_node() {
             forwarding.port_infos[0].up = is_up;
             let inputs = HealthInputs {
                 uplink_ports: &["outside".to_owned()],
-                service_problems: &BTreeMap::new(),
+                services: &BTreeMap::new(),
                 node_name: "fw-1",
                 port_configs: &[port_config("outside"), port_config("inside")],
                 forwarding: &forwarding,

@@ -87,7 +87,7 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             comparison: &comparison,
             active_groups: &active_groups,
             uplink_ports: &core.uplinks.load().iter().map(|it| it.port.clone()).collect::<Vec<_>>(),
-            service_problems: &core.followers.evaluate(groups, core.clock.now()),
+            services: &core.followers.evaluate(groups, &active_groups, &comparison, core.clock.now()),
             now: core.clock.now(),
         };
         let local = history.evaluate_groups(groups, &inputs);

@@ -10,8 +10,9 @@ use tidegate_api::{self as api, ReadinessIssue};
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_health::condition::Condition;
+use tidegate_health::service::ServiceStanding;
 use tidegate_rules::RedundancyGroup;
-use tidegate_sync::groups::{CandidateRank, ForwardingLoss, QuorumDecision, penalty};
+use tidegate_sync::groups::{CandidateRank, ElectionPlace, ForwardingLoss, QuorumDecision, penalty};
 
 /// Returns this node's data for `group list`. `view` lists the live nodes, and is `None` on a standalone
 /// node.
@@ -93,11 +94,11 @@ fn report_group_nodes(
         };
         let in_sync = penalty.is_some() && in_sync(id);
         let problems = issues.iter().map(ToString::to_string).collect();
-        let forwarding_loss: Option<ForwardingLoss> = penalty
-            .map(|it| ForwardingLoss::new(it, CandidateRank::find(&local.candidate_ranks, group.id, id)));
+        let rank: Option<&CandidateRank> = CandidateRank::find(&local.candidate_ranks, group.id, id);
         api::GroupNode {
             node: name,
-            forwarding_loss,
+            election_place: penalty
+                .map(|it| ElectionPlace::new(ForwardingLoss::new(it, rank), it, priority, id)),
             priority,
             role,
             in_sync,
@@ -164,6 +165,12 @@ pub(crate) fn conditions(
                 .map(Condition::NotOnPreferredNode),
         );
     }
+    let excused = core
+        .followers
+        .standings(core.clock.now())
+        .into_iter()
+        .filter(|(_, it)| *it == ServiceStanding::Excused);
+    conditions.extend(excused.map(|(service, _)| Condition::ProviderWasSilent { service }));
     for AddressConflict { port, address, mac, .. } in redundancy.address_conflicts.reported_conflicts() {
         conditions.push(Condition::AddressConflict { port: port_name(port), address, mac });
     }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tidegate_dataplane::engine::{Engine, ReplicationConfig, ReplicationMemory};
+use tidegate_dataplane::engine::{Engine, ReplicationConfig, ReplicationMemory, SessionFilter, ShardState};
 use tidegate_dataplane::port_blocks::PortBlocks;
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_dataplane::time::Now;
@@ -35,10 +35,10 @@ const SETTINGS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REPLICATION_ENABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time that a departing node waits for peers to acknowledge its final session updates.
 const SHUTDOWN_SESSION_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval at which a departing node checks whether peers have acknowledged its final session updates.
-const FINAL_SYNC_ACK_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Session slots that a worker scans per call for the final session updates, to bound packet latency.
-const FINAL_SYNC_SLOTS_PER_STEP: u32 = 16_384;
+/// Interval at which a node checks whether peers have acknowledged its flushed session updates.
+const FLUSH_ACK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Session slots that a worker scans per call for unreported packets, to bound packet latency.
+const FLUSH_SLOTS_PER_STEP: u32 = 16_384;
 
 /// Runs replication for each successive cluster membership of this node. Does not return in normal operation.
 pub(crate) async fn run_replication(core: Arc<NodeCore>, replication: Arc<NodeReplicationState>) {
@@ -275,9 +275,12 @@ impl NodeReplicationState {
     pub(crate) async fn flush_and_stop(&self) {
         let has_peers = self.cluster_view().is_some_and(|view| view.alive_nodes().len() > 1);
         if has_peers
-            && tokio::time::timeout(SHUTDOWN_SESSION_SYNC_TIMEOUT, self.flush_unsent_session_activity())
-                .await
-                .is_err()
+            && tokio::time::timeout(
+                SHUTDOWN_SESSION_SYNC_TIMEOUT,
+                self.flush_unsent_session_activity(None, u32::MAX),
+            )
+            .await
+            .is_err()
         {
             tracing::warn!(
                 "timed out sending the final session counters to the other nodes; their packet counts for \
@@ -287,20 +290,37 @@ impl NodeReplicationState {
         self.stop_transport().await;
     }
 
-    /// Replicates every session with unreported packets, and waits for the peers' acknowledgements.
-    async fn flush_unsent_session_activity(&self) {
-        for worker in 0..self.workers.worker_count() {
-            let scan_step = |engine: &mut Engine, now: Now, slot: u32| {
-                let next = engine.shard_state.replicate_unsent_activity(slot, FINAL_SYNC_SLOTS_PER_STEP, now);
-                (engine.shard_state.change_log_head(), next)
+    /// Replicates sessions with unreported packets, and waits for the peers' acknowledgements. With a filter, only
+    /// matching replicas are sent. Each worker stops once it has reached `sessions_max`.
+    pub(crate) async fn flush_unsent_session_activity(
+        &self,
+        filter: Option<Arc<SessionFilter>>,
+        sessions_max: u32,
+    ) {
+        let workers = 0..self.workers.worker_count();
+        futures::future::join_all(workers.map(|it| self.flush_worker(it, filter.clone(), sessions_max)))
+            .await;
+    }
+
+    async fn flush_worker(&self, worker: u16, filter: Option<Arc<SessionFilter>>, sessions_max: u32) {
+        let (mut cursor, mut sent, mut log_head): (Option<u32>, u32, u64) = (Some(0), 0, 0);
+        while let Some(from) = cursor.filter(|_| sent < sessions_max) {
+            let filter = filter.clone();
+            let step = move |engine: &mut Engine, now: Now| {
+                let state: &mut ShardState = &mut engine.shard_state;
+                let is_selected = |state: &ShardState, slot| {
+                    filter.as_ref().is_none_or(|it| state.is_matching_replica(slot, it, now))
+                };
+                (
+                    state.replicate_unsent_activity(from, FLUSH_SLOTS_PER_STEP, &is_selected, now),
+                    state.change_log_head(),
+                )
             };
-            let mut log_head = 0;
-            if self.workers.scan_table_in_steps(worker, scan_step, |head| log_head = head).await.is_err() {
-                continue;
-            }
-            while !self.is_change_log_acked(worker, log_head).await {
-                tokio::time::sleep(FINAL_SYNC_ACK_POLL_INTERVAL).await;
-            }
+            let Ok(((count, next), head)) = self.workers.run_on_worker(worker, step).await else { return };
+            (cursor, sent, log_head) = (next, sent + count, head);
+        }
+        while (sent > 0 || filter.is_none()) && !self.is_change_log_acked(worker, log_head).await {
+            tokio::time::sleep(FLUSH_ACK_POLL_INTERVAL).await;
         }
     }
 

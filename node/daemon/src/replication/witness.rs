@@ -6,7 +6,6 @@ use super::lock;
 use super::membership::{node_and_witness_ids, participates_in_replication};
 use crate::core::journal::EventJournal;
 use crate::policy::compile_with_empty_name_registry;
-use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,7 +13,8 @@ use tidegate_config::policy::check_committed_policy;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
-use tidegate_sync::groups::{GroupAdvert, penalty, witness_adverts};
+use tidegate_sync::forwarding_advert::ForwardingAdvert;
+use tidegate_sync::groups::{ElectionPlace, GroupAdvert, penalty, witness_adverts};
 use tidegate_sync::live_peer::LivePeer;
 use tidegate_sync::replication::failure_detector::{DetectorConfig, FailureDetector};
 use tidegate_sync::replication::heartbeat::Heartbeat;
@@ -140,6 +140,7 @@ pub(super) struct GroupRoles {
 fn group_roles<'a>(
     newest_advert: &GroupAdvert,
     adverts: impl Iterator<Item = (u16, &'a [GroupAdvert])>,
+    summary_of: impl Fn(u16) -> Option<ForwardingAdvert>,
     reachable: &[LivePeer],
 ) -> GroupRoles {
     let claimant: Option<NodeIncarnation> =
@@ -149,7 +150,11 @@ fn group_roles<'a>(
         let advert: &GroupAdvert = adverts.iter().find(|advert| advert.group_id == newest_advert.group_id)?;
         let is_in_sync: bool = reachable.iter().any(|peer| peer.id.node == node && peer.in_sync);
         let is_eligible: bool = advert.priority > 0 && advert.health_penalty < penalty::DRAINED;
-        is_eligible.then_some((!is_in_sync, advert.health_penalty, Reverse(advert.priority), node))
+        is_eligible.then_some((
+            !is_in_sync,
+            ElectionPlace::from_heartbeat(node, advert, summary_of(node)),
+            node,
+        ))
     });
     GroupRoles {
         group_id: newest_advert.group_id,
@@ -210,7 +215,12 @@ impl HeartbeatHandler for WitnessHeartbeatHandler {
         let mut groups = lock(&self.group_roles);
         groups.clear();
         groups.extend(heartbeat.group_adverts.iter().map(|newest_advert| {
-            group_roles(newest_advert, self.failure_detector.group_adverts(), &reachable)
+            group_roles(
+                newest_advert,
+                self.failure_detector.group_adverts(),
+                |node| self.failure_detector.forwarding_advert(node),
+                &reachable,
+            )
         }));
     }
 
@@ -258,7 +268,7 @@ mod tests {
                 })
                 .collect();
             let received = nodes.iter().map(|&(node, _)| (node, &adverts[usize::from(node) - 1][..]));
-            let roles: GroupRoles = group_roles(&adverts[0][0], received, &reachable);
+            let roles: GroupRoles = group_roles(&adverts[0][0], received, |_| None, &reachable);
             (roles.active_node_id, roles.standby_node_id)
         };
         assert_eq!(roles(&[(1, true), (2, true), (3, true), (4, true)]), (Some(1), Some(3)));

@@ -1,6 +1,5 @@
 //! Predicts the impact of losing a member. Uses only local knowledge, without querying other members.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_api::GroupRole;
 use tidegate_api::MemberRole;
@@ -127,17 +126,7 @@ pub(crate) fn group_summaries(groups: &GroupList) -> Vec<GroupSummary> {
 /// Returns the standby that would take over the group if its active node failed.
 fn failover_target(group: &GroupDetails) -> Option<&GroupNode> {
     let standbys = group.nodes.iter().filter(|it| it.role == GroupRole::Standby);
-    let traffic_issue_count =
-        |it: &GroupNode| it.readiness_issues.iter().filter(|issue| issue.affects_traffic()).count();
-    standbys.min_by_key(|it| {
-        (
-            !it.in_sync,
-            it.forwarding_loss,
-            traffic_issue_count(it),
-            !it.readiness_issues.is_empty(),
-            Reverse(it.priority),
-        )
-    })
+    standbys.min_by_key(|it| (!it.in_sync, it.election_place))
 }
 
 /// Returns the readiness issues of the failover target that the active node does not have. Ignores a health
@@ -232,7 +221,7 @@ mod tests {
             in_sync,
             problems: Vec::new(),
             readiness_issues: Vec::new(),
-            forwarding_loss: None,
+            election_place: None,
         };
         let address = GroupAddress { interface: "inside".to_owned(), address: "10.0.2.1".to_owned() };
         let group = GroupDetails {

@@ -17,9 +17,11 @@ use super::frame::FrameError;
 use super::message::{MAX_IDLE_QUERIES_PER_REQUEST, PolicyObjectKind, WireBatchItem, read_item, read_value};
 use super::record::{WireIdleQuery, WireSummary};
 use super::shard::ReceivedBatchItem;
+use super::supplement::WireSupplement;
 use dictionary::NameDictionary;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::session::owner::NodeIncarnation;
+use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::session::replica::SessionSummary;
 use tidegate_dataplane::time::Now;
 use validator::RecordValidator;
@@ -153,7 +155,7 @@ pub struct RecordCounts {
     pub idle_queries: u64,
     /// Name definitions.
     pub names: u64,
-    /// ALG pinholes, retained timeouts and the sessions of a background comparison.
+    /// ALG pinholes, retained timeouts, supplements and the sessions of a background comparison.
     pub others: u64,
 }
 
@@ -194,6 +196,8 @@ pub struct BatchReader {
     /// Number of records that the rate limit still allows in the current one-second window.
     records_left_in_rate_window: u32,
     rate_window_start: Now,
+    /// The session of the preceding record, unless that was rejected or of another kind.
+    preceding_session: Option<(SessionId, Tuple)>,
 }
 
 impl BatchReader {
@@ -205,6 +209,7 @@ impl BatchReader {
             next_batch_number: 1,
             records_left_in_rate_window: config.max_records_per_s,
             rate_window_start: config.link_up_at,
+            preceding_session: None,
             config,
         }
     }
@@ -327,6 +332,16 @@ impl BatchReader {
                 self.charge_record_to_rate_limit()
                     .and_then(|()| self.validator.validate_retained_timeout(&retained))
             }
+            WireBatchItem::Supplement(wire) => {
+                decoded.record_counts.others += 1;
+                self.preceding_session.ok_or(RejectReason::InvalidSessionId).and_then(|(id, tuple)| {
+                    let supplement = wire.validate(&tuple).ok_or(match wire {
+                        WireSupplement::ReconnectingSyn { .. } => RejectReason::InvalidTcpState,
+                        WireSupplement::InheritedCounts { .. } => RejectReason::InvalidCounters,
+                    })?;
+                    Ok((tuple, ReceivedBatchItem::Supplement { id, tuple, supplement }))
+                })
+            }
             WireBatchItem::IdleQueries { number, queries } => {
                 decoded.record_counts.idle_queries += queries.len() as u64;
                 let validate = |validator: &RecordValidator, wire: &WireIdleQuery| {
@@ -391,6 +406,10 @@ impl BatchReader {
                     )
                 })
             }
+        };
+        self.preceding_session = match &validated {
+            Ok((tuple, ReceivedBatchItem::Session(record))) => Some((record.origin.id, *tuple)),
+            _ => None,
         };
         match validated {
             Ok((tuple, item)) => push_to_shard(decoded, shard_of(&tuple), item),

@@ -587,3 +587,30 @@ fn retained_timeout_follows_its_session() {
         Some(RejectReason::InvalidAge)
     );
 }
+
+#[test]
+fn supplement_needs_a_preceding_session_and_plausible_values() {
+    use tidegate_dataplane::session::replica::{InheritedCounts, SessionSupplement};
+    let mut names = sample_names();
+    let (mut writer, mut receiver) = (BatchWriter::new(4096), TestReader::new());
+    let session = sample_session(&mut names, 1);
+    for (has_session, provisional, rejection) in [
+        (true, 5, None),
+        (false, 5, Some(RejectReason::InvalidSessionId)),
+        (true, 6, Some(RejectReason::InvalidCounters)),
+    ] {
+        let supplement = SessionSupplement::InheritedCounts(InheritedCounts {
+            total: [5; 4],
+            provisional: [provisional; 4],
+        });
+        if has_session {
+            writer.add_session(&session, &names);
+        }
+        writer.add_supplement(supplement);
+        let decoded = receiver.read(&finish_batch_body(&mut writer)).unwrap();
+        let item =
+            ReceivedBatchItem::Supplement { id: session.origin.id, tuple: session.origin.tuple, supplement };
+        assert_eq!(decoded.items_by_shard[1].contains(&item), rejection.is_none());
+        assert!(rejection.is_none_or(|it| decoded.rejected_by_reason[it as usize] == 1));
+    }
+}

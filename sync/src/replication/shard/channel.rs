@@ -4,12 +4,14 @@ use crate::format::Format;
 use crate::replication::ResyncReason;
 use crate::replication::comparison_message::ComparisonMessage;
 use std::sync::Arc;
+use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::engine::{IdleQuery, PeerIndex};
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::port_blocks::PortBlocks;
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
+use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::session::replica::{
-    DeletionRecord, PinholeRecord, RetainedIdleTimeout, SessionRecord,
+    DeletionRecord, PinholeRecord, RetainedIdleTimeout, SessionRecord, SessionSupplement,
 };
 use tidegate_dataplane::time::Now;
 
@@ -41,6 +43,8 @@ pub enum ReceivedBatchItem {
     Pinhole(PinholeRecord),
     /// The idle timeout that the preceding session keeps from an earlier policy.
     RetainedTimeout(RetainedIdleTimeout),
+    /// A supplement to the preceding record.
+    Supplement { id: SessionId, tuple: Tuple, supplement: SessionSupplement },
     /// A message of the background comparison.
     Comparison(ComparisonMessage),
     /// Begins a resync: the sessions that the peer owns follow, up to the `ResyncEnd` with the same number.
@@ -93,6 +97,7 @@ impl ReceivedBatchItem {
                 queries.iter_mut().for_each(|q| add_delay(&mut q.idle_ms))
             }
             ReceivedBatchItem::RetainedTimeout(_)
+            | ReceivedBatchItem::Supplement { .. }
             | ReceivedBatchItem::Comparison(_)
             | ReceivedBatchItem::ResyncBegin { .. }
             | ReceivedBatchItem::ResyncEnd { .. }

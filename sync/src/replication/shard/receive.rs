@@ -58,6 +58,7 @@ impl ShardReplicator {
             ShardMessage::SetFormat(format) => {
                 self.cluster_format = format;
                 state.set_peers_support_zone_changes(format >= Format::FIRST_WITH_ZONE_CHANGES);
+                state.set_peers_support_supplements(format >= Format::FIRST_WITH_SESSION_SUPPLEMENTS);
                 state.set_peers_support_format_1(format > Format::FIRST);
                 state.set_has_echo_only_peer(format < MIN_FORMAT_DISTINGUISHING_ICMP_QUERIES);
             }
@@ -197,6 +198,9 @@ impl ShardReplicator {
             }
             ReceivedBatchItem::Pinhole(pinhole) => state.apply_peer_pinhole(&pinhole, now),
             ReceivedBatchItem::RetainedTimeout(retained) => state.apply_retained_timeout(&retained),
+            ReceivedBatchItem::Supplement { id, tuple, supplement } => {
+                state.apply_supplement(peer_state.incarnation, id, &tuple, &supplement)
+            }
             ReceivedBatchItem::ResyncBegin { number, view_digest } => {
                 peer_state.on_resync_begin(stream, number, view_digest == digest(), now);
                 state.note_resync_start(peer, peer_state.latest_resync_sweep_generation);

@@ -6,13 +6,14 @@ use super::{ResyncReason, ShardChannel, ShardEvent, ShardReplicator, ShardReplic
 use crate::replication::batch_writer::{BatchWriter, FULL_BATCH_BYTES};
 use tidegate_dataplane::engine::{LoggedChange, PeerIndex, ShardState};
 use tidegate_dataplane::names::NameRegistry;
+use tidegate_dataplane::session::replica::SessionSupplement;
 use tidegate_dataplane::table::SlotId;
 use tidegate_dataplane::time::Now;
 
 /// Number of log entries sent, or slots scanned, in one step. The two alternate during a resync.
 const SEND_STEP_WORK_LIMIT: usize = 64;
-/// Number of slots that a resync scans between two checks of the batch size. A session takes up to 1.6 KiB
-/// with its names, uplink, retained timeout and pinholes, so these slots fit into the margin above
+/// Number of slots that a resync scans between two checks of the batch size. A session takes up to 1.7 KiB
+/// with its names, uplink, supplement, retained timeout and pinholes, so these slots fit into the margin above
 /// [`FULL_BATCH_BYTES`].
 const SCANNED_SLOTS_PER_SIZE_CHECK: u32 = 8;
 /// Number of scanned slots that count as one record against the budget. Scanning an empty slot is cheap.
@@ -195,8 +196,9 @@ impl PeerReplication {
                 Ok(None) if self.change_log_cursor < state.change_log_head() => {}
                 Ok(None) => return,
                 Ok(Some(LoggedChange::Session(slot))) => {
+                    let supplement = state.supplement_for_change(slot);
                     self.sent_counters.changed_sessions +=
-                        u64::from(write_session(&mut self.batch_writer, state, names, slot, now));
+                        u64::from(write_session(&mut self.batch_writer, state, names, slot, supplement, now));
                 }
                 Ok(Some(LoggedChange::Deletion(deletion))) => {
                     self.batch_writer.add_deletion(&deletion);
@@ -275,7 +277,15 @@ impl PeerReplication {
                         SCANNED_SLOTS_PER_SIZE_CHECK,
                         changes_from,
                         &mut |slot| {
-                            sent += u64::from(write_session(&mut self.batch_writer, state, names, slot, now));
+                            let supplement = state.supplement_for_resync(slot, self.incarnation);
+                            sent += u64::from(write_session(
+                                &mut self.batch_writer,
+                                state,
+                                names,
+                                slot,
+                                supplement,
+                                now,
+                            ));
                         },
                     );
                 }
@@ -337,10 +347,14 @@ fn write_session(
     state: &ShardState,
     names: &NameRegistry,
     slot: SlotId,
+    supplement: Option<SessionSupplement>,
     now: Now,
 ) -> bool {
     let Some(replica) = state.session_record(slot, now) else { return false };
     writer.add_session(&replica, names);
+    if let Some(supplement) = supplement {
+        writer.add_supplement(supplement);
+    }
     if let Some(retained) = state.retained_idle_timeout(slot) {
         writer.add_retained_idle_timeout(&retained);
     }

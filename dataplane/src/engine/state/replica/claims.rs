@@ -82,6 +82,7 @@ impl ShardState {
                         .expiry_times()
                         .effective_timeout_ms(self.sessions.hot(slot).timeout_class)
             }
+            DeletionClaim::Displacement => !self.is_single_exchange(slot),
             DeletionClaim::UplinkLoss => {
                 self.update_path_loss(slot, true).is_none()
                     && (deletion.tuple.protocol == proto::TCP
@@ -122,7 +123,12 @@ impl ShardState {
             Some(DeletionClaim::UplinkLoss) => true,
             // If the newer policy denies the session too, the replica forwards nothing and its owner ends it.
             Some(DeletionClaim::PolicyDenial(version)) => self.policy_version() > version,
-            Some(DeletionClaim::UnconfirmedExpiry) | None => {
+            Some(DeletionClaim::Displacement)
+                if received.record.forwarded_packets.iter().any(|it| *it > 1) =>
+            {
+                true
+            }
+            Some(DeletionClaim::UnconfirmedExpiry | DeletionClaim::Displacement) | None => {
                 deletion.reason == EndReason::Aged && self.overrides_expiry(received, deletion)
             }
         }

@@ -9,7 +9,7 @@ use crate::engine::replication::{
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;
-use crate::session::replica::DeletionRecord;
+use crate::session::replica::{DeletionClaim, DeletionRecord};
 use crate::session::{EndReason, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -170,7 +170,10 @@ impl ShardState {
         let class = self.sessions.hot(slot).timeout_class;
         let expired_for_both_owners =
             owner == me && deletion.idle_ms > self.sessions.expiry_times().effective_timeout_ms(class);
-        if owner != Some(sender) && !expired_for_both_owners {
+        if owner != Some(sender)
+            && !expired_for_both_owners
+            && deletion.claim != Some(DeletionClaim::Displacement)
+        {
             return ApplyOutcome::Refused(PeerRecordRefusal::NotOwner);
         }
         self.accept_deletion(peer, slot, deletion)

@@ -10,6 +10,7 @@
 //! | `comparison` | The sessions that the background comparison covers, and their repair |
 //! | `deferred` | Retrying records that could not be applied when they arrived |
 //! | `retained_timeouts` | Timeouts that sessions retain from an earlier policy |
+//! | `supplements` | The data that follows the records of some sessions |
 //! | `ageing` | Expiry of replicated sessions, and the idle query that precedes it |
 //! | `restore` | The sessions that a standalone node keeps across a restart |
 //! | `resync` | Table scans for resync, and the loss of a peer |
@@ -26,6 +27,7 @@ mod restore;
 mod resync;
 mod retained_timeouts;
 mod sending;
+mod supplements;
 
 use crate::engine::ShardState;
 use crate::engine::replication::{ReceivedRecord, ReplicationConfig, ReplicationMemory};

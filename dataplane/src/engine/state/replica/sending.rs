@@ -104,17 +104,29 @@ impl ShardState {
         self.replication.set_min_age(min_age_s);
     }
 
-    /// Logs every session with unreported packets, in up to `scan_max` slots from index `cursor`. Used before
-    /// this node shuts down. Returns the next index, or `None` at the end of the table.
-    pub fn replicate_unsent_activity(&mut self, cursor: u32, scan_max: u32, now: Now) -> Option<u32> {
+    /// Logs the selected sessions that have unreported packets, in up to `scan_max` slots from index `cursor`.
+    /// Returns their number, and the next index unless the table has ended.
+    pub fn replicate_unsent_activity(
+        &mut self,
+        cursor: u32,
+        scan_max: u32,
+        is_selected: &dyn Fn(&ShardState, SlotId) -> bool,
+        now: Now,
+    ) -> (u32, Option<u32>) {
         self.clock = now;
-        self.replication.log_unsent_activity(
-            &mut self.sessions,
-            &mut self.counters.replication,
-            cursor,
-            scan_max,
-            now,
-        )
+        let ((end, next), mut logged) = (self.sessions.scan_end_and_next_cursor(cursor, scan_max), 0);
+        self.sessions.merge_offloaded_range(cursor..end);
+        for slot in (cursor..end).map(SlotId) {
+            if self.replication.has_unsent_activity(&self.sessions, slot) && is_selected(self, slot) {
+                logged += u32::from(self.replication.log_session(
+                    &self.sessions,
+                    &mut self.counters.replication,
+                    slot,
+                    now,
+                ));
+            }
+        }
+        (logged, next)
     }
 
     /// Records that every connected peer has the changes below sequence number `below`, so overwriting their

@@ -12,6 +12,7 @@ mod network;
 mod prediction;
 mod readmission;
 mod reverse_path;
+mod several_nodes;
 mod syn_challenge;
 mod syn_floods;
 mod traffic;

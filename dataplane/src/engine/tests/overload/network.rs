@@ -117,7 +117,7 @@ pub(super) fn gateway_mac(port: PortId) -> Mac {
     Mac([2, 0xa, 0, 0, 0, port.0])
 }
 
-fn set_gateway_routes(lab: &mut EngineLab) {
+pub(super) fn set_gateway_routes(lab: &mut EngineLab) {
     let mut builder = SnapshotBuilder::new(1000);
     for (id, zone, routes) in [
         (OUT, "outside", [("0.0.0.0/0", "10.1.0.254"), ("::/0", "fd01::fe")]),

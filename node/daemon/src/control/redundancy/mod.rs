@@ -350,7 +350,7 @@ async fn send_group_request(node: &Node, to: u16, request: GroupRequest) -> Resu
             "node {} does not support redundancy groups; check whether it runs a different release",
             member.name
         ))),
-        Err(MemberRequestError::Failed(reason)) => {
+        Err(MemberRequestError::Failed(reason) | MemberRequestError::Refused(reason)) => {
             Err(ApiError::unreachable(format!("node {} did not answer: {reason}", member.name)))
         }
     }

@@ -1,6 +1,7 @@
 //! Cluster-wide session commands. Each node responds for the sessions that it owns, and this module merges
 //! the responses. Long responses are streamed line by line.
 
+use super::activity::update_owners;
 use super::clear;
 use super::local;
 use super::local::ValidatedListRequest;
@@ -52,6 +53,7 @@ pub(in crate::control) fn list(
     let query = attach_cluster_view(&node, query);
     let listing = listing.with_owner_filter(owner_filter_for(&node, &query, ListScope::Owned));
     Ok(stream_lines(move |sender| async move {
+        update_owners(&node, &query).await;
         let trailer = match listing.order {
             None => stream_unsorted(&node, &query, listing, targets, &sender).await,
             Some(order) => stream_sorted(&node, &query, listing, order, targets, &sender).await,
@@ -75,6 +77,7 @@ pub(in crate::control) async fn collect_sessions<T>(
     let query = attach_cluster_view(node, query.clone());
     let listing = ValidatedListRequest::from_query(node, &query, ListScope::Owned)?
         .with_owner_filter(owner_filter_for(node, &query, ListScope::Owned));
+    update_owners(node, &query).await;
     let mut found = Vec::new();
     for member in nodes_to_query(&targets) {
         let Ok(mut lines) = open_listing(node, member, &query, &listing).await else { continue };
@@ -290,6 +293,7 @@ pub(in crate::control) async fn show(
     id: &str,
 ) -> Result<SessionDetails, ApiError> {
     let QueryTargets { includes_local, remote_members } = select_targets(node, query)?;
+    update_owners(node, query).await;
     let (local_session, unanswered_workers): (Option<SessionDetails>, Vec<u16>) =
         if includes_local { local::find_local_session(node, query).await? } else { (None, Vec::new()) };
     if let Some(session) = local_session.clone().filter(|s| s.owner_node == node.name()) {
@@ -307,7 +311,9 @@ pub(in crate::control) async fn show(
             Ok(session) if session.owner_node == member.name => return Ok(session),
             Ok(session) => found.push(session),
             Err(MemberRequestError::NotFound) => {}
-            Err(MemberRequestError::Failed(reason)) => failures.push(format!("{}: {reason}", member.name)),
+            Err(MemberRequestError::Failed(reason) | MemberRequestError::Refused(reason)) => {
+                failures.push(format!("{}: {reason}", member.name))
+            }
         }
     }
     failures

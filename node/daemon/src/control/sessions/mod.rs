@@ -10,12 +10,14 @@
 //! | `cluster_wide` | Sending those commands to all nodes and merging the responses |
 //! | `targets`, `ownership` | Choosing the nodes to query, and the node that reports each session |
 //! | `query`, `units`, `sort` | Parsing filters, and sorting listings |
+//! | `activity` | Updating the owners before they list their sessions |
 //! | `verify` | Checking that all nodes have the same sessions |
 //! | `watch`, `drop_watch` | Streaming session events and dropped flows |
 //! | `capture` | Packet capture |
 //! | `hosts` | Top talkers |
 //! | `taps` | The workers' packet taps, which `capture`, `drop_watch` and `hosts` read |
 
+pub(super) mod activity;
 pub(super) mod capture;
 pub(super) mod clear;
 pub(super) mod cluster_wide;

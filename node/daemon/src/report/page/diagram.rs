@@ -237,7 +237,7 @@ mod tests {
             role,
             in_sync: true,
             problems: Vec::new(),
-            forwarding_loss: None,
+            election_place: None,
             readiness_issues: Vec::new(),
         };
         let nodes = vec![entry(active, GroupRole::Active), entry(standby, GroupRole::Standby)];

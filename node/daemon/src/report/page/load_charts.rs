@@ -43,7 +43,7 @@ const LOAD_CHARTS: [ChartSpec; 6] = [
         extract_value: |it| rate_per_s(it.packets, it),
     },
     ChartSpec {
-        title: "Sessions",
+        title: "Sessions owned",
         unit: "owned by the node",
         smallest_y_axis_top: 10.0,
         extract_value: |it| it.peak_sessions as f64,

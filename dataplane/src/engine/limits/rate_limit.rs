@@ -1,4 +1,4 @@
-//! A token bucket that limits the packets that the engine generates. The caller supplies the time.
+//! A token bucket that limits the packets and records that the engine generates. The caller supplies the time.
 
 use crate::time::Now;
 
