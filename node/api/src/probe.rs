@@ -37,6 +37,18 @@ pub struct ProbeReport {
     #[serde(rename = "denied_unwatched", default)]
     pub unmonitored_denied_ports: Vec<u16>,
     pub flows: Vec<ProbeFlow>,
+    /// Absent if the probe opens no short connections, as up to release 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_connections: Option<ProbeNewConnections>,
+}
+
+/// Statistics of the short TCP connections. Counters run from the start of the probe.
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct ProbeNewConnections {
+    pub succeeded: u64,
+    pub failed: u64,
+    /// The longest period since `since_ms` in which some of the connections failed.
+    pub outage_max_ms: f64,
 }
 
 /// Statistics of one probe flow. Counters run from the start of the probe, and traffic gaps are measured from

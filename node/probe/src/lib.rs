@@ -13,6 +13,7 @@
 //! | `longest_span` | The longest gap since any given time, in bounded memory |
 //! | `datagrams` | Loss accounting for UDP |
 //! | `flow`, `stats` | Statistics of one flow and of all flows |
+//! | `outages` | The periods in which new connections fail |
 //! | `watch` | Short summaries of recent events |
 //! | `arrivals` | The server's count of traffic that should have been denied |
 #![forbid(unsafe_code)]
@@ -25,6 +26,7 @@ pub mod client;
 mod datagrams;
 mod flow;
 mod longest_span;
+mod outages;
 pub mod server;
 mod stats;
 #[cfg(test)]
@@ -48,6 +50,8 @@ pub const MAX_FLOW_CHUNKS_PER_S: u16 = 1_000;
 /// Maximum chunks per second on all flows together. A request and its reply cost 10 to 30 us of CPU on a
 /// single thread, so at higher rates the probe would mostly measure itself.
 pub const MAX_TOTAL_CHUNKS_PER_S: u32 = 50_000;
+/// Maximum rate of short connections. Each occupies a port of the client for a minute.
+pub const MAX_NEW_CONNECTIONS_PER_S: u16 = 100;
 /// Maximum number of denied ports.
 pub const MAX_DENIED_PORTS: usize = 16;
 

@@ -3,6 +3,7 @@
 use super::chunk::ProbeReply;
 use super::flow::{FlowStats, to_rounded_ms};
 use super::longest_span::LongestSpanTracker;
+use super::outages::OutageTracker;
 use std::time::Duration;
 use tidegate_api::{GapDistribution, ProbeReport, Version};
 
@@ -13,6 +14,7 @@ pub(crate) struct ProbeStats {
     /// Interval between the requests (chunks) that each flow sends.
     send_interval: Duration,
     flows: Vec<FlowStats>,
+    new_connections: Option<OutageTracker>,
     denied_port_traffic: DeniedPortTraffic,
     /// Stalls of this process.
     process_stalls: LongestSpanTracker,
@@ -41,6 +43,10 @@ impl ProbeStats {
 
     pub(crate) fn flows(&self) -> &[FlowStats] {
         &self.flows
+    }
+
+    pub(crate) fn new_connections_mut(&mut self) -> &mut OutageTracker {
+        self.new_connections.get_or_insert_default()
     }
 
     pub(crate) fn count_denied_attempt(&mut self) {
@@ -94,6 +100,7 @@ impl ProbeStats {
             denied_probes_leaked: self.denied_port_traffic.total_packets_reaching_server(),
             unmonitored_denied_ports: unwatched.map(|(port, _)| *port).collect(),
             flows,
+            new_connections: self.new_connections.as_ref().map(|it| it.report(since)),
         }
     }
 }

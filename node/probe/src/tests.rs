@@ -120,6 +120,7 @@ async fn start_client(server: SocketAddr, flows: [u16; 2], denied_ports: Vec<u16
         tcp_flows: flows[0],
         udp_flows: flows[1],
         send_interval: Duration::from_millis(10),
+        new_connection_interval: None,
         denied_ports,
         report_listen_address: None,
     };

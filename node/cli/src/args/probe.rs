@@ -5,7 +5,9 @@ use clap::{Args, Subcommand};
 use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tidegate_probe::client::ServerAddress;
-use tidegate_probe::{DEFAULT_PORT, MAX_FLOW_CHUNKS_PER_S, MAX_FLOWS_PER_PROTOCOL};
+use tidegate_probe::{
+    DEFAULT_PORT, MAX_FLOW_CHUNKS_PER_S, MAX_FLOWS_PER_PROTOCOL, MAX_NEW_CONNECTIONS_PER_S,
+};
 
 /// Subcommands of `probe`.
 #[derive(Subcommand, Debug)]
@@ -76,6 +78,11 @@ pub struct ProbeClientArgs {
     /// The maximum is 1000.
     #[arg(long, value_name = "COUNT", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_FLOW_CHUNKS_PER_S)))]
     pub rate: u16,
+    /// Short TCP connections to open per second [default: 10, or 0 with `--tcp 0`].
+    ///
+    /// The maximum is 100.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(..=i64::from(MAX_NEW_CONNECTIONS_PER_S)))]
+    pub connect_rate: Option<u16>,
     /// Port that the policy should deny (repeatable). Give the server the same option.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub denied: Vec<u16>,

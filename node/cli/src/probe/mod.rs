@@ -21,6 +21,7 @@ use tidegate_probe::server::Server;
 use tidegate_probe::{FlowWatcher, MAX_DENIED_PORTS, MAX_TOTAL_CHUNKS_PER_S};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
+const DEFAULT_CONNECT_RATE: u16 = 10;
 /// Interval at which the client's flows are polled for events.
 const FLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of polls between redraws of the table.
@@ -94,7 +95,9 @@ fn build_config(args: ProbeClientArgs) -> Result<ProbeConfig, CommandFailure> {
              accurately\n  help: lower `--rate`, `--tcp` or `--udp`"
         )));
     }
+    let connect_rate: u16 = args.connect_rate.unwrap_or(if args.tcp == 0 { 0 } else { DEFAULT_CONNECT_RATE });
     Ok(ProbeConfig {
+        new_connection_interval: Duration::from_secs(1).checked_div(connect_rate.into()),
         server: args.server,
         tcp_flows: args.tcp,
         udp_flows: args.udp,

@@ -71,8 +71,12 @@ pub(super) fn format_client_start(config: &ProbeConfig) -> String {
 /// Formats a one-line progress summary.
 pub(super) fn format_progress(report: &ProbeReport) -> String {
     let running = report.flows.iter().filter(|flow| flow.state == "running").count();
+    let failed_connections: String = match report.new_connections.map_or(0, |it| it.failed) {
+        0 => String::new(),
+        count => format!(", {count} new connections failed"),
+    };
     format!(
-        "{running} of {} flows running, longest gap {}, {}{}",
+        "{running} of {} flows running, longest gap {}, {}{}{failed_connections}",
         report.flows.len(),
         format_gap_duration(report.longest_traffic_gaps_ms.max),
         format_lost_broken_corrupted_counts(report),
@@ -98,6 +102,14 @@ pub(super) fn format_report(report: &ProbeReport, output: OutputFormat, lines_ma
             format_gap_duration(report.longest_traffic_gaps_ms.max)
         ),
     ];
+    summary_lines.extend(report.new_connections.map(|it| {
+        format!(
+            "new connections: {} of {} failed, longest outage {}",
+            it.failed,
+            it.failed + it.succeeded,
+            format_gap_duration(it.outage_max_ms)
+        )
+    }));
     if report.longest_probe_stall_ms >= CLIENT_STALL_SHOWN_MIN_MS {
         summary_lines.push(format!(
             "the probe client itself stalled for up to {}, which may explain some gaps in the test traffic",

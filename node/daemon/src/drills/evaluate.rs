@@ -8,7 +8,7 @@ use tidegate_api::EventKind;
 use tidegate_api::format_count;
 use tidegate_api::{
     DrillCheck, DrillFlow, DrillReport, DrillSessions, DrillStep, DrillVerdict, EventInfo, GapDistribution,
-    ProbeFlow, ProbeReport,
+    ProbeFlow, ProbeNewConnections, ProbeReport,
 };
 use tidegate_sync::groups::ClaimReason;
 
@@ -47,6 +47,20 @@ pub(crate) struct DrillMeasurements {
     pub(crate) step_errors: Vec<String>,
 }
 
+impl DrillMeasurements {
+    /// Returns the probe's short connections during the drill, unless it opens none.
+    fn new_connections(&self) -> Option<ProbeNewConnections> {
+        let (before, after) = self.probe_reports_before_and_after.as_ref()?;
+        let (before, after) =
+            (before.new_connections.unwrap_or_default(), after.as_ref().ok()?.new_connections?);
+        Some(ProbeNewConnections {
+            succeeded: after.succeeded.saturating_sub(before.succeeded),
+            failed: after.failed.saturating_sub(before.failed),
+            ..after
+        })
+    }
+}
+
 /// Fills in the report's checks, flows, sessions and verdict.
 pub(crate) fn evaluate_drill(
     report: &mut DrillReport,
@@ -72,6 +86,8 @@ pub(crate) fn evaluate_drill(
                 report.flows = flow_results(before, after);
                 report.traffic_gaps_ms = Some(gap_percentiles(&report.flows));
                 checks.extend(check_traffic(expectations, before, after, &report.flows));
+                checks
+                    .extend(measurements.new_connections().map(|it| check_new_connections(expectations, it)));
             }
             Err(message) => {
                 let check = new_drill_check(
@@ -94,12 +110,15 @@ pub(crate) fn evaluate_drill(
     // sessions or corrupted bytes.
     if stall_ms > TOLERATED_MEASUREMENT_STALL_MS {
         let is_excused = |check: &&mut DrillCheck| {
-            let is_gap = check.name == TRAFFIC_GAP_CHECK_NAME;
             check.verdict == DrillVerdict::Failed
-                && if is_gap {
-                    stall_explains_traffic_gap(stall_ms, expectations, &report.flows)
-                } else {
-                    is_timing_check(&check.name)
+                && match &*check.name {
+                    TRAFFIC_GAP_CHECK_NAME => {
+                        stall_explains_traffic_gap(stall_ms, expectations, &report.flows)
+                    }
+                    NEW_CONNECTIONS_CHECK_NAME => measurements.new_connections().is_some_and(|it| {
+                        it.outage_max_ms as u64 <= expectations.new_connection_outage_ms_max + stall_ms
+                    }),
+                    name => is_timing_check(name),
                 }
         };
         for check in checks.iter_mut().filter(is_excused) {
@@ -142,6 +161,7 @@ fn is_timing_check(name: &str) -> bool {
 
 /// Name of the check for the longest traffic gap.
 const TRAFFIC_GAP_CHECK_NAME: &str = "gaps";
+const NEW_CONNECTIONS_CHECK_NAME: &str = "new connections";
 
 /// Returns true if a stall of `stall_ms` can explain why the longest gap exceeds its limit. After an outage,
 /// TCP backoff can delay the next retransmission by up to twice the length of the outage.
@@ -299,7 +319,7 @@ fn check_lost_sessions(measurements: &DrillMeasurements) -> DrillCheck {
     new_drill_check("sessions", unknown == 0, "none lost", found)
 }
 
-/// Cause given to a session that disappeared without an end event.
+/// Cause given to a session that disappeared for no known reason.
 pub(crate) const UNKNOWN_END_CAUSE: &str = "unknown";
 
 /// Compares the session IDs from before and after a drill, and counts the missing sessions by cause. `end_causes`
@@ -438,6 +458,22 @@ fn check_traffic(
     checks
 }
 
+fn check_new_connections(expectations: &DrillExpectations, measured: ProbeNewConnections) -> DrillCheck {
+    let ProbeNewConnections { succeeded, failed, outage_max_ms } = measured;
+    let limit_ms: u64 = expectations.new_connection_outage_ms_max;
+    let has_passed: bool = outage_max_ms <= limit_ms as f64;
+    let mut found: String = format!("{outage_max_ms:.0} ms ({failed} of {} failed)", succeeded + failed);
+    if !has_passed && let Some(hazard) = expectations.new_connection_hazard {
+        found += &format!("; {hazard}");
+    }
+    new_drill_check(
+        NEW_CONNECTIONS_CHECK_NAME,
+        has_passed,
+        format!("an outage of at most {limit_ms} ms"),
+        found,
+    )
+}
+
 /// Converts the nodes' events to timeline steps, with times relative to `start_unix_ms`.
 pub(crate) fn timeline_steps(
     events: &[EventInfo],
@@ -502,6 +538,8 @@ mod tests {
     const TAKEOVER_EXPECTATIONS: DrillExpectations = DrillExpectations {
         takeover: TakeoverExpectation::Required,
         traffic_gap_ms_max: 500,
+        new_connection_outage_ms_max: 2_000,
+        new_connection_hazard: None,
         requires_zero_loss: false,
         requires_aggressive_ageing: false,
     };
@@ -560,7 +598,13 @@ mod tests {
         assert_eq!(report.verdict, DrillVerdict::Passed, "{}", report.summary);
         assert_eq!(report.traffic_gaps_ms, Some(GapDistribution { p50: 210.0, p99: 210.0, max: 210.0 }));
         type Violation = fn(&mut DrillMeasurements);
-        let violations: [(&str, Violation); 13] = [
+        let violations: [(&str, Violation); 14] = [
+            ("new connections", |it| {
+                let new_connections =
+                    Some(ProbeNewConnections { succeeded: 50, failed: 9, outage_max_ms: 2_001.0 });
+                it.probe_reports_before_and_after.as_mut().unwrap().1 =
+                    Ok(ProbeReport { new_connections, ..probe_report(0.0, 3, 0) })
+            }),
             ("steps", |it| it.step_errors.push("no answer".into())),
             ("cluster whole", |it| it.recovery_ms = Some(10_001)),
             ("cluster whole", |it| it.recovery_ms = None),

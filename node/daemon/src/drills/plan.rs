@@ -15,6 +15,22 @@ const FLOOD_DURATION_MS: u64 = 55_000;
 /// Time allowed for a killed daemon to be restarted by its supervisor and to resync.
 pub(crate) const RESTART_AND_RESYNC_TIMEOUT_S: u64 = 60;
 
+/// The outages of new connections that drills allow. Two unrelated losses of a SYN stay below the lower one.
+const NEW_CONNECTION_OUTAGE_RANGE_MS: (u64, u64) = (2_000, 5_000);
+/// Routers drop a dead daemon after up to 4 s. TCP's next retransmission is the one after about 6.5 s.
+const ROUTED_TRAFFIC_GAP_MS: u64 = 8_000;
+/// Faults that break new connections if all nodes keep receiving traffic from routers, with the reason.
+const ROUTED_HAZARDS: [(&str, &str); 2] = [
+    (
+        "cut",
+        "routers keep using a node that reaches no other member, so connections fail if only one of their \
+         directions passes through it",
+    ),
+    ("delay", "replies through another node are dropped unless `replication.park_ms` exceeds the delay"),
+];
+/// Time for which traffic recovers between two restarts, so that their outages are measured separately.
+const PAUSE_BETWEEN_RESTARTS_MS: u64 = 3_000;
+
 /// One step of a drill.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum DrillAction {
@@ -69,6 +85,10 @@ pub(crate) struct DrillExpectations {
     pub(crate) takeover: TakeoverExpectation,
     /// Maximum traffic gap of any flow.
     pub(crate) traffic_gap_ms_max: u64,
+    /// Maximum time for which some new connections may fail.
+    pub(crate) new_connection_outage_ms_max: u64,
+    /// Why the drill's fault can break new connections, although the cluster works as designed.
+    pub(crate) new_connection_hazard: Option<&'static str>,
     /// No datagram may be lost.
     pub(crate) requires_zero_loss: bool,
     /// Aggressive ageing must run during the drill.
@@ -99,13 +119,11 @@ pub(crate) fn plan_drill(
     let expectations = build_expectations(drill, snapshot);
     let target_names: Vec<String> = targets.iter().map(|it| it.status.node.clone()).collect();
     let target_list = target_names.join(", ");
-    let gap_limit_text = match snapshot.forwarding_nodes().any(|it| !it.active_groups.is_empty()) {
-        true => format!(
-            "; if `--probe` is given, no traffic gap is longer than {:.1} s",
-            expectations.traffic_gap_ms_max as f64 / 1e3
-        ),
-        false => String::new(),
-    };
+    let gap_limit_text: String = format!(
+        "; if `--probe` is given, no traffic gap is longer than {:.1} s, and new connections fail for at most {:.1} s",
+        expectations.traffic_gap_ms_max as f64 / 1e3,
+        expectations.new_connection_outage_ms_max as f64 / 1e3
+    );
     let plan_summary = DrillPlan {
         name: drill.name.to_owned(),
         description: drill.fault_description.replace("{node}", &target_list),
@@ -357,12 +375,16 @@ fn build_actions(
             per_target.chain([DrillAction::Sleep { ms: IMPAIRMENT_DURATION_MS }]).collect()
         }
         "rolling-restart" => {
-            let per_target = targets.iter().map(|it| kill_and_wait(&it.status.node));
-            per_target
-                .flat_map(|restart_actions| {
-                    restart_actions.into_iter().chain([DrillAction::WaitUntilHealthy])
+            let per_target: Vec<Vec<DrillAction>> = targets
+                .iter()
+                .map(|it| {
+                    kill_and_wait(&it.status.node)
+                        .into_iter()
+                        .chain([DrillAction::WaitUntilHealthy])
+                        .collect()
                 })
-                .collect()
+                .collect();
+            per_target.join(&DrillAction::Sleep { ms: PAUSE_BETWEEN_RESTARTS_MS })
         }
         "restart-storm" => (0..3).flat_map(|_| kill_and_wait(&node)).collect(),
         "slow-peer" => impair(NodeFault::Delay { peers: all_peers(), delay_ms: 200 }),
@@ -398,16 +420,29 @@ fn build_expectations(drill: &Drill, snapshot: &ClusterSnapshot) -> DrillExpecta
     // TCP retransmits after 0.2 s and then backs off exponentially, so a segment lost in an outage can be
     // delayed by up to twice the length of the outage.
     let outage_ms = 4 * snapshot.max_failure_detection_ms() + 1_000;
+    let has_groups: bool = snapshot.active_node().is_some();
+    let needs = |fault: &str| drill.required_drill_allow_entries.contains(&fault);
+    let (shortest_ms, longest_ms) = NEW_CONNECTION_OUTAGE_RANGE_MS;
     let no_takeover = DrillExpectations {
         takeover: TakeoverExpectation::Forbidden,
         traffic_gap_ms_max: 1_000,
+        new_connection_outage_ms_max: if has_groups { shortest_ms } else { longest_ms },
+        new_connection_hazard: ROUTED_HAZARDS
+            .into_iter()
+            .find(|(fault, _)| !has_groups && needs(fault))
+            .map(|(_, hazard)| hazard),
         requires_zero_loss: false,
         requires_aggressive_ageing: false,
     };
-    let has_groups = snapshot.active_node().is_some();
+    let outage_ms: u64 = if !has_groups && (needs("exit") || needs("freeze")) {
+        outage_ms.max(ROUTED_TRAFFIC_GAP_MS)
+    } else {
+        outage_ms
+    };
     let with_takeover = DrillExpectations {
         takeover: if has_groups { TakeoverExpectation::Required } else { TakeoverExpectation::Optional },
         traffic_gap_ms_max: outage_ms,
+        new_connection_outage_ms_max: outage_ms.clamp(no_takeover.new_connection_outage_ms_max, longest_ms),
         ..no_takeover
     };
     match drill.name {
@@ -420,6 +455,7 @@ fn build_expectations(drill: &Drill, snapshot: &ClusterSnapshot) -> DrillExpecta
         "leader-kill" | "rolling-restart" => {
             DrillExpectations { takeover: TakeoverExpectation::Optional, ..with_takeover }
         }
+        "restart-storm" if !has_groups => with_takeover,
         "table-flood" => DrillExpectations { requires_aggressive_ageing: true, ..no_takeover },
         // Every active node stays active, even if there are several.
         "sync-switch" => no_takeover,

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The flow index of the initial test request. No measured flow uses it.
+/// The flow index of the initial request and of the short connections. No measured flow uses it.
 const HANDSHAKE_FLOW_INDEX: u32 = u32::MAX;
 
 /// Retries until one of the server's addresses answers over a protocol in the plan. Returns that address and
@@ -56,17 +56,21 @@ async fn resolve_server(server: &ServerAddress) -> io::Result<Vec<SocketAddr>> {
     receiver.await.unwrap_or_else(|_| Err(io::Error::other("no answer")))
 }
 
+pub(super) fn unmeasured_request(shared: &ProbeClientShared) -> ProbeRequest {
+    ProbeRequest {
+        client_id: shared.client_id,
+        flow_index: HANDSHAKE_FLOW_INDEX,
+        seq: 0,
+        queried_denied_port: 0,
+    }
+}
+
 async fn try_handshake(
     config: &ProbeConfig,
     shared: &ProbeClientShared,
     server: SocketAddr,
 ) -> io::Result<LocalAddress> {
-    let request = ProbeRequest {
-        client_id: shared.client_id,
-        flow_index: HANDSHAKE_FLOW_INDEX,
-        seq: 0,
-        queried_denied_port: 0,
-    };
+    let request: ProbeRequest = unmeasured_request(shared);
     let over_tcp = async {
         match config.tcp_flows {
             0 => Err(io::Error::other("no TCP")),
@@ -91,11 +95,15 @@ async fn with_reply_timeout(
 
 async fn handshake_tcp(request: ProbeRequest, server: SocketAddr) -> io::Result<LocalAddress> {
     let mut stream = TcpStream::connect(server).await?;
+    exchange_one_chunk(request, &mut stream).await?;
+    Ok(stream.local_addr()?.ip())
+}
+
+pub(super) async fn exchange_one_chunk(request: ProbeRequest, stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(&request.encode()).await?;
     let mut reply = [0; CHUNK_BYTES];
     stream.read_exact(&mut reply).await?;
-    check_reply(request, &reply)?;
-    Ok(stream.local_addr()?.ip())
+    check_reply(request, &reply)
 }
 
 async fn handshake_udp(request: ProbeRequest, server: SocketAddr) -> io::Result<LocalAddress> {

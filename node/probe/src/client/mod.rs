@@ -5,6 +5,7 @@ mod denied;
 mod handshake;
 mod pace;
 mod serve;
+mod short;
 mod tcp;
 mod udp;
 
@@ -30,7 +31,7 @@ const MIN_FLOW_SILENCE_THRESHOLD: Duration = Duration::from_millis(250);
 /// count as lost.
 const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// File descriptors needed in addition to one per flow.
-const NON_FLOW_FILE_DESCRIPTORS: u64 = 256;
+const NON_FLOW_FILE_DESCRIPTORS: u64 = 256 + short::PENDING_MAX as u64;
 
 /// A server address as given by the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -59,6 +60,8 @@ pub struct ProbeConfig {
     pub udp_flows: u16,
     /// Interval between the chunks of a flow.
     pub send_interval: Duration,
+    /// Interval between short TCP connections, if any.
+    pub new_connection_interval: Option<Duration>,
     /// Ports of the probe server that the firewall's policy should deny.
     pub denied_ports: Vec<u16>,
     /// The address on which to serve the report over HTTP.
@@ -141,6 +144,9 @@ impl ProbeClient {
             let port = socket.local_addr().map_err(socket_error)?.port();
             let flow_index = self.register_flow(Protocol::Udp, SocketAddr::new(local, port), server);
             self.tasks.spawn(udp::run_flow(self.shared.clone(), flow_index, socket, pacer_for(flow_index)));
+        }
+        if let Some(interval) = self.config.new_connection_interval {
+            self.tasks.spawn(short::open_connections(self.shared.clone(), server, interval));
         }
         for port in &self.config.denied_ports {
             let target = SocketAddr::new(server.ip(), *port);

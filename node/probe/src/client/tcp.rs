@@ -18,6 +18,8 @@ use tokio::time::{sleep, timeout};
 const MAX_CHUNKS_IN_FLIGHT: u64 = 256;
 /// Connect timeout, long enough for two lost SYNs and a third that arrives.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+/// A connection that is silent for this long is broken, for example because the firewall has lost its session.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failed attempt.
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
@@ -111,7 +113,7 @@ async fn receive_replies(
     for seq in first_seq.. {
         let mut filled = 0;
         while filled < CHUNK_BYTES {
-            match reader.read(&mut chunk[filled..]).await? {
+            match timeout(SILENCE_TIMEOUT, reader.read(&mut chunk[filled..])).await?? {
                 0 => return Err(io::Error::other("the server closed the connection")),
                 bytes => filled += bytes,
             }

@@ -139,7 +139,9 @@ where
     let member = member.ok_or_else(|| format!("{name} is no longer a member of the cluster"))?.assume_alive();
     member.send_request(&node.core, endpoint, request, CHEAP_MEMBER_REQUEST_TIMEOUT).await.map(drop).map_err(
         |e| match e {
-            MemberRequestError::Failed(reason) => format!("{name}: {reason}"),
+            MemberRequestError::Failed(reason) | MemberRequestError::Refused(reason) => {
+                format!("{name}: {reason}")
+            }
             MemberRequestError::NotFound => {
                 format!("{name} does not support fault injection; it may be running an older release")
             }

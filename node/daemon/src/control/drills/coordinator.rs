@@ -94,6 +94,7 @@ pub(super) async fn run_drill(
         add_timeline_step(&running, &clock, "restore", None, text);
     }
     let current_ids = sessions.list_current_session_ids(&node).await.into_iter().collect();
+    let listed_at = Instant::now();
     let probe_reports_before_and_after = match probe {
         Some(probe) => {
             // Wait until the probe has counted all datagrams lost so far.
@@ -104,7 +105,7 @@ pub(super) async fn run_drill(
         None => None,
     };
     stall_monitor.abort();
-    let end_reasons = sessions.wait_for_end_reasons(&current_ids).await;
+    let end_reasons = sessions.wait_for_end_reasons(&current_ids, listed_at).await;
     let measurements = DrillMeasurements {
         sessions: evaluate::compare_sessions(&sessions.initial_session_ids, &current_ids, &end_reasons),
         snapshot_before,

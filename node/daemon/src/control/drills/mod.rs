@@ -158,6 +158,13 @@ async fn start_drill(
         })?),
         None => None,
     };
+    if let Some(traffic) = probe.as_ref().and_then(|it| it.stalled_traffic.as_ref()) {
+        return Err(ApiError::refused(format!(
+            "cannot run drill {}: the probe already gets no replies on {traffic}\n  \
+             help: check `tidegate drops`, then restart the probe client, or wait 30 s until it reconnects",
+            plan.plan_summary.name
+        )));
+    }
     let now_ms = unix_ms();
     let timestamp: String =
         rfc3339_from_unix_s(now_ms / 1_000).chars().filter(char::is_ascii_alphanumeric).collect();
@@ -236,6 +243,7 @@ where
     })?;
     member.send_request(&node.core, endpoint, request, timeout).await.map_err(|e| match e {
         MemberRequestError::NotFound => ApiError::not_found(format!("drill not found on {}", member.name)),
+        MemberRequestError::Refused(reason) => ApiError::refused(reason),
         MemberRequestError::Failed(reason) => {
             ApiError::unreachable(format!("the request to {} failed: {reason}", member.name))
         }

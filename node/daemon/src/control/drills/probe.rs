@@ -13,6 +13,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of attempts to fetch the final report.
 const MAX_REPORT_FETCH_ATTEMPTS: u32 = 4;
 const REPORT_FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time within which all traffic of a probe must make progress. At the lowest rate, a flow sends once per second.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(120);
 /// Maximum response size. A report with a thousand flows takes a few hundred KiB.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
@@ -21,6 +24,8 @@ pub(super) struct ProbeClientHandle {
     url_authority: String,
     first_report_at: Instant,
     pub(super) first_report: ProbeReport,
+    /// Traffic that made no progress before the drill.
+    pub(super) stalled_traffic: Option<String>,
 }
 
 impl ProbeClientHandle {
@@ -37,8 +42,20 @@ impl ProbeClientHandle {
             Some(_) => authority.to_string(),
             None => format!("{authority}:80"),
         };
-        let first_report = fetch_report(&url_authority, None).await?;
-        Ok(ProbeClientHandle { url_authority, first_report_at: Instant::now(), first_report })
+        let (earlier, started_at) = (fetch_report(&url_authority, None).await?, Instant::now());
+        loop {
+            tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
+            let first_report: ProbeReport = fetch_report(&url_authority, None).await?;
+            let stalled_traffic: Option<String> = find_stalled_traffic(&earlier, &first_report);
+            if stalled_traffic.is_none() || started_at.elapsed() >= PROGRESS_TIMEOUT {
+                return Ok(ProbeClientHandle {
+                    url_authority,
+                    first_report_at: Instant::now(),
+                    first_report,
+                    stalled_traffic,
+                });
+            }
+        }
     }
 
     /// Estimates the current time on the probe's clock.
@@ -60,6 +77,16 @@ impl ProbeClientHandle {
             }
         }
     }
+}
+
+/// Names traffic that got no reply between the two reports.
+fn find_stalled_traffic(earlier: &ProbeReport, later: &ProbeReport) -> Option<String> {
+    let mut flows = earlier.flows.iter().zip(&later.flows);
+    if let Some((_, flow)) = flows.find(|(before, after)| before.received == after.received) {
+        return Some(flow.protocol_and_endpoints.clone());
+    }
+    (earlier.new_connections?.succeeded == later.new_connections?.succeeded)
+        .then(|| "new connections".to_owned())
 }
 
 async fn fetch_report(authority: &str, since_ms: Option<u64>) -> Result<ProbeReport, String> {
