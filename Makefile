@@ -214,7 +214,8 @@ sim: quick-build ## run the cluster, session and redundancy group simulations wi
 	target/debug/tidegate-lab sim --groups --seeds $(SEEDS)
 	TIDEGATE_SITE_SEEDS=2000 $(CARGO) test $(WORKSPACE) --lib -- generated_sites
 
-drill: build ## run every drill in a lab with traffic, and write target/drill/summary.json
+drill: setup build ## run every drill with traffic, on ECMP nodes and then on a pair, and write target/drill/summary.json
+	$(SUDO) target/release/tidegate-lab drill --ecmp
 	$(SUDO) target/release/tidegate-lab drill
 
 drill-controls: build ## run the drills with faults that exceed their guarantees; every drill must fail
@@ -222,7 +223,7 @@ drill-controls: build ## run the drills with faults that exceed their guarantees
 
 soak: FAILED_FIRST :=
 soak: PACKAGES += chromium
-soak: build test-all test-browser ## run all tests on the release build without reruns, then the long tests: bit corruption, repeated policy changes and crashes, disk faults, an hour of tunnel traffic and twenty minutes of chaos testing
+soak: build test-all test-browser ## run all tests on the release build without reruns, then the long tests: bit corruption, repeated policy changes and crashes, disk faults, an hour of tunnel traffic and thirty minutes of chaos testing
 	TIDEGATE_LONG=1 $(TEST) --lib -- store::
 	$(TEST) --lib -- --ignored random_faults_soak
 	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
@@ -230,6 +231,7 @@ soak: build test-all test-browser ## run all tests on the release build without 
 	TIDEGATE_IMPORT_SEEDS=200 $(TEST) --test lab -- import_differential::generated
 	$(SUDO) target/release/tidegate-lab chaos
 	$(SUDO) target/release/tidegate-lab chaos --asymmetric
+	$(SUDO) target/release/tidegate-lab chaos --ecmp bird
 
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.

@@ -14,6 +14,7 @@ pub mod bench;
 pub mod chaos;
 pub mod demo;
 pub mod drills;
+pub mod ecmp;
 mod error;
 pub mod lab;
 pub mod policies;

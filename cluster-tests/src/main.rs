@@ -92,6 +92,9 @@ enum LabCommand {
         /// Make each drill fail, by blocking traffic to the client for longer than the drill allows.
         #[arg(long)]
         controls: bool,
+        /// Use three nodes between two BGP routers. The drills that isolate a node must then fail.
+        #[arg(long, conflicts_with = "controls")]
+        ecmp: bool,
     },
     /// Run a chaos test in a new lab with traffic: inject seeded faults, and check recovery after each.
     ///
@@ -124,6 +127,9 @@ struct ChaosArgs {
     /// Start each round with the server's packets passing through the standby
     #[arg(long)]
     asymmetric: bool,
+    /// Use three nodes between two BGP routers, with the manual's recipe for this routing daemon
+    #[arg(long, value_name = "DAEMON", conflicts_with = "asymmetric")]
+    ecmp: Option<tidegate_lab::ecmp::Suite>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -265,8 +271,8 @@ fn main() -> ExitCode {
         LabCommand::Bench { quick, only } => {
             StopFlag::on_signals().and_then(|stop| bench::run(quick, only.as_deref(), &stop))
         }
-        LabCommand::Drill { only, controls: negative_controls } => StopFlag::on_signals()
-            .and_then(|stop| drills::run_all(&drills::DrillOptions { only, negative_controls }, &stop)),
+        LabCommand::Drill { only, controls: negative_controls, ecmp } => StopFlag::on_signals()
+            .and_then(|stop| drills::run_all(&drills::DrillOptions { only, negative_controls, ecmp }, &stop)),
         LabCommand::Chaos(args) => args.run(),
         LabCommand::Demo => StopFlag::on_signals().and_then(|stop| demo::run(&stop)),
         LabCommand::Sim(SimArgs { seeds: seed_count, first: first_seed, seed, sessions, groups, ageing }) => {
@@ -351,6 +357,7 @@ impl ChaosArgs {
             seed: self.seed.unwrap_or(std::process::id().into()),
             first_round: self.first,
             is_asymmetric: self.asymmetric,
+            ecmp: self.ecmp,
             duration: Duration::from_secs(60 * self.minutes),
         };
         chaos::run(&options, &StopFlag::on_signals()?)

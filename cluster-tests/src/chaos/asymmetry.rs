@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::cluster::ChaosCluster;
-use super::deadline::Deadline;
 use super::schedule::{Fault, Role, Round, Segment};
 use crate::LabError;
 use crate::sys::StopFlag;
+use crate::sys::deadline::Deadline;
 
 /// These contain the client, and are more specific than the server's routes through the virtual addresses.
 const CLIENT_PREFIXES: [&str; 2] = ["10.81.1.0/25", "fd81:1::/120"];

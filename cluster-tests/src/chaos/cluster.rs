@@ -5,12 +5,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::deadline::{Deadline, check_failed};
 use super::schedule::Role;
 use super::traffic::ChaosTraffic;
 use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML, WITNESS, http_get};
 use crate::sys::StopFlag;
+use crate::sys::deadline::{Deadline, check_failed};
 
 const DENY_LIST_TOML: &str = include_str!("deny-list.toml");
 const NAT_POLICY_TOML: &str = include_str!("policy.toml");
@@ -141,10 +141,7 @@ impl ChaosCluster {
         deadline.poll_until_ok("the policy in force", || self.policy_mismatch())?;
         self.traffic.wait_for_progress(stop)?;
         self.traffic.wait_for_single_responder(stop)?;
-        deadline.poll_until_ok("session verify", || {
-            let output = self.lab.member(1).tidegate(&["session", "verify"])?;
-            Ok((!output.success).then(|| format!("{}{}", output.stdout, output.stderr)))
-        })
+        verify_sessions(&self.lab, &deadline)
     }
 
     /// Waits until traffic flows without the member `disabled_role`. If that member is a node, also waits until the
@@ -182,6 +179,13 @@ impl ChaosCluster {
         let differs = first != expected || second != expected;
         Ok(differs.then(|| format!("node1 enforces {first}, node2 {second}, and it should be {expected}")))
     }
+}
+
+pub(super) fn verify_sessions(lab: &Lab, deadline: &Deadline<'_>) -> Result<(), LabError> {
+    deadline.poll_until_ok("session verify", || {
+        let output = lab.member(1).tidegate(&["session", "verify"])?;
+        Ok((!output.success).then(|| format!("{}{}", output.stdout, output.stderr)))
+    })
 }
 
 fn with_context(error: LabError, context: &str) -> LabError {

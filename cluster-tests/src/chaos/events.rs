@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::cluster::{ChaosCluster, Roles};
-use super::deadline::check_failed;
 use super::schedule::{Fault, FaultDuration, FaultEvent, LossDirection, Role, Round};
 use crate::LabError;
 use crate::lab::LabMember;
 use crate::lab::link::LinkChange;
 use crate::sys::StopFlag;
+use crate::sys::deadline::check_failed;
 
 /// Shared context for a set of overlapping events.
 #[derive(Debug, Clone, Copy)]

@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::cluster::ChaosCluster;
 use crate::LabError;
-use crate::lab::LabMember;
+use crate::lab::{Lab, LabMember};
 use crate::sys::write_file;
 
 const EVIDENCE_DIR: &str = "target/chaos";
@@ -27,18 +26,18 @@ const PRINTED_COMMAND_COUNT: usize = 2;
 
 /// Saves each member's command output and log in the directory `name`, and returns its path. Also prints each
 /// member's status and the tail of its log.
-pub(super) fn save_diagnostics(cluster: &ChaosCluster, name: &str) -> Result<PathBuf, LabError> {
+pub(super) fn save_diagnostics(lab: &Lab, name: &str) -> Result<PathBuf, LabError> {
     let directory = Path::new(EVIDENCE_DIR).join(name);
     std::fs::create_dir_all(&directory).map_err(|source| LabError::File {
         action: "make",
         path: directory.clone(),
         source,
     })?;
-    for member in cluster.lab.members().filter(|member| !member.has_exited()) {
+    for member in lab.members().filter(|member| !member.has_exited()) {
         // A member stopped with SIGSTOP would not respond.
         member.thaw()?;
     }
-    for member in cluster.lab.members() {
+    for member in lab.members() {
         let outputs = DIAGNOSTIC_COMMANDS.map(|arguments| command_transcript(member, arguments));
         println!("--- {}:\n{}", member.name(), outputs[..PRINTED_COMMAND_COUNT].concat());
         println!("--- its log ends with:\n{}\n---", member.log_tail());

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::cluster::{ChaosCluster, GROUP_ID};
-use super::deadline::{Deadline, check_failed};
 use super::leaks::{CATCH_UP_TIME, LeakContext, LeakTolerance};
 use super::probes::{NEXT_HOPS, NextHop, Probe, Prober, SOURCE_COUNT, source_address};
 use crate::LabError;
 use crate::lab::{LabMember, MemberGroupView};
 use crate::policies::SeededRng;
+use crate::sys::deadline::{Deadline, check_failed};
 use crate::sys::{ProgramOutput, StopFlag};
 
 /// The source that is never denied. Its probes show that a next hop forwards at all.

@@ -11,11 +11,12 @@
 //! | `lists` | changes to blocks and address lists, and their checks |
 //! | `probes` | packets from the addresses that those changes deny |
 //! | `leaks` | the cases in which a node may not have applied such a change |
+//! | `ecmp` | the same test on three nodes between BGP routers |
 //! | `evidence` | diagnostics saved after a violation |
 
 mod asymmetry;
 mod cluster;
-mod deadline;
+mod ecmp;
 mod events;
 mod evidence;
 mod leaks;
@@ -31,8 +32,8 @@ use std::time::{Duration, Instant};
 use crate::LabError;
 use crate::policies::SeededRng;
 use crate::sys::StopFlag;
+use crate::sys::deadline::check_failed;
 use cluster::ChaosCluster;
-use deadline::check_failed;
 use lists::ListChecks;
 use schedule::{Round, rounds};
 
@@ -53,6 +54,8 @@ pub struct ChaosOptions {
     pub duration: Duration,
     /// True if each round starts with the two directions on different nodes.
     pub is_asymmetric: bool,
+    /// Replaces the pair with three ECMP nodes that run this routing daemon.
+    pub ecmp: Option<crate::ecmp::Suite>,
 }
 
 /// Runs the rounds of a seed, and returns an error if any had a violation. After a violation, the run
@@ -60,6 +63,9 @@ pub struct ChaosOptions {
 pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
     let (start, seed) = (Instant::now(), options.seed);
     println!("seed {seed}");
+    if let Some(suite) = options.ecmp {
+        return ecmp::run(options, suite, stop);
+    }
     let (mut reusable_cluster, mut violations, mut round_count) = (None, Vec::new(), 0);
     for (number, round) in (1_u64..).zip(rounds(seed)).skip(options.first_round.saturating_sub(1)) {
         if start.elapsed() >= options.duration {
@@ -91,7 +97,7 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
             Err(error) => {
                 println!("\nVIOLATION, seed {seed}, turn {number}, {round}: {error}");
                 let evidence_dir =
-                    evidence::save_diagnostics(&cluster, &format!("seed-{seed}-turn-{number}"))?;
+                    evidence::save_diagnostics(&cluster.lab, &format!("seed-{seed}-turn-{number}"))?;
                 println!("{} holds all logs and states", evidence_dir.display());
                 let flag: &str = if options.is_asymmetric { " --asymmetric" } else { "" };
                 println!("again from there: tidegate-lab chaos --seed {seed} --first {number}{flag}");

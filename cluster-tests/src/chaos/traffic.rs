@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::deadline::{Deadline, check_failed};
 use crate::LabError;
 use crate::lab::{Gateway, Lab};
 use crate::sys::StallMonitor;
+use crate::sys::deadline::{Deadline, check_failed};
 use crate::sys::{Netns, StopFlag};
 use crate::traffic::{
     AddressMonitor, Destination, DuplexUdpFlow, EchoStreams, MacBytes, NumberedFlow, ShortConnections,

@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 
 use crate::LabError;
 use crate::bench::flood::start_syn_flood;
+use crate::ecmp::{self, BgpSite, Suite};
 use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML};
 use crate::sys::{StopFlag, run, write_file};
 use crate::traffic::Flood;
@@ -33,6 +34,10 @@ const CLIENT_BLOCK_DURATION: Duration = Duration::from_secs(6);
 /// How long the negative control of `table-flood` waits for aggressive ageing to start or to stop.
 const AGEING_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Without a witness, these drills leave a node that knows of no other member, and so keeps its routes.
+const ISOLATING_DRILLS: [&str; 5] =
+    ["sync-cut", "one-way-cut", "partition", "sync-switch", "policy-under-failure"];
+
 /// The options of a drill run.
 #[derive(Debug, Clone, Default)]
 pub struct DrillOptions {
@@ -40,6 +45,8 @@ pub struct DrillOptions {
     pub only: Vec<String>,
     /// Runs negative controls: each drill gets a fault that exceeds its limits, and must fail.
     pub negative_controls: bool,
+    /// Uses three nodes between BGP routers instead of a pair.
+    pub ecmp: bool,
 }
 
 /// The watermarks for aggressive ageing in the lab's policy.
@@ -60,19 +67,53 @@ pub fn lab_spec(name: String) -> LabSpec {
     }
 }
 
+/// Like `lab_spec`, for three nodes of a [`BgpSite`].
+pub fn ecmp_lab_spec(name: String) -> Result<LabSpec, LabError> {
+    let mut spec = LabSpec { nodes: 3, witness: false, routing: Routing::Single, ..lab_spec(name) };
+    ecmp::adapt_spec(&mut spec)?;
+    // Replies must outwait the delay of `slow-peer`.
+    spec.policy =
+        spec.policy.map(|policy| policy.replace(ecmp::FIXED_PARK_TIME, "park_ms = 500\n") + AGING_TOML);
+    Ok(spec)
+}
+
+/// Returns the names of the checks that failed.
+pub fn failed_checks(report: &Value) -> Vec<&str> {
+    let checks = report["checks"].as_array().into_iter().flatten();
+    checks.filter(|it| it["verdict"] == "failed").filter_map(|it| it["name"].as_str()).collect()
+}
+
+fn is_as_expected(report: &Value, options: &DrillOptions) -> bool {
+    let (name, failed) = (report["name"].as_str().unwrap_or_default(), failed_checks(report));
+    if options.negative_controls {
+        report["verdict"] == "failed"
+            && (name == "table-flood" || ["gaps", "new connections"].iter().all(|it| failed.contains(it)))
+    } else if options.ecmp && ISOLATING_DRILLS.contains(&name) {
+        failed == ["new connections"]
+    } else {
+        report["verdict"] == "passed"
+    }
+}
+
 /// Runs the drills on a new lab and writes the summary. Fails if any verdict differs from the expected one.
 pub fn run_all(options: &DrillOptions, stop: &StopFlag) -> Result<(), LabError> {
     let name = format!("drill-{}", std::process::id());
-    let lab = Lab::up(lab_spec(name), stop, |step| eprintln!("lab: {step}"))?;
+    let spec: LabSpec = if options.ecmp { ecmp_lab_spec(name)? } else { lab_spec(name) };
+    let lab = Lab::up(spec, stop, |step| eprintln!("lab: {step}"))?;
+    let site: Option<BgpSite<'_>> =
+        options.ecmp.then(|| BgpSite::start(&lab, Suite::Bird, stop)).transpose()?;
     let reports = with_supervisor(&lab, || {
-        let probe = DrillTraffic::start(&lab)?;
+        let probe = site.as_ref().map_or_else(|| DrillTraffic::start(&lab), DrillTraffic::start_routed)?;
         let names = match options.only.is_empty() {
-            true => drill_names(&lab)?,
+            true => drill_names(&lab)?.into_iter().filter(|it| !options.ecmp || it != "switchover").collect(),
             false => options.only.clone(),
         };
         names
             .iter()
-            .map(|name| run_and_report(&lab, &probe, name, options.negative_controls, stop))
+            .map(|name| {
+                site.as_ref().map_or(Ok(()), BgpSite::wait_recovered)?;
+                run_and_report(&lab, &probe, name, options.negative_controls, stop)
+            })
             .collect::<Result<Vec<_>, _>>()
     })?;
     let text =
@@ -84,16 +125,15 @@ pub fn run_all(options: &DrillOptions, stop: &StopFlag) -> Result<(), LabError> 
     }
     write_file(Path::new(SUMMARY_PATH), &(text + "\n"))?;
     eprintln!("wrote all reports to {SUMMARY_PATH}");
-    let expected_verdict = if options.negative_controls { "failed" } else { "passed" };
     let unexpected: Vec<&str> = reports
         .iter()
-        .filter(|it| it["verdict"] != expected_verdict)
+        .filter(|it| !is_as_expected(it, options))
         .filter_map(|it| it["name"].as_str())
         .collect();
     match unexpected.is_empty() {
         true => Ok(()),
         false => Err(LabError::CheckFailed(format!(
-            "these drills should have {expected_verdict} but did not: {}",
+            "these drills had an unexpected result: {}",
             unexpected.join(", ")
         ))),
     }

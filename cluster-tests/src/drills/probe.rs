@@ -4,6 +4,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use crate::LabError;
+use crate::ecmp::{BgpSite, INSIDE_ADDRESS, REMOTE_ADDRESSES};
 use crate::lab::Lab;
 use crate::sys::{Netns, find_binary, run_in};
 
@@ -26,17 +27,31 @@ pub struct DrillTraffic {
 impl DrillTraffic {
     /// Starts the probe server and client, and waits until all flows are running.
     pub fn start(lab: &Lab) -> Result<DrillTraffic, LabError> {
-        let plan = lab.plan();
-        let url = format!("http://{}:{REPORT_PORT}", plan.client.ipv4);
-        let server_address = format!("{}:{SERVER_PORT}", plan.server.ipv4);
-        let (listen, report) =
-            (format!("0.0.0.0:{SERVER_PORT}"), format!("{}:{REPORT_PORT}", plan.client.ipv4));
-        let server = spawn_tidegate(
-            &lab.server(),
-            &["probe", "server", "--listen", &listen, "--denied", DENIED_PORT],
-        )?;
+        DrillTraffic::between(
+            (&lab.client(), &lab.plan().client.ipv4),
+            (&lab.server(), &lab.plan().server.ipv4),
+        )
+    }
+
+    /// Like `start`, for the hosts behind the routers. The flows get source NAT.
+    pub fn start_routed(site: &BgpSite<'_>) -> Result<DrillTraffic, LabError> {
+        DrillTraffic::between(
+            (&site.inside_host, &INSIDE_ADDRESS.to_string()),
+            (&site.remote_host, &REMOTE_ADDRESSES[1].to_string()),
+        )
+    }
+
+    fn between(
+        (client_host, client_ip): (&Netns, &str),
+        (server_host, server_ip): (&Netns, &str),
+    ) -> Result<DrillTraffic, LabError> {
+        let (server_address, report) =
+            (format!("{server_ip}:{SERVER_PORT}"), format!("{client_ip}:{REPORT_PORT}"));
+        let (listen, url) = (format!("0.0.0.0:{SERVER_PORT}"), format!("http://{report}"));
+        let server =
+            spawn_tidegate(server_host, &["probe", "server", "--listen", &listen, "--denied", DENIED_PORT])?;
         let client = spawn_tidegate(
-            &lab.client(),
+            client_host,
             &[
                 "probe",
                 "client",
@@ -53,7 +68,8 @@ impl DrillTraffic {
         )?;
         let probe = DrillTraffic { children: [server, client], url };
         for _ in 0..MAX_READY_CHECKS {
-            let output = run_in(Some(&lab.client()), "curl", &["-s", &format!("{}/v1/probe", probe.url)])?;
+            let output =
+                run_in(Some(client_host), "curl", &["-s", "-m", "2", &format!("{}/v1/probe", probe.url)])?;
             let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
             let flows = report["flows"].as_array().map_or(&[][..], Vec::as_slice);
             if !flows.is_empty() && flows.iter().all(|flow| flow["received"].as_u64() > Some(0)) {

@@ -2,11 +2,13 @@
 
 mod binaries;
 mod command;
+pub(crate) mod deadline;
 mod http;
 mod netns;
 mod process;
 mod stalls;
 mod stop;
+mod unpacked;
 
 pub use binaries::{find_binary, require_release_builds};
 pub use command::{ProgramOutput, require_root, run};
@@ -15,6 +17,7 @@ pub use netns::{Netns, run_in};
 pub use process::{ProcessId, pin_to_cpu};
 pub use stalls::StallMonitor;
 pub use stop::StopFlag;
+pub use unpacked::UnpackedPackages;
 
 use std::path::Path;
 

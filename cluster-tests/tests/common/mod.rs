@@ -5,7 +5,6 @@
 #![allow(clippy::disallowed_methods, reason = "end-to-end tests live in real time")]
 
 pub mod background_traffic;
-pub mod bgp_site;
 pub mod client_ca;
 pub mod cluster;
 pub mod disk;
@@ -19,11 +18,9 @@ pub mod lists;
 pub mod raw;
 pub mod rejoin;
 pub mod replication;
-pub mod routing_daemon;
 pub mod tcp;
 pub mod two_policies;
 pub mod two_providers;
-pub mod unpacked;
 pub mod wireguard;
 
 use std::collections::BTreeMap;

@@ -10,8 +10,8 @@ use tidegate_lab::traffic::UdpEcho;
 use crate::common::cluster::start_cluster;
 use crate::common::gateway::ChildGuard;
 use crate::common::replication::wait_in_sync;
-use crate::common::unpacked::UnpackedPackages;
 use crate::common::{ATTEMPT_TIMEOUT, wait_for, wait_until};
+use tidegate_lab::sys::UnpackedPackages;
 
 /// nfdump's output format for a record.
 const NFDUMP_FORMAT: &str = "fmt:%pr %sa %sp %da %dp %xsa %xsp %xda %xdp %pkt %byt";
@@ -20,7 +20,7 @@ const NFDUMP_FORMAT: &str = "fmt:%pr %sa %sp %da %dp %xsa %xsp %xda %xdp %pkt %b
 /// true` is missing, or if both nodes export the same session.
 #[lab_test]
 fn nfdump_reads_sessions_with_nat_endpoints() {
-    let nfdump = UnpackedPackages::find("nfdump");
+    let nfdump = UnpackedPackages::find("nfdump").unwrap();
     let lab = start_cluster("ipfix", 2, false, |spec| {
         let nat = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
         let logging_policy = DEFAULT_POLICY.replace("action = \"deny\"", "action = \"deny\"\nlog = true");

@@ -1,18 +1,17 @@
 //! Tests when the manual's recipes for routing daemons announce and withdraw routes.
 
+use tidegate_lab::ecmp::{BgpSite, Suite, adapt_spec};
 use tidegate_lab::lab::http_get;
 use tidegate_lab::sys::StopFlag;
 
-use crate::common::bgp_site::BgpSite;
 use crate::common::replication::{start_synced_cluster, wait_in_sync};
-use crate::common::routing_daemon::Suite;
 use crate::common::wait_until;
 
 /// Waits for node 1. The loss of its BGP session does not count as a withdrawal.
-fn wait_route(site: &BgpSite, is_present: bool, context: &str) {
+fn wait_route(site: &BgpSite<'_>, is_present: bool, context: &str) {
     wait_until(context, || {
-        site.wait_announced(1, is_present, context);
-        site.has_uplink_session(1)
+        site.wait_announced(1, is_present).expect(context);
+        site.has_uplink_session(1).unwrap()
     });
 }
 
@@ -20,7 +19,9 @@ fn wait_route(site: &BgpSite, is_present: bool, context: &str) {
 /// last remaining node withdraws them.
 #[lab_test]
 fn bird_withdraws_only_if_peer_is_healthier() {
-    let site = BgpSite::start("bird", Suite::Bird, 2);
+    let (lab, stop) =
+        (start_synced_cluster("bird", 2, |spec| adapt_spec(spec).unwrap()), StopFlag::default());
+    let site = BgpSite::start(&lab, Suite::Bird, &stop).unwrap();
     let node = site.lab.member(1);
     site.lab.unplug(node, "inside").unwrap();
     wait_route(&site, false, "without a cable");
@@ -40,7 +41,8 @@ fn bird_withdraws_only_if_peer_is_healthier() {
 /// Fails if the recipe is wrong, or if the stale readiness file of a killed daemon is trusted.
 #[lab_test]
 fn frr_withdraws_when_daemon_is_killed() {
-    let site = BgpSite::start("frr", Suite::Frr, 2);
+    let (lab, stop) = (start_synced_cluster("frr", 2, |spec| adapt_spec(spec).unwrap()), StopFlag::default());
+    let site = BgpSite::start(&lab, Suite::Frr, &stop).unwrap();
     let node = site.lab.member(1);
     node.kill().unwrap();
     wait_route(&site, false, "after kill -9");

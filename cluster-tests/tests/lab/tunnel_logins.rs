@@ -99,7 +99,7 @@ fn manual_recipes_issue_and_revoke_certificate() {
 #[lab_test]
 fn radius_responses_control_login() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("radius/server.sh").display().to_string();
-    let programs = crate::common::unpacked::UnpackedPackages::find("radius");
+    let programs = tidegate_lab::sys::UnpackedPackages::find("radius").unwrap();
     let guests =
         "[[auth_group]]\nname = \"guests\"\npool = [\"10.98.0.0/24\"]\ntargets = [\"10.81.2.10/32\"]\n";
     let server = "[[radius]]\nserver = \"10.81.2.10\"\ngroup = \"guests\"\n";

@@ -4,7 +4,9 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use serde_json::Value;
-use tidegate_lab::drills::{DrillTraffic, lab_spec, run_and_report, run_drill, with_supervisor};
+use tidegate_lab::drills::{
+    DrillTraffic, failed_checks, lab_spec, run_and_report, run_drill, with_supervisor,
+};
 use tidegate_lab::lab::{Lab, LabMember, Routing};
 use tidegate_lab::sys::{Netns, StopFlag, run_in};
 
@@ -32,6 +34,7 @@ fn quick_drills_pass_and_long_outage_fails() {
         // Block traffic to the client for longer than the drill allows.
         let report = run_and_report(&lab, &probe, "kill-active", true, &StopFlag::default())?;
         assert_eq!(report["verdict"], "failed", "{report:#}");
+        assert!(failed_checks(&report).contains(&"new connections"), "{report:#}");
         // Drop a few datagrams. The probe notices the loss only seconds later.
         let report = std::thread::scope(|scope| {
             let drill = scope.spawn(|| run_drill(lab.member(1), "switchover", Some(&probe.url)));
@@ -41,6 +44,22 @@ fn quick_drills_pass_and_long_outage_fails() {
         })?;
         let check = report["checks"].as_array().unwrap().iter().find(|check| check["name"] == "datagrams");
         assert_eq!(check.unwrap()["verdict"], "failed", "{report:#}");
+        // The other node coordinates this drill, so its refusal is relayed.
+        lab.member(1).run_checked(&["session", "clear", "--protocol", "tcp", "--yes"])?;
+        let refused = lab.member(1).tidegate(&[
+            "drill",
+            "run",
+            "kill-active",
+            "--node",
+            "node1",
+            "--yes",
+            "--probe",
+            &probe.url,
+        ])?;
+        assert!(
+            refused.code == Some(4) && refused.stderr.contains("no replies on tcp 10.81."),
+            "{refused:?}"
+        );
         Ok(())
     })
     .unwrap();

@@ -1,4 +1,4 @@
-//! Polling with a timeout, for the chaos test.
+//! Polling with a timeout.
 
 use std::time::{Duration, Instant};
 
@@ -15,24 +15,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A deadline that several consecutive waits can share.
 #[derive(Debug)]
-pub(super) struct Deadline<'a> {
+pub(crate) struct Deadline<'a> {
     start: Instant,
     timeout: Duration,
     stop: &'a StopFlag,
 }
 
 impl Deadline<'_> {
-    pub(super) fn new(stop: &StopFlag) -> Deadline<'_> {
+    pub(crate) fn new(stop: &StopFlag) -> Deadline<'_> {
         Deadline { start: Instant::now(), timeout: DEFAULT_TIMEOUT, stop }
     }
 
     /// Starts the shorter timeout for a member to report a detected fault.
-    pub(super) fn for_fault_report(stop: &StopFlag) -> Deadline<'_> {
+    pub(crate) fn for_fault_report(stop: &StopFlag) -> Deadline<'_> {
         Deadline { timeout: FAULT_REPORT_TIMEOUT, ..Deadline::new(stop) }
     }
 
     /// Polls `find_problem` until it returns `None`. Fails at the deadline, or at once if `find_problem` returns an error.
-    pub(super) fn poll_until_ok(
+    pub(crate) fn poll_until_ok(
         &self,
         subject: &str,
         mut find_problem: impl FnMut() -> Result<Option<String>, LabError>,
@@ -48,6 +48,6 @@ impl Deadline<'_> {
 }
 
 /// Returns the error for a failed check.
-pub(super) fn check_failed(message: String) -> LabError {
+pub(crate) fn check_failed(message: String) -> LabError {
     LabError::CheckFailed(message)
 }

@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use tidegate_lab::sys::Netns;
+use super::Netns;
+use crate::LabError;
 
 /// A set of packages unpacked into one directory.
 pub struct UnpackedPackages {
@@ -14,15 +15,15 @@ pub struct UnpackedPackages {
 
 impl UnpackedPackages {
     /// Returns the programs that `cluster-tests/setup-tools.sh` has unpacked under `name`.
-    pub fn find(name: &str) -> UnpackedPackages {
+    pub fn find(name: &str) -> Result<UnpackedPackages, LabError> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../target/tools/{name}/root"));
         let root = root
             .canonicalize()
-            .unwrap_or_else(|error| panic!("{name} is missing ({error}): run `make setup`"));
+            .map_err(|source| LabError::ProgramMissing { program: name.into(), source })?;
         let (root_dir, lib) = (root.display(), format!("lib/{}-linux-gnu", std::env::consts::ARCH));
         // FRR keeps its libraries in a subdirectory.
         let library_path = format!("{root_dir}/usr/{lib}:{root_dir}/usr/{lib}/frr:{root_dir}/{lib}");
-        UnpackedPackages { root, library_path }
+        Ok(UnpackedPackages { root, library_path })
     }
 
     /// Returns a command that runs `program` in a namespace with the packages' libraries. A relative path is
