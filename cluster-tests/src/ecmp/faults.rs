@@ -144,6 +144,8 @@ impl BgpSite<'_> {
         self.wait_announced(member.number(), false)?;
         std::fs::remove_file(member.plan().dir.join("ready"))
             .map_err(|error| LabError::system("remove the ready file", error))?;
+        // `ip route flush` fails on routes that use FRR's next-hop objects.
+        member.netns().ip("nexthop flush")?;
         for routes in ["table all type unreachable", "proto bird", "proto bgp"] {
             member.netns().ip(&format!("-4 route flush {routes}"))?;
         }
