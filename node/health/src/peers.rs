@@ -151,6 +151,16 @@ impl PeerView<'_> {
     /// If neither is active, neither wins, since otherwise no node would be ready.
     fn is_outranked_by(&self, peer: &Peer<'_>) -> bool {
         let Some(report) = peer.report else { return false };
+        let own_loss = || {
+            forwarding_loss(self.local).max(ForwardingLoss::advertised(&self.advert(ForwardingFitness::Fit)))
+        };
+        // Across a failed link, only the summary shows what the peer has lost since its last report.
+        if let Some(advert) = peer.advert.filter(|_| self.has_link_failed(self.local_id, peer.id))
+            && (ForwardingLoss::advertised(&advert), Reverse(usize::from(advert.default_routes)))
+                > (own_loss(), Reverse(self.local.uplinks.len()))
+        {
+            return false;
+        }
         // Older releases only count the issues, and both sides must reach the same result.
         let weight = |node: &NodeReadiness| {
             (report.ranking.is_some().then(|| forwarding_loss(node)), node.issues.len())

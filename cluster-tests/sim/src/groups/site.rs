@@ -263,3 +263,16 @@ impl Site {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// In these seeds, a peer loses interfaces or routes after its link has been cut.
+    #[test]
+    fn outdated_report_does_not_outrank_a_better_node() {
+        for seed in [686, 937, 1481] {
+            assert_eq!(simulate(seed, &mut GroupCounts::default()).err(), None, "seed {seed}");
+        }
+    }
+}
