@@ -61,15 +61,17 @@ impl ShardState {
         else {
             return None;
         };
-        // The answer counts even if the client has reset the old connection since.
-        if direction == Direction::Reply {
-            let is_syn_ack: bool = segment.flags & (tcp_flags::ACK | tcp_flags::RST) == tcp_flags::ACK;
-            return self.remembered_syn(slot).filter(|syn| is_syn_ack && follows(&syn.segment, segment.ack));
-        }
         let is_open: bool = matches!(
             State::from_u8(self.sessions.hot(slot).connection_state),
             State::Established | State::HalfClosed
         );
+        if direction == Direction::Reply {
+            let is_syn_ack: bool = segment.flags & (tcp_flags::ACK | tcp_flags::RST) == tcp_flags::ACK;
+            // The client may since have reset the old connection, and repeated its SYN through the peer.
+            return self.remembered_syn(slot).filter(|syn| {
+                (is_open || syn.is_from_peer) && is_syn_ack && follows(&syn.segment, segment.ack)
+            });
+        }
         // A pinhole admits only one connection.
         if !is_open || self.alg.parent_of(slot).is_some() {
             return None;
