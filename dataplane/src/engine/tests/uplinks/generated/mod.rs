@@ -106,15 +106,8 @@ fn assert_forged_sources_are_refused(office: &mut Office, features: &Features) {
 
 /// Checks an untranslated flow after the event.
 fn assert_follows_routes(office: &mut Office, features: &Features, flow: (Place, Tuple)) {
-    // The policy lets an early UDP reply open a session on node 1, which wins. Its replies take no backup route.
-    let is_inbound = features.protocol == proto::UDP
-        && features.is_active_active
-        && features.is_replication_slow
-        && features.gateway_node == 1;
-    let must_wait = features.event == Event::ProviderAFails
-        || features.event == Event::ProviderAFallsSilent && is_inbound;
     let provider = match (features.event, features.routing) {
-        (_, Routing::RouteForService) if must_wait => {
+        (Event::ProviderAFails, Routing::RouteForService) => {
             return assert_eq!(office.send(flow.0, flow.1, ESTABLISHED[0]), Err(DropReason::ZoneMismatch));
         }
         (_, Routing::RouteForService) => Some(ProviderA),
