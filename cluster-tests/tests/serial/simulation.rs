@@ -43,3 +43,12 @@ fn group_simulation_passes_200_seeds() {
 fn session_simulation_passes_200_seeds() {
     assert_simulation_passes(&["--seeds", "200", "--sessions"], "nothing was found");
 }
+
+/// These seeds reach rare orders of events: a NAT port that is reused at the first possible moment (226) or during a
+/// partition (365), and a close of which each side of a partition sees one half (1025).
+#[lab_test]
+fn session_simulation_passes_rare_seeds() {
+    for seed in [226, 365, 1025] {
+        assert_eq!(tidegate_sim::sessions::run(seed).err().map(|failure| failure.violation), None);
+    }
+}

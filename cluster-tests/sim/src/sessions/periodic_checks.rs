@@ -179,7 +179,14 @@ impl SessionWorld {
             return Ok(());
         }
         let stored: BTreeSet<SessionId> = sessions.iter().map(|s| s.id).collect();
-        removed.extend(before.into_iter().filter(|(id, _)| !stored.contains(id)));
+        // A starting peer claims the expiry of a session on arrival, without an event. Under aggressive ageing, the
+        // owner can accept that claim for a session that is within its normal timeout.
+        let is_short_of_slots: bool = node.workers.iter().any(|it| !it.engine.shard_state.accepts_repairs());
+        let may_be_claimed = |id: &SessionId| {
+            is_short_of_slots
+                && self.oracle.sessions.get(id).is_some_and(|history| history.ended_by.is_empty())
+        };
+        removed.extend(before.into_iter().filter(|(id, _)| !stored.contains(id) && !may_be_claimed(id)));
         // An idle expiry is only a claim, which a node with a replica may refute.
         removed
             .retain(|id, _| !self.oracle.sessions.get(id).is_some_and(|history| history.has_refutable_end()));

@@ -5,11 +5,13 @@ use super::dummy_sessions::is_dummy;
 use crate::addr::{Tuple, proto};
 use crate::engine::ShardState;
 use crate::engine::limits::{NewFlow, PortRange, Shortage, is_idle_candidate};
-use crate::engine::nat::NatReservation;
+use crate::engine::nat::{NatReservation, is_closed_or_reset};
+use crate::engine::replication::NETWORK_DELAY_MARGIN_MS;
 use crate::session::record::{ColdLines, cold_flag, count_flag, local_flag};
 use crate::session::replica::DeletionClaim;
 use crate::session::{Direction, EndReason, State, tcp};
 use crate::table::{HotLine, SlotId};
+use crate::time::Now;
 
 /// Maximum number of slots that a prediction examines.
 const PREDICTION_SLOTS_MAX: u32 = 65_536;
@@ -43,15 +45,25 @@ impl ShardState {
             .any(|slot| self.is_displaceable(SlotId(slot), &shortage))
     }
 
-    /// Returns true if the session has timed out, or if a peer may have displaced it. The record of its port's next
-    /// session can reach another worker before the deletion reaches this one.
-    pub(super) fn is_about_to_end(&self, slot: SlotId) -> bool {
+    /// Settles a session whose NAT tuple a peer has given to another session.
+    ///
+    /// The peer may have displaced it: the record of the port's next session can reach another worker before the
+    /// deletion reaches this one. After a partition, no deletion follows, so the owner ends a UDP session itself.
+    pub(super) fn yield_nat_tuple(&mut self, slot: SlotId) {
         let (hot, _) = self.sessions.snapshot_including_fastpath(slot);
-        self.is_past_timeout(slot)
-            || is_idle_candidate(&hot, true, self.clock)
-                && (hot.protocol == proto::TCP
-                    || !self.is_local_owner(slot)
-                    || self.may_be_displaced_by_peers(slot))
+        // A packet that the peer reported looks newer here than it does there.
+        let is_idle: bool =
+            is_idle_candidate(&hot, true, Now(self.clock.0 + u64::from(NETWORK_DELAY_MARGIN_MS)));
+        if is_closed_or_reset(&self.sessions, slot)
+            || self.is_past_timeout(slot)
+            || is_idle && (hot.protocol == proto::TCP || !self.is_local_owner(slot))
+        {
+            self.sessions.cold_mut(slot).flags |= cold_flag::NAT_RELEASED;
+        } else if is_idle && self.may_be_displaced_by_peers(slot) {
+            self.end_finished_session(slot);
+        } else {
+            self.end_session(slot, EndReason::Denied);
+        }
     }
 
     fn claim_finished_session(&mut self, shortage: Shortage) -> Option<SlotId> {

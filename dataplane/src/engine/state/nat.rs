@@ -1,12 +1,9 @@
 //! NAT operations that also involve the FTP ALG, the policy or the end of a session.
 
 use crate::engine::ShardState;
-use crate::engine::nat::is_closed_or_reset;
 use crate::engine::packet_context::PacketContext;
 use crate::nat::ReplyIndex;
 use crate::port_blocks::PortBlocks;
-use crate::session::EndReason;
-use crate::session::record::cold_flag;
 use crate::table::SlotId;
 use crate::time::Now;
 use std::sync::Arc;
@@ -38,18 +35,12 @@ impl ShardState {
     }
 
     /// Ends sessions that lost their NAT tuple to a newer session from another node. This happens when two
-    /// nodes allocate the same tuple while they cannot reach each other. A finished session is only
-    /// marked as having released its tuple.
+    /// nodes allocate the same tuple while they cannot reach each other.
     #[inline]
     pub(in crate::engine) fn end_displaced_nat_sessions(&mut self) {
         for slot in self.nat.take_nat_conflict_slots() {
-            if !self.nat.has_lost_nat_tuple_conflict(&self.sessions, slot) {
-                continue;
-            }
-            if is_closed_or_reset(&self.sessions, slot) || self.is_about_to_end(slot) {
-                self.sessions.cold_mut(slot).flags |= cold_flag::NAT_RELEASED;
-            } else {
-                self.end_session(slot, EndReason::Denied);
+            if self.nat.has_lost_nat_tuple_conflict(&self.sessions, slot) {
+                self.yield_nat_tuple(slot);
             }
         }
     }

@@ -57,12 +57,16 @@ impl UnverifiedSegments {
     }
 
     /// Accepts each FIN whose exact end the opposite direction has acknowledged, where either the FIN or the
-    /// acknowledgement is an unverified segment. The other half usually comes from a peer. Also accepts an
-    /// unverified FIN that has turned out to be at exactly the expected sequence number.
-    pub fn confirm_fins(&self, directions: &mut [DirectionState; 2]) {
+    /// acknowledgement is an unverified segment. The other half usually comes from a peer, whose `reported` state
+    /// counts even where this node keeps its own numbers. Also accepts an unverified FIN that has turned out to be
+    /// at exactly the expected sequence number.
+    pub fn confirm_fins(&self, directions: &mut [DirectionState; 2], reported: Option<&[DirectionState; 2]>) {
         for direction in Direction::BOTH {
             let opposite: Direction = direction.opposite();
-            let ack: u32 = directions[opposite].ack_max;
+            let ack: u32 = reported
+                .map(|it| it[opposite].ack_max)
+                .filter(|ack| *ack == self.end_seq[direction])
+                .unwrap_or(directions[opposite].ack_max);
             let own: &mut DirectionState = &mut directions[direction];
             if self.has_fin(direction)
                 && !own.has_flags(track_flag::FIN)

@@ -235,7 +235,7 @@ impl ConnectionTracker<'_> {
         if let Some(unverified) = self.unverified_segments.as_deref_mut()
             && try_learn_from_segment(unverified, direction, own, other, tcp)
         {
-            unverified.confirm_fins(self.directions);
+            unverified.confirm_fins(self.directions, None);
             self.resumed_local_seq_tracking |= self.last_seen_locally_ms[direction] == 0;
             self.last_seen_locally_ms[direction] = now;
         }

@@ -293,7 +293,7 @@ impl ShardState {
             peer_state,
         );
         if let Some(unverified) = self.replication.unverified_segments(slot) {
-            unverified.confirm_fins(&mut cold.tracking_by_direction);
+            unverified.confirm_fins(&mut cold.tracking_by_direction, Some(reported));
             unverified.confirm_rsts(&mut cold.tracking_by_direction);
         }
         let union_flags = [

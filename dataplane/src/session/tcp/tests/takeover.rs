@@ -68,3 +68,16 @@ fn j4_unrelated_segments_do_not_establish_replica() {
         assert_eq!(conn.state(), State::SynSent);
     }
 }
+
+/// Fails if a peer's acknowledgement confirms a FIN only when this node adopts the peer's numbers.
+#[test]
+fn reported_ack_confirms_implausible_fin() {
+    for (ack_max, expected) in [(50_000_001, State::HalfClosed), (50_000_002, State::Established)] {
+        let mut conn = replica_after_segments(3);
+        conn.observe_unchanged(Reply, &seg(FIN | ACK, 50_000_000, 1001, 0));
+        let mut reported = conn.directions;
+        reported[Original].ack_max = ack_max;
+        conn.unverified.unwrap().confirm_fins(&mut conn.directions, Some(&reported));
+        assert_eq!(conn.state(), expected);
+    }
+}
