@@ -37,8 +37,12 @@ FEATURES := cluster_formation::three_members cluster_policy::policy_commands clu
   cluster_quorum::witnessed_pair policy::j1_ session_ttl::f5_ tcp_tracking::j7_sequence_check fail_closed::killed_daemon \
   repl_takeover::multipath ha_pair::connections_survive nat::nat_connections_survive overload::busy_host \
   overload::syn_challenge fastpath::new_policy ftp::j12_transfer_survives wireguard::site_to_site \
-  tunnel_gateway::download_survives jumbo::downloads_survive namespaces:: import_differential::ufw_style status_page::page
+  tunnel_gateway::download_survives jumbo::downloads_survive namespaces:: import_differential::ufw_style status_page::page \
+  tc_mode::default_veth
 FEATURES_SERIAL := simulation::ageing_ simulation::first_seeds flood::j23_flood
+# `make test-tc` repeats these lab tests in TC mode.
+FEATURES_TC := fail_closed::dataplane_forwards fail_closed::killed_daemon fastpath::new_policy fastpath::fastpath_stops \
+  nat::nat_connections_survive ha_pair::connections_survive repl_takeover::multipath asymmetric_routing::
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
 LAB_ITSELF_SERIAL := bench_connections:: bench_frames:: raw_endpoints::
@@ -57,7 +61,7 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
   test-browser upgrade-test compose compose-down compose-test sim drill drill-controls soak vm-test bench lint rustdoc \
-  lint-quick fuzz clean test-crates test-kernel check-machine-demo check-machine-test
+  lint-quick fuzz clean test-crates test-kernel test-tc check-machine-demo check-machine-test
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-20s %s\n", $$1, $$2}'
@@ -167,7 +171,7 @@ test-features: setup-build quick-build
 	$(PARALLEL_LAB_TEST) $(FEATURES)
 	$(SERIAL_LAB_TEST) $(FEATURES_SERIAL)
 
-test-rest: check-machine-test test-kernel test-lab-rest test-injected-bugs ## run the required tests that `make test` omits
+test-rest: check-machine-test test-kernel test-lab-rest test-tc test-injected-bugs ## run the required tests that `make test` omits
 	$(CHECK_SELECTION)
 	@$(REPORT_RERUNS)
 	@echo "all remaining tests passed"
@@ -177,6 +181,11 @@ test-lab-rest: setup quick-build
 	$(call SERIAL_LAB_TEST,--test corrupted_fields) $(call skip,$(FEATURES_SERIAL) $(LAB_ITSELF_SERIAL))
 
 test-lab: test-features test-lab-rest ## run all lab tests, which send real traffic through network namespaces
+
+test-tc: export TIDEGATE_TC := 1
+test-tc: setup-build quick-build ## repeat the model tests of the fast path and the main lab tests in TC mode
+	$(TEST) --test fastpath
+	$(PARALLEL_LAB_TEST) $(FEATURES_TC)
 
 test-injected-bugs: setup-build ## check that the simulations detect every injected bug
 	$(TEST) --test injected_bugs
@@ -232,6 +241,7 @@ soak: build test-all test-browser ## run all tests on the release build without 
 	$(SUDO) target/release/tidegate-lab chaos
 	$(SUDO) target/release/tidegate-lab chaos --asymmetric
 	$(SUDO) target/release/tidegate-lab chaos --ecmp bird
+	$(SUDO) env TIDEGATE_TC=1 target/release/tidegate-lab chaos
 
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
@@ -239,7 +249,7 @@ vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils openvpn
 vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (about an hour)
 	$(SUDO) cluster-tests/vm/test.sh
 	$(CHECK_SELECTION) $@
-	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(LINTS) $(CARGO_TESTS) --test lab -- fastpath:: --skip takes_no_frames
+	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(LINTS) $(CARGO_TESTS) --test lab -- fastpath:: tc_mode:: --skip takes_no_frames
 
 # The benchmarks also need the programs that Tidegate is compared with.
 bench: PACKAGES += $(BENCH_PACKAGES)

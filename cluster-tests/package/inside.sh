@@ -9,7 +9,7 @@ unit=tidegate.service
 
 # Lists the files in the directories where a package could leave something behind.
 files() { find /etc /usr /var /opt /srv /root -path /var/log -prune -o -path /var/lib/dpkg -prune -o -path /var/cache -prune -o -print | sort; }
-has_program() { ip link show dev "$1" | grep -q xdp; }
+has_program() { [[ $(ip -d link show dev "$1"; tc filter show dev "$1" ingress) = *tidegate_* ]]; }
 
 # Sends a file through the firewall, and succeeds only if the file arrives intact.
 flow() {

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests forwarding between a bond (host `red`) and a bridge (host `green`). An active-backup bond runs in native mode on its
-# members, and a balance-xor bond in generic mode. Packets that the kernel coalesces are larger than a packet buffer.
+# members, and a balance-xor bond in TC mode. Packets that the kernel coalesces are larger than a packet buffer.
 # Link 2 connects the backup member to the host `spare`.
 set -u
 hosts="red green spare"
@@ -33,6 +33,8 @@ start_on_bond() {
     ip netns exec red timeout 90 iperf3 -c 10.0.2.10 -n 10M $direction >/dev/null
     is_true $(($? == 0)) "TCP $direction: 10 MB are transferred"
   done
+  measure_fast_path red 2
+  is_true $((offloaded > 1000)) "the packets use the fast path"
   lost=$(tidegate drops --nonzero | grep -E '^port_(too_large|other_device)')
   if [ -z "$lost" ]; then echo "ok: no packet was lost below the engine"; else echo "WRONG: $lost"; failed=1; fi
   says "state: *ok" tidegate status
@@ -64,10 +66,10 @@ for _ in $(seq 30); do ip -n spare neighbour | grep -q 10.0.1.254 && break; slee
 says "10.0.1.254 .*$bond_mac" ip -n spare neighbour
 stop_without_carrier hub2a
 
-# The members keep their programs, which the node must remove before it can use generic mode.
+# The members keep their programs, which the node must remove before it can use TC mode.
 $node ip link delete bond0
 ip -n red link set hub0b down
 ip -n red address flush dev hub0b
-start_on_bond balance-xor generic hub0a
+start_on_bond balance-xor tc hub0a
 stop_without_carrier hub0a
 exit $failed

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # With default settings, a pair of NICs forwards at full MTU, and still does after a link flap and a restart.
 #
-#   drivers.sh MODE...    one expected XDP mode, `native` or `generic`, for each pair of links: 0 and 1, 2 and 3, ...
+#   drivers.sh MODE...    one expected XDP mode, `native` or `tc`, for each pair of links: 0 and 1, 2 and 3, ...
 set -u
 hosts="left right"
 . "$(dirname "$0")/node.sh"
@@ -12,13 +12,10 @@ for mode in "$@"; do
   connect $link $((link + 1))
   echo "== $($node ethtool -i $a | awk '/^driver/ { print $2 }') on Linux $(uname -r)"
   start_node
-  expect "$mode XDP and copy mode" has_modes $a "$mode" copy
+  expect "$mode mode and copy mode" has_modes $a "$mode" copy
   check_traffic
-  if [ "$mode" = generic ]; then
-    expect "status says why" status_says "$a uses the slower generic XDP mode because .*"
-  else
-    expect "the fast path is used" sh -c 'tidegate status -o json | grep -qE "\"packets\": *[1-9]"'
-  fi
+  [ "$mode" = native ] || expect "status says why" status_says "$a uses TC mode because .*"
+  expect "the fast path is used" sh -c 'tidegate status -o json | grep -qE "\"packets\": *[1-9]"'
 
   # vmxnet3 forgets its XDP program here.
   ip -n node link set $a down

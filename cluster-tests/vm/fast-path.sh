@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests that established flows use the XDP fast path between NICs, and between veth pairs if the configuration enables
-# it explicitly. The fast path must not be used on a veth pair whose peer rejects redirected frames.
+# Tests that established flows use the fast path between NICs and between veth pairs. Native XDP must not redirect
+# to a veth pair whose peer rejects such frames.
 set -u
 hosts="left right"
 . "$(dirname "$0")/node.sh"
@@ -55,7 +55,28 @@ if [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 603) }')" = 1 ]; then
 
   echo "== veth pairs with the default configuration"
   start 2 < <(port left vleft; port right vright)
-  says "before 6.3 does not report" tidegate port list -o json
+  says "TC mode: left, right" tidegate status
+  check yes left 2 "through the node"
+  measure_fast_path left 2
+  is_true $((offloaded > 1000)) "the packets use the fast path in TC mode"
   stop
 fi
+
+echo "== multicast without the daemon and the qdisc"
+start 2 < <(port left vleft; echo 'hook = "tc"'; port right vright)
+for _ in $(seq 100); do $node nft list ruleset | grep -q "hook forward" && break; sleep 0.2; done
+kill -9 $daemon
+wait $daemon 2>/dev/null
+$node tc qdisc del dev vleft clsact
+$node sysctl -qw net.ipv4.ip_forward=1
+read -r _ < <($node python3 /payload/multicast.py)
+ip -n right address add 239.1.1.1/32 dev port autojoin
+multicast_arrivals() {
+  ip netns exec right nstat -n
+  ip netns exec left ping -q -c 3 -i 0.2 -W 1 -t 8 -I 10.0.1.10 239.1.1.1 >/dev/null
+  ip netns exec right nstat -z IcmpMsgInType8 | awk '/Type8/ { count = $2 } END { print count + 0 }'
+}
+is_true $(($(multicast_arrivals) == 0)) "no multicast passes"
+$node nft flush ruleset
+is_true $(($(multicast_arrivals) == 3)) "it passes without the forward chain"
 exit $failed

@@ -35,21 +35,29 @@ guest_is_denied "after stripping was switched on"
 check yes lan 2 "after stripping was switched on"
 
 $node ip link set hub2a master bond0
-soon_says "cannot both be" tidegate status
-guest_is_denied "generic mode"
+soon_says "^lan .* tc " tidegate port list
+check yes lan 2 "the parent works in TC mode"
+guest_is_denied "TC mode"
 soon_says "^guest .* up " tidegate port list
-check yes server 3 "the VLAN works in generic mode"
+check yes server 3 "the VLAN works in TC mode"
 $node ip link set hub2a nomaster
-check yes lan 2 "the parent returns with native mode"
+soon_says "^lan .* native " tidegate port list
+check yes lan 2 "back in native mode"
 stop
 
 $node ip link set hub2a master bond0
 start 2 < <(port lan bond0; port server hub1a)
 check yes lan 2 "only the parent is a port"
+guest_is_denied "the VLAN is not configured"
+stop
+start 2 < <(port guest bond0.100; port server hub1a)
+check yes server 3 "only the VLAN is a port"
+is_true $(($($node tc filter show dev bond0 ingress | wc -l) == 0)) "the parent is left alone"
 stop
 $node ip link set bond0.100 down
 start 1 < <(ports)
-soon_says "cannot both be" tidegate status
+soon_says "^lan .* tc " tidegate port list
+check yes lan 2 "the parent works in TC mode"
 guest_is_denied "the VLAN is down"
 $node ip link set bond0.100 up
 soon_says "^guest .* up " tidegate port list

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Interfaces with MTU 9000 open with default buffers. Link 0 is an igb, which needs generic mode at that MTU.
+# Interfaces with MTU 9000 open with default buffers. Link 0 is an igb, which needs TC mode at that MTU.
 #
 #   jumbo.sh limited    the kernel has no multi-buffer sockets, so the node forwards at most 1,774 bytes
 #   jumbo.sh full       the node forwards jumbo frames (Linux 6.6 and later)
@@ -12,7 +12,7 @@ for nic in hub{0,1}{a,b}; do ip link set $nic mtu 9000; done
 connect 0 1
 $right python3 /payload/tcp.py serve &
 start_node "$no_fast_path"
-expect "igb uses generic mode" has_modes $a generic copy
+expect "igb uses TC mode" has_modes $a tc copy
 
 # MIN MAX: succeeds if a new connection's MSS is in this range.
 has_mss() {

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# An interface in generic mode says why, and returns to native mode when the cause is gone.
+# An interface in TC mode says why, and returns to native mode when the cause is gone.
 # Link 0 is an igb, link 1 a virtio whose offloads the host has fixed, and link 2 a virtio with four queues.
 set -u
 hosts="left right"
@@ -10,8 +10,8 @@ large_buffers=$no_fast_path'[frames]\nsize_bytes = 4096'
 connect 0 1
 ip -n node link set $a mtu 3800
 start_node "$large_buffers"
-expect "the note names igb" status_says "$a uses the slower generic XDP mode.*unsafe with the igb driver.*"
-expect "the note quotes virtio" status_says "$b uses the slower generic XDP mode.*GRO_HW/CSUM.*"
+expect "the note names igb" status_says "$a uses TC mode.*unsafe with the igb driver.*"
+expect "the note quotes virtio" status_says "$b uses TC mode.*GRO_HW/CSUM.*"
 expect "the interfaces are stable" is_stable
 
 echo "== the MTU is lowered while the daemon is down"
@@ -26,7 +26,7 @@ echo "== an oversized frame is not split"
 $node tidegate port release $a >/dev/null
 ip -n node link set $a mtu 2000
 start_node "$large_buffers"
-expect "status says why $a is slow" status_says "$a uses the slower generic XDP mode.*oversized frame.*"
+expect "status says why $a is slow" status_says "$a uses TC mode.*oversized frame.*"
 ip -n left link set hub0b mtu 5000
 $left ping -q -c 5 -i 0.2 -W 1 -M do -p 5a -s 4000 10.0.2.10 >/dev/null
 ip -n left link set hub0b mtu 1500

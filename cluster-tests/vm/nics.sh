@@ -101,16 +101,17 @@ check_traffic() {
 
 # NIC XDP-MODE SOCKET-MODE: succeeds if `port list` shows these modes, and the kernel agrees.
 has_modes() {
-  local row flag=xdpgeneric sockets
+  local row attached=tc sockets
   row=$(tidegate port list | grep -w "$1")
-  [ "$2" = generic ] || flag=xdp
+  $node tc filter show dev "$1" ingress | grep -q tidegate || attached=
+  ! ip -n node link show "$1" | grep -qw xdp || attached+=native
   # Debian 12's kernel does not list AF_XDP sockets, and has no zero-copy for these drivers.
   case $($node ss --xdp -e -O | grep " $1:q" | grep -o 'zc:[01]' | sort -u) in
     zc:1) sockets=zero-copy ;;
     zc:0 | "") sockets=copy ;;
     *) sockets=mixed ;;
   esac
-  grep -qE " $2 +$3 " <<<"$row" && ip -n node link show "$1" | grep -qw $flag && [ "$sockets" = "$3" ] ||
+  grep -qE " $2 +$3 " <<<"$row" && [ "$attached" = "$2" ] && [ "$sockets" = "$3" ] ||
     { echo "$row; sockets: $sockets"; false; }
 }
 # PATTERN: succeeds if a line of `status` matches.
@@ -119,7 +120,7 @@ status_says() { tidegate status | grep -oE "$1"; }
 has_no() { ! "${@:2}" | grep -E "$1"; }
 # Succeeds if nothing attaches a program to $a or $b, or takes their links down, for five seconds.
 is_stable() {
-  state() { for nic in $a $b; do $node cat /sys/class/net/$nic/carrier_changes; ip -n node link show $nic | grep prog/; done; }
+  state() { for nic in $a $b; do $node cat /sys/class/net/$nic/carrier_changes; ip -n node link show $nic | grep prog/; $node tc filter show dev $nic ingress; done; }
   local before
   before=$(state)
   sleep 5
@@ -128,6 +129,5 @@ is_stable() {
 # Fails the test if the node ever raised a forwarding alarm, or the kernel logged a driver fault.
 check_logs() {
   expect "no false alarm" has_no 'is not forwarding:|has no packet buffers' cat /run/node*.log
-  # The kernel warns in generic_xdp_install when it cannot switch off a virtio offload that the host has fixed.
-  expect "no kernel warning" has_no 'WARNING: (CPU|.* at )|BUG:|transmit queue .* timed out|TX timeout|Unit Hang' sh -c 'dmesg | grep -v generic_xdp_install'
+  expect "no kernel warning" has_no 'WARNING: (CPU|.* at )|BUG:|transmit queue .* timed out|TX timeout|Unit Hang' dmesg
 }

@@ -29,8 +29,8 @@ VM_NICS="igb virtio e1000e" run stock hidden-tags.sh
 
 # vmxnet3 has native XDP since Linux 6.6, and igb has zero-copy since 6.14.
 drivers="virtio:4 virtio:4 igb igb e1000e e1000e vmxnet3 vmxnet3"
-VM_CPUS=4 VM_NICS=$drivers run stock drivers.sh native native generic generic
-VM_CPUS=4 VM_NICS=$drivers run latest drivers.sh native native generic native
+VM_CPUS=4 VM_NICS=$drivers run stock drivers.sh native native tc tc
+VM_CPUS=4 VM_NICS=$drivers run latest drivers.sh native native tc native
 # virtio offers zero-copy only if it uses the DMA API.
 VM_NICS="igb igb virtio:2,disable-legacy=on,iommu_platform=on e1000e" run latest zero-copy.sh
 VM_NICS="igb virtio:4,ctrl_guest_offloads=off virtio:4" run stock modes.sh

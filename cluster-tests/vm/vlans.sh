@@ -31,8 +31,6 @@ join green hub1b 2 hub1a
 join grey wire 1 trunk
 permit "red green" "grey green" "blue red" "blue grey"
 for host in red grey green; do ip netns exec $host iperf3 -s -D; done
-seen=yes
-[ "$kind" = veth ] && [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 >= 608) }')" = 0 ] && seen=no
 
 rules() {
   check yes red 2 "$1, permitted"
@@ -40,8 +38,6 @@ rules() {
   check yes blue 10 "$1, from VLAN to VLAN"
   check no red 20 "$1, the reverse direction is denied"
 }
-# on|off: a veth peer accepts frames from the XDP fast path only while GRO is on.
-peer_gro() { [ "$kind" != veth ] || ip netns exec grey ethtool -K wire gro "$1"; }
 uses_fast_path() { # FROM TO-NUMBER DESCRIPTION
   check yes "$1" "$2" "$3"
   measure_fast_path "$1" "$2"
@@ -58,54 +54,47 @@ tagged_percent() {
 }
 
 echo "== two VLANs, and not the trunk itself"
-[ $seen = no ] || peer_gro on
+[ "$kind" != veth ] || ip netns exec grey ethtool -K wire gro on
 start 3 < <(port red trunk.10; port blue trunk.20; port green hub1a)
 rules "two VLANs"
 check no grey 2 "the trunk is not configured"
 for own in 10.0.10.1 fd00:10::1; do
   ip netns exec red ping -q -c 1 -W 20 "$own" >/dev/null && echo "ok: the node answers on $own" || { echo "WRONG: no reply from $own"; failed=1; }
 done
-if [ $seen = yes ]; then
-  uses_fast_path blue 10 "from VLAN to VLAN"
-  uses_fast_path red 2 "from a VLAN to another interface"
-fi
+uses_fast_path blue 10 "from VLAN to VLAN"
+uses_fast_path red 2 "from a VLAN to another interface"
 stop
 
 echo "== two VLANs and the trunk"
-if [ $seen = yes ]; then
-  # Measure what a tag costs in the workers.
-  peer_gro off
-  start 4 < <(printf '[express]\nmode = "off"\n'; port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
-  for host in grey red; do check yes $host 2 "without the fast path"; done
-  # On an emulated NIC, even kernel forwarding reaches only about 80 %, so a busy host can cause a single miss.
-  for _ in 1 2 3; do
-    percent=$(tagged_percent)
-    echo "TCP with a tag reaches $percent % of the throughput without one"
-    [ "$percent" -lt 67 ] || break
-  done
-  [ "$percent" -ge 67 ] || { echo "WRONG: a VLAN costs more than a third"; failed=1; }
-  stop
-  peer_gro on
-  start 4 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
-  rules "with the trunk"
-  check yes grey 2 "the trunk, permitted"
-  uses_fast_path blue 1 "from a VLAN to its untagged trunk"
-  $node ip link set trunk.20 address 02:00:00:00:20:01
-  ip -n blue neighbour flush all
-  uses_fast_path blue 10 "from a VLAN with its own MAC address"
-  # Frames of an unconfigured VLAN must not be treated as untagged frames of the trunk.
-  $node ip link delete trunk.10
-  sleep 1
-  check no red 2 "an interface was removed or replaced"
-  uses_fast_path blue 1 "after another VLAN was removed"
-else
-  start 3 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
-  rules "with a trunk that hides tags"
-  check no grey 2 "the trunk is refused"
-  says "cannot both be" tidegate port list -o json
-  stop
-  start 2 < <(port grey trunk; port green hub1a)
-  says "VLAN tags are not visible" tidegate status
-fi
+# Measure what a tag costs in the workers.
+start 4 < <(printf '[express]\nmode = "off"\n'; port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
+for host in grey red; do check yes $host 2 "without the fast path"; done
+# On an emulated NIC, even kernel forwarding reaches only about 80 %, so a busy host can cause a single miss.
+for _ in 1 2 3; do
+  percent=$(tagged_percent)
+  echo "TCP with a tag reaches $percent % of the throughput without one"
+  [ "$percent" -lt 67 ] || break
+done
+[ "$percent" -ge 67 ] || { echo "WRONG: a VLAN costs more than a third"; failed=1; }
 stop
+start 4 < <(port grey trunk; port red trunk.10; port blue trunk.20; port green hub1a)
+rules "with the trunk"
+check yes grey 2 "the trunk, permitted"
+uses_fast_path blue 1 "from a VLAN to its untagged trunk"
+$node ip link set trunk.20 address 02:00:00:00:20:01
+ip -n blue neighbour flush all
+uses_fast_path blue 10 "from a VLAN with its own MAC address"
+# Frames of an unconfigured VLAN must not be treated as untagged frames of the trunk.
+$node ip link delete trunk.10
+sleep 1
+check no red 2 "an interface was removed or replaced"
+uses_fast_path blue 1 "after another VLAN was removed"
+stop
+
+if [ "$kind" = veth ] && [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 608) }')" = 1 ]; then
+  echo "== native XDP on a trunk that hides tags"
+  start 2 < <(port grey trunk; echo 'hook = "xdp"'; port green hub1a)
+  says "VLAN tags are not visible" tidegate status
+  stop
+fi
 exit $failed

@@ -29,7 +29,7 @@ echo "== igb at an MTU for which it refuses native XDP"
 $node tidegate port release >/dev/null
 ip -n node link set $a mtu 3800
 start_node "$no_fast_path$zero_copy"
-expect "generic XDP implies copy mode" has_modes $a generic copy
+expect "TC mode implies copy mode" has_modes $a tc copy
 expect "status says why" status_says "$a uses AF_XDP copy mode because zero-copy needs native XDP"
 expect "UDP in both directions" udp_echo 10.0.1.10 10.0.1.10
 ip -n node link set $a mtu 1500
@@ -57,7 +57,7 @@ python3 -c 'b"\xff" * (1600 << 20)'
 start_node "$no_fast_path$zero_copy"
 expect "virtio uses copy mode" has_modes $a native copy
 expect "status says why" status_says "$a uses AF_XDP copy mode because its driver can lose"
-expect "e1000e uses copy mode" has_modes $b generic copy
+expect "e1000e uses copy mode" has_modes $b tc copy
 check_traffic
 expect "the interfaces are stable" soon is_stable
 check_logs

@@ -16,7 +16,8 @@ fn main() {
     // Variants with the XDP fast path, which requires Linux 5.18 or later.
     compile("bpf/tidegate.bpf.c", &["-DFASTPATH"], "tidegate-fastpath.bpf.o");
     compile("bpf/tidegate.bpf.c", &["-DFASTPATH", "-DVLAN_METADATA"], "tidegate-fastpath-vlan.bpf.o");
-    compile("bpf/segment.bpf.c", &[], "segment.bpf.o");
+    compile("bpf/tc.bpf.c", &[], "tc.bpf.o");
+    compile("bpf/tc.bpf.c", &["-DFASTPATH"], "tc-fastpath.bpf.o");
     compile("bpf/batch_tx.bpf.c", &[], "batch_tx.bpf.o");
     compile("bpf/redirect_drops.bpf.c", &[], "redirect_drops.bpf.o");
 }

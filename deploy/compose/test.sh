@@ -48,6 +48,7 @@ diff <(compose config) <(env -u COMPOSE_FILE -u TIDEGATE_GATEWAY_MODE -u TIDEGAT
 on fw-a tidegate status || fail "fw-a is not healthy; see the status above"
 on fw-a tidegate status | grep -q ' 3 of 3 members connected' || fail "the cluster does not have three connected members"
 
+wait_for "the fast path is in use" 'offloaded .interfaces: ' on fw-a tidegate status
 wait_for "the status page reports redundancy" 'survives the loss of any one node' curl -sS http://198.18.0.11:9477/
 
 active=$(holder fw-a)

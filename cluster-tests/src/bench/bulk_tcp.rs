@@ -8,7 +8,7 @@ use super::testbed::{ForwarderKind, start_idle_lab};
 use super::tunnels::testbed::{ChildGuard, wait_until};
 use super::{BenchResult, BenchScale, measure_alternating};
 use crate::LabError;
-use crate::lab::Lab;
+use crate::lab::{Lab, LabSpec};
 use crate::sys::{Netns, StopFlag, run_in};
 
 pub const NAME: &str = "iperf3";
@@ -25,10 +25,10 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
         start_idle_lab(ForwarderKind::Conntrack, false, stop)?,
     );
     let redirect: BareRedirect = BareRedirect::start(stop)?;
-    let mut compare = |case: &str, baseline: &str, theirs: &Lab| -> Result<BenchRow, LabError> {
+    let mut compare = |case: &str, ours: &Lab, baseline: &str, theirs: &Lab| -> Result<BenchRow, LabError> {
         let runs = (0..scale.rounds).map(|round| {
             let [a, b] =
-                measure_alternating(round, |index| measure_gbit_per_s([&ours, theirs][index], scale, stop))?;
+                measure_alternating(round, |index| measure_gbit_per_s([ours, theirs][index], scale, stop))?;
             progress(&format!("{NAME} {case}: tidegate {a:.2}, {baseline} {b:.2} Gbit/s"));
             Ok(BenchRun::new(a, b))
         });
@@ -41,18 +41,20 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
             runs.collect::<Result<_, LabError>>()?,
         ))
     };
-    let mut rows: Vec<BenchRow> = vec![compare("default offloads", "nf_conntrack", &kernel)?];
+    let mut rows: Vec<BenchRow> = vec![compare("default offloads", &ours, "nf_conntrack", &kernel)?];
+    let in_tc_mode = LabSpec { uses_tc: true, ..LabSpec::new(format!("b{}-tc", std::process::id())) };
+    rows.push(compare("TC mode", &Lab::up(in_tc_mode, stop, |_| ())?, "nf_conntrack", &kernel)?);
     for host in [ours.client(), ours.server(), kernel.client(), kernel.server()] {
         set_offloads(&host, "eth0 tso off gro on")?;
     }
     for settings in ["outside tso off gro on", "inside tso off gro on"] {
         set_offloads(&kernel.node(), settings)?;
     }
-    rows.push(compare("wire-sized frames", "nf_conntrack", &kernel)?);
+    rows.push(compare("wire-sized frames", &ours, "nf_conntrack", &kernel)?);
     for host in [ours.client(), ours.server()] {
         set_offloads(&host, "eth0 tx off")?;
     }
-    rows.push(compare("no checksum offload", BASELINE_NAME, redirect.lab())?);
+    rows.push(compare("no checksum offload", &ours, BASELINE_NAME, redirect.lab())?);
     Ok(rows)
 }
 

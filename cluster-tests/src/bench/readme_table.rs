@@ -6,7 +6,7 @@ use super::report::{BenchReport, BenchRow};
 const README_ROWS: [(&str, &str, &str); 10] = [
     ("forward_established", "1M", "Packets forwarded per second, with 1 million sessions"),
     ("forward_asymmetric", "100k", "Packets per second through an active/active pair (Linux: one node)"),
-    ("iperf3", "default offloads", "iperf3, with default offloads"),
+    ("iperf3", "TC mode", "iperf3, on default veth pairs (TC mode)"),
     ("iperf3", "wire-sized frames", "iperf3, with wire-sized frames"),
     ("forward_new_flows", "each packet", "New UDP sessions per second, one per packet"),
     ("generated_connections", "1 node", "Generated TCP connections per second"),

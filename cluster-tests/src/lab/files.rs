@@ -73,6 +73,9 @@ fn dataplane_config(ports: &[&str], spec: &LabSpec) -> String {
     if spec.keep_awake {
         text += "keep_awake = true\n";
     }
+    if spec.no_fastpath_reason.is_some() {
+        text += "\n[express]\nmode = \"off\"\n";
+    }
     text + &format!("\n[table]\ncapacity = {}\n\n", spec.capacity)
 }
 

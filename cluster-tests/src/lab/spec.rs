@@ -31,8 +31,10 @@ pub struct LabSpec {
     pub queues: u32,
     /// The MTU of every link.
     pub mtu: u32,
-    /// The reason why this lab must not use the XDP fast path. Its veth peers then refuse redirected frames.
+    /// The reason why this lab must not use the fast path.
     pub no_fastpath_reason: Option<&'static str>,
+    /// Leaves GRO off on the veth peers, so that the nodes choose TC mode. `TIDEGATE_TC=1` makes this the default.
+    pub uses_tc: bool,
     /// Value of `workers.keep_awake` in the node configuration.
     pub keep_awake: bool,
     /// Worker threads per node. `None` means one per queue.
@@ -116,6 +118,7 @@ impl LabSpec {
             queues: 1,
             mtu: 1500,
             no_fastpath_reason: None,
+            uses_tc: std::env::var_os("TIDEGATE_TC").is_some_and(|value| value != "0"),
             keep_awake: false,
             workers: None,
             cpus: None,

@@ -152,10 +152,10 @@ fn connect_to_switch(
     accept_xdp_redirects(switch, switch_port, spec)
 }
 
-/// Enables GRO on a veth end, so that it accepts frames that XDP redirects to its peer. Does nothing unless
-/// the lab uses the XDP fast path.
+/// Enables GRO on a veth end, so that it accepts frames that XDP redirects to its peer. Does nothing if
+/// the lab uses TC mode.
 pub fn accept_xdp_redirects(netns: &Netns, ifname: &str, spec: &LabSpec) -> Result<(), LabError> {
-    if spec.no_fastpath_reason.is_some() {
+    if spec.uses_tc {
         return Ok(());
     }
     let output = run_in(Some(netns), "ethtool", &["-K", ifname, "gro", "on"])?;

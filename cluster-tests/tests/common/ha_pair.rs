@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use tidegate_lab::lab::{LabMember, MemberGroupView, Routing};
+use tidegate_lab::lab::{LabMember, LabSpec, MemberGroupView, Routing};
 use tidegate_lab::traffic::{AddressMonitor, DuplexUdpFlow, EchoStreams};
 
 use super::cluster::start_cluster;
@@ -66,8 +66,13 @@ impl HaPair {
 
     /// Like `start`, with an optional custom policy.
     pub fn start_with_policy(test_name: &str, policy: Option<String>) -> HaPair {
+        HaPair::start_with(test_name, |spec| spec.policy = policy)
+    }
+
+    pub fn start_with(test_name: &str, adjust: impl FnOnce(&mut LabSpec)) -> HaPair {
         let lab = start_cluster(test_name, 2, true, |spec| {
-            (spec.routing, spec.policy) = (Routing::Virtual, policy)
+            spec.routing = Routing::Virtual;
+            adjust(spec);
         });
         wait_in_sync(&lab);
         let (client, server) = (lab.client(), lab.server());

@@ -64,7 +64,7 @@ pub fn start_lab(test_name: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab 
     let no_fastpath_reason = is_switch_set("TIDEGATE_NO_FASTPATH").then_some("TIDEGATE_NO_FASTPATH is set");
     let mut spec = LabSpec { no_fastpath_reason, prioritize_daemons: true, ..LabSpec::new(name) };
     adjust(&mut spec);
-    if spec.no_fastpath_reason.is_none() && !kernel_reports_xdp_features() {
+    if spec.no_fastpath_reason.is_none() && !spec.uses_tc && !kernel_reports_xdp_features() {
         spec.extra_node_config += "\n[express]\nmode = \"on\"\n";
     }
     match Lab::up(spec, &StopFlag::default(), |_| ()) {
@@ -81,7 +81,7 @@ pub fn is_switch_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| value != "0")
 }
 
-/// Returns false before Linux 6.3, where a node does not use the fast path on veth by default.
+/// Returns false before Linux 6.3, where a node does not use native XDP on veth by default.
 fn kernel_reports_xdp_features() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()).ge([6, 3])

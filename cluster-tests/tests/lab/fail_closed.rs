@@ -110,9 +110,7 @@ fn kernel_forwards_nothing_without_daemon_or_xdp() {
         assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "nothing arrives at the start");
     }
     lab.daemon().unwrap().kill().unwrap();
-    for port in ["outside", "inside"] {
-        node.ip(&format!("link set dev {port} xdp off")).unwrap();
-    }
+    assert!(lab.member(1).tidegate(&["port", "release", "--keep-rules"]).unwrap().success);
     remove_forward_chain(&node);
     let before = kernel_forwarded_packets(&node);
     let sequences_at_detach: Vec<u64> = flows.iter().map(NumberedFlow::next_sequence).collect();

@@ -190,19 +190,21 @@ fn offloaded_flows_track_mac_and_mtu_changes() {
 /// fails if frames lost before the kernel reports that change are not counted.
 #[lab_test]
 fn peer_that_takes_no_frames_disables_fastpath() {
-    let lab = start_lab("deaf", |spec| spec.no_fastpath_reason = Some("the test enables it step by step"));
+    let lab = fastpath_lab("deaf", |spec| spec.uses_tc = false);
     let ports = || lab.get("/v1/ports").unwrap()["ports"].take();
     let is_fastpath_enabled = |port: usize| ports()[port]["express"] == true;
-    assert!(!is_fastpath_enabled(0) && !is_fastpath_enabled(1));
+    let set_gro = |host: &Netns, gro: &str| {
+        assert!(run_in(Some(host), "ethtool", &["-K", "eth0", "gro", gro]).unwrap().success);
+    };
+    [lab.client(), lab.server()].iter().for_each(|host| set_gro(host, "off"));
+    wait_until("both ports leave", || !is_fastpath_enabled(0) && !is_fastpath_enabled(1));
+    assert_eq!(ports()[0]["xdp_mode"], "native");
     assert!(ports()[0]["no_express"].as_str().unwrap().contains("gro on"), "it says what helps");
     let udp_flow =
         DuplexUdpFlow::start(&lab.client(), &lab.server(), lab.server_v4(4000), SEND_INTERVAL).unwrap();
     sleep(SILENCE_TIMEOUT);
     assert_eq!(udp_flow.missing_counts(), [0, 0]);
     // With only one eligible interface, no packet can use the XDP fast path.
-    let set_gro = |host: &Netns, gro: &str| {
-        assert!(run_in(Some(host), "ethtool", &["-K", "eth0", "gro", gro]).unwrap().success);
-    };
     set_gro(&lab.client(), "on");
     wait_until("the port takes part", || is_fastpath_enabled(0));
     assert_eq!(lab.metric_sum("tidegate_express_packets_total", &[]), 0);

@@ -109,7 +109,7 @@ fn xdp_modes(lab: &TestLab) -> [serde_json::Value; 2] {
 fn pings_and_downloads_pass() {
     for reason in [Some("the workers must forward jumbo frames too"), None] {
         let lab = start_jumbo_lab("jumbo", |spec| spec.no_fastpath_reason = reason);
-        assert_eq!(xdp_modes(&lab), ["native"; 2]);
+        assert_eq!(xdp_modes(&lab), [if lab.spec().uses_tc { "tc" } else { "native" }; 2]);
         wait_full_size_pings(&lab, JUMBO_MTU);
         assert_downloads_pass(&lab);
         assert_eq!(lab.drop_count("port_too_large").unwrap(), 0);
@@ -235,9 +235,9 @@ fn capture_records_whole_frames() {
     }
 }
 
-/// Fails if generic mode loses jumbo frames, or the GSO packets that consist of jumbo segments.
+/// Fails if TC mode loses jumbo frames, or the GSO packets that consist of jumbo segments.
 #[lab_test]
-fn tcp_passes_in_generic_mode() {
+fn tcp_passes_in_tc_mode() {
     let mut lab = start_jumbo_lab("jumbogen", |spec| (spec.queues, spec.workers) = (2, Some(1)));
     lab.daemon().unwrap().terminate().unwrap();
     // A veth refuses native XDP if it has fewer receive queues than its peer has transmit queues.
@@ -247,7 +247,7 @@ fn tcp_passes_in_generic_mode() {
         assert!(output.success, "{}", output.stderr);
     }
     lab.restart_daemon(&StopFlag::default()).unwrap();
-    assert_eq!(xdp_modes(&lab), ["generic"; 2]);
+    assert_eq!(xdp_modes(&lab), ["tc"; 2]);
     wait_full_size_pings(&lab, JUMBO_MTU);
     assert_downloads_pass(&lab);
     assert_eq!(lab.drop_count("port_too_large").unwrap(), 0);

@@ -82,6 +82,7 @@ mod services;
 mod session_ttl;
 mod sessions;
 mod status_page;
+mod tc_mode;
 mod tcp_resets;
 mod tcp_tracking;
 mod tunnel_gateway;

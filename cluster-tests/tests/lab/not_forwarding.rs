@@ -35,7 +35,7 @@ fn assert_failover_on_fault(
     fault: impl FnOnce(&Netns, LabMember<'_>),
     repair: &str,
 ) {
-    let pair = HaPair::start(test);
+    let pair = HaPair::start_with(test, |spec| spec.uses_tc = false);
     let (active, standby) = pair.active_and_standby();
     let (faulty, switch) = (pair.lab.member(active), pair.lab.segment("outside").unwrap());
     pair.assert_fails_over(standby, symptom, || fault(&switch, faulty));
@@ -103,7 +103,7 @@ fn stalled_transmit_queue_causes_failover() {
 
 #[lab_test]
 fn traffic_between_macvlans_raises_no_alarm() {
-    let lab = start_lab("macvlans", |_| ());
+    let lab = start_lab("macvlans", |spec| spec.uses_tc = false);
     for (number, host) in [(1, lab.client()), (2, lab.server())] {
         let add = format!("link add link outside name local0 netns {} type macvlan mode bridge", host.name());
         lab.member(1).netns().ip(&add).unwrap();

@@ -37,7 +37,7 @@ fn restart_with_one_queue(lab: &mut TestLab) {
 /// Fails if flows on a queue that was added at run time are lost.
 #[lab_test]
 fn queues_added_at_runtime_are_served() {
-    let mut lab = start_lab("queues", |spec| (spec.queues, spec.workers) = (2, Some(1)));
+    let mut lab = start_lab("queues", |spec| (spec.queues, spec.workers, spec.uses_tc) = (2, Some(1), false));
     let (node, client) = (lab.node(), lab.client());
     run_checked(&client, "ethtool -L eth0 tx 1");
     restart_with_one_queue(&mut lab);
@@ -77,7 +77,7 @@ fn mtu_changes_are_followed() {
 /// Fails if a detached XDP program is not reattached, or if the event is not counted.
 #[lab_test]
 fn detached_xdp_program_is_reattached() {
-    let lab = start_lab("off", |_| ());
+    let lab = start_lab("off", |spec| spec.uses_tc = false);
     let flow =
         NumberedFlow::start(&lab.client(), &lab.server(), lab.server_v4(4000), Duration::from_millis(2));
     let flow = flow.unwrap();

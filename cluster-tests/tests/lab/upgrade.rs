@@ -311,3 +311,26 @@ fn members_of_two_releases_keep_cluster_running() {
         check_failover_of_each_node(&lab, |_| newer.clone());
     }
 }
+
+/// Fails if a program that one release has left on a default veth keeps the other from forwarding.
+#[lab_test]
+#[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
+fn members_of_two_releases_hand_over_default_interfaces() {
+    let [older, newer] = release_binaries();
+    let lab = start_lab("hooks", |spec| spec.uses_tc = true);
+    let (node, flow) =
+        (lab.member(1), lab.start_numbered_flow(lab.server_v4(4000), Duration::from_millis(2)));
+    for (binary, releases_first) in [(&older, true), (&newer, false), (&older, false), (&newer, false)] {
+        node.kill().unwrap();
+        if releases_first {
+            assert!(node.tidegate(&["port", "release", "--keep-rules"]).unwrap().success);
+            assert!(!node.netns().ip("link").unwrap().contains("tgcut"));
+        }
+        node.spawn_binary(binary.clone()).unwrap();
+        node.wait_alive(&StopFlag::default()).unwrap();
+        let next = flow.next_sequence();
+        wait_until("the flow goes on", || flow.received_since(next) > 100);
+        let gateway = ["-c", "1", "-w", "10", &lab.plan().gateways.outside.ipv4];
+        assert!(tidegate_lab::sys::run_in(Some(&lab.client()), "ping", &gateway).unwrap().success);
+    }
+}

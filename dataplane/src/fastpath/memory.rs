@@ -270,6 +270,8 @@ const ONE_SIDED_FLAG: u64 = 1 << 63;
 const MTU_SHIFT: u32 = 48;
 /// The XDP program writes this MTU to keep a direction with multi-buffer frames off the fast path.
 const MTU_AFTER_MULTI_BUFFER: u64 = 1;
+/// The TC program sets this bit of the MTU to keep a direction on its way through the internal pair.
+const MTU_VIA_PAIR_FLAG: u64 = 0x8000;
 
 impl FastPathEntry {
     pub(super) fn flow(self) -> FastPathFlow {
@@ -307,10 +309,11 @@ impl FastPathEntry {
         ];
         for direction in Direction::BOTH {
             let word: u64 = self.mtu_word(direction).load(Relaxed);
-            if word >> MTU_SHIFT != MTU_AFTER_MULTI_BUFFER || self.flow() != *flow {
-                let mtu: u32 = params.paths[direction].map_or(0, |path| path.egress.mtu.min(0xffff));
-                self.mtu_word(direction)
-                    .store(word & ((1 << MTU_SHIFT) - 1) | u64::from(mtu) << MTU_SHIFT, Relaxed);
+            let previous: u64 = if self.flow() == *flow { word >> MTU_SHIFT } else { 0 };
+            if previous & !MTU_VIA_PAIR_FLAG != MTU_AFTER_MULTI_BUFFER {
+                let mtu: u64 = params.paths[direction].map_or(0, |path| path.egress.mtu.into());
+                let field: u64 = mtu.min(MTU_VIA_PAIR_FLAG - 1) | previous & MTU_VIA_PAIR_FLAG;
+                self.mtu_word(direction).store(word & ((1 << MTU_SHIFT) - 1) | field << MTU_SHIFT, Relaxed);
             }
             let Some(path) = params.paths[direction] else { continue };
             words[4] |= u64::from(path.ingress_port.0 + 1) << (48 + 8 * direction.index());

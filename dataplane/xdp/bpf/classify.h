@@ -75,7 +75,7 @@ static __always_inline int is_virtual_address_ndp(struct ipv6hdr *ip, void *end,
 // Returns true if a local socket would receive a packet with this tuple. `is_syn` is set for an initial SYN.
 // No other segment matches a listening socket, because a NAT session with another host may use the same port.
 // The lookup uses the receiving device, so it misses sockets that are bound to a bond or a VLAN above it.
-static __always_inline int has_socket(struct xdp_md *ctx, struct bpf_sock_tuple *tuple, __u8 protocol, int is_syn)
+static __always_inline int has_socket(hook_context *ctx, struct bpf_sock_tuple *tuple, __u8 protocol, int is_syn)
 {
 	struct bpf_sock *socket;
 	int matches;
@@ -114,7 +114,7 @@ struct icmp {
 // expects it. ICMP queries are recognized by their identifier. Fragments cannot be classified, so they count
 // as translated. Always returns false if NAT does not use this node's addresses in the VLAN, or if the packet has
 // IP options. The caller has checked the bounds of `ip`.
-static __always_inline int may_belong_to_nat(struct xdp_md *ctx, struct iphdr *ip, void *end, __u32 vlan)
+static __always_inline int may_belong_to_nat(hook_context *ctx, struct iphdr *ip, void *end, __u32 vlan)
 {
 	struct bpf_sock_tuple tuple = {};
 	struct l4_header *l4;
@@ -167,7 +167,7 @@ static __always_inline int may_belong_to_nat(struct xdp_md *ctx, struct iphdr *i
 	return !has_socket(ctx, &tuple, icmp->quoted.protocol, 0);
 }
 
-static __always_inline __u32 classify_ipv4(struct xdp_md *ctx, struct iphdr *ip, void *end, __u32 vlan)
+static __always_inline __u32 classify_ipv4(hook_context *ctx, struct iphdr *ip, void *end, __u32 vlan)
 {
 	__u32 destination;
 
@@ -223,7 +223,7 @@ static __always_inline __u32 classify_ipv6(struct ipv6hdr *ip, void *end, __u32 
 	return TO_SOCKET;
 }
 
-static __always_inline __u32 classify_ethernet(struct xdp_md *ctx, struct ethhdr *eth, void *end,
+static __always_inline __u32 classify_ethernet(hook_context *ctx, struct ethhdr *eth, void *end,
 					       struct vlan_tag stripped)
 {
 	struct vlan_tag *tag = (void *)(eth + 1) - sizeof(__be16);
@@ -264,7 +264,7 @@ static __always_inline __u32 classify_ethernet(struct xdp_md *ctx, struct ethhdr
 }
 
 // Returns the PASS_* counter for a frame that goes to the kernel, or `TO_SOCKET`.
-static __always_inline __u32 classify(struct xdp_md *ctx, struct vlan_tag stripped)
+static __always_inline __u32 classify(hook_context *ctx, struct vlan_tag stripped)
 {
 	struct ethhdr *eth = (void *)(long)ctx->data;
 	void *end = (void *)(long)ctx->data_end;
@@ -285,7 +285,7 @@ static __always_inline __u32 classify(struct xdp_md *ctx, struct vlan_tag stripp
 			if (length > HEADERS_LEN)
 				length = HEADERS_LEN;
 			asm volatile("" : "+r"(length));
-			if (length < ETH_HLEN || bpf_xdp_load_bytes(ctx, 0, copy.bytes, length))
+			if (length < ETH_HLEN || load_bytes(ctx, 0, copy.bytes, length))
 				return TO_SOCKET;
 			// If the compiler knew the alignment, it would add offsets with OR, which the verifier forbids.
 			eth = (void *)copy.bytes;

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// The XDP fast path (docs/internals/fast-path.md). It forwards the packets of sessions that an engine has
+// The fast path of both hooks (docs/internals/fast-path.md). It forwards the packets of sessions that an engine has
 // offloaded, exactly as the engine would. Any packet that the engine would not certainly forward takes the
 // slow path to the engine.
 #include "fastpath_memory.h"
@@ -24,8 +24,12 @@ struct parsed_packet {
 	__u32 entry_index;
 	// The ingress interface's port id + 1, and the length of the VLAN tag in the received frame.
 	__u32 ingress_port, tag_len;
-	// The number of bytes beyond the frame's first buffer.
+	// The number of bytes beyond an XDP frame's first buffer.
 	__u32 fragments_len;
+	// For a GSO packet: the number of segments after the first, and the bytes of their payload and of their headers.
+	__u32 further_segments, further_payload, further_headers;
+	// Nonzero for a GSO packet whose segments the fast path cannot predict.
+	__u32 needs_segmentation;
 	// The egress interface's VLAN ID, or 0 if the interface is untagged.
 	__be16 egress_vlan;
 };
@@ -90,19 +94,19 @@ static __always_inline __u64 tuple_differs(const struct fastpath_entry *entry, c
 static __always_inline void *remaining_bytes(void *bytes, __u32 total, __u32 *left)
 {
 	asm volatile("" : "+r"(*left));
-	return bytes + (total - *left & 0x1fff);
+	return bytes + (total - *left & 0x3fff);
 }
 
 // Returns the one's complement sum of the TCP or UDP header and payload at `bytes`, or -1 if they are too
 // long or cannot be read.
-static __always_inline __s64 sum_l4(struct xdp_md *ctx, void *bytes, void *end, const struct parsed_packet *pkt)
+static __always_inline __s64 sum_l4(hook_context *ctx, void *bytes, void *end, const struct parsed_packet *pkt)
 {
 	const __u32 total = pkt->l4_length;
 	__u32 left = total, part = 0;
 	__u64 last[8] = {};
 	void *at;
 
-	for (int i = 0; i < 7 && left >= 512; i++) {
+	for (int i = 0; i < CHECKSUM_BLOCKS_MAX && left >= 512; i++) {
 		at = remaining_bytes(bytes, total, &left);
 		if (!in_bounds(at, 512, end))
 			return -1;
@@ -124,7 +128,7 @@ static __always_inline __s64 sum_l4(struct xdp_md *ctx, void *bytes, void *end, 
 	// from optimizing that proof away.
 	asm volatile("" : "+r"(left));
 	left = (left - 1 & sizeof(last) - 1) + 1;
-	if (bpf_xdp_load_bytes(ctx, sizeof(struct ethhdr) + pkt->tag_len + pkt->length - left, last, left))
+	if (load_bytes(ctx, sizeof(struct ethhdr) + pkt->tag_len + pkt->length - left, last, left))
 		return -1;
 	return (__u32)bpf_csum_diff(0, 0, (void *)last, sizeof(last), part);
 }
@@ -132,7 +136,7 @@ static __always_inline __s64 sum_l4(struct xdp_md *ctx, void *bytes, void *end, 
 // Verifies the TCP or UDP checksum `found`. Returns 0 if it needs no change, and -1 if the packet must take
 // the slow path. If `partial` is set, a local stack may have left the checksum for the NIC to complete, and
 // the function then returns the value to write. See docs/internals/packet-path.md.
-static __always_inline __s32 verify_checksum(struct xdp_md *ctx, void *l4, void *end, const struct parsed_packet *pkt,
+static __always_inline __s32 verify_checksum(hook_context *ctx, void *l4, void *end, const struct parsed_packet *pkt,
 					     __be16 found, __u32 partial)
 {
 	__s64 sum;
@@ -143,6 +147,8 @@ static __always_inline __s32 verify_checksum(struct xdp_md *ctx, void *l4, void 
 
 		return is_ordinary_tunnel_packet(ctx, pkt->protocol, offset, pkt->l4_length, partial) ? 0 : -1;
 	}
+	if (kernel_completes_checksum(ctx))
+		return found == fold(pkt->pseudo_sum) ? 0 : -1;
 	sum = sum_l4(ctx, l4, end, pkt);
 	if (sum < 0)
 		return -1;
@@ -189,17 +195,30 @@ static __always_inline __u64 nat_address_delta(const struct parsed_packet *pkt)
 	return (__u64)(__u32)~pkt->src.low + pkt->nat_src + (__u32)~pkt->dst.low + pkt->nat_dst;
 }
 
-// Updates the TCP or UDP checksum for the translated addresses and ports.
-static __always_inline void update_l4_checksum(__be16 *checksum, const struct parsed_packet *pkt)
+// Updates the TCP or UDP checksum for the translated addresses and ports. Invalidates all packet pointers, and
+// returns 0 on success.
+static __always_inline int update_l4_checksum(hook_context *ctx, __be16 *checksum, const struct parsed_packet *pkt)
 {
 	__u32 ports = pkt->src_port | (__u32)pkt->dst_port << 16;
-	__be16 sum;
 
-	// A zero UDP checksum means that there is none.
-	if (!*checksum && pkt->protocol == IPPROTO_UDP)
-		return;
-	sum = ~fold((__u16)~*checksum + nat_address_delta(pkt) + (__u32)~ports + pkt->nat_ports);
-	*checksum = !sum && pkt->protocol == IPPROTO_UDP ? 0xffff : sum;
+	return adjust_l4_checksum(ctx, checksum, pkt->protocol == IPPROTO_UDP, nat_address_delta(pkt),
+				  (__u64)(__u32)~ports + pkt->nat_ports);
+}
+
+// Returns true if the packet's direction must take a slower way, because some of its packets need that way and the
+// others must not overtake them.
+static __always_inline int takes_detour(struct direction_state *own, const struct port_config *config,
+					const struct parsed_packet *pkt)
+{
+	if (HOOK_FEEDS_PAIR) {
+		if (pkt->needs_segmentation && !(own->mtu & MTU_VIA_PAIR_FLAG))
+			own->mtu |= MTU_VIA_PAIR_FLAG;
+		return own->mtu & MTU_VIA_PAIR_FLAG;
+	}
+	// XDP leaves multi-buffer frames to the engine. In TC mode, they normally do not come this way.
+	if (pkt->fragments_len && (!config->pair_frame_len || own->mtu & MTU_VIA_PAIR_FLAG))
+		own->mtu = MTU_AFTER_MULTI_BUFFER;
+	return pkt->fragments_len;
 }
 
 // Returns the index of the bond member, out of `count`, that transmits the packet. The hash covers the addresses
@@ -216,12 +235,11 @@ static __always_inline __u32 choose_member(const struct parsed_packet *pkt, __u3
 	return (x >> 16) * count >> 16;
 }
 
-// Looks up and validates the packet, updates the entry, rewrites the MAC addresses and the TCP or UDP
-// checksum, and returns the XDP action of the redirect. The caller must update the IP header, ports and tag.
-// Returns 0, with nothing changed, if the packet must take the slow path.
-static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct port_config *config, struct ethhdr *eth,
-					     void *l4,
-				     struct parsed_packet *pkt)
+// Looks up and validates the packet, updates the entry, rewrites the MAC addresses, and returns the hook's action.
+// The caller must apply NAT, and update the IP header and the tag. Returns 0, with the packet unchanged, if it must
+// take the slow path.
+static __always_inline int forward_offloaded(hook_context *ctx, const struct port_config *config, struct ethhdr *eth,
+					     void *l4, __be16 *checksum, struct parsed_packet *pkt)
 {
 	void *end = (void *)(long)ctx->data_end;
 	struct fastpath_entry *entry = find_entry(pkt, config);
@@ -232,7 +250,6 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	struct direction_state *own, *other;
 	const struct next_hop *hop;
 	struct shard_control *shard;
-	__be16 *checksum;
 	const union port_link *link;
 	union port_link egress;
 
@@ -243,11 +260,8 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 		return 0;
 	dir = direction;
 	own = dir ? &entry->directions[1] : &entry->directions[0];
-	// Only the engine forwards multi-buffer frames, and the direction's later packets must not overtake them.
-	if (pkt->fragments_len) {
-		own->mtu = MTU_AFTER_MULTI_BUFFER;
+	if (takes_detour(own, config, pkt))
 		return 0;
-	}
 	number = entry->shard;
 	shard = bpf_map_lookup_elem(&express_shards, &number);
 	if (!shard || entry->generation != shard->generation || shard->lease_ns < bpf_ktime_get_coarse_ns())
@@ -264,26 +278,26 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	now_ms = shard->now_ms;
 	other = dir ? &entry->directions[0] : &entry->directions[1];
 	idle = now_ms - serial_max(own->last_seen_ms, other->last_seen_ms);
-	if (((__s32)idle > 0 && idle > entry->idle_timeout_ms) || pkt->length > own->mtu)
+	if (((__s32)idle > 0 && idle > entry->idle_timeout_ms) ||
+	    pkt->length - pkt->further_payload > (own->mtu & ~MTU_VIA_PAIR_FLAG))
 		return 0;
 
-	checksum = l4 + (pkt->protocol == IPPROTO_TCP ? 16 : 6);
-	if (!in_bounds(checksum, sizeof(*checksum), end))
-		return 0;
 	full_checksum = verify_checksum(ctx, l4, end, pkt, *checksum, hop->packed & PARTIAL_CHECKSUM_FLAG);
 	if (full_checksum < 0)
 		return 0;
+	pkt->l4_length = opaque(ctx, pkt->l4_length);
+	pkt->protocol = opaque(ctx, pkt->protocol);
+	full_checksum = opaque(ctx, full_checksum);
 	if (pkt->protocol == IPPROTO_TCP)
 		tracked = track_tcp(l4, end, pkt->l4_length, own, other, hop->packed & WINDOW_SCALE_MASK,
-				    entry_flags(entry), now_ms);
+				    entry_flags(entry), now_ms, gso_size(ctx), pkt->further_segments);
 	if (tracked == SLOW_PATH)
 		return 0;
 	if (full_checksum)
 		*checksum = full_checksum;
-	if (pkt->nat_ports)
-		update_l4_checksum(checksum, pkt);
 	own->last_seen_ms = now_ms;
-	__sync_fetch_and_add(&own->traffic, (1ULL << PACKET_COUNT_SHIFT) + pkt->length);
+	__sync_fetch_and_add(&own->traffic, ((1ULL + pkt->further_segments) << PACKET_COUNT_SHIFT) + pkt->length +
+			     pkt->further_headers);
 	if (tracked == PHASE_CHANGED)
 		mark_entry_dirty(pkt->entry_index + shard->marks_offset);
 	__builtin_memcpy(eth->h_dest, hop->mac, ETH_ALEN);
@@ -293,10 +307,10 @@ static __always_inline int forward_offloaded(struct xdp_md *ctx, const struct po
 	if (link_device_count(&egress) > 1)
 		slot += choose_member(pkt, link_device_count(&egress));
 	// The kernel empties the slot of a device that is deleted. The packet is already counted and rewritten.
-	return bpf_redirect_map(&express_out, slot, XDP_DROP);
+	return redirect_to_slot(&express_out, slot);
 }
 
-static __always_inline int parse_ipv4(struct iphdr *ip, void *end, struct parsed_packet *pkt)
+static __always_inline int parse_ipv4(hook_context *ctx, struct iphdr *ip, void *end, struct parsed_packet *pkt)
 {
 	__u32 *words = (void *)ip;
 
@@ -306,6 +320,11 @@ static __always_inline int parse_ipv4(struct iphdr *ip, void *end, struct parsed
 	if (fold((__u64)words[0] + words[1] + words[2] + words[3] + words[4]) != 0xffff)
 		return 0;
 	pkt->length = bpf_ntohs(ip->tot_len);
+	// BIG TCP, whose length does not fit into the header.
+	if (!pkt->length && gso_size(ctx)) {
+		pkt->needs_segmentation = 1;
+		pkt->length = frame_len(ctx) - ETH_HLEN;
+	}
 	pkt->l4_length = pkt->length - sizeof(*ip);
 	pkt->src.low = ip->saddr;
 	pkt->dst.low = ip->daddr;
@@ -314,7 +333,7 @@ static __always_inline int parse_ipv4(struct iphdr *ip, void *end, struct parsed
 	return pkt->length > sizeof(*ip);
 }
 
-static __always_inline int parse_ipv6(struct ipv6hdr *ip, void *end, struct parsed_packet *pkt)
+static __always_inline int parse_ipv6(hook_context *ctx, struct ipv6hdr *ip, void *end, struct parsed_packet *pkt)
 {
 	__u32 *words = (void *)&ip->saddr;
 
@@ -325,6 +344,13 @@ static __always_inline int parse_ipv6(struct ipv6hdr *ip, void *end, struct pars
 	__builtin_memcpy(&pkt->src, &ip->saddr, sizeof(pkt->src));
 	__builtin_memcpy(&pkt->dst, &ip->daddr, sizeof(pkt->dst));
 	pkt->protocol = ip->nexthdr;
+	// BIG TCP, which has a jumbo payload option on some kernels (RFC 2675).
+	if (!pkt->l4_length && gso_size(ctx)) {
+		pkt->needs_segmentation = 1;
+		pkt->length = frame_len(ctx) - ETH_HLEN;
+		pkt->l4_length = pkt->length - sizeof(*ip) - (ip->nexthdr == IPPROTO_HOPOPTS ? 8 : 0);
+		pkt->protocol = IPPROTO_TCP;
+	}
 	pkt->pseudo_sum = fold((__u64)words[0] + words[1] + words[2] + words[3] + words[4] + words[5] + words[6] +
 		words[7]);
 	// An address whose upper 64 bits are zero would be mistaken for IPv4 here. Such addresses are never
@@ -348,9 +374,33 @@ static __always_inline void rewrite_ipv4(struct iphdr *ip, struct udphdr *ports,
 	}
 }
 
-// Runs the fast path on a frame. Returns the XDP action, or 0, with the frame unchanged, if the fast path does
+// Describes the segments of a GSO packet, and returns 0 unless it is plain TCP or UDP. `gso_segs` is not used,
+// because a virtual machine can leave it 0.
+static __always_inline int describe_segments(hook_context *ctx, struct parsed_packet *pkt, struct tcphdr *tcp, void *end,
+					     __be16 checksum)
+{
+	__u32 mss = gso_size(ctx), header_len = sizeof(struct udphdr), payload;
+
+	if (pkt->protocol == IPPROTO_TCP && in_bounds(tcp, sizeof(*tcp), end))
+		header_len = tcp->doff * 4;
+	else if (pkt->protocol != IPPROTO_UDP || !is_datagram_series(ctx))
+		return 0;
+	// Segmentation would turn padding into payload.
+	if (pkt->l4_length < header_len || ETH_HLEN + pkt->length != frame_len(ctx) || !kernel_completes_checksum(ctx) ||
+	    checksum != pkt->pseudo_sum)
+		return 0;
+	payload = pkt->l4_length - header_len;
+	if (payload > mss) {
+		pkt->further_segments = (payload - 1) / mss;
+		pkt->further_payload = payload - mss;
+		pkt->further_headers = pkt->further_segments * (pkt->length - payload);
+	}
+	return 1;
+}
+
+// Runs the fast path on a frame. Returns the hook's action, or 0, with the frame unchanged, if the fast path does
 // not handle the frame.
-static __always_inline int run_fastpath(struct xdp_md *ctx)
+static __always_inline int run_fastpath(hook_context *ctx)
 {
 	struct vlan_tag stripped = stripped_vlan_tag(ctx);
 	void *end = (void *)(long)ctx->data_end;
@@ -360,7 +410,7 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
 	struct udphdr *ports;
 	struct iphdr *ip;
-	__be16 *ethertype;
+	__be16 *ethertype, *checksum;
 	int action, v4;
 
 	// Require space for a tag in every frame, so that the verifier knows the same bounds with and without one.
@@ -377,13 +427,17 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 		return 0;
 	ip = (void *)(ethertype + 1);
 	v4 = *ethertype == bpf_htons(ETH_P_IP);
-	if (v4 ? !parse_ipv4(ip, end, &pkt) : *ethertype != bpf_htons(ETH_P_IPV6) ||
-	    !parse_ipv6((void *)ip, end, &pkt))
+	if (v4 ? !parse_ipv4(ctx, ip, end, &pkt) : *ethertype != bpf_htons(ETH_P_IPV6) ||
+	    !parse_ipv6(ctx, (void *)ip, end, &pkt))
 		return 0;
+	pkt.length = opaque(ctx, pkt.length);
+	pkt.l4_length = opaque(ctx, pkt.l4_length);
+	pkt.protocol = opaque(ctx, pkt.protocol);
+	pkt.needs_segmentation = opaque(ctx, pkt.needs_segmentation);
 	frame = frame_len(ctx);
 	if (sizeof(*eth) + pkt.tag_len + pkt.length > frame || pkt.l4_length < sizeof(*ports))
 		return 0;
-	pkt.fragments_len = frame - first_buffer_len(ctx);
+	pkt.fragments_len = unforwardable_len(ctx, frame);
 	// Skip the IPv4 or IPv6 header with an offset that the verifier cannot predict, so that it verifies the
 	// following code once instead of once per address family.
 	ports = (void *)ip + (pkt.length - pkt.l4_length & 0x3f);
@@ -400,15 +454,25 @@ static __always_inline int run_fastpath(struct xdp_md *ctx)
 	if (pkt.protocol == IPPROTO_UDP && bpf_ntohs(ports->len) != pkt.l4_length)
 		return 0;
 	pkt.pseudo_sum = fold((__u64)pkt.pseudo_sum + bpf_htons(pkt.protocol) + bpf_htons(pkt.l4_length));
-	action = forward_offloaded(ctx, config, eth, ports, &pkt);
+	checksum = (void *)ports + (pkt.protocol == IPPROTO_TCP ? 16 : 6);
+	if (!in_bounds(checksum, sizeof(*checksum), end))
+		return 0;
+	if (gso_size(ctx) && !describe_segments(ctx, &pkt, (void *)ports, end, *checksum))
+		pkt.needs_segmentation = 1;
+	pkt.l4_length = opaque(ctx, pkt.l4_length);
+	pkt.protocol = opaque(ctx, pkt.protocol);
+	pkt.needs_segmentation = opaque(ctx, pkt.needs_segmentation);
+	pkt.further_segments = opaque(ctx, pkt.further_segments);
+	pkt.further_payload = opaque(ctx, pkt.further_payload);
+	action = forward_offloaded(ctx, config, eth, ports, checksum, &pkt);
 	if (!action)
 		return 0;
 	if (v4)
 		rewrite_ipv4(ip, ports, &pkt);
 	else
-		((struct ipv6hdr *)ip)->hop_limit--;
-	// This fails only if the driver leaves no headroom, which the redirect needs as well.
-	if ((pkt.tag_len | pkt.egress_vlan) && replace_vlan_tag(ctx, pkt.tag_len, pkt.egress_vlan))
-		return XDP_DROP;
+		decrement_hop_limit(ctx, (void *)ip);
+	// These fail only if the kernel lacks memory, or if the driver leaves no headroom, which the redirect needs too.
+	if ((pkt.nat_ports && update_l4_checksum(ctx, checksum, &pkt)) || replace_vlan_tag(ctx, pkt.tag_len, pkt.egress_vlan))
+		return HOOK_DROP;
 	return action;
 }

@@ -23,6 +23,8 @@
 #define ACKED_FIN 4
 // The `direction_state.mtu` of a direction that has carried a multi-buffer frame. No packet fits it.
 #define MTU_AFTER_MULTI_BUFFER 1
+// Set in `direction_state.mtu` if the TC program sends all packets of the direction into the internal pair.
+#define MTU_VIA_PAIR_FLAG 0x8000
 // Number of fast-path entries per group of dirty marks (see `struct dirty_marks`), and of groups per page.
 #define MARKS_PER_GROUP 64
 
@@ -157,13 +159,3 @@ struct {
 	__uint(key_size, sizeof(__u32));
 	__uint(value_size, sizeof(struct bpf_devmap_val));
 } express_out SEC(".maps");
-
-// Returns true if `bytes` bytes at `at` are within the packet. The barrier stops the compiler from doing
-// arithmetic on `end`, which the verifier forbids.
-static __always_inline int in_bounds(void *at, __u32 bytes, void *end)
-{
-	void *past_end = at + bytes;
-
-	asm volatile("" : "+r"(past_end));
-	return past_end <= end;
-}

@@ -92,10 +92,13 @@ enum track_result { SLOW_PATH, ACCEPTED, PHASE_CHANGED };
 // Updates the sender's TCP state (`own`) for a segment of `length` bytes. Returns SLOW_PATH, with nothing
 // changed, if the segment is unusual or outside the bounds. See `is_in_window` in dataplane/src/session/tcp, and
 // `are_seq_and_ack_plausible` for a one-sided entry, whose other direction passes through another node.
+//
+// A GSO packet has `further_segments` after the first, each `mss` bytes after the previous one. Only its last
+// segment can be beyond the window, and only its first can be too old.
 static __always_inline enum track_result track_tcp(struct tcphdr *tcp, void *end, __u32 length,
 						   struct direction_state *own,
 					    const struct direction_state *other, __u32 window_scale,
-					    __u32 entry_flags, __u32 now_ms)
+					    __u32 entry_flags, __u32 now_ms, __u32 mss, __u32 further_segments)
 {
 	__u32 header_len, flags, fin, seq, ack, end_seq, window;
 	int phase = 0;
@@ -114,13 +117,16 @@ static __always_inline enum track_result track_tcp(struct tcphdr *tcp, void *end
 		if (!is_near(seq, own->next_seq, other->max_window) || !is_near(ack, own->ack, own->max_window))
 			return SLOW_PATH;
 	} else if (now_ms - own->last_seen_ms > RELEARN_AFTER_MS || now_ms - other->last_seen_ms > RELEARN_AFTER_MS ||
-		   (__s32)(other->window_edge - seq) < 0 ||
-		   (__s32)(own->next_seq - end_seq) > max_seq_lag(other->max_window) ||
+		   (__s32)(other->window_edge - seq - further_segments * mss) < 0 ||
+		   (__s32)(own->next_seq - (further_segments ? seq + mss : end_seq)) > max_seq_lag(other->max_window) ||
 		   (__s32)(serial_max(other->next_seq, own->ack) - ack) < 0 ||
 		   (__s32)(other->next_seq - ack) > max_seq_lag(own->max_window)) {
 		return SLOW_PATH;
 	}
 	if (own->phase | other->phase | fin) {
+		// The first segment of a retransmission could end the session.
+		if (further_segments && own->phase & SENT_FIN)
+			return SLOW_PATH;
 		phase = fin && entry_flags & FINS_TO_ENGINE_FLAG ? -1 : next_phase(own, other, end_seq, ack, fin);
 		if (phase < 0 || (entry_flags & ONE_SIDED_FLAG && phase != own->phase))
 			return SLOW_PATH;

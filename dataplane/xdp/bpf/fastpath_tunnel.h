@@ -10,7 +10,7 @@
 #define OVERLAY_HEADER_LEN 8
 
 // Returns false if the frame certainly has no IP packet at `offset` whose checksum was left for the NIC.
-static __always_inline int may_have_partial_checksum(struct xdp_md *ctx, __u32 offset)
+static __always_inline int may_have_partial_checksum(hook_context *ctx, __u32 offset)
 {
 	union {
 		struct iphdr v4;
@@ -21,14 +21,14 @@ static __always_inline int may_have_partial_checksum(struct xdp_md *ctx, __u32 o
 	__be16 checksum = 0;
 	__u64 sum = 0;
 
-	if (bpf_xdp_load_bytes(ctx, offset, &ip, sizeof(ip.v4)))
+	if (load_bytes(ctx, offset, &ip, sizeof(ip.v4)))
 		return 0;
 	if (ip.v4.version == 4) {
 		header_len = ip.v4.ihl * 4;
 		protocol = ip.v4.protocol;
 		sum = (__u64)ip.v4.saddr + ip.v4.daddr + bpf_htons(bpf_ntohs(ip.v4.tot_len) - header_len);
 	} else {
-		if (ip.v4.version != 6 || bpf_xdp_load_bytes(ctx, offset, &ip, sizeof(ip.v6)))
+		if (ip.v4.version != 6 || load_bytes(ctx, offset, &ip, sizeof(ip.v6)))
 			return 0;
 		protocol = ip.v6.nexthdr;
 #pragma unroll
@@ -39,12 +39,12 @@ static __always_inline int may_have_partial_checksum(struct xdp_md *ctx, __u32 o
 	if (protocol != IPPROTO_TCP && protocol != IPPROTO_UDP)
 		return 0;
 	offset += header_len + (protocol == IPPROTO_TCP ? 16 : 6);
-	return !bpf_xdp_load_bytes(ctx, offset, &checksum, sizeof(checksum)) && checksum == fold(sum + bpf_htons(protocol));
+	return !load_bytes(ctx, offset, &checksum, sizeof(checksum)) && checksum == fold(sum + bpf_htons(protocol));
 }
 
 // Returns true if the engine would accept the `length` bytes at `offset` and leave them unchanged. `partial` is set
 // if a local stack may have left the checksum of an encapsulated packet for the NIC to complete.
-static __always_inline int is_ordinary_tunnel_packet(struct xdp_md *ctx, __u32 protocol, __u32 offset, __u32 length,
+static __always_inline int is_ordinary_tunnel_packet(hook_context *ctx, __u32 protocol, __u32 offset, __u32 length,
 						     __u32 partial)
 {
 	__u32 word = 0, header_len = 0;
@@ -54,7 +54,7 @@ static __always_inline int is_ordinary_tunnel_packet(struct xdp_md *ctx, __u32 p
 			return 1;
 		offset += sizeof(struct udphdr);
 	}
-	if (bpf_xdp_load_bytes(ctx, offset, &word, sizeof(word)))
+	if (load_bytes(ctx, offset, &word, sizeof(word)))
 		return 0;
 	word = bpf_ntohl(word);
 	if (protocol == IPPROTO_ESP)

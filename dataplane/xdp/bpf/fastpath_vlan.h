@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// VLANs in the XDP fast path: finds a frame's ingress interface, and gives the frame the tag of its egress
-// interface. The results must match those of src/worker/segments.rs.
+// Finds a frame's ingress interface for the fast path. The result must match that of src/worker/segments.rs.
 
 // Returns the position of a frame's first VLAN tag. In an untagged frame, `protocol` is the EtherType.
 static __always_inline struct vlan_tag *tag_position(struct ethhdr *eth)
@@ -51,27 +50,4 @@ static __always_inline __u32 find_ingress_port(struct ethhdr *eth, struct vlan_t
 	if (!link || link_vlan(link) != (tag.tci & bpf_htons(VLAN_ID_MASK)) || mac_differs(eth->h_dest, link->mac))
 		return 0;
 	return port;
-}
-
-// Replaces the frame's tag of `old_tag_len` bytes with a tag for `vlan`, or with none if `vlan` is 0. The new
-// tag has priority 0. Invalidates all packet pointers, and returns 0 on success.
-static __always_inline int replace_vlan_tag(struct xdp_md *ctx, __u32 old_tag_len, __be16 vlan)
-{
-	struct vlan_tag tag = { bpf_htons(ETH_P_8021Q), vlan };
-	int shift = old_tag_len - (vlan ? sizeof(tag) : 0);
-	__u32 addresses[2 * ETH_ALEN / sizeof(__u32)];
-	__u32 *data = (void *)(long)ctx->data;
-
-	if (!in_bounds(data, sizeof(addresses), (void *)(long)ctx->data_end))
-		return -1;
-	__builtin_memcpy(addresses, data, sizeof(addresses));
-	if (shift && bpf_xdp_adjust_head(ctx, shift))
-		return -1;
-	data = (void *)(long)ctx->data;
-	if (!in_bounds(data, sizeof(addresses) + sizeof(tag), (void *)(long)ctx->data_end))
-		return -1;
-	__builtin_memcpy(data, addresses, sizeof(addresses));
-	if (vlan)
-		*tag_position((void *)data) = tag;
-	return 0;
 }

@@ -124,13 +124,17 @@ pub enum PortError {
          node.toml select that interface"
     )]
     AlreadyOpen { name: String },
-    /// VLAN tags are not visible on the interface, so a VLAN's frames would be mistaken for untagged traffic.
+    /// Native XDP is required, but the driver refuses it or it is unsafe.
     #[error(
-        "interface {name} and its VLAN interface {vlan} cannot both be `[[port]]` entries. The XDP program \
-         cannot see VLAN tags on {name}, so it cannot tell their traffic apart. Configure a `[[port]]` for \
-         each VLAN interface, and none for {name} itself"
+        "{name} cannot use native XDP because {reason}. Remove `hook = \"xdp\"` from its `[[port]]` entry to use TC mode"
     )]
-    VlansHidden {
+    NativeXdpUnavailable { name: String, reason: String },
+    /// An interface below a nested VLAN would drop that VLAN's frames.
+    #[error(
+        "interface {name} and its nested VLAN interface {vlan} cannot both be `[[port]]` entries, because Tidegate \
+         drops frames with two VLAN tags. Configure a `[[port]]` for each innermost VLAN interface, and none for {name}"
+    )]
+    NestedVlan {
         /// The parent interface.
         name: String,
         /// A VLAN interface on that parent.

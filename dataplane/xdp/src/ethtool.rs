@@ -130,20 +130,12 @@ pub(crate) fn driver_name(name: &str) -> String {
 /// Disables VLAN tag stripping (`rxvlan`), so that received frames keep their tags. Returns true if stripping
 /// is off afterwards, or if the interface's offload flags cannot be read.
 pub(crate) fn disable_rx_vlan_offload(name: &str) -> bool {
-    disable_vlan_offload(name, ["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"]).unwrap_or(true)
+    // Both must go in one request: while only one is requested, `bnxt_en` inverts both at every update of its features.
+    set_features(name, &["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"], false).unwrap_or(true)
 }
 
-/// Disables VLAN tag insertion offload (`txvlan`), so that the kernel writes tags into outgoing frames.
-/// Returns true if the offload is off afterwards, or if the interface's offload flags cannot be read.
-pub(crate) fn disable_tx_vlan_offload(name: &str) -> bool {
-    disable_vlan_offload(name, ["tx-vlan-hw-insert", "tx-vlan-stag-hw-insert"]).unwrap_or(true)
-}
-
-/// Disables the 802.1Q and 802.1ad variants of an offload, and returns true if the first is off afterwards.
-///
-/// Both must go in one request: while only one of them is requested, `bnxt_en` inverts both at every update of
-/// its features.
-fn disable_vlan_offload(name: &str, feature_names: [&str; 2]) -> Option<bool> {
+/// Switches features on or off in one request, and returns true if the first has the wanted state afterwards.
+pub(crate) fn set_features(name: &str, feature_names: &[&str], is_on: bool) -> Option<bool> {
     let features: EthtoolGetFeatures = read_features(name)?;
     // The bit numbers differ between kernels.
     let mut known = FeatureNames {
@@ -153,25 +145,30 @@ fn disable_vlan_offload(name: &str, feature_names: [&str; 2]) -> Option<bool> {
         names: [[0; 32]; FEATURE_WORDS * 32],
     };
     ethtool_ioctl(name, &mut known);
-    let words_and_masks: [Option<(usize, u32)>; 2] = feature_names.map(|wanted| {
-        let bit = known
-            .names
-            .iter()
-            .position(|it| it.split(|byte| *byte == 0).next() == Some(wanted.as_bytes()))?;
-        Some((bit / 32, 1 << (bit % 32)))
-    });
+    let words_and_masks: Vec<Option<(usize, u32)>> = feature_names
+        .iter()
+        .map(|wanted| {
+            let bit = known
+                .names
+                .iter()
+                .position(|it| it.split(|byte| *byte == 0).next() == Some(wanted.as_bytes()))?;
+            Some((bit / 32, 1 << (bit % 32)))
+        })
+        .collect();
     let mut change = EthtoolSetFeatures {
         command: ETHTOOL_SFEATURES,
         block_count: features.block_count,
         feature_blocks: Default::default(),
     };
-    for (word, mask) in words_and_masks.into_iter().flatten() {
+    let wanted: u32 = if is_on { u32::MAX } else { 0 };
+    for &(word, mask) in words_and_masks.iter().flatten() {
         let [changeable, requested, active, _] = features.feature_blocks[word];
-        change.feature_blocks[word][0] |= mask & changeable & (requested | active);
+        change.feature_blocks[word][0] |= mask & changeable & ((requested ^ wanted) | (active ^ wanted));
+        change.feature_blocks[word][1] |= mask & wanted;
     }
     if change.feature_blocks.iter().any(|[to_change, _]| *to_change != 0) {
         ethtool_ioctl(name, &mut change);
     }
-    let (word, mask) = words_and_masks[0]?;
-    Some(active_features(name)[word] & mask == 0)
+    let (word, mask) = (*words_and_masks.first()?)?;
+    Some(active_features(name)[word] & mask == wanted & mask)
 }

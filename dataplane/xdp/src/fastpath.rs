@@ -2,7 +2,7 @@
 //! include the set of egress interfaces. See `docs/internals/fast-path.md`.
 
 use crate::error::PortError;
-use crate::port::InterfaceInfo;
+use crate::sys::ProgramKind;
 use aya::maps::{Array, DevMap, Map, MapData};
 use memmap2::{MmapOptions, MmapRaw};
 use std::collections::BTreeMap;
@@ -27,6 +27,8 @@ const EGRESS_DEVMAP_NAME: &str = "express_out";
 /// The key of a copy of the egress devmap for programs that accept multi-buffer frames. The kernel does not let
 /// programs with and without `BPF_F_XDP_HAS_FRAGS` share a devmap.
 const FRAGS_EGRESS_DEVMAP_KEY: &str = "express_out_frags";
+/// The key of the copy for TC programs, which reach an interface in TC mode without its internal pair.
+const TC_EGRESS_DEVMAP_KEY: &str = "express_out_tc";
 /// Maximum number of devices that transmit for one interface (`EGRESS_DEVICES_MAX` in the C source).
 const EGRESS_DEVICES_MAX: u32 = 16;
 const MACS_MAP_NAME: &str = "express_macs";
@@ -74,6 +76,7 @@ impl FastPathMaps {
                 || MapData::create(definition.clone(), &name, None).map_err(|e| to_fastpath_error(&e));
             let map: Map = if name == EGRESS_DEVMAP_NAME {
                 maps.insert(FRAGS_EGRESS_DEVMAP_KEY.to_owned(), Map::DevMap(create()?));
+                maps.insert(TC_EGRESS_DEVMAP_KEY.to_owned(), Map::DevMap(create()?));
                 Map::DevMap(create()?)
             } else {
                 Map::Array(create()?)
@@ -96,15 +99,13 @@ impl FastPathMaps {
         self.shared_memory
     }
 
-    /// Returns the map that a program knows as `name`. `has_frags` is true if the program accepts multi-buffer
-    /// frames.
-    pub(crate) fn map(&self, name: &str, has_frags: bool) -> Option<&Map> {
-        self.maps.get(if has_frags && name == EGRESS_DEVMAP_NAME { FRAGS_EGRESS_DEVMAP_KEY } else { name })
-    }
-
-    /// Enables fast-path transmission on an untagged interface, with its MAC address as the source.
-    pub fn enable_egress(&mut self, port: PortId, device: &InterfaceInfo) -> Result<(), FastPathError> {
-        self.enable_vlan_egress(port, &[device.ifindex], device.mac, 0)
+    /// Returns the map that a program of this kind knows as `name`.
+    pub(crate) fn map(&self, name: &str, kind: ProgramKind) -> Option<&Map> {
+        self.maps.get(match (name, kind) {
+            (EGRESS_DEVMAP_NAME, ProgramKind::Xdp { has_frags: true, .. }) => FRAGS_EGRESS_DEVMAP_KEY,
+            (EGRESS_DEVMAP_NAME, ProgramKind::Tc) => TC_EGRESS_DEVMAP_KEY,
+            _ => name,
+        })
     }
 
     /// Enables fast-path transmission on an interface, with the source address `mac` and a tag for `vlan`, or
@@ -113,11 +114,12 @@ impl FastPathMaps {
     ///
     /// Flows are spread over `device_ifindexes`: one device, or a bond's active members in ascending order. An
     /// empty list disables transmission, and more than 16 devices are an error. Repeating the call does not
-    /// disturb traffic.
+    /// disturb traffic. XDP programs reach a device in TC mode through `pair_ifindex`, the inner end of its pair.
     pub fn enable_vlan_egress(
         &mut self,
         port: PortId,
         device_ifindexes: &[u32],
+        pair_ifindex: Option<u32>,
         mac: [u8; 6],
         vlan: u16,
     ) -> Result<(), FastPathError> {
@@ -130,12 +132,16 @@ impl FastPathMaps {
         let port_number: u32 = bpf_port_number(port);
         // Fill the slots before publishing their number. Slots beyond that number are left as they are, because
         // a program that has read the previous number may still use them.
-        for key in [EGRESS_DEVMAP_NAME, FRAGS_EGRESS_DEVMAP_KEY] {
+        for (key, detour) in [
+            (EGRESS_DEVMAP_NAME, pair_ifindex),
+            (FRAGS_EGRESS_DEVMAP_KEY, pair_ifindex),
+            (TC_EGRESS_DEVMAP_KEY, None),
+        ] {
             let map: &mut Map = self.maps.get_mut(key).ok_or_else(missing_map_error)?;
             let mut devmap: DevMap<&mut MapData> =
                 DevMap::try_from(map).map_err(|e| to_fastpath_error(&e))?;
             for (slot, &ifindex) in (port_number * EGRESS_DEVICES_MAX..).zip(device_ifindexes) {
-                devmap.set(slot, ifindex, None, 0).map_err(|e| to_fastpath_error(&e))?;
+                devmap.set(slot, detour.unwrap_or(ifindex), None, 0).map_err(|e| to_fastpath_error(&e))?;
             }
         }
         let last_device_index: u16 = device_ifindexes.len() as u16 - 1;

@@ -1,7 +1,7 @@
 //! Chooses how an interface receives frames that are larger than one packet buffer.
 
 use crate::area::JUMBO_FRAME_CAPACITY;
-use crate::{socket, sys};
+use crate::{internal_pair, socket, sys};
 
 /// The bytes that a frame needs beyond the MTU: the Ethernet header and one VLAN tag.
 const FRAME_OVERHEAD_BYTES: u32 = 18;
@@ -32,6 +32,11 @@ impl FrameLimits {
         }
         let has_frags: bool = sys::kernel_supports_xdp_frags();
         FrameLimits::for_large_mtu(buffer_capacity, has_frags, socket::kernel_supports_multi_buffer())
+    }
+
+    /// Like [`FrameLimits::choose`], for an interface whose frames cross an internal pair.
+    pub(crate) fn choose_for_pair(mtu: u32, buffer_capacity: u32) -> FrameLimits {
+        FrameLimits::choose(mtu, buffer_capacity.min(internal_pair::SINGLE_BUFFER_MTU + FRAME_OVERHEAD_BYTES))
     }
 
     /// Returns the limits for an MTU that does not fit one packet buffer, given the kernel's features.

@@ -16,7 +16,7 @@
 //! | [`fastpath`], `nic_quirks` | The shared maps and egress interfaces of the XDP fast path; known NIC driver behaviour |
 //! | `bond` | The mode and members of a bond |
 //! | `frame_limits` | The kind of program and sockets that an MTU needs |
-//! | `segmenter` | GSO segmentation for interfaces in generic XDP mode |
+//! | `tc`, `internal_pair` | The filters of an interface in TC mode, and the veth pair that has its sockets |
 //! | `batch_tx` | XDP batch transmit, a cheaper way to send batches of small frames |
 //! | [`keep_awake`] | Keeping CPUs that receive packets from going idle |
 //! | [`sysctl`] | Keeping kernel forwarding disabled: the first fail-closed guard |
@@ -41,6 +41,7 @@ pub mod fake;
 pub mod fastpath;
 mod frame_audit;
 mod frame_limits;
+mod internal_pair;
 pub mod io;
 pub mod keep_awake;
 mod ledger;
@@ -55,16 +56,16 @@ pub mod program;
 pub mod published;
 pub mod queue;
 mod redirect_drops;
-mod segmenter;
 #[allow(unsafe_code)]
 pub mod socket;
 pub mod stats;
 #[allow(unsafe_code)]
 mod sys;
 pub mod sysctl;
+mod tc;
 mod worker;
 pub mod workers;
 
-pub use netlink::XdpMode;
+pub use program::Hook;
 pub use sys::{map_large_allocations_separately, unacknowledged_bytes};
 pub use worker::{EventSink, IdleConfig};

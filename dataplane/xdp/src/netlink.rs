@@ -11,9 +11,9 @@ use netlink_packet_core::{
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{
-    BondAdInfo, BondAllPortActive, BondMode, BondPortState, InfoBond, InfoBondPort, InfoData, InfoKind,
-    InfoPortData, InfoVeth, InfoVlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
-    LinkXdp, MiiStatus, VlanProtocol, XdpAttached,
+    AfSpecInet6, AfSpecUnspec, BondAdInfo, BondAllPortActive, BondMode, BondPortState, In6AddrGenMode,
+    InfoBond, InfoBondPort, InfoData, InfoKind, InfoPortData, InfoVeth, InfoVlan, LinkAttribute, LinkFlags,
+    LinkInfo, LinkLayerType, LinkMessage, LinkXdp, MiiStatus, VlanProtocol, XdpAttached,
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use std::io;
@@ -22,11 +22,10 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// The mode in which an XDP program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum XdpMode {
+pub(crate) enum XdpMode {
     /// Native XDP, which runs in the driver and is fast (`XDP_FLAGS_DRV_MODE`).
     Driver,
-    /// Generic XDP, which runs after the kernel has allocated an skb and works with any driver
-    /// (`XDP_FLAGS_SKB_MODE`).
+    /// Generic XDP, in which releases before 0.7.0 may have left a program (`XDP_FLAGS_SKB_MODE`).
     Generic,
 }
 
@@ -82,11 +81,13 @@ pub(crate) struct BondMemberAttributes {
 pub(crate) struct KernelInterface {
     pub(crate) ifindex: u32,
     pub(crate) name: String,
+    pub(crate) alias: String,
     pub(crate) mac: Option<[u8; 6]>,
     pub(crate) mtu: u32,
     pub(crate) is_admin_up: bool,
     pub(crate) has_carrier: bool,
     pub(crate) carrier_changes: u32,
+    pub(crate) tx_dropped: u64,
     pub(crate) is_ethernet: bool,
     pub(crate) is_loopback: bool,
     pub(crate) kind: Option<String>,
@@ -176,15 +177,15 @@ pub(crate) fn set_xdp_program(
     send_request_with_ext_ack(Message::SetLink(message), NLM_F_ACK).map(drop)
 }
 
-/// Creates a veth pair with the given names and brings both ends up.
-pub(crate) fn create_veth_pair(names: [&str; 2], mtu: u32) -> io::Result<()> {
+/// Creates a veth pair with the given names and brings both ends up, without addresses.
+pub(crate) fn create_veth_pair(names: [&str; 2], mtu: u32, queues: u32) -> io::Result<()> {
     let [mut first, second] = names.map(|name| {
         let mut end = LinkMessage::default();
         end.attributes = vec![
             LinkAttribute::IfName(name.to_owned()),
             LinkAttribute::Mtu(mtu),
-            LinkAttribute::NumTxQueues(1),
-            LinkAttribute::NumRxQueues(1),
+            LinkAttribute::NumTxQueues(queues),
+            LinkAttribute::NumRxQueues(queues),
         ];
         end
     });
@@ -194,8 +195,13 @@ pub(crate) fn create_veth_pair(names: [&str; 2], mtu: u32) -> io::Result<()> {
     // Neither end can be brought up until both exist.
     for name in names {
         let mut end = LinkMessage::default();
-        (end.header.flags, end.header.change_mask) = (LinkFlags::Up, LinkFlags::Up);
         end.attributes.push(LinkAttribute::IfName(name.to_owned()));
+        let mut without_address: LinkMessage = end.clone();
+        let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
+        without_address.attributes.push(LinkAttribute::AfSpecUnspec(vec![mode]));
+        // This fails on a kernel without IPv6.
+        let _ = send_request(Message::SetLink(without_address), NLM_F_ACK);
+        (end.header.flags, end.header.change_mask) = (LinkFlags::Up, LinkFlags::Up | LinkFlags::Multicast);
         send_request(Message::SetLink(end), NLM_F_ACK)?;
     }
     Ok(())
@@ -213,11 +219,13 @@ fn parse_link(message: &LinkMessage) -> KernelInterface {
     let mut link = KernelInterface {
         ifindex: message.header.index,
         name: String::new(),
+        alias: String::new(),
         mac: None,
         mtu: 0,
         is_admin_up: message.header.flags.contains(LinkFlags::Up),
         has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
         carrier_changes: 0,
+        tx_dropped: 0,
         is_ethernet: message.header.link_layer_type == LinkLayerType::Ether,
         is_loopback: message.header.flags.contains(LinkFlags::Loopback),
         kind: None,
@@ -232,9 +240,11 @@ fn parse_link(message: &LinkMessage) -> KernelInterface {
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
+            LinkAttribute::IfAlias(alias) => link.alias.clone_from(alias),
             LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok(),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::CarrierChanges(n) => link.carrier_changes = *n,
+            LinkAttribute::Stats64(stats) => link.tx_dropped = stats.tx_dropped,
             LinkAttribute::NumRxQueues(n) => link.num_rx_queues = *n,
             LinkAttribute::LinkInfo(infos) => {
                 link.kind = infos.iter().find_map(|i| match i {
@@ -373,7 +383,7 @@ fn parse_ext_ack_message(error: &[u8]) -> Option<String> {
     }
 }
 
-fn send_request(message: Message, flags: u16) -> io::Result<Vec<Message>> {
+pub(crate) fn send_request(message: Message, flags: u16) -> io::Result<Vec<Message>> {
     Ok(send_request_with_ext_ack(message, flags)?)
 }
 

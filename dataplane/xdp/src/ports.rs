@@ -7,9 +7,9 @@
 //! After the last port on a device is closed, a frame audit checks that every frame is found exactly once.
 //! Reading statistics never waits for these operations.
 //!
-//! A port is a `[[port]]` entry, and its device is the interface that has the XDP program and the sockets.
-//! The device is the port's own interface, or the parent of a VLAN interface if VLAN tags are visible on the
-//! parent. All ports on a device share its program and sockets. A native bond has one device for each
+//! A port is a `[[port]]` entry, and its device is the interface that has the XDP or TC program.
+//! The device is the port's own interface, or the parent of a VLAN interface:
+//! see `devices`. All ports on a device share its program and sockets. A native bond has one device for each
 //! member: see `bonds`.
 //!
 //! `check` inspects open ports periodically, using `health` (symptoms of forwarding failure) and
@@ -22,7 +22,7 @@ mod counters;
 mod devices;
 mod fastpath;
 mod health;
-mod hidden_tags;
+mod hooks;
 mod in_process;
 mod oversized;
 mod queues;
@@ -30,19 +30,19 @@ mod recovery;
 
 use crate::error::{PortError, WorkerError};
 use crate::fastpath::FastPathMaps;
-use crate::netlink::XdpMode;
 use crate::pipeline::PacketPipeline;
 use crate::port::{InterfaceInfo, PortSpec};
-use crate::program::{ProgramCounters, XdpProgram};
+use crate::program::{Hook, ProgramCounters, XdpProgram};
 use crate::published::WorkerSnapshot;
 use crate::queue::PortQueue;
 use crate::redirect_drops::RedirectDropMonitor;
 use crate::socket::{RingSizes, SocketMode};
 use crate::stats::PortStats;
 use crate::sys;
+use crate::tc::TcHook;
 use crate::worker::DeviceAndVlan;
 use crate::workers::Workers;
-use bonds::{GenericBond, NativeBond};
+use bonds::{NativeBond, TcBond};
 pub use check::PortCheckResult;
 use counters::PortCounters;
 use devices::XdpInterface;
@@ -55,7 +55,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tidegate_dataplane::route::{PortId, PortSet};
 
-/// The settings that apply to the sockets of all interfaces.
+/// The settings of the interfaces' sockets and hooks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PortSettings {
     /// The sizes of each socket's rings.
@@ -65,6 +65,10 @@ pub struct PortSettings {
     /// The number of sockets among which a worker divides its buffers, even before they are open: see
     /// [`max_sockets_per_worker`].
     pub sockets_per_worker: u32,
+    /// The ports that stay closed unless they can use native XDP.
+    pub forced_xdp_ports: PortSet,
+    /// The ports that put their device into TC mode.
+    pub forced_tc_ports: PortSet,
 }
 
 struct OpenPort {
@@ -77,6 +81,7 @@ struct OpenPort {
 }
 
 struct PortTable {
+    settings: PortSettings,
     open_ports: BTreeMap<PortId, OpenPort>,
     /// The last known interface of each port, whether or not the port is open.
     configured_interfaces: BTreeMap<PortId, InterfaceInfo>,
@@ -84,8 +89,8 @@ struct PortTable {
     devices_by_ifindex: BTreeMap<u32, XdpInterface>,
     /// The bonds that are served through their members, keyed by the bond's ifindex.
     native_bonds: BTreeMap<u32, NativeBond>,
-    /// The bonds that were found to need generic mode, keyed by ifindex. An entry outlives the bond's ports.
-    generic_bonds: BTreeMap<u32, GenericBond>,
+    /// The bonds that were found to need TC mode, keyed by ifindex. An entry outlives the bond's ports.
+    tc_bonds: BTreeMap<u32, TcBond>,
     /// The repair history of each interface, keyed by ifindex. It is kept when reopening the interface fails.
     repair_history_by_ifindex: BTreeMap<u32, RepairHistory>,
     local_addresses: BTreeSet<IpAddr>,
@@ -130,11 +135,12 @@ impl<P: PacketPipeline> PortManager<P> {
         };
         let redirect_drop_monitor = fastpath.as_ref().ok().and_then(attach_monitor).map(Mutex::new);
         let table = PortTable {
+            settings,
             open_ports: BTreeMap::new(),
             configured_interfaces: BTreeMap::new(),
             devices_by_ifindex: BTreeMap::new(),
             native_bonds: BTreeMap::new(),
-            generic_bonds: BTreeMap::new(),
+            tc_bonds: BTreeMap::new(),
             repair_history_by_ifindex: BTreeMap::new(),
             local_addresses: BTreeSet::new(),
             local_nat_ports: PortSet::default(),
@@ -175,7 +181,7 @@ impl<P: PacketPipeline> PortManager<P> {
         }
         self.settings.rings.validate()?;
         table.configured_interfaces.insert(spec.id, info.clone());
-        let ethernet_segment = self.resolve_or_open_device(&mut table, &info)?;
+        let ethernet_segment = self.resolve_or_open_device(&mut table, spec.id, &info)?;
         self.connect_workers_to_port(&table, spec.id, ethernet_segment)?;
         // Failure is not fatal: the interface still forwards, and IPv4 hosts can still resolve their gateway.
         let virtual_addresses = table.virtual_addresses.get(&spec.id).cloned().unwrap_or_default();
@@ -281,25 +287,29 @@ impl<P: PacketPipeline> PortManager<P> {
         self.lock_table().device(port).is_none_or(|device| device.program.sees_vlan_tags())
     }
 
-    /// Returns the XDP mode and the socket mode of an open port.
-    pub fn xdp_and_socket_modes(&self, port: PortId) -> Option<(XdpMode, SocketMode)> {
-        self.lock_table().device(port).map(|device| (device.program.mode(), device.socket_mode))
+    /// Returns the hook and the socket mode of an open port.
+    pub fn xdp_and_socket_modes(&self, port: PortId) -> Option<(Hook, SocketMode)> {
+        self.lock_table().device(port).map(|device| (device.program.hook(), device.socket_mode))
     }
 
-    /// Returns up to two sentences for operators: why an open port uses generic instead of native XDP, and
-    /// why it uses copy mode although zero-copy is configured.
+    /// Returns sentences for operators: why an open port has fallen back to TC mode, what runs before its TC
+    /// program, and why it uses copy mode although zero-copy is configured.
     pub fn mode_fallback_reasons(&self, port: PortId) -> Vec<String> {
         let table = self.lock_table();
         let Some(XdpInterface { info, program, copy_mode_reason, .. }) = table.device(port) else {
             return Vec::new();
         };
         let name: &str = &info.name;
-        let generic: Option<String> = program
-            .generic_mode_reason()
-            .map(|reason| format!("{name} uses the slower generic XDP mode because {}", reason.text));
+        let fallback: Option<String> = program
+            .tc_mode_reason()
+            .filter(|reason| reason.is_fallback)
+            .map(|reason| format!("{name} uses TC mode because {}", reason.text));
+        let earlier: Option<String> = program.tc_mode_reason().and_then(|_| TcHook::ingress(info).earlier_program()).map(|foreign| {
+            format!("{foreign} runs before Tidegate on {name}, and can redirect traffic around the policy. Remove it, or make it a filter with priority 2 or later")
+        });
         let copy: Option<String> =
             copy_mode_reason.as_ref().map(|reason| format!("{name} uses AF_XDP copy mode because {reason}"));
-        generic.into_iter().chain(copy).collect()
+        fallback.into_iter().chain(earlier).chain(copy).collect()
     }
 
     /// Sets the node's own addresses in all XDP programs, which pass packets for these addresses to the

@@ -181,7 +181,7 @@ pub struct ProgramStats {
     pub pass_link_local: u64,
     /// Passed to the kernel: LLDP, LACP, spanning tree, IS-IS.
     pub pass_link_control: u64,
-    /// Passed to the kernel for GSO segmentation, because the frame may hold several packets.
+    /// GSO packets that the internal pair segmented.
     pub pass_to_segmenter: u64,
     /// Dropped: transit traffic on a queue with no bound socket.
     pub drop_no_socket: u64,
@@ -192,16 +192,14 @@ pub struct ProgramStats {
     pub drop_wrong_ingress_device: u64,
     /// Dropped: transit traffic on an inactive bond member. This is normal, because switches flood frames to it.
     pub drop_inactive_member: u64,
+    /// Dropped: a queue of the internal pair was full.
+    pub drop_pair_full: u64,
 }
 
 impl ProgramStats {
     /// Returns the number of frames that the program passed to the kernel.
     pub(crate) fn total_passed(&self) -> u64 {
-        self.pass_local
-            + self.pass_arp
-            + self.pass_link_local
-            + self.pass_link_control
-            + self.pass_to_segmenter
+        self.pass_local + self.pass_arp + self.pass_link_local + self.pass_link_control
     }
 
     /// Adds another program's counters.
@@ -225,6 +223,7 @@ impl ProgramStats {
             drop_too_large,
             drop_wrong_ingress_device,
             drop_inactive_member,
+            drop_pair_full,
         } = self;
         let pairs = [
             (pass_local, other.pass_local),
@@ -236,6 +235,7 @@ impl ProgramStats {
             (drop_too_large, other.drop_too_large),
             (drop_wrong_ingress_device, other.drop_wrong_ingress_device),
             (drop_inactive_member, other.drop_inactive_member),
+            (drop_pair_full, other.drop_pair_full),
         ];
         for (counter, other_value) in pairs {
             *counter = operation(*counter, other_value);

@@ -71,8 +71,12 @@ pub(crate) fn bind_packet_socket(socket: &OwnedFd, ifindex: u32, protocol: u16) 
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Makes a packet socket receive every frame that arrives on an interface, and none that leaves by it.
-pub(crate) fn bind_to_all_incoming_frames(socket: &OwnedFd, ifindex: u32) -> io::Result<()> {
+/// Makes a packet socket receive the frames of a protocol that arrive on an interface, and none that leave by it.
+pub(crate) fn bind_to_incoming_frames(
+    socket: &OwnedFd,
+    ifindex: u32,
+    protocol: libc::c_int,
+) -> io::Result<()> {
     let enabled: libc::c_int = 1;
     // SAFETY: the pointer refers to an initialized `int`, and the length argument is its size.
     let ret = unsafe {
@@ -87,7 +91,7 @@ pub(crate) fn bind_to_all_incoming_frames(socket: &OwnedFd, ifindex: u32) -> io:
     if ret != 0 {
         return Err(io::Error::last_os_error());
     }
-    bind_packet_socket(socket, ifindex, libc::ETH_P_ALL as u16)
+    bind_packet_socket(socket, ifindex, protocol as u16)
 }
 
 /// Puts an interface in all-multicast mode until the returned socket is closed, which also happens when the
@@ -374,19 +378,52 @@ pub(crate) fn kernel_supports_xdp_frags() -> bool {
         let mut return_zero: [bpf_insn; 2] = unsafe { std::mem::zeroed() };
         (return_zero[0].code, return_zero[1].code) = (BPF_MOV64_IMM, BPF_EXIT);
         // An unknown flag causes `EINVAL`. Other errors, such as missing permissions, say nothing about it.
-        !load_xdp_program("tidegate_probe", &return_zero, None, true)
+        !load_program("tidegate_probe", &return_zero, ProgramKind::Xdp { ifindex: None, has_frags: true })
             .is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
     })
 }
 
-/// Loads an XDP program (`BPF_PROG_LOAD`) with the licence "GPL". If `ifindex` is given, the program is bound
-/// to that interface. If `has_frags` is true, the program accepts multi-buffer frames.
-pub(crate) fn load_xdp_program(
-    name: &str,
-    instructions: &[bpf_insn],
-    ifindex: Option<u32>,
-    has_frags: bool,
-) -> io::Result<OwnedFd> {
+/// Attaches a program before all others at a tcx hook (Linux 6.6). It stays there when the process exits.
+pub(crate) fn attach_tcx_first(ifindex: u32, is_egress: bool, program: BorrowedFd<'_>) -> io::Result<()> {
+    const BPF_PROG_ATTACH: libc::c_long = 8;
+    const BPF_F_BEFORE: u32 = 1 << 3;
+    change_tcx(BPF_PROG_ATTACH, ifindex, is_egress, program, BPF_F_BEFORE)
+}
+
+pub(crate) fn detach_tcx(ifindex: u32, is_egress: bool, program: BorrowedFd<'_>) -> io::Result<()> {
+    const BPF_PROG_DETACH: libc::c_long = 9;
+    change_tcx(BPF_PROG_DETACH, ifindex, is_egress, program, 0)
+}
+
+fn change_tcx(
+    command: libc::c_long,
+    ifindex: u32,
+    is_egress: bool,
+    program: BorrowedFd<'_>,
+    flags: u32,
+) -> io::Result<()> {
+    const BPF_TCX_INGRESS: u32 = 46;
+    const BPF_TCX_EGRESS: u32 = 47;
+    let hook: u32 = if is_egress { BPF_TCX_EGRESS } else { BPF_TCX_INGRESS };
+    let attr: [u32; 4] = [ifindex, program.as_raw_fd() as u32, hook, flags];
+    // SAFETY: `attr` is the start of `union bpf_attr` for both commands, which only read it, and has no pointers.
+    let ret = unsafe { libc::syscall(libc::SYS_bpf, command, attr.as_ptr(), size_of_val(&attr)) };
+    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// The hook for which a program is loaded.
+#[derive(Clone, Copy)]
+pub(crate) enum ProgramKind {
+    /// With `ifindex`, the program is bound to that interface. With `has_frags`, it accepts multi-buffer frames.
+    Xdp {
+        ifindex: Option<u32>,
+        has_frags: bool,
+    },
+    Tc,
+}
+
+/// Loads a program (`BPF_PROG_LOAD`) with the licence "GPL".
+pub(crate) fn load_program(name: &str, instructions: &[bpf_insn], kind: ProgramKind) -> io::Result<OwnedFd> {
     /// The fields of `union bpf_attr` for `BPF_PROG_LOAD`, up to the last one used.
     #[repr(C)]
     #[derive(Default)]
@@ -405,13 +442,18 @@ pub(crate) fn load_xdp_program(
         expected_attach_type: u32,
     }
     const BPF_PROG_LOAD: libc::c_long = 5;
+    const BPF_PROG_TYPE_SCHED_CLS: u32 = 3;
     const BPF_PROG_TYPE_XDP: u32 = 6;
     const BPF_F_XDP_HAS_FRAGS: u32 = 1 << 5;
     const BPF_F_XDP_DEV_BOUND_ONLY: u32 = 1 << 6;
+    let (prog_type, ifindex, has_frags) = match kind {
+        ProgramKind::Xdp { ifindex, has_frags } => (BPF_PROG_TYPE_XDP, ifindex, has_frags),
+        ProgramKind::Tc => (BPF_PROG_TYPE_SCHED_CLS, None, false),
+    };
     let frags_flag: u32 = if has_frags { BPF_F_XDP_HAS_FRAGS } else { 0 };
     let bound_flag: u32 = if ifindex.is_some() { BPF_F_XDP_DEV_BOUND_ONLY } else { 0 };
     let mut attr = ProgLoadAttr {
-        prog_type: BPF_PROG_TYPE_XDP,
+        prog_type,
         instruction_count: u32::try_from(instructions.len()).map_err(io::Error::other)?,
         instructions: instructions.as_ptr() as u64,
         license: c"GPL".as_ptr() as u64,

@@ -1,6 +1,6 @@
 //! Tests for the XDP fast path, run by the kernel. The fast path must forward only packets that the engine
 //! would certainly forward, and must produce the same bytes. Each frame goes to the XDP program first, and to
-//! the engine if the program does not forward it. Requires root.
+//! the engine if the program does not forward it. Requires root. With `TIDEGATE_TC=1`, the tests use the TC program.
 #![allow(clippy::disallowed_methods)]
 
 #[macro_use]
@@ -14,6 +14,10 @@ mod bonds;
 mod connections;
 #[path = "fastpath/eligibility.rs"]
 mod eligibility;
+#[path = "fastpath/gso.rs"]
+mod gso;
+#[path = "fastpath/taps.rs"]
+mod taps;
 #[allow(dead_code)]
 #[path = "../../../cluster-tests/fuzz/src/tcp/mod.rs"]
 mod tcp;
@@ -24,6 +28,7 @@ use arrayvec::ArrayVec;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use taps::{Offload, Taps};
 use tidegate_dataplane::addr::{Addr, Mac, Tuple};
 use tidegate_dataplane::engine::{
     BATCH_MAX, Engine, EngineConfig, FrameBuffer, SessionFilter, SessionSnapshot, Verdict,
@@ -33,8 +38,7 @@ use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route, RouteSnapshot, SnapshotBuilder};
 use tidegate_dataplane::time::Now;
 use tidegate_xdp::fastpath::FastPathMaps;
-use tidegate_xdp::port::InterfaceInfo;
-use tidegate_xdp::program::{TestRunVerdict, XdpProgram};
+use tidegate_xdp::program::{Hook, TestRunVerdict, XdpProgram};
 
 const PORTS: [PortId; 2] = [PortId(0), PortId(1)];
 
@@ -42,6 +46,8 @@ const PORTS: [PortId; 2] = [PortId(0), PortId(1)];
 struct KernelFastPath {
     maps: FastPathMaps,
     programs: [XdpProgram; 2],
+    /// The devices of the TC programs, or `None` at the XDP hook.
+    taps: Option<Taps>,
     forwarded_packets: u64,
     /// The number of forwarded packets that were IPv4 TCP segments with a FIN.
     forwarded_fins: u64,
@@ -54,32 +60,48 @@ impl KernelFastPath {
     }
 
     fn with_shards(session_capacity: u32, shards: u16) -> KernelFastPath {
+        let uses_tc = std::env::var_os("TIDEGATE_TC").is_some_and(|value| value != "0");
+        KernelFastPath::at_hook(if uses_tc { Hook::Tc } else { Hook::Xdp }, session_capacity, shards)
+    }
+
+    fn at_hook(hook: Hook, session_capacity: u32, shards: u16) -> KernelFastPath {
         let uid = std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/proc/self").unwrap());
         assert_eq!(uid, 0, "this test loads an XDP program: run `make test-unit`, which uses sudo");
         let mut maps = FastPathMaps::create(session_capacity, shards, [5, 6]).unwrap();
-        for port in PORTS {
-            // Nothing is transmitted. The kernel only requires that the interface exists.
-            let device = InterfaceInfo {
-                link: Default::default(),
-                ifindex: 1,
-                name: "lo".into(),
-                mac: port_mac(port).0,
-                mtu: 1500,
-                is_admin_up: true,
-                rx_queues: 1,
-                tx_queues: 1,
-                link_kind: None,
-                vlan: None,
-            };
-            maps.enable_egress(port, &device).unwrap();
-        }
-        let programs =
-            PORTS.map(|port| XdpProgram::load_with_fastpath(Some(port), port_mac(port).0, &maps).unwrap());
+        let taps = (hook == Hook::Tc).then(Taps::new);
+        let programs = PORTS.map(|port| {
+            maps.enable_vlan_egress(port, &[egress_ifindex(&taps)], None, port_mac(port).0, 0).unwrap();
+            let mut program = XdpProgram::load_with_fastpath(Some(port), port_mac(port).0, &maps).unwrap();
+            taps.iter().for_each(|taps| taps.attach(port, &mut program, &maps));
+            program
+        });
         (0..shards).for_each(|shard| {
             maps.shared_memory().lease_expiry_ns(shard).unwrap().store(u64::MAX, Ordering::Relaxed)
         });
-        KernelFastPath { maps, programs, forwarded_packets: 0, forwarded_fins: 0, allows_idle_engine: false }
+        KernelFastPath {
+            maps,
+            programs,
+            taps,
+            forwarded_packets: 0,
+            forwarded_fins: 0,
+            allows_idle_engine: false,
+        }
     }
+
+    /// Replaces `frame` with the output of a port's program, and returns true if the fast path forwarded it.
+    fn run(&self, port: PortId, frame: &mut Vec<u8>) -> bool {
+        let Some(taps) = &self.taps else {
+            return self.programs[usize::from(port.0)].test_run(frame).unwrap() == TestRunVerdict::Redirected;
+        };
+        let (frames, is_forwarded) = taps.receive(port, frame, Offload::None);
+        [*frame] = frames.try_into().unwrap();
+        is_forwarded
+    }
+}
+
+/// An XDP test run transmits nothing, so the loopback interface will do.
+fn egress_ifindex(taps: &Option<Taps>) -> u32 {
+    taps.as_ref().map_or(1, Taps::egress_ifindex)
 }
 
 impl tcp::drive::FastPathDriver for KernelFastPath {
@@ -89,8 +111,7 @@ impl tcp::drive::FastPathDriver for KernelFastPath {
     }
 
     fn forward(&mut self, port: PortId, frame: &mut Vec<u8>) -> bool {
-        let is_forwarded =
-            self.programs[usize::from(port.0)].test_run(frame).unwrap() == TestRunVerdict::Redirected;
+        let is_forwarded = self.run(port, frame);
         self.forwarded_packets += u64::from(is_forwarded);
         self.forwarded_fins +=
             u64::from(is_forwarded && frame[12..14] == [8, 0] && frame[23] == 6 && frame[47] & 1 != 0);

@@ -24,6 +24,7 @@ use support::{
     wait_for_fresh_stats, wait_until,
 };
 use tidegate_dataplane::route::PortId;
+use tidegate_xdp::Hook;
 use tidegate_xdp::port::{InterfaceInfo, PortSelector, PortSpec};
 use tidegate_xdp::ports::{PortCheckResult, PortManager};
 use tidegate_xdp::stats::PortStats;
@@ -117,21 +118,21 @@ fn mtu_above_buffer_size_is_served() {
     }
 }
 
-// Fails if a veth cannot be opened when its peer is incompatible with native XDP, if the reason for generic
-// mode is not reported, or if the veth stays in generic mode after the fix.
+// Fails if a veth cannot be opened when its peer is incompatible with native XDP, if the reason for TC
+// mode is not reported, or if the veth stays in TC mode after the fix.
 #[root_test]
-fn incompatible_veth_peer_forces_generic_mode() {
+fn incompatible_veth_peer_forces_tc_mode() {
     let lab = VethLab::new(2);
     start_servers(&lab);
     assert!(run_shell(&lab.node_netns, "ethtool -L p0 rx 1").0);
     let ports = lab.start(1);
-    let notes = outside_mode_notes(&ports);
-    assert!(notes.contains("more transmit queues") && notes.contains("`ethtool -L p0 rx"), "{notes}");
+    let hook = || ports.xdp_and_socket_modes(OUTSIDE_PORT).unwrap().0;
+    assert_eq!(hook(), Hook::Tc);
     assert!(udp_echo_succeeds(&lab, "10.77.2.2", 16));
     assert_eq!(tcp_upload(&lab, "10.77.2.2", UPLOAD_BYTES), UPLOAD_BYTES as u64);
     assert!(run_shell(&lab.node_netns, "ethtool -L p0 rx 2").0);
     assert!(check_port(&lab, &ports, OUTSIDE_PORT).repair_message.is_some());
-    assert_eq!(outside_mode_notes(&ports), "");
+    assert_eq!(hook(), Hook::Xdp);
     assert!(udp_echo_succeeds(&lab, "10.77.2.2", 16));
     let ports_handle = Arc::clone(&ports);
     run_in_netns(&lab.node_netns, move || ports_handle.close(OUTSIDE_PORT)).unwrap();
@@ -270,20 +271,20 @@ fn share_program_with(lab: &VethLab, from: &str, to: &'static str) {
 
 // Fails if packets received through another device are dropped permanently, or are not counted.
 #[root_test]
-fn receiving_via_other_device_forces_generic_mode() {
+fn receiving_via_other_device_forces_tc_mode() {
     let lab = VethLab::new(1);
     run_ip(&format!("-n {} tuntap add dev t0 mode tap", lab.node_netns));
     run_ip(&format!("-n {} link set t0 up", lab.node_netns));
     let ports = lab.start_without_ports(1);
     open_outside_port_on(&lab, &ports, "t0");
-    let is_generic = || run_shell(&lab.node_netns, "ip -d link show dev t0").1.contains("xdpgeneric");
-    assert!(!is_generic());
+    let is_tc = || run_shell(&lab.node_netns, "tc filter show dev t0 ingress").1.contains("tidegate");
+    assert!(!is_tc());
     share_program_with(&lab, "t0", "p0");
     let other_device_drops = || port_stats(&ports)[&OUTSIDE_PORT].xdp_program.drop_wrong_ingress_device;
     wait_until("lost packets are counted", || {
         !udp_echo_with_attempts(&lab, "10.77.2.2", 1, 1) && other_device_drops() > 0
     });
     let repair_message = check_port(&lab, &ports, OUTSIDE_PORT).repair_message.unwrap_or_default();
-    assert!(repair_message.contains("generic") && is_generic(), "{repair_message}");
+    assert!(repair_message.contains("TC") && is_tc(), "{repair_message}");
     assert!(other_device_drops() > 0, "what was counted is forgotten");
 }

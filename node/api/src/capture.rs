@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum duration of a capture, in milliseconds.
 pub const CAPTURE_DURATION_MS_MAX: u64 = 3_600_000;
-/// Maximum number of sessions per node that one capture takes off the XDP fast path.
+/// Maximum number of sessions per node that one capture takes off the fast path.
 pub const CAPTURE_UNOFFLOADED_SESSIONS_MAX: usize = 1_000;
 
 /// The parameters of a capture.
@@ -89,7 +89,7 @@ pub struct CapturedPackets {
     /// worker saw them.
     #[serde(rename = "dropped_unseen")]
     pub dropped_before_worker: u64,
-    /// True if the filter matched more than 1000 sessions on the node's XDP fast path. The others remain on
+    /// True if the filter matched more than 1000 sessions on the node's fast path. The others remain on
     /// the fast path, where packets cannot be captured.
     #[serde(rename = "is_lane_limit_reached")]
     pub is_fastpath_limit_reached: bool,

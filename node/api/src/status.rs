@@ -58,7 +58,7 @@ pub struct Status {
     #[serde(default)]
     pub config_file: Option<String>,
     pub fragments: FragmentCacheUsage,
-    /// Usage of the XDP fast path.
+    /// Usage of the fast path.
     #[serde(rename = "express", default)]
     pub fastpath: FastPathUsage,
     /// State of the fail-closed guards, which keep transit traffic from bypassing the dataplane.
@@ -132,6 +132,9 @@ pub struct FastPathUsage {
     /// The remaining interfaces, each with the reason why it does not use the fast path.
     #[serde(rename = "without")]
     pub excluded_ports: std::collections::BTreeMap<String, String>,
+    /// Names of the interfaces in TC mode, with or without the fast path.
+    #[serde(default)]
+    pub tc_ports: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -204,7 +207,7 @@ pub struct PortDetails {
     /// True if the link is up and the interface does not forward; `problem` names the symptom.
     #[serde(rename = "not_forwarding", default)]
     pub is_up_but_not_forwarding: bool,
-    /// `native` or `generic`; null while the interface is not open.
+    /// `native` or `tc`; null while the interface is not open.
     #[serde(default)]
     pub xdp_mode: Option<XdpMode>,
     /// `copy` or `zero-copy`; null while the interface is not open.
@@ -213,7 +216,7 @@ pub struct PortDetails {
     /// A notice about an interface that otherwise works.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// True if established sessions can use the XDP fast path on this interface.
+    /// True if established sessions can use the fast path on this interface.
     #[serde(rename = "express", default)]
     pub is_fastpath_available: bool,
     /// The reason why the fast path is unavailable.
@@ -248,8 +251,8 @@ pub struct PortDetails {
     ///
     /// `express_lost` counts packets that the egress interface did not accept from XDP, on the fast path or
     /// in a batch. `multiplied` counts frames sent in batches through XDP, and does not indicate loss.
-    /// `pass_to_cut` counts packets that were too large for one buffer and went to the kernel for
-    /// segmentation (GSO).
+    /// `pass_to_cut` counts the GSO packets that TC mode has segmented for the workers, which is no
+    /// loss either.
     pub kernel_counters: std::collections::BTreeMap<String, u64>,
 }
 

@@ -109,7 +109,9 @@ string_enums! {
     XdpMode {
         /// The program runs in the driver.
         Native = "native",
-        /// The program runs in the kernel's receive path, which is slower.
+        /// The program runs at the TC ingress hook.
+        Tc = "tc",
+        /// Generic XDP, which only releases before 0.7.0 use.
         Generic = "generic",
     }
 

@@ -1,4 +1,4 @@
-//! Implements `port release`, which detaches the XDP program from interfaces and removes them from the nftables
+//! Implements `port release`, which detaches the program from interfaces and removes them from the nftables
 //! forward chain. If no interface is named, it removes the whole nftables table, the copy of its rules that is
 //! restored at boot, and the unreachable routes for tunnel prefixes. The command refuses to run if it can
 //! connect to the daemon's control socket.
@@ -19,7 +19,7 @@ use tidegate_xdp::program;
 /// The result, as printed by `-o json`.
 #[derive(Serialize)]
 struct ReleaseOutput {
-    /// Interfaces from which the XDP program was detached.
+    /// Interfaces from which the program was detached.
     #[serde(rename = "released")]
     released_interfaces: Vec<String>,
     /// Interfaces that were named but had no program attached.
@@ -27,7 +27,7 @@ struct ReleaseOutput {
     interfaces_without_program: Vec<String>,
 }
 
-/// Detaches the XDP program from `interfaces`. If the list is empty, detaches it from every interface that
+/// Detaches the program from `interfaces`. If the list is empty, detaches it from every interface that
 /// has it, and also removes Tidegate's nftables table, saved rules and unreachable routes. With `keep_rules`,
 /// the table and the saved rules stay as they are.
 pub(super) fn run(
@@ -40,7 +40,7 @@ pub(super) fn run(
         return Err(CommandFailure::new(
             Exit::Refused,
             format!(
-                "nothing was released: the daemon is running (control socket {}) and needs the XDP programs \
+                "nothing was released: the daemon is running (control socket {}) and needs the programs \
                  to forward traffic\n  help: stop the daemon first: `systemctl stop tidegate`",
                 control_socket.display()
             ),
@@ -92,12 +92,12 @@ pub(super) fn run(
         ReleaseOutput { released_interfaces: released, interfaces_without_program: untouched }
             if released.len() + untouched.len() == 0 =>
         {
-            "no interface has the Tidegate XDP program attached\n".to_owned()
+            "no interface has the Tidegate program attached\n".to_owned()
         }
         result => {
-            line("XDP program detached from", &result.released_interfaces)
+            line("released", &result.released_interfaces)
                 + &line(
-                    "these interfaces had no Tidegate XDP program to detach",
+                    "these interfaces had no Tidegate program to detach",
                     &result.interfaces_without_program,
                 )
         }

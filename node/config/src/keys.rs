@@ -63,7 +63,7 @@ tidegate_policy::table_keys! {
         "allow": OneOrList(&Keywords(&DRILL_ACTIONS)), Literal(r#"["switchover"]"#);
     }
 
-    /// `[express]` controls the [XDP fast path](../internals/fast-path.md). The fast path runs in the kernel,
+    /// `[express]` controls the [fast path](../internals/fast-path.md). The fast path runs in the kernel,
     /// and forwards the packets of established sessions about twice as fast as a worker thread. The fast path
     /// also handles the last part of the TCP handshake, and the packets that close a connection. Worker
     /// threads also transmit [batches of small frames](../internals/packet-path.md#small-frames) faster on
@@ -76,16 +76,13 @@ tidegate_policy::table_keys! {
     /// `tidegate status` and `tidegate port list -o wide` show which interfaces use the fast path, and why
     /// the others do not.
     ///
-    /// - For veth, run `ethtool -K INTERFACE gro on` on the veth peer. Before Linux 6.3, also set `mode =
-    /// "on"`.
-    /// - A NIC needs native XDP mode, and a [driver](drivers.md) that can transmit redirected frames.
-    /// - If an interface has rejected frames from the fast path, restart the daemon after the fix.
-    /// - A VLAN needs a parent that uses the fast path and does not hide VLAN tags, as a bond in generic mode
-    /// does.
+    /// Every interface in [TC mode](../operating/interfaces.md#native-xdp-and-tc-mode) has the fast path. Native XDP
+    /// needs a [driver](drivers.md) or a veth peer that accepts redirected frames. If an interface has rejected such
+    /// frames, restart the daemon after the fix.
     pub(crate) const FASTPATH_KEYS {
         /// `"auto"` uses the fast path between all interfaces that support it. Kernels before Linux 6.3
-        /// cannot report this support, so `"auto"` skips veth interfaces there. `"on"` includes those veth
-        /// interfaces. `"off"` sends every packet through a worker.
+        /// cannot report this support, so `"auto"` puts veth interfaces into TC mode there. `"on"` declares that
+        /// their peers have GRO, and keeps them on native XDP. `"off"` sends every packet through a worker.
         "mode": Keywords(&["auto", "on", "off"]), Literal(r#""auto""#);
     }
 
@@ -274,8 +271,12 @@ tidegate_policy::table_keys! {
         "prefix": Text("IP prefix"), Optional;
         /// A container or VM on the same machine sends incomplete checksums if it uses checksum offload. With
         /// `"auto"` or `true`, which are equivalent, the node completes these checksums. With `false`, the
-        /// node drops these packets and counts them as `l4_checksum`.
+        /// node drops these packets and counts them as `l4_checksum`. In TC mode, the kernel completes the
+        /// checksums that it knows to be incomplete, so those packets always pass.
         "partial_checksums": AnyOf(&[Keywords(&["auto"]), Boolean]), Literal(r#""auto""#);
+        /// Forces [native XDP or TC mode](../operating/interfaces.md#native-xdp-and-tc-mode). With `"xdp"`, the port
+        /// stays closed while native XDP is refused or unsafe.
+        "hook": Keywords(&["auto", "xdp", "tc"]), Literal(r#""auto""#);
     }
 
     /// `[ready]` makes the daemon maintain a *ready file*. The daemon removes the file whenever the node is

@@ -110,7 +110,7 @@ pub struct Config {
     /// Packet buffer settings.
     pub frames: FramesConfig,
     pub fragments: FragmentConfig,
-    /// The mode of the XDP fast path.
+    /// The mode of the fast path.
     pub fastpath_mode: FastPathMode,
     /// The actions that drills may perform on this node (`drill.allow`), a subset of [`DRILL_ACTIONS`].
     pub allowed_drill_actions: Vec<&'static str>,
@@ -163,6 +163,17 @@ pub struct PortConfig {
     /// Whether received frames may have partial checksums, as sent by a local container or VM with checksum
     /// offload.
     pub partial_checksums: PartialChecksumsConfig,
+    pub hook: HookConfig,
+}
+
+/// The `hook` setting of an interface.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum HookConfig {
+    #[default]
+    Auto,
+    /// Native XDP. The port stays closed if that is not possible.
+    Xdp,
+    Tc,
 }
 
 /// Selects the Linux network interface for a `[[port]]`.
@@ -250,7 +261,7 @@ pub struct FramesConfig {
     pub zero_copy: bool,
 }
 
-/// Controls the XDP fast path (`express.mode`).
+/// Controls the fast path (`express.mode`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FastPathMode {
     /// Established sessions use the fast path if both interfaces support it.

@@ -22,7 +22,7 @@ use tidegate_netlink::{
     ForwardingState, KernelBondMember, KernelLink, MirrorHandle, MirrorUpdate, PortState,
 };
 use tidegate_workers::dataplane::{LOCAL_ADDRESSES_MAX, PortControl, PortHealth};
-use tidegate_xdp::XdpMode;
+use tidegate_xdp::Hook;
 use tidegate_xdp::socket::SocketMode;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -47,10 +47,10 @@ pub(crate) struct PortRuntimeState {
     /// True if `problem` means that the open interface does not forward.
     pub is_not_forwarding: bool,
     /// The XDP and socket modes of the open interface.
-    pub xdp_and_socket_modes: Option<(XdpMode, SocketMode)>,
+    pub xdp_and_socket_modes: Option<(Hook, SocketMode)>,
     /// A notice for the operator about the open interface.
     pub operator_notice: Option<String>,
-    /// The reason that the interface does not use the XDP fast path.
+    /// The reason that the interface does not use the fast path.
     pub no_fastpath_reason: Option<String>,
     /// The largest packet that can be forwarded, if that is less than the interface's MTU.
     pub forwarding_mtu: Option<u32>,
@@ -258,7 +258,7 @@ impl PortReconciler {
         }
         let is_vlan = |state: &&PortState| state.link.as_ref().is_some_and(|link| link.is_vlan);
         let (vlans, others): (Vec<_>, Vec<_>) = update.forwarding_state.ports.iter().partition(is_vlan);
-        self.register_new_vlans(&vlans).await;
+        self.register_new_interfaces(&update.forwarding_state.ports).await;
         self.preload_xdp_programs(&others).await;
         for state in vlans.into_iter().chain(others) {
             failed |= !self.reconcile_port(state).await;
@@ -276,18 +276,18 @@ impl PortReconciler {
         }
     }
 
-    /// Reports new VLAN interfaces to the dataplane, which stops a parent that hides their tags.
-    async fn register_new_vlans(&mut self, vlans: &[&PortState]) {
-        let new_vlans: Vec<(PortId, u32)> = vlans
+    /// Reports new interfaces to the dataplane. A VLAN moves a parent that hides its tags to TC mode.
+    async fn register_new_interfaces(&mut self, ports: &[PortState]) {
+        let new_interfaces: Vec<(PortId, u32)> = ports
             .iter()
             .filter_map(|state| Some((state.id, state.link.as_ref()?.ifindex)))
             .filter(|(id, ifindex)| self.last_seen_links.get(id).is_none_or(|seen| seen.ifindex != *ifindex))
             .collect();
-        if new_vlans.is_empty() {
+        if new_interfaces.is_empty() {
             return;
         }
         let register = move |ports: &dyn PortControl| {
-            new_vlans.into_iter().for_each(|(id, ifindex)| ports.register_interface(id, ifindex));
+            new_interfaces.into_iter().for_each(|(id, ifindex)| ports.register_interface(id, ifindex));
             Ok(())
         };
         if self.run_blocking(register).await.is_ok() {

@@ -46,6 +46,7 @@ fn port_binding(id: u8, selector: InterfaceSelector) -> PortZoneBinding {
         zone: "z".into(),
         selector,
         partial_checksums: PartialChecksumsConfig::Auto,
+        hook: Default::default(),
     };
     PortZoneBinding { id: PortId(id), config, zone: Some(ZoneId(0)) }
 }

@@ -18,7 +18,7 @@ use tidegate_xdp::queue::PortQueue;
 use tidegate_xdp::socket::SocketMode;
 use tidegate_xdp::stats::{PortStats, WorkerStats};
 use tidegate_xdp::workers::WorkerThreadsConfig;
-use tidegate_xdp::{EventSink, XdpMode};
+use tidegate_xdp::{EventSink, Hook};
 
 pub use tidegate_xdp::program::LOCAL_ADDRESSES_MAX;
 
@@ -36,7 +36,7 @@ pub struct PortCounters {
 }
 
 impl PortCounters {
-    /// Adds traffic forwarded by the XDP fast path. Adds the Ethernet headers and VLAN tags, which the
+    /// Adds traffic forwarded by the fast path. Adds the Ethernet headers and VLAN tags, which the
     /// workers' byte counts include.
     fn add_fastpath_traffic(&mut self, traffic: &PortTraffic, is_tagged: bool) {
         let header_bytes: u64 = ETHERNET_HEADER_BYTES + if is_tagged { VLAN_TAG_BYTES } else { 0 };
@@ -64,10 +64,10 @@ pub struct PortHealth {
     /// True if `fault` means that the interface does not forward.
     pub is_not_forwarding: bool,
     /// The interface's XDP and socket modes.
-    pub xdp_and_socket_modes: Option<(XdpMode, SocketMode)>,
+    pub xdp_and_socket_modes: Option<(Hook, SocketMode)>,
     /// A notice for the operator about a working interface.
     pub operator_notice: Option<String>,
-    /// The reason that the interface cannot use the XDP fast path, or `None` if it can.
+    /// The reason that the interface cannot use the fast path, or `None` if it can.
     pub no_fastpath_reason: Option<String>,
     /// The largest packet that can be forwarded, if that is less than the interface's MTU.
     pub forwarding_mtu: Option<u32>,
@@ -95,12 +95,12 @@ pub const KERNEL_DROP_REASONS: [(&str, &str, &str); 6] = [
         "drop_other_device",
         "The packet arrived on a lower-level Linux device, such as a member of the configured bond. \
          Tidegate has no AF_XDP sockets on the queues of that device, so it cannot receive the packet. \
-         These drops are expected briefly, until the daemon switches the interface to generic XDP mode.",
+         These drops are expected briefly, until the daemon switches the interface to TC mode.",
     ),
     (
         "port_transmit_full",
         "express_lost",
-        "The XDP fast path forwarded packets faster than the egress interface could accept them. On a veth \
+        "The fast path forwarded packets faster than the egress interface could accept them. On a veth \
          interface, the other end of the pair can also be the bottleneck. These packets are also counted \
          as forwarded, because the drop happens after that count. Check whether the egress link is \
          saturated.",
@@ -108,7 +108,8 @@ pub const KERNEL_DROP_REASONS: [(&str, &str, &str); 6] = [
     (
         "port_receive_full",
         "rx_ring_full",
-        "The AF_XDP receive ring was full because the worker could not keep up. Add workers.",
+        "The AF_XDP receive ring was full because the worker could not keep up, or a burst filled the internal \
+         veth pair of an interface in TC mode. Add workers.",
     ),
     (
         "port_no_buffer",
@@ -159,8 +160,8 @@ pub trait PortControl: Send + Sync + 'static {
         let _ = (port, enabled);
         Ok(())
     }
-    /// Records the interface of a port that need not be open, so that a VLAN's frames never count as its
-    /// parent's.
+    /// Records the interface of a port that need not be open, because the ports on a device decide its hook
+    /// together.
     fn register_interface(&self, _port: PortId, _ifindex: u32) {}
     /// Replaces the node's own addresses, which the XDP programs pass to the kernel.
     fn set_local_addresses(&self, addresses: BTreeSet<IpAddr>) -> Result<(), String>;
@@ -216,7 +217,7 @@ pub fn spawn_workers(
 }
 
 /// Returns the handles for the workers and their ports. Without workers, as on a witness, both are stubs.
-/// `fastpath_maps` holds the XDP fast path's maps, or the reason that it is unavailable.
+/// `fastpath_maps` holds the fast path's maps, or the reason that it is unavailable.
 pub fn worker_and_port_handles(
     workers: Option<&Arc<XdpWorkers>>,
     settings: PortSettings,
@@ -446,7 +447,7 @@ fn port_counters(stats: &PortStats) -> PortCounters {
         kernel_counters: BTreeMap::from([
             ("transmit_full", totals.tx_ring_full),
             ("fill_empty", totals.fill_ring_empty),
-            ("rx_ring_full", totals.rx_ring_full),
+            ("rx_ring_full", totals.rx_ring_full + program.drop_pair_full),
             ("kernel_dropped", totals.kernel_dropped),
             ("invalid_descriptors", totals.invalid_descriptors),
             ("ledger_refused", totals.frames_returned_but_not_lent),

@@ -29,7 +29,7 @@ pub struct EngineMetrics {
     /// Packets waiting for their session to be replicated here, and packets waiting for peers'
     /// acknowledgements.
     pub packets_awaiting_session_and_ack: (u32, u32),
-    /// The number of sessions offloaded to the XDP fast path, and the fast path's traffic per port.
+    /// The number of sessions offloaded to the fast path, and the fast path's traffic per port.
     pub fastpath_sessions_and_traffic: (u32, Vec<(PortId, PortTraffic)>),
     /// The replication status, or `None` until the node first becomes a cluster member.
     pub replication_status: Option<ShardStatus>,

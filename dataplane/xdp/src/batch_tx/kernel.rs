@@ -44,7 +44,7 @@ impl BatchTxKernelResources {
             MmapOptions::new().len(RING_WORDS * size_of::<u64>()).map_raw(ring.fd().as_fd().as_raw_fd())?;
         let set_up_namespace = || {
             enter_new_netns()?;
-            netlink::create_veth_pair(VETH_NAMES, 1_500)?;
+            netlink::create_veth_pair(VETH_NAMES, 1_500, 1)?;
             attach_broadcast_program(&mut programs, VETH_NAMES[0])?;
             let trigger_veth = netlink::list_links()?.into_iter().find(|link| link.name == VETH_NAMES[1]);
             open_tx_socket(trigger_veth.ok_or(io::ErrorKind::NotFound)?.ifindex)

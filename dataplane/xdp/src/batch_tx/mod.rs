@@ -175,7 +175,7 @@ mod tests {
             if let Err(error) = kernel::enter_new_netns() {
                 return eprintln!("SKIPPED, because it needs root: {error}");
             }
-            netlink::create_veth_pair(["far", "port"], 1_500).unwrap();
+            netlink::create_veth_pair(["far", "port"], 1_500, 1).unwrap();
             let port = netlink::list_links().unwrap().into_iter().find(|link| link.name == "port").unwrap();
             // A veth accepts redirected frames if its peer has an XDP program.
             let _peer_program = kernel::attach_drop_program("far").unwrap();

@@ -31,10 +31,11 @@ impl<P: PacketPipeline> PortManager<P> {
         let has_queue = |worker: &u16| {
             self.workers.run_on_worker(*worker, move |w, _| w.tx_queue_mut(port).is_some()).unwrap_or(false)
         };
+        let ifindex: u32 = table.device(port).map_or(device.ifindex, |it| it.socket_device().ifindex);
         let count =
             table.fastpath_ports.batch_transmitter_count_by_ifindex.entry(device.ifindex).or_default();
         for worker in (0..self.workers.worker_count()).filter(has_queue).take(remaining) {
-            match BatchTransmitter::new(device.ifindex) {
+            match BatchTransmitter::new(ifindex) {
                 Ok(batch_tx) => self.set_batch_transmitter(worker, port, Some(Box::new(batch_tx))),
                 Err(error) => {
                     return tracing::warn!(

@@ -2,18 +2,19 @@
 //!
 //! In a native bond, each member is a device with its own XDP program and sockets, and the bond has none. The
 //! segments of the ports on the bond and its VLANs carry the bond's ifindex. If the bond's mode or any member
-//! rules out native XDP, the bond or each of its VLAN interfaces becomes a device in generic mode instead.
+//! rules out native XDP, the bond or each of its VLAN interfaces becomes a device in TC mode instead.
 //! Native mode is then tried again only after the bond's mode, members or MTU have changed.
 
 use super::devices::{XdpInterface, transmit_paths};
+use super::hooks::HookRequest;
 use super::{OpenPort, PortManager, PortTable};
 use crate::bond::{self, BondState};
 use crate::error::{PortError, WorkerError};
+use crate::netlink;
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
-use crate::program::{self, GenericModeReason};
+use crate::program::{self, TcModeReason};
 use crate::worker::{DeviceAndVlan, TransmitPath};
-use crate::{netlink, segmenter};
 use std::io;
 use std::time::{Duration, Instant};
 use tidegate_dataplane::route::PortId;
@@ -39,8 +40,8 @@ impl NativeBond {
 }
 
 /// A bond that cannot use native XDP.
-pub(super) struct GenericBond {
-    pub(super) reason: GenericModeReason,
+pub(super) struct TcBond {
+    pub(super) reason: TcModeReason,
     layout: BondLayout,
 }
 
@@ -64,8 +65,8 @@ impl BondLayout {
 
 /// The reason that a bond cannot be served through its members.
 enum NativeBondError {
-    /// Generic mode may work. The text is a clause that can follow "because".
-    NeedsGenericMode(String),
+    /// TC mode may work.
+    NeedsTcMode(TcModeReason),
     /// The workers have stopped, or another process uses a member's queues, so that its programs must stay.
     Fatal(PortError),
 }
@@ -79,7 +80,10 @@ impl From<PortError> for NativeBondError {
         if is_fatal {
             return NativeBondError::Fatal(error);
         }
-        NativeBondError::NeedsGenericMode(format!("Tidegate cannot open a member of the bond: {error}"))
+        NativeBondError::NeedsTcMode(TcModeReason::permanent(match error {
+            PortError::NativeXdpUnavailable { name, reason } => describe_refusing_member(&name, &reason),
+            error => format!("Tidegate cannot open a member of the bond: {error}"),
+        }))
     }
 }
 
@@ -97,27 +101,21 @@ impl PortTable {
             .collect()
     }
 
-    /// Returns the open ports on a bond and on its VLAN interfaces, in either XDP mode.
-    fn ports_on_bond(&self, bond: u32) -> Vec<PortId> {
-        let ports = self.open_ports.iter().filter(|(_, open)| parent_or_self(&open.interface_info) == bond);
-        ports.map(|(port, _)| *port).collect()
-    }
-
-    /// Records that a bond must use generic mode. Removes Tidegate's programs from its members, where they
+    /// Records that a bond must use TC mode. Removes Tidegate's programs from its members, where they
     /// would drop transit traffic before it reaches the bond.
-    fn mark_bond_generic(&mut self, info: &InterfaceInfo, state: &BondState, reason: String) {
+    fn mark_bond_tc(&mut self, info: &InterfaceInfo, state: &BondState, reason: TcModeReason) {
         for member in state.members.iter().filter(|it| !self.devices_by_ifindex.contains_key(&it.ifindex)) {
             detach_from_member(member.ifindex);
         }
-        self.generic_bonds.retain(|ifindex, _| !matches!(netlink::get_link(*ifindex), Ok(None)));
-        let reason: GenericModeReason = GenericModeReason::permanent(reason);
-        self.generic_bonds.insert(info.ifindex, GenericBond { reason, layout: BondLayout::new(info, state) });
+        self.tc_bonds.retain(|ifindex, _| !matches!(netlink::get_link(*ifindex), Ok(None)));
+        let reason: TcModeReason = TcModeReason { is_permanent: true, ..reason };
+        self.tc_bonds.insert(info.ifindex, TcBond { reason, layout: BondLayout::new(info, state) });
     }
 }
 
 impl<P: PacketPipeline> PortManager<P> {
     /// Returns true if the interface is a bond that is served through its members, which are then open.
-    /// Returns false for any other interface, and for a bond that must use generic mode.
+    /// Returns false for any other interface, and for a bond that must use TC mode.
     pub(super) fn try_open_native_bond(
         &self,
         table: &mut PortTable,
@@ -133,32 +131,33 @@ impl<P: PacketPipeline> PortManager<P> {
             PortError::KernelRequestFailed { context: format!("cannot read bond {}", info.name), source }
         })?;
         let Some(state) = state else { return Ok(false) };
-        if let Some(generic) = table.generic_bonds.get(&info.ifindex) {
+        if let Some(bond) = table.tc_bonds.get(&info.ifindex) {
             let is_in_use: bool =
                 table.devices_by_ifindex.values().any(|device| parent_or_self(&device.info) == info.ifindex);
-            if is_in_use || generic.layout == BondLayout::new(info, &state) {
+            if is_in_use || bond.layout == BondLayout::new(info, &state) {
                 return Ok(false);
             }
         }
-        table.generic_bonds.remove(&info.ifindex);
+        table.tc_bonds.remove(&info.ifindex);
         if let Some(reason) = find_native_mode_blocker(table, info, &state) {
-            table.mark_bond_generic(info, &state, reason);
+            table.mark_bond_tc(info, &state, reason);
             return Ok(false);
         }
-        // Remove what an earlier run in generic mode left. The kernel does not attach a program to a member
+        // Remove what an earlier release left in generic mode. The kernel does not attach a program to a member
         // of a bond that has one. Programs on the members are replaced in place, which keeps their links up.
         if program::has_generic_mode_program(info) {
             program::detach_from_device(info)?;
         }
-        segmenter::remove_veth_pair(info.ifindex);
         program::detach_from_vlan_interfaces(info)?;
         table.native_bonds.insert(info.ifindex, NativeBond::default());
-        let Err(error) = self.reconcile_members(table, info, &state) else { return Ok(true) };
+        let Err(error) = self.reconcile_members(table, info, &state) else {
+            return program::detach_tc(info).map(|_| true);
+        };
         self.close_native_bond(table, info.ifindex).map_err(|_| PortError::WorkerStopped)?;
         match error {
             NativeBondError::Fatal(error) => Err(error),
-            NativeBondError::NeedsGenericMode(reason) => {
-                table.mark_bond_generic(info, &state, reason);
+            NativeBondError::NeedsTcMode(reason) => {
+                table.mark_bond_tc(info, &state, reason);
                 Ok(false)
             }
         }
@@ -188,46 +187,49 @@ impl<P: PacketPipeline> PortManager<P> {
     ) -> Result<Option<String>, PortError> {
         let ifindex: u32 =
             parent_or_self(&table.open_ports.get(&port).ok_or(PortError::Closed)?.interface_info);
-        if !table.native_bonds.contains_key(&ifindex) && !table.generic_bonds.contains_key(&ifindex) {
+        if !table.native_bonds.contains_key(&ifindex) && !table.tc_bonds.contains_key(&ifindex) {
             return Ok(None);
         }
         let Some((info, state)) = read_bond(ifindex) else { return Ok(None) };
         let is_layout_unchanged: Option<bool> =
-            table.generic_bonds.get(&ifindex).map(|bond| bond.layout == BondLayout::new(&info, &state));
-        let (cause, generic_reason): (String, Option<String>) = match is_layout_unchanged {
+            table.tc_bonds.get(&ifindex).map(|bond| bond.layout == BondLayout::new(&info, &state));
+        let (cause, tc_reason): (String, Option<TcModeReason>) = match is_layout_unchanged {
             Some(true) => return Ok(None),
             Some(false) => match find_native_mode_blocker(table, &info, &state) {
                 Some(reason) => {
-                    table.mark_bond_generic(&info, &state, reason);
+                    table.mark_bond_tc(&info, &state, reason);
                     return Ok(None);
                 }
                 None => ("the bond's mode, members or MTU changed".to_owned(), None),
             },
             None => match self.reconcile_members(table, &info, &state) {
                 Ok(()) => return Ok(None),
-                Err(NativeBondError::NeedsGenericMode(reason)) => (reason.clone(), Some(reason)),
+                Err(NativeBondError::NeedsTcMode(reason)) => (reason.text.clone(), Some(reason)),
                 Err(NativeBondError::Fatal(PortError::WorkerStopped)) => {
                     return Err(PortError::WorkerStopped);
                 }
                 Err(NativeBondError::Fatal(error)) => (error.to_string(), None),
             },
         };
-        self.reopen_bond_ports(table, &info, &state, generic_reason)?;
+        self.reopen_bond_ports(table, &info, &state, tc_reason)?;
         Ok(Some(describe_restart(&info.name, &cause)))
     }
 
     /// Closes a member of the native bond under `port` and opens it again, while the other members keep
-    /// forwarding. If `generic_reason` is given, moves the whole bond to generic mode instead.
+    /// forwarding. If `tc_reason` is given, moves the whole bond to TC mode instead.
     pub(super) fn reopen_member(
         &self,
         table: &mut PortTable,
         port: PortId,
         member: u32,
-        generic_reason: Option<GenericModeReason>,
+        tc_reason: Option<TcModeReason>,
     ) -> Result<(), PortError> {
         let Some((info, state)) = table.native_bond_of(member).and_then(read_bond) else { return Ok(()) };
-        if let Some(reason) = generic_reason {
-            let reason: String = format!("a member of the bond cannot use native XDP: {}", reason.text);
+        if let Some(reason) = tc_reason {
+            let reason = TcModeReason::permanent(format!(
+                "a member of the bond cannot use native XDP: {}",
+                reason.text
+            ));
             return self.reopen_bond_ports(table, &info, &state, Some(reason));
         }
         self.close_member(table, member)?;
@@ -280,7 +282,7 @@ impl<P: PacketPipeline> PortManager<P> {
         if (before != wanted || !state.has_native_mode)
             && let Some(reason) = find_native_mode_blocker(table, info, state)
         {
-            return Err(NativeBondError::NeedsGenericMode(reason));
+            return Err(NativeBondError::NeedsTcMode(reason));
         }
         for leaver in before.iter().filter(|member| !wanted.contains(member)) {
             self.close_member(table, *leaver)?;
@@ -319,18 +321,16 @@ impl<P: PacketPipeline> PortManager<P> {
         // The interface may have moved here from a bond that has not been checked since.
         self.close_member(table, ifindex)?;
         let info: InterfaceInfo = InterfaceInfo { mac: bond.mac, ..InterfaceInfo::from_ifindex(ifindex)? };
-        self.open_device(table, &info, None)?;
+        self.open_device(table, &info, HookRequest { tc_reason: None, must_be_native: true })?;
         if let Some(bond) = table.native_bonds.get_mut(&bond.ifindex) {
             bond.members.push(ifindex);
             bond.members.sort_unstable();
         }
-        let Some(device) = table.devices_by_ifindex.get(&ifindex) else { return Ok(()) };
-        let reason: String = match device.program.generic_mode_reason() {
-            Some(reason) => describe_generic_member(&info, reason),
-            None if device.program.sees_vlan_tags() => return Ok(()),
-            None => format!("XDP programs cannot see VLAN tags on bond member {}", info.name),
-        };
-        Err(NativeBondError::NeedsGenericMode(reason))
+        if table.devices_by_ifindex.get(&ifindex).is_none_or(|device| device.program.sees_vlan_tags()) {
+            return Ok(());
+        }
+        let reason: String = format!("XDP programs cannot see VLAN tags on bond member {}", info.name);
+        Err(NativeBondError::NeedsTcMode(TcModeReason::permanent(reason)))
     }
 
     /// Removes a member from its native bond, moves its flows to the other members, and closes its sockets.
@@ -364,17 +364,34 @@ impl<P: PacketPipeline> PortManager<P> {
         Ok(())
     }
 
-    /// Closes all devices that serve a bond and its VLANs, and opens them again: in generic mode if
-    /// `generic_reason` is given, and otherwise in the best possible mode. Closes the ports for which that
+    /// Closes all devices that serve a bond and its VLANs, and opens them again: in TC mode if
+    /// `tc_reason` is given, and otherwise in the best possible mode. Closes the ports for which that
     /// fails.
     fn reopen_bond_ports(
         &self,
         table: &mut PortTable,
         info: &InterfaceInfo,
         state: &BondState,
-        generic_reason: Option<String>,
+        tc_reason: Option<TcModeReason>,
     ) -> Result<(), PortError> {
-        let ports: Vec<PortId> = table.ports_on_bond(info.ifindex);
+        self.reopen_ports_on(table, info.ifindex, |table| {
+            table.tc_bonds.remove(&info.ifindex);
+            if let Some(reason) = tc_reason {
+                table.mark_bond_tc(info, state, reason);
+            }
+        })
+    }
+
+    /// Closes the devices of the ports on an interface and on its VLANs, and chooses their devices anew.
+    pub(super) fn reopen_ports_on(
+        &self,
+        table: &mut PortTable,
+        ifindex: u32,
+        while_closed: impl FnOnce(&mut PortTable),
+    ) -> Result<(), PortError> {
+        let ports =
+            table.open_ports.iter().filter(|(_, open)| parent_or_self(&open.interface_info) == ifindex);
+        let ports: Vec<PortId> = ports.map(|(port, _)| *port).collect();
         for port in &ports {
             self.disable_fastpath(table, *port);
             self.disconnect_workers_from_port(*port).map_err(|_| PortError::WorkerStopped)?;
@@ -384,14 +401,11 @@ impl<P: PacketPipeline> PortManager<P> {
         for (_, open) in &closed {
             self.close_segment(table, open.ethernet_segment.ifindex).map_err(|_| PortError::WorkerStopped)?;
         }
-        table.generic_bonds.remove(&info.ifindex);
-        if let Some(reason) = generic_reason {
-            table.mark_bond_generic(info, state, reason);
-        }
+        while_closed(table);
         for (port, open) in closed {
             let resolved: Result<DeviceAndVlan, PortError> =
                 InterfaceInfo::from_ifindex(open.interface_info.ifindex)
-                    .and_then(|current| self.resolve_or_open_device(table, &current));
+                    .and_then(|current| self.resolve_or_open_device(table, port, &current));
             let ethernet_segment: DeviceAndVlan = match resolved {
                 Ok(segment) => segment,
                 Err(error) => {
@@ -420,22 +434,30 @@ pub(super) fn describe_restart(name: &str, cause: &str) -> String {
 }
 
 /// Returns why a bond cannot use native XDP, as far as that is known without attaching a program.
-fn find_native_mode_blocker(table: &PortTable, info: &InterfaceInfo, state: &BondState) -> Option<String> {
-    state.native_mode_blocker(&info.name).or_else(|| {
+fn find_native_mode_blocker(
+    table: &PortTable,
+    bond: &InterfaceInfo,
+    state: &BondState,
+) -> Option<TcModeReason> {
+    state.native_mode_blocker(&bond.name).map(TcModeReason::permanent).or_else(|| {
         state.members.iter().find_map(|member| {
             let info: InterfaceInfo = InterfaceInfo::from_ifindex(member.ifindex).ok()?;
             if table.devices_by_ifindex.contains_key(&info.ifindex)
                 && table.native_bond_of(info.ifindex).is_none()
             {
-                return Some(format!("bond member {} is also used by a `[[port]]` entry", info.name));
+                return Some(TcModeReason::permanent(format!(
+                    "bond member {} is also used by a `[[port]]` entry",
+                    info.name
+                )));
             }
-            program::native_mode_blocker(&info).map(|reason| describe_generic_member(&info, &reason))
+            let reason: TcModeReason = table.reason_for_tc_mode(&info, bond.ifindex)?;
+            Some(TcModeReason { text: describe_refusing_member(&info.name, &reason.text), ..reason })
         })
     })
 }
 
-fn describe_generic_member(member: &InterfaceInfo, reason: &GenericModeReason) -> String {
-    format!("bond member {} cannot use native XDP: {}", member.name, reason.text)
+fn describe_refusing_member(name: &str, reason: &str) -> String {
+    format!("bond member {name} cannot use native XDP: {reason}")
 }
 
 /// Returns the current state of a bond, or `None` if it is gone or cannot be read.

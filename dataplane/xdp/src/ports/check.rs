@@ -8,13 +8,12 @@ use super::queues::CopyModeReason;
 use super::{PortManager, PortTable};
 use crate::error::PortError;
 use crate::frame_limits::FrameLimits;
-use crate::netlink::XdpMode;
 use crate::pipeline::PacketPipeline;
 use crate::port::{InterfaceInfo, MAX_RX_QUEUES};
-use crate::program::{self, GenericModeReason};
-use crate::segmenter::GsoSegmenter;
+use crate::program::{self, Hook, TcModeReason};
 use crate::socket::SocketMode;
-use crate::{ethtool, nic_quirks};
+use crate::stats::SocketRingState;
+use crate::{ethtool, nic_quirks, tc};
 use std::time::Instant;
 use tidegate_dataplane::route::PortId;
 
@@ -45,7 +44,7 @@ struct ReopenRequest {
     /// The change that requires reopening, for the log.
     cause: String,
     /// The reason, if any, that native XDP must not be tried.
-    generic_mode_reason: Option<GenericModeReason>,
+    tc_mode_reason: Option<TcModeReason>,
 }
 
 impl<P: PacketPipeline> PortManager<P> {
@@ -60,7 +59,7 @@ impl<P: PacketPipeline> PortManager<P> {
         // interfaces.
         let devices: Vec<u32> = table.device_ifindexes(table.segment_ifindex(port)?);
         for current in devices.into_iter().filter_map(|device| InterfaceInfo::from_ifindex(device).ok()) {
-            // Repairing one member may have moved the whole bond to generic mode.
+            // Repairing one member may have moved the whole bond to TC mode.
             if !table.devices_by_ifindex.contains_key(&current.ifindex) {
                 continue;
             }
@@ -76,6 +75,11 @@ impl<P: PacketPipeline> PortManager<P> {
             }
         }
         let ifindex: u32 = table.segment_ifindex(port)?;
+        if let Err(error) = table.check_forced_hook(port, ifindex) {
+            drop(table);
+            self.close(port).map_err(|_| PortError::WorkerStopped)?;
+            return Err(error);
+        }
         if let Ok(current) = InterfaceInfo::from_ifindex(ifindex) {
             result.no_fastpath_reason = self.reconcile_fastpath(&mut table, port, &current);
             result.forwarding_mtu = reduced_forwarding_mtu(&table, port, &current);
@@ -98,27 +102,27 @@ impl<P: PacketPipeline> PortManager<P> {
         if let Some(device) = table.devices_by_ifindex.get_mut(&ifindex) {
             device.program.restore_vlan_tags(&current);
         }
-        self.close_if_vlans_are_hidden(table, ifindex)?;
         let reopen: Option<ReopenRequest> = match self.reattach_if_missing(table, port, &current) {
             Ok(repair_message) => {
                 result.repair_message = repair_message;
                 self.reason_to_reopen(table, &current)
             }
-            // The interface has changed while it had no program, and needs the other XDP mode now.
+            // The interface has changed while it had no program, and needs TC mode now.
             Err(error @ PortError::AttachFailed { .. }) => {
-                Some(ReopenRequest { cause: error.to_string(), generic_mode_reason: None })
+                Some(ReopenRequest { cause: error.to_string(), tc_mode_reason: None })
             }
             Err(error) => {
-                result.is_not_forwarding = matches!(error, PortError::ForeignProgram { .. });
+                result.is_not_forwarding = matches!(error, PortError::ForeignProgram { .. })
+                    || table.device(port).is_some_and(|it| it.pair.is_some());
                 result.traffic_loss_reason = Some(error.to_string());
                 None
             }
         };
-        if let Some(ReopenRequest { cause, generic_mode_reason }) = reopen {
+        if let Some(ReopenRequest { cause, tc_mode_reason }) = reopen {
             if table.native_bond_of(ifindex).is_some() {
-                self.reopen_member(table, port, ifindex, generic_mode_reason)?;
+                self.reopen_member(table, port, ifindex, tc_mode_reason)?;
             } else {
-                self.reopen_device(table, ifindex, generic_mode_reason)?;
+                self.reopen_device(table, ifindex, tc_mode_reason)?;
             }
             result.repair_message = Some(describe_restart(&current.name, &cause));
         } else if result.traffic_loss_reason.is_none() {
@@ -139,31 +143,34 @@ impl<P: PacketPipeline> PortManager<P> {
         port: PortId,
         current: &InterfaceInfo,
     ) -> Result<Option<String>, PortError> {
-        let Some(device) =
-            table.devices_by_ifindex.get(&current.ifindex).filter(|device| !device.is_program_attached())
-        else {
+        let Some(device) = table.devices_by_ifindex.get(&current.ifindex) else { return Ok(None) };
+        // An XDP program runs before the TC hook.
+        if device.pair.is_some() {
+            program::detach_xdp(current)?;
+        }
+        if device.is_program_attached() {
             return Ok(None);
-        };
+        }
+        let hook: Hook = device.program.hook();
         device.program.reattach(current)?;
         table.record_attach(current.ifindex);
         self.lock_counters().entry(port).or_default().reattach_count += 1;
         Ok(Some(format!(
-            "Tidegate's XDP program was missing from interface {}, and has been reattached",
+            "Tidegate's {hook} program was missing from interface {}, and has been reattached",
             current.name
         )))
     }
 
-    /// Samples the health of an interface. In native mode, replaces the XDP program if the driver may have
-    /// lost it: after the link comes up (unless that would reset the link), and, with a rate limit, when
+    /// Samples the health of an interface. Replaces the program if it may no longer run: in native
+    /// mode after the link comes up (unless that would reset the link), and, with a rate limit, when
     /// frames bypass the program. Returns a log message in the second case, or if the replacement fails.
     fn replace_program_if_lost(&self, table: &mut PortTable, current: &InterfaceInfo) -> Option<String> {
         let device: &mut XdpInterface = table.devices_by_ifindex.get_mut(&current.ifindex)?;
         let is_bypassed: bool = self.sample_health_and_detect_bypass(device, current);
-        if device.program.mode() == XdpMode::Generic {
-            return None;
-        }
+        let hook: Hook = device.program.hook();
         let recovery = table.repair_history_by_ifindex.entry(current.ifindex).or_default();
-        let is_back_up: bool = recovery.observe_link(current.link, Instant::now())
+        let is_back_up: bool = hook == Hook::Xdp
+            && recovery.observe_link(current.link, Instant::now())
             && !nic_quirks::program_replacement_resets_link(&ethtool::driver_name(&current.name));
         if !(is_back_up || is_bypassed && recovery.xdp_bypass_repair_limiter.try_acquire(Instant::now())) {
             return None;
@@ -174,7 +181,7 @@ impl<P: PacketPipeline> PortManager<P> {
         match replaced {
             Ok(()) => is_bypassed.then(|| {
                 format!(
-                    "Tidegate reattached to interface {} because packets were bypassing the XDP program. \
+                    "Tidegate reattached to interface {} because packets were bypassing the {hook} program. \
                      Some transit traffic may have been dropped",
                     current.name
                 )
@@ -189,12 +196,10 @@ impl<P: PacketPipeline> PortManager<P> {
         if !device.health_monitor.is_sample_due(Instant::now()) {
             return false;
         }
-        let segmenter_ifindex: Option<u32> =
-            device.segmenter.as_ref().map(|segmenter| segmenter.rx_veth.ifindex);
+        let qdisc = device.pair.as_ref().and_then(|_| tc::root_qdisc_stats(current.ifindex));
         let snapshots = self.workers.stats_snapshots();
         let sockets = snapshots.iter().flat_map(|worker| &worker.sockets_by_ifindex_and_queue);
-        let sockets = sockets
-            .filter(|((ifindex, _), _)| *ifindex == current.ifindex || Some(*ifindex) == segmenter_ifindex);
+        let sockets = sockets.filter(|((ifindex, _), _)| *ifindex == device.socket_device().ifindex);
         let sample: HealthSample = HealthSample {
             is_link_up: current.link.is_up,
             is_zero_copy: device.socket_mode == SocketMode::ZeroCopy,
@@ -202,6 +207,12 @@ impl<P: PacketPipeline> PortManager<P> {
             kernel_stack_frames: device.program.stack_frame_count(),
             xdp_passed_frames: device.program.stats().total_passed(),
             sockets_by_ifindex_queue: sockets.map(|(key, state)| (*key, *state)).collect(),
+            qdisc: qdisc.map_or_else(SocketRingState::default, |it| SocketRingState {
+                tx_pending: it.qlen,
+                tx_completed: it.bytes,
+                tx_failures: it.drops.into(),
+                ..SocketRingState::default()
+            }),
         };
         device.health_monitor.observe_sample(sample, Instant::now())
     }
@@ -218,7 +229,7 @@ impl<P: PacketPipeline> PortManager<P> {
         let device = table.devices_by_ifindex.get_mut(&ifindex)?;
         let count = device.program.stats().drop_too_large;
         let has_recent_drops = device.oversized_drops.observe_drops(count, mtu);
-        if queues > MAX_RX_QUEUES {
+        if queues > MAX_RX_QUEUES && device.pair.is_none() {
             return Some(PortError::TooManyQueues { name, queues, max: MAX_RX_QUEUES }.to_string());
         }
         match device.health_monitor.queues_without_buffers() {
@@ -232,22 +243,22 @@ impl<P: PacketPipeline> PortManager<P> {
     }
 
     /// Returns why an interface must be opened again, or `None` if its program and sockets still fit it.
-    fn reason_to_reopen(&self, table: &PortTable, current: &InterfaceInfo) -> Option<ReopenRequest> {
+    fn reason_to_reopen(&self, table: &mut PortTable, current: &InterfaceInfo) -> Option<ReopenRequest> {
         let device: &XdpInterface = table.devices_by_ifindex.get(&current.ifindex)?;
         let before: &InterfaceInfo = &device.info;
-        let generic_reason: Option<&GenericModeReason> = device.program.generic_mode_reason();
+        let tc_reason: Option<&TcModeReason> = device.program.tc_mode_reason();
         let reopen = |cause: String| {
-            Some(ReopenRequest {
-                cause,
-                generic_mode_reason: generic_reason.filter(|it| it.is_permanent).cloned(),
-            })
+            Some(ReopenRequest { cause, tc_mode_reason: tc_reason.filter(|it| it.is_permanent).cloned() })
         };
-        if !device.program.sees_vlan_tags() && table.native_bond_of(current.ifindex).is_some() {
-            return reopen("the interface has started to hide VLAN tags".to_owned());
+        if !device.program.sees_vlan_tags()
+            && (table.native_bond_of(current.ifindex).is_some() || table.has_configured_vlan(current.ifindex))
+        {
+            return reopen("the interface hides VLAN tags from XDP".to_owned());
         }
         let mtu_change = || format!("the MTU changed from {} to {}", before.mtu, current.mtu);
         if (current.rx_queues, current.tx_queues) != (before.rx_queues, before.tx_queues)
             && current.rx_queues <= MAX_RX_QUEUES
+            && device.pair.is_none()
         {
             return reopen(format!(
                 "the queue counts changed from {} receive and {} transmit to {} receive and {} transmit",
@@ -256,53 +267,54 @@ impl<P: PacketPipeline> PortManager<P> {
         }
         // The program truncates oversized frames only if the MTU exceeded the limit when it was attached.
         let forwarding_mtu: u32 = device.limits.forwarding_mtu();
-        if FrameLimits::choose(current.mtu, self.frame_capacity()) != device.limits
+        let choose_limits =
+            if device.pair.is_some() { FrameLimits::choose_for_pair } else { FrameLimits::choose };
+        if choose_limits(current.mtu, self.frame_capacity()) != device.limits
             || (current.mtu > forwarding_mtu) != (before.mtu > forwarding_mtu)
         {
             return reopen(mtu_change());
         }
         if device.health_monitor.is_hoarding_buffers() {
             let cause: String = "this automatic restart frees unused packet buffers".to_owned();
-            return Some(ReopenRequest { cause, generic_mode_reason: generic_reason.cloned() });
+            return Some(ReopenRequest { cause, tc_mode_reason: tc_reason.cloned() });
         }
-        if let Some(reason) = generic_reason {
-            if current.mtu != before.mtu {
-                return reopen(mtu_change());
+        if let Some(pair) = &device.pair {
+            if device.program.check_pair(pair) {
+                return reason_to_retry_native(table, current);
             }
-            if !reason.is_permanent && ethtool::active_features(&current.name) != device.offload_features {
-                return reopen("the offload features changed".to_owned());
-            }
-            // The GSO segmenter depends on the MAC address.
-            let is_intact: bool =
-                current.mac == before.mac && device.segmenter.as_ref().is_none_or(GsoSegmenter::veth_exists);
-            let cause: &str = if current.mac == before.mac {
-                "a helper interface that Tidegate had created (`tgcut*` or `tgrcv*`) was deleted"
-            } else {
-                "the MAC address changed"
-            };
-            return (!is_intact).then(|| ReopenRequest {
-                cause: cause.to_owned(),
-                generic_mode_reason: generic_reason.cloned(),
-            });
+            let cause: String =
+                format!("its internal veth pair `{}` was changed or deleted", pair.outer.name);
+            return Some(ReopenRequest { cause, tc_mode_reason: tc_reason.cloned() });
         }
         if device.program.stats().drop_wrong_ingress_device > 0 {
             let reason: &str = "native XDP does not work here, because this interface is built on other \
                 interfaces (like a bond)";
-            let cause: String = format!("{reason}. Tidegate switched to generic XDP");
-            return Some(ReopenRequest {
-                cause,
-                generic_mode_reason: Some(GenericModeReason::permanent(reason)),
-            });
+            let cause: String = format!("{reason}. Tidegate switched to TC mode");
+            return Some(ReopenRequest { cause, tc_mode_reason: Some(TcModeReason::permanent(reason)) });
         }
         let fits_zero_copy: bool =
-            CopyModeReason::from_zero_copy_limits(XdpMode::Driver, current.mtu, self.frame_capacity())
-                .is_none();
+            CopyModeReason::from_zero_copy_limits(Hook::Xdp, current.mtu, self.frame_capacity()).is_none();
         let could_split: bool = (device.socket_mode == SocketMode::ZeroCopy && !fits_zero_copy)
             || (current.mtu != before.mtu && program::native_mode_blocker(current).is_some());
         let may_use_zero_copy: bool =
             fits_zero_copy && matches!(device.copy_mode_reason, Some(CopyModeReason::MtuAbove(_)));
         if could_split || may_use_zero_copy { reopen(mtu_change()) } else { None }
     }
+}
+
+/// Records the settings of an interface in TC mode. Returns a request if they have changed, and native XDP may now
+/// be the better mode.
+fn reason_to_retry_native(table: &mut PortTable, current: &InterfaceInfo) -> Option<ReopenRequest> {
+    let device: &mut XdpInterface = table.devices_by_ifindex.get_mut(&current.ifindex)?;
+    let settings =
+        |it: &XdpInterface| (it.info.mtu, it.info.rx_queues, it.info.tx_queues, it.offload_features);
+    let before = settings(device);
+    (device.info, device.offload_features) = (current.clone(), ethtool::active_features(&current.name));
+    let may_be_native: bool = settings(device) != before
+        && !device.program.tc_mode_reason()?.is_permanent
+        && table.reason_for_tc_mode(current, current.ifindex).is_none();
+    let cause: &str = "the MTU, the queue counts or the offload features changed";
+    may_be_native.then(|| ReopenRequest { cause: cause.to_owned(), tc_mode_reason: None })
 }
 
 /// Returns the largest packet that a port on the device or bond `current` can forward, if that is below the
@@ -323,7 +335,10 @@ fn describe_forwarding_failure(device: &XdpInterface) -> Option<String> {
     let name: &str = &device.info.name;
     let symptom: String = match device.health_monitor.forwarding_failure_symptom()? {
         ForwardingFailureSymptom::Bypass => {
-            "packets are reaching the kernel without passing through the XDP program".to_owned()
+            format!(
+                "packets are reaching the kernel without passing through the {} program",
+                device.program.hook()
+            )
         }
         ForwardingFailureSymptom::TransmitStall { queue } => format!("transmit queue {queue} is stuck"),
     };

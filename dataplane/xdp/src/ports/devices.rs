@@ -1,12 +1,11 @@
 //! Opens devices (interfaces with an XDP program and sockets) and maps each port to its device.
 //!
 //! A VLAN interface such as `eth1.100` is served through its parent, so that several VLANs and the parent
-//! itself can all be ports in native XDP mode. That requires VLAN tags to be visible on the parent. If the
-//! parent hides them (a generic bond, a bridge, or veth before Linux 6.8), the VLAN interface becomes a
-//! separate device in generic mode. The parent then cannot be a port, because it would mistake the VLAN's
-//! frames for its own.
+//! itself can all be ports. If the parent hides VLAN tags from XDP (a bond in TC mode, a bridge, or veth before
+//! Linux 6.8) and is not a port itself, it is left alone, and each VLAN interface becomes a device in TC mode.
 
 use super::health::PortHealthMonitor;
+use super::hooks::HookRequest;
 use super::oversized::OversizedDropTracker;
 use super::queues::CopyModeReason;
 use super::{PortManager, PortTable};
@@ -14,16 +13,15 @@ use crate::bond::BondState;
 use crate::error::{PortError, WorkerError};
 use crate::ethtool::{self, OffloadFeatures};
 use crate::frame_limits::FrameLimits;
-use crate::netlink::{Vlan, XdpMode};
+use crate::internal_pair::InternalPair;
+use crate::netlink::Vlan;
 use crate::pipeline::PacketPipeline;
 use crate::port::{InterfaceInfo, MAX_RX_QUEUES, PortSelector};
-use crate::program::{self, GenericModeReason, VlanAddress, XdpProgram};
-use crate::segmenter::{self, GsoSegmenter};
+use crate::program::{self, TcModeReason, VlanAddress, XdpProgram};
 use crate::socket::SocketMode;
 use crate::worker::{DeviceAndVlan, TransmitPath};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
-use std::time::Instant;
 use tidegate_dataplane::route::PortId;
 
 /// An interface with Tidegate's XDP program and AF_XDP sockets.
@@ -32,8 +30,8 @@ pub(super) struct XdpInterface {
     pub(super) program: XdpProgram,
     /// The frame sizes for which the program and the sockets were set up.
     pub(super) limits: FrameLimits,
-    /// The GSO segmenter, which is used only in generic mode.
-    pub(super) segmenter: Option<GsoSegmenter>,
+    /// `None` in native mode.
+    pub(super) pair: Option<InternalPair>,
     pub(super) oversized_drops: OversizedDropTracker,
     pub(super) socket_mode: SocketMode,
     /// The reason that the sockets are in copy mode although zero-copy is configured.
@@ -47,7 +45,12 @@ pub(super) struct XdpInterface {
 impl XdpInterface {
     /// Returns true if this device's XDP program is still attached to the interface.
     pub(super) fn is_program_attached(&self) -> bool {
-        self.program.is_attached(self.info.ifindex)
+        self.program.is_attached(&self.info)
+    }
+
+    /// Returns the interface that has the XDP program and the sockets.
+    pub(super) fn socket_device(&self) -> &InterfaceInfo {
+        self.pair.as_ref().map_or(&self.info, |pair| &pair.inner)
     }
 }
 
@@ -75,7 +78,8 @@ impl PortTable {
     /// Returns the numbers of receive and transmit queues of a device, or their sums over a native bond.
     pub(super) fn rx_tx_queue_counts(&self, ifindex: u32) -> (u32, u32) {
         self.devices_of(ifindex)
-            .fold((0, 0), |(rx, tx), device| (rx + device.info.rx_queues, tx + device.info.tx_queues))
+            .map(XdpInterface::socket_device)
+            .fold((0, 0), |(rx, tx), device| (rx + device.rx_queues, tx + device.tx_queues))
     }
 
     /// Records that a program was just attached to an interface, which may have taken its link down.
@@ -86,26 +90,6 @@ impl PortTable {
         if let Some(device) = self.devices_by_ifindex.get_mut(&ifindex) {
             device.health_monitor.discard_previous_sample();
         }
-    }
-
-    /// Returns why an interface must stay in generic XDP mode, or `None` if native mode may be tried. If the
-    /// interface already has a generic program, the attempt counts against the retry limit.
-    fn reserve_native_xdp_attempt(&mut self, info: &InterfaceInfo) -> Option<GenericModeReason> {
-        program::native_mode_blocker(info).or_else(|| {
-            let is_allowed: bool = !program::has_generic_mode_program(info)
-                || self
-                    .repair_history_by_ifindex
-                    .entry(info.ifindex)
-                    .or_default()
-                    .native_xdp_retry_limiter
-                    .try_acquire(Instant::now());
-            (!is_allowed).then(|| {
-                GenericModeReason::temporary(
-                    "repeated attempts to switch to native XDP failed, and Tidegate has reached its retry \
-                     limit for native XDP. To try again, restart the daemon",
-                )
-            })
-        })
     }
 
     /// Writes the virtual addresses and NAT exemptions of all ports on a device or native bond to the
@@ -142,6 +126,7 @@ impl<P: PacketPipeline> PortManager<P> {
     pub(super) fn resolve_or_open_device(
         &self,
         table: &mut PortTable,
+        port: PortId,
         info: &InterfaceInfo,
     ) -> Result<DeviceAndVlan, PortError> {
         let lower: u32 = info.vlan.map_or(info.ifindex, |vlan| vlan.parent_ifindex);
@@ -152,9 +137,13 @@ impl<P: PacketPipeline> PortManager<P> {
             };
             return Err(PortError::Unsuitable { name: info.name.clone(), kind });
         }
+        if table.native_bonds.contains_key(&lower) && self.settings.forced_tc_ports.contains(port) {
+            self.reopen_ports_on(table, lower, |_| ())?;
+        }
         if let Some(vlan) = info.vlan {
             let parent = InterfaceInfo::from_ifindex(vlan.parent_ifindex)?;
-            if self.try_open_native_bond(table, &parent)? || self.try_open_vlan_parent(table, &parent)? {
+            if self.try_open_native_bond(table, &parent)? || should_serve_vlans(table, &parent) {
+                self.ensure_device_is_open(table, port, &parent)?;
                 return Ok(DeviceAndVlan { ifindex: vlan.parent_ifindex, vlan: vlan.id });
             }
             self.ensure_no_vlan_parent_is_attached(table, &parent, info)?;
@@ -165,43 +154,41 @@ impl<P: PacketPipeline> PortManager<P> {
             }
         }
         if let Some(vlan) = find_vlan_opened_as_device(table, info) {
-            return Err(PortError::VlansHidden { name: info.name.clone(), vlan: vlan.name.clone() });
-        }
-        if !table.devices_by_ifindex.contains_key(&info.ifindex) && !self.try_open_native_bond(table, info)? {
-            if program::probe_vlan_tags_hidden(info) {
-                table.ensure_no_vlan_is_configured(info)?;
+            if info.vlan.is_some() {
+                return Err(PortError::NestedVlan { name: info.name.clone(), vlan: vlan.name.clone() });
             }
-            let generic_reason: Option<GenericModeReason> =
-                table.generic_bonds.get(&lower).map(|bond| bond.reason.clone());
-            self.open_device(table, info, generic_reason)?;
-            self.close_if_vlans_are_hidden(table, info.ifindex)?;
+            // The parent has only now become a port, and takes over its VLANs.
+            self.reopen_ports_on(table, info.ifindex, |_| ())?;
         }
+        self.ensure_device_is_open(table, port, info)?;
         Ok(DeviceAndVlan { ifindex: info.ifindex, vlan: 0 })
     }
 
-    /// Returns true if VLANs can be served through `parent`, in which case `parent` is open on return. May
-    /// open and close `parent` to find out.
-    fn try_open_vlan_parent(&self, table: &mut PortTable, parent: &InterfaceInfo) -> Result<bool, PortError> {
-        // A nested VLAN always becomes a separate device.
-        if parent.vlan.is_some() || program::probe_vlan_tags_hidden(parent) {
-            return Ok(false);
+    /// Opens a device or a native bond if necessary, at a hook that can serve `port`.
+    fn ensure_device_is_open(
+        &self,
+        table: &mut PortTable,
+        port: PortId,
+        info: &InterfaceInfo,
+    ) -> Result<(), PortError> {
+        if let Some(device) = table.devices_by_ifindex.get(&info.ifindex) {
+            if !device.program.sees_vlan_tags()
+                || device.pair.is_none() && self.settings.forced_tc_ports.contains(port)
+            {
+                self.reopen_device(table, info.ifindex, None)?;
+            }
+            return table.check_forced_hook(port, info.ifindex);
         }
-        let lookup_sees_tags = |table: &PortTable| {
-            table.devices_by_ifindex.get(&parent.ifindex).map(|device| device.program.sees_vlan_tags())
+        if self.try_open_native_bond(table, info)? {
+            return Ok(());
+        }
+        let lower: u32 = info.vlan.map_or(info.ifindex, |vlan| vlan.parent_ifindex);
+        let bond_reason: Option<TcModeReason> = table.tc_bonds.get(&lower).map(|bond| bond.reason.clone());
+        let request = HookRequest {
+            tc_reason: bond_reason.or_else(|| table.reason_for_tc_mode(info, info.ifindex)),
+            must_be_native: self.settings.forced_xdp_ports.contains(port),
         };
-        if let Some(sees_tags) = lookup_sees_tags(table) {
-            return Ok(sees_tags);
-        }
-        // Another VLAN of this parent is a separate device, so the parent is already known to hide tags.
-        if find_vlan_opened_as_device(table, parent).is_some() {
-            return Ok(false);
-        }
-        self.open_device(table, parent, None)?;
-        let sees_tags = lookup_sees_tags(table).unwrap_or_default();
-        if !sees_tags {
-            self.close_device(table, parent.ifindex).map_err(|_| PortError::WorkerStopped)?;
-        }
-        Ok(sees_tags)
+        self.open_device(table, info, request)
     }
 
     /// Fails if any ancestor of a VLAN interface is an open device. As a separate device, the VLAN interface
@@ -217,45 +204,33 @@ impl<P: PacketPipeline> PortManager<P> {
             if table.devices_by_ifindex.contains_key(&ancestor.ifindex)
                 || table.native_bonds.contains_key(&ancestor.ifindex)
             {
-                return Err(PortError::VlansHidden { name: ancestor.name, vlan: vlan.name.clone() });
+                return Err(PortError::NestedVlan { name: ancestor.name, vlan: vlan.name.clone() });
             }
             let Some(Vlan { parent_ifindex, .. }) = ancestor.vlan else { return Ok(()) };
             ancestor = InterfaceInfo::from_ifindex(parent_ifindex)?;
         }
     }
 
-    /// Attaches the XDP program to an interface and binds its sockets. Native XDP is tried unless
-    /// `generic_reason` or `reserve_native_xdp_attempt` gives a reason not to.
+    /// Attaches the programs to an interface and binds its sockets.
     pub(super) fn open_device(
         &self,
         table: &mut PortTable,
         info: &InterfaceInfo,
-        generic_reason: Option<GenericModeReason>,
+        request: HookRequest,
     ) -> Result<(), PortError> {
-        if info.rx_queues > MAX_RX_QUEUES {
-            let (name, queues) = (info.name.clone(), info.rx_queues);
-            return Err(PortError::TooManyQueues { name, queues, max: MAX_RX_QUEUES });
-        }
         // The kernel does not attach a program to the parent of an interface that has one. No open port is on
         // these VLAN interfaces, so any program there was left by an earlier process.
         program::detach_from_vlan_interfaces(info)?;
-        let generic_reason: Option<GenericModeReason> =
-            generic_reason.or_else(|| table.reserve_native_xdp_attempt(info));
         let mut program = self
             .lock_preloaded_programs()
             .pop()
             .map_or_else(|| XdpProgram::load(&table.local_addresses), Ok)?;
         program.set_nat_uses_local_addresses(!table.local_nat_ports.is_empty())?;
-        let limits: FrameLimits = FrameLimits::choose(info.mtu, self.frame_capacity());
-        let mut program = program.attach(
-            info,
-            generic_reason,
-            limits,
-            &table.local_addresses,
-            table.fastpath_ports.maps.as_ref().ok(),
-        )?;
+        program.set_local_addresses(&table.local_addresses)?;
+        let (limits, pair) = self.attach_at_best_hook(table, info, &mut program, request)?;
+        let socket_device: &InterfaceInfo = pair.as_ref().map_or(info, |pair| &pair.inner);
         let audit_guard = self.workers.frame_audit_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        let (socket_mode, copy_mode_reason) = match self.open_queues(info, program.mode(), limits) {
+        let (socket_mode, copy_mode_reason) = match self.open_queues(socket_device, program.hook(), limits) {
             Ok(opened) => opened,
             Err(error) => {
                 // Another daemon may own the queues, so restore its program. If that fails, this program
@@ -267,10 +242,7 @@ impl<P: PacketPipeline> PortManager<P> {
         };
         drop(audit_guard);
         program.release_replaced_program();
-        let is_generic = program.mode() == XdpMode::Generic;
-        if !segmenter::is_segmenter_veth(&info.name)
-            && let Err(error) = program.start_counting_kernel_stack_frames(info)
-        {
+        if let Err(error) = program.start_counting_kernel_stack_frames(info) {
             tracing::warn!(
                 device = info.name,
                 %error,
@@ -282,7 +254,7 @@ impl<P: PacketPipeline> PortManager<P> {
             info: info.clone(),
             program,
             limits,
-            segmenter: None,
+            pair,
             oversized_drops: OversizedDropTracker::new(info.mtu),
             socket_mode,
             copy_mode_reason,
@@ -291,56 +263,14 @@ impl<P: PacketPipeline> PortManager<P> {
         };
         table.devices_by_ifindex.insert(info.ifindex, device);
         table.record_attach(info.ifindex);
-        if is_generic && !segmenter::is_segmenter_veth(&info.name) {
-            // Failure is not fatal: only unsegmented GRO and TSO packets are lost.
-            if let Err(error) = self.open_segmenter(table, info, limits) {
-                tracing::error!(
-                    device = info.name,
-                    %error,
-                    "TCP through this interface may be very slow. Tidegate cannot split oversized (GRO or \
-                     TSO) packets here, and will drop them"
-                );
-            }
-        }
         Ok(())
     }
 
-    /// Sets up GSO segmentation for an interface, and opens the sockets that receive the segmented packets.
-    fn open_segmenter(
-        &self,
-        table: &mut PortTable,
-        info: &InterfaceInfo,
-        limits: FrameLimits,
-    ) -> Result<(), PortError> {
-        let (segmenter, drop_counter) = GsoSegmenter::new(info, limits)?;
-        let veth_ifindex = segmenter.rx_veth.ifindex;
-        self.open_device(table, &segmenter.rx_veth, None)?;
-        if table
-            .devices_by_ifindex
-            .get(&veth_ifindex)
-            .is_none_or(|veth| veth.program.mode() != XdpMode::Driver)
-        {
-            self.close_device(table, veth_ifindex).map_err(|_| PortError::WorkerStopped)?;
-            let source = std::io::Error::other("the veth driver does not accept a native XDP program");
-            let context: String = "GSO segmentation setup failed".into();
-            return Err(PortError::KernelRequestFailed { context, source });
-        }
-        let Some(device) = table.devices_by_ifindex.get_mut(&info.ifindex) else { return Ok(()) };
-        device.segmenter = Some(segmenter);
-        device.program.enable_segmentation(GsoSegmenter::max_non_gso_frame_len(info), drop_counter)
-    }
-
-    /// Removes a device and its GSO segmenter from the table, and closes their sockets.
+    /// Removes a device from the table, closes its sockets, and deletes its internal pair.
     pub(super) fn close_device(&self, table: &mut PortTable, ifindex: u32) -> Result<(), WorkerError> {
-        let segmenter = table.devices_by_ifindex.remove(&ifindex).and_then(|device| device.segmenter);
+        let Some(device) = table.devices_by_ifindex.remove(&ifindex) else { return Ok(()) };
         let _audit_guard = self.workers.frame_audit_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        self.close_queues(ifindex)?;
-        if let Some(segmenter) = segmenter {
-            table.devices_by_ifindex.remove(&segmenter.rx_veth.ifindex);
-            table.repair_history_by_ifindex.remove(&segmenter.rx_veth.ifindex);
-            self.close_queues(segmenter.rx_veth.ifindex)?;
-        }
-        Ok(())
+        self.close_queues(device.socket_device().ifindex)
     }
 
     /// Closes the device or native bond with this ifindex, whose ports must be disconnected, and discards its
@@ -358,7 +288,7 @@ impl<P: PacketPipeline> PortManager<P> {
         &self,
         table: &mut PortTable,
         ifindex: u32,
-        generic_reason: Option<GenericModeReason>,
+        tc_reason: Option<TcModeReason>,
     ) -> Result<(), PortError> {
         let device_ports =
             table.open_ports.iter().filter(|(_, open)| open.ethernet_segment.ifindex == ifindex);
@@ -369,9 +299,11 @@ impl<P: PacketPipeline> PortManager<P> {
             self.disconnect_workers_from_port(*port).map_err(|_| PortError::WorkerStopped)?;
         }
         self.close_device(table, ifindex).map_err(|_| PortError::WorkerStopped)?;
-        let opened = InterfaceInfo::from_ifindex(ifindex)
-            .and_then(|info| self.open_device(table, &info, generic_reason))
-            .and_then(|()| self.close_if_vlans_are_hidden(table, ifindex));
+        let opened = InterfaceInfo::from_ifindex(ifindex).and_then(|info| {
+            let tc_reason: Option<TcModeReason> =
+                tc_reason.or_else(|| table.reason_for_tc_mode(&info, ifindex));
+            self.open_device(table, &info, HookRequest { tc_reason, must_be_native: false })
+        });
         let opened = opened.and_then(|()| table.sync_port_addresses(ifindex));
         if opened.is_err() {
             ports.iter().for_each(|(port, _)| drop(table.open_ports.remove(port)));
@@ -394,22 +326,17 @@ impl<P: PacketPipeline> PortManager<P> {
         if let Some(bond) = table.native_bonds.get(&segment.ifindex) {
             return self.connect_workers_to_bond(table, bond, port, segment.vlan);
         }
-        let Some(XdpInterface { info, segmenter, .. }) = table.devices_by_ifindex.get(&segment.ifindex)
+        let Some(info) = table.devices_by_ifindex.get(&segment.ifindex).map(XdpInterface::socket_device)
         else {
             return Ok(());
         };
-        let segmenter_ifindex = segmenter.as_ref().map(|segmenter| segmenter.rx_veth.ifindex);
+        let segment = DeviceAndVlan { ifindex: info.ifindex, ..segment };
         let mut paths =
             transmit_paths(u32::from(self.workers.worker_count()), info.rx_queues.min(info.tx_queues));
         paths.sort_by_key(|(_, egress)| !matches!(egress, TransmitPath::Queue(_)));
         for (worker, egress) in paths {
             self.workers
-                .run_on_worker(worker, move |w, _| {
-                    w.connect_port(port, segment, egress);
-                    segmenter_ifindex.into_iter().for_each(|ifindex| {
-                        w.map_ingress_segment_to_port(port, DeviceAndVlan { ifindex, ..segment })
-                    });
-                })
+                .run_on_worker(worker, move |w, _| w.connect_port(port, segment, egress))
                 .map_err(|_| PortError::WorkerStopped)?;
         }
         Ok(())
@@ -421,6 +348,16 @@ impl<P: PacketPipeline> PortManager<P> {
         }
         Ok(())
     }
+}
+
+/// Returns true if the VLANs of `parent` are to be served through it, and not as separate devices.
+fn should_serve_vlans(table: &PortTable, parent: &InterfaceInfo) -> bool {
+    let is_port: bool = table.configured_interfaces.values().any(|it| it.ifindex == parent.ifindex);
+    parent.vlan.is_none()
+        && find_vlan_opened_as_device(table, parent).is_none()
+        && (is_port
+            || table.devices_by_ifindex.contains_key(&parent.ifindex)
+            || !program::probe_vlan_tags_hidden(parent))
 }
 
 /// Returns a VLAN interface of `parent` that is open as a separate device, if there is one.

@@ -92,9 +92,7 @@ impl<P: PacketPipeline> PortManager<P> {
             (open.ethernet_segment, open.interface_info.ifindex);
         let blocker: Option<String> = match table.egress_ifindexes(segment.ifindex).as_slice() {
             [] => Some("the bond has no active member".to_owned()),
-            devices => {
-                self.find_fastpath_blocker(table, devices, segment.vlan, current, assume_veth_redirect)
-            }
+            devices => self.find_fastpath_blocker(table, devices, current, assume_veth_redirect),
         };
         if blocker.is_some() {
             self.disable_fastpath(table, port);
@@ -121,7 +119,6 @@ impl<P: PacketPipeline> PortManager<P> {
         &self,
         table: &mut PortTable,
         devices: &[u32],
-        vlan: u16,
         current: &InterfaceInfo,
         assume_veth_redirect: bool,
     ) -> Option<String> {
@@ -130,9 +127,6 @@ impl<P: PacketPipeline> PortManager<P> {
             let Some(device) = table.devices_by_ifindex.get(ifindex) else {
                 return Some("Tidegate is not attached to the interface".to_owned());
             };
-            if vlan != 0 && !device.program.sees_vlan_tags() {
-                return Some("VLAN tags are not visible on the parent interface".to_owned());
-            }
             let is_member: bool = *ifindex != current.ifindex;
             let member: Option<InterfaceInfo> = is_member
                 .then(|| InterfaceInfo::from_ifindex(*ifindex).unwrap_or_else(|_| device.info.clone()));
@@ -211,12 +205,14 @@ impl<P: PacketPipeline> PortManager<P> {
         let counting_port: PortId = table.counting_port(current.ifindex).unwrap_or(port);
         let (devices, egress): (Vec<u32>, Vec<u32>) =
             (table.device_ifindexes(current.ifindex), table.egress_ifindexes(current.ifindex));
+        let pair_ifindex: Option<u32> =
+            table.device(port).and_then(|it| it.pair.as_ref()).map(|it| it.inner.ifindex);
         let Ok(maps) = &mut table.fastpath_ports.maps else { return Ok(()) };
-        maps.enable_vlan_egress(port, &egress, mac, vlan)?;
+        maps.enable_vlan_egress(port, &egress, pair_ifindex, mac, vlan)?;
         for ifindex in devices {
             let Some(device) = table.devices_by_ifindex.get_mut(&ifindex) else { continue };
             if let Some(mut drop_monitor) = self.lock_drop_monitor() {
-                drop_monitor.track_device(ifindex, counting_port);
+                drop_monitor.track_device(device.socket_device().ifindex, counting_port);
             }
             match vlan {
                 0 => device.program.configure_fastpath(Some(port), mac, maps)?,

@@ -32,9 +32,10 @@ pub(super) struct HealthSample {
     pub(super) kernel_stack_frames: u64,
     /// Frames that the XDP program passed to the stack.
     pub(super) xdp_passed_frames: u64,
-    /// The sockets, by interface index and queue. In generic mode these include the socket of the GSO
-    /// segmenter.
+    /// The sockets, by interface index and queue.
     pub(super) sockets_by_ifindex_queue: BTreeMap<(u32, u32), SocketRingState>,
+    /// In TC mode, the transmit counters of the interface's root qdisc, where fast-path packets wait too.
+    pub(super) qdisc: SocketRingState,
 }
 
 /// The evidence that an interface does not forward.
@@ -127,7 +128,9 @@ impl PortHealthMonitor {
     }
 
     fn track_tx_stalls(&mut self, previous: &HealthSample, sample: &HealthSample) {
-        for (key, old, new) in old_and_new_socket_states(previous, sample) {
+        // No interface has the index 0.
+        let qdisc = ((0, 0), &previous.qdisc, &sample.qdisc);
+        for (key, old, new) in old_and_new_socket_states(previous, sample).chain([qdisc]) {
             if new.tx_completed != old.tx_completed || old.tx_pending == 0 {
                 self.tx_stall_samples_by_socket.remove(&key);
                 continue;

@@ -6,10 +6,10 @@ use crate::error::{PortError, WorkerError};
 use crate::ethtool;
 use crate::frame_limits::FrameLimits;
 use crate::io::PacketIo;
-use crate::netlink::XdpMode;
 use crate::nic_quirks;
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
+use crate::program::Hook;
 use crate::queue::PortQueue;
 use crate::socket::{MultiBufferQueue, SocketMode, XskQueue, estimate_kernel_memory_bytes};
 use crate::worker::DeviceQueue;
@@ -20,7 +20,7 @@ use std::{fmt, io};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum CopyModeReason {
     /// Zero-copy drivers neither receive nor transmit without a native program.
-    GenericXdp,
+    TcMode,
     /// The NIC would split large frames, and the second part would be parsed as a frame of its own.
     MtuAbove(u32),
     /// The driver accepts zero-copy sockets, but loses their frames.
@@ -30,17 +30,13 @@ pub(super) enum CopyModeReason {
 }
 
 impl CopyModeReason {
-    /// Returns why zero-copy must not be tried with this XDP mode, MTU and buffer capacity, or `None` if it
+    /// Returns why zero-copy must not be tried with this hook, MTU and buffer capacity, or `None` if it
     /// may be.
-    pub(super) fn from_zero_copy_limits(
-        xdp_mode: XdpMode,
-        mtu: u32,
-        capacity: u32,
-    ) -> Option<CopyModeReason> {
+    pub(super) fn from_zero_copy_limits(hook: Hook, mtu: u32, capacity: u32) -> Option<CopyModeReason> {
         let mtu_max: u32 = nic_quirks::zero_copy_mtu_max(capacity);
-        match xdp_mode {
-            XdpMode::Generic => Some(CopyModeReason::GenericXdp),
-            XdpMode::Driver => (mtu > mtu_max).then_some(CopyModeReason::MtuAbove(mtu_max)),
+        match hook {
+            Hook::Tc => Some(CopyModeReason::TcMode),
+            Hook::Xdp => (mtu > mtu_max).then_some(CopyModeReason::MtuAbove(mtu_max)),
         }
     }
 }
@@ -48,7 +44,7 @@ impl CopyModeReason {
 impl fmt::Display for CopyModeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CopyModeReason::GenericXdp => f.write_str("zero-copy needs native XDP"),
+            CopyModeReason::TcMode => f.write_str("zero-copy needs native XDP"),
             CopyModeReason::MtuAbove(mtu) => write!(
                 f,
                 "the MTU is above the zero-copy limit of {mtu} (with a larger MTU, the NIC might split a \
@@ -69,7 +65,7 @@ impl<P: PacketPipeline> PortManager<P> {
     pub(super) fn open_queues(
         &self,
         info: &InterfaceInfo,
-        xdp_mode: XdpMode,
+        hook: Hook,
         limits: FrameLimits,
     ) -> Result<(SocketMode, Option<CopyModeReason>), PortError> {
         let mut reason: Option<CopyModeReason> = None;
@@ -77,7 +73,7 @@ impl<P: PacketPipeline> PortManager<P> {
             reason = if nic_quirks::loses_zero_copy_frames(&ethtool::driver_name(&info.name)) {
                 Some(CopyModeReason::DriverBug)
             } else {
-                CopyModeReason::from_zero_copy_limits(xdp_mode, info.mtu, self.frame_capacity())
+                CopyModeReason::from_zero_copy_limits(hook, info.mtu, self.frame_capacity())
             };
             if reason.is_none() {
                 match self.bind_queues(info, SocketMode::ZeroCopy, limits) {
@@ -207,18 +203,15 @@ mod tests {
 
     #[test]
     fn zero_copy_needs_native_xdp_and_unsplit_frames() {
-        assert_eq!(CopyModeReason::from_zero_copy_limits(XdpMode::Driver, 3046, 3840), None);
+        assert_eq!(CopyModeReason::from_zero_copy_limits(Hook::Xdp, 3046, 3840), None);
         assert_eq!(
-            CopyModeReason::from_zero_copy_limits(XdpMode::Driver, 3047, 3840),
+            CopyModeReason::from_zero_copy_limits(Hook::Xdp, 3047, 3840),
             Some(CopyModeReason::MtuAbove(3046))
         );
         assert_eq!(
-            CopyModeReason::from_zero_copy_limits(XdpMode::Driver, 1500, 1792),
+            CopyModeReason::from_zero_copy_limits(Hook::Xdp, 1500, 1792),
             Some(CopyModeReason::MtuAbove(998))
         );
-        assert_eq!(
-            CopyModeReason::from_zero_copy_limits(XdpMode::Generic, 1500, 3840),
-            Some(CopyModeReason::GenericXdp)
-        );
+        assert_eq!(CopyModeReason::from_zero_copy_limits(Hook::Tc, 1500, 3840), Some(CopyModeReason::TcMode));
     }
 }

@@ -38,7 +38,7 @@ impl RepairAttemptLimiter {
 /// The repair history of one interface. It outlives the interface's program and sockets.
 #[derive(Debug, Default)]
 pub(super) struct RepairHistory {
-    /// Attempts to switch from generic to native XDP.
+    /// Attempts to switch from TC mode to native XDP.
     pub(super) native_xdp_retry_limiter: RepairAttemptLimiter,
     /// Replacements of the XDP program because frames reached the kernel's stack without passing through it.
     pub(super) xdp_bypass_repair_limiter: RepairAttemptLimiter,

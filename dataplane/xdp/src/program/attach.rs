@@ -2,7 +2,7 @@
 //! for itself.
 
 use super::config::ProgramConfig;
-use super::mode::{self, GenericModeReason};
+use super::mode::{self, TcModeReason};
 use super::variant::{self, BuildVariant};
 use super::vlan_tags::{self, VlanTagLocation};
 use super::{XdpProgram, find_loaded_program, find_own_program, to_load_error};
@@ -11,74 +11,66 @@ use crate::fastpath::FastPathMaps;
 use crate::frame_limits::FrameLimits;
 use crate::netlink::{self, AttachedProgram, NetlinkError, XdpMode};
 use crate::port::InterfaceInfo;
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 impl XdpProgram {
-    /// Attaches the program in place of any that an earlier run left. Uses generic mode if `generic_reason`
-    /// gives a reason or if the driver refuses native mode, except for errors such as missing permissions
-    /// (see `mode::allows_generic_fallback`). `limits` describes the frames that the interface's sockets accept.
+    /// Attaches the program in native mode, in place of any that an earlier run left. `limits` describes the frames
+    /// that the interface's sockets accept. Returns the reason if the driver refuses and TC mode may work.
     pub(crate) fn attach(
-        mut self,
+        &mut self,
         device: &InterfaceInfo,
-        generic_reason: Option<GenericModeReason>,
         limits: FrameLimits,
-        local_addresses: &BTreeSet<IpAddr>,
         fastpath_maps: Option<&FastPathMaps>,
-    ) -> Result<XdpProgram, PortError> {
+    ) -> Result<Option<TcModeReason>, PortError> {
         let previous: Option<AttachedProgram> = find_own_program(device)?;
-        self.set_local_addresses(local_addresses)?;
-        self.config = ProgramConfig {
-            ifindex: device.ifindex,
-            frame_capacity: limits.max_frame_len,
-            mac: device.mac,
-            ..self.config
-        };
-        self.write_config()?;
-        self.set_truncates_oversized(device.mtu > limits.forwarding_mtu())?;
-        if limits.has_frags_program {
-            // This build takes the place of the basic one, in generic mode and as the last resort in native mode.
-            self.build_variant = BuildVariant { has_frags: true, ..BuildVariant::default() };
-            let fd: OwnedFd =
-                self.load_variant(self.build_variant, Some(device), None).map_err(|e| to_load_error(&e))?;
-            self.program_variant_fd = Some(fd);
-        }
+        self.prepare(device, device, limits)?;
         self.replaced_program = previous.and_then(|a| Some((find_loaded_program(a.id)?.fd().ok()?, a.mode?)));
-        let tag_location: VlanTagLocation = vlan_tags::probe_vlan_tag_location(device);
-        self.generic_mode_reason = match generic_reason {
-            Some(reason) => Some(reason),
-            None => match self.attach_native(device, tag_location, fastpath_maps) {
-                Ok(()) => None,
-                // If the attempt at native mode removed an earlier run's generic program, fall back whatever
-                // the error, so that the interface is not left without a program.
-                Err(netlink_error)
-                    if mode::allows_generic_fallback(&netlink_error.error)
-                        || previous.is_some_and(|it| it.mode == Some(XdpMode::Generic)) =>
-                {
-                    Some(mode::explain_native_failure(device, &netlink_error))
-                }
-                Err(netlink_error) => return Err(attach_error(device, netlink_error)),
-            },
-        };
-        if self.generic_mode_reason.is_some() {
-            attach_fd(device, self.selected_build_fd()?, XdpMode::Generic)
-                .map_err(|e| attach_error(device, e))?;
+        if let Err(refusal) =
+            self.attach_native(device, vlan_tags::probe_vlan_tag_location(device), fastpath_maps)
+        {
+            // The attempt has removed any generic program.
+            self.restore_replaced_program(device)?;
+            return match mode::allows_tc_fallback(&refusal.error) {
+                true => Ok(Some(mode::explain_native_failure(device, &refusal))),
+                false => Err(attach_error(device, refusal)),
+            };
         }
         self.attached_program_id = attached_program_id(device);
         // Attaching makes some drivers recompute their offloads.
         self.restore_vlan_tags(device);
-        Ok(self)
+        Ok(None)
+    }
+
+    /// Writes the settings for an interface whose sockets are on `socket_device`, and selects the simplest build.
+    pub(super) fn prepare(
+        &mut self,
+        device: &InterfaceInfo,
+        socket_device: &InterfaceInfo,
+        limits: FrameLimits,
+    ) -> Result<(), PortError> {
+        self.update_config(ProgramConfig {
+            ifindex: socket_device.ifindex,
+            frame_capacity: limits.max_frame_len,
+            mac: device.mac,
+            truncates_oversized: device.mtu > limits.forwarding_mtu(),
+            ..self.config
+        })?;
+        self.fastpath_error = None;
+        self.build_variant = BuildVariant { has_frags: limits.has_frags_program, ..BuildVariant::default() };
+        let loaded = limits.has_frags_program.then(|| self.load_variant(self.build_variant, None, None));
+        self.program_variant_fd = loaded.transpose().map_err(|e| to_load_error(&e))?;
+        Ok(())
     }
 
     /// Switches VLAN tag stripping off if it has returned, and records whether the program sees the tags.
     pub(crate) fn restore_vlan_tags(&mut self, device: &InterfaceInfo) {
-        self.sees_vlan_tags = self.build_variant.reads_vlan_from_metadata
+        self.sees_vlan_tags = self.tc_program.is_some()
+            || self.build_variant.reads_vlan_from_metadata
             || vlan_tags::probe_vlan_tag_location(device) == VlanTagLocation::InFrame;
     }
 
     /// Attaches, in native mode, the build with the most features that the kernel and the driver accept.
-    fn attach_native(
+    pub(super) fn attach_native(
         &mut self,
         device: &InterfaceInfo,
         tag_location: VlanTagLocation,
@@ -133,7 +125,7 @@ impl XdpProgram {
 
     /// Restores the program that this one replaced, which may belong to another daemon. If there was none,
     /// this one stays attached and drops transit traffic.
-    pub fn restore_replaced_program(self, device: &InterfaceInfo) -> Result<(), PortError> {
+    pub fn restore_replaced_program(&self, device: &InterfaceInfo) -> Result<(), PortError> {
         let Some((fd, mode)) = &self.replaced_program else { return Ok(()) };
         attach_fd(device, fd.as_fd(), *mode).map_err(|netlink_error| attach_error(device, netlink_error))
     }
@@ -142,18 +134,24 @@ impl XdpProgram {
     /// interface now has a foreign program.
     pub(crate) fn reattach(&self, device: &InterfaceInfo) -> Result<(), PortError> {
         find_own_program(device)?;
-        attach_fd(device, self.selected_build_fd()?, self.mode())
+        if let Some(program) = &self.tc_program {
+            return program.attach(device);
+        }
+        attach_fd(device, self.selected_build_fd()?, XdpMode::Driver)
             .map_err(|netlink_error| attach_error(device, netlink_error))
     }
 
     /// Atomically replaces the attached program with a copy that uses the same maps, and so the same sockets.
     /// This repairs a driver that has dropped its reference to the program. A copy is needed because the
-    /// kernel does not call the driver when the same program is attached twice.
+    /// kernel does not call the driver when the same program is attached twice. A TC program moves to the front.
     pub(crate) fn replace_in_place(
         &mut self,
         device: &InterfaceInfo,
         fastpath_maps: Option<&FastPathMaps>,
     ) -> Result<(), PortError> {
+        if self.tc_program.is_some() {
+            return self.reattach(device);
+        }
         let copy: OwnedFd = match self.spare_program_fd.take() {
             Some(copy) => copy,
             None => self
@@ -162,7 +160,7 @@ impl XdpProgram {
         };
         // Loading takes long enough for somebody to attach a foreign program meanwhile.
         find_own_program(device)?;
-        attach_fd(device, copy.as_fd(), self.mode())
+        attach_fd(device, copy.as_fd(), XdpMode::Driver)
             .map_err(|netlink_error| attach_error(device, netlink_error))?;
         self.spare_program_fd = self.program_variant_fd.replace(copy);
         self.attached_program_id = attached_program_id(device);
@@ -180,10 +178,10 @@ fn attach_fd(device: &InterfaceInfo, program: BorrowedFd<'_>, mode: XdpMode) -> 
     netlink::set_xdp_program(device.ifindex, Some(program), mode)
 }
 
-fn attached_program_id(device: &InterfaceInfo) -> Option<u32> {
+pub(super) fn attached_program_id(device: &InterfaceInfo) -> Option<u32> {
     Some(netlink::get_link(device.ifindex).ok()??.xdp?.id)
 }
 
-fn attach_error(device: &InterfaceInfo, netlink_error: NetlinkError) -> PortError {
+pub(super) fn attach_error(device: &InterfaceInfo, netlink_error: NetlinkError) -> PortError {
     PortError::AttachFailed { name: device.name.clone(), source: netlink_error.into() }
 }

@@ -3,9 +3,9 @@
 //!
 //! Every such frame should have been passed by the XDP program. A packet socket on the interface sees them,
 //! and its filter (`tidegate_stack`) counts each one and queues none. Transit traffic never gets this far, so
-//! it pays nothing.
+//! it pays nothing. A socket for all protocols runs before the TC hook, so TC mode has one for each IP version.
 
-use super::{ProgramCounterIndex, XdpProgram, to_load_error};
+use super::{Hook, ProgramCounterIndex, XdpProgram, to_load_error};
 use crate::error::PortError;
 use crate::port::InterfaceInfo;
 use crate::sys;
@@ -20,6 +20,10 @@ impl XdpProgram {
         &mut self,
         device: &InterfaceInfo,
     ) -> Result<(), PortError> {
+        let protocols: &[libc::c_int] = match self.hook() {
+            Hook::Xdp => &[libc::ETH_P_ALL],
+            Hook::Tc => &[libc::ETH_P_IP, libc::ETH_P_IPV6],
+        };
         let missing_program_error = || PortError::KernelRequestFailed {
             context: "internal error".into(),
             source: std::io::Error::other("this build of Tidegate lacks a required BPF program"),
@@ -35,10 +39,12 @@ impl XdpProgram {
             .try_into()
             .map_err(|e| to_load_error(&e))?;
         filter.load().map_err(|e| to_load_error(&e))?;
-        let socket: OwnedFd = sys::open_packet_socket().map_err(socket_error)?;
-        filter.attach(&socket).map_err(|e| to_load_error(&e))?;
-        sys::bind_to_all_incoming_frames(&socket, device.ifindex).map_err(socket_error)?;
-        self.stack_frame_counter_socket = Some(socket);
+        for protocol in protocols {
+            let socket: OwnedFd = sys::open_packet_socket().map_err(socket_error)?;
+            filter.attach(&socket).map_err(|e| to_load_error(&e))?;
+            sys::bind_to_incoming_frames(&socket, device.ifindex, *protocol).map_err(socket_error)?;
+            self.stack_frame_counter_sockets.push(socket);
+        }
         Ok(())
     }
 

@@ -7,13 +7,13 @@ pub(super) const CONFIG_LEN: usize = 48 + 4096 / 8;
 /// The interface on which the kernel pretends to receive the frames of a test run.
 const LOOPBACK_IFINDEX: u32 = 1;
 
-/// Mirrors `struct port_config` in bpf/tidegate.bpf.c, which documents the fields.
+/// Mirrors `struct port_config` in bpf/port.h, which documents the fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ProgramConfig {
     pub(super) ifindex: u32,
     pub(super) frame_capacity: u32,
     pub(super) mac: [u8; 6],
-    pub(super) max_non_gso_frame_len: u16,
+    pub(super) pair_frame_len: u16,
     pub(super) fastpath_port: u32,
     pub(super) fastpath_index_mask: u32,
     pub(super) hash_key: [u64; 2],
@@ -29,7 +29,7 @@ impl ProgramConfig {
         out[..4].copy_from_slice(&self.ifindex.to_ne_bytes());
         out[4..8].copy_from_slice(&self.frame_capacity.to_ne_bytes());
         out[8..14].copy_from_slice(&self.mac);
-        out[14..16].copy_from_slice(&self.max_non_gso_frame_len.to_ne_bytes());
+        out[14..16].copy_from_slice(&self.pair_frame_len.to_ne_bytes());
         out[16..20].copy_from_slice(&self.fastpath_port.to_ne_bytes());
         out[20..24].copy_from_slice(&self.fastpath_index_mask.to_ne_bytes());
         out[24..32].copy_from_slice(&self.hash_key[0].to_ne_bytes());
@@ -66,15 +66,14 @@ impl XdpProgram {
         self.update_config(ProgramConfig { vlans_without_nat, ..self.config })
     }
 
-    /// Sets the destination MAC address of the untagged frames that may take the fast path, and of the frames
-    /// that may go to the GSO segmenter. On a bond member, this is the bond's address.
+    /// Sets the destination MAC address of the untagged frames that may take the fast path.
+    /// On a bond member, this is the bond's address.
     pub fn set_mac(&mut self, mac: [u8; 6]) -> Result<(), PortError> {
         self.update_config(ProgramConfig { mac, ..self.config })
     }
 
     /// Sets whether unicast IP frames that are too large for the sockets are truncated to 1,280 bytes, so that
-    /// the engine can answer with the path MTU. By default, they are dropped. Frames for the GSO segmenter are
-    /// never truncated.
+    /// the engine can answer with the path MTU. By default, they are dropped.
     pub fn set_truncates_oversized(&mut self, truncates_oversized: bool) -> Result<(), PortError> {
         self.update_config(ProgramConfig { truncates_oversized, ..self.config })
     }

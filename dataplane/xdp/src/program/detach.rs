@@ -1,13 +1,14 @@
-//! Removes Tidegate's XDP programs from an interface and from the interfaces above and below it.
+//! Removes Tidegate's programs from an interface and from the interfaces above and below it.
 
 use super::find_own_program;
 use crate::error::PortError;
 use crate::netlink::{self, AttachedProgram, KernelInterface};
 use crate::port::InterfaceInfo;
-use crate::{bond, segmenter};
+use crate::tc::TcHook;
+use crate::{bond, internal_pair};
 use std::io;
 
-/// Removes Tidegate's XDP program and GSO segmenter from an interface, so that an operator can use kernel
+/// Removes Tidegate's programs and internal pair from an interface, so that an operator can use kernel
 /// forwarding again. For a bond or a VLAN on a bond, also removes the programs from the bond's members. Returns
 /// true if any program was attached. Another application's program is left in place, and is reported as an
 /// error unless it is on a member.
@@ -23,10 +24,23 @@ pub fn detach(device: &InterfaceInfo) -> Result<bool, PortError> {
     Ok(was_attached)
 }
 
-/// Removes Tidegate's XDP program and GSO segmenter from this interface only. Returns true if the program was
+/// Removes Tidegate's programs and internal pair from this interface only. Returns true if the program was
 /// attached. Another application's program is left in place and reported as an error.
 pub(crate) fn detach_from_device(device: &InterfaceInfo) -> Result<bool, PortError> {
-    segmenter::remove_veth_pair(device.ifindex);
+    Ok(detach_tc(device)? | detach_xdp(device)?)
+}
+
+/// Removes the TC program and the internal pair, and returns true if the program was attached.
+pub(crate) fn detach_tc(device: &InterfaceInfo) -> Result<bool, PortError> {
+    internal_pair::remove(device.ifindex);
+    TcHook::ingress(device).detach().map_err(|source| PortError::KernelRequestFailed {
+        context: format!("cannot remove the TC program from {}", device.name),
+        source,
+    })
+}
+
+/// Removes the XDP program, and returns true if it was attached.
+pub(crate) fn detach_xdp(device: &InterfaceInfo) -> Result<bool, PortError> {
     match find_own_program(device)? {
         Some(AttachedProgram { mode: Some(mode), .. }) => {
             netlink::set_xdp_program(device.ifindex, None, mode).map(|()| true).map_err(|error| {
@@ -37,10 +51,10 @@ pub(crate) fn detach_from_device(device: &InterfaceInfo) -> Result<bool, PortErr
     }
 }
 
-/// Removes Tidegate's XDP programs from all VLAN interfaces of `device`.
+/// Removes Tidegate's programs from all VLAN interfaces of `device`.
 pub(crate) fn detach_from_vlan_interfaces(device: &InterfaceInfo) -> Result<(), PortError> {
     for link in netlink::list_links().map_err(to_listing_error)? {
-        if link.xdp.is_some() && link.vlan.is_some_and(|vlan| vlan.parent_ifindex == device.ifindex) {
+        if link.vlan.is_some_and(|vlan| vlan.parent_ifindex == device.ifindex) {
             detach_from_device(&InterfaceInfo::from_ifindex(link.ifindex)?)?;
         }
     }

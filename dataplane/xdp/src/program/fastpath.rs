@@ -3,12 +3,12 @@
 
 use super::config::ProgramConfig;
 use super::variant::{self, BuildVariant};
-use super::{COUNTERS_MAP_NAME, XdpProgram, missing_map_error, to_load_error};
+use super::{COUNTERS_MAP_NAME, Hook, PROGRAM_NAME, XdpProgram, missing_map_error, to_load_error};
 use crate::error::PortError;
 use crate::fastpath::{self, FastPathMaps};
-use crate::netlink::XdpMode;
 use crate::port::InterfaceInfo;
 use crate::socket::SocketMode;
+use crate::sys::ProgramKind;
 use crate::{ethtool, netdev, nic_quirks, sys};
 use aya::maps::{Array, Map};
 use std::collections::BTreeSet;
@@ -96,13 +96,25 @@ impl XdpProgram {
         device: Option<&InterfaceInfo>,
         fastpath_maps: Option<&FastPathMaps>,
     ) -> io::Result<OwnedFd> {
+        let ifindex: Option<u32> = device.filter(|_| variant.reads_vlan_from_metadata).map(|it| it.ifindex);
+        let kind = ProgramKind::Xdp { ifindex, has_frags: variant.has_frags };
+        self.load_with_own_maps(variant::object_of(variant), PROGRAM_NAME, kind, fastpath_maps)
+    }
+
+    pub(super) fn load_with_own_maps(
+        &self,
+        object: &[u8],
+        name: &str,
+        kind: ProgramKind,
+        fastpath_maps: Option<&FastPathMaps>,
+    ) -> io::Result<OwnedFd> {
         let map = |name: &str| {
-            let shared = fastpath_maps.and_then(|maps| maps.map(name, variant.has_frags));
+            let shared = fastpath_maps.and_then(|maps| maps.map(name, kind));
             shared
                 .or_else(|| self.bpf.map(name))
                 .or_else(|| (name == COUNTERS_MAP_NAME).then_some(&self.counters.counter_map))
         };
-        variant::load_build_variant(variant, map, device.map(|device| device.ifindex))
+        variant::load_with_maps(object, name, kind, map)
     }
 }
 
@@ -127,11 +139,11 @@ pub(crate) fn check_fastpath_support(
     assume_veth_redirect: bool,
 ) -> FastPathSupport {
     let unsupported = |reason: &str| FastPathSupport::Unsupported(reason.to_owned());
-    if program.mode() != XdpMode::Driver {
-        return unsupported("the interface uses generic XDP mode, but the XDP fast path needs native XDP");
-    }
     if let Some(reason) = program.fastpath_error() {
         return unsupported(reason);
+    }
+    if program.hook() == Hook::Tc {
+        return FastPathSupport::Supported;
     }
     let (driver, is_veth) = (ethtool::driver_name(&device.name), device.link_kind.as_deref() == Some("veth"));
     if let Some(blocker) = nic_quirks::fastpath_blocker(

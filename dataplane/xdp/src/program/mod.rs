@@ -9,6 +9,8 @@
 //!
 //! The program must see each frame's VLAN tag, so that traffic from another VLAN is not treated as part of
 //! the interface's zone. See `vlan_tags`.
+//!
+//! In TC mode, a TC program with the same maps does all this, and the XDP program runs on the internal pair.
 
 mod addresses;
 mod attach;
@@ -17,20 +19,23 @@ mod config;
 mod detach;
 pub(crate) mod fastpath;
 mod mode;
+mod tc_mode;
 mod variant;
 mod vlan_tags;
 
 pub use addresses::VlanAddress;
 pub use detach::detach;
-pub(crate) use detach::{detach_from_device, detach_from_vlan_interfaces};
-pub(crate) use mode::{GenericModeReason, native_mode_blocker};
+pub(crate) use detach::{detach_from_device, detach_from_vlan_interfaces, detach_tc, detach_xdp};
+pub use mode::{Hook, SERVICE_LINK_ALIAS};
+pub(crate) use mode::{TcModeReason, native_mode_blocker, tc_mode_advantage};
 
 use crate::error::PortError;
+use crate::internal_pair;
 use crate::netlink::{self, AttachedProgram, XdpMode};
 use crate::port::InterfaceInfo;
-use crate::segmenter;
 use crate::stats::ProgramStats;
 use crate::sys;
+use crate::tc::TcHook;
 use addresses::AddressMaps;
 use aya::maps::{Array, Map, PerCpuArray};
 use aya::programs::{ProgramFd, ProgramInfo, Xdp};
@@ -40,7 +45,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tc_mode::TcProgram;
 use variant::BuildVariant;
 use vlan_tags::VlanTagLocation;
 
@@ -79,18 +86,14 @@ enum ProgramCounterIndex {
 #[derive(Debug)]
 pub(crate) struct ProgramCounters {
     counter_map: Map,
-    /// The GSO segmenter's count of oversized packets that it could not segment.
-    segmenter_drop_counter_map: OnceLock<Map>,
+    /// The packets that the internal pair had dropped at its last check.
+    pair_drops: AtomicU64,
 }
 
 impl ProgramCounters {
     /// Returns the counters, summed over all CPUs.
     pub(crate) fn read(&self) -> ProgramStats {
         let sum = |counter: ProgramCounterIndex| self.sum_over_cpus(counter);
-        let segmenter_drops = self
-            .segmenter_drop_counter_map
-            .get()
-            .and_then(|map| Array::<_, u64>::try_from(map).ok()?.get(&0, 0).ok());
         ProgramStats {
             pass_local: sum(ProgramCounterIndex::PassLocal),
             pass_arp: sum(ProgramCounterIndex::PassArp),
@@ -98,7 +101,8 @@ impl ProgramCounters {
             pass_link_control: sum(ProgramCounterIndex::PassLinkControl),
             pass_to_segmenter: sum(ProgramCounterIndex::PassToSegmenter),
             drop_no_socket: sum(ProgramCounterIndex::DropNoSocket),
-            drop_too_large: sum(ProgramCounterIndex::DropTooLarge) + segmenter_drops.unwrap_or_default(),
+            drop_too_large: sum(ProgramCounterIndex::DropTooLarge),
+            drop_pair_full: self.pair_drops.load(Relaxed),
             drop_wrong_ingress_device: sum(ProgramCounterIndex::DropOtherDevice),
             drop_inactive_member: sum(ProgramCounterIndex::DropInactiveMember),
         }
@@ -128,16 +132,16 @@ pub enum TestRunVerdict {
 pub struct XdpProgram {
     bpf: Ebpf,
     counters: Arc<ProgramCounters>,
-    /// The reason that the program is in generic mode, or `None` in native mode.
-    generic_mode_reason: Option<GenericModeReason>,
+    /// `None` in native mode.
+    tc_program: Option<TcProgram>,
     /// The optional features of the attached build of the XDP program.
     build_variant: BuildVariant,
     /// The attached build, or `None` if that is the basic build in `bpf`.
     program_variant_fd: Option<OwnedFd>,
     /// A loaded copy of the attached program, which the next `replace_in_place` attaches.
     spare_program_fd: Option<OwnedFd>,
-    /// The packet socket whose filter counts the frames that reach the kernel's stack.
-    stack_frame_counter_socket: Option<OwnedFd>,
+    /// The packet sockets whose filter counts the frames that reach the kernel's stack.
+    stack_frame_counter_sockets: Vec<OwnedFd>,
     /// The reason that the fast-path build could not be loaded or attached.
     fastpath_error: Option<String>,
     config: ProgramConfig,
@@ -156,8 +160,7 @@ impl XdpProgram {
         let mut bpf = EbpfLoader::new().load(BPF_OBJECT).map_err(|e| to_load_error(&e))?;
         load_into_kernel(&mut bpf)?;
         let counters = bpf.take_map(COUNTERS_MAP_NAME).ok_or_else(|| missing_map_error(COUNTERS_MAP_NAME))?;
-        let counters =
-            Arc::new(ProgramCounters { counter_map: counters, segmenter_drop_counter_map: OnceLock::new() });
+        let counters = Arc::new(ProgramCounters { counter_map: counters, pair_drops: AtomicU64::new(0) });
         let local_maps = AddressMaps {
             address_kind_label: "local",
             v4_map_name: "local_v4",
@@ -175,11 +178,11 @@ impl XdpProgram {
         let mut program = XdpProgram {
             bpf,
             counters,
-            generic_mode_reason: None,
+            tc_program: None,
             build_variant: BuildVariant::default(),
             program_variant_fd: None,
             spare_program_fd: None,
-            stack_frame_counter_socket: None,
+            stack_frame_counter_sockets: Vec::new(),
             fastpath_error: None,
             config: ProgramConfig::default(),
             sees_vlan_tags: false,
@@ -221,13 +224,8 @@ impl XdpProgram {
         }
     }
 
-    pub fn mode(&self) -> XdpMode {
-        if self.generic_mode_reason.is_some() { XdpMode::Generic } else { XdpMode::Driver }
-    }
-
-    /// Returns why the program is in generic mode, or `None` in native mode.
-    pub(crate) fn generic_mode_reason(&self) -> Option<&GenericModeReason> {
-        self.generic_mode_reason.as_ref()
+    pub fn hook(&self) -> Hook {
+        if self.tc_program.is_some() { Hook::Tc } else { Hook::Xdp }
     }
 
     /// Returns true if the program can see VLAN tags. Otherwise, frames of other VLANs are mistaken for
@@ -256,20 +254,6 @@ impl XdpProgram {
         result.map_err(|e| to_load_error(&e))
     }
 
-    /// Makes the program pass frames that may hold several packets to the GSO segmenter.
-    /// `max_single_packet_len` is the maximum frame length of a single packet. `segmenter_drops` is the map
-    /// that counts oversized packets that cannot be segmented.
-    pub(crate) fn enable_segmentation(
-        &mut self,
-        max_single_packet_len: u16,
-        segmenter_drops: Map,
-    ) -> Result<(), PortError> {
-        // Ignore the error: a program is given a segmenter only once, so the cell is still empty.
-        let _ = self.counters.segmenter_drop_counter_map.set(segmenter_drops);
-        self.config.max_non_gso_frame_len = max_single_packet_len;
-        self.write_config()
-    }
-
     /// Returns the counters, summed over all CPUs.
     pub fn stats(&self) -> ProgramStats {
         self.counters.read()
@@ -282,7 +266,13 @@ impl XdpProgram {
 
     /// Returns true if this program is still attached to the interface. An operator may have removed it. Also
     /// returns false if the interface cannot be queried.
-    pub fn is_attached(&self, ifindex: u32) -> bool {
+    pub fn is_attached(&self, device: &InterfaceInfo) -> bool {
+        self.tc_program
+            .as_ref()
+            .map_or_else(|| self.is_xdp_attached(device.ifindex), |it| it.is_attached(device))
+    }
+
+    fn is_xdp_attached(&self, ifindex: u32) -> bool {
         let attached_id = netlink::get_link(ifindex).ok().flatten().and_then(|l| l.xdp).map(|a| a.id);
         self.attached_program_id.is_some() && self.attached_program_id == attached_id
     }
@@ -303,11 +293,14 @@ impl XdpProgram {
     }
 }
 
-/// Returns true if VLAN tags are removed before any XDP program sees the frames of this interface. Returns
-/// false for a veth, even if the kernel is too old to read tags from frame metadata. As a side effect,
-/// disables VLAN tag stripping on a physical NIC.
+/// Returns true if no XDP program can see the VLAN tags of this interface. As a side effect, disables VLAN tag
+/// stripping on a physical NIC.
 pub(crate) fn probe_vlan_tags_hidden(device: &InterfaceInfo) -> bool {
-    vlan_tags::probe_vlan_tag_location(device) == VlanTagLocation::Hidden
+    match vlan_tags::probe_vlan_tag_location(device) {
+        VlanTagLocation::InFrame => false,
+        VlanTagLocation::InMetadata => !variant::kernel_has_vlan_kfunc(),
+        VlanTagLocation::Hidden => true,
+    }
 }
 
 /// Returns true if an XDP program is attached to the interface in generic mode.
@@ -316,13 +309,22 @@ pub(crate) fn has_generic_mode_program(device: &InterfaceInfo) -> bool {
     link.and_then(|link| link.xdp?.mode) == Some(XdpMode::Generic)
 }
 
-/// Returns the names of the interfaces that have Tidegate's XDP program, whether or not a daemon is running.
-/// The veth pairs of GSO segmenters are omitted.
+/// Returns the names of the interfaces that have Tidegate's program at either hook, whether or not a daemon is
+/// running. Internal pairs are omitted.
 pub fn interfaces_with_tidegate_program() -> Result<Vec<String>, PortError> {
     let kernel_error = |context: String| move |source| PortError::KernelRequestFailed { context, source };
     let mut names = Vec::new();
     for link in netlink::list_links().map_err(kernel_error("cannot list interfaces".into()))? {
-        let Some(attached) = link.xdp.filter(|_| !segmenter::is_segmenter_veth(&link.name)) else { continue };
+        if internal_pair::served_ifindex(&link.name).is_some() {
+            continue;
+        }
+        if InterfaceInfo::from_ifindex(link.ifindex)
+            .is_ok_and(|it| TcHook::ingress(&it).own_program_id().is_some())
+        {
+            names.push(link.name);
+            continue;
+        }
+        let Some(attached) = link.xdp else { continue };
         let context = format!("cannot identify the XDP program on {} (run as root)", link.name);
         let name = program_name(attached.id).ok_or_else(|| io::Error::from_raw_os_error(libc::EPERM));
         if name.map_err(kernel_error(context))? == PROGRAM_NAME {
@@ -334,7 +336,7 @@ pub fn interfaces_with_tidegate_program() -> Result<Vec<String>, PortError> {
 
 /// Returns the attached program if it is Tidegate's, or `None` if there is no program. Fails if the program
 /// is another application's.
-fn find_own_program(device: &InterfaceInfo) -> Result<Option<AttachedProgram>, PortError> {
+pub(crate) fn find_own_program(device: &InterfaceInfo) -> Result<Option<AttachedProgram>, PortError> {
     let link = netlink::get_link(device.ifindex).map_err(|source| PortError::KernelRequestFailed {
         context: format!("cannot read the state of {}", device.name),
         source,

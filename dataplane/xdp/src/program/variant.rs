@@ -7,9 +7,9 @@
 //! with the programs on other interfaces. aya supports none of this, so this module parses the objects with
 //! `aya_obj` and loads them with a direct `bpf` system call.
 
-use super::{BPF_OBJECT, PROGRAM_NAME};
+use super::BPF_OBJECT;
 use crate::fastpath::FASTPATH_OBJECT;
-use crate::sys;
+use crate::sys::{self, ProgramKind};
 use aya::Btf;
 use aya::maps::{Map, MapData};
 use aya_obj::btf::BtfKind;
@@ -53,14 +53,9 @@ pub(super) fn kernel_has_vlan_kfunc() -> bool {
     vlan_kfunc_btf_id().is_some()
 }
 
-/// Loads a build that uses existing maps, which `find_map` looks up by name. `ifindex` is the interface that
-/// the build is for, if any.
-pub(super) fn load_build_variant<'p>(
-    variant: BuildVariant,
-    find_map: impl Fn(&str) -> Option<&'p Map>,
-    ifindex: Option<u32>,
-) -> io::Result<OwnedFd> {
-    let object = match variant {
+/// Returns the object file of a build.
+pub(super) fn object_of(variant: BuildVariant) -> &'static [u8] {
+    match variant {
         BuildVariant { reads_vlan_from_metadata: true, has_fastpath: true, .. } => {
             FASTPATH_VLAN_METADATA_OBJECT
         }
@@ -68,7 +63,16 @@ pub(super) fn load_build_variant<'p>(
         BuildVariant { reads_vlan_from_metadata: true, .. } => VLAN_METADATA_BPF_OBJECT,
         BuildVariant { has_frags: true, .. } => FRAGS_BPF_OBJECT,
         _ => BPF_OBJECT,
-    };
+    }
+}
+
+/// Loads a program from an object file, with existing maps that `find_map` looks up by name.
+pub(super) fn load_with_maps<'p>(
+    object: &[u8],
+    name: &str,
+    kind: ProgramKind,
+    find_map: impl Fn(&str) -> Option<&'p Map>,
+) -> io::Result<OwnedFd> {
     let mut object = aya_obj::Object::parse(object).map_err(io::Error::other)?;
     let declared_maps = object.maps.clone();
     let resolve_map = |(name, definition)| Some((String::as_str(name), map_fd(find_map(name)?)?, definition));
@@ -76,10 +80,12 @@ pub(super) fn load_build_variant<'p>(
     let maps = maps.ok_or_else(|| io::Error::other("internal error: a required BPF map is missing"))?;
     let sections = object.functions.keys().map(|(section, _)| *section).collect();
     object.relocate_maps(maps.into_iter(), &sections).map_err(io::Error::other)?;
-    let key = object.programs.get(PROGRAM_NAME).map(aya_obj::Program::function_key);
+    let key = object.programs.get(name).map(aya_obj::Program::function_key);
     let program = key.and_then(|key| object.functions.get_mut(&key));
-    let program = program.ok_or_else(|| io::Error::other("the BPF object contains no XDP program"))?;
-    if variant.reads_vlan_from_metadata {
+    let program =
+        program.ok_or_else(|| io::Error::other(format!("the BPF object has no program named {name}")))?;
+    // Only a program that calls a driver's kfunc is bound to its interface.
+    if matches!(kind, ProgramKind::Xdp { ifindex: Some(_), .. }) {
         let kfunc_id = vlan_kfunc_btf_id()
             .ok_or_else(|| io::Error::other(format!("this kernel does not provide {VLAN_TAG_KFUNC}")))?;
         for instruction in program
@@ -91,13 +97,7 @@ pub(super) fn load_build_variant<'p>(
             instruction.imm = kfunc_id as i32;
         }
     }
-    // Only a program that calls a driver's kfunc needs to be bound to the interface.
-    sys::load_xdp_program(
-        PROGRAM_NAME,
-        &program.instructions,
-        ifindex.filter(|_| variant.reads_vlan_from_metadata),
-        variant.has_frags,
-    )
+    sys::load_program(name, &program.instructions, kind)
 }
 
 fn map_fd(map: &Map) -> Option<RawFd> {

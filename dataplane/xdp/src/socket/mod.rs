@@ -25,6 +25,7 @@ mod umem;
 
 pub(crate) use kernel_memory::estimate_kernel_memory_bytes;
 pub use mode::SocketMode;
+pub(crate) use mode::is_interface_in_use;
 pub use multi_buffer::{MultiBufferQueue, kernel_supports_multi_buffer};
 pub use rings::RingSizes;
 

@@ -53,6 +53,17 @@ pub(super) fn wait_for_zero_copy_release(ifindex: u32, queue: u32) {
     }
 }
 
+/// Returns true if a running process has a socket on the interface. Waits for one that was just closed.
+pub(crate) fn is_interface_in_use(ifindex: u32) -> bool {
+    super::REBIND_BACKOFF_MS.into_iter().chain([0]).all(|wait_ms| {
+        let is_busy: bool = probe_queue_busy(ifindex, 0).unwrap_or(false);
+        if is_busy {
+            std::thread::sleep(Duration::from_millis(wait_ms));
+        }
+        is_busy
+    })
+}
+
 /// Returns true if a socket cannot be bound to the queue because another one has it.
 fn probe_queue_busy(ifindex: u32, queue: u32) -> io::Result<bool> {
     // The probe has no receive ring and sends nothing, so the kernel never touches this memory.

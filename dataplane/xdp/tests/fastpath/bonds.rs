@@ -33,12 +33,12 @@ struct Bonds {
 impl Bonds {
     /// Must be called in a private network namespace.
     fn new(member_count: u32) -> Bonds {
-        let mut fastpath = KernelFastPath::new(64);
+        let mut fastpath = KernelFastPath::at_hook(Hook::Xdp, 64, 1);
         run_ip(&format!("link add name member index {DELETED_IFINDEX} type veth peer name peer"));
         let members: Vec<u32> =
             [LOOPBACK_IFINDEX, DELETED_IFINDEX].into_iter().cycle().take(member_count as usize).collect();
         for port in PORTS {
-            fastpath.maps.enable_vlan_egress(port, &members, port_mac(port).0, 0).unwrap();
+            fastpath.maps.enable_vlan_egress(port, &members, None, port_mac(port).0, 0).unwrap();
         }
         run_ip("link del member");
         Bonds { fastpath, member_count, frame_counts: [0; 2] }
@@ -102,7 +102,7 @@ fn assert_not_forwarded(fastpath: &mut KernelFastPath, port: PortId, frame: &[u8
 
 #[root_test]
 fn inactive_member_skips_fastpath() {
-    let mut driver = WithProbe(KernelFastPath::new(64), |fastpath, port, frame| {
+    let mut driver = WithProbe(KernelFastPath::at_hook(Hook::Xdp, 64, 1), |fastpath, port, frame| {
         fastpath.programs[usize::from(port.0)].set_receives_transit(false).unwrap();
         assert_not_forwarded(fastpath, port, frame);
         fastpath.programs[usize::from(port.0)].set_receives_transit(true).unwrap();
@@ -112,11 +112,11 @@ fn inactive_member_skips_fastpath() {
 
 #[root_test]
 fn bond_without_active_members_takes_slow_path() {
-    let mut driver = WithProbe(KernelFastPath::new(64), |fastpath, port, frame| {
+    let mut driver = WithProbe(KernelFastPath::at_hook(Hook::Xdp, 64, 1), |fastpath, port, frame| {
         let egress = PortId(1 - port.0);
-        fastpath.maps.enable_vlan_egress(egress, &[], port_mac(egress).0, 0).unwrap();
+        fastpath.maps.enable_vlan_egress(egress, &[], None, port_mac(egress).0, 0).unwrap();
         assert_not_forwarded(fastpath, port, frame);
-        fastpath.maps.enable_vlan_egress(egress, &[LOOPBACK_IFINDEX], port_mac(egress).0, 0).unwrap();
+        fastpath.maps.enable_vlan_egress(egress, &[LOOPBACK_IFINDEX], None, port_mac(egress).0, 0).unwrap();
     });
     compare_with_engine(&mut driver, 1);
 }

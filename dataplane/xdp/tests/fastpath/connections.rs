@@ -76,6 +76,10 @@ impl TestNode {
         TestNode { engine, fastpath, now: Now(1_000_000) }
     }
 
+    pub(super) fn set_fastpath(&mut self, fastpath: KernelFastPath) {
+        self.fastpath.insert(fastpath).attach(&mut self.engine);
+    }
+
     /// Processes a frame. Returns the transmitted frame, if any, and whether the fast path forwarded it.
     pub(super) fn process_frame(&mut self, sender: usize, frame: &[u8]) -> (Option<Vec<u8>>, bool) {
         let mut frame = frame.to_vec();

@@ -40,6 +40,7 @@ fn one_way_flow_is_offloaded_until_its_first_reply() {
 #[root_test]
 fn direction_with_multi_buffer_frames_stays_in_the_engine() {
     let (mut twins, mut flow, plain) = (Twins::new(""), new_flow(true, false), PacketOptions::default());
+    twins.0[0].set_fastpath(KernelFastPath::at_hook(Hook::Xdp, 64, 1));
     twins.exchange(&mut flow, &plain);
     twins.exchange(&mut flow, &plain);
     assert_eq!(twins.exchange(&mut flow, &plain), [true; 2]);

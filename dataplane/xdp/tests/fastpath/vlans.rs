@@ -22,7 +22,6 @@ fn in_vlan(frame: &[u8], vlan: u16, priority_bits: u16) -> Vec<u8> {
 /// A device with both interfaces. Like a worker, it exchanges untagged frames with its caller.
 struct Trunk {
     fastpath: KernelFastPath,
-    program: XdpProgram,
     vlans: [u16; 2],
 }
 
@@ -34,16 +33,18 @@ impl Trunk {
         let mut program = XdpProgram::load_with_fastpath(untagged_port, device_mac, &fastpath.maps).unwrap();
         for (port, vlan) in PORTS.into_iter().zip(vlans) {
             // The member count shares a field with the VLAN ID, so make one interface a bond.
-            let devices: &[u32] = if port == PORTS[0] { &[1] } else { &[1; 16] };
-            fastpath.maps.enable_vlan_egress(port, devices, port_mac(port).0, vlan).unwrap();
+            let devices = vec![egress_ifindex(&fastpath.taps); if port == PORTS[0] { 1 } else { 16 }];
+            fastpath.maps.enable_vlan_egress(port, &devices, None, port_mac(port).0, vlan).unwrap();
             program.configure_vlan_fastpath(vlan, Some(port), &fastpath.maps).unwrap();
         }
-        Trunk { fastpath, program, vlans }
+        fastpath.taps.iter().for_each(|taps| taps.attach(PORTS[0], &mut program, &fastpath.maps));
+        fastpath.programs[0] = program;
+        Trunk { fastpath, vlans }
     }
 
     fn assert_slow_path(&self, frame: &[u8], case: &str) {
         let mut output = frame.to_vec();
-        assert_ne!(self.program.test_run(&mut output).unwrap(), TestRunVerdict::Redirected, "{case}");
+        assert!(!self.fastpath.run(PORTS[0], &mut output), "{case}");
         assert_eq!(output, frame, "{case}");
     }
 
@@ -60,9 +61,9 @@ impl Trunk {
         self.assert_slow_path(&spoofed, "the other interface's VLAN and MAC address");
         if vlan != 0 {
             self.assert_slow_path(frame, "no tag");
-            self.program.configure_vlan_fastpath(vlan, None, &self.fastpath.maps).unwrap();
+            self.fastpath.programs[0].configure_vlan_fastpath(vlan, None, &self.fastpath.maps).unwrap();
             self.assert_slow_path(&tagged, "disabled VLAN");
-            self.program.configure_vlan_fastpath(vlan, Some(port), &self.fastpath.maps).unwrap();
+            self.fastpath.programs[0].configure_vlan_fastpath(vlan, Some(port), &self.fastpath.maps).unwrap();
         }
     }
 }
@@ -77,7 +78,7 @@ impl FastPathDriver for Trunk {
         let (vlan, egress_vlan) = (self.vlans[usize::from(port.0)], self.vlans[usize::from(1 - port.0)]);
         let input = in_vlan(frame, vlan, PRIORITY_BITS);
         let mut output = input.clone();
-        if self.program.test_run(&mut output).unwrap() != TestRunVerdict::Redirected {
+        if !self.fastpath.run(PORTS[0], &mut output) {
             assert_eq!(output, input, "a frame for the slow path was modified");
             return false;
         }

@@ -168,6 +168,8 @@ impl VethLab {
         run_ip(&format!("-n {host} addr add fd77:{subnet}::2/64 dev e0 nodad"));
         run_ip(&format!("-n {node} link set p{n} up"));
         run_ip(&format!("-n {host} link set e0 up"));
+        // Without this, the node would choose TC mode.
+        assert!(run_shell(host, "ethtool -K e0 gro on").0);
         run_ip(&format!("-n {host} route add default via 10.77.{subnet}.1"));
         run_ip(&format!("-n {host} -6 route add default via fd77:{subnet}::1"));
     }

@@ -383,16 +383,16 @@ Examples:
 pub enum PortCommand {
     /// List the configured interfaces with their state, addresses and packet counters.
     ///
-    /// `-o wide` adds the MAC address, MTU, bond members, drops and use of the XDP fast path.
+    /// `-o wide` adds the MAC address, MTU, bond members, drops and use of the fast path.
     List,
     /// Return interfaces to the kernel after you have stopped the daemon permanently.
     ///
-    /// When the daemon stops, Tidegate's XDP program stays attached and drops transit traffic. This command
+    /// When the daemon stops, Tidegate's XDP or TC program stays attached and drops transit traffic. This command
     /// detaches that program. The kernel does not forward traffic until you also enable IP forwarding.
     /// Requires root, and the daemon must be stopped. While it runs, the exit code is 4.
     #[command(after_help = "Examples:\n  tidegate port release\n  tidegate port release eth1 eth2")]
     Release {
-        /// Interfaces to release (default: all that have Tidegate's XDP program).
+        /// Interfaces to release (default: all that have Tidegate's program).
         ///
         /// Without interface names, the command also deletes the saved `services` rules.
         #[arg(value_name = "INTERFACE")]
@@ -487,7 +487,7 @@ Examples:
     /// Capture packets on all nodes into one pcapng file.
     ///
     /// Captures one session, or the traffic that matches the filters. Requires root. Use this command instead
-    /// of tcpdump, which does not see forwarded traffic on the firewall's interfaces.
+    /// of tcpdump, which does not see forwarded traffic with native XDP.
     ///
     /// A forwarded packet is recorded twice: as it was received and as it was sent. A packet comment gives
     /// the firewall's verdict. Dropped packets are included. Exits with code 5 if the capture is incomplete,
@@ -500,7 +500,7 @@ Examples:
     /// `interrupted` or `daemon`). Each entry of `nodes` has `frames` and the maximum timestamp error,
     /// `clock_error_us`. Four keys explain missing packets: `left_out` (rate limit or full queue),
     /// `dropped_unseen` (packets of any flow that XDP or the kernel dropped), `is_lane_limit_reached` (some
-    /// sessions stayed on the XDP fast path) and `unheard` (why the node was unreachable).
+    /// sessions stayed on the fast path) and `unheard` (why the node was unreachable).
     #[command(after_help = "\
 Examples:
   tidegate session capture 1-6b01a2c3-42 -w session.pcapng

@@ -59,7 +59,7 @@ impl NodeReport {
         });
         let fastpath_limit = self.is_fastpath_limit_reached.then(|| {
             format!(
-                "some sessions were not captured (the limit is {CAPTURE_UNOFFLOADED_SESSIONS_MAX} XDP fast path \
+                "some sessions were not captured (the limit is {CAPTURE_UNOFFLOADED_SESSIONS_MAX} fast path \
                  sessions, so use a narrower filter)"
             )
         });

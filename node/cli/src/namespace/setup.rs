@@ -6,6 +6,7 @@ use ipnet::{IpAdd, IpNet};
 use std::net::IpAddr;
 use tidegate_api::exit::CommandFailure;
 use tidegate_config::namespace::{INNER_LINK, NamespaceConfig, OUTER_LINK, Purpose, node_interface};
+use tidegate_xdp::program::SERVICE_LINK_ALIAS;
 
 /// The positions of the addresses in a link's subnet.
 const NODE: u32 = 1;
@@ -114,8 +115,9 @@ async fn populate(namespace: &Namespace, config: &NamespaceConfig) -> Result<(),
 
 async fn add_link(namespace: &Namespace, link: &str, subnets: &[IpNet]) -> Result<(), CommandFailure> {
     let (interface, netns) = (node_interface(&namespace.name, link), &namespace.netns);
-    ip(&format!("link add {interface} up type veth peer name {link} address {SERVICE_MAC} netns {netns}"))
+    ip(&format!("link add {interface} type veth peer name {link} address {SERVICE_MAC} netns {netns}"))
         .await?;
+    ip(&format!("link set {interface} alias {SERVICE_LINK_ALIAS} up")).await?;
     namespace.ip(&format!("link set {link} up")).await?;
     for subnet in subnets {
         let flag = if subnet.addr().is_ipv6() { "nodad" } else { "" };
@@ -125,8 +127,6 @@ async fn add_link(namespace: &Namespace, link: &str, subnets: &[IpNet]) -> Resul
         ip(&add(NODE, interface.as_str())).await?;
         namespace.ip(&add(SERVICE, link)).await?;
     }
-    // Only the fast path needs this, so ethtool is optional.
-    drop(namespace.command("ethtool").args(["-K", link, "gro", "on"]).output().await);
     Ok(())
 }
 

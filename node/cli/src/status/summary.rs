@@ -119,7 +119,7 @@ fn dataplane_lines(status: &Status, is_wide: bool) -> Vec<LabelledLine> {
             "policy",
             status.policy_revision.map_or("none loaded".to_owned(), |r| format!("revision {r}")),
         ),
-        labelled_line("ports", format!("{} of {} up", status.ports_up, status.ports_configured)),
+        labelled_line("ports", describe_ports(status)),
         labelled_line(
             "sessions",
             format!(
@@ -167,11 +167,19 @@ fn dataplane_lines(status: &Status, is_wide: bool) -> Vec<LabelledLine> {
     lines
 }
 
+fn describe_ports(status: &Status) -> String {
+    let count: String = format!("{} of {} up", status.ports_up, status.ports_configured);
+    match status.fastpath.tc_ports.as_slice() {
+        [] => count,
+        names => format!("{count} (TC mode: {})", names.join(", ")),
+    }
+}
+
 fn describe_fastpath(fastpath: &FastPathUsage) -> String {
     match fastpath.ports.is_empty() {
         true => "not in use".to_owned(),
         false => format!(
-            "{} offloaded to XDP (interfaces: {})",
+            "{} offloaded (interfaces: {})",
             tidegate_api::format_count(fastpath.sessions, "session"),
             fastpath.ports.join(", ")
         ),

@@ -9,7 +9,7 @@ pub fn usable_cpu_count() -> u32 {
 
 /// Returns the number of workers for `config` on `cpu_count` CPUs, which is at least 1.
 ///
-/// A quarter of the CPUs, rounded up, is left for the kernel, which runs the XDP fast path, and for the control
+/// A quarter of the CPUs, rounded up, is left for the kernel, which runs the fast path, and for the control
 /// plane. No worker's share of the session table or the fragment cache is smaller than the minimum for a node.
 pub(super) fn auto_worker_count(config: &Config, cpu_count: u32) -> u16 {
     let count: u32 = (cpu_count - cpu_count.div_ceil(4))

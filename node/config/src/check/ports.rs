@@ -2,7 +2,7 @@
 
 use crate::keys::PORT_KEYS;
 use crate::name::parse_name;
-use crate::{InterfaceSelector, PartialChecksumsConfig, PortConfig};
+use crate::{HookConfig, InterfaceSelector, PartialChecksumsConfig, PortConfig};
 use tidegate_dataplane::route::PORTS_MAX;
 use tidegate_policy::location::quote_for_message;
 use tidegate_policy::reader::{TomlSection, describe_type, start_offset};
@@ -48,7 +48,9 @@ fn parse_port(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Opt
     let zone = parse_name(section, "zone", "-_.", r);
     let selector = parse_interface_selector(section, r);
     let partial_checksums = parse_partial_checksums(section, r);
-    Some(PortConfig { name: port_name?, zone: zone?, selector: selector?, partial_checksums })
+    let hooks = [("auto", HookConfig::Auto), ("xdp", HookConfig::Xdp), ("tc", HookConfig::Tc)];
+    let hook: HookConfig = section.read_keyword("hook", &hooks, r).unwrap_or_default();
+    Some(PortConfig { name: port_name?, zone: zone?, selector: selector?, partial_checksums, hook })
 }
 
 fn parse_interface_selector(

@@ -46,7 +46,7 @@ use std::sync::{Arc, Mutex};
 use tidegate_api::GuardStatus;
 use tidegate_api::exit::CommandFailure;
 use tidegate_config::{
-    AUTO_FRAMES_PER_WORKER_MAX, Config, FRAMES_TOTAL_MAX, InterfaceSelector, PortConfig, Role,
+    AUTO_FRAMES_PER_WORKER_MAX, Config, FRAMES_TOTAL_MAX, HookConfig, InterfaceSelector, PortConfig, Role,
 };
 use tidegate_dataplane::engine::{Engine, EngineConfig, EngineEvent, SharedAlgState, SharedLimitState};
 use tidegate_dataplane::fragment::FragmentConfig;
@@ -54,6 +54,7 @@ use tidegate_dataplane::group::ActiveGroups;
 use tidegate_dataplane::nat::ReplyIndex;
 use tidegate_dataplane::port_blocks::PortBlocks;
 use tidegate_dataplane::route::RouteSnapshot;
+use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_dataplane::time::UptimeClock;
 use tidegate_netlink::{KernelMirror, MirrorHandle, NeighbourResolver};
 use tidegate_rules::AddressListSnapshot;
@@ -490,7 +491,7 @@ fn start_workers(
     .map_err(|e| CommandFailure::error(e.to_string()))
 }
 
-/// Returns the AF_XDP socket settings. The number of sockets per worker is derived from the NIC queues of all
+/// Returns the hook and socket settings. The number of sockets per worker is derived from the NIC queues of all
 /// configured interfaces, before the first interface is opened.
 fn build_port_settings(config: &Config) -> PortSettings {
     let selector = |port: &PortConfig| match &port.selector {
@@ -499,7 +500,12 @@ fn build_port_settings(config: &Config) -> PortSettings {
         InterfaceSelector::Prefix(prefix) => PortSelector::Prefix(*prefix),
     };
     let ports: Vec<PortSelector> = config.ports.iter().map(selector).collect();
+    let ports_with = |hook: HookConfig| -> PortSet {
+        config.ports.iter().zip(0..).filter(|(port, _)| port.hook == hook).map(|(_, id)| PortId(id)).collect()
+    };
     PortSettings {
+        forced_xdp_ports: ports_with(HookConfig::Xdp),
+        forced_tc_ports: ports_with(HookConfig::Tc),
         rings: RingSizes::default(),
         socket_mode: if config.frames.zero_copy { SocketMode::ZeroCopy } else { SocketMode::Copy },
         sockets_per_worker: max_sockets_per_worker(&ports, config.workers.worker_count),

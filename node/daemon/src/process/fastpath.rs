@@ -1,10 +1,10 @@
-//! Sets up the XDP fast path at startup.
+//! Sets up the fast path at startup.
 
 use tidegate_config::{Config, FastPathMode, Role};
 use tidegate_dataplane::fastpath::FastPathMemory;
 use tidegate_xdp::fastpath::FastPathMaps;
 
-/// The BPF maps of the XDP fast path, or the reason that it is unavailable.
+/// The BPF maps of the fast path, or the reason that it is unavailable.
 pub(crate) struct FastPathSetup(Result<FastPathMaps, String>);
 
 impl FastPathSetup {
@@ -18,7 +18,7 @@ impl FastPathSetup {
             maps
         });
         FastPathSetup(maps.map_err(|error| {
-            tracing::warn!(%error, "cannot set up the XDP fast path; the workers will forward all packets");
+            tracing::warn!(%error, "cannot set up the fast path; the workers will forward all packets");
             error.to_string()
         }))
     }

@@ -36,6 +36,7 @@ fn report(change: impl FnOnce(&mut ForwardingState)) -> NodeReadiness {
             zone: zone.to_owned(),
             selector: InterfaceSelector::Interface(name.to_owned()),
             partial_checksums: PartialChecksumsConfig::Auto,
+            hook: Default::default(),
         });
         forwarding.port_infos.push(PortInfo {
             id: PortId(id),

@@ -24,7 +24,13 @@ fn policy_groups() -> Vec<RedundancyGroup> {
 fn port_config(name: &str) -> PortConfig {
     let selector = InterfaceSelector::Interface(name.to_owned());
     let partial_checksums = PartialChecksumsConfig::Auto;
-    PortConfig { name: name.to_owned(), zone: "z".to_owned(), selector, partial_checksums }
+    PortConfig {
+        name: name.to_owned(),
+        zone: "z".to_owned(),
+        selector,
+        partial_checksums,
+        hook: Default::default(),
+    }
 }
 
 /// Returns a healthy network state: two interfaces with carrier, a neighbour and a default route.

@@ -102,13 +102,13 @@ metrics_by_topic! {
         forwarded_packets_total(worker);
         /// IP bytes forwarded.
         forwarded_bytes_total(worker);
-        /// Packets forwarded by the XDP fast path. These packets are included in
+        /// Packets forwarded by the fast path. These packets are included in
         /// `tidegate_forwarded_packets_total`.
         express_packets_total(worker);
-        /// IP bytes forwarded by the XDP fast path. These bytes are included in
+        /// IP bytes forwarded by the fast path. These bytes are included in
         /// `tidegate_forwarded_bytes_total`.
         express_bytes_total(worker);
-        /// Sessions offloaded to the XDP fast path.
+        /// Sessions offloaded to the fast path.
         express_sessions(worker);
         /// Packets dropped, by drop reason.
         dropped_packets_total(reason);

@@ -23,7 +23,7 @@ use tidegate_health::verdict;
 use tidegate_util::lock;
 use tidegate_workers::dataplane::DataplaneMetrics;
 use tidegate_workers::metrics::MetricsSnapshot;
-use tidegate_xdp::XdpMode;
+use tidegate_xdp::Hook;
 use tidegate_xdp::socket::SocketMode;
 
 impl Node {
@@ -70,8 +70,8 @@ impl Node {
                 ifindex: link.map(|l| l.ifindex),
                 is_up_but_not_forwarding: port_state == PortState::Up && runtime.is_not_forwarding,
                 xdp_mode: runtime.xdp_and_socket_modes.map(|(mode, _)| match mode {
-                    XdpMode::Driver => api::XdpMode::Native,
-                    XdpMode::Generic => api::XdpMode::Generic,
+                    Hook::Xdp => api::XdpMode::Native,
+                    Hook::Tc => api::XdpMode::Tc,
                 }),
                 socket_mode: runtime.xdp_and_socket_modes.map(|(_, mode)| match mode {
                     SocketMode::Copy => api::SocketMode::Copy,
@@ -310,6 +310,12 @@ fn fastpath_usage(metrics: &MetricsSnapshot, ports: &api::PortList) -> api::Fast
             .sum(),
         packets: metrics.engine_metrics_by_worker().map(|(_, n)| n.counters.fastpath_packets).sum(),
         ports: fastpath_ports.into_iter().map(|port| port.name.clone()).collect(),
+        tc_ports: ports
+            .ports
+            .iter()
+            .filter(|port| port.xdp_mode == Some(api::XdpMode::Tc))
+            .map(|port| port.name.clone())
+            .collect(),
         excluded_ports: excluded_ports
             .into_iter()
             .filter_map(|port| Some((port.name.clone(), port.no_fastpath_reason.clone()?)))

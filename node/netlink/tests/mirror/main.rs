@@ -127,6 +127,7 @@ fn port_binding(number: u8) -> PortZoneBinding {
         zone: "inside".into(),
         selector: InterfaceSelector::Interface(format!("a{number}")),
         partial_checksums: PartialChecksumsConfig::Auto,
+        hook: Default::default(),
     };
     PortZoneBinding { id: PortId(number), config, zone: Some(ZoneId(0)) }
 }

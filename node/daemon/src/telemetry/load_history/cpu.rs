@@ -1,4 +1,4 @@
-//! Measures the CPU time of the daemon and of the whole machine. Forwarding on the XDP fast path counts only
+//! Measures the CPU time of the daemon and of the whole machine. Forwarding on the fast path counts only
 //! towards the latter.
 
 use rustix::time::{ClockId, clock_gettime};
@@ -50,7 +50,7 @@ fn parse_busy_and_total_ticks(line: &str) -> (u64, u64) {
 mod tests {
     #[test]
     fn interrupts_count_as_busy_but_iowait_does_not() {
-        // Fails if only user and system time count, which would make a node with a saturated XDP fast path
+        // Fails if only user and system time count, which would make a node with a saturated fast path
         // look idle.
         assert_eq!(super::parse_busy_and_total_ticks("cpu  1 2 4 100 200 8 16 32 1 1"), (63, 363));
         assert_eq!(super::parse_busy_and_total_ticks(""), (0, 0));

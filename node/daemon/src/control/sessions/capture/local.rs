@@ -32,13 +32,13 @@ const SESSION_SLOTS_PER_UNOFFLOAD_COMMAND: u32 = 2_048;
 /// A running capture on this node.
 pub(super) struct LocalCapture {
     taps: NodeTaps,
-    /// Each worker's ID and position in the scan that removes matching sessions from the XDP fast path. Empty
+    /// Each worker's ID and position in the scan that removes matching sessions from the fast path. Empty
     /// if the scan is complete and an offloaded session cannot start to match the filter later.
     fastpath_removal_cursors_by_worker: Vec<(u16, u32)>,
 }
 
 impl LocalCapture {
-    /// Starts the capture, and removes matching sessions from the XDP fast path so that their packets can be
+    /// Starts the capture, and removes matching sessions from the fast path so that their packets can be
     /// captured, up to `CAPTURE_UNOFFLOADED_SESSIONS_MAX` sessions. If the filter checks times or counters, `stream_packets`
     /// removes the sessions continuously instead.
     pub(super) async fn open(
@@ -72,7 +72,7 @@ impl LocalCapture {
         self.taps.unanswered_workers.clone()
     }
 
-    /// Scans one slice of each worker's table, and removes matching sessions from the XDP fast path. If
+    /// Scans one slice of each worker's table, and removes matching sessions from the fast path. If
     /// `should_restart` is true, a finished scan restarts from the beginning.
     async fn unoffload_next_session_slice(&mut self, node: &Node, should_restart: bool) {
         for (worker, cursor) in std::mem::take(&mut self.fastpath_removal_cursors_by_worker) {

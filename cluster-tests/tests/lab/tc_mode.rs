@@ -1,0 +1,238 @@
+//! Tests of TC mode: the choice of the hook, the operator's own tc configuration, and failing closed.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tidegate_lab::lab::set_kernel_forwarding;
+use tidegate_lab::sys::{Netns, StopFlag, run_in};
+use tidegate_lab::traffic::{NumberedFlow, TcpEcho, check_echo, connect};
+
+use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_until};
+
+/// A classic BPF filter that accepts every packet, which ends the classification.
+const ACCEPT_ALL: &str = "protocol all bpf bytecode '1,6 0 0 4294967295'";
+
+fn shell(netns: &Netns, command: &str) -> String {
+    let output = run_in(Some(netns), "sh", &["-ec", command]).unwrap();
+    assert!(output.success, "{command}: {}", output.stderr);
+    output.stdout
+}
+
+fn tc_lab(test: &str) -> TestLab {
+    start_lab(test, |spec| (spec.uses_tc, spec.no_fastpath_reason) = (true, None))
+}
+
+fn outside_port(lab: &TestLab) -> Value {
+    lab.get("/v1/ports").unwrap()["ports"][0].take()
+}
+
+fn outside_events(lab: &TestLab, cause: &str) -> u64 {
+    lab.metric_sum("tidegate_port_kernel_events_total", &[("port", "outside"), ("cause", cause)])
+}
+
+fn start_flow(lab: &TestLab) -> NumberedFlow {
+    let flow = lab.start_numbered_flow(lab.server_v4(4000), Duration::from_millis(2));
+    assert_flows(&flow);
+    flow
+}
+
+fn assert_flows(flow: &NumberedFlow) {
+    let next = flow.next_sequence();
+    wait_until("the flow goes on", || flow.received_since(next) > 20);
+}
+
+/// Echoes 12 MB in GSO packets over IPv4 and IPv6, and checks that the fast path has forwarded most segments.
+fn assert_bulk_tcp_is_offloaded(lab: &TestLab) {
+    let data: Vec<u8> = (0..60_000).map(|n| (n % 251) as u8).collect();
+    for address in [lab.server_v4(7000), lab.server_v6(7000)] {
+        let _echo = TcpEcho::start(&lab.server(), address).unwrap();
+        let mut stream = connect(&lab.client(), address, WAIT_TIMEOUT).unwrap();
+        (0..100).for_each(|_| check_echo(&mut stream, &data, WAIT_TIMEOUT).unwrap());
+    }
+    wait_until("the segments are counted", || lab.metric_sum("tidegate_express_packets_total", &[]) > 10_000);
+}
+
+/// Kills the daemon, and starts it with a hook for the outside port.
+fn restart_with_hook(lab: &mut TestLab, hook: &str) {
+    lab.daemon().unwrap().kill().unwrap();
+    let file = lab.plan().nodes[0].dir.join("node.toml").display().to_string();
+    shell(
+        &lab.node(),
+        &format!("sed -i -e '/^hook/d' -e '/^interface = .outside/a hook = \"{hook}\"' {file}"),
+    );
+    lab.restart_daemon(&StopFlag::default()).unwrap();
+}
+
+#[lab_test]
+fn default_veth_forwards_gso_packets_whole() {
+    let lab = tc_lab("tcgso");
+    assert_bulk_tcp_is_offloaded(&lab);
+    assert!(outside_events(&lab, "pass_to_cut") < 100, "most GSO packets were segmented");
+    let status = lab.tidegate(&["status"]).unwrap();
+    assert!(status.success && status.stdout.contains("TC mode: outside, inside"), "{}", status.stdout);
+    assert_eq!(outside_port(&lab)["note"], Value::Null);
+}
+
+/// The inside port stays native, so the fast path must work between the two hooks.
+#[lab_test]
+fn key_forces_either_hook() {
+    let mut lab = start_lab("tckey", |spec| (spec.uses_tc, spec.no_fastpath_reason) = (false, None));
+    let programs = |lab: &TestLab| {
+        let text =
+            shell(&lab.node(), "ip -d link show outside; tc filter show dev outside ingress; ip -br link");
+        ["tidegate_xdp", "tidegate_cut", "tgcut"].map(|name| text.contains(name))
+    };
+    restart_with_hook(&mut lab, "tc");
+    assert_eq!(programs(&lab), [false, true, true]);
+    assert_bulk_tcp_is_offloaded(&lab);
+
+    shell(&lab.client(), "ethtool -K eth0 gro off");
+    restart_with_hook(&mut lab, "xdp");
+    assert_eq!(programs(&lab), [true, false, false]);
+
+    lab.member(1).freeze().unwrap();
+    shell(&lab.node(), "ip link set outside xdp off");
+    shell(&lab.client(), "ip link set eth0 mtu 9000");
+    lab.member(1).thaw().unwrap();
+    wait_until("the port closes and says why", || {
+        let port = outside_port(&lab);
+        port["state"] != "up" && port["problem"].to_string().contains("veth peer is too large")
+    });
+    shell(&lab.client(), "ip link set eth0 mtu 1500");
+    start_flow(&lab);
+    assert_eq!(programs(&lab), [true, false, false]);
+}
+
+#[lab_test]
+fn deleted_parts_are_restored() {
+    let lab = tc_lab("tcfix");
+    let (flow, index) = (start_flow(&lab), outside_port(&lab)["ifindex"].take());
+    for command in ["tc qdisc del dev outside clsact", "tc filter del dev outside ingress"] {
+        shell(&lab.node(), command);
+        assert_flows(&flow);
+    }
+    wait_until("both repairs are counted", || outside_events(&lab, "program_put_back") == 2);
+    for command in [
+        "ip link del tgcut#",
+        "ip link set tgrcv# down",
+        "ip link set tgrcv# xdp off",
+        "tc qdisc del dev tgcut# clsact",
+    ] {
+        shell(&lab.node(), &command.replace('#', &index.to_string()));
+        shell(&lab.client(), &format!("ping -c 1 -i 0.1 -w 20 {}", lab.plan().server.ipv4));
+    }
+}
+
+#[lab_test]
+fn nothing_passes_without_daemon_and_qdisc() {
+    let mut lab = tc_lab("tcwall");
+    let flow = start_flow(&lab);
+    wait_until("the chain is loaded", || shell(&lab.node(), "nft list ruleset").contains("hook forward"));
+    lab.daemon().unwrap().kill().unwrap();
+    shell(&lab.node(), "tc qdisc del dev outside clsact; tc qdisc del dev inside clsact");
+    set_kernel_forwarding(&lab.node(), true).unwrap();
+    let first = flow.next_sequence();
+    wait_until("the sender goes on", || flow.next_sequence() > first + 300);
+    assert_eq!(flow.received_since(first), 0);
+    shell(&lab.node(), "nft flush ruleset");
+    assert_flows(&flow);
+}
+
+#[lab_test]
+fn foreign_filter_at_priority_1_stays_and_takes_no_transit() {
+    let mut lab = tc_lab("tcprio");
+    let flow = start_flow(&lab);
+    let state = |lab: &TestLab| {
+        shell(&lab.node(), "tc qdisc show dev outside; tc filter show dev outside ingress; ip -br link")
+    };
+    let kill_and_release = |lab: &mut TestLab| {
+        lab.daemon().unwrap().kill().unwrap();
+        lab.member(1).json(&["port", "release"]).unwrap()["released"].as_array().unwrap().len()
+    };
+    kill_and_release(&mut lab);
+    for filter in [ACCEPT_ALL, "protocol ip u32 match u32 0 0 flowid 1:1"] {
+        let add =
+            format!("tc qdisc add dev outside ingress; tc filter add dev outside ingress pref 1 {filter}");
+        shell(&lab.node(), &format!("tc qdisc del dev outside parent ffff:fff1; {add}"));
+        let before = state(&lab);
+        lab.restart_daemon(&StopFlag::default()).unwrap();
+        restart_with_hook(&mut lab, "auto");
+        assert!(!outside_port(&lab)["note"].to_string().contains("runs before"));
+        assert_flows(&flow);
+        assert_eq!(kill_and_release(&mut lab), 2);
+        assert_eq!(state(&lab), before);
+    }
+}
+
+#[lab_test]
+fn earlier_filter_is_overtaken_or_raises_the_alarm() {
+    let lab = tc_lab("tcbypass");
+    let flow = start_flow(&lab);
+    let add_filter = || shell(&lab.node(), &format!("tc filter add dev outside ingress pref 1 {ACCEPT_ALL}"));
+    add_filter();
+    wait_until("a note names the filter", || {
+        outside_port(&lab)["note"].to_string().contains("`bpf` filter with priority 1")
+    });
+    assert_flows(&flow);
+    // The node gives up if the other software keeps taking the first place.
+    wait_until("the alarm is raised", || {
+        if !shell(&lab.node(), "tc filter show dev outside ingress | sed -n 2p").contains("bytecode") {
+            add_filter();
+        }
+        lab.status().unwrap()["degraded"].to_string().contains("without passing through the TC program")
+    });
+}
+
+/// The flow is offloaded, so the sockets notice nothing.
+#[lab_test]
+fn stuck_qdisc_raises_the_alarm() {
+    let lab = tc_lab("tcstall");
+    let _flow = start_flow(&lab);
+    wait_until("the flow is offloaded", || lab.metric_sum("tidegate_express_packets_total", &[]) > 0);
+    let has_alarm =
+        || lab.status().unwrap()["degraded"].to_string().contains("inside is not forwarding: transmit queue");
+    shell(&lab.node(), "tc qdisc add dev inside root tbf rate 8bit burst 1600 limit 3000");
+    wait_until("the alarm is raised", has_alarm);
+    shell(&lab.node(), "tc qdisc del dev inside root");
+    wait_until("the alarm ends", || !has_alarm());
+}
+
+/// Pings never take the fast path, so they share the worker's socket with the first packets of a new flow.
+#[lab_test]
+fn congested_class_does_not_block_other_classes() {
+    let lab = tc_lab("tcclass");
+    shell(
+        &lab.node(),
+        "tc qdisc add dev inside root handle 1: htb
+         tc class add dev inside parent 1: classid 1:1 htb rate 1kbit
+         tc filter add dev inside parent 1: protocol ip u32 match ip protocol 1 0xff flowid 1:1",
+    );
+    shell(&lab.client(), &format!("ping -q -c 300 -i 0.002 -W 0.1 -s 1400 {}", lab.plan().server.ipv4));
+    let _echo = TcpEcho::start(&lab.server(), lab.server_v4(7000)).unwrap();
+    connect(&lab.client(), lab.server_v4(7000), WAIT_TIMEOUT).unwrap();
+}
+
+#[lab_test]
+fn egress_qdisc_sees_transit() {
+    let lab = tc_lab("tcshape");
+    shell(&lab.node(), "tc qdisc add dev inside root pfifo");
+    assert_bulk_tcp_is_offloaded(&lab);
+    let qdiscs: Value =
+        serde_json::from_str(&shell(&lab.node(), "tc -s -j qdisc show dev inside root")).unwrap();
+    assert!(qdiscs[0]["bytes"].as_u64().unwrap() > 12_000_000, "{qdiscs}");
+}
+
+#[lab_test]
+fn internal_pair_sends_nothing_of_its_own() {
+    let lab = tc_lab("tcmute");
+    let index = outside_port(&lab)["ifindex"].take();
+    assert!(!shell(&lab.node(), "ip -o address").contains(" tg"));
+    shell(&lab.node(), &format!("ping -c 1 -W 0.2 -I tgrcv{index} {} || true", lab.plan().client.ipv4));
+    let link: Value =
+        serde_json::from_str(&shell(&lab.node(), &format!("ip -j link show tgrcv{index}"))).unwrap();
+    let neighbours = shell(&lab.client(), "ip neighbour");
+    assert!(
+        !neighbours.contains(link[0]["address"].as_str().unwrap()),
+        "the ARP request has left: {neighbours}"
+    );
+}

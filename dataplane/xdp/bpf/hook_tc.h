@@ -1,0 +1,137 @@
+// SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
+//
+// How classify.h and fastpath.h access a packet at the TC hook. hook_xdp.h documents the names.
+#include <linux/errno.h>
+#include <linux/pkt_cls.h>
+
+// The kernel does not export this error code.
+#define ENOTSUPP 524
+
+typedef struct __sk_buff hook_context;
+
+#define MULTI_BUFFER
+#define HOOK_DROP TC_ACT_SHOT
+#define CHECKSUM_BLOCKS_MAX 18
+#define HOOK_FEEDS_PAIR 1
+
+// The barrier stops the compiler from keeping a pointer to a field of the context, which the verifier forbids.
+static __always_inline struct __sk_buff *fields(struct __sk_buff *skb)
+{
+	asm volatile("" : "+r"(skb));
+	return skb;
+}
+
+static __always_inline __u32 first_buffer_len(struct __sk_buff *skb)
+{
+	__u32 length = fields(skb)->data_end - fields(skb)->data;
+
+	asm volatile("" : "+r"(length));
+	return length;
+}
+
+static __always_inline __u32 frame_len(struct __sk_buff *skb)
+{
+	return fields(skb)->len;
+}
+
+// The kernel has moved the outer tag of every frame into the metadata.
+static __always_inline struct vlan_tag stripped_vlan_tag(struct __sk_buff *skb)
+{
+	if (!fields(skb)->vlan_present)
+		return (struct vlan_tag){};
+	return (struct vlan_tag){ fields(skb)->vlan_proto, bpf_htons(fields(skb)->vlan_tci) };
+}
+
+static __always_inline int replace_vlan_tag(struct __sk_buff *skb, __u32 old_tag_len, __be16 vlan)
+{
+	return (fields(skb)->vlan_present && bpf_skb_vlan_pop(skb)) ||
+	       (vlan && bpf_skb_vlan_push(skb, bpf_htons(ETH_P_8021Q), bpf_ntohs(vlan)));
+}
+
+static __always_inline long load_bytes(struct __sk_buff *skb, __u32 offset, void *to, __u32 length)
+{
+	return bpf_skb_load_bytes(skb, offset, to, length);
+}
+
+static __always_inline __u32 unforwardable_len(struct __sk_buff *skb, __u32 length)
+{
+	return 0;
+}
+
+static __always_inline __u32 gso_size(struct __sk_buff *skb)
+{
+	return fields(skb)->gso_size;
+}
+
+// Records the answer for `is_datagram_series`. No field has it, but `bpf_skb_adjust_room` checks the GSO type, then
+// for a tunnel, and only then refuses a header that does not fit. Invalidates all packet pointers.
+static __always_inline void probe_gso_type(struct __sk_buff *skb)
+{
+	const __u64 impossible = BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 | BPF_F_ADJ_ROOM_ENCAP_L2(1);
+	// Only TCP passes the first check without BPF_F_ADJ_ROOM_FIXED_GSO, and only UDP passes it too with that flag.
+	int is_series = (int)bpf_skb_adjust_room(skb, 0, BPF_ADJ_ROOM_MAC, impossible) == -ENOTSUPP &&
+			(int)bpf_skb_adjust_room(skb, 0, BPF_ADJ_ROOM_MAC, impossible | BPF_F_ADJ_ROOM_FIXED_GSO) == -EINVAL;
+
+	fields(skb)->cb[1] = is_series;
+}
+
+static __always_inline int is_datagram_series(struct __sk_buff *skb)
+{
+	return fields(skb)->cb[1];
+}
+
+static __always_inline __u32 opaque(struct __sk_buff *skb, __u32 value)
+{
+	fields(skb)->cb[2] = value;
+	return fields(skb)->cb[2];
+}
+
+// Records the answer for `kernel_completes_checksum`. No field has it, but `bpf_l4_csum_replace` ignores a change
+// outside the pseudo-header exactly if the checksum is partial. Invalidates all packet pointers, and returns 0 on
+// success.
+static __always_inline int probe_checksum_state(struct __sk_buff *skb)
+{
+	__u16 before, *word = (void *)(long)fields(skb)->data;
+
+	if (!in_bounds(word, sizeof(*word), (void *)(long)fields(skb)->data_end))
+		return -1;
+	before = *word;
+	if (bpf_l4_csum_replace(skb, 0, 0, 1, sizeof(*word)))
+		return -1;
+	word = (void *)(long)fields(skb)->data;
+	if (!in_bounds(word, sizeof(*word), (void *)(long)fields(skb)->data_end))
+		return -1;
+	fields(skb)->cb[0] = *word == before;
+	*word = before;
+	return 0;
+}
+
+static __always_inline int kernel_completes_checksum(struct __sk_buff *skb)
+{
+	return fields(skb)->cb[0];
+}
+
+// The helper knows whether the checksum is partial, and keeps a sum from the NIC valid.
+static __always_inline int adjust_l4_checksum(struct __sk_buff *skb, __be16 *checksum, int is_udp, __u64 address_delta,
+					      __u64 port_delta)
+{
+	__u32 offset = (void *)checksum - (void *)(long)fields(skb)->data;
+	__u64 flags = sizeof(*checksum) | (is_udp ? BPF_F_MARK_MANGLED_0 : 0);
+
+	return bpf_l4_csum_replace(skb, offset, 0, fold(address_delta), flags | BPF_F_PSEUDO_HDR) ||
+	       bpf_l4_csum_replace(skb, offset, 0, fold(port_delta), flags);
+}
+
+static __always_inline void decrement_hop_limit(struct __sk_buff *skb, struct ipv6hdr *ip)
+{
+	ip->hop_limit--;
+	// A receiver on this machine may use the NIC's sum of the whole packet.
+	bpf_csum_update(skb, ~(__u32)bpf_htons(1));
+}
+
+static __always_inline int redirect_to_slot(void *devices, __u32 slot)
+{
+	const struct bpf_devmap_val *device = bpf_map_lookup_elem(devices, &slot);
+
+	return device ? bpf_redirect(device->ifindex, 0) : TC_ACT_SHOT;
+}
