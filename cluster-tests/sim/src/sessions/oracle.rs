@@ -65,6 +65,8 @@ pub(super) struct Oracle {
     pub(super) owned_sessions: BTreeMap<(usize, NodeIncarnation), BTreeMap<SessionId, u64>>,
     /// The formerly owned sessions that each incarnation has removed, with the time of their last packet.
     pub(super) removed_sessions: BTreeMap<(usize, NodeIncarnation), BTreeMap<SessionId, u64>>,
+    /// The number of sessions that the background comparison had repaired at the last check.
+    pub(super) repaired_at_last_check: u64,
     /// The sessions that each node stored at the last update of the event log.
     pub(super) logged_sessions: BTreeMap<usize, BTreeMap<SessionId, Tuple>>,
     /// NAT tuples that several live sessions share, with the time first seen and the flows involved.

@@ -24,6 +24,9 @@ impl SessionWorld {
     pub(super) fn run_periodic_checks(&mut self) -> Result<(), SessionViolation> {
         self.time.schedule(self.time.now + CHECK_INTERVAL_US, SessionSimEvent::CheckInvariants);
         let mut tables = BTreeMap::new();
+        let repaired: u64 = self.repaired_sessions();
+        let has_repaired: bool =
+            std::mem::replace(&mut self.oracle.repaired_at_last_check, repaired) < repaired;
         for node_index in self.running_nodes() {
             if self.machines[node_index].node.as_ref().is_some_and(|n| n.paused_at.is_some()) {
                 continue;
@@ -31,7 +34,7 @@ impl SessionWorld {
             let sessions = self.node_sessions(node_index);
             self.counts.peak_sessions = self.counts.peak_sessions.max(sessions.len() as u64);
             self.check_forwarded_flows_have_sessions(node_index, &sessions)?;
-            self.check_ended_sessions_stay_removed(node_index, &sessions)?;
+            self.check_ended_sessions_stay_removed(node_index, &sessions, has_repaired)?;
             self.check_limits_and_rejects(node_index)?;
             tables.insert(node_index, sessions);
         }
@@ -158,6 +161,7 @@ impl SessionWorld {
         &mut self,
         node_index: usize,
         sessions: &[SessionSnapshot],
+        has_repaired: bool,
     ) -> Result<(), SessionViolation> {
         let Some(node) = self.machines[node_index].node.as_ref() else { return Ok(()) };
         // The offset keeps the times of packets from before the start of the node positive.
@@ -179,17 +183,14 @@ impl SessionWorld {
             return Ok(());
         }
         let stored: BTreeSet<SessionId> = sessions.iter().map(|s| s.id).collect();
-        // A starting peer claims the expiry of a session on arrival, without an event. Under aggressive ageing, the
-        // owner can accept that claim for a session that is within its normal timeout.
-        let is_short_of_slots: bool = node.workers.iter().any(|it| !it.engine.shard_state.accepts_repairs());
-        let may_be_claimed = |id: &SessionId| {
-            is_short_of_slots
-                && self.oracle.sessions.get(id).is_some_and(|history| history.ended_by.is_empty())
-        };
-        removed.extend(before.into_iter().filter(|(id, _)| !stored.contains(id) && !may_be_claimed(id)));
+        removed.extend(before.into_iter().filter(|(id, _)| !stored.contains(id)));
         // An idle expiry is only a claim, which a node with a replica may refute.
         removed
             .retain(|id, _| !self.oracle.sessions.get(id).is_some_and(|history| history.has_refutable_end()));
+        // A starting peer claims an expiry on arrival without an event, and a repair can refute that claim too.
+        let has_no_end =
+            |id: &SessionId| self.oracle.sessions.get(id).is_some_and(|it| it.ended_by.is_empty());
+        removed.retain(|id, _| !(has_repaired && owned.contains_key(id) && has_no_end(id)));
         // A packet that a peer reports back looks a little newer. That may only save a session that is then within
         // its timeout.
         let was_past_timeout = |s: &SessionSnapshot| {
