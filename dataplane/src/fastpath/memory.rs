@@ -14,6 +14,8 @@ const _: () = assert!(cfg!(target_endian = "little"));
 /// entry's number plus one, or 0 if free. A bucket is filled from the front, because the XDP program reads its
 /// second cache line only if the first has no match.
 pub const BUCKET_WORDS: usize = 16;
+/// Number of one-byte bucket sizes in a 64-bit word.
+pub const BUCKET_SIZES_PER_WORD: usize = 8;
 /// Size of a fast-path entry, in 64-bit words.
 pub const ENTRY_WORDS: usize = 16;
 /// Size of a shard's control block, in 64-bit words. The block holds the lease, the generation, the
@@ -33,6 +35,9 @@ const PACKET_COUNT_SHIFT: u32 = 38;
 pub struct FastPathMemory {
     /// Hash index from flows to entries. The number of buckets is a power of two.
     pub flow_hash_index: &'static [AtomicU64],
+    /// One byte per bucket, with its number of items. This array stays in the CPU's cache, so a new flow usually misses
+    /// the index without a read from memory.
+    pub bucket_sizes: &'static [AtomicU64],
     /// Fast-path entries, divided equally among the shards.
     pub entries: &'static [AtomicU64],
     /// One control block (a cache line) per shard.
@@ -82,10 +87,7 @@ impl FastPathMemory {
     pub(super) fn add_to_index(&self, flow: &FastPathFlow, entry_number: u32) -> bool {
         let inserted = flow.lookup_keys().all(|key| {
             let (bucket, index_word) = self.bucket_and_index_word(key, entry_number);
-            bucket
-                .iter()
-                .filter(|word| word.load(Relaxed) == 0)
-                .any(|word| word.compare_exchange(0, index_word, Release, Relaxed).is_ok())
+            bucket.insert(index_word)
         });
         if !inserted {
             self.remove_from_index(flow, entry_number);
@@ -95,25 +97,25 @@ impl FastPathMemory {
 
     /// Returns true if the flow's index buckets would be at most half full after adding it.
     pub(super) fn has_spare_index_capacity(&self, flow: &FastPathFlow) -> bool {
-        let used =
-            |key| self.bucket_and_index_word(key, 0).0.iter().filter(|word| word.load(Relaxed) != 0).count();
-        flow.lookup_keys().all(|key| used(key) < BUCKET_WORDS / 2)
+        flow.lookup_keys().all(|key| self.bucket_and_index_word(key, 0).0.size() < BUCKET_WORDS / 2)
     }
 
     /// Removes both directions of a flow from the index.
     pub(super) fn remove_from_index(&self, flow: &FastPathFlow, entry_number: u32) {
         for key in flow.lookup_keys() {
             let (bucket, index_word) = self.bucket_and_index_word(key, entry_number);
-            if let Some(word) = bucket.iter().find(|word| word.load(Relaxed) == index_word) {
-                word.store(0, Release);
-            }
+            bucket.remove(index_word);
         }
     }
 
-    fn bucket_and_index_word(&self, flow: &PackedTuple, entry_number: u32) -> (&'static [AtomicU64], u64) {
+    fn bucket_and_index_word(&self, flow: &PackedTuple, entry_number: u32) -> (Bucket, u64) {
         let hash = self.hash(flow);
-        let first = (hash as u32 & self.bucket_index_mask()) as usize * BUCKET_WORDS;
-        let bucket = self.flow_hash_index.get(first..first + BUCKET_WORDS).unwrap_or(&[]);
+        let number = (hash as u32 & self.bucket_index_mask()) as usize;
+        let bucket = Bucket {
+            items: &self.flow_hash_index[number * BUCKET_WORDS..][..BUCKET_WORDS],
+            sizes: &self.bucket_sizes[number / BUCKET_SIZES_PER_WORD],
+            size_shift: (number % BUCKET_SIZES_PER_WORD) as u32 * u8::BITS,
+        };
         (bucket, hash >> 32 << 32 | u64::from(entry_number + 1))
     }
 
@@ -131,6 +133,35 @@ impl FastPathMemory {
         let x = (low ^ self.hash_key[0]).wrapping_mul(HASH_MULTIPLIERS[0]);
         let x = (x ^ x >> 32 ^ high ^ self.hash_key[1]).wrapping_mul(HASH_MULTIPLIERS[1]);
         (x ^ x >> 29 ^ port).wrapping_mul(HASH_MULTIPLIERS[0])
+    }
+}
+
+/// A bucket of the index, which all shards may change at once.
+struct Bucket {
+    items: &'static [AtomicU64],
+    /// The word that contains this bucket's size.
+    sizes: &'static AtomicU64,
+    size_shift: u32,
+}
+
+impl Bucket {
+    fn size(&self) -> usize {
+        usize::from((self.sizes.load(Relaxed) >> self.size_shift) as u8)
+    }
+
+    /// Returns false if the bucket is full.
+    fn insert(&self, index_word: u64) -> bool {
+        let mut free = self.items.iter().filter(|word| word.load(Relaxed) == 0);
+        let inserted = free.any(|word| word.compare_exchange(0, index_word, Release, Relaxed).is_ok());
+        self.sizes.fetch_add(u64::from(inserted) << self.size_shift, Release);
+        inserted
+    }
+
+    fn remove(&self, index_word: u64) {
+        if let Some(word) = self.items.iter().find(|word| word.load(Relaxed) == index_word) {
+            word.store(0, Release);
+            self.sizes.fetch_sub(1 << self.size_shift, Release);
+        }
     }
 }
 
@@ -455,6 +486,7 @@ impl FastPathMemory {
         let buckets = entry_count.div_ceil(BUCKET_WORDS / 2).next_power_of_two();
         FastPathMemory {
             flow_hash_index: alloc_words(buckets * BUCKET_WORDS),
+            bucket_sizes: alloc_words(buckets.div_ceil(BUCKET_SIZES_PER_WORD)),
             entries: alloc_words(entry_count * ENTRY_WORDS),
             control_blocks: alloc_words(CONTROL_BLOCK_WORDS),
             dirty_marks: alloc_words(
@@ -475,9 +507,9 @@ impl FastPathMemory {
         let (flow, reply) = (PackedTuple::from(tuple), PackedTuple::from(&tuple.reversed()));
         let hash = self.hash(&flow);
         assert_eq!(hash, self.hash(&reply), "both directions are one flow");
-        let first = (hash as u32 & self.bucket_index_mask()) as usize * BUCKET_WORDS;
-        let index_words =
-            self.flow_hash_index[first..first + BUCKET_WORDS].iter().map(|word| word.load(Acquire));
+        let (bucket, _) = self.bucket_and_index_word(&flow, 0);
+        let index_words = bucket.items.iter().map(|word| word.load(Acquire));
+        assert_eq!(bucket.size(), index_words.clone().filter(|word| *word != 0).count());
         let Some(index_word) =
             index_words.into_iter().find(|index_word| *index_word != 0 && index_word >> 32 == hash >> 32)
         else {

@@ -17,7 +17,7 @@ mod memory;
 mod shard;
 
 pub use marks::{DIRTY_MARK_PAGE_WORDS, mark_page_count};
-pub use memory::{BUCKET_WORDS, CONTROL_BLOCK_WORDS, ENTRY_WORDS, FastPathMemory};
+pub use memory::{BUCKET_SIZES_PER_WORD, BUCKET_WORDS, CONTROL_BLOCK_WORDS, ENTRY_WORDS, FastPathMemory};
 pub(crate) use memory::{FastPathDirState, OffloadParams, OffloadedPath};
 pub(crate) use shard::{FastPathSessionUpdate, FastPathShard};
 

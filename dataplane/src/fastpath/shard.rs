@@ -95,7 +95,7 @@ pub(crate) struct FastPathShard {
     shard_index: u16,
     /// Number of the fast-path entry for slot 0.
     first_entry_number: u32,
-    entry_count: u32,
+    pub(crate) entry_count: u32,
     /// Bitmap by slot: set if the session is offloaded.
     offloaded_bitmap: Vec<u64>,
     offloaded_count: u32,

@@ -87,9 +87,12 @@ pub struct SessionTable {
     session_count: u32,
     /// The first slot that was never used. The memory from this slot onwards is still zero.
     first_unused_slot: u32,
-    /// Head of the free list: the slot number plus one, or 0 if the list is empty. Each freed slot holds the
-    /// next link in `egress[0]`, in the same encoding.
-    free_list_head: u32,
+    /// The slots below this number are used first, because they have fast-path entries.
+    preferred_slots: u32,
+    /// Heads of the free lists of the preferred and of the other slots: the slot number plus one, or 0 if the list is
+    /// empty. Each freed slot holds the next link in `egress_ids[0]`, in the same encoding.
+    free_list_heads: [u32; 2],
+    inserts_beyond_preferred_slots: u64,
     index_full_failures: u64,
 }
 
@@ -112,7 +115,9 @@ impl SessionTable {
             capacity,
             session_count: 0,
             first_unused_slot: 0,
-            free_list_head: 0,
+            preferred_slots: capacity,
+            free_list_heads: [0; 2],
+            inserts_beyond_preferred_slots: 0,
             index_full_failures: 0,
         })
     }
@@ -133,6 +138,16 @@ impl SessionTable {
         self.hot_lines.make_resident()?;
         self.cold_lines.make_resident()?;
         self.uplinks.make_resident()
+    }
+
+    /// Makes new sessions use the first `count` slots whenever one is free. Call this before the first removal.
+    pub fn prefer_first_slots(&mut self, count: u32) {
+        self.preferred_slots = count;
+    }
+
+    /// Returns the number of insertions that found all preferred slots in use.
+    pub fn inserts_beyond_preferred_slots(&self) -> u64 {
+        self.inserts_beyond_preferred_slots
     }
 
     /// Returns the maximum number of sessions.
@@ -234,10 +249,10 @@ impl SessionTable {
     pub fn insert(&mut self, key: &SessionKey, hash: u64) -> Result<SlotId, InsertError> {
         debug_assert_eq!(hash, self.hash(key));
         debug_assert!(self.find(key, hash).is_none(), "the session is in the table already");
-        let slot = match self.free_list_head {
-            0 if self.first_unused_slot == self.capacity => return Err(InsertError::Full),
-            0 => self.first_unused_slot,
-            head => head - 1,
+        let slot = match self.free_list_heads {
+            [0, 0] if self.first_unused_slot == self.capacity => return Err(InsertError::Full),
+            [0, 0] => self.first_unused_slot,
+            [0, head] | [head, _] => head - 1,
         };
         let (hasher, hot) = (self.hasher, self.hot_lines.as_slice());
         let candidates = self.hash_index.candidate_buckets(hash);
@@ -246,10 +261,12 @@ impl SessionTable {
             return Err(InsertError::IndexFull);
         }
         let line = &mut self.hot_lines.as_mut_slice()[slot as usize];
-        if self.free_list_head == 0 {
+        let is_beyond = slot >= self.preferred_slots;
+        self.inserts_beyond_preferred_slots += u64::from(is_beyond);
+        if slot == self.first_unused_slot {
             self.first_unused_slot += 1;
         } else {
-            self.free_list_head = line.egress_ids[0];
+            self.free_list_heads[usize::from(is_beyond)] = line.egress_ids[0];
             // Only a reused slot needs clearing. The cold lines of a fresh slot are already zero.
             self.cold_lines.as_mut_slice()[slot as usize] = ColdLines::default();
             self.uplinks.as_mut_slice()[slot as usize] = UplinkEntry::default();
@@ -259,8 +276,7 @@ impl SessionTable {
         Ok(SlotId(slot))
     }
 
-    /// Removes the session in `slot`, which becomes the next slot to be reused. Returns false, and changes
-    /// nothing, if the slot holds no session.
+    /// Removes the session in `slot`. Returns false, and changes nothing, if the slot holds no session.
     pub fn remove(&mut self, slot: SlotId) -> bool {
         let Some(line) = self.hot_lines.as_mut_slice().get_mut(slot.0 as usize).filter(|line| line.in_use())
         else {
@@ -269,8 +285,9 @@ impl SessionTable {
         let candidates = self.hash_index.candidate_buckets(self.hasher.hash(&line.key()));
         let found = self.hash_index.remove(candidates, slot.0);
         debug_assert!(found, "a session without an index entry");
-        *line = HotLine { egress_ids: [self.free_list_head, 0], ..HotLine::default() };
-        self.free_list_head = slot.0 + 1;
+        let head = &mut self.free_list_heads[usize::from(slot.0 >= self.preferred_slots)];
+        *line = HotLine { egress_ids: [*head, 0], ..HotLine::default() };
+        *head = slot.0 + 1;
         self.session_count -= 1;
         true
     }

@@ -43,11 +43,12 @@ fn lookup_batch(table: &SessionTable, keys: &[SessionKey]) -> Vec<Option<SlotId>
 /// Checks all invariants between the index, the slab and the free list.
 fn check_integrity(table: &SessionTable) {
     let mut free = BTreeSet::new();
-    let mut head = table.free_list_head;
-    while head != 0 {
-        assert!(free.insert(head - 1), "the free list runs in a circle");
-        assert!(head - 1 < table.first_unused_slot, "a fresh slot on the free list");
-        head = table.hot(SlotId(head - 1)).egress_ids[0];
+    for mut head in table.free_list_heads {
+        while head != 0 {
+            assert!(free.insert(head - 1), "the free list runs in a circle");
+            assert!(head - 1 < table.first_unused_slot, "a fresh slot on the free list");
+            head = table.hot(SlotId(head - 1)).egress_ids[0];
+        }
     }
     assert_eq!(table.session_count + free.len() as u32, table.first_unused_slot);
     assert_eq!(table.hash_index.entry_count(), table.session_count as usize);
@@ -385,5 +386,22 @@ fn j14_make_resident_prefaults_table() {
     table.make_resident().unwrap();
     assert_eq!(residency(&table), [true; 2]);
     assert_eq!(find(&table, &key(5)), Some(slot));
+    check_integrity(&table);
+}
+
+// Fails if sessions keep reusing the slots without a fast-path entry, which are freed last after a peak.
+#[test]
+fn preferred_slots_are_reused_first() {
+    let mut table = SessionTable::new(8, HASH_KEY);
+    table.prefer_first_slots(3);
+    for slot in (0..6).map(|n| insert(&mut table, &key(n)).unwrap()).collect::<Vec<_>>() {
+        table.remove(slot);
+    }
+    check_integrity(&table);
+    assert_eq!(table.inserts_beyond_preferred_slots(), 3);
+    let slots: Vec<_> = (10..18).map(|n| insert(&mut table, &key(n)).unwrap().0).collect();
+    assert_eq!(slots, [2, 1, 0, 5, 4, 3, 6, 7]);
+    assert_eq!(table.inserts_beyond_preferred_slots(), 8);
+    assert_eq!(insert(&mut table, &key(99)), Err(InsertError::Full));
     check_integrity(&table);
 }

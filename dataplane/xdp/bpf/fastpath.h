@@ -62,11 +62,16 @@ static __always_inline struct fastpath_entry *find_entry(struct parsed_packet *p
 	__u64 hash = hash_endpoint(&pkt->src, pkt->src_port, config->hash_key) + hash_endpoint(&pkt->dst,
 		pkt->dst_port, config->hash_key) + pkt->protocol;
 	struct bucket *bucket;
-	__u32 bucket_index, number;
+	const __u64 *sizes;
+	__u32 bucket_index, sizes_index, number;
 
 	hash = (hash ^ hash >> 32) * 0xd6e8feb86659fd93ULL;
 	hash ^= hash >> 32;
 	bucket_index = hash & config->index_mask;
+	sizes_index = bucket_index / sizeof(*sizes);
+	sizes = bpf_map_lookup_elem(&express_sizes, &sizes_index);
+	if (!sizes || !(__u8)(*sizes >> bucket_index % sizeof(*sizes) * 8))
+		return 0;
 	bucket = bpf_map_lookup_elem(&express_index, &bucket_index);
 	if (!bucket)
 		return 0;

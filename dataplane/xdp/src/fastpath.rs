@@ -10,7 +10,8 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::atomic::AtomicU64;
 use tidegate_dataplane::fastpath::{
-    BUCKET_WORDS, CONTROL_BLOCK_WORDS, DIRTY_MARK_PAGE_WORDS, ENTRY_WORDS, FastPathMemory, mark_page_count,
+    BUCKET_SIZES_PER_WORD, BUCKET_WORDS, CONTROL_BLOCK_WORDS, DIRTY_MARK_PAGE_WORDS, ENTRY_WORDS,
+    FastPathMemory, mark_page_count,
 };
 use tidegate_dataplane::route::PortId;
 
@@ -54,11 +55,13 @@ impl FastPathMaps {
         let shards = u32::from(shards.max(1));
         let entry_count = (sessions.div_ceil(shards)).min(MAX_FASTPATH_ENTRIES / shards).max(1) * shards;
         let buckets = entry_count.div_ceil(ENTRIES_PER_BUCKET).next_power_of_two();
+        let size_words = buckets.div_ceil(BUCKET_SIZES_PER_WORD as u32);
         let pages = mark_page_count(entry_count / shards) * shards;
         let mut maps = BTreeMap::new();
         for (name, declared) in map_definitions().map_err(|e| to_fastpath_error(&e))? {
             let max_entries = match name.as_str() {
                 "express_index" => buckets,
+                "express_sizes" => size_words,
                 "express_lanes" => entry_count,
                 "express_shards" => shards,
                 "express_marks" => pages,
@@ -86,6 +89,7 @@ impl FastPathMaps {
         let words = |name: &str, words: usize| mmap_bpf_array(maps.get(name), words);
         let shared_memory = FastPathMemory {
             flow_hash_index: words("express_index", buckets as usize * BUCKET_WORDS)?,
+            bucket_sizes: words("express_sizes", size_words as usize)?,
             entries: words("express_lanes", entry_count as usize * ENTRY_WORDS)?,
             control_blocks: words("express_shards", shards as usize * CONTROL_BLOCK_WORDS)?,
             dirty_marks: words("express_marks", pages as usize * DIRTY_MARK_PAGE_WORDS)?,

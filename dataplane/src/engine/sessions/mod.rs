@@ -110,6 +110,11 @@ impl Sessions {
         &mut self.fastpath_shard
     }
 
+    pub(in crate::engine) fn attach_fastpath(&mut self, shard: FastPathShard) {
+        self.table.prefer_first_slots(shard.entry_count);
+        self.fastpath_shard = shard;
+    }
+
     pub(in crate::engine) fn set_policy(&mut self, policy: &Policy) {
         self.expiry_times.set_policy(policy);
         self.limits = *policy.limits();

@@ -28,6 +28,8 @@ pub struct EngineCounters {
     pub fastpath_bytes: u64,
     /// The fast path's counterpart of `tcp_window_bounds_relearned`.
     pub fastpath_one_sided_segments: u64,
+    /// Sessions and replicas that were created while all fast-path entries were taken.
+    pub sessions_without_fastpath_entry: u64,
     /// TCP segments that were forwarded without updating the session: out-of-window segments while the
     /// sequence check is off, and any SYN, RST or ACK that is inconsistent with its connection.
     pub tcp_ignored_segments: u64,
@@ -91,6 +93,7 @@ impl EngineCounters {
             fastpath_packets,
             fastpath_bytes,
             fastpath_one_sided_segments,
+            sessions_without_fastpath_entry,
             tcp_ignored_segments,
             tcp_window_bounds_relearned,
             icmp_errors_sent,
@@ -125,6 +128,7 @@ impl EngineCounters {
         self.fastpath_packets += fastpath_packets;
         self.fastpath_bytes += fastpath_bytes;
         self.fastpath_one_sided_segments += fastpath_one_sided_segments;
+        self.sessions_without_fastpath_entry += sessions_without_fastpath_entry;
         self.tcp_ignored_segments += tcp_ignored_segments;
         self.tcp_window_bounds_relearned += tcp_window_bounds_relearned;
         self.icmp_errors_sent += icmp_errors_sent;

@@ -22,7 +22,7 @@ impl ShardState {
     pub fn attach_fastpath(&mut self, memory: FastPathMemory) {
         let (shard, shards) = (self.config.shard_index, self.config.shard_count);
         let fastpath: FastPathShard = FastPathShard::new(memory, shard, shards, self.sessions.capacity());
-        *self.sessions.fastpath_mut() = fastpath;
+        self.sessions.attach_fastpath(fastpath);
     }
 
     /// Replaces the set of interfaces between which the fast path may forward. Takes effect with the next
@@ -55,6 +55,7 @@ impl ShardState {
         self.counters.fastpath_packets += packets;
         self.counters.fastpath_bytes += bytes;
         self.counters.fastpath_one_sided_segments = self.sessions.fastpath_shard().one_sided_segments;
+        self.counters.sessions_without_fastpath_entry = self.sessions.inserts_beyond_preferred_slots();
     }
 
     /// Applies the TCP state changes of all sessions in which the fast path has recorded new handshake or FIN
