@@ -10,6 +10,7 @@ use std::io;
 use std::net::UdpSocket;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 const SOL_XDP: libc::c_int = 283;
 const XDP_STATISTICS: libc::c_int = 7;
@@ -124,12 +125,11 @@ pub(crate) fn open_unbound_udp6_socket() -> io::Result<UdpSocket> {
     Ok(UdpSocket::from(socket))
 }
 
-/// Sleeps until one of `fds` is ready or the timeout expires, and returns the number of ready descriptors.
-/// Returns 0 on any error, including interruption by a signal.
-pub(crate) fn poll(fds: &mut [libc::pollfd], timeout_ms: i32) -> usize {
-    // SAFETY: the pointer and length describe a valid, writable slice of `pollfd`.
-    let ready = unsafe { libc::poll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, timeout_ms) };
-    usize::try_from(ready).unwrap_or(0)
+/// Sleeps until one of `fds` is ready, the timeout expires or a signal arrives.
+pub(crate) fn poll(fds: &mut [libc::pollfd], timeout: Duration) {
+    let timeout = libc::timespec { tv_sec: timeout.as_secs() as _, tv_nsec: timeout.subsec_nanos().into() };
+    // SAFETY: the pointer and length describe a valid, writable slice of `pollfd`, and the signal mask may be null.
+    unsafe { libc::ppoll(fds.as_mut_ptr(), fds.len() as libc::nfds_t, &timeout, std::ptr::null()) };
 }
 
 /// The result of a transmit kick: the system call that asks the kernel to send the frames in a transmit ring.
@@ -498,12 +498,15 @@ mod tests {
     fn eventfd_is_readable_until_cleared() {
         let e = EventFd::new().unwrap();
         let mut fds = [libc::pollfd { fd: e.raw_fd(), events: libc::POLLIN, revents: 0 }];
-        assert_eq!(poll(&mut fds, 0), 0);
+        poll(&mut fds, Duration::ZERO);
+        assert_eq!(fds[0].revents, 0);
         e.wake();
         e.wake();
-        assert_eq!(poll(&mut fds, 1000), 1);
+        poll(&mut fds, Duration::from_secs(1));
+        assert_eq!(fds[0].revents, libc::POLLIN);
         e.clear();
-        assert_eq!(poll(&mut fds, 0), 0);
+        poll(&mut fds, Duration::ZERO);
+        assert_eq!(fds[0].revents, 0);
     }
 
     // Fails if only the first large buffer is returned to the kernel.

@@ -236,7 +236,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
                 std::thread::yield_now();
             } else {
                 let slept_from = clock.elapsed();
-                if self.sleep_if_idle() {
+                if self.sleep_if_idle(slept_from) {
                     self.adapt_spin_time(clock.elapsed().saturating_sub(slept_from));
                 }
                 // The next pass finds the cause of the wakeup. The worker spins again only if that pass has
@@ -304,7 +304,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
     /// Sleeps until a packet, a handover, a command or a message from another node arrives, or until the next
     /// sweep or replication flush is due. Returns false without sleeping if work is already pending or the
     /// worker is stopping.
-    fn sleep_if_idle(&mut self) -> bool {
+    fn sleep_if_idle(&mut self, uptime: Duration) -> bool {
         let wakers = Arc::clone(&self.inter_worker_rings.wakers);
         let waker = &wakers[usize::from(self.worker_index)];
         waker.mark_sleeping();
@@ -329,7 +329,9 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         };
         self.stats.sleeps += 1;
         self.poll_fds[0].revents = 0;
-        sys::poll(&mut self.poll_fds, i32::try_from(timeout_ms).unwrap_or(i32::MAX));
+        // Wake up at the start of a millisecond, so that all workers send their batches to the peers together.
+        let into_millisecond = Duration::from_micros((uptime.subsec_micros() % 1000).into());
+        sys::poll(&mut self.poll_fds, Duration::from_millis(timeout_ms.into()) - into_millisecond);
         // The wakeup eventfd is the first entry.
         waker.mark_awake(self.poll_fds[0].revents != 0);
         true

@@ -1,7 +1,8 @@
 //! Handles replication links coming up and going down, and the frames received on them.
 
 use super::coordinator_thread::CoordinatorMessage;
-use super::session_sync::{IncomingStreamProgress, WorkerControlMessage};
+use super::session_sync::WorkerControlMessage;
+use super::stream_progress::StreamProgress;
 use super::{NodeReplicationState, lock};
 use crate::policy::PeerNameLearner;
 use bytes::Bytes;
@@ -48,7 +49,8 @@ impl LinkObserver for LinkHandler {
             return None;
         }
         let peer: PeerIndex = lock(&replication.peer_slots).link_up(incarnation.node)?;
-        let progress = IncomingStreamProgress::new(stream_count, workers);
+        let progress: Arc<[StreamProgress]> =
+            (0..stream_count).map(|_| StreamProgress::new(workers)).collect();
         for (inbox, batch_sender) in replication.shard_inboxes().iter().zip(record_senders) {
             let (progress, feedback) = (progress.clone(), feedback.clone());
             inbox.send_control(WorkerControlMessage::LinkUp {
@@ -139,7 +141,7 @@ struct IncomingStream {
     node_id: u16,
     link_number: u64,
     stream_index: u16,
-    worker_progress: Arc<IncomingStreamProgress>,
+    worker_progress: Arc<[StreamProgress]>,
     reader: BatchReader,
 }
 
@@ -186,19 +188,19 @@ impl FrameReceiver for IncomingStream {
             let (number, sent_at) = (decoded.batch_number, decoded.sent_at);
             let is_urgent =
                 decoded.is_urgent || !replication.do_peers_flag_urgent_batches.load(Ordering::Relaxed);
-            if is_urgent {
-                worker_progress.mark_batch_urgent(*stream_index, number);
-            }
-            // Every worker gets a part of the batch, even an empty one, because the last worker to apply its
-            // part acknowledges the batch.
-            for (inbox, items) in replication.shard_inboxes().iter().zip(decoded.items_by_shard) {
-                let (peer, link, stream) = (*peer, *link_number, *stream_index);
-                inbox
-                    .enqueue_data_message(
-                        ShardMessage::Items { peer, link, stream, number, sent_at, items },
-                        is_urgent,
-                    )
-                    .await;
+            let (peer, link, stream) = (*peer, *link_number, *stream_index);
+            let (progress, parts) = (&worker_progress[usize::from(stream)], decoded.items_by_shard);
+            // The last worker to apply its part acknowledges the batch, so a batch without items needs a part too.
+            let fallback_worker = parts.iter().all(Vec::is_empty).then_some(0);
+            let is_part = |worker: usize, items: &[_]| !items.is_empty() || fallback_worker == Some(worker);
+            progress.record_batch(number, is_urgent, |worker| is_part(worker, &parts[worker]));
+            for (worker, (inbox, items)) in replication.shard_inboxes().iter().zip(parts).enumerate() {
+                if is_part(worker, &items) {
+                    let part = ShardMessage::Items { peer, link, stream, number, sent_at, items };
+                    inbox.enqueue_data_message(part, is_urgent).await;
+                } else if is_urgent && progress.waits_for(worker) {
+                    inbox.wake();
+                }
             }
             Ok(())
         }

@@ -29,6 +29,7 @@ mod occupancy;
 mod peer_slots;
 pub(crate) mod report;
 mod session_sync;
+mod stream_progress;
 mod witness;
 
 pub(crate) use lifecycle::run_replication;

@@ -1,8 +1,9 @@
 //! The part of replication that runs in each worker: the shard and its channels.
 
 use super::coordinator_thread::CoordinatorMessage;
+use super::stream_progress::StreamProgress;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::mpsc::Sender;
 use tidegate_dataplane::engine::{PEERS_MAX, PeerIndex, ShardState};
 use tidegate_dataplane::time::Now;
@@ -18,8 +19,6 @@ use tokio::sync::mpsc;
 
 /// Capacity of a worker's queue of batch parts. When it is full, the streams that feed it are no longer read.
 const BATCH_QUEUE_CAPACITY: usize = 64;
-/// Maximum delay of an acknowledgement that the peer is not waiting for. Acknowledgements are cumulative.
-const DELAYED_ACK_MS: u64 = 100;
 /// Retry delay for an acknowledgement that found the back channel full.
 const ACK_RETRY_DELAY_MS: u64 = 1;
 
@@ -32,7 +31,7 @@ pub(super) enum WorkerControlMessage {
         link_number: u64,
         batch_sender: FrameSender,
         feedback_sender: FrameSender,
-        progress: Arc<IncomingStreamProgress>,
+        progress: Arc<[StreamProgress]>,
     },
     /// A message for the shard.
     ForShard(ShardMessage),
@@ -50,11 +49,15 @@ pub(super) struct ShardInbox {
 }
 
 impl ShardInbox {
+    pub(super) fn wake(&self) {
+        self.workers.wake(self.worker_index);
+    }
+
     /// Sends a control message and wakes the worker. Never blocks.
     pub(super) fn send_control(&self, message: WorkerControlMessage) {
         // Sending fails only if the worker is gone, in which case the process exits.
         let _ = self.control_sender.send(message);
-        self.workers.wake(self.worker_index);
+        self.wake();
     }
 
     /// Queues the worker's part of a peer's batch, or an acknowledgement, waiting while the queue is full.
@@ -71,68 +74,7 @@ impl ShardInbox {
             || self.is_worker_awaiting_peers.load(Ordering::SeqCst)
             || self.data_sender.capacity() <= BATCH_QUEUE_CAPACITY / 2
         {
-            self.workers.wake(self.worker_index);
-        }
-    }
-}
-
-/// Tracks each worker's progress on each incoming stream of a link.
-pub(super) struct IncomingStreamProgress {
-    worker_count: usize,
-    /// The last batch of stream `s` that worker `w` has applied, at index `s * worker_count + w`.
-    last_applied_batch_numbers: Box<[AtomicU64]>,
-    /// The last acknowledged batch, per stream.
-    last_acked_batch_by_stream: Box<[AtomicU64]>,
-    /// The last batch whose acknowledgement the peer is waiting for, per stream.
-    last_urgent_batch_by_stream: Box<[AtomicU64]>,
-}
-
-impl IncomingStreamProgress {
-    pub(super) fn new(streams: u16, workers: u16) -> Arc<IncomingStreamProgress> {
-        let zeros = |n: usize| (0..n).map(|_| AtomicU64::new(0)).collect();
-        let (streams, worker_count) = (usize::from(streams), usize::from(workers));
-        let (last_acked_batch_by_stream, last_urgent_batch_by_stream) = (zeros(streams), zeros(streams));
-        Arc::new(IncomingStreamProgress {
-            worker_count,
-            last_applied_batch_numbers: zeros(streams * worker_count),
-            last_acked_batch_by_stream,
-            last_urgent_batch_by_stream,
-        })
-    }
-
-    /// Records that the peer is waiting for this batch's acknowledgement. Call this before any worker gets
-    /// its part.
-    pub(super) fn mark_batch_urgent(&self, stream: u16, number: u64) {
-        if let Some(last_urgent_batch) = self.last_urgent_batch_by_stream.get(usize::from(stream)) {
-            last_urgent_batch.store(number, Ordering::SeqCst);
-        }
-    }
-
-    fn has_unacked_urgent_batch(&self, stream: u16) -> bool {
-        let load = |numbers: &[AtomicU64]| numbers.get(usize::from(stream)).map(|n| n.load(Ordering::SeqCst));
-        load(&self.last_urgent_batch_by_stream) > load(&self.last_acked_batch_by_stream)
-    }
-
-    fn record_batch_applied(&self, stream: u16, worker: u16, number: u64) {
-        let at = usize::from(stream) * self.worker_count + usize::from(worker);
-        if let Some(last) = self.last_applied_batch_numbers.get(at) {
-            // With `SeqCst`, at least one of two workers that finish together sees the other's number.
-            last.fetch_max(number, Ordering::SeqCst);
-        }
-    }
-
-    /// Returns the last batch that all workers have applied, or `None` if it is already acknowledged.
-    fn next_batch_number_to_ack(&self, stream: u16) -> Option<u64> {
-        let from = usize::from(stream) * self.worker_count;
-        let all = self.last_applied_batch_numbers.get(from..from + self.worker_count)?;
-        let number = all.iter().map(|n| n.load(Ordering::SeqCst)).min()?;
-        (number > self.last_acked_batch_by_stream.get(usize::from(stream))?.load(Ordering::SeqCst))
-            .then_some(number)
-    }
-
-    fn record_batch_acked(&self, stream: u16, number: u64) {
-        if let Some(last_acked_batch) = self.last_acked_batch_by_stream.get(usize::from(stream)) {
-            last_acked_batch.fetch_max(number, Ordering::SeqCst);
+            self.wake();
         }
     }
 }
@@ -142,11 +84,9 @@ struct WorkerPeerLink {
     link_number: u64,
     batch_sender: FrameSender,
     feedback_sender: FrameSender,
-    stream_progress: Arc<IncomingStreamProgress>,
+    stream_progress: Arc<[StreamProgress]>,
     /// Bitmask of the peer's streams from which a batch was applied since the last acknowledgement.
     unacked_stream_mask: u64,
-    /// The last time at which no acknowledgement was pending.
-    last_fully_acked_at: Now,
 }
 
 /// The worker's side of the channels to the replication links and the coordinator.
@@ -166,34 +106,23 @@ impl WorkerChannels {
         self.peer_links.get_mut(usize::from(peer.0))?.as_mut().filter(|l| l.link_number == link)
     }
 
-    /// Acknowledges the batches that all workers have applied: at once if the peer is waiting, and otherwise
-    /// after `DELAYED_ACK_MS`. If the back channel is full, the next call retries.
+    /// Sends the acknowledgements that are due. If the back channel is full, the next call retries.
     fn send_acks(&mut self, now: Now) {
         self.needs_ack_retry = false;
-        for worker_link in self.peer_links.iter_mut().flatten() {
-            let is_due = now.ms_since(worker_link.last_fully_acked_at) >= DELAYED_ACK_MS;
-            let stream_count: u16 = (u64::BITS - worker_link.unacked_stream_mask.leading_zeros()) as u16;
-            for stream in 0..stream_count {
-                if worker_link.unacked_stream_mask >> stream & 1 == 0
-                    || !is_due && !worker_link.stream_progress.has_unacked_urgent_batch(stream)
-                {
+        for link in self.peer_links.iter_mut().flatten().filter(|link| link.unacked_stream_mask != 0) {
+            for (stream, progress) in (0..).zip(link.stream_progress.iter()) {
+                if link.unacked_stream_mask >> stream & 1 == 0 || !progress.is_ack_due(now) {
                     continue;
                 }
-                if let Some(number) = worker_link.stream_progress.next_batch_number_to_ack(stream) {
-                    if worker_link
-                        .feedback_sender
-                        .send(ReceiverFeedback::Ack { stream, number }.to_frame())
-                        .is_err()
+                if let Some(number) = progress.next_batch_to_ack() {
+                    if link.feedback_sender.send(ReceiverFeedback::Ack { stream, number }.to_frame()).is_err()
                     {
                         self.needs_ack_retry = true;
                         continue;
                     }
-                    worker_link.stream_progress.record_batch_acked(stream, number);
+                    progress.record_ack(number, now);
                 }
-                worker_link.unacked_stream_mask &= !(1 << stream);
-            }
-            if worker_link.unacked_stream_mask == 0 {
-                worker_link.last_fully_acked_at = now;
+                link.unacked_stream_mask &= !(1 << stream);
             }
         }
     }
@@ -218,7 +147,6 @@ impl ShardChannel for WorkerChannels {
                             feedback_sender,
                             stream_progress,
                             unacked_stream_mask: 0,
-                            last_fully_acked_at: Now(0),
                         });
                     }
                 }
@@ -247,8 +175,10 @@ impl ShardChannel for WorkerChannels {
         match event {
             ShardEvent::BatchApplied { peer, link, stream, number } => {
                 let worker = self.worker_index;
-                if let Some(worker_link) = self.link_mut(peer, link) {
-                    worker_link.stream_progress.record_batch_applied(stream, worker, number);
+                if let Some(worker_link) = self.link_mut(peer, link)
+                    && let Some(progress) = worker_link.stream_progress.get(usize::from(stream))
+                {
+                    progress.record_part_applied(worker.into(), number);
                     worker_link.unacked_stream_mask |= 1u64.checked_shl(stream.into()).unwrap_or(0);
                 }
             }
@@ -331,39 +261,5 @@ impl EngineReplicator for SessionSync {
 
     fn status(&self, state: &ShardState) -> ShardStatus {
         self.shard_replicator.status(state)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn batch_is_acked_after_all_workers_apply() {
-        // Fails if the first worker acknowledges a batch that other workers have not applied yet.
-        let progress = IncomingStreamProgress::new(2, 3);
-        progress.record_batch_applied(1, 0, 5);
-        progress.record_batch_applied(1, 2, 4);
-        assert_eq!(
-            (progress.next_batch_number_to_ack(0), progress.next_batch_number_to_ack(1)),
-            (None, None)
-        );
-        progress.record_batch_applied(1, 1, 7);
-        assert_eq!(progress.next_batch_number_to_ack(1), Some(4));
-        progress.record_batch_acked(1, 4);
-        assert_eq!(progress.next_batch_number_to_ack(1), None);
-        progress.record_batch_applied(1, 2, 9);
-        assert_eq!(
-            (progress.next_batch_number_to_ack(0), progress.next_batch_number_to_ack(1)),
-            (None, Some(5))
-        );
-        assert!(!progress.has_unacked_urgent_batch(1));
-        progress.mark_batch_urgent(1, 9);
-        assert!(progress.has_unacked_urgent_batch(1) && !progress.has_unacked_urgent_batch(0));
-        progress.record_batch_acked(1, 9);
-        assert!(!progress.has_unacked_urgent_batch(1));
-        // A nonexistent stream is ignored.
-        progress.record_batch_applied(2, 0, 1);
-        assert_eq!(progress.next_batch_number_to_ack(2), None);
     }
 }

@@ -246,7 +246,11 @@ impl BatchReader {
         let shards = usize::from(self.config.local_shard_count);
         // Skip the hash if there is only one shard.
         let shard_of = if shards == 1 { &|_: &Tuple| 0 } else { shard_of };
-        let items_per_shard = rest.len() / TYPICAL_RECORD_BYTES / shards.max(1) + 8;
+        // A small batch has no items for most shards.
+        let items_per_shard = match rest.len() / TYPICAL_RECORD_BYTES / shards.max(1) {
+            0 => 0,
+            expected => expected + 8,
+        };
         let by_shard = (0..shards).map(|_| Vec::with_capacity(items_per_shard)).collect();
         let mut decoded = DecodedBatch {
             batch_number,

@@ -218,6 +218,11 @@ pub(super) struct PeerReplication {
     pub(super) resync_counts_by_reason: [u64; ResyncReason::ALL.len()],
 }
 
+/// Returns the next multiple of the interval. All workers share the clock, so their batches leave together.
+fn next_tick(after: Now, interval_ms: u64) -> Now {
+    (after.0 + 1).checked_next_multiple_of(interval_ms).map_or(after, Now)
+}
+
 impl PeerReplication {
     pub(super) fn new(peer: PeerIndex, incarnation: NodeIncarnation, config: &ShardReplicatorConfig) -> Self {
         PeerReplication {
@@ -382,7 +387,7 @@ impl PeerReplication {
             false if pending_changes >= PENDING_CHANGES_FOR_BUSY_INTERVAL => config.busy_batch_interval_ms,
             false => config.batch_interval_ms,
         };
-        interval_ms.saturating_sub(now.ms_since(self.last_batch_finished_at))
+        next_tick(self.last_batch_finished_at, interval_ms).ms_since(now)
     }
 
     /// Returns true if packets depend on prompt replication: the peer forwards packets of sessions that it
@@ -411,7 +416,7 @@ impl PeerReplication {
     ) -> bool {
         self.packets_need_prompt_replication(state, now)
             || self.waits_for_acks(config)
-            || now.ms_since(self.last_urgent_batch_at) >= MAX_ACK_REQUEST_INTERVAL_MS
+            || now >= next_tick(self.last_urgent_batch_at, MAX_ACK_REQUEST_INTERVAL_MS)
     }
 
     /// Returns the time until work for this peer is due, or `None` if no timer is needed.

@@ -63,10 +63,35 @@ fn slow_peer_gets_latest_state_without_blocking_others() {
     assert!(slow.sent.changed_sessions < 1000 && slow.unsent_change_log_entries == 0, "{slow:?}");
 }
 
+/// Returns a pair whose first node's clock is at a multiple of all batch intervals.
+fn idle_pair_at_a_tick() -> TestCluster {
+    let mut cluster = TestCluster::connected(&[NodeConfig::default(); 2]);
+    let interval_ms = ShardReplicatorConfig::default().busy_batch_interval_ms;
+    cluster.run_for_ms(3 * interval_ms - cluster.nodes[0].now(cluster.now_ms).0 % interval_ms);
+    cluster
+}
+
+// Fails if each worker times its batches from its own previous batch.
+#[test]
+fn batches_leave_at_multiples_of_the_interval() {
+    let interval_ms = ShardReplicatorConfig::default().batch_interval_ms;
+    for offset_ms in 1..interval_ms - 1 {
+        let mut cluster = idle_pair_at_a_tick();
+        cluster.run_for_ms(offset_ms);
+        for n in 1..3 {
+            assert!(cluster.send_packet(0, n, true));
+            cluster.run_workers();
+        }
+        cluster.run_for_ms(interval_ms - offset_ms - 1);
+        assert_eq!(cluster.peer_status(0, 1).sent.changed_sessions, 1);
+        cluster.run_for_ms(1);
+        assert_eq!(cluster.peer_status(0, 1).sent.changed_sessions, 2);
+    }
+}
+
 #[test]
 fn first_change_is_immediate_and_rest_batched() {
-    let mut cluster = TestCluster::connected(&[NodeConfig::default(); 2]);
-    cluster.run_for_ms(20);
+    let mut cluster = idle_pair_at_a_tick();
     let batches = |cluster: &TestCluster| cluster.peer_status(0, 1).sent.batches;
     let before = batches(&cluster);
     assert!(cluster.send_packet(0, 1, true));
@@ -86,8 +111,7 @@ fn first_change_is_immediate_and_rest_batched() {
 
 #[test]
 fn non_urgent_full_batches_are_coalesced() {
-    let mut cluster = TestCluster::connected(&[NodeConfig::default(); 2]);
-    cluster.run_for_ms(20);
+    let mut cluster = idle_pair_at_a_tick();
     let sent_changes = |cluster: &TestCluster| cluster.peer_status(0, 1).sent.changed_sessions;
     assert!(cluster.send_packet(0, 0, true));
     cluster.run_workers();
