@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tidegate_lab::lab::set_kernel_forwarding;
+use tidegate_lab::lab::{Routing, set_kernel_forwarding};
 use tidegate_lab::sys::{Netns, StopFlag, run_in};
 use tidegate_lab::traffic::{NumberedFlow, TcpEcho, check_echo, connect};
 
@@ -235,4 +235,21 @@ fn internal_pair_sends_nothing_of_its_own() {
         !neighbours.contains(link[0]["address"].as_str().unwrap()),
         "the ARP request has left: {neighbours}"
     );
+}
+
+/// A node is in sync well before it has opened its ports in TC mode. Without groups, only its report reveals that.
+#[lab_test]
+fn restarted_peer_is_redundant_only_with_open_ports() {
+    let lab =
+        start_lab("tcredund", |spec| (spec.uses_tc, spec.nodes, spec.routing) = (true, 2, Routing::Ecmp));
+    let is_redundant = || lab.member(2).tidegate(&["status", "--require", "redundant"]).unwrap().success;
+    wait_until("the pair is redundant", is_redundant);
+    lab.member(1).kill().unwrap();
+    wait_until("node2 notices the failure", || !is_redundant());
+    std::thread::scope(|scope| {
+        scope.spawn(|| lab.member(1).start(&StopFlag::default()).unwrap());
+        wait_until("the pair is redundant again", is_redundant);
+        let ports = lab.member(1).get("/v1/ports").unwrap();
+        assert!(ports["ports"].as_array().unwrap().iter().all(|port| port["state"] == "up"), "{ports:#}");
+    });
 }

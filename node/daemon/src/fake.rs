@@ -356,6 +356,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
         core: core.clone(),
         workers_alive,
         worker_saturation_note: Mutex::default(),
+        reported_incarnations: Mutex::default(),
         unreplicated_peers: Mutex::default(),
         is_stopping: AtomicBool::default(),
         config_file_at_start: None,

@@ -43,6 +43,8 @@ pub(crate) struct Node {
     pub workers_alive: Vec<AtomicBool>,
     /// The note for `status` while a worker is saturated and CPUs are idle.
     pub(crate) worker_saturation_note: Mutex<Option<String>>,
+    /// By node ID, the incarnation of each peer that sent its last readiness report.
+    pub(crate) reported_incarnations: Mutex<std::collections::BTreeMap<u16, u32>>,
     /// Handles events that the workers raise.
     pub worker_event_handler: Arc<WorkerEventHandler>,
     /// Subscribers to session events.

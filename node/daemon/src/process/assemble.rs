@@ -185,6 +185,7 @@ pub(crate) fn assemble_node(
         core: core.clone(),
         workers_alive: (0..core.workers.worker_count()).map(|_| AtomicBool::new(true)).collect(),
         worker_saturation_note: Mutex::default(),
+        reported_incarnations: Mutex::default(),
         worker_event_handler: dataplane.worker_events,
         session_watchers,
         flow_logs,

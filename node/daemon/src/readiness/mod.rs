@@ -29,12 +29,13 @@ use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::engine::Engine;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::route::PortId;
-use tidegate_dataplane::session::owner::ClusterLivenessView;
+use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_dataplane::time::Now;
 use tidegate_health::comparison::PeerComparator;
 use tidegate_health::group::GroupHealth;
 use tidegate_health::route_failover::{GroupState, RouteFailoverDecision};
 use tidegate_sync_net::cluster::MembershipState;
+use tidegate_util::lock;
 use tidegate_workers::dataplane::DataplaneMetrics;
 use tokio::time::sleep;
 
@@ -89,6 +90,7 @@ impl ReadinessChecker {
     async fn compare_and_publish_issues(&mut self, node: &Arc<Node>) -> Duration {
         let others = node.other_forwarding_nodes();
         self.comparator.set_peers(&others.iter().map(|other| other.id).collect::<Vec<u16>>());
+        let mut reporters = alive_nodes(node);
         let responses = join_all(others.iter().map(|other| query_readiness(node, other))).await;
         let mut all_responded = true;
         let mut newest_peer_revision = None;
@@ -101,7 +103,10 @@ impl ReadinessChecker {
                 // An older release does not have this endpoint. The member's state is unknown, which is not a
                 // readiness issue.
                 Err(MemberRequestError::NotFound) => {}
-                Err(MemberRequestError::Failed(_) | MemberRequestError::Refused(_)) => all_responded = false,
+                Err(MemberRequestError::Failed(_) | MemberRequestError::Refused(_)) => {
+                    all_responded = false;
+                    reporters.retain(|it| it.node != other.id);
+                }
             }
         }
         if node.core.membership.policy_enforcement().newest_peer_revision != newest_peer_revision {
@@ -125,6 +130,7 @@ impl ReadinessChecker {
             .flat_map(|it| it.addresses.iter().take(REPORTED_ADDRESSES_MAX));
         let peer_addresses: BTreeSet<Addr> = reported.copied().map(Addr::from).collect();
         node.redundancy.publish_readiness_comparison(comparison);
+        lock(&node.reported_incarnations).extend(reporters.iter().map(|it| (it.node, it.incarnation)));
         self.apply_peer_addresses(node, peer_addresses).await;
         if all_responded {
             MEMBER_QUERY_INTERVAL * others.len().div_ceil(TARGET_MEMBER_QUERIES_PER_S).max(1) as u32
@@ -206,8 +212,7 @@ async fn query_readiness(
     other.send_request(&node.core, request::Readiness, &NoParams {}, MEMBER_QUERY_INTERVAL).await
 }
 
-/// Returns this node's interfaces, routes and readiness issues. Leaves `fitness` unset.
-pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
+fn local_ports(node: &Node) -> Vec<PortReadiness> {
     let ports = node.port_list(&DataplaneMetrics::default()).ports.into_iter();
     let update = node.core.kernel_mirror.subscribe_updates().borrow().clone();
     let ports = ports.map(|port| PortReadiness {
@@ -221,9 +226,15 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
         zone: port.zone,
         mtu: port.mtu,
     });
+    ports.collect()
+}
+
+/// Returns this node's interfaces, routes and readiness issues. Leaves `fitness` unset.
+pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
+    let update = node.core.kernel_mirror.subscribe_updates().borrow().clone();
     let groups: BTreeMap<GroupId, GroupHealth> = node.redundancy.group_health();
     NodeReadiness {
-        ports: ports.collect(),
+        ports: local_ports(node),
         policy_revision: node
             .core
             .membership
@@ -263,6 +274,37 @@ pub(crate) fn current_node_wide_issues(node: &Node) -> Vec<ReadinessIssue> {
         }
     }
     issues
+}
+
+fn alive_nodes(node: &Node) -> Vec<NodeIncarnation> {
+    node.replication.cluster_view().map_or(Vec::new(), |view| view.alive_nodes().to_vec())
+}
+
+/// Returns the issues of all nodes that are not specific to a redundancy group, by node ID. A port that is still being
+/// opened counts at once, and so do all ports of a peer that has restarted since its last report.
+pub(crate) fn issues_by_node(node: &Node) -> BTreeMap<u64, Vec<ReadinessIssue>> {
+    let mut restarted = alive_nodes(node);
+    restarted.retain(|it| {
+        lock(&node.reported_incarnations).get(&it.node).is_some_and(|old| *old != it.incarnation)
+    });
+    let issues_of = |(id, report): (&u16, &NodeReadiness)| {
+        let (mut issues, cause) = (report.issues.clone(), PortDownCause::NotOpenedYet);
+        let has_restarted = restarted.iter().any(|it| it.node == *id);
+        for port in report.ports.iter().filter(|port| has_restarted || port.down_cause == cause) {
+            let issue = ReadinessIssue::NoCarrier { port: port.port.clone(), cause };
+            if !issues.contains(&issue) {
+                issues.push(issue);
+            }
+        }
+        (u64::from(*id), issues)
+    };
+    let local = NodeReadiness {
+        ports: local_ports(node),
+        issues: current_node_wide_issues(node),
+        ..Default::default()
+    };
+    let comparison = node.redundancy.readiness_comparison();
+    comparison.readiness_by_node.iter().chain([(&node.id(), &local)]).map(issues_of).collect()
 }
 
 /// Returns the readiness issues that need no comparison with another node.

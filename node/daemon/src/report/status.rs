@@ -251,17 +251,10 @@ impl Node {
 
     /// Returns the nodes' sync state and readiness issues, as known locally.
     pub(crate) fn cluster_readiness(&self) -> ClusterReadiness {
-        let comparison = self.redundancy.readiness_comparison();
-        let peer_issues = comparison
-            .readiness_by_node
-            .iter()
-            .map(|(id, peer_report)| (u64::from(*id), peer_report.issues.clone()));
         ClusterReadiness {
             failed_links: health::collect(self, None).failed_links,
             in_sync_node_ids: impact::in_sync_node_ids(self.replication.cluster_view().as_deref()),
-            issues_by_node: peer_issues
-                .chain([(u64::from(self.id()), readiness::current_node_wide_issues(self))])
-                .collect(),
+            issues_by_node: readiness::issues_by_node(self),
         }
     }
 
