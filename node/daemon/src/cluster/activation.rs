@@ -203,8 +203,11 @@ impl<'a> PolicyActivator<'a> {
 
     async fn activate(&mut self, desired: Option<Arc<EnforcedPolicy>>, journal_event: PendingPolicyEvent) {
         let Some(desired) = desired else {
+            match self.core.policy.active_policy() {
+                Some(_) => tracing::warn!("no active policy: all traffic is denied"),
+                None => tracing::info!("no active policy yet: all traffic is denied"),
+            }
             self.core.policy.clear_active_policy();
-            tracing::warn!("no active policy: all traffic is denied");
             self.pending_activation = Some(PendingPolicyActivation {
                 policy_delivery_serial: self.core.update_delivery.set_policy(None),
                 revision_and_hash: None,

@@ -10,7 +10,7 @@ use crate::core::journal::JournalEvent;
 use crate::ports::PortRuntimeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tidegate_api::ReadinessIssue;
+use tidegate_api::{PortDownCause, ReadinessIssue};
 use tidegate_config::PortConfig;
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::group::{GroupId, VirtualAddresses};
@@ -187,10 +187,14 @@ fn report_readiness_changes(
             core.journal.record(JournalEvent::MonitorRecovered { group });
         } else {
             let cause: String = not_ready_reasons(issues, yield_reasons);
-            tracing::warn!(
-                group,
-                "this node is not ready to be the active node of the redundancy group: {cause}"
-            );
+            let text =
+                format!("this node is not ready to be the active node of the redundancy group: {cause}");
+            let is_starting =
+                |it: &_| matches!(it, &ReadinessIssue::NoCarrier { cause: PortDownCause::NotOpenedYet, .. });
+            match issues.iter().all(is_starting) {
+                true => tracing::info!(group, "{text}"),
+                false => tracing::warn!(group, "{text}"),
+            }
             core.journal.record(JournalEvent::MonitorFailed { group, cause });
         }
     }

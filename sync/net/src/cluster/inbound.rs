@@ -18,7 +18,7 @@ use crate::pki::AcceptedConnectionKind;
 use crate::quic::endpoint::{self, CloseCode};
 use crate::quic::frame::{self, MessageError, MessageKind};
 use crate::quic::hello::sanitize_for_log;
-use quinn::{Connection, Endpoint, Incoming, RecvStream};
+use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, TransportErrorCode};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tidegate_sync::cluster::NodeId;
@@ -59,7 +59,8 @@ pub(crate) async fn accept_connections(
                 () = slot.wait_evicted() => Ok(Err(HANDSHAKE_EVICTED_MESSAGE.to_owned())),
             };
             match handshake {
-                Ok(Ok(connection)) => dispatch_connection(&task_shared, connection, slot).await,
+                Ok(Ok(None)) => {}
+                Ok(Ok(Some(connection))) => dispatch_connection(&task_shared, connection, slot).await,
                 Ok(Err(reason)) => report_refused_handshake(&task_shared, from, &reason),
                 Err(_) => report_refused_handshake(&task_shared, from, "the handshake timed out"),
             }
@@ -67,9 +68,17 @@ pub(crate) async fn accept_connections(
     }
 }
 
-async fn complete_handshake(incoming: Incoming) -> Result<Connection, String> {
+/// Returns `None` if the peer abandons the handshake, as it does when another of this node's addresses answers first.
+async fn complete_handshake(incoming: Incoming) -> Result<Option<Connection>, String> {
     let connecting = incoming.accept().map_err(|e| tls::describe_connection_error(&e))?;
-    connecting.await.map_err(|e| tls::describe_connection_error(&e))
+    match connecting.await {
+        Err(ConnectionError::ConnectionClosed(close))
+            if close.error_code == TransportErrorCode::APPLICATION_ERROR =>
+        {
+            Ok(None)
+        }
+        result => result.map(Some).map_err(|e| tls::describe_connection_error(&e)),
+    }
 }
 
 fn report_refused_handshake(shared: &SharedMemberState, from: SocketAddr, reason: &str) {

@@ -27,6 +27,8 @@ pub(crate) enum AcceptError {
     Refused(HelloRefusal),
     #[error("{0}")]
     Message(#[from] MessageError),
+    #[error("session replication is not set up for the connecting node yet; that node will retry")]
+    NotSetUpYet,
     #[error("{0}")]
     Other(&'static str),
 }
@@ -93,6 +95,7 @@ pub(crate) async fn reject_connection(
     error: &AcceptError,
 ) {
     if connection.close_reason().is_none()
+        && !matches!(error, AcceptError::NotSetUpYet)
         && let Some(suppressed) = shared.try_acquire_log_suffix(&format!("hello {id}{log_suffix} {error}"))
     {
         let from = connection.remote_address();

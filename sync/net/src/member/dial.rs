@@ -16,13 +16,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// Timeout for the hello exchange. It allows for the time that the peer may spend checking whether an older
 /// process of this node is still alive.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(6);
 /// The next address is tried after a failure, or in parallel after this time without an answer (as in RFC 8305).
 const ADDRESS_HEAD_START: Duration = Duration::from_millis(200);
+/// Failures are logged only after this time, because a member that has just joined or started needs a moment to accept.
+const QUIET_RETRY_TIME: Duration = Duration::from_secs(2);
 
 /// Dial settings for one kind of connection (control or session replication).
 pub(crate) struct DialSettings {
@@ -54,6 +56,7 @@ pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
     settings: &DialSettings,
     set_up: impl Fn(Connection) -> F,
 ) -> T {
+    let started_at = Instant::now();
     let mut backoff = settings.backoff_range.0;
     let mut addresses = peer.addresses.subscribe();
     loop {
@@ -78,7 +81,7 @@ pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
                 Err(error) => errors.push(format!("{address}: {error}")),
             }
         }
-        record_dial_failure(peer, shared, settings, errors.join("; "));
+        record_dial_failure(peer, shared, settings, errors.join("; "), started_at);
         tokio::select! {
             () = sleep_with_jitter(backoff) => backoff = (backoff * 2).min(settings.backoff_range.1),
             () = peer.inbound_connection_notify.notified() => backoff = settings.backoff_range.0,
@@ -92,10 +95,14 @@ fn record_dial_failure(
     shared: &SharedMemberState,
     settings: &DialSettings,
     error: String,
+    dialling_since: Instant,
 ) {
     peer.failed_dial_rounds.fetch_add(1, Relaxed);
     let log_suffix = settings.connect_failure_log_suffix;
     let is_new = peer.last_dial().error.replace(error.clone()).as_ref() != Some(&error);
+    if dialling_since.elapsed() < QUIET_RETRY_TIME {
+        return;
+    }
     // Log a new error immediately, and rate-limit a repeated one.
     let suppressed = shared.try_acquire_log_suffix(&format!("dial {}{log_suffix} {error}", peer.id));
     if let Some(suppressed) = suppressed.or_else(|| is_new.then(String::new)) {

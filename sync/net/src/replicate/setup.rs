@@ -104,9 +104,7 @@ async fn set_up_inbound_connection(
     let shared = &transport.local_member;
     let mut pending_hello = accept::receive_hello(shared, id, connection).await?;
     let greeting = Greeting::read(&mut pending_hello.receive_stream, transport.member_role(id)).await?;
-    let peer = transport.peer(id).ok_or(AcceptError::Other(
-        "session replication is not set up for the connecting node yet; that node will retry",
-    ))?;
+    let peer = transport.peer(id).ok_or(AcceptError::NotSetUpYet)?;
     set_replication_connection_limits(connection, greeting.stream_count);
     // Install the key before responding, because the first heartbeat may follow the response immediately.
     let incarnation = NodeIncarnation { node: peer.node, incarnation: greeting.incarnation };
