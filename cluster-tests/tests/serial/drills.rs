@@ -82,6 +82,12 @@ fn flood_drills_age_sessions_out() {
             assert_eq!(report["ageing"]["epoch"], epoch, "{report:#}");
             assert!(report["ageing"]["aged_out"].as_u64() > Some(15_000), "{report:#}");
             for node in [1, 2] {
+                let is_start = |step: &&Value| {
+                    step["node"] == format!("node{node}")
+                        && step["text"].as_str().unwrap().starts_with("aggressive ageing started")
+                };
+                let starts = report["timeline"].as_array().unwrap().iter().filter(is_start).count();
+                assert!(starts == 1 || name == "flood-and-kill", "{report:#}");
                 let cleared =
                     lab.member(node).metrics()?.sum("tidegate_sessions_ended_total", &[("cause", "cleared")]);
                 assert_eq!(cleared, Some(0.0));

@@ -9,11 +9,11 @@ use super::prompt::{can_prompt, prompt_yes_no};
 use ipnet::IpNet;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
-use tidegate_api::request;
 use tidegate_api::{
     ClearReply, ClearRequest, DirectionDetails, DirectionTcpState, MulticastLeaf, NodeSummary,
     SessionDetails, SessionQuery, SessionSummary, UnansweredNode,
 };
+use tidegate_api::{format_count, request};
 use tidegate_rules::NEVER_EXPIRING_SESSIONS_PERCENT_MAX;
 
 pub(super) fn format_replicas(session: &SessionDetails) -> String {
@@ -225,7 +225,7 @@ pub(super) async fn run_clear(
                 format_endpoint(&own_session.forward.destination, own_session.forward.destination_port)
             );
         }
-        if !yes && !prompt_yes_no(&format!("Clear {} sessions?", preview_reply.cleared))? {
+        if !yes && !prompt_yes_no(&format!("Clear {}?", format_count(preview_reply.cleared, "session")))? {
             return Err(CommandFailure::new(Exit::Refused, "nothing was cleared"));
         }
     }
@@ -233,8 +233,9 @@ pub(super) async fn run_clear(
         ClearRequest { query, confirm_clear_all: all, preview: false, operator_ssh_connection: None };
     let reply: ClearReply = client.query(request::ClearSessions, &request).await?;
     print_as_json_or_text(output, &reply, |reply| {
-        let rows = reply.nodes.iter().map(|n| format!("{}: {} sessions cleared\n", n.node, n.cleared));
-        rows.collect::<String>() + &format!("{} sessions cleared\n", reply.cleared)
+        let line = |count: u64| format!("{} cleared\n", format_count(count, "session"));
+        let rows = reply.nodes.iter().map(|n| format!("{}: {}", n.node, line(n.cleared)));
+        rows.collect::<String>() + &line(reply.cleared)
     })?;
     let exit = warn_unanswered_workers(&reply.unanswered_workers);
     Ok(exit.max(warn_unanswered_nodes(

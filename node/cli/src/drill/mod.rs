@@ -6,6 +6,7 @@ use super::output::{print, print_as_json_or_text, print_json, print_table};
 use super::prompt::{confirm, require_yes_or_terminal};
 use super::{OutputFormat, output};
 use crate::args::drill::{DrillCommand, ReportFormat};
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
@@ -56,13 +57,19 @@ async fn run_drill(
     confirm(yes, "Start the drill?")?;
     let initial_report: DrillReport = client.query(request::RunDrill, request).await?;
     let timeout = Duration::from_secs(plan.duration_s_max + 60);
-    let report = poll_until_finished(client, initial_report, timeout).await?;
-    print_as_json_or_text(output, &report, render::terminal_report)?;
-    // Repeat the verdict, because the report's first line has usually scrolled off the screen by now.
-    if output != OutputFormat::Json {
-        eprintln!("\n{}", render::verdict_line(&report));
-    }
+    let report = poll_until_finished(client, initial_report, timeout, output).await;
+    replace_status_line("");
+    let report = report?;
+    print_as_json_or_text(output, &report, render::report_after_plan)?;
     Ok(exit_code(report.verdict))
+}
+
+/// Shows a line that the next call overwrites, if standard error is a terminal.
+fn replace_status_line(text: &str) {
+    if std::io::stderr().is_terminal() {
+        // A longer line could wrap, and only its last part would be erased.
+        eprint!("\r\x1b[K{text:.79}");
+    }
 }
 
 fn exit_code(verdict: DrillVerdict) -> Exit {
@@ -89,6 +96,7 @@ async fn poll_until_finished(
     client: &ControlClient,
     initial_report: DrillReport,
     timeout: Duration,
+    output: OutputFormat,
 ) -> Result<DrillReport, CommandFailure> {
     let query = DrillReportQuery {
         id: Some(initial_report.id.clone()),
@@ -107,6 +115,7 @@ async fn poll_until_finished(
                     return Err(CommandFailure::error(drill_continues_in_background_message(&initial_report, "stopped waiting for the drill")));
                 }
                 abort_state = AbortRequestState::Requested;
+                replace_status_line("");
                 eprintln!("stopping the drill and removing the injected faults");
             }
         }
@@ -134,12 +143,15 @@ async fn poll_until_finished(
             }
             continue;
         };
-        // The final timeline is re-sorted to include the nodes' events, so do not print it as progress.
         if report.verdict != DrillVerdict::Running {
             return Ok(report);
         }
         for step in report.timeline.iter().skip(printed_steps) {
-            eprintln!("{}", render::progress_line(step).trim_end());
+            match output {
+                OutputFormat::Json => eprintln!("{}", render::progress_line(step).trim_end()),
+                // The report will show the step again, among the nodes' events.
+                _ => replace_status_line(&render::progress_line(step)),
+            }
         }
         printed_steps = report.timeline.len();
     }

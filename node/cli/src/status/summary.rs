@@ -177,7 +177,7 @@ fn describe_ports(status: &Status) -> String {
 
 fn describe_fastpath(fastpath: &FastPathUsage) -> String {
     match fastpath.ports.is_empty() {
-        true => "not in use".to_owned(),
+        true => "not in use; `tidegate port list -o wide` gives the reason".to_owned(),
         false => format!(
             "{} offloaded (interfaces: {})",
             tidegate_api::format_count(fastpath.sessions, "session"),

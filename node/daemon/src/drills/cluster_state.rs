@@ -32,6 +32,11 @@ impl ClusterSnapshot {
             .max_by_key(|it| it.active_groups.len())
     }
 
+    /// Returns the number of nodes that are active for a group.
+    pub(crate) fn active_node_count(&self) -> usize {
+        self.members.iter().filter(|it| !it.active_groups.is_empty()).count()
+    }
+
     /// Returns the name of a group's active node.
     pub(crate) fn active_node_of(&self, group: u8) -> Option<&str> {
         self.members.iter().find(|it| it.active_groups.contains(&group)).map(|it| &*it.status.node)

@@ -509,11 +509,16 @@ pub(crate) fn timeline_steps(
 
 /// Returns the timeline step at which the flow with the longest gap resumed. `start_ms` is the time of the
 /// first fault on the probe's clock. Returns `None` if that gap is at most three probe intervals long, or
-/// ended before the first fault.
-pub(crate) fn traffic_resumed_step(probe: &ProbeReport, start_ms: u64) -> Option<DrillStep> {
+/// ended before the first fault. Without a failover, a gap as short as a tolerated stall is only jitter.
+pub(crate) fn traffic_resumed_step(
+    probe: &ProbeReport,
+    start_ms: u64,
+    has_failover: bool,
+) -> Option<DrillStep> {
     let flow = probe.flows.iter().max_by(|a, b| a.longest_reply_gap_ms.total_cmp(&b.longest_reply_gap_ms))?;
-    let is_gap =
-        flow.longest_reply_gap_ms > 3.0 * probe.send_interval_ms && flow.longest_gap_ended_at_ms > start_ms;
+    let is_gap = flow.longest_reply_gap_ms > 3.0 * probe.send_interval_ms
+        && flow.longest_gap_ended_at_ms > start_ms
+        && (has_failover || flow.longest_reply_gap_ms > TOLERATED_MEASUREMENT_STALL_MS as f64);
     is_gap.then(|| DrillStep {
         since_first_fault_ms: flow.longest_gap_ended_at_ms as i64 - start_ms as i64,
         kind: "first_packet".to_owned(),
@@ -724,9 +729,12 @@ mod tests {
         };
         let flows = vec![flow(300.0, 5_400), flow(420.0, 5_500)];
         let probe = ProbeReport { send_interval_ms: 20.0, flows, ..ProbeReport::default() };
-        assert_eq!(traffic_resumed_step(&probe, 5_000).unwrap().since_first_fault_ms, 500);
+        assert_eq!(traffic_resumed_step(&probe, 5_000, false).unwrap().since_first_fault_ms, 500);
         let quiet = ProbeReport { flows: vec![flow(45.0, 5_400)], ..probe };
-        assert_eq!(traffic_resumed_step(&quiet, 5_000), None);
+        assert_eq!(traffic_resumed_step(&quiet, 5_000, true), None);
+        let brief = ProbeReport { flows: vec![flow(78.0, 5_400)], ..quiet };
+        assert_eq!(traffic_resumed_step(&brief, 5_000, false), None);
+        assert!(traffic_resumed_step(&brief, 5_000, true).is_some());
     }
 
     #[test]

@@ -19,11 +19,11 @@ pub(crate) const RESTART_AND_RESYNC_TIMEOUT_S: u64 = 60;
 const NEW_CONNECTION_OUTAGE_RANGE_MS: (u64, u64) = (2_000, 5_000);
 /// Routers drop a dead daemon after up to 4 s. TCP's next retransmission is the one after about 6.5 s.
 const ROUTED_TRAFFIC_GAP_MS: u64 = 8_000;
-/// Faults that break new connections if all nodes keep receiving traffic from routers, with the reason.
-const ROUTED_HAZARDS: [(&str, &str); 2] = [
+/// Faults that break new connections if several nodes keep receiving traffic, with the reason.
+const ACTIVE_ACTIVE_HAZARDS: [(&str, &str); 2] = [
     (
         "cut",
-        "routers keep using a node that reaches no other member, so connections fail if only one of their \
+        "a node that cannot replicate still receives traffic, so connections fail if only one of their \
          directions passes through it",
     ),
     ("delay", "replies through another node are dropped unless `replication.park_ms` exceeds the delay"),
@@ -427,9 +427,9 @@ fn build_expectations(drill: &Drill, snapshot: &ClusterSnapshot) -> DrillExpecta
         takeover: TakeoverExpectation::Forbidden,
         traffic_gap_ms_max: 1_000,
         new_connection_outage_ms_max: if has_groups { shortest_ms } else { longest_ms },
-        new_connection_hazard: ROUTED_HAZARDS
+        new_connection_hazard: ACTIVE_ACTIVE_HAZARDS
             .into_iter()
-            .find(|(fault, _)| !has_groups && needs(fault))
+            .find(|(fault, _)| snapshot.active_node_count() != 1 && needs(fault))
             .map(|(_, hazard)| hazard),
         requires_zero_loss: false,
         requires_aggressive_ageing: false,
@@ -480,6 +480,15 @@ mod tests {
         requesting_node: &str,
     ) -> Result<PlannedDrill, String> {
         plan_drill(find(name).unwrap(), snapshot, requesting_node, None)
+    }
+
+    #[test]
+    fn cut_is_a_hazard_only_with_several_active_nodes() {
+        let mut snapshot = healthy_cluster();
+        let hazard = |it: &_| plan_by_name("sync-cut", it, "a").unwrap().expectations.new_connection_hazard;
+        assert_eq!(hazard(&snapshot), None);
+        snapshot.members[1].active_groups = vec![2];
+        assert!(hazard(&snapshot).unwrap().contains("cannot replicate"));
     }
 
     #[test]

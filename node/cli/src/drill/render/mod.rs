@@ -23,4 +23,4 @@ mod timeline_chart;
 pub use html::html_report;
 pub use junit::junit_report;
 pub use markdown::markdown_report;
-pub use terminal::{format_drill_list, format_plan, progress_line, terminal_report, verdict_line};
+pub use terminal::{format_drill_list, format_plan, progress_line, report_after_plan, terminal_report};

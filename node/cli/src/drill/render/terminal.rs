@@ -57,31 +57,47 @@ fn append_field(out: &mut String, label: &str, value: &str) {
     append_wrapped(out, &format!("{label:<11}  "), value);
 }
 
-/// Returns the verdict line, such as `PASSED: drill kill-active`.
-pub fn verdict_line(report: &DrillReport) -> String {
-    format!("{}: drill {}", text::verdict_name(report.verdict).to_uppercase(), escape_invisible(&report.name))
+/// Appends the verdict, such as `PASSED: drill kill-active`, and its reason.
+fn append_verdict(out: &mut String, report: &DrillReport) {
+    let verdict = text::verdict_name(report.verdict).to_uppercase();
+    out.push_str(&format!("{verdict}: drill {}\n", escape_invisible(&report.name)));
+    if !report.summary.is_empty() {
+        append_wrapped(out, "", &report.summary);
+    }
 }
 
 /// Formats the full report. The checks come last, so that they are next to the shell prompt.
 pub fn terminal_report(report: &DrillReport) -> String {
-    let mut out: String = verdict_line(report) + "\n";
-    if !report.summary.is_empty() {
-        append_wrapped(&mut out, "", &report.summary);
-    }
+    let mut out: String = String::new();
+    append_verdict(&mut out, report);
     out.push('\n');
     for (name, value) in text::header_fields(report) {
         append_field(&mut out, name, &value);
     }
-    append_timeline(&mut out, report);
-    append_traffic_gaps(&mut out, report);
+    append_results(&mut out, report);
+    out
+}
+
+/// Formats the report of a drill whose plan the operator has just seen. The verdict comes last.
+pub fn report_after_plan(report: &DrillReport) -> String {
+    let mut out: String = String::new();
+    append_field(&mut out, "report", &report.id);
+    append_results(&mut out, report);
     out.push('\n');
-    append_wrapped(&mut out, "Sessions: ", &text::sessions_summary(report));
+    append_verdict(&mut out, report);
+    out
+}
+
+fn append_results(out: &mut String, report: &DrillReport) {
+    append_timeline(out, report);
+    append_traffic_gaps(out, report);
+    out.push('\n');
+    append_wrapped(out, "Sessions: ", &text::sessions_summary(report));
     out.push_str(&format!("\nChecks: {}\n", text::checks_summary(report)));
     let checks = text::checks_worst_first(report);
     let (checks, omitted_note) = truncate_with_note(&checks, ROWS_SHOWN_MAX, "checks are");
-    checks.iter().for_each(|c| append_check(&mut out, c));
-    append_note(&mut out, omitted_note);
-    out
+    checks.iter().for_each(|c| append_check(out, c));
+    append_note(out, omitted_note);
 }
 
 /// Formats one step as a live progress line.

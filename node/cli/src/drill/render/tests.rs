@@ -57,6 +57,17 @@ fn terminal_report_fits_80_columns() {
 }
 
 #[test]
+fn live_report_omits_the_plan_and_ends_with_the_verdict() {
+    let report = DrillReport { description: "the plan".into(), ..parse_report(PASSED_REPORT_JSON) };
+    let page = report_after_plan(&report);
+    assert_eq!(
+        ["the plan", "Timeline", "PASSED", &report.id].map(|it| page.matches(it).count()),
+        [0, 1, 1, 1]
+    );
+    assert!(page.rsplit("\n\n").next().unwrap().starts_with("PASSED: drill kill-active"), "{page}");
+}
+
+#[test]
 fn only_unexplained_sessions_count_as_lost() {
     let report_with_end_cause = |cause: &str| {
         let lost: Vec<LostSessions> = vec![LostSessions { cause: cause.into(), sessions: 1200 }];

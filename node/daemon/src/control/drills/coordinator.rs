@@ -16,7 +16,7 @@ use crate::node::Node;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tidegate_api::{DATAGRAM_LOSS_TIMEOUT_S, DrillNode, DrillStep, DrillVerdict, LocalEventQuery};
+use tidegate_api::{DATAGRAM_LOSS_TIMEOUT_S, DrillNode, DrillStep, DrillVerdict, EventKind, LocalEventQuery};
 use tidegate_util::unix_ms;
 use tokio::time::{Instant, sleep};
 
@@ -78,12 +78,12 @@ pub(super) async fn run_drill(
     let sessions_match_across_nodes = verify_sessions_match_across_nodes(&node, &snapshot_before).await;
     let event_query =
         LocalEventQuery { since_unix_ms: Some(clock.timeline_start_unix_ms), ..LocalEventQuery::default() };
-    let events = events::collect_all_events(&node, &event_query).await.events;
+    let shown_per_node = plan.expectations.requires_aggressive_ageing.then_some(EventKind::Ageing);
+    let events = events::collect_events_keeping_apart(&node, &event_query, shown_per_node).await.events;
     // Only an active/active cluster loses capacity if a failover stands. The events are complete by now, so these
     // moves do not count as takeovers.
-    let restores_groups: bool =
-        snapshot_before.members.iter().filter(|it| !it.active_groups.is_empty()).count() > 1
-            || plan.actions.iter().any(|action| matches!(action, DrillAction::Switchover { .. }));
+    let restores_groups: bool = snapshot_before.active_node_count() > 1
+        || plan.actions.iter().any(|action| matches!(action, DrillAction::Switchover { .. }));
     let restorations = match restores_groups {
         true => actions::restore_groups(&node, &author, &snapshot_before).await,
         false => Vec::new(),
@@ -136,7 +136,8 @@ fn finish_report(
         evaluate::timeline_steps(&measurements.events, clock.timeline_start_unix_ms, &report.target_nodes);
     report.timeline.extend(event_steps);
     if let Some((_, Ok(probe))) = &measurements.probe_reports_before_and_after {
-        report.timeline.extend(evaluate::traffic_resumed_step(probe, probe_start_ms));
+        let has_failover = report.timeline.iter().any(|step| matches!(&*step.kind, "detect" | "decide"));
+        report.timeline.extend(evaluate::traffic_resumed_step(probe, probe_start_ms, has_failover));
     }
     report.timeline.sort_by_key(|step| step.since_first_fault_ms);
     report.timeline.truncate(MAX_TIMELINE_STEPS);

@@ -92,6 +92,15 @@ pub(super) async fn list_events(node: Arc<Node>, query: EventQuery) -> ApiResult
 
 /// Fetches and merges the events of all members.
 pub(super) async fn collect_all_events(node: &Node, journal_query: &LocalEventQuery) -> EventList {
+    collect_events_keeping_apart(node, journal_query, None).await
+}
+
+/// Like [`collect_all_events`], but keeps each node's own event of the given kind, with its own time.
+pub(super) async fn collect_events_keeping_apart(
+    node: &Node,
+    journal_query: &LocalEventQuery,
+    kind: Option<tidegate_api::EventKind>,
+) -> EventList {
     let others = node.other_members();
     let results = join_all(
         others
@@ -106,6 +115,9 @@ pub(super) async fn collect_all_events(node: &Node, journal_query: &LocalEventQu
             Ok(response) => events.extend(response.events),
             Err(reason) => unanswered_nodes.push(member.to_unanswered_node(reason)),
         }
+    }
+    for event in events.iter_mut().filter(|event| Some(&event.kind) == kind.as_ref()) {
+        event.dedup_key = None;
     }
     EventList { events: merge_events(events), unanswered_nodes }
 }
