@@ -2,14 +2,15 @@
 
 use std::process::Stdio;
 
+use super::forwarder_lab::set_offloads;
 use super::redirect::{BASELINE_NAME, BareRedirect};
 use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
 use super::testbed::{ForwarderKind, start_idle_lab};
 use super::tunnels::testbed::{ChildGuard, wait_until};
 use super::{BenchResult, BenchScale, measure_alternating};
 use crate::LabError;
-use crate::lab::{Lab, LabSpec};
-use crate::sys::{Netns, StopFlag, run_in};
+use crate::lab::Lab;
+use crate::sys::{StopFlag, run_in};
 
 pub const NAME: &str = "iperf3";
 const METHOD: BenchMethod<'_> = BenchMethod {
@@ -20,6 +21,7 @@ const METHOD: BenchMethod<'_> = BenchMethod {
 };
 
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    let scale = &scale.in_short_rounds();
     let (ours, kernel) = (
         start_idle_lab(ForwarderKind::Tidegate, false, stop)?,
         start_idle_lab(ForwarderKind::Conntrack, false, stop)?,
@@ -42,8 +44,12 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
         ))
     };
     let mut rows: Vec<BenchRow> = vec![compare("default offloads", &ours, "nf_conntrack", &kernel)?];
-    let in_tc_mode = LabSpec { uses_tc: true, ..LabSpec::new(format!("b{}-tc", std::process::id())) };
-    rows.push(compare("TC mode", &Lab::up(in_tc_mode, stop, |_| ())?, "nf_conntrack", &kernel)?);
+    rows.push(compare(
+        "TC mode",
+        &start_idle_lab(ForwarderKind::TcMode, false, stop)?,
+        "nf_conntrack",
+        &kernel,
+    )?);
     for host in [ours.client(), ours.server(), kernel.client(), kernel.server()] {
         set_offloads(&host, "eth0 tso off gro on")?;
     }
@@ -56,15 +62,6 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     }
     rows.push(compare("no checksum offload", &ours, BASELINE_NAME, redirect.lab())?);
     Ok(rows)
-}
-
-fn set_offloads(netns: &Netns, settings: &str) -> Result<(), LabError> {
-    let output = run_in(
-        Some(netns),
-        "ethtool",
-        &["-K"].into_iter().chain(settings.split(' ')).collect::<Vec<&str>>(),
-    )?;
-    output.success.then_some(()).ok_or_else(|| LabError::CheckFailed(format!("ethtool: {}", output.stderr)))
 }
 
 fn measure_gbit_per_s(lab: &Lab, scale: &BenchScale, stop: &StopFlag) -> Result<f64, LabError> {

@@ -7,7 +7,7 @@
 use super::redirect::{self, BareRedirect};
 use super::report::{BenchMethod, BenchRun, BetterWhen};
 use super::testbed::{self, ForwarderKind};
-use super::{BenchResult, BenchScale, measure_three_rotating};
+use super::{BenchResult, BenchScale, measure_rotating};
 use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::StopFlag;
@@ -31,30 +31,35 @@ const METHOD: BenchMethod<'_> = BenchMethod {
 
 /// Compares Tidegate with the kernel under equivalent rules, and with a bare XDP redirect.
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    let scale = &scale.in_short_rounds();
     progress(&format!("{NAME}: making the labs"));
     let (ours, kernel) = (
         testbed::start_idle_lab(ForwarderKind::Tidegate, false, stop)?,
         testbed::start_idle_lab(ForwarderKind::Conntrack, false, stop)?,
     );
     let bare_redirect = BareRedirect::start(stop)?;
-    let labs = [&ours, &kernel, bare_redirect.lab()];
-    let (mut runs, mut redirect_runs) = (Vec::new(), Vec::new());
+    let in_tc_mode = testbed::start_idle_lab(ForwarderKind::TcMode, false, stop)?;
+    let labs = [&ours, &in_tc_mode, &kernel, bare_redirect.lab()];
+    let [mut runs, mut tc_runs, mut redirect_runs]: [Vec<BenchRun>; 3] = Default::default();
     for round in 0..scale.rounds {
-        let [ours, theirs, redirect_rate] =
-            measure_three_rotating(round, |index| measure_connect_rate(labs[index], scale, stop))?;
+        let [ours, tc_rate, theirs, redirect_rate] =
+            measure_rotating(round, |index| measure_connect_rate(labs[index], scale, stop))?;
         progress(&format!(
-            "{NAME}: round {}: tidegate {ours:.0}, nf_conntrack {theirs:.0}, bare redirect {redirect_rate:.0} a second",
+            "{NAME}: round {}: tidegate {ours:.0}, TC mode {tc_rate:.0}, nf_conntrack {theirs:.0}, \
+             bare redirect {redirect_rate:.0} a second",
             round + 1
         ));
         runs.push(BenchRun::new(ours, theirs));
+        tc_runs.push(BenchRun::new(tc_rate, theirs));
         redirect_runs.push(BenchRun::new(ours, redirect_rate));
     }
-    let row = |baseline, threshold, runs| {
-        METHOD.build_row("32 at a time", baseline, "connections/s", BetterWhen::Higher, threshold, runs)
+    let row = |case, baseline, threshold, runs| {
+        METHOD.build_row(case, baseline, "connections/s", BetterWhen::Higher, threshold, runs)
     };
     Ok(vec![
-        row(ForwarderKind::Conntrack.name(), scale.threshold(MIN_RATE_RATIO), runs),
-        row(redirect::BASELINE_NAME, None, redirect_runs),
+        row("32 at a time", ForwarderKind::Conntrack.name(), scale.threshold(MIN_RATE_RATIO), runs),
+        row("32 at a time", redirect::BASELINE_NAME, None, redirect_runs),
+        row("TC mode", ForwarderKind::Conntrack.name(), scale.threshold(MIN_RATE_RATIO), tc_runs),
     ])
 }
 

@@ -5,18 +5,17 @@
 //! the same time and are measured in turn, so that background load affects them equally. The offered load
 //! saturates every forwarder, and the result is the rate at the sink.
 //!
-//! CPU 0 generates the frames and receives them on the node's interface: it runs XDP and copies into packet
-//! memory, or builds socket buffers and steers them to CPU 1. CPU 1 forwards and runs the sink. The XDP fast
-//! path forwards on the receiving CPU, so in that case CPU 0 does all the work.
+//! CPU 0 generates the frames. The fast path and its baselines run entirely on CPU 1, together with the sink. The
+//! workers and their baselines also use CPU 0, which receives the frames and queues them for CPU 1.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use super::frames::BenchFlows;
 use super::generator::Direction;
+use super::receive_thread::ReceiveThread;
 use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
 use super::testbed::{ForwarderKind, Testbed};
-use super::{BenchResult, BenchScale, measure_alternating};
+use super::{BenchResult, BenchScale, measure_alternating, measure_rotating};
 use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::StopFlag;
@@ -25,9 +24,12 @@ pub const NAME: &str = "forward_established";
 /// The minimum ratio of the engine's rate to that of bare `afxdp`.
 const MIN_RATIO_TO_RAW_AFXDP: f64 = 0.85;
 /// The minimum ratio of the XDP fast path's rate to the kernel's.
-const MIN_RATIO_TO_KERNEL: f64 = 4.0;
+const MIN_RATIO_TO_KERNEL: f64 = 3.5;
+/// The minimum ratio of the XDP fast path's rate to that of a bare redirect.
+const MIN_RATIO_TO_REDIRECT: f64 = 0.85;
 /// The minimum ratio of the XDP fast path's rate to that of Open vSwitch.
 const MIN_RATIO_TO_OVS: f64 = 3.0;
+const NEW_ROUTE_ROUNDS: u32 = 5;
 /// The number of frames per flow for the counter check, in addition to the frame that established the flow.
 const CHECK_FRAMES_PER_FLOW: u32 = 2;
 
@@ -35,9 +37,17 @@ pub(super) const METHOD: BenchMethod<'_> = BenchMethod {
     name: NAME,
     generator: "frames multiplied by XDP, 60 bytes, every header rewritten, checksums valid",
     sink: "XDP program at the server's veth: counts and drops",
+    cpu_placement: "CPU 0: generator; CPU 1: receiving end of the port, forwarder and sink",
+};
+const WORKER_METHOD: BenchMethod<'_> = BenchMethod {
     cpu_placement: "CPU 0: generator and receiving end of the port; CPU 1: forwarder and sink \
                          (nf_conntrack: steered there by RPS; openvswitch: one PMD thread; \
                          raw_afxdp: 32 frames a kick)",
+    ..METHOD
+};
+const OVS_METHOD: BenchMethod<'_> = BenchMethod {
+    cpu_placement: "CPU 0: generator; CPU 1: forwarder and sink (openvswitch also receives on CPU 0)",
+    ..METHOD
 };
 
 /// Measures each flow count against each baseline.
@@ -46,80 +56,133 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     for (case, count) in scale.flow_counts() {
         progress(&format!("{NAME} {case}: setting up the flows"));
         let flows = BenchFlows::through_lab(count);
-        let ours = Testbed::with_established_flows(ForwarderKind::Tidegate, flows, stop)?;
-        check_counters(&ours, &flows)?;
-        let testbeds: [Testbed; 5] = [
-            ours,
-            Testbed::with_established_flows(ForwarderKind::Conntrack, flows, stop)?,
-            Testbed::with_established_flows(ForwarderKind::OpenVSwitch, flows, stop)?,
-            Testbed::with_established_flows(ForwarderKind::EngineOnly, flows, stop)?,
-            Testbed::with_established_flows(ForwarderKind::RawAfXdp, flows, stop)?,
-        ];
-        let [mut kernel_runs, mut ovs_runs, mut engine_runs]: [Vec<BenchRun>; 3] = Default::default();
-        for round in 0..scale.rounds {
-            let offloaded_before = testbeds[0].offloaded_sessions()?.unwrap_or_default();
-            let measured = measure_round(&testbeds, round, scale.window, stop)?;
-            let offloaded_after = testbeds[0].offloaded_sessions()?.unwrap_or_default();
-            let rates = describe_rates(&testbeds, &measured);
-            progress(&format!(
-                "{NAME} {case}: round {}: {rates}; offloaded flows: {offloaded_before}, then {offloaded_after}",
-                round + 1
-            ));
-            let [fastpath, kernel, ovs, engine, raw]: [f64; 5] = measured.map(|rate| rate / 1e3);
-            kernel_runs.push(BenchRun::new(fastpath, kernel));
-            ovs_runs.push(BenchRun::new(fastpath, ovs));
-            engine_runs.push(BenchRun::new(engine, raw));
-        }
-        for testbed in testbeds.iter().filter(|testbed| testbed.kind() != ForwarderKind::RawAfXdp) {
-            check_flows_are_tracked(testbed, count)?;
-        }
-        let new_route_runs = (0..scale.rounds).map(|round| {
-            measure_alternating(round, |index| testbeds[index].measure_after_new_route(stop))
-                .map(|[a, b]| BenchRun::new(a / 1e3, b / 1e3))
-        });
-        let new_route_runs = new_route_runs.collect::<Result<Vec<_>, _>>()?;
-        rows.push(report_row(
-            case,
-            ForwarderKind::Conntrack,
-            scale.threshold(MIN_RATIO_TO_KERNEL),
-            kernel_runs,
-        ));
-        rows.push(report_row(case, ForwarderKind::OpenVSwitch, scale.threshold(MIN_RATIO_TO_OVS), ovs_runs));
-        rows.push(report_row(
-            &format!("{case}, a second after a new route"),
-            ForwarderKind::Conntrack,
-            None,
-            new_route_runs,
-        ));
-        rows.push(report_row(
-            &format!("{case}, engine"),
-            ForwarderKind::RawAfXdp,
-            scale.threshold(MIN_RATIO_TO_RAW_AFXDP),
-            engine_runs,
-        ));
+        let start = |kind| Testbed::with_established_flows(kind, flows, stop);
+        let (kernel, ovs) = (start(ForwarderKind::Conntrack)?, start(ForwarderKind::OpenVSwitch)?);
+        let comparison = Comparison { case, flows, scale: scale.in_short_rounds(), stop, kernel, ovs };
+        progress(&format!("{NAME} {case}: measuring the workers"));
+        let worker_rows = comparison.measure_workers()?;
+        progress(&format!("{NAME} {case}: measuring the fast path"));
+        rows.extend(comparison.measure_fastpath()?.into_iter().chain(worker_rows));
     }
     Ok(rows)
 }
 
-/// Returns the frames per second of each test bed. The order of measurement rotates with the round.
-fn measure_round(
-    testbeds: &[Testbed; 5],
-    round: u32,
-    window: Duration,
-    stop: &StopFlag,
-) -> Result<[f64; 5], LabError> {
-    let mut measured = [0.0; 5];
-    for offset in 0..testbeds.len() {
-        let index = (offset + round as usize) % testbeds.len();
-        measured[index] = testbeds[index].measure_saturated(window, stop)?;
-        if measured[index] == 0.0 {
-            return Err(LabError::CheckFailed(format!(
-                "{} forwarded nothing",
-                testbeds[index].kind().name()
-            )));
-        }
+/// One flow count, and the baselines that both of Tidegate's paths are compared with.
+struct Comparison<'a> {
+    case: &'a str,
+    flows: BenchFlows,
+    scale: BenchScale,
+    stop: &'a StopFlag,
+    kernel: Testbed,
+    ovs: Testbed,
+}
+
+/// The results of one forwarder, by round.
+struct Series {
+    kind: ForwarderKind,
+    kpps: Vec<f64>,
+    /// The time of the [`ReceiveThread`], which still tells forwarders apart if the generator limits their rates.
+    ns_per_frame: Vec<f64>,
+}
+
+impl Comparison<'_> {
+    fn measure_workers(&self) -> BenchResult {
+        let (engine, raw) = (self.start(ForwarderKind::EngineOnly)?, self.start(ForwarderKind::RawAfXdp)?);
+        let [engine, raw, kernel, ovs] = self.measure([&engine, &raw, &self.kernel, &self.ovs], &[])?;
+        let baselines = [(raw, Some(MIN_RATIO_TO_RAW_AFXDP)), (kernel, None), (ovs, None)];
+        Ok(baselines
+            .map(|(it, target)| self.rate_row(WORKER_METHOD, ", engine", &engine, &it, target))
+            .into())
     }
-    Ok(measured)
+
+    /// Consumes the comparison, because the kernel baseline gets another CPU placement.
+    fn measure_fastpath(self) -> BenchResult {
+        let (xdp, tc) = (self.start(ForwarderKind::Tidegate)?, self.start(ForwarderKind::TcMode)?);
+        check_counters(&xdp, &self.flows)?;
+        let testbeds = [&xdp, &self.kernel, &tc, &self.start(ForwarderKind::BareRedirect)?, &self.ovs];
+        // Open vSwitch busy-polls, so it cannot share its CPU with a receive thread.
+        let threads = testbeds[..4].iter().map(|testbed| ReceiveThread::start(&testbed.lab().node()));
+        let [xdp, kernel, tc, redirect, ovs] =
+            self.measure(testbeds, &threads.collect::<Result<Vec<_>, _>>()?)?;
+        let new_route_runs = (0..self.scale.rounds.min(NEW_ROUTE_ROUNDS)).map(|round| {
+            measure_alternating(round, |index| testbeds[index].measure_after_new_route(self.stop))
+                .map(|[a, b]| BenchRun::new(a / 1e3, b / 1e3))
+        });
+        let new_route_runs = new_route_runs.collect::<Result<_, _>>()?;
+        let new_route_case = format!("{}, a second after a new route", self.case);
+        Ok(vec![
+            self.rate_row(METHOD, "", &xdp, &kernel, Some(MIN_RATIO_TO_KERNEL)),
+            self.rate_row(METHOD, "", &xdp, &redirect, Some(MIN_RATIO_TO_REDIRECT)),
+            self.rate_row(OVS_METHOD, "", &xdp, &ovs, Some(MIN_RATIO_TO_OVS)),
+            self.time_row(&xdp, &kernel),
+            self.time_row(&xdp, &redirect),
+            METHOD.build_row(
+                &new_route_case,
+                kernel.kind.name(),
+                "kpps",
+                BetterWhen::Higher,
+                None,
+                new_route_runs,
+            ),
+            self.rate_row(METHOD, ", TC mode", &tc, &kernel, None),
+        ])
+    }
+
+    fn start(&self, kind: ForwarderKind) -> Result<Testbed, LabError> {
+        Testbed::with_established_flows(kind, self.flows, self.stop)
+    }
+
+    /// Measures the test beds in rotating rounds. `threads` belong to the first of them.
+    fn measure<const N: usize>(
+        &self,
+        testbeds: [&Testbed; N],
+        threads: &[ReceiveThread],
+    ) -> Result<[Series; N], LabError> {
+        let mut all =
+            testbeds.map(|it| Series { kind: it.kind(), kpps: Vec::new(), ns_per_frame: Vec::new() });
+        for round in 0..self.scale.rounds {
+            measure_rotating::<(), N>(round, |index| {
+                let (testbed, series) = (testbeds[index], &mut all[index]);
+                let run_time_ns = || threads.get(index).map_or(Ok(0), ReceiveThread::run_time_ns);
+                let (ns_before, frames_before) = (run_time_ns()?, testbed.frames_received()?);
+                let rate = testbed.measure_saturated(self.scale.window, self.stop)?;
+                if rate == 0.0 {
+                    return Err(LabError::CheckFailed(format!("{} forwarded nothing", series.kind.name())));
+                }
+                let (ns, frames) = (run_time_ns()? - ns_before, testbed.frames_received()? - frames_before);
+                series.kpps.push(rate / 1e3);
+                series.ns_per_frame.push(ns as f64 / frames as f64);
+                Ok(())
+            })?;
+        }
+        for testbed in testbeds.iter().filter(|testbed| testbed.kind().has_sessions()) {
+            check_flows_are_tracked(testbed, self.flows.count)?;
+        }
+        Ok(all)
+    }
+
+    fn rate_row(
+        &self,
+        method: BenchMethod<'_>,
+        suffix: &str,
+        ours: &Series,
+        theirs: &Series,
+        target: Option<f64>,
+    ) -> BenchRow {
+        let (case, runs) = (format!("{}{suffix}", self.case), pair_up(&ours.kpps, &theirs.kpps));
+        let threshold = target.and_then(|ratio| self.scale.threshold(ratio));
+        method.build_row(&case, theirs.kind.name(), "kpps", BetterWhen::Higher, threshold, runs)
+    }
+
+    fn time_row(&self, ours: &Series, theirs: &Series) -> BenchRow {
+        let (case, runs) =
+            (format!("{}, CPU time", self.case), pair_up(&ours.ns_per_frame, &theirs.ns_per_frame));
+        METHOD.build_row(&case, theirs.kind.name(), "ns/frame", BetterWhen::Lower, None, runs)
+    }
+}
+
+fn pair_up(ours: &[f64], theirs: &[f64]) -> Vec<BenchRun> {
+    ours.iter().zip(theirs).map(|(ours, theirs)| BenchRun::new(*ours, *theirs)).collect()
 }
 
 /// Checks that the forwarder has a session for each of `count` flows. Allows for the 1% of flows that may be lost
@@ -159,16 +222,4 @@ fn session_packets(lab: &Lab, flows: &BenchFlows, number: u32) -> Result<(u64, u
         (1, Some(forward), Some(reply)) => Ok((forward, reply)),
         (count, ..) => Err(LabError::CheckFailed(format!("flow {number} has {count} sessions"))),
     }
-}
-
-fn report_row(case: &str, baseline: ForwarderKind, threshold: Option<f64>, runs: Vec<BenchRun>) -> BenchRow {
-    METHOD.build_row(case, baseline.name(), "kpps", BetterWhen::Higher, threshold, runs)
-}
-
-fn describe_rates(testbeds: &[Testbed; 5], measured: &[f64; 5]) -> String {
-    let descriptions = testbeds
-        .iter()
-        .zip(measured)
-        .map(|(testbed, rate)| format!("{} {:.0}", testbed.kind().name(), rate / 1e3));
-    descriptions.collect::<Vec<_>>().join(", ") + " kpps"
 }

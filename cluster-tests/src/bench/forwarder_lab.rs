@@ -7,6 +7,7 @@ use super::netfilter::{
     SysctlGuard, conntrack_count, conntrack_failures, flush_conntrack, prepare_conntrack,
 };
 use super::ovs::{OpenVSwitch, RoutedPort, RunGuard};
+use super::redirect::{self, attach_redirect};
 use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabHost, LabPlan, LabSpec};
 use crate::sys::{Netns, ProgramOutput, StopFlag, run_in};
@@ -27,6 +28,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum ForwarderKind {
     /// The daemon with its XDP fast path.
     Tidegate,
+    /// The daemon in TC mode.
+    TcMode,
+    /// An XDP program that only rewrites MAC addresses, from the client to the server.
+    BareRedirect,
     /// The daemon with the XDP fast path disabled.
     EngineOnly,
     /// A bare forwarder that uses only `afxdp`.
@@ -38,10 +43,16 @@ pub enum ForwarderKind {
 }
 
 impl ForwarderKind {
+    pub(super) fn has_sessions(self) -> bool {
+        !matches!(self, ForwarderKind::RawAfXdp | ForwarderKind::BareRedirect)
+    }
+
     /// Returns the name used in reports.
     pub fn name(self) -> &'static str {
         match self {
             ForwarderKind::Tidegate => "tidegate",
+            ForwarderKind::TcMode => "tc_mode",
+            ForwarderKind::BareRedirect => redirect::BASELINE_NAME,
             ForwarderKind::EngineOnly => "engine",
             ForwarderKind::RawAfXdp => "raw_afxdp",
             ForwarderKind::Conntrack => "nf_conntrack",
@@ -57,6 +68,7 @@ pub(super) struct ForwarderLab {
     // Drop order: processes and XDP programs must be gone before their interfaces are removed.
     ovs: Option<OpenVSwitch>,
     _pass_programs: Vec<XdpPassProgram>,
+    _redirect_program: Option<aya::Ebpf>,
     _sysctls: Vec<SysctlGuard>,
     lab: Lab,
 }
@@ -80,12 +92,29 @@ impl ForwarderLab {
     ) -> Result<ForwarderLab, LabError> {
         let lab: Lab = start_lab(kind, capacity, extra_policy, stop)?;
         let node: Netns = lab.node();
-        let mut forwarder: ForwarderLab =
-            ForwarderLab { kind, ovs: None, _pass_programs: Vec::new(), _sysctls: Vec::new(), lab };
+        let mut forwarder: ForwarderLab = ForwarderLab {
+            kind,
+            ovs: None,
+            _pass_programs: Vec::new(),
+            _redirect_program: None,
+            _sysctls: Vec::new(),
+            lab,
+        };
         match kind {
             // The raw forwarder runs only during a measurement, and needs neither routes nor neighbours.
             ForwarderKind::RawAfXdp => return Ok(forwarder),
             ForwarderKind::Tidegate | ForwarderKind::EngineOnly => {}
+            ForwarderKind::BareRedirect => {
+                let macs = [(&node, "inside"), (&forwarder.lab.server(), "eth0")];
+                forwarder._redirect_program =
+                    Some(attach_redirect(&node, ["outside", "inside"], macs, None)?);
+                return Ok(forwarder);
+            }
+            // Without an XDP program, a veth accepts the generator's frames only with GRO.
+            ForwarderKind::TcMode => {
+                set_offloads(&node, "outside gro on")?;
+                set_offloads(&node, "inside gro on")?;
+            }
             ForwarderKind::Conntrack => {
                 forwarder._sysctls = prepare_conntrack(&node, capacity, FORWARDER_CPU)?;
                 for port in ["outside", "inside"] {
@@ -204,14 +233,18 @@ fn start_lab(
     stop: &StopFlag,
 ) -> Result<Lab, LabError> {
     let forwarder = match kind {
-        ForwarderKind::Tidegate | ForwarderKind::EngineOnly => Forwarder::Tidegate,
-        ForwarderKind::RawAfXdp | ForwarderKind::OpenVSwitch => Forwarder::External,
+        ForwarderKind::Tidegate | ForwarderKind::TcMode | ForwarderKind::EngineOnly => Forwarder::Tidegate,
+        ForwarderKind::RawAfXdp | ForwarderKind::BareRedirect | ForwarderKind::OpenVSwitch => {
+            Forwarder::External
+        }
         ForwarderKind::Conntrack => Forwarder::Kernel,
     };
     let short_name = kind.name().split('_').next().unwrap_or_default();
     let spec = LabSpec {
         forwarder,
         capacity,
+        // The sinks' XDP programs would make the node choose native XDP.
+        extra_port_config: if kind == ForwarderKind::TcMode { "hook = \"tc\"\n" } else { "" },
         cpus: Some(vec![FORWARDER_CPU as u32]),
         policy: Some(format!("{DEFAULT_POLICY}{LONG_TIMEOUTS_TOML}{extra_policy}")),
         extra_node_config: if kind == ForwarderKind::EngineOnly {
@@ -245,4 +278,14 @@ fn connect_host(lab: &Lab, ifname: &str, host: &LabHost, gateway: &str) -> Resul
 
 pub(super) fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+/// Runs `ethtool -K` with the space-separated `settings`.
+pub(super) fn set_offloads(netns: &Netns, settings: &str) -> Result<(), LabError> {
+    let output = run_in(
+        Some(netns),
+        "ethtool",
+        &["-K"].into_iter().chain(settings.split(' ')).collect::<Vec<&str>>(),
+    )?;
+    output.success.then_some(()).ok_or_else(|| LabError::CheckFailed(format!("ethtool: {}", output.stderr)))
 }

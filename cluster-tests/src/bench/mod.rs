@@ -19,6 +19,7 @@ pub mod policy_apply;
 pub mod policy_commit;
 pub mod raw_afxdp;
 pub mod readme_table;
+mod receive_thread;
 pub mod redirect;
 pub mod replication;
 pub mod report;
@@ -112,6 +113,14 @@ impl BenchScale {
         }
     }
 
+    /// Returns the scale with more and shorter rounds, which a change in the machine's speed distorts less.
+    fn in_short_rounds(&self) -> BenchScale {
+        match self.is_full_run {
+            true => BenchScale { rounds: 11, window: Duration::from_secs(1), connections: 8_000, ..*self },
+            false => *self,
+        }
+    }
+
     /// Returns the pass threshold for a ratio, or `None` in a quick run.
     fn threshold(&self, ratio: f64) -> Option<f64> {
         self.is_full_run.then_some(ratio)
@@ -162,13 +171,13 @@ pub fn run(quick: bool, only: Option<&str>, stop: &StopFlag) -> Result<(), LabEr
     }
 }
 
-/// Measures three subjects by index. The order rotates with the round.
-fn measure_three_rotating<T: Default>(
+/// Measures several subjects by index. The order rotates with the round.
+fn measure_rotating<T: Default, const N: usize>(
     round: u32,
     mut measure: impl FnMut(usize) -> Result<T, LabError>,
-) -> Result<[T; 3], LabError> {
-    let mut results: [T; 3] = Default::default();
-    for index in (0..3).map(|offset| (round as usize + offset) % 3) {
+) -> Result<[T; N], LabError> {
+    let mut results: [T; N] = std::array::from_fn(|_| T::default());
+    for index in (0..N).map(|offset| (round as usize + offset) % N) {
         results[index] = measure(index)?;
     }
     Ok(results)

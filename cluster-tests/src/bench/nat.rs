@@ -2,10 +2,11 @@
 //! kernel baseline uses `snat`.
 
 use super::frames::BenchFlows;
-use super::new_flows::{FLOW_COUNT, MAX_WINDOW, SESSION_CAPACITY, measure_setup_rate};
+use super::new_flows::{FLOW_COUNT, SESSION_CAPACITY, measure_setup_rate};
+use super::receive_thread::ReceiveThread;
 use super::report::{BenchMethod, BenchRun, BetterWhen};
 use super::testbed::{ForwarderKind, Testbed};
-use super::{BenchResult, BenchScale, measure_alternating};
+use super::{BenchResult, BenchScale, forward, measure_alternating};
 use crate::LabError;
 use crate::sys::StopFlag;
 
@@ -25,19 +26,25 @@ const METHOD: BenchMethod<'_> = BenchMethod {
 
 /// Compares Tidegate with the kernel.
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    let scale = &scale.in_short_rounds();
     let flows = BenchFlows::through_lab(ESTABLISHED_FLOW_COUNT);
     let mut rows = Vec::new();
     progress(&format!("{NAME}: setting up the flows"));
     let mut kernel = Testbed::with_established_nat_flows(ForwarderKind::Conntrack, flows, stop)?;
     for (case, kind, threshold) in [
-        ("100k", ForwarderKind::Tidegate, MIN_RATE_RATIOS[0]),
         ("100k, engine", ForwarderKind::EngineOnly, MIN_RATE_RATIOS[1]),
+        ("100k", ForwarderKind::Tidegate, MIN_RATE_RATIOS[0]),
     ] {
         let testbeds = [Testbed::with_established_nat_flows(kind, flows, stop)?, kernel];
+        let is_fastpath = kind == ForwarderKind::Tidegate;
+        for testbed in testbeds.iter().filter(|_| is_fastpath) {
+            ReceiveThread::start(&testbed.lab().node())?;
+        }
+        let cpu_placement = if is_fastpath { forward::METHOD.cpu_placement } else { METHOD.cpu_placement };
         let runs = measure_rounds(scale, case, progress, |index| {
             testbeds[index].measure_saturated(scale.window, stop)
         })?;
-        rows.push(METHOD.build_row(
+        rows.push(BenchMethod { cpu_placement, ..METHOD }.build_row(
             case,
             ForwarderKind::Conntrack.name(),
             "kpps",
@@ -52,10 +59,10 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     let build_testbed =
         |kind| Testbed::empty_with_nat(kind, BenchFlows::through_lab(FLOW_COUNT), SESSION_CAPACITY, stop);
     let testbeds = [build_testbed(ForwarderKind::Tidegate)?, build_testbed(ForwarderKind::Conntrack)?];
-    let window = scale.window.min(MAX_WINDOW);
     let case = "each packet";
-    let runs =
-        measure_rounds(scale, case, progress, |index| measure_setup_rate(&testbeds[index], window, stop))?;
+    let runs = measure_rounds(scale, case, progress, |index| {
+        measure_setup_rate(&testbeds[index], scale.window, stop)
+    })?;
     let threshold = scale.threshold(MIN_RATE_RATIOS[2]);
     rows.push(METHOD.build_row(
         case,

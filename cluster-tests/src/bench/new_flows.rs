@@ -13,19 +13,17 @@ use super::generator::Direction;
 use super::ovs::RunGuard;
 use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
 use super::testbed::{ForwarderKind, Testbed};
-use super::{BenchResult, BenchScale, measure_three_rotating};
+use super::{BenchResult, BenchScale, measure_rotating};
 use crate::LabError;
 use crate::sys::StopFlag;
 
 pub const NAME: &str = "forward_new_flows";
 /// The minimum ratio of Tidegate's rate to that of nf_conntrack.
-const MIN_RATE_RATIO: f64 = 1.8;
+const MIN_RATE_RATIO: f64 = 2.5;
 /// The capacity of every table. It exceeds the number of sessions that any forwarder creates in a run.
 pub(super) const SESSION_CAPACITY: u32 = 4_000_000;
 /// The generator's flow count. It exceeds the number of frames in a run, so that no flow repeats.
 pub(super) const FLOW_COUNT: u32 = 32_000_000;
-/// The maximum length of a run.
-pub(super) const MAX_WINDOW: Duration = Duration::from_secs(2);
 /// The number of frames that are sent slowly to verify the counters.
 const COUNTER_CHECK_FRAMES: u32 = 65_536;
 
@@ -39,10 +37,14 @@ const METHOD: BenchMethod<'_> = BenchMethod {
 
 /// Compares Tidegate with the kernel and with Open vSwitch.
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    let scale = &scale.in_short_rounds();
     progress(&format!("{NAME}: making the labs"));
-    let window = scale.window.min(MAX_WINDOW);
-    let kinds: [ForwarderKind; 3] =
-        [ForwarderKind::Tidegate, ForwarderKind::Conntrack, ForwarderKind::OpenVSwitch];
+    let kinds: [ForwarderKind; 4] = [
+        ForwarderKind::Tidegate,
+        ForwarderKind::TcMode,
+        ForwarderKind::Conntrack,
+        ForwarderKind::OpenVSwitch,
+    ];
     let mut testbeds: Vec<Testbed> = Vec::new();
     for kind in kinds {
         check_counters(&Testbed::empty(
@@ -53,26 +55,29 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
         )?)?;
         testbeds.push(Testbed::empty(kind, BenchFlows::through_lab(FLOW_COUNT), SESSION_CAPACITY, stop)?);
     }
-    let (mut kernel_runs, mut ovs_runs): (Vec<BenchRun>, Vec<BenchRun>) = (Vec::new(), Vec::new());
+    let [mut kernel_runs, mut tc_runs, mut ovs_runs]: [Vec<BenchRun>; 3] = Default::default();
     for round in 0..scale.rounds {
-        let [ours, kernel, ovs]: [f64; 3] =
-            measure_three_rotating(round, |index| measure_setup_rate(&testbeds[index], window, stop))?
+        let [ours, tc, kernel, ovs]: [f64; 4] =
+            measure_rotating(round, |index| measure_setup_rate(&testbeds[index], scale.window, stop))?
                 .map(|rate| rate / 1e3);
         progress(&format!(
-            "{NAME}: round {}: tidegate {ours:.0}, nf_conntrack {kernel:.0}, openvswitch {ovs:.0} k/s",
+            "{NAME}: round {}: tidegate {ours:.0}, TC mode {tc:.0}, nf_conntrack {kernel:.0}, \
+             openvswitch {ovs:.0} k/s",
             round + 1
         ));
         kernel_runs.push(BenchRun::new(ours, kernel));
+        tc_runs.push(BenchRun::new(tc, kernel));
         ovs_runs.push(BenchRun::new(ours, ovs));
     }
     Ok(vec![
-        report_row(ForwarderKind::Conntrack, scale.threshold(MIN_RATE_RATIO), kernel_runs),
-        report_row(ForwarderKind::OpenVSwitch, None, ovs_runs),
+        report_row("each packet", ForwarderKind::Conntrack, scale.threshold(MIN_RATE_RATIO), kernel_runs),
+        report_row("each packet", ForwarderKind::OpenVSwitch, None, ovs_runs),
+        report_row("TC mode", ForwarderKind::Conntrack, None, tc_runs),
     ])
 }
 
-fn report_row(baseline: ForwarderKind, threshold: Option<f64>, runs: Vec<BenchRun>) -> BenchRow {
-    METHOD.build_row("each packet", baseline.name(), "k sessions/s", BetterWhen::Higher, threshold, runs)
+fn report_row(case: &str, baseline: ForwarderKind, threshold: Option<f64>, runs: Vec<BenchRun>) -> BenchRow {
+    METHOD.build_row(case, baseline.name(), "k sessions/s", BetterWhen::Higher, threshold, runs)
 }
 
 /// Flushes the table and returns the sessions created per second under saturation.

@@ -134,6 +134,32 @@ impl BenchRow {
     fn id(&self) -> (&str, &str, &str) {
         (&self.name, &self.case, &self.baseline)
     }
+
+    /// Returns the two per-round ratios between which the true median lies with a confidence of about 90% (sign
+    /// test). Up to seven rounds, these are the extremes. Returns `None` for a single round.
+    fn spread(&self) -> Option<[f64; 2]> {
+        /// The 95th percentile of the standard normal distribution.
+        const Z: f64 = 1.645;
+        let mut ratios: Vec<f64> = self.runs.iter().map(|run| run.ratio).collect();
+        ratios.sort_by(f64::total_cmp);
+        let count = ratios.len() as f64;
+        let outliers = ((count - Z * count.sqrt() - 1.0) / 2.0) as usize;
+        (ratios.len() > 1).then(|| [ratios[outliers], ratios[ratios.len() - 1 - outliers]])
+    }
+
+    fn describe_target(&self) -> String {
+        let (Some(threshold), Some(is_met)) = (self.threshold, self.meets_threshold) else {
+            return "none".into();
+        };
+        let sign = if self.better == BetterWhen::Higher { ">=" } else { "<=" };
+        let verdict = if is_met { "met" } else { "**missed**" };
+        let is_close = self.spread().is_some_and(|[low, high]| low < threshold && threshold < high);
+        format!(
+            "{sign} {}, {verdict}{}",
+            format_value(threshold),
+            if is_close { " within noise" } else { "" }
+        )
+    }
 }
 
 /// Returns the major and minor version of the running kernel.
@@ -222,23 +248,15 @@ impl BenchReport {
     /// Returns the Markdown table for `docs/internals/benchmarks.md`.
     pub fn to_markdown(&self) -> String {
         let mut text = String::from(
-            "| Benchmark | Case | Tidegate | Baseline | Baseline result | Unit | Ratio | Target |\n",
+            "| Benchmark | Case | Tidegate | Baseline | Baseline result | Unit | Ratio | Spread | Target |\n",
         );
-        text.push_str("|---|---|---:|---|---:|---|---:|---|\n");
+        text.push_str("|---|---|---:|---|---:|---|---:|---|---|\n");
         for row in &self.rows {
-            let threshold_cell = match (row.threshold, row.meets_threshold) {
-                (Some(threshold), Some(meets_threshold)) => {
-                    let sign = if row.better == BetterWhen::Higher { ">=" } else { "<=" };
-                    format!(
-                        "{sign} {}, {}",
-                        format_value(threshold),
-                        if meets_threshold { "met" } else { "**missed**" }
-                    )
-                }
-                _ => "none".into(),
-            };
+            let spread =
+                row.spread().map_or("one run".into(), |ratios| ratios.map(format_ratio).join(" to "));
+            let target = row.describe_target();
             text.push_str(&format!(
-                "| {} | {} | {} | {} | {} | {} | {} | {threshold_cell} |\n",
+                "| {} | {} | {} | {} | {} | {} | {} | {spread} | {target} |\n",
                 row.name,
                 row.case,
                 format_value(row.ours),
@@ -262,7 +280,7 @@ fn format_value(value: f64) -> String {
 }
 
 /// Formats a ratio with two decimals, or with two significant digits if it would otherwise print as zero.
-fn format_ratio(value: f64) -> String {
+pub(super) fn format_ratio(value: f64) -> String {
     if value <= 0.0 || value >= 0.005 {
         return format!("{value:.2}");
     }
@@ -291,6 +309,17 @@ mod tests {
         assert_eq!(meets_threshold(BetterWhen::Lower, 2.39), Some(false));
         assert_eq!(row("c", BetterWhen::Lower, None, &runs).meets_threshold, None);
         assert_eq!(median([1.0, 4.0, 2.0, 3.0]), 2.5);
+    }
+
+    #[test]
+    fn spread_tells_a_missed_target_from_noise() {
+        let ratios = [0.1, 9.0, 1.9, 2.0, 2.1, 2.2, 2.3, 2.4, 2.5, 2.6, 3.0];
+        let with_target = |target| row("c", BetterWhen::Higher, Some(target), &ratios);
+        assert_eq!(with_target(2.5).spread(), Some([2.0, 2.6]));
+        assert_eq!(with_target(2.5).describe_target(), ">= 2.50, **missed** within noise");
+        assert_eq!(with_target(2.7).describe_target(), ">= 2.70, **missed**");
+        assert_eq!(row("c", BetterWhen::Higher, None, &ratios[..5]).spread(), Some([0.1, 9.0]));
+        assert_eq!(row("c", BetterWhen::Higher, None, &ratios[..1]).spread(), None);
     }
 
     /// Fails if a second run appends rows instead of replacing its own, or loses other rows.

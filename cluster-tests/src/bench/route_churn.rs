@@ -6,9 +6,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use super::frames::BenchFlows;
+use super::receive_thread::ReceiveThread;
 use super::report::{BenchMethod, BenchRun, BetterWhen};
 use super::testbed::{ForwarderKind, Testbed};
-use super::{BenchResult, BenchScale, forward, measure_three_rotating};
+use super::{BenchResult, BenchScale, forward, measure_rotating};
 use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::StopFlag;
@@ -23,11 +24,13 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(120);
 const CHANGE_STRIDE: u32 = 7_919;
 
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    let scale = &scale.in_short_rounds();
     let (case, route_count): (&str, u32) =
         if scale.is_full_run { ("1M routes", 1_000_000) } else { ("100k routes", 100_000) };
     let start = |kind: ForwarderKind| -> Result<Testbed, LabError> {
         let testbed = Testbed::with_established_flows(kind, BenchFlows::through_lab(FLOW_COUNT), stop)?;
         change_routes(testbed.lab(), (0..route_count).map(|number| ("add", number)), Duration::ZERO)?;
+        ReceiveThread::start(&testbed.lab().node())?;
         Ok(testbed)
     };
     let (ours, kernel) = (start(ForwarderKind::Tidegate)?, start(ForwarderKind::Conntrack)?);
@@ -54,7 +57,7 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     };
     let [mut kernel_runs, mut quiet_runs]: [Vec<BenchRun>; 2] = Default::default();
     for round in 0..scale.rounds {
-        let [churning, quiet, linux] = measure_three_rotating(round, |index| match index {
+        let [churning, quiet, linux] = measure_rotating(round, |index| match index {
             0 => with_churn(&ours),
             1 => ours.measure_saturated(scale.window, stop),
             _ => with_churn(&kernel),

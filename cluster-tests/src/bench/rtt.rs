@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::redirect::{self, BareRedirect};
 use super::report::{BenchMethod, BenchRun, BetterWhen};
 use super::testbed::{self, ForwarderKind};
-use super::{BenchResult, BenchScale, measure_three_rotating};
+use super::{BenchResult, BenchScale, measure_rotating};
 use crate::LabError;
 use crate::lab::Lab;
 use crate::sys::{StopFlag, pin_to_cpu};
@@ -42,9 +42,8 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
         let labs = [&ours, &kernel, bare_redirect.lab()];
         let (mut p50, mut p99, mut redirect_runs) = (Vec::new(), Vec::new(), Vec::new());
         for round in 0..scale.rounds {
-            let [tidegate_us, kernel_us, redirect_us] = measure_three_rotating(round, |index| {
-                measure_p50_p99_us(labs[index], scale.round_trips, stop)
-            })?;
+            let [tidegate_us, kernel_us, redirect_us] =
+                measure_rotating(round, |index| measure_p50_p99_us(labs[index], scale.round_trips, stop))?;
             progress(&format!(
                 "{NAME}{case}: round {}: p50 and p99 {tidegate_us:.1?} us; kernel {kernel_us:.1?}; bare redirect {redirect_us:.1?}",
                 round + 1

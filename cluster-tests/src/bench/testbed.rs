@@ -21,7 +21,9 @@ use crate::sys::{Netns, ProcessId, StopFlag, find_binary, pin_to_cpu};
 /// The CPU that runs the generator, and therefore also the receive path of the node's interface.
 pub const GENERATOR_CPU: usize = 0;
 /// The number of frames that a saturating generator sends between checks for the end of the measurement.
-const FRAMES_PER_SEND: u32 = 400_000;
+const FRAMES_PER_SEND: u32 = 50_000;
+/// The time for which a forwarder is saturated before a measurement starts.
+const WARM_UP_TIME: Duration = Duration::from_millis(250);
 /// The pause between bursts in lossless mode. It is longer than any forwarder needs to process a burst.
 const LOSSLESS_BURST_PAUSE: Duration = Duration::from_millis(10);
 /// The number of send calls per second of a paced generator. Each call has a few milliseconds of overhead.
@@ -52,7 +54,7 @@ impl Testbed {
     ) -> Result<Testbed, LabError> {
         // Leave a quarter of the table free, as in production.
         let testbed = Testbed::empty(kind, flows, (flows.count + flows.count / 3).max(10_000), stop)?;
-        if kind != ForwarderKind::RawAfXdp {
+        if kind.has_sessions() {
             testbed.establish_flows(stop)?;
         }
         Ok(testbed)
@@ -155,7 +157,7 @@ impl Testbed {
             _ => None,
         };
         self.while_sending(Duration::ZERO, FRAMES_PER_SEND, || {
-            stop.sleep(Duration::from_millis(500))?;
+            stop.sleep(WARM_UP_TIME)?;
             self.measure_rate(window, stop)
         })
     }
@@ -163,7 +165,7 @@ impl Testbed {
     /// Like [`Testbed::measure_saturated`], but measures the first second after an unrelated route is added to the node.
     pub fn measure_after_new_route(&self, stop: &StopFlag) -> Result<f64, LabError> {
         self.while_sending(Duration::ZERO, FRAMES_PER_SEND, || {
-            stop.sleep(Duration::from_millis(500))?;
+            stop.sleep(WARM_UP_TIME)?;
             let node = self.lab().node();
             let route = format!("192.0.2.0/24 via {} dev outside", self.lab().plan().client.ipv4);
             node.ip(&format!("route add {route}"))?;
@@ -171,15 +173,6 @@ impl Testbed {
             node.ip(&format!("route del {route}"))?;
             measured
         })
-    }
-
-    /// Returns the number of sessions offloaded to the XDP fast path, or `None` if the forwarder has no fast
-    /// path.
-    pub fn offloaded_sessions(&self) -> Result<Option<f64>, LabError> {
-        match self.kind() {
-            ForwarderKind::Tidegate => Ok(self.lab().metrics()?.sum("tidegate_express_sessions", &[])),
-            _ => Ok(None),
-        }
     }
 
     /// Offers `frames_per_s` frames per second while `work` runs.
@@ -269,12 +262,10 @@ impl Testbed {
     /// forwarders.
     fn describe_drops(&self) -> String {
         let drops = match self.kind() {
-            ForwarderKind::Tidegate | ForwarderKind::EngineOnly => {
+            ForwarderKind::Tidegate | ForwarderKind::TcMode | ForwarderKind::EngineOnly => {
                 self.lab().json(&["drops", "--nonzero"]).unwrap_or_default()
             }
-            ForwarderKind::RawAfXdp | ForwarderKind::Conntrack | ForwarderKind::OpenVSwitch => {
-                return String::new();
-            }
+            _ => return String::new(),
         };
         let reasons = drops["reasons"].as_array().into_iter().flatten();
         let describe = |drop: &serde_json::Value| format!("{} {}", drop["packets"], drop["reason"]);
@@ -343,15 +334,15 @@ impl Testbed {
 pub fn start_idle_lab(kind: ForwarderKind, keep_awake: bool, stop: &StopFlag) -> Result<Lab, LabError> {
     let (forwarder, name) = match kind {
         ForwarderKind::Tidegate | ForwarderKind::EngineOnly => (Forwarder::Tidegate, "rt"),
-        ForwarderKind::RawAfXdp | ForwarderKind::Conntrack => (Forwarder::Kernel, "rk"),
-        ForwarderKind::OpenVSwitch => {
-            return Err(LabError::CheckFailed("Open vSwitch busy-polls, so its lab is never idle".into()));
-        }
+        ForwarderKind::TcMode => (Forwarder::Tidegate, "rc"),
+        ForwarderKind::Conntrack => (Forwarder::Kernel, "rk"),
+        _ => return Err(LabError::CheckFailed(format!("{} has no idle lab", kind.name()))),
     };
     let lab = Lab::up(
         LabSpec {
             forwarder,
             keep_awake,
+            uses_tc: kind == ForwarderKind::TcMode,
             ..LabSpec::new(format!("b{}-{name}{}", std::process::id(), if keep_awake { "a" } else { "" }))
         },
         stop,

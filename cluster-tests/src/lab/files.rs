@@ -60,10 +60,11 @@ fn dataplane_config(ports: &[&str], spec: &LabSpec) -> String {
     for port in ports {
         let zone = if *port == "outside" { "outside" } else { "inside" };
         text += &format!(
-            "[[port]]\nname = {}\ninterface = {}\nzone = {}\n\n",
+            "[[port]]\nname = {}\ninterface = {}\nzone = {}\n{}\n",
             toml_string(port),
             toml_string(port),
-            toml_string(zone)
+            toml_string(zone),
+            spec.extra_port_config
         );
     }
     text += &format!("[workers]\ncount = {}\n", spec.workers.unwrap_or(spec.queues));

@@ -35,6 +35,8 @@ pub struct LabSpec {
     pub no_fastpath_reason: Option<&'static str>,
     /// Leaves GRO off on the veth peers, so that the nodes choose TC mode. `TIDEGATE_TC=1` makes this the default.
     pub uses_tc: bool,
+    /// Further keys for every `[[port]]`.
+    pub extra_port_config: &'static str,
     /// Value of `workers.keep_awake` in the node configuration.
     pub keep_awake: bool,
     /// Worker threads per node. `None` means one per queue.
@@ -119,6 +121,7 @@ impl LabSpec {
             mtu: 1500,
             no_fastpath_reason: None,
             uses_tc: std::env::var_os("TIDEGATE_TC").is_some_and(|value| value != "0"),
+            extra_port_config: "",
             keep_awake: false,
             workers: None,
             cpus: None,

@@ -4,9 +4,10 @@
 use std::time::{Duration, Instant};
 
 use super::super::frames::{BenchFlows, FrameSink};
+use super::super::receive_thread::ReceiveThread;
 use super::super::report::{BenchMethod, BenchRun, BetterWhen};
 use super::super::testbed::FORWARDER_CPU;
-use super::super::{BenchResult, BenchScale, measure_three_rotating};
+use super::super::{BenchResult, BenchScale, measure_rotating};
 use super::pair::{BenchPair, Implementation, PairSpec};
 use crate::LabError;
 use crate::sys::StopFlag;
@@ -22,7 +23,7 @@ const METHOD: BenchMethod<'_> = BenchMethod {
     name: NAME,
     generator: "frames multiplied by XDP, 60 bytes; an XDP program at the server answers each one",
     sink: "XDP program at the client's veth: counts the replies, each as two forwarded frames",
-    cpu_placement: "CPU 0: generator, links and fast paths; CPU 1: workers (nf_conntrack: steered there by RPS)",
+    cpu_placement: "CPU 0: generator and first link; CPU 1: all nodes, the other links, the server and the sink",
 };
 
 struct EchoPair {
@@ -44,11 +45,9 @@ impl EchoPair {
         };
         let (pair, flows) =
             (BenchPair::start_with_direct_links(spec, stop)?, BenchFlows::through_lab(FLOW_COUNT));
-        if !replicating {
-            pair.steer_receive_queue(1, "outside", FORWARDER_CPU)?;
-        }
         let mut server: FrameSink = FrameSink::attach(&pair.lab().server(), "eth0", &flows)?;
         pair.send_first_frames(FLOW_COUNT, SETUPS_PER_S, 1, stop)?;
+        ReceiveThread::start(&pair.lab().node())?;
         server.set_reflect(true)?;
         Ok(EchoPair {
             client: FrameSink::attach(&pair.lab().client(), "eth0", &flows)?,
@@ -72,13 +71,14 @@ impl EchoPair {
 }
 
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    let scale = &scale.in_short_rounds();
     let (mut ours, mut kernel) = (
         EchoPair::start(Implementation::Tidegate, stop)?,
         EchoPair::start(Implementation::Conntrackd, stop)?,
     );
     let [mut kernel_runs, mut symmetric_runs]: [Vec<BenchRun>; 2] = Default::default();
     for round in 0..scale.rounds {
-        let [asymmetric, symmetric, linux] = measure_three_rotating(round, |index| match index {
+        let [asymmetric, symmetric, linux] = measure_rotating(round, |index| match index {
             0 => ours.measure_kpps(2, scale.window, stop),
             1 => ours.measure_kpps(1, scale.window, stop),
             _ => kernel.measure_kpps(1, scale.window, stop),

@@ -58,7 +58,7 @@ pub(super) fn own_run_time_ns() -> Result<u64, LabError> {
     read_run_time_ns(Path::new("/proc/thread-self"))
 }
 
-fn read_run_time_ns(thread_dir: &Path) -> Result<u64, LabError> {
+pub(in crate::bench) fn read_run_time_ns(thread_dir: &Path) -> Result<u64, LabError> {
     let path: PathBuf = thread_dir.join("schedstat");
     let text: String = read_file(&path)?;
     parse_run_time_ns(&text)
@@ -72,14 +72,20 @@ fn parse_run_time_ns(schedstat: &str) -> Option<u64> {
 
 /// Returns the process ID of a CPU's softirq thread, or `None` if a PID namespace hides kernel threads.
 pub(super) fn find_ksoftirqd(cpu: usize) -> Result<Option<i32>, LabError> {
-    let name: String = format!("{KSOFTIRQD_PREFIX}{cpu}\n");
-    Ok(list_ids(Path::new("/proc"))?
-        .into_iter()
-        .find(|pid| read_file(Path::new(&format!("/proc/{pid}/comm"))).is_ok_and(|comm| comm == name)))
+    Ok(find_processes(&format!("{KSOFTIRQD_PREFIX}{cpu}\n"))?.pop())
+}
+
+/// Returns the processes whose name, with a final newline, starts with `prefix`.
+pub(in crate::bench) fn find_processes(prefix: &str) -> Result<Vec<i32>, LabError> {
+    let mut pids = list_ids(Path::new("/proc"))?;
+    pids.retain(|pid| {
+        read_file(Path::new(&format!("/proc/{pid}/comm"))).is_ok_and(|comm| comm.starts_with(prefix))
+    });
+    Ok(pids)
 }
 
 /// Pins all current threads of a process to one CPU.
-pub(super) fn pin_process(pid: i32, cpu: usize) -> Result<(), LabError> {
+pub(in crate::bench) fn pin_process(pid: i32, cpu: usize) -> Result<(), LabError> {
     let fail: &dyn Fn(nix::errno::Errno) -> LabError =
         &|errno| LabError::system(format!("move process {pid} to CPU {cpu}"), errno);
     let mut set: CpuSet = CpuSet::new();

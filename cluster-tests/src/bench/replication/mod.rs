@@ -8,7 +8,7 @@
 pub mod asymmetric;
 pub mod connections;
 mod conntrackd;
-mod cpu;
+pub(super) mod cpu;
 pub mod cpu_cost;
 mod cpu_slices;
 mod cpu_stats;

@@ -1,0 +1,36 @@
+//! Gives a forwarder that runs in the kernel a CPU of its own. On veth, it would otherwise run on the sender's CPU.
+
+use std::path::Path;
+
+use super::forwarder_lab::FORWARDER_CPU;
+use super::replication::cpu::{find_processes, pin_process, read_run_time_ns};
+use crate::LabError;
+use crate::sys::{Netns, run_in};
+
+/// The kernel thread (threaded NAPI) that receives the frames of a node's `outside` interface. It also runs the rest of
+/// each frame's way, including the sink, and ends with the interface.
+pub(super) struct ReceiveThread {
+    pid: i32,
+}
+
+impl ReceiveThread {
+    /// Starts the thread on [`FORWARDER_CPU`], in place of RPS. The interface needs an XDP program or GRO.
+    pub(super) fn start(node: &Netns) -> Result<ReceiveThread, LabError> {
+        let earlier = find_processes("napi/outside-")?;
+        let script = "cd /sys/class/net/outside && echo 0 >queues/rx-0/rps_cpus && echo 1 >threaded";
+        let output = run_in(Some(node), "sh", &["-c", script])?;
+        let Some(pid) = find_processes("napi/outside-")?.into_iter().find(|pid| !earlier.contains(pid))
+        else {
+            return Err(LabError::CheckFailed(format!(
+                "cannot find the interface's NAPI thread; run the benchmark in the host's PID namespace. {}",
+                output.stderr
+            )));
+        };
+        pin_process(pid, FORWARDER_CPU)?;
+        Ok(ReceiveThread { pid })
+    }
+
+    pub(super) fn run_time_ns(&self) -> Result<u64, LabError> {
+        read_run_time_ns(Path::new(&format!("/proc/{}", self.pid)))
+    }
+}
