@@ -213,7 +213,7 @@ compose: ## start a cluster with test traffic in containers (needs Docker with C
 compose-down: ## remove the Compose cluster and its volumes
 	deploy/compose/down.sh
 
-compose-test: quick-build ## test that a download through the Compose cluster survives a node failure, and run the flood drills
+compose-test: quick-build ## start the Compose cluster, and run its tour from the manual
 	deploy/compose/test.sh
 
 SEEDS ?= 200

@@ -8,9 +8,11 @@
 
 FROM debian:bookworm-slim AS base
 # The daemon needs the two libraries and nft. Health checks, tests and operators use curl and busybox's ip, ping and
-# httpd. A volume inherits the mode of its mount point, so mode 700 keeps a member's state private.
+# httpd. The Compose tour adds iperf3 and openssl. A volume inherits the mode of its mount point, so mode 700 keeps a
+# member's state private.
 RUN apt-get update -q && \
-    apt-get install -y -q --no-install-recommends libelf1 zlib1g nftables curl busybox && \
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends \
+        libelf1 zlib1g nftables curl busybox iperf3 openssl && \
     rm -rf /var/lib/apt/lists/* && \
     for tool in ip ping httpd; do ln -s /bin/busybox /usr/local/bin/$tool; done && \
     install -d -m 700 /var/lib/tidegate

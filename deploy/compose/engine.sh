@@ -2,6 +2,8 @@
 # The other scripts in this directory source these helpers. `need_engine` detects Docker and Compose and selects the
 # settings for that Docker version. `compose` then runs either `docker compose` or `docker-compose`.
 
+ALL_PROFILES=third,laptop,prometheus
+
 fail() {
     echo "$0: $*" >&2
     exit 1
@@ -25,11 +27,6 @@ wait_for() {
     fail "timed out waiting until $what ($attempt attempts). Last output: $output"
 }
 
-# Prints the name of the active node, as reported by the given member.
-holder() {
-    compose exec -T "$1" tidegate group list -o json | sed -n 's/.*"holder": "\(.*\)".*/\1/p'
-}
-
 need_engine() {
     command -v docker >/dev/null ||
         fail "Docker is missing: install engine 20.10 or newer with Compose (Debian: apt-get install docker.io docker-compose)"
@@ -43,13 +40,9 @@ need_engine() {
     else
         fail "Docker Compose is missing: install it (Debian: apt-get install docker-compose)"
     fi
-    # docker-compose.yml is written for engine 28.
-    local major=${version%%.*}
-    if [ "$major" -lt 28 ]; then
+    # See `gateway_mode_ipv4` in docker-compose.yml.
+    if [ "${version%%.*}" = 27 ]; then
         export TIDEGATE_GATEWAY_MODE=nat
-    fi
-    if [ "$major" -lt 27 ]; then
-        export COMPOSE_FILE=docker-compose.yml:deploy/compose/before-27.yml
     fi
 }
 

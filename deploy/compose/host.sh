@@ -1,11 +1,25 @@
 #!/bin/sh
-# Runs a host that is attached to the Compose cluster: host.sh GATEWAY PROGRAM... The default route points to the pair's
-# virtual address instead of Docker's gateway.
+# Runs a host that is attached to the Compose cluster: host.sh client|server|laptop PROGRAM...
 set -eu
-ip route replace default via "$1"
+
+# Replaces Docker's gateway with a virtual address.
+route_via() {
+    ip route replace default via "$1"
+}
+
+case $1 in
+client) route_via 198.18.1.1 ;;
+laptop) ip route del default ;;
+server)
+    # A policy that release 0.6.0 stored in the volumes has only group 1, so wait for group 2 to answer.
+    route_via 198.18.2.1
+    { until busybox arping -q -f -w 1 198.18.2.2; do sleep 0.1; done && route_via 198.18.2.2; } &
+    mkdir -p /srv
+    [ -e /srv/64MiB ] || head -c 67108864 /dev/urandom >/srv/64MiB
+    echo "hello from the server" >/srv/index.html
+    httpd -h /srv
+    iperf3 --server --daemon
+    ;;
+esac
 shift
-# Serve a file for download tests at http://server/64MiB.
-mkdir -p /srv
-[ -e /srv/64MiB ] || head -c 67108864 /dev/urandom >/srv/64MiB
-httpd -h /srv
 exec "$@"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests that the Compose cluster forms and forwards traffic, and that a download survives the loss of the active node.
+# Tests that the Compose cluster starts cleanly, runs the tour from the manual, and checks a download across a failover.
 # It uses target/debug/tidegate, which `make compose-test` builds first.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -39,6 +39,40 @@ on() {
     compose exec -T "$@"
 }
 
+# Prints the active node of each group, as reported by the given member.
+active_nodes() {
+    on "$1" tidegate group list -o json | sed -n 's/.*"holder": "\(.*\)".*/\1/p' | xargs
+}
+
+# Exit code 5 means that a guarantee was violated. Codes 1 and 4 are inconclusive on a busy machine, so retry those.
+run_drill() {
+    local attempt result
+    for attempt in 1 2 3 4 5; do
+        result=0
+        "$@" || result=$?
+        [ "$result" = 1 ] || [ "$result" = 4 ] || break
+        sleep "$attempt"
+    done
+    return "$result"
+}
+
+# Runs the commands in the tour's code blocks. Each text in quotes in a comment must appear in the command's output.
+run_tour() {
+    local lines line command output expected
+    mapfile -t lines < <(grep -E '^(docker compose|sleep) ' docs/operating/compose.md)
+    [ ${#lines[@]} -ge 20 ] || fail "found only ${#lines[@]} commands in the tour"
+    for line in "${lines[@]}"; do
+        say "$line"
+        command=${line/compose exec/compose exec -T}
+        command=${command#docker }
+        [[ $command != *"drill run"* ]] || command="run_drill $command"
+        output=$(eval "$command" 2>&1 </dev/null) || fail "the command failed: $output"
+        while read -r expected; do
+            grep -qF -- "$expected" <<<"$output" || fail "'$expected' is missing from: $output"
+        done < <(grep -o ' # .*' <<<"$line" | grep -o '"[^"]*"' | tr -d '"')
+    done
+}
+
 deploy/base-images.sh debian:bookworm-slim
 deploy/compose/up.sh
 say "the cluster is running"
@@ -51,12 +85,18 @@ on fw-a tidegate status | grep -q ' 3 of 3 members connected' || fail "the clust
 wait_for "the fast path is in use" 'offloaded .interfaces: ' on fw-a tidegate status
 wait_for "the status page reports redundancy" 'survives the loss of any one node' curl -sS http://198.18.0.11:9477/
 
-active=$(holder fw-a)
-case $active in
-fw-a) other=fw-b ;;
-fw-b) other=fw-a ;;
-*) fail "expected fw-a or fw-b as the active node, found '$active'" ;;
-esac
+for node in fw-a fw-b; do
+    [ "$(docker inspect -f '{{.RestartCount}}' "$(compose ps -q $node)")" = 0 ] || fail "$node has restarted"
+    ! on $node tidegate status | grep '^note:' || fail "$node has a note"
+    wait_for "$node forwards" '^tidegate_express_packets_total.* [0-9]{3}' on $node curl -sS localhost:9477/metrics
+done
+
+run_tour
+[ "$(active_nodes fw-a)" = "fw-a fw-b" ] || fail "the tour did not end with two active nodes"
+on client curl -sS localhost:9478/v1/probe >"$work/probe"
+! grep '"resets":[1-9]' "$work/probe" || fail "the tour broke a connection of the probe"
+
+active=fw-b other=fw-a
 
 # Throttle the download until the node has been killed, so that it does not finish before the failover.
 download() {
@@ -74,7 +114,7 @@ say "$active was killed after $(on client stat -c %s /tmp/download) of 67108864 
 on client touch /tmp/killed
 wait "$download_pid" || fail "the download ended with an error"
 [ "$(on client sha256sum /tmp/download | cut -d' ' -f1)" = "${expected_checksum%% *}" ] || fail "the download did not survive the loss of $active"
-[ "$(holder "$other")" = "$other" ] || fail "$other did not become the active node"
+[ "$(active_nodes "$other")" = "$other $other" ] || fail "$other did not become the active node"
 say "the download finished through $other with the correct checksum"
 
 compose start "$active"
@@ -83,14 +123,11 @@ wait_for "$active has restarted and is in sync" '"ok":true' \
 wait_for "the cluster has recovered" 'state: *ok' on "$other" tidegate status
 say "$active has rejoined the cluster"
 
-# Exit code 5 means that a guarantee was violated. Codes 1 and 4 are inconclusive on a busy machine, so retry those.
-for drill in table-flood flood-and-kill; do
-    for attempt in 1 2 3 4 5; do
-        result=0
-        on fw-a tidegate drill run "$drill" --yes --probe client:9478 || result=$?
-        [ "$result" = 1 ] || [ "$result" = 4 ] || break
-        sleep "$attempt"
-    done
-    [ "$result" = 0 ] || fail "the drill $drill did not pass: exit code $result"
-done
+run_drill on fw-a tidegate drill run flood-and-kill --yes --probe client:9478 || fail "the drill did not pass"
+
+say "restarting with one group, as in the volumes of release 0.6.0"
+on -e EDITOR='sed -i -z s/..group...id.=.2[^[]*//' fw-a tidegate policy edit
+compose restart server
+wait_for "the client reaches the server" 'hello' on client curl -sS -m 2 http://server/
+on server ip route | grep 'default via 198.18.2.1 ' || fail "the server does not use group 1"
 say "compose test passed"

@@ -28,22 +28,22 @@ keep_settings
 base_image debian:bookworm-slim
 [ "$TIDEGATE_BUILD" = binary ] || base_image rust:1-slim-bookworm
 compose build fw-a
-compose up -d
+# Compose 1 refuses to update the networks of an earlier release. `down` keeps the volumes.
+compose up -d || { COMPOSE_PROFILES=$ALL_PROFILES compose down && compose up -d; }
 echo "waiting until the nodes have formed a cluster and are forwarding traffic"
 wait_for "three members are connected" ' ([3-9]) of \1 members connected' compose exec -T fw-a tidegate status
 wait_for "fw-a is healthy" 'state: *ok' compose exec -T fw-a tidegate status
 wait_for "the client reaches the server" '"state":"running"' compose exec -T client curl -sS http://localhost:9478/v1/probe
-active=$(holder fw-a)
 
+echo
+compose exec -T fw-a tidegate group list
 cat <<END
 
 The client talks to the server through fw-a and fw-b. Try next:
 
-  $COMPOSE exec fw-a tidegate status     # show the cluster's health
-  $COMPOSE kill $active                     # kill the active node
-  $COMPOSE logs --tail=20 client         # see the effect on the client
-  http://198.18.0.11:9477/               # status page (browse from this machine)
+  $COMPOSE exec fw-a tidegate status       # the cluster's health
+  $COMPOSE exec fw-b tidegate port list    # the packets that fw-b forwards
 
-Restart the node with \`$COMPOSE start $active\`.
+The tour is in docs/operating/compose.md, and the status page at http://198.18.0.11:9477/.
 Remove everything with \`make compose-down\`.
 END

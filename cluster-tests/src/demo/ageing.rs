@@ -1,4 +1,4 @@
-//! Part 3 of the demo: a SYN flood through one node starts and ends aggressive ageing on both.
+//! Part 4 of the demo: a SYN flood through one node starts and ends aggressive ageing on both.
 
 use serde_json::Value;
 

@@ -1,5 +1,6 @@
-//! The demo: policy, failover and aggressive ageing on real traffic. Every claim that it prints has been checked.
+//! The demo: active/active forwarding, policy, failover and aggressive ageing on real traffic. Every claim that it prints has been checked.
 
+mod active_active;
 mod ageing;
 mod output;
 mod policy;
@@ -9,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::LabError;
-use crate::lab::{DEFAULT_POLICY, Lab, LabPlan, LabSpec, Routing, VIRTUAL_GROUP_TOML};
+use crate::lab::{DEFAULT_POLICY, Lab, LabPlan, LabSpec, Routing};
 use crate::sys::{Netns, StopFlag};
 use crate::traffic::{EchoStreams, snmp_value};
 
@@ -17,14 +18,14 @@ use output::DemoOutput;
 
 /// How long the demo waits for anything before it fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The port of the TCP stream that runs through the failover and the flood.
+/// The port of the TCP stream that runs through the whole demo.
 const STREAM_PORT: u16 = 8079;
 
 /// Runs the demo. The lab is removed afterwards, also after a failed check or Ctrl-C.
 pub fn run(stop: &StopFlag) -> Result<(), LabError> {
     let output: DemoOutput = DemoOutput::start();
     let spec: LabSpec = LabSpec {
-        policy: Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{}", ageing::watermarks_toml())),
+        policy: Some(format!("{DEFAULT_POLICY}{}{}", active_active::GROUPS_TOML, ageing::watermarks_toml())),
         nodes: 2,
         witness: true,
         capacity: ageing::SESSION_CAPACITY,
@@ -50,11 +51,13 @@ pub fn run(stop: &StopFlag) -> Result<(), LabError> {
 }
 
 fn run_all_parts(lab: &Lab, stop: &StopFlag, output: &DemoOutput) -> Result<(), LabError> {
-    output.print_heading("1. One policy, committed through Raft");
+    output.print_heading("1. Both nodes forward at once");
+    let stream: EchoStreams = active_active::open_stream(lab, stop, output)?;
+    output.print_heading("2. One policy, committed through Raft");
     policy::change_policy(lab, stop, output)?;
-    output.print_heading("2. Replicated sessions survive kill -9");
-    let stream: EchoStreams = takeover::run_takeover(lab, stop, output)?;
-    output.print_heading("3. A SYN flood triggers aggressive ageing on all nodes");
+    output.print_heading("3. Replicated sessions survive kill -9");
+    takeover::run_takeover(lab, &stream, stop, output)?;
+    output.print_heading("4. A SYN flood triggers aggressive ageing on all nodes");
     ageing::flood_one_node(lab, &stream, stop, output)?;
     match lab.members().map(|member| forwarded_by_kernel(&member.netns())).sum::<Result<u64, LabError>>()? {
         0 => Ok(()),

@@ -1,4 +1,4 @@
-//! Part 1 of the demo: a rule that is applied on one node is enforced on both.
+//! Part 2 of the demo: a rule that is applied on one node is enforced on both.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -35,7 +35,7 @@ pub(super) fn change_policy(lab: &Lab, stop: &StopFlag, output: &DemoOutput) -> 
             return Err(LabError::CheckFailed(format!("telnet does not pass through node{node}")));
         }
     }
-    output.print_passed("telnet passes through node1 and through node2: both nodes forward");
+    output.print_passed("telnet passes through node1 and through node2");
 
     let active_policy: String = lab.member(2).tidegate(&["policy", "export"])?.stdout;
     let file: PathBuf = lab.member(2).write_file(

@@ -1,4 +1,4 @@
-//! Part 2 of the demo: the active node is killed during a download, and the connections continue through the standby.
+//! Part 3 of the demo: one node is killed during a download, and the connections continue through the other.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::active_active::{activate_both_nodes, wait_until_active};
 use super::{DemoOutput, STREAM_PORT, TIMEOUT, socket_address, wait_for};
 use crate::LabError;
 use crate::lab::Lab;
@@ -16,8 +17,6 @@ use crate::traffic::{EchoStreams, HttpServer, fetch, write_random_file};
 const MIB: u64 = 1024 * 1024;
 const FILE_BYTES: u64 = 256 * MIB;
 const FILE_PORT: u16 = 8080;
-/// The redundancy group of the gateway addresses.
-const GROUP_ID: u32 = 1;
 
 /// The path of the file that the server offers. The file is removed on drop.
 struct ServedFile(PathBuf);
@@ -29,18 +28,19 @@ impl Drop for ServedFile {
     }
 }
 
-/// Kills node1 and starts it again. Returns an interactive TCP stream that has survived, with node1 active again.
-pub(super) fn run_takeover(lab: &Lab, stop: &StopFlag, output: &DemoOutput) -> Result<EchoStreams, LabError> {
+/// Kills node1, starts it again, and returns to two active nodes.
+pub(super) fn run_takeover(
+    lab: &Lab,
+    stream: &EchoStreams,
+    stop: &StopFlag,
+    output: &DemoOutput,
+) -> Result<(), LabError> {
     let file: ServedFile =
         ServedFile(std::env::temp_dir().join(format!("tidegate-demo-{}", std::process::id())));
     let sha256: String = write_random_file(&file.0, FILE_BYTES, u64::from(std::process::id()))?;
-    activate_node1(lab, stop)?;
-    let stream_address: SocketAddr = socket_address(&lab.plan().server.ipv6, STREAM_PORT)?;
-    let stream: EchoStreams =
-        EchoStreams::open(&lab.client(), &lab.server(), stream_address, 1, Duration::from_millis(50))?;
     let file_address: SocketAddr = socket_address(&lab.plan().server.ipv4, FILE_PORT)?;
     let _http: HttpServer = HttpServer::start(&lab.server(), file_address, &file.0)?;
-    output.print_step("a download (IPv4) and an interactive stream (IPv6) run through node1");
+    output.print_step("a download (IPv4) joins the stream, also through both nodes");
 
     let received: AtomicU64 = AtomicU64::new(0);
     let is_killed: AtomicBool = AtomicBool::new(false);
@@ -76,10 +76,10 @@ pub(super) fn run_takeover(lab: &Lab, stop: &StopFlag, output: &DemoOutput) -> R
     wait_for("node1 is in sync", stop, || {
         Ok((lab.member(1).status()?["sync"]["in_sync"] == true).then_some(()))
     })?;
-    activate_node1(lab, stop)?;
+    activate_both_nodes(lab, stop)?;
     stream.wait_for_progress(TIMEOUT)?;
-    output.print_passed("node1 has restarted and resynced, and is the active node again");
-    Ok(stream)
+    output.print_passed("node1 has restarted and resynced, and both nodes are active again");
+    Ok(())
 }
 
 fn kill_during_download(
@@ -103,20 +103,7 @@ fn kill_during_download(
         "killed node1 with kill -9 after {} MiB had been downloaded",
         received.load(Ordering::Relaxed) / MIB
     ));
-    wait_until_active(lab, 2, stop)?;
-    output.print_passed("node2 has taken over the virtual addresses");
+    wait_until_active(lab, 1, 2, stop)?;
+    output.print_passed("node2 has taken over the client's gateway address");
     Ok(())
-}
-
-fn activate_node1(lab: &Lab, stop: &StopFlag) -> Result<(), LabError> {
-    if lab.member(1).group_view(GROUP_ID)?.active_node != Some(1) {
-        lab.member(1).switch_over(lab.member(1))?;
-    }
-    wait_until_active(lab, 1, stop)
-}
-
-fn wait_until_active(lab: &Lab, node: u32, stop: &StopFlag) -> Result<(), LabError> {
-    wait_for(&format!("node{node} is active"), stop, || {
-        Ok((lab.member(node).group_view(GROUP_ID)?.active_node == Some(node)).then_some(()))
-    })
 }

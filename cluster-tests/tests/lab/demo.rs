@@ -39,6 +39,8 @@ fn demo_passes_and_cleans_up() {
     assert!(output.status.success(), "{stdout}");
     assert!(start.elapsed() < Duration::from_secs(180), "{stdout}");
     let expected_lines = [
+        "came back through node2",
+        "both nodes are active again",
         "committed, and active on both nodes",
         "node1 denies telnet",
         "node2 denies telnet",
@@ -47,7 +49,7 @@ fn demo_passes_and_cleans_up() {
         "both nodes return to normal ageing",
         "aged out early, and the stream continues",
     ];
-    assert!(stdout.lines().count() < 30, "{stdout}");
+    assert!(stdout.lines().count() < 34, "{stdout}");
     for expected in expected_lines {
         assert!(stdout.contains(expected), "{expected} is missing: {stdout}");
     }
