@@ -3,6 +3,7 @@
 pub mod bulk_tcp;
 pub mod connect_rate;
 pub mod connections;
+mod cpu;
 pub mod etcd;
 pub mod flood;
 pub mod forward;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use super::cpu::{find_processes, pin_process, read_run_time_ns};
 use super::forwarder_lab::FORWARDER_CPU;
-use super::replication::cpu::{find_processes, pin_process, read_run_time_ns};
 use crate::LabError;
 use crate::sys::{Netns, run_in};
 

@@ -8,9 +8,9 @@ use std::thread::{Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use super::super::testbed::GENERATOR_CPU;
-use super::cpu::{KSOFTIRQD_PREFIX, ThreadSnapshot, ThreadTimes, find_ksoftirqd, own_run_time_ns};
 use super::pair::BenchPair;
 use crate::LabError;
+use crate::bench::cpu::{KSOFTIRQD_PREFIX, ThreadSnapshot, ThreadTimes, find_ksoftirqd, own_run_time_ns};
 use crate::sys::StopFlag;
 
 /// The CPU of each node.

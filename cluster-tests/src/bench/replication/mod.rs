@@ -8,7 +8,6 @@
 pub mod asymmetric;
 pub mod connections;
 mod conntrackd;
-pub(super) mod cpu;
 pub mod cpu_cost;
 mod cpu_slices;
 mod cpu_stats;

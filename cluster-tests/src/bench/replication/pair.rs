@@ -13,9 +13,9 @@ use super::super::testbed::{
     CLIENT_PREFIX, CONNTRACK_BUCKETS_SYSCTL, CONNTRACK_MAX_SYSCTL, GENERATOR_CPU, SysctlGuard, load_nft_rules,
 };
 use super::conntrackd::Conntrackd;
-use super::cpu::pin_process;
 use super::probe::SessionProbe;
 use crate::LabError;
+use crate::bench::cpu::pin_process;
 use crate::bench::testbed::LONG_TIMEOUTS_TOML;
 use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabSpec, set_kernel_forwarding};
 use crate::sys::{HttpConnection, Netns, ProgramOutput, StopFlag, pin_to_cpu, run, run_in};

@@ -58,7 +58,7 @@ pub(super) fn own_run_time_ns() -> Result<u64, LabError> {
     read_run_time_ns(Path::new("/proc/thread-self"))
 }
 
-pub(in crate::bench) fn read_run_time_ns(thread_dir: &Path) -> Result<u64, LabError> {
+pub(super) fn read_run_time_ns(thread_dir: &Path) -> Result<u64, LabError> {
     let path: PathBuf = thread_dir.join("schedstat");
     let text: String = read_file(&path)?;
     parse_run_time_ns(&text)
@@ -76,7 +76,7 @@ pub(super) fn find_ksoftirqd(cpu: usize) -> Result<Option<i32>, LabError> {
 }
 
 /// Returns the processes whose name, with a final newline, starts with `prefix`.
-pub(in crate::bench) fn find_processes(prefix: &str) -> Result<Vec<i32>, LabError> {
+pub(super) fn find_processes(prefix: &str) -> Result<Vec<i32>, LabError> {
     let mut pids = list_ids(Path::new("/proc"))?;
     pids.retain(|pid| {
         read_file(Path::new(&format!("/proc/{pid}/comm"))).is_ok_and(|comm| comm.starts_with(prefix))
@@ -85,7 +85,7 @@ pub(in crate::bench) fn find_processes(prefix: &str) -> Result<Vec<i32>, LabErro
 }
 
 /// Pins all current threads of a process to one CPU.
-pub(in crate::bench) fn pin_process(pid: i32, cpu: usize) -> Result<(), LabError> {
+pub(super) fn pin_process(pid: i32, cpu: usize) -> Result<(), LabError> {
     let fail: &dyn Fn(nix::errno::Errno) -> LabError =
         &|errno| LabError::system(format!("move process {pid} to CPU {cpu}"), errno);
     let mut set: CpuSet = CpuSet::new();
