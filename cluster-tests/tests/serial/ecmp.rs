@@ -45,5 +45,5 @@ fn drills_fail_only_if_hosts_suffer() {
     site.wait_recovered().unwrap();
     let report = run("partition");
     assert_eq!(failed_checks(&report), ["new connections"], "{report:#}");
-    assert!(report["summary"].to_string().contains("reaches no other member"), "{report:#}");
+    assert!(report["summary"].to_string().contains("node that cannot replicate"), "{report:#}");
 }
