@@ -141,5 +141,9 @@ fn node_without_any_policy_denies_traffic() {
     lab.member(1).spawn().unwrap();
     apply_policy_with_retry(lab.member(2), &numbered_policy(1));
     wait_converged(&lab);
+    // A restarted node can enforce the policy before it has opened its ports.
+    for member in lab.members() {
+        member.wait_ready(&StopFlag::default()).unwrap();
+    }
     assert!(probe_forwarding(&lab, 1) && probe_forwarding(&lab, 2));
 }
