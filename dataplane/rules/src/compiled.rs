@@ -86,6 +86,7 @@ pub struct CompiledPolicy {
     has_syn_flood_limit: bool,
     has_reverse_path_check: bool,
     groups: Vec<crate::RedundancyGroup>,
+    uplinks: Vec<crate::Uplink>,
     nat_rules: Option<Arc<crate::NatRules>>,
     gateway_settings: Option<Arc<crate::GatewaySettings>>,
     wireguard: Option<Arc<crate::WireGuardSettings>>,
@@ -168,6 +169,7 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         has_syn_flood_limit: file.named_limits.iter().any(|limit| limit.syn_flood_handshakes > 0),
         has_reverse_path_check: file.zones.iter().any(|zone| zone.checks_reverse_path),
         groups: file.groups.clone(),
+        uplinks: file.uplinks.clone(),
         nat_rules,
         gateway_settings: file.gateway.clone(),
         wireguard: file.wireguard.clone(),
@@ -430,6 +432,10 @@ impl Policy {
     #[inline]
     pub fn find_zone(&self, id: ZoneId) -> Option<&ZoneInfo> {
         self.zones.get(usize::from(self.find_zone_index(id)?))
+    }
+
+    pub fn uplinks(&self) -> &[crate::Uplink] {
+        &self.uplinks
     }
 
     /// Returns the redundancy groups.

@@ -83,7 +83,7 @@ pub use replication::{
 pub use services::{AllowedPorts, LocalConnection, NODE_SERVICES, NodeService, NodeServicePorts};
 pub use source_nat::{NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX, NatPool, SourceNat, SourceNatAddress};
 pub use tcp::{TcpPolicy, TimeWait};
-pub use uplink::{UPLINKS_MAX, Uplink};
+pub use uplink::{KeepSessions, UPLINKS_MAX, Uplink};
 pub use wireguard::{
     InvalidKey, OLD_SERVER_ADDRESS_SET, PEER_MTU_MAX, PresharedKey, PublicKey, SecretKey, TUNNEL_MTU,
     WireGuardEndpoint, WireGuardPeer, WireGuardSettings,

@@ -18,4 +18,13 @@ pub struct Uplink {
     pub priority: u8,
     pub weight: u8,
     pub hold_s: u32,
+    pub keep_sessions: KeepSessions,
+}
+
+/// The sessions that stay on an uplink when a preferred one returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeepSessions {
+    All,
+    Tcp,
+    None,
 }

@@ -269,54 +269,57 @@ fn parse_monitored_neighbour_address(
     Some(address)
 }
 
-/// Checks that a group with `advertise` has a link-local virtual address on each IPv6 interface. Hosts use
-/// the source of a router advertisement as their gateway, so the source must move with the group. It must
-/// also be link-local (RFC 4861 section 4.2).
+/// Checks that a group with `advertise` has a link-local virtual address. Hosts use the source of a router
+/// advertisement as their gateway, so the source must move with the group. It must also be link-local (RFC 4861
+/// section 4.2).
 fn check_router_advertisement_sources(
     section: &TomlSection<'_>,
     group: &RedundancyGroup,
     r: &mut DiagnosticCollector<'_>,
 ) {
     let offset = section.get("advertise").map_or(section.header_offset, start_offset);
-    let is_v6 = |(_, address): &&(Arc<str>, IpAddr)| address.is_ipv6();
-    if !group.virtual_addresses.iter().any(|entry| is_v6(&entry)) {
+    if !group.virtual_addresses.iter().any(|(_, address)| address.is_ipv6()) {
         let message = format!(
             "`advertise` in {} has no effect: the group has no IPv6 address",
             section.diagnostic_label
         );
         r.warn(offset, message, "remove `advertise`, or add IPv6 addresses".to_string());
-    }
-    let mut missing: Vec<&str> = Vec::new();
-    for (port, _) in group.virtual_addresses.iter().filter(is_v6) {
-        let has_link_local =
-            group.virtual_addresses.iter().any(|(p, address)| p == port && is_link_local(*address));
-        if !has_link_local && !missing.contains(&&**port) {
-            missing.push(port);
-        }
-    }
-    for port in missing {
+    } else if !group.virtual_addresses.iter().any(|(_, address)| is_link_local(*address)) {
         let message = format!(
-            "`advertise` in {} needs a link-local virtual address on interface `{port}`: IPv6 router \
-             advertisements must be sent from such an address",
+            "`advertise` in {} needs a link-local virtual address: IPv6 router advertisements must be sent from \
+             such an address",
             section.diagnostic_label
         );
-        r.error(offset, message, format!("add \"fe80::1\" for `{port}` in the group's `addresses`"));
+        let help =
+            "add \"fe80::1\" to the group's `addresses` for each LAN, but not for a provider's network";
+        r.error(offset, message, help.to_owned());
+    }
+    let advertises_on =
+        |port: &str| group.virtual_addresses.iter().any(|(name, it)| **name == *port && is_link_local(*it));
+    if group.virtual_addresses.iter().any(|(port, address)| address.is_ipv6() && !advertises_on(port)) {
+        r.require_cluster_format(9, offset, || {
+            "`advertise` on only some of a group's IPv6 interfaces".to_owned()
+        });
     }
 }
 
 /// Returns true if `name` has the syntax of an interface or node name. Otherwise reports an error. Does not
 /// check that the interface or node exists.
 fn validate_name(name: &str, offset: usize, object_kind: &str, r: &mut DiagnosticCollector<'_>) -> bool {
+    name_error(name, object_kind).map(|(message, help)| r.error(offset, message, help)).is_none()
+}
+
+/// Returns a message and a remedy unless `name` has the syntax of an interface or node name.
+pub(super) fn name_error(name: &str, object_kind: &str) -> Option<(String, String)> {
     let is_name_byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
     let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_name_byte);
-    if !is_valid {
+    (!is_valid).then(|| {
         let help = format!(
             "use the `name` of the {object_kind} from the node configuration: 1 to {NAME_BYTES_MAX} letters, \
              digits, - or _"
         );
-        r.error(offset, format!("{} is not a valid {object_kind} name", quote_for_message(name)), help);
-    }
-    is_valid
+        (format!("{} is not a valid {object_kind} name", quote_for_message(name)), help)
+    })
 }
 
 /// Parses a unicast host address. Reports an error for anything else, and for loopback, reserved, IPv4-mapped

@@ -1,14 +1,17 @@
 //! Parses `[[uplink]]`.
 
-use crate::location::quote_for_message;
+use crate::location::{quote_for_message, truncate_and_escape};
+use crate::parse::groups::name_error;
 use crate::parse::keys::UPLINK_KEYS;
 use crate::parse::objects::{IndexByName, open_named_tables};
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
 use std::net::IpAddr;
-use tidegate_rules::{UPLINKS_MAX, Uplink};
+use tidegate_rules::{KeepSessions, UPLINKS_MAX, Uplink};
 
 const TARGETS_MAX: usize = 8;
+const KEEP_SESSIONS: [(&str, KeepSessions); 3] =
+    [("all", KeepSessions::All), ("tcp", KeepSessions::Tcp), ("none", KeepSessions::None)];
 
 /// Returns one uplink for each gateway, in file order.
 pub(crate) fn parse_uplinks(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec<Uplink> {
@@ -19,12 +22,14 @@ pub(crate) fn parse_uplinks(root: &TomlSection<'_>, r: &mut DiagnosticCollector<
         section.description(r);
         section.require("interface", "add interface = \"...\", the name of a [[port]]", r);
         section.require("gateway", "add gateway = \"192.0.2.254\", the provider's router", r);
-        let port = section.string_with_offset("interface", r).map_or("", |(_, port)| port);
+        let port = parse_port(&section, r);
         let gateways = parse_hosts(&section, "gateway", r);
         let targets = parse_targets(&section, &gateways, r);
         let priority = section.integer("priority", r).unwrap_or(1) as u8;
         let weight = section.integer("weight", r).unwrap_or(1) as u8;
         let hold_s = section.integer("hold_s", r).unwrap_or(10);
+        let keep_sessions =
+            section.read_keyword("keep_sessions", &KEEP_SESSIONS, r).unwrap_or(KeepSessions::All);
         for (index, &(at, gateway)) in gateways.iter().enumerate() {
             let is_same_family = |address: &IpAddr| address.is_ipv6() == gateway.is_ipv6();
             if gateways[..index].iter().any(|(_, earlier)| is_same_family(earlier)) {
@@ -32,23 +37,32 @@ pub(crate) fn parse_uplinks(root: &TomlSection<'_>, r: &mut DiagnosticCollector<
                 r.error(at, message, format!("give {gateway} an [[uplink]] of its own"));
                 break;
             }
-            if let Some(other) = uplinks.iter().find(|it| (&*it.port, it.gateway) == (port, gateway)) {
+            if let Some(other) = uplinks.iter().find(|it| (&*it.port, it.gateway) == (&*port, gateway)) {
                 let message =
                     format!("uplink `{}` already uses the gateway {gateway} on this interface", other.name);
-                r.error(at, message, "correct `interface` or `gateway`".to_owned());
+                r.error_unless_committed(at, message, "correct `interface` or `gateway`".to_owned());
             }
             uplinks.push(Uplink {
                 name: name.clone().unwrap_or_default(),
-                port: port.into(),
+                port: port.as_str().into(),
                 gateway,
                 targets: targets.iter().copied().filter(is_same_family).collect(),
                 priority,
                 weight,
                 hold_s,
+                keep_sessions,
             });
         }
     }
     uplinks
+}
+
+/// A stored revision may have an invalid name, which is returned in a form that is safe to print.
+fn parse_port(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> String {
+    let Some((at, port)) = section.string_with_offset("interface", r) else { return String::new() };
+    let Some((message, help)) = name_error(port, "port") else { return port.to_owned() };
+    r.error_unless_committed(at, message, help);
+    truncate_and_escape(port)
 }
 
 fn parse_targets(

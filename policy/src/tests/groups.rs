@@ -153,8 +153,9 @@ fn inconsistent_group_settings_are_rejected() {
         ),
         (
             "addresses.inside = [\"fd00::1\", \"fd00::2\"]\nadvertise = true".into(),
-            "2 `advertise` in group `1` needs a link-local virtual address on interface `inside`: IPv6 \
-             router advertisements must be sent from such an address: add \"fe80::1\" for `inside` in the group's `addresses`"
+            "2 `advertise` in group `1` needs a link-local virtual address: IPv6 \
+             router advertisements must be sent from such an address: add \"fe80::1\" to the group's \
+             `addresses` for each LAN, but not for a provider's network"
                 .into(),
         ),
         (
@@ -188,4 +189,14 @@ fn group_limits_are_enforced() {
     let monitors = |n: usize| format!("{}monitors = [{}]\n", group(1, 1), "{ port = \"a\" }, ".repeat(n));
     assert_eq!(errors(monitors(16)), [""; 0]);
     assert_eq!(errors(monitors(17)), ["more than 16 monitors in group `1`"]);
+}
+
+// Release 0.6.0 rejects such a policy, and would deny all traffic.
+#[test]
+fn advertising_only_on_the_lan_needs_format_9() {
+    let text = "[[group]]\nid = 1\nadvertise = true\naddresses = { lan = 'fe80::1', wan = '2001:db8::1' }\n";
+    for (text, format) in [(text, 9), (&text.replace("2001:db8", "fe80"), 1)] {
+        let file = crate::check(text, "p").parsed_policy.unwrap();
+        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, format);
+    }
 }

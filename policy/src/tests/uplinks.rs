@@ -26,8 +26,16 @@ fn unusable_uplinks_are_refused() {
         (UPLINK.replace(", \"fe80::1\"", ""), "no gateway in the address family"),
         (UPLINK.replace("198.51.100.1", "example.net"), "not the IP address"),
         (UPLINK.replace("192.0.2.254", "0.0.0.0"), "not the IP address"),
+        (UPLINK.replace("wan1", "wan1\\n"), "not a valid port name"),
+        (format!("{UPLINK}keep_sessions = 'udp'"), "keep_sessions"),
         (UPLINK.replace("fibre", "cable") + UPLINK, "`cable` already uses"),
     ] {
         assert!(errors(&text).concat().contains(expected), "{text}");
     }
+}
+
+#[test]
+fn stored_revision_with_invalid_port_name_loads_safely() {
+    let file = crate::check_committed_policy(&UPLINK.replace("wan1", "wan1\\n"), "p").parsed_policy.unwrap();
+    assert_eq!(&*file.uplinks[0].port, "wan1\\n");
 }

@@ -31,9 +31,8 @@ crate::table_keys! {
         /// failover](../operating/failover.md#failover-triggers). The interfaces named in
         /// `addresses` are always monitored.
         "monitors": List(&Table(&MONITOR_KEYS)), Optional, format 1;
-        /// If `true`, the active node sends IPv6 router advertisements. Hosts then use a link-local address
-        /// as their default gateway, so add a link-local virtual address to every port that has an IPv6
-        /// virtual address.
+        /// If `true`, the active node sends IPv6 router advertisements on each port that has a link-local
+        /// virtual address. Give the LANs such an address, but not the providers' networks.
         "advertise": Boolean, Literal("false"), format 1;
     }
 
@@ -69,6 +68,8 @@ crate::table_keys! {
         "weight": Integer(1, 255), Literal("1"), format 8;
         /// Time for which a failed uplink must work again before it returns.
         "hold_s": Integer(0, 3600), Literal("10"), format 8;
+        /// The sessions that stay on this uplink when one with a lower `priority` number returns.
+        "keep_sessions": Keywords(&["all", "tcp", "none"]), Literal(r#""all""#), format 9;
         /// Comment on the uplink.
         "description": Text("text"), Optional, format 8;
     }
