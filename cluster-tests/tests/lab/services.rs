@@ -31,6 +31,18 @@ fn can_ping(host: &Netns, address: &str) -> bool {
     run_in(Some(host), "ping", &["-n", "-c", "2", "-i", "0.2", "-W", "1", address]).unwrap().success
 }
 
+fn check_dhcpv6_reply_from_any_port(node: &Netns, server: &Netns, global: &str) {
+    node.ip("address add fe80::546/64 dev inside nodad").unwrap();
+    let client = node.run(|| UdpSocket::bind("[::]:546")).unwrap().unwrap();
+    client.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
+    let arrives_at = |address: &str| {
+        server.run(|| UdpSocket::bind("[::]:0")?.send_to(b"reply", (address, 546))).unwrap().unwrap();
+        client.recv(&mut [0; 8]).is_ok()
+    };
+    assert!(!arrives_at(global));
+    wait_until("a DHCPv6 reply arrives", || arrives_at("fe80::546%eth0"));
+}
+
 /// Fails if an unlisted service answers or a listed one does not, if the node's outgoing connections break,
 /// or if a connected operator is locked out without warning.
 #[lab_test]
@@ -101,6 +113,7 @@ fn zones_reach_only_listed_services() {
         (error.kind() == ErrorKind::ConnectionRefused).then_some(())
     });
 
+    check_dhcpv6_reply_from_any_port(&node, &server, &ports.inside.ipv6);
     check_external_ruleset_changes(&node, &server, endpoint(&ports.inside.ipv4, WEB_PORT));
     let foreign_table =
         "table inet other { chain input { type filter hook input priority 10; policy drop; }; }";

@@ -8,6 +8,7 @@
 #define DHCP_SERVER 67
 #define DHCP_CLIENT 68
 #define ROUTER_SOLICITATION 133
+#define ROUTER_ADVERTISEMENT 134
 #define NEIGHBOUR_SOLICITATION 135
 #define NEIGHBOUR_ADVERTISEMENT 136
 // A smaller value in the EtherType field is the length of an 802.2 frame (IEEE 802.3 clause 3.2.6).
@@ -58,7 +59,8 @@ static __always_inline __u32 classify_arp(struct arp *arp, void *end, __u32 vlan
 }
 
 // Returns true for neighbour discovery about a virtual address, whether it is sent to the solicited-node
-// group, to all nodes or by unicast. Also returns true for router solicitations that the workers answer.
+// group, to all nodes or by unicast. Also returns true for router solicitations that the workers answer, and
+// for the cluster's own router advertisements, from which a network manager would learn a default route.
 static __always_inline int is_virtual_address_ndp(struct ipv6hdr *ip, void *end, __u32 vlan)
 {
 	struct ndp_message *message = (void *)(ip + 1);
@@ -67,6 +69,8 @@ static __always_inline int is_virtual_address_ndp(struct ipv6hdr *ip, void *end,
 		return 0;
 	if (message->type == ROUTER_SOLICITATION)
 		return is_virtual6(&ip->daddr, vlan);
+	if (message->type == ROUTER_ADVERTISEMENT)
+		return is_virtual6(&ip->saddr, vlan);
 	if (message->type != NEIGHBOUR_SOLICITATION && message->type != NEIGHBOUR_ADVERTISEMENT)
 		return 0;
 	return (void *)(message + 1) <= end && is_virtual6(message->target, vlan);

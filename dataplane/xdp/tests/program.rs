@@ -253,7 +253,11 @@ fn virtual_address_requests_go_to_workers() {
     let mut program = load_program();
     let advertisement = |target: &str| [&[136], &neighbour_solicitation(target)[1..]].concat();
     let router_solicitation = [133, 0, 0, 0, 0, 0, 0, 0];
+    let router_advert = ipv6_frame("ff02::1", 58, &[134, 0, 0, 0, 0, 0, 0, 0]);
+    let mut own_advert = router_advert.clone();
+    own_advert[22..38].copy_from_slice(&"fe80::1".parse::<std::net::Ipv6Addr>().unwrap().octets());
     let worker_frames: &[(&str, Vec<u8>)] = &[
+        ("the cluster's own router advertisement", own_advert),
         ("ARP for it", arp_request([10, 0, 0, 2], [10, 0, 0, 254])),
         ("a probe for it", arp_request([0; 4], [10, 0, 0, 254])),
         ("another who has it", arp_request([10, 0, 0, 254], [10, 0, 0, 9])),
@@ -283,6 +287,7 @@ fn virtual_address_requests_go_to_workers() {
             ipv6_frame("ff02::1:ff00:fe", 58, &neighbour_solicitation("fd00::fe")[..23]),
         ),
         ("a ping to this node's link-local address", ipv6_frame("fe80::2", 58, &[128, 0, 0, 0, 0, 1, 0, 1])),
+        ("a provider's router advertisement", router_advert),
         ("a listener that leaves", ipv6_frame("ff02::2", 58, &[132, 0, 0, 0, 0, 0, 0, 0])),
     ];
     let assert_verdicts = |program: &XdpProgram, has_virtual_addresses: bool| {

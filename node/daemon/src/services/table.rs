@@ -27,6 +27,7 @@ const COMMON_ACCEPT_RULES: &str = "  ct state established,related accept
   icmpv6 type { nd-router-solicit, nd-router-advert, nd-neighbor-solicit, nd-neighbor-advert } accept
   udp sport 67 udp dport 68 accept
   udp sport 547 udp dport 546 accept
+  ip6 daddr fe80::/10 udp dport 546 accept
 ";
 
 /// The node-specific inputs of the tables.

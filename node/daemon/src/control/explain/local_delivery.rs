@@ -78,8 +78,12 @@ impl LocalDeliveryState {
             return ServiceVerdict::Unrestricted;
         };
         let source = flow.src.to_ip();
-        let is_dhcp_reply =
-            flow.protocol == proto::UDP && matches!((flow.src_port, flow.dst_port), (67, 68) | (547, 546));
+        let is_to_link_local = matches!(flow.dst.to_ip(), IpAddr::V6(it) if it.is_unicast_link_local());
+        let is_dhcp_reply = flow.protocol == proto::UDP
+            && matches!(
+                (flow.src_port, flow.dst_port, is_to_link_local),
+                (67, 68, _) | (547, 546, _) | (_, 546, true)
+            );
         if self.ports.is_cluster_traffic(flow) && self.member_addresses.contains(&source) || is_dhcp_reply {
             return ServiceVerdict::AlwaysAllowed;
         }
