@@ -261,8 +261,8 @@ drop_reasons! {
     NatMismatch = "nat_mismatch"
         => "No action is usually needed. Most of these packets are scans of your public addresses, or late \
             replies.",
-    /// The session is translated, and the uplink on which its public address is valid no longer has a route.
-    /// The session ends unless the route returns within 3 seconds or another node takes over.
+    /// The session can no longer use its uplink, and its public address is not valid on the best route. It
+    /// [ends or waits](../operating/two-uplinks.md#the-path-of-a-flow).
     UplinkLost = "uplink_lost"
         => "These drops are expected briefly after a provider fails. Check `ip route` and the provider's \
             link.",

@@ -40,7 +40,7 @@ pub mod injected_bug;
 pub mod nat;
 pub mod packet;
 pub mod port_blocks;
-mod provider_activity;
+mod public_ports;
 pub mod route;
 pub mod session;
 pub mod splitmix;

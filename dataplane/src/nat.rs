@@ -14,7 +14,7 @@
 
 use crate::addr::{Addr, Tuple};
 use crate::full_cone::FullConeTable;
-use crate::provider_activity::ProviderActivity;
+use crate::public_ports::PublicPorts;
 use crate::table::SlotId;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -43,6 +43,7 @@ const HELD_FLAG: u64 = 1 << 30;
 #[repr(C, align(64))]
 struct ReplyIndexBucket([AtomicU64; BUCKET_ENTRIES]);
 
+#[derive(Default)]
 struct ReplyIndexStorage {
     buckets: Vec<ReplyIndexBucket>,
     /// The translated tuple of each slot of each shard, as two values: the addresses, then the ports and
@@ -50,6 +51,7 @@ struct ReplyIndexStorage {
     packed_nat_tuples: Vec<AtomicU64>,
     /// The creation order of the session in each slot. A newer session has a greater value.
     creation_order_by_slot: Vec<AtomicU64>,
+    public_ports: PublicPorts,
 }
 
 /// The location of a session: its shard and slot.
@@ -72,7 +74,6 @@ pub struct ReplyIndex {
     displaced_session_count: AtomicU32,
     /// Full-cone NAT mappings.
     pub(crate) full_cone_mappings: FullConeTable,
-    pub(crate) provider_activity: ProviderActivity,
     /// Bitmap of the UDP ports on which local programs are listening.
     local_udp_port_bitmap: Box<[AtomicU64]>,
 }
@@ -99,7 +100,6 @@ impl ReplyIndex {
             displaced_sessions: Mutex::default(),
             displaced_session_count: AtomicU32::new(0),
             full_cone_mappings: FullConeTable::default(),
-            provider_activity: ProviderActivity::default(),
             local_udp_port_bitmap: (0..1 << 10).map(|_| AtomicU64::new(0)).collect(),
         }
     }
@@ -117,7 +117,7 @@ impl ReplyIndex {
         self.local_udp_port_bitmap[usize::from(port / 64)].load(Relaxed) >> (port % 64) & 1 == 1
     }
 
-    /// Allocates the index on the first call: 40 bytes per session slot of the node, which become resident on
+    /// Allocates the index on the first call: 48 bytes per session slot of the node, which become resident on
     /// first use. Returns false if the memory could not be allocated, in which case every NAT allocation
     /// fails.
     pub fn allocate_memory(&self) -> bool {
@@ -129,17 +129,20 @@ impl ReplyIndex {
                 |words_per_session: u64| usize::try_from(words_per_session * sessions).unwrap_or(usize::MAX);
             let [tuples, creation_orders] = [array_len(2), array_len(1)].map(AtomicU64::new_vec_zeroed);
             match (ReplyIndexBucket::new_vec_zeroed(bucket_count), tuples, creation_orders) {
-                (Ok(buckets), Ok(packed_nat_tuples), Ok(creation_order_by_slot)) => {
-                    ReplyIndexStorage { buckets, packed_nat_tuples, creation_order_by_slot }
-                }
-                _ => ReplyIndexStorage {
-                    buckets: Vec::new(),
-                    packed_nat_tuples: Vec::new(),
-                    creation_order_by_slot: Vec::new(),
+                (Ok(buckets), Ok(packed_nat_tuples), Ok(creation_order_by_slot)) => ReplyIndexStorage {
+                    buckets,
+                    packed_nat_tuples,
+                    creation_order_by_slot,
+                    public_ports: PublicPorts::new(array_len(1)),
                 },
+                _ => ReplyIndexStorage::default(),
             }
         });
         !memory.buckets.is_empty()
+    }
+
+    pub(crate) fn public_ports(&self) -> Option<&PublicPorts> {
+        self.storage.get().map(|memory| &memory.public_ports)
     }
 
     /// Returns true once `allocate_memory` has been called, that is, if NAT has ever been in use.

@@ -260,3 +260,32 @@ fn wireguard_follows_the_working_uplink() {
         println!("the tunnel used {} after {:.1?}", provider.interface, changed_at.elapsed());
     }
 }
+
+/// Fails if the active node does not probe from the virtual address, if a standby without a public address raises an
+/// alarm or prefers a dead line, or if a static neighbour entry counts as an answer.
+#[lab_test]
+fn probes_need_only_the_virtual_address() {
+    let site = start_site("manone", &policy());
+    for node in [1, 2] {
+        site.lab.member(node).netns().ip("-4 address flush dev outside").unwrap();
+    }
+    site.lab.member(2).netns().ip("address add 192.168.7.2/30 dev outside").unwrap();
+    wait_states(&site, 2, ["unknown", "up", "up", "up"]);
+    site.set_connectivity(FIRST_PROVIDER, false);
+    wait_states(&site, 1, ["down", "down", "up", "up"]);
+    wait_until("the standby avoids the line", || status(&site, 2)["uplinks"][0]["in_use"] == false);
+    make_active(&site.lab, 2);
+    site.set_connectivity(FIRST_PROVIDER, true);
+    wait_states(&site, 2, ["up"; 4]);
+    wait_states(&site, 1, ["unknown", "up", "up", "up"]);
+
+    let node = site.lab.member(2);
+    node.netns().ip("neighbour add 10.82.1.99 lladdr 02:00:00:00:00:99 dev wan2 nud permanent").unwrap();
+    site.apply_policy(
+        &(policy()
+            + "[[uplink]]\nname = 'absent'\ninterface = 'wan2'\ngateway = '10.82.1.99'\npriority = 3\n"),
+    );
+    wait_until("the gateway's state is unknown", || {
+        status(&site, 2)["uplinks"][4]["reason"].to_string().contains("static neighbour entry")
+    });
+}

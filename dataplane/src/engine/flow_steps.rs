@@ -3,6 +3,7 @@
 use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
 use crate::engine::limits::LimitHit;
+use crate::engine::path::PathRule;
 use crate::names::ZoneId;
 use crate::route::PortId;
 use tidegate_rules::PolicyDecision;
@@ -20,6 +21,8 @@ pub struct FlowQuery {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FlowStep {
     ExistingSession,
+    /// The rule that decides the path of that session.
+    Path(PathRule),
     /// The tuple after the translation of the destination.
     Translation(Tuple),
     /// The source has passed the reverse-path check, or its zone has none.

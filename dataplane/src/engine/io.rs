@@ -128,6 +128,12 @@ pub enum EngineEvent {
         /// True if this node is also active for the address.
         is_contested: bool,
     },
+    /// A host has answered an uplink probe that was sent from a virtual address.
+    ProbeReply {
+        sender: Addr,
+        /// The ICMP message, without the mark at its end.
+        message: [u8; 16],
+    },
     /// A new flow reached a limit (J14). Each shard sends at most one event per kind of limit and millisecond.
     LimitReached {
         hit: LimitHit,

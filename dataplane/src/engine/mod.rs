@@ -63,6 +63,7 @@ pub use inspect::verify::{BucketDigests, CorruptibleField, ReplicaComparisonFiel
 pub use inspect::views::{SessionCounts, SessionDirectionSnapshot, SessionSnapshot, TableSummary};
 pub use io::*;
 pub use limits::{LimitHit, LimitKind, NewFlow, RateLimit, SharedLimitState, SynCookieSecret};
+pub use path::PathRule;
 pub use replication::*;
 pub use sessions::{
     EarlyExpiryCounters, TablePressure, replica_grace_period_ms, replica_refresh_interval_ms,

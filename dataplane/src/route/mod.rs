@@ -18,6 +18,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod tunnels;
+mod uplinks;
 mod usage;
 
 pub use blocking_rules::BlockingRule;

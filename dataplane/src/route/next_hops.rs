@@ -13,7 +13,7 @@ pub struct OfferedHops<'a> {
     /// The next hops of the route with the lowest metric.
     pub best: &'a [NextHop],
     backups: &'a [BackupHop],
-    is_default: bool,
+    pub is_default: bool,
 }
 
 impl<'a> OfferedHops<'a> {
@@ -29,10 +29,6 @@ impl<'a> OfferedHops<'a> {
 
     pub fn without_backups(self) -> OfferedHops<'a> {
         OfferedHops { backups: &[], ..self }
-    }
-
-    pub fn scope_of(self, hop: &NextHop) -> RouteScope {
-        RouteScope::of_route(self.is_default, hop.port)
     }
 
     /// Returns the next hops of all routes, lowest metric first.
@@ -57,7 +53,7 @@ impl RouteSnapshot {
         };
         hops.iter()
             .find(|hop| self.zone_behind(hop, key.dst) == Some(zone))
-            .map_or(RouteScope::Unknown, |hop| RouteScope::of_route(matched.is_default(), hop.port))
+            .map_or(RouteScope::Unknown, |hop| self.scope_of(matched.is_default(), hop, key.dst))
     }
 
     /// Returns the zone of `host` behind `hop`, or `None` if the hop is unusable or has no zone.
@@ -113,7 +109,10 @@ impl RouteSnapshot {
         is_provider_port: impl Fn(&PortInfo) -> bool,
     ) -> Option<&NextHop> {
         if let Some(matched) = self.match_route(key)
-            && !OfferedHops::of_route(matched)?.best.iter().all(|hop| self.is_uplink(matched, hop, key.dst))
+            && !OfferedHops::of_route(matched)?
+                .best
+                .iter()
+                .all(|hop| self.leads_outside(matched, hop, key.dst))
         {
             return None;
         }
@@ -145,26 +144,23 @@ impl RouteSnapshot {
             && self.hop_on_arrival_port(key, public_source, |candidate| candidate.id == port).is_some()
     }
 
-    /// Returns true if the packet's best route leads into a tunnel or a connected inside network.
-    pub fn is_routed_inside(&self, key: &RouteKey) -> bool {
-        self.match_route(key).is_some_and(|matched| self.leads_inside(matched, key.dst))
-    }
-
     /// Returns true if the route to `dst` is a tunnel route, or a connected network on an interface without a
     /// default route.
     fn leads_inside(&self, matched: RouteMatch<'_>, dst: Addr) -> bool {
         let Route::Via(hops) = matched.route else { return false };
         hops.iter().any(|hop| {
-            hop.port == Some(TUNNEL_PORT) || hop.gateway.is_none() && !self.is_uplink(matched, hop, dst)
+            hop.port == Some(TUNNEL_PORT) || hop.gateway.is_none() && !self.leads_outside(matched, hop, dst)
         })
     }
 
     /// Returns true if the interface of `hop`, which belongs to the route `matched`, has a default route.
-    fn is_uplink(&self, matched: RouteMatch<'_>, hop: &NextHop, dst: Addr) -> bool {
-        match hop.port {
-            Some(port) => port != TUNNEL_PORT && self.default_route_ports.contains(&(port, dst.is_v4())),
-            None => matched.prefix_len == 0,
-        }
+    fn leads_outside(&self, matched: RouteMatch<'_>, hop: &NextHop, dst: Addr) -> bool {
+        hop.port.map_or(matched.prefix_len == 0, |port| self.has_default_route(port, dst))
+    }
+
+    /// Returns true if any table has a default route through `port`, in the address family of `dst`.
+    pub fn has_default_route(&self, port: PortId, dst: Addr) -> bool {
+        port != TUNNEL_PORT && self.default_route_ports.contains(&(port, dst.is_v4()))
     }
 
     fn hop_on_arrival_port(
@@ -180,12 +176,23 @@ impl RouteSnapshot {
             let (Some(port), Some(gateway)) = (hop.port, hop.gateway) else { return false };
             is_on_port(hop) && self.shares_subnet(port, public_source, gateway)
         };
+        self.find_in_covering_routes(key, public_source, |hops| {
+            hops.select(hash, is_in_public_subnet).or_else(|| hops.select(hash, is_on_port))
+        })
+    }
+
+    /// Returns the first next hop that `select` finds in the routes to `key.dst`, longest prefix first. Searches every
+    /// table that the rules select for the public or the real source.
+    pub fn find_in_covering_routes<'a>(
+        &'a self,
+        key: &RouteKey,
+        public_source: Addr,
+        select: impl Fn(OfferedHops<'a>) -> Option<&'a NextHop>,
+    ) -> Option<&'a NextHop> {
         [public_source, key.src].into_iter().find_map(|src| {
             let key: RouteKey = RouteKey { src, ..*key };
             rules::selected_tables(self.rules_for(&key), &self.tables, key).find_map(|table| {
-                table.covering_routes(src, key.dst).map_while(OfferedHops::of_route).find_map(|hops| {
-                    hops.select(hash, is_in_public_subnet).or_else(|| hops.select(hash, is_on_port))
-                })
+                table.covering_routes(src, key.dst).map_while(OfferedHops::of_route).find_map(&select)
             })
         })
     }

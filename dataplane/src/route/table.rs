@@ -1,6 +1,6 @@
 //! Routes and longest-prefix-match lookup in a single routing table.
 
-use super::{PortId, PrefixIndex, TUNNEL_PORT};
+use super::{PortId, PrefixIndex};
 use crate::addr::Addr;
 use ipnet::{IpNet, Ipv6Net};
 use std::net::Ipv6Addr;
@@ -97,22 +97,13 @@ pub enum RouteScope {
     Unknown = 0,
     Tunnel = 1,
     Specific = 2,
+    /// A default route, or any route through an uplink.
     Default = 3,
 }
 
 impl RouteScope {
     /// All scopes, indexed by discriminant.
     pub const ALL: [RouteScope; 4] = [Self::Unknown, Self::Tunnel, Self::Specific, Self::Default];
-
-    /// Returns the scope of a route that leaves by the interface `port`.
-    #[inline]
-    pub(super) fn of_route(is_default: bool, port: Option<PortId>) -> RouteScope {
-        match port {
-            Some(TUNNEL_PORT) => RouteScope::Tunnel,
-            _ if is_default => RouteScope::Default,
-            _ => RouteScope::Specific,
-        }
-    }
 }
 
 /// The result of a route lookup.

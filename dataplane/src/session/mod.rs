@@ -103,8 +103,7 @@ pub enum EndReason {
     Reset = 2,
     /// An operator cleared the session, or the FTP control session that it belongs to (J10).
     Cleared = 3,
-    /// The active policy denies the session, or the session can no longer use its NAT address and port, or
-    /// the uplink on which they are valid.
+    /// The active policy denies the session, or the session can no longer use its NAT address and port.
     Denied = 4,
     /// A new session with the same tuple replaced this one (J6), or this session lost a collision with one
     /// that another node created.
@@ -113,11 +112,13 @@ pub enum EndReason {
     /// are not acknowledged. No peer answered in time, or the packet could not be queued to wait for an
     /// answer.
     UnacknowledgedByPeer = 6,
+    /// The routes changed, and the session could neither stay nor move.
+    PathChanged = 7,
 }
 
 impl EndReason {
     /// All reasons, indexed by discriminant.
-    pub const ALL: [EndReason; 7] = [
+    pub const ALL: [EndReason; 8] = [
         EndReason::Aged,
         EndReason::Closed,
         EndReason::Reset,
@@ -125,6 +126,7 @@ impl EndReason {
         EndReason::Denied,
         EndReason::Superseded,
         EndReason::UnacknowledgedByPeer,
+        EndReason::PathChanged,
     ];
 
     /// Returns the stable external name of the reason.
@@ -137,6 +139,7 @@ impl EndReason {
             EndReason::Denied => "denied",
             EndReason::Superseded => "superseded",
             EndReason::UnacknowledgedByPeer => "unacknowledged",
+            EndReason::PathChanged => "path_changed",
         }
     }
 }

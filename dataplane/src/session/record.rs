@@ -43,6 +43,8 @@ pub mod local_flag {
     pub const HAS_PROVISIONAL_COUNTS: u8 = 1 << 5;
     /// The connection's server is another node, which answers its clients directly.
     pub const SERVER_IS_PEER: u8 = 1 << 6;
+    /// The session stays on its uplink only while it works, so the engine must see all its packets.
+    pub const WATCHED_FOR_STALL: u8 = 1 << 7;
 }
 
 /// The counts that include a session, stored in [`ColdLines::counted_in`].

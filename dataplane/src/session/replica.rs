@@ -195,7 +195,7 @@ pub enum DeletionClaim {
 }
 
 impl DeletionClaim {
-    /// Returns the reason that operators see.
+    /// Returns the reason in a deletion with this claim.
     pub fn reason(self) -> EndReason {
         match self {
             DeletionClaim::UnconfirmedExpiry | DeletionClaim::Displacement => EndReason::Aged,

@@ -55,7 +55,8 @@ pub struct SessionPath {
     pub uplink: SessionUplink,
     /// The scopes of the routes to the initiator and to the responder.
     pub scopes: [RouteScope; 2],
-    /// How often the path or the zones have changed. Between nodes, the higher count wins.
+    /// Grows with each change of the path or the zones. Between nodes, the higher number wins. It is odd once the
+    /// session has left the uplink on which it started.
     pub moves: u8,
 }
 
@@ -66,6 +67,19 @@ impl SessionPath {
 
     pub const fn with_uplink(uplink: SessionUplink, moves: u8) -> SessionPath {
         SessionPath { uplink, scopes: [RouteScope::Unknown; 2], moves }
+    }
+
+    pub fn is_on_first_uplink(self) -> bool {
+        self.moves.is_multiple_of(2)
+    }
+
+    /// Returns `new` as the successor of this path.
+    pub fn moved_to(self, new: SessionPath) -> SessionPath {
+        let moves: u8 = match new.uplink == self.uplink {
+            true => self.moves.checked_add(2).unwrap_or(self.moves),
+            false => self.moves.saturating_add(1) | 1,
+        };
+        SessionPath { moves, ..new }
     }
 
     /// Returns the part of the path that cluster format 7 can express.

@@ -54,7 +54,7 @@ pub struct EventInfo {
     /// `gateway`: The VPN gateway became active on the node (`serves`) or could not run there (`failed`). An
     /// operator disconnected VPN clients (`cleared`).
     ///
-    /// `uplink`: An uplink became `up`, `down` or `unknown`. Without `[[uplink]]`, a default route disappeared
+    /// `uplink`: An uplink became `up`, `lossy`, `down` or `unknown`. Without `[[uplink]]`, a default route disappeared
     /// (`route_lost`) or returned (`route_restored`).
     ///
     /// `drill`: A drill injected a `fault` on the node.

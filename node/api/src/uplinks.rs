@@ -15,7 +15,7 @@ pub struct UplinkStatus {
     pub port: String,
     pub gateway: IpAddr,
     pub state: UplinkState,
-    /// Why the uplink is not up.
+    /// Why the uplink is not up, or ranks below a healthy one.
     pub reason: Option<String>,
     /// True if the uplink carries new flows.
     pub in_use: bool,

@@ -75,7 +75,7 @@ pub struct FlowRecord {
     /// The previous state, if the state changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_state: Option<String>,
-    /// The reason why the session ended: `aged`, `closed`, `reset`, `cleared`, `denied`, `superseded`
+    /// The reason why the session ended: `aged`, `closed`, `reset`, `cleared`, `denied`, `path_changed`, `superseded`
     /// (replaced by another session with the same tuple), ...
     #[serde(rename = "reason", default, skip_serializing_if = "Option::is_none")]
     pub end_reason: Option<String>,

@@ -348,6 +348,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
         port_control: Arc::new(NoDataplane),
         membership: Arc::default(),
         uplinks: arc_swap::ArcSwap::default(),
+        probe_results: arc_swap::ArcSwap::default(),
         followers: Default::default(),
         policy_reload_lock: tokio::sync::Mutex::default(),
         journal,

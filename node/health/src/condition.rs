@@ -46,6 +46,8 @@ pub enum Condition {
     RoutingRuleDrops(String),
     /// An uplink is down, and another one works.
     UplinkDown(String),
+    /// An uplink loses many probes, so new flows prefer a healthy one.
+    UplinkLossy(String),
     /// All uplinks of an address family are down.
     AllUplinksDown(String),
     /// A default route that Tidegate does not own overrides the uplinks, or the kernel refuses their routes.
@@ -319,6 +321,9 @@ impl Condition {
                 "Tidegate forwards with the last known routes and keeps retrying",
             ),
             Self::UplinkDown(text) => own("uplink_down", Warning, Nothing, text, "check the provider"),
+            Self::UplinkLossy(text) => {
+                own("uplink_lossy", Warning, Nothing, text, "check the line and its load")
+            }
             Self::AllUplinksDown(text) => {
                 own("all_uplinks_down", Critical, Nothing, text, "check the providers and the probe targets")
             }

@@ -2,6 +2,7 @@
 
 use crate::issue::{PortDownCause, ReadinessIssue};
 use crate::service::ServiceStanding;
+use crate::uplink::UplinkHealth;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -46,6 +47,9 @@ pub struct NodeReadiness {
     /// The zones with a session's host to which the node has no route. Releases up to 0.6.0 do not send this.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub zones_with_unroutable_hosts: BTreeSet<String>,
+    /// The results of the node's own probes, by uplink and family. Releases up to 0.6.0 do not send this.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub probe_results: BTreeMap<String, UplinkHealth>,
 }
 
 /// A node's ability to forward the traffic that routers send to it, ordered from best to worst.
@@ -164,6 +168,14 @@ pub(crate) fn is_spare_uplink(
 }
 
 impl ReadinessComparison {
+    /// Returns the best probe result for an uplink among the peers with a recent report.
+    pub fn uplink_on_peers(&self, label: &str) -> Option<UplinkHealth> {
+        self.nodes_with_recent_report
+            .iter()
+            .filter_map(|node| self.readiness_by_node.get(node)?.probe_results.get(label).copied())
+            .min_by_key(|it| it.rank())
+    }
+
     /// Returns the standing of a service on each peer with a recent report.
     pub fn service_on_peers(&self, name: &str) -> impl Iterator<Item = ServiceStanding> {
         self.nodes_with_recent_report

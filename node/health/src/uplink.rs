@@ -2,20 +2,27 @@
 //!
 //! Time is counted in ticks that the daemon has run, so that a stalled node does not blame its providers.
 
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 pub const TICK_MS: u64 = 250;
-const TICKS_PER_S: u32 = 4;
+pub const TICKS_PER_S: u32 = 4;
 /// An uplink is down after this many ticks without an answer. Ten rounds of probes fit into this time.
 const SILENT_TICKS_MAX: u32 = 14;
 /// Latency and loss cover this many rounds.
 const ROUNDS_KEPT: usize = 60;
+/// An uplink is lossy once it has lost a third of those rounds, and until it loses at most a tenth.
+const LOSSY_FROM_LOST_ROUNDS: usize = ROUNDS_KEPT / 3;
+const LOSSY_UNTIL_PERCENT: usize = 10;
+/// An assumed health outlasts its source by this time, which covers a failover and the first probes after it.
+const ASSUMED_TICKS_MAX: u32 = 10 * TICKS_PER_S;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum UplinkHealth {
     Up,
-    /// The node cannot probe, or has no result yet. The uplink is used as if it were up.
-    Unknown,
+    /// The uplink works, but with sustained heavy loss.
+    Lossy,
     /// The uplink has failed, and answers again. It returns after its hold time.
     Recovering,
     Silent,
@@ -23,6 +30,9 @@ pub enum UplinkHealth {
     Stopped,
     /// The interface is down, or the kernel has refused the route.
     Unusable,
+    /// The node cannot probe, or has no result yet. The uplink is used as if it were up.
+    #[serde(other)]
+    Unknown,
 }
 
 impl UplinkHealth {
@@ -30,13 +40,19 @@ impl UplinkHealth {
         matches!(self, Self::Recovering | Self::Silent | Self::Unusable)
     }
 
-    fn rank(self) -> u8 {
+    /// Returns true if probes have shown this, so that it probably holds for the other nodes too.
+    pub fn is_probe_result(self) -> bool {
+        matches!(self, Self::Up | Self::Lossy | Self::Recovering | Self::Silent)
+    }
+
+    pub(crate) fn rank(self) -> u8 {
         match self {
             Self::Up | Self::Unknown => 0,
-            Self::Recovering => 1,
-            Self::Silent => 2,
-            Self::Stopped => 3,
-            Self::Unusable => 4,
+            Self::Lossy => 1,
+            Self::Recovering => 2,
+            Self::Silent => 3,
+            Self::Stopped => 4,
+            Self::Unusable => 5,
         }
     }
 }
@@ -60,6 +76,9 @@ struct Round {
 /// The probe history of one uplink in one address family.
 pub struct UplinkMonitor {
     health: UplinkHealth,
+    is_lossy: bool,
+    /// What counts for the routes while the health is unknown, and for how many more ticks.
+    assumed: Option<(UplinkHealth, u32)>,
     silent_ticks: u32,
     recovering_ticks: u32,
     ticks_since_round: u32,
@@ -70,6 +89,8 @@ impl UplinkMonitor {
     pub fn new(health: UplinkHealth) -> UplinkMonitor {
         UplinkMonitor {
             health,
+            is_lossy: false,
+            assumed: None,
             silent_ticks: 0,
             recovering_ticks: 0,
             ticks_since_round: TICKS_PER_S,
@@ -78,7 +99,24 @@ impl UplinkMonitor {
     }
 
     pub fn health(&self) -> UplinkHealth {
-        self.health
+        if self.health == UplinkHealth::Up && self.is_lossy { UplinkHealth::Lossy } else { self.health }
+    }
+
+    /// Returns the health by which the node routes.
+    pub fn effective_health(&self) -> UplinkHealth {
+        self.assumed.filter(|_| self.health == UplinkHealth::Unknown).map_or(self.health(), |(it, _)| it)
+    }
+
+    /// Advances by one tick in which the uplink cannot be probed. If that leaves its `health` unknown, the node routes
+    /// by the result `on_peers`, so that it neither uses nor takes over with a dead line.
+    pub fn tick_without_probe(&mut self, health: UplinkHealth, on_peers: Option<UplinkHealth>) {
+        let assumed = on_peers
+            .or(Some(self.health()).filter(|it| it.is_probe_result()))
+            .map(|it| (it, ASSUMED_TICKS_MAX))
+            .or_else(|| self.assumed.and_then(|(it, ticks)| Some((it, ticks.checked_sub(1)?))))
+            .filter(|_| health == UplinkHealth::Unknown);
+        let is_lossy: bool = matches!(assumed, Some((UplinkHealth::Lossy, _)));
+        *self = UplinkMonitor { assumed, is_lossy, ..UplinkMonitor::new(health) };
     }
 
     /// Advances by one tick in which the uplink can be probed. Returns a sequence number if a round is due: once
@@ -116,7 +154,19 @@ impl UplinkMonitor {
         let Some(round) = self.rounds.iter_mut().find(|round| round.sequence == sequence) else { return };
         round.answered_targets |= 1 << target;
         round.first_rtt_us.get_or_insert(now_us.saturating_sub(round.sent_at_us));
+        if self.health == UplinkHealth::Silent {
+            // An outage is not loss, or it would delay the failback.
+            let unanswered = self.rounds.iter().skip(1).take_while(|it| it.first_rtt_us.is_none()).count();
+            self.rounds.drain(1..1 + unanswered);
+        }
         self.record_answer(hold_s);
+    }
+
+    /// Decides after a reply whether the uplink is lossy. A gateway may limit its replies, so only targets can show that.
+    pub fn judge_loss(&mut self, has_targets: bool, now_us: u64) {
+        let (lost, finished) = self.lost_and_finished_rounds(now_us);
+        let is_clean: bool = finished >= ROUNDS_KEPT / 2 && 100 * lost <= LOSSY_UNTIL_PERCENT * finished;
+        self.is_lossy = has_targets && (lost >= LOSSY_FROM_LOST_ROUNDS || self.is_lossy && !is_clean);
     }
 
     /// Records that the uplink works at this moment.
@@ -143,11 +193,15 @@ impl UplinkMonitor {
 
     /// Returns the loss of the most reliable target, apart from rounds that may still be answered.
     pub fn loss_percent(&self, now_us: u64) -> Option<u8> {
+        let (lost, finished) = self.lost_and_finished_rounds(now_us);
+        (100 * lost).checked_div(finished).map(|percent| percent as u8)
+    }
+
+    fn lost_and_finished_rounds(&self, now_us: u64) -> (usize, usize) {
         let finished =
             self.rounds.iter().filter(|it| it.first_rtt_us.is_some() || now_us > it.sent_at_us + 2_000_000);
         let lost = |target| finished.clone().filter(|it| it.answered_targets >> target & 1 == 0).count();
-        let fewest_lost = (0..u8::BITS).map(lost).min()?;
-        (100 * fewest_lost).checked_div(finished.count()).map(|percent| percent as u8)
+        ((0..u8::BITS).map(lost).min().unwrap_or(0), finished.count())
     }
 }
 
@@ -165,6 +219,7 @@ mod tests {
         let step = |_| {
             if let Some(sequence) = monitor.tick(0).filter(|_| answers()) {
                 monitor.record_reply(sequence, 1, 10, 700);
+                monitor.judge_loss(true, u64::MAX);
             }
             monitor.health()
         };
@@ -196,14 +251,48 @@ mod tests {
     }
 
     #[test]
-    fn a_day_with_ten_percent_loss_each_way_changes_nothing() {
+    fn a_day_with_ten_percent_loss_each_way_causes_no_failure() {
         let (mut monitor, mut random) = (UplinkMonitor::new(Up), 95_u64);
         let states = run(&mut monitor, 86_400, || {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (random >> 33) % 100 >= 19
         });
-        assert!(states.iter().all(|it| *it == Up));
+        assert!(states.iter().all(|it| !it.is_down()));
         assert!((5..40).contains(&monitor.loss_percent(u64::MAX).unwrap()));
+    }
+
+    fn losing_one_in(period: u32) -> impl FnMut() -> bool {
+        let mut rounds = (0..period).cycle();
+        move || rounds.next() != Some(0)
+    }
+
+    #[test]
+    fn heavy_loss_counts_until_the_line_is_nearly_clean() {
+        let mut monitor = UplinkMonitor::new(Up);
+        assert!(run(&mut monitor, 300, losing_one_in(5)).iter().all(|it| *it == Up));
+        assert_eq!(run(&mut monitor, 30, losing_one_in(2)).pop(), Some(Lossy));
+        assert!(run(&mut monitor, 300, losing_one_in(5)).iter().all(|it| *it == Lossy));
+        assert_eq!(run(&mut monitor, 60, || true).pop(), Some(Up));
+    }
+
+    #[test]
+    fn an_outage_is_not_loss() {
+        let mut monitor = UplinkMonitor::new(Up);
+        run(&mut monitor, 100, || false);
+        assert_eq!(run(&mut monitor, 12, || true).pop(), Some(Up));
+    }
+
+    #[test]
+    fn a_peers_result_counts_until_the_first_own_one() {
+        let mut monitor = UplinkMonitor::new(Unknown);
+        monitor.tick_without_probe(Unknown, Some(Silent));
+        monitor.tick_without_probe(Unknown, None);
+        run(&mut monitor, 2, || false);
+        assert_eq!((monitor.health(), monitor.effective_health()), (Unknown, Silent));
+        run(&mut monitor, 1, || true);
+        assert_eq!(monitor.effective_health(), Up);
+        (0..ASSUMED_TICKS_MAX + 2).for_each(|_| monitor.tick_without_probe(Unknown, None));
+        assert_eq!(monitor.effective_health(), Unknown);
     }
 
     #[test]
@@ -211,6 +300,8 @@ mod tests {
         for (uplinks, expected) in [
             ([(Up, 1), (Up, 1)], [true, true]),
             ([(Unknown, 1), (Up, 2)], [true, false]),
+            ([(Lossy, 1), (Up, 2)], [false, true]),
+            ([(Silent, 1), (Lossy, 2)], [false, true]),
             ([(Recovering, 1), (Up, 2)], [false, true]),
             ([(Silent, 1), (Recovering, 2)], [false, true]),
             ([(Silent, 1), (Silent, 2)], [true, false]),

@@ -61,6 +61,8 @@ pub struct ForwardingState {
     pub source_addresses: Vec<(PortId, IpNet)>,
     /// MAC addresses of the neighbours on each port. The mirror fills this in.
     pub neighbour_macs: NeighbourTable,
+    /// Those of them that the kernel never probes. The mirror fills this in.
+    pub static_neighbours: NeighbourTable,
     /// Multicast routes. The mirror fills this in, because it has the configured routes.
     pub multicast_routes: MulticastRoutes,
     /// Routes to VPN clients. The mirror fills this in from its inputs.
@@ -134,6 +136,7 @@ pub(super) fn derive_forwarding_state(
         local_addresses,
         source_addresses: collect_source_addresses(kernel, &port_by_ifindex),
         neighbour_macs: NeighbourTable::default(),
+        static_neighbours: NeighbourTable::default(),
         multicast_routes,
         tunnel_routes,
         ports_not_forwarding: BTreeSet::new(),
@@ -168,6 +171,12 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
     }
     for (port, address) in &state.source_addresses {
         builder.add_source_address(*port, *address);
+    }
+    let port_by_ifindex: BTreeMap<u32, PortId> = port_ids_by_ifindex(&state.ports);
+    for hop in state.uplink_routes.hops() {
+        if let Some(port) = port_by_ifindex.get(&hop.ifindex) {
+            builder.declare_uplink(*port, hop.gateway.into(), !state.uplink_routes.is_demoted(hop));
+        }
     }
 
     let active_members = state.bond_members.values().filter(|it| it.is_active && it.is_mii_up);

@@ -406,6 +406,7 @@ impl KernelMirror {
         );
         self.kernel_tables.neighbours.set_ports(port_ids_by_ifindex(&forwarding.ports));
         forwarding.neighbour_macs = self.kernel_tables.neighbours.on_ports.clone();
+        forwarding.static_neighbours = self.kernel_tables.neighbours.static_on_ports.clone();
         // Compare outside the channel's lock, which many readers take.
         let mut update: MirrorUpdate = self.update_sender.borrow().clone();
         let needs_snapshot: bool = self.route_snapshot_generation == 0
@@ -442,6 +443,7 @@ fn is_same_forwarding_state(a: &ForwardingState, b: &ForwardingState) -> bool {
         && a.forwarding_mtus == b.forwarding_mtus
         && a.port_hashing == b.port_hashing
         && a.routes == b.routes
+        && a.uplink_routes == b.uplink_routes
         && a.ipsec_policies == b.ipsec_policies
         && a.local_addresses == b.local_addresses
         && a.source_addresses == b.source_addresses

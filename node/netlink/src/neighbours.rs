@@ -11,6 +11,8 @@ pub(super) struct Neighbour {
     pub mac: Mac,
     /// True if the entry is stale. The resolver must ask the kernel to confirm it when it is used.
     pub stale: bool,
+    /// True if the kernel never probes the entry.
+    pub is_static: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -19,6 +21,7 @@ pub(super) struct KernelNeighbours {
     port_by_ifindex: BTreeMap<u32, PortId>,
     pub(super) on_ports: NeighbourTable,
     pub(super) stale_on_ports: NeighbourTable,
+    pub(super) static_on_ports: NeighbourTable,
 }
 
 impl KernelNeighbours {
@@ -30,6 +33,8 @@ impl KernelNeighbours {
             self.on_ports.set((*port, address.into()), neighbour.map(|it| it.mac));
             self.stale_on_ports
                 .set((*port, address.into()), neighbour.filter(|it| it.stale).map(|it| it.mac));
+            self.static_on_ports
+                .set((*port, address.into()), neighbour.filter(|it| it.is_static).map(|it| it.mac));
         }
     }
 
@@ -55,11 +60,11 @@ mod tests {
     #[test]
     fn only_mac_and_port_affect_forwarding() {
         let (mut neighbours, key) = (KernelNeighbours::default(), (1, "10.1.0.9".parse().unwrap()));
-        neighbours.set(key, Some(Neighbour { mac: Mac([2; 6]), stale: false }));
+        neighbours.set(key, Some(Neighbour { mac: Mac([2; 6]), stale: false, is_static: false }));
         neighbours.set_ports([(1, PortId(0))].into());
         let before = neighbours.on_ports.clone();
         for (mac, is_same) in [(2, true), (4, false)] {
-            neighbours.set(key, Some(Neighbour { mac: Mac([mac; 6]), stale: true }));
+            neighbours.set(key, Some(Neighbour { mac: Mac([mac; 6]), stale: true, is_static: false }));
             assert_eq!((neighbours.on_ports == before, neighbours.stale_on_ports.count()), (is_same, 1));
         }
         neighbours.replace_all(BTreeMap::new());

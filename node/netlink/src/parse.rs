@@ -126,7 +126,11 @@ pub(super) fn parse_neighbour(message: &NeighbourMessage) -> Option<((u32, IpAdd
             | NeighbourState::Noarp
     );
     let stale = message.header.state == NeighbourState::Stale;
-    let neighbour =
-        mac.filter(|m| usable && *m != Mac::default() && m.0[0] & 1 == 0).map(|mac| Neighbour { mac, stale });
+    let is_static = matches!(message.header.state, NeighbourState::Permanent | NeighbourState::Noarp);
+    let neighbour = mac.filter(|m| usable && *m != Mac::default() && m.0[0] & 1 == 0).map(|mac| Neighbour {
+        mac,
+        stale,
+        is_static,
+    });
     Some(((message.header.ifindex, address), neighbour))
 }

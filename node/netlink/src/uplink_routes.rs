@@ -109,6 +109,11 @@ impl UplinkRoutes {
         self.routes.iter().any(|(key, hops)| key.metric >= FAILED_METRIC && *hops == [(hop, 1)])
     }
 
+    /// Returns the next hop of each uplink that has a route.
+    pub(super) fn hops(&self) -> BTreeSet<UplinkHop> {
+        self.routes.values().flatten().map(|(hop, _)| *hop).collect()
+    }
+
     /// Returns the metric of another program's default route that takes precedence over the uplinks.
     pub fn overriding_metric(&self, is_v6: bool) -> Option<u32> {
         let key = |metric| RouteKey { is_v6, table: RT_TABLE_MAIN, metric };

@@ -95,7 +95,7 @@ impl SessionWorld {
         let now = self.time.now;
         // A denial that the node's policy revision does not explain is a lost uplink or a NAT tuple collision.
         let revision: u32 = self.machines[node_index].node.as_ref().map_or(0, |node| node.revision);
-        let is_displaced: bool = reason == EndReason::Denied
+        let is_displaced: bool = matches!(reason, EndReason::Denied | EndReason::PathChanged)
             && !(self.flows[flow].kind == FlowKind::UdpSometimesDenied
                 && self.revision_denies[revision as usize])
             && !self.check_end_for_lost_uplink(node_index, flow, event)?;

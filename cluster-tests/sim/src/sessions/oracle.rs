@@ -39,7 +39,7 @@ pub(super) struct SessionHistory {
 /// use, and a denied one if they have a newer policy or a working uplink. `check_no_stale_sessions` covers
 /// committed denials.
 fn is_final(reason: EndReason) -> bool {
-    !matches!(reason, EndReason::Aged | EndReason::Superseded | EndReason::Denied)
+    !matches!(reason, EndReason::Aged | EndReason::Superseded | EndReason::Denied | EndReason::PathChanged)
 }
 
 impl SessionHistory {

@@ -79,7 +79,7 @@ impl SessionWorld {
         None
     }
 
-    /// Checks a session that ended as `Denied` although the policy permits it. Returns true if the loss of its
+    /// Checks a session that was ended although the policy permits it. Returns true if the loss of its
     /// uplink justifies the end. In the route outage phase, fails if the route has not been absent on all nodes
     /// for the grace period.
     pub(super) fn check_end_for_lost_uplink(

@@ -3,7 +3,7 @@
 use crate::drops::DropReason;
 use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::packet_context::PacketContext;
-use crate::engine::path::SessionRoute;
+use crate::engine::path::{PathRule, SessionRoute};
 use crate::engine::{EngineEvent, Forwarder, ShardState, Verdict};
 use crate::packet::build::IcmpErrorKind;
 use crate::route::{Egress, EgressId, PortId, Route, RouteKey, RouteResolution};
@@ -40,6 +40,7 @@ impl Forwarder {
         ingress_port: PortId,
     ) -> Result<Egress, EgressError> {
         let route: SessionRoute = state.route_session_packet(slot, direction, ingress_port);
+        self.uplink_loss_scan.has_waiting_sessions |= route.rule == PathRule::NotKept;
         if state.needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
             return Err(EgressError::Drop(DropReason::PolicyRevoked));
         }

@@ -7,8 +7,8 @@ use crate::engine::egress::EgressError;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::IcmpError;
+use crate::session::Direction;
 use crate::session::tcp::seq_le;
-use crate::session::{Direction, EndReason};
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -89,7 +89,7 @@ impl Forwarder {
             .is_some_and(|nat_tuple| nat_tuple.src != state.sessions.original_tuple(slot).src);
         if quoted_dir == Direction::Original && is_udp_unreachable_from_destination(ctx, error) && !uses_snat
         {
-            state.end_session(slot, EndReason::Closed);
+            self.unreachable_ports.record(state, slot);
         }
         verdict
     }
@@ -120,7 +120,7 @@ impl Forwarder {
 }
 
 /// Returns true if the destination host of a UDP packet itself reports port unreachable or, for IPv4,
-/// protocol unreachable. Such an error about the original direction ends the session, unless the session uses
+/// protocol unreachable. Such an error about the original direction can end the session, unless that uses
 /// source NAT (J9).
 ///
 /// Only that host can know that nothing is listening, so the same error from a router is forwarded without

@@ -11,9 +11,10 @@
 //! | `egress`, `send` | Egress selection, header rewriting and fragmentation |
 //! | `nat`, `nat_ports`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
 //! | `prefix_nat` | IPv6 prefix translation |
-//! | `uplink_loss`, `silent_providers` | Ending the sessions that have lost their path |
+//! | `uplink_loss` | Ending the sessions that have lost their path |
 //! | `reconnect` | A new connection with the ports of one that both endpoints have lost |
 //! | `icmp_errors` | ICMP errors related to a session |
+//! | `port_unreachable` | Ending UDP sessions after such an error |
 //! | `multicast` | Multicast sessions (templates) and their egress interfaces (leaves) |
 //! | `fragments` | Steering fragments to their flow's worker |
 //! | `error_replies`, `resets` | Generated ICMP errors and TCP resets |
@@ -44,6 +45,7 @@ mod node_traffic;
 mod packet_queue;
 mod park;
 pub(super) mod port_order;
+mod port_unreachable;
 mod predict;
 mod prefix_nat;
 mod process;
@@ -54,7 +56,6 @@ mod resets;
 mod send;
 mod setup;
 mod setup_ack;
-mod silent_providers;
 mod sweep;
 mod syn_challenge;
 pub(super) mod tap;
@@ -85,7 +86,7 @@ pub struct Forwarder {
     pub(in crate::engine) gateway_binding: Option<tidegate_rules::GatewayListenConfig>,
     address_list_scan: Option<address_lists::AddressListScan>,
     uplink_loss_scan: uplink_loss::UplinkLossScan,
-    silence_scan: silent_providers::SilenceScan,
+    unreachable_ports: port_unreachable::UnreachablePorts,
     /// Packets that arrived before their session was replicated here. `None` if replication is disabled, and
     /// temporarily while a parked packet is processed.
     pub(in crate::engine) park_queue: Option<Box<ParkQueue>>,
@@ -123,7 +124,7 @@ impl Forwarder {
             gateway_binding: None,
             address_list_scan: None,
             uplink_loss_scan: uplink_loss::UplinkLossScan::default(),
-            silence_scan: silent_providers::SilenceScan::default(),
+            unreachable_ports: port_unreachable::UnreachablePorts::default(),
             park_queue: None,
             setup_ack_queue: None,
             virtual_addresses: VirtualAddressState::default(),

@@ -152,9 +152,19 @@ impl Forwarder {
                 || is_mapped_to_other_host
                 || self.is_vpn_gateway_port(ctx, *port))
         };
-        forwarded_port
-            .into_iter()
-            .chain(port_order::candidate_ports(&ctx.tuple, ports, allow_privileged).filter(is_free))
+        let usual_port: Option<u16> = state
+            .nat
+            .usual_port(&state.sessions, &ctx.tuple, address)
+            .filter(|port| ports.contains_port(*port) || self.may_use_foreign_ports(state));
+        let others = port_order::candidate_ports(&ctx.tuple, ports, allow_privileged);
+        forwarded_port.into_iter().chain(usual_port.into_iter().chain(others).filter(is_free))
+    }
+
+    /// Returns false if a member that this node cannot reach may be giving its ports to other hosts.
+    fn may_use_foreign_ports(&self, state: &ShardState) -> bool {
+        self.has_virtual_addresses()
+            || self.is_exclusively_active()
+            || state.cluster_view.as_ref().is_none_or(|view| !view.has_unreachable_members)
     }
 
     /// Returns true if the flow is UDP and the VPN gateway uses `port` on its redundancy group's addresses.

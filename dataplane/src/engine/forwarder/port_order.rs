@@ -1,6 +1,5 @@
 //! Candidate source ports for NAT, in order of preference: the host's own port, then others in an order that
-//! depends only on the host and port. A given host and port therefore map to the same public port for nearly
-//! every server, whichever node translates, so that other hosts can connect back (RFC 4787 section 4.1).
+//! depends only on the host and port, and so is the same on every node.
 
 use crate::addr::{Addr, Tuple, proto};
 use crate::port_blocks::PortBlocks;

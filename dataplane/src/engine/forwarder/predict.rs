@@ -10,12 +10,13 @@ use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::flow_steps::{FlowOutcome, FlowPrediction, FlowQuery, FlowStep, UplinkRole};
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
-use crate::engine::path::{PathStatus, SessionRoute, route_key};
+use crate::engine::path::{PathRule, SessionRoute, UPLINK_LOST, route_key};
 use crate::engine::state::paths::Arrival;
 use crate::engine::{Forwarder, LimitKind, NewFlow, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, Packet, TcpHeaderFields, tcp_flags};
 use crate::route::{PortId, RouteResolution};
+use crate::session::record::local_flag;
 use crate::session::uplink::SessionUplink;
 use crate::session::{Direction, State};
 use crate::table::SlotId;
@@ -128,6 +129,13 @@ impl Predictor<'_> {
         let sent: Tuple = state.nat.sent_tuple(&state.sessions, slot, direction);
         self.add_translation(Tuple { dst: sent.dst, dst_port: sent.dst_port, ..self.received });
         let route: SessionRoute = state.session_route(slot, direction, Some(ctx.ingress_port));
+        let outgoing = Direction::from_is_reply(matches!(route.path.uplink, SessionUplink::Inbound { .. }));
+        self.steps.push(FlowStep::Path(match route.resolution {
+            RouteResolution::Routed { .. } if direction != outgoing && route.rule == PathRule::Unchanged => {
+                state.current_route(slot, outgoing).rule
+            }
+            _ => route.rule,
+        }));
         match route.resolution {
             RouteResolution::Routed { port, next_hop, .. } => {
                 self.steps.push(FlowStep::Route { port, next_hop })
@@ -144,7 +152,7 @@ impl Predictor<'_> {
                 .add_uplink(state.current_route(slot, Direction::Original).resolution, UplinkRole::Requests),
             SessionUplink::Inbound { .. } => {
                 let replies: SessionRoute = state.current_route(slot, Direction::Reply);
-                if replies.status == PathStatus::Lost && zones == state.sessions.hot(slot).ingress_zones {
+                if replies.resolution == UPLINK_LOST && zones == state.sessions.hot(slot).ingress_zones {
                     return Err(DropReason::UplinkLost);
                 }
                 self.add_reply_uplink(
@@ -184,9 +192,7 @@ impl Predictor<'_> {
                     UplinkRole::DroppedReplies,
                 );
             }
-            resolution if route.status == PathStatus::Pinned => {
-                self.add_uplink(resolution, UplinkRole::RepliesByArrival)
-            }
+            resolution if route.is_pinned => self.add_uplink(resolution, UplinkRole::RepliesByArrival),
             resolution => self.add_uplink(resolution, UplinkRole::RepliesByBestRoute),
         }
     }
@@ -213,13 +219,19 @@ impl Predictor<'_> {
     }
 }
 
-/// Returns the session that the packet would continue. A session that is closed, or that the policy is about to
-/// end, says nothing about the flow's prospects.
+/// Returns the session that the packet would continue. A session that is closed, has stalled, or that the policy
+/// is about to end, says nothing about the flow's prospects.
 fn continued_session(state: &ShardState, ctx: &PacketContext, now: Now) -> Option<(SlotId, Direction)> {
     let slot: SlotId = state.sessions.find(&ctx.key, ctx.session_key_hash)?;
     let hot = state.sessions.hot(slot);
     let direction = Direction::from_is_reply(hot.is_original_low_to_high() != ctx.is_low_to_high);
-    let is_live: bool = !state.sessions.is_expired(slot, now)
+    let has_stalled: bool = hot.protocol != proto::TCP
+        && direction == Direction::Original
+        && state.sessions.cold_lines(slot).has_local_flag(local_flag::WATCHED_FOR_STALL)
+        && state.stall_timers.as_slice()[slot.0 as usize].has_expired(now)
+        && state.current_route(slot, direction).rule == PathRule::StaysWhileWorking;
+    let is_live: bool = !has_stalled
+        && !state.sessions.is_expired(slot, now)
         && !State::from_u8(hot.connection_state).is_closing()
         && state.policy_decision(slot)?.action == Action::Permit;
     (is_live && (direction == Direction::Original || ctx.is_nat_undone || !is_opening_packet(ctx)))

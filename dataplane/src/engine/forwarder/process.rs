@@ -15,6 +15,7 @@ use crate::engine::{BATCH_MAX, Forwarder, Frame, ShardState, Verdict, hot_flag};
 use crate::names::ZoneId;
 use crate::packet::{self, L4, Packet, ParseOptions, tcp_flags};
 use crate::route::{PortId, QUIC_GATEWAY_PORT, RouteKey, WIREGUARD_PORT};
+use crate::session::record::local_flag;
 use crate::session::{Direction, EndReason, tcp};
 use crate::table::{HotLine, SlotId, shard_for_flow_hash};
 use crate::time::Now;
@@ -108,6 +109,7 @@ impl Forwarder {
             return;
         }
         let tuples: ArrayVec<Tuple, BATCH_MAX> = new_flows.iter().map(|ctx| ctx.tuple).collect();
+        state.nat.prefetch_usual_ports(&state.sessions, &tuples);
         let mut positions = [FlowPrefixPositions::default(); BATCH_MAX];
         policy.lookup_prefix_positions(&tuples, &mut positions[..tuples.len()]);
         for (ctx, position) in new_flows.iter_mut().zip(positions) {
@@ -161,6 +163,12 @@ impl Forwarder {
         }
         if let Some(verdict) = self.gateway_ingress_verdict(state, &packet, now) {
             return Err(verdict);
+        }
+        if matches!(packet.l4_info, L4::IcmpQuery { is_reply: true })
+            && let Some(event) = self.virtual_addresses.probe_reply(frame.data(), &packet)
+        {
+            state.push_event(event);
+            return Err(Verdict::Consumed);
         }
         self.packet_context(state, packet, ingress_port, zone, batch_index)
     }
@@ -265,7 +273,10 @@ impl Forwarder {
         let hot = state.sessions.hot(slot);
         let direction: Direction =
             Direction::from_is_reply(hot.is_original_low_to_high() != ctx.is_low_to_high);
-        if hot.ingress_zones[direction] != ctx.zone || ctx.is_prefix_translated {
+        if hot.ingress_zones[direction] != ctx.zone
+            || ctx.is_prefix_translated
+            || state.is_reply_on_other_port(slot, direction, ctx)
+        {
             match state.check_arrival(slot, direction, ctx, ctx.addressed(frame.data())) {
                 Arrival::Expected => {}
                 Arrival::Moves(path) => state.move_session(slot, path, direction, Some(ctx.zone)),
@@ -305,6 +316,11 @@ impl Forwarder {
                 return self.handle_egress_error(state, frame.data(), ctx, &key, error, now);
             }
         };
+        if state.sessions.cold_lines(slot).has_local_flag(local_flag::WATCHED_FOR_STALL)
+            && let Some(verdict) = self.end_if_stalled(state, frame, ctx, (slot, direction), now)
+        {
+            return verdict;
+        }
         if direction == Direction::Original
             && !(self.is_nat_valid_on_egress(state, slot, egress.port)
                 && state.nat.ensure_nat_mapping(

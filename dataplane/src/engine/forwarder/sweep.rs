@@ -43,7 +43,7 @@ impl Forwarder {
         state.trim_excess_handshakes();
         self.advance_address_list_scan(state, elapsed_ms);
         self.advance_uplink_loss_scan(state, elapsed_ms);
-        self.advance_silence_scan(state, elapsed_ms);
+        self.unreachable_ports.end_unused_sessions(state);
         match state.sweep_cursor.take_scan_budget(elapsed_ms, state.sessions.slot_high_water_mark()) {
             0 => {}
             slot_count => self.sweep_slots(state, slot_count, now),

@@ -8,8 +8,10 @@ use super::resets::RevocationTrigger;
 use crate::addr::{Addr, proto};
 use crate::drops::DropReason;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
+use crate::engine::path::stall::StallTimer;
 use crate::engine::{Forwarder, Frame, ShardState, UPLINK_LOSS_GRACE_MS, Verdict};
 use crate::names::ZoneId;
+use crate::packet::L4;
 use crate::session::uplink::SessionUplink;
 use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
@@ -21,7 +23,7 @@ const PASS_DURATION_MS: u64 = 1_000;
 const SLOTS_PER_STEP_RANGE: std::ops::RangeInclusive<u64> = 256..=4_096;
 /// Pause between two passes over the waiting sessions. A next hop for a reset can be resolved in this time.
 const REPEAT_DELAY_MS: u64 = 100;
-pub(super) const RESETS_PER_SESSION: usize = 2;
+const RESETS_PER_SESSION: usize = 2;
 
 /// The state of the scan for sessions that have lost their uplink.
 #[derive(Default)]
@@ -34,7 +36,7 @@ pub(in crate::engine) struct UplinkLossScan {
     /// False if the current pass checks only the sessions that are marked as lost.
     is_full_pass: bool,
     /// True if a session was marked as lost in this pass, so that another pass must follow.
-    has_waiting_sessions: bool,
+    pub(super) has_waiting_sessions: bool,
     /// The earliest start of the next pass over the waiting sessions.
     repeat_at: Now,
 }
@@ -61,13 +63,45 @@ impl Forwarder {
         // Routing rules may depend on the ingress interface, which only a forwarded packet would record.
         state.sessions.cold_mut(slot).ingress_ports_plus_1[direction] = ctx.ingress_port.0 + 1;
 
-        let can_start_session: bool =
-            direction == Direction::Original && (ctx.tuple.protocol != proto::TCP || is_opening_packet(ctx));
-        if self.end_if_path_lost(state, slot, RevocationTrigger::Packet) && can_start_session {
+        if self.end_if_path_lost(state, slot, RevocationTrigger::Packet)
+            && direction == Direction::Original
+            && can_start_session(ctx)
+        {
             return self.process_first_packet(state, frame, ctx, None, now);
         }
         self.uplink_loss_scan.has_waiting_sessions |= state.sessions.uplink_entry(slot).is_marked_lost();
         Verdict::Drop(reason)
+    }
+
+    /// Observes a packet of a session that stays on its uplink while it works. Returns a verdict if the session has
+    /// stalled and ended.
+    #[cold]
+    pub(super) fn end_if_stalled<F: Frame>(
+        &mut self,
+        state: &mut ShardState,
+        frame: &mut F,
+        ctx: &PacketContext,
+        (slot, direction): (SlotId, Direction),
+        now: Now,
+    ) -> Option<Verdict> {
+        let timer: &mut StallTimer = &mut state.stall_timers.as_mut_slice()[slot.0 as usize];
+        if direction == Direction::Reply {
+            *timer = StallTimer::default();
+            return None;
+        }
+        let has_stalled: bool = match &ctx.packet.l4_info {
+            L4::Tcp(segment) => {
+                timer.observe_segment(segment, &state.sessions.cold_lines(slot).tracking_by_direction, now)
+            }
+            L4::LaterFragment => false,
+            _ => timer.observe_datagram(now),
+        };
+        (has_stalled && self.end_for_path_change(state, slot, RevocationTrigger::Packet)).then(|| {
+            match can_start_session(ctx) {
+                true => self.process_first_packet(state, frame, ctx, None, now),
+                false => Verdict::Drop(DropReason::UplinkLost),
+            }
+        })
     }
 
     /// Advances the scan in proportion to `elapsed_ms`.
@@ -120,18 +154,19 @@ impl Forwarder {
         state
             .update_path_loss(slot, is_suspected && !self.is_policy_behind)
             .is_some_and(|lost_ms| lost_ms >= UPLINK_LOSS_GRACE_MS)
-            && self.end_if_carried(state, slot, trigger)
+            && self.carries(state, slot, trigger)
+            && self.end_for_path_change(state, slot, trigger)
     }
 
-    /// Ends the session if this node carries it and no standby is about to take over. Resets the endpoints of a
-    /// TCP connection that can still be reached. Returns true if the session has ended.
-    pub(super) fn end_if_carried(
+    /// Ends the session unless a standby is about to take over. Resets the endpoints of a TCP connection that can
+    /// still be reached. Returns true if the session has ended.
+    fn end_for_path_change(
         &mut self,
         state: &mut ShardState,
         slot: SlotId,
         trigger: RevocationTrigger,
     ) -> bool {
-        if self.uplink_loss_scan.is_route_failover_pending || !self.carries(state, slot, trigger) {
+        if self.uplink_loss_scan.is_route_failover_pending {
             return false;
         }
         // A client that is still connecting needs no reset, because its next SYN takes the other uplink.
@@ -141,7 +176,7 @@ impl Forwarder {
         if needs_reset && !self.reset_both_endpoints(state, slot, trigger) {
             return false;
         }
-        state.end_session_with_claim(slot, EndReason::Denied, state.uplink_loss_claim(slot));
+        state.end_session_with_claim(slot, EndReason::PathChanged, state.uplink_loss_claim(slot));
         true
     }
 
@@ -174,8 +209,12 @@ impl Forwarder {
     }
 }
 
+fn can_start_session(ctx: &PacketContext) -> bool {
+    ctx.tuple.protocol != proto::TCP || is_opening_packet(ctx)
+}
+
 /// Returns the number of slots that a scan visits after `elapsed_ms`.
-pub(super) fn slots_per_scan_step(state: &ShardState, elapsed_ms: u64) -> u32 {
+fn slots_per_scan_step(state: &ShardState, elapsed_ms: u64) -> u32 {
     (elapsed_ms * u64::from(state.sessions.slot_high_water_mark()))
         .div_ceil(PASS_DURATION_MS)
         .clamp(*SLOTS_PER_STEP_RANGE.start(), *SLOTS_PER_STEP_RANGE.end()) as u32

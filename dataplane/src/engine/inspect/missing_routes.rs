@@ -71,7 +71,7 @@ impl ShardState {
         }
         let route: SessionRoute = self.current_route(slot, direction);
         match route.resolution {
-            // A better route has replaced the session's own, and the next packet ends the session.
+            // A better route has replaced the session's own.
             RouteResolution::Drop(DropReason::ZoneMismatch) if route.new_zone.is_some() => {
                 let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
                 let is_in_zone = |port| self.routes.host_zone_by_port_id(port, dst) == Some(zone);

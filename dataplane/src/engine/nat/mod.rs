@@ -19,12 +19,14 @@
 //! | `rules` | Checking live sessions against a policy's NAT rules |
 //! | `server_flows` | Keeping inbound flows off the tuples of a published server's own flows |
 //! | `share` | Each host's fair share of the ports |
+//! | `usual_port` | The public port that a host's UDP sessions already use |
 
 mod public_address;
 mod quarantine;
 mod rules;
 mod server_flows;
 mod share;
+mod usual_port;
 
 pub(in crate::engine) use quarantine::is_closed_or_reset;
 
@@ -39,7 +41,6 @@ use crate::names::ZoneId;
 use crate::nat::{ReplyIndex, ReplyIndexPosition, SessionLocation};
 use crate::packet::rewrite::NatRewrite;
 use crate::port_blocks::PortBlocks;
-use crate::provider_activity::ProviderActivity;
 use crate::route::RouteSnapshot;
 use crate::session::Direction;
 use crate::session::owner::ClusterLivenessView;
@@ -226,11 +227,6 @@ impl NatState {
         let hash = sessions.hash(&nat_tuple.key_and_forward_flag().0);
         let index_entry = self.reply_index.reserve_tuple(hash, source_endpoint_hash(sessions, flow))?;
         Some(NatReservation { tuple: nat_tuple, hash, index_entry })
-    }
-
-    #[inline]
-    pub(in crate::engine) fn provider_activity(&self) -> &ProviderActivity {
-        &self.reply_index.provider_activity
     }
 
     /// Returns true if a local program is listening on this UDP port.

@@ -84,9 +84,9 @@ impl NatState {
     }
 
     fn change_port_counts(&self, sessions: &Sessions, slot: SlotId, nat_tuple: &Tuple, change: CountChange) {
-        let (zone, host): (ZoneId, Addr) =
-            (sessions.hot(slot).ingress_zones[0], sessions.original_tuple(slot).src);
-        for key in self.port_keys(zone, host, nat_tuple) {
+        let flow: Tuple = sessions.original_tuple(slot);
+        self.count_usual_port(sessions, &flow, nat_tuple, change);
+        for key in self.port_keys(sessions.hot(slot).ingress_zones[0], flow.src, nat_tuple) {
             self.limit_state.share_counts.change(key, change);
             if sessions.cold_lines(slot).counted_in & count_flag::NAT_PORT_IN_OWN_BLOCKS != 0 {
                 self.limit_state.share_counts.change(key.sibling(), change);

@@ -1,57 +1,18 @@
 //! The path of each direction of a live session.
 
-use super::{PathSelector, PathStatus, SessionRoute, port_tag, route_key};
-use crate::addr::{Addr, Tuple};
+use super::flow::Flow;
+use super::{PathRule, PathSelector, Permission, SessionRoute, port_tag, route_key};
+use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::sessions::Sessions;
 use crate::names::ZoneId;
 use crate::route::{
     NextHop, OfferedHops, PacketTuples, PortId, PortInfo, RouteKey, RouteResolution, RouteScope, TUNNEL_PORT,
-    select_by_weight,
 };
 use crate::session::Direction;
 use crate::session::uplink::{SessionPath, SessionUplink, UplinkTag};
 use crate::table::SlotId;
-
-/// One direction of a session, reduced to what its route depends on.
-pub(super) struct Flow {
-    pub(super) direction: Direction,
-    pub(super) key: RouteKey,
-    pub(super) hash: u64,
-    pub(super) egress_zone: ZoneId,
-    /// The source address with which packets leave, if NAT changes it.
-    pub(super) public_source: Option<Addr>,
-    pub(super) path: SessionPath,
-    /// True if this node has had a route over the session's uplink.
-    pub(super) was_offered: bool,
-}
-
-impl Flow {
-    fn scope(&self) -> RouteScope {
-        self.path.scopes[self.direction.opposite()]
-    }
-
-    /// Returns the tags of the interface and the gateway that this direction is pinned to.
-    fn pinned_tags(&self) -> Option<[UplinkTag; 2]> {
-        match (self.direction, self.path.uplink) {
-            (Direction::Original, SessionUplink::Outbound { interface, gateway }) => {
-                Some([interface, gateway])
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the address that source NAT has given the initiator, if this is the initiator's direction.
-    fn provider_address(&self) -> Option<Addr> {
-        self.public_source.filter(|_| self.direction == Direction::Original)
-    }
-
-    /// Returns a route that leaves the session as it is.
-    fn unchanged(&self, resolution: RouteResolution) -> SessionRoute {
-        SessionRoute { resolution, status: PathStatus::Ordinary, path: self.path, new_zone: None }
-    }
-}
 
 impl PathSelector<'_> {
     /// Routes the packets that a session receives in `direction` on the interface `ingress_port`.
@@ -61,9 +22,10 @@ impl PathSelector<'_> {
         slot: SlotId,
         direction: Direction,
         ingress_port: Option<PortId>,
+        permission: &dyn Fn(ZoneId) -> Permission,
     ) -> SessionRoute {
         let real: Tuple = self.nat.tuple_with_real_addresses(sessions, slot);
-        let flow: Flow = Flow {
+        let flow = Flow {
             direction,
             key: route_key(&real, direction, ingress_port),
             hash: self.routes.flow_hash(&real),
@@ -71,6 +33,8 @@ impl PathSelector<'_> {
             public_source: self.nat.public_source(sessions, slot, direction),
             path: sessions.uplink_entry(slot).path(),
             was_offered: sessions.uplink_entry(slot).was_offered(),
+            is_tcp: real.protocol == proto::TCP,
+            permission,
         };
         let route: SessionRoute = self.route_flow(&flow);
         if let Some(ipsec) = self.routes.ipsec_policies()
@@ -108,7 +72,10 @@ impl PathSelector<'_> {
         let is_from_provider = || {
             let is_scope_kept = |hops: OfferedHops<'_>| {
                 path.scopes[0] == RouteScope::Unknown
-                    || hops.best.iter().all(|hop| hops.scope_of(hop) <= path.scopes[0])
+                    || hops
+                        .best
+                        .iter()
+                        .all(|hop| self.routes.scope_of(hops.is_default, hop, key.dst) <= path.scopes[0])
             };
             self.routes.offered_hops(&key).is_ok_and(is_scope_kept)
                 && self.routes.provider_hop(&key, addressed, |port| port.id == ctx.ingress_port).is_some()
@@ -119,7 +86,7 @@ impl PathSelector<'_> {
         .then(|| SessionPath { uplink: self.arrival_uplink(ctx, addressed), ..path })
     }
 
-    pub(super) fn route_flow(&self, flow: &Flow) -> SessionRoute {
+    pub(super) fn route_flow(&self, flow: &Flow<'_>) -> SessionRoute {
         match (flow.direction, flow.path.uplink) {
             (Direction::Reply, SessionUplink::Inbound { interface, .. }) if interface != UplinkTag::NONE => {
                 self.route_to_arrival_port(flow, interface)
@@ -128,57 +95,39 @@ impl PathSelector<'_> {
         }
     }
 
-    fn route_by_table(&self, flow: &Flow) -> SessionRoute {
+    fn route_by_table(&self, flow: &Flow<'_>) -> SessionRoute {
         let hops: OfferedHops<'_> = match self.routes.offered_hops(&flow.key) {
             Ok(hops) => hops,
             Err(reason) => return flow.unchanged(RouteResolution::Drop(reason)),
         };
-        if let Some(hop) = self.hop_in_zone(flow, hops.without_backups()) {
-            return self.route_via(flow, hop, hops.scope_of(hop));
-        }
-        let Some(best) = select_by_weight(hops.best, flow.hash, |hop| self.routes.usable_port(hop).is_some())
-        else {
+        let in_zone: Option<&NextHop> = self.hop_in_zone(flow, hops.without_backups());
+        let Some(best) = in_zone.or_else(|| self.routes.best_hop(hops.best, flow.hash)) else {
+            return flow.unchanged(RouteResolution::Drop(DropReason::NoRoute));
+        };
+        if self.routes.usable_port(best).is_none() {
             // An interface that is not a port may be a tunnel, which the session must not bypass.
             let uses_port: bool = hops.best.iter().any(|hop| hop.port.is_some());
             return match self.pinned_hop(flow, hops).filter(|_| uses_port) {
                 Some(hop) => self.route_via(flow, hop, flow.scope()),
-                None => flow.unchanged(self.routes.resolve_best_hop(hops.best, flow.key.dst, flow.hash)),
+                None => flow.unchanged(self.routes.resolve_hop(best, flow.key.dst)),
             };
-        };
-        let source: Option<Addr> = flow.provider_address();
-        let may_follow: bool = self.may_change_zones
-            && hops.scope_of(best) <= flow.scope()
-            && self.routes.zone_behind(best, flow.key.dst).is_some()
-            && self.is_source_valid_on_hop(&flow.key, source, best);
-        if (source.is_some() || !may_follow)
-            && let Some(hop) = self.fallback_hop(flow, hops)
-        {
-            let route: SessionRoute = self.route_via(flow, hop, flow.scope());
-            return SessionRoute { status: source.map_or(route.status, |_| PathStatus::Demoted), ..route };
         }
-        if may_follow {
-            return self.route_via(flow, best, hops.scope_of(best));
+        let scope: RouteScope = self.routes.scope_of(hops.is_default, best, flow.key.dst);
+        if in_zone.is_some() && flow.pinned_tags().is_none_or(|tags| self.hop_tags(best) == Some(tags)) {
+            return self.route_via(flow, best, scope);
         }
-        let Some(source) = source else {
-            return flow.unchanged(RouteResolution::Drop(DropReason::ZoneMismatch));
-        };
-        let route: SessionRoute = flow.unchanged(self.routes.resolve_hop(best, flow.key.dst));
-        // If the address has disappeared and the uplink has not, waiting for a route is pointless.
-        let is_other_interface: bool = flow
-            .pinned_tags()
-            .is_some_and(|[interface, _]| self.routes.usable_port(best).map(port_tag) != Some(interface));
-        let is_lost: bool = !self.is_address_gone(source) || flow.was_offered && is_other_interface;
-        if is_lost { route.lost(DropReason::UplinkLost) } else { route }
+        self.route_after_change(flow, hops, best, scope)
     }
 
     /// Routes a reply of a session that was translated on arrival at the interface with the tag `interface`.
-    fn route_to_arrival_port(&self, flow: &Flow, interface: UplinkTag) -> SessionRoute {
+    fn route_to_arrival_port(&self, flow: &Flow<'_>, interface: UplinkTag) -> SessionRoute {
         let source: Addr = flow.public_source.unwrap_or(flow.key.src);
         let is_arrival_port =
             |port: &PortInfo| port.zone == Some(flow.egress_zone) && port_tag(port) == interface;
         if let Some(hop) = self.routes.reply_hop(&flow.key, source, is_arrival_port) {
             return SessionRoute {
-                status: PathStatus::Pinned,
+                rule: PathRule::ArrivalInterface,
+                is_pinned: true,
                 ..flow.unchanged(self.routes.resolve_hop(hop, flow.key.dst))
             };
         }
@@ -187,16 +136,17 @@ impl PathSelector<'_> {
             self.routes.ports().any(|port| is_arrival_port(port) && self.is_address_on_port(port.id, source))
         };
         let is_lost: bool = match route.resolution {
-            RouteResolution::Drop(reason) => flow.was_offered && reason == DropReason::ZoneMismatch,
             // Only a request from the new zone shows that the public address is reachable there.
             _ if route.new_zone.is_some() => true,
+            RouteResolution::Drop(reason) => flow.was_offered && reason == DropReason::ZoneMismatch,
             _ => flow.was_offered && self.nat.is_tied_to_interface(source) && is_source_on_arrival_port(),
         };
-        if is_lost { route.lost(DropReason::UplinkLost) } else { route }
+        // No reset could reach a TCP client, so its connection waits.
+        if is_lost { route.dropped(DropReason::UplinkLost, !flow.is_tcp) } else { route }
     }
 
     /// Returns the route through `hop`, and the path and zone that the session has there.
-    fn route_via(&self, flow: &Flow, hop: &NextHop, scope: RouteScope) -> SessionRoute {
+    pub(super) fn route_via(&self, flow: &Flow<'_>, hop: &NextHop, scope: RouteScope) -> SessionRoute {
         let mut route: SessionRoute = flow.unchanged(self.routes.resolve_hop(hop, flow.key.dst));
         route.path.scopes[flow.direction.opposite()] = scope;
         route.new_zone = self.routes.zone_behind(hop, flow.key.dst).filter(|zone| *zone != flow.egress_zone);
@@ -205,7 +155,7 @@ impl PathSelector<'_> {
             | (Direction::Original, uplink @ SessionUplink::Unpinned, Some(_)) => {
                 if let Some([interface, gateway]) = self.hop_tags(hop) {
                     *uplink = SessionUplink::Outbound { interface, gateway };
-                    route.status = PathStatus::Pinned;
+                    route.is_pinned = true;
                 } else if route.new_zone.is_some() {
                     *uplink = SessionUplink::Unpinned;
                 }
@@ -218,13 +168,13 @@ impl PathSelector<'_> {
         route
     }
 
-    fn pinned_hop<'h>(&self, flow: &Flow, hops: OfferedHops<'h>) -> Option<&'h NextHop> {
+    pub(super) fn pinned_hop<'h>(&self, flow: &Flow<'_>, hops: OfferedHops<'h>) -> Option<&'h NextHop> {
         let pinned: [UplinkTag; 2] = flow.pinned_tags()?;
         hops.all().find(|hop| self.hop_tags(hop) == Some(pinned) && self.stays_in_zone(flow, hop))
     }
 
     /// Returns the one of `hops` that changes the session's path the least.
-    fn hop_in_zone<'h>(&self, flow: &Flow, hops: OfferedHops<'h>) -> Option<&'h NextHop> {
+    pub(super) fn hop_in_zone<'h>(&self, flow: &Flow<'_>, hops: OfferedHops<'h>) -> Option<&'h NextHop> {
         // Prefer the same interface, where the gateway was replaced. Then prefer the same gateway, because
         // nodes may have different names for an interface.
         let with_same_tag = |index: usize| {
@@ -238,25 +188,12 @@ impl PathSelector<'_> {
             .or_else(|| hops.select(flow.hash, |hop| self.fits(flow, hop)))
     }
 
-    /// Returns a next hop outside the best route with which the initiator's packets keep their zone and address.
-    fn fallback_hop<'h>(&'h self, flow: &Flow, hops: OfferedHops<'h>) -> Option<&'h NextHop> {
-        if flow.direction == Direction::Reply || self.routes.is_routed_inside(&flow.key) {
-            return None;
-        }
-        self.hop_in_zone(flow, hops).or_else(|| {
-            let [interface, _] = flow.pinned_tags()?;
-            self.routes
-                .provider_hop(&flow.key, flow.public_source?, |port| port_tag(port) == interface)
-                .filter(|hop| self.fits(flow, hop))
-        })
-    }
-
-    fn fits(&self, flow: &Flow, hop: &NextHop) -> bool {
+    pub(super) fn fits(&self, flow: &Flow<'_>, hop: &NextHop) -> bool {
         self.stays_in_zone(flow, hop) && self.is_source_valid_on_hop(&flow.key, flow.provider_address(), hop)
     }
 
     /// Returns true if `hop` leads into the session's zone, and does not take the session out of a tunnel.
-    fn stays_in_zone(&self, flow: &Flow, hop: &NextHop) -> bool {
+    fn stays_in_zone(&self, flow: &Flow<'_>, hop: &NextHop) -> bool {
         self.routes.zone_behind(hop, flow.key.dst) == Some(flow.egress_zone)
             && (flow.scope() != RouteScope::Tunnel || hop.port == Some(TUNNEL_PORT))
     }

@@ -1,8 +1,8 @@
 //! The paths of packets that have no session: the first packet of a flow, and the VPN gateway's own packets.
 
-use super::established::Flow;
-use super::{PathSelector, SessionRoute, port_tag, route_key};
-use crate::addr::Addr;
+use super::flow::Flow;
+use super::{PathSelector, Permission, SessionRoute, port_tag, route_key};
+use crate::addr::{Addr, proto};
 use crate::engine::packet_context::PacketContext;
 use crate::names::ZoneId;
 use crate::route::{NextHop, PortId, RouteKey, RouteResolution, RouteScope, TUNNEL_PORT};
@@ -85,6 +85,8 @@ impl PathSelector<'_> {
             public_source: Some(addressed),
             path: self.initial_path(ctx, addressed, hop),
             was_offered: false,
+            is_tcp: ctx.tuple.protocol == proto::TCP,
+            permission: &|_| Permission::SameTranslation,
         })
     }
 
@@ -126,8 +128,11 @@ impl PathSelector<'_> {
 
     /// Routes a packet of the VPN gateway through the provider of its source address.
     pub(in crate::engine) fn route_gateway_packet(&self, key: &RouteKey) -> RouteResolution {
-        let ordinary: RouteResolution = self.routes.resolve_route(key, 0);
-        if matches!(ordinary, RouteResolution::Routed { port, next_hop, .. } if self.routes.shares_subnet(port, key.src, next_hop))
+        let (ordinary, scope) = self.routes.resolve_route_with_scope(key, 0);
+        // A default route through a VPN router does not make a LAN a provider's network.
+        if let RouteResolution::Routed { port, next_hop, .. } = ordinary
+            && (self.routes.shares_subnet(port, key.src, next_hop)
+                || scope == RouteScope::Specific && !self.routes.has_uplink_on(port))
         {
             return ordinary;
         }

@@ -6,14 +6,18 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `first_packet` | New flows, the reverse-path check and the VPN gateway's own packets |
+//! | `flow` | What the route of a session depends on |
 //! | `established` | Both directions of a live session |
 //! | `addresses` | The next hops on which a public address is valid |
-//! | `silence` | Providers that are no longer preferred and have stopped answering |
+//! | `rerouted` | Sessions whose next hop has left the best route |
+//! | `stall` | Sessions that stay on an uplink only while they work |
 
 mod addresses;
 mod established;
 mod first_packet;
-pub(in crate::engine) mod silence;
+mod flow;
+mod rerouted;
+pub(in crate::engine) mod stall;
 
 pub(in crate::engine) use first_packet::FirstHop;
 
@@ -25,6 +29,7 @@ use crate::names::ZoneId;
 use crate::route::{NextHop, PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT};
 use crate::session::Direction;
 use crate::session::uplink::{SessionPath, UplinkTag};
+use tidegate_rules::Uplink;
 
 /// The result for a translated session whose packets would now leave by an uplink that they cannot use.
 pub(in crate::engine) const UPLINK_LOST: RouteResolution = RouteResolution::Drop(DropReason::UplinkLost);
@@ -33,28 +38,50 @@ pub(in crate::engine) const UPLINK_LOST: RouteResolution = RouteResolution::Drop
 #[derive(Clone, Copy)]
 pub(in crate::engine) struct SessionRoute {
     pub(in crate::engine) resolution: RouteResolution,
-    pub(in crate::engine) status: PathStatus,
+    pub(in crate::engine) rule: PathRule,
+    /// True if the route uses the session's uplink.
+    pub(in crate::engine) is_pinned: bool,
     /// The path that a node must store when it forwards a packet over this route.
     pub(in crate::engine) path: SessionPath,
     /// The zone into which the route now leads, if the session may follow with the policy's permission.
     pub(in crate::engine) new_zone: Option<ZoneId>,
 }
 
+/// The outcomes of the table in `docs/operating/two-uplinks.md#the-path-of-a-flow`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PathRule {
+    /// Row 1: the route refuses the packet, or still has the session's next hop.
+    Unchanged,
+    /// Row 1: the session was translated on arrival.
+    ArrivalInterface,
+    /// Row 2: the session's uplink is up.
+    Stays,
+    /// Row 3.
+    Moves,
+    /// Row 4.
+    StaysWhileWorking,
+    /// Row 4, if the flow could not start again on the best route.
+    StaysWithoutAlternative,
+    /// Row 4, if `keep_sessions` excludes the session. It ends after the grace period.
+    NotKept,
+    /// Row 5: the packets are dropped, and the session ends after the grace period.
+    Ends,
+    /// Row 6: the packets are dropped.
+    Waits,
+}
+
+/// What the policy says about a session's flow if one of its hosts is in another zone.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::engine) enum PathStatus {
-    /// The route does not use the session's uplink, or there is no route for now.
-    Ordinary,
-    /// The route uses the session's uplink.
-    Pinned,
-    /// The session stays with the provider of its public address, although the best route leads elsewhere.
-    Demoted,
-    /// The session cannot continue on its new path, and ends after the grace period.
-    Lost,
+pub(in crate::engine) enum Permission {
+    Denied,
+    OtherTranslation,
+    SameTranslation,
 }
 
 impl SessionRoute {
-    pub(in crate::engine) fn lost(self, reason: DropReason) -> SessionRoute {
-        SessionRoute { resolution: RouteResolution::Drop(reason), status: PathStatus::Lost, ..self }
+    fn dropped(self, reason: DropReason, ends: bool) -> SessionRoute {
+        let rule: PathRule = if ends { PathRule::Ends } else { PathRule::Waits };
+        SessionRoute { resolution: RouteResolution::Drop(reason), rule, is_pinned: false, ..self }
     }
 }
 
@@ -64,6 +91,9 @@ pub(in crate::engine) struct PathSelector<'a> {
     pub(in crate::engine) routes: &'a RouteSnapshot,
     pub(in crate::engine) nat: &'a NatState,
     pub(in crate::engine) virtual_addresses: &'a VirtualAddresses,
+    pub(in crate::engine) uplinks: &'a [Uplink],
+    /// The interface on which a reply has just arrived, if it may draw its session to the best route.
+    pub(in crate::engine) reply_port: Option<PortId>,
     /// False while a peer would refuse the record of a session that has changed its zone.
     pub(in crate::engine) may_change_zones: bool,
 }

@@ -17,9 +17,12 @@ impl EnabledReplication {
     /// Keeps the ID from an overwritten tombstone if the session has ended for good and was revoked, or may still
     /// exist on an absent peer. The table's capacity bounds the number of sessions that such a peer has.
     fn remember_end(&mut self, overwritten: &Tombstone) {
-        let is_needed: bool = matches!(overwritten.reason, EndReason::Cleared | EndReason::Denied)
-            || overwritten.is_awaited_by_absent_peer
-            || self.absent_peer_last_linked_at.is_some_and(|at| overwritten.reason_recorded_at_ms <= at.0);
+        let is_needed: bool =
+            matches!(overwritten.reason, EndReason::Cleared | EndReason::Denied | EndReason::PathChanged)
+                || overwritten.is_awaited_by_absent_peer
+                || self
+                    .absent_peer_last_linked_at
+                    .is_some_and(|at| overwritten.reason_recorded_at_ms <= at.0);
         if is_needed && overwritten.proves_end() {
             self.ended_ids.insert(overwritten.id);
         }

@@ -254,6 +254,12 @@ impl Replication {
         {
             return;
         }
+        let reason: EndReason = match claim {
+            Some(claim) => claim.reason(),
+            // Before format 9, peers reject this reason.
+            None if reason == EndReason::PathChanged && !self.peers_support_supplements => EndReason::Denied,
+            None => reason,
+        };
         let deletion = DeletionRecord { claim, ..deletion_record(sessions, slot, reason, now) };
         self.add_and_log_tombstone(counters, &deletion, now);
     }

@@ -92,7 +92,7 @@ impl ShardState {
     }
 
     /// Returns true if this node owns the session, and no live peer has forwarded it.
-    fn is_sole_forwarder(&self, slot: SlotId) -> bool {
+    pub(in crate::engine) fn is_sole_forwarder(&self, slot: SlotId) -> bool {
         self.is_local_owner(slot)
             && (self.replication.peer_packets_and_bytes(slot).0 == [0; 2]
                 || !self.replication.is_reported_by_live_peer(slot))

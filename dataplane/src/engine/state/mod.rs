@@ -50,7 +50,7 @@ use crate::engine::alg::AlgState;
 use crate::engine::fastpath::FastPathPoller;
 use crate::engine::limits::{CandidateSearches, LimitKind, Limits};
 use crate::engine::nat::NatState;
-use crate::engine::path::silence::SilenceWatch;
+use crate::engine::path::stall::StallTimer;
 use crate::engine::replication::Replication;
 use crate::engine::sessions::{Sessions, TablePressure};
 use crate::engine::{EngineConfig, hot_flag};
@@ -60,7 +60,7 @@ use crate::session::EndReason;
 use crate::session::owner::ClusterLivenessView;
 use crate::session::record::local_flag;
 use crate::session::replica::DeletionClaim;
-use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError};
+use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError, ZeroedArray};
 use crate::time::Now;
 use admission::HitEventThrottle;
 use counters::EngineCounters;
@@ -69,7 +69,6 @@ use paths::RoutingChange;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_rules::{AddressListSnapshot, Policy};
-use zerocopy::FromZeros;
 
 /// Maximum number of newly arrived replicas recorded so that the forwarder can release the packets parked for
 /// them. If the list is full, the affected packets stay parked until their timeout.
@@ -148,8 +147,8 @@ pub struct ShardState {
     pub(in crate::engine) routes: Arc<RouteSnapshot>,
     pub(in crate::engine) routing_change: RoutingChange,
     peers_support_zone_changes: bool,
-    /// One entry per slot once a policy uses NAT. The memory becomes resident only when it is used.
-    pub(in crate::engine) silence_watches: Vec<SilenceWatch>,
+    /// One entry per slot. The memory becomes resident only when it is used.
+    pub(in crate::engine) stall_timers: ZeroedArray<StallTimer>,
     /// The virtual addresses of the active policy. They tie a NAT session to an uplink.
     pub(in crate::engine) virtual_addresses: Arc<VirtualAddresses>,
     pub(in crate::engine) counters: EngineCounters,
@@ -202,7 +201,7 @@ impl ShardState {
             routes,
             routing_change: RoutingChange::default(),
             peers_support_zone_changes: false,
-            silence_watches: Vec::new(),
+            stall_timers: ZeroedArray::zeroed(config.session_capacity as usize)?,
             virtual_addresses: Arc::default(),
             counters: EngineCounters::default(),
             session_ids_allocated: 0,
@@ -228,9 +227,9 @@ impl ShardState {
         self.sessions.set_policy(&policy);
         self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);
-        if policy.nat_rules().is_some() && self.silence_watches.is_empty() {
-            self.silence_watches =
-                SilenceWatch::new_vec_zeroed(self.sessions.capacity() as usize).unwrap_or_default();
+        if self.paths().uplinks != policy.uplinks() {
+            self.egress_generation = self.egress_generation.wrapping_add(1);
+            self.routing_change.record(true);
         }
         self.advance_policy_stamp();
         let previous = self.policy.replace(Arc::new(policy.with_address_lists(&self.address_lists)));

@@ -5,7 +5,7 @@ use crate::addr::{Addr, Tuple, proto};
 use crate::engine::{ShardState, hot_flag};
 use crate::fastpath::{FastPathDirState, OffloadParams, OffloadedPath};
 use crate::route::{Egress, EgressId, PortId, PortInfo, RouteResolution};
-use crate::session::record::cold_flag;
+use crate::session::record::{cold_flag, local_flag};
 use crate::session::tcp::{RELEARN_WINDOW_BOUNDS_AFTER_MS, are_window_bounds_stale, fastpath_window_scales};
 use crate::session::{Direction, State};
 use crate::table::SlotId;
@@ -80,6 +80,7 @@ impl ShardState {
             & (cold_flag::ALG_CONTROL | cold_flag::MULTICAST | cold_flag::REJECT_AWAITING_NEIGHBOUR)
             != 0
             || hot.flags & (hot_flag::NEEDS_REEVALUATION | hot_flag::AWAITING_PEER_ACK) != 0
+            || cold.has_local_flag(local_flag::WATCHED_FOR_STALL)
             || hot.policy_stamp != self.policy_stamp;
         if !is_eligible || needs_engine || !hot.low_addr.is_v4() && self.has_prefix_translation(slot) {
             return None;

@@ -2,15 +2,15 @@
 //! moves, and records when a path is lost.
 
 use crate::addr::{Addr, proto};
-use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
-use crate::engine::path::{PathSelector, PathStatus, SessionRoute};
+use crate::engine::path::stall::StallTimer;
+use crate::engine::path::{PathRule, PathSelector, Permission, SessionRoute};
 use crate::engine::{ShardState, hot_flag};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::ZoneId;
 use crate::route::{Egress, EgressId, PortId, RouteResolution, RouteScope, TUNNEL_PORT};
 use crate::session::Direction;
-use crate::session::record::cold_flag;
+use crate::session::record::{cold_flag, local_flag};
 use crate::session::replica::SessionRecord;
 use crate::session::uplink::{SessionPath, SessionUplink, UplinkEntry};
 use crate::table::SlotId;
@@ -69,6 +69,8 @@ impl ShardState {
             routes: &self.routes,
             nat: &self.nat,
             virtual_addresses: &self.virtual_addresses,
+            uplinks: self.policy.as_deref().map_or(&[], Policy::uplinks),
+            reply_port: None,
             may_change_zones: self.may_change_zones(),
         }
     }
@@ -80,12 +82,8 @@ impl ShardState {
         direction: Direction,
         ingress_port: Option<PortId>,
     ) -> SessionRoute {
-        let route: SessionRoute = self.paths().route(&self.sessions, slot, direction, ingress_port);
-        if route.new_zone.is_none_or(|zone| self.permits_move(slot, direction.opposite(), zone)) {
-            return route;
-        }
-        let is_translated: bool = self.nat.public_source(&self.sessions, slot, direction).is_some();
-        route.lost(if is_translated { DropReason::UplinkLost } else { DropReason::ZoneMismatch })
+        let permission = |zone: ZoneId| self.permission(slot, direction.opposite(), zone);
+        self.paths().route(&self.sessions, slot, direction, ingress_port, &permission)
     }
 
     /// Routes one direction of a session as if a packet arrived where the previous one did.
@@ -105,23 +103,41 @@ impl ShardState {
         if !is_in_zone && self.is_relayed_to_local_tunnel(slot, direction, ctx) {
             return Arrival::Expected;
         }
+        let permission = |zone: ZoneId| self.permission(slot, direction, zone);
         if ctx.is_prefix_translated
             && direction == Direction::Original
             && ctx.tuple.protocol != proto::TCP
             && let Some(path) = self.paths().path_for_other_prefix(&self.sessions, slot, ctx, addressed)
-            && self.permits_move(slot, direction, ctx.zone)
+            && permission(ctx.zone) == Permission::SameTranslation
         {
             return Arrival::Moves(path);
         }
-        if is_in_zone {
+        if is_in_zone && !self.is_reply_on_other_port(slot, direction, ctx) {
             return Arrival::Expected;
         }
-        let route_back: SessionRoute = self.current_route(slot, direction.opposite());
-        match route_back.new_zone == Some(ctx.zone) {
-            true if self.permits_move(slot, direction, ctx.zone) => Arrival::Moves(route_back.path),
-            true => Arrival::PathLost,
-            false => Arrival::WrongZone,
+        let (paths, back) =
+            (PathSelector { reply_port: Some(ctx.ingress_port), ..self.paths() }, direction.opposite());
+        let route_back: SessionRoute =
+            paths.route(&self.sessions, slot, back, self.sessions.ingress_ports(slot)[back], &permission);
+        match route_back.new_zone {
+            None if is_in_zone && route_back.rule == PathRule::Moves => Arrival::Moves(route_back.path),
+            _ if is_in_zone => Arrival::Expected,
+            zone if zone != Some(ctx.zone) => Arrival::WrongZone,
+            _ if permission(ctx.zone) == Permission::SameTranslation => Arrival::Moves(route_back.path),
+            _ => Arrival::PathLost,
         }
+    }
+
+    /// Returns true if the packet is a reply, and the previous one arrived on another interface.
+    #[inline]
+    pub(in crate::engine) fn is_reply_on_other_port(
+        &self,
+        slot: SlotId,
+        direction: Direction,
+        ctx: &PacketContext,
+    ) -> bool {
+        direction == Direction::Reply
+            && self.sessions.ingress_ports(slot)[direction].is_some_and(|port| port != ctx.ingress_port)
     }
 
     /// Returns true if another node handed this packet over for a tunnel that terminates here. That node has
@@ -139,11 +155,19 @@ impl ShardState {
             )
     }
 
-    /// Returns true if the host that sends in `side` may continue the session from `zone`.
-    fn permits_move(&self, slot: SlotId, side: Direction, zone: ZoneId) -> bool {
+    /// Evaluates the session's flow as if the host that sends in `side` were in `zone`.
+    fn permission(&self, slot: SlotId, side: Direction, zone: ZoneId) -> Permission {
         let mut zones: [ZoneId; 2] = self.sessions.hot(slot).ingress_zones;
         zones[side] = zone;
-        self.policy.as_ref().is_some_and(|policy| self.permits_zones(policy, slot, zones))
+        match &self.policy {
+            Some(policy) if self.permits_zones(policy, slot, zones) => Permission::SameTranslation,
+            Some(policy)
+                if self.policy_input_in_zones(slot, zones).evaluate(policy).action == Action::Permit =>
+            {
+                Permission::OtherTranslation
+            }
+            _ => Permission::Denied,
+        }
     }
 
     /// Returns true if `policy` permits the session's flow between `zones`, with the same translation.
@@ -186,17 +210,17 @@ impl ShardState {
     ) -> SessionRoute {
         self.watch_routes_of(slot);
         let route: SessionRoute = self.session_route(slot, direction, Some(ingress_port));
-        if route.status == PathStatus::Lost {
+        self.update_stall_watch(slot, direction, route.rule);
+        if matches!(route.rule, PathRule::Ends | PathRule::Waits) {
             return route;
         }
         if route.new_zone.is_some() || route.path != self.sessions.uplink_entry(slot).path() {
             self.move_session(slot, route.path, direction.opposite(), route.new_zone);
         }
-        if route.status != PathStatus::Ordinary {
+        if route.is_pinned {
             self.sessions.uplink_entry_mut(slot).mark_offered();
         }
-        self.watch_if_demoted(slot, &route);
-        if self.sessions.uplink_entry(slot).is_marked_lost() {
+        if route.rule == PathRule::NotKept || self.sessions.uplink_entry(slot).is_marked_lost() {
             self.update_path_loss(slot, true);
         }
         route
@@ -219,10 +243,11 @@ impl ShardState {
         let mut zones: [ZoneId; 2] = self.sessions.hot(slot).ingress_zones;
         zones[side] = zone.unwrap_or(zones[side]);
         self.set_zones(slot, zones);
-        self.replace_path(slot, SessionPath { moves: old.moves.saturating_add(1), ..path });
+        let path: SessionPath = old.moved_to(path);
+        self.replace_path(slot, path);
         // Two nodes with different routes that both forward the session would move it back and forth. The count
         // of moves saturates, and that ends the exchange. Only the client changes the uplink of an inbound session.
-        if old.moves < u8::MAX
+        if path.moves > old.moves
             || matches!(path.uplink, SessionUplink::Inbound { .. }) && path.uplink != old.uplink
         {
             self.replication.log_urgent_change(
@@ -257,7 +282,7 @@ impl ShardState {
     pub(in crate::engine) fn store_path(&mut self, slot: SlotId, path: SessionPath, was_offered: bool) {
         *self.sessions.uplink_entry_mut(slot) = UplinkEntry::new(path, was_offered);
         if matches!(path.uplink, SessionUplink::Inbound { .. })
-            && self.current_route(slot, Direction::Reply).status == PathStatus::Pinned
+            && self.current_route(slot, Direction::Reply).is_pinned
         {
             self.sessions.uplink_entry_mut(slot).mark_offered();
         }
@@ -298,12 +323,15 @@ impl ShardState {
         true
     }
 
-    fn watch_if_demoted(&mut self, slot: SlotId, route: &SessionRoute) {
-        if route.status == PathStatus::Demoted
-            && let Some(watch) = self.silence_watches.get_mut(slot.0 as usize)
-        {
-            watch.set_active(true);
-            self.nat.provider_activity().keep_watching(self.clock);
+    /// Starts or stops the watch for a stall, after `rule` has applied to a packet in `direction`.
+    fn update_stall_watch(&mut self, slot: SlotId, direction: Direction, mut rule: PathRule) {
+        let is_watched: bool = self.sessions.cold_lines(slot).has_local_flag(local_flag::WATCHED_FOR_STALL);
+        if is_watched && direction == Direction::Reply {
+            rule = self.current_route(slot, Direction::Original).rule;
+        }
+        if is_watched != (rule == PathRule::StaysWhileWorking) {
+            self.sessions.cold_mut(slot).set_local_flag(local_flag::WATCHED_FOR_STALL, !is_watched);
+            self.stall_timers.as_mut_slice()[slot.0 as usize] = StallTimer::default();
         }
     }
 
@@ -324,9 +352,7 @@ impl ShardState {
                 continue;
             }
             self.watch_routes_of(slot);
-            let route: SessionRoute = self.current_route(slot, direction);
-            self.watch_if_demoted(slot, &route);
-            if route.status == PathStatus::Lost {
+            if matches!(self.current_route(slot, direction).rule, PathRule::Ends | PathRule::NotKept) {
                 // The path was lost in the latest routing change, or in an earlier one.
                 let ago_ms: u64 = self.routing_change.age_ms(self.clock).min(UPLINK_LOSS_GRACE_MS);
                 return Some(self.sessions.uplink_entry_mut(slot).mark_lost(self.clock.0, ago_ms));

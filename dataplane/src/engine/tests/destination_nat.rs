@@ -152,6 +152,7 @@ fn icmp_errors_are_translated_for_receiver() {
     // A port unreachable error from the server itself ends the session.
     let (verdict, error) = lab.process(IN, icmp_error(SERVER, CLIENT, 3, 3, &query));
     assert_eq!((verdict, parse_output(&error).tuple.src), (Verdict::Transmit(OUT), ip(PUBLIC_ADDRESS)));
+    lab.wait_ms(5_000);
     assert_eq!(lab.sessions(), []);
 }
 

@@ -18,6 +18,7 @@ fn j9_port_or_protocol_unreachable_ends_udp_session() {
         let quoted = open_udp_session(&mut lab);
         let error = icmp_error(SERVER, CLIENT, 3, code, &quoted);
         assert_eq!(lab.verdict(IN, error.clone()), Verdict::Transmit(OUT));
+        lab.wait_ms(5_000);
         assert!(lab.sessions().is_empty(), "code {code}");
         assert_eq!(
             lab.engine.shard_state.counters().sessions_ended_by_reason
@@ -25,6 +26,19 @@ fn j9_port_or_protocol_unreachable_ends_udp_session() {
             1
         );
         assert_eq!(drop_reason(lab.verdict(IN, error)), DropReason::IcmpErrorUnmatched, "about nothing now");
+    }
+}
+
+#[test]
+fn j9_later_packet_saves_udp_session() {
+    for (ingress, egress) in [(IN, OUT), (OUT, IN)] {
+        let mut lab = EngineLab::new(POLICY, 1000);
+        let quoted = open_udp_session(&mut lab);
+        lab.verdict(IN, icmp_error(SERVER, CLIENT, 3, 3, &quoted));
+        lab.wait_ms(3_000);
+        assert_eq!(lab.verdict(ingress, udp(ingress == OUT, 4000, 53, 20)), Verdict::Transmit(egress));
+        lab.wait_ms(10_000);
+        assert_eq!(lab.only_session().duration_ms, 13_000);
     }
 }
 
@@ -54,6 +68,8 @@ fn j9_other_errors_pass_and_keep_session() {
         let session = lab.only_session();
         assert_eq!(session.idle_ms, 10, "an error restarts no timer");
         assert_eq!(session.directions[1].packets, 0, "nor is it counted for the session");
+        lab.wait_ms(5_000);
+        lab.only_session();
     }
     let mut lab = EngineLab::new(POLICY, 1000);
     open_udp_session(&mut lab);
@@ -61,6 +77,7 @@ fn j9_other_errors_pass_and_keep_session() {
     assert_eq!(lab.verdict(IN, reply.clone()), Verdict::Transmit(OUT));
     let error = icmp_error(CLIENT, SERVER, 3, 3, &reply);
     assert_eq!(lab.verdict(OUT, error), Verdict::Transmit(IN), "from the side that asked");
+    lab.wait_ms(5_000);
     lab.only_session();
 }
 
@@ -85,6 +102,7 @@ fn j9_forged_errors_change_nothing() {
     ];
     for (n, (port, error)) in forged.into_iter().enumerate() {
         assert_eq!(drop_reason(lab.verdict(port, error)), DropReason::IcmpErrorUnmatched, "forged error {n}");
+        lab.wait_ms(5_000);
         lab.only_session();
     }
 }

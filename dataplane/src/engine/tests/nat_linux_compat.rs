@@ -63,6 +63,7 @@ fn mapping_survives_port_unreachable() {
     let (_, query) = send_udp_query(&mut lab, 4000);
     let public = parse_output(&query).tuple;
     assert_eq!(lab.verdict(IN, icmp_error(SERVER, POOL_ADDRESS, 3, 3, &query)), Verdict::Transmit(OUT));
+    lab.wait_ms(5_000);
     let (verdict, inbound) = lab.process(IN, packet_for_tuple(&public.reversed(), 0, (0, 0)));
     assert_eq!((verdict, parse_output(&inbound).tuple.dst), (Verdict::Transmit(OUT), ip(CLIENT)));
 }

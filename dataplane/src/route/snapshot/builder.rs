@@ -5,6 +5,7 @@ use crate::addr::{Addr, Mac};
 use crate::route::neighbours::{Adjacency, NeighbourTable};
 use crate::route::table::{Route, RouteDetails, RouteTable};
 use crate::route::tunnels::{TunnelInfo, TunnelTable};
+use crate::route::uplinks::UplinkGateway;
 use crate::route::{
     IpsecPolicies, MulticastRoutes, PortHashing, PortId, RoutingAction, RoutingRule, TableId,
 };
@@ -35,6 +36,7 @@ impl SnapshotBuilder {
             source_addresses_by_port: Vec::new(),
             tables: Vec::new(),
             default_route_ports: BTreeSet::new(),
+            uplinks: Vec::new(),
             ipsec_policies: IpsecPolicies::default(),
             port_hashing: PortHashing::default(),
             active_bond_members: Vec::new(),
@@ -109,6 +111,32 @@ impl SnapshotBuilder {
         self
     }
 
+    /// Adds the gateway of an `[[uplink]]`.
+    pub fn declare_uplink(&mut self, port: PortId, gateway: Addr, is_up: bool) -> &mut Self {
+        let uplink = UplinkGateway { port, gateway: Some(gateway), is_v4: gateway.is_v4(), is_up };
+        self.add_to_routing_digest(uplink);
+        self.0.uplinks.push(uplink);
+        self
+    }
+
+    fn add_undeclared_uplinks(&mut self) {
+        let RouteSnapshot { tables, uplinks, .. } = &mut self.0;
+        for (default, is_v4) in default_prefixes() {
+            if uplinks.iter().all(|it| it.is_v4 != is_v4)
+                && let Some(entry) = tables.first().and_then(|main| main.entry(&default))
+            {
+                entry.for_each_hop(|hop| {
+                    uplinks.extend(hop.port.map(|port| UplinkGateway {
+                        port,
+                        gateway: hop.gateway,
+                        is_v4,
+                        is_up: false,
+                    }))
+                });
+            }
+        }
+    }
+
     fn table_mut(&mut self, table: TableId) -> &mut RouteTable {
         element_or_default(&mut self.0.tables, table.0.into())
     }
@@ -128,7 +156,7 @@ impl SnapshotBuilder {
         for entry in table.entries() {
             entry.for_each_hop(|hop| hop.mtu.into_iter().for_each(|mtu| self.register_route_mtu(mtu)));
         }
-        for (default, is_v4) in [(Ipv4Net::default().into(), true), (Ipv6Net::default().into(), false)] {
+        for (default, is_v4) in default_prefixes() {
             if let Some(entry) = table.entry(&default) {
                 entry.for_each_hop(|hop| {
                     self.0.default_route_ports.extend(hop.port.map(|port| (port, is_v4)))
@@ -207,6 +235,7 @@ impl SnapshotBuilder {
     /// Finishes the snapshot, adding a duplicate of each tunnel adjacency for every tunnel zone.
     pub fn build(mut self) -> RouteSnapshot {
         self.0.tables.clone().iter().for_each(|table| self.register_hops(table));
+        self.add_undeclared_uplinks();
         for (neighbour, adjacency) in self.0.neighbours.tunnel_adjacencies() {
             for zone in self.0.tunnels.zones.iter().copied().map(Some) {
                 self.0.neighbours.set_adjacency((neighbour, zone), Some(Adjacency { zone, ..adjacency }));
@@ -214,6 +243,11 @@ impl SnapshotBuilder {
         }
         self.0
     }
+}
+
+/// Returns the prefix of each family's default route, with true for IPv4.
+fn default_prefixes() -> [(IpNet, bool); 2] {
+    [(Ipv4Net::default().into(), true), (Ipv6Net::default().into(), false)]
 }
 
 /// Returns the element at `index`, after extending `elements` with default values if it is too short.

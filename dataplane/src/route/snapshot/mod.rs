@@ -10,6 +10,7 @@ use super::ecmp::{PortHashing, flow_hash, select_by_weight};
 use super::neighbours::{ADJACENCY_INDEX_BITS, EgressId, NeighbourTable};
 use super::table::{NextHop, Route, RouteMatch, RouteTable};
 use super::tunnels::{TunnelInfo, TunnelTable};
+use super::uplinks::UplinkGateway;
 use super::{IpsecPolicies, MulticastRoutes, PortId, RouteKey, RouteScope, RoutingRule, TUNNEL_PORT, rules};
 use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
@@ -78,7 +79,7 @@ pub enum RouteResolution {
 #[derive(Clone, Debug)]
 pub struct RouteSnapshot {
     generation: u32,
-    /// A hash of the routing rules, the tunnels, the interfaces and their addresses.
+    /// A hash of the routing rules, the tunnels, the uplinks, the interfaces and their addresses.
     routing_digest: u64,
     ports: Vec<Option<PortInfo>>,
     /// The interfaces whose link has a larger MTU than the node can forward.
@@ -89,6 +90,7 @@ pub struct RouteSnapshot {
     /// The interfaces that have a default route of any metric in any table, each with true for IPv4 or false
     /// for IPv6.
     pub(super) default_route_ports: BTreeSet<(PortId, bool)>,
+    pub(super) uplinks: Vec<UplinkGateway>,
     ipsec_policies: IpsecPolicies,
     port_hashing: PortHashing,
     /// The ifindexes of the members that carry traffic, in all bonds.
@@ -180,12 +182,8 @@ impl RouteSnapshot {
         let dropped = |reason: DropReason| (RouteResolution::Drop(reason), RouteScope::Unknown);
         let Some(matched) = self.match_route(key) else { return dropped(DropReason::NoRoute) };
         let Route::Via(hops) = matched.route else { return dropped(DropReason::RouteRefused) };
-        match self.resolve_best_hop(hops, key.dst, flow_hash) {
-            route @ RouteResolution::Routed { port, .. } => {
-                (route, RouteScope::of_route(matched.is_default(), Some(port)))
-            }
-            RouteResolution::Drop(reason) => dropped(reason),
-        }
+        let Some(hop) = self.best_hop(hops, flow_hash) else { return dropped(DropReason::NoRoute) };
+        (self.resolve_hop(hop, key.dst), self.scope_of(matched.is_default(), hop, key.dst))
     }
 
     /// Returns the interface of `hop` if the dataplane controls it and it is up.
@@ -194,12 +192,10 @@ impl RouteSnapshot {
         self.port(hop.port?).filter(|port| port.up)
     }
 
-    /// Selects one of the next hops of a route, as [`RouteSnapshot::resolve_route`] does, and resolves it.
+    /// Selects one of the next hops of a route. It is unusable only if all are.
     #[inline]
-    pub fn resolve_best_hop(&self, hops: &[NextHop], dst: Addr, flow_hash: u64) -> RouteResolution {
-        select_by_weight(hops, flow_hash, |hop| self.usable_port(hop).is_some())
-            .or(hops.first())
-            .map_or(RouteResolution::Drop(DropReason::NoRoute), |hop| self.resolve_hop(hop, dst))
+    pub fn best_hop<'h>(&self, hops: &'h [NextHop], flow_hash: u64) -> Option<&'h NextHop> {
+        select_by_weight(hops, flow_hash, |hop| self.usable_port(hop).is_some()).or(hops.first())
     }
 
     /// Looks up the neighbour to which `hop` sends packets for `dst`.

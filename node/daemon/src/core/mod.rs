@@ -63,6 +63,8 @@ pub(crate) struct NodeCore {
     pub(crate) followers: followers::FollowingServices,
     /// The latest probe results of the policy's uplinks.
     pub(crate) uplinks: arc_swap::ArcSwap<Vec<tidegate_api::UplinkStatus>>,
+    /// What peers learn of them.
+    pub(crate) probe_results: arc_swap::ArcSwap<BTreeMap<String, tidegate_health::uplink::UplinkHealth>>,
 }
 
 impl NodeCore {

@@ -161,6 +161,7 @@ pub(crate) fn assemble_node(
         port_control: dataplane.port_control,
         membership: Arc::default(),
         uplinks: arc_swap::ArcSwap::default(),
+        probe_results: arc_swap::ArcSwap::default(),
         followers: Default::default(),
         policy_reload_lock: tokio::sync::Mutex::default(),
         journal,
@@ -335,7 +336,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(supervise::monitor_worker_load(node.clone()).boxed());
     tasks.spawn(supervise::monitor_fail_closed_guards(node.clone()).boxed());
     tasks.spawn(health::ipsec::monitor_drops(core.clone(), node.problems.clone()).boxed());
-    tasks.spawn(crate::uplinks::maintain_uplinks(core.clone(), node.problems.clone()).boxed());
+    tasks.spawn(crate::uplinks::maintain_uplinks(node.clone()).boxed());
     tasks.spawn(readiness::monitor_readiness(node.clone()).boxed());
     tasks.spawn(health::min_age::monitor_replies(node.clone()).boxed());
     tasks.spawn(health::advertise_health(node.clone()).boxed());
@@ -429,6 +430,7 @@ fn build_engines(
             Engine::new(engine_config, routes.clone()).map_err(|e| CommandFailure::error(e.to_string()))?;
         engine.shard_state.set_shared_alg_state(alg_state.clone());
         engine.forwarder.set_shared_active_groups(active_groups.clone());
+        engine.forwarder.set_probe_mark(*crate::uplinks::PROBE_MARK);
         engine.shard_state.prefault_session_table().map_err(|e| {
             CommandFailure::error(format!(
                 "cannot allocate the session table: {e}\n  help: lower `table.capacity`"

@@ -256,6 +256,7 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
             .readiness_comparison()
             .zones_with_unroutable_hosts
             .clone(),
+        probe_results: BTreeMap::clone(&node.core.probe_results.load()),
         ranking: Some(Ranking {
             services: Some(node.core.followers.standings(node.core.clock.now())),
             uplink_ports: node.redundancy.readiness_comparison().uplink_ports.clone(),

@@ -7,10 +7,12 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
+use std::sync::LazyLock;
 use tidegate_dataplane::addr::proto;
 use tidegate_dataplane::packet::checksum::{fold_and_complement, ones_complement_sum, pseudo_header_sum};
 use tidegate_netlink::UplinkHop;
 use tokio::net::UdpSocket;
+use tokio::sync::broadcast;
 
 const IPPROTO_RAW: i32 = 255;
 /// Lets probes overtake bulk traffic in the interface's queue.
@@ -21,26 +23,32 @@ const MESSAGE_BYTES: usize = 16;
 /// NAT to the node's own addresses uses the identifiers from this one up.
 const FIRST_NAT_IDENTIFIER: u16 = 0xff00;
 
+/// Follows each message, so that the workers recognise the replies to a virtual address.
+pub(crate) static PROBE_MARK: LazyLock<[u8; 8]> = LazyLock::new(rand::random);
+
+type WorkerReplies = broadcast::Receiver<(IpAddr, [u8; MESSAGE_BYTES])>;
+
 pub(super) struct EchoReply {
+    pub(super) is_to_own_address: bool,
     pub(super) sender: IpAddr,
     pub(super) sequence: u16,
 }
 
-/// The sockets for one uplink and one source address.
+/// The sockets for one uplink.
 pub(super) struct Pinger {
     pub(super) hop: UplinkHop,
-    pub(super) source: IpAddr,
     sender: Socket,
     /// A raw socket. Tokio's type only supplies the asynchronous calls.
     receiver: UdpSocket,
+    worker_replies: WorkerReplies,
     identifier: u16,
     /// Keeps hosts that cannot see the probes from forging replies.
     token: [u8; 8],
 }
 
 impl Pinger {
-    pub(super) fn open(hop: UplinkHop, source: IpAddr) -> io::Result<Pinger> {
-        let (domain, icmp) = if source.is_ipv6() {
+    pub(super) fn open(hop: UplinkHop, worker_replies: WorkerReplies) -> io::Result<Pinger> {
+        let (domain, icmp) = if hop.gateway.is_ipv6() {
             (Domain::IPV6, Protocol::ICMPV6)
         } else {
             (Domain::IPV4, Protocol::ICMPV4)
@@ -51,10 +59,10 @@ impl Pinger {
         sender.set_priority(TC_PRIO_INTERACTIVE)?;
         let identifier = rand::random_range(1..FIRST_NAT_IDENTIFIER);
         let receiver = Socket::new(domain, Type::RAW.nonblocking(), Some(icmp))?;
-        receiver.attach_filter(&identifier_filter(identifier, source.is_ipv6()))?;
+        receiver.attach_filter(&identifier_filter(identifier, hop.gateway.is_ipv6()))?;
         Ok(Pinger {
             hop,
-            source,
+            worker_replies,
             sender,
             receiver: UdpSocket::from_std(receiver.into())?,
             identifier,
@@ -63,9 +71,9 @@ impl Pinger {
     }
 
     /// Sends one request. An error is equivalent to a lost probe.
-    pub(super) fn send(&self, target: IpAddr, sequence: u16) {
-        let length = MESSAGE_BYTES as u8;
-        let (header, request_type, pseudo_header) = match (self.source, target) {
+    pub(super) fn send(&self, source: IpAddr, target: IpAddr, sequence: u16) {
+        let length = (MESSAGE_BYTES + PROBE_MARK.len()) as u8;
+        let (header, request_type, pseudo_header) = match (source, target) {
             // The kernel fills in the length, the ID and the checksum of an IPv4 header.
             (IpAddr::V4(from), IpAddr::V4(to)) => {
                 let fields = [0x45, 0, 0, 0, 0, 0, 0, 0, HOP_LIMIT, proto::ICMP, 0, 0];
@@ -73,7 +81,7 @@ impl Pinger {
             }
             (IpAddr::V6(from), IpAddr::V6(to)) => {
                 let fields = [0x60, 0, 0, 0, 0, length, proto::ICMPV6, HOP_LIMIT];
-                let sum = pseudo_header_sum(self.source.into(), target.into(), proto::ICMPV6, length.into());
+                let sum = pseudo_header_sum(source.into(), target.into(), proto::ICMPV6, length.into());
                 ([&fields[..], &from.octets(), &to.octets()].concat(), 128, sum)
             }
             _ => return,
@@ -83,6 +91,7 @@ impl Pinger {
             &self.identifier.to_be_bytes(),
             &sequence.to_be_bytes(),
             &self.token,
+            &*PROBE_MARK,
         ]
         .concat();
         let checksum = fold_and_complement(pseudo_header + ones_complement_sum(&message));
@@ -91,15 +100,24 @@ impl Pinger {
     }
 
     /// Waits for a reply to one of the requests.
-    pub(super) async fn receive(&self) -> EchoReply {
+    pub(super) async fn receive(&mut self) -> EchoReply {
         let mut packet = [0; 128];
         loop {
-            if let Ok((length, sender)) = self.receiver.recv_from(&mut packet).await
-                && let Some(message @ [0 | 129, ..]) = packet[..length].last_chunk::<MESSAGE_BYTES>()
+            let (reply, is_to_own_address) = tokio::select! {
+                received = self.receiver.recv_from(&mut packet) => {
+                    let parse = |(length, sender): (usize, SocketAddr)| {
+                        Some((sender.ip(), *packet[..length].strip_suffix(&*PROBE_MARK)?.last_chunk()?))
+                    };
+                    (received.ok().and_then(parse), true)
+                }
+                received = self.worker_replies.recv() => (received.ok(), false),
+            };
+            if let Some((sender, message @ [0 | 129, ..])) = reply
                 && message.ends_with(&self.token)
             {
                 return EchoReply {
-                    sender: sender.ip(),
+                    is_to_own_address,
+                    sender,
                     sequence: u16::from_be_bytes([message[6], message[7]]),
                 };
             }

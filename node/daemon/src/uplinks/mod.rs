@@ -4,19 +4,23 @@
 mod echo;
 mod lost_routes;
 mod probe;
+mod sources;
+
+pub(crate) use echo::PROBE_MARK;
 
 use crate::core::NodeCore;
 use crate::core::journal::JournalEvent;
 use crate::core::problems::ProblemRegistry;
+use crate::node::Node;
 use futures::future::join_all;
 use lost_routes::LostRouteDetector;
 use probe::UplinkProbe;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tidegate_api::{UplinkState, UplinkStatus};
+use tidegate_api::UplinkState;
 use tidegate_health::condition::Condition;
-use tidegate_health::uplink::{TICK_MS, is_selected};
+use tidegate_health::uplink::{TICK_MS, UplinkHealth, is_selected};
 use tidegate_netlink::ForwardingState;
 use tidegate_rules::Uplink;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -26,19 +30,20 @@ fn family_name(is_v6: bool) -> &'static str {
 }
 
 /// Never returns.
-pub(crate) async fn maintain_uplinks(core: Arc<NodeCore>, problems: Arc<ProblemRegistry>) {
+pub(crate) async fn maintain_uplinks(node: Arc<Node>) {
+    let (core, problems): (&NodeCore, &ProblemRegistry) = (&node.core, &node.problems);
     let (mut uplinks, mut lost_routes) = (Uplinks::default(), LostRouteDetector::default());
     loop {
         let next_tick = Instant::now() + Duration::from_millis(TICK_MS);
         // Until the node has a policy, the routes of the previous run stay.
         if let Some(active) = core.policy.active_policy().filter(|_| core.kernel_mirror.status().in_sync) {
             let kernel = core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
-            uplinks.follow_policy(&active.policy_file.uplinks, &core, &kernel);
-            uplinks.probes.iter_mut().for_each(|probe| probe.tick(&core, &kernel));
+            uplinks.follow_policy(&active.policy_file.uplinks, core, &kernel);
+            uplinks.probes.iter_mut().for_each(|probe| probe.tick(&node, &kernel));
             uplinks.end_hold_of_selected();
-            problems.replace(Condition::UplinkRoutes, &uplinks.update_routes(&core, &kernel).await);
-            uplinks.publish(&core, &problems);
-            problems.replace(Condition::DefaultRouteLost, &lost_routes.tick(&core, &kernel));
+            problems.replace(Condition::UplinkRoutes, &uplinks.update_routes(core, &kernel).await);
+            uplinks.publish(core, problems);
+            problems.replace(Condition::DefaultRouteLost, &lost_routes.tick(core, &kernel));
         }
         drop(
             timeout_at(next_tick, join_all(uplinks.probes.iter_mut().map(UplinkProbe::receive_replies)))
@@ -52,8 +57,8 @@ pub(crate) async fn maintain_uplinks(core: Arc<NodeCore>, problems: Arc<ProblemR
 struct Uplinks {
     /// In the order of the policy.
     probes: Vec<UplinkProbe>,
-    /// The state in each uplink's last event, by its label.
-    announced_states: BTreeMap<String, UplinkState>,
+    /// The text of each uplink's last event, by its label.
+    announced_states: BTreeMap<String, String>,
 }
 
 impl Uplinks {
@@ -122,11 +127,13 @@ impl Uplinks {
     /// Updates the status and the conditions, and records an event for each change.
     fn publish(&mut self, core: &NodeCore, problems: &ProblemRegistry) {
         let statuses: Vec<_> = self.probes.iter().map(|it| it.status(self.is_selected(it))).collect();
-        let label = |it: &UplinkStatus| format!("uplink {} ({})", it.name, it.family);
-        self.announced_states.retain(|known, _| statuses.iter().any(|it| label(it) == *known));
-        let (mut with_backup, mut without_backup) = (Vec::new(), Vec::new());
-        for (_, status) in self.probes.iter().zip(&statuses).filter(|(probe, _)| probe.has_result()) {
-            let text = format!("{} is {}", label(status), status.state);
+        self.announced_states.retain(|known, _| self.probes.iter().any(|it| it.label() == *known));
+        let (mut with_backup, mut without_backup, mut lossy) = (Vec::new(), Vec::new(), Vec::new());
+        for (probe, status) in self.probes.iter().zip(&statuses).filter(|(probe, _)| probe.has_result()) {
+            let is_lossy: bool = probe.own_health() == UplinkHealth::Lossy;
+            let event_type: String = if is_lossy { "lossy".to_owned() } else { status.state.to_string() };
+            let text = format!("{} is {event_type}", probe.label());
+            lossy.extend(is_lossy.then(|| text.clone()));
             let cause = status.reason.clone().unwrap_or_default();
             if status.state == UplinkState::Down {
                 let has_backup =
@@ -134,18 +141,15 @@ impl Uplinks {
                 if has_backup { &mut with_backup } else { &mut without_backup }
                     .push(format!("{text}: {cause}"));
             }
-            if self.announced_states.insert(label(status), status.state.clone()).as_ref()
-                != Some(&status.state)
-            {
-                core.journal.record(JournalEvent::UplinkChanged {
-                    event_type: status.state.to_string(),
-                    text,
-                    cause,
-                });
+            if self.announced_states.insert(probe.label(), text.clone()).as_ref() != Some(&text) {
+                core.journal.record(JournalEvent::UplinkChanged { event_type, text, cause });
             }
         }
+        problems.replace(Condition::UplinkLossy, &lossy);
         problems.replace(Condition::UplinkDown, &with_backup);
         problems.replace(Condition::AllUplinksDown, &without_backup);
         core.uplinks.store(Arc::new(statuses));
+        let results = self.probes.iter().map(|it| (it.label(), it.own_health()));
+        core.probe_results.store(Arc::new(results.filter(|(_, it)| it.is_probe_result()).collect()));
     }
 }

@@ -2,13 +2,21 @@
 
 use super::echo::Pinger;
 use super::family_name;
+use super::sources::{ProbeSources, own_address};
 use crate::core::NodeCore;
+use crate::node::Node;
 use std::net::IpAddr;
 use std::time::Instant;
 use tidegate_api::{ServiceState, UplinkState, UplinkStatus};
-use tidegate_health::uplink::{UplinkHealth, UplinkMonitor};
+use tidegate_health::uplink::{TICKS_PER_S, UplinkHealth, UplinkMonitor};
 use tidegate_netlink::{ForwardingState, PortState, UplinkHop, UplinkRouteSpec, loosen_reverse_path_filter};
 use tidegate_rules::Uplink;
+
+/// An uplink keeps its sessions for this long while its service starts or fails.
+const SERVICE_OUTAGE_TICKS_MAX: u32 = 30 * TICKS_PER_S;
+
+/// The reason why an uplink cannot be probed, and the health that follows from it.
+type Obstacle = (UplinkHealth, String);
 
 pub(super) struct UplinkProbe {
     pub(super) settings: Uplink,
@@ -19,6 +27,12 @@ pub(super) struct UplinkProbe {
     /// The reason why the uplink cannot be probed.
     obstacle: Option<String>,
     is_echo_outstanding: bool,
+    has_had_reply: bool,
+    own_address: Option<IpAddr>,
+    has_had_reply_to_own_address: bool,
+    ticks: u32,
+    /// For how long the uplink's service should have run on this node, and has not worked.
+    service_outage_ticks: u32,
     started_at: Instant,
 }
 
@@ -33,12 +47,25 @@ impl UplinkProbe {
             pinger: None,
             obstacle: None,
             is_echo_outstanding: false,
+            has_had_reply: false,
+            own_address: None,
+            has_had_reply_to_own_address: false,
+            ticks: 0,
+            service_outage_ticks: 0,
             started_at: Instant::now(),
         }
     }
 
+    pub(super) fn label(&self) -> String {
+        format!("uplink {} ({})", self.settings.name, family_name(self.settings.gateway.is_ipv6()))
+    }
+
+    pub(super) fn own_health(&self) -> UplinkHealth {
+        self.monitor.health()
+    }
+
     pub(super) fn health_and_priority(&self) -> (UplinkHealth, u8) {
-        (self.monitor.health(), self.settings.priority)
+        (self.monitor.effective_health(), self.settings.priority)
     }
 
     /// Returns false while the uplink waits for its first answer.
@@ -62,69 +89,113 @@ impl UplinkProbe {
         }
     }
 
-    pub(super) fn tick(&mut self, core: &NodeCore, kernel: &ForwardingState) {
-        self.obstacle = self.send_due_probes(core, kernel).err().map(|(health, obstacle)| {
-            (self.monitor, self.pinger) = (UplinkMonitor::new(health), None);
+    pub(super) fn tick(&mut self, node: &Node, kernel: &ForwardingState) {
+        self.ticks = self.ticks.wrapping_add(1);
+        self.obstacle = self.send_due_probes(node, kernel).err().map(|(health, obstacle)| {
+            let on_peers = node.redundancy.readiness_comparison().uplink_on_peers(&self.label());
+            self.monitor.tick_without_probe(health, on_peers);
             obstacle
         });
     }
 
-    fn send_due_probes(
-        &mut self,
-        core: &NodeCore,
-        kernel: &ForwardingState,
-    ) -> Result<(), (UplinkHealth, String)> {
-        let name = &self.settings.port;
+    fn check_service(&mut self, state: Option<ServiceState>) -> Result<(), Obstacle> {
+        let is_in_outage =
+            state.is_some_and(|it| it != ServiceState::Standby) && !self.monitor.health().is_probe_result();
+        self.service_outage_ticks =
+            if is_in_outage { self.service_outage_ticks.saturating_add(1) } else { 0 };
+        match state {
+            None | Some(ServiceState::Running) => Ok(()),
+            Some(ServiceState::Starting) => {
+                Err((UplinkHealth::Stopped, "its service is starting".to_owned()))
+            }
+            Some(_) => Err((UplinkHealth::Stopped, "its service is not running on this node".to_owned())),
+        }
+    }
+
+    fn send_due_probes(&mut self, node: &Node, kernel: &ForwardingState) -> Result<(), Obstacle> {
+        let (core, name) = (&*node.core, self.settings.port.clone());
         let (port, hop, link) = find_hop(&self.settings, core, kernel)
             .and_then(|(port, hop)| Some((port, hop, port.link.as_ref().filter(|link| link.oper_up)?)))
             .ok_or_else(|| (UplinkHealth::Unusable, format!("port {name} is down or missing")))?;
         if let Some(error) = &self.route_error {
             return Err((UplinkHealth::Unusable, format!("the kernel refuses the gateway: {error}")));
         }
-        match core.followers.state_behind(&link.name) {
-            None | Some(ServiceState::Running) => {}
-            Some(ServiceState::Starting) => {
-                return Err((UplinkHealth::Stopped, "its service is starting".to_owned()));
-            }
-            Some(_) => {
-                return Err((UplinkHealth::Stopped, "its service is not running on this node".to_owned()));
-            }
-        }
-        let source = source_address(port, hop.gateway, kernel).ok_or_else(|| {
+        self.check_service(core.followers.state_behind(&link.name))?;
+        let ProbeSources { own, is_own_doubtful, active_virtual, has_virtual_address } =
+            ProbeSources::find(&self.settings, port, node, kernel);
+        self.has_had_reply_to_own_address &= std::mem::replace(&mut self.own_address, own) == own;
+        if own.or(active_virtual).is_none() {
             // IPv6 can be routed with only a link-local address.
-            let can_forward = hop.gateway.is_ipv6() || has_virtual_address(core, name);
+            let can_forward = hop.gateway.is_ipv6() || has_virtual_address;
             let health = if can_forward { UplinkHealth::Unknown } else { UplinkHealth::Stopped };
-            (health, format!("this node has no address on port {name} to probe from"))
-        })?;
-        let cannot = |action, error| (UplinkHealth::Unknown, format!("cannot {action}: {error}"));
-        if source.is_ipv4() {
-            loosen_reverse_path_filter(&link.name).map_err(|error| cannot("set rp_filter to 2", error))?;
+            return Err((health, format!("this node has no address on port {name} to probe from")));
         }
-        let pinger = match self.pinger.take().filter(|it| (it.hop, it.source) == (hop, source)) {
-            Some(pinger) => pinger,
-            None => Pinger::open(hop, source).map_err(|error| cannot("open a socket", error))?,
-        };
+        self.open_pinger(hop, &link.name, node)?;
+        let (gateway, has_targets) = ((port.id, hop.gateway.into()), !self.settings.targets.is_empty());
+        // Some gateways ignore pings.
+        let counts_arp = !has_targets && !kernel.static_neighbours.contains_key(&gateway);
+        let is_own_enough =
+            own.is_some() && (!is_own_doubtful || counts_arp || self.has_had_reply_to_own_address);
+        let sources = [own, active_virtual.filter(|_| !is_own_enough)];
+        if !is_own_enough && active_virtual.is_none() {
+            return self
+                .await_first_reply(sources, "only the active node has a public address to probe from");
+        }
+        if !(has_targets || counts_arp || self.has_had_reply) {
+            return self.await_first_reply(
+                sources,
+                "the gateway has a static neighbour entry, and has never answered a ping",
+            );
+        }
         if let Some(sequence) = self.monitor.tick(self.now_us()) {
-            self.pinged_hosts().iter().for_each(|host| pinger.send(*host, sequence));
-            // Some gateways ignore pings.
-            if std::mem::replace(&mut self.is_echo_outstanding, true) && self.settings.targets.is_empty() {
+            self.send_round(sources, sequence);
+            if std::mem::replace(&mut self.is_echo_outstanding, true) && counts_arp {
                 core.neighbour_resolver.request_probe(port.id, hop.gateway.into());
-                if kernel.neighbour_macs.contains_key(&(port.id, hop.gateway.into())) {
+                if kernel.neighbour_macs.contains_key(&gateway) {
                     self.monitor.record_answer(self.settings.hold_s);
+                    self.monitor.judge_loss(false, self.now_us());
                 }
             }
         }
-        self.pinger = Some(pinger);
         Ok(())
     }
 
-    /// Records replies until it is cancelled. Returns at once if the uplink cannot be probed.
+    fn open_pinger(&mut self, hop: UplinkHop, interface: &str, node: &Node) -> Result<(), Obstacle> {
+        let cannot = |action, error| (UplinkHealth::Unknown, format!("cannot {action}: {error}"));
+        if hop.gateway.is_ipv4() {
+            loosen_reverse_path_filter(interface).map_err(|error| cannot("set rp_filter to 2", error))?;
+        }
+        if self.pinger.as_ref().is_none_or(|it| it.hop != hop) {
+            let replies = node.worker_event_handler.probe_replies.subscribe();
+            self.pinger = Some(Pinger::open(hop, replies).map_err(|error| cannot("open a socket", error))?);
+        }
+        Ok(())
+    }
+
+    /// Sends probes whose silence proves nothing, for the given reason.
+    fn await_first_reply(&self, sources: [Option<IpAddr>; 2], reason: &str) -> Result<(), Obstacle> {
+        if self.ticks % TICKS_PER_S == 1 {
+            self.send_round(sources, u16::MAX);
+        }
+        Err((UplinkHealth::Unknown, reason.to_owned()))
+    }
+
+    fn send_round(&self, sources: [Option<IpAddr>; 2], sequence: u16) {
+        let Some(pinger) = &self.pinger else { return };
+        for source in sources.into_iter().flatten() {
+            self.pinged_hosts().iter().for_each(|host| pinger.send(source, *host, sequence));
+        }
+    }
+
+    /// Records replies until it is cancelled. Returns at once if the uplink has never been probed.
     pub(super) async fn receive_replies(&mut self) {
-        while let Some(pinger) = &self.pinger {
+        while let Some(pinger) = &mut self.pinger {
             let reply = pinger.receive().await;
             if let Some(target) = self.pinged_hosts().iter().position(|host| *host == reply.sender) {
-                self.is_echo_outstanding = false;
+                (self.is_echo_outstanding, self.has_had_reply) = (false, true);
+                self.has_had_reply_to_own_address |= reply.is_to_own_address;
                 self.monitor.record_reply(reply.sequence, target, self.settings.hold_s, self.now_us());
+                self.monitor.judge_loss(!self.settings.targets.is_empty(), self.now_us());
             }
         }
     }
@@ -143,8 +214,9 @@ impl UplinkProbe {
             index,
             weight: self.settings.weight,
             is_selected,
-            is_down: self.monitor.health().is_down(),
-            source: source_address(port, hop.gateway, kernel),
+            is_down: self.monitor.effective_health().is_down()
+                || self.service_outage_ticks >= SERVICE_OUTAGE_TICKS_MAX,
+            source: own_address(port, hop.gateway, kernel).map(|it| it.addr()),
             needs_onlink: !port.addresses.iter().any(|subnet| subnet.contains(&hop.gateway)),
         })
     }
@@ -153,6 +225,7 @@ impl UplinkProbe {
         let Uplink { name, port, gateway, targets, .. } = &self.settings;
         let (state, reason) = match self.monitor.health() {
             UplinkHealth::Up => (UplinkState::Up, None),
+            UplinkHealth::Lossy => (UplinkState::Up, Some("it loses many packets")),
             UplinkHealth::Stopped | UplinkHealth::Unknown => (UplinkState::Unknown, Some("no answer yet")),
             UplinkHealth::Recovering => {
                 (UplinkState::Down, Some("it answers again, and returns after its hold time"))
@@ -187,19 +260,4 @@ fn find_hop<'k>(
     let port = kernel.ports.get(core.config.ports.iter().position(|port| *port.name == *uplink.port)?)?;
     let link = port.link.as_ref().filter(|link| link.admin_up)?;
     Some((port, UplinkHop { ifindex: link.ifindex, gateway: uplink.gateway }))
-}
-
-fn has_virtual_address(core: &NodeCore, port: &str) -> bool {
-    core.policy.active_policy().is_some_and(|active| {
-        let mut addresses = active.policy.groups().iter().flat_map(|group| &group.virtual_addresses);
-        addresses.any(|(name, address)| **name == *port && address.is_ipv4())
-    })
-}
-
-/// Returns one of the node's addresses on the port, preferably in the gateway's subnet.
-fn source_address(port: &PortState, gateway: IpAddr, kernel: &ForwardingState) -> Option<IpAddr> {
-    let subnets = kernel.source_addresses.iter().filter(|(id, _)| *id == port.id).map(|(_, subnet)| subnet);
-    let best =
-        subnets.filter(|it| it.addr().is_ipv6() == gateway.is_ipv6()).min_by_key(|it| !it.contains(&gateway));
-    best.map(|subnet| subnet.addr())
 }

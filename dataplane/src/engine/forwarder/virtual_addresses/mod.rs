@@ -15,7 +15,7 @@ use crate::group::{ActiveGroups, GroupId, RouterAdvertConfig, VirtualAddress, Vi
 use crate::names::ZoneId;
 use crate::packet::build::{self, RouterAdvertisement};
 use crate::packet::rewrite::convert_to_echo_reply;
-use crate::packet::{Fragment, L4, NeighbourRequester, OnLinkControlMessage};
+use crate::packet::{Fragment, L4, NeighbourRequester, OnLinkControlMessage, Packet};
 use crate::route::PortId;
 use crate::time::Now;
 use announce::AnnouncementProgress;
@@ -44,6 +44,7 @@ pub(in crate::engine) struct VirtualAddressState {
     announcements: Vec<AnnouncementProgress>,
     /// Time at which `announcements` was last checked for due announcements.
     announcements_checked_at: Now,
+    probe_mark: Option<[u8; 8]>,
 }
 
 impl VirtualAddressState {
@@ -60,6 +61,15 @@ impl VirtualAddressState {
         self.entries_for_address(address).find(|(_, entry)| entry.port == port)
     }
 
+    /// Returns the event for an echo reply that answers one of this node's uplink probes.
+    #[cold]
+    pub(super) fn probe_reply(&self, frame: &[u8], packet: &Packet) -> Option<EngineEvent> {
+        let icmp: &[u8] = frame.get(packet.l4_offset as usize..packet.ip_end_offset as usize)?;
+        let message: [u8; 16] = icmp.strip_suffix(&self.probe_mark?)?.try_into().ok()?;
+        self.entries_for_address(packet.tuple.dst).next()?;
+        Some(EngineEvent::ProbeReply { sender: packet.tuple.src, message })
+    }
+
     fn is_active(&self, entry: &VirtualAddress, now: Now) -> bool {
         self.active_groups.activation_number(entry.group, now).is_some()
     }
@@ -70,6 +80,11 @@ impl Forwarder {
     /// before the first packet.
     pub fn set_shared_active_groups(&mut self, active_groups: Arc<ActiveGroups>) {
         self.virtual_addresses.active_groups = active_groups;
+    }
+
+    /// Sets the bytes with which this node's uplink probes end. The kernel never sees replies to a virtual address.
+    pub fn set_probe_mark(&mut self, mark: [u8; 8]) {
+        self.virtual_addresses.probe_mark = Some(mark);
     }
 
     /// Installs the virtual addresses of the active policy, and returns the previous set.

@@ -41,7 +41,7 @@ fn idle_connection_is_reset_after_grace() {
         let resets = site.take_resets();
         assert!(resets.contains(&(Lan, flow.sent.reversed(), 5001)), "{resets:?}");
         let counters = site.active().engine.shard_state.counters();
-        assert_eq!(counters.sessions_ended_by_reason[EndReason::Denied as usize], 1);
+        assert_eq!(counters.sessions_ended_by_reason[EndReason::PathChanged as usize], 1);
     }
 }
 
@@ -161,5 +161,3 @@ fn pending_failover_postpones_end() {
         site.assert_session_count(0);
     }
 }
-
-// Fails if a session without NAT is ended, or is forwarded into a zone for which no rule was evaluated.

@@ -3,6 +3,7 @@
 //!
 //! This module defines the site's addresses and policies. `network` describes its interfaces and neighbours.
 
+mod declared;
 mod frames;
 mod ftp_data;
 mod generated;
@@ -14,14 +15,16 @@ mod pinning;
 mod replicas;
 mod reply_to;
 mod same_ports;
-mod silence;
 mod site;
 mod source_address;
+mod stalls;
+mod usual_ports;
 mod views;
 mod zones;
 
 use super::*;
 use crate::addr::Tuple;
+use crate::packet::tcp_flags::PSH;
 use network::Neighbour::{Lan, Modem, ProviderA, ProviderASpare, ProviderB, ProviderC};
 use network::ZoneLayout::{OneZone, TwoZones};
 use network::{Neighbour, WAN1, WAN2, ZoneLayout};
@@ -127,6 +130,18 @@ protocol = ["tcp", "udp"]
 destination_port = [21, 443]
 address = "10.2.0.2"
 "#;
+
+/// Returns the tables that declare provider A, and provider B as its backup.
+fn uplink_tables(keep_sessions: &str) -> String {
+    let table = |(n, provider): (u8, Neighbour)| {
+        let gateways = [V4, V6].map(|family| provider.address(family).to_string());
+        format!(
+            "[[uplink]]\nname = 'p{n}'\ninterface = 'wan{n}'\ngateway = {gateways:?}\npriority = {n}\n\
+             keep_sessions = '{keep_sessions}'\n"
+        )
+    };
+    [(1, ProviderA), (2, ProviderB)].map(table).concat()
+}
 
 /// A zone layout, the NAT tables of the policy, and the address family to test.
 type Scenario = (ZoneLayout, &'static str, usize);

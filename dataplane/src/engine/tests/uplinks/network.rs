@@ -139,3 +139,12 @@ pub(super) fn add_default_routes(builder: &mut SnapshotBuilder, best: &[Neighbou
         }
     }
 }
+
+/// Declares `providers` as uplinks in both families.
+pub(super) fn declare_uplinks(builder: &mut SnapshotBuilder, providers: &[Neighbour], is_up: bool) {
+    for provider in providers {
+        for family in [V4, V6] {
+            builder.declare_uplink(provider.port(), provider.address(family), is_up);
+        }
+    }
+}

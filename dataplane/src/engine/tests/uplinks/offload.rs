@@ -24,7 +24,10 @@ fn sessions_on_backup_uplink_are_offloaded() {
     site.set_routes(&[ProviderB], &[]);
     let outgoing = site.open(Lan, outbound(V4, proto::UDP, 4000));
     let incoming = site.open(ProviderB, inbound(V4, proto::UDP, PUBLIC_B, 4001));
-    site.set_routes(&[ProviderA], &[ProviderB]);
+    site.install_snapshot(1, |builder| {
+        network::add_default_routes(builder, &[ProviderA], &[ProviderB]);
+        network::declare_uplinks(builder, &[ProviderA, ProviderB], true);
+    });
     site.request(&outgoing).unwrap();
     site.reply(&incoming).unwrap();
     assert!(forwards(&fastpath, &outgoing.sent));

@@ -61,24 +61,23 @@ fn interface_without_route_uses_best_route() {
     assert_eq!(site.active().only_session().id, id);
 }
 
-// Fails if replies leave by the other provider, if a brief absence ends the connection, or if a long one
-// does not.
+// Fails if replies leave by the other provider, if a brief absence ends anything, or if a long one ends a TCP
+// connection, whose client no reset could reach.
 #[test]
-fn inbound_connection_ends_with_its_uplink() {
+fn only_inbound_udp_ends_with_its_uplink() {
     for (layout, nat, family) in PUBLISHED {
         let mut site = Site::standalone(layout, nat);
         site.set_routes(&[ProviderA], &[ProviderB]);
-        let flow = site.open(ProviderB, inbound(family, proto::TCP, PUBLIC_B, 4000));
-        site.set_routes(&[ProviderA], &[]);
-        site.wait_ms(WITHIN_GRACE_MS);
-        assert_eq!(site.reply(&flow), Err(DropReason::UplinkLost));
-        site.set_routes(&[ProviderA], &[ProviderB]);
-        site.assert_forwards(&flow);
-        site.set_routes(&[ProviderA], &[]);
-        site.wait_ms(AFTER_GRACE_MS);
-        site.assert_session_count(0);
-        let resets = site.take_resets();
-        assert!(resets.contains(&(Lan, flow.received, 1001)), "{resets:?}");
+        let flows =
+            [proto::TCP, proto::UDP].map(|it| site.open(ProviderB, inbound(family, it, PUBLIC_B, 4000)));
+        for (absence_ms, survivors) in [(WITHIN_GRACE_MS, &flows[..]), (AFTER_GRACE_MS, &flows[..1])] {
+            site.set_routes(&[ProviderA], &[]);
+            site.wait_ms(absence_ms);
+            site.assert_session_count(survivors.len());
+            survivors.iter().for_each(|flow| assert_eq!(site.reply(flow), Err(DropReason::UplinkLost)));
+            site.set_routes(&[ProviderA], &[ProviderB]);
+            survivors.iter().for_each(|flow| site.assert_forwards(flow));
+        }
     }
 }
 

@@ -64,14 +64,25 @@ fn replies_do_not_follow_forged_source() {
 }
 
 #[test]
-fn session_ends_if_new_zone_denies_or_translates_it() {
-    let only_a = BASE_POLICY.replace("to = \"any\"", "to = \"outside\"");
+fn session_waits_if_new_zone_denies_it() {
+    for nat in [NO_NAT, GROUP_NAT] {
+        let (mut site, flow) = pair_with_flow(nat, Lan, outbound(V4, proto::TCP, 4000));
+        let only_a = BASE_POLICY.replace("to = \"any\"", "to = \"outside\"") + nat;
+        site.cluster.nodes.iter_mut().for_each(|lab| lab.set_policy(&only_a));
+        site.set_routes(&[ProviderB], &[]);
+        assert!(site.request(&flow).is_err());
+        site.wait_ms(AFTER_GRACE_MS);
+        site.set_routes(&[ProviderB], &[ProviderA]);
+        site.assert_forwards(&flow);
+    }
+}
+
+#[test]
+fn session_ends_if_new_zone_translates_it() {
     let prefix_at_b = &PREFIX_NAT[PREFIX_NAT.rfind("[[").unwrap()..];
-    for (policy, family) in [
-        (only_a, V4),
-        (format!("{BASE_POLICY}{BACKUP_NAT}"), V4),
-        (format!("{BASE_POLICY}{prefix_at_b}"), V6),
-    ] {
+    for (policy, family) in
+        [(format!("{BASE_POLICY}{BACKUP_NAT}"), V4), (format!("{BASE_POLICY}{prefix_at_b}"), V6)]
+    {
         let (mut site, flow) = pair_with_flow(NO_NAT, Lan, outbound(family, proto::TCP, 4000));
         site.cluster.nodes.iter_mut().for_each(|lab| lab.set_policy(&policy));
         site.set_routes(&[ProviderB], &[]);

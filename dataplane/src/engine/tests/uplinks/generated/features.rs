@@ -15,25 +15,33 @@ pub(super) enum Routing {
     RouteForService,
     /// Provider B has a route only in a table that its addresses select.
     TableForProvider,
+    /// Provider A has failed its probes.
     PreferB,
     OnlyB,
+    /// A routing rule sends `HOST` through a VPN router on the LAN.
+    VpnRouter,
+    /// A specific route through provider B has replaced the route to `ROUTED_HOST`.
+    Summary,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Event {
     Nothing,
     Switchover,
-
     /// Provider A stops answering, and its route gets a worse metric.
     ProviderAFallsSilent,
     ProviderAFails,
     ProviderAReturns,
+    VpnRouteAppears,
+    BriefSummaryRoute,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Features {
     pub(super) scenario: Scenario,
     pub(super) routing: Routing,
+    /// The uplinks' `keep_sessions`, or `None` if they are not declared.
+    pub(super) keep_sessions: Option<&'static str>,
     pub(super) protocol: u8,
     pub(super) checks_reverse_path: bool,
     pub(super) is_active_active: bool,
@@ -77,8 +85,17 @@ impl Choices {
             checks_reverse_path: self.pick(&[false, true]),
             is_active_active: self.pick(&[false, true]),
             is_replication_slow: self.pick(&[false, true]),
-            event: self.pick(&[Nothing, Switchover, ProviderAFails, ProviderAFallsSilent, ProviderAReturns]),
+            event: self.pick(&[
+                Nothing,
+                Switchover,
+                ProviderAFails,
+                ProviderAFallsSilent,
+                ProviderAReturns,
+                VpnRouteAppears,
+                BriefSummaryRoute,
+            ]),
             gateway_node: self.pick(&[1, 2]),
+            keep_sessions: self.pick(&[None, Some("all"), Some("tcp"), Some("none")]),
         }
     }
 }
@@ -112,7 +129,8 @@ address = "10.20.0.5"
 
 impl Features {
     pub(super) fn policy(&self) -> String {
-        format!("{BASE_POLICY}{MORE_POLICY}{PORT_FORWARD}{}", self.scenario.1)
+        let uplinks = self.keep_sessions.map(uplink_tables).unwrap_or_default();
+        format!("{BASE_POLICY}{MORE_POLICY}{PORT_FORWARD}{uplinks}{}", self.scenario.1)
             .replace("[[zone]]", &format!("[[zone]]\nreverse_path = {}", self.checks_reverse_path))
     }
 }
@@ -127,6 +145,13 @@ pub(super) fn provider_networks(provider: Neighbour) -> [IpNet; 4] {
 }
 
 impl Routing {
+    pub(super) fn declare_uplinks(self, builder: &mut SnapshotBuilder) {
+        network::declare_uplinks(builder, &[ProviderB], true);
+        if self != Routing::OnlyB {
+            network::declare_uplinks(builder, &[ProviderA], self != Routing::PreferB);
+        }
+    }
+
     pub(super) fn add_routes(self, builder: &mut SnapshotBuilder, family: usize) {
         match self {
             Routing::LoadSharing => network::add_default_routes(builder, &[ProviderA, ProviderB], &[]),
@@ -139,7 +164,11 @@ impl Routing {
         if self == Routing::RouteForService {
             builder.add_route(ip(REMOTE[family]).to_ip().into(), via(ProviderA));
         }
+        if self == Routing::Summary {
+            builder.add_route(ip(ROUTED_HOST[family]).to_ip().into(), via(ProviderB));
+        }
         let (sources, provider) = match self {
+            Routing::VpnRouter => (vec![ip(HOST[family]).to_ip().into()], Lan),
             Routing::RuleForHost => (vec![ip(HOST[family]).to_ip().into()], ProviderA),
             Routing::TableForProvider => (provider_networks(ProviderB).to_vec(), ProviderB),
             _ => return,

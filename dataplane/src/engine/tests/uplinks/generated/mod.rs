@@ -1,6 +1,7 @@
 //! Generates sites that cover every pair of features, and checks invariants for each kind of flow
 //! (`docs/internals/testing.md#generated-sites`).
 
+mod events;
 mod features;
 mod office;
 mod tunnels;
@@ -11,7 +12,7 @@ use office::Place::{At, Dmz, Gateway, Tunnel};
 use office::{Office, Place};
 use std::collections::BTreeSet;
 
-const DEFAULT_SEEDS: u64 = 250;
+const DEFAULT_SEEDS: u64 = 300;
 
 /// Both providers route the IPv6 address without translation.
 const DMZ_HOST: [&str; 2] = ["10.3.0.2", "fd81:3::2"];
@@ -104,40 +105,6 @@ fn assert_forged_sources_are_refused(office: &mut Office, features: &Features) {
     }
 }
 
-/// Checks an untranslated flow after the event.
-fn assert_follows_routes(office: &mut Office, features: &Features, flow: (Place, Tuple)) {
-    let provider = match (features.event, features.routing) {
-        (Event::ProviderAFails, Routing::RouteForService) => {
-            return assert_eq!(office.send(flow.0, flow.1, ESTABLISHED[0]), Err(DropReason::ZoneMismatch));
-        }
-        (_, Routing::RouteForService) => Some(ProviderA),
-        (Event::ProviderAFails | Event::ProviderAFallsSilent, _)
-        | (Event::ProviderAReturns, Routing::LoadSharing) => Some(ProviderB),
-        (_, Routing::LoadSharing) => None,
-        _ => Some(ProviderA),
-    };
-    let (to, _) = exchange(office, flow, ESTABLISHED);
-    assert!(provider.is_none_or(|it| to == At(it)), "the flow leaves to {to:?}");
-}
-
-fn assert_silent_provider_is_left(
-    office: &mut Office,
-    features: &Features,
-    flow: (Place, Tuple),
-    provider: Place,
-) {
-    // The replies to pools and prefixes arrive at group 1. A node that never sees replies cannot miss them.
-    let is_asymmetric = features.is_active_active && [POOL_NAT, PREFIX_NAT].contains(&features.scenario.1);
-    for _ in 0..7 {
-        office.site.wait_ms(1_000);
-        office.send(flow.0, flow.1, ESTABLISHED[0]).unwrap();
-    }
-    office.site.wait_ms(2_000);
-    let has_ended = provider == At(ProviderA) && !is_asymmetric;
-    let (segments, expected) = if has_ended { (OPENING, At(ProviderB)) } else { (ESTABLISHED, provider) };
-    assert_eq!(exchange(office, flow, segments).0, expected);
-}
-
 fn check_site(features: &Features) {
     let (mut office, mut flows) = (Office::new(*features), honest_flows(features));
     if features.event == Event::ProviderAReturns {
@@ -147,38 +114,9 @@ fn check_site(features: &Features) {
         office.arrange(features.gateway_node, features.routing);
     }
     assert_forged_sources_are_refused(&mut office, features);
-    let mut paths: Vec<_> = flows.iter().map(|flow| exchange(&mut office, *flow, OPENING)).collect();
-    assert_eq!(paths[0].1.src, paths[1].1.src, "a server sees one host at two addresses");
-    for (flow, path) in flows.iter().zip(&paths) {
-        assert_eq!(exchange(&mut office, *flow, ESTABLISHED), *path);
-    }
-
-    let routed = (Dmz, Tuple { src: ip(DMZ_HOST[V6]), ..outbound(V6, features.protocol, 4000) });
-    let routed = (features.scenario.2 == V6).then_some(routed);
-    if let Some(flow) = routed {
-        exchange(&mut office, flow, OPENING);
-        exchange(&mut office, flow, ESTABLISHED);
-    }
-    match features.event {
-        Event::ProviderAFallsSilent => {
-            office.arrange(features.gateway_node, Routing::PreferB);
-            assert_silent_provider_is_left(&mut office, features, flows.remove(0), paths.remove(0).0);
-        }
-        Event::Nothing | Event::ProviderAReturns => office.arrange(features.gateway_node, features.routing),
-        Event::Switchover => office.arrange(3 - features.gateway_node, features.routing),
-        Event::ProviderAFails => office.arrange(features.gateway_node, Routing::OnlyB),
-    }
-    office.site.wait_ms(AFTER_GRACE_MS);
-    if let Some(flow) = routed {
-        assert_follows_routes(&mut office, features, flow);
-    }
-    for (flow, path) in flows.into_iter().zip(paths) {
-        if features.event != Event::ProviderAFails || ![flow.0, path.0].contains(&At(ProviderA)) {
-            assert_eq!(exchange(&mut office, flow, ESTABLISHED), path);
-        } else if path.0 == At(ProviderA) {
-            assert_eq!(exchange(&mut office, flow, OPENING).0, At(ProviderB), "the host can start again");
-        }
-    }
+    let flows: Vec<_> = flows.into_iter().map(|flow| events::open(&mut office, flow)).collect();
+    assert_eq!(flows[0].path.1.src, flows[1].path.1.src, "a server sees one host at two addresses");
+    events::check_event(&mut office, flows);
     office.replicate();
     let tables = office.site.cluster.verified_fields();
     assert_eq!(tables[0], tables[1]);

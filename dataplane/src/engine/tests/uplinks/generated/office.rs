@@ -21,7 +21,7 @@ pub(super) enum Place {
 
 pub(super) struct Office {
     pub(super) site: Site,
-    features: Features,
+    pub(super) features: Features,
     /// The active nodes of group 1, which has the VPN gateway, and of group 2, which the inside hosts use.
     active_nodes: [u16; 2],
 }
@@ -88,6 +88,9 @@ impl Office {
                 );
                 builder.tunnel_relay_port((node == gateway_node).then_some(lan.id));
                 routing.add_routes(builder, family);
+                if self.features.keep_sessions.is_some() {
+                    routing.declare_uplinks(builder);
+                }
             });
         }
     }
@@ -116,7 +119,8 @@ impl Office {
             Tunnel => (TUNNEL_PORT, false),
             Gateway => (WIREGUARD_PORT, false),
         };
-        let mut frame = frames::transport(&tuple, flags, (seq, ack), "");
+        let mut frame =
+            frames::transport(&tuple, flags, (seq, ack), if flags & PSH == 0 { "" } else { "data" });
         frame[..6].copy_from_slice(&port_mac(port).0);
         (port, frame) = self.forward(self.active_nodes[usize::from(uses_group_2)], port, frame)?;
         if frame[..6] == port_mac(port).0 {
@@ -153,7 +157,11 @@ impl Office {
         // `explain` cannot be asked about the gateway's packets or TCP replies, and does not wait for a replica.
         let is_reply = ![443, 51_820].contains(&query.tuple.dst_port);
         let is_early = parked(self.site.cluster.node(node)) != parked_before;
-        if !(is_reply && (port == WIREGUARD_PORT || query.tuple.protocol == proto::TCP || is_early)) {
+        // Nor does it know that a segment is a retransmission.
+        let has_data = matches!(packet.l4_info, crate::packet::L4::Tcp(segment) if segment.payload_len > 0);
+        if !(has_data
+            || is_reply && (port == WIREGUARD_PORT || query.tuple.protocol == proto::TCP || is_early))
+        {
             assert_predicted(&query, &prediction, &result);
         }
         result

@@ -6,7 +6,7 @@ use tidegate_api::UplinkDetails;
 use tidegate_dataplane::addr::{Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
 
-const UPLINK_LOST: &str = "the existing session's uplink no longer has a route, and its public address is not valid on another uplink";
+const UPLINK_LOST: &str = "the existing session can no longer use its uplink, and its public address is not valid on the best route";
 const POLICY_BEHIND: &str = "this node refuses new flows until it has activated the cluster's latest policy";
 const ZONE_MISMATCH: &str = "the flow has a session between other zones, and the session may not move";
 

@@ -4,7 +4,7 @@ use super::{FlowTrace, FlowTracer, format_endpoint};
 use crate::control::explain::{address_lists, limits};
 use tidegate_api::UplinkDetails;
 use tidegate_dataplane::addr::{Addr, Tuple};
-use tidegate_dataplane::engine::{FlowQuery, FlowStep, LimitHit, UplinkRole};
+use tidegate_dataplane::engine::{FlowQuery, FlowStep, LimitHit, PathRule, UplinkRole};
 use tidegate_dataplane::route::{PortId, Route, RouteKey, TUNNEL_PORT};
 use tidegate_rules::{Action, PolicyDecision};
 
@@ -12,6 +12,7 @@ impl FlowTracer<'_> {
     pub(super) fn describe_step(&self, query: &FlowQuery, step: FlowStep, trace: &mut FlowTrace) {
         match step {
             FlowStep::ExistingSession => trace.has_session = true,
+            FlowStep::Path(rule) => trace.add_step("path", describe_path_rule(rule)),
             FlowStep::Translation(real) => {
                 trace.real = real;
                 trace.add_step("translation", describe_translation(&query.tuple, &real));
@@ -147,6 +148,23 @@ impl FlowTracer<'_> {
             trace.add_step("limit", limits::describe_unreached_limit(limit));
         }
     }
+}
+
+fn describe_path_rule(rule: PathRule) -> String {
+    let (row, result): (u8, &str) = match rule {
+        PathRule::Unchanged => (1, "takes its ordinary route"),
+        PathRule::ArrivalInterface => (1, "is answered through the interface on which it arrived"),
+        PathRule::Stays => (2, "stays on its uplink, which is up"),
+        PathRule::Moves => (3, "moves to the best route"),
+        PathRule::StaysWhileWorking => (4, "stays on its uplink while it gets replies"),
+        PathRule::StaysWithoutAlternative => {
+            (4, "stays on its uplink, because it may not use the best route")
+        }
+        PathRule::NotKept => (4, "is about to end, because `keep_sessions` excludes it"),
+        PathRule::Ends => (5, "is about to end, so that the host can start again on the best route"),
+        PathRule::Waits => (6, "waits for its route to return"),
+    };
+    format!("the session {result} (row {row} of the path table in two-uplinks.md)")
 }
 
 fn describe_translation(received: &Tuple, real: &Tuple) -> String {

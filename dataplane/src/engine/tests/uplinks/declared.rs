@@ -1,0 +1,102 @@
+//! Tests for sessions on declared uplinks that are up.
+
+use super::*;
+use crate::engine::tests::replica::ReplicationRecord;
+use crate::session::EndReason;
+
+/// Prefers the first of two healthy uplinks.
+fn prefer(site: &mut Site, uplinks: [Neighbour; 2]) {
+    for node in [1, 2] {
+        site.install_snapshot(node, |builder| {
+            network::add_default_routes(builder, &uplinks[..1], &uplinks);
+            network::declare_uplinks(builder, &uplinks, true);
+        });
+    }
+}
+
+fn open_and_prefer_other(site: &mut Site, [own, other]: [Neighbour; 2]) -> Flow {
+    prefer(site, [own, other]);
+    let flow = site.open(Lan, outbound(V4, proto::TCP, 4000));
+    prefer(site, [other, own]);
+    flow
+}
+
+#[test]
+fn providers_on_one_interface_keep_their_sessions() {
+    let mut site = Site::pair(OneZone, GROUP_NAT);
+    let flow = open_and_prefer_other(&mut site, [ProviderASpare, ProviderA]);
+    for node in [1, 2] {
+        site.switch_over_to(node);
+        site.assert_forwards(&flow);
+    }
+}
+
+#[test]
+fn untranslated_session_follows_its_replies_and_then_the_routes() {
+    for layout in [OneZone, TwoZones] {
+        let mut site = Site::pair(layout, NO_NAT);
+        let flow = open_and_prefer_other(&mut site, [ProviderB, ProviderA]);
+        site.assert_forwards(&flow);
+        let moved = Flow { to: ProviderA, ..flow };
+        site.reply(&moved).unwrap();
+        site.switch_over_to(2);
+        site.assert_forwards(&moved);
+        prefer(&mut site, [ProviderB, ProviderA]);
+        site.assert_forwards(&flow);
+    }
+}
+
+#[test]
+fn change_of_scope_does_not_unpin() {
+    let mut site = Site::pair(TwoZones, NO_NAT);
+    site.install_snapshot(1, |builder| {
+        builder.add_route(ip(REMOTE[V4]).to_ip().into(), Route::Via(vec![ProviderB.next_hop(V4)]));
+    });
+    let flow = site.open(Lan, outbound(V4, proto::TCP, 4000));
+    for uplinks in [[ProviderB, ProviderA], [ProviderA, ProviderB]] {
+        prefer(&mut site, uplinks);
+        site.assert_forwards(&flow);
+    }
+}
+
+#[test]
+fn undeclared_default_route_is_not_bypassed() {
+    let mut site = Site::pair(TwoZones, GROUP_NAT);
+    let flow = open_and_prefer_other(&mut site, [ProviderA, ProviderB]);
+    site.install_snapshot(1, |builder| {
+        network::add_default_routes(builder, &[ProviderB], &[ProviderA]);
+        network::declare_uplinks(builder, &[ProviderA], true);
+    });
+    assert_eq!(site.request(&flow), Err(DropReason::UplinkLost));
+}
+
+#[test]
+fn lossy_primary_line_ignores_keep_sessions() {
+    let mut site = Site::pair(TwoZones, &(uplink_tables("none") + GROUP_NAT));
+    let flow = open_and_prefer_other(&mut site, [ProviderA, ProviderB]);
+    site.wait_ms(AFTER_GRACE_MS);
+    site.assert_forwards(&flow);
+}
+
+// Fails if a new `keep_sessions` waits for the next failback, or if release 0.6.0 receives a reason that it rejects.
+#[test]
+fn excluded_session_ends_with_a_reason_that_peers_know() {
+    for (has_format_9, sent) in [(false, EndReason::Denied), (true, EndReason::PathChanged)] {
+        let mut site = Site::pair(TwoZones, &(uplink_tables("tcp") + GROUP_NAT));
+        let flow = open_and_prefer_other(&mut site, [ProviderB, ProviderA]);
+        site.wait_ms(AFTER_GRACE_MS);
+        site.assert_forwards(&flow);
+        let lab = site.active();
+        lab.engine.shard_state.set_peers_support_supplements(has_format_9);
+        lab.set_policy(&[BASE_POLICY, GROUP_NAT, &uplink_tables("none")].concat());
+        lab.wait_ms(AFTER_GRACE_MS);
+        let counters = lab.engine.shard_state.counters();
+        assert_eq!(
+            (counters.sessions_ended_by_reason[EndReason::PathChanged as usize], counters.resets_sent),
+            (1, 2)
+        );
+        assert!(
+            matches!(site.cluster.read_records(1, 2).last(), Some(ReplicationRecord::Deletion(it)) if it.reason == sent)
+        );
+    }
+}
