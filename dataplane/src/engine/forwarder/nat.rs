@@ -349,6 +349,21 @@ impl Forwarder {
             now,
         )
         .or_else(|| self.virtual_snat_address(out_port, may_share, now))
+        .map(|first| {
+            // After a failover, this node has the addresses of several groups, and peers know the host by one of them.
+            let flow =
+                Tuple { src: key.src, src_port: key.ports[0], protocol: key.protocol, ..Tuple::default() };
+            let is_known = |address: Addr| state.nat.usual_port(&state.sessions, &flow, address).is_some();
+            let is_better = |other: Addr| {
+                other != first
+                    && is_known(other)
+                    && !is_known(first)
+                    && may_share(other)
+                    && self.is_active_for_address(other, now)
+                    && is_in_next_hop_subnet(other) == is_in_next_hop_subnet(first)
+            };
+            self.virtual_snat_address(out_port, is_better, now).unwrap_or(first)
+        })
         .or_else(local_address)
         .ok_or(DropReason::NatNoAddress)
     }

@@ -29,10 +29,12 @@ impl PathSelector<'_> {
         let can_restart: bool = permission != Permission::Denied
             && (source.is_some() || may_follow && flow.scope() == RouteScope::Default);
         if let Some(own) = self.hop_between_uplinks(flow, hops, best) {
+            let is_best_down: bool =
+                self.declared(best).is_some() && !self.routes.is_uplink_up(best, flow.key.dst);
             let rule: PathRule = match self.routes.is_uplink_up(own, flow.key.dst) {
                 true if self.keeps_session(flow, own, best) => PathRule::Stays,
                 true => PathRule::NotKept,
-                false if can_restart => PathRule::StaysWhileWorking,
+                false if can_restart && !is_best_down => PathRule::StaysWhileWorking,
                 false => PathRule::StaysWithoutAlternative,
             };
             let has_started_here: bool =

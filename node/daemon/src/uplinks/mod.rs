@@ -129,18 +129,22 @@ impl Uplinks {
         let statuses: Vec<_> = self.probes.iter().map(|it| it.status(self.is_selected(it))).collect();
         self.announced_states.retain(|known, _| self.probes.iter().any(|it| it.label() == *known));
         let (mut with_backup, mut without_backup, mut lossy) = (Vec::new(), Vec::new(), Vec::new());
+        let is_down = |probe: &UplinkProbe| probe.health_and_priority().0.is_down();
+        for (probe, status) in self.probes.iter().zip(&statuses).filter(|(probe, _)| is_down(probe)) {
+            let cause = status.reason.as_deref().filter(|_| status.state == UplinkState::Down);
+            let has_backup: bool = !self.family(status.gateway.is_ipv6()).all(is_down);
+            if has_backup { &mut with_backup } else { &mut without_backup }.push(format!(
+                "{} is down: {}",
+                probe.label(),
+                cause.unwrap_or("it has failed another node's probes")
+            ));
+        }
         for (probe, status) in self.probes.iter().zip(&statuses).filter(|(probe, _)| probe.has_result()) {
             let is_lossy: bool = probe.own_health() == UplinkHealth::Lossy;
             let event_type: String = if is_lossy { "lossy".to_owned() } else { status.state.to_string() };
             let text = format!("{} is {event_type}", probe.label());
             lossy.extend(is_lossy.then(|| text.clone()));
             let cause = status.reason.clone().unwrap_or_default();
-            if status.state == UplinkState::Down {
-                let has_backup =
-                    statuses.iter().any(|it| it.family == status.family && it.state != UplinkState::Down);
-                if has_backup { &mut with_backup } else { &mut without_backup }
-                    .push(format!("{text}: {cause}"));
-            }
             if self.announced_states.insert(probe.label(), text.clone()).as_ref() != Some(&text) {
                 core.journal.record(JournalEvent::UplinkChanged { event_type, text, cause });
             }

@@ -66,3 +66,13 @@ fn one_way_flow_stays_if_the_best_route_is_denied() {
         site.wait_ms(AFTER_GRACE_MS);
     }
 }
+
+#[test]
+fn flow_stays_while_all_uplinks_are_down() {
+    let mut site = Site::standalone(TwoZones, &(uplink_tables("all") + GROUP_NAT));
+    let flow = open_and_demote(&mut site, proto::UDP);
+    for _ in 0..3 {
+        assert_eq!(site.request(&flow), Ok((ProviderA, flow.received)));
+        site.wait_ms(AFTER_GRACE_MS);
+    }
+}

@@ -147,3 +147,20 @@ fn default_seeds_cover_every_pair() {
         }
     }
 }
+
+#[test]
+fn host_keeps_its_public_address_when_one_node_takes_both_groups() {
+    let features = Features {
+        scenario: (TwoZones, GROUP_NAT, V4),
+        is_active_active: true,
+        ..Choices::new(0).features()
+    };
+    let mut office = Office::new(features);
+    for dst_port in [443, 444] {
+        office.arrange(1, Routing::BackupLine);
+        let (_, sent) =
+            office.send(At(Lan), Tuple { dst_port, ..outbound(V4, proto::UDP, 4000) }, OPENING[0]).unwrap();
+        assert_eq!((sent.src, sent.src_port), (ip(GROUP_2[0]), 4000));
+        office.features.is_active_active = false;
+    }
+}

@@ -158,7 +158,7 @@ fn describe_path_rule(rule: PathRule) -> String {
         PathRule::Moves => (3, "moves to the best route"),
         PathRule::StaysWhileWorking => (4, "stays on its uplink while it gets replies"),
         PathRule::StaysWithoutAlternative => {
-            (4, "stays on its uplink, because it may not use the best route")
+            (4, "stays on its uplink, because the best route is down or denies it")
         }
         PathRule::NotKept => (4, "is about to end, because `keep_sessions` excludes it"),
         PathRule::Ends => (5, "is about to end, so that the host can start again on the best route"),
