@@ -1,17 +1,8 @@
 //! Tells the next hops that lead to providers from all others.
 
+use super::snapshot::UplinkGateway;
 use super::{NextHop, PortId, RouteScope, RouteSnapshot, TUNNEL_PORT};
 use crate::addr::Addr;
-
-/// The gateway of an `[[uplink]]`. In an address family without any, it is a next hop of the main table's default
-/// routes, and never up.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(super) struct UplinkGateway {
-    pub(super) port: PortId,
-    pub(super) gateway: Option<Addr>,
-    pub(super) is_v4: bool,
-    pub(super) is_up: bool,
-}
 
 impl RouteSnapshot {
     #[inline]

@@ -1,11 +1,10 @@
 //! Assembles a [`RouteSnapshot`].
 
-use super::{PortInfo, RouteSnapshot};
+use super::{PortInfo, RouteSnapshot, UplinkGateway};
 use crate::addr::{Addr, Mac};
 use crate::route::neighbours::{Adjacency, NeighbourTable};
 use crate::route::table::{Route, RouteDetails, RouteTable};
 use crate::route::tunnels::{TunnelInfo, TunnelTable};
-use crate::route::uplinks::UplinkGateway;
 use crate::route::{
     IpsecPolicies, MulticastRoutes, PortHashing, PortId, RoutingAction, RoutingRule, TableId,
 };

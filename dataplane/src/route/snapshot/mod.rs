@@ -10,7 +10,6 @@ use super::ecmp::{PortHashing, flow_hash, select_by_weight};
 use super::neighbours::{ADJACENCY_INDEX_BITS, EgressId, NeighbourTable};
 use super::table::{NextHop, Route, RouteMatch, RouteTable};
 use super::tunnels::{TunnelInfo, TunnelTable};
-use super::uplinks::UplinkGateway;
 use super::{IpsecPolicies, MulticastRoutes, PortId, RouteKey, RouteScope, RoutingRule, TUNNEL_PORT, rules};
 use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
@@ -73,6 +72,16 @@ pub enum RouteResolution {
     },
     /// There is no usable route. The packet must be dropped with this reason.
     Drop(DropReason),
+}
+
+/// The gateway of an `[[uplink]]`. In an address family without any, it is a next hop of the main table's default
+/// routes, and never up.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) struct UplinkGateway {
+    pub(super) port: PortId,
+    pub(super) gateway: Option<Addr>,
+    pub(super) is_v4: bool,
+    pub(super) is_up: bool,
 }
 
 /// An immutable snapshot of the interfaces, routes and neighbours. [`SnapshotBuilder`] creates it.
