@@ -13,7 +13,8 @@ use tidegate_sync::raft::StoreError;
 use tidegate_util::files::{sync_parent, temporary_path};
 
 const MIN_FREE_BYTES_TO_REOPEN: u64 = 1 << 20;
-const REWRITE_CHUNK_BYTES: usize = 1 << 20;
+/// The usual block size, and so the size of the smallest hole.
+const REWRITE_CHUNK_BYTES: usize = 4_096;
 
 /// An error from creating, opening or locking a store file.
 #[derive(Debug, thiserror::Error)]
@@ -112,7 +113,14 @@ fn rewrite_in_place(storage: &FileStorage) -> io::Result<()> {
     for offset in (0..length).step_by(REWRITE_CHUNK_BYTES) {
         let chunk: &mut [u8] = &mut buffer[..REWRITE_CHUNK_BYTES.min((length - offset) as usize)];
         storage.read(offset, chunk)?;
-        storage.write(offset, chunk)?;
+        // Writing the holes would use up the space that has just been freed.
+        let is_hole = || match rustix::fs::seek(&storage.file, rustix::fs::SeekFrom::Data(offset)) {
+            Ok(data) => data >= offset + chunk.len() as u64,
+            Err(error) => error == rustix::io::Errno::NXIO,
+        };
+        if chunk.iter().any(|byte| *byte != 0) || !is_hole() {
+            storage.write(offset, chunk)?;
+        }
     }
     storage.sync_data()
 }
@@ -149,5 +157,22 @@ impl StorageBackend for FileStorage {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.file.write_all_at(data, offset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    #[test]
+    fn rewrite_keeps_the_holes() {
+        let storage = FileStorage { file: tempfile::tempfile().unwrap() };
+        storage.set_len(8 << 20).unwrap();
+        storage.write(3 << 20, b"data").unwrap();
+        storage.sync_data().unwrap();
+        let blocks = storage.file.metadata().unwrap().blocks();
+        rewrite_in_place(&storage).unwrap();
+        assert_eq!(storage.file.metadata().unwrap().blocks(), blocks);
     }
 }
