@@ -14,6 +14,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod connections;
+pub mod conntrack;
 mod derive;
 mod dump_gaps;
 mod error;
