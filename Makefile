@@ -14,8 +14,8 @@ BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++
 DEMO_PACKAGES := iproute2 iputils-ping nftables ethtool procps mount
 PYTHON_PACKAGES := python3 python3-venv
 LAB_PACKAGES := $(DEMO_PACKAGES) $(PYTHON_PACKAGES) iperf3 tcpdump curl openssl e2fsprogs wireguard-go wireguard-tools \
-  zbar-tools libfaketime iptables ipset busybox dnsmasq-base
-BENCH_PACKAGES := etcd-server conntrack conntrackd keepalived openvpn openvswitch-switch
+  zbar-tools libfaketime iptables ipset busybox dnsmasq-base conntrack
+BENCH_PACKAGES := etcd-server conntrackd keepalived openvpn openvswitch-switch
 PACKAGES := $(LAB_PACKAGES)
 INSTALL := cluster-tests/setup-packages.sh
 
@@ -37,12 +37,13 @@ FEATURES := cluster_formation::three_members cluster_policy::policy_commands clu
   cluster_quorum::witnessed_pair policy::j1_ session_ttl::f5_ tcp_tracking::j7_sequence_check fail_closed::killed_daemon \
   repl_takeover::multipath ha_pair::connections_survive nat::nat_connections_survive overload::busy_host \
   overload::syn_challenge fastpath::new_policy ftp::j12_transfer_survives wireguard::site_to_site \
-  tunnel_gateway::download_survives jumbo::downloads_survive namespaces:: import_differential::ufw_style status_page::page \
+  tunnel_gateway::download_survives jumbo::downloads_survive namespaces::dhcp import_differential::ufw_style status_page::page \
   tc_mode::default_veth
 FEATURES_SERIAL := simulation::ageing_ simulation::first_seeds flood::j23_flood
 # `make test-tc` repeats these lab tests in TC mode.
 FEATURES_TC := fail_closed::dataplane_forwards fail_closed::killed_daemon fastpath::new_policy fastpath::fastpath_stops \
-  nat::nat_connections_survive ha_pair::connections_survive repl_takeover::multipath asymmetric_routing::
+  nat::nat_connections_survive ha_pair::connections_survive repl_takeover::multipath asymmetric_routing:: \
+  wireguard_node::virtual_service
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
 LAB_ITSELF_SERIAL := bench_connections:: bench_frames:: raw_endpoints::

@@ -73,6 +73,15 @@ check_failures() {
   moved_to fw2 fw1 "a crash of the service"
 }
 
+check_hang() {
+  # A restart of the unit clears the memory of the crash.
+  pkill -TERM --ns "${daemon[fw1]}" --nslist net -f '^tidegate .* namespace run'
+  await_healthy_pair
+  service_pids fw2 | xargs kill -STOP || true
+  await "status reports the hang" status_has fw2 "its check"
+  moved_to fw1 fw2 "a hung service"
+}
+
 check_failure_on_both_nodes() {
   takeovers() { tg fw1 events | grep -c 'took over'; }
   local before
@@ -108,6 +117,7 @@ await_healthy_pair
 if [ "${2:-}" != quick ]; then
   [ "$example" != dhcp ] || check_shaping
   check_failures
+  ! $is_vpn || check_hang
 fi
 if [ "$example" = dhcp ]; then
   sed -i s/113.100/113.101/ "$dir/hosts"

@@ -108,9 +108,9 @@ drop_reasons! {
     ForThisNode = "for_this_node"
         => "These drops are expected briefly after an address is added to the node.",
     /// The packet is for a virtual address, but either the address is active on another node or the packet is
-    /// not a ping. These drops are usually harmless.
+    /// neither a ping nor for a virtual service. These drops are usually harmless.
     VirtualAddress = "virtual_address"
-        => "To reach a service on a node, use the node's own address.",
+        => "To reach a program on a node, use the node's own address, or declare a `[[virtual_service]]`.",
     /// The packet is a fragment for the QUIC tunnel gateway, which does not accept fragments.
     GatewayFragment = "gateway_fragment"
         => "Check whether a device on the path ignores the \"don't fragment\" bit.",
@@ -261,8 +261,8 @@ drop_reasons! {
     NatMismatch = "nat_mismatch"
         => "No action is usually needed. Most of these packets are scans of your public addresses, or late \
             replies.",
-    /// The session can no longer use its uplink, and its public address is not valid on the best route. It
-    /// [ends or waits](../operating/two-uplinks.md#the-path-of-a-flow).
+    /// The session can no longer use its uplink, and its public address is not valid on the best route. It ends
+    /// after 3 seconds if its host can start again there, and otherwise waits.
     UplinkLost = "uplink_lost"
         => "These drops are expected briefly after a provider fails. Check `ip route` and the provider's \
             link.",

@@ -16,7 +16,7 @@ use ipnet::Ipv6Net;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-pub use tidegate_rules::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId};
+pub use tidegate_rules::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId, SERVICE_ENDPOINTS_MAX, ServiceEndpoint};
 
 /// A virtual address. Only the active node of its redundancy group answers for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,7 +6,7 @@ use crate::parse::objects::{IndexByName, PREFIXES_PER_POLICY_MAX};
 use crate::parse::rules::PolicyObjects;
 use crate::parse::{
     aging, destination_nat, gateway, groups, inline_applications, limits, lists, log, nat, objects,
-    replication, rules, services, tcp, timeouts, uplinks, wireguard,
+    replication, rules, services, tcp, timeouts, uplinks, virtual_services, wireguard,
 };
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
@@ -24,7 +24,8 @@ use toml::de::DeTable;
 pub const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Arrays of tables, which are written `[[name]]`.
-const ARRAY_OF_TABLES_KEYS: [&str; 19] = [
+const ARRAY_OF_TABLES_KEYS: [&str; 20] = [
+    "virtual_service",
     "uplink",
     "session_ttl.port",
     "limit",
@@ -213,7 +214,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     let (static_nat, prefix_nat) = destination_nat::parse_static_nat(&root, &objects, &nat_pools, &groups, r);
     let destination_nat =
         destination_nat::parse_destination_nat(&root, &mut objects, &groups, gateway_binding, r);
-    let file = PolicyFile {
+    let mut file = PolicyFile {
         timeouts,
         tcp,
         mss,
@@ -225,6 +226,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         named_limits,
         groups,
         uplinks: uplinks::parse_uplinks(&root, r),
+        virtual_services: Arc::default(),
         nat_pools,
         source_nat,
         destination_nat,
@@ -242,6 +244,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         auth_target_address_set_indices,
         shadowed_rules: BTreeMap::new(),
     };
+    file.virtual_services = Arc::new(virtual_services::parse_virtual_services(&root, &objects, &file, r));
     replication::check_replication(&root, &file, r);
     aging::check_aging(&root, &file, r);
     services::check_source_prefix_limit(&file, r);

@@ -250,10 +250,12 @@ fn warn_unused_objects(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
             }
         }
     }
-    let service_applications = services().filter_map(|service| match &service.service_ref {
-        ServiceRef::Application(application) => Some(application),
-        ServiceRef::NodeService(_) => None,
-    });
+    let service_applications = services()
+        .filter_map(|service| match &service.service_ref {
+            ServiceRef::Application(application) => Some(application),
+            ServiceRef::NodeService(_) => None,
+        })
+        .chain(file.virtual_services.values().map(|service| &service.application));
     for application in file.rules.iter().flat_map(|rule| &rule.application).chain(service_applications) {
         if let ApplicationRef::Custom(i) = application {
             used_applications[usize::from(*i)] = true;

@@ -143,6 +143,33 @@ fn notify_command_learns_role_after_crash() {
     wait_role("node1", "standby");
 }
 
+/// The command fails on both nodes, but only node1 lets it move the group.
+#[lab_test]
+fn failing_notify_command_moves_group_only_on_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let fault = directory.path().join("fault");
+    let script = format!("[ $TIDEGATE_ROLE = standby ] || ! cat {} >&2", fault.display());
+    let lab = start_synced_cluster("notifail", 2, |spec| {
+        spec.routing = Routing::Virtual;
+        spec.extra_node_config = format!("\n[group.notify]\ncommand = [\"/bin/sh\", \"-c\", {script:?}]\n");
+    });
+    let [monitored, unmonitored] = [1, 2].map(|node| lab.member(node));
+    restart_with_config(monitored, |it| it.replace("[group.notify]", "[group.notify]\nmonitor = true"));
+    wait_in_sync(&lab);
+    make_active(&lab, 2);
+    std::fs::write(&fault, "token expired").unwrap();
+    make_active(&lab, 1);
+    assert!(wait_condition(unmonitored, "notify_failed").contains("token expired"));
+    assert!(wait_condition(monitored, "service_failed").contains("token expired"));
+    assert_eq!(active_node(monitored), Some(2));
+
+    std::fs::remove_file(fault).unwrap();
+    wait_until("both changes are events", || {
+        let events = unmonitored.json(&["events"]).unwrap().to_string();
+        events.contains("notify_failed") && events.contains("notify_recovered")
+    });
+}
+
 /// Fails if a stream stalls until its session expires, which takes longer than the test waits.
 #[lab_test]
 fn multicast_leaves_node_without_carrier() {

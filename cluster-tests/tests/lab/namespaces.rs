@@ -1,15 +1,35 @@
-//! Runs the quick case of `cluster-tests/namespaces/test.sh`. `make vm-test` runs the others.
+//! Runs the quick scripts in `cluster-tests/namespaces`. `make vm-test` runs the other cases of `test.sh`.
 
+use std::path::Path;
 use std::process::Command;
 
-/// Fails if a renewal or a switchover breaks connections, or if the standby is not ready with its service stopped.
-#[lab_test]
-fn dhcp_uplink_follows_the_group() {
+fn assert_script_passes(name: &str, arguments: &[&str]) {
     let binary = tidegate_lab::sys::find_binary("tidegate", "TIDEGATE_BIN").unwrap();
-    let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/namespaces/test.sh"))
-        .args(["dhcp", "quick"])
+    let output = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("namespaces").join(name))
+        .args(arguments)
         .env("PATH", format!("{}:{}", binary.parent().unwrap().display(), std::env::var("PATH").unwrap()))
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+}
+
+/// Fails if a renewal or a switchover breaks connections, or if the standby is not ready with its service stopped.
+#[lab_test]
+fn dhcp_uplink_follows_the_group() {
+    assert_script_passes("test.sh", &["dhcp", "quick"]);
+}
+
+#[lab_test]
+fn uplink_recovers_without_an_operator() {
+    assert_script_passes("recovery.sh", &[]);
+}
+
+#[lab_test]
+fn recipes_for_dns_ntp_and_dhcp_work() {
+    assert_script_passes("gateway-services.sh", &[]);
+}
+
+#[lab_test]
+fn standalone_node_keeps_wireguard_endpoints() {
+    assert_script_passes("wireguard-restart.sh", &[]);
 }

@@ -87,6 +87,7 @@ pub struct CompiledPolicy {
     has_reverse_path_check: bool,
     groups: Vec<crate::RedundancyGroup>,
     uplinks: Vec<crate::Uplink>,
+    virtual_services: Arc<crate::VirtualServices>,
     nat_rules: Option<Arc<crate::NatRules>>,
     gateway_settings: Option<Arc<crate::GatewaySettings>>,
     wireguard: Option<Arc<crate::WireGuardSettings>>,
@@ -170,6 +171,7 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         has_reverse_path_check: file.zones.iter().any(|zone| zone.checks_reverse_path),
         groups: file.groups.clone(),
         uplinks: file.uplinks.clone(),
+        virtual_services: file.virtual_services.clone(),
         nat_rules,
         gateway_settings: file.gateway.clone(),
         wireguard: file.wireguard.clone(),
@@ -432,6 +434,15 @@ impl Policy {
     #[inline]
     pub fn find_zone(&self, id: ZoneId) -> Option<&ZoneInfo> {
         self.zones.get(usize::from(self.find_zone_index(id)?))
+    }
+
+    pub fn virtual_services(&self) -> &crate::VirtualServices {
+        &self.virtual_services
+    }
+
+    /// Returns the virtual service to which a flow is addressed.
+    pub fn virtual_service_for(&self, flow: &Tuple) -> Option<&crate::VirtualService> {
+        self.virtual_services.get(&crate::ServiceEndpoint::destination_of(flow))
     }
 
     pub fn uplinks(&self) -> &[crate::Uplink] {

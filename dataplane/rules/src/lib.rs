@@ -43,6 +43,7 @@ mod tcp;
 pub mod timeouts;
 mod uplink;
 pub mod used_ids;
+mod virtual_service;
 mod wireguard;
 
 pub use aging::{
@@ -84,6 +85,7 @@ pub use services::{AllowedPorts, LocalConnection, NODE_SERVICES, NodeService, No
 pub use source_nat::{NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX, NatPool, SourceNat, SourceNatAddress};
 pub use tcp::{TcpPolicy, TimeWait};
 pub use uplink::{KeepSessions, UPLINKS_MAX, Uplink};
+pub use virtual_service::{SERVICE_ENDPOINTS_MAX, ServiceEndpoint, VirtualService, VirtualServices};
 pub use wireguard::{
     InvalidKey, OLD_SERVER_ADDRESS_SET, PEER_MTU_MAX, PresharedKey, PublicKey, SecretKey, TUNNEL_MTU,
     WireGuardEndpoint, WireGuardPeer, WireGuardSettings,

@@ -212,6 +212,7 @@ pub struct PolicyFile {
     /// `[[group]]`, in file order.
     pub groups: Vec<crate::RedundancyGroup>,
     pub uplinks: Vec<crate::Uplink>,
+    pub virtual_services: Arc<crate::VirtualServices>,
     /// `[[nat_pool]]`, in file order.
     pub nat_pools: Vec<crate::NatPool>,
     /// `[[source_nat]]`, in file order: the order in which they are matched.

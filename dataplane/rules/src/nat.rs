@@ -27,6 +27,7 @@ pub struct NatRules {
     /// All real addresses of static and destination NAT rules, as sorted ranges.
     real_server_addresses: Box<[(u128, u128)]>,
     uses_interface_addresses: bool,
+    virtual_services: std::sync::Arc<crate::VirtualServices>,
     /// IPv6 prefix mappings, each with the zone that sees the public prefix (`None` for any zone).
     prefix_maps: Box<[(Option<ZoneId>, NatPrefixMapping)]>,
 }
@@ -235,6 +236,7 @@ impl NatRules {
             pools,
             snat_addresses: prefixes_to_ranges(&snat_addresses),
             public_addresses: prefixes_to_ranges(&public),
+            virtual_services: file.virtual_services.clone(),
             real_server_addresses: prefixes_to_ranges(&server_addresses),
             uses_interface_addresses: file.nat_uses_interface_addresses(),
         }))
@@ -331,6 +333,15 @@ impl NatRules {
             .iter()
             .filter(|nat| nat.matches_public_address(public, is_interface_address));
         matching.find_map(|nat| nat.public_port_for_server(flow.src, flow.src_port, flow.protocol))
+    }
+
+    /// Returns true if a virtual service would receive the replies to a translated flow.
+    #[inline]
+    pub fn collides_with_virtual_service(&self, translated: &Tuple) -> bool {
+        !self.virtual_services.is_empty()
+            && self
+                .virtual_services
+                .contains_key(&crate::ServiceEndpoint::destination_of(&translated.reversed()))
     }
 
     /// Returns true if a destination NAT rule lists this port of a public address and forwards it to a

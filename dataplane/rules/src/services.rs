@@ -49,6 +49,7 @@ pub const NODE_SERVICES: &[NodeService] = &[
         ports: NodeServicePorts::Fixed(&[udp_port_range_term(3784, 3785), udp_port_range_term(4784, 4784)]),
     },
     NodeService { name: "traceroute", ports: NodeServicePorts::Fixed(&[udp_port_range_term(33434, 33534)]) },
+    NodeService { name: "dhcp-server", ports: NodeServicePorts::Fixed(&[udp_port_range_term(67, 67)]) },
 ];
 
 /// An inbound TCP connection to a program on the node itself.

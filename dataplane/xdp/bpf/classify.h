@@ -14,8 +14,8 @@
 // A smaller value in the EtherType field is the length of an 802.2 frame (IEEE 802.3 clause 3.2.6).
 #define ETHERTYPE_MIN 0x0600
 #define ETH_P_PTP 0x88f7
-// The longest headers that are read: those of neighbour discovery in a VLAN.
-#define HEADERS_LEN (ETH_HLEN + sizeof(struct vlan_tag) + sizeof(struct ipv6hdr) + sizeof(struct ndp_message))
+// The longest headers that are read: those of an ICMPv6 error in a VLAN, up to the quoted ports.
+#define HEADERS_LEN (ETH_HLEN + sizeof(struct vlan_tag) + sizeof(struct ipv6hdr) + sizeof(struct icmp6_error))
 
 // An ARP packet for IPv4 over Ethernet (RFC 826). The fields are byte arrays because they are unaligned.
 struct arp {
@@ -32,6 +32,12 @@ struct ndp_message {
 	__u8 code;
 	__u8 unused[6];
 	__u8 target[16];
+};
+
+struct icmp6_error {
+	__u8 type, unused[7];
+	struct ipv6hdr quoted;
+	__be16 src_port, dst_port;
 };
 
 static __always_inline int is_virtual4(const __u8 *bytes, __u32 vlan)
@@ -114,6 +120,57 @@ struct icmp {
 	__be16 src_port, dst_port, quoted_id, unused;
 };
 
+// Returns true for an ICMP error that quotes a packet without IP options, up to its ports.
+static __always_inline int is_icmp_error(struct icmp *icmp, void *end)
+{
+	return (void *)(icmp + 1) <= end && (icmp->type == 3 || icmp->type == 11 || icmp->type == 12) &&
+	       *(__u8 *)&icmp->quoted == 0x45;
+}
+
+static __always_inline int has_services(void)
+{
+	__u32 zero = 0;
+	const struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
+
+	return config && config->has_services;
+}
+
+// These two return true for a packet to a virtual service, and for an ICMP error about its reply, which path MTU
+// discovery needs. The caller has checked the bounds of `ip`.
+static __always_inline int is_for_service4(struct iphdr *ip, void *end)
+{
+	struct service_key key = { .address = { 0, 0, bpf_htonl(0xffff), ip->daddr }, .protocol = ip->protocol };
+	struct udphdr *l4 = (void *)(ip + 1);
+	struct icmp *icmp = (void *)l4;
+
+	if (*(__u8 *)ip != 0x45 || ip->frag_off & bpf_htons(0x3fff) || (void *)(l4 + 1) > end)
+		return 0;
+	key.port = l4->dest;
+	if (ip->protocol == IPPROTO_ICMP && is_icmp_error(icmp, end)) {
+		key.protocol = icmp->quoted.protocol;
+		key.port = icmp->src_port;
+	}
+	return bpf_map_lookup_elem(&services, &key) != 0;
+}
+
+static __always_inline int is_for_service6(struct ipv6hdr *ip, void *end)
+{
+	struct service_key key = { .protocol = ip->nexthdr };
+	struct udphdr *l4 = (void *)(ip + 1);
+	struct icmp6_error *error = (void *)l4;
+
+	__builtin_memcpy(key.address, &ip->daddr, sizeof(key.address));
+	// An address that starts with zeros could match an IPv4 entry.
+	if (!key.address[0] || (void *)(l4 + 1) > end)
+		return 0;
+	key.port = l4->dest;
+	if (ip->nexthdr == IPPROTO_ICMPV6 && (void *)(error + 1) <= end && error->type < 128) {
+		key.protocol = error->quoted.nexthdr;
+		key.port = error->src_port;
+	}
+	return bpf_map_lookup_elem(&services, &key) != 0;
+}
+
 // Returns true if a packet to a local IPv4 address may belong to a NAT session, because no local socket
 // expects it. ICMP queries are recognized by their identifier. Fragments cannot be classified, so they count
 // as translated. Always returns false if NAT does not use this node's addresses in the VLAN, or if the packet has
@@ -156,8 +213,7 @@ static __always_inline int may_belong_to_nat(hook_context *ctx, struct iphdr *ip
 		return 0;
 	if (icmp->type == 0 || icmp->type == 14)
 		return bpf_ntohs(icmp->id) >= FIRST_NAT_ICMP_ID;
-	if ((icmp->type != 3 && icmp->type != 11 && icmp->type != 12) || (void *)(icmp + 1) > end ||
-	    *(__u8 *)&icmp->quoted != 0x45)
+	if (!is_icmp_error(icmp, end))
 		return 0;
 	if (icmp->quoted.protocol == IPPROTO_ICMP)
 		return bpf_ntohs(icmp->quoted_id) >= FIRST_NAT_ICMP_ID;
@@ -197,7 +253,7 @@ static __always_inline __u32 classify_ipv4(hook_context *ctx, struct iphdr *ip, 
 		    (udp->dest == bpf_htons(DHCP_CLIENT) || udp->dest == bpf_htons(DHCP_SERVER)))
 			return PASS_LINK_LOCAL;
 	}
-	return TO_SOCKET;
+	return has_services() && is_for_service4(ip, end) ? PASS_LOCAL : TO_SOCKET;
 }
 
 static __always_inline __u32 classify_ipv6(struct ipv6hdr *ip, void *end, __u32 vlan)
@@ -224,7 +280,7 @@ static __always_inline __u32 classify_ipv6(struct ipv6hdr *ip, void *end, __u32 
 		return PASS_LINK_LOCAL;
 	if (bpf_map_lookup_elem(&local_v6, &destination))
 		return PASS_LOCAL;
-	return TO_SOCKET;
+	return has_services() && is_for_service6(ip, end) ? PASS_LOCAL : TO_SOCKET;
 }
 
 static __always_inline __u32 classify_ethernet(hook_context *ctx, struct ethhdr *eth, void *end,

@@ -14,6 +14,7 @@
 #define QUEUES_MAX 256
 #define LOCAL_MAX 65536
 #define VIRTUAL_MAX 512
+#define SERVICES_MAX 1024
 #define VLAN_ID_MASK 0x0fff
 // Frames up to this length fit in a packet buffer of any supported size.
 #define MIN_BUFFER_CAPACITY 1792
@@ -50,6 +51,13 @@ struct virtual_key4 {
 struct virtual_key6 {
 	__u32 vlan;
 	struct address6 address;
+};
+
+// The map key for a port of a virtual address. An IPv4 address is v4-mapped.
+struct service_key {
+	__be32 address[4];
+	__be16 port;
+	__u16 protocol;
 };
 
 // A VLAN tag, which takes the position of the EtherType (IEEE 802.1Q clause 9.3).
@@ -99,6 +107,15 @@ struct {
 	__type(value, __u8);
 } virtual_v6 SEC(".maps");
 
+// The ports of `[[virtual_service]]`, on all interfaces.
+struct {
+	__uint(type, BPF_MAP_TYPE_HASH);
+	__uint(max_entries, SERVICES_MAX);
+	__uint(map_flags, BPF_F_NO_PREALLOC);
+	__type(key, struct service_key);
+	__type(value, __u8);
+} services SEC(".maps");
+
 // Settings of the interface and its AF_XDP sockets, written by the daemon.
 struct port_config {
 	// The interface to which the sockets are bound.
@@ -120,7 +137,9 @@ struct port_config {
 	__u8 drops_transit;
 	// Nonzero if oversized unicast IP frames go to the socket truncated, so that the engine can report the MTU.
 	__u8 truncates_oversized;
-	__u8 padding[5];
+	// Nonzero if the map `services` has entries.
+	__u8 has_services;
+	__u8 padding[4];
 	// A bitmap of the VLANs that are exempt from `nat_uses_local_addresses`. VLAN 0 means untagged.
 	__u8 vlans_without_nat[(VLAN_ID_MASK + 1) / 8];
 };

@@ -53,6 +53,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tidegate_dataplane::group::ServiceEndpoint;
 use tidegate_dataplane::route::{PortId, PortSet};
 
 /// The settings of the interfaces' sockets and hooks.
@@ -98,6 +99,7 @@ struct PortTable {
     local_nat_ports: PortSet,
     /// The virtual addresses of each port, including ports that are not open.
     virtual_addresses: BTreeMap<PortId, BTreeSet<IpAddr>>,
+    virtual_services: BTreeSet<ServiceEndpoint>,
     fastpath_ports: FastPathPorts,
 }
 
@@ -145,6 +147,7 @@ impl<P: PacketPipeline> PortManager<P> {
             local_addresses: BTreeSet::new(),
             local_nat_ports: PortSet::default(),
             virtual_addresses: BTreeMap::new(),
+            virtual_services: BTreeSet::new(),
             fastpath_ports: FastPathPorts::new(fastpath),
         };
         PortManager {
@@ -333,6 +336,13 @@ impl<P: PacketPipeline> PortManager<P> {
             .devices_by_ifindex
             .values_mut()
             .try_for_each(|device| device.program.set_nat_uses_local_addresses(!ports.is_empty()))
+    }
+
+    /// Replaces the ports of virtual addresses whose packets go to the kernel, on all interfaces.
+    pub fn set_virtual_services(&self, endpoints: BTreeSet<ServiceEndpoint>) -> Result<(), PortError> {
+        let mut table = self.lock_table();
+        table.virtual_services = endpoints;
+        table.sync_all_port_addresses()
     }
 
     /// Replaces the virtual addresses of all ports, including ports that are opened later. ARP and neighbour

@@ -452,3 +452,28 @@ fn oversized_unicast_ip_is_truncated_on_request() {
     }
     assert_eq!((program.stats().drop_too_large, program.stats().drop_no_socket), (3, 4));
 }
+
+#[root_test]
+fn only_virtual_services_and_their_errors_reach_the_kernel() {
+    let mut program = load_program();
+    let frames = |protocol: u8, port: u16| {
+        let reply = [&port.to_be_bytes()[..], &[9; 6]].concat();
+        let error = |kind: u8, quoted: Vec<u8>| [&[kind, 4, 0, 0, 0, 0, 5, 0], &quoted[14..]].concat();
+        [
+            ipv4_frame("10.0.0.254", protocol, &udp_header(port)),
+            ipv4_frame("10.0.0.254", 1, &error(3, ipv4_frame("10.0.0.2", protocol, &reply))),
+            ipv6_frame("fd00::fe", protocol, &udp_header(port)),
+            ipv6_frame("fd00::fe", 58, &error(2, ipv6_frame("fd00::2", protocol, &reply))),
+        ]
+    };
+    let endpoint = |address| tidegate_dataplane::group::ServiceEndpoint { address, protocol: 17, port: 53 };
+    for addresses in [&["10.0.0.254", "fd00::fe"][..], &["10.0.0.253"]] {
+        program
+            .set_virtual_services(&parse_addresses(addresses).into_iter().map(endpoint).collect())
+            .unwrap();
+        for (protocol, port, passes) in [(17, 53, addresses.len() == 2), (17, 54, false), (6, 53, false)] {
+            let results = frames(protocol, port).map(|frame| program.would_pass_to_stack(&frame).unwrap());
+            assert_eq!(results, [passes; 4], "{protocol}/{port}");
+        }
+    }
+}

@@ -27,7 +27,8 @@ pub struct EventInfo {
     ///
     /// `group`: The node became active for a redundancy group (`taken`) or released it (`let_go`). An
     /// operator requested a switchover (`switchover_asked`) or a forced failover (`failover_asked`). The node
-    /// stopped being ready for a group (`monitor_failed`) or became ready again (`monitor_well`).
+    /// stopped being ready for a group (`monitor_failed`) or became ready again (`monitor_well`). Its notify
+    /// command keeps failing (`notify_failed`) or works again (`notify_recovered`).
     ///
     /// `node`: The daemon started (`started`), is stopping (`ending`) or stalled for one second or longer
     /// (`paused`). A peer came up (`alive`) or went down (`down`). The node has its peers' sessions

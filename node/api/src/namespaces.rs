@@ -19,4 +19,7 @@ pub struct ServiceReport {
 pub struct ServiceRole {
     /// True if this node is active for the group that monitors the service.
     pub active: bool,
+    /// True if the service provides an uplink that answers no probes.
+    #[serde(default)]
+    pub uplink_is_silent: bool,
 }

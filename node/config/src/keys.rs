@@ -142,6 +142,8 @@ tidegate_policy::table_keys! {
         "command": List(&Text("strings")), Required;
         /// Time in seconds after which the command is killed.
         "timeout_s": Integer(1, 600), Literal("30");
+        /// If `true`, a group moves away when the command keeps failing on its active node.
+        "monitor": Boolean, Literal("false");
     }
 
     pub(crate) const LOG_KEYS {

@@ -225,6 +225,8 @@ pub struct NotifyConfig {
     pub command: Vec<String>,
     /// Time limit for one run of the command.
     pub timeout_s: u32,
+    /// True if a failure on the active node counts as a failed monitor.
+    pub is_monitored: bool,
 }
 
 /// The `[ready]` section.

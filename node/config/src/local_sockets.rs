@@ -88,6 +88,15 @@ impl ProcNetSocket {
         self.is_listening() && self.local.ip().is_unspecified()
     }
 
+    /// Returns true if the socket listens for packets to `destination`. An IPv6 wildcard socket counts for both families.
+    pub fn listens_at(&self, destination: SocketAddr) -> bool {
+        let is_wildcard: bool =
+            self.local.ip().is_unspecified() && (self.local.is_ipv6() || destination.is_ipv4());
+        [TCP_STATE_LISTEN, SOCKET_STATE_UNCONNECTED].contains(&self.kernel_socket_state)
+            && self.local.port() == destination.port()
+            && (is_wildcard || self.local.ip() == destination.ip())
+    }
+
     /// Returns true if the socket is in the ESTABLISHED state.
     pub fn is_connected(&self) -> bool {
         self.kernel_socket_state == SOCKET_STATE_ESTABLISHED

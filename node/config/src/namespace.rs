@@ -20,6 +20,8 @@ tidegate_policy::table_keys! {
     pub(crate) const NAMESPACE_KEYS {
         /// The program and its arguments. It runs in the file's directory, and must stay in the foreground.
         "command": List(&Text("strings")), Required;
+        /// A command that exits with 0 if the service [works, or could start](#health-checks).
+        "check": List(&Text("strings")), Optional;
         /// Subnets of the link `NAME-inner`.
         "inner": Texts("up to one prefix for each address family"), Required;
         "vpn": Table(&VPN_KEYS), Optional;
@@ -48,6 +50,8 @@ tidegate_policy::table_keys! {
 #[derive(Clone, Debug)]
 pub struct NamespaceConfig {
     pub command: Vec<String>,
+    /// Empty if the service has no check.
+    pub check: Vec<String>,
     pub inner: Vec<IpNet>,
     pub purpose: Purpose,
 }
@@ -70,12 +74,8 @@ pub fn load(directory: &Path) -> Result<NamespaceConfig, ConfigError> {
 
 fn build(document: &DeTable<'_>, r: &mut DiagnosticCollector<'_>) -> Option<NamespaceConfig> {
     let root = TomlSection::open(document, 0, "the file".to_owned(), NAMESPACE_KEYS, r);
-    let command_help = "write command = [\"program\", \"argument\"]";
-    if let Some(value) = root.require("command", command_help, r).filter(|it| it.get_ref().is_str()) {
-        r.error(start_offset(value), "`command` is not a list", command_help.to_owned());
-    }
-    let command =
-        root.strings("command", r).unwrap_or_default().into_iter().map(|(_, it)| it.to_owned()).collect();
+    root.require("command", "write command = [\"program\", \"argument\"]", r);
+    let [command, check] = ["command", "check"].map(|key| parse_command(&root, key, r));
     let is_uplink = root.get("uplink").is_some();
     let inner = parse_link(&root, "inner", r, |subnet| {
         (is_uplink && (subnet.addr().is_ipv6() || subnet.prefix_len() > 29))
@@ -92,7 +92,18 @@ fn build(document: &DeTable<'_>, r: &mut DiagnosticCollector<'_>) -> Option<Name
             return None;
         }
     };
-    Some(NamespaceConfig { command, inner, purpose })
+    Some(NamespaceConfig { command, check, inner, purpose })
+}
+
+fn parse_command(root: &TomlSection<'_>, key: &str, r: &mut DiagnosticCollector<'_>) -> Vec<String> {
+    if let Some(value) = root.get(key).filter(|it| it.get_ref().is_str()) {
+        r.error(
+            start_offset(value),
+            format!("`{key}` is not a list"),
+            format!("write {key} = [\"program\", \"argument\"]"),
+        );
+    }
+    root.strings(key, r).unwrap_or_default().into_iter().map(|(_, it)| it.to_owned()).collect()
 }
 
 fn parse_vpn(section: &TomlSection<'_>, inner: &[IpNet], r: &mut DiagnosticCollector<'_>) -> Purpose {

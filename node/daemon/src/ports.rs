@@ -21,6 +21,7 @@ use tidegate_health::condition::Condition;
 use tidegate_netlink::{
     ForwardingState, KernelBondMember, KernelLink, MirrorHandle, MirrorUpdate, PortState,
 };
+use tidegate_rules::ServiceEndpoint;
 use tidegate_workers::dataplane::{LOCAL_ADDRESSES_MAX, PortControl, PortHealth};
 use tidegate_xdp::Hook;
 use tidegate_xdp::socket::SocketMode;
@@ -94,6 +95,8 @@ pub(crate) struct PortReconciler {
     desired_policy: watch::Receiver<DesiredPolicy>,
     /// The ports whose XDP programs are configured for NAT to the node's own addresses.
     local_nat_ports: PortSet,
+    /// `None` after a failed update.
+    virtual_services: Option<BTreeSet<ServiceEndpoint>>,
     /// Open ports, with their ifindex, that receive all multicast groups.
     ports_in_allmulti_mode: BTreeSet<(PortId, u32)>,
     /// Newly opened ports, with their ifindex, that have not been reported to the kernel mirror yet.
@@ -124,6 +127,7 @@ impl PortReconciler {
             local_addresses: None,
             desired_policy,
             local_nat_ports: PortSet::default(),
+            virtual_services: Some(BTreeSet::new()),
             ports_in_allmulti_mode: BTreeSet::new(),
             opened_ports_awaiting_kernel_mirror: Vec::new(),
             last_seen_links: BTreeMap::new(),
@@ -249,8 +253,9 @@ impl PortReconciler {
     }
 
     async fn reconcile(&mut self, update: &MirrorUpdate) {
-        let mut failed =
-            !self.reconcile_local_addresses(update).await | !self.reconcile_interface_nat(update).await;
+        let mut failed = !self.reconcile_local_addresses(update).await
+            | !self.reconcile_interface_nat(update).await
+            | !self.reconcile_virtual_services().await;
         // Flows must leave a failed bond member without waiting for the next periodic health check.
         if self.last_seen_bond_members != update.forwarding_state.bond_members {
             self.last_seen_bond_members.clone_from(&update.forwarding_state.bond_members);
@@ -352,6 +357,21 @@ impl PortReconciler {
                 false
             }
         }
+    }
+
+    /// Tells the XDP programs which ports of virtual addresses belong to the kernel. Returns false on failure.
+    async fn reconcile_virtual_services(&mut self) -> bool {
+        let policy = self.desired_policy.borrow().policy.clone();
+        let desired: BTreeSet<ServiceEndpoint> =
+            policy.iter().flat_map(|it| it.virtual_services().keys().copied()).collect();
+        if self.virtual_services.as_ref() != Some(&desired) {
+            self.virtual_services = Some(desired.clone());
+            if let Err(error) = self.run_blocking(move |ports| ports.set_virtual_services(desired)).await {
+                tracing::error!(%error, "cannot update the XDP program; virtual services may not answer");
+                self.virtual_services = None;
+            }
+        }
+        self.virtual_services.is_some()
     }
 
     /// Updates the XDP programs when the policy starts or stops translating to interface addresses. With such

@@ -44,6 +44,10 @@ pub enum Condition {
     },
     /// A [routing rule](limits.md#routing-rules) makes the default route unusable for transit traffic.
     RoutingRuleDrops(String),
+    /// Nothing on this node answers for a [virtual service](../operating/gateway-services.md).
+    VirtualServiceDown(String),
+    /// The [notify command](../operating/failover.md#notify-commands) keeps failing.
+    NotifyFailed(String),
     /// An uplink is down, and another one works.
     UplinkDown(String),
     /// An uplink loses many probes, so new flows prefer a healthy one.
@@ -319,6 +323,20 @@ impl Condition {
                 Nothing,
                 &format!("cannot track changes to the kernel's routing table ({error})"),
                 "Tidegate forwards with the last known routes and keeps retrying",
+            ),
+            Self::VirtualServiceDown(text) => own(
+                "virtual_service_down",
+                Warning,
+                Nothing,
+                text,
+                "start the program, and let it listen on all addresses",
+            ),
+            Self::NotifyFailed(text) => own(
+                "notify_failed",
+                Warning,
+                Nothing,
+                text,
+                "repair the command, which the daemon keeps retrying",
             ),
             Self::UplinkDown(text) => own("uplink_down", Warning, Nothing, text, "check the provider"),
             Self::UplinkLossy(text) => {

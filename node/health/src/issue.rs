@@ -1,6 +1,7 @@
 //! Readiness issues, which keep a node from fully taking over for another node. Each issue has a code for
 //! JSON and a sentence for display.
 
+use crate::service::NOTIFY_SERVICE_PREFIX;
 use crate::severity::Severity;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -189,6 +190,9 @@ impl ReadinessIssue {
                 ("no_neighbour", Warning, Failure, "check the neighbour and the link to it")
             }
             Self::NoMonitoredRoute { .. } => ("no_monitored_route", Warning, Failure, "restore the route"),
+            Self::ServiceFailed { service, .. } if service.starts_with(NOTIFY_SERVICE_PREFIX) => {
+                ("service_failed", Warning, Failure, "repair the command, and restart a standby's daemon")
+            }
             Self::ServiceFailed { .. } => {
                 ("service_failed", Warning, Failure, "run `journalctl -u tidegate-service@NAME`")
             }
@@ -329,6 +333,11 @@ impl fmt::Display for ReadinessIssue {
                     "the node has no route to some hosts in zone {zone}, such as {host}. A takeover would \
                      break {sessions} of the replicated firewall sessions"
                 )
+            }
+            ReadinessIssue::ServiceFailed { service, reason }
+                if service.starts_with(NOTIFY_SERVICE_PREFIX) =>
+            {
+                write!(f, "the notify command has failed: {reason}")
             }
             ReadinessIssue::ServiceFailed { service, reason } => {
                 write!(f, "service {service} has failed: {reason}")

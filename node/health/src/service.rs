@@ -21,15 +21,18 @@ const FAILURE_RETENTION_MS: [u64; 3] = [30_000, 600_000, 3_600_000];
 pub enum ServiceState {
     /// The service waits for the node to become active.
     Standby,
-    /// The service has not connected its uplink yet.
+    /// The service has not connected its uplink, or passed its check, yet.
     Starting,
     Running,
     Failed,
-    /// The namespace is missing, or a link has no carrier. A standby can detect this too.
+    /// The namespace, a link or a file is missing. A standby can detect this too.
     Unavailable,
     /// An operator has stopped the unit. This clears earlier failures.
     Stopped,
 }
+
+/// With a group's ID, this names a notify command that counts as a service. No namespace can have such a name.
+pub const NOTIFY_SERVICE_PREFIX: &str = "group.notify.";
 
 /// The reason for a failure that the provider may have caused.
 pub const NO_ROUTE_FROM_PROVIDER: &str = "it gets no default route from the provider";

@@ -85,6 +85,12 @@ pub struct ForwardingState {
 }
 
 impl ForwardingState {
+    /// Returns one of the node's addresses on `port`, preferably in the subnet of `host`.
+    pub fn own_address_near(&self, port: PortId, host: IpAddr) -> Option<IpNet> {
+        let subnets = self.source_addresses.iter().filter(|(id, _)| *id == port).map(|(_, subnet)| *subnet);
+        subnets.filter(|it| it.addr().is_ipv6() == host.is_ipv6()).min_by_key(|it| !it.contains(&host))
+    }
+
     /// Returns true if `prefix` is that of a default route which a whole network cannot use, because of a routing
     /// rule or a blocking IPsec default.
     pub fn is_blocked_default_route(&self, prefix: &IpNet) -> bool {

@@ -38,7 +38,7 @@ impl ExpiringTuples {
 
 /// The part of the policy and of the kernel's state that concerns traffic between the tunnels and the node.
 pub trait NodeAccess: Send + Sync {
-    /// Returns true if `address` is one of the node's own addresses.
+    /// Returns true if `address` is one of the node's own addresses, or has a virtual service.
     fn is_node_address(&self, address: Addr) -> bool;
     /// Returns true if the `services` of the sender's zone permit this flow from a tunnel to the node.
     fn permits(&self, flow: &Tuple) -> bool;

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_dataplane::fastpath::PortTraffic;
+use tidegate_dataplane::group::ServiceEndpoint;
 use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_xdp::error::WorkerError;
 use tidegate_xdp::fastpath::FastPathMaps;
@@ -170,6 +171,10 @@ pub trait PortControl: Send + Sync + 'static {
     fn set_local_nat_ports(&self, _ports: PortSet) -> Result<(), String> {
         Ok(())
     }
+    /// Replaces the ports of virtual addresses whose packets go to the kernel.
+    fn set_virtual_services(&self, _endpoints: BTreeSet<ServiceEndpoint>) -> Result<(), String> {
+        Ok(())
+    }
     /// Replaces the virtual (redundancy group) addresses of each port. ARP and neighbour discovery for these
     /// addresses go to the workers. If a port's set contains `ff02::2`, so do router solicitations.
     fn set_virtual_addresses(&self, addresses: BTreeMap<PortId, BTreeSet<IpAddr>>) -> Result<(), String> {
@@ -313,6 +318,10 @@ impl PortControl for XdpPortControl {
 
     fn set_local_addresses(&self, addresses: BTreeSet<IpAddr>) -> Result<(), String> {
         self.0.set_local_addresses(addresses).map_err(|e| e.to_string())
+    }
+
+    fn set_virtual_services(&self, endpoints: BTreeSet<ServiceEndpoint>) -> Result<(), String> {
+        self.0.set_virtual_services(endpoints).map_err(|e| e.to_string())
     }
 
     fn set_local_nat_ports(&self, ports: PortSet) -> Result<(), String> {

@@ -20,7 +20,9 @@ pub(crate) fn declare(
         tables.filter_map(move |it| field(it, key)).flat_map(array_elements_or_single_value)
     };
     let services = values_of("zone", "services").map(|it| field(it, "service").unwrap_or(it));
-    for value in values_of("rule", "application").chain(services) {
+    for value in
+        values_of("rule", "application").chain(services).chain(values_of("virtual_service", "application"))
+    {
         let Some(name) = value.get_ref().as_str().filter(|it| it.contains('/') && !index.contains_key(*it))
         else {
             continue;

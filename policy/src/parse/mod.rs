@@ -21,4 +21,5 @@ pub(crate) mod services;
 pub(crate) mod tcp;
 pub(crate) mod timeouts;
 pub(crate) mod uplinks;
+pub(crate) mod virtual_services;
 pub(crate) mod wireguard;

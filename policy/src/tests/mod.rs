@@ -20,6 +20,7 @@ mod scale;
 mod secrets;
 mod services;
 mod uplinks;
+mod virtual_services;
 mod wireguard;
 
 use crate::{CheckReport, check};

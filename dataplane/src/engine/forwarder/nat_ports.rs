@@ -157,7 +157,13 @@ impl Forwarder {
             .usual_port(&state.sessions, &ctx.tuple, address)
             .filter(|port| ports.contains_port(*port) || self.may_use_foreign_ports(state));
         let others = port_order::candidate_ports(&ctx.tuple, ports, allow_privileged);
-        forwarded_port.into_iter().chain(usual_port.into_iter().chain(others).filter(is_free))
+        forwarded_port.into_iter().chain(usual_port.into_iter().chain(others).filter(is_free)).filter(
+            move |port| {
+                !nat.is_some_and(|nat| {
+                    nat.collides_with_virtual_service(&Tuple { src: address, src_port: *port, ..ctx.tuple })
+                })
+            },
+        )
     }
 
     /// Returns false if a member that this node cannot reach may be giving its ports to other hosts.

@@ -91,6 +91,9 @@ impl NatState {
         if translated.src != original.src && !is_local_address && !nat.is_snat_address(translated.src) {
             return true;
         }
+        if nat.collides_with_virtual_service(&translated) {
+            return true;
+        }
         if !must_match_new_flow {
             return false;
         }

@@ -108,6 +108,7 @@ impl PortTable {
         self.device_ifindexes(ifindex).iter().try_for_each(|device| {
             self.devices_by_ifindex.get_mut(device).map_or(Ok(()), |device| {
                 device.program.set_vlans_without_nat(&vlans_without_nat)?;
+                device.program.set_virtual_services(&self.virtual_services)?;
                 device.program.set_virtual_addresses(&addresses)
             })
         })

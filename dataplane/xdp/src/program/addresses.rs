@@ -1,4 +1,5 @@
-//! The XDP program's address maps: the node's own addresses and the interface's virtual addresses.
+//! The XDP program's address maps: the node's own addresses, the interface's virtual addresses, and the virtual
+//! services.
 
 use super::missing_map_error;
 use crate::error::PortError;
@@ -7,6 +8,8 @@ use aya::{Ebpf, Pod};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
+use tidegate_dataplane::addr::Addr;
+use tidegate_dataplane::group::ServiceEndpoint;
 
 /// A VLAN id and a virtual address in that VLAN. VLAN 0 means untagged.
 pub type VlanAddress = (u16, IpAddr);
@@ -62,6 +65,24 @@ impl ToAddressMapKey for VlanAddress {
 
     fn address(self) -> IpAddr {
         self.1
+    }
+}
+
+/// Both families have the layout of `struct service_key`.
+impl ToAddressMapKey for ServiceEndpoint {
+    type V4Key = [u8; 20];
+    type V6Key = [u8; 20];
+
+    fn map_key(self) -> AddressMapKey<[u8; 20], [u8; 20]> {
+        let mut key = [0; 20];
+        key[..16].copy_from_slice(&Addr::from(self.address).0.to_be_bytes());
+        key[16..18].copy_from_slice(&self.port.to_be_bytes());
+        key[18..].copy_from_slice(&u16::from(self.protocol).to_ne_bytes());
+        AddressMapKey::V6(key)
+    }
+
+    fn address(self) -> IpAddr {
+        self.address
     }
 }
 

@@ -2,6 +2,8 @@
 
 use super::XdpProgram;
 use crate::error::PortError;
+use std::collections::BTreeSet;
+use tidegate_dataplane::group::ServiceEndpoint;
 
 pub(super) const CONFIG_LEN: usize = 48 + 4096 / 8;
 /// The interface on which the kernel pretends to receive the frames of a test run.
@@ -20,6 +22,7 @@ pub(super) struct ProgramConfig {
     pub(super) nat_uses_local_addresses: bool,
     pub(super) drops_transit: bool,
     pub(super) truncates_oversized: bool,
+    pub(super) has_services: bool,
     pub(super) vlans_without_nat: [u128; 32],
 }
 
@@ -37,6 +40,7 @@ impl ProgramConfig {
         out[40] = u8::from(self.nat_uses_local_addresses);
         out[41] = u8::from(self.drops_transit);
         out[42] = u8::from(self.truncates_oversized);
+        out[43] = u8::from(self.has_services);
         out[48..].copy_from_slice(self.vlans_without_nat.map(u128::to_le_bytes).as_flattened());
         out
     }
@@ -54,6 +58,12 @@ impl XdpProgram {
     /// expects, ICMP replies and errors for translated flows, and all fragments.
     pub fn set_nat_uses_local_addresses(&mut self, nat_uses_local_addresses: bool) -> Result<(), PortError> {
         self.update_config(ProgramConfig { nat_uses_local_addresses, ..self.config })
+    }
+
+    /// Replaces the ports of virtual addresses whose packets go to the kernel.
+    pub fn set_virtual_services(&mut self, endpoints: &BTreeSet<ServiceEndpoint>) -> Result<(), PortError> {
+        self.virtual_services.replace_addresses(&mut self.bpf, endpoints)?;
+        self.update_config(ProgramConfig { has_services: !endpoints.is_empty(), ..self.config })
     }
 
     /// Exempts VLANs from [`XdpProgram::set_nat_uses_local_addresses`], with 0 for untagged frames. A VLAN whose

@@ -48,6 +48,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tc_mode::TcProgram;
+use tidegate_dataplane::group::{SERVICE_ENDPOINTS_MAX, ServiceEndpoint};
 use variant::BuildVariant;
 use vlan_tags::VlanTagLocation;
 
@@ -150,6 +151,7 @@ pub struct XdpProgram {
     attached_program_id: Option<u32>,
     local_addresses: AddressMaps<IpAddr>,
     virtual_addresses: AddressMaps<VlanAddress>,
+    virtual_services: AddressMaps<ServiceEndpoint>,
     /// The program that this one replaced, kept for a rollback until `commit` is called.
     replaced_program: Option<(ProgramFd, XdpMode)>,
 }
@@ -189,6 +191,13 @@ impl XdpProgram {
             attached_program_id: None,
             local_addresses: local_maps,
             virtual_addresses: virtual_maps,
+            virtual_services: AddressMaps {
+                address_kind_label: "service",
+                v4_map_name: "services",
+                v6_map_name: "services",
+                max_per_family: SERVICE_ENDPOINTS_MAX,
+                installed_addresses: BTreeSet::new(),
+            },
             replaced_program: None,
         };
         program.set_local_addresses(local_addresses)?;

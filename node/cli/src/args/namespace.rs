@@ -16,7 +16,7 @@ pub struct NamespaceArgs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum NamespaceAction {
-    /// Check the file, and change nothing.
+    /// Check the file, the program and what its `check` needs, and change nothing.
     Check,
     /// Create the namespace with its links, routes and filter.
     Create,

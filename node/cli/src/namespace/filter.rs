@@ -66,3 +66,14 @@ pub(super) fn uplink_rules(virtual_address: IpAddr) -> String {
         }}"
     )
 }
+
+/// Counts the packets that an uplink delivers for established flows. Scans and the provider's ICMP errors do not count.
+pub(super) const REPLY_COUNTER: &str = "table inet tidegate_replies
+    delete table inet tidegate_replies
+    table inet tidegate_replies {
+        counter replies {}
+        chain forward {
+            type filter hook forward priority filter + 1
+            oifname inner ct state established counter name replies
+        }
+    }";

@@ -1,9 +1,12 @@
 //! The `namespace` command (`docs/operating/namespaces.md`).
 
+mod check;
 mod filter;
 mod follow;
 mod netns;
+mod restart;
 mod setup;
+mod uplink;
 
 use crate::output::print_as_json_or_text;
 use crate::{NamespaceAction, NamespaceArgs, OutputFormat};
@@ -28,7 +31,12 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, args: Name
         tidegate_config::namespace::load(&directory).map_err(|it| CommandFailure::usage_error(it.to_string()))
     };
     let (result, outcome) = match args.action {
-        NamespaceAction::Check => (load().map(drop), "ok"),
+        NamespaceAction::Check => (
+            check::could_start(&load()?, &directory)
+                .await
+                .map_err(|it| CommandFailure::error(format!("service {}: {it}", namespace.name))),
+            "ok",
+        ),
         NamespaceAction::Create => (setup::create(&namespace, &load()?).await, "created"),
         NamespaceAction::Run => (follow::run(client, &namespace, &load()?, &directory).await, "stopped"),
         NamespaceAction::Delete => (setup::delete(&namespace).await, "deleted"),

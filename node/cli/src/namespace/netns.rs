@@ -1,7 +1,7 @@
 //! Runs `ip` for a service namespace.
 
 use serde_json::Value;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tidegate_api::exit::CommandFailure;
 use tokio::process::Command;
 
@@ -18,8 +18,12 @@ pub(super) struct Namespace {
 }
 
 impl Namespace {
+    pub(super) fn path(&self) -> PathBuf {
+        Path::new("/run/netns").join(&self.netns)
+    }
+
     pub(super) fn exists(&self) -> bool {
-        Path::new("/run/netns").join(&self.netns).exists()
+        self.path().exists()
     }
 
     /// Like [`ip`], but inside the namespace.

@@ -2,7 +2,9 @@
 
 use super::filter::{uplink_rules, vpn_rules};
 use super::netns::{Namespace, PARENT_GROUP, WAN_LINK, ip, output_of};
+use super::uplink::{self, subnets_of};
 use ipnet::{IpAdd, IpNet};
+use std::io::Write;
 use std::net::IpAddr;
 use tidegate_api::exit::CommandFailure;
 use tidegate_config::namespace::{INNER_LINK, NamespaceConfig, OUTER_LINK, Purpose, node_interface};
@@ -39,30 +41,12 @@ async fn check_conflicts(namespace: &Namespace, config: &NamespaceConfig) -> Res
             "run `tidegate namespace delete` first",
         );
     }
-    let subnets_of = |link: &serde_json::Value| -> Vec<IpNet> {
-        let global = link["addr_info"].as_array().into_iter().flatten().filter(|it| it["scope"] == "global");
-        global
-            .filter_map(|it| format!("{}/{}", it["local"].as_str()?, it["prefixlen"]).parse().ok())
-            .collect()
-    };
     let mut routed = config.inner.clone();
     match &config.purpose {
         Purpose::Vpn { outer, remote, .. } => routed.extend(outer.iter().chain(remote)),
-        Purpose::Uplink { interface, .. } => match find(interface) {
-            None => {
-                return refuse(
-                    format!("interface {interface} does not exist"),
-                    "correct `interface` in [uplink]",
-                );
-            }
-            Some(link)
-                if !subnets_of(link).is_empty() || link.get("xdp").or(link.get("master")).is_some() =>
-            {
-                let help = "remove its addresses, its [[port]] and any bond or bridge, and run `tidegate port release` for it";
-                return refuse(format!("interface {interface} is in use"), help);
-            }
-            Some(_) => {}
-        },
+        Purpose::Uplink { interface, .. } => {
+            find(interface).map_or(Ok(()), |link| uplink::require_unused(link, interface))?
+        }
     }
     for subnet in links.iter().flat_map(subnets_of) {
         if let Some(prefix) = routed.iter().find(|it| it.contains(&subnet) || subnet.contains(*it)) {
@@ -103,12 +87,12 @@ async fn populate(namespace: &Namespace, config: &NamespaceConfig) -> Result<(),
         Purpose::Uplink { interface, mac } => {
             // Without a route, the namespace would send ICMP errors while the service starts.
             namespace.ip(&format!("route add blackhole default metric {LAST_RESORT_METRIC}")).await?;
-            ip(&format!("link set dev {interface} netns {} group {PARENT_GROUP} up", namespace.netns))
-                .await?;
-            namespace
-                .ip(&format!("link add {WAN_LINK} link {interface} address {mac} type macvlan"))
-                .await
-                .map(drop)
+            if !uplink::attach(namespace, interface, mac).await? {
+                let warning =
+                    format!("warning: interface {interface} does not exist, so the service will wait for it");
+                drop(writeln!(std::io::stderr(), "{warning}"));
+            }
+            Ok(())
         }
     }
 }
@@ -185,7 +169,7 @@ pub(super) async fn delete(namespace: &Namespace) -> Result<(), CommandFailure> 
     for link in namespace.ip("-Numeric link show").await? {
         let name = link["ifname"].as_str().unwrap_or_default();
         if link["group"] == PARENT_GROUP {
-            namespace.ip(&format!("link set dev {name} netns {} group 0", std::process::id())).await?;
+            uplink::release(namespace, name).await?;
         } else if name == WAN_LINK {
             namespace.ip(&format!("link delete {WAN_LINK}")).await?;
         }

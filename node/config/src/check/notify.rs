@@ -22,6 +22,7 @@ pub(crate) fn parse_notify(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'
         r,
     )?;
     let notify = group.open_subsection("notify", "group.notify", NOTIFY_KEYS, r)?;
+    let is_monitored: bool = notify.boolean("monitor", r).unwrap_or(false);
     let timeout_s = notify.integer("timeout_s", r).unwrap_or(NOTIFY_TIMEOUT_S_DEFAULT);
     let value = notify.require("command", NOTIFY_COMMAND_HELP, r)?;
     let (_, args) = notify.strings_allow_empty("command", r)?;
@@ -44,5 +45,9 @@ pub(crate) fn parse_notify(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'
         );
         return None;
     }
-    Some(NotifyConfig { command: args.into_iter().map(|(_, arg)| arg.to_owned()).collect(), timeout_s })
+    Some(NotifyConfig {
+        command: args.into_iter().map(|(_, arg)| arg.to_owned()).collect(),
+        timeout_s,
+        is_monitored,
+    })
 }

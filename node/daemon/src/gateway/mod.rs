@@ -32,6 +32,7 @@ mod reconcile;
 mod replication;
 pub(crate) mod report;
 mod routes;
+pub(crate) mod saved_peers;
 mod secret;
 mod unreachable;
 

@@ -5,6 +5,7 @@ use crate::core::NodeCore;
 use crate::policy::ActivePolicy;
 use crate::services::matching::NodePorts;
 use crate::services::{ZoneServicesStatus, node_ports};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::names::ZoneId;
@@ -17,6 +18,7 @@ struct TunnelServices {
     policy: Arc<ActivePolicy>,
     routes: Arc<RouteSnapshot>,
     ports: NodePorts,
+    service_addresses: BTreeSet<Addr>,
     status: Arc<ZoneServicesStatus>,
 }
 
@@ -38,12 +40,16 @@ impl TunnelServices {
 
 impl NodeAccess for TunnelServices {
     fn is_node_address(&self, address: Addr) -> bool {
-        self.routes.is_local_address(address)
+        self.routes.is_local_address(address) || self.service_addresses.contains(&address)
     }
 
     fn permits(&self, flow: &Tuple) -> bool {
+        let dst_port: u16 =
+            self.policy.policy.virtual_service_for(flow).map_or(flow.dst_port, |it| it.local_port);
         self.services_for(flow.src).is_some_and(|services| {
-            self.ports.find_permitting_service(&self.policy.policy_file, services, flow).is_some()
+            self.ports
+                .find_permitting_service(&self.policy.policy_file, services, &Tuple { dst_port, ..*flow })
+                .is_some()
         })
     }
 
@@ -64,7 +70,15 @@ pub(super) async fn maintain_node_access(
         let routes: Arc<RouteSnapshot> = updates.borrow_and_update().snapshot.clone();
         if let Some(policy) = core.policy.active_policy() {
             let ports: NodePorts = node_ports(core);
-            gateway.tunnels.set_node_access(TunnelServices { policy, routes, ports, status: status.clone() });
+            let service_addresses =
+                policy.policy.virtual_services().keys().map(|it| it.address.into()).collect();
+            gateway.tunnels.set_node_access(TunnelServices {
+                policy,
+                routes,
+                ports,
+                service_addresses,
+                status: status.clone(),
+            });
         }
         tokio::select! {
             Ok(()) = policies.changed() => {}

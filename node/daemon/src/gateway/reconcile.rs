@@ -60,6 +60,7 @@ pub(crate) async fn run_gateway(
         endpoints::run_peer_endpoint_resolver(&core, &gateway),
         peers::log_wireguard_tunnel_events(&gateway),
         log_unknown_wireguard_peers(&gateway),
+        super::saved_peers::restore(&gateway, &core.config.cluster.state_directory),
         unreachable::maintain_unreachable_routes(&core, &gateway),
         node_access::maintain_node_access(&core, &gateway, services),
     );

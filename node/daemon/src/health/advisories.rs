@@ -2,6 +2,7 @@
 
 use crate::node::Node;
 use crate::redundancy::report as group_report;
+use crate::services::virtual_services::{describe_missing_addresses, unanswered_services};
 use crate::telemetry::log_queue;
 use tidegate_api as api;
 use tidegate_config::Config;
@@ -72,6 +73,13 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
         node.core.kernel_mirror.status().behind_since.map(|since| since.elapsed().as_secs());
     conditions.extend(behind_s.filter(|seconds| *seconds > 0).map(|_| Condition::RoutesBehind));
     conditions.extend(node.zone_services_status.enforcement_error().map(Condition::ServicesNotEnforced));
+    if let Some(policy) = node.core.policy.active_policy().filter(|_| !node.is_witness()) {
+        conditions.extend(
+            unanswered_services(&node.core, &policy.policy_file)
+                .into_iter()
+                .map(Condition::VirtualServiceDown),
+        );
+    }
     if metrics.engine_metrics_by_worker().any(|(_, engine)| engine.table_summary.is_unreserved_capacity_full)
     {
         conditions.push(Condition::TableFull);
@@ -108,6 +116,13 @@ fn configuration_notices(node: &Node, details: &StatusDetails<'_>) -> Vec<String
             notices.extend(group.services().map(|name| format!(
 "service {name} follows group {}, so hosts that use this node as their gateway cannot reach it", group.id.0)));
         }
+        let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
+        for nat in &policy.policy_file.destination_nat {
+            notices.extend(nat.address.filter(|it| routes.is_local_address(std::net::IpAddr::V4(*it).into())).map(|address| {
+                format!("destination_nat `{}` cannot forward to this node's own address {address}; use a [[virtual_service]]", nat.name)
+            }));
+        }
+        notices.extend(describe_missing_addresses(&node.core, &policy.policy_file));
         notices.extend(policy.describe_zones_without_port(&node.core.config.ports));
         notices.extend(policy.describe_zones_without_service_restriction(&node.core.config.ports));
         notices.extend(

@@ -355,6 +355,7 @@ async fn run_daemon(
     tasks.shutdown().await;
     if node.core.membership.cluster().is_none() && stop_reason != TASK_EXITED_REASON {
         saved_sessions::save(&node.core, incarnation).await;
+        crate::gateway::saved_peers::save(&node.gateway, &node.core.config.cluster.state_directory);
     }
     node.load_history.save_at_shutdown().await;
     node.core.journal.flush();

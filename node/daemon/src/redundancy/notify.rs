@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tidegate_api::{ServiceReport, ServiceState};
 use tidegate_config::{Config, NotifyConfig};
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::time::Now;
+use tidegate_health::service::NOTIFY_SERVICE_PREFIX;
 use tidegate_sync::groups::{ClaimReason, GroupElection};
 use tidegate_util::lock;
 use tokio::io::AsyncReadExt;
@@ -89,6 +91,8 @@ struct GroupRoleChange {
 pub(super) struct GroupChangeNotifier {
     latest_changes: watch::Sender<BTreeMap<GroupId, GroupRoleChange>>,
     notify_command_config: Option<NotifyConfig>,
+    /// Each group's latest success or repeated failure, with the sequence number of its change.
+    outcomes: Mutex<BTreeMap<GroupId, (u64, Option<String>)>>,
 }
 
 /// The state of the command for one group.
@@ -104,6 +108,7 @@ impl GroupChangeNotifier {
     pub(super) fn new(config: &Config) -> GroupChangeNotifier {
         GroupChangeNotifier {
             latest_changes: watch::Sender::default(),
+            outcomes: Mutex::default(),
             notify_command_config: config.notify_hook.clone(),
         }
     }
@@ -119,9 +124,33 @@ impl GroupChangeNotifier {
         }
     }
 
+    /// Returns the reason why the command keeps failing for a group.
+    pub(super) fn failure(&self, group: GroupId) -> Option<String> {
+        lock(&self.outcomes).get(&group)?.1.clone()
+    }
+
+    /// With `monitor`, describes the command as a service of the group. It then has a service's protection against
+    /// flapping.
+    pub(super) fn report_as_service(&self, group: GroupId) -> Option<ServiceReport> {
+        self.notify_command_config.as_ref().filter(|it| it.is_monitored)?;
+        let takeover =
+            self.latest_changes.borrow().get(&group).filter(|it| it.is_active).map(|it| it.change_seq);
+        let (state, reason) = match lock(&self.outcomes).get(&group).filter(|(seq, _)| Some(*seq) == takeover)
+        {
+            Some((_, Some(reason))) => (ServiceState::Failed, reason.clone()),
+            Some((_, None)) => (ServiceState::Running, String::new()),
+            None => (ServiceState::Standby, String::new()),
+        };
+        Some(ServiceReport { service: format!("{NOTIFY_SERVICE_PREFIX}{}", group.0), state, reason })
+    }
+
     /// Runs the command for each pending change. `context` returns this node's name and a group's addresses.
-    /// Never returns.
-    pub(super) async fn run_notify_commands(&self, context: impl Fn(GroupId) -> (String, String)) {
+    /// `announce` learns when a group's failure begins and ends, and whether the node is active. Never returns.
+    pub(super) async fn run_notify_commands(
+        &self,
+        context: impl Fn(GroupId) -> (String, String),
+        announce: impl Fn(GroupId, bool, Option<String>),
+    ) {
         let Some(command) = &self.notify_command_config else { return std::future::pending().await };
         let mut latest_changes = self.latest_changes.subscribe();
         let mut progress_by_group: BTreeMap<GroupId, NotifyCommandState> = BTreeMap::new();
@@ -154,7 +183,16 @@ impl GroupChangeNotifier {
             let backoff = before
                 .and_then(|progress| progress.retry_time_and_backoff)
                 .map_or(RETRY_BACKOFF_RANGE.0, |(_, backoff)| backoff);
-            let retry_time_and_backoff = match run_command(command, change, &node, &addresses).await {
+            let result: Result<(), String> = run_command(command, change, &node, &addresses).await;
+            if result.is_ok() || before.is_some() {
+                let failure: Option<String> =
+                    result.clone().err().map(|it| it.replace(char::is_control, " "));
+                if self.failure(change.group).is_some() != failure.is_some() {
+                    announce(change.group, is_active, failure.clone());
+                }
+                lock(&self.outcomes).insert(change.group, (change.change_seq, failure));
+            }
+            let retry_time_and_backoff = match result {
                 Ok(()) => {
                     tracing::info!(group, holds = is_active, "the `group.notify` command succeeded");
                     None
@@ -213,6 +251,7 @@ async fn run_command(
     };
     match status {
         Ok(status) if status.success() => Ok(()),
+        Ok(status) if stderr_output.is_empty() => Err(format!("{program}: {status}")),
         Ok(status) => Err(format!("{program}: {status}; {}", String::from_utf8_lossy(&stderr_output).trim())),
         Err(error) => Err(format!("{program}: {error}")),
     }
@@ -235,7 +274,11 @@ mod tests {
     use super::*;
 
     fn shell_command(script: &str, timeout_s: u32) -> NotifyConfig {
-        NotifyConfig { command: ["/bin/sh", "-c", script].map(str::to_owned).into(), timeout_s }
+        NotifyConfig {
+            command: ["/bin/sh", "-c", script].map(str::to_owned).into(),
+            timeout_s,
+            is_monitored: false,
+        }
     }
 
     #[tokio::test]
@@ -256,7 +299,8 @@ mod tests {
         let timeout_error =
             run_command(&shell_command("exec sleep 600", 1), change, "", "").await.unwrap_err();
         assert!(timeout_error.contains("timeout_s"), "{timeout_error}");
-        let missing = NotifyConfig { command: vec!["/no/such/program".to_owned()], timeout_s: 1 };
+        let missing =
+            NotifyConfig { command: vec!["/no/such/program".to_owned()], timeout_s: 1, is_monitored: false };
         assert!(run_command(&missing, change, "", "").await.unwrap_err().starts_with("/no/such/program"));
     }
 
@@ -268,6 +312,7 @@ mod tests {
         let script = script.replace("OUT", &out.display().to_string());
         let notifier = GroupChangeNotifier {
             latest_changes: watch::Sender::default(),
+            outcomes: Mutex::default(),
             notify_command_config: Some(shell_command(&script, 10)),
         };
         for (group, is_active) in changes {
@@ -283,7 +328,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = notifier.run_notify_commands(|_| Default::default()) => unreachable!("it never ends"),
+            () = notifier.run_notify_commands(|_| Default::default(), |_, _, _| ()) => unreachable!("it never ends"),
             lines = written => lines,
         }
     }

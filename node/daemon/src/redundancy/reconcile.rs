@@ -41,8 +41,11 @@ pub(crate) async fn run_groups(
     let notify_context = |group| {
         (core.name(), format_group_virtual_addresses(&redundancy.local_state(), &core.config.ports, group))
     };
+    let announce = |GroupId(group), is_active, failure| {
+        core.journal.record(JournalEvent::NotifyChanged { group, is_active, failure })
+    };
     tokio::join!(
-        redundancy.group_change_notifier.run_notify_commands(notify_context),
+        redundancy.group_change_notifier.run_notify_commands(notify_context, announce),
         run_reconciler(&core, &redundancy, &runtimes)
     );
 }
@@ -73,7 +76,8 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
         let policy = policies.borrow_and_update().policy.clone();
         let yield_reasons = *drain_updates.borrow_and_update();
         let is_standalone = memberships.borrow_and_update().is_none();
-        let groups = policy.as_deref().map_or(&[][..], Policy::groups);
+        let groups: &[RedundancyGroup] =
+            &monitor_notify_command(core, redundancy, policy.as_deref().map_or(&[], Policy::groups));
         let comparison = comparisons.borrow_and_update().clone();
         let active_groups: Vec<GroupId> =
             groups.iter().map(|group| group.id).filter(|id| redundancy.activation_number(*id) != 0).collect();
@@ -124,6 +128,22 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             _ = memberships.changed() => {}
         }
     }
+}
+
+/// If the notify command may move groups, records its state, and adds it to their monitors.
+fn monitor_notify_command(
+    core: &NodeCore,
+    redundancy: &RedundancyState,
+    groups: &[RedundancyGroup],
+) -> Vec<RedundancyGroup> {
+    let mut groups: Vec<RedundancyGroup> = groups.to_vec();
+    for group in &mut groups {
+        if let Some(report) = redundancy.group_change_notifier.report_as_service(group.id) {
+            core.followers.record(&report, core.clock.now());
+            group.monitors.push(HealthMonitor::Service(report.service.into()));
+        }
+    }
+    groups
 }
 
 /// Sends the virtual addresses to the interfaces and then to the engines. Returns true if the interfaces

@@ -157,6 +157,9 @@ pub(crate) fn conditions(
         conditions.extend(
             health.self_detected_issues.iter().cloned().map(|issue| Condition::GroupIssue { group, issue }),
         );
+        conditions.extend(redundancy.group_change_notifier.failure(id).map(|reason| {
+            Condition::NotifyFailed(format!("the notify command for group {group} fails: {reason}"))
+        }));
         conditions.extend(health.ranking.has_role_fault.then_some(Condition::FaultFollowsRole { group }));
         let details: Option<&api::GroupDetails> = list.groups.iter().find(|it| it.id == group);
         conditions.extend(

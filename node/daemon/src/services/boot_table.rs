@@ -96,6 +96,7 @@ mod tests {
             cluster_udp_ports: [7400].into(),
             metrics_port: None,
             blocked_prefixes: vec!["192.0.2.7/32".parse().unwrap()],
+            ..NftTableInputs::default()
         };
         build_script(&inputs, build_host_chains(&file, &inputs, ports).as_deref())
     }

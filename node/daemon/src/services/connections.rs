@@ -64,9 +64,17 @@ pub(crate) fn newly_refused_connections<'a>(
     let was_permitted = |connection: &LocalConnection| {
         before.is_none_or(|policy| policy.permits_local_connection(connection))
     };
+    // A socket does not show whether its client used a virtual address.
+    let may_lose_service = |connection: &LocalConnection| {
+        before.iter().flat_map(|policy| policy.virtual_services.iter()).any(|(endpoint, service)| {
+            (endpoint.protocol, service.local_port) == (proto::TCP, connection.local_port)
+                && endpoint.address.is_ipv4() == connection.source.is_ipv4()
+                && !next.virtual_services.contains_key(endpoint)
+        })
+    };
     connections
         .iter()
-        .filter(|connection| was_permitted(connection) && !next.permits_local_connection(connection))
+        .filter(|it| was_permitted(it) && (!next.permits_local_connection(it) || may_lose_service(it)))
         .collect()
 }
 

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | (this file) | Tracks the policy, interfaces and members, and counts dropped packets |
 //! | `table` | Generates the tables in `nft` syntax |
+//! | `virtual_services` | Their NAT chains, which lead from virtual addresses to local programs |
 //! | `owned` | The table that no other program can change while the daemon runs |
 //! | `boot_table` | Generates the script that restores the rules at boot |
 //! | `saved` | Keeps that script up to date on disk |
@@ -22,6 +23,7 @@ pub(crate) mod matching;
 mod owned;
 pub(crate) mod saved;
 mod table;
+pub(crate) mod virtual_services;
 
 use crate::core::NodeCore;
 use crate::policy::ActivePolicy;
@@ -240,8 +242,11 @@ impl NftTableManager {
         }
         let host_chains =
             policy.as_ref().and_then(|policy| table::build_host_chains(&policy.policy_file, &inputs));
-        let has_host_chains: bool = host_chains.is_some();
-        let rules: String = table::build_forward_chain(&inputs) + &host_chains.unwrap_or_default();
+        let nat_chains: Option<String> = virtual_services::build_chains(&inputs.translations);
+        let has_host_chains: bool = host_chains.is_some() || nat_chains.is_some();
+        let rules: String = table::build_forward_chain(&inputs)
+            + &host_chains.unwrap_or_default()
+            + &nat_chains.unwrap_or_default();
         if let Some(loaded) = self.loaded_tables.as_mut().filter(|loaded| loaded.rules == rules) {
             (loaded.policy, loaded.inputs) = (policy, inputs);
             return;
@@ -255,7 +260,8 @@ impl NftTableManager {
         let affects_services: bool = has_host_chains || self.has_host_chains();
         *lock(&self.zone_services_status.forward_chain_error) = error.clone().filter(|_| !affects_services);
         self.zone_services_status.set_enforcement_error(error.as_ref().filter(|_| affects_services).map(|reason| {
-            format!("the policy's `services` are not enforced (they restrict access to this node itself): {reason}")
+            let others: &str = if inputs.translations.is_empty() { "" } else { ", and virtual services may not answer" };
+            format!("the policy's `services` are not enforced (they restrict access to this node itself){others}: {reason}")
         }));
         self.retry_at = error.map(|_| Instant::now() + NFT_COUNTER_POLL_INTERVAL);
         if self.retry_at.is_some() {
@@ -264,6 +270,10 @@ impl NftTableManager {
         // The forward chain alone gets no owned table, because that makes the output of `nft list ruleset`
         // unloadable.
         self.replace_process_owned_table(has_host_chains.then_some(&rules)).await;
+        if self.loaded_tables.as_ref().is_none_or(|loaded| loaded.inputs.translations != inputs.translations)
+        {
+            virtual_services::forget_outdated_flows(inputs.translations.clone()).await;
+        }
         // Read the expected contents from the owned table if there is one, because another program may already
         // have changed the persistent table.
         let expected_persistent_table_lines = normalized_table_lines(match self.process_owned_table {
@@ -331,7 +341,12 @@ pub(crate) fn node_ports(core: &NodeCore) -> NodePorts {
 fn collect_table_inputs(core: &NodeCore) -> NftTableInputs {
     let blocked_prefixes: Vec<ipnet::IpNet> =
         core.address_lists.active_lists().blocked_prefixes.values().map(|block| block.prefix).collect();
-    NftTableInputs { blocked_prefixes, ..collect_inputs_without_blocks(core) }
+    let translations = core
+        .policy
+        .active_policy()
+        .map(|it| virtual_services::translations(core, &it.policy_file))
+        .unwrap_or_default();
+    NftTableInputs { blocked_prefixes, translations, ..collect_inputs_without_blocks(core) }
 }
 
 /// Collects the node-specific inputs of the tables, such as the zone of each interface and the members'
@@ -372,6 +387,6 @@ fn collect_inputs_without_blocks(core: &NodeCore) -> NftTableInputs {
         member_addresses,
         cluster_udp_ports,
         metrics_port: config.metrics_listen.map(|address| address.port()),
-        blocked_prefixes: Vec::new(),
+        ..NftTableInputs::default()
     }
 }

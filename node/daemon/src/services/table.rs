@@ -43,6 +43,7 @@ pub(super) struct NftTableInputs {
     pub(super) metrics_port: Option<u16>,
     /// Prefixes that are blocked in both directions on all interfaces.
     pub(super) blocked_prefixes: Vec<IpNet>,
+    pub(super) translations: super::virtual_services::Translations,
 }
 
 /// Returns a script that replaces [`PERSISTENT_NFT_TABLE_NAME`] with these rules.
@@ -266,6 +267,7 @@ mod tests {
             cluster_udp_ports: [7400, 7401].into(),
             metrics_port: Some(9477),
             blocked_prefixes: Vec::new(),
+            ..NftTableInputs::default()
         };
         build_host_chains(&file, &inputs)
     }

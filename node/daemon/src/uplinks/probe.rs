@@ -2,7 +2,7 @@
 
 use super::echo::Pinger;
 use super::family_name;
-use super::sources::{ProbeSources, own_address};
+use super::sources::ProbeSources;
 use crate::core::NodeCore;
 use crate::node::Node;
 use std::net::IpAddr;
@@ -105,6 +105,12 @@ impl UplinkProbe {
             if is_in_outage { self.service_outage_ticks.saturating_add(1) } else { 0 };
         match state {
             None | Some(ServiceState::Running) => Ok(()),
+            // An unknown uplink would attract new flows after each restart.
+            Some(ServiceState::Starting | ServiceState::Failed)
+                if self.monitor.health() == UplinkHealth::Silent =>
+            {
+                Err((UplinkHealth::Silent, "no target answers, and its service is restarting".to_owned()))
+            }
             Some(ServiceState::Starting) => {
                 Err((UplinkHealth::Stopped, "its service is starting".to_owned()))
             }
@@ -216,7 +222,7 @@ impl UplinkProbe {
             is_selected,
             is_down: self.monitor.effective_health().is_down()
                 || self.service_outage_ticks >= SERVICE_OUTAGE_TICKS_MAX,
-            source: own_address(port, hop.gateway, kernel).map(|it| it.addr()),
+            source: kernel.own_address_near(port.id, hop.gateway).map(|it| it.addr()),
             needs_onlink: !port.addresses.iter().any(|subnet| subnet.contains(&hop.gateway)),
         })
     }

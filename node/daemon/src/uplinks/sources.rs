@@ -24,7 +24,7 @@ impl ProbeSources {
         kernel: &ForwardingState,
     ) -> ProbeSources {
         let Some(active) = node.core.policy.active_policy() else { return ProbeSources::default() };
-        let own: Option<IpNet> = own_address(port, uplink.gateway, kernel);
+        let own: Option<IpNet> = kernel.own_address_near(port.id, uplink.gateway);
         let on_port = active.policy.groups().iter().flat_map(|group| {
             group
                 .virtual_addresses
@@ -48,10 +48,4 @@ impl ProbeSources {
             has_virtual_address: on_port.count() > 0,
         }
     }
-}
-
-/// Returns one of the node's addresses on the port, preferably in the gateway's subnet.
-pub(super) fn own_address(port: &PortState, gateway: IpAddr, kernel: &ForwardingState) -> Option<IpNet> {
-    let subnets = kernel.source_addresses.iter().filter(|(id, _)| *id == port.id).map(|(_, subnet)| *subnet);
-    subnets.filter(|it| it.addr().is_ipv6() == gateway.is_ipv6()).min_by_key(|it| !it.contains(&gateway))
 }

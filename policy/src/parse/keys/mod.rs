@@ -31,6 +31,7 @@ crate::table_keys! {
         "limit": List(&Table(&NAMED_LIMIT_KEYS)), Optional, format 7;
         "group": List(&Table(&GROUP_KEYS)), Optional, format 1;
         "uplink": List(&Table(&UPLINK_KEYS)), Optional, format 8;
+        "virtual_service": List(&Table(&VIRTUAL_SERVICE_KEYS)), Optional, format 9;
         "nat_pool": List(&Table(&NAT_POOL_KEYS)), Optional, format 3;
         "source_nat": List(&Table(&SOURCE_NAT_KEYS)), Optional, format 3;
         "destination_nat": List(&Table(&DESTINATION_NAT_KEYS)), Optional, format 3;

@@ -73,4 +73,20 @@ crate::table_keys! {
         /// Comment on the uplink.
         "description": Text("text"), Optional, format 8;
     }
+
+    /// A virtual service lets [programs on the nodes](../operating/gateway-services.md) answer at virtual addresses.
+    /// A policy can have up to 1024 combinations of address, protocol and port.
+    pub(crate) const VIRTUAL_SERVICE_KEYS {
+        /// Name of the service.
+        "name": Text("name"), Required, format 9;
+        /// Virtual addresses of any group. Link-local addresses are not supported.
+        "address": Texts("addresses"), Required, format 9;
+        /// TCP or UDP applications without source ports. Their ports must not belong to a port forward, static NAT
+        /// or a VPN gateway.
+        "application": Texts("application names"), Required, format 9;
+        /// The port on which the program listens. The zones' `services` must permit this port.
+        "port": Integer(1, 65_535), Implied("the port that the client used"), format 9;
+        /// Comment on the service.
+        "description": Text("text"), Optional, format 9;
+    }
 }

@@ -30,7 +30,7 @@ crate::table_keys! {
     pub(crate) const SERVICE_KEYS {
         /// An [application](#application), `any`, `metrics` (the port of `metrics.listen`), `cluster` (the
         /// UDP ports for other members), `traceroute` (UDP 33434 to 33534), `bfd` (UDP 3784, 3785 and 4784),
-        /// or the IP protocol `ospf`, `pim` or `vrrp`.
+        /// `dhcp-server` (UDP 67, from format 9), or the IP protocol `ospf`, `pim` or `vrrp`.
         "service": Text("service name"), Required, format 4;
         /// Clients that may use the service.
         "source": Texts(r#"address sets, prefixes, addresses or `"any"`"#), Required, format 4;

@@ -41,3 +41,14 @@ fn usual_port_is_only_a_preference() {
     site.wait_ms(70_000);
     assert_eq!(contact(&mut site, 4, 5).src_port, GAME_PORT, "the preference ends with the sessions");
 }
+
+#[test]
+fn flow_leaves_the_port_of_a_new_virtual_service() {
+    let mut site = Site::standalone(TwoZones, GROUP_NAT);
+    site.set_routes(&[ProviderA], &[]);
+    assert_eq!(contact(&mut site, 2, 1).src_port, GAME_PORT);
+    let service = "[[virtual_service]]\nname = 'game'\naddress = '192.0.2.1'\napplication = 'udp/3074'\n";
+    site.active().set_policy(&[BASE_POLICY, GROUP_NAT, service].concat());
+    site.wait_ms(2_000);
+    assert_ne!(contact(&mut site, 2, 1).src_port, GAME_PORT);
+}

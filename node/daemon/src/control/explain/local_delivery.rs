@@ -3,18 +3,14 @@
 
 use crate::node::Node;
 use crate::services::matching::NodePorts;
-use crate::services::node_ports;
+use crate::services::{node_ports, virtual_services};
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
+use tidegate_config::local_sockets::list_sockets;
 use tidegate_dataplane::addr::{Tuple, proto};
 use tidegate_netlink::{ForwardingState, OwnPacketPath};
-use tidegate_rules::{PolicyFile, ZoneService};
-
-/// The state code of a listening TCP socket in `/proc/net`.
-const TCP_STATE_LISTEN: &str = "0A";
-/// The state code of an unconnected UDP socket, which accepts datagrams from any sender.
-const UDP_STATE_UNCONNECTED: &str = "07";
+use tidegate_rules::{PolicyFile, ServiceEndpoint, ZoneService};
 
 /// The node-local state that determines what happens to a flow addressed to this node.
 #[derive(Default)]
@@ -46,7 +42,7 @@ pub(super) enum ServiceVerdict<'a> {
 }
 
 impl LocalDeliveryState {
-    pub(super) fn new(node: &Node, flow: &Tuple) -> LocalDeliveryState {
+    pub(super) fn new(node: &Node, file: &PolicyFile, flow: &Tuple) -> LocalDeliveryState {
         let mut member_addresses: BTreeSet<IpAddr> = BTreeSet::new();
         if let Some(cluster) = node.core.membership.cluster() {
             for (id, member) in &cluster.subscribe_state().borrow().members {
@@ -57,8 +53,14 @@ impl LocalDeliveryState {
         }
         let kernel: Arc<ForwardingState> =
             node.core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
+        let local =
+            virtual_services::translations(&node.core, file).remove(&ServiceEndpoint::destination_of(flow));
         LocalDeliveryState {
-            has_listener: has_listener(flow),
+            has_listener: has_listener(&local.map_or(*flow, |it| Tuple {
+                dst: it.ip().into(),
+                dst_port: it.port(),
+                ..*flow
+            })),
             ports: node_ports(&node.core),
             member_addresses,
             path_to_source: kernel.unreachable_routes.path_to(flow.src.to_ip()),
@@ -119,39 +121,10 @@ fn zone_services<'a>(file: &'a PolicyFile, zone: &str) -> Option<&'a [ZoneServic
 
 /// Returns true if `/proc/net` lists a socket that would accept the flow.
 fn has_listener(flow: &Tuple) -> bool {
-    let (kind, state) = match flow.protocol {
-        proto::TCP => ("tcp", TCP_STATE_LISTEN),
-        proto::UDP => ("udp", UDP_STATE_UNCONNECTED),
-        _ => return false,
-    };
-    let port = flow.dst_port;
-    let lists_socket = |file: String, addresses: [String; 2]| {
-        let endpoints = addresses.map(|address| format!("{address}:{port:04X}"));
-        let text = std::fs::read_to_string(file).unwrap_or_default();
-        text.lines().any(|line| {
-            let mut columns = line.split_whitespace().skip(1);
-            let (local, _, socket_state) = (columns.next(), columns.next(), columns.next());
-            socket_state == Some(state) && endpoints.iter().any(|endpoint| local == Some(endpoint.as_str()))
-        })
-    };
-    let has_ipv6_listener = |address: Ipv6Addr| {
-        let addresses = [address, Ipv6Addr::UNSPECIFIED].map(|ip| format_proc_address(&ip.octets()));
-        lists_socket(format!("/proc/net/{kind}6"), addresses)
-    };
-    match flow.dst.to_ip() {
-        IpAddr::V4(address) => {
-            let addresses = [address, Ipv4Addr::UNSPECIFIED].map(|ip| format_proc_address(&ip.octets()));
-            lists_socket(format!("/proc/net/{kind}"), addresses)
-                || has_ipv6_listener(address.to_ipv6_mapped())
-        }
-        IpAddr::V6(address) => has_ipv6_listener(address),
-    }
-}
-
-/// Formats an address as in `/proc/net`: hexadecimal 32-bit words in host byte order.
-fn format_proc_address(octets: &[u8]) -> String {
-    let (words, _) = octets.as_chunks();
-    words.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word))).collect()
+    [proto::TCP, proto::UDP].contains(&flow.protocol)
+        && list_sockets(flow.protocol)
+            .iter()
+            .any(|it| it.listens_at((flow.dst.to_ip(), flow.dst_port).into()))
 }
 
 #[cfg(test)]

@@ -218,7 +218,7 @@ async fn trace_flow(node: &Node, flow: &FlowToExplain) -> ApiResult<FlowTrace> {
         policy: &node.core.policy_with_current_address_lists(&active_policy.policy),
         address_lists: &node.core.address_lists.active_lists(),
         policy_file: &active_policy.policy_file,
-        local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
+        local_delivery_state: &LocalDeliveryState::new(node, &active_policy.policy_file, &flow.tuple),
     };
     let (mut trace, query) = tracer.trace_to_engine(flow);
     let Some(query) = query else { return Ok(trace) };

@@ -72,7 +72,7 @@ pub(super) async fn explain_under_past_policy(
         policy: &node.core.policy_with_current_address_lists(&policy),
         address_lists: &node.core.address_lists.active_lists(),
         policy_file: &file,
-        local_delivery_state: &LocalDeliveryState::new(node, &flow.tuple),
+        local_delivery_state: &LocalDeliveryState::new(node, &file, &flow.tuple),
     };
     let (mut trace, query) = tracer.trace_to_engine(flow);
     if let Some(query) = query {

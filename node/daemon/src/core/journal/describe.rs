@@ -86,6 +86,20 @@ impl From<JournalEvent> for EventInfo {
             JournalEvent::NodeDown { node } => {
                 EventInfo { peer_id: Some(node), ..new_event(EventKind::Node, "down", "{peer} is down") }
             }
+            JournalEvent::NotifyChanged { group, is_active, failure } => {
+                let role: &str = if is_active { "active" } else { "standby" };
+                let (event_type, result) = if failure.is_some() {
+                    ("notify_failed", "fails")
+                } else {
+                    ("notify_recovered", "succeeds")
+                };
+                let event = new_event(
+                    EventKind::Group,
+                    event_type,
+                    format!("notify command for group {group} {result} for the {role} role"),
+                );
+                EventInfo { redundancy_group: Some(group), ..with_cause(failure.unwrap_or_default(), event) }
+            }
             JournalEvent::UplinkChanged { event_type, text, cause } => {
                 with_cause(cause, new_event(EventKind::Uplink, &event_type, text))
             }

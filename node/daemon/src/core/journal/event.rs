@@ -44,6 +44,8 @@ pub(crate) enum JournalEvent {
     MonitorFailed { group: u8, cause: String },
     /// This node is ready for the group again.
     MonitorRecovered { group: u8 },
+    /// The notify command keeps failing, or works again if there is no `failure`.
+    NotifyChanged { group: u8, is_active: bool, failure: Option<String> },
     /// The state of an uplink changed, or a default route disappeared or returned.
     UplinkChanged { event_type: String, text: String, cause: String },
     /// A peer came up.

@@ -83,15 +83,14 @@ impl FlowTracer<'_> {
             (DropReason::VirtualAddress, _) => (
                 "route",
                 format!(
-                    "{dst} is a virtual address, and only ping and VPN traffic are accepted on virtual \
-                     addresses"
+                    "{dst} is a virtual address, and no [[virtual_service]] or VPN gateway has this port"
                 ),
             ),
             (DropReason::ForThisNode, _) => (
                 "route",
                 format!(
                     "NAT translates the destination to {dst}, this node's own address; port forwarding to \
-                     the node itself is not supported"
+                     the node itself is not supported, so use a [[virtual_service]]"
                 ),
             ),
             (_, true) => (

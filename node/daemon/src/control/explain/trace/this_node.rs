@@ -31,8 +31,9 @@ impl FlowTracer<'_> {
                 .nat_rules()
                 .zip(port.and_then(|port| self.routes.port(port)))
                 .is_some_and(|(nat, port)| nat.shares_local_addresses_in(port.zone));
-        self.routes.is_local_address(tuple.dst)
-            && (!is_shared_with_nat || is_dhcp_reply || self.local_delivery_state.has_listener)
+        self.policy.virtual_service_for(tuple).is_some()
+            || self.routes.is_local_address(tuple.dst)
+                && (!is_shared_with_nat || is_dhcp_reply || self.local_delivery_state.has_listener)
     }
 
     /// Traces a flow that is addressed to the node itself.
@@ -74,7 +75,17 @@ impl FlowTracer<'_> {
                  not a [[port]]",
             ),
         }
-        steps.add_step("route", format!("{} is a local address of this node", tuple.dst));
+        let service = self.policy.virtual_service_for(tuple);
+        steps.add_step(
+            "route",
+            match service {
+                Some(it) => {
+                    format!("virtual service {} leads to port {} of the active node", it.name, it.local_port)
+                }
+                None => format!("{} is a local address of this node", tuple.dst),
+            },
+        );
+        let tuple: &Tuple = &Tuple { dst_port: service.map_or(tuple.dst_port, |it| it.local_port), ..*tuple };
         if let Err(stopped) = self.trace_blocked_prefixes(&Tuple { dst: tuple.src, ..*tuple }, steps) {
             return stopped;
         }
