@@ -43,6 +43,14 @@ impl PathSelector<'_> {
             if !can_move || rule == PathRule::Stays && has_started_here && !follows_reply {
                 return SessionRoute { rule, ..self.route_via(flow, own, flow.scope()) };
             }
+        } else if !can_move
+            && source.is_some()
+            && scope == RouteScope::Specific
+            && let Some(own) = self.pinned_hop(flow, hops)
+            && !self.routes.is_uplink(own, flow.key.dst)
+        {
+            // The route keeps the session's link as a backup, as with two links to a partner's network.
+            return self.route_via(flow, own, flow.scope());
         }
         let route: SessionRoute = match can_move || may_follow {
             true => self.route_via(flow, best, scope),
