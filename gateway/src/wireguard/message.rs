@@ -56,3 +56,8 @@ pub(super) fn read_session_index(message: &[u8], position: usize) -> u32 {
         .and_then(<[u8]>::first_chunk)
         .map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
+
+/// Returns true if the UDP payload has the form of a handshake initiation.
+pub fn is_initiation(datagram: &[u8]) -> bool {
+    MessageType::from_datagram(datagram) == Some(MessageType::Initiation)
+}

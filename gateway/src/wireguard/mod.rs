@@ -33,6 +33,7 @@ mod tests;
 
 pub use device::{Device, DeviceOutput, EntropySource, HandshakeCounts, PeerEvent, UnknownInitiator};
 pub use handshake_job::{FinishedHandshakeJob, HandshakeJob};
+pub use message::is_initiation;
 pub use noise::public_key;
 pub use peer::PeerStatus;
 pub use record::{PeerUpdate, UdpEndpoints};

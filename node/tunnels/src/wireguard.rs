@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidegate_dataplane::time::{Now, UptimeClock};
 use tidegate_gateway::datagram::DatagramHeader;
 use tidegate_gateway::drops::TunnelDropReason;
-use tidegate_gateway::wireguard::{Device, FinishedHandshakeJob, HandshakeJob, UdpEndpoints};
+use tidegate_gateway::wireguard::{Device, FinishedHandshakeJob, HandshakeJob, UdpEndpoints, is_initiation};
 use tidegate_rules::SecretKey;
 use tidegate_util::{lock, unix_ms};
 use tidegate_xdp::process_port::{FarEndWaker, InProcessPort};
@@ -230,4 +230,9 @@ impl FarEndWaker for WireGuardGateway {
 
     /// Does nothing: packets are dropped when the worker's queue is full, as on any link.
     fn notify_space_available(&self, _: usize) {}
+
+    /// Initiations can arrive faster than the gateway answers them with cookies, and must not crowd out data.
+    fn is_low_priority(&self, packet: &[u8]) -> bool {
+        DatagramHeader::parse(packet).is_some_and(|(_, payload)| is_initiation(&packet[payload]))
+    }
 }

@@ -36,12 +36,16 @@ pub struct InProcessPortMacs {
     pub far_end: Mac,
 }
 
-/// Callbacks that wake the other end of an in-process port. Workers call them, so they must not block.
+/// Callbacks into the other end of an in-process port. Workers call them, so they must not block.
 pub trait FarEndWaker: Send + Sync + 'static {
     /// Signals that packets from `worker` are ready to be received.
     fn notify_packets_ready(&self, worker: usize);
     /// Signals that the ring to `worker`, which was too full, has free space again.
     fn notify_space_available(&self, worker: usize);
+    /// Returns true if this IP packet must leave half of the ring to other packets.
+    fn is_low_priority(&self, _packet: &[u8]) -> bool {
+        false
+    }
 }
 
 /// The rings to and from one worker, as seen from the far end of the port, such as the tunnel gateway.
@@ -228,7 +232,9 @@ impl PacketIo for InProcessQueue {
 
     fn transmit(&mut self, frame: PortFrame) -> Result<(), PortFrame> {
         let packet = frame.data().get(ETHERNET_HEADER_LEN..).unwrap_or_default();
-        if !self.tx_ring.push([packet, &[]]) {
+        let is_shed: bool =
+            self.tx_ring.free_bytes() < RING_BYTES / 2 && self.far_end_waker.is_low_priority(packet);
+        if is_shed || !self.tx_ring.push([packet, &[]]) {
             self.stats.tx_ring_full += 1;
             return Err(frame);
         }

@@ -43,6 +43,8 @@ impl PacketPipeline for CrossConnectPipeline {
     }
 }
 
+const LOW_PRIORITY_PACKET: [u8; 1_300] = [0x46; 1_300];
+
 #[derive(Default)]
 struct CountingWaker([AtomicU64; 2]);
 
@@ -52,6 +54,9 @@ impl FarEndWaker for CountingWaker {
     }
     fn notify_space_available(&self, _: usize) {
         self.0[1].fetch_add(1, Ordering::SeqCst);
+    }
+    fn is_low_priority(&self, packet: &[u8]) -> bool {
+        packet == LOW_PRIORITY_PACKET
     }
 }
 
@@ -108,6 +113,17 @@ fn packets_cross_ports_and_wake_both_sides() {
     let mut jumbo_out = vec![0; 9_000];
     assert_eq!(receiver.receive(0, &mut jumbo_out), Some(9_000));
     assert_eq!(jumbo_out, jumbo);
+    // A flood of low priority leaves room for the packet that follows it.
+    for packet in std::iter::repeat_n(LOW_PRIORITY_PACKET, 1_000).chain([[0x45; 1_300]]) {
+        wait_until("room", || sender.send(0, [&packet, &[]]));
+        sender.wake_worker(0);
+    }
+    let dropped = || ports.workers().run_on_pipeline(0, |pipeline, _| pipeline.1).unwrap();
+    let queued = || receiver.queues[0].from_worker.lock().unwrap().queued_bytes() as u64 / 1_302;
+    wait_until("the end of the flood", || dropped() + queued() == 1_001);
+    while receiver.receive(0, &mut out).is_some() {}
+    assert_eq!(out[0], 0x45);
+    let dropped_in_flood = dropped();
     // Send more than the ring can hold while the far end reads nothing.
     let packet = [0x45; 1_300];
     let mut sent = 0;
@@ -133,6 +149,6 @@ fn packets_cross_ports_and_wake_both_sides() {
     while receiver.receive(0, &mut out).is_some() {
         arrived += 1;
     }
-    let dropped = ports.workers().run_on_pipeline(0, |pipeline, _| pipeline.1).unwrap();
+    let dropped = dropped() - dropped_in_flood;
     assert!(arrived > 300 && dropped > 0, "{arrived} arrived, {dropped} dropped");
 }
