@@ -172,13 +172,13 @@ impl FrameGenerator {
         Ok(())
     }
 
-    /// Sends `frames` frames in bursts, with a pause after each burst so that none is lost.
-    pub fn send_in_bursts(&mut self, mut frames: u32, pause: Duration) -> Result<(), LabError> {
+    /// Sends `frames` frames in bursts, and calls `pause` after each burst so that none is lost.
+    pub fn send_in_bursts(&mut self, mut frames: u32, mut pause: impl FnMut()) -> Result<(), LabError> {
         while frames > 0 {
             let count = frames.min(MAX_BURST_FRAMES);
             self.send(count)?;
             frames -= count;
-            std::thread::sleep(pause);
+            pause();
         }
         Ok(())
     }

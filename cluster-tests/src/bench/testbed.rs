@@ -24,8 +24,8 @@ pub const GENERATOR_CPU: usize = 0;
 const FRAMES_PER_SEND: u32 = 50_000;
 /// The time for which a forwarder is saturated before a measurement starts.
 const WARM_UP_TIME: Duration = Duration::from_millis(250);
-/// The pause between bursts in lossless mode. It is longer than any forwarder needs to process a burst.
-const LOSSLESS_BURST_PAUSE: Duration = Duration::from_millis(10);
+/// In lossless mode, the next burst waits until the sink has received nothing for this long.
+const LOSSLESS_IDLE_TIME: Duration = Duration::from_millis(5);
 /// The number of send calls per second of a paced generator. Each call has a few milliseconds of overhead.
 const SEND_CALLS_PER_S: u32 = 2;
 
@@ -237,7 +237,12 @@ impl Testbed {
         let before = sink.frame_count()?;
         std::thread::scope(|scope| {
             let sender_thread = scope.spawn(|| {
-                self.create_generator(direction, Duration::ZERO)?.send_in_bursts(frames, LOSSLESS_BURST_PAUSE)
+                self.create_generator(direction, Duration::ZERO)?.send_in_bursts(frames, || {
+                    let mut received: Option<u64> = None;
+                    while std::mem::replace(&mut received, sink.frame_count().ok()) != received {
+                        std::thread::sleep(LOSSLESS_IDLE_TIME);
+                    }
+                })
             });
             sender_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })?;

@@ -23,7 +23,7 @@ fn send_frames(lab: &TestLab, frames: u32) {
     let sent = lab.client().run(|| {
         let mut generator =
             FrameGenerator::load(&FLOWS, Direction::Forward, Duration::ZERO, "eth0", gateway_mac)?;
-        generator.send_in_bursts(frames, Duration::from_micros(200))
+        generator.send_in_bursts(frames, || crate::common::sleep(Duration::from_micros(200)))
     });
     sent.unwrap().unwrap();
 }
