@@ -43,7 +43,8 @@ const SECRET_KINDS: [SecretKind; 2] = [
         table_path: &["wireguard", "peer"],
         toml_key: "preshared_key",
         description: "preshared key for peer",
-        diagnostic_help: "enter the real preshared key; you must also do this when you rename a peer",
+        diagnostic_help: "keep the peer's name or its public key, or enter the real preshared key from the peer's \
+                          file or from `tidegate policy backup`",
     },
 ];
 
@@ -52,6 +53,8 @@ struct Secret<'t> {
     kind: &'static SecretKind,
     /// The `name` of the user or WireGuard peer that has the secret.
     user_or_peer_name: &'t str,
+    /// The `public_key` of a WireGuard peer.
+    public_key: Option<&'t str>,
     value: &'t str,
     /// The value's byte range, including its quotes.
     span: Range<usize>,
@@ -104,9 +107,14 @@ fn find_secrets<'t>(document: &'t DeTable<'_>) -> Vec<Secret<'t>> {
         };
         kind.table_path.iter().fold(vec![document], subtables).into_iter().filter_map(move |table| {
             let secret = table.get(kind.toml_key)?;
-            let user_or_peer_name =
-                table.get("name").and_then(|name| name.get_ref().as_str()).unwrap_or_default();
-            Some(Secret { kind, user_or_peer_name, value: secret.get_ref().as_str()?, span: secret.span() })
+            let text_of = |key: &str| table.get(key).and_then(|value| value.get_ref().as_str());
+            Some(Secret {
+                kind,
+                user_or_peer_name: text_of("name").unwrap_or_default(),
+                public_key: text_of("public_key"),
+                value: secret.get_ref().as_str()?,
+                span: secret.span(),
+            })
         })
     };
     let mut found: Vec<_> = SECRET_KINDS.iter().flat_map(secrets_of_kind).collect();
@@ -211,8 +219,8 @@ pub(super) fn redact_diagnostics(diagnostics: &mut [Diagnostic], text: &str) {
     }
 }
 
-/// Restores the secrets that [`redact`] removed, from the entries with the same names in the active policy
-/// `active_text`. `file_name` is used in diagnostics.
+/// Restores the secrets that [`redact`] removed, from the entries with the same name or public key in the
+/// active policy `active_text`. `file_name` is used in diagnostics.
 ///
 /// # Errors
 /// Returns a diagnostic for each placeholder that matches no secret in the active policy.
@@ -229,15 +237,20 @@ pub fn restore_secrets<'t>(
     let active_text = active_text.unwrap_or_default();
     let known = DeTable::parse(active_text).ok();
     let known = known.as_ref().map(|document| find_secrets(document.get_ref())).unwrap_or_default();
-    let known: BTreeMap<_, &Secret<'_>> =
+    let by_public_key: BTreeMap<_, &Secret<'_>> =
+        known.iter().filter_map(|it| Some(((it.kind, it.public_key?), it))).collect();
+    let by_name: BTreeMap<_, &Secret<'_>> =
         known.iter().map(|it| ((it.kind, it.user_or_peer_name), it)).collect();
     let mut r = DiagnosticCollector::new(text, file_name);
     let mut replacements = Vec::new();
-    for Secret { kind, user_or_peer_name, value, span } in
+    for Secret { kind, user_or_peer_name, public_key, value, span } in
         find_secrets(document.get_ref()).into_iter().filter(|it| is_redacted(it.value))
     {
-        match known.get(&(kind, user_or_peer_name)).filter(|known| redacted_placeholder(known.value) == value)
-        {
+        let owners = [
+            by_name.get(&(kind, user_or_peer_name)),
+            public_key.and_then(|key| by_public_key.get(&(kind, key))),
+        ];
+        match owners.into_iter().flatten().find(|known| redacted_placeholder(known.value) == value) {
             // Copy the original spelling, so that an unedited export restores to the identical text.
             Some(known) => replacements.push((span, active_text[known.span.clone()].to_owned())),
             None => {

@@ -128,7 +128,10 @@ fn preshared_key_is_redacted_and_sealed() {
         (restore_secrets(&redacted, "p", Some(&original)).unwrap(), unseal(&sealed, reverse)),
         (original.as_str().into(), original.as_str().into())
     );
-    assert!(restore_secrets(&redacted.replace("p2", "p3"), "p", Some(&original)).is_err());
+    let renamed = redacted.replace("p2", "p3");
+    assert_eq!(restore_secrets(&renamed, "p", Some(&original)).unwrap(), original.replace("p2", "p3"));
+    let other_peer = renamed.replace("public_key = \"", "public_key = \"A");
+    assert!(restore_secrets(&other_peer, "p", Some(&original)).is_err());
     assert!(errors(&sealed)[0].contains("is encrypted"));
     for text in [&redacted, &sealed] {
         let file = check_committed_policy(text, "p").parsed_policy.unwrap();
