@@ -190,17 +190,19 @@ const NAT_FIELDS: &[FieldSpecifier] = &[
     (PostNaptSourceTransportPort, 2),
     (PostNaptDestinationTransportPort, 2),
 ];
-const EVENT_FIELDS: &[FieldSpecifier] = &[(ObservationTimeMilliseconds, 8), (FirewallEvent, 1)];
+/// nfdump dates every record by this field.
+const TIME_FIELDS: &[FieldSpecifier] = &[(ObservationTimeMilliseconds, 8)];
+const EVENT_FIELDS: &[FieldSpecifier] = &[(FirewallEvent, 1)];
 
 /// The templates, with IDs from 256: three for the original direction, then three for replies. Reply
 /// templates have no event fields, so that each event is reported only once.
 const TEMPLATES: [&[&[FieldSpecifier]]; 6] = [
-    &[COMMON_FIELDS, IPV4_FIELDS, EVENT_FIELDS],
-    &[COMMON_FIELDS, IPV6_FIELDS, EVENT_FIELDS],
-    &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS, EVENT_FIELDS, &[(NatEvent, 1)]],
-    &[COMMON_FIELDS, IPV4_FIELDS],
-    &[COMMON_FIELDS, IPV6_FIELDS],
-    &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS],
+    &[COMMON_FIELDS, IPV4_FIELDS, TIME_FIELDS, EVENT_FIELDS],
+    &[COMMON_FIELDS, IPV6_FIELDS, TIME_FIELDS, EVENT_FIELDS],
+    &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS, TIME_FIELDS, EVENT_FIELDS, &[(NatEvent, 1)]],
+    &[COMMON_FIELDS, IPV4_FIELDS, TIME_FIELDS],
+    &[COMMON_FIELDS, IPV6_FIELDS, TIME_FIELDS],
+    &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS, TIME_FIELDS],
 ];
 const FIRST_TEMPLATE_ID: u16 = 256;
 const REPLY_TEMPLATE_INDEX_OFFSET: usize = 3;

@@ -99,6 +99,10 @@ fn flows_are_split_into_unfragmented_messages() {
         [[1024, 128 << 8, 10, 11, 2, 120], [1024, 129 << 8, 11, 10, 1, 60]]
     );
     assert_eq!([98, 99].map(|record| collector.records[record].get(&233)), [Some(&2), None]);
+    assert_eq!(
+        collector.records[99][&323], collector.records[98][&323],
+        "replies have the time of the event"
+    );
     assert!(
         sample_flow(|e| e.kind = SessionEventKind::Created).is_none(),
         "only translated sessions tell their beginning"
