@@ -111,6 +111,18 @@ async fn client_reconnects_with_token_after_takeover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn client_without_password_or_login_gives_up() {
+    let (identity, (gatekeeper, _admissions)) =
+        (TestIdentity::new(), TestGatekeeper::new(MINUTE, TunnelRefusal::Unauthorized));
+    let server = start_server(identity.server_config(), gatekeeper);
+    let mut config = identity.client_config(server.local_addr().unwrap());
+    config.credentials = Credentials::SavedLogin { user: "user1".into() };
+    let (mut client, _packets) = start_client(config);
+    let event = await_or_panic("an answer", client.next_event()).await;
+    assert_eq!(event, Some(ClientEvent::Fatal(FatalError::SavedLoginEnded)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn refusals_reach_the_client() {
     // Fails if two kinds of refusal use the same HTTP status.
     let identity = TestIdentity::new();

@@ -51,6 +51,10 @@ pub enum Credentials {
     },
     /// No credentials. The client relies on the shared login of another app in its federation.
     SharedLogin,
+    /// No password. The client relies on this user's login in its own state file, and gives up when that ends.
+    SavedLogin {
+        user: String,
+    },
 }
 
 /// The address of a gateway, in the form `https://HOST[:PORT]`.
@@ -154,7 +158,9 @@ pub(super) fn build_tls_config(config: &ClientConfig) -> Result<Arc<QuicClientCo
             .map_err(bad_certificate)?
             .with_root_certificates(roots);
     let mut tls = match &config.credentials {
-        Credentials::Password { .. } | Credentials::SharedLogin => builder.with_no_client_auth(),
+        Credentials::Password { .. } | Credentials::SharedLogin | Credentials::SavedLogin { .. } => {
+            builder.with_no_client_auth()
+        }
         Credentials::Certificate { chain, key } => {
             builder.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(bad_certificate)?
         }

@@ -102,6 +102,9 @@ impl TunnelConnector {
                 Some(format!("Basic {}", BASE64.encode(format!("{user}:{password}").as_bytes())))
             }
             Credentials::Certificate { .. } => None,
+            Credentials::SavedLogin { .. } => {
+                return Err(ConnectAttemptError::Fatal(FatalError::SavedLoginEnded));
+            }
             Credentials::SharedLogin => {
                 let reason = "there is no valid saved login, and this tunnel has no password. Restart the \
                     tunnel with `--password-file`";

@@ -96,6 +96,9 @@ pub enum FatalError {
     /// The gateway rejected the user name and password, or the client certificate.
     #[error("the gateway rejected the credentials")]
     CredentialsRejected,
+    /// The gateway rejected the login in the state file, and the client has no password.
+    #[error("the gateway no longer accepts the saved login; run the command again, and give the password")]
+    SavedLoginEnded,
     /// The client is authenticated but not authorized.
     #[error("the gateway's policy does not allow this tunnel: {0}")]
     Forbidden(String),

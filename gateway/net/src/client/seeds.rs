@@ -1,7 +1,7 @@
 //! Stores the reconnect seed (B7) in memory and, optionally, in a state file. The seed is a secret from the
 //! gateway, from which the client derives tokens to reconnect without credentials.
 
-use super::config::{ClientConfig, ClientConfigError};
+use super::config::{ClientConfig, ClientConfigError, Credentials};
 use crate::tunnel::IssuedReconnectSeed;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -37,7 +37,19 @@ struct SeedFileContent {
     /// The app's name or, in a file that apps with one login share, the name of their federation.
     #[serde(rename = "app")]
     app_or_federation_name: String,
+    /// The user who logged in, or an empty name for a certificate. Releases before 0.7.0 did not record it.
+    #[serde(default)]
+    user: Option<String>,
     seed: Option<SeedState>,
+}
+
+impl SeedFileContent {
+    /// Discards the login of any other user.
+    fn claim_for(&mut self, user: &str) {
+        if self.user.replace(user.to_owned()).is_some_and(|previous| previous != user) {
+            self.seed = None;
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -52,11 +64,14 @@ struct SeedState {
     token_counters_by_app: BTreeMap<String, u64>,
 }
 
-/// Returns true if the state file contains a seed, with which a client could connect without credentials.
-pub fn has_stored_seed(file: &Path) -> bool {
+/// Returns true if the state file contains a seed, with which `user` could connect without credentials.
+pub fn has_stored_seed(file: &Path, user: &str) -> bool {
     let content =
         read_state_file(file).ok().and_then(|text| serde_json::from_str::<SeedFileContent>(&text).ok());
-    content.is_some_and(|content| content.seed.is_some())
+    content.is_some_and(|mut content| {
+        content.claim_for(user);
+        content.seed.is_some()
+    })
 }
 
 impl ReconnectSeedStore {
@@ -72,6 +87,7 @@ impl ReconnectSeedStore {
         let empty = SeedFileContent {
             gateway_url: gateway.clone(),
             app_or_federation_name: owner.clone(),
+            user: None,
             seed: None,
         };
         let make_store = |state_file_path, state_file_content| ReconnectSeedStore {
@@ -85,7 +101,7 @@ impl ReconnectSeedStore {
         let Some(path) = &config.state_file else { return Ok(make_store(None, empty)) };
         let state_error = |reason: String| ClientConfigError::StateFile { file: path.to_owned(), reason };
         let _lock: Option<File> = if config.is_state_file_shared { lock_state_file(path) } else { None };
-        let content = match read_state_file(path) {
+        let mut content = match read_state_file(path) {
             Ok(text) => serde_json::from_str::<SeedFileContent>(&text).map_err(|e| {
                 state_error(format!(
                     "this is not a tunnel state file ({e}); remove the file or specify another"
@@ -100,6 +116,11 @@ impl ReconnectSeedStore {
                  with `--state`",
                 content.app_or_federation_name, content.gateway_url
             )));
+        }
+        match &config.credentials {
+            Credentials::Password { user, .. } | Credentials::SavedLogin { user } => content.claim_for(user),
+            Credentials::Certificate { .. } => content.claim_for(""),
+            Credentials::SharedLogin => {}
         }
         let mut store = make_store(Some(path.to_owned()), content);
         if config.is_state_file_shared {
@@ -216,7 +237,6 @@ fn lock_state_file(path: &Path) -> Option<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::config::Credentials;
     use crate::gatekeeper::TunnelKind;
     use std::os::unix::fs::PermissionsExt;
 
@@ -259,6 +279,21 @@ mod tests {
         assert!(matches!(open("maps"), Err(ClientConfigError::StateFile { .. })));
         fs::write(&file, "{").unwrap();
         assert!(matches!(open("mail"), Err(ClientConfigError::StateFile { .. })));
+    }
+
+    #[test]
+    fn saved_login_belongs_to_its_user() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("mail.json");
+        let open = |user: &str| {
+            let credentials = Credentials::SavedLogin { user: user.to_owned() };
+            ReconnectSeedStore::open(&ClientConfig { credentials, ..client_config(&file, "mail", false) })
+                .unwrap()
+        };
+        open("user1").replace_seed(ISSUED_SEED);
+        assert!(has_stored_seed(&file, "user1") && !has_stored_seed(&file, "user2"));
+        assert!(open("user1").next_reconnect_token(&[0; 32]).is_some());
+        assert!(open("user2").next_reconnect_token(&[0; 32]).is_none());
     }
 
     #[test]

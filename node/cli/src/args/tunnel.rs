@@ -82,6 +82,8 @@ pub struct TunnelConnectArgs {
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// Save the reconnection state in this file, so that no credentials are needed after a client restart.
+    ///
+    /// A client that has started without a password exits when the gateway ends the saved login.
     #[arg(long, value_name = "FILE")]
     pub state: Option<PathBuf>,
     /// Name of the tunnel interface (default: chosen by the kernel).

@@ -42,7 +42,8 @@ pub(super) fn client_config(arguments: &TunnelConnectArgs) -> Result<ClientConfi
         },
         (Some(user), ..) => match read_password(user, arguments, shared_state_file.as_deref())? {
             Some(password) => Credentials::Password { user: user.clone(), password },
-            None => Credentials::SharedLogin,
+            None if shared_state_file.is_some() => Credentials::SharedLogin,
+            None => Credentials::SavedLogin { user: user.clone() },
         },
         _ => {
             return Err(CommandFailure::usage_error(
@@ -86,17 +87,17 @@ fn prepare_federation_state_path(
 /// Returns true if the shared state file has a reconnect seed (the secret from which reconnect tokens are
 /// derived), which means that another app of the federation has logged in. Retries for about two seconds if
 /// the file exists, because that app receives the seed shortly after its login.
-fn wait_for_federation_login(shared_state_file: &Path) -> bool {
+fn wait_for_federation_login(shared_state_file: &Path, user: &str) -> bool {
     (0..FEDERATION_LOGIN_POLL_ATTEMPTS).any(|attempt| {
         if attempt > 0 && shared_state_file.exists() {
             std::thread::sleep(FEDERATION_LOGIN_POLL_INTERVAL);
         }
-        has_stored_seed(shared_state_file)
+        has_stored_seed(shared_state_file, user)
     })
 }
 
 /// Returns the password from the password file, the environment or a prompt, in that order. Returns `None`
-/// instead of prompting if another app of the federation has logged in, whose login can be shared.
+/// instead of prompting if `--state` or another app of the federation has saved a login.
 fn read_password(
     user: &str,
     arguments: &TunnelConnectArgs,
@@ -117,7 +118,9 @@ fn read_password(
     if let Ok(password) = std::env::var(PASSWORD_ENV_VAR) {
         return Ok(Some(password));
     }
-    if shared_state_file.is_some_and(wait_for_federation_login) {
+    if arguments.state.as_deref().is_some_and(|file| has_stored_seed(file, user))
+        || shared_state_file.is_some_and(|file| wait_for_federation_login(file, user))
+    {
         return Ok(None);
     }
     if !io::stdin().is_terminal() {
@@ -139,5 +142,25 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Comman
         Err(file_error("the file contains no certificate".to_owned()))
     } else {
         Ok(certificates)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{Args, FromArgMatches};
+
+    #[test]
+    fn saved_login_needs_no_password() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let seed = serde_json::json!({"federation": vec![1; 16], "seed": vec![2; 32], "counter": 0});
+        fs::write(&file, serde_json::json!({"gateway": "", "app": "a", "seed": seed}).to_string()).unwrap();
+        let line =
+            format!("connect https://vpn.example --user user1 --app a --state {}", file.path().display());
+        let matches =
+            TunnelConnectArgs::augment_args(clap::Command::new("connect").disable_version_flag(true))
+                .try_get_matches_from(line.split(' '));
+        let config = client_config(&TunnelConnectArgs::from_arg_matches(&matches.unwrap()).unwrap());
+        assert!(config.is_ok_and(|it| matches!(it.credentials, Credentials::SavedLogin { .. })));
     }
 }
