@@ -32,6 +32,12 @@ impl From<&DraftAddressList> for ListToFill {
                 format!("# Save the addresses of {} in {name}.txt", shell_word(&settings.join("; "))),
                 format!("tidegate list replace {name} --file {name}.txt"),
             ],
+            ListContents::ThreatFeed(feed) => vec![
+                format!("# On each node, put the URL of the threat feed {} into", shell_word(feed)),
+                format!("# /etc/tidegate/feeds/{name}.conf; see \"Update a list from a URL\" in feeds.md"),
+                format!("systemctl start tidegate-feed@{name}.service"),
+                format!("systemctl enable --now tidegate-feed@{name}.timer"),
+            ],
             ListContents::HostNames(hosts) => {
                 let hosts: Vec<String> = hosts.iter().map(|host| shell_word(host)).collect();
                 vec![format!("tidegate list add {name} {}", hosts.join(" "))]

@@ -141,6 +141,8 @@ pub(crate) enum ListContents {
     HostNames(Vec<String>),
     /// The addresses of the FortiOS Internet services that these settings select.
     InternetServices(Vec<String>),
+    /// The addresses of the FortiOS threat feed with this name.
+    ThreatFeed(String),
 }
 
 /// An entry of a zone's `services` list.

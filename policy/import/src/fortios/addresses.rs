@@ -22,10 +22,9 @@ const MAX_EXPANDED_WILDCARD_MASK_BITS: u32 = 12;
 /// Address objects without a subnet that FortiOS fills in dynamically. Any other `ipmask` or `ipprefix`
 /// object without a subnet matches all addresses.
 const DYNAMIC_BUILTIN_ADDRESS_NAMES: [&str; 2] = ["FABRIC_DEVICE", "FIREWALL_AUTH_PORTAL_ADDRESS"];
-const FQDN_WITHOUT_LISTS_REASON: &str =
-    "an address of type fqdn has no fixed prefixes; `--address-lists` converts it to an address list";
-const FQDN_EXCLUSION_REASON: &str =
-    "addresses of type fqdn are not supported in a negation, or in a group with exclusions";
+const NEEDS_LISTS_REASON: &str = "has no fixed prefixes; `--address-lists` converts it to an address list";
+const LIST_EXCLUSION_REASON: &str =
+    "addresses of type fqdn and threat feeds are not supported in a negation, or in a group with exclusions";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum AddressFamily {
@@ -53,6 +52,8 @@ pub(super) struct ResolvedAddress {
     pub(super) unsupported_constructs: BTreeSet<UnsupportedConstruct>,
     /// Host names whose addresses match in addition to the prefixes. Empty without `--address-lists`.
     pub(super) host_names: BTreeSet<String>,
+    /// The same for the names of threat feeds.
+    pub(super) feeds: BTreeSet<String>,
 }
 
 /// Resolves address names and caches the results.
@@ -144,6 +145,7 @@ impl ResolvedAddress {
             possibly_matched: prefixes,
             unsupported_constructs: BTreeSet::new(),
             host_names: BTreeSet::new(),
+            feeds: BTreeSet::new(),
         }
     }
 
@@ -159,6 +161,7 @@ impl ResolvedAddress {
             possibly_matched,
             unsupported_constructs: unsupported.into_iter().collect(),
             host_names: BTreeSet::new(),
+            feeds: BTreeSet::new(),
         }
     }
 
@@ -243,15 +246,28 @@ impl<'t> AddressResolver<'t> {
             (_, Some(entry)) => self.resolve_group(family, entry, depth)?,
             _ if name == "all" => ResolvedAddress::exact(name, vec![family.any_prefix()]),
             _ if name == "none" => ResolvedAddress::exact(name, Vec::new()),
-            _ => {
-                let cause = UnsupportedConstruct::new(
-                    line,
-                    format!("address or address group `{name}` is not defined in the file"),
-                );
-                ResolvedAddress::from_possible_matches(vec![family.any_prefix()], [cause])
-            }
+            _ => self.resolve_feed(family, name, line),
         };
         Ok(self.resolved_by_family_and_name.entry((family, name)).or_insert(Rc::new(resolved)).clone())
+    }
+
+    /// Resolves a name that is neither an address nor a group. A feed's URL may contain credentials, so it is not read.
+    fn resolve_feed(&self, family: AddressFamily, name: &str, line: u32) -> ResolvedAddress {
+        let feed: Option<&ConfigEntry> = self.vdom.own_or_global_entry("system external-resource", name);
+        let reason: String = match feed.map(|entry| (entry.value("type"), entry.value("status"))) {
+            None => format!("address or address group `{name}` is not defined in the file"),
+            Some((_, Some("disable"))) => format!("threat feed `{name}` is disabled"),
+            Some((Some("address"), _)) if self.use_address_lists => {
+                let feeds: BTreeSet<String> = BTreeSet::from([name.to_owned()]);
+                return ResolvedAddress { feeds, ..ResolvedAddress::exact(name, Vec::new()) };
+            }
+            Some((Some("address"), _)) => format!("threat feed `{name}` {NEEDS_LISTS_REASON}"),
+            Some(_) => format!("threat feed `{name}` is not of type address"),
+        };
+        ResolvedAddress::from_possible_matches(
+            vec![family.any_prefix()],
+            [UnsupportedConstruct::new(line, reason)],
+        )
     }
 
     fn resolve_group(
@@ -297,13 +313,15 @@ impl<'t> AddressResolver<'t> {
                 + part.possibly_matched.nets.len()
                 + part.unsupported_constructs.len()
                 + part.host_names.len()
+                + part.feeds.len()
         };
         self.charge_prefix_budget(parts().map(size).sum(), line)?;
         let nets = |parts: &[Rc<ResolvedAddress>], bound: MatchBound| -> Vec<IpNet> {
             // A rule cannot subtract from an address list, or subtract a list from prefixes. With exclusions,
-            // a host name is therefore treated as an unknown address.
-            let has_host_names: bool = parts.iter().any(|part| !part.host_names.is_empty());
-            if has_host_names && !excluded.is_empty() && bound == MatchBound::Possible {
+            // a host name or feed is therefore treated as an unknown address.
+            let has_lists: bool =
+                parts.iter().any(|part| !part.host_names.is_empty() || !part.feeds.is_empty());
+            if has_lists && !excluded.is_empty() && bound == MatchBound::Possible {
                 return vec![family.any_prefix()];
             }
             parts.iter().flat_map(|part| part.prefixes(bound).nets.iter().copied()).collect()
@@ -322,17 +340,19 @@ impl<'t> AddressResolver<'t> {
             .filter(|cause| reasons.insert(&cause.reason));
         let mut unsupported_constructs: BTreeSet<UnsupportedConstruct> = unsupported.cloned().collect();
         let mut host_names: BTreeSet<String> = parts().flat_map(|part| &part.host_names).cloned().collect();
+        let mut feeds: BTreeSet<String> = parts().flat_map(|part| &part.feeds).cloned().collect();
         if !excluded.is_empty() {
             let count: usize = unsupported_constructs.len();
-            unsupported_constructs.retain(|cause| cause.reason != FQDN_WITHOUT_LISTS_REASON);
-            if !host_names.is_empty() || unsupported_constructs.len() < count {
-                unsupported_constructs.insert(UnsupportedConstruct::new(line, FQDN_EXCLUSION_REASON));
+            unsupported_constructs.retain(|cause| !cause.reason.ends_with(NEEDS_LISTS_REASON));
+            if !host_names.is_empty() || !feeds.is_empty() || unsupported_constructs.len() < count {
+                unsupported_constructs.insert(UnsupportedConstruct::new(line, LIST_EXCLUSION_REASON));
             }
             host_names.clear();
+            feeds.clear();
         }
         let certain = remaining(MatchBound::Certain, MatchBound::Possible);
         if unsupported_constructs.is_empty() {
-            return Ok(ResolvedAddress { host_names, ..ResolvedAddress::exact(name, certain) });
+            return Ok(ResolvedAddress { host_names, feeds, ..ResolvedAddress::exact(name, certain) });
         }
         let possibly_matched =
             PrefixSet::new(&format!("{name}-wider"), remaining(MatchBound::Possible, MatchBound::Certain));
@@ -341,6 +361,7 @@ impl<'t> AddressResolver<'t> {
             possibly_matched,
             unsupported_constructs,
             host_names,
+            feeds,
         })
     }
 
@@ -371,7 +392,10 @@ fn parse_fqdn_address(
             let host_names: BTreeSet<String> = BTreeSet::from([host_name]);
             return ResolvedAddress { host_names, ..ResolvedAddress::exact(&entry.name, Vec::new()) };
         }
-        Some(_) => causes.push(UnsupportedConstruct::new(entry.line_of("type"), FQDN_WITHOUT_LISTS_REASON)),
+        Some(_) => causes.push(UnsupportedConstruct::new(
+            entry.line_of("type"),
+            format!("an address of type fqdn {NEEDS_LISTS_REASON}"),
+        )),
         None => causes.push(UnsupportedConstruct::new(
             entry.line_of("fqdn"),
             "addresses of type fqdn with a wildcard, or without a fully qualified name, are not supported",

@@ -1,4 +1,4 @@
-//! Groups FQDN addresses and Internet services into address lists, within the limits for lists.
+//! Groups FQDN addresses, threat feeds and Internet services into address lists, within the limits for lists.
 
 use super::UnsupportedConstruct;
 use super::addresses::{AddressFamily, PrefixSet, ResolvedAddress};
@@ -8,7 +8,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// A set of host names or Internet services, which becomes one address list.
+/// A threat feed, or a set of host names or Internet services, which becomes one address list.
 #[derive(Debug)]
 pub(super) struct HostList {
     /// The name of the first FortiOS object in the list.
@@ -51,9 +51,27 @@ pub(super) struct HostListTable {
 }
 
 impl HostListTable {
-    /// Returns the list with the host names of `addresses`, or `None` if they have no host names. Fails if a
-    /// new list would exceed a limit. `line` is the line that refers to the addresses.
+    /// Returns the lists for the host names and threat feeds of `addresses`, or an error for each new list that
+    /// would exceed a limit. `line` is the line that refers to the addresses.
     pub(super) fn get_or_add(
+        &mut self,
+        addresses: &[Rc<ResolvedAddress>],
+        line: u32,
+    ) -> Vec<Result<Rc<HostList>, UnsupportedConstruct>> {
+        let host_names = self.get_or_add_host_names(addresses, line).transpose();
+        let feeds: BTreeSet<&String> = addresses.iter().flat_map(|address| &address.feeds).collect();
+        let feeds = feeds.into_iter().map(|feed| {
+            self.get_or_add_contents(feed, ListContents::ThreatFeed(feed.clone())).ok_or_else(|| {
+                let reason: String = format!(
+                    "threat feeds beyond the limit of {MAX_ADDRESS_LISTS} address lists are not imported"
+                );
+                UnsupportedConstruct::new(line, reason)
+            })
+        });
+        host_names.into_iter().chain(feeds).collect()
+    }
+
+    fn get_or_add_host_names(
         &mut self,
         addresses: &[Rc<ResolvedAddress>],
         line: u32,

@@ -9,7 +9,7 @@
 //! | `zones` | Converts zones and interfaces |
 //! | `admin_access`, `trusted_hosts` | Determine which of the firewall's own services each zone may reach |
 //! | `addresses`, `services`, `terms`, `vips`, `pools` | Resolve the objects that policies refer to |
-//! | `host_lists` | Groups FQDN addresses and Internet services into address lists |
+//! | `host_lists` | Groups FQDN addresses, threat feeds and Internet services into address lists |
 //! | `policy`, `read_policies`, `policy_addresses`, `policy_problems` | Resolve each policy |
 //! | `filters` | Closes zones for other configuration that may drop traffic |
 //! | `dos_policies`, `limits`, `reverse_path` | Convert DoS policies, per-IP shapers and source checks |

@@ -101,9 +101,11 @@ impl<'t, 'o> PolicyAddressResolver<'t, 'o> {
                 && entry.value(&negate_key).is_none()
                 && entry.is_enabled(&format!("{key}-negate"));
             if names.is_empty() || !entry.is_enabled(&negate_key) && !is_negation_ambiguous {
-                match self.host_list_table.get_or_add(&members, line) {
-                    Ok(list) => host_lists.extend(list.map(|list| HostListMatch { family, list })),
-                    Err(cause) => resolved.push(unknown(Some(cause))),
+                for list in self.host_list_table.get_or_add(&members, line) {
+                    match list {
+                        Ok(list) => host_lists.push(HostListMatch { family, list }),
+                        Err(cause) => resolved.push(unknown(Some(cause))),
+                    }
                 }
                 resolved.append(&mut members);
             } else if is_negation_ambiguous {

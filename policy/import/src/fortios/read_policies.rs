@@ -159,7 +159,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             problems.unsupported_list_members.push(UnsupportedConstruct::new(
                 config_entry.line,
                 "a rule between two address lists cannot be restricted to one address family, so addresses of \
-                 type fqdn are not supported in both the source and the destination",
+                 type fqdn and threat feeds are not supported in both the source and the destination",
             ));
         }
         let mut policy = ResolvedPolicy {

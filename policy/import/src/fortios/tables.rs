@@ -322,6 +322,11 @@ impl<'t> Vdom<'t> {
         table.entry_index_by_name.get(name).map(|at| &table.entries[*at])
     }
 
+    /// Returns an entry of a table that may exist both in the VDOM and globally.
+    pub(super) fn own_or_global_entry(self, path: &str, name: &str) -> Option<&'t ConfigEntry> {
+        self.entry(path, name).or_else(|| Vdom { name: "", ..self }.entry(path, name))
+    }
+
     /// Returns the first value of a key in `config system settings`.
     pub(super) fn system_setting(self, key: &str) -> Option<&'t str> {
         self.table("system settings")?.top_level_settings.value(key)

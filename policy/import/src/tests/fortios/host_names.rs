@@ -136,3 +136,43 @@ fn deny_beyond_list_limit_is_widened() {
     firewall.assert_flows(&[], &["lan wan host client 80"]);
     firewall.assert_finding(TrafficEffect::DeniesMore, "256 address lists");
 }
+
+fn with_feeds(deny: &str) -> [String; 3] {
+    let feeds = [
+        "bad; type address; resource https://user:hunter2@feeds.example/bad.txt; password hunter2",
+        "worse; type address",
+        "names; type domain",
+        "off; type address; status disable",
+    ];
+    [
+        config_table("system external-resource", &feeds),
+        config_table("firewall addrgrp", &["both; member bad worse"]),
+        policy_table(&[deny, PERMIT_ALL]),
+    ]
+}
+
+#[test]
+fn threat_feed_becomes_a_list() {
+    let tables = with_feeds("lan wan all both ALL");
+    let firewall = import_with_lists(&tables);
+    assert_eq!(
+        rules(&firewall),
+        ["deny 0.0.0.0/0 bad", "deny 0.0.0.0/0 worse", "permit 0.0.0.0/0 0.0.0.0/0"]
+    );
+    assert_in_summary(&firewall.imported, "tidegate-feed@bad.timer");
+    assert!(!format!("{:?}", firewall.imported).contains("hunter2"));
+    let widened = ImportedFirewall::from_tables(&tables);
+    widened.assert_flows(&[], &["lan wan host client 80"]);
+    widened.assert_finding(
+        TrafficEffect::DeniesMore,
+        "threat feed `bad` has no fixed prefixes; `--address-lists`",
+    );
+}
+
+#[test]
+fn other_threat_feeds_stay_closed() {
+    for policy in ["bad ALL; dstaddr-negate enable", "names ALL", "off ALL", "undefined ALL"] {
+        let firewall = import_with_lists(&with_feeds(&format!("lan wan all {policy}")));
+        firewall.assert_flows(&[], &["lan wan host client 80"]);
+    }
+}
