@@ -1,18 +1,12 @@
 #!/usr/bin/env bash
 # Runs the recipes of docs/operating/gateway-services.md in a pair. Needs root, `tidegate` in the PATH, and `make setup`.
 set -euo pipefail
-here=$(dirname "$(readlink -f "$0")")
+here=$(dirname "$(readlink -f "$0")") page=gateway-services.md
 tools=$here/../../target/tools/services/root
 libraries=$tools/usr/lib/$(uname -m)-linux-gnu
-# shellcheck source=cluster-tests/namespaces/site.sh
-. "$here/site.sh"
-export examples=$dir example=gateway is_vpn=true
-start_units() { :; }
+# shellcheck source=cluster-tests/namespaces/plain.sh
+. "$here/plain.sh"
 
-recipe() { # HEADING
-  awk -v heading="## $1" '$0 == heading { found = 1 } found && /^```/ { fences++; next } fences == 1' \
-    "$here/../../docs/operating/gateway-services.md"
-}
 start() { # MACHINE PROGRAM ARGUMENT...
   spawn "$1" "$2-$1" env LD_LIBRARY_PATH="$libraries" KEA_{PIDFILE,LOCKFILE}_DIR="$dir/$1" \
     KEA_LFC_EXECUTABLE="$tools/usr/sbin/kea-lfc" "$tools/usr/sbin/$2" "${@:3}"
@@ -54,9 +48,7 @@ lease() { # CLIENT_ID
 }
 switch_over() { await "group $1 moves to $2" tg fw2 cluster switchover --if-needed --group "$1" --to "$2"; }
 
-mkdir "$dir/gateway"
-recipe Policy >"$dir/gateway/policy.toml"
-touch "$dir/gateway/ports.toml"
+recipe Policy >"$dir/plain/policy.toml"
 wire
 spawn net upstream dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --address=/example.net/192.0.2.80
 start_pair

@@ -1,0 +1,69 @@
+#!/usr/bin/env bash
+# Runs the commands of docs/operating/upgrade.md from TIDEGATE_PREVIOUS to this release and back, in a pair and on a
+# standalone node. Needs root, and `tidegate` in the PATH.
+set -euo pipefail
+here=$(dirname "$(readlink -f "$0")") page=upgrade.md
+# shellcheck source=cluster-tests/namespaces/plain.sh
+. "$here/plain.sh"
+new=$(command -v tidegate) old=${TIDEGATE_PREVIOUS:?}
+export PATH=$dir:$PATH TIDEGATE_CONTROL=$dir/fw1/socket
+
+apt() { if [[ $* = *--allow-downgrades* ]]; then ln -sf "$old" "$dir/tidegate"; else ln -sf "$new" "$dir/tidegate"; fi; }
+stop_daemon() {
+  kill "${daemon[$1]}"
+  await "$1 stops" not kill -0 "${daemon[$1]}"
+}
+systemctl() {
+  [ "$1" = start ] || stop_daemon fw1
+  [ "$1" = stop ] || start_daemon fw1
+}
+follow() { # HEADING
+  eval "$(recipe "$1" | sed -E "s,/(usr/bin|root|etc/tidegate)/,$dir/,g; s/^ *(tidegate|ip) /on fw1 &/")" >>"$dir/steps.log" 2>&1 ||
+    fail "the steps of '$1'"
+}
+runs() { [ "/proc/${daemon[fw1]}/exe" -ef "$1" ]; }
+has_filter() { [ -n "$(on fw1 tc filter show dev eth1 ingress)" ]; }
+upgrade() { # HEADING
+  echo 'hook = "tc"' >>"$dir/fw1/node.toml"
+  follow "$1"
+  runs "$new"
+  await "the port has a TC filter" has_filter
+}
+downgrade() { # HEADING
+  sed -i /^hook/d "$dir/fw1/node.toml"
+  follow "$1"
+  runs "$old"
+  not has_filter
+}
+
+apt --allow-downgrades
+write_policy </dev/null
+wire
+spawn net server python3 "$here/streams.py" serve
+# The older CLI may lack options that these functions use.
+tg() { "$new" --control "$dir/$1/socket" "${@:2}"; }
+start_pair
+open_connections 198.51.100.7
+upgrade "Upgrade a cluster"
+await "fw1 becomes active" tg fw1 cluster switchover --if-needed --to fw1
+check_connections "the upgrade"
+downgrade "Downgrade a cluster"
+await "fw1 becomes active again" tg fw1 cluster switchover --if-needed --to fw1
+check_connections "the downgrade"
+
+stop_daemon fw2
+stop_daemon fw1
+rm -r "$dir/fw1/state"
+start_daemon fw1
+upgrade "Upgrade a standalone node"
+printf '[[uplink]]\nname = "provider"\ninterface = "outside"\ngateway = "203.0.113.254"\ntargets = "198.51.100.1"\n' >>"$dir/policy.toml"
+tg fw1 policy reload >/dev/null
+on fw1 ip route delete default proto boot
+await "the uplink carries traffic" connects 198.51.100.7
+follow "Prepare each node"
+sed -i '/^\[\[uplink/,$d' "$dir/policy.toml"
+tg fw1 policy reload >/dev/null
+await "the uplink's routes are gone" not on fw1 sh -c 'ip route show table all proto 74 | grep .'
+downgrade "Downgrade a standalone node"
+await "the node forwards with the older release" connects 198.51.100.7
+ok "a standalone node keeps a default route"
