@@ -14,7 +14,7 @@ BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++
 DEMO_PACKAGES := iproute2 iputils-ping nftables ethtool procps mount
 PYTHON_PACKAGES := python3 python3-venv
 LAB_PACKAGES := $(DEMO_PACKAGES) $(PYTHON_PACKAGES) iperf3 tcpdump curl openssl e2fsprogs wireguard-go wireguard-tools \
-  zbar-tools libfaketime iptables ipset busybox dnsmasq-base conntrack
+  zbar-tools libfaketime iptables ipset busybox dnsmasq-base conntrack jq
 BENCH_PACKAGES := etcd-server conntrackd keepalived openvpn openvswitch-switch
 PACKAGES := $(LAB_PACKAGES)
 INSTALL := cluster-tests/setup-packages.sh
@@ -195,6 +195,7 @@ test-injected-bugs: setup-build ## check that the simulations detect every injec
 test-release soak: export TIDEGATE_BIN := $(CURDIR)/target/release/tidegate
 test-release soak: export TIDEGATE_LAB_BIN := $(CURDIR)/target/release/tidegate-lab
 test-release: check-machine-test build test test-rest ## run `make test` and `make test-rest` on the release build
+	$(TEST) --test lab -- --ignored full_lists
 
 test-all: test test-rest ## run `make test`, `make test-rest` and the tests of the lab itself
 	$(TEST) --test lab --test serial -- --test-threads=1 $(LAB_ITSELF) $(LAB_ITSELF_SERIAL)

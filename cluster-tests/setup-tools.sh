@@ -5,7 +5,7 @@ set -eu
 cd "$(dirname "$0")/.."
 tools=$PWD/target/tools
 if ! command -v apt-get >/dev/null; then
-    echo "this system has no apt, so the tests that need Debian's nfdump, BIRD, FRR, FreeRADIUS, Unbound, chrony or Kea will fail"
+    echo "this system has no apt, so the tests that need Debian's builds of other programs will fail"
     exit 0
 fi
 
@@ -33,3 +33,4 @@ unpack routers bird2 libssh-gcrypt-4 frr frr-pythontools libyang2 libc-ares2 lib
 unpack radius freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3
 unpack services unbound libevent-2.1-7 libnghttp2-14 libprotobuf-c1 libpython3.11 chrony libedit2 \
     kea-dhcp4-server kea-common liblog4cplus-2.0.5 libmariadb3 libpq5 libldap-2.5-0 libsasl2-2 libgssapi-krb5-2
+unpack feeds fail2ban crowdsec tor-geoipdb

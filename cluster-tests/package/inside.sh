@@ -80,6 +80,16 @@ await "a killed daemon is not started again" has_restarted
 flow || fail "no flow after the restart"
 ok "a killed daemon is started again"
 
+printf '[[address_list]]\nname = "bad-hosts"\n' >>/etc/tidegate/policy.toml
+tidegate policy reload >/dev/null
+mkdir /etc/tidegate/feeds
+echo "COMMAND='echo 192.0.2.7'" >/etc/tidegate/feeds/bad-hosts.conf
+systemctl start tidegate-feed@bad-hosts.service || fail "$(journalctl -u tidegate-feed@bad-hosts)"
+systemctl --quiet enable --now tidegate-feed@bad-hosts.timer
+echo "COMMAND='echo 192.0.2.8'" >/etc/tidegate/feeds/bad-hosts.conf
+await "the timer does not update the list" sh -c 'tidegate list show bad-hosts | grep -F 192.0.2.8'
+ok "a feed's timer updates its list"
+
 systemctl stop "$unit"
 has_program inside0 && has_program outside0 || fail "stopping the daemon detached the XDP program"
 echo "nonsense" >>/etc/tidegate/node.toml

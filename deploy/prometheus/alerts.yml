@@ -206,6 +206,16 @@ groups:
           summary: "{{ $labels.job }}: address list {{ $labels.list }} has stale host names (names: {{ $value }})"
           description: "Rules may match outdated addresses. See docs/operating/alerts.md#tidegatehostnamesstale"
 
+      - alert: TidegateListOutdated
+        ## No [feed](feeds.md) has replaced the list within its `max_age_s`. Run
+        ## `journalctl -u tidegate-feed@LIST` on a node for the reason.
+        expr: min by (job, list) (tidegate_list_outdated) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: address list {{ $labels.list }} has stopped updating"
+          description: "Rules may match outdated addresses. See docs/operating/alerts.md#tidegatelistoutdated"
+
       - alert: TidegateNotProven
         ## No [drill](drills.md) has passed in the last 90 days. Run `tidegate drill run switchover`, which
         ## breaks no connections.

@@ -249,6 +249,20 @@ tests:
               summary: "tidegate: address list partners has stale host names (names: 2)"
               description: Rules may match outdated addresses. See docs/operating/alerts.md#tidegatehostnamesstale
 
+  - name: a feed has stopped
+    interval: 1m
+    input_series:
+      - {series: 'tidegate_list_outdated{job="tidegate", instance="fw-1", list="scanners"}', values: '1x20'}
+      - {series: 'tidegate_list_outdated{job="tidegate", instance="fw-1", list="countries"}', values: '0x20'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: TidegateListOutdated
+        exp_alerts:
+          - exp_labels: {severity: warning, job: tidegate, list: scanners}
+            exp_annotations:
+              summary: "tidegate: address list scanners has stopped updating"
+              description: Rules may match outdated addresses. See docs/operating/alerts.md#tidegatelistoutdated
+
   # fw-1 tries five ports per allocation, and fw-2 tries three.
   - name: NAT ports are running out
     interval: 1m

@@ -12,6 +12,8 @@ mod manual;
 mod probe;
 #[path = "cli/service.rs"]
 mod service;
+#[path = "cli/support_bundle.rs"]
+mod support_bundle;
 #[path = "cli/top.rs"]
 mod top;
 

@@ -16,7 +16,7 @@
 //! | 6 | Address lists and blocked prefixes in the state; `[[address_list]]`; `translated` in `[[rule]]`; `full_cone` in `[[nat_pool]]`; `source`, lists, `destination = "any"` and `address = "keep"` in `[[destination_nat]]`; IPv6 in `[[static_nat]]`; `[wireguard]`. |
 //! | 7 | `[[limit]]`; `fair_share` in `[limits]`; `limit` and `reverse_path` in `[[zone]]`; `limit` in `[[rule]]`. Fair share is off in earlier formats, because a policy could not disable it. State: the Raft index of the last operator change to lists and blocks; retired DNS addresses. Replication: the uplink in session records; resets of a WireGuard peer's handshake timestamp. |
 //! | 8 | Replication: claims in deletions; the background comparison of session tables. Heartbeats: forwarding advertisements. |
-//! | 9 | `[[virtual_service]]`; the service `dhcp-server`; `advertise` with a link-local address on only some ports; `keep_sessions` in `[[uplink]]`. Replication: the end reason `path_changed`; the displacement claim; reconnecting SYNs; inherited counters. Heartbeats: minor failures and missing default routes in forwarding advertisements. |
+//! | 9 | `[[virtual_service]]`; the service `dhcp-server`; `advertise` with a link-local address on only some ports; `keep_sessions` in `[[uplink]]`; `max_age_s` in `[[address_list]]`. State: more than 262,144 list prefixes. Replication: the end reason `path_changed`; the displacement claim; reconnecting SYNs; inherited counters. Heartbeats: minor failures and missing default routes in forwarding advertisements. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -69,6 +69,8 @@ impl Format {
     pub const FIRST_WITH_SESSION_SUPPLEMENTS: Format = Format(9);
     /// The format from which forwarding advertisements suffice to rank their senders.
     pub const FIRST_WITH_RANKS_IN_ADVERTS: Format = Format(9);
+    /// The format from which the address lists hold a million prefixes.
+    pub const FIRST_WITH_LARGE_LISTS: Format = Format(9);
 
     /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn prepend_header(self, body: Vec<u8>) -> Vec<u8> {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use tidegate_lab::lab::{LabMember, WITNESS};
-use tidegate_lab::sys::{StopFlag, find_binary, run_in, write_file};
+use tidegate_lab::sys::{StopFlag, find_binary, run_in};
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
 use crate::common::cluster::{probe_forwarding, short_or_soak, start_cluster};
@@ -122,33 +122,20 @@ fn lists_follow_dns_and_concurrent_changes() {
     wait_until("the connection stands", || check_echo(&mut stream, b"?", DENIED_TIMEOUT).is_err());
 }
 
-/// Fails if the command in the manual does not fill a list, or if a failed download empties it. Also fails if
+/// Fails if the packaged feed does not fill a list, or if a failed download empties it. Also fails if
 /// a standalone node loses its lists when it restarts or creates a cluster.
 #[lab_test]
 fn downloaded_list_survives_failures_and_restarts() {
     let lab = start_lab("weblist", |spec| spec.policy = Some(policy_with_list()));
     let node = lab.member(1);
-    let manual = include_str!("../../../docs/operating/lists.md");
-    let script = manual
-        .lines()
-        .find_map(|line| line.strip_prefix("ExecStart=/bin/sh -c '")?.strip_suffix('\''))
-        .unwrap();
-    let published_file = node.write_file("published", "").unwrap();
     let publish_and_fetch = |text: Option<&str>| {
-        text.map_or_else(
-            || std::fs::remove_file(&published_file).unwrap(),
-            |text| write_file(&published_file, text).unwrap(),
-        );
-        let tidegate = format!(
-            "{} --control {}",
-            find_binary("tidegate", "TIDEGATE_BIN").unwrap().display(),
-            node.plan().control_socket.display()
-        );
-        let script = script.replace("scanners", "bad").replace("tidegate", &tidegate);
-        let script = script
-            .replace("https://lists.example.net/drop.txt", &format!("file://{}", published_file.display()));
-        let runtime_dir_env = format!("RUNTIME_DIRECTORY={}", published_file.parent().unwrap().display());
-        run_in(None, "env", &[&runtime_dir_env, "sh", "-c", &script.replace("$$", "$")]).unwrap()
+        let command = text.map_or("false".to_owned(), |text| format!("printf {text:?}"));
+        let feed = node.write_file("bad.conf", &format!("COMMAND='{command}'")).unwrap();
+        let binary = find_binary("tidegate", "TIDEGATE_BIN").unwrap();
+        let path = format!("PATH={}:/usr/bin:/bin", binary.parent().unwrap().display());
+        let control = format!("TIDEGATE_CONTROL={}", node.plan().control_socket.display());
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/feeds/update-feed");
+        run_in(None, "env", &[&path, &control, script, feed.to_str().unwrap()]).unwrap()
     };
     let list = format!("; of today\r\n{}/32 ; SBL1\r\n", lab.plan().client.ipv4);
     assert_eq!(publish_and_fetch(Some(&list)).stdout, "list bad has 1 entry now\n");

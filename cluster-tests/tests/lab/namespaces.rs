@@ -33,3 +33,20 @@ fn recipes_for_dns_ntp_and_dhcp_work() {
 fn standalone_node_keeps_wireguard_endpoints() {
     assert_script_passes("wireguard-restart.sh", &[]);
 }
+
+#[lab_test]
+fn recipes_for_feeds_and_bans_work() {
+    assert_script_passes("feeds.sh", &[]);
+}
+
+#[lab_test]
+#[ignore = "needs the release build; run `make test-release`"]
+fn full_lists_cause_no_failover() {
+    assert_script_passes("full-lists.sh", &[]);
+}
+
+#[lab_test]
+#[ignore = "needs an older release; run `make upgrade-test`"]
+fn members_of_two_releases_follow_the_manual() {
+    assert_script_passes("downgrade.sh", &[]);
+}

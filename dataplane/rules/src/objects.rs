@@ -86,6 +86,8 @@ pub struct AddressList {
     /// The DNS servers that resolve the list's host names. If empty, the servers in `/etc/resolv.conf` are
     /// used.
     pub dns_servers: Vec<std::net::SocketAddr>,
+    /// The list is outdated if it has not been replaced for this long.
+    pub max_age_s: Option<u32>,
     /// Byte offset in the policy text.
     pub text_offset: usize,
 }

@@ -20,8 +20,8 @@ pub struct EventInfo {
     /// A per-node sequence number that keeps increasing across restarts.
     #[serde(rename = "number")]
     pub sequence_number: u64,
-    /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, `block`, `gateway`, `session`, `limit`, or
-    /// `journal` for events about the event log itself.
+    /// `group`, `ageing`, `member`, `policy`, `node`, `drill`, `block`, `list`, `gateway`, `session`, `limit`,
+    /// `uplink`, or `journal` for events about the event log itself.
     pub kind: EventKind,
     /// The event type. Its values depend on `kind`.
     ///
@@ -51,6 +51,8 @@ pub struct EventInfo {
     /// are only `logged` because of `log_only`.
     ///
     /// `block`: An address or prefix was `blocked` or `unblocked`.
+    ///
+    /// `list`: An operator or a feed `edited` an address list.
     ///
     /// `gateway`: The VPN gateway became active on the node (`serves`) or could not run there (`failed`). An
     /// operator disconnected VPN clients (`cleared`).

@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use std::net::IpAddr;
 use std::str::FromStr;
-pub use tidegate_sync::cluster::lists::{TOTAL_HOST_NAMES_MAX, TOTAL_LIST_PREFIXES_MAX};
+pub use tidegate_sync::cluster::lists::{LIST_PREFIXES_MAX, TOTAL_HOST_NAMES_MAX, TOTAL_LIST_PREFIXES_MAX};
 
 /// An entry of an address list.
 #[derive(Clone, PartialEq, Eq, Debug)]

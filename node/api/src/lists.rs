@@ -70,6 +70,12 @@ pub struct AddressListInfo {
     /// Host names that no node can refresh at present. The list keeps their last known addresses.
     #[serde(default)]
     pub stale: Vec<StaleHostName>,
+    /// Seconds since the last successful `list replace` on any member, even one that changed nothing.
+    #[serde(default)]
+    pub age_s: Option<u64>,
+    /// True if the list has not been replaced within its `max_age_s`.
+    #[serde(default)]
+    pub outdated: bool,
     /// Filled only if the list was requested by name.
     #[schemars(with = "Vec<String>")]
     pub prefixes: Vec<IpNet>,
@@ -105,6 +111,14 @@ pub struct HostNameReport {
     /// The names whose last refresh failed, each with the reason.
     #[serde(default)]
     pub failures: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+/// The Unix time in milliseconds of each list's last successful `list replace`.
+pub type ListUpdateTimes = BTreeMap<String, u64>;
+
+/// Returns the maximum number of prefixes in all lists of a cluster that uses `format`.
+pub fn total_list_prefixes_max(format: u16) -> usize {
+    tidegate_sync::cluster::lists::total_prefixes_max(tidegate_sync::format::Format(format))
 }
 
 /// Request of `block ADDRESS`.

@@ -160,6 +160,8 @@ string_enums! {
         Journal = "journal",
         /// A limit that new flows have reached.
         Limit = "limit",
+        /// The entries of an address list.
+        List = "list",
         /// Cluster membership.
         Member = "member",
         Node = "node",

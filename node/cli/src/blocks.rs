@@ -4,7 +4,7 @@ use super::OutputFormat;
 use super::output::{format_duration, or_dash, print_as_json_or_text, print_json, print_table};
 use crate::args::blocks::BlockArgs;
 use tidegate_api::client::ControlClient;
-use tidegate_api::exit::{CommandResult, Exit};
+use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::{BlockInfo, BlockList, BlockRequest, UnansweredNode, UnblockRequest, request};
 
 /// Runs `block`, which blocks all traffic from and to a prefix or, without a prefix, lists the blocked
@@ -53,29 +53,58 @@ pub(super) async fn run_unblock(
     client: &ControlClient,
     output: OutputFormat,
     target: UnblockRequest,
+    reason: Option<String>,
     if_needed: bool,
 ) -> CommandResult {
-    if if_needed && let Some(unchanged) = result_if_not_blocked(client.get(request::Blocks).await?, &target) {
-        return print_block_change(output, &unchanged, "removed");
+    let mut result = BlockList { changed: Some(false), ..BlockList::default() };
+    let mut requests: Vec<UnblockRequest> = vec![target.clone()];
+    if if_needed || reason.is_some() {
+        let active: Vec<BlockInfo> = client.get(request::Blocks).await?.blocks;
+        let selected: Vec<UnblockRequest> = active
+            .iter()
+            .filter(|block| is_target(block, &target) && reason.as_ref().is_none_or(|it| *it == block.reason))
+            .map(|block| UnblockRequest::BlockId(block.id.clone()))
+            .collect();
+        if selected.is_empty() && !if_needed {
+            return Err(CommandFailure::error(
+                "no such block has that reason\n  help: give the reason exactly as `tidegate block` lists it",
+            ));
+        }
+        if selected.is_empty() || reason.is_some() {
+            requests = selected;
+        }
+        result.overlapping_blocks = active.into_iter().filter(|block| overlaps(block, &target)).collect();
     }
-    print_block_change(output, &client.query(request::Unblock, &target).await?, "removed")
+    for request in requests {
+        let mut next: BlockList = match client.query(request::Unblock, &request).await {
+            Ok(next) => next,
+            Err(failure) if !if_needed => return Err(failure),
+            // A ban's block expires just when fail2ban removes it.
+            Err(failure) => {
+                match client.get(request::Blocks).await?.blocks.iter().any(|it| is_target(it, &request)) {
+                    true => return Err(failure),
+                    false => {
+                        result.overlapping_blocks.retain(|it| !is_target(it, &request));
+                        continue;
+                    }
+                }
+            }
+        };
+        next.blocks.splice(..0, result.blocks);
+        result = next;
+    }
+    print_block_change(output, &result, "removed")
 }
 
-/// Returns the result of `unblock --if-needed` if none of the `active` blocks matches `target`.
-fn result_if_not_blocked(active: BlockList, target: &UnblockRequest) -> Option<BlockList> {
-    let mut blocks: Vec<BlockInfo> = active.blocks;
-    let parse_id = |text: &str| u64::from_str_radix(text, 16);
-    let is_target = |block: &BlockInfo| match target {
+fn is_target(block: &BlockInfo, target: &UnblockRequest) -> bool {
+    match target {
         UnblockRequest::Prefix(prefix) => block.prefix == *prefix,
-        UnblockRequest::BlockId(id) => parse_id(id) == parse_id(&block.id),
-    };
-    if blocks.iter().any(is_target) {
-        return None;
+        UnblockRequest::BlockId(id) => u64::from_str_radix(id, 16) == u64::from_str_radix(&block.id, 16),
     }
-    blocks.retain(|block| {
-        matches!(target, UnblockRequest::Prefix(it) if it.contains(&block.prefix) || block.prefix.contains(it))
-    });
-    Some(BlockList { overlapping_blocks: blocks, changed: Some(false), ..BlockList::default() })
+}
+
+fn overlaps(block: &BlockInfo, target: &UnblockRequest) -> bool {
+    matches!(target, UnblockRequest::Prefix(it) if it.contains(&block.prefix) || block.prefix.contains(it))
 }
 
 fn print_block_change(output: OutputFormat, result: &BlockList, action: &str) -> CommandResult {

@@ -226,7 +226,7 @@ async fn dispatch_async(
     match command {
         Command::Status(arguments) => status::run_status(&client, output, &arguments).await,
         Command::Namespace(arguments) => namespace::run(&client, output, arguments).await,
-        Command::SupportBundle { file } => support_bundle::run(&client, output, file).await,
+        Command::SupportBundle { file, config } => support_bundle::run(&client, output, file, config).await,
         Command::Top(arguments) => top::run(&client, output, *arguments).await,
         Command::Events { follow, since } => {
             let query = EventQuery { since };
@@ -298,7 +298,9 @@ async fn dispatch_async(
         }
         Command::List(command) => lists::run_address_list_command(&client, output, yes, command).await,
         Command::Block(arguments) => blocks::run_block(&client, output, yes, arguments).await,
-        Command::Unblock { which, if_needed } => blocks::run_unblock(&client, output, which, if_needed).await,
+        Command::Unblock { which, why, if_needed } => {
+            blocks::run_unblock(&client, output, which, why, if_needed).await
+        }
         Command::Group(command) => groups::run_group_command(&client, output, command).await,
         Command::Node(command) => groups::run_node_command(&client, output, yes, command).await,
         Command::Drill(command) => drill::run(&client, output, yes, command).await,

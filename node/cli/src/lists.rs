@@ -1,12 +1,13 @@
 //! The `list` command.
 
+mod checks;
 mod entries;
 mod line;
 
 use super::OutputFormat;
 use super::output::{format_duration, or_dash, print, print_as_json_or_text, print_json, print_table};
 use super::prompt::{confirm, require_yes_or_terminal};
-use crate::args::lists::{ListCommand, ListEntries};
+use crate::args::lists::{FeedChecks, ListCommand, ListEntries};
 use crate::blocks::describe_unconfirmed_nodes;
 use entries::collect_entries;
 use tidegate_api::client::ControlClient;
@@ -21,13 +22,16 @@ pub(super) async fn run_address_list_command(
     yes: bool,
     command: ListCommand,
 ) -> CommandResult {
-    let (edit, ListEntries { name, entries, file, undeclared }) = match command {
+    let (edit, ListEntries { name, entries, file, undeclared }, checks) = match command {
         ListCommand::Show { name } => return run_show(client, output, name).await,
-        ListCommand::Add(entries) => (ListEdit::Add, entries),
-        ListCommand::Remove(entries) => (ListEdit::Remove, entries),
-        ListCommand::Replace(entries) => (ListEdit::Replace, entries),
+        ListCommand::Add(entries) => (ListEdit::Add, entries, FeedChecks::default()),
+        ListCommand::Remove(entries) => (ListEdit::Remove, entries, FeedChecks::default()),
+        ListCommand::Replace { entries, checks } => (ListEdit::Replace, entries, checks),
     };
-    let entries: Vec<String> = collect_entries(edit, &entries, file.as_deref())?;
+    let entries: Vec<String> = collect_entries(edit, &entries, file.as_deref(), checks)?;
+    let current: u64 =
+        if checks.max_shrink.is_some() { current_entry_count(client, &name).await? } else { 0 };
+    checks.check_size(current, entries.len() as u64).map_err(CommandFailure::usage_error)?;
     if entries.is_empty() && edit == ListEdit::Replace {
         // Require confirmation, because a failed download may leave an empty file.
         require_yes_or_terminal(yes, &format!("this command empties the list {name}"))?;
@@ -41,6 +45,11 @@ pub(super) async fn run_address_list_command(
     let edited = client.query(request::EditList, &change).await?;
     print_as_json_or_text(output, &edited, format_edit)?;
     Ok(exit_code_of_edit(&edited))
+}
+
+async fn current_entry_count(client: &ControlClient, name: &str) -> Result<u64, CommandFailure> {
+    let lists: Vec<AddressListInfo> = client.query(request::Lists, &ListQuery::default()).await?.lists;
+    Ok(lists.iter().find(|list| list.name == name).map_or(0, |list| list.entry_count))
 }
 
 fn format_edit(edited: &ListEditResponse) -> String {
@@ -64,9 +73,10 @@ async fn run_show(client: &ControlClient, output: OutputFormat, list: Option<Str
         response.lists.iter().try_for_each(|list| print(&format_as_entries_file(list)))?;
     } else {
         let row = |list: &AddressListInfo| {
-            vec![list.name.clone(), list.entry_count.to_string(), or_dash(format_note(list))]
+            let age: Option<String> = list.age_s.map(|seconds| format_duration(Some(seconds as f64)));
+            vec![list.name.clone(), list.entry_count.to_string(), or_dash(age), or_dash(format_note(list))]
         };
-        print_table(&["LIST", "ENTRIES", "NOTE"], response.lists.iter().map(row))?;
+        print_table(&["LIST", "ENTRIES", "AGE", "NOTE"], response.lists.iter().map(row))?;
     }
     Ok(Exit::Ok)
 }
@@ -82,6 +92,7 @@ fn format_note(list: &AddressListInfo) -> Option<String> {
         .iter()
         .filter(|(_, names)| !names.is_empty())
         .map(|(label, names)| format!("{label}: {}", names.join(", ")))
+        .chain(list.outdated.then(|| "older than max_age_s".to_owned()))
         .collect();
     (!notes.is_empty()).then(|| notes.join("; "))
 }

@@ -17,9 +17,10 @@ use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::files::read_utf8;
 use tidegate_api::request::{self, NoParams};
 use tidegate_api::{
-    AddressListEntry, ApplyRequest, BLOCKED_PREFIXES_MAX, BlockList, BlockRequest, ListEdit, ListEditRequest,
-    ListQuery, PolicyBackup, PolicyChangeResponse, RestoreBlocksRequest, SavedBlock, TOTAL_HOST_NAMES_MAX,
-    TOTAL_LIST_PREFIXES_MAX, UnansweredNode, validate_block,
+    AddressListEntry, ApplyRequest, BLOCKED_PREFIXES_MAX, BlockList, BlockRequest, LIST_PREFIXES_MAX,
+    ListEdit, ListEditRequest, ListQuery, PolicyBackup, PolicyChangeResponse, RestoreBlocksRequest,
+    SavedBlock, TOTAL_HOST_NAMES_MAX, TOTAL_LIST_PREFIXES_MAX, UnansweredNode, total_list_prefixes_max,
+    validate_block,
 };
 use tidegate_config::policy::check_committed_policy;
 use tidegate_policy::diagnostic::render;
@@ -66,7 +67,15 @@ pub(super) async fn run_restore(
         client.query(request::ApplyPolicy, &ApplyRequest { dry_run: true, ..change.clone() }).await?;
     review_apply(client, &mut change, false).await?;
     let current = PolicyAndLists { policy, lists: fetch_lists(client).await? };
-    let support = ListSupport { fills_undeclared_lists: !is_older_daemon, ..LIST_SUPPORT };
+    let format: u16 = client.query(request::Cluster, &NoParams {}).await?.data_format_version;
+    let total_prefixes_max: usize = total_list_prefixes_max(format);
+    let support =
+        ListSupport { total_prefixes_max, fills_undeclared_lists: !is_older_daemon, ..LIST_SUPPORT };
+    if !support.can_store(wanted.lists.values()) {
+        return Err(invalid(format!(
+            "the lists hold {total_prefixes_max} prefixes until all members run release 0.7.0"
+        )));
+    }
     let steps: Vec<RestoreStep> = plan_restore(&current, &wanted, preview.unchanged, support)
         .map_err(|error| invalid(error.message().to_owned()))?;
     if matches!(steps.first(), Some(RestoreStep::PauseTraffic(_))) {
@@ -119,6 +128,9 @@ fn parse_backup(text: &str) -> Result<(PolicyBackup, PolicyAndLists), String> {
                 AddressListEntry::Prefix(prefix) => list.prefixes.extend([prefix]),
                 AddressListEntry::Host(host) => list.hosts.extend([(host, Vec::new())]),
             }
+        }
+        if list.prefixes.len() > LIST_PREFIXES_MAX {
+            return Err(format!("the list {name:?} has more than {LIST_PREFIXES_MAX} prefixes"));
         }
     }
     if !LIST_SUPPORT.can_store(wanted.lists.values()) || backup.blocks.len() > BLOCKED_PREFIXES_MAX {

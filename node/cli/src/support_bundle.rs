@@ -1,17 +1,22 @@
 //! The `support-bundle` command, which collects this member's state into one archive without secrets.
 
+mod local;
+mod secrets;
+
 use crate::OutputFormat;
 use crate::output::print_as_json_or_text;
 use futures::future::join_all;
+use secrets::without_secrets;
 use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tidegate_api::PolicyTextQuery;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::request::{self, ApiRequest};
+use tidegate_config::{CLUSTER_DIRECTORY_DEFAULT, Config, JOURNAL_FILE_NAMES, host_name};
 use tidegate_util::unix_ms;
-use toml::Value;
 
 /// The responses of these endpoints contain no secrets, and no flows.
 const VIEWS: [&str; 15] = [
@@ -31,10 +36,17 @@ const VIEWS: [&str; 15] = [
     request::SummarizeSessions::PATH,
     request::DrillReports::PATH,
 ];
-/// A PEM text may include a private key by mistake, and the arguments of a command may include a token.
-const HIDDEN_KEYS: [&str; 7] =
-    ["password", "preshared_key", "public_key", "certificate", "ca", "crl", "command"];
 const CONFIG_FILE_DEFAULT: &str = "/etc/tidegate/node.toml";
+const METRICS_PATH: &str = "/metrics";
+const POLICY_PART: &str = "policy.toml";
+/// File names, and the arguments of `ip`. The option `-details` would show the keys of tunnels.
+const KERNEL_VIEWS: [(&str, &str); 4] = [
+    ("ip-address.txt", "-statistics address"),
+    ("ip-route.txt", "route show table all"),
+    ("ip-rule.txt", "-4 rule"),
+    ("ip6-rule.txt", "-6 rule"),
+];
+const PART_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A file name, and its content or the reason why that is missing.
 type Part = (String, Result<String, CommandFailure>);
@@ -43,27 +55,23 @@ pub(super) async fn run(
     client: &ControlClient,
     output: OutputFormat,
     file: Option<PathBuf>,
+    config_file: Option<PathBuf>,
 ) -> CommandResult {
-    let status = client.get(request::Status).await?;
-    let name = format!("tidegate-{}-{}", status.node, unix_ms() / 1_000);
-    let file = file.unwrap_or_else(|| format!("{name}.tar").into());
-    let view = async |path: &str| {
-        (format!("{}.json", path.trim_start_matches("/v1/").replace('/', "-")), client.get_text(path).await)
-    };
-    let mut parts: Vec<Part> = Vec::new();
-    // A peer answers only a few requests at a time.
-    for paths in VIEWS.chunks(4) {
-        parts.extend(join_all(paths.iter().map(|path| view(path))).await);
-    }
-    let policy = client.query(request::PolicyText, &PolicyTextQuery { revision: None }).await;
-    parts.extend([
-        ("metrics.txt".to_owned(), client.get_text("/metrics").await),
-        ("policy.toml".to_owned(), policy.and_then(|it| without_secrets(&it.text))),
-        (
-            "node.toml".to_owned(),
-            read_config(Path::new(status.config_file.as_deref().unwrap_or(CONFIG_FILE_DEFAULT))),
-        ),
-    ]);
+    let status = in_time(client.get(request::Status))
+        .await
+        .inspect_err(|failure| {
+            eprintln!("warning: cannot get the daemon's status: {}", failure.message.trim_end())
+        })
+        .ok();
+    let config_file: PathBuf = config_file
+        .or_else(|| status.as_ref()?.config_file.as_ref().map(PathBuf::from))
+        .unwrap_or_else(|| CONFIG_FILE_DEFAULT.into());
+    let config: Option<Config> = local::load_config(&config_file);
+    let mut parts: Vec<Part> = daemon_parts(client, status.is_some()).await;
+    parts.extend(local_parts(config.as_ref(), &config_file, &parts).await);
+    let node: String = status.map(|it| it.node).or(config.map(|it| it.name)).unwrap_or_else(host_name);
+    let name: String = format!("tidegate-{node}-{}", unix_ms() / 1_000);
+    let file: PathBuf = file.unwrap_or_else(|| format!("{name}.tar").into());
     write_archive(&file, &name, &parts)
         .map_err(|error| CommandFailure::error(format!("cannot write {}: {error}", file.display())))?;
     let missing: Vec<_> =
@@ -83,29 +91,55 @@ pub(super) async fn run(
     Ok(Exit::Ok)
 }
 
-/// Omits an invalid file and its diagnostics, because a secret could be anywhere in it.
-fn read_config(file: &Path) -> Result<String, CommandFailure> {
-    let text = tidegate_config::load(file).ok().and_then(|_| std::fs::read_to_string(file).ok());
-    without_secrets(&text.ok_or_else(|| {
-        CommandFailure::error("the file is unreadable or invalid; run `tidegate node check`")
-    })?)
-}
-
-/// Rewrites a TOML text without the hidden values, and without comments, which may hold old secrets.
-fn without_secrets(text: &str) -> Result<String, CommandFailure> {
-    let mut table: toml::Table =
-        text.parse().map_err(|_| CommandFailure::error("the file is not valid TOML"))?;
-    table.iter_mut().for_each(|(key, value)| hide_secrets(key, value));
-    Ok(table.to_string())
-}
-
-fn hide_secrets(key: &str, value: &mut Value) {
-    match value {
-        _ if HIDDEN_KEYS.contains(&key) => *value = "hidden".into(),
-        Value::Table(table) => table.iter_mut().for_each(|(key, value)| hide_secrets(key, value)),
-        Value::Array(values) => values.iter_mut().for_each(|value| hide_secrets(key, value)),
-        _ => {}
+async fn daemon_parts(client: &ControlClient, is_responding: bool) -> Vec<Part> {
+    let fetch = async |path: &str| -> Part {
+        match path {
+            METRICS_PATH => ("metrics.txt".to_owned(), in_time(client.get_text(path)).await),
+            request::PolicyText::PATH => {
+                let policy =
+                    in_time(client.query(request::PolicyText, &PolicyTextQuery { revision: None })).await;
+                (POLICY_PART.to_owned(), policy.and_then(|it| without_secrets(&it.text)))
+            }
+            _ => {
+                let name: String = path.trim_start_matches("/v1/").replace('/', "-");
+                (format!("{name}.json"), in_time(client.get_text(path)).await)
+            }
+        }
+    };
+    let paths: Vec<&str> = [&VIEWS[..], &[METRICS_PATH, request::PolicyText::PATH]].concat();
+    let mut parts: Vec<Part> = Vec::new();
+    // A peer answers only a few requests at a time, but a hung daemon should cost only one timeout.
+    for paths in paths.chunks(if is_responding { 4 } else { paths.len() }) {
+        parts.extend(join_all(paths.iter().map(|path| fetch(path))).await);
     }
+    parts
+}
+
+/// Returns the parts that need no daemon, and files in place of the events and the policy if `from_daemon` lacks them.
+async fn local_parts(config: Option<&Config>, config_file: &Path, from_daemon: &[Part]) -> Vec<Part> {
+    let lacks = |part: &str| from_daemon.iter().any(|(name, content)| name == part && content.is_err());
+    let mut parts: Vec<Part> = vec![
+        ("version.txt".to_owned(), Ok(local::versions())),
+        ("node.toml".to_owned(), local::config_text(config_file)),
+    ];
+    if let Some(file) = config.and_then(|it| it.policy.as_deref()).filter(|_| lacks(POLICY_PART)) {
+        parts.push(("policy-file.toml".to_owned(), local::policy_text(file)));
+    }
+    let directory: &Path =
+        config.map_or(Path::new(CLUSTER_DIRECTORY_DEFAULT), |it| &it.cluster.state_directory);
+    for name in JOURNAL_FILE_NAMES.as_flattened().iter().filter(|_| lacks("events.json")) {
+        let file: PathBuf = directory.join(name);
+        parts.extend(file.try_exists().unwrap_or(true).then(|| (name.to_string(), local::file_text(&file))));
+    }
+    let listings = KERNEL_VIEWS
+        .map(|(name, arguments)| async move { (name.to_owned(), in_time(local::ip(arguments)).await) });
+    parts.extend(join_all(listings).await);
+    parts
+}
+
+async fn in_time<T>(work: impl Future<Output = Result<T, CommandFailure>>) -> Result<T, CommandFailure> {
+    let late = |_| Err(CommandFailure::error(format!("no answer within {} s", PART_TIMEOUT.as_secs())));
+    tokio::time::timeout(PART_TIMEOUT, work).await.unwrap_or_else(late)
 }
 
 /// Creates a private file, completely or not at all. Never overwrites one.

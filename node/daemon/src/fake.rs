@@ -386,6 +386,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
         zone_services_status: Arc::default(),
         list_editor: ListEditor::new().0,
         host_names: Arc::default(),
+        list_freshness: Arc::new(crate::lists::ListFreshness::open(&core.config.cluster.state_directory)),
     });
     tasks.spawn(ageing::sample_occupancy(node.ageing.clone()));
     tasks.spawn(redundancy::run_groups(core.clone(), redundancy.clone(), node.port_runtimes.clone()));

@@ -10,7 +10,7 @@ use crate::core::problems::ProblemRegistry;
 use crate::drills::faults::FaultInjector;
 use crate::drills::running::DrillCoordinatorState;
 use crate::gateway::Gateway;
-use crate::lists::{HostNameHealth, ListEditor};
+use crate::lists::{HostNameHealth, ListEditor, ListFreshness};
 use crate::member_client;
 use crate::member_client::RemoteMember;
 use crate::policy::commit_confirm::CommitConfirm;
@@ -93,6 +93,7 @@ pub(crate) struct Node {
     pub(crate) list_editor: ListEditor,
     /// Tells which host names in address lists are fresh and which are stale.
     pub(crate) host_names: Arc<HostNameHealth>,
+    pub(crate) list_freshness: Arc<ListFreshness>,
 }
 
 impl Node {

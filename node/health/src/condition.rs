@@ -84,6 +84,14 @@ pub enum Condition {
     BlocksNotSaved(String),
     /// Host names in an address list cannot be refreshed.
     StaleHostNames(String),
+    /// An address list has not been replaced within its `max_age_s`.
+    ListOutdated {
+        list: String,
+    },
+    /// Another program has [rules in a forward chain](../operating/feeds.md), which transit traffic bypasses.
+    ForeignForwardChain {
+        table: String,
+    },
     /// The session table is full.
     TableFull,
     /// A limit is refusing new flows.
@@ -403,6 +411,26 @@ impl Condition {
             Self::StaleHostNames(text) => {
                 reported("stale_host_names", Note, Nothing, text, "check the DNS servers")
             }
+            Self::ListOutdated { list } => reported(
+                "list_outdated",
+                Note,
+                Nothing,
+                &format!(
+                    "address list {list} has not been updated within its `max_age_s`, and keeps its last entries; \
+                     see `journalctl -u tidegate-feed@{list}`"
+                ),
+                "repair the feed",
+            ),
+            Self::ForeignForwardChain { table } => own(
+                "foreign_forward_chain",
+                Note,
+                Nothing,
+                &format!(
+                    "the forward rules in nftables table `{table}` have no effect on traffic through Tidegate"
+                ),
+                "move them to the policy, an address list or `tidegate block`; for fail2ban, set \
+                 `banaction = tidegate`",
+            ),
             Self::TableFull => own(
                 "table_full",
                 Critical,

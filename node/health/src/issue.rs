@@ -402,6 +402,17 @@ pub fn new_issues_after_switchover(
     issues
 }
 
+/// Removes the missing routes that a failed port may explain, so that a report names only the cause.
+pub fn without_consequences(issues: &[ReadinessIssue]) -> Vec<ReadinessIssue> {
+    let failed_ports: Vec<&str> = issues.iter().filter_map(ReadinessIssue::failed_port).collect();
+    let is_cause = |issue: &&ReadinessIssue| match issue {
+        ReadinessIssue::NoRoute { port: Some(port), .. } => !failed_ports.contains(&port.as_str()),
+        ReadinessIssue::NoRoute { .. } | ReadinessIssue::NoRouteToHosts { .. } => failed_ports.is_empty(),
+        _ => true,
+    };
+    issues.iter().filter(is_cause).cloned().collect()
+}
+
 /// Joins the issues with semicolons, to form the end of a sentence.
 pub fn describe_issues(issues: &[ReadinessIssue]) -> String {
     issues.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")

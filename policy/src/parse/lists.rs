@@ -40,6 +40,7 @@ pub(crate) fn parse_address_lists(
         lists.push(AddressList {
             name: name_or_placeholder(name),
             dns_servers: parse_dns_servers(&section, r),
+            max_age_s: section.integer("max_age_s", r),
             text_offset: section.header_offset,
         });
     }

@@ -160,7 +160,7 @@ impl ClusterState {
     fn change_lists(&mut self, changes: &[ListChange], unix_ms: u64) -> Result<(), ProposalRefusal> {
         let mut next: AddressLists = changes
             .iter()
-            .try_fold(self.address_lists.clone(), |lists, it| lists.with_change(it, unix_ms))
+            .try_fold(self.address_lists.clone(), |lists, it| lists.with_change(it, unix_ms, self.format))
             .map_err(ProposalRefusal::AddressListsFull)?;
         if self.format >= Format(7) {
             changes.iter().for_each(|change| next.change_indices.record(change, self.applied_index));

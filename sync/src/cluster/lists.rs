@@ -2,6 +2,7 @@
 //! policy.
 
 use super::retired_addresses::RetiredAddresses;
+use crate::format::Format;
 use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Maximum number of prefixes in all lists combined.
-pub const TOTAL_LIST_PREFIXES_MAX: usize = 262_144;
+pub const TOTAL_LIST_PREFIXES_MAX: usize = 1_048_576;
+/// The same limit before [`Format::FIRST_WITH_LARGE_LISTS`].
+const OLDER_TOTAL_PREFIXES_MAX: usize = 262_144;
+/// Maximum number of prefixes in one list, which must fit into one Raft log entry.
+pub const LIST_PREFIXES_MAX: usize = 400_000;
 /// Maximum number of host names in all lists combined.
 pub const TOTAL_HOST_NAMES_MAX: usize = 1_024;
 /// Maximum number of addresses per host name.
@@ -120,12 +125,12 @@ impl OperatorChangeIndices {
 /// The error for a change that would exceed a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ListLimitError {
-    /// The change would exceed [`TOTAL_LIST_PREFIXES_MAX`].
+    /// The change would exceed the total number of prefixes before [`Format::FIRST_WITH_LARGE_LISTS`].
     #[error(
-        "all lists together hold at most {TOTAL_LIST_PREFIXES_MAX} prefixes: join neighbouring ones, or empty a list"
+        "all lists together hold at most {OLDER_TOTAL_PREFIXES_MAX} prefixes: join neighbouring ones, or empty a list"
     )]
     #[serde(rename = "Prefixes")]
-    TooManyPrefixes,
+    TooManyPrefixesForFormat,
     /// The change would exceed [`TOTAL_HOST_NAMES_MAX`].
     #[error("all lists together hold at most {TOTAL_HOST_NAMES_MAX} host names: remove some")]
     #[serde(rename = "Hosts")]
@@ -136,6 +141,19 @@ pub enum ListLimitError {
     )]
     #[serde(rename = "Blocks")]
     TooManyBlockedPrefixes,
+    /// The change would exceed [`TOTAL_LIST_PREFIXES_MAX`]. Since format 9.
+    #[error(
+        "the address lists can hold {TOTAL_LIST_PREFIXES_MAX} prefixes in total; shorten or empty a list"
+    )]
+    TooManyPrefixes,
+    /// The change would exceed [`LIST_PREFIXES_MAX`]. Since format 9.
+    #[error("one address list can hold {LIST_PREFIXES_MAX} prefixes; split the entries between two lists")]
+    ListTooLarge,
+}
+
+/// Returns the maximum number of prefixes in all lists of a cluster that uses `format`.
+pub fn total_prefixes_max(format: Format) -> usize {
+    if format < Format::FIRST_WITH_LARGE_LISTS { OLDER_TOTAL_PREFIXES_MAX } else { TOTAL_LIST_PREFIXES_MAX }
 }
 
 /// All address lists and blocked prefixes. Cheap to clone.
@@ -183,6 +201,18 @@ impl ListEntries {
         host.map(|(name, _)| name.clone()).or_else(prefix)
     }
 
+    /// Returns the number of entries that `other` does not have, and the first `examples` of them.
+    pub fn missing_from(&self, other: &ListEntries, examples: usize) -> (usize, Vec<String>) {
+        let mut others = other.prefixes.iter().peekable();
+        let prefixes = self.prefixes.iter().filter(move |prefix| {
+            while others.next_if(|it| it < prefix).is_some() {}
+            others.peek() != Some(prefix)
+        });
+        let hosts = self.hosts.keys().filter(|host| !other.hosts.contains_key(*host));
+        let count: usize = prefixes.clone().count() + hosts.clone().count();
+        (count, prefixes.map(IpNet::to_string).chain(hosts.cloned()).take(examples).collect())
+    }
+
     fn apply_edit(&mut self, edit: ListEdit, prefixes: &[IpNet], hosts: &[String]) {
         let mut sorted_prefixes = prefixes.to_vec();
         sorted_prefixes.sort_unstable();
@@ -209,8 +239,13 @@ impl ListEntries {
 
 impl AddressLists {
     /// Returns the lists that result from applying `change` at the time `unix_ms`. Unchanged data is shared
-    /// with `self`. Fails if the result would exceed a limit.
-    pub fn with_change(&self, change: &ListChange, unix_ms: u64) -> Result<AddressLists, ListLimitError> {
+    /// with `self`. Fails if the result would exceed a limit of `format`.
+    pub fn with_change(
+        &self,
+        change: &ListChange,
+        unix_ms: u64,
+        format: Format,
+    ) -> Result<AddressLists, ListLimitError> {
         let mut next = self.clone();
         match change {
             ListChange::Edit { list, edit, prefixes, hosts } => {
@@ -241,9 +276,14 @@ impl AddressLists {
         }
         let sum =
             |count: fn(&ListEntries) -> usize| next.lists.values().map(|list| count(list)).sum::<usize>();
+        let is_over_total: bool = sum(|list| list.prefixes.len()) > total_prefixes_max(format);
         match () {
-            () if sum(|list| list.prefixes.len()) > TOTAL_LIST_PREFIXES_MAX => {
-                Err(ListLimitError::TooManyPrefixes)
+            () if is_over_total && format < Format::FIRST_WITH_LARGE_LISTS => {
+                Err(ListLimitError::TooManyPrefixesForFormat)
+            }
+            () if is_over_total => Err(ListLimitError::TooManyPrefixes),
+            () if next.lists.values().any(|list| list.prefixes.len() > LIST_PREFIXES_MAX) => {
+                Err(ListLimitError::ListTooLarge)
             }
             () if sum(|list| list.hosts.len()) > TOTAL_HOST_NAMES_MAX => {
                 Err(ListLimitError::TooManyHostNames)
@@ -292,7 +332,7 @@ mod tests {
     }
 
     fn apply_change(lists: &AddressLists, change: &ListChange) -> AddressLists {
-        lists.with_change(change, 0).unwrap()
+        lists.with_change(change, 0, Format::NEWEST).unwrap()
     }
 
     /// Fails if an edit that leaves the contents equal counts as a change, or if replacing a list discards
@@ -338,8 +378,9 @@ mod tests {
             )
         };
         let block_ids = |changes: &[ListChange], unix_ms| {
-            let all =
-                changes.iter().try_fold(AddressLists::default(), |all, it| all.with_change(it, unix_ms));
+            let all = changes
+                .iter()
+                .try_fold(AddressLists::default(), |all, it| all.with_change(it, unix_ms, Format::NEWEST));
             all.map(|all| all.blocked_prefixes.keys().copied().collect::<Vec<_>>())
         };
         assert_eq!(
@@ -374,12 +415,38 @@ mod tests {
         }
     }
 
-    /// Fails if the lists can grow without limit.
+    /// Fails if the lists can grow without limit, or beyond what a member of release 0.6.0 accepts.
     #[test]
-    fn change_exceeding_limits_is_refused() {
-        let prefixes =
-            (0..=TOTAL_LIST_PREFIXES_MAX as u32).map(|n| IpAddr::from(n.to_be_bytes()).into()).collect();
-        let many = ListChange::Edit { list: "x".into(), edit: ListEdit::Add, prefixes, hosts: Vec::new() };
-        assert_eq!(AddressLists::default().with_change(&many, 0), Err(ListLimitError::TooManyPrefixes));
+    fn limits_follow_the_format() {
+        let fill = |sizes: &[u32], format| {
+            let add = |lists: AddressLists, (list, size): (usize, &u32)| {
+                let prefixes = (0..*size).map(|n| IpAddr::from(n.to_be_bytes()).into()).collect();
+                let change = ListChange::Edit {
+                    list: list.to_string(),
+                    edit: ListEdit::Add,
+                    prefixes,
+                    hosts: Vec::new(),
+                };
+                lists.with_change(&change, 0, Format(format))
+            };
+            sizes.iter().enumerate().try_fold(AddressLists::default(), add).err()
+        };
+        assert_eq!(fill(&[262_144], 8), None);
+        assert_eq!(fill(&[262_144, 1], 8), Some(ListLimitError::TooManyPrefixesForFormat));
+        assert_eq!(fill(&[400_001], 8), Some(ListLimitError::TooManyPrefixesForFormat));
+        assert_eq!(fill(&[400_001], 9), Some(ListLimitError::ListTooLarge));
+        assert_eq!(fill(&[400_000, 400_000, 248_576], 9), None);
+        assert_eq!(fill(&[400_000, 400_000, 248_577], 9), Some(ListLimitError::TooManyPrefixes));
+    }
+
+    #[test]
+    fn difference_counts_prefixes_and_names() {
+        let [old, new] = [
+            edit(ListEdit::Add, &["10.0.1.0/24", "10.0.3.0/24"], &["a.example"]),
+            edit(ListEdit::Add, &["10.0.2.0/24", "10.0.3.0/24", "10.0.4.0/24"], &["a.example", "b.example"]),
+        ]
+        .map(|change| apply_change(&AddressLists::default(), &change).lists["x"].clone());
+        assert_eq!(new.missing_from(&old, 2), (3, vec!["10.0.2.0/24".into(), "10.0.4.0/24".into()]));
+        assert_eq!(old.missing_from(&new, 2), (1, vec!["10.0.1.0/24".into()]));
     }
 }

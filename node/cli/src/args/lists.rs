@@ -25,7 +25,12 @@ pub enum ListCommand {
     /// If the list already has exactly these entries, nothing changes. Emptying a list requires confirmation
     /// or --yes.
     #[command(after_help = "Example:\n  tidegate list replace scanners --file scanners.txt")]
-    Replace(ListEntries),
+    Replace {
+        #[command(flatten)]
+        entries: ListEntries,
+        #[command(flatten)]
+        checks: FeedChecks,
+    },
 }
 
 /// The name of an address list, and the entries to change.
@@ -45,4 +50,21 @@ pub struct ListEntries {
     /// Accept a list that the active policy does not declare, to fill it before a new policy uses it.
     #[arg(long)]
     pub undeclared: bool,
+}
+
+/// The checks that a downloaded list must pass.
+#[derive(Args, Clone, Copy, Debug, Default)]
+pub struct FeedChecks {
+    /// Change nothing if there are fewer entries than this.
+    #[arg(long, value_name = "COUNT")]
+    pub min_entries: Option<u64>,
+    /// Change nothing if the list would lose more than this share of its size.
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(..=100))]
+    pub max_shrink: Option<u8>,
+    /// Change nothing if a prefix, or a part of a range, is shorter than this.
+    #[arg(long, value_name = "LENGTH", value_parser = clap::value_parser!(u8).range(..=128))]
+    pub min_prefix_length: Option<u8>,
+    /// Change nothing if an entry is a host name.
+    #[arg(long)]
+    pub no_host_names: bool,
 }

@@ -251,6 +251,9 @@ Examples:
         /// `tidegate block` lists.
         #[arg(value_name = "ADDRESS|NUMBER", value_parser = parse_unblock_target)]
         which: UnblockRequest,
+        /// Remove only the blocks that have exactly this reason.
+        #[arg(long, value_name = "TEXT")]
+        why: Option<String>,
         /// Succeed without a change if there is no such block.
         #[arg(long)]
         if_needed: bool,
@@ -330,11 +333,18 @@ Examples:
     /// Collect this member's state into one archive.
     ///
     /// The archive has the status, events, drops, metrics, configuration, policy and cluster views. It contains
-    /// names and addresses, but no key, token, password hash or comment from a file.
+    /// names and addresses, but no key, token, password hash or comment from a file. It also has the kernel's
+    /// interfaces and routes.
+    ///
+    /// If the daemon is stopped, or does not answer within 10 seconds, the command takes the events and the policy
+    /// from their files. It names the missing parts, and exits with code 0 whenever it has written an archive.
     #[command(after_help = "Example:\n  tidegate support-bundle fw-1.tar")]
     SupportBundle {
         /// New tar file (default: tidegate-NODE-TIME.tar).
         file: Option<PathBuf>,
+        /// Node configuration file (default: the daemon's, or else /etc/tidegate/node.toml).
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
     },
     /// Connect this machine to a VPN gateway as a client.
     ///

@@ -1,11 +1,12 @@
 //! Collects the entries of a list edit from the command line and a file, and checks their number.
 
 use super::line::{Parsed, parse_argument, parse_line};
+use crate::args::lists::FeedChecks;
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::path::Path;
 use tidegate_api::exit::CommandFailure;
-use tidegate_api::{AddressListEntry, ListEdit, TOTAL_HOST_NAMES_MAX, TOTAL_LIST_PREFIXES_MAX};
+use tidegate_api::{AddressListEntry, LIST_PREFIXES_MAX, ListEdit, TOTAL_HOST_NAMES_MAX};
 use tidegate_policy::{FILE_BYTES_MAX, text};
 
 /// Maximum number of warnings that one command prints. Further warnings are only counted.
@@ -16,8 +17,9 @@ pub(super) fn collect_entries(
     edit: ListEdit,
     arguments: &[String],
     file: Option<&Path>,
+    checks: FeedChecks,
 ) -> Result<Vec<String>, CommandFailure> {
-    let mut collector: Collector = Collector::new(edit);
+    let mut collector: Collector = Collector { checks, ..Collector::new(edit) };
     collector.add_arguments(arguments).map_err(CommandFailure::usage_error)?;
     if let Some(file) = file {
         let name: String = file.display().to_string();
@@ -46,6 +48,7 @@ fn read_text(file: &Path) -> Result<String, CommandFailure> {
 /// The entries and warnings that have been read so far.
 struct Collector {
     edit: ListEdit,
+    checks: FeedChecks,
     prefixes: BTreeSet<IpNet>,
     hosts: BTreeSet<String>,
     /// The first [`WARNINGS_MAX`] warnings, as complete lines.
@@ -57,6 +60,7 @@ impl Collector {
     fn new(edit: ListEdit) -> Collector {
         Collector {
             edit,
+            checks: FeedChecks::default(),
             prefixes: BTreeSet::new(),
             hosts: BTreeSet::new(),
             warnings: String::new(),
@@ -87,13 +91,14 @@ impl Collector {
             }
         }
         for entry in entries {
+            self.checks.check_entry(&entry).map_err(|reason| format!("{location}{reason}"))?;
             match entry {
                 AddressListEntry::Prefix(prefix) => self.prefixes.insert(prefix),
                 AddressListEntry::Host(host) => self.hosts.insert(host),
             };
         }
-        let (limit, noun): (usize, &str) = if self.prefixes.len() > TOTAL_LIST_PREFIXES_MAX {
-            (TOTAL_LIST_PREFIXES_MAX, "prefixes")
+        let (limit, noun): (usize, &str) = if self.prefixes.len() > LIST_PREFIXES_MAX {
+            (LIST_PREFIXES_MAX, "prefixes")
         } else if self.hosts.len() > TOTAL_HOST_NAMES_MAX && self.edit != ListEdit::Remove {
             // A removal may name any number of hosts that are not in the list.
             (TOTAL_HOST_NAMES_MAX, "host names")
@@ -101,7 +106,7 @@ impl Collector {
             return Ok(());
         };
         Err(format!(
-            "{location}too many entries: all lists together hold at most {limit} {noun}; nothing was \
+            "{location}too many entries: a list holds at most {limit} {noun}; nothing was \
              changed\n  help: use a shorter list"
         ))
     }
@@ -150,10 +155,10 @@ mod tests {
             let network: u128 = (0x2001_0db8 << 96) | ((n as u128) << 64);
             format!("{}-{}\n", Ipv6Addr::from(network + 1), Ipv6Addr::from(network + u128::from(u64::MAX)))
         };
-        let full: String = (0..TOTAL_LIST_PREFIXES_MAX / 64).chain([0]).map(range).collect();
+        let full: String = (0..LIST_PREFIXES_MAX / 64).chain([0]).map(range).collect();
         let mut collector: Collector = Collector::new(ListEdit::Replace);
         collector.add_file("feed", &full).unwrap();
-        assert!(collector.add_file("feed", "192.0.2.1").unwrap_err().contains("at most 262144 prefixes"));
+        assert!(collector.add_file("feed", "192.0.2.1").unwrap_err().contains("at most 400000 prefixes"));
 
         let host = |n: usize| format!("host{n}.example.org\n");
         let names: String = (0..=TOTAL_HOST_NAMES_MAX).map(host).collect();

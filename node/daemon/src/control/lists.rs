@@ -4,6 +4,7 @@ use super::cluster::require_cluster;
 use super::http::error::{ApiError, ApiResult};
 use super::list_confirmation::{confirm_list_edit, nodes_carrying_traffic};
 use crate::core::blocking::run_blocking;
+use crate::core::journal::JournalEvent;
 use crate::core::list_store::{ListError, version_of};
 use crate::lists::retired::local_addresses_in_use;
 use crate::node::Node;
@@ -12,14 +13,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_api::{
     AddressListEntry, AddressListInfo, AddressListsResponse, CommittedLists, ListEdit, ListEditRequest,
-    ListEditResponse, ListQuery, ListVersion, ListedHost, UnansweredNode,
+    ListEditResponse, ListQuery, ListVersion, ListedHost, Operator, UnansweredNode,
 };
 use tidegate_policy::reader::check_name_syntax;
-use tidegate_sync::cluster::lists::{ListChange, ListLimitError, TOTAL_LIST_PREFIXES_MAX};
+use tidegate_sync::cluster::lists::{LIST_PREFIXES_MAX, ListChange, ListLimitError};
+use tidegate_util::unix_ms;
 
 impl From<ListError> for ApiError {
     fn from(error: ListError) -> ApiError {
         match error {
+            ListError::LimitExceeded(ListLimitError::TooManyPrefixesForFormat) => ApiError::usage(format!(
+                "{}\n  help: the lists hold more once all members run release 0.7.0",
+                tidegate_sync::cluster::stored_text_for_display(&error.to_string())
+            )),
             ListError::LimitExceeded(_) => {
                 ApiError::usage(tidegate_sync::cluster::stored_text_for_display(&error.to_string()))
             }
@@ -55,6 +61,8 @@ pub(super) async fn show_address_lists(
     if let Some(name) = list.as_ref().filter(|name| !names.contains(name)) {
         return Err(unknown_list_error(name));
     }
+    let (replaced, outdated) =
+        (node.list_freshness.update_times(), node.list_freshness.outdated_by_list(&node.core));
     let to_info = |name: &String| {
         let entries = stored.get(name).cloned().unwrap_or_default();
         let hosts = entries.hosts.iter().map(|(name, addresses)| ListedHost {
@@ -71,6 +79,8 @@ pub(super) async fn show_address_lists(
                 .map(|host| host.name)
                 .collect(),
             stale: node.host_names.stale_names(name),
+            age_s: replaced.get(name).map(|at| unix_ms().saturating_sub(*at) / 1_000),
+            outdated: outdated.get(name) == Some(&true),
             prefixes: if list.is_some() { entries.prefixes.clone() } else { Vec::new() },
             hosts: hosts.filter(|_| list.is_some()).collect(),
         }
@@ -87,6 +97,7 @@ pub(super) async fn show_address_lists(
 /// Validates an edit of an address list and applies it. Reports the nodes that have not confirmed the result.
 pub(super) async fn edit_address_list(
     node: Arc<Node>,
+    Operator(by): Operator,
     ListEditRequest { list, edit, entries, allow_undeclared }: ListEditRequest,
 ) -> ApiResult<ListEditResponse> {
     // A list left over from an earlier policy may still be emptied.
@@ -111,19 +122,28 @@ pub(super) async fn edit_address_list(
             Ok::<_, ApiError>(())
         })
     })?;
-    if prefixes.len() > TOTAL_LIST_PREFIXES_MAX {
-        return Err(ListError::LimitExceeded(ListLimitError::TooManyPrefixes).into());
+    if prefixes.len() > LIST_PREFIXES_MAX {
+        return Err(ListError::LimitExceeded(ListLimitError::ListTooLarge).into());
     }
     let (prefixes, hosts) = (prefixes.into_iter().collect(), hosts.into_iter().collect());
-    let (entries, changed) = node
+    let edited = node
         .list_editor
         .submit_and_wait(ListChange::Edit { list: list.clone(), edit, prefixes, hosts })
         .await?;
+    let difference: Option<String> = run_blocking(|| edited.describe());
+    if let Some(difference) = &difference {
+        let text: String = format!("address list {list}: {difference}");
+        tracing::info!(by, "{text}");
+        node.core.journal.record(JournalEvent::ListEdited { text, cause: by });
+    }
+    if edit == ListEdit::Replace {
+        node.list_freshness.record_replacement(&list);
+    }
     let unanswered_nodes: Vec<UnansweredNode> = confirm_list_edit(&node).await;
     Ok(ListEditResponse {
         list,
-        changed,
-        entry_count: entries as u64,
+        changed: difference.is_some(),
+        entry_count: edited.after.prefix_and_host_count() as u64,
         forwarding_without_change: nodes_carrying_traffic(&node, &unanswered_nodes),
         unanswered_nodes,
     })

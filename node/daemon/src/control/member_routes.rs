@@ -88,6 +88,7 @@ fn member_router(node: Arc<Node>) -> Router {
         .route_json(request::Neighbours, async |node: Arc<Node>| {
             Ok(neighbours::neighbours_to_share(&node.core))
         })
+        .route_json(request::ListUpdates, async |node: Arc<Node>| Ok(node.list_freshness.update_times()))
         .route_json(request::HostNames, async |node: Arc<Node>| Ok(node.host_names.report()))
         .route_json(request::Load, super::status_page::local_load_history)
         .route_json(request::RuleUsage, rule_usage::usage_for_member)

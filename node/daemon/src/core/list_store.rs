@@ -12,6 +12,7 @@ use tidegate_rules::{AddressListSnapshot, AddressRanges};
 use tidegate_sync::cluster::NodeId;
 use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEdit, ListLimitError};
 use tidegate_sync::cluster::retired_addresses::RetiredAddresses;
+use tidegate_sync::format::Format;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::files::write_state_file;
 use tidegate_util::{lock, unix_ms};
@@ -294,8 +295,9 @@ fn local_lists_after(
     changes: &[ListChange],
 ) -> Result<AddressLists, ListLimitError> {
     let now: u64 = unix_ms();
-    let apply =
-        |lists: &AddressLists| changes.iter().try_fold(lists.clone(), |all, it| all.with_change(it, now));
+    let apply = |lists: &AddressLists| {
+        changes.iter().try_fold(lists.clone(), |all, it| all.with_change(it, now, Format::NEWEST))
+    };
     apply(&state.active_lists)?;
     apply(&state.local_lists)
 }
@@ -345,7 +347,10 @@ mod tests {
     }
 
     fn lists_from_changes(changes: &[ListChange]) -> AddressLists {
-        changes.iter().try_fold(AddressLists::default(), |all, it| all.with_change(it, 0)).unwrap()
+        changes
+            .iter()
+            .try_fold(AddressLists::default(), |all, it| all.with_change(it, 0, Format::NEWEST))
+            .unwrap()
     }
 
     /// Fails if a restart loses a block, or if a corrupt file is treated as empty.

@@ -51,6 +51,9 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
     conditions.extend(node.replication.lost_network_conditions(&node.core.node_names()));
     conditions.extend(node.gateway.health_problems().into_iter().map(Condition::VpnGateway));
     conditions.extend(node.host_names.status_notes().into_iter().map(Condition::StaleHostNames));
+    let outdated =
+        node.list_freshness.outdated_by_list(&node.core).into_iter().filter(|(_, is_outdated)| *is_outdated);
+    conditions.extend(outdated.map(|(list, _)| Condition::ListOutdated { list }));
     conditions.extend(log_queue::output_failure_message().map(Condition::LogOutputFailed));
     conditions.extend(node.flow_logs.conditions());
     conditions.extend(configuration_notices(node, details).into_iter().map(Condition::ConfigurationNotice));
@@ -73,6 +76,8 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
         node.core.kernel_mirror.status().behind_since.map(|since| since.elapsed().as_secs());
     conditions.extend(behind_s.filter(|seconds| *seconds > 0).map(|_| Condition::RoutesBehind));
     conditions.extend(node.zone_services_status.enforcement_error().map(Condition::ServicesNotEnforced));
+    let foreign_tables: Vec<String> = node.zone_services_status.foreign_forward_tables();
+    conditions.extend(foreign_tables.into_iter().map(|table| Condition::ForeignForwardChain { table }));
     if let Some(policy) = node.core.policy.active_policy().filter(|_| !node.is_witness()) {
         conditions.extend(
             unanswered_services(&node.core, &policy.policy_file)

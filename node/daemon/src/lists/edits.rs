@@ -4,9 +4,11 @@
 use crate::core::NodeCore;
 use crate::core::blocking::run_blocking;
 use crate::core::list_store::ListError;
+use std::sync::Arc;
 use std::time::Duration;
-use tidegate_sync::cluster::lists::{AddressLists, ListChange};
+use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEntries};
 use tidegate_sync::cluster::{Command, Outcome};
+use tidegate_sync::format::Format;
 use tidegate_sync_net::cluster::{LocalClusterMember, ProposeError};
 use tidegate_util::unix_ms;
 use tokio::sync::{mpsc, oneshot};
@@ -17,19 +19,41 @@ const MIN_EDIT_BATCH_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_QUEUED_CHANGES: usize = 1_024;
 /// Approximate size at which a batch is closed. The Raft log entry must still have space for an entire list
 /// as its last change.
-const BATCH_SOFT_LIMIT_BYTES: usize = 1 << 20;
+const BATCH_SOFT_LIMIT_BYTES: usize = 512 << 10;
 /// Timeout for an operation that needs quorum.
 const QUORUM_OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of list entries after a change, and whether anything changed.
-type EntryCountAndChangedResult = Result<(usize, bool), ListError>;
+/// Number of added and of removed entries that the description of an edit names.
+const ENTRIES_DESCRIBED_MAX: usize = 3;
+
+/// The entries of the edited list before and after a change.
+#[derive(Clone)]
+pub(crate) struct EditedList {
+    before: Arc<ListEntries>,
+    pub(crate) after: Arc<ListEntries>,
+}
+
+impl EditedList {
+    /// Describes the added and removed entries, unless there are none.
+    pub(crate) fn describe(&self) -> Option<String> {
+        let sides = [("added", &self.after, &self.before), ("removed", &self.before, &self.after)];
+        let parts = sides.into_iter().filter_map(|(verb, entries, other)| {
+            let (count, first) = entries.missing_from(other, ENTRIES_DESCRIBED_MAX);
+            let more: &str = if count > first.len() { ", ..." } else { "" };
+            (count > 0).then(|| format!("{verb} {count} ({}{more})", first.join(", ")))
+        });
+        parts.reduce(|added, removed| format!("{added} and {removed}"))
+    }
+}
+
+type EditResult = Result<EditedList, ListError>;
 
 /// A handle for submitting changes.
 #[derive(Clone)]
-pub(crate) struct ListEditor(mpsc::Sender<(ListChange, oneshot::Sender<EntryCountAndChangedResult>)>);
+pub(crate) struct ListEditor(mpsc::Sender<(ListChange, oneshot::Sender<EditResult>)>);
 
 /// The queue of submitted changes.
-pub(crate) struct EditQueue(mpsc::Receiver<(ListChange, oneshot::Sender<EntryCountAndChangedResult>)>);
+pub(crate) struct EditQueue(mpsc::Receiver<(ListChange, oneshot::Sender<EditResult>)>);
 
 impl ListEditor {
     pub(crate) fn new() -> (ListEditor, EditQueue) {
@@ -38,7 +62,7 @@ impl ListEditor {
     }
 
     /// Applies a change on all nodes and waits for the result.
-    pub(crate) async fn submit_and_wait(&self, change: ListChange) -> EntryCountAndChangedResult {
+    pub(crate) async fn submit_and_wait(&self, change: ListChange) -> EditResult {
         let (result_sender, result_receiver) = oneshot::channel();
         let queue_full_error = |_| {
             ListError::Refused(format!(
@@ -85,34 +109,43 @@ fn estimated_bytes(change: &ListChange) -> usize {
     }
 }
 
-fn edited_list_len(lists: &AddressLists, change: &ListChange) -> usize {
-    let ListChange::Edit { list, .. } = change else { return 0 };
-    lists.lists.get(list).map_or(0, |entries| entries.prefix_and_host_count())
+/// Splits changes into batches that each fit into one Raft log entry.
+pub(super) fn split_into_batches(changes: &[ListChange]) -> impl Iterator<Item = &[ListChange]> {
+    let mut bytes: usize = 0;
+    changes.split_inclusive(move |change| {
+        bytes += estimated_bytes(change);
+        let is_full: bool = bytes >= BATCH_SOFT_LIMIT_BYTES;
+        bytes = if is_full { 0 } else { bytes };
+        is_full
+    })
+}
+
+fn edited_entries(lists: &AddressLists, change: &ListChange) -> Arc<ListEntries> {
+    let ListChange::Edit { list, .. } = change else { return Arc::default() };
+    lists.lists.get(list).cloned().unwrap_or_default()
 }
 
 /// Validates each change against the current lists, and commits the valid ones as one batch. A change that
 /// exceeds a size limit fails on its own, and a change with no effect is left out.
-async fn commit_batch(
-    core: &NodeCore,
-    mut changes: Vec<ListChange>,
-) -> Result<Vec<EntryCountAndChangedResult>, ListError> {
+async fn commit_batch(core: &NodeCore, mut changes: Vec<ListChange>) -> Result<Vec<EditResult>, ListError> {
     let cluster = core.membership.cluster();
-    let mut lists = match &cluster {
+    let (mut lists, format): (AddressLists, Format) = match &cluster {
         Some(cluster) => {
             let read = cluster.linearizable_read(QUORUM_OPERATION_TIMEOUT).await;
-            read.map_err(|error| ListError::NoQuorum(format!("{error}; nothing was changed")))?
-                .address_lists
-                .clone()
+            let state = read.map_err(|error| ListError::NoQuorum(format!("{error}; nothing was changed")))?;
+            (state.address_lists.clone(), state.format)
         }
-        None => core.address_lists.active_lists(),
+        None => (core.address_lists.active_lists(), Format::NEWEST),
     };
     let mut results = Vec::new();
     run_blocking(|| {
         changes.retain(|change| {
-            let result = lists
-                .with_change(change, unix_ms())
-                .map(|next| (edited_list_len(&next, change), std::mem::replace(&mut lists, next) != lists));
-            let is_change = matches!(result, Ok((_, true)));
+            let mut is_change: bool = false;
+            let result = lists.with_change(change, unix_ms(), format).map(|next| {
+                let [before, after] = [&lists, &next].map(|it| edited_entries(it, change));
+                is_change = std::mem::replace(&mut lists, next) != lists;
+                EditedList { before, after }
+            });
             results.push(result.map_err(ListError::from));
             is_change
         });

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | (this file) | Tracks the cluster state, and distributes blocks without waiting for a quorum |
 //! | `edits` | Batches changes to list entries into Raft log entries |
+//! | `freshness` | Tracks when each list was last replaced |
 //! | `hosts` | Refreshes the addresses of host names |
 //! | `host_schedule` | Decides which node looks up a host name, and when |
 //! | `host_health` | Reports fresh and stale host names |
@@ -14,6 +15,7 @@
 
 mod dns;
 mod edits;
+mod freshness;
 mod host_health;
 mod host_schedule;
 mod hosts;
@@ -22,6 +24,7 @@ pub(crate) mod retired;
 mod server_ranking;
 
 pub(crate) use edits::{EditQueue, ListEditor, propose_changes};
+pub(crate) use freshness::ListFreshness;
 pub(crate) use host_health::HostNameHealth;
 
 use crate::core::NodeCore;
@@ -50,11 +53,13 @@ pub(crate) async fn run_list_tasks(
     editor: ListEditor,
     queue: EditQueue,
     host_names: Arc<HostNameHealth>,
+    freshness: Arc<ListFreshness>,
 ) {
     tokio::join!(
         track_committed_lists(&core),
         propose_pending_changes(&core, &replication),
         queue.commit_queued_changes(&core),
+        freshness.follow_members(&core, &replication),
         lag::monitor_missed_changes(&core, &replication),
         retired::forget_unused_periodically(&core, &replication, &editor),
         hosts::refresh_hosts_periodically(&core, &replication, &editor, &host_names)
@@ -118,10 +123,15 @@ async fn distribute_changes(
     );
     let direct_delivery =
         request_from_members(core, &members, request::StoreBlocks, &blocks, BLOCK_DISTRIBUTION_TIMEOUT);
-    let _ = tokio::join!(
-        direct_delivery,
-        propose_changes(core, cluster, changes, "the cluster", BLOCK_DISTRIBUTION_TIMEOUT)
-    );
+    let proposals = async {
+        for batch in edits::split_into_batches(&changes) {
+            propose_changes(core, cluster, batch.to_vec(), "the cluster", BLOCK_DISTRIBUTION_TIMEOUT)
+                .await
+                .ok()?;
+        }
+        Some(())
+    };
+    let _ = tokio::join!(direct_delivery, proposals);
 }
 
 /// Returns true if the change adds or removes a block.

@@ -210,6 +210,7 @@ pub(crate) fn assemble_node(
         zone_services_status: Arc::default(),
         list_editor,
         host_names: Arc::default(),
+        list_freshness: Arc::new(lists::ListFreshness::open(&core.config.cluster.state_directory)),
     });
 
     if core.config.role == Role::Node {
@@ -341,6 +342,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(health::min_age::monitor_replies(node.clone()).boxed());
     tasks.spawn(health::advertise_health(node.clone()).boxed());
     tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()).boxed());
+    tasks.spawn(node.zone_services_status.clone().watch_foreign_rules().boxed());
     let reloading_node: Arc<Node> = node.clone();
     tasks.spawn(
         services::saved::save_rules_for_boot(core.clone(), node.problems.clone(), move || {
@@ -378,6 +380,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
             node.list_editor.clone(),
             list_edits,
             node.host_names.clone(),
+            node.list_freshness.clone(),
         )
         .boxed(),
     );

@@ -8,6 +8,7 @@ use tidegate_api::{
     ReadinessIssue, RedundancyStatus, new_issues_after_failover,
 };
 use tidegate_dataplane::session::owner::ClusterLivenessView;
+use tidegate_health::issue::{describe_issues, without_consequences};
 
 /// The sync state and readiness of the nodes.
 pub(crate) struct ClusterReadiness {
@@ -67,31 +68,13 @@ fn member_loss_impact(
         let issues =
             in_sync_peers().map(|it| (it, nodes.new_issues_after_failover(it.node_id, lost_member.node_id)));
         if let Some((target, issues)) = issues.min_by_key(|(_, issues)| issues.len()) {
-            let problem = |issue: &ReadinessIssue| {
-                format!("node {} would take over the traffic but is not ready: {issue}", target.node)
-            };
-            problems.extend(issues.iter().map(problem));
+            problems.extend(
+                describe_unreadiness(&issues)
+                    .map(|reason| format!("node {} would take over the traffic but {reason}", target.node)),
+            );
         }
     } else {
-        for (group, target) in &targets {
-            match target {
-                None => problems.push(format!("no other node could take over group {}", group.id)),
-                Some(target) if !target.in_sync => {
-                    problems.push(format!(
-                        "node {} would take over group {} but is not in sync",
-                        target.node, group.id
-                    ));
-                }
-                Some(target) => {
-                    problems.extend(new_issues_after_group_failover(group, target).iter().map(|issue| {
-                        format!(
-                            "node {} would take over group {} but is not ready: {issue}",
-                            target.node, group.id
-                        )
-                    }));
-                }
-            }
-        }
+        problems.extend(group_failover_problems(&targets));
     }
     let is_cut_off =
         |it: &&MemberStatus| nodes.failed_links.contains(&(lost_member.node_id as u16, it.node_id as u16));
@@ -111,6 +94,35 @@ fn member_loss_impact(
         address_moves: moves.collect(),
         sessions: None,
     }
+}
+
+fn describe_unreadiness(issues: &[ReadinessIssue]) -> Option<String> {
+    (!issues.is_empty()).then(|| format!("is not ready: {}", describe_issues(&without_consequences(issues))))
+}
+
+/// Returns one sentence for all groups that have the same target and the same problem.
+fn group_failover_problems(targets: &[(&GroupDetails, Option<&GroupNode>)]) -> Vec<String> {
+    let mut groups_by_problem: BTreeMap<Option<(&str, String)>, Vec<String>> = BTreeMap::new();
+    for (group, target) in targets {
+        let problem: Option<(&str, String)> = match target {
+            None => None,
+            Some(target) if !target.in_sync => Some((&target.node, "is not in sync".to_owned())),
+            Some(target) => match describe_unreadiness(&new_issues_after_group_failover(group, target)) {
+                Some(reason) => Some((&target.node, reason)),
+                None => continue,
+            },
+        };
+        groups_by_problem.entry(problem).or_default().push(group.id.to_string());
+    }
+    let sentences = groups_by_problem.into_iter().map(|(problem, ids)| {
+        let groups: String =
+            format!("{} {}", if ids.len() == 1 { "group" } else { "groups" }, ids.join(", "));
+        match problem {
+            None => format!("no other node could take over {groups}"),
+            Some((node, reason)) => format!("node {node} would take over {groups} but {reason}"),
+        }
+    });
+    sentences.collect()
 }
 
 /// Returns the active node and the failover target of each group.
@@ -339,9 +351,19 @@ mod tests {
         assert_eq!(
             problems_for(&groups_with_issues),
             [
-                "if a failed, node b would take over group 1 but is not ready: port inside has no carrier",
-                "if a failed, node b would take over group 1 but is not ready: port guest has no carrier"
+                "if a failed, node b would take over group 1 but is not ready: port inside has no carrier; port \
+                 guest has no carrier"
             ]
+        );
+        // One cable gives one line, whatever the number of groups and lost routes.
+        let mut one_cable = group_list("standby", true);
+        let no_route =
+            ReadinessIssue::NoRoute { prefix: "::/0".into(), zone: "z".into(), port: Some("wan".into()) };
+        one_cable.groups[0].nodes[1].readiness_issues = vec![no_carrier("wan"), no_route];
+        one_cable.groups.push(GroupDetails { id: 2, ..one_cable.groups[0].clone() });
+        assert_eq!(
+            problems_for(&one_cable),
+            ["if a failed, node b would take over groups 1, 2 but is not ready: port wan has no carrier"]
         );
         // Issues that both nodes share, and monitors that have recovered from a failure, do not count.
         groups_with_issues.groups[0].nodes[0].readiness_issues =

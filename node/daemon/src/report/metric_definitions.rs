@@ -47,6 +47,8 @@ metrics_by_topic! {
         policy_revision();
         /// Number of stale host names in the address list. Only lists that contain host names have a series.
         list_stale_host_names(list);
+        /// 1 if the address list has not been replaced within its `max_age_s`. Only lists with that key have a series.
+        list_outdated(list);
         /// Start time of the last successful failover drill that was run from this node. The value is 0 if no
         /// such drill has passed.
         drill_last_passed_timestamp_seconds();

@@ -134,6 +134,9 @@ fn set_node_metrics(node: &Node, status: &tidegate_api::Status) {
     }
     let last_passed_unix_s = node.drills.report_store.last_passed().and_then(|drill| drill.started_unix_s());
     set_metric("drill_last_passed_timestamp_seconds", &[], last_passed_unix_s.unwrap_or_default() as f64);
+    for (list, is_outdated) in node.list_freshness.outdated_by_list(&node.core) {
+        set_metric("list_outdated", &[("list", list.as_str())], f64::from(u8::from(is_outdated)));
+    }
     for (list, stale) in node.host_names.stale_names_by_list() {
         set_metric("list_stale_host_names", &[("list", list.as_str())], stale.len() as f64);
     }

@@ -10,6 +10,7 @@
 //! | `boot_table` | Generates the script that restores the rules at boot |
 //! | `saved` | Keeps that script up to date on disk |
 //! | `kernel` | Queries the kernel for these tables and for other firewalls |
+//! | `foreign` | Finds other programs' forward rules |
 //! | `matching` | Evaluates a `services` list for one flow |
 //! | `connections` | Lists connections to the node, to prevent an operator lockout |
 //!
@@ -18,6 +19,7 @@
 
 mod boot_table;
 pub(crate) mod connections;
+mod foreign;
 mod kernel;
 pub(crate) mod matching;
 mod owned;
@@ -45,6 +47,8 @@ use tokio::time::Instant;
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for reading the tables' counters.
 const NFT_COUNTER_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for reading other programs' forward rules.
+const FOREIGN_RULE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum interval between checks of other programs' changes to the nftables table, so that two programs
 /// fighting over the table do not saturate a CPU.
 const NFT_TABLE_CHANGE_DEBOUNCE: Duration = Duration::from_millis(100);
@@ -68,9 +72,24 @@ pub(crate) struct ZoneServicesStatus {
     forward_chain_error: Mutex<Option<String>>,
     /// Tables of other firewalls.
     other_firewall_tables: Mutex<Vec<String>>,
+    foreign_forward_tables: Mutex<Vec<String>>,
 }
 
 impl ZoneServicesStatus {
+    /// Returns the tables in which other programs have forward rules.
+    pub(crate) fn foreign_forward_tables(&self) -> Vec<String> {
+        lock(&self.foreign_forward_tables).clone()
+    }
+
+    /// Keeps [`Self::foreign_forward_tables`] up to date. Never returns.
+    pub(crate) async fn watch_foreign_rules(self: Arc<Self>) {
+        loop {
+            let tables: Vec<String> = foreign::tables_with_forward_rules().await;
+            *lock(&self.foreign_forward_tables) = tables;
+            tokio::time::sleep(FOREIGN_RULE_POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns the reason that the policy's `services` are not enforced.
     pub(crate) fn enforcement_error(&self) -> Option<String> {
         lock(&self.enforcement_error).clone()

@@ -58,6 +58,9 @@ crate::table_keys! {
         /// DNS servers that resolve the host names in the list.
         "dns": Texts("up to 3 servers, each an IP address or `ADDRESS:PORT`"),
             Implied("the servers in `/etc/resolv.conf`"), format 6;
+        /// Report the list as [outdated](../operating/feeds.md#notice-a-feed-that-has-stopped) if no
+        /// `list replace` has succeeded for this many seconds. The list keeps its entries.
+        "max_age_s": Integer(1, 31_622_400), Optional, format 9;
     }
 
     /// An application is a named combination of protocols and ports that rules can match. A policy can define

@@ -6,6 +6,7 @@
 use super::merge::merge_events;
 use super::{DEFAULT_EVENT_COUNT, fetch_member_events};
 use crate::control::http::json_lines::{ChunkSender, encode_line};
+use crate::core::journal::keep_newest_events;
 use crate::member_client::CHEAP_MEMBER_REQUEST_TIMEOUT;
 use crate::node::Node;
 use futures::future::join_all;
@@ -115,7 +116,7 @@ impl EventFollower {
         let mut events = merge_events(events);
         events.retain(|event| self.record_dedup_key_if_new(event));
         if is_first && self.initial_query.max_newest_events.is_some() {
-            events.drain(..events.len().saturating_sub(DEFAULT_EVENT_COUNT));
+            keep_newest_events(&mut events, DEFAULT_EVENT_COUNT);
         }
         lines.extend(events.into_iter().map(|event| EventLine::Event(Box::new(event))));
         lines

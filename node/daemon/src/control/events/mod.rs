@@ -9,6 +9,7 @@ mod merge;
 
 use super::http::error::{ApiError, ApiResult, StreamResult};
 use super::http::json_lines::stream_lines;
+use crate::core::journal::keep_newest_events;
 use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, MemberRequestError, RemoteMember};
 use crate::node::Node;
 use follow::EventFollower;
@@ -85,7 +86,7 @@ pub(super) async fn list_events(node: Arc<Node>, query: EventQuery) -> ApiResult
     let journal_query = to_journal_query(&query)?;
     let mut list = collect_all_events(&node, &journal_query).await;
     if journal_query.max_newest_events.is_some() {
-        list.events.drain(..list.events.len().saturating_sub(DEFAULT_EVENT_COUNT));
+        keep_newest_events(&mut list.events, DEFAULT_EVENT_COUNT);
     }
     Ok(list)
 }

@@ -20,8 +20,11 @@ use tidegate_sync::cluster::PolicyLog;
 
 /// Maximum size of a request body. A filter needs only a few hundred bytes.
 const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Maximum size of a request body that contains a policy. JSON escaping can double the size of the text.
-const POLICY_BODY_BYTES_MAX: usize = 2 * PolicyLog::POLICY_BYTES_MAX + BODY_BYTES_MAX;
+/// Maximum size of a request body that contains a policy or an address list.
+const LARGE_BODY_BYTES_MAX: usize = 20 << 20;
+// JSON escaping can double the size of a policy, and an IPv6 prefix takes up to 46 bytes.
+const _: () = assert!(LARGE_BODY_BYTES_MAX > 2 * PolicyLog::POLICY_BYTES_MAX + BODY_BYTES_MAX);
+const _: () = assert!(LARGE_BODY_BYTES_MAX > 46 * tidegate_api::LIST_PREFIXES_MAX + (1 << 20));
 
 /// A handler for the endpoint `Q`. A handler takes the node, optionally followed by the request, or by the
 /// operator and the request.
@@ -173,7 +176,7 @@ fn method_router(encoding: RequestEncoding, responder: Responder) -> MethodRoute
     let (method, max_body_bytes) = match encoding {
         RequestEncoding::QueryString => (MethodFilter::GET, BODY_BYTES_MAX),
         RequestEncoding::JsonBody => (MethodFilter::POST, BODY_BYTES_MAX),
-        RequestEncoding::LargeJsonBody => (MethodFilter::POST, POLICY_BODY_BYTES_MAX),
+        RequestEncoding::LargeJsonBody => (MethodFilter::POST, LARGE_BODY_BYTES_MAX),
     };
     let fields = Arc::new(FieldCheck::default());
     let handler = async move |State(node): State<Arc<Node>>,

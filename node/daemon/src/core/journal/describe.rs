@@ -171,6 +171,9 @@ impl From<JournalEvent> for EventInfo {
                     new_event(EventKind::Block, event_type, format!("{prefix} was {event_type}")),
                 )
             }
+            JournalEvent::ListEdited { text, cause: reason } => {
+                with_cause(reason, new_event(EventKind::List, "edited", text))
+            }
             JournalEvent::GatewayCleared { federations, cause: reason } => {
                 let text = format!("cleared {}", format_count(federations, "VPN session"));
                 with_cause(reason, new_event(EventKind::Gateway, "cleared", text))

@@ -120,6 +120,12 @@ pub(crate) enum JournalEvent {
         /// The requester and the reason.
         cause: String,
     },
+    /// An operator or a feed changed an address list with a command to this node.
+    ListEdited {
+        text: String,
+        /// The requester.
+        cause: String,
+    },
     /// An operator logged out VPN clients.
     GatewayCleared {
         /// Number of client logins that were ended.

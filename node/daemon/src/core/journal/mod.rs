@@ -9,6 +9,7 @@
 //! | `members` | Membership changes from the cluster's audit log |
 //! | `policy` | Policy activation events |
 //! | `describe` | Event names and message texts |
+//! | `retention` | Which events give way to newer ones |
 //! | `writer` | The thread that stores events |
 //!
 //! Recording an event never waits for the disk, because the heartbeat thread records events too.
@@ -19,15 +20,16 @@ mod event;
 mod file;
 mod members;
 mod policy;
+mod retention;
 mod writer;
 
 pub(crate) use describe::fill_in_node_names;
 pub(crate) use event::JournalEvent;
 pub(crate) use members::run_membership_recorder;
 pub(crate) use policy::PendingPolicyEvent;
+pub(crate) use retention::keep_newest_events;
 
 use clock::EventClock;
-use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -41,7 +43,7 @@ use writer::{JournalWriter, JournalWriterCommand};
 
 /// Capacity of the writer's queue. Further events are dropped, and their number is recorded in the journal.
 const WRITER_QUEUE_CAPACITY: usize = 256;
-/// Maximum number of events in memory, about as many as the files hold. The oldest are discarded first.
+/// Maximum number of events in memory.
 const IN_MEMORY_EVENTS_MAX: usize = 8_192;
 /// Stalls of the daemon that are shorter than this go to the log but not to the journal, because a busy
 /// machine can have many per minute.
@@ -62,11 +64,11 @@ pub(crate) struct EventJournal {
 struct SharedJournalState {
     clock: EventClock,
     dropped_events: AtomicU64,
-    events: Mutex<VecDeque<EventInfo>>,
+    events: Mutex<Vec<EventInfo>>,
 }
 
 impl SharedJournalState {
-    fn lock_events(&self) -> MutexGuard<'_, VecDeque<EventInfo>> {
+    fn lock_events(&self) -> MutexGuard<'_, Vec<EventInfo>> {
         lock(&self.events)
     }
 }
@@ -160,11 +162,10 @@ impl EventJournal {
             query.since_unix_ms.is_none_or(|since| event.at_unix_ms >= since)
                 && query.after_sequence_number.is_none_or(|after| event.sequence_number > after)
         };
-        let newest_first =
-            stored.iter().rev().filter(matches_query).take(query.max_newest_events.unwrap_or(usize::MAX));
-        let mut events: Vec<EventInfo> = newest_first.cloned().collect();
-        events.reverse();
-        let newest = stored.back().map_or(0, |event| event.sequence_number);
+        let mut matching: Vec<&EventInfo> = stored.iter().filter(matches_query).collect();
+        keep_newest_events(&mut matching, query.max_newest_events.unwrap_or(usize::MAX));
+        let events: Vec<EventInfo> = matching.into_iter().cloned().collect();
+        let newest = stored.last().map_or(0, |event| event.sequence_number);
         LocalEvents {
             events,
             newest_sequence_number: newest,

@@ -133,3 +133,19 @@ fn short_stalls_are_not_recorded() {
         flushed_events(&journal).events.into_iter().map(|event| event.event_type).collect();
     assert_eq!(event_types, ["in_sync", "paused", "in_sync"]);
 }
+
+#[test]
+fn list_edits_do_not_displace_other_events() {
+    let dir = create_temp_dir("journal-feeds");
+    let journal = EventJournal::open(dir.path());
+    journal.record(node_down_event(2));
+    for _ in 0..=IN_MEMORY_EVENTS_MAX {
+        journal.record(JournalEvent::ListEdited { text: "x".repeat(200), cause: String::new() });
+        journal.flush();
+    }
+    for journal in [journal, EventJournal::open(dir.path())] {
+        let newest =
+            journal.events(&LocalEventQuery { max_newest_events: Some(3), ..LocalEventQuery::default() });
+        assert_eq!(peer_ids(&newest.events), [Some(2), None, None]);
+    }
+}

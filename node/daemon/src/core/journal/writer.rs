@@ -1,6 +1,7 @@
 //! The thread that stores events in memory and, if possible, on disk.
 
 use super::file::JournalFiles;
+use super::retention::keep_newest_events;
 use super::{IN_MEMORY_EVENTS_MAX, JournalEvent, SharedJournalState};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -41,7 +42,7 @@ impl JournalWriter {
             next_event_number: 0,
             are_writes_failing: false,
         };
-        let (events, corrupt_lines) = read_result.unwrap_or_else(|error| {
+        let (mut events, corrupt_lines) = read_result.unwrap_or_else(|error| {
             writer.log_write_status_change(&Err(error));
             (Vec::new(), 0)
         });
@@ -57,8 +58,8 @@ impl JournalWriter {
         // request the events after the last number that they saw.
         let newest = events.iter().map(|event| event.sequence_number).max();
         writer.next_event_number = newest.map_or(0, |newest| newest + 1).max(now_ms);
-        let surplus = events.len().saturating_sub(IN_MEMORY_EVENTS_MAX);
-        writer.shared.lock_events().extend(events.into_iter().skip(surplus));
+        keep_newest_events(&mut events, IN_MEMORY_EVENTS_MAX);
+        *writer.shared.lock_events() = events;
         writer
     }
 
@@ -90,9 +91,10 @@ impl JournalWriter {
         self.next_event_number += 1;
         let mut events = self.shared.lock_events();
         if events.len() == IN_MEMORY_EVENTS_MAX {
-            events.pop_front();
+            // Make room for many events at once, because this moves all the others.
+            keep_newest_events(&mut events, IN_MEMORY_EVENTS_MAX - IN_MEMORY_EVENTS_MAX / 32);
         }
-        events.push_back(event.clone());
+        events.push(event.clone());
         drop(events);
         let result = self.files.append(&event);
         self.log_write_status_change(&result);

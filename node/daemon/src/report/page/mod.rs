@@ -3,11 +3,13 @@
 //!
 //! | File | Responsibility |
 //! |---|---|
+//! | `banner` | Redundancy, problems and notes |
 //! | `diagram` | The diagram of redundancy groups and members |
 //! | `load_charts`, `chart` | Chart selection and drawing |
 //! | `links` | Uplinks and interfaces |
 //! | `privacy` | Redaction of names and addresses |
 
+mod banner;
 mod chart;
 mod diagram;
 mod links;
@@ -16,9 +18,11 @@ mod privacy;
 
 pub(crate) use load_charts::NodeLoadHistory;
 
+use crate::core::journal::keep_newest_events;
 use crate::drills::reports::PassedDrill;
 use crate::node::Node;
 use crate::redundancy;
+use banner::{render_health_banner, render_message};
 use chart::TimeWindow;
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
@@ -97,7 +101,10 @@ impl ReportPageData<'_> {
         let visible_addresses: Vec<&str> =
             virtual_addresses.map(|it| &it.address).chain(member_addresses).map(String::as_str).collect();
         let problems = self.status.redundancy.iter_mut().flat_map(|it| &mut it.problems);
-        for message in problems.chain(&mut self.status.degraded_reasons) {
+        for message in problems.chain(&mut self.status.degraded_reasons).chain(&mut self.status.notes) {
+            if let Some(condition) = self.status.conditions.iter().find(|it| it.message == *message) {
+                *message = privacy::redact_condition(condition);
+            }
             if self.status.limit_episodes.iter().any(|episode| episode.message == *message) {
                 *message = privacy::redact_source_prefixes(message);
             }
@@ -130,31 +137,6 @@ fn render_page_html(data: &ReportPageData<'_>) -> String {
         load_charts::render_load_charts(data.node_loads, &data.window),
         render_events(&data.events),
     )
-}
-
-fn render_health_banner(status: &Status) -> String {
-    let list = |items: &[String]| {
-        let items: String = items.iter().map(|it| format!("<li>{}</li>\n", escape_for_html(it))).collect();
-        if items.is_empty() { items } else { format!("<ul>\n{items}</ul>\n") }
-    };
-    let failover = status.redundancy.as_ref().map(|it| match it.is_redundant {
-        true => "<p class=\"yes\"><b>Redundant: survives the loss of any one node</b></p>\n".to_owned(),
-        false => format!("<p class=\"no\"><b>No redundancy</b></p>\n{}", list(&it.problems)),
-    });
-    let health_html = match status.degraded_reasons.is_empty() {
-        true => format!("<p>{} is healthy.</p>\n", escape_for_html(&status.node)),
-        false => {
-            format!(
-                "<p class=\"no\">{} is degraded:</p>\n{}",
-                escape_for_html(&status.node),
-                list(&status.degraded_reasons)
-            )
-        }
-    };
-    let is_healthy =
-        status.degraded_reasons.is_empty() && status.redundancy.as_ref().is_none_or(|it| it.is_redundant);
-    let class = if is_healthy { "well" } else { "unwell" };
-    format!("<div class=\"verdict {class}\">\n{}{health_html}</div>\n", failover.unwrap_or_default())
 }
 
 fn render_policy(status: &Status) -> String {
@@ -209,7 +191,9 @@ fn render_events(list: &EventList) -> String {
             render_event_text(it)
         )
     };
-    let rows: String = list.events.iter().rev().take(EVENTS_SHOWN).map(row).collect();
+    let mut shown: Vec<&EventInfo> = list.events.iter().collect();
+    keep_newest_events(&mut shown, EVENTS_SHOWN);
+    let rows: String = shown.into_iter().rev().map(row).collect();
     format!(
         "<h2>Recent events</h2>\n{}<ol class=\"events\">\n{rows}</ol>\n",
         unresponsive.collect::<String>()
@@ -221,8 +205,8 @@ fn render_event_text(event: &EventInfo) -> String {
     let duration = event.took_ms.map_or(String::new(), |ms| format!(", {ms}&nbsp;ms"));
     // Only a role change has a machine-readable cause. Other causes are free text.
     let cause = event.cause_text();
-    let cause = cause.map(|cause| format!(" <span class=\"muted\">({})</span>", escape_for_html(cause)));
-    format!("{}{duration}{}", escape_for_html(&event.text), cause.unwrap_or_default())
+    let cause = cause.map(|cause| format!(" <span class=\"muted\">({})</span>", render_message(cause)));
+    format!("{}{duration}{}", render_message(&event.text), cause.unwrap_or_default())
 }
 
 /// Formats an RFC 3339 timestamp as a readable `<time>` element.
@@ -248,6 +232,27 @@ mod tests {
                 Some(tidegate_api::RedundancyStatus { is_redundant: ok, problems: Vec::new() });
             assert!(render_health_banner(&status).contains(&format!("<b>{banner}</b>")));
         }
+    }
+
+    #[tokio::test]
+    async fn banner_has_notes_and_one_line_per_cause() {
+        use tidegate_health::condition::Condition;
+        let dir = fake::create_temp_dir("page-notes");
+        let (node, _tasks) = fake::build_node(dir.path(), 1, 1_000, &[]);
+        let mut data = collect_page_data(&node, LoadSpan::Hour, &[], EventList::default()).await;
+        data.status.degraded_reasons = [
+            "node b is not connected: timeout",
+            "node b is down: taken over",
+            "node c is not connected: timeout",
+        ]
+        .map(String::from)
+        .into();
+        data.status.notes = vec!["run `ip <rule>` for 10.0.0.7".into(), "stale: a.example".into()];
+        data.status.conditions = vec![Condition::StaleHostNames("stale: a.example".into()).describe().into()];
+        data.redact_names();
+        let banner = render_health_banner(&data.status);
+        assert_eq!(["node b", "node c", "a.example"].map(|it| banner.matches(it).count()), [1, 1, 0]);
+        assert!(banner.contains("<li>run <code>ip &lt;rule&gt;</code> for (address)</li>"), "{banner}");
     }
 
     #[tokio::test]

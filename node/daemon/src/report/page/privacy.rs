@@ -4,7 +4,7 @@
 
 use ipnet::Ipv6Net;
 use std::net::{IpAddr, SocketAddr};
-use tidegate_api::{EventInfo, EventKind};
+use tidegate_api::{ConditionInfo, EventInfo, EventKind};
 
 /// Removes user names and host addresses from an event.
 pub(super) fn redact_event(event: EventInfo) -> EventInfo {
@@ -13,7 +13,7 @@ pub(super) fn redact_event(event: EventInfo) -> EventInfo {
         (Group, "taken" | "let_go")
         | (Node, "started" | "ending" | "cut_off")
         | (Ageing, "aggressive" | "normal")
-        | (Uplink, "up" | "down" | "unknown" | "route_lost" | "route_restored")
+        | (Uplink, "up" | "lossy" | "down" | "unknown" | "route_lost" | "route_restored")
         | (Journal, "left_out") => (event.text, event.cause),
         (Group, "monitor_failed" | "monitor_well" | "failover_asked" | "switchover_asked")
         | (Node, "alive" | "down" | "in_sync" | "paused" | "drained" | "undrained")
@@ -28,6 +28,16 @@ pub(super) fn redact_event(event: EventInfo) -> EventInfo {
         (kind, event_name) => (format!("{kind}: {}", event_name.replace('_', " ")), None),
     };
     EventInfo { text, cause, ..event }
+}
+
+/// Returns a condition's message, or only its name and remedy if the message contains host names.
+pub(super) fn redact_condition(condition: &ConditionInfo) -> String {
+    match condition.code.as_str() {
+        code @ ("stale_host_names" | "syslog_unreachable") => {
+            format!("{}; {}", code.replace('_', " "), condition.remedy)
+        }
+        _ => condition.message.clone(),
+    }
 }
 
 /// Redacts host addresses in a `status` message. Keeps route prefixes and the addresses in `visible_addresses`.
