@@ -172,7 +172,7 @@ impl Engine {
     /// policy is confirmed.
     pub fn set_unconfirmed_policy(&mut self, policy: Arc<Policy>) -> Option<Arc<Policy>> {
         let previous = self.set_policy(policy);
-        self.shard_state.is_policy_unconfirmed = true;
+        self.shard_state.activation.is_unconfirmed = true;
         previous
     }
 

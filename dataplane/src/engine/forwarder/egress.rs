@@ -45,8 +45,8 @@ impl Forwarder {
             return Err(EgressError::Drop(DropReason::PolicyRevoked));
         }
         let (id, egress): (EgressId, Egress) = egress_for_route(&state.routes, route.resolution)?;
-        state.route_usage.add_egress(id);
-        let generation: u32 = state.egress_generation;
+        state.routing.usage.add_egress(id);
+        let generation: u32 = state.routing.egress_generation;
         let hot = state.sessions.hot_mut(slot);
         if hot.egress_route_generation != generation {
             hot.egress_ids = [EgressId::UNRESOLVED.0; 2];

@@ -228,7 +228,7 @@ fn continued_session(state: &ShardState, ctx: &PacketContext, now: Now) -> Optio
     let has_stalled: bool = hot.protocol != proto::TCP
         && direction == Direction::Original
         && state.sessions.cold_lines(slot).has_local_flag(local_flag::WATCHED_FOR_STALL)
-        && state.stall_timers.as_slice()[slot.0 as usize].has_expired(now)
+        && state.routing.stall_timers.as_slice()[slot.0 as usize].has_expired(now)
         && state.current_route(slot, direction).rule == PathRule::StaysWhileWorking;
     let is_live: bool = !has_stalled
         && !state.sessions.is_expired(slot, now)

@@ -102,11 +102,11 @@ impl Forwarder {
             }
         };
         state.record_policy_decision(slot, &decision);
-        let stamp = state.policy_stamp;
+        let stamp = state.activation.stamp;
         let hot = state.sessions.hot_mut(slot);
         hot.policy_stamp = stamp;
         hot.flags &= !hot_flag::NEEDS_REEVALUATION;
-        state.set_rule_logging_enabled(slot, decision.should_log);
+        state.sessions.set_rule_logging_enabled(slot, decision.should_log);
         if state.set_replicated(slot, decision.is_replicated) {
             // The session was local to this node and must now be replicated.
             state.replication.log_urgent_change(
@@ -167,7 +167,9 @@ impl Forwarder {
                 state.nat.register_full_cone(&mut state.sessions, *slot);
                 state.apply_replication_setting(*slot, &decision);
                 // Do not extend the timeout of a session that has already idled out.
-                if state.sessions.is_shared_with_peer(*slot) && !state.is_past_timeout(*slot) {
+                if state.sessions.is_shared_with_peer(*slot)
+                    && !state.sessions.is_past_timeout(*slot, state.clock)
+                {
                     state.apply_policy_to_replica(*slot, true);
                 }
             } else if state.is_kept_until_policy_confirmed(*slot) {

@@ -318,10 +318,10 @@ impl Forwarder {
             L4::Tcp(segment) => self.init_tcp_tracking(state, &mut cold, segment, now),
             _ => State::OneWay,
         };
-        let (stamp, generation) = (state.policy_stamp, state.egress_generation);
-        state.route_usage.add_host(ctx.tuple.src);
-        state.route_usage.add_host(ctx.tuple.dst);
-        state.route_usage.add_egress(egress_id);
+        let (stamp, generation) = (state.activation.stamp, state.routing.egress_generation);
+        state.routing.usage.add_host(ctx.tuple.src);
+        state.routing.usage.add_host(ctx.tuple.dst);
+        state.routing.usage.add_egress(egress_id);
         let hot = state.sessions.init_slot(slot, ctx.is_low_to_high, cold);
         hot.connection_state = session_state as u8;
         hot.ingress_zones = [ctx.zone, to_zone];
@@ -329,7 +329,7 @@ impl Forwarder {
         hot.egress_ids = [egress_id.0, EgressId::UNRESOLVED.0];
         hot.egress_route_generation = generation;
         hot.policy_stamp = stamp;
-        state.set_rule_logging_enabled(slot, decision.should_log);
+        state.sessions.set_rule_logging_enabled(slot, decision.should_log);
         state.set_replicated(slot, decision.is_replicated);
         state.alg.set_ftp_control(
             &mut state.sessions,

@@ -54,8 +54,11 @@ impl Forwarder {
         let mut found: ArrayVec<SlotId, MAX_SESSIONS_PER_SWEEP_STEP> = ArrayVec::new();
         let first_slot: u32 = state.sweep_cursor.next_slot();
         state.sessions.merge_offloaded_range(first_slot..first_slot.saturating_add(slot_count));
-        let (expiries, stamp, now_ms) =
-            (state.sessions.expiry_times().expiry_ms_by_class(), state.policy_stamp, now.wrapping_ms_u32());
+        let (expiries, stamp, now_ms) = (
+            state.sessions.expiry_times().expiry_ms_by_class(),
+            state.activation.stamp,
+            now.wrapping_ms_u32(),
+        );
         let step = if state.replication.is_enabled() {
             let is_due = |slot, hot: &HotLine| hot.policy_stamp != stamp || state.needs_sweep(slot, hot, now);
             state.sessions.sweep_slice_passing_slot_id(first_slot, slot_count, is_due, &mut found)
@@ -83,7 +86,7 @@ impl Forwarder {
             }
         }
         stale.chunks(BATCH_MAX).for_each(|slots| self.reevaluate_sessions(state, slots));
-        state.sessions.mark_next_hops_used(scanned, &state.routes, state.egress_generation, now_ms);
+        state.sessions.mark_next_hops_used(scanned, &state.routes, state.routing.egress_generation, now_ms);
         if step.next_slot == 0 {
             state.counters.ageing_sweep_passes += 1;
             state.sessions.expiry_mut().finish_sweep_pass();

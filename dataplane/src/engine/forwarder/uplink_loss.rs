@@ -84,7 +84,7 @@ impl Forwarder {
         (slot, direction): (SlotId, Direction),
         now: Now,
     ) -> Option<Verdict> {
-        let timer: &mut StallTimer = &mut state.stall_timers.as_mut_slice()[slot.0 as usize];
+        let timer: &mut StallTimer = &mut state.routing.stall_timers.as_mut_slice()[slot.0 as usize];
         if direction == Direction::Reply {
             *timer = StallTimer::default();
             return None;
@@ -108,8 +108,8 @@ impl Forwarder {
     #[inline]
     pub(super) fn advance_uplink_loss_scan(&mut self, state: &mut ShardState, elapsed_ms: u64) {
         let scan: &mut UplinkLossScan = &mut self.uplink_loss_scan;
-        state.routing_change.age_ms(state.clock);
-        if !std::mem::replace(&mut state.routing_change.is_scan_scheduled, true) {
+        state.routing.change.age_ms(state.clock);
+        if !std::mem::replace(&mut state.routing.change.is_scan_scheduled, true) {
             scan.needs_full_pass = state.nat.nat_rules().is_some();
         }
         let is_repeat_due: bool = scan.has_waiting_sessions && state.clock >= scan.repeat_at;
@@ -193,6 +193,7 @@ impl Forwarder {
         // The session's packets arrive at the virtual addresses in its zones, if there are any.
         let zones: [Option<ZoneId>; 2] = state.sessions.hot(slot).ingress_zones.map(Some);
         let mut is_active_for_gateways = state
+            .routing
             .virtual_addresses
             .addresses
             .iter()

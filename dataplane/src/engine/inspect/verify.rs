@@ -219,7 +219,7 @@ impl ShardState {
     fn is_replicable_after_reevaluation(&self, slot: SlotId) -> bool {
         let hot = self.sessions.hot(slot);
         hot.in_use()
-            && hot.policy_stamp != self.policy_stamp
+            && hot.policy_stamp != self.activation.stamp
             && self.decision_if_permitted(slot).is_some_and(|decision| decision.is_replicated)
     }
 

@@ -17,6 +17,7 @@
 //! | `hit` | The description of a limit that was reached |
 //! | `shared`, `sketch`, `deadlines` | The tables that all shards of a node share |
 
+mod admission;
 mod candidates;
 mod configured;
 mod counting;
@@ -29,6 +30,7 @@ mod shared;
 mod sketch;
 mod syn_flood;
 
+pub(in crate::engine) use admission::AdmissionState;
 pub(in crate::engine) use candidates::{CandidateSearches, PortRange, Shortage, is_idle_candidate};
 pub use hit::{LimitHit, LimitKind, NewFlow};
 pub use rate_limit::RateLimit;

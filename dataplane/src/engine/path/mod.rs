@@ -10,6 +10,7 @@
 //! | `established` | Both directions of a live session |
 //! | `addresses` | The next hops on which a public address is valid |
 //! | `rerouted` | Sessions whose next hop has left the best route |
+//! | `routing` | The state with which sessions follow changes of the routes |
 //! | `stall` | Sessions that stay on an uplink only while they work |
 
 mod addresses;
@@ -17,6 +18,7 @@ mod established;
 mod first_packet;
 mod flow;
 mod rerouted;
+pub(super) mod routing;
 pub(in crate::engine) mod stall;
 
 pub(in crate::engine) use first_packet::FirstHop;

@@ -253,6 +253,33 @@ impl Sessions {
             && self.snapshot_including_fastpath(slot).0.idle_ms(now.wrapping_ms_u32()) > allowed_ms
     }
 
+    /// Records whether the rule that permits the session has logging enabled.
+    pub(in crate::engine) fn set_rule_logging_enabled(&mut self, slot: SlotId, is_logged: bool) {
+        let hot = self.hot_mut(slot);
+        hot.flags = if is_logged {
+            hot.flags | hot_flag::LOGGING_ENABLED
+        } else {
+            hot.flags & !hot_flag::LOGGING_ENABLED
+        };
+    }
+
+    pub(in crate::engine) fn is_rule_logging_enabled(&self, slot: SlotId) -> bool {
+        self.hot(slot).flags & hot_flag::LOGGING_ENABLED != 0
+    }
+
+    /// Returns true if the session has exceeded its idle timeout, without the grace period that replicated
+    /// sessions get.
+    pub(in crate::engine) fn is_past_timeout(&self, slot: SlotId, now: Now) -> bool {
+        let hot = self.hot(slot);
+        hot.idle_ms(now.wrapping_ms_u32())
+            > self.expiry_times().local_and_shared_expiry_ms(hot.timeout_class)[0]
+    }
+
+    /// Returns false while the table is full or ageing aggressively. A repair must not refill it then.
+    pub(in crate::engine) fn accepts_repairs(&self) -> bool {
+        !self.is_full() && !self.expiry_times().are_timeouts_reduced()
+    }
+
     /// Returns true if another node is known to have the session too.
     #[inline]
     pub(in crate::engine) fn is_shared_with_peer(&self, slot: SlotId) -> bool {

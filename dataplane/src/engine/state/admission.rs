@@ -13,13 +13,6 @@ use crate::time::Now;
 use std::sync::Arc;
 use tidegate_rules::{LimitIndex, NamedLimit};
 
-/// Limits the events about limit hits to one per kind and millisecond.
-#[derive(Clone, Copy, Default)]
-pub(super) struct HitEventThrottle {
-    last_event_at: Option<Now>,
-    unreported_flows: u32,
-}
-
 impl ShardState {
     /// Shares the limit state with the node's other shards. Call this before loading the first policy.
     pub fn set_shared_limit_state(&mut self, shared: Arc<SharedLimitState>) {
@@ -203,8 +196,8 @@ impl ShardState {
             u64::from(matches!(hit.kind, LimitKind::TableFull | LimitKind::TableReserve));
         self.counters.log_only_limit_hits += u64::from(hit.is_log_only);
         // Log-only hits have their own throttle, so that they cannot hide refusals.
-        let throttle: &mut HitEventThrottle =
-            &mut self.hit_event_throttles[hit.kind as usize][usize::from(hit.is_log_only)];
+        let throttle =
+            &mut self.admission_state.hit_event_throttles[hit.kind as usize][usize::from(hit.is_log_only)];
         throttle.unreported_flows = throttle.unreported_flows.saturating_add(1);
         if throttle.last_event_at.replace(self.clock) != Some(self.clock) {
             let flows: u32 = std::mem::take(&mut throttle.unreported_flows);

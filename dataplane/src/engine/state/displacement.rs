@@ -37,7 +37,7 @@ impl ShardState {
     #[cold]
     pub(super) fn displace_handshake(&mut self, select: impl Fn(&ShardState) -> Option<SlotId>) -> bool {
         // A node that was paused does not know yet which handshakes have completed.
-        if self.is_ageing_suspended() {
+        if self.sessions.expiry_times().is_ageing_suspended() {
             return false;
         }
         for _ in 0..COMPLETED_CANDIDATES_MAX {
@@ -57,7 +57,7 @@ impl ShardState {
                 return false;
             }
             self.expire_session(slot);
-            self.last_displacement_at = Some(self.clock);
+            self.admission_state.last_displacement_at = Some(self.clock);
             return true;
         }
         false
@@ -128,6 +128,8 @@ impl ShardState {
     /// Returns true if a handshake was displaced within the last second.
     #[inline]
     pub(super) fn is_displacing_handshakes(&self) -> bool {
-        self.last_displacement_at.is_some_and(|at: Now| self.clock.ms_since(at) < DISPLACEMENT_COOLDOWN_MS)
+        self.admission_state
+            .last_displacement_at
+            .is_some_and(|at: Now| self.clock.ms_since(at) < DISPLACEMENT_COOLDOWN_MS)
     }
 }

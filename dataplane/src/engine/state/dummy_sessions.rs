@@ -79,7 +79,7 @@ impl ShardState {
             created_ms: now.0.saturating_sub(idle_ms.into()),
             ..ColdLines::default()
         };
-        let stamp = self.policy_stamp;
+        let stamp = self.activation.stamp;
         let hot = self.sessions.init_slot(slot, is_key_forward, cold);
         hot.connection_state = State::OneWay as u8;
         hot.ingress_zones = [zone, zone];

@@ -1,8 +1,8 @@
 //! Evaluates live sessions against the policy.
 
-use super::multicast::is_multicast_session;
 use crate::addr::{Tuple, proto};
 use crate::engine::alg::control_tuple;
+use crate::engine::state::multicast::is_multicast_session;
 use crate::engine::{ShardState, hot_flag};
 use crate::names::ZoneId;
 use crate::session::Direction;
@@ -80,7 +80,7 @@ impl ShardState {
     #[inline]
     pub(in crate::engine) fn needs_reevaluation(&self, slot: SlotId) -> bool {
         let hot = self.sessions.hot(slot);
-        hot.policy_stamp != self.policy_stamp || hot.flags & hot_flag::NEEDS_REEVALUATION != 0
+        hot.policy_stamp != self.activation.stamp || hot.flags & hot_flag::NEEDS_REEVALUATION != 0
     }
 
     /// Evaluates the session against the active policy, using its recorded zones and original direction.
@@ -118,7 +118,7 @@ impl ShardState {
             && self.sessions.cold_lines(slot).policy_revision > policy.revision()
             && (self.sessions.is_shared_with_peer(slot) || !self.may_have_standalone_policy_revision(slot));
         let hot = self.sessions.hot(slot);
-        if !is_policy_outdated && !self.is_policy_unconfirmed || is_multicast_session(hot) {
+        if !is_policy_outdated && !self.activation.is_unconfirmed || is_multicast_session(hot) {
             return false;
         }
         let decision: PolicyDecision = self.policy_input(slot).evaluate(policy);
@@ -148,7 +148,7 @@ impl ShardState {
     pub(super) fn may_have_standalone_policy_revision(&self, slot: SlotId) -> bool {
         let cold = self.sessions.cold_lines(slot);
         cold.is_from_this_run(self.config.incarnation)
-            && (cold.created_ms as i64) < self.joined_cluster_at.0 as i64
+            && (cold.created_ms as i64) < self.activation.joined_cluster_at.0 as i64
             && self.needs_reevaluation(slot)
     }
 
@@ -156,23 +156,15 @@ impl ShardState {
     /// counts from the packet that triggered re-evaluation, even if that packet must wait for neighbour
     /// resolution or exceeds the MTU (F7).
     pub(in crate::engine) fn restart_timer_if_expired(&mut self, slot: SlotId) {
-        if self.is_past_timeout(slot) {
+        if self.sessions.is_past_timeout(slot, self.clock) {
             self.sessions.hot_mut(slot).last_seen_ms = self.clock.wrapping_ms_u32();
         }
-    }
-
-    /// Returns true if the session has exceeded its idle timeout, without the grace period that replicated
-    /// sessions get.
-    pub(in crate::engine) fn is_past_timeout(&self, slot: SlotId) -> bool {
-        let hot = self.sessions.hot(slot);
-        hot.idle_ms(self.clock.wrapping_ms_u32())
-            > self.sessions.expiry_times().local_and_shared_expiry_ms(hot.timeout_class)[0]
     }
 
     /// Records that the session was re-evaluated against the policy without a packet. Sets `REEVALUATE`, so
     /// that the next packet is still evaluated.
     pub(in crate::engine) fn mark_evaluated_without_packet(&mut self, slot: SlotId) {
-        let stamp = self.policy_stamp;
+        let stamp = self.activation.stamp;
         let hot = self.sessions.hot_mut(slot);
         hot.policy_stamp = stamp;
         hot.flags |= hot_flag::NEEDS_REEVALUATION;

@@ -12,14 +12,21 @@ pub(in crate::engine) const RESERVED_NON_SESSION_EVENTS: usize = 128;
 /// Events that the worker has not collected yet.
 pub(in crate::engine) struct EventQueue {
     /// Preallocated for [`EVENT_QUEUE_CAPACITY`] entries, and never grows beyond that.
-    events: Vec<EngineEvent>,
+    pub(super) events: Vec<EngineEvent>,
     /// Session and flow events dropped since the last call to `take_events`.
-    dropped_session_events: u64,
+    pub(super) dropped_session_events: u64,
+    /// True while an operator is watching sessions, so that events are reported regardless of the rules'
+    /// `log` setting.
+    pub(in crate::engine) has_session_watcher: bool,
 }
 
 impl Default for EventQueue {
     fn default() -> Self {
-        EventQueue { events: Vec::with_capacity(EVENT_QUEUE_CAPACITY), dropped_session_events: 0 }
+        EventQueue {
+            events: Vec::with_capacity(EVENT_QUEUE_CAPACITY),
+            dropped_session_events: 0,
+            has_session_watcher: false,
+        }
     }
 }
 
@@ -27,7 +34,7 @@ impl ShardState {
     /// Drains the queue into `on_event`. If session or flow events were dropped, first passes an
     /// `Event::EventsDropped` with their number.
     pub fn take_events(&mut self, mut on_event: impl FnMut(EngineEvent)) {
-        let EventQueue { events, dropped_session_events } = &mut self.events;
+        let EventQueue { events, dropped_session_events, .. } = &mut self.events;
         if *dropped_session_events > 0 {
             on_event(EngineEvent::EventsDropped(std::mem::take(dropped_session_events)));
         }

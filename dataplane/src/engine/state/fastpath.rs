@@ -94,7 +94,7 @@ impl ShardState {
             (tcp::derive_state(original, reply), tcp::derive_state_ignoring_rst(original, reply));
         let before = State::from_u8(self.sessions.hot(slot).connection_state);
         // The intermediate states matter only while an operator is watching session events.
-        let last = if self.has_session_watcher { base } else { before };
+        let last = if self.events.has_session_watcher { base } else { before };
         for step in FASTPATH_TCP_STATES.into_iter().filter(|step| before < *step && *step <= last) {
             let from = self.sessions.hot(slot).connection_state;
             self.sessions.set_state_keep_offloaded(slot, step, self.tcp_timeout_class_for_state(slot, step));

@@ -55,7 +55,7 @@ impl ShardState {
         let is_idle: bool =
             is_idle_candidate(&hot, true, Now(self.clock.0 + u64::from(NETWORK_DELAY_MARGIN_MS)));
         if is_closed_or_reset(&self.sessions, slot)
-            || self.is_past_timeout(slot)
+            || self.sessions.is_past_timeout(slot, self.clock)
             || is_idle && (hot.protocol == proto::TCP || !self.is_local_owner(slot))
         {
             self.sessions.cold_mut(slot).flags |= cold_flag::NAT_RELEASED;
@@ -68,13 +68,13 @@ impl ShardState {
 
     fn claim_finished_session(&mut self, shortage: Shortage) -> Option<SlotId> {
         // A node that was paused does not know yet which sessions have continued elsewhere.
-        if self.is_ageing_suspended() {
+        if self.sessions.expiry_times().is_ageing_suspended() {
             return None;
         }
-        let mut searches = std::mem::take(&mut self.candidate_searches);
+        let mut searches = std::mem::take(&mut self.admission_state.candidate_searches);
         let found =
             searches.find(shortage, &self.sessions, self.clock, |slot| self.is_displaceable(slot, &shortage));
-        self.candidate_searches = searches;
+        self.admission_state.candidate_searches = searches;
         found.filter(|_| !self.replication.is_enabled() || self.sweep_cursor.take_deletion_token())
     }
 

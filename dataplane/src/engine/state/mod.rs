@@ -25,6 +25,7 @@
 //! | `counters` | Statistics |
 //! | `events`, `session_events` | Control plane events: unresolved neighbours, watched or logged sessions |
 
+mod activation;
 mod admission;
 mod alg;
 pub(super) mod counters;
@@ -48,24 +49,22 @@ use crate::drops::DropReason;
 use crate::engine::ageing::{SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
 use crate::engine::fastpath::FastPathPoller;
-use crate::engine::limits::{CandidateSearches, LimitKind, Limits};
+use crate::engine::limits::{AdmissionState, Limits};
 use crate::engine::nat::NatState;
-use crate::engine::path::stall::StallTimer;
+use crate::engine::path::routing::Routing;
 use crate::engine::replication::Replication;
 use crate::engine::sessions::{Sessions, TablePressure};
+use crate::engine::state::activation::Activation;
+use crate::engine::state::counters::EngineCounters;
+use crate::engine::state::events::EventQueue;
 use crate::engine::{EngineConfig, hot_flag};
-use crate::group::VirtualAddresses;
-use crate::route::{RouteSnapshot, RouteUsage, SnapshotChanges};
+use crate::route::{RouteSnapshot, SnapshotChanges};
 use crate::session::EndReason;
 use crate::session::owner::ClusterLivenessView;
 use crate::session::record::local_flag;
 use crate::session::replica::DeletionClaim;
-use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError, ZeroedArray};
+use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError};
 use crate::time::Now;
-use admission::HitEventThrottle;
-use counters::EngineCounters;
-use events::EventQueue;
-use paths::RoutingChange;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_rules::{AddressListSnapshot, Policy};
@@ -115,51 +114,23 @@ pub struct ShardState {
     pub(in crate::engine) config: EngineConfig,
     pub(in crate::engine) sessions: Sessions,
     pub(in crate::engine) limits: Limits,
-    /// Indexed by [`LimitKind`], and then by whether the limit is log-only.
-    hit_event_throttles: [[HitEventThrottle; 2]; LimitKind::COUNT],
-    /// Time at which a handshake was last displaced to free its slot.
-    last_displacement_at: Option<Now>,
-    candidate_searches: CandidateSearches,
     reconnecting_syns: reconnect::ReconnectingSyns,
     /// The other nodes' own addresses.
     peer_addresses: BTreeSet<Addr>,
-    pub(in crate::engine) route_usage: RouteUsage,
-    /// A session's cached egresses are valid only if it has the same number.
-    pub(in crate::engine) egress_generation: u32,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
-    /// Current contents of the address lists. They persist across policy changes.
-    address_lists: Arc<AddressListSnapshot>,
-    /// Time at which a committed change of the address lists last took effect.
-    lists_changed_at: Now,
-    /// Number of times a policy has been activated or withdrawn. `policy_stamp` is derived from it.
-    policy_generation: u32,
-    pub(in crate::engine) policy_stamp: PolicyActivationStamp,
-    /// True while the policy is awaiting confirmation. Sessions that it denies are kept in case it is rolled
-    /// back.
-    pub(in crate::engine) is_policy_unconfirmed: bool,
-    /// True if the policy may be stale because the cluster may have committed a newer one.
-    is_policy_stale: bool,
+    pub(in crate::engine) activation: Activation,
+    pub(in crate::engine) routing: Routing,
+    admission_state: AdmissionState,
     pub(in crate::engine) replication: Replication,
 
     pub(in crate::engine) alg: AlgState,
     pub(in crate::engine) nat: NatState,
     pub(in crate::engine) cluster_view: Option<Arc<ClusterLivenessView>>,
     pub(in crate::engine) routes: Arc<RouteSnapshot>,
-    pub(in crate::engine) routing_change: RoutingChange,
-    peers_support_zone_changes: bool,
-    /// One entry per slot. The memory becomes resident only when it is used.
-    pub(in crate::engine) stall_timers: ZeroedArray<StallTimer>,
-    /// The virtual addresses of the active policy. They tie a NAT session to an uplink.
-    pub(in crate::engine) virtual_addresses: Arc<VirtualAddresses>,
     pub(in crate::engine) counters: EngineCounters,
     /// Number of session IDs that this shard has allocated.
     pub(in crate::engine) session_ids_allocated: u64,
-    events: EventQueue,
-    /// Time at which this node joined the cluster.
-    joined_cluster_at: Now,
-    /// True while an operator is watching sessions, so that events are reported regardless of the rules'
-    /// `log` setting.
-    pub(in crate::engine) has_session_watcher: bool,
+    pub(in crate::engine) events: EventQueue,
     /// The `now` argument of the call in progress.
     pub(in crate::engine) clock: Now,
     fastpath_poller: FastPathPoller,
@@ -180,34 +151,20 @@ impl ShardState {
             sessions: Sessions::new(table),
             nat: NatState::new(&config, limits.shared().clone()),
             limits,
-            hit_event_throttles: Default::default(),
-            last_displacement_at: None,
-            route_usage: RouteUsage::new(config.session_capacity),
-            egress_generation: 1,
-            candidate_searches: CandidateSearches::new(config.session_capacity),
             reconnecting_syns: Default::default(),
             peer_addresses: BTreeSet::new(),
             config,
             policy: None,
-            address_lists: Arc::default(),
-            lists_changed_at: Now(0),
-            policy_generation: 0,
-            policy_stamp: PolicyActivationStamp::from(0),
-            is_policy_unconfirmed: false,
-            is_policy_stale: false,
+            admission_state: AdmissionState::new(config.session_capacity),
+            routing: Routing::new(config.session_capacity)?,
+            activation: Activation::new(),
             replication: Replication::new(&config),
             alg: AlgState::new(&config),
             cluster_view: None,
             routes,
-            routing_change: RoutingChange::default(),
-            peers_support_zone_changes: false,
-            stall_timers: ZeroedArray::zeroed(config.session_capacity as usize)?,
-            virtual_addresses: Arc::default(),
             counters: EngineCounters::default(),
             session_ids_allocated: 0,
             events: EventQueue::default(),
-            joined_cluster_at: Now(0),
-            has_session_watcher: false,
             clock: Now(0),
             fastpath_poller: FastPathPoller::default(),
             sweep_cursor: SweepCursor::default(),
@@ -223,16 +180,17 @@ impl ShardState {
 
     /// Activates a policy that needs no confirmation. Returns the previous policy.
     pub(in crate::engine) fn set_policy(&mut self, policy: Arc<Policy>) -> Option<Arc<Policy>> {
-        self.is_policy_unconfirmed = false;
+        self.activation.is_unconfirmed = false;
         self.sessions.set_policy(&policy);
         self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);
         if self.paths().uplinks != policy.uplinks() {
-            self.egress_generation = self.egress_generation.wrapping_add(1);
-            self.routing_change.record(true);
+            self.routing.egress_generation = self.routing.egress_generation.wrapping_add(1);
+            self.routing.change.record(true);
         }
         self.advance_policy_stamp();
-        let previous = self.policy.replace(Arc::new(policy.with_address_lists(&self.address_lists)));
+        let previous =
+            self.policy.replace(Arc::new(policy.with_address_lists(&self.activation.address_lists)));
         self.reload_min_replication_age();
         previous
     }
@@ -242,22 +200,22 @@ impl ShardState {
     /// previous lists, so that the caller can free them outside the worker.
     pub fn set_address_lists(&mut self, address_lists: Arc<AddressListSnapshot>) -> Arc<AddressListSnapshot> {
         self.policy = self.policy.as_ref().map(|policy| Arc::new(policy.with_address_lists(&address_lists)));
-        if address_lists.raft_index != self.address_lists.raft_index {
-            self.lists_changed_at = self.clock;
+        if address_lists.raft_index != self.activation.address_lists.raft_index {
+            self.activation.lists_changed_at = self.clock;
         }
-        std::mem::replace(&mut self.address_lists, address_lists)
+        std::mem::replace(&mut self.activation.address_lists, address_lists)
     }
 
     /// Removes the session from the fast path and marks it for re-evaluation, as after a policy change.
     pub(in crate::engine) fn mark_for_reevaluation(&mut self, slot: SlotId) {
         self.sessions.unoffload(slot);
         self.sessions.hot_mut(slot).policy_stamp =
-            PolicyActivationStamp::from(self.policy_generation.wrapping_sub(1));
+            PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
     }
 
     /// Deactivates the policy and returns it.
     pub(in crate::engine) fn withdraw_policy(&mut self) -> Option<Arc<Policy>> {
-        self.is_policy_unconfirmed = false;
+        self.activation.is_unconfirmed = false;
         self.advance_policy_stamp();
         self.policy.take()
     }
@@ -265,7 +223,7 @@ impl ShardState {
     /// Records whether the policy may be stale because the worker was paused. While it may be, neither the
     /// engine nor the XDP fast path forwards anything.
     pub fn set_policy_stale(&mut self, is_stale: bool) {
-        self.is_policy_stale = is_stale;
+        self.activation.is_stale = is_stale;
         if is_stale {
             self.sessions.fastpath_mut().invalidate_all();
         }
@@ -274,7 +232,7 @@ impl ShardState {
     /// Returns true while forwarding is suspended because the policy may be stale.
     #[inline]
     pub fn is_policy_stale(&self) -> bool {
-        self.is_policy_stale
+        self.activation.is_stale
     }
 
     /// Records that a peer has sent a session or completed its handshake, so that the forwarder can release
@@ -324,15 +282,15 @@ impl ShardState {
     }
 
     fn advance_policy_stamp(&mut self) {
-        self.policy_generation = self.policy_generation.wrapping_add(1);
-        self.policy_stamp = PolicyActivationStamp::from(self.policy_generation);
+        self.activation.generation = self.activation.generation.wrapping_add(1);
+        self.activation.stamp = PolicyActivationStamp::from(self.activation.generation);
         self.sessions.fastpath_mut().invalidate_all();
     }
 
     /// Records that the node has joined a cluster. New session IDs contain `node_id`.
     pub fn set_node_id(&mut self, node_id: u16) {
         self.config.node_id = node_id;
-        self.joined_cluster_at = self.clock;
+        self.activation.joined_cluster_at = self.clock;
     }
 
     /// Sets the other nodes' own addresses.
@@ -353,18 +311,18 @@ impl ShardState {
     /// Activates a route snapshot, whose generation must differ from the previous one. Cached egresses and fast-path
     /// entries stay valid unless a session may depend on what has changed.
     pub fn set_routes(&mut self, routes: Arc<RouteSnapshot>) {
-        let changes: SnapshotChanges = routes.changes_since(&self.routes, &self.route_usage);
+        let changes: SnapshotChanges = routes.changes_since(&self.routes, &self.routing.usage);
         self.routes = routes;
         if changes.has_routing_changed {
-            self.routing_change.record(changes.affects_paths);
+            self.routing.change.record(changes.affects_paths);
         }
         if changes.affects_paths {
             // The sessions add their hosts again with their next packets, or in the scan for lost uplinks.
-            self.route_usage.clear_hosts();
+            self.routing.usage.clear_hosts();
         }
         if changes.affects_egresses {
-            self.route_usage.clear_neighbours();
-            self.egress_generation = self.egress_generation.wrapping_add(1);
+            self.routing.usage.clear_neighbours();
+            self.routing.egress_generation = self.routing.egress_generation.wrapping_add(1);
             self.sessions.fastpath_mut().invalidate_all();
         }
     }
@@ -411,7 +369,7 @@ impl ShardState {
             let hot = self.sessions.hot(slot);
             let (class, idle_ms) = (hot.timeout_class, hot.idle_ms(self.clock.wrapping_ms_u32()));
             // A displaced UDP session has a counter of its own.
-            if hot.protocol != proto::UDP || self.is_past_timeout(slot) {
+            if hot.protocol != proto::UDP || self.sessions.is_past_timeout(slot, self.clock) {
                 self.sessions.expiry_times().count_early_expiry(
                     class,
                     idle_ms,

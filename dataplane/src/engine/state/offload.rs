@@ -81,7 +81,7 @@ impl ShardState {
             != 0
             || hot.flags & (hot_flag::NEEDS_REEVALUATION | hot_flag::AWAITING_PEER_ACK) != 0
             || cold.has_local_flag(local_flag::WATCHED_FOR_STALL)
-            || hot.policy_stamp != self.policy_stamp;
+            || hot.policy_stamp != self.activation.stamp;
         if !is_eligible || needs_engine || !hot.low_addr.is_v4() && self.has_prefix_translation(slot) {
             return None;
         }

@@ -14,33 +14,11 @@ use crate::session::record::{cold_flag, local_flag};
 use crate::session::replica::SessionRecord;
 use crate::session::uplink::{SessionPath, SessionUplink, UplinkEntry};
 use crate::table::SlotId;
-use crate::time::Now;
 use tidegate_rules::{Action, Policy};
 
 /// How long a session's uplink must be absent before the session is ended. A routing daemon that reconverges
 /// within this time ends nothing.
 pub const UPLINK_LOSS_GRACE_MS: u64 = 3_000;
-
-/// The latest change of routes, routing rules, interfaces or their addresses.
-#[derive(Clone, Copy, Default)]
-pub(in crate::engine) struct RoutingChange {
-    /// The time of the change. `None` until the engine next learns the time.
-    at: Option<Now>,
-    /// True once a scan for lost uplinks has been scheduled for the change.
-    pub(in crate::engine) is_scan_scheduled: bool,
-}
-
-impl RoutingChange {
-    pub(super) fn record(&mut self, needs_scan: bool) {
-        self.at = None;
-        self.is_scan_scheduled &= !needs_scan;
-    }
-
-    /// Returns the time since the change.
-    pub(in crate::engine) fn age_ms(&mut self, now: Now) -> u64 {
-        now.ms_since(*self.at.get_or_insert(now))
-    }
-}
 
 /// What the zone and the public address at which a packet arrives mean for its session.
 pub(in crate::engine) enum Arrival {
@@ -55,12 +33,12 @@ pub(in crate::engine) enum Arrival {
 impl ShardState {
     /// Sets whether all nodes accept the records of a session that has changed its zone.
     pub fn set_peers_support_zone_changes(&mut self, is_supported: bool) {
-        self.peers_support_zone_changes = is_supported;
+        self.routing.peers_support_zone_changes = is_supported;
     }
 
     #[inline]
     pub(in crate::engine) fn may_change_zones(&self) -> bool {
-        self.peers_support_zone_changes || !self.replication.is_enabled()
+        self.routing.peers_support_zone_changes || !self.replication.is_enabled()
     }
 
     #[inline]
@@ -68,7 +46,7 @@ impl ShardState {
         PathSelector {
             routes: &self.routes,
             nat: &self.nat,
-            virtual_addresses: &self.virtual_addresses,
+            virtual_addresses: &self.routing.virtual_addresses,
             uplinks: self.policy.as_deref().map_or(&[], Policy::uplinks),
             reply_port: None,
             may_change_zones: self.may_change_zones(),
@@ -189,15 +167,15 @@ impl ShardState {
     #[inline]
     pub(in crate::engine) fn watch_routes_of(&mut self, slot: SlotId) {
         let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
-        self.route_usage.add_host(real.src);
-        self.route_usage.add_host(real.dst);
+        self.routing.usage.add_host(real.src);
+        self.routing.usage.add_host(real.dst);
     }
 
     /// Returns the egress that the latest packet in `direction` took, unless the routes may have changed it.
     #[inline]
     pub(in crate::engine) fn cached_egress(&self, slot: SlotId, direction: Direction) -> Option<Egress> {
         let hot = self.sessions.hot(slot);
-        (hot.egress_route_generation == self.egress_generation)
+        (hot.egress_route_generation == self.routing.egress_generation)
             .then(|| self.routes.resolve_egress(EgressId(hot.egress_ids[direction])))?
     }
 
@@ -331,7 +309,7 @@ impl ShardState {
         }
         if is_watched != (rule == PathRule::StaysWhileWorking) {
             self.sessions.cold_mut(slot).set_local_flag(local_flag::WATCHED_FOR_STALL, !is_watched);
-            self.stall_timers.as_mut_slice()[slot.0 as usize] = StallTimer::default();
+            self.routing.stall_timers.as_mut_slice()[slot.0 as usize] = StallTimer::default();
         }
     }
 
@@ -346,7 +324,7 @@ impl ShardState {
             let is_routable: bool = !self.routes.routing_depends_on_ingress()
                 || self.sessions.ingress_ports(slot)[direction].is_some();
             // A rollback of the policy may permit the new zone, or restore the old one.
-            let may_end: bool = includes_untranslated && !self.is_policy_unconfirmed
+            let may_end: bool = includes_untranslated && !self.activation.is_unconfirmed
                 || self.nat.public_source(&self.sessions, slot, direction).is_some();
             if !is_routable || !may_end {
                 continue;
@@ -354,7 +332,7 @@ impl ShardState {
             self.watch_routes_of(slot);
             if matches!(self.current_route(slot, direction).rule, PathRule::Ends | PathRule::NotKept) {
                 // The path was lost in the latest routing change, or in an earlier one.
-                let ago_ms: u64 = self.routing_change.age_ms(self.clock).min(UPLINK_LOSS_GRACE_MS);
+                let ago_ms: u64 = self.routing.change.age_ms(self.clock).min(UPLINK_LOSS_GRACE_MS);
                 return Some(self.sessions.uplink_entry_mut(slot).mark_lost(self.clock.0, ago_ms));
             }
         }

@@ -6,7 +6,7 @@
 //! deleted at a peer's request normally produce no event.
 
 use crate::addr::Tuple;
-use crate::engine::{EngineEvent, ShardState, hot_flag};
+use crate::engine::{EngineEvent, ShardState};
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::PortId;
 use crate::session::record::{SessionId, cold_flag};
@@ -70,19 +70,19 @@ pub struct SessionEvent {
 impl ShardState {
     /// Enables or disables events for all sessions, in addition to those whose rule logs them.
     pub fn set_has_session_watcher(&mut self, watched: bool) {
-        self.has_session_watcher = watched;
+        self.events.has_session_watcher = watched;
     }
 
     /// Returns true if events are generated for all sessions.
     pub fn has_session_watcher(&self) -> bool {
-        self.has_session_watcher
+        self.events.has_session_watcher
     }
 
     /// Emits the creation event if the session is watched or logged. Call this after counting the first
     /// packet.
     #[inline]
     pub(in crate::engine) fn report_session_created(&mut self, slot: SlotId) {
-        if self.has_session_watcher || self.is_rule_logging_enabled(slot) {
+        if self.events.has_session_watcher || self.sessions.is_rule_logging_enabled(slot) {
             self.emit_session_event(slot, SessionEventKind::Created);
         }
     }
@@ -91,7 +91,7 @@ impl ShardState {
     /// `previous_state`.
     #[inline]
     pub(in crate::engine) fn report_state_change(&mut self, slot: SlotId, previous_state: u8) {
-        if self.has_session_watcher && self.sessions.hot(slot).connection_state != previous_state {
+        if self.events.has_session_watcher && self.sessions.hot(slot).connection_state != previous_state {
             self.emit_session_event(
                 slot,
                 SessionEventKind::StateChanged { from: State::from_u8(previous_state) },
@@ -104,25 +104,11 @@ impl ShardState {
     #[inline]
     pub(super) fn report_session_end(&mut self, slot: SlotId, reason: EndReason) {
         // The mass expiry of dummy sessions would push the events of real ones out of the queue.
-        if (self.has_session_watcher || self.is_rule_logging_enabled(slot))
+        if (self.events.has_session_watcher || self.sessions.is_rule_logging_enabled(slot))
             && !super::dummy_sessions::is_dummy(self.sessions.hot(slot))
         {
             self.emit_session_event(slot, SessionEventKind::Ended(reason));
         }
-    }
-
-    /// Records whether the rule that permits the session has logging enabled.
-    pub(in crate::engine) fn set_rule_logging_enabled(&mut self, slot: SlotId, is_logged: bool) {
-        let hot = self.sessions.hot_mut(slot);
-        hot.flags = if is_logged {
-            hot.flags | hot_flag::LOGGING_ENABLED
-        } else {
-            hot.flags & !hot_flag::LOGGING_ENABLED
-        };
-    }
-
-    fn is_rule_logging_enabled(&self, slot: SlotId) -> bool {
-        self.sessions.hot(slot).flags & hot_flag::LOGGING_ENABLED != 0
     }
 
     /// Returns the time since the session's latest packet. This can be less than the idle time, because the
@@ -146,7 +132,7 @@ impl ShardState {
         let event = SessionEvent {
             kind,
             occurred_at: now,
-            is_rule_logging_enabled: self.is_rule_logging_enabled(slot),
+            is_rule_logging_enabled: self.sessions.is_rule_logging_enabled(slot),
             id: cold.id(),
             tuple: self.sessions.original_tuple(slot),
             nat_endpoints: self

@@ -197,7 +197,7 @@ fn idle_dummy_sessions_need_aggressive_ageing() {
     let mut lab = EngineLab::new(&policy_with_ageing(""), 1000);
     let window = crate::engine::dummy_early_ageout_range_ms(lab.engine.shard_state.policy().unwrap());
     assert_eq!(window, Some(40_001..60_000));
-    lab.engine.shard_state.has_session_watcher = true;
+    lab.engine.shard_state.events.has_session_watcher = true;
     assert_eq!(lab.engine.shard_state.create_dummy_sessions(900, 1000, 40_001, lab.now), 900);
     lab.wait_ms(5_000);
     assert_eq!(lab.engine.shard_state.table_summary().in_use, 900);

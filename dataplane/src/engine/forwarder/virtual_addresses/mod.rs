@@ -95,7 +95,7 @@ impl Forwarder {
         state: &mut ShardState,
         addresses: Arc<VirtualAddresses>,
     ) -> Arc<VirtualAddresses> {
-        state.virtual_addresses = Arc::clone(&addresses);
+        state.routing.virtual_addresses = Arc::clone(&addresses);
         let previous = std::mem::replace(&mut self.virtual_addresses.configured, addresses);
         let VirtualAddressState { configured, sorted_index, last_claims, announcements, .. } =
             &mut self.virtual_addresses;

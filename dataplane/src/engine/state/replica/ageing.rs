@@ -175,7 +175,9 @@ impl ShardState {
             return false;
         }
         let found: Option<SlotId> = self.sessions.find_by_id(origin.id, &origin.tuple);
-        let Some(slot) = found.filter(|slot| self.is_past_timeout(*slot)) else { return false };
+        let Some(slot) = found.filter(|slot| self.sessions.is_past_timeout(*slot, self.clock)) else {
+            return false;
+        };
         let claim = Some(DeletionClaim::UnconfirmedExpiry);
         self.replication.log_deletion(
             &self.sessions,

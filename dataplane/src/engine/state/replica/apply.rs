@@ -180,12 +180,8 @@ impl ShardState {
         if self.recheck_replication_exclusion(slot, record) {
             return ApplyOutcome::Refused(PeerRecordRefusal::ExcludedByPolicy);
         }
-        let is_past_timeout = |state: &ShardState| {
-            let hot = state.sessions.hot(slot);
-            hot.idle_ms(now.wrapping_ms_u32())
-                > state.sessions.expiry_times().local_and_shared_expiry_ms(hot.timeout_class)[0]
-        };
-        let (was_past_timeout, was_expired) = (is_past_timeout(self), self.sessions.is_expired(slot, now));
+        let (was_past_timeout, was_expired) =
+            (self.sessions.is_past_timeout(slot, now), self.sessions.is_expired(slot, now));
         let hot = self.sessions.hot(slot);
         if hot.connection_state == State::Reset as u8
             && record.idle_ms.saturating_add(NETWORK_DELAY_MARGIN_MS) < hot.idle_ms(now.wrapping_ms_u32())
@@ -194,7 +190,7 @@ impl ShardState {
         }
         let merged = self.merge_directions(slot, &tcp_state_from_record(record, now));
         let has_newer_packet = self.advance_last_seen(slot, received.peer, record.idle_ms, now);
-        if was_expired && self.is_local_owner(slot) && is_past_timeout(self) {
+        if was_expired && self.is_local_owner(slot) && self.sessions.is_past_timeout(slot, now) {
             // The session has already expired, although the sweep has not removed it yet. A peer's replica
             // does not change that.
             self.end_session(slot, EndReason::Aged);
@@ -412,7 +408,7 @@ impl ShardState {
         longer_only: bool,
     ) -> Option<LimitIndex> {
         let Some(policy) = self.policy.clone() else {
-            let stale_stamp = PolicyActivationStamp::from(self.policy_generation.wrapping_sub(1));
+            let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
             self.sessions.cold_mut(slot).service_timeout_class = NO_TIMEOUT_CLASS;
             let hot = self.sessions.hot_mut(slot);
             (hot.timeout_class, hot.policy_stamp) = (NO_TIMEOUT_CLASS, stale_stamp);
@@ -439,12 +435,13 @@ impl ShardState {
         };
         // Leave a denied replica marked as unevaluated. The sweep then revisits it, and ends it if this node
         // has become the owner.
-        let stale_stamp = PolicyActivationStamp::from(self.policy_generation.wrapping_sub(1));
-        let stamp = if decision.action == Action::Permit { self.policy_stamp } else { stale_stamp };
+        let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
+        let stamp = if decision.action == Action::Permit { self.activation.stamp } else { stale_stamp };
         let hot = self.sessions.hot_mut(slot);
         hot.policy_stamp = stamp;
         hot.flags |= hot_flag::NEEDS_REEVALUATION;
-        self.set_rule_logging_enabled(slot, decision.should_log && decision.action == Action::Permit);
+        self.sessions
+            .set_rule_logging_enabled(slot, decision.should_log && decision.action == Action::Permit);
         self.set_replicated(slot, decision.is_replicated || decision.action != Action::Permit);
         self.alg.set_ftp_control(
             &mut self.sessions,

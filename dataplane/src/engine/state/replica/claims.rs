@@ -21,7 +21,10 @@ impl ShardState {
     }
 
     fn policy_version(&self) -> PolicyVersion {
-        PolicyVersion { revision: self.policy_revision(), lists_raft_index: self.address_lists.raft_index }
+        PolicyVersion {
+            revision: self.policy_revision(),
+            lists_raft_index: self.activation.address_lists.raft_index,
+        }
     }
 
     /// Returns true if it falls to this node to end the session when it is cleared or denied: this node owns the
@@ -38,7 +41,7 @@ impl ShardState {
         let cold = self.sessions.cold_lines(slot);
         let may_be_outdated: bool = match cold.policy_revision.cmp(&self.policy_revision()) {
             Ordering::Less => false,
-            Ordering::Equal => cold.created_ms as i64 > self.lists_changed_at.0 as i64,
+            Ordering::Equal => cold.created_ms as i64 > self.activation.lists_changed_at.0 as i64,
             Ordering::Greater => true,
         };
         (may_be_outdated && !self.policy_decision(slot)?.is_address_blocked)
@@ -136,7 +139,7 @@ impl ShardState {
 
     /// Returns true if this node will take the expired session back, but is too short of slots for now.
     pub(super) fn is_postponing_return(&self, deletion: &DeletionRecord) -> bool {
-        deletion.claim == Some(DeletionClaim::UnconfirmedExpiry) && !self.accepts_repairs()
+        deletion.claim == Some(DeletionClaim::UnconfirmedExpiry) && !self.sessions.accepts_repairs()
     }
 
     fn overrides_expiry(&self, received: &ReceivedRecord<'_>, deletion: &DeletionRecord) -> bool {
@@ -162,7 +165,7 @@ impl ShardState {
             // A handshake that was displaced here may have completed on the peer at the same moment.
             return tcp::is_established_since(flags, record.direction_states.map(|it| it.tcp_tracking_flags));
         }
-        (is_from_owner || deletion.claim.is_some()) && self.accepts_repairs()
+        (is_from_owner || deletion.claim.is_some()) && self.sessions.accepts_repairs()
     }
 }
 

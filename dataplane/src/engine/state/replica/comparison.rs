@@ -7,7 +7,8 @@ use crate::engine::replication::replicated_directions;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::SessionId;
 use crate::session::replica::SessionSummary;
-use crate::session::tcp::{self, track_flag};
+use crate::session::tcp;
+use crate::session::tcp::track_flag;
 use crate::table::SlotId;
 use crate::time::Now;
 
@@ -82,9 +83,8 @@ impl ShardState {
         self.sessions.find_by_id(summary.id, &summary.tuple).is_some_and(|slot| self.is_settled(slot, now))
     }
 
-    /// Returns false while the table is full or ageing aggressively. A repair must not refill it then.
     pub fn accepts_repairs(&self) -> bool {
-        !self.sessions.is_full() && !self.sessions.expiry_times().are_timeouts_reduced()
+        self.sessions.accepts_repairs()
     }
 
     /// Replicates the session again. Returns false if this node no longer has it.

@@ -156,7 +156,7 @@ impl ShardState {
             replicated_directions(&self.sessions, slot).map(|it| it.tcp_tracking_flags);
         let has_completed: bool = deletion.tuple.protocol == proto::TCP
             && tcp::is_established_since(deletion.tcp_tracking_flags, local_flags)
-            && !self.is_past_timeout(slot);
+            && !self.sessions.is_past_timeout(slot, self.clock);
         if (has_completed
             || self.replication.knows_newer_packet(&self.sessions, slot, Some(peer), deletion.idle_ms, now))
             && !is_injected(InjectedBug::StaleExpiryAccepted)

@@ -25,7 +25,7 @@ fn denial_resets_only_what_would_be_readmitted() {
         let denial = "[[rule]]\nname = 'no'\nfrom = 'outside'\nto = 'inside'\nsource = 'any'\ndestination = 'any'\n\
                       application = 'any'\naction = 'deny'\n";
         lab.set_policy(&format!("{denial}{policy}"));
-        lab.engine.shard_state.is_policy_unconfirmed = is_unconfirmed;
+        lab.engine.shard_state.activation.is_unconfirmed = is_unconfirmed;
         for _ in 0..40 {
             lab.wait_ms(1_000);
             lab.engine.forwarder.outbox().clear();

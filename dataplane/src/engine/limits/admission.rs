@@ -1,0 +1,29 @@
+//! What admission and displacement remember between flows.
+
+use crate::engine::limits::{CandidateSearches, LimitKind};
+use crate::time::Now;
+
+pub(in crate::engine) struct AdmissionState {
+    /// Indexed by [`LimitKind`], and then by whether the limit is log-only.
+    pub(in crate::engine) hit_event_throttles: [[HitEventThrottle; 2]; LimitKind::COUNT],
+    /// Time at which a handshake was last displaced to free its slot.
+    pub(in crate::engine) last_displacement_at: Option<Now>,
+    pub(in crate::engine) candidate_searches: CandidateSearches,
+}
+
+impl AdmissionState {
+    pub(in crate::engine) fn new(capacity: u32) -> AdmissionState {
+        AdmissionState {
+            hit_event_throttles: Default::default(),
+            last_displacement_at: None,
+            candidate_searches: CandidateSearches::new(capacity),
+        }
+    }
+}
+
+/// Limits the events about limit hits to one per kind and millisecond.
+#[derive(Clone, Copy, Default)]
+pub(in crate::engine) struct HitEventThrottle {
+    pub(in crate::engine) last_event_at: Option<Now>,
+    pub(in crate::engine) unreported_flows: u32,
+}
