@@ -41,7 +41,7 @@ impl Forwarder {
     ) -> Result<Egress, EgressError> {
         let route: SessionRoute = state.route_session_packet(slot, direction, ingress_port);
         self.uplink_loss_scan.has_waiting_sessions |= route.rule == PathRule::NotKept;
-        if state.needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
+        if state.evaluator().needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
             return Err(EgressError::Drop(DropReason::PolicyRevoked));
         }
         let (id, egress): (EgressId, Egress) = egress_for_route(&state.routes, route.resolution)?;

@@ -53,7 +53,7 @@ impl Forwarder {
         {
             return unmatched;
         }
-        if state.needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
+        if state.evaluator().needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
             return Verdict::Drop(DropReason::PolicyRevoked);
         }
         // The error goes to the endpoint that direction `error_dir` leads to, so it uses that direction's route.

@@ -43,7 +43,7 @@ impl FirstSyncWait {
     /// Returns true once the node has been in sync, or has waited long enough.
     fn poll_over(&mut self, state: &ShardState, now: Now) -> bool {
         self.is_over = self.is_over
-            || state.is_in_sync()
+            || state.ownership().is_in_sync()
             || now.ms_since(*self.first_packet_at.get_or_insert(now)) >= FIRST_SYNC_WAIT_MS;
         self.is_over
     }
@@ -219,7 +219,7 @@ impl Forwarder {
         if state.sessions.is_local_only(slot) {
             self.peer_ports.is_designated_node(state, tuple, route)
         } else {
-            state.is_local_owner(slot)
+            state.ownership().is_local_owner(slot)
         }
     }
 
@@ -232,7 +232,7 @@ impl Forwarder {
         ctx: &PacketContext,
         route: &MulticastRoute,
     ) -> Option<PortSet> {
-        let needs_reevaluation = state.needs_reevaluation(slot);
+        let needs_reevaluation = state.evaluator().needs_reevaluation(slot);
         let cached =
             CachedLeaves::load(&state.sessions.cold_lines(slot).tracking_by_direction[Direction::Original]);
         if !needs_reevaluation && cached.route_generation == state.routes.generation() {
@@ -242,7 +242,8 @@ impl Forwarder {
         if needs_reevaluation && !self.reevaluate_on_packet(state, slot) {
             return None;
         }
-        let MulticastLeaves { ports, first_permitted } = state.multicast_leaves(&ctx.tuple, ctx.zone, route);
+        let MulticastLeaves { ports, first_permitted } =
+            state.evaluator().multicast_leaves(&ctx.tuple, ctx.zone, route);
         let Some((_, decision)) = first_permitted else {
             state.end_session(slot, EndReason::Closed);
             return None;
@@ -292,7 +293,7 @@ impl Forwarder {
             return Err(DropReason::MulticastOtherNode);
         }
         let MulticastLeaves { ports, first_permitted } =
-            state.leaves_under_policy(state.policy.as_deref(), &ctx.tuple, ctx.zone, route);
+            state.evaluator().leaves_under_policy(state.policy.as_deref(), &ctx.tuple, ctx.zone, route);
         // Other nodes never learn of an unreplicated template, so only the designated node may create one.
         if !is_designated && first_permitted.is_none_or(|(_, decision)| !decision.is_replicated) {
             return Err(DropReason::MulticastOtherNode);
@@ -303,7 +304,8 @@ impl Forwarder {
         state.admit_session(&flow, None)?;
         let Some(slot) = self.create_session(state, ctx, to_zone, &decision, EgressId::UNRESOLVED, now)
         else {
-            return Err(state.report_limit_hit(state.table_hit(&flow)));
+            let hit = state.table_hit(&flow);
+            return Err(state.report_limit_hit(hit));
         };
         state.assign_limit(slot, decision.limit);
         state.sessions.cold_mut(slot).flags |= cold_flags_for_tuple(&ctx.tuple);
@@ -349,7 +351,7 @@ impl Forwarder {
     ) -> DropReason {
         let mut drop_reason = DropReason::PortDown;
         for out_port in route.egress_ports.iter() {
-            let Some(to_zone) = state.leaf_zone(out_port) else { continue };
+            let Some(to_zone) = state.evaluator().leaf_zone(out_port) else { continue };
             let Some(policy) = state.policy() else { return DropReason::NoPolicy };
             match self.evaluate_rules(policy, ctx, FirstPacketEgress { to_zone, out_port }) {
                 Ok(decision) => self.count_rule_hit(&decision, now),

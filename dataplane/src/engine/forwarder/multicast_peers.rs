@@ -53,6 +53,6 @@ impl PeerPorts {
         };
         let egress_ports: PortSet = route.egress_ports.iter().filter(falls_to_this_node).collect();
         let zone = state.sessions.hot(slot).ingress_zones[Direction::Original];
-        state.multicast_leaves(tuple, zone, &MulticastRoute { egress_ports, ..*route }).ports
+        state.evaluator().multicast_leaves(tuple, zone, &MulticastRoute { egress_ports, ..*route }).ports
     }
 }

@@ -114,7 +114,7 @@ impl Forwarder {
     /// Returns true if this node may answer a packet that has no session with a reset or an ICMP error. A
     /// node that is not in sync with its peers must not, because it may be missing sessions.
     pub(in crate::engine) fn may_reject_sessionless(&self, state: &ShardState) -> bool {
-        state.is_in_sync()
+        state.ownership().is_in_sync()
     }
 
     /// Parks a packet that is about to be dropped for `reason`, if it may be an early packet. Returns true if

@@ -52,7 +52,7 @@ impl UnreachablePorts {
         // Peers report a flow's second packet and first reply at once, but later packets too late for this decision.
         if hot.in_use()
             && (cold.id(), cold.packets_by_direction) == (id, packets)
-            && (state.is_sole_forwarder(slot)
+            && (state.ownership().is_sole_forwarder(slot)
                 || matches!(state.replication.peer_packets_and_bytes(slot).0, [0 | 1, 0]))
         {
             state.end_session(slot, EndReason::Closed);

@@ -143,8 +143,10 @@ impl Predictor<'_> {
             RouteResolution::Drop(reason) => return Err(reason),
         }
         zones[direction.opposite()] = route.new_zone.unwrap_or(zones[direction.opposite()]);
-        let decision =
-            state.policy_input_in_zones(slot, zones).evaluate(state.policy().ok_or(DropReason::NoPolicy)?);
+        let decision = state
+            .evaluator()
+            .policy_input_in_zones(slot, zones)
+            .evaluate(state.policy().ok_or(DropReason::NoPolicy)?);
         self.steps.extend([FlowStep::Zones(zones), FlowStep::Rule(decision)]);
         match route.path.uplink {
             SessionUplink::Unpinned => {}
@@ -233,7 +235,7 @@ fn continued_session(state: &ShardState, ctx: &PacketContext, now: Now) -> Optio
     let is_live: bool = !has_stalled
         && !state.sessions.is_expired(slot, now)
         && !State::from_u8(hot.connection_state).is_closing()
-        && state.policy_decision(slot)?.action == Action::Permit;
+        && state.evaluator().policy_decision(slot)?.action == Action::Permit;
     (is_live && (direction == Direction::Original || ctx.is_nat_undone || !is_opening_packet(ctx)))
         .then_some((slot, direction))
 }

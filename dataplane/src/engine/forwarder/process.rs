@@ -298,7 +298,7 @@ impl Forwarder {
         {
             return verdict;
         }
-        if state.needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
+        if state.evaluator().needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
             return Verdict::Drop(DropReason::PolicyRevoked);
         }
         if state.nat.is_nat_mismatch(&state.sessions, slot, direction, ctx) {

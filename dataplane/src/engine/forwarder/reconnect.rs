@@ -23,7 +23,7 @@ impl Forwarder {
         syn_ack: &PacketContext,
         now: Now,
     ) -> Option<SlotId> {
-        let decision = state.decision_if_permitted(old)?;
+        let decision = state.evaluator().decision_if_permitted(old)?;
         let ([zone, to_zone], entry) =
             (state.sessions.hot(old).ingress_zones, state.sessions.uplink_entry(old));
         let reservation = match state.nat.nat_tuple(&state.sessions, old) {

@@ -83,10 +83,10 @@ impl Forwarder {
     /// policy (F7). Returns false if the session is no longer permitted. The session is then revoked, unless
     /// a peer owns it or it is kept while the policy is awaiting confirmation.
     pub(in crate::engine) fn reevaluate_on_packet(&mut self, state: &mut ShardState, slot: SlotId) -> bool {
-        let decision = match state.policy_decision(slot) {
+        let decision = match state.evaluator().policy_decision(slot) {
             Some(decision) if decision.action == Action::Permit => decision,
             _ if state.awaits_interface_address(slot) => return false,
-            _ if state.is_kept_until_policy_confirmed(slot) => {
+            _ if state.evaluator().is_kept_until_policy_confirmed(slot) => {
                 // Keep the session from ageing out: both endpoints are alive and will retry.
                 state.sessions.restart_idle_timer(slot, state.clock.wrapping_ms_u32());
                 return false;
@@ -150,7 +150,8 @@ impl Forwarder {
             return;
         };
         let policy: &Policy = policy.for_existing_sessions();
-        let flows: ArrayVec<_, BATCH_MAX> = slots.iter().map(|slot| state.policy_input(*slot)).collect();
+        let flows: ArrayVec<_, BATCH_MAX> =
+            slots.iter().map(|slot| state.evaluator().policy_input(*slot)).collect();
         let tuples: ArrayVec<Tuple, BATCH_MAX> = flows.iter().map(|flow| flow.tuple).collect();
         let mut positions = [FlowPrefixPositions::default(); BATCH_MAX];
         policy.lookup_prefix_positions(&tuples, &mut positions[..tuples.len()]);
@@ -159,7 +160,7 @@ impl Forwarder {
         {
             let decision =
                 policy.evaluate_with_prefix_position(from_zone, to_zone, &tuple, is_dnat, position);
-            let decision = state.reject_if_nat_invalid(*slot, decision);
+            let decision = state.evaluator().reject_if_nat_invalid(*slot, decision);
             if decision.action == Action::Permit {
                 // Mark the session as evaluated. Its rule and timeout are updated on its next packet (F7).
                 state.mark_evaluated_without_packet(*slot);
@@ -172,7 +173,7 @@ impl Forwarder {
                 {
                     state.apply_policy_to_replica(*slot, true);
                 }
-            } else if state.is_kept_until_policy_confirmed(*slot) {
+            } else if state.evaluator().is_kept_until_policy_confirmed(*slot) {
                 // Each packet is still evaluated. The sweep revisits the session once the policy is confirmed
                 // or rolled back.
                 state.mark_evaluated_without_packet(*slot);

@@ -167,7 +167,7 @@ impl Forwarder {
         trigger: RevocationTrigger,
     ) {
         // Peers may be at another policy revision, so only the owner ends a session.
-        if !state.may_revoke(slot) {
+        if !state.ownership().may_revoke(slot) {
             return;
         }
         if would_be_readmitted_in_reverse(state, slot) {
@@ -178,7 +178,8 @@ impl Forwarder {
             let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return };
             resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
         }
-        state.end_session_with_claim(slot, EndReason::Denied, state.denial_claim(slot));
+        let claim = state.evaluator().denial_claim(slot);
+        state.end_session_with_claim(slot, EndReason::Denied, claim);
     }
 
     /// Like [`ShardState::clear_sessions`], but resets the connections that would otherwise continue in reverse.
@@ -274,5 +275,8 @@ fn is_open_connection(state: &ShardState, slot: SlotId) -> bool {
 fn would_be_readmitted_in_reverse(state: &ShardState, slot: SlotId) -> bool {
     state.policy().is_some_and(|policy| policy.tcp().has_unchecked_rules)
         && is_open_connection(state, slot)
-        && state.permission_for_reply_as_new_flow(slot).is_some_and(|decision| decision.skips_tcp_checks)
+        && state
+            .evaluator()
+            .permission_for_reply_as_new_flow(slot)
+            .is_some_and(|decision| decision.skips_tcp_checks)
 }

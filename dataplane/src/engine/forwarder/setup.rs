@@ -217,7 +217,8 @@ impl Forwarder {
                 .into_iter()
                 .for_each(|reservation| state.nat.cancel_nat_reservation(&reservation));
             let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
-            return Verdict::Drop(state.report_limit_hit(state.table_hit(&flow)));
+            let hit = state.table_hit(&flow);
+            return Verdict::Drop(state.report_limit_hit(hit));
         };
         if let Some(reservation) = nat_reservation {
             state.nat.assign_nat_tuple(&mut state.sessions, slot, &reservation);
@@ -303,7 +304,7 @@ impl Forwarder {
         state.session_ids_allocated += 1;
         state.counters.sessions_created += 1;
         let mut cold = ColdLines {
-            policy_revision: state.policy_revision(),
+            policy_revision: state.evaluator().policy_revision(),
             rule: decision.rule.unwrap_or_default(),
             application: decision.application,
             id_origin_node: state.config.node_id,

@@ -104,6 +104,7 @@ impl Forwarder {
             && policy.groups().iter().all(|it| self.is_active_for_group(it.id, now));
         !is_only_active_node
             && state
+                .evaluator()
                 .permission_for_reply_as_new_flow(slot)
                 .is_some_and(|it| it.skips_tcp_checks || !needs_unchecked_rule)
     }

@@ -176,7 +176,8 @@ impl Forwarder {
         if needs_reset && !self.reset_both_endpoints(state, slot, trigger) {
             return false;
         }
-        state.end_session_with_claim(slot, EndReason::PathChanged, state.uplink_loss_claim(slot));
+        let claim = state.ownership().uplink_loss_claim(slot);
+        state.end_session_with_claim(slot, EndReason::PathChanged, claim);
         true
     }
 

@@ -51,15 +51,16 @@ impl ShardState {
             if !hot.in_use()
                 || is_multicast_session(hot)
                 || self.sessions.is_expired(slot, now)
-                || (self.needs_reevaluation(slot) && self.decision_if_permitted(slot).is_none())
+                || (self.evaluator().needs_reevaluation(slot)
+                    && self.evaluator().decision_if_permitted(slot).is_none())
             {
                 continue;
             }
             let rule = self.sessions.cold_lines(slot).rule;
             result.permitted_sessions += 1;
             *result.permitted_sessions_by_rule.entry(rule).or_default() += 1;
-            if self.policy_input(slot).evaluate(candidate).action != Action::Permit
-                || self.would_invalidate_nat(slot, candidate)
+            if self.evaluator().policy_input(slot).evaluate(candidate).action != Action::Permit
+                || self.evaluator().would_invalidate_nat(slot, candidate)
                 || self.would_move_into_denied_zone(slot, candidate)
             {
                 *result.sessions_to_end_by_rule.entry(rule).or_default() += 1;
@@ -85,7 +86,8 @@ impl ShardState {
         let [new_from, new_to] = [new_zone(real.src).unwrap_or(from), new_zone(real.dst).unwrap_or(to)];
         // The two hosts move one after the other, in either order.
         [[new_from, to], [from, new_to], [new_from, new_to]].into_iter().any(|zones| {
-            zones != [from, to] && !(self.may_change_zones() && self.permits_zones(candidate, slot, zones))
+            zones != [from, to]
+                && !(self.may_change_zones() && self.evaluator().permits_zones(candidate, slot, zones))
         })
     }
 }

@@ -307,13 +307,15 @@ impl ShardState {
                 .nat_tuple(&self.sessions, slot)
                 .is_some_and(|tuple| is_match(&HotFilterFields { tuple, ..hot_fields }, None))
         };
-        is_match(&hot_fields, None) || matches_after_nat() || self.any_permitted_leaf(slot, matches_leaf)
+        is_match(&hot_fields, None)
+            || matches_after_nat()
+            || self.evaluator().any_permitted_leaf(slot, matches_leaf)
     }
 
     fn matches_owner(&self, slot: SlotId, owner: &OwnerFilter) -> bool {
         match owner {
             OwnerFilter::Any => true,
-            OwnerFilter::ThisNode => self.is_local_owner(slot),
+            OwnerFilter::ThisNode => self.ownership().is_local_owner(slot),
             OwnerFilter::ThisNodeInView(view) => view.is_owned_locally(self.sessions.cold_lines(slot).id()),
         }
     }
@@ -325,7 +327,7 @@ impl ShardState {
         let mut ingress_and_egress_interfaces =
             if filter.port.is_some() { self.session_interfaces(slot) } else { [None; 4] };
         ingress_and_egress_interfaces[2] =
-            self.matching_leaf_port(slot, filter.port).or(ingress_and_egress_interfaces[2]);
+            self.evaluator().matching_leaf_port(slot, filter.port).or(ingress_and_egress_interfaces[2]);
         ColdFilterFields {
             id: cold.id(),
             rule: cold.rule,
@@ -333,7 +335,7 @@ impl ShardState {
             is_alg_child: cold.flags & cold_flag::ALG_CHILD != 0,
             ingress_and_egress_interfaces,
             duration_ms: cold.age_ms(now),
-            remaining_ms: self.remaining_timeout_ms(slot, now),
+            remaining_ms: self.evaluator().remaining_timeout_ms(slot, now),
             packets: cold
                 .packets_by_direction
                 .iter()

@@ -44,7 +44,7 @@ impl ShardState {
             for (direction, tuple) in [(Direction::Original, real), (Direction::Reply, real.reversed())] {
                 let zone: ZoneId = hot.ingress_zones[direction.opposite()];
                 if !tuple.dst.is_multicast() && self.is_route_missing(slot, direction, zone, tuple.dst) {
-                    let affected_sessions = u64::from(!self.is_local_owner(slot));
+                    let affected_sessions = u64::from(!self.ownership().is_local_owner(slot));
                     match missing.iter_mut().find(|entry| entry.zone == zone) {
                         Some(entry) => entry.affected_sessions += affected_sessions,
                         None => {

@@ -220,7 +220,7 @@ impl ShardState {
         let hot = self.sessions.hot(slot);
         hot.in_use()
             && hot.policy_stamp != self.activation.stamp
-            && self.decision_if_permitted(slot).is_some_and(|decision| decision.is_replicated)
+            && self.evaluator().decision_if_permitted(slot).is_some_and(|decision| decision.is_replicated)
     }
 
     pub(in crate::engine) fn replica_comparison_fields(&self, slot: SlotId) -> ReplicaComparisonFields {

@@ -253,7 +253,9 @@ impl ShardState {
                         u64::from(self.replication.is_below_min_age(&self.sessions, slot, now))
                 }
             }
-            if self.needs_reevaluation(slot) && self.decision_if_permitted(slot).is_none() {
+            if self.evaluator().needs_reevaluation(slot)
+                && self.evaluator().decision_if_permitted(slot).is_none()
+            {
                 counts.denied_awaiting_removal += 1;
             } else if matches!(state, State::SynSent | State::SynReceived) {
                 counts.tcp_handshake_incomplete += 1;
@@ -290,7 +292,7 @@ impl ShardState {
         let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
         let mut cleared = 0;
         for slot in (cursor..end).map(SlotId) {
-            if self.is_live_and_matches_filter(slot, filter, now) && self.may_revoke(slot) {
+            if self.is_live_and_matches_filter(slot, filter, now) && self.ownership().may_revoke(slot) {
                 if !prepare(self, slot) {
                     return (Some(slot.0), cleared);
                 }
@@ -306,7 +308,7 @@ impl ShardState {
 
     /// Returns true if the session matches, and another node would list it.
     pub fn is_matching_replica(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
-        !self.is_local_owner(slot) && self.is_live_and_matches_filter(slot, filter, now)
+        !self.ownership().is_local_owner(slot) && self.is_live_and_matches_filter(slot, filter, now)
     }
 
     /// Returns why a session has ended on any node, as long as this shard has its tombstone.
@@ -370,16 +372,16 @@ impl ShardState {
             rule: cold.rule,
             application: cold.application,
             policy_revision: cold.policy_revision,
-            idle_timeout: self.timeout_class(slot),
+            idle_timeout: self.evaluator().timeout_class(slot),
             idle_ms: u64::from(hot.idle_ms(now.wrapping_ms_u32())),
-            remaining_ms: self.remaining_timeout_ms(slot, now),
+            remaining_ms: self.evaluator().remaining_timeout_ms(slot, now),
             duration_ms: cold.age_ms(now),
             ftp_control_session: self.alg.parent_of(slot).map(|parent| parent.id),
             owner: self.cluster_view.as_ref().map(|v| v.owner(cold.id())),
             is_known_on_other_node: self.sessions.is_shared_with_peer(slot),
             peer_packets,
             peer_bytes,
-            multicast_egress: self.current_leaf_ports(slot),
+            multicast_egress: self.evaluator().current_leaf_ports(slot),
             uplink_direction: lost_direction.or(pinned_direction),
             is_uplink_lost: lost_direction.is_some(),
         }
@@ -400,7 +402,7 @@ impl ShardState {
 
     fn egress_port(&self, slot: SlotId, direction: Direction, tuple: Tuple) -> Option<PortId> {
         if tuple.dst.is_multicast() {
-            return self.current_leaf_ports(slot).and_then(|ports| ports.iter().next());
+            return self.evaluator().current_leaf_ports(slot).and_then(|ports| ports.iter().next());
         }
         if let Some(egress) = self.cached_egress(slot, direction) {
             return Some(egress.port);

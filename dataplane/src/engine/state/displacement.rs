@@ -52,7 +52,7 @@ impl ShardState {
             }
             let notifies_peers: bool = self.replication.is_enabled()
                 && !self.sessions.is_local_only(slot)
-                && self.is_local_owner(slot);
+                && self.ownership().is_local_owner(slot);
             if notifies_peers && !self.sweep_cursor.take_deletion_token() {
                 return false;
             }
@@ -118,7 +118,8 @@ impl ShardState {
             let has_excess: bool = self.limits.handshakes().len() > self.sessions.handshakes_max()
                 || self.sessions.len() > self.sessions.unreserved_slots()
                     && self.is_flooded_with_handshakes();
-            let owns_oldest = || self.oldest_handshake().is_some_and(|slot| self.is_local_owner(slot));
+            let owns_oldest =
+                || self.oldest_handshake().is_some_and(|slot| self.ownership().is_local_owner(slot));
             if !has_excess || !owns_oldest() || !self.displace_oldest_handshake(None) {
                 return;
             }

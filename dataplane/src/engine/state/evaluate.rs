@@ -2,13 +2,18 @@
 
 use crate::addr::{Tuple, proto};
 use crate::engine::alg::control_tuple;
+use crate::engine::limits::NewFlow;
+use crate::engine::path::Permission;
 use crate::engine::state::multicast::is_multicast_session;
+use crate::engine::state::owners::Evaluator;
 use crate::engine::{ShardState, hot_flag};
 use crate::names::ZoneId;
 use crate::session::Direction;
 use crate::session::record::local_flag;
+use crate::session::replica::{DeletionClaim, PolicyVersion};
 use crate::table::SlotId;
 use crate::time::Now;
+use std::cmp::Ordering;
 use tidegate_rules::timeouts::TimeoutClass;
 use tidegate_rules::{Action, Policy, PolicyDecision};
 
@@ -32,7 +37,7 @@ impl PolicyInput {
     }
 }
 
-impl ShardState {
+impl Evaluator<'_> {
     /// Returns the zones and the original-direction tuple on which the policy evaluates the session. An FTP
     /// data connection is evaluated as its control session.
     #[inline]
@@ -43,7 +48,7 @@ impl ShardState {
     /// Like `policy_input`, but for the session's flow between `zones`.
     #[inline]
     pub(in crate::engine) fn policy_input_in_zones(&self, slot: SlotId, zones: [ZoneId; 2]) -> PolicyInput {
-        let tuple: Tuple = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+        let tuple: Tuple = self.nat.tuple_with_real_addresses(self.sessions, slot);
         match self.alg.parent_of(slot) {
             None => PolicyInput {
                 zones,
@@ -57,9 +62,9 @@ impl ShardState {
             Some(parent) => {
                 let (zones, control) = (
                     parent.orient_zones_for_child(zones),
-                    control_tuple(&self.sessions, &self.nat, slot, &parent),
+                    control_tuple(self.sessions, self.nat, slot, &parent),
                 );
-                let tuple = self.nat.tuple_after_dnat(&self.routes, zones[Direction::Original], control);
+                let tuple = self.nat.tuple_after_dnat(self.routes, zones[Direction::Original], control);
                 PolicyInput { zones, tuple, is_dnat: tuple != control }
             }
         }
@@ -92,13 +97,13 @@ impl ShardState {
     /// Returns the decision that would permit a reply of this session on a node that does not have the session.
     pub(in crate::engine) fn permission_for_reply_as_new_flow(&self, slot: SlotId) -> Option<PolicyDecision> {
         let [client_zone, server_zone] = self.sessions.hot(slot).ingress_zones;
-        let real: Tuple = self.nat.tuple_with_real_addresses(&self.sessions, slot).reversed();
-        let received: Tuple = self.nat.sent_tuple(&self.sessions, slot, Direction::Original).reversed();
+        let real: Tuple = self.nat.tuple_with_real_addresses(self.sessions, slot).reversed();
+        let received: Tuple = self.nat.sent_tuple(self.sessions, slot, Direction::Original).reversed();
         // Static NAT and prefix translation need no session, but source NAT does.
-        if real.dst.is_v4() && self.nat.tuple_after_dnat(&self.routes, server_zone, received) != real {
+        if real.dst.is_v4() && self.nat.tuple_after_dnat(self.routes, server_zone, received) != real {
             return None;
         }
-        Some(self.policy()?.evaluate_with_dnat_flag(server_zone, client_zone, &real, received != real))
+        Some(self.policy.as_ref()?.evaluate_with_dnat_flag(server_zone, client_zone, &real, received != real))
             .filter(|decision| decision.action == Action::Permit)
     }
 
@@ -113,7 +118,7 @@ impl ShardState {
     /// multicast sessions are never kept. Neither is a non-TCP session that has lost only its NAT address,
     /// because its next packet creates a new session.
     pub(in crate::engine) fn is_kept_until_policy_confirmed(&self, slot: SlotId) -> bool {
-        let Some(policy) = &self.policy else { return false };
+        let Some(policy) = self.policy else { return false };
         let is_policy_outdated: bool = self.replication.is_enabled()
             && self.sessions.cold_lines(slot).policy_revision > policy.revision()
             && (self.sessions.is_shared_with_peer(slot) || !self.may_have_standalone_policy_revision(slot));
@@ -125,9 +130,139 @@ impl ShardState {
         !decision.is_address_blocked && (hot.protocol == proto::TCP || decision.action != Action::Permit)
     }
 
+    /// Returns true if this node created the session before it joined the cluster and is due for
+    /// re-evaluation. Its revision number may then refer to a standalone policy, not to a cluster revision.
+    pub(super) fn may_have_standalone_policy_revision(&self, slot: SlotId) -> bool {
+        let cold = self.sessions.cold_lines(slot);
+        cold.is_from_this_run(self.config.incarnation)
+            && (cold.created_ms as i64) < self.activation.joined_cluster_at.0 as i64
+            && self.needs_reevaluation(slot)
+    }
+
+    pub(in crate::engine) fn timeout_class(&self, slot: SlotId) -> Option<TimeoutClass> {
+        let class = self.sessions.hot(slot).timeout_class;
+        let from_policy =
+            self.policy.as_ref().and_then(|p| p.timeout_classes().get(usize::from(class.0)).copied());
+        from_policy.or_else(|| self.sessions.expiry_times().retained_timeout_class(class))
+    }
+
+    /// Returns the time until the session's configured idle timeout elapses, ignoring aggressive ageing.
+    /// Returns `None` if the timeout is `never` or its class is unknown.
+    pub(in crate::engine) fn remaining_timeout_ms(&self, slot: SlotId, now: Now) -> Option<u64> {
+        let idle_ms =
+            u64::from(self.sessions.snapshot_including_fastpath(slot).0.idle_ms(now.wrapping_ms_u32()));
+        self.timeout_class(slot)?.timeout_ms.map(|t| t.saturating_sub(idle_ms))
+    }
+
+    /// Returns the revision of the active policy, or 0 if there is none.
+    pub(in crate::engine) fn policy_revision(&self) -> u32 {
+        self.policy.as_ref().map_or(0, |p| p.revision())
+    }
+
+    pub(super) fn policy_version(&self) -> PolicyVersion {
+        PolicyVersion {
+            revision: self.policy_revision(),
+            lists_raft_index: self.activation.address_lists.raft_index,
+        }
+    }
+
+    /// Returns the claim for a session that the policy denies, if a newer policy may have permitted it. A change
+    /// of the rules or lists that was committed during the session's life is final, and so is a block.
+    pub(in crate::engine) fn denial_claim(&self, slot: SlotId) -> Option<DeletionClaim> {
+        let cold = self.sessions.cold_lines(slot);
+        let may_be_outdated: bool = match cold.policy_revision.cmp(&self.policy_revision()) {
+            Ordering::Less => false,
+            Ordering::Equal => cold.created_ms as i64 > self.activation.lists_changed_at.0 as i64,
+            Ordering::Greater => true,
+        };
+        (may_be_outdated && !self.policy_decision(slot)?.is_address_blocked)
+            .then(|| DeletionClaim::PolicyDenial(self.policy_version()))
+    }
+
+    /// Changes a permit decision to reject if the session's NAT mapping is no longer valid under the active
+    /// policy. The session then ends, and both endpoints of a TCP connection are notified.
+    pub(in crate::engine) fn reject_if_nat_invalid(
+        &self,
+        slot: SlotId,
+        decision: PolicyDecision,
+    ) -> PolicyDecision {
+        let is_nat_invalid = || {
+            self.nat.was_translated_before_cluster_join(self.sessions, slot)
+                || self.nat.is_nat_mapping_changed(
+                    self.sessions,
+                    self.routes,
+                    slot,
+                    self.alg.parent_of(slot),
+                    self.nat.nat_rules().map(|nat| &**nat),
+                    None,
+                )
+        };
+        match decision.action {
+            Action::Permit if is_nat_invalid() => PolicyDecision { action: Action::Reject, ..decision },
+            _ => decision,
+        }
+    }
+
+    /// Returns true if the session's NAT mapping would be invalid under the `candidate` policy.
+    pub(in crate::engine) fn would_invalidate_nat(&self, slot: SlotId, candidate: &Policy) -> bool {
+        self.nat.is_nat_mapping_changed(
+            self.sessions,
+            self.routes,
+            slot,
+            self.alg.parent_of(slot),
+            candidate.nat_rules().map(|nat| &**nat),
+            None,
+        )
+    }
+
+    /// Evaluates the session's flow as if the host that sends in `side` were in `zone`.
+    pub(super) fn permission(&self, slot: SlotId, side: Direction, zone: ZoneId) -> Permission {
+        let mut zones: [ZoneId; 2] = self.sessions.hot(slot).ingress_zones;
+        zones[side] = zone;
+        match self.policy {
+            Some(policy) if self.permits_zones(policy, slot, zones) => Permission::SameTranslation,
+            Some(policy)
+                if self.policy_input_in_zones(slot, zones).evaluate(policy).action == Action::Permit =>
+            {
+                Permission::OtherTranslation
+            }
+            _ => Permission::Denied,
+        }
+    }
+
+    /// Returns true if `policy` permits the session's flow between `zones`, with the same translation.
+    pub(in crate::engine) fn permits_zones(&self, policy: &Policy, slot: SlotId, zones: [ZoneId; 2]) -> bool {
+        let nat = policy.nat_rules().map(|nat| &**nat);
+        self.policy_input_in_zones(slot, zones).evaluate(policy).action == Action::Permit
+            && self.nat.keeps_public_prefixes(self.sessions, slot, zones)
+            && !self.nat.is_nat_mapping_changed(
+                self.sessions,
+                self.routes,
+                slot,
+                self.alg.parent_of(slot),
+                nat,
+                Some(zones),
+            )
+    }
+
+    pub(super) fn flow_of_session(&self, slot: SlotId) -> Option<NewFlow> {
+        let (policy, input, cold) =
+            (self.policy.as_ref()?, self.policy_input(slot), self.sessions.cold_lines(slot));
+        let matched = policy
+            .evaluate_already_matched_rule(cold.rule, input.zones[0], &input.tuple)
+            .filter(|_| cold.policy_revision == policy.revision());
+        Some(NewFlow {
+            from_zone: input.zones[0],
+            tuple: input.tuple,
+            decision: matched.unwrap_or_else(|| input.evaluate(policy)),
+        })
+    }
+}
+
+impl ShardState {
     /// Records the matching rule, the application and the active policy revision in the session.
     pub(in crate::engine) fn record_policy_decision(&mut self, slot: SlotId, decision: &PolicyDecision) {
-        let revision = self.policy_revision();
+        let revision = self.evaluator().policy_revision();
         let is_to_peer: bool =
             self.is_connection_to_peer(&self.nat.tuple_with_real_addresses(&self.sessions, slot));
         let cold = self.sessions.cold_mut(slot);
@@ -141,15 +276,6 @@ impl ShardState {
     #[inline]
     pub(in crate::engine) fn is_connection_to_peer(&self, real: &Tuple) -> bool {
         real.protocol == proto::TCP && self.peer_addresses.contains(&real.dst)
-    }
-
-    /// Returns true if this node created the session before it joined the cluster and is due for
-    /// re-evaluation. Its revision number may then refer to a standalone policy, not to a cluster revision.
-    pub(super) fn may_have_standalone_policy_revision(&self, slot: SlotId) -> bool {
-        let cold = self.sessions.cold_lines(slot);
-        cold.is_from_this_run(self.config.incarnation)
-            && (cold.created_ms as i64) < self.activation.joined_cluster_at.0 as i64
-            && self.needs_reevaluation(slot)
     }
 
     /// Restarts the idle timer if the session has already exceeded its new, shorter timeout. The new timeout
@@ -168,20 +294,5 @@ impl ShardState {
         let hot = self.sessions.hot_mut(slot);
         hot.policy_stamp = stamp;
         hot.flags |= hot_flag::NEEDS_REEVALUATION;
-    }
-
-    pub(in crate::engine) fn timeout_class(&self, slot: SlotId) -> Option<TimeoutClass> {
-        let class = self.sessions.hot(slot).timeout_class;
-        let from_policy =
-            self.policy.as_ref().and_then(|p| p.timeout_classes().get(usize::from(class.0)).copied());
-        from_policy.or_else(|| self.sessions.expiry_times().retained_timeout_class(class))
-    }
-
-    /// Returns the time until the session's configured idle timeout elapses, ignoring aggressive ageing.
-    /// Returns `None` if the timeout is `never` or its class is unknown.
-    pub(in crate::engine) fn remaining_timeout_ms(&self, slot: SlotId, now: Now) -> Option<u64> {
-        let idle_ms =
-            u64::from(self.sessions.snapshot_including_fastpath(slot).0.idle_ms(now.wrapping_ms_u32()));
-        self.timeout_class(slot)?.timeout_ms.map(|t| t.saturating_sub(idle_ms))
     }
 }

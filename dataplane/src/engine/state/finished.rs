@@ -1,12 +1,12 @@
 //! Decides which sessions are finished, and displaces them when a new flow would otherwise be refused
 //! (`docs/internals/overload.md#finished-sessions`).
 
-use super::dummy_sessions::is_dummy;
 use crate::addr::{Tuple, proto};
 use crate::engine::ShardState;
-use crate::engine::limits::{NewFlow, PortRange, Shortage, is_idle_candidate};
+use crate::engine::limits::{PortRange, Shortage, is_idle_candidate};
 use crate::engine::nat::{NatReservation, is_closed_or_reset};
 use crate::engine::replication::NETWORK_DELAY_MARGIN_MS;
+use crate::engine::state::dummy_sessions::is_dummy;
 use crate::session::record::{ColdLines, cold_flag, count_flag, local_flag};
 use crate::session::replica::DeletionClaim;
 use crate::session::{Direction, EndReason, State, tcp};
@@ -56,10 +56,10 @@ impl ShardState {
             is_idle_candidate(&hot, true, Now(self.clock.0 + u64::from(NETWORK_DELAY_MARGIN_MS)));
         if is_closed_or_reset(&self.sessions, slot)
             || self.sessions.is_past_timeout(slot, self.clock)
-            || is_idle && (hot.protocol == proto::TCP || !self.is_local_owner(slot))
+            || is_idle && (hot.protocol == proto::TCP || !self.ownership().is_local_owner(slot))
         {
             self.sessions.cold_mut(slot).flags |= cold_flag::NAT_RELEASED;
-        } else if is_idle && self.may_be_displaced_by_peers(slot) {
+        } else if is_idle && self.ownership().may_be_displaced_by_peers(slot) {
             self.end_finished_session(slot);
         } else {
             self.end_session(slot, EndReason::Denied);
@@ -86,38 +86,15 @@ impl ShardState {
             _ => EndReason::Aged,
         };
         let needs_claim: bool =
-            self.sessions.hot(slot).protocol == proto::UDP && !self.is_sole_forwarder(slot);
+            self.sessions.hot(slot).protocol == proto::UDP && !self.ownership().is_sole_forwarder(slot);
         self.counters.sessions_displaced += 1;
         self.end_session_with_claim(slot, reason, needs_claim.then_some(DeletionClaim::Displacement));
-    }
-
-    /// Returns true if this node owns the session, and no live peer has forwarded it.
-    pub(in crate::engine) fn is_sole_forwarder(&self, slot: SlotId) -> bool {
-        self.is_local_owner(slot)
-            && (self.replication.peer_packets_and_bytes(slot).0 == [0; 2]
-                || !self.replication.is_reported_by_live_peer(slot))
-    }
-
-    fn packets_on_all_nodes(&self, slot: SlotId, cold: &ColdLines) -> [u64; 2] {
-        let (peer_packets, _) = self.replication.peer_packets_and_bytes(slot);
-        Direction::BOTH.map(|it| cold.packets_by_direction[it].saturating_add(peer_packets[it]))
-    }
-
-    /// Returns true for a UDP flow with at most one packet in each direction.
-    pub(super) fn is_single_exchange(&self, slot: SlotId) -> bool {
-        self.sessions.hot(slot).protocol == proto::UDP
-            && self.packets_on_all_nodes(slot, self.sessions.cold_lines(slot)).iter().all(|count| *count <= 1)
-    }
-
-    /// Returns true if peers may displace the session until they learn of its next packet.
-    pub(super) fn may_be_displaced_by_peers(&self, slot: SlotId) -> bool {
-        self.replication.peers_support_supplements && self.is_single_exchange(slot)
     }
 
     /// Replicates the packet with which a UDP flow becomes more than a single exchange. Call this after counting it.
     #[cold]
     pub(super) fn replicate_second_packet(&mut self, slot: SlotId, direction: Direction) {
-        let packets: [u64; 2] = self.packets_on_all_nodes(slot, self.sessions.cold_lines(slot));
+        let packets: [u64; 2] = self.ownership().packets_on_all_nodes(slot, self.sessions.cold_lines(slot));
         if packets[direction] == 2 && packets[direction.opposite()] < 2 {
             self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
         }
@@ -131,7 +108,9 @@ impl ShardState {
         if !shortage.may_be_eased_by(&hot, self.clock) || !self.is_finished(slot, &hot, &cold) {
             return false;
         }
-        let Some(flow) = self.flow_of_session(slot).filter(|it| !it.decision.may_use_session_reserve) else {
+        let Some(flow) =
+            self.evaluator().flow_of_session(slot).filter(|it| !it.decision.may_use_session_reserve)
+        else {
             return false;
         };
         let is_tcp: bool = hot.protocol == proto::TCP;
@@ -172,35 +151,22 @@ impl ShardState {
                 !cold.has_local_flag(local_flag::ACTIVE_AFTER_RESET) || tcp::have_both_sent_fin(flags)
             }
             State::SynSent | State::SynReceived => {
-                tcp::is_in_tcp_handshake(flags[0], flags[1]) && self.is_local_owner(slot)
+                tcp::is_in_tcp_handshake(flags[0], flags[1]) && self.ownership().is_local_owner(slot)
             }
             State::OneWay | State::Replied => {
                 let has_usual_timeout = || {
                     self.policy
                         .as_ref()
-                        .zip(self.timeout_class(slot))
+                        .zip(self.evaluator().timeout_class(slot))
                         .is_some_and(|(policy, class)| !policy.is_udp_timeout_lengthened(&class))
                 };
                 // A replica without packet counts may belong to a long flow.
-                self.packets_on_all_nodes(slot, cold).into_iter().max() == Some(1)
-                    && (self.is_sole_forwarder(slot)
-                        || self.replication.peers_support_supplements && self.is_in_sync())
+                self.ownership().packets_on_all_nodes(slot, cold).into_iter().max() == Some(1)
+                    && (self.ownership().is_sole_forwarder(slot)
+                        || self.replication.peers_support_supplements && self.ownership().is_in_sync())
                     && has_usual_timeout()
             }
         }
-    }
-
-    fn flow_of_session(&self, slot: SlotId) -> Option<NewFlow> {
-        let (policy, input, cold) =
-            (self.policy.as_ref()?, self.policy_input(slot), self.sessions.cold_lines(slot));
-        let matched = policy
-            .evaluate_already_matched_rule(cold.rule, input.zones[0], &input.tuple)
-            .filter(|_| cold.policy_revision == policy.revision());
-        Some(NewFlow {
-            from_zone: input.zones[0],
-            tuple: input.tuple,
-            decision: matched.unwrap_or_else(|| input.evaluate(policy)),
-        })
     }
 
     /// Returns true if the session has a port in the range that any other host could get.

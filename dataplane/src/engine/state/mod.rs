@@ -38,6 +38,8 @@ mod finished;
 pub(super) mod multicast;
 mod nat;
 mod offload;
+pub(super) mod owners;
+mod ownership;
 pub(super) mod paths;
 pub(super) mod reconnect;
 mod replica;
@@ -303,11 +305,6 @@ impl ShardState {
         self.policy.as_ref()
     }
 
-    /// Returns the revision of the active policy, or 0 if there is none.
-    pub(in crate::engine) fn policy_revision(&self) -> u32 {
-        self.policy.as_ref().map_or(0, |p| p.revision())
-    }
-
     /// Activates a route snapshot, whose generation must differ from the previous one. Cached egresses and fast-path
     /// entries stay valid unless a session may depend on what has changed.
     pub fn set_routes(&mut self, routes: Arc<RouteSnapshot>) {
@@ -350,7 +347,7 @@ impl ShardState {
     /// immediately.
     pub(in crate::engine) fn end_session(&mut self, slot: SlotId, reason: EndReason) {
         let claim: Option<DeletionClaim> =
-            if reason == EndReason::Aged { self.expiry_claim(slot) } else { None };
+            if reason == EndReason::Aged { self.ownership().expiry_claim(slot) } else { None };
         self.end_session_with_claim(slot, reason, claim);
     }
 

@@ -2,7 +2,7 @@
 //! permits, and the timeout and options that they share. A template is the session of a multicast stream.
 
 use crate::addr::Tuple;
-use crate::engine::ShardState;
+use crate::engine::state::owners::Evaluator;
 use crate::names::{TimeoutClassId, ZoneId};
 use crate::route::{MulticastRoute, PortId, PortSet};
 use crate::session::Direction;
@@ -53,7 +53,7 @@ pub(in crate::engine) fn cold_flags_for_tuple(tuple: &Tuple) -> u8 {
     if tuple.dst.is_multicast() { cold_flag::MULTICAST } else { 0 }
 }
 
-impl ShardState {
+impl Evaluator<'_> {
     /// Returns the zone of a candidate egress interface, or `None` if the interface is unknown, is down or
     /// has no zone.
     pub(in crate::engine) fn leaf_zone(&self, port: PortId) -> Option<ZoneId> {

@@ -4,10 +4,9 @@ use crate::engine::ShardState;
 use crate::engine::packet_context::PacketContext;
 use crate::nat::ReplyIndex;
 use crate::port_blocks::PortBlocks;
-use crate::table::SlotId;
 use crate::time::Now;
 use std::sync::Arc;
-use tidegate_rules::{Action, Policy, PolicyDecision, TranslatedDestination};
+use tidegate_rules::TranslatedDestination;
 
 impl ShardState {
     /// Sets the reply index shared with the node's other workers. Call this before installing the first
@@ -43,43 +42,5 @@ impl ShardState {
                 self.yield_nat_tuple(slot);
             }
         }
-    }
-}
-
-impl ShardState {
-    /// Changes a permit decision to reject if the session's NAT mapping is no longer valid under the active
-    /// policy. The session then ends, and both endpoints of a TCP connection are notified.
-    pub(in crate::engine) fn reject_if_nat_invalid(
-        &self,
-        slot: SlotId,
-        decision: PolicyDecision,
-    ) -> PolicyDecision {
-        let is_nat_invalid = || {
-            self.nat.was_translated_before_cluster_join(&self.sessions, slot)
-                || self.nat.is_nat_mapping_changed(
-                    &self.sessions,
-                    &self.routes,
-                    slot,
-                    self.alg.parent_of(slot),
-                    self.nat.nat_rules().map(|nat| &**nat),
-                    None,
-                )
-        };
-        match decision.action {
-            Action::Permit if is_nat_invalid() => PolicyDecision { action: Action::Reject, ..decision },
-            _ => decision,
-        }
-    }
-
-    /// Returns true if the session's NAT mapping would be invalid under the `candidate` policy.
-    pub(in crate::engine) fn would_invalidate_nat(&self, slot: SlotId, candidate: &Policy) -> bool {
-        self.nat.is_nat_mapping_changed(
-            &self.sessions,
-            &self.routes,
-            slot,
-            self.alg.parent_of(slot),
-            candidate.nat_rules().map(|nat| &**nat),
-            None,
-        )
     }
 }

@@ -62,7 +62,9 @@ impl ShardState {
         let is_one_sided_tcp: bool =
             hot.protocol == proto::TCP && are_window_bounds_stale(&cold.tcp_last_seen_locally_ms, direction);
         let is_eligible: bool = match (hot.protocol, state) {
-            (proto::UDP | proto::ESP | proto::GRE, State::Replied) => !self.may_be_displaced_by_peers(slot),
+            (proto::UDP | proto::ESP | proto::GRE, State::Replied) => {
+                !self.ownership().may_be_displaced_by_peers(slot)
+            }
             (proto::TCP, State::Established) => true,
             (proto::UDP | proto::ESP | proto::GRE, State::OneWay) => {
                 cold.packets_by_direction[direction] >= ONE_WAY_PACKETS_MIN

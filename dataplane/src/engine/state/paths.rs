@@ -14,7 +14,7 @@ use crate::session::record::{cold_flag, local_flag};
 use crate::session::replica::SessionRecord;
 use crate::session::uplink::{SessionPath, SessionUplink, UplinkEntry};
 use crate::table::SlotId;
-use tidegate_rules::{Action, Policy};
+use tidegate_rules::Policy;
 
 /// How long a session's uplink must be absent before the session is ended. A routing daemon that reconverges
 /// within this time ends nothing.
@@ -60,7 +60,7 @@ impl ShardState {
         direction: Direction,
         ingress_port: Option<PortId>,
     ) -> SessionRoute {
-        let permission = |zone: ZoneId| self.permission(slot, direction.opposite(), zone);
+        let permission = |zone: ZoneId| self.evaluator().permission(slot, direction.opposite(), zone);
         self.paths().route(&self.sessions, slot, direction, ingress_port, &permission)
     }
 
@@ -81,7 +81,7 @@ impl ShardState {
         if !is_in_zone && self.is_relayed_to_local_tunnel(slot, direction, ctx) {
             return Arrival::Expected;
         }
-        let permission = |zone: ZoneId| self.permission(slot, direction, zone);
+        let permission = |zone: ZoneId| self.evaluator().permission(slot, direction, zone);
         if ctx.is_prefix_translated
             && direction == Direction::Original
             && ctx.tuple.protocol != proto::TCP
@@ -130,36 +130,6 @@ impl ShardState {
             && matches!(
                 self.current_route(slot, direction).resolution,
                 RouteResolution::Routed { port: TUNNEL_PORT, .. }
-            )
-    }
-
-    /// Evaluates the session's flow as if the host that sends in `side` were in `zone`.
-    fn permission(&self, slot: SlotId, side: Direction, zone: ZoneId) -> Permission {
-        let mut zones: [ZoneId; 2] = self.sessions.hot(slot).ingress_zones;
-        zones[side] = zone;
-        match &self.policy {
-            Some(policy) if self.permits_zones(policy, slot, zones) => Permission::SameTranslation,
-            Some(policy)
-                if self.policy_input_in_zones(slot, zones).evaluate(policy).action == Action::Permit =>
-            {
-                Permission::OtherTranslation
-            }
-            _ => Permission::Denied,
-        }
-    }
-
-    /// Returns true if `policy` permits the session's flow between `zones`, with the same translation.
-    pub(in crate::engine) fn permits_zones(&self, policy: &Policy, slot: SlotId, zones: [ZoneId; 2]) -> bool {
-        let nat = policy.nat_rules().map(|nat| &**nat);
-        self.policy_input_in_zones(slot, zones).evaluate(policy).action == Action::Permit
-            && self.nat.keeps_public_prefixes(&self.sessions, slot, zones)
-            && !self.nat.is_nat_mapping_changed(
-                &self.sessions,
-                &self.routes,
-                slot,
-                self.alg.parent_of(slot),
-                nat,
-                Some(zones),
             )
     }
 

@@ -156,7 +156,7 @@ impl ShardState {
                 .map(|dir| cold.bytes_by_direction[dir].saturating_add(bytes[dir])),
             created_at: Now(now.0.saturating_sub(cold.age_ms(now))),
             last_packet_at: Now(now.0.saturating_sub(self.ms_since_last_packet(slot).min(cold.age_ms(now)))),
-            remaining_timeout_ms: self.remaining_timeout_ms(slot, now),
+            remaining_timeout_ms: self.evaluator().remaining_timeout_ms(slot, now),
         };
         self.push_session_event(EngineEvent::Session(event));
     }

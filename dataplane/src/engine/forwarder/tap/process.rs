@@ -176,8 +176,9 @@ impl Forwarder {
         let live = slot.filter(|slot| !state.sessions.is_expired(*slot, now));
         // Match before processing, because the packet may end its session.
         let existing_match = live.map(|slot| taps.match_session(state, slot, now));
-        let new_decision =
-            live.filter(|slot| state.needs_reevaluation(*slot)).and_then(|slot| state.policy_decision(slot));
+        let new_decision = live
+            .filter(|slot| state.evaluator().needs_reevaluation(*slot))
+            .and_then(|slot| state.evaluator().policy_decision(slot));
         let verdict =
             match live.zip(existing_match).filter(|(_, existing_match)| existing_match.tap_mask != 0) {
                 Some((slot, existing_match)) => {

@@ -18,7 +18,7 @@ impl ShardState {
         let ReceivedRecord { peer, sender, record, .. } = *received;
         let id = record.origin.id;
         let origin = NodeIncarnation { node: id.origin_node, incarnation: id.incarnation };
-        let is_created_here = self.is_created_here(id);
+        let is_created_here = self.ownership().is_created_here(id);
         if is_created_here
             && id.serial_number() / u64::from(self.config.shard_count) >= self.session_ids_allocated
         {
@@ -67,7 +67,7 @@ impl ShardState {
         if !has_missed_close && self.is_postponing_return(&deletion) {
             return ApplyOutcome::Unchanged;
         }
-        if has_missed_close || self.owns_id(id) {
+        if has_missed_close || self.ownership().owns_id(id) {
             self.replication.add_and_log_tombstone(&mut self.counters.replication, &deletion, self.clock);
             return ApplyOutcome::Corrected;
         }

@@ -12,7 +12,6 @@ use crate::engine::replication::{
 };
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::EndReason;
-use crate::session::owner::NodeIncarnation;
 use crate::session::record::SessionId;
 use crate::session::replica::DeletionClaim;
 use crate::table::{HotLine, SlotId};
@@ -37,7 +36,7 @@ impl ShardState {
         let idle_ms = hot.idle_ms(now.wrapping_ms_u32());
         if idle_ms > local_expiry_ms {
             return idle_ms > shared_expiry_ms
-                || self.may_expire_without_grace(slot)
+                || self.ownership().may_expire_without_grace(slot)
                 || is_injected(InjectedBug::AgedByReplicas);
         }
         self.replication
@@ -49,33 +48,6 @@ impl ShardState {
                 now,
             )
             .is_some()
-    }
-
-    /// Returns true if this node may end the session or send an idle query as soon as the timeout elapses,
-    /// without waiting for the staleness bound. This node must own the session. If the session is shared, no
-    /// query may be pending, and every node that may have seen newer packets must be alive.
-    fn may_expire_without_grace(&self, slot: SlotId) -> bool {
-        if !self.sessions.hot(slot).in_use() || !self.is_local_owner(slot) {
-            return false;
-        }
-        let Some(view) = self.cluster_view.as_ref().filter(|_| self.replication.is_enabled()) else {
-            return true;
-        };
-        if !self.sessions.is_shared_with_peer(slot) {
-            return true;
-        }
-        let id: SessionId = self.sessions.cold_lines(slot).id();
-        let origin = NodeIncarnation { node: id.origin_node, incarnation: id.incarnation };
-        let is_origin_alive = self.is_created_here(id) || view.is_alive(origin);
-        !self.replication.is_idle_query_pending(slot)
-            && self.replication.are_reporting_peers_alive(slot)
-            && is_origin_alive
-    }
-
-    /// Returns true if the current incarnation of this node created the session.
-    pub(super) fn is_created_here(&self, id: SessionId) -> bool {
-        let me = self.cluster_view.as_ref().map_or(self.config.node_id, |v| v.local_node.node);
-        id.incarnation == self.config.incarnation && id.origin_node == me
     }
 
     /// Handles a session that the sweep found expired or due for an update. Depending on ownership, this
@@ -112,7 +84,7 @@ impl ShardState {
         if is_injected(InjectedBug::AgedByReplicas) {
             return self.end_session(slot, EndReason::Aged);
         }
-        if !self.is_local_owner(slot) {
+        if !self.ownership().is_local_owner(slot) {
             if idle_ms > shared_expiry_ms {
                 self.discard_replica(slot);
             }
@@ -139,7 +111,7 @@ impl ShardState {
     /// Removes a session that a lookup found expired. The owner ends the session, and any other node discards
     /// its replica.
     pub(in crate::engine) fn expire_session(&mut self, slot: SlotId) {
-        if self.replication.is_enabled() && !self.is_local_owner(slot) {
+        if self.replication.is_enabled() && !self.ownership().is_local_owner(slot) {
             self.discard_replica(slot);
         } else {
             self.end_session(slot, EndReason::Aged);
@@ -169,8 +141,9 @@ impl ShardState {
     /// Spares another node's session from another policy revision, because its retained timeout may follow.
     pub(super) fn delete_if_expired_on_arrival(&mut self, received: &ReceivedRecord<'_>) -> bool {
         let origin = &received.record.origin;
-        if !self.owns_id(origin.id)
-            || !self.is_created_here(origin.id) && origin.policy_revision != self.policy_revision()
+        if !self.ownership().owns_id(origin.id)
+            || !self.ownership().is_created_here(origin.id)
+                && origin.policy_revision != self.evaluator().policy_revision()
         {
             return false;
         }
@@ -234,7 +207,7 @@ impl ShardState {
         self.sessions.merge_if_offloaded(slot);
         let hot = self.sessions.hot(slot);
         let [local_expiry_ms, _] = self.sessions.expiry_times().local_and_shared_expiry_ms(hot.timeout_class);
-        if hot.idle_ms(now.wrapping_ms_u32()) > local_expiry_ms && self.is_local_owner(slot) {
+        if hot.idle_ms(now.wrapping_ms_u32()) > local_expiry_ms && self.ownership().is_local_owner(slot) {
             self.end_session(slot, EndReason::Aged);
         }
     }

@@ -190,23 +190,23 @@ impl ShardState {
         }
         let merged = self.merge_directions(slot, &tcp_state_from_record(record, now));
         let has_newer_packet = self.advance_last_seen(slot, received.peer, record.idle_ms, now);
-        if was_expired && self.is_local_owner(slot) && self.sessions.is_past_timeout(slot, now) {
+        if was_expired && self.ownership().is_local_owner(slot) && self.sessions.is_past_timeout(slot, now) {
             // The session has already expired, although the sweep has not removed it yet. A peer's replica
             // does not change that.
             self.end_session(slot, EndReason::Aged);
             return ApplyOutcome::Corrected;
         }
         self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
-        if self.replication.has_refused_claim(slot) && self.is_sent_by_owner(received) {
+        if self.replication.has_refused_claim(slot) && self.ownership().is_sent_by_owner(received) {
             self.replication.set_claim_refused(slot, false);
         }
         let has_new_path: bool = self.merge_path(slot, record, has_newer_packet);
         // Peers may have discarded their replicas by now, and accept the session again only from its owner.
-        let is_revived = was_past_timeout && has_newer_packet && self.is_local_owner(slot);
+        let is_revived = was_past_timeout && has_newer_packet && self.ownership().is_local_owner(slot);
         if merged.has_inferred_tcp_flags || is_revived {
             self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
         }
-        if merged.has_local_state_changed && self.is_local_owner(slot) {
+        if merged.has_local_state_changed && self.ownership().is_local_owner(slot) {
             self.end_if_closed(slot);
         }
         if merged.has_local_state_changed || has_newer_packet || has_new_path {
@@ -219,7 +219,9 @@ impl ShardState {
     /// Returns true if the policy excludes the session from replication. A record from a newer policy
     /// revision clears the exclusion, because this node will receive that revision too.
     fn recheck_replication_exclusion(&mut self, slot: SlotId, record: &SessionRecord) -> bool {
-        if self.sessions.is_local_only(slot) && record.origin.policy_revision > self.policy_revision() {
+        if self.sessions.is_local_only(slot)
+            && record.origin.policy_revision > self.evaluator().policy_revision()
+        {
             self.sessions.hot_mut(slot).flags &= !hot_flag::NOT_REPLICATED;
         }
         self.sessions.is_local_only(slot)
@@ -349,7 +351,7 @@ impl ShardState {
         }
         // The owner replicates everything that it learns. Any other node does so only if it has inferred TCP
         // flags that the record did not contain.
-        if merged.has_inferred_tcp_flags || self.is_local_owner(slot) {
+        if merged.has_inferred_tcp_flags || self.ownership().is_local_owner(slot) {
             self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
         }
         self.apply_deferred_for_session(slot);
@@ -414,19 +416,19 @@ impl ShardState {
             (hot.timeout_class, hot.policy_stamp) = (NO_TIMEOUT_CLASS, stale_stamp);
             return None;
         };
-        let flow = self.policy_input(slot);
+        let flow = self.evaluator().policy_input(slot);
         let cold = self.sessions.cold_lines(slot);
         // If the session was already evaluated under the active policy revision, reuse its rule instead of
         // searching. The owner does search, because it must end a session that a list or block has denied since.
         let is_same_revision = cold.policy_revision == policy.revision()
-            && !self.is_local_owner(slot)
+            && !self.ownership().is_local_owner(slot)
             && !flow.tuple.dst.is_multicast();
         let cached_decision = is_same_revision
             .then(|| policy.evaluate_already_matched_rule(cold.rule, flow.zones[0], &flow.tuple))
             .flatten();
         let decision = cached_decision.unwrap_or_else(|| flow.evaluate(&policy));
         let decision = PolicyDecision {
-            timeout_class: self.multicast_timeout_class(
+            timeout_class: self.evaluator().multicast_timeout_class(
                 self.sessions.hot(slot),
                 &flow.tuple,
                 decision.timeout_class,

@@ -4,11 +4,11 @@
 use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::{ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerIndex, ReceivedRecord};
-use crate::session::replica::{DeletionClaim, DeletionRecord, PolicyVersion};
-use crate::session::{EndReason, State, tcp};
+use crate::engine::state::ownership::is_open_connection;
+use crate::session::replica::{DeletionClaim, DeletionRecord};
+use crate::session::{EndReason, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
-use std::cmp::Ordering;
 
 impl ShardState {
     /// Sets the last time at which a peer that is now missing this node's deletions received sessions, or
@@ -18,53 +18,6 @@ impl ShardState {
         if at.is_some() || !self.sessions.expiry_times().are_timeouts_reduced() {
             self.replication.set_absent_peer_last_linked_at(at);
         }
-    }
-
-    fn policy_version(&self) -> PolicyVersion {
-        PolicyVersion {
-            revision: self.policy_revision(),
-            lists_raft_index: self.activation.address_lists.raft_index,
-        }
-    }
-
-    /// Returns true if it falls to this node to end the session when it is cleared or denied: this node owns the
-    /// session, or the owner may have dropped its copy.
-    pub(in crate::engine) fn may_revoke(&self, slot: SlotId) -> bool {
-        !self.replication.is_enabled()
-            || self.is_local_owner(slot)
-            || self.replication.has_refused_claim(slot)
-    }
-
-    /// Returns the claim for a session that the policy denies, if a newer policy may have permitted it. A change
-    /// of the rules or lists that was committed during the session's life is final, and so is a block.
-    pub(in crate::engine) fn denial_claim(&self, slot: SlotId) -> Option<DeletionClaim> {
-        let cold = self.sessions.cold_lines(slot);
-        let may_be_outdated: bool = match cold.policy_revision.cmp(&self.policy_revision()) {
-            Ordering::Less => false,
-            Ordering::Equal => cold.created_ms as i64 > self.activation.lists_changed_at.0 as i64,
-            Ordering::Greater => true,
-        };
-        (may_be_outdated && !self.policy_decision(slot)?.is_address_blocked)
-            .then(|| DeletionClaim::PolicyDenial(self.policy_version()))
-    }
-
-    /// Returns the claim for a session that has lost its uplink. Only an isolated node can be wrong about
-    /// carrying the session.
-    pub(in crate::engine) fn uplink_loss_claim(&self, slot: SlotId) -> Option<DeletionClaim> {
-        let is_isolated: bool = self.cluster_view.as_ref()?.alive_nodes().len() == 1;
-        (is_isolated && self.replication.is_known_to_absent_peer(&self.sessions, slot))
-            .then_some(DeletionClaim::UplinkLoss)
-    }
-
-    /// Returns the claim for an expired session. There is none for a non-TCP flow that this node forwarded
-    /// last, because its next packet creates a new session, which the old one must not displace.
-    pub(in crate::engine) fn expiry_claim(&self, slot: SlotId) -> Option<DeletionClaim> {
-        let may_continue_elsewhere = || match State::from_u8(self.sessions.hot(slot).connection_state) {
-            State::OneWay | State::Replied => !self.replication.was_last_packet_local(&self.sessions, slot),
-            state => is_open_connection(state),
-        };
-        (self.replication.is_known_to_absent_peer(&self.sessions, slot) && may_continue_elsewhere())
-            .then_some(DeletionClaim::UnconfirmedExpiry)
     }
 
     /// Refuses a deletion whose claim does not hold on this node. Returns `None` if it holds or there is none.
@@ -85,7 +38,7 @@ impl ShardState {
                         .expiry_times()
                         .effective_timeout_ms(self.sessions.hot(slot).timeout_class)
             }
-            DeletionClaim::Displacement => !self.is_single_exchange(slot),
+            DeletionClaim::Displacement => !self.ownership().is_single_exchange(slot),
             DeletionClaim::UplinkLoss => {
                 self.update_path_loss(slot, true).is_none()
                     && (deletion.tuple.protocol == proto::TCP
@@ -99,9 +52,9 @@ impl ShardState {
                         ))
             }
             DeletionClaim::PolicyDenial(version) => {
-                self.policy_version() > version
-                    && (self.decision_if_permitted(slot).is_some()
-                        || self.is_kept_until_policy_confirmed(slot))
+                self.evaluator().policy_version() > version
+                    && (self.evaluator().decision_if_permitted(slot).is_some()
+                        || self.evaluator().is_kept_until_policy_confirmed(slot))
             }
         };
         if !is_unfounded {
@@ -125,7 +78,7 @@ impl ShardState {
         match deletion.claim {
             Some(DeletionClaim::UplinkLoss) => true,
             // If the newer policy denies the session too, the replica forwards nothing and its owner ends it.
-            Some(DeletionClaim::PolicyDenial(version)) => self.policy_version() > version,
+            Some(DeletionClaim::PolicyDenial(version)) => self.evaluator().policy_version() > version,
             Some(DeletionClaim::Displacement)
                 if received.record.forwarded_packets.iter().any(|it| *it > 1) =>
             {
@@ -144,12 +97,12 @@ impl ShardState {
 
     fn overrides_expiry(&self, received: &ReceivedRecord<'_>, deletion: &DeletionRecord) -> bool {
         let (record, flags) = (received.record, deletion.tcp_tracking_flags);
-        let is_from_owner: bool = self.is_sent_by_owner(received);
+        let is_from_owner: bool = self.ownership().is_sent_by_owner(received);
         // A peer that has forwarded nothing only repeats this node's record of a displaced UDP session.
         let is_echo: bool = deletion.tuple.protocol == proto::UDP && record.forwarded_packets == [0; 2];
         // Network delay makes a reported packet look newer than it is. Allow for that unless the sending peer
         // or this node owns the session, and this node would not just expire it again.
-        let margin_ms: u32 = if (is_from_owner || self.owns_id(deletion.id) && !is_echo)
+        let margin_ms: u32 = if (is_from_owner || self.ownership().owns_id(deletion.id) && !is_echo)
             && !self.is_postponing_return(deletion)
         {
             0
@@ -167,8 +120,4 @@ impl ShardState {
         }
         (is_from_owner || deletion.claim.is_some()) && self.sessions.accepts_repairs()
     }
-}
-
-fn is_open_connection(state: State) -> bool {
-    matches!(state, State::Established | State::HalfClosed)
 }

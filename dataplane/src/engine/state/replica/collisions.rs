@@ -209,7 +209,7 @@ impl ShardState {
             last_seen_ms: self.sessions.hot(slot).last_seen_ms,
             seen_locally: self.replication.has_seen_local_packet(slot),
         };
-        let (is_local_owner, loser) = (self.is_local_owner(slot), self.session_record(slot, now));
+        let (is_local_owner, loser) = (self.ownership().is_local_owner(slot), self.session_record(slot, now));
         self.remove_superseded(slot, supersede_reason);
         let outcome = self.insert_replica(received);
         if outcome != ApplyOutcome::New {
@@ -272,7 +272,7 @@ impl ShardState {
     fn remove_superseded(&mut self, slot: SlotId, supersede_reason: SupersedeReason) {
         let reason = EndReason::Superseded;
         let deletion = deletion_record(&self.sessions, slot, reason, self.clock);
-        let is_local_owner = self.is_local_owner(slot);
+        let is_local_owner = self.ownership().is_local_owner(slot);
         let directions = replicated_directions(&self.sessions, slot);
         let was_closing = supersede_reason == SupersedeReason::ConnectionFinished
             && is_permanently_replaceable(deletion.tuple.protocol, deletion.tcp_tracking_flags);

@@ -130,7 +130,7 @@ impl ShardState {
     /// answers with a deletion if the session has ended.
     fn replicate_for_owner_confirmation(&mut self, record: &SessionRecord) {
         if let Some(slot) = self.sessions.find_by_id(record.origin.id, &record.origin.tuple)
-            && !self.is_local_owner(slot)
+            && !self.ownership().is_local_owner(slot)
         {
             self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
         }

@@ -30,10 +30,8 @@ mod sending;
 mod supplements;
 
 use crate::engine::ShardState;
-use crate::engine::replication::{ReceivedRecord, ReplicationConfig, ReplicationMemory};
+use crate::engine::replication::{ReplicationConfig, ReplicationMemory};
 use crate::session::owner::ClusterLivenessView;
-use crate::session::record::SessionId;
-use crate::table::SlotId;
 use std::sync::Arc;
 
 impl ShardState {
@@ -75,11 +73,6 @@ impl ShardState {
         self.replication.peers_support_format_1()
     }
 
-    /// Returns true if this node is standalone, or in sync with its peers.
-    pub(in crate::engine) fn is_in_sync(&self) -> bool {
-        self.cluster_view.as_ref().is_none_or(|v| v.in_sync_nodes().contains(&v.local_node))
-    }
-
     /// Installs a new view of which nodes are alive. Ownership is computed from the view, so a takeover
     /// modifies no session.
     pub fn set_cluster_view(&mut self, view: Arc<ClusterLivenessView>) {
@@ -101,21 +94,6 @@ impl ShardState {
     /// Returns the current view of which nodes are alive.
     pub fn cluster_view(&self) -> Option<&Arc<ClusterLivenessView>> {
         self.cluster_view.as_ref()
-    }
-
-    /// Returns true if this node owns the session according to the cluster view, or if there is no view.
-    pub(in crate::engine) fn is_local_owner(&self, slot: SlotId) -> bool {
-        self.owns_id(self.sessions.cold_lines(slot).id())
-    }
-
-    fn owns_id(&self, id: SessionId) -> bool {
-        self.cluster_view.as_ref().is_none_or(|view| view.is_owned_locally(id))
-    }
-
-    fn is_sent_by_owner(&self, received: &ReceivedRecord<'_>) -> bool {
-        self.cluster_view
-            .as_ref()
-            .is_some_and(|view| view.owner(received.record.origin.id) == received.sender)
     }
 
     /// Returns the number of live tombstones for (local, received) deletions.

@@ -80,7 +80,8 @@ impl ShardState {
         cold.tcp_last_seen_locally_ms =
             record.directions_seen_by_sender.map(|was_seen| if was_seen { last_seen_ms.max(1) } else { 0 });
         self.apply_policy_to_replica(slot, false);
-        let decision = self.policy.as_ref().map(|policy| self.policy_input(slot).evaluate(policy));
+        let decision =
+            self.policy.as_ref().map(|policy| self.evaluator().policy_input(slot).evaluate(policy));
         match decision
             .filter(|it| it.action == Action::Permit && !self.sessions.is_past_timeout(slot, self.clock))
         {

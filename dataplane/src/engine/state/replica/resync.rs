@@ -21,7 +21,7 @@ impl ShardState {
     ) -> Option<u32> {
         let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
         for slot in (cursor..end).map(SlotId) {
-            if self.replication.is_replicable(&self.sessions, slot) && self.is_local_owner(slot) {
+            if self.replication.is_replicable(&self.sessions, slot) && self.ownership().is_local_owner(slot) {
                 visit(slot);
             }
         }
@@ -42,7 +42,8 @@ impl ShardState {
 
         for slot in (cursor..end).map(SlotId) {
             if self.replication.is_replicable(&self.sessions, slot)
-                && (self.is_local_owner(slot) || self.replication.was_in_change_log_since(slot, since_seq))
+                && (self.ownership().is_local_owner(slot)
+                    || self.replication.was_in_change_log_since(slot, since_seq))
             {
                 visit(slot);
             }

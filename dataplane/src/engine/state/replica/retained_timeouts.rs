@@ -11,15 +11,18 @@ impl ShardState {
     /// shorter one. Always returns `None` until all nodes support cluster format 1.
     pub fn retained_idle_timeout(&self, slot: SlotId) -> Option<RetainedIdleTimeout> {
         let (hot, cold) = (self.sessions.hot(slot), self.sessions.cold_lines(slot));
-        if !self.replication.peers_support_format_1() || !self.needs_reevaluation(slot) {
+        if !self.replication.peers_support_format_1() || !self.evaluator().needs_reevaluation(slot) {
             return None;
         }
         let (timeout_ms, tuple) = (
             self.sessions.expiry_times().configured_timeout_ms(cold.service_timeout_class),
             self.sessions.original_tuple(slot),
         );
-        let class =
-            self.multicast_timeout_class(hot, &tuple, self.decision_if_permitted(slot)?.timeout_class);
+        let class = self.evaluator().multicast_timeout_class(
+            hot,
+            &tuple,
+            self.evaluator().decision_if_permitted(slot)?.timeout_class,
+        );
         (self.sessions.expiry_times().configured_timeout_ms(class) < timeout_ms)
             .then(|| RetainedIdleTimeout { id: cold.id(), tuple, timeout_ms })
     }
@@ -34,7 +37,7 @@ impl ShardState {
             .expiry_times()
             .configured_timeout_ms(self.sessions.cold_lines(slot).service_timeout_class)
             < retained.timeout_ms;
-        if !is_longer || !self.needs_reevaluation(slot) {
+        if !is_longer || !self.evaluator().needs_reevaluation(slot) {
             return;
         }
         if !self.replication.is_enabled() {

@@ -39,7 +39,7 @@ impl ShardState {
             ingress_zones: hot.ingress_zones,
             rule: cold.rule,
             application: cold.application,
-            policy_revision: if self.may_have_standalone_policy_revision(slot) {
+            policy_revision: if self.evaluator().may_have_standalone_policy_revision(slot) {
                 0
             } else {
                 cold.policy_revision
@@ -86,7 +86,7 @@ impl ShardState {
     pub(in crate::engine) fn apply_replication_setting(&mut self, slot: SlotId, decision: &PolicyDecision) {
         if self.replication.is_enabled()
             && self.set_replicated(slot, decision.is_replicated)
-            && self.is_local_owner(slot)
+            && self.ownership().is_local_owner(slot)
         {
             self.record_policy_decision(slot, decision);
             self.replication.log_urgent_change(

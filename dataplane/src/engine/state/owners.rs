@@ -1,0 +1,75 @@
+//! The types that own the operations of a shard, and the components that each may read and write.
+//!
+//! An owner is a set of references into [`ShardState`], which a caller borrows for one operation, as in
+//! `state.admission().admit_session(flow, None)`. An owner can borrow those that are declared above it, and never
+//! `ShardState` itself. Each comment names the modules that have the owner's methods.
+
+use crate::engine::alg::AlgState;
+use crate::engine::nat::NatState;
+use crate::engine::replication::Replication;
+use crate::engine::sessions::Sessions;
+use crate::engine::state::activation::Activation;
+use crate::engine::{EngineConfig, ShardState};
+use crate::route::RouteSnapshot;
+use crate::session::owner::ClusterLivenessView;
+use std::sync::Arc;
+use tidegate_rules::Policy;
+
+/// Declares an owner, and the method that borrows it from each of the types after `on`.
+macro_rules! owner {
+    ($(#[$doc:meta])* $vis:vis struct $name:ident $fields:tt fn $method:ident() on $($lender:ty),+) => {
+        owner!(@struct $(#[$doc])* $vis $name $fields);
+        $(impl $lender { owner!(@method $vis $method $name $fields); })+
+    };
+    (@struct $(#[$doc:meta])* $vis:vis $name:ident {
+        $(writes { $($write:ident: $write_type:ty),+ $(,)? })?
+        reads { $($read:ident: $read_type:ty),+ $(,)? }
+        $(copies { $($copy:ident: $copy_type:ty),+ })?
+    }) => {
+        $(#[$doc])*
+        $vis struct $name<'a> {
+            $($(pub(in crate::engine) $write: &'a mut $write_type,)+)?
+            $(pub(in crate::engine) $read: &'a $read_type,)+
+            $($(pub(in crate::engine) $copy: $copy_type,)+)?
+        }
+    };
+    (@method $vis:vis $method:ident $name:ident { writes $($fields:tt)+ }) => {
+        owner!(@borrow [mut] $vis $method $name $($fields)+);
+    };
+    (@method $vis:vis $method:ident $name:ident { $($fields:tt)+ }) => {
+        owner!(@borrow [] $vis $method $name {} $($fields)+);
+    };
+    (@borrow [$($mutability:tt)?] $vis:vis $method:ident $name:ident
+        { $($write:ident: $write_type:ty),* $(,)? }
+        reads { $($read:ident: $read_type:ty),+ $(,)? }
+        $(copies { $($copy:ident: $copy_type:ty),+ })?
+    ) => {
+        #[inline(always)]
+        #[allow(unreachable_pub, reason = "a private owner may borrow a public one")]
+        $vis fn $method(&$($mutability)? self) -> $name<'_> {
+            $name { $($write: &mut self.$write,)* $($read: &self.$read,)+ $($($copy: self.$copy,)+)? }
+        }
+    };
+}
+
+owner! {
+    /// Tells which node decides about a session (`ownership`).
+    pub(in crate::engine) struct Ownership {
+        reads {
+            sessions: Sessions, replication: Replication, cluster_view: Option<Arc<ClusterLivenessView>>,
+            config: EngineConfig,
+        }
+    }
+    fn ownership() on ShardState
+}
+
+owner! {
+    /// Evaluates live sessions against the policy (`evaluate`, `multicast`).
+    pub(in crate::engine) struct Evaluator {
+        reads {
+            sessions: Sessions, nat: NatState, alg: AlgState, replication: Replication,
+            policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
+        }
+    }
+    fn evaluator() on ShardState
+}
