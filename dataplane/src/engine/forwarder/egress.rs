@@ -24,7 +24,7 @@ impl Forwarder {
         ctx: &PacketContext,
     ) -> Result<Egress, EgressError> {
         if !state.routes.routing_depends_on_ingress()
-            && let Some(egress) = state.cached_egress(slot, direction)
+            && let Some(egress) = state.router().cached_egress(slot, direction)
         {
             return Ok(egress);
         }
@@ -119,7 +119,7 @@ impl Forwarder {
         verdict: Verdict,
     ) {
         if let Verdict::AwaitNeighbour { port, next_hop } = verdict {
-            state.push_event(EngineEvent::NeighbourMissing { port, next_hop });
+            state.reporter().push_event(EngineEvent::NeighbourMissing { port, next_hop });
         }
     }
 }

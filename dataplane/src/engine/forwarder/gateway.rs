@@ -37,7 +37,7 @@ pub fn gateway_yields_address(policy: &Policy, address: Addr) -> bool {
 /// Returns true if this node relays the session's requests through an interface outside the session's source zone.
 /// Without the session, the gateway's node would apply the wrong rules to them.
 pub(super) fn is_relayed_from_other_zone(state: &ShardState, slot: SlotId) -> bool {
-    let route = state.current_route(slot, Direction::Original);
+    let route = state.router().current_route(slot, Direction::Original);
     let zone = state.sessions.hot(slot).ingress_zones[Direction::Original];
     egress_for_route(&state.routes, route.resolution).is_ok_and(|(_, egress)| {
         egress.is_relay && state.routes.port(egress.port).is_some_and(|port| port.zone != Some(zone))
@@ -108,7 +108,7 @@ impl Forwarder {
         if state.policy.as_ref().is_some_and(|policy| policy.is_blocked(dst)) {
             return Verdict::Drop(DropReason::Blocked);
         }
-        let route = state.paths().route_gateway_packet(&RouteKey::new(&tuple, None));
+        let route = state.router().paths().route_gateway_packet(&RouteKey::new(&tuple, None));
         let egress = match egress_for_route(&state.routes, route) {
             Ok((_, egress)) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {

@@ -41,7 +41,7 @@ impl Forwarder {
         let error_dir: Direction = quoted_dir.opposite();
 
         let is_wrong_zone = hot.ingress_zones[error_dir] != ctx.zone
-            && !state.is_relayed_to_local_tunnel(slot, error_dir, ctx);
+            && !state.router().is_relayed_to_local_tunnel(slot, error_dir, ctx);
         if is_wrong_zone || ctx.packet.tuple.dst != error.quoted_tuple.src {
             return unmatched;
         }

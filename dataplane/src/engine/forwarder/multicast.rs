@@ -191,7 +191,7 @@ impl Forwarder {
         }
         if let Some(slot) = state.sessions.find(&ctx.key, ctx.session_key_hash) {
             if state.sessions.is_expired(slot, now) {
-                state.expire_session(slot);
+                state.ending().expire_session(slot);
             } else if state.sessions.hot(slot).ingress_zones[Direction::Original] != ctx.zone {
                 return Err(DropReason::ZoneMismatch);
             } else if !self.should_forward_multicast_stream(state, slot, &ctx.tuple, route) {
@@ -200,7 +200,7 @@ impl Forwarder {
                     self.peer_ports.leaves_in_place_of_owner(state, slot, &ctx.tuple, route);
                 return if leaves.is_empty() { Err(DropReason::MulticastOtherNode) } else { Ok(leaves) };
             } else if let Some(leaves) = self.refresh_multicast_leaves(state, slot, ctx, route) {
-                state.track_packet(slot, Direction::Original, ctx, now);
+                state.tracker().track_packet(slot, Direction::Original, ctx, now);
                 return Ok(leaves);
             }
         }
@@ -245,7 +245,7 @@ impl Forwarder {
         let MulticastLeaves { ports, first_permitted } =
             state.evaluator().multicast_leaves(&ctx.tuple, ctx.zone, route);
         let Some((_, decision)) = first_permitted else {
-            state.end_session(slot, EndReason::Closed);
+            state.ending().end_session(slot, EndReason::Closed);
             return None;
         };
         self.cache_multicast_egress_ports(state, slot, ports, decision.timeout_class);
@@ -262,8 +262,8 @@ impl Forwarder {
     ) {
         let leaves = CachedLeaves { ports, route_generation: state.routes.generation() };
         leaves.store(&mut state.sessions.cold_mut(slot).tracking_by_direction[Direction::Original]);
-        state.set_service_timeout_class(slot, class);
-        state.update_timeout_class(slot);
+        state.settings().set_service_timeout_class(slot, class);
+        state.settings().update_timeout_class(slot);
     }
 
     /// Creates the template for a new stream, if the policy permits at least one leaf and this node is
@@ -284,7 +284,7 @@ impl Forwarder {
         }
         if state
             .policy()
-            .is_some_and(|policy| state.paths().fails_reverse_path_check(policy, ctx, ctx.tuple.dst))
+            .is_some_and(|policy| state.router().paths().fails_reverse_path_check(policy, ctx, ctx.tuple.dst))
         {
             return Err(DropReason::ReversePath);
         }
@@ -307,7 +307,7 @@ impl Forwarder {
             let hit = state.table_hit(&flow);
             return Err(state.report_limit_hit(hit));
         };
-        state.assign_limit(slot, decision.limit);
+        state.settings().assign_limit(slot, decision.limit);
         state.sessions.cold_mut(slot).flags |= cold_flags_for_tuple(&ctx.tuple);
         self.cache_multicast_egress_ports(state, slot, ports, decision.timeout_class);
         state.replication.log_new_session(
@@ -325,8 +325,8 @@ impl Forwarder {
             state.clock,
         );
         self.streams_awaiting_template.stop_waiting_for_stream(ctx.session_key_hash);
-        state.track_packet(slot, Direction::Original, ctx, now);
-        state.report_session_created(slot);
+        state.tracker().track_packet(slot, Direction::Original, ctx, now);
+        state.reporter().report_session_created(slot);
         Ok(ports)
     }
 

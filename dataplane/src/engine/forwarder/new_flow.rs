@@ -119,7 +119,7 @@ impl Forwarder {
         now: Now,
         mut observe: impl FnMut(FlowStep),
     ) -> Result<PermittedFlow, Refusal> {
-        if state.paths().fails_reverse_path_check(policy, ctx, addressed) {
+        if state.router().paths().fails_reverse_path_check(policy, ctx, addressed) {
             return Err(Refusal::Silent(DropReason::ReversePath));
         }
         observe(FlowStep::SourceAccepted);
@@ -144,7 +144,7 @@ impl Forwarder {
             None => self.evaluate_rules(policy, ctx, FirstPacketEgress { to_zone: hop.zone, out_port })?,
         };
         observe(FlowStep::Rule(decision));
-        if state.paths().is_reply_forbidden(ctx, addressed, &hop) {
+        if state.router().paths().is_reply_forbidden(ctx, addressed, &hop) {
             return Err(Refusal::Silent(DropReason::ReversePath));
         }
         Ok(PermittedFlow { route, hop, decision, pinhole_match })
@@ -206,7 +206,7 @@ fn route_first_packet(state: &ShardState, ctx: &PacketContext, now: Now) -> (Rou
     if state.alg.has_pinholes()
         && let Some((uplink, public_source)) = state.alg.announced_uplink(&state.sessions, ctx, now)
         && let Some(route @ RouteResolution::Routed { port, .. }) =
-            state.paths().route_like_parent(&ctx.route_key(), uplink, public_source)
+            state.router().paths().route_like_parent(&ctx.route_key(), uplink, public_source)
     {
         let zone: Option<ZoneId> = state.routes.host_zone_by_port_id(port, ctx.tuple.dst);
         return (

@@ -55,7 +55,7 @@ impl UnreachablePorts {
             && (state.ownership().is_sole_forwarder(slot)
                 || matches!(state.replication.peer_packets_and_bytes(slot).0, [0 | 1, 0]))
         {
-            state.end_session(slot, EndReason::Closed);
+            state.ending().end_session(slot, EndReason::Closed);
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::drops::DropReason;
 use crate::engine::flow_steps::{FlowOutcome, FlowPrediction, FlowQuery, FlowStep, UplinkRole};
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
 use crate::engine::path::{PathRule, SessionRoute, UPLINK_LOST, route_key};
-use crate::engine::state::paths::Arrival;
+use crate::engine::state::router::Arrival;
 use crate::engine::{Forwarder, LimitKind, NewFlow, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, Packet, TcpHeaderFields, tcp_flags};
@@ -118,7 +118,7 @@ impl Predictor<'_> {
         let state: &ShardState = self.state;
         self.steps.push(FlowStep::ExistingSession);
         let mut zones: [ZoneId; 2] = state.sessions.hot(slot).ingress_zones;
-        match state.check_arrival(slot, direction, ctx, self.received.dst) {
+        match state.router().check_arrival(slot, direction, ctx, self.received.dst) {
             Arrival::Expected => {}
             Arrival::Moves(_) => zones[direction] = ctx.zone,
             Arrival::PathLost | Arrival::WrongZone => return Err(DropReason::ZoneMismatch),
@@ -128,11 +128,11 @@ impl Predictor<'_> {
         }
         let sent: Tuple = state.nat.sent_tuple(&state.sessions, slot, direction);
         self.add_translation(Tuple { dst: sent.dst, dst_port: sent.dst_port, ..self.received });
-        let route: SessionRoute = state.session_route(slot, direction, Some(ctx.ingress_port));
+        let route: SessionRoute = state.router().session_route(slot, direction, Some(ctx.ingress_port));
         let outgoing = Direction::from_is_reply(matches!(route.path.uplink, SessionUplink::Inbound { .. }));
         self.steps.push(FlowStep::Path(match route.resolution {
             RouteResolution::Routed { .. } if direction != outgoing && route.rule == PathRule::Unchanged => {
-                state.current_route(slot, outgoing).rule
+                state.router().current_route(slot, outgoing).rule
             }
             _ => route.rule,
         }));
@@ -150,10 +150,12 @@ impl Predictor<'_> {
         self.steps.extend([FlowStep::Zones(zones), FlowStep::Rule(decision)]);
         match route.path.uplink {
             SessionUplink::Unpinned => {}
-            SessionUplink::Outbound { .. } => self
-                .add_uplink(state.current_route(slot, Direction::Original).resolution, UplinkRole::Requests),
+            SessionUplink::Outbound { .. } => self.add_uplink(
+                state.router().current_route(slot, Direction::Original).resolution,
+                UplinkRole::Requests,
+            ),
             SessionUplink::Inbound { .. } => {
-                let replies: SessionRoute = state.current_route(slot, Direction::Reply);
+                let replies: SessionRoute = state.router().current_route(slot, Direction::Reply);
                 if replies.resolution == UPLINK_LOST && zones == state.sessions.hot(slot).ingress_zones {
                     return Err(DropReason::UplinkLost);
                 }
@@ -173,7 +175,7 @@ impl Predictor<'_> {
     }
 
     fn add_initial_uplink(&mut self, ctx: &PacketContext, flow: &PermittedFlow) {
-        let (paths, hop) = (self.state.paths(), &flow.hop);
+        let (paths, hop) = (self.state.router().paths(), &flow.hop);
         match paths.initial_path(ctx, self.received.dst, hop).uplink {
             SessionUplink::Unpinned => {}
             SessionUplink::Outbound { .. } => self.add_uplink(flow.route, UplinkRole::Requests),
@@ -231,7 +233,7 @@ fn continued_session(state: &ShardState, ctx: &PacketContext, now: Now) -> Optio
         && direction == Direction::Original
         && state.sessions.cold_lines(slot).has_local_flag(local_flag::WATCHED_FOR_STALL)
         && state.routing.stall_timers.as_slice()[slot.0 as usize].has_expired(now)
-        && state.current_route(slot, direction).rule == PathRule::StaysWhileWorking;
+        && state.router().current_route(slot, direction).rule == PathRule::StaysWhileWorking;
     let is_live: bool = !has_stalled
         && !state.sessions.is_expired(slot, now)
         && !State::from_u8(hot.connection_state).is_closing()

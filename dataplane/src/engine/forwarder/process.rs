@@ -9,7 +9,7 @@ use crate::engine::alg::rewrite_ftp_server_address;
 use crate::engine::egress::EgressError;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::route_key;
-use crate::engine::state::paths::Arrival;
+use crate::engine::state::router::Arrival;
 use crate::engine::state::track::TrackResult;
 use crate::engine::{BATCH_MAX, Forwarder, Frame, ShardState, Verdict, hot_flag};
 use crate::names::ZoneId;
@@ -61,7 +61,7 @@ impl Forwarder {
         let mut slots = [None; BATCH_MAX];
         state.sessions.lookup_batch(&keys, &hashes, &mut slots[..keys.len()]);
         state.sessions.prefetch_cold(&slots[..keys.len()]);
-        slots.iter().flatten().for_each(|slot| state.merge_fastpath_state(*slot));
+        slots.iter().flatten().for_each(|slot| state.ending().merge_fastpath_state(*slot));
         self.lookup_prefixes_for_new_flows(state, &mut contexts, &slots);
         let ids_allocated = state.session_ids_allocated;
         for (ctx, slot) in contexts.iter().zip(slots) {
@@ -167,7 +167,7 @@ impl Forwarder {
         if matches!(packet.l4_info, L4::IcmpQuery { is_reply: true })
             && let Some(event) = self.virtual_addresses.probe_reply(frame.data(), &packet)
         {
-            state.push_event(event);
+            state.reporter().push_event(event);
             return Err(Verdict::Consumed);
         }
         self.packet_context(state, packet, ingress_port, zone, batch_index)
@@ -242,7 +242,7 @@ impl Forwarder {
         }
         let slot = match slot {
             Some(s) if state.sessions.is_expired(s, now) => {
-                state.expire_session(s);
+                state.ending().expire_session(s);
                 None
             }
             other => other,
@@ -275,9 +275,9 @@ impl Forwarder {
             Direction::from_is_reply(hot.is_original_low_to_high() != ctx.is_low_to_high);
         if hot.ingress_zones[direction] != ctx.zone
             || ctx.is_prefix_translated
-            || state.is_reply_on_other_port(slot, direction, ctx)
+            || state.router().is_reply_on_other_port(slot, direction, ctx)
         {
-            match state.check_arrival(slot, direction, ctx, ctx.addressed(frame.data())) {
+            match state.router().check_arrival(slot, direction, ctx, ctx.addressed(frame.data())) {
                 Arrival::Expected => {}
                 Arrival::Moves(path) => state.move_session(slot, path, direction, Some(ctx.zone)),
                 Arrival::PathLost => {
@@ -332,7 +332,7 @@ impl Forwarder {
         {
             // The session's NAT mapping is no longer usable: replies would arrive on another interface or not
             // at all. Start a new session.
-            state.end_session(slot, EndReason::Denied);
+            state.ending().end_session(slot, EndReason::Denied);
             return self.process_first_packet(state, frame, ctx, None, now);
         }
         if egress.zone != Some(state.sessions.hot(slot).ingress_zones[direction.opposite()]) {
@@ -377,7 +377,7 @@ impl Forwarder {
             };
         }
         let HotLine { connection_state: previous_state, last_seen_ms, .. } = *state.sessions.hot(slot);
-        let track_result = state.track_packet(slot, direction, ctx, now);
+        let track_result = state.tracker().track_packet(slot, direction, ctx, now);
         match track_result {
             TrackResult::Accepted => {}
             TrackResult::NeedsAlg => state.parse_ftp_control(frame.data(), ctx, slot, direction, now),
@@ -392,7 +392,7 @@ impl Forwarder {
             }
             TrackResult::Refused(reason) => return Verdict::Drop(reason),
         }
-        state.report_state_change(slot, previous_state);
+        state.reporter().report_state_change(slot, previous_state);
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, direction);
         let verdict =
             self.forward_packet(state, frame, ctx, (slot, direction), &egress, nat_rewrite.as_ref());
@@ -413,7 +413,7 @@ impl Forwarder {
                 now.wrapping_ms_u32().wrapping_sub(last_seen_ms),
             );
         }
-        state.end_if_closed(slot);
+        state.ending().end_if_closed(slot);
         verdict
     }
 }

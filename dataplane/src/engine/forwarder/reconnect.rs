@@ -34,7 +34,7 @@ impl Forwarder {
         let cold = state.sessions.cold_mut(old);
         cold.tracking_by_direction[Direction::Original].tcp_tracking_flags |= track_flag::RST;
         let (old_id, ingress_ports) = (cold.id(), cold.ingress_ports_plus_1);
-        state.end_session(old, EndReason::Superseded);
+        state.ending().end_session(old, EndReason::Superseded);
         let ctx = PacketContext {
             packet: Packet { l4_info: L4::Tcp(syn.segment), ..syn_ack.packet },
             is_low_to_high: !syn_ack.is_low_to_high,
@@ -53,7 +53,7 @@ impl Forwarder {
         }
         reservation.iter().for_each(|it| state.nat.assign_nat_tuple(&mut state.sessions, slot, it));
         state.store_path(slot, entry.path(), entry.was_offered());
-        state.assign_limit(slot, decision.limit);
+        state.settings().assign_limit(slot, decision.limit);
         self.count_rule_hit(&decision, now);
         state.replication.log_new_session(
             &state.sessions,
@@ -70,7 +70,7 @@ impl Forwarder {
                 now,
             );
         }
-        state.report_session_created(slot);
+        state.reporter().report_session_created(slot);
         Some(slot)
     }
 }

@@ -107,7 +107,7 @@ impl Forwarder {
         hot.policy_stamp = stamp;
         hot.flags &= !hot_flag::NEEDS_REEVALUATION;
         state.sessions.set_rule_logging_enabled(slot, decision.should_log);
-        if state.set_replicated(slot, decision.is_replicated) {
+        if state.settings().set_replicated(slot, decision.is_replicated) {
             // The session was local to this node and must now be replicated.
             state.replication.log_urgent_change(
                 &state.sessions,
@@ -124,10 +124,10 @@ impl Forwarder {
             slot,
             decision.is_ftp_control,
         );
-        state.set_service_timeout_class(slot, decision.timeout_class);
-        state.update_timeout_class(slot);
+        state.settings().set_service_timeout_class(slot, decision.timeout_class);
+        state.settings().update_timeout_class(slot);
         state.restart_timer_if_expired(slot);
-        state.assign_limit(slot, decision.limit);
+        state.settings().assign_limit(slot, decision.limit);
         state.nat.register_full_cone(&mut state.sessions, slot);
         state.replication.log_first_local_packet(
             &state.sessions,
@@ -145,7 +145,7 @@ impl Forwarder {
         let Some(policy) = state.policy.clone() else {
             let (shared, unshared): (ArrayVec<SlotId, BATCH_MAX>, ArrayVec<SlotId, BATCH_MAX>) =
                 slots.iter().copied().partition(|slot| state.sessions.is_shared_with_peer(*slot));
-            unshared.into_iter().for_each(|slot| state.end_session(slot, EndReason::Denied));
+            unshared.into_iter().for_each(|slot| state.ending().end_session(slot, EndReason::Denied));
             shared.into_iter().for_each(|slot| state.mark_evaluated_without_packet(slot));
             return;
         };
@@ -164,14 +164,14 @@ impl Forwarder {
             if decision.action == Action::Permit {
                 // Mark the session as evaluated. Its rule and timeout are updated on its next packet (F7).
                 state.mark_evaluated_without_packet(*slot);
-                state.assign_limit(*slot, decision.limit);
+                state.settings().assign_limit(*slot, decision.limit);
                 state.nat.register_full_cone(&mut state.sessions, *slot);
                 state.apply_replication_setting(*slot, &decision);
                 // Do not extend the timeout of a session that has already idled out.
                 if state.sessions.is_shared_with_peer(*slot)
                     && !state.sessions.is_past_timeout(*slot, state.clock)
                 {
-                    state.apply_policy_to_replica(*slot, true);
+                    state.settings().apply_policy_to_replica(*slot, true);
                 }
             } else if state.evaluator().is_kept_until_policy_confirmed(*slot) {
                 // Each packet is still evaluated. The sweep revisits the session once the policy is confirmed

@@ -179,7 +179,7 @@ impl Forwarder {
             resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
         }
         let claim = state.evaluator().denial_claim(slot);
-        state.end_session_with_claim(slot, EndReason::Denied, claim);
+        state.ending().end_session_with_claim(slot, EndReason::Denied, claim);
     }
 
     /// Like [`ShardState::clear_sessions`], but resets the connections that would otherwise continue in reverse.
@@ -226,7 +226,8 @@ impl Forwarder {
         let (mut zones, cold) = (state.sessions.hot(slot).ingress_zones, *state.sessions.cold_lines(slot));
         // Route and translate each reset like a packet from the opposite endpoint.
         let resets = [Direction::Reply, Direction::Original].map(|direction| {
-            let SessionRoute { resolution: route, new_zone, .. } = state.current_route(slot, direction);
+            let SessionRoute { resolution: route, new_zone, .. } =
+                state.router().current_route(slot, direction);
             zones[direction.opposite()] = new_zone.unwrap_or(zones[direction.opposite()]);
             (
                 state.nat.sent_tuple(&state.sessions, slot, direction),

@@ -179,7 +179,7 @@ impl Forwarder {
             pinhole_match,
             egress_id,
             egress,
-            path: state.paths().initial_path(ctx, addressed, &hop),
+            path: state.router().paths().initial_path(ctx, addressed, &hop),
             nat_reservation,
             replaced_session_slot,
         })
@@ -209,7 +209,7 @@ impl Forwarder {
         // The search for a NAT port may have displaced the closed session.
         let replaced_id = replaced_session_slot.filter(|old| state.sessions.hot(*old).in_use()).map(|old| {
             let id = state.sessions.cold_lines(old).id();
-            state.end_session(old, EndReason::Superseded);
+            state.ending().end_session(old, EndReason::Superseded);
             id
         });
         let Some(slot) = self.create_session(state, ctx, to_zone, &decision, egress_id, now) else {
@@ -225,7 +225,7 @@ impl Forwarder {
         }
         state.nat.protect_original_tuple(&mut state.sessions, slot);
         state.store_path(slot, path, matches!(path.uplink, SessionUplink::Outbound { .. }));
-        state.assign_limit(slot, decision.limit);
+        state.settings().assign_limit(slot, decision.limit);
         if pinhole_match.is_some_and(|pinhole_match| !state.consume_pinhole(slot, &pinhole_match)) {
             return Verdict::Drop(DropReason::PolicyDefault);
         }
@@ -248,7 +248,7 @@ impl Forwarder {
         cold.packets_by_direction[Direction::Original] = 1;
         cold.bytes_by_direction[Direction::Original] = u64::from(ctx.packet.ip_len());
         cold.ingress_ports_plus_1[Direction::Original] = ctx.ingress_port.0 + 1;
-        state.report_session_created(slot);
+        state.reporter().report_session_created(slot);
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, Direction::Original);
         self.forward_packet(state, frame, ctx, (slot, Direction::Original), &egress, nat_rewrite.as_ref())
     }
@@ -272,7 +272,7 @@ impl Forwarder {
         self.count_rule_hit(&decision, now);
         self.recent_drops.set_pending_policy_denial(ctx, to_zone, out_port, &decision, reason);
         if decision.should_log {
-            state.push_session_event(EngineEvent::Refused(RefusedFlow {
+            state.reporter().push_session_event(EngineEvent::Refused(RefusedFlow {
                 refused_at: now,
                 action: decision.action,
                 tuple: ctx.packet.tuple,
@@ -331,7 +331,7 @@ impl Forwarder {
         hot.egress_route_generation = generation;
         hot.policy_stamp = stamp;
         state.sessions.set_rule_logging_enabled(slot, decision.should_log);
-        state.set_replicated(slot, decision.is_replicated);
+        state.settings().set_replicated(slot, decision.is_replicated);
         state.alg.set_ftp_control(
             &mut state.sessions,
             &state.nat,
@@ -340,8 +340,8 @@ impl Forwarder {
             slot,
             decision.is_ftp_control,
         );
-        state.set_service_timeout_class(slot, decision.timeout_class);
-        state.update_timeout_class(slot);
+        state.settings().set_service_timeout_class(slot, decision.timeout_class);
+        state.settings().update_timeout_class(slot);
         Some(slot)
     }
 

@@ -152,7 +152,7 @@ impl Forwarder {
         }
         state.counters.queued_packets.setup_not_held += 1;
         self.should_end_unacknowledged_session(state, slot, &tag).then(|| {
-            state.end_session(slot, EndReason::UnacknowledgedByPeer);
+            state.ending().end_session(slot, EndReason::UnacknowledgedByPeer);
             Verdict::Drop(DropReason::SetupUnacknowledged)
         })
     }
@@ -247,7 +247,7 @@ impl Forwarder {
             && timed_out
             && self.should_end_unacknowledged_session(state, slot, &held)
         {
-            state.end_session(slot, EndReason::UnacknowledgedByPeer);
+            state.ending().end_session(slot, EndReason::UnacknowledgedByPeer);
             session_slot = None;
         }
         while let Some(handle) = queue.packets.oldest_in_flow(&key, hash) {

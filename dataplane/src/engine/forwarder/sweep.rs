@@ -39,7 +39,7 @@ impl Forwarder {
             self.apply_replication_progress(state, now);
             state.queued_packet_waits.awaits_sessions = self.parked_and_held_packet_counts().0 > 0;
         }
-        state.maintain_fair_share_counts();
+        state.settings().maintain_fair_share_counts();
         state.trim_excess_handshakes();
         self.advance_address_list_scan(state, elapsed_ms);
         self.advance_uplink_loss_scan(state, elapsed_ms);
@@ -78,7 +78,7 @@ impl Forwarder {
             if state.replication.is_enabled() && state.needs_sweep(slot, &hot, now) {
                 state.sweep_session(slot, now);
             } else if !state.replication.is_enabled() && state.sessions.is_expired(slot, now) {
-                state.end_session(slot, EndReason::Aged);
+                state.ending().end_session(slot, EndReason::Aged);
             }
             let hot = state.sessions.hot(slot);
             if hot.in_use() && hot.policy_stamp != stamp {

@@ -177,7 +177,7 @@ impl Forwarder {
             return false;
         }
         let claim = state.ownership().uplink_loss_claim(slot);
-        state.end_session_with_claim(slot, EndReason::PathChanged, claim);
+        state.ending().end_session_with_claim(slot, EndReason::PathChanged, claim);
         true
     }
 

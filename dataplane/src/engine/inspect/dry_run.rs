@@ -87,7 +87,8 @@ impl ShardState {
         // The two hosts move one after the other, in either order.
         [[new_from, to], [from, new_to], [new_from, new_to]].into_iter().any(|zones| {
             zones != [from, to]
-                && !(self.may_change_zones() && self.evaluator().permits_zones(candidate, slot, zones))
+                && !(self.router().may_change_zones()
+                    && self.evaluator().permits_zones(candidate, slot, zones))
         })
     }
 }

@@ -66,10 +66,10 @@ impl ShardState {
         }
         // The node that created the session had no route either, as for a stray packet.
         let scope: RouteScope = self.sessions.uplink_entry(slot).path().scopes[direction.opposite()];
-        if scope == RouteScope::Unknown && self.may_change_zones() {
+        if scope == RouteScope::Unknown && self.router().may_change_zones() {
             return false;
         }
-        let route: SessionRoute = self.current_route(slot, direction);
+        let route: SessionRoute = self.router().current_route(slot, direction);
         match route.resolution {
             // A better route has replaced the session's own.
             RouteResolution::Drop(DropReason::ZoneMismatch) if route.new_zone.is_some() => {

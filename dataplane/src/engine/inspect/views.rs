@@ -299,7 +299,7 @@ impl ShardState {
                 if filter.child_session_filter != ChildSessionFilter::Excluded {
                     self.alg.mark_parent_cleared(&self.sessions, slot);
                 }
-                self.end_session(slot, EndReason::Cleared);
+                self.ending().end_session(slot, EndReason::Cleared);
                 cleared += 1;
             }
         }
@@ -333,7 +333,7 @@ impl ShardState {
             self.nat.tuple_with_real_addresses(&self.sessions, slot),
         );
         let routes: [RouteResolution; 2] =
-            Direction::BOTH.map(|dir| self.current_route(slot, dir).resolution);
+            Direction::BOTH.map(|dir| self.router().current_route(slot, dir).resolution);
         let lost_direction: Option<Direction> =
             Direction::BOTH.into_iter().find(|dir| routes[*dir] == UPLINK_LOST);
         let pinned_direction: Option<Direction> = match self.sessions.uplink_entry(slot).uplink() {
@@ -404,10 +404,10 @@ impl ShardState {
         if tuple.dst.is_multicast() {
             return self.evaluator().current_leaf_ports(slot).and_then(|ports| ports.iter().next());
         }
-        if let Some(egress) = self.cached_egress(slot, direction) {
+        if let Some(egress) = self.router().cached_egress(slot, direction) {
             return Some(egress.port);
         }
-        match self.current_route(slot, direction).resolution {
+        match self.router().current_route(slot, direction).resolution {
             RouteResolution::Routed { port, .. } => Some(port),
             RouteResolution::Drop(_) => None,
         }

@@ -1,17 +1,15 @@
 //! Decides whether a permitted flow gets a session, and keeps the counts for that decision up to date
 //! (`docs/internals/overload.md`).
 
-use crate::addr::{Addr, proto};
+use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow, SharedLimitState, Shortage};
-use crate::engine::nat::NatState;
-use crate::engine::sessions::Sessions;
 use crate::engine::{EngineEvent, ShardState};
 use crate::session::State;
 use crate::table::SlotId;
 use crate::time::Now;
 use std::sync::Arc;
-use tidegate_rules::{LimitIndex, NamedLimit};
+use tidegate_rules::NamedLimit;
 
 impl ShardState {
     /// Shares the limit state with the node's other shards. Call this before loading the first policy.
@@ -201,44 +199,8 @@ impl ShardState {
         throttle.unreported_flows = throttle.unreported_flows.saturating_add(1);
         if throttle.last_event_at.replace(self.clock) != Some(self.clock) {
             let flows: u32 = std::mem::take(&mut throttle.unreported_flows);
-            self.push_event(EngineEvent::LimitReached { hit, flows });
+            self.reporter().push_event(EngineEvent::LimitReached { hit, flows });
         }
         hit.kind.drop_reason()
     }
-
-    /// Assigns the session to the limit that the policy has selected for it, and counts it. The session must
-    /// have its NAT tuple already.
-    #[inline]
-    pub(in crate::engine) fn assign_limit(&mut self, slot: SlotId, limit: Option<LimitIndex>) {
-        self.limits.assign_limit(&mut self.sessions, slot, limit, real_destination_of(&self.nat, slot));
-    }
-
-    /// Updates the session's counts after its TCP state has changed.
-    #[inline]
-    pub(in crate::engine) fn update_limit_counts(&mut self, slot: SlotId) {
-        self.limits.update_counts(&mut self.sessions, slot, real_destination_of(&self.nat, slot));
-    }
-
-    #[inline]
-    pub(super) fn uncount_session(&mut self, slot: SlotId) {
-        self.limits.uncount(&mut self.sessions, slot, real_destination_of(&self.nat, slot));
-    }
-
-    /// Starts or stops counting for fair share, and counts some of the sessions that were created before it
-    /// started. The sweep calls this.
-    #[inline]
-    pub(in crate::engine) fn maintain_fair_share_counts(&mut self) {
-        self.limits.update_fair_share_counting(&self.sessions);
-        for slot in self.limits.take_catch_up_slots(&self.sessions).map(SlotId) {
-            if self.sessions.hot(slot).in_use() {
-                self.update_limit_counts(slot);
-            }
-        }
-    }
-}
-
-/// Returns a function that looks up the session's destination address after destination NAT.
-#[inline]
-fn real_destination_of(nat: &NatState, slot: SlotId) -> impl Fn(&Sessions) -> Addr {
-    move |sessions: &Sessions| nat.tuple_with_real_addresses(sessions, slot).dst
 }

@@ -75,19 +75,11 @@ impl ShardState {
         if !self.alg.claim_pinhole(&mut self.sessions, &self.nat, &mut self.counters.alg, slot, pinhole_match)
         {
             self.counters.sessions_created -= 1;
-            self.remove_local(slot);
+            self.ending().remove_local(slot);
             return false;
         }
-        self.set_replicated(slot, pinhole_match.decision.is_replicated);
+        self.settings().set_replicated(slot, pinhole_match.decision.is_replicated);
         true
-    }
-
-    /// Returns false if the session is a child and some nodes run a release without cluster format 1, which
-    /// added child sessions. Such a session must not be replicated, because those nodes would treat it as an
-    /// ordinary session and deny it.
-    #[inline]
-    pub(super) fn may_replicate_child(&self, slot: SlotId) -> bool {
-        self.replication.peers_support_format_1() || self.alg.parent_of(slot).is_none()
     }
 
     /// Publishes the last-seen times of the next batch of children, and ends children whose parent was
@@ -99,7 +91,7 @@ impl ShardState {
                 .then(|| self.sessions.hot(slot).last_seen_ms)
         };
         for slot in self.alg.publish_activity_and_find_orphans(local_seen_ms) {
-            self.end_session(slot, EndReason::Cleared);
+            self.ending().end_session(slot, EndReason::Cleared);
         }
     }
 }

@@ -43,7 +43,7 @@ impl ShardState {
         for _ in 0..COMPLETED_CANDIDATES_MAX {
             let Some(slot) = select(self) else { return false };
             self.sessions.unoffload(slot);
-            self.merge_fastpath_state(slot);
+            self.ending().merge_fastpath_state(slot);
             if !self.sessions.hot(slot).in_use() {
                 return true;
             }
@@ -56,7 +56,7 @@ impl ShardState {
             if notifies_peers && !self.sweep_cursor.take_deletion_token() {
                 return false;
             }
-            self.expire_session(slot);
+            self.ending().expire_session(slot);
             self.admission_state.last_displacement_at = Some(self.clock);
             return true;
         }

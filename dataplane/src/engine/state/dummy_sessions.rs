@@ -85,9 +85,9 @@ impl ShardState {
         hot.ingress_zones = [zone, zone];
         hot.last_seen_ms = now.wrapping_ms_u32().wrapping_sub(idle_ms);
         hot.policy_stamp = stamp;
-        self.set_replicated(slot, false);
-        self.set_service_timeout_class(slot, policy.evaluate(zone, zone, &tuple).timeout_class);
-        self.update_timeout_class(slot);
+        self.settings().set_replicated(slot, false);
+        self.settings().set_service_timeout_class(slot, policy.evaluate(zone, zone, &tuple).timeout_class);
+        self.settings().update_timeout_class(slot);
         true
     }
 

@@ -7,14 +7,7 @@ use crate::engine::ShardState;
 use crate::engine::fastpath::publish_time_and_generation;
 use crate::fastpath::{FastPathMemory, FastPathShard, PortTraffic};
 use crate::route::{PortId, PortSet};
-use crate::session::record::local_flag;
-use crate::session::{State, tcp};
-use crate::table::SlotId;
 use crate::time::Now;
-
-/// The TCP states that a connection can reach in the fast path, in order. The fast path never skips one.
-const FASTPATH_TCP_STATES: [State; 4] =
-    [State::Established, State::HalfClosed, State::TimeWait, State::Closed];
 
 impl ShardState {
     /// Attaches the shared memory of the XDP fast path. Call this once, before the first packet. No session
@@ -67,51 +60,8 @@ impl ShardState {
         let used = self.sessions.slot_high_water_mark();
         self.sessions.fastpath_shard().dirty_marks().drain(used, |slot| {
             if slot.0 < used && self.sessions.hot(slot).in_use() {
-                self.merge_fastpath_state(slot);
+                self.ending().merge_fastpath_state(slot);
             }
         });
-    }
-
-    /// Merges the fast path's counters and TCP state into the session. This may end the session (J6
-    /// `fin_invalidate`).
-    #[inline]
-    pub(in crate::engine) fn merge_fastpath_state(&mut self, slot: SlotId) {
-        self.sessions.merge_if_offloaded(slot);
-        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
-            self.apply_fastpath_tcp_flags(slot);
-            self.end_if_closed(slot);
-        }
-    }
-
-    /// Updates the session's state and timeout from the TCP flags that the fast path recorded, and notifies
-    /// watchers and peers. Does not end the session.
-    #[cold]
-    pub(super) fn apply_fastpath_tcp_flags(&mut self, slot: SlotId) {
-        let cold = self.sessions.cold_mut_keep_offloaded(slot);
-        cold.set_local_flag(local_flag::TCP_STATE_STALE, false);
-        let [original, reply] = cold.tracking_by_direction.map(|direction| direction.tcp_tracking_flags);
-        let (state, base) =
-            (tcp::derive_state(original, reply), tcp::derive_state_ignoring_rst(original, reply));
-        let before = State::from_u8(self.sessions.hot(slot).connection_state);
-        // The intermediate states matter only while an operator is watching session events.
-        let last = if self.events.has_session_watcher { base } else { before };
-        for step in FASTPATH_TCP_STATES.into_iter().filter(|step| before < *step && *step <= last) {
-            let from = self.sessions.hot(slot).connection_state;
-            self.sessions.set_state_keep_offloaded(slot, step, self.tcp_timeout_class_for_state(slot, step));
-            self.report_state_change(slot, from);
-        }
-        let class = self.tcp_timeout_class_for_state(slot, base);
-        self.sessions.set_state_keep_offloaded(slot, state, class);
-        self.update_limit_counts(slot);
-        if state < State::Closed {
-            let idle_timeout_ms: u32 = self.sessions.expiry_times().local_and_shared_expiry_ms(class)[0];
-            self.sessions.fastpath_mut().mark_handshake_complete(slot, idle_timeout_ms);
-        } else {
-            self.sessions.unoffload(slot);
-        }
-        if state != before {
-            self.nat.schedule_nat_release(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
-        }
-        self.replication.log_urgent_change(&self.sessions, &mut self.counters.replication, slot, self.clock);
     }
 }

@@ -9,7 +9,7 @@ use crate::engine::replication::NETWORK_DELAY_MARGIN_MS;
 use crate::engine::state::dummy_sessions::is_dummy;
 use crate::session::record::{ColdLines, cold_flag, count_flag, local_flag};
 use crate::session::replica::DeletionClaim;
-use crate::session::{Direction, EndReason, State, tcp};
+use crate::session::{EndReason, State, tcp};
 use crate::table::{HotLine, SlotId};
 use crate::time::Now;
 
@@ -62,7 +62,7 @@ impl ShardState {
         } else if is_idle && self.ownership().may_be_displaced_by_peers(slot) {
             self.end_finished_session(slot);
         } else {
-            self.end_session(slot, EndReason::Denied);
+            self.ending().end_session(slot, EndReason::Denied);
         }
     }
 
@@ -88,16 +88,11 @@ impl ShardState {
         let needs_claim: bool =
             self.sessions.hot(slot).protocol == proto::UDP && !self.ownership().is_sole_forwarder(slot);
         self.counters.sessions_displaced += 1;
-        self.end_session_with_claim(slot, reason, needs_claim.then_some(DeletionClaim::Displacement));
-    }
-
-    /// Replicates the packet with which a UDP flow becomes more than a single exchange. Call this after counting it.
-    #[cold]
-    pub(super) fn replicate_second_packet(&mut self, slot: SlotId, direction: Direction) {
-        let packets: [u64; 2] = self.ownership().packets_on_all_nodes(slot, self.sessions.cold_lines(slot));
-        if packets[direction] == 2 && packets[direction.opposite()] < 2 {
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
-        }
+        self.ending().end_session_with_claim(
+            slot,
+            reason,
+            needs_claim.then_some(DeletionClaim::Displacement),
+        );
     }
 
     fn is_displaceable(&self, slot: SlotId, shortage: &Shortage) -> bool {

@@ -31,6 +31,7 @@ mod alg;
 pub(super) mod counters;
 mod displacement;
 pub(super) mod dummy_sessions;
+mod ending;
 pub(super) mod evaluate;
 pub(super) mod events;
 mod fastpath;
@@ -43,11 +44,14 @@ mod ownership;
 pub(super) mod paths;
 pub(super) mod reconnect;
 mod replica;
+pub(super) mod router;
 pub(super) mod session_events;
+mod settings;
 pub(super) mod track;
 
-use crate::addr::{Addr, SessionKey, proto};
+use crate::addr::{Addr, SessionKey};
 use crate::drops::DropReason;
+use crate::engine::EngineConfig;
 use crate::engine::ageing::{SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
 use crate::engine::fastpath::FastPathPoller;
@@ -59,12 +63,8 @@ use crate::engine::sessions::{Sessions, TablePressure};
 use crate::engine::state::activation::Activation;
 use crate::engine::state::counters::EngineCounters;
 use crate::engine::state::events::EventQueue;
-use crate::engine::{EngineConfig, hot_flag};
 use crate::route::{RouteSnapshot, SnapshotChanges};
-use crate::session::EndReason;
 use crate::session::owner::ClusterLivenessView;
-use crate::session::record::local_flag;
-use crate::session::replica::DeletionClaim;
 use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError};
 use crate::time::Now;
 use std::collections::BTreeSet;
@@ -186,7 +186,7 @@ impl ShardState {
         self.sessions.set_policy(&policy);
         self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);
-        if self.paths().uplinks != policy.uplinks() {
+        if self.router().paths().uplinks != policy.uplinks() {
             self.routing.egress_generation = self.routing.egress_generation.wrapping_add(1);
             self.routing.change.record(true);
         }
@@ -341,65 +341,6 @@ impl ShardState {
 
     pub fn config(&self) -> &EngineConfig {
         &self.config
-    }
-
-    /// Ends a session: counts the removal, reports it to peers, watchers and the log, and frees the slot
-    /// immediately.
-    pub(in crate::engine) fn end_session(&mut self, slot: SlotId, reason: EndReason) {
-        let claim: Option<DeletionClaim> =
-            if reason == EndReason::Aged { self.ownership().expiry_claim(slot) } else { None };
-        self.end_session_with_claim(slot, reason, claim);
-    }
-
-    /// Like `end_session`, but peers keep the session if `claim` does not hold for them.
-    pub(in crate::engine) fn end_session_with_claim(
-        &mut self,
-        slot: SlotId,
-        reason: EndReason,
-        claim: Option<DeletionClaim>,
-    ) {
-        self.sessions.unoffload(slot);
-        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
-            self.apply_fastpath_tcp_flags(slot);
-        }
-        if reason == EndReason::Aged {
-            let hot = self.sessions.hot(slot);
-            let (class, idle_ms) = (hot.timeout_class, hot.idle_ms(self.clock.wrapping_ms_u32()));
-            // A displaced UDP session has a counter of its own.
-            if hot.protocol != proto::UDP || self.sessions.is_past_timeout(slot, self.clock) {
-                self.sessions.expiry_times().count_early_expiry(
-                    class,
-                    idle_ms,
-                    &mut self.counters.reaped_early,
-                );
-            }
-            let ([_, peer_replies], _) = self.replication.peer_packets_and_bytes(slot);
-            self.unanswered_flows.record_if_unanswered(&self.sessions, slot, peer_replies, self.clock);
-        }
-        self.replication.log_deletion(
-            &self.sessions,
-            &mut self.counters.replication,
-            slot,
-            reason,
-            claim,
-            self.clock,
-        );
-        self.report_session_end(slot, reason);
-        self.counters.sessions_ended_by_reason[reason as usize] += 1;
-        self.remove_local(slot);
-    }
-
-    /// Removes the session locally and releases its counts and its NAT, ALG and replication state. Unlike `end_session`,
-    /// this does not count the removal or report it to peers.
-    fn remove_local(&mut self, slot: SlotId) {
-        self.counters.never_expiring_sessions -=
-            u64::from(self.sessions.hot(slot).flags & hot_flag::NEVER_EXPIRES != 0);
-        self.uncount_session(slot);
-        self.alg.release_alg_state(&mut self.sessions, &self.nat, &self.routes, &mut self.counters.alg, slot);
-        self.nat.release_nat_mapping(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
-        self.nat.release_original_tuple(&self.sessions, slot);
-        self.replication.clear_replication_meta(&self.sessions, slot);
-        self.sessions.free(slot);
     }
 
     /// Sets the cluster's session table pressure. The change is immediate: a session that has expired under

@@ -144,11 +144,12 @@ impl ShardState {
 
     /// Returns the path that the engine gave the latest packet in `direction`, if the XDP program can take it.
     fn offloaded_path(&self, slot: SlotId, direction: Direction) -> Option<OffloadedPath> {
-        let (hot, egress): (_, Egress) = (self.sessions.hot(slot), self.cached_egress(slot, direction)?);
+        let (hot, egress): (_, Egress) =
+            (self.sessions.hot(slot), self.router().cached_egress(slot, direction)?);
         let ingress: &PortInfo = self.routes.port(self.sessions.ingress_ports(slot)[direction]?)?;
         // The egress may have been cached for a dropped packet from another interface.
         let is_egress_current: bool = !self.routes.routing_depends_on_ingress()
-            || matches!(self.current_route(slot, direction).resolution, RouteResolution::Routed { egress: Some(EgressId(id)), .. } if id == hot.egress_ids[direction]);
+            || matches!(self.router().current_route(slot, direction).resolution, RouteResolution::Routed { egress: Some(EgressId(id)), .. } if id == hot.egress_ids[direction]);
         let is_usable: bool = is_egress_current
             && !egress.is_relay
             && ingress.zone == Some(hot.ingress_zones[direction])

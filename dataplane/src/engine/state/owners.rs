@@ -4,14 +4,20 @@
 //! `state.admission().admit_session(flow, None)`. An owner can borrow those that are declared above it, and never
 //! `ShardState` itself. Each comment names the modules that have the owner's methods.
 
+use crate::engine::ageing::UnansweredFlows;
 use crate::engine::alg::AlgState;
+use crate::engine::limits::Limits;
 use crate::engine::nat::NatState;
+use crate::engine::path::routing::Routing;
 use crate::engine::replication::Replication;
 use crate::engine::sessions::Sessions;
 use crate::engine::state::activation::Activation;
+use crate::engine::state::counters::EngineCounters;
+use crate::engine::state::events::EventQueue;
 use crate::engine::{EngineConfig, ShardState};
 use crate::route::RouteSnapshot;
 use crate::session::owner::ClusterLivenessView;
+use crate::time::Now;
 use std::sync::Arc;
 use tidegate_rules::Policy;
 
@@ -60,7 +66,7 @@ owner! {
             config: EngineConfig,
         }
     }
-    fn ownership() on ShardState
+    fn ownership() on ShardState, SessionSettings<'_>, Ending<'_>, Tracker<'_>
 }
 
 owner! {
@@ -71,5 +77,76 @@ owner! {
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
         }
     }
-    fn evaluator() on ShardState
+    fn evaluator() on ShardState, Router<'_>, Reporter<'_>, SessionSettings<'_>
+}
+
+owner! {
+    /// Routes the packets of live sessions (`router`).
+    pub(in crate::engine) struct Router {
+        reads {
+            sessions: Sessions, nat: NatState, alg: AlgState, replication: Replication, routing: Routing,
+            policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
+        }
+    }
+    fn router() on ShardState, Reporter<'_>
+}
+
+owner! {
+    /// Queues events for the control plane (`session_events`).
+    pub(in crate::engine) struct Reporter {
+        writes { counters: EngineCounters, events: EventQueue }
+        reads {
+            sessions: Sessions, nat: NatState, alg: AlgState, replication: Replication, routing: Routing,
+            policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn reporter() on ShardState, Ending<'_>
+}
+
+owner! {
+    /// Updates a session's timeout class, limit counts and flags (`settings`).
+    pub(in crate::engine) struct SessionSettings {
+        writes {
+            sessions: Sessions, limits: Limits, alg: AlgState, replication: Replication,
+            counters: EngineCounters,
+        }
+        reads {
+            nat: NatState, policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+    }
+    fn settings() on ShardState, Ending<'_>, Tracker<'_>
+}
+
+owner! {
+    /// Ends a session, and releases what every component holds for it (`ending`).
+    pub(in crate::engine) struct Ending {
+        writes {
+            sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
+            unanswered_flows: UnansweredFlows, counters: EngineCounters, events: EventQueue,
+        }
+        reads {
+            routing: Routing, policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn ending() on ShardState
+}
+
+owner! {
+    /// Updates the state and the idle timer of a session for each packet (`track`).
+    pub(in crate::engine) struct Tracker {
+        writes {
+            sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
+            counters: EngineCounters,
+        }
+        reads {
+            policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn tracker() on ShardState
 }

@@ -1,136 +1,26 @@
 //! Applies the path decisions to sessions: checks a change of zone against the policy, stores and replicates
 //! moves, and records when a path is lost.
 
-use crate::addr::{Addr, proto};
-use crate::engine::packet_context::PacketContext;
 use crate::engine::path::stall::StallTimer;
-use crate::engine::path::{PathRule, PathSelector, Permission, SessionRoute};
+use crate::engine::path::{PathRule, SessionRoute};
 use crate::engine::{ShardState, hot_flag};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::ZoneId;
-use crate::route::{Egress, EgressId, PortId, RouteResolution, RouteScope, TUNNEL_PORT};
+use crate::route::{EgressId, PortId, RouteScope};
 use crate::session::Direction;
 use crate::session::record::{cold_flag, local_flag};
 use crate::session::replica::SessionRecord;
 use crate::session::uplink::{SessionPath, SessionUplink, UplinkEntry};
 use crate::table::SlotId;
-use tidegate_rules::Policy;
 
 /// How long a session's uplink must be absent before the session is ended. A routing daemon that reconverges
 /// within this time ends nothing.
 pub const UPLINK_LOSS_GRACE_MS: u64 = 3_000;
 
-/// What the zone and the public address at which a packet arrives mean for its session.
-pub(in crate::engine) enum Arrival {
-    Expected,
-    /// The session continues with this path, and the packet's zone becomes that of its sender.
-    Moves(SessionPath),
-    /// The sender is now routed into the packet's zone, where the session is not permitted.
-    PathLost,
-    WrongZone,
-}
-
 impl ShardState {
     /// Sets whether all nodes accept the records of a session that has changed its zone.
     pub fn set_peers_support_zone_changes(&mut self, is_supported: bool) {
         self.routing.peers_support_zone_changes = is_supported;
-    }
-
-    #[inline]
-    pub(in crate::engine) fn may_change_zones(&self) -> bool {
-        self.routing.peers_support_zone_changes || !self.replication.is_enabled()
-    }
-
-    #[inline]
-    pub(in crate::engine) fn paths(&self) -> PathSelector<'_> {
-        PathSelector {
-            routes: &self.routes,
-            nat: &self.nat,
-            virtual_addresses: &self.routing.virtual_addresses,
-            uplinks: self.policy.as_deref().map_or(&[], Policy::uplinks),
-            reply_port: None,
-            may_change_zones: self.may_change_zones(),
-        }
-    }
-
-    /// Routes the packets that a session receives in `direction` on the interface `ingress_port`.
-    pub(in crate::engine) fn session_route(
-        &self,
-        slot: SlotId,
-        direction: Direction,
-        ingress_port: Option<PortId>,
-    ) -> SessionRoute {
-        let permission = |zone: ZoneId| self.evaluator().permission(slot, direction.opposite(), zone);
-        self.paths().route(&self.sessions, slot, direction, ingress_port, &permission)
-    }
-
-    /// Routes one direction of a session as if a packet arrived where the previous one did.
-    pub(in crate::engine) fn current_route(&self, slot: SlotId, direction: Direction) -> SessionRoute {
-        self.session_route(slot, direction, self.sessions.ingress_ports(slot)[direction])
-    }
-
-    /// Checks where a packet of a session has arrived. `addressed` is its destination before any translation.
-    pub(in crate::engine) fn check_arrival(
-        &self,
-        slot: SlotId,
-        direction: Direction,
-        ctx: &PacketContext,
-        addressed: Addr,
-    ) -> Arrival {
-        let is_in_zone: bool = self.sessions.hot(slot).ingress_zones[direction] == ctx.zone;
-        if !is_in_zone && self.is_relayed_to_local_tunnel(slot, direction, ctx) {
-            return Arrival::Expected;
-        }
-        let permission = |zone: ZoneId| self.evaluator().permission(slot, direction, zone);
-        if ctx.is_prefix_translated
-            && direction == Direction::Original
-            && ctx.tuple.protocol != proto::TCP
-            && let Some(path) = self.paths().path_for_other_prefix(&self.sessions, slot, ctx, addressed)
-            && permission(ctx.zone) == Permission::SameTranslation
-        {
-            return Arrival::Moves(path);
-        }
-        if is_in_zone && !self.is_reply_on_other_port(slot, direction, ctx) {
-            return Arrival::Expected;
-        }
-        let (paths, back) =
-            (PathSelector { reply_port: Some(ctx.ingress_port), ..self.paths() }, direction.opposite());
-        let route_back: SessionRoute =
-            paths.route(&self.sessions, slot, back, self.sessions.ingress_ports(slot)[back], &permission);
-        match route_back.new_zone {
-            None if is_in_zone && route_back.rule == PathRule::Moves => Arrival::Moves(route_back.path),
-            _ if is_in_zone => Arrival::Expected,
-            zone if zone != Some(ctx.zone) => Arrival::WrongZone,
-            _ if permission(ctx.zone) == Permission::SameTranslation => Arrival::Moves(route_back.path),
-            _ => Arrival::PathLost,
-        }
-    }
-
-    /// Returns true if the packet is a reply, and the previous one arrived on another interface.
-    #[inline]
-    pub(in crate::engine) fn is_reply_on_other_port(
-        &self,
-        slot: SlotId,
-        direction: Direction,
-        ctx: &PacketContext,
-    ) -> bool {
-        direction == Direction::Reply
-            && self.sessions.ingress_ports(slot)[direction].is_some_and(|port| port != ctx.ingress_port)
-    }
-
-    /// Returns true if another node handed this packet over for a tunnel that terminates here. That node has
-    /// already checked the source zone. Here the packet arrives on the interface between the nodes.
-    pub(in crate::engine) fn is_relayed_to_local_tunnel(
-        &self,
-        slot: SlotId,
-        direction: Direction,
-        ctx: &PacketContext,
-    ) -> bool {
-        self.routes.tunnel_relay_port() == Some(ctx.ingress_port)
-            && matches!(
-                self.current_route(slot, direction).resolution,
-                RouteResolution::Routed { port: TUNNEL_PORT, .. }
-            )
     }
 
     /// Makes later changes of the routes to the session's hosts count as related.
@@ -141,14 +31,6 @@ impl ShardState {
         self.routing.usage.add_host(real.dst);
     }
 
-    /// Returns the egress that the latest packet in `direction` took, unless the routes may have changed it.
-    #[inline]
-    pub(in crate::engine) fn cached_egress(&self, slot: SlotId, direction: Direction) -> Option<Egress> {
-        let hot = self.sessions.hot(slot);
-        (hot.egress_route_generation == self.routing.egress_generation)
-            .then(|| self.routes.resolve_egress(EgressId(hot.egress_ids[direction])))?
-    }
-
     /// Routes a packet of a session, and moves the session if the route requires that.
     pub(in crate::engine) fn route_session_packet(
         &mut self,
@@ -157,7 +39,7 @@ impl ShardState {
         ingress_port: PortId,
     ) -> SessionRoute {
         self.watch_routes_of(slot);
-        let route: SessionRoute = self.session_route(slot, direction, Some(ingress_port));
+        let route: SessionRoute = self.router().session_route(slot, direction, Some(ingress_port));
         self.update_stall_watch(slot, direction, route.rule);
         if matches!(route.rule, PathRule::Ends | PathRule::Waits) {
             return route;
@@ -212,9 +94,9 @@ impl ShardState {
             return;
         }
         // The counts are kept by zone. Re-evaluation assigns the named limit again.
-        self.uncount_session(slot);
+        self.settings().uncount_session(slot);
         self.nat.set_zones_and_recount(&mut self.sessions, slot, zones);
-        self.update_limit_counts(slot);
+        self.settings().update_limit_counts(slot);
         self.sessions.hot_mut(slot).flags |= hot_flag::NEEDS_REEVALUATION;
     }
 
@@ -230,7 +112,7 @@ impl ShardState {
     pub(in crate::engine) fn store_path(&mut self, slot: SlotId, path: SessionPath, was_offered: bool) {
         *self.sessions.uplink_entry_mut(slot) = UplinkEntry::new(path, was_offered);
         if matches!(path.uplink, SessionUplink::Inbound { .. })
-            && self.current_route(slot, Direction::Reply).is_pinned
+            && self.router().current_route(slot, Direction::Reply).is_pinned
         {
             self.sessions.uplink_entry_mut(slot).mark_offered();
         }
@@ -266,7 +148,7 @@ impl ShardState {
             cold.rule = record.origin.rule;
             cold.application = record.origin.application;
             cold.policy_revision = record.origin.policy_revision;
-            self.apply_policy_to_replica(slot, false);
+            self.settings().apply_policy_to_replica(slot, false);
         }
         true
     }
@@ -275,7 +157,7 @@ impl ShardState {
     fn update_stall_watch(&mut self, slot: SlotId, direction: Direction, mut rule: PathRule) {
         let is_watched: bool = self.sessions.cold_lines(slot).has_local_flag(local_flag::WATCHED_FOR_STALL);
         if is_watched && direction == Direction::Reply {
-            rule = self.current_route(slot, Direction::Original).rule;
+            rule = self.router().current_route(slot, Direction::Original).rule;
         }
         if is_watched != (rule == PathRule::StaysWhileWorking) {
             self.sessions.cold_mut(slot).set_local_flag(local_flag::WATCHED_FOR_STALL, !is_watched);
@@ -300,7 +182,8 @@ impl ShardState {
                 continue;
             }
             self.watch_routes_of(slot);
-            if matches!(self.current_route(slot, direction).rule, PathRule::Ends | PathRule::NotKept) {
+            if matches!(self.router().current_route(slot, direction).rule, PathRule::Ends | PathRule::NotKept)
+            {
                 // The path was lost in the latest routing change, or in an earlier one.
                 let ago_ms: u64 = self.routing.change.age_ms(self.clock).min(UPLINK_LOSS_GRACE_MS);
                 return Some(self.sessions.uplink_entry_mut(slot).mark_lost(self.clock.0, ago_ms));

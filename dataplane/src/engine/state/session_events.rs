@@ -6,6 +6,8 @@
 //! deleted at a peer's request normally produce no event.
 
 use crate::addr::Tuple;
+use crate::engine::state::events::{EVENT_QUEUE_CAPACITY, RESERVED_NON_SESSION_EVENTS};
+use crate::engine::state::owners::Reporter;
 use crate::engine::{EngineEvent, ShardState};
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::PortId;
@@ -67,17 +69,7 @@ pub struct SessionEvent {
     pub remaining_timeout_ms: Option<u64>,
 }
 
-impl ShardState {
-    /// Enables or disables events for all sessions, in addition to those whose rule logs them.
-    pub fn set_has_session_watcher(&mut self, watched: bool) {
-        self.events.has_session_watcher = watched;
-    }
-
-    /// Returns true if events are generated for all sessions.
-    pub fn has_session_watcher(&self) -> bool {
-        self.events.has_session_watcher
-    }
-
+impl Reporter<'_> {
     /// Emits the creation event if the session is watched or logged. Call this after counting the first
     /// packet.
     #[inline]
@@ -127,7 +119,7 @@ impl ShardState {
         let (hot, cold, now) = (self.sessions.hot(slot), self.sessions.cold_lines(slot), self.clock);
         let [_, reply_ingress] = self.sessions.ingress_ports(slot);
         // Use only the cached egress. An event never triggers a route lookup.
-        let egress = self.cached_egress(slot, Direction::Original).map(|egress| egress.port);
+        let egress = self.router().cached_egress(slot, Direction::Original).map(|egress| egress.port);
         let (packets, bytes) = self.replication.peer_packets_and_bytes(slot);
         let event = SessionEvent {
             kind,
@@ -137,7 +129,7 @@ impl ShardState {
             tuple: self.sessions.original_tuple(slot),
             nat_endpoints: self
                 .nat
-                .nat_tuple(&self.sessions, slot)
+                .nat_tuple(self.sessions, slot)
                 .as_ref()
                 .and_then(NatEndpoints::from_tuple),
             zones: hot.ingress_zones,
@@ -159,5 +151,39 @@ impl ShardState {
             remaining_timeout_ms: self.evaluator().remaining_timeout_ms(slot, now),
         };
         self.push_session_event(EngineEvent::Session(event));
+    }
+
+    pub(in crate::engine) fn push_event(&mut self, event: EngineEvent) {
+        self.push_event_with_limit(EVENT_QUEUE_CAPACITY, event);
+    }
+
+    /// Queues a session or flow event. These events can be numerous, so they may not use the reserved
+    /// entries.
+    pub(in crate::engine) fn push_session_event(&mut self, event: EngineEvent) {
+        let was_queued =
+            self.push_event_with_limit(EVENT_QUEUE_CAPACITY - RESERVED_NON_SESSION_EVENTS, event);
+        self.events.dropped_session_events += u64::from(!was_queued);
+    }
+
+    fn push_event_with_limit(&mut self, limit: usize, event: EngineEvent) -> bool {
+        let has_capacity = self.events.events.len() < limit;
+        if has_capacity {
+            self.events.events.push(event);
+        } else {
+            self.counters.events_dropped += 1;
+        }
+        has_capacity
+    }
+}
+
+impl ShardState {
+    /// Enables or disables events for all sessions, in addition to those whose rule logs them.
+    pub fn set_has_session_watcher(&mut self, watched: bool) {
+        self.events.has_session_watcher = watched;
+    }
+
+    /// Returns true if events are generated for all sessions.
+    pub fn has_session_watcher(&self) -> bool {
+        self.events.has_session_watcher
     }
 }

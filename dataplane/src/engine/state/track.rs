@@ -3,21 +3,17 @@
 use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
-use crate::engine::{ShardState, hot_flag};
-use crate::names::TimeoutClassId;
+use crate::engine::state::owners::Tracker;
 use crate::packet::{Fragment, L4, TcpHeaderFields, tcp_flags};
 use crate::session::record::{ColdLines, cold_flag, local_flag};
-use crate::session::tcp::{
-    self, ConnectionTracker, TcpTimeoutKind, TrackingResult, UnverifiedSegments, track_flag,
-};
-use crate::session::{Direction, EndReason, State};
+use crate::session::tcp::{ConnectionTracker, TrackingResult, UnverifiedSegments, track_flag};
+use crate::session::{Direction, State, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
-use tidegate_rules::{NEVER_EXPIRING_SESSIONS_PERCENT_MAX, TimeWait};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum TrackResult {
-    /// The packet was accepted. If it reset or closed the connection, [`ShardState::end_if_closed`] may end
+    /// The packet was accepted. If it reset or closed the connection, `Ending::end_if_closed` may end
     /// the session.
     Accepted,
     /// The packet was accepted, and the FTP ALG must inspect it (J12).
@@ -29,7 +25,7 @@ pub(in crate::engine) enum TrackResult {
     Refused(DropReason),
 }
 
-impl ShardState {
+impl Tracker<'_> {
     /// Updates the session for a packet in `direction`.
     #[inline]
     pub(in crate::engine) fn track_packet(
@@ -166,9 +162,9 @@ impl ShardState {
         let mut state_changed = false;
         if flags != before {
             self.sessions.hot_mut(slot).connection_state = tcp::derive_state(flags[0], flags[1]) as u8;
-            self.update_limit_counts(slot);
+            self.settings().update_limit_counts(slot);
             state_changed = base != tcp::derive_state_ignoring_rst(before[0], before[1]);
-            self.nat.schedule_nat_release(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
+            self.nat.schedule_nat_release(self.sessions, self.cluster_view.as_deref(), slot, self.clock);
         }
         let needs_replication = flags != before
             || (segment.flags & tcp_flags::SYN != 0 && observation == TrackingResult::Accepted);
@@ -179,11 +175,11 @@ impl ShardState {
             self.sessions.restart_idle_timer(slot, now.wrapping_ms_u32());
         }
         if state_changed {
-            self.update_timeout_class(slot);
+            self.settings().update_timeout_class(slot);
         }
         if needs_replication {
             self.replication.log_urgent_change(
-                &self.sessions,
+                self.sessions,
                 &mut self.counters.replication,
                 slot,
                 self.clock,
@@ -191,7 +187,7 @@ impl ShardState {
         }
         if resumed_tracking {
             self.replication.log_resumed_tcp_tracking(
-                &self.sessions,
+                self.sessions,
                 &mut self.counters.replication,
                 slot,
                 direction,
@@ -208,12 +204,7 @@ impl ShardState {
         let is_active: bool = segment.flags & tcp_flags::RST == 0;
         self.sessions.cold_mut(slot).set_local_flag(local_flag::ACTIVE_AFTER_RESET, is_active);
         if is_active && self.replication.is_enabled() {
-            self.replication.log_once_per_second(
-                &mut self.sessions,
-                &mut self.counters.replication,
-                slot,
-                now,
-            );
+            self.replication.log_once_per_second(self.sessions, &mut self.counters.replication, slot, now);
         }
     }
 
@@ -234,19 +225,14 @@ impl ShardState {
     fn track_icmp_query(&mut self, slot: SlotId, direction: Direction, now: Now) {
         if direction == Direction::Original && self.sessions.is_shared_with_peer(slot) {
             // The replies may pass through another node, which expires the session soon after each reply.
-            self.replication.log_once_per_second(
-                &mut self.sessions,
-                &mut self.counters.replication,
-                slot,
-                now,
-            );
+            self.replication.log_once_per_second(self.sessions, &mut self.counters.replication, slot, now);
         }
         let hot = self.sessions.hot_mut(slot);
         hot.last_seen_ms = now.wrapping_ms_u32();
         let state = if direction == Direction::Reply { State::Replied } else { State::OneWay };
         if hot.connection_state != state as u8 {
             hot.connection_state = state as u8;
-            self.update_timeout_class(slot);
+            self.settings().update_timeout_class(slot);
             if direction == Direction::Reply {
                 self.record_reply_seen(slot);
             }
@@ -271,7 +257,7 @@ impl ShardState {
         if *flags & track_flag::PICKED_UP_MIDSTREAM == 0 {
             *flags |= track_flag::PICKED_UP_MIDSTREAM;
             self.replication.log_urgent_change(
-                &self.sessions,
+                self.sessions,
                 &mut self.counters.replication,
                 slot,
                 self.clock,
@@ -279,77 +265,14 @@ impl ShardState {
         }
     }
 
-    /// Selects the session's timeout class from its state, its service and the policy (J2, J4, J6).
-    pub(in crate::engine) fn update_timeout_class(&mut self, slot: SlotId) {
-        let service = self.sessions.cold_lines(slot).service_timeout_class;
-        let hot = self.sessions.hot(slot);
-        let state = State::from_u8(hot.connection_state);
-        let class = match &self.policy {
-            Some(p) if hot.protocol == proto::TCP => {
-                let flags =
-                    self.sessions.cold_lines(slot).tracking_by_direction.map(|f| f.tcp_tracking_flags);
-                tcp_timeout_class(p.tcp(), tcp::derive_state_ignoring_rst(flags[0], flags[1]), service)
-            }
-            Some(p) if is_icmp(hot.protocol) && state == State::Replied => {
-                p.answered_icmp_timeout_class(service)
-            }
-            _ => service,
-        };
-        let class = self.policy.as_ref().map_or(class, |p| p.class_with_ageout_cutoff(class, service));
-        self.sessions.hot_mut(slot).timeout_class = class;
-    }
-
-    /// Returns the timeout class that the TCP session would have in `base`, a state derived without regard to
-    /// RSTs.
-    pub(super) fn tcp_timeout_class_for_state(&self, slot: SlotId, base: State) -> TimeoutClassId {
-        let service = self.sessions.cold_lines(slot).service_timeout_class;
-        self.policy.as_ref().map_or(service, |p| {
-            p.class_with_ageout_cutoff(tcp_timeout_class(p.tcp(), base, service), service)
-        })
-    }
-
-    /// Ends a session after a valid RST (J5) or a completed close (J6), if the policy requires that. Call
-    /// this after forwarding the packet.
-    pub(in crate::engine) fn end_if_closed(&mut self, slot: SlotId) {
-        let hot = self.sessions.hot(slot);
-        let Some(policy) = &self.policy else { return };
-        let reason = match State::from_u8(hot.connection_state) {
-            State::Reset if policy.tcp().rst_invalidate => EndReason::Reset,
-            State::Closed if policy.tcp().fin_invalidate => EndReason::Closed,
-            _ => return,
-        };
-        self.end_session(slot, reason);
-    }
-
-    /// Sets the timeout class of the session's service. If the class is `never` and the cap on such sessions
-    /// has been reached, uses the fallback class instead (F6).
-    pub(in crate::engine) fn set_service_timeout_class(&mut self, slot: SlotId, requested: TimeoutClassId) {
-        let is_never = self.sessions.expiry_times().configured_timeout_ms(requested) == u32::MAX;
-        let counted = self.sessions.hot(slot).flags & hot_flag::NEVER_EXPIRES != 0;
-        let is_below_cap = self.counters.never_expiring_sessions
-            < u64::from(self.config.session_capacity) * u64::from(NEVER_EXPIRING_SESSIONS_PERCENT_MAX) / 100;
-        let granted = is_never && (counted || is_below_cap);
-        if granted != counted {
-            self.sessions.hot_mut(slot).flags ^= hot_flag::NEVER_EXPIRES;
-            self.counters.never_expiring_sessions = if granted {
-                self.counters.never_expiring_sessions + 1
-            } else {
-                self.counters.never_expiring_sessions - 1
-            };
+    /// Replicates the packet with which a UDP flow becomes more than a single exchange. Call this after counting it.
+    #[cold]
+    pub(super) fn replicate_second_packet(&mut self, slot: SlotId, direction: Direction) {
+        let packets: [u64; 2] = self.ownership().packets_on_all_nodes(slot, self.sessions.cold_lines(slot));
+        if packets[direction] == 2 && packets[direction.opposite()] < 2 {
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
-        let class = match &self.policy {
-            Some(p) if is_never && !granted => {
-                self.counters.never_timeouts_capped += 1;
-                p.never_timeout_fallback(requested).unwrap_or(requested)
-            }
-            _ => requested,
-        };
-        self.sessions.cold_mut(slot).service_timeout_class = class;
     }
-}
-
-fn is_icmp(protocol: u8) -> bool {
-    matches!(protocol, proto::ICMP | proto::ICMPV6)
 }
 
 /// Returns true if the handshake is in progress and the segment carries payload without completing it (J7
@@ -380,18 +303,4 @@ fn is_data_during_handshake(
     connection.observe_segment(direction, segment, now.wrapping_ms_u32(), false)
         != TrackingResult::NewConnection
         && tcp::is_in_tcp_handshake(directions[0].tcp_tracking_flags, directions[1].tcp_tracking_flags)
-}
-
-fn tcp_timeout_class(
-    tcp_policy: &tidegate_rules::TcpPolicy,
-    state: State,
-    service: TimeoutClassId,
-) -> TimeoutClassId {
-    let ageout = matches!(tcp_policy.time_wait, TimeWait::Ageout);
-    match (tcp::timeout_rule_for(state, ageout, tcp_policy.half_close_time_wait), &tcp_policy.time_wait) {
-        (TcpTimeoutKind::Initial, _) => tcp_policy.handshake_timeout_class,
-        (TcpTimeoutKind::TimeWait, TimeWait::Class(class)) => *class,
-        (TcpTimeoutKind::LastAck, _) => tcp_policy.last_ack_timeout_class,
-        (TcpTimeoutKind::Service | TcpTimeoutKind::TimeWait, _) => service,
-    }
 }

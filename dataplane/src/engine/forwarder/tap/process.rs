@@ -171,7 +171,7 @@ impl Forwarder {
         now: Now,
     ) -> (Verdict, Option<TapMatch>) {
         let slot = state.sessions.find(&ctx.key, ctx.session_key_hash);
-        slot.into_iter().for_each(|slot| state.merge_fastpath_state(slot));
+        slot.into_iter().for_each(|slot| state.ending().merge_fastpath_state(slot));
         let slot = slot.filter(|slot| state.sessions.hot(*slot).in_use());
         let live = slot.filter(|slot| !state.sessions.is_expired(*slot, now));
         // Match before processing, because the packet may end its session.

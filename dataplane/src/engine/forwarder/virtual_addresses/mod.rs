@@ -334,7 +334,12 @@ impl Forwarder {
             };
             if !last_claim.is_some_and(is_repeat) {
                 *last_claim = Some((now, mac, is_contested));
-                state.push_event(EngineEvent::AddressConflict { port, address, mac, is_contested });
+                state.reporter().push_event(EngineEvent::AddressConflict {
+                    port,
+                    address,
+                    mac,
+                    is_contested,
+                });
             }
         }
         Some(DROP_WITHOUT_REPLY)

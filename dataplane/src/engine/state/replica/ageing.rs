@@ -5,11 +5,8 @@
 //! node that stores a replica waits for the timeout plus a grace period (the staleness bound), and then
 //! discards the replica, normally without a tombstone.
 
-use crate::addr::proto;
 use crate::engine::ShardState;
-use crate::engine::replication::{
-    IdleQuery, ReceivedRecord, SessionUpdateReason, deletion_record, is_permanently_replaceable,
-};
+use crate::engine::replication::{IdleQuery, ReceivedRecord, SessionUpdateReason};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::EndReason;
 use crate::session::record::SessionId;
@@ -82,11 +79,11 @@ impl ShardState {
             return;
         }
         if is_injected(InjectedBug::AgedByReplicas) {
-            return self.end_session(slot, EndReason::Aged);
+            return self.ending().end_session(slot, EndReason::Aged);
         }
         if !self.ownership().is_local_owner(slot) {
             if idle_ms > shared_expiry_ms {
-                self.discard_replica(slot);
+                self.ending().discard_replica(slot);
             }
             return;
         }
@@ -94,7 +91,7 @@ impl ShardState {
         if !self.sessions.is_shared_with_peer(slot) {
             // The expired session no longer matches packets, so freeing its slot can wait for the next pass.
             if self.sweep_cursor.take_deletion_token() {
-                self.end_session(slot, EndReason::Aged);
+                self.ending().end_session(slot, EndReason::Aged);
             }
             return;
         }
@@ -102,37 +99,10 @@ impl ShardState {
         if is_query_pending && idle_ms > shared_expiry_ms {
             // The idle query was not settled within the staleness bound (the time for which replicas outlive
             // their timeout), so stop waiting.
-            self.end_session(slot, EndReason::Aged);
+            self.ending().end_session(slot, EndReason::Aged);
         } else if !is_query_pending {
             self.replication.queue_idle_query(&self.sessions, &mut self.counters.replication, slot);
         }
-    }
-
-    /// Removes a session that a lookup found expired. The owner ends the session, and any other node discards
-    /// its replica.
-    pub(in crate::engine) fn expire_session(&mut self, slot: SlotId) {
-        if self.replication.is_enabled() && !self.ownership().is_local_owner(slot) {
-            self.discard_replica(slot);
-        } else {
-            self.end_session(slot, EndReason::Aged);
-        }
-    }
-
-    /// Discards an expired replica. Only the owner may end a session, so normally nothing is sent. The
-    /// exception is a closing TCP session for which this node has logged changes: this node may be the only
-    /// one that saw the close, and removal invalidates the log entries. In that case, logs an `Aged` deletion
-    /// whose TCP flags show the owner that the connection closed.
-    fn discard_replica(&mut self, slot: SlotId) {
-        self.counters.replication.replicas_discarded += 1;
-        let was_logged = self.replication.was_ever_in_change_log(slot);
-        let deletion = deletion_record(&self.sessions, slot, EndReason::Aged, self.clock);
-        if was_logged
-            && deletion.tuple.protocol == proto::TCP
-            && is_permanently_replaceable(proto::TCP, deletion.tcp_tracking_flags)
-        {
-            self.replication.add_and_log_tombstone(&mut self.counters.replication, &deletion, self.clock);
-        }
-        self.remove_local(slot);
     }
 
     /// Removes a newly inserted session again if this node owns it and it is past its timeout, so that a late
@@ -160,7 +130,7 @@ impl ShardState {
             claim,
             self.clock,
         );
-        self.remove_local(slot);
+        self.ending().remove_local(slot);
         true
     }
 
@@ -208,7 +178,7 @@ impl ShardState {
         let hot = self.sessions.hot(slot);
         let [local_expiry_ms, _] = self.sessions.expiry_times().local_and_shared_expiry_ms(hot.timeout_class);
         if hot.idle_ms(now.wrapping_ms_u32()) > local_expiry_ms && self.ownership().is_local_owner(slot) {
-            self.end_session(slot, EndReason::Aged);
+            self.ending().end_session(slot, EndReason::Aged);
         }
     }
 }

@@ -9,20 +9,15 @@ use crate::engine::replication::{
 };
 use crate::engine::state::multicast::cold_flags_for_tuple;
 use crate::engine::{BATCH_MAX, ShardState, hot_flag};
-use crate::names::TimeoutClassId;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::{ColdLines, DirectionState, SessionId, local_flag};
 use crate::session::replica::SessionRecord;
-use crate::session::tcp::{self, PeerTcpState, track_flag};
-use crate::session::{Direction, EndReason, State};
-use crate::table::{PolicyActivationStamp, SlotId};
+use crate::session::tcp::{PeerTcpState, track_flag};
+use crate::session::{Direction, EndReason, State, tcp};
+use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
-use tidegate_rules::{Action, LimitIndex, PolicyDecision};
-
-/// Timeout class of a replica that arrived while no policy was loaded. The replica does not age until a
-/// policy is loaded.
-pub(in crate::engine) const NO_TIMEOUT_CLASS: TimeoutClassId = TimeoutClassId(u16::MAX);
+use tidegate_rules::LimitIndex;
 
 /// A replica younger than this counts against its source's `new_per_source` rate. Older ones come from a
 /// resync or were held back by `min_age_s`.
@@ -120,7 +115,7 @@ impl ShardState {
             Some(slot) if self.sessions.cold_lines(slot).id() == id => {
                 return self.merge_record(slot, received);
             }
-            Some(slot) if self.sessions.is_expired(slot, self.clock) => self.expire_session(slot),
+            Some(slot) if self.sessions.is_expired(slot, self.clock) => self.ending().expire_session(slot),
             Some(slot) => return self.resolve_collision(slot, received),
             None => {}
         }
@@ -193,7 +188,7 @@ impl ShardState {
         if was_expired && self.ownership().is_local_owner(slot) && self.sessions.is_past_timeout(slot, now) {
             // The session has already expired, although the sweep has not removed it yet. A peer's replica
             // does not change that.
-            self.end_session(slot, EndReason::Aged);
+            self.ending().end_session(slot, EndReason::Aged);
             return ApplyOutcome::Corrected;
         }
         self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
@@ -207,7 +202,7 @@ impl ShardState {
             self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
         }
         if merged.has_local_state_changed && self.ownership().is_local_owner(slot) {
-            self.end_if_closed(slot);
+            self.ending().end_if_closed(slot);
         }
         if merged.has_local_state_changed || has_newer_packet || has_new_path {
             ApplyOutcome::Merged
@@ -240,7 +235,7 @@ impl ShardState {
 
         self.replication.note_reported_packet(&self.sessions, slot, peer, seen_ms, reported_ms);
         if self.replication.is_shorter_timeout_pending(slot) {
-            self.apply_policy_to_replica(slot, false);
+            self.settings().apply_policy_to_replica(slot, false);
         }
         true
     }
@@ -281,7 +276,7 @@ impl ShardState {
             cold.tracking_by_direction[Direction::Reply].tcp_tracking_flags |= replied;
             if has_local_state_changed && self.sessions.hot(slot).connection_state == State::OneWay as u8 {
                 self.sessions.hot_mut(slot).connection_state = State::Replied as u8;
-                self.update_timeout_class(slot);
+                self.settings().update_timeout_class(slot);
             }
             return DirectionStateMergeResult { has_local_state_changed, has_inferred_tcp_flags: false };
         }
@@ -302,8 +297,8 @@ impl ShardState {
         let has_local_state_changed = cold.tracking_by_direction != before;
         if flags != before.map(|f| f.tcp_tracking_flags) {
             self.sessions.hot_mut(slot).connection_state = tcp::derive_state(flags[0], flags[1]) as u8;
-            self.update_timeout_class(slot);
-            self.update_limit_counts(slot);
+            self.settings().update_timeout_class(slot);
+            self.settings().update_limit_counts(slot);
             self.nat.schedule_nat_release(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
             self.replication.schedule_deferred_retry(&self.sessions, slot);
             if self.queued_packet_waits.awaits_sessions
@@ -331,14 +326,14 @@ impl ShardState {
         let last_seen_ms: u32 = self.init_slot_from_record(slot, record, received.is_key_forward);
         self.replication.init_replica_meta(self.cluster_view.as_deref(), slot, received, last_seen_ms);
         self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
-        let limit: Option<LimitIndex> = self.apply_policy_to_replica(slot, false);
+        let limit: Option<LimitIndex> = self.settings().apply_policy_to_replica(slot, false);
         if self.recheck_replication_exclusion(slot, record) {
-            self.remove_local(slot);
+            self.ending().remove_local(slot);
             return ApplyOutcome::Refused(PeerRecordRefusal::ExcludedByPolicy);
         }
         let merged = self.merge_directions(slot, &tcp_state_from_record(record, now));
-        self.update_timeout_class(slot);
-        self.update_limit_counts(slot);
+        self.settings().update_timeout_class(slot);
+        self.settings().update_limit_counts(slot);
         if record.age_ms < NEW_SESSION_AGE_MAX_MS
             && let Some(limit) = limit.and_then(|index| self.policy.as_ref()?.named_limit(index))
         {
@@ -398,72 +393,5 @@ impl ShardState {
             self.alg.register_child_replica(&mut self.sessions, &self.nat, slot, parent);
         }
         last_seen_ms
-    }
-
-    /// Sets a replica's timeout and its logging, replication and ALG flags from the active policy. The next
-    /// local packet is always re-evaluated, so a denied replica is kept but forwards nothing. If
-    /// `longer_only` is true, a shorter timeout is deferred until any node sees another packet (F7).
-    /// Returns the named limit to which the replica was assigned.
-    pub(in crate::engine) fn apply_policy_to_replica(
-        &mut self,
-        slot: SlotId,
-        longer_only: bool,
-    ) -> Option<LimitIndex> {
-        let Some(policy) = self.policy.clone() else {
-            let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
-            self.sessions.cold_mut(slot).service_timeout_class = NO_TIMEOUT_CLASS;
-            let hot = self.sessions.hot_mut(slot);
-            (hot.timeout_class, hot.policy_stamp) = (NO_TIMEOUT_CLASS, stale_stamp);
-            return None;
-        };
-        let flow = self.evaluator().policy_input(slot);
-        let cold = self.sessions.cold_lines(slot);
-        // If the session was already evaluated under the active policy revision, reuse its rule instead of
-        // searching. The owner does search, because it must end a session that a list or block has denied since.
-        let is_same_revision = cold.policy_revision == policy.revision()
-            && !self.ownership().is_local_owner(slot)
-            && !flow.tuple.dst.is_multicast();
-        let cached_decision = is_same_revision
-            .then(|| policy.evaluate_already_matched_rule(cold.rule, flow.zones[0], &flow.tuple))
-            .flatten();
-        let decision = cached_decision.unwrap_or_else(|| flow.evaluate(&policy));
-        let decision = PolicyDecision {
-            timeout_class: self.evaluator().multicast_timeout_class(
-                self.sessions.hot(slot),
-                &flow.tuple,
-                decision.timeout_class,
-            ),
-            ..decision
-        };
-        // Leave a denied replica marked as unevaluated. The sweep then revisits it, and ends it if this node
-        // has become the owner.
-        let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
-        let stamp = if decision.action == Action::Permit { self.activation.stamp } else { stale_stamp };
-        let hot = self.sessions.hot_mut(slot);
-        hot.policy_stamp = stamp;
-        hot.flags |= hot_flag::NEEDS_REEVALUATION;
-        self.sessions
-            .set_rule_logging_enabled(slot, decision.should_log && decision.action == Action::Permit);
-        self.set_replicated(slot, decision.is_replicated || decision.action != Action::Permit);
-        self.alg.set_ftp_control(
-            &mut self.sessions,
-            &self.nat,
-            &self.routes,
-            &mut self.counters.alg,
-            slot,
-            decision.is_ftp_control,
-        );
-        let current_class = self.sessions.cold_lines(slot).service_timeout_class;
-        let is_deferred = longer_only
-            && current_class != NO_TIMEOUT_CLASS
-            && self.sessions.expiry_times().configured_timeout_ms(decision.timeout_class)
-                < self.sessions.expiry_times().configured_timeout_ms(current_class);
-        self.replication.set_shorter_timeout_pending(slot, is_deferred);
-        if !is_deferred {
-            self.set_service_timeout_class(slot, decision.timeout_class);
-            self.update_timeout_class(slot);
-        }
-        self.assign_limit(slot, decision.limit);
-        decision.limit
     }
 }

@@ -286,9 +286,9 @@ impl ShardState {
                 }
             };
             self.replication.add_and_log_tombstone(&mut self.counters.replication, &deletion, self.clock);
-            self.report_session_end(slot, reason);
+            self.reporter().report_session_end(slot, reason);
         }
         self.counters.sessions_ended_by_reason[reason as usize] += u64::from(is_local_owner);
-        self.remove_local(slot);
+        self.ending().remove_local(slot);
     }
 }

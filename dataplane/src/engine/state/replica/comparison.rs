@@ -102,7 +102,7 @@ impl ShardState {
         };
         let slots: Vec<SlotId> =
             (0..self.sessions.slot_high_water_mark()).map(SlotId).filter(is_target).take(count).collect();
-        slots.iter().for_each(|slot| self.remove_local(*slot));
+        slots.iter().for_each(|slot| self.ending().remove_local(*slot));
         slots.len()
     }
 }

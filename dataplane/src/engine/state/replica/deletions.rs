@@ -181,7 +181,7 @@ impl ShardState {
 
     fn accept_deletion(&mut self, peer: PeerIndex, slot: SlotId, deletion: &DeletionRecord) -> ApplyOutcome {
         self.replication.add_tombstone(deletion, Some(peer), self.clock);
-        self.remove_local(slot);
+        self.ending().remove_local(slot);
         ApplyOutcome::Merged
     }
 }

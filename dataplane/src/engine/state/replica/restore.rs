@@ -79,14 +79,14 @@ impl ShardState {
             (record.forwarded_packets, record.forwarded_bytes);
         cold.tcp_last_seen_locally_ms =
             record.directions_seen_by_sender.map(|was_seen| if was_seen { last_seen_ms.max(1) } else { 0 });
-        self.apply_policy_to_replica(slot, false);
+        self.settings().apply_policy_to_replica(slot, false);
         let decision =
             self.policy.as_ref().map(|policy| self.evaluator().policy_input(slot).evaluate(policy));
         match decision
             .filter(|it| it.action == Action::Permit && !self.sessions.is_past_timeout(slot, self.clock))
         {
             Some(decision) => self.record_policy_decision(slot, &decision),
-            None => self.remove_local(slot),
+            None => self.ending().remove_local(slot),
         }
         self.sessions.hot(slot).in_use()
     }

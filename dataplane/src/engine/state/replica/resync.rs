@@ -96,7 +96,7 @@ impl ShardState {
                 continue;
             }
             match end_sessions {
-                true => self.end_session(slot, EndReason::Denied),
+                true => self.ending().end_session(slot, EndReason::Denied),
                 false => count += 1,
             }
         }
@@ -159,7 +159,7 @@ impl ShardState {
             ResyncAction::Keep => {}
             ResyncAction::Remove => {
                 self.counters.replication.swept += 1;
-                self.remove_local(slot);
+                self.ending().remove_local(slot);
             }
             ResyncAction::SendToOwner => {
                 if self.replication.log_session(

@@ -46,6 +46,6 @@ impl ShardState {
         self.replication.set_shorter_timeout_pending(slot, true);
         self.sessions.cold_mut(slot).service_timeout_class =
             self.sessions.expiry_mut().intern_retained_timeout(retained.timeout_ms);
-        self.update_timeout_class(slot);
+        self.settings().update_timeout_class(slot);
     }
 }

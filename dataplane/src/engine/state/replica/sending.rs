@@ -1,7 +1,7 @@
 //! Builds session records for peers, and decides which sessions are replicated.
 
+use crate::engine::ShardState;
 use crate::engine::replication::{ChangeLogOverrun, LoggedChange, directions_for_peers};
-use crate::engine::{ShardState, hot_flag};
 use crate::session::replica::{NatEndpoints, SessionOrigin, SessionRecord};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -64,28 +64,11 @@ impl ShardState {
         })
     }
 
-    /// Records whether the policy replicates the session. An FTP data connection or ICMP query that some
-    /// node's release does not support stays local-only regardless. Returns true if the session was
-    /// local-only and is now replicated.
-    pub(in crate::engine) fn set_replicated(&mut self, slot: SlotId, is_replicated: bool) -> bool {
-        let is_replicated = is_replicated
-            && self.may_replicate_child(slot)
-            && self.replication.may_replicate_icmp_query(&self.sessions, slot);
-        let hot = self.sessions.hot_mut(slot);
-        let was_replicated = hot.flags & hot_flag::NOT_REPLICATED == 0;
-        hot.flags = if is_replicated {
-            hot.flags & !hot_flag::NOT_REPLICATED
-        } else {
-            hot.flags | hot_flag::NOT_REPLICATED
-        };
-        is_replicated && !was_replicated
-    }
-
     /// Applies a new policy's replication setting to a session that has seen no packet since the change. If
     /// this node owns the session and it was local-only until now, logs it for peers.
     pub(in crate::engine) fn apply_replication_setting(&mut self, slot: SlotId, decision: &PolicyDecision) {
         if self.replication.is_enabled()
-            && self.set_replicated(slot, decision.is_replicated)
+            && self.settings().set_replicated(slot, decision.is_replicated)
             && self.ownership().is_local_owner(slot)
         {
             self.record_policy_decision(slot, decision);

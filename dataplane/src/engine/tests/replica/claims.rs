@@ -259,7 +259,7 @@ fn late_record_does_not_revive_expired_session() {
         c.replicate();
         c.set_view(1, &[2]);
         wait_apart(&mut c, timeout_ms + 100);
-        c.node(1).engine.shard_state.expire_session(crate::table::SlotId(0));
+        c.node(1).engine.shard_state.ending().expire_session(crate::table::SlotId(0));
         c.heal();
         assert_eq!(c.session_counts(), [0, 1]);
         repair(&mut c);

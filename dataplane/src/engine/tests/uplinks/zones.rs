@@ -39,7 +39,10 @@ fn either_packet_moves_either_host() {
         site.set_routes(&[ProviderA, ProviderB], &[]);
         site.assert_forwards(&moved);
         for lab in &mut site.cluster.nodes {
-            lab.engine.shard_state.end_session(crate::table::SlotId(0), crate::session::EndReason::Cleared);
+            lab.engine
+                .shard_state
+                .ending()
+                .end_session(crate::table::SlotId(0), crate::session::EndReason::Cleared);
             assert!(lab.engine.shard_state.limits.are_all_counts_zero());
         }
     }

@@ -1,0 +1,160 @@
+//! Ends sessions, and catches up with connections that have closed in the XDP fast path.
+
+use crate::addr::proto;
+use crate::engine::hot_flag;
+use crate::engine::replication::{deletion_record, is_permanently_replaceable};
+use crate::engine::state::owners::Ending;
+use crate::session::record::local_flag;
+use crate::session::replica::DeletionClaim;
+use crate::session::{EndReason, State, tcp};
+use crate::table::SlotId;
+
+/// The TCP states that a connection can reach in the fast path, in order. The fast path never skips one.
+const FASTPATH_TCP_STATES: [State; 4] =
+    [State::Established, State::HalfClosed, State::TimeWait, State::Closed];
+
+impl Ending<'_> {
+    /// Ends a session: counts the removal, reports it to peers, watchers and the log, and frees the slot
+    /// immediately.
+    pub(in crate::engine) fn end_session(&mut self, slot: SlotId, reason: EndReason) {
+        let claim: Option<DeletionClaim> =
+            if reason == EndReason::Aged { self.ownership().expiry_claim(slot) } else { None };
+        self.end_session_with_claim(slot, reason, claim);
+    }
+
+    /// Like `end_session`, but peers keep the session if `claim` does not hold for them.
+    pub(in crate::engine) fn end_session_with_claim(
+        &mut self,
+        slot: SlotId,
+        reason: EndReason,
+        claim: Option<DeletionClaim>,
+    ) {
+        self.sessions.unoffload(slot);
+        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
+            self.apply_fastpath_tcp_flags(slot);
+        }
+        if reason == EndReason::Aged {
+            let hot = self.sessions.hot(slot);
+            let (class, idle_ms) = (hot.timeout_class, hot.idle_ms(self.clock.wrapping_ms_u32()));
+            // A displaced UDP session has a counter of its own.
+            if hot.protocol != proto::UDP || self.sessions.is_past_timeout(slot, self.clock) {
+                self.sessions.expiry_times().count_early_expiry(
+                    class,
+                    idle_ms,
+                    &mut self.counters.reaped_early,
+                );
+            }
+            let ([_, peer_replies], _) = self.replication.peer_packets_and_bytes(slot);
+            self.unanswered_flows.record_if_unanswered(self.sessions, slot, peer_replies, self.clock);
+        }
+        self.replication.log_deletion(
+            self.sessions,
+            &mut self.counters.replication,
+            slot,
+            reason,
+            claim,
+            self.clock,
+        );
+        self.reporter().report_session_end(slot, reason);
+        self.counters.sessions_ended_by_reason[reason as usize] += 1;
+        self.remove_local(slot);
+    }
+
+    /// Removes the session locally and releases its counts and its NAT, ALG and replication state. Unlike `end_session`,
+    /// this does not count the removal or report it to peers.
+    pub(super) fn remove_local(&mut self, slot: SlotId) {
+        self.counters.never_expiring_sessions -=
+            u64::from(self.sessions.hot(slot).flags & hot_flag::NEVER_EXPIRES != 0);
+        self.settings().uncount_session(slot);
+        self.alg.release_alg_state(self.sessions, self.nat, self.routes, &mut self.counters.alg, slot);
+        self.nat.release_nat_mapping(self.sessions, self.cluster_view.as_deref(), slot, self.clock);
+        self.nat.release_original_tuple(self.sessions, slot);
+        self.replication.clear_replication_meta(self.sessions, slot);
+        self.sessions.free(slot);
+    }
+
+    /// Ends a session after a valid RST (J5) or a completed close (J6), if the policy requires that. Call
+    /// this after forwarding the packet.
+    #[inline]
+    pub(in crate::engine) fn end_if_closed(&mut self, slot: SlotId) {
+        let hot = self.sessions.hot(slot);
+        let Some(policy) = self.policy else { return };
+        let reason = match State::from_u8(hot.connection_state) {
+            State::Reset if policy.tcp().rst_invalidate => EndReason::Reset,
+            State::Closed if policy.tcp().fin_invalidate => EndReason::Closed,
+            _ => return,
+        };
+        self.end_session(slot, reason);
+    }
+
+    /// Removes a session that a lookup found expired. The owner ends the session, and any other node discards
+    /// its replica.
+    pub(in crate::engine) fn expire_session(&mut self, slot: SlotId) {
+        if self.replication.is_enabled() && !self.ownership().is_local_owner(slot) {
+            self.discard_replica(slot);
+        } else {
+            self.end_session(slot, EndReason::Aged);
+        }
+    }
+
+    /// Discards an expired replica. Only the owner may end a session, so normally nothing is sent. The
+    /// exception is a closing TCP session for which this node has logged changes: this node may be the only
+    /// one that saw the close, and removal invalidates the log entries. In that case, logs an `Aged` deletion
+    /// whose TCP flags show the owner that the connection closed.
+    pub(super) fn discard_replica(&mut self, slot: SlotId) {
+        self.counters.replication.replicas_discarded += 1;
+        let was_logged = self.replication.was_ever_in_change_log(slot);
+        let deletion = deletion_record(self.sessions, slot, EndReason::Aged, self.clock);
+        if was_logged
+            && deletion.tuple.protocol == proto::TCP
+            && is_permanently_replaceable(proto::TCP, deletion.tcp_tracking_flags)
+        {
+            self.replication.add_and_log_tombstone(&mut self.counters.replication, &deletion, self.clock);
+        }
+        self.remove_local(slot);
+    }
+
+    /// Merges the fast path's counters and TCP state into the session. This may end the session (J6
+    /// `fin_invalidate`).
+    #[inline]
+    pub(in crate::engine) fn merge_fastpath_state(&mut self, slot: SlotId) {
+        self.sessions.merge_if_offloaded(slot);
+        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
+            self.apply_fastpath_tcp_flags(slot);
+            self.end_if_closed(slot);
+        }
+    }
+
+    /// Updates the session's state and timeout from the TCP flags that the fast path recorded, and notifies
+    /// watchers and peers. Does not end the session.
+    #[cold]
+    pub(super) fn apply_fastpath_tcp_flags(&mut self, slot: SlotId) {
+        let cold = self.sessions.cold_mut_keep_offloaded(slot);
+        cold.set_local_flag(local_flag::TCP_STATE_STALE, false);
+        let [original, reply] = cold.tracking_by_direction.map(|direction| direction.tcp_tracking_flags);
+        let (state, base) =
+            (tcp::derive_state(original, reply), tcp::derive_state_ignoring_rst(original, reply));
+        let before = State::from_u8(self.sessions.hot(slot).connection_state);
+        // The intermediate states matter only while an operator is watching session events.
+        let last = if self.events.has_session_watcher { base } else { before };
+        for step in FASTPATH_TCP_STATES.into_iter().filter(|step| before < *step && *step <= last) {
+            let from = self.sessions.hot(slot).connection_state;
+            let class = self.settings().tcp_timeout_class_for_state(slot, step);
+            self.sessions.set_state_keep_offloaded(slot, step, class);
+            self.reporter().report_state_change(slot, from);
+        }
+        let class = self.settings().tcp_timeout_class_for_state(slot, base);
+        self.sessions.set_state_keep_offloaded(slot, state, class);
+        self.settings().update_limit_counts(slot);
+        if state < State::Closed {
+            let idle_timeout_ms: u32 = self.sessions.expiry_times().local_and_shared_expiry_ms(class)[0];
+            self.sessions.fastpath_mut().mark_handshake_complete(slot, idle_timeout_ms);
+        } else {
+            self.sessions.unoffload(slot);
+        }
+        if state != before {
+            self.nat.schedule_nat_release(self.sessions, self.cluster_view.as_deref(), slot, self.clock);
+        }
+        self.replication.log_urgent_change(self.sessions, &mut self.counters.replication, slot, self.clock);
+    }
+}

@@ -1,0 +1,219 @@
+//! Keeps a session's timeout class, limit counts and flags in step with the policy and its state.
+
+use crate::addr::{Addr, proto};
+use crate::engine::hot_flag;
+use crate::engine::nat::NatState;
+use crate::engine::sessions::Sessions;
+use crate::engine::state::owners::SessionSettings;
+use crate::names::TimeoutClassId;
+use crate::session::tcp::TcpTimeoutKind;
+use crate::session::{State, tcp};
+use crate::table::{PolicyActivationStamp, SlotId};
+use tidegate_rules::{Action, LimitIndex, NEVER_EXPIRING_SESSIONS_PERCENT_MAX, PolicyDecision, TimeWait};
+
+/// Timeout class of a replica that arrived while no policy was loaded. The replica does not age until a
+/// policy is loaded.
+pub(in crate::engine) const NO_TIMEOUT_CLASS: TimeoutClassId = TimeoutClassId(u16::MAX);
+
+impl SessionSettings<'_> {
+    /// Selects the session's timeout class from its state, its service and the policy (J2, J4, J6).
+    pub(in crate::engine) fn update_timeout_class(&mut self, slot: SlotId) {
+        let service = self.sessions.cold_lines(slot).service_timeout_class;
+        let hot = self.sessions.hot(slot);
+        let state = State::from_u8(hot.connection_state);
+        let class = match self.policy {
+            Some(p) if hot.protocol == proto::TCP => {
+                let flags =
+                    self.sessions.cold_lines(slot).tracking_by_direction.map(|f| f.tcp_tracking_flags);
+                tcp_timeout_class(p.tcp(), tcp::derive_state_ignoring_rst(flags[0], flags[1]), service)
+            }
+            Some(p) if is_icmp(hot.protocol) && state == State::Replied => {
+                p.answered_icmp_timeout_class(service)
+            }
+            _ => service,
+        };
+        let class = self.policy.as_ref().map_or(class, |p| p.class_with_ageout_cutoff(class, service));
+        self.sessions.hot_mut(slot).timeout_class = class;
+    }
+
+    /// Returns the timeout class that the TCP session would have in `base`, a state derived without regard to
+    /// RSTs.
+    pub(super) fn tcp_timeout_class_for_state(&self, slot: SlotId, base: State) -> TimeoutClassId {
+        let service = self.sessions.cold_lines(slot).service_timeout_class;
+        self.policy.as_ref().map_or(service, |p| {
+            p.class_with_ageout_cutoff(tcp_timeout_class(p.tcp(), base, service), service)
+        })
+    }
+
+    /// Sets the timeout class of the session's service. If the class is `never` and the cap on such sessions
+    /// has been reached, uses the fallback class instead (F6).
+    pub(in crate::engine) fn set_service_timeout_class(&mut self, slot: SlotId, requested: TimeoutClassId) {
+        let is_never = self.sessions.expiry_times().configured_timeout_ms(requested) == u32::MAX;
+        let counted = self.sessions.hot(slot).flags & hot_flag::NEVER_EXPIRES != 0;
+        let is_below_cap = self.counters.never_expiring_sessions
+            < u64::from(self.config.session_capacity) * u64::from(NEVER_EXPIRING_SESSIONS_PERCENT_MAX) / 100;
+        let granted = is_never && (counted || is_below_cap);
+        if granted != counted {
+            self.sessions.hot_mut(slot).flags ^= hot_flag::NEVER_EXPIRES;
+            self.counters.never_expiring_sessions = if granted {
+                self.counters.never_expiring_sessions + 1
+            } else {
+                self.counters.never_expiring_sessions - 1
+            };
+        }
+        let class = match self.policy {
+            Some(p) if is_never && !granted => {
+                self.counters.never_timeouts_capped += 1;
+                p.never_timeout_fallback(requested).unwrap_or(requested)
+            }
+            _ => requested,
+        };
+        self.sessions.cold_mut(slot).service_timeout_class = class;
+    }
+
+    /// Assigns the session to the limit that the policy has selected for it, and counts it. The session must
+    /// have its NAT tuple already.
+    #[inline]
+    pub(in crate::engine) fn assign_limit(&mut self, slot: SlotId, limit: Option<LimitIndex>) {
+        self.limits.assign_limit(self.sessions, slot, limit, real_destination_of(self.nat, slot));
+    }
+
+    /// Updates the session's counts after its TCP state has changed.
+    #[inline]
+    pub(in crate::engine) fn update_limit_counts(&mut self, slot: SlotId) {
+        self.limits.update_counts(self.sessions, slot, real_destination_of(self.nat, slot));
+    }
+
+    #[inline]
+    pub(super) fn uncount_session(&mut self, slot: SlotId) {
+        self.limits.uncount(self.sessions, slot, real_destination_of(self.nat, slot));
+    }
+
+    /// Starts or stops counting for fair share, and counts some of the sessions that were created before it
+    /// started. The sweep calls this.
+    #[inline]
+    pub(in crate::engine) fn maintain_fair_share_counts(&mut self) {
+        self.limits.update_fair_share_counting(self.sessions);
+        for slot in self.limits.take_catch_up_slots(self.sessions).map(SlotId) {
+            if self.sessions.hot(slot).in_use() {
+                self.update_limit_counts(slot);
+            }
+        }
+    }
+
+    /// Records whether the policy replicates the session. An FTP data connection or ICMP query that some
+    /// node's release does not support stays local-only regardless. Returns true if the session was
+    /// local-only and is now replicated.
+    pub(in crate::engine) fn set_replicated(&mut self, slot: SlotId, is_replicated: bool) -> bool {
+        let is_replicated = is_replicated
+            && self.may_replicate_child(slot)
+            && self.replication.may_replicate_icmp_query(self.sessions, slot);
+        let hot = self.sessions.hot_mut(slot);
+        let was_replicated = hot.flags & hot_flag::NOT_REPLICATED == 0;
+        hot.flags = if is_replicated {
+            hot.flags & !hot_flag::NOT_REPLICATED
+        } else {
+            hot.flags | hot_flag::NOT_REPLICATED
+        };
+        is_replicated && !was_replicated
+    }
+
+    /// Returns false if the session is a child and some nodes run a release without cluster format 1, which
+    /// added child sessions. Such a session must not be replicated, because those nodes would treat it as an
+    /// ordinary session and deny it.
+    #[inline]
+    pub(super) fn may_replicate_child(&self, slot: SlotId) -> bool {
+        self.replication.peers_support_format_1() || self.alg.parent_of(slot).is_none()
+    }
+
+    /// Sets a replica's timeout and its logging, replication and ALG flags from the active policy. The next
+    /// local packet is always re-evaluated, so a denied replica is kept but forwards nothing. If
+    /// `longer_only` is true, a shorter timeout is deferred until any node sees another packet (F7).
+    /// Returns the named limit to which the replica was assigned.
+    pub(in crate::engine) fn apply_policy_to_replica(
+        &mut self,
+        slot: SlotId,
+        longer_only: bool,
+    ) -> Option<LimitIndex> {
+        let Some(policy) = self.policy.clone() else {
+            let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
+            self.sessions.cold_mut(slot).service_timeout_class = NO_TIMEOUT_CLASS;
+            let hot = self.sessions.hot_mut(slot);
+            (hot.timeout_class, hot.policy_stamp) = (NO_TIMEOUT_CLASS, stale_stamp);
+            return None;
+        };
+        let flow = self.evaluator().policy_input(slot);
+        let cold = self.sessions.cold_lines(slot);
+        // If the session was already evaluated under the active policy revision, reuse its rule instead of
+        // searching. The owner does search, because it must end a session that a list or block has denied since.
+        let is_same_revision = cold.policy_revision == policy.revision()
+            && !self.ownership().is_local_owner(slot)
+            && !flow.tuple.dst.is_multicast();
+        let cached_decision = is_same_revision
+            .then(|| policy.evaluate_already_matched_rule(cold.rule, flow.zones[0], &flow.tuple))
+            .flatten();
+        let decision = cached_decision.unwrap_or_else(|| flow.evaluate(&policy));
+        let decision = PolicyDecision {
+            timeout_class: self.evaluator().multicast_timeout_class(
+                self.sessions.hot(slot),
+                &flow.tuple,
+                decision.timeout_class,
+            ),
+            ..decision
+        };
+        // Leave a denied replica marked as unevaluated. The sweep then revisits it, and ends it if this node
+        // has become the owner.
+        let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
+        let stamp = if decision.action == Action::Permit { self.activation.stamp } else { stale_stamp };
+        let hot = self.sessions.hot_mut(slot);
+        hot.policy_stamp = stamp;
+        hot.flags |= hot_flag::NEEDS_REEVALUATION;
+        self.sessions
+            .set_rule_logging_enabled(slot, decision.should_log && decision.action == Action::Permit);
+        self.set_replicated(slot, decision.is_replicated || decision.action != Action::Permit);
+        self.alg.set_ftp_control(
+            self.sessions,
+            self.nat,
+            self.routes,
+            &mut self.counters.alg,
+            slot,
+            decision.is_ftp_control,
+        );
+        let current_class = self.sessions.cold_lines(slot).service_timeout_class;
+        let is_deferred = longer_only
+            && current_class != NO_TIMEOUT_CLASS
+            && self.sessions.expiry_times().configured_timeout_ms(decision.timeout_class)
+                < self.sessions.expiry_times().configured_timeout_ms(current_class);
+        self.replication.set_shorter_timeout_pending(slot, is_deferred);
+        if !is_deferred {
+            self.set_service_timeout_class(slot, decision.timeout_class);
+            self.update_timeout_class(slot);
+        }
+        self.assign_limit(slot, decision.limit);
+        decision.limit
+    }
+}
+
+/// Returns a function that looks up the session's destination address after destination NAT.
+#[inline]
+fn real_destination_of(nat: &NatState, slot: SlotId) -> impl Fn(&Sessions) -> Addr {
+    move |sessions: &Sessions| nat.tuple_with_real_addresses(sessions, slot).dst
+}
+
+pub(super) fn is_icmp(protocol: u8) -> bool {
+    matches!(protocol, proto::ICMP | proto::ICMPV6)
+}
+
+fn tcp_timeout_class(
+    tcp_policy: &tidegate_rules::TcpPolicy,
+    state: State,
+    service: TimeoutClassId,
+) -> TimeoutClassId {
+    let ageout = matches!(tcp_policy.time_wait, TimeWait::Ageout);
+    match (tcp::timeout_rule_for(state, ageout, tcp_policy.half_close_time_wait), &tcp_policy.time_wait) {
+        (TcpTimeoutKind::Initial, _) => tcp_policy.handshake_timeout_class,
+        (TcpTimeoutKind::TimeWait, TimeWait::Class(class)) => *class,
+        (TcpTimeoutKind::LastAck, _) => tcp_policy.last_ack_timeout_class,
+        (TcpTimeoutKind::Service | TcpTimeoutKind::TimeWait, _) => service,
+    }
+}
