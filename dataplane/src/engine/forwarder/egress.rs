@@ -39,7 +39,7 @@ impl Forwarder {
         direction: Direction,
         ingress_port: PortId,
     ) -> Result<Egress, EgressError> {
-        let route: SessionRoute = state.route_session_packet(slot, direction, ingress_port);
+        let route: SessionRoute = state.path_follower().route_session_packet(slot, direction, ingress_port);
         self.uplink_loss_scan.has_waiting_sessions |= route.rule == PathRule::NotKept;
         if state.evaluator().needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
             return Err(EgressError::Drop(DropReason::PolicyRevoked));

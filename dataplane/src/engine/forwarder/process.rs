@@ -279,7 +279,9 @@ impl Forwarder {
         {
             match state.router().check_arrival(slot, direction, ctx, ctx.addressed(frame.data())) {
                 Arrival::Expected => {}
-                Arrival::Moves(path) => state.move_session(slot, path, direction, Some(ctx.zone)),
+                Arrival::Moves(path) => {
+                    state.path_follower().move_session(slot, path, direction, Some(ctx.zone))
+                }
                 Arrival::PathLost => {
                     return self.process_packet_without_path(
                         state,

@@ -52,7 +52,7 @@ impl Forwarder {
             cold.tcp_last_seen_locally_ms[Direction::Original] = 0;
         }
         reservation.iter().for_each(|it| state.nat.assign_nat_tuple(&mut state.sessions, slot, it));
-        state.store_path(slot, entry.path(), entry.was_offered());
+        state.path_follower().store_path(slot, entry.path(), entry.was_offered());
         state.settings().assign_limit(slot, decision.limit);
         self.count_rule_hit(&decision, now);
         state.replication.log_new_session(

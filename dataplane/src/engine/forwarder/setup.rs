@@ -224,7 +224,7 @@ impl Forwarder {
             state.nat.assign_nat_tuple(&mut state.sessions, slot, &reservation);
         }
         state.nat.protect_original_tuple(&mut state.sessions, slot);
-        state.store_path(slot, path, matches!(path.uplink, SessionUplink::Outbound { .. }));
+        state.path_follower().store_path(slot, path, matches!(path.uplink, SessionUplink::Outbound { .. }));
         state.settings().assign_limit(slot, decision.limit);
         if pinhole_match.is_some_and(|pinhole_match| !state.consume_pinhole(slot, &pinhole_match)) {
             return Verdict::Drop(DropReason::PolicyDefault);

@@ -152,6 +152,7 @@ impl Forwarder {
         let is_suspected: bool =
             trigger == RevocationTrigger::Packet || state.sessions.uplink_entry(slot).is_marked_lost();
         state
+            .path_follower()
             .update_path_loss(slot, is_suspected && !self.is_policy_behind)
             .is_some_and(|lost_ms| lost_ms >= UPLINK_LOSS_GRACE_MS)
             && self.carries(state, slot, trigger)

@@ -88,7 +88,7 @@ owner! {
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
         }
     }
-    fn router() on ShardState, Reporter<'_>
+    fn router() on ShardState, Reporter<'_>, PathFollower<'_>
 }
 
 owner! {
@@ -116,7 +116,7 @@ owner! {
             cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
         }
     }
-    fn settings() on ShardState, Ending<'_>, Tracker<'_>
+    fn settings() on ShardState, Ending<'_>, Tracker<'_>, PathFollower<'_>
 }
 
 owner! {
@@ -149,4 +149,20 @@ owner! {
         copies { clock: Now }
     }
     fn tracker() on ShardState
+}
+
+owner! {
+    /// Moves sessions to other uplinks and zones, and owns `routing` (`paths`).
+    pub(in crate::engine) struct PathFollower {
+        writes {
+            sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
+            routing: Routing, counters: EngineCounters,
+        }
+        reads {
+            policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn path_follower() on ShardState
 }

@@ -3,6 +3,7 @@
 
 use crate::engine::path::stall::StallTimer;
 use crate::engine::path::{PathRule, SessionRoute};
+use crate::engine::state::owners::PathFollower;
 use crate::engine::{ShardState, hot_flag};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::ZoneId;
@@ -17,16 +18,11 @@ use crate::table::SlotId;
 /// within this time ends nothing.
 pub const UPLINK_LOSS_GRACE_MS: u64 = 3_000;
 
-impl ShardState {
-    /// Sets whether all nodes accept the records of a session that has changed its zone.
-    pub fn set_peers_support_zone_changes(&mut self, is_supported: bool) {
-        self.routing.peers_support_zone_changes = is_supported;
-    }
-
+impl PathFollower<'_> {
     /// Makes later changes of the routes to the session's hosts count as related.
     #[inline]
     pub(in crate::engine) fn watch_routes_of(&mut self, slot: SlotId) {
-        let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+        let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
         self.routing.usage.add_host(real.src);
         self.routing.usage.add_host(real.dst);
     }
@@ -81,7 +77,7 @@ impl ShardState {
             || matches!(path.uplink, SessionUplink::Inbound { .. }) && path.uplink != old.uplink
         {
             self.replication.log_urgent_change(
-                &self.sessions,
+                self.sessions,
                 &mut self.counters.replication,
                 slot,
                 self.clock,
@@ -95,7 +91,7 @@ impl ShardState {
         }
         // The counts are kept by zone. Re-evaluation assigns the named limit again.
         self.settings().uncount_session(slot);
-        self.nat.set_zones_and_recount(&mut self.sessions, slot, zones);
+        self.nat.set_zones_and_recount(self.sessions, slot, zones);
         self.settings().update_limit_counts(slot);
         self.sessions.hot_mut(slot).flags |= hot_flag::NEEDS_REEVALUATION;
     }
@@ -177,7 +173,7 @@ impl ShardState {
                 || self.sessions.ingress_ports(slot)[direction].is_some();
             // A rollback of the policy may permit the new zone, or restore the old one.
             let may_end: bool = includes_untranslated && !self.activation.is_unconfirmed
-                || self.nat.public_source(&self.sessions, slot, direction).is_some();
+                || self.nat.public_source(self.sessions, slot, direction).is_some();
             if !is_routable || !may_end {
                 continue;
             }
@@ -198,5 +194,12 @@ impl ShardState {
             self.sessions.uplink_entry_mut(slot).clear_lost();
             self.sessions.cold_mut(slot).flags &= !cold_flag::REJECT_AWAITING_NEIGHBOUR;
         }
+    }
+}
+
+impl ShardState {
+    /// Sets whether all nodes accept the records of a session that has changed its zone.
+    pub fn set_peers_support_zone_changes(&mut self, is_supported: bool) {
+        self.routing.peers_support_zone_changes = is_supported;
     }
 }

@@ -195,7 +195,7 @@ impl ShardState {
         if self.replication.has_refused_claim(slot) && self.ownership().is_sent_by_owner(received) {
             self.replication.set_claim_refused(slot, false);
         }
-        let has_new_path: bool = self.merge_path(slot, record, has_newer_packet);
+        let has_new_path: bool = self.path_follower().merge_path(slot, record, has_newer_packet);
         // Peers may have discarded their replicas by now, and accept the session again only from its owner.
         let is_revived = was_past_timeout && has_newer_packet && self.ownership().is_local_owner(slot);
         if merged.has_inferred_tcp_flags || is_revived {
@@ -387,8 +387,8 @@ impl ShardState {
             );
         }
         self.nat.protect_original_tuple(&mut self.sessions, slot);
-        self.watch_routes_of(slot);
-        self.merge_path(slot, record, true);
+        self.path_follower().watch_routes_of(slot);
+        self.path_follower().merge_path(slot, record, true);
         if let Some(parent) = origin.alg_parent {
             self.alg.register_child_replica(&mut self.sessions, &self.nat, slot, parent);
         }

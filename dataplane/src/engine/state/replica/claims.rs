@@ -40,7 +40,7 @@ impl ShardState {
             }
             DeletionClaim::Displacement => !self.ownership().is_single_exchange(slot),
             DeletionClaim::UplinkLoss => {
-                self.update_path_loss(slot, true).is_none()
+                self.path_follower().update_path_loss(slot, true).is_none()
                     && (deletion.tuple.protocol == proto::TCP
                         || self.replication.was_last_packet_local(&self.sessions, slot)
                         || self.replication.knows_newer_packet(
