@@ -301,11 +301,11 @@ impl Forwarder {
         let drop_reason = self.evaluate_policy_per_egress(state, frame, ctx, route, now);
         let Some((to_zone, decision)) = first_permitted else { return Err(drop_reason) };
         let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
-        state.admit_session(&flow, None)?;
+        state.admission().admit_session(&flow, None)?;
         let Some(slot) = self.create_session(state, ctx, to_zone, &decision, EgressId::UNRESOLVED, now)
         else {
-            let hit = state.table_hit(&flow);
-            return Err(state.report_limit_hit(hit));
+            let hit = state.limit_check().table_hit(&flow);
+            return Err(state.admission().report_limit_hit(hit));
         };
         state.settings().assign_limit(slot, decision.limit);
         state.sessions.cold_mut(slot).flags |= cold_flags_for_tuple(&ctx.tuple);

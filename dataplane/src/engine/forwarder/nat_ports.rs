@@ -32,7 +32,8 @@ impl Forwarder {
                     .port_share_hit(&state.sessions, &state.routes, flow, *address, range.ports)
                     .filter(|hit| hit.kind == LimitKind::NatPortShare);
                 if hit.is_some()
-                    && !(may_displace && state.displace_finished_session(Shortage::PortShare(range)))
+                    && !(may_displace
+                        && state.admission().displace_finished_session(Shortage::PortShare(range)))
                 {
                     share_hit = hit;
                     continue;
@@ -44,14 +45,15 @@ impl Forwarder {
                     may_displace && hit.is_none() && (!takes_held || self.is_exclusively_active());
                 let free =
                     if repeats_search { None } else { self.search_nat_port(state, ctx, &range, takes_held) };
-                let found =
-                    free.or_else(|| may_displace.then(|| state.take_port_of_finished_session(range))?);
+                let found = free.or_else(|| {
+                    may_displace.then(|| state.admission().take_port_of_finished_session(range))?
+                });
                 if let Some(reservation) = found {
                     return Ok(reservation);
                 }
             }
         }
-        Err(share_hit.map_or(drop_reason, |hit| state.report_limit_hit(hit)))
+        Err(share_hit.map_or(drop_reason, |hit| state.admission().report_limit_hit(hit)))
     }
 
     /// Returns a hit if `allocate_nat_port` would find no port on `address`.
@@ -71,7 +73,7 @@ impl Forwarder {
         } else {
             Shortage::Ports(range)
         };
-        (!state.has_finished_session(shortage)).then_some(hit)
+        (!state.limit_check().has_finished_session(shortage)).then_some(hit)
     }
 
     fn port_range(

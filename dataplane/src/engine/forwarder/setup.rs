@@ -149,12 +149,17 @@ impl Forwarder {
         if self.exceeds_mtu(ctx, &egress) && ctx.packet.dont_fragment {
             return Err(self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now));
         }
-        state.admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
+        state.admission().admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
         let nat_reservation = match self.allocate_nat_tuple(state, ctx, &flow, &nat_params, now) {
             Ok(reservation) => reservation,
             Err(reason) => {
                 if reason == DropReason::NatPortsExhausted {
-                    state.report_limit_hit(LimitHit::new(LimitKind::NatPortsExhausted, &flow, 0, 0));
+                    state.admission().report_limit_hit(LimitHit::new(
+                        LimitKind::NatPortsExhausted,
+                        &flow,
+                        0,
+                        0,
+                    ));
                     // Tell the sender that no NAT port is available (RFC 5508, REQ-8).
                     self.send_icmp_error(
                         state,
@@ -217,8 +222,8 @@ impl Forwarder {
                 .into_iter()
                 .for_each(|reservation| state.nat.cancel_nat_reservation(&reservation));
             let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
-            let hit = state.table_hit(&flow);
-            return Verdict::Drop(state.report_limit_hit(hit));
+            let hit = state.limit_check().table_hit(&flow);
+            return Verdict::Drop(state.admission().report_limit_hit(hit));
         };
         if let Some(reservation) = nat_reservation {
             state.nat.assign_nat_tuple(&mut state.sessions, slot, &reservation);

@@ -23,7 +23,7 @@ impl Forwarder {
         state.sync_fastpath();
         self.fragment_cache.expire(now);
         state.maintain_alg(now);
-        state.end_displaced_nat_sessions();
+        state.admission().end_displaced_nat_sessions();
         state.nat.expire_nat_quarantine(&mut state.sessions, state.cluster_view.as_deref(), state.clock);
         self.announce_addresses(state, now);
         if state.replication.is_enabled() {
@@ -40,7 +40,7 @@ impl Forwarder {
             state.queued_packet_waits.awaits_sessions = self.parked_and_held_packet_counts().0 > 0;
         }
         state.settings().maintain_fair_share_counts();
-        state.trim_excess_handshakes();
+        state.admission().trim_excess_handshakes();
         self.advance_address_list_scan(state, elapsed_ms);
         self.advance_uplink_loss_scan(state, elapsed_ms);
         self.unreachable_ports.end_unused_sessions(state);

@@ -29,12 +29,12 @@ impl Forwarder {
         flow: &NewFlow,
         now: Now,
     ) -> Option<DropReason> {
-        let limit = state.named_limit(flow)?;
+        let limit = state.limit_check().named_limit(flow)?;
         if !matches!(ctx.packet.l4_info, L4::Tcp(_)) || !is_opening_packet(ctx) {
             return None;
         }
         let hit: LimitHit = state.limits.syn_flood_hit(limit, flow, now)?;
-        let reason: DropReason = state.report_limit_hit(hit);
+        let reason: DropReason = state.admission().report_limit_hit(hit);
         (!hit.is_log_only).then(|| {
             self.send_challenge(state, data, ctx);
             reason

@@ -3,6 +3,9 @@
 use crate::engine::limits::{CandidateSearches, LimitKind};
 use crate::time::Now;
 
+/// After a displacement, new handshakes are kept out of the XDP fast path for this long.
+const DISPLACEMENT_COOLDOWN_MS: u64 = 1_000;
+
 pub(in crate::engine) struct AdmissionState {
     /// Indexed by [`LimitKind`], and then by whether the limit is log-only.
     pub(in crate::engine) hit_event_throttles: [[HitEventThrottle; 2]; LimitKind::COUNT],
@@ -18,6 +21,12 @@ impl AdmissionState {
             last_displacement_at: None,
             candidate_searches: CandidateSearches::new(capacity),
         }
+    }
+
+    /// Returns true if a handshake was displaced within the last second.
+    #[inline]
+    pub(in crate::engine) fn is_displacing_handshakes(&self, now: Now) -> bool {
+        self.last_displacement_at.is_some_and(|at: Now| now.ms_since(at) < DISPLACEMENT_COOLDOWN_MS)
     }
 }
 

@@ -1,25 +1,21 @@
-//! Ends the oldest unfinished TCP handshakes to free their slots.
+//! Ends the oldest unfinished TCP handshakes, and finished sessions, to free their slots and ports.
 
-use crate::addr::Addr;
-use crate::engine::ShardState;
-use crate::engine::limits::NewFlow;
-use crate::session::record::count_flag;
+use crate::addr::{Addr, proto};
+use crate::engine::limits::{PortRange, Shortage, is_idle_candidate};
+use crate::engine::nat::{NatReservation, is_closed_or_reset};
+use crate::engine::replication::NETWORK_DELAY_MARGIN_MS;
+use crate::engine::state::owners::{Admission, LimitCheck};
+use crate::session::record::{cold_flag, count_flag};
+use crate::session::replica::DeletionClaim;
+use crate::session::{EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// Maximum number of handshakes to other destinations that a search for one destination's handshake skips.
-const OTHER_DESTINATIONS_SKIPPED_MAX: usize = 16;
-/// Maximum number of handshakes that are examined for `sessions_per_destination`.
-const LIMIT_CANDIDATES_MAX: usize = 128;
-const STALLED_HANDSHAKE_MS: u32 = 3_000;
 /// Maximum number of candidates per displacement that turn out to have completed in the XDP fast path.
 const COMPLETED_CANDIDATES_MAX: usize = 32;
 /// Maximum number of excess handshakes that one call of the sweep ends.
 const TRIMMED_PER_SWEEP_MAX: usize = 256;
-/// After a displacement, new handshakes are kept out of the XDP fast path for this long.
-const DISPLACEMENT_COOLDOWN_MS: u64 = 1_000;
-
-impl ShardState {
+impl Admission<'_> {
     /// Removes the oldest handshake to `destination`, or the oldest of all if that is `None`. Returns false if
     /// there is none, or if peers could not keep up with another deletion.
     ///
@@ -27,21 +23,21 @@ impl ShardState {
     /// after all, its owner replicates it again.
     #[cold]
     pub(super) fn displace_oldest_handshake(&mut self, destination: Option<Addr>) -> bool {
-        self.displace_handshake(|state| match destination {
-            Some(destination) => state.oldest_handshake_to(destination),
-            None => state.oldest_handshake(),
+        self.displace_handshake(|check| match destination {
+            Some(destination) => check.oldest_handshake_to(destination),
+            None => check.oldest_handshake(),
         })
     }
 
     /// Like `displace_oldest_handshake`, for the handshake that `select` returns.
     #[cold]
-    pub(super) fn displace_handshake(&mut self, select: impl Fn(&ShardState) -> Option<SlotId>) -> bool {
+    pub(super) fn displace_handshake(&mut self, select: impl Fn(&LimitCheck<'_>) -> Option<SlotId>) -> bool {
         // A node that was paused does not know yet which handshakes have completed.
         if self.sessions.expiry_times().is_ageing_suspended() {
             return false;
         }
         for _ in 0..COMPLETED_CANDIDATES_MAX {
-            let Some(slot) = select(self) else { return false };
+            let Some(slot) = select(&self.limit_check()) else { return false };
             self.sessions.unoffload(slot);
             self.ending().merge_fastpath_state(slot);
             if !self.sessions.hot(slot).in_use() {
@@ -63,52 +59,6 @@ impl ShardState {
         false
     }
 
-    /// Returns the oldest handshake that counts towards the flow's `sessions_per_destination`.
-    pub(super) fn oldest_handshake_in_limit(&self, flow: &NewFlow) -> Option<SlotId> {
-        let limit = flow.decision.limit?;
-        self.limits.handshakes().list_for(flow.tuple.dst).take(LIMIT_CANDIDATES_MAX).find(|slot| {
-            self.limits.is_counted_for(self.sessions.cold_lines(*slot), limit)
-                && self.nat.tuple_with_real_addresses(&self.sessions, *slot).dst == flow.tuple.dst
-        })
-    }
-
-    /// Returns a handshake of the flow's source that has had ample time to complete.
-    pub(super) fn stalled_handshake_of_source(&self, flow: &NewFlow) -> Option<SlotId> {
-        self.limits.handshakes().list_heads().find(|slot| {
-            let hot = self.sessions.hot(*slot);
-            hot.idle_ms(self.clock.wrapping_ms_u32()) >= STALLED_HANDSHAKE_MS
-                && hot.ingress_zones[0] == flow.from_zone
-                && self.sessions.original_tuple(*slot).src == flow.tuple.src
-        })
-    }
-
-    fn oldest_handshake(&self) -> Option<SlotId> {
-        self.limits
-            .handshakes()
-            .list_heads()
-            .max_by_key(|slot| self.sessions.cold_lines(*slot).age_ms(self.clock))
-    }
-
-    /// Returns the oldest handshake to `destination`. If many older handshakes to other destinations precede
-    /// it in its list, returns the oldest of those instead, which bounds the search.
-    pub(super) fn oldest_handshake_to(&self, destination: Addr) -> Option<SlotId> {
-        for (skipped, slot) in self.limits.handshakes().list_for(destination).enumerate() {
-            if self.nat.tuple_with_real_addresses(&self.sessions, slot).dst == destination {
-                return Some(slot);
-            }
-            if skipped == OTHER_DESTINATIONS_SKIPPED_MAX {
-                return self.limits.handshakes().list_for(destination).next();
-            }
-        }
-        None
-    }
-
-    /// Returns true if there are more handshakes than reserved slots.
-    #[inline]
-    pub(super) fn is_flooded_with_handshakes(&self) -> bool {
-        self.limits.handshakes().len() > self.sessions.capacity() - self.sessions.unreserved_slots()
-    }
-
     /// Ends this node's oldest handshakes while they exceed `half_open_percent` or a flood of them occupies
     /// the reserve. New flows displace handshakes themselves, so an excess comes from replicas or from a
     /// change of policy.
@@ -117,20 +67,97 @@ impl ShardState {
         for _ in 0..TRIMMED_PER_SWEEP_MAX {
             let has_excess: bool = self.limits.handshakes().len() > self.sessions.handshakes_max()
                 || self.sessions.len() > self.sessions.unreserved_slots()
-                    && self.is_flooded_with_handshakes();
-            let owns_oldest =
-                || self.oldest_handshake().is_some_and(|slot| self.ownership().is_local_owner(slot));
+                    && self.limit_check().is_flooded_with_handshakes();
+            let owns_oldest = || {
+                self.limit_check()
+                    .oldest_handshake()
+                    .is_some_and(|slot| self.ownership().is_local_owner(slot))
+            };
             if !has_excess || !owns_oldest() || !self.displace_oldest_handshake(None) {
                 return;
             }
         }
     }
 
-    /// Returns true if a handshake was displaced within the last second.
+    /// Ends the oldest finished session that eases the shortage. Returns false if none was found.
+    #[cold]
+    pub(in crate::engine) fn displace_finished_session(&mut self, shortage: Shortage) -> bool {
+        self.claim_finished_session(shortage).map(|slot| self.end_finished_session(slot)).is_some()
+    }
+
+    /// Ends the oldest finished session in an exhausted range, and reserves its port. The session has been idle
+    /// for as long as a quarantine lasts.
+    #[cold]
+    pub(in crate::engine) fn take_port_of_finished_session(
+        &mut self,
+        range: PortRange,
+    ) -> Option<NatReservation> {
+        let slot: SlotId = self.claim_finished_session(Shortage::Ports(range))?;
+        let reservation =
+            self.nat.inherit_nat_tuple(self.sessions, slot, self.nat.nat_tuple(self.sessions, slot)?);
+        self.end_finished_session(slot);
+        reservation
+    }
+
+    /// Settles a session whose NAT tuple a peer has given to another session.
+    ///
+    /// The peer may have displaced it: the record of the port's next session can reach another worker before the
+    /// deletion reaches this one. After a partition, no deletion follows, so the owner ends a UDP session itself.
+    pub(super) fn yield_nat_tuple(&mut self, slot: SlotId) {
+        let (hot, _) = self.sessions.snapshot_including_fastpath(slot);
+        // A packet that the peer reported looks newer here than it does there.
+        let is_idle: bool =
+            is_idle_candidate(&hot, true, Now(self.clock.0 + u64::from(NETWORK_DELAY_MARGIN_MS)));
+        if is_closed_or_reset(self.sessions, slot)
+            || self.sessions.is_past_timeout(slot, self.clock)
+            || is_idle && (hot.protocol == proto::TCP || !self.ownership().is_local_owner(slot))
+        {
+            self.sessions.cold_mut(slot).flags |= cold_flag::NAT_RELEASED;
+        } else if is_idle && self.ownership().may_be_displaced_by_peers(slot) {
+            self.end_finished_session(slot);
+        } else {
+            self.ending().end_session(slot, EndReason::Denied);
+        }
+    }
+
+    fn claim_finished_session(&mut self, shortage: Shortage) -> Option<SlotId> {
+        // A node that was paused does not know yet which sessions have continued elsewhere.
+        if self.sessions.expiry_times().is_ageing_suspended() {
+            return None;
+        }
+        let mut searches = std::mem::take(&mut self.admission_state.candidate_searches);
+        let found = searches.find(shortage, self.sessions, self.clock, |slot| {
+            self.limit_check().is_displaceable(slot, &shortage)
+        });
+        self.admission_state.candidate_searches = searches;
+        found.filter(|_| !self.replication.is_enabled() || self.sweep_cursor.take_deletion_token())
+    }
+
+    fn end_finished_session(&mut self, slot: SlotId) {
+        // A peer that has seen a later packet refuses an expiry. The other reasons are final.
+        let reason: EndReason = match State::from_u8(self.sessions.hot(slot).connection_state) {
+            State::Reset => EndReason::Reset,
+            State::TimeWait | State::Closed => EndReason::Closed,
+            _ => EndReason::Aged,
+        };
+        let needs_claim: bool =
+            self.sessions.hot(slot).protocol == proto::UDP && !self.ownership().is_sole_forwarder(slot);
+        self.counters.sessions_displaced += 1;
+        self.ending().end_session_with_claim(
+            slot,
+            reason,
+            needs_claim.then_some(DeletionClaim::Displacement),
+        );
+    }
+
+    /// Ends sessions that lost their NAT tuple to a newer session from another node. This happens when two
+    /// nodes allocate the same tuple while they cannot reach each other.
     #[inline]
-    pub(super) fn is_displacing_handshakes(&self) -> bool {
-        self.admission_state
-            .last_displacement_at
-            .is_some_and(|at: Now| self.clock.ms_since(at) < DISPLACEMENT_COOLDOWN_MS)
+    pub(in crate::engine) fn end_displaced_nat_sessions(&mut self) {
+        for slot in self.nat.take_nat_conflict_slots() {
+            if self.nat.has_lost_nat_tuple_conflict(self.sessions, slot) {
+                self.yield_nat_tuple(slot);
+            }
+        }
     }
 }

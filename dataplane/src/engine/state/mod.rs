@@ -36,6 +36,7 @@ pub(super) mod evaluate;
 pub(super) mod events;
 mod fastpath;
 mod finished;
+mod limit_check;
 pub(super) mod multicast;
 mod nat;
 mod offload;

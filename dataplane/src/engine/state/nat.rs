@@ -32,15 +32,4 @@ impl ShardState {
             .pinhole_dnat_destination(&self.sessions, &self.nat, &self.routes, ctx, now)
             .or_else(|| self.nat.dnat_destination(&self.routes, ctx.zone, &ctx.tuple))
     }
-
-    /// Ends sessions that lost their NAT tuple to a newer session from another node. This happens when two
-    /// nodes allocate the same tuple while they cannot reach each other.
-    #[inline]
-    pub(in crate::engine) fn end_displaced_nat_sessions(&mut self) {
-        for slot in self.nat.take_nat_conflict_slots() {
-            if self.nat.has_lost_nat_tuple_conflict(&self.sessions, slot) {
-                self.yield_nat_tuple(slot);
-            }
-        }
-    }
 }

@@ -74,7 +74,7 @@ impl ShardState {
             (proto::TCP, State::SynReceived) => {
                 !is_one_sided_tcp
                     && self.sessions.fastpath_shard().can_offload_handshake()
-                    && !self.is_displacing_handshakes()
+                    && !self.admission_state.is_displacing_handshakes(self.clock)
             }
             _ => false,
         };

@@ -4,9 +4,9 @@
 //! `state.admission().admit_session(flow, None)`. An owner can borrow those that are declared above it, and never
 //! `ShardState` itself. Each comment names the modules that have the owner's methods.
 
-use crate::engine::ageing::UnansweredFlows;
+use crate::engine::ageing::{SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
-use crate::engine::limits::Limits;
+use crate::engine::limits::{AdmissionState, Limits};
 use crate::engine::nat::NatState;
 use crate::engine::path::routing::Routing;
 use crate::engine::replication::Replication;
@@ -66,7 +66,7 @@ owner! {
             config: EngineConfig,
         }
     }
-    fn ownership() on ShardState, SessionSettings<'_>, Ending<'_>, Tracker<'_>
+    fn ownership() on ShardState, SessionSettings<'_>, Ending<'_>, Tracker<'_>, LimitCheck<'_>, Admission<'_>
 }
 
 owner! {
@@ -77,7 +77,7 @@ owner! {
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
         }
     }
-    fn evaluator() on ShardState, Router<'_>, Reporter<'_>, SessionSettings<'_>
+    fn evaluator() on ShardState, Router<'_>, Reporter<'_>, SessionSettings<'_>, LimitCheck<'_>
 }
 
 owner! {
@@ -101,7 +101,7 @@ owner! {
         }
         copies { clock: Now }
     }
-    fn reporter() on ShardState, Ending<'_>
+    fn reporter() on ShardState, Ending<'_>, Admission<'_>
 }
 
 owner! {
@@ -132,7 +132,7 @@ owner! {
         }
         copies { clock: Now }
     }
-    fn ending() on ShardState
+    fn ending() on ShardState, Admission<'_>
 }
 
 owner! {
@@ -165,4 +165,36 @@ owner! {
         copies { clock: Now }
     }
     fn path_follower() on ShardState
+}
+
+owner! {
+    /// Finds the limit that a new flow reaches, and the sessions that it may displace (`limit_check`,
+    /// `finished`).
+    pub(in crate::engine) struct LimitCheck {
+        reads {
+            sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
+            policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn limit_check() on ShardState, Admission<'_>
+}
+
+owner! {
+    /// Admits new flows, displaces sessions for them, and owns `admission_state` (`admission`,
+    /// `displacement`).
+    pub(in crate::engine) struct Admission {
+        writes {
+            sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
+            admission_state: AdmissionState, sweep_cursor: SweepCursor, unanswered_flows: UnansweredFlows,
+            counters: EngineCounters, events: EventQueue,
+        }
+        reads {
+            routing: Routing, policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn admission() on ShardState
 }

@@ -318,7 +318,7 @@ impl ShardState {
             return ApplyOutcome::NoCapacity;
         }
         if self.sessions.len() == self.sessions.capacity() {
-            self.displace_oldest_handshake(None);
+            self.admission().displace_oldest_handshake(None);
         }
         let Ok(slot) = self.sessions.insert(&received.key, received.hash) else {
             return ApplyOutcome::NoCapacity;
