@@ -408,7 +408,7 @@ impl Forwarder {
         if verdict == Verdict::Transmit(egress.port)
             && state.sessions.fastpath_shard().is_enabled_on_both_ports(ctx.ingress_port, egress.port)
         {
-            state.try_offload(
+            state.offloader().try_offload(
                 slot,
                 direction,
                 ctx.ingress_port,

@@ -2,7 +2,8 @@
 //! direction qualifies only if the engine is certain to forward its next ordinary packet, and knows how.
 
 use crate::addr::{Addr, Tuple, proto};
-use crate::engine::{ShardState, hot_flag};
+use crate::engine::hot_flag;
+use crate::engine::state::owners::Offloader;
 use crate::fastpath::{FastPathDirState, OffloadParams, OffloadedPath};
 use crate::route::{Egress, EgressId, PortId, PortInfo, RouteResolution};
 use crate::session::record::{cold_flag, local_flag};
@@ -14,7 +15,7 @@ use crate::table::SlotId;
 const ONE_WAY_PACKETS_MIN: u64 = 4;
 const ONE_WAY_AGE_MS_MIN: u64 = 1_000;
 
-impl ShardState {
+impl Offloader<'_> {
     /// Offloads the session if it qualifies, and otherwise removes it from the fast path. Call this after forwarding
     /// a packet in `direction`. `gap_ms` is the time since the session's previous packet.
     pub(in crate::engine) fn try_offload(
@@ -44,7 +45,7 @@ impl ShardState {
             self.sessions.unoffload(slot);
         }
         let (original, positions) = (self.sessions.original_tuple(slot), self.fastpath_positions(slot));
-        let translated: Tuple = self.nat.nat_tuple(&self.sessions, slot).unwrap_or(original);
+        let translated: Tuple = self.nat.nat_tuple(self.sessions, slot).unwrap_or(original);
         self.sessions.fastpath_mut().offload_session(slot, [&original, &translated], positions, &params);
     }
 
@@ -137,9 +138,7 @@ impl ShardState {
             (self.sessions.hot(slot), |host: Addr| nat.prefix_nat_to_private(host).is_some());
         is_public(hot.low_addr)
             || is_public(hot.high_addr)
-            || Direction::BOTH
-                .into_iter()
-                .any(|it| self.nat.public_source(&self.sessions, slot, it).is_some())
+            || Direction::BOTH.into_iter().any(|it| self.nat.public_source(self.sessions, slot, it).is_some())
     }
 
     /// Returns the path that the engine gave the latest packet in `direction`, if the XDP program can take it.

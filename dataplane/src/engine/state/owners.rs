@@ -66,7 +66,8 @@ owner! {
             config: EngineConfig,
         }
     }
-    fn ownership() on ShardState, SessionSettings<'_>, Ending<'_>, Tracker<'_>, LimitCheck<'_>, Admission<'_>
+    fn ownership() on ShardState, SessionSettings<'_>, Ending<'_>, Tracker<'_>, LimitCheck<'_>, Admission<'_>,
+        Offloader<'_>
 }
 
 owner! {
@@ -88,7 +89,7 @@ owner! {
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
         }
     }
-    fn router() on ShardState, Reporter<'_>, PathFollower<'_>
+    fn router() on ShardState, Reporter<'_>, PathFollower<'_>, Offloader<'_>
 }
 
 owner! {
@@ -197,4 +198,18 @@ owner! {
         copies { clock: Now }
     }
     fn admission() on ShardState
+}
+
+owner! {
+    /// Decides which sessions take the XDP fast path, and writes their entries (`offload`).
+    pub(in crate::engine) struct Offloader {
+        writes { sessions: Sessions }
+        reads {
+            nat: NatState, alg: AlgState, replication: Replication, routing: Routing,
+            admission_state: AdmissionState, policy: Option<Arc<Policy>>, activation: Activation,
+            routes: RouteSnapshot, cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn offloader() on ShardState
 }
