@@ -77,7 +77,7 @@ impl SessionWorld {
     pub(super) fn check_normal_ageing(&self) -> Result<(), SessionViolation> {
         let mut workers =
             self.machines.iter().flat_map(|machine| &machine.node).flat_map(|node| &node.workers);
-        match workers.all(|worker| worker.engine.shard_state.accepts_repairs()) {
+        match workers.all(|worker| worker.engine.shard_state.replica_reader().accepts_repairs()) {
             true => Ok(()),
             false => Err("a table is still full or ageing aggressively".to_owned().into()),
         }

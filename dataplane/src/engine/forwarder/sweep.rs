@@ -35,7 +35,7 @@ impl Forwarder {
             );
             self.release_held_packets(state, now);
             self.release_parked_packets(state, now);
-            state.retry_deferred_records(now);
+            state.replica_applier().retry_deferred_records(now);
             self.apply_replication_progress(state, now);
             state.queued_packet_waits.awaits_sessions = self.parked_and_held_packet_counts().0 > 0;
         }

@@ -72,10 +72,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_rules::{AddressListSnapshot, Policy};
 
-/// Maximum number of newly arrived replicas recorded so that the forwarder can release the packets parked for
-/// them. If the list is full, the affected packets stay parked until their timeout.
-const MAX_NEW_REPLICA_NOTIFICATIONS: usize = 1024;
-
 /// Flags that the forwarder sets to show what its queued packets are waiting for.
 #[derive(Clone, Copy, Default)]
 pub(in crate::engine) struct QueuedPacketWaitFlags {
@@ -236,16 +232,6 @@ impl ShardState {
     #[inline]
     pub fn is_policy_stale(&self) -> bool {
         self.activation.is_stale
-    }
-
-    /// Records that a peer has sent a session or completed its handshake, so that the forwarder can release
-    /// the packets parked for it.
-    fn note_new_replica(&mut self, key: SessionKey, hash: u64) {
-        if self.queued_packet_waits.awaits_sessions
-            && self.replication_progress.new_replicas.len() < MAX_NEW_REPLICA_NOTIFICATIONS
-        {
-            self.replication_progress.new_replicas.push((key, hash));
-        }
     }
 
     /// Records that at least one connected peer has acknowledged all changes below `by_any_peer`, and every

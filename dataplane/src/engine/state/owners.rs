@@ -14,6 +14,7 @@ use crate::engine::sessions::Sessions;
 use crate::engine::state::activation::Activation;
 use crate::engine::state::counters::EngineCounters;
 use crate::engine::state::events::EventQueue;
+use crate::engine::state::{QueuedPacketWaitFlags, ReplicationProgress};
 use crate::engine::{EngineConfig, ShardState};
 use crate::route::RouteSnapshot;
 use crate::session::owner::ClusterLivenessView;
@@ -67,7 +68,7 @@ owner! {
         }
     }
     fn ownership() on ShardState, SessionSettings<'_>, Ending<'_>, Tracker<'_>, LimitCheck<'_>, Admission<'_>,
-        Offloader<'_>
+        Offloader<'_>, ReplicaApplier<'_>
 }
 
 owner! {
@@ -78,7 +79,8 @@ owner! {
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
         }
     }
-    fn evaluator() on ShardState, Router<'_>, Reporter<'_>, SessionSettings<'_>, LimitCheck<'_>
+    fn evaluator() on ShardState, Router<'_>, Reporter<'_>, SessionSettings<'_>, LimitCheck<'_>,
+        ReplicaReader<'_>, ReplicaApplier<'_>
 }
 
 owner! {
@@ -102,7 +104,7 @@ owner! {
         }
         copies { clock: Now }
     }
-    fn reporter() on ShardState, Ending<'_>, Admission<'_>
+    fn reporter() on ShardState, Ending<'_>, Admission<'_>, ReplicaApplier<'_>
 }
 
 owner! {
@@ -117,7 +119,7 @@ owner! {
             cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
         }
     }
-    fn settings() on ShardState, Ending<'_>, Tracker<'_>, PathFollower<'_>
+    fn settings() on ShardState, Ending<'_>, Tracker<'_>, PathFollower<'_>, ReplicaApplier<'_>
 }
 
 owner! {
@@ -133,7 +135,7 @@ owner! {
         }
         copies { clock: Now }
     }
-    fn ending() on ShardState, Admission<'_>
+    fn ending() on ShardState, Admission<'_>, ReplicaApplier<'_>
 }
 
 owner! {
@@ -165,7 +167,7 @@ owner! {
         }
         copies { clock: Now }
     }
-    fn path_follower() on ShardState
+    fn path_follower() on ShardState, ReplicaApplier<'_>
 }
 
 owner! {
@@ -197,7 +199,7 @@ owner! {
         }
         copies { clock: Now }
     }
-    fn admission() on ShardState
+    fn admission() on ShardState, ReplicaApplier<'_>
 }
 
 owner! {
@@ -212,4 +214,37 @@ owner! {
         copies { clock: Now }
     }
     fn offloader() on ShardState
+}
+
+owner! {
+    /// Builds the records for peers, and compares the table with theirs (`replica::sending`,
+    /// `replica::comparison`).
+    pub struct ReplicaReader {
+        reads {
+            sessions: Sessions, nat: NatState, alg: AlgState, replication: Replication,
+            policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn replica_reader() on ShardState, ReplicaApplier<'_>
+}
+
+owner! {
+    /// Applies the peers' records and deletions, and owns `replication_progress` (`replica`). A record can
+    /// create, move, displace or end a session, so this type borrows the most.
+    pub(in crate::engine) struct ReplicaApplier {
+        writes {
+            sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
+            routing: Routing, admission_state: AdmissionState, sweep_cursor: SweepCursor,
+            unanswered_flows: UnansweredFlows, counters: EngineCounters, events: EventQueue,
+            replication_progress: ReplicationProgress,
+        }
+        reads {
+            queued_packet_waits: QueuedPacketWaitFlags, policy: Option<Arc<Policy>>, activation: Activation,
+            routes: RouteSnapshot, cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+        copies { clock: Now, session_ids_allocated: u64 }
+    }
+    fn replica_applier() on ShardState
 }

@@ -126,7 +126,8 @@ impl ShardState {
     pub(super) fn remember_syn_of_peer(&mut self, slot: SlotId, segment: TcpHeaderFields) {
         self.remember_syn(slot, segment, true);
         let key: SessionKey = self.sessions.hot(slot).key();
-        self.note_new_replica(key, self.sessions.hash(&key));
+        let hash: u64 = self.sessions.hash(&key);
+        self.replica_applier().note_new_replica(key, hash);
     }
 
     fn remember_syn(&mut self, slot: SlotId, segment: TcpHeaderFields, is_from_peer: bool) {

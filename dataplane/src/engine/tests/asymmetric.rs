@@ -234,7 +234,7 @@ fn restart_and_resync(c: &mut EngineCluster, policy: &str) {
     c.node(1).engine.shard_state.scan_owned_sessions(0, 1000, &mut |slot| slots.push(slot));
     for slot in slots {
         let (record, retained) = (
-            c.node(1).engine.shard_state.session_record(slot, now).unwrap(),
+            c.node(1).engine.shard_state.replica_reader().session_record(slot, now).unwrap(),
             c.node(1).engine.shard_state.retained_idle_timeout(slot),
         );
         c.apply(1, 2, &ReplicationRecord::Session(record));

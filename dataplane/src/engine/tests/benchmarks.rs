@@ -51,8 +51,12 @@ fn node_with_replicas(count: u32) -> (EngineLab, u64) {
     let mut origin_node = EngineLab::for_node(1, POLICY);
     origin_node.engine.enable_replication(ReplicationConfig::default()).unwrap();
     origin_node.verdict(OUT, udp(true, 1, 1, 10));
-    let template =
-        origin_node.engine.shard_state.session_record(crate::table::SlotId(0), origin_node.now).unwrap();
+    let template = origin_node
+        .engine
+        .shard_state
+        .replica_reader()
+        .session_record(crate::table::SlotId(0), origin_node.now)
+        .unwrap();
     let mut lab = EngineLab::with_capacity_and_node(POLICY, count + count / 3, 2);
     lab.engine.enable_replication(ReplicationConfig::default()).unwrap();
     let make_record = |n: u32| {

@@ -98,8 +98,9 @@ impl EngineCluster {
         let mut records = Vec::new();
         while cursor < engine.shard_state.change_log_head() {
             match engine.shard_state.next_change(&mut cursor, now).unwrap() {
-                Some(LoggedChange::Session(slot)) => records
-                    .push(ReplicationRecord::Session(engine.shard_state.session_record(slot, now).unwrap())),
+                Some(LoggedChange::Session(slot)) => records.push(ReplicationRecord::Session(
+                    engine.shard_state.replica_reader().session_record(slot, now).unwrap(),
+                )),
                 Some(LoggedChange::Deletion(deletion)) => records.push(ReplicationRecord::Deletion(deletion)),
                 None => (),
             }

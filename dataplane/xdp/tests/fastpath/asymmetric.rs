@@ -60,9 +60,9 @@ fn asymmetric_pair_matches_engine_only() {
                     let delay_ms = [1, 1, 30, 2_000][random.below(4) as usize];
                     let [actual, expected] = pairs.each_mut().map(|pair| {
                         pair.replicas_after(delay_ms);
-                        pair.nodes
-                            .each_ref()
-                            .map(|node| node.engine.shard_state.session_record(SlotId(0), node.now))
+                        pair.nodes.each_ref().map(|node| {
+                            node.engine.shard_state.replica_reader().session_record(SlotId(0), node.now)
+                        })
                     });
                     assert_eq!(actual, expected, "{context}");
                     assert!(step > 0 || expected.iter().all(Option::is_some), "{context}");

@@ -409,7 +409,7 @@ impl NodePair {
                         peer,
                         incarnation,
                         1,
-                        &first.shard_state.session_record(slot, *now).unwrap(),
+                        &first.shard_state.replica_reader().session_record(slot, *now).unwrap(),
                         *now,
                     ),
                     LoggedChange::Deletion(deletion) => {

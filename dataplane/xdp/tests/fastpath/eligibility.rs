@@ -145,6 +145,7 @@ fn ingress_rule_selects_next_hop_of_its_direction() {
     let record = twins.0[0]
         .engine
         .shard_state
+        .replica_reader()
         .session_record(tidegate_dataplane::table::SlotId(0), twins.0[0].now)
         .unwrap();
     let (mut routes, default) =

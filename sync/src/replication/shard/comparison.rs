@@ -228,8 +228,14 @@ impl Comparison {
                 let add = |session: SessionSummary| {
                     digests[bucket_of(session.id, number, digests.len())] ^= digest_of(&session, number)
                 };
-                let next: Option<u32> =
-                    state.scan_settled_sessions(*cursor, SLOTS_PER_STEP, peer, as_of, |_| true, add);
+                let next: Option<u32> = state.replica_reader().scan_settled_sessions(
+                    *cursor,
+                    SLOTS_PER_STEP,
+                    peer,
+                    as_of,
+                    |_| true,
+                    add,
+                );
                 round.phase = next.map_or(Phase::Digested, Phase::Digesting);
             }
             Phase::Digested => {
@@ -254,10 +260,14 @@ impl Comparison {
                     bitmap[bucket / 64] >> (bucket % 64) & 1 != 0
                 };
                 let mut sessions: Vec<SessionSummary> = Vec::new();
-                let next: Option<u32> =
-                    state.scan_settled_sessions(*cursor, SLOTS_PER_STEP, peer, as_of, differs, |it| {
-                        sessions.push(it)
-                    });
+                let next: Option<u32> = state.replica_reader().scan_settled_sessions(
+                    *cursor,
+                    SLOTS_PER_STEP,
+                    peer,
+                    as_of,
+                    differs,
+                    |it| sessions.push(it),
+                );
                 self.repairs.send_sessions(RepairStep::Present, &sessions);
                 if let Some(next) = next {
                     *cursor = next;

@@ -71,7 +71,7 @@ impl Repairs {
     ) {
         match step {
             RepairStep::Present => {
-                sessions.retain(|session| state.lacks_session(session));
+                sessions.retain(|session| state.replica_reader().lacks_session(session));
                 self.send_sessions(RepairStep::Missing, &sessions);
             }
             RepairStep::Missing if self.suspects.len() < 2 * SUSPECTS_MAX => {
@@ -79,9 +79,9 @@ impl Repairs {
                     .extend(sessions.into_iter().map(|session| (Now(now.0 + RECHECK_DELAY_MS), session)));
             }
             RepairStep::StillPresent => {
-                sessions.retain(|session| state.lacks_session(session));
+                sessions.retain(|session| state.replica_reader().lacks_session(session));
                 self.may_differ |= !sessions.is_empty();
-                if state.accepts_repairs() {
+                if state.replica_reader().accepts_repairs() {
                     self.repaired_sessions += sessions.len() as u64;
                     self.send_sessions(RepairStep::Requested, &sessions);
                 } else {
@@ -104,7 +104,7 @@ impl Repairs {
             std::iter::from_fn(|| self.suspects.pop_front_if(|(due, _)| *due <= now))
                 .take(MAX_IDLE_QUERIES_PER_REQUEST)
                 .map(|(_, session)| session)
-                .filter(|session| state.has_settled_session(session, now))
+                .filter(|session| state.replica_reader().has_settled_session(session, now))
                 .collect();
         self.send_sessions(RepairStep::StillPresent, &sessions);
     }

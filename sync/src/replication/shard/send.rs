@@ -350,7 +350,7 @@ fn write_session(
     supplement: Option<SessionSupplement>,
     now: Now,
 ) -> bool {
-    let Some(replica) = state.session_record(slot, now) else { return false };
+    let Some(replica) = state.replica_reader().session_record(slot, now) else { return false };
     writer.add_session(&replica, names);
     if let Some(supplement) = supplement {
         writer.add_supplement(supplement);

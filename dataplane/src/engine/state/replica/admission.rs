@@ -1,13 +1,13 @@
 //! Decides whether to accept an unknown session from the peer that sent it
 //! (`docs/internals/replication.md#who-decides` and `docs/internals/replication.md#ends`).
 
-use crate::engine::ShardState;
 use crate::engine::replication::{ApplyOutcome, PeerRecordRefusal, ReceivedRecord, TombstoneFlags};
+use crate::engine::state::owners::ReplicaApplier;
 use crate::session::owner::NodeIncarnation;
 use crate::session::replica::DeletionRecord;
 use crate::session::tcp;
 
-impl ShardState {
+impl ReplicaApplier<'_> {
     /// Checks whether an unknown session may be inserted. Returns `Ok` with the state flags from its
     /// tombstone, if it had one. Otherwise rejects, ignores or answers the record, and returns that outcome
     /// as `Err`.

@@ -6,11 +6,10 @@
 //! discards the replica, normally without a tombstone.
 
 use crate::engine::ShardState;
-use crate::engine::replication::{IdleQuery, ReceivedRecord, SessionUpdateReason};
+use crate::engine::replication::{IdleQuery, SessionUpdateReason};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::EndReason;
 use crate::session::record::SessionId;
-use crate::session::replica::DeletionClaim;
 use crate::table::{HotLine, SlotId};
 use crate::time::Now;
 
@@ -103,35 +102,6 @@ impl ShardState {
         } else if !is_query_pending {
             self.replication.queue_idle_query(&self.sessions, &mut self.counters.replication, slot);
         }
-    }
-
-    /// Removes a newly inserted session again if this node owns it and it is past its timeout, so that a late
-    /// record does not give an expired session a new grace period. Returns true if the session was removed.
-    ///
-    /// Spares another node's session from another policy revision, because its retained timeout may follow.
-    pub(super) fn delete_if_expired_on_arrival(&mut self, received: &ReceivedRecord<'_>) -> bool {
-        let origin = &received.record.origin;
-        if !self.ownership().owns_id(origin.id)
-            || !self.ownership().is_created_here(origin.id)
-                && origin.policy_revision != self.evaluator().policy_revision()
-        {
-            return false;
-        }
-        let found: Option<SlotId> = self.sessions.find_by_id(origin.id, &origin.tuple);
-        let Some(slot) = found.filter(|slot| self.sessions.is_past_timeout(*slot, self.clock)) else {
-            return false;
-        };
-        let claim = Some(DeletionClaim::UnconfirmedExpiry);
-        self.replication.log_deletion(
-            &self.sessions,
-            &mut self.counters.replication,
-            slot,
-            EndReason::Aged,
-            claim,
-            self.clock,
-        );
-        self.ending().remove_local(slot);
-        true
     }
 
     /// Takes up to `max` queued idle queries and appends to `out` those whose session is still past its

@@ -8,16 +8,21 @@ use crate::engine::replication::{
     tcp_state_from_record,
 };
 use crate::engine::state::multicast::cold_flags_for_tuple;
+use crate::engine::state::owners::ReplicaApplier;
 use crate::engine::{BATCH_MAX, ShardState, hot_flag};
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::{ColdLines, DirectionState, SessionId, local_flag};
-use crate::session::replica::SessionRecord;
+use crate::session::replica::{DeletionClaim, SessionRecord};
 use crate::session::tcp::{PeerTcpState, track_flag};
 use crate::session::{Direction, EndReason, State, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::LimitIndex;
+
+/// Maximum number of newly arrived replicas recorded so that the forwarder can release the packets parked for
+/// them. If the list is full, the affected packets stay parked until their timeout.
+const MAX_NEW_REPLICA_NOTIFICATIONS: usize = 1024;
 
 /// A replica younger than this counts against its source's `new_per_source` rate. Older ones come from a
 /// resync or were held back by `min_age_s`.
@@ -31,41 +36,7 @@ struct DirectionStateMergeResult {
     has_inferred_tcp_flags: bool,
 }
 
-impl ShardState {
-    /// Loads the table's data for up to [`BATCH_MAX`] tuples into the CPU cache, so that the cache misses of
-    /// records that are about to be applied overlap.
-    pub fn prefetch_sessions<'a>(&self, tuples: impl Iterator<Item = &'a Tuple>) {
-        let mut keys: ArrayVec<SessionKey, BATCH_MAX> = ArrayVec::new();
-        let mut hashes: ArrayVec<u64, BATCH_MAX> = ArrayVec::new();
-        keys.extend(tuples.take(BATCH_MAX).map(|tuple| tuple.key_and_forward_flag().0));
-        hashes.extend(keys.iter().map(|key| self.sessions.hash(key)));
-        let slots: &mut [Option<SlotId>] = &mut [None; BATCH_MAX][..keys.len()];
-        self.sessions.lookup_batch(&keys, &hashes, slots);
-        self.sessions.prefetch_cold(slots);
-    }
-
-    /// Applies a session record from incarnation `sender` of `peer`, and counts the result. `generation` is
-    /// the mark-and-sweep generation under which the record was received. It increases with each resync from
-    /// the peer.
-    pub fn apply_session_record(
-        &mut self,
-        peer: PeerIndex,
-        sender: NodeIncarnation,
-        generation: u32,
-        record: &SessionRecord,
-        now: Now,
-    ) -> ApplyOutcome {
-        self.clock = now;
-        let received = build_received_record(&self.sessions, peer, sender, generation, record);
-        let outcome = self.validate_and_apply_record(&received);
-        self.counters.replication.count_outcome(outcome);
-        if outcome == ApplyOutcome::New {
-            self.note_new_replica(received.key, received.hash);
-        }
-        self.relay_if_sender_dead(peer, sender, outcome, record.origin.id, &record.origin.tuple);
-        outcome
-    }
-
+impl ReplicaApplier<'_> {
     /// Relays a record that changed the local state if the peer that sent it has since died, because the
     /// record may have reached no other node.
     #[inline]
@@ -80,7 +51,7 @@ impl ShardState {
         let changed_state = matches!(outcome, ApplyOutcome::New | ApplyOutcome::Merged);
         if changed_state && self.replication.is_peer_dead(peer, sender) {
             self.replication.relay_record(
-                &self.sessions,
+                self.sessions,
                 &mut self.counters.replication,
                 id,
                 tuple,
@@ -152,12 +123,7 @@ impl ShardState {
             if is_permanently_replaceable(proto::TCP, bits)
                 && !is_permanently_replaceable(proto::TCP, reported_flags)
             {
-                self.replication.log_session(
-                    &self.sessions,
-                    &mut self.counters.replication,
-                    slot,
-                    self.clock,
-                );
+                self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
             }
         }
     }
@@ -191,7 +157,7 @@ impl ShardState {
             self.ending().end_session(slot, EndReason::Aged);
             return ApplyOutcome::Corrected;
         }
-        self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
+        self.replication.record_peer_report(self.sessions, slot, received, self.clock);
         if self.replication.has_refused_claim(slot) && self.ownership().is_sent_by_owner(received) {
             self.replication.set_claim_refused(slot, false);
         }
@@ -199,7 +165,7 @@ impl ShardState {
         // Peers may have discarded their replicas by now, and accept the session again only from its owner.
         let is_revived = was_past_timeout && has_newer_packet && self.ownership().is_local_owner(slot);
         if merged.has_inferred_tcp_flags || is_revived {
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
         if merged.has_local_state_changed && self.ownership().is_local_owner(slot) {
             self.ending().end_if_closed(slot);
@@ -233,7 +199,7 @@ impl ShardState {
         }
         self.sessions.restart_idle_timer(slot, reported_ms);
 
-        self.replication.note_reported_packet(&self.sessions, slot, peer, seen_ms, reported_ms);
+        self.replication.note_reported_packet(self.sessions, slot, peer, seen_ms, reported_ms);
         if self.replication.is_shorter_timeout_pending(slot) {
             self.settings().apply_policy_to_replica(slot, false);
         }
@@ -255,7 +221,7 @@ impl ShardState {
             last_packet_ms: self.clock.wrapping_ms_u32(),
         };
         if self.merge_directions(slot, &peer_state).has_inferred_tcp_flags {
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
     }
 
@@ -299,8 +265,8 @@ impl ShardState {
             self.sessions.hot_mut(slot).connection_state = tcp::derive_state(flags[0], flags[1]) as u8;
             self.settings().update_timeout_class(slot);
             self.settings().update_limit_counts(slot);
-            self.nat.schedule_nat_release(&mut self.sessions, self.cluster_view.as_deref(), slot, self.clock);
-            self.replication.schedule_deferred_retry(&self.sessions, slot);
+            self.nat.schedule_nat_release(self.sessions, self.cluster_view.as_deref(), slot, self.clock);
+            self.replication.schedule_deferred_retry(self.sessions, slot);
             if self.queued_packet_waits.awaits_sessions
                 && tcp::is_established_since(before.map(|f| f.tcp_tracking_flags), flags)
             {
@@ -325,7 +291,7 @@ impl ShardState {
         };
         let last_seen_ms: u32 = self.init_slot_from_record(slot, record, received.is_key_forward);
         self.replication.init_replica_meta(self.cluster_view.as_deref(), slot, received, last_seen_ms);
-        self.replication.record_peer_report(&mut self.sessions, slot, received, self.clock);
+        self.replication.record_peer_report(self.sessions, slot, received, self.clock);
         let limit: Option<LimitIndex> = self.settings().apply_policy_to_replica(slot, false);
         if self.recheck_replication_exclusion(slot, record) {
             self.ending().remove_local(slot);
@@ -347,7 +313,7 @@ impl ShardState {
         // The owner replicates everything that it learns. Any other node does so only if it has inferred TCP
         // flags that the record did not contain.
         if merged.has_inferred_tcp_flags || self.ownership().is_local_owner(slot) {
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
         self.apply_deferred_for_session(slot);
         ApplyOutcome::New
@@ -380,18 +346,95 @@ impl ShardState {
         hot.last_seen_ms = last_seen_ms;
         hot.egress_ids = [crate::route::EgressId::UNRESOLVED.0; 2];
         if let Some(nat_tuple) = &origin.nat_endpoints {
-            self.nat.assign_replica_nat_tuple(
-                &mut self.sessions,
-                slot,
-                &nat_tuple.tuple(origin.tuple.protocol),
-            );
+            self.nat.assign_replica_nat_tuple(self.sessions, slot, &nat_tuple.tuple(origin.tuple.protocol));
         }
-        self.nat.protect_original_tuple(&mut self.sessions, slot);
+        self.nat.protect_original_tuple(self.sessions, slot);
         self.path_follower().watch_routes_of(slot);
         self.path_follower().merge_path(slot, record, true);
         if let Some(parent) = origin.alg_parent {
-            self.alg.register_child_replica(&mut self.sessions, &self.nat, slot, parent);
+            self.alg.register_child_replica(self.sessions, self.nat, slot, parent);
         }
         last_seen_ms
+    }
+
+    /// Removes a newly inserted session again if this node owns it and it is past its timeout, so that a late
+    /// record does not give an expired session a new grace period. Returns true if the session was removed.
+    ///
+    /// Spares another node's session from another policy revision, because its retained timeout may follow.
+    pub(super) fn delete_if_expired_on_arrival(&mut self, received: &ReceivedRecord<'_>) -> bool {
+        let origin = &received.record.origin;
+        if !self.ownership().owns_id(origin.id)
+            || !self.ownership().is_created_here(origin.id)
+                && origin.policy_revision != self.evaluator().policy_revision()
+        {
+            return false;
+        }
+        let found: Option<SlotId> = self.sessions.find_by_id(origin.id, &origin.tuple);
+        let Some(slot) = found.filter(|slot| self.sessions.is_past_timeout(*slot, self.clock)) else {
+            return false;
+        };
+        let claim = Some(DeletionClaim::UnconfirmedExpiry);
+        self.replication.log_deletion(
+            self.sessions,
+            &mut self.counters.replication,
+            slot,
+            EndReason::Aged,
+            claim,
+            self.clock,
+        );
+        self.ending().remove_local(slot);
+        true
+    }
+
+    /// Records that a peer has sent a session or completed its handshake, so that the forwarder can release
+    /// the packets parked for it.
+    pub(in crate::engine) fn note_new_replica(&mut self, key: SessionKey, hash: u64) {
+        if self.queued_packet_waits.awaits_sessions
+            && self.replication_progress.new_replicas.len() < MAX_NEW_REPLICA_NOTIFICATIONS
+        {
+            self.replication_progress.new_replicas.push((key, hash));
+        }
+    }
+}
+
+impl ShardState {
+    /// Loads the table's data for up to [`BATCH_MAX`] tuples into the CPU cache, so that the cache misses of
+    /// records that are about to be applied overlap.
+    pub fn prefetch_sessions<'a>(&self, tuples: impl Iterator<Item = &'a Tuple>) {
+        let mut keys: ArrayVec<SessionKey, BATCH_MAX> = ArrayVec::new();
+        let mut hashes: ArrayVec<u64, BATCH_MAX> = ArrayVec::new();
+        keys.extend(tuples.take(BATCH_MAX).map(|tuple| tuple.key_and_forward_flag().0));
+        hashes.extend(keys.iter().map(|key| self.sessions.hash(key)));
+        let slots: &mut [Option<SlotId>] = &mut [None; BATCH_MAX][..keys.len()];
+        self.sessions.lookup_batch(&keys, &hashes, slots);
+        self.sessions.prefetch_cold(slots);
+    }
+
+    /// Applies a session record from incarnation `sender` of `peer`, and counts the result. `generation` is
+    /// the mark-and-sweep generation under which the record was received. It increases with each resync from
+    /// the peer.
+    pub fn apply_session_record(
+        &mut self,
+        peer: PeerIndex,
+        sender: NodeIncarnation,
+        generation: u32,
+        record: &SessionRecord,
+        now: Now,
+    ) -> ApplyOutcome {
+        self.clock = now;
+        let received = build_received_record(&self.sessions, peer, sender, generation, record);
+        let outcome = self.replica_applier().validate_and_apply_record(&received);
+        self.counters.replication.count_outcome(outcome);
+        if outcome == ApplyOutcome::New {
+            self.replica_applier().note_new_replica(received.key, received.hash);
+        }
+        self.replica_applier().relay_if_sender_dead(
+            peer,
+            sender,
+            outcome,
+            record.origin.id,
+            &record.origin.tuple,
+        );
+        outcome
     }
 }

@@ -4,22 +4,14 @@
 use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::{ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerIndex, ReceivedRecord};
+use crate::engine::state::owners::ReplicaApplier;
 use crate::engine::state::ownership::is_open_connection;
 use crate::session::replica::{DeletionClaim, DeletionRecord};
 use crate::session::{EndReason, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
 
-impl ShardState {
-    /// Sets the last time at which a peer that is now missing this node's deletions received sessions, or
-    /// `None` if no peer is missing any.
-    pub fn set_absent_peer_last_linked_at(&mut self, at: Option<Now>) {
-        // Aggressive ageing that began during the absence may still be limited to this node.
-        if at.is_some() || !self.sessions.expiry_times().are_timeouts_reduced() {
-            self.replication.set_absent_peer_last_linked_at(at);
-        }
-    }
-
+impl ReplicaApplier<'_> {
     /// Refuses a deletion whose claim does not hold on this node. Returns `None` if it holds or there is none.
     ///
     /// Only the first refusal is answered with the session. The peer may be unable to take it back yet, and
@@ -42,9 +34,9 @@ impl ShardState {
             DeletionClaim::UplinkLoss => {
                 self.path_follower().update_path_loss(slot, true).is_none()
                     && (deletion.tuple.protocol == proto::TCP
-                        || self.replication.was_last_packet_local(&self.sessions, slot)
+                        || self.replication.was_last_packet_local(self.sessions, slot)
                         || self.replication.knows_newer_packet(
-                            &self.sessions,
+                            self.sessions,
                             slot,
                             Some(peer),
                             deletion.idle_ms,
@@ -65,7 +57,7 @@ impl ShardState {
         }
         self.replication.set_claim_refused(slot, true);
         self.counters.replication.expiries_refused += 1;
-        self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+        self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         Some(ApplyOutcome::Corrected)
     }
 
@@ -119,5 +111,16 @@ impl ShardState {
             return tcp::is_established_since(flags, record.direction_states.map(|it| it.tcp_tracking_flags));
         }
         (is_from_owner || deletion.claim.is_some()) && self.sessions.accepts_repairs()
+    }
+}
+
+impl ShardState {
+    /// Sets the last time at which a peer that is now missing this node's deletions received sessions, or
+    /// `None` if no peer is missing any.
+    pub fn set_absent_peer_last_linked_at(&mut self, at: Option<Now>) {
+        // Aggressive ageing that began during the absence may still be limited to this node.
+        if at.is_some() || !self.sessions.expiry_times().are_timeouts_reduced() {
+            self.replication.set_absent_peer_last_linked_at(at);
+        }
     }
 }

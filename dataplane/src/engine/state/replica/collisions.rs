@@ -1,12 +1,12 @@
 //! Resolves collisions between two sessions that were created for the same tuple
 //! (`docs/internals/replication.md#collisions`).
 
-use crate::engine::ShardState;
 use crate::engine::replication::{
     ApplyOutcome, ReceivedRecord, collision_loser_deletion, deletion_record, is_local_connection_newer,
     is_permanently_replaceable, is_same_connection, is_session_replaceable, replicated_directions,
     swap_directions_if_opposite,
 };
+use crate::engine::state::owners::ReplicaApplier;
 use crate::session::EndReason;
 use crate::session::record::{DirectionState, SessionId};
 use crate::session::replica::SessionRecord;
@@ -37,7 +37,7 @@ enum SupersedeReason {
     ConnectionFinished,
 }
 
-impl ShardState {
+impl ReplicaApplier<'_> {
     /// Resolves a collision between a peer's record and the different local session in `slot`, which has the
     /// same tuple.
     pub(super) fn resolve_collision(&mut self, slot: SlotId, received: &ReceivedRecord<'_>) -> ApplyOutcome {
@@ -49,13 +49,13 @@ impl ShardState {
         if superseded_by_local && self.replication.merge_flags_and_check_finished(received_id, record) {
             // The record is for the session that the local one superseded. The peer that sent it does not
             // know that yet.
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
             return self
                 .replication
                 .resend_deletion(&mut self.counters.replication, received_id, self.clock)
                 .unwrap_or(ApplyOutcome::Unchanged);
         }
-        if supersedes_local && is_session_replaceable(&self.sessions, slot, [0; 2]) {
+        if supersedes_local && is_session_replaceable(self.sessions, slot, [0; 2]) {
             if let Err(outcome) = self.admit_unknown_session(received) {
                 return self.replicate_local_if_peer_corrected(slot, outcome);
             }
@@ -66,10 +66,10 @@ impl ShardState {
             record.direction_states,
             record.origin.tuple == self.sessions.original_tuple(slot),
         );
-        let same_connection = is_same_connection(&replicated_directions(&self.sessions, slot), &directions);
+        let same_connection = is_same_connection(&replicated_directions(self.sessions, slot), &directions);
         let other_connection = supersedes_local || superseded_by_local || !same_connection;
         // A closing connection never displaces a different, live connection, regardless of which ID is lower.
-        let is_closing = [replicated_directions(&self.sessions, slot), directions].map(|f| {
+        let is_closing = [replicated_directions(self.sessions, slot), directions].map(|f| {
             is_permanently_replaceable(
                 record.origin.tuple.protocol,
                 f.map(|direction| direction.tcp_tracking_flags),
@@ -78,7 +78,7 @@ impl ShardState {
         let local_is_later = if same_connection || is_closing != [false; 2] {
             None
         } else {
-            is_local_connection_newer(&self.sessions, slot, record, now)
+            is_local_connection_newer(self.sessions, slot, record, now)
         };
         let local_wins = match local_is_later {
             Some(is_later) => is_later,
@@ -90,12 +90,7 @@ impl ShardState {
                 // The record is for a different connection. Defer it, in case the local session has ended and
                 // the deletion has not arrived yet.
                 self.replication.defer_record(received, self.clock);
-                self.replication.log_session(
-                    &self.sessions,
-                    &mut self.counters.replication,
-                    slot,
-                    self.clock,
-                );
+                self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
                 return ApplyOutcome::Corrected;
             }
             return self.absorb_collision_loser(slot, record, &directions, now);
@@ -119,7 +114,7 @@ impl ShardState {
     /// still occupied the tuple there.
     fn replicate_local_if_peer_corrected(&mut self, slot: SlotId, outcome: ApplyOutcome) -> ApplyOutcome {
         if outcome == ApplyOutcome::Corrected {
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
         outcome
     }
@@ -133,11 +128,11 @@ impl ShardState {
         directions: &[DirectionState; 2],
         now: Now,
     ) -> ApplyOutcome {
-        let before = replicated_directions(&self.sessions, slot);
+        let before = replicated_directions(self.sessions, slot);
         self.merge_directions_and_replicate(slot, directions, [false; 2]);
         // A node that has the loser either does not have the winner or would lose the loser's state, so send
         // the winner before the deletion.
-        self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+        self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         let loser = collision_loser_deletion(
             record.origin.id,
             record.origin.tuple,
@@ -150,7 +145,7 @@ impl ShardState {
         if reported_ms.wrapping_sub(hot.last_seen_ms) as i32 > 0 {
             hot.last_seen_ms = reported_ms;
         }
-        if replicated_directions(&self.sessions, slot) == before {
+        if replicated_directions(self.sessions, slot) == before {
             ApplyOutcome::Unchanged
         } else {
             ApplyOutcome::Merged
@@ -164,7 +159,7 @@ impl ShardState {
             record.direction_states,
             record.origin.tuple == self.sessions.original_tuple(slot),
         );
-        let before = replicated_directions(&self.sessions, slot);
+        let before = replicated_directions(self.sessions, slot);
         if self.sessions.cold_lines(slot).id() >= record.origin.id
             || !is_same_connection(&before, &directions)
         {
@@ -177,8 +172,8 @@ impl ShardState {
             self.replication.note_local_packet(slot);
             self.sessions.hot_mut(slot).last_seen_ms = seen_ms;
         }
-        if has_newer_packet || replicated_directions(&self.sessions, slot) != before {
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+        if has_newer_packet || replicated_directions(self.sessions, slot) != before {
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
     }
 
@@ -194,7 +189,7 @@ impl ShardState {
         let other_connection = supersede_reason != SupersedeReason::SameConnection;
         let same_direction = record.origin.tuple == self.sessions.original_tuple(slot);
         let direction_states =
-            swap_directions_if_opposite(replicated_directions(&self.sessions, slot), same_direction);
+            swap_directions_if_opposite(replicated_directions(self.sessions, slot), same_direction);
         let swap = |pair: [u64; 2]| if same_direction { pair } else { [pair[1], pair[0]] };
         let cold = self.sessions.cold_lines(slot);
         let (seen_ms, ingress) = (cold.tcp_last_seen_locally_ms, cold.ingress_ports_plus_1);
@@ -209,7 +204,8 @@ impl ShardState {
             last_seen_ms: self.sessions.hot(slot).last_seen_ms,
             seen_locally: self.replication.has_seen_local_packet(slot),
         };
-        let (is_local_owner, loser) = (self.ownership().is_local_owner(slot), self.session_record(slot, now));
+        let (is_local_owner, loser) =
+            (self.ownership().is_local_owner(slot), self.replica_reader().session_record(slot, now));
         self.remove_superseded(slot, supersede_reason);
         let outcome = self.insert_replica(received);
         if outcome != ApplyOutcome::New {
@@ -217,7 +213,7 @@ impl ShardState {
         }
         if let Some(slot) = self.sessions.find(&received.key, received.hash) {
             self.carry_over_local_observations(slot, &observations, other_connection);
-            if let (Some(view), Some(loser)) = (&self.cluster_view, loser)
+            if let (Some(view), Some(loser)) = (self.cluster_view, loser)
                 && other_connection
                 && !is_local_owner
             {
@@ -246,14 +242,14 @@ impl ShardState {
         }
         // The last-seen times must stay consistent with the sequence numbers that this node observed.
         cold.tcp_last_seen_locally_ms = [0; 2];
-        let before = replicated_directions(&self.sessions, slot);
+        let before = replicated_directions(self.sessions, slot);
         self.merge_directions_and_replicate(
             slot,
             &observations.direction_states,
             observations.tcp_last_seen_ms.map(|seen| seen != 0),
         );
         self.sessions.cold_mut(slot).tcp_last_seen_locally_ms = observations.tcp_last_seen_ms;
-        let changed = replicated_directions(&self.sessions, slot) != before;
+        let changed = replicated_directions(self.sessions, slot) != before;
         let hot = self.sessions.hot_mut(slot);
         if observations.last_seen_ms.wrapping_sub(hot.last_seen_ms) as i32 > 0 {
             hot.last_seen_ms = observations.last_seen_ms;
@@ -262,7 +258,7 @@ impl ShardState {
             self.replication.note_local_packet(slot);
         }
         if observations.seen_locally || changed {
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
     }
 
@@ -271,9 +267,9 @@ impl ShardState {
     /// deletion. Otherwise only the owner does.
     fn remove_superseded(&mut self, slot: SlotId, supersede_reason: SupersedeReason) {
         let reason = EndReason::Superseded;
-        let deletion = deletion_record(&self.sessions, slot, reason, self.clock);
+        let deletion = deletion_record(self.sessions, slot, reason, self.clock);
         let is_local_owner = self.ownership().is_local_owner(slot);
-        let directions = replicated_directions(&self.sessions, slot);
+        let directions = replicated_directions(self.sessions, slot);
         let was_closing = supersede_reason == SupersedeReason::ConnectionFinished
             && is_permanently_replaceable(deletion.tuple.protocol, deletion.tcp_tracking_flags);
         if supersede_reason == SupersedeReason::SameConnection || was_closing || is_local_owner {

@@ -4,6 +4,7 @@
 use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::replicated_directions;
+use crate::engine::state::owners::ReplicaReader;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::SessionId;
 use crate::session::replica::SessionSummary;
@@ -15,7 +16,7 @@ use crate::time::Now;
 /// Sessions that are younger than this, or this close to their expiry, are not compared.
 const SETTLING_MS: u32 = 2_000;
 
-impl ShardState {
+impl ReplicaReader<'_> {
     /// Calls `visit` for each session in up to `scan_max` slots from `cursor` that `is_wanted` selects, that
     /// this node or `peer` owns, and that was settled at `as_of`. Returns the next cursor, or `None` at the end
     /// of the table.
@@ -60,11 +61,11 @@ impl ShardState {
         !is_transient
             && idle_ms < u64::from(timeout_ms - SETTLING_MS.min(timeout_ms / 4))
             && self.sessions.cold_lines(slot).age_ms(as_of) >= u64::from(SETTLING_MS)
-            && self.replication.is_replicable(&self.sessions, slot)
+            && self.replication.is_replicable(self.sessions, slot)
     }
 
     fn state_flags(&self, slot: SlotId) -> [u8; 2] {
-        replicated_directions(&self.sessions, slot)
+        replicated_directions(self.sessions, slot)
             .map(|it| it.tcp_tracking_flags & track_flag::CONNECTION_STATE_FLAGS_MASK)
     }
 
@@ -86,7 +87,9 @@ impl ShardState {
     pub fn accepts_repairs(&self) -> bool {
         self.sessions.accepts_repairs()
     }
+}
 
+impl ShardState {
     /// Replicates the session again. Returns false if this node no longer has it.
     pub fn resend_session(&mut self, summary: &SessionSummary, now: Now) -> bool {
         self.sessions.find_by_id(summary.id, &summary.tuple).is_some_and(|slot| {

@@ -1,10 +1,10 @@
 //! Retries deferred records when their session arrives or their tuple becomes free, and carries the state of
 //! a session that lost a collision over to the winner.
 
-use crate::engine::ShardState;
 use crate::engine::replication::{
     ApplyOutcome, DeferredRecord, PeerIndex, RECORDS_PER_TUPLE_MAX, build_received_record,
 };
+use crate::engine::state::owners::ReplicaApplier;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;
 use crate::session::replica::{DeletionRecord, SessionOrigin, SessionRecord};
@@ -15,12 +15,12 @@ use crate::time::Now;
 /// Maximum number of tuples retried per call.
 const DEFERRED_TUPLES_PER_CALL_MAX: usize = 64;
 
-impl ShardState {
+impl ReplicaApplier<'_> {
     /// Saves the state of a session that lost its tuple, so that it can be merged into the winner when the
     /// winner arrives.
     pub(super) fn save_collision_loser(&mut self, slot: SlotId, peer: PeerIndex, sender: NodeIncarnation) {
         let (key, now) = (self.sessions.hot(slot).key(), self.clock);
-        let Some(record) = self.session_record(slot, now) else { return };
+        let Some(record) = self.replica_reader().session_record(slot, now) else { return };
         let record = SessionRecord { forwarded_packets: [0; 2], forwarded_bytes: [0; 2], ..record };
         self.replication.defer_collision_loser(key, peer, sender, record, now);
     }
@@ -63,7 +63,7 @@ impl ShardState {
             path: SessionPath::UNKNOWN,
             ..loser
         };
-        self.insert_replica(&build_received_record(&self.sessions, peer, sender, 0, &winner))
+        self.insert_replica(&build_received_record(self.sessions, peer, sender, 0, &winner))
             == ApplyOutcome::New
     }
 
@@ -116,7 +116,7 @@ impl ShardState {
     fn apply_deferred_record(&mut self, entry: &DeferredRecord) -> ApplyOutcome {
         let DeferredRecord { peer, sender, generation, record, .. } = entry;
         let outcome = self.merge_or_insert_record(&build_received_record(
-            &self.sessions,
+            self.sessions,
             *peer,
             *sender,
             *generation,
@@ -132,7 +132,7 @@ impl ShardState {
         if let Some(slot) = self.sessions.find_by_id(record.origin.id, &record.origin.tuple)
             && !self.ownership().is_local_owner(slot)
         {
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
     }
 }

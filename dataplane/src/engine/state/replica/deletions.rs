@@ -6,6 +6,7 @@ use crate::engine::replication::{
     ApplyOutcome, PeerIndex, PeerRecordRefusal, is_permanently_replaceable, is_session_replaceable,
     replicated_directions,
 };
+use crate::engine::state::owners::ReplicaApplier;
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;
@@ -14,28 +15,7 @@ use crate::session::{EndReason, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
 
-impl ShardState {
-    /// Applies a deletion from incarnation `sender` of `peer`, and counts the result. This node refuses an
-    /// expiry if it knows of a more recent packet or, normally, if the peer does not own the session. It refuses
-    /// a `Superseded` deletion if the session is still live, and any deletion whose claim does not hold here.
-    /// All other deletions are valid regardless of the cluster view.
-    pub fn apply_deletion(
-        &mut self,
-        peer: PeerIndex,
-        sender: NodeIncarnation,
-        deletion: &DeletionRecord,
-        now: Now,
-    ) -> ApplyOutcome {
-        self.clock = now;
-        let outcome = self.validate_and_apply_deletion(peer, sender, deletion, now);
-        self.counters.replication.count_outcome(outcome);
-        self.relay_if_sender_dead(peer, sender, outcome, deletion.id, &deletion.tuple);
-        // The deferred record of a session that won a collision may be waiting for this tuple, and parked
-        // packets may be waiting for that session.
-        self.retry_deferred_records(now);
-        outcome
-    }
-
+impl ReplicaApplier<'_> {
     fn validate_and_apply_deletion(
         &mut self,
         peer: PeerIndex,
@@ -73,7 +53,7 @@ impl ShardState {
         match deletion.reason {
             EndReason::Aged => self.apply_ageout_deletion(peer, sender, slot, deletion, now),
             EndReason::Superseded
-                if !is_session_replaceable(&self.sessions, slot, deletion.tcp_tracking_flags) =>
+                if !is_session_replaceable(self.sessions, slot, deletion.tcp_tracking_flags) =>
             {
                 self.refuse_superseded_deletion(slot, deletion)
             }
@@ -100,7 +80,7 @@ impl ShardState {
     /// tuple, the collision is resolved when its record arrives.
     fn refuse_superseded_deletion(&mut self, slot: SlotId, deletion: &DeletionRecord) -> ApplyOutcome {
         self.merge_deletion_flags(slot, deletion);
-        self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+        self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         ApplyOutcome::Corrected
     }
 
@@ -115,7 +95,7 @@ impl ShardState {
         slot: SlotId,
         deletion: &DeletionRecord,
     ) -> ApplyOutcome {
-        let local_flags = replicated_directions(&self.sessions, slot).map(|f| f.tcp_tracking_flags);
+        let local_flags = replicated_directions(self.sessions, slot).map(|f| f.tcp_tracking_flags);
         let merged = DeletionRecord {
             tcp_tracking_flags: [
                 deletion.tcp_tracking_flags[0] | local_flags[0],
@@ -152,17 +132,16 @@ impl ShardState {
             return outcome;
         }
         // The owner may have displaced a handshake just before it would have learned that it had completed.
-        let local_flags: [u8; 2] =
-            replicated_directions(&self.sessions, slot).map(|it| it.tcp_tracking_flags);
+        let local_flags: [u8; 2] = replicated_directions(self.sessions, slot).map(|it| it.tcp_tracking_flags);
         let has_completed: bool = deletion.tuple.protocol == proto::TCP
             && tcp::is_established_since(deletion.tcp_tracking_flags, local_flags)
             && !self.sessions.is_past_timeout(slot, self.clock);
         if (has_completed
-            || self.replication.knows_newer_packet(&self.sessions, slot, Some(peer), deletion.idle_ms, now))
+            || self.replication.knows_newer_packet(self.sessions, slot, Some(peer), deletion.idle_ms, now))
             && !is_injected(InjectedBug::StaleExpiryAccepted)
         {
             self.counters.replication.expiries_refused += 1;
-            self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, self.clock);
+            self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
             return ApplyOutcome::Corrected;
         }
         let owner = self.cluster_view.as_ref().map(|v| v.owner(deletion.id));
@@ -183,5 +162,28 @@ impl ShardState {
         self.replication.add_tombstone(deletion, Some(peer), self.clock);
         self.ending().remove_local(slot);
         ApplyOutcome::Merged
+    }
+}
+
+impl ShardState {
+    /// Applies a deletion from incarnation `sender` of `peer`, and counts the result. This node refuses an
+    /// expiry if it knows of a more recent packet or, normally, if the peer does not own the session. It refuses
+    /// a `Superseded` deletion if the session is still live, and any deletion whose claim does not hold here.
+    /// All other deletions are valid regardless of the cluster view.
+    pub fn apply_deletion(
+        &mut self,
+        peer: PeerIndex,
+        sender: NodeIncarnation,
+        deletion: &DeletionRecord,
+        now: Now,
+    ) -> ApplyOutcome {
+        self.clock = now;
+        let outcome = self.replica_applier().validate_and_apply_deletion(peer, sender, deletion, now);
+        self.counters.replication.count_outcome(outcome);
+        self.replica_applier().relay_if_sender_dead(peer, sender, outcome, deletion.id, &deletion.tuple);
+        // The deferred record of a session that won a collision may be waiting for this tuple, and parked
+        // packets may be waiting for that session.
+        self.replica_applier().retry_deferred_records(now);
+        outcome
     }
 }

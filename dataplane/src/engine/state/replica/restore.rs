@@ -47,7 +47,7 @@ impl ShardState {
             (cursor..end)
                 .map(SlotId)
                 .filter(is_kept)
-                .filter_map(|slot| self.session_record(slot, now))
+                .filter_map(|slot| self.replica_reader().session_record(slot, now))
                 .collect(),
             next,
         )
@@ -70,8 +70,8 @@ impl ShardState {
             return false;
         }
         let Ok(slot) = self.sessions.insert(&key, hash) else { return false };
-        let last_seen_ms: u32 = self.init_slot_from_record(slot, record, is_key_forward);
-        self.merge_directions_and_replicate(slot, &record.direction_states, [true; 2]);
+        let last_seen_ms: u32 = self.replica_applier().init_slot_from_record(slot, record, is_key_forward);
+        self.replica_applier().merge_directions_and_replicate(slot, &record.direction_states, [true; 2]);
         let cold = self.sessions.cold_mut(slot);
         cold.set_local_flag(local_flag::RESTORED, true);
         cold.created_ms = now.0.wrapping_sub(record.age_ms);

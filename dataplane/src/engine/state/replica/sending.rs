@@ -2,34 +2,18 @@
 
 use crate::engine::ShardState;
 use crate::engine::replication::{ChangeLogOverrun, LoggedChange, directions_for_peers};
+use crate::engine::state::owners::ReplicaReader;
 use crate::session::replica::{NatEndpoints, SessionOrigin, SessionRecord};
 use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::PolicyDecision;
 
-impl ShardState {
-    /// Returns the sequence number that the next change will get. Numbers start at 1.
-    pub fn change_log_head(&self) -> u64 {
-        self.replication.change_log_head()
-    }
-
-    /// Returns the next change at or after sequence number `cursor`, and advances `cursor` past it. Entries
-    /// superseded by a newer change are skipped.
-    ///
-    /// The work per call is bounded, so `None` means that the log is drained only if `cursor` has reached
-    /// [`ShardState::change_log_head`].
-    ///
-    /// # Errors
-    /// Returns [`ChangeLogOverrun`] if the log has already dropped entries that this reader needs.
-    pub fn next_change(&self, cursor: &mut u64, now: Now) -> Result<Option<LoggedChange>, ChangeLogOverrun> {
-        self.replication.next_change(cursor, now)
-    }
-
+impl ReplicaReader<'_> {
     /// Builds the replication record for the session's current state. Returns `None` if the slot is empty or
     /// the session's NAT mapping predates joining the cluster.
     pub fn session_record(&self, slot: SlotId, now: Now) -> Option<SessionRecord> {
         let is_in_use = self.sessions.hot_lines().get(slot.0 as usize).is_some_and(|hot| hot.in_use());
-        if !is_in_use || self.nat.was_translated_before_cluster_join(&self.sessions, slot) {
+        if !is_in_use || self.nat.was_translated_before_cluster_join(self.sessions, slot) {
             return None;
         }
         let (hot, cold) = self.sessions.snapshot_including_fastpath(slot);
@@ -48,7 +32,7 @@ impl ShardState {
             alg_parent: self.alg.parent_of(slot),
             nat_endpoints: self
                 .nat
-                .nat_tuple(&self.sessions, slot)
+                .nat_tuple(self.sessions, slot)
                 .as_ref()
                 .and_then(NatEndpoints::from_tuple),
         };
@@ -62,6 +46,25 @@ impl ShardState {
             forwarded_bytes: cold.bytes_by_direction,
             path: self.sessions.uplink_entry(slot).path(),
         })
+    }
+}
+
+impl ShardState {
+    /// Returns the sequence number that the next change will get. Numbers start at 1.
+    pub fn change_log_head(&self) -> u64 {
+        self.replication.change_log_head()
+    }
+
+    /// Returns the next change at or after sequence number `cursor`, and advances `cursor` past it. Entries
+    /// superseded by a newer change are skipped.
+    ///
+    /// The work per call is bounded, so `None` means that the log is drained only if `cursor` has reached
+    /// [`ShardState::change_log_head`].
+    ///
+    /// # Errors
+    /// Returns [`ChangeLogOverrun`] if the log has already dropped entries that this reader needs.
+    pub fn next_change(&self, cursor: &mut u64, now: Now) -> Result<Option<LoggedChange>, ChangeLogOverrun> {
+        self.replication.next_change(cursor, now)
     }
 
     /// Applies a new policy's replication setting to a session that has seen no packet since the change. If

@@ -123,7 +123,8 @@ fn only_owner_displaces_udp_that_no_peer_forwards() {
     c.wait_ms(3_500);
     assert_eq!(c.node(2).start_flow(&query(1_000)), Err(DropReason::FairShare));
     let lab = c.node(2);
-    let replica = lab.engine.shard_state.session_record(crate::table::SlotId(1), lab.now).unwrap();
+    let replica =
+        lab.engine.shard_state.replica_reader().session_record(crate::table::SlotId(1), lab.now).unwrap();
     assert!(c.node(1).start_flow(&query(1_000)).is_ok());
     // A repair sends the replica back, and the delay makes its packet look newer.
     c.node(1).wait_ms(30);

@@ -40,7 +40,7 @@ fn peer_cannot_forge_or_revive_local_sessions() {
     c.replicate();
     let mut session = {
         let lab = c.node(2);
-        lab.engine.shard_state.session_record(crate::table::SlotId(0), lab.now).unwrap()
+        lab.engine.shard_state.replica_reader().session_record(crate::table::SlotId(0), lab.now).unwrap()
     };
     let now = c.node(1).now;
     c.node(1).engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), now);
@@ -151,7 +151,8 @@ fn counters_accumulate_across_nodes_and_incarnations() {
     let packets = |c: &mut EngineCluster| c.node(1).only_session().directions.map(|w| w.packets);
     assert_eq!(packets(&mut c), [4, 1]);
     let lab = c.node(2);
-    let mut session = lab.engine.shard_state.session_record(crate::table::SlotId(0), lab.now).unwrap();
+    let mut session =
+        lab.engine.shard_state.replica_reader().session_record(crate::table::SlotId(0), lab.now).unwrap();
     (session.forwarded_packets, session.forwarded_bytes) = ([2, 2], [200, 200]);
     let restarted = NodeIncarnation { node: 2, incarnation: 8 };
     let lab = c.node(1);

@@ -22,7 +22,7 @@ fn record_after_segments(node: u16, segments: &[(bool, u8, u32, u32)]) -> Sessio
         let port = if *from_client { OUT } else { IN };
         lab.verdict(port, tcp(*from_client, 4000, 80, *flags, *seq, *ack, 0));
     }
-    lab.engine.shard_state.session_record(crate::table::SlotId(0), lab.now).unwrap()
+    lab.engine.shard_state.replica_reader().session_record(crate::table::SlotId(0), lab.now).unwrap()
 }
 
 fn record_in_state(node: u16, existing: ExistingState) -> SessionRecord {

@@ -155,7 +155,9 @@ fn several_records_per_tuple_can_be_deferred() {
         let mut lab = EngineLab::for_node(node, POLICY);
         lab.engine.enable_replication(ReplicationConfig::default()).unwrap();
         lab.verdict(OUT, tcp(true, 4000, 80, SYN, seq, 0, 0));
-        records.push(lab.engine.shard_state.session_record(crate::table::SlotId(0), lab.now).unwrap());
+        records.push(
+            lab.engine.shard_state.replica_reader().session_record(crate::table::SlotId(0), lab.now).unwrap(),
+        );
     }
     // Node 2 receives sessions from nodes 1 and 3, and a third from an incarnation that no longer exists.
     let mut orphan = records[1];
@@ -203,7 +205,8 @@ fn creator_accepts_session_it_discarded() {
     c.set_view(1, &[1, 2]);
     c.set_view(2, &[1, 2]);
     let lab = c.node(2);
-    let session = lab.engine.shard_state.session_record(crate::table::SlotId(0), lab.now).unwrap();
+    let session =
+        lab.engine.shard_state.replica_reader().session_record(crate::table::SlotId(0), lab.now).unwrap();
     assert_eq!(c.apply(2, 1, &ReplicationRecord::Session(session)), ApplyOutcome::New);
     replicate_and_sweep(&mut c);
     assert_eq!(c.session_counts(), [1, 1]);

@@ -100,7 +100,7 @@ fn joining_node_drops_standalone_mappings() {
     lab.engine.enable_replication(ReplicationConfig::default()).unwrap();
     lab.engine.shard_state.set_snat_port_blocks(PortBlocks::NONE);
     assert!(
-        lab.engine.shard_state.session_record(crate::table::SlotId(0), lab.now).is_none(),
+        lab.engine.shard_state.replica_reader().session_record(crate::table::SlotId(0), lab.now).is_none(),
         "others are not told"
     );
     lab.set_policy(&pool_nat_policy());

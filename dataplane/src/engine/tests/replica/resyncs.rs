@@ -16,7 +16,9 @@ fn resync(c: &mut EngineCluster, generation: u32) {
     }
     let records: Vec<ReplicationRecord> = slots
         .iter()
-        .map(|s| ReplicationRecord::Session(engine.shard_state.session_record(*s, now).unwrap()))
+        .map(|s| {
+            ReplicationRecord::Session(engine.shard_state.replica_reader().session_record(*s, now).unwrap())
+        })
         .collect();
     c.node(2).engine.shard_state.note_resync_start(EngineCluster::peer_index(1), generation);
     for record in &records {

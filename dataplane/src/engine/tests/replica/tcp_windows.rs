@@ -88,7 +88,12 @@ fn former_nodes_record_opens_no_window_after_reroute() {
             // therefore reports a packet that is newer than any on node 3.
             let lab = c.node(former_node);
             lab.verdict(OUT, forged_segment());
-            let record = lab.engine.shard_state.session_record(crate::table::SlotId(0), lab.now).unwrap();
+            let record = lab
+                .engine
+                .shard_state
+                .replica_reader()
+                .session_record(crate::table::SlotId(0), lab.now)
+                .unwrap();
             c.apply(former_node, 3, &ReplicationRecord::Session(record));
             let verdict = c.node(3).verdict(OUT, forged_segment());
             assert_eq!(

@@ -24,7 +24,7 @@ fn pair_with_connection((layout, nat, family): Scenario) -> (Site, Flow) {
 /// Returns the record of the first session that the active node created.
 fn first_record(site: &mut Site) -> SessionRecord {
     let lab = site.active();
-    lab.engine.shard_state.session_record(SlotId(0), lab.now).unwrap()
+    lab.engine.shard_state.replica_reader().session_record(SlotId(0), lab.now).unwrap()
 }
 
 // Fails if the choice of a next hop depends on the node's hash key.
