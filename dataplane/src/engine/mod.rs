@@ -71,7 +71,7 @@ pub use sessions::{
 pub use state::ShardState;
 pub use state::counters::{EngineCounters, QueuedPacketCounters};
 pub use state::dummy_sessions::dummy_early_ageout_range_ms;
-pub use state::owners::ReplicaReader;
+pub use state::owners::{Inspector, ReplicaReader};
 pub use state::paths::UPLINK_LOSS_GRACE_MS;
 pub use state::session_events::{SessionEvent, SessionEventKind};
 

@@ -499,7 +499,7 @@ fn process_in_engine(engine: &mut Engine, port: PortId, bytes: Vec<u8>, now: Now
 
 fn list_sessions(engine: &Engine, now: Now) -> Vec<SessionSnapshot> {
     let mut views = Vec::new();
-    engine.shard_state.list_sessions(0, u32::MAX, &SessionFilter::default(), now, &mut views);
+    engine.shard_state.inspector().list_sessions(0, u32::MAX, &SessionFilter::default(), now, &mut views);
     views
 }
 

@@ -98,7 +98,7 @@ impl PacketPipeline for ReplicatedEngine {
         let engine = &self.engine;
         EngineMetrics {
             counters: engine.shard_state.counters().clone(),
-            table_summary: engine.shard_state.table_summary(),
+            table_summary: engine.shard_state.inspector().table_summary(),
             fragment_cache_len_and_capacity: (
                 engine.forwarder.fragment_cache().datagram_count(),
                 engine.forwarder.fragment_cache().capacity(),

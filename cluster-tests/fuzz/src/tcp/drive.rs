@@ -298,7 +298,13 @@ impl EngineUnderTest {
     fn compare_session(&self, model: &TcpModel) {
         let now = self.last_packet_at.0;
         let mut views = Vec::new();
-        self.engine.shard_state.list_sessions(0, u32::MAX, &SessionFilter::default(), Now(now), &mut views);
+        self.engine.shard_state.inspector().list_sessions(
+            0,
+            u32::MAX,
+            &SessionFilter::default(),
+            Now(now),
+            &mut views,
+        );
         assert!(views.len() <= 1, "model: {} sessions", views.len());
         let expected = model.listed_session(now);
         let actual = views.first().map(|view| to_listed_session(view, expected.map_or("", |s| s.state)));

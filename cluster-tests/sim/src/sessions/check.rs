@@ -239,7 +239,7 @@ impl SessionWorld {
         for worker in &node.workers {
             let mut cursor = Some(0);
             while let Some(at) = cursor {
-                cursor = worker.engine.shard_state.list_sessions(
+                cursor = worker.engine.shard_state.inspector().list_sessions(
                     at,
                     4_096,
                     &SessionFilter::default(),

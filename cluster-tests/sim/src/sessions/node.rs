@@ -318,7 +318,7 @@ impl SessionSimNode {
 
     /// Returns the number of owned sessions (always reported as 0), used slots and total slots.
     pub(super) fn occupancy(&self) -> (u32, u32, u32) {
-        let summaries = self.workers.iter().map(|w| w.engine.shard_state.table_summary());
+        let summaries = self.workers.iter().map(|w| w.engine.shard_state.inspector().table_summary());
         summaries.fold((0, 0, 0), |(owned, used, capacity), s| {
             (owned, used + s.in_use as u32, capacity + s.capacity as u32)
         })

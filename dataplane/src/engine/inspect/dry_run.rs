@@ -1,8 +1,8 @@
 //! Dry run of a candidate policy against the live sessions.
 
 use crate::addr::Addr;
-use crate::engine::ShardState;
 use crate::engine::state::multicast::is_multicast_session;
+use crate::engine::state::owners::Inspector;
 use crate::names::RuleId;
 use crate::table::SlotId;
 use crate::time::Now;
@@ -33,7 +33,7 @@ impl PolicyDryRunResult {
     }
 }
 
-impl ShardState {
+impl Inspector<'_> {
     /// Evaluates the sessions in up to `scan_max` slots from `cursor` against `candidate`, and adds the
     /// results to `result`. The candidate must have been compiled with this process's name-to-ID mapping.
     /// Returns the next cursor, or `None` at the end of the table.
@@ -81,7 +81,7 @@ impl ShardState {
                 .max_by_key(|(net, _)| net.prefix_len())?;
             candidate.zones().iter().find(|zone| zone.name == peer.zone).map(|zone| zone.id)
         };
-        let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+        let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
         let [from, to] = self.sessions.hot(slot).ingress_zones;
         let [new_from, new_to] = [new_zone(real.src).unwrap_or(from), new_zone(real.dst).unwrap_or(to)];
         // The two hosts move one after the other, in either order.

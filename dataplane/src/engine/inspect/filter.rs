@@ -5,8 +5,8 @@
 //! its hot cache line matches.
 
 use crate::addr::{Addr, Tuple};
-use crate::engine::ShardState;
 use crate::engine::state::dummy_sessions::DUMMY_DESTINATION_ADDRESS;
+use crate::engine::state::owners::Inspector;
 use crate::engine::state::session_events::SessionEvent;
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::PortId;
@@ -275,7 +275,7 @@ impl SessionFilter {
     }
 }
 
-impl ShardState {
+impl Inspector<'_> {
     /// Returns true if the session in `slot` matches the filter.
     pub(in crate::engine) fn matches_filter(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
         let hot = self.sessions.hot(slot);
@@ -304,7 +304,7 @@ impl ShardState {
         };
         let matches_after_nat = || {
             self.nat
-                .nat_tuple(&self.sessions, slot)
+                .nat_tuple(self.sessions, slot)
                 .is_some_and(|tuple| is_match(&HotFilterFields { tuple, ..hot_fields }, None))
         };
         is_match(&hot_fields, None)

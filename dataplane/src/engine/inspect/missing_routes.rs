@@ -2,8 +2,8 @@
 
 use crate::addr::Addr;
 use crate::drops::DropReason;
-use crate::engine::ShardState;
 use crate::engine::path::{SessionRoute, route_key};
+use crate::engine::state::owners::Inspector;
 use crate::names::ZoneId;
 use crate::route::{RouteResolution, RouteScope};
 use crate::session::Direction;
@@ -20,7 +20,7 @@ pub struct MissingRoute {
     pub example_host: Addr,
 }
 
-impl ShardState {
+impl Inspector<'_> {
     /// Checks the routes for the sessions in up to `scan_max` slots from `cursor`. Returns the zones with
     /// missing routes and the next cursor, which is `None` at the end of the table. Checks nothing if routing
     /// depends on the ingress interface.
@@ -40,7 +40,7 @@ impl ShardState {
             if !hot.in_use() || self.sessions.is_expired(slot, now) {
                 continue;
             }
-            let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+            let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
             for (direction, tuple) in [(Direction::Original, real), (Direction::Reply, real.reversed())] {
                 let zone: ZoneId = hot.ingress_zones[direction.opposite()];
                 if !tuple.dst.is_multicast() && self.is_route_missing(slot, direction, zone, tuple.dst) {
@@ -73,7 +73,7 @@ impl ShardState {
         match route.resolution {
             // A better route has replaced the session's own.
             RouteResolution::Drop(DropReason::ZoneMismatch) if route.new_zone.is_some() => {
-                let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+                let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
                 let is_in_zone = |port| self.routes.host_zone_by_port_id(port, dst) == Some(zone);
                 !self
                     .routes

@@ -1,13 +1,13 @@
 //! Finds the addresses that sessions still use.
 
 use crate::addr::Addr;
-use crate::engine::ShardState;
+use crate::engine::state::owners::Inspector;
 use crate::table::{HotLine, SlotId};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use tidegate_rules::AddressRanges;
 
-impl ShardState {
+impl Inspector<'_> {
     /// Returns those of `addresses` that are an endpoint of a session or replica in up to `slot_count` slots
     /// from `cursor`, before or after destination NAT, in order and without duplicates. Also returns the next
     /// cursor, which is `None` at the end of the table.
@@ -24,7 +24,7 @@ impl ShardState {
             if !hot.in_use() {
                 continue;
             }
-            let real_destination: Addr = self.nat.tuple_with_real_addresses(&self.sessions, slot).dst;
+            let real_destination: Addr = self.nat.tuple_with_real_addresses(self.sessions, slot).dst;
             for address in [hot.low_addr, hot.high_addr, real_destination] {
                 if addresses.contains(address) {
                     used.insert(address.to_ip());

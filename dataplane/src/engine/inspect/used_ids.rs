@@ -1,10 +1,10 @@
 //! Finds the zone, rule, application and timeout class IDs that sessions still use.
 
-use crate::engine::ShardState;
+use crate::engine::state::owners::Inspector;
 use crate::table::SlotId;
 use tidegate_rules::used_ids::{PolicyObjectIdKind, UsedIds};
 
-impl ShardState {
+impl Inspector<'_> {
     /// Adds to `found` the IDs used by the sessions in up to `scan_max` slots from `cursor`. Returns the next
     /// cursor, or `None` at the end of the table.
     pub fn collect_used_ids(&self, cursor: u32, scan_max: u32, found: &mut UsedIds) -> Option<u32> {

@@ -4,6 +4,7 @@
 use crate::addr::{Tuple, proto};
 use crate::engine::ShardState;
 use crate::engine::replication::replicated_directions;
+use crate::engine::state::owners::Inspector;
 use crate::names::ZoneId;
 use crate::session::Direction;
 use crate::session::record::SessionId;
@@ -147,7 +148,7 @@ fn flag_names(flags: u8) -> String {
     if set.is_empty() { "none".into() } else { set.join("+") }
 }
 
-impl ShardState {
+impl Inspector<'_> {
     /// Adds the digests of the replicated sessions in up to `scan_max` slots from `cursor` to `digests`.
     /// Sessions idle beyond their timeout are skipped, because nodes remove them at different times.
     /// `zone_hash` must return a hash of the zone's name. Returns the next cursor, or `None` at the end of
@@ -170,7 +171,7 @@ impl ShardState {
         })
     }
 
-    /// Like [`ShardState::collect_digests`], but appends the fields of the sessions in bucket `wanted_bucket`
+    /// Like `Inspector::collect_digests`, but appends the fields of the sessions in bucket `wanted_bucket`
     /// to `out`. Sessions idle beyond their timeout go to `idle` instead: they are still present, and this
     /// node may learn of their latest packet slightly later than other nodes.
     pub fn collect_sessions_in_digest_bucket(
@@ -203,7 +204,7 @@ impl ShardState {
         let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
         for slot in (cursor..end).map(SlotId) {
             let hot = self.sessions.hot(slot);
-            if self.replication.is_replicable(&self.sessions, slot)
+            if self.replication.is_replicable(self.sessions, slot)
                 || self.is_replicable_after_reevaluation(slot)
             {
                 let is_live = hot.idle_ms(now.wrapping_ms_u32())
@@ -230,14 +231,14 @@ impl ShardState {
             id: cold.id(),
             tuple: self.sessions.original_tuple(slot),
             ingress_zones: hot.ingress_zones,
-            state_flags_by_direction: replicated_directions(&self.sessions, slot)
+            state_flags_by_direction: replicated_directions(self.sessions, slot)
                 .map(|f| f.tcp_tracking_flags & track_flag::CONNECTION_STATE_FLAGS_MASK),
             mss_by_direction: cold.tracking_by_direction.map(|f| if is_tcp { f.mss } else { 0 }),
             window_scale_plus_1: cold
                 .tracking_by_direction
                 .map(|f| if is_tcp { f.window_scale_plus_1 } else { 0 }),
             superseded_id: self.replication.superseded_id(slot),
-            nat_tuple: self.nat.nat_tuple(&self.sessions, slot),
+            nat_tuple: self.nat.nat_tuple(self.sessions, slot),
         }
     }
 }

@@ -1,11 +1,12 @@
 //! Session list, show, summary and clear operations for the control plane. They run between packet batches,
 //! and each call scans a bounded number of slots.
 
-use super::filter::{ChildSessionFilter, SessionFilter};
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::ShardState;
+use crate::engine::inspect::filter::{ChildSessionFilter, SessionFilter};
 use crate::engine::path::UPLINK_LOST;
 use crate::engine::state::multicast::is_multicast_session;
+use crate::engine::state::owners::Inspector;
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::{PortId, PortSet, RouteResolution, TUNNEL_PORT};
 use crate::session::owner::NodeIncarnation;
@@ -169,7 +170,7 @@ impl SessionCounts {
     }
 }
 
-impl ShardState {
+impl Inspector<'_> {
     /// Returns the statistics of this shard's session table.
     pub fn table_summary(&self) -> TableSummary {
         TableSummary {
@@ -250,7 +251,7 @@ impl ShardState {
                 true => counts.local_only += 1,
                 false => {
                     counts.below_min_age +=
-                        u64::from(self.replication.is_below_min_age(&self.sessions, slot, now))
+                        u64::from(self.replication.is_below_min_age(self.sessions, slot, now))
                 }
             }
             if self.evaluator().needs_reevaluation(slot)
@@ -264,46 +265,6 @@ impl ShardState {
             }
         }
         next
-    }
-
-    /// Ends the matching live sessions that this node owns in up to `scan_max` slots from `cursor` (J10).
-    /// Their FTP data connections end shortly afterwards, unless the filter has `ChildSessionFilter::Excluded`.
-    /// Returns the next cursor (`None` at the end of the table) and the number of sessions cleared.
-    pub fn clear_sessions(
-        &mut self,
-        cursor: u32,
-        scan_max: u32,
-        filter: &SessionFilter,
-        now: Now,
-    ) -> (Option<u32>, u32) {
-        self.clear_sessions_after(cursor, scan_max, filter, now, &mut |_, _| true)
-    }
-
-    /// Calls `prepare` before it clears each session. If that returns false, the next cursor is the session's slot.
-    pub(in crate::engine) fn clear_sessions_after(
-        &mut self,
-        cursor: u32,
-        scan_max: u32,
-        filter: &SessionFilter,
-        now: Now,
-        prepare: &mut dyn FnMut(&mut ShardState, SlotId) -> bool,
-    ) -> (Option<u32>, u32) {
-        self.clock = now;
-        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
-        let mut cleared = 0;
-        for slot in (cursor..end).map(SlotId) {
-            if self.is_live_and_matches_filter(slot, filter, now) && self.ownership().may_revoke(slot) {
-                if !prepare(self, slot) {
-                    return (Some(slot.0), cleared);
-                }
-                if filter.child_session_filter != ChildSessionFilter::Excluded {
-                    self.alg.mark_parent_cleared(&self.sessions, slot);
-                }
-                self.ending().end_session(slot, EndReason::Cleared);
-                cleared += 1;
-            }
-        }
-        (next, cleared)
     }
 
     /// Returns true if the session matches, and another node would list it.
@@ -329,8 +290,8 @@ impl ShardState {
         let (peer_packets, peer_bytes) = self.replication.peer_packets_and_bytes(slot);
         let is_tcp = hot.protocol == proto::TCP;
         let (nat_tuple, real) = (
-            self.nat.nat_tuple(&self.sessions, slot),
-            self.nat.tuple_with_real_addresses(&self.sessions, slot),
+            self.nat.nat_tuple(self.sessions, slot),
+            self.nat.tuple_with_real_addresses(self.sessions, slot),
         );
         let routes: [RouteResolution; 2] =
             Direction::BOTH.map(|dir| self.router().current_route(slot, dir).resolution);
@@ -391,7 +352,7 @@ impl ShardState {
     /// direction.
     pub(super) fn session_interfaces(&self, slot: SlotId) -> [Option<PortId>; 4] {
         let [original_ingress, reply_ingress] = self.sessions.ingress_ports(slot);
-        let real = self.nat.tuple_with_real_addresses(&self.sessions, slot);
+        let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
         [
             original_ingress,
             reply_ingress,
@@ -411,5 +372,49 @@ impl ShardState {
             RouteResolution::Routed { port, .. } => Some(port),
             RouteResolution::Drop(_) => None,
         }
+    }
+}
+
+impl ShardState {
+    /// Ends the matching live sessions that this node owns in up to `scan_max` slots from `cursor` (J10).
+    /// Their FTP data connections end shortly afterwards, unless the filter has `ChildSessionFilter::Excluded`.
+    /// Returns the next cursor (`None` at the end of the table) and the number of sessions cleared.
+    pub fn clear_sessions(
+        &mut self,
+        cursor: u32,
+        scan_max: u32,
+        filter: &SessionFilter,
+        now: Now,
+    ) -> (Option<u32>, u32) {
+        self.clear_sessions_after(cursor, scan_max, filter, now, &mut |_, _| true)
+    }
+
+    /// Calls `prepare` before it clears each session. If that returns false, the next cursor is the session's slot.
+    pub(in crate::engine) fn clear_sessions_after(
+        &mut self,
+        cursor: u32,
+        scan_max: u32,
+        filter: &SessionFilter,
+        now: Now,
+        prepare: &mut dyn FnMut(&mut ShardState, SlotId) -> bool,
+    ) -> (Option<u32>, u32) {
+        self.clock = now;
+        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
+        let mut cleared = 0;
+        for slot in (cursor..end).map(SlotId) {
+            if self.inspector().is_live_and_matches_filter(slot, filter, now)
+                && self.ownership().may_revoke(slot)
+            {
+                if !prepare(self, slot) {
+                    return (Some(slot.0), cleared);
+                }
+                if filter.child_session_filter != ChildSessionFilter::Excluded {
+                    self.alg.mark_parent_cleared(&self.sessions, slot);
+                }
+                self.ending().end_session(slot, EndReason::Cleared);
+                cleared += 1;
+            }
+        }
+        (next, cleared)
     }
 }

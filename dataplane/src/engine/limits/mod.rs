@@ -7,6 +7,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `admission` | What admission and displacement remember between flows |
 //! | `counting` | Adding sessions to the counts and removing them |
 //! | `fair_share` | The default protection against hosts that fill the table |
 //! | `configured` | Session counts and rates that the policy limits |

@@ -68,7 +68,7 @@ owner! {
         }
     }
     fn ownership() on ShardState, SessionSettings<'_>, Ending<'_>, Tracker<'_>, LimitCheck<'_>, Admission<'_>,
-        Offloader<'_>, ReplicaApplier<'_>
+        Offloader<'_>, ReplicaApplier<'_>, Inspector<'_>
 }
 
 owner! {
@@ -80,7 +80,7 @@ owner! {
         }
     }
     fn evaluator() on ShardState, Router<'_>, Reporter<'_>, SessionSettings<'_>, LimitCheck<'_>,
-        ReplicaReader<'_>, ReplicaApplier<'_>
+        ReplicaReader<'_>, ReplicaApplier<'_>, Inspector<'_>
 }
 
 owner! {
@@ -91,7 +91,7 @@ owner! {
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
         }
     }
-    fn router() on ShardState, Reporter<'_>, PathFollower<'_>, Offloader<'_>
+    fn router() on ShardState, Reporter<'_>, PathFollower<'_>, Offloader<'_>, Inspector<'_>
 }
 
 owner! {
@@ -247,4 +247,17 @@ owner! {
         copies { clock: Now, session_ids_allocated: u64 }
     }
     fn replica_applier() on ShardState
+}
+
+owner! {
+    /// Answers the control plane's queries (`engine::inspect`).
+    pub struct Inspector {
+        reads {
+            sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
+            routing: Routing, unanswered_flows: UnansweredFlows, counters: EngineCounters,
+            policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+        }
+    }
+    fn inspector() on ShardState
 }

@@ -140,7 +140,7 @@ fn dry_run_matches_retired_addresses() {
     let mut lab = lab_with_connection();
     lab.set_address_lists(server_in(&[], &["cdn"]));
     let (state, mut result) = (&lab.engine.shard_state, PolicyDryRunResult::default());
-    state.dry_run_policy(0, u32::MAX, state.policy().unwrap(), lab.now, &mut result);
+    state.inspector().dry_run_policy(0, u32::MAX, state.policy().unwrap(), lab.now, &mut result);
     assert_eq!((result.permitted_sessions, result.sessions_to_end_by_rule.len()), (1, 0));
 }
 
@@ -170,8 +170,11 @@ fn session_with_retired_address_survives_takeover() {
     cluster.replicate();
     cluster.set_view(2, &[2]);
     let standby = cluster.node(2);
-    let (used, _) =
-        standby.engine.shard_state.scan_addresses_in_use(&single_address(octets(SERVER)), 0, 1000);
+    let (used, _) = standby.engine.shard_state.inspector().scan_addresses_in_use(
+        &single_address(octets(SERVER)),
+        0,
+        1000,
+    );
     assert_eq!(used, [IpAddr::from(octets(SERVER))]);
     standby.wait_ms(3_000);
     assert_eq!(send_on_connection(standby), Verdict::Transmit(IN));
@@ -189,7 +192,7 @@ fn scan_finds_addresses_before_and_after_nat() {
     let wanted = AddressRanges::from_prefixes(&["10.2.0.0/24".parse().unwrap()]);
     let (mut used, mut cursor) = (Vec::new(), Some(0));
     while let Some(at) = cursor {
-        let (found, next) = lab.engine.shard_state.scan_addresses_in_use(&wanted, at, 1);
+        let (found, next) = lab.engine.shard_state.inspector().scan_addresses_in_use(&wanted, at, 1);
         used.extend(found);
         cursor = next;
     }

@@ -17,7 +17,7 @@ fn j2_either_direction_restarts_idle_timer() {
     lab.wait_ms(59_000);
     assert_eq!(lab.sessions().len(), 1);
     lab.wait_ms(3_000);
-    assert_eq!(lab.engine.shard_state.table_summary().in_use, 0);
+    assert_eq!(lab.engine.shard_state.inspector().table_summary().in_use, 0);
 }
 
 #[test]
@@ -108,10 +108,13 @@ fn j10_j11_session_filters_match_and_combine() {
     ];
     for (filter, expected) in cases {
         let mut out = Vec::new();
-        assert_eq!(lab.engine.shard_state.list_sessions(0, u32::MAX, &filter, lab.now, &mut out), None);
+        assert_eq!(
+            lab.engine.shard_state.inspector().list_sessions(0, u32::MAX, &filter, lab.now, &mut out),
+            None
+        );
         assert_eq!(out.len(), expected, "{filter:?}");
         let mut counts = SessionCounts::default();
-        lab.engine.shard_state.count_sessions(0, u32::MAX, &filter, lab.now, &mut counts);
+        lab.engine.shard_state.inspector().count_sessions(0, u32::MAX, &filter, lab.now, &mut counts);
         assert_eq!((counts.live_count(), counts.by_state.iter().sum()), (expected as u64, expected as u64));
         assert_eq!(counts.by_protocol.iter().sum::<u64>(), expected as u64);
     }

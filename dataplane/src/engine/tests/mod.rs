@@ -252,8 +252,13 @@ impl EngineLab {
         let mut out = Vec::new();
         let mut cursor = Some(0);
         while let Some(at) = cursor {
-            cursor =
-                self.engine.shard_state.list_sessions(at, 7, &SessionFilter::default(), self.now, &mut out);
+            cursor = self.engine.shard_state.inspector().list_sessions(
+                at,
+                7,
+                &SessionFilter::default(),
+                self.now,
+                &mut out,
+            );
         }
         out
     }

@@ -138,7 +138,13 @@ fn j13_one_session_forwards_to_every_leaf() {
     }
     assert_eq!(lab.engine.shard_state.counters().forwarded_packets, 6);
     let mut counts = SessionCounts::default();
-    lab.engine.shard_state.count_sessions(0, 100, &SessionFilter::default(), lab.now, &mut counts);
+    lab.engine.shard_state.inspector().count_sessions(
+        0,
+        100,
+        &SessionFilter::default(),
+        lab.now,
+        &mut counts,
+    );
     assert_eq!((counts.multicast_sessions, counts.live_count(), counts.valid_sessions), (1, 1, 1));
     let by_leaf = SessionFilter { port: Some(DMZ), ..SessionFilter::default() };
     assert_eq!(
@@ -223,7 +229,10 @@ fn j10_filters_match_any_leaf() {
     let all = SessionFilter::default();
     let count_matches = |filter: SessionFilter| {
         let mut out = Vec::new();
-        assert_eq!(lab.engine.shard_state.list_sessions(0, 1000, &filter, lab.now, &mut out), None);
+        assert_eq!(
+            lab.engine.shard_state.inspector().list_sessions(0, 1000, &filter, lab.now, &mut out),
+            None
+        );
         out.len()
     };
     for (to, rule_name) in [("inside", "outside/inside/in"), ("dmz", "outside/dmz/dmz")] {

@@ -49,7 +49,7 @@ fn j21_expired_sessions_stay_expired_after_pressure() {
     lab.engine.shard_state.set_table_pressure(TablePressure::default());
     assert_eq!(lab.sessions().len(), 1);
     lab.wait_ms(2_000);
-    assert_eq!(lab.engine.shard_state.table_summary().in_use, 1, "the sweep has collected them");
+    assert_eq!(lab.engine.shard_state.inspector().table_summary().in_use, 1, "the sweep has collected them");
     assert_eq!(lab.engine.shard_state.counters().reaped_early.early_ageout, 500);
     lab.wait_ms(55_000);
     assert_eq!(lab.sessions().len(), 1, "it has its whole minute");
@@ -71,7 +71,7 @@ fn j21_half_open_sessions_are_freed_first() {
     lab.connect(4001, 80);
     assert_eq!(lab.sessions().len(), 2);
     lab.wait_ms(2_000);
-    assert_eq!(lab.engine.shard_state.table_summary().in_use, 2);
+    assert_eq!(lab.engine.shard_state.inspector().table_summary().in_use, 2);
     assert_eq!(lab.engine.shard_state.counters().sessions_ended_by_reason[EndReason::Aged as usize], 500);
 }
 
@@ -178,7 +178,7 @@ fn dummy_sessions_fill_table_and_age_out() {
     assert_eq!(
         (
             lab.engine.shard_state.create_dummy_sessions(500, 1, 0, now),
-            lab.engine.shard_state.table_summary().in_use
+            lab.engine.shard_state.inspector().table_summary().in_use
         ),
         (0, 500)
     );
@@ -186,7 +186,7 @@ fn dummy_sessions_fill_table_and_age_out() {
     lab.verdict(OUT, udp(true, 4000, 7777, 1));
     lab.engine.shard_state.set_table_pressure(AGGRESSIVE_AGEING);
     lab.wait_ms(1_100);
-    assert_eq!(lab.engine.shard_state.table_summary().in_use, 1);
+    assert_eq!(lab.engine.shard_state.inspector().table_summary().in_use, 1);
     assert_eq!(lab.engine.shard_state.create_dummy_sessions(10, 100, 0, lab.now), 9);
     assert_eq!(lab.engine.shard_state.clear_sessions(0, u32::MAX, &dummy_session_filter(), lab.now).1, 9);
     assert_eq!(lab.only_session().directions[0].tuple.src, ip(CLIENT));
@@ -200,12 +200,12 @@ fn idle_dummy_sessions_need_aggressive_ageing() {
     lab.engine.shard_state.events.has_session_watcher = true;
     assert_eq!(lab.engine.shard_state.create_dummy_sessions(900, 1000, 40_001, lab.now), 900);
     lab.wait_ms(5_000);
-    assert_eq!(lab.engine.shard_state.table_summary().in_use, 900);
+    assert_eq!(lab.engine.shard_state.inspector().table_summary().in_use, 900);
     lab.engine.shard_state.set_table_pressure(AGGRESSIVE_AGEING);
     lab.wait_ms(1_100);
     assert_eq!(
         (
-            lab.engine.shard_state.table_summary().in_use,
+            lab.engine.shard_state.inspector().table_summary().in_use,
             lab.engine.shard_state.counters().reaped_early.early_ageout
         ),
         (0, 900)

@@ -196,7 +196,7 @@ impl EngineCluster {
         let fields_of = |lab: &EngineLab| {
             let mut all = Vec::new();
             for bucket in 0..VERIFY_BUCKETS {
-                lab.engine.shard_state.collect_sessions_in_digest_bucket(
+                lab.engine.shard_state.inspector().collect_sessions_in_digest_bucket(
                     bucket,
                     0,
                     u32::MAX,

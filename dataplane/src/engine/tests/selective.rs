@@ -169,7 +169,7 @@ fn echo_only_peer_receives_only_ping_sessions() {
         assert_eq!(c.session_counts(), [2, expected_replicas]);
         let digests = [1, 2].map(|node| {
             let (lab, mut digests) = (c.node(node), BucketDigests::default());
-            lab.engine.shard_state.collect_digests(0, 1_000, lab.now, &|_| 0, &mut digests);
+            lab.engine.shard_state.inspector().collect_digests(0, 1_000, lab.now, &|_| 0, &mut digests);
             digests
         });
         assert_eq!(digests[0].differing_buckets(&digests[1]).count(), 0);

@@ -153,7 +153,7 @@ fn j11_filters_match_sessions_and_events_alike() {
     let at_most = |n| InclusiveBounds { min: None, max: Some(n) };
     let source_ports = |lab: &EngineLab, filter: &SessionFilter| {
         let mut out = Vec::new();
-        lab.engine.shard_state.list_sessions(0, u32::MAX, filter, lab.now, &mut out);
+        lab.engine.shard_state.inspector().list_sessions(0, u32::MAX, filter, lab.now, &mut out);
         out.iter().map(|s| s.directions[0].tuple.src_port).collect::<Vec<_>>()
     };
     for (filter, expected) in [
@@ -205,7 +205,7 @@ fn j11_each_session_counts_in_one_category() {
     let count_sessions = |lab: &EngineLab| {
         let mut counts = SessionCounts::default();
         assert_eq!(
-            lab.engine.shard_state.count_sessions(
+            lab.engine.shard_state.inspector().count_sessions(
                 0,
                 u32::MAX,
                 &SessionFilter::default(),

@@ -59,13 +59,13 @@ fn unanswered_flow_is_recorded() {
     lab.verdict(OUT, tcp(true, 4000, 80, SYN, 1000, 0, 0));
     let tuple = lab.only_session().directions[0].tuple;
     let similar = Tuple { src_port: 1, ..tuple };
-    let unanswered = |lab: &EngineLab| lab.engine.shard_state.find_unanswered(&similar);
+    let unanswered = |lab: &EngineLab| lab.engine.shard_state.inspector().find_unanswered(&similar);
     assert_eq!(unanswered(&lab), None, "it may still come");
     lab.wait_ms(600_000);
     let found = unanswered(&lab).expect("it aged out");
     assert_eq!((found.tuple, found.packets), (tuple, 1));
     assert_eq!(
-        lab.engine.shard_state.find_unanswered(&Tuple { dst_port: 81, ..tuple }),
+        lab.engine.shard_state.inspector().find_unanswered(&Tuple { dst_port: 81, ..tuple }),
         None,
         "nobody tried that one"
     );
@@ -245,13 +245,13 @@ fn j14_full_table_refuses_only_new_sessions() {
             v => refused += u64::from(drop_reason(v) == DropReason::TableFull),
         }
     }
-    let s = lab.engine.shard_state.table_summary();
+    let s = lab.engine.shard_state.inspector().table_summary();
     assert_eq!((s.in_use, s.capacity, s.creations_refused_table_full, refused), (1000, 1000, 1000, 1000));
     for sport in 1..=1000 {
         assert_eq!(lab.verdict(IN, udp(false, sport, 53, 1)), Verdict::Transmit(OUT), "{sport}");
     }
     lab.wait_ms(63_000);
-    assert_eq!(lab.engine.shard_state.table_summary().in_use, 0);
+    assert_eq!(lab.engine.shard_state.inspector().table_summary().in_use, 0);
     for sport in 1001..=2000 {
         assert_eq!(lab.verdict(OUT, udp(true, sport, 53, 1)), Verdict::Transmit(IN), "{sport}");
     }

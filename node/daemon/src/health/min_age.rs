@@ -74,7 +74,10 @@ async fn latest_unanswered_request(node: &Node) -> Option<Now> {
         .map(from_api)
         .collect();
     let search = move |engine: &mut Engine, now: Now| {
-        dropped.iter().filter_map(|reply| engine.shard_state.withheld_request_time(reply, now)).max()
+        dropped
+            .iter()
+            .filter_map(|reply| engine.shard_state.inspector().withheld_request_time(reply, now))
+            .max()
     };
     node.core.workers.run_on_all(search).await.0.into_iter().filter_map(|(_, at)| at).max()
 }

@@ -72,7 +72,11 @@ pub(crate) async fn local_addresses_in_use(core: &NodeCore) -> Result<BTreeSet<I
         while let Some(cursor) = next_slot {
             let retired: Arc<AddressRanges> = retired.clone();
             let step = core.workers.run_on_worker(worker, move |engine, _| {
-                engine.shard_state.scan_addresses_in_use(&retired, cursor, SESSION_SLOTS_PER_SCAN_STEP)
+                engine.shard_state.inspector().scan_addresses_in_use(
+                    &retired,
+                    cursor,
+                    SESSION_SLOTS_PER_SCAN_STEP,
+                )
             });
             let (found, next): (Vec<IpAddr>, Option<u32>) = step.await?;
             in_use.extend(found);

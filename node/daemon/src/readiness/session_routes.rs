@@ -73,7 +73,7 @@ impl WorkerMissingRouteScan {
         for _ in 0..MAX_SCAN_STEPS_PER_CHECK {
             let cursor = self.next_session_slot;
             let scan = move |engine: &mut Engine, now: Now| {
-                engine.shard_state.scan_missing_routes(cursor, SESSION_SLOTS_PER_SCAN_STEP, now)
+                engine.shard_state.inspector().scan_missing_routes(cursor, SESSION_SLOTS_PER_SCAN_STEP, now)
             };
             let Ok((missing, next)) = node.core.workers.run_on_worker(worker, scan).await else { return };
             missing

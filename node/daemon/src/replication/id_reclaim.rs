@@ -54,8 +54,11 @@ impl NodeReplicationState {
                 self.wait_for_peer_messages_applied(worker).await?;
                 let scan_step = |engine: &mut Engine, _, at| {
                     let mut part = UsedIds::default();
-                    let next =
-                        engine.shard_state.collect_used_ids(at, SESSION_SLOTS_PER_SCAN_STEP, &mut part);
+                    let next = engine.shard_state.inspector().collect_used_ids(
+                        at,
+                        SESSION_SLOTS_PER_SCAN_STEP,
+                        &mut part,
+                    );
                     (part, next)
                 };
                 self.workers.scan_table_in_steps(worker, scan_step, |part| used.merge(&part)).await

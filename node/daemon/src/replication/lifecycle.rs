@@ -309,7 +309,7 @@ impl NodeReplicationState {
             let step = move |engine: &mut Engine, now: Now| {
                 let state: &mut ShardState = &mut engine.shard_state;
                 let is_selected = |state: &ShardState, slot| {
-                    filter.as_ref().is_none_or(|it| state.is_matching_replica(slot, it, now))
+                    filter.as_ref().is_none_or(|it| state.inspector().is_matching_replica(slot, it, now))
                 };
                 (
                     state.replicate_unsent_activity(from, FLUSH_SLOTS_PER_STEP, &is_selected, now),

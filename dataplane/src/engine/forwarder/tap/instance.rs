@@ -85,7 +85,7 @@ impl PacketTap {
         slot: SlotId,
         now: Now,
     ) -> bool {
-        let is_match = state.matches_filter(slot, &self.filter, now);
+        let is_match = state.inspector().matches_filter(slot, &self.filter, now);
         if is_match && self.filter.id.is_some() {
             let original = state.sessions.original_tuple(slot);
             self.selected_session_tuples =

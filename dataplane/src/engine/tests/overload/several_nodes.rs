@@ -169,7 +169,7 @@ fn only_replies_of_withheld_sessions_are_recognised() {
         let lab = c.node(1);
         let reply = lab.start_flow(&query(0)).unwrap().reversed();
         let found = [reply, Tuple { src_port: 54, ..reply }, query(0)]
-            .map(|it| lab.engine.shard_state.withheld_request_time(&it, lab.now).is_some());
+            .map(|it| lab.engine.shard_state.inspector().withheld_request_time(&it, lab.now).is_some());
         assert_eq!(found, [min_age_s > 0, false, false]);
     }
 }

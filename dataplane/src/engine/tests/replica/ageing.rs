@@ -99,7 +99,7 @@ fn replica_expires_after_staleness_bound_without_tombstone() {
     let (mut live, mut idle) = (Vec::new(), Vec::new());
     let lab = c.node(2);
     (0..VERIFY_BUCKETS).for_each(|bucket| {
-        lab.engine.shard_state.collect_sessions_in_digest_bucket(
+        lab.engine.shard_state.inspector().collect_sessions_in_digest_bucket(
             bucket,
             0,
             u32::MAX,
@@ -110,7 +110,7 @@ fn replica_expires_after_staleness_bound_without_tombstone() {
     });
     assert_eq!((live.len(), idle), (0, vec![lab.only_session().id]));
     advance_replica(&mut c, 1_100);
-    assert_eq!(c.node(2).engine.shard_state.table_summary().in_use, 0);
+    assert_eq!(c.node(2).engine.shard_state.inspector().table_summary().in_use, 0);
     assert_eq!(
         (
             c.node(2).engine.shard_state.change_log_head(),

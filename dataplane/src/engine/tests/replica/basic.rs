@@ -85,7 +85,10 @@ fn shared_view_lists_each_session_once() {
             let filter =
                 SessionFilter { session_owner_filter: owner_filter(node), ..SessionFilter::default() };
             let mut out = Vec::new();
-            assert_eq!(lab.engine.shard_state.list_sessions(0, u32::MAX, &filter, lab.now, &mut out), None);
+            assert_eq!(
+                lab.engine.shard_state.inspector().list_sessions(0, u32::MAX, &filter, lab.now, &mut out),
+                None
+            );
             out.len()
         };
         (1..=3).map(|node| count_on_node(c.node(node), node)).collect::<Vec<_>>()

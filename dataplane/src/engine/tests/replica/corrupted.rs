@@ -13,7 +13,7 @@ fn verify_identifies_each_corrupted_field() {
         c.replicate();
         let digests_of = |lab: &EngineLab| {
             let mut digests = BucketDigests::default();
-            lab.engine.shard_state.collect_digests(
+            lab.engine.shard_state.inspector().collect_digests(
                 0,
                 u32::MAX,
                 lab.now,

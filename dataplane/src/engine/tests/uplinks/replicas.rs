@@ -202,6 +202,7 @@ fn missing_route_counts_only_if_owner_has_it() {
         let lab = site.cluster.node(2);
         lab.engine
             .shard_state
+            .inspector()
             .scan_missing_routes(0, 100, lab.now)
             .0
             .iter()

@@ -127,7 +127,9 @@ async fn poll_tombstones(node: Arc<Node>, reasons: Arc<Mutex<BTreeMap<String, St
         for ids in pending.chunks(TOMBSTONES_PER_CALL) {
             let ids: Arc<[SessionId]> = ids.into();
             let search = move |engine: &mut Engine, now: Now| -> Vec<(SessionId, EndReason)> {
-                ids.iter().filter_map(|id| Some((*id, engine.shard_state.end_reason_of(*id, now)?))).collect()
+                ids.iter()
+                    .filter_map(|id| Some((*id, engine.shard_state.inspector().end_reason_of(*id, now)?)))
+                    .collect()
             };
             let found = node.core.workers.run_on_all(search).await.0.into_iter().flat_map(|(_, found)| found);
             lock(&reasons).extend(found.map(|(id, reason)| (id.to_string(), reason.name().to_owned())));

@@ -87,7 +87,7 @@ pub(in crate::control) async fn explain_local(
         })
         .await,
         unanswered_flows: unanswered_flows(&node, move |engine: &Engine| {
-            engine.shard_state.unanswered_flows_for_host(host)
+            engine.shard_state.inspector().unanswered_flows_for_host(host)
         })
         .await,
     })

@@ -200,7 +200,8 @@ async fn explain_local(node: &Node, flow: &FlowToExplain) -> ApiResult<Explanati
     let drops_between_hosts =
         move |engine: &Engine| engine.forwarder.recent_drops_between([tuple.src, tuple.dst]);
     explanation.recent_drops = recent_failures::recent_drops(node, drops_between_hosts).await;
-    let unanswered_flows = move |engine: &Engine| Vec::from_iter(engine.shard_state.find_unanswered(&tuple));
+    let unanswered_flows =
+        move |engine: &Engine| Vec::from_iter(engine.shard_state.inspector().find_unanswered(&tuple));
     explanation.last_unanswered_flow =
         recent_failures::unanswered_flows(node, unanswered_flows).await.into_iter().next();
     Ok(explanation)

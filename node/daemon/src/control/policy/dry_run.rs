@@ -63,7 +63,7 @@ pub(in crate::control) async fn dry_run_on_local_sessions(
         let policy = policy.clone();
         let slice = move |engine: &mut Engine, now, cursor| {
             let mut part = PolicyDryRunResult::default();
-            let next = engine.shard_state.dry_run_policy(
+            let next = engine.shard_state.inspector().dry_run_policy(
                 cursor,
                 SESSION_SLOTS_PER_SCAN_SLICE,
                 &policy,

@@ -298,7 +298,7 @@ async fn scan_session_table_slice(
     let filter = filter.clone();
     let scan = move |engine: &mut Engine, now| {
         let mut views = Vec::new();
-        let next = engine.shard_state.list_sessions_up_to(
+        let next = engine.shard_state.inspector().list_sessions_up_to(
             position,
             MAX_SLOTS_PER_LIST_COMMAND,
             MAX_SESSIONS_PER_LIST_COMMAND,
@@ -492,7 +492,7 @@ pub(in crate::control) async fn count_matching(
         let filter = filter.clone();
         let slice = move |engine: &mut Engine, now, position| {
             let mut part = SessionCounts::default();
-            let next = engine.shard_state.count_sessions(
+            let next = engine.shard_state.inspector().count_sessions(
                 position,
                 SLOTS_PER_SESSION_COUNT_COMMAND,
                 &filter,

@@ -79,7 +79,13 @@ async fn local_session_digests(node: &Node) -> Result<NodeDigests, String> {
     let slice = move |engine: &mut Engine, now, cursor| {
         let mut part = BucketDigests::default();
         let zone = |id: ZoneId| zones.get(usize::from(id.0)).copied().unwrap_or(0);
-        let next = engine.shard_state.collect_digests(cursor, SLOTS_PER_SCAN_COMMAND, now, &zone, &mut part);
+        let next = engine.shard_state.inspector().collect_digests(
+            cursor,
+            SLOTS_PER_SCAN_COMMAND,
+            now,
+            &zone,
+            &mut part,
+        );
         (part, next)
     };
     scan_all_workers(node, slice, |part| sum.add(&part)).await?;
@@ -90,7 +96,7 @@ async fn local_sessions_in_bucket(node: &Node, number: usize) -> Result<BucketSe
     let (mut found, mut idle): (Vec<ReplicaComparisonFields>, BTreeSet<String>) = Default::default();
     let slice = move |engine: &mut Engine, now, cursor| {
         let mut part = (Vec::new(), Vec::new());
-        let next = engine.shard_state.collect_sessions_in_digest_bucket(
+        let next = engine.shard_state.inspector().collect_sessions_in_digest_bucket(
             number,
             cursor,
             SLOTS_PER_SCAN_COMMAND,

@@ -280,7 +280,7 @@ impl TestNode {
         for worker in &self.workers {
             let mut cursor = Some(0);
             while let Some(slot) = cursor {
-                cursor = worker.engine.shard_state.list_sessions(
+                cursor = worker.engine.shard_state.inspector().list_sessions(
                     slot,
                     64,
                     &SessionFilter::default(),
