@@ -4,9 +4,10 @@ use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState};
-use crate::packet::build::{self, IcmpErrorKind};
-use crate::packet::{self, L4, Packet, ParseOptions};
-use crate::route::{PortId, RouteKey};
+use crate::packet;
+use crate::packet::build::IcmpErrorKind;
+use crate::packet::{L4, Packet, ParseOptions, build};
+use crate::route::{PortId, RouteKey, RouteSnapshot};
 use crate::time::Now;
 
 impl Forwarder {
@@ -31,7 +32,8 @@ impl Forwarder {
             state.counters.error_replies_rate_limited += 1;
             return;
         }
-        let Some((own_mac, sender_mac)) = self.reply_src_and_dst_macs(state, data, ctx.ingress_port) else {
+        let Some((own_mac, sender_mac)) = reply_src_and_dst_macs(&state.routes, data, ctx.ingress_port)
+        else {
             return;
         };
         // Parse the frame again to get the addresses and ports as received.
@@ -75,7 +77,7 @@ impl Forwarder {
             .port(port)
             .and_then(|info| if packet.is_v4 { info.icmp_source_v4 } else { info.icmp_source_v6 });
         let (Some(default_source), Some((own_mac, sender_mac))) =
-            (default_source, self.reply_src_and_dst_macs(state, data, port))
+            (default_source, reply_src_and_dst_macs(&state.routes, data, port))
         else {
             return;
         };
@@ -102,18 +104,6 @@ impl Forwarder {
             state.counters.icmp_errors_sent += 1;
         }
     }
-
-    /// Returns the source and destination MAC addresses for a reply to a received frame.
-    pub(super) fn reply_src_and_dst_macs(
-        &self,
-        state: &ShardState,
-        data: &[u8],
-        port: PortId,
-    ) -> Option<(Mac, Mac)> {
-        let own_mac = state.routes.port(port)?.mac;
-        let sender_mac = data.get(6..12)?.try_into().ok()?;
-        Some((own_mac, Mac(sender_mac)))
-    }
 }
 
 /// Parses a frame as it was received, without reversing NAT.
@@ -121,4 +111,15 @@ pub(super) fn parse_without_undoing_nat(state: &ShardState, data: &[u8], port: P
     let accepts_partial_checksums =
         state.routes.port(port).is_some_and(|port| port.accepts_partial_checksums);
     packet::parse(data, ParseOptions { accepts_partial_checksums }).ok()
+}
+
+/// Returns the source and destination MAC addresses for a reply to a received frame.
+pub(super) fn reply_src_and_dst_macs(
+    routes: &RouteSnapshot,
+    data: &[u8],
+    port: PortId,
+) -> Option<(Mac, Mac)> {
+    let own_mac = routes.port(port)?.mac;
+    let sender_mac = data.get(6..12)?.try_into().ok()?;
+    Some((own_mac, Mac(sender_mac)))
 }

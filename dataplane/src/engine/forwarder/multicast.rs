@@ -6,17 +6,19 @@
 //! the template. Every node of a cluster receives the packets, but only the template's owner forwards them
 //! (`docs/internals/multicast.md`).
 
-use super::new_flow::FirstPacketEgress;
 use crate::addr::{Mac, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::forwarder::ipsec::requires_ipsec;
+use crate::engine::forwarder::new_flow::FirstPacketEgress;
 use crate::engine::limits::NewFlow;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::state::counters::EngineCounters;
 use crate::engine::state::multicast::{CachedLeaves, MulticastLeaves, cold_flags_for_tuple};
 use crate::engine::{Forwarder, Frame, FrameCopyRequest, ShardState, Verdict, shard_for_flow_hash};
 use crate::names::TimeoutClassId;
-use crate::packet::{self, L4, ParseOptions};
-use crate::route::{Egress, EgressId, MulticastRoute, PortId, PortSet};
+use crate::packet;
+use crate::packet::{L4, ParseOptions};
+use crate::route::{Egress, EgressId, MulticastRoute, PortId, PortSet, RouteSnapshot};
 use crate::session::{Direction, EndReason};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -377,7 +379,7 @@ impl Forwarder {
         packet::rewrite::prepare_for_next_hop(frame.data_mut(), &ctx.packet, Mac::default(), dst_mac);
         let mut last_unfragmented: Option<Egress> = None;
         for port in leaves.iter() {
-            let Some(egress) = self.multicast_egress(state, port, dst_mac) else {
+            let Some(egress) = multicast_egress(&state.routes, port, dst_mac) else {
                 state.count_drop(DropReason::PortDown);
                 continue;
             };
@@ -391,20 +393,15 @@ impl Forwarder {
         }
         let Some(egress) = last_unfragmented else { return Verdict::Consumed };
         set_src_mac(frame.data_mut(), egress.src_mac);
-        self.count_forwarded_packet(state, ctx);
+        count_forwarded_packet(&mut state.counters, ctx);
         Verdict::Transmit(egress.port)
-    }
-
-    fn multicast_egress(&self, state: &ShardState, port: PortId, dst_mac: Mac) -> Option<Egress> {
-        let info = state.routes.port(port).filter(|info| info.up)?;
-        Some(Egress { port, dst_mac, src_mac: info.mac, mtu: info.mtu, zone: info.zone, is_relay: false })
     }
 
     fn queue_multicast_copy(&mut self, state: &mut ShardState, ctx: &PacketContext, egress: &Egress) {
         let copy =
             FrameCopyRequest { frame_index: ctx.batch_index, port: egress.port, src_mac: egress.src_mac };
         if self.outbox.request_frame_copy(copy) {
-            self.count_forwarded_packet(state, ctx);
+            count_forwarded_packet(&mut state.counters, ctx);
         } else {
             state.count_drop(DropReason::MulticastCopyLost);
         }
@@ -425,13 +422,8 @@ impl Forwarder {
         set_src_mac(frame.data_mut(), egress.src_mac);
         match self.send_fragments(state, frame.data(), &ctx.packet, egress) {
             Verdict::Drop(reason) => state.count_drop(reason),
-            _ => self.count_forwarded_packet(state, ctx),
+            _ => count_forwarded_packet(&mut state.counters, ctx),
         }
-    }
-
-    fn count_forwarded_packet(&mut self, state: &mut ShardState, ctx: &PacketContext) {
-        state.counters.forwarded_packets += 1;
-        state.counters.forwarded_bytes += u64::from(ctx.packet.ip_len());
     }
 }
 
@@ -439,4 +431,14 @@ fn set_src_mac(frame: &mut [u8], mac: Mac) {
     if let Some(field) = frame.get_mut(6..12) {
         field.copy_from_slice(&mac.0);
     }
+}
+
+fn count_forwarded_packet(counters: &mut EngineCounters, ctx: &PacketContext) {
+    counters.forwarded_packets += 1;
+    counters.forwarded_bytes += u64::from(ctx.packet.ip_len());
+}
+
+fn multicast_egress(routes: &RouteSnapshot, port: PortId, dst_mac: Mac) -> Option<Egress> {
+    let info = routes.port(port).filter(|info| info.up)?;
+    Some(Egress { port, dst_mac, src_mac: info.mac, mtu: info.mtu, zone: info.zone, is_relay: false })
 }

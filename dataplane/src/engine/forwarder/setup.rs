@@ -1,15 +1,16 @@
 //! Handles the first packet of a flow: acts on the decision of `new_flow`, and creates the session.
 
-use super::ipsec::new_flow_requires_ipsec;
-use super::new_flow::{FirstPacketEgress, PermittedFlow, Refusal};
 use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::alg::PinholeMatch;
 use crate::engine::egress::{EgressError, egress_for_route};
+use crate::engine::forwarder::ipsec::new_flow_requires_ipsec;
 use crate::engine::forwarder::nat::NatFlowParams;
+use crate::engine::forwarder::new_flow::{FirstPacketEgress, PermittedFlow, Refusal};
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
+use crate::engine::state::counters::EngineCounters;
 use crate::engine::{EngineEvent, Forwarder, Frame, RefusedFlow, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::build::IcmpErrorKind;
@@ -17,9 +18,9 @@ use crate::packet::{L4, TcpHeaderFields};
 use crate::route::{Egress, EgressId};
 use crate::session::record::{ColdLines, SessionId, local_flag};
 use crate::session::replica::NatEndpoints;
-use crate::session::tcp::{self, ConnectionTracker, TrackingResult};
+use crate::session::tcp::{ConnectionTracker, TrackingResult};
 use crate::session::uplink::{SessionPath, SessionUplink};
-use crate::session::{Direction, EndReason, State};
+use crate::session::{Direction, EndReason, State, tcp};
 use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::{Action, PolicyDecision, SetupAck};
@@ -321,7 +322,7 @@ impl Forwarder {
         cold.set_local_flag(local_flag::TCP_UNCHECKED, decision.skips_tcp_checks);
         cold.set_local_flag(local_flag::SERVER_IS_PEER, state.is_connection_to_peer(&ctx.tuple));
         let session_state = match &ctx.packet.l4_info {
-            L4::Tcp(segment) => self.init_tcp_tracking(state, &mut cold, segment, now),
+            L4::Tcp(segment) => init_tcp_tracking(&mut state.counters, &mut cold, segment, now),
             _ => State::OneWay,
         };
         let (stamp, generation) = (state.activation.stamp, state.routing.egress_generation);
@@ -349,32 +350,31 @@ impl Forwarder {
         state.settings().update_timeout_class(slot);
         Some(slot)
     }
+}
 
-    /// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN,
-    /// unless the SYN check is off.
-    fn init_tcp_tracking(
-        &mut self,
-        state: &mut ShardState,
-        cold: &mut ColdLines,
-        segment: &TcpHeaderFields,
-        now: Now,
-    ) -> State {
-        let (directions, last_seen_locally_ms) =
-            (&mut cold.tracking_by_direction, &mut cold.tcp_last_seen_locally_ms);
-        let mut tracker = ConnectionTracker {
-            directions,
-            last_seen_locally_ms,
-            unverified_segments: None,
-            resumed_local_seq_tracking: false,
-        };
-        if tracker.observe_segment(Direction::Original, segment, now.wrapping_ms_u32(), false)
-            == TrackingResult::Learned
-        {
-            state.counters.tcp_window_bounds_relearned += 1;
-        }
-        tcp::derive_state(
-            cold.tracking_by_direction[0].tcp_tracking_flags,
-            cold.tracking_by_direction[1].tcp_tracking_flags,
-        )
+/// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN,
+/// unless the SYN check is off.
+fn init_tcp_tracking(
+    counters: &mut EngineCounters,
+    cold: &mut ColdLines,
+    segment: &TcpHeaderFields,
+    now: Now,
+) -> State {
+    let (directions, last_seen_locally_ms) =
+        (&mut cold.tracking_by_direction, &mut cold.tcp_last_seen_locally_ms);
+    let mut tracker = ConnectionTracker {
+        directions,
+        last_seen_locally_ms,
+        unverified_segments: None,
+        resumed_local_seq_tracking: false,
+    };
+    if tracker.observe_segment(Direction::Original, segment, now.wrapping_ms_u32(), false)
+        == TrackingResult::Learned
+    {
+        counters.tcp_window_bounds_relearned += 1;
     }
+    tcp::derive_state(
+        cold.tracking_by_direction[0].tcp_tracking_flags,
+        cold.tracking_by_direction[1].tcp_tracking_flags,
+    )
 }

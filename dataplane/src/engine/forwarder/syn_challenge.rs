@@ -5,6 +5,7 @@
 //! sends a RST with that number, which proves its address, and then repeats its SYN.
 
 use crate::drops::DropReason;
+use crate::engine::forwarder::error_replies::reply_src_and_dst_macs;
 use crate::engine::limits::{LimitHit, NewFlow, SynCookieSecret};
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
 use crate::engine::{Forwarder, ShardState};
@@ -49,7 +50,7 @@ impl Forwarder {
             true => super::error_replies::parse_without_undoing_nat(state, data, ctx.ingress_port)?.tuple,
             false => ctx.packet.tuple,
         };
-        let (own_mac, sender_mac) = self.reply_src_and_dst_macs(state, data, ctx.ingress_port)?;
+        let (own_mac, sender_mac) = reply_src_and_dst_macs(&state.routes, data, ctx.ingress_port)?;
         let challenge: SynChallenge = SynChallenge { tuple: syn_tuple.reversed(), cookie };
         self.outbox.push(ctx.ingress_port, |out| challenge.write(out, own_mac, sender_mac)).then_some(())
     }

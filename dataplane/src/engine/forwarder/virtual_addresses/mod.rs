@@ -9,16 +9,17 @@ mod announce;
 
 use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
+use crate::engine::forwarder::virtual_addresses::announce::AnnouncementProgress;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::state::counters::EngineCounters;
 use crate::engine::{EngineEvent, Forwarder, Frame, ShardState, Verdict};
 use crate::group::{ActiveGroups, GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses};
 use crate::names::ZoneId;
-use crate::packet::build::{self, RouterAdvertisement};
+use crate::packet::build::RouterAdvertisement;
 use crate::packet::rewrite::convert_to_echo_reply;
-use crate::packet::{Fragment, L4, NeighbourRequester, OnLinkControlMessage, Packet};
+use crate::packet::{Fragment, L4, NeighbourRequester, OnLinkControlMessage, Packet, build};
 use crate::route::PortId;
 use crate::time::Now;
-use announce::AnnouncementProgress;
 use std::sync::Arc;
 
 /// Router lifetime in router advertisements, in seconds (RFC 4861 section 6.2.1).
@@ -172,7 +173,7 @@ impl Forwarder {
         now: Now,
     ) -> Option<Verdict> {
         (self.is_virtual_address_ping(state, ctx) && self.is_active_for_address(ctx.tuple.dst, now))
-            .then(|| self.answer_ping(state, frame, usize::from(ctx.packet.l4_offset)))
+            .then(|| answer_ping(&mut state.counters, frame, usize::from(ctx.packet.l4_offset)))
             .filter(|verdict| *verdict != DROP_WITHOUT_REPLY)
     }
 
@@ -276,18 +277,10 @@ impl Forwarder {
             && self.virtual_addresses.is_active(&entry, now)
             && is_ping_allowed_from(state, port.zone, source);
         Some(if is_to_us {
-            self.answer_ping(state, frame, LINK_LOCAL_PING_L4_OFFSET)
+            answer_ping(&mut state.counters, frame, LINK_LOCAL_PING_L4_OFFSET)
         } else {
             DROP_WITHOUT_REPLY
         })
-    }
-
-    fn answer_ping<F: Frame>(&mut self, state: &mut ShardState, frame: &mut F, l4_offset: usize) -> Verdict {
-        if convert_to_echo_reply(frame.data_mut(), l4_offset).is_none() {
-            return DROP_WITHOUT_REPLY;
-        }
-        state.counters.virtual_address_replies += 1;
-        Verdict::Transmit(frame.port())
     }
 
     fn queue_on_link_reply(
@@ -362,4 +355,12 @@ fn write_router_advert(
     let router =
         RouterAdvertisement { source: *link_local_source, mac, lifetime_s, prefixes, deprecated_prefixes };
     build::router_advertisement(out, &router, requester)
+}
+
+fn answer_ping<F: Frame>(counters: &mut EngineCounters, frame: &mut F, l4_offset: usize) -> Verdict {
+    if convert_to_echo_reply(frame.data_mut(), l4_offset).is_none() {
+        return DROP_WITHOUT_REPLY;
+    }
+    counters.virtual_address_replies += 1;
+    Verdict::Transmit(frame.port())
 }
