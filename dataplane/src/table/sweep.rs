@@ -64,22 +64,4 @@ impl SessionTable {
             slots_visited,
         }
     }
-
-    /// Calls `visit` for each session in at most `count` slots starting at `from`, in slot order. Returns the
-    /// slot at which to resume, or `None` at the end of the table.
-    pub fn for_each_occupied_slot(
-        &self,
-        from: u32,
-        count: u32,
-        mut visit: impl FnMut(SlotId, &HotLine),
-    ) -> Option<u32> {
-        let end = from.saturating_add(count).min(self.first_unused_slot);
-        let lines = self.hot_lines.as_slice().get(from as usize..end as usize)?;
-        for (line, slot) in lines.iter().zip(from..) {
-            if line.in_use() {
-                visit(SlotId(slot), line);
-            }
-        }
-        (end < self.first_unused_slot).then_some(end)
-    }
 }

@@ -270,27 +270,6 @@ fn sweep_resumes_after_last_match() {
     );
 }
 
-/// Paged iteration must visit each session once. Fails if a page ends one slot early or late.
-#[test]
-fn paged_iteration_visits_each_session_once() {
-    let mut table = SessionTable::new(64, HASH_KEY);
-    for n in 0..40 {
-        insert(&mut table, &key(n)).unwrap();
-    }
-    for n in (0..40).step_by(3) {
-        let slot = find(&table, &key(n)).unwrap();
-        table.remove(slot);
-    }
-    let mut seen = Vec::new();
-    let mut cursor = Some(0);
-    while let Some(from) = cursor {
-        cursor = table.for_each_occupied_slot(from, 7, |slot, line| seen.push((slot, line.key())));
-    }
-    let expected: Vec<_> =
-        (0..40).filter(|n| n % 3 != 0).map(|n| (find(&table, &key(n)).unwrap(), key(n))).collect();
-    assert_eq!(seen, expected);
-}
-
 /// Tuples that collide under one hash key must be scattered under another, so that an attacker who does not
 /// know the key cannot force collisions. Fails if the key does not affect the hash.
 #[test]

@@ -124,6 +124,11 @@ pub(crate) struct DraftLimit {
     pub(crate) log_only: bool,
 }
 
+/// Formats a port or range, such as `80` or `80-90`.
+pub(crate) fn format_port_range<T: PartialEq + std::fmt::Display>((first, last): (T, T)) -> String {
+    if first == last { first.to_string() } else { format!("{first}-{last}") }
+}
+
 /// An `[[address_list]]` table. A policy only declares the list, so the summary explains how to fill it.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DraftAddressList {

@@ -294,11 +294,6 @@ impl RouteSnapshot {
         self.neighbours.get(&(port, neighbour)).copied()
     }
 
-    /// Returns true if the neighbour's MAC address is resolved.
-    pub fn has_neighbour(&self, port: PortId, neighbour: Addr) -> bool {
-        self.neighbours.contains_key(&(port, neighbour))
-    }
-
     /// Marks the neighbour of this egress as in use.
     #[inline]
     pub fn mark_neighbour_used(&self, id: EgressId) {

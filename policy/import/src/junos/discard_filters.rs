@@ -8,8 +8,9 @@ use super::super::report::TrafficEffect;
 use super::applications::MAX_TERMS_PER_APPLICATION;
 use super::filters::{FILTER_STATEMENTS, address_family, find_definition, has_only, has_only_values};
 use super::policies::RuleWriter;
-use super::terms::{PROTOCOLS_WITH_PORTS, format_port_range, is_icmp, parse_port_range, parse_protocol};
+use super::terms::{PROTOCOLS_WITH_PORTS, is_icmp, parse_port_range, parse_protocol};
 use super::tree::{ConfigTree, StatementId};
+use crate::draft::format_port_range;
 use ipnet::IpNet;
 use tidegate_rules::{ApplicationTerm, NODE_SERVICES, NodeServicePorts, PREDEFINED_APPLICATIONS};
 

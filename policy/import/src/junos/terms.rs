@@ -4,6 +4,7 @@ use super::super::draft::{DraftTerm, DraftTimeout};
 use super::super::parse_number;
 use super::predefined::{PORT_NAMES, PROTOCOL_NAMES};
 use super::tree::{ConfigTree, StatementId};
+use crate::draft::format_port_range;
 use tidegate_rules::ConfiguredIdleTimeout;
 use tidegate_rules::addr::{ICMP_QUERY_TYPES, proto};
 
@@ -163,11 +164,6 @@ pub(super) fn parse_port_range(text: &str) -> Option<(u16, u16)> {
     }
     let (first, last) = text.split_once('-')?;
     Some((parse_port(first)?, parse_port(last)?)).filter(|(first, last)| first <= last)
-}
-
-/// Formats a port range in policy file syntax.
-pub(super) fn format_port_range((first, last): (u16, u16)) -> String {
-    if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

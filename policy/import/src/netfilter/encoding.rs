@@ -137,11 +137,6 @@ pub(super) fn split_by_protocol(services: &RangeSet) -> Vec<(u128, RangeSet)> {
     protocols.values().map(|protocol| (protocol, ports(protocol))).collect()
 }
 
-/// Formats a port or range, such as `80` or `80-90`.
-pub(super) fn format_port_range((first, last): (u128, u128)) -> String {
-    if first == last { first.to_string() } else { format!("{first}-{last}") }
-}
-
 const PROTOCOL_NAMES: &str = "icmp=1 igmp=2 ipencap=4 tcp=6 egp=8 udp=17 dccp=33 ipv6=41 ipv6-route=43 ipv6-frag=44 \
     rsvp=46 gre=47 esp=50 ah=51 icmpv6=58 ipv6-icmp=58 ipv6-nonxt=59 ipv6-opts=60 eigrp=88 ospf=89 ipip=94 \
     etherip=97 pim=103 comp=108 ipcomp=108 vrrp=112 l2tp=115 isis=124 sctp=132 mh=135 mobility-header=135 \

@@ -63,25 +63,26 @@ pub(super) fn parse_match(
     context: &RuleContext<'_>,
 ) -> Result<MatchCondition, String> {
     Ok(match extension.name {
-        "limit" => violates_other("the rate limit for all sources together")
+        "limit" => MatchCondition::violates_other("the rate limit for all sources together")
             .negated_if(extension.find("--limit").is_none_or(|limit| !limit.negated)),
         "hashlimit" => parse_hashlimit(extension, context.family)?,
         "connlimit" => parse_connlimit(extension, context.family)?,
         "recent" => parse_recent(extension, context)?,
         "rpfilter" => {
             let violation: MatchCondition = match extension.has("--loose") {
-                true => violates_other("the loose reverse-path check"),
+                true => MatchCondition::violates_other("the loose reverse-path check"),
                 false => MatchCondition::violates(Guard::ReversePath),
             };
             violation.negated_if(!extension.has("--invert"))
         }
         // Tidegate does not terminate IPsec, so no packet uses an IPsec policy.
         "policy" if extension.find("--pol").is_none_or(|policy| !policy.negated) => {
-            violates_other("the match on IPsec policies").negated_if(extension.value("--pol") == Some("none"))
+            MatchCondition::violates_other("the match on IPsec policies")
+                .negated_if(extension.value("--pol") == Some("none"))
         }
         "rt" if matches_only_dropped_routing_headers(extension) => MatchCondition::Constant(false),
-        "rt" => violates_other("the check for IPv6 routing headers"),
-        "frag" => violates_other("the check for IPv6 fragments"),
+        "rt" => MatchCondition::violates_other("the check for IPv6 routing headers"),
+        "frag" => MatchCondition::violates_other("the check for IPv6 fragments"),
         "tcpmss" => parse_tcpmss(extension)?,
         name => MatchCondition::unsupported(&format!("-m {name}")),
     })
@@ -91,12 +92,8 @@ pub(super) fn parse_match(
 pub(super) fn later_fragment(context: &RuleContext<'_>) -> MatchCondition {
     match context.facts.uses_conntrack {
         true => MatchCondition::Constant(false),
-        false => violates_other("the check for fragments"),
+        false => MatchCondition::violates_other("the check for fragments"),
     }
-}
-
-fn violates_other(description: &str) -> MatchCondition {
-    MatchCondition::violates(Guard::Other(description.to_owned()))
 }
 
 /// Returns true if `-m rt` requires type 0 or remaining segments. Tidegate drops such packets itself.
@@ -118,7 +115,7 @@ fn parse_tcpmss(tcpmss: &Extension<'_>) -> Result<MatchCondition, String> {
         };
         Some((parse_bound(first, 0)?, parse_bound(last, 0xffff)?))
     })?;
-    let violation: MatchCondition = violates_other("the check for an abnormal TCP MSS");
+    let violation: MatchCondition = MatchCondition::violates_other("the check for an abnormal TCP MSS");
     let in_range: MatchCondition = if last < ORDINARY_MSS.0 {
         violation
     } else if first <= ORDINARY_MSS.0 && last >= ORDINARY_MSS.1 {
@@ -139,10 +136,10 @@ fn parse_connlimit(connlimit: &Extension<'_>, family: IpFamily) -> Result<MatchC
     let violation: MatchCondition = match (connlimit.has("--connlimit-daddr"), prefix_len) {
         // The count includes the packet's own connection.
         _ if max == 0 => MatchCondition::Constant(true),
-        (_, Some(0)) => violates_other("the connection limit for all hosts together"),
+        (_, Some(0)) => MatchCondition::violates_other("the connection limit for all hosts together"),
         (false, _) => MatchCondition::violates(Guard::SessionsPerSource { max, prefix_len }),
         (true, None) => MatchCondition::violates(Guard::SessionsPerDestination { max }),
-        (true, Some(_)) => violates_other("the connection limit per destination network"),
+        (true, Some(_)) => MatchCondition::violates_other("the connection limit per destination network"),
     };
     Ok(violation.negated_if(matches_below))
 }
@@ -158,7 +155,7 @@ fn parse_hashlimit(hashlimit: &Extension<'_>, family: IpFamily) -> Result<MatchC
             let burst: u32 = hashlimit.number("--hashlimit-burst")?.unwrap_or(DEFAULT_HASHLIMIT_BURST);
             MatchCondition::violates(Guard::RatePerSource { count, period_s, burst, prefix_len })
         }
-        _ => violates_other(&format!("the rate limit of {rate} (`-m hashlimit`)")),
+        _ => MatchCondition::violates_other(&format!("the rate limit of {rate} (`-m hashlimit`)")),
     };
     Ok(violation.negated_if(matches_below))
 }
@@ -184,9 +181,11 @@ fn parse_recent(recent: &Extension<'_>, context: &RuleContext<'_>) -> Result<Mat
                 prefix_len,
             })
         }
-        (Some(2..), _) => violates_other(&format!("the hit count of the `recent` list {list}")),
+        (Some(2..), _) => {
+            MatchCondition::violates_other(&format!("the hit count of the `recent` list {list}"))
+        }
         _ if context.facts.filled_recent_lists.contains(list) => MatchCondition::any([
-            violates_other(&format!("the check against the `recent` list {list}")),
+            MatchCondition::violates_other(&format!("the check against the `recent` list {list}")),
             MatchCondition::AddedItself(recent_list(recent)),
         ]),
         _ => MatchCondition::Unsupported(

@@ -20,6 +20,7 @@ use super::objects::ObjectWriter;
 use super::ranges::RangeSet;
 use super::ruleset::{NatTarget, Ruleset};
 use super::zones::ZoneMap;
+use crate::draft::format_port_range;
 use tidegate_rules::NAT_RULES_PER_KIND_MAX;
 
 /// Maximum length of a list in `[[destination_nat]]`.
@@ -425,7 +426,7 @@ fn dnat_port_fields(
                 portless_protocols.push(name)
             }
             None => {
-                let texts: Vec<_> = ports.iter().map(encoding::format_port_range).collect();
+                let texts: Vec<_> = ports.iter().map(format_port_range).collect();
                 let ports_per_table =
                     if texts.len() <= MAX_DNAT_RANGES_WRITTEN_SEPARATELY { 1 } else { MAX_DNAT_LIST_LEN };
                 fields.extend(

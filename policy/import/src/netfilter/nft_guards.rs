@@ -121,10 +121,13 @@ pub(super) fn parse_check(
         _ if mask.is_some() => return None,
         "fib" => return reverse_path_check(body, operator, right),
         "meta" | "rt" if body["key"] == "ipsec" || body["key"] == "secpath" => {
-            return Some(violates_other("the IPsec match").negated_if(!requires_presence(operator, right)?));
+            return Some(
+                MatchCondition::violates_other("the IPsec match")
+                    .negated_if(!requires_presence(operator, right)?),
+            );
         }
         // A packet without IPsec matches no comparison of a security association's fields.
-        "ipsec" => return Some(violates_other("the IPsec match")),
+        "ipsec" => return Some(MatchCondition::violates_other("the IPsec match")),
         "exthdr" => (
             MatchCondition::Family(IpFamily::V6),
             extension_header_check(body, operator, right, sees_fragments)?,
@@ -135,10 +138,6 @@ pub(super) fn parse_check(
         _ => return None,
     };
     Some(MatchCondition::All(vec![dependency, condition]))
-}
-
-fn violates_other(description: &str) -> MatchCondition {
-    MatchCondition::violates(Guard::Other(description.to_owned()))
 }
 
 /// Returns true for a comparison that means `exists`, false for `missing`, and `None` for any other comparison.
@@ -162,7 +161,7 @@ fn reverse_path_check(fib: &Value, operator: &str, right: &Value) -> Option<Matc
     }
     let fails: MatchCondition = match has_flag("iif") {
         true => MatchCondition::violates(Guard::ReversePath),
-        false => violates_other("the loose reverse-path check"),
+        false => MatchCondition::violates_other("the loose reverse-path check"),
     };
     if let Some(needs_route) = requires_presence(operator, right) {
         return Some(fails.negated_if(needs_route));
@@ -183,7 +182,7 @@ fn fragment_check(mask: Option<&Value>, values: &RangeSet, sees_fragments: bool)
         return None;
     }
     Some(match sees_fragments || mask & RESERVED_FLAG != 0 {
-        true => violates_other("the check for fragments").negated_if(matches_ordinary),
+        true => MatchCondition::violates_other("the check for fragments").negated_if(matches_ordinary),
         false => MatchCondition::Constant(matches_ordinary),
     })
 }
@@ -207,9 +206,9 @@ fn extension_header_check(
             MatchCondition::Constant(false)
         }
         ("frag", _) if !sees_fragments => MatchCondition::Constant(false),
-        ("frag", _) => violates_other("the check for fragments"),
+        ("frag", _) => MatchCondition::violates_other("the check for fragments"),
         ("rt" | "rt0" | "rt2" | "srh" | "hbh" | "dst", _) => {
-            violates_other("the check for IPv6 extension headers")
+            MatchCondition::violates_other("the check for IPv6 extension headers")
         }
         _ => return None,
     };
@@ -219,7 +218,7 @@ fn extension_header_check(
 /// Converts a test of the MSS option that gives the same result for all ordinary values.
 fn mss_check(values: &RangeSet) -> Option<MatchCondition> {
     let ordinary: RangeSet = RangeSet::from_range(ORDINARY_MSS_RANGE.0, ORDINARY_MSS_RANGE.1);
-    let is_unusual: MatchCondition = violates_other("the check for unusual MSS values");
+    let is_unusual: MatchCondition = MatchCondition::violates_other("the check for unusual MSS values");
     // Only SYN and SYN+ACK segments carry the option.
     let has_option: MatchCondition = MatchCondition::TcpFlags([true, true, false, false]);
     if !values.overlaps(&ordinary) {

@@ -7,6 +7,7 @@ use super::encoding::{self, ICMP, ICMP_QUERY_AND_REPLY_TYPES, ICMPV6, IpFamily, 
 use super::flows::{FlowAxis, FlowSet, LimitExceeded, WorkBudget};
 use super::lists::ListRegistry;
 use super::ranges::RangeSet;
+use crate::draft::format_port_range;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tidegate_policy::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_PER_POLICY_MAX, looks_like_address};
@@ -237,7 +238,7 @@ impl<'o> ObjectWriter<'o> {
 }
 
 fn build_terms(services: &RangeSet, source_ports: &RangeSet, is_permit: bool) -> Vec<DraftTerm> {
-    let format_ports = |range| (range != (0, MAX_PORT)).then(|| encoding::format_port_range(range));
+    let format_ports = |range| (range != (0, MAX_PORT)).then(|| format_port_range(range));
     let is_all_ports = |ports: &RangeSet| ports.iter().eq([(0, MAX_PORT)]);
     let mut terms = Vec::new();
     for (protocol, ports) in encoding::split_by_protocol(services) {

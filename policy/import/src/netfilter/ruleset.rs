@@ -258,6 +258,10 @@ impl MatchCondition {
         MatchCondition::Violates(Rc::new(guard))
     }
 
+    pub(super) fn violates_other(description: &str) -> MatchCondition {
+        MatchCondition::violates(Guard::Other(description.to_owned()))
+    }
+
     pub(super) fn any(conditions: impl IntoIterator<Item = MatchCondition>) -> MatchCondition {
         MatchCondition::Any(conditions.into_iter().collect())
     }

@@ -42,9 +42,7 @@ pub(crate) struct AdmissionRequest {
 impl AdmissionRequest {
     /// Encodes the request, prefixed by the supported versions as in a hello message.
     pub(crate) fn encode(&self, versions: VersionRange) -> Vec<u8> {
-        let mut bytes = [versions.min.to_le_bytes(), versions.max.to_le_bytes()].concat();
-        bytes.extend(codec::encode(self));
-        bytes
+        versions.encode_with(self)
     }
 }
 

@@ -91,12 +91,6 @@ impl IdentityDirectory {
         Ok(files::write_atomic(&path, &[&text[..], b"\n"].concat(), 0o600)?)
     }
 
-    /// Removes the identity file, so that the directory can no longer be opened as a member. All other files
-    /// remain.
-    pub fn remove_identity(&self) -> Result<(), IdentityError> {
-        Ok(files::remove(&self.identity_path())?)
-    }
-
     /// Atomically replaces the node's certificate and key. A failed write leaves the old pair in place.
     pub fn write_certificate(
         &self,

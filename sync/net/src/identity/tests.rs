@@ -64,8 +64,6 @@ fn identity_files_round_trip() {
     let mut names: Vec<_> = std::fs::read_dir(&path).unwrap().map(|e| e.unwrap().file_name()).collect();
     names.sort();
     assert_eq!(names, ["ca.key", "ca.pem", "identity.json", "node.pem"]);
-    directory.remove_identity().unwrap();
-    assert_eq!(directory.identity().unwrap(), None);
 }
 
 #[test]

@@ -27,6 +27,11 @@ impl Default for VersionRange {
 }
 
 impl VersionRange {
+    /// Encodes the range, followed by `message`.
+    pub(crate) fn encode_with(self, message: &impl serde::Serialize) -> Vec<u8> {
+        [&self.min.to_le_bytes()[..], &self.max.to_le_bytes(), &codec::encode(message)].concat()
+    }
+
     /// Returns the newest cluster format that this range supports.
     pub(crate) fn newest_format(self) -> Format {
         Format(self.max.saturating_sub(1))
@@ -68,9 +73,7 @@ pub(crate) const MAX_BUILD_STRING_CHARS: usize = 64;
 
 impl Hello {
     pub(crate) fn encode(&self, versions: VersionRange) -> Vec<u8> {
-        let mut bytes = [versions.min.to_le_bytes(), versions.max.to_le_bytes()].concat();
-        bytes.extend(codec::encode(self));
-        bytes
+        versions.encode_with(self)
     }
 
     /// Splits an encoded hello into its version range and the remaining bytes.

@@ -30,7 +30,7 @@ use tidegate_api::{
     RotateResponse, TokenInfo, TokenList, TokenRequest, UnansweredNode,
 };
 use tidegate_config::{ADDRESSES_PER_MEMBER_MAX, parse_cluster_address};
-use tidegate_sync::cluster::{ClusterState, Command, JoinToken, NodeId, Outcome, Role, TokenId, TokenRecord};
+use tidegate_sync::cluster::{ClusterState, JoinToken, NodeId, Outcome, Role, TokenId, TokenRecord};
 use tidegate_sync_net::cluster::{LocalClusterMember, MembershipState};
 use tidegate_util::unix_ms;
 
@@ -295,7 +295,7 @@ pub(super) async fn revoke_token(
             "\"{id}\" is not a valid token ID\n  help: see `tidegate cluster token list`"
         ))
     })?;
-    require_proposal_accepted(cluster.propose(Command::RevokeToken { token }, &by, PROPOSAL_TIMEOUT).await?)?;
+    require_proposal_accepted(cluster.revoke_join_token(token, &by, PROPOSAL_TIMEOUT).await?)?;
     Ok(RevokeResponse { unanswered_nodes: members_behind(&cluster).await })
 }
 

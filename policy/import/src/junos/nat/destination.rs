@@ -6,11 +6,12 @@ use super::super::interfaces::DEFAULT_ROUTING_INSTANCE;
 use super::super::tree::StatementId;
 use super::flows::NatService;
 use super::rules::NatRule;
-use super::values::{self, PortRange, format_port_range, format_prefix};
+use super::values::{self, PortRange, format_prefix};
 use super::{
     NO_TRANSLATION_ADDRESS_KEYWORD, NatTableWriterState, NatWriter, SkipReason, check_nat_table_limit,
     deny_rule_template,
 };
+use crate::draft::format_port_range;
 use ipnet::IpNet;
 use std::net::Ipv4Addr;
 use tidegate_rules::addr::proto;

@@ -2,7 +2,8 @@
 
 use super::super::super::draft::DraftTerm;
 use super::super::tree::StatementId;
-use super::values::{PortRange, format_port_range, format_prefix, prefixes_overlap};
+use super::values::{PortRange, format_prefix, prefixes_overlap};
+use crate::draft::format_port_range;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use tidegate_rules::addr::proto;
 

@@ -1,7 +1,6 @@
 //! Parses addresses, ports and ranges. A range `a to b` may be on one line, on two lines or in nested blocks,
 //! and always flattens to the same sequence of words.
 
-pub(super) use super::super::terms::format_port_range;
 use super::super::tree::{ConfigTree, StatementId};
 use crate::prefixes::{parse_prefix, range_to_prefixes};
 use ipnet::IpNet;
