@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `forwarder` | Packet processing, based on the shard state |
 //! | `inspect` | Queries for the control plane: filters, session views, dry run and verification |
-//! | `state` | [`ShardState`], which owns the components below and runs the operations that span them |
+//! | `state` | [`ShardState`], which holds the components below, and the types whose operations span them |
 //! | `sessions` | The session table, idle timeouts and the reserve. The other components build on it |
 //! | `limits` | Session counts by host, for fair share, named limits and SYN flood protection |
 //! | `nat` | NAT tuples of sessions, and their quarantine |

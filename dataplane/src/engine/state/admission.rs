@@ -1,5 +1,4 @@
-//! Decides whether a permitted flow gets a session, and keeps the counts for that decision up to date
-//! (`docs/internals/overload.md`).
+//! Decides whether a permitted flow gets a session (`docs/internals/overload.md`).
 
 use crate::addr::proto;
 use crate::drops::DropReason;

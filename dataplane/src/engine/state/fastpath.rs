@@ -1,7 +1,5 @@
-//! Connects the shard to the XDP fast path, and tracks TCP connections that open and close there
-//! (`docs/internals/fast-path.md#opening-and-closing`). The handshake and FIN flags that the fast path
-//! records update the session's state and timeout, and are reported to watchers and peers, as the `track`
-//! module does for a segment.
+//! Connects the shard to the XDP fast path, and polls it for traffic and for TCP connections that have opened or
+//! closed there (`docs/internals/fast-path.md#opening-and-closing`).
 
 use crate::engine::ShardState;
 use crate::engine::fastpath::publish_time_and_generation;

@@ -1,7 +1,7 @@
 //! Per-shard state: the components of a shard, and the operations that span several of them.
 //!
 //! The components (`sessions`, `limits`, `nat`, `alg`, `replication`, `ageing`, `path` and `fastpath`) never
-//! import this module. [`ShardState`] owns them and passes each what it needs.
+//! import this module. [`ShardState`] holds them, and lends them to the [`owners`] of the operations.
 //!
 //! The [`Forwarder`](super::Forwarder) updates this state for packets, and replication ([`replica`]) updates
 //! it for records from peers. Neither calls the other. They communicate through [`QueuedPacketWaitFlags`] and
@@ -9,17 +9,12 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | This module | Activating policies and routes, and ending or removing a session |
-//! | `evaluate`, `multicast` | Policy evaluation for live sessions and multicast egress interfaces |
-//! | `admission` | Session limits for new flows |
-//! | `displacement`, `finished` | Ending old handshakes and finished sessions to make room |
-//! | `offload` | Deciding which sessions take the XDP fast path |
-//! | `track` | Per-packet updates of session state and timeout |
+//! | This module | Construction, and activating policies and routes |
+//! | `owners` | The types that own the operations, what each borrows, and the modules that have their methods |
+//! | `activation` | What the shard knows about its policy, apart from the rules |
 //! | `reconnect` | SYNs that arrive on open connections |
-//! | `nat` | Sessions whose NAT mapping is no longer valid |
-//! | `paths` | Moving sessions to other uplinks and zones, and the time at which a path was lost |
+//! | `nat`, `fastpath` | Attaching and polling the state that the shard shares with other workers and the kernel |
 //! | `alg` | Admitting, replicating and ending FTP data connections |
-//! | `fastpath` | Offloading, and TCP connections that open and close in the XDP fast path |
 //! | `replica` | Records sent to and received from peers |
 //! | `dummy_sessions` | Dummy sessions for drills |
 //! | `counters` | Statistics |
@@ -108,7 +103,7 @@ pub(in crate::engine) struct ReplicationProgress {
 ///   `take_events`.
 /// - With replication enabled, pass records from peers to `apply_session_record` and `apply_deletion`, and
 ///   read local changes with `next_change`.
-/// - Between batches, serve the control plane with `list_sessions`, `count_sessions` and `clear_sessions`.
+/// - Between batches, serve the control plane with `inspector` and `clear_sessions`.
 pub struct ShardState {
     pub(in crate::engine) config: EngineConfig,
     pub(in crate::engine) sessions: Sessions,

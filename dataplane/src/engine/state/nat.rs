@@ -1,4 +1,4 @@
-//! NAT operations that also involve the FTP ALG, the policy or the end of a session.
+//! Attaches the node's NAT state, and finds the destination of a new flow, which an FTP pinhole may decide.
 
 use crate::engine::ShardState;
 use crate::engine::packet_context::PacketContext;

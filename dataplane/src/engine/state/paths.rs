@@ -1,5 +1,4 @@
-//! Applies the path decisions to sessions: checks a change of zone against the policy, stores and replicates
-//! moves, and records when a path is lost.
+//! Applies the path decisions to sessions: stores and replicates moves, and records when a path is lost.
 
 use crate::engine::path::stall::StallTimer;
 use crate::engine::path::{PathRule, SessionRoute};

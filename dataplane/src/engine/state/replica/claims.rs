@@ -1,5 +1,5 @@
-//! Deletions that only say "this node dropped its copy" (`docs/internals/replication.md#claims`): when a node
-//! makes such a claim, when a peer refuses it, and when its tombstone yields to the peer's record.
+//! Deletions that only say "this node dropped its copy" (`docs/internals/replication.md#claims`): when a peer
+//! refuses such a claim, and when its tombstone yields to the peer's record.
 
 use crate::addr::proto;
 use crate::engine::ShardState;
