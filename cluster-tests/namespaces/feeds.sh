@@ -47,7 +47,8 @@ while client := server.accept()[0]: client.recv(9999); client.sendall(open(sys.a
   for entry in 0.0.0.0/0 1.0.0.0-223.0.0.0 host.example.org; do
     { addresses 1200; echo $entry; } | publish | refused "download:1201:"
   done
-  refused "is not a setting" <<<'MIN_ENTRY=5'
+  refused "is not a setting" <<<' export MIN_ENTRY=5'
+  refused "twice" <<<$'COMMAND=true\nCOMMAND=true'
   refused "the source failed" <<<'MIN_ENTRIES=0 COMMAND="false | cat"'
   refused '"nobody"' <<<'COMMAND="id -un"'
   set_max_age 1
@@ -60,7 +61,7 @@ while client := server.accept()[0]: client.recv(9999); client.sendall(open(sys.a
 check_countries() {
   cp -r "$tools/usr/share/tor" "$dir"
   chmod 711 "$dir"
-  refused "unknown country QQ" <<<"GEOIP_DIRECTORY=$dir/tor COUNTRIES='AT QQ'"
+  for code in QQ UK; do refused "unknown country $code" <<<"GEOIP_DIRECTORY=$dir/tor COUNTRIES='AT $code'"; done
   { recipe Countries; echo "GEOIP_DIRECTORY=$dir/tor"; } | update
   entries >"$dir/countries"
   grep -q '^53\.0\.0\.0/' "$dir/countries"
@@ -120,8 +121,14 @@ check_fail2ban() {
   await "the bans end" has_blocks 1
   tg fw2 unblock 198.51.100.7 --why "by hand" >/dev/null
   await "the host is reachable again" connects 198.51.100.7
-  fail2ban set timed banip 198.51.100.7
+  # A ban waits for a daemon that is restarting.
+  kill -9 "${daemon[fw1]}"
+  await "fw1 stops" not kill -0 "${daemon[fw1]}"
+  fail2ban set timed banip 198.51.100.7 &
+  await "the third ban begins" awk '/ Ban / { bans++ } END { exit bans < 3 }' "$dir/fail2ban.log"
+  start_daemon fw1
   await "the jail bans again" has_blocks 1
+  await "fw1 becomes active" tg fw1 cluster switchover --if-needed --to fw1
   not grep ERROR "$dir/fail2ban.log"
   ip netns pids "$lab-fw1" | xargs kill -9 || true
   await "fw2 takes over" connects 198.51.100.1

@@ -67,7 +67,7 @@ pub(super) async fn run_unblock(
             .collect();
         if selected.is_empty() && !if_needed {
             return Err(CommandFailure::error(
-                "no such block has that reason\n  help: give the reason exactly as `tidegate block` lists it",
+                "no block of that address or number has the reason in `--why`\n  help: give the reason exactly as `tidegate block` lists it",
             ));
         }
         if selected.is_empty() || reason.is_some() {

@@ -336,8 +336,9 @@ Examples:
     /// names and addresses, but no key, token, password hash or comment from a file. It also has the kernel's
     /// interfaces and routes.
     ///
-    /// If the daemon is stopped, or does not answer within 10 seconds, the command takes the events and the policy
-    /// from their files. It names the missing parts, and exits with code 0 whenever it has written an archive.
+    /// If the daemon is stopped or hung, the command reads the event log and any `policy` file from disk. A cluster's
+    /// active policy must then come from another member's bundle. Each request may take 10 seconds. The command
+    /// names the missing parts, and exits with code 0 whenever it has written an archive.
     #[command(after_help = "Example:\n  tidegate support-bundle fw-1.tar")]
     SupportBundle {
         /// New tar file (default: tidegate-NODE-TIME.tar).

@@ -11,7 +11,7 @@ pub(super) fn render_health_banner(status: &Status) -> String {
     });
     let health: String = match &status.degraded_reasons[..] {
         [] => format!("<p>{node} is healthy.</p>\n"),
-        reasons => format!("<p class=\"no\">{node} is degraded:</p>\n{}", render_list(&causes(reasons))),
+        reasons => format!("<p class=\"no\">{node} is degraded:</p>\n{}", render_list(reasons)),
     };
     let notes: String = match &status.notes[..] {
         [] => String::new(),
@@ -27,10 +27,18 @@ pub(super) fn render_health_banner(status: &Status) -> String {
 }
 
 /// Omits the reasons that follow from another one. `status` keeps them all, because scripts match on their codes.
-fn causes(reasons: &[String]) -> Vec<String> {
-    let is_down = |member: &str| reasons.iter().any(|it| it.starts_with(&format!("{member} is down")));
-    let is_consequence =
-        |reason: &str| reason.split_once(" is not connected").is_some_and(|(member, _)| is_down(member));
+pub(super) fn causes(status: &Status) -> Vec<String> {
+    let reasons: &[String] = &status.degraded_reasons;
+    let code_of =
+        |reason: &str| status.conditions.iter().find(|it| it.message == reason).map(|it| it.code.as_str());
+    // Each subject has the form "port wan1" or "node fw-2".
+    let down: Vec<&str> = reasons.iter().filter_map(|it| Some(it.split_once(" is down")?.0)).collect();
+    let is_consequence = |reason: &str| match code_of(reason) {
+        Some("member_disconnected") => down.iter().any(|member| reason.starts_with(&format!("{member} "))),
+        Some("no_carrier" | "uplink_down") => down.iter().any(|port| reason.contains(&format!(": {port} "))),
+        Some("no_route" | "no_way") => down.iter().any(|subject| subject.starts_with("port ")),
+        _ => false,
+    };
     reasons.iter().filter(|reason| !is_consequence(reason)).cloned().collect()
 }
 

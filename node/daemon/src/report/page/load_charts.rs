@@ -44,7 +44,7 @@ const LOAD_CHARTS: [ChartSpec; 6] = [
     },
     ChartSpec {
         title: "Sessions owned",
-        unit: "owned by the node",
+        unit: "by each node",
         smallest_y_axis_top: 10.0,
         extract_value: |it| it.peak_sessions as f64,
     },

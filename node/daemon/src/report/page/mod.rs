@@ -59,6 +59,7 @@ pub(crate) async fn render_status_page(
     events: EventList,
 ) -> String {
     let mut data = collect_page_data(node, span, nodes, events).await;
+    data.status.degraded_reasons = banner::causes(&data.status);
     if !node.core.config.show_names {
         data.redact_names();
     }
@@ -192,6 +193,10 @@ fn render_events(list: &EventList) -> String {
         )
     };
     let mut shown: Vec<&EventInfo> = list.events.iter().collect();
+    // Without their names and addresses, the events of a feed look alike. Keep the newest.
+    shown.reverse();
+    shown.dedup_by_key(|event| (event.node_id, event.text.clone(), event.cause.clone()));
+    shown.reverse();
     keep_newest_events(&mut shown, EVENTS_SHOWN);
     let rows: String = shown.into_iter().rev().map(row).collect();
     format!(
@@ -240,18 +245,25 @@ mod tests {
         let dir = fake::create_temp_dir("page-notes");
         let (node, _tasks) = fake::build_node(dir.path(), 1, 1_000, &[]);
         let mut data = collect_page_data(&node, LoadSpan::Hour, &[], EventList::default()).await;
-        data.status.degraded_reasons = [
-            "node b is not connected: timeout",
-            "node b is down: taken over",
-            "node c is not connected: timeout",
-        ]
-        .map(String::from)
-        .into();
+        let reasons = [
+            Condition::MemberDisconnected("node b is not connected: timeout".into()),
+            Condition::PeerOutOfSync("node b is down: taken over".into()),
+            Condition::MemberDisconnected("node c is not connected: timeout".into()),
+            Condition::PortDown("port wan is down: no carrier".into()),
+            Condition::UplinkDown("uplink one is down: port wan is down or missing".into()),
+            Condition::UplinkDown("uplink two is down: no replies".into()),
+        ];
+        data.status.conditions = reasons.iter().map(|it| it.describe().into()).collect();
+        data.status.degraded_reasons = reasons.iter().map(|it| it.describe().message).collect();
+        data.status.degraded_reasons = banner::causes(&data.status);
         data.status.notes = vec!["run `ip <rule>` for 10.0.0.7".into(), "stale: a.example".into()];
         data.status.conditions = vec![Condition::StaleHostNames("stale: a.example".into()).describe().into()];
         data.redact_names();
         let banner = render_health_banner(&data.status);
-        assert_eq!(["node b", "node c", "a.example"].map(|it| banner.matches(it).count()), [1, 1, 0]);
+        assert_eq!(
+            ["node b", "node c", "port wan", "uplink two", "a.example"].map(|it| banner.matches(it).count()),
+            [1, 1, 1, 1, 0]
+        );
         assert!(banner.contains("<li>run <code>ip &lt;rule&gt;</code> for (address)</li>"), "{banner}");
     }
 
