@@ -81,7 +81,7 @@ pub struct LineNote {
     /// The location if the line number is not sufficient: the table, chain and handle, or the file.
     #[serde(rename = "place", skip_serializing_if = "Option::is_none")]
     pub location: Option<String>,
-    /// The text of the line, without surrounding whitespace.
+    /// The text of the line, without surrounding whitespace or a password.
     pub text: String,
     /// The reason why the line was not imported, or the change that was made to import it.
     pub reason: String,

@@ -166,6 +166,21 @@ fn permits_behind_widened_denies(
         .collect()
 }
 
+/// Cuts a source line off after a keyword that introduces a credential, or the URL of a feed, which may contain one.
+fn without_credentials(line: &str) -> String {
+    const KEYWORD_ENDINGS: [&str; 5] =
+        ["password", "passwd", "secret", "pre-shared-key", "authentication-key"];
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let keyword: Option<usize> = match words[..] {
+        ["set", "resource" | "username" | "user-agent", ..] => Some(1),
+        _ => words.iter().position(|word| KEYWORD_ENDINGS.iter().any(|ending| word.ends_with(ending))),
+    };
+    match keyword {
+        Some(at) if at + 1 < words.len() => format!("{} ...", words[..=at].join(" ")),
+        _ => line.to_owned(),
+    }
+}
+
 /// Sorts the notes by line number and attaches the text of the source line to each.
 fn quote_source_lines(notes: &mut [(u32, String)], text: &str) -> Vec<LineNote> {
     notes.sort_by_key(|(line, _)| *line);
@@ -176,7 +191,7 @@ fn quote_source_lines(notes: &mut [(u32, String)], text: &str) -> Vec<LineNote> 
         LineNote {
             line: *line,
             location: None,
-            text: truncate_message(text),
+            text: truncate_message(&without_credentials(text)),
             reason: truncate_message(reason),
         }
     });
