@@ -113,9 +113,6 @@ pub struct HostNameReport {
     pub failures: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-/// The Unix time in milliseconds of each list's last successful `list replace`.
-pub type ListUpdateTimes = BTreeMap<String, u64>;
-
 /// Returns the maximum number of prefixes in all lists of a cluster that uses `format`.
 pub fn total_list_prefixes_max(format: u16) -> usize {
     tidegate_sync::cluster::lists::total_prefixes_max(tidegate_sync::format::Format(format))

@@ -280,7 +280,7 @@ api_endpoints! {
     MemberCaller: CommittedLists QueryString "/v1/lists/committed", NoParams => api::CommittedLists;
     MemberCaller: RetiredAddressesInUse QueryString "/v1/lists/retired", NoParams => Vec<std::net::IpAddr>;
     MemberCaller: HostNames QueryString "/v1/lists/host-names", NoParams => api::HostNameReport;
-    MemberCaller: ListUpdates QueryString "/v1/lists/updates", NoParams => api::ListUpdateTimes;
+    MemberCaller: ListUpdates QueryString "/v1/lists/updates", NoParams => std::collections::BTreeMap<String, u64>;
     MemberCaller: StoreBlocks LargeJsonBody "/v1/blocks/keep", Vec<api::ListChange> => EmptyBody;
 
     /// Returns the state of the VPN gateway (`gateway show`).

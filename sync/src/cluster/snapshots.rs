@@ -137,7 +137,7 @@ fn sample_refusals() -> Vec<ProposalRefusal> {
         PolicyTooLarge { bytes: 9, limit: 10 },
         LastNode(node),
         TooManyNodes(16),
-        AddressListsFull(self::ListLimitError::TooManyPrefixes),
+        AddressListsFull(self::ListLimitError::TooManyPrefixesForFormat),
         AddressListsFull(self::ListLimitError::TooManyHostNames),
         AddressListsFull(self::ListLimitError::TooManyBlockedPrefixes),
     ]

@@ -37,6 +37,7 @@ const OTHER_ROOTS: &[(&str, &str, &str)] = &[
     ("file of a new member's peers", "sync", "Member"),
     ("file out.json", "sync/net", "ExclusionMarker"),
     ("file of lists", "sync", "AddressLists"),
+    ("file list-updates.json", "node/daemon", "Times"),
     ("file load.json", "node/daemon", "LoadSeries"),
     ("file rule-use.json", "node/api", "RuleHitStats"),
     ("file of a tunnel client", "gateway/net", "SeedFileContent"),

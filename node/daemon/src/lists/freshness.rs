@@ -12,7 +12,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
-use tidegate_api::ListUpdateTimes;
 use tidegate_api::request::{self, NoParams};
 use tidegate_rules::AddressList;
 use tidegate_util::files::write_state_file;
@@ -26,13 +25,14 @@ const CLOCK_SKEW_MAX_MS: u64 = 300_000;
 
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct Times {
-    replaced: ListUpdateTimes,
+    /// The Unix time in milliseconds of each list's last successful `list replace`.
+    replaced: BTreeMap<String, u64>,
     /// When this node first saw each list's `max_age_s`. A list that has never been replaced ages from then.
     watched_since: BTreeMap<String, u64>,
 }
 
 impl Times {
-    fn refresh(&mut self, declared: &[AddressList], reports: Vec<ListUpdateTimes>, now_ms: u64) {
+    fn refresh(&mut self, declared: &[AddressList], reports: Vec<BTreeMap<String, u64>>, now_ms: u64) {
         let is_plausible = |time: &u64| *time <= now_ms + CLOCK_SKEW_MAX_MS;
         let previous: Times = std::mem::take(self);
         for list in declared {
@@ -76,7 +76,7 @@ impl ListFreshness {
         self.save();
     }
 
-    pub(crate) fn update_times(&self) -> ListUpdateTimes {
+    pub(crate) fn update_times(&self) -> BTreeMap<String, u64> {
         lock(&self.times).replaced.clone()
     }
 
@@ -98,7 +98,7 @@ impl ListFreshness {
                 if declared.is_empty() { Vec::new() } else { other_forwarding_nodes(core, replication) };
             let answers =
                 request_from_members(core, &members, request::ListUpdates, &NoParams {}, POLL_INTERVAL).await;
-            let reports: Vec<ListUpdateTimes> =
+            let reports: Vec<BTreeMap<String, u64>> =
                 answers.responses.into_iter().map(|(_, times)| times).collect();
             // The policy may have declared another list in the meantime.
             let policy = core.policy.active_policy().unwrap_or(policy);
