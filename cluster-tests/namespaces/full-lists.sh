@@ -38,9 +38,10 @@ check_connections "three full updates"
 for list in b c; do tg fw1 list replace $list --yes; done
 time tg fw1 policy restore --yes "$dir/backup.json"
 is_full
+check_connections "a restore, which pauses traffic because both sets of lists do not fit"
 [ "$(tg fw2 list show a | cksum)" = "$saved" ] || fail "the restored list differs"
 [ "$(disturbances)" = "$before" ] || fail "$(tg fw1 events)"
 grep -E 'Vm(HWM|RSS)' "/proc/${daemon[fw2]}/status"
 kill -9 "${daemon[fw1]}"
-check_connections "a restore and a failover"
+check_connections "a failover"
 not connects 198.51.100.1

@@ -353,7 +353,7 @@ impl Forwarder {
             // After a failover, this node has the addresses of several groups, and peers know the host by one of them.
             let flow =
                 Tuple { src: key.src, src_port: key.ports[0], protocol: key.protocol, ..Tuple::default() };
-            let is_known = |address: Addr| state.nat.usual_port(&state.sessions, &flow, address).is_some();
+            let is_known = |address: Addr| state.nat.usual_port(&flow, address).is_some();
             let is_better = |other: Addr| {
                 other != first
                     && is_known(other)

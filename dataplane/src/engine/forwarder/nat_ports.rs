@@ -156,7 +156,7 @@ impl Forwarder {
         };
         let usual_port: Option<u16> = state
             .nat
-            .usual_port(&state.sessions, &ctx.tuple, address)
+            .usual_port(&ctx.tuple, address)
             .filter(|port| ports.contains_port(*port) || self.may_use_foreign_ports(state));
         let others = port_order::candidate_ports(&ctx.tuple, ports, allow_privileged);
         forwarded_port.into_iter().chain(usual_port.into_iter().chain(others).filter(is_free)).filter(

@@ -109,7 +109,7 @@ impl Forwarder {
             return;
         }
         let tuples: ArrayVec<Tuple, BATCH_MAX> = new_flows.iter().map(|ctx| ctx.tuple).collect();
-        state.nat.prefetch_usual_ports(&state.sessions, &tuples);
+        state.nat.prefetch_usual_ports(&tuples);
         let mut positions = [FlowPrefixPositions::default(); BATCH_MAX];
         policy.lookup_prefix_positions(&tuples, &mut positions[..tuples.len()]);
         for (ctx, position) in new_flows.iter_mut().zip(positions) {

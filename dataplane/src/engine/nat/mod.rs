@@ -48,6 +48,7 @@ use crate::session::record::{SessionId, cold_flag};
 use crate::table::SlotId;
 use crate::time::Now;
 use quarantine::NatTupleQuarantine;
+use siphasher::sip::SipHasher13;
 use std::sync::Arc;
 use tidegate_rules::{NatRules, Policy, TranslatedDestination};
 
@@ -61,6 +62,8 @@ pub(in crate::engine) struct NatState {
     reply_index: Arc<ReplyIndex>,
     /// Holds the counts of the ports that each host uses.
     limit_state: Arc<SharedLimitState>,
+    /// Secret, and the same on all workers.
+    usual_port_seed: u64,
     quarantine: NatTupleQuarantine,
     /// Source NAT ports that this node may allocate.
     allocatable_ports: PortBlocks,
@@ -101,6 +104,8 @@ impl NatState {
             rules: None,
             reply_index,
             limit_state,
+            usual_port_seed: SipHasher13::new_with_keys(config.hash_key[0], config.hash_key[1])
+                .hash(b"usual port"),
             quarantine: NatTupleQuarantine::default(),
             allocatable_ports: PortBlocks::ALL,
             was_in_sync: false,

@@ -85,7 +85,7 @@ impl NatState {
 
     fn change_port_counts(&self, sessions: &Sessions, slot: SlotId, nat_tuple: &Tuple, change: CountChange) {
         let flow: Tuple = sessions.original_tuple(slot);
-        self.count_usual_port(sessions, &flow, nat_tuple, change);
+        self.count_usual_port(&flow, nat_tuple, change);
         for key in self.port_keys(sessions.hot(slot).ingress_zones[0], flow.src, nat_tuple) {
             self.limit_state.share_counts.change(key, change);
             if sessions.cold_lines(slot).counted_in & count_flag::NAT_PORT_IN_OWN_BLOCKS != 0 {
